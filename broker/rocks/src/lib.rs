@@ -283,6 +283,20 @@ mod tests {
         assert_eq!(store.scan(range()).unwrap().len(), 3);
     }
 
+    #[test]
+    fn a_write_deletes_short_and_long_ranges_before_it_stores() {
+        let key = |n: u16| n.to_be_bytes().to_vec();
+        for last in [20, 20 + KEY_DELETES_MAX as u16] {
+            let dir = tempfile::tempdir().unwrap();
+            let store = RocksState::open(dir.path()).unwrap();
+            store.write(&(9..=last + 1).map(|n| (key(n), vec![1])).collect::<Vec<_>>(), &[]).unwrap();
+            store.write(&[(key(15), vec![2])], &[key(10)..=key(last), key(0)..=key(5)]).unwrap();
+            drop(store);
+            let left = RocksState::open(dir.path()).unwrap().scan(key(0)..=key(u16::MAX)).unwrap();
+            assert_eq!(left, [(key(9), vec![1]), (key(15), vec![2]), (key(last + 1), vec![1])]);
+        }
+    }
+
     /// Without checkpoints no log can be purged, and only a restart helps.
     #[test]
     fn a_permanent_write_failure_is_reported() {

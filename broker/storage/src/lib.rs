@@ -16,7 +16,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `engine`, `log`, `read`, `search` | the public API: the engine, and each group's writes, reads and searches |
+//! | `engine`, `log`, `read`, `parts`, `search` | the public API: the engine, and each group's writes, reads and searches |
 //! | `shared`, `group`, `cache`, `jobs` | in-memory state of the engine and of each group |
 //! | `journal` | the write path: queue, writer, ring, superblock and recovery |
 //! | `segment` | each group's older entries |

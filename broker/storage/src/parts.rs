@@ -1,20 +1,201 @@
-//! Reads parts of entries.
+//! Reads parts of entries, and takes from the disk only the blocks that hold them.
+//!
+//! | where the entry is | how its part is found |
+//! |---|---|
+//! | tail cache | no I/O |
+//! | journal | the entry's slot |
+//! | segment | the segment's position file; without a position, by reading the whole entry |
+//!
+//! The engine's checksums cover whole entries, so parts are not verified.
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 
 use crate::error::ReadError;
+use crate::frame::HEADER;
+use crate::group::Group;
+use crate::group::slots::Slot;
 use crate::log::GroupLog;
+use crate::read::{check_readable, read_disk};
+use crate::segment::file::Segment;
+use crate::segment::positions;
+use crate::segment::reader::ReadRange;
+use crate::segment::view::segment_view;
+use crate::shared::Core;
 use crate::types::{Part, ReadMode};
+use crate::vfs::VfsFile;
+use crate::vfs::ranges::read_ranges;
+
+/// Where a part is, or its bytes once they are read.
+enum Source {
+    Found(Bytes),
+    Journal(Slot),
+    Segments,
+}
+
+impl Source {
+    /// Whether both are in the same journal file, or both in segments.
+    fn is_beside(&self, other: &Source) -> bool {
+        match (self, other) {
+            (Source::Journal(a), Source::Journal(b)) => a.tag == b.tag,
+            (Source::Segments, Source::Segments) => true,
+            _ => false,
+        }
+    }
+}
+
+/// A part and its source.
+type Wanted = (Part, Source);
 
 impl GroupLog {
-    /// Reads byte ranges of entries, ascending by index. Returns one result for each part. The bytes are not verified.
+    /// Makes the segments that are written from now on record the position of every entry, at 4 bytes of disk each.
+    /// Without that, [`GroupLog::read_parts`] reads whole entries from segments.
+    pub fn index_every_entry(&self) {
+        self.group.segments.has_positions.store(true, Relaxed);
+    }
+
+    /// Reads byte ranges of entries' payloads, and returns one result for each part. Parts should ascend by index, so
+    /// that neighbours share a read. If all entries are cached, it returns without awaiting. Cancel safe.
+    ///
+    /// **The bytes are not verified.** They may be wrong or short if the entry is damaged, was rewritten, or has just
+    /// moved. The caller checks them, and uses [`GroupLog::read`] if that fails.
+    ///
+    /// # Errors
+    /// [`ReadError::Purged`], [`ReadError::BeyondEnd`], [`ReadError::Gone`] and [`ReadError::Io`].
     pub async fn read_parts(&self, parts: Vec<Part>) -> Result<Vec<Bytes>, ReadError> {
-        let mut found = Vec::new();
-        for part in parts {
-            let payload = self.read(part.index, part.index + 1, 1, ReadMode::Full).await?.remove(0).payload;
-            let end = payload.len().min(part.range.end as usize);
-            found.push(payload.slice(end.min(part.range.start as usize)..end));
+        let mut wanted = plan(&self.group, parts)?;
+        if wanted.iter().any(|(_, source)| !matches!(source, Source::Found(_))) {
+            let reader = PartReader { core: Arc::clone(&self.core), group: Arc::clone(&self.group) };
+            wanted = self.run_blocking(move || reader.read(&mut wanted).map(|()| wanted)).await?;
         }
-        Ok(found)
+        let bytes = |(_, source)| if let Source::Found(bytes) = source { bytes } else { Bytes::new() };
+        Ok(wanted.into_iter().map(bytes).collect())
+    }
+}
+
+/// Finds each part's source, and takes the cached ones.
+fn plan(group: &Group, parts: Vec<Part>) -> Result<Vec<Wanted>, ReadError> {
+    let mut wanted = Vec::with_capacity(parts.len());
+    let inner = group.inner.lock();
+    for part in parts {
+        check_readable(group, &inner, part.index)?;
+        let source = match (inner.cached(part.index), inner.slots.get(part.index)) {
+            (Some(entry), _) => Source::Found(entry.payload.clone()),
+            (None, Some(slot)) if slot.is_lost() => Source::Found(Bytes::new()),
+            (None, Some(slot)) => Source::Journal(*slot),
+            (None, None) => Source::Segments,
+        };
+        wanted.push((part, source));
+    }
+    drop(inner);
+    for (part, source) in &mut wanted {
+        if let Source::Found(payload) = source {
+            *payload = cut(payload, part);
+        }
+    }
+    Ok(wanted)
+}
+
+/// The part's range, within a payload of at most `len` bytes that starts at `start`.
+fn range_at(part: &Part, start: u64, len: u64) -> Range<u64> {
+    let end = len.min(part.range.end.into());
+    start + end.min(part.range.start.into())..start + end
+}
+
+/// The part of a payload. A small part is copied, so that it does not keep the whole entry in memory.
+fn cut(payload: &Bytes, part: &Part) -> Bytes {
+    let range = range_at(part, 0, payload.len() as u64);
+    let range = range.start as usize..range.end as usize;
+    if range.len() < payload.len() / 2 { Bytes::copy_from_slice(&payload[range]) } else { payload.slice(range) }
+}
+
+/// Reads the parts that are not cached. Its methods block.
+struct PartReader {
+    core: Arc<Core>,
+    group: Arc<Group>,
+}
+
+impl PartReader {
+    fn read(&self, wanted: &mut [Wanted]) -> Result<(), ReadError> {
+        for run in wanted.chunk_by_mut(|(_, a), (_, b)| a.is_beside(b)) {
+            match run[0].1 {
+                Source::Found(_) => {}
+                Source::Journal(slot) => self.read_journal(slot.tag, run)?,
+                Source::Segments => self.read_segments(run)?,
+            }
+        }
+        for run in wanted.chunk_by_mut(|(a, _), (b, _)| a.index == b.index) {
+            if run.iter().any(|(_, source)| !matches!(source, Source::Found(_))) {
+                let payload = self.read_entry(run[0].0.index)?;
+                run.iter_mut().for_each(|(part, source)| *source = Source::Found(cut(&payload, part)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads from one journal file, unless it has left the ring.
+    fn read_journal(&self, tag: u32, wanted: &mut [Wanted]) -> Result<(), ReadError> {
+        let Some(file) = self.core.ring.find(tag) else { return Ok(()) };
+        let place = |(part, source): &Wanted| match source {
+            Source::Journal(slot) => Some(range_at(part, slot.pos() + HEADER as u64, slot.len.into())),
+            _ => None,
+        };
+        let places = wanted.iter().map(place).collect();
+        self.read_places(&*file.file, wanted, places)
+    }
+
+    fn read_segments(&self, wanted: &mut [Wanted]) -> Result<(), ReadError> {
+        let segments = segment_view(&self.core, &self.group)?.segments;
+        let find = |(part, _): &Wanted| segments.partition_point(|segment| segment.first <= part.index).checked_sub(1);
+        for run in wanted.chunk_by_mut(|a, b| find(a) == find(b)) {
+            if let Some(at) = find(&run[0]) {
+                self.read_segment(&segments[at], run)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the parts whose positions are known. A segment that can't be opened is left to [`Self::read_entry`], which
+    /// tells a purge from damage.
+    fn read_segment(&self, segment: &Arc<Segment>, wanted: &mut [Wanted]) -> Result<(), ReadError> {
+        let store = &self.core.store;
+        let (Ok(opened), Ok(end)) = (segment.opened(store), segment.end(store)) else { return Ok(()) };
+        let frames = positions::read(&*self.core.vfs, segment, wanted.iter().map(|(part, _)| part.index));
+        let place = |((part, _), frame): (&Wanted, Option<u64>)| {
+            let start = frame.filter(|_| part.index <= end.last.index)? + HEADER as u64;
+            let len = end.bytes.checked_sub(start)?.min(self.core.options.max_payload_bytes() as u64);
+            Some(range_at(part, start, len))
+        };
+        let places = wanted.iter().zip(frames).map(place).collect();
+        self.read_places(&*opened.file, wanted, places)
+    }
+
+    /// Reads each part that has a place in `file`.
+    fn read_places(
+        &self,
+        file: &dyn VfsFile,
+        wanted: &mut [Wanted],
+        places: Vec<Option<Range<u64>>>,
+    ) -> Result<(), ReadError> {
+        let placed = wanted.iter_mut().zip(places).filter_map(|((_, source), place)| Some((source, place?)));
+        let (sources, ranges): (Vec<_>, Vec<_>) = placed.unzip();
+        let failed = |source: io::Error| ReadError::Io { group: self.group.id, source };
+        let found = read_ranges(file, &ranges).map_err(failed)?;
+        sources.into_iter().zip(found).for_each(|(source, bytes)| *source = Source::Found(bytes));
+        Ok(())
+    }
+
+    /// An entry's whole payload. Empty if it is damaged: the caller's next read repairs it.
+    fn read_entry(&self, index: u64) -> Result<Bytes, ReadError> {
+        let range = ReadRange { from: index, to: index + 1, bytes: 0, mode: ReadMode::Full };
+        match read_disk(&self.core, &self.group, range) {
+            Ok(mut entries) => Ok(entries.pop().map(|entry| entry.payload).unwrap_or_default()),
+            Err(ReadError::Corrupt { .. }) => Ok(Bytes::new()),
+            Err(error) => Err(error),
+        }
     }
 }

@@ -38,17 +38,23 @@ enum Plan {
     Segments,
 }
 
-fn plan(core: &Core, group: &Group, range: ReadRange) -> Result<Plan, ReadError> {
-    let inner = group.inner.lock();
+/// Fails unless entry `index` is in the log.
+pub(crate) fn check_readable(group: &Group, inner: &GroupState, index: u64) -> Result<(), ReadError> {
     if inner.removed {
         return Err(ReadError::Gone { group: group.id, why: "it was removed".to_owned() });
     }
-    if range.from < inner.hard.first {
+    if index < inner.hard.first {
         return Err(ReadError::Purged { first: inner.hard.first });
     }
-    if range.from >= inner.hard.next {
+    if index >= inner.hard.next {
         return Err(ReadError::BeyondEnd { next: inner.hard.next });
     }
+    Ok(())
+}
+
+fn plan(core: &Core, group: &Group, range: ReadRange) -> Result<Plan, ReadError> {
+    let inner = group.inner.lock();
+    check_readable(group, &inner, range.from)?;
     if range.from >= inner.cache_base() {
         return Ok(Plan::Memory(cached(&inner, range)));
     }
@@ -253,7 +259,8 @@ impl GroupLog {
     }
 }
 
-fn read_disk(core: &Arc<Core>, group: &Arc<Group>, range: ReadRange) -> Result<Vec<Entry>, ReadError> {
+/// Reads at least one entry, from wherever it is now. Blocks.
+pub(crate) fn read_disk(core: &Arc<Core>, group: &Arc<Group>, range: ReadRange) -> Result<Vec<Entry>, ReadError> {
     let mut failed: Option<(u64, u64)> = None;
     loop {
         let run = match plan(core, group, range)? {

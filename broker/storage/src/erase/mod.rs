@@ -44,6 +44,19 @@ pub enum Removal {
     /// By [`GroupLog::rewrite_segment`] too. A run leaves all committed entries in sealed segments and nowhere else, so
     /// that the next rewrite removes the only copy.
     Rewrites,
+    /// Like `Rewrites` for the entries up to this index, and like `Purges` for later ones.
+    RewritesTo(u64),
+}
+
+impl Removal {
+    /// Whether a rewrite may remove payloads of the entry at `index`.
+    fn rewrites(self, index: u64) -> bool {
+        match self {
+            Removal::Purges => false,
+            Removal::Rewrites => true,
+            Removal::RewritesTo(last) => index <= last,
+        }
+    }
 }
 
 /// A promoted file's slot and generation.
@@ -112,8 +125,11 @@ impl Eraser {
         let logs: Vec<GroupLog> = groups.keys().filter_map(|id| self.log(*id)).collect();
         let must_close = |log: &&GroupLog| {
             let inner = log.group.inner.lock();
-            let is_rewritten = groups.get(&log.id()) == Some(&Removal::Rewrites);
-            inner.hard.segment.is_some_and(|end| !end.promoted && (is_rewritten || end.first < inner.hard.first))
+            let is_rewritten = |first| groups.get(&log.id()).is_some_and(|removal| removal.rewrites(first));
+            inner
+                .hard
+                .segment
+                .is_some_and(|end| !end.promoted && (is_rewritten(end.first) || end.first < inner.hard.first))
         };
         let open = logs.iter().filter(must_close).map(|log| Arc::clone(&log.group)).collect();
         let mut result = self.run_job(|done| Job::CloseSegments(open, done)).await;
@@ -144,8 +160,8 @@ impl Eraser {
             }
         }
         let is_deleted = |(id, lowest): &(GroupId, u64)| match (self.log(*id), groups.get(id)) {
-            (None, _) | (_, Some(Removal::Rewrites)) => true,
-            (Some(log), Some(Removal::Purges)) => *lowest < log.group.inner.lock().hard.first,
+            (None, _) => true,
+            (Some(log), Some(removal)) => removal.rewrites(*lowest) || *lowest < log.group.inner.lock().hard.first,
             (Some(_), None) => false,
         };
         if self.promoted.get(&file).and_then(Option::as_ref).is_some_and(|known| !known.iter().any(is_deleted)) {

@@ -28,6 +28,7 @@ use crate::segment::directory::{self, remove};
 use crate::segment::file::Segment;
 use crate::segment::index::{IndexBuilder, IndexPoint};
 use crate::segment::origin::{Origin, write_end};
+use crate::segment::positions::Positions;
 use crate::segment::shared_files::USED_PART;
 use crate::segment::unsynced::UnsyncedWrites;
 use crate::segment::writer::close_newest;
@@ -46,6 +47,7 @@ const SHARE_PART: u64 = 128;
 struct Extent {
     end: SegmentEnd,
     points: Vec<IndexPoint>,
+    positions: Positions,
     /// The offsets of the first and the last entry.
     start: u64,
     last: u64,
@@ -110,7 +112,7 @@ fn link_segment(
     group: &Arc<Group>,
     extent: Extent,
 ) -> io::Result<()> {
-    let Extent { mut end, points, start, last, bytes } = extent;
+    let Extent { mut end, points, positions, start, last, bytes } = extent;
     let salt = file.salt();
     let Some(frame) = decode(&read_vec(&*file.file, last, HEADER)?, &salt, last) else {
         return Ok(()); // damaged: retirement will detect it
@@ -128,7 +130,7 @@ fn link_segment(
             return Ok(());
         }
     }
-    if let Err(error) = write_sidecars(core, unsynced, group, &segment, &end, &points) {
+    if let Err(error) = write_sidecars(core, unsynced, group, &segment, &end, (&points, &positions)) {
         // Remove the link, since the segment is not registered: the next attempt may recycle the file.
         remove(core, &segment)?;
         return Err(error);
@@ -141,14 +143,14 @@ fn link_segment(
     Ok(())
 }
 
-/// Seals the previous segment and writes the `.index` and `.end` files of a promoted one.
+/// Seals the previous segment and writes the `.index`, `.positions` and `.end` files of a promoted one.
 fn write_sidecars(
     core: &Core,
     unsynced: &mut UnsyncedWrites,
     group: &Arc<Group>,
     new: &Segment,
     end: &SegmentEnd,
-    points: &[IndexPoint],
+    (points, positions): (&[IndexPoint], &Positions),
 ) -> io::Result<()> {
     close_newest(core, group, new.first, unsynced)?;
     // A leftover file with this first index would be mistaken for a rewrite of the promoted segment.
@@ -158,6 +160,9 @@ fn write_sidecars(
         let index = core.vfs.open(&new.index_path(), Open::Fresh)?;
         index.write_at(&[io::IoSlice::new(&encoded)], 0)?;
         unsynced.add(core, &new.index_path(), &index)?;
+    }
+    if group.segments.has_positions.load(Relaxed) {
+        unsynced.add(core, &new.positions_path(), &positions.write(&*core.vfs, new, new.first)?)?;
     }
     unsynced.add(core, &new.end_path(), &write_end(&*core.vfs, &new.end_path(), &new.salt, end)?)
 }
@@ -171,16 +176,17 @@ fn extent(inner: &GroupState, next: u64, file: &JournalFile, interval: u64) -> O
     let begin = SegmentEnd { promoted: true, ..SegmentEnd::empty(from) };
     let mut end = SegmentEnd { bytes: first.pos(), first_mark: first.mark, ..begin };
     let mut indexer = IndexBuilder::new(interval, first.pos(), 0, i64::MIN);
-    let (mut points, mut last, mut bytes) = (Vec::new(), first.pos(), 0);
+    let (mut points, mut positions, mut last, mut bytes) = (Vec::new(), Positions::default(), first.pos(), 0);
     for index in (from..).take_while(here) {
         let slot = inner.slots.get(index)?;
         if slot.pos() < end.bytes || inner.damaged.contains(&index) {
             return None;
         }
         points.extend(indexer.pass(index, slot.pos(), slot.mark, slot.time_ms));
+        positions.push(slot.pos());
         (last, end.bytes, bytes) = (slot.pos(), slot.pos() + slot.size(), bytes + slot.size());
         end.last = Position { term: slot.term, index };
         (end.mark, end.max_time_ms) = (slot.mark, end.max_time_ms.max(slot.time_ms));
     }
-    Some(Extent { end, points, start: first.pos(), last, bytes })
+    Some(Extent { end, points, positions, start: first.pos(), last, bytes })
 }

@@ -7,6 +7,7 @@ use crate::jobs::{Job, NewSegment, SegmentPatch};
 use crate::journal::queue::{Op, Pending};
 use crate::segment::builder::discard;
 use crate::segment::directory::remove;
+use crate::segment::positions;
 use crate::shared::Core;
 use crate::vfs::{Open, overwrite};
 
@@ -35,6 +36,9 @@ pub(crate) fn install_segment(core: &Core, job: NewSegment) {
         if group.inner.lock().removed || !group.segments.fits_in(segment.first, end.last.index) {
             discard(core, &files);
             return Ok(()); // the caller checks the gap again
+        }
+        if positions::remove(&*core.vfs, &segment)? {
+            core.vfs.sync_dir(&group.segments.dir).inspect_err(|error| core.poison("sync a new segment", error))?;
         }
         core.vfs.rename(index, &segment.index_path())?;
         core.vfs.rename(log, &segment.path)?;

@@ -34,6 +34,7 @@ use crate::scan::{Found, Scanner};
 use crate::segment::builder::{SegmentBuilder, UNFINISHED};
 use crate::segment::directory::{self, remove};
 use crate::segment::file::{FOOTER, Opened, Segment, SegmentError};
+use crate::segment::positions::{self, Positions};
 use crate::segment::verify::Cursor;
 use crate::shared::Core;
 use crate::types::{NewPayload, RewriteReport};
@@ -277,11 +278,15 @@ impl Rewrite {
     }
 
     /// Replaces the old file with the new one and returns the new size.
-    fn swap(&mut self, core: &Core, builder: SegmentBuilder) -> Result<u64, RewriteError> {
+    fn swap(&mut self, core: &Core, mut builder: SegmentBuilder) -> Result<u64, RewriteError> {
         let (old, group, end) = (Arc::clone(&self.old), Arc::clone(&self.request.group), builder.end);
         let [log, index] = unfinished(&self.new);
+        let new_positions = std::mem::take(&mut builder.positions);
         let files = builder.finish(core, &index, &self.new).map_err(|source| self.failed(source))?;
         self.synced(core, files.iter().try_for_each(|file| file.sync_data()))?;
+        if positions::remove(&*core.vfs, &self.new).map_err(|source| self.failed(source))? {
+            self.synced(core, core.vfs.sync_dir(&group.segments.dir))?;
+        }
         old.pin(&self.opened);
         core.vfs.rename(&log, &self.new.path).map_err(|source| self.failed(source))?;
         // From here on readers open the new file. A power loss may bring back the old one, which is also valid.
@@ -298,7 +303,22 @@ impl Rewrite {
         // Evict the old payloads, so that they are not served from memory.
         let freed = group.inner.lock().evict(end.last.index);
         core.cache.dropped(freed);
+        if group.segments.has_positions.load(Relaxed) {
+            self.write_positions(core, &new_positions)?;
+        }
         Ok(end.bytes + FOOTER)
+    }
+
+    /// Writes the new segment's position file. The rewrite is complete without it.
+    fn write_positions(&self, core: &Core, positions: &Positions) -> Result<(), RewriteError> {
+        let dir = &self.request.group.segments.dir;
+        match positions.write(&*core.vfs, &self.new, self.new.first) {
+            Ok(file) => self.synced(core, file.sync_data().and_then(|()| core.vfs.sync_dir(dir))),
+            Err(error) => {
+                tracing::warn!(segment = %self.new.path.display(), %error, "a rewritten segment has no position file");
+                Ok(())
+            }
+        }
     }
 
     /// Removes any temporary files and reports the result.

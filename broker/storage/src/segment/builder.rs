@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use super::file::{Segment, header, write_footer};
 use super::index::IndexBuilder;
+use super::positions::Positions;
 use crate::frame::{FrameHeader, padding};
 use crate::hard_state::{SEGMENT_HEADER_BYTES, SegmentEnd};
 use crate::shared::Core;
@@ -20,6 +21,8 @@ pub(crate) const UNFINISHED: &str = ".new";
 pub(crate) struct SegmentBuilder {
     pub(crate) file: Arc<dyn VfsFile>,
     pub(crate) end: SegmentEnd,
+    /// The caller may write them once the segment has its name.
+    pub(crate) positions: Positions,
     indexer: IndexBuilder,
     points: Vec<u8>,
 }
@@ -35,7 +38,7 @@ impl SegmentBuilder {
             ..SegmentEnd::empty(segment.first)
         };
         let indexer = IndexBuilder::new(core.options.index_interval_bytes, SEGMENT_HEADER_BYTES, 0, i64::MIN);
-        Ok(SegmentBuilder { file, end, indexer, points: Vec::new() })
+        Ok(SegmentBuilder { file, end, positions: Positions::default(), indexer, points: Vec::new() })
     }
 
     /// Writes the footer and the index file. The caller must sync both returned files.
@@ -52,6 +55,7 @@ impl SegmentBuilder {
         for (head, _) in frames {
             let point = self.indexer.pass(head.index, self.end.bytes, head.mark, head.time_ms);
             self.points.extend(point.iter().flat_map(|point| point.encode(&segment.salt)));
+            self.positions.push(self.end.bytes);
             headers.push(self.end.extend(head, &segment.salt));
         }
         let mut slices = Vec::with_capacity(frames.len() * 3);

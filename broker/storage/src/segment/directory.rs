@@ -9,10 +9,12 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use super::builder::UNFINISHED;
 use super::file::Segment;
 use super::origin::Origin;
+use super::positions;
 use crate::group::Group;
 use crate::hard_state::{SEGMENT_HEADER_BYTES, SegmentEnd};
 use crate::jobs::Job;
@@ -40,6 +42,8 @@ pub(crate) fn list(core: &Core, group: &Arc<Group>) -> io::Result<VecDeque<Arc<S
     for name in names.iter().filter(|name| name.ends_with(UNFINISHED)) {
         core.vfs.remove_file(&group.segments.dir.join(name))?; // left by a crash during a rewrite
     }
+    // After a restart, entries may be retired before the caller has asked for positions again.
+    group.segments.has_positions.fetch_or(names.iter().any(|name| name.ends_with(positions::EXTENSION)), Relaxed);
     let mut segments = VecDeque::new();
     let mut found: Vec<(u64, Origin)> = names.iter().filter_map(|name| Origin::parse(name)).collect();
     found.sort_unstable();
@@ -195,7 +199,7 @@ pub(crate) fn infos(core: &Core, group: &Arc<Group>) -> Vec<SegmentInfo> {
 
 pub(crate) fn remove(core: &Core, segment: &Segment) -> io::Result<()> {
     segment.close();
-    for path in [segment.index_path(), segment.end_path(), segment.path.clone()] {
+    for path in [segment.index_path(), segment.positions_path(), segment.end_path(), segment.path.clone()] {
         match core.vfs.remove_file(&path) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
             _ => {}

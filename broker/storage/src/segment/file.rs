@@ -138,6 +138,10 @@ impl Segment {
         self.path.with_extension("index")
     }
 
+    pub(crate) fn positions_path(&self) -> PathBuf {
+        self.path.with_extension(super::positions::EXTENSION)
+    }
+
     /// The path of a promoted segment's `.end` file.
     pub(crate) fn end_path(&self) -> PathBuf {
         self.path.with_extension("end")

@@ -2,7 +2,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `file`, `index`, `origin` | the formats: one segment, its sparse index, and its file name |
+//! | `file`, `index`, `positions`, `origin` | the formats: one segment, its sparse and dense indexes, and its file name |
 //! | `set`, `store`, `shared_files` | state: a group's segments, the open segments, the shared journal files |
 //! | `directory`, `view` | a group's segment directory: listing, removal, and a consistent view for readers |
 //! | `reader`, `verify` | reads, searches and integrity checks |
@@ -14,6 +14,7 @@ pub(crate) mod directory;
 pub(crate) mod file;
 pub(crate) mod index;
 pub(crate) mod origin;
+pub(crate) mod positions;
 pub(crate) mod reader;
 pub(crate) mod set;
 pub(crate) mod shared_files;

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use parking_lot::Mutex;
 
@@ -12,13 +13,15 @@ use super::file::Segment;
 #[derive(Debug)]
 pub(crate) struct SegmentSet {
     pub(crate) dir: PathBuf,
+    /// Whether new segments get a position file. Listing the directory sets it if an old segment has one.
+    pub(crate) has_positions: AtomicBool,
     /// `None` until the directory was listed.
     pub(super) list: Mutex<Option<VecDeque<Arc<Segment>>>>,
 }
 
 impl SegmentSet {
     pub(crate) fn new(dir: PathBuf) -> SegmentSet {
-        SegmentSet { dir, list: Mutex::new(None) }
+        SegmentSet { dir, has_positions: AtomicBool::new(false), list: Mutex::new(None) }
     }
 
     /// Adds the newest segment. Maintenance thread only.

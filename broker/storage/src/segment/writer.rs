@@ -5,6 +5,7 @@
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 
@@ -12,6 +13,7 @@ use super::direct_writer::DirectWriter;
 use super::directory::{self, remove};
 use super::file::{Segment, SegmentError, header, write_footer};
 use super::index::{IndexBuilder, POINT};
+use super::positions::Positions;
 use super::unsynced::UnsyncedWrites;
 use crate::frame::{FrameHeader, HEADER, padding, u32_at};
 use crate::group::Group;
@@ -39,7 +41,7 @@ pub(crate) fn append(
     let start = at.bytes;
     let last_point = opened.points.lock().last().map_or(SEGMENT_HEADER_BYTES, |point| point.pos);
     let mut indexer = IndexBuilder::new(core.options.index_interval_bytes, last_point, at.mark, at.max_time_ms);
-    let mut points = Vec::new();
+    let (mut points, mut positions) = (Vec::new(), Positions::default());
     let mut headers = Vec::with_capacity(run.len());
     for (head, _) in run {
         assert!(
@@ -47,6 +49,7 @@ pub(crate) fn append(
             "segments are contiguous"
         );
         points.extend(indexer.pass(head.index, at.bytes, head.mark, head.time_ms));
+        positions.push(at.bytes);
         headers.push(at.extend(head, &segment.salt));
     }
     let mut slices = Vec::with_capacity(run.len() * 3);
@@ -56,6 +59,9 @@ pub(crate) fn append(
     let written = direct_writer.write(core, (&segment, &*opened.file), (start, at.bytes - start), &slices)?;
     if !written {
         opened.file.write_at(&slices, start)?;
+    }
+    if group.segments.has_positions.load(Relaxed) {
+        positions.write(&*core.vfs, &segment, head.index)?;
     }
     if !points.is_empty() {
         let encoded: Vec<u8> = points.iter().flat_map(|point| point.encode(&segment.salt)).collect();
@@ -177,9 +183,11 @@ fn seal(core: &Core, segment: &Arc<Segment>, end: SegmentEnd, unsynced: &mut Uns
     let opened = segment.opened(&core.store).map_err(into_io)?;
     write_footer(&*opened.file, segment.group, &segment.salt, &end)?;
     unsynced.add(core, &segment.path, &opened.file)?;
-    // A missing index is harmless: it is rebuilt when the segment is opened.
-    if let Ok(index) = core.vfs.open(&segment.index_path(), Open::Existing) {
-        unsynced.add(core, &segment.index_path(), &index)?;
+    // Both are hints, and may be missing.
+    for path in [segment.index_path(), segment.positions_path()] {
+        if let Ok(file) = core.vfs.open(&path, Open::Existing) {
+            unsynced.add(core, &path, &file)?;
+        }
     }
     Ok(())
 }

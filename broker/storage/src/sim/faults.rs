@@ -11,10 +11,10 @@ use super::SimVfs;
 use super::disk::{Change, Inode};
 
 /// The unit of bad blocks and misreads.
-const BLOCK: u64 = 4096;
+pub(super) const BLOCK: u64 = 4096;
 
 /// The numbers of the blocks that contain these bytes.
-fn blocks(bytes: &Range<u64>) -> Range<u64> {
+pub(super) fn blocks(bytes: &Range<u64>) -> Range<u64> {
     if bytes.is_empty() { 0..0 } else { bytes.start / BLOCK..bytes.end.div_ceil(BLOCK) }
 }
 

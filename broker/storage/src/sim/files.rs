@@ -155,7 +155,7 @@ impl Vfs for SimVfs {
 
 impl VfsFile for SimFile {
     fn read_at(&self, buf: &mut [u8], pos: u64) -> io::Result<usize> {
-        let state = self.state.lock();
+        let mut state = self.state.lock();
         if hits(&state.read_fails, &self.path) {
             return Err(unreadable());
         }
@@ -164,6 +164,9 @@ impl VfsFile for SimFile {
         let len = buf.len().min(file.len() - from);
         buf[..len].copy_from_slice(&file[from..from + len]);
         state.bad_blocks.read(self.inode, pos, &mut buf[..len])?;
+        if let Some(blocks) = state.blocks_read.as_mut().filter(|_| len > 0) {
+            blocks.extend(faults::blocks(&(pos..pos + len as u64)).map(|block| (self.inode, block)));
+        }
         Ok(len)
     }
 

@@ -63,6 +63,8 @@ struct State {
     mount: Option<(PathBuf, u64)>,
     ignores_sync_all: bool,
     syncs: u64,
+    /// The blocks that were read, while reads are counted.
+    blocks_read: Option<BTreeSet<(Inode, u64)>>,
 }
 
 /// The simulated file system. Clones share their state.
@@ -175,6 +177,16 @@ impl SimVfs {
     /// How many syncs of file content there were.
     pub fn sync_count(&self) -> u64 {
         self.state.lock().syncs
+    }
+
+    /// Starts to count [`SimVfs::bytes_read`], as if the page cache were empty.
+    pub fn count_reads(&self) {
+        self.state.lock().blocks_read = Some(BTreeSet::new());
+    }
+
+    /// The bytes that a disk has delivered since [`SimVfs::count_reads`]: whole blocks, each once.
+    pub fn bytes_read(&self) -> u64 {
+        self.state.lock().blocks_read.as_ref().map_or(0, |blocks| blocks.len() as u64 * faults::BLOCK)
     }
 
     /// The file system after a power loss that follows the first `changes` recorded changes. Data from before the

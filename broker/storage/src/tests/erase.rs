@@ -113,6 +113,24 @@ fn after_a_run_a_rewrite_removes_the_only_copy() {
     assert_eq!(on_disk(&vfs), [2, 4]);
 }
 
+#[test]
+fn rewrites_up_to_an_index_leave_later_files_alone() {
+    let vfs = SimVfs::new();
+    let (engine, _) = open(&vfs);
+    let (log, busy) = (store(&engine, 1..=2), engine.group(BUSY).unwrap());
+    append(&engine, &busy, 1, 100);
+    store(&engine, 3..=4);
+    append(&engine, &busy, 101, 100);
+    let mut eraser = Eraser::new(&engine);
+    erase(&engine, &mut eraser, Removal::Purges);
+    let before = promoted(&vfs).len();
+    erase(&engine, &mut eraser, Removal::RewritesTo(2));
+    assert_eq!(promoted(&vfs).len(), before - 1, "the file with entries 3 and 4 stays");
+    let first = |entry: &Entry| (entry.index == 1).then(|| NewPayload { head_len: 0, payload: Bytes::new() });
+    driven(&engine, log.rewrite_segment(1, Box::new(first))).unwrap();
+    assert_eq!(on_disk(&vfs), [2, 3, 4]);
+}
+
 /// A follower learns of a commit up to a second after it has written the entry.
 #[test]
 fn an_entry_that_is_committed_after_a_run_leaves_the_journal_in_the_next() {

@@ -10,6 +10,7 @@ mod forged;
 mod gaps;
 mod lost;
 mod model;
+mod parts;
 mod pressure;
 mod promote;
 mod real;

@@ -12,6 +12,7 @@ use proptest::prelude::*;
 
 use super::basic::{DIR, block, entry, is_mistaken_for_bit_rot, read_all};
 use super::calls::{Call, calls, small};
+use super::parts::assert_parts_match;
 use crate::sim::{Loss, SimVfs};
 use crate::*;
 
@@ -125,7 +126,11 @@ impl World {
     }
 
     fn log(&self, id: u64) -> GroupLog {
-        self.engine().group(GroupId(id)).unwrap()
+        let log = self.engine().group(GroupId(id)).unwrap();
+        if id % 2 == 1 {
+            log.index_every_entry();
+        }
+        log
     }
 
     fn step(&mut self) {
@@ -347,7 +352,9 @@ pub(super) fn observe(engine: &LogEngine) -> Model {
     for id in engine.groups() {
         let log = engine.group(id).unwrap();
         let mut entries = Vec::new();
-        for read in read_all(&log) {
+        let whole = read_all(&log);
+        assert_parts_match(&log, &whole);
+        for read in whole {
             assert_eq!(read, entry(read.index, read.term, read.payload.len()));
             entries.push((read.index, read.term, read.payload.len()));
         }

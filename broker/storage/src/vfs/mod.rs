@@ -11,6 +11,7 @@ use std::io::{self, IoSlice};
 use std::path::Path;
 use std::sync::Arc;
 
+pub(crate) mod ranges;
 pub(crate) mod read_only;
 pub mod real;
 mod syncfs;
@@ -89,6 +90,8 @@ pub trait VfsFile: Send + Sync + std::fmt::Debug {
         let _ = len;
         Err(io::ErrorKind::Unsupported.into())
     }
+    /// Starts to load these bytes into the page cache, and no others. Does not wait.
+    fn prefetch(&self, _pos: u64, _len: u64) {}
     /// Hints that the file's pages can be dropped from the page cache.
     fn drop_page_cache(&self) {}
     /// Length in bytes.

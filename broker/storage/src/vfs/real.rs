@@ -13,6 +13,9 @@ use super::{Open, Vfs, VfsFile, VfsLock, syncfs};
 
 /// Maximum number of buffers in one `pwritev` call (the kernel's limit).
 const SLICES_MAX: usize = 1024;
+/// The most bytes in one prefetch call. The kernel cuts a longer one to the device's read-ahead size.
+#[cfg(target_os = "linux")]
+const PREFETCH_BYTES: u64 = 64 << 10;
 
 /// The file system of the machine.
 #[derive(Debug, Default)]
@@ -191,6 +194,14 @@ impl VfsFile for RealFile {
         {
             let _ = len;
             Err(io::ErrorKind::Unsupported.into())
+        }
+    }
+
+    #[cfg(target_os = "linux")]
+    fn prefetch(&self, pos: u64, len: u64) {
+        for at in (pos..pos + len).step_by(PREFETCH_BYTES as usize) {
+            let len = std::num::NonZeroU64::new(PREFETCH_BYTES.min(pos + len - at));
+            let _ = rustix::fs::fadvise(&self.0, at, len, rustix::fs::Advice::WillNeed);
         }
     }
 

@@ -1,0 +1,58 @@
+//! Reads many short ranges of one file, and takes only the blocks that hold them from the disk.
+//!
+//! All ranges are announced before the first is read. So the disk works on them in parallel, and no read misses the
+//! page cache, which would make the kernel read ahead. The blocks stay cached for the readers of neighbouring ranges.
+
+use std::io;
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::{BLOCK, VfsFile, read_vec};
+
+/// Ranges are merged into one read up to this size.
+const MERGED_BYTES_MAX: u64 = 1 << 20;
+
+/// One read that serves `count` consecutive ranges.
+struct Span {
+    bytes: Range<u64>,
+    count: usize,
+}
+
+impl Span {
+    /// Whether the span can grow over `range` without a block that neither needs.
+    fn reaches(&self, range: &Range<u64>) -> bool {
+        let is_near = range.start >= self.bytes.start && range.start / BLOCK <= self.bytes.end.div_ceil(BLOCK);
+        is_near && range.end - self.bytes.start <= MERGED_BYTES_MAX
+    }
+
+    fn len(&self) -> u64 {
+        self.bytes.end - self.bytes.start
+    }
+}
+
+/// The bytes of each range, or fewer at the end of the file. No range may end before its start. Bad blocks are handled
+/// as by [`read_vec`].
+pub(crate) fn read_ranges(file: &dyn VfsFile, ranges: &[Range<u64>]) -> io::Result<Vec<Bytes>> {
+    let mut spans: Vec<Span> = Vec::new();
+    for range in ranges {
+        match spans.last_mut().filter(|span| span.reaches(range)) {
+            Some(span) => (span.bytes.end, span.count) = (span.bytes.end.max(range.end), span.count + 1),
+            None => spans.push(Span { bytes: range.clone(), count: 1 }),
+        }
+    }
+    spans.iter().for_each(|span| file.prefetch(span.bytes.start, span.len()));
+    let mut found = Vec::with_capacity(ranges.len());
+    for span in spans {
+        let bytes = read_vec(file, span.bytes.start, span.len() as usize)?;
+        if span.count == 1 {
+            found.push(bytes.into());
+            continue;
+        }
+        // Copies, so that a result does not keep the gaps in memory.
+        let at = |pos: u64| bytes.len().min((pos - span.bytes.start) as usize);
+        let ranges = &ranges[found.len()..found.len() + span.count];
+        found.extend(ranges.iter().map(|range| Bytes::copy_from_slice(&bytes[at(range.start)..at(range.end)])));
+    }
+    Ok(found)
+}
