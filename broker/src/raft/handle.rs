@@ -237,6 +237,11 @@ impl GroupHandle {
         self.checkpoints.delete_purged().map_err(|error| self.failed(&error))
     }
 
+    /// The last entry that [`GroupHandle::allow_purge_to`] would purge for `index`.
+    pub fn purge_end(&self, index: LogIndex) -> Option<LogIndex> {
+        self.checkpoints.position_to(index.get()).map(|at| LogIndex::new(at.index()))
+    }
+
     /// Stores the applied state so that a restart replays little. For a clean shutdown, before [`GroupHandle::stop`].
     pub async fn checkpoint(&self) {
         let done = self.raft.with_state_machine(|machine| {

@@ -135,12 +135,13 @@ async fn peer_rpcs_reject_nodes_of_other_clusters() -> anyhow::Result<()> {
         let entries = peer::FetchEntriesRequest { hello: hello.clone(), to_index: 9, ..Default::default() };
         let command = peer::ForwardCommandRequest { hello: hello.clone(), command: vec![0; 3].into() };
         let codes = [
+            stranger.fetch_checkpoint_chunks(checkpoint.clone()).await.map(drop).map_err(|status| status.code()),
             stranger.fetch_checkpoint(checkpoint).await.map(drop).map_err(|status| status.code()),
             stranger.fetch_entries(entries).await.map(drop).map_err(|status| status.code()),
             stranger.forward_command(command).await.map(drop).map_err(|status| status.code()),
         ];
         let want = if hello.is_none() { tonic::Code::InvalidArgument } else { tonic::Code::PermissionDenied };
-        assert_eq!(codes, [Err(want); 3], "{hello:?}");
+        assert_eq!(codes, [Err(want); 4], "{hello:?}");
     }
     client.admin().list_topics().await?;
     cluster.finish().await

@@ -91,6 +91,12 @@ fn key_range(group: GroupId) -> RangeInclusive<Vec<u8>> {
     key(group, 0)..=key(group, u64::MAX)
 }
 
+/// The keys of a group's section index. It describes applied entries, so it is deleted with their checkpoints.
+fn section_index_range(group: GroupId) -> RangeInclusive<Vec<u8>> {
+    let prefix = [b"ix".as_slice(), &group.get().to_be_bytes()].concat();
+    prefix.clone()..=[prefix.as_slice(), &[u8::MAX; 64]].concat()
+}
+
 /// The last index up to which this replica's own checkpoints are valid: the last durable or purged entry.
 pub(crate) fn durable_end(log: &GroupLog) -> Option<u64> {
     if planted(Bug::BelieveCheckpoint) {
@@ -165,9 +171,9 @@ pub(crate) fn delete_below(store: &dyn StateStore, group: GroupId, index: u64) -
     }
 }
 
-/// Deletes the checkpoints above `index`.
+/// Deletes the checkpoints above `index`, and the whole section index.
 pub(crate) fn delete_above(store: &dyn StateStore, group: GroupId, index: u64) -> Result<(), StateError> {
-    store.delete_range(key(group, index.saturating_add(1))..=key(group, u64::MAX))
+    store.write(&[], &[key(group, index.saturating_add(1))..=key(group, u64::MAX), section_index_range(group)])
 }
 
 /// Deletes the checkpoint at `index`.
@@ -175,9 +181,9 @@ pub(crate) fn delete(store: &dyn StateStore, group: GroupId, index: u64) -> Resu
     store.delete_range(key(group, index)..=key(group, index))
 }
 
-/// Deletes every checkpoint of a group.
+/// Deletes every checkpoint of a group, and its section index.
 pub(crate) fn delete_all(store: &dyn StateStore, group: GroupId) -> Result<(), StateError> {
-    store.delete_range(key_range(group))
+    store.write(&[], &[key_range(group), section_index_range(group)])
 }
 
 #[cfg(test)]
@@ -218,6 +224,23 @@ mod tests {
         assert_eq!(newest(&store, group, Some(25)).unwrap().map(|row| row.at.index()), Some(40));
         delete_below(&store, group, 40).unwrap();
         assert_eq!(indexes(Some(25)), [40]);
+    }
+
+    #[test]
+    fn the_section_index_is_deleted_with_the_checkpoints() {
+        let index_key = |group: u64, rest: &[u8]| [b"ix".as_slice(), &group.to_be_bytes(), rest].concat();
+        let deletes: [fn(&dyn StateStore, GroupId) -> _; 2] =
+            [delete_all, |store, group| delete_above(store, group, 5)];
+        for delete in deletes {
+            let store = MemoryState::default();
+            save(&store, GroupId::new(7), &row(10, false)).unwrap();
+            for key in [index_key(6, &[0xff; 20]), index_key(7, &[]), index_key(7, &[0xff; 20]), index_key(8, &[])] {
+                store.put(&key, b"row").unwrap();
+            }
+            delete(&store, GroupId::new(7)).unwrap();
+            let left: Vec<_> = store.scan(vec![]..=vec![0xff]).unwrap().into_iter().map(|(key, _)| key).collect();
+            assert_eq!(left, [index_key(6, &[0xff; 20]), index_key(8, &[])]);
+        }
     }
 
     #[test]

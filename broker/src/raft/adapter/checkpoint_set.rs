@@ -26,6 +26,9 @@ use crate::{
 /// The limit of checkpoints per group. Above it the older half is thinned out. A log that is never trimmed must not
 /// collect checkpoints without bound, and one that is trimmed later only lags a little more.
 const CHECKPOINTS_MAX: usize = 64;
+/// A group with large checkpoints keeps only as many as fit into this many bytes, but at least [`CHECKPOINTS_MIN`].
+const KEPT_BYTES_MAX: usize = 256 << 20;
+const CHECKPOINTS_MIN: usize = 8;
 
 /// The checkpoints of one group. Shared by the state machine, the network client and retention.
 pub(crate) struct Checkpoints {
@@ -133,10 +136,14 @@ impl Checkpoints {
         found.map_or(Ok(None), |at| self.read(&at))
     }
 
+    /// The position of the newest stored row at or before `index`.
+    pub(crate) fn position_to(&self, index: u64) -> Option<LogId> {
+        self.rows.lock().iter().rev().find(|row| row.index() <= index).copied()
+    }
+
     /// The newest stored row at or before `index`.
     pub(crate) fn newest_to(&self, index: u64) -> io::Result<Option<Checkpoint>> {
-        let found = self.rows.lock().iter().rev().find(|row| row.index() <= index).copied();
-        found.map_or(Ok(None), |at| self.read(&at))
+        self.position_to(index).map_or(Ok(None), |at| self.read(&at))
     }
 
     /// Stores `row` once the log is durable up to it. This runs in the background, off the apply path.
@@ -162,7 +169,7 @@ impl Checkpoints {
         rows.push(row.at);
         rows.sort_unstable_by_key(LogId::index);
         rows.dedup();
-        let dropped = thin_out(&mut rows, self.start());
+        let dropped = thin_out(&mut rows, self.start(), kept_max(row.state.len()));
         drop(rows);
         for at in dropped {
             checkpoint::delete(&*self.store, self.group, at.index()).map_err(io::Error::other)?;
@@ -187,20 +194,21 @@ impl Checkpoints {
     }
 }
 
-/// Removes every second row from the older half if there are too many, and returns the removed rows. Always keeps the
-/// first row at or after `start`: a new replica starts from it, and would otherwise lack the entries up to the next
-/// row.
-fn thin_out(rows: &mut Vec<LogId>, start: u64) -> Vec<LogId> {
-    if rows.len() <= CHECKPOINTS_MAX {
-        return Vec::new();
-    }
-    let older = rows.len() / 2;
-    let first = rows.partition_point(|at| at.index() < start);
-    let all = std::mem::take(rows);
+/// How many checkpoints of this size a group keeps.
+fn kept_max(state_bytes: usize) -> usize {
+    (KEPT_BYTES_MAX / state_bytes.max(1)).clamp(CHECKPOINTS_MIN, CHECKPOINTS_MAX)
+}
+
+/// Removes rows from the older half until at most `max` are left, and returns them. Each is the one that leaves the
+/// shortest gap, because a log is purged only up to a row. Always keeps the first row at or after `start`: a new
+/// replica starts from it, and would otherwise lack the entries up to the next row.
+fn thin_out(rows: &mut Vec<LogId>, start: u64, max: usize) -> Vec<LogId> {
     let mut dropped = Vec::new();
-    for (n, at) in all.into_iter().enumerate() {
-        let kept = n >= older || n == first || n.is_multiple_of(2);
-        if kept { &mut *rows } else { &mut dropped }.push(at);
+    while rows.len() > max {
+        let first = rows.partition_point(|at| at.index() < start);
+        let older = (1..rows.len().div_ceil(2)).filter(|n| *n != first);
+        let Some(n) = older.min_by_key(|n| rows[n + 1].index() - rows[n - 1].index()) else { break };
+        dropped.push(rows.remove(n));
     }
     dropped
 }
@@ -215,12 +223,28 @@ mod tests {
         let mut rows = Vec::new();
         for index in 1..=10_000 {
             rows.push(convert::log_id(1, index));
-            let dropped = thin_out(&mut rows, 0);
+            let dropped = thin_out(&mut rows, 0, CHECKPOINTS_MAX);
             assert!(dropped.iter().all(|at| !rows.contains(at)));
             assert!(rows.len() <= CHECKPOINTS_MAX && rows[0].index() == 1 && rows.last().unwrap().index() == index);
         }
         let newer: Vec<u64> = rows[rows.len() / 2..].iter().map(LogId::index).collect();
         assert!(newer.windows(2).all(|pair| pair[1] == pair[0] + 1), "the newer half is complete: {newer:?}");
+    }
+
+    /// Retention keeps the last 1,000 entries, and a checkpoint follows each entry.
+    #[test]
+    fn the_purge_keeps_up_with_a_retention_of_many_checkpoints() {
+        for (state_bytes, kept, lag_max) in [(1 << 10, 64, 100), (10 << 20, 25, 250), (128 << 20, 8, 1_000)] {
+            let (mut rows, mut start) = (Vec::new(), 0);
+            for index in 0..10_000_u64 {
+                rows.push(convert::log_id(1, index));
+                thin_out(&mut rows, start, kept_max(state_bytes));
+                let purgeable = index.saturating_sub(1_000);
+                start = rows.iter().map(LogId::index).rfind(|at| *at <= purgeable).unwrap();
+                rows.retain(|at| at.index() >= start);
+                assert!(rows.len() <= kept && purgeable - start <= lag_max, "{kept} rows: {start} at {index}");
+            }
+        }
     }
 
     /// Rows below a purge stay in the list until the next retention pass, so the start of the log can be anywhere in
@@ -230,7 +254,7 @@ mod tests {
         let indexes = 0..=CHECKPOINTS_MAX as u64;
         for start in indexes.clone() {
             let mut rows: Vec<LogId> = indexes.clone().map(|index| convert::log_id(1, index)).collect();
-            let dropped = thin_out(&mut rows, start);
+            let dropped = thin_out(&mut rows, start, CHECKPOINTS_MAX);
             assert!(!dropped.is_empty() && rows.iter().any(|at| at.index() == start), "{start}");
         }
     }

@@ -42,6 +42,10 @@ const CHECKPOINT_ENTRIES: u64 = 20_000;
 /// The most that the log grows between two checkpoints, in bytes. Half a segment is used if that is less. A segment can
 /// be deleted only once a later checkpoint is stored, so this bounds how far retention lags behind its limit.
 const CHECKPOINT_LOG_BYTES: u64 = 64 << 20;
+/// After a checkpoint of records that is larger than this, the next waits until the log has grown by
+/// [`LOG_BYTES_PER_STATE_BYTE`] times its size.
+const LARGE_STATE_BYTES: u64 = 1 << 20;
+const LOG_BYTES_PER_STATE_BYTE: u64 = 16;
 
 /// The log's size is checked at least once in this many entries. A check visits all segments, so with a long history it
 /// takes longer than storing an entry.
@@ -87,6 +91,13 @@ impl SizeCheck {
     }
 }
 
+/// The growth of the log that must follow a checkpoint. A machine without records is exempt: its log may never grow
+/// that much, and is purged only up to a checkpoint.
+fn growth_min(state: &[u8], mark: u64) -> u64 {
+    let bytes = state.len() as u64;
+    if mark > 0 && bytes > LARGE_STATE_BYTES { bytes * LOG_BYTES_PER_STATE_BYTE } else { 0 }
+}
+
 /// openraft's state machine over a [`crate::raft::machine::Machine`].
 pub struct StateMachine {
     shared: Arc<dyn Applier>,
@@ -95,7 +106,10 @@ pub struct StateMachine {
     applied: Option<LogId>,
     membership: StoredMembership,
     checkpointed: u64,
-    checkpointed_bytes: u64,
+    /// Growth of the log since the last checkpoint.
+    grown: u64,
+    /// See [`growth_min`].
+    growth_min: u64,
     /// Growth of the log that makes a checkpoint due.
     checkpoint_bytes: u64,
     size_check: SizeCheck,
@@ -145,6 +159,7 @@ impl StateMachine {
             shared.restore(&row.state, row.installed).map_err(io::Error::other)?;
         }
         let applied = newest.as_ref().map(|row| row.at);
+        let growth_min = newest.as_ref().map_or(0, |row| growth_min(&row.state, shared.mark()));
         let membership = newest.map(|row| row.membership).unwrap_or_default();
         mark_floor.fetch_max(shared.mark(), Ordering::AcqRel);
         shared.publish(AppliedState {
@@ -155,9 +170,10 @@ impl StateMachine {
         Ok(Self {
             shared,
             checkpointed: applied.map_or(0, |at| at.index()),
-            checkpointed_bytes: checkpoints.log().size_bytes(),
+            grown: 0,
+            growth_min,
             checkpoint_bytes: CHECKPOINT_LOG_BYTES.min(checkpoints.log().segment_bytes() / 2),
-            size_check: SizeCheck::default(),
+            size_check: SizeCheck { bytes: checkpoints.log().size_bytes(), ..SizeCheck::default() },
             checkpoints,
             mark_floor,
             applied,
@@ -182,19 +198,21 @@ impl StateMachine {
     }
 
     fn checkpoint_if_due(&mut self, at: LogId, all_trimmed: bool) {
-        let is_due = at.index() - self.checkpointed >= CHECKPOINT_ENTRIES || all_trimmed;
-        if !is_due && at.index() < self.size_check.next_at {
+        let has_entries = at.index() - self.checkpointed >= CHECKPOINT_ENTRIES;
+        let is_due = |grown, growth_min| all_trimmed || has_entries && grown >= growth_min;
+        if !is_due(self.grown, self.growth_min) && at.index() < self.size_check.next_at {
             return;
         }
         let bytes = self.checkpoints.log().size_bytes();
-        // Purging shrinks the log: follow it down, or growth would be measured from a stale peak.
-        self.checkpointed_bytes = self.checkpointed_bytes.min(bytes);
-        if is_due || bytes - self.checkpointed_bytes >= self.checkpoint_bytes {
-            self.checkpointed = at.index();
-            self.checkpointed_bytes = bytes;
-            self.checkpoints.save_when_durable(self.checkpoint_now(at, false));
+        // Purges and rewrites shrink the log, so only the increases count.
+        self.grown += bytes.saturating_sub(self.size_check.bytes);
+        if is_due(self.grown, self.growth_min) || self.grown >= self.checkpoint_bytes.max(self.growth_min) {
+            let row = self.checkpoint_now(at, false);
+            (self.checkpointed, self.grown) = (at.index(), 0);
+            self.growth_min = growth_min(&row.state, self.shared.mark());
+            self.checkpoints.save_when_durable(row);
         }
-        let left = self.checkpoint_bytes.saturating_sub(bytes - self.checkpointed_bytes);
+        let left = self.checkpoint_bytes.max(self.growth_min).saturating_sub(self.grown);
         self.size_check = self.size_check.next(at.index(), bytes, left);
     }
 
@@ -269,7 +287,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let applied = apply_entry(&*self.shared, &mut self.membership, entry)?;
             self.applied = Some(at);
             let mark = self.shared.mark();
-            let all_trimmed = applied.trims_everything(mark);
+            let all_trimmed = applied.trims_everything();
             self.shared.publish(AppliedState { at: convert::log_position(&at), mark });
             if let Some(responder) = responder {
                 responder.send(applied);
@@ -314,6 +332,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.membership = row.membership;
         self.checkpointed = at.index();
         let mark = self.shared.mark();
+        self.growth_min = growth_min(&row.state, mark);
         self.shared.publish(AppliedState { at: convert::log_position(&at), mark });
         Ok(())
     }

@@ -34,6 +34,7 @@ use openraft::{
 use tokio::time::{Instant, Sleep};
 
 use super::{
+    checkpoint_chunks,
     copy_throttle::CopyThrottle,
     followers::FollowerStatuses,
     leader_view::LeaderView,
@@ -232,7 +233,7 @@ impl NetSnapshot<TypeConfig> for Network {
             Checkpoint { at, membership: snapshot.meta.last_membership, state: snapshot.snapshot, installed: true };
         let mut message = row.to_wire();
         message.vote = Some(convert::vote_to_wire(&vote));
-        let call = self.link.call(self.group, Body::Checkpoint(message), option.hard_ttl());
+        let call = checkpoint_chunks::send(&self.link, self.group, message, option.hard_ttl());
         let reply = tokio::select! {
             closed = cancel => return Err(StreamingError::Closed(closed)),
             reply = call => reply,

@@ -3,15 +3,16 @@
 use std::sync::Arc;
 
 use busbar_peer::{
-    DescribeReplicasCall, DropFormerRequest, DropFormerResponse, FetchCheckpointRequest, FetchCheckpointResponse,
-    FetchEntriesRequest, FetchEntriesResponse, ForwardCommandRequest, ForwardCommandResponse, GroupCall, Hello,
-    JoinRequest, JoinResponse, ListGroupsCall, LocateRequest, LocateResponse, ResetGroupCall,
+    Checkpoint, CheckpointChunk, DescribeReplicasCall, DropFormerRequest, DropFormerResponse, FetchCheckpointRequest,
+    FetchCheckpointResponse, FetchEntriesRequest, FetchEntriesResponse, ForwardCommandRequest, ForwardCommandResponse,
+    GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall, LocateRequest, LocateResponse, ResetGroupCall,
     peer_server::{Peer, PeerServer as GrpcServer},
 };
 use busbar_proto::{GroupId, LogIndex, limits, v1};
+use futures::{StreamExt as _, stream::BoxStream};
 use tonic::{Request, Response, Status};
 
-use super::{hooks::PeerHooks, server::PeerServer};
+use super::{checkpoint_chunks, hooks::PeerHooks, server::PeerServer};
 
 /// The gRPC service.
 pub struct PeerService<H> {
@@ -32,6 +33,11 @@ impl<H: PeerHooks> PeerService<H> {
     fn check(&self, hello: Option<&Hello>) -> Result<(), Status> {
         let hello = hello.ok_or_else(|| Status::invalid_argument("the request has no hello"))?;
         self.server.check_call(hello).map_err(Status::permission_denied)
+    }
+
+    async fn checkpoint(&self, request: FetchCheckpointRequest) -> Result<Option<Checkpoint>, Status> {
+        self.check(request.hello.as_ref())?;
+        Ok(self.hooks.checkpoint(GroupId::new(request.group), LogIndex::new(request.from_index)).await?)
     }
 }
 
@@ -55,10 +61,19 @@ impl<H: PeerHooks> Peer for PeerService<H> {
         &self,
         request: Request<FetchCheckpointRequest>,
     ) -> Result<Response<FetchCheckpointResponse>, Status> {
-        let FetchCheckpointRequest { group, from_index, hello } = request.into_inner();
-        self.check(hello.as_ref())?;
-        let checkpoint = self.hooks.checkpoint(GroupId::new(group), LogIndex::new(from_index)).await?;
-        Ok(Response::new(FetchCheckpointResponse { checkpoint }))
+        let mut checkpoint = self.checkpoint(request.into_inner()).await?;
+        let is_too_large = checkpoint.take_if(|found| !checkpoint_chunks::fits_one_message(found)).is_some();
+        Ok(Response::new(FetchCheckpointResponse { checkpoint, is_too_large }))
+    }
+
+    type FetchCheckpointChunksStream = BoxStream<'static, Result<CheckpointChunk, Status>>;
+
+    async fn fetch_checkpoint_chunks(
+        &self,
+        request: Request<FetchCheckpointRequest>,
+    ) -> Result<Response<Self::FetchCheckpointChunksStream>, Status> {
+        let chunks = self.checkpoint(request.into_inner()).await?.into_iter().flat_map(checkpoint_chunks::split);
+        Ok(Response::new(futures::stream::iter(chunks).map(Ok).boxed()))
     }
 
     async fn fetch_entries(

@@ -102,6 +102,8 @@ struct Inner {
     /// Closed append streams that the peer has not been notified of. Bounded by the streams opened on this connection.
     closed_streams: Mutex<Vec<(GroupId, u64)>>,
     backoffs: Backoffs,
+    /// Held while a checkpoint is sent in chunks.
+    transfer: tokio::sync::Mutex<()>,
 }
 
 /// A connection on which the handshake is complete.
@@ -154,6 +156,7 @@ impl Link {
             remote: Mutex::default(),
             closed_streams: Mutex::default(),
             backoffs: Backoffs::default(),
+            transfer: tokio::sync::Mutex::default(),
         }));
         let run = link.clone();
         tasks.spawn("peer link", async move { run.run(frames).await });
@@ -190,6 +193,11 @@ impl Link {
     /// The groups whose replication fails on this link.
     pub(super) fn backoffs(&self) -> &Backoffs {
         &self.0.backoffs
+    }
+
+    /// Waits until no other checkpoint is being sent in chunks. The peer joins only one at a time.
+    pub(super) async fn transfer_turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.0.transfer.lock().await
     }
 
     /// Requests that wait for a reply.
@@ -255,8 +263,19 @@ impl Link {
 
     /// Sends a request and waits for its reply, at most `limit`. Cancel safe: the reply is then dropped.
     pub(crate) async fn call(&self, group: GroupId, body: Body, limit: Duration) -> Result<Body, LinkError> {
+        self.call_on(group, 0, body, limit).await
+    }
+
+    /// Like [`Link::call`], for a request of a stream.
+    pub(super) async fn call_on(
+        &self,
+        group: GroupId,
+        stream: u64,
+        body: Body,
+        limit: Duration,
+    ) -> Result<Body, LinkError> {
         let peer = self.peer();
-        let exchange = async { self.send(group, 0, body).await?.receive().await };
+        let exchange = async { self.send(group, stream, body).await?.receive().await };
         tokio::time::timeout(limit, exchange).await.unwrap_or(Err(LinkError::TimedOut { peer, after: limit }))
     }
 

@@ -10,6 +10,7 @@
 mod address_book;
 pub(crate) mod append_stream;
 mod backoff;
+mod checkpoint_chunks;
 pub mod client;
 mod copy_throttle;
 pub(crate) mod followers;

@@ -23,3 +23,8 @@ pub(super) const DUPLICATE_NODE: &str = "DUPLICATE_NODE";
 pub(super) fn failed(message: &str) -> Body {
     Body::Failed(wire::Failed { reason: "FAILED".to_owned(), message: message.to_owned() })
 }
+
+/// The response to a request on an append stream that is closed.
+pub(super) fn stream_ended() -> Body {
+    Body::Failed(wire::Failed { reason: "STREAM_ENDED".to_owned(), message: "this append stream is closed".to_owned() })
+}

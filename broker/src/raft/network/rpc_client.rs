@@ -34,7 +34,7 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use super::identity::Identity;
+use super::{checkpoint_chunks::Assembly, identity::Identity};
 use crate::env::{Net, net::Stream};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -115,6 +115,22 @@ fn was_reached(status: &Status) -> bool {
         cause = error.source();
     }
     true
+}
+
+/// Fetches a checkpoint that is too large for one response. Each chunk has the deadline of a call.
+async fn fetch_in_chunks(
+    mut client: PeerClient<Channel>,
+    request: FetchCheckpointRequest,
+) -> Result<Option<Checkpoint>, Status> {
+    let mut chunks = client.fetch_checkpoint_chunks(request).await?.into_inner();
+    let mut assembly = Assembly::default();
+    let late = |_| Status::deadline_exceeded("a checkpoint's next chunk timed out");
+    while let Some(chunk) = tokio::time::timeout(CALL_TIMEOUT, chunks.message()).await.map_err(late)?? {
+        if let Some(checkpoint) = assembly.add(&chunk).map_err(Status::data_loss)? {
+            return Ok(Some(checkpoint));
+        }
+    }
+    Ok(None)
 }
 
 /// Connects gRPC to `address` through the node's network.
@@ -218,8 +234,11 @@ impl RpcClient {
     ) -> Result<Option<Checkpoint>, Refusal> {
         let mut client = self.peer(Purpose::Cluster, peer_address)?;
         let request = FetchCheckpointRequest { group: group.get(), from_index: from.get(), hello: self.hello() };
-        let response = client.fetch_checkpoint(request).await;
-        response.map(|done| done.into_inner().checkpoint).map_err(|status| refusal(peer_address, &status))
+        let response = match client.fetch_checkpoint(request.clone()).await.map(Response::into_inner) {
+            Ok(response) if response.is_too_large => fetch_in_chunks(client, request).await,
+            response => response.map(|response| response.checkpoint),
+        };
+        response.map_err(|status| refusal(peer_address, &status))
     }
 
     /// Fetches copies of log entries that are damaged here from the node at `peer_address`.

@@ -21,11 +21,12 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{
     append_stream::{Request, append_stream, refuse_stream},
+    checkpoint_chunks::{Received, Transfer},
     frames::{Incoming, write_frame, write_queued},
     hooks::PeerHooks,
     identity::Identity,
     links::Links,
-    protocol::{NODE_REMOVED, WINDOW_REQUESTS, failed},
+    protocol::{NODE_REMOVED, WINDOW_REQUESTS, failed, stream_ended},
 };
 use crate::{
     env::{Clock, Tasks, clock::TimeReport},
@@ -204,26 +205,25 @@ impl<H: PeerHooks> PeerServer<H> {
         self.on_hello(hello);
         let peer = NodeId::new(hello.node);
         let mut streams: HashMap<u64, Sender<(u64, Request)>> = HashMap::new();
+        let mut transfer = Transfer::default();
         while let Ok(Some(frame)) = input.next().await {
             received.store(true, Ordering::Relaxed);
             self.watch.liveness.record_message(peer, self.watch.clock.now());
             match frame.body {
                 // The peer was removed after its hello, or connected before the catalog was open. Its next hello fails.
-                Some(Body::Append(_) | Body::Checkpoint(_) | Body::Vote(_) | Body::Leaders(_))
-                    if !streams.contains_key(&frame.stream) && self.hooks.is_removed(peer) =>
-                {
+                Some(
+                    Body::Append(_) | Body::Checkpoint(_) | Body::CheckpointChunk(_) | Body::Vote(_) | Body::Leaders(_),
+                ) if !streams.contains_key(&frame.stream) && self.hooks.is_removed(peer) => {
                     return;
                 }
                 Some(Body::Append(append)) => {
                     let (group, sequence, stream) = (GroupId::new(frame.group), frame.sequence, frame.stream);
+                    let reply = Frame { group: frame.group, sequence, stream, body: None };
                     let has_space = group == GroupId::CATALOG || !has_records(&append) || self.hooks.has_disk_space();
-                    let request = match append_from_wire(append) {
-                        Ok(request) => request,
-                        Err(error) => {
-                            tracing::error!(peer = hello.node, %group, %error, "disconnecting a peer that sent a malformed append");
-                            return;
-                        }
-                    };
+                    let request = append_from_wire(append).inspect_err(|error| {
+                        tracing::error!(peer = hello.node, %group, %error, "disconnecting a peer that sent a malformed append");
+                    });
+                    let Ok(request) = request else { return };
                     if streams.len() >= STREAMS_MAX {
                         tracing::error!(peer = hello.node, "disconnecting a peer with too many append streams");
                         return;
@@ -231,7 +231,7 @@ impl<H: PeerHooks> PeerServer<H> {
                     if !has_space {
                         // Close the stream, so that the requests after this one fail too.
                         streams.insert(stream, channel(1).0);
-                        self.refuse_later(Frame { group: frame.group, sequence, stream, body: None }, &output);
+                        self.refuse_later(reply, &output);
                         continue;
                     }
                     let queue = streams.entry(stream).or_insert_with(|| self.open_stream(group, &output));
@@ -240,11 +240,7 @@ impl<H: PeerHooks> PeerServer<H> {
                         return;
                     }
                     if queue.is_closed() {
-                        let failed = Body::Failed(wire::Failed {
-                            reason: "STREAM_ENDED".to_owned(),
-                            message: "this append stream is closed".to_owned(),
-                        });
-                        drop(output.try_send(Frame { group: frame.group, sequence, stream, body: Some(failed) }));
+                        drop(output.try_send(Frame { body: Some(stream_ended()), ..reply }));
                     }
                 }
                 Some(Body::Beat(beat)) if frame.sequence == 0 => {
@@ -252,7 +248,13 @@ impl<H: PeerHooks> PeerServer<H> {
                     self.identity.rollback.receive(peer, beat.counters);
                 }
                 Some(Body::Beat(_)) => drop(output.try_send(frame)),
-                Some(Body::CloseStream(_)) => drop(streams.remove(&frame.stream)),
+                Some(Body::CloseStream(_)) => {
+                    streams.remove(&frame.stream);
+                    transfer.close(frame.stream);
+                }
+                Some(Body::CheckpointChunk(ref chunk)) => {
+                    self.on_chunk(&frame, transfer.receive(frame.stream, chunk), &output)
+                }
                 Some(Body::Leaders(report)) => self.hooks.leaders(peer, report),
                 Some(Body::Demands(report)) => self.hooks.demands(peer, report),
                 Some(Body::Cleaned(report)) => self.hooks.compaction_progress(peer, GroupId::new(frame.group), report),
@@ -301,6 +303,24 @@ impl<H: PeerHooks> PeerServer<H> {
             tokio::time::sleep(FULL_DISK_DELAY).await;
             let body = Some(failed("this node's disk is full"));
             drop(output.send(Frame { body, ..frame }).await);
+        });
+    }
+
+    /// Responds to the chunk in `frame`. A chunk for a group that is not here fails, which ends the transfer early.
+    fn on_chunk(&self, frame: &Frame, received: Received, output: &Sender<Frame>) {
+        let Frame { group, sequence, stream, .. } = *frame;
+        let body = match received {
+            Received::Whole(whole) => {
+                return self.spawn_request(group, sequence, Body::Checkpoint(whole), output.clone());
+            }
+            Received::Reply(_) if self.registry.get(GroupId::new(group)).is_none() => {
+                failed("no such group on this node")
+            }
+            Received::Reply(body) => body,
+        };
+        let output = output.clone();
+        self.tasks.spawn("chunk reply", async move {
+            drop(output.send(Frame { group, sequence, stream, body: Some(body) }).await);
         });
     }
 

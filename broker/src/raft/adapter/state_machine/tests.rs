@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use busbar_machine::partition::PartitionMachine;
+use busbar_machine::partition::SetMachine;
+use busbar_proto::{LogIndex, LogPosition};
 use busbar_storage::{Entry, LogEngine, LogOptions, Position, vfs::real::RealVfs};
 use futures::stream;
 use openraft::{Membership, entry::RaftEntry as _, impls::EmptyNode};
@@ -10,7 +11,11 @@ use openraft::{Membership, entry::RaftEntry as _, impls::EmptyNode};
 use super::*;
 use crate::{
     env::state::MemoryState,
-    raft::{adapter::shared::Shared, types::RaftEntry},
+    raft::{
+        adapter::shared::Shared,
+        machine::{Machine, MachineError},
+        types::RaftEntry,
+    },
 };
 
 /// The cost of a check grows with the length of the history.
@@ -48,12 +53,16 @@ impl Fixture {
     }
 
     async fn open(&self) -> io::Result<StateMachine> {
+        self.open_with(Arc::new(Shared::new(SetMachine::new()))).await
+    }
+
+    async fn open_with(&self, shared: Arc<dyn Applier>) -> io::Result<StateMachine> {
         let parts = StateMachineParts {
             group: GroupId::new(1),
             store: self.store.clone(),
             log: self.log(),
             tasks: Tasks::new(),
-            shared: Arc::new(Shared::new(PartitionMachine::new())),
+            shared,
         };
         StateMachine::open(parts, Arc::default()).await
     }
@@ -131,7 +140,7 @@ async fn a_log_without_its_checkpoint_is_refused_with_advice() {
 }
 
 fn save_row(fixture: &Fixture, term: u64, index: u64, installed: bool) {
-    let state = Shared::new(PartitionMachine::new()).encode();
+    let state = Shared::new(SetMachine::new()).encode();
     let row =
         Checkpoint { at: convert::log_id(term, index), membership: StoredMembership::default(), state, installed };
     checkpoint::save(&*fixture.store, GroupId::new(1), &row).unwrap();
@@ -233,4 +242,54 @@ async fn no_replica_is_seeded_with_a_checkpoint_that_skips_retained_records() {
     assert!(checkpoints.take_checkpoint_miss() && !checkpoints.take_checkpoint_miss());
     checkpoints.allow_purge_to(5);
     assert!(checkpoints.can_seed_replica(5), "retention has released them");
+}
+
+/// A machine with records whose state has a fixed size.
+#[derive(Default)]
+struct FixedState(usize);
+
+impl Machine for FixedState {
+    fn apply(&mut self, _: LogPosition, _: &[u8]) -> Result<Applied, MachineError> {
+        Ok(Applied::NoChange)
+    }
+
+    fn advance(&mut self, _: LogPosition) {}
+
+    fn mark(&self) -> u64 {
+        1
+    }
+
+    fn encode(&self) -> Bytes {
+        vec![0; self.0].into()
+    }
+
+    fn restore(&mut self, _: &[u8], _: bool) -> Result<(), MachineError> {
+        Ok(())
+    }
+
+    fn forget_below(&mut self, _: LogIndex) {}
+}
+
+#[tokio::test]
+async fn a_large_checkpoint_is_followed_by_sixteen_times_as_much_log() {
+    const ENTRY_BYTES: usize = 600 << 10;
+    for (state_bytes, entries_needed) in [(LARGE_STATE_BYTES, 0), (LARGE_STATE_BYTES + 1, 28)] {
+        let fixture = Fixture::new();
+        let mut machine = fixture.open_with(Arc::new(Shared::new(FixedState(state_bytes as usize)))).await.unwrap();
+        apply(&mut machine, CHECKPOINT_ENTRIES, None).await;
+        let mut entries = 0;
+        loop {
+            apply(&mut machine, 2 * CHECKPOINT_ENTRIES + entries * SIZE_CHECK_ENTRIES_MAX, None).await;
+            if machine.checkpointed > CHECKPOINT_ENTRIES {
+                break;
+            }
+            let payload = vec![0; ENTRY_BYTES].into();
+            let entry = Entry { term: 1, index: entries, kind: 0, mark: 0, time_ms: 0, head_len: 0, payload };
+            fixture.log().append(vec![entry], Box::new(drop)).unwrap();
+            fixture.log().save_committed(Some(Position { term: 1, index: entries }));
+            fixture.log().wait_durable(entries).await.unwrap();
+            entries += 1;
+        }
+        assert_eq!(entries, entries_needed, "for {state_bytes} bytes");
+    }
 }
