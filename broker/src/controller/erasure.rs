@@ -2,6 +2,7 @@
 //!
 //! Retention and compaction alone free only sealed segments, which a quiet partition may never have. So each run purges
 //! every log up to its start, has the log engine erase what is purged, and has compacted partitions compacted in full.
+//! Shared groups are rewritten without the records below their partitions' log starts.
 //! A run is local to this node and wakes no hibernating partition.
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
@@ -9,7 +10,7 @@ use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 use busbar_proto::LogIndex;
 use busbar_storage::{Eraser, Removal};
 
-use crate::{cluster::LocalNode, partition::Replica};
+use crate::{cluster::LocalNode, partition::PartitionSet};
 
 /// The latest time of the first run, so that frequent restarts do not postpone erasure forever.
 const FIRST_RUN_AFTER: Duration = Duration::from_secs(600);
@@ -45,53 +46,72 @@ impl ErasureController {
     }
 
     async fn erase(&mut self) -> io::Result<()> {
-        let replicas = self.node.replicas.partitions();
-        let purged = purge_all(&replicas).await;
+        let sets = self.node.replicas.sets();
+        let purged = purge_all(&sets).await;
+        // Erasing the journal then moves the entries that set these log starts into segments, which makes them safe.
+        for set in sets.iter().filter(|set| set.is_shared()) {
+            set.reclaimer().observe().await;
+        }
         let journal = tokio::time::timeout(JOURNAL_TIMEOUT, self.eraser.erase_journal()).await;
         let journal = journal.unwrap_or_else(|_| Err(io::Error::other("the journal is too busy, or the disk is full")));
-        let removal = |replica: &Arc<Replica>| {
-            let removal = if replica.config().cleanup.compacts() { Removal::Rewrites } else { Removal::Purges };
-            (replica.group().log().id(), removal)
-        };
-        let groups: BTreeMap<_, _> = replicas.iter().map(removal).collect();
-        let segments = self.eraser.erase_segments(&groups).await;
-        replicas.iter().for_each(|replica| replica.compactor().request_run());
+        let mut groups = BTreeMap::new();
+        for set in &sets {
+            groups.insert(set.group().log().id(), removal(set).await);
+        }
+        let mut segments = self.eraser.erase_segments(&groups).await;
+        for set in &sets {
+            set.compactor().request_run();
+            // The engine has sealed the segment that was open.
+            if let Some(Removal::RewritesTo(_)) = groups.get(&set.group().log().id()) {
+                segments = segments.and(set.reclaimer().erase().await.1);
+            }
+        }
         purged.and(journal).and(segments)
     }
 }
 
+/// How the set's records are deleted. For a shared group, it erases the sealed segments to find that out. What
+/// fails there is tried again later in the run.
+async fn removal(set: &PartitionSet) -> Removal {
+    if set.is_shared() {
+        let (last, _) = set.reclaimer().erase().await;
+        return last.map_or(Removal::Purges, |last| Removal::RewritesTo(last.get()));
+    }
+    if set.config().cleanup.compacts() { Removal::Rewrites } else { Removal::Purges }
+}
+
 /// Purges each log exactly up to its start. Otherwise a purge ends at the last periodic checkpoint before it.
-async fn purge_all(replicas: &[Arc<Replica>]) -> io::Result<()> {
+async fn purge_all(sets: &[Arc<PartitionSet>]) -> io::Result<()> {
     let (mut waiting, mut result) = (Vec::new(), Ok(()));
-    for replica in replicas {
-        match checkpoint_at_start(replica).await {
-            Ok(covered) => waiting.extend(covered.map(|covered| (replica, covered))),
-            Err(error) => result = Err(io::Error::other(format!("group {}: {error}", replica.group_id()))),
+    for set in sets {
+        match checkpoint_at_start(set).await {
+            Ok(covered) => waiting.extend(covered.map(|covered| (set, covered))),
+            Err(error) => result = Err(io::Error::other(format!("group {}: {error}", set.group_id()))),
         }
     }
     for _ in 0..PURGE_CHECKS {
-        waiting.retain(|(replica, covered)| !is_purged(replica, *covered) && !replica.group().is_stopped());
+        waiting.retain(|(set, covered)| !is_purged(set, *covered) && !set.group().is_stopped());
         if waiting.is_empty() {
             return result;
         }
-        for (replica, covered) in &waiting {
+        for (set, covered) in &waiting {
             // The retention controller makes the same call, and reports its failures.
-            let _ = replica.group().allow_purge_to(*covered).await;
+            let _ = set.group().allow_purge_to(*covered).await;
         }
         tokio::time::sleep(PURGE_CHECK_DELAY).await;
     }
-    Err(io::Error::other(format!("the logs of {} partitions were not purged in time", waiting.len())))
+    Err(io::Error::other(format!("the logs of {} groups were not purged in time", waiting.len())))
 }
 
 /// Stores a checkpoint at the last entry that may be purged, and returns that entry if it is not purged yet.
-async fn checkpoint_at_start(replica: &Replica) -> io::Result<Option<LogIndex>> {
-    let covered = replica.retention().purgeable().await?.filter(|covered| !is_purged(replica, *covered));
+async fn checkpoint_at_start(set: &PartitionSet) -> io::Result<Option<LogIndex>> {
+    let covered = set.purgeable().await?.filter(|covered| !is_purged(set, *covered));
     if let Some(covered) = covered {
-        tokio::time::timeout(CHECKPOINT_TIMEOUT, replica.group().checkpoint_at(covered)).await??;
+        tokio::time::timeout(CHECKPOINT_TIMEOUT, set.group().checkpoint_at(covered)).await??;
     }
     Ok(covered)
 }
 
-fn is_purged(replica: &Replica, index: LogIndex) -> bool {
-    replica.group().log().state().purged.is_some_and(|purged| purged.index >= index.get())
+fn is_purged(set: &PartitionSet, index: LogIndex) -> bool {
+    set.group().log().state().purged.is_some_and(|purged| purged.index >= index.get())
 }

@@ -14,6 +14,7 @@
 //! | `rebalance` | plans a rebalance and starts its moves | |
 //! | `racks` | reports this node's rack | |
 //! | `retention` | advances log starts and purges logs | `future_times` |
+//! | `reclaim` | frees the space of deleted records in shared groups | |
 //! | `erasure` | removes deleted records from the disk | |
 //! | `replica_growth` | adds the replicas that shards and recovered partitions lack | |
 //! | `compaction` | compacts partitions | |
@@ -45,6 +46,7 @@ pub(crate) mod quotas;
 mod racks;
 mod rebalance;
 pub(crate) mod rebuild;
+mod reclaim;
 mod reconcile;
 pub(crate) mod registration;
 mod removal;
@@ -74,6 +76,7 @@ use moves::MoveController;
 use quotas::QuotaController;
 use racks::RackReporter;
 use rebalance::Rebalancer;
+use reclaim::ReclaimController;
 use reconcile::Reconciler;
 use registration::Registration;
 use repair::RepairController;
@@ -112,6 +115,7 @@ impl Controllers {
         tasks.spawn("rack", RackReporter::new(node.clone()).run());
         tasks.spawn("replica growth", ReplicaGrowth::new(node.clone()).run());
         tasks.spawn("retention", RetentionController::new(node.clone()).run());
+        tasks.spawn("reclaim", ReclaimController::new(node.clone()).run());
         tasks.spawn("erasure", ErasureController::new(node.clone()).run());
         tasks.spawn("compaction", CompactionController::new(node.clone()).run());
         tasks.spawn("repair", RepairController::new(node.clone(), supervisor).run());
