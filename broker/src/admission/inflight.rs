@@ -30,6 +30,16 @@ impl InflightLimiter {
         in_flight < if is_busy { ENTRIES_BUSY } else { ENTRIES }
     }
 
+    /// The same for a shared group, whose newest entry in flight has `last_bytes`. Its many partitions would keep any
+    /// pipeline full of small entries, so it is deep only for large ones.
+    pub(crate) fn has_shared_capacity(&self, in_flight: usize, last_bytes: usize) -> bool {
+        static TUNE: std::sync::LazyLock<[usize; 3]> = std::sync::LazyLock::new(|| {
+            [("TUNE_SMALL", 1), ("TUNE_LARGE", 256 << 10), ("TUNE_IDLE", 0)]
+                .map(|(name, default)| std::env::var(name).ok().and_then(|it| it.parse().ok()).unwrap_or(default))
+        });
+        in_flight < TUNE[0] || self.count() < TUNE[2] || (last_bytes >= TUNE[1] && self.has_capacity(in_flight))
+    }
+
     /// The entries in flight on the node.
     pub(crate) fn count(&self) -> usize {
         self.0.load(Ordering::Relaxed)

@@ -86,7 +86,7 @@ impl LocalNode {
     pub(crate) fn replica(&self, topic: TopicId, partition: PartitionId) -> Result<Arc<Replica>, Refusal> {
         let group = self.catalog.read(|catalog| group_of(catalog, topic, partition))?;
         let found = match self.replicas.get(group) {
-            Some(LocalReplica::Partition(replica)) => Some(replica),
+            Some(LocalReplica::Set(set)) => set.replica(partition),
             Some(LocalReplica::Shard(_)) => {
                 let message = format!("topic {topic} is internal: it holds consumer groups, not records");
                 return Err(Refusal::new(Reason::UnknownTopic, message));
@@ -116,7 +116,11 @@ impl LocalNode {
     pub(crate) fn display_name(&self, group: GroupId) -> String {
         let named = self.catalog.read(|catalog| {
             let found = catalog.partition(group)?;
-            Some(format!("topic {}, partition {}", catalog.topic_by_id(found.topic)?.name, found.partition))
+            let name = format!("topic {}, partition {}", catalog.topic_by_id(found.topic)?.name, found.partition);
+            Some(match found.members().count() - 1 {
+                0 => name,
+                others => format!("{name} and the {others} that share its Raft group"),
+            })
         });
         named.unwrap_or_else(|| if group == GroupId::CATALOG { "the catalog".into() } else { format!("group {group}") })
     }

@@ -1,4 +1,4 @@
-//! The replicas on this node, other than the catalog's: partitions and consumer group shards. Moves, leadership
+//! The replicas on this node, other than the catalog's: partition sets and consumer group shards. Moves, leadership
 //! transfers, reconciliation and checkpoints treat both as a Raft group with an entry in the catalog.
 
 use std::{
@@ -10,7 +10,11 @@ use busbar_machine::catalog::TopicConfig;
 use busbar_proto::{GroupId, Offset, PartitionId, Refusal, TopicId};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
-use crate::{groups::Shard, partition::Replica, raft::GroupHandle};
+use crate::{
+    groups::Shard,
+    partition::{PartitionSet, Replica},
+    raft::GroupHandle,
+};
 
 /// The replicas on this node, by Raft group.
 #[derive(Default)]
@@ -33,9 +37,14 @@ impl ReplicaTable {
         self.open.read().len()
     }
 
-    /// The replicas of partitions.
+    /// The replicas of groups with records.
+    pub(crate) fn sets(&self) -> Vec<Arc<PartitionSet>> {
+        self.all().into_iter().filter_map(LocalReplica::into_set).collect()
+    }
+
+    /// The partitions of all those groups.
     pub(crate) fn partitions(&self) -> Vec<Arc<Replica>> {
-        self.all().into_iter().filter_map(LocalReplica::into_partition).collect()
+        self.sets().iter().flat_map(PartitionSet::replicas).collect()
     }
 
     /// The replicas of consumer group shards.
@@ -81,29 +90,29 @@ impl ReplicaTable {
 /// A replica on this node. Cheap to clone.
 #[derive(Clone)]
 pub(crate) enum LocalReplica {
-    /// A replica of a partition.
-    Partition(Arc<Replica>),
+    /// A replica of one partition, or of several that share a group.
+    Set(Arc<PartitionSet>),
     /// A replica of a consumer group shard.
     Shard(Arc<Shard>),
 }
 
 impl LocalReplica {
-    pub(crate) fn into_partition(self) -> Option<Arc<Replica>> {
+    pub(crate) fn into_set(self) -> Option<Arc<PartitionSet>> {
         match self {
-            Self::Partition(replica) => Some(replica),
+            Self::Set(set) => Some(set),
             Self::Shard(_) => None,
         }
     }
     pub(crate) fn into_shard(self) -> Option<Arc<Shard>> {
         match self {
             Self::Shard(shard) => Some(shard),
-            Self::Partition(_) => None,
+            Self::Set(_) => None,
         }
     }
 
     pub(crate) fn group(&self) -> &GroupHandle {
         match self {
-            Self::Partition(replica) => replica.group(),
+            Self::Set(set) => set.group(),
             Self::Shard(shard) => shard.group(),
         }
     }
@@ -114,22 +123,30 @@ impl LocalReplica {
 
     pub(crate) fn topic(&self) -> TopicId {
         match self {
-            Self::Partition(replica) => replica.topic(),
+            Self::Set(set) => set.topic(),
             Self::Shard(shard) => shard.topic(),
         }
     }
 
+    /// The group's first partition.
     pub(crate) fn partition(&self) -> PartitionId {
         match self {
-            Self::Partition(replica) => replica.partition(),
+            Self::Set(set) => set.partitions()[0],
             Self::Shard(shard) => shard.partition(),
+        }
+    }
+
+    pub(crate) fn partitions(&self) -> Vec<PartitionId> {
+        match self {
+            Self::Set(set) => set.partitions().to_vec(),
+            Self::Shard(shard) => vec![shard.partition()],
         }
     }
 
     /// Whether it syncs before it acknowledges. Shards always do.
     pub(crate) fn is_fsynced(&self) -> bool {
         match self {
-            Self::Partition(replica) => replica.is_fsynced(),
+            Self::Set(set) => set.is_fsynced(),
             Self::Shard(_) => true,
         }
     }
@@ -137,23 +154,31 @@ impl LocalReplica {
     /// Applies the topic's configuration if it has changed.
     pub(crate) fn reconfigure(&self, config: TopicConfig) {
         match self {
-            Self::Partition(replica) if replica.config() != config => replica.reconfigure(config),
-            Self::Partition(_) | Self::Shard(_) => {}
+            Self::Set(set) if set.config() != config => set.reconfigure(config),
+            Self::Set(_) | Self::Shard(_) => {}
         }
     }
 
-    /// Log start and high watermark; a shard has no records.
-    pub(crate) fn bounds(&self) -> (Offset, Offset) {
+    /// Each partition with its log start and high watermark. A shard has no records.
+    pub(crate) fn bounds(&self) -> Vec<(PartitionId, Offset, Offset)> {
         match self {
-            Self::Partition(replica) => replica.bounds(),
-            Self::Shard(_) => (Offset::ZERO, Offset::ZERO),
+            Self::Set(set) => set.bounds(),
+            Self::Shard(shard) => vec![(shard.partition(), Offset::ZERO, Offset::ZERO)],
+        }
+    }
+
+    /// The log start and high watermark of one partition; `None` if it is in another group.
+    pub(crate) fn bounds_of(&self, partition: PartitionId) -> Option<(Offset, Offset)> {
+        match self {
+            Self::Set(set) => set.replica(partition).map(|replica| replica.bounds()),
+            Self::Shard(shard) => (shard.partition() == partition).then_some((Offset::ZERO, Offset::ZERO)),
         }
     }
 
     /// Succeeds if this replica leads and has applied everything that was committed before its term.
     pub(crate) fn require_leading(&self) -> Result<(), Refusal> {
         match self {
-            Self::Partition(replica) => replica.require_leading(),
+            Self::Set(set) => set.require_leading(),
             Self::Shard(shard) => shard.require_leading().map(drop),
         }
     }
@@ -161,7 +186,7 @@ impl LocalReplica {
     /// Stops the replica and keeps its log.
     pub(crate) async fn stop(&self, checkpoint: bool) {
         match self {
-            Self::Partition(replica) => replica.stop(checkpoint).await,
+            Self::Set(set) => set.stop(checkpoint).await,
             Self::Shard(shard) => shard.stop(checkpoint).await,
         }
     }

@@ -1,12 +1,12 @@
 //! Retention by age for partitions whose log time is in the future, because a leader's clock was ahead.
 //!
-//! Each replica keeps [`TimeMarks`] for such a log, in the state store under `"tm" group(8, big-endian)`. Lost marks
-//! only delay the expiry.
+//! Each replica keeps [`TimeMarks`] for such a log, in the state store under `"tm" group(8)`, followed in a shared
+//! group by `partition(4)`, both big-endian. Lost marks only delay the expiry.
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use busbar_machine::retention::TimeMarks;
-use busbar_proto::{GroupId, Offset};
+use busbar_machine::{partition::Slot, retention::TimeMarks};
+use busbar_proto::{GroupId, Offset, PartitionId};
 use parking_lot::Mutex;
 
 use crate::{cluster::LocalNode, env::clock::FUTURE_MS, partition::Replica};
@@ -14,19 +14,28 @@ use crate::{cluster::LocalNode, env::clock::FUTURE_MS, partition::Replica};
 /// The marks of all local replicas that need them.
 pub(super) struct FutureTimes {
     node: Arc<LocalNode>,
-    marks: Mutex<BTreeMap<GroupId, TimeMarks>>,
+    marks: Mutex<BTreeMap<Place, TimeMarks>>,
 }
 
-fn key(group: u64) -> Vec<u8> {
-    [&b"tm"[..], &group.to_be_bytes()].concat()
+/// A partition, by its group.
+type Place = (GroupId, Slot);
+
+fn key((group, slot): Place) -> Vec<u8> {
+    let partition = slot.into_iter().flat_map(|partition| partition.get().to_be_bytes());
+    b"tm".iter().copied().chain(group.get().to_be_bytes()).chain(partition).collect()
+}
+
+fn place_of(key: &[u8]) -> Option<Place> {
+    let (group, partition) = key.strip_prefix(b"tm")?.split_first_chunk()?;
+    let slot = partition.first_chunk().map(|bytes| PartitionId::new(u32::from_be_bytes(*bytes)));
+    Some((GroupId::new(u64::from_be_bytes(*group)), slot))
 }
 
 impl FutureTimes {
     pub(super) fn load(node: Arc<LocalNode>) -> Self {
-        let decode = |(key, value): (Vec<u8>, Vec<u8>)| {
-            Some((GroupId::new(u64::from_be_bytes(*key.last_chunk()?)), TimeMarks::decode(&value)))
-        };
-        let stored = node.store.scan(key(0)..=key(u64::MAX)).unwrap_or_default();
+        let decode = |(key, value): (Vec<u8>, Vec<u8>)| Some((place_of(&key)?, TimeMarks::decode(&value)));
+        let all = key((GroupId::new(0), None))..=key((GroupId::new(u64::MAX), None));
+        let stored = node.store.scan(all).unwrap_or_default();
         Self { marks: Mutex::new(stored.into_iter().filter_map(decode).collect()), node }
     }
 
@@ -38,9 +47,9 @@ impl FutureTimes {
         }
         let store = self.node.store.clone();
         let save = move || {
-            changed.into_iter().try_for_each(|(group, marks)| match marks {
-                Some(marks) => store.put(&key(group.get()), &marks.encode()),
-                None => store.delete_range(key(group.get())..=key(group.get())),
+            changed.into_iter().try_for_each(|(place, marks)| match marks {
+                Some(marks) => store.put(&key(place), &marks.encode()),
+                None => store.delete_range(key(place)..=key(place)),
             })
         };
         if let Ok(Err(error)) = self.node.tasks.spawn_blocking(save).await {
@@ -49,38 +58,38 @@ impl FutureTimes {
     }
 
     /// Updates the marks in memory, and returns those that changed or were dropped.
-    fn note(&self) -> Vec<(GroupId, Option<TimeMarks>)> {
+    fn note(&self) -> Vec<(Place, Option<TimeMarks>)> {
         let (mut all, mut changed) = (self.marks.lock(), Vec::new());
         for replica in self.node.replicas.partitions() {
-            let (group, bounds) = (replica.group_id(), replica.bounds());
+            let (place, bounds) = ((replica.group_id(), replica.slot()), replica.bounds());
             let now_ms = self.node.clock.unix_ms(); // read after the bounds, so that no record is younger
-            let ahead_ms = replica.group().shared().read().log_time_ms().saturating_sub(now_ms);
+            let ahead_ms = replica.read_state(|state| state.log_time_ms()).saturating_sub(now_ms);
             let Some(keep_ms) = replica.config().retention_ms.filter(|_| ahead_ms > FUTURE_MS) else {
                 // A replica that is still replaying its log may not have reached that time yet.
-                if bounds.1 >= all.get(&group).and_then(|marks| marks.expired_below(i64::MAX)).unwrap_or_default() {
-                    changed.extend(all.remove(&group).map(|_| (group, None)));
+                if bounds.1 >= all.get(&place).and_then(|marks| marks.expired_below(i64::MAX)).unwrap_or_default() {
+                    changed.extend(all.remove(&place).map(|_| (place, None)));
                 }
                 continue;
             };
-            let marks = all.entry(group).or_insert_with(|| {
-                let partition = self.node.display_name(group);
+            let marks = all.entry(place).or_insert_with(|| {
+                let partition = self.node.display_name(place.0);
                 tracing::warn!(partition, ahead_ms, "the log's time is ahead of the clock: records age from now on");
                 TimeMarks::default()
             });
             if marks.note(bounds, now_ms, keep_ms) {
-                changed.push((group, Some(marks.clone())));
+                changed.push((place, Some(marks.clone())));
             }
         }
-        let is_gone = |group: &GroupId| self.node.engine.find(busbar_storage::GroupId(group.get())).is_none();
-        let gone: Vec<GroupId> = all.keys().copied().filter(is_gone).collect();
-        changed.extend(gone.into_iter().filter_map(|group| all.remove(&group).map(|_| (group, None))));
+        let is_gone = |(group, _): &Place| self.node.engine.find(busbar_storage::GroupId(group.get())).is_none();
+        let gone: Vec<Place> = all.keys().copied().filter(is_gone).collect();
+        changed.extend(gone.into_iter().filter_map(|place| all.remove(&place).map(|_| (place, None))));
         changed
     }
 
     /// The offset below which the marks show that all records were appended before `before_ms`. Marks count only once
     /// no record with a plausible time of its own is left.
     pub(super) async fn start_by_age(&self, replica: &Replica, before_ms: i64) -> Option<Offset> {
-        let start = self.marks.lock().get(&replica.group_id())?.expired_below(before_ms)?;
+        let start = self.marks.lock().get(&(replica.group_id(), replica.slot()))?.expired_below(before_ms)?;
         let (log_start, end) = replica.bounds();
         let oldest_ms = replica.retention().oldest_time_ms().await?;
         let is_future = oldest_ms.saturating_sub(self.node.clock.unix_ms()) > FUTURE_MS;

@@ -14,7 +14,7 @@ use std::{
 use busbar_machine::{
     catalog::{Catalog, Durability, Partition, TopicConfig, TopicKind},
     group::GroupShard,
-    partition::PartitionMachine,
+    partition::SetMachine,
 };
 use busbar_proto::{GroupId, NodeId, PartitionId, ProducerEpoch, ProducerId, TopicId};
 use futures::{StreamExt as _, stream};
@@ -31,7 +31,7 @@ use super::{
 use crate::{
     cluster::{LocalNode, LocalReplica, ReplicatedCatalog},
     groups::{Shard, ShardOptions},
-    partition::{BatchOpener, Claims, Replica, ReplicaOptions},
+    partition::{BatchOpener, Claims, PartitionSet, SetOptions},
     raft::{
         Group, GroupError, GroupOptions, RaftTiming,
         adapter::shared::Shared,
@@ -61,7 +61,8 @@ const TICK: Duration = Duration::from_secs(1);
 struct ReplicaSpec {
     group: GroupId,
     topic: TopicId,
-    partition: PartitionId,
+    /// Ascending, and at least one.
+    partitions: Vec<PartitionId>,
     kind: TopicKind,
     config: TopicConfig,
     config_changed: bool,
@@ -76,7 +77,7 @@ impl ReplicaSpec {
         Some(Self {
             group: partition.group,
             topic: partition.topic,
-            partition: partition.partition,
+            partitions: partition.members().collect(),
             kind: topic.kind,
             config: topic.config,
             config_changed: topic.changes.count() > 0,
@@ -203,7 +204,7 @@ impl Reconciler {
 
     /// Logs each distinct open error once, and the recovery from it.
     fn log_open_result(&self, spec: &ReplicaSpec, opened: Result<(), GroupError>) {
-        let (group, partition) = (spec.group, spec.partition);
+        let (group, partition) = (spec.group, spec.partitions[0]);
         let topic =
             self.node.catalog.read(|catalog| catalog.topic_by_id(spec.topic).map(|topic| topic.name.to_string()));
         let topic = topic.unwrap_or_default();
@@ -250,10 +251,11 @@ impl Reconciler {
             lazy: spec.config.durability == Durability::Replicated,
         };
         let replica = match spec.kind {
-            TopicKind::Records => LocalReplica::Partition(Replica::start(ReplicaOptions {
+            TopicKind::Records => LocalReplica::Set(PartitionSet::start(SetOptions {
                 topic: spec.topic,
-                partition: spec.partition,
-                group: Group::start(options, PartitionMachine::new()).await?,
+                partitions: spec.partitions.clone(),
+                group: Group::start(options, SetMachine::new()).await?,
+                store: self.node.store.clone(),
                 config: spec.config,
                 config_changed: spec.config_changed,
                 disk: self.node.admission.disk.clone(),
@@ -264,12 +266,12 @@ impl Reconciler {
                 inflight: self.node.admission.inflight.clone(),
                 opener: self.opener.clone(),
                 metrics: self.node.metrics.partition(spec.topic),
-                partition_bytes: self.node.config.limits.partition_in_flight_bytes.as_usize(),
+                budget_bytes: self.node.config.limits.partition_in_flight_bytes.as_usize(),
             })),
             TopicKind::Groups => {
                 let shard = Shard::new(ShardOptions {
                     topic: spec.topic,
-                    partition: spec.partition,
+                    partition: spec.partitions[0],
                     group: Group::start(options, GroupShard::new()).await?,
                     clock: self.node.clock.clone(),
                     tasks: tasks.clone(),

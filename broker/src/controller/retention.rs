@@ -9,14 +9,13 @@ use super::future_times::FutureTimes;
 use crate::{
     cluster::{LocalNode, LocalReplica},
     env::clock::Downtime,
-    partition::Replica,
+    partition::{PartitionSet, Replica},
 };
 
 /// Catalog entries that are kept for lagging nodes. A checkpoint replaces older ones.
 const CATALOG_ENTRIES_KEPT: u64 = 10_000;
 
-/// The timeout of one partition's retention. A proposal waits indefinitely for a quorum and would block all other
-/// partitions.
+/// The timeout of one group's retention. A proposal waits indefinitely for a quorum and would block all other groups.
 const TRIM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Replicas that are checked at once. The records of thousands of partitions may expire in the same pass.
@@ -52,7 +51,7 @@ impl RetentionController {
     async fn check(&self, replica: LocalReplica) {
         let trimmed = async {
             match &replica {
-                LocalReplica::Partition(replica) => self.trim(replica).await,
+                LocalReplica::Set(set) => self.trim(set).await,
                 LocalReplica::Shard(shard) => shard.trim().await.map_err(|error| error.to_string()),
             }
         };
@@ -63,15 +62,17 @@ impl RetentionController {
         }
     }
 
-    /// The leader advances the log start. Every replica then purges its log up to there.
-    async fn trim(&self, replica: &Replica) -> Result<(), String> {
-        if replica.group().leadership().is_self
-            && let Some(start) = self.new_log_start(replica).await
-        {
-            replica.trim(start).await.map_err(|error| error.to_string())?;
+    /// The leader advances the log starts, all in one entry. Every replica then purges what no partition needs.
+    async fn trim(&self, set: &Arc<PartitionSet>) -> Result<(), String> {
+        if set.group().leadership().is_self {
+            let mut starts = Vec::new();
+            for replica in set.replicas() {
+                starts.extend(self.new_log_start(&replica).await.map(|start| (replica.partition(), start)));
+            }
+            set.trim(&starts).await.map_err(|error| error.to_string())?;
         }
-        if let Some(covered) = replica.retention().purgeable().await.map_err(|error| error.to_string())? {
-            replica.group().allow_purge_to(covered).await.map_err(|error| error.to_string())?;
+        if let Some(covered) = set.purgeable().await.map_err(|error| error.to_string())? {
+            set.group().allow_purge_to(covered).await.map_err(|error| error.to_string())?;
         }
         Ok(())
     }

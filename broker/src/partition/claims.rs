@@ -12,7 +12,6 @@ use super::{
     Replica,
     sequencer::{not_leader, refusal},
 };
-use crate::raft::Proposal;
 
 /// This node's view of the cluster's producer names.
 pub trait Claims: Send + Sync {
@@ -48,13 +47,12 @@ impl Replica {
         if !leadership.is_self {
             return Err(not_leader(leadership));
         }
-        self.check_disk()?;
-        let head = EntryHead::Fence { producer, epoch, stamped_ms: now_ms }.encode();
-        let head_len = u32::try_from(head.len()).unwrap_or(u32::MAX);
-        let proposal = Proposal { mark: self.group().mark(), time_ms: Proposal::NO_TIME, head_len, payload: head };
-        let proposed = self.group().propose(proposal).await;
+        self.set().check_disk()?;
+        let head = EntryHead::Fence { producer, epoch, stamped_ms: now_ms };
+        let proposed = self.set().propose(vec![(self.partition(), head)]).await;
         proposed.map_err(|error| refusal(&error, self.group().leadership()))?;
-        let machine = self.group().shared().read();
+        let set = self.group().shared().read();
+        let machine = set.partition(self.slot());
         if let Some(newer) = machine.oldest_epoch(producer).filter(|&oldest| oldest > epoch) {
             let message =
                 format!("epoch {epoch} of producer {producer} is fenced by epoch {newer}: close the producer");

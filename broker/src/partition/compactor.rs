@@ -19,7 +19,7 @@ use std::{
 };
 
 use busbar_machine::partition::{
-    EntryHead, PartitionMachine, TombstoneHorizon,
+    EntryHead, SetMachine, TombstoneHorizon,
     compaction::{CompactionFilter, Findings, KeyedEntry, NewestKeys},
 };
 use busbar_proto::{LogIndex, NodeId, Offset, Reason, Refusal};
@@ -137,13 +137,13 @@ impl Candidates {
 
 /// Compacts one replica's log and takes part in the agreement on the tombstone horizon.
 pub struct Compactor {
-    group: Arc<Group<PartitionMachine>>,
+    group: Arc<Group<SetMachine>>,
     tasks: Tasks,
     state: Mutex<CompactionState>,
 }
 
 impl Compactor {
-    pub(super) fn new(group: Arc<Group<PartitionMachine>>, tasks: Tasks) -> Self {
+    pub(super) fn new(group: Arc<Group<SetMachine>>, tasks: Tasks) -> Self {
         Self { group, tasks, state: Mutex::default() }
     }
 
@@ -174,7 +174,8 @@ impl Compactor {
         let dirty = sum(&mut range.segments.iter().filter(is_new));
         let percent = if std::mem::take(&mut state.is_requested) { 0 } else { options.dirty_percent };
         let is_dirty = dirty > 0 && dirty.saturating_mul(100) >= total.saturating_mul(percent.into());
-        let machine = self.group.shared().read();
+        let set = self.group.shared().read();
+        let machine = set.partition(None);
         let horizon = machine.tombstone_horizon();
         let frees = state.findings.is_pending() || state.findings.is_covered_by(horizon);
         is_dirty || frees && horizon.retention_passed(now_ms, options.delete_retention_ms)
@@ -186,7 +187,7 @@ impl Compactor {
     /// [`CompactionError`].
     pub async fn compact(&self, options: &CompactionOptions, now_ms: i64) -> Result<CompactionStats, CompactionError> {
         let Some(range) = self.sealed_range().await else { return Ok(CompactionStats::default()) };
-        let horizon = self.group.shared().read().tombstone_horizon().clone();
+        let horizon = self.group.shared().read().partition(None).tombstone_horizon().clone();
         let retention_passed = horizon.retention_passed(now_ms, options.delete_retention_ms);
         let copied = self.group.log().copied();
         let mut stats = CompactionStats::default();
@@ -246,7 +247,7 @@ impl Compactor {
         let segments: Vec<_> = self.group.log().segments().await.into_iter().take_while(is_ready).collect();
         let (first, last) = (segments.first()?.first_index, segments.last()?);
         let first = first.max(self.group.log().state().first?);
-        let rejected_entries = self.group.shared().read().rejected_entries().collect();
+        let rejected_entries = self.group.shared().read().partition(None).rejected_entries().collect();
         Some(SealedRange { first, last: last.last_index, rejected_entries: Arc::new(rejected_entries), segments })
     }
 
@@ -352,7 +353,8 @@ impl Compactor {
 
     /// The current horizon with a new time, if its own is in the future and would keep all tombstones until then.
     fn restamped(&self, stamped_ms: i64) -> Option<TombstoneHorizon> {
-        let machine = self.group.shared().read();
+        let set = self.group.shared().read();
+        let machine = set.partition(None);
         let horizon = machine.tombstone_horizon();
         (horizon.stamped_ms.saturating_sub(stamped_ms) > FUTURE_MS)
             .then(|| TombstoneHorizon { stamped_ms, ..horizon.clone() })
@@ -367,7 +369,8 @@ impl Compactor {
         let report_of = |node: &NodeId| if *node == own { state.report.as_ref() } else { peer_report(node) };
         let reports: Vec<&TombstoneHorizon> = voters.iter().chain(&learners).map(report_of).collect::<Option<_>>()?;
         let agreed = TombstoneHorizon::merge(reports, stamp_ms)?;
-        let machine = self.group.shared().read();
+        let set = self.group.shared().read();
+        let machine = set.partition(None);
         let before = machine.tombstone_horizon();
         let is_progress = state.findings.covers_more(&agreed, before);
         let is_done = before.retention_passed(now_ms, options.delete_retention_ms) && !state.findings.is_pending();

@@ -1,31 +1,31 @@
-//! Connects the partition's pure state machine to the Raft adapter.
+//! Connects the pure state machine of a group with records to the Raft adapter.
 
-use busbar_machine::partition::{EntryHead, PartitionMachine};
+use busbar_machine::partition::SetMachine;
 use busbar_proto::{LogIndex, LogPosition};
 use bytes::Bytes;
 
 use crate::raft::{Applied, Machine, machine::MachineError};
 
-impl Machine for PartitionMachine {
+impl Machine for SetMachine {
     fn apply(&mut self, at: LogPosition, head: &[u8]) -> Result<Applied, MachineError> {
-        let head = EntryHead::decode(head).map_err(|error| MachineError(format!("entry {at}: {error}")))?;
-        Ok(Applied::Partition(PartitionMachine::apply(self, at, &head)))
+        let applied = SetMachine::apply(self, at, head);
+        applied.map(Applied::Partition).map_err(|error| MachineError(format!("entry {at}: {error}")))
     }
 
     fn advance(&mut self, at: LogPosition) {
-        PartitionMachine::advance(self, at);
+        SetMachine::advance(self, at);
     }
 
     fn mark(&self) -> u64 {
-        self.next_offset().get()
+        SetMachine::mark(self)
     }
 
     fn encode(&self) -> Bytes {
-        PartitionMachine::encode(self)
+        SetMachine::encode(self)
     }
 
     fn forget_below(&mut self, index: LogIndex) {
-        PartitionMachine::forget_below(self, index);
+        SetMachine::forget_below(self, index);
     }
 
     fn restore(&mut self, encoded: &[u8], installed: bool) -> Result<(), MachineError> {

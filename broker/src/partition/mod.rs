@@ -1,5 +1,5 @@
-//! The partitions on this node. Each has a [`Replica`] with a [`sequencer`] (the only writer), [`reader`]s, a
-//! [`compactor`] and [`retention`].
+//! The partitions on this node. A [`PartitionSet`] is the replica of one Raft group, with its [`sequencer`] (the only
+//! writer) and [`compactor`]. Each of its partitions is a [`Replica`], with [`reader`]s and [`retention`].
 //!
 //! ```text
 //!   publish ─▶ admission ─▶ queue ─▶ sequencer ─▶ Raft group ─▶ applied ─▶ responses, high watermark
@@ -10,14 +10,18 @@ pub mod catch_up;
 pub mod claims;
 pub mod compactor;
 mod dense;
+mod index;
 mod inspect;
 pub mod machine;
 mod offsets;
+mod open_entry;
 mod opener;
 pub mod reader;
+pub(crate) mod reclaim;
 pub mod replica;
 pub mod retention;
 pub mod sequencer;
+pub mod set;
 mod settings;
 pub(crate) mod terms;
 #[cfg(test)]
@@ -27,6 +31,7 @@ mod times;
 pub use crate::admission::inflight::InflightLimiter;
 pub use claims::Claims;
 pub use opener::BatchOpener;
-pub use replica::{PublishBatch, Replica, ReplicaOptions};
+pub use replica::Replica;
 pub use sequencer::{Publish, PublishResult, Stored};
+pub use set::{PartitionSet, PublishBatch, SetOptions};
 pub use times::TimedOffset;

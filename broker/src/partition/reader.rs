@@ -14,8 +14,9 @@ use busbar_proto::{
 };
 use busbar_storage::ReadError;
 use bytes::Bytes;
+use tokio::sync::watch;
 
-use super::{Replica, dense, offsets};
+use super::{Replica, dense, index::SectionReader, offsets};
 use crate::raft::{AppliedState, ReaderGuard, group::StoredEntry};
 
 /// Batches are returned in runs of about this size, so that a client that stops reading holds little memory.
@@ -32,8 +33,14 @@ pub struct Reader {
     reads_thinned: bool,
     /// Bytes that the last read fetched from disk because they were not cached.
     history_bytes: u64,
-    applied: tokio::sync::watch::Receiver<AppliedState>,
+    progress: Progress,
     _guard: ReaderGuard,
+}
+
+/// Tells a reader of new records.
+enum Progress {
+    Own(watch::Receiver<AppliedState>),
+    Shared(watch::Receiver<Offset>),
 }
 
 /// Consecutive batches.
@@ -60,7 +67,11 @@ struct View {
 
 impl Reader {
     pub(super) fn new(replica: Arc<Replica>, from: Offset) -> Self {
-        let (applied, guard) = (replica.group().shared().watch(), replica.group().register_reader());
+        let progress = match replica.set().index() {
+            Some(index) => Progress::Shared(index.watch(replica.partition())),
+            None => Progress::Own(replica.group().shared().watch()),
+        };
+        let guard = replica.group().register_reader();
         Self {
             replica,
             next_offset: from,
@@ -68,7 +79,7 @@ impl Reader {
             filter: None,
             reads_thinned: true,
             history_bytes: 0,
-            applied,
+            progress,
             _guard: guard,
         }
     }
@@ -121,6 +132,13 @@ impl Reader {
             if self.next_offset >= high_watermark {
                 return Ok(Vec::new());
             }
+            let replica = self.replica.clone();
+            if let Some(sections) = replica.sections() {
+                match self.read_sections(sections, max_bytes).await? {
+                    Some(runs) => return Ok(runs),
+                    None => continue,
+                }
+            }
             let index = match self.next_index {
                 Some(index) => index,
                 None => {
@@ -152,7 +170,7 @@ impl Reader {
             }
             if !self.reads_thinned && runs.iter().any(dense::has_thinned) {
                 let (runs, rest) =
-                    Box::pin(dense::without_thinned(self.replica.opener(), runs, self.next_offset)).await?;
+                    Box::pin(dense::without_thinned(self.replica.set().opener(), runs, self.next_offset)).await?;
                 (self.next_offset, self.next_index) = rest.map_or((next_offset, Some(next_index)), |rest| (rest, None));
                 return Ok(runs);
             }
@@ -166,22 +184,47 @@ impl Reader {
         }
     }
 
+    /// Reads from a shared log. Returns `None` if the log start has passed the position meanwhile.
+    async fn read_sections(&mut self, log: SectionReader<'_>, max_bytes: usize) -> Result<Option<Vec<Run>>, Refusal> {
+        let sections = match log.read(self.next_offset, max_bytes).await {
+            Ok(sections) => sections,
+            Err(_) if self.next_offset < self.replica.bounds().0 => return Ok(None),
+            Err(error) => return Err(unreadable(&error)),
+        };
+        let (mut runs, mut next_offset) = (Vec::with_capacity(sections.len()), self.next_offset);
+        for section in sections.iter().take_while(|section| !section.body.is_empty()) {
+            self.collect_runs(section, &mut next_offset, &mut runs)?;
+            if !self.replica.group().log().is_cached(section.index.get()) {
+                self.history_bytes += section.body.len() as u64;
+            }
+        }
+        if next_offset == self.next_offset {
+            // A replica that is catching up gets removed sections before it applies the trim that removed them.
+            let (log_start, high_watermark) = self.replica.bounds();
+            return Err(out_of_range(next_offset, log_start.max(next_offset.advance(1)), high_watermark));
+        }
+        self.next_offset = next_offset;
+        Ok(Some(merged(&runs)))
+    }
+
     fn view(&self) -> View {
         let shared = self.replica.group().shared();
         // Read this before the state machine, which can then be ahead of it but never behind.
         let end = shared.applied().at.index.next();
-        let machine = shared.read();
+        let set = shared.read();
+        let machine = set.partition(self.replica.slot());
         let rejected_entries = machine.rejected_entries_from(self.next_index.unwrap_or_default()).collect();
         View { log_start: machine.log_start(), high_watermark: machine.high_watermark(), end, rejected_entries }
     }
 
     /// Waits until there is something to read. Cancel safe.
     pub async fn readable(&mut self) -> Result<(), Refusal> {
-        let wanted = self.next_offset.get();
-        let waited = self.applied.wait_for(|state| state.mark > wanted).await;
-        waited
-            .map(drop)
-            .map_err(|_| Refusal::new(Reason::ShuttingDown, "the partition left this node: look it up again"))
+        let wanted = self.next_offset;
+        let waited = match &mut self.progress {
+            Progress::Own(applied) => applied.wait_for(|state| state.mark > wanted.get()).await.map(drop),
+            Progress::Shared(end) => end.wait_for(|end| *end > wanted).await.map(drop),
+        };
+        waited.map_err(|_| Refusal::new(Reason::ShuttingDown, "the partition left this node: look it up again"))
     }
 
     async fn find(&self) -> Result<LogIndex, Refusal> {
@@ -240,6 +283,27 @@ fn close(open: Option<(Range<Offset>, Range<usize>)>, body: &Bytes, runs: &mut V
         next_offset: offsets.end,
         batches: body.slice(range),
     }));
+}
+
+/// Joins consecutive runs. Short ones are copied, because each would keep a whole shared entry in memory.
+fn merged(mut runs: &[Run]) -> Vec<Run> {
+    let mut result = Vec::new();
+    while let [first, rest @ ..] = runs {
+        let (mut bytes, mut next_offset, mut count) = (first.batches.len(), first.next_offset, 1);
+        for run in rest {
+            if run.first_offset != next_offset || bytes + run.batches.len() > RUN_BYTES {
+                break;
+            }
+            (bytes, next_offset, count) = (bytes + run.batches.len(), run.next_offset, count + 1);
+        }
+        let batches = match count == 1 && bytes >= RUN_BYTES / 2 {
+            true => first.batches.clone(),
+            false => runs[..count].iter().map(|run| &run.batches[..]).collect::<Vec<_>>().concat().into(),
+        };
+        result.push(Run { first_offset: first.first_offset, next_offset, batches });
+        runs = &runs[count..];
+    }
+    result
 }
 
 /// The error for an offset below the log start or above the high watermark.

@@ -1,8 +1,8 @@
-//! The partition's only writer: one task that turns publishes into Raft entries, in order.
+//! The only writer of a Raft group's partitions: one task that turns publishes into Raft entries, in order.
 //!
 //! It combines waiting publishes into one entry of up to [`limits::ENTRY_BYTES_TARGET`]. With few entries in flight it
 //! proposes at once and adds no latency. With many, publishes accumulate into larger entries (see [`InflightLimiter`]).
-//! Offsets and duplicates are decided by the pure [`busbar_machine::partition::Sequencer`].
+//! In a shared group, an entry has the publishes of all partitions.
 //!
 //! Invariants:
 //! * Each publish gets exactly one response, in the order of the entries.
@@ -11,23 +11,31 @@
 //! * No publish waits for a stalled partition, such as one that has lost its quorum. It would hold node budget that the
 //!   other partitions need.
 
-use std::{collections::VecDeque, pin::Pin, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    pin::Pin,
+    sync::Arc,
+    time::Duration,
+};
 
-use busbar_machine::partition::{Admission, Applied as PartitionApplied, EnvelopeLengths, PartitionMachine, Sequencer};
+use busbar_machine::partition::{Applied as PartitionApplied, Sequencer, SetMachine, Slot};
 use busbar_planted::{Bug, planted};
 use busbar_proto::{
-    Offset, ProducerEpoch, Reason, Refusal,
-    batch::{self, BatchHeader, ChunkedBatch},
+    Offset, Reason, Refusal, Term,
+    batch::{BatchHeader, ChunkedBatch},
     limits,
 };
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::Bytes;
 use tokio::{sync::OwnedSemaphorePermit, time::Sleep};
 
-use super::Claims;
+use super::{
+    Claims,
+    open_entry::{OpenEntry, ProposedSection},
+};
 use crate::{
     admission::inflight::{InflightLimiter, InflightPermit},
     env::{Clock, Tasks, clock::deadline_after},
-    raft::{Applied, Group, Leadership, LeadershipWatch, Proposal, ProposeError, Proposed},
+    raft::{Applied, Group, Leadership, LeadershipWatch, ProposeError, Proposed},
     telemetry::metrics::{PartitionMetrics, ProposedEntry},
     util::channel::Receiver,
 };
@@ -59,6 +67,8 @@ pub trait Precondition: Send + Sync {
 
 /// A verified and admitted batch, queued for the sequencer.
 pub struct Publish {
+    /// The partition.
+    pub slot: Slot,
     /// The verified header. If the leader has read the records, it has their maximum timestamp.
     pub header: BatchHeader,
     /// The whole batch.
@@ -73,44 +83,53 @@ pub struct Publish {
     pub precondition: Option<Arc<dyn Precondition>>,
     /// Called once with the outcome.
     pub respond: Box<dyn FnOnce(PublishResult) + Send>,
-    /// The bytes taken from the partition's and the node's budget, released on drop.
+    /// The bytes taken from the group's and the node's budget, released on drop.
     pub permits: [OwnedSemaphorePermit; 2],
 }
 
-struct Waiter {
-    stored: Stored,
-    respond: Box<dyn FnOnce(PublishResult) + Send>,
-    _permits: [OwnedSemaphorePermit; 2],
-}
-
-/// A batch of the entry being assembled.
-struct Accepted {
-    base_offset: Offset,
-    batch: ChunkedBatch,
-    digest: Bytes,
-    keys: Bytes,
-}
-
 /// One entry in flight.
-struct InFlight {
+pub(super) struct InFlight {
     proposed: Proposed,
-    next_offset: Offset,
-    waiters: Vec<Waiter>,
+    pub(super) sections: Vec<ProposedSection>,
+    /// The length of its batches.
+    bytes: usize,
     sample: ProposedEntry,
     /// `None` once the waiters were failed because of a stall.
     permit: Option<InflightPermit>,
 }
 
+impl InFlight {
+    fn fail(&mut self, refusal: &Refusal) {
+        self.sections.iter_mut().for_each(|section| section.respond(Err(refusal)));
+    }
+}
+
+/// The leader's speculative state for one term.
+struct Speculation {
+    term: Term,
+    /// The group's mark after the entries in flight.
+    mark: u64,
+    /// The partitions that have had a publish. The others have nothing in flight.
+    sequencers: BTreeMap<Slot, Sequencer>,
+}
+
 /// The sequencer's state.
-#[allow(clippy::large_enum_variant, reason = "a partition has one, and it is not moved")]
 enum Role {
     /// Another node is the leader, or there is none.
     Following,
     /// Elected, but this term's first entry is not applied yet: publishes wait in the queue.
     Preparing,
-    Leading(Sequencer),
+    Leading(Speculation),
     /// A proposal failed: drain the entries in flight, then rebuild the state.
     Draining,
+}
+
+impl Role {
+    fn stop_speculating(&mut self) {
+        if matches!(self, Self::Leading(_)) {
+            *self = Self::Draining;
+        }
+    }
 }
 
 /// Detects a lack of progress. The timer is reset only when it fires: resetting it for each entry would cost more than
@@ -139,7 +158,9 @@ impl StallDetector {
 }
 
 pub(crate) struct SequencerTask {
-    pub(crate) group: Arc<Group<PartitionMachine>>,
+    pub(crate) group: Arc<Group<SetMachine>>,
+    /// The number of partitions in the group.
+    pub(crate) set_size: u32,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) claims: Arc<dyn Claims>,
     pub(crate) inflight: InflightLimiter,
@@ -165,7 +186,7 @@ impl SequencerTask {
             self.update_role(&mut role, &leadership, &in_flight);
             let may_take = match &role {
                 Role::Following => true,
-                Role::Leading(_) => self.inflight.has_capacity(in_flight.len()),
+                Role::Leading(_) => self.has_capacity(&in_flight),
                 Role::Preparing | Role::Draining => is_stalled,
             };
             let has_pending_work = !in_flight.is_empty() || matches!(role, Role::Preparing);
@@ -197,6 +218,13 @@ impl SequencerTask {
         self.close(overflow, in_flight).await;
     }
 
+    fn has_capacity(&self, in_flight: &VecDeque<InFlight>) -> bool {
+        match self.set_size {
+            1 => self.inflight.has_capacity(in_flight.len()),
+            _ => self.inflight.has_shared_capacity(in_flight.len(), in_flight.back().map_or(0, |last| last.bytes)),
+        }
+    }
+
     fn update_role(&self, role: &mut Role, leadership: &LeadershipWatch, in_flight: &VecDeque<InFlight>) {
         let now = leadership.current();
         let term = match role {
@@ -204,13 +232,13 @@ impl SequencerTask {
                 *role = Role::Following;
                 return;
             }
-            Role::Leading(sequencer) if sequencer.term() == now.term => return,
+            Role::Leading(speculation) if speculation.term == now.term => return,
             _ => now.term,
         };
         // Entries of an earlier term must be resolved before offsets are stamped again.
         let ready = in_flight.is_empty() && self.group.shared().applied().at.term == term;
         *role = if ready {
-            Role::Leading(Sequencer::new(&self.group.shared().read(), term))
+            Role::Leading(Speculation { term, mark: self.group.mark(), sequencers: BTreeMap::new() })
         } else if in_flight.is_empty() {
             Role::Preparing
         } else {
@@ -226,47 +254,46 @@ impl SequencerTask {
         in_flight: &mut VecDeque<InFlight>,
         leadership: &LeadershipWatch,
     ) -> Option<Publish> {
-        let Role::Leading(sequencer) = role else {
+        let Role::Leading(Speculation { term, mark, sequencers }) = role else {
             (first.respond)(Err(not_leader(leadership.current())));
             return None;
         };
-        let now_ms = self.clock.unix_ms();
-        let mut body = Vec::new();
-        let mut body_bytes = 0;
-        let mut waiters = Vec::new();
-        let mut next = Some(first);
-        let mut overflow = None;
+        let (term, now_ms) = (*term, self.clock.unix_ms());
+        let (mut entry, mut next, mut overflow) = (OpenEntry::default(), Some(first), None);
         while let Some(publish) = next.take() {
             let bytes = publish.batch.len() + publish.digest.len() + publish.keys.len();
-            if !waiters.is_empty() && body_bytes + bytes > limits::ENTRY_BYTES_TARGET {
+            if entry.body_bytes > 0 && entry.body_bytes + bytes > limits::ENTRY_BYTES_TARGET {
                 overflow = Some(publish);
                 break;
             }
-            let BatchHeader { producer_id, producer_epoch, .. } = publish.header;
-            let replaced_by = self.claims.replaced_by(producer_id, producer_epoch);
-            if let Some(accepted) = admit(sequencer, publish, (now_ms, replaced_by), in_flight, &mut waiters) {
-                body_bytes += bytes;
-                body.push(accepted);
-            }
+            let replaced_by = self.claims.replaced_by(publish.header.producer_id, publish.header.producer_epoch);
+            let new_sequencer = || self.group.shared().read().sequencer(publish.slot, self.set_size, term);
+            let sequencer = sequencers.entry(publish.slot).or_insert_with(new_sequencer);
+            entry.admit(sequencer, publish, (now_ms, replaced_by), in_flight);
             next = self.publishes.try_recv().ok();
         }
-        let Some(head) = sequencer.seal(now_ms) else { return overflow };
-        let time_ms = head.max_timestamp_ms().unwrap_or(now_ms);
-        let next_offset = head.end_offset().unwrap_or_default();
-        let proposal = assemble(&head.encode(), &body, body_bytes, sequencer.leader_epoch(), next_offset, time_ms);
-        let term = sequencer.term();
-        let sample = self.metrics.start_entry(body.iter().map(|accepted| accepted.batch.len()).sum());
+        *mark = mark.saturating_add(entry.records);
+        let bytes = entry.batch_bytes;
+        let Some((proposal, mut sections)) = entry.seal(sequencers, self.set_size, *mark, now_ms) else {
+            return overflow;
+        };
+        let sample = self.metrics.start_entry(bytes);
         match self.group.propose_in(proposal, term).await {
             Ok(proposed) => {
                 if planted(Bug::AckOnLeader) {
-                    waiters.drain(..).for_each(|waiter| (waiter.respond)(Ok(waiter.stored)));
+                    sections.iter_mut().for_each(|section| section.respond(Ok(())));
                 }
-                let permit = Some(self.inflight.acquire());
-                in_flight.push_back(InFlight { proposed, next_offset, waiters, sample, permit });
+                in_flight.push_back(InFlight {
+                    proposed,
+                    sections,
+                    bytes,
+                    sample,
+                    permit: Some(self.inflight.acquire()),
+                });
             }
             Err(error) => {
                 let refusal = refusal(&error, leadership.current());
-                waiters.into_iter().for_each(|waiter| (waiter.respond)(Err(refusal.clone())));
+                sections.iter_mut().for_each(|section| section.respond(Err(&refusal)));
                 *role = Role::Draining;
             }
         }
@@ -280,31 +307,38 @@ impl SequencerTask {
         in_flight: &mut VecDeque<InFlight>,
         leadership: &LeadershipWatch,
     ) {
-        let Some(entry) = in_flight.pop_front() else { return };
-        let result = match outcome {
-            Ok((at, Applied::Partition(PartitionApplied::Stored { base_offset, next_offset, .. }))) => {
-                assert!(
-                    next_offset == entry.next_offset,
-                    "entry {at} ended at {next_offset}, not where it was stamped"
-                );
-                self.metrics.record_stored(entry.sample, next_offset.distance_from(base_offset));
-                if let Role::Leading(sequencer) = role {
-                    sequencer.committed(at, next_offset);
-                }
-                Ok(())
+        let Some(mut entry) = in_flight.pop_front() else { return };
+        let (at, results) = match outcome {
+            Ok((at, Applied::Partition(applied))) => (at, applied.sections),
+            Ok((at, other)) => unreachable!("entry {at} has records, and was applied as {other:?}"),
+            Err(error) => {
+                role.stop_speculating();
+                return entry.fail(&refusal(&error, leadership.current()));
             }
-            Ok((at, other)) => {
-                tracing::warn!(group = %self.group.id(), %at, ?other, "an entry was rejected; producers may retry");
-                Err(Refusal::new(Reason::NotLeader, "an earlier publish to this partition failed: retry")
-                    .led_by(leadership.current().leader))
-            }
-            Err(error) => Err(refusal(&error, leadership.current())),
         };
-        if result.is_err() && matches!(role, Role::Leading(_)) {
-            *role = Role::Draining;
+        assert!(results.len() == entry.sections.len(), "entry {at} was not applied as it was proposed");
+        let stored = |result: &PartitionApplied| match *result {
+            PartitionApplied::Stored { base_offset, next_offset, .. } => Some(next_offset.distance_from(base_offset)),
+            _ => None,
+        };
+        if let Some(records) = results.iter().filter_map(stored).reduce(u64::saturating_add) {
+            self.metrics.record_stored(entry.sample, records);
         }
-        for waiter in entry.waiters {
-            (waiter.respond)(result.clone().map(|()| waiter.stored));
+        for (section, result) in entry.sections.iter_mut().zip(results) {
+            let PartitionApplied::Stored { next_offset, .. } = result else {
+                tracing::warn!(group = %self.group.id(), %at, ?result, "an entry was rejected; producers may retry");
+                role.stop_speculating();
+                let refusal = Refusal::new(Reason::NotLeader, "an earlier publish to this partition failed: retry");
+                section.respond(Err(&refusal.led_by(leadership.current().leader)));
+                continue;
+            };
+            assert!(next_offset == section.next_offset, "entry {at} ended at {next_offset}, not where it was stamped");
+            if let Role::Leading(speculation) = role
+                && let Some(sequencer) = speculation.sequencers.get_mut(&section.slot)
+            {
+                sequencer.committed(at, next_offset);
+            }
+            section.respond(Ok(()));
         }
     }
 
@@ -318,13 +352,9 @@ impl SequencerTask {
         for entry in in_flight.iter_mut() {
             // The entry may stay until another node is back, and causes no work until then.
             entry.permit = None;
-            for waiter in entry.waiters.drain(..) {
-                (waiter.respond)(Err(refusal(&ProposeError::Unknown, Leadership::default())));
-            }
+            entry.fail(&refusal(&ProposeError::Unknown, Leadership::default()));
         }
-        if matches!(role, Role::Leading(_)) {
-            *role = Role::Draining;
-        }
+        role.stop_speculating();
     }
 
     async fn close(&mut self, overflow: Option<Publish>, mut in_flight: VecDeque<InFlight>) {
@@ -337,11 +367,7 @@ impl SequencerTask {
             (publish.respond)(Err(stopping()));
         }
         // This node may never learn their outcome, and the error says so.
-        for entry in in_flight.drain(..) {
-            for waiter in entry.waiters {
-                (waiter.respond)(Err(refusal(&ProposeError::Unknown, Leadership::default())));
-            }
-        }
+        in_flight.iter_mut().for_each(|entry| entry.fail(&refusal(&ProposeError::Unknown, Leadership::default())));
     }
 }
 
@@ -353,78 +379,6 @@ async fn oldest_outcome(
         Some(entry) => entry.proposed.outcome().await,
         None => std::future::pending().await,
     }
-}
-
-/// Checks one publish and returns the bytes to store if it is accepted. Otherwise it has had its response, or waits for
-/// the entry that it duplicates.
-fn admit(
-    sequencer: &mut Sequencer,
-    publish: Publish,
-    (now_ms, replaced_by): (i64, Option<ProducerEpoch>),
-    in_flight: &mut VecDeque<InFlight>,
-    waiters: &mut Vec<Waiter>,
-) -> Option<Accepted> {
-    let Publish { header, batch, digest, keys, deadline_unix_ms, precondition, respond, permits } = publish;
-    if deadline_unix_ms.is_some_and(|deadline| deadline < now_ms) {
-        respond(Err(Refusal::new(Reason::DeadlineExceeded, "the publish's deadline passed before it was stored")));
-        return None;
-    }
-    if let Some(Err(refusal)) = precondition.map(|precondition| precondition.check(&header, now_ms)) {
-        respond(Err(refusal));
-        return None;
-    }
-    let waiter = |base_offset, duplicate, respond| Waiter {
-        stored: Stored { base_offset, duplicate },
-        respond,
-        _permits: permits,
-    };
-    let length = |bytes: &Bytes| u32::try_from(bytes.len()).unwrap_or(u32::MAX);
-    let envelope = EnvelopeLengths { digest_bytes: length(&digest), key_bytes: length(&keys) };
-    match sequencer.admit_unless(&header, envelope, replaced_by) {
-        Admission::Accept { base_offset } => {
-            waiters.push(waiter(base_offset, false, respond));
-            Some(Accepted { base_offset, batch, digest, keys })
-        }
-        Admission::DuplicateStored { base_offset } => {
-            respond(Ok(Stored { base_offset, duplicate: true }));
-            None
-        }
-        Admission::DuplicateInFlight { base_offset } => {
-            let waiter = waiter(base_offset, true, respond);
-            match in_flight.iter_mut().find(|entry| base_offset < entry.next_offset) {
-                Some(entry) => entry.waiters.push(waiter),
-                None => waiters.push(waiter), // it is in the entry being assembled
-            }
-            None
-        }
-        Admission::Reject(refusal) => {
-            respond(Err(refusal));
-            None
-        }
-    }
-}
-
-/// Builds one payload from the entry head, the stamped batches and their digests. Apart from small chunks of a late
-/// message, this is the leader's only copy of the records between the client connection and the journal.
-fn assemble(
-    head: &[u8],
-    body: &[Accepted],
-    body_bytes: usize,
-    leader_epoch: i32,
-    end: Offset,
-    time_ms: i64,
-) -> Proposal {
-    let mut payload = BytesMut::with_capacity(head.len() + body_bytes);
-    payload.put_slice(head);
-    for Accepted { base_offset, batch, .. } in body {
-        let start = payload.len();
-        batch.put_to(&mut payload);
-        batch::stamp(&mut payload[start..], *base_offset, leader_epoch);
-    }
-    body.iter().for_each(|accepted| payload.put_slice(&accepted.digest));
-    body.iter().for_each(|accepted| payload.put_slice(&accepted.keys));
-    let head_len = u32::try_from(head.len()).unwrap_or(u32::MAX);
-    Proposal { mark: end.get(), time_ms, head_len, payload: payload.freeze() }
 }
 
 /// The error for a publish to a node that is not the leader.

@@ -43,6 +43,10 @@ async fn search(replica: &Replica, term: Term) -> Result<(Term, Offset), ReadErr
         }
         step = step.saturating_mul(2);
     }
-    let end = offsets::stored_from(group, LogIndex::new(high)).await?;
+    let high = LogIndex::new(high);
+    let end = match replica.set().index() {
+        Some(index) => index.search(replica.partition(), |section| section.index >= high).await?,
+        None => offsets::stored_from(group, high).await?,
+    };
     Ok((latest, end.max(replica.bounds().0)))
 }

@@ -1,19 +1,19 @@
 //! Finds records by their timestamps, which can be in any order.
 //!
-//! The log's time index and the batch summaries give upper bounds: compaction or retention may have removed the record
+//! The time index, of the log or in the section index, and the batch summaries give upper bounds: compaction or retention may have removed the record
 //! that had the maximum, and a batch without a maximum may hold any time. So each candidate batch is opened, and the
 //! search goes on if it has no match. A batch that can't be opened counts as one record, at its base offset and with
 //! its maximum timestamp.
 
 use std::ops::Range;
 
-use busbar_machine::partition::{BatchSummary, EntryHead, PartitionMachine, records::OpenBatch};
+use busbar_machine::partition::{BatchSummary, EntryHead, records::OpenBatch};
 use busbar_proto::{LogIndex, Offset, Reason, Refusal};
 use busbar_storage::ReadError;
 use bytes::Bytes;
 
-use super::{offsets, opener::BatchOpener, reader::unreadable};
-use crate::raft::{Group, group::StoredEntry};
+use super::{Replica, index::SectionReader, reader::unreadable};
+use crate::raft::group::StoredEntry;
 
 /// The first read takes one entry. Later ones grow to this size, because many candidates in a row can be placeholders.
 const READ_BYTES_MAX: usize = 1 << 20;
@@ -38,19 +38,34 @@ enum Wanted {
     Latest,
 }
 
-/// One search in the committed records of a replica.
+/// One search in the committed records of a replica. Its *positions* are entry indexes, or offsets in a shared log.
 pub(super) struct TimeSearch<'a> {
-    group: &'a Group<PartitionMachine>,
-    opener: &'a BatchOpener,
+    replica: &'a Replica,
     log_start: Offset,
-    /// Entries below this index are committed.
+    /// Everything below this position is committed.
     end: u64,
 }
 
 impl<'a> TimeSearch<'a> {
-    pub(super) fn new(group: &'a Group<PartitionMachine>, opener: &'a BatchOpener) -> Self {
-        let end = group.shared().applied().at.index.next().get();
-        Self { group, opener, log_start: offsets::bounds(group).0, end }
+    pub(super) fn new(replica: &'a Replica) -> Self {
+        let end_index = replica.group().shared().applied().at.index.next();
+        let (log_start, high_watermark) = replica.bounds();
+        Self { replica, log_start, end: if replica.set().is_shared() { high_watermark.get() } else { end_index.get() } }
+    }
+
+    /// The first retained offset of the first batch that may have a record at or after `time_ms`. No batch is opened.
+    pub(super) async fn first_batch_at(&self, time_ms: i64) -> Result<Option<Offset>, Refusal> {
+        let mut from = 0;
+        while from < self.end {
+            let entries;
+            (entries, from) = self.candidates(from..self.end, time_ms, 1).await?;
+            for entry in entries {
+                if let Some((batch, ..)) = batches_of(entry)?.iter().find(|(it, ..)| it.latest_time_ms() >= time_ms) {
+                    return Ok(Some(batch.base_offset.max(self.log_start)));
+                }
+            }
+        }
+        Ok(None)
     }
 
     /// The first record at or after `time_ms`.
@@ -70,11 +85,16 @@ impl<'a> TimeSearch<'a> {
         Ok(best)
     }
 
-    async fn scan(&self, indexes: Range<u64>, mut min_ms: i64, wanted: Wanted) -> Result<Option<TimedOffset>, Refusal> {
-        let (mut from, mut read_bytes, mut best) = (indexes.start, 1, None);
-        while from < indexes.end {
+    async fn scan(
+        &self,
+        positions: Range<u64>,
+        mut min_ms: i64,
+        wanted: Wanted,
+    ) -> Result<Option<TimedOffset>, Refusal> {
+        let (mut from, mut read_bytes, mut best) = (positions.start, 1, None);
+        while from < positions.end {
             let entries;
-            (entries, from) = self.candidates(from..indexes.end, min_ms, read_bytes).await?;
+            (entries, from) = self.candidates(from..positions.end, min_ms, read_bytes).await?;
             read_bytes = (read_bytes * READ_GROWTH).min(READ_BYTES_MAX);
             for entry in entries {
                 for (summary, batch, leader_epoch) in batches_of(entry)? {
@@ -92,21 +112,44 @@ impl<'a> TimeSearch<'a> {
         Ok(best)
     }
 
-    /// Reads from the first entry that may have a record at or after `min_ms`. Also returns the index to go on from.
+    /// Reads from the first entry that may have a record at or after `min_ms`. Also returns where to go on from.
     async fn candidates(
         &self,
-        indexes: Range<u64>,
+        positions: Range<u64>,
         min_ms: i64,
         read_bytes: usize,
     ) -> Result<(Vec<StoredEntry>, u64), Refusal> {
-        let found = self.group.log().find_time_from(indexes.start, min_ms).await.map_err(|error| unreadable(&error))?;
-        let Some(found) = found.filter(|&found| found < indexes.end) else { return Ok((Vec::new(), indexes.end)) };
-        match self.group.read_records_to(LogIndex::new(found), LogIndex::new(indexes.end), read_bytes).await {
+        if let Some(sections) = self.replica.sections() {
+            return self.candidate_sections(sections, positions, min_ms, read_bytes).await;
+        }
+        let group = self.replica.group();
+        let found = group.log().find_time_from(positions.start, min_ms).await.map_err(|error| unreadable(&error))?;
+        let Some(found) = found.filter(|&found| found < positions.end) else { return Ok((Vec::new(), positions.end)) };
+        match group.read_records_to(LogIndex::new(found), LogIndex::new(positions.end), read_bytes).await {
             Ok((mut entries, next)) => {
-                entries.retain(|entry| !self.group.shared().read().is_rejected(entry.index));
+                entries.retain(|entry| !self.replica.read_state(|state| state.is_rejected(entry.index)));
                 Ok((entries, next.get().max(found + 1)))
             }
             Err(ReadError::Purged { first }) => Ok((Vec::new(), first.max(found + 1))),
+            Err(error) => Err(unreadable(&error)),
+        }
+    }
+
+    async fn candidate_sections(
+        &self,
+        sections: SectionReader<'_>,
+        offsets: Range<u64>,
+        min_ms: i64,
+        read_bytes: usize,
+    ) -> Result<(Vec<StoredEntry>, u64), Refusal> {
+        let (log_start, _) = self.replica.bounds();
+        let (start, end) = (Offset::new(offsets.start).max(log_start), Offset::new(offsets.end));
+        if start >= end {
+            return Ok((Vec::new(), offsets.end));
+        }
+        match sections.read_by_time(start..end, min_ms, read_bytes).await {
+            Ok((entries, next)) => Ok((entries, next.get())),
+            Err(ReadError::Purged { .. }) if self.replica.bounds().0 > start => Ok((Vec::new(), start.get())),
             Err(error) => Err(unreadable(&error)),
         }
     }
@@ -132,7 +175,13 @@ impl<'a> TimeSearch<'a> {
             }
         };
         let whole = (summary.base_offset.max(log_start), summary.max_timestamp_ms);
-        Ok(self.opener.open(batch, search).await?.unwrap_or_else(|_| (whole.1 >= min_ms).then_some(whole)))
+        Ok(self
+            .replica
+            .set()
+            .opener()
+            .open(batch, search)
+            .await?
+            .unwrap_or_else(|_| (whole.1 >= min_ms).then_some(whole)))
     }
 }
 

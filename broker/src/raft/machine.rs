@@ -14,8 +14,8 @@ pub struct MachineError(pub String);
 pub enum Applied {
     /// A blank or membership entry.
     NoChange,
-    /// A partition's entry.
-    Partition(partition::Applied),
+    /// An entry of a group with records.
+    Partition(partition::SetApplied),
     /// A catalog command.
     Catalog(catalog::Outcome),
     /// A command for consumer groups.
@@ -28,7 +28,8 @@ pub trait Machine: Default + Send + Sync + 'static {
     fn apply(&mut self, at: LogPosition, head: &[u8]) -> Result<Applied, MachineError>;
     /// A blank or membership entry was applied at `at`.
     fn advance(&mut self, at: LogPosition);
-    /// The offset after the last record; 0 for machines without records.
+    /// The number of records ever stored, which is a single partition's high watermark; 0 for
+    /// machines without records.
     fn mark(&self) -> u64;
     /// The whole state as bytes.
     fn encode(&self) -> Bytes;
@@ -40,8 +41,8 @@ pub trait Machine: Default + Send + Sync + 'static {
 }
 
 impl Applied {
-    /// Whether the entry moved the log start to `mark`, the end, so that no record is left.
-    pub(crate) fn trims_everything(&self, mark: u64) -> bool {
-        matches!(self, Self::Partition(partition::Applied::Trimmed { log_start }) if log_start.get() == mark)
+    /// Whether the entry has trimmed the group's last record.
+    pub(crate) fn trims_everything(&self) -> bool {
+        matches!(self, Self::Partition(applied) if applied.is_emptied)
     }
 }

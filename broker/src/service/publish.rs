@@ -46,7 +46,7 @@ impl PublishHandler {
         partition: PartitionId,
         read: impl FnOnce(&PartitionMachine) -> T,
     ) -> Option<T> {
-        self.node.replica(topic, partition).ok().map(|replica| read(&replica.group().shared().read()))
+        self.node.replica(topic, partition).ok().map(|replica| replica.read_state(read))
     }
 
     /// Waits for fair admission of a batch of `bytes`. `in_flight` counts the stream's unacknowledged bytes, including

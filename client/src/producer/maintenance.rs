@@ -9,12 +9,30 @@ use super::{
     core::{Core, SUSPECT_AFTER},
     growth,
     outcome::AbortReason,
+    send_slots::SLOTS_MIN,
 };
-use crate::cluster::policies::ClientPolicies;
+use crate::{cluster::policies::ClientPolicies, placement::Placement};
 
 /// Runs as long as the core does. `policies` has the changes since the core's settings were resolved.
 pub(super) async fn run(core: Arc<Core>, policies: watch::Receiver<ClientPolicies>) {
-    tokio::join!(run_sweeps(&core, policies), growth::follow(&core));
+    tokio::join!(run_sweeps(&core, policies), growth::follow(&core), follow_sharing(&core));
+}
+
+/// Tells the scheduler how many of a wide topic's partitions share a Raft group. That only affects speed, so a failure
+/// is not retried until the metadata changes.
+async fn follow_sharing(core: &Core) {
+    let (mut metadata, mut known) = (core.topic.subscribe(), 0);
+    loop {
+        let partitions = core.topic.view().partitions() as usize;
+        if partitions > SLOTS_MIN.max(known)
+            && let Ok(sets) = Placement::new(core.cluster.clone()).partition_sets(core.topic.name.to_string()).await
+        {
+            core.scheduler.set_partitions_per_group(partitions.checked_div(sets.len()).unwrap_or(1));
+            known = partitions;
+        }
+        // Fails only when the topic watch is dropped, and `core` holds it.
+        let _ = metadata.changed().await;
+    }
 }
 
 async fn run_sweeps(core: &Arc<Core>, mut policies: watch::Receiver<ClientPolicies>) {

@@ -6,7 +6,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::atomic::{AtomicBool, Ordering},
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering},
 };
 
 use busbar_proto::{NodeId, PartitionId};
@@ -19,23 +19,35 @@ use super::{
 };
 use crate::runtime::timer::Timer;
 
+/// With more slots than this, batches get too small for what each costs the producer and the leader.
+const SHARED_SLOTS_MAX: usize = 512;
+
 /// Limits the partial batches in flight to each node.
 #[derive(Debug)]
 pub(super) struct Scheduler {
     /// A topic with few partitions can never use up the slots, so it skips them.
     enabled: AtomicBool,
+    /// See [`SendSlots::shared_slots`].
+    shared_slots: AtomicUsize,
     /// One entry for each node that has led a partition.
     by_node: Mutex<BTreeMap<NodeId, SendSlots>>,
 }
 
 impl Scheduler {
     pub(super) fn new(partitions: u32) -> Self {
-        Self { enabled: AtomicBool::new(partitions as usize > SLOTS_MIN), by_node: Mutex::default() }
+        let enabled = AtomicBool::new(partitions as usize > SLOTS_MIN);
+        Self { enabled, shared_slots: AtomicUsize::new(0), by_node: Mutex::default() }
     }
 
     /// Starts to use slots if the topic now has enough partitions.
     pub(super) fn grow(&self, partitions: u32) {
         self.enabled.fetch_or(partitions as usize > SLOTS_MIN, Ordering::AcqRel);
+    }
+
+    /// Records that the topic's Raft groups have this many partitions on average.
+    pub(super) fn set_partitions_per_group(&self, partitions: usize) {
+        let most = std::env::var("TUNE_SLOTS").ok().and_then(|it| it.parse().ok()).unwrap_or(SHARED_SLOTS_MAX);
+        self.shared_slots.store((partitions.saturating_sub(1) * SLOTS_MIN).min(most), Ordering::Relaxed);
     }
 
     fn is_enabled(&self) -> bool {
@@ -51,6 +63,7 @@ impl Scheduler {
         }
         let mut by_node = self.by_node.lock();
         let slots = by_node.entry(node).or_default();
+        slots.shared_slots = self.shared_slots.load(Ordering::Relaxed);
         if std::mem::take(&mut queue.slot) == SlotState::Granted {
             slots.occupy(queue.partition, now);
         } else if !slots.acquire_or_wait(queue.partition, now) {

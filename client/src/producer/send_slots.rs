@@ -11,6 +11,9 @@
 //! stands for a path without a queue. Slots are added while responses are about that fast, and removed when they show
 //! queueing.
 //!
+//! Partitions that share a Raft group also share its entries, so a small batch is cheap there if others travel with
+//! it. Such a topic has more slots.
+//!
 //! A waiting partition looks healthy and may use any amount of buffer. So a slot that times out is replaced by two:
 //! thousands of waiters get a slot, and are found to be stuck, within seconds.
 //!
@@ -52,7 +55,9 @@ pub(super) struct SendSlots {
     /// The partitions that hold a slot, and since when; oldest first.
     in_flight: VecDeque<(PartitionId, Instant)>,
     waiters: VecDeque<PartitionId>,
-    /// Slots beyond [`SLOTS_MIN`], in halves. A round of fast responses doubles the slots; a slow round halves them.
+    /// Slots beyond [`SLOTS_MIN`] because the partitions share Raft groups.
+    pub(super) shared_slots: usize,
+    /// Further slots, in halves. A round of fast responses doubles the slots; a slow round halves them.
     extra_half_slots: usize,
     min_latency: Option<Duration>,
     /// The recent peak latency, which decays.
@@ -89,9 +94,9 @@ impl SendSlots {
         }
     }
 
-    /// Resets everything but the waiters after the stream closed. The next stream may take another network path.
+    /// Forgets what was in flight and measured, after the stream closed. The next stream may take another network path.
     pub(super) fn reset(&mut self) {
-        *self = Self { waiters: std::mem::take(&mut self.waiters), ..Self::default() };
+        *self = Self { waiters: std::mem::take(&mut self.waiters), shared_slots: self.shared_slots, ..Self::default() };
     }
 
     /// Records the latency of an acknowledgement.
@@ -119,7 +124,7 @@ impl SendSlots {
         while self.in_flight.pop_front_if(|(_, since)| *since + slot_timeout <= now).is_some() {
             self.timed_out += 1;
         }
-        self.in_flight.len() < SLOTS_MIN + self.extra_half_slots / 2 + self.timed_out
+        self.in_flight.len() < SLOTS_MIN + self.shared_slots + self.extra_half_slots / 2 + self.timed_out
     }
 
     fn slot_timeout(&self) -> Duration {

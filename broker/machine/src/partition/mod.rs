@@ -1,4 +1,4 @@
-//! The state machine of one partition.
+//! The state machine of one partition, and of the set of partitions that share a Raft group ([`SetMachine`]).
 //!
 //! ```text
 //!  a batch ──▶ Sequencer (leader only)          admit: duplicate? gap? fenced? which offset?
@@ -20,13 +20,19 @@ mod entry;
 mod fences;
 mod horizon;
 mod keyed;
+mod locations;
 mod machine;
 pub mod producers;
 pub mod records;
 mod sequencer;
+mod set;
+mod set_entry;
 
 pub use entry::{BatchSummary, EntryHead};
 pub use horizon::TombstoneHorizon;
+pub use locations::{IndexEnd, Location, Manifest};
 pub use machine::{Applied, PartitionMachine, RejectReason};
 pub use producers::{Producer, ProducerLimits, SequenceError, StoredBatch};
 pub use sequencer::{Admission, EnvelopeLengths, Sequencer};
+pub use set::{SET_PARTITIONS_MAX, SetApplied, SetMachine};
+pub use set_entry::{Payload, Section, SetHead, Slot, sections_of};

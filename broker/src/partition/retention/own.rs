@@ -1,51 +1,47 @@
-//! Computes a partition's new log start: collects the input of [`busbar_machine::retention`] from the log. Only the
-//! leader does this.
+//! The retention of a partition with a Raft group of its own: collects the input of [`busbar_machine::retention`] from
+//! the log.
 //!
 //! The log indexes segments by marks. A mark is normally an offset, but a rejected entry leaves the marks too high for
 //! a while. Records stored after it lie below the last mark of an earlier segment, and must not be removed with that
 //! segment.
-//!
-//! A record's age is measured from its append time, which the leader stamps. Record timestamps come from producers and
-//! can be anything. Imported history must not expire at once, and one wrong clock must not keep all later records
-//! forever.
 
 use std::{sync::Arc, time::Duration};
 
 use busbar_machine::{
-    partition::{EntryHead, PartitionMachine},
+    partition::{EntryHead, SetMachine},
     retention::{self, Appended, ExpirySearch, Segment},
 };
 use busbar_proto::{LogIndex, Offset};
 use busbar_storage::{ReadError, SegmentInfo};
 use parking_lot::Mutex;
 
-use super::offsets::{bounds, entry_at, stored_from};
-use crate::raft::Group;
+use crate::{
+    partition::offsets::{bounds, entry_at, stored_from},
+    raft::Group,
+};
 
 /// Time limit for reading append times. If it is reached, the next retention pass removes the rest.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Finds what retention can remove from one replica's log. While nothing expires, that reads no file.
-pub struct Retention {
-    group: Arc<Group<PartitionMachine>>,
+pub(in crate::partition) struct OwnRetention {
+    group: Arc<Group<SetMachine>>,
     /// The oldest entry that the last search kept.
     oldest_kept: Mutex<Option<Appended>>,
     /// A log start, and the first entry that it needs.
     first_needed: Mutex<Option<(Offset, LogIndex)>>,
 }
 
-impl Retention {
-    pub(super) fn new(group: Arc<Group<PartitionMachine>>) -> Self {
+impl OwnRetention {
+    pub(in crate::partition) fn new(group: Arc<Group<SetMachine>>) -> Self {
         Self { group, oldest_kept: Mutex::default(), first_needed: Mutex::default() }
     }
 
-    /// The log start that keeps at least `keep_bytes`, or `None` if there is nothing to remove.
-    pub async fn start_by_size(&self, keep_bytes: u64) -> Option<Offset> {
+    pub(super) async fn start_by_size(&self, keep_bytes: u64) -> Option<Offset> {
         let log = self.group.log();
         if log.size_bytes() <= keep_bytes {
             return None;
         }
-        let (log_start, _) = bounds(&self.group);
+        let (log_start, _) = bounds(&self.group, None);
         let found = log.segments().await;
         let segments: Vec<Segment> = found.iter().map(segment).collect();
         let mark = retention::start_by_size(log_start, &segments, log.size_bytes(), keep_bytes)?;
@@ -61,13 +57,13 @@ impl Retention {
     }
 
     fn has_rejected_before(&self, index: u64) -> bool {
-        self.group.shared().read().rejected_entries().any(|rejected| rejected.get() < index)
+        self.group.shared().read().partition(None).rejected_entries().any(|rejected| rejected.get() < index)
     }
 
-    /// The offset of the first record that was not appended before `before_ms`, or `None` if that is the log start.
-    pub async fn start_by_age(&self, before_ms: i64) -> Option<Offset> {
+    pub(super) async fn start_by_age(&self, before_ms: i64) -> Option<Offset> {
         let (offsets, newest_ms) = {
-            let machine = self.group.shared().read();
+            let set = self.group.shared().read();
+            let machine = set.partition(None);
             (machine.log_start()..machine.high_watermark(), machine.log_time_ms())
         };
         if newest_ms < before_ms {
@@ -87,9 +83,8 @@ impl Retention {
         Some(search.expired_below()).filter(|start| *start > offsets.start)
     }
 
-    /// The append time of the oldest record; `None` if there is none or it can't be read.
-    pub async fn oldest_time_ms(&self) -> Option<i64> {
-        Some(self.appended(bounds(&self.group).0).await?.time_ms)
+    pub(super) async fn oldest_time_ms(&self) -> Option<i64> {
+        Some(self.appended(bounds(&self.group, None).0).await?.time_ms)
     }
 
     /// The entry that holds the record at `offset`; `None` if it can't be read.
@@ -105,7 +100,7 @@ impl Retention {
             if let Some(Ok(EntryHead::Batches { stamped_ms, batches, .. })) = head.as_deref().map(EntryHead::decode)
                 && let Some((first, last)) = batches.first().zip(batches.last())
                 && last.next_offset() > offset
-                && !self.group.shared().read().is_rejected(index)
+                && !self.group.shared().read().partition(None).is_rejected(index)
             {
                 return Some(Appended { offsets: first.base_offset..last.next_offset(), time_ms: stamped_ms });
             }
@@ -113,14 +108,8 @@ impl Retention {
         None
     }
 
-    /// The last entry that may be purged, or `None`.
-    pub async fn purgeable(&self) -> Result<Option<LogIndex>, ReadError> {
-        // Read this before the search, so that entries written meanwhile are not purged.
-        let applied = self.group.shared().applied().at.index;
-        let (log_start, _) = bounds(&self.group);
-        if log_start == Offset::ZERO {
-            return Ok(None);
-        }
+    pub(super) async fn first_needed_cached(&self, applied: LogIndex) -> Result<Option<LogIndex>, ReadError> {
+        let (log_start, _) = bounds(&self.group, None);
         let known = self.first_needed.lock().filter(|(start, _)| *start == log_start);
         let first = match known {
             Some((_, first)) => Some(first),
@@ -129,13 +118,11 @@ impl Retention {
         // With marks that are too high, or an entry that is not applied, a later search may find a later entry.
         let is_final = |first: &LogIndex| *first <= applied && !self.has_rejected_before(u64::MAX);
         *self.first_needed.lock() = first.filter(is_final).map(|first| (log_start, first));
-        Ok(last_purgeable(applied, first))
+        Ok(first)
     }
 
-    /// The first log entry that may hold a record at or after the log start, or `None`. All earlier entries can be
-    /// purged.
-    pub async fn first_needed(&self) -> Result<Option<LogIndex>, ReadError> {
-        let (log_start, high_watermark) = bounds(&self.group);
+    pub(super) async fn first_needed(&self) -> Result<Option<LogIndex>, ReadError> {
+        let (log_start, high_watermark) = bounds(&self.group, None);
         let log = self.group.log();
         let Some(mut first) = entry_at(&self.group, log_start).await?.map(LogIndex::get) else { return Ok(None) };
         if log.state().last_mark > Some(high_watermark.get()) {
@@ -156,28 +143,4 @@ impl Retention {
 
 fn segment(found: &SegmentInfo) -> Segment {
     Segment { next_offset: Offset::new(found.last_mark), bytes: found.bytes, sealed: found.sealed }
-}
-
-/// The last index that may be purged: before `first`, the first entry with a retained record, and never beyond the
-/// applied index. Later entries may still be replaced.
-fn last_purgeable(applied: LogIndex, first: Option<LogIndex>) -> Option<LogIndex> {
-    first.map_or(Some(applied), |first| first.prev().map(|last| last.min(applied)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_log_is_purged_up_to_its_start_and_not_beyond_the_applied_index() {
-        for (applied, first, want, why) in [
-            (9, Some(4), Some(3), "entry 4 has a retained record"),
-            (9, None, Some(9), "no record is retained, and entry 10 is not known yet"),
-            (9, Some(12), Some(9), "entries 10 and 11 may be replaced by some with records"),
-            (9, Some(0), None, "nothing may be purged"),
-        ] {
-            let got = last_purgeable(LogIndex::new(applied), first.map(LogIndex::new));
-            assert_eq!(got, want.map(LogIndex::new), "{why}");
-        }
-    }
 }

@@ -1,0 +1,247 @@
+//! Keeps a section index up to date. It reads the heads of applied entries, usually from the tail cache. A restart and
+//! a rebuild take the same path, from an earlier entry.
+
+use std::{convert::Infallible, error::Error, sync::Arc, time::Duration};
+
+use busbar_machine::partition::{Location, Manifest, SetHead, SetMachine};
+use busbar_planted::{Bug, planted};
+use busbar_proto::{LogIndex, LogPosition, Offset, PartitionId};
+use busbar_storage::{Entry, ReadError, ReadMode};
+
+use super::{Progress, SectionIndex, applied_end};
+use crate::raft::adapter::convert;
+
+/// The tail is stored when it has this many locations, which bounds its memory.
+const TAIL_LOCATIONS: usize = 16 << 10;
+/// It is also stored after this many bytes of sections or half a segment, and after this time. That bounds what a
+/// restart reads.
+const TAIL_BYTES: u64 = 64 << 20;
+const TAIL_AGE: Duration = Duration::from_secs(30);
+/// The bytes of heads in one read.
+const READ_BYTES: usize = 256 << 10;
+/// The delay after the log or the state store has failed.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+type Failure = Box<dyn Error + Send + Sync>;
+
+/// The entries that one pass could not read. They may never be repaired, so the index goes on without them.
+#[derive(Default)]
+struct Damage {
+    entries: Vec<LogIndex>,
+    /// Each partition's high watermark and log time at the end of the pass, which show what it has lost.
+    ends: Vec<(PartitionId, Offset, i64)>,
+}
+
+impl Damage {
+    /// Returns the new end of the pass.
+    fn record(&mut self, entry: LogIndex, machine: &SetMachine) -> LogIndex {
+        self.entries.push(entry);
+        let ends = machine.partitions().filter_map(|(slot, it)| Some((slot?, it.high_watermark(), it.log_time_ms())));
+        self.ends = ends.collect();
+        applied_end(machine)
+    }
+}
+
+/// The only writer of a [`SectionIndex`].
+pub(super) struct Builder {
+    index: Arc<SectionIndex>,
+}
+
+impl Drop for Builder {
+    fn drop(&mut self) {
+        self.index.progress.send_modify(|progress| progress.failure = Some("the replica has stopped".to_owned()));
+    }
+}
+
+impl Builder {
+    pub(super) fn new(index: Arc<SectionIndex>) -> Self {
+        Self { index }
+    }
+
+    pub(super) async fn run(self) {
+        let mut trusts_rows = true;
+        loop {
+            while let Err(failure) = self.load(trusts_rows).await {
+                self.pause_after(&failure).await;
+            }
+            tokio::select! {
+                biased;
+                () = self.store_until_damaged() => {}
+                never = self.follow() => match never {},
+            }
+            self.index.progress.send_replace(Progress::default());
+            self.index.tail.write().clear();
+            trusts_rows = false;
+        }
+    }
+
+    /// Continues from the newest stored manifest that this log confirms. A crash can leave the index ahead of the log.
+    async fn load(&self, trusts_rows: bool) -> Result<(), Failure> {
+        let SectionIndex { group, rows, tail, readable, .. } = &*self.index;
+        let end = applied_end(&group.shared().read());
+        let mut kept = if trusts_rows { rows.manifest_below(end).await? } else { None };
+        if let Some(Manifest { at, .. }) = &kept
+            && !group.log().term_of(at.index.get()).await.is_ok_and(|term| term == at.term.get())
+        {
+            kept = None;
+        }
+        rows.truncate(kept.as_ref(), &readable.keys().copied().collect::<Vec<_>>()).await?;
+        if let Some(mut manifest) = kept {
+            if planted(Bug::IndexSkipsSection) {
+                manifest.at.index = manifest.at.index.next();
+            }
+            tail.write().resume(manifest);
+        }
+        Ok(())
+    }
+
+    async fn follow(&self) -> Infallible {
+        let mut applied = self.index.group.shared().watch();
+        self.wake_all_readers();
+        loop {
+            applied.mark_unchanged();
+            match self.catch_up().await {
+                // The sender lives as long as the group, which the index holds.
+                Ok(()) => drop(applied.changed().await),
+                Err(failure) => self.pause_after(&failure).await,
+            }
+        }
+    }
+
+    /// Indexes everything that is applied.
+    async fn catch_up(&self) -> Result<(), Failure> {
+        let SectionIndex { group, tail, progress, .. } = &*self.index;
+        let (mut end, installed_at) = {
+            let machine = group.shared().read();
+            (applied_end(&machine), machine.installed_at())
+        };
+        let mut from = tail.read().next_index();
+        if let Some(installed_at) = installed_at.filter(|at| *at >= from) {
+            from = installed_at.next();
+            self.wake_all_readers(); // their log starts have moved
+        }
+        let mut damage = Damage::default();
+        while from < end {
+            from = match group.log().read(from.get(), end.get(), READ_BYTES, ReadMode::HeadOnly).await {
+                Ok(entries) => self.add(&entries, &damage.entries)?.ok_or("the log has returned no entry")?,
+                Err(ReadError::Purged { first }) => {
+                    self.wake_all_readers();
+                    LogIndex::new(first)
+                }
+                Err(ReadError::Corrupt { .. }) => {
+                    end = damage.record(from, &group.shared().read());
+                    from.next()
+                }
+                Err(error) => return Err(error.into()),
+            };
+            tokio::task::coop::consume_budget().await;
+        }
+        for &(partition, high_watermark, appended_ms) in &damage.ends {
+            tail.write().push_unreadable(partition, high_watermark, appended_ms, &damage.entries);
+            self.wake_readers(partition, high_watermark);
+        }
+        progress.send_replace(Progress { next: end, failure: None });
+        Ok(())
+    }
+
+    /// Adds the stored sections of consecutive entries, and returns the index after them.
+    fn add(&self, entries: &[Entry], damaged: &[LogIndex]) -> Result<Option<LogIndex>, Failure> {
+        let SectionIndex { group, tail, attention, .. } = &*self.index;
+        let Some(last) = entries.last() else { return Ok(None) };
+        let mut found: Vec<(PartitionId, Location)> = Vec::new();
+        for entry in entries.iter().filter(|entry| convert::is_normal(entry.kind)) {
+            let (head, index, body) =
+                (SetHead::decode(&entry.payload)?, LogIndex::new(entry.index), entry.payload.len());
+            found.extend(head.ranges().filter_map(|(section, range)| {
+                Some((section.partition, Location::of(section, index, body + range.start..body + range.end, 0)?))
+            }));
+        }
+        {
+            let machine = group.shared().read();
+            found.retain(|(partition, location)| !machine.partition(Some(*partition)).is_rejected(location.index));
+        }
+        // The machine forgets a rejection once the entry is purged, so this must be checked afterwards.
+        let purged = group.log().state().purged.map(|at| LogIndex::new(at.index));
+        let is_due = {
+            let mut tail = tail.write();
+            for &(partition, location) in found.iter().filter(|(_, location)| Some(location.index) > purged) {
+                tail.push_unreadable(partition, location.base_offset, location.appended_ms, damaged);
+                tail.push(partition, location);
+            }
+            tail.advance(LogPosition::new(last.term, last.index));
+            self.is_due(tail.size())
+        };
+        found.iter().for_each(|(partition, location)| self.wake_readers(*partition, location.next_offset()));
+        if is_due {
+            attention.notify_one();
+        }
+        Ok(Some(LogIndex::new(last.index).next()))
+    }
+
+    fn is_due(&self, (locations, bytes): (usize, u64)) -> bool {
+        locations >= TAIL_LOCATIONS || bytes >= TAIL_BYTES.min(self.index.group.log().segment_bytes() / 2)
+    }
+
+    /// Stores the tail whenever it is due. Returns when a reader has found damage, with no write in progress.
+    async fn store_until_damaged(&self) {
+        let SectionIndex { tail, attention, .. } = &*self.index;
+        let mut purged = None;
+        loop {
+            let is_old = tokio::time::timeout(TAIL_AGE, attention.notified()).await.is_err();
+            let (is_damaged, size) = {
+                let tail = tail.read();
+                (tail.is_damaged(), tail.size())
+            };
+            if is_damaged {
+                return;
+            }
+            if (is_old || self.is_due(size))
+                && let Err(error) = self.store(&mut purged).await
+            {
+                tracing::debug!(group = %self.index.group.id(), %error, "can't store the section index; retrying");
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+
+    /// Stores the tail, and deletes the rows of entries that were purged after `purged`.
+    async fn store(&self, purged: &mut Option<u64>) -> Result<(), Failure> {
+        let SectionIndex { group, rows, tail, .. } = &*self.index;
+        let unstored = tail.read().unstored();
+        if let Some(unstored) = unstored {
+            let at = unstored.manifest.at;
+            rows.append(unstored).await?;
+            tail.write().drop_stored(at.index);
+        }
+        if let Some(now) = group.log().state().purged.filter(|now| Some(now.index) > *purged) {
+            rows.purge(LogIndex::new(now.index).next()).await?;
+            *purged = Some(now.index);
+        }
+        Ok(())
+    }
+
+    /// Fails the readers that need what is missing, instead of letting them wait.
+    async fn pause_after(&self, failure: &Failure) {
+        let failure = Some(failure.to_string());
+        let mut known = None;
+        self.index.progress.send_modify(|progress| known = std::mem::replace(&mut progress.failure, failure.clone()));
+        if known != failure {
+            tracing::debug!(group = %self.index.group.id(), failure, "can't extend the section index; retrying");
+        }
+        self.wake_all_readers();
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+
+    fn wake_all_readers(&self) {
+        for &partition in self.index.readable.keys() {
+            let high_watermark = self.index.group.shared().read().partition(Some(partition)).high_watermark();
+            self.wake_readers(partition, high_watermark);
+        }
+    }
+
+    fn wake_readers(&self, partition: PartitionId, end: Offset) {
+        if let Some(readable) = self.index.readable.get(&partition) {
+            readable.send_if_modified(|known| end > std::mem::replace(known, end.max(*known)));
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! The part of the section index that is in the state store. Numbers in keys are big-endian.
+//!
+//! ```text
+//! "ix" group(8) 'b' partition(4) next offset(8)   a block: the locations that end at that offset
+//! "ix" group(8) 'm' !index(8)                     a manifest; the complement sorts the newest first
+//! ```
+//! Invariant: a manifest is written atomically with the blocks that lead up to it. So the index can continue from any
+//! manifest, once everything after it is deleted.
+
+use std::{ops::RangeInclusive, sync::Arc};
+
+use busbar_machine::partition::{Location, Manifest};
+use busbar_proto::{GroupId, LogIndex, Offset, PartitionId};
+
+use super::tail::Unstored;
+use crate::env::{StateError, StateStore, Tasks, state::Pair};
+
+/// The most locations in a block. A lookup reads a whole block.
+const BLOCK_LOCATIONS: usize = 512;
+
+type Keys = RangeInclusive<Vec<u8>>;
+
+/// The stored index of one group. All calls run on a blocking thread.
+pub(super) struct Rows {
+    prefix: Vec<u8>,
+    store: Arc<dyn StateStore>,
+    tasks: Tasks,
+}
+
+impl Rows {
+    pub(super) fn new(group: GroupId, store: Arc<dyn StateStore>, tasks: Tasks) -> Self {
+        Self { prefix: [&b"ix"[..], &group.get().to_be_bytes()].concat(), store, tasks }
+    }
+
+    /// The first block that ends after `offset`; empty if there is none, or if it is damaged.
+    pub(super) async fn block(&self, partition: PartitionId, offset: Offset) -> Result<Vec<Location>, StateError> {
+        let row = self.first_value(self.block_keys(partition, offset.get() + 1..=u64::MAX)).await?;
+        Ok(row.and_then(|row| Location::decode_block(&row).ok()).unwrap_or_default())
+    }
+
+    /// The newest manifest below the entry `end`, unless it is damaged.
+    pub(super) async fn manifest_below(&self, end: LogIndex) -> Result<Option<Manifest>, StateError> {
+        let Some(last) = end.prev() else { return Ok(None) };
+        let row = self.first_value(self.manifest_keys(0..=last.get())).await?;
+        Ok(row.and_then(|row| Manifest::decode(&row).ok()))
+    }
+
+    pub(super) async fn append(&self, Unstored { manifest, blocks }: Unstored) -> Result<(), StateError> {
+        let mut puts = vec![(self.manifest_key(manifest.at.index.get()), manifest.encode())];
+        for (partition, locations) in &blocks {
+            for block in locations.chunks(BLOCK_LOCATIONS) {
+                let end = block[block.len() - 1].next_offset();
+                puts.push((self.block_key(*partition, end.get()), Location::encode_block(block)));
+            }
+        }
+        self.write(puts, Vec::new()).await
+    }
+
+    /// Deletes what was written after `kept`, or everything.
+    pub(super) async fn truncate(&self, kept: Option<&Manifest>, partitions: &[PartitionId]) -> Result<(), StateError> {
+        let all = self.prefix.clone()..=[&self.prefix[..], &[u8::MAX]].concat();
+        let later = kept.map_or(all, |kept| self.manifest_keys(kept.at.index.next().get()..=u64::MAX));
+        if self.first_value(later.clone()).await?.is_none() {
+            return Ok(());
+        }
+        let mut deletes = vec![later];
+        for (kept, partition) in kept.into_iter().flat_map(|kept| partitions.iter().map(move |it| (kept, *it))) {
+            let end = kept.ends.iter().find(|(known, _)| *known == partition);
+            let end = end.map_or(0, |(_, end)| end.next_offset.get());
+            deletes.push(self.block_keys(partition, end + 1..=u64::MAX));
+        }
+        self.write(Vec::new(), deletes).await
+    }
+
+    /// Deletes the blocks and manifests that describe only entries below `first`.
+    pub(super) async fn purge(&self, first: LogIndex) -> Result<(), StateError> {
+        let Some(last) = self.manifest_below(first).await? else { return Ok(()) };
+        let blocks = last.ends.iter().map(|(partition, end)| self.block_keys(*partition, 0..=end.next_offset.get()));
+        self.write(Vec::new(), blocks.chain([self.manifest_keys(0..=last.at.index.get())]).collect()).await
+    }
+
+    fn block_key(&self, partition: PartitionId, end: u64) -> Vec<u8> {
+        [&self.prefix[..], b"b", &partition.get().to_be_bytes(), &end.to_be_bytes()].concat()
+    }
+
+    fn block_keys(&self, partition: PartitionId, ends: RangeInclusive<u64>) -> Keys {
+        self.block_key(partition, *ends.start())..=self.block_key(partition, *ends.end())
+    }
+
+    fn manifest_key(&self, index: u64) -> Vec<u8> {
+        [&self.prefix[..], b"m", &(!index).to_be_bytes()].concat()
+    }
+
+    fn manifest_keys(&self, indexes: RangeInclusive<u64>) -> Keys {
+        self.manifest_key(*indexes.end())..=self.manifest_key(*indexes.start())
+    }
+
+    async fn first_value(&self, keys: Keys) -> Result<Option<Vec<u8>>, StateError> {
+        self.run(move |store| {
+            let mut first = None;
+            store.visit(keys, &mut |_, value| {
+                first = Some(value.to_vec());
+                false
+            })?;
+            Ok(first)
+        })
+        .await
+    }
+
+    async fn write(&self, puts: Vec<Pair>, deletes: Vec<Keys>) -> Result<(), StateError> {
+        self.run(move |store| store.write(&puts, &deletes)).await
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&dyn StateStore) -> Result<T, StateError> + Send + 'static,
+    ) -> Result<T, StateError> {
+        let store = self.store.clone();
+        self.tasks.spawn_blocking(move || call(&*store)).await.map_err(|error| StateError(error.to_string()))?
+    }
+}

@@ -1,0 +1,160 @@
+//! The entry that a sequencer is assembling: for each partition, the batches that it has accepted and the publishes that
+//! wait for them. Offsets and duplicates are decided by the pure [`Sequencer`] of each partition.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use busbar_machine::partition::{Admission, EntryHead, EnvelopeLengths, Payload, Sequencer, SetHead, Slot};
+use busbar_proto::{
+    Offset, ProducerEpoch, Reason, Refusal,
+    batch::{self, ChunkedBatch},
+};
+use bytes::{BufMut as _, Bytes, BytesMut};
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::sequencer::{InFlight, Publish, PublishResult, Stored};
+use crate::raft::Proposal;
+
+/// A publish that waits for the outcome of a section.
+pub(super) struct Waiter {
+    stored: Stored,
+    respond: Box<dyn FnOnce(PublishResult) + Send>,
+    _permits: [OwnedSemaphorePermit; 2],
+}
+
+/// One partition's part of a proposed entry.
+pub(super) struct ProposedSection {
+    pub(super) slot: Slot,
+    pub(super) next_offset: Offset,
+    waiters: Vec<Waiter>,
+}
+
+impl ProposedSection {
+    /// Responds to the publishes that wait, in order.
+    pub(super) fn respond(&mut self, result: Result<(), &Refusal>) {
+        for waiter in self.waiters.drain(..) {
+            (waiter.respond)(result.map(|()| waiter.stored).map_err(Refusal::clone));
+        }
+    }
+}
+
+/// A batch of the open entry.
+struct Accepted {
+    base_offset: Offset,
+    batch: ChunkedBatch,
+    digest: Bytes,
+    keys: Bytes,
+}
+
+#[derive(Default)]
+struct OpenSection {
+    body: Vec<Accepted>,
+    waiters: Vec<Waiter>,
+}
+
+/// An entry that still takes batches.
+#[derive(Default)]
+pub(super) struct OpenEntry {
+    sections: BTreeMap<Slot, OpenSection>,
+    /// The length of the batches and their digests.
+    pub(super) body_bytes: usize,
+    /// The length of the batches alone.
+    pub(super) batch_bytes: usize,
+    pub(super) records: u64,
+}
+
+impl OpenEntry {
+    /// Checks one publish. If it is not accepted, it has had its response, or waits for the entry that it duplicates.
+    pub(super) fn admit(
+        &mut self,
+        sequencer: &mut Sequencer,
+        publish: Publish,
+        (now_ms, replaced_by): (i64, Option<ProducerEpoch>),
+        in_flight: &mut VecDeque<InFlight>,
+    ) {
+        let Publish { slot, header, batch, digest, keys, deadline_unix_ms, precondition, respond, permits } = publish;
+        if deadline_unix_ms.is_some_and(|deadline| deadline < now_ms) {
+            let message = "the publish's deadline passed before it was stored";
+            return respond(Err(Refusal::new(Reason::DeadlineExceeded, message)));
+        }
+        if let Some(Err(refusal)) = precondition.map(|precondition| precondition.check(&header, now_ms)) {
+            return respond(Err(refusal));
+        }
+        let waiter = |base_offset, duplicate, respond| Waiter {
+            stored: Stored { base_offset, duplicate },
+            respond,
+            _permits: permits,
+        };
+        let length = |bytes: &Bytes| u32::try_from(bytes.len()).unwrap_or(u32::MAX);
+        let envelope = EnvelopeLengths { digest_bytes: length(&digest), key_bytes: length(&keys) };
+        match sequencer.admit_unless(&header, envelope, replaced_by) {
+            Admission::Accept { base_offset } => {
+                self.body_bytes += batch.len() + digest.len() + keys.len();
+                self.batch_bytes += batch.len();
+                self.records += u64::from(header.record_count);
+                let section = self.sections.entry(slot).or_default();
+                section.waiters.push(waiter(base_offset, false, respond));
+                section.body.push(Accepted { base_offset, batch, digest, keys });
+            }
+            Admission::DuplicateStored { base_offset } => respond(Ok(Stored { base_offset, duplicate: true })),
+            Admission::DuplicateInFlight { base_offset } => {
+                let mut sections = in_flight.iter_mut().flat_map(|entry| &mut entry.sections);
+                let waiters = match sections.find(|section| section.slot == slot && base_offset < section.next_offset) {
+                    Some(section) => &mut section.waiters,
+                    None => &mut self.sections.entry(slot).or_default().waiters, // it is in this entry
+                };
+                waiters.push(waiter(base_offset, true, respond));
+            }
+            Admission::Reject(refusal) => respond(Err(refusal)),
+        }
+    }
+
+    /// Closes the entry; `None` if it has no batch. `mark` is the group's mark after it.
+    ///
+    /// Apart from small chunks of a late message, this makes the leader's only copy of the records between the client
+    /// connection and the journal.
+    pub(super) fn seal(
+        self,
+        sequencers: &mut BTreeMap<Slot, Sequencer>,
+        set_size: u32,
+        mark: u64,
+        now_ms: i64,
+    ) -> Option<(Proposal, Vec<ProposedSection>)> {
+        let (mut heads, mut bodies, mut proposed) = (Vec::new(), Vec::new(), Vec::new());
+        for (slot, OpenSection { body, waiters }) in self.sections {
+            let sequencer = sequencers.get_mut(&slot).expect("a section's batches come from its sequencer");
+            heads.push((slot, sequencer.seal(now_ms).expect("a section has a batch")));
+            bodies.push((body, sequencer.leader_epoch()));
+            proposed.push(ProposedSection { slot, next_offset: sequencer.next_offset(), waiters });
+        }
+        let time_ms = heads.iter().filter_map(|(_, head)| head.max_timestamp_ms()).max()?;
+        let put_body = |at: usize, out: &mut BytesMut| put_body(&bodies[at].0, bodies[at].1, out);
+        let Payload { head_len, bytes } = match &heads[..] {
+            [(None, head)] => assemble_sole(head, self.body_bytes, put_body),
+            _ => {
+                let heads = heads.into_iter().map(|(slot, head)| (slot.expect("a shared group's slot"), head));
+                SetHead::new(set_size, heads).assemble(put_body)
+            }
+        };
+        Some((Proposal { mark, time_ms, head_len, payload: bytes }, proposed))
+    }
+}
+
+/// The entry of a group with one partition.
+fn assemble_sole(head: &EntryHead, body_bytes: usize, put_body: impl FnOnce(usize, &mut BytesMut)) -> Payload {
+    let head = head.encode();
+    let mut payload = BytesMut::with_capacity(head.len() + body_bytes);
+    payload.put_slice(&head);
+    put_body(0, &mut payload);
+    Payload { head_len: u32::try_from(head.len()).unwrap_or(u32::MAX), bytes: payload.freeze() }
+}
+
+/// Appends the stamped batches and their digests.
+fn put_body(body: &[Accepted], leader_epoch: i32, out: &mut BytesMut) {
+    for Accepted { base_offset, batch, .. } in body {
+        let start = out.len();
+        batch.put_to(out);
+        batch::stamp(&mut out[start..], *base_offset, leader_epoch);
+    }
+    body.iter().for_each(|accepted| out.put_slice(&accepted.digest));
+    body.iter().for_each(|accepted| out.put_slice(&accepted.keys));
+}

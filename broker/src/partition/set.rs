@@ -1,0 +1,410 @@
+//! This node's replica of a Raft group with records. It has what the partitions of the set have in common: the log, the
+//! sequencer, the settings and the publish budget. A [`Replica`] is one of these partitions.
+//!
+//! Bytes are admitted before they are queued. A publish waits for the group's budget and the node's budget. If it waits
+//! too long, it is refused with a retry delay. Every queue here is bounded.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use busbar_machine::{
+    catalog::{Durability, TopicConfig},
+    partition::{EntryHead, SetHead, SetMachine, Slot},
+};
+use busbar_proto::{
+    GroupId, LogIndex, Offset, PartitionId, Reason, Refusal, TopicId,
+    batch::{BatchHeader, ChunkedBatch},
+    limits,
+};
+use busbar_storage::ReadError;
+use bytes::Bytes;
+use parking_lot::RwLock;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::{
+    Claims, Replica,
+    compactor::Compactor,
+    index::SectionIndex,
+    inspect,
+    opener::BatchOpener,
+    reclaim::Reclaimer,
+    retention::{OwnRetention, Retention, SharedRetention, last_purgeable},
+    sequencer::{Precondition, Publish, PublishResult, SequencerTask, no_leader, not_leader},
+    settings::Settings,
+};
+use crate::{
+    admission::{
+        budget::{ByteBudget, overloaded, stopping},
+        disk_space::DiskSpace,
+        inflight::InflightLimiter,
+    },
+    env::{Clock, StateStore, Tasks},
+    raft::{Group, Proposal, ProposeError},
+    telemetry::PartitionMetrics,
+    util::channel::{Closed, Sender, channel},
+};
+
+/// The most publishes queued for the sequencer. The budgets bound their bytes.
+const QUEUE_PUBLISHES: usize = 4096;
+/// The largest envelope (header digest and key digest) of a batch.
+const ENVELOPE_BYTES_MAX: usize = limits::DIGEST_BYTES_MAX + limits::KEY_DIGEST_BYTES_MAX;
+/// How long a publish may wait for admission before it is refused.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The parts and settings of a [`PartitionSet`].
+pub struct SetOptions {
+    /// The topic.
+    pub topic: TopicId,
+    /// The partitions of the group: ascending, and at least one.
+    pub partitions: Vec<PartitionId>,
+    /// The Raft group, already started.
+    pub group: Group<SetMachine>,
+    /// The topic's configuration.
+    pub config: TopicConfig,
+    /// Whether the configuration has ever been changed.
+    pub config_changed: bool,
+    /// The store for a shared group's section index.
+    pub store: Arc<dyn StateStore>,
+    /// The node's free disk space.
+    pub disk: Arc<DiskSpace>,
+    /// The node's clock.
+    pub clock: Arc<dyn Clock>,
+    /// This node's view of the named producers.
+    pub claims: Arc<dyn Claims>,
+    /// The replica's own tasks.
+    pub tasks: Tasks,
+    /// The node's budget of publish bytes in flight.
+    pub node_budget: Arc<Semaphore>,
+    /// The node's count of entries in flight.
+    pub inflight: InflightLimiter,
+    /// The node's access to the records of batches.
+    pub opener: BatchOpener,
+    /// Counts what the replica stores as a leader.
+    pub metrics: PartitionMetrics,
+    /// The group's budget, in bytes.
+    pub budget_bytes: usize,
+}
+
+/// A batch that a client wants to publish.
+pub struct PublishBatch {
+    /// The whole batch, not verified.
+    pub batch: ChunkedBatch,
+    /// The producer's digest of the record headers; valid or empty.
+    pub digest: Bytes,
+    /// The producer's digest of the record keys; valid or empty. Without it, the leader of a compacted topic reads the
+    /// keys from the records.
+    pub keys: Bytes,
+    /// The batch is refused after this time, in milliseconds since the Unix epoch.
+    pub deadline_unix_ms: Option<i64>,
+    /// Whether publishes to other partitions wait until this one is admitted.
+    pub blocks_other_partitions: bool,
+    /// The batch is refused unless this holds when its turn comes.
+    pub precondition: Option<Arc<dyn Precondition>>,
+}
+
+/// This node's replica of the partitions that one Raft group holds.
+pub struct PartitionSet {
+    topic: TopicId,
+    partitions: Vec<PartitionId>,
+    group: Arc<Group<SetMachine>>,
+    /// Only a shared group has one.
+    index: Option<Arc<SectionIndex>>,
+    settings: RwLock<Settings>,
+    compactor: Compactor,
+    reclaimer: Reclaimer,
+    /// In the order of `partitions`.
+    retention: Vec<Retention>,
+    opener: BatchOpener,
+    disk: Arc<DiskSpace>,
+    /// Whether too few replicas have free disk space.
+    is_quorum_disk_low: AtomicBool,
+    clock: Arc<dyn Clock>,
+    tasks: Tasks,
+    node_budget: Arc<Semaphore>,
+    budget: ByteBudget,
+    queue: Sender<Publish>,
+}
+
+impl PartitionSet {
+    /// Starts the sequencer on a running Raft group, and the section index of a shared one.
+    pub fn start(options: SetOptions) -> Arc<Self> {
+        let SetOptions { topic, partitions, group, config, store, disk, clock, claims, tasks, .. } = options;
+        let SetOptions { node_budget, budget_bytes, config_changed, inflight, metrics, opener, .. } = options;
+        let (group, set_size) = (Arc::new(group), set_size(&partitions));
+        if set_size > 1 {
+            group.log().index_every_entry();
+        }
+        let (queue, publishes) = channel(QUEUE_PUBLISHES);
+        let sequencer = SequencerTask {
+            group: group.clone(),
+            set_size,
+            clock: clock.clone(),
+            claims,
+            inflight,
+            metrics,
+            publishes,
+        };
+        tasks.spawn_until_done(sequencer.run(tasks.clone()));
+        let index = (set_size > 1).then(|| SectionIndex::start(group.clone(), &partitions, store, &tasks));
+        let retention = |&partition: &PartitionId| match index.clone() {
+            Some(index) => Retention::shared(SharedRetention { group: group.clone(), index, partition }),
+            None => Retention::own(OwnRetention::new(group.clone())),
+        };
+        Arc::new(Self {
+            topic,
+            retention: partitions.iter().map(retention).collect(),
+            partitions,
+            index,
+            settings: RwLock::new(Settings::new(config, config_changed, clock.now())),
+            compactor: Compactor::new(group.clone(), tasks.clone()),
+            reclaimer: Reclaimer::new(group.clone(), config.durability == Durability::Fsync),
+            group,
+            opener,
+            disk,
+            is_quorum_disk_low: AtomicBool::new(false),
+            // The largest batch must fit together with its envelope, or it would never be admitted.
+            budget: ByteBudget::new(budget_bytes + ENVELOPE_BYTES_MAX, clock.clone()),
+            clock,
+            tasks,
+            node_budget,
+            queue,
+        })
+    }
+
+    /// The topic.
+    pub fn topic(&self) -> TopicId {
+        self.topic
+    }
+
+    /// The partitions, ascending.
+    pub fn partitions(&self) -> &[PartitionId] {
+        &self.partitions
+    }
+
+    /// Whether the group has several partitions.
+    pub fn is_shared(&self) -> bool {
+        self.index.is_some()
+    }
+
+    /// One of the partitions; `None` if it is in another group.
+    pub fn replica(self: &Arc<Self>, partition: PartitionId) -> Option<Arc<Replica>> {
+        self.partitions.binary_search(&partition).ok().map(|position| Replica::new(self.clone(), position))
+    }
+
+    /// All partitions, ascending.
+    pub fn replicas(self: &Arc<Self>) -> Vec<Arc<Replica>> {
+        (0..self.partitions.len()).map(|position| Replica::new(self.clone(), position)).collect()
+    }
+
+    /// The place of one of the partitions in the group's state.
+    pub fn slot(&self, partition: PartitionId) -> Slot {
+        self.is_shared().then_some(partition)
+    }
+
+    /// The Raft group.
+    pub fn group(&self) -> &Arc<Group<SetMachine>> {
+        &self.group
+    }
+
+    /// The id of the Raft group.
+    pub fn group_id(&self) -> GroupId {
+        self.group.id()
+    }
+
+    /// The compactor. The partitions of a compacted topic never share a group.
+    pub fn compactor(&self) -> &Compactor {
+        &self.compactor
+    }
+
+    /// Removes the deleted records of a shared group from its segments.
+    pub(crate) fn reclaimer(&self) -> &Reclaimer {
+        &self.reclaimer
+    }
+
+    pub(super) fn index(&self) -> Option<&SectionIndex> {
+        self.index.as_deref()
+    }
+
+    pub(super) fn retention(&self, position: usize) -> &Retention {
+        &self.retention[position]
+    }
+
+    pub(super) fn opener(&self) -> &BatchOpener {
+        &self.opener
+    }
+
+    /// The topic's configuration.
+    pub fn config(&self) -> TopicConfig {
+        self.settings.read().config()
+    }
+
+    /// Whether publishes are acknowledged after the fsync.
+    pub fn is_fsynced(&self) -> bool {
+        self.config().durability == Durability::Fsync
+    }
+
+    /// Each partition with its log start and high watermark.
+    pub fn bounds(&self) -> Vec<(PartitionId, Offset, Offset)> {
+        let machine = self.group.shared().read();
+        let bounds = |&partition: &PartitionId| {
+            let state = machine.partition(self.slot(partition));
+            (partition, state.log_start(), state.high_watermark())
+        };
+        self.partitions.iter().map(bounds).collect()
+    }
+
+    /// See [`Replica::publish`].
+    pub(super) async fn publish(
+        &self,
+        slot: Slot,
+        request: PublishBatch,
+        respond: Box<dyn FnOnce(PublishResult) + Send>,
+    ) {
+        let PublishBatch { batch, digest, keys, deadline_unix_ms, blocks_other_partitions, precondition } = request;
+        let leadership = self.group.leadership();
+        if !leadership.is_self && leadership.leader.is_some() {
+            return respond(Err(not_leader(leadership)));
+        }
+        let compacts = self.config().cleanup.compacts();
+        let keys = if compacts { keys } else { Bytes::new() };
+        let checked = self.check(&batch).and_then(|header| inspect::check_key_digest(&header, &keys).map(|()| header));
+        let mut header = match checked {
+            Ok(header) => header,
+            Err(refusal) => return respond(Err(refusal)),
+        };
+        let needs_keys = compacts && keys.is_empty();
+        if needs_keys || inspect::lacks_max_timestamp(&header) {
+            // Boxed, so that the future of every other publish stays small.
+            match Box::pin(inspect::read_records(&self.opener, &batch, needs_keys)).await {
+                Ok(max_timestamp_ms) => header.max_timestamp_ms = max_timestamp_ms,
+                Err(refusal) => return respond(Err(refusal)),
+            }
+        }
+        let bytes = u32::try_from(batch.len() + digest.len() + keys.len()).unwrap_or(u32::MAX);
+        let permits =
+            match tokio::time::timeout(ADMISSION_TIMEOUT, self.acquire_budget(bytes, blocks_other_partitions)).await {
+                Ok(Ok(permits)) => permits,
+                Ok(Err(refusal)) => return respond(Err(refusal)),
+                Err(_) => return respond(Err(overloaded())),
+            };
+        let publish = Publish { slot, header, batch, digest, keys, deadline_unix_ms, precondition, respond, permits };
+        if let Err(Closed(publish)) = self.queue.send(publish).await {
+            (publish.respond)(Err(stopping()));
+        }
+    }
+
+    /// Waits for `bytes` of the group's budget and the node's budget, and takes them. Cancel safe.
+    async fn acquire_budget(
+        &self,
+        bytes: u32,
+        blocks_other_partitions: bool,
+    ) -> Result<[OwnedSemaphorePermit; 2], Refusal> {
+        let group = self.budget.take(bytes, blocks_other_partitions, || self.group.shared().watch()).await?;
+        // All groups share this budget, so blocking every stream is intended.
+        let node = self.node_budget.clone().acquire_many_owned(bytes).await.map_err(|_| stopping())?;
+        Ok([group, node])
+    }
+
+    pub(super) fn check_disk(&self) -> Result<(), Refusal> {
+        if self.disk.is_low() {
+            let message = "the disk is nearly full: publishes are refused until space is freed; reads continue";
+            return Err(Refusal::new(Reason::DiskFull, message).retry_after(Duration::from_secs(1)));
+        }
+        if self.is_quorum_disk_low.load(Relaxed) {
+            let message = "the disk is nearly full on most nodes that have this partition: publishes are refused until \
+                           space is freed there; reads continue";
+            // Not `DiskFull`: this node is healthy.
+            return Err(Refusal::new(Reason::Overloaded, message).retry_after(Duration::from_secs(1)));
+        }
+        Ok(())
+    }
+
+    /// Records whether too few replicas have free disk space. The leader refuses publishes in that case.
+    pub fn set_quorum_disk_low(&self, is_low: bool) {
+        self.is_quorum_disk_low.store(is_low, Relaxed);
+    }
+
+    fn check(&self, batch: &ChunkedBatch) -> Result<BatchHeader, Refusal> {
+        self.check_disk()?;
+        self.group.require_one_history()?;
+        let limit = self.settings.read().batch_bytes_max(|| self.clock.now()) as usize;
+        if batch.len() > limit {
+            let message = format!("a batch of {} bytes is over the topic's limit of {limit}", batch.len());
+            return Err(Refusal::new(Reason::BatchTooLarge, message));
+        }
+        batch.verify(limit).map_err(Refusal::from)
+    }
+
+    /// Checks that this replica is the leader and has applied everything committed in earlier terms.
+    ///
+    /// # Errors
+    /// [`Reason::NotLeader`]; [`Reason::NoLeader`] until the first entry of its term is applied, because its high
+    /// watermark may be below the one that the previous leader showed to readers.
+    pub fn require_leading(&self) -> Result<(), Refusal> {
+        let leadership = self.group.leadership();
+        if !leadership.is_self {
+            return Err(not_leader(leadership));
+        }
+        if self.group.shared().applied().at.term != leadership.term {
+            return Err(no_leader());
+        }
+        self.group.require_one_history()
+    }
+
+    /// Moves the log starts of partitions on every replica. Only the leader can do this.
+    pub async fn trim(&self, starts: &[(PartitionId, Offset)]) -> Result<(), ProposeError> {
+        self.propose(starts.iter().map(|&(partition, log_start)| (partition, EntryHead::Trim { log_start })).collect())
+            .await
+    }
+
+    /// Proposes one entry without records, with a head for each of some partitions, ascending.
+    pub(super) async fn propose(&self, heads: Vec<(PartitionId, EntryHead)>) -> Result<(), ProposeError> {
+        let payload = match &heads[..] {
+            [] => return Ok(()),
+            [(_, head)] if !self.is_shared() => head.encode(),
+            _ => SetHead::new(set_size(&self.partitions), heads).encode(),
+        };
+        let head_len = u32::try_from(payload.len()).unwrap_or(u32::MAX);
+        let proposal = Proposal { mark: self.group.mark(), time_ms: Proposal::NO_TIME, head_len, payload };
+        self.group.propose(proposal).await.map(drop)
+    }
+
+    /// The last entry that no partition needs, or `None`.
+    pub async fn purgeable(&self) -> Result<Option<LogIndex>, ReadError> {
+        // Read this before the search, so that entries written meanwhile are not purged.
+        let applied = self.group.shared().applied().at.index;
+        if self.group.shared().read().partitions().all(|(_, state)| state.log_start() == Offset::ZERO) {
+            return Ok(None);
+        }
+        let mut first = None;
+        for retention in &self.retention {
+            first = first.into_iter().chain(retention.first_needed_cached(applied).await?).min();
+        }
+        Ok(last_purgeable(applied, first))
+    }
+
+    /// Applies the topic's new configuration at once. Only a smaller batch limit has a grace period, for batches in
+    /// flight.
+    pub fn reconfigure(&self, config: TopicConfig) {
+        self.settings.write().change(config, self.clock.now());
+    }
+
+    /// Stops the sequencer and the Raft group, and keeps the log.
+    pub async fn stop(&self, checkpoint: bool) {
+        self.budget.close();
+        if checkpoint {
+            self.group.checkpoint().await;
+        }
+        self.group.stop().await;
+        self.tasks.shutdown(Duration::from_secs(5)).await;
+    }
+}
+
+fn set_size(partitions: &[PartitionId]) -> u32 {
+    partitions.len().try_into().unwrap_or(u32::MAX)
+}
