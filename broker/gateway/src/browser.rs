@@ -8,35 +8,24 @@
 
 use std::net::IpAddr;
 
-use axum::{
-    extract::{Request, State},
-    http::{HeaderMap, HeaderValue, Method, header, uri::Authority},
-    middleware::Next,
-    response::{IntoResponse as _, Response},
-};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header, uri::Authority};
 use busbar_client::{ErrorCode, Refusal};
 
-use crate::{problem::Problem, state::Gateway};
+const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; frame-ancestors 'none'";
 
-const SEC_FETCH_SITE: &str = "sec-fetch-site";
-
-pub(crate) async fn guard(State(gateway): State<Gateway>, request: Request, next: Next) -> Response {
-    let mut response = match check(request.method(), request.headers(), &gateway.options.browser_hosts) {
-        Ok(()) => next.run(request).await,
-        Err(refusal) => Problem::from(refusal).into_response(),
-    };
-    // Records are users' text: no browser may run, embed or keep them.
+/// Records are users' text: no browser may run, embed or keep a response.
+pub(crate) fn protect(response: &mut HeaderMap) {
     for (name, value) in [
-        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-        (header::CONTENT_SECURITY_POLICY, "default-src 'none'; frame-ancestors 'none'"),
-        (header::CACHE_CONTROL, "no-store"),
+        (header::X_CONTENT_TYPE_OPTIONS, const { HeaderValue::from_static("nosniff") }),
+        (header::CONTENT_SECURITY_POLICY, const { HeaderValue::from_static(CONTENT_SECURITY_POLICY) }),
+        (header::CACHE_CONTROL, const { HeaderValue::from_static("no-store") }),
     ] {
-        response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
+        response.entry(name).or_insert(value);
     }
-    response
 }
 
-fn check(method: &Method, headers: &HeaderMap, browser_hosts: &[String]) -> Result<(), Refusal> {
+pub(crate) fn check(method: &Method, headers: &HeaderMap, browser_hosts: &[String]) -> Result<(), Refusal> {
     let (site, origin) = (headers.get(SEC_FETCH_SITE), headers.get(header::ORIGIN));
     // To a plain HTTP address, a page's GET to its own origin has neither header.
     // The page can replace `User-Agent` and `Accept-Language`, but it can't remove the latter.
@@ -93,6 +82,7 @@ mod tests {
             ("GET", "localhost:7600", "sec-fetch-site: cross-site", true),
             ("GET", "broker.example:7600", browser, true),
             ("GET", "rebound.example:7600", browser, false),
+            ("GET", "rebound.example:7600", "user-agent: curl/8,accept-language: en", false),
             ("POST", "rebound.example:7600", "origin: http://rebound.example:7600", false),
         ] {
             let pairs = others.split(',').filter_map(|pair| pair.split_once(": ")).chain([("host", host)]);

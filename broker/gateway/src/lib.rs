@@ -5,8 +5,8 @@
 //! |---|---|
 //! | `backend` | what the gateway needs from the node that runs it |
 //! | `state`, `cache`, `caller` | the state that requests share; the client of each caller |
-//! | `problem`, `extract`, `body`, `in_flight`, `paging` | errors, inputs and their limits, pages |
-//! | `browser` | the defence against other sites' pages |
+//! | `problem`, `extract`, `body`, `paging` | errors, inputs and their limits, pages |
+//! | `admission`, `browser`, `response_budget` | what every request passes: other sites' pages are kept out, and requests and responses are limited |
 //! | `openapi` | `/openapi.json` |
 //! | `record`, `events` | a record as JSON, and as a CloudEvent |
 //! | `publish`, `read`, `groups` | the paths for records |
@@ -16,6 +16,7 @@
 //! A panic stops the node, so no input may cause one.
 
 mod admin;
+mod admission;
 mod backend;
 mod body;
 mod browser;
@@ -25,13 +26,13 @@ mod console;
 mod events;
 mod extract;
 mod groups;
-mod in_flight;
 mod openapi;
 mod paging;
 mod problem;
 mod publish;
 mod read;
 mod record;
+mod response_budget;
 mod state;
 pub mod views;
 
@@ -52,8 +53,7 @@ pub fn router(backend: impl Backend, options: Options) -> Router {
         .merge(console::router())
         .method_not_allowed_fallback(async || Problem::method_not_allowed())
         .fallback(async |uri: Uri| Problem::unknown_path(uri.path()))
-        .layer(from_fn_with_state(gateway.clone(), in_flight::limit))
-        .layer(from_fn_with_state(gateway.clone(), browser::guard))
+        .layer(from_fn_with_state(gateway.clone(), admission::admit))
         .with_state(gateway)
 }
 

@@ -6,7 +6,6 @@ use std::{
     time::Duration,
 };
 
-use busbar_client::Producer;
 use tokio::sync::Semaphore;
 
 use crate::{
@@ -15,12 +14,15 @@ use crate::{
     cache::Cache,
     caller::Session,
     groups::Members,
+    publish::Publisher,
     read,
+    response_budget::ResponseBudget,
 };
 
 /// Callers that have a client at one time. Each client has two or three connections to each node.
 const SESSIONS_MAX: usize = 256;
 const PRODUCERS_MAX: usize = 1024;
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// A client or producer that is unused for this long is closed.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -51,9 +53,13 @@ pub(crate) struct Shared {
     pub(crate) options: Options,
     pub(crate) sessions: Cache<IdentityKey, Session>,
     /// By caller and topic.
-    pub(crate) producers: Cache<(IdentityKey, String), Producer>,
+    pub(crate) producers: Cache<(IdentityKey, String), Publisher>,
     pub(crate) members: Members,
     pub(crate) bodies: BodyBudget,
+    /// For complete responses.
+    pub(crate) documents: ResponseBudget,
+    /// For the records of reads. It is separate, so that stalled reads keep out neither pulls nor the console.
+    pub(crate) streams: ResponseBudget,
     pub(crate) requests: Arc<Semaphore>,
     /// One for each read of stored records that is in flight.
     pub(crate) reads: Semaphore,
@@ -66,6 +72,8 @@ impl Gateway {
             producers: Cache::new("producers", PRODUCERS_MAX),
             members: Members::default(),
             bodies: BodyBudget::default(),
+            documents: ResponseBudget::new(RESPONSE_BYTES_MAX),
+            streams: ResponseBudget::new(RESPONSE_BYTES_MAX),
             requests: Arc::new(Semaphore::new(options.requests_max)),
             reads: Semaphore::new(read::PASSES_MAX),
             backend,

@@ -29,6 +29,8 @@ pub(super) async fn context(
     protocol: ClientProtocol,
     head: &Parts,
 ) -> Result<RequestContext, Refusal> {
+    // A tunnel marks the calls that a gateway makes for its caller.
+    let protocol = head.extensions.get().copied().unwrap_or(protocol);
     let tracked = head.extensions.get::<Arc<TrackedConnection>>();
     let remote_address = tracked.map(|tracked| tracked.peer().clone());
     let anonymous = RequestContext { protocol, remote_address, caller: Caller::ANONYMOUS };

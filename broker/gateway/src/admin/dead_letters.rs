@@ -1,9 +1,11 @@
 //! Dead letters: counting, reading and replaying them.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
-use busbar_client::{DeadLetterFilter, DeadLetterRecord};
+use axum::extract::State;
+use busbar_client::{DeadLetterFilter, DeadLetterRecord, Reason};
 use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::{router::OpenApiRouter, routes};
 
@@ -24,6 +26,7 @@ const COUNTED_MAX: u64 = 100_000;
 const PAGE_BYTES: usize = 2 << 20;
 /// The most dead letters that a replay names.
 const SELECTED_MAX: usize = 10_000;
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn router() -> OpenApiRouter<Gateway> {
     OpenApiRouter::new()
@@ -46,14 +49,30 @@ struct DeadLetterTopicList {
     responses((status = OK, description = "The topics that the caller may read.", body = DeadLetterTopicList)))]
 async fn list_dead_letter_topics(
     caller: Caller,
+    State(gateway): State<Gateway>,
     Query(paging): Query<Paging>,
 ) -> Result<Json<DeadLetterTopicList>, Problem> {
-    let (names, page) = page(&paging, dead_letters::readable_topics(caller.client()).await?, String::clone)?;
-    let mut topics = Vec::new();
-    for name in names {
-        topics.push(DeadLetterTopic::count(caller.client(), name, COUNTED_MAX).await?);
-    }
-    Ok(Json(DeadLetterTopicList { topics, page }))
+    let count = async {
+        let (names, page) = page(&paging, dead_letters::readable_topics(caller.client()).await?, String::clone)?;
+        let mut topics = Vec::new();
+        for name in names {
+            topics.push(DeadLetterTopic::count(caller.client(), name, COUNTED_MAX).await?);
+        }
+        Ok(DeadLetterTopicList { topics, page })
+    };
+    search(&gateway.reads, count).await.map(Json)
+}
+
+/// Runs a search in one of the node's slots for reads. The deadline includes the wait for the slot.
+async fn search<T>(slots: &Semaphore, search: impl Future<Output = Result<T, Problem>>) -> Result<T, Problem> {
+    let in_slot = async {
+        let _slot = slots.acquire().await;
+        search.await
+    };
+    tokio::time::timeout(SEARCH_TIMEOUT, in_slot).await.unwrap_or_else(|_| {
+        let detail = format!("the search of dead letters took more than {SEARCH_TIMEOUT:?}");
+        Err(Problem::new(Reason::DeadlineExceeded, detail).with_outcome(true, true))
+    })
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -98,7 +117,7 @@ impl DeadLetter {
     responses((status = OK, description = "Dead letters, by partition and offset.", body = DeadLetterList)))]
 async fn read_dead_letters(
     caller: Caller,
-    axum::extract::State(gateway): axum::extract::State<Gateway>,
+    State(gateway): State<Gateway>,
     Path(path): Path<TopicPath>,
     Query(selection): Query<Selection>,
     Query(paging): Query<Paging>,
@@ -109,22 +128,20 @@ async fn read_dead_letters(
         let (partition, offset) = parsed.ok_or_else(|| Problem::invalid("after must be the next of a page"))?;
         filter = filter.after(partition, offset);
     }
-    let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(30);
-    let late = |_: tokio::time::error::Elapsed| {
-        Problem::new(busbar_client::Reason::DeadlineExceeded, "the search took more than 30 s")
-    };
-    let _turn = tokio::time::timeout_at(deadline, gateway.reads.acquire()).await.map_err(late)?;
-    let mut reader = caller.client().dead_letters(path.topic).read(filter).await?;
-    let (mut letters, mut bytes, mut last) = (Vec::new(), 0, None);
-    while let Some(letter) = tokio::time::timeout_at(deadline, reader.next()).await.map_err(late)?? {
-        if letters.len() == limit || bytes >= PAGE_BYTES {
-            return Ok(Json(DeadLetterList { letters, next: last }));
+    let read = async {
+        let mut reader = caller.client().dead_letters(path.topic).read(filter).await?;
+        let (mut letters, mut bytes, mut last) = (Vec::new(), 0, None);
+        while let Some(letter) = reader.next().await? {
+            if letters.len() == limit || bytes >= PAGE_BYTES {
+                return Ok(DeadLetterList { letters, next: last });
+            }
+            bytes += size_of_record(&letter);
+            last = Some(format!("{}/{}", letter.partition(), letter.offset()));
+            letters.push(DeadLetter::of(&letter));
         }
-        bytes += size_of_record(&letter);
-        last = Some(format!("{}/{}", letter.partition(), letter.offset()));
-        letters.push(DeadLetter::of(&letter));
-    }
-    Ok(Json(DeadLetterList { letters, next: None }))
+        Ok(DeadLetterList { letters, next: None })
+    };
+    search(&gateway.reads, read).await.map(Json)
 }
 
 fn size_of_record(letter: &DeadLetterRecord) -> usize {
@@ -183,4 +200,20 @@ async fn replay_dead_letters(
         filter = filter.among(letters.iter().map(|letter| (letter.partition, letter.offset)));
     }
     Ok(Json(Replay::run(&caller.client().dead_letters(path.topic), filter, options.to, options.dry_run).await?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_search_takes_a_slot_and_ends_at_its_deadline() {
+        let slots = Semaphore::new(1);
+        let found = || search(&slots, async { Ok(slots.available_permits()) });
+        let endless = search::<()>(&slots, std::future::pending()).await;
+        assert_eq!(endless.unwrap_err().reason(), Reason::DeadlineExceeded);
+        assert_eq!(found().await.unwrap(), 0);
+        let _taken = slots.acquire().await;
+        assert_eq!(found().await.unwrap_err().reason(), Reason::DeadlineExceeded);
+    }
 }

@@ -1,10 +1,12 @@
 //! Consumer groups.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::{router::OpenApiRouter, routes};
 
-use super::{PageInfo, Search, number_key, page};
+use super::{PageInfo, Search, Window, number_key, page};
 use crate::{
     caller::Caller,
     extract::{Json, Path, Query},
@@ -12,7 +14,7 @@ use crate::{
     problem::Problem,
     state::Gateway,
     views::{
-        groups::{Group, GroupSummary, Reset},
+        groups::{Group, GroupPartition, GroupSummary, Reset},
         position,
         topics::Deleted,
     },
@@ -62,16 +64,39 @@ async fn list_groups(
 struct GroupPage {
     #[serde(flatten)]
     group: Group,
+    /// Those of all its partitions.
+    topics: Vec<String>,
+    /// The highest of all its partitions.
+    #[schema(required)]
+    lag_seconds: Option<f64>,
     #[serde(flatten)]
     page: PageInfo,
 }
 
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct GroupOptions {
+    /// Default: by topic and partition.
+    #[param(inline)]
+    sort: Option<GroupPartitionOrder>,
+}
+
+/// The field by which a group's partitions are sorted.
+#[derive(Clone, Copy, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum GroupPartitionOrder {
+    Member,
+    Lag,
+}
+
 /// Get a group's members, offsets and lag
-#[utoipa::path(get, path = "/v1/groups/{group}", tag = "groups", params(GroupPath, Paging),
+#[utoipa::path(get, path = "/v1/groups/{group}", tag = "groups", params(GroupPath, GroupOptions, Window, Paging),
     responses((status = OK, description = "The group. Its partitions are paged.", body = GroupPage)))]
 async fn get_group(
     caller: Caller,
     Path(path): Path<GroupPath>,
+    Query(options): Query<GroupOptions>,
+    Query(window): Query<Window>,
     Query(paging): Query<Paging>,
 ) -> Result<Json<GroupPage>, Problem> {
     let admin = caller.client().admin();
@@ -79,9 +104,17 @@ async fn get_group(
     // The rest is useful without the versions and the details of a Kafka group.
     let (versions, kafka) = tokio::join!(admin.describe_canary(&path.group), admin.describe_kafka_group(&path.group));
     let group = Group::new(described, versions.unwrap_or_default(), kafka.unwrap_or_default().as_ref());
-    let (partitions, page) =
-        page(&paging, group.partitions, |it| format!("{} {}", it.topic, number_key(it.partition)))?;
-    Ok(Json(GroupPage { group: Group { partitions, ..group }, page }))
+    let topics: BTreeSet<_> = group.partitions.iter().map(|it| &it.topic).collect();
+    let topics = topics.into_iter().cloned().collect();
+    let lag_seconds = group.partitions.iter().filter_map(|it| it.lag_seconds).reduce(f64::max);
+    let value = |it: &GroupPartition| match options.sort {
+        None => 0,
+        Some(GroupPartitionOrder::Member) => it.member.unwrap_or(0),
+        Some(GroupPartitionOrder::Lag) => it.lag.unwrap_or(0),
+    };
+    let key = |it: &GroupPartition| format!("{} {}", it.topic, number_key(it.partition));
+    let (partitions, page) = window.page(&paging, group.partitions, value, key)?;
+    Ok(Json(GroupPage { group: Group { partitions, ..group }, topics, lag_seconds, page }))
 }
 
 #[derive(Deserialize, ToSchema)]

@@ -48,6 +48,36 @@ fn page<T>(paging: &Paging, items: Vec<T>, key: impl Fn(&T) -> String) -> Result
     Ok((items, PageInfo { total, next }))
 }
 
+/// Which part of a long, sorted list a page has.
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct Window {
+    /// Start with the highest value of `sort`.
+    descending: Option<bool>,
+    /// Leave out this many items at the start. Unlike `after`, it suits values that change between requests.
+    skip: Option<u32>,
+}
+
+impl Window {
+    /// One page of `items`, in the order of `value`, and of `key` among equal values.
+    fn page<T>(
+        &self,
+        paging: &Paging,
+        items: Vec<T>,
+        value: impl Fn(&T) -> u64,
+        key: impl Fn(&T) -> String,
+    ) -> Result<(Vec<T>, PageInfo), Problem> {
+        let inversion = if self.descending == Some(true) { u64::MAX } else { 0 };
+        let keyed = |item| (format!("{} {}", number_key(value(&item) ^ inversion), key(&item)), item);
+        let mut items: Vec<(String, T)> = items.into_iter().map(keyed).collect();
+        items.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+        let total = items.len();
+        let rest = items.into_iter().skip(self.skip.unwrap_or(0) as usize);
+        let Page { items, next } = paging.page(rest, |(key, _)| key.clone())?;
+        Ok((items.into_iter().map(|(_, item)| item).collect(), PageInfo { total, next }))
+    }
+}
+
 /// A key that sorts as the number does.
 fn number_key(number: impl Into<u64>) -> String {
     format!("{:020}", number.into())

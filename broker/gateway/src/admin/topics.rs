@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::{router::OpenApiRouter, routes};
 
-use super::{PageInfo, Search, number_key, page, within};
+use super::{PageInfo, Search, Window, number_key, page, within};
 use crate::{
     caller::Caller,
     extract::{Json, Path, Query},
@@ -196,17 +196,46 @@ struct PartitionList {
     page: PageInfo,
 }
 
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct PartitionOptions {
+    /// Only partitions without a leader, or with a replica that is not in sync.
+    in_trouble: Option<bool>,
+    #[param(inline)]
+    sort: Option<PartitionOrder>,
+}
+
+/// The field by which partitions are sorted.
+#[derive(Clone, Copy, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum PartitionOrder {
+    Partition,
+    Leader,
+    HighWatermark,
+}
+
 /// List a topic's partitions, as their leaders see them
-#[utoipa::path(get, path = "/v1/topics/{topic}/partitions", tag = "topics", params(TopicPath, Paging),
-    responses((status = OK, description = "Partitions, by number.", body = PartitionList)))]
+#[utoipa::path(get, path = "/v1/topics/{topic}/partitions", tag = "topics", params(TopicPath, PartitionOptions, Window, Paging),
+    responses((status = OK, description = "Partitions, by default by number.", body = PartitionList)))]
 async fn list_partitions(
     caller: Caller,
     Path(path): Path<TopicPath>,
+    Query(options): Query<PartitionOptions>,
+    Query(window): Query<Window>,
     Query(paging): Query<Paging>,
 ) -> Result<Json<PartitionList>, Problem> {
     let described = caller.client().admin().describe_topic(path.topic).await?;
-    let (partitions, page) = page(&paging, described.partitions, |state| number_key(state.partition))?;
-    Ok(Json(PartitionList { partitions: partitions.into_iter().map(Partition::from).collect(), page }))
+    let mut partitions: Vec<_> = described.partitions.into_iter().map(Partition::from).collect();
+    if options.in_trouble == Some(true) {
+        partitions.retain(|it| it.leader.is_none() || it.is_under_replicated());
+    }
+    let value = |it: &Partition| match options.sort {
+        None | Some(PartitionOrder::Partition) => it.partition.into(),
+        Some(PartitionOrder::Leader) => it.leader.unwrap_or(0),
+        Some(PartitionOrder::HighWatermark) => it.high_watermark,
+    };
+    let (partitions, page) = window.page(&paging, partitions, value, |it| number_key(it.partition))?;
+    Ok(Json(PartitionList { partitions, page }))
 }
 
 #[derive(Deserialize, IntoParams)]

@@ -19,7 +19,7 @@ use tokio::{
     time::{Instant, sleep_until, timeout, timeout_at},
 };
 
-use crate::problem::Problem;
+use crate::{problem::Problem, response_budget::ResponseBudget};
 
 pub(super) const LEASE_MIN: Duration = Duration::from_secs(1);
 const LEASE_DEFAULT: Duration = Duration::from_secs(30);
@@ -87,13 +87,17 @@ impl Member {
     }
 
     /// Waits for a record until `deadline`, and takes up to `max` that are there then. `None` if the member is closed.
+    /// Cancel safe: it does not wait after it has taken a record.
     pub(super) async fn pull<T>(
         &self,
         (max, lease, deadline): (usize, Option<Duration>, Instant),
+        budget: &ResponseBudget,
         describe: impl Fn(u64, Duration, &Received) -> T,
     ) -> Result<Option<Vec<T>>, Problem> {
         self.use_until(deadline);
         let Ok(_turn) = timeout_at(deadline, self.turn.lock()).await else { return Ok(Some(Vec::new())) };
+        // Once records are leased, it is too late to refuse their response.
+        budget.require_room()?;
         let (mut consumer, first) = loop {
             // Even without a wait, a pull lets a commit finish: it must not report an empty group because of one.
             let mut consumer = self.consumer.write().await;

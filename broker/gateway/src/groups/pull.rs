@@ -74,7 +74,7 @@ struct Delivery {
 /// Pull records for a group
 ///
 /// Each record is leased. One that is not settled in time is delivered again, and becomes a dead letter after its
-/// fifth delivery, unless a policy says otherwise.
+/// fifth delivery, unless a policy says otherwise. A pull whose client closes the connection leases nothing.
 #[utoipa::path(
     post,
     path = "/v1/groups/{group}/pull",
@@ -119,7 +119,7 @@ pub(super) async fn pull(
             record: (format != Some(Format::CloudEvents)).then(|| RecordJson::of(record)),
             event: (format == Some(Format::CloudEvents)).then(|| events::to_json(record)),
         };
-        match member.pull((max, lease, Instant::now() + wait), describe).await {
+        match member.pull((max, lease, Instant::now() + wait), &gateway.documents, describe).await {
             Ok(Some(deliveries)) => return Ok(Json(Pulled { deliveries }).into_response()),
             Ok(None) => {}
             // One partition can't be read. The member goes on with the others.

@@ -1,20 +1,20 @@
 //! `POST /v1/topics/{topic}/records`. The response follows the acknowledgements of all records.
 
 mod input;
-
-use std::time::Duration;
+mod publisher;
+mod rounds;
 
 use axum::{
-    body::Body,
-    extract::State,
-    http::HeaderMap,
+    extract::{Request, State},
+    http::request::Parts,
     response::{IntoResponse as _, Response},
 };
-use busbar_client::{Producer, Reason, Record};
+use busbar_client::{Reason, Record};
+use ring::digest::{self, Digest, SHA256};
 use serde::Serialize;
-use tokio::time::{Instant, timeout_at};
 use utoipa::{IntoParams, ToSchema};
 
+pub(crate) use self::publisher::Publisher;
 use crate::{
     caller::Caller,
     events::CloudEvent,
@@ -26,10 +26,8 @@ use crate::{
 
 /// As much as the largest batch.
 const BODY_BYTES_MAX: usize = 8 << 20;
-/// How long records may wait for a rate limit or for buffer space.
-const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
-/// With the above, this stays below the timeouts of most proxies.
-const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
+/// The response to a longer list may need room in the budget.
+const SMALL_LIST_RECORDS: usize = 100;
 
 /// Where a record is stored.
 #[derive(Clone, Serialize, ToSchema)]
@@ -114,27 +112,29 @@ pub(crate) async fn publish(
     caller: Caller,
     State(gateway): State<Gateway>,
     Path(topic): Path<String>,
-    headers: HeaderMap,
-    body: Body,
+    request: Request,
 ) -> Result<Response, Problem> {
-    // Principals' keys don't collide, but a publisher who predicts a key and its records can take it up over gRPC.
-    let principal = caller.identity().principal().as_bytes();
-    let idempotency_key = input::idempotency_key(&headers)?.map(|key| [principal, b"\0", &key].concat());
+    let (Parts { headers, .. }, body) = request.into_parts();
+    let idempotency_key = input::idempotency_key(&headers)?;
     let (body, _reservation) = gateway.bodies.read(&headers, body, BODY_BYTES_MAX).await?;
     let input = input::parse(&headers, body)?;
+    if input.records.len() > SMALL_LIST_RECORDS {
+        gateway.documents.require_room()?;
+    }
+    let idempotency_key = idempotency_key.map(|key| bind(caller.identity().principal(), &key, &input.records));
     let cache_key = (caller.key(), topic);
     let mut may_reopen = true;
     loop {
-        let open =
-            async || Ok(caller.client().producer(&cache_key.1).delivery_timeout(DELIVERY_TIMEOUT).build().await?);
-        let producer = gateway.producers.get_or_open(&cache_key, open).await?;
+        let open = || Publisher::open(caller.client(), &cache_key.1);
+        let publisher = gateway.producers.get_or_open(&cache_key, open).await?;
         let outcomes = match &idempotency_key {
-            Some(key) => send_once(&producer, key, &input.records).await,
-            None => send(&producer, &input.records).await,
+            // Boxed, because it would enlarge the future of every publish.
+            Some(key) => Box::pin(publisher.send_once(key.as_ref(), &input.records)).await,
+            None => publisher.send(&input.records).await,
         };
         let is_gone = |problem: &Problem| problem.reason() == Reason::UnknownTopic;
         if outcomes.iter().any(|outcome| outcome.as_ref().is_err_and(is_gone)) {
-            gateway.producers.remove(&cache_key, &producer);
+            gateway.producers.remove(&cache_key, &publisher);
             // The topic may have been created again since the producer was opened.
             if std::mem::take(&mut may_reopen) && outcomes.iter().all(is_not_stored) {
                 continue;
@@ -144,47 +144,22 @@ pub(crate) async fn publish(
     }
 }
 
-/// Stops at the first record that the producer does not accept.
-async fn send(producer: &Producer, records: &[Record]) -> Outcomes {
-    let (deadline, mut deliveries, mut refused) = (Instant::now() + ACCEPT_TIMEOUT, Vec::new(), None);
-    for record in records {
-        match timeout_at(deadline, producer.send(record.clone())).await {
-            Ok(Ok(delivery)) => deliveries.push(delivery),
-            Ok(Err(error)) => refused = Some(error.into()),
-            Err(_) => {
-                let detail =
-                    format!("not sent within {ACCEPT_TIMEOUT:?}: a rate limit applies, or the topic is stalled");
-                refused = Some(Problem::new(Reason::Overloaded, detail));
-            }
-        }
-        if refused.is_some() {
-            break;
-        }
-    }
-    let mut outcomes = Vec::with_capacity(records.len());
-    for delivery in deliveries {
-        outcomes.push(delivery.await.map_err(Problem::from).map(|done| Stored {
-            topic: done.topic().to_owned(),
-            partition: done.partition,
-            offset: done.offset,
-            duplicate: None,
-        }));
-    }
-    if let Some(problem) = refused {
-        outcomes.resize(records.len(), Err(problem));
-    }
-    outcomes
-}
-
-async fn send_once(producer: &Producer, key: &[u8], records: &[Record]) -> Outcomes {
-    let outcomes = producer.send_once(key, records).await.unwrap_or_else(|refusal| vec![Err(refusal); records.len()]);
-    let stored = |done: busbar_client::StoredOnce| Stored {
-        topic: producer.topic().to_owned(),
-        partition: done.partition,
-        offset: done.offset,
-        duplicate: Some(done.duplicate),
+/// The key from which the client derives a producer id. The client's hash is not cryptographic, so this covers the
+/// records too: otherwise a principal could choose records that lead to the id of another's request.
+fn bind(principal: &str, key: &[u8], records: &[Record]) -> Digest {
+    let mut digest = digest::Context::new(&SHA256);
+    let mut add = |bytes: Option<&[u8]>| {
+        digest.update(&bytes.map_or(u64::MAX, |bytes| bytes.len() as u64).to_le_bytes());
+        digest.update(bytes.unwrap_or_default());
     };
-    outcomes.into_iter().map(|outcome| outcome.map(stored).map_err(Problem::from)).collect()
+    add(Some(principal.as_bytes()));
+    add(Some(key));
+    for record in records {
+        add(record.partition.map(u32::to_le_bytes).as_ref().map(|bytes| &bytes[..]));
+        add(record.key.as_deref());
+        add((!record.tombstone).then_some(&record.value));
+    }
+    digest.finish()
 }
 
 fn is_not_stored(outcome: &Result<Stored, Problem>) -> bool {
@@ -215,6 +190,18 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_key_is_bound_to_its_principal_and_its_records_but_not_their_headers() {
+        let bound = |principal, key: &str, record| bind(principal, key.as_bytes(), &[record]).as_ref().to_vec();
+        let record = || Record::new("v").key("k");
+        let first = bound("ab", "c", record());
+        assert_eq!(bound("ab", "c", record().header("h", "1").timestamp_ms(5)), first);
+        assert!(bound("a", "bc", record()) != first && bound("b", "c", record()) != first);
+        let others = [Record::new("").key("kv"), Record::new("v"), Record::tombstone("k"), record().partition(0)];
+        assert!(others.into_iter().all(|other| bound("ab", "c", other) != first));
+        assert_eq!(first[..4], [106, 117, 222, 169], "a retry across an upgrade needs the same key");
+    }
 
     #[test]
     fn a_failed_list_says_which_records_may_be_stored() {

@@ -84,8 +84,12 @@ pub(crate) async fn read(
     let framing = Framing::accepted(&headers);
     let is_event_stream = framing == Framing::ServerSentEvents;
     let chosen = query.partition.as_deref().map(params::partitions).transpose()?;
-    let source = Source { client: caller.client().clone(), topic, chosen, filter: query.filter.clone() };
+    let mut source = Source { client: caller.client().clone(), topic, chosen, filter: query.filter.clone() };
     let last_event_id = headers.get("last-event-id").filter(|id| !id.is_empty()).map(|id| id.to_str().unwrap_or("?"));
+    let skipped = match query.skip_leaderless {
+        Some(true) => Some([("busbar-skipped-partitions", source.skip_leaderless(last_event_id).await?.to_string())]),
+        _ => None,
+    };
     let plan = Plan::new(&gateway, source, &query, is_event_stream, last_event_id).await?;
     if (is_event_stream || plan.ends.is_none()) && plan.positions.len() > STREAM_PARTITIONS_MAX {
         let detail =
@@ -95,14 +99,14 @@ pub(crate) async fn read(
     let output =
         Output::new(framing, query.format.unwrap_or_default(), plan::topic_tag(plan.topic_id), &plan.positions);
     let (chunks, written) = mpsc::channel(1);
-    let reader = Reader { gateway, plan, output, left: query.limit.unwrap_or(u64::MAX), chunks };
+    let reader = Reader { gateway, plan, output, left: query.limit.unwrap_or(u64::MAX), chunks, deferred_bytes: None };
     let reader = tokio::spawn(async move {
         let _caller = caller;
         reader.run().await
     });
     // The second header keeps nginx from holding records back.
     let headers = [(CONTENT_TYPE, framing.media_type()), (HeaderName::from_static("x-accel-buffering"), "no")];
-    Ok((headers, Body::from_stream(body(written, reader, framing))).into_response())
+    Ok((headers, skipped, Body::from_stream(body(written, reader, framing))).into_response())
 }
 
 fn body(

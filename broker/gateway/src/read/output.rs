@@ -6,9 +6,15 @@ use bytes::Bytes;
 use serde::Serialize;
 
 use super::params::{self, Format, Offsets};
-use crate::{events, problem::Problem, record::RecordJson};
+use crate::{
+    events,
+    problem::Problem,
+    record::RecordJson,
+    response_budget::{Charge, SMALL_BYTES},
+};
 
-const CHUNK_BYTES: usize = 64 << 10;
+/// So a large record fills its chunk.
+const CHUNK_BYTES: usize = SMALL_BYTES;
 /// With more partitions, only the last event of a chunk has an id, because ids would outweigh the records.
 const ID_ON_EACH_EVENT_PARTITIONS_MAX: usize = 64;
 
@@ -53,6 +59,8 @@ pub(super) struct Output {
     format: Format,
     topic_tag: String,
     chunk: Vec<u8>,
+    /// For the chunk's large record.
+    charge: Option<Charge>,
     has_records: bool,
     /// Whether the chunk ends with an event that still lacks its id and its empty line.
     is_event_open: bool,
@@ -61,8 +69,15 @@ pub(super) struct Output {
 impl Output {
     pub(super) fn new(framing: Framing, format: Format, topic_tag: String, positions: &Offsets) -> Self {
         let format = if framing == Framing::Batch { Format::CloudEvents } else { format };
-        let mut output =
-            Self { framing, format, topic_tag, chunk: Vec::new(), has_records: false, is_event_open: false };
+        let mut output = Self {
+            framing,
+            format,
+            topic_tag,
+            chunk: Vec::new(),
+            charge: None,
+            has_records: false,
+            is_event_open: false,
+        };
         match framing {
             Framing::Lines => {}
             Framing::Batch => output.chunk.push(b'['),
@@ -75,18 +90,27 @@ impl Output {
         output
     }
 
-    /// `positions` are those after the record.
-    pub(super) fn push(&mut self, record: &ConsumedRecord, positions: &Offsets) {
+    pub(super) fn encode(&self, record: &ConsumedRecord) -> Vec<u8> {
+        let mut json = Vec::with_capacity(record.value().len() + 256);
+        // Writing to memory fails only for a map whose keys are not strings.
+        let _ = match self.format {
+            Format::Record => serde_json::to_writer(&mut json, &RecordJson::of(record)),
+            Format::CloudEvents => serde_json::to_writer(&mut json, &events::to_json(record)),
+        };
+        json
+    }
+
+    /// Adds an encoded record to a chunk that is not full. `positions` are those after the record.
+    pub(super) fn push(&mut self, json: &[u8], charge: Option<Charge>, positions: &Offsets) {
         self.chunk.extend_from_slice(match self.framing {
             Framing::ServerSentEvents if self.is_event_open => b"\ndata: ",
             Framing::ServerSentEvents => b"data: ",
             Framing::Batch if self.has_records => b",",
             Framing::Lines | Framing::Batch => b"",
         });
-        match self.format {
-            Format::Record => self.line(&RecordJson::of(record)),
-            Format::CloudEvents => self.line(&events::to_json(record)),
-        }
+        self.chunk.extend_from_slice(json);
+        self.chunk.push(b'\n');
+        self.charge = charge.or(self.charge.take());
         (self.has_records, self.is_event_open) = (true, self.framing == Framing::ServerSentEvents);
         if self.is_event_open && positions.len() <= ID_ON_EACH_EVENT_PARTITIONS_MAX {
             self.close_event(positions);
@@ -112,7 +136,16 @@ impl Output {
         if self.is_event_open {
             self.close_event(positions);
         }
-        std::mem::take(&mut self.chunk).into()
+        self.take_chunk()
+    }
+
+    fn take_chunk(&mut self) -> Bytes {
+        // The box has no spare capacity.
+        let chunk = Bytes::from(std::mem::take(&mut self.chunk).into_boxed_slice());
+        match self.charge.take() {
+            Some(charge) => charge.attach(chunk),
+            None => chunk,
+        }
     }
 
     /// The last chunk. A batch that fails stays without its closing bracket.
@@ -134,11 +167,10 @@ impl Output {
                 self.chunk.push(b'\n');
             }
         }
-        self.chunk.into()
+        self.take_chunk()
     }
 
     fn line(&mut self, value: &impl Serialize) {
-        // Writing to memory fails only for a map whose keys are not strings.
         let _ = serde_json::to_writer(&mut self.chunk, value);
         self.chunk.push(b'\n');
     }

@@ -36,6 +36,9 @@ pub(crate) struct ReadQuery {
     pub(super) limit: Option<u64>,
     #[param(inline)]
     pub(super) format: Option<Format>,
+    /// Leave out the partitions that have no leader now, instead of waiting for them and failing. The response's header
+    /// `Busbar-Skipped-Partitions` has their number.
+    pub(super) skip_leaderless: Option<bool>,
 }
 
 /// The JSON form of each record.

@@ -48,6 +48,21 @@ pub(super) struct Plan {
 }
 
 impl Source {
+    /// Leaves out the partitions without a leader, unless that is all of them. Returns their number.
+    pub(super) async fn skip_leaderless(&mut self, last_event_id: Option<&str>) -> Result<usize, Problem> {
+        // The next ids would lose the position of a partition that the stream has begun.
+        let begun = last_event_id.and_then(params::parse_event_id).unwrap_or_default().1;
+        let states = self.client.admin().describe_topic(&self.topic).await?.partitions;
+        let mut chosen = self.chosen.clone().unwrap_or_else(|| states.iter().map(|state| state.partition).collect());
+        let leaderless = states.iter().filter(|state| state.leader == 0 && !begun.contains_key(&state.partition));
+        let skipped = leaderless.filter(|state| chosen.remove(&state.partition)).count();
+        if skipped == 0 || chosen.is_empty() {
+            return Ok(0);
+        }
+        self.chosen = Some(chosen);
+        Ok(skipped)
+    }
+
     /// Only a leader's high watermark counts, because a follower may lag.
     pub(super) async fn bounds(&self) -> Result<Bounds, Problem> {
         let deadline = Instant::now() + LEADER_TIMEOUT;

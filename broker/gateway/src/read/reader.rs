@@ -3,6 +3,7 @@
 //! A consumer buffers up to a batch for each of its partitions, and here that is the broker's memory. So stored records
 //! are read a few partitions at a time, by a limited number of passes on the node. A pass that follows the topic has
 //! all partitions, and ends when it falls behind. Between passes, a read holds only its positions and one chunk.
+//! A large record needs room in the node's budget. Without it the pass ends, and the record is read again later.
 //!
 //! Invariant: each partition's position is the offset after its last record in the output, or after filtered ones.
 
@@ -21,12 +22,18 @@ use super::{
     params::Offsets,
     plan::{Bounds, LEADER_TIMEOUT, Plan},
 };
-use crate::{problem::Problem, state::Gateway};
+use crate::{
+    problem::Problem,
+    response_budget::{Charge, SMALL_BYTES},
+    state::Gateway,
+};
 
 /// How long a pass waits for the HTTP client, stays behind the topic, or keeps its turn from other reads.
 const PATIENCE: Duration = Duration::from_secs(1);
 /// How often a stream's event id follows records that its filter has dropped.
 const POSITION_REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// Longer than the time for which a client may read nothing, and so keep its share of the budget.
+const ROOM_TIMEOUT: Duration = Duration::from_secs(40);
 
 pub(super) struct Reader {
     pub(super) gateway: Gateway,
@@ -35,6 +42,8 @@ pub(super) struct Reader {
     /// Records until the request's limit.
     pub(super) left: u64,
     pub(super) chunks: mpsc::Sender<Bytes>,
+    /// The size of a record that has found no room in the budget.
+    pub(super) deferred_bytes: Option<usize>,
 }
 
 impl Reader {
@@ -87,14 +96,23 @@ impl Reader {
             }
             let waiting_since = Instant::now();
             self.flush().await;
+            let reserved = match self.deferred_bytes.take() {
+                Some(bytes) => Some(gateway.streams.reserve(bytes, ROOM_TIMEOUT).await?),
+                None => None,
+            };
             let _turn = gateway.reads.acquire().await;
             progressed_at += waiting_since.elapsed();
-            self.read_stored(pass, &mut progressed_at).await?;
+            self.read_stored(pass, reserved, &mut progressed_at).await?;
         }
     }
 
     /// One pass, up to the `ends` of its partitions.
-    async fn read_stored(&mut self, mut ends: Offsets, progressed_at: &mut Instant) -> Result<(), Problem> {
+    async fn read_stored(
+        &mut self,
+        mut ends: Offsets,
+        mut reserved: Option<Charge>,
+        progressed_at: &mut Instant,
+    ) -> Result<(), Problem> {
         let mut consumer = self.open(Some(ends.keys().copied().collect())).await?;
         let (started, count) = (Instant::now(), ends.len());
         // A partition that is done would go on sending, so the pass starts anew without it after a while.
@@ -110,8 +128,9 @@ impl Reader {
                 Some(Ok(Some(record))) => {
                     let partition = record.partition();
                     if let Some(&end) = ends.get(&partition) {
-                        if record.offset() < end {
-                            self.push(&record);
+                        if record.offset() < end && !self.push(&record, &mut reserved) {
+                            // The consumer's position is past the record, so it must not be taken over.
+                            return Ok(());
                         }
                         if record.offset() + 1 >= end {
                             ends.remove(&partition);
@@ -166,7 +185,8 @@ impl Reader {
             let behind_since = Instant::now();
             loop {
                 match next {
-                    Ok(Some(record)) => self.push(&record),
+                    Ok(Some(record)) if self.push(&record, &mut None) => {}
+                    Ok(Some(_)) => return Ok(()),
                     Ok(None) => break,
                     Err(error) => return self.recover(error).await,
                 }
@@ -215,11 +235,21 @@ impl Reader {
         Err(error.into())
     }
 
-    fn push(&mut self, record: &ConsumedRecord) {
+    /// Returns false if the record is large, and neither the budget nor an earlier reservation has room for it.
+    fn push(&mut self, record: &ConsumedRecord, reserved: &mut Option<Charge>) -> bool {
+        let (json, budget) = (self.output.encode(record), &self.gateway.streams);
+        let is_large = json.len() > SMALL_BYTES;
+        let reserved = reserved.take_if(|_| is_large);
+        if is_large && reserved.is_none() && !budget.has_room() {
+            self.deferred_bytes = Some(json.len());
+            return false;
+        }
+        let charge = is_large.then(|| budget.charge(json.len()));
         self.plan.positions.insert(record.partition(), record.offset() + 1);
         self.plan.unstarted.remove(&record.partition());
-        self.output.push(record, &self.plan.positions);
+        self.output.push(&json, charge, &self.plan.positions);
         self.left -= 1;
+        true
     }
 
     /// Cancel safe: the chunk stays in the output until there is room for it.

@@ -10,13 +10,14 @@ use std::{
 
 use axum::{
     Router,
-    body::{Body, to_bytes},
+    body::{Body, HttpBody as _, to_bytes},
     extract::Request,
     http::{header::AUTHORIZATION, request::Parts},
     response::Response,
 };
 use busbar_machine::catalog::FeatureLevel;
 use busbar_proto::{NodeId, Reason, Refusal, address};
+use futures::StreamExt as _;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
@@ -43,8 +44,8 @@ const LOCAL_BUFFER_BYTES: usize = 256 << 10;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer than any request that is forwarded.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(60);
-/// The largest record as JSON, and the others of its response.
-const FORWARDED_BYTES_MAX: usize = 64 << 20;
+/// A larger response is passed on as its client reads it, so that it stays in the other node's budget.
+const BUFFERED_BYTES_MAX: usize = 64 << 10;
 /// A tunnel to another gateway is reused within this time, which is well below the other side's idle timeout.
 const SPARE_AGE_MAX: Duration = Duration::from_secs(5);
 const SPARES_MAX: usize = 64;
@@ -178,7 +179,7 @@ impl HttpCaller {
         tokio::time::timeout(CONNECT_TIMEOUT, connect).await?
     }
 
-    /// Sends a request to the gateway of another node.
+    /// Sends a request to the gateway of another node. Dropping the future closes the tunnel, which ends a pull there.
     ///
     /// # Errors
     /// `UNKNOWN_NODE` if it is no member, `NO_LEADER` if nothing was sent, and `OUTCOME_UNKNOWN` if no response arrived.
@@ -194,8 +195,13 @@ impl HttpCaller {
         let mut sender = self.sender(route).await.map_err(|error| failed(Reason::NoLeader, &error))?;
         let exchange = async {
             let (head, body) = sender.send_request(request).await?.into_parts();
-            let body = to_bytes(Body::new(body), FORWARDED_BYTES_MAX).await?;
-            Ok::<_, axum::BoxError>(Response::from_parts(head, Body::from(body)))
+            let body = Body::new(body);
+            let body = match body.size_hint().lower() <= BUFFERED_BYTES_MAX as u64 {
+                true => to_bytes(body, BUFFERED_BYTES_MAX).await?.into(),
+                // The head has the length, so the client notices if the body ends early.
+                false => Body::from_stream(body.into_data_stream().take_until(tokio::time::sleep(FORWARD_TIMEOUT))),
+            };
+            Ok::<_, axum::BoxError>(Response::from_parts(head, body))
         };
         let response = tokio::time::timeout(FORWARD_TIMEOUT, exchange).await.unwrap_or_else(|late| Err(late.into()));
         let response = response.map_err(|error| failed(Reason::OutcomeUnknown, &error))?;
@@ -218,7 +224,8 @@ impl HttpCaller {
             return Ok(spare.sender);
         }
         let stream = self.open(route.1, Carries::Http).await?;
-        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+        let handshake = http1::Builder::new().max_buf_size(BUFFERED_BYTES_MAX).handshake(TokioIo::new(stream));
+        let (sender, connection) = handshake.await.map_err(io::Error::other)?;
         // Its error reaches the request.
         local.tasks.spawn("tunnel", async { drop(connection.await) });
         Ok(sender)

@@ -4,12 +4,13 @@
 //! | file | contents |
 //! |---|---|
 //! | `routes` | the paths and their responses |
-//! | `transport` | one HTTP/1.1 connection, with its limits |
+//! | `transport`, `socket` | one HTTP/1.1 connection, with its limits; its byte stream |
 //! | `delegate` | what the node does for its gateway |
 //! | `tunnel` | the connections that a gateway makes for its callers |
 
 mod delegate;
 mod routes;
+mod socket;
 #[cfg(test)]
 mod tests;
 mod transport;
@@ -58,9 +59,9 @@ impl HttpServer {
         let address = listener.address()?;
         let tasks = Tasks::with_blocking(env.blocking);
         let endpoints = Arc::new(Endpoints::new(tasks.clone(), env.clock.unix_ms(), tls.mode()));
-        let router = routes::router(endpoints.clone());
+        let router_of = routes::router_of(endpoints.clone());
         let tracker = ConnectionTracker::new(limits(), env.clock.clone());
-        let serve = move |connection, _| transport::serve(connection, router.clone());
+        let serve = move |connection, _| transport::serve(connection, router_of.clone());
         accept::serve(listener, (Port::Http, tls), tracker, &tasks, serve);
         Ok(Self { address, endpoints, tasks })
     }

@@ -101,6 +101,12 @@ impl Endpoints {
     }
 }
 
+/// Chooses the router for a path. The API's requests skip the port's own router, which would only pass them on.
+pub(super) fn router_of(endpoints: Arc<Endpoints>) -> impl Fn(&str) -> Router + Clone {
+    let own = router(endpoints.clone());
+    move |path: &str| endpoints.gateway.get().filter(|_| path.starts_with("/v1/")).unwrap_or(&own).clone()
+}
+
 pub(super) fn router(endpoints: Arc<Endpoints>) -> Router {
     Router::new()
         .route("/metrics", get(metrics))

@@ -65,6 +65,21 @@ async fn an_enforcing_node_serves_only_probes_while_it_starts() {
 }
 
 #[tokio::test]
+async fn only_a_pull_ends_when_its_client_shuts_down_its_side() {
+    let server = start();
+    let slow = axum::routing::post(|| tokio::time::sleep(Duration::from_millis(50)));
+    let endless = axum::routing::post(std::future::pending::<()>);
+    server.serve_api(Router::new().route("/v1/groups/g/ack", slow).route("/v1/groups/g/pull", endless));
+    for (line, status) in [("GET /livez", 200), ("POST /v1/groups/g/ack", 200), ("POST /v1/groups/g/pull", 400)] {
+        let (mut stream, mut response) = (TcpStream::connect(server.address()).await.unwrap(), String::new());
+        stream.write_all(format!("{line} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
+        stream.shutdown().await.unwrap();
+        tokio::time::timeout(TIMEOUT, stream.read_to_string(&mut response)).await.unwrap().unwrap();
+        assert!(response.starts_with(&format!("HTTP/1.0 {status} ")), "{line}: {response}");
+    }
+}
+
+#[tokio::test]
 async fn bad_requests_are_refused() {
     let server = start();
     let endless = format!("GET /livez HTTP/1.1\r\nA: {}", "a".repeat(HEAD_BYTES_MAX));
@@ -94,7 +109,7 @@ async fn a_client_that_stops_sending_or_reading_is_disconnected() {
         client.write_all(sent.as_bytes()).await.unwrap();
         let served = transport::serve(
             Connection::new(Box::new(server), Default::default(), tracker.try_admit("a".to_owned()).unwrap()),
-            router.clone(),
+            |_: &str| router.clone(),
         );
         assert!(tokio::time::timeout(Duration::from_secs(120), served).await.is_ok(), "{sent:?}");
     }

@@ -1,45 +1,45 @@
 //! Serves one HTTP/1.1 connection, within limits on the size of a request's head and on time.
 
-use std::{
-    convert::Infallible,
-    io::{self, IoSlice},
-    pin::Pin,
-    task::{Context, Poll, ready},
-    time::Duration,
-};
+use std::{convert::Infallible, time::Duration};
 
-use axum::{Router, http::Request};
+use axum::{
+    Router,
+    http::{Request, StatusCode},
+    response::IntoResponse as _,
+};
 use http_body_util::BodyExt as _;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
-    time::Sleep,
-};
 use tower::ServiceExt as _;
 
+use super::socket::Socket;
 use crate::listener::connection::preface::Connection;
 
 /// The limit of a request line and its headers. A longer one gets the status 431.
 pub(super) const HEAD_BYTES_MAX: usize = 32 << 10;
 /// How long a connection may take to send the head of its next request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// A client that accepts no byte of a response for this long is disconnected.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an evicted connection may take for a request that it has just started.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+const ABANDONED: &str = "the pull was cancelled, because the client has closed its side of the connection\n";
 
-/// Serves a connection until it closes, is evicted or stops reading.
-pub(super) async fn serve(connection: Connection, router: Router) {
+/// Serves a connection until it closes, is evicted or stops reading. `router_of` gets each request's path.
+pub(super) async fn serve(connection: Connection, router_of: impl Fn(&str) -> Router) {
     let (tracked, security) = (connection.tracked().clone(), connection.security().clone());
+    let socket = &Socket::new(connection);
     let service = service_fn(|mut request: Request<Incoming>| {
         request.extensions_mut().insert(tracked.clone());
         request.extensions_mut().insert(security.clone());
+        let (router, is_watched) = (router_of(request.uri().path()), ends_with_its_client(request.uri().path()));
         // A connection with a request in flight is not evicted as idle.
-        let (in_flight, response) = (tracked.try_start_request(), router.clone().oneshot(request));
+        let (in_flight, response) = (tracked.try_start_request(), router.oneshot(request));
         tracked.record_request();
         async move {
-            let Ok(response) = response.await;
+            let response = tokio::select! {
+                biased;
+                () = socket.closed(), if is_watched => (StatusCode::BAD_REQUEST, ABANDONED).into_response(),
+                response = response => response.into_response(),
+            };
             // The body owns the permit, so a stream counts until it ends.
             let holding = move |error| {
                 let _ = &in_flight;
@@ -52,7 +52,7 @@ pub(super) async fn serve(connection: Connection, router: Router) {
     http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_BYTES_MAX);
     // Some probes shut down their side of the connection after the request.
     http.half_close(true);
-    let served = http.serve_connection(TokioIo::new(WriteLimited { connection, blocked: None }), service);
+    let served = http.serve_connection(TokioIo::new(socket), service);
     tokio::pin!(served);
     tokio::select! {
         ended = &mut served => {
@@ -67,55 +67,8 @@ pub(super) async fn serve(connection: Connection, router: Router) {
     }
 }
 
-/// A connection whose writes fail after [`WRITE_TIMEOUT`] without progress.
-struct WriteLimited {
-    connection: Connection,
-    blocked: Option<Pin<Box<Sleep>>>,
-}
-
-impl WriteLimited {
-    fn limit<T>(
-        &mut self,
-        cx: &mut Context<'_>,
-        write: impl FnOnce(Pin<&mut Connection>, &mut Context<'_>) -> Poll<io::Result<T>>,
-    ) -> Poll<io::Result<T>> {
-        if let Poll::Ready(written) = write(Pin::new(&mut self.connection), cx) {
-            self.blocked = None;
-            return Poll::Ready(written);
-        }
-        ready!(self.blocked.get_or_insert_with(|| Box::pin(tokio::time::sleep(WRITE_TIMEOUT))).as_mut().poll(cx));
-        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the client does not read")))
-    }
-}
-
-impl AsyncRead for WriteLimited {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.connection).poll_read(cx, buffer)
-    }
-}
-
-impl AsyncWrite for WriteLimited {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.limit(cx, |connection, cx| connection.poll_write(cx, bytes))
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        self.limit(cx, |connection, cx| connection.poll_write_vectored(cx, slices))
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.connection.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.limit(cx, |connection, cx| connection.poll_flush(cx))
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.limit(cx, |connection, cx| connection.poll_shutdown(cx))
-    }
+/// Whether the request is a pull for a group. It would lease records to a client that has given up. All other requests
+/// run to their end, so that no change is left half done, and a client may shut down its side while it waits.
+fn ends_with_its_client(path: &str) -> bool {
+    path.strip_prefix("/v1/groups/").is_some_and(|rest| rest.ends_with("/pull"))
 }

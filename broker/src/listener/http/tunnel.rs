@@ -33,6 +33,7 @@ use crate::{
         },
         grpc,
     },
+    service::ClientProtocol,
     tls::{ClientCertificate, ConnectionSecurity},
 };
 
@@ -130,22 +131,26 @@ impl Tunnels {
         let gateway = self.gateway.load_full();
         match (carries, gateway.as_deref()) {
             (Carries::Grpc, _) => {
-                let routes = with_authorization(services.clone(), authorization).into();
+                let routes = as_caller(services.clone(), authorization).into();
                 grpc::transport::connection::serve(connection, routes, *streams_max, tasks.clone()).await;
             }
             (Carries::Http, Some(gateway)) => {
-                transport::serve(connection, with_authorization(gateway.clone(), authorization)).await;
+                let gateway = as_caller(gateway.clone(), authorization);
+                transport::serve(connection, move |_: &str| gateway.clone()).await;
             }
             (Carries::Http, None) => {}
         }
     }
 }
 
-fn with_authorization(inner: Router, authorization: Option<HeaderValue>) -> Router {
-    let Some(mut authorization) = authorization else { return inner };
-    authorization.set_sensitive(true);
+/// Gives each request the caller's token, and marks it as one that a gateway makes.
+fn as_caller(inner: Router, mut authorization: Option<HeaderValue>) -> Router {
+    authorization.iter_mut().for_each(|value| value.set_sensitive(true));
     Router::new().fallback_service(inner.map_request(move |mut request: Request| {
-        request.headers_mut().insert(AUTHORIZATION, authorization.clone());
+        request.extensions_mut().insert(ClientProtocol::Http);
+        if let Some(authorization) = &authorization {
+            request.headers_mut().insert(AUTHORIZATION, authorization.clone());
+        }
         request
     }))
 }

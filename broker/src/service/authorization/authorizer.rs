@@ -9,11 +9,13 @@ use super::rules::{LocalRules, unconfirmed};
 use crate::{
     cluster::{LocalNode, local_node::unknown_topic_id},
     config::SecurityMode,
-    service::{RequestContext, audit::Audit, authentication::Authenticator},
+    service::{ClientProtocol, RequestContext, audit::Audit, authentication::Authenticator},
 };
 
 /// How often the credentials of an open stream are checked.
 const REVALIDATE_INTERVAL: Duration = Duration::from_millis(250);
+/// Producer ids from here on are derived from idempotency keys.
+const DERIVED_ID_MIN: ProducerId = ProducerId::new(1 << 62);
 
 /// Turns a topic's name into a request, as [`Access::Publish`] does.
 pub(crate) type TopicAccess = for<'a> fn(&'a str) -> Access<'a>;
@@ -107,6 +109,11 @@ impl Authorizer {
     /// # Errors
     /// A denial does not reveal the producer's name.
     pub(crate) async fn require_producer(&self, context: &RequestContext, producer: ProducerId) -> Result<(), Refusal> {
+        // Only a gateway binds such an id to the caller. Anyone else could make another's request count as stored.
+        if producer >= DERIVED_ID_MIN && context.protocol != ClientProtocol::Http && self.mode() != SecurityMode::Open {
+            let message = format!("producer id {producer} is reserved for HTTP's idempotency keys: allocate an id");
+            return self.refuse(context, ErrorCode::PermissionDenied.refusal(message));
+        }
         let name = self.node.catalog.read(|catalog| Some(catalog.named_producer(producer)?.name.clone()));
         let Some(name) = name else { return Ok(()) };
         self.require(context, Access::Producer(&name)).await.map_err(|refusal| match refusal.error_code() {

@@ -2,15 +2,20 @@
 
 use std::time::UNIX_EPOCH;
 
-use anyhow::ensure;
+use anyhow::{Context as _, bail, ensure};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use busbar_client::{Permission, TopicOptions};
+use busbar_proto::{
+    ErrorCode, Refusal,
+    v1::{PublishRequest, broker_client::BrokerClient, publish_response::Outcome},
+};
 use busbar_tests::{
     curl::{Curl, EventStream},
     http::HTTP_PORT,
     process::ProcessCluster,
     secure::{Certificates, create_user},
     wait::eventually,
+    wire,
 };
 use rcgen::{KeyPair, SigningKey as _};
 use serde_json::json;
@@ -75,6 +80,24 @@ async fn tokens_and_certificates_have_their_own_rights_on_every_node() -> anyhow
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn only_the_gateway_may_use_the_producer_ids_of_idempotency_keys() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_secure(1, &[HTTP_PORT]).await?;
+    let (admin, nodes) = prepare(&cluster, 1).await?;
+    admin.admin().acls().allow("other", [Permission::Publish("t".into())]).await?;
+    let channel = cluster.certificates()?.client("other").await?.channel(&cluster.servers()).await?;
+    let (topic_id, batch) = (wire::topic_id(&admin, "t").await?, wire::batch_from((1 << 62) + 7, 0, &["a"]));
+    let publish = PublishRequest { topic_id, batch, ..Default::default() };
+    let mut request = tonic::Request::new(tokio_stream::once(publish));
+    // The gateway's clients have this name.
+    request.metadata_mut().insert(busbar_proto::headers::CLIENT_NAME, "http:".parse()?);
+    let response = BrokerClient::new(channel).publish(request).await?.into_inner().message().await?;
+    let Outcome::Error(error) = response.and_then(|it| it.outcome).context("no outcome")? else { bail!("stored") };
+    assert_eq!(Refusal::from_wire(error).error_code(), Some(ErrorCode::PermissionDenied));
+    assert_eq!(nodes[0].post(RECORDS, &["Idempotency-Key: k"], "a").await?.json()?["offset"], 0);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_revocation_ends_streams_and_a_grant_works_at_once() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, &[HTTP_PORT]).await?;
     let ((admin, _), certificates) = (prepare(&cluster, 1).await?, cluster.certificates()?);
@@ -130,6 +153,7 @@ async fn another_sites_page_changes_nothing_and_policies_apply() -> anyhow::Resu
         &["Origin: null"],
         &["Sec-Fetch-Site: same-site"],
         &["Host: rebound.example", "Origin: http://rebound.example"],
+        &["Host: rebound.example", "Accept-Language: en"],
     ] {
         node.post(RECORDS, headers, "a").await?.problem(403, "PERMISSION_DENIED")?;
     }

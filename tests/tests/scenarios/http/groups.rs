@@ -9,8 +9,9 @@ use busbar_tests::{
     wait::{eventually, within},
 };
 use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::{JSON_LINES, LIMIT, RECORDS, numbered, numbers, prepare};
+use super::{JSON_LINES, LIMIT, RECORDS, numbered, numbers, prepare, send};
 
 async fn call(node: &Curl, action: &str, body: Value) -> anyhow::Result<Reply> {
     node.post(&format!("/v1/groups/g/{action}"), &[], body.to_string()).await
@@ -58,6 +59,34 @@ async fn a_record_is_delivered_until_it_is_settled_through_any_node() -> anyhow:
     };
     let group = client.admin().describe_group("g").await?;
     assert_eq!(group.partitions[0].committed.as_ref().map(|committed| committed.offset), Some(2));
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_abandoned_pull_leases_nothing_on_any_node() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(3, &[HTTP_PORT]).await?;
+    let (_client, nodes) = prepare(&cluster, 1).await?;
+    let long = json!({"topics": ["t"], "wait_ms": 30_000, "lease_ms": 3_600_000}).to_string();
+    let short = json!({"topics": ["t"], "wait_ms": 300});
+    // Two of the nodes forward their pulls.
+    for node in &nodes {
+        eventually(LIMIT, "a member", || async { call(node, "pull", short.clone()).await?.json() }).await?;
+        let mut abandoned = send(node, "POST /v1/groups/g/pull", &long).await?;
+        // Meanwhile the long pull begins to wait.
+        call(node, "pull", short.clone()).await?;
+        abandoned.shutdown().await?;
+        let mut response = String::new();
+        within(LIMIT, "the node ends the pull", async { Ok(abandoned.read_to_string(&mut response).await?) }).await?;
+        ensure!(response.contains("the pull was cancelled"), "{response}");
+    }
+    // Pulls take turns, so an abandoned one that still waited would get the record first, and keep it for an hour.
+    call(&nodes[0], "pull", json!({"topics": ["t"], "wait_ms": 1000})).await?;
+    let value = "large enough to be forwarded in parts ".repeat(10_000);
+    for node in &nodes {
+        node.post(RECORDS, &[], &value).await?.json()?;
+        let delivery = pull(node, 1, 60_000).await?.remove(0);
+        ensure!(delivery["attempt"] == 1 && delivery["record"]["value"] == value);
+    }
     cluster.finish().await
 }
 

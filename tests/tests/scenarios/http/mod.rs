@@ -2,6 +2,7 @@
 
 mod access;
 mod groups;
+mod limits;
 mod python;
 mod records;
 
@@ -10,6 +11,7 @@ use std::time::Duration;
 use busbar_client::{Client, TopicOptions};
 use busbar_tests::{curl::Curl, process::ProcessCluster, secure::Credentials, wait::eventually};
 use serde_json::{Value, json};
+use tokio::{io::AsyncWriteExt as _, net::TcpStream};
 
 const LIMIT: Duration = Duration::from_secs(60);
 const RECORDS: &str = "/v1/topics/t/records";
@@ -28,6 +30,13 @@ async fn prepare(cluster: &ProcessCluster, partitions: u32) -> anyhow::Result<(C
 
 fn curls(cluster: &ProcessCluster, credentials: &Credentials) -> anyhow::Result<Vec<Curl>> {
     cluster.ids().into_iter().map(|id| Curl::new(cluster.node(id)?, credentials)).collect()
+}
+
+/// Sends a request to an open cluster, and leaves the response unread. With HTTP/1.0, its body is not chunked.
+async fn send(node: &Curl, line: &str, body: &str) -> anyhow::Result<TcpStream> {
+    let mut stream = TcpStream::connect(node.origin.trim_start_matches("http://")).await?;
+    stream.write_all(format!("{line} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes()).await?;
+    Ok(stream)
 }
 
 /// JSON lines whose values and keys are these numbers.

@@ -1,13 +1,18 @@
 //! Publishing and reading.
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use busbar_client::{Record, TopicOptions};
-use busbar_tests::{curl::Curl, http::HTTP_PORT, process::ProcessCluster, wait::eventually};
+use busbar_tests::{
+    curl::Curl,
+    http::HTTP_PORT,
+    process::ProcessCluster,
+    wait::{eventually, within},
+};
 use futures::future::try_join_all;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::{JSON_LINES, LIMIT, RECORDS, numbered, numbers, prepare};
+use super::{JSON_LINES, LIMIT, RECORDS, numbered, numbers, prepare, send};
 
 async fn read(node: &Curl, query: &str) -> anyhow::Result<Vec<Value>> {
     node.get(&format!("{RECORDS}?{query}"), &[]).await?.lines()
@@ -47,6 +52,42 @@ async fn records_keep_their_bytes_and_are_read_by_offset_time_and_filter() -> an
     let mut copy = read(node, "partition=1&from=1").await?.remove(0);
     copy["offset"] = 0.into();
     assert_eq!(copy, first);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn null_headers_stay_null_and_hide_earlier_ones_from_filters_however_many() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
+    let (_client, nodes) = prepare(&cluster, 1).await?;
+    let (set, null) = (r#"{"name":"ce_type","value":"1"}"#, r#"{"name":"ce_type","value":null}"#);
+    // Comparing each null header with each earlier header would take 2 * 10^10 steps.
+    let many = [[r#"{"name":"a","value":"1"}"#].repeat(140_000), [r#"{"name":"b"}"#].repeat(140_000)].concat();
+    for (number, headers) in [vec![set, null], vec![null, set], many].iter().enumerate() {
+        let line = format!(r#"{{"value":"{number}","headers":[{}]}}"#, headers.join(","));
+        nodes[0].post(RECORDS, &[JSON_LINES], line).await?.json()?;
+    }
+    assert_eq!(read(&nodes[0], "limit=1").await?[0]["headers"][1], json!({"name": "ce_type", "value": null}));
+    assert_eq!(numbers(&read(&nodes[0], "filter=ce_type%3D'1'").await?), [1]);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_posts_get_the_offsets_of_their_own_records() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
+    let (_client, nodes) = prepare(&cluster, 1).await?;
+    let worker = async |first: u32| {
+        let mut stored = Vec::new();
+        for value in (first..400).step_by(40).map(|number| number.to_string()) {
+            let mut response = String::new();
+            send(&nodes[0], &format!("POST {RECORDS}"), &value).await?.read_to_string(&mut response).await?;
+            let body: Value = serde_json::from_str(response.split_once("\r\n\r\n").unwrap_or_default().1)?;
+            stored.push((body["offset"].as_u64().context(response)?, value));
+        }
+        anyhow::Ok(stored)
+    };
+    let stored = within(LIMIT, "the posts", try_join_all((0..40).map(worker))).await?.concat();
+    let records = read(&nodes[0], "").await?;
+    ensure!(records.len() == 400 && stored.iter().all(|(offset, value)| records[*offset as usize]["value"] == *value));
     cluster.finish().await
 }
 

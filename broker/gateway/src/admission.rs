@@ -1,0 +1,74 @@
+//! What every request passes: the defence against other sites' pages, the limit on requests in flight, and the budget
+//! for responses. It is one middleware, because each costs about as much as a publish's handler.
+
+use axum::{
+    body::{Body, HttpBody as _, to_bytes},
+    extract::{Request, State},
+    middleware::Next,
+    response::{IntoResponse as _, Response},
+};
+use busbar_client::Reason;
+use http_body_util::BodyExt as _;
+
+use crate::{
+    browser,
+    problem::Problem,
+    response_budget::{ResponseBudget, SMALL_BYTES},
+    state::Gateway,
+};
+
+pub(crate) async fn admit(State(gateway): State<Gateway>, request: Request, next: Next) -> Response {
+    let mut response = serve(&gateway, request, next).await.into_response();
+    browser::protect(response.headers_mut());
+    response
+}
+
+async fn serve(gateway: &Gateway, request: Request, next: Next) -> Result<Response, Problem> {
+    browser::check(request.method(), request.headers(), &gateway.options.browser_hosts)?;
+    // The limit is below the port's limit on connections, so that probes always find a slot.
+    let permit = gateway.requests.clone().try_acquire_owned().map_err(|_| {
+        let limit = gateway.options.requests_max;
+        let detail = format!("this node has its limit of {limit} HTTP requests and streams in flight");
+        Problem::new(Reason::Overloaded, detail)
+    })?;
+    let may_refuse = request.method().is_safe();
+    let response = next.run(request).await;
+    if response.body().size_hint().exact().is_some() {
+        return count(&gateway.documents, response, may_refuse).await;
+    }
+    // The body owns the permit, so a stream counts until it ends.
+    let holding = move |error| {
+        let _ = &permit;
+        error
+    };
+    Ok(response.map(|body| Body::new(body.map_err(holding))))
+}
+
+/// Counts a complete response until it is written. One that reports a change is never refused.
+async fn count(budget: &ResponseBudget, response: Response, may_refuse: bool) -> Result<Response, Problem> {
+    if response.body().size_hint().lower() <= SMALL_BYTES as u64 {
+        return Ok(response);
+    }
+    if may_refuse {
+        budget.require_room()?;
+    }
+    let (head, body) = response.into_parts();
+    let bytes = to_bytes(body, usize::MAX).await.map_err(|error| Problem::new(Reason::Internal, error))?;
+    Ok(Response::from_parts(head, budget.charge(bytes.len()).attach(bytes).into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn unread_responses_keep_out_only_large_ones_that_report_no_change() {
+        let budget = ResponseBudget::new(SMALL_BYTES);
+        let respond = |bytes, may_refuse| count(&budget, vec![0_u8; bytes].into_response(), may_refuse);
+        let unread = respond(SMALL_BYTES + 1, true).await.unwrap();
+        assert_eq!(respond(SMALL_BYTES + 1, true).await.unwrap_err().reason(), Reason::Overloaded);
+        assert!(respond(SMALL_BYTES, true).await.is_ok() && respond(SMALL_BYTES + 1, false).await.is_ok());
+        drop(unread);
+        assert!(respond(SMALL_BYTES + 1, true).await.is_ok());
+    }
+}

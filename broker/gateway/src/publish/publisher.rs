@@ -1,0 +1,106 @@
+//! The producers of one caller for one topic.
+
+use std::time::Duration;
+
+use busbar_client::{Client, Producer, ProducerBuilder, Reason, Record};
+use futures::FutureExt as _;
+use parking_lot::Mutex;
+use tokio::{
+    sync::OnceCell,
+    time::{Instant, timeout_at},
+};
+
+use super::{
+    Outcomes, Stored,
+    rounds::{LINGER, Rounds, Step},
+};
+use crate::problem::Problem;
+
+/// How long records may wait for a rate limit or for buffer space.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// With the above, this stays below the timeouts of most proxies.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
+/// Sending a round visits every partition. In a wider topic, the producer's send slots make batches grow.
+const ROUND_PARTITIONS_MAX: u32 = 32;
+
+pub(crate) struct Publisher {
+    builder: ProducerBuilder,
+    producer: Producer,
+    /// Sends the rounds. It is opened for the first one.
+    lingering: OnceCell<Producer>,
+    rounds: Mutex<Rounds>,
+}
+
+/// Counts a request as in flight until it is dropped.
+struct InFlight<'a>(&'a Mutex<Rounds>);
+
+impl Publisher {
+    pub(super) async fn open(client: &Client, topic: &str) -> Result<Self, Problem> {
+        let builder = client.producer(topic).delivery_timeout(DELIVERY_TIMEOUT);
+        let producer = builder.clone().build().await?;
+        Ok(Self { builder, producer, lingering: OnceCell::new(), rounds: Mutex::default() })
+    }
+
+    /// Stops at the first record that the producer does not accept.
+    pub(super) async fn send(&self, records: &[Record]) -> Outcomes {
+        let now = Instant::now();
+        let is_counted = records.len() == 1 && self.producer.partitions() <= ROUND_PARTITIONS_MAX;
+        let step = if is_counted { self.rounds.lock().enter(now) } else { Step::Send };
+        let _in_flight = is_counted.then(|| InFlight(&self.rounds));
+        let open = || Box::pin(self.builder.clone().linger(LINGER).build());
+        let producer = match step {
+            Step::Send => &self.producer,
+            Step::Join | Step::Complete => self.lingering.get_or_try_init(open).await.unwrap_or(&self.producer),
+        };
+        let (mut deliveries, mut refused) = (Vec::new(), None);
+        for record in records {
+            match timeout_at(now + ACCEPT_TIMEOUT, producer.send(record.clone())).await {
+                Ok(Ok(delivery)) => deliveries.push(delivery),
+                Ok(Err(error)) => refused = Some(error.into()),
+                Err(_) => {
+                    let detail =
+                        format!("not sent within {ACCEPT_TIMEOUT:?}: a rate limit applies, or the topic is stalled");
+                    refused = Some(Problem::new(Reason::Overloaded, detail));
+                }
+            }
+            if refused.is_some() {
+                break;
+            }
+        }
+        if step == Step::Complete {
+            // The first poll sends. The others' outcomes must not delay this request.
+            drop(producer.flush().now_or_never());
+        }
+        let mut outcomes = Vec::with_capacity(records.len());
+        for delivery in deliveries {
+            outcomes.push(delivery.await.map_err(Problem::from).map(|done| Stored {
+                topic: done.topic().to_owned(),
+                partition: done.partition,
+                offset: done.offset,
+                duplicate: None,
+            }));
+        }
+        if let Some(problem) = refused {
+            outcomes.resize(records.len(), Err(problem));
+        }
+        outcomes
+    }
+
+    pub(super) async fn send_once(&self, key: &[u8], records: &[Record]) -> Outcomes {
+        let sent = self.producer.send_once(key, records).await;
+        let stored = |done: busbar_client::StoredOnce| Stored {
+            topic: self.producer.topic().to_owned(),
+            partition: done.partition,
+            offset: done.offset,
+            duplicate: Some(done.duplicate),
+        };
+        let outcomes = sent.unwrap_or_else(|refusal| vec![Err(refusal); records.len()]);
+        outcomes.into_iter().map(|outcome| outcome.map(stored).map_err(Problem::from)).collect()
+    }
+}
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        self.0.lock().leave();
+    }
+}

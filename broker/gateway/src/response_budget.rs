@@ -1,0 +1,117 @@
+//! Limits the bytes of large responses that their clients have not read yet.
+//!
+//! A response's size is known only when it exists. So whoever finds room may take any amount, and the next one waits
+//! until there is room again. A charge travels with its bytes, and ends when the connection has written them.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::SeqCst},
+    },
+    time::Duration,
+};
+
+use busbar_client::{Reason, Refusal};
+use bytes::Bytes;
+use tokio::sync::{Mutex, Notify};
+
+/// A response or a streamed record up to this size is not counted. The limit on connections bounds their sum.
+pub(crate) const SMALL_BYTES: usize = 32 << 10;
+
+/// Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct ResponseBudget(Arc<Shared>);
+
+struct Shared {
+    limit: usize,
+    used: AtomicUsize,
+    freed: Notify,
+    /// Waiters get room in the order of this lock.
+    queue: Mutex<()>,
+}
+
+/// A share of the budget, until it is dropped.
+pub(crate) struct Charge {
+    budget: ResponseBudget,
+    bytes: usize,
+}
+
+struct Charged {
+    data: Bytes,
+    _charge: Charge,
+}
+
+impl ResponseBudget {
+    pub(crate) fn new(limit: usize) -> Self {
+        Self(Arc::new(Shared { limit, used: AtomicUsize::new(0), freed: Notify::new(), queue: Mutex::new(()) }))
+    }
+
+    pub(crate) fn has_room(&self) -> bool {
+        self.0.used.load(SeqCst) < self.0.limit
+    }
+
+    pub(crate) fn require_room(&self) -> Result<(), Refusal> {
+        if self.has_room() { Ok(()) } else { Err(self.refusal()) }
+    }
+
+    /// Counts `bytes`, also if there is no room.
+    pub(crate) fn charge(&self, bytes: usize) -> Charge {
+        self.0.used.fetch_add(bytes, SeqCst);
+        Charge { budget: self.clone(), bytes }
+    }
+
+    /// Waits up to `patience` for room, and counts `bytes`. Cancel safe.
+    pub(crate) async fn reserve(&self, bytes: usize, patience: Duration) -> Result<Charge, Refusal> {
+        let reserved = async {
+            let _front = self.0.queue.lock().await;
+            while !self.has_room() {
+                self.0.freed.notified().await;
+            }
+            self.charge(bytes)
+        };
+        tokio::time::timeout(patience, reserved).await.map_err(|_| self.refusal())
+    }
+
+    fn refusal(&self) -> Refusal {
+        let limit = self.0.limit >> 20;
+        let message = format!("this node holds its limit of {limit} MiB of responses that clients have not read yet");
+        Refusal::new(Reason::Overloaded, message).retry_after(Duration::from_secs(1))
+    }
+}
+
+impl Charge {
+    /// The same bytes, which count until their last copy is dropped.
+    pub(crate) fn attach(self, data: Bytes) -> Bytes {
+        Bytes::from_owner(Charged { data, _charge: self })
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.budget.0.used.fetch_sub(self.bytes, SeqCst);
+        self.budget.0.freed.notify_one();
+    }
+}
+
+impl AsRef<[u8]> for Charged {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn bytes_count_until_their_last_part_is_dropped_and_waiters_take_turns() {
+        let (budget, patience) = (ResponseBudget::new(10), Duration::from_secs(1));
+        let unwritten = budget.reserve(50, patience).await.unwrap().attach("abc".into()).slice(2..);
+        assert_eq!(budget.reserve(1, patience).await.err().map(|it| it.reason), Some(Reason::Overloaded));
+        let (first, second, ()) =
+            tokio::join!(biased; budget.reserve(10, patience), budget.reserve(1, patience), async { drop(unwritten) });
+        assert!(first.is_ok() && second.is_err());
+        drop(first);
+        assert!(budget.has_room());
+    }
+}
