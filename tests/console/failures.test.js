@@ -19,12 +19,20 @@ async function kill(t, node, page, text) {
 
 test("a killed node shows, and so does its return", async (t) => {
   await cluster.createTopic("orders", "--partitions", "3");
+  await cluster.createTopic("unreplicated", "--partitions", "3", "--replicas", "1");
+  await cluster.publish(
+    "unreplicated",
+    [0, 1, 2].map((partition) => ({ value: "stored", partition })),
+  );
   const page = await open("cluster");
   await shows(page, "Healthy");
   await kill(t, 3, page, "Node 3 down");
   await shows(rows(page, "Nodes").nth(2), "Down");
   await page.getByRole("link", { name: "orders/0" }).first().click();
   await shows(rows(page, "Partitions"), "3 not in sync");
+  await open("topics/unreplicated");
+  await shows(page, "leaves out 1 partition without a leader");
+  await shows(page, "2 records");
   await cluster.dev("start", "3");
   await shows(page, "Healthy");
 });

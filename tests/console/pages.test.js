@@ -125,7 +125,8 @@ test("the map shows a producer, its policy and a group, and leads to the group",
   await hasNoMarkup(page);
   await map.getByRole("link", { name: `${GROUP}, 1 member` }).click();
   await page.getByRole("heading", { name: GROUP }).waitFor();
-  await shows(rows(page, "Members"), MARKUP);
+  await shows(rows(page, "Members"), `${MARKUP}/127.0.0.1`);
+  await shows(page, /Kafka's \w+ protocol: Stable/);
   await shows(page.getByRole("figure", { name: "Lag" }), /Records\d/);
   await hasNoMarkup(page);
   await page.getByRole("link", { name: "Cluster" }).click();
@@ -151,6 +152,28 @@ test("a group is reset only after the user has seen what that does", async () =>
   await click(dialog, "Reset offsets");
   await shows(page, "Reset 1 offset.");
   assert.equal(await committed(), 2);
+});
+
+test("the tables of partitions load only the page that they show, sorted over all pages", async () => {
+  await createTopic("wide", "--partitions", "60");
+  await cluster.publish("wide", [{ value: "first", partition: 57 }]);
+  await cluster.run(["sub", "wide", "--group", "readers", "--until", "end"]);
+  await cluster.publish("wide", [{ value: "unread", partition: 57 }]);
+  for (const [path, column] of [
+    ["topics/wide?tab=partitions", "Next offset"],
+    ["groups/readers", "Lag"],
+  ]) {
+    const page = await open(path);
+    const partitions = rows(page, "Partitions");
+    await shows(page, "1–50 of 60");
+    const loading = page.waitForResponse(/skip=50/);
+    await click(page, "Next page");
+    assert.equal((await (await loading).json()).partitions.length, 10);
+    await eventually(async () => assert.equal(await partitions.count(), 10));
+    await click(page, column);
+    await partitions.first().getByRole("cell", { name: "57", exact: true }).waitFor();
+    await shows(page, "1–50 of 60");
+  }
 });
 
 test("dead letters are read, explained and replayed, only those selected", async () => {

@@ -28,9 +28,8 @@ export const topics = async (signal) => (await list("topics", ["topics"], { sign
 /** @type {(name: string, signal: AbortSignal) => Promise<Api.Topic>} */
 export const topic = (name, signal) => request("GET", ["topics", name], { signal });
 
-/** @type {(name: string, signal: AbortSignal) => Promise<Api.Partition[]>} */
-export const partitions = async (name, signal) =>
-  (await list("partitions", ["topics", name, "partitions"], { signal })).partitions;
+/** One page. @type {(name: string, query: Query, signal: AbortSignal) => Promise<Api.PartitionPage>} */
+export const partitions = (name, query, signal) => request("GET", ["topics", name, "partitions"], { query, signal });
 
 /** @type {(json: object) => Promise<Api.Topic>} */
 export const createTopic = (json) => request("POST", ["topics"], { json });
@@ -52,12 +51,16 @@ export const publish = async (name, record) => {
  * @param {string} name
  * @param {Query} query
  * @param {AbortSignal} signal
+ * @param {(partitions: number) => void} onSkipped Gets the number of partitions that are left out for lack of a leader.
  * @returns {AsyncGenerator<{ record: Api.StoredRecord, size: number }>}
  */
-export async function* records(name, query, signal) {
+export async function* records(name, query, signal, onSkipped) {
   const headers = { accept: "text/event-stream" };
+  const options = { query: { ...query, skip_leaderless: "true" }, headers, signal };
+  const response = await open("GET", ["topics", name, "records"], options);
+  onSkipped(Number(response.headers.get("busbar-skipped-partitions")));
   let event = "";
-  for await (const line of lines(await open("GET", ["topics", name, "records"], { query, headers, signal }))) {
+  for await (const line of lines(response)) {
     if (line === "" || line.startsWith("event:")) event = line.slice("event:".length).trim();
     if (event === "end") return;
     if (!line.startsWith("data:")) continue;
@@ -75,8 +78,11 @@ export const why = ({ topic: name, partition, offset }, signal) =>
 /** @type {(signal: AbortSignal) => Promise<{ groups: Api.GroupSummary[], unanswered_shards: number[] }>} */
 export const groups = (signal) => list("groups", ["groups"], { signal });
 
-/** @type {(name: string, signal: AbortSignal) => Promise<Api.Group>} */
-export const group = (name, signal) => list("partitions", ["groups", name], { signal });
+/** With one page of its partitions. @type {(name: string, query: Query, signal: AbortSignal) => Promise<Api.Group>} */
+export const group = (name, query, signal) => request("GET", ["groups", name], { query, signal });
+
+/** @type {(name: string) => Promise<Api.GroupPartition[]>} */
+export const groupPartitions = async (name) => (await list("partitions", ["groups", name], {})).partitions;
 
 /** @type {(name: string, json: object) => Promise<{ offsets: Api.Position[] }>} */
 export const resetGroup = (name, json) => request("POST", ["groups", name, "reset"], { json });

@@ -134,6 +134,11 @@ export interface Partition {
   asleep: boolean;
 }
 
+export interface PartitionPage {
+  partitions: Partition[];
+  total: number;
+}
+
 export interface Position {
   topic: string;
   partition: number;
@@ -174,8 +179,12 @@ export interface Group {
   group: string;
   leader: number;
   members: Member[];
+  topics: string[];
   partitions: GroupPartition[];
+  total: number;
   lag: Int | null;
+  lag_seconds: number | null;
+  kafka: { protocol: string; protocol_type: string | null; state: string; assignor: string | null } | null;
   removed_records: Int | null;
   canary: { state: "active" | "rolled_back"; policy: string; summary: string } | null;
 }
@@ -186,7 +195,9 @@ export interface Member {
   version: string | null;
   topics: string[];
   silent_ms: number;
+  session_timeout_ms: number;
   partitions: number;
+  kafka: { member_id: string; instance_id: string | null; client_id: string; client_host: string } | null;
 }
 
 export interface GroupPartition {

@@ -14,7 +14,18 @@ import { iconButton } from "./parts.js";
  * @property {(row: Row) => Child} cell
  * @property {() => Child} [header] Shown instead of the title.
  * @property {(row: Row) => string | number} [sortBy]
+ * @property {string} [sortName] In a remote table, the API's name of the order.
  * @property {"number" | "fill" | "narrow"} [kind] A cell that fills takes the remaining width, and cuts its text.
+ */
+
+/**
+ * @template Row
+ * @typedef {{ label: string, key: (row: Row) => string | number, columns: Column<Row>[], none?: string }} Table
+ */
+
+/**
+ * @template Row
+ * @typedef {{ column?: Column<Row>, direction: number, page: number }} Place The order, and the page in it.
  */
 
 const PAGE_ROWS = 50;
@@ -23,25 +34,68 @@ const PAGE_ROWS = 50;
  * Returns the table's view. The rows keep their order until the user sorts them. A click on a row acts as one on its
  * `rowLink`, or on its button of the class `opens-row`.
  * @template Row
- * @param {{ label: string, key: (row: Row) => string | number, columns: Column<Row>[], none?: string }} table
+ * @param {Table<Row>} table
  * @returns {(rows: Row[]) => Child}
  */
-export function createTable({ label, key, columns, none = "Nothing matches." }) {
-  /** @type {{ column?: Column<Row>, direction: number }} */
-  let order = { direction: 1 };
-  let page = 0;
+export function createTable(table) {
+  /** @type {Place<Row>} */
+  let place = { direction: 1, page: 0 };
+  return (rows) => {
+    const by = place.column?.sortBy;
+    const sorted = by ? rows.toSorted((a, b) => place.direction * compare(by(a), by(b))) : rows;
+    place.page = Math.min(place.page, lastPage(rows.length));
+    const shown = sorted.slice(place.page * PAGE_ROWS, (place.page + 1) * PAGE_ROWS);
+    return tableView(table, { place, rows: shown, total: rows.length }, (next) => (place = next));
+  };
+}
 
+/**
+ * A table whose rows the node sorts and pages, so that a poll loads only those that are shown.
+ * @template Row
+ * @param {Table<Row>} table
+ * @param {() => unknown} reload Is called when `query` changes.
+ */
+export function createRemoteTable(table, reload) {
+  /** @type {Place<Row>} */
+  let place = { direction: 1, page: 0 };
+  const move = (/** @type {Place<Row>} */ next) => {
+    place = next;
+    reload();
+  };
+  return {
+    query: () => ({
+      sort: place.column?.sortName,
+      descending: String(place.direction < 0),
+      skip: place.page * PAGE_ROWS,
+      limit: PAGE_ROWS,
+    }),
+    rewind: () => move({ ...place, page: 0 }),
+    /** @type {(rows: Row[], total: number) => Child} */
+    view: (rows, total) => {
+      if (place.page > lastPage(total)) move({ ...place, page: lastPage(total) });
+      return tableView(table, { place, rows, total }, move);
+    },
+  };
+}
+
+/**
+ * @template Row
+ * @param {Table<Row>} table
+ * @param {{ place: Place<Row>, rows: Row[], total: number }} shown
+ * @param {(place: Place<Row>) => void} move
+ */
+function tableView({ label, key, columns, none = "Nothing matches." }, { place, rows, total }, move) {
   /** @param {Column<Row>} column */
   function sort(column) {
     const first = column.kind === "number" ? -1 : 1;
-    order = { column, direction: order.column === column ? -order.direction : first };
-    page = 0;
+    move({ column, direction: place.column === column ? -place.direction : first, page: 0 });
   }
 
   /** @param {Column<Row>} column */
   function heading(column) {
-    const sorting = order.column !== column ? null : order.direction > 0 ? "ascending" : "descending";
-    const sorter = column.sortBy && h("button", { type: "button", onclick: () => sort(column) }, column.title);
+    const sorting = place.column !== column ? null : place.direction > 0 ? "ascending" : "descending";
+    const isSortable = column.sortBy ?? column.sortName;
+    const sorter = isSortable && h("button", { type: "button", onclick: () => sort(column) }, column.title);
     const props = { scope: "col", class: column.kind, "aria-sort": sorting };
     return h("th", props, column.header?.() ?? sorter ?? column.title);
   }
@@ -52,26 +106,22 @@ export function createTable({ label, key, columns, none = "Nothing matches." }) 
     return h("tr", { key: String(key(row)), onclick: openRow }, cells);
   }
 
-  return (rows) => {
-    const by = order.column?.sortBy;
-    const sorted = by ? rows.toSorted((a, b) => order.direction * compare(by(a), by(b))) : rows;
-    page = Math.max(0, Math.min(page, Math.ceil(rows.length / PAGE_ROWS) - 1));
-    return h(
-      "div.table",
-      { key: label },
-      h(
-        "div.table-scroll",
-        h(
-          "table",
-          { "aria-label": label },
-          h("thead", h("tr", columns.map(heading))),
-          h("tbody", sorted.slice(page * PAGE_ROWS, (page + 1) * PAGE_ROWS).map(rowView)),
-        ),
-      ),
-      rows.length === 0 && h("p.table-none", none),
-      rows.length > PAGE_ROWS && pager(page, rows.length, (next) => (page = next)),
-    );
-  };
+  return h(
+    "div.table",
+    { key: label },
+    h(
+      "div.table-scroll",
+      h("table", { "aria-label": label }, h("thead", h("tr", columns.map(heading))), h("tbody", rows.map(rowView))),
+    ),
+    total === 0 && h("p.table-none", none),
+    total > PAGE_ROWS &&
+      pager(place.page, total, (page) => move({ ...place, page: Math.max(0, Math.min(page, lastPage(total))) })),
+  );
+}
+
+/** @param {number} rows */
+function lastPage(rows) {
+  return Math.max(0, Math.ceil(rows / PAGE_ROWS) - 1);
 }
 
 /**

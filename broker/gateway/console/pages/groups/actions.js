@@ -39,7 +39,7 @@ const MOVE_COLUMNS = [
 export function openReset(group, onReset) {
   const values = { to: "earliest", time: "", offset: "", topic: "", partition: "" };
   /** @type {[string, string][]} */
-  const topics = [...new Set(group.partitions.map(({ topic }) => topic))].map((topic) => [topic, topic]);
+  const topics = group.topics.map((topic) => [topic, topic]);
   const body = () => [
     h(
       "div.fields",
@@ -67,7 +67,8 @@ export function openReset(group, onReset) {
       force: group.members.length > 0,
     };
     const { offsets } = await api.resetGroup(group.group, { ...reset, dry_run: true });
-    confirmReset(group, offsets, () => api.resetGroup(group.group, reset).then(onReset));
+    const partitions = await api.groupPartitions(group.group);
+    confirmReset({ ...group, partitions }, offsets, () => api.resetGroup(group.group, reset).then(onReset));
   };
   openDialog({ title: `Reset the offsets of ${visible(group.group)}`, body, submit: { label: "Review", run } });
 }

@@ -10,7 +10,7 @@ import { Poll } from "../../lib/poll.js";
 import { button, card, link, muted, pageHeader, series, stats } from "../../ui/parts.js";
 import { createPlot } from "../../ui/plot.js";
 import { loaded, notice, sentence } from "../../ui/states.js";
-import { createTable } from "../../ui/table.js";
+import { createRemoteTable, createTable } from "../../ui/table.js";
 import { failuresView, isBehind, policyBadges } from "../traffic.js";
 import { openDeleteGroup, openReset } from "./actions.js";
 
@@ -24,26 +24,26 @@ const memberName = (/** @type {Member} */ { id, name }) => (name ? visible(name)
 /** @type {Column<Member>[]} */
 const MEMBER_COLUMNS = [
   { title: "Member", cell: (row) => h("span.name", memberName(row)), sortBy: memberName },
-  { title: "Version", cell: ({ version }) => (version ? visible(version) : muted(UNKNOWN)) },
+  { title: "Client", cell: clientView },
   { title: "Topics", kind: "fill", cell: (row) => series(row.topics.map((topic) => link("topics", topic))) },
   { title: "Partitions", kind: "number", cell: (row) => count(row.partitions), sortBy: (row) => row.partitions },
   { title: "Silent for", kind: "number", cell: (row) => duration(row.silent_ms) },
+  { title: "Session timeout", kind: "number", cell: (row) => duration(row.session_timeout_ms) },
 ];
 
 /** @type {Column<GroupPartition & { owner?: string }>[]} */
 const PARTITION_COLUMNS = [
-  { title: "Topic", cell: ({ topic, partition }) => link("topics", topic, { partition }), sortBy: (row) => row.topic },
+  { title: "Topic", cell: ({ topic, partition }) => link("topics", topic, { partition }) },
   { title: "Partition", kind: "number", cell: (row) => row.partition },
-  { title: "Owner", kind: "fill", cell: (row) => row.owner ?? muted("none"), sortBy: (row) => row.owner ?? "" },
+  { title: "Owner", kind: "fill", cell: (row) => row.owner ?? muted("none"), sortName: "member" },
   { title: "Committed", kind: "number", cell: (row) => count(row.committed) },
   { title: "Next offset", kind: "number", cell: (row) => count(row.high_watermark) },
-  { title: "Lag", kind: "number", cell: (row) => count(row.lag), sortBy: (row) => Number(row.lag) },
+  { title: "Lag", kind: "number", cell: (row) => count(row.lag), sortName: "lag" },
   { title: "Behind by", kind: "number", cell: ({ lag_seconds: seconds }) => duration(seconds ? seconds * 1000 : null) },
 ];
 
 /** @type {import("../index.js").PageFactory} */
 export function groupPage({ path: [, name] }, signal) {
-  const poll = new Poll(signal, 2000, () => api.group(name, signal));
   const flow = new Poll(signal, 2000, () => api.flow({ group: name, history: HISTORY_SECONDS }, signal));
   const lagPlot = createPlot({ title: "Lag", lines: ["Records"], format: short });
   const ratePlot = createPlot({ title: "Finished", lines: ["Records"], format: rate });
@@ -53,43 +53,66 @@ export function groupPage({ path: [, name] }, signal) {
     columns: MEMBER_COLUMNS,
     none: "No member is running. The group keeps its offsets.",
   });
-  const partitionsTable = createTable({
-    label: "Partitions",
-    key: (row) => `${row.topic}/${row.partition}`,
-    columns: PARTITION_COLUMNS,
-    none: "The group has not read anything yet.",
-  });
+  const partitionsTable = createRemoteTable(
+    {
+      label: "Partitions",
+      key: (row) => `${row.topic}/${row.partition}`,
+      columns: PARTITION_COLUMNS,
+      none: "The group has not read anything yet.",
+    },
+    reload,
+  );
+  const poll = new Poll(signal, 2000, () => api.group(name, partitionsTable.query(), signal));
+
+  function reload() {
+    void poll.refresh();
+  }
 
   /** @param {Group} group */
   function content(group) {
     const { groups: edges, time_ms: now } = flow.value ?? { groups: [], time_ms: 0 };
     const owners = new Map(group.members.map((member) => [member.id, memberName(member)]));
+    const partitions = group.partitions.map((row) => ({ ...row, owner: owners.get(row.member ?? "") }));
     const policies = new Map(edges.flatMap((edge) => edge.policies).map((policy) => [policy.name, policy]));
     return [
       warnings(group),
       totals(group, edges),
       h("div.columns", lagPlot(samples(edges, "lag"), now), ratePlot(samples(edges, "records_per_second"), now)),
       card({ title: "Members", actions: policyBadges([...policies.values()]) }, membersTable(group.members)),
-      card(
-        { title: "Partitions" },
-        partitionsTable(group.partitions.map((row) => ({ ...row, owner: owners.get(row.member ?? "") }))),
-      ),
+      card({ title: "Partitions" }, partitionsTable.view(partitions, group.total)),
     ];
   }
 
   function view() {
     const group = poll.value;
-    const topics = [...new Set(group?.partitions.map(({ topic }) => topic))].map((topic) => link("topics", topic));
     return [
       pageHeader(
-        { title: name, parent: ["Groups", "groups"], summary: topics.length > 0 && ["Reads ", series(topics)] },
+        { title: name, parent: ["Groups", "groups"], summary: group && summary(group) },
         group && button("Delete", () => openDeleteGroup(group), { class: "destructive" }),
-        group && button("Reset offsets", () => openReset(group, () => poll.refresh())),
+        group && button("Reset offsets", () => openReset(group, reload)),
       ),
       loaded(poll, content),
     ];
   }
   return { title: name, view };
+}
+
+/** @param {Group} group */
+function summary({ topics, kafka }) {
+  const parts = [
+    topics.length > 0 && ["Reads ", series(topics.map((topic) => link("topics", topic)))],
+    kafka && `Kafka's ${kafka.protocol} protocol: ${kafka.state}`,
+    kafka?.protocol_type && `type: ${visible(kafka.protocol_type)}`,
+    kafka?.assignor && `assignor: ${visible(kafka.assignor)}`,
+  ];
+  return parts.filter(Boolean).map((part, at) => [at > 0 && " · ", part]);
+}
+
+/** @param {Member} member */
+function clientView({ kafka, version }) {
+  if (!kafka) return version ? `Version ${visible(version)}` : muted(UNKNOWN);
+  const title = `Member id: ${visible(kafka.member_id)}`;
+  return h("span.name", { title }, visible(kafka.client_id), muted(visible(kafka.client_host)));
 }
 
 /** @param {Group} group */
@@ -110,8 +133,8 @@ function warnings({ canary, removed_records: removed }) {
  * @param {Group} group
  * @param {FlowGroup[]} edges
  */
-function totals({ lag, members, partitions }, edges) {
-  const oldest = partitions.reduce((most, row) => Math.max(most, Number(row.lag_seconds)), 0);
+function totals({ lag, lag_seconds: seconds, members, total }, edges) {
+  const oldest = Number(seconds);
   const letters = [...new Set(edges.flatMap((edge) => edge.dead_letter_topic ?? []))];
   return stats([
     {
@@ -129,7 +152,7 @@ function totals({ lag, members, partitions }, edges) {
         1,
       ),
     },
-    { label: "Members", value: count(members.length), note: `for ${plural(partitions.length, "partition")}` },
+    { label: "Members", value: count(members.length), note: `for ${plural(total, "partition")}` },
   ]);
 }
 

@@ -7,11 +7,11 @@ import { remember } from "../../lib/route.js";
 import { form, input, labelled, select } from "../../ui/form.js";
 import { icon } from "../../ui/icons.js";
 import { button, muted, status } from "../../ui/parts.js";
-import { empty, errorNotice, loading } from "../../ui/states.js";
+import { empty, errorNotice, loading, notice } from "../../ui/states.js";
 import { createTable } from "../../ui/table.js";
 import { Reading } from "./reading.js";
 import { openRecord, preview } from "./record.js";
-import { readQuery, selectionOf, STARTS, tailQuery } from "./selection.js";
+import { PARTITIONS_MAX, readQuery, selectionOf, STARTS, tailQuery } from "./selection.js";
 
 /**
  * @import { StoredRecord, Topic } from "../../api/types.js"
@@ -94,6 +94,7 @@ export function createBrowser(topic, query, signal) {
           ),
         ),
         errorNotice(mistake ?? reading?.error),
+        reading && omissionsView(reading, topic),
         reading && results(reading),
       ),
   };
@@ -104,6 +105,7 @@ export function createBrowser(topic, query, signal) {
  * @param {Topic} topic
  */
 function selectionFields(selection, { partitions }) {
+  const all = partitions > PARTITIONS_MAX ? `0–${PARTITIONS_MAX - 1}` : "All";
   const hint = "ce_type = 'order.paid' and not exists(test)";
   return [
     labelled("From", select(selection, "from", STARTS)),
@@ -113,7 +115,7 @@ function selectionFields(selection, { partitions }) {
       labelled("Local time", input(selection, "time", { type: "datetime-local", step: 1, required: true })),
     labelled(
       "Partition",
-      input(selection, "partition", { type: "number", min: 0, max: partitions - 1, placeholder: "All" }),
+      input(selection, "partition", { type: "number", min: 0, max: partitions - 1, placeholder: all }),
     ),
     labelled("Filter on headers", input(selection, "filter", { type: "search", class: "mono", placeholder: hint })),
   ];
@@ -151,6 +153,18 @@ function inOrder({ records, query }) {
     records.sort((a, b) => Number(a.timestamp) - Number(b.timestamp));
   }
   return query.limit ? records : records.reverse();
+}
+
+/**
+ * @param {Reading} reading
+ * @param {Topic} topic
+ */
+function omissionsView({ query, skipped }, { partitions }) {
+  const first = `These are the first ${count(PARTITIONS_MAX)} of ${count(partitions)} partitions.`;
+  return [
+    String(query.partition).includes("-") && notice("neutral", `${first} To read another, enter its number.`),
+    skipped > 0 && notice("warning", `This leaves out ${plural(skipped, "partition")} without a leader.`),
+  ];
 }
 
 /** @param {Reading} reading */

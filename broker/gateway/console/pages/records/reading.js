@@ -19,6 +19,8 @@ export class Reading {
   isRunning = true;
   /** Whether records were left out: by a read for their size, by a tail for their rate. */
   isIncomplete = false;
+  /** Partitions that were left out, because they had no leader. */
+  skipped = 0;
   /** @type {Error | undefined} */
   error;
 
@@ -54,10 +56,22 @@ export class Reading {
 
   /**
    * @param {string} topic
+   * @param {Query} query
+   * @param {AbortSignal} signal
+   */
+  #open(topic, query, signal) {
+    return api.records(topic, query, signal, (partitions) => {
+      this.skipped = partitions;
+      redraw();
+    });
+  }
+
+  /**
+   * @param {string} topic
    * @param {AbortSignal} signal
    */
   async #read(topic, signal) {
-    for await (const item of api.records(topic, this.query, signal)) {
+    for await (const item of this.#open(topic, this.query, signal)) {
       this.#keep(item);
       this.isIncomplete = this.#keptBytes > KEPT_BYTES_MAX;
       if (this.isIncomplete) return;
@@ -71,7 +85,7 @@ export class Reading {
   async #tail(topic, signal) {
     for (let query = this.query; !signal.aborted; query = { ...query, from: "latest" }) {
       const connection = new AbortController();
-      const isFlooded = await this.#follow(api.records(topic, query, AbortSignal.any([signal, connection.signal])));
+      const isFlooded = await this.#follow(this.#open(topic, query, AbortSignal.any([signal, connection.signal])));
       connection.abort();
       if (!isFlooded) return;
       this.isIncomplete = true;

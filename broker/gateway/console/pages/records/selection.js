@@ -18,6 +18,8 @@ export const STARTS = [
 
 /** The newest records are read in equal numbers from each partition: at most this many from one, and from all. */
 const NEWEST = { each: 100, all: 800 };
+/** A stream takes few more. Of a wider topic the first ones are read, unless the user chooses one. */
+export const PARTITIONS_MAX = 1000;
 
 /**
  * @param {URLSearchParams} query
@@ -43,7 +45,7 @@ export function selectionOf(query) {
  * @returns {Query}
  */
 export function readQuery({ from, offset, time, partition, filter }, topic, limit) {
-  const common = { partition, filter: filter.trim(), until: "end" };
+  const common = { partition: chosen(partition, topic), filter: filter.trim(), until: "end" };
   if (from === "newest") return { ...common, from: -Math.max(newestEach(partition, topic), 1) };
   if (from === "earliest") return { ...common, from, limit };
   if (from === "time") {
@@ -63,7 +65,20 @@ export function readQuery({ from, offset, time, partition, filter }, topic, limi
  */
 export function tailQuery({ partition, filter }, topic) {
   const each = Math.floor(newestEach(partition, topic) / 10);
-  return { partition, filter: filter.trim(), from: each > 0 ? -each : "latest", until: "never" };
+  return {
+    partition: chosen(partition, topic),
+    filter: filter.trim(),
+    from: each > 0 ? -each : "latest",
+    until: "never",
+  };
+}
+
+/**
+ * @param {string} partition
+ * @param {Topic} topic
+ */
+function chosen(partition, topic) {
+  return partition === "" && topic.partitions > PARTITIONS_MAX ? `0-${PARTITIONS_MAX - 1}` : partition;
 }
 
 /**

@@ -7,7 +7,7 @@ import { Poll } from "../../lib/poll.js";
 import { href } from "../../lib/route.js";
 import { badge, card, segmented, status } from "../../ui/parts.js";
 import { loaded } from "../../ui/states.js";
-import { createTable, rowLink } from "../../ui/table.js";
+import { createRemoteTable, rowLink } from "../../ui/table.js";
 
 /** @import { Partition } from "../../api/types.js" */
 
@@ -16,50 +16,50 @@ import { createTable, rowLink } from "../../ui/table.js";
  * @param {AbortSignal} signal
  */
 export function createPartitions(topic, signal) {
-  const poll = new Poll(signal, 5000, () => api.partitions(topic, signal));
   /** @type {"all" | "trouble"} */
   let scope = "all";
   const recordsLink = (/** @type {Partition} */ { partition }) =>
     rowLink(h("a.name", { href: href(["topics", topic], { partition }) }, partition));
   /** @type {import("../../ui/table.js").Column<Partition>[]} */
   const columns = [
-    { title: "Partition", cell: recordsLink, sortBy: (row) => row.partition },
+    { title: "Partition", cell: recordsLink, sortName: "partition" },
     { title: "State", cell: stateView },
-    { title: "Leader", cell: ({ leader }) => (leader ? `Node ${leader}` : UNKNOWN), sortBy: (row) => row.leader ?? 0 },
+    { title: "Leader", cell: ({ leader }) => (leader ? `Node ${leader}` : UNKNOWN), sortName: "leader" },
     { title: "Replicas", kind: "fill", cell: replicasView },
     { title: "First offset", kind: "number", cell: (row) => count(row.leader ? row.log_start : null) },
     {
       title: "Next offset",
       kind: "number",
       cell: (row) => count(row.leader ? row.high_watermark : null),
-      sortBy: (row) => Number(row.high_watermark),
+      sortName: "high_watermark",
     },
   ];
-  const table = createTable({
-    label: "Partitions",
-    key: (row) => row.partition,
-    columns,
-    none: "Every partition has a leader, and all its replicas in sync.",
-  });
+  const none = "Every partition has a leader, and all its replicas in sync.";
+  const table = createRemoteTable({ label: "Partitions", key: (row) => row.partition, columns, none }, reload);
+  const query = () => ({ ...table.query(), in_trouble: String(scope === "trouble") });
+  const poll = new Poll(signal, 5000, () => api.partitions(topic, query(), signal));
+
+  function reload() {
+    void poll.refresh();
+  }
+
   return () => {
-    const actions = segmented("Show", { all: "All", trouble: "In trouble" }, scope, (choice) => (scope = choice));
+    const actions = segmented("Show", { all: "All", trouble: "In trouble" }, scope, (choice) => {
+      scope = choice;
+      table.rewind();
+    });
     return card(
       { title: "Partitions", actions },
-      loaded(poll, (partitions) => table(scope === "all" ? partitions : partitions.filter(isInTrouble))),
+      loaded(poll, ({ partitions, total }) => table.view(partitions, total)),
     );
   };
-}
-
-/** @param {Partition} partition */
-function isInTrouble({ leader, in_sync: inSync, replicas }) {
-  return !leader || inSync.length < replicas.length;
 }
 
 /** @param {Partition} partition */
 function stateView(partition) {
   if (!partition.leader) return status("bad", "No leader");
   if (partition.moving_to.length > 0) return status("neutral", `Moving to ${partition.moving_to.join(", ")}`);
-  if (isInTrouble(partition)) return status("warning", "Under-replicated");
+  if (partition.in_sync.length < partition.replicas.length) return status("warning", "Under-replicated");
   return status("good", partition.asleep ? "Asleep" : "In sync");
 }
 
