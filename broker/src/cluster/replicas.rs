@@ -128,21 +128,6 @@ impl LocalReplica {
         }
     }
 
-    /// The group's first partition.
-    pub(crate) fn partition(&self) -> PartitionId {
-        match self {
-            Self::Set(set) => set.partitions()[0],
-            Self::Shard(shard) => shard.partition(),
-        }
-    }
-
-    pub(crate) fn partitions(&self) -> Vec<PartitionId> {
-        match self {
-            Self::Set(set) => set.partitions().to_vec(),
-            Self::Shard(shard) => vec![shard.partition()],
-        }
-    }
-
     /// Whether it syncs before it acknowledges. Shards always do.
     pub(crate) fn is_fsynced(&self) -> bool {
         match self {
