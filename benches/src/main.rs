@@ -8,6 +8,7 @@ mod load;
 mod matrix;
 mod overload;
 mod propagation;
+mod read;
 
 use std::{io::Write as _, path::PathBuf, process::ExitCode};
 
@@ -57,6 +58,8 @@ enum Command {
     Limits(limits::Options),
     /// Compare publishing single records over HTTP with the Rust client
     Http(http::Options),
+    /// Read a topic's backlog as fast as possible, and measure the rate and the lag
+    Read(read::Options),
 }
 
 fn main() -> ExitCode {
@@ -69,6 +72,7 @@ fn main() -> ExitCode {
         Some(Command::Matrix(options)) => run_matrix(&options),
         Some(Command::Limits(options)) => run_limits(&options),
         Some(Command::Http(options)) => http::run(&options),
+        Some(Command::Read(options)) => read::run(&options),
         Some(Command::Disk(options)) => disk::run(&options).and_then(|results| show(&results)),
     };
     match outcome {

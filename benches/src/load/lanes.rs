@@ -6,7 +6,8 @@
 //! ```
 //! Acknowledgements are ordered only within a partition. If the client reports the partition, each lane awaits its
 //! records in order, which is much cheaper than a task or waker per record. Otherwise one lane awaits all records
-//! concurrently, so that a slow partition does not add to the latency of a fast one.
+//! concurrently, so that a slow partition does not add to the latency of a fast one. A lane costs a task and its
+//! buffers, so the partitions above the first few use the shared lane too.
 //!
 //! Invariants: a lane records all known outcomes before it waits. A full lane blocks the producer, and at a constant
 //! rate that wait counts as latency.
@@ -30,6 +31,8 @@ use super::{
 
 /// The most records in flight in one lane. Except with tiny records, the client's buffer fills first.
 const LANE_RECORDS_MAX: usize = 64 << 10;
+/// The number of partitions that get a lane of their own, in each producer.
+const ORDERED_LANES_MAX: u32 = 16;
 /// The most acknowledgements recorded under one lock.
 const FLUSH_RECORDS: usize = 256;
 
@@ -67,8 +70,9 @@ impl<A: Future<Output = SendResult> + Send + Unpin + 'static> Lanes<A> {
     /// Adds a sent record to its lane. Waits while the lane is full.
     pub(crate) async fn push(&mut self, sent: Sent<A>, sequence: u64, scheduled: Nanos) {
         let pending = Pending { sequence, scheduled, ack: sent.ack };
-        if self.last.as_ref().is_none_or(|(lane, _)| *lane != sent.partition) {
-            self.last = Some((sent.partition, self.lane(sent.partition)));
+        let partition = sent.partition.filter(|partition| *partition < ORDERED_LANES_MAX);
+        if self.last.as_ref().is_none_or(|(lane, _)| *lane != partition) {
+            self.last = Some((partition, self.lane(partition)));
         }
         if let Some((_, lane)) = &self.last {
             // An error means that the lane panicked, which `finish` reports.

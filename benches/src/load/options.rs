@@ -128,6 +128,14 @@ pub(crate) struct Options {
     #[arg(long, conflicts_with = "keyed")]
     pub(crate) even: bool,
 
+    /// Give each of Busbar's producers its own connections, as separate services and other brokers' producers have
+    #[arg(long)]
+    pub(crate) own_connections: bool,
+
+    /// Delete the topic after the run, unless a record was lost, duplicated, reordered or corrupt
+    #[arg(long)]
+    pub(crate) delete_topic: bool,
+
     #[command(flatten)]
     pub(crate) credentials: Credentials,
 }

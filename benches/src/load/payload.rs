@@ -9,7 +9,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::clock::Nanos;
+use super::{clock::Nanos, options::WORKERS_MAX};
 
 /// Bytes of the header, and so the smallest record of a run.
 pub(crate) const HEADER_BYTES: usize = 32;
@@ -146,9 +146,10 @@ impl Keys {
         Self { all: (0..KEYS).map(|key| Bytes::from(format!("{key:016x}"))).collect() }
     }
 
-    /// The key of a sequence.
-    pub(crate) fn of(&self, sequence: u64) -> Bytes {
-        self.all[(sequence % KEYS) as usize].clone()
+    /// The key of a producer's record. Producers start at different keys, or all would write to one partition at a time.
+    pub(crate) fn of(&self, producer: u32, sequence: u64) -> Bytes {
+        let first = u64::from(producer) * (KEYS / u64::from(WORKERS_MAX));
+        self.all[(first.wrapping_add(sequence) % KEYS) as usize].clone()
     }
 }
 
@@ -159,6 +160,13 @@ mod tests {
     use proptest::{prelude::*, test_runner::RngSeed};
 
     use super::*;
+
+    #[test]
+    fn producers_use_different_keys_at_the_same_time() {
+        let keys = Keys::new();
+        let used: HashSet<Bytes> = (0..u32::from(WORKERS_MAX)).map(|producer| keys.of(producer, 7)).collect();
+        assert_eq!(used.len(), usize::from(WORKERS_MAX));
+    }
 
     fn header(sequence: u64) -> Header {
         Header { run: RunId(0xFEED), producer: 7, sequence, scheduled: Nanos::new(123_456_789) }

@@ -44,6 +44,8 @@ pub(crate) struct Setup {
     pub(crate) keyed: bool,
     /// Whether records went to the partitions round-robin.
     pub(crate) even: bool,
+    /// Whether each producer had its own connections.
+    pub(crate) own_connections: bool,
     /// The number of producers.
     pub(crate) producers: u16,
     /// Consumers that had a partition to read.
@@ -73,6 +75,7 @@ impl Setup {
             buffer_bytes: options.buffer_bytes,
             keyed: options.keyed,
             even: options.even,
+            own_connections: options.own_connections || options.target != TargetKind::Busbar,
             producers: options.producers.get(),
             consumers: info.partitions.min(u32::from(options.consumers)),
             rate: options.rate.map(std::num::NonZeroU32::get),
@@ -231,11 +234,16 @@ pub(crate) struct Report {
 }
 
 impl Report {
+    /// Whether a record was lost, duplicated, reordered or corrupt.
+    pub(crate) fn has_wrong_records(&self) -> bool {
+        self.lost + self.duplicates + self.reordered + self.corrupt > 0
+    }
+
     /// The reason why the run failed, if it did.
     pub(crate) fn failure(&self) -> Option<String> {
         let Self { lost, duplicates, reordered, corrupt, .. } = self;
         let topic = &self.setup.topic;
-        if lost + duplicates + reordered + corrupt > 0 {
+        if self.has_wrong_records() {
             return Some(format!(
                 "topic {topic}: {lost} records lost, {duplicates} duplicated, {reordered} out of order, {corrupt} corrupt; \
                  keep the brokers' data directories and logs and compare the topic with busbar sub {topic}"

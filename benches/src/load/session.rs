@@ -36,7 +36,7 @@ pub(crate) async fn connected<S: Session>(options: &Options, session: S) -> anyh
     }
 }
 
-/// A session of one run that keeps its topic.
+/// A session of one run.
 pub(crate) struct Measured<'a> {
     /// The options of the run.
     pub(crate) options: &'a Options,
@@ -48,6 +48,11 @@ impl Session for Measured<'_> {
     type Outcome = Report;
 
     async fn with<T: Target>(self, target: &T) -> anyhow::Result<Report> {
-        run(target, self.options, self.progress).await
+        let report = run(target, self.options, self.progress).await?;
+        // A topic with wrong records is needed to find the cause.
+        if self.options.delete_topic && !report.has_wrong_records() {
+            target.discard().await?;
+        }
+        Ok(report)
     }
 }

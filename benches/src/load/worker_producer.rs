@@ -69,7 +69,7 @@ pub(crate) async fn produce<P: Producer>(mut job: ProducerJob<P>) -> anyhow::Res
         let header = Header { run: job.run, producer: job.index, sequence, scheduled };
         let message = Message {
             partition: job.partitions.map(|count| round_robin(sequence, job.index, count)),
-            key: job.keys.as_deref().map(|keys| keys.of(sequence)),
+            key: job.keys.as_deref().map(|keys| keys.of(job.index, sequence)),
             value: job.payload.build(&header),
         };
         let sent = tokio::select! {

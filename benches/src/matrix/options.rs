@@ -143,6 +143,8 @@ impl Options {
             nats_unacknowledged: 5_000,
             keyed: false,
             even: self.spread == Spread::Even,
+            own_connections: false,
+            delete_topic: false,
             credentials: self.credentials.clone(),
         }
     }

@@ -22,6 +22,7 @@ pub(crate) fn report() -> Report {
         buffer_bytes: 33_554_432,
         keyed: false,
         even: false,
+        own_connections: false,
         producers: 2,
         consumers: 1,
         rate: None,

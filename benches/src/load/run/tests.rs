@@ -5,6 +5,7 @@ use clap::Parser as _;
 use super::*;
 use crate::load::{
     payload::Header,
+    session::{Measured, Session as _},
     target::loopback::{Fault, Loopback},
 };
 
@@ -176,6 +177,34 @@ async fn a_topic_that_differs_from_the_options_is_reported() {
     let (report, printed) = run_quietly(&target, line).await.expect("runs");
     assert_eq!(report.setup.partitions, 1);
     assert!(printed[1].starts_with("note: topic bench exists and is used unchanged"), "{printed:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_partition_of_a_wide_topic_is_tracked() {
+    let (report, _) = run_in_time(|| Loopback::new(100, None), &format!("{PACED} --even --producers 2")).await;
+    assert_eq!(report.failure(), None, "{report:?}");
+    assert_eq!((report.errors, report.unresolved, report.backlog), (0, 0, 0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_topic_is_deleted_on_request_unless_a_record_is_wrong() {
+    let doubled = Some((0, Fault::Double));
+    for (more, fault, is_deleted) in
+        [("", None, false), ("--delete-topic", None, true), ("--delete-topic", doubled, false)]
+    {
+        let options = options(&format!("{PACED} {more}"));
+        let deadline = Instant::now() + LIMIT;
+        let target = loop {
+            let target = Loopback::new(1, fault);
+            let progress = Progress { print: &mut |_| {}, on_boundary: &mut |_| {} };
+            let report = Measured { options: &options, progress }.with(&target).await.expect("runs");
+            if report.publish.records > 0 {
+                break target;
+            }
+            assert!(Instant::now() < deadline, "no run had a record acknowledged in time");
+        };
+        assert_eq!(target.is_empty(), is_deleted, "{more} {fault:?}");
+    }
 }
 
 #[test]

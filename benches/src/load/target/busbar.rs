@@ -24,6 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A Busbar cluster and the options for its clients.
 pub(crate) struct Busbar {
     client: client::Client,
+    /// Builds a client for each producer, with `--own-connections`.
+    producer_clients: Option<client::ClientBuilder>,
     topic: String,
     batch_bytes: usize,
     linger: Duration,
@@ -39,8 +41,10 @@ impl Busbar {
     /// # Errors
     /// No broker responds.
     pub(crate) async fn connect(options: &Options) -> anyhow::Result<Self> {
+        let builder = options.credentials.apply(client::Client::builder().servers(&options.server));
         Ok(Self {
-            client: options.credentials.apply(client::Client::builder().servers(&options.server)).build().await?,
+            producer_clients: options.own_connections.then(|| builder.clone()),
+            client: builder.build().await?,
             topic: options.topic.clone(),
             batch_bytes: options.batch_bytes as usize,
             linger: Duration::from_millis(options.linger),
@@ -136,8 +140,11 @@ impl Target for Busbar {
     }
 
     async fn producer(&self) -> anyhow::Result<BusbarProducer> {
-        let producer = self
-            .client
+        let client = match &self.producer_clients {
+            Some(builder) => builder.clone().build().await?,
+            None => self.client.clone(),
+        };
+        let producer = client
             .producer(&self.topic)
             .batch_bytes(self.batch_bytes)
             .linger(self.linger)

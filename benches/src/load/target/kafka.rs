@@ -52,7 +52,8 @@ const SYNC_SETTING: &str = "flush.messages";
 /// A Kafka cluster and the settings for its clients.
 pub(crate) struct Kafka {
     topic: String,
-    size: u32,
+    /// The size of the largest batch, including framing.
+    largest_batch: u32,
     buffer_bytes: u32,
     /// The producers' settings.
     settings: ClientConfig,
@@ -79,7 +80,7 @@ impl Kafka {
         let metadata_client: Arc<BaseConsumer> = Arc::new(metadata_settings.create().context("create a Kafka client")?);
         let kafka = Self {
             topic: options.topic.clone(),
-            size: options.size,
+            largest_batch: largest_batch(options.size, options.batch_bytes),
             buffer_bytes: options.buffer_bytes,
             settings: producer_settings(&connection, options),
             admin: connection.create().context("create a Kafka client")?,
@@ -118,7 +119,7 @@ impl Kafka {
         };
         let partitions = i32::try_from(wanted.partitions.unwrap_or(PARTITIONS_DEFAULT))?;
         let quorum = (replicas / 2 + 1).to_string();
-        let largest = largest_batch(self.size, 0).to_string();
+        let largest = self.largest_batch.to_string();
         let mut topic = NewTopic::new(&self.topic, partitions, TopicReplication::Fixed(i32::try_from(replicas)?))
             .set("min.insync.replicas", &quorum)
             .set("max.message.bytes", &largest);
@@ -143,6 +144,19 @@ impl Kafka {
                 Some(found) => return Ok(found),
                 None if Instant::now() >= deadline => bail!("topic {} has partitions without a leader", self.topic),
                 None => sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    /// The end offset of a partition. The metadata names a new partition's leader before that broker serves it.
+    async fn end(&self, partition: i32) -> anyhow::Result<i64> {
+        let deadline = Instant::now() + READY_LIMIT;
+        loop {
+            let (metadata_client, topic) = (Arc::clone(&self.metadata_client), self.topic.clone());
+            match spawn_blocking(move || metadata_client.fetch_watermarks(&topic, partition, REQUEST_LIMIT)).await? {
+                Ok((_, end)) => return Ok(end),
+                Err(_) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+                Err(error) => return Err(error).with_context(|| format!("fetch the end of topic {}", self.topic)),
             }
         }
     }
@@ -210,8 +224,13 @@ impl Target for Kafka {
     }
 
     async fn producer(&self) -> anyhow::Result<KafkaProducer> {
+        let producer: FutureProducer = self.settings.create().context("create a Kafka producer")?;
+        // Connect now, as the producers of the other brokers do, and not when the first record is due.
+        let (connecting, topic) = (producer.clone(), self.topic.clone());
+        let found = spawn_blocking(move || connecting.client().fetch_metadata(Some(&topic), REQUEST_LIMIT)).await?;
+        found.with_context(|| format!("describe topic {}", self.topic))?;
         Ok(KafkaProducer {
-            producer: self.settings.create().context("create a Kafka producer")?,
+            producer,
             topic: self.topic.clone(),
             partitions: self.partitions.load(Ordering::Relaxed),
             buffer_bytes: self.buffer_bytes,
@@ -225,22 +244,15 @@ impl Target for Kafka {
         settings.set("allow.auto.create.topics", "false");
         // Records that retention removed before they were read must not look like a loss.
         settings.set("auto.offset.reset", "error");
-        settings.set("fetch.message.max.bytes", largest_batch(self.size, 0).to_string());
+        settings.set("fetch.message.max.bytes", self.largest_batch.to_string());
         // Recheck a full queue soon. By default the client would fetch nothing for a second.
         settings.set("fetch.queue.backoff.ms", "5");
         let consumer: StreamConsumer = settings.create().context("create a Kafka consumer")?;
-        let (metadata_client, topic, partitions) =
-            (Arc::clone(&self.metadata_client), self.topic.clone(), partitions.to_vec());
-        let ends = spawn_blocking(move || {
-            // Use explicit offsets, so that records published while the consumer starts are delivered.
-            let end = |partition: i32| {
-                metadata_client.fetch_watermarks(&topic, partition, REQUEST_LIMIT).map(|(_, high)| high)
-            };
-            let position = |partition: i32| Ok(((topic.clone(), partition), Offset::Offset(end(partition)?)));
-            let partitions = partitions.into_iter().map(|partition| partition.cast_signed());
-            partitions.map(position).collect::<Result<HashMap<_, _>, KafkaError>>()
-        });
-        let ends = ends.await?.with_context(|| format!("fetch the end offsets of topic {}", self.topic))?;
+        // Use explicit offsets, so that records published while the consumer starts are delivered.
+        let mut ends = HashMap::new();
+        for partition in partitions.iter().map(|partition| partition.cast_signed()) {
+            ends.insert((self.topic.clone(), partition), Offset::Offset(self.end(partition).await?));
+        }
         consumer.assign(&TopicPartitionList::from_topic_map(&ends)?).context("assign partitions")?;
         Ok(KafkaConsumer(consumer))
     }

@@ -68,6 +68,11 @@ impl Loopback {
         }))
     }
 
+    /// Whether no partition holds a record.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.partitions.iter().all(|partition| partition.lock().is_empty())
+    }
+
     /// Appends a value to a partition.
     pub(crate) fn store(&self, partition: usize, value: Bytes) {
         self.0.partitions[partition].lock().push(value);
@@ -94,6 +99,7 @@ impl Target for Loopback {
     }
 
     async fn discard(&self) -> anyhow::Result<()> {
+        self.0.partitions.iter().for_each(|partition| partition.lock().clear());
         Ok(())
     }
 }
