@@ -23,12 +23,12 @@ for tool in perf inferno-collapse-perf inferno-flamegraph; do
 done
 
 cluster_up
-"$bin/busbar" topic create flames --partitions 1 --replicas 3 --server "$server" >"$dir/create.out"
-"$bin/busbar-bench" --server "$server" --topic flames --partitions 1 --replicas 3 --warmup 1s --duration "$((seconds + 14))s" \
+"$busbar" topic create flames --partitions 1 --replicas 3 --server "$server" >"$dir/create.out"
+"$bench" --server "$server" --topic flames --partitions 1 --replicas 3 --warmup 1s --duration "$((seconds + 14))s" \
     "$@" >"$dir/load.out" 2>&1 &
 load=$!
 sleep 3 # wait for full speed; the load runs longer than needed because perf may write slowly
-leader=$("$bin/busbar" topic describe flames --server "$server" -o json | sed 's/.*"leader":\([0-9]*\).*/\1/')
+leader=$("$busbar" topic describe flames --server "$server" -o json | sed 's/.*"leader":\([0-9]*\).*/\1/')
 
 # Use DWARF unwinding, because frame pointers are not compiled in. Record one at a time, because perf needs a core.
 for who in leader follower client; do

@@ -35,9 +35,9 @@ cluster_up
 
 # This function sets no variable, because it would overwrite the caller's.
 load() { # TOPIC OPTIONS..
-    "$bin/busbar-bench" --server "$server" --partitions 1 --replicas 3 --topic "$@"
+    "$bench" --server "$server" --partitions 1 --replicas 3 --topic "$@"
 }
-create() { "$bin/busbar" topic create "$@" --partitions 1 --replicas 3 --server "$server" >>"$dir/create.out"; }
+create() { "$busbar" topic create "$@" --partitions 1 --replicas 3 --server "$server" >>"$dir/create.out"; }
 live() { # CASE: one measurement
     load live --size 1024 --rate 1000 --warmup 1s --duration "${seconds}s" -o json >>"$dir/$1" 2>>"$dir/errors" ||
         echo "$1: $(tail -n 1 "$dir/errors")" >&2
@@ -90,11 +90,11 @@ for round in $(seq "$rounds"); do
     done
 
     if [ -n "$blkio" ]; then
-        leader=$("$bin/busbar" topic describe live --server "$server" -o json | sed 's/.*"leader":\([0-9]*\).*/\1/')
+        leader=$("$busbar" topic describe live --server "$server" -o json | sed 's/.*"leader":\([0-9]*\).*/\1/')
         slow $((leader % 3 + 1))
         live slow-disk
         unslow
-        until "$bin/busbar" topic describe live --server "$server" -o json | grep -q '"in_sync":\[1,2,3\]'; do sleep 0.2; done
+        until "$busbar" topic describe live --server "$server" -o json | grep -q '"in_sync":\[1,2,3\]'; do sleep 0.2; done
     fi
     echo "round $round: done" >&2
 done

@@ -1,40 +1,54 @@
 #!/bin/sh
 # Measures the cost of many partitions, on a new local cluster of three nodes each time. It only prints figures.
-#   benches/partitions.sh [full] [idle] [trickle] [busy] [restart] [most]
-#     full     1,024 partitions against one at full load, alternating for three rounds
-#     idle     the time to create 1,024 partitions, and their CPU and memory when idle
-#     trickle  the CPU of 1,024 partitions at 200 records/s in total: too few to be busy, too many to hibernate
-#     busy     the memory of a replica under writes, until it stops growing
-#     restart  the recovery of a node with 4,096 replicas after kill -9
-#     most     10,000 partitions, the maximum for a topic: creation, idling, full load and a restart
-# Runs all parts if none is named. Needs busbar and busbar-bench in the target directory.
+#   benches/partitions.sh [--partitions N,...] [--rounds N] [--seconds N] [--minutes N] [--rate N] [PART...]
+#     full     even writes at full load against one partition, alternating in rounds (3) of --seconds (5)
+#     memory   the memory of the brokers during --minutes (10) of even writes at --rate (5,000) records/s
+#     restart  the time to create the partitions, to lead them all again after kill -9 of a node, and to rejoin
+#     idle     their CPU and memory when idle
+#     trickle  their CPU at 200 records/s in total: too few to be busy, too many to hibernate
+# Each part runs with each of --partitions (1024,10000), and all run if none is named.
+# Needs busbar and busbar-bench in the target directory, or in BUSBAR and BUSBAR_BENCH.
 set -eu
 
-[ $# -gt 0 ] || set -- full idle trickle busy restart most
-for part; do
-    case $part in
-        full | idle | trickle | busy | restart | most) ;;
+counts="1024 10000"
+rounds=3
+seconds=5
+minutes=10
+rate=5000
+parts=""
+while [ $# -gt 0 ]; do
+    case $1 in
+        --partitions) counts=$(echo "$2" | tr , ' '); shift 2 ;;
+        --rounds) rounds=$2; shift 2 ;;
+        --seconds) seconds=$2; shift 2 ;;
+        --minutes) minutes=$2; shift 2 ;;
+        --rate) rate=$2; shift 2 ;;
+        full | memory | restart | idle | trickle) parts="$parts $1"; shift ;;
         *) sed -n '2,10s/^# //p' "$0" >&2; exit 2 ;;
     esac
 done
 . "$(dirname "$0")/cluster.sh"
+export BUSBAR_LIMITS__REPLICAS_MAX=10000
 
-load() { "$bin/busbar-bench" --server "$server" --topic many --replicas 3 "$@" 2>"$dir/errors" || { cat "$dir/errors" >&2; exit 1; }; }
-create() {
-    began=$(now_ms)
-    "$bin/busbar" topic create many --partitions "$1" --replicas 3 --server "$server" >"$dir/create.out"
-    echo "$1 partitions created in $(($(now_ms) - began)) ms"
-}
+load() { "$bench" --server "$server" --topic many --replicas 3 --even "$@" 2>"$dir/errors" || fail; }
+since() { echo "$(($(now_ms) - began)) ms"; }
 await() { # MIN MAX PATTERN WHAT: waits until PATTERN occurs MIN to MAX times in the topic's description
     deadline=$(($(now_ms) + 120000))
     while :; do
-        found=$("$bin/busbar" topic describe many --server "$server" -o json | grep -o "$3" | wc -l)
+        found=$("$busbar" topic describe many --server "$server" -o json | grep -o "$3" | wc -l)
         [ "$found" -lt "$1" ] || [ "$found" -gt "$2" ] || return 0
         [ "$(now_ms)" -lt "$deadline" ] || { echo "$found partitions $4 after two minutes, not $1" >&2; exit 1; }
-        sleep 1
+        sleep 0.2
     done
 }
 await_in_sync() { await "$1" "${2:-$1}" '"in_sync":\[.,.,.\]' "in sync"; }
+create() {
+    began=$(now_ms)
+    "$busbar" topic create many --partitions "$1" --replicas 3 --server "$server" >"$dir/create.out"
+    created=$(since)
+    await_in_sync "$1"
+    echo "$1 partitions created in $created, all in sync after $(since)"
+}
 # Averages over the nodes.
 resident_kib() { for pid in $(nodes); do cat "/proc/$pid/status"; done | awk '/VmRSS/ {sum += $2} END {print int(sum / 3)}'; }
 cpu_ms() {
@@ -42,104 +56,98 @@ cpu_ms() {
         awk -v hz="$(getconf CLK_TCK)" '{sum += $14 + $15} END {print int(sum * 1000 / hz / 3)}'
 }
 
-full() {
-    for _ in 1 2 3; do
-        for partitions in 1 1024 "1024 --even"; do
+part_full() {
+    for _ in $(seq "$rounds"); do
+        for count in 1 $counts; do
             cluster_up
             wait_for_discards
-            # shellcheck disable=SC2086 # several words on purpose
-            load --partitions $partitions --size 1024 --producers 2 --warmup 8 --duration 8 -o json >>"$dir/$partitions"
-            memory >>"$dir/$partitions.memory"
+            load --partitions "$count" --size 1024 --producers 2 --warmup 3 --duration "$seconds" --drain 60 -o json >>"$dir/$count"
+            memory >>"$dir/$count.memory"
         done
     done
-    python3 - "$dir" 1 1024 "1024 --even" <<'PYTHON'
+    # shellcheck disable=SC2086 # several words on purpose
+    python3 - "$dir" 1 $counts <<'PYTHON'
 import json, statistics, sys
 
+print("| partitions | records/s | rounds | of one partition | ack p99 | largest broker | load tool's CPU | errors |")
+print("|---:|---:|---|---:|---:|---:|---:|---:|")
 base = None
-for name in sys.argv[2:]:
-    path = f"{sys.argv[1]}/{name}"
+for count in sys.argv[2:]:
+    path = f"{sys.argv[1]}/{count}"
     runs = [json.loads(line) for line in open(path)]
-    rates = [round(run["publish"]["records_per_second"]) for run in runs]
-    rate, p99 = statistics.median(rates), statistics.median(run["ack_ms"]["p99"] for run in runs)
-    base = base or (rate, p99)
+    rates = [run["publish"]["records_per_second"] for run in runs]
+    base = base or rates
+    share = statistics.median(rate / one for rate, one in zip(rates, base))
+    p99 = statistics.median(run["ack_ms"]["p99"] for run in runs)
     memory = max(map(int, open(f"{path}.memory").read().split()))
-    print(f"--partitions {name:12} {rate:8,} records/s {rates}, {rate / base[0]:.0%}; "
-          f"p99 {p99:.0f} ms, {p99 / base[1]:.1f} times; {memory} MiB; errors {sum(run['errors'] for run in runs)}")
+    cpu = statistics.median(run["client_cpu_seconds"] * 1e6 / run["publish"]["records"] for run in runs)
+    print(f"| {int(count):,} | {statistics.median(rates):,.0f} | {'; '.join(f'{rate:,.0f}' for rate in rates)} "
+          f"| {share * 100:.0f} % | {p99:,.0f} ms | {memory:,} MiB | {cpu:.1f} µs a record "
+          f"| {sum(run['errors'] for run in runs)} |")
 PYTHON
 }
 
-idle() { # [PARTITIONS]
-    count=${1:-1024}
-    cluster_up
-    empty=$(resident_kib)
-    create "$count"
-    await_in_sync "$count"
-    echo "all in sync after $(($(now_ms) - began)) ms"
-    sleep 25 # the partitions hibernate
-    used=$(cpu_ms)
-    sleep 20
-    echo "$((($(cpu_ms) - used) / 20)) ms of CPU per second in each node; $((($(resident_kib) - empty) / count)) KiB per replica"
-}
-
-trickle() {
-    cluster_up
-    create 1024
-    await_in_sync 1024
-    for _ in 1 2 3; do
-        used=$(cpu_ms) began=$(now_ms)
-        ack=$(load --even --size 1024 --rate 200 --consumers 0 --warmup 0s --duration 10 | grep '^ack ')
-        echo "$((($(cpu_ms) - used) * 1000 / ($(now_ms) - began))) ms of CPU per second in each node; $ack"
+# Memory grows with entries and batches, not bytes. Small records keep ten minutes of them on a small disk.
+part_memory() {
+    for count in $counts; do
+        cluster_up
+        create "$count"
+        load --size 100 --producers 2 --rate "$rate" --warmup 0s --duration "${minutes}m" --drain 60 >"$dir/memory.out" &
+        writer=$!
+        for minute in $(seq "$minutes"); do
+            sleep 60
+            echo "after $minute min: $(($(resident_kib) / 1024)) MiB in each node; the largest so far by node: $(memory)MiB"
+        done
+        wait "$writer"
+        grep -E '^(publish|ack|checks|faults) ' "$dir/memory.out"
     done
 }
 
-# Memory grows with entries, not bytes. So use small records, and few enough partitions that each gets thousands of
-# entries. Fill the caches first, so that they do not count.
-busy() {
-    cluster_up
-    "$bin/busbar-bench" --server "$server" --topic caches --size 100 --consumers 0 --duration 5 >"$dir/busy.out"
-    sleep 12 # the allocator returns free memory to the system
-    before=$(resident_kib)
-    for step in $(seq 7); do
-        load --partitions 128 --even --size 100 --rate 5000 --consumers 0 --warmup 0s --duration 20 >"$dir/busy.out"
-        echo "after $((step * 20)) s: $(($(resident_kib) / 1024)) MiB in each node, $((($(resident_kib) - before) / 128)) KiB per replica"
+part_restart() {
+    for count in $counts; do
+        for _ in $(seq "$rounds"); do
+            cluster_up
+            create "$count"
+            began=$(now_ms)
+            "$busbar" dev stop 2 --kill --dir "$dir/cluster" >"$dir/stop.out"
+            await "$count" "$count" '"leader":[13],' "led by the others"
+            led=$(since)
+            await_in_sync 0
+            began=$(now_ms)
+            "$busbar" dev start 2 --dir "$dir/cluster" >"$dir/start.out"
+            responds=$(since)
+            # Not 100 %: for several minutes, a few partitions are moving back to their preferred leader.
+            await_in_sync $((count * 99 / 100)) "$count"
+            echo "    node 2 killed: all led by the others after $led; restarted: responds after $responds, 99 % in sync after $(since)"
+        done
     done
 }
 
-restart() {
-    cluster_up
-    create 4096
-    await_in_sync 4096
-    lose_a_node 4096
-}
-
-lose_a_node() { # PARTITIONS
-    began=$(now_ms)
-    "$bin/busbar" dev stop 2 --kill --dir "$dir/cluster" >"$dir/stop.out"
-    await "$1" "$1" '"leader":[13],' "led by the others"
-    echo "node 2 killed: all led by the others after $(($(now_ms) - began)) ms"
-    await_in_sync 0
-    began=$(now_ms)
-    "$bin/busbar" dev start 2 --dir "$dir/cluster" >"$dir/start.out"
-    echo "responds after $(($(now_ms) - began)) ms"
-    # Not 100 %: for several minutes, a few partitions are moving back to their preferred leader.
-    await_in_sync $(($1 * 99 / 100)) "$1"
-    echo "99 % in sync after $(($(now_ms) - began)) ms"
-}
-
-most() {
-    export BUSBAR_LIMITS__REPLICAS_MAX=10000
-    idle 10000
-    for spread in "" --even; do
-        echo "--partitions 10000 $spread"
-        # shellcheck disable=SC2086 # may be empty
-        load $spread --size 1024 --producers 2 --warmup 8 --duration 16 --drain 60 | grep -E '^publish|^ack |^checks|^faults'
+part_idle() {
+    for count in $counts; do
+        cluster_up
+        empty=$(resident_kib)
+        create "$count"
+        sleep 25 # the partitions hibernate
+        used=$(cpu_ms)
+        sleep 10
+        echo "$((($(cpu_ms) - used) / 10)) ms of CPU per second in each node; $((($(resident_kib) - empty) / count)) KiB per replica"
     done
-    echo "largest resident memory by node: $(memory)MiB"
-    await_in_sync 10000
-    lose_a_node 10000
 }
 
-for part; do
+part_trickle() {
+    for count in $counts; do
+        cluster_up
+        create "$count"
+        for _ in $(seq "$rounds"); do
+            used=$(cpu_ms) began=$(now_ms)
+            ack=$(load --size 1024 --rate 200 --consumers 0 --warmup 0s --duration "$seconds" | grep '^ack ')
+            echo "$((($(cpu_ms) - used) * 1000 / ($(now_ms) - began))) ms of CPU per second in each node; $ack"
+        done
+    done
+}
+
+for part in ${parts:-full memory restart idle trickle}; do
     echo "== $part"
-    "$part"
+    "part_$part"
 done
