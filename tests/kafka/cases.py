@@ -120,11 +120,12 @@ class Runner:
     def run(self, cases: Sequence[Case]) -> None:
         """Starts alike cases in the given order."""
         self.results.forget(cases)
-        # Each batch gets a new cluster, because the topics that the tests leave behind slow Kafka down.
-        for batch in _grouped(cases, lambda case: (case.settings, case.jobs_max)):
+        # Each batch gets a new cluster, because the topics that the tests leave behind slow Kafka down. A test that is
+        # in two suites would also subscribe to its twin's topics by a regular expression.
+        for batch in _grouped(cases, lambda case: (case.suite, case.settings, case.jobs_max)):
             self._run_batch(batch, batch[0].jobs_max, repeated=False)
         failed = [case for case in cases if self.results.outcome(case) == "failed" and self.may_repeat(case)]
-        for batch in _grouped(failed, lambda case: case.settings):
+        for batch in _grouped(failed, lambda case: (case.suite, case.settings)):
             self._run_batch(batch, REPEAT_JOBS, repeated=True)
 
     def _run_batch(self, cases: Sequence[Case], jobs: int, repeated: bool) -> None:

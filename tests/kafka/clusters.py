@@ -26,10 +26,14 @@ class Settings:
     auto_create_topics: bool = True
     # Whether the brokers are set up as in production, not for a short start and quick tests.
     measured: bool = False
+    # The shortest session of a classic group's member.
+    session_timeout_min_ms: int = 6000
+    # The id of Kafka's first node. Busbar's is always 1.
+    first_node_id: int = 1
 
     @property
     def node_ids(self) -> range:
-        return range(1, self.nodes + 1)
+        return range(self.first_node_id, self.first_node_id + self.nodes)
 
 
 @dataclass(frozen=True)
@@ -57,6 +61,7 @@ class Launcher:
             "BUSBAR_KAFKA__DEFAULT_PARTITIONS": str(DEFAULT_PARTITIONS),
             # The default of both brokers, which `dev up` lowers.
             "BUSBAR_KAFKA__INITIAL_REBALANCE_DELAY_MS": "3000",
+            "BUSBAR_KAFKA__SESSION_TIMEOUT_MIN_MS": str(settings.session_timeout_min_ms),
         }
         if not settings.measured:
             # librdkafka's test of compaction sets `max.compaction.lag.ms`, for which Busbar has these node settings.
@@ -112,6 +117,7 @@ class Launcher:
             "controller.quorum.voters": ",".join(f"{voter}@{controller(voter)}" for voter in settings.node_ids),
             "log.dirs": directory / f"node-{node}",
             "auto.create.topics.enable": str(settings.auto_create_topics).lower(),
+            "group.min.session.timeout.ms": settings.session_timeout_min_ms,
             "num.partitions": DEFAULT_PARTITIONS,
             "default.replication.factor": settings.nodes,
             "offsets.topic.replication.factor": settings.nodes,

@@ -14,8 +14,10 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
+from confluent_kafka.admin import AdminClient
+
 import install
-from applications import expect, new_topic, tool
+from applications import SECONDS_MAX, expect, new_topic
 from clusters import SIDES, Launcher, Settings
 from processes import output_of
 
@@ -56,7 +58,8 @@ def measure(bootstrap: str, arguments: argparse.Namespace) -> Figures:
     header, values = run("kafka-consumer-perf-test", "--timeout", "120000").strip().splitlines()[-2:]
     consumed = dict(zip(header.split(", "), values.split(", "), strict=True))
     expect((int(sent), int(consumed["data.consumed.in.nMsg"])), (arguments.records, arguments.records))
-    tool("kafka-topics", bootstrap, "--delete", "--topic", topic)
+    admin = AdminClient({"bootstrap.servers": bootstrap})
+    admin.delete_topics([topic])[topic].result(SECONDS_MAX)
     # This rate leaves out the time that joining the group took.
     return Figures(float(rate), float(consumed["fetch.nMsg.sec"]), float(p50), float(p99))
 

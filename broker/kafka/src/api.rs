@@ -114,7 +114,7 @@ macro_rules! bodies {
 apis! {
     0 Produce(ProduceRequest, ProduceResponse) [3..=13] flexible[9..],
     1 Fetch(FetchRequest, FetchResponse) [4..=18] flexible[12..],
-    2 ListOffsets(ListOffsetsRequest, ListOffsetsResponse) [1..=10] flexible[6..],
+    2 ListOffsets(ListOffsetsRequest, ListOffsetsResponse) [1..=11] flexible[6..],
     3 Metadata(MetadataRequest, MetadataResponse) [0..=13] flexible[9..],
     8 OffsetCommit(OffsetCommitRequest, OffsetCommitResponse) [2..=9] flexible[8..],
     9 OffsetFetch(OffsetFetchRequest, OffsetFetchResponse) [1..=9] flexible[6..],
@@ -137,7 +137,8 @@ apis! {
     31 DeleteAcls(DeleteAclsRequest, DeleteAclsResponse) [1..=3] flexible[2..],
     32 DescribeConfigs(DescribeConfigsRequest, DescribeConfigsResponse) [1..=4] flexible[4..],
     33 AlterConfigs(AlterConfigsRequest, AlterConfigsResponse) [0..=2] flexible[2..],
-    35 DescribeLogDirs(DescribeLogDirsRequest, DescribeLogDirsResponse) [1..=4] flexible[2..],
+    34 AlterReplicaLogDirs(AlterReplicaLogDirsRequest, AlterReplicaLogDirsResponse) [1..=2] flexible[2..],
+    35 DescribeLogDirs(DescribeLogDirsRequest, DescribeLogDirsResponse) [1..=5] flexible[2..],
     36 SaslAuthenticate(SaslAuthenticateRequest, SaslAuthenticateResponse) [0..=2] flexible[2..],
     37 CreatePartitions(CreatePartitionsRequest, CreatePartitionsResponse) [0..=3] flexible[2..],
     42 DeleteGroups(DeleteGroupsRequest, DeleteGroupsResponse) [0..=2] flexible[2..],
@@ -148,6 +149,7 @@ apis! {
     46 ListPartitionReassignments(ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse)
         [0..=0] flexible[0..],
     47 OffsetDelete(OffsetDeleteRequest, OffsetDeleteResponse) [0..=0],
+    55 DescribeQuorum(DescribeQuorumRequest, DescribeQuorumResponse) [0..=1] flexible[0..],
     60 DescribeCluster(DescribeClusterRequest, DescribeClusterResponse) [0..=2] flexible[0..],
     68 ConsumerGroupHeartbeat(ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse) [0..=1] flexible[0..],
     69 ConsumerGroupDescribe(ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse) [0..=1] flexible[0..],

@@ -1,9 +1,12 @@
 //! Descriptions of replicas, topics and the cluster for administrators.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use busbar_machine::catalog::Access;
-use busbar_proto::{NodeId, PartitionId, Reason, Refusal, TopicId, TopicName, v1};
+use busbar_proto::{NodeId, PartitionId, Reason, Refusal, Term, TopicId, TopicName, v1};
 use bytes::Bytes;
 
 use super::{
@@ -20,6 +23,20 @@ use crate::{
 pub(crate) struct DiskUsage {
     pub(crate) replica_bytes: BTreeMap<(TopicName, PartitionId), u64>,
     pub(crate) free_bytes: u64,
+    /// Whether the node takes no new replicas.
+    pub(crate) is_draining: bool,
+}
+
+/// The catalog's Raft group, as this node sees it.
+pub(crate) struct CatalogQuorum {
+    pub(crate) leader: NodeId,
+    pub(crate) term: Term,
+    pub(crate) voters: BTreeSet<NodeId>,
+    pub(crate) learners: BTreeSet<NodeId>,
+    /// The index after the last committed entry.
+    pub(crate) committed_end: u64,
+    /// The index after the last entry that each member is known to have. Only the leader knows that of all.
+    pub(crate) log_ends: BTreeMap<NodeId, u64>,
 }
 
 /// Describes replicas. Topic and cluster descriptions call every node.
@@ -56,7 +73,21 @@ impl DescribeHandler {
             let name = self.node.catalog.read(|catalog| Some(catalog.topic_by_id(replica.topic())?.name.clone()))?;
             Some(((name, replica.partition()), replica.group().log().size_bytes()))
         });
-        Ok(DiskUsage { replica_bytes: sizes.collect(), free_bytes: self.node.engine.free_disk_bytes() })
+        let is_draining = self.node.catalog.read(|catalog| catalog.node(self.node.id()).is_some_and(|it| it.draining));
+        Ok(DiskUsage { replica_bytes: sizes.collect(), free_bytes: self.node.engine.free_disk_bytes(), is_draining })
+    }
+
+    /// Describes the catalog's Raft group, without calling other nodes.
+    pub(crate) async fn catalog_quorum(&self, context: &RequestContext) -> Result<CatalogQuorum, Refusal> {
+        self.authorizer.require(context, Access::Monitor).await?;
+        let (group, now) = (self.node.catalog.group(), self.node.clock.now());
+        let leader = quorum::confirmed_leader(group, |id| id == self.node.id() || self.node.leaders.is_alive(id, now));
+        let leader = leader.ok_or_else(|| Refusal::new(Reason::NoLeader, "the catalog has no leader"))?;
+        let ((voters, learners), lags, progress) = (group.members(), group.lags(), group.progress());
+        let [committed_end, end] = [progress.committed, progress.last].map(|at| at.map_or(0, |at| at.index.get() + 1));
+        let others = lags.iter().filter_map(|lag| Some((lag.node, lag.matched?.get() + 1)));
+        let log_ends = others.chain([(leader, end), (self.node.id(), end)]).collect();
+        Ok(CatalogQuorum { leader, term: group.leadership().term, voters, learners, committed_end, log_ends })
     }
 
     /// Describes a topic and the state of its partitions.

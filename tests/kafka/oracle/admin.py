@@ -26,6 +26,10 @@ def cluster(s: Session) -> None:
     s.step("one topic", "Metadata", Topics=[{"Name": topic.name}])
     s.step("invalid name", "Metadata", Topics=[{"Name": "no spaces"}])
     s.step("one partition", "DescribeLogDirs", topic.leader, Topics=[{"Topic": topic.name, "Partitions": [0]}])
+    own = s.call("DescribeLogDirs", topic.leader, Topics=[])["Results"][0]["LogDir"]
+    for title, path in {"same directory": own, "missing directory": "/missing"}.items():
+        moved = [{"Path": path, "Topics": [{"Name": topic.name, "Partitions": [0]}]}]
+        s.step(title, "AlterReplicaLogDirs", topic.leader, Dirs=moved)
     if s.newest:
         s.step("no topics", "Metadata", Topics=[])
         s.step("missing topic", "Metadata", Topics=[{"Name": s.name("missing")}], AllowAutoTopicCreation=False)

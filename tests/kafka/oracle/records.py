@@ -123,7 +123,9 @@ def fetch_sessions(s: Session) -> None:
 
 def offsets(s: Session) -> None:
     empty, topic = s.create_topic("empty"), filled(s)
-    specials = {"latest": -1, "earliest": -2} | ({"largest time": -3, "earliest local": -4} if s.newest else {})
+    specials = {"latest": -1, "earliest": -2}
+    if s.newest:
+        specials |= {"largest time": -3, "earliest local": -4, "earliest pending upload": -6}
     for title, timestamp in (specials | {"time 0": 0}).items():
         list_offset(s, title, topic, timestamp)
         list_offset(s, f"{title}, empty", empty, timestamp)

@@ -15,6 +15,7 @@ from processes import eventually
 # The oldest and the newest version of each API that both brokers serve.
 VERSIONS = {
     "AlterConfigs": (0, 2),
+    "AlterReplicaLogDirs": (1, 2),
     "ApiVersions": (0, 4),
     "ConsumerGroupDescribe": (0, 1),
     "ConsumerGroupHeartbeat": (0, 1),
@@ -29,7 +30,7 @@ VERSIONS = {
     "DescribeCluster": (0, 2),
     "DescribeConfigs": (1, 4),
     "DescribeGroups": (0, 6),
-    "DescribeLogDirs": (1, 4),
+    "DescribeLogDirs": (1, 5),
     "Fetch": (4, 18),
     "FindCoordinator": (0, 4),
     "Heartbeat": (0, 4),
@@ -38,7 +39,7 @@ VERSIONS = {
     "JoinGroup": (0, 9),
     "LeaveGroup": (0, 5),
     "ListGroups": (0, 5),
-    "ListOffsets": (1, 10),
+    "ListOffsets": (1, 11),
     "Metadata": (0, 13),
     "OffsetCommit": (2, 9),
     "OffsetDelete": (0, 0),

@@ -10,7 +10,8 @@ from processes import output_of
 
 FILES = [f"test/integration/test_{name}_integration.py" for name in ("admin", "consumer", "producer")]
 # The tests expect a change to be visible at once, as it is on the single broker that they would start.
-SETTINGS = Settings(nodes=1)
+# Some use sessions of 3 s, and one expects that broker's id to be 0.
+SETTINGS = Settings(nodes=1, session_timeout_min_ms=1000, first_node_id=0)
 
 
 def cases() -> list[Case]:
@@ -21,7 +22,9 @@ def cases() -> list[Case]:
 
 
 def _pytest() -> list[str]:
-    return [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", f"--rootdir={install.kafka_python() / 'sources'}"]
+    # The environment has other plugins, which take seconds to load.
+    plugins = ["--disable-plugin-autoload", "-p", "no:cacheprovider", "-p", "timeout", "-p", "pytest_mock"]
+    return [sys.executable, "-m", "pytest", *plugins, f"--rootdir={install.kafka_python() / 'sources'}"]
 
 
 def _env() -> dict[str, str]:

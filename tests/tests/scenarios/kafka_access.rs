@@ -152,12 +152,16 @@ fn admin_rows() -> Vec<(Allowed, Request)> {
     let edited = with!(incremental_alter_configs::AlterConfigsResource { resource_type: topic, resource_name: "t" });
     let created = with!(create_topics::CreatableTopic { name: "t", num_partitions: 1, replication_factor: 1_i16 });
     let grown = with!(create_partitions::CreatePartitionsTopic { name: "t", count: 2 });
+    let moved = with!(alter_replica_log_dirs::AlterReplicaLogDirTopic { name: "t", partitions: [0] });
+    let directory = with!(alter_replica_log_dirs::AlterReplicaLogDir { topics: [moved] });
     vec![
         row(EVERYONE, DescribeClusterRequest::default()),
         row(SEE_TOPIC, with!(DescribeConfigsRequest { resources: [described(topic, "t")] })),
         row(MONITOR, with!(DescribeConfigsRequest { resources: [described(broker, "1")] })),
         row(MONITOR, ListConfigResourcesRequest::default()),
         row(MONITOR, DescribeLogDirsRequest::default()),
+        row(MONITOR, DescribeQuorumRequest::default()),
+        row(ADMINISTRATOR, with!(AlterReplicaLogDirsRequest { dirs: [directory] })),
         row(MONITOR, ListPartitionReassignmentsRequest::default()),
         row(MANAGER, with!(AlterConfigsRequest { resources: [replaced(topic, "t")] })),
         row(ADMINISTRATOR, with!(AlterConfigsRequest { resources: [replaced(broker, "1")] })),

@@ -7,17 +7,19 @@ use busbar_client::{Client, Permission, TopicChanges};
 use busbar_kafka::{
     ErrorCode,
     messages::{
-        AlterPartitionReassignmentsRequest, CreateAclsRequest, CreatePartitionsRequest, CreateTopicsRequest,
-        DeleteAclsRequest, DeleteTopicsRequest, DescribeAclsRequest, DescribeConfigsRequest, DescribeLogDirsRequest,
-        DescribeTopicPartitionsRequest, ElectLeadersRequest, IncrementalAlterConfigsRequest,
-        ListPartitionReassignmentsRequest, alter_configs,
+        AlterPartitionReassignmentsRequest, AlterReplicaLogDirsRequest, CreateAclsRequest, CreatePartitionsRequest,
+        CreateTopicsRequest, DeleteAclsRequest, DeleteTopicsRequest, DescribeAclsRequest, DescribeConfigsRequest,
+        DescribeLogDirsRequest, DescribeQuorumRequest, DescribeTopicPartitionsRequest, ElectLeadersRequest,
+        IncrementalAlterConfigsRequest, ListPartitionReassignmentsRequest, alter_configs,
         alter_partition_reassignments::{ReassignablePartition, ReassignableTopic},
+        alter_replica_log_dirs::{AlterReplicaLogDir, AlterReplicaLogDirTopic},
         create_acls::AclCreation,
         create_partitions::{CreatePartitionsAssignment, CreatePartitionsTopic},
         create_topics::{CreatableReplicaAssignment, CreatableTopic, CreatableTopicConfig, CreatableTopicResult},
         delete_acls::DeleteAclsFilter,
         delete_topics::DeleteTopicState,
         describe_configs::DescribeConfigsResource,
+        describe_quorum::{QuorumRequestPartition, QuorumRequestTopic},
         elect_leaders::TopicPartitions,
         incremental_alter_configs::{AlterConfigsResource, AlterableConfig},
     },
@@ -200,6 +202,55 @@ async fn partitions_are_assigned_added_moved_and_described() -> anyhow::Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn each_node_describes_the_quorum_and_has_one_directory() -> anyhow::Result<()> {
+    let (cluster, _client, mut kafka) = start(3).await?;
+    ensure!(create(&mut kafka, assigned("t", &[&[1], &[2]])).await?.error_code.is_ok());
+    let log = QuorumRequestTopic {
+        topic_name: "__cluster_metadata".into(),
+        partitions: vec![QuorumRequestPartition { partition_index: 0 }],
+    };
+    for node in 1..=3 {
+        eventually(LIMIT, "the node describes the quorum", || async {
+            let request = DescribeQuorumRequest { topics: vec![log.clone()] };
+            let response = connect(&cluster, node).await?.call(1, request).await?;
+            let quorum = &response.topics.first().context(response.error_code)?.partitions[0];
+            ensure!(quorum.current_voters.iter().map(|voter| voter.replica_id).eq(1..=3), "{quorum:?}");
+            let leads = quorum.leader_id == node as i32;
+            let known = quorum.current_voters.iter().filter(|voter| voter.log_end_offset >= quorum.high_watermark);
+            ensure!(quorum.high_watermark > 0 && known.count() == if leads { 3 } else { 2 }, "{quorum:?}");
+            Ok(())
+        })
+        .await?;
+    }
+    let other = DescribeQuorumRequest { topics: vec![QuorumRequestTopic { topic_name: "t".into(), ..log }] };
+    assert!(!kafka.call(0, other).await?.error_code.is_ok());
+
+    let own = kafka.call(5, DescribeLogDirsRequest { topics: None }).await?.results.remove(0);
+    assert!(!own.is_cordoned);
+    let topics = vec![AlterReplicaLogDirTopic { name: "t".into(), partitions: vec![0, 1] }];
+    let dirs = [own.log_dir, "/other".into()].map(|path| AlterReplicaLogDir { path, topics: topics.clone() });
+    eventually(LIMIT, "node 1 has its replica", || async {
+        let response = connect(&cluster, 1).await?.call(2, AlterReplicaLogDirsRequest { dirs: dirs.to_vec() }).await?;
+        let codes = response.results.iter().flat_map(|topic| &topic.partitions).map(|it| it.error_code);
+        let not_found = ErrorCode::LOG_DIR_NOT_FOUND;
+        ensure!(codes.eq([ErrorCode::NONE, ErrorCode::REPLICA_NOT_AVAILABLE, not_found, not_found]), "{response:?}");
+        Ok(())
+    })
+    .await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_batch_limit_above_the_largest_is_lowered_and_reported() -> anyhow::Result<()> {
+    let (cluster, client, mut kafka) = start(1).await?;
+    let created = create(&mut kafka, topic("t", &[("max.message.bytes", "10485760")])).await?;
+    assert_eq!(created.error_message.as_deref(), Some("Busbar ignores max.message.bytes"));
+    assert_eq!(describe(&mut kafka, "t").await?, "busbar.ignored.configs=max.message.bytes max.message.bytes=10485760");
+    assert_eq!(settings(&client, "t").await?.max_batch_bytes, 8 << 20);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn configs_are_applied_refused_or_reported_as_ignored() -> anyhow::Result<()> {
     let (mut cluster, client, mut kafka) = start(1).await?;
     assert_eq!(describe(&mut kafka, "first").await?, "");
@@ -215,7 +266,7 @@ async fn configs_are_applied_refused_or_reported_as_ignored() -> anyhow::Result<
 
     let half_valid = [(SET, "retention.ms", "1"), (SET, "min.compaction.lag.ms", "60000")];
     assert_eq!(edit(&mut kafka, "t", &half_valid).await?, ErrorCode::INVALID_CONFIG);
-    assert_eq!(edit(&mut kafka, "t", &[(SET, "max.message.bytes", "9000000")]).await?, ErrorCode::INVALID_CONFIG);
+    assert_eq!(edit(&mut kafka, "t", &[(SET, "max.message.bytes", "100")]).await?, ErrorCode::INVALID_CONFIG);
     assert_eq!(describe(&mut kafka, "t").await?, shown);
     assert_eq!(
         edit(&mut kafka, "t", &[(APPEND, "cleanup.policy", "delete"), (DELETE, "segment.ms", "")]).await?,
@@ -256,7 +307,7 @@ async fn configs_are_applied_refused_or_reported_as_ignored() -> anyhow::Result<
 
 #[tokio::test(flavor = "multi_thread")]
 async fn acls_become_rules_that_allow_no_more_than_was_asked() -> anyhow::Result<()> {
-    let [all, read, write, create, describe] = [2, 3, 4, 5, 8];
+    let [any, all, read, write, create, describe] = [1, 2, 3, 4, 5, 8];
     let [deny, allow] = [2, 3];
     let (cluster, _client, mut kafka) = start(1).await?;
     let acl = |name: &str, operation, permission_type| AclCreation {
@@ -275,7 +326,9 @@ async fn acls_become_rules_that_allow_no_more_than_was_asked() -> anyhow::Result
         (acl("orders*", create, allow), false),
         (acl("other", describe, allow), false),
         (AclCreation { host: "192.0.2.1".into(), ..acl("other", read, allow) }, false),
+        (AclCreation { principal: "User:shop*".into(), ..acl("other", read, allow) }, false),
         (acl("orders.eu", all, deny), true),
+        (acl("orders.us", all, deny), true),
     ]
     .into_iter()
     .unzip();
@@ -298,12 +351,17 @@ async fn acls_become_rules_that_allow_no_more_than_was_asked() -> anyhow::Result
         anyhow::Ok(resources.map(|it| (it.resource_name, it.acls.len())).collect::<BTreeMap<_, _>>())
     };
     assert_eq!(listed(&mut kafka).await?, [("orders".into(), 1), ("orders.eu".into(), 6)].into());
-    for (operation, code, removed) in
-        [(create, ErrorCode::INVALID_REQUEST, 0), (read, ErrorCode::NONE, 1), (all, ErrorCode::NONE, 5)]
-    {
+    let (none, invalid) = (ErrorCode::NONE, ErrorCode::INVALID_REQUEST);
+    for (name, operation, code, removed) in [
+        (Some("orders.eu"), create, invalid, 0),
+        (Some("orders.eu"), read, none, 1),
+        // Those of `orders.us`. What is left of `orders.eu` is no longer a denial of All.
+        (None, all, none, 6),
+        (None, any, none, 5),
+    ] {
         let filter = DeleteAclsFilter {
             resource_type_filter: TOPIC,
-            resource_name_filter: None,
+            resource_name_filter: name.map(Into::into),
             pattern_type_filter: 1,
             principal_filter: Some("User:shop".into()),
             host_filter: None,

@@ -5,10 +5,13 @@ use std::time::Duration;
 use anyhow::ensure;
 use busbar_client::TopicOptions;
 use busbar_kafka::{
-    Request,
+    ErrorCode, Request,
     messages::{
         DeleteGroupsRequest, DescribeClusterRequest, DescribeConfigsRequest, DescribeGroupsRequest, FetchRequest,
-        MetadataRequest, describe_configs::DescribeConfigsResource, fetch::FetchTopic, metadata::MetadataRequestTopic,
+        MetadataRequest,
+        describe_configs::DescribeConfigsResource,
+        fetch::{FetchPartition, FetchTopic},
+        metadata::MetadataRequestTopic,
     },
 };
 use busbar_tests::{
@@ -95,6 +98,17 @@ async fn many_small_elements_are_refused_or_get_a_bounded_response() -> anyhow::
         let bytes = kafka.receive_frame().await?.map_or(0, |response| response.len() as u64);
         ensure!(bytes < 16 * MIB, "{api:?} was answered with {bytes} bytes");
     }
+    finish(cluster).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_long_name_is_not_copied_for_each_of_many_partitions() -> anyhow::Result<()> {
+    let cluster = capped_node().await?;
+    let partitions = (0..MANY as i32).map(|partition| FetchPartition { partition, ..Default::default() }).collect();
+    let topics = vec![FetchTopic { topic: "t".repeat(30_000), partitions, ..Default::default() }];
+    let mut kafka = KafkaClient::connect(cluster.node(1)?.kafka_address()?).await?;
+    let response = kafka.call(12, FetchRequest { topics, ..Default::default() }).await?;
+    assert_eq!((response.error_code, response.responses.len()), (ErrorCode::INVALID_REQUEST, 0));
     finish(cluster).await
 }
 

@@ -12,6 +12,10 @@ use super::{Random, Sample};
 use crate::{ApiKey, ApiRequest, Chunks, Embedded, Limits, Request, RequestHeader, Response, messages as ours};
 
 const SAMPLES: usize = 20;
+/// Versions that the crate lacks. `tests/kafka/oracle` compares them with Apache Kafka.
+const NEWER_VERSIONS: [(ApiKey, i16); 2] = [(ApiKey::ListOffsets, 11), (ApiKey::DescribeLogDirs, 5)];
+/// The fields that those versions add.
+const NEWER_FIELDS: [&str; 1] = ["is_cordoned: "];
 
 /// Decodes the oracle's type off the front of `bytes`, and checks that it encodes to the same bytes again.
 fn round_trip<T: Decodable + Encodable>(bytes: &mut Bytes, version: i16) -> T {
@@ -38,7 +42,8 @@ fn scalars(value: &impl Debug) -> Vec<String> {
 /// versions that are not supported here.
 fn assert_same_fields(ours: &impl Debug, theirs: &impl Debug, context: &str) {
     let mut their_fields = scalars(theirs).into_iter();
-    for field in scalars(ours).into_iter().filter(|field| field.contains(": ") || field.starts_with('"')) {
+    let known = scalars(ours).into_iter().filter(|field| !NEWER_FIELDS.iter().any(|name| field.starts_with(name)));
+    for field in known.filter(|field| field.contains(": ") || field.starts_with('"')) {
         assert!(their_fields.any(|theirs| theirs == field), "{context}: {field} in\n{ours:?}\n{theirs:?}");
     }
 }
@@ -84,7 +89,7 @@ where
     Theirs: kafka_protocol::protocol::Request<Response: Debug> + Debug,
 {
     assert_eq!(Ours::KEY.code(), Theirs::KEY);
-    for version in Ours::KEY.versions() {
+    for version in Ours::KEY.versions().filter(|version| !NEWER_VERSIONS.contains(&(Ours::KEY, *version))) {
         assert!((Theirs::VERSIONS.min..=Theirs::VERSIONS.max).contains(&version), "{:?} {version}", Ours::KEY);
         for _ in 0..SAMPLES {
             check_request::<Theirs>(Ours::sample(random).into(), version);
@@ -105,11 +110,11 @@ fn every_version_of_every_api_agrees_with_the_oracle() {
         FindCoordinatorRequest JoinGroupRequest HeartbeatRequest LeaveGroupRequest SyncGroupRequest
         DescribeGroupsRequest ListGroupsRequest SaslHandshakeRequest ApiVersionsRequest CreateTopicsRequest
         DeleteTopicsRequest DeleteRecordsRequest InitProducerIdRequest OffsetForLeaderEpochRequest DescribeAclsRequest
-        CreateAclsRequest DeleteAclsRequest DescribeConfigsRequest AlterConfigsRequest DescribeLogDirsRequest
-        SaslAuthenticateRequest CreatePartitionsRequest DeleteGroupsRequest ElectLeadersRequest
+        CreateAclsRequest DeleteAclsRequest DescribeConfigsRequest AlterConfigsRequest AlterReplicaLogDirsRequest
+        DescribeLogDirsRequest SaslAuthenticateRequest CreatePartitionsRequest DeleteGroupsRequest ElectLeadersRequest
         IncrementalAlterConfigsRequest AlterPartitionReassignmentsRequest ListPartitionReassignmentsRequest
-        OffsetDeleteRequest DescribeClusterRequest ConsumerGroupHeartbeatRequest ConsumerGroupDescribeRequest
-        ListConfigResourcesRequest DescribeTopicPartitionsRequest
+        OffsetDeleteRequest DescribeQuorumRequest DescribeClusterRequest ConsumerGroupHeartbeatRequest
+        ConsumerGroupDescribeRequest ListConfigResourcesRequest DescribeTopicPartitionsRequest
     };
     assert_eq!(checked, ApiKey::ALL);
 }

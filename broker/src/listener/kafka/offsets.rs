@@ -26,6 +26,7 @@ const EARLIEST: i64 = -2;
 const MAX_TIMESTAMP: i64 = -3;
 const EARLIEST_LOCAL: i64 = -4;
 const LATEST_TIERED: i64 = -5;
+const EARLIEST_PENDING_UPLOAD: i64 = -6;
 
 /// The deletions of one request that run at a time.
 const DELETIONS_MAX: usize = 32;
@@ -67,7 +68,7 @@ async fn offset_at(
     let found = match (time_ms, version) {
         (LATEST, _) => untimed(high_watermark),
         (EARLIEST, _) | (EARLIEST_LOCAL, 8..) => untimed(log_start),
-        (LATEST_TIERED, 9..) => Ok(None),
+        (LATEST_TIERED, 9..) | (EARLIEST_PENDING_UPLOAD, 11..) => Ok(None),
         (0.., _) => replica.first_record_at(time_ms).await,
         (MAX_TIMESTAMP, 7..) => replica.record_with_max_timestamp().await,
         _ => return Err(ErrorCode::UNSUPPORTED_VERSION),

@@ -1,7 +1,7 @@
 //! The offsets of Kafka groups, and the stored bytes of all their commands.
 
 use busbar_machine::group::{
-    Command, Outcome, PartitionKey,
+    Command, Join, Outcome, PartitionKey,
     kafka::{Assignor, Change, Committer, Heartbeat, KafkaError, OffsetEntry, OffsetMetadata, Reply, embedded},
 };
 use busbar_proto::{GroupName, Offset};
@@ -38,6 +38,26 @@ fn a_commit_without_a_member_creates_the_group_and_may_go_backwards() {
     world.apply(commit_alone(key(0, 0), None, "")).unwrap();
     world.apply(Change::DeleteIfUnused).unwrap();
     assert!(world.group().is_none());
+}
+
+#[test]
+fn a_native_group_stays_native_after_a_commit_without_a_member() {
+    let mut world = World::new([1, 1]);
+    let join = Join {
+        group: world.name.clone(),
+        member: None,
+        name: String::new(),
+        instance: vec![1].into(),
+        topics: ["t0".parse().unwrap()].into(),
+        session_timeout_ms: 1_000,
+        seen: world.topics.clone(),
+    };
+    let Outcome::Joined { member, .. } = world.run(Command::Join(join)) else { panic!("the join was refused") };
+    let joins = world.group().unwrap().members().get(&member).unwrap().joins;
+    world.run(Command::Remove { group: world.name.clone(), member, joins, now_ms: NOW_MS });
+    world.apply(commit_alone(key(0, 0), Some(5), "")).unwrap();
+    assert_eq!(stored(&world), Some((5, None)));
+    assert_eq!(world.group().unwrap().kafka(), None);
 }
 
 #[test]

@@ -1,22 +1,17 @@
-//! Descriptions of the cluster's nodes and of this node's disk.
-
-use std::collections::BTreeMap;
+//! Descriptions of the cluster's nodes and of its catalog's quorum.
 
 use busbar_kafka::{
     ErrorCode,
-    messages::{
-        describe_cluster::{DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse},
-        describe_log_dirs::{
-            DescribeLogDirsPartition, DescribeLogDirsRequest, DescribeLogDirsResponse, DescribeLogDirsResult,
-            DescribeLogDirsTopic,
-        },
-    },
+    messages::{describe_cluster::*, describe_quorum::*},
 };
 use busbar_machine::catalog::Access;
+use busbar_proto::NodeId;
 
-use super::{Failure, Selection, acls::binding::operation};
-use crate::listener::kafka::Call;
+use super::{Failure, acls::binding::operation};
+use crate::listener::kafka::{Call, topics};
 
+/// Kafka's name for the log of its controllers, which has one partition.
+const METADATA_TOPIC: &str = "__cluster_metadata";
 /// The value of `endpoint_type` that asks for brokers, as opposed to Kafka's controllers.
 const BROKER_ENDPOINTS: i8 = 1;
 
@@ -62,34 +57,31 @@ fn authorized_operations(call: &Call) -> i32 {
     monitoring.iter().chain(administration).fold(1 << IDEMPOTENT_WRITE, |bits, operation| bits | 1 << operation)
 }
 
-pub(in crate::listener::kafka) async fn log_dirs(
-    call: &Call,
-    request: DescribeLogDirsRequest,
-) -> DescribeLogDirsResponse {
-    let usage = match call.broker.describe.disk_usage(&call.context).await {
-        Ok(usage) => usage,
-        Err(refusal) => {
-            return DescribeLogDirsResponse { error_code: Failure::of_cluster(refusal).code, ..Default::default() };
-        }
+/// Describes the catalog's Raft group, with its log indexes as offsets.
+pub(in crate::listener::kafka) async fn quorum(call: &Call, request: DescribeQuorumRequest) -> DescribeQuorumResponse {
+    let failed = |error_code| DescribeQuorumResponse { error_code, topics: Vec::new() };
+    let quorum = match call.broker.describe.catalog_quorum(&call.context).await {
+        Ok(quorum) => quorum,
+        Err(refusal) => return failed(Failure::of_cluster(refusal).code),
     };
-    let wanted = Selection::new(request.topics.as_ref().map(|all| all.iter().map(|it| (&it.topic, &it.partitions))));
-    let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
-    let mut topics: BTreeMap<&str, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
-    for ((name, partition), &bytes) in &usage.replica_bytes {
-        let (name, partition_index) = (name.as_str(), partition.get() as i32);
-        if wanted.contains(name, partition_index) {
-            let size =
-                DescribeLogDirsPartition { partition_index, partition_size: signed(bytes), ..Default::default() };
-            topics.entry(name).or_default().push(size);
-        }
+    let partitions = vec![QuorumRequestPartition { partition_index: 0 }];
+    if request.topics != [QuorumRequestTopic { topic_name: METADATA_TOPIC.to_owned(), partitions }] {
+        return failed(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION);
     }
-    let topics =
-        topics.into_iter().map(|(name, partitions)| DescribeLogDirsTopic { name: name.to_owned(), partitions });
-    let directory = DescribeLogDirsResult {
-        log_dir: call.broker.config().node.data_dir.display().to_string(),
-        topics: topics.collect(),
-        usable_bytes: signed(usage.free_bytes),
+    let id = |node: NodeId| i32::try_from(node.get()).unwrap_or(-1);
+    let state = |node: &NodeId| ReplicaState {
+        replica_id: id(*node),
+        log_end_offset: quorum.log_ends.get(node).map_or(-1, |end| end.cast_signed()),
         ..Default::default()
     };
-    DescribeLogDirsResponse { results: vec![directory], ..Default::default() }
+    let partition = QuorumPartition {
+        leader_id: id(quorum.leader),
+        leader_epoch: topics::epoch(quorum.term),
+        high_watermark: quorum.committed_end.cast_signed(),
+        current_voters: quorum.voters.iter().map(state).collect(),
+        observers: quorum.learners.iter().map(state).collect(),
+        ..Default::default()
+    };
+    let topic = QuorumTopic { topic_name: METADATA_TOPIC.to_owned(), partitions: vec![partition] };
+    DescribeQuorumResponse { topics: vec![topic], ..Default::default() }
 }

@@ -5,7 +5,8 @@
 //! | `topics` | CreateTopics, CreatePartitions, DeleteTopics |
 //! | `topic_partitions` | DescribeTopicPartitions |
 //! | `configs` | DescribeConfigs, AlterConfigs, IncrementalAlterConfigs, ListConfigResources |
-//! | `cluster` | DescribeCluster, DescribeLogDirs |
+//! | `cluster` | DescribeCluster, DescribeQuorum |
+//! | `log_dirs` | DescribeLogDirs, AlterReplicaLogDirs |
 //! | `placement` | AlterPartitionReassignments, ListPartitionReassignments, ElectLeaders |
 //! | `acls` | DescribeAcls, CreateAcls, DeleteAcls |
 //!
@@ -14,6 +15,7 @@
 pub(super) mod acls;
 pub(super) mod cluster;
 pub(super) mod configs;
+pub(super) mod log_dirs;
 pub(super) mod placement;
 pub(super) mod topic_partitions;
 pub(super) mod topics;

@@ -3,6 +3,8 @@
 //! Kafka has finer operations than Busbar has rights. Invariant: a right is allowed or denied only if the request names
 //! every operation that the right stands for.
 
+use std::collections::BTreeMap;
+
 use busbar_kafka::messages::create_acls::AclCreation;
 use busbar_machine::catalog::{Effect, Permission, Right, Rule};
 use busbar_proto::NamePattern;
@@ -163,6 +165,30 @@ pub(super) fn bindings(rule: &Rule) -> Vec<Binding> {
     operations.map(binding).collect()
 }
 
+/// A rule and its bindings.
+pub(super) struct Listed<'a> {
+    pub(super) rule: &'a Rule,
+    pub(super) bindings: Vec<Binding>,
+    /// Whether its subject has a rule for every right of the resource, which is how the operation All is stored.
+    pub(super) is_part_of_all: bool,
+}
+
+/// Translates all rules.
+pub(super) fn list(rules: &[Rule]) -> Vec<Listed<'_>> {
+    let resource = |right: Right| RIGHTS.iter().find(|(known, ..)| *known == right).map(|(_, resource, _)| *resource);
+    let subject = |rule: &Rule| {
+        let Rule { principal, effect, permission, .. } = rule;
+        (principal.clone(), *effect == Effect::Allow, resource(permission.right), permission.name.clone())
+    };
+    let mut held: BTreeMap<_, Vec<Right>> = BTreeMap::new();
+    rules.iter().for_each(|rule| held.entry(subject(rule)).or_default().push(rule.permission.right));
+    let has_all = |rule: &Rule| {
+        let (held, wanted) = (&held[&subject(rule)], resource(rule.permission.right));
+        RIGHTS.iter().all(|(right, resource, _)| Some(*resource) != wanted || held.contains(right))
+    };
+    rules.iter().map(|rule| Listed { rule, bindings: bindings(rule), is_part_of_all: has_all(rule) }).collect()
+}
+
 /// Selects bindings. `None` matches any text.
 pub(super) struct Filter {
     pub(super) resource_type: i8,
@@ -175,8 +201,8 @@ pub(super) struct Filter {
 }
 
 impl Filter {
-    /// The operation All matches every operation, because it was stored as the rights that it stands for.
-    pub(super) fn matches(&self, binding: &Binding) -> bool {
+    /// As in Kafka, the operation All is no wildcard: it selects what an ACL for All has stored.
+    pub(super) fn matches(&self, binding: &Binding, is_part_of_all: bool) -> bool {
         let code = |wanted: i8, found: i8| wanted == ANY || wanted == found;
         let text = |wanted: &Option<String>, found: &str| wanted.as_deref().is_none_or(|wanted| wanted == found);
         let found = binding.resource_name.as_str();
@@ -190,7 +216,7 @@ impl Filter {
             && code(self.resource_type, binding.resource_type)
             && text(&self.principal, &binding.principal)
             && text(&self.host, &binding.host)
-            && (self.operation == ALL || code(self.operation, binding.operation))
+            && ((self.operation == ALL && is_part_of_all) || code(self.operation, binding.operation))
             && code(self.permission_type, binding.permission_type)
     }
 }

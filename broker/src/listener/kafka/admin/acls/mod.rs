@@ -17,7 +17,7 @@ use busbar_kafka::{
 };
 use busbar_machine::catalog::{Effect, RULES_PER_COMMAND_MAX, Rule};
 
-use self::binding::{Binding, Filter, Subject, bindings};
+use self::binding::{Binding, Filter, Listed, Subject, bindings, list};
 use super::{Failure, error_fields, for_each};
 use crate::{listener::kafka::Call, service::authorization::RuleSelection};
 
@@ -36,7 +36,11 @@ pub(in crate::listener::kafka) async fn describe(call: &Call, request: DescribeA
     };
     let rules = call.broker.acls.list(&call.context, None).await.map_err(Failure::of_cluster);
     let mut by_resource: BTreeMap<_, Vec<AclDescription>> = BTreeMap::new();
-    for binding in rules.iter().flatten().flat_map(bindings).filter(|binding| filter.matches(binding)) {
+    let selected = list(rules.as_deref().unwrap_or_default()).into_iter().flat_map(|mut listed| {
+        listed.bindings.retain(|binding| filter.matches(binding, listed.is_part_of_all));
+        listed.bindings
+    });
+    for binding in selected {
         let Binding {
             resource_type,
             resource_name,
@@ -121,9 +125,9 @@ pub(in crate::listener::kafka) async fn delete(call: &Call, request: DeleteAclsR
         vec![DeleteAclsFilterResult { error_code, error_message, matching_acls: Vec::new() }; filters.len()];
     // Each rule to remove, with the first filter that matches it.
     let mut selected: Vec<(&Rule, usize)> = Vec::new();
-    for rule in rules.iter().flatten() {
-        let first_filter = |binding: &Binding| filters.iter().position(|filter| filter.matches(binding));
-        let matched: Vec<Option<usize>> = bindings(rule).iter().map(first_filter).collect();
+    for Listed { rule, bindings, is_part_of_all } in list(rules.as_deref().unwrap_or_default()) {
+        let first_filter = |binding| filters.iter().position(|filter| filter.matches(binding, is_part_of_all));
+        let matched: Vec<Option<usize>> = bindings.iter().map(first_filter).collect();
         let Some(&position) = matched.iter().flatten().min() else { continue };
         // Removing it would allow more than the request asks for.
         if rule.effect == Effect::Deny && matched.contains(&None) {

@@ -156,7 +156,7 @@ keys! {
     "local.retention.bytes", "log.local.retention.bytes", Long(-2), "-2", Ignored, NO_TIERS;
     "local.retention.ms", "log.local.retention.ms", Long(-2), "-2", Ignored, NO_TIERS;
     "max.compaction.lag.ms", "log.cleaner.max.compaction.lag.ms", Long(1), NEVER, Ignored, COMPACTION;
-    MAX_MESSAGE_BYTES, "message.max.bytes", Int(0), "", Applied, "the largest batch, from 1 KiB to 8 MiB";
+    MAX_MESSAGE_BYTES, "message.max.bytes", Int(0), "", Applied, "the largest batch; over 8 MiB acts as 8 MiB";
     "message.timestamp.after.max.ms", "log.message.timestamp.after.max.ms", Long(0), NEVER, Fixed, ANY_TIMESTAMP;
     "message.timestamp.before.max.ms", "log.message.timestamp.before.max.ms", Long(0), NEVER, Fixed, ANY_TIMESTAMP;
     "message.timestamp.type", "log.message.timestamp.type", Text(&[]), "CreateTime", Fixed, ANY_TIMESTAMP;

@@ -122,11 +122,12 @@ impl<'a> TopicConfigs<'a> {
         let number = |name| self.overrides.get(name).and_then(|value| value.parse::<u64>().ok());
         // As in Kafka, retention may be set on a topic that only compacts, and has no effect there.
         let retention = |name| number(name).filter(|_| cleanup != Cleanup::Compact).map(|limit| limit.max(1));
+        let batch_bytes = number(MAX_MESSAGE_BYTES).map(|bytes| bytes.min(limits::BATCH_BYTES_MAX.into()) as u32);
         let config = TopicConfig {
             cleanup,
             retention_bytes: retention(RETENTION_BYTES),
             retention_ms: retention(RETENTION_MS),
-            max_batch_bytes: number(MAX_MESSAGE_BYTES).map_or(limits::BATCH_BYTES_DEFAULT, |bytes| bytes as u32),
+            max_batch_bytes: batch_bytes.unwrap_or(limits::BATCH_BYTES_DEFAULT),
             delete_retention_ms: number(DELETE_RETENTION_MS),
             ..self.base
         };
@@ -134,11 +135,13 @@ impl<'a> TopicConfigs<'a> {
         Ok(config)
     }
 
-    /// The names of the configs that are set and have no effect, as a list.
+    /// The names of the configs whose values are not in force, as a list.
     pub(super) fn ignored(&self) -> Option<String> {
-        let differs =
-            |key: &Key| self.overrides.get(key.name).is_some_and(|it| *it != key.default(self.node, &self.base));
-        let ignored = KEYS.iter().filter(|key| key.support == Support::Ignored && differs(key));
+        let is_ignored = |key: &Key, value: &str| match key.name {
+            MAX_MESSAGE_BYTES => value.parse().is_ok_and(|bytes: u32| bytes > limits::BATCH_BYTES_MAX),
+            _ => key.support == Support::Ignored && value != key.default(self.node, &self.base),
+        };
+        let ignored = KEYS.iter().filter(|key| self.overrides.get(key.name).is_some_and(|it| is_ignored(key, it)));
         Some(ignored.map(|key| key.name).collect::<Vec<_>>().join(",")).filter(|names| !names.is_empty())
     }
 
@@ -146,7 +149,7 @@ impl<'a> TopicConfigs<'a> {
     pub(in crate::listener::kafka::admin) fn entries(&self) -> impl Iterator<Item = Entry> {
         // Not a config of the topic, so that tools which copy those leave it out; not a default, so that they show it.
         let ignored = self.ignored().map(|names| Entry {
-            note: "the configs of this topic that have no effect in Busbar",
+            note: "the configs of this topic whose values are not in force",
             ..Entry::read_only(IGNORED_CONFIGS, Kind::List, Some(names))
         });
         ignored.into_iter().chain(KEYS.iter().map(|key| {

@@ -1,7 +1,10 @@
 //! librdkafka's producers and consumers on Busbar's Kafka port. Producers are idempotent; the other settings are the
 //! defaults, but for shorter timeouts.
 //!
-//! Group members use Busbar's own client, so the run also checks that it reads what Kafka's clients wrote.
+//! A group of each of Kafka's protocols reads the topic. So does a native group, which checks that Busbar's own client
+//! reads what Kafka's clients wrote.
+
+mod members;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -12,9 +15,11 @@ use rdkafka::{
     ClientConfig, Message as _, Offset, TopicPartitionList,
     consumer::{Consumer as _, StreamConsumer},
     error::{KafkaError, RDKafkaErrorCode},
+    message::BorrowedMessage,
     producer::{FutureProducer, FutureRecord},
 };
 
+use self::members::Group;
 use super::{
     super::{Clients, Publisher, Read, Reader, SendOutcome},
     BusbarClients, TOPIC,
@@ -37,6 +42,15 @@ const CONSUMER_SETTINGS: [(&str, &str); 4] = [
     ("auto.offset.reset", "error"),
     ("socket.timeout.ms", "4000"),
 ];
+/// A group that loses its offsets reads records again, which the checker finds.
+const MEMBER_SETTINGS: [(&str, &str); 3] =
+    [("enable.auto.commit", "false"), ("auto.offset.reset", "earliest"), ("socket.timeout.ms", "4000")];
+/// The name and the settings of each group. The classic one has a session that faults can outlast.
+const GROUPS: [(&str, &[(&str, &str)]); 2] = [
+    ("classic", &[("session.timeout.ms", "6000"), ("heartbeat.interval.ms", "1000")]),
+    ("consumer", &[("group.protocol", "consumer")]),
+];
+const MEMBERS: u32 = 2;
 
 /// Creates the clients of one cluster.
 #[derive(Clone, Debug)]
@@ -86,7 +100,17 @@ impl Clients for KafkaClients {
     }
 
     fn members(&self, recorder: Arc<Recorder>, stop: Stop) -> Vec<BoxFuture<'static, anyhow::Result<()>>> {
-        self.native.members(recorder, stop)
+        let mut members = self.native.members(recorder.clone(), stop.clone());
+        for (name, settings) in GROUPS {
+            let config = self.config(&[&MEMBER_SETTINGS, settings].concat());
+            let group = Arc::new(Group::new(name, config, recorder.clone()));
+            for number in 0..MEMBERS {
+                let (group, stop) = (group.clone(), stop.clone());
+                members
+                    .push(async move { tokio::task::spawn_blocking(move || group.run(number, &stop)).await? }.boxed());
+            }
+        }
+        members
     }
 }
 
@@ -119,12 +143,7 @@ impl Reader for KafkaReader {
     async fn next(&mut self) -> anyhow::Result<Vec<Read>> {
         loop {
             match self.consumer.recv().await {
-                Ok(message) => {
-                    let bytes = message.payload().and_then(<[u8]>::first_chunk);
-                    let value = bytes.map_or(u64::MAX, |bytes| u64::from_be_bytes(*bytes));
-                    let (partition, offset) = (message.partition().try_into()?, message.offset().try_into()?);
-                    return Ok(vec![Read { partition, offset, value }]);
-                }
+                Ok(message) => return Ok(vec![decode(&message)?]),
                 Err(KafkaError::MessageConsumption(RDKafkaErrorCode::AutoOffsetReset)) => {
                     // An application would skip records or read them again. An error would only replace the reader.
                     panic!("a consumer was told that its offset is out of range");
@@ -135,4 +154,10 @@ impl Reader for KafkaReader {
             }
         }
     }
+}
+
+fn decode(message: &BorrowedMessage<'_>) -> anyhow::Result<Read> {
+    let bytes = message.payload().and_then(<[u8]>::first_chunk);
+    let value = bytes.map_or(u64::MAX, |bytes| u64::from_be_bytes(*bytes));
+    Ok(Read { partition: message.partition().try_into()?, offset: message.offset().try_into()?, value })
 }
