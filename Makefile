@@ -6,7 +6,7 @@ SHELL := /bin/sh
 ENV := . ./.ci/env
 CARGO := $(ENV); cargo
 RUFF := busbar-python -m ruff
-PYTHON_SOURCES := tests/python tests/kafka
+PYTHON_SOURCES := tests/python tests/kafka benches/compare
 KAFKA := busbar-python -B tests/kafka
 PROGRAMS := -p busbar -p busbar-bench -p busbar-sim -p busbar-chaos -p busbar-checker
 PACKAGES := $(if $(P),--package $(P),--workspace)
@@ -40,6 +40,7 @@ lint: deps ## format and lints; never writes to the tree
 	$(CARGO) clippy --locked $(PACKAGES) --all-targets -- -D warnings
 	$(ENV); $(RUFF) format --no-cache --quiet --check $(PYTHON_SOURCES) && $(RUFF) check --no-cache --quiet $(PYTHON_SOURCES)
 	$(ENV); cd tests/kafka && busbar-python -m mypy --cache-dir "$$CARGO_TARGET_DIR/mypy" .
+	$(ENV); cd benches/compare && busbar-python -m mypy --cache-dir "$$CARGO_TARGET_DIR/mypy-compare" .
 	tests/console/lint.sh
 
 # The workspace turns on the client's optional features, so the client is also linted and documented without them.
