@@ -54,7 +54,7 @@ fn a_native_group_stays_native_after_a_commit_without_a_member() {
     };
     let Outcome::Joined { member, .. } = world.run(Command::Join(join)) else { panic!("the join was refused") };
     let joins = world.group().unwrap().members().get(&member).unwrap().joins;
-    world.run(Command::Remove { group: world.name.clone(), member, joins, now_ms: NOW_MS });
+    let _ = world.run(Command::Remove { group: world.name.clone(), member, joins, now_ms: NOW_MS });
     world.apply(commit_alone(key(0, 0), Some(5), "")).unwrap();
     assert_eq!(stored(&world), Some((5, None)));
     assert_eq!(world.group().unwrap().kafka(), None);
