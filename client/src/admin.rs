@@ -319,8 +319,8 @@ impl Admin {
         call!(self, "describe the cluster", Safe, timeout, admin.describe_cluster, v1::DescribeClusterRequest {})
     }
 
-    /// Moves a partition to other nodes, with those that [share its Raft group](Placement::partition_sets). Returns when
-    /// the move is recorded, not when it is complete. A move in progress is redirected to these nodes.
+    /// Moves a partition to other nodes, with those that [share its Raft group](Placement::partition_sets). Returns
+    /// when the move is recorded, not when it is complete. A move in progress is redirected to these nodes.
     ///
     /// # Errors
     /// The topic, the partition or a node does not exist.
@@ -391,8 +391,8 @@ impl Admin {
         call!(self, "describe the consumer group", Safe, timeout, groups.describe_group, request)
     }
 
-    /// The versions of a consumer group's members, and the state of the canary that a policy sets for it. Brokers of the
-    /// first release report neither.
+    /// The versions of a consumer group's members, and the state of the canary that a policy sets for it. Brokers of
+    /// the first release report neither.
     ///
     /// # Errors
     /// `UNKNOWN_GROUP`; the group's shard has no leader.

@@ -45,8 +45,8 @@ pub(crate) async fn plan_rebalance(local: &LocalNode, excluded: &Excluded) -> Re
     planned.map_err(|error| Refusal::new(Reason::Internal, format!("the rebalance could not be planned: {error}")))
 }
 
-/// The number of Raft groups in the command that adds `added` partitions: that of `growth`, or the default. `None` = one
-/// for each partition, which needs no feature level.
+/// The number of Raft groups in the command that adds `added` partitions: that of `growth`, or the default. `None` =
+/// one for each partition, which needs no feature level.
 pub(crate) async fn raft_groups(local: &LocalNode, config: &TopicConfig, growth: &Growth, added: u32) -> Option<u32> {
     let may_share =
         added > local.config.raft.share_above_partitions && growth.assignments.is_empty() && !config.cleanup.compacts();
@@ -60,8 +60,8 @@ pub(crate) async fn raft_groups(local: &LocalNode, config: &TopicConfig, growth:
     groups.filter(|groups| *groups != added)
 }
 
-/// Whether the cluster has `level`. Waits briefly unless a node is known to hold the level down, so that the first topics
-/// of a new cluster are like later ones.
+/// Whether the cluster has `level`. Waits briefly unless a node is known to hold the level down, so that the first
+/// topics of a new cluster are like later ones.
 async fn reaches_level(local: &LocalNode, level: FeatureLevel) -> bool {
     let ((voters, learners), now) = (local.catalog.group().members(), local.clock.now());
     let holds_level = |node: &NodeId| {

@@ -144,8 +144,8 @@ schema! {
         /// Idle time after which a partition hibernates: its heartbeats and timers stop until it is used again. A node
         /// with thousands of awake replicas waits 1 s at most. 0 disables hibernation.
         hibernate_after_ms: Millis = Millis::new(10_000);
-        /// When more partitions than this are created at once, they share a few Raft groups, which makes small publishes
-        /// much cheaper. The partitions of a group move together. Compacted topics never share.
+        /// When more partitions than this are created at once, they share a few Raft groups, which makes small
+        /// publishes much cheaper. The partitions of a group move together. Compacted topics never share.
         share_above_partitions: u32 = 8;
     }
 

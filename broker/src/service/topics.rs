@@ -123,7 +123,8 @@ impl TopicHandler {
         self.node.catalog.read(|catalog| catalog.default_replicas(&unreachable))
     }
 
-    /// The topic with this name, for a caller with `access` to it. The node catches up before it says that there is none.
+    /// The topic with this name, for a caller with `access` to it. The node catches up before it says that there is
+    /// none.
     pub(crate) async fn get(
         &self,
         context: &RequestContext,
@@ -171,8 +172,8 @@ impl TopicHandler {
         raft_groups(&self.node, &topic.config, growth, added).await
     }
 
-    /// Adds partitions to the topic that currently has this name, and waits until they have leaders. Without a number of
-    /// Raft groups, the node chooses one.
+    /// Adds partitions to the topic that currently has this name, and waits until they have leaders. Without a number
+    /// of Raft groups, the node chooses one.
     pub(crate) async fn grow(&self, context: &RequestContext, name: String, growth: Growth) -> Result<(), Refusal> {
         self.authorizer.require(context, Access::ManageTopic(&name)).await?;
         wait_for_racks(&self.node).await;

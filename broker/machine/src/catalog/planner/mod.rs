@@ -5,9 +5,9 @@
 //! 2. the nodes have equally many replicas, overall and then in each topic;
 //! 3. the nodes have equally many preferred leaders, overall and then in each topic.
 //!
-//! A partition set counts as one partition, whatever its size. A node's cost grows with Raft entries and so with groups,
-//! and a topic's traffic doesn't depend on how finely it is partitioned. Each topic is evened out on its own too, and the
-//! sets that were created together differ by at most one partition.
+//! A partition set counts as one partition, whatever its size. A node's cost grows with Raft entries and so with
+//! groups, and a topic's traffic doesn't depend on how finely it is partitioned. Each topic is evened out on its own
+//! too, and the sets that were created together differ by at most one partition.
 //!
 //! Invariant: once a plan is carried out, the next plan for the same nodes is empty.
 
