@@ -18,7 +18,7 @@ use crate::{options::Options, recorder::Recorder, target::Clients};
 
 /// Delay before another attempt to create a client.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// Every send has an outcome by then, because a client's delivery timeout is 30 s.
+/// Every send has an outcome by then, because the faults have ended.
 const STOP_LIMIT: Duration = Duration::from_secs(90);
 /// The number of concurrent consumers outside the group.
 const READERS: usize = 2;

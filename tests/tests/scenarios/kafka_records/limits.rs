@@ -57,8 +57,8 @@ async fn no_batch_overtakes_a_refused_one() -> anyhow::Result<()> {
     kafka.send(PRODUCE, hasty(wire::batch_from(7, 0, &many))).await?;
     kafka.send(PRODUCE, produce_request(0, wire::batch_from(7, 30_000, &["behind"]))).await?;
     assert_eq!(outcome(&kafka.receive().await?), refused);
-    // Not UNKNOWN_PRODUCER_ID, which is fatal in librdkafka for a batch that was retried.
-    assert_eq!(outcome(&kafka.receive().await?), (ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER, -1));
+    // No code for a gap: librdkafka would fail, or start a new epoch and so double batches in other partitions.
+    assert_eq!(outcome(&kafka.receive().await?), refused);
 
     kafka.send(PRODUCE, hasty(wire::batch(&many))).await?;
     kafka.send(PRODUCE, produce_request(0, wire::batch(&["behind"]))).await?;

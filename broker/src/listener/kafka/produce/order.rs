@@ -4,7 +4,11 @@
 //! sequences, nothing tells that retry from the batches behind it. So after a refusal the partition stores no other
 //! batch from this connection. If it would have, the connection is closed after its responses, and the client sends
 //! all that is left on a new one, in order.
+//!
+//! With sequences the partition refuses the batches behind by itself, but the client must not be told of a gap.
+//! librdkafka would start a new epoch in all partitions, and store again each batch whose response it has missed.
 
+use busbar_kafka::ErrorCode;
 use busbar_proto::{Reason, Refusal, batch::BatchHeader};
 use parking_lot::Mutex;
 
@@ -24,8 +28,8 @@ struct State {
     /// When the last refused batch had arrived, in milliseconds since the Unix epoch.
     refused_at_ms: i64,
     needs_reconnect: bool,
-    /// The first refused batch of an idempotent producer since one was stored.
-    missing: Option<BatchHeader>,
+    /// The first refused batch of an idempotent producer since one was stored, and its code.
+    missing: Option<(BatchHeader, ErrorCode)>,
 }
 
 /// The batches without sequences that the client is expected to send again.
@@ -50,7 +54,8 @@ impl PartitionOrder {
     }
 
     pub(super) fn has_refusal(&self) -> bool {
-        self.0.lock().refused != Refused::None
+        let state = self.0.lock();
+        state.refused != Refused::None || state.missing.is_some()
     }
 
     /// Whether a batch was refused only to keep the order, which lasts as long as the connection.
@@ -58,20 +63,26 @@ impl PartitionOrder {
         self.0.lock().needs_reconnect
     }
 
-    /// Records the result of an idempotent batch, in the order of the requests. Returns whether an earlier batch of its
-    /// producer was refused, which explains a sequence gap.
-    pub(super) fn record_sequenced(&self, header: &BatchHeader, refusal: Option<Reason>) -> bool {
+    /// Records the result of an idempotent batch, in the order of the requests. Returns the code for a sequence gap
+    /// that the refusal of an earlier batch explains.
+    pub(super) fn record_sequenced(&self, header: &BatchHeader, refusal: Option<&Refusal>) -> Option<ErrorCode> {
         let missing = &mut self.0.lock().missing;
-        let follows_refusal = missing.is_some_and(|first| {
+        let Some(refusal) = refusal else {
+            *missing = None;
+            return None;
+        };
+        let earlier = missing.filter(|(first, _)| {
             (first.producer_id, first.producer_epoch) == (header.producer_id, header.producer_epoch)
                 && first.base_sequence < header.base_sequence
         });
-        match refusal {
-            None => *missing = None,
-            Some(reason) if reason != Reason::SequenceGap && !follows_refusal => *missing = Some(*header),
-            Some(_) => {}
+        if refusal.reason != Reason::SequenceGap {
+            *missing = earlier.or_else(|| Some((*header, Failure::from(refusal.clone()).code)));
+            return None;
         }
-        follows_refusal
+        earlier.map(|(_, code)| match codes::is_retried(code) {
+            true => ErrorCode::NOT_ENOUGH_REPLICAS,
+            false => ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER,
+        })
     }
 }
 

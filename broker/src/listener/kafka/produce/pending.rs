@@ -159,9 +159,10 @@ impl PendingProduce {
             let result = result.expect("every batch has its result");
             let response = &mut self.response.responses[*topic_at].partition_responses[*partition_at];
             let reason = result.as_ref().err().map(|refusal| refusal.reason);
-            let follows_refusal = batch.header.is_idempotent() && batch.order.record_sequenced(&batch.header, reason);
+            let sequenced = Some(&batch.order).filter(|_| batch.header.is_idempotent());
+            let gap_code = sequenced.and_then(|order| order.record_sequenced(&batch.header, result.as_ref().err()));
             let state = broker.publish.inspect(batch.topic, batch.partition, |machine| {
-                (machine.log_start(), reason.and_then(|it| sequence_code(machine, &batch.header, it, follows_refusal)))
+                (machine.log_start(), reason.and_then(|it| sequence_code(machine, &batch.header, it)))
             });
             let state = state.filter(|_| reason != Some(Reason::NotLeader));
             response.log_start_offset = state.map_or(-1, |(log_start, _)| topics::offset(log_start));
@@ -169,7 +170,7 @@ impl PendingProduce {
                 Ok(stored) => response.base_offset = topics::offset(stored.base_offset),
                 Err(refusal) => {
                     let mut failure = Failure::from(refusal);
-                    failure.code = state.and_then(|(_, code)| code).unwrap_or(failure.code);
+                    failure.code = gap_code.or(state.and_then(|(_, code)| code)).unwrap_or(failure.code);
                     fail(response, failure, self.version);
                     closes |= batch.order.needs_reconnect();
                 }
@@ -186,15 +187,10 @@ impl PendingProduce {
 }
 
 /// The code for a sequence error, if it is not OUT_OF_ORDER_SEQUENCE_NUMBER.
-fn sequence_code(
-    machine: &PartitionMachine,
-    header: &BatchHeader,
-    reason: Reason,
-    follows_refusal: bool,
-) -> Option<ErrorCode> {
+fn sequence_code(machine: &PartitionMachine, header: &BatchHeader, reason: Reason) -> Option<ErrorCode> {
     match (reason, machine.producer(header.producer_id)) {
         // The partition has forgotten the producer, or the topic is new. This code makes it start a new epoch.
-        (Reason::SequenceGap, None) if !follows_refusal => Some(ErrorCode::UNKNOWN_PRODUCER_ID),
+        (Reason::SequenceGap, None) => Some(ErrorCode::UNKNOWN_PRODUCER_ID),
         (Reason::SequenceTooOld, Some(producer)) if producer.has_stored(&BatchSummary::of(header, Offset::ZERO)) => {
             Some(ErrorCode::DUPLICATE_SEQUENCE_NUMBER)
         }

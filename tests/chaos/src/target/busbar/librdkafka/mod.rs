@@ -27,14 +27,11 @@ use super::{
 };
 use crate::{load::Stop, options::Options, recorder::Recorder};
 
-/// The delivery timeout is that of Busbar's client. With the default request timeout, most faults would end before the
-/// client notices them, and it would rarely send a batch again.
-const PRODUCER_SETTINGS: [(&str, &str); 4] = [
-    ("enable.idempotence", "true"),
-    ("delivery.timeout.ms", "30000"),
-    ("request.timeout.ms", "3000"),
-    ("socket.timeout.ms", "4000"),
-];
+/// With the default request timeout, most faults would end before the client notices them, and it would rarely send a
+/// batch again. The delivery timeout stays at 5 minutes: when a record expires, librdkafka starts a new epoch and sends
+/// its other batches again as new ones.
+const PRODUCER_SETTINGS: [(&str, &str); 3] =
+    [("enable.idempotence", "true"), ("request.timeout.ms", "3000"), ("socket.timeout.ms", "4000")];
 /// An offset out of range must show, so the consumer does not move on by itself.
 const CONSUMER_SETTINGS: [(&str, &str); 4] = [
     ("group.id", "unused"),
