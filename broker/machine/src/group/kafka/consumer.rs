@@ -237,6 +237,7 @@ impl ConsumerGroup {
             epoch if epoch < 0 => return self.depart(heartbeat, bounds),
             _ => self.check_epoch(heartbeat)?,
         };
+        self.share_new_matches(number, heartbeat);
         let new = || ConsumerMember { identity: heartbeat.identity.clone(), ..ConsumerMember::default() };
         let member = self.members.entry(number).or_insert_with(new);
         let starts_epoch = number == unused || member.resubscribes(heartbeat);
@@ -249,6 +250,20 @@ impl ConsumerGroup {
         }
         let has_changed = self.reconcile(number, heartbeat);
         Ok(self.reply(number, heartbeat, has_changed))
+    }
+
+    /// Adds the topics that newly match a member's regular expression to the others that have it, so that one epoch
+    /// divides them. A member that may not see one drops it in its next heartbeat, before it is told of any partition.
+    fn share_new_matches(&mut self, number: MemberId, heartbeat: &Heartbeat) {
+        let is_same_regex = |member: &&ConsumerMember| heartbeat.regex.as_ref().is_none_or(|it| *it == member.regex);
+        let (Some(member), Some(matched)) = (self.members.get(&number).filter(is_same_regex), &heartbeat.matched)
+        else {
+            return;
+        };
+        let (regex, new) = (member.regex.clone(), matched - &member.matched);
+        for (_, other) in self.members.iter_mut().filter(|(it, other)| **it != number && other.regex == regex) {
+            other.matched.extend(new.iter().cloned());
+        }
     }
 
     /// The number of a joining member: its own if it has been fenced, or that of the static member that it replaces.

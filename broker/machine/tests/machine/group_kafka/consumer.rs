@@ -41,6 +41,26 @@ fn a_partition_moves_only_after_its_owner_has_given_it_up() {
 }
 
 #[test]
+fn a_new_topic_is_divided_at_once_among_the_members_with_one_regular_expression() {
+    let matching = |heartbeat, topics: &[&str]| Heartbeat {
+        regex: Some("t.*".to_owned()),
+        matched: Some(topics.iter().map(|topic| topic.parse().unwrap()).collect()),
+        ..heartbeat
+    };
+    let assigned = |reply: Result<HeartbeatReply, KafkaError>| reply.unwrap().assignment.map_or(0, |all| all.len());
+    let mut world = World::new([3, 1]);
+    for member in ["a", "b", "c"] {
+        world.heartbeat(matching(subscribe(member, &[]), &[])).unwrap();
+    }
+    assert_eq!(assigned(world.heartbeat(matching(beat("a", 1), &["t0"]))), 1);
+    assert_eq!(assigned(world.heartbeat(matching(beat("b", 2), &["t0"]))), 1);
+    assert_eq!(assigned(world.heartbeat(matching(beat("c", 3), &[]))), 0, "it may not see the topic");
+    let epoch = world.consumer().epoch;
+    world.heartbeat(matching(beat("a", 4), &["t0"])).unwrap();
+    assert_eq!(world.consumer().epoch, epoch, "the members don't keep changing each other's topics");
+}
+
+#[test]
 fn a_static_member_is_replaced_only_after_it_has_stopped() {
     let mut world = World::new([2, 1]);
     world.heartbeat(subscribe("a@i", &["t0"])).unwrap();
