@@ -20,6 +20,8 @@ use crate::problem::Problem;
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// With the above, this stays below the timeouts of most proxies.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
+/// A record waits this long for the producer of rounds to open, and is then sent by itself.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Sending a round visits every partition. In a wider topic, the producer's send slots make batches grow.
 const ROUND_PARTITIONS_MAX: u32 = 32;
 
@@ -47,11 +49,8 @@ impl Publisher {
         let is_counted = records.len() == 1 && self.producer.partitions() <= ROUND_PARTITIONS_MAX;
         let step = if is_counted { self.rounds.lock().enter(now) } else { Step::Send };
         let _in_flight = is_counted.then(|| InFlight(&self.rounds));
-        let open = || Box::pin(self.builder.clone().linger(LINGER).build());
-        let producer = match step {
-            Step::Send => &self.producer,
-            Step::Join | Step::Complete => self.lingering.get_or_try_init(open).await.unwrap_or(&self.producer),
-        };
+        let lingering = if step == Step::Send { None } else { self.lingering(now + OPEN_TIMEOUT).await };
+        let producer = lingering.unwrap_or(&self.producer);
         let (mut deliveries, mut refused) = (Vec::new(), None);
         for record in records {
             match timeout_at(now + ACCEPT_TIMEOUT, producer.send(record.clone())).await {
@@ -84,6 +83,11 @@ impl Publisher {
             outcomes.resize(records.len(), Err(problem));
         }
         outcomes
+    }
+
+    async fn lingering(&self, deadline: Instant) -> Option<&Producer> {
+        let open = || Box::pin(self.builder.clone().linger(LINGER).build());
+        timeout_at(deadline, self.lingering.get_or_try_init(open)).await.ok()?.ok()
     }
 
     pub(super) async fn send_once(&self, key: &[u8], records: &[Record]) -> Outcomes {

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The producer sends a round after this time, even if it is incomplete.
-pub(super) const LINGER: Duration = Duration::from_millis(5);
+/// The producer sends a round after this time, even if it is incomplete. It must exceed a busy node's round trip.
+pub(super) const LINGER: Duration = Duration::from_millis(10);
 /// With fewer requests in flight, no record waits.
 const BUSY: usize = 8;
 
