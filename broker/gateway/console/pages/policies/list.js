@@ -55,7 +55,9 @@ export function policiesPage({ query }, signal) {
 
 /** @param {PolicyVersion} policy */
 function scope({ document }) {
-  const selectors = SELECTORS.flatMap((name) => (document[name]?.length ? `${name}: ${document[name].join(", ")}` : []));
+  const selectors = SELECTORS.flatMap((name) =>
+    document[name]?.length ? `${name}: ${document[name].join(", ")}` : [],
+  );
   return selectors.join("; ") || "everything";
 }
 
