@@ -149,7 +149,7 @@ apis! {
     46 ListPartitionReassignments(ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse)
         [0..=0] flexible[0..],
     47 OffsetDelete(OffsetDeleteRequest, OffsetDeleteResponse) [0..=0],
-    55 DescribeQuorum(DescribeQuorumRequest, DescribeQuorumResponse) [0..=1] flexible[0..],
+    55 DescribeQuorum(DescribeQuorumRequest, DescribeQuorumResponse) [0..=2] flexible[0..],
     60 DescribeCluster(DescribeClusterRequest, DescribeClusterResponse) [0..=2] flexible[0..],
     68 ConsumerGroupHeartbeat(ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse) [0..=1] flexible[0..],
     69 ConsumerGroupDescribe(ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse) [0..=1] flexible[0..],

@@ -1,6 +1,6 @@
 //! DescribeQuorum, API key 55.
 
-use crate::ErrorCode;
+use crate::{ErrorCode, Uuid};
 
 structs! {
     DescribeQuorumRequest {
@@ -18,7 +18,9 @@ structs! {
 
     DescribeQuorumResponse {
         error_code: ErrorCode [..],
+        error_message: Option<String> [2..],
         topics: Vec<QuorumTopic> [..],
+        nodes: Vec<QuorumNode> [2..],
     }
 
     QuorumTopic {
@@ -29,6 +31,7 @@ structs! {
     QuorumPartition {
         partition_index: i32 [..],
         error_code: ErrorCode [..],
+        error_message: Option<String> [2..],
         leader_id: i32 [..],
         leader_epoch: i32 [..],
         high_watermark: i64 [..],
@@ -38,8 +41,20 @@ structs! {
 
     ReplicaState {
         replica_id: i32 [..],
+        replica_directory_id: Uuid [2..],
         log_end_offset: i64 [..],
         last_fetch_timestamp: i64 [1..] = -1,
         last_caught_up_timestamp: i64 [1..] = -1,
+    }
+
+    QuorumNode {
+        node_id: i32 [..],
+        listeners: Vec<QuorumListener> [..],
+    }
+
+    QuorumListener {
+        name: String [..],
+        host: String [..],
+        port: u16 [..],
     }
 }

@@ -42,6 +42,7 @@ samples! {
     bool = |random| random.pick(&[false, true]);
     i8 = |random| random.next() as i8;
     i16 = |random| random.next() as i16;
+    u16 = |random| random.next() as u16;
     i32 = |random| random.next() as i32;
     i64 = |random| random.next() as i64;
     ErrorCode = |random| ErrorCode(i16::sample(random));

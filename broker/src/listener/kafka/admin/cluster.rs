@@ -57,9 +57,9 @@ fn authorized_operations(call: &Call) -> i32 {
     monitoring.iter().chain(administration).fold(1 << IDEMPOTENT_WRITE, |bits, operation| bits | 1 << operation)
 }
 
-/// Describes the catalog's Raft group, with its log indexes as offsets.
+/// Describes the catalog's Raft group, with its log indexes as offsets. There are no controllers' endpoints to list.
 pub(in crate::listener::kafka) async fn quorum(call: &Call, request: DescribeQuorumRequest) -> DescribeQuorumResponse {
-    let failed = |error_code| DescribeQuorumResponse { error_code, topics: Vec::new() };
+    let failed = |error_code| DescribeQuorumResponse { error_code, ..Default::default() };
     let quorum = match call.broker.describe.catalog_quorum(&call.context).await {
         Ok(quorum) => quorum,
         Err(refusal) => return failed(Failure::of_cluster(refusal).code),
