@@ -4,7 +4,8 @@
 //! sent a complete message can leave bytes unread, because everything before that is read at once. A window therefore
 //! counts against the budget from the first message on, and silent connections take nothing from later ones. Very
 //! recent connections may still become active, so the more there are, the smaller the next grant. Usually all of them
-//! then fit. An encrypted connection instead gets its window when it is authenticated and in use.
+//! then fit. Those that don't will reconnect, so they count as recent too. An encrypted connection instead gets its
+//! window when it is authenticated and in use.
 //!
 //! ```text
 //!   grant ──▶ granted ── first message ──▶ counted until closed; if the budget is spent, the client must reconnect
@@ -21,6 +22,10 @@ pub(super) const WINDOW_MIN: usize = 64 << 10;
 const WINDOW_MAX: usize = 16 << 20;
 /// An active client usually sends its first message within this time.
 const FIRST_MESSAGE_MS: u64 = 20;
+/// A refused client reconnects within this time, even after a backoff.
+const RECONNECT_MS: u64 = 10_000;
+/// With this many refusals, every grant is the minimum.
+const REFUSALS_MAX: usize = 256;
 
 /// The windows of all connections, by connection id. Ids are never reused.
 #[derive(Default)]
@@ -30,6 +35,8 @@ pub(super) struct Windows {
     recent: VecDeque<(u64, u64)>,
     /// How many recent connections have not sent a message yet.
     new: usize,
+    /// For each recent refusal, the time until which its client is expected back.
+    refusals: VecDeque<u64>,
     counted: usize,
 }
 
@@ -54,8 +61,9 @@ impl Windows {
                 self.set_state(id, State::Silent);
             }
         }
+        while self.refusals.pop_front_if(|until_ms| *until_ms <= now_ms).is_some() {}
         // Summed over any number of new connections, these fractions add up to about the remaining budget.
-        let divisor = (WINDOW_DIVISOR + self.new).pow(2) / WINDOW_DIVISOR;
+        let divisor = (WINDOW_DIVISOR + self.new + self.refusals.len()).pow(2) / WINDOW_DIVISOR;
         let window = ((WINDOWS_BYTES - self.counted) / divisor).clamp(WINDOW_MIN, WINDOW_MAX);
         self.granted.insert(id, Window { bytes: window - WINDOW_MIN, state: State::New });
         self.recent.push_back((now_ms + FIRST_MESSAGE_MS, id));
@@ -63,17 +71,22 @@ impl Windows {
         window
     }
 
-    /// Counts a connection's window at its first message, and returns whether it fits. A connection that was silent at
-    /// first must leave a quarter of the budget to others: its grant assumed that it was the only new one.
-    pub(super) fn activate(&mut self, id: u64) -> bool {
+    /// Counts a connection's window at its first message, and returns whether it fits. The grant of a connection that
+    /// was silent at first assumed that it was the only new one. So it must leave a quarter of the budget to others,
+    /// unless its window is about what it would get now, as that of a client on a slow path is.
+    pub(super) fn activate(&mut self, id: u64, now_ms: u64) -> bool {
+        let left = WINDOWS_BYTES - self.counted;
         let fits = |window: &Window| match window.state {
-            State::New => self.counted + window.bytes <= WINDOWS_BYTES,
-            State::Silent => self.counted + window.bytes <= WINDOWS_BYTES / 4 * 3,
+            State::New => window.bytes <= left,
+            State::Silent => window.bytes <= left.saturating_sub(WINDOWS_BYTES / 4).max(2 * left / WINDOW_DIVISOR),
             State::Counted => true,
         };
         let is_within_budget = self.granted.get(&id).is_none_or(fits);
         if is_within_budget {
             self.set_state(id, State::Counted);
+        } else {
+            self.refusals.push_back(now_ms + RECONNECT_MS);
+            self.refusals.drain(..self.refusals.len().saturating_sub(REFUSALS_MAX));
         }
         is_within_budget
     }
@@ -112,7 +125,7 @@ mod tests {
         let mut windows = Windows::default();
         let granted: Vec<_> = (0..4_000).map(|id| windows.grant(id, 0)).collect();
         assert_eq!((granted[0], granted[3_999]), (WINDOW_MAX, WINDOW_MIN));
-        assert!((0..4_000).all(|id| windows.activate(id)));
+        assert!((0..4_000).all(|id| windows.activate(id, 0)));
         (0..4_000).for_each(|id| windows.release(id));
         assert_eq!((windows.counted, windows.granted.len()), (0, 0));
     }
@@ -123,10 +136,38 @@ mod tests {
         for id in 0..2_000 {
             windows.grant(id, id);
         }
-        assert!(windows.grant(2_000, 2_000 + FIRST_MESSAGE_MS) == WINDOW_MAX && windows.activate(2_000));
+        assert!(windows.grant(2_000, 2_000 + FIRST_MESSAGE_MS) == WINDOW_MAX && windows.activate(2_000, 3_000));
         // When they all become active, those that do not fit must reconnect.
-        let stay = (0..2_000).filter(|&id| windows.activate(id)).count();
+        let stay = (0..2_000).filter(|&id| windows.activate(id, 3_000)).count();
         assert!((9..2_000).contains(&stay) && windows.counted <= WINDOWS_BYTES, "{stay}");
+    }
+
+    /// Connects `clients` one after another, and lets each send its first message late. Returns how many are refused.
+    fn refused_of_slow_clients(windows: &mut Windows, first_id: u64, clients: u64, now_ms: &mut u64) -> u64 {
+        let ids = first_id..first_id + clients;
+        for id in ids.clone() {
+            windows.grant(id, *now_ms);
+            *now_ms += FIRST_MESSAGE_MS / 4;
+        }
+        *now_ms += FIRST_MESSAGE_MS;
+        windows.grant(u64::MAX - first_id, *now_ms); // makes the others count as silent
+        ids.filter(|&id| !windows.activate(id, *now_ms)).count() as u64
+    }
+
+    #[test]
+    fn a_client_on_a_slow_path_is_admitted_beside_any_number_of_active_ones() {
+        let (mut windows, mut now_ms) = (Windows::default(), 0);
+        for id in 0..500 {
+            assert_eq!(refused_of_slow_clients(&mut windows, id, 1, &mut now_ms), 0, "beside {id} others");
+        }
+    }
+
+    #[test]
+    fn refused_clients_fit_when_they_reconnect() {
+        let (mut windows, mut now_ms) = (Windows::default(), 0);
+        let refused = refused_of_slow_clients(&mut windows, 0, 200, &mut now_ms);
+        assert!(refused > 100, "{refused}");
+        assert_eq!(refused_of_slow_clients(&mut windows, 1_000, refused, &mut now_ms), 0);
     }
 
     proptest! {
@@ -139,7 +180,7 @@ mod tests {
                 match what {
                     0 => { windows.grant(next, now_ms); next += 1 },
                     1 => {
-                        windows.activate(id);
+                        windows.activate(id, now_ms);
                     }
                     _ => windows.release(id),
                 }

@@ -74,8 +74,9 @@ impl TrackedConnection {
     /// once, and always fits.
     pub(crate) fn grant_active_window(&self) -> u32 {
         let mut windows = self.tracker.windows.lock();
-        let window = windows.grant(self.id, self.tracker.now_ms());
-        windows.activate(self.id);
+        let now_ms = self.tracker.now_ms();
+        let window = windows.grant(self.id, now_ms);
+        windows.activate(self.id, now_ms);
         u32::try_from(window).unwrap_or(u32::MAX)
     }
 
@@ -140,7 +141,7 @@ impl TrackedConnection {
         if self.has_sent_message() || self.has_sent_message.swap(true, Relaxed) {
             return;
         }
-        if !self.tracker.windows.lock().activate(self.id) {
+        if !self.tracker.windows.lock().activate(self.id, self.tracker.now_ms()) {
             tracing::debug!(
                 peer = &*self.peer,
                 "closing a connection whose flow-control window exceeds the budget left"
