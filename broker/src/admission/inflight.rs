@@ -13,6 +13,8 @@ const ENTRIES: usize = 8;
 const ENTRIES_BUSY: usize = 2;
 /// The number of entries in flight at which a node counts as busy.
 const BUSY: usize = 64;
+/// From this size on, an entry's bytes cost more than its Raft work.
+const LARGE_ENTRY_BYTES: usize = 256 << 10;
 
 /// Counts the entries in flight on a node. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -33,11 +35,7 @@ impl InflightLimiter {
     /// The same for a shared group, whose newest entry in flight has `last_bytes`. Its many partitions would keep any
     /// pipeline full of small entries, so it is deep only for large ones.
     pub(crate) fn has_shared_capacity(&self, in_flight: usize, last_bytes: usize) -> bool {
-        static TUNE: std::sync::LazyLock<[usize; 3]> = std::sync::LazyLock::new(|| {
-            [("TUNE_SMALL", 1), ("TUNE_LARGE", 256 << 10), ("TUNE_IDLE", 0)]
-                .map(|(name, default)| std::env::var(name).ok().and_then(|it| it.parse().ok()).unwrap_or(default))
-        });
-        in_flight < TUNE[0] || self.count() < TUNE[2] || (last_bytes >= TUNE[1] && self.has_capacity(in_flight))
+        in_flight == 0 || (last_bytes >= LARGE_ENTRY_BYTES && self.has_capacity(in_flight))
     }
 
     /// The entries in flight on the node.

@@ -21,6 +21,8 @@ use crate::raft::{AppliedState, ReaderGuard, group::StoredEntry};
 
 /// Batches are returned in runs of about this size, so that a client that stops reading holds little memory.
 const RUN_BYTES: usize = 256 << 10;
+/// Below this size, copying a run costs less than handling it separately.
+const COPIED_BYTES: usize = 16 << 10;
 
 /// A position in a partition.
 pub struct Reader {
@@ -277,26 +279,27 @@ impl Reader {
     }
 }
 
+/// A short run is copied if it would keep a much larger entry in memory while it waits for its client.
 fn close(open: Option<(Range<Offset>, Range<usize>)>, body: &Bytes, runs: &mut Vec<Run>) {
-    runs.extend(open.map(|(offsets, range)| Run {
-        first_offset: offsets.start,
-        next_offset: offsets.end,
-        batches: body.slice(range),
-    }));
+    let Some((offsets, range)) = open else { return };
+    let is_copied = range.len() < COPIED_BYTES.min(body.len() / 4);
+    let batches = if is_copied { Bytes::copy_from_slice(&body[range]) } else { body.slice(range) };
+    runs.push(Run { first_offset: offsets.start, next_offset: offsets.end, batches });
 }
 
-/// Joins consecutive runs. Short ones are copied, because each would keep a whole shared entry in memory.
+/// Joins the short runs of consecutive sections, because each run becomes a message.
 fn merged(mut runs: &[Run]) -> Vec<Run> {
     let mut result = Vec::new();
     while let [first, rest @ ..] = runs {
         let (mut bytes, mut next_offset, mut count) = (first.batches.len(), first.next_offset, 1);
         for run in rest {
-            if run.first_offset != next_offset || bytes + run.batches.len() > RUN_BYTES {
+            let is_short = first.batches.len().max(run.batches.len()) < COPIED_BYTES;
+            if !is_short || run.first_offset != next_offset || bytes + run.batches.len() > RUN_BYTES {
                 break;
             }
             (bytes, next_offset, count) = (bytes + run.batches.len(), run.next_offset, count + 1);
         }
-        let batches = match count == 1 && bytes >= RUN_BYTES / 2 {
+        let batches = match count == 1 {
             true => first.batches.clone(),
             false => runs[..count].iter().map(|run| &run.batches[..]).collect::<Vec<_>>().concat().into(),
         };

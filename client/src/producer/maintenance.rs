@@ -18,7 +18,7 @@ pub(super) async fn run(core: Arc<Core>, policies: watch::Receiver<ClientPolicie
     tokio::join!(run_sweeps(&core, policies), growth::follow(&core), follow_sharing(&core));
 }
 
-/// Tells the scheduler how many of a wide topic's partitions share a Raft group. That only affects speed, so a failure
+/// Tells the scheduler how many shared Raft groups a wide topic has. That only affects speed, so a failure
 /// is not retried until the metadata changes.
 async fn follow_sharing(core: &Core) {
     let (mut metadata, mut known) = (core.topic.subscribe(), 0);
@@ -27,7 +27,7 @@ async fn follow_sharing(core: &Core) {
         if partitions > SLOTS_MIN.max(known)
             && let Ok(sets) = Placement::new(core.cluster.clone()).partition_sets(core.topic.name.to_string()).await
         {
-            core.scheduler.set_partitions_per_group(partitions.checked_div(sets.len()).unwrap_or(1));
+            core.scheduler.set_shared_groups(sets.iter().filter(|set| set.partitions.len() > 1).count());
             known = partitions;
         }
         // Fails only when the topic watch is dropped, and `core` holds it.

@@ -19,16 +19,18 @@ use super::{
 };
 use crate::runtime::timer::Timer;
 
-/// With more slots than this, batches get too small for what each costs the producer and the leader.
-const SHARED_SLOTS_MAX: usize = 512;
+/// The further slots for each shared Raft group that a node leads, and their limit. With fewer slots, entries get small.
+/// With more, batches do.
+const SLOTS_PER_GROUP: usize = 8;
+const SHARED_SLOTS_MAX: usize = 256;
 
 /// Limits the partial batches in flight to each node.
 #[derive(Debug)]
 pub(super) struct Scheduler {
     /// A topic with few partitions can never use up the slots, so it skips them.
     enabled: AtomicBool,
-    /// See [`SendSlots::shared_slots`].
-    shared_slots: AtomicUsize,
+    /// How many of the topic's Raft groups are shared.
+    shared_groups: AtomicUsize,
     /// One entry for each node that has led a partition.
     by_node: Mutex<BTreeMap<NodeId, SendSlots>>,
 }
@@ -36,7 +38,7 @@ pub(super) struct Scheduler {
 impl Scheduler {
     pub(super) fn new(partitions: u32) -> Self {
         let enabled = AtomicBool::new(partitions as usize > SLOTS_MIN);
-        Self { enabled, shared_slots: AtomicUsize::new(0), by_node: Mutex::default() }
+        Self { enabled, shared_groups: AtomicUsize::new(0), by_node: Mutex::default() }
     }
 
     /// Starts to use slots if the topic now has enough partitions.
@@ -44,10 +46,8 @@ impl Scheduler {
         self.enabled.fetch_or(partitions as usize > SLOTS_MIN, Ordering::AcqRel);
     }
 
-    /// Records that the topic's Raft groups have this many partitions on average.
-    pub(super) fn set_partitions_per_group(&self, partitions: usize) {
-        let most = std::env::var("TUNE_SLOTS").ok().and_then(|it| it.parse().ok()).unwrap_or(SHARED_SLOTS_MAX);
-        self.shared_slots.store((partitions.saturating_sub(1) * SLOTS_MIN).min(most), Ordering::Relaxed);
+    pub(super) fn set_shared_groups(&self, groups: usize) {
+        self.shared_groups.store(groups, Ordering::Relaxed);
     }
 
     fn is_enabled(&self) -> bool {
@@ -62,8 +62,9 @@ impl Scheduler {
             return false;
         }
         let mut by_node = self.by_node.lock();
+        let groups = self.shared_groups.load(Ordering::Relaxed) / by_node.len().max(1);
         let slots = by_node.entry(node).or_default();
-        slots.shared_slots = self.shared_slots.load(Ordering::Relaxed);
+        slots.shared_slots = (groups * SLOTS_PER_GROUP).min(SHARED_SLOTS_MAX);
         if std::mem::take(&mut queue.slot) == SlotState::Granted {
             slots.occupy(queue.partition, now);
         } else if !slots.acquire_or_wait(queue.partition, now) {

@@ -12,7 +12,7 @@
 //! queueing.
 //!
 //! Partitions that share a Raft group also share its entries, so a small batch is cheap there if others travel with
-//! it. Such a topic has more slots.
+//! it. Each such group adds slots.
 //!
 //! A waiting partition looks healthy and may use any amount of buffer. So a slot that times out is replaced by two:
 //! thousands of waiters get a slot, and are found to be stuck, within seconds.

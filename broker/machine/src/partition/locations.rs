@@ -72,11 +72,6 @@ impl Location {
         self.bytes_before.saturating_add(self.bytes.into())
     }
 
-    /// Whether `next` is the section right after this one.
-    pub fn is_followed_by(&self, next: &Self) -> bool {
-        self.next_offset() == next.base_offset && self.bytes_through() == next.bytes_before
-    }
-
     /// Encodes consecutive locations.
     pub fn encode_block(block: &[Self]) -> Vec<u8> {
         let mut out = BytesMut::with_capacity(32 + 16 * block.len());

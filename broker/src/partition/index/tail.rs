@@ -118,7 +118,7 @@ impl Tail {
         }
         let location = Location { bytes_before: tail.end.bytes, ..location };
         tail.last_index = Some(location.index);
-        if tail.locations.last().is_some_and(|last| !last.is_followed_by(&location)) {
+        if location.base_offset > tail.end.next_offset {
             // The entries between them were purged, and so were these.
             tail.locations.clear();
         }
@@ -135,8 +135,13 @@ impl Tail {
     /// The section that has `offset` and some after it; `None` if it is not here.
     pub(super) fn locations(&self, partition: PartitionId, offset: Offset) -> Option<Vec<Location>> {
         let all = &self.partitions.get(&partition)?.locations;
-        let rest = &all[all.partition_point(|location| location.next_offset() <= offset)..];
-        (rest.first()?.base_offset <= offset).then(|| rest[..rest.len().min(LOOKUP_MAX)].to_vec())
+        let rest = match all.last()?.base_offset <= offset {
+            true => &all[all.len() - 1..], // most readers follow the end
+            false => &all[all.partition_point(|location| location.next_offset() <= offset)..],
+        };
+        (rest[0].base_offset..rest[0].next_offset())
+            .contains(&offset)
+            .then(|| rest[..rest.len().min(LOOKUP_MAX)].to_vec())
     }
 
     pub(super) fn first_retained(&self, partition: PartitionId, log_start: Offset) -> Option<Location> {

@@ -71,7 +71,8 @@ impl<S: FetchSink> Subscription<'_, S> {
             let before = reader.next_offset();
             let ReadResult { mut runs, slot, resume_at } =
                 self.throttle.read(&mut reader, bytes.min(READ_BYTES), slot).await?;
-            if reader.next_offset() > before {
+            let has_advanced = reader.next_offset() > before;
+            if has_advanced {
                 caught_up = false;
                 if let Some(unpaid) = pacer.admit(&mut runs) {
                     reader.rewind(unpaid.max(before));
@@ -82,10 +83,13 @@ impl<S: FetchSink> Subscription<'_, S> {
                 if let Some(until) = resume_at {
                     tokio::time::sleep_until(until).await;
                 }
+            } else {
+                drop(slot);
+            }
+            let high_watermark = reader.high_watermark();
+            if has_advanced && reader.next_offset() < high_watermark {
                 continue;
             }
-            drop(slot);
-            let high_watermark = reader.high_watermark();
             if !caught_up && !self.sink.send(FetchEvent::CaughtUp { high_watermark }).await {
                 return Ok(());
             }

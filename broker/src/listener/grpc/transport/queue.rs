@@ -21,7 +21,8 @@ use crate::{listener::connection::tracker::Reservation, util::coalesce::coalesce
 
 /// The queue's capacity. A larger event is allowed, and then occupies the whole queue.
 const CAPACITY_KIB: usize = 64;
-/// The minimum capacity that an event occupies.
+/// The capacity of a slot until its event is known. An event then occupies its own size, and at least 1 KiB. So one
+/// write carries the small events of many partitions.
 const SLOT_KIB: usize = 8;
 
 /// The sending side, used by the subscriptions. Cheap to clone.
@@ -58,7 +59,7 @@ struct Queued {
 impl Queue {
     /// Creates an empty queue and the stream of responses that drains it.
     pub(crate) fn new() -> (Self, impl Stream<Item = Result<SubscribeResponse, Status>> + Send) {
-        let (events, queued) = mpsc::channel(CAPACITY_KIB / SLOT_KIB);
+        let (events, queued) = mpsc::channel(CAPACITY_KIB);
         let capacity = Arc::new(Capacity { free: Semaphore::new(CAPACITY_KIB), taken: AtomicUsize::new(0) });
         (Self { capacity, events }, coalesced(queued).map(|Queued { event, .. }| Ok(event)))
     }
@@ -87,8 +88,12 @@ impl Queue {
         bytes: usize,
         reservation: Option<Arc<Reservation>>,
     ) -> bool {
-        let wanted = (bytes >> 10).min(CAPACITY_KIB).saturating_sub(slot.kib);
-        slot.kib += slot.capacity.free.forget_permits(wanted);
+        let wanted = (bytes >> 10).clamp(1, CAPACITY_KIB);
+        if wanted < slot.kib {
+            slot.capacity.free.add_permits(std::mem::replace(&mut slot.kib, wanted) - wanted);
+        } else {
+            slot.kib += slot.capacity.free.forget_permits(wanted - slot.kib);
+        }
         slot.is_used = true;
         let event = SubscribeResponse { subscription: id, event: Some(event) };
         self.events.try_send(Queued { event, _slot: slot, _reservation: reservation }).is_ok()
@@ -136,6 +141,7 @@ mod tests {
 
     use busbar_proto::v1::subscribe_response::CaughtUp;
     use futures::FutureExt as _;
+    use tokio::task::unconstrained;
 
     use super::*;
 
@@ -144,17 +150,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stalled_connection_queues_a_few_small_events_or_one_large_one() {
+    async fn a_stalled_connection_queues_many_small_events_or_one_large_one() {
         let (queue, stream) = Queue::new();
         let demand = queue.demand();
         tokio::pin!(stream);
-        for bytes in [0, 1_000, 1 << 20] {
+        for (bytes, fit) in [(0, 57), (1_000, 57), (8 << 10, 8), (1 << 20, 1)] {
             let mut queued = 0;
-            while let Some(slot) = queue.slot().now_or_never() {
+            while let Some(slot) = unconstrained(queue.slot()).now_or_never() {
                 assert!(queue.put(slot, event(), bytes, None), "a slot guarantees capacity");
                 queued += 1;
             }
-            assert_eq!(queued, if bytes < 1 << 20 { CAPACITY_KIB / SLOT_KIB } else { 1 }, "events of {bytes} bytes");
+            assert_eq!(queued, fit, "events of {bytes} bytes");
             for _ in 0..queued {
                 assert!(stream.next().await.is_some());
             }
@@ -177,7 +183,7 @@ mod tests {
     #[tokio::test]
     async fn a_waiting_sender_is_woken_by_a_disconnect() {
         let (queue, stream) = Queue::new();
-        while let Some(slot) = queue.slot().now_or_never() {
+        while let Some(slot) = unconstrained(queue.slot()).now_or_never() {
             assert!(queue.put(slot, event(), 0, None));
         }
         let sent = queue.send(1, event().1);

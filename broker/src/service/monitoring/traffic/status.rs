@@ -96,8 +96,9 @@ pub(super) fn of_cluster(node: &LocalNode) -> ops::ClusterSummary {
 fn describe_catalog(catalog: &Catalog, summary: &mut ops::ClusterSummary) {
     summary.id = catalog.incarnation().unwrap_or_default().to_owned();
     summary.feature_level = catalog.feature_level().into();
-    summary.topics = count(catalog.topics().filter(|topic| topic.kind == TopicKind::Records).count());
-    summary.partitions = count(catalog.partition_count());
+    let topics = || catalog.topics().filter(|topic| topic.kind == TopicKind::Records);
+    summary.topics = count(topics().count());
+    summary.partitions = topics().map(|topic| topic.partition_count()).sum();
     let moving = || catalog.partitions().filter(|partition| partition.moving_to.is_some());
     summary.moving = count(moving().map(|set| set.members().len()).sum());
     let members = moving().flat_map(|set| set.members().map(move |number| (number, set)));
