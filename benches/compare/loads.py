@@ -41,6 +41,8 @@ class Loads:
     # The load tool by cluster.
     tools: dict[str, Path]
     java: "subprocess.Popen[str] | None"
+    # Whether Busbar's producers share the connections of one client.
+    shares_client: bool
 
     def run(self, row: Row, system: System, warmup: float, seconds: float) -> Report:
         """Loads a new topic, and deletes it."""
@@ -72,7 +74,8 @@ class Loads:
         # The NATS client limits records, not bytes. Don't allow it more bytes than the other clients.
         unacknowledged = min(NATS_UNACKNOWLEDGED_DEFAULT, BUFFER_BYTES // row.size)
         more = [f"--target={system.client}", f"--durability={system.durability}", "--replicas=3", "--even"]
-        more += ["--own-connections", f"--nats-unacknowledged={unacknowledged}", "--delete-topic", "--output=json"]
+        more += [] if self.shares_client else ["--own-connections"]
+        more += [f"--nats-unacknowledged={unacknowledged}", "--delete-topic", "--output=json"]
         return output_of([self.tools[system.cluster], *words, *more], seconds=3600)
 
     def _java(self, words: list[str]) -> str:

@@ -70,6 +70,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--warmup", type=float, default=1.5, help="seconds under load before that (default: %(default)s)")
     add("--jvm-warmup", type=float, default=90, help="seconds of load on Kafka before any run (default: %(default)s)")
     add("--kafka-linger", type=int, metavar="MS", help="the linger of Kafka's producers, instead of each row's own")
+    add("--shared-client", action="store_true", help="let Busbar's producers share connections, as one service's do")
     add("--kafka", default=os.environ.get("KAFKA"), metavar="HOST:PORT,...", help="use this running cluster")
     add("--base-port", type=int, default=18000, help="the first of 1,000 ports to use (default: %(default)s)")
     add("--out", type=Path, default=install.TARGET / "compare", help="for results and logs (default: %(default)s)")
@@ -108,7 +109,8 @@ def start(plan: Plan, arguments: argparse.Namespace, stack: contextlib.ExitStack
             cluster = brokers.nats(program, port, log, syncs=name == "nats-sync")
         servers[name], tools[name] = stack.enter_context(cluster), Path(BUSBAR_BENCH if is_busbar else PEER_BENCH)
     needs_java = any(system.client == "java" for system in systems)
-    return Loads(servers, tools, stack.enter_context(java_client(logs / "java-client.log")) if needs_java else None)
+    java = stack.enter_context(java_client(logs / "java-client.log")) if needs_java else None
+    return Loads(servers, tools, java, arguments.shared_client)
 
 
 def warm_up(plan: Plan, loads: Loads, jvm_seconds: float) -> None:
@@ -146,6 +148,7 @@ def describe(loads: Loads, arguments: argparse.Namespace) -> list[str]:
     return [
         f"- Three nodes and three replicas each. {'; '.join(versions)}.",
         f"- Rounds: {arguments.rounds}, of {arguments.seconds:g} s after {arguments.warmup:g} s of warm-up.",
+        f"- Busbar's producers {'share one client' if loads.shares_client else 'have a client each'}.",
         f"- {os.cpu_count()} cores, of which {idle:.2f} are busy while all clusters are idle.",
         f"- {disk}",
     ]
@@ -162,7 +165,7 @@ def measure(plan: Plan, loads: Loads, arguments: argparse.Namespace) -> Results:
             first = number % max(len(systems), 1)
             for system in systems[first:] + systems[:first]:
                 machine.settle()
-                report = loads.run(row, SYSTEMS[system], arguments.warmup, arguments.seconds)
+                report = loads.run(row, SYSTEMS[system], arguments.warmup + row.connect_seconds, arguments.seconds)
                 progress(f"round {number + 1}, {name}, {system}", row, report)
                 results.add(name, system, report)
                 results.write(arguments.out)

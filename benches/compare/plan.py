@@ -58,6 +58,11 @@ class Row:
         return f"{_count(self.partitions, 'partition')}, {_count(self.producers, 'producer')}, {size}, {load}"
 
     @property
+    def connect_seconds(self) -> int:
+        """More warm-up, in which many producers open their connections."""
+        return self.producers // 100
+
+    @property
     def figures(self) -> tuple[str, ...]:
         """Latency at full load only measures the client's buffer."""
         return (P50, P99) if self.rate else (RATE,)
