@@ -71,7 +71,9 @@ impl World {
     /// Like [`Self::with_journal`], with the replica as the first of this many partitions in its group.
     async fn with_partitions(config: TopicConfig, file_bytes: u64, partitions: u32) -> Self {
         let small = LogOptions { file_bytes, files_max: 4, segment_bytes: 64 << 10, ..LogOptions::default() };
-        let options = LogOptions { threading: Threading::Manual, ..small };
+        // The tests of shared groups must reach the files.
+        let tail_cache_bytes = if partitions > 1 { 16 << 10 } else { small.tail_cache_bytes };
+        let options = LogOptions { threading: Threading::Manual, tail_cache_bytes, ..small };
         let files = SimVfs::new();
         let (engine, _) = LogEngine::open(Arc::new(files.clone()), Path::new("/log"), options).unwrap();
         let (tasks, state) = (Tasks::new(), Arc::new(MemoryState::default()));
