@@ -162,7 +162,8 @@ async fn produce(
 ) -> anyhow::Result<()> {
     let mut kafka = connect_to_leader(cluster, client).await?;
     for producer in producers {
-        let records = wire::batch_from(producer << 40, sequence, &["x"]);
+        // Ids that are far apart take more bytes in a checkpoint.
+        let records = wire::batch_from(producer << 49, sequence, &["x"]);
         let data = |index| PartitionProduceData { index, records: Some(records.clone().into()) };
         let topic = TopicProduceData {
             name: TOPIC.to_owned(),
@@ -188,7 +189,8 @@ async fn wait_for_log_line(cluster: &ProcessCluster, nodes: &[u64], text: &str) 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn soak_a_checkpoint_larger_than_a_message_reaches_a_replica() -> anyhow::Result<()> {
-    const PRODUCERS: i64 = 3_000;
+    // At least 17 bytes for each producer and partition make more than 16 MiB.
+    const PRODUCERS: i64 = 4_000;
     let settings = [("log.journal_file_bytes", "16MiB"), ("retention.check_interval_ms", "200")];
     let mut cluster = ProcessCluster::start_kafka(3, &settings).await?;
     let client = create(&cluster, TopicOptions { partitions: 256, ..TopicOptions::default() }).await?;
