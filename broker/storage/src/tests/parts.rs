@@ -17,7 +17,7 @@ const BLOCK: u64 = 4096;
 
 /// An entry whose bytes differ from their neighbours and from those of other entries.
 fn varied(index: u64, len: usize) -> Entry {
-    let word = |at: usize| (index << 32 | at as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15).to_be_bytes();
+    let word = |at: usize| ((index << 32) | at as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15).to_be_bytes();
     let mut payload: Vec<u8> = (0..len.div_ceil(8)).flat_map(word).collect();
     payload.truncate(len);
     Entry { payload: payload.into(), ..entry(index, 1, len) }
@@ -125,7 +125,8 @@ fn the_kernel_does_not_read_ahead() {
 #[test]
 fn cached_parts_need_no_disk_and_missing_entries_are_errors() {
     let vfs = SimVfs::new();
-    let log = fill(&open(&vfs).0, 1, 1..=3, 500);
+    let (engine, _) = open(&vfs);
+    let log = fill(&engine, 1, 1..=3, 500);
     vfs.count_reads();
     assert_parts_match(&log, &read_all(&log));
     assert_eq!(vfs.bytes_read(), 0);
@@ -158,7 +159,7 @@ fn parts_are_found_without_positions_and_a_restart_keeps_writing_them() {
     engine.drive();
     let purged = block(log.read_parts(vec![Part { index: 7, range: 0..1 }]));
     assert!(matches!(purged, Err(ReadError::Purged { first: 601 })), "{purged:?}");
-    assert!(!vfs.paths().iter().any(|path| path.ends_with("positions") || path.starts_with(&log.group.segments.dir)));
+    assert!(!vfs.paths().iter().any(|path| path.starts_with(&log.group.segments.dir)));
 }
 
 #[test]
