@@ -11,6 +11,7 @@ Programs, from the environment:
 import argparse
 import contextlib
 import dataclasses
+import itertools
 import os
 import shutil
 import signal
@@ -68,7 +69,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--rounds", type=int, default=3, help="default: %(default)s")
     add("--seconds", type=float, default=4, help="the measured time of a run (default: %(default)s)")
     add("--warmup", type=float, default=1.5, help="seconds under load before that (default: %(default)s)")
-    add("--jvm-warmup", type=float, default=90, help="seconds of load on Kafka before any run (default: %(default)s)")
+    add("--jvm-warmup", type=float, default=240, help="seconds to warm Kafka up first (default: %(default)s)")
     add("--kafka-linger", type=int, metavar="MS", help="the linger of Kafka's producers, instead of each row's own")
     add("--shared-client", action="store_true", help="let Busbar's producers share connections, as one service's do")
     add("--kafka", default=os.environ.get("KAFKA"), metavar="HOST:PORT,...", help="use this running cluster")
@@ -114,19 +115,25 @@ def start(plan: Plan, arguments: argparse.Namespace, stack: contextlib.ExitStack
 
 
 def warm_up(plan: Plan, loads: Loads, jvm_seconds: float) -> None:
-    """Gives each system a first run, and Kafka enough load for its JVMs to compile the code that the rows need."""
-    first_rows = {system: row for row, systems in reversed(plan.items()) for system in systems}
-    runs = {(row, system): 1.0 for system, row in first_rows.items()}
-    # Compilers need idle cores, and the number of requests counts, not their size.
-    jvm_runs = [(row, system) for system, row in first_rows.items() if SYSTEMS[system].cluster == "kafka"]
-    paced = [(row, system) for row, system in jvm_runs if ROWS[row].rate]
-    runs |= {run: max(jvm_seconds / len(paced), 1) for run in paced}
-    # One run at full load must not fill the disk.
-    full = [(row, system) for row, systems in plan.items() for system in systems if not ROWS[row].rate]
-    runs |= {run: 3 for run in [run for run in full if SYSTEMS[run[1]].cluster == "kafka"][:2] if jvm_seconds}
-    for (row, system), seconds in runs.items():
-        report = loads.run(ROWS[row], SYSTEMS[system], 0, seconds)
+    """Gives each system a first run, and then repeats Kafka's rows while its JVMs compile the code that they need."""
+
+    def run(row: str, system: str, seconds: float) -> None:
+        report = loads.run(ROWS[row], SYSTEMS[system], ROWS[row].connect_seconds, seconds)
         progress(f"warm-up, {row}, {system}", ROWS[row], report)
+
+    first_rows = {system: row for row, systems in reversed(plan.items()) for system in systems}
+    for system, row in first_rows.items():
+        run(row, system, 1)
+    # Short runs with pauses: a cold broker falls behind, and its compilers get little CPU until it is idle.
+    runs = [(row, system) for row, systems in plan.items() for system in systems if SYSTEMS[system].cluster == "kafka"]
+    # A run with hundreds of producers spends most of its time opening and closing them.
+    runs = [(row, system) for row, system in runs if not ROWS[row].connect_seconds] or runs
+    deadline = time.monotonic() + jvm_seconds
+    for row, system in itertools.cycle(runs):
+        if time.monotonic() >= deadline:
+            break
+        run(row, system, 5 if ROWS[row].rate else 2)
+        machine.settle()
 
 
 def progress(what: str, row: Row, report: Report) -> None:
