@@ -85,7 +85,11 @@ pub(super) fn rpcs(directories: &[&str]) -> anyhow::Result<Vec<Rpc>> {
 pub(super) fn http_paths() -> anyhow::Result<Vec<String>> {
     let mut paths = Vec::new();
     for file in fs::read_dir(source("broker/src/listener/http"))? {
-        let text = fs::read_to_string(file?.path())?;
+        let path = file?.path();
+        if path.ends_with("tests.rs") {
+            continue;
+        }
+        let text = fs::read_to_string(path)?;
         paths.extend(text.split(".route(").skip(1).filter_map(|call| call.split('"').nth(1)).map(str::to_owned));
     }
     Ok(paths)
