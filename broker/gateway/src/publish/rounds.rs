@@ -68,7 +68,7 @@ mod tests {
         let enter = |rounds: &mut Rounds, count, at| (0..count).map(|_| rounds.enter(at)).collect::<Vec<_>>();
         assert_eq!(enter(&mut rounds, 8, now), [Send, Send, Send, Send, Send, Send, Send, Join]);
         (0..7).for_each(|_| rounds.leave());
-        assert_eq!(enter(&mut rounds, 7, now), [Join, Join, Join, Join, Complete, Join, Join]);
+        assert_eq!(enter(&mut rounds, 7, now), [Join, Join, Join, Join, Complete, Send, Join]);
         (0..8).for_each(|_| rounds.leave());
         assert_eq!(enter(&mut rounds, 1, now + LINGER), [Send], "the clients are gone");
     }

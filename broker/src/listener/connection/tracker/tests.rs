@@ -152,6 +152,8 @@ fn a_connection_whose_window_exceeds_the_budget_is_evicted() {
     let _request = evicted.tracked().try_start_request();
     assert!(evicted.tracked().may_close_gracefully(), "the client should receive the refusal");
     drop(permits);
+    assert!(admit(&tracker).tracked().grant_window() < 16 << 20, "the refused clients are expected back");
+    clock.advance(60_000);
     assert_eq!(admit(&tracker).tracked().grant_window(), 16 << 20);
 }
 
