@@ -1,7 +1,7 @@
 //! Limits the bytes of large responses that their clients have not read yet.
 //!
-//! A response's size is known only when it exists. So whoever finds room may take any amount, and the next one waits
-//! until there is room again. A charge travels with its bytes, and ends when the connection has written them.
+//! A response's size is known only when it exists. So a response may take any amount while the budget is not spent,
+//! and the next one waits until it is not. A charge travels with its bytes, and ends when the connection has sent them.
 
 use std::{
     sync::{
