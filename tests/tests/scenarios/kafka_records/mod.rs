@@ -34,17 +34,21 @@ async fn single_node(
     let cluster = ProcessCluster::start_kafka(1, settings).await?;
     let partitions = options.partitions.cast_signed();
     cluster.client().await?.admin().create_topic(TOPIC, options).await?;
+    until_served(&cluster, partitions).await?;
+    let client = connect(&cluster).await?;
+    Ok((cluster, client))
+}
+
+async fn until_served(cluster: &ProcessCluster, partitions: i32) -> anyhow::Result<()> {
     eventually(LIMIT, "all partitions are served", || async {
-        let mut client = connect(&cluster).await?;
+        let mut client = connect(cluster).await?;
         let request = fetch_request((0..partitions).map(|partition| (partition, 0)));
         let served = parts(client.call(FETCH, request).await?);
         ensure!(served.iter().all(|part| part.error_code.is_ok()), "{served:?}");
         ensure!(describe(&mut client).await?.partitions.iter().all(|part| part.error_code.is_ok()), "no leader");
         Ok(())
     })
-    .await?;
-    let client = connect(&cluster).await?;
-    Ok((cluster, client))
+    .await
 }
 
 fn partitions(partitions: u32) -> TopicOptions {

@@ -72,6 +72,29 @@ async fn pipelined_requests_are_stored_and_answered_in_order() -> anyhow::Result
     cluster.finish().await
 }
 
+/// A node whose catalog is late refuses a batch in the same way, and knows the partition when the next one arrives.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_batch_overtakes_one_whose_partition_was_unknown() -> anyhow::Result<()> {
+    let (cluster, mut kafka) = single_node(&[], partitions(1)).await?;
+    let (unknown, retry) = ((ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, -1), (ErrorCode::NOT_ENOUGH_REPLICAS, -1));
+    assert_eq!(produce(&mut kafka, 1, wire::batch_from(7, 0, &["first"])).await?, unknown);
+    assert_eq!(produce(&mut kafka, 2, wire::batch(&["first"])).await?, unknown);
+    cluster.client().await?.admin().grow_topic(TOPIC, 3).await?;
+    until_served(&cluster, 3).await?;
+
+    assert_eq!(produce(&mut kafka, 1, wire::batch_from(7, 1, &["behind"])).await?, retry);
+    assert_eq!(produce(&mut kafka, 2, wire::batch(&["behind"])).await?, retry);
+    assert_eq!(kafka.receive_frame().await?, None);
+
+    // A connection remembers a limited number of such refusals.
+    let mut kafka = connect(&cluster).await?;
+    for partition in 3..3 + 1024 {
+        assert_eq!(produce(&mut kafka, partition, wire::batch(&["nowhere"])).await?, unknown);
+    }
+    assert_eq!(kafka.receive_frame().await?, None);
+    cluster.finish().await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_batch_that_consumers_could_not_read_is_refused() -> anyhow::Result<()> {
     let (cluster, mut kafka) = single_node(&[], partitions(1)).await?;

@@ -71,6 +71,8 @@ pub(super) fn is_retried(code: ErrorCode) -> bool {
             | ErrorCode::NOT_ENOUGH_REPLICAS
             | ErrorCode::REQUEST_TIMED_OUT
             | ErrorCode::KAFKA_STORAGE_ERROR
+            | ErrorCode::UNKNOWN_TOPIC_OR_PARTITION
+            | ErrorCode::UNKNOWN_TOPIC_ID
     )
 }
 

@@ -43,7 +43,7 @@ use crate::{
     service::{
         monitoring::traffic::{BatchCount, PublishMeter},
         publish_throttle::{Publish, PublishThrottle},
-        topic_lookup::AllowedTopic,
+        topic_lookup::{AllowedTopic, TopicKey},
     },
 };
 
@@ -54,6 +54,8 @@ const ZSTD_VERSION: i16 = 7;
 const THROTTLE_WAIT_MIN_MS: i32 = 1_000;
 /// From this many partitions on, a connection forgets those that it has no reason to remember.
 const ORDERS_MIN: usize = 1024;
+/// A connection is closed after refusals for this many partitions that may not exist, as it must remember each.
+const UNCHECKED_ORDERS_MAX: usize = 1024;
 /// How long InitProducerId waits for the catalog, before the client is told to ask again.
 const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -61,8 +63,10 @@ const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Producer {
     throttle: PublishThrottle<()>,
     meter: PublishMeter,
-    orders: HashMap<(TopicId, PartitionId), Arc<PartitionOrder>>,
+    orders: HashMap<(TopicKey, i32), Arc<PartitionOrder>>,
     prune_at: usize,
+    /// The orders that were added for batches that did not reach a partition.
+    unchecked_orders: usize,
     /// Bytes that were admitted and have no result yet.
     in_flight: Arc<AtomicUsize>,
 }
@@ -71,7 +75,8 @@ impl Producer {
     pub(super) fn new(call: &Call) -> Self {
         let throttle = call.broker.publish_throttle(&call.context);
         let meter = call.broker.monitoring.traffic.meter(&call.context, call.context.protocol, &call.client_id);
-        Self { throttle, meter, orders: HashMap::new(), prune_at: ORDERS_MIN, in_flight: Arc::default() }
+        let (orders, unchecked_orders, in_flight) = Default::default();
+        Self { throttle, meter, orders, prune_at: ORDERS_MIN, unchecked_orders, in_flight }
     }
 
     /// Passes the request's batches to their partitions. Not cancel safe.
@@ -90,38 +95,62 @@ impl Producer {
             for PartitionProduceData { index, records } in partition_data {
                 let batch = records.unwrap_or_default().into_bytes();
                 let checked = match &topic {
+                    _ if self.is_closing() => Err(order::behind_refused_batch().into()),
                     Ok(topic) => check(call, topic, index, &batch).await,
                     Err(failure) => Err(failure.clone()),
                 };
                 let chunked = ChunkedBatch::from(batch.clone());
                 let count = topic.as_ref().map(|topic| self.meter.count(topic.id(), &chunked)).unwrap_or_default();
                 match checked {
-                    Ok(checked) => {
-                        self.publish(call, checked, (chunked, count), times, &mut pending).await;
+                    Ok((topic, partition, header)) => {
+                        let submitted = Submitted { topic, partition, header, order: self.order(&key, index) };
+                        self.publish(call, submitted, (chunked, count), times, &mut pending).await;
                         if pending.has_invalid_records() {
                             pending.name_keyless(call.broker.publish.keyless_records(&batch).await);
                         }
                     }
                     Err(failure) => {
                         count.refuse(failure.code.name().unwrap_or_default());
+                        if pending.is_acknowledged() {
+                            self.record_refusal((&key, index), &batch, arrived_ms, failure.code);
+                        }
                         pending.refuse(index, failure);
                     }
                 }
             }
         }
+        pending.closes = self.is_closing();
         pending
+    }
+
+    /// Keeps later batches from overtaking one that did not reach its partition. The node's catalog may only be late.
+    fn record_refusal(&mut self, (key, index): (&TopicKey, i32), batch: &[u8], arrived_ms: i64, code: ErrorCode) {
+        let Ok(header) = BatchHeader::parse(batch) else { return };
+        if !codes::is_retried(code) || self.is_closing() {
+            return;
+        }
+        let order = self.order(key, index);
+        self.unchecked_orders += usize::from(!order.has_refusal());
+        match header.is_idempotent() {
+            true => order.record_missing(&header, code),
+            false => order.record_refusal(header.crc, arrived_ms, code),
+        }
+    }
+
+    fn is_closing(&self) -> bool {
+        self.unchecked_orders >= UNCHECKED_ORDERS_MAX
     }
 
     async fn publish(
         &mut self,
         call: &Call,
-        (topic, partition, header): (TopicId, PartitionId, BatchHeader),
+        submitted: Submitted,
         (batch, mut count): (ChunkedBatch, BatchCount),
         (arrived_ms, deadline_ms): (i64, i64),
         pending: &mut PendingProduce,
     ) {
         let Call { broker, context, .. } = call;
-        let (order, bytes) = (self.order(topic, partition), batch.len());
+        let (&Submitted { topic, partition, header, ref order }, bytes) = (&submitted, batch.len());
         // Sequences order the batches of an idempotent producer, and nothing is sent again without acknowledgements.
         let guarded = (!header.is_idempotent() && pending.is_acknowledged()).then(|| order.clone());
         let batch = PublishBatch {
@@ -133,10 +162,10 @@ impl Producer {
             blocks_other_partitions: false,
             precondition: guarded.clone().map(|order| order as Arc<dyn Precondition>),
         };
-        let complete = pending.submit(Submitted { topic, partition, header, order });
+        let complete = pending.submit(submitted);
         let respond = move |result: PublishResult| {
             if let (Some(order), Err(refusal)) = (guarded, &result) {
-                order.record_refusal(header.crc, arrived_ms, refusal);
+                order.record_refusal(header.crc, arrived_ms, Failure::from(refusal.clone()).code);
             }
             complete(result);
         };
@@ -174,12 +203,12 @@ impl Producer {
         broker.publish.publish(context, topic, partition, batch, respond).await;
     }
 
-    fn order(&mut self, topic: TopicId, partition: PartitionId) -> Arc<PartitionOrder> {
+    fn order(&mut self, topic: &TopicKey, partition: i32) -> Arc<PartitionOrder> {
         if self.orders.len() >= self.prune_at {
             self.orders.retain(|_, order| Arc::strong_count(order) > 1 || order.has_refusal());
             self.prune_at = ORDERS_MIN.max(2 * self.orders.len());
         }
-        self.orders.entry((topic, partition)).or_default().clone()
+        self.orders.entry((topic.clone(), partition)).or_default().clone()
     }
 }
 

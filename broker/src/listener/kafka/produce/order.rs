@@ -12,7 +12,7 @@ use busbar_kafka::ErrorCode;
 use busbar_proto::{Reason, Refusal, batch::BatchHeader};
 use parking_lot::Mutex;
 
-use super::codes::{self, Failure};
+use super::codes;
 use crate::partition::sequencer::Precondition;
 
 /// After this long, the client has seen a refusal and has sent the batch again or given it up.
@@ -28,7 +28,7 @@ struct State {
     /// When the last refused batch had arrived, in milliseconds since the Unix epoch.
     refused_at_ms: i64,
     needs_reconnect: bool,
-    /// The first refused batch of an idempotent producer since one was stored, and its code.
+    /// The first refused batch of an idempotent producer that is still not stored, and its code.
     missing: Option<(BatchHeader, ErrorCode)>,
 }
 
@@ -44,8 +44,8 @@ enum Refused {
 
 impl PartitionOrder {
     /// Records that a batch without a sequence is refused. Must be called before the next batch is checked.
-    pub(super) fn record_refusal(&self, checksum: u32, arrived_ms: i64, refusal: &Refusal) {
-        if codes::is_retried(Failure::from(refusal.clone()).code) {
+    pub(super) fn record_refusal(&self, checksum: u32, arrived_ms: i64, code: ErrorCode) {
+        if codes::is_retried(code) {
             let State { refused, refused_at_ms, .. } = &mut *self.0.lock();
             *refused_at_ms = arrived_ms;
             let is_alone = [Refused::None, Refused::One(checksum)].contains(refused);
@@ -63,27 +63,33 @@ impl PartitionOrder {
         self.0.lock().needs_reconnect
     }
 
-    /// Records the result of an idempotent batch, in the order of the requests. Returns the code for a sequence gap
-    /// that the refusal of an earlier batch explains.
-    pub(super) fn record_sequenced(&self, header: &BatchHeader, refusal: Option<&Refusal>) -> Option<ErrorCode> {
+    /// Records that an idempotent batch is refused for another reason than a gap.
+    pub(super) fn record_missing(&self, header: &BatchHeader, code: ErrorCode) {
         let missing = &mut self.0.lock().missing;
-        let Some(refusal) = refusal else {
-            *missing = None;
-            return None;
-        };
-        let earlier = missing.filter(|(first, _)| {
-            (first.producer_id, first.producer_epoch) == (header.producer_id, header.producer_epoch)
-                && first.base_sequence < header.base_sequence
-        });
-        if refusal.reason != Reason::SequenceGap {
-            *missing = earlier.or_else(|| Some((*header, Failure::from(refusal.clone()).code)));
-            return None;
-        }
-        earlier.map(|(_, code)| match codes::is_retried(code) {
-            true => ErrorCode::NOT_ENOUGH_REPLICAS,
-            false => ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER,
+        *missing = missing.filter(|(first, _)| precedes(first, header)).or(Some((*header, code)));
+    }
+
+    /// Records that an idempotent batch is acknowledged.
+    pub(super) fn record_stored(&self, header: &BatchHeader) {
+        self.0.lock().missing.take_if(|(first, _)| !precedes(header, first));
+    }
+
+    /// The code for a gap before this batch, if the refusal of an earlier batch explains it.
+    pub(super) fn gap_code(&self, header: &BatchHeader) -> Option<ErrorCode> {
+        let (_, code) = self.0.lock().missing.filter(|(first, _)| precedes(first, header))?;
+        Some(if codes::is_retried(code) {
+            ErrorCode::NOT_ENOUGH_REPLICAS
+        } else {
+            ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER
         })
     }
+}
+
+/// Whether both batches are of one producer and epoch, and `first` has the earlier sequence. Sequences wrap at 2^31.
+fn precedes(first: &BatchHeader, second: &BatchHeader) -> bool {
+    let distance = second.base_sequence.get().wrapping_sub(first.base_sequence.get()) & i32::MAX;
+    (first.producer_id, first.producer_epoch) == (second.producer_id, second.producer_epoch)
+        && (1..=i32::MAX / 2).contains(&distance)
 }
 
 impl Precondition for PartitionOrder {
@@ -96,9 +102,41 @@ impl Precondition for PartitionOrder {
             return Ok(());
         }
         state.needs_reconnect = true;
-        Err(Refusal::new(
-            Reason::Overloaded,
-            "an earlier batch for this partition was refused: send them again in order",
-        ))
+        Err(behind_refused_batch())
+    }
+}
+
+/// The refusal of a batch that would overtake another.
+pub(super) fn behind_refused_batch() -> Refusal {
+    Refusal::new(Reason::Overloaded, "an earlier batch on this connection was refused: send them again in order")
+}
+
+#[cfg(test)]
+mod tests {
+    use busbar_proto::{
+        ProducerEpoch, ProducerId, Sequence,
+        batch::{BatchBuilder, BatchOptions, NO_HEADERS, ProducerState},
+    };
+
+    use super::*;
+
+    fn at(sequence: i32) -> BatchHeader {
+        let mut builder = BatchBuilder::new(BatchOptions::default());
+        builder.push(0, None, Some(b"v"), NO_HEADERS).expect("fits");
+        let (id, epoch, sequence) = (ProducerId::new(7), ProducerEpoch::new(0), Sequence::new(sequence));
+        BatchHeader::parse(&builder.build(ProducerState { id, epoch, sequence })).expect("a batch")
+    }
+
+    #[test]
+    fn a_refusal_explains_gaps_until_that_batch_is_stored() {
+        for (earlier, refused, behind) in [(0, 10, 20), (i32::MAX - 1, i32::MAX, 0)] {
+            let order = PartitionOrder::default();
+            order.record_missing(&at(refused), ErrorCode::NOT_LEADER_OR_FOLLOWER);
+            order.record_stored(&at(earlier));
+            assert_eq!(order.gap_code(&at(behind)), Some(ErrorCode::NOT_ENOUGH_REPLICAS));
+            assert_eq!(order.gap_code(&at(refused)), None, "its own gap has another cause");
+            order.record_stored(&at(refused));
+            assert_eq!(order.gap_code(&at(behind)), None);
+        }
     }
 }

@@ -30,6 +30,20 @@ pub(super) struct Submitted {
     pub(super) order: Arc<PartitionOrder>,
 }
 
+impl Submitted {
+    /// Records the result of an idempotent batch. Returns the code for a gap that an earlier refusal explains.
+    fn record(&self, result: &PublishResult) -> Option<ErrorCode> {
+        let Self { header, order, .. } = self;
+        match result {
+            _ if !header.is_idempotent() => {}
+            Ok(_) => order.record_stored(header),
+            Err(refusal) if refusal.reason == Reason::SequenceGap => return order.gap_code(header),
+            Err(refusal) => order.record_missing(header, Failure::from(refusal.clone()).code),
+        }
+        None
+    }
+}
+
 #[derive(Default)]
 struct Results {
     /// In the order of submission.
@@ -49,6 +63,8 @@ pub(in crate::listener::kafka) struct PendingProduce {
     results: Arc<Mutex<Results>>,
     throttled: Duration,
     bytes: usize,
+    /// Whether to close the connection after the response.
+    pub(super) closes: bool,
 }
 
 /// What a connection does about a completed request.
@@ -61,8 +77,9 @@ pub(in crate::listener::kafka) struct Completed {
 
 impl PendingProduce {
     pub(super) fn new(version: i16, correlation_id: i32, is_acknowledged: bool) -> Self {
-        let (response, submitted, results, throttled) = Default::default();
-        Self { version, correlation_id, is_acknowledged, response, submitted, results, throttled, bytes: ELEMENT_BYTES }
+        let (response, submitted, results, throttled, closes) = Default::default();
+        let bytes = ELEMENT_BYTES;
+        Self { version, correlation_id, is_acknowledged, response, submitted, results, throttled, bytes, closes }
     }
 
     pub(super) fn is_acknowledged(&self) -> bool {
@@ -154,13 +171,12 @@ impl PendingProduce {
     /// are then applied or refused, so the partition's applied state explains a sequence error.
     pub(in crate::listener::kafka) fn complete(mut self, broker: &Broker) -> Completed {
         let results = std::mem::take(&mut self.results.lock().results);
-        let mut closes = false;
+        let mut closes = self.closes;
         for ((topic_at, partition_at, batch), result) in self.submitted.iter().zip(results) {
             let result = result.expect("every batch has its result");
             let response = &mut self.response.responses[*topic_at].partition_responses[*partition_at];
             let reason = result.as_ref().err().map(|refusal| refusal.reason);
-            let sequenced = Some(&batch.order).filter(|_| batch.header.is_idempotent());
-            let gap_code = sequenced.and_then(|order| order.record_sequenced(&batch.header, result.as_ref().err()));
+            let gap_code = batch.record(&result);
             let state = broker.publish.inspect(batch.topic, batch.partition, |machine| {
                 (machine.log_start(), reason.and_then(|it| sequence_code(machine, &batch.header, it)))
             });
