@@ -1,7 +1,7 @@
 #!/bin/sh
 # Measures the cost of many partitions, on a new local cluster of three nodes each time. It only prints figures.
-#   benches/partitions.sh [--partitions N,...] [--rounds N] [--seconds N] [--minutes N] [--rate N] [PART...]
-#     full     even writes at full load against one partition, alternating in rounds (3) of --seconds (5)
+#   benches/partitions.sh [--partitions N,...] [--rounds N] [--seconds N] [--minutes N] [--rate N] [--consumers N] [PART...]
+#     full     even writes at full load against one partition, in rounds (3) of --seconds (5), with --consumers (1)
 #     memory   the memory of the brokers during --minutes (10) of even writes at --rate (5,000) records/s
 #     restart  the time to create the partitions, to lead them all again after kill -9 of a node, and to rejoin
 #     idle     their CPU and memory when idle
@@ -15,6 +15,7 @@ rounds=3
 seconds=5
 minutes=10
 rate=5000
+consumers=1
 parts=""
 while [ $# -gt 0 ]; do
     case $1 in
@@ -23,6 +24,7 @@ while [ $# -gt 0 ]; do
         --seconds) seconds=$2; shift 2 ;;
         --minutes) minutes=$2; shift 2 ;;
         --rate) rate=$2; shift 2 ;;
+        --consumers) consumers=$2; shift 2 ;;
         full | memory | restart | idle | trickle) parts="$parts $1"; shift ;;
         *) sed -n '2,10s/^# //p' "$0" >&2; exit 2 ;;
     esac
@@ -61,7 +63,8 @@ part_full() {
         for count in 1 $counts; do
             cluster_up
             wait_for_discards
-            load --partitions "$count" --size 1024 --producers 2 --warmup 3 --duration "$seconds" --drain 60 -o json >>"$dir/$count"
+            load --partitions "$count" --size 1024 --producers 2 --consumers "$consumers" --warmup 3 \
+                --duration "$seconds" --drain 60 -o json >>"$dir/$count"
             memory >>"$dir/$count.memory"
         done
     done

@@ -66,6 +66,9 @@ pub(crate) struct PendingBatch {
 /// Records whose send deadlines are this close share a batch, which takes the earliest deadline.
 const DEADLINE_TOLERANCE: Duration = Duration::from_millis(10);
 
+/// A batch that begins this soon after the previous one is allocated for that one's size.
+const STEADY_INTERVAL: Duration = Duration::from_secs(2);
+
 /// A record's timestamp and deadline.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Times {
@@ -99,11 +102,21 @@ pub(crate) struct Batcher {
     expedite: bool,
     /// The policy that set the delivery timeout.
     timeout_by: Option<PolicyRef>,
+    /// When the last batch that was taken had begun, and its size.
+    previous: Option<(Instant, usize)>,
 }
 
 impl Batcher {
     pub(crate) fn new(options: BatcherOptions) -> Self {
-        Self { options, open: None, full: VecDeque::new(), held_bytes: 0, expedite: false, timeout_by: None }
+        Self {
+            options,
+            open: None,
+            full: VecDeque::new(),
+            held_bytes: 0,
+            expedite: false,
+            timeout_by: None,
+            previous: None,
+        }
     }
 
     /// Sets the batch size limits and returns whether the topic's limit rose. Existing batches stay as they are; one
@@ -186,7 +199,10 @@ impl Batcher {
             }
             self.full.extend(self.open.take());
         }
-        let mut fresh = PendingBatch { send_before, ..PendingBatch::new(&self.options, now()) };
+        let now = now();
+        let previous = self.previous.filter(|(begun, _)| now < *begun + STEADY_INTERVAL);
+        let expected_bytes = previous.map_or(0, |(_, bytes)| bytes + bytes / 4);
+        let mut fresh = PendingBatch { send_before, ..PendingBatch::new(&self.options, expected_bytes, now) };
         fresh.effects.deadline_by.clone_from(&self.timeout_by);
         let limit = self.options.batch_bytes_max;
         let too_large = TooLarge { bytes: HEADER_BYTES + record.bytes_max(), limit };
@@ -215,6 +231,7 @@ impl Batcher {
         let next = self.full.pop_front().or_else(|| self.open.take());
         self.expedite &= self.open.is_some();
         self.held_bytes -= next.as_ref().map_or(0, |next| next.held_bytes);
+        self.previous = next.as_ref().map(|next| (next.begun, next.builder.estimated_bytes()));
         next
     }
 
@@ -255,10 +272,10 @@ impl Batcher {
 }
 
 impl PendingBatch {
-    fn new(options: &BatcherOptions, now: Instant) -> Self {
+    fn new(options: &BatcherOptions, expected_bytes: usize, now: Instant) -> Self {
         let &BatcherOptions { compression, batch_bytes_max, delivery_timeout, ref digest, compacted, .. } = options;
         Self {
-            builder: BatchBuilder::new(BatchOptions { compression, max_bytes: batch_bytes_max }),
+            builder: BatchBuilder::expecting(BatchOptions { compression, max_bytes: batch_bytes_max }, expected_bytes),
             digest: DigestBuilder::new(digest.clone()),
             keys: compacted.then(KeyDigestBuilder::new),
             completion: Arc::default(),

@@ -98,9 +98,14 @@ pub struct BatchBuilder {
 impl BatchBuilder {
     /// An empty batch.
     pub fn new(options: BatchOptions) -> Self {
+        Self::expecting(options, 0)
+    }
+
+    /// An empty batch that is likely to grow to `bytes`. Up to 64 KiB are allocated at once, which saves copies.
+    pub fn expecting(options: BatchOptions, bytes: usize) -> Self {
         let BatchOptions { compression, max_bytes } = options;
         let max_bytes = max_bytes.min(limits::BATCH_BYTES_MAX as usize);
-        let mut buffer = Vec::with_capacity(INITIAL_CAPACITY);
+        let mut buffer = Vec::with_capacity(bytes.clamp(INITIAL_CAPACITY, FULL_ALLOCATION_THRESHOLD));
         buffer.resize(HEADER_BYTES, 0);
         Self { compression, max_bytes, buffer, record_count: 0, base_timestamp_ms: 0, max_timestamp_ms: i64::MIN }
     }

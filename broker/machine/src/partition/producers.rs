@@ -24,7 +24,7 @@
 //! An HTTP request with an idempotency key is a producer of its own, with a *derived* id. There can be very many, so a
 //! full table evicts from the kind that has more than half of it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use busbar_planted::{Bug, planted};
 use busbar_proto::{Offset, ProducerEpoch, ProducerId, Reason, Refusal, Sequence};
@@ -263,23 +263,15 @@ pub(super) struct ProducerTable {
     /// The largest leader timestamp so far. It is monotonic although the leaders' clocks differ.
     log_time_ms: i64,
     producers: BTreeMap<ProducerId, Producer>,
-    by_age: BTreeMap<Offset, ProducerId>,
-    /// The keys of `by_age`: of allocated ids, and of derived ones.
-    ages_by_kind: [BTreeSet<Offset>; 2],
+    /// The allocated ids and the derived ones, each by the offset of its last batch.
+    by_age: [BTreeMap<Offset, ProducerId>; 2],
     fences: Fences,
 }
 
 impl ProducerTable {
     pub(super) fn new(limits: ProducerLimits) -> Self {
-        let (producers, by_age) = (BTreeMap::new(), BTreeMap::new());
-        Self {
-            limits,
-            log_time_ms: i64::MIN,
-            producers,
-            by_age,
-            ages_by_kind: Default::default(),
-            fences: Fences::default(),
-        }
+        let (producers, by_age, fences) = Default::default();
+        Self { limits, log_time_ms: i64::MIN, producers, by_age, fences }
     }
 
     pub(super) fn limits(&self) -> ProducerLimits {
@@ -301,8 +293,9 @@ impl ProducerTable {
 
     /// Inserts a producer from a checkpoint; `false` if its id or its last offset is a duplicate.
     pub(super) fn restore(&mut self, id: ProducerId, producer: Producer) -> bool {
-        let is_new_age = self.by_age.insert(producer.last().base_offset, id).is_none();
-        self.ages_of(id).insert(producer.last().base_offset);
+        let age = producer.last().base_offset;
+        let is_new_age = self.by_age.iter().all(|ages| !ages.contains_key(&age));
+        self.ages_of(id).insert(age, id);
         self.producers.insert(id, producer).is_none() && is_new_age
     }
 
@@ -346,19 +339,21 @@ impl ProducerTable {
         self.log_time_ms = self.log_time_ms.max(stamped_ms);
         for (id, mut producer) in draft.touched {
             producer.last_ms = self.log_time_ms;
-            self.by_age.insert(producer.last().base_offset, id);
-            self.ages_of(id).insert(producer.last().base_offset);
+            self.ages_of(id).insert(producer.last().base_offset, id);
             if let Some(before) = self.producers.insert(id, producer) {
                 self.ages_of(id).remove(&before.last().base_offset);
-                self.by_age.remove(&before.last().base_offset);
             }
             self.fences.remove(id);
         }
-        while let Some((age, id)) = self.next_to_evict().and_then(|age| self.by_age.remove_entry(&age)) {
+        while let Some((age, id)) = self.next_to_evict() {
             self.ages_of(id).remove(&age);
             self.producers.remove(&id);
         }
-        assert_eq!(self.by_age.len(), self.producers.len(), "each producer has one age");
+        assert_eq!(
+            self.by_age.iter().map(BTreeMap::len).sum::<usize>(),
+            self.producers.len(),
+            "each producer has one age"
+        );
         self.evict_fences();
     }
 
@@ -367,19 +362,20 @@ impl ProducerTable {
         self.fences.evict(self.log_time_ms.saturating_sub(idle_ms_max));
     }
 
-    fn ages_of(&mut self, id: ProducerId) -> &mut BTreeSet<Offset> {
-        &mut self.ages_by_kind[usize::from(id.get() >= DERIVED_ID_MIN)]
+    fn ages_of(&mut self, id: ProducerId) -> &mut BTreeMap<Offset, ProducerId> {
+        &mut self.by_age[usize::from(id.get() >= DERIVED_ID_MIN)]
     }
 
-    /// The age of the producer to evict now.
-    fn next_to_evict(&self) -> Option<Offset> {
-        let (&oldest, id) = self.by_age.first_key_value()?;
-        let idle_ms = i128::from(self.log_time_ms) - i128::from(self.producers.get(id)?.last_ms);
+    /// The producer to evict now, and its age.
+    fn next_to_evict(&self) -> Option<(Offset, ProducerId)> {
+        let first = |ages: &BTreeMap<Offset, ProducerId>| ages.first_key_value().map(|(&age, &id)| (age, id));
+        let (age, id) = self.by_age.iter().filter_map(first).min()?;
+        let idle_ms = i128::from(self.log_time_ms) - i128::from(self.producers.get(&id)?.last_ms);
         if idle_ms > i128::from(self.limits.idle_ms_max) {
-            return Some(oldest);
+            return Some((age, id));
         }
         let is_full = self.producers.len() > self.limits.producers_max as usize;
-        self.ages_by_kind.iter().max_by_key(|ages| ages.len()).filter(|_| is_full)?.first().copied()
+        self.by_age.iter().max_by_key(|ages| ages.len()).filter(|_| is_full).and_then(first)
     }
 }
 
