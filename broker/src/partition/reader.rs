@@ -194,7 +194,11 @@ impl Reader {
             Err(error) => return Err(unreadable(&error)),
         };
         let (mut runs, mut next_offset) = (Vec::with_capacity(sections.len()), self.next_offset);
-        for section in sections.iter().take_while(|section| !section.body.is_empty()) {
+        // After a recovery from a lost quorum, a leader can have placeholders and never get the trim that made them.
+        let skips_placeholders =
+            || self.next_offset >= self.replica.bounds().0 && self.replica.require_leading().is_ok();
+        let readable = sections.iter().take_while(|section| !section.body.is_empty() || skips_placeholders()).count();
+        for section in &sections[..readable] {
             self.collect_runs(section, &mut next_offset, &mut runs)?;
             if !self.replica.group().log().is_cached(section.index.get()) {
                 self.history_bytes += section.body.len() as u64;

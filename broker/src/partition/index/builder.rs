@@ -21,6 +21,8 @@ const TAIL_AGE: Duration = Duration::from_secs(30);
 const READ_BYTES: usize = 256 << 10;
 /// The delay after the log or the state store has failed.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// After this many failed passes in a row, an entry with an I/O error counts as damaged.
+const IO_ATTEMPTS: u32 = 6;
 
 type Failure = Box<dyn Error + Send + Sync>;
 
@@ -98,9 +100,12 @@ impl Builder {
     async fn follow(&self) -> Infallible {
         let mut applied = self.index.group.shared().watch();
         self.wake_all_readers();
+        let mut failures = 0_u32;
         loop {
             applied.mark_unchanged();
-            match self.catch_up().await {
+            let caught_up = self.catch_up(failures >= IO_ATTEMPTS).await;
+            failures = if caught_up.is_ok() { 0 } else { failures.saturating_add(1) };
+            match caught_up {
                 // The sender lives as long as the group, which the index holds.
                 Ok(()) => drop(applied.changed().await),
                 Err(failure) => self.pause_after(&failure).await,
@@ -109,7 +114,7 @@ impl Builder {
     }
 
     /// Indexes everything that is applied.
-    async fn catch_up(&self) -> Result<(), Failure> {
+    async fn catch_up(&self, skips_io_errors: bool) -> Result<(), Failure> {
         let SectionIndex { group, tail, progress, .. } = &*self.index;
         let (mut end, installed_at) = {
             let machine = group.shared().read();
@@ -128,7 +133,8 @@ impl Builder {
                     self.wake_all_readers();
                     LogIndex::new(first)
                 }
-                Err(ReadError::Corrupt { .. }) => {
+                Err(error @ ReadError::Io { .. }) if !skips_io_errors => return Err(error.into()),
+                Err(ReadError::Corrupt { .. } | ReadError::Io { .. }) => {
                     end = damage.record(from, &group.shared().read());
                     from.next()
                 }
@@ -158,7 +164,10 @@ impl Builder {
         }
         {
             let machine = group.shared().read();
-            found.retain(|(partition, location)| !machine.partition(Some(*partition)).is_rejected(location.index));
+            // A checkpoint that was installed during this pass does not know which earlier entries were rejected.
+            found.retain(|(partition, Location { index, .. })| {
+                Some(*index) > machine.installed_at() && !machine.partition(Some(*partition)).is_rejected(*index)
+            });
         }
         // The machine forgets a rejection once the entry is purged, so this must be checked afterwards.
         let purged = group.log().state().purged.map(|at| LogIndex::new(at.index));
@@ -241,7 +250,8 @@ impl Builder {
 
     fn wake_readers(&self, partition: PartitionId, end: Offset) {
         if let Some(readable) = self.index.readable.get(&partition) {
-            readable.send_if_modified(|known| end > std::mem::replace(known, end.max(*known)));
+            // Waking nobody is not free. A reader that subscribes meanwhile waits for the lock, and so sees the value.
+            readable.send_if_modified(|known| end > std::mem::replace(known, end.max(*known)) && !readable.is_closed());
         }
     }
 }

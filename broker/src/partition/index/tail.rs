@@ -92,7 +92,8 @@ impl Tail {
         }
         let tail = self.partitions.entry(partition).or_default();
         let base_offset = tail.end.next_offset;
-        if let Some(&index) = damaged.iter().find(|index| Some(**index) > tail.last_index && base_offset < next) {
+        let later = damaged.partition_point(|index| Some(*index) <= tail.last_index);
+        if let Some(&index) = damaged.get(later).filter(|_| base_offset < next) {
             let (record_count, latest_time_ms) = (next.distance_from(base_offset), i64::MAX);
             let (start, bytes, crc, bytes_before) = Default::default();
             let unreadable = Location {

@@ -42,6 +42,11 @@ fn delete_index(world: &World) {
     world.state.delete_range(b"ix".to_vec()..=b"iy".to_vec()).unwrap();
 }
 
+fn first_segment(world: &World) -> PathBuf {
+    let is_segment = |path: &PathBuf| path.extension().is_some_and(|it| it == "log") && path.starts_with("/log/groups");
+    world.files.paths().into_iter().find(is_segment).expect("segments are sealed")
+}
+
 /// The rejected section has the offset that its partition gives out next but one.
 #[tokio::test]
 async fn a_rejected_section_is_never_read_and_its_neighbour_is_stored() {
@@ -82,8 +87,7 @@ async fn an_entry_without_an_intact_copy_costs_only_its_own_records_when_the_ind
         indexes.push(world.replica.group().shared().applied().at.index.get());
     }
     world.fill_segments(1_000, 2).await;
-    let is_first = |path: &PathBuf| path.extension().is_some_and(|it| it == "log") && path.starts_with("/log/groups");
-    let segment = world.files.paths().into_iter().find(is_first).expect("segments are sealed");
+    let segment = first_segment(&world);
     let stored = entries(&segment, &world.files.content(&segment).unwrap());
     let lost = stored.iter().find(|entry| entry.index == indexes[LOST as usize]).unwrap();
     world.files.damage(&segment, lost.payload.start, vec![0xFF; (lost.payload.end - lost.payload.start) as usize]);
@@ -95,5 +99,40 @@ async fn an_entry_without_an_intact_copy_costs_only_its_own_records_when_the_ind
     }
     let newest = world.store(1_000, b"new").await.base_offset;
     assert_eq!(value_at(&world, 0, newest.get()).await.unwrap(), "new");
+    world.stop().await;
+}
+
+#[tokio::test]
+async fn a_segment_with_lasting_read_errors_does_not_hold_up_the_index() {
+    let world = two_partitions().await;
+    world.store(1_000, b"old").await;
+    world.fill_segments(1_000, 2).await;
+    world.files.fail_reads(first_segment(&world).to_str());
+    delete_index(&world);
+    let starts_rebuild = world.driven(world.replica.reader(Offset::ZERO).unwrap().next(1)).await;
+    assert!(starts_rebuild.is_err());
+
+    let newest = world.store(1_000, b"new").await.base_offset;
+    assert_eq!(value_at(&world, 0, newest.get()).await.unwrap(), "new");
+    world.files.fail_reads(None);
+    assert_eq!(value_at(&world, 0, 0).await.unwrap(), "old");
+    world.stop().await;
+}
+
+#[tokio::test]
+async fn a_leader_reads_past_placeholders_whose_trim_it_never_got() {
+    let world = two_partitions().await;
+    let (group, bytes) = (world.replica.group(), batch_of(b"deleted"));
+    let batches = vec![BatchSummary::of(&batch::verify(&bytes, bytes.len()).unwrap(), Offset::ZERO)];
+    let head = EntryHead::Batches { epoch: group.leadership().term, stamped_ms: 0, batches };
+    let whole = SetHead::new(2, [(PartitionId::new(0), head)]).assemble(|_, out| out.put_slice(&bytes));
+    let (head, body) = whole.bytes.split_at(whole.head_len as usize);
+    let entry = SetHead::decode(head).unwrap().without(body, |_| true).unwrap();
+    let proposal = Proposal { mark: 1, time_ms: 1_000, head_len: entry.head_len, payload: entry.bytes };
+    world.driven(group.propose(proposal)).await.unwrap();
+
+    let mut reader = world.replica.reader(Offset::ZERO).unwrap();
+    assert!(world.driven(reader.next(1)).await.unwrap().is_empty());
+    assert_eq!(reader.next_offset(), Offset::new(1));
     world.stop().await;
 }
