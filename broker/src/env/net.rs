@@ -6,13 +6,11 @@ use std::{fmt, io, net::SocketAddr, time::Duration};
 use futures::future::BoxFuture;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::{
-    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
 };
 
 const BACKLOG: i32 = 1024;
-/// The most bytes that [`close_after_response`] discards.
-const DISCARDED_BYTES_MAX: u64 = 256 << 10;
 
 /// A bidirectional byte stream.
 pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -27,7 +25,7 @@ pub type Stream = Box<dyn ByteStream>;
 pub(crate) async fn close_after_response(mut stream: impl ByteStream, timeout: Duration) {
     let discard = async {
         stream.shutdown().await?;
-        tokio::io::copy(&mut (&mut stream).take(DISCARDED_BYTES_MAX), &mut tokio::io::sink()).await
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
     };
     drop(tokio::time::timeout(timeout, discard).await);
 }

@@ -110,7 +110,10 @@ async fn curl_needs_credentials_for_metrics_and_calls() -> anyhow::Result<()> {
     let empty_message = tempfile::NamedTempFile::new()?;
     fs::write(&empty_message, [0; 5])?;
     let body = format!("@{}", empty_message.path().display());
-    let grpc = ["--http2", "--header", "content-type: application/grpc", "--data-binary", &body];
+    let grpc = ["--http2", "--request", "POST", "--header", "content-type: application/grpc", "--data-binary", &body];
+    // A refusal may precede the request's body, and then ends the stream with NO_ERROR (RFC 9113, 8.1). curl 7.88
+    // takes that for a failure, so the calls that are refused have no body.
+    let without_body = &grpc[..grpc.len() - 2];
     let http = format!("https://{}", node.http_address()?);
     for (credentials, http_status, grpc_status) in [
         (certificates.anonymous(), 401, 16),
@@ -123,7 +126,7 @@ async fn curl_needs_credentials_for_metrics_and_calls() -> anyhow::Result<()> {
         ensure!(metrics.starts_with(&format!("HTTP/1.1 {http_status}")), "{credentials:?}: {metrics}");
         ensure!(metrics.contains("# TYPE") == (http_status == 200), "{credentials:?}: {metrics}");
         let url = format!("https://{}/busbar.ops.v1.Users/WhoAmI", node.address);
-        let called = curl(&url, &grpc, &credentials).await?;
+        let called = curl(&url, if grpc_status == 0 { &grpc } else { without_body }, &credentials).await?;
         ensure!(called.stdout.contains(&format!("grpc-status: {grpc_status}\r")), "{credentials:?}: {called:?}");
     }
     curl(&format!("{http}/livez"), &["--fail"], &certificates.anonymous()).await?.success()?;

@@ -24,10 +24,9 @@ fn start() -> HttpServer {
 /// Sends the bytes and returns what arrives until the server closes the connection.
 async fn exchange(server: &HttpServer, request: &str) -> String {
     let mut stream = TcpStream::connect(server.address()).await.unwrap();
-    // The server may close the connection before it has read all of a bad request.
-    let _ = stream.write_all(request.as_bytes()).await;
+    stream.write_all(request.as_bytes()).await.unwrap();
     let mut response = Vec::new();
-    let _ = tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut response)).await.expect("the connection is closed");
+    tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut response)).await.expect("the connection is closed").unwrap();
     String::from_utf8(response).unwrap()
 }
 
@@ -85,6 +84,21 @@ async fn bad_requests_are_refused() {
     let endless = format!("GET /livez HTTP/1.1\r\nA: {}", "a".repeat(HEAD_BYTES_MAX));
     assert!(exchange(&server, &endless[..HEAD_BYTES_MAX]).await.starts_with("HTTP/1.1 431 "));
     assert!(exchange(&server, "\u{1}\u{2}\r\n\r\n").await.starts_with("HTTP/1.1 400 "));
+}
+
+#[tokio::test]
+async fn a_client_that_is_still_sending_gets_its_refusal() {
+    let server = start();
+    // More than the sockets buffer.
+    let body = vec![b'a'; 16 << 20];
+    let unread_body = format!("POST /readyz HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n", body.len());
+    for (head, status) in [(&*unread_body, 405), ("GET /livez HTTP/1.1\r\nA: ", 431)] {
+        let (mut stream, mut response) = (TcpStream::connect(server.address()).await.unwrap(), String::new());
+        stream.write_all(head.as_bytes()).await.unwrap();
+        stream.write_all(&body).await.unwrap();
+        tokio::time::timeout(TIMEOUT, stream.read_to_string(&mut response)).await.unwrap().unwrap();
+        assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{response}");
+    }
 }
 
 #[tokio::test]

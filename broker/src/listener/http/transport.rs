@@ -13,7 +13,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tower::ServiceExt as _;
 
 use super::socket::Socket;
-use crate::listener::connection::preface::Connection;
+use crate::{env::net::close_after_response, listener::connection::preface::Connection};
 
 /// The limit of a request line and its headers. A longer one gets the status 431.
 pub(super) const HEAD_BYTES_MAX: usize = 32 << 10;
@@ -21,6 +21,8 @@ pub(super) const HEAD_BYTES_MAX: usize = 32 << 10;
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an evicted connection may take for a request that it has just started.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a client may go on sending after the last response, such as the body of a refused request.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 const ABANDONED: &str = "the pull was cancelled, because the client has closed its side of the connection\n";
 
 /// Serves a connection until it closes, is evicted or stops reading. `router_of` gets each request's path.
@@ -55,15 +57,22 @@ pub(super) async fn serve(connection: Connection, router_of: impl Fn(&str) -> Ro
     let served = http.serve_connection(TokioIo::new(socket), service);
     tokio::pin!(served);
     tokio::select! {
-        ended = &mut served => {
-            if let Err(error) = ended {
-                tracing::debug!(%error, "an HTTP connection failed");
+        ended = &mut served => match ended {
+            // A request that can't be parsed has got a response, too.
+            Err(error) if !error.is_parse() => return tracing::debug!(%error, "an HTTP connection failed"),
+            _ => {}
+        },
+        () = tracked.evicted() => {
+            if !tracked.is_idle() {
+                served.as_mut().graceful_shutdown();
+                drop(tokio::time::timeout(CLOSE_TIMEOUT, served).await);
             }
+            return;
         }
-        () = tracked.evicted() => if !tracked.is_idle() {
-            served.as_mut().graceful_shutdown();
-            drop(tokio::time::timeout(CLOSE_TIMEOUT, served).await);
-        }
+    }
+    tokio::select! {
+        () = close_after_response(socket, LINGER_TIMEOUT) => {}
+        () = tracked.evicted() => {}
     }
 }
 
