@@ -22,6 +22,10 @@ use crate::load::{
     session::{Measured, connected},
 };
 
+/// The tool shares the brokers' cores, and with many small batches the system allocator is its largest cost.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 /// Enough threads to drive a cluster from a second machine, and few enough to leave a shared machine to the brokers.
 const THREADS: usize = 2;
 
