@@ -1,5 +1,5 @@
 //! librdkafka's producers and consumers on Busbar's Kafka port. Producers are idempotent; the other settings are the
-//! defaults, but for shorter timeouts.
+//! defaults, but for those below.
 //!
 //! A group of each of Kafka's protocols reads the topic. So does a native group, which checks that Busbar's own client
 //! reads what Kafka's clients wrote.
@@ -32,16 +32,20 @@ use crate::{load::Stop, options::Options, recorder::Recorder};
 /// its other batches again as new ones.
 const PRODUCER_SETTINGS: [(&str, &str); 3] =
     [("enable.idempotence", "true"), ("request.timeout.ms", "3000"), ("socket.timeout.ms", "4000")];
+/// A consumer of librdkafka 2.16 can deadlock when it bootstraps again during an OffsetForLeaderEpoch request:
+/// <https://github.com/confluentinc/librdkafka/issues/5476>. The nodes keep their addresses, so it need not.
+const NO_REBOOTSTRAP: (&str, &str) = ("metadata.recovery.strategy", "none");
 /// An offset out of range must show, so the consumer does not move on by itself.
-const CONSUMER_SETTINGS: [(&str, &str); 4] = [
+const CONSUMER_SETTINGS: [(&str, &str); 5] = [
+    NO_REBOOTSTRAP,
     ("group.id", "unused"),
     ("enable.auto.commit", "false"),
     ("auto.offset.reset", "error"),
     ("socket.timeout.ms", "4000"),
 ];
 /// A group that loses its offsets reads records again, which the checker finds.
-const MEMBER_SETTINGS: [(&str, &str); 3] =
-    [("enable.auto.commit", "false"), ("auto.offset.reset", "earliest"), ("socket.timeout.ms", "4000")];
+const MEMBER_SETTINGS: [(&str, &str); 4] =
+    [NO_REBOOTSTRAP, ("enable.auto.commit", "false"), ("auto.offset.reset", "earliest"), ("socket.timeout.ms", "4000")];
 /// The name and the settings of each group. The classic one has a session that faults can outlast.
 const GROUPS: [(&str, &[(&str, &str)]); 2] = [
     ("classic", &[("session.timeout.ms", "6000"), ("heartbeat.interval.ms", "1000")]),
