@@ -1,14 +1,17 @@
-//! Compares what the replicas hold at the end of a round.
+//! Compares what the replicas hold at the end of a round, and reads them while they are damaged.
 //!
 //! Invariant: a reader of a partition gets exactly the batches that a scan of the whole log finds for it. In a shared
 //! group the reader goes through the section index, and the scan does not.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use busbar_broker::partition::Replica;
 use busbar_machine::partition::{EntryHead, Section, SetHead};
-use busbar_proto::{LogIndex, Offset, batch};
+use busbar_proto::{
+    LogIndex, Offset,
+    batch::{self, BatchError},
+};
 use bytes::Bytes;
 use twox_hash::XxHash3_128;
 
@@ -21,6 +24,8 @@ use crate::{
 const READ_BYTES: usize = 1 << 20;
 /// The number of offsets at which a reader is opened, besides the log start.
 const SEEKS: u64 = 4;
+/// How long a read of a damaged replica may wait.
+const DAMAGED_READ_LIMIT: Duration = Duration::from_secs(1);
 
 /// What a replica holds: the last offset of each batch, and a hash over its bytes.
 pub type Content = Vec<(u64, u64)>;
@@ -47,6 +52,25 @@ pub async fn read_own(node: u64, replicas: Vec<Arc<Replica>>) -> Result<Vec<(u32
         ));
     }
     Ok(held)
+}
+
+/// Reads the replicas of a node whose disk was just damaged. Must run as a task of that node.
+///
+/// # Errors
+/// A reader returns a damaged batch. It may fail or wait instead.
+pub async fn read_damaged(node: u64, replicas: Vec<Arc<Replica>>) -> Result<(), String> {
+    for replica in replicas.into_iter().filter(|replica| !is_compacted(replica)) {
+        let (start, end) = replica.bounds();
+        if let Ok(Err(error)) = tokio::time::timeout(DAMAGED_READ_LIMIT, read(&replica, start, end)).await
+            && error.is::<BatchError>()
+        {
+            return Err(format!(
+                "node {node} serves a damaged batch of {}: {error}",
+                Workload::key(number_of(&replica))
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Checks that each batch is the same on all replicas.
@@ -85,6 +109,7 @@ async fn read(replica: &Arc<Replica>, from: Offset, end: Offset) -> anyhow::Resu
         for run in reader.next(READ_BYTES).await? {
             for batch in batch::split(run.batches) {
                 let (header, bytes) = batch?;
+                batch::verify_stored(&bytes)?;
                 found.extend((header.base_offset < end).then(|| hashed(header.next_offset(), &bytes)));
             }
         }

@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 
 use crate::{
     content,
-    faults::{Fault, FaultInjector, FaultProfile},
+    faults::{self, Fault, FaultInjector, FaultProfile},
     history::History,
     invariants::Invariants,
     machine::Machine,
@@ -183,7 +183,23 @@ impl Run {
             self.heal()?;
             self.verify(number == last)?;
         }
+        if may_rot && !options.load.is_lazy() {
+            self.read_damaged()?;
+        }
         Ok(())
+    }
+
+    /// Damages the replicas, and has each node read its own at once. The damage of the fault phases is nearly always
+    /// cached or repaired before anyone reads it. This comes last, because nothing waits for the repairs.
+    fn read_damaged(&mut self) -> Result<(), Failure> {
+        let mut readings = Vec::new();
+        for machine in &self.world.machines {
+            let Some(node) = machine.node() else { continue };
+            faults::rot_partitions(machine, self.world.machines.len(), &mut self.rng);
+            readings.extend(machine.spawn(content::read_damaged(node.id().get(), node.broker().partitions())));
+        }
+        self.until(HEAL_LIMIT, "the damaged replicas are read", |_| readings.iter().all(JoinHandle::is_finished))?;
+        readings.into_iter().try_for_each(|reading| result_of(reading)?.map_err(Failure::Invariant))
     }
 
     /// The idle phase: no records are sent.

@@ -15,7 +15,7 @@ mod single_node;
 
 use std::{fmt, time::Duration};
 
-pub use self::{blocks::BlockFault, injector::FaultInjector, plan::FaultProfile};
+pub use self::{blocks::BlockFault, injector::FaultInjector, plan::FaultProfile, rot::rot_partitions};
 use crate::{net::MachineId, world::World};
 
 /// One scheduled fault.

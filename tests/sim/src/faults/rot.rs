@@ -51,6 +51,17 @@ pub(super) fn rot(machine: &Machine, machines: usize, rng: &mut SimRng) -> bool 
     true
 }
 
+/// Damages all entries with records that may rot on one of `machines` machines.
+pub fn rot_partitions(machine: &Machine, machines: usize, rng: &mut SimRng) {
+    let Some(node) = machine.node() else { return };
+    let (files, own) = (machine.disk.sim_files(), own_entries(machine, machines));
+    let partitions = node.broker().partitions();
+    for set in replicas::sets(&partitions) {
+        let log = set.group().log().id();
+        own.range((log, 0)..=(log, u64::MAX)).for_each(|(_, locations)| corrupt(&files, locations, rng));
+    }
+}
+
 /// The last index of each of a node's logs.
 pub(super) fn ends(machine: &Machine) -> Vec<(GroupId, u64)> {
     let logs = machine.node().map(|node| logs(&node)).unwrap_or_default();
