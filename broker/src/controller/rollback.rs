@@ -1,7 +1,7 @@
 //! Brings this node's replicas back into their groups after a rollback ([`crate::raft::recovery::rollback`]). The
 //! catalog catches up first, and then tells which replicas the node should have and who their other voters are.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, convert::Infallible, sync::Arc, time::Duration};
 
 use busbar_proto::{GroupId, NodeId, backoff::Backoff};
 use futures::{StreamExt as _, stream};
@@ -42,7 +42,11 @@ impl RollbackController {
                 tracing::warn!("removed {ACCEPT_DATA_LOSS}, which counts only if it is created while replicas wait");
             }
             // Separately, because the catalog may take long to respond.
-            let (has_caught_up, ()) = tokio::join!(self.advance_replicas(), self.limit_doubt());
+            let has_caught_up = tokio::select! {
+                biased;
+                has_caught_up = self.advance_replicas() => has_caught_up,
+                never = self.limit_doubt() => match never {},
+            };
             if is_new_rollback && has_caught_up {
                 tracing::info!("all replicas on this node have caught up after its restore");
             }
@@ -131,9 +135,9 @@ impl RollbackController {
 
     /// Once the catalog is current, limits the doubt to the groups that exist. Otherwise one replica that can't catch
     /// up would keep all others in doubt after each restart.
-    async fn limit_doubt(&self) {
+    async fn limit_doubt(&self) -> Infallible {
         let mut backoff = ROUND_BACKOFF;
-        while self.rollback.is_active() {
+        loop {
             let epoch = self.rollback.epoch();
             if self.rollback.doubts_all_groups()
                 && self.rollback.phase(GroupId::CATALOG) == Phase::Current
@@ -155,5 +159,31 @@ impl RollbackController {
             Phase::CatchingUp(_) | Phase::Current => "more entries from its leader",
         };
         tracing::warn!(replicas = waiting.len(), "replicas are catching up after a restore; {name} needs {needs}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use busbar_peer::Counters;
+
+    use super::*;
+    use crate::{
+        env::state::MemoryState,
+        node::tests::{ANY_PORTS, TIMEOUT, TestDisk, start, until},
+    };
+
+    /// The pauses cover the time in which the controller finishes its work on the previous doubt.
+    #[tokio::test]
+    async fn a_doubt_that_closely_follows_another_ends_too() {
+        let node = start(&TestDisk::new(Arc::new(MemoryState::default())), ANY_PORTS, None).await;
+        assert!(node.broker().catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().count() == 1).await);
+        let rollback = node.broker().node().links.rollback().clone();
+        for round in 1..=20 {
+            rollback.receive(NodeId::new(2), Some(Counters { own: 1, seen: round << 40 }));
+            assert_eq!(rollback.epoch(), round);
+            until("the doubt ends", || !rollback.is_active()).await;
+            tokio::time::sleep(Duration::from_millis(10 * round)).await;
+        }
+        node.shutdown().await;
     }
 }
