@@ -31,20 +31,19 @@ pub(crate) async fn advance_log_start(local: &LocalNode, group: GroupId) -> bool
 /// Whether any replica that responds has purged the entry.
 pub(crate) async fn is_purged_elsewhere(local: &LocalNode, group: GroupId, entry: LogIndex) -> bool {
     let peers = local.addresses.others(local.id());
-    let response = futures::future::join_all(peers.iter().map(|peer| last_purged(local, group, peer))).await;
+    let response = join_all(peers.iter().map(|peer| last_purged(&local.rpc, group, peer))).await;
     response.into_iter().any(|purged| purged.is_ok_and(|purged| purged >= Some(entry)))
 }
 
 /// The last entry that a peer has purged.
-async fn last_purged(local: &LocalNode, group: GroupId, peer: &str) -> Result<Option<LogIndex>, Refusal> {
-    let hello = Some(local.identity.hello());
-    let request = FetchEntriesRequest { hello, group: group.get(), ..FetchEntriesRequest::default() };
-    let response = local.rpc.fetch_entries(peer, request).await?;
+async fn last_purged(rpc: &RpcClient, group: GroupId, peer: &str) -> Result<Option<LogIndex>, Refusal> {
+    let request = FetchEntriesRequest { hello: rpc.hello(), group: group.get(), ..FetchEntriesRequest::default() };
+    let response = rpc.fetch_entries(peer, request).await?;
     Ok(response.first_index.checked_sub(1).map(LogIndex::new))
 }
 
 async fn adopt_log_start(local: &LocalNode, stored: &StoredGroup, peer: &str) -> Result<bool, Refusal> {
-    let Some(purged) = last_purged(local, stored.id, peer).await? else { return Ok(false) };
+    let Some(purged) = last_purged(&local.rpc, stored.id, peer).await? else { return Ok(false) };
     let Some(checkpoint) = local.rpc.fetch_checkpoint(peer, stored.id, purged).await? else {
         return Ok(false);
     };
@@ -65,7 +64,8 @@ pub(crate) async fn restore_checkpoint(
     let group = stored.id;
     tracing::warn!(%group, %from, "the checkpoint at the log start is missing; asking the other replicas for theirs");
     for (peer, checkpoint) in fetch_checkpoints(group, from, peers, rpc).await {
-        if stored.adopt(checkpoint).await? {
+        let Ok(peer_purged) = last_purged(rpc, group, peer).await else { continue };
+        if stored.adopt(checkpoint, peer_purged).await? {
             tracing::info!(%group, %peer, "rebuilt the state from another replica's checkpoint");
             return Ok(true);
         }

@@ -224,7 +224,9 @@ impl TestCluster {
         let at = self.checkpoint(node).await;
         let replica = self.replica(node).expect("it is open");
         replica.group().allow_purge_to(at.next()).await.unwrap();
-        until("its entries are purged", || replica.group().log().state().purged.is_some()).await;
+        until("its entries are purged", || replica.group().log().durable_start() > at.get()).await;
+        // The next pass of retention drops what the state holds about them.
+        replica.group().allow_purge_to(at.next()).await.unwrap();
     }
 
     pub(crate) async fn stop(&mut self, node: usize) {

@@ -231,8 +231,9 @@ impl GroupHandle {
         if self.checkpoints.allow_purge_to(index.get()) {
             self.raft.trigger().snapshot().await.map_err(|fatal| self.failed(&fatal))?;
         }
-        if let Some(purged) = self.log.state().purged {
-            self.applier.forget_below(LogIndex::new(purged.index).next());
+        // Until a purge is durable, a crash brings its entries back, and a checkpoint must list the rejected ones.
+        if let start @ 1.. = self.log.durable_start() {
+            self.applier.forget_below(LogIndex::new(start));
         }
         self.checkpoints.delete_purged().map_err(|error| self.failed(&error))
     }

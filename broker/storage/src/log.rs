@@ -257,6 +257,30 @@ impl GroupLog {
         }
     }
 
+    /// The index at which the log would start after a crash. It lags a purge until that is durable.
+    pub fn durable_start(&self) -> u64 {
+        self.group.inner.lock().first_durable
+    }
+
+    /// Waits until the purges so far are durable. Cancel safe.
+    ///
+    /// # Errors
+    /// The group was removed, or the engine stopped.
+    pub async fn wait_purge_durable(&self) -> io::Result<()> {
+        let first = self.state().purged.map_or(0, |purged| purged.index + 1);
+        loop {
+            let changed = self.group.changed.notified();
+            tokio::pin!(changed);
+            changed.as_mut().enable();
+            if self.durable_start() >= first {
+                return Ok(());
+            }
+            let removed = self.group.inner.lock().removed;
+            self.check_alive(removed).map_err(io::Error::other)?;
+            changed.await;
+        }
+    }
+
     /// Bytes of the log on disk, journal and segments together.
     pub fn size_bytes(&self) -> u64 {
         let (journal, newest) = {

@@ -2,11 +2,16 @@
 
 use std::sync::Arc;
 
-use busbar_proto::Offset;
+use busbar_machine::partition::{BatchSummary, EntryHead};
+use busbar_proto::{
+    Offset, Term,
+    batch::{BatchBuilder, BatchHeader, BatchOptions, NO_HEADERS, ProducerState},
+};
 
 use crate::{
     env::state::MemoryState,
     node::tests::{TestCluster, until},
+    raft::Proposal,
 };
 
 /// The replica's log starts after the others' logs, and ends before their first checkpoint from there on. It must still
@@ -30,5 +35,53 @@ async fn a_replica_restores_its_state_when_no_checkpoint_is_within_its_log() {
     assert!(purged.is_some(), "it kept its log");
     cluster.publish(b"and it goes on").await;
     cluster.catch_up().await;
+    cluster.shutdown().await;
+}
+
+/// Commits an entry with offsets 1 to 9 that every replica rejects, as it was sealed in another term.
+async fn commit_rejected_entry(cluster: &TestCluster) {
+    let mut builder = BatchBuilder::new(BatchOptions::default());
+    (1..10).for_each(|_| builder.push(1_000, None, Some(b"rejected"), NO_HEADERS).unwrap());
+    let batch = builder.build(ProducerState::NONE);
+    let batches = vec![BatchSummary::of(&BatchHeader::parse(&batch).unwrap(), Offset::new(1))];
+    let head = EntryHead::Batches { epoch: Term::new(0), stamped_ms: 0, batches }.encode();
+    let (head_len, payload) = (head.len() as u32, [&head[..], &batch[..]].concat().into());
+    let proposal = Proposal { mark: 10, time_ms: 1_000, head_len, payload };
+    for replica in (0..3).cycle().filter_map(|node| cluster.replica(node)) {
+        if replica.group().propose(proposal.clone()).await.is_ok() {
+            break;
+        }
+    }
+    let has_rejected = |node| cluster.replica(node).unwrap().read_state(|state| state.rejected_entries().len() > 0);
+    until("all replicas have rejected it", || (0..3).all(has_rejected)).await;
+}
+
+/// The peers have purged a rejected entry that this log still has, so their checkpoints no longer list it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_with_a_later_checkpoint_of_a_peer_serves_no_rejected_entry() {
+    let mut cluster = TestCluster::start().await;
+    let lost = (cluster.preferred() + 1) % 3;
+    cluster.trim(lost).await;
+    commit_rejected_entry(&cluster).await;
+    for _ in 0..2 {
+        cluster.publish(b"purged by the others").await;
+        cluster.catch_up().await;
+        for other in (0..3).filter(|node| *node != lost) {
+            cluster.trim(other).await;
+        }
+    }
+    let kept = cluster.publish(b"kept").await;
+    cluster.catch_up().await;
+    cluster.stop(lost).await;
+    cluster.disks[lost].state = Arc::new(MemoryState::default());
+    cluster.restart(lost).await;
+    cluster.catch_up().await;
+
+    let replica = cluster.replica(lost).expect("it is open");
+    let runs = replica.reader(kept).unwrap().next(1 << 20).await.unwrap();
+    let offsets: Vec<_> = runs.iter().map(|run| run.first_offset..run.next_offset).collect();
+    assert_eq!(offsets, vec![kept..kept.advance(1); 1]);
+    assert_eq!(replica.bounds().0, kept);
+    drop(replica);
     cluster.shutdown().await;
 }

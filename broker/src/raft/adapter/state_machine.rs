@@ -53,21 +53,19 @@ const SIZE_CHECK_ENTRIES_MAX: u64 = 64;
 /// The smallest entry size that is assumed when the next check is scheduled.
 const ENTRY_BYTES_ESTIMATE_MIN: u64 = 256 << 10;
 
-/// Drops a log that an installed checkpoint has replaced. The checkpoint is stored at once, but the truncation and
-/// purge that go with it are only queued for the journal. A crash in between restores the old log, which openraft would
-/// treat as corrupt or as valid entries. Such a log ends before the checkpoint, or has a different entry at its index.
+/// Drops the entries that an installed checkpoint has replaced. The checkpoint is stored at once, but the truncation
+/// and purge that go with it are only queued for the journal, so a crash in between restores the old log. If that ends
+/// before the checkpoint or has a different entry at its index, openraft would treat it as corrupt or as valid entries.
+/// If it matches, readers could return its rejected entries, which the checkpoint does not list.
 async fn drop_replaced_log(log: &GroupLog, row: &Checkpoint) -> io::Result<()> {
     let (at, state) = (convert::position(&row.at), log.state());
     let is_purged = state.purged.is_some_and(|purged| purged.index >= at.index);
     let Some(last) = state.last.filter(|_| row.installed && !is_purged) else { return Ok(()) };
-    if last.index >= at.index {
-        // An unreadable entry is in a segment, so it was committed and is the checkpoint's entry.
-        if log.term_of(at.index).await.map_or(true, |term| term == at.term) {
-            return Ok(());
-        }
+    // An unreadable entry is in a segment, so it was committed and is the checkpoint's entry.
+    if last.index >= at.index && log.term_of(at.index).await.is_ok_and(|term| term != at.term) {
         log.truncate_after(at.index.checked_sub(1)).map_err(io::Error::other)?;
     }
-    tracing::warn!(at = %row.at, "dropping the log that an installed checkpoint had replaced");
+    tracing::warn!(at = %row.at, "dropping the entries that an installed checkpoint had replaced");
     log.purge(at);
     Ok(())
 }

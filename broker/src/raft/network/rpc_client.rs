@@ -157,7 +157,8 @@ impl RpcClient {
         drop(self.identity.set(identity));
     }
 
-    fn hello(&self) -> Option<Hello> {
+    /// How this node introduces itself in a request.
+    pub(crate) fn hello(&self) -> Option<Hello> {
         self.identity.get().map(|identity| identity.hello())
     }
 

@@ -10,14 +10,15 @@
 //!
 //! Invariant: a peer's checkpoint is adopted only if the local log proves that it matches. It must cover the start of
 //! the log and lie within the durable part, and the entry at its index (or the last purged entry) must have its term.
-//! So no entry is dropped, and no uncommitted entry becomes committed. The exception is a log that can't be opened
-//! because of damage in entries that its peers have purged: it is restarted where their logs start.
+//! So no uncommitted entry becomes committed, and only entries that the peer has purged are dropped. The exception is a
+//! log that can't be opened because of damage in entries that its peers have purged: it is restarted where their logs
+//! start.
 
 use std::sync::Arc;
 
 use busbar_peer as wire;
 use busbar_proto::{GroupId, LogIndex, NodeId};
-use busbar_storage::{GroupLog, ReadMode, RepairReport};
+use busbar_storage::{GroupLog, Position, ReadMode, RepairReport};
 
 use crate::{
     env::StateStore,
@@ -121,10 +122,13 @@ impl StoredGroup {
 
     /// Stores a peer's checkpoint if the local log proves that it matches. Returns false if it does not.
     ///
+    /// `peer_purged` is the last entry that the peer had purged after it sent the checkpoint. This log is purged as
+    /// far, because the checkpoint no longer says which of those entries were rejected, and readers would return them.
+    ///
     /// # Errors
     /// The message is malformed, or the log or the state store can't be read or written.
-    pub async fn adopt(&self, offered: wire::Checkpoint) -> Result<bool, GroupError> {
-        let row = Checkpoint::from_wire(offered, false).map_err(|error| self.failed(&error))?;
+    pub async fn adopt(&self, offered: wire::Checkpoint, peer_purged: Option<LogIndex>) -> Result<bool, GroupError> {
+        let mut row = Checkpoint::from_wire(offered, false).map_err(|error| self.failed(&error))?;
         let at = convert::position(&row.at);
         let (purged, durable) = (self.log.state().purged, self.log.durable_index());
         let fits = match purged {
@@ -135,10 +139,18 @@ impl StoredGroup {
             }
             _ => false,
         };
-        if fits {
-            checkpoint::save(&*self.store, self.id, &row).map_err(|error| self.failed(&error))?;
+        if !fits {
+            return Ok(false);
         }
-        Ok(fits)
+        let purge_to = peer_purged.map(|index| index.get().min(at.index));
+        if let Some(index) = purge_to.filter(|index| Some(*index) > purged.map(|purged| purged.index)) {
+            let term = self.log.term_of(index).await.map_err(|error| self.failed(&error))?;
+            self.log.purge(Position { term, index });
+            row.installed = index == at.index;
+        }
+        self.log.wait_purge_durable().await.map_err(|error| self.failed(&error))?;
+        checkpoint::save(&*self.store, self.id, &row).map_err(|error| self.failed(&error))?;
+        Ok(true)
     }
 
     /// Whether a peer's checkpoint shows that the group has continued without this replica: it lies beyond the end of
@@ -202,7 +214,7 @@ impl StoredGroup {
 
 #[cfg(test)]
 mod tests {
-    use busbar_storage::{Entry, LogEngine, LogOptions, Position, vfs::real::RealVfs};
+    use busbar_storage::{Entry, LogEngine, LogOptions, vfs::real::RealVfs};
     use bytes::Bytes;
 
     use super::*;
@@ -238,14 +250,21 @@ mod tests {
             (2, 10, "the entry there has another term"),
             (3, 13, "it lies beyond the log"),
         ] {
-            assert!(!stored.adopt(offer(term, index)).await.unwrap(), "{term}/{index}: {why}");
+            assert!(
+                !stored.adopt(offer(term, index), Some(LogIndex::new(index))).await.unwrap(),
+                "{term}/{index}: {why}"
+            );
         }
         assert_eq!(stored.missing_checkpoint().unwrap(), Some(LogIndex::new(5)), "no rejected checkpoint was stored");
         for (term, index, is_behind) in [(1, 5, false), (1, 7, false), (3, 12, false), (2, 10, true), (3, 13, true)] {
             assert_eq!(stored.is_behind(&offer(term, index)).await.unwrap(), is_behind, "{term}/{index}");
         }
-        assert!(stored.adopt(offer(3, 10)).await.unwrap());
-        assert_eq!(stored.missing_checkpoint().unwrap(), None);
+        for (peer_purged, term, index) in [(None, 1, 5), (Some(3), 1, 5), (Some(7), 1, 7), (Some(12), 3, 10)] {
+            assert!(stored.adopt(offer(3, 10), peer_purged.map(LogIndex::new)).await.unwrap());
+            assert_eq!(stored.missing_checkpoint().unwrap(), None);
+            let start = (log.state().purged, log.durable_start());
+            assert_eq!(start, (Some(Position { term, index }), index + 1), "{peer_purged:?}");
+        }
         log.append(vec![entry(3, 13)], Box::new(|_| {})).unwrap();
         for (term, index) in [(4, 13), (4, 20)] {
             assert!(stored.skip_to(offer(term, index)).await.unwrap(), "{term}/{index}");

@@ -176,11 +176,9 @@ async fn a_log_that_an_installed_checkpoint_had_replaced_does_not_come_back() {
         let (applied, _) = fixture.open().await.unwrap().applied_state().await.unwrap();
         assert_eq!(applied, Some(convert::log_id(term, index)), "{why}");
         let state = fixture.log().state();
-        let want = match is_replaced {
-            true => (None, Some(Position { term, index })),
-            false => (Some(0), Some(Position { term: terms[9], index: 9 })),
-        };
-        assert_eq!((state.first, state.last), want, "{why}");
+        let at = Some(Position { term, index });
+        let last = if is_replaced { at } else { Some(Position { term: terms[9], index: 9 }) };
+        assert_eq!((state.purged, state.last), (at, last), "{why}");
     }
 }
 
