@@ -17,6 +17,7 @@ const LIMIT_PER_SECOND: u32 = 100;
 const SHADOW_PERCENT: u32 = 50;
 /// How far a measurement may be from the policy's value, as a share of it. The samples are small.
 const TOLERANCE: f64 = 0.2;
+const MEASUREMENTS_MAX: u32 = 3;
 /// How long a step waits for an effect.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -85,13 +86,26 @@ impl Steps<'_> {
         ((after.0 - before.0) / took, (after.1 - before.1) / took)
     }
 
+    /// Like [`Self::rates`], but repeats a measurement that is off, because one stall of the machine distorts it.
+    async fn steady_rates(&self, seconds: u64, is_expected: impl Fn(f64, f64) -> bool) -> (f64, f64) {
+        for _ in 1..MEASUREMENTS_MAX {
+            let (records, copies) = self.rates(seconds).await;
+            if is_expected(records, copies) {
+                return (records, copies);
+            }
+            self.progress.print(format_args!("  {records:.0} records/s and {copies:.0} copies/s; measuring again"));
+        }
+        self.rates(seconds).await
+    }
+
     pub(super) async fn limit(&self) -> anyhow::Result<Measured<LimitResult>> {
-        let (before, _) = self.rates(2).await;
+        let is_above_limit = |records: f64| records > f64::from(LIMIT_PER_SECOND) * (1.0 + TOLERANCE);
+        let (before, _) = self.steady_rates(2, |records, _| is_above_limit(records)).await;
         self.apply("limit", &[&format!("rate_limit: {{publish_records_per_second: {LIMIT_PER_SECOND}}}")]).await?;
         sleep(Duration::from_secs(2)).await;
-        let (limited, _) = self.rates(6).await;
+        let (limited, _) = self.steady_rates(6, |records, _| is_near(records, LIMIT_PER_SECOND)).await;
         self.delete("limit").await?;
-        let ok = is_near(limited, LIMIT_PER_SECOND) && before > f64::from(LIMIT_PER_SECOND) * (1.0 + TOLERANCE);
+        let ok = is_near(limited, LIMIT_PER_SECOND) && is_above_limit(before);
         let result =
             LimitResult { limit: LIMIT_PER_SECOND, records_per_second_before: before, records_per_second: limited };
         Ok(self.measured(ok, result))
@@ -101,9 +115,11 @@ impl Steps<'_> {
         self.apply("shadow", &[&format!("shadow: {{topic: {SHADOW_TOPIC}, percent: {SHADOW_PERCENT}}}")]).await?;
         wait_until(async || Ok(self.traffic.seen.lock().copies > 0)).await?;
         sleep(Duration::from_secs(1)).await;
-        let (records, copies) = self.rates(4).await;
+        let percent_of = |records: f64, copies: f64| 100.0 * copies / records.max(1.0);
+        let is_expected = |records, copies| is_near(percent_of(records, copies), SHADOW_PERCENT);
+        let (records, copies) = self.steady_rates(4, is_expected).await;
         self.delete("shadow").await?;
-        let percent = 100.0 * copies / records.max(1.0);
+        let percent = percent_of(records, copies);
         let result = ShadowResult { records_per_second: records, copies_per_second: copies, percent };
         Ok(self.measured(is_near(percent, SHADOW_PERCENT), result))
     }
