@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context as _, bail};
 use busbar_client::{Client, Producer, TopicOptions};
-use busbar_tests::{flood, wait::eventually, wire};
+use busbar_tests::{flood, topic, wire};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
@@ -148,7 +148,7 @@ async fn start_floods(
 /// Returns the records per second that the limited principal has stored, and the other's p99 in milliseconds.
 async fn measure(admin: &Client, other: &Producer, duration: Duration) -> anyhow::Result<(f64, f64)> {
     latencies(other, WARM_UP).await?;
-    let stored = || eventually(duration, "count the records", || flood::stored(admin, "orders"));
+    let stored = || topic::stored(admin, "orders");
     let (before, start) = (stored().await?, Instant::now());
     let mut latencies = latencies(other, duration).await?;
     let limited = (stored().await? - before).saturating_sub(latencies.len() as u64);

@@ -66,8 +66,9 @@ def read_with_java(bootstrap: str, user: str, token: str, topic: str) -> list[st
 def main() -> None:
     bootstrap, user, allowed, forbidden = sys.argv[1:]
     token = os.environ["BUSBAR_TOKEN"]
+    wrong = token[:-1] + ("1" if token.endswith("0") else "0")
     for mechanism in MECHANISMS:
-        expect(publish(bootstrap, mechanism, user, token[:-4] + "0000", allowed), KafkaError._AUTHENTICATION)
+        expect(publish(bootstrap, mechanism, user, wrong, allowed), KafkaError._AUTHENTICATION)
         expect(publish(bootstrap, mechanism, user, token, allowed), None)
     expect(publish(bootstrap, "PLAIN", user, token, forbidden), KafkaError.TOPIC_AUTHORIZATION_FAILED)
     expect(read_with_java(bootstrap, user, token, allowed), MECHANISMS)

@@ -4,7 +4,7 @@
 use std::convert::Infallible;
 
 use anyhow::{Context as _, bail};
-use busbar_client::{Client, Producer};
+use busbar_client::Producer;
 use busbar_proto::v1::{PublishRequest, publish_response::Outcome};
 use tokio::sync::mpsc;
 
@@ -72,14 +72,4 @@ pub async fn ignoring_policies(
             drop(requests.try_send(publish.clone()));
         }
     }
-}
-
-/// The records that a topic has stored.
-///
-/// # Errors
-/// A partition has no leader.
-pub async fn stored(client: &Client, topic: &str) -> anyhow::Result<u64> {
-    let partitions = client.admin().describe_topic(topic).await?.partitions;
-    anyhow::ensure!(partitions.iter().all(|state| state.leader > 0), "a partition of {topic} has no leader");
-    Ok(partitions.iter().map(|state| state.high_watermark).sum())
 }

@@ -14,6 +14,7 @@
 //! | [`hostile`] | clients that never finish a request or never read a response |
 //! | [`http`] | requests to a node's HTTP port, and its metrics |
 //! | [`kafka`] | raw requests of Kafka's protocol |
+//! | [`topic`] | the offsets of a topic, from its leaders |
 //! | [`wire`] | raw `busbar.v1` calls, for requests that the client library would never send |
 //! | [`workload`] | publishers that record each outcome, and a reader of whole topics |
 //! | [`verify`] | a pure comparison of the records read with the records acknowledged |
@@ -35,6 +36,7 @@ pub mod process;
 pub mod relocate;
 pub mod rot;
 pub mod secure;
+pub mod topic;
 pub mod verify;
 pub mod wait;
 pub mod wire;

@@ -38,10 +38,12 @@ export async function openTab(browser, options = {}) {
     const isRefusal = message.text().startsWith("Failed to load resource") && message.location().url.includes("/v1/");
     if (message.type() === "error" && !isRefusal) faults.push(`${message.text()} (${message.location().url})`);
   });
-  let origin;
+  // A page still polls its own node until the navigation to another has committed.
+  const origins = new Set();
   page.on("request", (request) => {
-    if (request.isNavigationRequest()) origin = new URL(request.url()).origin;
-    if (new URL(request.url()).origin !== origin) faults.push(`a request to another origin: ${request.url()}`);
+    const { origin } = new URL(request.url());
+    if (request.isNavigationRequest()) origins.add(origin);
+    if (!origins.has(origin)) faults.push(`a request to another origin: ${request.url()}`);
   });
   if (process.env.BUSBAR_CONSOLE_FROM_DISK) {
     await page.route("**/console/**", (route) =>

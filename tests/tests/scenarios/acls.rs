@@ -10,6 +10,7 @@ use busbar_client::{
 use busbar_tests::{
     cli::Busbar,
     process::ProcessCluster,
+    topic,
     wait::{eventually, within},
 };
 use serde_json::{Value, json};
@@ -63,7 +64,7 @@ impl User {
     }
 
     async fn records_in(&self, topic: &str) -> anyhow::Result<u64> {
-        Ok(self.client.admin().describe_topic(topic).await?.partitions.iter().map(|state| state.high_watermark).sum())
+        topic::stored(&self.client, topic).await
     }
 }
 

@@ -73,16 +73,20 @@ async fn topics(busbar: &Busbar) -> anyhow::Result<()> {
     assert_eq!(created["id"].as_str().map(str::len), Some(32));
     let listed = busbar.json(&["topic", "list"]).await?;
     assert_eq!(listed, json!({ "topics": [created] }));
-    let described = busbar.json(&["topic", "describe", "orders"]).await?;
+    // A new leader is described as one only after its first entry is applied.
+    let described = eventually(LIMIT, "every partition has a leader", || async {
+        let described = busbar.json(&["topic", "describe", "orders"]).await?;
+        let partitions = described["partitions"].as_array().context("no partitions")?;
+        ensure!(partitions.iter().all(|partition| partition["leader"].is_u64()), "{described}");
+        Ok(described)
+    })
+    .await?;
     assert_keys(&described, &[&["name", "id", "partitions"][..], &settings].concat());
     let partitions = described["partitions"].as_array().context("no partitions")?;
     assert_eq!(partitions.len(), 2);
     for partition in partitions {
         assert_keys(partition, &PARTITION_KEYS);
-        assert!(
-            partition["leader"].is_u64() && partition["replicas"].as_array().map(Vec::len) == Some(3),
-            "{partition}"
-        );
+        assert_eq!(partition["replicas"].as_array().map(Vec::len), Some(3), "{partition}");
     }
     assert!(busbar.text(&["topic", "describe", "orders"]).await?.contains("partition"));
     settings_change(busbar, created).await?;

@@ -18,6 +18,7 @@ use busbar_proto::{
 };
 use busbar_tests::{
     process::{ProcessCluster, partition_state},
+    topic,
     wait::{eventually, within},
     wire,
 };
@@ -90,7 +91,7 @@ impl States {
     }
 
     async fn end(&self) -> anyhow::Result<u64> {
-        Ok(partition_state(&self.client, TOPIC, 0).await?.high_watermark)
+        topic::end(&self.client, TOPIC, 0).await
     }
 }
 

@@ -12,7 +12,8 @@ use busbar_proto::{
 };
 use busbar_tests::{
     cli::wait_for_output,
-    process::{ProcessCluster, partition_state},
+    process::ProcessCluster,
+    topic,
     wait::{eventually, within},
     wire,
 };
@@ -109,7 +110,7 @@ async fn consume(client: &Client, count: usize) -> anyhow::Result<(Vec<Row>, usi
 
 /// A group must commit past the records that were removed from the end of the last batch.
 async fn a_group_reaches_the_end(client: &Client, want: &[Row]) -> anyhow::Result<()> {
-    let end = eventually(LIMIT, "the end is known", || partition_state(client, TOPIC, 0)).await?.high_watermark;
+    let end = topic::end(client, TOPIC, 0).await?;
     let mut member = client.group("readers").topics([TOPIC]).build().await?;
     let mut offsets = std::collections::BTreeSet::new();
     let read = async {

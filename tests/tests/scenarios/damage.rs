@@ -132,8 +132,9 @@ async fn the_scrub_finds_and_repairs_unread_damage() -> anyhow::Result<()> {
     let (intact, text) = run(&[&dump[..], &of_topic[..]].concat())?;
     let entries = text.lines().filter(|line| line.contains("\"kind\":\"data\"")).count() as u64;
     ensure!(!intact && entries == RECORDS - RECORDS / 50, "{entries} entries");
-    let before = scrub_count(cluster.node(node)?);
     cluster.restart(node).await?;
+    // Earlier passes may have begun before the replica was open.
+    let before = scrub_count(cluster.node(node)?);
     eventually(LIMIT, "the damage is found", || async {
         let since = scrub_count(cluster.node(node)?).saturating_sub(before);
         ensure!(since >= 2, "{since} times");

@@ -14,6 +14,7 @@ use busbar_client::{Client, DeadLetterError, DeadLetterFilter, Record, StartAt, 
 use busbar_tests::{
     cli::{CommandOutput, run},
     process::ProcessCluster,
+    topic,
 };
 use serde_json::{Value, json};
 
@@ -33,9 +34,8 @@ impl Busbar {
 
 /// Reads a whole topic. Returns, by partition, each value with its replay headers.
 async fn stored(client: &Client, topic: &str) -> anyhow::Result<BTreeMap<u32, Vec<(String, Vec<String>)>>> {
-    let described = client.admin().describe_topic(topic).await?;
     let mut all = BTreeMap::new();
-    for state in described.partitions {
+    for state in topic::partitions(client, topic).await? {
         let builder = client.consumer(topic).partitions([state.partition]).from(StartAt::Earliest);
         let mut consumer = builder.build().await?;
         let records: &mut Vec<_> = all.entry(state.partition).or_default();
@@ -49,11 +49,6 @@ async fn stored(client: &Client, topic: &str) -> anyhow::Result<BTreeMap<u32, Ve
         }
     }
     Ok(all)
-}
-
-/// The number of records in a topic.
-async fn end(client: &Client, topic: &str) -> anyhow::Result<u64> {
-    Ok(client.admin().describe_topic(topic).await?.partitions.iter().map(|state| state.high_watermark).sum())
 }
 
 /// Publishes four orders and has group `billing` reject them.
@@ -224,7 +219,7 @@ async fn an_interrupted_replay_resumes_without_duplicates() -> anyhow::Result<()
     // A second replay fences one that is in progress, which then fails.
     let again = || dead.replay(DeadLetterFilter::all(), None);
     let mut older = pin!(again());
-    while end(&client, "orders").await? == LETTERS {
+    while topic::stored(&client, "orders").await? == LETTERS {
         let ended = crash_after(5, older.as_mut()).await;
         ensure!(ended.is_none(), "too quick: {ended:?}");
     }

@@ -285,6 +285,8 @@ async fn groups_are_described_reset_and_deleted_through_any_node() -> anyhow::Re
 async fn invalid_requests_are_refused_with_a_reason() -> anyhow::Result<()> {
     let (cluster, client) = cluster_with_topic(1).await?;
     let leader = find(&cluster, GROUP).await?.leader;
+    // A leader is reported before it serves requests. A description waits for that.
+    ensure!(describe(&cluster, leader).await.is_err(), "the group does not exist yet");
     let address = cluster.node(leader)?.address.clone();
     let valid = join(GROUP, &["orders"], "one");
     let long = "x".repeat(250);

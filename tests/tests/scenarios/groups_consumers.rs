@@ -12,6 +12,7 @@ use anyhow::{Context, bail, ensure};
 use busbar_client::{Client, DeadLetterPolicy, GroupBuilder, GroupConsumer, GroupStats, TopicOptions};
 use busbar_tests::{
     process::ProcessCluster,
+    topic,
     wait::{eventually, within},
     workload::{Load, LoadOptions},
 };
@@ -121,12 +122,7 @@ async fn three_nodes() -> anyhow::Result<(ProcessCluster, Client)> {
 
 /// Waits until all stored records are acknowledged.
 async fn drained(client: &Client, log: &Shared) -> anyhow::Result<u64> {
-    let stored = eventually(RESUME_LIMIT, "every partition has a leader", || async {
-        let described = client.admin().describe_topic(TOPIC).await?;
-        ensure!(described.partitions.iter().all(|partition| partition.leader > 0), "not yet");
-        Ok(described.partitions.iter().map(|partition| partition.high_watermark).sum::<u64>())
-    })
-    .await?;
+    let stored = topic::stored(client, TOPIC).await?;
     eventually(DRAIN_LIMIT, "everything is processed", || async {
         let log = log.lock().expect("no panic");
         let acked = log.records.values().filter(|(_, acked)| *acked).count() as u64;
@@ -235,11 +231,7 @@ async fn only_uncommitted_records_are_redelivered_after_a_member_crashes() -> an
     let survivor = Worker::start(&client, &log).await?;
     load.acknowledged(STEADY, RESUME_LIMIT).await?;
     load.stop().await?;
-    let stored = eventually(RESUME_LIMIT, "the end offsets", || async {
-        let described = client.admin().describe_topic(TOPIC).await?;
-        Ok(described.partitions.iter().map(|partition| partition.high_watermark).sum::<u64>())
-    })
-    .await?;
+    let stored = topic::stored(&client, TOPIC).await?;
     eventually(DRAIN_LIMIT, "everything is processed", || async {
         let acked = log.lock().expect("no panic").records.len() as u64;
         ensure!(acked + 500 == stored, "{acked} of {stored} - 500");

@@ -14,6 +14,7 @@ use busbar_client::{Client, OutboxRow, OutboxStore, Record, StartAt, TopicOption
 use busbar_tests::{
     cli::{CommandOutput, run},
     process::ProcessCluster,
+    topic,
     wait::{eventually, within},
 };
 use serde_json::json;
@@ -185,10 +186,6 @@ async fn run_relay(dir: &Path) -> anyhow::Result<()> {
     Ok(client.outbox_relay("shop", FileOutbox(dir.to_owned())).rows(100).build()?.run().await?)
 }
 
-async fn stored_count(client: &Client) -> anyhow::Result<u64> {
-    Ok(client.admin().describe_topic("orders").await?.partitions.iter().map(|state| state.high_watermark).sum())
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_relay_that_is_killed_around_each_growth_stores_each_row_once() -> anyhow::Result<()> {
     if let Some(dir) = std::env::var_os(RELAY_DIR) {
@@ -201,7 +198,7 @@ async fn a_relay_that_is_killed_around_each_growth_stores_each_row_once() -> any
     let outbox = FileOutbox(dir.path().to_owned());
     fs::write(dir.path().join("servers"), cluster.servers())?;
     let stored_beyond = async |rows: u64| {
-        let is_beyond = || async { stored_count(&client).await?.checked_sub(rows + 1).context("too few") };
+        let is_beyond = || async { topic::stored(&client, "orders").await?.checked_sub(rows + 1).context("too few") };
         eventually(LIMIT, &format!("more than {rows} rows are stored"), is_beyond).await
     };
     for (limit, partitions, grows_first) in [(500, 3, false), (1_000, 4, true), (1_500, 6, false), (2_000, 7, true)] {
@@ -222,7 +219,7 @@ async fn a_relay_that_is_killed_around_each_growth_stores_each_row_once() -> any
     eventually(LIMIT, "all rows are done", is_done).await?;
     relay.kill().await?;
 
-    assert_eq!(stored_count(&client).await?, ROWS);
+    assert_eq!(topic::stored(&client, "orders").await?, ROWS);
     let (mut consumer, mut rows) = (client.consumer("orders").build().await?, BTreeSet::new());
     for _ in 0..ROWS {
         let record = within(LIMIT, "a row", async { consumer.next().await?.context("closed") }).await?;

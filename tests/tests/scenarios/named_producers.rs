@@ -9,6 +9,7 @@ use busbar_proto::{Reason, Refusal, v1};
 use busbar_tests::{
     cli::{command, run, wait_for_output},
     process::ProcessCluster,
+    topic,
     wait::eventually,
     wire,
 };
@@ -51,12 +52,6 @@ async fn rows(client: &Client, partition: u32, from: u64, count: usize) -> anyho
 async fn next_row(client: &Client, relay: &Producer, partition: u32) -> anyhow::Result<u64> {
     let Some(last) = relay.last_stored(partition).await? else { return Ok(0) };
     Ok(rows(client, partition, last.offset, 1).await?[0] + 1)
-}
-
-async fn end(client: &Client, partition: u32) -> anyhow::Result<usize> {
-    let described = client.admin().describe_topic(TOPIC).await?;
-    let state = described.partitions.iter().find(|state| state.partition == partition).context("no such partition")?;
-    Ok(state.high_watermark as usize)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -120,7 +115,7 @@ async fn a_relay_that_is_killed_again_and_again_stores_each_row_once() -> anyhow
     }
     relay.flush().await?;
     for partition in 0..2 {
-        let stored = end(&client, partition).await?;
+        let stored = topic::end(&client, TOPIC, partition).await? as usize;
         let rows = rows(&client, partition, 0, stored).await?;
         let wrong = rows.iter().zip(0..ROWS).find(|&(&row, number)| row != number);
         ensure!(rows.len() as u64 == ROWS && wrong.is_none(), "partition {partition}: {} rows, {wrong:?}", rows.len());
@@ -152,7 +147,7 @@ async fn a_fence_outlives_its_leader() -> anyhow::Result<()> {
     ensure!(fenced == Reason::ProducerFenced, "{late:?}");
     cluster.restart(leader).await?;
     newer.send(row(1, 0)).await?.await?;
-    ensure!(rows(&client, 0, 0, 2).await? == [0, 1] && end(&client, 0).await? == 2);
+    ensure!(rows(&client, 0, 0, 2).await? == [0, 1] && topic::end(&client, TOPIC, 0).await? == 2);
     cluster.finish().await
 }
 
@@ -219,7 +214,7 @@ async fn on_the_command_line_the_older_instance_fails() -> anyhow::Result<()> {
     let mut lines = older.stdin.take().context("no stdin")?;
     lines.write_all(b"first\n").await?;
     let first_is_stored = async || {
-        ensure!(end(&client, 0).await? == 1, "not yet");
+        ensure!(topic::end(&client, TOPIC, 0).await? == 1, "not yet");
         Ok(())
     };
     eventually(LIMIT, "the first record is stored", first_is_stored).await?;
@@ -228,7 +223,7 @@ async fn on_the_command_line_the_older_instance_fails() -> anyhow::Result<()> {
     drop(lines);
     let ended = wait_for_output(older, "pub of the older instance").await?;
     ensure!(ended.code == Some(1) && ended.stderr.contains("1 failed"), "{ended:?}");
-    ensure!(end(&client, 0).await? == 2, "the third record is not stored");
+    ensure!(topic::end(&client, TOPIC, 0).await? == 2, "the third record is not stored");
     let wrong = run(&["pub", TOPIC, "x", "--server", &servers, "--producer-name", "no name"]).await?;
     ensure!(wrong.code == Some(2) && wrong.stderr.contains("a producer's name"), "{wrong:?}");
     cluster.finish().await

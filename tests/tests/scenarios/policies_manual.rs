@@ -7,6 +7,7 @@
 use std::{fs, path::Path, process::Stdio, time::Duration};
 
 use anyhow::{Context, ensure};
+use busbar_client::Client;
 use busbar_tests::{cli, node, process::ProcessCluster, wait::eventually};
 use tokio::process::Command;
 
@@ -40,6 +41,18 @@ impl Shell<'_> {
         Ok(())
     }
 
+    /// A change waits only briefly for the other nodes, and the next command may ask any of them.
+    async fn wait_for_same_policies(&self) -> anyhow::Result<()> {
+        let client = Client::connect(self.servers.clone()).await?;
+        eventually(QUERY_LIMIT, "all nodes have the same policies", || async {
+            let nodes = client.admin().policies().status().await?.into_iter();
+            let revisions = nodes.map(|node| Ok(node.clients?.revision)).collect::<anyhow::Result<Vec<_>>>()?;
+            ensure!(revisions.iter().all(|revision| *revision == revisions[0]), "{revisions:?}");
+            Ok(())
+        })
+        .await
+    }
+
     async fn run_block(&self, block: &str) -> anyhow::Result<()> {
         let mut background = Vec::new();
         for step in format!("\n{block}").split("\n$ ").skip(1) {
@@ -51,6 +64,9 @@ impl Shell<'_> {
                 eventually(QUERY_LIMIT, line, || self.check(line, expected)).await?;
             } else {
                 self.check(line, expected).await?;
+                if line.starts_with("busbar policy ") {
+                    self.wait_for_same_policies().await?;
+                }
             }
         }
         Ok(())

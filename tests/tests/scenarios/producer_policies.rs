@@ -3,7 +3,7 @@
 
 use anyhow::ensure;
 use busbar_client::{Client, Permission, TopicOptions, policy::Split};
-use busbar_tests::{cli::Busbar, process::ProcessCluster, secure::create_user};
+use busbar_tests::{cli::Busbar, process::ProcessCluster, secure::create_user, topic::stored};
 use serde_json::json;
 
 const TOPICS: [&str; 3] = ["orders", "orders.v2", "orders.shadow"];
@@ -14,10 +14,6 @@ async fn with_topics(cluster: &ProcessCluster, topics: &[&str]) -> anyhow::Resul
         client.admin().create_topic(*topic, TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
     }
     Ok(client)
-}
-
-async fn stored(client: &Client, topic: &str) -> anyhow::Result<u64> {
-    Ok(client.admin().describe_topic(topic).await?.partitions.iter().map(|state| state.high_watermark).sum())
 }
 
 #[tokio::test(flavor = "multi_thread")]

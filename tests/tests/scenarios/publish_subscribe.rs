@@ -9,6 +9,7 @@ use busbar_client::{
 };
 use busbar_tests::{
     process::{ProcessCluster, partition_state},
+    topic,
     verify::{Outcome, verify},
     wait::{eventually, within},
     wire,
@@ -169,7 +170,7 @@ async fn describe_reports_settings_and_state(cluster: &ProcessCluster, client: &
     assert!(keyless.to_string().contains("needs a key"), "{keyless}");
     let stored = producer.send(Record::new("v").key("k").partition(2)).await?.await?;
     assert_eq!(stored.offset, 0);
-    for state in client.admin().describe_topic("described").await?.partitions {
+    for state in topic::partitions(client, "described").await? {
         assert_eq!(state.replicas.len(), 2, "{state:?}");
         assert!(state.replicas.contains(&state.leader) && state.epoch > 0, "{state:?}");
         assert_eq!((state.log_start, state.high_watermark), (0, u64::from(state.partition == 2)), "{state:?}");

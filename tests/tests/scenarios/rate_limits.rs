@@ -10,6 +10,7 @@ use busbar_tests::{
     flood,
     http::{HTTP_PORT, Scrape},
     process::ProcessCluster,
+    topic,
     wait::{eventually, within},
     wire,
 };
@@ -76,7 +77,7 @@ async fn a_limit_holds_across_nodes_for_clients_that_follow_or_ignore_it() -> an
         floods.spawn(flood::with_producer(producer.clone()));
     }
     let stored = eventually(LIMIT, "records are stored", || async {
-        Some(flood::stored(&client, "orders").await?).filter(|stored| *stored >= 5_000).context("too few")
+        Some(topic::stored(&client, "orders").await?).filter(|stored| *stored >= 5_000).context("too few")
     });
     ensure_within_limit(stored.await?, start)?;
     ensure!(floods.try_join_next().is_none(), "a publisher failed");
@@ -129,7 +130,7 @@ async fn a_waiting_batch_blocks_nothing_else_and_is_freed_with_its_limit() -> an
         }
     };
     assert_eq!(next().await?, (3, 0));
-    assert_eq!(flood::stored(&client, "orders").await?, 1_000);
+    assert_eq!(topic::stored(&client, "orders").await?, 1_000);
     client.admin().policies().delete("cap").await?;
     assert_eq!([next().await?, next().await?], [(1, 1_000), (2, 2_000)]);
     cluster.finish().await

@@ -78,11 +78,14 @@ async fn check_read_below_log_start(client: &Client) -> anyhow::Result<()> {
     let text = refused.map(drop).err().context("offset 0 was read")?.to_string();
     ensure!(text.contains("OFFSET_OUT_OF_RANGE"), "{text}");
     // By default the consumer continues at the log start and counts the skipped records.
-    let mut lenient = client.consumer(TOPIC).from(StartAt::Offset(0)).build().await?;
-    let record = within(LIMIT, "the first record left", async { Ok(lenient.next().await?) }).await?;
-    let offset = record.context("the consumer was closed")?.offset();
-    ensure!(offset > 0 && lenient.skipped() == offset, "skipped {}, not {offset}", lenient.skipped());
-    Ok(())
+    // Retention may overtake it again, which `skipped` counts at once.
+    eventually(LIMIT, "the skipped records are counted", || async {
+        let mut lenient = client.consumer(TOPIC).from(StartAt::Offset(0)).build().await?;
+        let offset = lenient.next().await?.context("the consumer was closed")?.offset();
+        ensure!(offset > 0 && lenient.skipped() == offset, "skipped {}, not {offset}", lenient.skipped());
+        Ok(())
+    })
+    .await
 }
 
 async fn wait_for_freed_space(cluster: &ProcessCluster, id: u64) -> anyhow::Result<()> {

@@ -124,7 +124,12 @@ async fn until_ends_after_compaction_and_retention_and_a_gap_is_reported() -> an
     .await?;
     let read = busbar.run(&["sub", "t", "--from", "0", "--until", "1"]).await?.success()?;
     ensure!(read.stdout.is_empty() && read.stderr.contains("retention removed before they were read"), "{read:?}");
-    let earliest = busbar.run(&["sub", "t", "--until", "1"]).await?.success()?;
-    ensure!(earliest.stdout.is_empty() && earliest.stderr.is_empty(), "{earliest:?}");
+    // Until retention has reached its limit, it can still overtake a reader that starts at the earliest record.
+    eventually(LIMIT, "a read from the earliest record skips nothing", || async {
+        let earliest = busbar.run(&["sub", "t", "--until", "1"]).await?.success()?;
+        ensure!(earliest.stdout.is_empty() && earliest.stderr.is_empty(), "{earliest:?}");
+        Ok(())
+    })
+    .await?;
     cluster.finish().await
 }
