@@ -83,6 +83,10 @@ impl Channel {
         Self { tokens, ..self }
     }
 
+    pub(super) fn without_tokens(self) -> Self {
+        Self { tokens: None, ..self }
+    }
+
     /// Lets only `node` handle the calls.
     pub(crate) fn only(self, node: NodeId) -> Self {
         Self { node: Some(node), ..self }

@@ -208,6 +208,11 @@ impl TransportError {
         Self { text: format!("no response within {waited:?}"), connected: true, tls: None }
     }
 
+    /// The same error, for a call that was not sent because of it.
+    pub(super) fn before_sending(self) -> Self {
+        Self { connected: false, ..self }
+    }
+
     /// Whether a connection was established, so that the request may have been received.
     pub fn was_connected(&self) -> bool {
         self.connected

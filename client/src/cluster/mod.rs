@@ -10,6 +10,7 @@ pub(crate) mod growth;
 pub(crate) mod name;
 pub(crate) mod policies;
 pub(crate) mod pool;
+mod probe;
 pub(crate) mod tls;
 pub(crate) mod token_source;
 pub(crate) mod tokens;
@@ -98,7 +99,7 @@ impl Nodes {
 pub(crate) enum Repeat {
     /// Always: the call is a read or is idempotent.
     Safe,
-    /// Only if it certainly was not sent.
+    /// Only if it certainly was not sent. It is sent only to a node that has just responded.
     Unsent,
 }
 
@@ -393,6 +394,16 @@ impl Cluster {
             Ok(channel) => channel,
             Err(error) => return NodeResult::Failed(error),
         };
+        // A busy connection may respond late. The keep-alive detects a frozen node sooner.
+        let time_left = deadline.saturating_duration_since(self.env.now());
+        if call.repeat == Repeat::Unsent
+            && let Err(failure) = probe::probe(channel.clone(), time_left).await
+        {
+            self.avoid(address);
+            let node_status = if failure.was_connected() { NodeStatus::Broken } else { NodeStatus::Unreachable };
+            let error = ClientError::Unreachable { addresses: vec![address.clone()], source: failure.before_sending() };
+            return NodeResult::Next { error, wait: None, node_status };
+        }
         // A change may take long; a read moves on to another node sooner.
         let node_timeout = match call.repeat {
             Repeat::Safe => RESPONSE_TIMEOUT.min(call.timeout),

@@ -141,6 +141,37 @@ async fn topics_are_created_listed_and_deleted() {
 }
 
 #[tokio::test]
+async fn a_change_skips_a_frozen_node() {
+    let cluster = Cluster::start(2).await;
+    let client = Client::connect(cluster.address(1)).await.expect("node 1 responds");
+    cluster.freeze(1, true);
+    soon("create", client.admin().create_topic("new", TopicOptions::default())).await.expect("node 2 creates it");
+}
+
+/// The client learns only from its next request that the connection is dead.
+#[tokio::test]
+async fn a_change_is_not_sent_on_the_connection_to_a_crashed_node() {
+    let mut cluster = Cluster::start(2).await;
+    let admin = Client::connect(cluster.address(1)).await.expect("node 1 responds").admin();
+    cluster.freeze(1, true);
+    let crash = async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        cluster.kill(1).await;
+    };
+    let (created, ()) = tokio::join!(soon("create", admin.create_topic("new", TopicOptions::default())), crash);
+    created.expect("node 2 creates it");
+}
+
+#[tokio::test]
+async fn a_change_whose_connection_breaks_is_not_repeated() {
+    let cluster = Cluster::start(2).await;
+    let admin = cluster.client().await.admin();
+    cluster.edit_all(|state| state.disconnects_after_create = true);
+    let error = soon("create", admin.create_topic("new", TopicOptions::default())).await.expect_err("no response");
+    assert!(matches!(error, ClientError::Interrupted { .. }) && !error.has_no_side_effects(), "{error:?}");
+}
+
+#[tokio::test]
 async fn options_out_of_range_are_named() {
     let (_cluster, client) = Cluster::with_topic(2).await;
     let producer = || client.producer("t");

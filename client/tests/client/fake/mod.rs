@@ -147,6 +147,8 @@ pub(crate) struct State {
     pub(crate) publishes: usize,
     /// While set, requests for producer ids are refused.
     pub(crate) no_producer_ids: bool,
+    /// While set, all connections break after a topic is created, before the response.
+    pub(crate) disconnects_after_create: bool,
     /// This node does not know any topic yet.
     pub(crate) lagging: Option<u64>,
     pub(crate) policies: policies::Policies,

@@ -167,8 +167,7 @@ impl Admin for Service {
         request: Request<v1::CreateTopicRequest>,
     ) -> Result<Response<v1::CreateTopicResponse>, Status> {
         let request = request.into_inner();
-        let mut state = self.shared.state.lock();
-        if state.topics.contains_key(&request.name) {
+        if self.shared.state.lock().topics.contains_key(&request.name) {
             return Err(Refusal::new(Reason::TopicExists, format!("topic {:?} exists", request.name)).into());
         }
         let topic = v1::Topic {
@@ -180,7 +179,11 @@ impl Admin for Service {
         };
         let partitions =
             topic.partitions.iter().map(|_| super::Partition { leader: 1, epoch: 1, ..Default::default() });
-        state.topics.insert(request.name, super::Topic::of([9; 16], partitions.collect()));
+        self.shared.state.lock().topics.insert(request.name, super::Topic::of([9; 16], partitions.collect()));
+        if self.shared.state.lock().disconnects_after_create {
+            self.shared.disconnect.send_modify(|times| *times += 1);
+            return std::future::pending().await;
+        }
         Ok(Response::new(v1::CreateTopicResponse { topic: Some(topic) }))
     }
 
