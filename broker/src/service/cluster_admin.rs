@@ -61,9 +61,11 @@ impl ClusterAdminHandler {
     }
 
     async fn remove(&self, node: NodeId) -> Result<(), Refusal> {
-        let draining = self.node.catalog.read(|catalog| catalog.node(node).is_some_and(|node| node.draining));
-        if draining {
-            let group = self.node.catalog.group();
+        let catalog = &self.node.catalog;
+        let is_draining = || catalog.read(|catalog| catalog.node(node).is_some_and(|node| node.draining));
+        // This node may not have applied the drain yet.
+        if is_draining() || catalog.catch_up().await && is_draining() {
+            let group = catalog.group();
             let mut applied = group.shared().watch();
             let left = applied.wait_for(|_| !group.members().0.contains(&node));
             let left = tokio::time::timeout(CATALOG_LEAVE_WAIT, left).await;
@@ -74,6 +76,6 @@ impl ClusterAdminHandler {
                 Refusal::new(Reason::FailedPrecondition, message)
             })?;
         }
-        self.node.catalog.submit(Command::RemoveNode { node }).await.map(drop)
+        catalog.submit(Command::RemoveNode { node }).await.map(drop)
     }
 }
