@@ -1,8 +1,10 @@
 // The console while nodes are down.
 
+import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { rows, shows, useConsole } from "./support/browser.js";
+import { eventually } from "./support/cluster.js";
 
 const { cluster, open } = useConsole({ nodes: 3 });
 
@@ -31,7 +33,12 @@ test("a killed node shows, and so does its return", async (t) => {
   await page.getByRole("link", { name: "orders/0" }).first().click();
   await shows(rows(page, "Partitions"), "3 not in sync");
   await open("topics/unreplicated");
-  await shows(page, "leaves out 1 partition without a leader");
+  // The page reads once, and a stalled node's partition has no leader for a moment either.
+  await eventually(async () => {
+    await page.reload();
+    await shows(page, "without a leader");
+    assert.match(await page.locator("main").innerText(), /leaves out 1 partition without a leader/);
+  });
   await shows(page, "2 records");
   await cluster.dev("start", "3");
   await shows(page, "Healthy");

@@ -195,6 +195,7 @@ mod tests {
             assert!(patient.await.is_ok() && budget.take(10, true, || applied.subscribe()).await.is_ok());
         };
         tokio::select! {
+            biased;
             () = progress => {}
             () = scenario => {}
         }

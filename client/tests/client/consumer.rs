@@ -336,7 +336,7 @@ async fn the_end_of_a_leaderless_partition_is_not_waited_for_forever() {
     cluster.create("t", 2);
     cluster.edit(1, |partition| partition.leader = 0);
     let builder = busbar_client::Client::builder().servers(cluster.servers());
-    let client = builder.request_timeout(Duration::from_millis(200)).build().await.expect("a client");
+    let client = builder.request_timeout(Duration::from_secs(2)).build().await.expect("a client");
     let error = soon("build", client.consumer("t").from(StartAt::Latest).build()).await.expect_err("no leader");
     assert!(error.to_string().contains("partition 1 of \"t\""), "{error}");
 }

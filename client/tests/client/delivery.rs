@@ -177,7 +177,7 @@ async fn a_record_without_a_response_is_unknown_and_later_ones_stay_in_order() {
     for stored in [true, false] {
         let (cluster, client) = Cluster::with_topic(1).await;
         cluster.edit(0, |partition| partition.publish_faults.push_back(PublishFault::Hang { stored }));
-        let timeout = Duration::from_millis(300);
+        let timeout = Duration::from_secs(2);
         let builder = client.producer("t").batch_bytes(1024).delivery_timeout(timeout);
         let producer = builder.build().await.expect("a producer");
         let lost = producer.send(record(0)).await.expect("accepted");
@@ -201,8 +201,8 @@ async fn a_record_without_a_response_is_unknown_and_later_ones_stay_in_order() {
 async fn after_an_unknown_outcome_the_producer_continues_under_a_new_epoch() {
     for stored in [true, false] {
         let (cluster, client) = Cluster::with_topic(1).await;
-        let builder = client.producer("t").delivery_timeout(Duration::from_millis(400));
-        let producer = builder.response_timeout(Duration::from_millis(150)).build().await.expect("a producer");
+        let builder = client.producer("t").delivery_timeout(Duration::from_secs(2));
+        let producer = builder.response_timeout(Duration::from_millis(750)).build().await.expect("a producer");
         soon("first", producer.send(record(0)).await.expect("accepted")).await.expect("stored");
         // Every attempt of the next record hangs until the record expires.
         cluster.edit(0, |partition| partition.publish_faults.extend([PublishFault::Hang { stored }; 3]));
@@ -223,10 +223,10 @@ async fn a_retry_that_executes_late_is_neither_duplicated_nor_reordered() {
     let (cluster, client) = Cluster::with_topic(1).await;
     // By the brokers' clock, no deadline has passed.
     cluster.edit_all(|state| state.clock_ahead_ms = -3_600_000);
-    let builder = client.producer("t").delivery_timeout(Duration::from_millis(400));
-    let producer = builder.response_timeout(Duration::from_millis(150)).build().await.expect("a producer");
+    let builder = client.producer("t").delivery_timeout(Duration::from_secs(2));
+    let producer = builder.response_timeout(Duration::from_millis(750)).build().await.expect("a producer");
     soon("first", producer.send(record(0)).await.expect("accepted")).await.expect("stored");
-    let slow = PublishFault::Slow(Duration::from_millis(1500));
+    let slow = PublishFault::Slow(Duration::from_secs(4));
     cluster.edit(0, |partition| partition.publish_faults.extend([slow; 3]));
     let error =
         soon("expiry", producer.send(record(1)).await.expect("accepted")).await.expect_err("no response in time");

@@ -219,9 +219,10 @@ async fn a_full_coordinator_is_retried_with_backoff_until_it_has_space() {
     let done: BTreeSet<_> = work(&mut consumer, 130).await.into_iter().collect();
     assert!(done.range((1, 0)..).count() > 60, "the other partition goes on");
     tokio::time::sleep(Duration::from_millis(2500)).await;
-    let refusals = cluster.edit_all(|state| state.coordinator.refusals) as u64;
+    let refused = |cluster: &Cluster| cluster.edit_all(|state| state.coordinator.refusals) as u64;
+    until("each refusal is counted", &cluster, |cluster| consumer.stats().commits_refused == refused(cluster)).await;
+    let refusals = refused(&cluster);
     assert!((1..=1 + began.elapsed().as_secs()).contains(&refusals), "{refusals} in {:?}", began.elapsed());
-    assert_eq!(consumer.stats().commits_refused, refusals);
     assert_eq!(consumer.stats().lost, 0);
     cluster.edit_all(|state| state.coordinator.full.clear());
     work(&mut consumer, 50).await;

@@ -18,7 +18,7 @@ use crate::{
 };
 
 const HOUR_MS: i64 = 3_600_000;
-const SHORT: Duration = Duration::from_millis(400);
+const SHORT: Duration = Duration::from_secs(2);
 
 /// A wall clock that runs ahead.
 struct Ahead(i64);

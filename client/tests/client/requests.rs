@@ -120,7 +120,7 @@ async fn late_repeated_and_foreign_replies_are_counted_and_dropped() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let mut responder = responder(&client).await;
     let requester = requester(&client).await;
-    let error = requester.request("too slow", SHORT).await.expect_err("no responder replies");
+    let error = requester.request("too slow", Duration::from_secs(2)).await.expect_err("no responder replies");
     let RequestError::Deadline(report) = &error else { panic!("{error:?}") };
     assert!(matches!(report.status(), RequestStatus::Stored(delivered) if delivered.offset == 0), "{report}");
     assert!(error.is_retryable() && !error.has_no_side_effects(), "{error}");

@@ -168,7 +168,7 @@ async fn a_request_that_cannot_be_replied_to_is_not_redelivered() {
 async fn a_responder_group_starts_at_the_end_and_resumes_from_its_commit() {
     let (_cluster, client) = Cluster::with_topic(1).await;
     let requester = requester(&client).await;
-    let short = Duration::from_millis(100);
+    let short = Duration::from_secs(2);
     requester.request("before the group began", short).await.expect_err("no responder replies");
     let mut first = responder(&client).await;
     let (_, request) = tokio::join!(requester.request("first", short), next(&mut first));

@@ -163,6 +163,8 @@ async fn invalid_names_and_numbers_get_helpful_errors() -> anyhow::Result<()> {
     let admin = client.admin();
     let plain = TopicOptions::default();
     admin.create_topic(TOPIC, plain).await?;
+    // Any node may give the hint, so each must know the topic.
+    cluster.caught_up(&client, TOPIC).await?;
     let reason_and_message = |outcome: Result<(), ClientError>| match outcome {
         Err(ClientError::Refused(refusal)) => (Some(refusal.reason), refusal.message),
         other => (None, format!("{other:?}")),

@@ -199,8 +199,13 @@ async fn cluster_commands(busbar: &Busbar) -> anyhow::Result<()> {
     assert!(busbar.text(&["cluster", "status"]).await?.contains("0 leaderless"));
     let moved = busbar.json(&["cluster", "move", "orders/1", "--to", "3,1", "--wait"]).await?;
     assert_eq!(moved, json!({ "topic": "orders", "partition": 1, "to": [3, 1], "done": true }));
-    let described = busbar.json(&["topic", "describe", "orders"]).await?;
-    assert_eq!(described["partitions"][1]["replicas"], json!([3, 1]));
+    // Each command asks any node.
+    eventually(LIMIT, "the description has the new replicas", || async {
+        let described = busbar.json(&["topic", "describe", "orders"]).await?;
+        ensure!(described["partitions"][1]["replicas"] == json!([3, 1]), "{described}");
+        Ok(())
+    })
+    .await?;
     assert_eq!(busbar.json(&["health"]).await?["healthy"], true);
     Ok(())
 }

@@ -9,6 +9,7 @@ use busbar_tests::{
     node::{ServerNode, busbar},
     process::ProcessCluster,
     rot::{closed_segments, rot, wipe_journal},
+    topic,
     verify::{Outcome, Published, RecordId, verify},
     wait::eventually,
     wire,
@@ -44,11 +45,11 @@ async fn check_intact(cluster: &ProcessCluster, client: &Client, mut published: 
     let tally = verify(&published, &read).map_err(|anomalies| anyhow::anyhow!("{anomalies:?}"))?;
     ensure!(tally.acknowledged as u64 > RECORDS, "{tally:?}");
     cluster.caught_up(client, TOPIC).await?;
-    let described = client.admin().describe_topic(TOPIC).await?;
+    let (topic_id, end) = (wire::topic_id(client, TOPIC).await?, topic::end(client, TOPIC, 0).await?);
     let mut first = None;
     for id in cluster.ids() {
         let address = &cluster.node(id)?.address;
-        let bytes = wire::replica_bytes(address, &described.id, 0, described.partitions[0].high_watermark).await;
+        let bytes = wire::replica_bytes(address, &topic_id, 0, end).await;
         let bytes = bytes.with_context(|| format!("node {id}"))?;
         ensure!(*first.get_or_insert_with(|| bytes.clone()) == bytes, "node {id} differs from the first replica");
     }

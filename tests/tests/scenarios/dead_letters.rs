@@ -128,6 +128,7 @@ async fn dead_letters_are_listed_shown_and_replayed_once() -> anyhow::Result<()>
     // The replay journal of a deleted topic does not apply to a new topic of the same name.
     client.admin().delete_topic("orders.dlq").await?;
     client.admin().create_topic("orders.dlq", TopicOptions::default()).await?;
+    cluster.caught_up(&client, "orders.dlq").await?;
     let producer = client.producer("orders.dlq").build().await?;
     producer.send(letter(0, 0)).await?.await?;
     producer.close().await?;

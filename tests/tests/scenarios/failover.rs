@@ -11,6 +11,7 @@ use busbar_proto::v1::{
 };
 use busbar_tests::{
     process::ProcessCluster,
+    topic,
     verify::{Published, Tally, verify},
     wait::eventually,
     wire,
@@ -46,13 +47,13 @@ async fn check(cluster: ProcessCluster, client: &Client, mut published: Vec<Publ
 
 async fn same_bytes_everywhere(cluster: &ProcessCluster, client: &Client) -> anyhow::Result<()> {
     cluster.caught_up(client, TOPIC).await?;
-    let described = client.admin().describe_topic(TOPIC).await?;
-    for state in described.partitions {
+    let id = wire::topic_id(client, TOPIC).await?;
+    for state in topic::partitions(client, TOPIC).await? {
         let (partition, end) = (state.partition, state.high_watermark);
         let mut first = None;
         for node in state.replicas {
             let address = &cluster.node(node)?.address;
-            let reading = wire::replica_bytes(address, &described.id, partition, end);
+            let reading = wire::replica_bytes(address, &id, partition, end);
             let bytes = reading.await.with_context(|| format!("partition {partition} on node {node}"))?;
             let first = first.get_or_insert_with(|| bytes.clone());
             ensure!(*first == bytes, "partition {partition} on node {node} differs from the first replica");

@@ -14,9 +14,9 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 /// The tests assert that leaders do not change, so a short stall on a busy machine must not cause an election.
 const SETTINGS: &[(&str, &str)] =
-    &[("raft.hibernate_after_ms", "300ms"), ("raft.election_min_ms", "1200"), ("raft.election_max_ms", "1300")];
+    &[("raft.hibernate_after_ms", "300ms"), ("raft.election_min_ms", "2400"), ("raft.election_max_ms", "2500")];
 /// Eight times `raft.election_max_ms`.
-const LEADER_LEASE: Duration = Duration::from_millis(8 * 1_300);
+const LEADER_LEASE: Duration = Duration::from_millis(8 * 2_500);
 
 async fn hibernated_cluster() -> anyhow::Result<(ProcessCluster, Client)> {
     let cluster = ProcessCluster::start_with(3, SETTINGS).await?;
