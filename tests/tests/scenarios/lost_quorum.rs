@@ -68,9 +68,9 @@ async fn a_survivor_becomes_a_cluster_and_grows_back() -> anyhow::Result<()> {
     for line in ["cluster move elsewhere/0 --to 2 --wait", "sub t --group g -n 1", "sub elsewhere --group h -n 1"] {
         busbar(&cluster, line).await?;
     }
-    // A move of the shard makes sure that node 1 has the groups' commits.
-    busbar(&cluster, "cluster move __groups/0 --to 1,2 --wait").await?;
-    cluster.caught_up(&cluster.client().await?, "t").await?;
+    for topic in ["__groups", "t"] {
+        cluster.caught_up(&cluster.client().await?, topic).await?;
+    }
     cluster.kill_all().await?;
 
     let shown = offline(&cluster, "cluster recover").await?;

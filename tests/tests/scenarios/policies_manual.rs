@@ -36,7 +36,7 @@ impl Shell<'_> {
         let output = cli::wait_for_output(self.command(line).spawn()?, line).await?;
         let code = i32::from(expected.contains("error:"));
         ensure!(output.code == Some(code), "`{line}` exited with {:?}:\n{}", output.code, output.stdout);
-        let is_shown = expected.is_empty() || matches(expected, &output.stdout);
+        let is_shown = expected.is_empty() || matches(expected, &without_delay_notices(&output.stdout));
         ensure!(is_shown, "`{line}` printed:\n{}\nThe manual shows:\n{expected}", output.stdout);
         Ok(())
     }
@@ -71,6 +71,12 @@ impl Shell<'_> {
         }
         Ok(())
     }
+}
+
+/// `busbar pub` reports an acknowledgement that takes 2 s, which can happen at any time on a busy machine.
+fn without_delay_notices(output: &str) -> String {
+    let is_notice = |line: &&str| line.starts_with("waiting for ") || line.contains(" accepts records again after ");
+    output.lines().filter(|line| !is_notice(line)).collect::<Vec<_>>().join("\n")
 }
 
 /// Whether `output` is `expected`, where `...` stands for any text and all white space is alike.

@@ -227,16 +227,18 @@ enum Lost {
 /// Nodes 1 and 3 acknowledge records. Node 3 is restored and continues with node 2, which has been down since
 /// before the copy and so can't know. Then node 1 returns.
 async fn fork(cluster: &mut ProcessCluster, lost: Lost) -> anyhow::Result<Client> {
-    cluster.stop(2).await?;
     let client = cluster.client().await?;
+    client.admin().create_topic("busy", TopicOptions::default()).await?;
+    cluster.caught_up(&client, "busy").await?;
+    cluster.stop(2).await?;
     let producer = client.producer(TOPIC).build().await?;
     send(&producer, &["shared"]).await?;
-    client.admin().create_topic("busy", TopicOptions::default()).await?;
     let busy = client.producer("busy").build().await?;
     send(&busy, &["shared"]).await?;
     let copy = snapshot_of(cluster, 3)?;
     if lost == Lost::TopicAndRecords {
-        client.admin().create_topic("lost", TopicOptions::default()).await?;
+        // Node 2 gets no replica once it counts as unreachable.
+        client.admin().create_topic("lost", TopicOptions { replicas: 2, ..TopicOptions::default() }).await?;
         write_until_noticed(cluster, &copy, &busy).await?;
     }
     if lost == Lost::LastRecord {
@@ -292,7 +294,8 @@ async fn a_partition_with_two_histories_stops_until_the_operator_resolves_it() -
     let exported = cli::run(&["log", "export", &archive.to_string_lossy(), "--topic", TOPIC]).await?.success()?;
     let offsets: Vec<_> = exported.json_lines()?.iter().map(|record| record["offset"].as_u64()).collect();
     assert_eq!(offsets, [Some(2), Some(3)]);
-    client.admin().create_topic("other", TopicOptions::default()).await?;
+    let create = || async { Ok(client.admin().create_topic("other", TopicOptions::default()).await?) };
+    eventually(LIMIT, "node 1 gets replicas again", create).await?;
     publish(&client, "other", &["served"]).await?;
 
     cluster.kill(1).await?;
