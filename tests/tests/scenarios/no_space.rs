@@ -20,6 +20,8 @@ use tokio::{
 const TOPIC: &str = "events";
 const LIMIT: Duration = Duration::from_secs(90);
 const VALUE_BYTES: usize = 256 << 10;
+/// [`prepare`] stores 20 MiB more than the topic retains, in segments of at least 4 MiB.
+const EXPIRED_SEGMENTS_MAX: u32 = 5;
 const SETTINGS: &[(&str, &str)] =
     &[("log.reserve_disk_bytes", "16MiB"), ("log.segment_bytes", "4MiB"), ("retention.check_interval_ms", "200")];
 
@@ -124,11 +126,17 @@ async fn a_node_without_a_reserve_serves_reads_and_recovers_when_space_returns()
     disk.fill()?;
     cluster.restart(1).await?;
     check_reads(&client).await?;
-    cluster.stop(1).await?;
-    disk.fill()?;
-    cluster.restart(1).await?;
-    check_reads(&client).await?;
-    ensure!(cluster.node(1)?.log().contains("the state store is read-only"));
+    // A start may finish deleting a segment that retention has expired, and the store then finds space.
+    for restarts in 1.. {
+        cluster.stop(1).await?;
+        disk.fill()?;
+        cluster.restart(1).await?;
+        check_reads(&client).await?;
+        if cluster.node(1)?.log().contains("the state store is read-only") {
+            break;
+        }
+        ensure!(restarts <= EXPIRED_SEGMENTS_MAX, "the state store is writable on a full disk");
+    }
     fs::remove_file(disk.root.join("filler"))?;
     check_recovery(&disk, &client).await?;
     cluster.finish().await
