@@ -2,6 +2,8 @@
 //! log that is damaged in a part that the peers have purged can be opened again. [`crate::raft::recovery::rebuild`]
 //! decides whether a checkpoint fits.
 
+use std::ops::Range;
+
 use busbar_peer::{Checkpoint, FetchEntriesRequest};
 use busbar_proto::{GroupId, LogIndex, Reason, Refusal};
 use futures::future::join_all;
@@ -31,19 +33,24 @@ pub(crate) async fn advance_log_start(local: &LocalNode, group: GroupId) -> bool
 /// Whether any replica that responds has purged the entry.
 pub(crate) async fn is_purged_elsewhere(local: &LocalNode, group: GroupId, entry: LogIndex) -> bool {
     let peers = local.addresses.others(local.id());
-    let response = join_all(peers.iter().map(|peer| last_purged(&local.rpc, group, peer))).await;
-    response.into_iter().any(|purged| purged.is_ok_and(|purged| purged >= Some(entry)))
+    let response = join_all(peers.iter().map(|peer| log_range(&local.rpc, group, peer))).await;
+    response.into_iter().any(|log| log.is_ok_and(|log| last_purged(&log) >= Some(entry)))
 }
 
-/// The last entry that a peer has purged.
-async fn last_purged(rpc: &RpcClient, group: GroupId, peer: &str) -> Result<Option<LogIndex>, Refusal> {
+/// The indexes of the entries in a peer's log. An older node does not report the end.
+async fn log_range(rpc: &RpcClient, group: GroupId, peer: &str) -> Result<Range<u64>, Refusal> {
     let request = FetchEntriesRequest { hello: rpc.hello(), group: group.get(), ..FetchEntriesRequest::default() };
     let response = rpc.fetch_entries(peer, request).await?;
-    Ok(response.first_index.checked_sub(1).map(LogIndex::new))
+    Ok(response.first_index..response.end_index.unwrap_or(u64::MAX))
+}
+
+/// The last entry that was purged from a log with these entries.
+fn last_purged(log: &Range<u64>) -> Option<LogIndex> {
+    log.start.checked_sub(1).map(LogIndex::new)
 }
 
 async fn adopt_log_start(local: &LocalNode, stored: &StoredGroup, peer: &str) -> Result<bool, Refusal> {
-    let Some(purged) = last_purged(&local.rpc, stored.id, peer).await? else { return Ok(false) };
+    let Some(purged) = last_purged(&log_range(&local.rpc, stored.id, peer).await?) else { return Ok(false) };
     let Some(checkpoint) = local.rpc.fetch_checkpoint(peer, stored.id, purged).await? else {
         return Ok(false);
     };
@@ -64,14 +71,28 @@ pub(crate) async fn restore_checkpoint(
     let group = stored.id;
     tracing::warn!(%group, %from, "the checkpoint at the log start is missing; asking the other replicas for theirs");
     for (peer, checkpoint) in fetch_checkpoints(group, from, peers, rpc).await {
-        let Ok(peer_purged) = last_purged(rpc, group, peer).await else { continue };
-        if stored.adopt(checkpoint, peer_purged).await? {
+        if adopt_checkpoint(stored, checkpoint, peer, rpc).await? {
             tracing::info!(%group, %peer, "rebuilt the state from another replica's checkpoint");
             return Ok(true);
         }
         tracing::debug!(%group, %peer, "a peer has no checkpoint that fits this log");
     }
     Ok(false)
+}
+
+/// Stores a checkpoint that `peer` has sent, if it fits and the peer can still say how far it has purged.
+async fn adopt_checkpoint(
+    stored: &StoredGroup,
+    checkpoint: Checkpoint,
+    peer: &str,
+    rpc: &RpcClient,
+) -> Result<bool, GroupError> {
+    let Ok(log) = log_range(rpc, stored.id, peer).await else { return Ok(false) };
+    // The peer's replica may have been removed since. Its empty log would read as one that was never purged.
+    if checkpoint.last.is_some_and(|last| last.index >= log.end) {
+        return Ok(false);
+    }
+    stored.adopt(checkpoint, last_purged(&log)).await
 }
 
 /// Restarts the catalog from a peer's checkpoint beyond the local log, if the local checkpoint is lost and the peers

@@ -85,13 +85,17 @@ fn repair_data_from_wire(response: FetchEntriesResponse) -> Result<RepairData, M
 /// Responds to a peer's request for entries with the copies that this node's log has.
 pub async fn serve_fetch(engine: &LogEngine, request: FetchEntriesRequest) -> FetchEntriesResponse {
     let group = busbar_storage::GroupId(request.group);
-    let Some(log) = engine.find(group) else { return FetchEntriesResponse::default() };
+    let Some(log) = engine.find(group) else {
+        return FetchEntriesResponse { end_index: Some(0), ..FetchEntriesResponse::default() };
+    };
     let wanted = RepairRequest { group, indexes: request.from_index..request.to_index, term: None };
     let RepairData { entries, committed } = log.serve_repair(&wanted, RESPONSE_BYTES).await;
-    let first_index = log.state().purged.map_or(0, |purged| purged.index + 1);
+    let state = log.state();
+    let first_index = state.purged.map_or(0, |purged| purged.index + 1);
+    let end_index = Some(state.last.map_or(first_index, |last| last.index + 1));
     let (group, count) = (GroupId::new(group.0), entries.len());
     tracing::debug!(%group, wanted = ?wanted.indexes, first_index, count, "a peer requests copies of damaged entries");
     let entries: Vec<wire::Entry> = entries.into_iter().map(convert::stored_to_wire).collect();
     let payload_crcs = entries.iter().map(|entry| crc32fast::hash(&entry.payload)).collect();
-    FetchEntriesResponse { entries, payload_crcs, committed_index: committed, first_index }
+    FetchEntriesResponse { entries, payload_crcs, committed_index: committed, first_index, end_index }
 }
