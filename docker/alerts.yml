@@ -1,4 +1,4 @@
-# Prometheus alert rules for Busbar; docs/MONITORING.md says what to do about each. One job is one cluster.
+# Prometheus alert rules for Busbar; docs/operating/MONITORING.md says what to do about each. One job is one cluster.
 # critical: records can't be published or read, or soon can't. warning: the cluster works, with less to spare.
 groups:
   - name: busbar-availability

@@ -1,4 +1,4 @@
-"""Compares Busbar with Apache Kafka and NATS JetStream on this machine; docs/BENCH.md describes the method.
+"""Compares Busbar with Apache Kafka and NATS JetStream on this machine; docs/reference/BENCH.md describes the method.
 
 Programs, from the environment:
   BUSBAR           the broker (default: busbar in the target directory)

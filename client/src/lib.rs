@@ -67,7 +67,7 @@
 //! | delays and expiry | opt-in | [`Record::deliver_after`], [`Record::ttl`] |
 //! | deadlines that propagate to the records that a record causes | opt-in | [`Record::deadline`] |
 //!
-//! `docs/CLIENT.md` explains each of them, with what it costs and how to see it act.
+//! `docs/guides/CLIENT.md` explains each of them, with what it costs and how to see it act.
 //!
 //! # Features
 //! | feature | adds |

@@ -13,7 +13,7 @@ pub const ERROR_DOMAIN: &str = "busbar";
 
 macro_rules! reasons {
     ($($(#[$doc:meta])* $name:ident = $text:literal, $code:ident, retry: $retry:literal, unstored: $unstored:literal;)*) => {
-        /// Why a request was refused; `docs/ERRORS.md` lists them.
+        /// Why a request was refused; `docs/reference/ERRORS.md` lists them.
         ///
         /// ```
         /// use busbar_proto::Reason;

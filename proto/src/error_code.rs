@@ -11,7 +11,7 @@ use crate::{Reason, Refusal};
 
 macro_rules! error_codes {
     ($($(#[$doc:meta])* $name:ident = $text:literal, $reason:ident, $code:ident;)*) => {
-        /// The exact cause of a refusal; `docs/ERRORS.md` lists them.
+        /// The exact cause of a refusal; `docs/reference/ERRORS.md` lists them.
         ///
         /// ```
         /// use busbar_proto::{ErrorCode, Reason};

@@ -1,7 +1,7 @@
 //! Formats the output of a run: the first line, one line per second, the summary, and the JSON object.
 //!
-//! The JSON keys are public (docs/BENCH.md): keys may be added but not changed. 1 MB is 1,000,000 bytes of record
-//! values, without keys, headers, framing or replication.
+//! The JSON keys are public (docs/reference/BENCH.md): keys may be added but not changed. 1 MB is 1,000,000 bytes of
+//! record values, without keys, headers, framing or replication.
 
 use std::{collections::BTreeMap, fmt::Write as _, time::Duration};
 

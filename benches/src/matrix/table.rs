@@ -1,6 +1,6 @@
 //! Formats the results: one line per cell, the summary, Markdown and JSON.
 //!
-//! The JSON keys are public (docs/BENCH.md): keys may be added but not changed.
+//! The JSON keys are public (docs/reference/BENCH.md): keys may be added but not changed.
 
 use std::fmt::Write as _;
 

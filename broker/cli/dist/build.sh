@@ -26,9 +26,10 @@ root="$stage/root"
 install -D -m 755 -t "$root/usr/bin" "$stage/$name/busbar"
 install -D -m 644 -t "$root/lib/systemd/system" "$here/busbar.service"
 install -D -m 644 -t "$root/etc/busbar" "$here/node.toml"
-install -D -m 644 -t "$root/usr/share/doc/busbar" README.md CHANGELOG.md \
-    docs/CLI.md docs/HTTP.md docs/KAFKA.md \
-    docs/MONITORING.md docs/OPERATIONS.md docs/POLICIES.md docs/RECOVERY.md docs/SECURITY.md
+# The pages keep their directories, so that the links between them resolve.
+for page in README.md CHANGELOG.md docs/guides/*.md docs/operating/*.md docs/reference/*.md; do
+    install -D -m 644 "$page" "$root/usr/share/doc/busbar/$page"
+done
 install -D -m 644 -t "$root/usr/share/doc/busbar/examples" docker/alerts.yml docker/grafana/dashboard.json
 cat LICENSE-MIT LICENSE-APACHE >"$root/usr/share/doc/busbar/copyright"
 size=$(du -sk "$root" | cut -f 1)

@@ -1,6 +1,6 @@
 //! Runs a shell command for one record, for `busbar sub --exec` and `busbar reply --exec`. The value goes to its stdin
-//! and everything else into `BUSBAR_*` variables (`docs/CLI.md`, "Commands for records"). The caller interprets the
-//! result.
+//! and everything else into `BUSBAR_*` variables (`docs/reference/CLI.md`, "Commands for records"). The caller
+//! interprets the result.
 //!
 //! Invariants: captured stdout is bounded; on a timeout or cancellation, the command's whole process group is killed.
 

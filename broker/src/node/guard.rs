@@ -2,7 +2,7 @@
 //!
 //! An empty data directory looks like a first start. Only the peers know better, so a new node gives them time to
 //! connect before it bootstraps a cluster or serves clients. If they come later, [`Standing::must_stop`] decides. See
-//! `docs/decisions/0030-nodes-and-clients-go-by-id.md`.
+//! `docs/internals/decisions/0030-nodes-and-clients-go-by-id.md`.
 
 use std::{
     collections::BTreeSet,

@@ -78,7 +78,7 @@ pub(super) fn watch_security(config: &Config, tls: &Arc<Tls>, tasks: &Tasks) {
         tracing::warn!(
             addresses = exposed.join(","),
             "security.mode is open and this node listens beyond loopback: whoever can connect to it has full access; \
-             see docs/SECURITY.md"
+             see docs/operating/SECURITY.md"
         );
     }
 }

@@ -1,7 +1,7 @@
 //! Reads and changes the membership of a group. The layers above decide what the membership should be.
 //!
 //! Invariant: a leader changes the membership only after an entry of its own term is committed. See
-//! [`workarounds::change_membership`] and docs/decisions/0024.
+//! [`workarounds::change_membership`] and docs/internals/decisions/0024.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,6 @@
 //! Workarounds for faults and missing features of openraft 0.10.0-alpha.37. Each function states the behavior that it
-//! works around. Review all of them when openraft is upgraded; docs/decisions/0024 lists what changes in 0.10.2.
+//! works around. Review all of them when openraft is upgraded; docs/internals/decisions/0024 lists what changes in
+//! 0.10.2.
 //!
 //! Other workarounds are part of a trait implementation or have state of their own:
 //!

@@ -1,5 +1,5 @@
-//! Policies: settings that are declared on the cluster, and that clients and brokers enforce. `docs/POLICIES.md` is the
-//! manual.
+//! Policies: settings that are declared on the cluster, and that clients and brokers enforce. `docs/guides/POLICIES.md`
+//! is the manual.
 //!
 //! These types ignore unknown fields, so that an older client can read a newer document. The broker rejects unknown
 //! fields when a document is applied.

@@ -1,8 +1,9 @@
-//! Checks that `docs/ERRORS.md` lists every [`Reason`] and [`ErrorCode`] in order, with the properties that the code gives it.
+//! Checks that `docs/reference/ERRORS.md` lists every [`Reason`] and [`ErrorCode`] in order, with the properties that
+//! the code gives it.
 
 use busbar_proto::{ErrorCode, Reason};
 
-const DOCUMENT: &str = include_str!("../../../docs/ERRORS.md");
+const DOCUMENT: &str = include_str!("../../../docs/reference/ERRORS.md");
 
 /// `ResourceExhausted` as gRPC spells it: `RESOURCE_EXHAUSTED`.
 fn screaming(name: &str) -> String {
@@ -35,7 +36,7 @@ fn check_table<const N: usize>(heading: &str, expected: &[[String; N]]) {
         assert_eq!(documented, expected);
         assert!(advice.len() > 20 && advice.ends_with('.'), "{} says too little: {advice:?}", expected[0]);
     }
-    assert_eq!(rows.len(), expected.len(), "docs/ERRORS.md lists each of the {heading} once");
+    assert_eq!(rows.len(), expected.len(), "docs/reference/ERRORS.md lists each of the {heading} once");
 }
 
 #[test]

@@ -12,7 +12,7 @@ use crate::plan::Fault;
     name = "busbar-chaos",
     version,
     after_help = "Exit codes: 0 clean; 1 anomalies found; 2 void: no anomaly found, but the run failed or proves nothing.\n\
-    Faults and anomalies are described in docs/RELIABILITY.md"
+    Faults and anomalies are described in docs/internals/RELIABILITY.md"
 )]
 pub struct Options {
     /// The broker under test

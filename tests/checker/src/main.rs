@@ -19,7 +19,7 @@ const BUFFER_BYTES: usize = 1 << 20;
     name = "busbar-checker",
     version,
     after_help = "Exit codes: 0 clean; 1 anomalies found; 2 void: the history proves nothing, or can't be read.\n\
-    The history format and the anomalies are described in docs/RELIABILITY.md"
+    The history format and the anomalies are described in docs/internals/RELIABILITY.md"
 )]
 struct Cli {
     /// History files in JSON lines, or `-` for standard input; each is checked separately and the results are summed

@@ -1,6 +1,6 @@
 //! Deterministic simulation of Busbar: the real brokers and clients run in one thread, and a seed controls time,
-//! randomness, disks and the network. The same seed gives the same run, bit for bit. See `docs/SIMULATION.md` for
-//! usage.
+//! randomness, disks and the network. The same seed gives the same run, bit for bit. See `docs/internals/SIMULATION.md`
+//! for usage.
 //!
 //! ```text
 //!   campaign ─▶ one process per seed ─▶ run: world + workload + faults ─▶ invariants during it, checker at its end

@@ -1,4 +1,4 @@
-//! The `busbar` command as scripts use it: input, output (the JSON of `docs/CLI.md`) and exit codes.
+//! The `busbar` command as scripts use it: input, output (the JSON of `docs/reference/CLI.md`) and exit codes.
 
 use std::{collections::BTreeSet, fs, time::Duration};
 

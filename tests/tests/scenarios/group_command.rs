@@ -1,4 +1,4 @@
-//! `busbar group` as scripts use it: the JSON of `docs/CLI.md`, errors, and offset resets.
+//! `busbar group` as scripts use it: the JSON of `docs/reference/CLI.md`, errors, and offset resets.
 
 use anyhow::{Context, ensure};
 use busbar_client::TopicOptions;

@@ -177,7 +177,7 @@ async fn grpcurl(cluster: &ProcessCluster, flags: &[&str], method: &str, request
     Ok(serde_json::Deserializer::from_str(&output.stdout).into_iter().collect::<Result<_, _>>()?)
 }
 
-/// The steps of docs/PROTOCOL.md.
+/// The steps of docs/reference/PROTOCOL.md.
 #[tokio::test(flavor = "multi_thread")]
 async fn grpcurl_publishes_and_reads_without_proto_files() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, &[]).await?;

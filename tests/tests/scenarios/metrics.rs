@@ -15,7 +15,7 @@ use busbar_tests::{
 use bytes::Bytes;
 
 const LIMIT: Duration = Duration::from_secs(60);
-const MANUAL: &str = include_str!("../../../docs/MONITORING.md");
+const MANUAL: &str = include_str!("../../../docs/operating/MONITORING.md");
 /// The tests publish to a known leader, so a short stall on a busy machine must not cause an election.
 const SETTINGS: &[(&str, &str)] = &[HTTP_PORT, ("raft.election_min_ms", "1200"), ("raft.election_max_ms", "1300")];
 

@@ -1,4 +1,4 @@
-//! Runs the examples of `docs/POLICIES.md` in order, on one cluster.
+//! Runs the examples of `docs/guides/POLICIES.md` in order, on one cluster.
 //!
 //! A `yaml` block whose first line is `# NAME` is saved under that name. In a `console` block, each line with a prompt
 //! runs in a shell, and the lines below it must match its output. A command that ends with `&` runs until the end of its
@@ -12,7 +12,7 @@ use busbar_tests::{cli, node, process::ProcessCluster, wait::eventually};
 use tokio::process::Command;
 
 /// Tests run in their package's directory.
-const MANUAL: &str = "../docs/POLICIES.md";
+const MANUAL: &str = "../docs/guides/POLICIES.md";
 /// Commands that only read. They are repeated until the cluster has reached the state that the manual shows.
 const QUERIES: [&str; 3] = ["busbar group describe", "busbar policy status", "busbar why"];
 const QUERY_LIMIT: Duration = Duration::from_secs(60);

@@ -20,7 +20,7 @@ const LIMIT: Duration = Duration::from_secs(90);
 const CONFIG: &str = include_str!("../../../docker/prometheus.yml");
 const ALERTS: &str = include_str!("../../../docker/alerts.yml");
 const DASHBOARD: &str = include_str!("../../../docker/grafana/dashboard.json");
-const MANUAL: &str = include_str!("../../../docs/MONITORING.md");
+const MANUAL: &str = include_str!("../../../docs/operating/MONITORING.md");
 
 /// A Prometheus server with the shipped configuration, killed on drop.
 struct Prometheus {
@@ -105,7 +105,7 @@ async fn check_rules(prometheus: &Prometheus) -> anyhow::Result<()> {
         for (label, _) in summary.split("$labels.").skip(1).filter_map(|part| part.split_once(' ')) {
             ensure!(series["metric"][label].is_string(), "{name} has no label {label}: {series}");
         }
-        ensure!(MANUAL.contains(&format!("| `{name}` |")), "docs/MONITORING.md does not describe {name}");
+        ensure!(MANUAL.contains(&format!("| `{name}` |")), "docs/operating/MONITORING.md does not describe {name}");
     }
     Ok(())
 }

@@ -164,7 +164,7 @@ fn node(NodeArgs { name, hosts, valid_for, common }: NodeArgs) -> anyhow::Result
         format!(
             "# Certificates of {} for {}, valid until {}.\n\
              # Copy their directory to the node, and add this to its configuration with the paths there.\n\
-             # A cluster that already runs needs mode = \"permissive\" first: see docs/SECURITY.md.\n{}",
+             # A cluster that already runs needs mode = \"permissive\" first: see docs/operating/SECURITY.md.\n{}",
             view.name,
             output::list(&view.hosts),
             view.server.expires,

@@ -1,5 +1,5 @@
-//! Tests the workarounds for calls that openraft's core mishandles at certain moments (docs/decisions/0024). The tests
-//! drive the disk manually, so they control how long each moment lasts.
+//! Tests the workarounds for calls that openraft's core mishandles at certain moments (docs/internals/decisions/0024).
+//! The tests drive the disk manually, so they control how long each moment lasts.
 
 use std::{collections::BTreeSet, pin::pin, time::Duration};
 

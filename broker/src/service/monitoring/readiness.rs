@@ -1,4 +1,5 @@
-//! The readiness checks. To add one, write its function, list it in [`CHECKS`] and describe it in `docs/MONITORING.md`.
+//! The readiness checks. To add one, write its function, list it in [`CHECKS`] and describe it in
+//! `docs/operating/MONITORING.md`.
 //!
 //! Invariant: no check depends on whether a partition has a leader or is asleep. One leaderless partition must not
 //! take every node out of a load balancer.

@@ -2,7 +2,7 @@
 //!
 //! Retired entries were read recently and will be read again late, if ever. A buffered write would allocate new pages
 //! and evict others. On a virtual machine whose free memory is returned to the host, that cost more than all other work
-//! of a broker under full load (docs/decisions/0009).
+//! of a broker under full load (docs/internals/decisions/0009).
 //!
 //! ```text
 //!            start                                    end

@@ -1,7 +1,7 @@
 //! Restores a node from an older copy of its disk, taken while it ran.
 //!
-//! Invariant: a restore stays within what the brokers promise to survive (docs/decisions/0029). Every peer has heard
-//! from the node since the copy, and no deposed leader still believes that it leads.
+//! Invariant: a restore stays within what the brokers promise to survive (docs/internals/decisions/0029). Every peer
+//! has heard from the node since the copy, and no deposed leader still believes that it leads.
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 

@@ -1,5 +1,5 @@
 //! Only a node that has lost synced data concludes that its log went back. Crashes, power losses and full disks never
-//! take its replicas out of their elections. From docs/decisions/0029.
+//! take its replicas out of their elections. From docs/internals/decisions/0029.
 
 use std::collections::BTreeSet;
 

@@ -1,6 +1,7 @@
 //! Conflicts: a replica and its leader have different committed entries. Raft rules that out unless a replica forgets
 //! what it acknowledged, so it follows a rollback that no running peer could know of ([`super::rollback`]). Both
-//! histories may hold acknowledged records, and only an operator can decide about them. See docs/decisions/0029.
+//! histories may hold acknowledged records, and only an operator can decide about them. See
+//! docs/internals/decisions/0029.
 //!
 //! | module | job |
 //! |---|---|

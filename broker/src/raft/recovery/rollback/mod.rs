@@ -1,6 +1,6 @@
 //! Detects a rollback: this node's data directory was restored from an older copy, such as a backup or the snapshot of
 //! a virtual machine. Its replicas have then forgotten votes and acknowledgements on which their groups rely. See
-//! docs/decisions/0029.
+//! docs/internals/decisions/0029.
 //!
 //! There are two detectors, and either one puts every replica of the node in doubt:
 //! * A peer remembers a higher counter of this node than the node has stored ([`state`]). The peer says so in the
