@@ -17,6 +17,7 @@ use std::{
 };
 
 use busbar_proto::NodeId;
+use busbar_raft::network::replacement_steps;
 use busbar_storage::vfs::{Open, Vfs};
 use serde::{Deserialize, Serialize};
 
@@ -25,15 +26,6 @@ const IDENTITY: &str = "node.json";
 const TICKET: &str = "joining";
 const RECOVERING: &str = "recovering";
 const REFUSED: &str = "refused";
-
-/// How an operator replaces a node whose data is lost. The new node comes first, because a cluster of three can't be
-/// drained without it. No step deletes data: a drain waits for replicas that it can't copy.
-pub(crate) fn replacement_steps(node: NodeId) -> String {
-    format!(
-        "replace the node: start a new one with cluster.join and a new node.data_dir, without node.id and \
-         cluster.initial_nodes; then run `busbar cluster drain {node} --wait` and `busbar cluster remove {node}`"
-    )
-}
 
 /// The content of `node.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -158,7 +150,7 @@ impl DataDir {
     }
 
     /// Fails if a recovery was interrupted: some groups would count the lost nodes as voters, and others would not.
-    pub(crate) fn check_not_recovering(&self) -> io::Result<()> {
+    pub fn check_not_recovering(&self) -> io::Result<()> {
         let path = self.path.display();
         match self.files.file_len(&self.path.join(RECOVERING)) {
             Ok(_) => Err(io::Error::other(format!(

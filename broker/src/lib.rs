@@ -1,28 +1,26 @@
-//! Busbar's broker: a replicated log in partitions, each its own raft group.
+//! Busbar's broker: a replicated log whose partitions live in Raft groups. This crate has a node's state, its request
+//! handlers and its background loops.
 //!
 //! ```text
-//!   listener ──▶ service ─────┬─▶ cluster ──▶ partition ──▶ raft ──▶ busbar-storage (log engine), peer links
-//!   (gRPC)       (handlers)   │   (shared     groups        (openraft adapter)
-//!                controller ──┘    state)     admission              env (injected dependencies)
-//!                (loops)
+//!   busbar-listener ──▶ service ─────┬─▶ cluster ──▶ partition ──▶ busbar-raft ──▶ busbar-storage, peer links
+//!   (gRPC, Kafka,       (handlers)   │   (shared     groups        (openraft)
+//!    HTTP)              controller ──┘    state)     admission     busbar-env (injected dependencies)
+//!                       (loops)
 //! ```
-//! [`node`] wires these together. Imports go downward only. Only [`mod@raft`] names `openraft`, and only [`listener`]
-//! and `raft::network` name `tonic`. `tests/tests/tidy/layers.rs` checks these rules.
+//! `busbar-node` wires these together. Imports go downward only, which `tests/tests/tidy/layers.rs` checks.
+
+#![allow(missing_docs, reason = "public only to the workspace: a name that says it all needs no comment")]
 
 pub mod admission;
 pub mod cluster;
 pub mod config;
-mod controller;
+pub mod controller;
 pub mod data_dir;
-pub mod env;
 pub mod groups;
-pub mod listener;
-pub mod node;
 pub mod partition;
-pub mod raft;
 pub mod service;
 pub mod telemetry;
 pub mod tls;
-pub mod util;
 
-pub use node::{Node, StartError};
+use busbar_env::{self as env, util};
+use busbar_raft as raft;

@@ -4,7 +4,7 @@ use std::{env, error::Error, fs, path::Path};
 
 /// The name of each module in this crate, and the file that ships.
 const SHIPPED: [(&str, &str); 13] = [
-    ("channel", "broker/src/util/channel.rs"),
+    ("channel", "broker/env/src/util/channel.rs"),
     ("cache", "broker/storage/src/cache.rs"),
     ("error", "broker/storage/src/error.rs"),
     ("frame", "broker/storage/src/frame/mod.rs"),

@@ -3,16 +3,14 @@
 use std::sync::{Arc, OnceLock};
 
 use axum::{Router, extract::Request, http::request::Parts, response::Response};
-use busbar_broker::{
-    config::{Config, SecurityMode},
-    listener::http::{Delegate, HttpCaller, HttpServer},
-    node::Node,
-};
+use busbar_broker::config::{Config, SecurityMode};
 use busbar_client::{
     Client, ClientError,
     env::{Connection, Dialer, Dialing, Env},
 };
 use busbar_gateway::{Backend, Identity, IdentityKey, Options};
+use busbar_listener::http::{Delegate, HttpCaller, HttpServer};
+use busbar_node::Node;
 use busbar_proto::{NodeId, Reason, Refusal, headers::HTTP_CLIENT_PREFIX};
 use futures::{FutureExt as _, future::BoxFuture};
 

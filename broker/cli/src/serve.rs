@@ -5,20 +5,16 @@
 use std::{io::IsTerminal, path::Path, process::ExitCode, sync::Arc, time::Duration};
 
 use anyhow::{Context, bail};
-use busbar_broker::{
-    config::Config,
-    env::{Env, SystemDisk},
-    listener::http::HttpServer,
-    node::Node,
-    service::audit,
-    tls::Tls,
-};
+use busbar_broker::{config::Config, service::audit, tls::Tls};
+use busbar_env::{Env, SystemDisk};
+use busbar_listener::http::HttpServer;
+use busbar_node::Node;
 use busbar_rocks::RocksState;
 use tracing_subscriber::{EnvFilter, fmt};
 
 use crate::{config_flags::ConfigArgs, gateway::Gateway, output, signals::ShutdownSignals};
 
-/// The variable with the log filter, such as `info,busbar_broker::raft=debug`.
+/// The variable with the log filter, such as `info,busbar_raft=debug`.
 const LOG_VARIABLE: &str = "BUSBAR_LOG";
 /// Openraft logs every step of every group at `info`, and harmless events at `warn`. The broker logs the relevant ones
 /// itself.
@@ -33,7 +29,7 @@ const DISK: SystemDisk = SystemDisk { open_state: |dir| Ok(Arc::new(RocksState::
 pub(crate) struct Args {
     #[command(flatten)]
     config: ConfigArgs,
-    /// Format of the log on stderr; BUSBAR_LOG sets the filter, such as `debug` or `info,busbar_broker::raft=debug`
+    /// Format of the log on stderr; BUSBAR_LOG sets the filter, such as `debug` or `info,busbar_raft=debug`
     #[arg(long, value_enum, default_value_t, value_name = "FORMAT")]
     log_format: LogFormat,
 }
@@ -151,7 +147,7 @@ fn abort_on_panic() {
 fn start_logging(format: LogFormat) -> anyhow::Result<()> {
     let wanted = std::env::var(LOG_VARIABLE).ok().filter(|text| !text.is_empty());
     let wanted = wanted.as_deref().unwrap_or(LOG_DEFAULT);
-    let filter = EnvFilter::builder().parse(wanted).with_context(|| {
+    let filter = EnvFilter::builder().parse(with_aliases(wanted)).with_context(|| {
         format!("{LOG_VARIABLE}={wanted:?} is not a valid log filter: write `info` or `busbar_broker=debug`")
     })?;
     // Only a filter that names the audit records can hide them.
@@ -165,4 +161,44 @@ fn start_logging(format: LogFormat) -> anyhow::Result<()> {
         LogFormat::Json => layer.json().init(),
     }
     Ok(())
+}
+
+/// In a log filter, `busbar_broker` stands for the whole node, and `busbar_broker::raft` for the crate `busbar_raft`.
+fn with_aliases(filter: &str) -> String {
+    const MODULES: [(&str, &str); 5] = [
+        ("::env", "busbar_env"),
+        ("::util", "busbar_env::util"),
+        ("::raft", "busbar_raft"),
+        ("::listener", "busbar_listener"),
+        ("::node", "busbar_node"),
+    ];
+    let rests = filter.split(',').filter_map(|directive| directive.trim().strip_prefix("busbar_broker"));
+    let aliases = rests.flat_map(|rest| {
+        MODULES.iter().filter_map(move |(module, target)| {
+            let rest = if rest.starts_with("::") { rest.strip_prefix(module)? } else { rest };
+            Some(format!("{target}{rest},"))
+        })
+    });
+    // Of two directives for one target, the later one wins.
+    aliases.chain([filter.to_owned()]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_filter_for_the_broker_covers_the_other_crates_of_a_node() {
+        for (filter, aliases) in [
+            ("info,openraft=error", ""),
+            ("warn,busbar_broker::raft::network=debug", "busbar_raft::network=debug,"),
+            ("busbar_broker::service=debug", ""),
+            (
+                "busbar_broker=off",
+                "busbar_env=off,busbar_env::util=off,busbar_raft=off,busbar_listener=off,busbar_node=off,",
+            ),
+        ] {
+            assert_eq!(with_aliases(filter), format!("{aliases}{filter}"));
+        }
+    }
 }

@@ -14,7 +14,7 @@ use std::{
     },
 };
 
-use busbar_broker::env::state::{LostHook, Pair, StateError, StateStore};
+use busbar_env::state::{LostHook, Pair, StateError, StateStore};
 use parking_lot::RwLock;
 use rocksdb::{DB, Options, ReadOptions, WriteBatch, WriteOptions};
 

@@ -49,7 +49,7 @@ struct Generations {
 struct Generation(Mutex<Option<usize>>);
 
 /// A publish's share of the budget, returned on drop.
-pub(crate) struct FairPermit {
+pub struct FairPermit {
     shared: Arc<Shared>,
     generation: Arc<Generation>,
     bytes: usize,

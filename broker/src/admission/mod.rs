@@ -48,7 +48,7 @@ use inflight::InflightLimiter;
 use quotas::Quotas;
 
 /// The node-wide gates. A node has one `Admission`, which all its listeners and partitions share.
-pub(crate) struct Admission {
+pub struct Admission {
     /// The rate limits and quotas of policies.
     pub(crate) quotas: Arc<Quotas>,
     /// Gate 4.
@@ -62,7 +62,7 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
-    pub(crate) fn new(config: &Config, engine: LogEngine, clock: Arc<dyn Clock>) -> Self {
+    pub fn new(config: &Config, engine: LogEngine, clock: Arc<dyn Clock>) -> Self {
         let bytes = config.limits.node_in_flight_bytes.as_usize();
         Self {
             quotas: Quotas::new(clock.clone()),

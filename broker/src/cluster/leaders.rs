@@ -30,7 +30,7 @@ const VERSION_CHARS_MAX: usize = 64;
 type ReportedBounds = BTreeMap<(GroupId, Option<PartitionId>), (Offset, Offset)>;
 
 /// The leader of each group, and the liveness and disk state of each node.
-pub(crate) struct Leaders {
+pub struct Leaders {
     state: Mutex<State>,
     version: watch::Sender<u64>,
     report_requested: Notify,

@@ -26,45 +26,45 @@ use crate::{
 };
 
 /// Handles to this node's components. State that only one handler or controller needs does not belong here.
-pub(crate) struct LocalNode {
-    pub(crate) config: Arc<Config>,
-    pub(crate) identity: Arc<Identity>,
-    pub(crate) advertised: AdvertisedAddresses,
-    pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) tasks: Tasks,
-    pub(crate) engine: LogEngine,
+pub struct LocalNode {
+    pub config: Arc<Config>,
+    pub identity: Arc<Identity>,
+    pub advertised: AdvertisedAddresses,
+    pub clock: Arc<dyn Clock>,
+    pub tasks: Tasks,
+    pub engine: LogEngine,
     /// The file system of the data directory.
-    pub(crate) files: Arc<dyn Vfs>,
+    pub files: Arc<dyn Vfs>,
     /// The network, for connections to other services than nodes.
-    pub(crate) net: Arc<dyn Net>,
+    pub net: Arc<dyn Net>,
     /// Stores checkpoints.
-    pub(crate) store: Arc<dyn StateStore>,
+    pub store: Arc<dyn StateStore>,
     /// The peer addresses of the other nodes.
-    pub(crate) addresses: Arc<AddressBook>,
-    pub(crate) links: Arc<Links>,
-    pub(crate) rpc: Arc<RpcClient>,
+    pub addresses: Arc<AddressBook>,
+    pub links: Arc<Links>,
+    pub rpc: Arc<RpcClient>,
     /// The running Raft groups, by id.
-    pub(crate) registry: Arc<Registry>,
-    pub(crate) catalog: ReplicatedCatalog,
-    pub(crate) leaders: Leaders,
-    pub(crate) replicas: ReplicaTable,
-    pub(crate) admission: Admission,
-    pub(crate) metrics: Arc<Metrics>,
-    pub(crate) serving: Serving,
-    pub(crate) tls: Arc<Tls>,
+    pub registry: Arc<Registry>,
+    pub catalog: ReplicatedCatalog,
+    pub leaders: Leaders,
+    pub replicas: ReplicaTable,
+    pub admission: Admission,
+    pub metrics: Arc<Metrics>,
+    pub serving: Serving,
+    pub tls: Arc<Tls>,
 }
 
 /// The addresses that this node tells clients and other nodes to connect to.
 #[derive(Clone)]
-pub(crate) struct AdvertisedAddresses {
-    pub(crate) client: String,
-    pub(crate) peer: String,
+pub struct AdvertisedAddresses {
+    pub client: String,
+    pub peer: String,
     /// `None` if this node serves no Kafka clients.
-    pub(crate) kafka: Option<String>,
+    pub kafka: Option<String>,
 }
 
 impl LocalNode {
-    pub(crate) fn id(&self) -> NodeId {
+    pub fn id(&self) -> NodeId {
         self.identity.node
     }
 
@@ -108,7 +108,7 @@ impl LocalNode {
     }
 
     /// Whether `node` is this node, or reports to it and accepts its link.
-    pub(crate) fn is_in_contact(&self, node: NodeId) -> bool {
+    pub fn is_in_contact(&self, node: NodeId) -> bool {
         node == self.id() || (self.leaders.is_alive(node, self.clock.now()) && self.links.is_up(node))
     }
 

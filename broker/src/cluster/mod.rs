@@ -4,7 +4,6 @@
 //! |---|---|
 //! | `local_node` | the handles to everything below, and to the log, the links and the clock |
 //! | `catalog` | the catalog's Raft group: reads, and commands from any node |
-//! | `catalog_machine` | the catalog as a Raft state machine |
 //! | `leaders` | the leader of each group and the disk state of each node, from node reports |
 //! | `quorum` | whether a leader has a quorum |
 //! | `placement` | the nodes that can take replicas, and the wait for their racks |
@@ -13,16 +12,15 @@
 //! | `shard_topics` | the topic changes that a consumer group shard must apply |
 
 mod catalog;
-mod catalog_machine;
-pub(crate) mod leaders;
-pub(crate) mod local_node;
+pub mod leaders;
+pub mod local_node;
 pub(crate) mod placement;
 pub(crate) mod quorum;
-pub(crate) mod replicas;
-pub(crate) mod serving;
+pub mod replicas;
+pub mod serving;
 pub(crate) mod shard_topics;
 
 pub(crate) use catalog::COMMAND_BYTES_MAX;
 pub use catalog::ReplicatedCatalog;
-pub(crate) use local_node::LocalNode;
+pub use local_node::LocalNode;
 pub(crate) use replicas::LocalReplica;

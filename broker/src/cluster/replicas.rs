@@ -18,7 +18,7 @@ use crate::{
 
 /// The replicas on this node, by Raft group.
 #[derive(Default)]
-pub(crate) struct ReplicaTable {
+pub struct ReplicaTable {
     open: RwLock<BTreeMap<GroupId, LocalReplica>>,
     /// Groups that one task is opening, truncating or dropping. No other task may open them meanwhile.
     reserved: Mutex<BTreeSet<GroupId>>,
@@ -82,7 +82,7 @@ impl ReplicaTable {
     }
 
     /// Locks the reservations, to check or reserve many groups atomically.
-    pub(crate) fn reservations(&self) -> MutexGuard<'_, BTreeSet<GroupId>> {
+    pub fn reservations(&self) -> MutexGuard<'_, BTreeSet<GroupId>> {
         self.reserved.lock()
     }
 }

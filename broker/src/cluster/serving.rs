@@ -5,7 +5,7 @@ use tokio::sync::watch;
 
 /// Whether this node serves clients. The state only advances.
 #[derive(Debug, Default)]
-pub(crate) struct Serving(watch::Sender<State>);
+pub struct Serving(watch::Sender<State>);
 
 #[derive(Debug, Default)]
 enum State {
@@ -19,14 +19,14 @@ enum State {
 
 /// The cluster and the node that a request is meant for, as far as the client says.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Target {
-    pub(crate) cluster_id: Option<String>,
-    pub(crate) node: Option<NodeId>,
+pub struct Target {
+    pub cluster_id: Option<String>,
+    pub node: Option<NodeId>,
 }
 
 impl Serving {
     /// Starts to serve clients, unless the node has stopped.
-    pub(crate) fn open(&self) {
+    pub fn open(&self) {
         self.0.send_modify(|state| {
             if matches!(state, State::Starting) {
                 *state = State::Open;
@@ -35,7 +35,7 @@ impl Serving {
     }
 
     /// Refuses all further requests.
-    pub(crate) fn stop(&self, reason: String) {
+    pub fn stop(&self, reason: String) {
         self.0.send_replace(State::Stopped(reason));
     }
 

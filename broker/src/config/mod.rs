@@ -27,6 +27,8 @@ mod tests;
 
 use std::path::Path;
 
+use busbar_raft::RaftTiming;
+
 pub use error::{ConfigError, ConfigErrors};
 use key::Raw;
 pub use key::{Key, Setting};
@@ -38,6 +40,15 @@ pub use units::{ByteSize, HostPort, InitialNode, Millis};
 const ENV_PREFIX: &str = "BUSBAR_";
 /// Variables with this prefix only replace defaults. A container image sets them, and a file still overrides them.
 const DEFAULT_ENV_PREFIX: &str = "BUSBAR_DEFAULT_";
+
+impl Raft {
+    /// The timers of each Raft group.
+    pub fn group_timing(&self) -> RaftTiming {
+        let (heartbeat_ms, election_min_ms, election_max_ms) =
+            (self.heartbeat_ms.get(), self.election_min_ms.get(), self.election_max_ms.get());
+        RaftTiming { heartbeat_ms, election_min_ms, election_max_ms }.of_groups()
+    }
+}
 
 impl Config {
     /// Loads the configuration. Each source overrides those before it: the defaults, the

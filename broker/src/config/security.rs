@@ -45,7 +45,7 @@ impl Setting for SecurityMode {
 
 impl Config {
     /// The addresses at which other machines can use this node without credentials.
-    pub(crate) fn open_addresses(&self) -> Vec<String> {
+    pub fn open_addresses(&self) -> Vec<String> {
         let listen = &self.listen;
         let bound = [&listen.address, &listen.peer_address].into_iter().chain(&listen.http_address);
         let bound = bound.chain(&listen.kafka_address);

@@ -20,12 +20,12 @@ const CONNECTED_PEERS_ASKED: usize = 3;
 const CONCURRENT_CALLS: usize = 32;
 
 /// Searches for peers while any is missing.
-pub(crate) struct Discovery {
+pub struct Discovery {
     node: Arc<LocalNode>,
 }
 
 impl Discovery {
-    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+    pub fn new(node: Arc<LocalNode>) -> Self {
         Self { node }
     }
 
@@ -48,7 +48,7 @@ impl Discovery {
     }
 
     /// Searches once. Returns the nodes that responded and already have a cluster id.
-    pub(crate) async fn search(&self) -> Vec<NodeId> {
+    pub async fn search(&self) -> Vec<NodeId> {
         let calls = stream::iter(self.addresses_to_ask()).map(|(address, expected)| self.ask(address, expected));
         let responses: Vec<Option<NodeId>> = calls.buffer_unordered(CONCURRENT_CALLS).collect().await;
         responses.into_iter().flatten().collect()
@@ -104,7 +104,7 @@ impl Discovery {
 
 /// Passes the catalog's nodes and cluster id to the peer links. A catalog that is still being replayed will do: it may
 /// be a node's only source of addresses, and it does not replace those that peers have announced.
-pub(crate) fn learn_from_catalog(local: &LocalNode) {
+pub fn learn_from_catalog(local: &LocalNode) {
     local.catalog.read(|catalog| {
         for node in catalog.nodes() {
             local.addresses.record(node.id, Source::Registered, &node.peer_address);

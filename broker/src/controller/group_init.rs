@@ -22,7 +22,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::raft::GroupHandle;
 
 /// The maximum number of new, leaderless replicas on a node. This many elections take well under [`GRACE`].
-pub(crate) const PERMITS: usize = 384;
+pub const PERMITS: usize = 384;
 /// How long the other replicas wait for the preferred leader to initialize a new group.
 const GRACE: Duration = Duration::from_secs(2);
 /// How long a group without a leader keeps its permit.
@@ -34,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A node's permits for new replicas. Clones share them.
 #[derive(Clone)]
-pub(crate) struct InitPermits(Arc<Semaphore>);
+pub struct InitPermits(Arc<Semaphore>);
 
 /// One permit, released on drop.
 pub(crate) type InitPermit = OwnedSemaphorePermit;
@@ -45,7 +45,7 @@ impl InitPermits {
     }
 
     /// Waits for a permit, in FIFO order. Cancel safe.
-    pub(crate) async fn acquire(&self) -> InitPermit {
+    pub async fn acquire(&self) -> InitPermit {
         let Ok(permit) = self.0.clone().acquire_owned().await else { unreachable!("the semaphore is never closed") };
         permit
     }
@@ -88,44 +88,4 @@ async fn wait_for_leader(group: &GroupHandle, limit: Duration) {
     let mut leadership = group.watch_leadership();
     let led = async { while leadership.current().leader.is_none() && leadership.changed().await {} };
     let _ = tokio::time::timeout(limit, led).await;
-}
-
-#[cfg(test)]
-mod tests {
-    use busbar_proto::TopicId;
-    use futures::future::join_all;
-
-    use super::*;
-    use crate::{
-        env::state::MemoryState,
-        node::tests::{ANY_PORTS, CONTEXT, TIMEOUT, TOPIC, TestDisk, create, publish, start, until},
-    };
-
-    const DELETED: TopicId = TopicId::from_bytes([2; 16]);
-    const NEXT: TopicId = TopicId::from_bytes([3; 16]);
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn new_replicas_stay_unopened_until_they_get_a_permit() {
-        let node = start(&TestDisk::new(Arc::new(MemoryState::default())), ANY_PORTS, None).await;
-        let (broker, permits) = (node.broker(), &node.controllers().init_permits);
-        assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().next().is_some()).await);
-        let mut held = join_all((0..PERMITS).map(|_| permits.acquire())).await;
-        let logs = || broker.node().engine.groups().len();
-        let before = logs();
-        for topic in [TOPIC, DELETED, NEXT] {
-            create(broker, topic).await;
-        }
-        until("all three wait", || broker.node().replicas.reservations().len() == 3).await;
-        broker.topics.delete(&CONTEXT, DELETED.to_string()).await.unwrap();
-        assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.topic_by_id(DELETED).is_none()).await);
-        assert_eq!(logs(), before);
-
-        held.pop();
-        for topic in [TOPIC, NEXT] {
-            tokio::time::timeout(TIMEOUT, publish(&[broker], topic, b"x")).await.expect("one permit is enough for all");
-        }
-        until("no replica waits", || broker.node().replicas.reservations().is_empty()).await;
-        assert_eq!(logs(), before + 2, "the deleted topic is never opened");
-        node.shutdown().await;
-    }
 }

@@ -30,13 +30,13 @@ mod catalog_voters;
 mod compaction;
 mod conflicts;
 mod copy_slots;
-pub(crate) mod discovery;
+pub mod discovery;
 mod disk_pressure;
 mod erasure;
 mod feature_level;
 mod future_times;
 mod group_coordinator;
-mod group_init;
+pub mod group_init;
 mod lag;
 mod leader_report;
 mod leadership;
@@ -45,11 +45,11 @@ pub(crate) mod offset_range;
 pub(crate) mod quotas;
 mod racks;
 mod rebalance;
-pub(crate) mod rebuild;
+pub mod rebuild;
 mod reclaim;
 mod reconcile;
-pub(crate) mod registration;
-mod removal;
+pub mod registration;
+pub mod removal;
 mod repair;
 mod replica_growth;
 mod retention;
@@ -88,15 +88,14 @@ use supervisor::Supervisor;
 use tombstones::TombstoneController;
 
 /// Starts and stops the controllers of one node.
-pub(crate) struct Controllers {
+pub struct Controllers {
     node: Arc<LocalNode>,
-    #[cfg_attr(not(test), expect(dead_code, reason = "tests hold the permits to delay new replicas"))]
-    init_permits: InitPermits,
+    pub init_permits: InitPermits,
 }
 
 impl Controllers {
     /// Spawns every loop. The loops run until the node's tasks are cancelled.
-    pub(crate) fn start(node: Arc<LocalNode>) -> Self {
+    pub fn start(node: Arc<LocalNode>) -> Self {
         let supervisor = Arc::new(Supervisor::new(node.clone()));
         let disk_pressure = Arc::new(DiskPressure::new(node.clone()));
         let init_permits = InitPermits::new();
@@ -126,7 +125,7 @@ impl Controllers {
     }
 
     /// Transfers this node's leaderships, then stops every replica and the catalog. Not cancel safe.
-    pub(crate) async fn stop_replicas(&self) {
+    pub async fn stop_replicas(&self) {
         let replicas = self.node.replicas.all();
         transfer_all_leaderships(&self.node, &replicas).await;
         let stops = replicas.iter().map(|replica| replica.stop(true));

@@ -1,12 +1,10 @@
 //! The offsets of the records in unreadable log entries, for messages to the operator.
 
-use std::{collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt, ops::Range};
 
 use busbar_machine::partition::EntryHead;
 use busbar_proto::PartitionId;
 use busbar_storage::Entry;
-
-use crate::raft::recovery::sections;
 
 /// How many entries on each side of the damage are searched for the partitions of a shared group.
 pub(crate) const NEIGHBOURS_MAX: usize = 1024;
@@ -44,17 +42,17 @@ impl SharedOffsets {
         Self(partitions.map(|partition| (partition, Offsets::default())).collect())
     }
 
-    /// Takes the entries before the damage, nearest first. Returns whether a start is still unknown.
-    pub(crate) fn note_before(&mut self, entry: &Entry) -> bool {
-        for (partition, offsets) in sections::offsets_in(entry) {
+    /// Takes the sections of each entry before the damage, nearest first. Returns whether a start is still unknown.
+    pub(crate) fn note_before(&mut self, sections: Vec<(PartitionId, Range<u64>)>) -> bool {
+        for (partition, offsets) in sections {
             self.0.entry(partition).or_default().0.get_or_insert(offsets.end);
         }
         self.0.values().any(|offsets| offsets.0.is_none())
     }
 
-    /// Takes the entries after the damage, nearest first. Returns whether an end is still unknown.
-    pub(crate) fn note_after(&mut self, entry: &Entry) -> bool {
-        for (partition, offsets) in sections::offsets_in(entry) {
+    /// Takes the sections of each entry after the damage, nearest first. Returns whether an end is still unknown.
+    pub(crate) fn note_after(&mut self, sections: Vec<(PartitionId, Range<u64>)>) -> bool {
+        for (partition, offsets) in sections {
             self.0.entry(partition).or_default().1.get_or_insert(offsets.start);
         }
         self.0.values().any(|offsets| offsets.1.is_none())
@@ -77,18 +75,21 @@ impl fmt::Display for SharedOffsets {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::recovery::sections::tests::entry;
+
+    fn entry(sections: &[(u32, Range<u64>)]) -> Vec<(PartitionId, Range<u64>)> {
+        sections.iter().map(|(partition, offsets)| (PartitionId::new(*partition), offsets.clone())).collect()
+    }
 
     #[test]
     fn each_partition_has_the_bounds_of_its_nearest_sections() {
         let mut found = SharedOffsets::new((0..5).map(PartitionId::new));
-        assert!(found.note_before(&entry(&[(0, 4..7), (1, 8..9)])));
-        assert!(found.note_before(&entry(&[(0, 1..4), (2, 0..2)])));
-        assert!(found.note_after(&entry(&[(0, 9..10), (1, 9..12), (3, 0..1)])));
-        assert!(found.note_after(&entry(&[(0, 10..11), (4, 3..4)])));
+        assert!(found.note_before(entry(&[(0, 4..7), (1, 8..9)])));
+        assert!(found.note_before(entry(&[(0, 1..4), (2, 0..2)])));
+        assert!(found.note_after(entry(&[(0, 9..10), (1, 9..12), (3, 0..1)])));
+        assert!(found.note_after(entry(&[(0, 10..11), (4, 3..4)])));
         let want = "offsets 7 to 9 (exclusive) of partition 0, offsets 2 to ? (exclusive) of partition 2, \
                     offsets ? to 3 (exclusive) of partition 4";
         assert_eq!(found.to_string(), want);
-        assert!(!found.note_after(&entry(&[(2, 2..3)])));
+        assert!(!found.note_after(entry(&[(2, 2..3)])));
     }
 }

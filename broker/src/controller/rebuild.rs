@@ -62,11 +62,7 @@ async fn adopt_log_start(local: &LocalNode, stored: &StoredGroup, peer: &str) ->
 ///
 /// # Errors
 /// The log or the state store can't be read or written.
-pub(crate) async fn restore_checkpoint(
-    stored: &StoredGroup,
-    peers: &[String],
-    rpc: &RpcClient,
-) -> Result<bool, GroupError> {
+pub async fn restore_checkpoint(stored: &StoredGroup, peers: &[String], rpc: &RpcClient) -> Result<bool, GroupError> {
     let Some(from) = stored.missing_checkpoint()? else { return Ok(true) };
     let group = stored.id;
     tracing::warn!(%group, %from, "the checkpoint at the log start is missing; asking the other replicas for theirs");
@@ -81,7 +77,7 @@ pub(crate) async fn restore_checkpoint(
 }
 
 /// Stores a checkpoint that `peer` has sent, if it fits and the peer can still say how far it has purged.
-async fn adopt_checkpoint(
+pub async fn adopt_checkpoint(
     stored: &StoredGroup,
     checkpoint: Checkpoint,
     peer: &str,
@@ -100,7 +96,7 @@ async fn adopt_checkpoint(
 ///
 /// # Errors
 /// The log or the state store can't be read or written.
-pub(crate) async fn skip_ahead(catalog: &StoredGroup, peers: &[String], rpc: &RpcClient) -> Result<bool, GroupError> {
+pub async fn skip_ahead(catalog: &StoredGroup, peers: &[String], rpc: &RpcClient) -> Result<bool, GroupError> {
     let Some(checkpoint) = checkpoint_beyond_log(catalog, peers, rpc).await? else { return Ok(false) };
     tracing::warn!("this node's catalog state is lost and its log is too old; restoring another node's checkpoint");
     catalog.skip_to(checkpoint).await
@@ -141,6 +137,3 @@ async fn fetch_checkpoints<'a>(
     found.sort_by_key(|(_, checkpoint)| checkpoint.last.map(|last| last.index));
     found
 }
-
-#[cfg(test)]
-mod tests;

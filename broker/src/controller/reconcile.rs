@@ -33,7 +33,7 @@ use crate::{
     groups::{Shard, ShardOptions},
     partition::{BatchOpener, Claims, PartitionSet, SetOptions},
     raft::{
-        Group, GroupError, GroupOptions, RaftTiming,
+        Group, GroupError, GroupOptions,
         adapter::shared::Shared,
         recovery::{rebuild::StoredGroup, replica_tombstone},
     },
@@ -246,7 +246,7 @@ impl Reconciler {
             store: self.node.store.clone(),
             links: self.node.links.clone(),
             registry: self.node.registry.clone(),
-            timing: RaftTiming::of_groups(&self.node.config.raft),
+            timing: self.node.config.raft.group_timing(),
             tasks: tasks.clone(),
             lazy: spec.config.durability == Durability::Replicated,
         };

@@ -15,7 +15,7 @@ pub(crate) struct Registration {
 }
 
 /// Whether the catalog has this node with its current addresses.
-pub(crate) fn is_registered(local: &LocalNode, catalog: &Catalog) -> bool {
+pub fn is_registered(local: &LocalNode, catalog: &Catalog) -> bool {
     let (ours, known) = (&local.advertised, catalog.node(local.id()));
     catalog.incarnation().is_some()
         && known.is_some_and(|known| known.address == ours.client && known.peer_address == ours.peer)

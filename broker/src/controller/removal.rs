@@ -11,7 +11,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Stops a replica and removes its log and checkpoints. Set `keep_tombstone` if the partition still exists and may
 /// return to this node. Returns whether the log is gone.
-pub(crate) async fn remove_replica(local: &LocalNode, group: GroupId, keep_tombstone: bool) -> bool {
+pub async fn remove_replica(local: &LocalNode, group: GroupId, keep_tombstone: bool) -> bool {
     let replica = local.replicas.remove(group);
     // A group that waits for space in a full journal stops only when there is some. Its log is removed by then.
     if let Some(replica) = &replica

@@ -14,7 +14,7 @@ use super::{
     rebuild,
     supervisor::Supervisor,
 };
-use crate::cluster::LocalNode;
+use crate::{cluster::LocalNode, raft::recovery::sections::offsets_in};
 
 /// Time between two repair rounds.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(5);
@@ -144,17 +144,14 @@ async fn offsets(log: &GroupLog, entries: &Range<u64>) -> Offsets {
 async fn shared_offsets(log: &GroupLog, entries: &Range<u64>, partitions: &[PartitionId]) -> SharedOffsets {
     let (mut found, state) = (SharedOffsets::new(partitions.iter().copied()), log.state());
     for index in (state.first.unwrap_or(0)..entries.start).rev().take(NEIGHBOURS_MAX) {
-        if log.peek(index).await.is_some_and(|entry| !found.note_before(&entry)) {
+        if log.peek(index).await.is_some_and(|entry| !found.note_before(offsets_in(&entry))) {
             break;
         }
     }
     for index in (entries.end..state.last.map_or(0, |last| last.index + 1)).take(NEIGHBOURS_MAX) {
-        if log.peek(index).await.is_some_and(|entry| !found.note_after(&entry)) {
+        if log.peek(index).await.is_some_and(|entry| !found.note_after(offsets_in(&entry))) {
             break;
         }
     }
     found
 }
-
-#[cfg(test)]
-mod tests;

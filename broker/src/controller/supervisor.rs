@@ -171,4 +171,23 @@ async fn stop_running(replica: &LocalReplica) {
 }
 
 #[cfg(test)]
-mod tests;
+mod tests {
+    use super::*;
+    use crate::env::{Clock as _, SystemClock};
+
+    #[test]
+    fn restart_delays_double_up_to_the_cap() {
+        let (mut delays, group, started) = (RestartDelays::default(), GroupId::new(7), SystemClock.now());
+        let mut opened = Vec::new();
+        for second in 0..400 {
+            if delays.try_restart(group, started + Duration::from_secs(second)) {
+                opened.push(second);
+            }
+        }
+        assert_eq!(opened, [0, 1, 3, 7, 15, 31, 63, 123, 183, 243, 303, 363]);
+        let much_later = started + Duration::from_secs(400) + DELAY_MAX + BACKOFF_RESET_AFTER;
+        assert!(delays.try_restart(group, much_later));
+        assert!(delays.try_restart(group, much_later + DELAY_MIN), "the backoff was reset");
+        assert!(delays.try_restart(GroupId::new(8), started), "other replicas have their own delay");
+    }
+}

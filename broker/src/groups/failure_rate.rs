@@ -14,9 +14,9 @@ const FAILURES_MIN: u64 = 5;
 
 /// Deliveries that have ended, and the failed ones among them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Outcomes {
-    pub(crate) deliveries: u64,
-    pub(crate) failures: u64,
+pub struct Outcomes {
+    pub deliveries: u64,
+    pub failures: u64,
 }
 
 impl Outcomes {

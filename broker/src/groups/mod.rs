@@ -7,8 +7,7 @@
 //!   session timeout, changed topic ─────────┘
 //! ```
 
-pub(crate) mod failure_rate;
-pub mod machine;
+pub mod failure_rate;
 pub mod sessions;
 pub mod shard;
 

@@ -12,7 +12,6 @@ pub mod compactor;
 mod dense;
 mod index;
 mod inspect;
-pub mod machine;
 mod offsets;
 mod open_entry;
 mod opener;
@@ -23,7 +22,7 @@ pub mod retention;
 pub mod sequencer;
 pub mod set;
 mod settings;
-pub(crate) mod terms;
+pub mod terms;
 #[cfg(test)]
 mod tests;
 mod times;

@@ -8,7 +8,7 @@ use super::{Replica, offsets};
 
 /// The latest term in the log up to `term`, and the offset after its last record. If the log has no such term, returns
 /// `term` and the log start. Cancel safe.
-pub(crate) async fn end_of(replica: &Replica, term: Term) -> Result<(Term, Offset), Refusal> {
+pub async fn end_of(replica: &Replica, term: Term) -> Result<(Term, Offset), Refusal> {
     loop {
         match search(replica, term).await {
             // Retention has removed entries during the search.

@@ -40,28 +40,28 @@ pub struct Broker {
     pub authorizer: Arc<Authorizer>,
     /// Writes audit records.
     pub audit: Arc<Audit>,
-    pub(crate) publish: PublishHandler,
-    pub(crate) producers: ProducerHandler,
-    pub(crate) fetch: FetchHandler,
-    pub(crate) groups: GroupHandler,
-    pub(crate) group_admin: AuthorizedGroupAdmin,
-    pub(crate) kafka_groups: KafkaGroups,
-    pub(crate) inspections: InspectionHandler,
-    pub(crate) acls: AclHandler,
-    pub(crate) canaries: CanaryHandler,
-    pub(crate) metadata: MetadataHandler,
-    pub(crate) placement: PlacementHandler,
-    pub(crate) policies: PolicyHandler,
-    pub(crate) describe: DescribeHandler,
-    pub(crate) topics: TopicHandler,
-    pub(crate) users: UserHandler,
-    pub(crate) cluster_admin: ClusterAdminHandler,
+    pub publish: PublishHandler,
+    pub producers: ProducerHandler,
+    pub fetch: FetchHandler,
+    pub groups: GroupHandler,
+    pub group_admin: AuthorizedGroupAdmin,
+    pub kafka_groups: KafkaGroups,
+    pub inspections: InspectionHandler,
+    pub acls: AclHandler,
+    pub canaries: CanaryHandler,
+    pub metadata: MetadataHandler,
+    pub placement: PlacementHandler,
+    pub policies: PolicyHandler,
+    pub describe: DescribeHandler,
+    pub topics: TopicHandler,
+    pub users: UserHandler,
+    pub cluster_admin: ClusterAdminHandler,
     /// Readiness, metrics and versions.
     pub monitoring: MonitoringHandler,
 }
 
 impl Broker {
-    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+    pub fn new(node: Arc<LocalNode>) -> Self {
         let audit = Audit::start(&node);
         let authenticator = Arc::new(Authenticator::new(node.clone(), audit.clone()));
         let authorizer = Authorizer::start(node.clone(), authenticator.clone(), audit.clone());
@@ -91,24 +91,24 @@ impl Broker {
     }
 
     /// The rate limits of a new stream of publishes.
-    pub(crate) fn publish_throttle<R>(&self, context: &super::RequestContext) -> PublishThrottle<R> {
+    pub fn publish_throttle<R>(&self, context: &super::RequestContext) -> PublishThrottle<R> {
         PublishThrottle::new(self.node.clone(), context.clone())
     }
 
-    pub(crate) fn config(&self) -> &Config {
+    pub fn config(&self) -> &Config {
         &self.node.config
     }
 
-    pub(crate) fn clock(&self) -> &dyn Clock {
+    pub fn clock(&self) -> &dyn Clock {
         &*self.node.clock
     }
 
-    pub(crate) fn tasks(&self) -> &Tasks {
+    pub fn tasks(&self) -> &Tasks {
         &self.node.tasks
     }
 
-    #[cfg(test)]
-    pub(crate) fn node(&self) -> &LocalNode {
+    /// The state that the handlers share, for tests.
+    pub fn node(&self) -> &LocalNode {
         &self.node
     }
 

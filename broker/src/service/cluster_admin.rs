@@ -12,7 +12,7 @@ use crate::cluster::{LocalNode, placement::wait_for_racks};
 const CATALOG_LEAVE_WAIT: Duration = Duration::from_secs(10);
 
 /// Submits placement changes to the catalog. The controllers carry them out.
-pub(crate) struct ClusterAdminHandler {
+pub struct ClusterAdminHandler {
     node: Arc<LocalNode>,
     authorizer: Arc<Authorizer>,
 }
@@ -23,7 +23,7 @@ impl ClusterAdminHandler {
     }
 
     /// Starts to move a partition.
-    pub(crate) async fn move_partition(
+    pub async fn move_partition(
         &self,
         context: &RequestContext,
         topic: String,
@@ -36,7 +36,7 @@ impl ClusterAdminHandler {
     }
 
     /// Starts to move all replicas off a node. Returns the number of moves.
-    pub(crate) async fn drain_node(&self, context: &RequestContext, node: NodeId) -> Result<u32, Refusal> {
+    pub async fn drain_node(&self, context: &RequestContext, node: NodeId) -> Result<u32, Refusal> {
         self.authorizer.change(context, Access::Admin, ("node.drain", &node.to_string()), self.drain(node)).await
     }
 
@@ -56,7 +56,7 @@ impl ClusterAdminHandler {
 
     /// Removes a node that has no replicas. Peers reject it from then on, so it must first leave the catalog's voters,
     /// or the rest might have no quorum. A draining node leaves them automatically, and this waits for that.
-    pub(crate) async fn remove_node(&self, context: &RequestContext, node: NodeId) -> Result<(), Refusal> {
+    pub async fn remove_node(&self, context: &RequestContext, node: NodeId) -> Result<(), Refusal> {
         self.authorizer.change(context, Access::Admin, ("node.remove", &node.to_string()), self.remove(node)).await
     }
 
@@ -77,31 +77,5 @@ impl ClusterAdminHandler {
             })?;
         }
         catalog.submit(Command::RemoveNode { node }).await.map(drop)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::node::tests::{CONTEXT, TIMEOUT, TOPIC, TestCluster, until};
-
-    /// The restarted node has missed the drain, and the voters can't change before it is back.
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_node_that_lags_waits_for_a_drained_node_to_leave_the_voters() {
-        let mut cluster = TestCluster::start().await;
-        let nodes: Vec<_> = cluster.brokers().map(|broker| broker.node().id()).collect();
-        let first = cluster.brokers().next().expect("it runs").clone();
-        let group = first.catalog().group();
-        until("all nodes vote", || group.members().0.len() == 3 && !group.is_joint_consensus()).await;
-        let _ = first.catalog().submit(Command::DeleteTopic { name: TOPIC.to_string(), id: None }).await.unwrap();
-        cluster.stop(1).await;
-        let _ = first.catalog().submit(Command::DrainNode { node: nodes[2], unreachable: vec![] }).await.unwrap();
-        cluster.restart(1).await;
-
-        let lagging = cluster.brokers().nth(1).expect("it runs").clone();
-        lagging.cluster_admin.remove_node(&CONTEXT, nodes[2]).await.unwrap();
-        assert!(first.catalog().wait_until(TIMEOUT, |catalog| catalog.is_removed(nodes[2])).await);
-        drop((first, lagging));
-        cluster.shutdown().await;
     }
 }

@@ -15,7 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// `OFFSET_OUT_OF_RANGE` beyond the high watermark; `FAILED_PRECONDITION` if the topic is only compacted.
-pub(crate) async fn delete_records(
+pub async fn delete_records(
     broker: &Broker,
     context: &RequestContext,
     (topic, partition): (&str, i32),

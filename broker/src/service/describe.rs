@@ -20,27 +20,27 @@ use crate::{
 };
 
 /// The space on a node's disk.
-pub(crate) struct DiskUsage {
-    pub(crate) replica_bytes: BTreeMap<(TopicName, PartitionId), u64>,
-    pub(crate) free_bytes: u64,
+pub struct DiskUsage {
+    pub replica_bytes: BTreeMap<(TopicName, PartitionId), u64>,
+    pub free_bytes: u64,
     /// Whether the node takes no new replicas.
-    pub(crate) is_draining: bool,
+    pub is_draining: bool,
 }
 
 /// The catalog's Raft group, as this node sees it.
-pub(crate) struct CatalogQuorum {
-    pub(crate) leader: NodeId,
-    pub(crate) term: Term,
-    pub(crate) voters: BTreeSet<NodeId>,
-    pub(crate) learners: BTreeSet<NodeId>,
+pub struct CatalogQuorum {
+    pub leader: NodeId,
+    pub term: Term,
+    pub voters: BTreeSet<NodeId>,
+    pub learners: BTreeSet<NodeId>,
     /// The index after the last committed entry.
-    pub(crate) committed_end: u64,
+    pub committed_end: u64,
     /// The index after the last entry that each member is known to have. Only the leader knows that of all.
-    pub(crate) log_ends: BTreeMap<NodeId, u64>,
+    pub log_ends: BTreeMap<NodeId, u64>,
 }
 
 /// Describes replicas. Topic and cluster descriptions call every node.
-pub(crate) struct DescribeHandler {
+pub struct DescribeHandler {
     node: Arc<LocalNode>,
     authorizer: Arc<Authorizer>,
 }
@@ -51,7 +51,7 @@ impl DescribeHandler {
     }
 
     /// The replicas on this node, of one topic or of all.
-    pub(crate) async fn replicas(
+    pub async fn replicas(
         &self,
         context: &RequestContext,
         topic: Option<TopicId>,
@@ -67,7 +67,7 @@ impl DescribeHandler {
     }
 
     /// The size of each wanted partition's replica on this node, and the free space.
-    pub(crate) async fn disk_usage(
+    pub async fn disk_usage(
         &self,
         context: &RequestContext,
         is_wanted: impl Fn(&TopicName, PartitionId) -> bool,
@@ -88,7 +88,7 @@ impl DescribeHandler {
     }
 
     /// Which partitions of a topic share a Raft group.
-    pub(crate) async fn partition_sets(
+    pub async fn partition_sets(
         &self,
         context: &RequestContext,
         name: &str,
@@ -104,7 +104,7 @@ impl DescribeHandler {
     }
 
     /// Describes the catalog's Raft group, without calling other nodes.
-    pub(crate) async fn catalog_quorum(&self, context: &RequestContext) -> Result<CatalogQuorum, Refusal> {
+    pub async fn catalog_quorum(&self, context: &RequestContext) -> Result<CatalogQuorum, Refusal> {
         self.authorizer.require(context, Access::Monitor).await?;
         let (group, now) = (self.node.catalog.group(), self.node.clock.now());
         let leader = quorum::confirmed_leader(group, |id| id == self.node.id() || self.node.leaders.is_alive(id, now));
@@ -117,11 +117,7 @@ impl DescribeHandler {
     }
 
     /// Describes a topic and the state of its partitions.
-    pub(crate) async fn topic(
-        &self,
-        context: &RequestContext,
-        name: &str,
-    ) -> Result<v1::DescribeTopicResponse, Refusal> {
+    pub async fn topic(&self, context: &RequestContext, name: &str) -> Result<v1::DescribeTopicResponse, Refusal> {
         self.authorizer.require(context, Access::DescribeTopic(name)).await?;
         let found = self.node.catalog.read(|catalog| catalog.topic_by_name(name).map(|topic| (topic.id, topic.config)));
         let (id, config) = found.ok_or_else(|| unknown_topic(&self.authorizer, context, name))?;
@@ -138,7 +134,7 @@ impl DescribeHandler {
     }
 
     /// Describes all nodes and partitions.
-    pub(crate) async fn cluster(&self, context: &RequestContext) -> Result<v1::DescribeClusterResponse, Refusal> {
+    pub async fn cluster(&self, context: &RequestContext) -> Result<v1::DescribeClusterResponse, Refusal> {
         self.authorizer.require(context, Access::Monitor).await?;
         let gathered = replica_states::gather(&self.node, None).await;
         let partitions = replica_states::partition_states(&self.node, &gathered, None);

@@ -22,16 +22,16 @@ use crate::{
 
 /// A live node that serves Kafka clients.
 #[derive(Clone, Debug)]
-pub(crate) struct KafkaNode {
+pub struct KafkaNode {
     /// The node's id, which Kafka's protocol limits to 31 bits.
-    pub(crate) id: i32,
-    pub(crate) address: HostPort,
-    pub(crate) rack: Option<String>,
+    pub id: i32,
+    pub address: HostPort,
+    pub rack: Option<String>,
 }
 
 /// Responds to metadata requests from this node's state, without calling other nodes.
 #[derive(Clone)]
-pub(crate) struct MetadataHandler {
+pub struct MetadataHandler {
     node: Arc<LocalNode>,
     authorizer: Arc<Authorizer>,
 }
@@ -42,13 +42,13 @@ impl MetadataHandler {
     }
 
     /// This node's id, and its cluster's if it serves one. Waits briefly while the node starts. Cancel safe.
-    pub(crate) async fn identify(&self) -> (NodeId, Option<String>) {
+    pub async fn identify(&self) -> (NodeId, Option<String>) {
         self.node.serving.wait_started().await;
         (self.node.id(), self.node.identity.cluster_id().filter(|_| self.node.refusal_to_serve().is_none()))
     }
 
     /// Checks that this node may handle a request. `cluster_id` is from [`MetadataHandler::identify`].
-    pub(crate) fn admit(&self, target: &Target, cluster_id: Option<&str>) -> Result<(), Refusal> {
+    pub fn admit(&self, target: &Target, cluster_id: Option<&str>) -> Result<(), Refusal> {
         match self.node.refusal_to_serve() {
             Some(reason) => Err(Refusal::new(Reason::ShuttingDown, reason)),
             None => target.check(cluster_id, self.node.id()),
@@ -56,13 +56,13 @@ impl MetadataHandler {
     }
 
     /// The live nodes that serve Kafka clients, by id.
-    pub(crate) fn kafka_nodes(&self) -> Vec<KafkaNode> {
+    pub fn kafka_nodes(&self) -> Vec<KafkaNode> {
         let ids: Vec<NodeId> = self.node.catalog.read(|catalog| catalog.nodes().map(|node| node.id).collect());
         ids.into_iter().filter_map(|id| self.kafka_node(id)).collect()
     }
 
     /// Where Kafka clients reach a node; `None` if it is down or serves none.
-    pub(crate) fn kafka_node(&self, id: NodeId) -> Option<KafkaNode> {
+    pub fn kafka_node(&self, id: NodeId) -> Option<KafkaNode> {
         let is_alive = id == self.node.id() || self.node.leaders.is_alive(id, self.node.clock.now());
         let address = self.node.leaders.kafka_address(id).filter(|_| is_alive)?;
         let rack = self.node.catalog.read(|catalog| catalog.node(id)?.rack.clone());
@@ -70,17 +70,17 @@ impl MetadataHandler {
     }
 
     /// Starts to look up the topics of one request, to each of which the caller needs `access`.
-    pub(crate) fn lookup<'a>(&'a self, context: &'a RequestContext, access: TopicAccess) -> TopicLookup<'a> {
+    pub fn lookup<'a>(&'a self, context: &'a RequestContext, access: TopicAccess) -> TopicLookup<'a> {
         TopicLookup::new(&self.node, &self.authorizer, context, access)
     }
 
     /// The topics that the caller may see, without the internal ones. The caller must have been admitted.
-    pub(crate) fn visible_topics(&self, context: &RequestContext) -> Vec<v1::Topic> {
+    pub fn visible_topics(&self, context: &RequestContext) -> Vec<v1::Topic> {
         self.current(context, &[]).topics
     }
 
     /// Waits until this node knows the topic and a leader for each of its partitions. Cancel safe.
-    pub(crate) async fn wait_for_leaders(&self, topic: &str) {
+    pub async fn wait_for_leaders(&self, topic: &str) {
         let is_led = |catalog: &Catalog| {
             let topic = catalog.topic_by_name(topic);
             topic.is_some_and(|topic| topic.groups().all(|group| self.node.leaders.leader(group).is_some()))
@@ -94,11 +94,7 @@ impl MetadataHandler {
     ///
     /// # Errors
     /// The only requested topic would be left out.
-    pub(crate) async fn get(
-        &self,
-        context: &RequestContext,
-        topics: &[String],
-    ) -> Result<v1::MetadataResponse, Refusal> {
+    pub async fn get(&self, context: &RequestContext, topics: &[String]) -> Result<v1::MetadataResponse, Refusal> {
         self.authorize(context, topics).await?;
         let response = self.current(context, topics);
         match topics {
@@ -112,7 +108,7 @@ impl MetadataHandler {
 
     /// The metadata now and after each change. Ends with an error when the caller loses its credentials, or the right
     /// to the only requested topic.
-    pub(crate) async fn watch(
+    pub async fn watch(
         &self,
         context: RequestContext,
         topics: Vec<String>,

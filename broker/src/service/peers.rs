@@ -37,19 +37,19 @@ const BOOTSTRAP_WAIT: Duration = Duration::from_secs(8);
 
 /// Handles requests from peers. The peer listener starts before the rest of the node, so until [`PeerHandler::attach`]
 /// only the log is served, and other requests get a retryable error.
-pub(crate) struct PeerHandler {
+pub struct PeerHandler {
     local: Arc<OnceCell<Arc<LocalNode>>>,
     engine: LogEngine,
 }
 
 impl PeerHandler {
     /// A handler that is not attached yet.
-    pub(crate) fn new(engine: LogEngine) -> Self {
+    pub fn new(engine: LogEngine) -> Self {
         Self { local: Arc::default(), engine }
     }
 
     /// Starts to serve all requests.
-    pub(crate) fn attach(&self, local: Arc<LocalNode>) {
+    pub fn attach(&self, local: Arc<LocalNode>) {
         // Set once, during the node's start.
         drop(self.local.set(local));
     }

@@ -19,7 +19,7 @@ const DRY_RUN_WAIT: Duration = Duration::from_secs(2);
 const APPLIED_WAIT: Duration = Duration::from_secs(5);
 
 /// Plans rebalances and submits placement changes to the catalog. The controllers carry them out.
-pub(crate) struct PlacementHandler {
+pub struct PlacementHandler {
     node: Arc<LocalNode>,
     authorizer: Arc<Authorizer>,
 }
@@ -30,7 +30,7 @@ impl PlacementHandler {
     }
 
     /// Describes the nodes' racks and loads, and the latest rebalance.
-    pub(crate) async fn describe(&self, context: &RequestContext) -> Result<ops::DescribePlacementResponse, Refusal> {
+    pub async fn describe(&self, context: &RequestContext) -> Result<ops::DescribePlacementResponse, Refusal> {
         self.authorizer.require(context, Access::Monitor).await?;
         let mut response = ops::DescribePlacementResponse::default();
         self.node.catalog.read(|catalog| {
@@ -41,11 +41,7 @@ impl PlacementHandler {
     }
 
     /// Plans a rebalance, and starts it unless this is a dry run or there is nothing to move.
-    pub(crate) async fn rebalance(
-        &self,
-        context: &RequestContext,
-        dry_run: bool,
-    ) -> Result<ops::RebalanceResponse, Refusal> {
+    pub async fn rebalance(&self, context: &RequestContext, dry_run: bool) -> Result<ops::RebalanceResponse, Refusal> {
         if dry_run {
             self.authorizer.require(context, Access::Admin).await?;
             return self.plan(true).await;
@@ -78,7 +74,7 @@ impl PlacementHandler {
     }
 
     /// Cancels the running rebalance. Returns the number of cancelled moves, or `None` if no rebalance is running.
-    pub(crate) async fn cancel_rebalance(&self, context: &RequestContext) -> Result<Option<u32>, Refusal> {
+    pub async fn cancel_rebalance(&self, context: &RequestContext) -> Result<Option<u32>, Refusal> {
         self.authorizer.change(context, Access::Admin, ("rebalance.cancel", "cluster"), self.end_rebalance()).await
     }
 
@@ -94,7 +90,7 @@ impl PlacementHandler {
     }
 
     /// Cancels a partition's move. Returns the replicas that it returns to.
-    pub(crate) async fn cancel_move(
+    pub async fn cancel_move(
         &self,
         context: &RequestContext,
         topic: &str,
@@ -120,7 +116,7 @@ impl PlacementHandler {
     }
 
     /// Ends a node's drain. Returns the number of cancelled moves.
-    pub(crate) async fn undrain_node(&self, context: &RequestContext, node: NodeId) -> Result<u32, Refusal> {
+    pub async fn undrain_node(&self, context: &RequestContext, node: NodeId) -> Result<u32, Refusal> {
         self.authorizer.change(context, Access::Admin, ("node.undrain", &node.to_string()), self.end_drain(node)).await
     }
 

@@ -20,17 +20,17 @@ const CLAIM_APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An instance of a named producer.
 #[derive(Clone, Debug)]
-pub(crate) struct ProducerInstance {
+pub struct ProducerInstance {
     /// The producer's name.
-    pub(crate) name: String,
+    pub name: String,
     /// The random number that identifies the instance; 0 for none.
-    pub(crate) number: u64,
+    pub number: u64,
     /// Set if the instance already holds the name and needs an epoch after this one.
-    pub(crate) renews: Option<ProducerEpoch>,
+    pub renews: Option<ProducerEpoch>,
 }
 
 /// Allocates producer ids and epochs, and reports a producer's state in a partition.
-pub(crate) struct ProducerHandler {
+pub struct ProducerHandler {
     node: Arc<LocalNode>,
     authorizer: Arc<Authorizer>,
     /// The unused ids of the block that this node took last.
@@ -43,7 +43,7 @@ impl ProducerHandler {
     }
 
     /// Allocates a unique producer id.
-    pub(crate) async fn allocate(&self, context: &RequestContext) -> Result<ProducerId, Refusal> {
+    pub async fn allocate(&self, context: &RequestContext) -> Result<ProducerId, Refusal> {
         self.authorizer.admit(context).await?;
         loop {
             if let Some(id) = self.producer_ids.lock().next() {
@@ -58,7 +58,7 @@ impl ProducerHandler {
     }
 
     /// Returns the name's id and a new epoch for this instance. The previous holder of the name is fenced.
-    pub(crate) async fn claim(
+    pub async fn claim(
         &self,
         context: &RequestContext,
         instance: ProducerInstance,
@@ -93,7 +93,7 @@ impl ProducerHandler {
     /// # Errors
     /// As [`crate::partition::Replica::fence`]; [`Reason::FailedPrecondition`] if the id, or this epoch of its name,
     /// was never allocated.
-    pub(crate) async fn state(
+    pub async fn state(
         &self,
         context: &RequestContext,
         topic: TopicId,

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Admits batches and passes them to their partitions.
-pub(crate) struct PublishHandler {
+pub struct PublishHandler {
     node: Arc<LocalNode>,
     records: RecordCheck,
 }
@@ -25,22 +25,22 @@ impl PublishHandler {
     }
 
     /// Checks that consumers can read the records of a batch. The inner error says why not. Cancel safe.
-    pub(crate) async fn check_records(&self, batch: &Bytes) -> Result<Result<(), BatchError>, Refusal> {
+    pub async fn check_records(&self, batch: &Bytes) -> Result<Result<(), BatchError>, Refusal> {
         self.records.verify(batch).await
     }
 
     /// The positions of the records for which a compacted topic has refused a batch. Cancel safe.
-    pub(crate) async fn keyless_records(&self, batch: &Bytes) -> Vec<usize> {
+    pub async fn keyless_records(&self, batch: &Bytes) -> Vec<usize> {
         self.records.keyless(batch).await
     }
 
     /// Counts a batch that a listener has refused by itself.
-    pub(crate) fn count_refusal(&self, topic: TopicId, reason: Reason) {
+    pub fn count_refusal(&self, topic: TopicId, reason: Reason) {
         self.node.metrics.topic(topic).published.add_error(reason);
     }
 
     /// Reads the applied state of a partition that the caller has published to; `None` if this node has no replica.
-    pub(crate) fn inspect<T>(
+    pub fn inspect<T>(
         &self,
         topic: TopicId,
         partition: PartitionId,
@@ -51,14 +51,14 @@ impl PublishHandler {
 
     /// Waits for fair admission of a batch of `bytes`. `in_flight` counts the stream's unacknowledged bytes, including
     /// this batch. The caller holds the permit until the publish completes.
-    pub(crate) async fn admit(&self, _context: &RequestContext, bytes: usize, in_flight: usize) -> Option<FairPermit> {
+    pub async fn admit(&self, _context: &RequestContext, bytes: usize, in_flight: usize) -> Option<FairPermit> {
         self.node.admission.fairness.admit(bytes, in_flight).await
     }
 
     /// Stores a batch and calls `respond` once with the result. Waits while the byte budgets are exhausted. Not cancel
     /// safe. The batch must be authorized: by its stream's [`PublishGuard`](super::authorization::PublishGuard), or by
     /// a [`TopicLookup`](super::topic_lookup::TopicLookup) and the right to its producer.
-    pub(crate) async fn publish(
+    pub async fn publish(
         &self,
         _context: &RequestContext,
         topic: TopicId,

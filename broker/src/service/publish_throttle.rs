@@ -52,23 +52,23 @@ const NEW_LIMIT_GRACE: Duration = Duration::from_millis(700);
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A batch, and the listener's means to respond to it.
-pub(crate) struct Publish<R> {
-    pub(crate) topic: TopicId,
-    pub(crate) partition: PartitionId,
-    pub(crate) batch: PublishBatch,
-    pub(crate) reply: R,
+pub struct Publish<R> {
+    pub topic: TopicId,
+    pub partition: PartitionId,
+    pub batch: PublishBatch,
+    pub reply: R,
 }
 
 /// A publish that waits no longer: admitted with its receipt, or refused.
-pub(crate) type Released<R> = (Publish<R>, Result<Receipt, Refusal>);
+pub type Released<R> = (Publish<R>, Result<Receipt, Refusal>);
 
 /// What an admitted batch has paid.
 #[derive(Default)]
-pub(crate) struct Receipt(Option<Payment>);
+pub struct Receipt(Option<Payment>);
 
 impl Receipt {
     /// Keeps the payment if this attempt may have stored the batch. Otherwise it counts towards the producer's next.
-    pub(crate) fn settle(self, result: &PublishResult) {
+    pub fn settle(self, result: &PublishResult) {
         let may_be_stored = match result {
             Ok(stored) => !stored.duplicate,
             Err(refusal) => !refusal.reason.has_no_side_effects(),
@@ -80,7 +80,7 @@ impl Receipt {
 }
 
 /// The rate limits of one stream.
-pub(crate) struct PublishThrottle<R> {
+pub struct PublishThrottle<R> {
     limits: StreamLimits,
     /// Only topics with waiting batches.
     queues: BTreeMap<TopicId, VecDeque<Waiting<R>>>,
@@ -118,12 +118,12 @@ impl<R> PublishThrottle<R> {
     }
 
     /// Whether [`Self::next`] has nothing to return.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.batches == 0 && self.refused.is_empty()
     }
 
     /// Whether the stream must not be read until a batch is released.
-    pub(crate) fn is_full(&self) -> bool {
+    pub fn is_full(&self) -> bool {
         let on_node = self.limits.quotas().waiting_bytes.load(Relaxed);
         self.batches + self.refused.len() >= STREAM_BATCHES_MAX
             || self.bytes >= STREAM_BYTES_MAX
@@ -131,7 +131,7 @@ impl<R> PublishThrottle<R> {
     }
 
     /// Returns the publish unless it has to wait. It must be authorized, or it could use up the limit of others.
-    pub(crate) fn offer(&mut self, mut publish: Publish<R>) -> Option<Released<R>> {
+    pub fn offer(&mut self, mut publish: Publish<R>) -> Option<Released<R>> {
         if self.batches == 0 && !self.limits.quotas().is_active() {
             if !self.limits.meters.is_empty() {
                 self.limits.meters.clear();
@@ -160,7 +160,7 @@ impl<R> PublishThrottle<R> {
     }
 
     /// Waits until a batch is paid or refused. Cancel safe.
-    pub(crate) async fn next(&mut self) -> Released<R> {
+    pub async fn next(&mut self) -> Released<R> {
         loop {
             if let Some(released) = self.release() {
                 return released;

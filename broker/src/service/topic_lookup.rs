@@ -17,13 +17,13 @@ use crate::{
 
 /// How a request names a topic.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum TopicKey {
+pub enum TopicKey {
     Name(Arc<str>),
     Id(TopicId),
 }
 
 /// Checks one right to each topic of one request.
-pub(crate) struct TopicLookup<'a> {
+pub struct TopicLookup<'a> {
     node: &'a LocalNode,
     authorizer: &'a Authorizer,
     context: &'a RequestContext,
@@ -34,7 +34,7 @@ pub(crate) struct TopicLookup<'a> {
 
 /// A topic of records to which the caller has the right that was looked up.
 #[derive(Clone, Copy)]
-pub(crate) struct AllowedTopic<'a> {
+pub struct AllowedTopic<'a> {
     node: &'a LocalNode,
     id: TopicId,
     partitions: u32,
@@ -54,7 +54,7 @@ impl<'a> TopicLookup<'a> {
     ///
     /// # Errors
     /// `UNKNOWN_TOPIC`, also for an invalid name; those of [`Authorizer::require`].
-    pub(crate) async fn find(&mut self, key: &TopicKey) -> Result<AllowedTopic<'a>, Refusal> {
+    pub async fn find(&mut self, key: &TopicKey) -> Result<AllowedTopic<'a>, Refusal> {
         let node = self.node;
         let allowed = |topic: &Topic| {
             let (id, partitions) = (topic.id, topic.partition_count());
@@ -99,12 +99,12 @@ impl<'a> TopicLookup<'a> {
 }
 
 impl AllowedTopic<'_> {
-    pub(crate) fn id(&self) -> TopicId {
+    pub fn id(&self) -> TopicId {
         self.id
     }
 
     /// The partition with this number.
-    pub(crate) fn partition(&self, number: i32) -> Result<PartitionId, Refusal> {
+    pub fn partition(&self, number: i32) -> Result<PartitionId, Refusal> {
         let found = u32::try_from(number).ok().filter(|number| *number < self.partitions);
         found.map(PartitionId::new).ok_or_else(|| {
             let message = format!("the topic has no partition {number}: it has {}", self.partitions);
@@ -113,13 +113,13 @@ impl AllowedTopic<'_> {
     }
 
     /// This node's replica of a partition, which must be its leader.
-    pub(crate) fn leader(&self, partition: i32) -> Result<Arc<Replica>, Refusal> {
+    pub fn leader(&self, partition: i32) -> Result<Arc<Replica>, Refusal> {
         let replica = self.node.replica(self.id, self.partition(partition)?)?;
         require_undisputed(self.node, &replica).map(|()| replica)
     }
 
     /// The topic's partitions and their leaders; `None` if it has just been deleted.
-    pub(crate) fn describe(&self) -> Option<v1::Topic> {
+    pub fn describe(&self) -> Option<v1::Topic> {
         self.node.catalog.read(|catalog| Some(views::topic(self.node, catalog, catalog.topic_by_id(self.id)?)))
     }
 }

@@ -32,7 +32,7 @@ const LEADERS_WAIT: Duration = Duration::from_secs(10);
 const RECONFIGURE_ATTEMPTS_MAX: usize = 8;
 
 /// Changes topics through the catalog.
-pub(crate) struct TopicHandler {
+pub struct TopicHandler {
     node: Arc<LocalNode>,
     authorizer: Arc<Authorizer>,
 }
@@ -43,7 +43,7 @@ impl TopicHandler {
     }
 
     /// Creates a topic and waits until its partitions have leaders.
-    pub(crate) async fn create(
+    pub async fn create(
         &self,
         context: &RequestContext,
         name: TopicName,
@@ -55,7 +55,7 @@ impl TopicHandler {
 
     /// Like [`Self::create`], with properties, assigned replicas or a number of Raft groups. Without that number, the
     /// node chooses one.
-    pub(crate) async fn create_with(
+    pub async fn create_with(
         &self,
         context: &RequestContext,
         name: TopicName,
@@ -86,7 +86,7 @@ impl TopicHandler {
     }
 
     /// Checks a creation against this node's catalog, and changes nothing.
-    pub(crate) async fn check_creation(
+    pub async fn check_creation(
         &self,
         context: &RequestContext,
         name: &TopicName,
@@ -118,19 +118,14 @@ impl TopicHandler {
     }
 
     /// The number of replicas of a new topic that asks for none.
-    pub(crate) fn default_replicas(&self) -> u32 {
+    pub fn default_replicas(&self) -> u32 {
         let unreachable = self.node.unreachable_nodes();
         self.node.catalog.read(|catalog| catalog.default_replicas(&unreachable))
     }
 
     /// The topic with this name, for a caller with `access` to it. The node catches up before it says that there is
     /// none.
-    pub(crate) async fn get(
-        &self,
-        context: &RequestContext,
-        name: &str,
-        access: TopicAccess,
-    ) -> Result<Topic, Refusal> {
+    pub async fn get(&self, context: &RequestContext, name: &str, access: TopicAccess) -> Result<Topic, Refusal> {
         self.authorizer.require(context, access(name)).await?;
         let found = self.find(|catalog| catalog.topic_by_name(name)).await?;
         found.ok_or_else(|| {
@@ -140,7 +135,7 @@ impl TopicHandler {
     }
 
     /// Like [`Self::get`], by id.
-    pub(crate) async fn get_by_id(
+    pub async fn get_by_id(
         &self,
         context: &RequestContext,
         id: TopicId,
@@ -161,7 +156,7 @@ impl TopicHandler {
     }
 
     /// Checks the growth of a topic from [`Self::get`] against this node's catalog, and changes nothing.
-    pub(crate) async fn check_growth(&self, topic: &Topic, growth: Growth) -> Result<(), Refusal> {
+    pub async fn check_growth(&self, topic: &Topic, growth: Growth) -> Result<(), Refusal> {
         let growth = Growth { raft_groups: self.groups_of_growth(topic, &growth).await, ..growth };
         let (unreachable, max) = (self.node.unreachable_nodes(), self.node.config.limits.replicas_max);
         self.node.catalog.read(|catalog| catalog.check_growth(topic, &growth, &unreachable, max))
@@ -174,7 +169,7 @@ impl TopicHandler {
 
     /// Adds partitions to the topic that currently has this name, and waits until they have leaders. Without a number
     /// of Raft groups, the node chooses one.
-    pub(crate) async fn grow(&self, context: &RequestContext, name: String, growth: Growth) -> Result<(), Refusal> {
+    pub async fn grow(&self, context: &RequestContext, name: String, growth: Growth) -> Result<(), Refusal> {
         self.authorizer.require(context, Access::ManageTopic(&name)).await?;
         wait_for_racks(&self.node).await;
         // The number of groups depends on the current number of partitions. Without a quorum the command fails too.
@@ -207,7 +202,7 @@ impl TopicHandler {
     }
 
     /// Every partition count that a topic has had, with each growth that was committed before this call.
-    pub(crate) async fn partition_counts(&self, context: &RequestContext, id: TopicId) -> Result<Vec<u32>, Refusal> {
+    pub async fn partition_counts(&self, context: &RequestContext, id: TopicId) -> Result<Vec<u32>, Refusal> {
         self.authorizer.admit(context).await?;
         if !self.node.catalog.catch_up().await {
             let message = "this node can't confirm that its catalog is current: is a quorum of the nodes running?";
@@ -244,7 +239,7 @@ impl TopicHandler {
     }
 
     /// Lists the topics that the caller may see, except the internal ones.
-    pub(crate) async fn list(&self, context: &RequestContext) -> Result<v1::ListTopicsResponse, Refusal> {
+    pub async fn list(&self, context: &RequestContext) -> Result<v1::ListTopicsResponse, Refusal> {
         self.authorizer.admit(context).await?;
         Ok(self.node.catalog.read(|catalog| v1::ListTopicsResponse {
             topics: catalog
@@ -258,7 +253,7 @@ impl TopicHandler {
 
     /// Changes the settings of the topic that currently has this name, and waits until this node has applied the
     /// change.
-    pub(crate) async fn alter(
+    pub async fn alter(
         &self,
         context: &RequestContext,
         name: String,
@@ -289,7 +284,7 @@ impl TopicHandler {
     /// Replaces a topic's settings and properties with what `change` makes of the current ones, and waits until this
     /// node has applied that. `change` runs again if another change comes first. A dry run only checks. Returns the
     /// topic with the new values.
-    pub(crate) async fn reconfigure(
+    pub async fn reconfigure(
         &self,
         context: &RequestContext,
         name: &str,
@@ -322,7 +317,7 @@ impl TopicHandler {
     }
 
     /// Deletes a topic from [`Self::get`], and waits until this node has applied that.
-    pub(crate) async fn delete_exactly(&self, context: &RequestContext, topic: &Topic) -> Result<(), Refusal> {
+    pub async fn delete_exactly(&self, context: &RequestContext, topic: &Topic) -> Result<(), Refusal> {
         let name = topic.name.as_str();
         self.authorizer.require(context, Access::ManageTopic(name)).await?;
         let command = Command::DeleteTopic { name: name.to_owned(), id: Some(topic.id) };
@@ -332,7 +327,7 @@ impl TopicHandler {
     }
 
     /// Deletes the topic that currently has this name.
-    pub(crate) async fn delete(&self, context: &RequestContext, name: String) -> Result<(), Refusal> {
+    pub async fn delete(&self, context: &RequestContext, name: String) -> Result<(), Refusal> {
         self.authorizer.require(context, Access::ManageTopic(&name)).await?;
         let id = self.node.catalog.read(|catalog| catalog.topic_by_name(&name).map(|topic| topic.id));
         self.submit(context, "topic.delete", &name, Command::DeleteTopic { name: name.clone(), id }).await.map(drop)

@@ -14,7 +14,7 @@ const CATCH_UP_WAIT: Duration = Duration::from_secs(2);
 const CREATE_RETRIES_MAX: u32 = 10;
 
 /// Submits changes of users to the catalog.
-pub(crate) struct UserHandler {
+pub struct UserHandler {
     node: Arc<LocalNode>,
     authorizer: Arc<Authorizer>,
     audit: Arc<Audit>,
@@ -26,27 +26,27 @@ impl UserHandler {
     }
 
     /// Creates a user, and returns its token.
-    pub(crate) async fn create(&self, context: &RequestContext, name: &str) -> Result<String, Refusal> {
+    pub async fn create(&self, context: &RequestContext, name: &str) -> Result<String, Refusal> {
         self.admit(context, name).await?;
         let (token, verifiers) = issue_token(name, &mut rand::rng());
         self.change(context, "user.create", name, UserChange::Create(verifiers.into())).await.map(|_| token)
     }
 
     /// Replaces a user's token, and returns the new one.
-    pub(crate) async fn rotate(&self, context: &RequestContext, name: &str) -> Result<String, Refusal> {
+    pub async fn rotate(&self, context: &RequestContext, name: &str) -> Result<String, Refusal> {
         self.admit(context, name).await?;
         let (token, verifiers) = issue_token(name, &mut rand::rng());
         self.change(context, "user.rotate", name, UserChange::Rotate(verifiers.into())).await.map(|_| token)
     }
 
     /// Deletes a user. Returns the number of ACL rules that were removed with it.
-    pub(crate) async fn delete(&self, context: &RequestContext, name: &str) -> Result<u32, Refusal> {
+    pub async fn delete(&self, context: &RequestContext, name: &str) -> Result<u32, Refusal> {
         self.admit(context, name).await?;
         self.change(context, "user.delete", name, UserChange::Delete).await
     }
 
     /// The users. Without a quorum, those that this node knows.
-    pub(crate) async fn list(&self, context: &RequestContext) -> Result<Vec<ops::User>, Refusal> {
+    pub async fn list(&self, context: &RequestContext) -> Result<Vec<ops::User>, Refusal> {
         self.authorizer.require(context, Access::Admin).await?;
         self.try_catch_up().await;
         Ok(self.node.catalog.read(|catalog| {
@@ -61,7 +61,7 @@ impl UserHandler {
     }
 
     /// The caller's principal. Needs no right.
-    pub(crate) fn who_am_i(&self, RequestContext { caller, .. }: &RequestContext) -> ops::WhoAmIResponse {
+    pub fn who_am_i(&self, RequestContext { caller, .. }: &RequestContext) -> ops::WhoAmIResponse {
         let mut response = ops::WhoAmIResponse::default();
         (response.principal, response.method) = (caller.principal().to_owned(), caller.method().to_owned());
         response.expires_at_ms = caller.expires_at_ms().unwrap_or_default();

@@ -8,19 +8,19 @@ use busbar_proto::{GroupName, Reason, Refusal, TopicName, compaction::KeyDigest,
 /// The maximum number of topic names in a metadata request. A request without names returns all topics.
 const METADATA_TOPICS_MAX: usize = 10_000;
 
-pub(crate) fn topic_name(text: &str) -> Result<TopicName, Refusal> {
+pub fn topic_name(text: &str) -> Result<TopicName, Refusal> {
     let shown = &text[..text.floor_char_boundary(limits::TOPIC_NAME_BYTES_MAX + 1)];
     text.parse().map_err(|error| Refusal::new(Reason::InvalidName, format!("topic {shown:?}: {error}")))
 }
 
-pub(crate) fn group_name(text: &str) -> Result<GroupName, Refusal> {
+pub fn group_name(text: &str) -> Result<GroupName, Refusal> {
     let shown: String = text.chars().take(limits::TOPIC_NAME_BYTES_MAX).collect();
     GroupName::from_free_text(text)
         .map_err(|error| Refusal::new(Reason::InvalidName, format!("group {shown:?}: {error}")))
 }
 
 /// Checks and deduplicates the topic names of a metadata request. A watch keeps them and scans them at each change.
-pub(crate) fn metadata_topics(mut topics: Vec<String>) -> Result<Vec<String>, Refusal> {
+pub fn metadata_topics(mut topics: Vec<String>) -> Result<Vec<String>, Refusal> {
     if topics.len() > METADATA_TOPICS_MAX || topics.iter().any(|name| name.len() > limits::TOPIC_NAME_BYTES_MAX) {
         let (most, longest) = (METADATA_TOPICS_MAX, limits::TOPIC_NAME_BYTES_MAX);
         let message = format!("ask for at most {most} topics at once, each with a name of at most {longest} bytes");
@@ -33,7 +33,7 @@ pub(crate) fn metadata_topics(mut topics: Vec<String>) -> Result<Vec<String>, Re
 }
 
 /// Checks that a batch's digests are valid or empty: every reader of this version must be able to decode them.
-pub(crate) fn digests(digest: &[u8], keys: &[u8]) -> Result<(), Refusal> {
+pub fn digests(digest: &[u8], keys: &[u8]) -> Result<(), Refusal> {
     if !digest.is_empty() {
         Digest::decode(digest).map_err(|error| invalid(format!("the envelope's digest: {error}")))?;
     }
@@ -44,7 +44,7 @@ pub(crate) fn digests(digest: &[u8], keys: &[u8]) -> Result<(), Refusal> {
 }
 
 /// The topics that a group member subscribes to.
-pub(crate) fn member_topics(names: &[String]) -> Result<BTreeSet<TopicName>, Refusal> {
+pub fn member_topics(names: &[String]) -> Result<BTreeSet<TopicName>, Refusal> {
     let max = limits::MEMBER_TOPICS_MAX;
     if names.len() > max {
         return Err(invalid(format!("a member may subscribe to at most {max} topics, not {}", names.len())));
@@ -53,7 +53,7 @@ pub(crate) fn member_topics(names: &[String]) -> Result<BTreeSet<TopicName>, Ref
 }
 
 /// Checks the number of claims that a member releases at once.
-pub(crate) fn release_size(claims: usize) -> Result<(), Refusal> {
+pub fn release_size(claims: usize) -> Result<(), Refusal> {
     if claims > limits::GROUP_PARTITIONS_MAX {
         return Err(invalid(format!("{claims} claims exceed the number of partitions that a group can have")));
     }
@@ -61,7 +61,7 @@ pub(crate) fn release_size(claims: usize) -> Result<(), Refusal> {
 }
 
 /// Checks the number of entries in a commit and the total size of their state.
-pub(crate) fn commit_size(entries: usize, state_bytes: usize) -> Result<(), Refusal> {
+pub fn commit_size(entries: usize, state_bytes: usize) -> Result<(), Refusal> {
     if entries > limits::GROUP_PARTITIONS_MAX {
         return Err(invalid(format!("{entries} entries exceed the number of partitions that a group can have")));
     }
@@ -73,7 +73,7 @@ pub(crate) fn commit_size(entries: usize, state_bytes: usize) -> Result<(), Refu
 }
 
 /// Checks the size of the state that is committed with one offset.
-pub(crate) fn commit_state_size(bytes: usize) -> Result<(), Refusal> {
+pub fn commit_state_size(bytes: usize) -> Result<(), Refusal> {
     let max = limits::COMMIT_STATE_BYTES_MAX;
     if bytes > max {
         return Err(invalid(format!("the state of an offset has {bytes} bytes, at most {max} are allowed")));
@@ -82,7 +82,7 @@ pub(crate) fn commit_state_size(bytes: usize) -> Result<(), Refusal> {
 }
 
 /// Checks the number of partitions in an offset reset.
-pub(crate) fn reset_size(entries: usize) -> Result<(), Refusal> {
+pub fn reset_size(entries: usize) -> Result<(), Refusal> {
     let max = limits::GROUP_PARTITIONS_MAX;
     if !(1..=max).contains(&entries) {
         return Err(invalid(format!("name 1 to {max} partitions to reset, not {entries}")));

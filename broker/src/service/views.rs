@@ -36,7 +36,7 @@ pub(crate) fn topic(local: &LocalNode, catalog: &Catalog, topic: &Topic) -> v1::
     }
 }
 
-pub(crate) fn topic_config(config: &TopicConfig) -> v1::TopicConfig {
+pub fn topic_config(config: &TopicConfig) -> v1::TopicConfig {
     let durability = match config.durability {
         Durability::Fsync => v1::Durability::Fsync,
         Durability::Replicated => v1::Durability::Replicated,

@@ -13,14 +13,14 @@ use prometheus_client::{
 use super::histogram::HistogramSnapshot;
 
 /// The media type of [`Exposition::into_text`].
-pub(crate) const CONTENT_TYPE: &str = prometheus_text::CONTENT_TYPE;
+pub const CONTENT_TYPE: &str = prometheus_text::CONTENT_TYPE;
 
 /// The names and values of a series' labels.
 pub(crate) type Labels = Vec<(&'static str, String)>;
 
 /// The value of one series.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Value {
+pub enum Value {
     Whole(u64),
     Real(f64),
 }
@@ -51,7 +51,7 @@ impl From<f64> for Value {
 
 /// The metrics of one scrape, in the order in which they were added.
 #[derive(Debug, Default)]
-pub(crate) struct Exposition(Vec<Family>);
+pub struct Exposition(Vec<Family>);
 
 #[derive(Debug)]
 struct Family {
@@ -74,7 +74,7 @@ impl Exposition {
     }
 
     /// Adds a gauge with one series for each set of labels.
-    pub(crate) fn gauges<V: Into<Value>>(
+    pub fn gauges<V: Into<Value>>(
         &mut self,
         name: &'static str,
         help: &'static str,
@@ -105,7 +105,7 @@ impl Exposition {
         self.0.push(Family { name, help, samples: Samples::Histogram(Box::new(snapshot)) });
     }
 
-    pub(crate) fn into_text(self) -> Result<String, fmt::Error> {
+    pub fn into_text(self) -> Result<String, fmt::Error> {
         let (mut registry, mut text) = (Registry::default(), String::new());
         registry.register_collector(Box::new(self));
         prometheus_text::encode(&mut text, &registry)?;

@@ -64,15 +64,15 @@ pub(crate) struct ProposedEntry {
 
 /// The state of a listener's connections.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct ConnectionStats {
-    pub(crate) open: usize,
-    pub(crate) limit: usize,
-    pub(crate) accepted: u64,
-    pub(crate) rejected: u64,
-    pub(crate) evicted: u64,
-    pub(crate) requests: usize,
-    pub(crate) unfinished_bytes: usize,
-    pub(crate) untaken_bytes: usize,
+pub struct ConnectionStats {
+    pub open: usize,
+    pub limit: usize,
+    pub accepted: u64,
+    pub rejected: u64,
+    pub evicted: u64,
+    pub requests: usize,
+    pub unfinished_bytes: usize,
+    pub untaken_bytes: usize,
 }
 
 impl Metrics {

@@ -6,16 +6,14 @@
 //! | `histogram` | a lock-free histogram of durations |
 //! | `exposition` | the samples of one scrape, and their text for Prometheus |
 //! | `process` | the CPU time, memory and files of the process |
-//! | `log_limit` | rate limiting for log messages |
 
-pub(crate) mod exposition;
+pub mod exposition;
 pub(crate) mod histogram;
-mod log_limit;
-pub(crate) mod metrics;
-pub(crate) mod process;
+pub mod metrics;
+pub mod process;
 
-pub use log_limit::LogRateLimiter;
+pub use busbar_env::util::log_limit::LogRateLimiter;
 pub use metrics::{Metrics, PartitionMetrics};
 
 /// The version of this build.
-pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");

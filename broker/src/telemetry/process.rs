@@ -11,7 +11,7 @@ use rustix::{
 use super::exposition::{Exposition, Labels};
 
 /// Adds the metrics of the process, which started at `started_unix_ms`.
-pub(crate) fn export(out: &mut Exposition, started_unix_ms: i64) {
+pub fn export(out: &mut Exposition, started_unix_ms: i64) {
     let unlabelled = |value: Option<u64>| value.map(|value| (Labels::new(), value));
     let cpu = clock_gettime(ClockId::ProcessCPUTime);
     let cpu_seconds = cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9;

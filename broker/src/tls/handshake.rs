@@ -32,7 +32,7 @@ const ALERT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a handshake failed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum HandshakeError {
+pub enum HandshakeError {
     /// The connection ended without a reason. A node of release 0.1.0 responds to TLS like this.
     #[error("the connection ended during the TLS handshake: {0}")]
     Closed(io::ErrorKind),
@@ -67,7 +67,7 @@ impl From<io::Error> for HandshakeError {
 }
 
 /// Accepts a connection on `port`, of which the bytes `read` have been read already.
-pub(crate) async fn accept(
+pub async fn accept(
     tls: &Arc<Tls>,
     port: Port,
     read: &[u8],
@@ -113,7 +113,7 @@ async fn connect(tls: &Arc<Tls>, stream: Stream) -> Result<Stream, HandshakeErro
 /// The network through which a node dials its peers: every connection uses mutual TLS. A permissive node dials again in
 /// plaintext if the handshake fails.
 #[derive(Clone)]
-pub(crate) struct PeerNet {
+pub struct PeerNet {
     net: Arc<dyn Net>,
     tls: Arc<Tls>,
     /// For peers without TLS, and for refused handshakes. The first are expected and must not hide the second.
@@ -122,7 +122,7 @@ pub(crate) struct PeerNet {
 
 impl PeerNet {
     /// Wraps `net`, unless the peer port is in plaintext.
-    pub(crate) fn wrap(net: Arc<dyn Net>, tls: &Arc<Tls>) -> Arc<dyn Net> {
+    pub fn wrap(net: Arc<dyn Net>, tls: &Arc<Tls>) -> Arc<dyn Net> {
         match tls.transports(Port::Peer) {
             Transports::Plaintext => net,
             Transports::Both | Transports::Tls => Arc::new(Self { net, tls: tls.clone(), logs: Arc::default() }),

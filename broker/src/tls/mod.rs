@@ -25,7 +25,7 @@ mod stream;
 use std::sync::Arc;
 
 pub use self::store::{Tls, check_files};
-pub(crate) use self::{
+pub use self::{
     handshake::{HandshakeError, PeerNet, accept},
     store::{Port, Transports},
 };

@@ -31,7 +31,7 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// One of a node's ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Port {
+pub enum Port {
     Client,
     Http,
     Kafka,
@@ -40,7 +40,7 @@ pub(crate) enum Port {
 
 /// What a port accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Transports {
+pub enum Transports {
     Plaintext,
     Both,
     Tls,
@@ -97,7 +97,7 @@ impl Tls {
         }))
     }
 
-    pub(crate) fn transports(&self, port: Port) -> Transports {
+    pub fn transports(&self, port: Port) -> Transports {
         let certificate = if port == Port::Peer { &self.paths.peer_cert_file } else { &self.paths.cert_file };
         match (self.mode, certificate) {
             (SecurityMode::Open | SecurityMode::Permissive, None) => Transports::Plaintext,
@@ -106,7 +106,7 @@ impl Tls {
         }
     }
 
-    pub(crate) fn mode(&self) -> SecurityMode {
+    pub fn mode(&self) -> SecurityMode {
         self.mode
     }
 
@@ -125,7 +125,7 @@ impl Tls {
 
     /// Reloads the files whenever they change, until `tasks` are cancelled. Also warns about each certificate that is
     /// not valid for `host`, the host at which clients reach this node.
-    pub(crate) fn watch_files(self: &Arc<Self>, host: String, tasks: &Tasks) {
+    pub fn watch_files(self: &Arc<Self>, host: String, tasks: &Tasks) {
         if self.paths == schema::Tls::default() {
             return;
         }

@@ -3,8 +3,8 @@
 
 use std::io;
 
-use busbar_broker::raft::network::frames;
 use busbar_peer::{Frame, frame::Body};
+use busbar_raft::network::frames;
 use libfuzzer_sys::fuzz_target;
 
 fn read(bytes: &[u8]) -> (Vec<Frame>, io::Result<()>) {

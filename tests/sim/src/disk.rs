@@ -3,7 +3,7 @@
 
 use std::{ops::RangeInclusive, path::Path, sync::Arc, time::Duration};
 
-use busbar_broker::env::{
+use busbar_env::{
     Disk, StateError, StateStore,
     state::{MemoryState, Pair},
 };

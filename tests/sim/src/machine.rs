@@ -6,11 +6,9 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use busbar_broker::{
-    config::{Config, HostPort, InitialNode, Millis},
-    env::{Blocking, Clock, Env},
-    node::Node,
-};
+use busbar_broker::config::{Config, HostPort, InitialNode, Millis};
+use busbar_env::{Blocking, Clock, Env};
+use busbar_node::Node;
 use busbar_proto::NodeId;
 use busbar_storage::sim::Loss;
 use parking_lot::Mutex;

@@ -2,12 +2,10 @@
 
 use std::{collections::BTreeMap, fmt::Write as _, sync::Arc};
 
-use busbar_broker::{
-    partition::{PartitionSet, Replica},
-    raft::Shared,
-};
+use busbar_broker::partition::{PartitionSet, Replica};
 use busbar_checker::{Kind, Op};
 use busbar_machine::partition::{SetMachine, Slot};
+use busbar_raft::Shared;
 
 use crate::{
     history::History,

@@ -18,6 +18,17 @@ struct Rule {
 /// Everything that ships.
 const PRODUCT: &[&str] = &["proto/", "broker/", "client/", "benches/"];
 
+/// What the simulator runs of a node.
+const NODE: &[&str] = &[
+    "broker/src/",
+    "broker/env/",
+    "broker/listener/",
+    "broker/machine/src/",
+    "broker/node/",
+    "broker/raft/",
+    "broker/storage/src/",
+];
+
 const RULES: &[Rule] = &[
     Rule {
         names: &["rocksdb"],
@@ -28,13 +39,13 @@ const RULES: &[Rule] = &[
     Rule {
         names: &["openraft", "openraft_rt_tokio"],
         within: PRODUCT,
-        except: &["broker/src/raft/"],
+        except: &["broker/raft/"],
         why: "only the raft adapter knows openraft, so that it can be replaced",
     },
     Rule {
         names: &["tonic"],
         within: PRODUCT,
-        except: &["proto/", "client/", "broker/peer/", "broker/src/listener/", "broker/src/raft/network/"],
+        except: &["proto/", "client/", "broker/peer/", "broker/listener/src/", "broker/raft/src/network/"],
         why: "gRPC ends at the listeners and at the peer links",
     },
     Rule {
@@ -44,9 +55,9 @@ const RULES: &[Rule] = &[
         why: "state machines and partitions take domain types: translate generated messages in the caller",
     },
     Rule {
-        names: &["crate::raft"],
-        within: &["broker/src/listener/grpc/"],
-        except: &["broker/src/listener/grpc/mod.rs"],
+        names: &["busbar_raft"],
+        within: &["broker/listener/src/grpc/"],
+        except: &["broker/listener/src/grpc/mod.rs"],
         why: "client requests reach Raft through the handlers in service; only the peer server uses it directly",
     },
     Rule {
@@ -86,14 +97,14 @@ const RULES: &[Rule] = &[
     },
     Rule {
         names: &["tokio::spawn", "task::spawn", "tokio::task::spawn"],
-        within: &["broker/src/", "broker/storage/src/", "broker/machine/src/"],
-        except: &["broker/src/env/task.rs"],
+        within: NODE,
+        except: &["broker/env/src/task.rs"],
         why: "a task has a name and is awaited at shutdown: spawn it through env::task",
     },
     Rule {
         names: &["Instant::now", "SystemTime::now"],
-        within: &["broker/src/"],
-        except: &["broker/src/env/"],
+        within: NODE,
+        except: &["broker/env/src/", "broker/storage/"],
         why: "time comes from the injected clock, so that a simulation can control it",
     },
     Rule {
@@ -112,14 +123,12 @@ const RULES: &[Rule] = &[
 
 /// The broker's own modules, lowest layer first. A module may use its own layer and those before it.
 const BROKER_LAYERS: &[&[&str]] = &[
-    &["util", "env", "config", "data_dir", "telemetry", "tls"],
-    &["raft", "admission"],
+    &["config", "data_dir", "telemetry", "tls"],
+    &["admission"],
     &["partition", "groups"],
     &["cluster"],
     &["controller"],
     &["service"],
-    &["listener"],
-    &["node"],
 ];
 
 /// Uses of a word outside the directories that may use it.
@@ -201,33 +210,33 @@ mod tests {
         for (path, code, count) in [
             ("broker/src/partition/replica.rs", "use rocksdb::DB;", 1),
             ("broker/rocks/src/lib.rs", "use rocksdb::DB;", 0),
-            ("broker/src/env/clock.rs", "type D = rocksdb::DB;", 1),
+            ("broker/env/src/clock.rs", "type D = rocksdb::DB;", 1),
             ("broker/src/service/produce.rs", "use openraft::Raft;", 1),
-            ("broker/src/raft/types.rs", "use openraft::Raft;", 0),
-            ("broker/src/raft/group.rs", "fn f() -> tonic::Status {}", 1),
-            ("broker/src/raft/network/link.rs", "use tonic::Status;", 0),
+            ("broker/raft/src/types.rs", "use openraft::Raft;", 0),
+            ("broker/raft/src/group.rs", "fn f() -> tonic::Status {}", 1),
+            ("broker/raft/src/network/link.rs", "use tonic::Status;", 0),
             ("broker/machine/src/a.rs", "use busbar_proto::{Reason, v1};", 1),
             ("broker/src/partition/a.rs", "use {busbar_peer, busbar_proto::Offset};", 1),
             ("broker/src/partition/a.rs", "use busbar_proto::{Offset, v1::Error};", 1),
             ("broker/src/partition/a.rs", "fn f(peer: busbar_peer::Cleaned) {}", 1),
             ("broker/src/partition/a.rs", "let peer = busbar_proto::NodeId::new(1);", 0),
-            ("broker/src/listener/grpc/data.rs", "use crate::{env, raft::Group};", 1),
+            ("broker/listener/src/grpc/data.rs", "use busbar_raft::Group;", 1),
             ("client/src/pool.rs", "use tonic::Status;", 0),
             ("client/src/pool.rs", "use {a, busbar_broker::Node};", 1),
             ("broker/storage/src/group.rs", "use busbar_proto::Term;", 1),
             ("broker/storage/src/group.rs", "// busbar_proto\nlet a = \"busbar_proto\";", 0),
             ("broker/machine/src/a.rs", "use std::{collections::HashMap, time::Instant};", 2),
             ("broker/machine/src/a.rs", "use std::{collections::BTreeMap, time::Duration};", 0),
-            ("broker/src/raft/group.rs", "tokio::spawn(async {});", 1),
-            ("broker/src/raft/group.rs", "use tokio::{sync, spawn};", 1),
-            ("broker/src/raft/group.rs", "use tokio::task; task::spawn(f);", 1),
-            ("broker/src/env/task.rs", "tokio::spawn(async {});", 0),
-            ("broker/src/raft/group.rs", "#[cfg(test)]\nmod t { fn f() { tokio::spawn(g()); } }", 0),
-            ("broker/src/raft/group.rs", "let a = std::time::Instant::now();", 1),
-            ("broker/src/env/clock.rs", "Instant::now()", 0),
+            ("broker/raft/src/group.rs", "tokio::spawn(async {});", 1),
+            ("broker/raft/src/group.rs", "use tokio::{sync, spawn};", 1),
+            ("broker/raft/src/group.rs", "use tokio::task; task::spawn(f);", 1),
+            ("broker/env/src/task.rs", "tokio::spawn(async {});", 0),
+            ("broker/raft/src/group.rs", "#[cfg(test)]\nmod t { fn f() { tokio::spawn(g()); } }", 0),
+            ("broker/raft/src/group.rs", "let a = std::time::Instant::now();", 1),
+            ("broker/env/src/clock.rs", "Instant::now()", 0),
             ("client/src/retry.rs", "std::thread::sleep(d)", 1),
             ("client/src/retry.rs", "tokio::time::sleep(d)", 0),
-            ("broker/src/raft/group.rs", "use tokio::sync::mpsc::unbounded_channel;", 1),
+            ("broker/raft/src/group.rs", "use tokio::sync::mpsc::unbounded_channel;", 1),
         ] {
             let found = misplaced_words(&Source::new(path, code));
             assert_eq!(found.len(), count, "{path}: {code}: {found:?}");
@@ -237,15 +246,15 @@ mod tests {
     #[test]
     fn upward_paths_are_found() {
         for (path, code, count) in [
-            ("broker/src/raft/group.rs", "use crate::{env::Clock, partition::Replica};", 1),
-            ("broker/src/raft/group.rs", "fn f(a: crate::node::Node) {}", 1),
+            ("broker/src/admission/mod.rs", "use crate::{env::Clock, partition::Replica};", 1),
+            ("broker/src/admission/mod.rs", "fn f(a: crate::service::Broker) {}", 1),
             ("broker/src/partition/replica.rs", "use crate::raft::Group;", 0),
             ("broker/src/partition/replica.rs", "use crate::cluster::LocalNode;", 1),
             ("broker/src/controller/moves.rs", "use crate::service::Broker;", 1),
-            ("broker/src/node.rs", "use crate::{env, raft, service::*, listener::grpc};", 0),
-            ("broker/src/lib.rs", "pub use crate::node::Node;", 0),
+            ("broker/src/service.rs", "use crate::{env, raft, controller::*, tls::Tls};", 0),
+            ("broker/src/lib.rs", "pub use crate::service::Broker;", 0),
             ("broker/src/attic/dust.rs", "", 1),
-            ("client/src/pool.rs", "use crate::node;", 0),
+            ("client/src/pool.rs", "use crate::service;", 0),
         ] {
             let found = upward_paths(&Source::new(path, code));
             assert_eq!(found.len(), count, "{path}: {code}: {found:?}");

@@ -75,7 +75,7 @@ impl Authenticator {
 
     /// Like [`Self::authenticate`], for a token from SASL. A user's token must belong to `user`, if that is given. With a
     /// JWT the name is not used, because clients that need one can't know the principal.
-    pub(crate) async fn authenticate_token(
+    pub async fn authenticate_token(
         &self,
         context: RequestContext,
         token: &str,
@@ -97,13 +97,13 @@ impl Authenticator {
     }
 
     /// Starts a SCRAM exchange, also for a user that does not exist.
-    pub(crate) fn scram_challenge(&self, hash: ScramHash, user: &str) -> ScramChallenge {
+    pub fn scram_challenge(&self, hash: ScramHash, user: &str) -> ScramChallenge {
         self.users.challenge(hash, user)
     }
 
     /// Ends a SCRAM exchange, and also returns the server's signature of `message`. A wrong proof fails in every mode,
     /// because a client does not go on without that signature.
-    pub(crate) async fn authenticate_scram(
+    pub async fn authenticate_scram(
         &self,
         context: RequestContext,
         challenge: &ScramChallenge,
@@ -122,7 +122,7 @@ impl Authenticator {
     }
 
     /// Audits and delays a login that breaks its protocol's rules, like one with wrong credentials.
-    pub(crate) async fn refuse_login(&self, context: &RequestContext, message: &str) -> Refusal {
+    pub async fn refuse_login(&self, context: &RequestContext, message: &str) -> Refusal {
         self.record_failure(context, ErrorCode::BadCredentials.refusal(message)).await
     }
 

@@ -27,6 +27,6 @@ mod user_verifier;
 
 pub use authenticator::{Authenticator, Credentials};
 pub use caller::Caller;
-pub(crate) use scram::{ScramChallenge, ScramHash};
-pub(crate) use streams::{ends_stream, unless_stream_ends};
+pub use scram::{ScramChallenge, ScramHash};
+pub use streams::{ends_stream, unless_stream_ends};
 pub(crate) use user_token::issue as issue_token;

@@ -11,13 +11,13 @@ use super::user_token::SCRAM_ITERATIONS;
 
 /// The hash function of an exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ScramHash {
+pub enum ScramHash {
     Sha256,
     Sha512,
 }
 
 /// What a client must prove that it knows.
-pub(crate) struct ScramChallenge {
+pub struct ScramChallenge {
     pub(super) user: String,
     hash: ScramHash,
     salt: Octets<16>,
@@ -34,15 +34,15 @@ impl ScramChallenge {
         Self { user: user.to_owned(), hash, salt, verifiers: verifiers.cloned() }
     }
 
-    pub(crate) fn hash(&self) -> ScramHash {
+    pub fn hash(&self) -> ScramHash {
         self.hash
     }
 
-    pub(crate) fn salt(&self) -> [u8; 16] {
+    pub fn salt(&self) -> [u8; 16] {
         self.salt.0
     }
 
-    pub(crate) fn iterations(&self) -> u32 {
+    pub fn iterations(&self) -> u32 {
         self.verifiers.as_ref().map_or(SCRAM_ITERATIONS.get(), |verifiers| verifiers.iterations)
     }
 

@@ -4,12 +4,12 @@
 use busbar_proto::{ErrorCode, Refusal};
 
 /// Whether `refusal` says that the caller's credentials are no longer valid.
-pub(crate) fn ends_stream(refusal: &Refusal) -> bool {
+pub fn ends_stream(refusal: &Refusal) -> bool {
     matches!(refusal.error_code(), Some(ErrorCode::BadCredentials | ErrorCode::ExpiredCredentials))
 }
 
 /// Returns the result of one element's check. Never resolves if the stream's guard is about to end the stream.
-pub(crate) async fn unless_stream_ends<T>(checked: Result<T, Refusal>) -> Result<T, Refusal> {
+pub async fn unless_stream_ends<T>(checked: Result<T, Refusal>) -> Result<T, Refusal> {
     if checked.as_ref().is_err_and(ends_stream) {
         std::future::pending::<()>().await;
     }

@@ -18,7 +18,7 @@ const REVALIDATE_INTERVAL: Duration = Duration::from_millis(250);
 const DERIVED_ID_MIN: ProducerId = ProducerId::new(1 << 62);
 
 /// Turns a topic's name into a request, as [`Access::Publish`] does.
-pub(crate) type TopicAccess = for<'a> fn(&'a str) -> Access<'a>;
+pub type TopicAccess = for<'a> fn(&'a str) -> Access<'a>;
 
 /// Decides what callers may do.
 pub struct Authorizer {
@@ -87,7 +87,7 @@ impl Authorizer {
     ///
     /// # Errors
     /// Also `UNKNOWN_TOPIC`. A denial names the topic only to a caller that may see it.
-    pub(crate) async fn require_topic(
+    pub async fn require_topic(
         &self,
         context: &RequestContext,
         topic: TopicId,
@@ -108,7 +108,7 @@ impl Authorizer {
     ///
     /// # Errors
     /// A denial does not reveal the producer's name.
-    pub(crate) async fn require_producer(&self, context: &RequestContext, producer: ProducerId) -> Result<(), Refusal> {
+    pub async fn require_producer(&self, context: &RequestContext, producer: ProducerId) -> Result<(), Refusal> {
         // Only a gateway binds such an id to the caller. Anyone else could make another's request count as stored.
         if producer >= DERIVED_ID_MIN && context.protocol != ClientProtocol::Http && self.mode() != SecurityMode::Open {
             let message = format!("producer id {producer} is reserved for HTTP's idempotency keys: allocate an id");
@@ -186,7 +186,7 @@ impl Authorizer {
 
     /// Waits briefly until this node's catalog has everything that was committed before this call. All callers share
     /// the entries that this takes, so any client may cause it. Cancel safe.
-    pub(crate) async fn catch_up(&self) -> Result<(), Refusal> {
+    pub async fn catch_up(&self) -> Result<(), Refusal> {
         self.rules.confirm().await
     }
 
@@ -198,7 +198,7 @@ impl Authorizer {
         self.node.config.security.mode
     }
 
-    pub(crate) fn is_enforcing(&self) -> bool {
+    pub fn is_enforcing(&self) -> bool {
         self.mode() == SecurityMode::Enforced
     }
 

@@ -14,7 +14,7 @@ use super::{
 use crate::{config::SecurityMode, service::RequestContext};
 
 /// The rules to remove.
-pub(crate) enum RuleSelection {
+pub enum RuleSelection {
     Ids(Vec<RuleId>),
     /// Without an effect, each permission must have only one rule.
     Spelt {
@@ -25,14 +25,14 @@ pub(crate) enum RuleSelection {
 }
 
 /// What an enforcing node decides for a request.
-pub(crate) struct CheckedAccess {
-    pub(crate) is_allowed: bool,
-    pub(crate) rule: Option<Rule>,
-    pub(crate) reason: String,
+pub struct CheckedAccess {
+    pub is_allowed: bool,
+    pub rule: Option<Rule>,
+    pub reason: String,
 }
 
 /// Administers the rules.
-pub(crate) struct AclHandler {
+pub struct AclHandler {
     authorizer: Arc<Authorizer>,
 }
 
@@ -42,7 +42,7 @@ impl AclHandler {
     }
 
     /// Adds a rule for each permission, and returns the rules.
-    pub(crate) async fn add(
+    pub async fn add(
         &self,
         context: &RequestContext,
         effect: Effect,
@@ -61,11 +61,7 @@ impl AclHandler {
     }
 
     /// Removes rules, and returns them.
-    pub(crate) async fn remove(
-        &self,
-        context: &RequestContext,
-        selection: RuleSelection,
-    ) -> Result<Vec<Rule>, Refusal> {
+    pub async fn remove(&self, context: &RequestContext, selection: RuleSelection) -> Result<Vec<Rule>, Refusal> {
         let Authorizer { rules, audit, .. } = &*self.authorizer;
         self.authorizer.require(context, Access::Admin).await?;
         rules.confirm().await?;
@@ -78,7 +74,7 @@ impl AclHandler {
     }
 
     /// All rules, or those that apply to a principal or have it as their pattern.
-    pub(crate) async fn list(&self, context: &RequestContext, principal: Option<&str>) -> Result<Vec<Rule>, Refusal> {
+    pub async fn list(&self, context: &RequestContext, principal: Option<&str>) -> Result<Vec<Rule>, Refusal> {
         self.authorizer.require(context, Access::Admin).await?;
         self.catch_up_briefly().await;
         let acls = self.authorizer.rules.current();
@@ -87,7 +83,7 @@ impl AclHandler {
     }
 
     /// Decides a request of `principal`, or of the caller, as an enforcing node does.
-    pub(crate) async fn check(
+    pub async fn check(
         &self,
         context: &RequestContext,
         principal: Option<&str>,
@@ -118,7 +114,7 @@ impl AclHandler {
     }
 
     /// The suffix of the caller's private reply topics; `None` if it uses the shared ones.
-    pub(crate) async fn reply_suffix(&self, context: &RequestContext) -> Result<Option<String>, Refusal> {
+    pub async fn reply_suffix(&self, context: &RequestContext) -> Result<Option<String>, Refusal> {
         self.authorizer.admit(context).await?;
         let principal = context.caller.principal();
         let is_private = self.authorizer.mode() != SecurityMode::Open && principal != ANONYMOUS;

@@ -23,6 +23,6 @@ pub(crate) mod topics;
 pub(crate) mod visible_names;
 
 pub use authorizer::Authorizer;
-pub(crate) use authorizer::TopicAccess;
-pub(crate) use handler::{AclHandler, RuleSelection};
-pub(crate) use publish_guard::PublishGuard;
+pub use authorizer::TopicAccess;
+pub use handler::{AclHandler, RuleSelection};
+pub use publish_guard::PublishGuard;

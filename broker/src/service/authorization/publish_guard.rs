@@ -27,7 +27,7 @@ type Target = (TopicId, Option<ProducerId>);
 
 /// The guard of one publish stream. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct PublishGuard(Arc<Shared>);
+pub struct PublishGuard(Arc<Shared>);
 
 struct Shared {
     authorizer: Arc<Authorizer>,
@@ -43,7 +43,7 @@ struct State {
 }
 
 /// A batch that is not stored.
-pub(crate) struct Denial(DenialKind);
+pub struct Denial(DenialKind);
 
 enum DenialKind {
     Confirmed(Refusal),
@@ -52,13 +52,13 @@ enum DenialKind {
 }
 
 impl PublishGuard {
-    pub(crate) fn new(authorizer: Arc<Authorizer>, context: RequestContext) -> Self {
+    pub fn new(authorizer: Arc<Authorizer>, context: RequestContext) -> Self {
         let state = State { rules: authorizer.rules.watch(), is_allowed: BTreeMap::new(), topics: BTreeMap::new() };
         Self(Arc::new(Shared { authorizer, context, state: Mutex::new(state) }))
     }
 
     /// Checks a batch. It is left to the listener to refuse a malformed `topic_id`. Cancel safe.
-    pub(crate) async fn check(&self, topic_id: &[u8], batch: &ChunkedBatch) -> Result<(), Denial> {
+    pub async fn check(&self, topic_id: &[u8], batch: &ChunkedBatch) -> Result<(), Denial> {
         let is_open = self.0.authorizer.mode() == SecurityMode::Open;
         let Some(topic) = TopicId::from_slice(topic_id).filter(|_| !is_open) else { return Ok(()) };
         let target = (topic, producer_of(batch));
@@ -72,7 +72,7 @@ impl PublishGuard {
 
     /// Runs the stream's task. If the stream must end, cancels the task and calls `end`. The outcome of the batches
     /// without a response is then unknown, as on any broken stream.
-    pub(crate) async fn run(self, end: impl FnOnce(Refusal), stream: impl Future<Output = ()>) {
+    pub async fn run(self, end: impl FnOnce(Refusal), stream: impl Future<Output = ()>) {
         let Shared { authorizer, context, .. } = &*self.0;
         if authorizer.mode() == SecurityMode::Open {
             return stream.await;
@@ -139,7 +139,7 @@ impl PublishGuard {
 
 impl Denial {
     /// Calls `respond` with the error, at once or from another task.
-    pub(crate) fn respond(self, respond: impl FnOnce(Refusal) + Send + 'static) {
+    pub fn respond(self, respond: impl FnOnce(Refusal) + Send + 'static) {
         match self.0 {
             DenialKind::Confirmed(refusal) => respond(refusal),
             DenialKind::Repeated(guard, target) => {

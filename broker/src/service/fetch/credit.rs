@@ -10,14 +10,14 @@ const CREDIT_MAX: i64 = 1 << 40;
 
 /// Bytes that may still be sent.
 #[derive(Default)]
-pub(crate) struct Credit {
+pub struct Credit {
     bytes: AtomicI64,
     is_closed: AtomicBool,
     grown: Notify,
 }
 
 impl Credit {
-    pub(crate) fn add(&self, bytes: u64) {
+    pub fn add(&self, bytes: u64) {
         let bytes = i64::try_from(bytes).unwrap_or(CREDIT_MAX).min(CREDIT_MAX);
         let grow = |now: i64| Some(now.saturating_add(bytes).min(CREDIT_MAX));
         // The closure always returns a value, so the update can't fail.
@@ -26,7 +26,7 @@ impl Credit {
     }
 
     /// Records that no more credit can arrive.
-    pub(crate) fn close(&self) {
+    pub fn close(&self) {
         self.is_closed.store(true, Ordering::Release);
         self.grown.notify_one();
     }

@@ -33,12 +33,12 @@ use crate::{
 };
 
 /// How often a reader checks that its replica still receives new records.
-pub(crate) const CONTACT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+pub const CONTACT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The most reads in search of a batch that compaction has left.
 const READS_MAX: usize = 4;
 
 /// A position in a partition that this node leads.
-pub(crate) struct Cursor {
+pub struct Cursor {
     node: Arc<LocalNode>,
     throttle: Arc<ReadThrottle>,
     replica: Arc<Replica>,
@@ -52,7 +52,7 @@ pub(crate) struct Cursor {
 }
 
 /// Whether a cursor may read now.
-pub(crate) enum Allowance {
+pub enum Allowance {
     /// Up to this many bytes are worth reading.
     Bytes(usize),
     /// There are no records, or old records must wait for live publishes.
@@ -62,21 +62,21 @@ pub(crate) enum Allowance {
 }
 
 /// The result of a read, which must be passed to [`Cursor::take`].
-pub(crate) struct Read {
+pub struct Read {
     from: Offset,
     runs: Vec<Run>,
     /// Bytes from the disk that stay in memory as long as any of the batches.
-    pub(crate) held_bytes: usize,
+    pub held_bytes: usize,
 }
 
 /// What goes into a response.
-pub(crate) struct Taken {
+pub struct Taken {
     /// Whole batches, as they are stored.
-    pub(crate) batches: Vec<Bytes>,
+    pub batches: Vec<Bytes>,
     /// If there are no batches: offsets whose batches compaction has removed.
-    pub(crate) gap: Option<Range<Offset>>,
+    pub gap: Option<Range<Offset>>,
     /// Whether the next batch did not fit.
-    pub(crate) is_full: bool,
+    pub is_full: bool,
 }
 
 impl Cursor {
@@ -99,17 +99,17 @@ impl Cursor {
         })
     }
 
-    pub(crate) fn replica(&self) -> &Replica {
+    pub fn replica(&self) -> &Replica {
         &self.replica
     }
 
     /// The offset of the next record.
-    pub(crate) fn position(&self) -> Offset {
+    pub fn position(&self) -> Offset {
         self.reader.next_offset()
     }
 
     /// Whether the replica still leads. If not, open another cursor to learn why.
-    pub(crate) fn is_valid(&mut self) -> bool {
+    pub fn is_valid(&mut self) -> bool {
         let now = self.node.clock.now();
         if now < self.contact_checked_at + CONTACT_CHECK_INTERVAL {
             return self.replica.require_leading().is_ok();
@@ -119,7 +119,7 @@ impl Cursor {
     }
 
     /// Moves to `offset`, and returns the log start and the high watermark.
-    pub(crate) fn seek(&mut self, offset: Offset) -> Result<(Offset, Offset), Refusal> {
+    pub fn seek(&mut self, offset: Offset) -> Result<(Offset, Offset), Refusal> {
         let (log_start, high_watermark) = self.replica.bounds();
         if offset < log_start || offset > high_watermark {
             require_undisputed(&self.node, &self.replica)?;
@@ -135,7 +135,7 @@ impl Cursor {
     ///
     /// # Errors
     /// `THROTTLED` if the connection exceeds a limit on connections.
-    pub(crate) fn allowance(&mut self) -> Result<Allowance, Refusal> {
+    pub fn allowance(&mut self) -> Result<Allowance, Refusal> {
         let paid = self.pacer.ready().now_or_never().transpose()?;
         if self.position() >= self.reader.high_watermark() || self.is_resting() {
             return Ok(Allowance::Nothing);
@@ -148,7 +148,7 @@ impl Cursor {
     }
 
     /// Reads about `bytes`, but at least one entry. After a cancellation, seek again.
-    pub(crate) async fn read(&mut self, bytes: usize) -> Result<Read, Refusal> {
+    pub async fn read(&mut self, bytes: usize) -> Result<Read, Refusal> {
         let mut read = Read { from: self.position(), runs: Vec::new(), held_bytes: 0 };
         for _ in 0..READS_MAX {
             let ReadResult { runs, resume_at, .. } = self.throttle.read(&mut self.reader, bytes, ()).await?;
@@ -163,7 +163,7 @@ impl Cursor {
 
     /// Takes the batches that fit into `bytes` and that the rate limits allow, and moves back to the first other one.
     /// With `at_least_one`, the first batch always fits.
-    pub(crate) fn take(&mut self, Read { from, mut runs, .. }: Read, bytes: usize, at_least_one: bool) -> Taken {
+    pub fn take(&mut self, Read { from, mut runs, .. }: Read, bytes: usize, at_least_one: bool) -> Taken {
         if runs.is_empty() {
             let gap = Some(from..self.position()).filter(|gap| !gap.is_empty());
             return Taken { batches: Vec::new(), gap, is_full: false };
@@ -179,7 +179,7 @@ impl Cursor {
     }
 
     /// Waits until a read may return records, or the leadership has changed. Cancel safe.
-    pub(crate) async fn changed(&mut self) -> Result<(), Refusal> {
+    pub async fn changed(&mut self) -> Result<(), Refusal> {
         let Self { reader, pacer, leadership, resume_at, .. } = self;
         let readable = async {
             if let Some(at) = *resume_at {

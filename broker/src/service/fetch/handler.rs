@@ -37,7 +37,7 @@ const FOLLOWER_LAG_WAIT: Duration = Duration::from_secs(2);
 
 /// Where a subscription starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum StartAt {
+pub enum StartAt {
     /// The log start.
     Earliest,
     /// The high watermark: only new records.
@@ -49,27 +49,27 @@ pub(crate) enum StartAt {
 }
 
 /// What a subscription reads.
-pub(crate) struct FetchRequest {
-    pub(crate) topic: TopicId,
-    pub(crate) partition: PartitionId,
-    pub(crate) from: StartAt,
-    pub(crate) filter: Option<Filter>,
+pub struct FetchRequest {
+    pub topic: TopicId,
+    pub partition: PartitionId,
+    pub from: StartAt,
+    pub filter: Option<Filter>,
     /// Whether a follower may serve it.
-    pub(crate) any_replica: bool,
+    pub any_replica: bool,
     /// Whether the client reads batches from which compaction has removed records.
-    pub(crate) reads_thinned: bool,
+    pub reads_thinned: bool,
 }
 
 /// The offsets of a partition on its leader.
-pub(crate) struct PartitionOffsets {
-    pub(crate) log_start: Offset,
-    pub(crate) high_watermark: Offset,
+pub struct PartitionOffsets {
+    pub log_start: Offset,
+    pub high_watermark: Offset,
     /// The offset for the requested time, if the request had one.
-    pub(crate) at_time: Option<Offset>,
+    pub at_time: Option<Offset>,
 }
 
 /// Serves the subscriptions and offset lookups of all listeners.
-pub(crate) struct FetchHandler {
+pub struct FetchHandler {
     node: Arc<LocalNode>,
     authorizer: Arc<Authorizer>,
     subscriptions: Arc<Semaphore>,
@@ -86,12 +86,12 @@ impl FetchHandler {
     }
 
     /// Counts a subscription against the node's limit until the permit is dropped.
-    pub(crate) fn admit(&self, _context: &RequestContext) -> Result<OwnedSemaphorePermit, Refusal> {
+    pub fn admit(&self, _context: &RequestContext) -> Result<OwnedSemaphorePermit, Refusal> {
         self.admit_many(1)
     }
 
     /// Like [`Self::admit`], for the partitions that a polling client keeps open.
-    pub(crate) fn admit_many(&self, count: usize) -> Result<OwnedSemaphorePermit, Refusal> {
+    pub fn admit_many(&self, count: usize) -> Result<OwnedSemaphorePermit, Refusal> {
         self.subscriptions.clone().try_acquire_many_owned(count.try_into().unwrap_or(u32::MAX)).map_err(|_| {
             let message = format!("this node has reached its limit of {SUBSCRIPTIONS_MAX} subscriptions");
             Refusal::new(Reason::LimitReached, message)
@@ -99,7 +99,7 @@ impl FetchHandler {
     }
 
     /// Opens a cursor in a partition that this node leads. The caller must have looked `topic` up for subscribing.
-    pub(crate) fn cursor(
+    pub fn cursor(
         &self,
         context: &RequestContext,
         topic: &AllowedTopic<'_>,
@@ -110,13 +110,13 @@ impl FetchHandler {
     }
 
     /// Counts a failed read.
-    pub(crate) fn count_refusal(&self, topic: TopicId, reason: Reason) {
+    pub fn count_refusal(&self, topic: TopicId, reason: Reason) {
         self.node.metrics.topic(topic).read.add_error(reason);
     }
 
     /// Sends a partition's records to `sink` as `credit` allows. Returns `Ok` when the client is gone, and an error
     /// when the caller loses the right to the topic. The listener guards the credentials, once for the whole stream.
-    pub(crate) async fn subscribe(
+    pub async fn subscribe(
         &self,
         context: &RequestContext,
         request: FetchRequest,
@@ -160,7 +160,7 @@ impl FetchHandler {
     }
 
     /// The bounds of a partition and, for `at_time_ms`, the first offset at or after that time. Only on the leader.
-    pub(crate) async fn offsets(
+    pub async fn offsets(
         &self,
         context: &RequestContext,
         topic: TopicId,
@@ -180,7 +180,7 @@ impl FetchHandler {
     }
 
     /// A named producer's batches in the first part of `offsets`. Only on the leader.
-    pub(crate) async fn producer_batches(
+    pub async fn producer_batches(
         &self,
         context: &RequestContext,
         topic: TopicId,

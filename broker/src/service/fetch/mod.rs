@@ -17,7 +17,7 @@ mod sink;
 mod subscription;
 mod throttle;
 
-pub(crate) use credit::Credit;
-pub(crate) use cursor::{Allowance, CONTACT_CHECK_INTERVAL, Cursor, Read};
-pub(crate) use handler::{FetchHandler, FetchRequest, StartAt};
-pub(crate) use sink::{FetchEvent, FetchSink};
+pub use credit::Credit;
+pub use cursor::{Allowance, CONTACT_CHECK_INTERVAL, Cursor, Read};
+pub use handler::{FetchHandler, FetchRequest, StartAt};
+pub use sink::{FetchEvent, FetchSink};

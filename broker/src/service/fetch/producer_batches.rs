@@ -12,11 +12,11 @@ use crate::partition::reader::Reader;
 const READ_BYTES: usize = 1 << 20;
 
 /// A producer's batches in the first part of a range of offsets.
-pub(crate) struct ProducerBatches {
-    pub(crate) batches: Bytes,
+pub struct ProducerBatches {
+    pub batches: Bytes,
     /// The offset after that part.
-    pub(crate) next_offset: Offset,
-    pub(crate) log_start: Offset,
+    pub next_offset: Offset,
+    pub log_start: Offset,
 }
 
 /// Reads once from `reader`, and keeps the batches of `producer` that overlap `offsets`.

@@ -68,61 +68,36 @@ impl PendingRead<'_> {
 
 #[cfg(test)]
 mod tests {
-    use busbar_proto::v1::subscribe_response::{CaughtUp, Event};
-    use futures::StreamExt as _;
+    use std::future::{pending, ready};
+
+    use tokio::time::{Instant, sleep};
 
     use super::*;
-    use crate::listener::grpc::transport::queue::Queue;
 
-    const TIMEOUT: Duration = Duration::from_millis(300);
-
-    /// Fills the queue, as if the client did not receive.
-    async fn fill(queue: &Queue) {
-        let slot = queue.slot().await;
-        assert!(queue.put(slot, (1, Event::CaughtUp(CaughtUp::default())), 1 << 20, None));
-    }
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     /// Otherwise the whole entry would be read again for each part.
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn data_for_a_slow_client_stays_buffered() {
-        let buffer = ReadAheadBuffer::new(1 << 20, Duration::from_secs(60));
-        let (queue, stream) = Queue::new();
-        let demand = queue.demand();
-        tokio::pin!(stream);
-        fill(&queue).await;
-        let mut pending = buffer.pending(1 << 20);
+        let buffer = ReadAheadBuffer::new(1 << 20, TIMEOUT);
+        let mut read = buffer.pending(1 << 20);
         for _ in 0..2 {
-            let receive_late = async {
-                tokio::time::sleep(GRACE * 2).await;
-                assert!(stream.next().await.is_some());
-                demand.ask();
-            };
-            let (slot, ()) = tokio::join!(pending.wait_for_slot(queue.slot(), queue.closed()), receive_late);
-            assert!(queue.put(slot.expect("it waits"), (1, Event::CaughtUp(CaughtUp::default())), 1 << 20, None));
+            assert!(read.wait_for_slot(sleep(GRACE * 2), pending()).await.is_some(), "it waits");
         }
-        assert!(
-            buffer.pending(1 << 10).wait_for_slot(queue.slot(), queue.closed()).await.is_none(),
-            "the buffer is full"
-        );
-        drop(pending);
+        let late = sleep(GRACE * 2);
+        assert!(buffer.pending(1 << 10).wait_for_slot(late, pending()).await.is_none(), "the buffer is full");
+        drop(read);
         assert_eq!(buffer.budget.available_permits(), 1 << 10);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_stalled_client_releases_the_buffer() {
         let buffer = ReadAheadBuffer::new(1 << 20, TIMEOUT);
-        let (queue, stream) = Queue::new();
-        fill(&queue).await;
-        assert!(
-            buffer.pending(1 << 20).wait_for_slot(queue.slot(), queue.closed()).await.is_none(),
-            "the wait times out"
-        );
+        let never = pending::<()>;
+        assert!(buffer.pending(1 << 20).wait_for_slot(never(), pending()).await.is_none(), "the wait times out");
         assert_eq!(buffer.budget.available_permits(), 1 << 10);
-        drop(stream);
-        let patient = ReadAheadBuffer::new(1 << 20, Duration::from_secs(60));
-        let gone = tokio::time::timeout(Duration::from_secs(10), async {
-            patient.pending(1).wait_for_slot(queue.slot(), queue.closed()).await.is_none()
-        });
-        assert_eq!(gone.await, Ok(true), "the client is gone");
+        let started = Instant::now();
+        assert!(buffer.pending(1).wait_for_slot(never(), ready(())).await.is_none(), "the client is gone");
+        assert!(started.elapsed() < TIMEOUT, "the read does not wait for the timeout");
     }
 }

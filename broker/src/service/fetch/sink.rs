@@ -4,7 +4,7 @@ use busbar_proto::Offset;
 use bytes::Bytes;
 
 /// What a subscription reports to its client.
-pub(crate) enum FetchEvent {
+pub enum FetchEvent {
     /// The first event: reading starts at `start_offset`.
     Opened { start_offset: Offset, log_start: Offset, high_watermark: Offset },
     /// Consecutive record batches, as stored.
@@ -16,7 +16,7 @@ pub(crate) enum FetchEvent {
 }
 
 /// The bounded send queue of one subscription. The read loop takes a slot before it reads. All waits are cancel safe.
-pub(crate) trait FetchSink: Sync {
+pub trait FetchSink: Sync {
     /// Capacity for one event. Dropping it unused frees the capacity.
     type Slot: Send;
     /// Accounts for bytes that were read for the connection, until it and the events queued with it are dropped.

@@ -31,11 +31,11 @@ const DESCRIBED_STATE_BYTES_MAX: usize = 1 << 20;
 const PER_TOPIC_REQUESTS_MAX: usize = 4;
 
 /// A request to set a group's committed offsets.
-pub(crate) struct ResetOffsets {
-    pub(crate) group: GroupName,
-    pub(crate) entries: Vec<ResetEntry>,
+pub struct ResetOffsets {
+    pub group: GroupName,
+    pub entries: Vec<ResetEntry>,
     /// Reset even if the group has members.
-    pub(crate) force: bool,
+    pub force: bool,
 }
 
 /// Lists, describes, resets and deletes consumer groups for clients.

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// A [`GroupAdminHandler`] for clients.
-pub(crate) struct AuthorizedGroupAdmin {
+pub struct AuthorizedGroupAdmin {
     admin: GroupAdminHandler,
     authorizer: Arc<Authorizer>,
 }
@@ -26,7 +26,7 @@ impl AuthorizedGroupAdmin {
         Self { admin: GroupAdminHandler::new(node), authorizer }
     }
 
-    pub(crate) async fn list(&self, context: &RequestContext, direct: bool) -> Result<v1::ListGroupsResponse, Refusal> {
+    pub async fn list(&self, context: &RequestContext, direct: bool) -> Result<v1::ListGroupsResponse, Refusal> {
         self.authorizer.admit(context).await?;
         let mut listing = self.admin.list(context, direct).await;
         listing.groups.retain(|summary| self.authorizer.allows(context, Access::DescribeGroup(&summary.group)));
@@ -36,7 +36,7 @@ impl AuthorizedGroupAdmin {
         Ok(listing)
     }
 
-    pub(crate) async fn describe(
+    pub async fn describe(
         &self,
         context: &RequestContext,
         group: &GroupName,
@@ -50,12 +50,7 @@ impl AuthorizedGroupAdmin {
         Ok(described)
     }
 
-    pub(crate) async fn reset(
-        &self,
-        context: &RequestContext,
-        request: ResetOffsets,
-        direct: bool,
-    ) -> Result<(), Refusal> {
+    pub async fn reset(&self, context: &RequestContext, request: ResetOffsets, direct: bool) -> Result<(), Refusal> {
         let group = request.group.clone();
         self.authorizer.require(context, Access::Group(group.as_str())).await?;
         topics::require_readable(
@@ -68,12 +63,7 @@ impl AuthorizedGroupAdmin {
         self.authorizer.audit().record(context, "group.reset", group.as_str(), reset).await
     }
 
-    pub(crate) async fn delete(
-        &self,
-        context: &RequestContext,
-        group: &GroupName,
-        direct: bool,
-    ) -> Result<(), Refusal> {
+    pub async fn delete(&self, context: &RequestContext, group: &GroupName, direct: bool) -> Result<(), Refusal> {
         let (name, delete) = (group.as_str(), self.admin.delete(context, group, direct));
         self.authorizer.change(context, Access::Group(name), ("group.delete", name), delete).await
     }

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Serves the canaries of the groups that this node coordinates.
-pub(crate) struct CanaryHandler {
+pub struct CanaryHandler {
     node: Arc<LocalNode>,
     router: ShardRouter,
     authorizer: Arc<Authorizer>,
@@ -31,7 +31,7 @@ impl CanaryHandler {
 
     /// Counts how a member's deliveries have ended, if it belongs to an active canary. Rolls the canary back if its
     /// failure rate is then above the policy's limit.
-    pub(crate) async fn report(
+    pub async fn report(
         &self,
         context: &RequestContext,
         group: &GroupName,
@@ -70,7 +70,7 @@ impl CanaryHandler {
     }
 
     /// The versions of a group's members, and the state of its canary.
-    pub(crate) async fn describe(
+    pub async fn describe(
         &self,
         context: &RequestContext,
         name: &GroupName,

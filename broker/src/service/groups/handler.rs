@@ -33,26 +33,26 @@ const TOPIC_WAIT: Duration = Duration::from_secs(1);
 const APPLY_WAIT: Duration = Duration::from_millis(500);
 
 /// A group's shard and, if it is known, the shard's leader and term.
-pub(crate) struct Coordinator {
-    pub(crate) shard: PartitionId,
-    pub(crate) leader: Option<(NodeId, Term)>,
+pub struct Coordinator {
+    pub shard: PartitionId,
+    pub leader: Option<(NodeId, Term)>,
 }
 
 /// A request to join a group, or to resume a membership on a new stream.
 #[derive(Clone)]
-pub(crate) struct JoinGroup {
-    pub(crate) group: GroupName,
-    pub(crate) topics: BTreeSet<TopicName>,
+pub struct JoinGroup {
+    pub group: GroupName,
+    pub topics: BTreeSet<TopicName>,
     /// The id from an earlier join.
-    pub(crate) member: Option<MemberId>,
+    pub member: Option<MemberId>,
     /// The name of a static member; otherwise empty.
-    pub(crate) member_name: String,
+    pub member_name: String,
     /// Distinguishes processes that use the same name.
-    pub(crate) instance: Bytes,
+    pub instance: Bytes,
     /// `None` selects `groups.session_timeout_ms`.
-    pub(crate) session_timeout_ms: Option<u64>,
+    pub session_timeout_ms: Option<u64>,
     /// The version that the member names, or empty.
-    pub(crate) version: String,
+    pub version: String,
 }
 
 impl JoinGroup {
@@ -63,11 +63,11 @@ impl JoinGroup {
 }
 
 /// A member's request to commit offsets.
-pub(crate) struct CommitOffsets {
-    pub(crate) group: GroupName,
-    pub(crate) member: MemberId,
-    pub(crate) number: CommitNumber,
-    pub(crate) entries: Vec<CommitEntry>,
+pub struct CommitOffsets {
+    pub group: GroupName,
+    pub member: MemberId,
+    pub number: CommitNumber,
+    pub entries: Vec<CommitEntry>,
 }
 
 /// Only Kafka clients can be members of a group with a free-text name.
@@ -77,7 +77,7 @@ fn require_native_name(name: &GroupName) -> Result<(), Refusal> {
 }
 
 /// Serves the members of consumer groups.
-pub(crate) struct GroupHandler {
+pub struct GroupHandler {
     node: Arc<LocalNode>,
     authorizer: Arc<Authorizer>,
     router: ShardRouter,
@@ -89,11 +89,7 @@ impl GroupHandler {
     }
 
     /// Finds a group's shard and its leader. Creates the shards if there are none.
-    pub(crate) async fn find_coordinator(
-        &self,
-        context: &RequestContext,
-        name: &GroupName,
-    ) -> Result<Coordinator, Refusal> {
+    pub async fn find_coordinator(&self, context: &RequestContext, name: &GroupName) -> Result<Coordinator, Refusal> {
         self.authorizer.require(context, Access::Group(name.as_str())).await?;
         require_native_name(name)?;
         self.router.ensure_shards().await?;
@@ -108,18 +104,18 @@ impl GroupHandler {
     }
 
     /// Fails unless this node leads the group's shard.
-    pub(crate) fn require_coordinator(&self, context: &RequestContext, group: &GroupName) -> Result<(), Refusal> {
+    pub fn require_coordinator(&self, context: &RequestContext, group: &GroupName) -> Result<(), Refusal> {
         self.authorizer.authorize(context, Access::Group(group.as_str()))?;
         self.router.led_shard(group).map(drop)
     }
 
     /// Resolves when a member that joined with `request` loses its credentials, its group or one of its topics.
-    pub(crate) async fn revoked(&self, context: &RequestContext, request: &JoinGroup) -> Refusal {
+    pub async fn revoked(&self, context: &RequestContext, request: &JoinGroup) -> Refusal {
         self.authorizer.revoked(context, &request.accesses()).await
     }
 
     /// Adds a member, or resumes its membership on a new stream. Only on the leader of the group's shard.
-    pub(crate) async fn join(&self, context: &RequestContext, request: JoinGroup) -> Result<Membership, Refusal> {
+    pub async fn join(&self, context: &RequestContext, request: JoinGroup) -> Result<Membership, Refusal> {
         for access in request.accesses() {
             self.authorizer.require(context, access).await?;
         }
@@ -189,7 +185,7 @@ impl GroupHandler {
     }
 
     /// Commits a member's offsets and returns one result for each entry. Only on the leader of the group's shard.
-    pub(crate) async fn commit(
+    pub async fn commit(
         &self,
         context: &RequestContext,
         request: CommitOffsets,

@@ -31,19 +31,19 @@ const TEXT_BYTES_MAX: usize = 1 << 10;
 type MemberKey = (GroupName, MemberId);
 
 /// A question about a record in a group.
-pub(crate) struct InspectRecord {
-    pub(crate) group: GroupName,
-    pub(crate) topic: TopicName,
-    pub(crate) partition: PartitionId,
-    pub(crate) offset: Offset,
+pub struct InspectRecord {
+    pub group: GroupName,
+    pub topic: TopicName,
+    pub partition: PartitionId,
+    pub offset: Offset,
 }
 
 /// A member's answers, and its request for more questions.
-pub(crate) struct PollInspections {
-    pub(crate) group: GroupName,
-    pub(crate) member: MemberId,
-    pub(crate) instance: Bytes,
-    pub(crate) answers: Vec<InspectionAnswer>,
+pub struct PollInspections {
+    pub group: GroupName,
+    pub member: MemberId,
+    pub instance: Bytes,
+    pub answers: Vec<InspectionAnswer>,
 }
 
 struct OpenQuestion {
@@ -70,7 +70,7 @@ impl<F: FnMut()> Drop for OnDrop<F> {
 }
 
 /// Serves `busbar why`.
-pub(crate) struct InspectionHandler {
+pub struct InspectionHandler {
     router: ShardRouter,
     authorizer: Arc<Authorizer>,
     exchange: Mutex<Exchange>,
@@ -82,7 +82,7 @@ impl InspectionHandler {
     }
 
     /// Returns the partition's owner, and its answer if that came in time.
-    pub(crate) async fn inspect(
+    pub async fn inspect(
         &self,
         context: &RequestContext,
         request: InspectRecord,
@@ -121,7 +121,7 @@ impl InspectionHandler {
     }
 
     /// Takes a member's answers, and returns its next questions; none if there were none for a while.
-    pub(crate) async fn poll(
+    pub async fn poll(
         &self,
         context: &RequestContext,
         request: PollInspections,

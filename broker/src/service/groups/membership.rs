@@ -17,7 +17,7 @@ use crate::{groups::Shard, raft::LeadershipWatch};
 const HEARTBEATS_PER_SESSION: u64 = 4;
 
 /// A member's session on one stream.
-pub(crate) struct Membership {
+pub struct Membership {
     pub(super) router: ShardRouter,
     pub(super) shard: Arc<Shard>,
     pub(super) group: GroupName,
@@ -41,25 +41,25 @@ pub(super) struct Claims {
 }
 
 /// The partitions that a member should hold, and those that it should release.
-pub(crate) struct Assignment {
-    pub(crate) generation: Generation,
-    pub(crate) partitions: Vec<AssignedPartition>,
-    pub(crate) to_release: Vec<HeldClaim>,
+pub struct Assignment {
+    pub generation: Generation,
+    pub partitions: Vec<AssignedPartition>,
+    pub to_release: Vec<HeldClaim>,
 }
 
 /// One partition of an [`Assignment`].
-pub(crate) struct AssignedPartition {
-    pub(crate) held: HeldClaim,
-    pub(crate) topic: String,
-    pub(crate) committed: Option<Committed>,
+pub struct AssignedPartition {
+    pub held: HeldClaim,
+    pub topic: String,
+    pub committed: Option<Committed>,
 }
 
 /// Follows the leadership of a member's shard.
-pub(crate) struct CoordinatorWatch(LeadershipWatch);
+pub struct CoordinatorWatch(LeadershipWatch);
 
 impl CoordinatorWatch {
     /// Waits for a change. Fails when this node's replica of the shard has stopped. Cancel safe.
-    pub(crate) async fn changed(&mut self) -> Result<(), Refusal> {
+    pub async fn changed(&mut self) -> Result<(), Refusal> {
         match self.0.changed().await {
             true => Ok(()),
             false => Err(Refusal::new(Reason::ShuttingDown, "the shard left this node: find it again")),
@@ -68,24 +68,24 @@ impl CoordinatorWatch {
 }
 
 impl Membership {
-    pub(crate) fn member(&self) -> MemberId {
+    pub fn member(&self) -> MemberId {
         self.member
     }
 
-    pub(crate) fn session_timeout_ms(&self) -> u64 {
+    pub fn session_timeout_ms(&self) -> u64 {
         self.session_timeout_ms
     }
 
-    pub(crate) fn heartbeat_interval_ms(&self) -> u64 {
+    pub fn heartbeat_interval_ms(&self) -> u64 {
         (self.session_timeout_ms / HEARTBEATS_PER_SESSION).max(1)
     }
 
-    pub(crate) fn watch_coordinator(&self) -> CoordinatorWatch {
+    pub fn watch_coordinator(&self) -> CoordinatorWatch {
         CoordinatorWatch(self.shard.group().watch_leadership())
     }
 
     /// Waits until any assignment in the shard changes. Cancel safe.
-    pub(crate) async fn changed(&mut self) {
+    pub async fn changed(&mut self) {
         if self.changes.changed().await.is_err() {
             std::future::pending().await // the sender lives in the shard, which `self` keeps alive
         }
@@ -95,7 +95,7 @@ impl Membership {
     ///
     /// # Errors
     /// The membership has ended.
-    pub(crate) fn heartbeat(&self) -> Result<(), Refusal> {
+    pub fn heartbeat(&self) -> Result<(), Refusal> {
         self.check()?;
         self.shard.touch(&self.group, self.member);
         if self.is_version_pending && self.shard.read().policies_revision() > 0 {
@@ -134,7 +134,7 @@ impl Membership {
     ///
     /// # Errors
     /// The membership has ended.
-    pub(crate) fn assignment(&mut self) -> Result<Option<Assignment>, Refusal> {
+    pub fn assignment(&mut self) -> Result<Option<Assignment>, Refusal> {
         self.changes.borrow_and_update();
         self.check()?;
         let machine = self.shard.read();
@@ -164,7 +164,7 @@ impl Membership {
     }
 
     /// Releases partitions that the member has stopped processing. The caller records a heartbeat first.
-    pub(crate) async fn release(&self, held: Vec<HeldClaim>) -> Result<(), Refusal> {
+    pub async fn release(&self, held: Vec<HeldClaim>) -> Result<(), Refusal> {
         if held.is_empty() {
             return Ok(());
         }
@@ -176,7 +176,7 @@ impl Membership {
     ///
     /// # Errors
     /// This node does not lead the shard.
-    pub(crate) async fn leave(&self, now_ms: i64) -> Result<(), Refusal> {
+    pub async fn leave(&self, now_ms: i64) -> Result<(), Refusal> {
         if self.is_named {
             return Ok(());
         }

@@ -14,12 +14,12 @@
 //!
 //! The coordinator's background work is in `controller/group_coordinator.rs`.
 
-pub(crate) mod admin;
+pub mod admin;
 pub(crate) mod authorized_admin;
 pub(crate) mod canaries;
-pub(crate) mod handler;
-pub(crate) mod inspection;
-pub(crate) mod kafka;
+pub mod handler;
+pub mod inspection;
+pub mod kafka;
 mod kafka_members;
-pub(crate) mod membership;
+pub mod membership;
 pub(super) mod router;

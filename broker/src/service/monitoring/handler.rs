@@ -32,7 +32,7 @@ pub struct MonitoringHandler {
     is_stopping: AtomicBool,
     groups: GroupMetrics,
     connections: OnceLock<ConnectionSource>,
-    pub(crate) traffic: Arc<TrafficHandler>,
+    pub traffic: Arc<TrafficHandler>,
 }
 
 impl MonitoringHandler {
@@ -55,18 +55,18 @@ impl MonitoringHandler {
     }
 
     /// Sets where the state of the client connections comes from. Only the first source is kept.
-    pub(crate) fn watch_connections(&self, source: impl Fn() -> ConnectionStats + Send + Sync + 'static) {
+    pub fn watch_connections(&self, source: impl Fn() -> ConnectionStats + Send + Sync + 'static) {
         drop(self.connections.set(Box::new(source)));
     }
 
     /// Runs all checks.
-    pub(crate) fn readiness(&self) -> Readiness {
+    pub fn readiness(&self) -> Readiness {
         let is_stopping = self.is_stopping.load(Relaxed);
         Readiness::of(&NodeState { node: &self.node, recovery: &self.recovery, is_stopping })
     }
 
     /// Adds the node's metrics. Takes time in proportion to the number of partitions.
-    pub(crate) fn export(&self, out: &mut Exposition) {
+    pub fn export(&self, out: &mut Exposition) {
         cluster_metrics::export(&self.node, out);
         node_metrics::export(&self.node, out);
         node_metrics::export_connections(self.connections.get().map(|source| source()).unwrap_or_default(), out);
@@ -77,7 +77,7 @@ impl MonitoringHandler {
     }
 
     /// What this node has counted, as far as the caller may see it.
-    pub(crate) async fn get_traffic(
+    pub async fn get_traffic(
         &self,
         context: &RequestContext,
         request: &ops::GetTrafficRequest,
@@ -86,7 +86,7 @@ impl MonitoringHandler {
     }
 
     /// The cluster's id and feature level, and what each node last reported about its build.
-    pub(crate) async fn versions(&self, context: &RequestContext) -> Result<ops::GetVersionsResponse, Refusal> {
+    pub async fn versions(&self, context: &RequestContext) -> Result<ops::GetVersionsResponse, Refusal> {
         self.authorizer.require(context, Access::Monitor).await?;
         let mut response = ops::GetVersionsResponse::default();
         let nodes: Vec<_> = self.node.catalog.read(|catalog| {

@@ -19,7 +19,7 @@ mod node_metrics;
 mod quota_metrics;
 mod readiness;
 mod startup;
-pub(crate) mod traffic;
+pub mod traffic;
 
 pub use handler::MonitoringHandler;
-pub(crate) use readiness::Readiness;
+pub use readiness::Readiness;

@@ -49,7 +49,7 @@ pub(super) struct NodeState<'a> {
 
 /// The name and outcome of each check.
 #[derive(Clone, Debug)]
-pub(crate) struct Readiness(Vec<(&'static str, Outcome)>);
+pub struct Readiness(Vec<(&'static str, Outcome)>);
 
 impl Readiness {
     pub(super) fn of(state: &NodeState<'_>) -> Self {
@@ -57,7 +57,7 @@ impl Readiness {
     }
 
     /// The readiness of a node that has not finished its start.
-    pub(crate) fn starting() -> Self {
+    pub fn starting() -> Self {
         Self(vec![(STARTED, Err("the node is recovering its log or joining the cluster".to_owned()))])
     }
 
@@ -65,7 +65,7 @@ impl Readiness {
     ///
     /// # Errors
     /// A name is not that of a check that can be left out.
-    pub(crate) fn excluding<'a>(mut self, names: impl IntoIterator<Item = &'a str>) -> Result<Self, Refusal> {
+    pub fn excluding<'a>(mut self, names: impl IntoIterator<Item = &'a str>) -> Result<Self, Refusal> {
         let optional = || CHECKS.iter().map(|check| check.name).filter(|name| *name != STARTED);
         for name in names {
             if !optional().any(|known| known == name) {
@@ -79,11 +79,11 @@ impl Readiness {
     }
 
     /// Each check's name, and the reason if it fails.
-    pub(crate) fn checks(&self) -> impl Iterator<Item = (&'static str, Option<&str>)> {
+    pub fn checks(&self) -> impl Iterator<Item = (&'static str, Option<&str>)> {
         self.0.iter().map(|(name, outcome)| (*name, outcome.as_ref().err().map(String::as_str)))
     }
 
-    pub(crate) fn is_ready(&self) -> bool {
+    pub fn is_ready(&self) -> bool {
         self.0.iter().all(|(_, outcome)| outcome.is_ok())
     }
 
@@ -93,13 +93,13 @@ impl Readiness {
         self.checks().find_map(|(name, failure)| failure.filter(|_| is_part_of_start(name)))
     }
 
-    pub(crate) fn export(&self, out: &mut Exposition) {
+    pub fn export(&self, out: &mut Exposition) {
         out.gauge("busbar_ready", "1 if every readiness check passes.", self.is_ready());
         let checks = self.checks().map(|(name, failure)| (vec![("check", name.to_owned())], failure.is_none()));
         out.gauges("busbar_readiness_check", "1 if this readiness check passes.", checks);
     }
 
-    pub(crate) fn to_wire(&self) -> ops::GetReadinessResponse {
+    pub fn to_wire(&self) -> ops::GetReadinessResponse {
         let mut response = ops::GetReadinessResponse::default();
         response.ready = self.is_ready();
         for (name, failure) in self.checks() {

@@ -7,7 +7,10 @@ use busbar_proto::PartitionId;
 use busbar_storage::{Corruption, Entry, InspectedLog};
 
 use super::Owner;
-use crate::controller::offset_range::{NEIGHBOURS_MAX, Offsets, SharedOffsets};
+use crate::{
+    controller::offset_range::{NEIGHBOURS_MAX, Offsets, SharedOffsets},
+    raft::recovery::sections::offsets_in,
+};
 
 /// One damaged place in a data directory.
 #[derive(Clone, Debug)]
@@ -48,8 +51,8 @@ fn shared_offsets(owner: &Owner, log: &InspectedLog, entries: &Range<u64>) -> Ve
     let mut found = SharedOffsets::new(owner.partitions.iter().copied().map(PartitionId::new));
     let (state, may_have_more) = (log.state(), owner.partitions.is_empty());
     let before = (state.first.unwrap_or(0)..entries.start).rev().take(NEIGHBOURS_MAX);
-    before.filter_map(|index| peek(log, index)).all(|entry| found.note_before(&entry) || may_have_more);
+    before.filter_map(|index| peek(log, index)).all(|entry| found.note_before(offsets_in(&entry)) || may_have_more);
     let after = (entries.end..state.last.map_or(0, |last| last.index + 1)).take(NEIGHBOURS_MAX);
-    after.filter_map(|index| peek(log, index)).all(|entry| found.note_after(&entry) || may_have_more);
+    after.filter_map(|index| peek(log, index)).all(|entry| found.note_after(offsets_in(&entry)) || may_have_more);
     found.affected().map(|(partition, offsets)| (Some(partition.get()), offsets)).collect()
 }

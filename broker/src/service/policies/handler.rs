@@ -19,7 +19,7 @@ const APPLIED_WAIT: Duration = Duration::from_secs(10);
 const REVISION_WAIT: Duration = Duration::from_secs(1);
 
 /// Changes policies through the catalog, and reads them from this node's copy.
-pub(crate) struct PolicyHandler {
+pub struct PolicyHandler {
     node: Arc<LocalNode>,
     authorizer: Arc<Authorizer>,
     clients: Arc<Clients>,
@@ -31,7 +31,7 @@ impl PolicyHandler {
     }
 
     /// Stores all documents of a file, or none.
-    pub(crate) async fn apply(
+    pub async fn apply(
         &self,
         context: &RequestContext,
         file: &[u8],
@@ -50,7 +50,7 @@ impl PolicyHandler {
     }
 
     /// Applies an earlier version again.
-    pub(crate) async fn rollback(
+    pub async fn rollback(
         &self,
         context: &RequestContext,
         name: &str,
@@ -62,7 +62,7 @@ impl PolicyHandler {
         self.change(context, "policy.rollback", &[name.to_owned()], Ok(action), options).await
     }
 
-    pub(crate) async fn delete(
+    pub async fn delete(
         &self,
         context: &RequestContext,
         name: &str,
@@ -122,7 +122,7 @@ impl PolicyHandler {
         Ok(describe(&policies, &outcome))
     }
 
-    pub(crate) async fn list(&self, context: &RequestContext) -> Result<ops::ListPoliciesResponse, Refusal> {
+    pub async fn list(&self, context: &RequestContext) -> Result<ops::ListPoliciesResponse, Refusal> {
         self.authorizer.require(context, Access::Admin).await?;
         let mut response = ops::ListPoliciesResponse::default();
         response.time_ms = self.node.clock.unix_ms();
@@ -134,11 +134,7 @@ impl PolicyHandler {
     }
 
     /// The versions that are kept of a policy, oldest first.
-    pub(crate) async fn history(
-        &self,
-        context: &RequestContext,
-        name: &str,
-    ) -> Result<Vec<ops::PolicyVersion>, Refusal> {
+    pub async fn history(&self, context: &RequestContext, name: &str) -> Result<Vec<ops::PolicyVersion>, Refusal> {
         self.authorizer.require(context, Access::Admin).await?;
         let name = valid_name(name)?;
         self.node.catalog.read(|catalog| {
@@ -148,14 +144,14 @@ impl PolicyHandler {
     }
 
     /// Waits briefly for a revision, and returns this node's.
-    pub(crate) async fn await_revision(&self, context: &RequestContext, revision: u64) -> Result<u64, Refusal> {
+    pub async fn await_revision(&self, context: &RequestContext, revision: u64) -> Result<u64, Refusal> {
         self.authorizer.require(context, Access::Admin).await?;
         self.node.catalog.wait_until(REVISION_WAIT, |catalog| catalog.policies().revision() >= revision).await;
         Ok(self.revision())
     }
 
     /// The clients that watch on this node.
-    pub(crate) async fn clients(&self, context: &RequestContext) -> Result<ops::ListPolicyClientsResponse, Refusal> {
+    pub async fn clients(&self, context: &RequestContext) -> Result<ops::ListPolicyClientsResponse, Refusal> {
         self.authorizer.require(context, Access::Admin).await?;
         let mut response = self.clients.list();
         (response.node, response.revision) = (self.node.id().get(), self.revision());
@@ -163,7 +159,7 @@ impl PolicyHandler {
     }
 
     /// Starts a client's watch. It needs no right, because it shows only what the caller may see.
-    pub(crate) async fn watch(&self, context: RequestContext) -> Result<PolicyWatch, Refusal> {
+    pub async fn watch(&self, context: RequestContext) -> Result<PolicyWatch, Refusal> {
         self.authorizer.admit(&context).await?;
         let registration = self.clients.register(&context);
         Ok(PolicyWatch::new(self.node.clone(), self.authorizer.clone(), context, registration))

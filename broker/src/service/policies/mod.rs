@@ -12,4 +12,4 @@ mod clients;
 pub mod document;
 pub(crate) mod handler;
 mod visibility;
-pub(crate) mod watch;
+pub mod watch;

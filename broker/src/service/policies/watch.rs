@@ -22,7 +22,7 @@ use crate::{
 /// the second check without contact, so that it outlasts an election.
 const CHECK_INTERVAL: Duration = Duration::from_millis(400);
 
-pub(crate) struct PolicyWatch {
+pub struct PolicyWatch {
     node: Arc<LocalNode>,
     authorizer: Arc<Authorizer>,
     context: RequestContext,
@@ -57,7 +57,7 @@ impl PolicyWatch {
     ///
     /// # Errors
     /// The credentials are no longer valid, or this node is cut off.
-    pub(crate) async fn next(&mut self) -> Result<ops::PolicyUpdate, Refusal> {
+    pub async fn next(&mut self) -> Result<ops::PolicyUpdate, Refusal> {
         let mut applied = self.node.catalog.group().shared().watch();
         let mut rules = VisibleNames::rules(&self.authorizer);
         loop {
@@ -76,7 +76,7 @@ impl PolicyWatch {
     }
 
     /// Records what the client runs.
-    pub(crate) fn report(&self, report: &ops::PolicyReport) {
+    pub fn report(&self, report: &ops::PolicyReport) {
         self.node.catalog.read(|catalog| {
             self.registration.report(report, |id| {
                 catalog.policies().versions(&id.name).rfind(|known| known.version == id.version).cloned()

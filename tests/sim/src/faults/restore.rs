@@ -5,8 +5,8 @@
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
-use busbar_broker::raft::Leadership;
 use busbar_proto::GroupId;
+use busbar_raft::Leadership;
 use busbar_storage::sim::{Loss, SimVfs};
 use serde_json::Value;
 

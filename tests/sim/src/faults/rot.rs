@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use busbar_broker::node::Node;
+use busbar_node::Node;
 use busbar_storage::{
     GroupId, GroupLog,
     sim::{Loss, SimVfs, entries::entries},

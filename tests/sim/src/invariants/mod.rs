@@ -19,11 +19,11 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use busbar_broker::{
     groups::Shard,
-    node::Node,
     partition::{PartitionSet, Replica},
-    raft::{GroupHandle, Leadership, Progress},
 };
+use busbar_node::Node;
 use busbar_proto::{GroupId, NodeId};
+use busbar_raft::{GroupHandle, Leadership, Progress};
 use busbar_storage::LogEngine;
 
 use crate::{machine::Machine, net::MachineId, replicas};

@@ -25,8 +25,8 @@ use std::{
     time::Duration,
 };
 
-use busbar_broker::env::net::{Listener, Net, Stream};
 use busbar_client::env::{Connection, Dialer, Dialing};
+use busbar_env::net::{Listener, Net, Stream};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 

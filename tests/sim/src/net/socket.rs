@@ -7,7 +7,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use busbar_broker::env::net::{Listener, Stream};
+use busbar_env::net::{Listener, Stream};
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};

@@ -84,7 +84,7 @@ pub(super) fn rpcs(directories: &[&str]) -> anyhow::Result<Vec<Rpc>> {
 /// The paths that the files of the HTTP port route.
 pub(super) fn http_paths() -> anyhow::Result<Vec<String>> {
     let mut paths = Vec::new();
-    for file in fs::read_dir(source("broker/src/listener/http"))? {
+    for file in fs::read_dir(source("broker/listener/src/http"))? {
         let path = file?.path();
         if path.ends_with("tests.rs") {
             continue;

@@ -21,11 +21,11 @@ use crate::service::{RequestContext, authorization::topics::is_visible, groups::
 /// The name of the assignor of native groups.
 const NATIVE_ASSIGNOR: &str = "busbar";
 
-pub(crate) struct Listed {
-    pub(crate) name: String,
-    pub(crate) protocol: &'static str,
-    pub(crate) protocol_type: String,
-    pub(crate) state: GroupState,
+pub struct Listed {
+    pub name: String,
+    pub protocol: &'static str,
+    pub protocol_type: String,
+    pub state: GroupState,
 }
 
 impl Listed {
@@ -59,28 +59,28 @@ async fn visit_all(
     Ok(())
 }
 
-pub(crate) async fn list(groups: &KafkaGroups, context: &RequestContext) -> Result<Vec<Listed>, Refusal> {
+pub async fn list(groups: &KafkaGroups, context: &RequestContext) -> Result<Vec<Listed>, Refusal> {
     let mut listed = Vec::new();
     visit_all(groups, context, |name, group| listed.push(Listed::new(name, group))).await?;
     Ok(listed)
 }
 
 /// A classic or native group.
-pub(crate) struct Described {
-    pub(crate) summary: Listed,
+pub struct Described {
+    pub summary: Listed,
     /// Empty unless the group is stable, as are the members' bytes.
-    pub(crate) assignor: String,
-    pub(crate) members: Vec<DescribedMember>,
+    pub assignor: String,
+    pub members: Vec<DescribedMember>,
 }
 
-pub(crate) struct DescribedMember {
-    pub(crate) identity: Identity,
-    pub(crate) client: Client,
-    pub(crate) metadata: Bytes,
-    pub(crate) assignment: Bytes,
+pub struct DescribedMember {
+    pub identity: Identity,
+    pub client: Client,
+    pub metadata: Bytes,
+    pub assignment: Bytes,
 }
 
-pub(crate) async fn describe_classic(
+pub async fn describe_classic(
     groups: &KafkaGroups,
     context: &RequestContext,
     name: &str,
@@ -149,14 +149,14 @@ fn hide_topics(member: &mut DescribedMember, is_visible: impl Fn(&str) -> bool) 
 }
 
 /// A group of the consumer protocol.
-pub(crate) struct DescribedConsumers {
-    pub(crate) state: GroupState,
-    pub(crate) group: ConsumerGroup,
+pub struct DescribedConsumers {
+    pub state: GroupState,
+    pub group: ConsumerGroup,
     /// The names of those of its topics that the caller may see.
-    pub(crate) topics: BTreeMap<TopicId, TopicName>,
+    pub topics: BTreeMap<TopicId, TopicName>,
 }
 
-pub(crate) async fn describe_consumers(
+pub async fn describe_consumers(
     groups: &KafkaGroups,
     context: &RequestContext,
     name: &str,
@@ -174,7 +174,7 @@ pub(crate) async fn describe_consumers(
 }
 
 /// Deletes a group that has no members.
-pub(crate) async fn delete(groups: &KafkaGroups, context: &RequestContext, name: &str) -> Result<(), Refusal> {
+pub async fn delete(groups: &KafkaGroups, context: &RequestContext, name: &str) -> Result<(), Refusal> {
     let led = groups.open(context, name, |name| Access::Group(name)).await?;
     groups.require_level().await?;
     let delete = async { led.shard.propose(&Command::Delete { group: led.name.clone() }).await.map(drop) };
@@ -182,7 +182,7 @@ pub(crate) async fn delete(groups: &KafkaGroups, context: &RequestContext, name:
 }
 
 /// For native clients: one group with its members or, without a name, all groups without them.
-pub(crate) async fn details(
+pub async fn details(
     groups: &KafkaGroups,
     context: &RequestContext,
     name: Option<&str>,

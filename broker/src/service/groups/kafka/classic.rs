@@ -22,30 +22,30 @@ use crate::service::RequestContext;
 /// Apply searches the group for each.
 const LEAVING_MEMBERS_MAX: usize = 4 * busbar_proto::limits::GROUP_MEMBERS_MAX;
 
-pub(crate) struct JoinRequest {
-    pub(crate) protocol_type: String,
+pub struct JoinRequest {
+    pub protocol_type: String,
     /// A new member has an empty member id.
-    pub(crate) join: ClassicJoin,
+    pub join: ClassicJoin,
     /// Whether the client can first ask for an id. A retry of its join then does not add a second member.
-    pub(crate) can_reserve_id: bool,
+    pub can_reserve_id: bool,
 }
 
 /// A member's place in a generation.
-pub(crate) struct Joined {
-    pub(crate) member_id: String,
-    pub(crate) generation: i32,
-    pub(crate) protocol_type: String,
-    pub(crate) protocol: String,
-    pub(crate) leader_id: String,
+pub struct Joined {
+    pub member_id: String,
+    pub generation: i32,
+    pub protocol_type: String,
+    pub protocol: String,
+    pub leader_id: String,
     /// For the leader: the members and their metadata.
-    pub(crate) members: Vec<(Identity, Bytes)>,
+    pub members: Vec<(Identity, Bytes)>,
     /// Whether the generation has its assignments already.
-    pub(crate) is_assigned: bool,
+    pub is_assigned: bool,
     /// The id of the static member that this one has replaced.
-    pub(crate) replaced: Option<String>,
+    pub replaced: Option<String>,
 }
 
-pub(crate) async fn join(
+pub async fn join(
     groups: &KafkaGroups,
     context: &RequestContext,
     name: &str,
@@ -122,23 +122,23 @@ fn joined(group: &ClassicGroup, number: MemberId) -> Joined {
     }
 }
 
-pub(crate) struct SyncRequest {
-    pub(crate) identity: Identity,
-    pub(crate) generation: i32,
+pub struct SyncRequest {
+    pub identity: Identity,
+    pub generation: i32,
     /// What the member believes them to be, if it says.
-    pub(crate) protocol_type: Option<String>,
-    pub(crate) protocol: Option<String>,
+    pub protocol_type: Option<String>,
+    pub protocol: Option<String>,
     /// From the leader, by member id.
-    pub(crate) assignments: BTreeMap<String, Bytes>,
+    pub assignments: BTreeMap<String, Bytes>,
 }
 
-pub(crate) struct Synced {
-    pub(crate) protocol_type: String,
-    pub(crate) protocol: String,
-    pub(crate) assignment: Bytes,
+pub struct Synced {
+    pub protocol_type: String,
+    pub protocol: String,
+    pub assignment: Bytes,
 }
 
-pub(crate) async fn sync(
+pub async fn sync(
     groups: &KafkaGroups,
     context: &RequestContext,
     name: &str,
@@ -169,7 +169,7 @@ pub(crate) async fn sync(
     Ok(Synced { protocol_type, protocol, assignment })
 }
 
-pub(crate) async fn heartbeat(
+pub async fn heartbeat(
     groups: &KafkaGroups,
     context: &RequestContext,
     name: &str,
@@ -185,7 +185,7 @@ pub(crate) async fn heartbeat(
 }
 
 /// Removes members of either protocol, and returns the result for each.
-pub(crate) async fn leave(
+pub async fn leave(
     groups: &KafkaGroups,
     context: &RequestContext,
     name: &str,

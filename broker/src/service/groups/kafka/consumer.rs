@@ -24,15 +24,15 @@ use crate::{
 /// The heartbeat interval while partitions move, because each step of a move takes a heartbeat.
 const RECONCILING_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(crate) struct Answered {
-    pub(crate) member_id: String,
-    pub(crate) reply: HeartbeatReply,
+pub struct Answered {
+    pub member_id: String,
+    pub reply: HeartbeatReply,
     /// When the member should send its next heartbeat.
-    pub(crate) interval: Duration,
+    pub interval: Duration,
 }
 
 /// A member that joins without a member id gets one.
-pub(crate) async fn heartbeat(
+pub async fn heartbeat(
     groups: &KafkaGroups,
     context: &RequestContext,
     name: &str,

@@ -9,11 +9,11 @@
 //! | `offsets` | commit, fetch and delete offsets |
 //! | `admin` | list, describe and delete groups |
 
-pub(crate) mod admin;
-pub(crate) mod classic;
-pub(crate) mod consumer;
+pub mod admin;
+pub mod classic;
+pub mod consumer;
 mod led_group;
-pub(crate) mod offsets;
+pub mod offsets;
 mod regex;
 
 use std::sync::Arc;
@@ -34,7 +34,7 @@ use crate::{
 
 /// Why a request fails.
 #[derive(Clone, Debug, thiserror::Error)]
-pub(crate) enum GroupError {
+pub enum GroupError {
     /// By the rules of the group's protocol.
     #[error(transparent)]
     Protocol(#[from] KafkaError),
@@ -63,7 +63,7 @@ impl From<Refusal> for GroupError {
 }
 
 /// What the handlers of Kafka groups share.
-pub(crate) struct KafkaGroups {
+pub struct KafkaGroups {
     node: Arc<LocalNode>,
     authorizer: Arc<Authorizer>,
     router: ShardRouter,
@@ -77,7 +77,7 @@ impl KafkaGroups {
 
     /// The node that coordinates a group. Creates the shards if there are none. An invalid name has a coordinator too,
     /// which refuses it: clients would retry a failed lookup for ever.
-    pub(crate) async fn find_coordinator(&self, context: &RequestContext, name: &str) -> Result<NodeId, Refusal> {
+    pub async fn find_coordinator(&self, context: &RequestContext, name: &str) -> Result<NodeId, Refusal> {
         self.authorizer.require(context, Access::DescribeGroup(name)).await?;
         self.require_level().await?;
         self.router.ensure_shards().await?;
@@ -90,7 +90,7 @@ impl KafkaGroups {
     }
 
     /// Whether the caller may also join and change a group that it sees.
-    pub(crate) fn may_use(&self, context: &RequestContext, name: &str) -> bool {
+    pub fn may_use(&self, context: &RequestContext, name: &str) -> bool {
         self.authorizer.allows(context, Access::Group(name))
     }
 

@@ -31,14 +31,14 @@ const TOPIC_WAIT: Duration = Duration::from_millis(500);
 
 /// A committed offset as Kafka clients see it.
 #[derive(Clone, Debug)]
-pub(crate) struct KafkaOffset {
+pub struct KafkaOffset {
     /// Negative if nothing is committed.
-    pub(crate) offset: i64,
-    pub(crate) metadata: OffsetMetadata,
+    pub offset: i64,
+    pub metadata: OffsetMetadata,
 }
 
 impl KafkaOffset {
-    pub(crate) fn of(position: Option<&Position>) -> Self {
+    pub fn of(position: Option<&Position>) -> Self {
         let offset = position.and_then(|position| i64::try_from(position.committed.as_ref()?.offset.get()).ok());
         let metadata = position.and_then(|position| position.metadata.clone());
         Self { offset: offset.unwrap_or(-1), metadata: metadata.unwrap_or_default() }
@@ -46,10 +46,10 @@ impl KafkaOffset {
 }
 
 /// Partitions by their topic's name, each with a value.
-pub(crate) type ByTopic<T> = Vec<(String, Vec<(i32, T)>)>;
+pub type ByTopic<T> = Vec<(String, Vec<(i32, T)>)>;
 
 /// The result for each partition of a request, in order.
-pub(crate) type Results<T> = ByTopic<Result<T, GroupError>>;
+pub type Results<T> = ByTopic<Result<T, GroupError>>;
 
 fn map<T, U>(topics: ByTopic<T>, mut map: impl FnMut(&str, i32, T) -> U) -> ByTopic<U> {
     let map_topic = |(topic, partitions): (String, Vec<(i32, T)>)| {
@@ -92,7 +92,7 @@ fn resolve(catalog: &Catalog, topic: &str, partition: i32) -> Result<PartitionKe
 }
 
 /// Commits the valid entries, all or none.
-pub(crate) async fn commit(
+pub async fn commit(
     groups: &KafkaGroups,
     context: &RequestContext,
     name: &str,
@@ -137,7 +137,7 @@ pub(crate) async fn commit(
 
 /// The committed offsets of these partitions or, without `topics`, of all that the caller may see. A member of the
 /// consumer protocol names itself and its epoch.
-pub(crate) async fn fetch(
+pub async fn fetch(
     groups: &KafkaGroups,
     context: &RequestContext,
     name: &str,
@@ -188,7 +188,7 @@ fn committed<'a>(
 }
 
 /// Deletes the offsets of topics that the group's members do not subscribe to.
-pub(crate) async fn delete(
+pub async fn delete(
     groups: &KafkaGroups,
     context: &RequestContext,
     name: &str,

@@ -27,7 +27,7 @@ use busbar_machine::catalog::{Access, TopicKind};
 use busbar_proto::{GroupName, MemberId, Reason, Refusal, TopicId, ops};
 use parking_lot::Mutex;
 
-pub(crate) use self::producers::{BatchCount, PublishMeter};
+pub use self::producers::{BatchCount, PublishMeter};
 use self::{groups::GroupRates, policies::Policies, producers::Producers, throughput::Throughput};
 use super::Readiness;
 use crate::{
@@ -40,7 +40,7 @@ const HISTORY_SECONDS: u32 = 300;
 const LISTED_MAX: usize = 2_000;
 
 /// Counts and reports the traffic of one node.
-pub(crate) struct TrafficHandler {
+pub struct TrafficHandler {
     node: Arc<LocalNode>,
     authorizer: Arc<Authorizer>,
     producers: Arc<Producers>,
@@ -69,12 +69,12 @@ impl TrafficHandler {
     }
 
     /// The meter for a stream or connection of publishes, whose client calls itself `client`.
-    pub(crate) fn meter(&self, context: &RequestContext, protocol: ClientProtocol, client: &str) -> PublishMeter {
+    pub fn meter(&self, context: &RequestContext, protocol: ClientProtocol, client: &str) -> PublishMeter {
         PublishMeter::new(self.node.clone(), self.producers.clone(), context.caller.principal(), protocol, client)
     }
 
     /// Sets the address that the HTTP port is bound to. Only the first is kept.
-    pub(crate) fn set_http_address(&self, bound: &str) {
+    pub fn set_http_address(&self, bound: &str) {
         drop(self.http_address.set(status::reachable_address(bound, &self.node.advertised.client)));
     }
 
@@ -164,7 +164,7 @@ impl TrafficHandler {
     }
 
     /// Counts the failed deliveries and the dead letters of a member, in the topics that it reads.
-    pub(crate) async fn report_failures(
+    pub async fn report_failures(
         &self,
         context: &RequestContext,
         group: &GroupName,

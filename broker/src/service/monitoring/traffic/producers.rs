@@ -121,7 +121,7 @@ impl Producers {
 }
 
 /// Counts the publishes of one stream or connection.
-pub(crate) struct PublishMeter {
+pub struct PublishMeter {
     node: Arc<LocalNode>,
     table: Arc<Producers>,
     producer: Producer,
@@ -147,7 +147,7 @@ impl PublishMeter {
     }
 
     /// Starts to count a batch, which need not be valid. One for a topic that does not exist is not counted.
-    pub(crate) fn count(&mut self, topic: TopicId, batch: &ChunkedBatch) -> BatchCount {
+    pub fn count(&mut self, topic: TopicId, batch: &ChunkedBatch) -> BatchCount {
         let cached = self.cached.get(&topic).filter(|counters| !counters.is_forgotten.load(Relaxed)).cloned();
         let counters = cached.or_else(|| self.look_up(topic));
         BatchCount { counters, records: declared_records(batch), bytes: batch.len() as u64, was_delayed: false }
@@ -172,7 +172,7 @@ fn declared_records(batch: &ChunkedBatch) -> u32 {
 
 /// A batch that is counted when it gets its response. The default counts nothing.
 #[derive(Debug, Default)]
-pub(crate) struct BatchCount {
+pub struct BatchCount {
     counters: Option<Arc<Counters>>,
     records: u32,
     bytes: u64,
@@ -181,12 +181,12 @@ pub(crate) struct BatchCount {
 
 impl BatchCount {
     /// Notes that the batch has waited for a rate limit.
-    pub(crate) fn set_delayed(&mut self) {
+    pub fn set_delayed(&mut self) {
         self.was_delayed = true;
     }
 
     /// Counts the batch as refused, for this cause.
-    pub(crate) fn refuse(&self, label: &'static str) {
+    pub fn refuse(&self, label: &'static str) {
         if let Some(counters) = &self.counters {
             let [_, _, refused, _] = &counters.totals;
             *counters.last_failure.lock() = label;
@@ -195,7 +195,7 @@ impl BatchCount {
     }
 
     /// Counts the batch by its result.
-    pub(crate) fn finish(self, result: &PublishResult) {
+    pub fn finish(self, result: &PublishResult) {
         let Some(counters) = &self.counters else { return };
         let ([stored, bytes, _, throttled], records) = (&counters.totals, u64::from(self.records));
         match result {

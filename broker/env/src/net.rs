@@ -1,0 +1,134 @@
+//! The injected network, for listening and for connecting to other nodes. A connection is a bidirectional byte stream.
+//! Protocols and deadlines are up to the callers.
+
+use std::{fmt, io, net::SocketAddr, time::Duration};
+
+use futures::future::BoxFuture;
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
+};
+
+const BACKLOG: i32 = 1024;
+
+/// A bidirectional byte stream.
+pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
+
+/// An open connection.
+pub type Stream = Box<dyn ByteStream>;
+
+/// Closes a connection once the other side has, or after `timeout`. Closing it with unread bytes would reset it, and
+/// the other side might not get the last response.
+pub async fn close_after_response(mut stream: impl ByteStream, timeout: Duration) {
+    let discard = async {
+        stream.shutdown().await?;
+        tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
+    };
+    drop(tokio::time::timeout(timeout, discard).await);
+}
+
+/// Implements `AsyncWrite`, with vectored writes, for a type that passes all writes to its field `stream`.
+#[macro_export]
+macro_rules! forward_writes {
+    ($Type:ty) => {
+        const _: () = {
+            use std::{
+                io::{IoSlice, Result},
+                pin::Pin,
+                task::{Context, Poll},
+            };
+
+            impl tokio::io::AsyncWrite for $Type {
+                fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<usize>> {
+                    Pin::new(&mut self.stream).poll_write(cx, bytes)
+                }
+
+                fn poll_write_vectored(
+                    mut self: Pin<&mut Self>,
+                    cx: &mut Context<'_>,
+                    slices: &[IoSlice<'_>],
+                ) -> Poll<Result<usize>> {
+                    Pin::new(&mut self.stream).poll_write_vectored(cx, slices)
+                }
+
+                fn is_write_vectored(&self) -> bool {
+                    self.stream.is_write_vectored()
+                }
+
+                fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<()>> {
+                    Pin::new(&mut self.stream).poll_flush(cx)
+                }
+
+                fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<()>> {
+                    Pin::new(&mut self.stream).poll_shutdown(cx)
+                }
+            }
+        };
+    };
+}
+pub use forward_writes;
+
+/// A network.
+pub trait Net: Send + Sync + fmt::Debug {
+    /// Listens on `host:port`; port 0 takes a free one.
+    fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>>;
+    /// Connects to `host:port`. Cancel safe: dropping the future closes the connection.
+    fn dial(&self, address: &str) -> BoxFuture<'static, io::Result<Stream>>;
+}
+
+/// A listening socket, closed on drop.
+pub trait Listener: Send + Sync {
+    /// The address that clients connect to.
+    fn address(&self) -> io::Result<String>;
+    /// Returns the next connection and its peer address, for logging. Cancel safe.
+    fn accept(&mut self) -> BoxFuture<'_, io::Result<(Stream, String)>>;
+}
+
+/// TCP.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Tcp;
+
+impl Net for Tcp {
+    fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>> {
+        let resolved = std::net::ToSocketAddrs::to_socket_addrs(address)?.next();
+        let resolved = resolved.ok_or_else(|| io::Error::other("the host name resolves to no address"))?;
+        Ok(Box::new(bind(resolved)?))
+    }
+
+    fn dial(&self, address: &str) -> BoxFuture<'static, io::Result<Stream>> {
+        let address = address.to_owned();
+        Box::pin(async move {
+            let stream = TcpStream::connect(address).await?;
+            stream.set_nodelay(true)?;
+            Ok(Box::new(stream) as Stream)
+        })
+    }
+}
+
+fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+    socket.set_reuse_address(true)?; // a restarted node must not wait for its old connections to time out
+    socket.set_nonblocking(true)?;
+    socket.bind(&address.into())?;
+    socket.listen(BACKLOG)?;
+    TcpListener::from_std(socket.into())
+}
+
+impl Listener for TcpListener {
+    fn address(&self) -> io::Result<String> {
+        Ok(self.local_addr()?.to_string())
+    }
+
+    fn accept(&mut self) -> BoxFuture<'_, io::Result<(Stream, String)>> {
+        Box::pin(async {
+            let (stream, peer) = Self::accept(self).await?;
+            if let Err(error) = stream.set_nodelay(true) {
+                tracing::debug!(%peer, %error, "can't set TCP_NODELAY");
+            }
+            Ok((Box::new(stream) as Stream, peer.to_string()))
+        })
+    }
+}

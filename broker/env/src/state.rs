@@ -1,0 +1,150 @@
+//! The injected state store: a small ordered key-value store for the checkpoints of the replicated state machines and
+//! the section indexes of shared groups. It never holds payloads. If it is lost, a log that was purged needs a
+//! checkpoint from another replica.
+
+use std::{collections::BTreeMap, ops::RangeInclusive};
+
+use parking_lot::Mutex;
+
+/// A failed store operation, which had no partial effect.
+#[derive(Debug, thiserror::Error)]
+#[error("state store: {0}")]
+pub struct StateError(pub String);
+
+/// Called with the reason when a store stops accepting writes.
+pub type LostHook = Box<dyn Fn(&str) + Send + Sync>;
+
+/// A key and its value.
+pub type Pair = (Vec<u8>, Vec<u8>);
+
+/// An ordered key-value store. Calls block; writes are durable when they return.
+pub trait StateStore: Send + Sync + 'static {
+    /// The value under `key`.
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StateError>;
+    /// Stores and syncs one value.
+    fn put(&self, key: &[u8], value: &[u8]) -> Result<(), StateError>;
+    /// Deletes the keys in the range, both ends included.
+    fn delete_range(&self, range: RangeInclusive<Vec<u8>>) -> Result<(), StateError>;
+    /// Deletes the keys in `deletes` and then stores `puts`, atomically and with one sync.
+    fn write(&self, puts: &[Pair], deletes: &[RangeInclusive<Vec<u8>>]) -> Result<(), StateError>;
+    /// Pairs in the range in key order.
+    fn scan(&self, range: RangeInclusive<Vec<u8>>) -> Result<Vec<Pair>, StateError>;
+    /// Calls `visitor` for each pair in the range, from one snapshot, until it returns false. Use it when the values
+    /// are too large to collect.
+    fn visit(
+        &self,
+        range: RangeInclusive<Vec<u8>>,
+        visitor: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<(), StateError> {
+        for (key, value) in self.scan(range)? {
+            if !visitor(&key, &value) {
+                break;
+            }
+        }
+        Ok(())
+    }
+    /// Prepares for a full disk, or recovers from one. Called periodically.
+    fn maintain(&self) {}
+    /// Sets the hook that is called when writes fail until the store is reopened. Only the first hook is kept. A store
+    /// that can't fail this way ignores it.
+    fn on_lost(&self, _hook: LostHook) {}
+}
+
+/// A store in memory, for tests and simulation.
+#[derive(Debug, Default)]
+pub struct MemoryState(Mutex<BTreeMap<Vec<u8>, Vec<u8>>>);
+
+impl StateStore for MemoryState {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
+        Ok(self.0.lock().get(key).cloned())
+    }
+
+    fn put(&self, key: &[u8], value: &[u8]) -> Result<(), StateError> {
+        self.0.lock().insert(key.to_vec(), value.to_vec());
+        Ok(())
+    }
+
+    fn delete_range(&self, range: RangeInclusive<Vec<u8>>) -> Result<(), StateError> {
+        self.write(&[], &[range])
+    }
+
+    fn write(&self, puts: &[Pair], deletes: &[RangeInclusive<Vec<u8>>]) -> Result<(), StateError> {
+        let mut pairs = self.0.lock();
+        for range in deletes.iter().filter(|range| !range.is_empty()) {
+            let keys: Vec<Vec<u8>> = pairs.range(range.clone()).map(|(key, _)| key.clone()).collect();
+            keys.iter().for_each(|key| drop(pairs.remove(key)));
+        }
+        pairs.extend(puts.iter().cloned());
+        Ok(())
+    }
+
+    fn scan(&self, range: RangeInclusive<Vec<u8>>) -> Result<Vec<Pair>, StateError> {
+        Ok(self.0.lock().range(range).map(|(key, value)| (key.clone(), value.clone())).collect())
+    }
+}
+
+/// Fault injection for tests.
+pub mod faulty {
+    use std::sync::{
+        atomic::{AtomicBool, Ordering},
+        mpsc,
+    };
+
+    use super::*;
+
+    /// An in-memory store whose next scan can be made to fail or block.
+    #[derive(Debug, Default)]
+    pub struct FaultyState {
+        inner: MemoryState,
+        fails: AtomicBool,
+        stall: Mutex<Option<mpsc::Receiver<()>>>,
+    }
+
+    impl FaultyState {
+        /// Makes the next scan for checkpoints fail.
+        pub fn fail_once(&self) {
+            self.fails.store(true, Ordering::Relaxed);
+        }
+
+        /// Blocks the next scan for checkpoints until the returned sender is dropped.
+        pub fn stall_once(&self) -> mpsc::Sender<()> {
+            let (held, until) = mpsc::channel();
+            *self.stall.lock() = Some(until);
+            held
+        }
+
+        /// Whether that scan has started.
+        pub fn is_scan_started(&self) -> bool {
+            self.stall.lock().is_none()
+        }
+    }
+
+    impl StateStore for FaultyState {
+        fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
+            self.inner.get(key)
+        }
+
+        fn put(&self, key: &[u8], value: &[u8]) -> Result<(), StateError> {
+            self.inner.put(key, value)
+        }
+
+        fn delete_range(&self, range: RangeInclusive<Vec<u8>>) -> Result<(), StateError> {
+            self.inner.delete_range(range)
+        }
+
+        fn write(&self, puts: &[Pair], deletes: &[RangeInclusive<Vec<u8>>]) -> Result<(), StateError> {
+            self.inner.write(puts, deletes)
+        }
+
+        fn scan(&self, range: RangeInclusive<Vec<u8>>) -> Result<Vec<Pair>, StateError> {
+            let until = self.stall.lock().take();
+            if let Some(until) = until {
+                let _ = tokio::task::block_in_place(|| until.recv()); // returns when the sender is dropped
+            }
+            match self.fails.swap(false, Ordering::Relaxed) {
+                true => Err(StateError("the disk has failed once".to_owned())),
+                false => self.inner.scan(range),
+            }
+        }
+    }
+}

@@ -1,0 +1,5 @@
+//! Helpers that know nothing about the broker.
+
+pub mod channel;
+pub mod coalesce;
+pub mod log_limit;

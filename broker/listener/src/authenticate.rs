@@ -1,0 +1,42 @@
+//! Authenticates a request from its head, for gRPC and for the HTTP port. Its body is not read.
+
+use std::sync::Arc;
+
+use axum::http::{header::AUTHORIZATION, request::Parts};
+use busbar_broker::{
+    service::{
+        Broker, ClientProtocol, RequestContext,
+        authentication::{Caller, Credentials},
+    },
+    tls::ConnectionSecurity,
+};
+use busbar_proto::{ANONYMOUS, Refusal};
+
+use super::connection::tracker::TrackedConnection;
+
+/// The credentials in a request's headers and on its connection.
+fn credentials(head: &Parts) -> Credentials<'_> {
+    let security = head.extensions.get::<ConnectionSecurity>();
+    Credentials {
+        authorization: head.headers.get(AUTHORIZATION).map(|value| value.as_bytes()),
+        certificate: security.and_then(|security| security.client_certificate.as_ref()),
+    }
+}
+
+/// The context of a request that may proceed.
+pub(super) async fn context(
+    broker: &Broker,
+    protocol: ClientProtocol,
+    head: &Parts,
+) -> Result<RequestContext, Refusal> {
+    // A tunnel marks the calls that a gateway makes for its caller.
+    let protocol = head.extensions.get().copied().unwrap_or(protocol);
+    let tracked = head.extensions.get::<Arc<TrackedConnection>>();
+    let remote_address = tracked.map(|tracked| tracked.peer().clone());
+    let anonymous = RequestContext { protocol, remote_address, caller: Caller::ANONYMOUS };
+    let context = broker.authenticator.authenticate(anonymous, credentials(head)).await?;
+    if let Some(tracked) = tracked.filter(|_| context.caller.principal() != ANONYMOUS) {
+        tracked.mark_authenticated();
+    }
+    Ok(context)
+}

@@ -1,0 +1,79 @@
+//! Tells a client that uses plaintext on a TLS port, or the reverse, what is wrong, in the protocol that it speaks.
+//! Nothing that it has sent is processed.
+
+use std::time::Duration;
+
+use busbar_broker::tls::Port;
+use busbar_env::net::close_after_response;
+use busbar_peer::{Failed, Frame, frame::Body};
+use busbar_proto::tls::TLS_REQUIRED;
+use busbar_raft::network::frames::write_frame;
+use bytes::Bytes;
+use tokio::io::AsyncWriteExt as _;
+use tonic::{Status, codegen::http::HeaderValue};
+
+use super::preface::{Connection, Protocol};
+
+/// How long a refused connection stays open, so that the client can read the response.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a plaintext gRPC connection gets responses before it is asked to close.
+const GRPC_AGE_MAX: Duration = Duration::from_secs(2);
+
+/// Responds to a TLS handshake as web servers do. TLS libraries report that as a server which does not speak TLS.
+pub(super) async fn refuse_tls(mut connection: Connection) {
+    respond_http(&mut connection, "this port does not use TLS").await;
+    close_after_response(connection, CLOSE_TIMEOUT).await;
+}
+
+pub(super) async fn refuse_plaintext(mut connection: Connection, protocol: Protocol, port: Port) {
+    let message = match port {
+        Port::Client => "this port requires TLS: connect with TLS and the cluster's CA certificate (BUSBAR_TLS_CA)",
+        Port::Http => "this port requires TLS: use https://",
+        Port::Kafka => "this port speaks Kafka's protocol and requires TLS: set security.protocol to SSL or SASL_SSL",
+        Port::Peer => {
+            "this peer port requires mutual TLS: set tls.peer_cert_file, tls.peer_key_file and tls.peer_ca_file"
+        }
+    };
+    // The connection is closed whether or not the response can be sent.
+    match protocol {
+        Protocol::Http2 => drop(respond_grpc(&mut connection, message).await),
+        Protocol::Frames => {
+            let failed = Failed { reason: "TLS_REQUIRED".to_owned(), message: message.to_owned() };
+            drop(write_frame(&mut connection, Frame { body: Some(Body::Failed(failed)), ..Frame::default() }).await);
+        }
+        // Kafka's protocol has no such response, and a client would take the text for the length of one.
+        Protocol::Other if port == Port::Kafka => {}
+        Protocol::Tunnel => {}
+        Protocol::Tls | Protocol::Other => respond_http(&mut connection, message).await,
+    }
+    close_after_response(connection, CLOSE_TIMEOUT).await;
+}
+
+async fn respond_http(connection: &mut Connection, message: &str) {
+    let head = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close";
+    let response = format!("{head}\r\ncontent-length: {}\r\n\r\n{message}\n", message.len() + 1);
+    drop(connection.write_all(response.as_bytes()).await);
+}
+
+/// Fails each call with `UNAVAILABLE`, which gRPC uses for failed connections, so that a client tries its other nodes.
+async fn respond_grpc(connection: &mut Connection, message: &str) -> Result<(), h2::Error> {
+    let handshake = h2::server::Builder::new()
+        .max_concurrent_streams(128)
+        .max_header_list_size(16 << 10)
+        .handshake::<_, Bytes>(connection);
+    let mut http = handshake.await?;
+    for limit in [GRPC_AGE_MAX, CLOSE_TIMEOUT] {
+        let respond_to_all = async {
+            while let Some(Ok((_, mut responder))) = http.accept().await {
+                let mut response = Status::unavailable(message).into_http::<()>();
+                response.headers_mut().insert(TLS_REQUIRED, HeaderValue::from_static("1"));
+                drop(responder.send_response(response, true));
+            }
+        };
+        if tokio::time::timeout(limit, respond_to_all).await.is_ok() {
+            break;
+        }
+        http.graceful_shutdown();
+    }
+    Ok(())
+}

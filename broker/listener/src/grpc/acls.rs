@@ -1,0 +1,173 @@
+//! The `Acls` service: translates requests for the ACL handler, and a named producer's read of its own batches.
+
+use std::sync::Arc;
+
+use busbar_broker::service::{Broker, authorization::RuleSelection};
+use busbar_machine::catalog::{Effect, Permission, Right, Rule, RuleId};
+use busbar_proto::{
+    NamePattern, Offset, PartitionId, ProducerId, Reason, Refusal,
+    limits::MESSAGE_BYTES_MAX,
+    ops::{
+        AclEffect, AclPermission, AclRight, AclRule, AddAclRulesRequest, AddAclRulesResponse, CheckAccessRequest,
+        CheckAccessResponse, GetAccessProfileRequest, GetAccessProfileResponse, ListAclRulesRequest,
+        ListAclRulesResponse, ReadProducerBatchesRequest, ReadProducerBatchesResponse, RemoveAclRulesRequest,
+        RemoveAclRulesResponse,
+        acls_server::{Acls, AclsServer},
+    },
+};
+use tonic::{Request, Response, Status};
+
+use super::convert;
+
+/// The largest request. It holds a principal and 100 names.
+const REQUEST_BYTES_MAX: usize = 32 << 10;
+
+const RIGHTS: [(Right, AclRight); 7] = [
+    (Right::Publish, AclRight::Publish),
+    (Right::Subscribe, AclRight::Subscribe),
+    (Right::Manage, AclRight::Manage),
+    (Right::Group, AclRight::Group),
+    (Right::Producer, AclRight::Producer),
+    (Right::Monitor, AclRight::Monitor),
+    (Right::Admin, AclRight::Admin),
+];
+
+pub(super) struct AclsService {
+    broker: Arc<Broker>,
+}
+
+pub(super) fn server(broker: Arc<Broker>) -> AclsServer<AclsService> {
+    AclsServer::new(AclsService { broker })
+        .max_decoding_message_size(REQUEST_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+#[tonic::async_trait]
+impl Acls for AclsService {
+    async fn add_acl_rules(
+        &self,
+        request: Request<AddAclRulesRequest>,
+    ) -> Result<Response<AddAclRulesResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let effect = effect(request.effect)?.ok_or_else(|| invalid("a rule needs an effect: allow or deny"))?;
+        let (principal, permissions) = (pattern(&request.principal)?, permissions(&request.permissions)?);
+        let mut response = AddAclRulesResponse::default();
+        response.rules =
+            self.broker.acls.add(&context, effect, principal, permissions).await?.iter().map(rule).collect();
+        Ok(Response::new(response))
+    }
+
+    async fn remove_acl_rules(
+        &self,
+        request: Request<RemoveAclRulesRequest>,
+    ) -> Result<Response<RemoveAclRulesResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let selection = match (request.ids.is_empty(), request.principal.is_empty() && request.permissions.is_empty()) {
+            (false, true) => RuleSelection::Ids(request.ids.into_iter().map(RuleId).collect()),
+            (true, false) => RuleSelection::Spelt {
+                effect: effect(request.effect)?,
+                principal: pattern(&request.principal)?,
+                permissions: permissions(&request.permissions)?,
+            },
+            _ => return Err(invalid("name either the ids of rules, or a principal and permissions").into()),
+        };
+        let mut response = RemoveAclRulesResponse::default();
+        response.rules = self.broker.acls.remove(&context, selection).await?.iter().map(rule).collect();
+        Ok(Response::new(response))
+    }
+
+    async fn list_acl_rules(
+        &self,
+        request: Request<ListAclRulesRequest>,
+    ) -> Result<Response<ListAclRulesResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let mut response = ListAclRulesResponse::default();
+        response.rules =
+            self.broker.acls.list(&context, non_empty(&request.principal)).await?.iter().map(rule).collect();
+        Ok(Response::new(response))
+    }
+
+    async fn check_access(
+        &self,
+        request: Request<CheckAccessRequest>,
+    ) -> Result<Response<CheckAccessResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let permission = permission(&request.permission.unwrap_or_default())?;
+        let checked = self.broker.acls.check(&context, non_empty(&request.principal), &permission).await?;
+        let mut response = CheckAccessResponse::default();
+        (response.allowed, response.enforced) = (checked.is_allowed, self.broker.authorizer.is_enforcing());
+        (response.rule, response.reason) = (checked.rule.as_ref().map(rule), checked.reason);
+        Ok(Response::new(response))
+    }
+
+    async fn get_access_profile(
+        &self,
+        request: Request<GetAccessProfileRequest>,
+    ) -> Result<Response<GetAccessProfileResponse>, Status> {
+        let (context, _) = convert::split(request);
+        let mut response = GetAccessProfileResponse::default();
+        response.reply_suffix = self.broker.acls.reply_suffix(&context).await?.unwrap_or_default();
+        response.enforced = self.broker.authorizer.is_enforcing();
+        Ok(Response::new(response))
+    }
+
+    async fn read_producer_batches(
+        &self,
+        request: Request<ReadProducerBatchesRequest>,
+    ) -> Result<Response<ReadProducerBatchesResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let (topic, partition) = (convert::topic_id(&request.topic_id)?, PartitionId::new(request.partition));
+        let (producer, offsets) =
+            (ProducerId::new(request.producer_id), Offset::new(request.from)..Offset::new(request.to));
+        let read = self.broker.fetch.producer_batches(&context, topic, partition, producer, offsets).await?;
+        let mut response = ReadProducerBatchesResponse::default();
+        response.batches = read.batches;
+        (response.next_offset, response.log_start) = (read.next_offset.get(), read.log_start.get());
+        Ok(Response::new(response))
+    }
+}
+
+fn effect(number: i32) -> Result<Option<Effect>, Refusal> {
+    match AclEffect::try_from(number) {
+        Ok(AclEffect::Unspecified) => Ok(None),
+        Ok(AclEffect::Allow) => Ok(Some(Effect::Allow)),
+        Ok(AclEffect::Deny) => Ok(Some(Effect::Deny)),
+        _ => Err(invalid(format!("effect {number} is unknown: use allow or deny"))),
+    }
+}
+
+fn permissions(wire: &[AclPermission]) -> Result<Vec<Permission>, Refusal> {
+    wire.iter().map(permission).collect()
+}
+
+fn permission(wire: &AclPermission) -> Result<Permission, Refusal> {
+    let known = RIGHTS.into_iter().find(|(_, right)| i32::from(*right) == wire.right);
+    let (right, _) = known.ok_or_else(|| invalid(format!("right {} is unknown", wire.right)))?;
+    Ok(Permission { right, name: non_empty(&wire.name).map(pattern).transpose()? })
+}
+
+fn rule(rule: &Rule) -> AclRule {
+    let mut wire = AclRule::default();
+    wire.id = rule.id.0;
+    wire.set_effect(match rule.effect {
+        Effect::Allow => AclEffect::Allow,
+        Effect::Deny => AclEffect::Deny,
+    });
+    wire.principal = rule.principal.to_string();
+    let right = RIGHTS.into_iter().find(|(right, _)| *right == rule.permission.right);
+    wire.set_right(right.map_or(AclRight::Unspecified, |(_, right)| right));
+    wire.name = rule.permission.name.as_ref().map(ToString::to_string).unwrap_or_default();
+    wire
+}
+
+fn pattern(text: &str) -> Result<NamePattern, Refusal> {
+    text.parse().map_err(|error| Refusal::new(Reason::InvalidName, format!("{error}")))
+}
+
+fn non_empty(text: &str) -> Option<&str> {
+    Some(text).filter(|text| !text.is_empty())
+}
+
+fn invalid(message: impl Into<String>) -> Refusal {
+    Refusal::new(Reason::InvalidArgument, message)
+}

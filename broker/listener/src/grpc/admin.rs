@@ -1,0 +1,110 @@
+//! The `Admin` service: translates requests for the topic, describe and cluster handlers.
+
+use std::sync::Arc;
+
+use busbar_broker::service::{Broker, validate};
+use busbar_proto::{
+    NodeId, PartitionId,
+    v1::{
+        AlterTopicRequest, AlterTopicResponse, CreateTopicRequest, CreateTopicResponse, DeleteTopicRequest,
+        DeleteTopicResponse, DescribeClusterRequest, DescribeClusterResponse, DescribeReplicasRequest,
+        DescribeReplicasResponse, DescribeTopicRequest, DescribeTopicResponse, DrainNodeRequest, DrainNodeResponse,
+        ListTopicsRequest, ListTopicsResponse, MovePartitionRequest, MovePartitionResponse, RemoveNodeRequest,
+        RemoveNodeResponse, admin_server::Admin,
+    },
+};
+use tonic::{Request, Response, Status};
+
+use super::convert;
+
+pub(super) struct AdminService {
+    broker: Arc<Broker>,
+}
+
+impl AdminService {
+    pub(super) fn new(broker: Arc<Broker>) -> Self {
+        Self { broker }
+    }
+}
+
+#[tonic::async_trait]
+impl Admin for AdminService {
+    async fn create_topic(
+        &self,
+        request: Request<CreateTopicRequest>,
+    ) -> Result<Response<CreateTopicResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let name = validate::topic_name(&request.name)?;
+        let config = convert::topic_config(request.config.as_ref())?;
+        let topic = self.broker.topics.create(&context, name, request.partitions, config).await?;
+        Ok(Response::new(CreateTopicResponse { topic: Some(topic) }))
+    }
+
+    async fn delete_topic(
+        &self,
+        request: Request<DeleteTopicRequest>,
+    ) -> Result<Response<DeleteTopicResponse>, Status> {
+        let (context, request) = convert::split(request);
+        self.broker.topics.delete(&context, request.name).await?;
+        Ok(Response::new(DeleteTopicResponse {}))
+    }
+
+    async fn alter_topic(&self, request: Request<AlterTopicRequest>) -> Result<Response<AlterTopicResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let change = convert::config_change(&request);
+        let topic = self.broker.topics.alter(&context, request.name, change).await?;
+        Ok(Response::new(AlterTopicResponse { topic: Some(topic) }))
+    }
+
+    async fn describe_topic(
+        &self,
+        request: Request<DescribeTopicRequest>,
+    ) -> Result<Response<DescribeTopicResponse>, Status> {
+        let (context, request) = convert::split(request);
+        Ok(Response::new(self.broker.describe.topic(&context, &request.name).await?))
+    }
+
+    async fn list_topics(&self, request: Request<ListTopicsRequest>) -> Result<Response<ListTopicsResponse>, Status> {
+        let (context, _) = convert::split(request);
+        Ok(Response::new(self.broker.topics.list(&context).await?))
+    }
+
+    async fn describe_cluster(
+        &self,
+        request: Request<DescribeClusterRequest>,
+    ) -> Result<Response<DescribeClusterResponse>, Status> {
+        let (context, _) = convert::split(request);
+        Ok(Response::new(self.broker.describe.cluster(&context).await?))
+    }
+
+    async fn describe_replicas(
+        &self,
+        request: Request<DescribeReplicasRequest>,
+    ) -> Result<Response<DescribeReplicasResponse>, Status> {
+        let (context, DescribeReplicasRequest { topic_id: id }) = convert::split(request);
+        let topic = if id.is_empty() { None } else { Some(convert::topic_id(&id)?) };
+        Ok(Response::new(DescribeReplicasResponse { replicas: self.broker.describe.replicas(&context, topic).await? }))
+    }
+
+    async fn move_partition(
+        &self,
+        request: Request<MovePartitionRequest>,
+    ) -> Result<Response<MovePartitionResponse>, Status> {
+        let (context, MovePartitionRequest { topic, partition, to }) = convert::split(request);
+        let to = to.into_iter().map(NodeId::new).collect();
+        self.broker.cluster_admin.move_partition(&context, topic, PartitionId::new(partition), to).await?;
+        Ok(Response::new(MovePartitionResponse {}))
+    }
+
+    async fn drain_node(&self, request: Request<DrainNodeRequest>) -> Result<Response<DrainNodeResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let moves = self.broker.cluster_admin.drain_node(&context, NodeId::new(request.node)).await?;
+        Ok(Response::new(DrainNodeResponse { moves }))
+    }
+
+    async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> Result<Response<RemoveNodeResponse>, Status> {
+        let (context, request) = convert::split(request);
+        self.broker.cluster_admin.remove_node(&context, NodeId::new(request.node)).await?;
+        Ok(Response::new(RemoveNodeResponse {}))
+    }
+}

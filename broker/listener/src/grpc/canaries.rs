@@ -1,0 +1,59 @@
+//! The `Canaries` service: translates requests for the canary handler.
+
+use std::sync::Arc;
+
+use busbar_broker::{
+    groups::failure_rate::Outcomes,
+    service::{Broker, validate},
+};
+use busbar_proto::{
+    MemberId, Reason, Refusal, headers,
+    ops::{
+        DescribeCanaryRequest, DescribeCanaryResponse, ReportOutcomesRequest, ReportOutcomesResponse,
+        canaries_server::{Canaries, CanariesServer},
+    },
+    policy::Canary,
+};
+use tonic::{Request, Response, Status, metadata::MetadataMap};
+
+use super::convert;
+
+const REQUEST_BYTES_MAX: usize = 4 << 10;
+
+pub(super) struct CanariesService {
+    broker: Arc<Broker>,
+}
+
+pub(super) fn server(broker: Arc<Broker>) -> CanariesServer<CanariesService> {
+    CanariesServer::new(CanariesService { broker }).max_decoding_message_size(REQUEST_BYTES_MAX)
+}
+
+/// The version that a member's stream names in its metadata; empty if it names none.
+pub(super) fn member_version(metadata: &MetadataMap) -> Result<String, Refusal> {
+    let Some(value) = metadata.get(headers::MEMBER_VERSION) else { return Ok(String::new()) };
+    let invalid = || Refusal::new(Reason::InvalidArgument, format!("a member's version is {}", Canary::VERSION_RULE));
+    value.to_str().ok().filter(|text| Canary::is_version(text)).map(str::to_owned).ok_or_else(invalid)
+}
+
+#[tonic::async_trait]
+impl Canaries for CanariesService {
+    async fn report_outcomes(
+        &self,
+        request: Request<ReportOutcomesRequest>,
+    ) -> Result<Response<ReportOutcomesResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let (group, member) = (validate::group_name(&request.group)?, MemberId::new(request.member_id));
+        let failures = u64::from(request.failed);
+        let outcomes = Outcomes { deliveries: u64::from(request.succeeded) + failures, failures };
+        self.broker.canaries.report(&context, &group, member, outcomes).await?;
+        Ok(Response::new(ReportOutcomesResponse::default()))
+    }
+
+    async fn describe_canary(
+        &self,
+        request: Request<DescribeCanaryRequest>,
+    ) -> Result<Response<DescribeCanaryResponse>, Status> {
+        let (context, request) = convert::split(request);
+        Ok(Response::new(self.broker.canaries.describe(&context, &validate::group_name(&request.group)?).await?))
+    }
+}

@@ -1,0 +1,135 @@
+//! The `Broker` service. [`super::publish`] and [`super::subscribe`] serve its streams; the unary calls are translated
+//! here.
+
+use std::{pin::Pin, sync::Arc};
+
+use busbar_broker::service::{Broker, producers::ProducerInstance, validate};
+use busbar_proto::{
+    Offset, PartitionId, ProducerEpoch, ProducerId, headers,
+    v1::{
+        AllocateProducerRequest, AllocateProducerResponse, MetadataRequest, MetadataResponse, OffsetsRequest,
+        OffsetsResponse, ProducerStateRequest, ProducerStateResponse, PublishRequest, PublishResponse,
+        SubscribeRequest, SubscribeResponse, broker_server, producer_state_response::Last,
+    },
+};
+use futures::{Stream, TryStreamExt as _};
+use tonic::{Extensions, Request, Response, Status, Streaming};
+
+use super::{convert, publish, subscribe, traffic, transport::publish_decoder::RawBody};
+use crate::connection::tracker::TrackedConnection;
+
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+pub(super) struct DataService {
+    broker: Arc<Broker>,
+}
+
+impl DataService {
+    pub(super) fn new(broker: Arc<Broker>) -> Self {
+        Self { broker }
+    }
+}
+
+/// The connection that a request arrived on.
+fn tracked_connection(extensions: &Extensions) -> Result<Arc<TrackedConnection>, Status> {
+    extensions.get::<Arc<TrackedConnection>>().cloned().ok_or_else(unknown_connection)
+}
+
+/// Unreachable in practice: the transport attaches its connection to every request.
+fn unknown_connection() -> Status {
+    Status::internal("the request has no connection attached")
+}
+
+#[tonic::async_trait]
+impl broker_server::Broker for DataService {
+    type PublishStream = ResponseStream<PublishResponse>;
+    type SubscribeStream = ResponseStream<SubscribeResponse>;
+    type WatchMetadataStream = ResponseStream<MetadataResponse>;
+
+    async fn publish(
+        &self,
+        request: Request<Streaming<PublishRequest>>,
+    ) -> Result<Response<Self::PublishStream>, Status> {
+        let requests =
+            request.extensions().get::<RawBody>().and_then(RawBody::requests).ok_or_else(unknown_connection)?;
+        let connection = tracked_connection(request.extensions())?;
+        let (protocol, client) = traffic::client_of(request.metadata());
+        let (context, _) = convert::split(request);
+        let meter = self.broker.monitoring.traffic.meter(&context, protocol, &client);
+        let responses = publish::run(self.broker.clone(), context, meter, connection, requests);
+        Ok(Response::new(Box::pin(responses)))
+    }
+
+    async fn subscribe(
+        &self,
+        request: Request<Streaming<SubscribeRequest>>,
+    ) -> Result<Response<Self::SubscribeStream>, Status> {
+        let connection = tracked_connection(request.extensions())?;
+        let reads_thinned = request.metadata().get(headers::THINNED_BATCHES).is_some_and(|value| value == "true");
+        let (context, requests) = convert::split(request);
+        let (events, demand) = subscribe::run(self.broker.clone(), context, connection, requests, reads_thinned);
+        let mut response: Response<Self::SubscribeStream> = Response::new(Box::pin(events));
+        response.extensions_mut().insert(demand);
+        Ok(response)
+    }
+
+    async fn metadata(&self, request: Request<MetadataRequest>) -> Result<Response<MetadataResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let topics = validate::metadata_topics(request.topics)?;
+        let response = self.broker.metadata.get(&context, &topics).await?;
+        Ok(Response::new(MetadataResponse { time_ms: self.broker.clock().unix_ms(), ..response }))
+    }
+
+    async fn watch_metadata(
+        &self,
+        request: Request<MetadataRequest>,
+    ) -> Result<Response<Self::WatchMetadataStream>, Status> {
+        let (context, request) = convert::split(request);
+        let topics = validate::metadata_topics(request.topics)?;
+        let responses = self.broker.metadata.watch(context, topics).await?.map_err(Status::from);
+        Ok(Response::new(Box::pin(responses)))
+    }
+
+    async fn allocate_producer(
+        &self,
+        request: Request<AllocateProducerRequest>,
+    ) -> Result<Response<AllocateProducerResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let AllocateProducerRequest { producer_name: name, instance: number, renews_epoch } = request;
+        let (id, epoch) = match name.is_empty() {
+            true => (self.broker.producers.allocate(&context).await?, ProducerEpoch::new(0)),
+            false => {
+                let renews = renews_epoch.map(convert::producer_epoch).transpose()?;
+                self.broker.producers.claim(&context, ProducerInstance { name, number, renews }).await?
+            }
+        };
+        Ok(Response::new(AllocateProducerResponse { producer_id: id.get(), producer_epoch: epoch.get().into() }))
+    }
+
+    async fn producer_state(
+        &self,
+        request: Request<ProducerStateRequest>,
+    ) -> Result<Response<ProducerStateResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let (topic, partition) = (convert::topic_id(&request.topic_id)?, PartitionId::new(request.partition));
+        let (id, epoch) = (ProducerId::new(request.producer_id), convert::producer_epoch(request.producer_epoch)?);
+        let last = self.broker.producers.state(&context, topic, partition, id, epoch).await?;
+        let last = last.map(|last| Last {
+            producer_epoch: last.epoch.get().into(),
+            sequence: last.sequence.get(),
+            offset: last.offset.get(),
+        });
+        Ok(Response::new(ProducerStateResponse { last }))
+    }
+
+    async fn offsets(&self, request: Request<OffsetsRequest>) -> Result<Response<OffsetsResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let (topic, partition) = (convert::topic_id(&request.topic_id)?, PartitionId::new(request.partition));
+        let offsets = self.broker.fetch.offsets(&context, topic, partition, request.at_time_ms).await?;
+        Ok(Response::new(OffsetsResponse {
+            log_start: offsets.log_start.get(),
+            high_watermark: offsets.high_watermark.get(),
+            offset_at_time: offsets.at_time.map(Offset::get),
+        }))
+    }
+}

@@ -1,0 +1,67 @@
+//! The `Deliveries` service of `busbar.ops.v1`: translates questions about a record, and the members' answers.
+
+use std::sync::Arc;
+
+use busbar_broker::service::{
+    Broker,
+    groups::inspection::{InspectRecord, PollInspections},
+    validate,
+};
+use busbar_proto::{
+    MemberId, Offset, PartitionId,
+    ops::{
+        InspectRecordRequest, InspectRecordResponse, PollInspectionsRequest, PollInspectionsResponse,
+        deliveries_server::{Deliveries, DeliveriesServer},
+    },
+};
+use tonic::{Request, Response, Status};
+
+use super::convert;
+
+/// Enough for all answers that a member may send at once.
+const REQUEST_BYTES_MAX: usize = 64 << 10;
+
+pub(super) fn server(broker: Arc<Broker>) -> DeliveriesServer<DeliveriesService> {
+    DeliveriesServer::new(DeliveriesService { broker }).max_decoding_message_size(REQUEST_BYTES_MAX)
+}
+
+pub(super) struct DeliveriesService {
+    broker: Arc<Broker>,
+}
+
+#[tonic::async_trait]
+impl Deliveries for DeliveriesService {
+    async fn inspect_record(
+        &self,
+        request: Request<InspectRecordRequest>,
+    ) -> Result<Response<InspectRecordResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let request = InspectRecord {
+            group: validate::group_name(&request.group)?,
+            topic: validate::topic_name(&request.topic)?,
+            partition: PartitionId::new(request.partition),
+            offset: Offset::new(request.offset),
+        };
+        let mut response = InspectRecordResponse::default();
+        if let Some((member, inspection)) = self.broker.inspections.inspect(&context, request).await? {
+            (response.member_id, response.inspection) = (member.get(), inspection);
+        }
+        Ok(Response::new(response))
+    }
+
+    async fn poll_inspections(
+        &self,
+        request: Request<PollInspectionsRequest>,
+    ) -> Result<Response<PollInspectionsResponse>, Status> {
+        let (context, PollInspectionsRequest { group, member_id, instance, answers, .. }) = convert::split(request);
+        let request = PollInspections {
+            group: validate::group_name(&group)?,
+            member: MemberId::new(member_id),
+            instance,
+            answers,
+        };
+        let mut response = PollInspectionsResponse::default();
+        response.questions = self.broker.inspections.poll(&context, request).await?;
+        Ok(Response::new(response))
+    }
+}

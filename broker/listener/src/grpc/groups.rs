@@ -1,0 +1,215 @@
+//! The `Groups` service: translates requests for the consumer group handlers.
+//!
+//! A member's stream is one task that reads its requests and pushes its assignments. While the member does not receive,
+//! its requests are not read, so its session eventually expires.
+
+use std::{pin::Pin, sync::Arc, time::Duration};
+
+use busbar_broker::service::{
+    Broker, RequestContext,
+    groups::{handler::CommitOffsets, membership::Membership},
+    validate,
+};
+use busbar_proto::{
+    CommitNumber, MemberId, Reason, Refusal,
+    v1::{
+        CommitRequest, CommitResponse, DeleteGroupRequest, DeleteGroupResponse, DescribeGroupRequest,
+        DescribeGroupResponse, FindGroupRequest, FindGroupResponse, ListGroupsRequest, ListGroupsResponse,
+        MemberRequest, MemberResponse, ResetGroupRequest, ResetGroupResponse, commit_response,
+        groups_server::Groups,
+        member_request::Action,
+        member_response::{Alive, Event, Joined},
+    },
+};
+use futures::Stream;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::{convert, transport::too_large};
+
+/// Events that may be queued for a member's connection.
+const EVENTS_QUEUED: usize = 4;
+/// How long a new stream may take to send `Join`.
+const JOIN_WAIT: Duration = Duration::from_secs(10);
+
+type Events = mpsc::Sender<Result<MemberResponse, Status>>;
+
+/// The request side of a member's stream.
+struct Requests {
+    stream: Streaming<MemberRequest>,
+    /// Why it could not be read; this becomes the status of the call.
+    failure: Option<Status>,
+}
+
+pub(super) struct GroupsService {
+    broker: Arc<Broker>,
+}
+
+impl GroupsService {
+    pub(super) fn new(broker: Arc<Broker>) -> Self {
+        Self { broker }
+    }
+}
+
+#[tonic::async_trait]
+impl Groups for GroupsService {
+    type MemberStream = Pin<Box<dyn Stream<Item = Result<MemberResponse, Status>> + Send>>;
+
+    async fn find_group(&self, request: Request<FindGroupRequest>) -> Result<Response<FindGroupResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let found = self.broker.groups.find_coordinator(&context, &validate::group_name(&request.group)?).await?;
+        let (leader, epoch) = found.leader.map_or((0, 0), |(node, term)| (node.get(), term.get()));
+        Ok(Response::new(FindGroupResponse { shard: found.shard.get(), leader, epoch }))
+    }
+
+    async fn member(&self, request: Request<Streaming<MemberRequest>>) -> Result<Response<Self::MemberStream>, Status> {
+        let version = super::canaries::member_version(request.metadata())?;
+        let (events, stream) = mpsc::channel(EVENTS_QUEUED);
+        let (broker, (context, requests)) = (self.broker.clone(), convert::split(request));
+        self.broker.tasks().spawn("member stream", async move {
+            let mut requests = Requests { stream: requests, failure: None };
+            if let Err(refusal) = serve(&broker, &context, version, &mut requests, &events).await {
+                if busbar_broker::service::authentication::ends_stream(&refusal) {
+                    return drop(events.send(Err(refusal.to_status())).await);
+                }
+                send(&events, Event::Ended(refusal.to_wire())).await;
+            }
+            if let Some(status) = requests.failure {
+                drop(events.send(Err(status)).await);
+            }
+        });
+        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
+    }
+
+    async fn commit(&self, request: Request<CommitRequest>) -> Result<Response<CommitResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let group = validate::group_name(&request.group)?;
+        // A node that is not the coordinator reports that, even if the entries are invalid.
+        let entries = convert::commit_entries(request.entries)
+            .or_else(|invalid| self.broker.groups.require_coordinator(&context, &group).and(Err(invalid)))?;
+        let (member, number) = (MemberId::new(request.member_id), CommitNumber::new(request.number));
+        let results = self.broker.groups.commit(&context, CommitOffsets { group, member, number, entries }).await?;
+        let results =
+            results.into_iter().map(|result| commit_response::Result { error: result.err().map(|e| e.to_wire()) });
+        Ok(Response::new(CommitResponse { results: results.collect() }))
+    }
+
+    async fn list_groups(&self, request: Request<ListGroupsRequest>) -> Result<Response<ListGroupsResponse>, Status> {
+        let (context, request) = convert::split(request);
+        Ok(Response::new(self.broker.group_admin.list(&context, request.direct).await?))
+    }
+
+    async fn describe_group(
+        &self,
+        request: Request<DescribeGroupRequest>,
+    ) -> Result<Response<DescribeGroupResponse>, Status> {
+        let (context, DescribeGroupRequest { group, direct }) = convert::split(request);
+        let group = validate::group_name(&group)?;
+        Ok(Response::new(self.broker.group_admin.describe(&context, &group, direct).await?))
+    }
+
+    async fn reset_group(&self, request: Request<ResetGroupRequest>) -> Result<Response<ResetGroupResponse>, Status> {
+        let (context, request) = convert::split(request);
+        self.broker.group_admin.reset(&context, convert::reset_request(&request)?, request.direct).await?;
+        Ok(Response::new(ResetGroupResponse {}))
+    }
+
+    async fn delete_group(
+        &self,
+        request: Request<DeleteGroupRequest>,
+    ) -> Result<Response<DeleteGroupResponse>, Status> {
+        let (context, DeleteGroupRequest { group, direct }) = convert::split(request);
+        let group = validate::group_name(&group)?;
+        self.broker.group_admin.delete(&context, &group, direct).await?;
+        Ok(Response::new(DeleteGroupResponse {}))
+    }
+}
+
+/// Returns false if the member has disconnected.
+async fn send(events: &Events, event: Event) -> bool {
+    events.send(Ok(MemberResponse { event: Some(event) })).await.is_ok()
+}
+
+/// The member's next request; `None` when its stream has closed or failed. A failure is kept in `requests`.
+async fn next(requests: &mut Requests) -> Result<Option<Action>, Refusal> {
+    let request = requests.stream.message().await.unwrap_or_else(|status| {
+        requests.failure = Some(too_large::correct_status(status));
+        None
+    });
+    let Some(request) = request else { return Ok(None) };
+    let empty = || Refusal::new(Reason::InvalidArgument, "a member's request without an action");
+    request.action.ok_or_else(empty).map(Some)
+}
+
+async fn serve(
+    broker: &Broker,
+    context: &RequestContext,
+    version: String,
+    requests: &mut Requests,
+    events: &Events,
+) -> Result<(), Refusal> {
+    let timed_out = || Refusal::new(Reason::DeadlineExceeded, "a member's stream must start with Join");
+    let join = match tokio::time::timeout(JOIN_WAIT, next(requests)).await.map_err(|_| timed_out())?? {
+        Some(Action::Join(join)) => join,
+        Some(_) => return Err(Refusal::new(Reason::InvalidArgument, "a member's stream must start with Join")),
+        None => return Ok(()),
+    };
+    let request = convert::join_request(join, version)?;
+    let membership = broker.groups.join(context, request.clone()).await?;
+    tokio::select! {
+        biased;
+        refusal = broker.groups.revoked(context, &request) => Err(refusal),
+        ended = serve_member(broker, membership, requests, events) => ended,
+    }
+}
+
+async fn serve_member(
+    broker: &Broker,
+    mut membership: Membership,
+    requests: &mut Requests,
+    events: &Events,
+) -> Result<(), Refusal> {
+    let mut coordinator = membership.watch_coordinator();
+    let joined = Joined {
+        member_id: membership.member().get(),
+        session_timeout_ms: membership.session_timeout_ms(),
+        heartbeat_interval_ms: membership.heartbeat_interval_ms(),
+        time_ms: broker.clock().unix_ms(),
+    };
+    if !send(events, Event::Joined(joined)).await {
+        return Ok(());
+    }
+    loop {
+        if let Some(assignment) = membership.assignment()?
+            && !send(events, Event::Assignment(convert::assignment(assignment))).await
+        {
+            return Ok(());
+        }
+        tokio::select! {
+            action = next(requests) => match action? {
+                Some(action) => if !handle(broker, &membership, action, events).await? { return Ok(()) },
+                None => return Ok(()), // the member did not leave, so it may reconnect
+            },
+            () = membership.changed() => {}
+            changed = coordinator.changed() => changed?,
+            () = events.closed() => return Ok(()),
+        }
+    }
+}
+
+/// Returns false if the stream should close.
+async fn handle(broker: &Broker, membership: &Membership, action: Action, events: &Events) -> Result<bool, Refusal> {
+    match action {
+        Action::Heartbeat(_) => {
+            membership.heartbeat()?;
+            Ok(send(events, Event::Alive(Alive { time_ms: broker.clock().unix_ms() })).await)
+        }
+        Action::Released(released) => {
+            membership.heartbeat()?;
+            membership.release(convert::released_claims(&released.claims)?).await.map(|()| true)
+        }
+        Action::Leave(_) => membership.leave(broker.clock().unix_ms()).await.map(|()| false),
+        Action::Join(_) => Err(Refusal::new(Reason::InvalidArgument, "a member's stream may send Join only once")),
+    }
+}

@@ -1,0 +1,134 @@
+//! `busbar.v1` over gRPC: the servers for clients and for peers, with their limits.
+
+mod acls;
+mod admin;
+mod canaries;
+mod convert;
+mod data;
+mod deliveries;
+mod groups;
+mod health;
+mod kafka_groups;
+mod monitoring;
+mod placement;
+mod policies;
+mod publish;
+mod reflection;
+mod subscribe;
+mod target;
+mod topics;
+mod traffic;
+pub(crate) mod transport;
+mod users;
+
+use std::sync::Arc;
+
+use busbar_broker::{
+    service::Broker,
+    tls::{Port, Tls, Transports},
+};
+use busbar_env::{Clock, Tasks, net::Listener};
+use busbar_proto::{
+    limits::MESSAGE_BYTES_MAX,
+    v1::{admin_server::AdminServer, broker_server::BrokerServer, groups_server::GroupsServer},
+};
+use busbar_raft::network::{PeerHooks, grpc::PeerService, server::PeerServer};
+use tonic::service::Routes;
+
+use super::connection::{
+    accept,
+    preface::Protocol,
+    tracker::{ConnectionLimits, ConnectionTracker},
+};
+use crate::http::Tunnels;
+
+/// Limits of the peer port. Each node needs two links and an occasional call.
+const PEER_LIMITS: ConnectionLimits = ConnectionLimits::new(1024, 64 << 20, 64 << 20);
+const PEER_STREAMS_MAX: u32 = 64;
+
+/// Serves clients until the tasks are cancelled. All client listeners of a node share `tracker`.
+pub fn serve_clients(
+    listener: Box<dyn Listener>,
+    broker: Arc<Broker>,
+    tls: Arc<Tls>,
+    tracker: Arc<ConnectionTracker>,
+    tunnels: &Tunnels,
+    tasks: &Tasks,
+) {
+    let streams_max = broker.config().limits.streams_per_connection_max;
+    let data = BrokerServer::new(data::DataService::new(broker.clone()))
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let groups = GroupsServer::new(groups::GroupsService::new(broker.clone()))
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let topics = topics::server(broker.clone());
+    let monitoring = monitoring::server(broker.clone(), tracker.clone());
+    let placement = placement::server(broker.clone());
+    let admin = AdminServer::new(admin::AdminService::new(broker.clone()))
+        .max_decoding_message_size(1 << 20)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let routes = Routes::new(data)
+        .add_service(acls::server(broker.clone()))
+        .add_service(groups)
+        .add_service(canaries::server(broker.clone()))
+        .add_service(kafka_groups::server(broker.clone()))
+        .add_service(deliveries::server(broker.clone()))
+        .add_service(admin)
+        .add_service(topics)
+        .add_service(users::server(broker.clone()))
+        .add_service(monitoring)
+        .add_service(traffic::server(broker.clone()))
+        .add_service(placement)
+        .add_service(policies::server(broker.clone()))
+        .prepare();
+    // Probes have no credentials, so the health service comes after the check.
+    let routes =
+        target::checked(reflection::add_to(routes), broker.clone()).add_service(health::server(broker)).prepare();
+    tunnels.attach(routes.clone().into_axum_router(), tracker.clone(), streams_max, tasks.clone());
+    let inner = tasks.clone();
+    accept::serve(listener, (Port::Client, tls), tracker, tasks, move |connection, protocol| {
+        let (routes, tasks) = (routes.clone(), inner.clone());
+        async move {
+            match protocol {
+                Protocol::Http2 => transport::connection::serve(connection, routes, streams_max, tasks).await,
+                _ => tracing::debug!("closing a peer link that connected to the client port"),
+            }
+        }
+    });
+}
+
+/// Serves the other nodes until the tasks are cancelled. Raft links and gRPC calls share the port; the preface
+/// distinguishes them. Returns the end at which the port's tunnels arrive.
+pub fn serve_peers<H: PeerHooks>(
+    listener: Box<dyn Listener>,
+    peers: PeerServer<H>,
+    tls: Arc<Tls>,
+    clock: Arc<dyn Clock>,
+    tasks: &Tasks,
+) -> Tunnels {
+    let routes = Routes::new(PeerService::new(peers.clone())).prepare();
+    let (inner, tunnels) = (tasks.clone(), Tunnels::default());
+    let arriving = tunnels.clone();
+    let limits =
+        ConnectionLimits { requires_authentication: tls.transports(Port::Peer) == Transports::Tls, ..PEER_LIMITS };
+    let tracker = ConnectionTracker::start(limits, clock, tasks);
+    accept::serve(listener, (Port::Peer, tls), tracker, tasks, move |connection, protocol| {
+        let (routes, tasks, peers, tunnels) = (routes.clone(), inner.clone(), peers.clone(), arriving.clone());
+        async move {
+            if protocol == Protocol::Tunnel {
+                return tunnels.accept(connection).await;
+            }
+            if protocol == Protocol::Http2 {
+                return transport::connection::serve(connection, routes, PEER_STREAMS_MAX, tasks).await;
+            }
+            let tracked = connection.tracked().clone();
+            let _permit = tracked.try_start_request();
+            tokio::select! {
+                () = peers.serve(connection, || tracked.record_activity()) => {}
+                () = tracked.evicted() => {}
+            }
+        }
+    });
+    tunnels
+}

@@ -1,0 +1,77 @@
+//! The `Placement` service: translates requests for the placement handler.
+
+use std::sync::Arc;
+
+use busbar_broker::service::Broker;
+use busbar_proto::{
+    NodeId, PartitionId,
+    limits::MESSAGE_BYTES_MAX,
+    ops::{
+        CancelMoveRequest, CancelMoveResponse, CancelRebalanceRequest, CancelRebalanceResponse,
+        DescribePlacementRequest, DescribePlacementResponse, RebalanceRequest, RebalanceResponse, UndrainNodeRequest,
+        UndrainNodeResponse,
+        placement_server::{Placement, PlacementServer},
+    },
+};
+use tonic::{Request, Response, Status};
+
+use super::convert;
+
+/// The largest request. It holds a topic's name at most.
+const REQUEST_BYTES_MAX: usize = 4 << 10;
+
+pub(super) struct PlacementService {
+    broker: Arc<Broker>,
+}
+
+pub(super) fn server(broker: Arc<Broker>) -> PlacementServer<PlacementService> {
+    PlacementServer::new(PlacementService { broker })
+        .max_decoding_message_size(REQUEST_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+#[tonic::async_trait]
+impl Placement for PlacementService {
+    async fn describe_placement(
+        &self,
+        request: Request<DescribePlacementRequest>,
+    ) -> Result<Response<DescribePlacementResponse>, Status> {
+        let (context, _) = convert::split(request);
+        Ok(Response::new(self.broker.placement.describe(&context).await?))
+    }
+
+    async fn rebalance(&self, request: Request<RebalanceRequest>) -> Result<Response<RebalanceResponse>, Status> {
+        let (context, request) = convert::split(request);
+        Ok(Response::new(self.broker.placement.rebalance(&context, request.dry_run).await?))
+    }
+
+    async fn cancel_rebalance(
+        &self,
+        request: Request<CancelRebalanceRequest>,
+    ) -> Result<Response<CancelRebalanceResponse>, Status> {
+        let (context, _) = convert::split(request);
+        let cancelled = self.broker.placement.cancel_rebalance(&context).await?;
+        let mut response = CancelRebalanceResponse::default();
+        (response.was_running, response.cancelled) = (cancelled.is_some(), cancelled.unwrap_or(0));
+        Ok(Response::new(response))
+    }
+
+    async fn cancel_move(&self, request: Request<CancelMoveRequest>) -> Result<Response<CancelMoveResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let partition = PartitionId::new(request.partition);
+        let replicas = self.broker.placement.cancel_move(&context, &request.topic, partition).await?;
+        let mut response = CancelMoveResponse::default();
+        response.replicas = replicas.into_iter().map(NodeId::get).collect();
+        Ok(Response::new(response))
+    }
+
+    async fn undrain_node(
+        &self,
+        request: Request<UndrainNodeRequest>,
+    ) -> Result<Response<UndrainNodeResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let mut response = UndrainNodeResponse::default();
+        response.cancelled = self.broker.placement.undrain_node(&context, NodeId::new(request.node)).await?;
+        Ok(Response::new(response))
+    }
+}

@@ -1,0 +1,120 @@
+//! The `Policies` service: translates requests for the policy handler.
+
+use std::sync::Arc;
+
+use busbar_broker::service::{Broker, policies::watch::PolicyWatch};
+use busbar_proto::{
+    limits::MESSAGE_BYTES_MAX,
+    ops::{
+        ApplyPoliciesRequest, AwaitPolicyRevisionRequest, AwaitPolicyRevisionResponse, DeletePolicyRequest,
+        GetPolicyHistoryRequest, GetPolicyHistoryResponse, ListPoliciesRequest, ListPoliciesResponse,
+        ListPolicyClientsRequest, ListPolicyClientsResponse, PolicyChanges, PolicyReport, PolicyUpdate,
+        RollbackPolicyRequest,
+        policies_server::{Policies, PoliciesServer},
+    },
+};
+use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
+
+use super::convert;
+
+/// The largest request: a file of documents, or a report that names every policy.
+const REQUEST_BYTES_MAX: usize = 64 << 10;
+
+pub(super) struct PolicyService {
+    broker: Arc<Broker>,
+}
+
+pub(super) fn server(broker: Arc<Broker>) -> PoliciesServer<PolicyService> {
+    PoliciesServer::new(PolicyService { broker })
+        .max_decoding_message_size(REQUEST_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+#[tonic::async_trait]
+impl Policies for PolicyService {
+    async fn apply_policies(&self, request: Request<ApplyPoliciesRequest>) -> Result<Response<PolicyChanges>, Status> {
+        let (context, request) = convert::split(request);
+        let options = request.options.unwrap_or_default();
+        Ok(Response::new(self.broker.policies.apply(&context, &request.file, options).await?))
+    }
+
+    async fn rollback_policy(
+        &self,
+        request: Request<RollbackPolicyRequest>,
+    ) -> Result<Response<PolicyChanges>, Status> {
+        let (context, request) = convert::split(request);
+        let options = request.options.unwrap_or_default();
+        Ok(Response::new(self.broker.policies.rollback(&context, &request.name, request.to_version, options).await?))
+    }
+
+    async fn delete_policy(&self, request: Request<DeletePolicyRequest>) -> Result<Response<PolicyChanges>, Status> {
+        let (context, request) = convert::split(request);
+        let options = request.options.unwrap_or_default();
+        Ok(Response::new(self.broker.policies.delete(&context, &request.name, options).await?))
+    }
+
+    async fn list_policies(
+        &self,
+        request: Request<ListPoliciesRequest>,
+    ) -> Result<Response<ListPoliciesResponse>, Status> {
+        let (context, _) = convert::split(request);
+        Ok(Response::new(self.broker.policies.list(&context).await?))
+    }
+
+    async fn get_policy_history(
+        &self,
+        request: Request<GetPolicyHistoryRequest>,
+    ) -> Result<Response<GetPolicyHistoryResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let mut response = GetPolicyHistoryResponse::default();
+        response.versions = self.broker.policies.history(&context, &request.name).await?;
+        Ok(Response::new(response))
+    }
+
+    async fn await_policy_revision(
+        &self,
+        request: Request<AwaitPolicyRevisionRequest>,
+    ) -> Result<Response<AwaitPolicyRevisionResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let mut response = AwaitPolicyRevisionResponse::default();
+        response.revision = self.broker.policies.await_revision(&context, request.revision).await?;
+        Ok(Response::new(response))
+    }
+
+    async fn list_policy_clients(
+        &self,
+        request: Request<ListPolicyClientsRequest>,
+    ) -> Result<Response<ListPolicyClientsResponse>, Status> {
+        let (context, _) = convert::split(request);
+        Ok(Response::new(self.broker.policies.clients(&context).await?))
+    }
+
+    async fn watch_policies(
+        &self,
+        request: Request<Streaming<PolicyReport>>,
+    ) -> Result<Response<BoxStream<PolicyUpdate>>, Status> {
+        let (context, reports) = convert::split(request);
+        let running = Some((self.broker.policies.watch(context).await?, reports));
+        let updates = futures::stream::unfold(running, |running| async {
+            let (mut watch, mut reports) = running?;
+            let update = next_update(&mut watch, &mut reports).await;
+            let running = update.is_ok().then_some((watch, reports));
+            Some((update, running))
+        });
+        Ok(Response::new(Box::pin(updates)))
+    }
+}
+
+/// Records reports until there is an update. A client that has closed its side still gets updates.
+async fn next_update(watch: &mut PolicyWatch, reports: &mut Streaming<PolicyReport>) -> Result<PolicyUpdate, Status> {
+    loop {
+        tokio::select! {
+            biased;
+            update = watch.next() => return Ok(update?),
+            report = reports.message() => match report? {
+                Some(report) => watch.report(&report),
+                None => return Ok(watch.next().await?),
+            },
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! A pipelined publish stream. One task reads the requests in order and waits while admission is full
+//! ([`busbar_broker::admission`]), so the stream's flow control slows a client that sends too fast. Batches that wait
+//! for a rate limit are set aside ([`busbar_broker::service::publish_throttle`]).
+//!
+//! Invariant: at most [`PENDING_RESPONSES_MAX`] requests have been read whose response the connection has not taken.
+//! The response queue holds as many, so responding never waits.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering},
+};
+
+use busbar_broker::{
+    partition::{PublishBatch, PublishResult},
+    service::{
+        Broker, RequestContext,
+        authorization::PublishGuard,
+        monitoring::traffic::{BatchCount, PublishMeter},
+        publish_throttle::{Publish, PublishThrottle, Released},
+        validate,
+    },
+};
+use busbar_env::util::coalesce::coalesced;
+use busbar_proto::{
+    PartitionId, Refusal, TopicId,
+    v1::{
+        Envelope, PublishRequest, PublishResponse,
+        publish_response::{Acknowledged, Outcome},
+    },
+};
+use futures::{Stream, StreamExt as _};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tonic::Status;
+
+use super::{
+    convert,
+    transport::publish_decoder::{DecodedPublish, PublishDecoder},
+};
+use crate::connection::tracker::{PoolKind, Reservation, TrackedConnection};
+
+const PENDING_RESPONSES_MAX: usize = 4096;
+/// The memory that an unsent response is charged with, including an error message.
+const RESPONSE_BYTES: usize = 256;
+
+/// Tracks whether a stream publishes to more than one partition.
+#[derive(Default)]
+struct StreamTargets {
+    first: Option<(TopicId, PartitionId)>,
+    is_mixed: bool,
+}
+
+impl StreamTargets {
+    /// Records a publish. Returns whether the stream has also published to another partition.
+    fn record(&mut self, topic: TopicId, partition: PartitionId) -> bool {
+        let first = self.first.get_or_insert((topic, partition));
+        self.is_mixed |= *first != (topic, partition);
+        self.is_mixed
+    }
+}
+
+/// What it takes to respond to a request.
+struct Reply {
+    correlation: u64,
+    permit: OwnedSemaphorePermit,
+    count: BatchCount,
+}
+
+type Queued = (Result<PublishResponse, Status>, Option<(OwnedSemaphorePermit, Reservation)>);
+
+/// The task that reads one stream.
+struct PublishStream {
+    broker: Arc<Broker>,
+    context: RequestContext,
+    connection: Arc<TrackedConnection>,
+    responses: mpsc::Sender<Queued>,
+    permits: Arc<Semaphore>,
+    /// Bytes that were admitted and have no response yet.
+    in_flight: Arc<AtomicUsize>,
+    targets: StreamTargets,
+    guard: PublishGuard,
+    throttle: PublishThrottle<Reply>,
+    meter: PublishMeter,
+}
+
+pub(super) fn run(
+    broker: Arc<Broker>,
+    context: RequestContext,
+    meter: PublishMeter,
+    connection: Arc<TrackedConnection>,
+    requests: PublishDecoder,
+) -> impl Stream<Item = Result<PublishResponse, Status>> + Send {
+    let (responses, receiver) = mpsc::channel(PENDING_RESPONSES_MAX + 1);
+    let (permits, throttle) = (Arc::new(Semaphore::new(PENDING_RESPONSES_MAX)), broker.publish_throttle(&context));
+    let (tasks, (in_flight, targets)) = (broker.tasks().clone(), Default::default());
+    let (guard, last_response) = (PublishGuard::new(broker.authorizer.clone(), context.clone()), responses.clone());
+    let end = move |refusal: Refusal| drop(last_response.try_send((Err(refusal.to_status()), None)));
+    let mut stream =
+        PublishStream { broker, context, connection, responses, permits, in_flight, targets, guard, throttle, meter };
+    let guard = stream.guard.clone();
+    let serve = async move {
+        if let Err(status) = stream.serve(requests).await {
+            drop(stream.responses.try_send((Err(status), None)));
+        }
+    };
+    tasks.spawn("publish stream", guard.run(end, serve));
+    coalesced(receiver).map(|(response, _permit)| response)
+}
+
+impl PublishStream {
+    /// Returns when the client has finished and no batch waits for a rate limit, or when the client is gone.
+    async fn serve(&mut self, mut requests: PublishDecoder) -> Result<(), Status> {
+        let mut is_open = true;
+        while is_open || !self.throttle.is_empty() {
+            let arrival = if self.throttle.is_empty() {
+                requests.next().await?
+            } else {
+                let may_read = is_open && !self.throttle.is_full();
+                if !may_read {
+                    requests.pause();
+                }
+                tokio::select! {
+                    biased;
+                    () = self.responses.closed() => return Ok(()),
+                    (mut publish, decision) = self.throttle.next() => {
+                        publish.reply.count.set_delayed();
+                        // The right may have been revoked while the batch waited.
+                        if let Some(publish) = self.authorize(publish).await {
+                            self.store((publish, decision)).await;
+                        }
+                        continue;
+                    }
+                    arrival = requests.next(), if may_read => arrival?,
+                }
+            };
+            match arrival {
+                Some(arrival) => self.accept(arrival).await,
+                None => is_open = false,
+            }
+        }
+        Ok(())
+    }
+
+    async fn accept(&mut self, DecodedPublish { request, batch }: DecodedPublish) {
+        let Ok(permit) = self.permits.clone().acquire_owned().await else { return };
+        let PublishRequest { correlation, topic_id: id, partition, envelope, deadline_unix_ms, .. } = request;
+        let mut reply = Reply { correlation, permit, count: BatchCount::default() };
+        let Envelope { digest, keys } = envelope.unwrap_or_default();
+        let topic = match convert::topic_id(&id).and_then(|topic| validate::digests(&digest, &keys).map(|()| topic)) {
+            Ok(topic) => topic,
+            Err(refusal) => return reply.send(&self.responses, &self.connection, Err(refusal)),
+        };
+        reply.count = self.meter.count(topic, &batch);
+        let partition = PartitionId::new(partition);
+        let deadline_unix_ms = i64::try_from(deadline_unix_ms).ok().filter(|deadline| *deadline > 0);
+        let blocks_other_partitions = self.targets.record(topic, partition);
+        let batch = PublishBatch { batch, digest, keys, deadline_unix_ms, blocks_other_partitions, precondition: None };
+        let allowed = self.authorize(Publish { topic, partition, batch, reply }).await;
+        if let Some(released) = allowed.and_then(|publish| self.throttle.offer(publish)) {
+            self.store(released).await;
+        }
+    }
+
+    /// Responds to a publish that is denied, and returns any other.
+    async fn authorize(&mut self, publish: Publish<Reply>) -> Option<Publish<Reply>> {
+        let Err(denial) = self.guard.check(publish.topic.as_bytes(), &publish.batch.batch).await else {
+            return Some(publish);
+        };
+        let (reply, responses, connection) = (publish.reply, self.responses.clone(), self.connection.clone());
+        denial.respond(move |refusal| reply.send(&responses, &connection, Err(refusal)));
+        None
+    }
+
+    async fn store(&mut self, (Publish { topic, partition, batch, reply }, decision): Released<Reply>) {
+        let receipt = match decision {
+            Ok(receipt) => receipt,
+            Err(refusal) => return reply.send(&self.responses, &self.connection, Err(refusal)),
+        };
+        let (responses, connection) = (self.responses.clone(), self.connection.clone());
+        let (in_flight, bytes) = (self.in_flight.clone(), batch.batch.len());
+        let stream_bytes = in_flight.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let fair_permit = self.broker.publish.admit(&self.context, bytes, stream_bytes).await;
+        let respond = move |result: PublishResult| {
+            in_flight.fetch_sub(bytes, Ordering::Relaxed);
+            drop(fair_permit);
+            receipt.settle(&result);
+            reply.send(&responses, &connection, result);
+        };
+        self.broker.publish.publish(&self.context, topic, partition, batch, respond).await;
+    }
+}
+
+impl Reply {
+    fn send(self, responses: &mpsc::Sender<Queued>, connection: &Arc<TrackedConnection>, result: PublishResult) {
+        self.count.finish(&result);
+        let reservation = connection.reserve(PoolKind::Untaken, RESPONSE_BYTES);
+        // The queue has a slot for each response, so this fails only if the client has disconnected.
+        drop(responses.try_send((Ok(response(self.correlation, result)), Some((self.permit, reservation)))));
+    }
+}
+
+fn response(correlation: u64, result: PublishResult) -> PublishResponse {
+    let outcome = match result {
+        Ok(stored) => {
+            Outcome::Acknowledged(Acknowledged { base_offset: stored.base_offset.get(), duplicate: stored.duplicate })
+        }
+        Err(refusal) => Outcome::Error(refusal.to_wire()),
+    };
+    PublishResponse { correlation, outcome: Some(outcome) }
+}

@@ -1,0 +1,54 @@
+//! Checks every client request before its body is read: the cluster id and the node id in its metadata, and then its
+//! credentials. Sends this node's ids with the response.
+
+use std::sync::Arc;
+
+use axum::{
+    extract::{Request, State},
+    http::{HeaderMap, HeaderValue},
+    middleware::{Next, from_fn_with_state},
+    response::Response,
+};
+use busbar_broker::{
+    cluster::serving::Target,
+    service::{Broker, ClientProtocol},
+};
+use busbar_proto::{NodeId, Reason, Refusal, headers};
+use tonic::service::Routes;
+
+use crate::authenticate;
+
+/// Puts the check in front of all services in `routes`.
+pub(super) fn checked(routes: Routes, broker: Arc<Broker>) -> Routes {
+    Routes::from(routes.into_axum_router().layer(from_fn_with_state(broker, check))).prepare()
+}
+
+async fn check(State(broker): State<Arc<Broker>>, request: Request, next: Next) -> Response {
+    let (node, cluster_id) = broker.metadata.identify().await;
+    let mut response = match admit(&broker, request, cluster_id.as_deref()).await {
+        Ok(request) => next.run(request).await,
+        Err(refusal) => refusal.to_status().into_http(),
+    };
+    response.headers_mut().insert(headers::NODE_ID, node.get().into());
+    if let Some(cluster_id) = cluster_id.and_then(|id| HeaderValue::try_from(id).ok()) {
+        response.headers_mut().insert(headers::CLUSTER_ID, cluster_id);
+    }
+    response
+}
+
+/// Returns the request with its `RequestContext`. The ids come first, because a client that has reached another cluster
+/// must try its other addresses, and would not after a refusal of its credentials.
+async fn admit(broker: &Broker, request: Request, cluster_id: Option<&str>) -> Result<Request, Refusal> {
+    let (mut head, body) = request.into_parts();
+    broker.metadata.admit(&parse(&head.headers)?, cluster_id)?;
+    let context = authenticate::context(broker, ClientProtocol::Grpc, &head).await?;
+    head.extensions.insert(context);
+    Ok(Request::from_parts(head, body))
+}
+
+fn parse(metadata: &HeaderMap) -> Result<Target, Refusal> {
+    let text = |name| metadata.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
+    let node = text(headers::NODE_ID).map(|node| node.parse().map(NodeId::new)).transpose();
+    let invalid = |_| Refusal::new(Reason::InvalidArgument, format!("the metadata {} is no number", headers::NODE_ID));
+    Ok(Target { cluster_id: text(headers::CLUSTER_ID), node: node.map_err(invalid)? })
+}

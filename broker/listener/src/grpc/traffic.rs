@@ -1,0 +1,55 @@
+//! The `Traffic` service: translates requests for the traffic handler.
+
+use std::sync::Arc;
+
+use busbar_broker::service::{Broker, ClientProtocol, validate};
+use busbar_proto::{
+    MemberId, headers,
+    ops::{
+        GetTrafficRequest, GetTrafficResponse, ReportFailuresRequest, ReportFailuresResponse,
+        traffic_server::{Traffic, TrafficServer},
+    },
+};
+use tonic::{Request, Response, Status, metadata::MetadataMap};
+
+use super::convert;
+
+/// A report names up to 100 topics and their dead-letter topics.
+const REQUEST_BYTES_MAX: usize = 64 << 10;
+
+pub(super) struct TrafficService {
+    broker: Arc<Broker>,
+}
+
+pub(super) fn server(broker: Arc<Broker>) -> TrafficServer<TrafficService> {
+    TrafficServer::new(TrafficService { broker }).max_decoding_message_size(REQUEST_BYTES_MAX)
+}
+
+/// The protocol and the name under which a stream's publishes are counted. A client without a name goes by the product
+/// in its user agent, such as `grpc-python`.
+pub(super) fn client_of(metadata: &MetadataMap) -> (ClientProtocol, String) {
+    let text = |name| metadata.get(name).and_then(|value| value.to_str().ok());
+    let name = text(headers::CLIENT_NAME).or_else(|| text("user-agent")?.split('/').next()).unwrap_or_default();
+    match name.strip_prefix(headers::HTTP_CLIENT_PREFIX) {
+        Some(name) => (ClientProtocol::Http, name.to_owned()),
+        None => (ClientProtocol::Grpc, name.to_owned()),
+    }
+}
+
+#[tonic::async_trait]
+impl Traffic for TrafficService {
+    async fn get_traffic(&self, request: Request<GetTrafficRequest>) -> Result<Response<GetTrafficResponse>, Status> {
+        let (context, request) = convert::split(request);
+        Ok(Response::new(self.broker.monitoring.get_traffic(&context, &request).await?))
+    }
+
+    async fn report_failures(
+        &self,
+        request: Request<ReportFailuresRequest>,
+    ) -> Result<Response<ReportFailuresResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let (group, member) = (validate::group_name(&request.group)?, MemberId::new(request.member_id));
+        self.broker.monitoring.traffic.report_failures(&context, &group, member, &request.topics).await?;
+        Ok(Response::new(ReportFailuresResponse::default()))
+    }
+}

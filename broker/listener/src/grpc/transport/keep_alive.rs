@@ -1,0 +1,46 @@
+//! Detects a client that has disappeared without closing its connection.
+//!
+//! A connection whose requests make progress is not pinged: its response would wait behind its records.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_env::clock::deadline_after;
+use h2::{Ping, PingPong};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// How long a connection may be silent before a ping, and how long it has to respond.
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// When a connection is due for a ping. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct KeepAlive(Arc<Mutex<Instant>>);
+
+impl KeepAlive {
+    pub(super) fn new() -> Self {
+        Self(Arc::new(Mutex::new(deadline_after(INTERVAL))))
+    }
+
+    /// Postpones the next ping.
+    pub(super) fn record_activity(&self) {
+        *self.0.lock() = deadline_after(INTERVAL);
+    }
+
+    /// Resolves when a ping gets no response in time.
+    pub(super) async fn timed_out(&self, mut pings: Option<PingPong>) {
+        while let Some(pings) = &mut pings {
+            let due = *self.0.lock();
+            tokio::time::sleep_until(due).await;
+            if due != *self.0.lock() {
+                continue;
+            }
+            match tokio::time::timeout(INTERVAL, pings.ping(Ping::opaque())).await {
+                Ok(Ok(_)) => self.record_activity(),
+                // The connection has ended, and reports that itself.
+                Ok(Err(_)) => break,
+                Err(_) => return,
+            }
+        }
+        std::future::pending().await
+    }
+}

@@ -1,0 +1,204 @@
+//! The response queue between a stream's subscriptions and its connection, bounded in bytes. A subscription acquires a
+//! slot *before* it reads records, and the slot is freed only when the connection polls for more. Nothing is therefore
+//! read for a client that accepts nothing.
+//!
+//! ```text
+//!   slot ──▶ read ──▶ put ──▶ dequeued ──▶ encoded and sent, subject to flow control ──▶ next poll frees the slot
+//! ```
+//! Invariant: there are never more events than slots, so `put` never waits.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering},
+};
+
+use busbar_env::util::coalesce::coalesced;
+use busbar_proto::v1::{SubscribeResponse, subscribe_response::Event};
+use futures::{Stream, StreamExt as _};
+use tokio::sync::{Semaphore, mpsc};
+use tonic::Status;
+
+use crate::connection::tracker::Reservation;
+
+/// The queue's capacity. A larger event is allowed, and then occupies the whole queue.
+const CAPACITY_KIB: usize = 64;
+/// The capacity of a slot until its event is known. An event then occupies its own size, and at least 1 KiB. So one
+/// write carries the small events of many partitions.
+const SLOT_KIB: usize = 8;
+
+/// The sending side, used by the subscriptions. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Queue {
+    capacity: Arc<Capacity>,
+    events: mpsc::Sender<Queued>,
+}
+
+/// The queue's free capacity, in KiB.
+struct Capacity {
+    free: Semaphore,
+    /// Capacity of the events dequeued since the connection last polled for more.
+    taken: AtomicUsize,
+}
+
+/// The connection's handle for signalling that it can send more. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Demand(Arc<Capacity>);
+
+/// Reserved capacity for one event.
+pub(crate) struct Slot {
+    capacity: Arc<Capacity>,
+    kib: usize,
+    is_used: bool,
+}
+
+struct Queued {
+    event: SubscribeResponse,
+    _slot: Slot,
+    _reservation: Option<Arc<Reservation>>,
+}
+
+impl Queue {
+    /// Creates an empty queue and the stream of responses that drains it.
+    pub(crate) fn new() -> (Self, impl Stream<Item = Result<SubscribeResponse, Status>> + Send) {
+        let (events, queued) = mpsc::channel(CAPACITY_KIB);
+        let capacity = Arc::new(Capacity { free: Semaphore::new(CAPACITY_KIB), taken: AtomicUsize::new(0) });
+        (Self { capacity, events }, coalesced(queued).map(|Queued { event, .. }| Ok(event)))
+    }
+
+    /// The handle for the connection.
+    pub(crate) fn demand(&self) -> Demand {
+        Demand(self.capacity.clone())
+    }
+
+    /// Waits for a slot, in FIFO order. Cancel safe.
+    pub(crate) async fn slot(&self) -> Slot {
+        let capacity = self.capacity.clone();
+        match capacity.free.acquire_many(SLOT_KIB as u32).await {
+            Ok(taken) => taken.forget(),
+            // The semaphore is never closed.
+            Err(_) => return std::future::pending().await,
+        }
+        Slot { capacity, kib: SLOT_KIB, is_used: false }
+    }
+
+    /// Queues an event of `bytes` bytes in its slot. Returns false if the client has disconnected.
+    pub(crate) fn put(
+        &self,
+        mut slot: Slot,
+        (id, event): (u32, Event),
+        bytes: usize,
+        reservation: Option<Arc<Reservation>>,
+    ) -> bool {
+        let wanted = (bytes >> 10).clamp(1, CAPACITY_KIB);
+        if wanted < slot.kib {
+            slot.capacity.free.add_permits(std::mem::replace(&mut slot.kib, wanted) - wanted);
+        } else {
+            slot.kib += slot.capacity.free.forget_permits(wanted - slot.kib);
+        }
+        slot.is_used = true;
+        let event = SubscribeResponse { subscription: id, event: Some(event) };
+        self.events.try_send(Queued { event, _slot: slot, _reservation: reservation }).is_ok()
+    }
+
+    /// Waits for a slot and queues an event without records. Returns false if the client disconnects, because no slot
+    /// is freed after that.
+    pub(crate) async fn send(&self, id: u32, event: Event) -> bool {
+        tokio::select! {
+            slot = self.slot() => self.put(slot, (id, event), 0, None),
+            () = self.closed() => false,
+        }
+    }
+
+    /// Resolves once the client has disconnected. Cancel safe.
+    pub(crate) async fn closed(&self) {
+        self.events.closed().await;
+    }
+}
+
+impl Demand {
+    /// Signals that the connection can send more, which frees the slots of dequeued events.
+    pub(crate) fn ask(&self) {
+        let Capacity { free, taken } = &*self.0;
+        if taken.load(Ordering::Relaxed) > 0 {
+            free.add_permits(taken.swap(0, Ordering::Relaxed));
+        }
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let Capacity { free, taken } = &*self.capacity;
+        if self.is_used {
+            taken.fetch_add(self.kib, Ordering::Relaxed);
+        } else {
+            free.add_permits(self.kib);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use busbar_proto::v1::subscribe_response::CaughtUp;
+    use futures::FutureExt as _;
+    use tokio::task::unconstrained;
+
+    use super::*;
+
+    fn event() -> (u32, Event) {
+        (1, Event::CaughtUp(CaughtUp::default()))
+    }
+
+    #[tokio::test]
+    async fn a_stalled_connection_queues_many_small_events_or_one_large_one() {
+        let (queue, stream) = Queue::new();
+        let demand = queue.demand();
+        tokio::pin!(stream);
+        for (bytes, fit) in [(0, 57), (1_000, 57), (8 << 10, 8), (1 << 20, 1)] {
+            let mut queued = 0;
+            while let Some(slot) = unconstrained(queue.slot()).now_or_never() {
+                assert!(queue.put(slot, event(), bytes, None), "a slot guarantees capacity");
+                queued += 1;
+            }
+            assert_eq!(queued, fit, "events of {bytes} bytes");
+            for _ in 0..queued {
+                assert!(stream.next().await.is_some());
+            }
+            assert!(queue.slot().now_or_never().is_none(), "dequeued events may not have been sent");
+            demand.ask();
+        }
+        assert_eq!(queue.capacity.free.available_permits(), CAPACITY_KIB);
+    }
+
+    #[tokio::test]
+    async fn a_disconnect_is_detected() {
+        let (queue, stream) = Queue::new();
+        assert!(queue.send(1, event().1).await);
+        drop(stream);
+        queue.closed().await;
+        assert!(!queue.send(1, event().1).await);
+    }
+
+    /// Otherwise the sender would wait forever and hold one of the node's subscription slots.
+    #[tokio::test]
+    async fn a_waiting_sender_is_woken_by_a_disconnect() {
+        let (queue, stream) = Queue::new();
+        while let Some(slot) = unconstrained(queue.slot()).now_or_never() {
+            assert!(queue.put(slot, event(), 0, None));
+        }
+        let sent = queue.send(1, event().1);
+        tokio::pin!(sent);
+        assert!(futures::poll!(&mut sent).is_pending(), "no slot is free");
+        drop(stream);
+        let sent = tokio::time::timeout(Duration::from_secs(10), sent).await;
+        assert!(!sent.expect("the sender stops waiting"));
+    }
+
+    #[tokio::test]
+    async fn an_unused_slot_is_freed_at_once() {
+        let (queue, _stream) = Queue::new();
+        drop(queue.slot().await);
+        assert_eq!(queue.capacity.free.available_permits(), CAPACITY_KIB);
+    }
+}

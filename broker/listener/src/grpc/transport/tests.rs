@@ -1,0 +1,116 @@
+//! The limits on a connection before it authenticates, seen from an HTTP/2 client.
+
+use std::{
+    future::poll_fn,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use busbar_broker::tls::ConnectionSecurity;
+use busbar_env::{SystemClock, Tasks};
+use bytes::Bytes;
+use h2::client::SendRequest;
+use tokio::task::JoinHandle;
+use tonic::{codegen::http::Request, service::Routes};
+
+use super::{connection::serve, login};
+use crate::connection::{
+    preface::Connection,
+    tracker::{ConnectionLimits, ConnectionTracker, TrackedConnection},
+};
+
+/// With paused time, a sleep returns only when all tasks wait.
+async fn settle() {
+    tokio::time::sleep(Duration::from_millis(100)).await;
+}
+
+/// A connection to a port that requires authentication. Its requests never get a response.
+struct Fixture {
+    client: SendRequest<Bytes>,
+    tracked: Arc<TrackedConnection>,
+    started_requests: Arc<AtomicUsize>,
+    served: JoinHandle<()>,
+}
+
+impl Fixture {
+    async fn connect() -> Self {
+        let limits = ConnectionLimits { requires_authentication: true, ..ConnectionLimits::new(1, 1 << 20, 1 << 20) };
+        let permit = ConnectionTracker::new(limits, Arc::new(SystemClock)).try_admit("a".to_owned()).unwrap();
+        let (tracked, started_requests) = (permit.tracked().clone(), Arc::new(AtomicUsize::new(0)));
+        let started = started_requests.clone();
+        let routes = Routes::from(axum::Router::new().fallback(move |request: axum::extract::Request| async move {
+            started.fetch_add(1, Relaxed);
+            std::future::pending::<()>().await;
+            drop(request);
+        }));
+        let (near, far) = tokio::io::duplex(1 << 16);
+        let security = ConnectionSecurity { is_encrypted: true, client_certificate: None };
+        let served = tokio::spawn(serve(Connection::new(Box::new(far), security, permit), routes, 256, Tasks::new()));
+        let (client, connection) =
+            h2::client::Builder::new().max_send_buffer_size(64 << 20).handshake(near).await.unwrap();
+        tokio::spawn(connection);
+        Self { client, tracked, started_requests, served }
+    }
+
+    fn request(&mut self) -> (h2::client::ResponseFuture, h2::SendStream<Bytes>) {
+        self.client.send_request(Request::post("https://a/b").body(()).unwrap(), false).unwrap()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_window_is_small_until_the_connection_authenticates() {
+    let mut fixture = Fixture::connect().await;
+    let (_response, mut body) = fixture.request();
+    body.reserve_capacity(32 << 20);
+    settle().await;
+    assert_eq!(body.capacity(), 65_535);
+    fixture.tracked.mark_authenticated();
+    settle().await;
+    assert_eq!(body.capacity(), 4 << 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_few_requests_run_before_authentication_and_a_limited_number_wait() {
+    let mut fixture = Fixture::connect().await;
+    let mut requests: Vec<_> = (0..200).map(|_| fixture.request()).collect();
+    settle().await;
+    assert_eq!(fixture.started_requests.load(Relaxed), login::RUNNING_MAX);
+    let mut refused = 0;
+    for (_, body) in &mut requests {
+        let reset = futures::poll!(poll_fn(|cx| body.poll_reset(cx)));
+        refused += usize::from(matches!(reset, std::task::Poll::Ready(Ok(h2::Reason::REFUSED_STREAM))));
+    }
+    assert!((1..=100).contains(&refused), "{refused}");
+    fixture.tracked.mark_authenticated();
+    settle().await;
+    assert_eq!(fixture.started_requests.load(Relaxed), 200 - refused);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_an_authenticated_connection_outlives_the_deadline() {
+    for is_authenticated in [false, true] {
+        let mut fixture = Fixture::connect().await;
+        let _request = fixture.request();
+        if is_authenticated {
+            fixture.tracked.mark_authenticated();
+        }
+        tokio::time::sleep(login::TIMEOUT + login::CLOSE_TIMEOUT).await;
+        settle().await;
+        assert_eq!(fixture.served.is_finished(), !is_authenticated);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_ignores_pings_is_disconnected() {
+    let tracker = ConnectionTracker::new(ConnectionLimits::new(1, 0, 0), Arc::new(SystemClock));
+    let (near, far) = tokio::io::duplex(1 << 16);
+    // The client's connection is never polled.
+    let _client = h2::client::handshake(near).await.unwrap();
+    let connection =
+        Connection::new(Box::new(far), ConnectionSecurity::default(), tracker.try_admit("a".into()).unwrap());
+    let served = serve(connection, Routes::default(), 1, Tasks::new());
+    assert!(tokio::time::timeout(Duration::from_secs(11), served).await.is_ok());
+}

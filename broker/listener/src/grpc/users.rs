@@ -1,0 +1,63 @@
+//! The `Users` service of `busbar.ops.v1`: translates requests about users and the caller's identity.
+
+use std::sync::Arc;
+
+use busbar_broker::service::Broker;
+use busbar_proto::ops::{
+    CreateUserRequest, CreateUserResponse, DeleteUserRequest, DeleteUserResponse, ListUsersRequest, ListUsersResponse,
+    RotateUserTokenRequest, RotateUserTokenResponse, WhoAmIRequest, WhoAmIResponse,
+    users_server::{Users, UsersServer},
+};
+use tonic::{Request, Response, Status};
+
+use super::convert;
+
+/// A request holds at most a user's name.
+const REQUEST_BYTES_MAX: usize = 4 << 10;
+
+pub(super) fn server(broker: Arc<Broker>) -> UsersServer<UsersService> {
+    UsersServer::new(UsersService { broker }).max_decoding_message_size(REQUEST_BYTES_MAX)
+}
+
+pub(super) struct UsersService {
+    broker: Arc<Broker>,
+}
+
+#[tonic::async_trait]
+impl Users for UsersService {
+    async fn create_user(&self, request: Request<CreateUserRequest>) -> Result<Response<CreateUserResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let mut response = CreateUserResponse::default();
+        response.token = self.broker.users.create(&context, &request.name).await?;
+        Ok(Response::new(response))
+    }
+
+    async fn list_users(&self, request: Request<ListUsersRequest>) -> Result<Response<ListUsersResponse>, Status> {
+        let (context, _) = convert::split(request);
+        let mut response = ListUsersResponse::default();
+        response.users = self.broker.users.list(&context).await?;
+        Ok(Response::new(response))
+    }
+
+    async fn rotate_user_token(
+        &self,
+        request: Request<RotateUserTokenRequest>,
+    ) -> Result<Response<RotateUserTokenResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let mut response = RotateUserTokenResponse::default();
+        response.token = self.broker.users.rotate(&context, &request.name).await?;
+        Ok(Response::new(response))
+    }
+
+    async fn delete_user(&self, request: Request<DeleteUserRequest>) -> Result<Response<DeleteUserResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let mut response = DeleteUserResponse::default();
+        response.rules_removed = self.broker.users.delete(&context, &request.name).await?;
+        Ok(Response::new(response))
+    }
+
+    async fn who_am_i(&self, request: Request<WhoAmIRequest>) -> Result<Response<WhoAmIResponse>, Status> {
+        let (context, _) = convert::split(request);
+        Ok(Response::new(self.broker.users.who_am_i(&context)))
+    }
+}

@@ -1,0 +1,84 @@
+//! Serves one HTTP/1.1 connection, within limits on the size of a request's head and on time.
+
+use std::{convert::Infallible, time::Duration};
+
+use axum::{
+    Router,
+    http::{Request, StatusCode},
+    response::IntoResponse as _,
+};
+use busbar_env::net::close_after_response;
+use http_body_util::BodyExt as _;
+use hyper::{body::Incoming, server::conn::http1, service::service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tower::ServiceExt as _;
+
+use super::socket::Socket;
+use crate::connection::preface::Connection;
+
+/// The limit of a request line and its headers. A longer one gets the status 431.
+pub(super) const HEAD_BYTES_MAX: usize = 32 << 10;
+/// How long a connection may take to send the head of its next request.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an evicted connection may take for a request that it has just started.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a client may go on sending after the last response, such as the body of a refused request.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
+const ABANDONED: &str = "the pull was cancelled, because the client has closed its side of the connection\n";
+
+/// Serves a connection until it closes, is evicted or stops reading. `router_of` gets each request's path.
+pub(super) async fn serve(connection: Connection, router_of: impl Fn(&str) -> Router) {
+    let (tracked, security) = (connection.tracked().clone(), connection.security().clone());
+    let socket = &Socket::new(connection);
+    let service = service_fn(|mut request: Request<Incoming>| {
+        request.extensions_mut().insert(tracked.clone());
+        request.extensions_mut().insert(security.clone());
+        let (router, is_watched) = (router_of(request.uri().path()), ends_with_its_client(request.uri().path()));
+        // A connection with a request in flight is not evicted as idle.
+        let (in_flight, response) = (tracked.try_start_request(), router.oneshot(request));
+        tracked.record_request();
+        async move {
+            let response = tokio::select! {
+                biased;
+                () = socket.closed(), if is_watched => (StatusCode::BAD_REQUEST, ABANDONED).into_response(),
+                response = response => response.into_response(),
+            };
+            // The body owns the permit, so a stream counts until it ends.
+            let holding = move |error| {
+                let _ = &in_flight;
+                error
+            };
+            Ok::<_, Infallible>(response.map(|body| body.map_err(holding)))
+        }
+    });
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_BYTES_MAX);
+    // Some probes shut down their side of the connection after the request.
+    http.half_close(true);
+    let served = http.serve_connection(TokioIo::new(socket), service);
+    tokio::pin!(served);
+    tokio::select! {
+        ended = &mut served => match ended {
+            // A request that can't be parsed has got a response, too.
+            Err(error) if !error.is_parse() => return tracing::debug!(%error, "an HTTP connection failed"),
+            _ => {}
+        },
+        () = tracked.evicted() => {
+            if !tracked.is_idle() {
+                served.as_mut().graceful_shutdown();
+                drop(tokio::time::timeout(CLOSE_TIMEOUT, served).await);
+            }
+            return;
+        }
+    }
+    tokio::select! {
+        () = close_after_response(socket, LINGER_TIMEOUT) => {}
+        () = tracked.evicted() => {}
+    }
+}
+
+/// Whether the request is a pull for a group. It would lease records to a client that has given up. All other requests
+/// run to their end, so that no change is left half done, and a client may shut down its side while it waits.
+fn ends_with_its_client(path: &str) -> bool {
+    path.strip_prefix("/v1/groups/").is_some_and(|rest| rest.ends_with("/pull"))
+}

@@ -1,0 +1,52 @@
+//! This node's configuration under the names of Kafka's broker and group configs. All are read-only.
+
+use busbar_broker::{config::Config, service::Broker};
+use busbar_machine::catalog::TopicConfig;
+use busbar_proto::NodeId;
+
+use super::{
+    Entry, Source,
+    keys::{KEYS, Kind},
+};
+use crate::kafka::sasl::Mechanism;
+
+/// Every group has the same.
+pub(super) fn group_entries(config: &Config) -> Vec<Entry> {
+    let times = [
+        ("consumer.heartbeat.interval.ms", config.kafka.consumer_heartbeat_interval_ms),
+        ("consumer.session.timeout.ms", config.kafka.consumer_session_timeout_ms),
+    ];
+    times.map(|(name, time)| Entry::read_only(name, Kind::Int(0), Some(time.get().to_string()))).into()
+}
+
+pub(super) fn entries(broker: &Broker, id: NodeId) -> Vec<Entry> {
+    use Kind::{Boolean, Int, List, Text};
+    let (config, node) = (broker.config(), broker.metadata.kafka_node(id));
+    let topic = TopicConfig { replicas: broker.topics.default_replicas(), ..TopicConfig::default() };
+    let protocol = if config.tls.cert_file.is_some() { "SSL" } else { "PLAINTEXT" };
+    let kafka = &config.kafka;
+    let text = |value: &dyn ToString| Some(value.to_string());
+    let own = [
+        ("advertised.listeners", List, node.as_ref().map(|node| format!("{protocol}://{}", node.address))),
+        ("auto.create.topics.enable", Boolean, text(&kafka.auto_create_topics)),
+        ("broker.id", Int(0), text(&id)),
+        ("broker.rack", Text(&[]), node.and_then(|node| node.rack)),
+        ("default.replication.factor", Int(0), text(&topic.replicas)),
+        ("delete.topic.enable", Boolean, text(&true)),
+        ("group.initial.rebalance.delay.ms", Int(0), text(&kafka.initial_rebalance_delay_ms.get())),
+        ("group.max.session.timeout.ms", Int(0), text(&kafka.session_timeout_max_ms.get())),
+        ("group.min.session.timeout.ms", Int(0), text(&kafka.session_timeout_min_ms.get())),
+        ("listeners", List, config.listen.kafka_address.as_ref().map(|address| format!("{protocol}://{address}"))),
+        ("log.dirs", List, text(&config.node.data_dir.display())),
+        ("node.id", Int(0), text(&id)),
+        ("num.partitions", Int(0), text(&kafka.default_partitions)),
+        ("sasl.enabled.mechanisms", List, Some(Mechanism::ALL.map(Mechanism::name).join(","))),
+        ("socket.request.max.bytes", Int(0), text(&kafka.request_bytes_max.get())),
+    ];
+    let topic_defaults = KEYS.iter().filter(|key| !key.broker_name.is_empty()).map(|key| Entry {
+        source: Source::Default,
+        note: key.note,
+        ..Entry::read_only(key.broker_name, key.kind, Some(key.default(config, &topic)))
+    });
+    own.into_iter().map(|(name, kind, value)| Entry::read_only(name, kind, value)).chain(topic_defaults).collect()
+}

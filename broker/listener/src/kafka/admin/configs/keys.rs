@@ -1,0 +1,179 @@
+//! Kafka's topic configs: the type and the default of each, and what Busbar does with it.
+
+use busbar_broker::config::Config;
+use busbar_machine::catalog::{Durability, TopicConfig};
+use busbar_proto::limits;
+
+pub(super) const CLEANUP_POLICY: &str = "cleanup.policy";
+pub(super) const DELETE_RETENTION_MS: &str = "delete.retention.ms";
+pub(super) const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
+pub(super) const RETENTION_BYTES: &str = "retention.bytes";
+pub(super) const RETENTION_MS: &str = "retention.ms";
+
+/// The values that a config may have.
+#[derive(Clone, Copy)]
+pub(super) enum Kind {
+    Boolean,
+    /// One of these words; any text if there are none.
+    Text(&'static [&'static str]),
+    /// 32 bits, with a minimum.
+    Int(i32),
+    /// 64 bits, with a minimum.
+    Long(i64),
+    /// From 0 to 1.
+    Ratio,
+    /// Separated by commas.
+    List,
+}
+
+impl Kind {
+    /// Kafka's `config_type`.
+    pub(super) fn code(self) -> i8 {
+        match self {
+            Self::Boolean => 1,
+            Self::Text(_) => 2,
+            Self::Int(_) => 3,
+            Self::Long(_) => 5,
+            Self::Ratio => 6,
+            Self::List => 7,
+        }
+    }
+
+    /// The value as it is stored and compared, or what it should have been.
+    pub(super) fn normalize(self, value: &str) -> Result<String, String> {
+        let value = value.trim();
+        let integer = |min: i64, max: i64| match value.parse::<i64>() {
+            Ok(number) if (min..=max).contains(&number) => Ok(number.to_string()),
+            _ => Err(format!("a whole number from {min} to {max}")),
+        };
+        match self {
+            Self::Boolean => Self::Text(&["true", "false"]).normalize(&value.to_ascii_lowercase()),
+            Self::Text(words) if words.is_empty() || words.contains(&value) => Ok(value.to_owned()),
+            Self::Text(words) => Err(format!("one of {}", words.join(", "))),
+            Self::Int(min) => integer(min.into(), i32::MAX.into()),
+            Self::Long(min) => integer(min, i64::MAX),
+            Self::Ratio if value.parse().is_ok_and(|ratio: f64| (0.0..=1.0).contains(&ratio)) => Ok(value.to_owned()),
+            Self::Ratio => Err("a number from 0 to 1".to_owned()),
+            Self::List => Ok(items(value).collect::<Vec<_>>().join(",")),
+        }
+    }
+}
+
+/// The items of a list.
+pub(super) fn items(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').map(str::trim).filter(|item| !item.is_empty())
+}
+
+/// What Busbar does with a config.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Support {
+    /// It sets a field of the topic's [`TopicConfig`].
+    Applied,
+    /// Accepted if a majority of the replicas satisfies it.
+    Quorum,
+    /// Accepted if every write is synced, which satisfies any value.
+    Fsync,
+    /// Stored, and reported as ignored. Clients can read the same records with or without it.
+    Ignored,
+    /// Only the default is accepted, because an application could rely on another value.
+    Fixed,
+}
+
+/// One config.
+pub(super) struct Key {
+    pub(super) name: &'static str,
+    /// The broker config that has its default, or "".
+    pub(super) broker_name: &'static str,
+    pub(super) kind: Kind,
+    /// Unless [`Key::default`] computes it.
+    constant_default: &'static str,
+    pub(super) support: Support,
+    /// What Busbar does instead, or how it applies the value.
+    pub(super) note: &'static str,
+}
+
+impl Key {
+    pub(super) fn find(name: &str) -> Option<&'static Self> {
+        KEYS.iter().find(|key| key.name == name)
+    }
+
+    /// The value in force for a topic that does not set this config.
+    pub(super) fn default(&self, node: &Config, topic: &TopicConfig) -> String {
+        match self.name {
+            DELETE_RETENTION_MS => node.compaction.delete_retention_ms.get().to_string(),
+            MAX_MESSAGE_BYTES => limits::BATCH_BYTES_DEFAULT.to_string(),
+            "min.insync.replicas" => (topic.replicas / 2 + 1).to_string(),
+            "segment.bytes" => node.log.segment_bytes.get().min(i32::MAX as u64).to_string(),
+            "min.cleanable.dirty.ratio" => (f64::from(node.compaction.dirty_percent) / 100.0).to_string(),
+            _ if self.support == Support::Fsync && topic.durability != Durability::Fsync => NEVER.to_owned(),
+            _ => self.constant_default.to_owned(),
+        }
+    }
+}
+
+const NEVER: &str = "9223372036854775807";
+const CODECS: &[&str] = &["producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"];
+
+const AS_PRODUCED: &str = "batches are stored as the producer has compressed them";
+const ANY_TIMESTAMP: &str = "records keep the producer's timestamps, whatever they are";
+const COMPACTION: &str = "the nodes' compaction settings decide when a partition is compacted";
+const MOVES: &str = "the nodes' moves settings limit the copying of replicas";
+const NO_TIERS: &str = "all records stay on the nodes' disks";
+const SEGMENTS: &str = "the nodes' log settings decide the layout of files";
+const SYNCED: &str = "with durability fsync, a majority of the replicas syncs each batch before it is acknowledged";
+
+macro_rules! keys {
+    ($($name:expr, $broker_name:literal, $kind:expr, $default:expr, $support:ident, $note:expr;)*) => {
+        /// Every topic config of Kafka 4, by name.
+        pub(super) const KEYS: &[Key] = {
+            use Kind::{Boolean, Int, List, Long, Ratio, Text};
+            &[$(Key {
+                name: $name,
+                broker_name: $broker_name,
+                kind: $kind,
+                constant_default: $default,
+                support: Support::$support,
+                note: $note,
+            }),*]
+        };
+    };
+}
+
+keys! {
+    CLEANUP_POLICY, "log.cleanup.policy", List, "delete", Applied, "whether retention, compaction or both apply";
+    "compression.gzip.level", "compression.gzip.level", Int(-1), "-1", Ignored, AS_PRODUCED;
+    "compression.lz4.level", "compression.lz4.level", Int(1), "9", Ignored, AS_PRODUCED;
+    "compression.type", "compression.type", Text(CODECS), "producer", Ignored, AS_PRODUCED;
+    "compression.zstd.level", "compression.zstd.level", Int(-131_072), "3", Ignored, AS_PRODUCED;
+    DELETE_RETENTION_MS, "log.cleaner.delete.retention.ms", Long(0), "", Applied, "how long a tombstone is kept";
+    "file.delete.delay.ms", "log.segment.delete.delay.ms", Long(0), "0", Ignored, SEGMENTS;
+    "flush.messages", "log.flush.interval.messages", Long(1), "1", Fsync, SYNCED;
+    "flush.ms", "log.flush.interval.ms", Long(0), "0", Fsync, SYNCED;
+    "follower.replication.throttled.replicas", "", List, "", Ignored, MOVES;
+    "index.interval.bytes", "log.index.interval.bytes", Int(0), "4096", Ignored, SEGMENTS;
+    "leader.replication.throttled.replicas", "", List, "", Ignored, MOVES;
+    "local.retention.bytes", "log.local.retention.bytes", Long(-2), "-2", Ignored, NO_TIERS;
+    "local.retention.ms", "log.local.retention.ms", Long(-2), "-2", Ignored, NO_TIERS;
+    "max.compaction.lag.ms", "log.cleaner.max.compaction.lag.ms", Long(1), NEVER, Ignored, COMPACTION;
+    MAX_MESSAGE_BYTES, "message.max.bytes", Int(0), "", Applied, "the largest batch; over 8 MiB acts as 8 MiB";
+    "message.timestamp.after.max.ms", "log.message.timestamp.after.max.ms", Long(0), NEVER, Fixed, ANY_TIMESTAMP;
+    "message.timestamp.before.max.ms", "log.message.timestamp.before.max.ms", Long(0), NEVER, Fixed, ANY_TIMESTAMP;
+    "message.timestamp.type", "log.message.timestamp.type", Text(&[]), "CreateTime", Fixed, ANY_TIMESTAMP;
+    "min.cleanable.dirty.ratio", "log.cleaner.min.cleanable.ratio", Ratio, "", Ignored, COMPACTION;
+    "min.compaction.lag.ms", "log.cleaner.min.compaction.lag.ms", Long(0), "0", Fixed,
+        "compaction may remove a superseded record at any age";
+    "min.insync.replicas", "min.insync.replicas", Int(1), "", Quorum,
+        "a batch is acknowledged when a majority of the replicas has it";
+    "preallocate", "log.preallocate", Boolean, "false", Ignored, SEGMENTS;
+    "remote.log.copy.disable", "", Boolean, "false", Ignored, NO_TIERS;
+    "remote.log.delete.on.disable", "", Boolean, "false", Ignored, NO_TIERS;
+    "remote.storage.enable", "", Boolean, "false", Fixed, NO_TIERS;
+    RETENTION_BYTES, "log.retention.bytes", Long(i64::MIN), "-1", Applied, "the bytes that a partition keeps at least";
+    RETENTION_MS, "log.retention.ms", Long(-1), "-1", Applied, "how long a record is kept at least";
+    "segment.bytes", "log.segment.bytes", Int(14), "", Ignored, SEGMENTS;
+    "segment.index.bytes", "log.index.size.max.bytes", Int(4), "10485760", Ignored, SEGMENTS;
+    "segment.jitter.ms", "log.roll.jitter.ms", Long(0), "0", Ignored, SEGMENTS;
+    "segment.ms", "log.roll.ms", Long(1), NEVER, Ignored, SEGMENTS;
+    "unclean.leader.election.enable", "unclean.leader.election.enable", Boolean, "false", Ignored,
+        "only a replica with every committed record can lead";
+}

@@ -1,0 +1,272 @@
+//! Describing and altering configs.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `keys` | the table of Kafka's topic configs |
+//! | `topic` | one topic's configs, and the settings that they amount to |
+//! | `broker` | this node's configuration under Kafka's names |
+//!
+//! Invariant: a config is applied, refused, or stored and reported as ignored. None is dropped.
+
+mod broker;
+mod keys;
+pub(super) mod topic;
+
+use std::collections::BTreeSet;
+
+use self::{keys::Kind, topic::TopicConfigs};
+use busbar_broker::service::validate;
+use busbar_kafka::{
+    ErrorCode,
+    messages::{
+        alter_configs as whole,
+        describe_configs::{
+            DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult, DescribeConfigsResponse,
+            DescribeConfigsResult, DescribeConfigsSynonym,
+        },
+        incremental_alter_configs as incremental,
+        list_config_resources::{ConfigResource, ListConfigResourcesRequest, ListConfigResourcesResponse},
+    },
+};
+use busbar_machine::catalog::Access;
+use busbar_proto::Refusal;
+
+use super::{Failure, distinct, error_fields, for_each};
+use crate::kafka::{
+    Call,
+    errors::{self, Resource},
+};
+
+// Resource types.
+const TOPIC: i8 = 2;
+const BROKER: i8 = 4;
+const GROUP: i8 = 32;
+
+// The operations of IncrementalAlterConfigs.
+const SET: i8 = 0;
+const DELETE: i8 = 1;
+const APPEND: i8 = 2;
+const SUBTRACT: i8 = 3;
+
+/// Where a value comes from, with Kafka's codes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Source {
+    Topic = 1,
+    StaticBroker = 4,
+    Default = 5,
+}
+
+/// A config with its value.
+pub(super) struct Entry {
+    pub(super) name: &'static str,
+    pub(super) value: Option<String>,
+    pub(super) source: Source,
+    pub(super) is_read_only: bool,
+    kind: Kind,
+    /// The broker config that has its default, and that default.
+    inherited: Option<(&'static str, String)>,
+    is_ignored: bool,
+    note: &'static str,
+}
+
+impl Entry {
+    fn read_only(name: &'static str, kind: Kind, value: Option<String>) -> Self {
+        let (source, note) = (Source::StaticBroker, "from the node's configuration");
+        Self { name, value, source, is_read_only: true, kind, inherited: None, is_ignored: false, note }
+    }
+
+    fn into_result(self, has_synonyms: bool, has_documentation: bool) -> DescribeConfigsResourceResult {
+        let synonym =
+            |name: &str, value, source| DescribeConfigsSynonym { name: name.into(), value, source: source as i8 };
+        let mut synonyms = Vec::new();
+        if has_synonyms {
+            if self.source != Source::Default || self.is_read_only {
+                synonyms.push(synonym(self.name, self.value.clone(), self.source));
+            }
+            synonyms.extend(self.inherited.map(|(name, value)| synonym(name, Some(value), Source::Default)));
+        }
+        let lead = if self.is_ignored { "Ignored by Busbar" } else { "In Busbar" };
+        DescribeConfigsResourceResult {
+            name: self.name.to_owned(),
+            value: self.value,
+            read_only: self.is_read_only,
+            config_source: self.source as i8,
+            is_sensitive: false,
+            synonyms,
+            config_type: self.kind.code(),
+            documentation: has_documentation.then(|| format!("{lead}: {}.", self.note)),
+        }
+    }
+}
+
+/// A resource is described once however often it is named, so the response is bounded by the topics that exist.
+pub(in crate::kafka) async fn describe(call: &Call, request: DescribeConfigsRequest) -> DescribeConfigsResponse {
+    let DescribeConfigsRequest { resources, include_synonyms, include_documentation } = request;
+    let resources = distinct(resources, |resource| (resource.resource_type, resource.resource_name.clone()));
+    let results = for_each(resources, |(resource, _)| async move {
+        let mut entries = entries(call, &resource).await;
+        let wanted = resource.configuration_keys.unwrap_or_default();
+        let configs = entries.iter_mut().flat_map(std::mem::take);
+        let configs = configs.filter(|entry| wanted.is_empty() || wanted.iter().any(|name| name == entry.name));
+        let configs = configs.map(|entry| entry.into_result(include_synonyms, include_documentation)).collect();
+        let (error_code, error_message) = error_fields(entries);
+        let (resource_type, resource_name) = (resource.resource_type, resource.resource_name);
+        DescribeConfigsResult { error_code, error_message, resource_type, resource_name, configs }
+    });
+    DescribeConfigsResponse { results: results.await, ..Default::default() }
+}
+
+async fn entries(call: &Call, resource: &DescribeConfigsResource) -> Result<Vec<Entry>, Failure> {
+    let (broker, name) = (&call.broker, resource.resource_name.as_str());
+    if resource.resource_type == TOPIC {
+        validate::topic_name(name).map_err(Failure::of_topic)?;
+        let topic = broker.topics.get(&call.context, name, |name| Access::DescribeTopic(name)).await;
+        return Ok(TopicConfigs::of(broker.config(), &topic.map_err(Failure::of_topic)?).entries().collect());
+    }
+    if resource.resource_type == GROUP {
+        let allowed = broker.authorizer.require(&call.context, Access::DescribeGroup(name)).await;
+        allowed.map_err(|refusal| Failure::new(errors::code(&refusal, Resource::Group), refusal.message))?;
+        return Ok(broker::group_entries(broker.config()));
+    }
+    broker.authorizer.require(&call.context, Access::Monitor).await.map_err(Failure::of_cluster)?;
+    let (id, _) = broker.metadata.identify().await;
+    match resource.resource_type {
+        // The dynamic defaults of all brokers.
+        BROKER if name.is_empty() => Ok(Vec::new()),
+        BROKER if name == id.to_string() => Ok(broker::entries(broker, id)),
+        BROKER => Err(Failure::invalid_request(format!("this is node {id}: ask each node for its own configs"))),
+        other => Err(no_configs(other)),
+    }
+}
+
+fn no_configs(resource_type: i8) -> Failure {
+    Failure::invalid_request(format!(
+        "Busbar has configs for topics, brokers and groups, not for resource type {resource_type}"
+    ))
+}
+
+/// ListConfigResources. Version 0 asks only for subscriptions to client metrics, of which there are none.
+pub(in crate::kafka) async fn list(call: &Call, request: ListConfigResourcesRequest) -> ListConfigResourcesResponse {
+    let broker = &call.broker;
+    let topics = async {
+        broker.authorizer.require(&call.context, Access::Monitor).await?;
+        broker.topics.list(&call.context).await
+    };
+    let topics = match topics.await {
+        Ok(listed) => listed.topics.into_iter().map(|topic| (TOPIC, topic.name)),
+        Err(refusal) => {
+            return ListConfigResourcesResponse { error_code: Failure::of_cluster(refusal).code, ..Default::default() };
+        }
+    };
+    let nodes = broker.metadata.kafka_nodes().into_iter().map(|node| (BROKER, node.id.to_string()));
+    let is_wanted =
+        |kind| call.version > 0 && (request.resource_types.is_empty() || request.resource_types.contains(&kind));
+    let wanted: Vec<i8> = [TOPIC, BROKER].into_iter().filter(|&kind| is_wanted(kind)).collect();
+    let resources = topics.chain(nodes).filter(|(kind, _)| wanted.contains(kind));
+    let resources = resources.map(|(resource_type, resource_name)| ConfigResource { resource_name, resource_type });
+    ListConfigResourcesResponse { config_resources: resources.collect(), ..Default::default() }
+}
+
+/// AlterConfigs: what a resource does not list returns to its default.
+pub(in crate::kafka) async fn replace(call: &Call, request: whole::AlterConfigsRequest) -> whole::AlterConfigsResponse {
+    let validate_only = request.validate_only;
+    let resources = distinct(request.resources, |resource| (resource.resource_type, resource.resource_name.clone()));
+    let responses = for_each(resources, |(resource, is_unique)| async move {
+        let whole::AlterConfigsResource { resource_type, resource_name, configs } = resource;
+        let altered = async {
+            is_unique?;
+            require_distinct(configs.iter().map(|entry| entry.name.as_str()))?;
+            let edit = |topic: &mut TopicConfigs<'_>| {
+                topic.replace(configs.iter().map(|entry| (entry.name.as_str(), entry.value.as_deref())))
+            };
+            alter(call, resource_type, &resource_name, validate_only, edit).await
+        };
+        let (error_code, error_message) = result_fields(altered.await);
+        whole::AlterConfigsResourceResponse { error_code, error_message, resource_type, resource_name }
+    });
+    whole::AlterConfigsResponse { responses: responses.await, ..Default::default() }
+}
+
+/// IncrementalAlterConfigs.
+pub(in crate::kafka) async fn edit(
+    call: &Call,
+    request: incremental::IncrementalAlterConfigsRequest,
+) -> incremental::IncrementalAlterConfigsResponse {
+    let validate_only = request.validate_only;
+    let resources = distinct(request.resources, |resource| (resource.resource_type, resource.resource_name.clone()));
+    let responses = for_each(resources, |(resource, is_unique)| async move {
+        let incremental::AlterConfigsResource { resource_type, resource_name, configs } = resource;
+        let altered = async {
+            is_unique?;
+            require_distinct(configs.iter().map(|entry| entry.name.as_str()))?;
+            if !configs.iter().all(is_operation) {
+                return Err(Failure::invalid_request("an operation is unknown, or lacks its value"));
+            }
+            let edit = |topic: &mut TopicConfigs<'_>| configs.iter().try_for_each(|entry| apply(entry, topic));
+            alter(call, resource_type, &resource_name, validate_only, edit).await
+        };
+        let (error_code, error_message) = result_fields(altered.await);
+        incremental::AlterConfigsResourceResponse { error_code, error_message, resource_type, resource_name }
+    });
+    incremental::IncrementalAlterConfigsResponse { responses: responses.await, ..Default::default() }
+}
+
+fn is_operation(entry: &incremental::AlterableConfig) -> bool {
+    matches!((entry.config_operation, &entry.value), (DELETE, _) | (SET | APPEND | SUBTRACT, Some(_)))
+}
+
+fn apply(entry: &incremental::AlterableConfig, topic: &mut TopicConfigs<'_>) -> Result<(), Refusal> {
+    let (name, value) = (&entry.name, entry.value.as_deref().unwrap_or_default());
+    match entry.config_operation {
+        SET => topic.set(name, value),
+        DELETE => topic.reset(name),
+        operation => topic.edit_list(name, value, operation == APPEND),
+    }
+}
+
+fn require_distinct<'a>(mut names: impl Iterator<Item = &'a str>) -> Result<(), Failure> {
+    let mut seen = BTreeSet::new();
+    if names.all(|name| seen.insert(name)) { Ok(()) } else { Err(Failure::invalid_request("a config is named twice")) }
+}
+
+/// Edits the configs of one resource, all or none. Returns the notice about those that are ignored.
+async fn alter(
+    call: &Call,
+    resource_type: i8,
+    name: &str,
+    validate_only: bool,
+    edit: impl Fn(&mut TopicConfigs<'_>) -> Result<(), Refusal>,
+) -> Result<Option<String>, Failure> {
+    let broker = &call.broker;
+    if resource_type != TOPIC {
+        broker.authorizer.require(&call.context, Access::Admin).await.map_err(Failure::of_cluster)?;
+        let message =
+            "the configs of brokers and groups are read-only: change the nodes' configuration, and restart them";
+        return Err(if matches!(resource_type, BROKER | GROUP) {
+            Failure::invalid_request(message)
+        } else {
+            no_configs(resource_type)
+        });
+    }
+    let altered = broker.topics.reconfigure(&call.context, name, validate_only, |topic| {
+        let mut configs = TopicConfigs::of(broker.config(), topic);
+        edit(&mut configs)?;
+        Ok((configs.settings()?, configs.overrides().clone()))
+    });
+    let topic = altered.await.map_err(|refusal| Failure::of_topic_or(ErrorCode::INVALID_CONFIG, refusal))?;
+    Ok(report_ignored(name, &TopicConfigs::of(broker.config(), &topic), validate_only))
+}
+
+fn result_fields(altered: Result<Option<String>, Failure>) -> (ErrorCode, Option<String>) {
+    altered.map_or_else(|failure| (failure.code, Some(failure.message)), |notice| (ErrorCode::NONE, notice))
+}
+
+/// Logs the configs of a topic that have no effect, and returns the same for the response's message. Few clients show
+/// the message of a success, which is why the topic's description lists them too.
+pub(super) fn report_ignored(topic: &str, configs: &TopicConfigs<'_>, validate_only: bool) -> Option<String> {
+    let ignored = configs.ignored()?;
+    if !validate_only {
+        tracing::info!(topic, configs = %ignored, "these Kafka configs are stored, and have no effect");
+    }
+    Some(format!("Busbar ignores {ignored}"))
+}

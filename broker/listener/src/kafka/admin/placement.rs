@@ -1,0 +1,246 @@
+//! Partition reassignments, which are Busbar's moves, and leader elections.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use busbar_kafka::{
+    ErrorCode,
+    messages::{
+        alter_partition_reassignments::{
+            AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, ReassignablePartition,
+            ReassignablePartitionResponse, ReassignableTopic, ReassignableTopicResponse,
+        },
+        elect_leaders::{ElectLeadersRequest, ElectLeadersResponse, PartitionResult, ReplicaElectionResult},
+        list_partition_reassignments::{
+            ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse, OngoingPartitionReassignment,
+            OngoingTopicReassignment,
+        },
+    },
+};
+use busbar_machine::catalog::{Access, Partition, TopicKind};
+use busbar_proto::{GroupId, NodeId, PartitionId, Refusal, v1};
+use futures::StreamExt as _;
+
+use super::{Failure, Selection, error_fields, for_each, nodes};
+use crate::kafka::Call;
+
+/// The election type that asks for the preferred replica. The other one asks for any.
+const PREFERRED: i8 = 0;
+/// The longest wait for leaders.
+const ELECTION_WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// AlterPartitionReassignments.
+pub(in crate::kafka) async fn reassign(
+    call: &Call,
+    request: AlterPartitionReassignmentsRequest,
+) -> AlterPartitionReassignmentsResponse {
+    let allow_replication_factor_change = request.allow_replication_factor_change;
+    let allowed = call.broker.authorizer.require(&call.context, Access::Admin).await.map_err(Failure::of_cluster);
+    let mut responses = Vec::new();
+    for (name, wanted) in by_name(request.topics).into_iter().filter(|_| allowed.is_ok()) {
+        let results = reassign_topic(call, &name, &wanted, allow_replication_factor_change).await;
+        let partitions = wanted.iter().zip(results).map(|(wanted, result)| {
+            let (error_code, error_message) = error_fields(result);
+            ReassignablePartitionResponse { partition_index: wanted.partition_index, error_code, error_message }
+        });
+        responses.push(ReassignableTopicResponse { name, partitions: partitions.collect() });
+    }
+    let (error_code, error_message) = error_fields(allowed);
+    AlterPartitionReassignmentsResponse {
+        allow_replication_factor_change,
+        error_code,
+        error_message,
+        responses,
+        ..Default::default()
+    }
+}
+
+/// The partitions of each topic, in the request's order. A request may name a topic more than once.
+fn by_name(topics: Vec<ReassignableTopic>) -> Vec<(String, Vec<ReassignablePartition>)> {
+    let (mut positions, mut merged) = (BTreeMap::new(), Vec::<(String, Vec<_>)>::new());
+    for topic in topics {
+        let position = *positions.entry(topic.name.clone()).or_insert(merged.len());
+        match merged.get_mut(position) {
+            Some((_, partitions)) => partitions.extend(topic.partitions),
+            None => merged.push((topic.name, topic.partitions)),
+        }
+    }
+    merged
+}
+
+/// Moves each Raft group once. Returns a result for each of `wanted`.
+async fn reassign_topic(
+    call: &Call,
+    name: &str,
+    wanted: &[ReassignablePartition],
+    may_resize: bool,
+) -> Vec<Result<(), Failure>> {
+    let topic = match call.broker.topics.get(&call.context, name, |_| Access::Admin).await {
+        Ok(topic) => topic,
+        Err(refusal) => return vec![Err(Failure::of_cluster(refusal)); wanted.len()],
+    };
+    let group_of =
+        |it: &ReassignablePartition| topic.partitions.get(usize::try_from(it.partition_index).ok()?).copied();
+    let mut sets: BTreeMap<GroupId, Vec<ReassignablePartition>> = BTreeMap::new();
+    for partition in wanted {
+        let Some(group) = group_of(partition) else { continue };
+        sets.entry(group).or_default().push(partition.clone());
+    }
+    let results = for_each(sets.into_iter().collect(), |(group, members)| async move {
+        (group, reassign_set(call, name, group, &members, may_resize).await)
+    });
+    let results: BTreeMap<GroupId, Result<(), Failure>> = results.await.into_iter().collect();
+    wanted
+        .iter()
+        .map(|it| group_of(it).and_then(|group| results.get(&group)).ok_or_else(unknown_partition)?.clone())
+        .collect()
+}
+
+fn unknown_partition() -> Failure {
+    Failure::new(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, "the topic has no such partition")
+}
+
+/// `members` are the entries of a request that name partitions of `group`. They must all ask for the same.
+async fn reassign_set(
+    call: &Call,
+    name: &str,
+    group: GroupId,
+    members: &[ReassignablePartition],
+    may_resize: bool,
+) -> Result<(), Failure> {
+    let (broker, context) = (&call.broker, &call.context);
+    let set = broker.catalog().read(|catalog| catalog.partition(group).cloned());
+    let (set, wanted) = set.zip(members.first()).ok_or_else(unknown_partition)?;
+    if members.iter().any(|other| other.replicas != wanted.replicas) {
+        let numbers = set.members_text();
+        let message = match set.is_shared() {
+            true => format!("partitions {numbers} share a Raft group and move together: give them the same replicas"),
+            false => format!("the request gives partition {numbers} different replicas"),
+        };
+        return Err(Failure::new(ErrorCode::INVALID_REPLICA_ASSIGNMENT, message));
+    }
+    let (partition, replicas) = (PartitionId::new(wanted.partition_index.cast_unsigned()), set.target().len());
+    let (changed, invalid) = match &wanted.replicas {
+        None => {
+            let cancelled = broker.placement.cancel_move(context, name, partition).await;
+            (cancelled.map(drop), ErrorCode::NO_REASSIGNMENT_IN_PROGRESS)
+        }
+        Some(to) if to.len() != replicas && !may_resize => {
+            let message = format!("the partition has {replicas} replicas, and the request forbids a change of that");
+            return Err(Failure::new(ErrorCode::INVALID_REPLICATION_FACTOR, message));
+        }
+        Some(to) => {
+            let started = broker.cluster_admin.move_partition(context, name.to_owned(), partition, nodes(to)).await;
+            (started, ErrorCode::INVALID_REPLICA_ASSIGNMENT)
+        }
+    };
+    changed.map_err(|refusal| match Failure::of_cluster(refusal) {
+        Failure { code: ErrorCode::INVALID_REQUEST | ErrorCode::BROKER_ID_NOT_REGISTERED, message } => {
+            Failure::new(invalid, message)
+        }
+        other => other,
+    })
+}
+
+/// ListPartitionReassignments. A move that is not listed counts as finished, so the node catches up first.
+pub(in crate::kafka) async fn reassignments(
+    call: &Call,
+    request: ListPartitionReassignmentsRequest,
+) -> ListPartitionReassignmentsResponse {
+    let authorizer = &call.broker.authorizer;
+    let is_current = async {
+        authorizer.require(&call.context, Access::Monitor).await?;
+        authorizer.catch_up().await
+    };
+    let (error_code, error_message) = error_fields(is_current.await.map_err(Failure::of_cluster));
+    let wanted = request.topics.as_ref().map(|topics| topics.iter().map(|it| (&it.name, &it.partition_indexes)));
+    let wanted = Selection::new(wanted);
+    let topics = call.broker.catalog().read(|catalog| {
+        let topics = catalog.topics().filter(|topic| error_code.is_ok() && topic.kind == TopicKind::Records);
+        let topics = topics.map(|topic| {
+            let moves = catalog.partitions_of(topic).filter_map(|(number, set)| ongoing(number, set));
+            let partitions = moves.filter(|it| wanted.contains(topic.name.as_str(), it.partition_index)).collect();
+            OngoingTopicReassignment { name: topic.name.as_str().to_owned(), partitions }
+        });
+        topics.filter(|topic| !topic.partitions.is_empty()).collect()
+    });
+    ListPartitionReassignmentsResponse { error_code, error_message, topics, ..Default::default() }
+}
+
+fn ongoing(number: PartitionId, partition: &Partition) -> Option<OngoingPartitionReassignment> {
+    let target = partition.moving_to.as_ref()?;
+    let id = |node: NodeId| i32::try_from(node.get()).unwrap_or(-1);
+    let removing: Vec<i32> = partition.replicas.iter().copied().filter(|node| !target.contains(node)).map(id).collect();
+    Some(OngoingPartitionReassignment {
+        partition_index: number.get() as i32,
+        replicas: target.iter().copied().map(id).chain(removing.iter().copied()).collect(),
+        adding_replicas: partition.joining().map(id).collect(),
+        removing_replicas: removing,
+    })
+}
+
+/// ElectLeaders. Busbar elects leaders, and returns to the preferred ones, by itself: this waits for that.
+pub(in crate::kafka) async fn elect(call: &Call, request: ElectLeadersRequest) -> ElectLeadersResponse {
+    let named = request.topic_partitions.as_ref().map(|topics| topics.iter().map(|it| (&it.topic, &it.partitions)));
+    let wanted = Selection::new(named);
+    let mut codes = Codes::new();
+    for (&topic, partitions) in wanted.named() {
+        let unknown = partitions.iter().map(|&partition| (partition, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION));
+        codes.insert(topic.to_owned(), unknown.collect());
+    }
+    let error_code = match await_leaders(call, &request, &wanted, &mut codes).await {
+        Ok(()) => ErrorCode::NONE,
+        Err(refusal) => Failure::of_cluster(refusal).code,
+    };
+    let results = codes.into_iter().map(|(topic, partitions)| {
+        let results = partitions.into_iter().map(|(partition_id, code)| PartitionResult {
+            partition_id,
+            error_code: if error_code.is_ok() { code } else { error_code },
+            error_message: None,
+        });
+        // A request for all partitions is told only of those that needed an election.
+        let is_listed = |it: &PartitionResult| !wanted.is_all() || it.error_code != ErrorCode::ELECTION_NOT_NEEDED;
+        ReplicaElectionResult { topic, partition_result: results.filter(is_listed).collect() }
+    });
+    ElectLeadersResponse { error_code, replica_election_results: results.collect(), ..Default::default() }
+}
+
+/// The result so far for each partition of each topic.
+type Codes = BTreeMap<String, BTreeMap<i32, ErrorCode>>;
+
+async fn await_leaders(
+    call: &Call,
+    request: &ElectLeadersRequest,
+    wanted: &Selection<'_>,
+    codes: &mut Codes,
+) -> Result<(), Refusal> {
+    call.broker.authorizer.require(&call.context, Access::Admin).await?;
+    let (is_led, missing): (fn(&v1::Partition) -> bool, _) = match request.election_type {
+        PREFERRED => (|it| it.replicas.first() == Some(&it.leader), ErrorCode::PREFERRED_LEADER_NOT_AVAILABLE),
+        _ => (|it| it.leader != 0, ErrorCode::ELIGIBLE_LEADERS_NOT_AVAILABLE),
+    };
+    let changes = call.broker.metadata.watch(call.context.clone(), Vec::new()).await?;
+    // The client gives up at its timeout, so the response must leave earlier.
+    let wait = Duration::from_millis(request.timeout_ms.try_into().unwrap_or(0)) / 2;
+    let (mut changes, mut deadline) = (Box::pin(changes), Box::pin(tokio::time::sleep(wait.min(ELECTION_WAIT_MAX))));
+    loop {
+        let metadata = tokio::select! {
+            biased;
+            Some(metadata) = changes.next() => metadata?,
+            () = &mut deadline => return Ok(()),
+        };
+        for topic in &metadata.topics {
+            for partition in topic.partitions.iter().filter(|it| wanted.contains(&topic.name, it.partition as i32)) {
+                let code = codes.entry(topic.name.clone()).or_default().entry(partition.partition as i32);
+                let code = code.or_insert(ErrorCode::ELECTION_NOT_NEEDED);
+                *code = match is_led(partition) {
+                    false => missing,
+                    true if [missing, ErrorCode::NONE].contains(code) => ErrorCode::NONE,
+                    true => ErrorCode::ELECTION_NOT_NEEDED,
+                };
+            }
+        }
+        if deadline.is_elapsed() || !codes.values().flat_map(BTreeMap::values).any(|code| *code == missing) {
+            return Ok(());
+        }
+    }
+}

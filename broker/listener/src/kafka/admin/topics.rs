@@ -1,0 +1,179 @@
+//! Creating, growing and deleting topics.
+
+use busbar_broker::service::validate;
+use busbar_kafka::{
+    ErrorCode, Uuid,
+    messages::{
+        create_partitions::{
+            CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopic, CreatePartitionsTopicResult,
+        },
+        create_topics::{
+            CreatableTopic, CreatableTopicConfigs, CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse,
+        },
+        delete_topics::{DeletableTopicResult, DeleteTopicState, DeleteTopicsRequest, DeleteTopicsResponse},
+    },
+};
+use busbar_machine::catalog::{Access, Growth, NewTopic, Topic, TopicConfig};
+use busbar_proto::{Reason, Refusal, TopicId, limits};
+
+use super::{
+    Failure,
+    configs::{self, topic::TopicConfigs},
+    distinct, error_fields, for_each, nodes,
+};
+use crate::kafka::Call;
+
+pub(in crate::kafka) async fn create(call: &Call, request: CreateTopicsRequest) -> CreateTopicsResponse {
+    let validate_only = request.validate_only;
+    let topics = for_each(distinct(request.topics, |topic| topic.name.clone()), |(topic, is_unique)| async move {
+        let created = async { is_unique.map(|()| create_one(call, &topic, validate_only))?.await };
+        created.await.unwrap_or_else(|Failure { code, message }| CreatableTopicResult {
+            name: topic.name.clone(),
+            error_code: code,
+            error_message: Some(message),
+            ..Default::default()
+        })
+    });
+    CreateTopicsResponse { topics: topics.await, ..Default::default() }
+}
+
+async fn create_one(call: &Call, topic: &CreatableTopic, validate_only: bool) -> Result<CreatableTopicResult, Failure> {
+    let topics = &call.broker.topics;
+    let name = validate::topic_name(&topic.name).map_err(Failure::of_topic)?;
+    let mut wanted = layout(topic, call.broker.config().kafka.default_partitions)?;
+    let replicas = Some(wanted.config.replicas).filter(|&count| count > 0).unwrap_or_else(|| topics.default_replicas());
+    let mut configs = TopicConfigs::new(call.broker.config(), replicas);
+    let entries = topic.configs.iter().map(|entry| (entry.name.as_str(), entry.value.as_deref()));
+    let config = configs.replace(entries).and_then(|()| configs.settings());
+    let config = config.map_err(|refusal| Failure::of_topic_or(ErrorCode::INVALID_CONFIG, refusal))?;
+    wanted.config = TopicConfig { replicas: wanted.config.replicas, ..config };
+    wanted.properties = configs.overrides().clone();
+
+    // All else that could be invalid was checked above.
+    let invalid = match wanted.assignments.is_empty() {
+        true => ErrorCode::INVALID_REPLICATION_FACTOR,
+        false => ErrorCode::INVALID_REPLICA_ASSIGNMENT,
+    };
+    let partitions = wanted.partitions;
+    let created = match validate_only {
+        true => topics.check_creation(&call.context, &name, &wanted).await.map(|()| None),
+        false => topics.create_with(&call.context, name, wanted).await.map(Some),
+    };
+    let created = created.map_err(|refusal| Failure::of_topic_or(invalid, refusal))?;
+    let id = created.and_then(|created| TopicId::from_slice(&created.id));
+    let shown = configs.entries().map(|entry| CreatableTopicConfigs {
+        name: entry.name.to_owned(),
+        config_source: entry.source as i8,
+        read_only: entry.is_read_only,
+        value: entry.value,
+        is_sensitive: false,
+    });
+    Ok(CreatableTopicResult {
+        name: topic.name.clone(),
+        topic_id: id.map_or(Uuid::ZERO, |id| Uuid(*id.as_bytes())),
+        error_message: configs::report_ignored(&topic.name, &configs, validate_only),
+        num_partitions: partitions as i32,
+        replication_factor: replicas as i16,
+        configs: Some(shown.collect()),
+        ..Default::default()
+    })
+}
+
+/// The partitions and replicas that a request asks for: by number, where -1 is the default, or by assignments.
+fn layout(topic: &CreatableTopic, default_partitions: u32) -> Result<NewTopic, Failure> {
+    let mut assigned: Vec<_> = topic.assignments.iter().collect();
+    assigned.sort_by_key(|assignment| assignment.partition_index);
+    let (partitions, replicas) = match (assigned.first(), topic.num_partitions, topic.replication_factor) {
+        (None, partitions, replicas) => (i64::from(partitions), i64::from(replicas)),
+        (Some(first), -1, -1) => (assigned.len() as i64, first.broker_ids.len() as i64),
+        (Some(_), ..) => {
+            return Err(Failure::invalid_request(
+                "with assignments, the partitions and the replication factor must be -1",
+            ));
+        }
+    };
+    if !assigned.iter().zip(0..).all(|(it, index)| it.partition_index == index && !it.broker_ids.is_empty()) {
+        let message = "assign nodes to each partition once, from partition 0 and without gaps";
+        return Err(Failure::new(ErrorCode::INVALID_REPLICA_ASSIGNMENT, message));
+    }
+    let count = |what: &str, found: i64, default: u32, max: u32, code: ErrorCode| match u32::try_from(found) {
+        Ok(count) if (1..=max).contains(&count) => Ok(count),
+        _ if found == -1 => Ok(default),
+        _ => Err(Failure::new(code, format!("{what} is {found}: it may be 1 to {max}, or -1 for the default"))),
+    };
+    let (partitions_max, replicas_max) = (limits::PARTITIONS_PER_TOPIC_MAX, limits::REPLICAS_MAX);
+    let replicas = count("the replication factor", replicas, 0, replicas_max, ErrorCode::INVALID_REPLICATION_FACTOR)?;
+    let invalid = ErrorCode::INVALID_PARTITIONS;
+    Ok(NewTopic {
+        partitions: count("the number of partitions", partitions, default_partitions, partitions_max, invalid)?,
+        config: TopicConfig { replicas, ..TopicConfig::default() },
+        assignments: assigned.iter().map(|assignment| nodes(&assignment.broker_ids)).collect(),
+        ..NewTopic::default()
+    })
+}
+
+pub(in crate::kafka) async fn grow(call: &Call, request: CreatePartitionsRequest) -> CreatePartitionsResponse {
+    let validate_only = request.validate_only;
+    let results = for_each(distinct(request.topics, |topic| topic.name.clone()), |(topic, is_unique)| async move {
+        let grown = async { is_unique.map(|()| grow_one(call, &topic, validate_only))?.await };
+        let (error_code, error_message) = error_fields(grown.await);
+        CreatePartitionsTopicResult { name: topic.name, error_code, error_message }
+    });
+    CreatePartitionsResponse { results: results.await, ..Default::default() }
+}
+
+async fn grow_one(call: &Call, wanted: &CreatePartitionsTopic, validate_only: bool) -> Result<(), Failure> {
+    let topics = &call.broker.topics;
+    let topic = topics.get(&call.context, &wanted.name, |name| Access::ManageTopic(name)).await;
+    let topic = topic.map_err(Failure::of_topic)?;
+    let (before, max) = (topic.partition_count(), limits::PARTITIONS_PER_TOPIC_MAX);
+    let Some(partitions) = u32::try_from(wanted.count).ok().filter(|&count| count > before && count <= max) else {
+        let message = format!("topic '{}' has {before} partitions: ask for more, and at most {max}", topic.name);
+        return Err(Failure::new(ErrorCode::INVALID_PARTITIONS, message));
+    };
+    let assignments = wanted.assignments.iter().flatten().map(|assignment| nodes(&assignment.broker_ids)).collect();
+    let growth = Growth { partitions, assignments, raft_groups: None };
+    let invalid = match (topic.config.cleanup.compacts(), growth.assignments.is_empty()) {
+        (true, _) => ErrorCode::POLICY_VIOLATION,
+        (false, true) => ErrorCode::INVALID_REPLICATION_FACTOR,
+        (false, false) => ErrorCode::INVALID_REPLICA_ASSIGNMENT,
+    };
+    let grown = match validate_only {
+        true => topics.check_growth(&topic, growth).await,
+        false => topics.grow(&call.context, wanted.name.clone(), growth).await,
+    };
+    grown.map_err(|refusal| Failure::of_topic_or(invalid, refusal))
+}
+
+pub(in crate::kafka) async fn delete(call: &Call, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
+    let named = request.topic_names.into_iter().map(|name| DeleteTopicState { name: Some(name), topic_id: Uuid::ZERO });
+    let wanted = distinct(named.chain(request.topics).collect(), |topic| (topic.name.clone(), topic.topic_id));
+    let responses = for_each(wanted, |(wanted, is_unique)| async move {
+        let deleted = async { is_unique.map(|()| delete_one(call, &wanted))?.await };
+        let deleted = deleted.await;
+        let (name, topic_id) = match &deleted {
+            Ok(topic) => (Some(topic.name.as_str().to_owned()), Uuid(*topic.id.as_bytes())),
+            Err(_) => (wanted.name, wanted.topic_id),
+        };
+        let (error_code, error_message) = error_fields(deleted);
+        DeletableTopicResult { name, topic_id, error_code, error_message }
+    });
+    DeleteTopicsResponse { responses: responses.await, ..Default::default() }
+}
+
+async fn delete_one(call: &Call, wanted: &DeleteTopicState) -> Result<Topic, Failure> {
+    let (topics, context, id) = (&call.broker.topics, &call.context, TopicId::from_bytes(wanted.topic_id.0));
+    let found = match (&wanted.name, wanted.topic_id.is_zero()) {
+        (Some(name), true) => topics.get(context, name, |name| Access::ManageTopic(name)).await,
+        (None, false) => topics.get_by_id(context, id, |name| Access::ManageTopic(name)).await,
+        _ => return Err(Failure::invalid_request("give either the topic's name or its id")),
+    };
+    let failure = |refusal: Refusal| match refusal.reason {
+        Reason::UnknownTopic if wanted.name.is_none() => Failure::new(ErrorCode::UNKNOWN_TOPIC_ID, refusal.message),
+        // A policy depends on the topic.
+        _ => Failure::of_topic_or(ErrorCode::POLICY_VIOLATION, refusal),
+    };
+    let topic = found.map_err(failure)?;
+    topics.delete_exactly(context, &topic).await.map_err(failure)?;
+    Ok(topic)
+}

@@ -1,0 +1,25 @@
+//! What a handler of a Kafka API knows about its request.
+
+use std::sync::Arc;
+
+use busbar_broker::service::{Broker, RequestContext};
+
+/// The request that a connection is handling.
+pub(super) struct Call {
+    pub(super) broker: Arc<Broker>,
+    /// The caller, for authorization and audit.
+    pub(super) context: RequestContext,
+    /// The version of the request, and so of its response.
+    pub(super) version: i16,
+    /// What the client calls itself; empty if it does not say.
+    pub(super) client_id: String,
+}
+
+impl Call {
+    /// The caller's IP address as Kafka shows it: `/127.0.0.1`.
+    pub(super) fn client_host(&self) -> String {
+        let address = self.context.remote_address.as_deref().unwrap_or_default();
+        let host = address.rsplit_once(':').map_or(address, |(host, _port)| host);
+        format!("/{}", host.trim_matches(['[', ']']))
+    }
+}

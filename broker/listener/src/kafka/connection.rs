@@ -1,0 +1,227 @@
+//! One connection of a Kafka client: reads its requests, runs them and sends the responses in order, all in one task.
+//!
+//! Produce requests are pipelined. Any other request starts when all earlier responses are sent, as it does in Kafka.
+//! So a client that does not read holds the memory of one large response at most.
+
+use std::{io, sync::Arc, time::Duration};
+
+use busbar_broker::{cluster::serving::Target, service::Broker, telemetry::LogRateLimiter};
+use busbar_kafka::{ApiKey, Chunks, DecodeError, Limits, Request, RequestHeader};
+use busbar_proto::Refusal;
+use bytes::Bytes;
+use tokio::io::{ReadHalf, WriteHalf};
+
+use super::{
+    Call, dispatch,
+    fetch::{self, Fetcher},
+    inbox::{FrameError, Inbox},
+    login::Login,
+    outbox::Outbox,
+    produce::Producer,
+    sasl,
+};
+use crate::connection::{preface::Connection, tracker::TrackedConnection};
+
+/// How long a client has to log in, on a node that requires it.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
+/// The largest request before that.
+const LOGIN_REQUEST_BYTES_MAX: usize = 64 << 10;
+/// A connection is closed when it has sent nothing, or taken no response, for this long. Clients expect Kafka's value.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a request runs on after its client has gone. Clients close without waiting for a last commit or leave.
+const ABANDONED_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a closing connection may take to deliver the responses that it owes. Their batches have results by then.
+const OWED_RESPONSES_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long it then waits for the client to close, and how long it may delay the node's stop.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Why a connection ends. Kafka's protocol has no response for a request that can't be read.
+#[derive(Debug, thiserror::Error)]
+enum Closed {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("{0}")]
+    Expected(&'static str),
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    #[error(transparent)]
+    Frame(FrameError),
+    #[error("a request can't be decoded: {0}")]
+    Decode(#[from] DecodeError),
+}
+
+impl From<FrameError> for Closed {
+    fn from(error: FrameError) -> Self {
+        match error {
+            FrameError::Io(error) => Self::Io(error),
+            other => Self::Frame(other),
+        }
+    }
+}
+
+struct Server {
+    inbox: Inbox<ReadHalf<Connection>>,
+    outbox: Outbox<WriteHalf<Connection>>,
+    tracked: Arc<TrackedConnection>,
+    login: Login,
+    call: Call,
+    /// Created by the first Produce request, for the principal that has logged in.
+    producer: Option<Box<Producer>>,
+    fetcher: Fetcher,
+}
+
+/// Serves a connection until it closes or is evicted, or the node stops.
+pub(super) async fn serve(connection: Connection, broker: Arc<Broker>, fault_log: Arc<LogRateLimiter>) {
+    let tracked = connection.tracked().clone();
+    let mut server = Server::new(connection, broker.clone());
+    let closed = tokio::select! {
+        biased;
+        () = tracked.evicted() => return,
+        () = broker.tasks().cancelled() => Closed::Expected("the node is stopping"),
+        () = login_missed(&tracked) => Closed::Expected("the client did not log in in time"),
+        closed = server.run() => closed,
+    };
+    let (peer, client_id) = (tracked.peer(), &server.call.client_id);
+    match closed {
+        Closed::Frame(_) | Closed::Decode(_) => {
+            if let Some(times) = fault_log.note(broker.clock().now()) {
+                tracing::warn!(%peer, ?client_id, times, "closing Kafka connections: {closed}");
+            }
+        }
+        _ => tracing::debug!(%peer, ?client_id, "closing a Kafka connection: {closed}"),
+    }
+    let stopped = async {
+        broker.tasks().cancelled().await;
+        tokio::time::sleep(CLOSE_TIMEOUT).await;
+    };
+    tokio::select! {
+        biased;
+        () = tracked.evicted() => {}
+        () = stopped => {}
+        _closed = tokio::time::timeout(OWED_RESPONSES_TIMEOUT, server.close()) => {}
+    }
+}
+
+async fn login_missed(tracked: &TrackedConnection) {
+    if tokio::time::timeout(LOGIN_TIMEOUT, tracked.authenticated()).await.is_ok() {
+        std::future::pending().await
+    }
+}
+
+impl Server {
+    fn new(connection: Connection, broker: Arc<Broker>) -> Self {
+        let tracked = connection.tracked().clone();
+        let login = Login::new(tracked.clone(), connection.security().clone());
+        let (reading, writing) = tokio::io::split(connection);
+        let (inbox, outbox) =
+            (Inbox::new(reading, tracked.clone()), Outbox::new(writing, broker.clone(), tracked.clone()));
+        let call = Call { broker, context: login.context().clone(), version: 0, client_id: String::new() };
+        Self { inbox, outbox, tracked, login, call, producer: None, fetcher: Fetcher::default() }
+    }
+
+    async fn run(&mut self) -> Closed {
+        // Waits while the node looks for its cluster.
+        self.call.broker.metadata.identify().await;
+        loop {
+            if let Err(closed) = self.step().await {
+                return closed;
+            }
+        }
+    }
+
+    /// Handles one frame.
+    async fn step(&mut self) -> Result<(), Closed> {
+        let limit = match self.tracked.is_authenticated() {
+            true => self.call.broker.config().kafka.request_bytes_max.as_usize(),
+            false => LOGIN_REQUEST_BYTES_MAX,
+        };
+        let frame = unless_idle(self.outbox.send_until(self.inbox.next(limit))).await??;
+        let frame = frame.ok_or(Closed::Expected("a batch was refused, and the client must start again"))??;
+        self.tracked.record_request();
+        let _permit = self.tracked.try_start_request();
+        self.call.broker.metadata.admit(&Target::default(), None)?;
+        let response = match self.login.expects_raw_token {
+            true => Some(self.raw_token(frame).await?),
+            false => self.request(frame).await?,
+        };
+        let Some(response) = response else { return Ok(()) };
+        self.outbox.push(response);
+        unless_idle(self.outbox.flush()).await??;
+        if self.login.is_closing() { Err(Closed::Expected("the login failed")) } else { Ok(()) }
+    }
+
+    /// Passes a frame without a header to the SASL exchange, and returns the frame to send.
+    async fn raw_token(&mut self, token: Bytes) -> Result<Chunks, Closed> {
+        Ok(Box::pin(sasl::raw_token(&self.call.broker, &mut self.login, &token)).await?)
+    }
+
+    /// Returns the response, unless the outbox waits for it.
+    async fn request(&mut self, mut frame: Bytes) -> Result<Option<Chunks>, Closed> {
+        let mut header = RequestHeader::decode(&mut frame)?;
+        if header.api_key != ApiKey::Produce.code() {
+            unless_idle(self.outbox.flush()).await??;
+        }
+        (self.call.version, self.call.client_id) = (header.api_version, header.client_id.take().unwrap_or_default());
+        let api = match header.api() {
+            Err(DecodeError::UnsupportedVersion { api: ApiKey::ApiVersions, .. }) => {
+                return Ok(Some(dispatch::unsupported_api_versions().encode(0, header.correlation_id)));
+            }
+            api => api?,
+        };
+        let needs_login = !dispatch::BEFORE_LOGIN.contains(&api);
+        if needs_login {
+            self.require_login().await?;
+        }
+        let request = Request::decode(&header, frame, Limits::default())?;
+        let Self { inbox, outbox, tracked, login, call, producer, fetcher } = self;
+        if let Request::Produce(request) = request {
+            let producer = producer.get_or_insert_with(|| Box::new(Producer::new(call)));
+            let pending = outbox.send_during(producer.submit(call, header.correlation_id, request)).await?;
+            outbox.push_pending(pending);
+            return Ok(None);
+        }
+        let handled = async {
+            match request {
+                Request::Fetch(request) => Some(Box::pin(fetch::fetch(call, request, fetcher, tracked)).await.into()),
+                other => dispatch::handle(call, login, other).await,
+            }
+        };
+        let abandoned = async {
+            inbox.closed().await;
+            tokio::time::sleep(ABANDONED_TIMEOUT).await;
+        };
+        let response = tokio::select! {
+            biased;
+            response = handled => response,
+            refusal = call.broker.authorizer.revoked(&call.context, &[]), if needs_login => return Err(refusal.into()),
+            () = abandoned => return Err(Closed::Expected("the client has gone")),
+        };
+        let response = response.ok_or(DecodeError::UnsupportedApi(header.api_key))?;
+        Ok(Some(response.encode(header.api_version, header.correlation_id)))
+    }
+
+    /// Checks that the connection has logged in, and that its credentials still hold. A client that is disconnected
+    /// logs in again, and learns the cause then.
+    async fn require_login(&mut self) -> Result<(), Refusal> {
+        if !self.login.is_accepted() {
+            Box::pin(self.login.without_sasl(&self.call.broker)).await?;
+        }
+        if self.call.context.caller.principal() != self.login.context().caller.principal() {
+            // They hold the rate limits of the earlier principal.
+            (self.producer, self.fetcher) = (None, Fetcher::default());
+        }
+        self.call.context.clone_from(self.login.context());
+        self.call.broker.authorizer.admit(&self.call.context).await
+    }
+
+    async fn close(&mut self) -> io::Result<()> {
+        self.outbox.flush().await?;
+        self.outbox.shutdown().await?;
+        let _timed_out = tokio::time::timeout(CLOSE_TIMEOUT, self.inbox.discard()).await;
+        Ok(())
+    }
+}
+
+async fn unless_idle<T>(work: impl Future<Output = T>) -> Result<T, Closed> {
+    tokio::time::timeout(IDLE_TIMEOUT, work).await.or(Err(Closed::Expected("the client is idle")))
+}

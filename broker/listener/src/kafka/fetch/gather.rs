@@ -1,0 +1,257 @@
+//! The reads of one Fetch request.
+//!
+//! ```text
+//!   check each partition ──▶ read those with records ──▶ enough, an error, or out of time ──▶ respond
+//!            ▲                                              └─ otherwise: wait for any of them ─┐
+//!            └──────────────────────────────────────────────────────────────────────────────────┘
+//! ```
+//! Rights and leadership are checked again after each wait. The first batch of a response is sent even if it exceeds
+//! the client's limits, so that a consumer always advances (KIP-74).
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_broker::service::{
+    fetch::{Allowance, CONTACT_CHECK_INTERVAL, Read},
+    topic_lookup::{AllowedTopic, TopicKey},
+};
+use busbar_kafka::{ErrorCode, Records, messages::FetchRequest};
+use busbar_machine::catalog::Access;
+use busbar_proto::{Offset, Reason, Refusal};
+use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
+
+use super::{empty_batch, session::Slot};
+use crate::{
+    connection::tracker::{PoolKind, Reservation, TrackedConnection},
+    kafka::{Call, topics},
+};
+
+/// The most bytes in a response, whatever the client allows.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
+/// A response takes at most this fraction (1/n) of the node's spare memory for responses, or else the minimum. Consumers
+/// leave a response unread while they work on the one before, and would be evicted for that if they filled the memory.
+const SPARE_MEMORY_DIVISOR: usize = 4;
+const RESPONSE_BYTES_MIN: usize = 256 << 10;
+/// The most partitions of one request that are read at a time.
+const READS_MAX: usize = 8;
+
+/// What one partition contributes to the response.
+pub(super) struct Part<'a> {
+    /// The position of the slot.
+    pub(super) at: usize,
+    pub(super) slot: &'a mut Slot,
+    pub(super) error: Option<ErrorCode>,
+    /// The log start and the high watermark.
+    pub(super) bounds: Option<(i64, i64)>,
+    pub(super) records: Records,
+    /// The offset after the records. A negative offset of the client's becomes one that is out of range.
+    position: Offset,
+    /// The bytes that are worth reading now.
+    readable: Option<usize>,
+    is_full: bool,
+}
+
+impl Part<'_> {
+    fn room(&self) -> usize {
+        non_negative(self.slot.wanted.partition_max_bytes).saturating_sub(self.records.len())
+    }
+
+    fn fail(&mut self, code: ErrorCode) {
+        (self.error, self.readable, self.records) = (Some(code), None, Records::new());
+    }
+}
+
+/// The state of one request.
+pub(super) struct Gather<'a> {
+    call: &'a Call,
+    tracked: &'a Arc<TrackedConnection>,
+    parts: Vec<Part<'a>>,
+    min_bytes: usize,
+    max_bytes: usize,
+    max_wait: Duration,
+    bytes: usize,
+    /// The memory that the records keep allocated, which can be more than their bytes.
+    held_bytes: usize,
+    reservation: Reservation,
+    is_full: bool,
+    /// Whether records wait for a rate limit now.
+    is_throttled: bool,
+    throttled: Duration,
+}
+
+impl<'a> Gather<'a> {
+    /// The slots are read in their order, from `first` on.
+    pub(super) fn new(
+        call: &'a Call,
+        tracked: &'a Arc<TrackedConnection>,
+        request: &FetchRequest,
+        slots: &'a mut [Slot],
+        first: usize,
+    ) -> Self {
+        let part = |(at, slot): (usize, &'a mut Slot)| {
+            let (position, records) = (Offset::new(slot.wanted.fetch_offset.cast_unsigned()), Records::new());
+            Part { at, slot, error: None, bounds: None, records, position, readable: None, is_full: false }
+        };
+        let mut parts: Vec<Part<'a>> = slots.iter_mut().enumerate().map(part).collect();
+        parts.rotate_left(first);
+        let share = tracked.spare_response_bytes() / SPARE_MEMORY_DIVISOR;
+        Self {
+            call,
+            tracked,
+            parts,
+            min_bytes: non_negative(request.min_bytes),
+            max_bytes: non_negative(request.max_bytes).min(share.clamp(RESPONSE_BYTES_MIN, RESPONSE_BYTES_MAX)),
+            max_wait: Duration::from_millis(request.max_wait_ms.try_into().unwrap_or(0)),
+            bytes: 0,
+            held_bytes: 0,
+            reservation: tracked.reserve(PoolKind::Untaken, 0),
+            is_full: false,
+            is_throttled: false,
+            throttled: Duration::ZERO,
+        }
+    }
+
+    /// Returns the parts, and the time that was spent waiting for rate limits.
+    pub(super) async fn run(mut self) -> (Vec<Part<'a>>, Duration) {
+        let clock = self.call.broker.clock();
+        let deadline = clock.now() + self.max_wait;
+        loop {
+            self.check().await;
+            self.read().await;
+            let now = clock.now();
+            let is_enough = self.bytes >= self.min_bytes || self.is_full || self.parts.iter().all(|part| part.is_full);
+            if is_enough || now >= deadline || self.parts.iter().any(|part| part.error.is_some()) {
+                return (self.parts, self.throttled);
+            }
+            let _timed_out = tokio::time::timeout((deadline - now).min(CONTACT_CHECK_INTERVAL), self.wait()).await;
+            if self.is_throttled {
+                self.throttled += clock.now().saturating_duration_since(now);
+            }
+        }
+    }
+
+    /// Finds out which partitions can be read now.
+    async fn check(&mut self) {
+        let call = self.call;
+        let mut lookup = call.broker.metadata.lookup(&call.context, |name| Access::Subscribe(name));
+        let mut last: Option<(TopicKey, Result<AllowedTopic<'_>, Refusal>)> = None;
+        self.is_throttled = false;
+        for part in self.parts.iter_mut().filter(|part| part.error.is_none()) {
+            let (_, topic) = match last.take().filter(|(key, _)| *key == part.slot.topic) {
+                Some(same) => last.insert(same),
+                None => last.insert((part.slot.topic.clone(), lookup.find(&part.slot.topic).await)),
+            };
+            part.readable = None;
+            match topic.as_ref().map_err(Refusal::clone).and_then(|topic| prepare(call, topic, part)) {
+                Ok(Allowance::Bytes(bytes)) if !part.is_full => part.readable = Some(bytes),
+                Ok(Allowance::Throttled) => self.is_throttled = true,
+                Ok(_) => {}
+                Err(refusal) => {
+                    // Clients fetch again at once after an error, unless they are told to wait.
+                    if refusal.reason == Reason::Overloaded {
+                        self.throttled = self.throttled.max(refusal.retry_after.unwrap_or_default());
+                    }
+                    refuse(call, part, &refusal);
+                }
+            }
+        }
+    }
+
+    /// Reads the partitions that have records: as many at a time as are sure to fit.
+    async fn read(&mut self) {
+        let mut next = 0;
+        while !self.is_full && self.parts[next..].iter().any(|part| part.readable.is_some()) {
+            if self.bytes == 0 {
+                self.tracked.wait_for_memory().await;
+            } else if self.tracked.wait_for_memory().now_or_never().is_none() {
+                self.is_full = true;
+                break;
+            }
+            let (mut room, mut reads) = (self.max_bytes.saturating_sub(self.bytes), Vec::new());
+            for (at, part) in self.parts.iter_mut().enumerate().skip(next) {
+                let Some(bytes) = part.readable.map(|bytes| bytes.min(part.room())) else { continue };
+                if reads.len() == READS_MAX || (bytes > room && !reads.is_empty()) {
+                    break;
+                }
+                let bytes = bytes.min(room);
+                (next, room) = (at + 1, room - bytes);
+                let cursor = part.slot.cursor.as_mut().expect("a readable partition has a cursor");
+                reads.push(async move { (at, cursor.read(bytes).await) });
+            }
+            for (at, read) in futures::future::join_all(reads).await {
+                match read {
+                    Ok(read) => self.add(at, read),
+                    Err(refusal) => refuse(self.call, &mut self.parts[at], &refusal),
+                }
+            }
+        }
+    }
+
+    fn add(&mut self, at: usize, read: Read) {
+        let part = &mut self.parts[at];
+        let (own_room, room) = (part.room(), self.max_bytes.saturating_sub(self.bytes));
+        let (before, held_bytes) = (part.records.len(), read.held_bytes);
+        let cursor = part.slot.cursor.as_mut().expect("a partition that was read has a cursor");
+        let taken = cursor.take(read, own_room.min(room), self.bytes == 0);
+        part.records.extend(taken.batches.into_iter().chain(taken.gap.map(empty_batch)));
+        let (log_start, high_watermark) = cursor.replica().bounds();
+        part.bounds = Some((topics::offset(log_start), topics::offset(high_watermark)));
+        (part.position, part.is_full) = (cursor.position(), taken.is_full);
+        part.is_full |= !part.records.is_empty() && part.room() == 0;
+        let bytes = part.records.len() - before;
+        let held_bytes = if bytes > 0 { held_bytes.max(bytes) } else { 0 };
+        self.reservation.grow(held_bytes);
+        (self.bytes, self.held_bytes) = (self.bytes + bytes, self.held_bytes + held_bytes);
+        let is_at_limit = bytes > 0 && (self.bytes >= self.max_bytes || self.held_bytes >= RESPONSE_BYTES_MAX);
+        self.is_full |= is_at_limit || (taken.is_full && room <= own_room);
+    }
+
+    /// Waits until a partition that has room may have changed. Cancel safe.
+    async fn wait(&mut self) {
+        let waiting = self.parts.iter_mut().enumerate().filter(|(_, part)| !part.is_full);
+        let cursors = waiting.filter_map(|(at, part)| Some((at, part.slot.cursor.as_mut()?)));
+        let mut changes = FuturesUnordered::new();
+        for (at, cursor) in cursors {
+            changes.push(async move { (at, cursor.changed().await) });
+        }
+        let changed = changes.next().await;
+        drop(changes);
+        if let Some((at, Err(refusal))) = changed {
+            refuse(self.call, &mut self.parts[at], &refusal);
+        }
+    }
+}
+
+/// Opens the partition's cursor if it has none that is still valid, and moves it to the part's position.
+fn prepare(call: &Call, topic: &AllowedTopic<'_>, part: &mut Part<'_>) -> Result<Allowance, Refusal> {
+    let Slot { wanted, cursor, .. } = &mut *part.slot;
+    cursor.take_if(|cursor| cursor.replica().topic() != topic.id() || !cursor.is_valid());
+    let cursor = match cursor {
+        Some(cursor) => cursor,
+        None => cursor.insert(Box::new(call.broker.fetch.cursor(&call.context, topic, wanted.partition)?)),
+    };
+    // The epoch comes first: a leader that the client knows to be replaced can't tell what is out of range.
+    if let Err(code) = topics::check_epoch(cursor.replica(), wanted.current_leader_epoch) {
+        part.fail(code);
+        return Ok(Allowance::Nothing);
+    }
+    let (log_start, high_watermark) = cursor.seek(part.position)?;
+    part.bounds = Some((topics::offset(log_start), topics::offset(high_watermark)));
+    cursor.allowance()
+}
+
+fn refuse(call: &Call, part: &mut Part<'_>, refusal: &Refusal) {
+    if let Some(cursor) = part.slot.cursor.take() {
+        call.broker.fetch.count_refusal(cursor.replica().topic(), refusal.reason);
+    }
+    // Java's consumer fails on any code that it does not expect here.
+    let code = match refusal.reason {
+        _ if refusal.denies_access() => ErrorCode::TOPIC_AUTHORIZATION_FAILED,
+        Reason::Overloaded => ErrorCode::REPLICA_NOT_AVAILABLE,
+        _ => topics::code(refusal, &part.slot.topic),
+    };
+    part.fail(code);
+}
+
+fn non_negative(bytes: i32) -> usize {
+    bytes.try_into().unwrap_or(0)
+}

@@ -1,0 +1,104 @@
+//! Fetch: sends stored batches as they are, without a copy. Only leaders serve it, and everything that they can read is
+//! committed, so both isolation levels see the same records.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `session` | the partitions that a connection fetches, and their cursors |
+//! | `gather` | one request's reads, until it has enough or has waited long enough |
+
+mod gather;
+mod session;
+
+use std::{ops::Range, sync::Arc};
+
+use self::gather::{Gather, Part};
+pub(super) use self::session::Fetcher;
+use busbar_broker::service::topic_lookup::TopicKey;
+use busbar_kafka::{ErrorCode, Uuid, messages::fetch::*};
+use busbar_proto::{
+    Offset, ProducerEpoch, ProducerId, Sequence,
+    batch::{Attributes, BatchHeader, HEADER_BYTES},
+};
+use bytes::Bytes;
+
+use super::Call;
+use crate::connection::tracker::TrackedConnection;
+
+const READ_COMMITTED: i8 = 1;
+/// The first version that knows KAFKA_STORAGE_ERROR.
+const STORAGE_ERROR_VERSION: i16 = 6;
+
+pub(super) async fn fetch(
+    call: &Call,
+    request: FetchRequest,
+    fetcher: &mut Fetcher,
+    tracked: &Arc<TrackedConnection>,
+) -> FetchResponse {
+    let is_incremental = match fetcher.begin(&request, call.version) {
+        Ok(is_incremental) => is_incremental,
+        Err(error_code) => return FetchResponse { error_code, ..Default::default() },
+    };
+    let first = fetcher.first.min(fetcher.slots.len());
+    let (parts, throttled) = Gather::new(call, tracked, &request, &mut fetcher.slots, first).run().await;
+    let (mut responses, mut last_topic) = (Vec::<FetchableTopicResponse>::new(), None);
+    for Part { at, slot, error, bounds, records, .. } in parts {
+        let (log_start_offset, high_watermark) = bounds.filter(|_| error.is_none()).unwrap_or((-1, -1));
+        let is_reported = slot.reported.replace((log_start_offset, high_watermark)) == slot.reported;
+        if !records.is_empty() {
+            fetcher.first = at + 1;
+        } else if is_incremental && is_reported && error.is_none() {
+            continue;
+        }
+        if last_topic.as_ref() != Some(&slot.topic) {
+            responses.push(topic_response(last_topic.insert(slot.topic.clone())));
+        }
+        let error_code = match error.unwrap_or_default() {
+            ErrorCode::KAFKA_STORAGE_ERROR if call.version < STORAGE_ERROR_VERSION => ErrorCode::NOT_LEADER_OR_FOLLOWER,
+            code => code,
+        };
+        responses.last_mut().expect("the topic was added").partitions.push(PartitionData {
+            partition_index: slot.wanted.partition,
+            error_code,
+            high_watermark,
+            last_stable_offset: high_watermark,
+            log_start_offset,
+            aborted_transactions: (request.isolation_level == READ_COMMITTED).then(Vec::new),
+            records: Some(records),
+            ..Default::default()
+        });
+    }
+    let throttle_time_ms = throttled.as_millis().try_into().unwrap_or(i32::MAX);
+    FetchResponse { throttle_time_ms, session_id: fetcher.end(call), responses, ..Default::default() }
+}
+
+fn topic_response(topic: &TopicKey) -> FetchableTopicResponse {
+    match topic {
+        TopicKey::Name(name) => FetchableTopicResponse { topic: name.as_ref().to_owned(), ..Default::default() },
+        TopicKey::Id(id) => FetchableTopicResponse { topic_id: Uuid(*id.as_bytes()), ..Default::default() },
+    }
+}
+
+/// A batch without records that spans `offsets`, or as many as it can. A client moves on only by the batches that it
+/// receives, and would otherwise fetch the same offset forever.
+fn empty_batch(offsets: Range<Offset>) -> Bytes {
+    /// The length counts the bytes after its own field, and the checksum those from the attributes on.
+    const LENGTH_END: u32 = 12;
+    const CHECKSUM_START: usize = 21;
+    let last_offset_delta = i32::try_from(offsets.end.distance_from(offsets.start) - 1).unwrap_or(i32::MAX);
+    let mut header = BatchHeader {
+        base_offset: offsets.start,
+        batch_length: HEADER_BYTES as u32 - LENGTH_END,
+        leader_epoch: -1,
+        crc: 0,
+        attributes: Attributes::default(),
+        last_offset_delta: last_offset_delta.cast_unsigned(),
+        base_timestamp_ms: -1,
+        max_timestamp_ms: -1,
+        producer_id: ProducerId::NONE,
+        producer_epoch: ProducerEpoch::new(-1),
+        base_sequence: Sequence::new(-1),
+        record_count: 0,
+    };
+    header.crc = crc32c::crc32c(&header.encode()[CHECKSUM_START..]);
+    Bytes::copy_from_slice(&header.encode())
+}

@@ -1,0 +1,116 @@
+//! The group APIs: translates their messages for the handlers in `service/groups/kafka`.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `classic` | JoinGroup, SyncGroup, Heartbeat, LeaveGroup |
+//! | `consumer` | ConsumerGroupHeartbeat |
+//! | `offsets` | OffsetCommit, OffsetFetch, OffsetDelete |
+//! | `admin` | ListGroups, DescribeGroups, ConsumerGroupDescribe, DeleteGroups |
+
+mod admin;
+mod classic;
+mod consumer;
+mod offsets;
+
+use busbar_kafka::{
+    ErrorCode,
+    messages::{FindCoordinatorRequest, FindCoordinatorResponse, find_coordinator::Coordinator},
+};
+use busbar_machine::group::kafka::{Client, KafkaError};
+
+pub(super) use self::{
+    admin::{consumer_group_describe, delete_groups, describe_groups, list_groups},
+    classic::{heartbeat, join_group, leave_group, sync_group},
+    consumer::consumer_group_heartbeat,
+    offsets::{offset_commit, offset_delete, offset_fetch},
+};
+use busbar_broker::service::groups::kafka::GroupError;
+
+use super::{
+    Call,
+    errors::{self, Resource},
+};
+
+const KEY_TYPE_GROUP: i8 = 0;
+const KEY_TYPE_TRANSACTION: i8 = 1;
+
+pub(super) async fn find_coordinator(call: &Call, request: FindCoordinatorRequest) -> FindCoordinatorResponse {
+    if call.version < 4 {
+        let Coordinator { node_id, host, port, error_code, error_message, .. } =
+            coordinator(call, request.key_type, request.key).await;
+        return FindCoordinatorResponse { error_code, error_message, node_id, host, port, ..Default::default() };
+    }
+    let mut coordinators = Vec::new();
+    for key in request.coordinator_keys {
+        coordinators.push(coordinator(call, request.key_type, key).await);
+    }
+    FindCoordinatorResponse { coordinators, ..Default::default() }
+}
+
+async fn coordinator(call: &Call, key_type: i8, key: String) -> Coordinator {
+    let found = match key_type {
+        KEY_TYPE_GROUP => match call.broker.kafka_groups.find_coordinator(&call.context, &key).await {
+            Ok(node) => call.broker.metadata.kafka_node(node).ok_or_else(|| {
+                let message = format!("node {node} coordinates the group, and is down or has no listen.kafka_address");
+                (ErrorCode::COORDINATOR_NOT_AVAILABLE, message)
+            }),
+            Err(refusal) if refusal.denies_access() => Err((ErrorCode::GROUP_AUTHORIZATION_FAILED, refusal.message)),
+            Err(refusal) => Err((ErrorCode::COORDINATOR_NOT_AVAILABLE, refusal.message)),
+        },
+        // The only code that ends librdkafka's retries and whose message Java shows.
+        KEY_TYPE_TRANSACTION => Err((ErrorCode::CLUSTER_AUTHORIZATION_FAILED, errors::NO_TRANSACTIONS.to_owned())),
+        _ => Err((ErrorCode::INVALID_REQUEST, "Busbar does not support share groups".to_owned())),
+    };
+    match found {
+        Ok(node) => {
+            let (host, port) = (node.address.host().to_owned(), node.address.port().into());
+            Coordinator { key, node_id: node.id, host, port, ..Default::default() }
+        }
+        Err((error_code, message)) => {
+            Coordinator { key, node_id: -1, host: String::new(), port: -1, error_code, error_message: Some(message) }
+        }
+    }
+}
+
+fn client(call: &Call) -> Client {
+    Client { id: call.client_id.clone(), host: call.client_host() }
+}
+
+fn code(error: &GroupError) -> ErrorCode {
+    match error {
+        GroupError::Protocol(error) => protocol_code(*error),
+        GroupError::Group(refusal) => errors::code(refusal, Resource::Group),
+        GroupError::TopicDenied => ErrorCode::TOPIC_AUTHORIZATION_FAILED,
+        GroupError::UnknownPartition => ErrorCode::UNKNOWN_TOPIC_OR_PARTITION,
+        GroupError::InvalidSessionTimeout => ErrorCode::INVALID_SESSION_TIMEOUT,
+        GroupError::MemberIdRequired(_) => ErrorCode::MEMBER_ID_REQUIRED,
+        GroupError::InvalidRegex(_) => ErrorCode::INVALID_REGULAR_EXPRESSION,
+        GroupError::OffsetMetadataTooLarge => ErrorCode::OFFSET_METADATA_TOO_LARGE,
+    }
+}
+
+fn protocol_code(error: KafkaError) -> ErrorCode {
+    match error {
+        KafkaError::UnknownMemberId => ErrorCode::UNKNOWN_MEMBER_ID,
+        KafkaError::IllegalGeneration => ErrorCode::ILLEGAL_GENERATION,
+        KafkaError::RebalanceInProgress => ErrorCode::REBALANCE_IN_PROGRESS,
+        KafkaError::InconsistentGroupProtocol => ErrorCode::INCONSISTENT_GROUP_PROTOCOL,
+        KafkaError::FencedInstanceId => ErrorCode::FENCED_INSTANCE_ID,
+        KafkaError::UnreleasedInstanceId => ErrorCode::UNRELEASED_INSTANCE_ID,
+        KafkaError::FencedMemberEpoch => ErrorCode::FENCED_MEMBER_EPOCH,
+        KafkaError::StaleMemberEpoch => ErrorCode::STALE_MEMBER_EPOCH,
+        KafkaError::UnsupportedVersion => ErrorCode::UNSUPPORTED_VERSION,
+        KafkaError::GroupIdNotFound | KafkaError::OtherProtocol => ErrorCode::GROUP_ID_NOT_FOUND,
+        KafkaError::NonEmptyGroup => ErrorCode::NON_EMPTY_GROUP,
+        KafkaError::GroupSubscribedToTopic => ErrorCode::GROUP_SUBSCRIBED_TO_TOPIC,
+        KafkaError::GroupMaxSizeReached | KafkaError::LimitReached(_) => ErrorCode::GROUP_MAX_SIZE_REACHED,
+        KafkaError::StaleTopics => ErrorCode::COORDINATOR_LOAD_IN_PROGRESS,
+    }
+}
+
+/// The distinct groups of a request, in order. Without this, repeating a large group's name would multiply the response.
+fn distinct<T>(mut groups: Vec<T>, name: impl Fn(&T) -> &str) -> Vec<T> {
+    let mut seen = std::collections::BTreeSet::new();
+    groups.retain(|group| seen.insert(name(group).to_owned()));
+    groups
+}

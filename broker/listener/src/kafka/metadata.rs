@@ -1,0 +1,190 @@
+//! Metadata: the nodes, and the leaders of topics. It also creates topics on first use.
+
+use std::{collections::HashSet, time::Duration};
+
+use busbar_broker::service::{
+    metadata::KafkaNode,
+    topic_lookup::{TopicKey, TopicLookup},
+    validate,
+};
+use busbar_kafka::{ErrorCode, Uuid, messages::metadata::*};
+use busbar_machine::catalog::{Access, RESERVED_PREFIX, TopicConfig};
+use busbar_proto::{Reason, Refusal, Term, TopicName, v1};
+
+use super::{Call, topics};
+
+/// The most topics that one request creates. A client asks again for the others.
+const CREATIONS_MAX: usize = 32;
+/// How long a request waits for the topics that it creates, and for their leaders.
+const CREATION_WAIT: Duration = Duration::from_secs(3);
+
+/// The bits of Kafka's ACL operations.
+const READ: i32 = 1 << 3;
+const WRITE: i32 = 1 << 4;
+const CREATE: i32 = 1 << 5;
+const DELETE: i32 = 1 << 6;
+const ALTER: i32 = 1 << 7;
+const DESCRIBE: i32 = 1 << 8;
+const CLUSTER_ACTION: i32 = 1 << 9;
+const DESCRIBE_CONFIGS: i32 = 1 << 10;
+const ALTER_CONFIGS: i32 = 1 << 11;
+const IDEMPOTENT_WRITE: i32 = 1 << 12;
+
+type Described = Result<v1::Topic, (TopicKey, ErrorCode)>;
+
+pub(super) async fn metadata(call: &Call, request: MetadataRequest) -> MetadataResponse {
+    let handler = &call.broker.metadata;
+    // Version 0 has no null, and asks for all topics with an empty list.
+    let described = match request.topics.filter(|topics| call.version > 0 || !topics.is_empty()) {
+        None => handler.visible_topics(&call.context).into_iter().map(Ok).collect(),
+        Some(wanted) => {
+            let may_create = request.allow_auto_topic_creation && call.broker.config().kafka.auto_create_topics;
+            describe_all(call, wanted, may_create).await
+        }
+    };
+    let nodes = handler.kafka_nodes();
+    let mut response = MetadataResponse {
+        cluster_id: handler.identify().await.1,
+        controller_id: nodes.first().map_or(-1, |node| node.id),
+        topics: described.into_iter().map(|described| topic(described, &nodes)).collect(),
+        brokers: nodes.into_iter().map(broker).collect(),
+        ..Default::default()
+    };
+    if request.include_topic_authorized_operations {
+        for topic in response.topics.iter_mut().filter(|topic| topic.error_code.is_ok()) {
+            topic.topic_authorized_operations = topic_operations(call, topic.name.as_deref().unwrap_or_default());
+        }
+    }
+    if request.include_cluster_authorized_operations {
+        let admin = CREATE | ALTER | CLUSTER_ACTION | ALTER_CONFIGS;
+        let rights = [(Access::Monitor, DESCRIBE | DESCRIBE_CONFIGS), (Access::Admin, admin)];
+        response.cluster_authorized_operations = IDEMPOTENT_WRITE | operations(call, rights);
+    }
+    response
+}
+
+async fn describe_all(call: &Call, wanted: Vec<MetadataRequestTopic>, may_create: bool) -> Vec<Described> {
+    let mut lookup = call.broker.metadata.lookup(&call.context, |name| Access::DescribeTopic(name));
+    let (mut seen, mut described) = (HashSet::new(), Vec::new());
+    for MetadataRequestTopic { topic_id, name } in wanted {
+        let key = topics::key(!topic_id.is_zero(), name.as_deref().unwrap_or_default(), topic_id);
+        if seen.insert(key.clone()) {
+            described.push(describe(&mut lookup, key).await);
+        }
+    }
+    if may_create {
+        let creations = described.iter_mut().filter(|described| missing_name(described).is_some());
+        let creations: Vec<_> = creations.take(CREATIONS_MAX).map(|missing| create(call, missing)).collect();
+        futures::future::join_all(creations).await;
+    }
+    described
+}
+
+async fn describe(lookup: &mut TopicLookup<'_>, key: TopicKey) -> Described {
+    if matches!(&key, TopicKey::Name(name) if name.parse::<TopicName>().is_err()) {
+        return Err((key, ErrorCode::INVALID_TOPIC_EXCEPTION));
+    }
+    let deleted = || Refusal::new(Reason::UnknownTopic, "the topic was deleted");
+    let found = lookup.find(&key).await.and_then(|topic| topic.describe().ok_or_else(deleted));
+    found.map_err(|refusal| {
+        let code = code(&refusal, &key);
+        (key, code)
+    })
+}
+
+fn code(refusal: &Refusal, key: &TopicKey) -> ErrorCode {
+    // The code that makes every client ask again.
+    if refusal.reason.is_retryable() { ErrorCode::LEADER_NOT_AVAILABLE } else { topics::code(refusal, key) }
+}
+
+/// The name of a topic that does not exist and could be created. Tools ask for Kafka's internal topics, which can't.
+fn missing_name(described: &Described) -> Option<&str> {
+    match described {
+        Err((TopicKey::Name(name), ErrorCode::UNKNOWN_TOPIC_OR_PARTITION)) if !name.starts_with(RESERVED_PREFIX) => {
+            Some(name)
+        }
+        _ => None,
+    }
+}
+
+/// Creates a missing topic and describes it again. Waiting for its leaders saves the client a round of backoff.
+async fn create(call: &Call, missing: &mut Described) {
+    let Some(name) = missing_name(missing).map(str::to_owned) else { return };
+    let key = TopicKey::Name(name.as_str().into());
+    let created = async {
+        auto_create(call, &name).await?;
+        call.broker.metadata.wait_for_leaders(&name).await;
+        Ok::<(), Refusal>(())
+    };
+    *missing = match tokio::time::timeout(CREATION_WAIT, created).await {
+        Ok(Err(refusal)) => Err((key.clone(), code(&refusal, &key))),
+        _ => describe(&mut call.broker.metadata.lookup(&call.context, |name| Access::DescribeTopic(name)), key).await,
+    };
+}
+
+/// Succeeds also if another client was first.
+async fn auto_create(call: &Call, name: &str) -> Result<(), Refusal> {
+    let (name, partitions) = (validate::topic_name(name)?, call.broker.config().kafka.default_partitions);
+    match call.broker.topics.create(&call.context, name, partitions, TopicConfig::default()).await {
+        Err(refusal) if refusal.reason != Reason::TopicExists => Err(refusal),
+        _ => Ok(()),
+    }
+}
+
+fn broker(KafkaNode { id, address, rack }: KafkaNode) -> MetadataResponseBroker {
+    MetadataResponseBroker { node_id: id, host: address.host().to_owned(), port: address.port().into(), rack }
+}
+
+fn topic(described: Described, nodes: &[KafkaNode]) -> MetadataResponseTopic {
+    match described {
+        Ok(topic) => MetadataResponseTopic {
+            topic_id: Uuid(topic.id.as_ref().try_into().unwrap_or_default()),
+            partitions: topic.partitions.iter().map(|found| partition(found, nodes)).collect(),
+            name: Some(topic.name),
+            ..Default::default()
+        },
+        Err((TopicKey::Name(name), error_code)) => {
+            MetadataResponseTopic { error_code, name: Some(name.as_ref().to_owned()), ..Default::default() }
+        }
+        Err((TopicKey::Id(id), error_code)) => {
+            MetadataResponseTopic { error_code, name: None, topic_id: Uuid(*id.as_bytes()), ..Default::default() }
+        }
+    }
+}
+
+/// Only a leader knows which replicas are in sync, so those on live nodes are reported as such.
+fn partition(partition: &v1::Partition, nodes: &[KafkaNode]) -> MetadataResponsePartition {
+    let is_live = |id: &i32| nodes.binary_search_by_key(id, |node| node.id).is_ok();
+    let replica_nodes: Vec<i32> = partition.replicas.iter().filter_map(|id| i32::try_from(*id).ok()).collect();
+    let (isr_nodes, offline_replicas) = replica_nodes.iter().copied().partition(is_live);
+    let (error_code, leader_id, leader_epoch) = match i32::try_from(partition.leader).ok().filter(is_live) {
+        Some(leader) => (ErrorCode::NONE, leader, topics::epoch(Term::new(partition.epoch))),
+        None => (ErrorCode::LEADER_NOT_AVAILABLE, -1, -1),
+    };
+    let partition_index = partition.partition.cast_signed();
+    MetadataResponsePartition {
+        error_code,
+        partition_index,
+        leader_id,
+        leader_epoch,
+        replica_nodes,
+        isr_nodes,
+        offline_replicas,
+    }
+}
+
+fn topic_operations(call: &Call, topic: &str) -> i32 {
+    let rights = [
+        (Access::Subscribe(topic), READ),
+        (Access::Publish(topic), WRITE),
+        (Access::DescribeTopic(topic), DESCRIBE | DESCRIBE_CONFIGS),
+        (Access::ManageTopic(topic), CREATE | DELETE | ALTER | ALTER_CONFIGS),
+    ];
+    operations(call, rights)
+}
+
+/// The bits of those rights that the caller has.
+fn operations<const N: usize>(call: &Call, rights: [(Access<'_>, i32); N]) -> i32 {
+    let allowed = rights.into_iter().filter(|(access, _)| call.broker.authorizer.allows(&call.context, *access));
+    allowed.fold(0, |all, (_, bits)| all | bits)
+}

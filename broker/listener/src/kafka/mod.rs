@@ -1,0 +1,65 @@
+//! Kafka's protocol, on a port of its own. `busbar_kafka` has the messages; this module translates them into calls of
+//! the handlers that gRPC uses, so both protocols share records, rights and limits.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `connection` | the loop of one connection |
+//! | `inbox`, `outbox` | frames in, and responses out in the order of their requests |
+//! | `login` | who the connection belongs to |
+//! | `sasl` | PLAIN, SCRAM and OAUTHBEARER |
+//! | `dispatch` | the table of APIs, and ApiVersions |
+//! | `call` | what a handler knows about its request |
+//! | `admin` | topics, configs, the cluster and ACLs |
+//! | `errors` | Kafka's code for each refusal |
+//! | `groups` | consumer groups and their offsets |
+//! | `topics` | topics, offsets and leader epochs in Kafka's types |
+//! | `metadata`, `produce`, `fetch`, `offsets` | the APIs for records |
+
+mod admin;
+mod call;
+mod connection;
+mod dispatch;
+mod errors;
+mod fetch;
+mod groups;
+mod inbox;
+mod login;
+mod metadata;
+mod offsets;
+mod outbox;
+mod produce;
+mod sasl;
+mod topics;
+
+use std::sync::Arc;
+
+use self::call::Call;
+use busbar_broker::{
+    service::Broker,
+    telemetry::LogRateLimiter,
+    tls::{Port, Tls},
+};
+use busbar_env::{Tasks, net::Listener};
+
+use super::connection::{accept, preface::Protocol, tracker::ConnectionTracker};
+
+/// Serves Kafka clients until the tasks are cancelled. All client listeners of a node share `tracker`.
+pub fn serve(
+    listener: Box<dyn Listener>,
+    broker: Arc<Broker>,
+    tls: Arc<Tls>,
+    tracker: Arc<ConnectionTracker>,
+    tasks: &Tasks,
+) {
+    let fault_log = Arc::new(LogRateLimiter::default());
+    accept::serve(listener, (Port::Kafka, tls), tracker, tasks, move |connection, protocol| {
+        if protocol == Protocol::Other {
+            // The connection outlives a cancellation briefly, to send the responses that it owes.
+            broker.tasks().spawn_until_done(connection::serve(connection, broker.clone(), fault_log.clone()));
+        } else if let Some(times) = fault_log.note(broker.clock().now()) {
+            let peer = connection.tracked().peer();
+            tracing::warn!(%peer, times, "closing gRPC and peer connections to the Kafka port: check their address");
+        }
+        std::future::ready(())
+    });
+}

@@ -1,0 +1,135 @@
+//! ListOffsets, OffsetForLeaderEpoch and DeleteRecords.
+
+use std::collections::BTreeMap;
+
+use busbar_broker::{
+    partition::{Replica, TimedOffset, terms},
+    service::{self, topic_lookup::TopicKey},
+};
+use busbar_kafka::{
+    ErrorCode,
+    messages::{delete_records::*, list_offsets::*, offset_for_leader_epoch::*},
+};
+use busbar_machine::catalog::Access;
+use busbar_proto::{Offset, Reason, Term};
+use futures::StreamExt as _;
+
+use super::{
+    Call,
+    errors::{self, Resource},
+    topics,
+};
+
+/// The times with a special meaning.
+const LATEST: i64 = -1;
+const EARLIEST: i64 = -2;
+const MAX_TIMESTAMP: i64 = -3;
+const EARLIEST_LOCAL: i64 = -4;
+const LATEST_TIERED: i64 = -5;
+const EARLIEST_PENDING_UPLOAD: i64 = -6;
+
+/// The deletions of one request that run at a time.
+const DELETIONS_MAX: usize = 32;
+
+pub(super) async fn list_offsets(call: &Call, request: ListOffsetsRequest) -> ListOffsetsResponse {
+    let mut counts = BTreeMap::<(&str, i32), usize>::new();
+    for topic in &request.topics {
+        for wanted in &topic.partitions {
+            *counts.entry((&topic.name, wanted.partition_index)).or_default() += 1;
+        }
+    }
+    let mut lookup = call.broker.metadata.lookup(&call.context, |name| Access::DescribeTopic(name));
+    let mut response = ListOffsetsResponse::default();
+    for ListOffsetsTopic { name, partitions: wanted } in &request.topics {
+        let (topic, mut partitions) = (lookup.find(&TopicKey::Name(name.as_str().into())).await, Vec::new());
+        for &ListOffsetsPartition { partition_index, current_leader_epoch, timestamp } in wanted {
+            let found = match topics::leader(&topic, partition_index, current_leader_epoch) {
+                _ if counts[&(name.as_str(), partition_index)] > 1 => Err(ErrorCode::INVALID_REQUEST),
+                Ok((replica, epoch)) => offset_at(&replica, epoch, timestamp, call.version).await,
+                Err(code) => Err(code),
+            };
+            let found =
+                found.unwrap_or_else(|error_code| ListOffsetsPartitionResponse { error_code, ..Default::default() });
+            partitions.push(ListOffsetsPartitionResponse { partition_index, ..found });
+        }
+        response.topics.push(ListOffsetsTopicResponse { name: name.clone(), partitions });
+    }
+    response
+}
+
+async fn offset_at(
+    replica: &Replica,
+    leader_epoch: i32,
+    time_ms: i64,
+    version: i16,
+) -> Result<ListOffsetsPartitionResponse, ErrorCode> {
+    let (log_start, high_watermark) = replica.bounds();
+    let untimed = |offset| Ok(Some(TimedOffset { offset, timestamp_ms: -1, leader_epoch }));
+    let found = match (time_ms, version) {
+        (LATEST, _) => untimed(high_watermark),
+        (EARLIEST, _) | (EARLIEST_LOCAL, 8..) => untimed(log_start),
+        (LATEST_TIERED, 9..) | (EARLIEST_PENDING_UPLOAD, 11..) => Ok(None),
+        (0.., _) => replica.first_record_at(time_ms).await,
+        (MAX_TIMESTAMP, 7..) => replica.record_with_max_timestamp().await,
+        _ => return Err(ErrorCode::UNSUPPORTED_VERSION),
+    };
+    let found = found.map_err(|refusal| errors::code(&refusal, Resource::Topic))?;
+    Ok(found.map_or_else(Default::default, |TimedOffset { offset, timestamp_ms: timestamp, leader_epoch }| {
+        ListOffsetsPartitionResponse { offset: topics::offset(offset), timestamp, leader_epoch, ..Default::default() }
+    }))
+}
+
+pub(super) async fn offset_for_leader_epoch(
+    call: &Call,
+    request: OffsetForLeaderEpochRequest,
+) -> OffsetForLeaderEpochResponse {
+    let mut lookup = call.broker.metadata.lookup(&call.context, |name| Access::DescribeTopic(name));
+    let mut response = OffsetForLeaderEpochResponse::default();
+    for OffsetForLeaderTopic { topic: name, partitions: wanted } in request.topics {
+        let (topic, mut partitions) = (lookup.find(&TopicKey::Name(name.as_str().into())).await, Vec::new());
+        for OffsetForLeaderPartition { partition, current_leader_epoch, leader_epoch } in wanted {
+            let found = match topics::leader(&topic, partition, current_leader_epoch) {
+                Ok((replica, current)) if (0..=current).contains(&leader_epoch) => end_of(&replica, leader_epoch).await,
+                Ok(_) => EpochEndOffset::default(),
+                Err(error_code) => EpochEndOffset { error_code, ..Default::default() },
+            };
+            partitions.push(EpochEndOffset { partition, ..found });
+        }
+        response.topics.push(OffsetForLeaderTopicResult { topic: name, partitions });
+    }
+    response
+}
+
+async fn end_of(replica: &Replica, epoch: i32) -> EpochEndOffset {
+    match terms::end_of(replica, Term::new(epoch.unsigned_abs().into())).await {
+        Ok((term, end)) => {
+            EpochEndOffset { leader_epoch: topics::epoch(term), end_offset: topics::offset(end), ..Default::default() }
+        }
+        Err(refusal) => EpochEndOffset { error_code: errors::code(&refusal, Resource::Topic), ..Default::default() },
+    }
+}
+
+pub(super) async fn delete_records(call: &Call, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
+    let mut response = DeleteRecordsResponse::default();
+    for DeleteRecordsTopic { name, partitions } in request.topics {
+        let deletions = futures::stream::iter(partitions).map(|wanted| delete(call, &name, wanted));
+        let partitions = deletions.buffered(DELETIONS_MAX).collect().await;
+        response.topics.push(DeleteRecordsTopicResult { name, partitions });
+    }
+    response
+}
+
+async fn delete(call: &Call, topic: &str, wanted: DeleteRecordsPartition) -> DeleteRecordsPartitionResult {
+    let DeleteRecordsPartition { partition_index, offset } = wanted;
+    // Any other negative offset becomes one that is out of range.
+    let offset = (offset != LATEST).then(|| Offset::new(offset.cast_unsigned()));
+    let deleted = service::delete_records(&call.broker, &call.context, (topic, partition_index), offset).await;
+    let (low_watermark, error_code) = match deleted {
+        Ok(log_start) => (topics::offset(log_start), ErrorCode::NONE),
+        Err(refusal) if refusal.reason == Reason::FailedPrecondition && !refusal.denies_access() => {
+            (-1, ErrorCode::POLICY_VIOLATION)
+        }
+        Err(refusal) => (-1, errors::code(&refusal, Resource::Topic)),
+    };
+    DeleteRecordsPartitionResult { partition_index, low_watermark, error_code }
+}

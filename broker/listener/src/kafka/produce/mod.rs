@@ -1,0 +1,261 @@
+//! Produce and InitProducerId.
+//!
+//! The requests of a connection are submitted in order, each without waiting for the acknowledgements of the one
+//! before. While a batch waits for a rate limit or for [admission](busbar_broker::admission), the connection is not read.
+//! `acks=1` is stored and acknowledged like `acks=all`.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `pending` | a request that waits for its partitions, and its response |
+//! | `codes` | the error code for a refused batch |
+//! | `order` | keeps a batch from overtaking one that was refused |
+
+mod codes;
+mod order;
+mod pending;
+
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use busbar_kafka::{
+    ErrorCode,
+    messages::{InitProducerIdRequest, InitProducerIdResponse, produce::*},
+};
+use busbar_machine::catalog::Access;
+use busbar_proto::{
+    PartitionId, Reason, TopicId,
+    batch::{self, BatchError, BatchHeader, ChunkedBatch, Compression},
+    limits,
+};
+use bytes::Bytes;
+
+pub(super) use self::pending::PendingProduce;
+use self::{codes::Failure, order::PartitionOrder, pending::Submitted};
+use busbar_broker::{
+    partition::{PublishBatch, PublishResult, sequencer::Precondition},
+    service::{
+        monitoring::traffic::{BatchCount, PublishMeter},
+        publish_throttle::{Publish, PublishThrottle},
+        topic_lookup::{AllowedTopic, TopicKey},
+    },
+};
+
+use super::{Call, topics};
+
+/// The first version that names topics by id, and the first that allows zstd.
+const TOPIC_IDS_VERSION: i16 = 13;
+const ZSTD_VERSION: i16 = 7;
+/// A batch may wait at least this long for a rate limit, whatever the request's timeout.
+const THROTTLE_WAIT_MIN_MS: i32 = 1_000;
+/// From this many partitions on, a connection forgets those that it has no reason to remember.
+const ORDERS_MIN: usize = 1024;
+/// A connection is closed after refusals for this many partitions that may not exist, as it must remember each.
+const UNCHECKED_ORDERS_MAX: usize = 1024;
+/// How long InitProducerId waits for the catalog, before the client is told to ask again.
+const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The publishes of one connection.
+pub(super) struct Producer {
+    throttle: PublishThrottle<()>,
+    meter: PublishMeter,
+    orders: HashMap<(TopicKey, i32), Arc<PartitionOrder>>,
+    prune_at: usize,
+    /// The orders that were added for batches that did not reach a partition.
+    unchecked_orders: usize,
+    /// Bytes that were admitted and have no result yet.
+    in_flight: Arc<AtomicUsize>,
+}
+
+impl Producer {
+    pub(super) fn new(call: &Call) -> Self {
+        let throttle = call.broker.publish_throttle(&call.context);
+        let meter = call.broker.monitoring.traffic.meter(&call.context, call.context.protocol, &call.client_id);
+        let (orders, unchecked_orders, in_flight) = Default::default();
+        Self { throttle, meter, orders, prune_at: ORDERS_MIN, unchecked_orders, in_flight }
+    }
+
+    /// Passes the request's batches to their partitions. Not cancel safe.
+    pub(super) async fn submit(&mut self, call: &Call, correlation_id: i32, request: ProduceRequest) -> PendingProduce {
+        let arrived_ms = call.broker.clock().unix_ms();
+        let times = (arrived_ms, arrived_ms + i64::from(request.timeout_ms.max(THROTTLE_WAIT_MIN_MS)));
+        let mut pending = PendingProduce::new(call.version, correlation_id, request.acks != 0);
+        let mut lookup = call.broker.metadata.lookup(&call.context, |name| Access::Publish(name));
+        for TopicProduceData { name, topic_id, partition_data } in request.topic_data {
+            let key = topics::key(call.version >= TOPIC_IDS_VERSION, &name, topic_id);
+            let topic = match request.acks {
+                -1..=1 => lookup.find(&key).await.map_err(|refusal| Failure::of_topic(&refusal, &key)),
+                _ => Err(Failure::new(ErrorCode::INVALID_REQUIRED_ACKS, "acks must be 0, 1 or -1 (all)")),
+            };
+            pending.start_topic(name, topic_id);
+            for PartitionProduceData { index, records } in partition_data {
+                let batch = records.unwrap_or_default().into_bytes();
+                let checked = match &topic {
+                    _ if self.is_closing() => Err(order::behind_refused_batch().into()),
+                    Ok(topic) => check(call, topic, index, &batch).await,
+                    Err(failure) => Err(failure.clone()),
+                };
+                let chunked = ChunkedBatch::from(batch.clone());
+                let count = topic.as_ref().map(|topic| self.meter.count(topic.id(), &chunked)).unwrap_or_default();
+                match checked {
+                    Ok((topic, partition, header)) => {
+                        let submitted = Submitted { topic, partition, header, order: self.order(&key, index) };
+                        self.publish(call, submitted, (chunked, count), times, &mut pending).await;
+                        if pending.has_invalid_records() {
+                            pending.name_keyless(call.broker.publish.keyless_records(&batch).await);
+                        }
+                    }
+                    Err(failure) => {
+                        count.refuse(failure.code.name().unwrap_or_default());
+                        if pending.is_acknowledged() {
+                            self.record_refusal((&key, index), &batch, arrived_ms, failure.code);
+                        }
+                        pending.refuse(index, failure);
+                    }
+                }
+            }
+        }
+        pending.closes = self.is_closing();
+        pending
+    }
+
+    /// Keeps later batches from overtaking one that did not reach its partition. The node's catalog may only be late.
+    fn record_refusal(&mut self, (key, index): (&TopicKey, i32), batch: &[u8], arrived_ms: i64, code: ErrorCode) {
+        let Ok(header) = BatchHeader::parse(batch) else { return };
+        if !codes::is_retried(code) || self.is_closing() {
+            return;
+        }
+        let order = self.order(key, index);
+        self.unchecked_orders += usize::from(!order.has_refusal());
+        match header.is_idempotent() {
+            true => order.record_missing(&header, code),
+            false => order.record_refusal(header.crc, arrived_ms, code),
+        }
+    }
+
+    fn is_closing(&self) -> bool {
+        self.unchecked_orders >= UNCHECKED_ORDERS_MAX
+    }
+
+    async fn publish(
+        &mut self,
+        call: &Call,
+        submitted: Submitted,
+        (batch, mut count): (ChunkedBatch, BatchCount),
+        (arrived_ms, deadline_ms): (i64, i64),
+        pending: &mut PendingProduce,
+    ) {
+        let Call { broker, context, .. } = call;
+        let (&Submitted { topic, partition, header, ref order }, bytes) = (&submitted, batch.len());
+        // Sequences order the batches of an idempotent producer, and nothing is sent again without acknowledgements.
+        let guarded = (!header.is_idempotent() && pending.is_acknowledged()).then(|| order.clone());
+        let batch = PublishBatch {
+            batch,
+            digest: Bytes::new(),
+            keys: Bytes::new(),
+            deadline_unix_ms: Some(deadline_ms),
+            // The responses are in order, so the other partitions would gain nothing from an early refusal.
+            blocks_other_partitions: false,
+            precondition: guarded.clone().map(|order| order as Arc<dyn Precondition>),
+        };
+        let complete = pending.submit(submitted);
+        let respond = move |result: PublishResult| {
+            if let (Some(order), Err(refusal)) = (guarded, &result) {
+                order.record_refusal(header.crc, arrived_ms, Failure::from(refusal.clone()).code);
+            }
+            complete(result);
+        };
+        let (Publish { mut batch, .. }, decision) =
+            match self.throttle.offer(Publish { topic, partition, batch, reply: () }) {
+                Some(released) => released,
+                None => {
+                    count.set_delayed();
+                    let started = broker.clock().now();
+                    let (publish, decision) = self.throttle.next().await;
+                    pending.add_throttle_time(broker.clock().now().saturating_duration_since(started));
+                    // The right may have been revoked while the batch waited.
+                    let allowed = broker.authorizer.require_topic(context, topic, |name| Access::Publish(name)).await;
+                    (publish, allowed.and(decision))
+                }
+            };
+        let respond = move |result: PublishResult| {
+            count.finish(&result);
+            respond(result);
+        };
+        let receipt = match decision {
+            Ok(receipt) => receipt,
+            Err(refusal) => return respond(Err(refusal)),
+        };
+        // Kafka stores a batch even if its timeout has passed.
+        batch.deadline_unix_ms = None;
+        let in_flight = self.in_flight.clone();
+        let fair_permit = broker.publish.admit(context, bytes, in_flight.fetch_add(bytes, Relaxed) + bytes).await;
+        let respond = move |result: PublishResult| {
+            in_flight.fetch_sub(bytes, Relaxed);
+            drop(fair_permit);
+            receipt.settle(&result);
+            respond(result);
+        };
+        broker.publish.publish(context, topic, partition, batch, respond).await;
+    }
+
+    fn order(&mut self, topic: &TopicKey, partition: i32) -> Arc<PartitionOrder> {
+        if self.orders.len() >= self.prune_at {
+            self.orders.retain(|_, order| Arc::strong_count(order) > 1 || order.has_refusal());
+            self.prune_at = ORDERS_MIN.max(2 * self.orders.len());
+        }
+        self.orders.entry((topic.clone(), partition)).or_default().clone()
+    }
+}
+
+/// Checks what the partition does not: the right to the producer, and that the records can be read.
+async fn check(
+    call: &Call,
+    topic: &AllowedTopic<'_>,
+    partition: i32,
+    batch: &Bytes,
+) -> Result<(TopicId, PartitionId, BatchHeader), Failure> {
+    let partition = topic.partition(partition)?;
+    let invalid = |error: BatchError| {
+        // The checksum tells damage in transit, which is worth a retry, from a batch that was built wrongly.
+        let error = batch::verify(batch, limits::BATCH_BYTES_MAX as usize).err().unwrap_or(error);
+        call.broker.publish.count_refusal(topic.id(), error.reason());
+        Failure::of_batch(&error)
+    };
+    let header = BatchHeader::parse(batch).map_err(invalid)?;
+    if call.version < ZSTD_VERSION && header.compression() == Ok(Compression::Zstd) {
+        return Err(Failure::new(ErrorCode::UNSUPPORTED_COMPRESSION_TYPE, "zstd needs version 7 of Produce"));
+    }
+    // The partition would call these corrupt, which clients retry.
+    let lacks_sequence = header.is_idempotent() && (header.producer_epoch.get() < 0 || header.base_sequence.get() < 0);
+    if lacks_sequence || header.record_count.checked_sub(1) != Some(header.last_offset_delta) {
+        batch::verify(batch, limits::BATCH_BYTES_MAX as usize).map_err(invalid)?;
+    }
+    if header.is_idempotent() {
+        call.broker.authorizer.require_producer(&call.context, header.producer_id).await?;
+    }
+    call.broker.publish.check_records(batch).await?.map_err(invalid)?;
+    Ok((topic.id(), partition, header))
+}
+
+/// Gives an idempotent producer a new id. It raises its epoch by itself.
+pub(super) async fn init_producer_id(call: &Call, request: InitProducerIdRequest) -> InitProducerIdResponse {
+    let failed = |error_code| InitProducerIdResponse { error_code, producer_epoch: -1, ..Default::default() };
+    match request.transactional_id.as_deref() {
+        Some("") => return failed(ErrorCode::INVALID_REQUEST),
+        // Clients stop at FindCoordinator, whose response has a message.
+        Some(_) => return failed(ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED),
+        None => {}
+    }
+    match tokio::time::timeout(ALLOCATION_TIMEOUT, call.broker.producers.allocate(&call.context)).await {
+        Ok(Ok(id)) => InitProducerIdResponse { producer_id: id.get(), ..Default::default() },
+        Ok(Err(refusal)) if refusal.denies_access() => failed(ErrorCode::CLUSTER_AUTHORIZATION_FAILED),
+        Ok(Err(refusal)) if refusal.reason == Reason::Internal => failed(ErrorCode::UNKNOWN_SERVER_ERROR),
+        _ => failed(ErrorCode::COORDINATOR_LOAD_IN_PROGRESS),
+    }
+}

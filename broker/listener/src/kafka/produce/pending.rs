@@ -1,0 +1,222 @@
+//! A Produce request whose batches wait for their partitions, and its response. The connection is woken once for each
+//! request, when the last of its results has arrived.
+
+use std::{
+    sync::Arc,
+    task::{Context, Poll, Waker},
+    time::Duration,
+};
+
+use busbar_broker::{partition::PublishResult, service::Broker};
+use busbar_kafka::{Chunks, ErrorCode, Response, Uuid, messages::produce::*};
+use busbar_machine::partition::{BatchSummary, PartitionMachine};
+use busbar_proto::{Offset, PartitionId, Reason, TopicId, batch::BatchHeader};
+use parking_lot::Mutex;
+
+use super::{codes::Failure, order::PartitionOrder};
+use crate::kafka::topics;
+
+/// The memory that a request, a topic or a partition is charged with, including an error message.
+const ELEMENT_BYTES: usize = 256;
+/// A request that is charged with this much gets no more errors of single records.
+const RECORD_ERRORS_BYTES_MAX: usize = 1 << 20;
+/// The first version that knows KAFKA_STORAGE_ERROR.
+const STORAGE_ERROR_VERSION: i16 = 4;
+
+/// A batch that was passed to its partition.
+pub(super) struct Submitted {
+    pub(super) topic: TopicId,
+    pub(super) partition: PartitionId,
+    pub(super) header: BatchHeader,
+    pub(super) order: Arc<PartitionOrder>,
+}
+
+impl Submitted {
+    /// Records the result of an idempotent batch. Returns the code for a gap that an earlier refusal explains.
+    fn record(&self, result: &PublishResult) -> Option<ErrorCode> {
+        let Self { header, order, .. } = self;
+        match result {
+            _ if !header.is_idempotent() => {}
+            Ok(_) => order.record_stored(header),
+            Err(refusal) if refusal.reason == Reason::SequenceGap => return order.gap_code(header),
+            Err(refusal) => order.record_missing(header, Failure::from(refusal.clone()).code),
+        }
+        None
+    }
+}
+
+#[derive(Default)]
+struct Results {
+    /// In the order of submission.
+    results: Vec<Option<PublishResult>>,
+    missing: usize,
+    waker: Option<Waker>,
+}
+
+/// A request whose batches are all submitted or refused.
+pub(in crate::kafka) struct PendingProduce {
+    version: i16,
+    correlation_id: i32,
+    is_acknowledged: bool,
+    response: ProduceResponse,
+    /// With the positions of their topic and partition in the response.
+    submitted: Vec<(usize, usize, Submitted)>,
+    results: Arc<Mutex<Results>>,
+    throttled: Duration,
+    bytes: usize,
+    /// Whether to close the connection after the response.
+    pub(super) closes: bool,
+}
+
+/// What a connection does about a completed request.
+pub(in crate::kafka) struct Completed {
+    /// Empty with `acks=0`.
+    pub(in crate::kafka) response: Chunks,
+    /// Whether to read no further request.
+    pub(in crate::kafka) closes: bool,
+}
+
+impl PendingProduce {
+    pub(super) fn new(version: i16, correlation_id: i32, is_acknowledged: bool) -> Self {
+        let (response, submitted, results, throttled, closes) = Default::default();
+        let bytes = ELEMENT_BYTES;
+        Self { version, correlation_id, is_acknowledged, response, submitted, results, throttled, bytes, closes }
+    }
+
+    pub(super) fn is_acknowledged(&self) -> bool {
+        self.is_acknowledged
+    }
+
+    /// The memory that it holds, roughly.
+    pub(in crate::kafka) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// The following partitions belong to this topic.
+    pub(super) fn start_topic(&mut self, name: String, topic_id: Uuid) {
+        self.bytes += ELEMENT_BYTES + name.len();
+        self.response.responses.push(TopicProduceResponse { name, topic_id, partition_responses: Vec::new() });
+    }
+
+    /// Adds a partition to the response, and returns its position there.
+    fn add(&mut self, partition: PartitionProduceResponse) -> (usize, usize) {
+        self.bytes += ELEMENT_BYTES;
+        let topic_at = self.response.responses.len() - 1;
+        let partitions = &mut self.response.responses[topic_at].partition_responses;
+        partitions.push(partition);
+        (topic_at, partitions.len() - 1)
+    }
+
+    pub(super) fn refuse(&mut self, index: i32, failure: Failure) {
+        let mut partition = PartitionProduceResponse { index, ..Default::default() };
+        fail(&mut partition, failure, self.version);
+        self.add(partition);
+    }
+
+    /// Adds a batch, and returns the function that takes its result.
+    pub(super) fn submit(&mut self, batch: Submitted) -> impl FnOnce(PublishResult) + Send + use<> {
+        let index = batch.partition.get().cast_signed();
+        let (topic_at, partition_at) = self.add(PartitionProduceResponse { index, ..Default::default() });
+        let (at, shared) = (self.submitted.len(), self.results.clone());
+        self.submitted.push((topic_at, partition_at, batch));
+        let mut results = self.results.lock();
+        results.results.push(None);
+        results.missing += 1;
+        move |result| {
+            let mut results = shared.lock();
+            results.results[at] = Some(result);
+            results.missing -= 1;
+            let waker = if results.missing == 0 { results.waker.take() } else { None };
+            drop(results);
+            waker.into_iter().for_each(Waker::wake);
+        }
+    }
+
+    /// Whether the partition has refused the last batch for some of its records.
+    pub(super) fn has_invalid_records(&self) -> bool {
+        let results = self.results.lock();
+        let refusal = results.results.last().and_then(|result| result.as_ref()?.as_ref().err());
+        refusal.is_some_and(|refusal| refusal.error_code() == Some(busbar_proto::ErrorCode::InvalidRecord))
+    }
+
+    /// Names the records of the last batch that have no key. Clients report them apart from the rest of the batch.
+    pub(super) fn name_keyless(&mut self, mut positions: Vec<usize>) {
+        let Some(&(topic_at, partition_at, _)) = self.submitted.last() else { return };
+        positions.truncate(RECORD_ERRORS_BYTES_MAX.saturating_sub(self.bytes) / ELEMENT_BYTES);
+        self.bytes += positions.len() * ELEMENT_BYTES;
+        let error = |at: usize| BatchIndexAndErrorMessage {
+            batch_index: at.try_into().unwrap_or(i32::MAX),
+            batch_index_error_message: Some("the topic is compacted, and this record has no key".to_owned()),
+        };
+        let response = &mut self.response.responses[topic_at].partition_responses[partition_at];
+        response.record_errors = positions.into_iter().map(error).collect();
+    }
+
+    pub(super) fn add_throttle_time(&mut self, waited: Duration) {
+        self.throttled += waited;
+    }
+
+    /// Ready once every batch has its result.
+    pub(in crate::kafka) fn poll_results(&self, cx: &Context<'_>) -> Poll<()> {
+        let mut results = self.results.lock();
+        if results.missing == 0 {
+            return Poll::Ready(());
+        }
+        if !results.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
+            results.waker = Some(cx.waker().clone());
+        }
+        Poll::Pending
+    }
+
+    /// Call this in the order of the requests, after [`Self::poll_results`] is ready. The connection's earlier batches
+    /// are then applied or refused, so the partition's applied state explains a sequence error.
+    pub(in crate::kafka) fn complete(mut self, broker: &Broker) -> Completed {
+        let results = std::mem::take(&mut self.results.lock().results);
+        let mut closes = self.closes;
+        for ((topic_at, partition_at, batch), result) in self.submitted.iter().zip(results) {
+            let result = result.expect("every batch has its result");
+            let response = &mut self.response.responses[*topic_at].partition_responses[*partition_at];
+            let reason = result.as_ref().err().map(|refusal| refusal.reason);
+            let gap_code = batch.record(&result);
+            let state = broker.publish.inspect(batch.topic, batch.partition, |machine| {
+                (machine.log_start(), reason.and_then(|it| sequence_code(machine, &batch.header, it)))
+            });
+            let state = state.filter(|_| reason != Some(Reason::NotLeader));
+            response.log_start_offset = state.map_or(-1, |(log_start, _)| topics::offset(log_start));
+            match result {
+                Ok(stored) => response.base_offset = topics::offset(stored.base_offset),
+                Err(refusal) => {
+                    let mut failure = Failure::from(refusal);
+                    failure.code = gap_code.or(state.and_then(|(_, code)| code)).unwrap_or(failure.code);
+                    fail(response, failure, self.version);
+                    closes |= batch.order.needs_reconnect();
+                }
+            }
+        }
+        if !self.is_acknowledged {
+            // The only way to make such a client look the leaders up again.
+            let mut partitions = self.response.responses.iter().flat_map(|topic| &topic.partition_responses);
+            return Completed { response: Chunks::new(), closes: partitions.any(|it| !it.error_code.is_ok()) };
+        }
+        self.response.throttle_time_ms = self.throttled.as_millis().try_into().unwrap_or(i32::MAX);
+        Completed { response: Response::from(self.response).encode(self.version, self.correlation_id), closes }
+    }
+}
+
+/// The code for a sequence error, if it is not OUT_OF_ORDER_SEQUENCE_NUMBER.
+fn sequence_code(machine: &PartitionMachine, header: &BatchHeader, reason: Reason) -> Option<ErrorCode> {
+    match (reason, machine.producer(header.producer_id)) {
+        // The partition has forgotten the producer, or the topic is new. This code makes it start a new epoch.
+        (Reason::SequenceGap, None) => Some(ErrorCode::UNKNOWN_PRODUCER_ID),
+        (Reason::SequenceTooOld, Some(producer)) if producer.has_stored(&BatchSummary::of(header, Offset::ZERO)) => {
+            Some(ErrorCode::DUPLICATE_SEQUENCE_NUMBER)
+        }
+        _ => None,
+    }
+}
+
+fn fail(response: &mut PartitionProduceResponse, Failure { code, message }: Failure, version: i16) {
+    let is_unknown = code == ErrorCode::KAFKA_STORAGE_ERROR && version < STORAGE_ERROR_VERSION;
+    response.error_code = if is_unknown { ErrorCode::NOT_LEADER_OR_FOLLOWER } else { code };
+    (response.base_offset, response.error_message) = (-1, Some(message));
+}

@@ -1,0 +1,189 @@
+//! SASL: SaslHandshake chooses a mechanism, and SaslAuthenticate carries its messages. `messages` parses them, and the
+//! node's authenticator judges them.
+//!
+//! Invariants:
+//! - Every failure closes the connection, so it gets one guess.
+//! - A connection keeps its principal. It may log in again to renew credentials that expire, with the same mechanism.
+
+mod messages;
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use busbar_broker::service::{
+    Broker, RequestContext,
+    authentication::{Caller, ScramChallenge, ScramHash},
+};
+use busbar_kafka::{
+    Chunks, ErrorCode, Secret,
+    messages::{SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse},
+};
+use busbar_proto::{Reason, Refusal};
+use bytes::Bytes;
+
+use super::{Call, login::Login};
+
+/// The longest first message of SCRAM, which is kept until the second arrives.
+const SCRAM_MESSAGE_BYTES_MAX: usize = 1 << 10;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mechanism {
+    Plain,
+    Scram(ScramHash),
+    OauthBearer,
+}
+
+impl Mechanism {
+    pub(super) const ALL: [Self; 4] =
+        [Self::Plain, Self::Scram(ScramHash::Sha256), Self::Scram(ScramHash::Sha512), Self::OauthBearer];
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Plain => "PLAIN",
+            Self::Scram(ScramHash::Sha256) => "SCRAM-SHA-256",
+            Self::Scram(ScramHash::Sha512) => "SCRAM-SHA-512",
+            Self::OauthBearer => "OAUTHBEARER",
+        }
+    }
+}
+
+/// How far a connection is in its exchange.
+#[derive(Default)]
+pub(super) enum Exchange {
+    #[default]
+    None,
+    Started(Mechanism),
+    Challenged(Box<Scram>),
+    Finished(Mechanism),
+}
+
+/// What SCRAM's second round needs of the first.
+pub(super) struct Scram {
+    challenge: ScramChallenge,
+    header: String,
+    nonce: String,
+    /// The first message of each side, which the proof signs.
+    transcript: String,
+}
+
+pub(super) async fn handshake(call: &Call, request: SaslHandshakeRequest, login: &mut Login) -> SaslHandshakeResponse {
+    let chosen = Mechanism::ALL.into_iter().find(|mechanism| mechanism.name() == request.mechanism);
+    let may_start = match login.exchange {
+        Exchange::None => !login.is_accepted(),
+        Exchange::Finished(before) => chosen == Some(before) && call.version > 0,
+        Exchange::Started(_) | Exchange::Challenged(_) => false,
+    };
+    let error_code = match chosen {
+        None => ErrorCode::UNSUPPORTED_SASL_MECHANISM,
+        Some(_) if !may_start => ErrorCode::ILLEGAL_SASL_STATE,
+        Some(mechanism) => {
+            (login.exchange, login.expects_raw_token) = (Exchange::Started(mechanism), call.version == 0);
+            ErrorCode::NONE
+        }
+    };
+    if !error_code.is_ok() {
+        login.close_after_response();
+    }
+    SaslHandshakeResponse { error_code, mechanisms: Mechanism::ALL.map(|mechanism| mechanism.name().to_owned()).into() }
+}
+
+pub(super) async fn authenticate(
+    call: &Call,
+    request: SaslAuthenticateRequest,
+    login: &mut Login,
+) -> SaslAuthenticateResponse {
+    let refusal = match step(&call.broker, login, &request.auth_bytes.0).await {
+        Ok(reply) => {
+            let expiry =
+                login.context().caller.expires_at_ms().filter(|_| matches!(login.exchange, Exchange::Finished(_)));
+            // A client logs in again before this time has passed. 0 means never.
+            let session_lifetime_ms = expiry.map_or(0, |at| at.saturating_sub(call.broker.clock().unix_ms()).max(1));
+            let auth_bytes = Secret(reply.into());
+            return SaslAuthenticateResponse {
+                error_code: ErrorCode::NONE,
+                error_message: None,
+                auth_bytes,
+                session_lifetime_ms,
+            };
+        }
+        Err(refusal) => refusal,
+    };
+    login.close_after_response();
+    let error_code = match refusal.reason {
+        _ if refusal.denies_access() => ErrorCode::SASL_AUTHENTICATION_FAILED,
+        Reason::FailedPrecondition => ErrorCode::ILLEGAL_SASL_STATE,
+        // The node can't check the credentials now. Clients give up on the two codes above, and reconnect on others.
+        _ => ErrorCode::REQUEST_TIMED_OUT,
+    };
+    SaslAuthenticateResponse { error_code, error_message: Some(refusal.message), ..Default::default() }
+}
+
+/// Handles a message without a header, as they follow version 0 of SaslHandshake. Such a frame can't carry an error.
+pub(super) async fn raw_token(broker: &Broker, login: &mut Login, token: &[u8]) -> Result<Chunks, Refusal> {
+    let reply = step(broker, login, token).await?;
+    login.expects_raw_token = !matches!(login.exchange, Exchange::Finished(_));
+    Ok(Chunks::from(vec![Bytes::copy_from_slice(&(reply.len() as u32).to_be_bytes()), reply.into()]))
+}
+
+/// Takes the client's next message, and returns the reply.
+async fn step(broker: &Broker, login: &mut Login, message: &[u8]) -> Result<String, Refusal> {
+    let (authenticator, message) = (&broker.authenticator, str::from_utf8(message).unwrap_or_default());
+    let anonymous = RequestContext { caller: Caller::ANONYMOUS, ..login.context().clone() };
+    let (mechanism, proven) = match std::mem::take(&mut login.exchange) {
+        Exchange::None | Exchange::Finished(_) => {
+            return Err(Refusal::new(Reason::FailedPrecondition, "choose a mechanism with SaslHandshake first"));
+        }
+        Exchange::Started(mechanism @ Mechanism::Scram(hash)) => match challenge(broker, hash, message) {
+            Some((scram, reply)) => {
+                login.exchange = Exchange::Challenged(Box::new(scram));
+                return Ok(reply);
+            }
+            None => (mechanism, None),
+        },
+        Exchange::Started(mechanism) => {
+            let parse = if mechanism == Mechanism::Plain { messages::plain } else { messages::oauth_bearer };
+            match parse(message) {
+                Some(it) => {
+                    let context = authenticator.authenticate_token(anonymous.clone(), it.token, it.principal).await?;
+                    (mechanism, Some((context, String::new())))
+                }
+                None => (mechanism, None),
+            }
+        }
+        Exchange::Challenged(scram) => {
+            (Mechanism::Scram(scram.challenge.hash()), verify(broker, anonymous.clone(), &scram, message).await?)
+        }
+    };
+    let Some((context, reply)) = proven else {
+        let message = format!("the message is not one of {}, or asks to act as another principal", mechanism.name());
+        return Err(authenticator.refuse_login(&anonymous, &message).await);
+    };
+    if login.is_accepted() && context.caller.principal() != login.context().caller.principal() {
+        return Err(authenticator.refuse_login(&context, "a connection can't change its principal").await);
+    }
+    login.accept(context);
+    login.exchange = Exchange::Finished(mechanism);
+    Ok(reply)
+}
+
+/// SCRAM's first round; `None` if the message is malformed.
+fn challenge(broker: &Broker, hash: ScramHash, message: &str) -> Option<(Scram, String)> {
+    let first = messages::client_first(message).filter(|_| message.len() <= SCRAM_MESSAGE_BYTES_MAX)?;
+    let challenge = broker.authenticator.scram_challenge(hash, first.user);
+    let nonce = format!("{}{:032x}", first.nonce, rand::random::<u128>());
+    let reply = format!("r={nonce},s={},i={}", STANDARD.encode(challenge.salt()), challenge.iterations());
+    let transcript = format!("{},{reply}", first.bare);
+    Some((Scram { challenge, header: first.header.to_owned(), nonce, transcript }, reply))
+}
+
+/// SCRAM's second round; `None` if the message is malformed.
+async fn verify(
+    broker: &Broker,
+    anonymous: RequestContext,
+    scram: &Scram,
+    message: &str,
+) -> Result<Option<(RequestContext, String)>, Refusal> {
+    let Some(last) = messages::client_final(message, &scram.header, &scram.nonce) else { return Ok(None) };
+    let signed = format!("{},{}", scram.transcript, last.without_proof);
+    let verified = broker.authenticator.authenticate_scram(anonymous, &scram.challenge, signed.as_bytes(), &last.proof);
+    let (context, signature) = verified.await?;
+    Ok(Some((context, format!("v={}", STANDARD.encode(signature)))))
+}

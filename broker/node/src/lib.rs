@@ -1,0 +1,237 @@
+//! The composition root: the only crate that wires a node together.
+//!
+//! The order matters. The data directory is locked before it is read, ports are bound before they are advertised, and
+//! peers are served before the catalog needs them.
+//!
+//! Starting and stopping return boxed futures: the body of an `async fn` is compiled again in each crate that awaits it.
+
+mod bootstrap;
+mod error;
+mod guard;
+mod join;
+#[cfg(test)]
+mod tests;
+mod wiring;
+
+use std::{sync::Arc, time::Duration};
+
+use bootstrap::initialize_stored;
+use busbar_broker::{
+    admission::Admission,
+    cluster::{LocalNode, ReplicatedCatalog, leaders::Leaders, replicas::ReplicaTable, serving::Serving},
+    config::Config,
+    controller::{Controllers, discovery},
+    data_dir::DataDir,
+    service::{Broker, peers::PeerHandler},
+    telemetry::Metrics,
+    tls::{PeerNet, Tls},
+};
+use busbar_env::{Env, NodeClock, Tasks};
+use busbar_listener::{grpc, http, kafka};
+use busbar_machine::catalog::Catalog;
+use busbar_proto::{GroupId, NodeId};
+use busbar_raft::{
+    Group, GroupOptions, Registry,
+    network::{Links, rpc_client::RpcClient, server::PeerServer},
+    recovery::{rebuild::StoredGroup, rollback::Rollback},
+};
+use futures::future::BoxFuture;
+use guard::Guard;
+use tokio::sync::watch;
+
+pub use error::StartError;
+
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A request between nodes fails after this many election timeouts without a response.
+const REPLY_DEADLINE_ELECTIONS: u64 = 4;
+
+/// A running node.
+pub struct Node {
+    local: Arc<LocalNode>,
+    broker: Arc<Broker>,
+    controllers: Controllers,
+    fatal: watch::Receiver<Option<String>>,
+    tunnels: http::Tunnels,
+}
+
+impl Node {
+    /// Starts a node. When this returns the node accepts requests, though many of them need a quorum of the cluster.
+    pub async fn start(config: Config, env: Env) -> Result<Self, StartError> {
+        let tls = Tls::load(&config, &env)?;
+        Self::start_with_tls(config, env, tls).await
+    }
+
+    /// Like [`Self::start`], with certificates that the HTTP port already uses. The node reloads them for both.
+    pub fn start_with_tls(config: Config, env: Env, tls: Arc<Tls>) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(Self::wire(config, env, tls))
+    }
+
+    async fn wire(config: Config, env: Env, tls: Arc<Tls>) -> Result<Self, StartError> {
+        let Env { clock, disk, net, blocking } = env;
+        let peer_net = PeerNet::wrap(net.clone(), &tls);
+        let (config, segments_max) = wiring::fit_descriptor_limit(config)?;
+        let tasks = Tasks::with_blocking(blocking);
+        let dir = DataDir::open(disk.files(), &config.node.data_dir)?;
+        dir.check_not_refused().and_then(|()| dir.check_not_recovering())?;
+        let listeners = wiring::listen(&config, &*net, &*clock)?;
+        let engine = wiring::open_log(&config, &*disk, &dir, segments_max)?;
+        let (failed, fatal) = wiring::watch_fatal(&engine);
+        let rpc = Arc::new(RpcClient::new(peer_net.clone()));
+        let membership = join::find_membership(&config, &dir, &listeners.advertised, &rpc).await?;
+        let store = disk.open_state(&dir.state())?;
+        let clock = NodeClock::start(clock, &store, config.clock.step_delay_ms.get(), &tasks);
+        wiring::watch_store(&*store, failed.clone());
+        let identity = Arc::new(membership.identity(&config, &listeners.advertised));
+        rpc.set_identity(identity.clone());
+        let addresses = wiring::address_book(&membership, &listeners.advertised);
+        let seed_addresses: Vec<String> = config.cluster.join.iter().map(ToString::to_string).collect();
+        engine.set_repair_source(wiring::repair_source(&identity, &addresses, &seed_addresses, &rpc));
+        let reply_deadline = Duration::from_millis(config.raft.election_max_ms.get() * REPLY_DEADLINE_ELECTIONS);
+        let links = Arc::new(Links::new(identity.clone(), addresses.clone(), peer_net, tasks.child(), reply_deadline));
+        Rollback::start(&links, disk.files(), &dir.log(), &engine, &tasks);
+        let (registry, hooks) = (Arc::new(Registry::default()), Arc::new(PeerHandler::new(engine.clone())));
+        let watch = wiring::watch_peers(&config, membership.node, &registry, &links, &clock, &tasks);
+        let peers = PeerServer::new(identity.clone(), registry.clone(), watch, tasks.clone(), hooks.clone());
+        let tunnels = grpc::serve_peers(listeners.peers, peers, tls.clone(), clock.clone(), &tasks);
+        let log = engine.group(busbar_storage::GroupId(GroupId::CATALOG.get()))?;
+        let stored = StoredGroup { id: GroupId::CATALOG, log: log.clone(), store: store.clone() };
+        let others = || [addresses.others(membership.node), seed_addresses.clone()].concat();
+        wiring::restore_catalog(&stored, others, &rpc).await?;
+        initialize_stored(&stored, membership.initial_voters.as_ref())?;
+        let options = GroupOptions {
+            id: GroupId::CATALOG,
+            node: membership.node,
+            log,
+            store: store.clone(),
+            links: links.clone(),
+            registry: registry.clone(),
+            timing: config.raft.group_timing(),
+            tasks: tasks.child(),
+            lazy: false,
+        };
+        let (group, initial_voters) = (Group::start(options, Catalog::new()).await?, membership.initial_voters);
+        let local = Arc::new(LocalNode {
+            catalog: ReplicatedCatalog::new(membership.node, group, rpc.clone(), addresses.clone(), clock.clone()),
+            leaders: Leaders::default(),
+            replicas: ReplicaTable::default(),
+            admission: Admission::new(&config, engine.clone(), clock.clone()),
+            metrics: Metrics::new(clock.clone()),
+            serving: Serving::default(),
+            advertised: listeners.advertised,
+            files: disk.files(),
+            net,
+            config,
+            identity,
+            clock,
+            tasks,
+            engine,
+            store,
+            addresses,
+            links,
+            rpc,
+            registry,
+            tls,
+        });
+        hooks.attach(local.clone());
+        let guard = Guard { local, dir, initial_voters, listening_since: listeners.since, failed };
+        Ok(Self::serve(guard, fatal, listeners.clients, tunnels))
+    }
+
+    /// The last step of the start: background work, then clients.
+    fn serve(
+        guard: Guard,
+        fatal: watch::Receiver<Option<String>>,
+        clients: wiring::ClientListeners,
+        tunnels: http::Tunnels,
+    ) -> Self {
+        let local = guard.local.clone();
+        wiring::watch_security(&local.config, &local.tls, &local.tasks);
+        discovery::learn_from_catalog(&local);
+        tracing::info!(node = %local.id(), cluster_id = local.identity.cluster_id(), "starting to serve");
+        local.tasks.spawn("persist cluster id", join::persist_cluster_id(local.clone(), guard.dir.clone()));
+        local.tasks.spawn("guard", guard.run());
+        let controllers = Controllers::start(local.clone());
+        let broker = Arc::new(Broker::new(local.clone()));
+        let tracker = wiring::start_client_tracker(&local.config, local.clock.clone(), &local.tasks);
+        if let Some(listener) = clients.kafka {
+            kafka::serve(listener, broker.clone(), local.tls.clone(), tracker.clone(), &local.tasks);
+        }
+        grpc::serve_clients(clients.grpc, broker.clone(), local.tls.clone(), tracker, &tunnels, &local.tasks);
+        Self { local, broker, controllers, fatal, tunnels }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn controllers(&self) -> &Controllers {
+        &self.controllers
+    }
+
+    /// This node's id.
+    pub fn id(&self) -> NodeId {
+        self.local.id()
+    }
+
+    /// The address that clients connect to.
+    pub fn address(&self) -> &str {
+        &self.local.advertised.client
+    }
+
+    /// The address that other nodes connect to.
+    pub fn peer_address(&self) -> &str {
+        &self.local.advertised.peer
+    }
+
+    /// The address that Kafka clients connect to, if this node serves them.
+    pub fn kafka_address(&self) -> Option<&str> {
+        self.local.advertised.kafka.as_deref()
+    }
+
+    /// What the HTTP gateway needs from this node.
+    pub fn delegate(&self) -> http::Delegate {
+        http::Delegate::new(self.local.clone(), self.broker.clone(), self.tunnels.clone())
+    }
+
+    /// The request handlers, for in-process tests.
+    pub fn broker(&self) -> &Arc<Broker> {
+        &self.broker
+    }
+
+    /// Resolves with a message when the process must exit: the disk failed, the cluster removed this node or knows
+    /// it with other data, its catalog failed, or the node that should bootstrap the cluster is lost. Cancel safe.
+    pub async fn wait_fatal(&self) -> String {
+        let reported = async {
+            let reported = self.fatal.clone().wait_for(Option::is_some).await.map(|reason| reason.clone());
+            match reported {
+                Ok(reason) => reason.unwrap_or_default(),
+                Err(_) => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            reason = reported => reason,
+            conflict = self.local.registry.conflicts().wait_fatal() => conflict,
+            catalog = self.local.catalog.wait_failed() => catalog,
+        }
+    }
+
+    /// Transfers leaderships, stops all tasks and closes the log cleanly. Not cancel safe.
+    pub fn shutdown(self) -> BoxFuture<'static, ()> {
+        Box::pin(self.stop())
+    }
+
+    async fn stop(self) {
+        let stopped = tokio::time::timeout(SHUTDOWN_TIMEOUT, self.controllers.stop_replicas()).await;
+        if stopped.is_err() {
+            tracing::warn!("some partitions did not stop in time; their logs are safe");
+        }
+        if !self.local.tasks.shutdown(SHUTDOWN_TIMEOUT).await {
+            tracing::warn!("some tasks did not stop in time");
+        }
+        self.tunnels.detach_gateway();
+        let engine = self.local.engine.clone();
+        // Closing does the last writes and syncs, so it blocks.
+        if self.local.tasks.spawn_blocking(move || engine.close()).await.is_err() {
+            tracing::warn!("the log engine did not close cleanly; it will recover at the next start");
+        }
+    }
+}

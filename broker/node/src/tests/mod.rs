@@ -1,0 +1,252 @@
+//! Tests of whole nodes in one process, and their harness: nodes on in-memory files that a test can corrupt.
+
+mod group_init;
+mod rebuild;
+mod removal;
+mod repair;
+mod rollback;
+mod supervisor;
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use busbar_broker::{
+    config::{Config, HostPort},
+    partition::{PublishBatch, PublishResult, Replica},
+    service::{Broker, ClientProtocol, RequestContext},
+};
+use busbar_env::{Disk, Env, StateError, StateStore, state::MemoryState};
+use busbar_machine::catalog::{Command, TopicConfig};
+use busbar_proto::{
+    Offset, PartitionId, TopicId,
+    batch::{BatchBuilder, BatchOptions, NO_HEADERS, ProducerState},
+};
+use busbar_storage::{LogEngine, LogOptions, OpenError, RecoveryReport, sim::SimVfs, vfs::Vfs};
+use bytes::Bytes;
+use tokio::sync::oneshot;
+
+use super::Node;
+
+const CONTEXT: RequestContext = RequestContext {
+    protocol: ClientProtocol::Grpc,
+    remote_address: None,
+    caller: busbar_broker::service::authentication::Caller::ANONYMOUS,
+};
+const TOPIC: TopicId = TopicId::from_bytes([1; 16]);
+/// Long enough that only a hang reaches it.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// In-memory files, with small journal files.
+#[derive(Clone)]
+struct TestDisk {
+    files: SimVfs,
+    state: Arc<dyn StateStore>,
+    log: LogOptions,
+}
+
+impl TestDisk {
+    fn new(state: Arc<dyn StateStore>) -> Self {
+        Self { files: SimVfs::new(), state, log: LogOptions { file_bytes: 1 << 20, ..LogOptions::default() } }
+    }
+}
+
+impl Disk for TestDisk {
+    fn files(&self) -> Arc<dyn Vfs> {
+        Arc::new(self.files.clone())
+    }
+
+    fn open_log(&self, dir: &Path, _: LogOptions) -> Result<(LogEngine, RecoveryReport), OpenError> {
+        LogEngine::open(self.files(), dir, self.log.clone())
+    }
+
+    fn open_state(&self, _: &Path) -> Result<Arc<dyn StateStore>, StateError> {
+        Ok(self.state.clone())
+    }
+}
+
+/// A node's client port and peer port.
+type Ports = (u16, u16);
+/// Any free ports.
+const ANY_PORTS: Ports = (0, 0);
+
+fn ports_of(node: &Node) -> Ports {
+    let port = |address: &str| address.rsplit_once(':').expect("host:port").1.parse().expect("a port");
+    (port(node.address()), port(node.peer_address()))
+}
+
+/// Starts a node that joins the cluster of `other`, or bootstraps its own.
+async fn start(disk: &TestDisk, ports: Ports, other: Option<&Node>) -> Node {
+    let mut config = Config::default();
+    config.node.data_dir = PathBuf::from("/data");
+    config.listen.address = HostPort::new("127.0.0.1", ports.0);
+    config.listen.peer_address = HostPort::new("127.0.0.1", ports.1);
+    config.cluster.join = other.map(|other| HostPort::new("127.0.0.1", ports_of(other).1)).into_iter().collect();
+    Node::start(config, Env::system(disk.clone())).await.unwrap()
+}
+
+/// Creates a topic with one partition.
+async fn create(broker: &Broker, id: TopicId) {
+    let create = Command::CreateTopic {
+        name: id.to_string(),
+        id,
+        partitions: 1,
+        config: TopicConfig::default(),
+        unreachable: Vec::new(),
+        node_replicas_max: None,
+        properties: Default::default(),
+        assignments: vec![],
+        raft_groups: None,
+    };
+    let _ = broker.catalog().submit(create).await.unwrap();
+}
+
+/// Publishes a record as a client does: it tries the brokers in turn while the error is retryable.
+async fn publish(brokers: &[&Broker], topic: TopicId, value: &[u8]) -> Offset {
+    let mut builder = BatchBuilder::new(BatchOptions::default());
+    builder.push(1_000, None, Some(value), NO_HEADERS).unwrap();
+    let batch = builder.build(ProducerState::NONE);
+    for broker in brokers.iter().cycle() {
+        let (respond, response) = oneshot::channel::<PublishResult>();
+        let (digest, keys) = (Bytes::new(), Bytes::new());
+        let request = PublishBatch {
+            batch: batch.clone().into(),
+            digest,
+            keys,
+            deadline_unix_ms: None,
+            blocks_other_partitions: false,
+            precondition: None,
+        };
+        let respond = Box::new(move |result| drop(respond.send(result)));
+        broker.publish.publish(&CONTEXT, topic, PartitionId::new(0), request, respond).await;
+        match response.await.expect("a response") {
+            Ok(stored) => return stored.base_offset,
+            Err(refusal) => {
+                assert!(refusal.reason.is_retryable(), "{refusal}");
+                tokio::time::sleep(refusal.retry_after.unwrap_or(Duration::from_millis(50))).await;
+            }
+        }
+    }
+    unreachable!("there is a broker");
+}
+
+/// Waits until a replica leads or, if `wanted` is false, does not lead.
+async fn wait_for_leadership(replica: &Replica, wanted: bool) {
+    let mut leadership = replica.group().watch_leadership();
+    let reached = async { while leadership.current().is_self != wanted && leadership.changed().await {} };
+    assert!(tokio::time::timeout(TIMEOUT, reached).await.is_ok(), "timed out waiting for is_leader == {wanted}");
+}
+
+/// Polls a condition that has no change notification.
+async fn until(what: &str, condition: impl Fn() -> bool) {
+    let poll = async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    assert!(tokio::time::timeout(TIMEOUT, poll).await.is_ok(), "timed out: {what}");
+}
+
+/// Three nodes, and [`TOPIC`] with a replica on each.
+struct TestCluster {
+    nodes: [Option<Node>; 3],
+    ports: [Ports; 3],
+    disks: [TestDisk; 3],
+}
+
+impl TestCluster {
+    /// Uses journal files and segments so small that a megabyte fills several.
+    async fn start() -> Self {
+        let disks = [(); 3].map(|()| {
+            let mut disk = TestDisk::new(Arc::new(MemoryState::default()));
+            (disk.log.file_bytes, disk.log.segment_bytes) = (256 << 10, 64 << 10);
+            disk.log.tail_cache_bytes = 64 << 10;
+            disk
+        });
+        let first = start(&disks[0], ANY_PORTS, None).await;
+        assert!(first.broker().catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().count() == 1).await);
+        let second = start(&disks[1], ANY_PORTS, Some(&first)).await;
+        let third = start(&disks[2], ANY_PORTS, Some(&first)).await;
+        assert!(first.broker().catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().count() == 3).await);
+        create(first.broker(), TOPIC).await;
+        let nodes = [first, second, third];
+        let cluster = Self { ports: nodes.each_ref().map(ports_of), nodes: nodes.map(Some), disks };
+        for broker in cluster.brokers() {
+            assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.topic_by_id(TOPIC).is_some()).await);
+        }
+        cluster.publish(b"the first").await;
+        cluster.catch_up().await;
+        cluster
+    }
+
+    fn brokers(&self) -> impl Iterator<Item = &Arc<Broker>> {
+        self.nodes.iter().flatten().map(Node::broker)
+    }
+
+    /// The replica on one of the nodes, while it is open.
+    fn replica(&self, node: usize) -> Option<Arc<Replica>> {
+        self.nodes[node].as_ref()?.broker().partitions().pop()
+    }
+
+    /// The partition's preferred leader.
+    fn preferred(&self) -> usize {
+        let wanted = self.brokers().next().and_then(|broker| {
+            broker
+                .catalog()
+                .read(|catalog| catalog.partitions_of_node(broker.node().id()).next()?.replicas.first().copied())
+        });
+        self.nodes.iter().position(|node| node.as_ref().map(Node::id) == wanted).expect("it runs")
+    }
+
+    async fn publish(&self, value: &[u8]) -> Offset {
+        let brokers: Vec<&Broker> = self.brokers().map(|broker| &**broker).collect();
+        let published = publish(&brokers, TOPIC, value);
+        tokio::time::timeout(TIMEOUT, published).await.expect("the partition accepts records")
+    }
+
+    /// Waits until all running replicas have the same high watermark.
+    async fn catch_up(&self) {
+        let running: Vec<usize> = (0..3).filter(|node| self.nodes[*node].is_some()).collect();
+        let bounds = || running.iter().map(|node| Some(self.replica(*node)?.bounds().1)).collect::<Vec<_>>();
+        let are_equal = || {
+            let bounds = bounds();
+            bounds[0].is_some() && bounds.iter().all(|end| *end == bounds[0])
+        };
+        until("all replicas have the same records", are_equal).await;
+    }
+
+    /// Makes a replica write a checkpoint, and returns its index.
+    async fn checkpoint(&self, node: usize) -> busbar_proto::LogIndex {
+        let replica = self.replica(node).expect("it is open");
+        let at = replica.group().progress().applied.expect("it has entries").index;
+        replica.group().checkpoint().await;
+        until("it is stored", || replica.group().checkpoint_from(at).unwrap().is_some()).await;
+        at
+    }
+
+    /// Makes a replica purge all its current entries, as retention does.
+    async fn trim(&self, node: usize) {
+        let at = self.checkpoint(node).await;
+        let replica = self.replica(node).expect("it is open");
+        replica.group().allow_purge_to(at.next()).await.unwrap();
+        until("its entries are purged", || replica.group().log().durable_start() > at.get()).await;
+        // The next pass of retention drops what the state holds about them.
+        replica.group().allow_purge_to(at.next()).await.unwrap();
+    }
+
+    async fn stop(&mut self, node: usize) {
+        self.nodes[node].take().expect("it runs").shutdown().await;
+    }
+
+    async fn restart(&mut self, node: usize) {
+        self.nodes[node] = Some(start(&self.disks[node], self.ports[node], None).await);
+    }
+
+    async fn shutdown(mut self) {
+        for node in 0..3 {
+            self.stop(node).await;
+        }
+    }
+}

@@ -1,0 +1,250 @@
+//! The steps of a node's start that build one component from the configuration.
+
+use std::{
+    io,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use busbar_broker::{
+    cluster::local_node::AdvertisedAddresses,
+    config::{Config, HostPort, SecurityMode},
+    controller::rebuild,
+    data_dir::DataDir,
+    tls::Tls,
+};
+use busbar_env::{Clock, Disk, Net, StateStore, Tasks, descriptors, net::Listener};
+use busbar_listener::connection::{
+    accept,
+    tracker::{ConnectionLimits, ConnectionTracker},
+};
+use busbar_proto::{NodeId, address};
+use busbar_raft::{
+    GroupError, Registry,
+    failover::{
+        election::{Failover, FailoverOptions},
+        liveness::Liveness,
+    },
+    hibernation::{Hibernation, HibernationOptions, tick_suppression::suppress_ticks},
+    network::{AddressBook, Identity, Links, Source, rpc_client::RpcClient, server::PeerWatch},
+    recovery::{rebuild::StoredGroup, repair::PeerRepairSource},
+};
+use busbar_storage::{LogEngine, LogOptions};
+use tokio::sync::watch;
+
+use super::{error::StartError, join::Membership};
+
+/// How many times, and with what delay, the other nodes are asked for a lost catalog checkpoint.
+const CATALOG_REBUILD_ATTEMPTS: u32 = 30;
+
+const CATALOG_REBUILD_DELAY: Duration = Duration::from_secs(1);
+
+/// The bound ports.
+pub(super) struct Listeners {
+    pub(super) clients: ClientListeners,
+    pub(super) peers: Box<dyn Listener>,
+    pub(super) advertised: AdvertisedAddresses,
+    /// When the ports were bound.
+    pub(super) since: Instant,
+}
+
+/// The ports that serve clients.
+pub(super) struct ClientListeners {
+    pub(super) grpc: Box<dyn Listener>,
+    pub(super) kafka: Option<Box<dyn Listener>>,
+}
+
+pub(super) fn listen(config: &Config, net: &dyn Net, clock: &dyn Clock) -> Result<Listeners, StartError> {
+    let listen = &config.listen;
+    let clients = accept::bind(net, &listen.address.to_string(), "clients")?;
+    let peers = accept::bind(net, &listen.peer_address.to_string(), "peers")?;
+    let client = advertised(listen.advertise.as_ref(), &listen.address, &*clients)?;
+    let peer = advertised(listen.advertise_peer.as_ref(), &listen.peer_address, &*peers)?;
+    let (mut clients, mut kafka) = (ClientListeners { grpc: clients, kafka: None }, None);
+    if let Some(address) = &listen.kafka_address {
+        let listener = accept::bind(net, &address.to_string(), "Kafka clients")?;
+        kafka = Some(advertised(listen.advertise_kafka.as_ref(), address, &*listener)?);
+        clients.kafka = Some(listener);
+    }
+    Ok(Listeners { clients, peers, advertised: AdvertisedAddresses { client, peer, kafka }, since: clock.now() })
+}
+
+/// Starts the reload of certificates, and warns if other machines can use this node without credentials.
+pub(super) fn watch_security(config: &Config, tls: &Arc<Tls>, tasks: &Tasks) {
+    let listen = &config.listen;
+    tls.watch_files(listen.advertise.as_ref().unwrap_or(&listen.address).host().to_owned(), tasks);
+    let exposed = config.open_addresses();
+    if !exposed.is_empty() {
+        tracing::warn!(
+            addresses = exposed.join(","),
+            "security.mode is open and this node listens beyond loopback: whoever can connect to it has full access; \
+             see docs/operating/SECURITY.md"
+        );
+    }
+}
+
+/// The address that others connect to. A host name is kept, because it may resolve to another IP address later.
+fn advertised(advertise: Option<&HostPort>, listen: &HostPort, listener: &dyn Listener) -> io::Result<String> {
+    if let Some(address) = advertise {
+        return Ok(address.to_string());
+    }
+    if listen.port() != 0 {
+        return Ok(listen.to_string());
+    }
+    let bound = listener.address()?;
+    let (_, port) = address::parse_lenient(&bound, 0).map_err(io::Error::other)?;
+    Ok(address::format(listen.host(), port))
+}
+
+pub(super) fn address_book(membership: &Membership, advertised: &AdvertisedAddresses) -> Arc<AddressBook> {
+    let addresses = Arc::new(AddressBook::default());
+    for (node, address) in &membership.peers {
+        addresses.insert(*node, address.clone());
+    }
+    addresses.record(membership.node, Source::Announced, &advertised.peer);
+    addresses
+}
+
+/// The source from which the log engine fetches intact copies of damaged entries.
+pub(super) fn repair_source(
+    identity: &Arc<Identity>,
+    addresses: &Arc<AddressBook>,
+    seed_addresses: &[String],
+    rpc: &Arc<RpcClient>,
+) -> Arc<PeerRepairSource> {
+    let (identity, addresses) = (identity.clone(), addresses.clone());
+    Arc::new(PeerRepairSource { identity, addresses, seed_addresses: seed_addresses.to_vec(), rpc: rpc.clone() })
+}
+
+/// Starts the tracker that all client listeners share, so that the connection limits hold for the whole node.
+pub(super) fn start_client_tracker(config: &Config, clock: Arc<dyn Clock>, tasks: &Tasks) -> Arc<ConnectionTracker> {
+    let limits = ConnectionLimits {
+        connections_max: config.limits.connections_max as usize,
+        unfinished_bytes: config.limits.unfinished_bytes.as_usize(),
+        untaken_bytes: config.limits.untaken_bytes.as_usize(),
+        requires_authentication: config.security.mode == SecurityMode::Enforced,
+    };
+    ConnectionTracker::start(limits, clock, tasks)
+}
+
+/// Lowers the connection limit to fit the process's limit of open files. Also returns how many segments may stay open.
+pub(super) fn fit_descriptor_limit(mut config: Config) -> Result<(Arc<Config>, usize), StartError> {
+    let limit = descriptors::raise_limit();
+    let wanted = config.limits.connections_max;
+    let shares = descriptors::allocate(limit, config.log.journal_files_max.into(), wanted as usize)?;
+    let connections = u32::try_from(shares.connections).unwrap_or(wanted);
+    if connections < wanted {
+        tracing::warn!(
+            connections,
+            wanted,
+            open_files = limit,
+            "fewer client connections than limits.connections_max: raise the limit of open files (ulimit -n)"
+        );
+    }
+    config.limits.connections_max = connections;
+    Ok((Arc::new(config), shares.segments))
+}
+
+/// Opens the log, which recovers it. Blocks.
+pub(super) fn open_log(
+    config: &Config,
+    disk: &dyn Disk,
+    dir: &DataDir,
+    open_segments_max: usize,
+) -> Result<LogEngine, StartError> {
+    dir.check_log()?;
+    let (engine, report) = disk.open_log(&dir.log(), log_options(config, open_segments_max))?;
+    tracing::info!(?report, "log opened");
+    Ok(engine)
+}
+
+fn log_options(config: &Config, open_segments_max: usize) -> LogOptions {
+    let log = &config.log;
+    LogOptions {
+        file_bytes: log.journal_file_bytes.get(),
+        files_max: log.journal_files_max as usize,
+        segment_bytes: log.segment_bytes.get(),
+        tail_cache_bytes: log.tail_cache_bytes.as_usize(),
+        reserve_disk_bytes: log.reserve_disk_bytes.get(),
+        other_dirs: vec![config.node.data_dir.join("state")],
+        syncfs: log.syncfs,
+        direct_io: log.direct_io,
+        flush_interval: Duration::from_millis(log.flush_interval_ms.get()),
+        open_segments_max,
+        ..LogOptions::default()
+    }
+}
+
+/// A channel for the node's fatal error. The log engine reports disk failures to it; other components use the sender.
+pub(super) fn watch_fatal(engine: &LogEngine) -> (watch::Sender<Option<String>>, watch::Receiver<Option<String>>) {
+    let (failed, fatal) = watch::channel(None);
+    let log_failed = failed.clone();
+    engine.on_fatal(move |reason: &str| {
+        log_failed.send_replace(Some(reason.to_owned()));
+    });
+    (failed, fatal)
+}
+
+/// Reports the loss of the state store as the node's fatal error.
+pub(super) fn watch_store(store: &dyn StateStore, failed: watch::Sender<Option<String>>) {
+    store.on_lost(Box::new(move |reason: &str| drop(failed.send_replace(Some(reason.to_owned())))));
+}
+
+/// Starts node heartbeats, failover, tick suppression and hibernation.
+pub(super) fn watch_peers(
+    config: &Config,
+    node: NodeId,
+    registry: &Arc<Registry>,
+    links: &Arc<Links>,
+    clock: &Arc<dyn Clock>,
+    tasks: &Tasks,
+) -> PeerWatch {
+    let raft = &config.raft;
+    let node_timeout = Duration::from_millis(raft.election_min_ms.get());
+    let liveness = Arc::new(Liveness::new(node_timeout, clock.now()));
+    let (failover, events) = Failover::new(FailoverOptions {
+        node,
+        registry: registry.clone(),
+        liveness: liveness.clone(),
+        links: links.clone(),
+        clock: clock.clone(),
+        heartbeat_interval: Duration::from_millis(raft.heartbeat_ms.get()),
+    });
+    tasks.spawn("node heartbeats", links.clone().send_heartbeats(raft.heartbeat_ms.duration(), clock.clone()));
+    tasks.spawn("failover", failover.run());
+    let (peers, outbound, time) = (liveness.clone(), links.clone(), clock.clone());
+    // A peer that can't connect to this node sends no heartbeats, but may still respond on this node's link.
+    let is_down = move |peer| peers.is_suspect(peer, time.now()) && !outbound.is_up(peer);
+    tasks.spawn("ticks", suppress_ticks(registry.clone(), is_down));
+    if raft.hibernate_after_ms.get() > 0 {
+        let hibernation = Hibernation::new(HibernationOptions {
+            registry: registry.clone(),
+            links: links.clone(),
+            clock: clock.clone(),
+            after: Duration::from_millis(raft.hibernate_after_ms.get()),
+        });
+        tasks.spawn("hibernation", hibernation.run());
+    }
+    PeerWatch { liveness, events, links: links.clone(), clock: clock.clone() }
+}
+
+/// Fetches from the other nodes what the local catalog lacks: damaged entries, and its checkpoint if the state
+/// directory was lost. `others` gives their addresses, which may change as they connect.
+pub(super) async fn restore_catalog(
+    stored: &StoredGroup,
+    others: impl Fn() -> Vec<String>,
+    rpc: &RpcClient,
+) -> Result<(), GroupError> {
+    let mut repaired = stored.repair().await;
+    for _ in 0..CATALOG_REBUILD_ATTEMPTS {
+        if repaired.is_ok()
+            && (rebuild::restore_checkpoint(stored, &others(), rpc).await?
+                || rebuild::skip_ahead(stored, &others(), rpc).await?)
+        {
+            break;
+        }
+        tokio::time::sleep(CATALOG_REBUILD_DELAY).await;
+        repaired = stored.repair().await;
+    }
+    repaired // if anything else is missing, starting the group reports it
+}

@@ -1,0 +1,290 @@
+//! Implements openraft's log storage on one group's log in the engine.
+//!
+//! * `append` returns once the entries are readable, and its callback fires after the fsync. So replication runs in
+//!   parallel with the disk write.
+//! * Truncations go through the same ordered queue as appends.
+//! * The committed position that is read at startup is at most the durable end of the log. openraft replays up to it,
+//!   and fails to start if entries are missing.
+//! * Reads for apply return only an entry's summary, never its records.
+//! * Reads for replication are limited in bytes and return at least one entry. The exception is the reader of a deposed
+//!   leader, which gets none if the next leader has had them truncated.
+//! * openraft stops the group permanently when a read fails. So a read that finds damage waits until the entry is
+//!   repaired.
+
+use std::{
+    fmt::Debug,
+    io,
+    ops::{Bound, RangeBounds, RangeInclusive},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use busbar_planted::{Bug, planted};
+use busbar_proto::limits;
+use busbar_storage::{GroupLog, ReadError, ReadMode};
+use futures::{Stream, StreamExt as _, stream};
+use openraft::{
+    OptionalSend,
+    storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage},
+};
+use tokio::sync::oneshot;
+
+use super::{convert, read_retry::ReadRetry};
+use crate::types::{LogId, RaftEntry, RaftVote, TypeConfig};
+
+/// The limit of summary bytes in one read for apply.
+pub(crate) const APPLY_READ_BYTES: usize = 4 << 20;
+/// The size of each step of an unbounded read.
+const READ_BYTES: usize = 8 << 20;
+
+/// One group's log as openraft sees it. Clones share the log.
+#[derive(Clone)]
+pub struct LogStore {
+    log: GroupLog,
+    /// Mark of the last entry, or of the checkpoint when the log is empty; entries without records inherit it.
+    mark: Arc<AtomicU64>,
+    /// Acknowledge appends from memory (`durability = replicated`) instead of after the fsync.
+    lazy: bool,
+    read_retry: ReadRetry,
+    /// The term and candidate of the vote that was current when this reader was created.
+    reader_vote: Option<(u64, u64)>,
+}
+
+impl LogStore {
+    /// Wraps `log`. `mark` is shared with the state machine, which raises it to its checkpoint's mark.
+    pub(crate) fn new(log: GroupLog, mark: Arc<AtomicU64>, lazy: bool, read_retry: ReadRetry) -> Self {
+        mark.fetch_max(log.state().last_mark.unwrap_or(0), Ordering::AcqRel);
+        Self { log, mark, lazy, read_retry, reader_vote: None }
+    }
+
+    fn current_vote(&self) -> Option<(u64, u64)> {
+        self.log.read_vote().map(|vote| (vote.term, vote.node))
+    }
+
+    async fn read(&self, from: u64, to: u64, max_bytes: usize, mode: ReadMode) -> io::Result<Vec<RaftEntry>> {
+        let entries = loop {
+            match self.log.read(from, to, max_bytes, mode).await {
+                Err(ReadError::Corrupt { .. }) if self.read_retry.wait().await => {}
+                read => break read.map_err(read_failed)?,
+            }
+        };
+        entries.into_iter().map(|entry| convert::entry_from_log(entry).map_err(io::Error::other)).collect()
+    }
+
+    /// Clamps `range` to the entries in the log, and returns it as `[from, to)`.
+    fn clamp(&self, range: impl RangeBounds<u64>) -> (u64, u64) {
+        let state = self.log.state();
+        let end = state.last.map_or(0, |last| last.index + 1);
+        let first = state.first.unwrap_or(end);
+        let from = match range.start_bound() {
+            Bound::Included(&index) => index,
+            Bound::Excluded(&index) => index.saturating_add(1),
+            Bound::Unbounded => 0,
+        };
+        let to = match range.end_bound() {
+            Bound::Included(&index) => index.saturating_add(1),
+            Bound::Excluded(&index) => index,
+            Bound::Unbounded => u64::MAX,
+        };
+        (from.max(first), to.min(end))
+    }
+}
+
+fn read_failed(error: ReadError) -> io::Error {
+    let kind = match &error {
+        ReadError::Corrupt { .. } => io::ErrorKind::InvalidData,
+        _ => io::ErrorKind::Other,
+    };
+    io::Error::new(kind, error)
+}
+
+impl RaftLogReader<TypeConfig> for LogStore {
+    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: RB,
+    ) -> Result<Vec<RaftEntry>, io::Error> {
+        let (mut from, to) = self.clamp(range);
+        let mut entries = Vec::new();
+        while from < to {
+            let more = self.read(from, to, READ_BYTES, ReadMode::Full).await?;
+            let Some(last) = more.last() else { break };
+            from = last.log_id.index() + 1;
+            entries.extend(more);
+        }
+        Ok(entries)
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<RaftEntry>, io::Error> {
+        let read = self.read(start, end, limits::APPEND_BYTES_TARGET, ReadMode::Full).await;
+        // A replication task learns of a leader change a little late, and an error would stop the whole group. openraft
+        // treats an empty result as a reason to wait, and then checks who leads.
+        let (from, to) = self.clamp(start..end);
+        let is_removed = from != start || from >= to;
+        if read.is_err() && is_removed && self.current_vote() != self.reader_vote { Ok(Vec::new()) } else { read }
+    }
+
+    async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: RB,
+    ) -> impl Stream<Item = Result<RaftEntry, io::Error>> + OptionalSend {
+        let (from, to) = self.clamp(range);
+        let store = self.clone();
+        stream::unfold(from, move |from| {
+            let store = store.clone();
+            async move {
+                if from >= to {
+                    return None;
+                }
+                match store.read(from, to, APPLY_READ_BYTES, ReadMode::HeadOnly).await {
+                    Ok(entries) => {
+                        let next = entries.last().map_or(to, |last| last.log_id.index() + 1);
+                        Some((stream::iter(entries.into_iter().map(Ok).collect::<Vec<_>>()), next))
+                    }
+                    Err(error) => Some((stream::iter(vec![Err(error)]), to)),
+                }
+            }
+        })
+        .flatten()
+    }
+
+    /// Finds the last entry of each term from entry headers alone, so that a group with damaged payloads can start.
+    async fn get_key_log_ids(&mut self, range: RangeInclusive<LogId>) -> Result<Vec<LogId>, io::Error> {
+        let (mut at, last) = (convert::position(range.start()), convert::position(range.end()));
+        let mut ids = Vec::new();
+        while at.term != last.term {
+            // `at.term` is the term of entry `low` and not that of `high`.
+            let (mut low, mut high, mut next_term) = (at.index, last.index, last.term);
+            while high - low > 1 {
+                let middle = low + (high - low) / 2;
+                match self.log.term_of(middle).await.map_err(read_failed)? {
+                    term if term == at.term => low = middle,
+                    term => (high, next_term) = (middle, term),
+                }
+            }
+            ids.push(convert::log_id(at.term, low));
+            at = busbar_storage::Position { term: next_term, index: high };
+        }
+        ids.push(convert::from_position(last));
+        Ok(ids)
+    }
+
+    async fn read_vote(&mut self) -> Result<Option<RaftVote>, io::Error> {
+        Ok(self.log.read_vote().map(convert::vote_from_log))
+    }
+}
+
+impl RaftLogStorage<TypeConfig> for LogStore {
+    type LogReader = Self;
+
+    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
+        let state = self.log.state();
+        let purged = state.purged.map(convert::from_position);
+        let last = state.last.map(convert::from_position).or(purged);
+        Ok(LogState { last_purged_log_id: purged, last_log_id: last })
+    }
+
+    async fn get_log_reader(&mut self) -> Self {
+        Self { reader_vote: self.current_vote(), ..self.clone() }
+    }
+
+    async fn save_vote(&mut self, vote: &RaftVote) -> Result<(), io::Error> {
+        if planted(Bug::ForgetVote) {
+            return Ok(());
+        }
+        let (done, saved) = oneshot::channel();
+        let callback = Box::new(move |result| drop(done.send(result)));
+        self.log.save_vote(convert::vote_to_log(vote), callback).map_err(io::Error::other)?;
+        saved.await.map_err(|_| io::Error::other("the log engine stopped before the vote was saved"))?
+    }
+
+    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
+        match committed.as_ref().filter(|_| self.lazy) {
+            // A quorum can lose this entry, see `recovery::divergence`.
+            Some(at) => self.log.allow_retire_to(at.index()),
+            None => self.log.save_committed(committed.as_ref().map(convert::position)),
+        }
+        Ok(())
+    }
+
+    async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
+        // A checkpoint covers the purged entries, so none of them is left to apply again.
+        let purged = self.log.state().purged.map(|at| at.index);
+        let held = self.log.read_committed().filter(|at| Some(at.index) > purged);
+        Ok(held.map(convert::from_position))
+    }
+
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
+    where
+        I: IntoIterator<Item = RaftEntry> + OptionalSend,
+        I::IntoIter: OptionalSend,
+    {
+        // Wait if the disk is slow or full. An error here would stop the group's core permanently.
+        self.log.wait_for_capacity().await;
+        // Only openraft's core task appends: nothing races between this load and the store below.
+        let mut mark = self.mark.load(Ordering::Acquire);
+        let entries: Vec<_> = entries
+            .into_iter()
+            .map(|entry| {
+                let stored = convert::entry_to_log(entry, mark);
+                mark = stored.mark;
+                stored
+            })
+            .collect();
+        let done = Box::new(move |result| callback.io_completed(result));
+        self.log.append_admitted(entries, self.lazy || planted(Bug::AckBeforeFsync), done).map_err(io::Error::other)?;
+        self.mark.store(mark, Ordering::Release);
+        Ok(())
+    }
+
+    async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
+        self.log.truncate_after(last.map(|id| id.index())).map_err(io::Error::other)?;
+        if let Some(mark) = self.log.state().last_mark {
+            self.mark.store(mark, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {
+        self.log.purge(convert::position(&upto));
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use busbar_storage::{Entry, LogEngine, LogOptions, Position, Threading, Vote, sim::SimVfs};
+    use bytes::Bytes;
+
+    use super::*;
+
+    /// openraft stops a group permanently when a read fails, and a deposed leader's replication tasks keep reading
+    /// briefly.
+    #[tokio::test]
+    async fn a_deposed_leader_reads_no_entries_where_its_log_was_truncated() {
+        let options = LogOptions { file_bytes: 1 << 20, threading: Threading::Manual, ..LogOptions::default() };
+        let (engine, _) = LogEngine::open(Arc::new(SimVfs::new()), Path::new("/log"), options).unwrap();
+        let log = engine.group(busbar_storage::GroupId(7)).unwrap();
+        let vote = |term, node| log.save_vote(Vote { term, node, committed: true }, Box::new(drop)).unwrap();
+        let entry = |index| Entry { term: 1, index, kind: 0, mark: 0, time_ms: 0, head_len: 0, payload: Bytes::new() };
+        log.append((0..10).map(entry).collect(), Box::new(drop)).unwrap();
+        vote(1, 1);
+        let mut store = LogStore::new(log.clone(), Arc::default(), false, ReadRetry::disabled());
+        let mut reader = store.get_log_reader().await;
+        assert_eq!(reader.limited_get_log_entries(5, 10).await.unwrap().len(), 5);
+        assert!(reader.limited_get_log_entries(10, 12).await.is_err(), "a current leader's log is never truncated");
+
+        vote(2, 2);
+        log.truncate_after(Some(6)).unwrap();
+        assert_eq!(reader.limited_get_log_entries(5, 10).await.unwrap().len(), 2, "the remaining entries");
+        assert!(reader.limited_get_log_entries(7, 10).await.unwrap().is_empty(), "the entries were truncated");
+        log.purge(Position { term: 2, index: 20 });
+        assert!(reader.limited_get_log_entries(5, 10).await.unwrap().is_empty(), "a checkpoint has replaced it");
+        let mut next = store.get_log_reader().await;
+        assert!(next.limited_get_log_entries(5, 10).await.is_err(), "for a reader of the new term this is an error");
+        engine.close();
+    }
+}

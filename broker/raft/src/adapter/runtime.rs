@@ -1,0 +1,169 @@
+//! Tokio as openraft's runtime, with two changes. A sleep below the resolution of tokio's timers returns at once, and a
+//! channel does not preallocate memory for its capacity ([`busbar_env::util::channel`]).
+//!
+//! openraft batches completed log writes for a microsecond before it notifies its core. Tokio's timers count whole
+//! milliseconds, so each such sleep would add one or two milliseconds to the acknowledgement of a write that completed
+//! right after another.
+
+use std::{
+    fmt,
+    future::{Future, Ready, ready},
+    time::Duration,
+};
+
+use busbar_env::util::channel::{self, Closed};
+use futures::future::Either;
+use openraft::{
+    AsyncRuntime, OptionalSend,
+    async_runtime::{Instant as _, Mpsc, MpscReceiver, MpscSender, MpscWeakSender, SendError, TryRecvError},
+    impls::TokioRuntime,
+};
+
+/// Half the resolution of tokio's timers.
+const SLEEP_MIN: Duration = Duration::from_micros(500);
+/// How long openraft batches completed writes. No other deadline may return early: the tick loop would compute the same
+/// deadline again and spin until it has passed.
+const IO_BATCH_DELAY: Duration = Duration::from_micros(1);
+
+type Tokio<T> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
+
+/// The [`AsyncRuntime`] on which openraft runs.
+pub struct Runtime(TokioRuntime);
+
+impl fmt::Debug for Runtime {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Runtime")
+    }
+}
+
+impl AsyncRuntime for Runtime {
+    type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
+    type JoinHandle<T: OptionalSend + 'static> = Tokio<T>;
+    type Sleep = Either<Ready<()>, <TokioRuntime as AsyncRuntime>::Sleep>;
+    type Instant = <TokioRuntime as AsyncRuntime>::Instant;
+    type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
+    type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
+    type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
+    type Mpsc = Channels;
+    type Watch = <TokioRuntime as AsyncRuntime>::Watch;
+    type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
+    type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
+
+    fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
+    where
+        T: Future + OptionalSend + 'static,
+        T::Output: OptionalSend + 'static,
+    {
+        TokioRuntime::spawn(future)
+    }
+
+    fn sleep(duration: Duration) -> Self::Sleep {
+        if duration < SLEEP_MIN { Either::Left(ready(())) } else { Either::Right(TokioRuntime::sleep(duration)) }
+    }
+
+    fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
+        let is_near = (deadline - IO_BATCH_DELAY).elapsed() > Duration::ZERO;
+        if is_near { Either::Left(ready(())) } else { Either::Right(TokioRuntime::sleep_until(deadline)) }
+    }
+
+    fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
+        TokioRuntime::timeout(duration, future)
+    }
+
+    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {
+        TokioRuntime::timeout_at(deadline, future)
+    }
+
+    fn is_panic(join_error: &Self::JoinError) -> bool {
+        TokioRuntime::is_panic(join_error)
+    }
+
+    fn thread_rng() -> Self::ThreadLocalRng {
+        TokioRuntime::thread_rng()
+    }
+
+    fn new(threads: usize) -> Self {
+        Self(TokioRuntime::new(threads))
+    }
+
+    fn block_on<F, T>(&mut self, future: F) -> T
+    where
+        F: Future<Output = T>,
+    {
+        self.0.block_on(future)
+    }
+}
+
+/// Adapts [`busbar_env::util::channel`] to openraft's channel traits.
+pub struct Channels;
+
+impl Mpsc for Channels {
+    type Sender<T: OptionalSend> = channel::Sender<T>;
+    type Receiver<T: OptionalSend> = Receiver<T>;
+    type WeakSender<T: OptionalSend> = channel::WeakSender<T>;
+
+    fn channel<T: OptionalSend>(buffer: usize) -> (channel::Sender<T>, Receiver<T>) {
+        let (sender, receiver) = channel::channel(buffer);
+        (sender, Receiver(receiver))
+    }
+}
+
+impl<T: OptionalSend> MpscSender<Channels, T> for channel::Sender<T> {
+    async fn send(&self, message: T) -> Result<(), SendError<T>> {
+        Self::send(self, message).await.map_err(|Closed(message)| SendError(message))
+    }
+
+    fn downgrade(&self) -> channel::WeakSender<T> {
+        Self::downgrade(self)
+    }
+}
+
+/// A type of this crate, so that it can implement openraft's trait.
+pub struct Receiver<T>(channel::Receiver<T>);
+
+impl<T: OptionalSend> MpscReceiver<T> for Receiver<T> {
+    async fn recv(&mut self) -> Option<T> {
+        self.0.recv().await
+    }
+
+    fn try_recv(&mut self) -> Result<T, TryRecvError> {
+        self.0.try_recv().map_err(|nothing| match nothing {
+            channel::TryRecvError::Empty => TryRecvError::Empty,
+            channel::TryRecvError::Disconnected => TryRecvError::Disconnected,
+        })
+    }
+}
+
+impl<T: OptionalSend> MpscWeakSender<Channels, T> for channel::WeakSender<T> {
+    fn upgrade(&self) -> Option<channel::Sender<T>> {
+        Self::upgrade(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use super::*;
+
+    #[test]
+    fn only_sleeps_below_the_timer_resolution_return_at_once() {
+        let mut runtime = Runtime::new(1);
+        runtime.block_on(async {
+            let start = Instant::now();
+            for _ in 0..1_000 {
+                Runtime::sleep(Duration::from_micros(1)).await;
+            }
+            assert!(start.elapsed() < Duration::from_millis(500), "{:?}", start.elapsed());
+            for _ in 0..10 {
+                let now = <Runtime as AsyncRuntime>::Instant::now;
+                let deadline = now() + Duration::from_micros(400);
+                Runtime::sleep_until(deadline).await;
+                assert!(now() >= deadline, "a tick's deadline does not end early");
+            }
+            let start = Instant::now();
+            Runtime::sleep(Duration::from_millis(20)).await;
+            assert!(start.elapsed() >= Duration::from_millis(19), "{:?}", start.elapsed());
+        });
+    }
+}

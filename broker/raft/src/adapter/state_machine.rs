@@ -1,0 +1,342 @@
+//! Runs a pure machine under openraft: applies entries, responds to proposers, and creates and installs checkpoints.
+//!
+//! Invariants:
+//! * `checkpoint <= durable end of the log` for checkpoints made here (see [`super::checkpoint`]).
+//! * Only openraft's apply task changes the machine. All other tasks read it through [`super::shared::Shared`].
+
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use busbar_env::{StateStore, Tasks};
+use busbar_planted::{Bug, planted};
+use busbar_proto::GroupId;
+use busbar_storage::GroupLog;
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _};
+use openraft::{
+    EntryPayload, OptionalSend, RaftSnapshotBuilder,
+    storage::{EntryResponder, RaftStateMachine},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    checkpoint::{self, Checkpoint, durable_end},
+    checkpoint_set::Checkpoints,
+    convert,
+    shared::{AppliedState, Applier},
+};
+use crate::{
+    machine::Applied,
+    types::{LogId, RaftEntry, Snapshot, SnapshotMeta, StoredMembership, TypeConfig},
+};
+
+/// Entries between two checkpoints: bounds what a restart replays.
+const CHECKPOINT_ENTRIES: u64 = 20_000;
+/// The most that the log grows between two checkpoints, in bytes. Half a segment is used if that is less. A segment can
+/// be deleted only once a later checkpoint is stored, so this bounds how far retention lags behind its limit.
+const CHECKPOINT_LOG_BYTES: u64 = 64 << 20;
+/// After a checkpoint of records that is larger than this, the next waits until the log has grown by
+/// [`LOG_BYTES_PER_STATE_BYTE`] times its size.
+const LARGE_STATE_BYTES: u64 = 1 << 20;
+const LOG_BYTES_PER_STATE_BYTE: u64 = 16;
+
+/// The log's size is checked at least once in this many entries. A check visits all segments, so with a long history it
+/// takes longer than storing an entry.
+const SIZE_CHECK_ENTRIES_MAX: u64 = 64;
+/// The smallest entry size that is assumed when the next check is scheduled.
+const ENTRY_BYTES_ESTIMATE_MIN: u64 = 256 << 10;
+
+/// Drops the entries that an installed checkpoint has replaced. The checkpoint is stored at once, but the truncation
+/// and purge that go with it are only queued for the journal, so a crash in between restores the old log. If that ends
+/// before the checkpoint or has a different entry at its index, openraft would treat it as corrupt or as valid entries.
+/// If it matches, readers could return its rejected entries, which the checkpoint does not list.
+async fn drop_replaced_log(log: &GroupLog, row: &Checkpoint) -> io::Result<()> {
+    let (at, state) = (convert::position(&row.at), log.state());
+    let is_purged = state.purged.is_some_and(|purged| purged.index >= at.index);
+    let Some(last) = state.last.filter(|_| row.installed && !is_purged) else { return Ok(()) };
+    // An unreadable entry is in a segment, so it was committed and is the checkpoint's entry.
+    if last.index >= at.index && log.term_of(at.index).await.is_ok_and(|term| term != at.term) {
+        log.truncate_after(at.index.checked_sub(1)).map_err(io::Error::other)?;
+    }
+    tracing::warn!(at = %row.at, "dropping the entries that an installed checkpoint had replaced");
+    log.purge(at);
+    Ok(())
+}
+
+/// The last check of the log's size.
+#[derive(Clone, Copy, Debug, Default)]
+struct SizeCheck {
+    at: u64,
+    bytes: u64,
+    /// The index at which the next check is due.
+    next_at: u64,
+}
+
+impl SizeCheck {
+    /// Records a check that found `bytes` at index `at`. A checkpoint is due after `left` more bytes. Future entries
+    /// are assumed to be up to four times as large as those since the last check.
+    fn next(self, at: u64, bytes: u64, left: u64) -> Self {
+        let per_entry = bytes.saturating_sub(self.bytes) / at.saturating_sub(self.at).max(1);
+        let entries = left / per_entry.saturating_mul(4).max(ENTRY_BYTES_ESTIMATE_MIN);
+        Self { at, bytes, next_at: at + entries.clamp(1, SIZE_CHECK_ENTRIES_MAX) }
+    }
+}
+
+/// The growth of the log that must follow a checkpoint. A machine without records is exempt: its log may never grow
+/// that much, and is purged only up to a checkpoint.
+fn growth_min(state: &[u8], mark: u64) -> u64 {
+    let bytes = state.len() as u64;
+    if mark > 0 && bytes > LARGE_STATE_BYTES { bytes * LOG_BYTES_PER_STATE_BYTE } else { 0 }
+}
+
+/// openraft's state machine over a [`crate::machine::Machine`].
+pub struct StateMachine {
+    shared: Arc<dyn Applier>,
+    checkpoints: Arc<Checkpoints>,
+    mark_floor: Arc<AtomicU64>,
+    applied: Option<LogId>,
+    membership: StoredMembership,
+    checkpointed: u64,
+    /// Growth of the log since the last checkpoint.
+    grown: u64,
+    /// See [`growth_min`].
+    growth_min: u64,
+    /// Growth of the log that makes a checkpoint due.
+    checkpoint_bytes: u64,
+    size_check: SizeCheck,
+    /// Cancelled on drop, which signals that the group's core has exited. See `recovery::fatal`.
+    exited: CancellationToken,
+}
+
+impl Drop for StateMachine {
+    fn drop(&mut self) {
+        self.exited.cancel();
+    }
+}
+
+/// The parts that [`StateMachine::open`] needs.
+pub(crate) struct StateMachineParts {
+    pub(crate) group: GroupId,
+    pub(crate) store: Arc<dyn StateStore>,
+    pub(crate) log: GroupLog,
+    pub(crate) tasks: Tasks,
+    pub(crate) shared: Arc<dyn Applier>,
+}
+
+impl StateMachine {
+    /// Restores the machine from the newest usable checkpoint; openraft replays the log from there.
+    pub(crate) async fn open(parts: StateMachineParts, mark_floor: Arc<AtomicU64>) -> io::Result<Self> {
+        let StateMachineParts { group, store, log, tasks, shared } = parts;
+        let (mut rows, mut newest) = (Vec::new(), None::<Checkpoint>);
+        let collect = |row: Checkpoint| {
+            rows.push(row.at);
+            newest = Some(row);
+            true
+        };
+        checkpoint::for_each(&*store, group, 0, durable_end(&log), collect).map_err(io::Error::other)?;
+        // With an older checkpoint, the entries between it and the start of the log would be skipped silently.
+        let covered = newest.as_ref().map(|row| row.at.index());
+        if let Some(purged) = log.state().purged.filter(|purged| covered < Some(purged.index)) {
+            return Err(io::Error::other(format!(
+                "the log starts after entry {}, and the checkpoint for that entry is missing or damaged: the state \
+                 directory was deleted or does not belong to this log, and no peer has sent a matching checkpoint. \
+                 Check that a quorum of the nodes is running. Otherwise add a node with an empty data directory, then \
+                 drain and remove this one. Keep this directory until the drain is done: it may hold the only copy",
+                purged.index
+            )));
+        }
+        if let Some(row) = &newest {
+            drop_replaced_log(&log, row).await?;
+            shared.restore(&row.state, row.installed).map_err(io::Error::other)?;
+        }
+        let applied = newest.as_ref().map(|row| row.at);
+        let growth_min = newest.as_ref().map_or(0, |row| growth_min(&row.state, shared.mark()));
+        let membership = newest.map(|row| row.membership).unwrap_or_default();
+        mark_floor.fetch_max(shared.mark(), Ordering::AcqRel);
+        shared.publish(AppliedState {
+            at: applied.as_ref().map(convert::log_position).unwrap_or_default(),
+            mark: shared.mark(),
+        });
+        let checkpoints = Arc::new(Checkpoints::new(group, store, log, tasks, rows));
+        Ok(Self {
+            shared,
+            checkpointed: applied.map_or(0, |at| at.index()),
+            grown: 0,
+            growth_min,
+            checkpoint_bytes: CHECKPOINT_LOG_BYTES.min(checkpoints.log().segment_bytes() / 2),
+            size_check: SizeCheck { bytes: checkpoints.log().size_bytes(), ..SizeCheck::default() },
+            checkpoints,
+            mark_floor,
+            applied,
+            membership,
+            exited: CancellationToken::new(),
+        })
+    }
+
+    /// The group's checkpoints.
+    pub(crate) fn checkpoints(&self) -> Arc<Checkpoints> {
+        self.checkpoints.clone()
+    }
+
+    /// A token that is cancelled once openraft has dropped the state machine.
+    pub(crate) fn exited(&self) -> CancellationToken {
+        self.exited.clone()
+    }
+
+    fn checkpoint_now(&self, at: LogId, installed: bool) -> Checkpoint {
+        let state = self.shared.encode();
+        Checkpoint { at, membership: self.membership.clone(), state, installed }
+    }
+
+    fn checkpoint_if_due(&mut self, at: LogId, all_trimmed: bool) {
+        let has_entries = at.index() - self.checkpointed >= CHECKPOINT_ENTRIES;
+        let is_due = |grown, growth_min| all_trimmed || has_entries && grown >= growth_min;
+        if !is_due(self.grown, self.growth_min) && at.index() < self.size_check.next_at {
+            return;
+        }
+        let bytes = self.checkpoints.log().size_bytes();
+        // Purges and rewrites shrink the log, so only the increases count.
+        self.grown += bytes.saturating_sub(self.size_check.bytes);
+        if is_due(self.grown, self.growth_min) || self.grown >= self.checkpoint_bytes.max(self.growth_min) {
+            let row = self.checkpoint_now(at, false);
+            (self.checkpointed, self.grown) = (at.index(), 0);
+            self.growth_min = growth_min(&row.state, self.shared.mark());
+            self.checkpoints.save_when_durable(row);
+        }
+        let left = self.checkpoint_bytes.max(self.growth_min).saturating_sub(self.grown);
+        self.size_check = self.size_check.next(at.index(), bytes, left);
+    }
+
+    /// Takes a checkpoint of the applied state, for a clean shutdown.
+    pub(crate) fn checkpoint_applied(&self) {
+        if let Some(at) = self.applied {
+            self.checkpoints.save_when_durable(self.checkpoint_now(at, false));
+        }
+    }
+}
+
+/// Applies an entry to a machine; `membership` is the one in force there.
+pub(crate) fn apply_entry(
+    machine: &dyn Applier,
+    membership: &mut StoredMembership,
+    entry: RaftEntry,
+) -> io::Result<Applied> {
+    let at = entry.log_id;
+    match entry.payload {
+        EntryPayload::Normal(proposal) => {
+            let head = proposal.payload.get(..proposal.head_len as usize);
+            let head = head.ok_or_else(|| io::Error::other(format!("entry {at} is shorter than its summary")))?;
+            return machine.apply(convert::log_position(&at), head).map_err(io::Error::other);
+        }
+        EntryPayload::Membership(agreed) => *membership = StoredMembership::new(Some(at), agreed),
+        EntryPayload::Blank => {}
+    }
+    machine.advance(convert::log_position(&at));
+    Ok(Applied::NoChange)
+}
+
+fn snapshot_of(row: &Checkpoint) -> Snapshot {
+    let meta = SnapshotMeta { last_log_id: Some(row.at), last_membership: row.membership.clone() };
+    Snapshot { meta, snapshot: row.state.clone() }
+}
+
+/// Builds openraft's snapshot from a checkpoint that is stored already, or stores a forced one first.
+pub struct CheckpointBuilder {
+    checkpoints: Arc<Checkpoints>,
+    row: Checkpoint,
+    stored: bool,
+}
+
+impl RaftSnapshotBuilder<TypeConfig> for CheckpointBuilder {
+    type SnapshotData = Bytes;
+
+    async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
+        if !self.stored {
+            self.checkpoints.save(&self.row)?;
+            self.checkpoints.raise_purge_limit(self.row.at.index());
+            self.stored = true;
+        }
+        Ok(snapshot_of(&self.row))
+    }
+}
+
+impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotData = Bytes;
+    type SnapshotBuilder = CheckpointBuilder;
+
+    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
+        Ok((self.applied, self.membership.clone()))
+    }
+
+    async fn apply<S>(&mut self, mut entries: S) -> Result<(), io::Error>
+    where
+        S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
+    {
+        while let Some(next) = entries.next().await {
+            let (entry, responder) = next?;
+            let at = entry.log_id;
+            let applied = apply_entry(&*self.shared, &mut self.membership, entry)?;
+            self.applied = Some(at);
+            let mark = self.shared.mark();
+            let all_trimmed = applied.trims_everything();
+            self.shared.publish(AppliedState { at: convert::log_position(&at), mark });
+            if let Some(responder) = responder {
+                responder.send(applied);
+            }
+            self.checkpoint_if_due(at, all_trimmed);
+        }
+        Ok(())
+    }
+
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<CheckpointBuilder> {
+        let checkpoints = self.checkpoints.clone();
+        if force {
+            // Only openraft's start-up repair and its storage suite force; the row may lie beyond the log then. The
+            // suite also forces with nothing applied and a purged log, which `open` refuses.
+            let purged = checkpoints.log().state().purged.map(convert::from_position);
+            let at = self.applied.max(purged)?;
+            let beyond = checkpoints.log().durable_index() < Some(at.index());
+            return Some(CheckpointBuilder { checkpoints, row: self.checkpoint_now(at, beyond), stored: false });
+        }
+        let at = checkpoints.advance_start()?;
+        let row = match planted(Bug::TrimBeforeCheckpoint) {
+            true => self.checkpoint_now(at, false),
+            false => checkpoints.read(&at).ok().flatten()?,
+        };
+        Some(CheckpointBuilder { checkpoints, row, stored: true })
+    }
+
+    async fn get_snapshot_builder(&mut self) -> CheckpointBuilder {
+        let row = self.checkpoint_now(self.applied.unwrap_or_else(|| convert::log_id(0, 0)), false);
+        CheckpointBuilder { checkpoints: self.checkpoints.clone(), row, stored: false }
+    }
+
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, state: Bytes) -> Result<(), io::Error> {
+        let at = meta.last_log_id.ok_or_else(|| io::Error::other("a checkpoint without a position"))?;
+        let row = Checkpoint { at, membership: meta.last_membership.clone(), state, installed: true };
+        // Decode before storing: bytes that this version can't read must not replace a usable state.
+        self.shared.restore(&row.state, true).map_err(io::Error::other)?;
+        self.mark_floor.fetch_max(self.shared.mark(), Ordering::AcqRel);
+        self.checkpoints.save(&row)?;
+        self.checkpoints.raise_start(at.index());
+        self.applied = Some(at);
+        self.membership = row.membership;
+        self.checkpointed = at.index();
+        let mark = self.shared.mark();
+        self.growth_min = growth_min(&row.state, mark);
+        self.shared.publish(AppliedState { at: convert::log_position(&at), mark });
+        Ok(())
+    }
+
+    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
+        Ok(self.checkpoints.current()?.as_ref().map(snapshot_of))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,73 @@
+//! Suspends the heartbeats of a leader that has lost its quorum, in alternating periods. A follower that still receives
+//! heartbeats refuses all other candidates, so they could block the election of a new leader.
+//!
+//! openraft has this feature (`quorum_loss_probe_interval`), but counts the time that a group was asleep as time
+//! without a quorum. It would suppress the first heartbeats after a wake-up.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_env::clock::deadline_after;
+use openraft::{Instant as _, async_runtime::watch::WatchReceiver as _};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::{core_handle::CoreHandle, hibernation::ticks::Ticks, types::RaftVote};
+
+/// The length of each period without heartbeats, and of each period with them, in leases.
+const PERIOD_LEASES: u32 = 3;
+
+/// Turns the heartbeats of one replica's core on and off.
+pub(crate) struct HeartbeatSuppression {
+    core: Arc<CoreHandle>,
+    /// This replica's vote as the leader, and the time at which it was first observed.
+    term_start: Mutex<Option<(RaftVote, Instant)>>,
+}
+
+impl HeartbeatSuppression {
+    pub(crate) fn new(core: Arc<CoreHandle>) -> Self {
+        Self { core, term_start: Mutex::default() }
+    }
+
+    /// Turns heartbeats on or off. `silence_counts` is false after this node has stalled, when missing responses say
+    /// nothing about the peers.
+    pub(crate) fn update(&self, ticks: &Ticks, silence_counts: bool) {
+        let core = &self.core;
+        let is_exempt = !silence_counts || ticks.is_asleep() || !core.is_leader() || core.has_single_voter();
+        let enabled = is_exempt || !is_suppressed(self.time_without_quorum(ticks), core.lease());
+        core.raft().runtime_config().heartbeat(enabled);
+    }
+
+    /// How long this leader has been awake without an acknowledgement from a quorum.
+    fn time_without_quorum(&self, ticks: &Ticks) -> Duration {
+        let vote = self.core.vote();
+        let in_term = {
+            let mut term_start = self.term_start.lock();
+            let known = term_start.filter(|(known, _)| *known == vote);
+            let (_, started) = *term_start.insert(known.unwrap_or_else(|| (vote, deadline_after(Duration::ZERO))));
+            started.elapsed()
+        };
+        let metrics = self.core.raft().data_metrics();
+        let acked = metrics.borrow_watched().last_quorum_acked.map(|at| at.into_inner().elapsed());
+        let awake = ticks.woken_at().map(|at| at.elapsed());
+        in_term.min(acked.unwrap_or(in_term)).min(awake.unwrap_or(in_term))
+    }
+}
+
+/// Whether a leader sends no heartbeats after this much time without a quorum.
+fn is_suppressed(without_quorum: Duration, lease: Duration) -> bool {
+    let period_ms = (lease * PERIOD_LEASES).as_millis().max(1);
+    without_quorum.checked_sub(lease).is_some_and(|past| (past.as_millis() / period_ms).is_multiple_of(2))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn followers_of_a_leader_without_a_quorum_get_time_for_an_election() {
+        let lease = Duration::from_millis(100);
+        for (elapsed_ms, want) in [(99, false), (100, true), (399, true), (400, false), (699, false), (700, true)] {
+            assert_eq!(is_suppressed(Duration::from_millis(elapsed_ms), lease), want, "{elapsed_ms} ms");
+        }
+    }
+}

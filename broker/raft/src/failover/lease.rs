@@ -1,0 +1,72 @@
+//! The leader's lease on one replica. A voter refuses other candidates while the lease lasts.
+//!
+//! Failover revokes the lease early when the leader's node has failed. In two cases the core's lease is over although
+//! the leader may be alive, and this file protects the leader instead: a suspected leader has resumed its requests, or
+//! the group was asleep and the leader has not had time to respond to a probe.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_env::clock::deadline_after;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::{core_handle::CoreHandle, types::RaftVote, workarounds};
+
+/// How long the leader of a group that was asleep may take to send a heartbeat after a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Revokes the leader's lease on one replica, and tracks whether that leader may still be alive.
+pub(crate) struct LeaderLease {
+    core: Arc<CoreHandle>,
+    /// The vote of a suspected leader, and the time at which its lease was revoked.
+    suspected: Mutex<Option<(RaftVote, Instant)>>,
+    /// When the leader was last probed.
+    probed_at: Mutex<Option<Instant>>,
+}
+
+impl LeaderLease {
+    pub(crate) fn new(core: Arc<CoreHandle>) -> Self {
+        Self { core, suspected: Mutex::default(), probed_at: Mutex::default() }
+    }
+
+    /// Revokes the lease of the failed leader of `vote`, so that this replica grants votes. The core ignores this if
+    /// the leader has changed.
+    pub(crate) async fn revoke(&self, vote: RaftVote) {
+        self.make_revocation_final();
+        self.probed_at.lock().take();
+        workarounds::revoke_lease(&self.core, vote).await;
+    }
+
+    /// Revokes the lease of a leader that is only suspected. It may return, see [`LeaderLease::is_renewed`].
+    pub(crate) async fn revoke_on_suspicion(&self, vote: RaftVote) {
+        self.revoke(vote).await;
+        *self.suspected.lock() = Some((vote, deadline_after(Duration::ZERO)));
+    }
+
+    /// Records that the leader has lost leadership, however recent its last request is.
+    pub(crate) fn make_revocation_final(&self) {
+        *self.suspected.lock() = None;
+    }
+
+    /// Whether a suspected leader has sent a request since the revocation, and recently enough for a lease. openraft
+    /// does not renew a revoked lease. Without this check, one other voter's suspicion could depose the leader at any
+    /// time in the rest of the term.
+    pub(crate) async fn is_renewed(&self) -> bool {
+        let Some((vote, revoked_at)) = *self.suspected.lock() else { return false };
+        if self.core.vote() != vote {
+            return false;
+        }
+        let age = workarounds::time_since_leader_request(&self.core).await;
+        age.is_some_and(|age| age < revoked_at.elapsed().min(self.core.lease()))
+    }
+
+    /// Records that the leader is being probed, because a vote request arrived while the group was asleep.
+    pub(crate) fn record_probe(&self) {
+        *self.probed_at.lock() = Some(deadline_after(Duration::ZERO));
+    }
+
+    /// Whether the last probe is so recent that the leader may not have had time to respond.
+    pub(crate) fn is_probe_pending(&self) -> bool {
+        self.probed_at.lock().is_some_and(|at| at.elapsed() < PROBE_TIMEOUT)
+    }
+}

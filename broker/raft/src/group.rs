@@ -1,0 +1,221 @@
+//! Starts a Raft group with its state machine on this node, and reads its applied state and its log. The rest of the
+//! broker uses consensus only through [`Group`] and its [`GroupHandle`].
+
+use std::{
+    io,
+    ops::Deref,
+    sync::{Arc, OnceLock, atomic::AtomicU64},
+    time::Duration,
+};
+
+use busbar_env::{StateStore, Tasks};
+use busbar_planted::{Bug, planted};
+use busbar_proto::{GroupId, LogIndex, NodeId};
+use busbar_storage::{GroupLog, ReadError, ReadMode};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use openraft::Raft;
+
+use super::{
+    adapter::{
+        convert,
+        log_store::LogStore,
+        read_retry::ReadRetry,
+        shared::{Applier, Shared},
+        state_machine::{StateMachine, StateMachineParts},
+    },
+    control::{ControlParts, RaftControl},
+    core_handle::CoreHandle,
+    handle::GroupHandle,
+    leadership::LeadershipWatch,
+    machine::Machine,
+    network::{Links, client::NetworkFactory},
+    recovery::{fatal::FailureReason, rollback::catch_up},
+    registry::Registry,
+    types::{GroupError, RaftTiming},
+};
+
+/// How long the start of a group waits for the end of its log to become durable.
+const DURABLE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The dependencies and settings of a group.
+pub struct GroupOptions {
+    /// The group.
+    pub id: GroupId,
+    /// This node.
+    pub node: NodeId,
+    /// The group's log.
+    pub log: GroupLog,
+    /// The store for the group's checkpoints.
+    pub store: Arc<dyn StateStore>,
+    /// The links to the group's peers.
+    pub links: Arc<Links>,
+    /// The registry in which the peer server finds the group.
+    pub registry: Arc<Registry>,
+    /// Election timing.
+    pub timing: RaftTiming,
+    /// The owner of the group's background tasks.
+    pub tasks: Tasks,
+    /// Acknowledge from memory instead of after the fsync.
+    pub lazy: bool,
+}
+
+/// One entry with records, as stored.
+#[derive(Clone, Debug)]
+pub struct StoredEntry {
+    /// The entry's index.
+    pub index: LogIndex,
+    /// The entry's summary.
+    pub head: Bytes,
+    /// The entry's records.
+    pub body: Bytes,
+}
+
+/// A Raft group on this node with the state machine `M`. It derefs to [`GroupHandle`] for operations that do not need
+/// the machine.
+pub struct Group<M> {
+    handle: GroupHandle,
+    shared: Arc<Shared<M>>,
+}
+
+impl<M> Deref for Group<M> {
+    type Target = GroupHandle;
+
+    fn deref(&self) -> &GroupHandle {
+        &self.handle
+    }
+}
+
+impl<M: Machine> Group<M> {
+    /// Opens the group's log and state and starts its Raft core. Not cancel safe.
+    pub async fn start(options: GroupOptions, machine: M) -> Result<Self, GroupError> {
+        let shared = Arc::new(Shared::new(machine));
+        let handle = start_core(options, shared.clone()).await?;
+        Ok(Self { handle, shared })
+    }
+
+    /// The applied machine.
+    pub fn shared(&self) -> &Arc<Shared<M>> {
+        &self.shared
+    }
+
+    /// Reads the applied entries with records, starting at `from`, up to `max_bytes` but at least one entry. Also
+    /// returns the index at which to continue. Cancel safe.
+    pub async fn read_records(
+        &self,
+        from: LogIndex,
+        max_bytes: usize,
+    ) -> Result<(Vec<StoredEntry>, LogIndex), ReadError> {
+        self.read_records_to(from, self.shared.applied().at.index.next(), max_bytes).await
+    }
+
+    /// Like [`Group::read_records`], but stops before `end`. All entries before `end` must be applied.
+    pub async fn read_records_to(
+        &self,
+        from: LogIndex,
+        mut end: LogIndex,
+        max_bytes: usize,
+    ) -> Result<(Vec<StoredEntry>, LogIndex), ReadError> {
+        if planted(Bug::ReadUncommitted) {
+            end = end.max(LogIndex::new(self.log().state().last.map_or(0, |last| last.index + 1)));
+        }
+        if from >= end {
+            return Ok((Vec::new(), from));
+        }
+        let entries = self.log().read(from.get(), end.get(), max_bytes, ReadMode::Full).await?;
+        let next = entries.last().map_or(from, |last| LogIndex::new(last.index).next());
+        let records = entries.into_iter().filter_map(|entry| {
+            let mut body = entry.payload;
+            let is_normal = convert::is_normal(entry.kind) && entry.head_len as usize <= body.len();
+            is_normal.then(|| {
+                let head = body.split_to(entry.head_len as usize);
+                StoredEntry { index: LogIndex::new(entry.index), head, body }
+            })
+        });
+        Ok((records.collect(), next))
+    }
+
+    /// The summary of the entry at `index`. `None` for openraft's blank and membership entries. Cancel safe.
+    pub async fn head_at(&self, index: LogIndex) -> Result<Option<Bytes>, ReadError> {
+        let entries = self.log().read(index.get(), index.get() + 1, 0, ReadMode::HeadOnly).await?;
+        Ok(entries.into_iter().find(|entry| convert::is_normal(entry.kind)).map(|entry| entry.payload))
+    }
+
+    /// The mark of the last applied entry. For a partition, this is the high watermark.
+    pub fn mark(&self) -> u64 {
+        self.shared.mark()
+    }
+}
+
+/// Neither generic nor an `async fn`, or each crate that starts a group would compile openraft's core.
+fn start_core(options: GroupOptions, shared: Arc<dyn Applier>) -> BoxFuture<'static, Result<GroupHandle, GroupError>> {
+    Box::pin(async move {
+        let GroupOptions { id, node, log, store, links, registry, timing, tasks, lazy } = options;
+        let failed = |message: String| GroupError { group: id, message };
+        wait_until_durable(&log).await.map_err(|error| failed(error.to_string()))?;
+        let replica_tombstone = log.replica_tombstone();
+        let rollback = links.rollback().clone();
+        let is_in_doubt = catch_up::prepare(&rollback, id, &log);
+        let config = timing.to_config(format!("group-{id}"), replica_tombstone.is_none() && !is_in_doubt);
+        let config = config.map_err(|error| failed(error.to_string()))?;
+        let mark_floor = Arc::new(AtomicU64::new(0));
+        let parts = StateMachineParts {
+            group: id,
+            store: store.clone(),
+            log: log.clone(),
+            tasks: tasks.clone(),
+            shared: shared.clone(),
+        };
+        let machine = StateMachine::open(parts, mark_floor.clone()).await.map_err(|error| failed(error.to_string()))?;
+        let read_retry = ReadRetry::disabled();
+        let log_store = LogStore::new(log.clone(), mark_floor, lazy, read_retry.clone());
+        let (checkpoints, exited) = (machine.checkpoints(), machine.exited());
+        let network = NetworkFactory::new(id, links, Some(checkpoints.clone()));
+        let followers = network.followers.clone();
+        let raft = Raft::new(node.get(), config, network, log_store, machine).await;
+        let raft = raft.map_err(|fatal| failed(fatal.to_string()))?;
+        read_retry.enable();
+        if lazy {
+            // This returns once the core has published its commit index, which the divergence check needs.
+            raft.is_initialized().await.map_err(|fatal| failed(fatal.to_string()))?;
+            // The previous core had allowed these entries to be retired. Without this call, the follower of an idle
+            // leader would keep them in the journal permanently.
+            let applied = shared.applied_index().get();
+            if applied > 0 {
+                log.allow_retire_to(applied);
+            }
+        }
+        let (core, conflicts) = (CoreHandle::new(raft.clone(), exited), registry.conflicts().clone());
+        let parts = ControlParts { core, log: log.clone(), lazy, replica_tombstone, rollback, conflicts };
+        let control = Arc::new(RaftControl::new(parts));
+        registry.insert(id, control.clone());
+        let leadership = LeadershipWatch::new(node, &control.core);
+        Ok(GroupHandle {
+            id,
+            node,
+            raft,
+            leadership,
+            control,
+            followers,
+            applier: shared,
+            checkpoints,
+            log,
+            store,
+            registry,
+            read_retry,
+            failure: FailureReason::default(),
+            tasks,
+            stopped: OnceLock::new(),
+        })
+    })
+}
+
+/// Waits until the whole log is durable. openraft assumes that it is, and the leader would rely on that. But when a
+/// failed core is restarted, its last writes may not have reached the disk yet.
+async fn wait_until_durable(log: &GroupLog) -> io::Result<()> {
+    let Some(last) = log.state().last else { return Ok(()) };
+    let durable = tokio::time::timeout(DURABLE_TIMEOUT, log.wait_durable(last.index)).await;
+    let timed_out =
+        || io::Error::new(io::ErrorKind::TimedOut, "the end of the log is not durable yet: is the disk full?");
+    durable.unwrap_or_else(|_| Err(timed_out()))
+}

@@ -1,0 +1,409 @@
+//! The operations on a Raft group that do not depend on its state machine: propose, watch leadership, checkpoint, stop.
+//! Replica moves, reports and reconciliation use them for partitions and other groups alike.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use busbar_env::{StateStore, Tasks};
+use busbar_peer as wire;
+use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Reason, Refusal, Term};
+use busbar_storage::GroupLog;
+use openraft::{
+    Instant as _,
+    async_runtime::watch::WatchReceiver as _,
+    errors::{InitializeError, RaftError},
+    impls::{EmptyNode, OneshotResponder},
+    metrics::WaitError,
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    adapter::{checkpoint, checkpoint_set::Checkpoints, convert, read_retry::ReadRetry, shared::Applier},
+    control::RaftControl,
+    core_handle::RaftHandle,
+    follower_reads::ReaderGuard,
+    leadership::{Leadership, LeadershipWatch},
+    machine::Applied,
+    network::{Links, followers::FollowerStatuses},
+    proposal::{ProposeError, Proposed},
+    recovery::{
+        fatal::{self, FailureReason},
+        replay::Replay,
+        rollback::Phase,
+    },
+    registry::Registry,
+    types::{GroupError, LogId, Proposal},
+    workarounds,
+};
+
+/// How long to wait for the apply task to finish its current work.
+pub(super) const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a replay for a peer may take. The peer waits three times as long, and a stored checkpoint may do for it.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// When a client should try a partition with two histories again.
+const CONFLICT_RETRY_AFTER: Duration = Duration::from_millis(500);
+
+/// How far a replica is behind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lag {
+    /// The replica.
+    pub node: NodeId,
+    /// The last entry that the replica is known to have. `None` if this leader knows of none.
+    pub matched: Option<LogIndex>,
+    /// The number of entries that the replica is not known to have.
+    pub entries: u64,
+    /// The time since its last response in this group, or zero while the group sleeps. `None` if it has never responded
+    /// to this leader, is catching up after a restore, or is in conflict.
+    pub since_response: Option<Duration>,
+}
+
+/// The progress of a group on this node. Invariant: each position is at least the one listed before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Progress {
+    /// The last entry that was purged from the log.
+    pub purged: Option<LogPosition>,
+    /// The newest checkpoint.
+    pub checkpoint: Option<LogPosition>,
+    /// The last entry that the state machine has applied.
+    pub applied: Option<LogPosition>,
+    /// The last entry that is known to be committed.
+    pub committed: Option<LogPosition>,
+    /// The log's last entry.
+    pub last: Option<LogPosition>,
+}
+
+/// A running Raft group on this node, independent of the type of its state machine.
+pub struct GroupHandle {
+    pub(super) id: GroupId,
+    pub(super) node: NodeId,
+    pub(super) raft: RaftHandle,
+    /// Kept here so that the leadership check of each publish does not clone a watch.
+    pub(super) leadership: LeadershipWatch,
+    pub(super) control: Arc<RaftControl>,
+    pub(super) followers: Arc<FollowerStatuses>,
+    pub(super) applier: Arc<dyn Applier>,
+    pub(super) checkpoints: Arc<Checkpoints>,
+    pub(super) log: GroupLog,
+    pub(super) store: Arc<dyn StateStore>,
+    pub(super) registry: Arc<Registry>,
+    pub(super) read_retry: ReadRetry,
+    pub(super) failure: FailureReason,
+    pub(super) tasks: Tasks,
+    /// Set by the first [`GroupHandle::stop`], and cancelled once the core has stopped.
+    pub(super) stopped: OnceLock<CancellationToken>,
+}
+
+impl GroupHandle {
+    /// The group's id.
+    pub fn id(&self) -> GroupId {
+        self.id
+    }
+
+    /// This node.
+    pub fn node(&self) -> NodeId {
+        self.node
+    }
+
+    /// The group's log, for its bounds and size.
+    pub fn log(&self) -> &GroupLog {
+        &self.log
+    }
+
+    /// Whether the group is stopped or stopping.
+    pub fn is_stopped(&self) -> bool {
+        self.control.core.stopping().is_cancelled()
+    }
+
+    /// Whether this node had a log of the group before, which was removed. The group then exists on other nodes and
+    /// must not be initialized.
+    pub fn has_replica_tombstone(&self) -> bool {
+        self.control.vote_restriction.has_tombstone()
+    }
+
+    /// Initializes the group with these voters. Does nothing if it is already initialized, or is stopped during the
+    /// call.
+    pub async fn initialize(&self, voters: impl IntoIterator<Item = NodeId>) -> Result<(), GroupError> {
+        let members: BTreeMap<u64, EmptyNode> = voters.into_iter().map(|node| (node.get(), EmptyNode {})).collect();
+        match self.raft.initialize(members).await {
+            Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
+            Err(RaftError::Fatal(_)) if self.is_stopped() => Ok(()),
+            Err(error) => Err(self.failed(&error)),
+        }
+    }
+
+    /// Whether the group has any entry, vote or membership here.
+    pub async fn is_initialized(&self) -> bool {
+        self.raft.is_initialized().await.unwrap_or(false)
+    }
+
+    pub(super) fn failed(&self, error: &impl std::fmt::Display) -> GroupError {
+        GroupError { group: self.id, message: error.to_string() }
+    }
+
+    /// Returns a watch of the group's leadership.
+    pub fn watch_leadership(&self) -> LeadershipWatch {
+        LeadershipWatch::new(self.node, &self.control.core)
+    }
+
+    /// The current leadership.
+    pub fn leadership(&self) -> Leadership {
+        self.leadership.current()
+    }
+
+    /// Queues a proposal that is refused unless this node still leads in `term`. Proposals are appended in the order
+    /// of these calls. Not cancel safe: a cancelled call may have queued it.
+    pub async fn propose_in(&self, proposal: Proposal, term: Term) -> Result<Proposed, ProposeError> {
+        self.control.ticks.wake_for_write().await;
+        let (responder, result) = OneshotResponder::new_pair();
+        let request = self.raft.write(proposal).responder(responder).with_leader(term.get());
+        request.await.map_err(|fatal| ProposeError::Stopped(fatal.to_string()))?;
+        Ok(Proposed(result))
+    }
+
+    /// Proposes in the current term and waits until the entry is applied.
+    pub async fn propose(&self, proposal: Proposal) -> Result<Applied, ProposeError> {
+        self.control.ticks.wake_for_write().await;
+        let (responder, result) = OneshotResponder::new_pair();
+        let request = self.raft.write(proposal).responder(responder);
+        request.await.map_err(|fatal| ProposeError::Stopped(fatal.to_string()))?;
+        Proposed(result).outcome().await.map(|(_, applied)| applied)
+    }
+
+    /// The group's progress on this node.
+    pub fn progress(&self) -> Progress {
+        let metrics = self.raft.data_metrics();
+        let metrics = metrics.borrow_watched();
+        let at = |id: &Option<LogId>| id.as_ref().map(convert::log_position);
+        Progress {
+            purged: at(&metrics.purged),
+            checkpoint: at(&metrics.snapshot),
+            applied: at(&metrics.last_applied),
+            committed: at(&metrics.local_committed),
+            last: at(&metrics.last_log),
+        }
+    }
+
+    /// Whether the group is asleep: it is idle and has no ticks or heartbeats.
+    pub fn is_asleep(&self) -> bool {
+        self.control.ticks.is_asleep()
+    }
+
+    /// How far each other replica is behind; empty unless this node leads.
+    pub fn lags(&self) -> Vec<Lag> {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let last = metrics.last_log_index.map_or(0, |index| index + 1);
+        let acked = metrics.heartbeat.unwrap_or_default();
+        let asleep = self.control.ticks.is_asleep();
+        let since_response = |node: &u64| match acked.get(node).copied().flatten() {
+            _ if self.followers.find(|follower, _| follower.get() == *node).is_some() => None,
+            // The replica was caught up when the group fell asleep, and its node is still watched.
+            Some(_) if asleep => Some(Duration::ZERO),
+            acked => acked.map(|at| at.into_inner().elapsed()),
+        };
+        let others = metrics.replication.unwrap_or_default().into_iter().filter(|(node, _)| *node != self.node.get());
+        others
+            .map(|(node, matched)| {
+                let matched = matched.map(|id| id.index());
+                let entries = last.saturating_sub(matched.map_or(0, |index| index + 1));
+                Lag {
+                    node: NodeId::new(node),
+                    matched: matched.map(LogIndex::new),
+                    entries,
+                    since_response: since_response(&node),
+                }
+            })
+            .collect()
+    }
+
+    /// Starts a leader transfer to `to` and does not wait for it. Call it only on the leader.
+    pub async fn transfer_leader(&self, to: NodeId) -> Result<(), GroupError> {
+        self.control.ticks.wake_and_heartbeat().await;
+        self.control.transfer.start(to).await.map_err(|fatal| self.failed(&fatal))
+    }
+
+    /// Allows the log to be purged up to `index`. The newest stored checkpoint at or below `index` becomes the start of
+    /// the log. Purging is local: every replica calls this once it has applied the replicated log start.
+    pub async fn allow_purge_to(&self, index: LogIndex) -> Result<(), GroupError> {
+        if self.checkpoints.allow_purge_to(index.get()) {
+            self.raft.trigger().snapshot().await.map_err(|fatal| self.failed(&fatal))?;
+        }
+        // Until a purge is durable, a crash brings its entries back, and a checkpoint must list the rejected ones.
+        if let start @ 1.. = self.log.durable_start() {
+            self.applier.forget_below(LogIndex::new(start));
+        }
+        self.checkpoints.delete_purged().map_err(|error| self.failed(&error))
+    }
+
+    /// The last entry that [`GroupHandle::allow_purge_to`] would purge for `index`.
+    pub fn purge_end(&self, index: LogIndex) -> Option<LogIndex> {
+        self.checkpoints.position_to(index.get()).map(|at| LogIndex::new(at.index()))
+    }
+
+    /// Stores the applied state so that a restart replays little. For a clean shutdown, before [`GroupHandle::stop`].
+    pub async fn checkpoint(&self) {
+        let done = self.raft.with_state_machine(|machine| {
+            machine.checkpoint_applied();
+            Box::pin(async {})
+        });
+        // A group that waits for the repair of damaged entries must not delay the others.
+        if !matches!(tokio::time::timeout(APPLY_TIMEOUT, done).await, Ok(Ok(()))) {
+            tracing::debug!(group = %self.id, "no checkpoint at shutdown");
+        }
+    }
+
+    /// Computes the state at the applied entry `at` and stores it in the background, so that the log can be purged up
+    /// to exactly there. Cancel safe.
+    pub async fn checkpoint_at(&self, at: LogIndex) -> std::io::Result<()> {
+        if self.checkpoints.newest_to(at.get())?.is_none_or(|row| row.at.index() < at.get()) {
+            let applied = self.progress().applied.map(|applied| applied.index.get());
+            let replay = Replay { log: &self.log, checkpoints: &self.checkpoints, applier: &*self.applier, applied };
+            if let Some(row) = replay.state_at(at.get()).await? {
+                self.checkpoints.save_when_durable(row);
+            }
+        }
+        Ok(())
+    }
+
+    /// The oldest stored checkpoint that covers `from`, for a peer that has lost its own.
+    pub fn checkpoint_from(&self, from: LogIndex) -> Result<Option<wire::Checkpoint>, GroupError> {
+        let found = self.checkpoints.oldest_from(from.get()).map_err(|error| self.failed(&error))?;
+        Ok(found.map(|row| row.to_wire()))
+    }
+
+    /// The state at `at`, for a peer that has lost its checkpoint there. If that state can't be computed, or not in
+    /// time, returns the oldest stored checkpoint of a later entry. Cancel safe.
+    ///
+    /// # Errors
+    /// The state store can't be read.
+    pub async fn checkpoint_for(&self, at: LogIndex) -> Result<Option<wire::Checkpoint>, GroupError> {
+        let stored = self.checkpoint_from(at)?;
+        if stored.as_ref().and_then(|row| row.last).is_some_and(|last| last.index == at.get()) {
+            return Ok(stored);
+        }
+        let applied = self.progress().applied.map(|applied| applied.index.get());
+        let replay = Replay { log: &self.log, checkpoints: &self.checkpoints, applier: &*self.applier, applied };
+        let replayed = tokio::time::timeout(REPLAY_TIMEOUT, replay.state_at(at.get())).await;
+        match replayed.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            Ok(replayed) => Ok(replayed.map(|row| row.to_wire()).or(stored)),
+            Err(error) => {
+                tracing::debug!(group = %self.id, %at, %error, "could not replay the log for a peer's checkpoint");
+                Ok(stored)
+            }
+        }
+    }
+
+    /// Whether, since the last call, a follower needed a checkpoint that this replica has lost. A replica that has the
+    /// checkpoint must then become the leader.
+    pub fn take_checkpoint_miss(&self) -> bool {
+        self.checkpoints.take_checkpoint_miss()
+    }
+
+    /// Counts the caller as a reader of this replica until the guard is dropped.
+    pub fn register_reader(&self) -> ReaderGuard {
+        self.control.readers.register()
+    }
+
+    /// Why the Raft core has failed or accepts nothing more. `None` while it runs, and after a regular stop.
+    pub fn failure(&self) -> Option<&str> {
+        self.failure.get(&self.control)
+    }
+
+    /// Waits until the Raft core has failed and returns the reason. Never returns after a regular stop. Cancel safe.
+    pub async fn wait_failed(&self) -> &str {
+        self.failure.wait(&self.control).await
+    }
+
+    /// Whether the replica must be rebuilt. A restart does not help, because its divergent entries are in immutable
+    /// segments.
+    pub fn needs_rebuild(&self) -> bool {
+        self.control.divergence.needs_rebuild()
+    }
+
+    /// Fails while a follower reports another history than this leader's. The group is not served then.
+    ///
+    /// # Errors
+    /// [`Reason::NoLeader`], so that clients retry until an operator has resolved the conflict.
+    pub fn require_one_history(&self) -> Result<(), Refusal> {
+        let Some(node) = self.followers.find(|_, status| status == wire::append_reply::Status::Conflict) else {
+            return Ok(());
+        };
+        let message = format!(
+            "the partition has two histories, and is not served until an operator resolves that: see the log of node \
+             {node}"
+        );
+        Err(Refusal::new(Reason::NoLeader, message).retry_after(CONFLICT_RETRY_AFTER))
+    }
+
+    /// Whether this replica may lack entries that it has acknowledged, because the node was restored from an older copy.
+    pub fn is_catching_up(&self) -> bool {
+        self.control.catch_up.phase() != Phase::Current
+    }
+
+    /// Takes the next step of the recovery from a rollback, if it can. `others` are the other nodes that may vote in
+    /// the group. Returns the new phase if there is one. Cancel safe.
+    pub async fn catch_up(&self, others: &BTreeSet<NodeId>, links: &Links) -> Option<Phase> {
+        let phase = self.control.core.stopping().run_until_cancelled(self.control.catch_up.advance(others, links));
+        phase.await.flatten()
+    }
+
+    /// After the Raft core of a leader has failed, makes the other voters elect a new leader at once. Has no effect if
+    /// another node is the leader.
+    pub fn trigger_election(&self, links: &Links) {
+        fatal::resign(&self.control.core, self.id, self.node, links);
+    }
+
+    /// The last applied index, if this node is a leader that has later entries although a quorum responds to it.
+    pub fn stalled_at(&self) -> Option<LogIndex> {
+        let metrics = self.raft.metrics().borrow_watched().clone();
+        let applied = metrics.last_applied.map(|at| at.index());
+        let lease = self.control.core.lease();
+        let has_quorum = metrics.last_quorum_acked.is_some_and(|at| at.into_inner().elapsed() < lease);
+        let waits = self.leadership().is_self && has_quorum && metrics.last_log_index > applied;
+        waits.then(|| LogIndex::new(applied.unwrap_or_default()))
+    }
+
+    /// Reads the current checkpoint as openraft does for a follower, and returns whether that worked. A failed read
+    /// stops the core, which tests use.
+    pub async fn reads_checkpoint(&self) -> bool {
+        self.raft.get_snapshot().await.is_ok()
+    }
+
+    /// Stops the group's tasks and keeps its log. Cancel safe: another call waits for the same shutdown.
+    pub async fn stop(&self) {
+        self.registry.remove(self.id);
+        self.read_retry.disable();
+        self.control.core.stopping().cancel();
+        let shutdown = || workarounds::spawn_shutdown(self.raft.clone(), self.id, &self.tasks);
+        self.stopped.get_or_init(shutdown).cancelled().await;
+        // The apply task exits a little later. It must not overlap with a restart of the group.
+        let _ = tokio::time::timeout(APPLY_TIMEOUT, self.control.core.exited().cancelled()).await;
+        // The next core may have a lower commit index, and must be able to truncate the entries above it.
+        self.log.revoke_retire();
+        // Checkpoints of discarded entries would look valid once other entries have the same indexes.
+        let committed = self.log.read_committed().map_or(0, |at| at.index);
+        if self.control.divergence.is_detected()
+            && let Err(error) = checkpoint::delete_above(&*self.store, self.id, committed)
+        {
+            tracing::warn!(group = %self.id, %error, "could not delete the checkpoints of discarded entries");
+        }
+    }
+
+    /// Deletes the group's checkpoints. Call it after [`GroupHandle::stop`], when the log is removed too.
+    pub fn delete_checkpoints(&self) -> Result<(), GroupError> {
+        checkpoint::delete_all(&*self.store, self.id).map_err(|error| self.failed(&error))
+    }
+
+    /// Waits up to `limit` until this node has applied everything that was committed when it started. Returns false on
+    /// a timeout, and an error if the group has stopped.
+    pub async fn wait_recovered(&self, limit: Duration) -> Result<bool, GroupError> {
+        match self.raft.wait_for_recovery(Some(limit)).await {
+            Ok(_) => Ok(true),
+            Err(WaitError::Timeout(..)) => Ok(false),
+            Err(stopped) => Err(self.failed(&stopped)),
+        }
+    }
+}

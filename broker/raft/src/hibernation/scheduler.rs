@@ -1,0 +1,123 @@
+//! Decides when idle groups go to sleep. [`super::ticks`] describes what sleeping means.
+//!
+//! Once a group has been idle for long enough, its leader asks the followers to sleep. When all of them do, the leader
+//! sleeps too. A follower that lags or is unreachable keeps the group awake.
+//!
+//! Staying awake saves one round trip for the next record and costs heartbeats until then. Thousands of groups can't
+//! afford that, so groups sleep as soon as possible on a node with many awake replicas.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use busbar_env::Clock;
+use busbar_peer::{self as wire, frame::Body};
+use busbar_proto::GroupId;
+use futures::{StreamExt as _, future, stream};
+
+use super::ticks::IdleState;
+use crate::{
+    adapter::convert,
+    control::RaftControl,
+    network::{Links, link::Lane},
+    registry::{AWAKE_REPLICAS_HIGH, Registry},
+};
+
+const SCAN_INTERVAL: Duration = Duration::from_millis(500);
+/// Groups that one scan puts to sleep, concurrently. The others wait for the next scan.
+const GROUPS_PER_SCAN: usize = 768;
+/// The longest idle time that is required while more than [`AWAKE_REPLICAS_HIGH`] replicas are awake.
+const IDLE_TIME_HIGH_LOAD: Duration = Duration::from_secs(1);
+/// This is long because a node that responds late is the one that most needs its groups to sleep.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The dependencies of [`Hibernation`].
+pub struct HibernationOptions {
+    /// The groups on this node.
+    pub registry: Arc<Registry>,
+    /// The links to the followers.
+    pub links: Arc<Links>,
+    /// The node's clock.
+    pub clock: Arc<dyn Clock>,
+    /// How long a group must be idle before it sleeps.
+    pub after: Duration,
+}
+
+/// The task that puts the idle groups that this node leads to sleep.
+pub struct Hibernation {
+    options: HibernationOptions,
+    /// The state of each idle group, and the time at which it last changed or the group was last asked to sleep.
+    idle: BTreeMap<GroupId, (IdleState, Instant)>,
+}
+
+impl Hibernation {
+    /// Creates the task without starting it.
+    pub fn new(options: HibernationOptions) -> Self {
+        Self { options, idle: BTreeMap::new() }
+    }
+
+    /// Runs until the node stops.
+    pub async fn run(mut self) {
+        let mut interval = tokio::time::interval(SCAN_INTERVAL);
+        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        for scan in 0.. {
+            interval.tick().await;
+            let due = self.scan(scan);
+            let links = &self.options.links;
+            let ask = |(group, control, idle)| put_to_sleep(links, group, control, idle);
+            stream::iter(due).for_each_concurrent(None, ask).await;
+        }
+    }
+
+    /// Returns the groups that have been idle for long enough.
+    fn scan(&mut self, scan: u64) -> Vec<(GroupId, Arc<RaftControl>, IdleState)> {
+        let now = self.options.clock.now();
+        let mut before = std::mem::take(&mut self.idle);
+        let (mut due, groups) = (Vec::new(), self.options.registry.due_in_scan(scan));
+        let awake = groups.iter().filter(|(_, control)| !control.ticks.is_asleep()).count();
+        let after = required_idle_time(self.options.after, awake);
+        for (group, control) in groups {
+            control.ticks.wake_if_log_grew();
+            // The catalog never sleeps: it is a single group, and every node depends on its updates.
+            let Some(idle) = control.ticks.idle_state().filter(|_| group != GroupId::CATALOG) else { continue };
+            let since = match before.remove(&group) {
+                Some((known, since)) if known == idle => since,
+                _ => now,
+            };
+            if now.saturating_duration_since(since) >= after {
+                due.push((group, control, idle.clone()));
+            }
+            self.idle.insert(group, (idle, since));
+        }
+        // A group that is asked moves to the back. Groups that can't sleep because a member is unreachable must not
+        // keep the others awake.
+        due.sort_by_key(|(group, ..)| self.idle.get(group).map(|(_, since)| *since));
+        due.truncate(GROUPS_PER_SCAN);
+        for (group, _, idle) in &due {
+            self.idle.insert(*group, (idle.clone(), now));
+        }
+        due
+    }
+}
+
+/// How long a group must be idle while `awake` replicas are awake on its leader's node.
+fn required_idle_time(configured: Duration, awake: usize) -> Duration {
+    if awake > AWAKE_REPLICAS_HIGH { configured.min(IDLE_TIME_HIGH_LOAD) } else { configured }
+}
+
+async fn put_to_sleep(links: &Links, group: GroupId, control: Arc<RaftControl>, idle: IdleState) {
+    let message =
+        wire::Hibernate { vote: Some(convert::vote_to_wire(&idle.vote)), last: Some(convert::id_to_wire(&idle.last)) };
+    let ask = |follower| {
+        let link = links.get(follower, Lane::Control);
+        async move { link.call(group, Body::Hibernate(message), RESPONSE_TIMEOUT).await }
+    };
+    let responses = future::join_all(idle.followers.iter().copied().map(ask)).await;
+    let all_sleep = responses.iter().all(|response| matches!(response, Ok(Body::Done(_))));
+    // The group may have become active in the meantime.
+    if all_sleep && control.ticks.idle_state().as_ref() == Some(&idle) {
+        control.ticks.sleep(&idle.last);
+    }
+}

@@ -1,0 +1,111 @@
+//! Turns off the ticks of awake groups whose members are in contact. A tick only checks whether a heartbeat or an
+//! election is due, six times a second in each replica. Neither is due while the leader has recent responses from all
+//! members and each member has a recent request from the leader. With a thousand partitions that get a record every few
+//! seconds, these checks would use most of a CPU core.
+//!
+//! ```text
+//!   leader:     all members responded ── contact timeout ──▶ ticks ─▶ heartbeat ─▶ all members responded
+//!   follower:   request from the leader ────── lease ──────▶ ticks, until the next request or an election
+//! ```
+//! The decision is made a few times a second, and `Ticks` applies it. It never delays an election: a candidate gets its
+//! ticks back at once (`Ticks::resume`), and timers measure elapsed time, not ticks.
+//!
+//! Invariant: a leader is in contact only while every other member, including learners, has responded recently. A
+//! member that gets no entries or can't respond needs heartbeats however busy the others are. There are two exceptions:
+//! it gets none while its whole node is unreachable, and only occasional ones while many replicas are awake.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_proto::NodeId;
+use openraft::{Instant as _, async_runtime::watch::WatchReceiver as _};
+
+use crate::{
+    control::RaftControl,
+    registry::{AWAKE_REPLICAS_HIGH, Registry},
+};
+
+const SCAN_INTERVAL: Duration = Duration::from_millis(250);
+/// Upper limit of the contact timeout for any lease. A replica is out of sync after 3 s without a response, and two
+/// heartbeats must fit into that time.
+const CONTACT_TIMEOUT_MAX: Duration = Duration::from_millis(1400);
+/// The limit under [`Load::High`], where one heartbeat must do. Most idle groups are asleep by then and need none.
+const CONTACT_TIMEOUT_MAX_HIGH_LOAD: Duration = Duration::from_secs(2);
+/// Under [`Load::High`], a group with a member that has not responded for this long sends heartbeats in only one of
+/// [`RETRY_SCAN_PERIOD`] scans.
+const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(3);
+const RETRY_SCAN_PERIOD: u64 = 8;
+
+/// Scans the awake groups until the node stops. `is_unreachable` returns whether a node is known to be unreachable.
+///
+/// Runs as a separate task, so that other work never delays a core that needs its ticks back.
+pub async fn suppress_ticks(registry: Arc<Registry>, is_unreachable: impl Fn(NodeId) -> bool) {
+    let mut interval = tokio::time::interval(SCAN_INTERVAL);
+    interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    for scan in 0.. {
+        interval.tick().await;
+        let awake = registry.awake();
+        for (group, control) in &awake {
+            let may_retry = group.get() % RETRY_SCAN_PERIOD == scan % RETRY_SCAN_PERIOD;
+            let load = if awake.len() > AWAKE_REPLICAS_HIGH { Load::High { may_retry } } else { Load::Normal };
+            update_contact(control, load, &is_unreachable);
+        }
+    }
+}
+
+/// Whether more than [`AWAKE_REPLICAS_HIGH`] replicas are awake on this node.
+#[derive(Clone, Copy, Debug)]
+enum Load {
+    Normal,
+    /// `may_retry`: in this scan the group may send heartbeats to unresponsive members.
+    High {
+        may_retry: bool,
+    },
+}
+
+impl Load {
+    /// How recently a member must have responded to its leader.
+    fn contact_timeout(self, lease: Duration) -> Duration {
+        match self {
+            Self::Normal => CONTACT_TIMEOUT_MAX.min(lease / 3),
+            Self::High { .. } => CONTACT_TIMEOUT_MAX_HIGH_LOAD.min(lease / 2),
+        }
+    }
+
+    /// Whether a leader skips its ticks although a member's last response has this `age` (`None`: it never responded).
+    /// A heartbeat that takes longer than its interval counts as lost. If all groups retried at once, no response would
+    /// arrive in time.
+    fn defers_retry(self, age: Option<Duration>) -> bool {
+        matches!(self, Self::High { may_retry: false }) && age.is_none_or(|age| age > UNRESPONSIVE_AFTER)
+    }
+}
+
+fn update_contact(control: &RaftControl, load: Load, is_unreachable: impl Fn(NodeId) -> bool) {
+    let (core, contact) = (&control.core, control.ticks.contact());
+    let (id, timeout) = (core.id(), load.contact_timeout(core.lease()));
+    let is_in_contact = match &core.raft().data_metrics().borrow_watched().heartbeat {
+        // Only a leader has this metric.
+        Some(members) => {
+            let others = members.iter().filter(|(member, _)| **member != id && !is_unreachable(NodeId::new(**member)));
+            let mut ages = others.map(|(_, acked)| acked.as_ref().map(|at| at.into_inner().elapsed()));
+            contact.has_all_members(ages.clone(), timeout) || ages.any(|age| load.defers_retry(age))
+        }
+        None => contact.has_leader(core.lease()),
+    };
+    // With a shorter timeout the next scan would notice a loss of contact too late.
+    control.ticks.set_in_contact(is_in_contact && timeout > SCAN_INTERVAL);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_leader_defers_retries_only_under_high_load_and_for_unresponsive_members() {
+        let missed_one = Some(CONTACT_TIMEOUT_MAX_HIGH_LOAD + SCAN_INTERVAL * 2);
+        let unresponsive = Some(UNRESPONSIVE_AFTER * 2);
+        let (waiting, next) = (Load::High { may_retry: false }, Load::High { may_retry: true });
+        assert!(waiting.defers_retry(unresponsive) && waiting.defers_retry(None));
+        assert!(!waiting.defers_retry(missed_one));
+        assert!(!next.defers_retry(unresponsive) && !Load::Normal.defers_retry(unresponsive));
+    }
+}

@@ -1,0 +1,201 @@
+//! Puts one replica to sleep and wakes it. An idle group sleeps: it has no ticks, heartbeats or elections, and
+//! [`crate::failover::liveness`] watches its members' nodes instead. An awake replica does not tick either while
+//! it is in contact with its peers, see [`super::tick_suppression`].
+//!
+//! ```text
+//!  awake --- the leader is idle and all members are caught up --> it asks the followers to sleep --> all do --> asleep
+//!    ^                                                                                                            |
+//!    '-------- a proposal, an entry, a vote, a membership change, a member's restart, a failed leader ------------'
+//! ```
+//! Invariant: a leader sleeps only when every member has its whole log, has applied it, and sleeps.
+//!
+//! A needless wake-up is harmless: the replica's vote requests fail, and they wake its leader. A follower that sleeps
+//! while its leader is awake is harmless too: it still accepts entries and heartbeats, and the leader's node is
+//! watched.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use busbar_env::clock::deadline_after;
+use busbar_proto::NodeId;
+use openraft::{Instant as _, async_runtime::watch::WatchReceiver as _};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::{contact::PeerContact, state::TickState};
+use crate::{
+    core_handle::CoreHandle,
+    types::{LogId, RaftVote},
+};
+
+/// How long a proposal waits for a quorum to confirm the leader after the group has slept.
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1000);
+
+/// The state of a leader that may sleep. Its followers must have the same vote and log.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct IdleState {
+    pub(crate) vote: RaftVote,
+    pub(crate) last: LogId,
+    pub(crate) followers: Vec<NodeId>,
+}
+
+/// Turns the ticks of one replica's core on and off.
+pub(crate) struct Ticks {
+    core: Arc<CoreHandle>,
+    state: TickState,
+    /// The last log index when the replica fell asleep.
+    slept_at: AtomicU64,
+    contact: PeerContact,
+    peer_started_at: Mutex<Option<Instant>>,
+}
+
+impl Ticks {
+    /// Starts awake.
+    pub(crate) fn new(core: Arc<CoreHandle>) -> Self {
+        Self {
+            core,
+            state: TickState::new(),
+            slept_at: AtomicU64::new(0),
+            contact: PeerContact::default(),
+            peer_started_at: Mutex::default(),
+        }
+    }
+
+    fn set_ticking(&self, on: bool) {
+        self.core.raft().runtime_config().tick(on);
+    }
+
+    pub(crate) fn is_asleep(&self) -> bool {
+        self.state.is_asleep()
+    }
+
+    /// When the replica last woke, or as a leader learned of a new process of a peer.
+    pub(crate) fn woken_at(&self) -> Option<Instant> {
+        self.state.woken_at().max(*self.peer_started_at.lock())
+    }
+
+    pub(crate) fn contact(&self) -> &PeerContact {
+        &self.contact
+    }
+
+    /// Suppresses ticks while the replica is in contact with its peers.
+    pub(super) fn set_in_contact(&self, is_in_contact: bool) {
+        self.state.set_in_contact(is_in_contact, |on| self.set_ticking(on));
+    }
+
+    /// Wakes the replica and makes it tick until it has new contact with its peers. For an election, or for a member
+    /// that knows no leader.
+    pub(crate) fn resume(&self) {
+        self.contact.invalidate();
+        self.set_in_contact(false);
+        self.wake();
+    }
+
+    /// Wakes the replica. Returns whether it was asleep.
+    pub(crate) fn wake(&self) -> bool {
+        self.state.wake(|on| self.set_ticking(on))
+    }
+
+    /// Like [`Ticks::wake`], and a leader that was asleep sends heartbeats at once.
+    pub(crate) async fn wake_and_heartbeat(&self) -> bool {
+        let was_asleep = self.wake();
+        if was_asleep && self.core.is_leader() {
+            // An error means that the group has stopped.
+            let _ = self.core.raft().trigger().heartbeat().await;
+        }
+        was_asleep
+    }
+
+    /// Handles a new process of `peer`: a leader sends heartbeats until every member has responded. Followers sleep on.
+    pub(crate) async fn wake_if_leader(&self, peer: NodeId) {
+        if self.core.is_leader() {
+            // A leader without a quorum resumes its heartbeats: a restored peer can't campaign, and waits for them.
+            *self.peer_started_at.lock() = Some(deadline_after(Duration::ZERO));
+            // An error means that the group has stopped.
+            let _ = self.core.raft().trigger().reset_backoff([peer.get()]).await;
+            self.wake_and_heartbeat().await;
+            self.resume();
+        }
+    }
+
+    /// Wakes the replica for a proposal. Returns once a quorum has confirmed the leader, or after a timeout. Until a
+    /// quorum has responded, openraft refuses writes because the leader's lease has expired.
+    pub(crate) async fn wake_for_write(&self) {
+        if self.state.is_confirmed() {
+            return;
+        }
+        self.wake_and_heartbeat().await;
+        let Some(woken_at) = self.state.woken_at() else { return };
+        if self.core.has_single_voter() {
+            self.state.confirm();
+            return;
+        }
+        let raft = self.core.raft();
+        let mut metrics = raft.data_metrics();
+        // A follower that responded right before the group slept gets no new heartbeat. Its response still counts.
+        let slack = Duration::from_millis(raft.config().heartbeat_min_interval.unwrap_or_default());
+        let confirmed = async {
+            loop {
+                // The metric is the time at which the acknowledged heartbeat was sent.
+                let acked = metrics.borrow_watched().last_quorum_acked.map(|at| at.into_inner().elapsed());
+                if acked.is_some_and(|ago| ago <= woken_at.elapsed() + slack) || metrics.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        let _ = tokio::time::timeout(CONFIRM_TIMEOUT, confirmed).await;
+        // Also after a timeout. The proposal then fails with an error that gives the reason.
+        self.state.confirm();
+    }
+
+    /// The leader's state, if this replica is an awake leader and all members have its whole log.
+    pub(crate) fn idle_state(&self) -> Option<IdleState> {
+        if self.is_asleep() || !self.core.is_leader() {
+            return None;
+        }
+        let metrics = self.core.raft().metrics().borrow_watched().clone();
+        let last = metrics.last_applied?;
+        let all_applied = metrics.last_log_index == Some(last.index()) && metrics.cluster_committed == Some(last);
+        let progress = metrics.replication.unwrap_or_default();
+        let all_replicated = progress.values().all(|matched| *matched == Some(last));
+        let membership = metrics.membership_config.membership();
+        let members = membership.voter_ids().chain(membership.learner_ids());
+        let is_uniform = membership.get_joint_config().len() == 1;
+        let followers = members.filter(|node| *node != metrics.id).map(NodeId::new).collect();
+        (all_applied && all_replicated && is_uniform).then_some(IdleState { vote: metrics.vote, last, followers })
+    }
+
+    /// Handles the leader's request to sleep. Returns whether this follower sleeps, which it does only if it has
+    /// applied the leader's whole log.
+    pub(crate) fn sleep_as_follower(&self, vote: &RaftVote, last: &LogId) -> bool {
+        let metrics = self.core.raft().metrics().borrow_watched().clone();
+        let is_caught_up = metrics.last_log_index == Some(last.index()) && metrics.last_applied == Some(*last);
+        let follows = metrics.vote == *vote && !metrics.state.is_leader() && metrics.current_leader.is_some();
+        let sleeps = is_caught_up && follows && !self.core.exited().is_cancelled();
+        if sleeps {
+            self.sleep(last);
+        }
+        sleeps
+    }
+
+    /// Puts the replica to sleep, unless the log has grown beyond `last`.
+    pub(crate) fn sleep(&self, last: &LogId) {
+        self.slept_at.store(last.index(), Ordering::Release);
+        // The replica may wake before `HeartbeatSuppression::update` has seen it asleep and enabled heartbeats.
+        self.core.raft().runtime_config().heartbeat(true);
+        self.state.fall_asleep(|on| self.set_ticking(on));
+        self.wake_if_log_grew();
+    }
+
+    /// Wakes the replica if an entry that was in flight when it fell asleep has arrived. Returns whether it woke.
+    pub(crate) fn wake_if_log_grew(&self) -> bool {
+        let end = self.core.last_log_id().map(|last| last.index());
+        let grew = self.is_asleep() && end != Some(self.slept_at.load(Ordering::Acquire));
+        grew && self.wake()
+    }
+}

@@ -1,0 +1,104 @@
+//! [`Machine`] for each of the pure state machines: records, the catalog and consumer groups.
+
+use busbar_machine::{
+    catalog::{self, Catalog},
+    group::{self, GroupShard},
+    partition::SetMachine,
+};
+use busbar_proto::{LogIndex, LogPosition};
+use bytes::Bytes;
+
+use crate::machine::{Applied, Machine, MachineError};
+
+impl Machine for SetMachine {
+    fn apply(&mut self, at: LogPosition, head: &[u8]) -> Result<Applied, MachineError> {
+        let applied = SetMachine::apply(self, at, head);
+        applied.map(Applied::Partition).map_err(|error| MachineError(format!("entry {at}: {error}")))
+    }
+
+    fn advance(&mut self, at: LogPosition) {
+        SetMachine::advance(self, at);
+    }
+
+    fn mark(&self) -> u64 {
+        SetMachine::mark(self)
+    }
+
+    fn encode(&self) -> Bytes {
+        SetMachine::encode(self)
+    }
+
+    fn forget_below(&mut self, index: LogIndex) {
+        SetMachine::forget_below(self, index);
+    }
+
+    fn restore(&mut self, encoded: &[u8], installed: bool) -> Result<(), MachineError> {
+        *self = if encoded.is_empty() {
+            Self::new()
+        } else {
+            Self::decode(encoded).map_err(|error| MachineError(format!("checkpoint: {error}")))?
+        };
+        if installed {
+            self.begin_after_checkpoint();
+        }
+        Ok(())
+    }
+}
+
+impl Machine for Catalog {
+    fn apply(&mut self, at: LogPosition, head: &[u8]) -> Result<Applied, MachineError> {
+        let command =
+            catalog::Command::decode(head).map_err(|error| MachineError(format!("catalog entry {at}: {error}")))?;
+        Ok(Applied::Catalog(Catalog::apply(self, command)))
+    }
+
+    fn advance(&mut self, _at: LogPosition) {}
+
+    fn mark(&self) -> u64 {
+        0
+    }
+
+    fn encode(&self) -> Bytes {
+        Catalog::encode(self)
+    }
+
+    fn forget_below(&mut self, _index: LogIndex) {}
+
+    fn restore(&mut self, encoded: &[u8], _installed: bool) -> Result<(), MachineError> {
+        *self = if encoded.is_empty() {
+            Self::new()
+        } else {
+            Self::decode(encoded).map_err(|error| MachineError(format!("catalog checkpoint: {error}")))?
+        };
+        Ok(())
+    }
+}
+
+impl Machine for GroupShard {
+    fn apply(&mut self, at: LogPosition, head: &[u8]) -> Result<Applied, MachineError> {
+        let command =
+            group::Command::decode(head).map_err(|error| MachineError(format!("group entry {at}: {error}")))?;
+        Ok(Applied::Groups(GroupShard::apply(self, command)))
+    }
+
+    fn advance(&mut self, _at: LogPosition) {}
+
+    fn mark(&self) -> u64 {
+        0
+    }
+
+    fn encode(&self) -> Bytes {
+        GroupShard::encode(self)
+    }
+
+    fn forget_below(&mut self, _index: LogIndex) {}
+
+    fn restore(&mut self, encoded: &[u8], _installed: bool) -> Result<(), MachineError> {
+        *self = if encoded.is_empty() {
+            Self::new()
+        } else {
+            Self::decode(encoded).map_err(|error| MachineError(format!("group checkpoint: {error}")))?
+        };
+        Ok(())
+    }
+}

@@ -1,0 +1,178 @@
+//! The receiving side of one append stream. Passes its requests to the group's core, and sends one response per request
+//! to the peer, in order.
+//!
+//! ```text
+//!   queue ──▶ passed to the Raft core at once ──▶ [ wait until the entries are durable ][ ... ] ──▶ response
+//! ```
+//! This uses one task. openraft's `stream_append` needs an extra task per stream, and every heartbeat is a stream.
+//!
+//! Invariants: the core gets the requests in order, and at most one window of them is in flight.
+
+use std::{collections::VecDeque, sync::Arc};
+
+use busbar_env::util::channel::{Receiver, Sender};
+use busbar_peer::{
+    self as wire, Frame,
+    append_reply::{self, Status},
+    frame::Body,
+};
+use busbar_proto::GroupId;
+use futures::future::{BoxFuture, MaybeDone, maybe_done};
+use openraft::{
+    entry::RaftEntry as _,
+    errors::RaftError,
+    raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult},
+};
+use tokio::task::coop::unconstrained;
+
+use super::protocol::{WINDOW_REQUESTS, failed};
+use crate::{
+    adapter::convert, control::RaftControl, core_handle::RaftHandle, recovery::rollback::Phase, registry::Registry,
+    types::TypeConfig,
+};
+
+type Outcome = Result<StreamAppendResult<TypeConfig>, RaftError<TypeConfig>>;
+
+const STOPPING: &str = "the group is stopping on this node";
+
+/// A leader's request.
+pub(crate) struct Request {
+    pub(crate) append: AppendEntriesRequest<TypeConfig>,
+    /// Set in the first request of a stream, unless the leader runs an older version.
+    pub(crate) start: Option<wire::StreamStart>,
+}
+
+/// A request that was passed to the core.
+struct Call<'a> {
+    sequence: u64,
+    outcome: MaybeDone<BoxFuture<'a, Outcome>>,
+}
+
+impl<'a> Call<'a> {
+    async fn start(raft: &'a RaftHandle, sequence: u64, request: AppendEntriesRequest<TypeConfig>) -> Self {
+        let call = async move {
+            let previous = request.prev_log_id;
+            let last = request.entries.last().map(|entry| entry.log_id()).or(previous);
+            raft.append_entries(request).await.map(|response| response.into_stream_result(previous, last))
+        };
+        // A task that has used up tokio's cooperative budget would yield before the request is queued, and the next
+        // request could overtake it.
+        let call: BoxFuture<'a, Outcome> = Box::pin(unconstrained(call));
+        let mut outcome = maybe_done(call);
+        // The core's queue is far larger than all windows together, so the first poll queues the request.
+        let _ = futures::poll!(&mut outcome);
+        Self { sequence, outcome }
+    }
+}
+
+/// Resolves once the oldest call has completed. Cancel safe.
+async fn oldest(calls: &mut VecDeque<Call<'_>>) {
+    match calls.front_mut() {
+        Some(call) => (&mut call.outcome).await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Serves a stream until it closes, its group stops, or the core refuses a request.
+pub(crate) async fn append_stream(
+    group: GroupId,
+    control: Arc<RaftControl>,
+    mut requests: Receiver<(u64, Request)>,
+    output: Sender<Frame>,
+) {
+    let stopping = control.core.stopping().cancelled();
+    tokio::pin!(stopping);
+    let mut calls: VecDeque<Call<'_>> = VecDeque::new();
+    let (mut is_open, mut refused) = (true, None);
+    while is_open || !calls.is_empty() {
+        tokio::select! {
+            biased;
+            () = &mut stopping => {
+                let mut next = || requests.try_recv().ok().map(|(sequence, _)| sequence);
+                let stop = |sequence| (sequence, failed(STOPPING));
+                refused = calls.pop_front().map(|call| stop(call.sequence)).or(refused).or_else(|| next().map(stop));
+                break;
+            }
+            () = oldest(&mut calls), if !calls.is_empty() => {
+                let Some(mut call) = calls.pop_front() else { return };
+                let Some(outcome) = Pin::new(&mut call.outcome).take_output() else { return };
+                let is_last = !matches!(outcome, Ok(Ok(_)));
+                let body = Some(response(group, &control, outcome));
+                let sent = output.send(Frame { group: group.get(), sequence: call.sequence, stream: 0, body }).await;
+                if is_last || sent.is_err() {
+                    return;
+                }
+            }
+            request = requests.recv(), if is_open && calls.len() < WINDOW_REQUESTS => {
+                let Some((sequence, request)) = request else {
+                    is_open = false;
+                    continue;
+                };
+                match refusal(&control, &request).await {
+                    None => calls.push_back(Call::start(control.core.raft(), sequence, request.append).await),
+                    Some(body) => (is_open, refused) = (false, Some((sequence, body))),
+                }
+            }
+        }
+    }
+    if let Some((sequence, body)) = refused {
+        drop(output.send(Frame { group: group.get(), sequence, stream: 0, body: Some(body) }).await);
+    }
+}
+
+/// The response to a request that the group does not accept. Otherwise wakes the group if the request has entries.
+async fn refusal(control: &RaftControl, request: &Request) -> Option<Body> {
+    if !control.catch_up.admits(request).await {
+        return Some(refuse_with(Status::CatchingUp));
+    }
+    if !control.divergence.check_append(&request.append).await {
+        return Some(failed(STOPPING));
+    }
+    if !control.conflict.admits(request).await {
+        return Some(refuse_with(Status::Conflict));
+    }
+    if control.core.stopping().is_cancelled() {
+        return Some(failed(STOPPING));
+    }
+    // A heartbeat does not wake the group, because it may have been in flight when the group fell asleep.
+    if !request.append.entries.is_empty() {
+        control.ticks.wake();
+    }
+    None
+}
+
+fn refuse_with(status: Status) -> Body {
+    Body::AppendReply(wire::AppendReply { result: None, unread: true, status: status.into() })
+}
+
+fn response(group: GroupId, control: &RaftControl, outcome: Outcome) -> Body {
+    let result = match outcome {
+        Ok(Ok(matched)) => {
+            control.ticks.contact().record_leader_request();
+            append_reply::Result::Matched(wire::LogIdOrNone { log_id: matched.as_ref().map(convert::id_to_wire) })
+        }
+        Ok(Err(StreamAppendError::Conflict(at))) => append_reply::Result::Conflict(convert::id_to_wire(&at)),
+        Ok(Err(StreamAppendError::HigherVote(vote))) => append_reply::Result::HigherVote(convert::vote_to_wire(&vote)),
+        Err(fatal) => return failed(&fatal.to_string()),
+    };
+    // Every node reads the catalog.
+    let unread = group != GroupId::CATALOG && control.readers.is_zero();
+    let status = if control.catch_up.phase() == Phase::Current { Status::Current } else { Status::CatchingUp };
+    Body::AppendReply(wire::AppendReply { result: Some(result), unread, status: status.into() })
+}
+
+/// Fails the first request of a stream whose group is not running on this node.
+pub(super) async fn refuse_stream(
+    group: GroupId,
+    registry: Arc<Registry>,
+    mut requests: Receiver<(u64, Request)>,
+    output: Sender<Frame>,
+) {
+    if let Some((sequence, _)) = requests.recv().await {
+        let body = Some(match registry.conflicts().refuses(group) {
+            true => refuse_with(Status::Conflict),
+            false => failed("no such group on this node"),
+        });
+        drop(output.send(Frame { group: group.get(), sequence, stream: 0, body }).await);
+    }
+}

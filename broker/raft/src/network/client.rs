@@ -1,0 +1,490 @@
+//! Implements openraft's network traits on a link, with one client per group, peer and purpose.
+//!
+//! Appends are pipelined up to a window of bytes and requests, and responses are yielded in request order. A stream
+//! fails if its oldest request gets no response within the reply timeout. openraft then backs off, and a peer that
+//! never responds does not block retention on this leader.
+//!
+//! A new commit index travels with the next entry. It is sent alone only if no entry follows for a while or if the
+//! follower has readers, because a separate request costs both nodes as much as an entry.
+
+use std::{collections::VecDeque, future::Future, pin::Pin, sync::Arc, time::Duration};
+
+use busbar_env::clock::deadline_after;
+use busbar_peer::{
+    self as wire,
+    append_reply::{self, Status},
+    frame::Body,
+};
+use busbar_proto::{GroupId, NodeId};
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _, stream};
+use openraft::{
+    OptionalSend,
+    base::{BoxFuture, BoxStream},
+    entry::RaftEntry as _,
+    errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
+    impls::EmptyNode,
+    network::{
+        Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption, RaftNetworkFactory,
+    },
+    raft::{
+        AppendEntriesRequest, SnapshotResponse, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
+        TransferLeaderResponse, VoteRequest, VoteResponse,
+    },
+};
+use tokio::time::{Instant, Sleep};
+
+use super::{
+    checkpoint_chunks,
+    copy_throttle::CopyThrottle,
+    followers::FollowerStatuses,
+    leader_view::LeaderView,
+    link::{Lane, Link, LinkError, Reply},
+    links::Links,
+    protocol::{WINDOW_BYTES, WINDOW_REQUESTS},
+};
+use crate::{
+    adapter::{
+        checkpoint::Checkpoint,
+        checkpoint_set::Checkpoints,
+        convert::{self, Malformed},
+    },
+    recovery::rollback::{Phase, Rollback},
+    types::{LogId, RaftVote, Snapshot, TypeConfig},
+    workarounds,
+};
+
+/// The longest delay before a new commit index is sent without an entry. A new reader at the follower must wait longer
+/// than this, because the leader does not know about that reader yet.
+const COMMIT_UPDATE_DELAY_MAX: Duration = Duration::from_secs(1);
+
+type Request = AppendEntriesRequest<TypeConfig>;
+type AppendResult = StreamAppendResult<TypeConfig>;
+type Failure = RPCError<TypeConfig>;
+
+fn failure(error: &LinkError) -> Failure {
+    match error {
+        LinkError::Down { .. } | LinkError::Refused { .. } => RPCError::Unreachable(Unreachable::new(error)),
+        LinkError::Broken { .. } | LinkError::TimedOut { .. } => RPCError::Network(NetworkError::new(error)),
+    }
+}
+
+fn unexpected() -> Failure {
+    RPCError::Network(NetworkError::from_string("the peer responded with an unexpected kind of frame"))
+}
+
+fn malformed(error: &Malformed) -> Failure {
+    RPCError::Network(NetworkError::new(error))
+}
+
+/// Makes the clients of one group.
+pub(crate) struct NetworkFactory {
+    group: GroupId,
+    links: Arc<Links>,
+    /// Decides which checkpoints may be sent to new replicas. `None` allows all.
+    checkpoints: Option<Arc<Checkpoints>>,
+    pub(crate) followers: Arc<FollowerStatuses>,
+}
+
+impl NetworkFactory {
+    pub(crate) fn new(group: GroupId, links: Arc<Links>, checkpoints: Option<Arc<Checkpoints>>) -> Self {
+        Self { group, links, checkpoints, followers: Arc::default() }
+    }
+
+    fn client(&self, target: u64, lane: Lane) -> Network {
+        let link = |lane| self.links.get(NodeId::new(target), lane);
+        let checkpoints = self.checkpoints.clone();
+        let copy_throttle = self.links.copy_throttle.clone();
+        let view = LeaderView::new(checkpoints.as_ref().map(|own| own.log().clone()), lane == Lane::Control);
+        let (followers, rollback) = (self.followers.clone(), self.links.rollback().clone());
+        Network {
+            group: self.group,
+            link: link(lane),
+            control: link(Lane::Control),
+            checkpoints,
+            copy_throttle,
+            view,
+            followers,
+            rollback,
+        }
+    }
+}
+
+impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
+    type Network = Network;
+
+    async fn new_client(&mut self, target: u64, _node: &EmptyNode) -> Network {
+        self.client(target, Lane::Bulk)
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, _node: &EmptyNode) -> Network {
+        self.client(target, Lane::Control)
+    }
+}
+
+/// One group's client for one peer.
+pub(crate) struct Network {
+    group: GroupId,
+    link: Link,
+    /// openraft requests votes through its replication client, but they must not queue behind log entries.
+    control: Link,
+    checkpoints: Option<Arc<Checkpoints>>,
+    copy_throttle: Arc<CopyThrottle>,
+    view: LeaderView,
+    followers: Arc<FollowerStatuses>,
+    rollback: Arc<Rollback>,
+}
+
+impl Network {
+    /// Fails while this replica is catching up after a rollback. openraft campaigns without asking when it initializes
+    /// a group or is a transfer target, and the snapshot of a running leader resumes as a leader.
+    fn require_current(&self) -> Result<(), Failure> {
+        match self.rollback.phase(self.group) {
+            Phase::Current => Ok(()),
+            _ => Err(RPCError::Unreachable(Unreachable::from_string("this replica is catching up after a restore"))),
+        }
+    }
+
+    async fn request_vote(
+        &self,
+        request: VoteRequest<TypeConfig>,
+        pre_vote: bool,
+        limit: Duration,
+    ) -> Result<VoteResponse<TypeConfig>, Failure> {
+        self.require_current()?;
+        let message = wire::Vote {
+            vote: Some(convert::vote_to_wire(&request.vote)),
+            last: request.last_log_id.as_ref().map(convert::id_to_wire),
+            pre_vote,
+            transfer: request.leadership_transfer,
+        };
+        let response = self.control.call(self.group, Body::Vote(message), limit).await;
+        let Body::VoteReply(reply) = response.map_err(|error| failure(&error))? else { return Err(unexpected()) };
+        let vote = convert::vote_from_wire(reply.vote).map_err(|error| malformed(&error))?;
+        Ok(VoteResponse::new(vote, reply.last.map(convert::id_from_wire), reply.granted))
+    }
+}
+
+impl NetBackoff<TypeConfig> for Network {
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(self.link.backoffs().delays()))
+    }
+}
+
+impl NetVote<TypeConfig> for Network {
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, Failure> {
+        self.request_vote(rpc, false, option.hard_ttl()).await
+    }
+
+    async fn pre_vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, Failure> {
+        self.request_vote(rpc, true, option.hard_ttl()).await
+    }
+}
+
+impl NetTransferLeader<TypeConfig> for Network {
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<TransferLeaderResponse<TypeConfig>, Failure> {
+        let message = wire::TransferLeader {
+            from: Some(convert::vote_to_wire(request.from_leader())),
+            to: *request.to_node_id(),
+            last: request.last_log_id().map(convert::id_to_wire),
+        };
+        // Use the bulk link, so that the request follows the entries that the target needs.
+        let response = self.link.call(self.group, Body::TransferLeader(message), option.hard_ttl()).await;
+        match response.map_err(|error| failure(&error))? {
+            Body::Done(_) => Ok(Ok(())),
+            _ => Err(unexpected()),
+        }
+    }
+}
+
+impl NetSnapshot<TypeConfig> for Network {
+    type SnapshotData = Bytes;
+
+    async fn full_snapshot(
+        &mut self,
+        vote: RaftVote,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        option: RPCOption,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let Some(at) = snapshot.meta.last_log_id else {
+            return Err(StreamingError::Network(NetworkError::from_string("a checkpoint without a position")));
+        };
+        if self.checkpoints.as_ref().is_some_and(|own| !own.can_seed_replica(at.index())) {
+            let reason =
+                "the checkpoint at the start of the log is lost: another replica must lead until retention passes it";
+            return Err(StreamingError::Unreachable(Unreachable::from_string(reason)));
+        }
+        let row =
+            Checkpoint { at, membership: snapshot.meta.last_membership, state: snapshot.snapshot, installed: true };
+        let mut message = row.to_wire();
+        message.vote = Some(convert::vote_to_wire(&vote));
+        let call = checkpoint_chunks::send(&self.link, self.group, message, option.hard_ttl());
+        let reply = tokio::select! {
+            closed = cancel => return Err(StreamingError::Closed(closed)),
+            reply = call => reply,
+        };
+        match reply {
+            Ok(Body::CheckpointReply(reply)) => match convert::vote_from_wire(reply.vote) {
+                Ok(vote) => Ok(SnapshotResponse::new(vote)),
+                Err(error) => Err(StreamingError::Network(NetworkError::new(&error))),
+            },
+            Ok(_) => Err(StreamingError::Network(NetworkError::from_string("unexpected frame"))),
+            Err(error @ LinkError::Down { .. }) => Err(StreamingError::Unreachable(Unreachable::new(&error))),
+            Err(error) => Err(StreamingError::Network(NetworkError::new(&error))),
+        }
+    }
+}
+
+/// A request that awaits the follower's response.
+struct InFlight {
+    reply: Reply,
+    bytes: usize,
+    last: Option<LogId>,
+    leader: u64,
+    deadline: Instant,
+}
+
+/// A deferred request that carries only a new commit index, and the time by which it must be sent.
+struct CommitUpdate {
+    request: Request,
+    due: Instant,
+}
+
+/// Sender's half of one append stream.
+struct AppendStream<'a, S> {
+    group: GroupId,
+    link: Link,
+    view: &'a mut LeaderView,
+    followers: &'a FollowerStatuses,
+    /// The connection of the last request. An idle stream can outlast it, and is then new to the follower.
+    connection: Option<u64>,
+    number: u64,
+    input: S,
+    input_ended: bool,
+    in_flight: VecDeque<InFlight>,
+    /// The last entry that was sent on this stream.
+    sent: Option<LogId>,
+    /// Held back until an entry replaces it or it is due. Always `None` once the input has ended.
+    commit_update: Option<CommitUpdate>,
+    /// Whether the follower may have readers. If so, commit updates are sent at once.
+    has_readers: bool,
+    /// Fires no later than the next deadline, and is reset only when necessary. A reset for each request would cost
+    /// more than all other work on that request here.
+    timer: Pin<Box<Sleep>>,
+    bytes: usize,
+    failed: bool,
+}
+
+impl<S> Drop for AppendStream<'_, S> {
+    fn drop(&mut self) {
+        self.link.close_stream(self.group, self.number);
+    }
+}
+
+/// Waits for the response to the oldest request. Cancel safe.
+async fn oldest(in_flight: &mut VecDeque<InFlight>) -> Result<Body, LinkError> {
+    match in_flight.front_mut() {
+        Some(oldest) => oldest.reply.receive().await,
+        None => std::future::pending().await,
+    }
+}
+
+impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
+    /// Sends requests until the next response arrives. Returns `None` when the input has ended and nothing is in
+    /// flight.
+    async fn next(&mut self) -> Option<Result<AppendResult, Failure>> {
+        if self.failed {
+            return None;
+        }
+        let result = self.advance().await?;
+        // openraft starts a new stream after any error, so nothing more may be yielded on this one.
+        self.failed = !matches!(result, Ok(Ok(_)));
+        Some(result)
+    }
+
+    async fn advance(&mut self) -> Option<Result<AppendResult, Failure>> {
+        loop {
+            let has_in_flight = !self.in_flight.is_empty();
+            if self.input_ended && !has_in_flight {
+                return None;
+            }
+            let has_capacity = self.bytes < WINDOW_BYTES && self.in_flight.len() < WINDOW_REQUESTS && !self.input_ended;
+            let is_armed = self.arm_timer();
+            let done = tokio::select! {
+                biased;
+                response = oldest(&mut self.in_flight), if has_in_flight => return Some(self.on_response(response)),
+                request = self.input.next(), if has_capacity => self.on_request(request).await,
+                () = self.timer.as_mut(), if is_armed => self.on_timer().await,
+            };
+            if let Err(error) = done {
+                return Some(Err(failure(&error)));
+            }
+        }
+    }
+
+    /// Makes sure that the timer fires by the next deadline. Returns false if there is no deadline.
+    fn arm_timer(&mut self) -> bool {
+        let response = self.in_flight.front().map(|oldest| oldest.deadline);
+        let commit_update = self.commit_update.as_ref().map(|update| update.due);
+        let Some(due) = response.into_iter().chain(commit_update).min() else { return false };
+        if self.timer.is_elapsed() || due < self.timer.deadline() {
+            self.timer.as_mut().reset(due);
+        }
+        true
+    }
+
+    /// Handles the timer. The deadline that it was set for may be obsolete.
+    async fn on_timer(&mut self) -> Result<(), LinkError> {
+        let now = deadline_after(Duration::ZERO);
+        if self.in_flight.front().is_some_and(|oldest| oldest.deadline <= now) {
+            return Err(LinkError::TimedOut { peer: self.link.peer(), after: self.link.reply_timeout() });
+        }
+        match self.commit_update.take_if(|update| update.due <= now) {
+            Some(update) => self.send(update.request).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Sends the next request, unless it is a commit update that can be deferred.
+    async fn on_request(&mut self, request: Option<Request>) -> Result<(), LinkError> {
+        // Any later request carries a commit index that is at least as high.
+        let before = self.commit_update.take();
+        let Some(request) = request else {
+            self.input_ended = true;
+            return match before {
+                Some(update) => self.send(update.request).await,
+                None => Ok(()),
+            };
+        };
+        // Any other request without entries probes whether the follower's log matches the leader's.
+        let is_commit_update = request.entries.is_empty() && self.sent.is_some() && request.prev_log_id == self.sent;
+        if !is_commit_update || self.has_readers {
+            return self.send(request).await;
+        }
+        let due = before.map_or_else(|| deadline_after(COMMIT_UPDATE_DELAY_MAX), |update| update.due);
+        self.commit_update = Some(CommitUpdate { request, due });
+        Ok(())
+    }
+
+    async fn send(&mut self, request: Request) -> Result<(), LinkError> {
+        let connection = self.link.connection().ok_or(LinkError::Down { peer: self.link.peer() })?;
+        let is_first = self.connection.replace(connection) != Some(connection);
+        let start = if is_first { Some(self.view.stream_start(request.prev_log_id).await) } else { None };
+        let sent = request.entries.last().map(|entry| entry.log_id());
+        let last = sent.or(request.prev_log_id);
+        let entries: Vec<_> = request.entries.into_iter().map(convert::entry_to_wire).collect();
+        let bytes = entries.iter().map(|entry| entry.payload.len() + 64).sum();
+        let message = wire::Append {
+            vote: Some(convert::vote_to_wire(&request.vote)),
+            previous: request.prev_log_id.as_ref().map(convert::id_to_wire),
+            committed: request.leader_commit.as_ref().map(convert::id_to_wire),
+            entries,
+            start,
+        };
+        let deadline = deadline_after(self.link.reply_timeout());
+        let reply = self.link.send(self.group, self.number, Body::Append(message)).await?;
+        self.sent = sent.or(self.sent);
+        self.bytes += bytes;
+        let leader = convert::vote_to_log(&request.vote).node;
+        self.in_flight.push_back(InFlight { reply, bytes, last, leader, deadline });
+        Ok(())
+    }
+
+    /// Records whether the follower has readers.
+    fn set_has_readers(&mut self, has_readers: bool) {
+        self.has_readers = has_readers;
+        if let Some(commit_update) = self.commit_update.as_mut().filter(|_| has_readers) {
+            commit_update.due = deadline_after(Duration::ZERO);
+        }
+    }
+
+    fn on_response(&mut self, response: Result<Body, LinkError>) -> Result<AppendResult, Failure> {
+        let Some(request) = self.in_flight.pop_front() else { return Err(unexpected()) };
+        self.bytes -= request.bytes;
+        let reply = match response {
+            Ok(Body::AppendReply(reply)) => reply,
+            Ok(_) => return Err(unexpected()),
+            Err(error) => return Err(failure(&error)),
+        };
+        self.set_has_readers(!reply.unread);
+        let status = reply.status();
+        self.followers.record(self.group, self.link.peer(), status);
+        match reply.result {
+            Some(append_reply::Result::Matched(matched)) => {
+                let matched = matched.log_id.map(convert::id_from_wire);
+                // A peer that acknowledges more than it was sent is faulty. Trusting it could commit entries that it
+                // lacks.
+                if matched > request.last {
+                    return Err(unexpected());
+                }
+                self.view.set_acknowledged(matched);
+                Ok(Ok(matched))
+            }
+            Some(append_reply::Result::Conflict(at)) => {
+                self.view.set_acknowledged(None);
+                Ok(Err(StreamAppendError::Conflict(convert::id_from_wire(at))))
+            }
+            Some(append_reply::Result::HigherVote(vote)) => match convert::vote_from_wire(Some(vote)) {
+                Ok(vote) => Ok(Err(StreamAppendError::HigherVote(workarounds::deposing(vote, request.leader)))),
+                Err(error) => Err(malformed(&error)),
+            },
+            None if status == Status::Current => Err(unexpected()),
+            None => Err(RPCError::Unreachable(Unreachable::from_string(status.as_str_name()))),
+        }
+    }
+}
+
+impl NetStreamAppend<TypeConfig> for Network {
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        _option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult, Failure>>, Failure>>
+    where
+        S: Stream<Item = Request> + OptionalSend + Unpin + 'static,
+    {
+        if let Err(error) = self.require_current() {
+            return Box::pin(async move { Err(error) });
+        }
+        let link = self.link.clone();
+        let input = self.copy_throttle.limit(self.group, link.peer(), input);
+        let timer = Box::pin(tokio::time::sleep(link.reply_timeout()));
+        let append = AppendStream {
+            group: self.group,
+            number: link.next_number(),
+            link,
+            view: &mut self.view,
+            followers: &self.followers,
+            connection: None,
+            input,
+            input_ended: false,
+            in_flight: VecDeque::new(),
+            sent: None,
+            commit_update: None,
+            has_readers: true,
+            timer,
+            bytes: 0,
+            failed: false,
+        };
+        Box::pin(async move {
+            let responses = stream::unfold(append, |mut append| async move {
+                let next = append.next().await?;
+                Some((next, append))
+            });
+            Ok(Box::pin(responses) as BoxStream<'s, _>)
+        })
+    }
+}

@@ -1,0 +1,224 @@
+//! Limits the rate at which this node, as a leader, copies logs to the new replicas of moves. All copies share one
+//! rate. Replication to any other replica is never delayed.
+//!
+//! The limit is on the backlog. What is published during a copy travels on top of it, because otherwise a partition
+//! that grows faster than the limit could never be moved.
+
+use std::{
+    collections::BTreeMap,
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use busbar_env::clock::deadline_after;
+use busbar_proto::{GroupId, NodeId};
+use futures::{Stream, StreamExt as _};
+use openraft::{EntryPayload, raft::AppendEntriesRequest};
+use parking_lot::Mutex;
+use tokio::time::{Instant, Sleep};
+
+use crate::types::TypeConfig;
+
+/// The most growth of its log that a copy can save up. It bounds the burst after a pause.
+const CREDIT_BYTES_MAX: u64 = 64 << 20;
+/// How often a delayed request is checked again: its replica may have become a voter.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// A sender that is late by this much loses none of the rate. Timers are not exact.
+const LATENESS_MAX: Duration = Duration::from_millis(20);
+
+type Request = AppendEntriesRequest<TypeConfig>;
+
+/// The copies that this node is sending, and their shared rate.
+#[derive(Default)]
+pub struct CopyThrottle {
+    /// Lets ordinary replication skip the lock.
+    is_active: AtomicBool,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    copies: BTreeMap<(GroupId, NodeId), LogCopy>,
+    bytes_per_second: u64,
+    /// When the bytes that were sent so far are paid for.
+    free_at: Option<Instant>,
+}
+
+#[derive(Default)]
+struct LogCopy {
+    /// The size of the log at the last update.
+    log_bytes: u64,
+    /// Bytes that may be sent outside the limit, because the log has grown by them.
+    credit: u64,
+    /// The last index of the last request, if that reached the commit index. What follows it is not backlog.
+    caught_up_at: Option<u64>,
+}
+
+/// What the throttle needs to know of a request with entries.
+#[derive(Clone, Copy)]
+struct Append {
+    bytes: u64,
+    previous: Option<u64>,
+    last: u64,
+    committed: Option<u64>,
+}
+
+impl CopyThrottle {
+    /// Replaces the copies that are limited. Each has its group, its new replica, and the current size of the log.
+    pub fn update(&self, bytes_per_second: u64, copies: impl IntoIterator<Item = (GroupId, NodeId, u64)>) {
+        let mut state = self.state.lock();
+        let mut before = std::mem::take(&mut state.copies);
+        for (group, node, log_bytes) in copies {
+            let mut copy = before.remove(&(group, node)).unwrap_or(LogCopy { log_bytes, ..LogCopy::default() });
+            copy.credit = (copy.credit + log_bytes.saturating_sub(copy.log_bytes)).min(CREDIT_BYTES_MAX);
+            copy.log_bytes = log_bytes;
+            state.copies.insert((group, node), copy);
+        }
+        state.bytes_per_second = bytes_per_second;
+        self.is_active.store(!state.copies.is_empty(), Ordering::Relaxed);
+    }
+
+    /// Wraps the requests of one append stream.
+    pub(super) fn limit<S>(self: &Arc<Self>, group: GroupId, peer: NodeId, input: S) -> Throttled<S> {
+        Throttled { throttle: self.clone(), replica: (group, peer), input, delayed: None }
+    }
+
+    /// Counts a request as sent, or returns when to ask again.
+    fn admit(&self, replica: (GroupId, NodeId), request: &Request) -> Result<(), Instant> {
+        let Some(last) = request.entries.last().filter(|_| self.is_active.load(Ordering::Relaxed)) else {
+            return Ok(());
+        };
+        let sizes = request.entries.iter().map(|entry| match &entry.payload {
+            EntryPayload::Normal(proposal) => proposal.payload.len() as u64,
+            _ => 0,
+        });
+        let append = Append {
+            bytes: sizes.sum(),
+            previous: request.prev_log_id.as_ref().map(|id| id.index()),
+            last: last.log_id.index(),
+            committed: request.leader_commit.as_ref().map(|id| id.index()),
+        };
+        self.state.lock().admit(replica, append, deadline_after(Duration::ZERO))
+    }
+}
+
+impl State {
+    fn admit(&mut self, replica: (GroupId, NodeId), append: Append, now: Instant) -> Result<(), Instant> {
+        let Some(copy) = self.copies.get_mut(&replica) else { return Ok(()) };
+        let is_backlog = copy.caught_up_at.is_none() || copy.caught_up_at != append.previous;
+        let charged = if is_backlog { append.bytes.saturating_sub(copy.credit) } else { 0 };
+        if charged > 0 {
+            let start = self.free_at.filter(|at| *at + LATENESS_MAX >= now).unwrap_or(now);
+            if start > now {
+                return Err(start.min(now + RECHECK_INTERVAL));
+            }
+            self.free_at = Some(start + Duration::from_secs_f64(charged as f64 / self.bytes_per_second.max(1) as f64));
+        }
+        copy.credit = copy.credit.saturating_sub(append.bytes);
+        copy.caught_up_at = (Some(append.last) >= append.committed).then_some(append.last);
+        Ok(())
+    }
+}
+
+/// A stream of requests that yields each one once the throttle admits it. Polling it is cancel safe.
+pub(super) struct Throttled<S> {
+    throttle: Arc<CopyThrottle>,
+    replica: (GroupId, NodeId),
+    input: S,
+    delayed: Option<(Box<Request>, Pin<Box<Sleep>>)>,
+}
+
+impl<S: Stream<Item = Request> + Unpin> Stream for Throttled<S> {
+    type Item = Request;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Request>> {
+        loop {
+            if let Some((_, timer)) = &mut self.delayed {
+                ready!(timer.as_mut().poll(context));
+            }
+            let next = match self.delayed.take() {
+                Some((request, _)) => Some(*request),
+                None => ready!(self.input.poll_next_unpin(context)),
+            };
+            let Some(request) = next else { return Poll::Ready(None) };
+            match self.throttle.admit(self.replica, &request) {
+                Ok(()) => return Poll::Ready(Some(request)),
+                Err(at) => self.delayed = Some((Box::new(request), Box::pin(tokio::time::sleep_until(at)))),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+    const ONE: (GroupId, NodeId) = (GroupId::new(1), NodeId::new(4));
+    const TWO: (GroupId, NodeId) = (GroupId::new(2), NodeId::new(5));
+
+    fn throttle(log_bytes: u64) -> CopyThrottle {
+        let throttle = CopyThrottle::default();
+        throttle.update(MIB, [(ONE.0, ONE.1, log_bytes), (TWO.0, TWO.1, log_bytes)]);
+        throttle
+    }
+
+    /// One entry of 1 MiB, in a log that is committed up to index 100.
+    fn entry(index: u64) -> Append {
+        Append { bytes: MIB, previous: Some(index - 1), last: index, committed: Some(100) }
+    }
+
+    /// Sends an entry as early as possible, and returns when that was.
+    fn send(throttle: &CopyThrottle, replica: (GroupId, NodeId), index: u64, mut now: Instant) -> Instant {
+        while let Err(again) = throttle.state.lock().admit(replica, entry(index), now) {
+            assert!(again > now && again <= now + RECHECK_INTERVAL);
+            now = again;
+        }
+        now
+    }
+
+    #[test]
+    fn copies_share_the_rate_and_other_replicas_never_wait() {
+        let (throttle, start) = (throttle(100 * MIB), deadline_after(Duration::ZERO));
+        let mut now = start;
+        for index in 1..=5 {
+            now = send(&throttle, ONE, index, now);
+            now = send(&throttle, TWO, index, now);
+            assert_eq!(send(&throttle, (ONE.0, NodeId::new(2)), index, now), now, "a voter");
+        }
+        assert_eq!(now - start, Duration::from_secs(9));
+        throttle.update(MIB, []);
+        assert_eq!(send(&throttle, ONE, 6, now), now, "the replica has become a voter");
+    }
+
+    #[test]
+    fn a_pause_saves_up_nothing() {
+        let (throttle, start) = (throttle(100 * MIB), deadline_after(Duration::ZERO));
+        let later = send(&throttle, ONE, 1, start) + Duration::from_secs(60);
+        assert_eq!(send(&throttle, ONE, 2, later), later);
+        assert_eq!(send(&throttle, ONE, 3, later), later + Duration::from_secs(1));
+    }
+
+    #[test]
+    fn what_is_published_meanwhile_travels_on_top_of_the_limit() {
+        let (throttle, now) = (throttle(100 * MIB), deadline_after(Duration::ZERO));
+        throttle.update(MIB, [(ONE.0, ONE.1, 103 * MIB)]);
+        for index in 1..=4 {
+            assert_eq!(send(&throttle, ONE, index, now), now);
+        }
+        assert_eq!(send(&throttle, ONE, 5, now), now + Duration::from_secs(1));
+    }
+
+    #[test]
+    fn a_replica_that_has_caught_up_does_not_wait_for_other_copies() {
+        let (throttle, start) = (throttle(100 * MIB), deadline_after(Duration::ZERO));
+        let now = send(&throttle, ONE, 100, send(&throttle, TWO, 1, start));
+        assert_eq!(send(&throttle, ONE, 101, now), now);
+        assert!(send(&throttle, ONE, 7, now) > now, "it starts again further back");
+    }
+}

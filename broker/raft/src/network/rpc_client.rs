@@ -1,0 +1,346 @@
+//! The client for the infrequent unary calls between nodes, such as forwarding a catalog command, joining, and
+//! collecting replica states for `describe`. Each call has a deadline. Connections are opened on demand and cached.
+//!
+//! Calls go to the peer port. Only a node of release 0.1.0 is called on its client port, for the calls that it lacks.
+
+use std::{
+    collections::BTreeMap,
+    error::Error as _,
+    io,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use busbar_env::{Net, net::Stream};
+use busbar_peer::{
+    Checkpoint, DescribeReplicasCall, DropFormerRequest, FetchCheckpointRequest, FetchEntriesRequest,
+    FetchEntriesResponse, ForwardCommandRequest, GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall,
+    LocateRequest, LocateResponse, ResetGroupCall, peer_client::PeerClient,
+};
+use busbar_proto::{
+    GroupId, LogIndex, NodeId, Reason, Refusal, headers,
+    limits::MESSAGE_BYTES_MAX,
+    v1::{
+        DeleteGroupRequest, DescribeGroupRequest, DescribeGroupResponse, DescribeReplicasRequest,
+        DescribeReplicasResponse, ListGroupsRequest, ListGroupsResponse, ResetGroupRequest, admin_client::AdminClient,
+        groups_client::GroupsClient,
+    },
+};
+use bytes::Bytes;
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use tonic::{
+    Code, ConnectError, Response, Status,
+    codegen::{Service, http::Uri},
+    transport::{Channel, Endpoint},
+};
+
+use super::{checkpoint_chunks::Assembly, identity::Identity};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A search for peers waits for its slowest call, and a new cluster's bootstrap waits for a search.
+const LOCATE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The ping interval during a call, and the time to respond to a ping. Without pings, the connection to a machine that
+/// has vanished would be kept for many minutes, although its name may resolve to another machine by then.
+const KEEP_ALIVE: Duration = Duration::from_secs(4);
+
+/// Makes calls to other nodes.
+#[derive(Debug)]
+pub struct RpcClient {
+    net: Arc<dyn Net>,
+    /// This node's identity. It is not known yet when the node joins.
+    identity: OnceLock<Arc<Identity>>,
+    channels: Mutex<BTreeMap<(Purpose, String), Channel>>,
+}
+
+/// Each purpose has its own connection to a peer, because a connection has a limited number of streams. So clients
+/// can't delay the cluster's own calls, and descriptions of groups can't use up the streams that they wait for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Purpose {
+    Cluster,
+    Replicas,
+    Groups,
+}
+
+/// A node that is called for a client's request.
+#[derive(Clone, Debug)]
+pub struct Callee {
+    /// No other node handles the call, even if it has these addresses now.
+    pub node: NodeId,
+    /// The address of its peer port.
+    pub peer_address: String,
+    /// The address of its client port.
+    pub client_address: String,
+}
+
+impl Callee {
+    /// Awaits `on_peer_port` and, only if the node lacks that call, `on_client_port`.
+    async fn call<T>(
+        &self,
+        on_peer_port: impl Future<Output = Result<Response<T>, Status>>,
+        on_client_port: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, Refusal> {
+        let response = match on_peer_port.await {
+            Err(status) if status.code() == Code::Unimplemented => {
+                on_client_port.await.map_err(|status| refusal(&self.client_address, &status))
+            }
+            response => response.map_err(|status| refusal(&self.peer_address, &status)),
+        };
+        response.map(Response::into_inner)
+    }
+
+    /// Limits a call that changes nothing to `limit`.
+    async fn within<T>(&self, limit: Duration, call: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
+        let late = || Refusal::new(Reason::NoLeader, format!("node {} did not respond in time", self.node));
+        tokio::time::timeout(limit, call).await.unwrap_or_else(|_| Err(late()))
+    }
+}
+
+fn refusal(address: &str, status: &Status) -> Refusal {
+    Refusal::from_status(status).unwrap_or_else(|| {
+        let message = format!("the node at {address} did not respond: {}", status.message());
+        // A node that was reached may have executed the request, with only the response lost.
+        let reason = if was_reached(status) { Reason::OutcomeUnknown } else { Reason::NoLeader };
+        Refusal::new(reason, message).retry_after(Duration::from_millis(100))
+    })
+}
+
+fn was_reached(status: &Status) -> bool {
+    let mut cause = status.source();
+    while let Some(error) = cause {
+        if error.is::<ConnectError>() {
+            return false;
+        }
+        cause = error.source();
+    }
+    true
+}
+
+/// Fetches a checkpoint that is too large for one response. Each chunk has the deadline of a call.
+async fn fetch_in_chunks(
+    mut client: PeerClient<Channel>,
+    request: FetchCheckpointRequest,
+) -> Result<Option<Checkpoint>, Status> {
+    let mut chunks = client.fetch_checkpoint_chunks(request).await?.into_inner();
+    let mut assembly = Assembly::default();
+    let late = |_| Status::deadline_exceeded("a checkpoint's next chunk timed out");
+    while let Some(chunk) = tokio::time::timeout(CALL_TIMEOUT, chunks.message()).await.map_err(late)?? {
+        if let Some(checkpoint) = assembly.add(&chunk).map_err(Status::data_loss)? {
+            return Ok(Some(checkpoint));
+        }
+    }
+    Ok(None)
+}
+
+/// Connects gRPC to `address` through the node's network.
+pub(crate) fn connector(
+    net: &Arc<dyn Net>,
+    address: &str,
+) -> impl Service<Uri, Response = TokioIo<Stream>, Error = io::Error, Future: Send> + Send + 'static {
+    let (net, address) = (net.clone(), address.to_owned());
+    tower::service_fn(move |_: Uri| {
+        let dialed = net.dial(&address);
+        async { dialed.await.map(TokioIo::new) }
+    })
+}
+
+impl RpcClient {
+    /// Creates a client without connections.
+    pub fn new(net: Arc<dyn Net>) -> Self {
+        Self { net, identity: OnceLock::new(), channels: Mutex::default() }
+    }
+
+    /// Sets the identity that later calls send to the peers.
+    pub fn set_identity(&self, identity: Arc<Identity>) {
+        // It is set once, when the node starts.
+        drop(self.identity.set(identity));
+    }
+
+    /// How this node introduces itself in a request.
+    pub fn hello(&self) -> Option<Hello> {
+        self.identity.get().map(|identity| identity.hello())
+    }
+
+    fn hello_to(&self, callee: &Callee) -> Option<Hello> {
+        self.hello().map(|hello| Hello { to_node: callee.node.get(), ..hello })
+    }
+
+    /// A request for a client port, which only `callee` of this cluster may handle.
+    fn request<T>(&self, message: T, callee: &Callee) -> tonic::Request<T> {
+        let mut request = tonic::Request::new(message);
+        if let Some(cluster_id) = self.identity.get().and_then(|identity| identity.cluster_id()?.parse().ok()) {
+            request.metadata_mut().insert(headers::CLUSTER_ID, cluster_id);
+        }
+        request.metadata_mut().insert(headers::NODE_ID, callee.node.get().into());
+        request
+    }
+
+    fn peer(&self, purpose: Purpose, address: &str) -> Result<PeerClient<Channel>, Refusal> {
+        Ok(PeerClient::new(self.channel(purpose, address)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    fn channel(&self, purpose: Purpose, address: &str) -> Result<Channel, Refusal> {
+        let key = (purpose, address.to_owned());
+        if let Some(channel) = self.channels.lock().get(&key) {
+            return Ok(channel.clone());
+        }
+        let channel = self.new_channel(address)?;
+        self.channels.lock().insert(key, channel.clone());
+        Ok(channel)
+    }
+
+    fn new_channel(&self, address: &str) -> Result<Channel, Refusal> {
+        let endpoint = Endpoint::from_shared(format!("http://{address}"))
+            .map_err(|error| {
+                Refusal::new(Reason::InvalidArgument, format!("{address:?} is not a host:port address: {error}"))
+            })?
+            .connect_timeout(CONNECT_TIMEOUT)
+            .http2_keep_alive_interval(KEEP_ALIVE)
+            .keep_alive_timeout(KEEP_ALIVE)
+            .timeout(CALL_TIMEOUT);
+        Ok(endpoint.connect_with_connector_lazy(connector(&self.net, address)))
+    }
+
+    /// Asks which node is at `peer_address`, and where its peers are. Each call has a connection of its own, because
+    /// the name may resolve to another node than before.
+    pub async fn locate(&self, peer_address: &str, hello: Hello) -> Result<LocateResponse, Refusal> {
+        let mut client = PeerClient::new(self.new_channel(peer_address)?);
+        let response = tokio::time::timeout(LOCATE_TIMEOUT, client.locate(LocateRequest { hello: Some(hello) })).await;
+        let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));
+        response.map(Response::into_inner).map_err(|status| refusal(peer_address, &status))
+    }
+
+    /// Forwards a catalog command to the node at `peer_address`, which must lead the catalog. Returns the encoded
+    /// outcome.
+    pub async fn forward(&self, peer_address: &str, command: Bytes) -> Result<Bytes, Refusal> {
+        let mut client = self.peer(Purpose::Cluster, peer_address)?;
+        let response = client.forward_command(ForwardCommandRequest { command, hello: self.hello() }).await;
+        response.map(|done| done.into_inner().outcome).map_err(|status| refusal(peer_address, &status))
+    }
+
+    /// Asks the node at `peer_address` to add this node to the cluster.
+    pub async fn join(&self, peer_address: &str, request: JoinRequest) -> Result<JoinResponse, Refusal> {
+        let mut client = self.peer(Purpose::Cluster, peer_address)?;
+        client.join(request).await.map(Response::into_inner).map_err(|status| refusal(peer_address, &status))
+    }
+
+    /// Fetches a group's state from the node at `peer_address`, at entry `from` or the earliest later entry that it can
+    /// provide.
+    pub async fn fetch_checkpoint(
+        &self,
+        peer_address: &str,
+        group: GroupId,
+        from: LogIndex,
+    ) -> Result<Option<Checkpoint>, Refusal> {
+        let mut client = self.peer(Purpose::Cluster, peer_address)?;
+        let request = FetchCheckpointRequest { group: group.get(), from_index: from.get(), hello: self.hello() };
+        let response = match client.fetch_checkpoint(request.clone()).await.map(Response::into_inner) {
+            Ok(response) if response.is_too_large => fetch_in_chunks(client, request).await,
+            response => response.map(|response| response.checkpoint),
+        };
+        response.map_err(|status| refusal(peer_address, &status))
+    }
+
+    /// Fetches copies of log entries that are damaged here from the node at `peer_address`.
+    pub async fn fetch_entries(
+        &self,
+        peer_address: &str,
+        request: FetchEntriesRequest,
+    ) -> Result<FetchEntriesResponse, Refusal> {
+        let mut client = self.peer(Purpose::Cluster, peer_address)?;
+        let response = client.fetch_entries(request).await;
+        response.map(Response::into_inner).map_err(|status| refusal(peer_address, &status))
+    }
+
+    /// Asks the node at `peer_address` to drop its replica of an earlier membership.
+    pub async fn drop_stale_replica(&self, peer_address: &str, request: DropFormerRequest) -> Result<(), Refusal> {
+        let mut client = self.peer(Purpose::Cluster, peer_address)?;
+        client.drop_former(request).await.map(drop).map_err(|status| refusal(peer_address, &status))
+    }
+
+    /// Describes the replicas on `callee`: those of one topic or, with an empty id, all.
+    pub async fn describe_replicas(
+        &self,
+        callee: &Callee,
+        topic_id: Bytes,
+        limit: Duration,
+    ) -> Result<DescribeReplicasResponse, Refusal> {
+        let call = DescribeReplicasCall { hello: self.hello_to(callee), topic_id: topic_id.clone() };
+        let on_peer_port = async { self.peer(Purpose::Replicas, &callee.peer_address)?.describe_replicas(call).await };
+        let on_client_port = async {
+            let channel = self.channel(Purpose::Replicas, &callee.client_address)?;
+            let mut client = AdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+            client.describe_replicas(self.request(DescribeReplicasRequest { topic_id }, callee)).await
+        };
+        callee.within(limit, callee.call(on_peer_port, on_client_port)).await
+    }
+
+    fn groups(&self, callee: &Callee) -> Result<GroupsClient<Channel>, Refusal> {
+        let channel = self.channel(Purpose::Groups, &callee.client_address)?;
+        Ok(GroupsClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    /// Lists the consumer groups of the shards that `callee` leads.
+    pub async fn list_groups(&self, callee: &Callee, limit: Duration) -> Result<ListGroupsResponse, Refusal> {
+        let call = ListGroupsCall { hello: self.hello_to(callee) };
+        let on_peer_port = async { self.peer(Purpose::Groups, &callee.peer_address)?.list_groups(call).await };
+        let request = ListGroupsRequest { direct: true };
+        let on_client_port = async { self.groups(callee)?.list_groups(self.request(request, callee)).await };
+        callee.within(limit, callee.call(on_peer_port, on_client_port)).await
+    }
+
+    /// Describes a consumer group whose shard `callee` leads.
+    pub async fn describe_group(&self, callee: &Callee, group: String) -> Result<DescribeGroupResponse, Refusal> {
+        let call = GroupCall { hello: self.hello_to(callee), group: group.clone() };
+        let on_peer_port = async { self.peer(Purpose::Groups, &callee.peer_address)?.describe_group(call).await };
+        let request = DescribeGroupRequest { group, direct: true };
+        let on_client_port = async { self.groups(callee)?.describe_group(self.request(request, callee)).await };
+        callee.call(on_peer_port, on_client_port).await
+    }
+
+    /// Sets the offsets of a consumer group whose shard `callee` leads.
+    pub async fn reset_group(&self, callee: &Callee, request: ResetGroupRequest) -> Result<(), Refusal> {
+        let request = ResetGroupRequest { direct: true, ..request };
+        let call = ResetGroupCall { hello: self.hello_to(callee), request: Some(request.clone()) };
+        let on_peer_port = async { self.peer(Purpose::Groups, &callee.peer_address)?.reset_group(call).await };
+        let on_client_port = async { self.groups(callee)?.reset_group(self.request(request, callee)).await };
+        callee.call(on_peer_port, on_client_port).await.map(drop)
+    }
+
+    /// Deletes a consumer group whose shard `callee` leads.
+    pub async fn delete_group(&self, callee: &Callee, group: String) -> Result<(), Refusal> {
+        let call = GroupCall { hello: self.hello_to(callee), group: group.clone() };
+        let on_peer_port = async { self.peer(Purpose::Groups, &callee.peer_address)?.delete_group(call).await };
+        let request = DeleteGroupRequest { group, direct: true };
+        let on_client_port = async { self.groups(callee)?.delete_group(self.request(request, callee)).await };
+        callee.call(on_peer_port, on_client_port).await.map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Otherwise a catalog command would be reported as certainly not applied, although the leader applied it and was
+    /// killed before it responded.
+    #[test]
+    fn the_outcome_is_unknown_if_the_node_was_reached() {
+        let interrupted = Status::from_error("connection reset".into());
+        let unreachable = Status::from_error(Box::new(ConnectError("connection refused".into())));
+        for (status, certain) in [(interrupted, false), (unreachable, true)] {
+            let reason = refusal("a:1", &status).reason;
+            assert_eq!((reason.is_retryable(), reason.has_no_side_effects()), (true, certain), "{status}");
+        }
+    }
+
+    /// Otherwise a reset whose response was lost would be repeated in plaintext, and without credentials.
+    #[tokio::test]
+    async fn the_client_port_is_called_only_if_the_peer_port_lacks_the_call() {
+        let callee = Callee { node: NodeId::new(2), peer_address: "a:2".into(), client_address: "a:1".into() };
+        for code in [Code::Unimplemented, Code::Unavailable, Code::PermissionDenied, Code::Unknown] {
+            let called = callee.call(async { Err(Status::new(code, "")) }, async { Ok(Response::new(())) }).await;
+            assert_eq!(called.is_ok(), code == Code::Unimplemented, "{code}");
+        }
+    }
+}

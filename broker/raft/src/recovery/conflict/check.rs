@@ -1,0 +1,178 @@
+//! Compares a leader's requests with the log of one replica, before the Raft core sees them. openraft compares only
+//! terms, and assumes that committed entries match.
+//!
+//! Only the first request of a replication stream, and requests with entries that the log has already, are compared.
+//! Any other request continues one that was.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
+
+use busbar_proto::{GroupId, NodeId};
+use busbar_storage::{GroupLog, Position};
+use openraft::{EntryPayload, async_runtime::watch::WatchReceiver as _};
+
+use super::{Conflict, Conflicts, fingerprint};
+use crate::{
+    adapter::convert,
+    core_handle::CoreHandle,
+    network::append_stream::Request,
+    recovery::rollback::Rollback,
+    types::{LogId, RaftVote},
+    workarounds,
+};
+
+/// Detects that one replica is in conflict with its leader.
+pub(crate) struct ConflictCheck {
+    core: Arc<CoreHandle>,
+    log: GroupLog,
+    conflicts: Arc<Conflicts>,
+    rollback: Arc<Rollback>,
+    /// The group acknowledges from memory. A power loss explains different terms, see [`super::super::divergence`].
+    is_lazy: bool,
+    /// The commit index before any leader reached this core. A later one could be newer than a delayed request.
+    committed_at_start: Option<u64>,
+    last_at_start: Option<u64>,
+    is_detected: AtomicBool,
+}
+
+impl ConflictCheck {
+    pub(crate) fn new(
+        core: Arc<CoreHandle>,
+        log: GroupLog,
+        conflicts: Arc<Conflicts>,
+        rollback: Arc<Rollback>,
+        is_lazy: bool,
+    ) -> Self {
+        let committed_at_start = log.read_committed().filter(|_| !is_lazy).map(|at| at.index);
+        let last_at_start = log.state().last.filter(|_| !is_lazy).map(|at| at.index);
+        Self {
+            core,
+            log,
+            conflicts,
+            rollback,
+            is_lazy,
+            committed_at_start,
+            last_at_start,
+            is_detected: AtomicBool::new(false),
+        }
+    }
+
+    pub(crate) fn is_detected(&self) -> bool {
+        self.is_detected.load(Ordering::Acquire)
+    }
+
+    /// Returns whether the replica may handle `request`. Reports a conflict if it finds one.
+    pub(crate) async fn admits(&self, request: &Request) -> bool {
+        if !self.is_detected()
+            && self.needs_comparison(request)
+            && let Some((index, is_certain)) = self.compare(request).await
+        {
+            self.report(&request.append.vote, index, is_certain);
+        }
+        !self.is_detected()
+    }
+
+    /// Returns whether the replica may install the checkpoint at `at` from the leader of `vote`.
+    pub(crate) fn admits_checkpoint(&self, vote: &RaftVote, at: &LogId) -> bool {
+        let at = convert::position(at);
+        if self.committed().is_some_and(|committed| at.index <= committed.index && at.term > committed.term) {
+            self.report(vote, at.index, true);
+        }
+        !self.is_detected()
+    }
+
+    fn report(&self, leader: &RaftVote, index: u64, is_certain: bool) {
+        self.is_detected.store(true, Ordering::Release);
+        let leader = NodeId::new(convert::vote_to_log(leader).node);
+        self.conflicts.report(self.group(), Conflict { leader, index, is_certain });
+    }
+
+    fn group(&self) -> GroupId {
+        GroupId::new(self.log.id().0)
+    }
+
+    /// Whether an entry that is not known to be committed may have been acknowledged all the same. The commit index is
+    /// stored late, so a kill can lose it. That matters only if another replica has lost the entry.
+    fn may_be_acknowledged(&self, index: u64) -> bool {
+        let is_partition = self.group() != GroupId::CATALOG;
+        is_partition
+            && Some(index) <= self.last_at_start
+            && self.rollback.has_restored_peer()
+            && !self.conflicts.has_ended(self.group())
+    }
+
+    /// The last entry that no leader may replace.
+    fn committed(&self) -> Option<Position> {
+        let applied = self.core.raft().data_metrics().borrow_watched().local_committed;
+        applied.as_ref().map(convert::position).max(self.log.read_committed()).filter(|_| !self.is_lazy)
+    }
+
+    fn needs_comparison(&self, request: &Request) -> bool {
+        if request.start.is_some_and(|start| !start.is_heartbeat) {
+            return true;
+        }
+        let previous = request.append.prev_log_id.as_ref().map(convert::position);
+        let continues = |last| previous.is_some_and(|previous| previous == last || previous.index > last.index);
+        !request.append.entries.is_empty() && !self.log.state().last.is_none_or(continues)
+    }
+
+    /// An index at which the logs are in conflict, and whether that is certain.
+    async fn compare(&self, request: &Request) -> Option<(u64, bool)> {
+        let append = &request.append;
+        let ids: Vec<LogId> = append.prev_log_id.into_iter().chain(append.entries.iter().map(|e| e.log_id)).collect();
+        let newest = ids.last().copied();
+        // Read before the comparison, because another stream may replace uncommitted entries and commit the new ones.
+        let committed = self.committed().map(|at| at.index);
+        let asked = self.core.raft().with_raft_state(move |state| {
+            let pairs = || ids.iter().filter_map(|id| Some((*id, state.log_ids.get(id.index())?)));
+            let replaced = pairs().find(|(theirs, ours)| theirs != ours).map(|(id, _)| id.index());
+            let shared = pairs().take_while(|(theirs, ours)| theirs == ours).last().map(|(id, _)| id);
+            (*state.vote_ref(), replaced, shared, state.log_ids.last().copied())
+        });
+        let (vote, replaced, shared, last) = asked.await.ok()?;
+        let (vote, leader) = (convert::vote_to_log(&vote), convert::vote_to_log(&append.vote));
+        if leader.term < vote.term {
+            return None; // the core responds with the higher vote
+        }
+        let leader_last = request.start.and_then(|start| start.leader_last);
+        let missing = leader_last.map(|last| last.index.saturating_add(1));
+        let found = replaced.filter(|index| Some(*index) <= committed);
+        let mut found = found.or(missing.filter(|index| Some(*index) <= self.committed_at_start));
+        // A new leader probes old entries on its way to the end of this log. Comparing there is enough.
+        let is_early_probe = shared == newest && shared < last && shared.is_some_and(|at| term(&at) < leader.term);
+        if found.is_none() && !is_early_probe {
+            found = self.compare_content(request, shared).await;
+        }
+        if found.is_none() && vote.committed && vote.term == leader.term && vote.node != leader.node {
+            // Neither of two leaders of one term replaces the other, so this replica would never follow.
+            workarounds::step_down(&self.core).await;
+        }
+        let uncertain = || replaced.filter(|index| self.may_be_acknowledged(*index)).map(|index| (index, false));
+        found.map(|index| (index, true)).or_else(uncertain)
+    }
+
+    /// Compares the fingerprints of the last entry that both logs seem to share.
+    async fn compare_content(&self, request: &Request, shared: Option<LogId>) -> Option<u64> {
+        let mut entries = request.append.entries.iter().rev().filter(|entry| Some(entry.log_id) <= shared);
+        let in_request = entries.find_map(|entry| match &entry.payload {
+            EntryPayload::Normal(proposal) => {
+                let fingerprint = fingerprint::compute(proposal.time_ms, proposal.head_len, &proposal.payload);
+                Some((convert::position(&entry.log_id), fingerprint))
+            }
+            EntryPayload::Blank | EntryPayload::Membership(_) => None,
+        });
+        let before_request = || {
+            let start = request.start?;
+            start.fingerprint_at.map(|at| (Position { term: at.term, index: at.index }, start.fingerprint))
+        };
+        let (at, theirs) = in_request.or_else(before_request)?;
+        let ours = fingerprint::read_head(&self.log, at.index).await?;
+        (ours.term == at.term && fingerprint::of(&ours) != Some(theirs)).then_some(at.index)
+    }
+}
+
+fn term(id: &LogId) -> u64 {
+    convert::position(id).term
+}

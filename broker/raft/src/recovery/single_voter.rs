@@ -1,0 +1,70 @@
+//! Makes a stopped node the only voter of a group, after the quorum is lost. Raft's guarantees end here: entries that
+//! only the other voters had are gone, and every entry of this log counts as committed.
+
+use std::io;
+
+use busbar_env::StateStore;
+use busbar_proto::{GroupId, NodeId};
+use busbar_storage::{Entry, LogEngine, Vote};
+use bytes::Bytes;
+use openraft::{EntryPayload, entry::RaftEntry as _};
+
+use crate::{
+    adapter::{checkpoint, convert},
+    types::{Proposal, RaftEntry},
+};
+
+/// The lost voters may have reached later terms. The new term is this far ahead, so that one that returns can't lead,
+/// and clients take the new leader for the newer one.
+const TERM_GAP: u64 = 100_000;
+
+/// What to append to a group's log.
+pub struct Takeover {
+    pub group: GroupId,
+    /// The mark of the log's last entry.
+    pub mark: u64,
+    /// Commands for the group's machine, which follow the new membership.
+    pub commands: Vec<Bytes>,
+}
+
+/// Appends a membership of `node` alone and the commands, durably, and commits them. A group without a log gets one.
+/// The engine must have no threads of its own.
+pub fn take_over(
+    engine: &LogEngine,
+    store: &dyn StateStore,
+    node: NodeId,
+    Takeover { group, mark, commands }: Takeover,
+) -> io::Result<()> {
+    let log = super::replica_tombstone::open_log(engine, store, group)?;
+    // An installed checkpoint replaces a log that ends before it.
+    let newest = checkpoint::newest(store, group, checkpoint::durable_end(&log)).map_err(io::Error::other)?;
+    if let Some(row) = newest.filter(|row| log.state().last < Some(convert::position(&row.at))) {
+        log.truncate_after(row.at.index().checked_sub(1)).map_err(io::Error::other)?;
+        log.purge(convert::position(&row.at));
+    }
+    let state = log.state();
+    let terms = [log.read_vote().map(|vote| vote.term), state.last.map(|last| last.term)];
+    let term = terms.into_iter().flatten().max().unwrap_or(0) + TERM_GAP;
+    let (first, mark) = (state.last.map_or(0, |last| last.index + 1), mark.max(state.last_mark.unwrap_or(0)));
+    // openraft expects term 0 in the very first entry.
+    let membership =
+        Entry { term: if first == 0 { 0 } else { term }, index: first, mark, ..convert::initial_entry(&[node]) };
+    let commands = commands.into_iter().zip(first + 1..).map(|(payload, index)| {
+        let head_len = u32::try_from(payload.len()).unwrap_or(u32::MAX);
+        let proposal = Proposal { mark, time_ms: Proposal::NO_TIME, head_len, payload };
+        convert::entry_to_log(RaftEntry::new(convert::log_id(term, index), EntryPayload::Normal(proposal)), mark)
+    });
+    let mut entries: Vec<Entry> = std::iter::once(membership).chain(commands).collect();
+    // This entry puts the log past the tombstone of a replica that once moved away.
+    let blank = RaftEntry::new(convert::log_id(term, first + entries.len() as u64), EntryPayload::Blank);
+    entries.push(convert::entry_to_log(blank, mark));
+    let last = entries.last().map(Entry::position);
+    log.save_vote(Vote { term, node: node.get(), committed: false }, Box::new(drop)).map_err(io::Error::other)?;
+    log.append(entries, Box::new(drop)).map_err(io::Error::other)?;
+    log.save_committed(last);
+    engine.drive();
+    match log.durable_index() >= last.map(|last| last.index) {
+        true => Ok(()),
+        false => Err(io::Error::other("the log can't be written: is the disk full?")),
+    }
+}

@@ -1,0 +1,286 @@
+//! Tests leader transfers, suspected leaders and replica tombstones on a real core. In openraft, a leader that has
+//! named a transfer target can neither write nor campaign, and a revoked lease is never renewed.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use busbar_env::{Clock, SystemClock, Tasks, Tcp, state::MemoryState};
+use busbar_machine::partition::SetMachine;
+use busbar_peer::{self as wire, frame::Body};
+use busbar_proto::{GroupId, NodeId, Term};
+use busbar_storage::{LogEngine, LogOptions, OpenError, Position, Vote, vfs::real::RealVfs};
+use openraft::{EntryPayload, Membership, entry::RaftEntry as _, impls::EmptyNode, raft::AppendEntriesRequest};
+use tempfile::TempDir;
+
+use super::fixture::{NODE, proposal};
+use crate::{
+    Group, GroupOptions, RaftTiming, Registry,
+    adapter::convert,
+    failover::{
+        election::{Failover, FailoverOptions},
+        liveness::Liveness,
+    },
+    network::{
+        AddressBook, Identity, Links,
+        server::{PeerWatch, vote},
+    },
+    types::{RaftEntry, RaftVote, TypeConfig},
+};
+
+/// The leader when this node is a follower. It exists only as the messages that the tests send in its name.
+const LEADER: NodeId = NodeId::new(2);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(20);
+const LOG: busbar_storage::GroupId = busbar_storage::GroupId(7);
+
+fn leader_vote() -> RaftVote {
+    RaftVote::new_committed(1, LEADER.get())
+}
+
+/// The first entry of a group with these voters.
+fn membership_entry<const COUNT: usize>(voters: [u64; COUNT]) -> RaftEntry {
+    let nodes: BTreeMap<u64, EmptyNode> = voters.map(|id| (id, EmptyNode {})).into();
+    let membership = Membership::new(vec![BTreeSet::from(voters)], nodes).unwrap();
+    RaftEntry::new(convert::log_id(1, 0), EntryPayload::Membership(membership))
+}
+
+/// A node with one group.
+struct Fixture {
+    _dir: TempDir,
+    engine: LogEngine,
+    tasks: Tasks,
+    watch: PeerWatch,
+    group: Group<SetMachine>,
+}
+
+impl Fixture {
+    async fn new() -> (Self, Failover) {
+        Self::with(|_| ()).await
+    }
+
+    /// A node whose earlier log was removed, with this last entry and this vote.
+    async fn with_tombstone(last: Position, vote: Option<Vote>) -> Self {
+        let leave = |engine: &LogEngine| {
+            let log = engine.group(LOG).unwrap();
+            log.purge(last);
+            vote.into_iter().for_each(|vote| log.save_vote(vote, Box::new(drop)).unwrap());
+            engine.leave_group(LOG).unwrap();
+        };
+        Self::with(leave).await.0
+    }
+
+    async fn with(before: impl FnOnce(&LogEngine)) -> (Self, Failover) {
+        let dir = tempfile::tempdir().unwrap();
+        let options = LogOptions { file_bytes: 1 << 20, ..LogOptions::default() };
+        let (engine, _) = LogEngine::open(Arc::new(RealVfs::default()), dir.path(), options).unwrap();
+        before(&engine);
+        let log = loop {
+            match engine.group(LOG) {
+                Err(OpenError::Removed(_)) => tokio::task::yield_now().await, // its files are not gone yet
+                log => break log.unwrap(),
+            }
+        };
+        let (tasks, registry) = (Tasks::new(), Arc::new(Registry::default()));
+        let clock: Arc<dyn Clock> = Arc::new(SystemClock);
+        let identity = Arc::new(Identity::new("test".into(), String::new(), NODE));
+        let addresses = Arc::new(AddressBook::default());
+        let links = Arc::new(Links::new(identity, addresses, Arc::new(Tcp), tasks.child(), Duration::from_secs(1)));
+        let liveness = Arc::new(Liveness::new(Duration::from_millis(400), clock.now()));
+        let (failover, events) = Failover::new(FailoverOptions {
+            node: NODE,
+            registry: registry.clone(),
+            liveness: liveness.clone(),
+            links: links.clone(),
+            clock: clock.clone(),
+            heartbeat_interval: HEARTBEAT_INTERVAL,
+        });
+        let options = GroupOptions {
+            id: GroupId::new(7),
+            node: NODE,
+            log,
+            store: Arc::new(MemoryState::default()),
+            links: links.clone(),
+            registry,
+            // The group's own timers never fire during a test.
+            timing: RaftTiming { heartbeat_ms: 10_000, election_min_ms: 60_000, election_max_ms: 90_000 },
+            tasks: tasks.child(),
+            lazy: false,
+        };
+        let group = Group::start(options, SetMachine::new()).await.unwrap();
+        (Self { _dir: dir, engine, tasks, watch: PeerWatch { liveness, events, links, clock }, group }, failover)
+    }
+
+    /// Delivers entries or a heartbeat from the leader. Returns whether this node accepts them.
+    async fn receive_append(&self, entries: Vec<RaftEntry>) -> bool {
+        self.record_leader_message();
+        let prev_log_id = entries.is_empty().then(|| convert::log_id(1, 0));
+        let request =
+            AppendEntriesRequest::<TypeConfig> { vote: leader_vote(), prev_log_id, entries, leader_commit: None };
+        self.group.raft.append_entries(request).await.unwrap().is_success()
+    }
+
+    fn record_leader_message(&self) {
+        self.watch.liveness.record_message(LEADER, self.watch.clock.now());
+    }
+
+    /// Makes this node a follower of `LEADER` in a group of three.
+    async fn follow(&self) {
+        let mut leadership = self.group.watch_leadership();
+        self.receive_append(vec![membership_entry([1, 2, 3])]).await;
+        while self.group.control.core.vote() != leader_vote() {
+            assert!(leadership.changed().await);
+        }
+    }
+
+    /// Whether this node grants a pre-vote to the third node.
+    async fn grants_pre_vote(&self) -> bool {
+        self.record_leader_message();
+        self.grants_pre_vote_for(wire::LogId { term: 1, index: 0 }).await
+    }
+
+    /// Whether this node grants a pre-vote to the third node if that node's log ends at `last`.
+    async fn grants_pre_vote_for(&self, last: wire::LogId) -> bool {
+        let wanted = Some(wire::RaftVote { term: 9, node: 3, committed: false });
+        let message = wire::Vote { vote: wanted, last: Some(last), pre_vote: true, transfer: false };
+        match vote(self.group.id(), &self.group.control, &self.watch, message).await {
+            Ok(Body::VoteReply(reply)) => reply.granted,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    async fn shut_down(self) {
+        self.group.stop().await;
+        self.tasks.shutdown(Duration::from_secs(5)).await;
+        self.engine.close();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_is_reelected_if_its_transfer_target_never_takes_over() {
+    let (fixture, failover) = Fixture::new().await;
+    fixture.tasks.spawn("failover", failover.run());
+    let group = &fixture.group;
+    group.initialize([NODE]).await.unwrap();
+    let mut leadership = group.watch_leadership();
+    while !leadership.current().is_self {
+        assert!(leadership.changed().await);
+    }
+    group.propose(proposal()).await.unwrap();
+    let before = leadership.current().term;
+
+    group.transfer_leader(NodeId::new(2)).await.unwrap();
+    assert!(group.propose(proposal()).await.is_err(), "the leader has started a transfer");
+    let again = async {
+        while !leadership.current().is_self || leadership.current().term == before {
+            assert!(leadership.changed().await);
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(10), again).await.expect("the node is elected again");
+    group.propose(proposal()).await.expect("the node accepts proposals again");
+    fixture.shut_down().await;
+}
+
+/// A leader that returns leadership to the preferred node retries every 300 ms, and nothing can be written meanwhile.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repeated_transfers_do_not_delay_the_other_candidates() {
+    let (fixture, failover) = Fixture::new().await;
+    fixture.tasks.spawn("failover", failover.run());
+    fixture.follow().await;
+    let mut leadership = fixture.group.watch_leadership();
+    let campaigns = async {
+        while leadership.current().term == Term::new(1) {
+            assert!(leadership.changed().await);
+        }
+    };
+    let repeats_transfer = async {
+        for _ in 0..100 {
+            fixture.record_leader_message();
+            fixture.watch.events.transfer_started(fixture.group.id(), leader_vote());
+            tokio::time::sleep(HEARTBEAT_INTERVAL * 5).await;
+        }
+    };
+    tokio::select! {
+        () = campaigns => {}
+        () = repeats_transfer => panic!("the node did not campaign"),
+    }
+    fixture.shut_down().await;
+}
+
+/// Otherwise, after a node was slow once, the voters of its groups would elect any candidate.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_suspected_leader_that_returns_is_not_deposed_by_one_voter() {
+    let (fixture, _) = Fixture::new().await;
+    fixture.follow().await;
+    assert!(!fixture.grants_pre_vote().await, "the leader is alive");
+    fixture.group.control.lease.revoke_on_suspicion(leader_vote()).await;
+    assert!(fixture.grants_pre_vote().await, "the leader is suspected");
+    fixture.receive_append(Vec::new()).await;
+    assert!(!fixture.grants_pre_vote().await, "the leader has returned");
+    // This does not hold once the leader itself has given up leadership.
+    fixture.group.control.lease.make_revocation_final();
+    assert!(fixture.grants_pre_vote().await);
+    fixture.shut_down().await;
+}
+
+/// A partition moves away and returns. A voter that was offline all that time lacks the later commits, and still counts
+/// both nodes as voters. With this node's vote it would become a second leader.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_refuses_candidates_behind_its_tombstone() {
+    for has_voted in [false, true] {
+        // With `has_voted`, the vote is for another candidate in the term of the request.
+        let vote = Vote { term: if has_voted { 9 } else { 3 }, node: 2, committed: false };
+        let fixture = Fixture::with_tombstone(Position { term: 2, index: 8 }, Some(vote)).await;
+        assert!(fixture.group.has_replica_tombstone());
+        for (term, index, has_all) in [(1, 20, false), (2, 7, false), (2, 8, true), (3, 1, true)] {
+            let elects = fixture.grants_pre_vote_for(wire::LogId { term, index }).await;
+            assert_eq!(elects, has_all && !has_voted, "a candidate with a log up to {term}/{index}, after {vote:?}");
+        }
+        fixture.shut_down().await;
+    }
+}
+
+/// The entries from the leader start with an old membership in which this node is the only voter. It would elect
+/// itself, accept records, and lose them to the real leader.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_does_not_lead_before_its_log_reaches_its_tombstone() {
+    let fixture = Fixture::with_tombstone(Position { term: 1, index: 2 }, None).await;
+    let blank = |index| RaftEntry::new(convert::log_id(1, index), EntryPayload::Blank);
+    assert!(fixture.receive_append(vec![membership_entry([1])]).await);
+    for entries in [vec![membership_entry([1]), blank(1)], vec![membership_entry([1]), blank(1), blank(2)]] {
+        fixture.group.control.lease.revoke_on_suspicion(leader_vote()).await;
+        fixture.group.control.campaign().await;
+        fixture.group.control.take_over_transfer(leader_vote()).await;
+        fixture.group.control.vote_restriction.update_elections();
+        assert!(fixture.receive_append(entries).await, "the replica must not have campaigned");
+    }
+    let leadership = fixture.group.watch_leadership();
+    let elected = async {
+        while !leadership.current().is_self {
+            fixture.group.control.lease.revoke_on_suspicion(leader_vote()).await;
+            fixture.group.control.campaign().await;
+            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(20), elected).await.expect("the log has reached the tombstone");
+    fixture.shut_down().await;
+}
+
+/// A sleeping group sends no heartbeats, so the lease has expired. Without the probe, a node that is cut off only from
+/// the leader would be elected with its second request.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leader_of_a_sleeping_group_is_probed_before_another_is_elected() {
+    let (fixture, _) = Fixture::new().await;
+    fixture.follow().await;
+    fixture.group.control.lease.revoke(leader_vote()).await;
+    assert!(fixture.grants_pre_vote().await);
+    fixture.group.control.ticks.sleep(&convert::log_id(1, 0));
+    for request in 0..3 {
+        assert!(!fixture.grants_pre_vote().await, "request {request}");
+    }
+    // The leader does not respond.
+    let elects = async { while !fixture.grants_pre_vote().await {} };
+    tokio::time::timeout(Duration::from_secs(10), elects).await.expect("the probe times out");
+    fixture.shut_down().await;
+}

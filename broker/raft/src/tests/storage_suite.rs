@@ -1,0 +1,63 @@
+//! Runs openraft's storage suite on the log store and the state machine, with the real log engine in a temporary
+//! directory.
+
+use std::sync::{Arc, atomic::AtomicU64};
+
+use busbar_env::{Tasks, state::MemoryState};
+use busbar_machine::partition::SetMachine;
+use busbar_proto::GroupId;
+use busbar_storage::{LogEngine, LogOptions, vfs::real::RealVfs};
+use openraft::{
+    StorageError,
+    testing::log::{StoreBuilder, Suite},
+};
+use tempfile::TempDir;
+
+use crate::{
+    adapter::{
+        log_store::LogStore,
+        read_retry::ReadRetry,
+        shared::Shared,
+        state_machine::{StateMachine, StateMachineParts},
+    },
+    types::TypeConfig,
+};
+
+struct Builder;
+
+/// Keeps the engine and its directory alive while a test runs.
+struct EngineGuard {
+    _dir: TempDir,
+    engine: LogEngine,
+}
+
+impl Drop for EngineGuard {
+    fn drop(&mut self) {
+        self.engine.close();
+    }
+}
+
+impl StoreBuilder<TypeConfig, LogStore, StateMachine, EngineGuard> for Builder {
+    async fn build(&self) -> Result<(EngineGuard, LogStore, StateMachine), StorageError<TypeConfig>> {
+        let dir = tempfile::tempdir().unwrap();
+        let options = LogOptions { file_bytes: 1 << 20, ..LogOptions::default() };
+        let (engine, _) = LogEngine::open(Arc::new(RealVfs::default()), dir.path(), options).unwrap();
+        let log = engine.group(busbar_storage::GroupId(1)).unwrap();
+        let floor = Arc::new(AtomicU64::new(0));
+        let parts = StateMachineParts {
+            group: GroupId::new(1),
+            store: Arc::new(MemoryState::default()),
+            log: log.clone(),
+            tasks: Tasks::new(),
+            shared: Arc::new(Shared::new(SetMachine::new())),
+        };
+        let machine = StateMachine::open(parts, floor.clone()).await.unwrap();
+        let store = LogStore::new(log, floor, false, ReadRetry::disabled());
+        Ok((EngineGuard { _dir: dir, engine }, store, machine))
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn openraft_storage_suite() {
+    Suite::test_all(Builder).await.unwrap();
+}
