@@ -3,13 +3,14 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_proto::{
-    Reason, Refusal, limits,
-    ops::{self, AclEffect, AclRight, acls_client::AclsClient},
+    Reason, Refusal,
+    ops::{self, AclEffect, AclRight},
 };
-use tonic::{Code, Response, Status};
+use futures::TryFutureExt as _;
+use tonic::{Code, Status};
 
 use crate::{
-    cluster::{Call, Cluster, Repeat, channel::Channel},
+    cluster::{Call, Cluster, Repeat, rpc::Rpc},
     error::ClientError,
 };
 
@@ -141,9 +142,7 @@ impl Acls {
     pub async fn list(&self, principal: Option<&str>) -> Result<Vec<ops::AclRule>, ClientError> {
         let mut request = ops::ListAclRulesRequest::default();
         request.principal = principal.unwrap_or_default().to_owned();
-        let request = &request;
-        let send = |mut stub: AclsClient<Channel>| async move { stub.list_acl_rules(request.clone()).await };
-        Ok(self.call(self.read("list the ACL rules"), send).await?.rules)
+        Ok(self.call(self.read("list the ACL rules"), &request).await?.rules)
     }
 
     /// What an enforcing cluster decides for `principal`, and by which rule. `None` means the caller, which needs no
@@ -159,9 +158,7 @@ impl Acls {
         let mut request = ops::CheckAccessRequest::default();
         (request.principal, request.permission) =
             (principal.unwrap_or_default().to_owned(), Some(permission.into_wire()));
-        let request = &request;
-        self.call(self.read("check a permission"), |mut stub| async move { stub.check_access(request.clone()).await })
-            .await
+        self.call(self.read("check a permission"), &request).await
     }
 
     async fn add(
@@ -173,29 +170,19 @@ impl Acls {
         let mut request = ops::AddAclRulesRequest::default();
         (request.principal, request.permissions) = (principal.to_owned(), permissions);
         request.set_effect(effect);
-        let request = &request;
-        let send = |mut stub: AclsClient<Channel>| async move { stub.add_acl_rules(request.clone()).await };
-        Ok(self.call(change("add ACL rules"), send).await?.rules)
+        Ok(self.call(change("add ACL rules"), &request).await?.rules)
     }
 
     async fn send_removal(&self, request: &ops::RemoveAclRulesRequest) -> Result<Vec<ops::AclRule>, ClientError> {
-        let send = |mut stub: AclsClient<Channel>| async move { stub.remove_acl_rules(request.clone()).await };
-        Ok(self.call(change("remove ACL rules"), send).await?.rules)
+        Ok(self.call(change("remove ACL rules"), request).await?.rules)
     }
 
     fn read(&self, what: &'static str) -> Call {
         Call { what, repeat: Repeat::Safe, timeout: self.cluster.request_timeout }
     }
 
-    async fn call<T, F>(&self, call: Call, send: impl Fn(AclsClient<Channel>) -> F) -> Result<T, ClientError>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        let send = |channel| {
-            let response = send(AclsClient::new(channel).max_decoding_message_size(limits::MESSAGE_BYTES_MAX));
-            async move { response.await.map_err(explain_old_broker) }
-        };
-        self.cluster.call(call, send).await
+    async fn call<R: Rpc>(&self, call: Call, request: &R) -> Result<R::Response, ClientError> {
+        self.cluster.call(call, |channel| request.send(channel).map_err(explain_old_broker)).await
     }
 }
 

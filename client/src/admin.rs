@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::{
     acls::Acls,
-    cluster::{Call, Cluster, Repeat, channel::Channel, growth, pool},
+    cluster::{Call, Cluster, Repeat, channel::Channel, growth, rpc::Rpc},
     error::ClientError,
     placement::Placement,
     why::RecordQuery,
@@ -223,19 +223,6 @@ pub struct Admin {
     cluster: Arc<Cluster>,
 }
 
-/// Sends one request to any node.
-macro_rules! call {
-    ($self:ident, $what:literal, $repeat:ident, $timeout:expr, $stub:ident.$rpc:ident, $request:expr) => {{
-        let call = Call { what: $what, repeat: Repeat::$repeat, timeout: $timeout };
-        let request = $request;
-        let send = |channel| {
-            let request = request.clone();
-            async move { pool::$stub(channel).$rpc(request).await }
-        };
-        $self.cluster.call(call, send).await
-    }};
-}
-
 impl Admin {
     pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
         Self { cluster }
@@ -248,7 +235,7 @@ impl Admin {
     /// The name is taken or invalid, there are more replicas than nodes, or a number is out of range.
     pub async fn create_topic(&self, name: impl Into<String>, options: TopicOptions) -> Result<v1::Topic, ClientError> {
         let request = options.to_request(name.into());
-        let created = call!(self, "create the topic", Unsent, CHANGE_TIMEOUT, admin.create_topic, request)?;
+        let created = self.change("create the topic", request).await?;
         created
             .topic
             .ok_or_else(|| ClientError::Protocol("the topic was created, but the response lacks it".to_owned()))
@@ -260,7 +247,7 @@ impl Admin {
     /// The topic does not exist.
     pub async fn delete_topic(&self, name: impl Into<String>) -> Result<(), ClientError> {
         let request = v1::DeleteTopicRequest { name: name.into() };
-        call!(self, "delete the topic", Unsent, CHANGE_TIMEOUT, admin.delete_topic, request).map(drop)
+        self.change("delete the topic", request).await.map(drop)
     }
 
     /// Changes the settings of a live topic and returns the result. A shorter retention permanently removes the records
@@ -272,7 +259,7 @@ impl Admin {
     pub async fn alter_topic(&self, name: impl Into<String>, changes: TopicChanges) -> Result<v1::Topic, ClientError> {
         let TopicChanges { retention_bytes, retention_ms, max_batch_bytes } = changes;
         let request = v1::AlterTopicRequest { name: name.into(), retention_bytes, retention_ms, max_batch_bytes };
-        let altered = call!(self, "change the topic", Unsent, CHANGE_TIMEOUT, admin.alter_topic, request)?;
+        let altered = self.change("change the topic", request).await?;
         altered
             .topic
             .ok_or_else(|| ClientError::Protocol("the topic was changed, but the response lacks it".to_owned()))
@@ -293,8 +280,7 @@ impl Admin {
     /// # Errors
     /// No broker responds.
     pub async fn list_topics(&self) -> Result<Vec<v1::Topic>, ClientError> {
-        let timeout = self.cluster.request_timeout;
-        let listed = call!(self, "list topics", Safe, timeout, admin.list_topics, v1::ListTopicsRequest {})?;
+        let listed = self.read("list topics", v1::ListTopicsRequest {}).await?;
         let mut topics = listed.topics;
         topics.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(topics)
@@ -306,8 +292,7 @@ impl Admin {
     /// The topic does not exist.
     pub async fn describe_topic(&self, name: impl Into<String>) -> Result<v1::DescribeTopicResponse, ClientError> {
         let request = v1::DescribeTopicRequest { name: name.into() };
-        let timeout = self.cluster.request_timeout;
-        call!(self, "describe the topic", Safe, timeout, admin.describe_topic, request)
+        self.read("describe the topic", request).await
     }
 
     /// Nodes, leaders and lag of the whole cluster.
@@ -315,8 +300,7 @@ impl Admin {
     /// # Errors
     /// No broker responds.
     pub async fn describe_cluster(&self) -> Result<v1::DescribeClusterResponse, ClientError> {
-        let timeout = self.cluster.request_timeout;
-        call!(self, "describe the cluster", Safe, timeout, admin.describe_cluster, v1::DescribeClusterRequest {})
+        self.read("describe the cluster", v1::DescribeClusterRequest {}).await
     }
 
     /// Moves a partition to other nodes, with those that [share its Raft group](Placement::partition_sets). Returns
@@ -331,7 +315,7 @@ impl Admin {
         to: Vec<u64>,
     ) -> Result<(), ClientError> {
         let request = v1::MovePartitionRequest { topic: topic.into(), partition, to };
-        call!(self, "move the partition", Unsent, CHANGE_TIMEOUT, admin.move_partition, request).map(drop)
+        self.change("move the partition", request).await.map(drop)
     }
 
     /// Moves every replica off a node. Returns the number of moves recorded.
@@ -340,7 +324,7 @@ impl Admin {
     /// The node does not exist, or too few nodes would be left.
     pub async fn drain_node(&self, node: u64) -> Result<u32, ClientError> {
         let request = v1::DrainNodeRequest { node };
-        call!(self, "drain the node", Unsent, CHANGE_TIMEOUT, admin.drain_node, request).map(|done| done.moves)
+        self.change("drain the node", request).await.map(|done| done.moves)
     }
 
     /// The calls that choose and list a topic's Raft groups, rebalance the cluster, cancel moves and end drains.
@@ -369,7 +353,7 @@ impl Admin {
     /// The node does not exist or still holds replicas.
     pub async fn remove_node(&self, node: u64) -> Result<(), ClientError> {
         let request = v1::RemoveNodeRequest { node };
-        call!(self, "remove the node", Unsent, CHANGE_TIMEOUT, admin.remove_node, request).map(drop)
+        self.change("remove the node", request).await.map(drop)
     }
 
     /// All consumer groups, and the shards that did not respond, whose groups are missing from the list.
@@ -377,8 +361,7 @@ impl Admin {
     /// # Errors
     /// No broker responds.
     pub async fn list_groups(&self) -> Result<v1::ListGroupsResponse, ClientError> {
-        let timeout = self.cluster.request_timeout;
-        call!(self, "list consumer groups", Safe, timeout, groups.list_groups, v1::ListGroupsRequest::default())
+        self.read("list consumer groups", v1::ListGroupsRequest::default()).await
     }
 
     /// A consumer group's members, partition assignments and offsets.
@@ -387,8 +370,7 @@ impl Admin {
     /// The group does not exist.
     pub async fn describe_group(&self, group: impl Into<String>) -> Result<v1::DescribeGroupResponse, ClientError> {
         let request = v1::DescribeGroupRequest { group: group.into(), direct: false };
-        let timeout = self.cluster.request_timeout;
-        call!(self, "describe the consumer group", Safe, timeout, groups.describe_group, request)
+        self.read("describe the consumer group", request).await
     }
 
     /// The versions of a consumer group's members, and the state of the canary that a policy sets for it. Brokers of
@@ -439,7 +421,7 @@ impl Admin {
         force: bool,
     ) -> Result<(), ClientError> {
         let request = v1::ResetGroupRequest { group: group.into(), entries, force, direct: false };
-        call!(self, "reset the consumer group", Unsent, CHANGE_TIMEOUT, groups.reset_group, request).map(drop)
+        self.change("reset the consumer group", request).await.map(drop)
     }
 
     /// Deletes a consumer group without members, and its offsets.
@@ -448,7 +430,7 @@ impl Admin {
     /// The group does not exist or has members.
     pub async fn delete_group(&self, group: impl Into<String>) -> Result<(), ClientError> {
         let request = v1::DeleteGroupRequest { group: group.into(), direct: false };
-        call!(self, "delete the consumer group", Unsent, CHANGE_TIMEOUT, groups.delete_group, request).map(drop)
+        self.change("delete the consumer group", request).await.map(drop)
     }
 
     /// The offset of the first batch with a record at or after a time, in milliseconds since the Unix epoch; the high
@@ -459,8 +441,7 @@ impl Admin {
     pub async fn offset_at(&self, topic_id: TopicId, partition: u32, time_ms: i64) -> Result<u64, ClientError> {
         let topic_id = Bytes::copy_from_slice(topic_id.as_bytes());
         let request = v1::OffsetsRequest { topic_id, partition, at_time_ms: Some(time_ms) };
-        let timeout = self.cluster.request_timeout;
-        let found = call!(self, "find an offset by time", Safe, timeout, broker.offsets, request)?;
+        let found = self.read("find an offset by time", request).await?;
         found
             .offset_at_time
             .ok_or_else(|| ClientError::Protocol("the response lacks the offset at that time".to_owned()))
@@ -475,9 +456,18 @@ impl Admin {
         let address = self.cluster.address_of(NodeId::new(node)).ok_or_else(unknown)?;
         let timeout = self.cluster.request_timeout;
         let call = Call { what: "describe replicas", repeat: Repeat::Safe, timeout };
-        let send = |channel: Channel| async move {
-            pool::admin(channel.only(NodeId::new(node))).describe_replicas(v1::DescribeReplicasRequest::default()).await
-        };
+        let request = v1::DescribeReplicasRequest::default();
+        let send = |channel: Channel| request.send(channel.only(NodeId::new(node)));
         Ok(self.cluster.call_at(call, &address, send).await?.replicas)
+    }
+
+    async fn read<R: Rpc>(&self, what: &'static str, request: R) -> Result<R::Response, ClientError> {
+        let call = Call { what, repeat: Repeat::Safe, timeout: self.cluster.request_timeout };
+        self.cluster.call(call, |channel| request.send(channel)).await
+    }
+
+    async fn change<R: Rpc>(&self, what: &'static str, request: R) -> Result<R::Response, ClientError> {
+        let call = Call { what, repeat: Repeat::Unsent, timeout: CHANGE_TIMEOUT };
+        self.cluster.call(call, |channel| request.send(channel)).await
     }
 }

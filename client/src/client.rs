@@ -3,6 +3,7 @@
 use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
 
 use busbar_proto::ops;
+use futures::future::BoxFuture;
 
 use crate::{
     admin::Admin,
@@ -299,19 +300,26 @@ impl ClientBuilder {
     /// servers belong to two clusters and neither is clearly the one to use. `NO_CREDENTIALS`,
     /// `BAD_CREDENTIALS` or `EXPIRED_CREDENTIALS` if the cluster does not accept the client.
     pub async fn build(self) -> Result<Client, ClientError> {
-        let Self { servers, cluster_id, connect_timeout, request_timeout, env, token, tls, uses_environment, .. } =
-            self;
-        let variable = |name: &str| std::env::var_os(name).filter(|_| uses_environment);
-        let env = tls.or_variables(variable)?.apply(env, address::has_https(&servers))?;
-        let request_timeout = request_timeout.min(FAR);
-        let bootstrap = address::parse_list(&servers)?;
-        let mut pool = Pool::new(connect_timeout, &env);
-        pool.name = ClientName::new(self.name, uses_environment);
-        if let Some(source) = token.or_else(|| uses_environment.then(TokenSource::from_environment)?) {
-            pool.tokens = Some(Tokens::new(source, env.clone()).await?);
-        }
-        let cluster = Cluster::new(env, Tasks::new(), bootstrap, pool, request_timeout);
-        connect::connect(&cluster, cluster_id.as_deref()).await?;
-        Ok(Client { cluster })
+        self.connect().await
+    }
+
+    fn connect(self) -> BoxFuture<'static, Result<Client, ClientError>> {
+        Box::pin(async move {
+            let Self {
+                servers, cluster_id, connect_timeout, request_timeout, env, token, tls, uses_environment, ..
+            } = self;
+            let variable = |name: &str| std::env::var_os(name).filter(|_| uses_environment);
+            let env = tls.or_variables(variable)?.apply(env, address::has_https(&servers))?;
+            let request_timeout = request_timeout.min(FAR);
+            let bootstrap = address::parse_list(&servers)?;
+            let mut pool = Pool::new(connect_timeout, &env);
+            pool.name = ClientName::new(self.name, uses_environment);
+            if let Some(source) = token.or_else(|| uses_environment.then(TokenSource::from_environment)?) {
+                pool.tokens = Some(Tokens::new(source, env.clone()).await?);
+            }
+            let cluster = Cluster::new(env, Tasks::new(), bootstrap, pool, request_timeout);
+            connect::connect(&cluster, cluster_id.as_deref()).await?;
+            Ok(Client { cluster })
+        })
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use busbar_proto::ops::{DescribeKafkaGroupsRequest, KafkaGroup, kafka_groups_client::KafkaGroupsClient};
-use futures::{StreamExt as _, stream::FuturesUnordered};
+use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use tonic::{Code, Response};
 
 use crate::{
@@ -16,34 +16,39 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 const RESPONSE_BYTES_MAX: usize = busbar_proto::limits::MESSAGE_BYTES_MAX;
 
 /// Asks all nodes at once: for the groups that they coordinate, or for one group until its coordinator responds.
-pub(crate) async fn describe(cluster: &Cluster, group: Option<String>) -> Result<Vec<KafkaGroup>, ClientError> {
-    let call =
-        Call { what: "describe Kafka groups", repeat: Repeat::Safe, timeout: cluster.request_timeout.min(TIMEOUT) };
-    let mut request = DescribeKafkaGroupsRequest::default();
-    request.group = group.clone().unwrap_or_default();
-    let request = &request;
-    let send = move |channel| async move {
-        let mut client = KafkaGroupsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-        match client.describe_kafka_groups(request.clone()).await {
-            // A broker of the first release has no Kafka groups.
-            Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(Default::default())),
-            response => response,
+pub(crate) fn describe(
+    cluster: &Cluster,
+    group: Option<String>,
+) -> BoxFuture<'_, Result<Vec<KafkaGroup>, ClientError>> {
+    Box::pin(async move {
+        let call =
+            Call { what: "describe Kafka groups", repeat: Repeat::Safe, timeout: cluster.request_timeout.min(TIMEOUT) };
+        let mut request = DescribeKafkaGroupsRequest::default();
+        request.group = group.clone().unwrap_or_default();
+        let request = &request;
+        let send = move |channel| async move {
+            let mut client = KafkaGroupsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+            match client.describe_kafka_groups(request.clone()).await {
+                // A broker of the first release has no Kafka groups.
+                Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(Default::default())),
+                response => response,
+            }
+        };
+        let ask = |address: Address| async move { cluster.call_at(call, &address, send).await };
+        let mut calls: FuturesUnordered<_> = cluster.members().into_iter().map(ask).collect();
+        let (mut groups, mut failure) = (None::<Vec<KafkaGroup>>, None);
+        while let Some(outcome) = calls.next().await {
+            match outcome {
+                Ok(response) if group.is_some() => return Ok(response.groups),
+                Ok(response) => groups.get_or_insert_default().extend(response.groups),
+                // The other nodes only say that they are not the coordinator.
+                Err(error) if error.reason().is_some_and(|reason| !reason.is_retryable()) => failure = Some(error),
+                Err(error) => failure = failure.or(Some(error)),
+            }
         }
-    };
-    let ask = |address: Address| async move { cluster.call_at(call, &address, send).await };
-    let mut calls: FuturesUnordered<_> = cluster.members().into_iter().map(ask).collect();
-    let (mut groups, mut failure) = (None::<Vec<KafkaGroup>>, None);
-    while let Some(outcome) = calls.next().await {
-        match outcome {
-            Ok(response) if group.is_some() => return Ok(response.groups),
-            Ok(response) => groups.get_or_insert_default().extend(response.groups),
-            // The other nodes only say that they are not the coordinator.
-            Err(error) if error.reason().is_some_and(|reason| !reason.is_retryable()) => failure = Some(error),
-            Err(error) => failure = failure.or(Some(error)),
+        match (groups, failure) {
+            (None, Some(failure)) => Err(failure),
+            (groups, _) => Ok(groups.unwrap_or_default()),
         }
-    }
-    match (groups, failure) {
-        (None, Some(failure)) => Err(failure),
-        (groups, _) => Ok(groups.unwrap_or_default()),
-    }
+    })
 }

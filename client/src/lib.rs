@@ -90,6 +90,10 @@
 //
 // Pure state machines, without I/O or a clock: the windows, batcher, send_slots, subscription, partitioner, breaker,
 // budget.
+//
+// The body of an `async fn` is compiled in every crate that awaits it, with all that it awaits in turn. So a public one
+// leaves its work to a plain function that is neither generic nor inline and returns a `BoxFuture`; for a single RPC,
+// `cluster::rpc` has one. Only the fast paths of per-record calls are not boxed.
 
 mod acls;
 mod admin;

@@ -2,14 +2,12 @@
 
 use std::sync::Arc;
 
-use busbar_proto::{
-    Reason, Refusal,
-    ops::{self, monitoring_client::MonitoringClient},
-};
+use busbar_proto::{Reason, Refusal, ops};
+use futures::{TryFutureExt as _, future::BoxFuture};
 use tonic::{Code, Status};
 
 use crate::{
-    cluster::{Call, Cluster, Repeat, address::Address},
+    cluster::{Call, Cluster, Repeat, address::Address, rpc::Rpc as _},
     error::ClientError,
     traffic::{self, ClusterTraffic},
 };
@@ -42,10 +40,7 @@ impl Monitoring {
     pub async fn readiness(&self, node: &Address, exclude: &[&str]) -> Result<ops::GetReadinessResponse, ClientError> {
         let mut request = ops::GetReadinessRequest::default();
         request.exclude = exclude.iter().map(|name| (*name).to_owned()).collect();
-        let send = |channel| {
-            let request = request.clone();
-            async move { MonitoringClient::new(channel).get_readiness(request).await.map_err(explain_old_broker) }
-        };
+        let send = |channel| request.send(channel).map_err(explain_old_broker);
         self.cluster.call_at(self.call("check readiness"), node, send).await
     }
 
@@ -55,10 +50,8 @@ impl Monitoring {
     /// No broker responds. [`Reason::FailedPrecondition`] if those that do are too old.
     pub async fn versions(&self) -> Result<ops::GetVersionsResponse, ClientError> {
         let call = self.call("get the versions");
-        let send = |channel| async move {
-            let request = ops::GetVersionsRequest::default();
-            MonitoringClient::new(channel).get_versions(request).await.map_err(explain_old_broker)
-        };
+        let request = ops::GetVersionsRequest::default();
+        let send = |channel| request.send(channel).map_err(explain_old_broker);
         let too_old = match self.cluster.call(call, send).await {
             Err(error) if error.reason() == Some(Reason::FailedPrecondition) => error,
             outcome => return outcome,
@@ -78,7 +71,11 @@ impl Monitoring {
     /// # Errors
     /// No broker responds, or the request is denied. [`Reason::FailedPrecondition`] if all nodes are too old.
     pub async fn traffic(&self, request: ops::GetTrafficRequest) -> Result<ClusterTraffic, ClientError> {
-        traffic::gather(&self.cluster, &request).await
+        self.gather_traffic(request).await
+    }
+
+    fn gather_traffic(&self, request: ops::GetTrafficRequest) -> BoxFuture<'_, Result<ClusterTraffic, ClientError>> {
+        Box::pin(async move { traffic::gather(&self.cluster, &request).await })
     }
 
     fn call(&self, what: &'static str) -> Call {

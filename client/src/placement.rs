@@ -2,16 +2,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_proto::{
-    Reason, Refusal, limits,
-    ops::{self, placement_client::PlacementClient, topics_client::TopicsClient},
-    v1,
-};
-use tonic::{Code, Response, Status};
+use busbar_proto::{Reason, Refusal, ops, v1};
+use futures::{FutureExt as _, TryFutureExt as _};
+use tonic::{Code, Status};
 
 use crate::{
     TopicOptions,
-    cluster::{Call, Cluster, Repeat, channel::Channel, growth},
+    cluster::{Call, Cluster, Repeat, growth, rpc::Rpc},
     error::ClientError,
 };
 
@@ -49,7 +46,7 @@ impl Placement {
     pub async fn describe(&self) -> Result<ops::DescribePlacementResponse, ClientError> {
         let call = Call { what: "describe the placement", repeat: Repeat::Safe, timeout: self.cluster.request_timeout };
         let request = ops::DescribePlacementRequest::default();
-        self.call(call, |mut stub| async move { stub.describe_placement(request).await }).await
+        self.call(call, &request).await
     }
 
     /// Like [`Admin::create_topic`](crate::Admin::create_topic), with the partitions spread over `raft_groups` Raft
@@ -66,13 +63,9 @@ impl Placement {
     ) -> Result<v1::Topic, ClientError> {
         let mut request = ops::CreateTopicRequest::default();
         (request.topic, request.raft_groups) = (Some(options.to_request(name.into())), raft_groups);
-        let (call, request) = (change("create a topic with a number of Raft groups"), &request);
-        let send = |channel| async move {
-            let created = TopicsClient::new(channel).create_topic(request.clone()).await;
-            created.map_err(|status| explain_old_broker(call, status))
-        };
+        let call = change("create a topic with a number of Raft groups");
         let lacking = || ClientError::Protocol("the topic was created, but the response lacks it".to_owned());
-        self.cluster.call(call, send).await?.topic.ok_or_else(lacking)
+        self.call(call, &request).await?.topic.ok_or_else(lacking)
     }
 
     /// Like [`Admin::grow_topic`](crate::Admin::grow_topic), with the new partitions spread over `raft_groups` new Raft
@@ -98,10 +91,7 @@ impl Placement {
         let mut request = ops::ListPartitionSetsRequest::default();
         request.name = topic.into();
         let call = Call { what: "list partition sets", repeat: Repeat::Safe, timeout: self.cluster.request_timeout };
-        let request = &request;
-        let send = |channel| async move {
-            growth::if_implemented(TopicsClient::new(channel).list_partition_sets(request.clone()).await)
-        };
+        let send = |channel| request.send(channel).map(growth::if_implemented);
         Ok(self.cluster.call(call, send).await?.map(|listed| listed.sets).unwrap_or_default())
     }
 
@@ -113,7 +103,7 @@ impl Placement {
         let mut request = ops::RebalanceRequest::default();
         request.dry_run = true;
         // Like a change: a plan can take a while, and should not be computed by several nodes at once.
-        self.call(change("plan a rebalance"), |mut stub| async move { stub.rebalance(request).await }).await
+        self.call(change("plan a rebalance"), &request).await
     }
 
     /// Evens out replicas and leaders over the nodes, and spreads replicas over racks. Returns the plan. If a rebalance
@@ -123,7 +113,7 @@ impl Placement {
     /// The catalog has no quorum.
     pub async fn rebalance(&self) -> Result<ops::RebalanceResponse, ClientError> {
         let request = ops::RebalanceRequest::default();
-        self.call(change("start a rebalance"), |mut stub| async move { stub.rebalance(request).await }).await
+        self.call(change("start a rebalance"), &request).await
     }
 
     /// Stops the running rebalance, if there is one, and cancels its moves in progress. Completed moves stay.
@@ -132,7 +122,7 @@ impl Placement {
     /// The catalog has no quorum.
     pub async fn cancel_rebalance(&self) -> Result<ops::CancelRebalanceResponse, ClientError> {
         let request = ops::CancelRebalanceRequest::default();
-        self.call(change("cancel the rebalance"), |mut stub| async move { stub.cancel_rebalance(request).await }).await
+        self.call(change("cancel the rebalance"), &request).await
     }
 
     /// Returns a moving partition to the replicas that it had before the move.
@@ -146,8 +136,7 @@ impl Placement {
     ) -> Result<ops::CancelMoveResponse, ClientError> {
         let mut request = ops::CancelMoveRequest::default();
         (request.topic, request.partition) = (topic.into(), partition);
-        let request = &request;
-        self.call(change("cancel the move"), |mut stub| async move { stub.cancel_move(request.clone()).await }).await
+        self.call(change("cancel the move"), &request).await
     }
 
     /// Puts a draining node back in service, and cancels the moves off it that are in progress. Replicas that have left
@@ -158,18 +147,13 @@ impl Placement {
     pub async fn undrain_node(&self, node: u64) -> Result<ops::UndrainNodeResponse, ClientError> {
         let mut request = ops::UndrainNodeRequest::default();
         request.node = node;
-        self.call(change("undrain the node"), |mut stub| async move { stub.undrain_node(request).await }).await
+        self.call(change("undrain the node"), &request).await
     }
 
-    async fn call<T, F>(&self, call: Call, send: impl Fn(PlacementClient<Channel>) -> F) -> Result<T, ClientError>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        let send = |channel| {
-            let response = send(PlacementClient::new(channel).max_decoding_message_size(limits::MESSAGE_BYTES_MAX));
-            async move { response.await.map_err(|status| explain_old_broker(call, status)) }
-        };
-        self.cluster.call(call, send).await
+    async fn call<R: Rpc>(&self, call: Call, request: &R) -> Result<R::Response, ClientError> {
+        self.cluster
+            .call(call, |channel| request.send(channel).map_err(|status| explain_old_broker(call, status)))
+            .await
     }
 }
 

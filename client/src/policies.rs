@@ -3,15 +3,17 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_proto::{
-    ErrorCode, Reason, Refusal, limits,
-    ops::{self, policies_client::PoliciesClient},
+    ErrorCode, Reason, Refusal, ops,
     policy::{PolicySet, limits::FILE_BYTES_MAX},
     v1,
 };
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::{
+    TryFutureExt as _,
+    future::{BoxFuture, join_all},
+};
 use tokio::sync::watch;
-use tonic::{Code, Response, Status};
+use tonic::{Code, Status};
 
 use crate::{
     cluster::{
@@ -19,7 +21,7 @@ use crate::{
         address::Address,
         channel::Channel,
         policies::{self, ClientPolicies, PolicyStore},
-        pool,
+        rpc::Rpc,
     },
     error::ClientError,
 };
@@ -93,8 +95,7 @@ impl Policies {
         let file = file.as_ref();
         request.file = Bytes::copy_from_slice(&file[..file.len().min(FILE_BYTES_MAX + 1)]);
         request.options = Some(self.options);
-        let request = &request;
-        self.change("apply the policy", |mut stub| async move { stub.apply_policies(request.clone()).await }).await
+        self.change("apply the policy", &request).await
     }
 
     /// Applies an earlier version again, as a new version. The default is the version before the one in force, or the
@@ -105,8 +106,7 @@ impl Policies {
     pub async fn rollback(&self, name: impl Into<String>, to: Option<u64>) -> Result<ops::PolicyChanges, ClientError> {
         let mut request = ops::RollbackPolicyRequest::default();
         (request.name, request.to_version, request.options) = (name.into(), to, Some(self.options));
-        let request = &request;
-        self.change("roll the policy back", |mut stub| async move { stub.rollback_policy(request.clone()).await }).await
+        self.change("roll the policy back", &request).await
     }
 
     /// Ends a policy. Its history stays, so [`Self::rollback`] can restore it.
@@ -116,8 +116,7 @@ impl Policies {
     pub async fn delete(&self, name: impl Into<String>) -> Result<ops::PolicyChanges, ClientError> {
         let mut request = ops::DeletePolicyRequest::default();
         (request.name, request.options) = (name.into(), Some(self.options));
-        let request = &request;
-        self.change("delete the policy", |mut stub| async move { stub.delete_policy(request.clone()).await }).await
+        self.change("delete the policy", &request).await
     }
 
     /// The policies in force.
@@ -126,7 +125,7 @@ impl Policies {
     /// No broker responds.
     pub async fn list(&self) -> Result<ops::ListPoliciesResponse, ClientError> {
         let request = ops::ListPoliciesRequest::default();
-        self.call(self.read("list policies"), |mut stub| async move { stub.list_policies(request).await }).await
+        self.call(self.read("list policies"), &request).await
     }
 
     /// The version of a policy that is in force.
@@ -146,8 +145,7 @@ impl Policies {
     pub async fn history(&self, name: impl Into<String>) -> Result<Vec<ops::PolicyVersion>, ClientError> {
         let mut request = ops::GetPolicyHistoryRequest::default();
         request.name = name.into();
-        let (request, call) = (&request, self.read("read a policy"));
-        Ok(self.call(call, |mut stub| async move { stub.get_policy_history(request.clone()).await }).await?.versions)
+        Ok(self.call(self.read("read a policy"), &request).await?.versions)
     }
 
     /// Asks every node which clients get their policies from it, and what they run.
@@ -155,73 +153,68 @@ impl Policies {
     /// # Errors
     /// No node lists its clients.
     pub async fn status(&self) -> Result<Vec<NodePolicyStatus>, ClientError> {
-        let call = Call { what: "list the clients' policies", repeat: Repeat::Safe, timeout: STATUS_TIMEOUT };
-        // No topic can have these names. No name would return all topics, and a single one an error.
-        let request = || v1::MetadataRequest { topics: vec![String::new(), " ".to_owned()] };
-        let list_nodes = |channel| async move { pool::broker(channel).metadata(request()).await };
-        let nodes = self.cluster.call(self.read("list the nodes"), list_nodes).await?.nodes;
-        let ask = |node: v1::Node| async move {
-            let send = |channel: Channel| async move {
+        self.gather_status().await
+    }
+
+    fn gather_status(&self) -> BoxFuture<'_, Result<Vec<NodePolicyStatus>, ClientError>> {
+        Box::pin(async move {
+            let call = Call { what: "list the clients' policies", repeat: Repeat::Safe, timeout: STATUS_TIMEOUT };
+            // No topic can have these names. No name would return all topics, and a single one an error.
+            let request = v1::MetadataRequest { topics: vec![String::new(), " ".to_owned()] };
+            let list_nodes = |channel| request.send(channel);
+            let nodes = self.cluster.call(self.read("list the nodes"), list_nodes).await?.nodes;
+            let ask = |node: v1::Node| async move {
                 let request = ops::ListPolicyClientsRequest::default();
-                let response =
-                    stub(channel.only(busbar_proto::NodeId::new(node.id))).list_policy_clients(request).await;
-                response.map_err(|status| explain_old_broker(call, status))
+                let send = |channel: Channel| {
+                    let response = request.send(channel.only(busbar_proto::NodeId::new(node.id)));
+                    response.map_err(|status| explain_old_broker(call, status))
+                };
+                let clients = async { self.cluster.call_at(call, &node.address.parse::<Address>()?, send).await }.await;
+                NodePolicyStatus { node: node.id, clients }
             };
-            let clients = async { self.cluster.call_at(call, &node.address.parse::<Address>()?, send).await }.await;
-            NodePolicyStatus { node: node.id, clients }
-        };
-        let statuses = join_all(nodes.into_iter().map(ask)).await;
-        let errors: Vec<_> = statuses.iter().filter_map(|status| status.clients.as_ref().err()).collect();
-        // A refusal says more than an unreachable node.
-        match errors.iter().max_by_key(|error| error.reason().is_some()) {
-            Some(&error) if errors.len() == statuses.len() => Err(error.clone()),
-            _ => Ok(statuses),
-        }
+            let statuses = join_all(nodes.into_iter().map(ask)).await;
+            let errors: Vec<_> = statuses.iter().filter_map(|status| status.clients.as_ref().err()).collect();
+            // A refusal says more than an unreachable node.
+            match errors.iter().max_by_key(|error| error.reason().is_some()) {
+                Some(&error) if errors.len() == statuses.len() => Err(error.clone()),
+                _ => Ok(statuses),
+            }
+        })
     }
 
     fn read(&self, what: &'static str) -> Call {
         Call { what, repeat: Repeat::Safe, timeout: self.cluster.request_timeout }
     }
 
-    async fn change<F>(
+    async fn change(
         &self,
         what: &'static str,
-        send: impl Fn(PoliciesClient<Channel>) -> F,
-    ) -> Result<ops::PolicyChanges, ClientError>
-    where
-        F: Future<Output = Result<Response<ops::PolicyChanges>, Status>>,
-    {
+        request: &impl Rpc<Response = ops::PolicyChanges>,
+    ) -> Result<ops::PolicyChanges, ClientError> {
         if self.options.dry_run {
-            return self.call(self.read(what), send).await;
+            return self.call(self.read(what), request).await;
         }
-        let changes = self.call(Call { what, repeat: Repeat::Unsent, timeout: CHANGE_TIMEOUT }, send).await?;
+        let changes = self.call(Call { what, repeat: Repeat::Unsent, timeout: CHANGE_TIMEOUT }, request).await?;
         drop(tokio::time::timeout(SPREAD_TIMEOUT, self.await_revision(changes.revision)).await);
         Ok(changes)
     }
 
     /// Waits until each reachable node, and this client, has the revision.
-    async fn await_revision(&self, revision: u64) {
-        let mut request = ops::AwaitPolicyRevisionRequest::default();
-        request.revision = revision;
-        let channels = self.cluster.members().into_iter().filter_map(|node| self.cluster.pool.channel(&node).ok());
-        join_all(channels.map(|channel| async move { stub(channel).await_policy_revision(request).await })).await;
-        self.cluster.policies.reached(revision).await;
+    fn await_revision(&self, revision: u64) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let mut request = ops::AwaitPolicyRevisionRequest::default();
+            request.revision = revision;
+            let channels = self.cluster.members().into_iter().filter_map(|node| self.cluster.pool.channel(&node).ok());
+            join_all(channels.map(|channel| request.send(channel))).await;
+            self.cluster.policies.reached(revision).await;
+        })
     }
 
-    async fn call<T, F>(&self, call: Call, send: impl Fn(PoliciesClient<Channel>) -> F) -> Result<T, ClientError>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        let send = |channel| {
-            let response = send(stub(channel));
-            async move { response.await.map_err(|status| explain_old_broker(call, status)) }
-        };
-        self.cluster.call(call, send).await
+    async fn call<R: Rpc>(&self, call: Call, request: &R) -> Result<R::Response, ClientError> {
+        self.cluster
+            .call(call, |channel| request.send(channel).map_err(|status| explain_old_broker(call, status)))
+            .await
     }
-}
-
-fn stub(channel: Channel) -> PoliciesClient<Channel> {
-    PoliciesClient::new(channel).max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
 }
 
 fn explain_old_broker(call: Call, status: Status) -> Status {

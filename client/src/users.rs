@@ -2,14 +2,12 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use busbar_proto::{
-    Reason, Refusal,
-    ops::{self, users_client::UsersClient},
-};
-use tonic::{Code, Response, Status};
+use busbar_proto::{Reason, Refusal, ops};
+use futures::TryFutureExt as _;
+use tonic::{Code, Status};
 
 use crate::{
-    cluster::{Call, Cluster, Repeat, channel::Channel},
+    cluster::{Call, Cluster, Repeat, rpc::Rpc},
     error::ClientError,
 };
 
@@ -63,10 +61,7 @@ impl Users {
     pub async fn create(&self, name: impl Into<String>) -> Result<IssuedToken, ClientError> {
         let mut request = ops::CreateUserRequest::default();
         request.name = name.into();
-        let sent = &request;
-        let created =
-            self.call(change("create the user"), |mut stub| async move { stub.create_user(sent.clone()).await });
-        let token = created.await?.token;
+        let token = self.call(change("create the user"), &request).await?.token;
         Ok(IssuedToken { name: request.name, token })
     }
 
@@ -76,10 +71,7 @@ impl Users {
     /// No broker responds.
     pub async fn list(&self) -> Result<Vec<ops::User>, ClientError> {
         let request = ops::ListUsersRequest::default();
-        Ok(self
-            .call(self.read("list the users"), |mut stub| async move { stub.list_users(request).await })
-            .await?
-            .users)
+        Ok(self.call(self.read("list the users"), &request).await?.users)
     }
 
     /// Replaces a user's token. The old one stops working, and the streams that were opened with it end.
@@ -89,8 +81,7 @@ impl Users {
     pub async fn rotate(&self, name: impl Into<String>) -> Result<IssuedToken, ClientError> {
         let mut request = ops::RotateUserTokenRequest::default();
         request.name = name.into();
-        let (call, sent) = (change("rotate the token"), &request);
-        let token = self.call(call, |mut stub| async move { stub.rotate_user_token(sent.clone()).await }).await?.token;
+        let token = self.call(change("rotate the token"), &request).await?.token;
         Ok(IssuedToken { name: request.name, token })
     }
 
@@ -101,28 +92,22 @@ impl Users {
     pub async fn delete(&self, name: impl Into<String>) -> Result<ops::DeleteUserResponse, ClientError> {
         let mut request = ops::DeleteUserRequest::default();
         request.name = name.into();
-        let request = &request;
-        self.call(change("delete the user"), |mut stub| async move { stub.delete_user(request.clone()).await }).await
+        self.call(change("delete the user"), &request).await
     }
 
     pub(crate) async fn whoami(&self) -> Result<ops::WhoAmIResponse, ClientError> {
         let request = ops::WhoAmIRequest::default();
-        self.call(self.read("identify the caller"), |mut stub| async move { stub.who_am_i(request).await }).await
+        self.call(self.read("identify the caller"), &request).await
     }
 
     fn read(&self, what: &'static str) -> Call {
         Call { what, repeat: Repeat::Safe, timeout: self.cluster.request_timeout }
     }
 
-    async fn call<T, F>(&self, call: Call, send: impl Fn(UsersClient<Channel>) -> F) -> Result<T, ClientError>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        let send = |channel| {
-            let response = send(UsersClient::new(channel));
-            async move { response.await.map_err(|status| explain_old_broker(call, status)) }
-        };
-        self.cluster.call(call, send).await
+    async fn call<R: Rpc>(&self, call: Call, request: &R) -> Result<R::Response, ClientError> {
+        self.cluster
+            .call(call, |channel| request.send(channel).map_err(|status| explain_old_broker(call, status)))
+            .await
     }
 }
 

@@ -5,9 +5,10 @@ use busbar_proto::{
     ops::{GetPartitionCountsRequest, GrowTopicRequest, topics_client::TopicsClient},
 };
 use bytes::Bytes;
+use futures::FutureExt as _;
 use tonic::{Code, Response, Status};
 
-use super::{Call, Cluster, Repeat, error::ClientError};
+use super::{Call, Cluster, Repeat, error::ClientError, rpc::Rpc as _};
 
 /// Adds partitions to a topic until it has `partitions`. With 0 `raft_groups` the broker chooses their number.
 pub(crate) async fn grow_topic(
@@ -19,10 +20,7 @@ pub(crate) async fn grow_topic(
 ) -> Result<(), ClientError> {
     let mut request = GrowTopicRequest::default();
     (request.name, request.partitions, request.raft_groups) = (name.to_owned(), partitions, raft_groups);
-    let send = |channel| {
-        let request = request.clone();
-        async move { if_implemented(TopicsClient::new(channel).grow_topic(request).await) }
-    };
+    let send = |channel| request.send(channel).map(if_implemented);
     let too_old = || Refusal::new(Reason::FailedPrecondition, "this broker can't grow topics: upgrade all nodes first");
     Ok(cluster.call(call, send).await?.map(drop).ok_or_else(too_old)?)
 }

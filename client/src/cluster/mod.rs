@@ -2,6 +2,7 @@
 //! with failover between nodes. Once connected, a client keeps working even if every bootstrap node is gone.
 
 pub(crate) mod address;
+mod call;
 pub(crate) mod channel;
 pub(crate) mod clock;
 pub(crate) mod connect;
@@ -11,50 +12,37 @@ pub(crate) mod name;
 pub(crate) mod policies;
 pub(crate) mod pool;
 mod probe;
+pub(crate) mod rpc;
 pub(crate) mod tls;
 pub(crate) mod token_source;
 pub(crate) mod tokens;
 pub(crate) mod topic;
 pub(crate) mod watch;
 mod watch_state;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
-    future::Future,
     sync::Arc,
     time::Duration,
 };
 
-use busbar_proto::{NodeId, Reason, Refusal, v1};
-use futures::{StreamExt, stream::FuturesUnordered};
+use busbar_proto::{NodeId, v1};
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tonic::{Response, Status};
 
+pub(crate) use self::call::{Call, Repeat};
 use crate::{
     cluster::{
-        address::Address,
-        channel::Channel,
-        clock::ClusterClock,
-        error::{ClientError, TransportError},
-        policies::PolicyStore,
-        pool::Pool,
-        watch_state::WatchRegistry,
+        address::Address, call::RESPONSE_TIMEOUT, channel::Channel, clock::ClusterClock, policies::PolicyStore,
+        pool::Pool, rpc::Rpc as _, watch_state::WatchRegistry,
     },
-    resilience::{
-        RETRY_BACKOFF,
-        broker_health::{BrokerHealth, HealthPolicy},
-    },
+    resilience::broker_health::{BrokerHealth, HealthPolicy},
     runtime::{
         env::Env,
         task::{Kind, Tasks},
     },
 };
 
-/// How long to wait for one node's response to a call that other nodes could serve.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// If a node has not responded after this long, the call is also sent to the next node and the first response wins. A
-/// frozen or unreachable node then costs this delay, not a timeout.
-const HEDGE_DELAY: Duration = Duration::from_millis(250);
 /// A call refreshes the list of nodes if it is older than this. Topic watches keep it current, but a client that has
 /// none would lose the cluster when its nodes move one by one.
 const NODES_MAX_AGE: Duration = Duration::from_secs(5);
@@ -92,63 +80,6 @@ impl Nodes {
         let alive = nodes.iter().filter(|node| node.alive);
         self.by_id.extend(alive.filter_map(|node| Some((NodeId::new(node.id), node.address.parse().ok()?))));
     }
-}
-
-/// Whether a call may be repeated after its connection broke.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Repeat {
-    /// Always: the call is a read or is idempotent.
-    Safe,
-    /// Only if it certainly was not sent. It is sent only to a node that has just responded.
-    Unsent,
-}
-
-/// How a call is made.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Call {
-    /// For messages: "create topic".
-    pub(crate) what: &'static str,
-    pub(crate) repeat: Repeat,
-    pub(crate) timeout: Duration,
-}
-
-/// The result of a call to one node.
-enum NodeResult<T> {
-    Done(T),
-    Failed(ClientError),
-    /// Try the next node. After the last one, wait for at least `wait` and start another round.
-    Next {
-        error: ClientError,
-        wait: Option<Duration>,
-        node_status: NodeStatus,
-    },
-}
-
-/// Why a node did not serve a call.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum NodeStatus {
-    Unreachable,
-    /// The connection broke during the call. The node may be reachable again at once.
-    Broken,
-    /// The node does not know the topic or partition. It may lag behind other nodes that do.
-    UnknownTopic,
-    Refused,
-}
-
-/// The summary of a round in which no node served the call.
-#[derive(Default)]
-struct Round {
-    last: Option<ClientError>,
-    /// The longest delay that a node requested.
-    wait: Option<Duration>,
-    /// Whether any node was reachable.
-    any_reachable: bool,
-    /// Whether any connection broke during the call.
-    broken: bool,
-    /// The error of a node that does not know the topic or partition.
-    unknown: Option<ClientError>,
-    /// Whether some node knows it.
-    known: bool,
 }
 
 impl Cluster {
@@ -229,7 +160,7 @@ impl Cluster {
         self.tasks.spawn(Kind::NodeRefresh, async move {
             // No topic can have these names. No name would return all topics, and a single one an error.
             let request = v1::MetadataRequest { topics: vec![String::new(), " ".to_owned()] };
-            let response = tokio::time::timeout(RESPONSE_TIMEOUT, pool::broker(channel).metadata(request)).await;
+            let response = tokio::time::timeout(RESPONSE_TIMEOUT, request.send(channel)).await;
             if let Ok(Ok(response)) = response {
                 nodes.lock().update(&response.get_ref().nodes);
             }
@@ -282,197 +213,5 @@ impl Cluster {
     /// Lets the next call start with any node.
     pub(crate) fn prefer_another(&self) {
         self.nodes.lock().preferred = None;
-    }
-
-    /// Tries the nodes in rounds until one serves the call, one refuses it permanently, or the timeout expires. The
-    /// first round without a reachable node ends the call, because the caller decides whether to wait for a cluster
-    /// that is down. A broken connection allows one more round.
-    pub(crate) async fn call<T, F>(&self, call: Call, send: impl Fn(Channel) -> F) -> Result<T, ClientError>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        let deadline = self.env.now() + call.timeout;
-        let mut backoff = RETRY_BACKOFF;
-        let mut may_retry_broken = true;
-        loop {
-            let addresses = self.candidates();
-            let Round { last, wait, any_reachable, broken, unknown, known } =
-                match self.try_all_nodes(call, &addresses, deadline, &send).await {
-                    Ok(outcome) => return outcome,
-                    Err(round) => round,
-                };
-            if let Some(unknown) = unknown.filter(|_| !known) {
-                return Err(unknown);
-            }
-            let last = last.unwrap_or(ClientError::Closed);
-            if !(any_reachable || broken && std::mem::take(&mut may_retry_broken)) {
-                return Err(match last {
-                    ClientError::Unreachable { source, .. } => ClientError::Unreachable { addresses, source },
-                    other => other,
-                });
-            }
-            let resume = self.env.now() + backoff.next_jittered(self.env.random(), wait);
-            if resume >= deadline {
-                return Err(timeout(call, &last));
-            }
-            tokio::time::sleep_until(resume).await;
-        }
-    }
-
-    /// One round. Tries the next node when the previous one has failed or, for a repeatable call, is slow.
-    async fn try_all_nodes<T, F>(
-        &self,
-        call: Call,
-        addresses: &[Address],
-        deadline: Instant,
-        send: &impl Fn(Channel) -> F,
-    ) -> Result<Result<T, ClientError>, Round>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        let mut round = Round::default();
-        let mut waiting = addresses.iter();
-        let mut in_flight = FuturesUnordered::new();
-        in_flight.extend(waiting.next().map(|address| self.try_node(call, address, deadline, send)));
-        while !in_flight.is_empty() {
-            let may_hedge = call.repeat == Repeat::Safe && waiting.len() > 0;
-            let response = tokio::select! {
-                biased;
-                response = in_flight.next() => response,
-                () = tokio::time::sleep(HEDGE_DELAY), if may_hedge => None,
-            };
-            match response {
-                Some(NodeResult::Done(response)) => return Ok(Ok(response)),
-                Some(NodeResult::Failed(error)) => return Ok(Err(error)),
-                Some(NodeResult::Next { error, node_status: NodeStatus::UnknownTopic, .. }) => {
-                    round.any_reachable = true;
-                    round.unknown = Some(error);
-                }
-                Some(NodeResult::Next { error, wait, node_status }) => {
-                    let unreachable = node_status != NodeStatus::Refused;
-                    round.broken |= node_status == NodeStatus::Broken;
-                    round.any_reachable |= !unreachable;
-                    round.known |= !unreachable;
-                    round.wait = round.wait.max(wait);
-                    let seen = round.last.take().filter(|last| unreachable && last.outranks(&error));
-                    round.last = Some(seen.unwrap_or(error));
-                }
-                None => {}
-            }
-            in_flight.extend(waiting.next().map(|address| self.try_node(call, address, deadline, send)));
-        }
-        Err(round)
-    }
-
-    /// Calls one node, once.
-    pub(crate) async fn call_at<T, F>(
-        &self,
-        call: Call,
-        address: &Address,
-        send: impl Fn(Channel) -> F,
-    ) -> Result<T, ClientError>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        match self.try_node(call, address, self.env.now() + call.timeout, &send).await {
-            NodeResult::Done(response) => Ok(response),
-            NodeResult::Failed(error) | NodeResult::Next { error, .. } => Err(error),
-        }
-    }
-
-    async fn try_node<T, F>(
-        &self,
-        call: Call,
-        address: &Address,
-        deadline: Instant,
-        send: &impl Fn(Channel) -> F,
-    ) -> NodeResult<T>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        let channel = match self.pool.channel(address) {
-            Ok(channel) => channel,
-            Err(error) => return NodeResult::Failed(error),
-        };
-        // A busy connection may respond late. The keep-alive detects a frozen node sooner.
-        let time_left = deadline.saturating_duration_since(self.env.now());
-        if call.repeat == Repeat::Unsent
-            && let Err(failure) = probe::probe(channel.clone(), time_left).await
-        {
-            self.avoid(address);
-            let node_status = if failure.was_connected() { NodeStatus::Broken } else { NodeStatus::Unreachable };
-            let error = ClientError::Unreachable { addresses: vec![address.clone()], source: failure.before_sending() };
-            return NodeResult::Next { error, wait: None, node_status };
-        }
-        // A change may take long; a read moves on to another node sooner.
-        let node_timeout = match call.repeat {
-            Repeat::Safe => RESPONSE_TIMEOUT.min(call.timeout),
-            Repeat::Unsent => call.timeout,
-        };
-        let until = deadline.min(self.env.now() + node_timeout);
-        let mut node_status = NodeStatus::Unreachable;
-        let failure = match tokio::time::timeout_at(until, send(channel.clone())).await {
-            Ok(Ok(response)) => {
-                self.refresh_nodes(channel);
-                self.prefer(address);
-                return NodeResult::Done(response.into_inner());
-            }
-            Ok(Err(status)) => match Refusal::from_status(&status) {
-                Some(refusal) => return refused(call, refusal),
-                None if status.source_is_missing() => return not_a_broker(address, &status),
-                None => {
-                    let failure = TransportError::of(&status);
-                    node_status = if failure.was_connected() { NodeStatus::Broken } else { node_status };
-                    failure
-                }
-            },
-            Err(_) => TransportError::timed_out(node_timeout),
-        };
-        if failure.was_connected() && call.repeat == Repeat::Unsent {
-            let address = address.clone();
-            return NodeResult::Failed(ClientError::Interrupted { what: call.what, address, source: failure });
-        }
-        let error = ClientError::Unreachable { addresses: vec![address.clone()], source: failure };
-        NodeResult::Next { error, wait: None, node_status }
-    }
-}
-
-fn refused<T>(call: Call, refusal: Refusal) -> NodeResult<T> {
-    let node_status = match refusal.reason {
-        Reason::UnknownTopic | Reason::UnknownPartition if call.repeat == Repeat::Safe => NodeStatus::UnknownTopic,
-        _ => NodeStatus::Refused,
-    };
-    let again = node_status == NodeStatus::UnknownTopic
-        || refusal.reason.is_retryable() && (call.repeat == Repeat::Safe || refusal.reason.has_no_side_effects());
-    let wait = refusal.retry_after;
-    let error = ClientError::Refused(refusal);
-    match again {
-        true => NodeResult::Next { error, wait, node_status },
-        false => NodeResult::Failed(error),
-    }
-}
-
-fn not_a_broker<T>(address: &Address, status: &Status) -> NodeResult<T> {
-    let response = format!("{:?} {}", status.code(), status.message());
-    let text = format!("{address} is not a broker's client port: it responded with {}", response.trim_end());
-    NodeResult::Next { error: ClientError::Protocol(text), wait: None, node_status: NodeStatus::Unreachable }
-}
-
-fn timeout(call: Call, last: &ClientError) -> ClientError {
-    match last {
-        // The broker's refusal is more useful than the elapsed time.
-        ClientError::Refused(refusal) => ClientError::Refused(refusal.clone()),
-        last => ClientError::Timeout { what: call.what.to_owned(), waited: call.timeout, last: last.to_string() },
-    }
-}
-
-/// Distinguishes a status sent by a peer from one created locally for a failed connection.
-trait MadeByPeer {
-    fn source_is_missing(&self) -> bool;
-}
-
-impl MadeByPeer for Status {
-    fn source_is_missing(&self) -> bool {
-        std::error::Error::source(self).is_none() && self.code() != tonic::Code::Unavailable
     }
 }

@@ -6,6 +6,7 @@ use std::{
 };
 
 use busbar_proto::PartitionId;
+use futures::future::BoxFuture;
 
 use super::{
     Consumer, Core, OnLoss, ReadFrom, StartAt, growth::AllPartitions, selection::Selection, subscription::Subscription,
@@ -109,49 +110,55 @@ impl ConsumerBuilder {
     /// The topic (the broker suggests the closest name) or a partition does not exist; the filter does not parse; no
     /// broker responds; with `Latest` or `Time`, a partition has no leader.
     pub async fn build(self) -> Result<Consumer, ClientError> {
-        let Self { cluster, topic, from, on_loss, partitions, starts, credit_bytes, filter, read_from } = self;
-        let selection = Selection::new(filter.as_deref(), read_from)?;
-        let topic = TopicWatch::open(&cluster, &topic).await?;
-        if let Some(&highest) = partitions.iter().flatten().chain(starts.keys()).max() {
-            // A partition that does not exist is refused below.
-            topic.has_partition(&cluster, highest).await;
-        }
-        let (count, batch_bytes_max) = {
-            let view = topic.view();
-            (view.partitions(), view.batch_bytes_max)
-        };
-        let all = partitions.is_none().then_some(AllPartitions { count, credit_bytes, on_loss });
-        let chosen = partitions.unwrap_or_else(|| (0..count).collect());
-        if let Some(unknown) = chosen.iter().chain(starts.keys()).find(|&&partition| partition >= count) {
-            let found = unknown.to_string();
-            return Err(ClientError::InvalidOption {
-                option: "partitions",
-                found,
-                rule: "the topic has fewer partitions; they are numbered from 0",
+        self.start().await
+    }
+
+    fn start(self) -> BoxFuture<'static, Result<Consumer, ClientError>> {
+        Box::pin(async move {
+            let Self { cluster, topic, from, on_loss, partitions, starts, credit_bytes, filter, read_from } = self;
+            let selection = Selection::new(filter.as_deref(), read_from)?;
+            let topic = TopicWatch::open(&cluster, &topic).await?;
+            if let Some(&highest) = partitions.iter().flatten().chain(starts.keys()).max() {
+                // A partition that does not exist is refused below.
+                topic.has_partition(&cluster, highest).await;
+            }
+            let (count, batch_bytes_max) = {
+                let view = topic.view();
+                (view.partitions(), view.batch_bytes_max)
+            };
+            let all = partitions.is_none().then_some(AllPartitions { count, credit_bytes, on_loss });
+            let chosen = partitions.unwrap_or_else(|| (0..count).collect());
+            if let Some(unknown) = chosen.iter().chain(starts.keys()).find(|&&partition| partition >= count) {
+                let found = unknown.to_string();
+                return Err(ClientError::InvalidOption {
+                    option: "partitions",
+                    found,
+                    rule: "the topic has fewer partitions; they are numbered from 0",
+                });
+            }
+            if chosen.is_empty() {
+                let (option, rule) = ("partitions", "at least one");
+                return Err(ClientError::InvalidOption { option, found: "empty".to_owned(), rule });
+            }
+            let since_ms = chosen.iter().filter_map(|partition| match starts.get(partition).unwrap_or(&from) {
+                StartAt::Time(time_ms) => Some((PartitionId::new(*partition), *time_ms)),
+                StartAt::Earliest | StartAt::Latest | StartAt::Offset(_) => None,
             });
-        }
-        if chosen.is_empty() {
-            let (option, rule) = ("partitions", "at least one");
-            return Err(ClientError::InvalidOption { option, found: "empty".to_owned(), rule });
-        }
-        let since_ms = chosen.iter().filter_map(|partition| match starts.get(partition).unwrap_or(&from) {
-            StartAt::Time(time_ms) => Some((PartitionId::new(*partition), *time_ms)),
-            StartAt::Earliest | StartAt::Latest | StartAt::Offset(_) => None,
-        });
-        let since_ms = since_ms.collect();
-        let window = (credit_bytes / chosen.len()).max(batch_bytes_max) as u64;
-        let subscriptions = chosen.iter().map(|partition| {
-            let start = starts.get(partition).copied().unwrap_or(from);
-            Subscription::new(PartitionId::new(*partition), start, on_loss, window)
-        });
-        let tasks = cluster.tasks.child();
-        let core = Core::new(cluster, topic, tasks, Arc::default(), selection, subscriptions);
-        core.tasks.spawn(Kind::ConsumerMaintenance, core.clone().run_maintenance());
-        if let Some(all) = all {
-            core.tasks.spawn(Kind::ConsumerMaintenance, all.follow(core.clone()));
-        }
-        let consumer = Consumer { core, items: VecDeque::new(), reading: None, filtered: 0, since_ms };
-        consumer.wait_for_ends().await?;
-        Ok(consumer)
+            let since_ms = since_ms.collect();
+            let window = (credit_bytes / chosen.len()).max(batch_bytes_max) as u64;
+            let subscriptions = chosen.iter().map(|partition| {
+                let start = starts.get(partition).copied().unwrap_or(from);
+                Subscription::new(PartitionId::new(*partition), start, on_loss, window)
+            });
+            let tasks = cluster.tasks.child();
+            let core = Core::new(cluster, topic, tasks, Arc::default(), selection, subscriptions);
+            core.tasks.spawn(Kind::ConsumerMaintenance, core.clone().run_maintenance());
+            if let Some(all) = all {
+                core.tasks.spawn(Kind::ConsumerMaintenance, all.follow(core.clone()));
+            }
+            let consumer = Consumer { core, items: VecDeque::new(), reading: None, filtered: 0, since_ms };
+            consumer.wait_for_ends().await?;
+            Ok(consumer)
+        })
     }
 }

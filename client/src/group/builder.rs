@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_proto::{GroupName, limits, policy::Canary};
+use futures::future::BoxFuture;
 
 use super::{
     assigned_partition::RevokeTimeouts,
@@ -280,42 +281,48 @@ impl GroupBuilder {
     /// An option is out of range, the filter does not parse, a topic does not exist (the broker suggests the closest
     /// name), the dead-letter topic does not exist, the group refuses the member, or no broker responds.
     pub async fn build(self) -> Result<GroupConsumer, ClientError> {
-        self.check()?;
-        let Self { cluster, mut options, dead_letter, filter } = self;
-        let RevokeTimeouts { settle, renewed } = &mut options.revoke_timeouts;
-        for time in [&mut options.policy.lease, &mut options.commit_interval, settle, renewed] {
-            *time = (*time).min(FAR);
-        }
-        options.selection = Selection::new(filter.as_deref(), options.selection.read_from)?;
-        // Held until the member has joined, so that the topics' metadata is not looked up again.
-        let mut watches = Vec::new();
-        for topic in &options.topics {
-            watches.push(TopicWatch::open(&cluster, topic).await?);
-        }
-        let dlq = DlqProducers::open(&cluster, &options.group, &options.topics, &dead_letter).await?;
-        let timeout = cluster.request_timeout;
-        let member = Member::new(cluster, options, dlq);
-        let consumer = GroupConsumer::new(member.clone());
-        Controls::update(&member);
-        member.tasks.spawn(Kind::GroupPolicies, Controls::follow(member.clone()));
-        member.tasks.spawn(Kind::GroupPolicies, member.controls.events.clone().run());
-        member.tasks.spawn(Kind::GroupInspector, Inspector::new(member.clone()).run());
-        member.tasks.spawn(Kind::GroupSession, Session::new(member.clone()).run());
-        member.tasks.spawn(Kind::GroupCommitter, Committer::new(member.clone()).run());
-        member.tasks.spawn(Kind::DeadLetterTask, DlqTask::new(member.clone()).run());
-        member.tasks.spawn(Kind::GroupOutcomes, canary::report_outcomes(member.clone()));
-        member.tasks.spawn(Kind::GroupOutcomes, failures::report(member.clone()));
-        let joined = consumer.wait_until(|| member.membership.lock().member_id > 0);
-        match tokio::time::timeout(timeout, joined).await {
-            Ok(joined) => joined?,
-            Err(_) => {
-                let what = format!("join group {:?}", member.options.group);
-                let last = member.last_error.lock().clone();
-                return Err(ClientError::Timeout { what, waited: timeout, last });
+        self.start().await
+    }
+
+    fn start(self) -> BoxFuture<'static, Result<GroupConsumer, ClientError>> {
+        Box::pin(async move {
+            self.check()?;
+            let Self { cluster, mut options, dead_letter, filter } = self;
+            let RevokeTimeouts { settle, renewed } = &mut options.revoke_timeouts;
+            for time in [&mut options.policy.lease, &mut options.commit_interval, settle, renewed] {
+                *time = (*time).min(FAR);
             }
-        }
-        drop(watches);
-        Ok(consumer)
+            options.selection = Selection::new(filter.as_deref(), options.selection.read_from)?;
+            // Held until the member has joined, so that the topics' metadata is not looked up again.
+            let mut watches = Vec::new();
+            for topic in &options.topics {
+                watches.push(TopicWatch::open(&cluster, topic).await?);
+            }
+            let dlq = DlqProducers::open(&cluster, &options.group, &options.topics, &dead_letter).await?;
+            let timeout = cluster.request_timeout;
+            let member = Member::new(cluster, options, dlq);
+            let consumer = GroupConsumer::new(member.clone());
+            Controls::update(&member);
+            member.tasks.spawn(Kind::GroupPolicies, Controls::follow(member.clone()));
+            member.tasks.spawn(Kind::GroupPolicies, member.controls.events.clone().run());
+            member.tasks.spawn(Kind::GroupInspector, Inspector::new(member.clone()).run());
+            member.tasks.spawn(Kind::GroupSession, Session::new(member.clone()).run());
+            member.tasks.spawn(Kind::GroupCommitter, Committer::new(member.clone()).run());
+            member.tasks.spawn(Kind::DeadLetterTask, DlqTask::new(member.clone()).run());
+            member.tasks.spawn(Kind::GroupOutcomes, canary::report_outcomes(member.clone()));
+            member.tasks.spawn(Kind::GroupOutcomes, failures::report(member.clone()));
+            let joined = consumer.wait_until(|| member.membership.lock().member_id > 0);
+            match tokio::time::timeout(timeout, joined).await {
+                Ok(joined) => joined?,
+                Err(_) => {
+                    let what = format!("join group {:?}", member.options.group);
+                    let last = member.last_error.lock().clone();
+                    return Err(ClientError::Timeout { what, waited: timeout, last });
+                }
+            }
+            drop(watches);
+            Ok(consumer)
+        })
     }
 
     fn check(&self) -> Result<(), ClientError> {

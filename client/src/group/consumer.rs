@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use futures::{StreamExt, stream::FuturesUnordered};
+use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tokio::time::{Instant, Sleep};
 
 use super::{
@@ -191,19 +191,21 @@ impl GroupConsumer {
         context::spans::committing(&options.topics, &options.group, self.commit_now()).await
     }
 
-    async fn commit_now(&self) -> Result<(), GroupError> {
-        let wanted: Vec<_> = self
-            .member
-            .partitions()
-            .iter()
-            .filter_map(|owned| Some((owned.clone(), owned.with_window(|window| window.version())?)))
-            .collect();
-        self.member.urgent.store(true, Ordering::Release);
-        self.member.wake_committer.notify_one();
-        for (owned, version) in wanted {
-            self.wait_until(|| owned.with_window(|window| window.is_durable(version)) != Some(false)).await?;
-        }
-        Ok(())
+    fn commit_now(&self) -> BoxFuture<'_, Result<(), GroupError>> {
+        Box::pin(async move {
+            let wanted: Vec<_> = self
+                .member
+                .partitions()
+                .iter()
+                .filter_map(|owned| Some((owned.clone(), owned.with_window(|window| window.version())?)))
+                .collect();
+            self.member.urgent.store(true, Ordering::Release);
+            self.member.wake_committer.notify_one();
+            for (owned, version) in wanted {
+                self.wait_until(|| owned.with_window(|window| window.is_durable(version)) != Some(false)).await?;
+            }
+            Ok(())
+        })
     }
 
     /// Returns the consumer's counters.
@@ -256,25 +258,31 @@ impl GroupConsumer {
     /// # Errors
     /// The last acknowledgements could not be committed in time, or the member had already left its group.
     pub async fn close(&mut self) -> Result<(), GroupError> {
-        let member = self.member.clone();
-        let earlier_error = member.fatal_error();
-        member.closing.store(true, Ordering::Release);
-        member.revoke_all();
-        let finished = self.wait_until_released().await;
-        if finished.is_ok() {
-            member.wake_session.notify_one();
-            let has_left = self.wait_until(|| member.has_left.load(Ordering::Acquire));
-            let _ = tokio::time::timeout(session::LEAVE_TIMEOUT, has_left).await;
-        }
-        member.dlq.close().await;
-        member.tasks.stop();
-        member.tasks.ended().await;
-        member.lose_all();
-        member.controls.events.flush();
-        match earlier_error {
-            Some(error) => Err(error),
-            None => finished,
-        }
+        self.shut_down().await
+    }
+
+    fn shut_down(&mut self) -> BoxFuture<'_, Result<(), GroupError>> {
+        Box::pin(async move {
+            let member = self.member.clone();
+            let earlier_error = member.fatal_error();
+            member.closing.store(true, Ordering::Release);
+            member.revoke_all();
+            let finished = self.wait_until_released().await;
+            if finished.is_ok() {
+                member.wake_session.notify_one();
+                let has_left = self.wait_until(|| member.has_left.load(Ordering::Acquire));
+                let _ = tokio::time::timeout(session::LEAVE_TIMEOUT, has_left).await;
+            }
+            member.dlq.close().await;
+            member.tasks.stop();
+            member.tasks.ended().await;
+            member.lose_all();
+            member.controls.events.flush();
+            match earlier_error {
+                Some(error) => Err(error),
+                None => finished,
+            }
+        })
     }
 
     /// Waits until all partitions are released. The coordinator gets the request timeout for their last commits.

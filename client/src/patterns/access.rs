@@ -12,7 +12,7 @@ use bytes::Bytes;
 use tonic::{Code, Response};
 
 use crate::{
-    cluster::{Call, Cluster, Repeat},
+    cluster::{Call, Cluster, Repeat, rpc::Rpc as _},
     consumer::ConsumedRecord,
     error::ClientError,
     record::BatchRecords,
@@ -22,7 +22,7 @@ use crate::{
 pub(super) async fn profile(cluster: &Cluster) -> Result<GetAccessProfileResponse, ClientError> {
     let call = Call { what: "read the access profile", repeat: Repeat::Safe, timeout: cluster.request_timeout };
     let send = |channel| async move {
-        match AclsClient::new(channel).get_access_profile(GetAccessProfileRequest::default()).await {
+        match GetAccessProfileRequest::default().send(channel).await {
             Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(Default::default())),
             response => response,
         }

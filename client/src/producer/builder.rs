@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_proto::{TopicName, batch::Compression, filter::DigestNames, limits};
+use futures::future::BoxFuture;
 
 use super::{
     Handle, Producer,
@@ -244,13 +245,19 @@ impl ProducerBuilder {
     /// An option is out of range; the topic does not exist (the broker suggests the closest name); the producer name is
     /// invalid or exceeds the limit on names; no broker responds.
     pub async fn build(self) -> Result<Producer, ClientError> {
-        self.check()?;
-        let core = self.clone().open(None).await?;
-        let router = Router::start(core.clone(), self);
-        // The handle exists before the wait, so that a cancelled call stops the tasks.
-        let producer = Producer { handle: Arc::new(Handle { core, router }) };
-        producer.handle.router.ready().await;
-        Ok(producer)
+        self.start().await
+    }
+
+    fn start(self) -> BoxFuture<'static, Result<Producer, ClientError>> {
+        Box::pin(async move {
+            self.check()?;
+            let core = self.clone().open(None).await?;
+            let router = Router::start(core.clone(), self);
+            // The handle exists before the wait, so that a cancelled call stops the tasks.
+            let producer = Producer { handle: Arc::new(Handle { core, router }) };
+            producer.handle.router.ready().await;
+            Ok(producer)
+        })
     }
 
     /// Looks up the topic and starts its core. For `parent`, see [`Core::new`].

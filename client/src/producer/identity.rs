@@ -12,6 +12,7 @@ use std::sync::{
 
 use busbar_proto::{PartitionId, ProducerEpoch, ProducerId, Reason, Refusal, v1};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use crate::{
@@ -228,15 +229,20 @@ fn newest_epoch(core: &Core) -> Option<ProducerEpoch> {
 }
 
 /// The last record of this producer that the partition has stored.
-pub(super) async fn last_stored(core: &Core, partition: PartitionId) -> Result<Option<LastStored>, ClientError> {
-    growth::find_partition(core, partition.get()).await;
-    let queue = core.queues.get(partition).filter(|_| core.identity.named.is_some());
-    let Some(identity) = queue.and_then(|queue| queue.lock().window.identity()) else {
-        let found = format!("partition {partition}");
-        let rule = "last_stored() needs a named producer and an existing partition";
-        return Err(ClientError::InvalidOption { option: "partition", found, rule });
-    };
-    fence_and_read(core, partition, identity).await
+pub(super) fn last_stored(
+    core: &Core,
+    partition: PartitionId,
+) -> BoxFuture<'_, Result<Option<LastStored>, ClientError>> {
+    Box::pin(async move {
+        growth::find_partition(core, partition.get()).await;
+        let queue = core.queues.get(partition).filter(|_| core.identity.named.is_some());
+        let Some(identity) = queue.and_then(|queue| queue.lock().window.identity()) else {
+            let found = format!("partition {partition}");
+            let rule = "last_stored() needs a named producer and an existing partition";
+            return Err(ClientError::InvalidOption { option: "partition", found, rule });
+        };
+        fence_and_read(core, partition, identity).await
+    })
 }
 
 async fn fence_and_read(

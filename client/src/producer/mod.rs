@@ -53,6 +53,7 @@ mod window;
 use std::{collections::BTreeMap, future::IntoFuture, sync::Arc};
 
 use busbar_proto::{PartitionId, ProducerId, TopicId};
+use futures::future::BoxFuture;
 
 pub(crate) use self::policy::Role;
 pub use self::{
@@ -132,8 +133,7 @@ impl Producer {
         let begun = record.send_before_ms.map(|_| self.handle.core.cluster.env.now());
         let mut route = self.handle.router.route(&record);
         if route.is_opening() {
-            // Boxed, because it is rare and would enlarge the future of every `send`.
-            Box::pin(route.wait_for_target(&record)).await;
+            route.wait_for_target(&record).await;
         }
         let span = SendSpan::begin(route.topic(), &mut record);
         let mut accepted = route.accept_now(&record);
@@ -162,7 +162,7 @@ impl Producer {
     pub(crate) async fn send_before_deadline(&self, mut record: Record) -> Result<Option<Delivery>, SendError> {
         let mut route = self.handle.router.route(&record);
         if route.is_opening() {
-            Box::pin(route.wait_for_target(&record)).await;
+            route.wait_for_target(&record).await;
         }
         let span = SendSpan::begin(route.topic(), &mut record);
         let mut accepted = route.accept_now(&record);
@@ -247,14 +247,20 @@ impl Producer {
     /// # Errors
     /// As [`Self::flush`].
     pub async fn close(&self) -> Result<(), DeliveryError> {
-        let router = &self.handle.router;
-        router.cores().iter().for_each(|core| core.refuse_records());
-        let flushed = self.flush().await;
-        self.flush_shadows().await;
-        for core in router.abandon() {
-            core.tasks.ended().await;
-        }
-        flushed
+        self.shut_down().await
+    }
+
+    fn shut_down(&self) -> BoxFuture<'_, Result<(), DeliveryError>> {
+        Box::pin(async move {
+            let router = &self.handle.router;
+            router.cores().iter().for_each(|core| core.refuse_records());
+            let flushed = self.flush().await;
+            self.flush_shadows().await;
+            for core in router.abandon() {
+                core.tasks.ended().await;
+            }
+            flushed
+        })
     }
 
     /// The producer's counters, including the targets of splits.

@@ -15,7 +15,7 @@ use busbar_proto::{
     limits, partition_of_key, v1,
 };
 use bytes::Bytes;
-use futures::{StreamExt as _, stream};
+use futures::{StreamExt as _, future::BoxFuture, stream};
 use tokio::time::{Instant, sleep, timeout_at};
 use twox_hash::XxHash3_128;
 
@@ -48,34 +48,45 @@ pub struct StoredOnce {
 type Outcome = Result<StoredOnce, Refusal>;
 
 /// The outcome of each record. An error of the whole list means that nothing was sent.
-pub(super) async fn send(core: &Core, key: &[u8], records: &[Record]) -> Result<Vec<Outcome>, Refusal> {
-    if let Some(highest) =
-        records.iter().filter_map(|record| record.partition).max().filter(|&p| p >= core.partitions())
-    {
-        growth::find_partition(core, highest).await;
-    }
-    let (id, count) = (producer_id(key, records), core.partitions());
-    let mut members: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
-    for (index, record) in records.iter().enumerate() {
-        let by_key = || partition_of_key(record.key.as_deref().unwrap_or(&id.get().to_be_bytes()), count).get();
-        members.entry(record.partition.unwrap_or_else(by_key)).or_default().push(index);
-    }
-    let mut requests = Vec::new();
-    for (&partition, indexes) in &members {
-        if partition >= count {
-            let message = format!("topic {:?} has partitions 0 to {}, not {partition}", core.topic.name, count - 1);
-            return Err(Refusal::new(Reason::UnknownPartition, message));
+pub(super) fn send<'a>(
+    core: &'a Core,
+    key: &'a [u8],
+    records: &'a [Record],
+) -> BoxFuture<'a, Result<Vec<Outcome>, Refusal>> {
+    Box::pin(async move {
+        if let Some(highest) =
+            records.iter().filter_map(|record| record.partition).max().filter(|&p| p >= core.partitions())
+        {
+            growth::find_partition(core, highest).await;
         }
-        requests.push(request(core, id, partition, &indexes.iter().map(|&index| &records[index]).collect::<Vec<_>>())?);
-    }
-    let deadline = core.cluster.env.now() + core.options.delivery_timeout;
-    let delivered = stream::iter(requests).map(|request| deliver(core, request, deadline)).buffered(IN_FLIGHT_MAX);
-    let mut outcomes = BTreeMap::new();
-    for (indexes, first) in members.into_values().zip(delivered.collect::<Vec<_>>().await) {
-        let nth = |at| first.clone().map(|first| StoredOnce { offset: first.offset + at, ..first });
-        outcomes.extend(indexes.into_iter().zip((0..).map(nth)));
-    }
-    Ok(outcomes.into_values().collect())
+        let (id, count) = (producer_id(key, records), core.partitions());
+        let mut members: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
+        for (index, record) in records.iter().enumerate() {
+            let by_key = || partition_of_key(record.key.as_deref().unwrap_or(&id.get().to_be_bytes()), count).get();
+            members.entry(record.partition.unwrap_or_else(by_key)).or_default().push(index);
+        }
+        let mut requests = Vec::new();
+        for (&partition, indexes) in &members {
+            if partition >= count {
+                let message = format!("topic {:?} has partitions 0 to {}, not {partition}", core.topic.name, count - 1);
+                return Err(Refusal::new(Reason::UnknownPartition, message));
+            }
+            requests.push(request(
+                core,
+                id,
+                partition,
+                &indexes.iter().map(|&index| &records[index]).collect::<Vec<_>>(),
+            )?);
+        }
+        let deadline = core.cluster.env.now() + core.options.delivery_timeout;
+        let delivered = stream::iter(requests).map(|request| deliver(core, request, deadline)).buffered(IN_FLIGHT_MAX);
+        let mut outcomes = BTreeMap::new();
+        for (indexes, first) in members.into_values().zip(delivered.collect::<Vec<_>>().await) {
+            let nth = |at| first.clone().map(|first| StoredOnce { offset: first.offset + at, ..first });
+            outcomes.extend(indexes.into_iter().zip((0..).map(nth)));
+        }
+        Ok(outcomes.into_values().collect())
+    })
 }
 
 /// Headers and timestamps do not count: a retry may have another trace context.

@@ -7,7 +7,7 @@ use busbar_proto::{
     ops::{InspectRecordRequest, RecordInspection, deliveries_client::DeliveriesClient},
     v1::{self, describe_group_response::Partition},
 };
-use futures::{StreamExt, stream};
+use futures::{StreamExt, future::BoxFuture, stream};
 use tonic::Code;
 
 use super::{
@@ -82,24 +82,30 @@ impl RecordQuery {
     /// The topic or the partition does not exist, the chosen group does not exist or does not read the topic, the
     /// caller may not see them, or no broker responds.
     pub async fn run(self) -> Result<RecordReport, ClientError> {
-        let offsets = self.offsets().await?;
-        let presence = match &offsets {
-            None => RecordPresence::Unknown,
-            Some(offsets) if self.offset >= offsets.end => RecordPresence::NoSuchOffset,
-            Some(offsets) if self.offset < offsets.start => RecordPresence::RemovedByRetention,
-            Some(_) => RecordPresence::Stored,
-        };
-        let mut report = RecordReport { presence, offsets, groups: Vec::new(), unknown: Vec::new() };
-        if presence == RecordPresence::NoSuchOffset {
-            return Ok(report);
-        }
-        let record = self.read_record(&mut report).await;
-        let answers = match &self.group {
-            Some(group) => vec![self.ask(group.clone(), &record).await?],
-            None => self.ask_all(&record, &mut report.unknown).await?,
-        };
-        report.groups = self.with_dead_letters(answers, &record).await;
-        Ok(report)
+        self.query().await
+    }
+
+    fn query(self) -> BoxFuture<'static, Result<RecordReport, ClientError>> {
+        Box::pin(async move {
+            let offsets = self.offsets().await?;
+            let presence = match &offsets {
+                None => RecordPresence::Unknown,
+                Some(offsets) if self.offset >= offsets.end => RecordPresence::NoSuchOffset,
+                Some(offsets) if self.offset < offsets.start => RecordPresence::RemovedByRetention,
+                Some(_) => RecordPresence::Stored,
+            };
+            let mut report = RecordReport { presence, offsets, groups: Vec::new(), unknown: Vec::new() };
+            if presence == RecordPresence::NoSuchOffset {
+                return Ok(report);
+            }
+            let record = self.read_record(&mut report).await;
+            let answers = match &self.group {
+                Some(group) => vec![self.ask(group.clone(), &record).await?],
+                None => self.ask_all(&record, &mut report.unknown).await?,
+            };
+            report.groups = self.with_dead_letters(answers, &record).await;
+            Ok(report)
+        })
     }
 
     fn admin(&self) -> Admin {

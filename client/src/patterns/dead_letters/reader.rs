@@ -8,6 +8,7 @@ use std::{
 };
 
 use busbar_proto::{Reason, TopicId, backoff::Backoff, v1};
+use futures::future::BoxFuture;
 
 use super::{
     DeadLetters,
@@ -212,8 +213,14 @@ impl DeadLetters {
     /// The topic does not exist (the broker suggests the closest name), a partition has no leader, or no broker
     /// responds.
     pub async fn read(&self, filter: DeadLetterFilter) -> Result<DeadLetterReader, DeadLetterError> {
-        let history = self.history().await?;
-        self.read_with(history, filter).await
+        self.open_reader(filter).await
+    }
+
+    fn open_reader(&self, filter: DeadLetterFilter) -> BoxFuture<'_, Result<DeadLetterReader, DeadLetterError>> {
+        Box::pin(async move {
+            let history = self.history().await?;
+            self.read_with(history, filter).await
+        })
     }
 
     /// Like [`Self::read`], with a replay history that the caller has already read.

@@ -11,6 +11,7 @@ use std::{
 };
 
 use busbar_proto::{Offset, Reason, TopicId, backoff::Backoff, limits};
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::{
@@ -96,13 +97,23 @@ impl DeadLetters {
     /// # Errors
     /// [`DeadLetterError`]. Replay again to resume.
     pub async fn replay(&self, filter: DeadLetterFilter, to: Option<String>) -> Result<ReplayReport, DeadLetterError> {
-        let mut replay = Replay::open(self).await?;
-        replay.resume_unfinished(to.as_deref()).await?;
-        // Use the history already read: another node may not know a new journal topic yet.
-        let mut letters = self.read_with(replay.history.clone(), filter).await?;
-        replay.run(&mut letters, to.as_deref()).await?;
-        replay.report.others = letters.non_dead_letters();
-        Ok(replay.report)
+        self.run_replay(filter, to).await
+    }
+
+    fn run_replay(
+        &self,
+        filter: DeadLetterFilter,
+        to: Option<String>,
+    ) -> BoxFuture<'_, Result<ReplayReport, DeadLetterError>> {
+        Box::pin(async move {
+            let mut replay = Replay::open(self).await?;
+            replay.resume_unfinished(to.as_deref()).await?;
+            // Use the history already read: another node may not know a new journal topic yet.
+            let mut letters = self.read_with(replay.history.clone(), filter).await?;
+            replay.run(&mut letters, to.as_deref()).await?;
+            replay.report.others = letters.non_dead_letters();
+            Ok(replay.report)
+        })
     }
 }
 

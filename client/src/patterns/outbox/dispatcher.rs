@@ -11,7 +11,7 @@ use std::{
 };
 
 use busbar_proto::{Reason, backoff::Backoff};
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 
 use super::{
     error::RelayError,
@@ -85,19 +85,24 @@ impl Dispatcher {
 
     /// Takes as many leading rows as one delivery holds, at least one, and asks their partitions for the last stored
     /// row.
-    pub(super) async fn next_batch(&mut self, rows: &[OutboxRow]) -> Result<Vec<PendingRow>, RelayError> {
-        let batch = self.fill(rows).await?;
-        let mut by_topic: BTreeMap<&Arc<str>, (u64, BTreeSet<u32>)> = BTreeMap::new();
-        for row in &batch {
-            by_topic.entry(&row.topic).or_insert((row.sequence, BTreeSet::new())).1.extend(&row.partitions);
-        }
-        for (topic, (sequence, partitions)) in by_topic {
-            let mut retry = BrokerRetry::new(&self.cluster);
-            while let Err(error) = opened(&mut self.topics, topic).look_up(partitions.clone()).await {
-                retry.back_off(error).await.map_err(|error| refused(&self.relay, topic, sequence, error))?;
+    pub(super) fn next_batch<'a>(
+        &'a mut self,
+        rows: &'a [OutboxRow],
+    ) -> BoxFuture<'a, Result<Vec<PendingRow>, RelayError>> {
+        Box::pin(async move {
+            let batch = self.fill(rows).await?;
+            let mut by_topic: BTreeMap<&Arc<str>, (u64, BTreeSet<u32>)> = BTreeMap::new();
+            for row in &batch {
+                by_topic.entry(&row.topic).or_insert((row.sequence, BTreeSet::new())).1.extend(&row.partitions);
             }
-        }
-        Ok(batch)
+            for (topic, (sequence, partitions)) in by_topic {
+                let mut retry = BrokerRetry::new(&self.cluster);
+                while let Err(error) = opened(&mut self.topics, topic).look_up(partitions.clone()).await {
+                    retry.back_off(error).await.map_err(|error| refused(&self.relay, topic, sequence, error))?;
+                }
+            }
+            Ok(batch)
+        })
     }
 
     /// Returns the checks that must pass before rows of this batch are skipped.
@@ -111,31 +116,35 @@ impl Dispatcher {
     }
 
     /// Delivers the rows that are not stored yet.
-    pub(super) async fn deliver(&mut self, batch: Vec<PendingRow>) -> Result<Relayed, RelayError> {
-        let mut relayed = Relayed { up_to: batch.last().map_or(0, |row| row.sequence), ..Relayed::default() };
-        let mut unsent: BTreeMap<Arc<str>, (Vec<u64>, Vec<Record>)> = BTreeMap::new();
-        for row in batch {
-            match self.state_of(&row).await? {
-                RowState::Stored(last) => {
-                    relayed.stored_before += 1;
-                    self.note_delivered(row.sequence, &last);
+    pub(super) fn deliver(&mut self, batch: Vec<PendingRow>) -> BoxFuture<'_, Result<Relayed, RelayError>> {
+        Box::pin(async move {
+            let mut relayed = Relayed { up_to: batch.last().map_or(0, |row| row.sequence), ..Relayed::default() };
+            let mut unsent: BTreeMap<Arc<str>, (Vec<u64>, Vec<Record>)> = BTreeMap::new();
+            for row in batch {
+                match self.state_of(&row).await? {
+                    RowState::Stored(last) => {
+                        relayed.stored_before += 1;
+                        self.note_delivered(row.sequence, &last);
+                    }
+                    RowState::Unsent(partition) => {
+                        relayed.sent += 1;
+                        let (sequences, records) = unsent.entry(row.topic).or_default();
+                        sequences.push(row.sequence);
+                        records.push(row.record.partition(partition));
+                    }
+                    RowState::Foreign(last) => return Err(last.another_outbox(&self.relay)),
                 }
-                RowState::Unsent(partition) => {
-                    relayed.sent += 1;
-                    let (sequences, records) = unsent.entry(row.topic).or_default();
-                    sequences.push(row.sequence);
-                    records.push(row.record.partition(partition));
-                }
-                RowState::Foreign(last) => return Err(last.another_outbox(&self.relay)),
             }
-        }
-        self.send(unsent).await?;
-        Ok(relayed)
+            self.send(unsent).await?;
+            Ok(relayed)
+        })
     }
 
     /// Waits a limited time for the shadow copies of all topics.
-    pub(super) async fn flush_shadows(&self) {
-        join_all(self.topics.values().map(|progress| progress.producer.flush_shadows())).await;
+    pub(super) fn flush_shadows(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            join_all(self.topics.values().map(|progress| progress.producer.flush_shadows())).await;
+        })
     }
 
     /// Collects the rows of one delivery.

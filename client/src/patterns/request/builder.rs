@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use busbar_proto::{NamePattern, limits};
+use futures::future::BoxFuture;
 
 use super::{
     replier::Replier,
@@ -89,32 +90,38 @@ impl RequesterBuilder {
     /// # Errors
     /// An option is out of range, a topic does not exist, no broker responds, or the reply partition has no leader.
     pub async fn build(self) -> Result<Requester, ClientError> {
-        self.check()?;
-        let Self { cluster, topic, reply_topic, reply_topic_options, producer, in_flight } = self;
-        let owned = producer.is_none();
-        let producer = match producer {
-            Some(producer) => producer,
-            None => ProducerBuilder::new(cluster.clone(), topic.clone()).build().await?,
-        };
-        let (reply_topic, partitions) = match reply_topic {
-            Some(name) => {
-                let partitions = reply_topic::partitions(&cluster, &name).await?;
-                (name, partitions)
-            }
-            None => {
-                let name = reply_topic::name_for(&cluster, &topic).await?;
-                let partitions = reply_topic::find_or_create(&cluster, &name, &topic, reply_topic_options).await?;
-                (name, partitions)
-            }
-        };
-        let reply_partition = (cluster.env.random() % u64::from(partitions.max(1))) as u32;
-        let replies = ConsumerBuilder::new(cluster.clone(), reply_topic.clone()).partitions([reply_partition]);
-        let replies = replies.from(StartAt::Latest).build().await?;
-        let permits = in_flight;
-        let parts = Parts { cluster, producer, owned, reply_topic: reply_topic.into(), reply_partition, permits };
-        let core = Core::new(&parts);
-        core.tasks.spawn(Kind::Replies, reply_reader::run(core.clone(), replies));
-        Ok(Requester::new(core, parts))
+        self.start().await
+    }
+
+    fn start(self) -> BoxFuture<'static, Result<Requester, ClientError>> {
+        Box::pin(async move {
+            self.check()?;
+            let Self { cluster, topic, reply_topic, reply_topic_options, producer, in_flight } = self;
+            let owned = producer.is_none();
+            let producer = match producer {
+                Some(producer) => producer,
+                None => ProducerBuilder::new(cluster.clone(), topic.clone()).build().await?,
+            };
+            let (reply_topic, partitions) = match reply_topic {
+                Some(name) => {
+                    let partitions = reply_topic::partitions(&cluster, &name).await?;
+                    (name, partitions)
+                }
+                None => {
+                    let name = reply_topic::name_for(&cluster, &topic).await?;
+                    let partitions = reply_topic::find_or_create(&cluster, &name, &topic, reply_topic_options).await?;
+                    (name, partitions)
+                }
+            };
+            let reply_partition = (cluster.env.random() % u64::from(partitions.max(1))) as u32;
+            let replies = ConsumerBuilder::new(cluster.clone(), reply_topic.clone()).partitions([reply_partition]);
+            let replies = replies.from(StartAt::Latest).build().await?;
+            let permits = in_flight;
+            let parts = Parts { cluster, producer, owned, reply_topic: reply_topic.into(), reply_partition, permits };
+            let core = Core::new(&parts);
+            core.tasks.spawn(Kind::Replies, reply_reader::run(core.clone(), replies));
+            Ok(Requester::new(core, parts))
+        })
     }
 
     fn check(&self) -> Result<(), ClientError> {
@@ -231,28 +238,35 @@ impl ResponderBuilder {
     /// As [`ConsumerBuilder::build`], or with a group as [`GroupBuilder::build`]. Setting both partitions and a group
     /// is an error too.
     pub async fn build(self) -> Result<Responder, ClientError> {
-        let Self { cluster, topic, from, partitions, credit_bytes, group, reply_topics } = self;
-        let replier = Replier::new(cluster.clone()).reply_topics(reply_topics);
-        let Some(mut group) = group else {
-            let mut consumer = ConsumerBuilder::new(cluster, topic).from(from);
+        self.start().await
+    }
+
+    fn start(self) -> BoxFuture<'static, Result<Responder, ClientError>> {
+        Box::pin(async move {
+            let Self { cluster, topic, from, partitions, credit_bytes, group, reply_topics } = self;
+            let replier = Replier::new(cluster.clone()).reply_topics(reply_topics);
+            let Some(mut group) = group else {
+                let mut consumer = ConsumerBuilder::new(cluster, topic).from(from);
+                if let Some(partitions) = partitions {
+                    consumer = consumer.partitions(partitions);
+                }
+                if let Some(credit_bytes) = credit_bytes {
+                    consumer = consumer.credit_bytes(credit_bytes);
+                }
+                return Ok(Responder::new(Source::All(Box::new(consumer.build().await?)), replier));
+            };
             if let Some(partitions) = partitions {
-                consumer = consumer.partitions(partitions);
+                let (found, rule) =
+                    (format!("{partitions:?}"), "none with a group, which assigns the partitions itself");
+                return Err(ClientError::InvalidOption { option: "partitions", found, rule });
             }
+            group = group.from(from);
             if let Some(credit_bytes) = credit_bytes {
-                consumer = consumer.credit_bytes(credit_bytes);
+                group = group.credit_bytes(credit_bytes);
             }
-            return Ok(Responder::new(Source::All(Box::new(consumer.build().await?)), replier));
-        };
-        if let Some(partitions) = partitions {
-            let (found, rule) = (format!("{partitions:?}"), "none with a group, which assigns the partitions itself");
-            return Err(ClientError::InvalidOption { option: "partitions", found, rule });
-        }
-        group = group.from(from);
-        if let Some(credit_bytes) = credit_bytes {
-            group = group.credit_bytes(credit_bytes);
-        }
-        let consumer = group.build().await?;
-        consumer.wait_until_open().await?;
-        Ok(Responder::new(Source::Group(Box::new(consumer)), replier))
+            let consumer = group.build().await?;
+            consumer.wait_until_open().await?;
+            Ok(Responder::new(Source::Group(Box::new(consumer)), replier))
+        })
     }
 }

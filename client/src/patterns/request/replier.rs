@@ -14,6 +14,7 @@ use std::{
 };
 
 use busbar_proto::{NamePattern, TopicName, limits};
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
@@ -237,23 +238,29 @@ impl Replier {
     /// # Errors
     /// The error of the first reply that could not be delivered.
     pub async fn close(&self) -> Result<(), DeliveryError> {
-        let left = {
-            let mut producers = self.core.producers.lock();
-            producers.closed = true;
-            std::mem::take(&mut producers.by_topic)
-        };
-        let mut closed = Ok(());
-        for producer in left.values().filter_map(|used| used.slot.get()) {
-            let ended = producer.close().await;
-            closed = closed.and(ended);
-        }
-        // Concurrent replies may add more draining producers.
-        while let Some((number, producer)) = self.core.draining.one() {
-            let ended = producer.close().await;
-            closed = closed.and(ended);
-            self.core.draining.producers.lock().remove(&number);
-        }
-        closed
+        self.shut_down().await
+    }
+
+    fn shut_down(&self) -> BoxFuture<'_, Result<(), DeliveryError>> {
+        Box::pin(async move {
+            let left = {
+                let mut producers = self.core.producers.lock();
+                producers.closed = true;
+                std::mem::take(&mut producers.by_topic)
+            };
+            let mut closed = Ok(());
+            for producer in left.values().filter_map(|used| used.slot.get()) {
+                let ended = producer.close().await;
+                closed = closed.and(ended);
+            }
+            // Concurrent replies may add more draining producers.
+            while let Some((number, producer)) = self.core.draining.one() {
+                let ended = producer.close().await;
+                closed = closed.and(ended);
+                self.core.draining.producers.lock().remove(&number);
+            }
+            closed
+        })
     }
 
     async fn send(&self, to: &ConsumedRecord, mut reply: Record) -> Result<Delivery, ReplyError> {

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use busbar_proto::{Reason, Refusal, policy::PolicyRef};
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::{shadow::ShadowRule, target::Target};
@@ -74,18 +75,20 @@ impl<'a> Route<'a> {
     }
 
     /// Waits for the target's metadata, at most for the delivery timeout or until the record's deadline. Cancel safe.
-    pub(in crate::producer) async fn wait_for_target(&mut self, record: &Record) {
-        let Some((rule, _)) = &self.split else { return };
-        let (env, opener) = (&self.own.cluster.env, &rule.target.opener);
-        let deadline = env.now() + self.own.settings().delivery_timeout;
-        let deadline = record.send_before_ms.map_or(deadline, |own_ms| deadline.min(env.at_unix_ms(own_ms)));
-        let opened = tokio::select! {
-            biased;
-            opened = opener.open() => opened,
-            () = self.own.closed() => return,
-            () = tokio::time::sleep_until(deadline) => Err(opener.timeout_refusal()),
-        };
-        self.opened(opened, record);
+    pub(in crate::producer) fn wait_for_target<'b>(&'b mut self, record: &'b Record) -> BoxFuture<'b, ()> {
+        Box::pin(async move {
+            let Some((rule, _)) = &self.split else { return };
+            let (env, opener) = (&self.own.cluster.env, &rule.target.opener);
+            let deadline = env.now() + self.own.settings().delivery_timeout;
+            let deadline = record.send_before_ms.map_or(deadline, |own_ms| deadline.min(env.at_unix_ms(own_ms)));
+            let opened = tokio::select! {
+                biased;
+                opened = opener.open() => opened,
+                () = self.own.closed() => return,
+                () = tokio::time::sleep_until(deadline) => Err(opener.timeout_refusal()),
+            };
+            self.opened(opened, record);
+        })
     }
 
     /// The topic that gets the record.
@@ -94,9 +97,12 @@ impl<'a> Route<'a> {
     }
 
     /// As [`Enqueue::run`].
-    pub(in crate::producer) async fn accept(&self, record: &Record) -> Result<Option<Delivery>, SendError> {
+    pub(in crate::producer) fn accept<'b>(
+        &'b self,
+        record: &'b Record,
+    ) -> BoxFuture<'b, Result<Option<Delivery>, SendError>> {
         // Boxed, because few records wait, and every `send` would have to move this large future.
-        Box::pin(self.enqueue(record)?.run()).await.map_err(|error| self.explain(error))
+        Box::pin(async move { self.enqueue(record)?.run().await.map_err(|error| self.explain(error)) })
     }
 
     /// Accepts the record if that needs no wait and no request. Otherwise call [`Self::accept`].

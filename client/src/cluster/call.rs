@@ -1,0 +1,294 @@
+//! Unary calls: to one node, or to any node with failover between them. A change that may have been applied is never
+//! sent again.
+
+use std::{any::Any, future::Future, time::Duration};
+
+use busbar_proto::{Reason, Refusal};
+use futures::{StreamExt, TryFutureExt, future::BoxFuture, stream::FuturesUnordered};
+use tokio::time::Instant;
+use tonic::{Response, Status};
+
+use super::{
+    Cluster,
+    address::Address,
+    channel::Channel,
+    error::{ClientError, TransportError},
+    probe,
+};
+use crate::resilience::RETRY_BACKOFF;
+
+/// How long to wait for one node's response to a call that other nodes could serve.
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// If a node has not responded after this long, the call is also sent to the next node and the first response wins. A
+/// frozen or unreachable node then costs this delay, not a timeout.
+const HEDGE_DELAY: Duration = Duration::from_millis(250);
+
+/// Whether a call may be repeated after its connection broke.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Repeat {
+    /// Always: the call is a read or is idempotent.
+    Safe,
+    /// Only if it certainly was not sent. It is sent only to a node that has just responded.
+    Unsent,
+}
+
+/// How a call is made.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Call {
+    /// For messages: "create topic".
+    pub(crate) what: &'static str,
+    pub(crate) repeat: Repeat,
+    pub(crate) timeout: Duration,
+}
+
+/// A response of any type, so that the failover code is compiled once and not for each RPC.
+type AnyResponse = Box<dyn Any + Send>;
+type Sending<'a> = BoxFuture<'a, Result<AnyResponse, Status>>;
+type SendFn<'a> = dyn Fn(Channel) -> Sending<'a> + Sync + 'a;
+
+/// The result of a call to one node.
+enum NodeResult {
+    Done(AnyResponse),
+    Failed(ClientError),
+    /// Try the next node. After the last one, wait for at least `wait` and start another round.
+    Next {
+        error: ClientError,
+        wait: Option<Duration>,
+        node_status: NodeStatus,
+    },
+}
+
+/// Why a node did not serve a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum NodeStatus {
+    Unreachable,
+    /// The connection broke during the call. The node may be reachable again at once.
+    Broken,
+    /// The node does not know the topic or partition. It may lag behind other nodes that do.
+    UnknownTopic,
+    Refused,
+}
+
+/// The summary of a round in which no node served the call.
+#[derive(Default)]
+struct Round {
+    last: Option<ClientError>,
+    /// The longest delay that a node requested.
+    wait: Option<Duration>,
+    /// Whether any node was reachable.
+    any_reachable: bool,
+    /// Whether any connection broke during the call.
+    broken: bool,
+    /// The error of a node that does not know the topic or partition.
+    unknown: Option<ClientError>,
+    /// Whether some node knows it.
+    known: bool,
+}
+
+impl Cluster {
+    /// Tries the nodes in rounds until one serves the call, one refuses it permanently, or the timeout expires. The
+    /// first round without a reachable node ends the call, because the caller decides whether to wait for a cluster
+    /// that is down. A broken connection allows one more round.
+    pub(crate) async fn call<T, F>(&self, call: Call, send: impl Fn(Channel) -> F + Sync) -> Result<T, ClientError>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<Response<T>, Status>> + Send,
+    {
+        self.dispatch(call, None, &|channel| erase(send(channel))).await.map(downcast)
+    }
+
+    /// Calls one node, once.
+    pub(crate) async fn call_at<T, F>(
+        &self,
+        call: Call,
+        address: &Address,
+        send: impl Fn(Channel) -> F + Sync,
+    ) -> Result<T, ClientError>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<Response<T>, Status>> + Send,
+    {
+        self.dispatch(call, Some(address), &|channel| erase(send(channel))).await.map(downcast)
+    }
+
+    fn dispatch<'a>(
+        &'a self,
+        call: Call,
+        only: Option<&'a Address>,
+        send: &'a SendFn<'_>,
+    ) -> BoxFuture<'a, Result<AnyResponse, ClientError>> {
+        Box::pin(async move {
+            let Some(address) = only else { return self.try_in_rounds(call, send).await };
+            match self.try_node(call, address, self.env.now() + call.timeout, send).await {
+                NodeResult::Done(response) => Ok(response),
+                NodeResult::Failed(error) | NodeResult::Next { error, .. } => Err(error),
+            }
+        })
+    }
+
+    async fn try_in_rounds(&self, call: Call, send: &SendFn<'_>) -> Result<AnyResponse, ClientError> {
+        let deadline = self.env.now() + call.timeout;
+        let mut backoff = RETRY_BACKOFF;
+        let mut may_retry_broken = true;
+        loop {
+            let addresses = self.candidates();
+            let Round { last, wait, any_reachable, broken, unknown, known } =
+                match self.try_all_nodes(call, &addresses, deadline, send).await {
+                    Ok(outcome) => return outcome,
+                    Err(round) => round,
+                };
+            if let Some(unknown) = unknown.filter(|_| !known) {
+                return Err(unknown);
+            }
+            let last = last.unwrap_or(ClientError::Closed);
+            if !(any_reachable || broken && std::mem::take(&mut may_retry_broken)) {
+                return Err(match last {
+                    ClientError::Unreachable { source, .. } => ClientError::Unreachable { addresses, source },
+                    other => other,
+                });
+            }
+            let resume = self.env.now() + backoff.next_jittered(self.env.random(), wait);
+            if resume >= deadline {
+                return Err(timeout(call, &last));
+            }
+            tokio::time::sleep_until(resume).await;
+        }
+    }
+
+    /// One round. Tries the next node when the previous one has failed or, for a repeatable call, is slow.
+    async fn try_all_nodes(
+        &self,
+        call: Call,
+        addresses: &[Address],
+        deadline: Instant,
+        send: &SendFn<'_>,
+    ) -> Result<Result<AnyResponse, ClientError>, Round> {
+        let mut round = Round::default();
+        let mut waiting = addresses.iter();
+        let mut in_flight = FuturesUnordered::new();
+        in_flight.extend(waiting.next().map(|address| self.try_node(call, address, deadline, send)));
+        while !in_flight.is_empty() {
+            let may_hedge = call.repeat == Repeat::Safe && waiting.len() > 0;
+            let response = tokio::select! {
+                biased;
+                response = in_flight.next() => response,
+                () = tokio::time::sleep(HEDGE_DELAY), if may_hedge => None,
+            };
+            match response {
+                Some(NodeResult::Done(response)) => return Ok(Ok(response)),
+                Some(NodeResult::Failed(error)) => return Ok(Err(error)),
+                Some(NodeResult::Next { error, node_status: NodeStatus::UnknownTopic, .. }) => {
+                    round.any_reachable = true;
+                    round.unknown = Some(error);
+                }
+                Some(NodeResult::Next { error, wait, node_status }) => {
+                    let unreachable = node_status != NodeStatus::Refused;
+                    round.broken |= node_status == NodeStatus::Broken;
+                    round.any_reachable |= !unreachable;
+                    round.known |= !unreachable;
+                    round.wait = round.wait.max(wait);
+                    let seen = round.last.take().filter(|last| unreachable && last.outranks(&error));
+                    round.last = Some(seen.unwrap_or(error));
+                }
+                None => {}
+            }
+            in_flight.extend(waiting.next().map(|address| self.try_node(call, address, deadline, send)));
+        }
+        Err(round)
+    }
+
+    async fn try_node(&self, call: Call, address: &Address, deadline: Instant, send: &SendFn<'_>) -> NodeResult {
+        let channel = match self.pool.channel(address) {
+            Ok(channel) => channel,
+            Err(error) => return NodeResult::Failed(error),
+        };
+        // A busy connection may respond late. The keep-alive detects a frozen node sooner.
+        let time_left = deadline.saturating_duration_since(self.env.now());
+        if call.repeat == Repeat::Unsent
+            && let Err(failure) = probe::probe(channel.clone(), time_left).await
+        {
+            self.avoid(address);
+            let node_status = if failure.was_connected() { NodeStatus::Broken } else { NodeStatus::Unreachable };
+            let error = ClientError::Unreachable { addresses: vec![address.clone()], source: failure.before_sending() };
+            return NodeResult::Next { error, wait: None, node_status };
+        }
+        // A change may take long; a read moves on to another node sooner.
+        let node_timeout = match call.repeat {
+            Repeat::Safe => RESPONSE_TIMEOUT.min(call.timeout),
+            Repeat::Unsent => call.timeout,
+        };
+        let until = deadline.min(self.env.now() + node_timeout);
+        let mut node_status = NodeStatus::Unreachable;
+        let failure = match tokio::time::timeout_at(until, send(channel.clone())).await {
+            Ok(Ok(response)) => {
+                self.refresh_nodes(channel);
+                self.prefer(address);
+                return NodeResult::Done(response);
+            }
+            Ok(Err(status)) => match Refusal::from_status(&status) {
+                Some(refusal) => return refused(call, refusal),
+                None if status.source_is_missing() => return not_a_broker(address, &status),
+                None => {
+                    let failure = TransportError::of(&status);
+                    node_status = if failure.was_connected() { NodeStatus::Broken } else { node_status };
+                    failure
+                }
+            },
+            Err(_) => TransportError::timed_out(node_timeout),
+        };
+        if failure.was_connected() && call.repeat == Repeat::Unsent {
+            let address = address.clone();
+            return NodeResult::Failed(ClientError::Interrupted { what: call.what, address, source: failure });
+        }
+        let error = ClientError::Unreachable { addresses: vec![address.clone()], source: failure };
+        NodeResult::Next { error, wait: None, node_status }
+    }
+}
+
+fn erase<'a, T: Send + 'static>(sending: impl Future<Output = Result<Response<T>, Status>> + Send + 'a) -> Sending<'a> {
+    Box::pin(sending.map_ok(|response| Box::new(response.into_inner()) as AnyResponse))
+}
+
+fn downcast<T: 'static>(response: AnyResponse) -> T {
+    *response.downcast().expect("the response has the type that was erased")
+}
+
+fn refused(call: Call, refusal: Refusal) -> NodeResult {
+    let node_status = match refusal.reason {
+        Reason::UnknownTopic | Reason::UnknownPartition if call.repeat == Repeat::Safe => NodeStatus::UnknownTopic,
+        _ => NodeStatus::Refused,
+    };
+    let again = node_status == NodeStatus::UnknownTopic
+        || refusal.reason.is_retryable() && (call.repeat == Repeat::Safe || refusal.reason.has_no_side_effects());
+    let wait = refusal.retry_after;
+    let error = ClientError::Refused(refusal);
+    match again {
+        true => NodeResult::Next { error, wait, node_status },
+        false => NodeResult::Failed(error),
+    }
+}
+
+fn not_a_broker(address: &Address, status: &Status) -> NodeResult {
+    let response = format!("{:?} {}", status.code(), status.message());
+    let text = format!("{address} is not a broker's client port: it responded with {}", response.trim_end());
+    NodeResult::Next { error: ClientError::Protocol(text), wait: None, node_status: NodeStatus::Unreachable }
+}
+
+fn timeout(call: Call, last: &ClientError) -> ClientError {
+    match last {
+        // The broker's refusal is more useful than the elapsed time.
+        ClientError::Refused(refusal) => ClientError::Refused(refusal.clone()),
+        last => ClientError::Timeout { what: call.what.to_owned(), waited: call.timeout, last: last.to_string() },
+    }
+}
+
+/// Distinguishes a status sent by a peer from one created locally for a failed connection.
+trait MadeByPeer {
+    fn source_is_missing(&self) -> bool;
+}
+
+impl MadeByPeer for Status {
+    fn source_is_missing(&self) -> bool {
+        std::error::Error::source(self).is_none() && self.code() != tonic::Code::Unavailable
+    }
+}

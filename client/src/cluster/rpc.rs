@@ -1,0 +1,101 @@
+//! The unary RPCs that public async functions make, by the type of their request. Each stub is called from a plain
+//! function here, so that it is compiled once, in this crate.
+
+use busbar_proto::{
+    limits,
+    ops::{
+        self, acls_client::AclsClient, monitoring_client::MonitoringClient, placement_client::PlacementClient,
+        policies_client::PoliciesClient, topics_client::TopicsClient, users_client::UsersClient,
+    },
+    v1,
+};
+use futures::future::BoxFuture;
+use tonic::{Response, Status};
+
+use super::{channel::Channel, pool};
+
+/// The request of a unary RPC.
+pub(crate) trait Rpc: Sync {
+    type Response: Send + 'static;
+
+    /// Sends a copy of the request, once.
+    fn send(&self, channel: Channel) -> BoxFuture<'static, Result<Response<Self::Response>, Status>>;
+}
+
+macro_rules! rpcs {
+    ($($stub:path { $($method:ident($request:ty) -> $response:ty;)+ })+) => {$($(
+        impl Rpc for $request {
+            type Response = $response;
+
+            fn send(&self, channel: Channel) -> BoxFuture<'static, Result<Response<$response>, Status>> {
+                let mut stub = $stub(channel).max_decoding_message_size(limits::MESSAGE_BYTES_MAX);
+                let request = self.clone();
+                Box::pin(async move { stub.$method(request).await })
+            }
+        }
+    )+)+};
+}
+
+rpcs! {
+    pool::admin {
+        create_topic(v1::CreateTopicRequest) -> v1::CreateTopicResponse;
+        delete_topic(v1::DeleteTopicRequest) -> v1::DeleteTopicResponse;
+        alter_topic(v1::AlterTopicRequest) -> v1::AlterTopicResponse;
+        describe_topic(v1::DescribeTopicRequest) -> v1::DescribeTopicResponse;
+        list_topics(v1::ListTopicsRequest) -> v1::ListTopicsResponse;
+        describe_cluster(v1::DescribeClusterRequest) -> v1::DescribeClusterResponse;
+        describe_replicas(v1::DescribeReplicasRequest) -> v1::DescribeReplicasResponse;
+        move_partition(v1::MovePartitionRequest) -> v1::MovePartitionResponse;
+        drain_node(v1::DrainNodeRequest) -> v1::DrainNodeResponse;
+        remove_node(v1::RemoveNodeRequest) -> v1::RemoveNodeResponse;
+    }
+    pool::broker {
+        metadata(v1::MetadataRequest) -> v1::MetadataResponse;
+        offsets(v1::OffsetsRequest) -> v1::OffsetsResponse;
+    }
+    pool::groups {
+        list_groups(v1::ListGroupsRequest) -> v1::ListGroupsResponse;
+        describe_group(v1::DescribeGroupRequest) -> v1::DescribeGroupResponse;
+        reset_group(v1::ResetGroupRequest) -> v1::ResetGroupResponse;
+        delete_group(v1::DeleteGroupRequest) -> v1::DeleteGroupResponse;
+    }
+    AclsClient::new {
+        add_acl_rules(ops::AddAclRulesRequest) -> ops::AddAclRulesResponse;
+        remove_acl_rules(ops::RemoveAclRulesRequest) -> ops::RemoveAclRulesResponse;
+        list_acl_rules(ops::ListAclRulesRequest) -> ops::ListAclRulesResponse;
+        check_access(ops::CheckAccessRequest) -> ops::CheckAccessResponse;
+        get_access_profile(ops::GetAccessProfileRequest) -> ops::GetAccessProfileResponse;
+    }
+    MonitoringClient::new {
+        get_readiness(ops::GetReadinessRequest) -> ops::GetReadinessResponse;
+        get_versions(ops::GetVersionsRequest) -> ops::GetVersionsResponse;
+    }
+    PlacementClient::new {
+        describe_placement(ops::DescribePlacementRequest) -> ops::DescribePlacementResponse;
+        rebalance(ops::RebalanceRequest) -> ops::RebalanceResponse;
+        cancel_rebalance(ops::CancelRebalanceRequest) -> ops::CancelRebalanceResponse;
+        cancel_move(ops::CancelMoveRequest) -> ops::CancelMoveResponse;
+        undrain_node(ops::UndrainNodeRequest) -> ops::UndrainNodeResponse;
+    }
+    PoliciesClient::new {
+        apply_policies(ops::ApplyPoliciesRequest) -> ops::PolicyChanges;
+        rollback_policy(ops::RollbackPolicyRequest) -> ops::PolicyChanges;
+        delete_policy(ops::DeletePolicyRequest) -> ops::PolicyChanges;
+        list_policies(ops::ListPoliciesRequest) -> ops::ListPoliciesResponse;
+        get_policy_history(ops::GetPolicyHistoryRequest) -> ops::GetPolicyHistoryResponse;
+        await_policy_revision(ops::AwaitPolicyRevisionRequest) -> ops::AwaitPolicyRevisionResponse;
+        list_policy_clients(ops::ListPolicyClientsRequest) -> ops::ListPolicyClientsResponse;
+    }
+    TopicsClient::new {
+        create_topic(ops::CreateTopicRequest) -> v1::CreateTopicResponse;
+        grow_topic(ops::GrowTopicRequest) -> ops::GrowTopicResponse;
+        list_partition_sets(ops::ListPartitionSetsRequest) -> ops::ListPartitionSetsResponse;
+    }
+    UsersClient::new {
+        create_user(ops::CreateUserRequest) -> ops::CreateUserResponse;
+        list_users(ops::ListUsersRequest) -> ops::ListUsersResponse;
+        rotate_user_token(ops::RotateUserTokenRequest) -> ops::RotateUserTokenResponse;
+        delete_user(ops::DeleteUserRequest) -> ops::DeleteUserResponse;
+        who_am_i(ops::WhoAmIRequest) -> ops::WhoAmIResponse;
+    }
+}
