@@ -1,19 +1,24 @@
-# Busbar's commands; `make` alone lists them. Programs are built in cargo's release profile, lints and tests in its dev
-# profile. Scenarios run the release programs.
+# Busbar's commands; `make` alone lists them. There are three cargo profiles: `release` for what ships or is measured,
+# `quick` for the programs of the demo and the tests, and `dev` for lints and the tests themselves.
 
 SHELL := /bin/sh
 # Read when a recipe runs, not when make starts: `deps` may have changed what it finds.
 ENV := . ./.ci/env
 CARGO := $(ENV); cargo
+# The release profile links an optimised RocksDB.
+RELEASE_ENV := export BUSBAR_ROCKSDB_OPT_LEVEL=2; $(ENV)
 RUFF := busbar-python -m ruff
 PYTHON_SOURCES := tests/python tests/kafka benches/compare
 KAFKA := busbar-python -B tests/kafka
+# Every build selects all programs, and `--bin` picks one. Another selection would compile with other features.
 PROGRAMS := -p busbar -p busbar-bench -p busbar-sim -p busbar-chaos -p busbar-checker
-PACKAGES := $(if $(P),--package $(P),--workspace)
+PACKAGES := $(if $(P),--package $(P) --package busbar-features,--workspace)
+# The tests that need a missing program are reported as skipped.
+NEXTEST = $(CARGO) nextest run --locked -E "not ($$(.ci/deps missing-filter))"
 
 .DEFAULT_GOAL := help
-.PHONY: help deps busbar build demo check test lint fix compat dist installcheck deny bench soak fuzz image screenshot clean
-.PHONY: kafka-conformance kafka-chaos kafka-bench
+.PHONY: help deps busbar build programs demo check test lint doc test-build test-run fix compat dist installcheck deny
+.PHONY: kafka-conformance kafka-chaos kafka-bench bench soak fuzz image screenshot clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 19
@@ -21,35 +26,53 @@ help: ## list the targets
 deps: ## install what the build and the tests need and this machine lacks
 	@.ci/deps
 
-busbar: ## build busbar
-	@.ci/deps build
-	$(CARGO) build --release --locked -p busbar
+busbar: ## build busbar, fully optimised
+	@$(RELEASE_ENV); .ci/deps build
+	$(RELEASE_ENV); cargo build --release --locked $(PROGRAMS) --bin busbar
 
-build: ## build busbar, busbar-bench, busbar-sim, busbar-chaos and busbar-checker
-	@.ci/deps build
-	$(CARGO) build --release --locked $(PROGRAMS)
+build: ## build busbar, busbar-bench, busbar-sim, busbar-chaos and busbar-checker, fully optimised
+	@$(RELEASE_ENV); .ci/deps build
+	$(RELEASE_ENV); cargo build --release --locked $(PROGRAMS)
 
-demo: busbar ## start three brokers, kill the leader, check every acknowledged record
-	@$(ENV); "$$CARGO_TARGET_DIR/release/busbar" demo
+programs: ## build the same programs quickly, for the tests
+	@.ci/deps build
+	$(CARGO) build --profile quick --locked $(PROGRAMS)
+
+demo: ## start three brokers, kill the leader, check every acknowledged record
+	@echo "[1/3] checking for a C++ compiler, libclang and RocksDB"
+	@.ci/deps build
+	@echo "[2/3] compiling busbar (some minutes, the first time)"
+	@$(CARGO) build --profile quick --locked $(PROGRAMS) --bin busbar
+	@echo "[3/3] running the demo (15 s)"
+	@$(ENV); "$$CARGO_TARGET_DIR/quick/busbar" demo
 
 check: lint ## format, lints and the quick tests (P=crate: that crate, with all its tests but the scenarios)
-	$(CARGO) nextest run --locked $(PACKAGES) --profile $(if $(P),crate,quick) --no-tests=pass
+	$(NEXTEST) $(PACKAGES) --profile $(if $(P),crate,quick) --no-tests=pass
+
+test: ## lints, documentation, and every test but the long ones of `soak`
+	@.ci/timed "$(MAKE)" deps lint doc programs test-build test-run; code=$$?; .ci/deps missing && exit $$code
 
 lint: deps ## format and lints; never writes to the tree
 	$(CARGO) fmt $(if $(P),--package $(P),--all) --check
 	$(CARGO) clippy --locked $(PACKAGES) --all-targets -- -D warnings
-	$(ENV); $(RUFF) format --no-cache --quiet --check $(PYTHON_SOURCES) && $(RUFF) check --no-cache --quiet $(PYTHON_SOURCES)
-	$(ENV); cd tests/kafka && busbar-python -m mypy --cache-dir "$$CARGO_TARGET_DIR/mypy" .
-	$(ENV); cd benches/compare && busbar-python -m mypy --cache-dir "$$CARGO_TARGET_DIR/mypy-compare" .
-	tests/console/lint.sh
+	$(ENV); ! .ci/deps has python || { \
+		$(RUFF) format --no-cache --quiet --check $(PYTHON_SOURCES) && $(RUFF) check --no-cache --quiet $(PYTHON_SOURCES) && \
+		(cd tests/kafka && busbar-python -m mypy --cache-dir "$$CARGO_TARGET_DIR/mypy" .) && \
+		(cd benches/compare && busbar-python -m mypy --cache-dir "$$CARGO_TARGET_DIR/mypy-compare" .); }
+	! .ci/deps has node || tests/console/lint.sh
 
 # The workspace turns on the client's optional features, so the client is also linted and documented without them.
-test: lint build ## lints, documentation, and every test but the long ones of `soak`
+doc: ## check the API documentation, and the client without its optional features
 	$(CARGO) clippy --locked -p busbar-client -- -D warnings
 	$(CARGO) clippy --locked -p busbar-client --features tracing -- -D warnings
 	$(ENV); RUSTDOCFLAGS="-D warnings" cargo doc --locked -p busbar-client --no-deps
 	$(ENV); RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps
-	$(CARGO) nextest run --locked --workspace
+
+test-build:
+	$(CARGO) nextest run --locked --workspace --no-run
+
+test-run:
+	$(NEXTEST) --workspace
 	$(CARGO) test --locked --workspace --doc
 
 fix: deps ## format and apply clippy's suggestions
@@ -58,18 +81,18 @@ fix: deps ## format and apply clippy's suggestions
 	$(ENV); $(RUFF) format --no-cache --quiet $(PYTHON_SOURCES)
 	tests/console/lint.sh --fix
 
-compat: build ## against the last release: public API, old and new clients and brokers, a rolling upgrade
+compat: programs ## against each release: public API, old and new clients and brokers, a rolling upgrade
 	@.ci/deps compat
 	@$(ENV); tests/released/compat.sh
 
 # A package must not depend on a RocksDB that happens to be installed here.
 dist: export ROCKSDB_STATIC = 1
 dist: busbar ## a tarball and a Debian package, in dist/ of the target directory
-	@.ci/deps dist
+	@$(RELEASE_ENV); .ci/deps dist
 	@$(ENV); broker/cli/dist/build.sh
 
 installcheck: dist ## try the tarball, the Debian package, the packaged crates and `cargo install`
-	@$(ENV); broker/cli/dist/check.sh
+	@$(RELEASE_ENV); broker/cli/dist/check.sh
 
 deny: ## check the dependencies' licences, sources and bans against deny.toml (needs cargo-deny)
 	cargo deny --locked check bans licenses sources
@@ -82,8 +105,8 @@ kafka-conformance: busbar ## Kafka clients' test suites and Kafka's tools, again
 	@$(ENV); $(KAFKA)/conformance.py $(ARGS)
 
 kafka-chaos: ## 30 kills under load from librdkafka, judged by the checker (ARGS: other options of busbar-chaos)
-	@.ci/deps kafka
-	@$(ENV); lib=$$($(KAFKA)/install.py librdkafka)/prefix/lib && export PKG_CONFIG_PATH="$$lib/pkgconfig:$$PKG_CONFIG_PATH" && \
+	@$(RELEASE_ENV); .ci/deps kafka
+	@$(RELEASE_ENV); lib=$$($(KAFKA)/install.py librdkafka)/prefix/lib && export PKG_CONFIG_PATH="$$lib/pkgconfig:$$PKG_CONFIG_PATH" && \
 	cargo build --release --locked $(PROGRAMS) --features busbar-chaos/kafka && \
 	LD_LIBRARY_PATH="$$lib:$$LD_LIBRARY_PATH" "$$CARGO_TARGET_DIR/release/busbar-chaos" --target busbar-kafka \
 		$(or $(ARGS),--kills 30 --minutes 3 --rate 2000)
@@ -91,7 +114,7 @@ kafka-chaos: ## 30 kills under load from librdkafka, judged by the checker (ARGS
 kafka-bench: deps busbar ## Kafka's own performance tests, against Busbar and Apache Kafka (ARGS: --help)
 	@$(ENV); $(KAFKA)/perf.py $(ARGS)
 
-soak: deps build ## HOURS=8 of simulated and real clusters under faults, then the other long tests; writes soak.md
+soak: deps build programs ## HOURS=8 of simulated and real clusters under faults, then the other long tests; writes soak.md
 	@$(ENV); tests/soak.sh $(or $(HOURS),8)
 
 fuzz: ## libFuzzer on decoders and the log's recovery, SECONDS=60 each (TARGETS: only these)
@@ -100,9 +123,10 @@ fuzz: ## libFuzzer on decoders and the log's recovery, SECONDS=60 each (TARGETS:
 image: busbar ## the container image busbar:dev, from the binary built here
 	@$(ENV); docker/image.sh
 
-screenshot: deps busbar ## docs/console.png, from a local cluster with traffic
-	@$(ENV); BUSBAR_PROGRAM="$$CARGO_TARGET_DIR/release/busbar" busbar-node tests/console/screenshot.js
+screenshot: deps programs ## docs/console.png, from a local cluster with traffic
+	@$(ENV); BUSBAR_PROGRAM="$$CARGO_TARGET_DIR/quick/busbar" busbar-node tests/console/screenshot.js
 
 clean: ## remove what cargo built for Busbar; RocksDB and the other dependencies stay
 	$(CARGO) clean --workspace
+	$(CARGO) clean --profile quick --workspace
 	$(CARGO) clean --release --workspace

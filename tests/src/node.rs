@@ -26,22 +26,24 @@ const STOP_LIMIT: Duration = Duration::from_secs(40);
 /// The number of log lines shown when a test fails.
 const LOG_LINES_SHOWN: usize = 40;
 
-/// The `busbar` binary to test: the one that `TEST_BUSBAR` names, or else the release build in this target directory.
+/// The `busbar` binary to test: the one that `TEST_BUSBAR` names, or else [`program`].
 ///
 /// # Panics
 /// When it was not built.
 pub fn busbar() -> PathBuf {
-    std::env::var_os("TEST_BUSBAR").map_or_else(|| release_binary("busbar"), PathBuf::from)
+    std::env::var_os("TEST_BUSBAR").map_or_else(|| program("busbar"), PathBuf::from)
 }
 
-/// The release build of a program in the target directory that holds this one, whatever profile this one has.
+/// One of Busbar's programs: the one beside this program, or for a test the one of cargo's profile `quick`.
 ///
 /// # Panics
 /// When it was not built.
-pub fn release_binary(name: &str) -> PathBuf {
+pub fn program(name: &str) -> PathBuf {
     let exe = std::env::current_exe().unwrap_or_else(|error| panic!("can't find our own program file: {error}"));
-    let found = exe.ancestors().skip(2).take(2).map(|dir| dir.join("release").join(name)).find(|path| path.is_file());
-    found.unwrap_or_else(|| panic!("no release build of {name} near {}: run `make build`", exe.display()))
+    let beside = exe.with_file_name(name);
+    let quick = exe.ancestors().skip(2).take(2).map(|dir| dir.join("quick").join(name));
+    let found = [beside].into_iter().chain(quick).find(|path| path.is_file());
+    found.unwrap_or_else(|| panic!("no build of {name} near {}: run `make programs`", exe.display()))
 }
 
 /// The resident memory (`VmRSS`) of a process in bytes.

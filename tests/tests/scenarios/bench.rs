@@ -2,10 +2,10 @@
 
 use std::process::{Command, Output};
 
-use busbar_tests::node::{free_address, free_base_port, release_binary};
+use busbar_tests::node::{free_address, free_base_port, program};
 
 fn bench(line: &str) -> Output {
-    Command::new(release_binary("busbar-bench"))
+    Command::new(program("busbar-bench"))
         .args(line.split_whitespace())
         .env_remove("BUSBAR_SERVER")
         .output()

@@ -2,7 +2,7 @@
 //! `make soak` runs it for longer and with every kind of fault.
 
 use anyhow::{Context as _, ensure};
-use busbar_tests::node::{busbar, release_binary};
+use busbar_tests::node::{busbar, program};
 use tokio::process::Command;
 
 const KILLS: u64 = 5;
@@ -21,7 +21,7 @@ async fn kills_in_a_secure_cluster_lose_duplicate_and_reorder_nothing() -> anyho
 async fn kills_leave_a_clean_history(kills_min: u64, flags: &[&str]) -> anyhow::Result<()> {
     // The seed fixes the fault schedule. Its effects depend on the machine. Every wait of the program has a deadline.
     let arguments = ["--seed", "1", "--minutes", "0", "--kills", &kills_min.to_string(), "--faults", FAULTS];
-    let output = Command::new(release_binary("busbar-chaos")).args(arguments).args(flags).output().await?;
+    let output = Command::new(program("busbar-chaos")).args(arguments).args(flags).output().await?;
     let report = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success() && report.contains("verdict      clean"), "{report}");
 
@@ -33,7 +33,7 @@ async fn kills_leave_a_clean_history(kills_min: u64, flags: &[&str]) -> anyhow::
 
 #[tokio::test]
 async fn an_upgrade_from_the_current_binary_is_rejected() -> anyhow::Result<()> {
-    let output = Command::new(release_binary("busbar-chaos")).arg("--upgrade-from").arg(busbar()).output().await?;
+    let output = Command::new(program("busbar-chaos")).arg("--upgrade-from").arg(busbar()).output().await?;
     let error = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.code() == Some(2) && error.contains("no node would be upgraded"), "{error}");
     Ok(())

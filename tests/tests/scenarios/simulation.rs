@@ -1,12 +1,11 @@
-//! The simulator, in its release build: seeds are clean and repeat exactly. `make soak` runs many more, and the planted
-//! bugs.
+//! The simulator: seeds are clean and repeat exactly. `make soak` runs many more, and the planted bugs.
 
-use busbar_tests::node::release_binary;
+use busbar_tests::node::program;
 use serde_json::Value;
 
 /// Runs the simulator, which must find nothing, and returns its output.
 fn simulate(arguments: &str) -> String {
-    let output = std::process::Command::new(release_binary("busbar-sim")).args(arguments.split(' ')).output();
+    let output = std::process::Command::new(program("busbar-sim")).args(arguments.split(' ')).output();
     let output = output.expect("the simulator starts");
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success(), "{stdout}{}", String::from_utf8_lossy(&output.stderr));

@@ -4,6 +4,7 @@
 //!
 //! An exception list may only shrink: a new entry needs a reason in the commit, and a stale entry fails.
 
+mod features;
 mod layers;
 mod shape;
 mod source;
