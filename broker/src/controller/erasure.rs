@@ -49,7 +49,7 @@ impl ErasureController {
         let sets = self.node.replicas.sets();
         let purged = purge_all(&sets).await;
         // Erasing the journal then moves the entries that set these log starts into segments, which makes them safe.
-        for set in sets.iter().filter(|set| set.is_shared()) {
+        for set in &sets {
             set.reclaimer().observe().await;
         }
         let journal = tokio::time::timeout(JOURNAL_TIMEOUT, self.eraser.erase_journal()).await;
@@ -70,14 +70,14 @@ impl ErasureController {
     }
 }
 
-/// How the set's records are deleted. For a shared group, it erases the sealed segments to find that out. What
-/// fails there is tried again later in the run.
+/// How the set's records are deleted. To find that out, it erases deleted sections from the sealed segments. What fails
+/// there is tried again later in the run.
 async fn removal(set: &PartitionSet) -> Removal {
-    if set.is_shared() {
-        let (last, _) = set.reclaimer().erase().await;
-        return last.map_or(Removal::Purges, |last| Removal::RewritesTo(last.get()));
+    match set.reclaimer().erase().await.0 {
+        Some(last) => Removal::RewritesTo(last.get()),
+        None if set.config().cleanup.compacts() => Removal::Rewrites,
+        None => Removal::Purges,
     }
-    if set.config().cleanup.compacts() { Removal::Rewrites } else { Removal::Purges }
 }
 
 /// Purges each log exactly up to its start. Otherwise a purge ends at the last periodic checkpoint before it.

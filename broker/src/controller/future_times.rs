@@ -91,7 +91,7 @@ impl FutureTimes {
     pub(super) async fn start_by_age(&self, replica: &Replica, before_ms: i64) -> Option<Offset> {
         let start = self.marks.lock().get(&(replica.group_id(), replica.slot()))?.expired_below(before_ms)?;
         let (log_start, end) = replica.bounds();
-        let oldest_ms = replica.retention().oldest_time_ms().await?;
+        let oldest_ms = replica.log().oldest_time_ms().await?;
         let is_future = oldest_ms.saturating_sub(self.node.clock.unix_ms()) > FUTURE_MS;
         (is_future && start > log_start && start <= end).then_some(start)
     }

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use crate::{
     cluster::LocalNode,
-    partition::{PartitionSet, reclaim::Retained},
+    partition::{PartitionSet, log::Retained},
 };
 
 /// Delay before a failed pass is retried.
@@ -29,7 +29,7 @@ impl ReclaimController {
             tokio::time::sleep(self.node.config.retention.check_interval_ms.duration()).await;
             let now = self.node.clock.now();
             failed.retain(|_, at| now.duration_since(*at) < RETRY_DELAY);
-            for set in self.node.replicas.sets().into_iter().filter(|set| set.is_shared()) {
+            for set in self.node.replicas.sets() {
                 let group = set.group_id();
                 if failed.contains_key(&group) || !set.reclaimer().observe().await {
                     continue;

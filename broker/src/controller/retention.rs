@@ -81,11 +81,11 @@ impl RetentionController {
         let limits = replica.config().retention();
         let mut start = None;
         if let Some(keep_bytes) = limits.bytes {
-            start = replica.retention().start_by_size(keep_bytes).await;
+            start = replica.log().start_by_size(keep_bytes).await;
         }
         if let Some(keep_ms) = limits.ms {
             let before_ms = self.node.clock.older_than(keep_ms, Downtime::Counts);
-            start = start.max(replica.retention().start_by_age(before_ms).await);
+            start = start.max(replica.log().start_by_age(before_ms).await);
             start = start.max(self.future_times.start_by_age(replica, before_ms).await);
         }
         start

@@ -12,24 +12,21 @@
 //! Invariants: only sealed segments are scanned, so only committed and durable entries. A replica reports only after a
 //! complete scan. A segment with a damaged entry is left unchanged, and then the replica reports nothing.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use busbar_machine::partition::{
     EntryHead, SetMachine, TombstoneHorizon,
     compaction::{CompactionFilter, Findings, KeyedEntry, NewestKeys},
 };
 use busbar_proto::{LogIndex, NodeId, Offset, Reason, Refusal};
-use busbar_storage::{Entry, NewPayload, ReadError, RewriteError, SegmentInfo};
-use bytes::BytesMut;
+use busbar_storage::{ReadError, RewriteError, SegmentInfo};
+use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 
+use super::log::SealedRange;
 use crate::{
     env::{Tasks, clock::FUTURE_MS},
-    raft::{Group, Proposal, adapter::convert, group::StoredEntry},
+    raft::{Group, Proposal, group::StoredEntry},
 };
 
 /// Bytes per read in the key scan.
@@ -100,21 +97,13 @@ pub enum CompactionError {
     Scan(#[from] tokio::task::JoinError),
 }
 
-/// The part of a log that a run compacts.
-struct SealedRange {
-    segments: Vec<SegmentInfo>,
-    first: u64,
-    last: u64,
-    rejected_entries: Arc<BTreeSet<LogIndex>>,
-}
-
 /// The keys that one pass decides on.
 struct Candidates {
     keys: NewestKeys,
     /// The first entry of the next pass's candidates, if there is one.
     next: Option<u64>,
-    /// The offset after the last record of the range. Not the log's mark: rejected entries leave that too high for a
-    /// while, and later records would count as scanned.
+    /// The offset after the last record of the range. Not the log's mark: that can be too high, and later records would
+    /// count as scanned.
     end: Offset,
 }
 
@@ -165,7 +154,7 @@ impl Compactor {
 
     /// Whether a run is worthwhile: enough of the sealed segments is new, or tombstones can be removed.
     pub async fn needs_compaction(&self, options: &CompactionOptions, now_ms: i64) -> bool {
-        let Some(range) = self.sealed_range().await else { return false };
+        let Some(range) = SealedRange::of(&self.group).await else { return false };
         let mut state = self.current_state();
         let sum = |segments: &mut dyn Iterator<Item = &SegmentInfo>| segments.map(|segment| segment.bytes).sum::<u64>();
         let total = sum(&mut range.segments.iter());
@@ -186,7 +175,7 @@ impl Compactor {
     /// # Errors
     /// [`CompactionError`].
     pub async fn compact(&self, options: &CompactionOptions, now_ms: i64) -> Result<CompactionStats, CompactionError> {
-        let Some(range) = self.sealed_range().await else { return Ok(CompactionStats::default()) };
+        let Some(range) = SealedRange::of(&self.group).await else { return Ok(CompactionStats::default()) };
         let horizon = self.group.shared().read().partition(None).tombstone_horizon().clone();
         let retention_passed = horizon.retention_passed(now_ms, options.delete_retention_ms);
         let copied = self.group.log().copied();
@@ -202,7 +191,7 @@ impl Compactor {
             let filter = CompactionFilter::new(keys, horizon.clone(), retention_passed, findings);
             let filter = Arc::new(Mutex::new(filter.thinning(options.thins)));
             for segment in range.segments.iter().filter(|s| s.last_index >= from && s.first_index < to) {
-                match self.rewrite(segment, from..to, &range.rejected_entries, &filter).await {
+                match range.rewrite(segment, from..to, compact_with(filter.clone())).await {
                     Ok(done) => {
                         stats.bytes_before += done.bytes_before;
                         stats.bytes_after += done.bytes_after;
@@ -240,74 +229,23 @@ impl Compactor {
         repaired.is_ok_and(|repaired| repaired.missing.is_empty())
     }
 
-    /// The sealed segments whose entries are all applied; `None` if there are none.
-    async fn sealed_range(&self) -> Option<SealedRange> {
-        let applied = self.group.shared().applied().at.index.get();
-        let is_ready = |segment: &SegmentInfo| segment.sealed && segment.last_index <= applied;
-        let segments: Vec<_> = self.group.log().segments().await.into_iter().take_while(is_ready).collect();
-        let (first, last) = (segments.first()?.first_index, segments.last()?);
-        let first = first.max(self.group.log().state().first?);
-        let rejected_entries = self.group.shared().read().partition(None).rejected_entries().collect();
-        Some(SealedRange { first, last: last.last_index, rejected_entries: Arc::new(rejected_entries), segments })
-    }
-
     /// The keys from entry `from` on that fit in memory, each with its newest record in the range.
     async fn candidates(
         &self,
-        range: &SealedRange,
+        range: &SealedRange<'_>,
         from: u64,
         options: &CompactionOptions,
     ) -> Result<Candidates, CompactionError> {
         let mut found = Candidates { keys: NewestKeys::within(options.memory_bytes), next: None, end: Offset::ZERO };
         let mut at = from;
         while at <= range.last {
-            let (mut entries, next) = match self.group.read_records(LogIndex::new(at), READ_BYTES).await {
-                Ok(read) => read,
-                Err(ReadError::Purged { first }) if first > at => {
-                    at = first;
-                    continue;
-                }
-                Err(error) => return Err(error.into()),
-            };
-            entries.retain(|entry| entry.index.get() <= range.last);
-            let bytes: usize = entries.iter().map(|entry| entry.head.len() + entry.body.len()).sum();
-            entries.retain(|entry| !range.rejected_entries.contains(&entry.index));
+            let (entries, bytes) = range.read(&mut at, READ_BYTES).await?;
             let scan = move || entries.iter().try_for_each(|entry| found.add(entry)).map(|()| found);
             found = self.tasks.spawn_blocking(scan).await??;
-            at = next.get().max(at + 1);
             let due = Duration::from_secs_f64(bytes as f64 / options.bytes_per_second.max(1) as f64);
             tokio::time::sleep(due).await;
         }
         Ok(found)
-    }
-
-    async fn rewrite(
-        &self,
-        segment: &SegmentInfo,
-        candidates: std::ops::Range<u64>,
-        rejected_entries: &Arc<BTreeSet<LogIndex>>,
-        filter: &Arc<Mutex<CompactionFilter>>,
-    ) -> Result<busbar_storage::RewriteReport, RewriteError> {
-        let (rejected_entries, filter) = (rejected_entries.clone(), filter.clone());
-        let decide = move |entry: &Entry| {
-            let counts = candidates.contains(&entry.index) && convert::is_normal(entry.kind);
-            if !counts || rejected_entries.contains(&LogIndex::new(entry.index)) {
-                return None;
-            }
-            let (head, body) = entry.payload.split_at_checked(entry.head_len as usize)?;
-            let Ok(head) = EntryHead::decode(head) else {
-                filter.lock().mark_unknown();
-                return None;
-            };
-            let (head, body) = filter.lock().compact(&head, body)?;
-            let head = head.encode();
-            let mut payload = BytesMut::with_capacity(head.len() + body.len());
-            payload.extend_from_slice(&head);
-            payload.extend_from_slice(&body);
-            let head_len = u32::try_from(head.len()).unwrap_or(u32::MAX);
-            Some(NewPayload { head_len, payload: payload.freeze() })
-        };
-        self.group.log().rewrite_segment(segment.first_index, Box::new(decide)).await
     }
 
     /// The leader and this replica's report for it. `None` on the leader itself, and while either is unknown.
@@ -376,5 +314,16 @@ impl Compactor {
         let is_done = before.retention_passed(now_ms, options.delete_retention_ms) && !state.findings.is_pending();
         (is_progress && is_done && agreed.offset >= before.offset && agreed.offset <= machine.next_offset())
             .then_some(agreed)
+    }
+}
+
+/// Compacts an entry, given its head and its body; `None` if it stays as it is.
+fn compact_with(filter: Arc<Mutex<CompactionFilter>>) -> impl Fn(&[u8], &[u8]) -> Option<(EntryHead, Bytes)> {
+    move |head, body| {
+        let Ok(head) = EntryHead::decode(head) else {
+            filter.lock().mark_unknown();
+            return None;
+        };
+        filter.lock().compact(&head, body)
     }
 }

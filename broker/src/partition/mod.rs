@@ -1,5 +1,5 @@
 //! The partitions on this node. A [`PartitionSet`] is the replica of one Raft group, with its [`sequencer`] (the only
-//! writer) and [`compactor`]. Each of its partitions is a [`Replica`], with [`reader`]s and [`retention`].
+//! writer) and [`compactor`]. Each of its partitions is a [`Replica`], with a [`log`] and its [`reader`]s.
 //!
 //! ```text
 //!   publish ─▶ admission ─▶ queue ─▶ sequencer ─▶ Raft group ─▶ applied ─▶ responses, high watermark
@@ -10,19 +10,15 @@ pub mod catch_up;
 pub mod claims;
 pub mod compactor;
 mod dense;
-mod index;
 mod inspect;
-mod offsets;
+pub mod log;
 mod open_entry;
 mod opener;
 pub mod reader;
-pub(crate) mod reclaim;
 pub mod replica;
-pub mod retention;
 pub mod sequencer;
 pub mod set;
 mod settings;
-pub mod terms;
 #[cfg(test)]
 mod tests;
 mod times;

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use busbar_machine::partition::{Admission, EntryHead, EnvelopeLengths, Payload, Sequencer, SetHead, Slot};
+use busbar_machine::partition::{Admission, EnvelopeLengths, Payload, Sequencer, Slot};
 use busbar_proto::{
     Offset, ProducerEpoch, Reason, Refusal,
     batch::{self, ChunkedBatch},
@@ -11,7 +11,10 @@ use busbar_proto::{
 use bytes::{BufMut as _, Bytes, BytesMut};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::sequencer::{InFlight, Publish, PublishResult, Stored};
+use super::{
+    log::entry,
+    sequencer::{InFlight, Publish, PublishResult, Stored},
+};
 use crate::raft::Proposal;
 
 /// A publish that waits for the outcome of a section.
@@ -128,24 +131,9 @@ impl OpenEntry {
         }
         let time_ms = heads.iter().filter_map(|(_, head)| head.max_timestamp_ms()).max()?;
         let put_body = |at: usize, out: &mut BytesMut| put_body(&bodies[at].0, bodies[at].1, out);
-        let Payload { head_len, bytes } = match &heads[..] {
-            [(None, head)] => assemble_sole(head, self.body_bytes, put_body),
-            _ => {
-                let heads = heads.into_iter().map(|(slot, head)| (slot.expect("a shared group's slot"), head));
-                SetHead::new(set_size, heads).assemble(put_body)
-            }
-        };
+        let Payload { head_len, bytes } = entry::assemble(set_size, heads, put_body);
         Some((Proposal { mark, time_ms, head_len, payload: bytes }, proposed))
     }
-}
-
-/// The entry of a group with one partition.
-fn assemble_sole(head: &EntryHead, body_bytes: usize, put_body: impl FnOnce(usize, &mut BytesMut)) -> Payload {
-    let head = head.encode();
-    let mut payload = BytesMut::with_capacity(head.len() + body_bytes);
-    payload.put_slice(&head);
-    put_body(0, &mut payload);
-    Payload { head_len: u32::try_from(head.len()).unwrap_or(u32::MAX), bytes: payload.freeze() }
 }
 
 /// Appends the stamped batches and their digests.

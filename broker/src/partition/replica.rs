@@ -12,10 +12,8 @@ use busbar_proto::{GroupId, Offset, PartitionId, Refusal, TopicId};
 use super::{
     PartitionSet, PublishBatch,
     compactor::Compactor,
-    index::SectionReader,
-    offsets,
+    log::PartitionLog,
     reader::{Reader, out_of_range},
-    retention::Retention,
     sequencer::PublishResult,
     times::{TimeSearch, TimedOffset},
 };
@@ -50,7 +48,7 @@ impl Replica {
 
     /// The partition's place in its group's state.
     pub fn slot(&self) -> Slot {
-        self.set.slot(self.partition())
+        self.log().slot()
     }
 
     /// The partition's Raft group.
@@ -68,14 +66,9 @@ impl Replica {
         self.set.compactor()
     }
 
-    /// The replica's retention.
-    pub fn retention(&self) -> &Retention {
-        self.set.retention(self.position)
-    }
-
-    /// The partition's sections, if its group is shared.
-    pub(super) fn sections(&self) -> Option<SectionReader<'_>> {
-        self.set.index().map(|index| SectionReader { index, partition: self.partition() })
+    /// The partition's log.
+    pub fn log(&self) -> &PartitionLog {
+        self.set.log(self.position)
     }
 
     /// The topic's configuration.
@@ -90,16 +83,13 @@ impl Replica {
 
     /// Log start and high watermark.
     pub fn bounds(&self) -> (Offset, Offset) {
-        offsets::bounds(self.group(), self.slot())
+        self.log().bounds()
     }
 
     /// The bytes of the partition's log. In a shared group, those of its retained sections, or 0 while they are not
     /// known. Cancel safe.
     pub async fn size_bytes(&self) -> u64 {
-        match self.set.index() {
-            Some(index) => index.bytes(self.partition()).await.map_or(0, |(retained, _)| retained),
-            None => self.group().log().size_bytes(),
-        }
+        self.log().size_bytes().await
     }
 
     /// Verifies a batch, waits for admission and queues it. `respond` is called exactly once, also on refusal. Not

@@ -381,6 +381,18 @@ async fn oldest_outcome(
     }
 }
 
+/// See [`super::PartitionSet::require_leading`].
+pub(super) fn require_leading(group: &Group<SetMachine>) -> Result<(), Refusal> {
+    let leadership = group.leadership();
+    if !leadership.is_self {
+        return Err(not_leader(leadership));
+    }
+    if group.shared().applied().at.term != leadership.term {
+        return Err(no_leader());
+    }
+    group.require_one_history()
+}
+
 /// The error for a publish to a node that is not the leader.
 pub(crate) fn not_leader(now: Leadership) -> Refusal {
     match now.leader.filter(|_| !now.is_self) {

@@ -14,7 +14,7 @@ use std::{
 
 use busbar_machine::{
     catalog::{Durability, TopicConfig},
-    partition::{EntryHead, SetHead, SetMachine, Slot},
+    partition::{EntryHead, Payload, SetMachine, Slot},
 };
 use busbar_proto::{
     GroupId, LogIndex, Offset, PartitionId, Reason, Refusal, TopicId,
@@ -29,12 +29,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::{
     Claims, Replica,
     compactor::Compactor,
-    index::SectionIndex,
     inspect,
+    log::{PartitionLog, Reclaimer, entry},
     opener::BatchOpener,
-    reclaim::Reclaimer,
-    retention::{OwnRetention, Retention, SharedRetention, last_purgeable},
-    sequencer::{Precondition, Publish, PublishResult, SequencerTask, no_leader, not_leader},
+    sequencer::{Precondition, Publish, PublishResult, SequencerTask, not_leader, require_leading},
     settings::Settings,
 };
 use crate::{
@@ -112,13 +110,11 @@ pub struct PartitionSet {
     topic: TopicId,
     partitions: Vec<PartitionId>,
     group: Arc<Group<SetMachine>>,
-    /// Only a shared group has one.
-    index: Option<Arc<SectionIndex>>,
+    /// In the order of `partitions`.
+    logs: Vec<PartitionLog>,
     settings: RwLock<Settings>,
     compactor: Compactor,
     reclaimer: Reclaimer,
-    /// In the order of `partitions`.
-    retention: Vec<Retention>,
     opener: BatchOpener,
     disk: Arc<DiskSpace>,
     /// Whether too few replicas have free disk space.
@@ -131,14 +127,11 @@ pub struct PartitionSet {
 }
 
 impl PartitionSet {
-    /// Starts the sequencer on a running Raft group, and the section index of a shared one.
+    /// Starts the sequencer on a running Raft group, and opens the partitions' logs.
     pub fn start(options: SetOptions) -> Arc<Self> {
         let SetOptions { topic, partitions, group, config, store, disk, clock, claims, tasks, .. } = options;
         let SetOptions { node_budget, budget_bytes, config_changed, inflight, metrics, opener, .. } = options;
         let (group, set_size) = (Arc::new(group), set_size(&partitions));
-        if set_size > 1 {
-            group.log().index_every_entry();
-        }
         let (queue, publishes) = channel(QUEUE_PUBLISHES);
         let sequencer = SequencerTask {
             group: group.clone(),
@@ -150,16 +143,10 @@ impl PartitionSet {
             publishes,
         };
         tasks.spawn_until_done(sequencer.run(tasks.clone()));
-        let index = (set_size > 1).then(|| SectionIndex::start(group.clone(), &partitions, store, &tasks));
-        let retention = |&partition: &PartitionId| match index.clone() {
-            Some(index) => Retention::shared(SharedRetention { group: group.clone(), index, partition }),
-            None => Retention::own(OwnRetention::new(group.clone())),
-        };
         Arc::new(Self {
             topic,
-            retention: partitions.iter().map(retention).collect(),
+            logs: PartitionLog::open_all(&group, &partitions, store, &tasks),
             partitions,
-            index,
             settings: RwLock::new(Settings::new(config, config_changed, clock.now())),
             compactor: Compactor::new(group.clone(), tasks.clone()),
             reclaimer: Reclaimer::new(group.clone(), config.durability == Durability::Fsync),
@@ -188,7 +175,7 @@ impl PartitionSet {
 
     /// Whether the group has several partitions.
     pub fn is_shared(&self) -> bool {
-        self.index.is_some()
+        self.partitions.len() > 1
     }
 
     /// One of the partitions; `None` if it is in another group.
@@ -202,7 +189,7 @@ impl PartitionSet {
     }
 
     /// The place of one of the partitions in the group's state.
-    pub fn slot(&self, partition: PartitionId) -> Slot {
+    fn slot(&self, partition: PartitionId) -> Slot {
         self.is_shared().then_some(partition)
     }
 
@@ -226,12 +213,8 @@ impl PartitionSet {
         &self.reclaimer
     }
 
-    pub(super) fn index(&self) -> Option<&SectionIndex> {
-        self.index.as_deref()
-    }
-
-    pub(super) fn retention(&self, position: usize) -> &Retention {
-        &self.retention[position]
+    pub(super) fn log(&self, position: usize) -> &PartitionLog {
+        &self.logs[position]
     }
 
     pub(super) fn opener(&self) -> &BatchOpener {
@@ -346,14 +329,7 @@ impl PartitionSet {
     /// [`Reason::NotLeader`]; [`Reason::NoLeader`] until the first entry of its term is applied, because its high
     /// watermark may be below the one that the previous leader showed to readers.
     pub fn require_leading(&self) -> Result<(), Refusal> {
-        let leadership = self.group.leadership();
-        if !leadership.is_self {
-            return Err(not_leader(leadership));
-        }
-        if self.group.shared().applied().at.term != leadership.term {
-            return Err(no_leader());
-        }
-        self.group.require_one_history()
+        require_leading(&self.group)
     }
 
     /// Moves the log starts of partitions on every replica. Only the leader can do this.
@@ -364,12 +340,11 @@ impl PartitionSet {
 
     /// Proposes one entry without records, with a head for each of some partitions, ascending.
     pub(super) async fn propose(&self, heads: Vec<(PartitionId, EntryHead)>) -> Result<(), ProposeError> {
-        let payload = match &heads[..] {
-            [] => return Ok(()),
-            [(_, head)] if !self.is_shared() => head.encode(),
-            _ => SetHead::new(set_size(&self.partitions), heads).encode(),
-        };
-        let head_len = u32::try_from(payload.len()).unwrap_or(u32::MAX);
+        if heads.is_empty() {
+            return Ok(());
+        }
+        let heads = heads.into_iter().map(|(partition, head)| (self.slot(partition), head)).collect();
+        let Payload { head_len, bytes: payload } = entry::assemble(set_size(&self.partitions), heads, |_, _| {});
         let proposal = Proposal { mark: self.group.mark(), time_ms: Proposal::NO_TIME, head_len, payload };
         self.group.propose(proposal).await.map(drop)
     }
@@ -382,8 +357,8 @@ impl PartitionSet {
             return Ok(None);
         }
         let mut first = None;
-        for retention in &self.retention {
-            first = first.into_iter().chain(retention.first_needed_cached(applied).await?).min();
+        for log in &self.logs {
+            first = first.into_iter().chain(log.first_needed(applied).await?).min();
         }
         Ok(last_purgeable(applied, first))
     }
@@ -407,4 +382,28 @@ impl PartitionSet {
 
 fn set_size(partitions: &[PartitionId]) -> u32 {
     partitions.len().try_into().unwrap_or(u32::MAX)
+}
+
+/// The last index that may be purged: before `first`, the first entry with a retained record, and never beyond the
+/// applied index. Later entries may still be replaced.
+fn last_purgeable(applied: LogIndex, first: Option<LogIndex>) -> Option<LogIndex> {
+    first.map_or(Some(applied), |first| first.prev().map(|last| last.min(applied)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_log_is_purged_up_to_its_start_and_not_beyond_the_applied_index() {
+        for (applied, first, want, why) in [
+            (9, Some(4), Some(3), "entry 4 has a retained record"),
+            (9, None, Some(9), "no record is retained, and entry 10 is not known yet"),
+            (9, Some(12), Some(9), "entries 10 and 11 may be replaced by some with records"),
+            (9, Some(0), None, "nothing may be purged"),
+        ] {
+            let got = last_purgeable(LogIndex::new(applied), first.map(LogIndex::new));
+            assert_eq!(got, want.map(LogIndex::new), "{why}");
+        }
+    }
 }

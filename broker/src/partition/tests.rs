@@ -1,6 +1,24 @@
 //! Tests a replica on a real Raft core and a real log engine, with in-memory files. The log makes progress only inside
 //! [`World::driven`].
 
+/// Makes two tests of each case, one for each layout. A case takes the number of partitions in the group.
+macro_rules! test_both_layouts {
+    ($($case:ident),+ $(,)?) => {
+        $(mod $case {
+            #[tokio::test]
+            async fn own() {
+                super::$case(1).await;
+            }
+
+            #[tokio::test]
+            async fn shared() {
+                super::$case(2).await;
+            }
+        })+
+    };
+}
+
+mod log;
 mod records;
 mod shared;
 
@@ -27,11 +45,11 @@ use tokio::sync::{Semaphore, oneshot};
 
 use super::{
     BatchOpener, Claims, InflightLimiter, PartitionSet, PublishBatch, PublishResult, Replica, SetOptions, Stored,
-    offsets::stored_from,
+    log::entry,
 };
 use crate::{
     admission::disk_space::DiskSpace,
-    env::{Clock as _, SystemClock, Tasks, Tcp, state::MemoryState},
+    env::{SystemClock, Tasks, Tcp, state::MemoryState},
     raft::{
         Applied, Group, GroupOptions, Proposal, RaftTiming, Registry,
         network::{AddressBook, Identity, Links},
@@ -63,6 +81,11 @@ impl World {
         Self::with_journal(config, 64 << 10).await
     }
 
+    /// Like [`Self::start`], with the replica as the first of this many partitions in its group.
+    async fn among(partitions: u32) -> Self {
+        Self::with_partitions(TopicConfig::default(), 64 << 10, partitions).await
+    }
+
     /// Like [`Self::start`], with the given journal file size.
     async fn with_journal(config: TopicConfig, file_bytes: u64) -> Self {
         Self::with_partitions(config, file_bytes, 1).await
@@ -77,6 +100,20 @@ impl World {
         let files = SimVfs::new();
         let (engine, _) = LogEngine::open(Arc::new(files.clone()), Path::new("/log"), options).unwrap();
         let (tasks, state) = (Tasks::new(), Arc::new(MemoryState::default()));
+        let replica = Self::open(&engine, &state, &tasks, config, partitions).await;
+        let world = Self { files, engine, state, tasks, replica };
+        world.driven(world.replica.group().initialize([NODE])).await.unwrap();
+        world.driven(world.wait_until_leader()).await;
+        world
+    }
+
+    async fn open(
+        engine: &LogEngine,
+        state: &Arc<MemoryState>,
+        tasks: &Tasks,
+        config: TopicConfig,
+        partitions: u32,
+    ) -> Arc<Replica> {
         let identity = Arc::new(Identity::new("test".into(), String::new(), NODE));
         let (addresses, deadline) = (Arc::new(AddressBook::default()), Duration::from_secs(1));
         let options = GroupOptions {
@@ -107,10 +144,16 @@ impl World {
             metrics: crate::telemetry::Metrics::new(Arc::new(SystemClock)).partition(TopicId::from_bytes([1; 16])),
             budget_bytes: 1 << 20,
         });
-        let world = Self { files, engine, state, tasks, replica: set.replicas().remove(0) };
-        world.driven(world.replica.group().initialize([NODE])).await.unwrap();
-        world.driven(world.wait_until_leader()).await;
-        world
+        set.replicas().remove(0)
+    }
+
+    /// Starts the replica again, which then leads in a new term.
+    async fn restart(&mut self) {
+        let set = self.replica.set();
+        self.driven(set.stop(false)).await;
+        let opened = Self::open(&self.engine, &self.state, &self.tasks, set.config(), set.partitions().len() as u32);
+        self.replica = self.driven(opened).await;
+        self.driven(self.wait_until_leader()).await;
     }
 
     async fn wait_until_leader(&self) {
@@ -141,6 +184,10 @@ impl World {
     }
 
     async fn publish_batch(&self, batch: Bytes) -> oneshot::Receiver<PublishResult> {
+        Self::publish_to(&self.replica, batch).await
+    }
+
+    async fn publish_to(replica: &Replica, batch: Bytes) -> oneshot::Receiver<PublishResult> {
         let (respond, response) = oneshot::channel();
         let (digest, keys) = (Bytes::new(), Bytes::new());
         let request = PublishBatch {
@@ -151,7 +198,7 @@ impl World {
             blocks_other_partitions: false,
             precondition: None,
         };
-        self.replica.publish(request, Box::new(move |result| drop(respond.send(result)))).await;
+        replica.publish(request, Box::new(move |result| drop(respond.send(result)))).await;
         response
     }
 
@@ -162,16 +209,30 @@ impl World {
 
     /// Proposes an entry that is rejected at apply, as if the leader's earlier entries had failed. Returns its index.
     async fn propose_rejected(&self, batch: Bytes) -> u64 {
-        let group = self.replica.group();
+        self.propose_rejected_at(Offset::new(900), batch).await
+    }
+
+    /// Like [`Self::propose_rejected`], with the offset that the batch claims.
+    async fn propose_rejected_at(&self, offset: Offset, batch: Bytes) -> u64 {
+        let (group, set_size) = (self.replica.group(), self.replica.set().partitions().len() as u32);
         let header = batch::verify(&batch, batch.len()).unwrap();
-        let batches = vec![BatchSummary::of(&header, Offset::new(900))];
-        let head = EntryHead::Batches { epoch: group.leadership().term, stamped_ms: 0, batches }.encode();
-        let payload = Bytes::from([&head[..], &batch[..]].concat());
-        let (time_ms, head_len) = (header.max_timestamp_ms, head.len() as u32);
-        let applied = self.driven(group.propose(Proposal { mark: 901, time_ms, head_len, payload })).await.unwrap();
+        let batches = vec![BatchSummary::of(&header, offset)];
+        let head = EntryHead::Batches { epoch: group.leadership().term, stamped_ms: 0, batches };
+        let mut batch = batch.to_vec();
+        batch::stamp(&mut batch, offset, 0);
+        let entry =
+            entry::assemble(set_size, vec![(self.replica.slot(), head)], |_, out| out.extend_from_slice(&batch));
+        let (mark, time_ms) = (group.mark().max(offset.get()) + 1, header.max_timestamp_ms);
+        let proposal = Proposal { mark, time_ms, head_len: entry.head_len, payload: entry.bytes };
+        let applied = self.driven(group.propose(proposal)).await.unwrap();
         let Applied::Partition(applied) = applied else { panic!("{applied:?}") };
         assert!(matches!(applied.sections[..], [partition::Applied::Rejected(_)]), "{applied:?}");
         group.shared().applied().at.index.get()
+    }
+
+    /// The first entry that retention keeps.
+    async fn first_needed(&self) -> Option<LogIndex> {
+        self.replica.log().first_needed(self.replica.group().shared().applied().at.index).await.unwrap()
     }
 
     /// Stores records with the given timestamp until `count` segments are sealed.
@@ -280,99 +341,10 @@ async fn retention_keeps_records_stored_after_a_rejected_entry() {
     };
     // Each later entry holds one record.
     let want = Offset::new(segment.last_index - rejected);
-    assert_eq!(world.replica.retention().start_by_size(1).await, Some(want));
+    assert_eq!(world.replica.log().start_by_size(1).await, Some(want));
     // The segment can be purged although its marks are above the log start.
     world.driven(world.replica.trim(want)).await.unwrap();
-    assert_eq!(world.replica.retention().first_needed().await.unwrap(), Some(LogIndex::new(segment.last_index + 1)));
-    world.stop().await;
-}
-
-/// With record timestamps, imported history would expire at once, and a record from the future would keep all later
-/// records forever.
-#[tokio::test]
-async fn retention_uses_append_time_and_ignores_record_timestamps() {
-    for time_ms in [1_000, i64::MAX / 2] {
-        let began_ms = SystemClock.unix_ms();
-        let world = World::start(TopicConfig::default()).await;
-        world.fill_segments(time_ms, 3).await;
-        let (retention, end) = (world.replica.retention(), world.replica.bounds().1);
-        assert_eq!(retention.start_by_age(began_ms).await, None);
-        assert_eq!(retention.start_by_age(SystemClock.unix_ms() + 1).await, Some(end));
-        world.stop().await;
-    }
-}
-
-#[tokio::test]
-async fn records_expire_although_their_file_holds_newer_ones() {
-    let world = World::start(TopicConfig::default()).await;
-    let retention = world.replica.retention();
-    world.store(1_000, b"old").await;
-    world.propose_rejected(batch_of(b"x")).await;
-    world.store(1_000, b"old").await;
-    let before_ms = SystemClock.unix_ms() + 1;
-    while SystemClock.unix_ms() < before_ms {
-        tokio::task::yield_now().await;
-    }
-    world.store(1_000, b"new").await;
-    for location in ["journal", "segments"] {
-        assert_eq!(retention.start_by_age(before_ms).await, Some(Offset::new(2)), "in the {location}");
-        world.fill_segments(1_000, 2).await;
-    }
-    world.driven(world.replica.trim(Offset::new(2))).await.unwrap();
-    world.files.fail_reads(Some("groups"));
-    assert!(retention.oldest_time_ms().await >= Some(before_ms), "an idle partition's check reads no file");
-    world.files.fail_reads(None);
-    world.stop().await;
-}
-
-#[tokio::test]
-async fn a_batch_without_a_maximum_timestamp_is_never_skipped() {
-    let world = World::start(TopicConfig::default()).await;
-    for time_ms in [1_000, -1, 9_000] {
-        world.store(time_ms, b"x").await;
-    }
-    for location in ["journal", "segments"] {
-        for (time_ms, want) in [(1_000, 0), (5_000, 1), (10_000, 1)] {
-            assert_eq!(world.replica.offset_at(time_ms).await.unwrap(), Offset::new(want), "in the {location}");
-        }
-        world.fill_segments(1_000, 2).await;
-    }
-    world.stop().await;
-}
-
-/// A trim entry must not enter the time index with its own time. A search for a later time than the records have would
-/// then read everything from that entry to the end of the log.
-#[tokio::test]
-async fn searching_for_a_time_after_all_records_reads_none_of_them() {
-    let world = World::start(TopicConfig::default()).await;
-    world.store(1_000, b"x").await;
-    world.store(1_000, b"x").await;
-    world.driven(world.replica.trim(Offset::new(1))).await.unwrap();
-    world.fill_segments(1_000, 3).await;
-    world.files.fail_reads(Some("groups"));
-    assert_eq!(world.replica.offset_at(5_000).await.unwrap(), world.replica.bounds().1);
-    world.files.fail_reads(None);
-    world.stop().await;
-}
-
-#[tokio::test]
-async fn the_first_record_of_a_time_is_found_whatever_the_order() {
-    let world = World::start(TopicConfig::default()).await;
-    for time_ms in [5_000, 2_000] {
-        world.store(time_ms, b"x").await;
-    }
-    world.propose_rejected(batch_at(9_000, b"x")).await;
-    for time_ms in [7_000, 9_000, 8_000] {
-        world.store(time_ms, b"x").await;
-    }
-    for location in ["journal", "segments"] {
-        let end = world.replica.bounds().1;
-        for (time_ms, want) in [(0, 0), (5_000, 0), (5_001, 2), (7_001, 3), (9_000, 3), (9_001, end.get())] {
-            let found = world.replica.offset_at(time_ms).await.unwrap();
-            assert_eq!(found, Offset::new(want), "{time_ms} ms, in the {location}");
-        }
-        world.fill_segments(1_000, 2).await;
-    }
+    assert_eq!(world.first_needed().await, Some(LogIndex::new(segment.last_index + 1)));
     world.stop().await;
 }
 
@@ -389,7 +361,7 @@ async fn damage_below_the_log_start_blocks_nothing() {
     let hole = &stored[4];
     world.files.damage(&segment, hole.payload.start - 40, vec![0xFF; 20]);
     let hole = LogIndex::new(hole.index);
-    let first_behind = stored_from(world.replica.group(), hole.next()).await.unwrap();
+    let first_behind = world.replica.log().first_offset_from(hole.next()).await.unwrap();
 
     let below = Offset::new(first_behind.get() - 1);
     let read = world.replica.reader(below).unwrap().next(1).await;
@@ -397,7 +369,7 @@ async fn damage_below_the_log_start_blocks_nothing() {
     for behind in 0..2 {
         let start = Offset::new(first_behind.get() + behind);
         world.driven(world.replica.trim(start)).await.unwrap();
-        let first = world.replica.retention().first_needed().await.unwrap();
+        let first = world.first_needed().await;
         assert_eq!(first, Some(LogIndex::new(hole.get() + 1 + behind)));
         let runs = world.replica.reader(start).unwrap().next(1).await.unwrap();
         assert_eq!(runs[0].first_offset, start);

@@ -1,18 +1,15 @@
 //! Finds records by their timestamps, which can be in any order.
 //!
-//! The time index, of the log or in the section index, and the batch summaries give upper bounds: compaction or retention may have removed the record
+//! The log's time index and the batch summaries give upper bounds: compaction or retention may have removed the record
 //! that had the maximum, and a batch without a maximum may hold any time. So each candidate batch is opened, and the
 //! search goes on if it has no match. A batch that can't be opened counts as one record, at its base offset and with
 //! its maximum timestamp.
 
-use std::ops::Range;
-
 use busbar_machine::partition::{BatchSummary, EntryHead, records::OpenBatch};
-use busbar_proto::{LogIndex, Offset, Reason, Refusal};
-use busbar_storage::ReadError;
+use busbar_proto::{Offset, Reason, Refusal};
 use bytes::Bytes;
 
-use super::{Replica, index::SectionReader, reader::unreadable};
+use super::{Replica, log::Span};
 use crate::raft::group::StoredEntry;
 
 /// The first read takes one entry. Later ones grow to this size, because many candidates in a row can be placeholders.
@@ -38,28 +35,23 @@ enum Wanted {
     Latest,
 }
 
-/// One search in the committed records of a replica. Its *positions* are entry indexes, or offsets in a shared log.
+/// One search in the records of a replica.
 pub(super) struct TimeSearch<'a> {
     replica: &'a Replica,
     log_start: Offset,
-    /// Everything below this position is committed.
-    end: u64,
+    /// What was committed when the search began.
+    span: Span<'a>,
 }
 
 impl<'a> TimeSearch<'a> {
     pub(super) fn new(replica: &'a Replica) -> Self {
-        let end_index = replica.group().shared().applied().at.index.next();
-        let (log_start, high_watermark) = replica.bounds();
-        Self { replica, log_start, end: if replica.set().is_shared() { high_watermark.get() } else { end_index.get() } }
+        Self { replica, span: replica.log().committed(), log_start: replica.bounds().0 }
     }
 
     /// The first retained offset of the first batch that may have a record at or after `time_ms`. No batch is opened.
-    pub(super) async fn first_batch_at(&self, time_ms: i64) -> Result<Option<Offset>, Refusal> {
-        let mut from = 0;
-        while from < self.end {
-            let entries;
-            (entries, from) = self.candidates(from..self.end, time_ms, 1).await?;
-            for entry in entries {
+    pub(super) async fn first_batch_at(mut self, time_ms: i64) -> Result<Option<Offset>, Refusal> {
+        while !self.span.is_empty() {
+            for entry in self.span.read_by_time(time_ms, 1).await? {
                 if let Some((batch, ..)) = batches_of(entry)?.iter().find(|(it, ..)| it.latest_time_ms() >= time_ms) {
                     return Ok(Some(batch.base_offset.max(self.log_start)));
                 }
@@ -69,32 +61,26 @@ impl<'a> TimeSearch<'a> {
     }
 
     /// The first record at or after `time_ms`.
-    pub(super) async fn first_at(&self, time_ms: i64) -> Result<Option<TimedOffset>, Refusal> {
-        self.scan(0..self.end, time_ms, Wanted::First).await
+    pub(super) async fn first_at(self, time_ms: i64) -> Result<Option<TimedOffset>, Refusal> {
+        self.scan(self.span.clone(), time_ms, Wanted::First).await
     }
 
     /// The first record with the largest timestamp. It is usually near the end, so the search goes backwards through
     /// ranges of doubling length, and the time index then rules out most of them.
-    pub(super) async fn latest(&self) -> Result<Option<TimedOffset>, Refusal> {
-        let (mut best, mut end, mut length) = (None::<TimedOffset>, self.end, 1_u64);
-        while end > 0 {
-            let (start, min_ms) = (end.saturating_sub(length), best.map_or(0, |best| best.timestamp_ms));
-            best = self.scan(start..end, min_ms, Wanted::Latest).await?.or(best);
-            (end, length) = (start, length.saturating_mul(2));
+    pub(super) async fn latest(mut self) -> Result<Option<TimedOffset>, Refusal> {
+        let (mut best, mut length) = (None::<TimedOffset>, 1_u64);
+        while !self.span.is_empty() {
+            let (last, min_ms) = (self.span.split_off_last(length), best.map_or(0, |best| best.timestamp_ms));
+            best = self.scan(last, min_ms, Wanted::Latest).await?.or(best);
+            length = length.saturating_mul(2);
         }
         Ok(best)
     }
 
-    async fn scan(
-        &self,
-        positions: Range<u64>,
-        mut min_ms: i64,
-        wanted: Wanted,
-    ) -> Result<Option<TimedOffset>, Refusal> {
-        let (mut from, mut read_bytes, mut best) = (positions.start, 1, None);
-        while from < positions.end {
-            let entries;
-            (entries, from) = self.candidates(from..positions.end, min_ms, read_bytes).await?;
+    async fn scan(&self, mut span: Span<'_>, mut min_ms: i64, wanted: Wanted) -> Result<Option<TimedOffset>, Refusal> {
+        let (mut read_bytes, mut best) = (1, None);
+        while !span.is_empty() {
+            let entries = span.read_by_time(min_ms, read_bytes).await?;
             read_bytes = (read_bytes * READ_GROWTH).min(READ_BYTES_MAX);
             for entry in entries {
                 for (summary, batch, leader_epoch) in batches_of(entry)? {
@@ -110,48 +96,6 @@ impl<'a> TimeSearch<'a> {
             }
         }
         Ok(best)
-    }
-
-    /// Reads from the first entry that may have a record at or after `min_ms`. Also returns where to go on from.
-    async fn candidates(
-        &self,
-        positions: Range<u64>,
-        min_ms: i64,
-        read_bytes: usize,
-    ) -> Result<(Vec<StoredEntry>, u64), Refusal> {
-        if let Some(sections) = self.replica.sections() {
-            return self.candidate_sections(sections, positions, min_ms, read_bytes).await;
-        }
-        let group = self.replica.group();
-        let found = group.log().find_time_from(positions.start, min_ms).await.map_err(|error| unreadable(&error))?;
-        let Some(found) = found.filter(|&found| found < positions.end) else { return Ok((Vec::new(), positions.end)) };
-        match group.read_records_to(LogIndex::new(found), LogIndex::new(positions.end), read_bytes).await {
-            Ok((mut entries, next)) => {
-                entries.retain(|entry| !self.replica.read_state(|state| state.is_rejected(entry.index)));
-                Ok((entries, next.get().max(found + 1)))
-            }
-            Err(ReadError::Purged { first }) => Ok((Vec::new(), first.max(found + 1))),
-            Err(error) => Err(unreadable(&error)),
-        }
-    }
-
-    async fn candidate_sections(
-        &self,
-        sections: SectionReader<'_>,
-        offsets: Range<u64>,
-        min_ms: i64,
-        read_bytes: usize,
-    ) -> Result<(Vec<StoredEntry>, u64), Refusal> {
-        let (log_start, _) = self.replica.bounds();
-        let (start, end) = (Offset::new(offsets.start).max(log_start), Offset::new(offsets.end));
-        if start >= end {
-            return Ok((Vec::new(), offsets.end));
-        }
-        match sections.read_by_time(start..end, min_ms, read_bytes).await {
-            Ok((entries, next)) => Ok((entries, next.get())),
-            Err(ReadError::Purged { .. }) if self.replica.bounds().0 > start => Ok((Vec::new(), start.get())),
-            Err(error) => Err(unreadable(&error)),
-        }
     }
 
     /// The offset and timestamp of the wanted record of one batch.

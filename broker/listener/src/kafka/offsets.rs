@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use busbar_broker::{
-    partition::{Replica, TimedOffset, terms},
+    partition::{Replica, TimedOffset},
     service::{self, topic_lookup::TopicKey},
 };
 use busbar_kafka::{
@@ -101,7 +101,7 @@ pub(super) async fn offset_for_leader_epoch(
 }
 
 async fn end_of(replica: &Replica, epoch: i32) -> EpochEndOffset {
-    match terms::end_of(replica, Term::new(epoch.unsigned_abs().into())).await {
+    match replica.log().end_of_term(Term::new(epoch.unsigned_abs().into())).await {
         Ok((term, end)) => {
             EpochEndOffset { leader_epoch: topics::epoch(term), end_offset: topics::offset(end), ..Default::default() }
         }

@@ -124,9 +124,23 @@ async fn a_thinned_batch_is_still_deduplicated_and_read_by_old_and_new_consumers
     world.stop().await;
 }
 
+/// Otherwise its key would supersede the stored record.
 #[tokio::test]
-async fn searches_by_time_are_exact_to_the_record() {
-    let world = World::start(TopicConfig::default()).await;
+async fn compaction_ignores_a_rejected_entry() {
+    let world = World::start(compacted()).await;
+    for key in ["a", "b", "b"] {
+        send(&world, keyed(&[(1, key)], b"x", ProducerState::NONE)).await.unwrap();
+    }
+    world.propose_rejected(keyed(&[(1, "a")], b"x", ProducerState::NONE)).await;
+    compact(&world, &OPTIONS).await;
+    assert_eq!(read(&world, 0, true).await.0[..2], [0, 2]);
+    world.stop().await;
+}
+
+test_both_layouts!(searches_by_time_are_exact_to_the_record);
+
+async fn searches_by_time_are_exact_to_the_record(partitions: u32) {
+    let world = World::among(partitions).await;
     let replica = &world.replica;
     assert_eq!(replica.first_record_at(0).await, Ok(None));
     assert_eq!(replica.record_with_max_timestamp().await, Ok(None));

@@ -2,10 +2,7 @@
 
 use std::path::PathBuf;
 
-use busbar_machine::{
-    catalog::TopicConfig,
-    partition::{self, BatchSummary, EntryHead, SetHead},
-};
+use busbar_machine::partition::{self, BatchSummary, EntryHead, SetHead};
 use busbar_proto::{Offset, PartitionId, Reason, Refusal, batch};
 use busbar_storage::sim::entries::entries;
 use bytes::{BufMut as _, Bytes};
@@ -15,11 +12,6 @@ use crate::{
     env::StateStore as _,
     raft::{Applied, Proposal},
 };
-
-/// Partition 0 is the world's replica.
-async fn two_partitions() -> World {
-    World::with_partitions(TopicConfig::default(), 64 << 10, 2).await
-}
 
 /// The value of the record at `offset`. Retries while the index is being built.
 async fn value_at(world: &World, partition: u32, offset: u64) -> Result<Bytes, Refusal> {
@@ -50,7 +42,7 @@ fn first_segment(world: &World) -> PathBuf {
 /// The rejected section has the offset that its partition gives out next but one.
 #[tokio::test]
 async fn a_rejected_section_is_never_read_and_its_neighbour_is_stored() {
-    let world = two_partitions().await;
+    let world = World::among(2).await;
     let group = world.replica.group();
     let batches = [(1, batch_of(b"rejected")), (0, batch_of(b"neighbour"))];
     let heads = (0..).map(PartitionId::new).zip(batches.iter().map(|(offset, bytes)| {
@@ -80,7 +72,7 @@ async fn a_rejected_section_is_never_read_and_its_neighbour_is_stored() {
 #[tokio::test]
 async fn an_entry_without_an_intact_copy_costs_only_its_own_records_when_the_index_is_built_again() {
     const LOST: u64 = 2;
-    let world = two_partitions().await;
+    let world = World::among(2).await;
     let mut indexes = Vec::new();
     for number in 0..5_u8 {
         world.store(1_000, &[number; 100]).await;
@@ -104,7 +96,7 @@ async fn an_entry_without_an_intact_copy_costs_only_its_own_records_when_the_ind
 
 #[tokio::test]
 async fn a_segment_with_lasting_read_errors_does_not_hold_up_the_index() {
-    let world = two_partitions().await;
+    let world = World::among(2).await;
     world.store(1_000, b"old").await;
     world.fill_segments(1_000, 2).await;
     world.files.fail_reads(first_segment(&world).to_str());
@@ -121,7 +113,7 @@ async fn a_segment_with_lasting_read_errors_does_not_hold_up_the_index() {
 
 #[tokio::test]
 async fn a_leader_reads_past_placeholders_whose_trim_it_never_got() {
-    let world = two_partitions().await;
+    let world = World::among(2).await;
     let (group, bytes) = (world.replica.group(), batch_of(b"deleted"));
     let batches = vec![BatchSummary::of(&batch::verify(&bytes, bytes.len()).unwrap(), Offset::ZERO)];
     let head = EntryHead::Batches { epoch: group.leadership().term, stamped_ms: 0, batches };

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use busbar_machine::partition::{EntryHead, PartitionMachine, Section, SetHead, SetMachine, Slot};
-use busbar_proto::{LogIndex, Offset};
-use busbar_storage::{Entry, InspectedLog};
+use busbar_machine::partition::SetMachine;
+use busbar_proto::Offset;
+use busbar_storage::InspectedLog;
 use bytes::Bytes;
 
 use super::{Offline, READ_BYTES};
-use crate::raft::adapter::convert;
+use crate::{partition::log::entry::valid_batches, raft::adapter::convert};
 
 /// One step of an export, in log order.
 #[derive(Clone, Debug)]
@@ -59,59 +59,22 @@ pub fn export<E>(
             each(Exported::Unreadable(error.to_string()))?;
         }
         for entry in entries.iter().flatten().filter(|entry| convert::is_normal(entry.kind)) {
-            let Some(batches) = batches_of(entry) else {
+            let Some(batches) = valid_batches(entry, machine.as_ref()) else {
                 each(Exported::Unreadable(format!("entry {} is malformed", entry.index)))?;
                 continue;
             };
             for (slot, offset, batch) in batches {
                 let partition = slot.map_or(sole, |partition| partition.get());
-                let state = machine.as_ref().map(|machine| machine.partition(slot));
-                let is_rejected = state.is_some_and(|state| state.is_rejected(LogIndex::new(entry.index)));
-                if is_rejected || only.is_some_and(|only| only != partition) {
+                if only.is_some_and(|only| only != partition) {
                     continue;
                 }
                 if entry.index >= first_uncommitted && announced.insert(partition) {
                     each(Exported::Uncommitted { partition, offset })?;
                 }
-                each(Exported::Batch {
-                    partition,
-                    batch,
-                    from: state.map_or(Offset::ZERO, PartitionMachine::log_start),
-                })?;
+                let from = machine.as_ref().map_or(Offset::ZERO, |machine| machine.partition(slot).log_start());
+                each(Exported::Batch { partition, batch, from })?;
             }
         }
     }
     Ok(())
-}
-
-/// The batches of an entry with their slots and base offsets, except those that are removed.
-fn batches_of(entry: &Entry) -> Option<Vec<(Slot, Offset, Bytes)>> {
-    let mut found = Vec::new();
-    for (slot, head, mut body) in sections_with_bodies(entry)? {
-        if body.len() as u64 != head.body_bytes() {
-            return None;
-        }
-        // A leader that was deposed before the entry was appended has not acknowledged it.
-        if let EntryHead::Batches { epoch, batches, .. } = head
-            && epoch.get() == entry.term
-        {
-            let kept = batches.into_iter().filter(|batch| !batch.is_compacted());
-            found.extend(kept.map(|batch| (slot, batch.base_offset, body.split_to(batch.bytes as usize))));
-        }
-    }
-    Some(found)
-}
-
-fn sections_with_bodies(entry: &Entry) -> Option<Vec<(Slot, EntryHead, Bytes)>> {
-    let head = entry.payload.get(..entry.head_len as usize)?;
-    let body = entry.payload.slice(head.len()..);
-    if !SetHead::is_shared(head) {
-        return Some(vec![(None, EntryHead::decode(head).ok()?, body)]);
-    }
-    let head = SetHead::decode(head).ok()?;
-    let opened = head.ranges().filter(|(_, range)| !range.is_empty()).map(|(section, range)| {
-        let (_, body) = Section::open(body.slice_ref(body.get(range)?), section.crc)?;
-        Some((Some(section.partition), section.head.clone(), body))
-    });
-    opened.collect()
 }

@@ -4,13 +4,12 @@
 use busbar_proto::{LogIndex, Offset, Reason, Refusal, Term};
 use busbar_storage::{ReadError, ReadMode};
 
-use super::{Replica, offsets};
+use super::PartitionLog;
 
-/// The latest term in the log up to `term`, and the offset after its last record. If the log has no such term, returns
-/// `term` and the log start. Cancel safe.
-pub async fn end_of(replica: &Replica, term: Term) -> Result<(Term, Offset), Refusal> {
+/// See [`PartitionLog::end_of_term`].
+pub(super) async fn end_of(log: &PartitionLog, term: Term) -> Result<(Term, Offset), Refusal> {
     loop {
-        match search(replica, term).await {
+        match search(log, term).await {
             // Retention has removed entries during the search.
             Err(ReadError::Purged { .. }) => tokio::task::yield_now().await,
             Err(error) => return Err(Refusal::new(Reason::StorageCorrupt, format!("the log can't be read: {error}"))),
@@ -19,17 +18,17 @@ pub async fn end_of(replica: &Replica, term: Term) -> Result<(Term, Offset), Ref
     }
 }
 
-async fn search(replica: &Replica, term: Term) -> Result<(Term, Offset), ReadError> {
-    let group = replica.group();
+async fn search(log: &PartitionLog, term: Term) -> Result<(Term, Offset), ReadError> {
+    let group = &log.group;
     let applied = group.shared().applied().at;
     if applied.term <= term {
-        return Ok((applied.term, replica.bounds().1));
+        return Ok((applied.term, log.bounds().1));
     }
     // Entries below `low` have at most `term`, and the entry at `high` has a later one.
     let mut high = applied.index.get();
     let Some(first) = group.log().state().first.filter(|first| *first <= high) else {
         // Every applied entry is purged.
-        return Ok((term, replica.bounds().0));
+        return Ok((term, log.bounds().0));
     };
     let (mut low, mut latest) = (first, term);
     // The term is usually a recent one, so the steps start small, where the log is in memory.
@@ -43,10 +42,6 @@ async fn search(replica: &Replica, term: Term) -> Result<(Term, Offset), ReadErr
         }
         step = step.saturating_mul(2);
     }
-    let high = LogIndex::new(high);
-    let end = match replica.set().index() {
-        Some(index) => index.search(replica.partition(), |section| section.index >= high).await?,
-        None => offsets::stored_from(group, high).await?,
-    };
-    Ok((latest, end.max(replica.bounds().0)))
+    let end = log.first_offset_from(LogIndex::new(high)).await?;
+    Ok((latest, end.max(log.bounds().0)))
 }

@@ -1,52 +1,45 @@
 //! The retention of a partition with a Raft group of its own: collects the input of [`busbar_machine::retention`] from
 //! the log.
 //!
-//! The log indexes segments by marks. A mark is normally an offset, but a rejected entry leaves the marks too high for
-//! a while. Records stored after it lie below the last mark of an earlier segment, and must not be removed with that
-//! segment.
+//! Records stored after a rejected entry can lie below the last mark of an earlier segment, and must not be removed
+//! with that segment.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use busbar_machine::{
-    partition::{EntryHead, SetMachine},
+    partition::EntryHead,
     retention::{self, Appended, ExpirySearch, Segment},
 };
 use busbar_proto::{LogIndex, Offset};
 use busbar_storage::{ReadError, SegmentInfo};
 use parking_lot::Mutex;
 
-use crate::{
-    partition::offsets::{bounds, entry_at, stored_from},
-    raft::Group,
-};
+use super::OwnLog;
 
 /// Time limit for reading append times. If it is reached, the next retention pass removes the rest.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(in crate::partition) struct OwnRetention {
-    group: Arc<Group<SetMachine>>,
+/// What earlier passes have found, so that a pass in which nothing expires reads no file.
+#[derive(Default)]
+pub(super) struct Cache {
     /// The oldest entry that the last search kept.
     oldest_kept: Mutex<Option<Appended>>,
     /// A log start, and the first entry that it needs.
     first_needed: Mutex<Option<(Offset, LogIndex)>>,
 }
 
-impl OwnRetention {
-    pub(in crate::partition) fn new(group: Arc<Group<SetMachine>>) -> Self {
-        Self { group, oldest_kept: Mutex::default(), first_needed: Mutex::default() }
-    }
-
-    pub(super) async fn start_by_size(&self, keep_bytes: u64) -> Option<Offset> {
+impl OwnLog {
+    pub(in crate::partition::log) async fn start_by_size(&self, keep_bytes: u64) -> Option<Offset> {
         let log = self.group.log();
         if log.size_bytes() <= keep_bytes {
             return None;
         }
-        let (log_start, _) = bounds(&self.group, None);
+        let (log_start, _) = self.bounds();
         let found = log.segments().await;
         let segments: Vec<Segment> = found.iter().map(segment).collect();
         let mark = retention::start_by_size(log_start, &segments, log.size_bytes(), keep_bytes)?;
         let last = found.iter().find(|segment| segment.last_mark >= mark.get())?.last_index;
-        let start = match stored_from(&self.group, LogIndex::new(last + 1)).await {
+        let start = match self.first_offset_from(LogIndex::new(last + 1)).await {
             Ok(start) => start,
             Err(ReadError::Io { .. }) => return None, // may be transient: the next pass retries
             // Damage must not block retention: fall back to the mark, provided it can't be too high.
@@ -60,7 +53,7 @@ impl OwnRetention {
         self.group.shared().read().partition(None).rejected_entries().any(|rejected| rejected.get() < index)
     }
 
-    pub(super) async fn start_by_age(&self, before_ms: i64) -> Option<Offset> {
+    pub(in crate::partition::log) async fn start_by_age(&self, before_ms: i64) -> Option<Offset> {
         let (offsets, newest_ms) = {
             let set = self.group.shared().read();
             let machine = set.partition(None);
@@ -75,7 +68,7 @@ impl OwnRetention {
                 let found = self.appended(probe).await;
                 search.record(found.as_ref());
                 if let Some(kept) = found.filter(|found| found.time_ms >= before_ms) {
-                    *self.oldest_kept.lock() = Some(kept);
+                    *self.retention.oldest_kept.lock() = Some(kept);
                 }
             }
         };
@@ -83,24 +76,25 @@ impl OwnRetention {
         Some(search.expired_below()).filter(|start| *start > offsets.start)
     }
 
-    pub(super) async fn oldest_time_ms(&self) -> Option<i64> {
-        Some(self.appended(bounds(&self.group, None).0).await?.time_ms)
+    pub(in crate::partition::log) async fn oldest_time_ms(&self) -> Option<i64> {
+        Some(self.appended(self.bounds().0).await?.time_ms)
     }
 
     /// The entry that holds the record at `offset`; `None` if it can't be read.
     async fn appended(&self, offset: Offset) -> Option<Appended> {
-        let known = self.oldest_kept.lock().clone().filter(|known| known.offsets.contains(&offset));
+        let known = self.retention.oldest_kept.lock().clone().filter(|known| known.offsets.contains(&offset));
         if known.is_some() {
             return known;
         }
         // Usually this is the entry. If marks are too high, it is an earlier one.
-        let first = entry_at(&self.group, offset).await.ok()??;
-        for index in (first.get()..=self.group.shared().applied().at.index.get()).map(LogIndex::new) {
+        let first = self.entry_at(offset).await.ok()??;
+        let view = self.view(first);
+        for index in (first.get()..view.end.get()).map(LogIndex::new) {
             let head = self.group.head_at(index).await.ok()?;
             if let Some(Ok(EntryHead::Batches { stamped_ms, batches, .. })) = head.as_deref().map(EntryHead::decode)
                 && let Some((first, last)) = batches.first().zip(batches.last())
                 && last.next_offset() > offset
-                && !self.group.shared().read().partition(None).is_rejected(index)
+                && view.is_valid(index)
             {
                 return Some(Appended { offsets: first.base_offset..last.next_offset(), time_ms: stamped_ms });
             }
@@ -108,30 +102,33 @@ impl OwnRetention {
         None
     }
 
-    pub(super) async fn first_needed_cached(&self, applied: LogIndex) -> Result<Option<LogIndex>, ReadError> {
-        let (log_start, _) = bounds(&self.group, None);
-        let known = self.first_needed.lock().filter(|(start, _)| *start == log_start);
+    pub(in crate::partition::log) async fn first_needed(
+        &self,
+        applied: LogIndex,
+    ) -> Result<Option<LogIndex>, ReadError> {
+        let (log_start, _) = self.bounds();
+        let known = self.retention.first_needed.lock().filter(|(start, _)| *start == log_start);
         let first = match known {
             Some((_, first)) => Some(first),
-            None => self.first_needed().await?,
+            None => self.find_first_needed().await?,
         };
         // With marks that are too high, or an entry that is not applied, a later search may find a later entry.
         let is_final = |first: &LogIndex| *first <= applied && !self.has_rejected_before(u64::MAX);
-        *self.first_needed.lock() = first.filter(is_final).map(|first| (log_start, first));
+        *self.retention.first_needed.lock() = first.filter(is_final).map(|first| (log_start, first));
         Ok(first)
     }
 
-    pub(super) async fn first_needed(&self) -> Result<Option<LogIndex>, ReadError> {
-        let (log_start, high_watermark) = bounds(&self.group, None);
+    async fn find_first_needed(&self) -> Result<Option<LogIndex>, ReadError> {
+        let (log_start, high_watermark) = self.bounds();
         let log = self.group.log();
-        let Some(mut first) = entry_at(&self.group, log_start).await?.map(LogIndex::get) else { return Ok(None) };
+        let Some(mut first) = self.entry_at(log_start).await?.map(LogIndex::get) else { return Ok(None) };
         if log.state().last_mark > Some(high_watermark.get()) {
             // Marks may be too high. The first offset after a segment shows whether all its records are below the log
             // start.
             let known = first;
             let behind = log.segments().await.into_iter().skip_while(|segment| segment.last_index < known);
             for segment in behind.take_while(|segment| segment.sealed) {
-                if stored_from(&self.group, LogIndex::new(segment.last_index + 1)).await? > log_start {
+                if self.first_offset_from(LogIndex::new(segment.last_index + 1)).await? > log_start {
                     break;
                 }
                 first = first.max(segment.last_index + 1);

@@ -55,6 +55,13 @@ struct State {
     checked: Option<(u64, u64)>,
 }
 
+impl State {
+    /// Until a partition's log start has moved, no section is deleted.
+    fn has_log_starts(&self) -> bool {
+        !self.pending.is_empty() || !self.safe.starts.is_empty()
+    }
+}
+
 /// What the caller knows about the log.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Retained {
@@ -64,7 +71,7 @@ pub(crate) struct Retained {
     pub(crate) purge_end: Option<LogIndex>,
 }
 
-/// Reclaims the space of one replica's deleted sections.
+/// Reclaims the space of one replica's deleted sections. A log that is not shared has none.
 pub(crate) struct Reclaimer {
     group: Arc<Group<SetMachine>>,
     is_fsynced: bool,
@@ -73,7 +80,7 @@ pub(crate) struct Reclaimer {
 }
 
 impl Reclaimer {
-    pub(super) fn new(group: Arc<Group<SetMachine>>, is_fsynced: bool) -> Self {
+    pub(in crate::partition) fn new(group: Arc<Group<SetMachine>>, is_fsynced: bool) -> Self {
         Self { group, is_fsynced, state: tokio::sync::Mutex::default() }
     }
 
@@ -85,7 +92,7 @@ impl Reclaimer {
             state.pending.truncate(1);
             state.pending.push(current);
         }
-        if state.pending.is_empty() && state.safe.starts.is_empty() {
+        if !state.has_log_starts() {
             return false;
         }
         let segments = self.refresh(&mut state).await;
@@ -155,6 +162,9 @@ impl Reclaimer {
     /// because other files may still hold the entries up to there, and the first failure. Cancel safe.
     pub(crate) async fn erase(&self) -> (Option<LogIndex>, io::Result<()>) {
         let mut state = self.state.lock().await;
+        if !state.has_log_starts() {
+            return (None, Ok(()));
+        }
         let segments = self.refresh(&mut state).await;
         let mut ahead = self.starts_in_log(&state.safe.starts);
         let (mut last, mut result) = (None, Ok(()));

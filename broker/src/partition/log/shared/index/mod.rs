@@ -11,7 +11,6 @@
 
 mod builder;
 mod rows;
-mod sections;
 mod tail;
 
 use std::{collections::BTreeMap, io, sync::Arc};
@@ -23,11 +22,9 @@ use parking_lot::RwLock;
 use tokio::sync::{Notify, watch};
 
 use self::{builder::Builder, rows::Rows, tail::Tail};
-pub(super) use sections::SectionReader;
-
-use super::offsets::bounds;
 use crate::{
     env::{StateStore, Tasks},
+    partition::log::bounds,
     raft::Group,
 };
 
@@ -85,7 +82,7 @@ impl SectionIndex {
     ///
     /// # Errors
     /// [`ReadError::Purged`] if the log start has passed `offset`.
-    async fn locations(&self, partition: PartitionId, offset: Offset) -> Result<Vec<Location>, ReadError> {
+    pub(super) async fn locations(&self, partition: PartitionId, offset: Offset) -> Result<Vec<Location>, ReadError> {
         if let Some(found) = self.tail.read().locations(partition, offset) {
             return Ok(found);
         }
@@ -190,7 +187,7 @@ impl SectionIndex {
     }
 
     /// Has the index built again, unless that has happened since `generation`. Returns the error for the caller.
-    fn report_damage(&self, generation: u64, partition: PartitionId, offset: Offset) -> ReadError {
+    pub(super) fn report_damage(&self, generation: u64, partition: PartitionId, offset: Offset) -> ReadError {
         if self.tail.write().set_damaged(generation) {
             let group = self.group.id();
             tracing::warn!(%group, %partition, %offset, "the section index is damaged; building it again from the log");

@@ -1,0 +1,63 @@
+//! Builds and opens whole Raft entries of either layout. Does no I/O, and needs no running group.
+
+use busbar_machine::partition::{EntryHead, Payload, Section, SetHead, SetMachine, Slot};
+use busbar_proto::{LogIndex, Offset};
+use busbar_storage::Entry;
+use bytes::{BufMut as _, Bytes, BytesMut};
+
+/// The entry with these heads, by ascending partition, for a group of `set_size` partitions. `put_body` appends the body
+/// of the head at a position.
+pub(in crate::partition) fn assemble(
+    set_size: u32,
+    heads: Vec<(Slot, EntryHead)>,
+    mut put_body: impl FnMut(usize, &mut BytesMut),
+) -> Payload {
+    if let [(None, head)] = &heads[..] {
+        return assemble_own(head, |out| put_body(0, out));
+    }
+    let heads = heads.into_iter().map(|(slot, head)| (slot.expect("a shared group's slot"), head));
+    SetHead::new(set_size, heads).assemble(put_body)
+}
+
+/// The entry of a group with one partition.
+pub(super) fn assemble_own(head: &EntryHead, put_body: impl FnOnce(&mut BytesMut)) -> Payload {
+    let (body_bytes, head) = (usize::try_from(head.body_bytes()).unwrap_or(0), head.encode());
+    let mut payload = BytesMut::with_capacity(head.len() + body_bytes);
+    payload.put_slice(&head);
+    put_body(&mut payload);
+    Payload { head_len: u32::try_from(head.len()).unwrap_or(u32::MAX), bytes: payload.freeze() }
+}
+
+/// The batches of an entry with their slots and base offsets, except those that are rejected or removed; `None` if it
+/// is malformed. Without a `machine` that has applied the entry, not every rejection is known.
+pub(crate) fn valid_batches(entry: &Entry, machine: Option<&SetMachine>) -> Option<Vec<(Slot, Offset, Bytes)>> {
+    let mut found = Vec::new();
+    for (slot, head, mut body) in sections_with_bodies(entry)? {
+        if body.len() as u64 != head.body_bytes() {
+            return None;
+        }
+        // A leader that was deposed before the entry was appended has not acknowledged it.
+        if let EntryHead::Batches { epoch, batches, .. } = head
+            && epoch.get() == entry.term
+            && !machine.is_some_and(|machine| machine.partition(slot).is_rejected(LogIndex::new(entry.index)))
+        {
+            let kept = batches.into_iter().filter(|batch| !batch.is_compacted());
+            found.extend(kept.map(|batch| (slot, batch.base_offset, body.split_to(batch.bytes as usize))));
+        }
+    }
+    Some(found)
+}
+
+fn sections_with_bodies(entry: &Entry) -> Option<Vec<(Slot, EntryHead, Bytes)>> {
+    let head = entry.payload.get(..entry.head_len as usize)?;
+    let body = entry.payload.slice(head.len()..);
+    if !SetHead::is_shared(head) {
+        return Some(vec![(None, EntryHead::decode(head).ok()?, body)]);
+    }
+    let head = SetHead::decode(head).ok()?;
+    let opened = head.ranges().filter(|(_, range)| !range.is_empty()).map(|(section, range)| {
+        let (_, body) = Section::open(body.slice_ref(body.get(range)?), section.crc)?;
+        Some((Some(section.partition), section.head.clone(), body))
+    });
+    opened.collect()
+}

@@ -1,0 +1,281 @@
+//! One partition's log, whichever layout it has. It finds records by offset, time or term, and what retention may
+//! remove.
+//!
+//! ```text
+//!   own      │ entry │ rejected │ entry │ trim │    one partition; found by the log's marks and times
+//!   shared   │ p0 p3 │ p3 │ p0 p3 p6 │ p6 │         a section for each partition; found by the section index
+//! ```
+//! Invariant: it returns only *valid* entries, which are applied and were not rejected. A rejected entry stays in the
+//! Raft log, with offsets that other records may have. A section is returned like a whole entry.
+
+pub(crate) mod entry;
+mod own;
+mod runs;
+mod shared;
+mod terms;
+
+use std::{ops::Range, sync::Arc};
+
+use busbar_machine::partition::{SetMachine, Slot};
+use busbar_proto::{LogIndex, Offset, PartitionId, Reason, Refusal, Term, filter::Filter};
+use busbar_storage::ReadError;
+use tokio::sync::watch;
+
+pub(super) use self::own::sealed::SealedRange;
+pub use self::runs::Run;
+pub(crate) use self::shared::reclaim::{Reclaimer, Retained};
+use self::{own::OwnLog, shared::SharedLog};
+use crate::{
+    env::{StateStore, Tasks},
+    raft::{AppliedState, Group, group::StoredEntry},
+};
+
+/// The log of one partition on this node.
+pub struct PartitionLog {
+    group: Arc<Group<SetMachine>>,
+    slot: Slot,
+    layout: Layout,
+}
+
+enum Layout {
+    Own(OwnLog),
+    Shared(SharedLog),
+}
+
+impl PartitionLog {
+    /// The logs of a group's partitions, in their order. What they run in the background ends with `tasks`.
+    pub(super) fn open_all(
+        group: &Arc<Group<SetMachine>>,
+        partitions: &[PartitionId],
+        store: Arc<dyn StateStore>,
+        tasks: &Tasks,
+    ) -> Vec<Self> {
+        if partitions.len() == 1 {
+            return vec![Self { group: group.clone(), slot: None, layout: Layout::Own(OwnLog::new(group.clone())) }];
+        }
+        let logs = partitions.iter().zip(SharedLog::open_all(group, partitions, store, tasks));
+        logs.map(|(&id, log)| Self { group: group.clone(), slot: Some(id), layout: Layout::Shared(log) }).collect()
+    }
+
+    /// The partition's place in its group's state.
+    pub(super) fn slot(&self) -> Slot {
+        self.slot
+    }
+
+    /// Log start and high watermark.
+    pub(super) fn bounds(&self) -> (Offset, Offset) {
+        bounds(&self.group, self.slot)
+    }
+
+    /// See [`super::Replica::size_bytes`].
+    pub(super) async fn size_bytes(&self) -> u64 {
+        match &self.layout {
+            Layout::Own(_) => self.group.log().size_bytes(),
+            Layout::Shared(shared) => shared.size_bytes().await,
+        }
+    }
+
+    /// Reads for [`super::reader::Reader::next`]. Cancel safe: `from` keeps its offset, and only learns where that is
+    /// stored.
+    pub(super) async fn read(
+        &self,
+        from: &mut Cursor,
+        filter: Option<&Filter>,
+        max_bytes: usize,
+    ) -> Result<Read, Refusal> {
+        match &self.layout {
+            Layout::Own(own) => own.read(from, filter, max_bytes).await,
+            Layout::Shared(shared) => shared.read(from.offset, filter, max_bytes).await,
+        }
+    }
+
+    /// Watches for new records.
+    pub(super) fn watch(&self) -> Watch {
+        match &self.layout {
+            Layout::Own(_) => Watch::Applied(self.group.shared().watch()),
+            Layout::Shared(shared) => Watch::Indexed(shared.watch()),
+        }
+    }
+
+    /// All that is committed now, for a search by time.
+    pub(super) fn committed(&self) -> Span<'_> {
+        Span(match &self.layout {
+            Layout::Own(own) => Positions::Entries(own, LogIndex::default()..own.end()),
+            Layout::Shared(shared) => Positions::Offsets(shared, Offset::ZERO..self.bounds().1),
+        })
+    }
+
+    /// The latest term in the log up to `term`, and the offset after its last record. If the log has no such term,
+    /// returns `term` and the log start. Cancel safe.
+    ///
+    /// # Errors
+    /// The log can't be read.
+    pub async fn end_of_term(&self, term: Term) -> Result<(Term, Offset), Refusal> {
+        terms::end_of(self, term).await
+    }
+
+    /// The offset of the first record in or after a log entry; the high watermark if there is none.
+    pub(super) async fn first_offset_from(&self, index: LogIndex) -> Result<Offset, ReadError> {
+        match &self.layout {
+            Layout::Own(own) => own.first_offset_from(index).await,
+            Layout::Shared(shared) => shared.first_offset_from(index).await,
+        }
+    }
+
+    /// The log start that keeps at least `keep_bytes`, or `None` if there is nothing to remove.
+    pub async fn start_by_size(&self, keep_bytes: u64) -> Option<Offset> {
+        match &self.layout {
+            Layout::Own(own) => own.start_by_size(keep_bytes).await,
+            Layout::Shared(shared) => shared.start_by_size(keep_bytes).await,
+        }
+    }
+
+    /// The offset of the first record that was not appended before `before_ms`, or `None` if that is the log start.
+    /// While nothing expires, it reads no file.
+    ///
+    /// The leader stamps append times. Record timestamps come from producers and can be anything: imported history must
+    /// not expire at once, and one wrong clock must not keep all later records forever.
+    pub async fn start_by_age(&self, before_ms: i64) -> Option<Offset> {
+        match &self.layout {
+            Layout::Own(own) => own.start_by_age(before_ms).await,
+            Layout::Shared(shared) => shared.start_by_age(before_ms).await,
+        }
+    }
+
+    /// The append time of the oldest record; `None` if there is none or it can't be read.
+    pub async fn oldest_time_ms(&self) -> Option<i64> {
+        match &self.layout {
+            Layout::Own(own) => own.oldest_time_ms().await,
+            Layout::Shared(shared) => shared.first().await.ok()?.map(|first| first.appended_ms),
+        }
+    }
+
+    /// The first log entry that may hold a record at or after the log start, or `None`. `applied` was read before this
+    /// call.
+    pub(super) async fn first_needed(&self, applied: LogIndex) -> Result<Option<LogIndex>, ReadError> {
+        match &self.layout {
+            Layout::Own(own) => own.first_needed(applied).await,
+            Layout::Shared(shared) => Ok(shared.first().await?.map(|first| first.index)),
+        }
+    }
+}
+
+/// Where a read starts.
+#[derive(Clone, Copy)]
+pub(super) struct Cursor {
+    offset: Offset,
+    /// The entry from which `offset` is or will be stored; `None` if it has to be looked up.
+    index: Option<LogIndex>,
+}
+
+impl Cursor {
+    pub(super) fn at(offset: Offset) -> Self {
+        Self { offset, index: None }
+    }
+
+    pub(super) fn offset(self) -> Offset {
+        self.offset
+    }
+}
+
+/// The result of [`PartitionLog::read`].
+pub(super) struct Read {
+    pub(super) runs: Vec<Run>,
+    /// Where the next read starts.
+    pub(super) next: Cursor,
+    /// Bytes that were fetched from disk because they were not cached.
+    pub(super) history_bytes: u64,
+}
+
+/// Tells a reader of new records.
+pub(super) enum Watch {
+    Applied(watch::Receiver<AppliedState>),
+    Indexed(watch::Receiver<Offset>),
+}
+
+impl Watch {
+    /// Waits until the record at `offset` can be read. Cancel safe.
+    pub(super) async fn wait_for(&mut self, offset: Offset) -> Result<(), Refusal> {
+        let waited = match self {
+            Self::Applied(applied) => applied.wait_for(|state| state.mark > offset.get()).await.map(drop),
+            Self::Indexed(end) => end.wait_for(|end| *end > offset).await.map(drop),
+        };
+        waited.map_err(|_| Refusal::new(Reason::ShuttingDown, "the partition left this node: look it up again"))
+    }
+}
+
+/// A part of the committed log that a search by time has yet to read.
+#[derive(Clone)]
+pub(super) struct Span<'a>(Positions<'a>);
+
+#[derive(Clone)]
+enum Positions<'a> {
+    Entries(&'a OwnLog, Range<LogIndex>),
+    Offsets(&'a SharedLog, Range<Offset>),
+}
+
+impl Span<'_> {
+    pub(super) fn is_empty(&self) -> bool {
+        match &self.0 {
+            Positions::Entries(_, indexes) => indexes.is_empty(),
+            Positions::Offsets(_, offsets) => offsets.is_empty(),
+        }
+    }
+
+    /// Removes and returns the last part, of at most `length` entries.
+    pub(super) fn split_off_last(&mut self, length: u64) -> Self {
+        Self(match &mut self.0 {
+            Positions::Entries(own, indexes) => {
+                let start = LogIndex::new(indexes.end.get().saturating_sub(length)).max(indexes.start);
+                Positions::Entries(own, start..std::mem::replace(&mut indexes.end, start))
+            }
+            Positions::Offsets(shared, offsets) => {
+                let start = Offset::new(offsets.end.get().saturating_sub(length)).max(offsets.start);
+                Positions::Offsets(shared, start..std::mem::replace(&mut offsets.end, start))
+            }
+        })
+    }
+
+    /// Reads about `max_bytes` from the first entry that may have a record at or after `min_ms`, and moves the start
+    /// past them. The result can be empty before the span is. Cancel safe.
+    pub(super) async fn read_by_time(&mut self, min_ms: i64, max_bytes: usize) -> Result<Vec<StoredEntry>, Refusal> {
+        let read = match &mut self.0 {
+            Positions::Entries(own, indexes) => own.read_by_time(indexes, min_ms, max_bytes).await,
+            Positions::Offsets(shared, offsets) => shared.read_by_time(offsets, min_ms, max_bytes).await,
+        };
+        read.map_err(|error| unreadable(&error))
+    }
+}
+
+fn bounds(group: &Group<SetMachine>, slot: Slot) -> (Offset, Offset) {
+    let set = group.shared().read();
+    let machine = set.partition(slot);
+    (machine.log_start(), machine.high_watermark())
+}
+
+/// Whether a log with these bounds has reached `offset`. It is an error if its start has passed it.
+fn has_record(offset: Offset, (log_start, high_watermark): (Offset, Offset)) -> Result<bool, Refusal> {
+    if offset < log_start {
+        return Err(out_of_range(offset, log_start, high_watermark));
+    }
+    Ok(offset < high_watermark)
+}
+
+/// The error for an offset below the log start or above the high watermark.
+pub(crate) fn out_of_range(wanted: Offset, log_start: Offset, high_watermark: Offset) -> Refusal {
+    let message = format!(
+        "offset {wanted} is not in this partition: it holds {log_start} to {high_watermark} (exclusive); \
+         start from earliest or latest"
+    );
+    Refusal::new(Reason::OffsetOutOfRange, message)
+}
+
+fn unreadable(error: &ReadError) -> Refusal {
+    match error {
+        ReadError::Corrupt { .. } => Refusal::new(
+            Reason::StorageCorrupt,
+            format!("this replica's copy is damaged: {error}; read from another replica"),
+        ),
+        other => Refusal::new(Reason::Internal, format!("the log can't be read: {other}")),
+    }
+}
