@@ -113,7 +113,7 @@ async fn join(
 /// Writes the cluster id to the data directory once it is known. This tells the directory apart from one of
 /// another cluster, and from a new, empty one.
 pub(super) async fn persist_cluster_id(local: Arc<LocalNode>, dir: DataDir) {
-    let mut applied = local.catalog.group().shared().watch();
+    let mut applied = local.catalog.group().machine().watch();
     loop {
         let incarnation = local.catalog.read(|catalog| catalog.incarnation().map(str::to_owned));
         if let Some(incarnation) = incarnation {

@@ -18,10 +18,10 @@ use openraft::Raft;
 
 use super::{
     adapter::{
+        applied_machine::{AppliedMachine, Applier},
         convert,
         log_store::LogStore,
         read_retry::ReadRetry,
-        shared::{Applier, Shared},
         state_machine::{StateMachine, StateMachineParts},
     },
     control::{ControlParts, RaftControl},
@@ -75,7 +75,7 @@ pub struct StoredEntry {
 /// the machine.
 pub struct Group<M> {
     handle: GroupHandle,
-    shared: Arc<Shared<M>>,
+    machine: Arc<AppliedMachine<M>>,
 }
 
 impl<M> Deref for Group<M> {
@@ -89,14 +89,14 @@ impl<M> Deref for Group<M> {
 impl<M: Machine> Group<M> {
     /// Opens the group's log and state and starts its Raft core. Not cancel safe.
     pub async fn start(options: GroupOptions, machine: M) -> Result<Self, GroupError> {
-        let shared = Arc::new(Shared::new(machine));
-        let handle = start_core(options, shared.clone()).await?;
-        Ok(Self { handle, shared })
+        let machine = Arc::new(AppliedMachine::new(machine));
+        let handle = start_core(options, machine.clone()).await?;
+        Ok(Self { handle, machine })
     }
 
     /// The applied machine.
-    pub fn shared(&self) -> &Arc<Shared<M>> {
-        &self.shared
+    pub fn machine(&self) -> &Arc<AppliedMachine<M>> {
+        &self.machine
     }
 
     /// Reads the applied entries with records, starting at `from`, up to `max_bytes` but at least one entry. Also
@@ -106,7 +106,7 @@ impl<M: Machine> Group<M> {
         from: LogIndex,
         max_bytes: usize,
     ) -> Result<(Vec<StoredEntry>, LogIndex), ReadError> {
-        self.read_records_to(from, self.shared.applied().at.index.next(), max_bytes).await
+        self.read_records_to(from, self.machine.applied().at.index.next(), max_bytes).await
     }
 
     /// Like [`Group::read_records`], but stops before `end`. All entries before `end` must be applied.
@@ -143,12 +143,12 @@ impl<M: Machine> Group<M> {
 
     /// The mark of the last applied entry. For a partition, this is the high watermark.
     pub fn mark(&self) -> u64 {
-        self.shared.mark()
+        self.machine.mark()
     }
 }
 
 /// Neither generic nor an `async fn`, or each crate that starts a group would compile openraft's core.
-fn start_core(options: GroupOptions, shared: Arc<dyn Applier>) -> BoxFuture<'static, Result<GroupHandle, GroupError>> {
+fn start_core(options: GroupOptions, applier: Arc<dyn Applier>) -> BoxFuture<'static, Result<GroupHandle, GroupError>> {
     Box::pin(async move {
         let GroupOptions { id, node, log, store, links, registry, timing, tasks, lazy } = options;
         let failed = |message: String| GroupError { group: id, message };
@@ -164,7 +164,7 @@ fn start_core(options: GroupOptions, shared: Arc<dyn Applier>) -> BoxFuture<'sta
             store: store.clone(),
             log: log.clone(),
             tasks: tasks.clone(),
-            shared: shared.clone(),
+            applier: applier.clone(),
         };
         let machine = StateMachine::open(parts, mark_floor.clone()).await.map_err(|error| failed(error.to_string()))?;
         let read_retry = ReadRetry::disabled();
@@ -180,7 +180,7 @@ fn start_core(options: GroupOptions, shared: Arc<dyn Applier>) -> BoxFuture<'sta
             raft.is_initialized().await.map_err(|fatal| failed(fatal.to_string()))?;
             // The previous core had allowed these entries to be retired. Without this call, the follower of an idle
             // leader would keep them in the journal permanently.
-            let applied = shared.applied_index().get();
+            let applied = applier.applied_index().get();
             if applied > 0 {
                 log.allow_retire_to(applied);
             }
@@ -197,7 +197,7 @@ fn start_core(options: GroupOptions, shared: Arc<dyn Applier>) -> BoxFuture<'sta
             leadership,
             control,
             followers,
-            applier: shared,
+            applier,
             checkpoints,
             log,
             store,

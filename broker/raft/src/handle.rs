@@ -21,7 +21,7 @@ use openraft::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    adapter::{checkpoint, checkpoint_set::Checkpoints, convert, read_retry::ReadRetry, shared::Applier},
+    adapter::{applied_machine::Applier, checkpoint, checkpoint_set::Checkpoints, convert, read_retry::ReadRetry},
     control::RaftControl,
     core_handle::RaftHandle,
     follower_reads::ReaderGuard,

@@ -32,7 +32,7 @@ mod tests;
 pub mod types;
 mod workarounds;
 
-pub use adapter::shared::{AppliedState, Shared};
+pub use adapter::applied_machine::{AppliedMachine, AppliedState};
 pub use follower_reads::ReaderGuard;
 pub use group::{Group, GroupOptions};
 pub use handle::{GroupHandle, Lag, Progress};

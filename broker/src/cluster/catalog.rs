@@ -64,7 +64,7 @@ impl ReplicatedCatalog {
 
     /// Reads the applied catalog.
     pub fn read<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
-        read(&self.group.shared().read())
+        read(&self.group.machine().read())
     }
 
     /// Runs a command on the catalog's leader, retrying up to a deadline while there is none. A retried command may run
@@ -195,7 +195,7 @@ impl ReplicatedCatalog {
 
     /// Waits at most `limit` until the local catalog satisfies `condition`. Cancel safe.
     pub async fn wait_until(&self, limit: Duration, mut condition: impl FnMut(&Catalog) -> bool) -> bool {
-        let mut watch = self.group.shared().watch();
+        let mut watch = self.group.machine().watch();
         let reached = watch.wait_for(|_| self.read(&mut condition));
         tokio::time::timeout(limit, reached).await.is_ok_and(|seen| seen.is_ok())
     }

@@ -41,7 +41,7 @@ impl GroupCoordinator {
     /// Coordinates a shard whenever this node leads it, until the shard's group stops.
     pub(crate) async fn run(self, shard: Arc<Shard>) {
         let mut leadership = shard.group().watch_leadership();
-        let mut applied = shard.group().shared().watch();
+        let mut applied = shard.group().machine().watch();
         loop {
             if let Ok(term) = shard.require_leading() {
                 self.run_term(&shard, term).await;
@@ -58,8 +58,8 @@ impl GroupCoordinator {
 
     async fn run_term(&self, shard: &Shard, term: Term) {
         let mut leadership = shard.group().watch_leadership();
-        let mut applied = shard.group().shared().watch();
-        let mut catalog = self.node.catalog.group().shared().watch();
+        let mut applied = shard.group().machine().watch();
+        let mut catalog = self.node.catalog.group().machine().watch();
         let mut synced_version = None;
         self.watch_members(shard);
         while shard.require_leading() == Ok(term) {

@@ -38,7 +38,7 @@ impl LeaderReporter {
     }
 
     pub(crate) async fn run(self) {
-        let mut applied = self.node.catalog.group().shared().watch();
+        let mut applied = self.node.catalog.group().machine().watch();
         let mut version = self.node.catalog.read(|catalog| catalog.version());
         loop {
             let missed = self.send_report();

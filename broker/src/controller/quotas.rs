@@ -44,7 +44,7 @@ impl QuotaController {
 
     async fn share_limits(&self) {
         let quotas = &self.node.admission.quotas;
-        let mut applied = self.node.catalog.group().shared().watch();
+        let mut applied = self.node.catalog.group().machine().watch();
         let mut reports = interval(REPORT_INTERVAL);
         reports.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut nodes, mut had_demands) = (self.follow_catalog(), false);

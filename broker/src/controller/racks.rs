@@ -27,7 +27,7 @@ impl RackReporter {
             let known = catalog.node(node).filter(|_| catalog.feature_level() >= FeatureLevel::V2);
             known.is_some_and(|known| known.rack != *rack || (!known.rack_reported && !catalog.racks().is_empty()))
         };
-        let mut applied = catalog.group().shared().watch();
+        let mut applied = catalog.group().machine().watch();
         loop {
             while catalog.read(is_due) {
                 match catalog.submit(Command::SetRack { node, rack: rack.clone() }).await {

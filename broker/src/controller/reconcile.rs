@@ -33,8 +33,7 @@ use crate::{
     groups::{Shard, ShardOptions},
     partition::{BatchOpener, Claims, PartitionSet, SetOptions},
     raft::{
-        Group, GroupError, GroupOptions,
-        adapter::shared::Shared,
+        AppliedMachine, Group, GroupError, GroupOptions,
         recovery::{rebuild::StoredGroup, replica_tombstone},
     },
 };
@@ -108,7 +107,7 @@ impl Reconciler {
     }
 
     pub(crate) async fn run(self: Arc<Self>) {
-        let mut applied = self.node.catalog.group().shared().watch();
+        let mut applied = self.node.catalog.group().machine().watch();
         let mut orphans = BTreeMap::new();
         // Do not act on old state that is replayed after a restart.
         loop {
@@ -393,11 +392,11 @@ impl Reconciler {
 }
 
 /// The named producers in this node's catalog.
-struct CatalogClaims(Arc<Shared<Catalog>>);
+struct CatalogClaims(Arc<AppliedMachine<Catalog>>);
 
 impl CatalogClaims {
     fn of(catalog: &ReplicatedCatalog) -> Arc<Self> {
-        Arc::new(Self(catalog.group().shared().clone()))
+        Arc::new(Self(catalog.group().machine().clone()))
     }
 }
 

@@ -31,7 +31,7 @@ impl Registration {
     pub(crate) async fn run(self) {
         let (catalog, node) = (&self.node.catalog, self.node.id());
         let is_done = |catalog: &Catalog| is_registered(&self.node, catalog) || catalog.is_removed(node);
-        let mut applied = catalog.group().shared().watch();
+        let mut applied = catalog.group().machine().watch();
         while applied.wait_for(|_| !catalog.read(is_done)).await.is_ok() {
             match self.register().await {
                 Ok(_) => tracing::info!(%node, cluster_id = self.node.identity.cluster_id(), "registered"),

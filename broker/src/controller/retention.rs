@@ -41,7 +41,7 @@ impl RetentionController {
             let replicas = futures::stream::iter(self.node.replicas.all());
             replicas.for_each_concurrent(CONCURRENT_TRIMS, |replica| self.check(replica)).await;
             let catalog = self.node.catalog.group();
-            let covered = catalog.shared().applied().at.index.get().saturating_sub(CATALOG_ENTRIES_KEPT);
+            let covered = catalog.machine().applied().at.index.get().saturating_sub(CATALOG_ENTRIES_KEPT);
             if let Err(error) = catalog.allow_purge_to(LogIndex::new(covered)).await {
                 tracing::warn!(%error, "the catalog's log could not be purged");
             }

@@ -94,7 +94,7 @@ impl Shard {
 
     /// The applied state. Hold the guard briefly and never across an await.
     pub fn read(&self) -> RwLockReadGuard<'_, GroupShard> {
-        self.group.shared().read()
+        self.group.machine().read()
     }
 
     /// Proposes a command and returns its outcome. Fails unless this node leads the shard. A command that does not
@@ -134,7 +134,7 @@ impl Shard {
         if !leadership.is_self {
             return Err(not_leader(leadership));
         }
-        if self.group.shared().applied().at.term != leadership.term {
+        if self.group.machine().applied().at.term != leadership.term {
             return Err(no_leader());
         }
         self.group.require_one_history()?;
@@ -190,7 +190,7 @@ impl Shard {
 
     /// Allows old entries to be purged.
     pub async fn trim(&self) -> Result<(), GroupError> {
-        let covered = self.group.shared().applied().at.index.get().saturating_sub(ENTRIES_KEPT);
+        let covered = self.group.machine().applied().at.index.get().saturating_sub(ENTRIES_KEPT);
         self.group.allow_purge_to(LogIndex::new(covered)).await
     }
 

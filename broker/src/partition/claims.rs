@@ -51,7 +51,7 @@ impl Replica {
         let head = EntryHead::Fence { producer, epoch, stamped_ms: now_ms };
         let proposed = self.set().propose(vec![(self.partition(), head)]).await;
         proposed.map_err(|error| refusal(&error, self.group().leadership()))?;
-        let set = self.group().shared().read();
+        let set = self.group().machine().read();
         let machine = set.partition(self.slot());
         if let Some(newer) = machine.oldest_epoch(producer).filter(|&oldest| oldest > epoch) {
             let message =

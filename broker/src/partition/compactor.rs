@@ -163,7 +163,7 @@ impl Compactor {
         let dirty = sum(&mut range.segments.iter().filter(is_new));
         let percent = if std::mem::take(&mut state.is_requested) { 0 } else { options.dirty_percent };
         let is_dirty = dirty > 0 && dirty.saturating_mul(100) >= total.saturating_mul(percent.into());
-        let set = self.group.shared().read();
+        let set = self.group.machine().read();
         let machine = set.partition(None);
         let horizon = machine.tombstone_horizon();
         let frees = state.findings.is_pending() || state.findings.is_covered_by(horizon);
@@ -176,7 +176,7 @@ impl Compactor {
     /// [`CompactionError`].
     pub async fn compact(&self, options: &CompactionOptions, now_ms: i64) -> Result<CompactionStats, CompactionError> {
         let Some(range) = SealedRange::of(&self.group).await else { return Ok(CompactionStats::default()) };
-        let horizon = self.group.shared().read().partition(None).tombstone_horizon().clone();
+        let horizon = self.group.machine().read().partition(None).tombstone_horizon().clone();
         let retention_passed = horizon.retention_passed(now_ms, options.delete_retention_ms);
         let copied = self.group.log().copied();
         let mut stats = CompactionStats::default();
@@ -291,7 +291,7 @@ impl Compactor {
 
     /// The current horizon with a new time, if its own is in the future and would keep all tombstones until then.
     fn restamped(&self, stamped_ms: i64) -> Option<TombstoneHorizon> {
-        let set = self.group.shared().read();
+        let set = self.group.machine().read();
         let machine = set.partition(None);
         let horizon = machine.tombstone_horizon();
         (horizon.stamped_ms.saturating_sub(stamped_ms) > FUTURE_MS)
@@ -307,7 +307,7 @@ impl Compactor {
         let report_of = |node: &NodeId| if *node == own { state.report.as_ref() } else { peer_report(node) };
         let reports: Vec<&TombstoneHorizon> = voters.iter().chain(&learners).map(report_of).collect::<Option<_>>()?;
         let agreed = TombstoneHorizon::merge(reports, stamp_ms)?;
-        let set = self.group.shared().read();
+        let set = self.group.machine().read();
         let machine = set.partition(None);
         let before = machine.tombstone_horizon();
         let is_progress = state.findings.covers_more(&agreed, before);

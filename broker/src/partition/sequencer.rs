@@ -175,7 +175,7 @@ impl SequencerTask {
         let cancelled = tasks.cancelled();
         tokio::pin!(cancelled);
         let mut leadership = self.group.watch_leadership();
-        let mut applied = self.group.shared().watch();
+        let mut applied = self.group.machine().watch();
         let mut in_flight: VecDeque<InFlight> = VecDeque::new();
         let mut role = Role::Following;
         // A dequeued publish that did not fit into the last entry.
@@ -236,7 +236,7 @@ impl SequencerTask {
             _ => now.term,
         };
         // Entries of an earlier term must be resolved before offsets are stamped again.
-        let ready = in_flight.is_empty() && self.group.shared().applied().at.term == term;
+        let ready = in_flight.is_empty() && self.group.machine().applied().at.term == term;
         *role = if ready {
             Role::Leading(Speculation { term, mark: self.group.mark(), sequencers: BTreeMap::new() })
         } else if in_flight.is_empty() {
@@ -267,7 +267,7 @@ impl SequencerTask {
                 break;
             }
             let replaced_by = self.claims.replaced_by(publish.header.producer_id, publish.header.producer_epoch);
-            let new_sequencer = || self.group.shared().read().sequencer(publish.slot, self.set_size, term);
+            let new_sequencer = || self.group.machine().read().sequencer(publish.slot, self.set_size, term);
             let sequencer = sequencers.entry(publish.slot).or_insert_with(new_sequencer);
             entry.admit(sequencer, publish, (now_ms, replaced_by), in_flight);
             next = self.publishes.try_recv().ok();
@@ -387,7 +387,7 @@ pub(super) fn require_leading(group: &Group<SetMachine>) -> Result<(), Refusal> 
     if !leadership.is_self {
         return Err(not_leader(leadership));
     }
-    if group.shared().applied().at.term != leadership.term {
+    if group.machine().applied().at.term != leadership.term {
         return Err(no_leader());
     }
     group.require_one_history()

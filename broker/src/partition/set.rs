@@ -233,7 +233,7 @@ impl PartitionSet {
 
     /// Each partition with its log start and high watermark.
     pub fn bounds(&self) -> Vec<(PartitionId, Offset, Offset)> {
-        let machine = self.group.shared().read();
+        let machine = self.group.machine().read();
         let bounds = |&partition: &PartitionId| {
             let state = machine.partition(self.slot(partition));
             (partition, state.log_start(), state.high_watermark())
@@ -287,7 +287,7 @@ impl PartitionSet {
         bytes: u32,
         blocks_other_partitions: bool,
     ) -> Result<[OwnedSemaphorePermit; 2], Refusal> {
-        let group = self.budget.take(bytes, blocks_other_partitions, || self.group.shared().watch()).await?;
+        let group = self.budget.take(bytes, blocks_other_partitions, || self.group.machine().watch()).await?;
         // All groups share this budget, so blocking every stream is intended.
         let node = self.node_budget.clone().acquire_many_owned(bytes).await.map_err(|_| stopping())?;
         Ok([group, node])
@@ -352,8 +352,8 @@ impl PartitionSet {
     /// The last entry that no partition needs, or `None`.
     pub async fn purgeable(&self) -> Result<Option<LogIndex>, ReadError> {
         // Read this before the search, so that entries written meanwhile are not purged.
-        let applied = self.group.shared().applied().at.index;
-        if self.group.shared().read().partitions().all(|(_, state)| state.log_start() == Offset::ZERO) {
+        let applied = self.group.machine().applied().at.index;
+        if self.group.machine().read().partitions().all(|(_, state)| state.log_start() == Offset::ZERO) {
             return Ok(None);
         }
         let mut first = None;

@@ -162,7 +162,7 @@ impl World {
         while !leadership.current().is_self {
             assert!(leadership.changed().await);
         }
-        let (mut applied, term) = (group.shared().watch(), leadership.current().term);
+        let (mut applied, term) = (group.machine().watch(), leadership.current().term);
         assert!(applied.wait_for(|state| state.at.term == term).await.is_ok());
     }
 
@@ -227,12 +227,12 @@ impl World {
         let applied = self.driven(group.propose(proposal)).await.unwrap();
         let Applied::Partition(applied) = applied else { panic!("{applied:?}") };
         assert!(matches!(applied.sections[..], [partition::Applied::Rejected(_)]), "{applied:?}");
-        group.shared().applied().at.index.get()
+        group.machine().applied().at.index.get()
     }
 
     /// The first entry that retention keeps.
     async fn first_needed(&self) -> Option<LogIndex> {
-        self.replica.log().first_needed(self.replica.group().shared().applied().at.index).await.unwrap()
+        self.replica.log().first_needed(self.replica.group().machine().applied().at.index).await.unwrap()
     }
 
     /// Stores records with the given timestamp until `count` segments are sealed.

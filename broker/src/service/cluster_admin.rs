@@ -66,7 +66,7 @@ impl ClusterAdminHandler {
         // This node may not have applied the drain yet.
         if is_draining() || catalog.catch_up().await && is_draining() {
             let group = catalog.group();
-            let mut applied = group.shared().watch();
+            let mut applied = group.machine().watch();
             let left = applied.wait_for(|_| !group.members().0.contains(&node));
             let left = tokio::time::timeout(CATALOG_LEAVE_WAIT, left).await;
             left.map(drop).map_err(|_| {

@@ -291,7 +291,7 @@ impl StreamLimits {
     fn would_store<R>(&self, publish: &Publish<R>, header: &BatchHeader) -> bool {
         let Ok(replica) = self.node.replica(publish.topic, publish.partition) else { return false };
         let leadership = replica.group().leadership();
-        let set = replica.group().shared().read();
+        let set = replica.group().machine().read();
         let machine = set.partition(replica.slot());
         let producer = machine.producer(header.producer_id).filter(|known| known.epoch() == header.producer_epoch);
         let mut recent = producer.into_iter().flat_map(|producer| producer.recent());

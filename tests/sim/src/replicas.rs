@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt::Write as _, sync::Arc};
 use busbar_broker::partition::{PartitionSet, Replica};
 use busbar_checker::{Kind, Op};
 use busbar_machine::partition::{SetMachine, Slot};
-use busbar_raft::Shared;
+use busbar_raft::AppliedMachine;
 
 use crate::{
     history::History,
@@ -136,7 +136,7 @@ pub struct Watermarks {
 }
 
 struct Tracked {
-    state: Arc<Shared<SetMachine>>,
+    state: Arc<AppliedMachine<SetMachine>>,
     /// The number and the slot of each partition.
     partitions: Vec<(u32, Slot)>,
 }
@@ -157,7 +157,7 @@ impl Watermarks {
             }
         }
         for set in machines.iter().filter_map(Machine::node).flat_map(|node| sets(&node.broker().partitions())) {
-            let state = set.group().shared();
+            let state = set.group().machine();
             if !self.known.iter().any(|tracked| Arc::ptr_eq(&tracked.state, state)) {
                 let partitions = set.replicas().iter().map(|replica| (number_of(replica), replica.slot())).collect();
                 self.known.push(Tracked { state: state.clone(), partitions });

@@ -1,10 +1,10 @@
 //! Implements openraft's traits on the log engine and the state store.
 
+pub mod applied_machine;
 pub mod checkpoint;
 pub(crate) mod checkpoint_set;
 pub mod convert;
 pub mod log_store;
 pub(crate) mod read_retry;
 pub mod runtime;
-pub mod shared;
 pub mod state_machine;

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! * `checkpoint <= durable end of the log` for checkpoints made here (see [`super::checkpoint`]).
-//! * Only openraft's apply task changes the machine. All other tasks read it through [`super::shared::Shared`].
+//! * Only openraft's apply task changes the machine. All other tasks read it through [`crate::AppliedMachine`].
 
 use std::{
     io,
@@ -25,10 +25,10 @@ use openraft::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    applied_machine::{AppliedState, Applier},
     checkpoint::{self, Checkpoint, durable_end},
     checkpoint_set::Checkpoints,
     convert,
-    shared::{AppliedState, Applier},
 };
 use crate::{
     machine::Applied,
@@ -96,7 +96,7 @@ fn growth_min(state: &[u8], mark: u64) -> u64 {
 
 /// openraft's state machine over a [`crate::machine::Machine`].
 pub struct StateMachine {
-    shared: Arc<dyn Applier>,
+    applier: Arc<dyn Applier>,
     checkpoints: Arc<Checkpoints>,
     mark_floor: Arc<AtomicU64>,
     applied: Option<LogId>,
@@ -125,13 +125,13 @@ pub(crate) struct StateMachineParts {
     pub(crate) store: Arc<dyn StateStore>,
     pub(crate) log: GroupLog,
     pub(crate) tasks: Tasks,
-    pub(crate) shared: Arc<dyn Applier>,
+    pub(crate) applier: Arc<dyn Applier>,
 }
 
 impl StateMachine {
     /// Restores the machine from the newest usable checkpoint; openraft replays the log from there.
     pub(crate) async fn open(parts: StateMachineParts, mark_floor: Arc<AtomicU64>) -> io::Result<Self> {
-        let StateMachineParts { group, store, log, tasks, shared } = parts;
+        let StateMachineParts { group, store, log, tasks, applier } = parts;
         let (mut rows, mut newest) = (Vec::new(), None::<Checkpoint>);
         let collect = |row: Checkpoint| {
             rows.push(row.at);
@@ -152,19 +152,19 @@ impl StateMachine {
         }
         if let Some(row) = &newest {
             drop_replaced_log(&log, row).await?;
-            shared.restore(&row.state, row.installed).map_err(io::Error::other)?;
+            applier.restore(&row.state, row.installed).map_err(io::Error::other)?;
         }
         let applied = newest.as_ref().map(|row| row.at);
-        let growth_min = newest.as_ref().map_or(0, |row| growth_min(&row.state, shared.mark()));
+        let growth_min = newest.as_ref().map_or(0, |row| growth_min(&row.state, applier.mark()));
         let membership = newest.map(|row| row.membership).unwrap_or_default();
-        mark_floor.fetch_max(shared.mark(), Ordering::AcqRel);
-        shared.publish(AppliedState {
+        mark_floor.fetch_max(applier.mark(), Ordering::AcqRel);
+        applier.publish(AppliedState {
             at: applied.as_ref().map(convert::log_position).unwrap_or_default(),
-            mark: shared.mark(),
+            mark: applier.mark(),
         });
         let checkpoints = Arc::new(Checkpoints::new(group, store, log, tasks, rows));
         Ok(Self {
-            shared,
+            applier,
             checkpointed: applied.map_or(0, |at| at.index()),
             grown: 0,
             growth_min,
@@ -189,7 +189,7 @@ impl StateMachine {
     }
 
     fn checkpoint_now(&self, at: LogId, installed: bool) -> Checkpoint {
-        let state = self.shared.encode();
+        let state = self.applier.encode();
         Checkpoint { at, membership: self.membership.clone(), state, installed }
     }
 
@@ -205,7 +205,7 @@ impl StateMachine {
         if is_due(self.grown, self.growth_min) || self.grown >= self.checkpoint_bytes.max(self.growth_min) {
             let row = self.checkpoint_now(at, false);
             (self.checkpointed, self.grown) = (at.index(), 0);
-            self.growth_min = growth_min(&row.state, self.shared.mark());
+            self.growth_min = growth_min(&row.state, self.applier.mark());
             self.checkpoints.save_when_durable(row);
         }
         let left = self.checkpoint_bytes.max(self.growth_min).saturating_sub(self.grown);
@@ -280,11 +280,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
             let at = entry.log_id;
-            let applied = apply_entry(&*self.shared, &mut self.membership, entry)?;
+            let applied = apply_entry(&*self.applier, &mut self.membership, entry)?;
             self.applied = Some(at);
-            let mark = self.shared.mark();
+            let mark = self.applier.mark();
             let all_trimmed = applied.trims_everything();
-            self.shared.publish(AppliedState { at: convert::log_position(&at), mark });
+            self.applier.publish(AppliedState { at: convert::log_position(&at), mark });
             if let Some(responder) = responder {
                 responder.send(applied);
             }
@@ -320,16 +320,16 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let at = meta.last_log_id.ok_or_else(|| io::Error::other("a checkpoint without a position"))?;
         let row = Checkpoint { at, membership: meta.last_membership.clone(), state, installed: true };
         // Decode before storing: bytes that this version can't read must not replace a usable state.
-        self.shared.restore(&row.state, true).map_err(io::Error::other)?;
-        self.mark_floor.fetch_max(self.shared.mark(), Ordering::AcqRel);
+        self.applier.restore(&row.state, true).map_err(io::Error::other)?;
+        self.mark_floor.fetch_max(self.applier.mark(), Ordering::AcqRel);
         self.checkpoints.save(&row)?;
         self.checkpoints.raise_start(at.index());
         self.applied = Some(at);
         self.membership = row.membership;
         self.checkpointed = at.index();
-        let mark = self.shared.mark();
+        let mark = self.applier.mark();
         self.growth_min = growth_min(&row.state, mark);
-        self.shared.publish(AppliedState { at: convert::log_position(&at), mark });
+        self.applier.publish(AppliedState { at: convert::log_position(&at), mark });
         Ok(())
     }
 

@@ -10,8 +10,8 @@ use busbar_storage::{GroupLog, ReadMode};
 use openraft::entry::RaftEntry as _;
 
 use crate::adapter::{
-    checkpoint::Checkpoint, checkpoint_set::Checkpoints, convert, log_store::APPLY_READ_BYTES, shared::Applier,
-    state_machine::apply_entry,
+    applied_machine::Applier, checkpoint::Checkpoint, checkpoint_set::Checkpoints, convert,
+    log_store::APPLY_READ_BYTES, state_machine::apply_entry,
 };
 
 /// The parts of a running group that a replay reads.

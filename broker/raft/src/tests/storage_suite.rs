@@ -15,9 +15,9 @@ use tempfile::TempDir;
 
 use crate::{
     adapter::{
+        applied_machine::AppliedMachine,
         log_store::LogStore,
         read_retry::ReadRetry,
-        shared::Shared,
         state_machine::{StateMachine, StateMachineParts},
     },
     types::TypeConfig,
@@ -49,7 +49,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, EngineGuard> for Builder {
             store: Arc::new(MemoryState::default()),
             log: log.clone(),
             tasks: Tasks::new(),
-            shared: Arc::new(Shared::new(SetMachine::new())),
+            applier: Arc::new(AppliedMachine::new(SetMachine::new())),
         };
         let machine = StateMachine::open(parts, floor.clone()).await.unwrap();
         let store = LogStore::new(log, floor, false, ReadRetry::disabled());

@@ -35,7 +35,7 @@ async fn status_after(
     follow(&group).await;
     let own = append(2, (1, 5), vec![blank(2, 6), data(100), blank(2, 8)]);
     send_append(&group, AppendEntriesRequest { leader_commit: Some(convert::log_id(2, 8)), ..own }).await.unwrap();
-    group.shared().watch().wait_for(|applied| applied.at.index.get() == 8).await.unwrap();
+    group.machine().watch().wait_for(|applied| applied.at.index.get() == 8).await.unwrap();
     group.stop().await;
     let group: Group<SetMachine> = fixture.start().await;
     let (_, own_fingerprint) = fingerprint::last_to(&fixture.log(), 8).await.unwrap();

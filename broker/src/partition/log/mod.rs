@@ -92,7 +92,7 @@ impl PartitionLog {
     /// Watches for new records.
     pub(super) fn watch(&self) -> Watch {
         match &self.layout {
-            Layout::Own(_) => Watch::Applied(self.group.shared().watch()),
+            Layout::Own(_) => Watch::Applied(self.group.machine().watch()),
             Layout::Shared(shared) => Watch::Indexed(shared.watch()),
         }
     }
@@ -248,7 +248,7 @@ impl Span<'_> {
 }
 
 fn bounds(group: &Group<SetMachine>, slot: Slot) -> (Offset, Offset) {
-    let set = group.shared().read();
+    let set = group.machine().read();
     let machine = set.partition(slot);
     (machine.log_start(), machine.high_watermark())
 }

@@ -20,7 +20,7 @@ pub(super) async fn end_of(log: &PartitionLog, term: Term) -> Result<(Term, Offs
 
 async fn search(log: &PartitionLog, term: Term) -> Result<(Term, Offset), ReadError> {
     let group = &log.group;
-    let applied = group.shared().applied().at;
+    let applied = group.machine().applied().at;
     if applied.term <= term {
         return Ok((applied.term, log.bounds().1));
     }

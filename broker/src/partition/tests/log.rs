@@ -39,7 +39,7 @@ async fn store_between_rejected(world: &World, count: u64) -> Vec<LogIndex> {
             world.driven(published).await.unwrap().unwrap();
         }
         assert_eq!(world.store(1_000, offset.to_string().as_bytes()).await.base_offset, offset);
-        indexes.push(world.replica.group().shared().applied().at.index);
+        indexes.push(world.replica.group().machine().applied().at.index);
     }
     indexes
 }
@@ -145,7 +145,7 @@ async fn an_export_gets_the_batches_that_a_reader_gets(partitions: u32) {
     let last = store_between_rejected(&world, 3).await[2];
     let group = world.replica.group();
     let entries = group.log().read(0, last.next().get(), usize::MAX, ReadMode::Full).await.unwrap();
-    let machine = group.shared().read().clone();
+    let machine = group.machine().read().clone();
     let values = |machine: Option<&SetMachine>| -> Vec<Bytes> {
         let entries = entries.iter().filter(|entry| convert::is_normal(entry.kind));
         let batches = entries.flat_map(|entry| valid_batches(entry, machine).unwrap());

@@ -76,7 +76,7 @@ async fn an_entry_without_an_intact_copy_costs_only_its_own_records_when_the_ind
     let mut indexes = Vec::new();
     for number in 0..5_u8 {
         world.store(1_000, &[number; 100]).await;
-        indexes.push(world.replica.group().shared().applied().at.index.get());
+        indexes.push(world.replica.group().machine().applied().at.index.get());
     }
     world.fill_segments(1_000, 2).await;
     let segment = first_segment(&world);

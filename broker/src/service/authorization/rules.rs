@@ -76,7 +76,7 @@ impl LocalRules {
 
     /// Copies the rules whenever the catalog changes.
     pub(super) async fn follow(&self) {
-        let mut applied = self.node.catalog.group().shared().watch();
+        let mut applied = self.node.catalog.group().machine().watch();
         loop {
             self.refresh();
             if applied.changed().await.is_err() {

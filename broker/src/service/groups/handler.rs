@@ -226,7 +226,7 @@ impl GroupHandler {
             return Ok(());
         }
         // A follower may have applied and served records that the leader has not applied yet.
-        let mut applied = replica.group().shared().watch();
+        let mut applied = replica.group().machine().watch();
         let reached = applied.wait_for(|_| replica.bounds().1 >= offset);
         if tokio::time::timeout(APPLY_WAIT, reached).await.is_ok() || replica.require_leading().is_err() {
             return Ok(());

@@ -58,7 +58,7 @@ impl PolicyWatch {
     /// # Errors
     /// The credentials are no longer valid, or this node is cut off.
     pub async fn next(&mut self) -> Result<ops::PolicyUpdate, Refusal> {
-        let mut applied = self.node.catalog.group().shared().watch();
+        let mut applied = self.node.catalog.group().machine().watch();
         let mut rules = VisibleNames::rules(&self.authorizer);
         loop {
             self.authorizer.admit(&self.context).await?;

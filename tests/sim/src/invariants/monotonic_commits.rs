@@ -18,7 +18,7 @@ pub(super) struct MonotonicCommits {
 impl Invariant for MonotonicCommits {
     fn node(&mut self, seen: &NodeView<'_>) -> Result<(), String> {
         for shard in seen.shards {
-            let applied = shard.group().shared().applied().at.index;
+            let applied = shard.group().machine().applied().at.index;
             if self.applied.insert((seen.node.id(), seen.run, shard.group().id()), applied) == Some(applied) {
                 continue;
             }

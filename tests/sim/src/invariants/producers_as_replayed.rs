@@ -55,7 +55,7 @@ impl Replay {
 impl Invariant for ProducersAsReplayed {
     fn node(&mut self, seen: &NodeView<'_>) -> Result<(), String> {
         for replica in seen.sets {
-            let (group, applied) = (replica.group_id(), replica.group().shared().read());
+            let (group, applied) = (replica.group_id(), replica.group().machine().read());
             let Some(at) = applied.applied() else { continue };
             let replay = self.0.entry(group).or_default();
             replay.follow(replica, &applied);

@@ -11,7 +11,7 @@ use openraft::{Membership, entry::RaftEntry as _, impls::EmptyNode};
 
 use super::*;
 use crate::{
-    adapter::shared::Shared,
+    adapter::applied_machine::AppliedMachine,
     machine::{Machine, MachineError},
     types::RaftEntry,
 };
@@ -51,16 +51,16 @@ impl Fixture {
     }
 
     async fn open(&self) -> io::Result<StateMachine> {
-        self.open_with(Arc::new(Shared::new(SetMachine::new()))).await
+        self.open_with(Arc::new(AppliedMachine::new(SetMachine::new()))).await
     }
 
-    async fn open_with(&self, shared: Arc<dyn Applier>) -> io::Result<StateMachine> {
+    async fn open_with(&self, applier: Arc<dyn Applier>) -> io::Result<StateMachine> {
         let parts = StateMachineParts {
             group: GroupId::new(1),
             store: self.store.clone(),
             log: self.log(),
             tasks: Tasks::new(),
-            shared,
+            applier,
         };
         StateMachine::open(parts, Arc::default()).await
     }
@@ -138,7 +138,7 @@ async fn a_log_without_its_checkpoint_is_refused_with_advice() {
 }
 
 fn save_row(fixture: &Fixture, term: u64, index: u64, installed: bool) {
-    let state = Shared::new(SetMachine::new()).encode();
+    let state = AppliedMachine::new(SetMachine::new()).encode();
     let row =
         Checkpoint { at: convert::log_id(term, index), membership: StoredMembership::default(), state, installed };
     checkpoint::save(&*fixture.store, GroupId::new(1), &row).unwrap();
@@ -271,7 +271,8 @@ async fn a_large_checkpoint_is_followed_by_sixteen_times_as_much_log() {
     const ENTRY_BYTES: usize = 600 << 10;
     for (state_bytes, entries_needed) in [(LARGE_STATE_BYTES, 0), (LARGE_STATE_BYTES + 1, 28)] {
         let fixture = Fixture::new();
-        let mut machine = fixture.open_with(Arc::new(Shared::new(FixedState(state_bytes as usize)))).await.unwrap();
+        let mut machine =
+            fixture.open_with(Arc::new(AppliedMachine::new(FixedState(state_bytes as usize)))).await.unwrap();
         apply(&mut machine, CHECKPOINT_ENTRIES, None).await;
         let mut entries = 0;
         loop {

@@ -53,7 +53,7 @@ impl OwnLog {
 
     /// The index after the last applied entry.
     pub(super) fn end(&self) -> LogIndex {
-        self.group.shared().applied().at.index.next()
+        self.group.machine().applied().at.index.next()
     }
 
     fn bounds(&self) -> (Offset, Offset) {
@@ -64,7 +64,7 @@ impl OwnLog {
     fn view(&self, from: LogIndex) -> View {
         // Read this before the state machine, which can then be ahead of it but never behind.
         let end = self.end();
-        let set = self.group.shared().read();
+        let set = self.group.machine().read();
         let machine = set.partition(None);
         let rejected_entries = machine.rejected_entries_from(from).collect();
         View { bounds: (machine.log_start(), machine.high_watermark()), end, rejected_entries }

@@ -50,12 +50,12 @@ impl OwnLog {
     }
 
     fn has_rejected_before(&self, index: u64) -> bool {
-        self.group.shared().read().partition(None).rejected_entries().any(|rejected| rejected.get() < index)
+        self.group.machine().read().partition(None).rejected_entries().any(|rejected| rejected.get() < index)
     }
 
     pub(in crate::partition::log) async fn start_by_age(&self, before_ms: i64) -> Option<Offset> {
         let (offsets, newest_ms) = {
-            let set = self.group.shared().read();
+            let set = self.group.machine().read();
             let machine = set.partition(None);
             (machine.log_start()..machine.high_watermark(), machine.log_time_ms())
         };

@@ -27,12 +27,12 @@ pub(in crate::partition) struct SealedRange<'a> {
 impl<'a> SealedRange<'a> {
     /// `None` if there is no such segment.
     pub(in crate::partition) async fn of(group: &'a Group<SetMachine>) -> Option<Self> {
-        let applied = group.shared().applied().at.index.get();
+        let applied = group.machine().applied().at.index.get();
         let is_ready = |segment: &SegmentInfo| segment.sealed && segment.last_index <= applied;
         let segments: Vec<_> = group.log().segments().await.into_iter().take_while(is_ready).collect();
         let (first, last) = (segments.first()?.first_index, segments.last()?.last_index);
         let first = first.max(group.log().state().first?);
-        let rejected_entries = Arc::new(group.shared().read().partition(None).rejected_entries().collect());
+        let rejected_entries = Arc::new(group.machine().read().partition(None).rejected_entries().collect());
         Some(Self { group, rejected_entries, segments, first, last })
     }
 

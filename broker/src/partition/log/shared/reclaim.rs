@@ -101,7 +101,7 @@ impl Reclaimer {
     }
 
     fn snapshot(&self) -> Snapshot {
-        let machine = self.group.shared().read();
+        let machine = self.group.machine().read();
         let starts = machine.partitions().filter_map(|(slot, partition)| Some((slot?, partition.log_start())));
         let starts = starts.filter(|(_, start)| *start > Offset::ZERO).collect();
         Snapshot { at: machine.applied().map_or(0, |at| at.index.get()), starts }
@@ -122,7 +122,7 @@ impl Reclaimer {
             (state.usages, state.checked) = Default::default();
         }
         state.usages = state.usages.split_off(&segments.first().map_or(u64::MAX, |first| first.first_index));
-        let applied = self.group.shared().applied().at.index.get();
+        let applied = self.group.machine().applied().at.index.get();
         segments.retain(|segment| segment.last_index <= applied);
         segments
     }
@@ -214,7 +214,7 @@ impl Reclaimer {
 
     /// The sections of a segment that were rejected, and so have no offsets.
     fn rejected(&self, segment: &SegmentInfo) -> BTreeSet<(PartitionId, LogIndex)> {
-        let machine = self.group.shared().read();
+        let machine = self.group.machine().read();
         let partitions = machine.partitions().filter_map(|(slot, partition)| Some((slot?, partition)));
         let all = partitions.flat_map(|(id, partition)| partition.rejected_entries().map(move |index| (id, index)));
         all.filter(|(_, index)| (segment.first_index..=segment.last_index).contains(&index.get())).collect()

@@ -80,7 +80,7 @@ impl Builder {
     /// Continues from the newest stored manifest that this log confirms. A crash can leave the index ahead of the log.
     async fn load(&self, trusts_rows: bool) -> Result<(), Failure> {
         let SectionIndex { group, rows, tail, readable, .. } = &*self.index;
-        let end = applied_end(&group.shared().read());
+        let end = applied_end(&group.machine().read());
         let mut kept = if trusts_rows { rows.manifest_below(end).await? } else { None };
         if let Some(Manifest { at, .. }) = &kept
             && !group.log().term_of(at.index.get()).await.is_ok_and(|term| term == at.term.get())
@@ -98,7 +98,7 @@ impl Builder {
     }
 
     async fn follow(&self) -> Infallible {
-        let mut applied = self.index.group.shared().watch();
+        let mut applied = self.index.group.machine().watch();
         self.wake_all_readers();
         let mut failures = 0_u32;
         loop {
@@ -117,7 +117,7 @@ impl Builder {
     async fn catch_up(&self, skips_io_errors: bool) -> Result<(), Failure> {
         let SectionIndex { group, tail, progress, .. } = &*self.index;
         let (mut end, installed_at) = {
-            let machine = group.shared().read();
+            let machine = group.machine().read();
             (applied_end(&machine), machine.installed_at())
         };
         let mut from = tail.read().next_index();
@@ -135,7 +135,7 @@ impl Builder {
                 }
                 Err(error @ ReadError::Io { .. }) if !skips_io_errors => return Err(error.into()),
                 Err(ReadError::Corrupt { .. } | ReadError::Io { .. }) => {
-                    end = damage.record(from, &group.shared().read());
+                    end = damage.record(from, &group.machine().read());
                     from.next()
                 }
                 Err(error) => return Err(error.into()),
@@ -163,7 +163,7 @@ impl Builder {
             }));
         }
         {
-            let machine = group.shared().read();
+            let machine = group.machine().read();
             // A checkpoint that was installed during this pass does not know which earlier entries were rejected.
             found.retain(|(partition, Location { index, .. })| {
                 Some(*index) > machine.installed_at() && !machine.partition(Some(*partition)).is_rejected(*index)
@@ -243,7 +243,7 @@ impl Builder {
 
     fn wake_all_readers(&self) {
         for &partition in self.index.readable.keys() {
-            let high_watermark = self.index.group.shared().read().partition(Some(partition)).high_watermark();
+            let high_watermark = self.index.group.machine().read().partition(Some(partition)).high_watermark();
             self.wake_readers(partition, high_watermark);
         }
     }

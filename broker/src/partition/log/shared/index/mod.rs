@@ -179,7 +179,7 @@ impl SectionIndex {
 
     /// Waits until everything that is applied now is indexed.
     async fn wait_until_complete(&self) -> Result<(), ReadError> {
-        let end = applied_end(&self.group.shared().read());
+        let end = applied_end(&self.group.machine().read());
         let mut progress = self.progress.subscribe();
         let reached = progress.wait_for(|progress| progress.next >= end || progress.failure.is_some()).await;
         let failure = reached.ok().and_then(|progress| progress.failure.clone().filter(|_| progress.next < end));

@@ -1,5 +1,5 @@
-//! Shared access to the applied state machine. The apply task changes it through `Applier`. All other tasks read it and
-//! watch its progress through [`Shared`].
+//! Access to the applied state machine. The apply task changes it through `Applier`. All other tasks read it and watch
+//! its progress through [`AppliedMachine`].
 
 use busbar_proto::{LogIndex, LogPosition};
 use bytes::Bytes;
@@ -18,12 +18,12 @@ pub struct AppliedState {
 }
 
 /// The applied machine. The apply task writes it, and all other tasks read it.
-pub struct Shared<M> {
+pub struct AppliedMachine<M> {
     machine: RwLock<M>,
     applied: watch::Sender<AppliedState>,
 }
 
-impl<M: Machine> Shared<M> {
+impl<M: Machine> AppliedMachine<M> {
     /// Starts with `machine` and nothing applied.
     pub fn new(machine: M) -> Self {
         Self { machine: RwLock::new(machine), applied: watch::Sender::new(AppliedState::default()) }
@@ -59,7 +59,7 @@ pub(crate) trait Applier: Send + Sync + 'static {
     fn new_empty(&self) -> Box<dyn Applier>;
 }
 
-impl<M: Machine> Applier for Shared<M> {
+impl<M: Machine> Applier for AppliedMachine<M> {
     fn apply(&self, at: LogPosition, head: &[u8]) -> Result<Applied, MachineError> {
         self.machine.write().apply(at, head)
     }
