@@ -16,3 +16,9 @@ pub const HTTP_CLIENT_PREFIX: &str = "http:";
 /// Set to `true` on a `Subscribe` stream by a client that reads *thinned* batches, from which compaction has removed
 /// records. Other clients get the remaining records in batches without gaps.
 pub const THINNED_BATCHES: &str = "busbar-thinned-batches";
+/// Set to `true` on the response to an administrative read, or on its error, if it may lack a completed change: the
+/// node could not confirm with a quorum that it is current, or a described topic has a partition without a leader.
+pub const POSSIBLY_STALE: &str = "busbar-possibly-stale";
+/// Set to `true` on an administrative read that the node should serve from what it has, without asking a quorum. The
+/// response is not marked.
+pub const ALLOW_STALE: &str = "busbar-allow-stale";

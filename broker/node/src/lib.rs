@@ -18,7 +18,7 @@ use std::{sync::Arc, time::Duration};
 use bootstrap::initialize_stored;
 use busbar_broker::{
     admission::Admission,
-    cluster::{LocalNode, ReplicatedCatalog, leaders::Leaders, replicas::ReplicaTable, serving::Serving},
+    cluster::{LocalNode, ReplicatedCatalog, leaders::Leaders, read_barrier, replicas::ReplicaTable, serving::Serving},
     config::Config,
     controller::{Controllers, discovery},
     data_dir::DataDir,
@@ -69,9 +69,8 @@ impl Node {
 
     async fn wire(config: Config, env: Env, tls: Arc<Tls>) -> Result<Self, StartError> {
         let Env { clock, disk, net, blocking } = env;
-        let peer_net = PeerNet::wrap(net.clone(), &tls);
+        let (peer_net, tasks) = (PeerNet::wrap(net.clone(), &tls), Tasks::with_blocking(blocking));
         let (config, segments_max) = wiring::fit_descriptor_limit(config)?;
-        let tasks = Tasks::with_blocking(blocking);
         let dir = DataDir::open(disk.files(), &config.node.data_dir)?;
         dir.check_not_refused().and_then(|()| dir.check_not_recovering())?;
         let listeners = wiring::listen(&config, &*net, &*clock)?;
@@ -92,7 +91,7 @@ impl Node {
         Rollback::start(&links, disk.files(), &dir.log(), &engine, &tasks);
         let (registry, hooks) = (Arc::new(Registry::default()), Arc::new(PeerHandler::new(engine.clone())));
         let watch = wiring::watch_peers(&config, membership.node, &registry, &links, &clock, &tasks);
-        let peers = PeerServer::new(identity.clone(), registry.clone(), watch, tasks.clone(), hooks.clone());
+        let peers = PeerServer::new(identity.clone(), registry.clone(), watch.clone(), tasks.clone(), hooks.clone());
         let tunnels = grpc::serve_peers(listeners.peers, peers, tls.clone(), clock.clone(), &tasks);
         let log = engine.group(busbar_storage::GroupId(GroupId::CATALOG.get()))?;
         let stored = StoredGroup { id: GroupId::CATALOG, log: log.clone(), store: store.clone() };
@@ -129,6 +128,7 @@ impl Node {
             store,
             addresses,
             links,
+            liveness: watch.liveness,
             rpc,
             registry,
             tls,
@@ -150,6 +150,7 @@ impl Node {
         discovery::learn_from_catalog(&local);
         tracing::info!(node = %local.id(), cluster_id = local.identity.cluster_id(), "starting to serve");
         local.tasks.spawn("persist cluster id", join::persist_cluster_id(local.clone(), guard.dir.clone()));
+        local.tasks.spawn("read barrier", read_barrier::serve(local.clone()));
         local.tasks.spawn("guard", guard.run());
         let controllers = Controllers::start(local.clone());
         let broker = Arc::new(Broker::new(local.clone()));

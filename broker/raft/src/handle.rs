@@ -12,9 +12,9 @@ use busbar_peer as wire;
 use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Reason, Refusal, Term};
 use busbar_storage::GroupLog;
 use openraft::{
-    Instant as _,
+    Instant as _, LinearizerOption, ReadPolicy,
     async_runtime::watch::WatchReceiver as _,
-    errors::{InitializeError, RaftError},
+    errors::{InitializeError, LinearizableReadError, RaftError},
     impls::{EmptyNode, OneshotResponder},
     metrics::WaitError,
 };
@@ -171,6 +171,25 @@ impl GroupHandle {
         let request = self.raft.write(proposal).responder(responder);
         request.await.map_err(|fatal| ProposeError::Stopped(fatal.to_string()))?;
         Proposed(result).outcome().await.map(|(_, applied)| applied)
+    }
+
+    /// An entry at or after every one that was committed before this call. Succeeds only on the leader, once a quorum
+    /// has responded to new heartbeats within `limit`. It does not rely on the lease, which failover revokes early.
+    /// Cancel safe.
+    pub async fn read_index(&self, limit: Duration) -> Result<LogPosition, ProposeError> {
+        // openraft would send the heartbeats regardless, and they would keep the followers from electing a successor.
+        if self.control.heartbeats.is_suppressing() {
+            return Err(ProposeError::NoQuorum);
+        }
+        let option = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(limit);
+        match self.raft.get_read_linearizer(option).await {
+            Ok(linearizer) => Ok(convert::log_position(linearizer.read_log_id().log_id())),
+            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
+                Err(ProposeError::NotLeader { leader: forward.leader_id.map(NodeId::new) })
+            }
+            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(ProposeError::NoQuorum),
+            Err(RaftError::Fatal(fatal)) => Err(ProposeError::Stopped(fatal.to_string())),
+        }
     }
 
     /// The group's progress on this node.

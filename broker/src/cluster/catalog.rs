@@ -12,6 +12,7 @@ use busbar_machine::catalog::{Catalog, Command, FeatureLevel, Outcome};
 use busbar_proto::{NodeId, Reason, Refusal};
 use bytes::Bytes;
 
+use super::refresh::Refresh;
 use crate::{
     env::Clock,
     raft::{
@@ -38,6 +39,8 @@ pub struct ReplicatedCatalog {
     /// Keeps a join and a raise of the feature level from being in flight together. The new node might be too old to
     /// decode the raise, even one that is refused.
     admitting: tokio::sync::Mutex<()>,
+    /// Served by [`super::read_barrier::serve`].
+    barrier_rounds: Refresh,
 }
 
 impl ReplicatedCatalog {
@@ -49,7 +52,15 @@ impl ReplicatedCatalog {
         addresses: Arc<AddressBook>,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        Self { node, group, rpc, addresses, clock, admitting: tokio::sync::Mutex::default() }
+        Self {
+            node,
+            group,
+            rpc,
+            addresses,
+            clock,
+            admitting: tokio::sync::Mutex::default(),
+            barrier_rounds: Refresh::default(),
+        }
     }
 
     /// This node's id.
@@ -183,14 +194,18 @@ impl ReplicatedCatalog {
     }
 
     /// Waits until the local catalog has applied everything that was committed before this call. Returns false on
-    /// timeout. As a read barrier it allocates one producer id, which is never used.
+    /// timeout. Cancel safe.
     pub async fn catch_up(&self) -> bool {
-        match self.submit(Command::AllocateProducerIds { count: 1 }).await {
-            Ok(Outcome::ProducerIds { start, .. }) => {
-                self.wait_until(COMMAND_TIMEOUT, |catalog| catalog.next_producer_id() > start).await
-            }
-            _ => false,
-        }
+        self.catch_up_within(COMMAND_TIMEOUT).await
+    }
+
+    /// Like [`Self::catch_up`], for at most `limit`.
+    pub(crate) async fn catch_up_within(&self, limit: Duration) -> bool {
+        tokio::time::timeout(limit, async { while !self.barrier_rounds.wait(limit).await {} }).await.is_ok()
+    }
+
+    pub(super) fn barrier_rounds(&self) -> &Refresh {
+        &self.barrier_rounds
     }
 
     /// Waits at most `limit` until the local catalog satisfies `condition`. Cancel safe.

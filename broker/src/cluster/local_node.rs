@@ -19,6 +19,7 @@ use crate::{
     partition::Replica,
     raft::{
         Registry,
+        failover::liveness::Liveness,
         network::{AddressBook, Identity, Links, rpc_client::RpcClient},
     },
     telemetry::Metrics,
@@ -42,6 +43,8 @@ pub struct LocalNode {
     /// The peer addresses of the other nodes.
     pub addresses: Arc<AddressBook>,
     pub links: Arc<Links>,
+    /// The failure detector.
+    pub liveness: Arc<Liveness>,
     pub rpc: Arc<RpcClient>,
     /// The running Raft groups, by id.
     pub registry: Arc<Registry>,

@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `local_node` | the handles to everything below, and to the log, the links and the clock |
 //! | `catalog` | the catalog's Raft group: reads, and commands from any node |
+//! | `read_barrier` | the wait until this node's catalog is current |
+//! | `refresh` | work that waiting callers share |
 //! | `leaders` | the leader of each group and the disk state of each node, from node reports |
 //! | `quorum` | whether a leader has a quorum |
 //! | `placement` | the nodes that can take replicas, and the wait for their racks |
@@ -16,6 +18,8 @@ pub mod leaders;
 pub mod local_node;
 pub(crate) mod placement;
 pub(crate) mod quorum;
+pub mod read_barrier;
+pub(crate) mod refresh;
 pub mod replicas;
 pub mod serving;
 pub(crate) mod shard_topics;

@@ -24,7 +24,10 @@ use super::{
     users::UserHandler,
 };
 use crate::{
-    cluster::{LocalNode, ReplicatedCatalog},
+    cluster::{
+        LocalNode, ReplicatedCatalog,
+        read_barrier::{Freshness, ReadWait},
+    },
     config::Config,
     env::{Clock, Tasks},
     groups::Shard,
@@ -88,6 +91,12 @@ impl Broker {
             audit,
             node,
         }
+    }
+
+    /// Waits until the handlers see every change of the catalog that was complete before this call, as far as a quorum
+    /// can confirm that. A listener calls it once before an administrative read. Cancel safe.
+    pub async fn before_read(&self, wait: ReadWait) -> Freshness {
+        self.authorizer.before_read(wait).await
     }
 
     /// The rate limits of a new stream of publishes.

@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Duration,
 };
 
 use busbar_machine::catalog::{Access, Partition};
@@ -18,6 +19,10 @@ use crate::{
     cluster::{LocalNode, quorum},
     telemetry::VERSION,
 };
+
+/// How long a topic's description waits for elections and leader transfers to end, and how often it checks.
+const ELECTION_WAIT: Duration = Duration::from_secs(1);
+const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The space on a node's disk.
 pub struct DiskUsage {
@@ -116,20 +121,33 @@ impl DescribeHandler {
         Ok(CatalogQuorum { leader, term: group.leadership().term, voters, learners, committed_end, log_ends })
     }
 
-    /// Describes a topic and the state of its partitions.
-    pub async fn topic(&self, context: &RequestContext, name: &str) -> Result<v1::DescribeTopicResponse, Refusal> {
+    /// Describes a topic and the state of its partitions. A partition without a leader has the offsets of a follower,
+    /// which may lag. With `awaits_leaders`, it waits briefly while such a partition is about to get one.
+    pub async fn topic(
+        &self,
+        context: &RequestContext,
+        name: &str,
+        awaits_leaders: bool,
+    ) -> Result<v1::DescribeTopicResponse, Refusal> {
         self.authorizer.require(context, Access::DescribeTopic(name)).await?;
         let found = self.node.catalog.read(|catalog| catalog.topic_by_name(name).map(|topic| (topic.id, topic.config)));
         let (id, config) = found.ok_or_else(|| unknown_topic(&self.authorizer, context, name))?;
-        let gathered = replica_states::gather(&self.node, Some(id)).await;
-        let partitions = replica_states::partition_states(&self.node, &gathered, Some(id))
-            .into_iter()
-            .filter_map(|found| found.state);
+        let deadline = self.node.clock.now() + ELECTION_WAIT;
+        let partitions = loop {
+            let gathered = replica_states::gather(&self.node, Some(id)).await;
+            let found = replica_states::partition_states(&self.node, &gathered, Some(id));
+            let states: Vec<_> = found.into_iter().filter_map(|found| found.state).collect();
+            let is_electing = states.iter().any(|state| can_elect(state, &gathered.responded));
+            if !awaits_leaders || !is_electing || self.node.clock.now() >= deadline {
+                break states;
+            }
+            tokio::time::sleep(ELECTION_POLL_INTERVAL).await;
+        };
         Ok(v1::DescribeTopicResponse {
             name: name.to_owned(),
             id: Bytes::copy_from_slice(id.as_bytes()),
             config: Some(views::topic_config(&config)),
-            partitions: partitions.collect(),
+            partitions,
         })
     }
 
@@ -156,6 +174,12 @@ impl DescribeHandler {
             partitions,
         })
     }
+}
+
+/// Whether a partition has no leader although the nodes of a quorum have responded.
+fn can_elect(state: &v1::PartitionState, responded: &BTreeSet<NodeId>) -> bool {
+    let replicas = state.replicas.iter().copied().map(NodeId::new).collect();
+    state.leader == 0 && quorum::is_quorum(&replicas, |node| responded.contains(&node))
 }
 
 fn count<T>(items: impl Iterator<Item = T>) -> u32 {

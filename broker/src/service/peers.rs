@@ -13,7 +13,7 @@ use busbar_peer::{
     Checkpoint, Cleaned, DropFormerRequest, FetchEntriesRequest, FetchEntriesResponse, JoinRequest, JoinResponse,
     Leaders as LeaderReport, PeerNode,
 };
-use busbar_proto::{GroupId, LogIndex, NodeId, Offset, PartitionId, Reason, Refusal, Term, TopicId, v1};
+use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Offset, PartitionId, Reason, Refusal, Term, TopicId, v1};
 use busbar_storage::LogEngine;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -24,7 +24,7 @@ use super::{
     replica_states, validate,
 };
 use crate::{
-    cluster::LocalNode,
+    cluster::{LocalNode, read_barrier},
     controller::{quotas, stale_replica, tombstones},
     raft::{
         network::{PeerHooks, rpc_client::Callee},
@@ -117,6 +117,11 @@ impl PeerHooks for PeerHandler {
     fn forward(&self, command: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
         let cell = self.local.clone();
         Box::pin(async move { Ok(attached(&cell)?.catalog.propose(command).await?.encode()) })
+    }
+
+    fn read_index(&self) -> BoxFuture<'static, Result<LogPosition, Refusal>> {
+        let cell = self.local.clone();
+        Box::pin(async move { read_barrier::read_index(&*attached(&cell)?).await })
     }
 
     fn is_removed(&self, node: NodeId) -> bool {

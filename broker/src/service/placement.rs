@@ -13,8 +13,6 @@ use crate::cluster::{
 
 /// The moves that a response lists. With the longest topic names they take a quarter of a message.
 const MOVES_LISTED_MAX: usize = 10_000;
-/// How long a dry run waits for the latest catalog. It also works without a quorum.
-const DRY_RUN_WAIT: Duration = Duration::from_secs(2);
 /// How long this node waits to apply a change, so that the caller's next request sees it.
 const APPLIED_WAIT: Duration = Duration::from_secs(5);
 
@@ -51,9 +49,8 @@ impl PlacementHandler {
 
     async fn plan(&self, dry_run: bool) -> Result<ops::RebalanceResponse, Refusal> {
         let catalog = &self.node.catalog;
-        match dry_run {
-            true => drop(tokio::time::timeout(DRY_RUN_WAIT, catalog.catch_up()).await),
-            false => self.catch_up().await?,
+        if !dry_run {
+            self.catch_up().await?;
         }
         wait_for_racks(&self.node).await;
         let excluded = Excluded::of(&self.node);

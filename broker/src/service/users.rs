@@ -8,7 +8,7 @@ use busbar_proto::{ErrorCode, Reason, Refusal, ops};
 use super::{RequestContext, audit::Audit, authentication::issue_token, authorization::Authorizer};
 use crate::cluster::LocalNode;
 
-/// How long a listing or a completed change waits for this node's catalog to catch up.
+/// How long a completed change waits for this node's catalog to catch up.
 const CATCH_UP_WAIT: Duration = Duration::from_secs(2);
 /// The deletion of any other user makes a concurrent creation start again.
 const CREATE_RETRIES_MAX: u32 = 10;
@@ -45,10 +45,9 @@ impl UserHandler {
         self.change(context, "user.delete", name, UserChange::Delete).await
     }
 
-    /// The users. Without a quorum, those that this node knows.
+    /// The users.
     pub async fn list(&self, context: &RequestContext) -> Result<Vec<ops::User>, Refusal> {
         self.authorizer.require(context, Access::Admin).await?;
-        self.try_catch_up().await;
         Ok(self.node.catalog.read(|catalog| {
             let users = catalog.users().iter().map(|(name, user)| {
                 let mut entry = ops::User::default();
@@ -94,8 +93,8 @@ impl UserHandler {
             self.submit(name, change).await
         };
         let rules_removed = self.audit.record(context, action, name, attempts).await?;
-        // Followers learn of a commit with the next entry. This is one, so a revocation reaches them at once.
-        self.try_catch_up().await;
+        // This node then refuses a revoked token, and the barrier's heartbeats tell the others of the commit.
+        self.node.catalog.catch_up_within(CATCH_UP_WAIT).await;
         Ok(rules_removed)
     }
 
@@ -116,9 +115,5 @@ impl UserHandler {
             Outcome::UserChanged { rules_removed } => Ok(rules_removed),
             other => Err(Refusal::new(Reason::Internal, format!("unexpected response from the catalog: {other:?}"))),
         }
-    }
-
-    async fn try_catch_up(&self) {
-        drop(tokio::time::timeout(CATCH_UP_WAIT, self.node.catalog.catch_up()).await);
     }
 }

@@ -17,7 +17,7 @@ use busbar_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::convert;
+use super::{admin_read::AdminRead, convert};
 
 /// The largest request. It holds a principal and 100 names.
 const REQUEST_BYTES_MAX: usize = 32 << 10;
@@ -80,24 +80,30 @@ impl Acls for AclsService {
         &self,
         request: Request<ListAclRulesRequest>,
     ) -> Result<Response<ListAclRulesResponse>, Status> {
+        let read = AdminRead::begin(&self.broker, request.metadata()).await;
         let (context, request) = convert::split(request);
-        let mut response = ListAclRulesResponse::default();
-        response.rules =
-            self.broker.acls.list(&context, non_empty(&request.principal)).await?.iter().map(rule).collect();
-        Ok(Response::new(response))
+        read.respond(self.broker.acls.list(&context, non_empty(&request.principal)).await.map(|rules| {
+            let mut response = ListAclRulesResponse::default();
+            response.rules = rules.iter().map(rule).collect();
+            response
+        }))
     }
 
     async fn check_access(
         &self,
         request: Request<CheckAccessRequest>,
     ) -> Result<Response<CheckAccessResponse>, Status> {
+        let read = AdminRead::begin(&self.broker, request.metadata()).await;
         let (context, request) = convert::split(request);
         let permission = permission(&request.permission.unwrap_or_default())?;
-        let checked = self.broker.acls.check(&context, non_empty(&request.principal), &permission).await?;
-        let mut response = CheckAccessResponse::default();
-        (response.allowed, response.enforced) = (checked.is_allowed, self.broker.authorizer.is_enforcing());
-        (response.rule, response.reason) = (checked.rule.as_ref().map(rule), checked.reason);
-        Ok(Response::new(response))
+        read.respond(self.broker.acls.check(&context, non_empty(&request.principal), &permission).await.map(
+            |checked| {
+                let mut response = CheckAccessResponse::default();
+                (response.allowed, response.enforced) = (checked.is_allowed, self.broker.authorizer.is_enforcing());
+                (response.rule, response.reason) = (checked.rule.as_ref().map(rule), checked.reason);
+                response
+            },
+        ))
     }
 
     async fn get_access_profile(

@@ -15,7 +15,7 @@ use busbar_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::convert;
+use super::{admin_read::AdminRead, convert};
 
 pub(super) struct AdminService {
     broker: Arc<Broker>,
@@ -60,21 +60,26 @@ impl Admin for AdminService {
         &self,
         request: Request<DescribeTopicRequest>,
     ) -> Result<Response<DescribeTopicResponse>, Status> {
+        let read = AdminRead::begin(&self.broker, request.metadata()).await;
         let (context, request) = convert::split(request);
-        Ok(Response::new(self.broker.describe.topic(&context, &request.name).await?))
+        let described = self.broker.describe.topic(&context, &request.name, read.is_current()).await;
+        let lacks_leader = described.iter().flat_map(|topic| &topic.partitions).any(|state| state.leader == 0);
+        read.stale_if(lacks_leader).respond(described)
     }
 
     async fn list_topics(&self, request: Request<ListTopicsRequest>) -> Result<Response<ListTopicsResponse>, Status> {
+        let read = AdminRead::begin(&self.broker, request.metadata()).await;
         let (context, _) = convert::split(request);
-        Ok(Response::new(self.broker.topics.list(&context).await?))
+        read.respond(self.broker.topics.list(&context).await)
     }
 
     async fn describe_cluster(
         &self,
         request: Request<DescribeClusterRequest>,
     ) -> Result<Response<DescribeClusterResponse>, Status> {
+        let read = AdminRead::begin(&self.broker, request.metadata()).await;
         let (context, _) = convert::split(request);
-        Ok(Response::new(self.broker.describe.cluster(&context).await?))
+        read.respond(self.broker.describe.cluster(&context).await)
     }
 
     async fn describe_replicas(

@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{convert, transport::too_large};
+use super::{admin_read::AdminRead, convert, transport::too_large};
 
 /// Events that may be queued for a member's connection.
 const EVENTS_QUEUED: usize = 4;
@@ -96,17 +96,19 @@ impl Groups for GroupsService {
     }
 
     async fn list_groups(&self, request: Request<ListGroupsRequest>) -> Result<Response<ListGroupsResponse>, Status> {
+        let read = AdminRead::begin_if(!request.get_ref().direct, &self.broker, request.metadata()).await;
         let (context, request) = convert::split(request);
-        Ok(Response::new(self.broker.group_admin.list(&context, request.direct).await?))
+        read.respond(self.broker.group_admin.list(&context, request.direct).await)
     }
 
     async fn describe_group(
         &self,
         request: Request<DescribeGroupRequest>,
     ) -> Result<Response<DescribeGroupResponse>, Status> {
+        let read = AdminRead::begin_if(!request.get_ref().direct, &self.broker, request.metadata()).await;
         let (context, DescribeGroupRequest { group, direct }) = convert::split(request);
         let group = validate::group_name(&group)?;
-        Ok(Response::new(self.broker.group_admin.describe(&context, &group, direct).await?))
+        read.respond(self.broker.group_admin.describe(&context, &group, direct).await)
     }
 
     async fn reset_group(&self, request: Request<ResetGroupRequest>) -> Result<Response<ResetGroupResponse>, Status> {

@@ -2,6 +2,7 @@
 
 mod acls;
 mod admin;
+mod admin_read;
 mod canaries;
 mod convert;
 mod data;

@@ -9,7 +9,7 @@ use busbar_proto::ops::{
 };
 use tonic::{Request, Response, Status};
 
-use super::convert;
+use super::{admin_read::AdminRead, convert};
 use crate::connection::tracker::ConnectionTracker;
 
 const REQUEST_BYTES_MAX: usize = 4 << 10;
@@ -38,7 +38,8 @@ impl Monitoring for MonitoringService {
         &self,
         request: Request<GetVersionsRequest>,
     ) -> Result<Response<GetVersionsResponse>, Status> {
+        let read = AdminRead::begin(&self.broker, request.metadata()).await;
         let (context, _) = convert::split(request);
-        Ok(Response::new(self.broker.monitoring.versions(&context).await?))
+        read.respond(self.broker.monitoring.versions(&context).await)
     }
 }

@@ -15,7 +15,7 @@ use busbar_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::convert;
+use super::{admin_read::AdminRead, convert};
 
 /// The largest request. It holds a topic's name at most.
 const REQUEST_BYTES_MAX: usize = 4 << 10;
@@ -36,13 +36,15 @@ impl Placement for PlacementService {
         &self,
         request: Request<DescribePlacementRequest>,
     ) -> Result<Response<DescribePlacementResponse>, Status> {
+        let read = AdminRead::begin(&self.broker, request.metadata()).await;
         let (context, _) = convert::split(request);
-        Ok(Response::new(self.broker.placement.describe(&context).await?))
+        read.respond(self.broker.placement.describe(&context).await)
     }
 
     async fn rebalance(&self, request: Request<RebalanceRequest>) -> Result<Response<RebalanceResponse>, Status> {
+        let read = AdminRead::begin_if(request.get_ref().dry_run, &self.broker, request.metadata()).await;
         let (context, request) = convert::split(request);
-        Ok(Response::new(self.broker.placement.rebalance(&context, request.dry_run).await?))
+        read.respond(self.broker.placement.rebalance(&context, request.dry_run).await)
     }
 
     async fn cancel_rebalance(

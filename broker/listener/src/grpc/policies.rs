@@ -8,14 +8,14 @@ use busbar_proto::{
     ops::{
         ApplyPoliciesRequest, AwaitPolicyRevisionRequest, AwaitPolicyRevisionResponse, DeletePolicyRequest,
         GetPolicyHistoryRequest, GetPolicyHistoryResponse, ListPoliciesRequest, ListPoliciesResponse,
-        ListPolicyClientsRequest, ListPolicyClientsResponse, PolicyChanges, PolicyReport, PolicyUpdate,
-        RollbackPolicyRequest,
+        ListPolicyClientsRequest, ListPolicyClientsResponse, PolicyChangeOptions, PolicyChanges, PolicyReport,
+        PolicyUpdate, RollbackPolicyRequest,
         policies_server::{Policies, PoliciesServer},
     },
 };
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 
-use super::convert;
+use super::{admin_read::AdminRead, convert};
 
 /// The largest request: a file of documents, or a report that names every policy.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
@@ -33,42 +33,52 @@ pub(super) fn server(broker: Arc<Broker>) -> PoliciesServer<PolicyService> {
 #[tonic::async_trait]
 impl Policies for PolicyService {
     async fn apply_policies(&self, request: Request<ApplyPoliciesRequest>) -> Result<Response<PolicyChanges>, Status> {
+        let read =
+            AdminRead::begin_if(is_dry_run(request.get_ref().options.as_ref()), &self.broker, request.metadata()).await;
         let (context, request) = convert::split(request);
         let options = request.options.unwrap_or_default();
-        Ok(Response::new(self.broker.policies.apply(&context, &request.file, options).await?))
+        read.respond(self.broker.policies.apply(&context, &request.file, options).await)
     }
 
     async fn rollback_policy(
         &self,
         request: Request<RollbackPolicyRequest>,
     ) -> Result<Response<PolicyChanges>, Status> {
+        let read =
+            AdminRead::begin_if(is_dry_run(request.get_ref().options.as_ref()), &self.broker, request.metadata()).await;
         let (context, request) = convert::split(request);
         let options = request.options.unwrap_or_default();
-        Ok(Response::new(self.broker.policies.rollback(&context, &request.name, request.to_version, options).await?))
+        read.respond(self.broker.policies.rollback(&context, &request.name, request.to_version, options).await)
     }
 
     async fn delete_policy(&self, request: Request<DeletePolicyRequest>) -> Result<Response<PolicyChanges>, Status> {
+        let read =
+            AdminRead::begin_if(is_dry_run(request.get_ref().options.as_ref()), &self.broker, request.metadata()).await;
         let (context, request) = convert::split(request);
         let options = request.options.unwrap_or_default();
-        Ok(Response::new(self.broker.policies.delete(&context, &request.name, options).await?))
+        read.respond(self.broker.policies.delete(&context, &request.name, options).await)
     }
 
     async fn list_policies(
         &self,
         request: Request<ListPoliciesRequest>,
     ) -> Result<Response<ListPoliciesResponse>, Status> {
+        let read = AdminRead::begin(&self.broker, request.metadata()).await;
         let (context, _) = convert::split(request);
-        Ok(Response::new(self.broker.policies.list(&context).await?))
+        read.respond(self.broker.policies.list(&context).await)
     }
 
     async fn get_policy_history(
         &self,
         request: Request<GetPolicyHistoryRequest>,
     ) -> Result<Response<GetPolicyHistoryResponse>, Status> {
+        let read = AdminRead::begin(&self.broker, request.metadata()).await;
         let (context, request) = convert::split(request);
-        let mut response = GetPolicyHistoryResponse::default();
-        response.versions = self.broker.policies.history(&context, &request.name).await?;
-        Ok(Response::new(response))
+        read.respond(self.broker.policies.history(&context, &request.name).await.map(|versions| {
+            let mut response = GetPolicyHistoryResponse::default();
+            response.versions = versions;
+            response
+        }))
     }
 
     async fn await_policy_revision(
@@ -103,6 +113,10 @@ impl Policies for PolicyService {
         });
         Ok(Response::new(Box::pin(updates)))
     }
+}
+
+fn is_dry_run(options: Option<&PolicyChangeOptions>) -> bool {
+    options.is_some_and(|options| options.dry_run)
 }
 
 /// Records reports until there is an update. A client that has closed its side still gets updates.

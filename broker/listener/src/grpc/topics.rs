@@ -14,7 +14,7 @@ use busbar_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::convert;
+use super::{admin_read::AdminRead, convert};
 
 /// A request holds at most a topic's name and a few numbers.
 const REQUEST_BYTES_MAX: usize = 4 << 10;
@@ -63,10 +63,13 @@ impl Topics for TopicsService {
         &self,
         request: Request<ListPartitionSetsRequest>,
     ) -> Result<Response<ListPartitionSetsResponse>, Status> {
+        let read = AdminRead::begin(&self.broker, request.metadata()).await;
         let (context, request) = convert::split(request);
-        let mut response = ListPartitionSetsResponse::default();
-        response.sets = self.broker.describe.partition_sets(&context, &request.name).await?;
-        Ok(Response::new(response))
+        read.respond(self.broker.describe.partition_sets(&context, &request.name).await.map(|sets| {
+            let mut response = ListPartitionSetsResponse::default();
+            response.sets = sets;
+            response
+        }))
     }
 }
 

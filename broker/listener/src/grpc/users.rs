@@ -10,7 +10,7 @@ use busbar_proto::ops::{
 };
 use tonic::{Request, Response, Status};
 
-use super::convert;
+use super::{admin_read::AdminRead, convert};
 
 /// A request holds at most a user's name.
 const REQUEST_BYTES_MAX: usize = 4 << 10;
@@ -33,10 +33,13 @@ impl Users for UsersService {
     }
 
     async fn list_users(&self, request: Request<ListUsersRequest>) -> Result<Response<ListUsersResponse>, Status> {
+        let read = AdminRead::begin(&self.broker, request.metadata()).await;
         let (context, _) = convert::split(request);
-        let mut response = ListUsersResponse::default();
-        response.users = self.broker.users.list(&context).await?;
-        Ok(Response::new(response))
+        read.respond(self.broker.users.list(&context).await.map(|users| {
+            let mut response = ListUsersResponse::default();
+            response.users = users;
+            response
+        }))
     }
 
     async fn rotate_user_token(

@@ -13,6 +13,8 @@ pub(super) struct Call {
     pub(super) version: i16,
     /// What the client calls itself; empty if it does not say.
     pub(super) client_id: String,
+    /// Whether the connection has had a Produce or Fetch request.
+    pub(super) carries_records: bool,
 }
 
 impl Call {

@@ -115,7 +115,8 @@ impl Server {
         let (reading, writing) = tokio::io::split(connection);
         let (inbox, outbox) =
             (Inbox::new(reading, tracked.clone()), Outbox::new(writing, broker.clone(), tracked.clone()));
-        let call = Call { broker, context: login.context().clone(), version: 0, client_id: String::new() };
+        let context = login.context().clone();
+        let call = Call { broker, context, version: 0, client_id: String::new(), carries_records: false };
         Self { inbox, outbox, tracked, login, call, producer: None, fetcher: Fetcher::default() }
     }
 
@@ -174,6 +175,7 @@ impl Server {
         }
         let request = Request::decode(&header, frame, Limits::default())?;
         let Self { inbox, outbox, tracked, login, call, producer, fetcher } = self;
+        call.carries_records |= matches!(api, ApiKey::Produce | ApiKey::Fetch);
         if let Request::Produce(request) = request {
             let producer = producer.get_or_insert_with(|| Box::new(Producer::new(call)));
             let pending = outbox.send_during(producer.submit(call, header.correlation_id, request)).await?;

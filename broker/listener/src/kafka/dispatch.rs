@@ -1,5 +1,6 @@
 //! The table of the APIs that this listener serves. ApiVersions is derived from it, so only those are advertised.
 
+use busbar_broker::cluster::read_barrier::ReadWait;
 use busbar_kafka::{
     ApiKey, ErrorCode, Request, Response,
     messages::{ApiVersionsRequest, ApiVersionsResponse},
@@ -11,10 +12,14 @@ use super::{Call, admin, groups, login::Login, sasl};
 const STATEFUL: &[ApiKey] = &[ApiKey::Produce, ApiKey::Fetch];
 
 macro_rules! table {
-    (before_login { $($open:ident => $open_handler:path,)* } after_login { $($api:ident => $handler:path,)* }) => {
+    (
+        before_login { $($open:ident => $open_handler:path,)* }
+        after_login { $($api:ident => $handler:path,)* }
+        after_read_barrier { $($admin:ident => $admin_handler:path,)* }
+    ) => {
         /// The APIs that a client may use before it has logged in.
         pub(super) const BEFORE_LOGIN: &[ApiKey] = &[$(ApiKey::$open),*];
-        const AFTER_LOGIN: &[ApiKey] = &[$(ApiKey::$api),*];
+        const AFTER_LOGIN: &[ApiKey] = &[$(ApiKey::$api,)* $(ApiKey::$admin),*];
 
         /// Runs the request's handler; `None` if the table has none. The futures are boxed, so that an idle connection
         /// has no space reserved for the largest.
@@ -22,6 +27,11 @@ macro_rules! table {
             match request {
                 $(Request::$open(request) => Some(Box::pin($open_handler(call, request, login)).await.into()),)*
                 $(Request::$api(request) => Some(Box::pin($handler(call, request)).await.into()),)*
+                $(Request::$admin(request) => {
+                    // Kafka has no field that marks a response as possibly stale.
+                    Box::pin(call.broker.before_read(ReadWait::ThroughElection)).await;
+                    Some(Box::pin($admin_handler(call, request)).await.into())
+                })*
                 _ => None,
             }
         }
@@ -52,12 +62,13 @@ table! {
         OffsetCommit => groups::offset_commit,
         OffsetFetch => groups::offset_fetch,
         OffsetDelete => groups::offset_delete,
+    }
+    after_read_barrier {
+        // Administration. Its changes wait too, because they select their targets from this node's catalog.
         ListGroups => groups::list_groups,
         DescribeGroups => groups::describe_groups,
         ConsumerGroupDescribe => groups::consumer_group_describe,
         DeleteGroups => groups::delete_groups,
-
-        // Administration.
         CreateTopics => admin::topics::create,
         CreatePartitions => admin::topics::grow,
         DeleteTopics => admin::topics::delete,

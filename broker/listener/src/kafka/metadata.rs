@@ -2,10 +2,13 @@
 
 use std::{collections::HashSet, time::Duration};
 
-use busbar_broker::service::{
-    metadata::KafkaNode,
-    topic_lookup::{TopicKey, TopicLookup},
-    validate,
+use busbar_broker::{
+    cluster::read_barrier::ReadWait,
+    service::{
+        metadata::KafkaNode,
+        topic_lookup::{TopicKey, TopicLookup},
+        validate,
+    },
 };
 use busbar_kafka::{ErrorCode, Uuid, messages::metadata::*};
 use busbar_machine::catalog::{Access, RESERVED_PREFIX, TopicConfig};
@@ -32,10 +35,31 @@ const IDEMPOTENT_WRITE: i32 = 1 << 12;
 
 type Described = Result<v1::Topic, (TopicKey, ErrorCode)>;
 
-pub(super) async fn metadata(call: &Call, request: MetadataRequest) -> MetadataResponse {
-    let handler = &call.broker.metadata;
+pub(super) async fn metadata(call: &Call, mut request: MetadataRequest) -> MetadataResponse {
     // Version 0 has no null, and asks for all topics with an empty list.
-    let described = match request.topics.filter(|topics| call.version > 0 || !topics.is_empty()) {
+    request.topics.take_if(|topics| call.version == 0 && topics.is_empty());
+    if !call.carries_records && may_be_administrative(call, &request) {
+        call.broker.before_read(ReadWait::WhileLed).await;
+    }
+    from_this_node(call, request).await
+}
+
+/// A request does not say who sends it. Admin clients list all topics, or name some and forbid their creation. Others
+/// ask as a producer does, and wait only for a topic that this node lacks.
+fn may_be_administrative(call: &Call, request: &MetadataRequest) -> bool {
+    let is_missing = |name: &str| call.broker.catalog().read(|catalog| catalog.topic_by_name(name).is_none());
+    let is_visible = |name: &str| call.broker.authorizer.allows(&call.context, Access::DescribeTopic(name));
+    match &request.topics {
+        None => true,
+        Some(topics) if !request.allow_auto_topic_creation => !topics.is_empty(),
+        Some(topics) => topics.iter().filter_map(|it| it.name.as_deref()).any(|it| is_missing(it) && is_visible(it)),
+    }
+}
+
+/// The response by the catalog as this node has it now.
+pub(super) async fn from_this_node(call: &Call, request: MetadataRequest) -> MetadataResponse {
+    let handler = &call.broker.metadata;
+    let described = match request.topics {
         None => handler.visible_topics(&call.context).into_iter().map(Ok).collect(),
         Some(wanted) => {
             let may_create = request.allow_auto_topic_creation && call.broker.config().kafka.auto_create_topics;

@@ -4,7 +4,13 @@
 //! openraft has this feature (`quorum_loss_probe_interval`), but counts the time that a group was asleep as time
 //! without a quorum. It would suppress the first heartbeats after a wake-up.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use busbar_env::clock::deadline_after;
 use openraft::{Instant as _, async_runtime::watch::WatchReceiver as _};
@@ -21,11 +27,17 @@ pub(crate) struct HeartbeatSuppression {
     core: Arc<CoreHandle>,
     /// This replica's vote as the leader, and the time at which it was first observed.
     term_start: Mutex<Option<(RaftVote, Instant)>>,
+    is_suppressing: AtomicBool,
 }
 
 impl HeartbeatSuppression {
     pub(crate) fn new(core: Arc<CoreHandle>) -> Self {
-        Self { core, term_start: Mutex::default() }
+        Self { core, term_start: Mutex::default(), is_suppressing: AtomicBool::new(false) }
+    }
+
+    /// Whether heartbeats are off.
+    pub(crate) fn is_suppressing(&self) -> bool {
+        self.is_suppressing.load(Ordering::Relaxed)
     }
 
     /// Turns heartbeats on or off. `silence_counts` is false after this node has stalled, when missing responses say
@@ -35,6 +47,7 @@ impl HeartbeatSuppression {
         let is_exempt = !silence_counts || ticks.is_asleep() || !core.is_leader() || core.has_single_voter();
         let enabled = is_exempt || !is_suppressed(self.time_without_quorum(ticks), core.lease());
         core.raft().runtime_config().heartbeat(enabled);
+        self.is_suppressing.store(!enabled, Ordering::Relaxed);
     }
 
     /// How long this leader has been awake without an acknowledgement from a quorum.

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use busbar_peer::{
     Checkpoint, CheckpointChunk, DescribeReplicasCall, DropFormerRequest, DropFormerResponse, FetchCheckpointRequest,
     FetchCheckpointResponse, FetchEntriesRequest, FetchEntriesResponse, ForwardCommandRequest, ForwardCommandResponse,
-    GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall, LocateRequest, LocateResponse, ResetGroupCall,
+    GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall, LocateRequest, LocateResponse, ReadIndexRequest,
+    ReadIndexResponse, ResetGroupCall,
     peer_server::{Peer, PeerServer as GrpcServer},
 };
 use busbar_proto::{GroupId, LogIndex, limits, v1};
@@ -51,6 +52,12 @@ impl<H: PeerHooks> Peer for PeerService<H> {
         self.check(hello.as_ref())?;
         let outcome = self.hooks.forward(command).await?;
         Ok(Response::new(ForwardCommandResponse { outcome }))
+    }
+
+    async fn read_index(&self, request: Request<ReadIndexRequest>) -> Result<Response<ReadIndexResponse>, Status> {
+        self.check(request.get_ref().hello.as_ref())?;
+        let at = self.hooks.read_index().await?;
+        Ok(Response::new(ReadIndexResponse { term: at.term.get(), index: at.index.get() }))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {

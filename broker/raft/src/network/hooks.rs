@@ -4,7 +4,7 @@ use busbar_peer::{
     Checkpoint, Cleaned, DropFormerRequest, FetchEntriesRequest, FetchEntriesResponse, JoinRequest, JoinResponse,
     Leaders,
 };
-use busbar_proto::{GroupId, LogIndex, NodeId, Refusal, v1};
+use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Refusal, v1};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
@@ -18,6 +18,8 @@ pub trait PeerHooks: Send + Sync + 'static {
     fn demands(&self, node: NodeId, report: busbar_peer::Demands);
     /// A node forwards a catalog command.
     fn forward(&self, command: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>>;
+    /// A node asks for the catalog's read index.
+    fn read_index(&self) -> BoxFuture<'static, Result<LogPosition, Refusal>>;
     /// Whether this node knows that `node` was permanently removed from the cluster.
     fn is_removed(&self, node: NodeId) -> bool;
     /// Whether the disk has free space for records that a leader replicates to this node.

@@ -15,10 +15,10 @@ use busbar_env::{Net, net::Stream};
 use busbar_peer::{
     Checkpoint, DescribeReplicasCall, DropFormerRequest, FetchCheckpointRequest, FetchEntriesRequest,
     FetchEntriesResponse, ForwardCommandRequest, GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall,
-    LocateRequest, LocateResponse, ResetGroupCall, peer_client::PeerClient,
+    LocateRequest, LocateResponse, ReadIndexRequest, ResetGroupCall, peer_client::PeerClient,
 };
 use busbar_proto::{
-    GroupId, LogIndex, NodeId, Reason, Refusal, headers,
+    GroupId, LogIndex, LogPosition, NodeId, Reason, Refusal, headers,
     limits::MESSAGE_BYTES_MAX,
     v1::{
         DeleteGroupRequest, DescribeGroupRequest, DescribeGroupResponse, DescribeReplicasRequest,
@@ -217,6 +217,16 @@ impl RpcClient {
         let mut client = self.peer(Purpose::Cluster, peer_address)?;
         let response = client.forward_command(ForwardCommandRequest { command, hello: self.hello() }).await;
         response.map(|done| done.into_inner().outcome).map_err(|status| refusal(peer_address, &status))
+    }
+
+    /// Asks the catalog's leader at `peer_address` for its read index. `None` if its release lacks the call.
+    pub async fn read_index(&self, peer_address: &str) -> Result<Option<LogPosition>, Refusal> {
+        let mut client = self.peer(Purpose::Cluster, peer_address)?;
+        match client.read_index(ReadIndexRequest { hello: self.hello() }).await.map(Response::into_inner) {
+            Ok(at) => Ok(Some(LogPosition::new(at.term, at.index))),
+            Err(status) if status.code() == Code::Unimplemented => Ok(None),
+            Err(status) => Err(refusal(peer_address, &status)),
+        }
     }
 
     /// Asks the node at `peer_address` to add this node to the cluster.

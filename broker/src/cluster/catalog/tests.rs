@@ -69,7 +69,6 @@ async fn an_oversized_command_does_not_stop_the_catalog() {
     let claim = |name: String| Command::ClaimProducer { name, instance: 1, renews: None, now_ms: 0 };
     let refusal = fixture.catalog.submit(claim("x".repeat(1 << 20))).await.unwrap_err();
     assert_eq!(refusal.reason, Reason::InvalidArgument, "{refusal}");
-    assert!(fixture.catalog.catch_up().await, "the catalog still works");
     // The largest valid command.
     let topic = Command::CreateTopic {
         name: "x".repeat(249),

@@ -7,7 +7,6 @@
 //! | `user_token`, `user_verifier` | the form and the verifiers of a user's token; its check against the catalog |
 //! | `scram` | the proof that a client has a user's token, without the token |
 //! | `jwt` | tokens from an identity provider |
-//! | `refresh` | the rate-limited refresh that precedes the refusal of an unknown token |
 //! | `streams` | how the end of credentials reaches the client of a stream |
 //! | `failures` | the delay of failed logins |
 //!
@@ -19,7 +18,6 @@ mod authenticator;
 mod caller;
 mod failures;
 mod jwt;
-mod refresh;
 mod scram;
 mod streams;
 mod user_token;

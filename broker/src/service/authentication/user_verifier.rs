@@ -13,13 +13,12 @@ use busbar_proto::{ErrorCode, Reason, Refusal};
 
 use super::{
     caller::{Caller, Proof},
-    refresh::Refresh,
     scram::{ScramChallenge, ScramHash},
     user_token,
 };
-use crate::cluster::LocalNode;
+use crate::cluster::{LocalNode, refresh::Refresh};
 
-/// Catching up writes a catalog entry, so wrong tokens cause at most one for each node in this time.
+/// Anyone can send wrong tokens. They make a node catch up at most once in this time.
 const CATCH_UP_PAUSE: Duration = Duration::from_secs(1);
 /// Shorter than the time for which a client waits for one node.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(3);

@@ -7,7 +7,11 @@ use busbar_proto::{ANONYMOUS, ErrorCode, ProducerId, Refusal, TopicId, TopicName
 
 use super::rules::{LocalRules, unconfirmed};
 use crate::{
-    cluster::{LocalNode, local_node::unknown_topic_id},
+    cluster::{
+        LocalNode,
+        local_node::unknown_topic_id,
+        read_barrier::{Freshness, ReadWait},
+    },
     config::SecurityMode,
     service::{ClientProtocol, RequestContext, audit::Audit, authentication::Authenticator},
 };
@@ -34,9 +38,8 @@ impl Authorizer {
         let authorizer = Arc::new(Self { rules: LocalRules::new(node.clone()), node, audit, authenticator });
         let (following, confirming) = (authorizer.clone(), authorizer.clone());
         authorizer.node.tasks.spawn("follow ACLs", async move { following.rules.follow().await });
-        authorizer.node.tasks.spawn("confirm ACLs", async move { confirming.rules.serve_confirmations().await });
         if authorizer.is_enforcing() {
-            authorizer.rules.request_confirmation();
+            authorizer.node.tasks.spawn("confirm ACLs", async move { confirming.rules.confirm_after_start().await });
         }
         authorizer
     }
@@ -184,10 +187,14 @@ impl Authorizer {
         std::future::pending().await
     }
 
-    /// Waits briefly until this node's catalog has everything that was committed before this call. All callers share
-    /// the entries that this takes, so any client may cause it. Cancel safe.
+    /// Waits briefly until this node's catalog has everything that was committed before this call. Cancel safe.
     pub async fn catch_up(&self) -> Result<(), Refusal> {
         self.rules.confirm().await
+    }
+
+    /// See [`Broker::before_read`](crate::service::Broker::before_read).
+    pub(crate) async fn before_read(&self, wait: ReadWait) -> Freshness {
+        self.rules.before_read(wait).await
     }
 
     pub(crate) fn audit(&self) -> &Audit {

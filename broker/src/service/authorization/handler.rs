@@ -76,7 +76,6 @@ impl AclHandler {
     /// All rules, or those that apply to a principal or have it as their pattern.
     pub async fn list(&self, context: &RequestContext, principal: Option<&str>) -> Result<Vec<Rule>, Refusal> {
         self.authorizer.require(context, Access::Admin).await?;
-        self.catch_up_briefly().await;
         let acls = self.authorizer.rules.current();
         let rules = acls.rules().into_iter().filter(|rule| principal.is_none_or(|it| rule.applies_to(it)));
         Ok(rules.cloned().collect())
@@ -95,11 +94,6 @@ impl AclHandler {
             false => self.authorizer.require(context, Access::Admin).await?,
         }
         let access = access_of(permission)?;
-        // Clients ask about themselves in passing, which must not cost an entry in the catalog's log each time.
-        let is_denied = || self.authorizer.is_enforcing() && !self.authorizer.allows(context, access);
-        if principal != context.caller.principal() || is_denied() {
-            self.catch_up_briefly().await;
-        }
         Ok(self.authorizer.decide(principal, access, |verdict| {
             let (rule, reason) = match verdict {
                 _ if principal == ANONYMOUS => (None, "an enforcing node requires credentials".to_owned()),
@@ -119,11 +113,6 @@ impl AclHandler {
         let principal = context.caller.principal();
         let is_private = self.authorizer.mode() != SecurityMode::Open && principal != ANONYMOUS;
         Ok(is_private.then(|| PrincipalTag::of(principal).reply_suffix()))
-    }
-
-    /// Reads see every earlier change. Without a quorum they show what this node has.
-    async fn catch_up_briefly(&self) {
-        drop(self.authorizer.rules.confirm().await);
     }
 }
 

@@ -4,16 +4,19 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{AclCommand, Acls, Command, FeatureLevel, Outcome};
+use busbar_machine::catalog::{AclCommand, Acls, Command, Outcome};
 use busbar_proto::{Reason, Refusal};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 
-use crate::cluster::LocalNode;
+use crate::cluster::{
+    LocalNode,
+    read_barrier::{self, Freshness, ReadWait},
+};
 
 /// How long a request waits for a confirmation. It covers an election of the catalog's leader.
 const CONFIRM_WAIT: Duration = Duration::from_secs(3);
-/// The pause after a confirmation. Each is an entry in the catalog's log, and any denied client can ask for one.
-const CONFIRM_PAUSE: Duration = Duration::from_millis(100);
+/// The pause before another attempt at a confirmation.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long this node waits to apply what the catalog's leader has committed.
 const APPLIED_WAIT: Duration = Duration::from_secs(10);
 
@@ -21,22 +24,13 @@ const APPLIED_WAIT: Duration = Duration::from_secs(10);
 pub(super) struct LocalRules {
     node: Arc<LocalNode>,
     acls: watch::Sender<Arc<Acls>>,
-    rounds: watch::Sender<Rounds>,
-    is_wanted: Notify,
-}
-
-/// Counts the attempts to catch up with the catalog. All requests that wait at one time share the next attempt.
-#[derive(Clone, Copy, Default)]
-struct Rounds {
-    started: u64,
-    /// The last one that succeeded.
-    confirmed: u64,
+    is_confirmed: watch::Sender<bool>,
 }
 
 impl LocalRules {
     pub(super) fn new(node: Arc<LocalNode>) -> Self {
         let acls = watch::Sender::new(node.catalog.read(|catalog| catalog.acls().clone()));
-        Self { node, acls, rounds: watch::Sender::default(), is_wanted: Notify::new() }
+        Self { node, acls, is_confirmed: watch::Sender::new(false) }
     }
 
     pub(super) fn current(&self) -> Arc<Acls> {
@@ -49,29 +43,36 @@ impl LocalRules {
 
     /// Whether the node has caught up with the catalog since it started.
     pub(super) fn is_confirmed(&self) -> bool {
-        self.rounds.borrow().confirmed > 0
+        *self.is_confirmed.borrow()
     }
 
     /// Waits briefly until [`Self::is_confirmed`]. Cancel safe.
     pub(super) async fn wait_confirmed(&self) -> Result<(), Refusal> {
-        self.wait_for_round(1).await
+        let mut is_confirmed = self.is_confirmed.subscribe();
+        let confirmed = tokio::time::timeout(CONFIRM_WAIT, is_confirmed.wait_for(|is_confirmed| *is_confirmed)).await;
+        confirmed.map(drop).map_err(|_| unconfirmed())
     }
 
     /// Waits briefly until the node has everything that was committed before this call. Cancel safe.
     pub(super) async fn confirm(&self) -> Result<(), Refusal> {
-        let next = self.rounds.borrow().started + 1;
-        self.request_confirmation();
-        self.wait_for_round(next).await
+        let is_current = self.node.catalog.catch_up_within(CONFIRM_WAIT).await;
+        (is_current && self.record_caught_up()).then_some(()).ok_or_else(unconfirmed)
     }
 
-    pub(super) fn request_confirmation(&self) {
-        self.is_wanted.notify_one();
+    /// Like [`Self::confirm`], for a read that is served without a quorum too. Cancel safe.
+    pub(super) async fn before_read(&self, wait: ReadWait) -> Freshness {
+        let freshness = read_barrier::before_read(&self.node, wait).await;
+        if freshness == Freshness::Current {
+            self.record_caught_up();
+        }
+        freshness
     }
 
-    async fn wait_for_round(&self, round: u64) -> Result<(), Refusal> {
-        let mut rounds = self.rounds.subscribe();
-        let confirmed = tokio::time::timeout(CONFIRM_WAIT, rounds.wait_for(|rounds| rounds.confirmed >= round)).await;
-        confirmed.map(drop).map_err(|_| unconfirmed())
+    /// Tries to catch up until that has succeeded once.
+    pub(super) async fn confirm_after_start(&self) {
+        while self.confirm().await.is_err() {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
     }
 
     /// Copies the rules whenever the catalog changes.
@@ -83,32 +84,6 @@ impl LocalRules {
                 return;
             }
         }
-    }
-
-    /// Catches up whenever that is requested, and retries until it succeeds.
-    pub(super) async fn serve_confirmations(&self) {
-        loop {
-            self.is_wanted.notified().await;
-            self.rounds.send_modify(|rounds| rounds.started += 1);
-            let is_bootstrapped = self.node.catalog.read(|catalog| catalog.cluster().is_some());
-            match is_bootstrapped && self.catch_up().await {
-                true => self.rounds.send_modify(|rounds| rounds.confirmed = rounds.started),
-                false => self.request_confirmation(),
-            }
-            tokio::time::sleep(CONFIRM_PAUSE).await;
-        }
-    }
-
-    /// Waits until the copy has everything that was committed before this call. Returns false without a quorum.
-    async fn catch_up(&self) -> bool {
-        let catalog = &self.node.catalog;
-        // The catalog's own barrier raises its version, which sends metadata to every client.
-        if catalog.read(|catalog| catalog.feature_level()) >= FeatureLevel::V3 {
-            return self.submit(AclCommand::Barrier).await.is_ok();
-        }
-        let is_current = catalog.catch_up().await;
-        self.refresh();
-        is_current
     }
 
     /// Runs a command, and waits until the copy has its effect.
@@ -125,6 +100,16 @@ impl LocalRules {
         Ok(())
     }
 
+    /// Call after the catalog has caught up. Returns false if the cluster is not bootstrapped yet.
+    fn record_caught_up(&self) -> bool {
+        let is_bootstrapped = self.node.catalog.read(|catalog| catalog.cluster().is_some());
+        self.refresh();
+        if is_bootstrapped && !self.is_confirmed() {
+            self.is_confirmed.send_replace(true);
+        }
+        is_bootstrapped
+    }
+
     fn refresh(&self) {
         let latest = self.node.catalog.read(|catalog| catalog.acls().clone());
         self.acls.send_if_modified(|acls| {
@@ -139,5 +124,5 @@ impl LocalRules {
 
 pub(super) fn unconfirmed() -> Refusal {
     let message = "this node can't confirm that its users and ACLs are current: is a quorum of the nodes running?";
-    Refusal::new(Reason::NoLeader, message).retry_after(CONFIRM_PAUSE)
+    Refusal::new(Reason::NoLeader, message).retry_after(RETRY_DELAY)
 }

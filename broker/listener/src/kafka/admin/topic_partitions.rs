@@ -8,7 +8,7 @@ use busbar_kafka::messages::{
     metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponsePartition},
 };
 
-use crate::kafka::{Call, metadata::metadata};
+use crate::kafka::{Call, metadata};
 
 /// The most partitions on a page, as in Kafka.
 const PAGE_PARTITIONS_MAX: usize = 2_000;
@@ -27,10 +27,7 @@ pub(in crate::kafka) async fn describe(
         include_topic_authorized_operations: true,
         ..Default::default()
     };
-    // The handler reads an empty list as all topics in version 0, which is this API's.
-    let call =
-        Call { broker: call.broker.clone(), context: call.context.clone(), version: 1, client_id: String::new() };
-    let mut topics = metadata(&call, wanted).await.topics;
+    let mut topics = metadata::from_this_node(call, wanted).await.topics;
     topics.sort_by(|a, b| a.name.cmp(&b.name));
 
     let mut response = DescribeTopicPartitionsResponse::default();

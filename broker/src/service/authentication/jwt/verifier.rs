@@ -13,11 +13,10 @@ use super::{
     token::{self, JwtError},
 };
 use crate::{
-    cluster::LocalNode,
+    cluster::{LocalNode, refresh::Refresh},
     service::authentication::{
         caller::{Caller, Proof},
         failures::TokenDigest,
-        refresh::Refresh,
     },
     telemetry::LogRateLimiter,
 };

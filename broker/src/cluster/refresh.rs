@@ -1,5 +1,5 @@
-//! A refresh that callers share. Before a node refuses a token that it does not know, it refreshes what it checks tokens
-//! against. Anyone can send such tokens, so refreshes run one at a time, with a pause between them.
+//! A refresh that callers share, such as a round of the read barrier or a reload of keys. Any client can cause one, so
+//! refreshes run one at a time, with a pause between them.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering::SeqCst},
@@ -10,7 +10,7 @@ use tokio::sync::{Notify, watch};
 
 /// The requests for one kind of refresh, and its results.
 #[derive(Default)]
-pub(super) struct Refresh {
+pub(crate) struct Refresh {
     requested: Notify,
     /// The number of refreshes that have started.
     started: AtomicU64,
@@ -20,12 +20,12 @@ pub(super) struct Refresh {
 
 impl Refresh {
     /// Requests a refresh without waiting for it.
-    pub(super) fn request(&self) {
+    pub(crate) fn request(&self) {
         self.requested.notify_one();
     }
 
     /// Waits at most `limit` for a refresh that starts after this call. Returns whether it succeeded. Cancel safe.
-    pub(super) async fn wait(&self, limit: Duration) -> bool {
+    pub(crate) async fn wait(&self, limit: Duration) -> bool {
         let (started, mut finished) = (self.started.load(SeqCst), self.finished.subscribe());
         self.request();
         let next = tokio::time::timeout(limit, finished.wait_for(|(number, _)| *number > started)).await;
@@ -33,7 +33,7 @@ impl Refresh {
     }
 
     /// Runs `work` on request, and after `idle_max` without one. Pauses for `pause` after each run.
-    pub(super) async fn serve<F: Future<Output = bool>>(
+    pub(crate) async fn serve<F: Future<Output = bool>>(
         &self,
         pause: Duration,
         idle_max: Option<Duration>,

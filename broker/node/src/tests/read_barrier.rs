@@ -1,0 +1,73 @@
+//! Tests of the catalog's read barrier.
+
+use busbar_broker::{
+    cluster::read_barrier::{Freshness, ReadWait},
+    service::Broker,
+};
+use busbar_proto::TopicId;
+
+use super::{CONTEXT, TestCluster, create, until};
+
+const MISSED: TopicId = TopicId::from_bytes([2; 16]);
+
+async fn start_with_three_voters() -> TestCluster {
+    let cluster = TestCluster::start().await;
+    for broker in cluster.brokers() {
+        let group = broker.catalog().group();
+        until("all nodes vote", || group.members().0.len() == 3 && !group.is_joint_consensus()).await;
+    }
+    cluster
+}
+
+async fn lists(broker: &Broker, topic: TopicId) -> bool {
+    broker.topics.list(&CONTEXT).await.unwrap().topics.iter().any(|listed| listed.name == topic.to_string())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_missed_a_change_is_stale_alone_and_current_with_a_quorum() {
+    let mut cluster = start_with_three_voters().await;
+    cluster.stop(2).await;
+    create(cluster.brokers().next().expect("it runs"), MISSED).await;
+    cluster.stop(1).await;
+    let left = cluster.brokers().next().expect("it runs").clone();
+    assert_eq!(left.before_read(ReadWait::ThroughElection).await, Freshness::PossiblyStale);
+    drop(left);
+    cluster.stop(0).await;
+
+    cluster.restart(2).await;
+    let lagging = cluster.brokers().next().expect("it runs").clone();
+    for wait in [ReadWait::ThroughElection, ReadWait::WhileLed] {
+        assert_eq!(lagging.before_read(wait).await, Freshness::PossiblyStale, "{wait:?}");
+    }
+    assert!(!lists(&lagging, MISSED).await);
+
+    cluster.restart(0).await;
+    cluster.restart(1).await;
+    assert!(lagging.catalog().catch_up().await && lists(&lagging, MISSED).await);
+    assert_eq!(lagging.before_read(ReadWait::ThroughElection).await, Freshness::Current);
+    drop(lagging);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_node_has_a_change_after_the_barrier_which_writes_no_entry() {
+    const ROUNDS: u8 = 30;
+    let cluster = start_with_three_voters().await;
+    let brokers: Vec<_> = cluster.brokers().collect();
+    for (number, writer) in (2..8).zip(brokers.iter().cycle()) {
+        let topic = TopicId::from_bytes([number; 16]);
+        create(writer, topic).await;
+        for reader in brokers.iter().rev() {
+            assert!(reader.catalog().catch_up().await && lists(reader, topic).await, "topic {number}");
+        }
+    }
+
+    let last_index = || brokers[0].catalog().group().progress().last.expect("it has entries").index.get();
+    let before = last_index();
+    for broker in brokers.iter().cycle().take(ROUNDS.into()) {
+        assert!(broker.catalog().catch_up().await);
+    }
+    // The controllers of a new cluster may still write a few.
+    assert!(last_index() - before < u64::from(ROUNDS / 3));
+    cluster.shutdown().await;
+}
