@@ -141,6 +141,7 @@ pub use self::{
     admin::{Admin, Cleanup, Durability, TopicChanges, TopicOptions, UnknownDurability},
     client::{Client, ClientBuilder},
     cluster::address::{Address, DEFAULT_PORT, InvalidAddress},
+    cluster::staleness::Staleness,
     cluster::tls::{TlsError, TlsErrorKind},
     consumer::{ConsumedRecord, Consumer, ConsumerBuilder, OnLoss, ReadFrom, StartAt},
     context::{MalformedTraceParent, TraceParent, malformed_contexts},

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use busbar_client::{Client, v1};
+use busbar_client::{Client, Staleness, v1};
 use busbar_proto::TopicName;
 
 use crate::output::list;
@@ -17,7 +17,7 @@ pub(crate) fn outage_text(error: &impl Display) -> String {
 
 /// What keeps the topic from being used; `None` if all its partitions have a leader.
 pub(crate) async fn problem(client: &Client, topic: &TopicName) -> Option<String> {
-    match client.admin().describe_topic(topic.as_str()).await {
+    match Staleness::allow(client.admin().describe_topic(topic.as_str())).await {
         Ok(topic) => leaderless(&topic.partitions),
         Err(error) => Some(outage_text(&error)),
     }

@@ -33,6 +33,7 @@ mod request;
 mod serve;
 mod server;
 mod signals;
+mod staleness;
 mod subscribe;
 mod top;
 mod topic;
@@ -118,20 +119,20 @@ fn main() -> ExitCode {
         Command::Serve(args) => serve::run(args),
         Command::CheckConfig(args) => config_flags::check(&args),
         Command::Dev(args) => block_on(dev::run(args)),
-        Command::Topic(args) => block_on(topic::run(args)),
+        Command::Topic(args) => administer(topic::run(args)),
         Command::Pub(args) => block_on(publish::run(args)),
         Command::Sub(args) => block_on(subscribe::run(args)),
         Command::Request(args) => block_on(request::run(args)),
         Command::Reply(args) => block_on(reply::run(args)),
-        Command::Cluster(args) => block_on(cluster::run(args)),
-        Command::Group(args) => block_on(group::run(args)),
-        Command::Policy(args) => block_on(policy::run(args)),
-        Command::User(args) => block_on(user::run(args)),
+        Command::Cluster(args) => administer(cluster::run(args)),
+        Command::Group(args) => administer(group::run(args)),
+        Command::Policy(args) => administer(policy::run(args)),
+        Command::User(args) => administer(user::run(args)),
         Command::Whoami(args) => block_on(user::whoami(args)),
-        Command::Dlq(args) => block_on(dlq::run(args)),
-        Command::Acl(args) => block_on(acl::run(args)),
+        Command::Dlq(args) => administer(dlq::run(args)),
+        Command::Acl(args) => administer(acl::run(args)),
         Command::Cert(args) => cert::run(args),
-        Command::Why(args) => block_on(why::run(args)),
+        Command::Why(args) => administer(why::run(args)),
         Command::Top(args) => block_on(top::run(args)),
         Command::Log(args) => log::run(args),
         Command::Health(args) => block_on(health::run(args)),
@@ -146,6 +147,17 @@ fn main() -> ExitCode {
         output::diagnose(format_args!("error: {}", output::explain(&error)));
         let is_usage = error.is::<busbar_broker::config::ConfigErrors>() || error.is::<output::UsageError>();
         if is_usage { ExitCode::from(2) } else { ExitCode::FAILURE }
+    })
+}
+
+/// Runs an administrative command, and warns if what it has read is possibly stale.
+fn administer(command: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::Result<ExitCode> {
+    block_on(async {
+        let outcome = staleness::track(command).await;
+        if staleness::is_possibly_stale() {
+            output::diagnose(staleness::WARNING);
+        }
+        outcome
     })
 }
 

@@ -6,9 +6,10 @@ use std::{
     io::{self, Write},
 };
 
+use busbar_gateway::views::marked_as_stale;
 use serde::Serialize;
 
-use crate::progress;
+use crate::{progress, staleness};
 
 /// How results are printed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -32,6 +33,7 @@ impl OutputArgs {
     pub(crate) fn print<T: Serialize>(self, value: &T, text: impl FnOnce(&T) -> String) -> io::Result<()> {
         match self.format {
             Format::Text => line(text(value).trim_end()),
+            Format::Json if staleness::is_possibly_stale() => line(marked_as_stale(&serde_json::to_string(value)?)),
             Format::Json => json(value),
         }
     }

@@ -7,13 +7,14 @@ use axum::{
     middleware::Next,
     response::{IntoResponse as _, Response},
 };
-use busbar_client::Reason;
+use busbar_client::{Reason, Staleness};
 use http_body_util::BodyExt as _;
 
 use crate::{
     browser,
     problem::Problem,
     response_budget::{ResponseBudget, SMALL_BYTES},
+    staleness,
     state::Gateway,
 };
 
@@ -32,7 +33,11 @@ async fn serve(gateway: &Gateway, request: Request, next: Next) -> Result<Respon
         Problem::new(Reason::Overloaded, detail)
     })?;
     let may_refuse = request.method().is_safe();
-    let response = next.run(request).await;
+    let reads = Staleness::default();
+    let mut response = reads.track(next.run(request)).await;
+    if reads.is_possibly_stale() {
+        response = staleness::mark(response).await?;
+    }
     if response.body().size_hint().exact().is_some() {
         return count(&gateway.documents, response, may_refuse).await;
     }

@@ -7,6 +7,7 @@
 //! | `state`, `cache`, `caller` | the state that requests share; the client of each caller |
 //! | `problem`, `extract`, `body`, `paging` | errors, inputs and their limits, pages |
 //! | `admission`, `browser`, `response_budget` | what every request passes: other sites' pages are kept out, and requests and responses are limited |
+//! | `staleness` | the mark on a response that no quorum has confirmed |
 //! | `openapi` | `/openapi.json` |
 //! | `record`, `events` | a record as JSON, and as a CloudEvent |
 //! | `publish`, `read`, `groups` | the paths for records |
@@ -33,6 +34,7 @@ mod publish;
 mod read;
 mod record;
 mod response_budget;
+mod staleness;
 mod state;
 pub mod views;
 

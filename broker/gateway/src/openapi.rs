@@ -17,7 +17,9 @@ use crate::{
 #[openapi(
     info(
         title = "Busbar",
-        description = "Publish and read records, and administer a cluster. Any node serves any request.",
+        description = "Publish and read records, and administer a cluster. Any node serves any request. A response \
+            to an administrative read shows every change that was complete before it. If no quorum can confirm that, \
+            it has the header `Busbar-Possibly-Stale: true` and the key `\"possibly_stale\": true`.",
         license(name = "MIT OR Apache-2.0", identifier = "MIT OR Apache-2.0"),
     ),
     components(schemas(ProblemDocument))

@@ -68,23 +68,23 @@ pub(crate) async fn before_read(node: &LocalNode, wait: ReadWait) -> Freshness {
 async fn until_futile(node: &LocalNode, wait: ReadWait) {
     let group = node.catalog.group();
     let is_suspect = |peer: NodeId| peer != node.id() && node.liveness.is_suspect(peer, node.clock.now());
+    let is_gone = |peer: NodeId| is_suspect(peer) && !node.links.is_up(peer);
     // Suspicion alone is not enough to mark a read: the peer may only be slow.
-    let is_down =
-        |peer: NodeId| is_suspect(peer) && (!node.links.is_up(peer) || node.leaders.is_silent(peer, node.clock.now()));
-    match wait {
-        ReadWait::WhileLed => {
-            while quorum::confirmed_leader(group, |peer| !is_suspect(peer)).is_some() {
-                tokio::time::sleep(CHECK_INTERVAL).await;
-            }
+    let is_down = |peer: NodeId| is_gone(peer) || is_suspect(peer) && node.leaders.is_silent(peer, node.clock.now());
+    if wait == ReadWait::WhileLed && quorum::confirmed_leader(group, |peer| !is_gone(peer)).is_none() {
+        return;
+    }
+    loop {
+        // First, because a node that was stalled itself suspects its peers until it has read their messages.
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let (voters, _) = group.members();
+        let may_succeed = match wait {
+            ReadWait::ThroughElection => voters.is_empty() || quorum::is_quorum(&voters, |peer| !is_down(peer)),
+            ReadWait::WhileLed => quorum::confirmed_leader(group, |peer| !is_suspect(peer)).is_some(),
+        };
+        if !may_succeed {
+            return;
         }
-        ReadWait::ThroughElection => loop {
-            // First, because a node that was stalled itself has not read its peers' messages yet.
-            tokio::time::sleep(CHECK_INTERVAL).await;
-            let (voters, _) = group.members();
-            if !voters.is_empty() && !quorum::is_quorum(&voters, |peer| !is_down(peer)) {
-                return;
-            }
-        },
     }
 }
 

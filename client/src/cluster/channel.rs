@@ -24,7 +24,7 @@ use tonic::{
     transport,
 };
 
-use super::{address::Address, tokens::Tokens};
+use super::{address::Address, staleness, tokens::Tokens};
 
 /// The id of a client's cluster. Invariant: once set, it never changes.
 #[derive(Debug, Default)]
@@ -110,6 +110,9 @@ impl Service<Request<Body>> for Channel {
         if let Some(node) = node {
             request.headers_mut().insert(headers::NODE_ID, node.get().into());
         }
+        if staleness::is_allowed() {
+            request.headers_mut().insert(headers::ALLOW_STALE, HeaderValue::from_static("true"));
+        }
         // The clone is not ready for a call, so it stays here.
         let clone = self.connection.clone();
         let (mut connection, tokens) = (std::mem::replace(&mut self.connection, clone), self.tokens.clone());
@@ -125,6 +128,7 @@ impl Service<Request<Body>> for Channel {
                 return Err(ConnectError(found.into()).into());
             }
             pin.observe(response.headers());
+            staleness::observe(response.headers());
             Ok(match token {
                 Some(token) => token.watch(response),
                 None => response,

@@ -13,6 +13,7 @@ pub(crate) mod policies;
 pub(crate) mod pool;
 mod probe;
 pub(crate) mod rpc;
+pub(crate) mod staleness;
 pub(crate) mod tls;
 pub(crate) mod token_source;
 pub(crate) mod tokens;

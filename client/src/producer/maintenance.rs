@@ -11,7 +11,10 @@ use super::{
     outcome::AbortReason,
     send_slots::SLOTS_MIN,
 };
-use crate::{cluster::policies::ClientPolicies, placement::Placement};
+use crate::{
+    cluster::{policies::ClientPolicies, staleness::Staleness},
+    placement::Placement,
+};
 
 /// Runs as long as the core does. `policies` has the changes since the core's settings were resolved.
 pub(super) async fn run(core: Arc<Core>, policies: watch::Receiver<ClientPolicies>) {
@@ -22,10 +25,11 @@ pub(super) async fn run(core: Arc<Core>, policies: watch::Receiver<ClientPolicie
 /// is not retried until the metadata changes.
 async fn follow_sharing(core: &Core) {
     let (mut metadata, mut known) = (core.topic.subscribe(), 0);
+    let placement = Placement::new(core.cluster.clone());
     loop {
         let partitions = core.topic.view().partitions() as usize;
         if partitions > SLOTS_MIN.max(known)
-            && let Ok(sets) = Placement::new(core.cluster.clone()).partition_sets(core.topic.name.to_string()).await
+            && let Ok(sets) = Staleness::allow(placement.partition_sets(core.topic.name.to_string())).await
         {
             core.scheduler.set_shared_groups(sets.iter().filter(|set| set.partitions.len() > 1).count());
             known = partitions;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::bail;
-use busbar_client::ClientError;
+use busbar_client::{ClientError, Staleness};
 use tokio::time::Instant;
 
 use crate::{progress::Progress, units};
@@ -12,7 +12,7 @@ use crate::{progress::Progress, units};
 pub(super) const PROGRESS_HINT: &str = "; `busbar cluster status` shows the progress";
 /// How often `--wait` polls.
 const WAIT_POLL: Duration = Duration::from_millis(250);
-/// How long a node's catalog may lag behind the change that is waited for.
+/// How long the catalog of an older node, or of one without a quorum, may lag behind the change that is waited for.
 const CATALOG_LAG_MAX: Duration = Duration::from_secs(5);
 
 #[derive(clap::Args)]
@@ -55,7 +55,8 @@ impl WaitArgs {
         let polls = async {
             let mut missing_since = None;
             loop {
-                match poll().await {
+                // A stale poll on the way says nothing about the command's result.
+                match Staleness::default().track(poll()).await {
                     Ok(State::Done) => return Ok(()),
                     Ok(State::Running { done, total, unit }) => {
                         missing_since = None;

@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::Context;
-use busbar_client::{Client, ConsumedRecord, Consumer, GroupBuilder, StartAt};
+use busbar_client::{Client, ConsumedRecord, Consumer, GroupBuilder, Staleness, StartAt};
 use busbar_proto::TopicName;
 
 use super::{Args, start_at};
@@ -141,7 +141,7 @@ impl<'a> Limit<'a> {
         loop {
             // First, so that no request is made while records keep arriving.
             tokio::time::sleep(POLL_INTERVAL).await;
-            let partitions = match self.client.admin().describe_group(group).await {
+            let partitions = match Staleness::allow(self.client.admin().describe_group(group)).await {
                 Err(error) if error.is_retryable() => continue,
                 described => described?.partitions,
             };
@@ -158,7 +158,7 @@ impl<'a> Limit<'a> {
     async fn high_watermarks(&self) -> anyhow::Result<BTreeMap<u32, u64>> {
         let mut reported = None;
         loop {
-            let problem = match self.client.admin().describe_topic(self.topic.as_str()).await {
+            let problem = match Staleness::allow(self.client.admin().describe_topic(self.topic.as_str())).await {
                 Err(error) if error.is_retryable() => availability::outage_text(&error),
                 described => {
                     let mut states = described?.partitions;

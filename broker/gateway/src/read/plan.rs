@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_client::{Client, Reason, StartAt};
+use busbar_client::{Client, Reason, Staleness, StartAt, v1};
 use busbar_proto::TopicId;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep, timeout};
@@ -52,7 +52,7 @@ impl Source {
     pub(super) async fn skip_leaderless(&mut self, last_event_id: Option<&str>) -> Result<usize, Problem> {
         // The next ids would lose the position of a partition that the stream has begun.
         let begun = last_event_id.and_then(params::parse_event_id).unwrap_or_default().1;
-        let states = self.client.admin().describe_topic(&self.topic).await?.partitions;
+        let states = self.describe().await?.partitions;
         let mut chosen = self.chosen.clone().unwrap_or_else(|| states.iter().map(|state| state.partition).collect());
         let leaderless = states.iter().filter(|state| state.leader == 0 && !begun.contains_key(&state.partition));
         let skipped = leaderless.filter(|state| chosen.remove(&state.partition)).count();
@@ -63,11 +63,16 @@ impl Source {
         Ok(skipped)
     }
 
+    /// Records stay readable while the catalog has no quorum, so this does not wait for one.
+    async fn describe(&self) -> Result<v1::DescribeTopicResponse, Problem> {
+        Ok(Staleness::allow(self.client.admin().describe_topic(&self.topic)).await?)
+    }
+
     /// Only a leader's high watermark counts, because a follower may lag.
     pub(super) async fn bounds(&self) -> Result<Bounds, Problem> {
         let deadline = Instant::now() + LEADER_TIMEOUT;
         loop {
-            let described = self.client.admin().describe_topic(&self.topic).await?;
+            let described = self.describe().await?;
             let (mut states, topic) = (described.partitions, &self.topic);
             if let Some(unknown) = self.chosen.iter().flatten().find(|&&partition| partition as usize >= states.len()) {
                 let detail =

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use busbar_client::{
     Client, ClientError, DeadLetterError, DeadLetterFilter, DeadLetterMetadata, DeadLetters, Permission, ReplayReport,
+    Staleness,
 };
 use busbar_proto::{
     TopicName,
@@ -26,8 +27,8 @@ pub async fn readable_topics(client: &Client) -> Result<Vec<String>, ClientError
     let mut topics = admin.list_topics().await?;
     topics.retain(|topic| topic.name.ends_with(SUFFIX));
     for topic in topics {
-        // The caller may see a topic that it may not read.
-        let checked = admin.acls().check(None, Permission::Subscribe(topic.name.clone())).await;
+        // The caller may see a topic that it may not read. The listing has brought the node up to date.
+        let checked = Staleness::allow(admin.acls().check(None, Permission::Subscribe(topic.name.clone()))).await;
         if !checked.is_ok_and(|checked| checked.enforced && !checked.allowed) {
             names.push(topic.name);
         }

@@ -18,6 +18,32 @@ pub fn some_unless_zero(number: u64) -> Option<u64> {
     (number != 0).then_some(number)
 }
 
+/// Adds `"possibly_stale": true` to a serialized object. Any other document is returned as it is.
+pub fn marked_as_stale(json: &str) -> String {
+    match json.strip_prefix('{') {
+        Some(rest) if rest.trim_start().starts_with('}') => format!(r#"{{"possibly_stale":true{rest}"#),
+        Some(rest) => format!(r#"{{"possibly_stale":true,{rest}"#),
+        None => json.to_owned(),
+    }
+}
+
 fn some_unless_empty(text: String) -> Option<String> {
     Some(text).filter(|text| !text.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_object_is_marked_as_stale() {
+        let cases = [
+            (r#"{"a":{}}"#, r#"{"possibly_stale":true,"a":{}}"#),
+            ("{}", r#"{"possibly_stale":true}"#),
+            ("[{}]", "[{}]"),
+        ];
+        for (json, want) in cases {
+            assert_eq!(marked_as_stale(json), want);
+        }
+    }
 }

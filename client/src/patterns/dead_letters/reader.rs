@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     admin::Admin,
-    cluster::Cluster,
+    cluster::{Cluster, staleness::Staleness},
     consumer::{ConsumedRecord, Consumer, ConsumerBuilder, StartAt},
     error::ClientError,
     patterns::resumable::number_in,
@@ -287,7 +287,7 @@ pub(super) async fn bounds(
     let deadline = cluster.env.now() + cluster.request_timeout;
     let mut backoff = Backoff::new(cluster.request_timeout / 100, Duration::from_secs(1));
     loop {
-        let described = Admin::new(cluster.clone()).describe_topic(topic).await?;
+        let described = Staleness::allow(Admin::new(cluster.clone()).describe_topic(topic)).await?;
         let Some(leaderless) = described.partitions.iter().find(|state| state.leader == 0) else {
             let span = |state: &v1::PartitionState| Span {
                 partition: state.partition,
