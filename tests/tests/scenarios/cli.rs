@@ -73,19 +73,13 @@ async fn topics(busbar: &Busbar) -> anyhow::Result<()> {
     assert_eq!(created["id"].as_str().map(str::len), Some(32));
     let listed = busbar.json(&["topic", "list"]).await?;
     assert_eq!(listed, json!({ "topics": [created] }));
-    // A new leader is described as one only after its first entry is applied.
-    let described = eventually(LIMIT, "every partition has a leader", || async {
-        let described = busbar.json(&["topic", "describe", "orders"]).await?;
-        let partitions = described["partitions"].as_array().context("no partitions")?;
-        ensure!(partitions.iter().all(|partition| partition["leader"].is_u64()), "{described}");
-        Ok(described)
-    })
-    .await?;
+    let described = busbar.json(&["topic", "describe", "orders"]).await?;
     assert_keys(&described, &[&["name", "id", "partitions"][..], &settings].concat());
     let partitions = described["partitions"].as_array().context("no partitions")?;
     assert_eq!(partitions.len(), 2);
     for partition in partitions {
         assert_keys(partition, &PARTITION_KEYS);
+        assert!(partition["leader"].is_u64(), "{partition}");
         assert_eq!(partition["replicas"].as_array().map(Vec::len), Some(3), "{partition}");
     }
     assert!(busbar.text(&["topic", "describe", "orders"]).await?.contains("partition"));
@@ -109,12 +103,7 @@ async fn settings_change(busbar: &Busbar, mut topic: Value) -> anyhow::Result<()
     assert_eq!(busbar.json(&bytes).await?, topic);
     topic["retention_ms"] = Value::Null;
     assert_eq!(busbar.json(&["topic", "set", "orders", "--retention-ms", "0"]).await?, topic);
-    eventually(LIMIT, "a node that lags behind lists the new settings, too", || async {
-        let listed = busbar.json(&["topic", "list"]).await?;
-        ensure!(listed == json!({ "topics": [topic] }), "{listed}");
-        Ok(())
-    })
-    .await?;
+    assert_eq!(busbar.json(&["topic", "list"]).await?, json!({ "topics": [topic] }));
     let text = busbar.text(&["topic", "set", "orders", "--max-batch-bytes", "0"]).await?;
     assert!(text.contains("1000000 bytes a partition") && text.contains("1048576 bytes"), "{text}");
     for (topic, batch_bytes, why) in
@@ -199,13 +188,8 @@ async fn cluster_commands(busbar: &Busbar) -> anyhow::Result<()> {
     assert!(busbar.text(&["cluster", "status"]).await?.contains("0 leaderless"));
     let moved = busbar.json(&["cluster", "move", "orders/1", "--to", "3,1", "--wait"]).await?;
     assert_eq!(moved, json!({ "topic": "orders", "partition": 1, "to": [3, 1], "done": true }));
-    // Each command asks any node.
-    eventually(LIMIT, "the description has the new replicas", || async {
-        let described = busbar.json(&["topic", "describe", "orders"]).await?;
-        ensure!(described["partitions"][1]["replicas"] == json!([3, 1]), "{described}");
-        Ok(())
-    })
-    .await?;
+    let described = busbar.json(&["topic", "describe", "orders"]).await?;
+    assert_eq!(described["partitions"][1]["replicas"], json!([3, 1]), "{described}");
     assert_eq!(busbar.json(&["health"]).await?["healthy"], true);
     Ok(())
 }

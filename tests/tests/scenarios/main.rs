@@ -63,6 +63,7 @@ mod prometheus;
 mod publish_command;
 mod publish_subscribe;
 mod rate_limits;
+mod read_your_writes;
 mod readiness;
 mod reclaim;
 mod released;

@@ -191,12 +191,8 @@ async fn topics_are_deleted_and_recreated(client: &Client) -> anyhow::Result<()>
     old.close().await?;
     assert!(admin.list_topics().await?.iter().any(|topic| topic.name == "passing"));
     admin.delete_topic("passing").await?;
-    eventually(LIMIT, "the topic is gone on every node", || async {
-        let gone = admin.describe_topic("passing").await.err().and_then(|error| error.reason());
-        anyhow::ensure!(gone == Some(Reason::UnknownTopic), "{gone:?}");
-        Ok(())
-    })
-    .await?;
+    let gone = admin.describe_topic("passing").await.err().and_then(|error| error.reason());
+    assert_eq!(gone, Some(Reason::UnknownTopic));
     // A new topic of the same name has none of the old records.
     let second = admin.create_topic("passing", partitions(1)).await?;
     assert_ne!(first.id, second.id);

@@ -43,25 +43,19 @@ async fn create(cluster: &ProcessCluster, arguments: &str) -> anyhow::Result<()>
     busbar(cluster, &format!("topic create {TOPIC} {arguments}")).await?.success().map(drop)
 }
 
-/// Waits until `topic describe` shows these values of a key, for the partitions in order.
+/// Checks that `topic describe` shows these values of a key, for the partitions in order.
 async fn described(cluster: &ProcessCluster, key: &str, wanted: Value) -> anyhow::Result<()> {
-    eventually(LIMIT, &format!("each partition has its {key}"), || async {
-        let topic = json_of(cluster, "topic describe orders").await?;
-        let found: Value = topic["partitions"].as_array().into_iter().flatten().map(|it| it[key].clone()).collect();
-        ensure!(found == wanted, "{found} in {topic}");
-        Ok(())
-    })
-    .await
+    let topic = json_of(cluster, "topic describe orders").await?;
+    let found: Value = topic["partitions"].as_array().into_iter().flatten().map(|it| it[key].clone()).collect();
+    ensure!(found == wanted, "{found} in {topic}");
+    Ok(())
 }
 
-/// Waits until `topic` has sets of these sizes.
+/// Checks that `topic` has sets of these sizes.
 async fn has_sets(client: &Client, topic: &str, wanted: &[usize]) -> anyhow::Result<()> {
-    eventually(LIMIT, "the topic has its sets", || async {
-        let sets = client.admin().placement().partition_sets(topic).await?;
-        ensure!(sets.iter().map(|set| set.partitions.len()).eq(wanted.iter().copied()), "{sets:?}");
-        Ok(())
-    })
-    .await
+    let sets = client.admin().placement().partition_sets(topic).await?;
+    ensure!(sets.iter().map(|set| set.partitions.len()).eq(wanted.iter().copied()), "{sets:?}");
+    Ok(())
 }
 
 /// Publishes as many records to each of the first `partitions` as its number says.
@@ -103,7 +97,8 @@ async fn a_shared_topic_is_described_grown_moved_and_drained() -> anyhow::Result
 
     cluster.kill_all().await?;
     cluster.restart_all().await?;
-    described(&cluster, "high_watermark", json!([0, 1, 2, 3, 4, 5, 6])).await?;
+    let has_all_records = || described(&cluster, "high_watermark", json!([0, 1, 2, 3, 4, 5, 6]));
+    eventually(LIMIT, "the partitions have leaders again", has_all_records).await?;
     let mut consumer = client.consumer(TOPIC).build().await?;
     for _ in 0..21 {
         let record = consumer.next().await?.context("the consumer was closed")?;
@@ -161,7 +156,7 @@ async fn kafka_reassigns_a_set_as_a_whole() -> anyhow::Result<()> {
     let codes = reassign(&mut kafka, &[(0, Some(2)), (1, Some(1)), (2, Some(3)), (3, Some(1)), (4, Some(1))]).await?;
     assert_eq!(codes, [invalid, done, invalid, done, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION]);
     assert_eq!(reassign(&mut kafka, &[(2, Some(1))]).await?, [done]);
-    described(&cluster, "replicas", json!([[1], [1], [1], [1]])).await?;
+    eventually(LIMIT, "the moves end", || described(&cluster, "replicas", json!([[1], [1], [1], [1]]))).await?;
     fill(&cluster.client().await?, 4).await?;
     eventually(LIMIT, "each partition has its own size", || async {
         let mut kafka = KafkaClient::connect(cluster.node(1)?.kafka_address()?).await?;
@@ -180,7 +175,7 @@ async fn kafka_reassigns_a_set_as_a_whole() -> anyhow::Result<()> {
     let moving = listed.topics.iter().flat_map(|topic| &topic.partitions).map(|partition| partition.partition_index);
     ensure!(moving.eq([1, 3]), "{listed:?}");
     assert_eq!(reassign(&mut kafka, &[(1, None), (3, None)]).await?, [done, done]);
-    described(&cluster, "moving_to", json!([[], [], [], []])).await?;
+    eventually(LIMIT, "the move ends", || described(&cluster, "moving_to", json!([[], [], [], []]))).await?;
     cluster.finish().await
 }
 

@@ -100,7 +100,7 @@ async fn every_path_needs_credentials_and_its_right() -> anyhow::Result<()> {
         .expect(400, r#"POST /v1/acls {"effect":"allow","principal":"u","permissions":[{"right":"admin","name":"t"}]}"#)
         .await?;
     admin.expect(200, "POST /v1/users/shop/rotate").await?;
-    eventually(LIMIT, "the old token is refused", || shop.expect(401, "GET /v1/topics")).await?;
+    shop.expect(401, "GET /v1/topics").await?;
     cluster.finish().await
 }
 
