@@ -32,10 +32,10 @@ async fn execute(postgres: &Postgres, sql: &str) {
     connect(postgres).client().await.expect("a connection").batch_execute(sql).await.expect(sql);
 }
 
-async fn with_schema() -> Option<Postgres> {
-    let postgres = Postgres::create().await?;
+async fn with_schema() -> Postgres {
+    let postgres = Postgres::create().await;
     execute(&postgres, postgres_example::SCHEMA).await;
-    Some(postgres)
+    postgres
 }
 
 /// Inserts rows for topic "t" with one key, whose values are the numbers from `first` to `last`.
@@ -69,7 +69,7 @@ async fn relay_all(client: &Client, name: &str, postgres: &Postgres) {
 
 #[tokio::test]
 async fn postgres_rows_keep_their_order_when_a_vacuum_puts_new_rows_first() {
-    let Some(postgres) = with_schema().await else { return };
+    let postgres = with_schema().await;
     insert(&postgres, 1, 200).await;
     execute(&postgres, "DELETE FROM outbox").await;
     insert(&postgres, 0, 0).await;
@@ -84,7 +84,7 @@ async fn postgres_rows_keep_their_order_when_a_vacuum_puts_new_rows_first() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_relay_outlasts_restarts_of_postgres() {
-    let Some(mut postgres) = with_schema().await else { return };
+    let mut postgres = with_schema().await;
     let (cluster, client) = Cluster::with_topic(1).await;
     let mut relay = relay(&client, "shop", PostgresOutbox(connect(&postgres)));
     let handle = relay.handle();
@@ -108,7 +108,7 @@ async fn a_relay_outlasts_restarts_of_postgres() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn postgres_restored_under_a_running_relay_keeps_its_new_rows() {
-    let Some(postgres) = with_schema().await else { return };
+    let postgres = with_schema().await;
     postgres.back_up();
     let (cluster, client) = Cluster::with_topic(1).await;
     let mut relay = relay(&client, "shop", PostgresOutbox(connect(&postgres)));
@@ -126,7 +126,7 @@ async fn postgres_restored_under_a_running_relay_keeps_its_new_rows() {
 
 #[tokio::test]
 async fn postgres_restored_under_a_stopped_relay_keeps_orders_that_repeat_earlier_ones() {
-    let Some(postgres) = with_schema().await else { return };
+    let postgres = with_schema().await;
     postgres.back_up();
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.create("orders", 2);
@@ -149,7 +149,7 @@ async fn postgres_restored_under_a_stopped_relay_keeps_orders_that_repeat_earlie
 
 #[tokio::test]
 async fn the_postgres_store_deletes_no_other_row_with_a_relayed_number() {
-    let Some(postgres) = with_schema().await else { return };
+    let postgres = with_schema().await;
     let mut store = PostgresOutbox(connect(&postgres));
     insert(&postgres, 0, 2).await;
     execute(&postgres, "UPDATE outbox SET key = NULL WHERE value = '0'").await;

@@ -5,7 +5,7 @@ use std::{
     fs::{self, File},
     net::TcpListener,
     os::unix::{fs::chown, process::CommandExt},
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::{Child, Command, Stdio},
     time::Duration,
 };
@@ -28,23 +28,19 @@ pub(crate) struct Postgres {
 }
 
 impl Postgres {
-    /// Creates a cluster and starts it. Returns `None` if PostgreSQL is not installed, except on Debian.
-    pub(crate) async fn create() -> Option<Self> {
-        let Some(programs) = find_programs() else {
-            assert!(!Path::new("/etc/debian_version").exists(), "PostgreSQL is not installed: run .ci/deps");
-            eprintln!("skipped: PostgreSQL's initdb is not on the PATH");
-            return None;
-        };
+    /// Creates a cluster and starts it.
+    pub(crate) async fn create() -> Self {
+        let programs = find_programs().expect("can't find PostgreSQL's initdb: run .ci/deps");
         let dir = tempfile::tempdir().expect("a directory");
         if geteuid().is_root() {
             chown(dir.path(), Some(NOBODY), Some(NOBODY)).expect("root may give it away");
         }
         let mut ports = std::iter::repeat_with(|| rand::random_range(PORTS));
-        let port = ports.find(|&port| TcpListener::bind(("127.0.0.1", port)).is_ok())?;
+        let port = ports.find(|&port| TcpListener::bind(("127.0.0.1", port)).is_ok()).expect("a free port");
         let mut postgres = Self { programs, dir, port, server: None };
         postgres.run("initdb", &["--pgdata=data", "--username=shop", "--auth=trust", "--no-sync", "--no-locale"]);
         postgres.start().await;
-        Some(postgres)
+        postgres
     }
 
     /// The connection string.

@@ -94,7 +94,8 @@ fn completions_know_the_commands_and_their_flags() {
     }
     let complete = r#"source <("$0" completions bash); COMP_WORDS=(busbar sub --un); COMP_CWORD=2
         _busbar busbar --un sub; echo "${COMPREPLY[@]}""#;
-    let output = Command::new("bash").args(["-c", complete]).arg(busbar_tests::node::busbar()).output().unwrap();
+    let output = Command::new("bash").args(["-c", complete]).arg(busbar_tests::node::busbar()).output();
+    let output = output.expect("can't run bash");
     assert_eq!(text(&output.stdout), "--until\n", "{}", text(&output.stderr));
 }
 

@@ -37,16 +37,18 @@ fn the_unit_starts_at_boot_and_keeps_restarting() -> anyhow::Result<()> {
         assert!(unit_section.lines().any(|known| known == line), "{line}");
     }
     assert!(service.contains("\nRestart=always\n") && service.contains("\nUser=busbar\n"));
-    if Command::new("systemd-analyze").arg("--version").output().is_err() {
-        eprintln!("skipped the rest: systemd is not installed");
-        return Ok(());
-    }
+    Ok(())
+}
+
+#[test]
+fn systemd_verifies_and_enables_the_unit() -> anyhow::Result<()> {
     let root = tempfile::tempdir()?;
     let units = root.path().join("etc/systemd/system");
     fs::create_dir_all(&units)?;
     // The check requires that the program exists.
     fs::write(units.join("busbar.service"), UNIT.replace("/usr/bin/busbar", text(&busbar())?))?;
-    let verified = Command::new("systemd-analyze").arg("verify").arg(units.join("busbar.service")).output()?;
+    let verified = Command::new("systemd-analyze").arg("verify").arg(units.join("busbar.service")).output();
+    let verified = verified.context("can't run systemd-analyze: install systemd")?;
     let warnings = String::from_utf8_lossy(&verified.stderr);
     ensure!(verified.status.success() && !warnings.contains("busbar.service"), "{warnings}");
     let enabled = Command::new("systemctl").args(["--root", text(root.path())?, "enable", "busbar"]).output()?;

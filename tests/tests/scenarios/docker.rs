@@ -1,6 +1,5 @@
 //! The container image and the three nodes of `docker/compose.yaml`: a node is disconnected under load and reconnected.
-//! The test is skipped, with a message, if no Docker engine responds. If the engine has no `compose`, the containers
-//! are started one by one.
+//! If the engine has no `compose`, the containers are started one by one.
 
 use std::{path::PathBuf, process::Stdio, sync::Arc, time::Duration};
 
@@ -217,10 +216,7 @@ async fn cut_and_heal(containers: &Containers) -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_container_cut_off_the_network_comes_back() -> anyhow::Result<()> {
-    if let Err(reason) = docker(&["info"]).await {
-        eprintln!("skipped: no Docker engine responds: {reason:#}");
-        return Ok(());
-    }
+    docker(&["info"]).await.context("no Docker engine responds")?;
     let containers = Containers::up().await?;
     let outcome = cut_and_heal(&containers).await;
     if outcome.is_err() {

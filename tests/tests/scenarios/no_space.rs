@@ -1,11 +1,10 @@
 //! A disk without a free byte: the node starts after a kill, serves reads, and recovers by itself.
 //!
-//! The disk is a tmpfs in a mount namespace of its own, which needs root or user namespaces. Without them the tests
-//! say so and check nothing.
+//! The disk is a tmpfs in a mount namespace of its own, which needs root or user namespaces.
 
 use std::{fs, io::Write as _, path::PathBuf, process::Stdio, time::Duration};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use busbar_client::{Client, Compression, Record, StartAt, TopicChanges, TopicOptions};
 use busbar_tests::{
     process::{ProcessCluster, SMALL_LOG, partition_state},
@@ -33,20 +32,19 @@ struct SmallDisk {
 }
 
 impl SmallDisk {
-    async fn mount() -> anyhow::Result<Option<Self>> {
+    async fn mount() -> anyhow::Result<Self> {
         let dir = tempfile::tempdir()?;
         for namespaces in ["-m", "-rm"] {
             let mut unshare = Command::new("unshare");
             unshare.args([namespaces, "sh", "-c", "mount -t tmpfs -o size=240m tmpfs \"$0\" && echo && exec cat"]);
             unshare.arg(dir.path()).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
-            let Ok(mut holder) = unshare.spawn() else { break };
+            let mut holder = unshare.spawn().context("can't run unshare: install util-linux")?;
             if holder.stdout.as_mut().context("no stdout")?.read_u8().await.is_ok() {
                 let root = format!("/proc/{}/root{}", holder.id().context("no pid")?, dir.path().display());
-                return Ok(Some(Self { root: root.into(), _holder: holder, _mount_point: dir }));
+                return Ok(Self { root: root.into(), _holder: holder, _mount_point: dir });
             }
         }
-        eprintln!("SKIPPED: can't mount a tmpfs in a mount namespace, which needs root or user namespaces");
-        Ok(None)
+        bail!("can't mount a tmpfs in a mount namespace, which needs root or user namespaces")
     }
 
     async fn start_node(&self) -> anyhow::Result<ProcessCluster> {
@@ -103,7 +101,7 @@ async fn check_recovery(disk: &SmallDisk, client: &Client) -> anyhow::Result<()>
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_starts_on_a_full_disk_and_retention_frees_it() -> anyhow::Result<()> {
-    let Some(disk) = SmallDisk::mount().await? else { return Ok(()) };
+    let disk = SmallDisk::mount().await?;
     let mut cluster = disk.start_node().await?;
     let client = prepare(&cluster).await?;
     cluster.kill(1).await?;
@@ -118,7 +116,7 @@ async fn a_node_starts_on_a_full_disk_and_retention_frees_it() -> anyhow::Result
 /// Earlier releases keep no reserve. After a kill the state store's logs have space to spare; after a stop nothing has.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_a_reserve_serves_reads_and_recovers_when_space_returns() -> anyhow::Result<()> {
-    let Some(disk) = SmallDisk::mount().await? else { return Ok(()) };
+    let disk = SmallDisk::mount().await?;
     let mut cluster = disk.start_node().await?;
     let client = prepare(&cluster).await?;
     cluster.kill(1).await?;

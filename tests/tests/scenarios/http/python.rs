@@ -17,7 +17,9 @@ async fn run(script: &str, arguments: &[&str], minutes: u32) -> anyhow::Result<(
     command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default()).current_dir(&scratch);
     command.arg(format!("{}/python/{script}", env!("CARGO_MANIFEST_DIR"))).arg(&nodes[0].origin).args(arguments);
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output();
-    let output = within(LIMIT * minutes, script, async { output.await.context("run .ci/deps") }).await?;
+    let output =
+        within(LIMIT * minutes, script, async { output.await.context("can't run busbar-python: run .ci/deps") })
+            .await?;
     let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
     ensure!(output.status.success(), "{stdout}{stderr}");
     cluster.finish().await

@@ -171,7 +171,7 @@ async fn top_refreshes_in_a_terminal_and_restores_it() -> anyhow::Result<()> {
         script.args(["--quiet", "--command", commands, "/dev/null"]).env_clear().kill_on_drop(true);
         script.env("PROGRAM", node::busbar()).env("SERVER", cluster.servers()).env("PATH", "/usr/bin:/bin");
         script.env("XDG_CONFIG_HOME", NO_CONFIG_HOME);
-        let mut script = script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        let mut script = script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context("can't run `script`")?;
         let (mut keys, mut screen) = script.stdin.take().zip(script.stdout.take()).context("no pipes")?;
         let mut seen = Vec::new();
         let mut wait_for = async |words: &str| {
