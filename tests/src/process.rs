@@ -1,5 +1,5 @@
 //! A cluster of real processes on the loopback interface. Each node has its own data directory inside one temporary
-//! directory. The configuration is the default, except for [`SMALL_LOG`].
+//! directory. The configuration is the default, except for [`SMALL_LOG`] and [`SLOW_FAILOVER`].
 //!
 //! A test ends with [`ProcessCluster::finish`]. If the cluster is dropped before that, the test has failed: the nodes'
 //! logs are printed, and with `BUSBAR_TESTS_KEEP=1` the directory is kept.
@@ -32,6 +32,11 @@ pub const SMALL_LOG: &[(&str, &str)] = &[
     ("log.tail_cache_bytes", "16MiB"),
     ("log.reserve_disk_bytes", "64MiB"),
 ];
+/// A failure timeout that a stall on a busy machine does not reach, so that leaders stay. First elections, restarts and
+/// transfers do not wait for it. The leader's lease becomes 25 s, and the timeout of requests between nodes 12 s.
+pub const SLOW_FAILOVER: &[(&str, &str)] = &[("raft.election_min_ms", "3000"), ("raft.election_max_ms", "3100")];
+/// The product's default, for tests in which nodes take over from a killed or paused one. A stall may cause elections.
+pub const FAST_FAILOVER: &[(&str, &str)] = &[("raft.election_min_ms", "400"), ("raft.election_max_ms", "650")];
 
 /// The setting that gives each node a free port for Kafka clients.
 pub const KAFKA: &[(&str, &str)] = &[(KAFKA_ADDRESS, "")];
@@ -61,7 +66,7 @@ impl ProcessCluster {
     /// # Errors
     /// As [`Self::start`].
     pub async fn start_with(count: u64, settings: &[(&str, &str)]) -> anyhow::Result<Self> {
-        Self::start_custom(count, &[SMALL_LOG, settings].concat(), |_| Ok(())).await
+        Self::start_custom(count, &[SMALL_LOG, SLOW_FAILOVER, settings].concat(), |_| Ok(())).await
     }
 
     /// Like [`Self::start_with`], with [`KAFKA`].
@@ -78,11 +83,12 @@ impl ProcessCluster {
     /// As [`Self::start`].
     pub async fn start_secure(count: u64, settings: &[(&str, &str)]) -> anyhow::Result<Self> {
         let certificates = Some(Certificates::new().await?);
-        Self::start_with_certificates(count, certificates, &[SMALL_LOG, settings].concat(), |_| Ok(())).await
+        Self::start_with_certificates(count, certificates, &[SMALL_LOG, SLOW_FAILOVER, settings].concat(), |_| Ok(()))
+            .await
     }
 
-    /// Like [`Self::start_with`], but without [`SMALL_LOG`]. `prepare` can change each node's addresses and binary
-    /// before any node starts. The harness's own readiness checks bypass the advertised addresses.
+    /// Like [`Self::start_with`], but with no settings of its own. `prepare` can change each node's addresses and
+    /// binary before any node starts. The harness's own readiness checks bypass the advertised addresses.
     ///
     /// # Errors
     /// As [`Self::start`], and those of `prepare`.

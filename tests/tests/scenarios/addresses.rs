@@ -14,7 +14,7 @@ use busbar_client::{
 use busbar_tests::{
     cli,
     node::free_addresses,
-    process::ProcessCluster,
+    process::{FAST_FAILOVER, ProcessCluster},
     relocate::{addresses_of, relocate, replace_in_place},
     verify::verify,
     wait::eventually,
@@ -175,7 +175,7 @@ async fn a_single_node_moves_and_registers_its_host_name() -> anyhow::Result<()>
 /// The steps of OPERATIONS.md, in a cluster that has no node to spare.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_node_is_replaced_at_its_address() -> anyhow::Result<()> {
-    let mut cluster = ProcessCluster::start(3).await?;
+    let mut cluster = ProcessCluster::start_with(3, FAST_FAILOVER).await?;
     let client = cluster.client().await?;
     let mut load = start_load(&client).await?;
     cluster.kill(3).await?;

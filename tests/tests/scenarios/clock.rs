@@ -8,7 +8,7 @@ use busbar_client::{Client, Record, TopicOptions};
 use busbar_tests::{
     cli,
     node::{ServerNode, busbar},
-    process::{ProcessCluster, SMALL_LOG, partition_state},
+    process::{ProcessCluster, SLOW_FAILOVER, SMALL_LOG, partition_state},
     wait::eventually,
 };
 use tempfile::TempDir;
@@ -42,7 +42,7 @@ impl Clocks {
         let status = cc.args(["-shared", "-fPIC", "-o", "shift.so", "shift.c"]).current_dir(&clocks.0).status().await?;
         ensure!(status.success(), "can't compile the library");
         let settings = [("retention.check_interval_ms", "100"), ("clock.step_delay_ms", step_delay_ms)];
-        let settings = [SMALL_LOG, &settings].concat();
+        let settings = [SMALL_LOG, SLOW_FAILOVER, &settings].concat();
         let cluster = ProcessCluster::start_custom(nodes, &settings, |node| clocks.wrap(node)).await?;
         Ok((clocks, cluster))
     }

@@ -9,7 +9,7 @@ use busbar_proto::v1;
 use busbar_tests::{
     cli,
     node::free_addresses,
-    process::ProcessCluster,
+    process::{FAST_FAILOVER, ProcessCluster},
     relocate::{relocate, wipe},
     wait::eventually,
     wire,
@@ -28,7 +28,7 @@ async fn with_topic(cluster: ProcessCluster) -> anyhow::Result<(ProcessCluster, 
 
 /// A cluster whose first node has no peer in its configuration.
 async fn grown_cluster() -> anyhow::Result<(ProcessCluster, Client)> {
-    let mut cluster = ProcessCluster::start(1).await?;
+    let mut cluster = ProcessCluster::start_with(1, FAST_FAILOVER).await?;
     cluster.add_node().await?;
     cluster.add_node().await?;
     let (cluster, client) = with_topic(cluster).await?;
@@ -139,7 +139,7 @@ async fn clients_avoid_a_second_cluster_among_their_servers() -> anyhow::Result<
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_wiped_nodes_of_three_do_not_replace_the_cluster() -> anyhow::Result<()> {
-    let (mut cluster, _) = with_topic(ProcessCluster::start(3).await?).await?;
+    let (mut cluster, _) = with_topic(ProcessCluster::start_with(3, FAST_FAILOVER).await?).await?;
     cluster.kill_together(&[1, 2]).await?;
     for is_survivor_down in [false, true] {
         if is_survivor_down {

@@ -10,7 +10,7 @@ use busbar_proto::v1::{
     subscribe_response::Event,
 };
 use busbar_tests::{
-    process::ProcessCluster,
+    process::{FAST_FAILOVER, ProcessCluster},
     topic,
     verify::{Published, Tally, verify},
     wait::eventually,
@@ -25,7 +25,7 @@ const RESUME_LIMIT: Duration = Duration::from_secs(60);
 const STEADY: u64 = 200;
 
 async fn three_nodes(partitions: u32) -> anyhow::Result<(ProcessCluster, Client)> {
-    let cluster = ProcessCluster::start(3).await?;
+    let cluster = ProcessCluster::start_with(3, FAST_FAILOVER).await?;
     let client = cluster.client().await?;
     client.admin().create_topic(TOPIC, TopicOptions { partitions, ..TopicOptions::default() }).await?;
     Ok((cluster, client))

@@ -9,7 +9,11 @@ use busbar_proto::v1::{
     subscribe_request::{Open, open::From},
     subscribe_response::Event,
 };
-use busbar_tests::{process::ProcessCluster, wait::within, wire};
+use busbar_tests::{
+    process::{FAST_FAILOVER, ProcessCluster},
+    wait::within,
+    wire,
+};
 use tokio::task::JoinHandle;
 
 const TOPIC: &str = "orders";
@@ -65,7 +69,7 @@ fn wanted(of: u64) -> BTreeSet<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_filter_selects_across_a_killed_leader() -> anyhow::Result<()> {
-    let mut cluster = ProcessCluster::start(3).await?;
+    let mut cluster = ProcessCluster::start_with(3, FAST_FAILOVER).await?;
     let client = cluster.client().await?;
     client.admin().create_topic(TOPIC, partitions(2)).await?;
     let (stop, stopped) = tokio::sync::watch::channel(false);
@@ -199,7 +203,7 @@ async fn a_filtered_group_commits_past_skipped_records() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn followers_serve_the_same_records_as_the_leader() -> anyhow::Result<()> {
-    let mut cluster = ProcessCluster::start(3).await?;
+    let mut cluster = ProcessCluster::start_with(3, FAST_FAILOVER).await?;
     let client = cluster.client().await?;
     client.admin().create_topic(TOPIC, partitions(1)).await?;
     let (stop, stopped) = tokio::sync::watch::channel(false);

@@ -98,8 +98,7 @@ async fn publishes_are_refused_before_the_disk_is_full_and_reads_go_on() -> anyh
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_with_a_full_disk_gives_up_leadership() -> anyhow::Result<()> {
     const PARTITIONS: u32 = 6;
-    // Node 1 could win an election after a stall of another node.
-    let mut cluster = ProcessCluster::start_with(3, crate::groups::SLOW_FAILOVER).await?;
+    let mut cluster = ProcessCluster::start(3).await?;
     let client = cluster.client().await?;
     client.admin().create_topic(TOPIC, TopicOptions { partitions: PARTITIONS, ..TopicOptions::default() }).await?;
     cluster.kill_all().await?;

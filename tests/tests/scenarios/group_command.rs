@@ -10,7 +10,7 @@ use busbar_tests::{
 };
 use serde_json::{Value, json};
 
-use crate::groups::{SLOW_FAILOVER, join};
+use crate::groups::join;
 
 struct Busbar(String);
 
@@ -37,7 +37,7 @@ fn offsets(reset: &Value) -> Vec<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn groups_are_listed_described_reset_and_deleted() -> anyhow::Result<()> {
-    let cluster = ProcessCluster::start_with(3, SLOW_FAILOVER).await?;
+    let cluster = ProcessCluster::start(3).await?;
     let client = cluster.client().await?;
     client.admin().create_topic("orders", TopicOptions { partitions: 2, ..TopicOptions::default() }).await?;
     let id = wire::topic_id(&client, "orders").await?;

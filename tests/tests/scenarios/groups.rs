@@ -15,8 +15,6 @@ use busbar_tests::{
 
 const LIMIT: Duration = Duration::from_secs(60);
 const GROUP: &str = "billing";
-/// Raw members do not follow a coordinator that moves, so a short stall on a busy machine must not cause an election.
-pub(crate) const SLOW_FAILOVER: &[(&str, &str)] = &[("raft.election_min_ms", "1200"), ("raft.election_max_ms", "1300")];
 
 /// A join request with a session timeout that a busy machine does not reach.
 pub(crate) fn join(group: &str, topics: &[&str], instance: &str) -> v1::member_request::Join {
@@ -24,7 +22,7 @@ pub(crate) fn join(group: &str, topics: &[&str], instance: &str) -> v1::member_r
 }
 
 async fn cluster_with_topic(partitions: u32) -> anyhow::Result<(ProcessCluster, Client)> {
-    let cluster = ProcessCluster::start_with(3, SLOW_FAILOVER).await?;
+    let cluster = ProcessCluster::start(3).await?;
     let client = cluster.client().await?;
     client.admin().create_topic("orders", TopicOptions { partitions, ..TopicOptions::default() }).await?;
     Ok((cluster, client))

@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context, bail, ensure};
 use busbar_client::{Client, DeadLetterPolicy, GroupBuilder, GroupConsumer, GroupStats, TopicOptions};
 use busbar_tests::{
-    process::ProcessCluster,
+    process::{FAST_FAILOVER, ProcessCluster},
     topic,
     wait::{eventually, within},
     workload::{Load, LoadOptions},
@@ -113,8 +113,8 @@ async fn work(
     Ok(consumer.stats())
 }
 
-async fn three_nodes() -> anyhow::Result<(ProcessCluster, Client)> {
-    let cluster = ProcessCluster::start(3).await?;
+async fn three_nodes(settings: &[(&str, &str)]) -> anyhow::Result<(ProcessCluster, Client)> {
+    let cluster = ProcessCluster::start_with(3, settings).await?;
     let client = cluster.client().await?;
     client.admin().create_topic(TOPIC, TopicOptions { partitions: PARTITIONS, ..TopicOptions::default() }).await?;
     Ok((cluster, client))
@@ -144,7 +144,7 @@ fn check(log: &Shared, what: &str) -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_nodes_cause_no_lost_or_repeated_records() -> anyhow::Result<()> {
-    let (mut cluster, client) = three_nodes().await?;
+    let (mut cluster, client) = three_nodes(FAST_FAILOVER).await?;
     let mut load = Load::start(&client, TOPIC, LoadOptions { producers: 4, ..LoadOptions::default() }).await?;
     let log = Shared::default();
     let mut workers = Vec::new();
@@ -172,7 +172,7 @@ async fn killed_nodes_cause_no_lost_or_repeated_records() -> anyhow::Result<()> 
 #[tokio::test(flavor = "multi_thread")]
 async fn joins_and_leaves_revoke_as_few_partitions_as_possible() -> anyhow::Result<()> {
     const ROUNDS: u64 = 5;
-    let (cluster, client) = three_nodes().await?;
+    let (cluster, client) = three_nodes(&[]).await?;
     let mut load = Load::start(&client, TOPIC, LoadOptions::default()).await?;
     let log = Shared::default();
     let stay = [Worker::start(&client, &log).await?, Worker::start(&client, &log).await?];
@@ -209,7 +209,7 @@ async fn joins_and_leaves_revoke_as_few_partitions_as_possible() -> anyhow::Resu
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_uncommitted_records_are_redelivered_after_a_member_crashes() -> anyhow::Result<()> {
-    let (cluster, client) = three_nodes().await?;
+    let (cluster, client) = three_nodes(&[]).await?;
     let mut load = Load::start(&client, TOPIC, LoadOptions::default()).await?;
     let log = Shared::default();
     let builder = || member(&client).session_timeout(Duration::from_secs(5));

@@ -12,7 +12,7 @@ use busbar_proto::v1;
 use busbar_tests::{
     cli::run,
     groups::{Member, connect, find},
-    process::ProcessCluster,
+    process::{FAST_FAILOVER, ProcessCluster},
     wait::{eventually, within},
     wire,
 };
@@ -80,7 +80,7 @@ async fn progress(cluster: &ProcessCluster) -> anyhow::Result<(u64, u64)> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn duplicate_events_are_dropped_across_crashes() -> anyhow::Result<()> {
-    let mut cluster = ProcessCluster::start(3).await?;
+    let mut cluster = ProcessCluster::start_with(3, FAST_FAILOVER).await?;
     let client = cluster.client().await?;
     client.admin().create_topic(TOPIC, TopicOptions { partitions: PARTITIONS, ..TopicOptions::default() }).await?;
     let topic_id = wire::topic_id(&client, TOPIC).await?;

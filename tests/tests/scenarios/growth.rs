@@ -6,11 +6,16 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
     process::Stdio,
+    sync::Arc,
     time::Duration,
 };
 
 use anyhow::{Context, ensure};
-use busbar_client::{Client, OutboxRow, OutboxStore, Record, StartAt, TopicOptions, partition_of_key};
+use busbar_client::{
+    Client, OutboxRow, OutboxStore, Record, StartAt, TopicOptions,
+    env::{Entropy, Env, SystemClock},
+    partition_of_key,
+};
 use busbar_tests::{
     cli::{CommandOutput, run},
     process::ProcessCluster,
@@ -116,13 +121,22 @@ async fn running_clients_and_stopped_groups_miss_nothing_in_new_partitions() -> 
     cluster.finish().await
 }
 
+/// A requester chooses its reply partition at random. With these numbers, it is never the first of eight.
+struct OddNumbers;
+
+impl Entropy for OddNumbers {
+    fn next_u64(&self) -> u64 {
+        rand::random::<u64>() | 1
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_and_replies_use_new_partitions() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(1).await?;
     let (client, serving) = (cluster.client().await?, cluster.client().await?);
     client.admin().create_topic("prices", TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
     let mut responder = serving.responder("prices").build().await?;
-    let mut requesters = vec![client.requester("prices").build().await?];
+    let requester = client.requester("prices").build().await?;
     let mut ask = async |requester: &busbar_client::Requester, partition: u32| {
         let respond = async {
             let request = responder.next().await?.context("closed")?;
@@ -132,14 +146,12 @@ async fn requests_and_replies_use_new_partitions() -> anyhow::Result<()> {
         let request = async { Ok(requester.request(Record::new("ACME").partition(partition), LIMIT).await?) };
         anyhow::Ok(tokio::try_join!(request, within(LIMIT, "a request", respond))?.0.partition())
     };
-    ask(&requesters[0], 0).await?;
+    ask(&requester, 0).await?;
     client.admin().grow_topic("prices", 3).await?;
     client.admin().grow_topic("prices.replies", 8).await?;
-    assert_eq!(ask(&requesters[0], 2).await?, 0);
-    // A new requester chooses its reply partition at random.
-    while ask(&requesters[requesters.len() - 1], 1).await? == 0 {
-        requesters.push(client.requester("prices").build().await?);
-    }
+    assert_eq!(ask(&requester, 2).await?, 0);
+    let odd = Client::builder().servers(cluster.servers()).env(Env::new(Arc::new(SystemClock), Arc::new(OddNumbers)));
+    assert_ne!(ask(&odd.build().await?.requester("prices").build().await?, 1).await?, 0);
     cluster.finish().await
 }
 

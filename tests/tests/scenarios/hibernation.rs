@@ -12,7 +12,7 @@ const TOPIC: &str = "quiet";
 const PARTITIONS: u32 = 9;
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// The tests assert that leaders do not change, so a short stall on a busy machine must not cause an election.
+/// The tests assert that leaders do not change, and one waits for a whole lease. The timeouts are between those needs.
 const SETTINGS: &[(&str, &str)] =
     &[("raft.hibernate_after_ms", "300ms"), ("raft.election_min_ms", "2400"), ("raft.election_max_ms", "2500")];
 /// Eight times `raft.election_max_ms`.
@@ -147,27 +147,17 @@ async fn a_paused_leader_of_sleeping_partitions_is_replaced_and_steps_down() -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_single_replica_wakes_without_waiting() -> anyhow::Result<()> {
+async fn a_single_replica_wakes_without_a_retry() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[("raft.hibernate_after_ms", "300ms")]).await?;
     let client = cluster.client().await?;
     client.admin().create_topic(TOPIC, TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
-    // Waiting for responses from other replicas would add a second to every wake-up, so one fast wake-up is proof.
-    let mut attempts = 0;
-    loop {
-        eventually(LIMIT, "the partition sleeps", || async {
-            let states = partitions(&client).await?;
-            ensure!(states.iter().all(|state| state.asleep), "{states:?}");
-            Ok(())
-        })
-        .await?;
-        let started = tokio::time::Instant::now();
-        publish(&client, [0]).await?;
-        if started.elapsed() < Duration::from_millis(900) {
-            break;
-        }
-        attempts += 1;
-        ensure!(attempts < 30, "{attempts} wake-ups in a row were slow");
-    }
+    eventually(LIMIT, "the partition sleeps", || async {
+        let states = partitions(&client).await?;
+        ensure!(states.iter().all(|state| state.asleep), "{states:?}");
+        Ok(())
+    })
+    .await?;
+    ensure!(publish(&client, [0]).await? == 0, "the record was retried");
     cluster.finish().await
 }
 

@@ -10,7 +10,7 @@ use busbar_proto::ErrorCode;
 use busbar_tests::{
     cli::{CommandOutput, wait_for_output},
     http::HTTP_PORT,
-    process::ProcessCluster,
+    process::{FAST_FAILOVER, ProcessCluster},
     secure::{Certificates, Credentials, create_user},
     wait::eventually,
     wire,
@@ -208,7 +208,7 @@ async fn grpcurl_publishes_and_reads_without_proto_files() -> anyhow::Result<()>
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_health_service_follows_readiness_and_needs_no_credentials() -> anyhow::Result<()> {
-    let mut cluster = ProcessCluster::start_secure(3, &[]).await?;
+    let mut cluster = ProcessCluster::start_secure(3, FAST_FAILOVER).await?;
     let channel = cluster.certificates()?.anonymous().channel(&cluster.node(1)?.address).await?;
     let (health, request) =
         (HealthClient::new(channel), |service: &str| HealthCheckRequest { service: service.into() });

@@ -14,7 +14,7 @@ use anyhow::{Context as _, ensure};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use busbar_client::{DeadLetterPolicy, ErrorCode, Permission, Record, StartAt, TopicOptions};
 use busbar_tests::{
-    process::{ProcessCluster, SMALL_LOG},
+    process::{ProcessCluster, SLOW_FAILOVER, SMALL_LOG},
     secure::Certificates,
     wait::{eventually, within},
 };
@@ -62,7 +62,7 @@ fn key_set(keys: &[&Key]) -> String {
 
 /// Starts a cluster on which `jwt:shop` may use the topic `t` and the group `g`.
 async fn start(nodes: u64, certificates: &Certificates, keys: &[(&str, &str)]) -> anyhow::Result<ProcessCluster> {
-    let settings = [SMALL_LOG, &[("jwt.issuer", "issuer"), ("jwt.audience", "busbar")], keys].concat();
+    let settings = [SMALL_LOG, SLOW_FAILOVER, &[("jwt.issuer", "issuer"), ("jwt.audience", "busbar")], keys].concat();
     let cluster =
         ProcessCluster::start_with_certificates(nodes, Some(certificates.clone()), &settings, |_| Ok(())).await?;
     let admin = cluster.client().await?.admin();

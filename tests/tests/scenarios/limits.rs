@@ -206,8 +206,16 @@ async fn a_node_with_1024_open_files_keeps_some_for_the_log() -> anyhow::Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hundred_thousand_topic_creations_stop_at_the_replica_limit() -> anyhow::Result<()> {
-    const REQUESTS: usize = 100_000;
+async fn ten_thousand_topic_creations_stop_at_the_replica_limit() -> anyhow::Result<()> {
+    topic_creations_stop_at_the_replica_limit(10_000).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn soak_a_hundred_thousand_topic_creations_stop_at_the_replica_limit() -> anyhow::Result<()> {
+    topic_creations_stop_at_the_replica_limit(100_000).await
+}
+
+async fn topic_creations_stop_at_the_replica_limit(requests: usize) -> anyhow::Result<()> {
     let capacity = 200;
     let (cluster, client, _) = single_node(&[("limits.replicas_max", "201")], single()).await?;
     let before = cluster.node(1)?.resident_bytes()?;
@@ -215,7 +223,7 @@ async fn a_hundred_thousand_topic_creations_stop_at_the_replica_limit() -> anyho
         let admin = client.admin();
         async move { (number, admin.create_topic(format!("topic-{number}"), single()).await) }
     };
-    let mut responses = stream::iter(0..REQUESTS).map(create).buffer_unordered(2_000);
+    let mut responses = stream::iter(0..requests).map(create).buffer_unordered(2_000);
     let mut created = BTreeSet::new();
     let mut refused = 0;
     while let Some((number, response)) = responses.next().await {
@@ -230,7 +238,7 @@ async fn a_hundred_thousand_topic_creations_stop_at_the_replica_limit() -> anyho
     }
     eprintln!("{} created, {refused} refused", created.len());
     ensure!(
-        created.len() == capacity && refused == REQUESTS - capacity,
+        created.len() == capacity && refused == requests - capacity,
         "{} created, {refused} refused",
         created.len()
     );

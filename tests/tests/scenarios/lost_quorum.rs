@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use busbar_tests::{
     cli::{self, CommandOutput},
-    process::{ProcessCluster, partition_state},
+    process::{FAST_FAILOVER, ProcessCluster, partition_state},
     wait::eventually,
 };
 use serde_json::{Value, json};
@@ -61,7 +61,7 @@ async fn the_export_of_a_killed_node_is_what_sub_prints() -> anyhow::Result<()> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_survivor_becomes_a_cluster_and_grows_back() -> anyhow::Result<()> {
-    let mut cluster = ProcessCluster::start_with(3, &[("groups.shards", "1")]).await?;
+    let mut cluster = ProcessCluster::start_with(3, &[FAST_FAILOVER, &[("groups.shards", "1")]].concat()).await?;
     for line in ["topic create t", "topic create elsewhere --replicas 1", "pub t a b", "pub elsewhere x"] {
         busbar(&cluster, line).await?;
     }

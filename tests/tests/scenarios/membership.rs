@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use busbar_client::{Client, Reason, TopicOptions};
 use busbar_tests::{
-    process::{ProcessCluster, partition_state},
+    process::{FAST_FAILOVER, ProcessCluster, partition_state},
     verify::verify,
     wait::eventually,
     workload::{Load, LoadOptions, read_everything},
@@ -97,7 +97,7 @@ async fn nodes_join_take_over_and_leave_under_load() -> anyhow::Result<()> {
 /// it had acknowledged.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_has_lost_its_data_is_refused_under_its_old_id() -> anyhow::Result<()> {
-    let mut cluster = ProcessCluster::start(3).await?;
+    let mut cluster = ProcessCluster::start_with(3, FAST_FAILOVER).await?;
     let client = cluster.client().await?;
     client.admin().create_topic(TOPIC, TopicOptions::default()).await?;
     let mut load = Load::start(&client, TOPIC, LoadOptions::default()).await?;

@@ -16,8 +16,6 @@ use bytes::Bytes;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const MANUAL: &str = include_str!("../../../docs/operating/MONITORING.md");
-/// The tests publish to a known leader, so a short stall on a busy machine must not cause an election.
-const SETTINGS: &[(&str, &str)] = &[HTTP_PORT, ("raft.election_min_ms", "1200"), ("raft.election_max_ms", "1300")];
 
 /// Scrapes all running nodes until `holds`.
 async fn wait_for(cluster: &ProcessCluster, what: &str, holds: impl Fn(&Scrape) -> bool) -> anyhow::Result<Scrape> {
@@ -43,7 +41,7 @@ async fn create(cluster: &ProcessCluster, client: &Client, topic: &str, replicas
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_record_counts_once_and_series_end_with_their_topic() -> anyhow::Result<()> {
-    let mut cluster = ProcessCluster::start_with(3, SETTINGS).await?;
+    let mut cluster = ProcessCluster::start_with(3, &[HTTP_PORT]).await?;
     let client = cluster.client().await?;
     let leader = create(&cluster, &client, "orders", 3).await?;
     let id = wire::topic_id(&client, "orders").await?;
@@ -89,7 +87,7 @@ async fn a_record_counts_once_and_series_end_with_their_topic() -> anyhow::Resul
 #[tokio::test(flavor = "multi_thread")]
 async fn group_lag_is_known_for_partitions_on_other_nodes() -> anyhow::Result<()> {
     const TOPICS: [&str; 3] = ["a", "b", "c"];
-    let settings = [SETTINGS, &[("groups.shards", "1"), ("raft.hibernate_after_ms", "300ms")]].concat();
+    let settings = [HTTP_PORT, ("groups.shards", "1"), ("raft.hibernate_after_ms", "300ms")];
     let cluster = ProcessCluster::start_with(3, &settings).await?;
     let (client, servers) = (cluster.client().await?, cluster.servers());
     let mut leaders = Vec::new();

@@ -8,7 +8,7 @@ use busbar_client::{Client, DeliveryError, Producer, Record, SendError, StartAt,
 use busbar_proto::{Reason, Refusal, v1};
 use busbar_tests::{
     cli::{command, run, wait_for_output},
-    process::ProcessCluster,
+    process::{FAST_FAILOVER, ProcessCluster},
     topic,
     wait::eventually,
     wire,
@@ -19,8 +19,8 @@ const TOPIC: &str = "orders";
 const NAME: &str = "relay-1";
 const LIMIT: Duration = Duration::from_secs(60);
 
-async fn three_nodes(partitions: u32) -> anyhow::Result<(ProcessCluster, Client)> {
-    let cluster = ProcessCluster::start(3).await?;
+async fn three_nodes(partitions: u32, settings: &[(&str, &str)]) -> anyhow::Result<(ProcessCluster, Client)> {
+    let cluster = ProcessCluster::start_with(3, settings).await?;
     let client = cluster.client().await?;
     client.admin().create_topic(TOPIC, TopicOptions { partitions, ..TopicOptions::default() }).await?;
     Ok((cluster, client))
@@ -56,7 +56,7 @@ async fn next_row(client: &Client, relay: &Producer, partition: u32) -> anyhow::
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_older_instance_is_fenced_on_every_partition() -> anyhow::Result<()> {
-    let (cluster, client) = three_nodes(3).await?;
+    let (cluster, client) = three_nodes(3, &[]).await?;
     let older = relay(&client).await?;
     for partition in 0..3 {
         older.send(row(0, partition)).await?.await?;
@@ -88,7 +88,7 @@ async fn the_older_instance_is_fenced_on_every_partition() -> anyhow::Result<()>
 #[tokio::test(flavor = "multi_thread")]
 async fn a_relay_that_is_killed_again_and_again_stores_each_row_once() -> anyhow::Result<()> {
     const ROWS: u64 = 3_000;
-    let (mut cluster, client) = three_nodes(2).await?;
+    let (mut cluster, client) = three_nodes(2, FAST_FAILOVER).await?;
     let mut instances = Vec::new();
     for round in 0..6_u64 {
         // As after a crash, the new instance only knows the outbox. The previous instance is still sending.
@@ -129,7 +129,7 @@ async fn a_relay_that_is_killed_again_and_again_stores_each_row_once() -> anyhow
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fence_outlives_its_leader() -> anyhow::Result<()> {
-    let (mut cluster, client) = three_nodes(1).await?;
+    let (mut cluster, client) = three_nodes(1, FAST_FAILOVER).await?;
     let older = relay(&client).await?;
     older.send(row(0, 0)).await?.await?;
     let newer = relay(&client).await?;

@@ -19,8 +19,6 @@ use tokio::{
 const TOPIC: &str = "events";
 const LIMIT: Duration = Duration::from_secs(90);
 const VALUE_BYTES: usize = 256 << 10;
-/// [`prepare`] stores 20 MiB more than the topic retains, in segments of at least 4 MiB.
-const EXPIRED_SEGMENTS_MAX: u32 = 5;
 const SETTINGS: &[(&str, &str)] =
     &[("log.reserve_disk_bytes", "16MiB"), ("log.segment_bytes", "4MiB"), ("retention.check_interval_ms", "200")];
 
@@ -57,6 +55,14 @@ impl SmallDisk {
         let mut filler = fs::File::options().create(true).append(true).open(self.root.join("filler"))?;
         while filler.write_all(&[0; 1 << 16]).is_ok() {}
         ensure!(rustix::fs::statvfs(&self.root)?.f_bavail == 0, "the disk is not full");
+        Ok(())
+    }
+
+    /// Gives each segment file a second name, so that a start that deletes an expired segment frees no space.
+    fn pin_segments(&self) -> anyhow::Result<()> {
+        let mut link = std::process::Command::new("cp");
+        link.arg("-al").arg(self.root.join("log/groups")).arg(self.root.join("pinned"));
+        ensure!(link.status()?.success(), "can't link the segments");
         Ok(())
     }
 
@@ -124,18 +130,14 @@ async fn a_node_without_a_reserve_serves_reads_and_recovers_when_space_returns()
     disk.fill()?;
     cluster.restart(1).await?;
     check_reads(&client).await?;
-    // A start may finish deleting a segment that retention has expired, and the store then finds space.
-    for restarts in 1.. {
-        cluster.stop(1).await?;
-        disk.fill()?;
-        cluster.restart(1).await?;
-        check_reads(&client).await?;
-        if cluster.node(1)?.log().contains("the state store is read-only") {
-            break;
-        }
-        ensure!(restarts <= EXPIRED_SEGMENTS_MAX, "the state store is writable on a full disk");
-    }
+    cluster.stop(1).await?;
+    disk.pin_segments()?;
+    disk.fill()?;
+    cluster.restart(1).await?;
+    check_reads(&client).await?;
+    ensure!(cluster.node(1)?.log().contains("the state store is read-only"), "it is writable on a full disk");
     fs::remove_file(disk.root.join("filler"))?;
+    fs::remove_dir_all(disk.root.join("pinned"))?;
     check_recovery(&disk, &client).await?;
     cluster.finish().await
 }

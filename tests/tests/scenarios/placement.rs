@@ -11,7 +11,7 @@ use busbar_client::{Client, Compression, Reason, TopicOptions};
 use busbar_tests::{
     cli::{CommandOutput, run},
     node::{ServerNode, free_addresses},
-    process::{ProcessCluster, SMALL_LOG, partition_state},
+    process::{FAST_FAILOVER, ProcessCluster, SLOW_FAILOVER, SMALL_LOG, partition_state},
     verify::verify,
     wait::eventually,
     workload::{Load, LoadOptions, read_everything},
@@ -82,7 +82,7 @@ async fn on_first_three_nodes(client: &Client) -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rebalance_outlives_the_catalog_leader_and_a_dead_node_is_drained() -> anyhow::Result<()> {
-    let mut cluster = ProcessCluster::start_with(3, &[("moves.in_flight_max", "2")]).await?;
+    let mut cluster = ProcessCluster::start_with(3, &[FAST_FAILOVER, &[("moves.in_flight_max", "2")]].concat()).await?;
     let client = cluster.client().await?;
     create(&client, 8, 3).await?;
     let mut load = Load::start(&client, TOPIC, LIGHT).await?;
@@ -131,7 +131,8 @@ async fn a_rebalance_outlives_the_catalog_leader_and_a_dead_node_is_drained() ->
 #[tokio::test(flavor = "multi_thread")]
 async fn moves_drains_and_rebalances_are_cancelled_under_load() -> anyhow::Result<()> {
     // At this rate no copy completes during the test.
-    let mut cluster = ProcessCluster::start_with(3, &[("moves.bytes_per_second", "64KiB")]).await?;
+    let mut cluster =
+        ProcessCluster::start_with(3, &[FAST_FAILOVER, &[("moves.bytes_per_second", "64KiB")]].concat()).await?;
     let client = cluster.client().await?;
     create(&client, 2, 3).await?;
     let mut load = Load::start(&client, TOPIC, BULKY).await?;
@@ -171,8 +172,11 @@ async fn moves_drains_and_rebalances_are_cancelled_under_load() -> anyhow::Resul
 
 #[tokio::test(flavor = "multi_thread")]
 async fn group_shards_gain_replicas_and_copies_keep_to_their_rate() -> anyhow::Result<()> {
-    let mut cluster =
-        ProcessCluster::start_with(1, &[("moves.bytes_per_second", "2MiB"), ("groups.shards", "2")]).await?;
+    let mut cluster = ProcessCluster::start_with(
+        1,
+        &[FAST_FAILOVER, &[("moves.bytes_per_second", "2MiB"), ("groups.shards", "2")]].concat(),
+    )
+    .await?;
     let client = cluster.client().await?;
     create(&client, 1, 1).await?;
     let first = cluster.servers();
@@ -213,7 +217,7 @@ fn configure(node: &ServerNode, rack: &str, nodes: &[ServerNode]) -> std::io::Re
         format!("listen = {{ address = {:?}, peer_address = {:?} }}", node.address, node.peer_address),
         format!("cluster.initial_nodes = [{}]", initial.collect::<Vec<_>>().join(", ")),
     ];
-    lines.extend(SMALL_LOG.iter().map(|(key, value)| format!("{key} = {value:?}")));
+    lines.extend(SMALL_LOG.iter().chain(SLOW_FAILOVER).map(|(key, value)| format!("{key} = {value:?}")));
     node.configure(&lines.join("\n"))
 }
 

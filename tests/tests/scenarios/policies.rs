@@ -7,7 +7,7 @@ use busbar_client::{Client, RunningPolicies, TopicOptions};
 use busbar_proto::{Reason, Refusal, ops};
 use busbar_tests::{
     cli::{Busbar, CommandOutput},
-    process::ProcessCluster,
+    process::{FAST_FAILOVER, ProcessCluster},
     wait::{eventually, within},
 };
 use serde_json::{Value, json};
@@ -130,7 +130,7 @@ async fn wait_for_version(running: &mut RunningPolicies, version: u64) -> anyhow
 
 #[tokio::test(flavor = "multi_thread")]
 async fn running_clients_get_changes_while_a_node_hangs_and_status_lists_them() -> anyhow::Result<()> {
-    let cluster = ProcessCluster::start(3).await?;
+    let cluster = ProcessCluster::start_with(3, FAST_FAILOVER).await?;
     let document = |seconds: u64| format!("{{name: p, timeouts: {{delivery: {seconds}s}}}}");
     let policies = cluster.client().await?.admin().policies();
     eventually(LIMIT, "the first version", || async { Ok(policies.apply(document(31)).await?) }).await?;
@@ -175,7 +175,7 @@ async fn running_clients_get_changes_while_a_node_hangs_and_status_lists_them() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_a_quorum_sends_its_policies_and_ends_the_stream() -> anyhow::Result<()> {
-    let mut cluster = ProcessCluster::start(2).await?;
+    let mut cluster = ProcessCluster::start_with(2, FAST_FAILOVER).await?;
     let client = Client::connect(&cluster.node(1)?.address).await?;
     eventually(LIMIT, "the policy", || async { Ok(client.admin().policies().apply("name: p").await?) }).await?;
     cluster.kill(2).await?;

@@ -8,7 +8,7 @@ use busbar_tests::{
     cli::run,
     http::{HTTP_PORT, Scrape, get},
     node::free_address,
-    process::ProcessCluster,
+    process::{FAST_FAILOVER, ProcessCluster},
     wait::{eventually, within},
 };
 use serde_json::Value;
@@ -117,7 +117,8 @@ async fn prometheus_scrapes_a_cluster_and_fires_when_a_node_is_killed() -> anyho
     let (cert, key) = (pki.path("cert_file"), pki.path("key_file"));
     let tls =
         [("security.mode", "permissive"), ("tls.cert_file", path_text(&cert)?), ("tls.key_file", path_text(&key)?)];
-    let mut cluster = ProcessCluster::start_with(3, &[&[HTTP_PORT, ("groups.shards", "1")], &tls[..]].concat()).await?;
+    let mut cluster =
+        ProcessCluster::start_with(3, &[FAST_FAILOVER, &[HTTP_PORT, ("groups.shards", "1")], &tls].concat()).await?;
     let (dir, servers) = (tempfile::tempdir()?, cluster.servers());
     let prometheus = Prometheus::start(dir.path(), &cluster.http_addresses())?;
     run(&["topic", "create", "orders", "--server", &servers]).await?.success()?;

@@ -19,8 +19,6 @@ use futures::StreamExt as _;
 use tokio::task::JoinSet;
 
 const LIMIT: Duration = Duration::from_secs(60);
-/// The tests publish to known leaders, so a short stall on a busy machine must not cause an election.
-const SETTINGS: &[(&str, &str)] = &[HTTP_PORT, ("raft.election_min_ms", "2000"), ("raft.election_max_ms", "2100")];
 
 /// Creates a topic without replication, and returns its id and the addresses of its partitions' leaders.
 async fn create(cluster: &ProcessCluster, topic: &str, partitions: u32) -> anyhow::Result<(Bytes, Vec<String>)> {
@@ -64,7 +62,7 @@ fn ensure_within_limit(records: u64, start: Instant) -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_limit_holds_across_nodes_for_clients_that_follow_or_ignore_it() -> anyhow::Result<()> {
-    let cluster = ProcessCluster::start_with(3, SETTINGS).await?;
+    let cluster = ProcessCluster::start_with(3, &[HTTP_PORT]).await?;
     let (client, (id, leaders)) = (cluster.client().await?, create(&cluster, "orders", 3).await?);
     limit(&cluster, "publish_records_per_second: 1000").await?;
     let (mut floods, mut producers) = (JoinSet::new(), Vec::new());
@@ -97,7 +95,7 @@ async fn a_limit_holds_across_nodes_for_clients_that_follow_or_ignore_it() -> an
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_waiting_batch_blocks_nothing_else_and_is_freed_with_its_limit() -> anyhow::Result<()> {
-    let cluster = ProcessCluster::start_with(1, SETTINGS).await?;
+    let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
     let (client, (orders, leaders)) = (cluster.client().await?, create(&cluster, "orders", 1).await?);
     let (other, _) = create(&cluster, "other", 1).await?;
     let [first, second, third] = [0, 1_000, 2_000].map(|sequence| wire::batch_from(7, sequence, &["x"; 1_000]));
@@ -138,7 +136,7 @@ async fn a_waiting_batch_blocks_nothing_else_and_is_freed_with_its_limit() -> an
 
 #[tokio::test(flavor = "multi_thread")]
 async fn consumers_share_a_limit_and_get_each_record_once() -> anyhow::Result<()> {
-    let cluster = ProcessCluster::start_with(1, SETTINGS).await?;
+    let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
     let (client, (id, leaders)) = (cluster.client().await?, create(&cluster, "orders", 1).await?);
     let batches = (0..100).map(|at| wire::batch(&vec!["x"; if at == 50 { 510 } else { 10 }]));
     let requests = batches.map(|batch| PublishRequest { topic_id: id.clone(), batch, ..Default::default() });
@@ -160,7 +158,7 @@ async fn consumers_share_a_limit_and_get_each_record_once() -> anyhow::Result<()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_connection_over_the_limit_is_refused_until_another_closes() -> anyhow::Result<()> {
-    let cluster = ProcessCluster::start_with(1, SETTINGS).await?;
+    let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
     let (client, (id, leaders)) = (cluster.client().await?, create(&cluster, "orders", 1).await?);
     limit(&cluster, "connections: 1").await?;
     let producers = [client.producer("orders").build().await?, client.producer("orders").build().await?];

@@ -9,7 +9,7 @@ use busbar_tests::{
     cli::run,
     http::{HTTP_PORT, Scrape, get},
     node::{ServerNode, free_address, free_addresses},
-    process::{ProcessCluster, SMALL_LOG},
+    process::{FAST_FAILOVER, ProcessCluster, SLOW_FAILOVER, SMALL_LOG},
     wait::eventually,
 };
 use serde_json::{Value, json};
@@ -33,7 +33,9 @@ async fn cluster_status(node: &ServerNode) -> anyhow::Result<Value> {
 /// The partition is asleep, so its leader gets no failed request that would tell it of the loss.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_without_a_quorum_is_not_shown_and_its_node_is_not_ready() -> anyhow::Result<()> {
-    let mut cluster = ProcessCluster::start_with(3, &[HTTP_PORT, ("raft.hibernate_after_ms", "300ms")]).await?;
+    let mut cluster =
+        ProcessCluster::start_with(3, &[FAST_FAILOVER, &[HTTP_PORT, ("raft.hibernate_after_ms", "300ms")]].concat())
+            .await?;
     let client = cluster.client().await?;
     client.admin().create_topic("t", TopicOptions::default()).await?;
     let leader = eventually(LIMIT, "the partition sleeps", || async {
@@ -95,8 +97,11 @@ async fn nodes_start_one_after_another_and_the_last_ready_line_means_that_a_topi
     }
     let initial: Vec<_> =
         nodes.iter().map(|node| format!("{}={}/{}", node.id, node.address, node.peer_address)).collect();
-    let common: String =
-        SMALL_LOG.iter().chain([&HTTP_PORT]).map(|(key, value)| format!("{key} = {value:?}\n")).collect();
+    let common: String = [SMALL_LOG, SLOW_FAILOVER, &[HTTP_PORT]]
+        .concat()
+        .iter()
+        .map(|(key, value)| format!("{key} = {value:?}\n"))
+        .collect();
     for node in &mut nodes {
         let (id, data, initial) = (node.id, node.data(), initial.join(","));
         let ServerNode { address, peer_address, .. } = &*node;

@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use busbar_client::{Record, RequestError};
 use busbar_tests::{
     cli::{CommandOutput, command, run},
-    process::ProcessCluster,
+    process::{FAST_FAILOVER, ProcessCluster},
     wait::within,
 };
 use rustix::process::{Pid, Signal, kill_process};
@@ -107,7 +107,7 @@ async fn a_request_is_answered_by_a_command() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_survive_killed_leaders_of_both_topics() -> anyhow::Result<()> {
-    let mut cluster = ProcessCluster::start(3).await?;
+    let mut cluster = ProcessCluster::start_with(3, FAST_FAILOVER).await?;
     let client = cluster.client().await?;
     client.admin().create_topic("prices", busbar_client::TopicOptions::default()).await?;
     let requester = client.requester("prices").build().await?;

@@ -12,7 +12,7 @@ use anyhow::{Context, ensure};
 use busbar_client::{Client, Producer, Record, StartAt, TopicOptions};
 use busbar_tests::{
     cli,
-    process::{ProcessCluster, partition_state},
+    process::{FAST_FAILOVER, ProcessCluster, partition_state},
     wait::{eventually, within},
     wire,
 };
@@ -21,8 +21,6 @@ const TOPIC: &str = "orders";
 const LIMIT: Duration = Duration::from_secs(60);
 const DETECTED: &str = "went back to an older state";
 const CAUGHT_UP: &str = "have caught up after its restore";
-/// For scenarios in which the pause for a snapshot must not cause an election in the catalog.
-const SLOW_ELECTIONS: &[(&str, &str)] = &[("raft.election_min_ms", "1500"), ("raft.election_max_ms", "2000")];
 
 async fn start(settings: &[(&str, &str)]) -> anyhow::Result<(ProcessCluster, Client)> {
     start_in_one_group(settings, 1).await
@@ -109,7 +107,7 @@ async fn logged(cluster: &ProcessCluster, id: u64, text: &str, times: usize) -> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restored_node_and_a_lagging_one_wait_for_the_node_with_the_records() -> anyhow::Result<()> {
-    let (mut cluster, client) = start(&[]).await?;
+    let (mut cluster, client) = start(FAST_FAILOVER).await?;
     let copy = back_up(&mut cluster, 3).await?;
     client.admin().create_topic("later", TopicOptions::default()).await?;
     client
@@ -149,7 +147,7 @@ async fn a_restored_node_and_a_lagging_one_wait_for_the_node_with_the_records() 
 /// The counters are those of the present, as if the snapshot were a moment old. So only the leader can tell.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_detects_a_restored_follower_and_brings_it_back_while_the_third_node_is_down() -> anyhow::Result<()> {
-    let (mut cluster, client) = start(&[]).await?;
+    let (mut cluster, client) = start(FAST_FAILOVER).await?;
     cluster.stop(2).await?;
     publish(&client, TOPIC, &["before"]).await?;
     let leader = cluster.leader_of(&client, TOPIC, 0).await?;
@@ -175,7 +173,7 @@ async fn a_leader_detects_a_restored_follower_and_brings_it_back_while_the_third
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_that_is_restored_from_backups_of_different_times_continues_from_the_newest() -> anyhow::Result<()> {
-    let (mut cluster, client) = start(&[]).await?;
+    let (mut cluster, client) = start(FAST_FAILOVER).await?;
     let mut copies = Vec::new();
     for (id, value) in [(1, "a"), (2, "b"), (3, "in no backup")] {
         copies.push((id, back_up(&mut cluster, id).await?));
@@ -225,7 +223,7 @@ enum Lost {
 }
 
 /// Nodes 1 and 3 acknowledge records. Node 3 is restored and continues with node 2, which has been down since
-/// before the copy and so can't know. Then node 1 returns.
+/// before the copy and so can't know. Then node 1 returns. The pause for the copy must not cause an election.
 async fn fork(cluster: &mut ProcessCluster, lost: Lost) -> anyhow::Result<Client> {
     let client = cluster.client().await?;
     client.admin().create_topic("busy", TopicOptions::default()).await?;
@@ -278,7 +276,7 @@ async fn dumped_offsets(dir: &Path, arguments: &[&str]) -> anyhow::Result<Vec<u6
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_partition_with_two_histories_stops_until_the_operator_resolves_it() -> anyhow::Result<()> {
-    let (mut cluster, _) = start(SLOW_ELECTIONS).await?;
+    let (mut cluster, _) = start(&[]).await?;
     let client = fork(&mut cluster, Lost::Records).await?;
 
     let told = logged(&cluster, 1, "topic orders, partition 0 has two histories", 1).await?;
@@ -313,7 +311,7 @@ async fn a_partition_with_two_histories_stops_until_the_operator_resolves_it() -
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_histories_in_a_shared_group_are_named_and_exported_by_partition() -> anyhow::Result<()> {
-    let (mut cluster, client) = start_in_one_group(SLOW_ELECTIONS, 3).await?;
+    let (mut cluster, client) = start_in_one_group(&[], 3).await?;
     client.producer(TOPIC).build().await?.send(Record::new("beside").partition(0)).await?.await?;
     let client = fork(&mut cluster, Lost::Records).await?;
 
@@ -337,7 +335,7 @@ async fn two_histories_in_a_shared_group_are_named_and_exported_by_partition() -
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_recovered_survivor_serves_a_partition_that_was_in_conflict() -> anyhow::Result<()> {
-    let (mut cluster, _) = start(SLOW_ELECTIONS).await?;
+    let (mut cluster, _) = start(&[]).await?;
     fork(&mut cluster, Lost::Records).await?;
     logged(&cluster, 1, "topic orders, partition 0 has two histories", 1).await?;
     cluster.kill_all().await?;
@@ -350,7 +348,7 @@ async fn a_recovered_survivor_serves_a_partition_that_was_in_conflict() -> anyho
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_record_that_was_acknowledged_just_before_a_kill_is_kept_too() -> anyhow::Result<()> {
-    let (mut cluster, _) = start(SLOW_ELECTIONS).await?;
+    let (mut cluster, _) = start(&[]).await?;
     fork(&mut cluster, Lost::LastRecord).await?;
     let told = logged(&cluster, 1, "topic orders, partition 0", 1).await?;
     assert!(told.contains("ERROR") && told.contains("two histories") && told.contains("offsets 2 to 2"), "{told}");
@@ -360,7 +358,7 @@ async fn a_record_that_was_acknowledged_just_before_a_kill_is_kept_too() -> anyh
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_with_another_catalog_names_its_records_and_exits_with_its_data() -> anyhow::Result<()> {
-    let (mut cluster, _) = start(SLOW_ELECTIONS).await?;
+    let (mut cluster, _) = start(&[]).await?;
     let client = fork(&mut cluster, Lost::TopicAndRecords).await?;
     let (status, log) = cluster.wait_for_exit(1).await?;
     assert!(!status.success() && log.contains("the catalog has two histories"), "{log}");

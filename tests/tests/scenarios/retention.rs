@@ -6,7 +6,8 @@ use std::{collections::BTreeMap, time::Duration};
 use anyhow::{Context, ensure};
 use busbar_client::{Client, Compression, OnLoss, Record, SendError, StartAt, TopicChanges, TopicOptions};
 use busbar_tests::{
-    process::{ProcessCluster, partition_state},
+    process::{FAST_FAILOVER, ProcessCluster, partition_state},
+    topic,
     verify::{Published, RecordId, verify_from},
     wait::{eventually, within},
     wire,
@@ -78,14 +79,14 @@ async fn check_read_below_log_start(client: &Client) -> anyhow::Result<()> {
     let text = refused.map(drop).err().context("offset 0 was read")?.to_string();
     ensure!(text.contains("OFFSET_OUT_OF_RANGE"), "{text}");
     // By default the consumer continues at the log start and counts the skipped records.
-    // Retention may overtake it again, which `skipped` counts at once.
-    eventually(LIMIT, "the skipped records are counted", || async {
-        let mut lenient = client.consumer(TOPIC).from(StartAt::Offset(0)).build().await?;
-        let offset = lenient.next().await?.context("the consumer was closed")?.offset();
-        ensure!(offset > 0 && lenient.skipped() == offset, "skipped {}, not {offset}", lenient.skipped());
-        Ok(())
-    })
-    .await
+    // Retention may overtake it again, which `skipped` counts at once. Otherwise all four numbers are equal.
+    let log_start = async || anyhow::Ok(topic::partitions(client, TOPIC).await?[0].log_start);
+    let before = log_start().await?;
+    let mut lenient = client.consumer(TOPIC).from(StartAt::Offset(0)).build().await?;
+    let record = within(LIMIT, "a record", async { lenient.next().await?.context("the consumer was closed") }).await?;
+    let offsets = [before, record.offset(), lenient.skipped(), log_start().await?];
+    ensure!(before > 0 && offsets.is_sorted(), "the start before, the offset, skipped, the start after: {offsets:?}");
+    Ok(())
 }
 
 async fn wait_for_freed_space(cluster: &ProcessCluster, id: u64) -> anyhow::Result<()> {
@@ -131,7 +132,7 @@ async fn retention_applies_to_every_replica_and_survives_a_restart() -> anyhow::
 /// A follower is connected but never responds. By itself, openraft would keep the whole log for it forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_frozen_follower_does_not_hold_retention_up() -> anyhow::Result<()> {
-    let cluster = ProcessCluster::start_with(3, SETTINGS).await?;
+    let cluster = ProcessCluster::start_with(3, &[FAST_FAILOVER, SETTINGS].concat()).await?;
     let client = cluster.client().await?;
     let options = TopicOptions { retention_bytes: Some(RETAINED_BYTES), ..TopicOptions::default() };
     client.admin().create_topic(TOPIC, options).await?;
@@ -154,7 +155,7 @@ async fn a_frozen_follower_does_not_hold_retention_up() -> anyhow::Result<()> {
 /// from another replica and counts towards the quorum again.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_state_directory_is_rebuilt() -> anyhow::Result<()> {
-    let mut cluster = ProcessCluster::start_with(3, SETTINGS).await?;
+    let mut cluster = ProcessCluster::start_with(3, &[FAST_FAILOVER, SETTINGS].concat()).await?;
     let client = cluster.client().await?;
     let options = TopicOptions { retention_bytes: Some(RETAINED_BYTES), ..TopicOptions::default() };
     client.admin().create_topic(TOPIC, options).await?;

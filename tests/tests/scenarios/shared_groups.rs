@@ -13,7 +13,7 @@ use busbar_proto::batch;
 use busbar_tests::{
     cli::{self, CommandOutput},
     kafka::KafkaClient,
-    process::{ProcessCluster, partition_state},
+    process::{FAST_FAILOVER, ProcessCluster, partition_state},
     rot::rot,
     verify::{RecordId, verify},
     wait::{eventually, within},
@@ -93,7 +93,7 @@ async fn offline(cluster: &ProcessCluster, line: &str) -> anyhow::Result<Command
 
 #[tokio::test(flavor = "multi_thread")]
 async fn records_stay_in_order_and_single_across_a_kill_and_a_lost_state_directory() -> anyhow::Result<()> {
-    let mut cluster = ProcessCluster::start(3).await?;
+    let mut cluster = ProcessCluster::start_with(3, FAST_FAILOVER).await?;
     let client = create(&cluster, TopicOptions::default()).await?;
     let mut load = Load::start(&client, TOPIC, LoadOptions { producers: 4, ..LoadOptions::default() }).await?;
     load.acknowledged(300, LIMIT).await?;
@@ -198,7 +198,7 @@ async fn retention_by_age_empties_each_partition_at_its_own_end() -> anyhow::Res
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_named_producer_resumes_in_each_partition_and_fences_its_predecessor() -> anyhow::Result<()> {
-    let mut cluster = ProcessCluster::start(3).await?;
+    let mut cluster = ProcessCluster::start_with(3, FAST_FAILOVER).await?;
     let client = create(&cluster, TopicOptions::default()).await?;
     let older = client.producer(TOPIC).name("relay").build().await?;
     for partition in [0, 2, 2, 2] {

@@ -102,7 +102,7 @@ async fn a_group_leaves_the_records_beyond_until_untouched() -> anyhow::Result<(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn until_ends_after_compaction_and_retention_and_a_gap_is_reported() -> anyhow::Result<()> {
-    let cluster = ProcessCluster::start_with(1, SETTINGS).await?;
+    let mut cluster = ProcessCluster::start_with(1, SETTINGS).await?;
     let (client, busbar) = (cluster.client().await?, Busbar::new(cluster.servers()));
     busbar.text(&["topic", "create", "t", "--replicas", "1", "--retention-bytes", "1048576"]).await?;
     busbar.text(&["topic", "create", "compacted", "--replicas", "1", "--cleanup", "compact"]).await?;
@@ -124,12 +124,12 @@ async fn until_ends_after_compaction_and_retention_and_a_gap_is_reported() -> an
     .await?;
     let read = busbar.run(&["sub", "t", "--from", "0", "--until", "1"]).await?.success()?;
     ensure!(read.stdout.is_empty() && read.stderr.contains("retention removed before they were read"), "{read:?}");
-    // Until retention has reached its limit, it can still overtake a reader that starts at the earliest record.
-    eventually(LIMIT, "a read from the earliest record skips nothing", || async {
-        let earliest = busbar.run(&["sub", "t", "--until", "1"]).await?.success()?;
-        ensure!(earliest.stdout.is_empty() && earliest.stderr.is_empty(), "{earliest:?}");
-        Ok(())
-    })
-    .await?;
+    // Retention must not overtake the next reader, and a pass may have begun with the old limit.
+    busbar.text(&["topic", "set", "t", "--retention-bytes", "0"]).await?;
+    cluster.stop(1).await?;
+    cluster.restart(1).await?;
+    cluster.leader_of(&client, "t", 0).await?;
+    let earliest = busbar.run(&["sub", "t", "--until", "1"]).await?.success()?;
+    ensure!(earliest.stdout.is_empty() && earliest.stderr.is_empty(), "it has skipped records: {earliest:?}");
     cluster.finish().await
 }

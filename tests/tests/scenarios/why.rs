@@ -12,7 +12,7 @@ use busbar_tests::{
 };
 use serde_json::{Value, json};
 
-use crate::groups::{SLOW_FAILOVER, join};
+use crate::groups::join;
 
 const LIMIT: Duration = Duration::from_secs(30);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -43,7 +43,7 @@ async fn expect(busbar: &Busbar, group: &str, offset: u64, want: Value) -> anyho
 
 #[tokio::test(flavor = "multi_thread")]
 async fn why_tells_the_live_state_and_after_the_member_has_left_the_committed_one() -> anyhow::Result<()> {
-    let mut cluster = ProcessCluster::start_with(3, SLOW_FAILOVER).await?;
+    let mut cluster = ProcessCluster::start(3).await?;
     let (client, busbar) = (cluster.client().await?, Busbar::new(cluster.servers()));
     client.admin().create_topic("orders", TopicOptions::default()).await?;
     client.admin().create_topic("lost", TopicOptions::default()).await?;

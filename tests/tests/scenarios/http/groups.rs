@@ -5,7 +5,7 @@ use busbar_client::GroupProgress;
 use busbar_tests::{
     curl::{Curl, Reply},
     http::HTTP_PORT,
-    process::ProcessCluster,
+    process::{FAST_FAILOVER, ProcessCluster},
     wait::{eventually, within},
 };
 use serde_json::{Value, json};
@@ -92,7 +92,9 @@ async fn an_abandoned_pull_leases_nothing_on_any_node() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_crash_of_the_node_with_the_leases_loses_no_record_and_repeats_no_acknowledged_one() -> anyhow::Result<()> {
-    let mut cluster = ProcessCluster::start_with(3, &[HTTP_PORT, ("groups.session_timeout_ms", "3000")]).await?;
+    let mut cluster =
+        ProcessCluster::start_with(3, &[FAST_FAILOVER, &[HTTP_PORT, ("groups.session_timeout_ms", "3000")]].concat())
+            .await?;
     let (_client, nodes) = prepare(&cluster, 2).await?;
     nodes[0].post(RECORDS, &[JSON_LINES], numbered(0..12)).await?.json()?;
     let (mut acked, mut delivered_again) = (Vec::new(), Vec::new());

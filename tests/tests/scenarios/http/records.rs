@@ -5,7 +5,7 @@ use busbar_client::{Record, TopicOptions};
 use busbar_tests::{
     curl::Curl,
     http::HTTP_PORT,
-    process::ProcessCluster,
+    process::{FAST_FAILOVER, ProcessCluster},
     wait::{eventually, within},
 };
 use futures::future::try_join_all;
@@ -128,7 +128,7 @@ async fn errors_are_problems_that_say_what_was_stored() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idempotency_key_stores_once_on_any_node_and_across_a_crash() -> anyhow::Result<()> {
-    let mut cluster = ProcessCluster::start_with(3, &[HTTP_PORT]).await?;
+    let mut cluster = ProcessCluster::start_with(3, &[FAST_FAILOVER, &[HTTP_PORT]].concat()).await?;
     let (client, nodes) = prepare(&cluster, 4).await?;
     let post = async |node: &Curl, key: &str, body: &str| {
         let key = format!("Idempotency-Key: {key}");

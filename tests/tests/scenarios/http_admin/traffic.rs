@@ -10,7 +10,7 @@ use busbar_tests::{
     http::HTTP_PORT,
     kafka::KafkaClient,
     node,
-    process::ProcessCluster,
+    process::{FAST_FAILOVER, ProcessCluster},
     wait::{eventually, within},
     wire,
 };
@@ -122,7 +122,7 @@ async fn producers_of_each_protocol_show_their_refused_and_throttled_records() -
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_cluster_has_history_and_shows_a_frozen_and_a_killed_node() -> anyhow::Result<()> {
-    let mut cluster = ProcessCluster::start_with(3, &[HTTP_PORT]).await?;
+    let mut cluster = ProcessCluster::start_with(3, &[FAST_FAILOVER, &[HTTP_PORT]].concat()).await?;
     let (api, client) = (Api::new(&cluster, 1, cluster.admin())?, cluster.client().await?);
     create_topic(&client, "orders", 3).await?;
     let producer = client.producer("orders").build().await?;

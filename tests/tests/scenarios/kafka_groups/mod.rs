@@ -18,7 +18,12 @@ use busbar_kafka::{
         offset_fetch::{OffsetFetchRequestTopic, OffsetFetchResponsePartition},
     },
 };
-use busbar_tests::{kafka::KafkaClient, process::ProcessCluster, wait::eventually, wire};
+use busbar_tests::{
+    kafka::KafkaClient,
+    process::{FAST_FAILOVER, ProcessCluster},
+    wait::eventually,
+    wire,
+};
 
 const LIMIT: Duration = Duration::from_secs(90);
 const SETTINGS: &[(&str, &str)] = &[
@@ -30,9 +35,9 @@ const SETTINGS: &[(&str, &str)] = &[
     busbar_tests::http::HTTP_PORT,
 ];
 
-/// A cluster with the topic `orders`, which has four partitions.
+/// A cluster with the topic `orders`, which has four partitions. The tests with several nodes kill a coordinator.
 async fn start(nodes: u64) -> anyhow::Result<(ProcessCluster, Client)> {
-    let cluster = ProcessCluster::start_kafka(nodes, SETTINGS).await?;
+    let cluster = ProcessCluster::start_kafka(nodes, &[FAST_FAILOVER, SETTINGS].concat()).await?;
     let client = cluster.client().await?;
     create_topic(&cluster, "orders", 4).await?;
     Ok((cluster, client))

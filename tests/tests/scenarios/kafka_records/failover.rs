@@ -1,7 +1,7 @@
 //! An idempotent producer and leader epochs across the death of a leader.
 
 use busbar_kafka::messages::offset_for_leader_epoch::*;
-use busbar_tests::wire;
+use busbar_tests::{process::FAST_FAILOVER, wire};
 
 use super::*;
 
@@ -52,7 +52,7 @@ async fn end_of(kafka: &mut KafkaClient, current_leader_epoch: i32, leader_epoch
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retries_after_a_leader_kill_are_stored_once_and_epochs_end_where_they_did() -> anyhow::Result<()> {
-    let mut cluster = ProcessCluster::start_kafka(3, &[]).await?;
+    let mut cluster = ProcessCluster::start_kafka(3, FAST_FAILOVER).await?;
     cluster.client().await?.admin().create_topic(TOPIC, TopicOptions { replicas: 3, ..partitions(1) }).await?;
     store_window(&cluster, 0).await?;
     // The first of these is stored and the others may be, but the producer sends all of them again.
