@@ -67,6 +67,7 @@ mod read_your_writes;
 mod readiness;
 mod reclaim;
 mod released;
+mod released_interface;
 mod request_reply;
 mod restore;
 mod retention;

@@ -4,50 +4,62 @@
 use std::{
     fmt::Write as _,
     fs,
+    net::TcpListener,
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use anyhow::{Context, ensure};
 use busbar_client::{Client, OnLoss, Record, StartAt};
+use busbar_kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
+use busbar_proto::batch::{self, RecordView};
 use busbar_tests::{
-    cli,
+    cli::{self, Busbar},
+    kafka::KafkaClient,
     node::ServerNode,
     process::{ProcessCluster, partition_state},
+    topic,
     wait::{eventually, within},
 };
+use rustix::process::Signal;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 use tokio::process::Command;
 
 const LIMIT: Duration = Duration::from_secs(120);
-/// The catalog of format 1 names these addresses, so the nodes must listen on them.
+/// The catalogs of the three-node fixtures name these addresses, so the nodes must listen on them.
 const SERVERS: &str = "127.0.0.1:27601,127.0.0.1:27602,127.0.0.1:27603";
 const INITIAL_NODES: &str =
     "1=127.0.0.1:27601/127.0.0.1:27701,2=127.0.0.1:27602/127.0.0.1:27702,3=127.0.0.1:27603/127.0.0.1:27703";
-/// Its topics and how many records each serves.
+/// A test binds this while it uses those addresses.
+const GUARD: &str = "127.0.0.1:27600";
+/// The topics of format 1, and how many records each serves.
 const TOPICS: [(&str, u32); 5] =
     [("orders", 3000), ("bulk", 6000), ("small", 12000), ("prices", 200), ("orders.dlq", 1)];
 
 #[tokio::test]
 async fn format_1_opens_whole_and_takes_new_records() -> anyhow::Result<()> {
-    let dir = unpack("format-1.tar.xz").await?;
-    let mut nodes = (1..=3).map(|id| spawn_node(dir.path(), id)).collect::<anyhow::Result<Vec<_>>>()?;
-    for node in &mut nodes {
-        node.ready().await?;
-    }
-
-    let found = eventually(LIMIT, "the cluster serves its data", contents).await?;
+    let nodes = ThreeNodes::start("format-1.tar.xz").await?;
+    let found = eventually(LIMIT, "the cluster serves its data", format_1_contents).await?;
     assert_eq!(found, fs::read_to_string(fixture("format-1.txt"))?);
-
-    let publish = ["pub", "orders", "--producer-name", "relay", "-k", "k1", "more", "--server", SERVERS];
-    let ran = cli::run(&publish).await?.success()?;
-    ensure!(ran.stdout.contains("1 ack") || ran.stderr.contains("1 ack"), "no acknowledgement: {ran:#?}");
-    Ok(())
+    publish_as_relay("orders").await?;
+    nodes.kill().await
 }
 
-/// `format-2.sh` says what the fixture holds.
+/// Release 0.2.0 wrote this, and one of its nodes was killed. All records are in the journals. It has a grown topic
+/// with shared Raft groups, a compacted one, Kafka's batches in every codec, groups of both protocols, a user, ACL
+/// rules, and a policy in its second version.
+#[tokio::test]
+async fn format_2_of_a_cluster_opens_whole_and_takes_new_records() -> anyhow::Result<()> {
+    let nodes = ThreeNodes::start("format-2-cluster.tar.xz").await?;
+    let found = eventually(LIMIT, "the cluster serves its data", format_2_contents).await?;
+    assert_eq!(found, fs::read_to_string(fixture("format-2-cluster.txt"))?);
+    publish_as_relay("wide").await?;
+    nodes.kill().await
+}
+
+/// This fixture has segments and a section index. `format-2.sh` says what else it holds.
 #[tokio::test]
 async fn format_2_with_shared_groups_opens_whole_and_takes_new_records() -> anyhow::Result<()> {
     let (dir, addresses) = (unpack("format-2.tar.xz").await?, ["127.0.0.1:27611", "127.0.0.1:27711"]);
@@ -107,20 +119,53 @@ async fn unpack(archive: &str) -> anyhow::Result<TempDir> {
     Ok(dir)
 }
 
-/// Starts a node on the data of format 1, configured with the released names of the keys.
+/// The running nodes of a three-node fixture.
+struct ThreeNodes {
+    nodes: Vec<ServerNode>,
+    _dir: TempDir,
+    _guard: TcpListener,
+}
+
+impl ThreeNodes {
+    async fn start(archive: &str) -> anyhow::Result<Self> {
+        let dir = unpack(archive).await?;
+        let guard = eventually(2 * LIMIT, "the ports are free", || async { Ok(TcpListener::bind(GUARD)?) }).await?;
+        let mut nodes = (1..=3).map(|id| spawn_node(dir.path(), id)).collect::<anyhow::Result<Vec<_>>>()?;
+        for node in &mut nodes {
+            node.ready().await?;
+        }
+        Ok(Self { nodes, _dir: dir, _guard: guard })
+    }
+
+    /// Frees the nodes' ports before the guard.
+    async fn kill(mut self) -> anyhow::Result<()> {
+        for node in &mut self.nodes {
+            node.signal(Signal::KILL)?;
+            node.wait().await?;
+        }
+        Ok(())
+    }
+}
+
+fn kafka_address(node: u64) -> String {
+    format!("127.0.0.1:2780{node}")
+}
+
+/// Starts a node of a three-node fixture, configured with the released names of the keys.
 fn spawn_node(dir: &Path, id: u64) -> anyhow::Result<ServerNode> {
     let (address, peer_address) = (format!("127.0.0.1:2760{id}"), format!("127.0.0.1:2770{id}"));
     let configuration = format!(
         r#"
         node = {{ id = {id}, data_dir = {data:?} }}
         cluster = {{ name = "released", initial_nodes = {INITIAL_NODES:?} }}
-        listen = {{ address = {address:?}, peer_address = {peer_address:?} }}
+        listen = {{ address = {address:?}, peer_address = {peer_address:?}, kafka_address = {kafka:?} }}
         log = {{ journal_file_bytes = "16MiB", journal_files_max = 4, segment_bytes = "16MiB" }}
         limits = {{ untaken_bytes = "64MiB" }}
-        raft = {{ election_min_ms = 400 }}
+        raft = {{ election_min_ms = 3000, election_max_ms = 3100 }}
         groups = {{ offsets_retention_ms = 0 }}
         "#,
         data = dir.join(format!("node-{id}")),
+        kafka = kafka_address(id),
     );
     let mut node = ServerNode::new(id, dir.join(id.to_string()), [address, peer_address])?;
     node.configure(&configuration)?;
@@ -128,17 +173,34 @@ fn spawn_node(dir: &Path, id: u64) -> anyhow::Result<ServerNode> {
     Ok(node)
 }
 
+async fn publish_as_relay(topic: &str) -> anyhow::Result<()> {
+    let publish = ["pub", topic, "--producer-name", "relay", "-k", "k1", "more", "--server", SERVERS];
+    let ran = cli::run(&publish).await?.success()?;
+    ensure!(ran.stdout.contains("1 ack") || ran.stderr.contains("1 ack"), "no acknowledgement: {ran:#?}");
+    Ok(())
+}
+
+/// The fields of each record that `busbar sub` prints, as an array.
+async fn rows(topic: &str, flags: &[&str]) -> anyhow::Result<Vec<Value>> {
+    let ran = cli::run(&[&["sub", topic, "-o", "json", "--server", SERVERS], flags].concat()).await?;
+    let fields = ["partition", "offset", "timestamp", "key", "headers", "value"];
+    let row = |record: &Value| fields.iter().map(|field| record[field].clone()).collect();
+    Ok(ran.success()?.json_lines()?.iter().map(row).collect())
+}
+
+/// The SHA-256 of the sorted rows.
+fn digest(rows: impl IntoIterator<Item = String>) -> String {
+    let mut rows: Vec<String> = rows.into_iter().collect();
+    rows.sort();
+    Sha256::digest(rows.concat()).iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
 /// A line for each topic with a digest of its records, and one with the offsets of the consumer group.
-async fn contents() -> anyhow::Result<String> {
+async fn format_1_contents() -> anyhow::Result<String> {
     let mut text = String::new();
     for (topic, count) in TOPICS {
-        let ran = cli::run(&["sub", topic, "-n", &count.to_string(), "-o", "json", "--server", SERVERS]).await?;
-        let fields = ["partition", "offset", "timestamp", "key", "headers", "value"];
-        let row = |record: &Value| spaced_json(&fields.iter().map(|field| record[field].clone()).collect());
-        let mut rows: Vec<String> = ran.success()?.json_lines()?.iter().map(row).collect();
-        rows.sort();
-        let digest: String = Sha256::digest(rows.concat()).iter().map(|byte| format!("{byte:02x}")).collect();
-        writeln!(text, "{topic}:{count} {} {digest}", rows.len())?;
+        let rows = rows(topic, &["-n", &count.to_string()]).await?;
+        writeln!(text, "{topic}:{count} {} {}", rows.len(), digest(rows.iter().map(spaced_json)))?;
     }
     let group =
         cli::run(&["group", "describe", "billing", "-o", "json", "--server", SERVERS]).await?.success()?.json()?;
@@ -161,4 +223,60 @@ fn spaced_json(value: &Value) -> String {
         }
         scalar => scalar.to_string(),
     }
+}
+
+/// The digests of each topic as both protocols serve it, the groups' offsets, and the user, policy and rules.
+async fn format_2_contents() -> anyhow::Result<String> {
+    let (busbar, mut text) = (Busbar::new(SERVERS.to_owned()), String::new());
+    for topic in ["wide", "table", "jobs"] {
+        let rows = rows(topic, &["--until", "end"]).await?;
+        writeln!(text, "{topic} {} {}  -", rows.len(), digest(rows.iter().map(|row| format!("{row}\n"))))?;
+        writeln!(text, "{topic} by Kafka {}  -", digest(kafka_rows(topic).await?))?;
+    }
+    for group in ["kafka readers", "workers"] {
+        let described = busbar.run(&["group", "describe", group, "-o", "json"]).await?.success()?.json()?;
+        let partitions = described["partitions"].as_array().context("the group has no partitions")?;
+        writeln!(text, "{group} {}", partitions.iter().map(|it| it["committed"].clone()).collect::<Value>())?;
+    }
+    let users = busbar.text(&["user", "list"]).await?.matches("shop").count();
+    let policies = busbar.text(&["policy", "get", "jobs"]).await?.matches("20s").count();
+    writeln!(text, "users {users}; policy {policies}")?;
+    for (right, topic) in [("--publish", "jobs.new"), ("--subscribe", "table")] {
+        let checked = busbar.run(&["acl", "check", "shop", right, topic, "-o", "json"]).await?.json()?;
+        writeln!(text, "{right} {topic} {}", checked["allowed"])?;
+    }
+    Ok(text)
+}
+
+/// A line for each record that Kafka's `Fetch` returns.
+async fn kafka_rows(topic: &str) -> anyhow::Result<Vec<String>> {
+    let mut rows = Vec::new();
+    for state in topic::partitions(&Client::connect(SERVERS).await?, topic).await? {
+        let (mut kafka, mut next) = (KafkaClient::connect(&kafka_address(state.leader)).await?, state.log_start);
+        while next < state.high_watermark {
+            let (partition, fetch_offset) = (state.partition.cast_signed(), next.cast_signed());
+            let wanted = FetchPartition { partition, fetch_offset, partition_max_bytes: 1 << 20, ..Default::default() };
+            let topics = vec![FetchTopic { topic: topic.to_owned(), partitions: vec![wanted], ..Default::default() }];
+            let mut response = kafka.call(12, FetchRequest { topics, ..Default::default() }).await?;
+            let part = response.responses.pop().and_then(|mut it| it.partitions.pop()).context("no partition")?;
+            ensure!(part.error_code.is_ok(), "{part:?}");
+            for found in batch::split(part.records.context("no records")?.into_bytes()) {
+                let (header, batch) = found?;
+                next = header.next_offset().get();
+                for record in batch::records(batch)? {
+                    rows.push(kcat_line(partition, &record?));
+                }
+            }
+        }
+    }
+    Ok(rows)
+}
+
+/// What `kcat -f '%p %o %T %k %h %s\n'` prints: the form over which the fixture's digests were taken.
+fn kcat_line(partition: i32, record: &RecordView) -> String {
+    let text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
+    let headers: Vec<_> =
+        record.headers.iter().map(|it| format!("{}={}", it.key(), text(it.value.as_deref()))).collect();
+    let (key, value) = (text(record.key.as_deref()), text(record.value.as_deref()));
+    format!("{partition} {} {} {key} {} {value}\n", record.offset.get(), record.timestamp_ms, headers.join(","))
 }

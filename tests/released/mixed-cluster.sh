@@ -1,10 +1,12 @@
 #!/bin/sh
-# feature-level.sh OLD NEW: upgrades three nodes from one busbar binary to the other. While an old node is a member,
-# even a stopped one, new features are refused and that node keeps working. Afterwards they work, and no old node joins.
+# mixed-cluster.sh OLD NEW LEVEL: upgrades three nodes from one busbar binary to the other, and administers the cluster
+# through both. LEVEL is the old binary's feature level. While an old node is a member, even a stopped one, features of
+# higher levels are refused and that node keeps working. Afterwards they work, and no node of a lower level joins.
 set -eu
 
 old=$1
 new=$2
+old_level=$3
 dir=$(mktemp -d)
 trap 'kill $(cat "$dir"/pid*) 2>/dev/null; wait; rm -rf "$dir"' EXIT
 
@@ -15,7 +17,7 @@ BUSBAR_SERVER="$(address 1),$(address 2),$(address 3)"
 export BUSBAR_SERVER
 
 fail() {
-    echo "feature level: $*" >&2
+    echo "mixed cluster: $*" >&2
     tail -n 5 "$dir"/log* >&2
     exit 1
 }
@@ -48,7 +50,9 @@ stop() {
     wait "$(cat "$dir/pid$1")" || fail "node $1 did not stop cleanly"
 }
 
+# For the features of level 2.
 refused() {
+    [ "$old_level" -lt 2 ] || return 0
     ! "$new" "$@" >"$dir/said" 2>&1 || fail "busbar $* was accepted"
     grep -q 'feature level' "$dir/said" || fail "busbar $* does not name the feature level: $(cat "$dir/said")"
 }
@@ -91,6 +95,10 @@ start "$new" 3 --node.rack rack3
 eventually "$new" topic set t --partitions 3
 [ "$("$old" sub t --partition 0 -n 2 | xargs)" = "before during" ] || fail "the records are not whole"
 
-! (serve "$old" 4 --join "$(peer 1)") >"$dir/said" 2>&1 || fail "an old node joined"
-grep -q 'feature level' "$dir/said" || fail "the old node is not told why it can't join: $(cat "$dir/said")"
-echo "the feature level rose only with the last node"
+level=$("$new" cluster status -o json | sed -n 's/.*"feature_level": *\([0-9]*\).*/\1/p')
+[ "$level" -ge "$old_level" ] || fail "the feature level is '$level'"
+if [ "$level" -gt "$old_level" ]; then
+    ! (serve "$old" 4 --join "$(peer 1)") >"$dir/said" 2>&1 || fail "an old node joined"
+    grep -q 'feature level' "$dir/said" || fail "the old node is not told why it can't join: $(cat "$dir/said")"
+fi
+echo "both versions worked together, and the feature level went from $old_level to $level"
