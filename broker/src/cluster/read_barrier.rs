@@ -123,7 +123,7 @@ async fn catch_up_with(node: &LocalNode, leader: NodeId) -> Result<(), Refusal> 
         response.map_err(|_| failed("the catalog's leader did not respond"))??
     };
     let Some(wanted) = read_index else { return catch_up_by_entry(node).await };
-    let mut applied = node.catalog.group().shared().watch();
+    let mut applied = node.catalog.group().machine().watch();
     let reached = applied.wait_for(|applied| applied.at >= wanted);
     let is_applied = tokio::time::timeout(APPLIED_WAIT, reached).await.is_ok_and(|seen| seen.is_ok());
     is_applied.then_some(()).ok_or_else(lagging)
