@@ -27,7 +27,7 @@ install -D -m 755 -t "$root/usr/bin" "$stage/$name/busbar"
 install -D -m 644 -t "$root/lib/systemd/system" "$here/busbar.service"
 install -D -m 644 -t "$root/etc/busbar" "$here/node.toml"
 # The pages keep their directories, so that the links between them resolve.
-for page in README.md CHANGELOG.md docs/guides/*.md docs/operating/*.md docs/reference/*.md; do
+for page in README.md CHANGELOG.md docs/*.md docs/guides/*.md docs/operating/*.md docs/reference/*.md; do
     install -D -m 644 "$page" "$root/usr/share/doc/busbar/$page"
 done
 install -D -m 644 -t "$root/usr/share/doc/busbar/examples" docker/alerts.yml docker/grafana/dashboard.json

@@ -182,7 +182,7 @@ macro_rules! schema {
             $($(#[doc = $doc:literal])* $key:ident: $Type:ty = $default:expr $(, min $minimum:expr)? $(, alias $alias:ident)?;)*
         }
     )*) => {
-        /// A node's configuration; see `docs/operating/OPERATIONS.md`. [`Config::load`] returns only valid ones.
+        /// A node's configuration; see `docs/reference/CONFIGURATION.md`. [`Config::load`] returns only valid ones.
         #[derive(Clone, Debug, Default, PartialEq, Eq)]
         pub struct Config {
             $($(#[$section_doc])* pub $section: $Section,)*

@@ -1,5 +1,5 @@
 //! The configuration schema: the type, default, minimum and description of every key. The descriptions are the help
-//! text of `busbar serve`. A test checks that `docs/operating/OPERATIONS.md` lists the same keys.
+//! text of `busbar serve`. A test checks that `docs/reference/CONFIGURATION.md` lists the same keys.
 
 use std::path::PathBuf;
 
@@ -154,7 +154,7 @@ schema! {
         /// Maximum bytes of accepted but unacknowledged publishes on this node. At the limit the node stops reading
         /// publish streams.
         node_in_flight_bytes: ByteSize = ByteSize::mib(128), min ByteSize::new(2 * limits::BATCH_BYTES_MAX as u64);
-        /// Maximum bytes of accepted but unacknowledged publishes for one partition.
+        /// Maximum bytes of accepted but unacknowledged publishes for one partition, or all that share a Raft group.
         partition_in_flight_bytes: ByteSize = ByteSize::mib(16), min ByteSize::new(limits::BATCH_BYTES_MAX as u64);
         /// Maximum memory for partially received requests. Near the limit the node closes the connections that are slow
         /// to send the rest.

@@ -290,11 +290,11 @@ fn every_key_has_a_description_and_a_valid_default() {
     }
 }
 
-/// The table in `docs/operating/OPERATIONS.md` is generated from the schema. On failure the test prints the expected
+/// The table in `docs/reference/CONFIGURATION.md` is generated from the schema. On failure the test prints the expected
 /// rows.
 #[test]
-fn operations_md_lists_every_key() {
-    let page = include_str!("../../../docs/operating/OPERATIONS.md");
+fn the_manual_lists_every_key() {
+    let page = include_str!("../../../docs/reference/CONFIGURATION.md");
     let show = |value: Option<toml::Value>| value.map_or_else(|| "-".to_owned(), |value| format!("`{value}`"));
     let row = |key: &Key| {
         let aliases: String = key.aliases.iter().map(|alias| format!(" Alias: `{alias}`.")).collect();
@@ -302,7 +302,7 @@ fn operations_md_lists_every_key() {
         format!("| `{}` | {default} | {minimum} | {}{aliases} |\n", key.path, key.description_line())
     };
     let rows: String = Config::KEYS.iter().map(row).collect();
-    assert!(page.contains(&rows), "docs/operating/OPERATIONS.md must hold these rows:\n{rows}");
+    assert!(page.contains(&rows), "docs/reference/CONFIGURATION.md must hold these rows:\n{rows}");
 }
 
 proptest! {
