@@ -1,120 +1,20 @@
 //! Runs the examples of `docs/guides/POLICIES.md` in order, on one cluster.
-//!
-//! A `yaml` block whose first line is `# NAME` is saved under that name. In a `console` block, each line with a prompt
-//! runs in a shell, and the lines below it must match its output. A command that ends with `&` runs until the end of its
-//! block.
 
-use std::{fs, path::Path, process::Stdio, time::Duration};
+use std::fs;
 
-use anyhow::{Context, ensure};
-use busbar_client::Client;
-use busbar_tests::{cli, node, process::ProcessCluster, wait::eventually};
-use tokio::process::Command;
+use anyhow::Context;
+use busbar_tests::process::ProcessCluster;
+
+use crate::manual;
 
 /// Tests run in their package's directory.
 const MANUAL: &str = "../docs/guides/POLICIES.md";
-/// Commands that only read. They are repeated until the cluster has reached the state that the manual shows.
-const QUERIES: [&str; 3] = ["busbar group describe", "busbar policy status", "busbar why"];
-const QUERY_LIMIT: Duration = Duration::from_secs(60);
-
-struct Shell<'a> {
-    dir: &'a Path,
-    servers: String,
-}
-
-impl Shell<'_> {
-    fn command(&self, line: &str) -> Command {
-        let mut command = Command::new("sh");
-        command.arg("-c").arg(format!("exec 2>&1; {line}")).current_dir(self.dir);
-        command.env_clear().env("XDG_CONFIG_HOME", cli::NO_CONFIG_HOME).env("BUSBAR_SERVER", &self.servers);
-        command.env("PATH", format!("{}:/usr/bin:/bin", self.dir.display()));
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
-        command
-    }
-
-    async fn check(&self, line: &str, expected: &str) -> anyhow::Result<()> {
-        let output = cli::wait_for_output(self.command(line).spawn()?, line).await?;
-        let code = i32::from(expected.contains("error:"));
-        ensure!(output.code == Some(code), "`{line}` exited with {:?}:\n{}", output.code, output.stdout);
-        let is_shown = expected.is_empty() || matches(expected, &without_delay_notices(&output.stdout));
-        ensure!(is_shown, "`{line}` printed:\n{}\nThe manual shows:\n{expected}", output.stdout);
-        Ok(())
-    }
-
-    /// A change waits only briefly for the other nodes, and the next command may ask any of them.
-    async fn wait_for_same_policies(&self) -> anyhow::Result<()> {
-        let client = Client::connect(self.servers.clone()).await?;
-        eventually(QUERY_LIMIT, "all nodes have the same policies", || async {
-            let nodes = client.admin().policies().status().await?.into_iter();
-            let revisions = nodes.map(|node| Ok(node.clients?.revision)).collect::<anyhow::Result<Vec<_>>>()?;
-            ensure!(revisions.iter().all(|revision| *revision == revisions[0]), "{revisions:?}");
-            Ok(())
-        })
-        .await
-    }
-
-    async fn run_block(&self, block: &str) -> anyhow::Result<()> {
-        let mut background = Vec::new();
-        for step in format!("\n{block}").split("\n$ ").skip(1) {
-            let (line, expected) = step.split_once('\n').unwrap_or((step, ""));
-            let line = line.split("  # ").next().unwrap_or(line).trim();
-            if let Some(line) = line.strip_suffix('&') {
-                background.push(self.command(&format!("exec {line}")).stdout(Stdio::null()).spawn()?);
-            } else if QUERIES.iter().any(|query| line.starts_with(query)) {
-                eventually(QUERY_LIMIT, line, || self.check(line, expected)).await?;
-            } else {
-                self.check(line, expected).await?;
-                if line.starts_with("busbar policy ") {
-                    self.wait_for_same_policies().await?;
-                }
-            }
-        }
-        Ok(())
-    }
-}
-
-/// `busbar pub` reports an acknowledgement that takes 2 s, which can happen at any time on a busy machine.
-fn without_delay_notices(output: &str) -> String {
-    let is_notice = |line: &&str| line.starts_with("waiting for ") || line.contains(" accepts records again after ");
-    output.lines().filter(|line| !is_notice(line)).collect::<Vec<_>>().join("\n")
-}
-
-/// Whether `output` is `expected`, where `...` stands for any text and all white space is alike.
-fn matches(expected: &str, output: &str) -> bool {
-    let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
-    let (output, parts) = (words(output), expected.split("...").map(words).collect::<Vec<_>>());
-    let [first, middle @ .., last] = &parts[..] else { return parts == [output] };
-    let rest = output
-        .strip_prefix(first)
-        .and_then(|rest| middle.iter().try_fold(rest, |rest, part| Some(rest.split_once(part)?.1)));
-    rest.is_some_and(|rest| rest.ends_with(last))
-}
-
-#[test]
-fn output_matches_only_what_the_manual_shows() {
-    assert!(matches("a  b\n...\nd ...", "a b\nc\nd e\n") && matches("a\n", "a"));
-    assert!(!matches("a", "a b") && !matches("a ... c ... b", "a b c") && !matches("b ...", "a b"));
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_examples_of_the_manual_work() -> anyhow::Result<()> {
-    let manual = fs::read_to_string(MANUAL).context(MANUAL)?;
+    let page = fs::read_to_string(MANUAL).context(MANUAL)?;
     let cluster = ProcessCluster::start(3).await?;
     let dir = tempfile::tempdir()?;
-    std::os::unix::fs::symlink(node::busbar(), dir.path().join("busbar"))?;
-    let shell = Shell { dir: dir.path(), servers: cluster.servers() };
-    let mut sessions = 0;
-    for (language, block) in manual.split("```").skip(1).step_by(2).filter_map(|block| block.split_once('\n')) {
-        if language == "yaml" {
-            let name = block.lines().next().and_then(|line| line.strip_prefix("# "));
-            let name = name.with_context(|| format!("an example has no file name:\n{block}"))?;
-            ensure!(manual.contains(&format!("apply -f {name}")), "no example applies {name}");
-            fs::write(dir.path().join(name), block)?;
-        } else if language == "console" {
-            shell.run_block(block).await?;
-            sessions += 1;
-        }
-    }
-    ensure!(sessions >= 3, "the manual's examples were not found");
+    manual::run_examples(&page, dir.path(), cluster.servers()).await?;
     cluster.finish().await
 }

@@ -6,6 +6,7 @@
 
 mod features;
 mod layers;
+mod links;
 mod shape;
 mod source;
 
@@ -67,4 +68,13 @@ fn restricted_names_stay_in_their_modules() {
 #[test]
 fn broker_modules_use_only_lower_layers() {
     check(layers::upward_paths);
+}
+
+#[test]
+fn links_of_the_manual_resolve() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let files = source::read_files(&root, ".md");
+    let pages: Vec<_> = files.into_iter().map(|(path, text)| links::Page { path, text }).collect();
+    assert!(pages.len() > 20, "only {} pages found in {}", pages.len(), root.display());
+    fail_on(links::broken(&pages, |path| root.join(path).exists()));
 }

@@ -54,26 +54,32 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Every `.rs` file below `root`, sorted by path, except build output and hidden directories.
+/// Every `.rs` file below `root`, as [`read_files`] finds them.
 pub(crate) fn read_all(root: &Path) -> Vec<Source> {
+    read_files(root, ".rs").into_iter().map(|(path, text)| Source::new(path, text)).collect()
+}
+
+/// The path and text of every file with this suffix below `root`, sorted by path, except build output, installed
+/// packages and hidden directories.
+pub(crate) fn read_files(root: &Path, suffix: &str) -> Vec<(String, String)> {
     let mut found = Vec::new();
-    walk(root, "", &mut found);
-    found.sort_by(|a, b| a.path.cmp(&b.path));
+    walk(root, "", suffix, &mut found);
+    found.sort();
     found
 }
 
-fn walk(dir: &Path, prefix: &str, found: &mut Vec<Source>) {
+fn walk(dir: &Path, prefix: &str, suffix: &str, found: &mut Vec<(String, String)>) {
     let is_output = dir.join("CACHEDIR.TAG").exists();
     let entries = if is_output { None } else { fs::read_dir(dir).ok() };
     for entry in entries.into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         let path = format!("{prefix}{name}");
         let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
-        if is_dir && !name.starts_with('.') && name != "target" {
-            walk(&entry.path(), &format!("{path}/"), found);
-        } else if name.ends_with(".rs") {
+        if is_dir && !name.starts_with('.') && name != "target" && name != "node_modules" {
+            walk(&entry.path(), &format!("{path}/"), suffix, found);
+        } else if name.ends_with(suffix) {
             // A file that is deleted during the scan is not a violation.
-            found.extend(fs::read_to_string(entry.path()).ok().map(|text| Source::new(path, text)));
+            found.extend(fs::read_to_string(entry.path()).ok().map(|text| (path, text)));
         }
     }
 }
