@@ -36,7 +36,7 @@ impl Stage {
         let there = Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
         let here = Builder::new_current_thread().enable_all().build().expect("a runtime");
         let cluster = there.block_on(async {
-            let cluster = fake::Cluster::start(1).await;
+            let cluster = fake::Cluster::on_tcp().await;
             cluster.create("t", 1);
             cluster
         });

@@ -3,9 +3,10 @@
 //!
 //! `cargo nextest run -p busbar-client --test client broker_outage --no-capture` prints the figures.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use busbar_client::{BreakerState, Delivery, Producer, ProducerStats, Reason, Record};
+use tokio::time::Instant;
 
 use crate::{fake::Cluster, soon};
 
@@ -65,7 +66,7 @@ async fn watch(cluster: &Cluster, producer: &Producer) -> Seen {
 
 /// `opens` says whether this error opens the breaker, even after many successful responses.
 async fn ten_seconds_of(reason: Reason, opens: bool) {
-    let cluster = Cluster::start(1).await;
+    let cluster = Cluster::start(1);
     cluster.create("t", PARTITIONS);
     let client = cluster.client().await;
     let mut producers = Vec::new();
@@ -139,12 +140,12 @@ fn check_order(cluster: &Cluster, delivered: usize) {
     assert_eq!(stored, delivered);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn ten_seconds_of_a_full_disk() {
     ten_seconds_of(Reason::DiskFull, true).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn ten_seconds_of_overload() {
     // Overload counts only towards the failure ratio, which still includes the previous second's successes. So only the
     // budget protects the broker.

@@ -1,5 +1,4 @@
-//! Many seeded faults at once. Every acknowledged record is stored once and read once, in order. A seed reproduces the
-//! fault script, but not the timing.
+//! Many seeded faults at once. Every acknowledged record is stored once and read once, in order.
 
 use std::time::Duration;
 
@@ -91,7 +90,7 @@ async fn run(seed: u64) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn many_faults_at_once() {
     for seed in 0..6 {
         run(seed).await;

@@ -1,16 +1,19 @@
 //! Tests of connecting, metadata and administration.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use busbar_client::{Client, ClientError, Reason, StartAt, TopicOptions};
+use busbar_client::{
+    Client, ClientError, Reason, StartAt, TopicOptions,
+    env::{Connection, Dialer, Dialing, Env},
+};
 use tokio::{
-    io::{AsyncReadExt, copy_bidirectional},
-    net::{TcpListener, TcpStream},
+    io::{AsyncWriteExt, duplex},
+    net::TcpListener,
 };
 
 use crate::{
     fake::{Cluster, record},
-    soon,
+    in_real_time, soon,
 };
 
 #[tokio::test]
@@ -26,78 +29,77 @@ async fn an_unreachable_broker_gives_an_error_with_address_and_advice() {
     assert!(error.is_retryable() && error.has_no_side_effects());
 }
 
-/// This happens when a node or a proxy restarts and is back a moment later.
 #[tokio::test]
-async fn a_connection_that_breaks_during_a_call_is_reopened() {
-    let cluster = Cluster::start(1).await;
-    let relay = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let (address, node) = (relay.local_addr().expect("an address").to_string(), cluster.servers());
-    let relaying = tokio::spawn(async move {
-        let (mut broken, _) = relay.accept().await.expect("a connection");
-        broken.read_u8().await.expect("a byte");
-        drop(broken);
-        loop {
-            let (mut client, _) = relay.accept().await.expect("a connection");
-            let mut node = TcpStream::connect(&node).await.expect("the node");
-            tokio::spawn(async move { copy_bidirectional(&mut client, &mut node).await });
-        }
-    });
-    let client = soon("connect", Client::connect(address)).await.expect("it responds the second time");
-    assert!(client.admin().list_topics().await.expect("a list").is_empty());
-    relaying.abort();
+async fn without_a_dialer_records_travel_over_tcp() {
+    let cluster = Cluster::on_tcp().await;
+    cluster.create("t", 1);
+    let client = Client::connect(cluster.servers()).await.expect("the node responds");
+    let producer = client.producer("t").build().await.expect("a producer");
+    in_real_time("send", producer.send(record(0)).await.expect("accepted")).await.expect("stored");
+    assert_eq!(cluster.values(0), ["0"]);
 }
 
-#[tokio::test]
+/// This happens when a node or a proxy restarts and is back a moment later.
+#[tokio::test(start_paused = true)]
+async fn a_connection_that_breaks_during_a_call_is_reopened() {
+    let cluster = Cluster::start(1);
+    cluster.freeze(1, true);
+    let restart = async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        cluster.kill(1);
+        cluster.restart(1);
+        cluster.freeze(1, false);
+    };
+    let (client, ()) = tokio::join!(soon("connect", cluster.builder().build()), restart);
+    let client = client.expect("it responds the second time");
+    assert!(client.admin().list_topics().await.expect("a list").is_empty());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_bad_address_is_refused_before_anything_is_sent() {
     let error = Client::connect("localhost:99999").await.expect_err("no such port");
     assert!(error.to_string().contains("\"localhost:99999\" is not a broker address"), "{error}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn one_of_the_servers_is_enough() {
-    let mut cluster = Cluster::start(2).await;
-    cluster.kill(1).await;
-    let client = soon("connect", Client::connect(cluster.servers())).await.expect("node 2 responds");
+    let cluster = Cluster::start(2);
+    cluster.kill(1);
+    let client = soon("connect", cluster.builder().build()).await.expect("node 2 responds");
     assert!(client.admin().list_topics().await.expect("a list").is_empty());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn silent_servers_do_not_cost_a_timeout_each() {
-    let cluster = Cluster::start(1).await;
-    let mut silent = Vec::new();
-    for _ in 0..6 {
-        silent.push(TcpListener::bind("127.0.0.1:0").await.expect("a port"));
-    }
-    let address = |listener: &TcpListener| listener.local_addr().expect("an address").to_string();
-    let servers: Vec<_> = silent.iter().map(address).chain([cluster.servers()]).collect();
-    for seed in 0..4 {
+    let cluster = Cluster::start(7);
+    (1..=6).for_each(|node| cluster.freeze(node, true));
+    for _ in 0..4 {
         // The limit is less than one silent server's timeout. The servers are tried in random order.
-        let env = busbar_client::env::Env::new(
-            std::sync::Arc::new(busbar_client::env::SystemClock),
-            std::sync::Arc::new(busbar_client::env::SeededEntropy::new(seed)),
-        );
-        let builder = Client::builder().servers(servers.join(",")).request_timeout(Duration::from_secs(4)).env(env);
+        let builder = cluster.builder().request_timeout(Duration::from_secs(4));
         let client = soon("connect", builder.build()).await.expect("one of them responds");
         assert!(client.admin().list_topics().await.expect("a list").is_empty());
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_server_that_is_not_a_broker_is_reported() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("an address").to_string();
-    tokio::spawn(async move {
-        loop {
-            let (stream, _) = listener.accept().await.expect("a connection");
-            stream.writable().await.expect("writable");
-            stream.try_write(b"HTTP/1.1 400 Bad Request\r\n\r\n").expect("written");
+    struct WebServer;
+    impl Dialer for WebServer {
+        fn dial(&self, _: &str) -> Dialing {
+            let (client, mut server) = duplex(64 << 10);
+            tokio::spawn(async move {
+                server.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.expect("written");
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            });
+            Box::pin(async { Ok(Box::new(client) as Box<dyn Connection>) })
         }
-    });
-    let error = soon("connect", Client::connect(address.as_str())).await.expect_err("it is no broker");
-    assert!(error.to_string().contains(&address), "{error}");
+    }
+    let builder = Client::builder().servers("web.test:80").env(Env::system().with_dialer(Arc::new(WebServer)));
+    let error = soon("connect", builder.without_environment().build()).await.expect_err("it is no broker");
+    assert!(error.to_string().contains("web.test:80"), "{error}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_unknown_topic_is_refused_with_the_brokers_advice() {
     let (_cluster, client) = Cluster::with_topic(1).await;
     for error in [
@@ -109,12 +111,12 @@ async fn an_unknown_topic_is_refused_with_the_brokers_advice() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn learned_nodes_outlive_the_bootstrap_list() {
-    let mut cluster = Cluster::start(2).await;
+    let cluster = Cluster::start(2);
     cluster.create("t", 2);
-    let client = Client::connect(cluster.address(1)).await.expect("node 1 responds");
-    cluster.kill(1).await;
+    let client = cluster.client_of(1).await;
+    cluster.kill(1);
     cluster.lead(0, 2);
     let producer = soon("build", client.producer("t").build()).await.expect("node 2 knows the topic");
     soon("send", producer.send(record(0)).await.expect("accepted")).await.expect("stored");
@@ -122,7 +124,7 @@ async fn learned_nodes_outlive_the_bootstrap_list() {
     soon("build", consumer).await.expect("node 2 leads all partitions");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn topics_are_created_listed_and_deleted() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let admin = client.admin();
@@ -140,38 +142,38 @@ async fn topics_are_created_listed_and_deleted() {
     drop(cluster);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_change_skips_a_frozen_node() {
-    let cluster = Cluster::start(2).await;
-    let client = Client::connect(cluster.address(1)).await.expect("node 1 responds");
+    let cluster = Cluster::start(2);
+    let client = cluster.client_of(1).await;
     cluster.freeze(1, true);
     soon("create", client.admin().create_topic("new", TopicOptions::default())).await.expect("node 2 creates it");
 }
 
 /// The client learns only from its next request that the connection is dead.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_change_is_not_sent_on_the_connection_to_a_crashed_node() {
-    let mut cluster = Cluster::start(2).await;
-    let admin = Client::connect(cluster.address(1)).await.expect("node 1 responds").admin();
+    let cluster = Cluster::start(2);
+    let admin = cluster.client_of(1).await.admin();
     cluster.freeze(1, true);
     let crash = async {
         tokio::time::sleep(Duration::from_millis(100)).await;
-        cluster.kill(1).await;
+        cluster.kill(1);
     };
     let (created, ()) = tokio::join!(soon("create", admin.create_topic("new", TopicOptions::default())), crash);
     created.expect("node 2 creates it");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_change_whose_connection_breaks_is_not_repeated() {
-    let cluster = Cluster::start(2).await;
+    let cluster = Cluster::start(2);
     let admin = cluster.client().await.admin();
     cluster.edit_all(|state| state.disconnects_after_create = true);
     let error = soon("create", admin.create_topic("new", TopicOptions::default())).await.expect_err("no response");
     assert!(matches!(error, ClientError::Interrupted { .. }) && !error.has_no_side_effects(), "{error:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn options_out_of_range_are_named() {
     let (_cluster, client) = Cluster::with_topic(2).await;
     let producer = || client.producer("t");
@@ -191,7 +193,7 @@ async fn options_out_of_range_are_named() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_deadline_that_a_skewed_broker_calls_expired_is_not_sent_again() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.edit_all(|state| state.clock_ahead_ms = 3_600_000);

@@ -6,7 +6,7 @@ use busbar_client::{ConsumeError, Consumer, OnLoss, ReadFrom, Reason, StartAt};
 
 use crate::{
     fake::{Cluster, SubscribeFault, numbers, record},
-    soon,
+    soon, until,
 };
 
 async fn read(consumer: &mut Consumer, count: usize) -> Vec<String> {
@@ -22,16 +22,7 @@ fn map(of: &[(u32, u64)]) -> BTreeMap<u32, u64> {
     of.iter().copied().collect()
 }
 
-async fn until(what: &str, done: impl Fn() -> bool) {
-    let waiting = async {
-        while !done() {
-            tokio::task::yield_now().await;
-        }
-    };
-    soon(what, waiting).await;
-}
-
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn all_partitions_are_read_each_in_order() {
     let (cluster, client) = Cluster::with_topic(3).await;
     (0..3).for_each(|partition| cluster.fill(partition, 20, 5));
@@ -50,7 +41,7 @@ async fn all_partitions_are_read_each_in_order() {
     assert!(consumer.try_next().expect("no error").is_none());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn buffered_records_count_as_unread() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let mut consumer = client.consumer("t").build().await.expect("a consumer");
@@ -63,7 +54,7 @@ async fn buffered_records_count_as_unread() {
     assert_eq!(consumer.positions(), map(&[(0, 30)]));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn latest_is_the_leaders_end_offset_whichever_replica_is_read() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 10, 1);
@@ -76,7 +67,7 @@ async fn latest_is_the_leaders_end_offset_whichever_replica_is_read() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_consumer_starts_at_the_requested_position() {
     let (cluster, client) = Cluster::with_topic(2).await;
     cluster.fill(0, 10, 10);
@@ -107,7 +98,7 @@ async fn a_consumer_starts_at_the_requested_position() {
     assert_eq!(rest, ["100", "early", "due", "later"], "no record after the start offset is skipped");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn no_fault_loses_duplicates_or_reorders_records() {
     use SubscribeFault::*;
     let faults = [
@@ -141,26 +132,26 @@ async fn no_fault_loses_duplicates_or_reorders_records() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn reading_continues_on_the_new_leader_after_a_kill() {
-    let (mut cluster, client) = Cluster::with_topic(1).await;
+    let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 50, 10);
     let mut consumer = client.consumer("t").build().await.expect("a consumer");
     let mut values = read(&mut consumer, 15).await;
-    cluster.kill(1).await;
+    cluster.kill(1);
     cluster.lead(0, 2);
     cluster.fill(0, 10, 10);
     values.extend(read(&mut consumer, 585).await);
     assert_eq!(values, numbers(600));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn reading_continues_on_the_new_leader_promptly_after_a_freeze() {
     for watched in [1, 2] {
-        let cluster = Cluster::start(3).await;
+        let cluster = Cluster::start(3);
         cluster.create("t", 1);
         cluster.fill(0, 5, 10);
-        let client = busbar_client::Client::connect(cluster.address(watched)).await.expect("the broker responds");
+        let client = cluster.client_of(watched).await;
         let mut consumer = client.consumer("t").build().await.expect("a consumer");
         let mut values = read(&mut consumer, 50).await;
         cluster.freeze(1, true);
@@ -173,7 +164,7 @@ async fn reading_continues_on_the_new_leader_promptly_after_a_freeze() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_consumer_of_a_deleted_topic_gets_an_error() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 1, 5);
@@ -190,22 +181,20 @@ async fn a_consumer_of_a_deleted_topic_gets_an_error() {
 }
 
 /// With a backlog a record is always ready. Signals, timers and other tasks must still get to run.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_backlog_does_not_starve_other_tasks() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 20, 100);
     let mut consumer = client.consumer("t").build().await.expect("a consumer");
     soon("the first", consumer.next()).await.expect("readable").expect("not closed");
     // Let the remaining records arrive.
-    for _ in 0..1_000 {
-        tokio::task::yield_now().await;
-    }
+    tokio::time::sleep(Duration::from_millis(100)).await;
     let mut rest = std::pin::pin!(read(&mut consumer, 1_999));
     assert!(futures::poll!(&mut rest).is_pending(), "it read them all at once");
     assert_eq!(rest.await.len(), 1_999);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_unread_consumer_costs_its_credit_and_no_more() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let producer = client.producer("t").batch_bytes(256 << 10).build().await.expect("a producer");
@@ -216,12 +205,7 @@ async fn an_unread_consumer_costs_its_credit_and_no_more() {
     let mut consumer = client.consumer("t").credit_bytes(2 << 20).build().await.expect("a consumer");
     let window = 2 << 20;
     let sent = || cluster.edit(0, |partition| partition.sent_bytes);
-    soon("the credit is used up", async {
-        while sent() < window {
-            tokio::task::yield_now().await;
-        }
-    })
-    .await;
+    until("the credit is used up", || sent() >= window).await;
     let largest = 300_000;
     assert!(sent() <= window + largest, "{} bytes were sent", sent());
     for read in 1..=200 {
@@ -231,7 +215,7 @@ async fn an_unread_consumer_costs_its_credit_and_no_more() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn records_that_retention_removed_are_skipped_and_counted() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 10, 10);
@@ -243,12 +227,7 @@ async fn records_that_retention_removed_are_skipped_and_counted() {
     assert_eq!(consumer.skipped(), 25);
 
     let mut consumer = from(OnLoss::Latest).await.expect("a consumer");
-    soon("the end", async {
-        while consumer.positions() != map(&[(0, 100)]) {
-            tokio::task::yield_now().await;
-        }
-    })
-    .await;
+    until("the end", || consumer.positions() == map(&[(0, 100)])).await;
     cluster.fill(0, 1, 1);
     assert_eq!(read(&mut consumer, 1).await, ["100"]);
     assert_eq!(consumer.skipped(), 85);
@@ -260,7 +239,7 @@ async fn records_that_retention_removed_are_skipped_and_counted() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_position_follows_retention_while_no_records_arrive() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 1, 10);
@@ -275,7 +254,7 @@ async fn the_position_follows_retention_while_no_records_arrive() {
     assert_eq!((consumer.lag(), consumer.skipped()), (map(&[(0, 0)]), 10));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_offset_that_is_not_there_yet_is_an_error_after_some_attempts() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 1, 1);
@@ -286,7 +265,7 @@ async fn an_offset_that_is_not_there_yet_is_an_error_after_some_attempts() {
     assert_eq!(read(&mut consumer, 2).await, ["5", "6"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn persistent_corruption_is_an_error_that_names_the_offset() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 3, 10);
@@ -306,7 +285,7 @@ async fn persistent_corruption_is_an_error_that_names_the_offset() {
     assert_eq!(read(&mut consumer, 20).await, numbers(30)[10..], "the next call retries");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn next_is_cancel_safe_and_ends_after_close() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let mut consumer = client.consumer("t").build().await.expect("a consumer");
@@ -317,7 +296,7 @@ async fn next_is_cancel_safe_and_ends_after_close() {
         tokio::select! {
             biased;
             record = consumer.next() => values.extend(record.expect("readable").map(|record| record.offset())),
-            () = tokio::task::yield_now() => {}
+            () = tokio::time::sleep(Duration::from_millis(1)) => {}
         }
     }
     let rest = 200 - values.len();
@@ -330,13 +309,13 @@ async fn next_is_cancel_safe_and_ends_after_close() {
     drop(cluster);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_end_of_a_leaderless_partition_is_not_waited_for_forever() {
-    let cluster = Cluster::start(2).await;
+    let cluster = Cluster::start(2);
     cluster.create("t", 2);
     cluster.edit(1, |partition| partition.leader = 0);
-    let builder = busbar_client::Client::builder().servers(cluster.servers());
-    let client = builder.request_timeout(Duration::from_secs(2)).build().await.expect("a client");
+    let builder = cluster.builder();
+    let client = builder.request_timeout(Duration::from_millis(200)).build().await.expect("a client");
     let error = soon("build", client.consumer("t").from(StartAt::Latest).build()).await.expect_err("no leader");
     assert!(error.to_string().contains("partition 1 of \"t\""), "{error}");
 }

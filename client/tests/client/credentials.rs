@@ -28,7 +28,7 @@ const DENIED: Option<ErrorCode> = Some(ErrorCode::PermissionDenied);
 async fn start() -> (Cluster, ClientBuilder) {
     let (cluster, _) = Cluster::with_topic(1).await;
     accept(&cluster, 0);
-    let builder = Client::builder().servers(cluster.servers()).without_environment();
+    let builder = cluster.builder();
     (cluster, builder)
 }
 
@@ -56,7 +56,7 @@ async fn publish(producer: &Producer, number: usize) -> Result<(), DeliveryError
     soon("the outcome", producer.send(record(number)).await.expect("accepted")).await.map(drop)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn producers_consumers_and_members_ride_through_expiry() {
     let (cluster, builder) = start().await;
     let (builder, calls) = counted(builder, |call| Ok(call.to_string()));
@@ -86,7 +86,7 @@ async fn producers_consumers_and_members_ride_through_expiry() {
     assert_eq!(calls.load(Relaxed), 5, "all streams share one refresh");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn without_a_source_everything_fails_with_the_code() {
     let (cluster, builder) = start().await;
     let client = builder.token("0\n").build().await.expect("a client");
@@ -116,7 +116,7 @@ async fn without_a_source_everything_fails_with_the_code() {
     assert_eq!(cluster.values(0), numbers(3));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_source_gets_one_refresh() {
     let (_cluster, builder) = start().await;
     let (builder, calls) = counted(builder, |call| Ok(format!("wrong-{call}")));
@@ -124,7 +124,7 @@ async fn a_source_gets_one_refresh() {
     assert_eq!(calls.load(Relaxed), 2);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_failing_source_is_an_error_at_first_and_an_outage_later() {
     let (cluster, builder) = start().await;
     let (broken, _) = counted(builder.clone(), |_| Err("the provider is down"));
@@ -137,7 +137,7 @@ async fn a_failing_source_is_an_error_at_first_and_an_outage_later() {
     publish(&producer, 0).await.expect("stored once the source is back");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_token_file_is_read_again() {
     let ((cluster, builder), file) = (start().await, tempfile::NamedTempFile::new().expect("a file"));
     std::fs::write(&file, "0\r\n").expect("written");
@@ -147,7 +147,7 @@ async fn a_token_file_is_read_again() {
     assert_eq!(client.admin().list_topics().await.expect("the new token is used").len(), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_token_does_not_leave_the_host_in_plaintext() {
     /// Counts the attempts, and connects to nothing.
     #[derive(Default)]
@@ -169,7 +169,7 @@ async fn a_token_does_not_leave_the_host_in_plaintext() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_denied_call_ends_what_waits_for_it() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let producer = client.producer("t").name("relay").build().await.expect("a producer");
@@ -195,7 +195,7 @@ async fn a_denied_call_ends_what_waits_for_it() {
 }
 
 /// A denial has the reason with which an older broker says that it can't fence.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_batch_is_not_resent_under_a_new_epoch_if_the_fence_is_denied() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let producer = patient(&client).await;

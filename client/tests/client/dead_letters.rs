@@ -25,7 +25,7 @@ async fn publish_dead_letters(client: &Client, topic: impl Fn(usize) -> &'static
     soon("close", producer.close()).await.expect("stored");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_replay_into_a_compacted_topic_skips_no_dead_letter() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.create("t.dlq", 1);
@@ -42,7 +42,7 @@ async fn a_replay_into_a_compacted_topic_skips_no_dead_letter() {
     assert_eq!(cluster.values(0), numbers(LETTERS));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn dead_letters_that_cannot_be_replayed_do_not_block_the_others() {
     let (cluster, client) = Cluster::with_topic(1).await;
     for topic in ["t.dlq", "small"] {
@@ -62,7 +62,7 @@ async fn dead_letters_that_cannot_be_replayed_do_not_block_the_others() {
     assert_eq!((report.homeless, report.left_out, report.replayed()), (0, 0, 20));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_oversized_dead_letter_is_stored_with_parts_omitted() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.create("t.dlq", 1);
@@ -85,7 +85,7 @@ async fn an_oversized_dead_letter_is_stored_with_parts_omitted() {
 }
 
 /// A compacted topic refuses keyless records, so without a generated key the dead letter would be retried forever.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_keyless_record_is_dead_lettered_to_a_compacted_topic_and_replayed_keyless() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.create("t.dlq", 1);
@@ -113,13 +113,13 @@ async fn a_keyless_record_is_dead_lettered_to_a_compacted_topic_and_replayed_key
 }
 
 /// They must not count as replayed, because no consumer received them.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_interrupted_replay_is_pending_again_when_its_topic_is_deleted() {
     let (cluster, client) = Cluster::with_topic(1).await;
     ["t.dlq", "other"].iter().for_each(|topic| cluster.create(topic, 1));
     publish_dead_letters(&client, |_| "t").await;
     // The request timeout is also the grace period for an unknown topic.
-    let hasty = Client::builder().servers(cluster.servers()).request_timeout(Duration::from_secs(2));
+    let hasty = cluster.builder().request_timeout(Duration::from_secs(2));
     let hasty = hasty.build().await.expect("a client");
     let dead = hasty.dead_letters("t.dlq");
     cluster.edit(0, |partition| partition.publish_faults.extend([PublishFault::Refuse(Reason::BatchTooLarge)]));
@@ -131,7 +131,7 @@ async fn an_interrupted_replay_is_pending_again_when_its_topic_is_deleted() {
 }
 
 /// These must not count as replayed either.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_interrupted_replay_is_pending_again_when_its_topics_limit_shrinks() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.create("t.dlq", 1);

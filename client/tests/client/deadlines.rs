@@ -7,35 +7,31 @@ use busbar_client::{DeliveryError, Reason, Record, RequestError, StartAt};
 
 use crate::{
     fake::{Cluster, record},
-    soon,
+    soon, until,
 };
-
-fn within(time: Duration) -> SystemTime {
-    SystemTime::now() + time
-}
 
 fn is_too_late(error: &DeliveryError) -> bool {
     matches!(error, DeliveryError::Rejected { refusal, .. } if refusal.reason == Reason::DeadlineExceeded)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_expired_record_is_refused_before_it_is_sent() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let producer = client.producer("t").build().await.expect("a producer");
     soon("first", producer.send(record(0)).await.expect("accepted")).await.expect("stored");
     let publishes = cluster.edit_all(|state| state.publishes);
-    for late in [record(1).deadline(SystemTime::now()), record(1).send_before(SystemTime::UNIX_EPOCH)] {
+    for late in [record(1).deadline(cluster.now()), record(1).send_before(SystemTime::UNIX_EPOCH)] {
         let error = soon("the outcome", producer.send(late).await.expect("accepted")).await.expect_err("too late");
         assert!(is_too_late(&error) && error.has_no_side_effects(), "{error}");
         assert_eq!(error.report().attempt_count(), 0, "{}", error.report());
     }
     assert_eq!(cluster.edit_all(|state| state.publishes), publishes);
-    let in_time = record(2).deadline(within(Duration::from_secs(60)));
+    let in_time = record(2).deadline(cluster.now() + Duration::from_secs(60));
     soon("in time", producer.send(in_time).await.expect("accepted")).await.expect("stored");
     assert_eq!(cluster.values(0), ["0", "2"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_deadline_propagates_from_a_request_to_the_responders_records() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.create("orders", 1);
@@ -50,9 +46,7 @@ async fn a_deadline_propagates_from_a_request_to_the_responders_records() {
         // After the requester's deadline, records caused by the request are not sent.
         let request = responder.next().await.expect("readable").expect("not closed");
         let deadline = request.reply_before().expect("a deadline");
-        while request.remaining(SystemTime::now()) != Some(Duration::ZERO) {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        until("the deadline", || request.remaining(cluster.now()) == Some(Duration::ZERO)).await;
         let late = orders.send(Record::new("late").context_of(&request)).await.expect("accepted").await;
         assert!(late.is_err_and(|error| is_too_late(&error)));
         let audit = Record::new("audit").context_of(&request).without_deadline();
@@ -60,10 +54,10 @@ async fn a_deadline_propagates_from_a_request_to_the_responders_records() {
         deadline
     };
     let ask = async {
-        let asked = SystemTime::now();
+        let asked = cluster.now();
         requester.request("now", Duration::from_secs(15)).await.expect("a reply");
         // The record's own deadline is earlier than the call's.
-        let own = Record::new("later").deadline(within(Duration::from_millis(300)));
+        let own = Record::new("later").deadline(cluster.now() + Duration::from_millis(300));
         let error = requester.request(own, Duration::from_secs(15)).await.expect_err("no reply in time");
         assert!(matches!(error, RequestError::Deadline(_)), "{error}");
         asked
@@ -79,7 +73,7 @@ async fn a_deadline_propagates_from_a_request_to_the_responders_records() {
 }
 
 /// The broker's clock is an hour ahead or behind. Records with a short deadline, a long one or none are all stored.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_broker_whose_clock_is_an_hour_off_stores_records_with_deadlines() {
     for ahead_ms in [3_600_000, -3_600_000] {
         for own_ms in [Some(700), Some(5_000), None] {
@@ -88,7 +82,7 @@ async fn a_broker_whose_clock_is_an_hour_off_stores_records_with_deadlines() {
             let producer = client.producer("t").build().await.expect("a producer");
             for number in 0..10 {
                 let record = match own_ms {
-                    Some(ms) => record(number).deadline(within(Duration::from_millis(ms))),
+                    Some(ms) => record(number).deadline(cluster.now() + Duration::from_millis(ms)),
                     None => record(number),
                 };
                 let delivered = soon("the outcome", producer.send(record).await.expect("accepted")).await;

@@ -22,7 +22,7 @@ async fn publish(producer: &Producer, count: usize) -> Vec<Result<u64, DeliveryE
     outcomes
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn no_fault_loses_duplicates_or_reorders_records() {
     use PublishFault::*;
     let faults = [
@@ -63,7 +63,7 @@ async fn no_fault_loses_duplicates_or_reorders_records() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_delivery_reports_every_attempt_and_retry_decision() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let faults = [PublishFault::Refuse(Reason::Overloaded), PublishFault::Drop { stored: true }];
@@ -94,15 +94,15 @@ async fn a_delivery_reports_every_attempt_and_retry_decision() {
     assert_eq!(only.next, RetryDecision::GaveUp);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_killed_leaders_batches_are_stored_by_the_next_one() {
-    let (mut cluster, client) = Cluster::with_topic(1).await;
+    let (cluster, client) = Cluster::with_topic(1).await;
     let producer = client.producer("t").batch_bytes(1024).build().await.expect("a producer");
     let mut deliveries = Vec::new();
     for number in 0..2000 {
         deliveries.push(producer.send(record(number)).await.expect("accepted"));
         if number == 700 {
-            cluster.kill(1).await;
+            cluster.kill(1);
         }
         if number == 1400 {
             cluster.lead(0, 2);
@@ -114,19 +114,19 @@ async fn a_killed_leaders_batches_are_stored_by_the_next_one() {
     assert_eq!(cluster.values(0), numbers(2000));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_restarted_node_is_found_again() {
-    let (mut cluster, client) = Cluster::with_topic(1).await;
+    let (cluster, client) = Cluster::with_topic(1).await;
     let producer = client.producer("t").build().await.expect("a producer");
     soon("first", producer.send(record(0)).await.expect("accepted")).await.expect("stored");
-    cluster.kill(1).await;
+    cluster.kill(1);
     let delivery = producer.send(record(1)).await.expect("accepted");
-    cluster.restart(1).await;
+    cluster.restart(1);
     soon("second", delivery).await.expect("stored");
     assert_eq!(cluster.values(0), numbers(2));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_record_that_was_never_sent_is_certainly_not_stored() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.lead(0, 0);
@@ -149,13 +149,11 @@ async fn a_record_that_was_never_sent_is_certainly_not_stored() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn without_a_producer_id_nothing_is_sent_and_the_report_says_so() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.edit_all(|state| state.no_producer_ids = true);
-    // Long enough for a response on a busy machine, so that the broker's error is the last one reported.
-    let client_timeout = Duration::from_millis(500);
-    let builder = busbar_client::Client::builder().servers(cluster.servers()).request_timeout(client_timeout);
+    let builder = cluster.builder().request_timeout(Duration::from_millis(500));
     let patient = builder.build().await.expect("a client");
     let producer = patient.producer("t").delivery_timeout(Duration::from_secs(2)).build().await.expect("a producer");
     let error = soon("expiry", producer.send(record(0)).await.expect("accepted")).await.expect_err("no id");
@@ -172,12 +170,12 @@ async fn without_a_producer_id_nothing_is_sent_and_the_report_says_so() {
     assert_eq!(stored.await.offset, 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_record_without_a_response_is_unknown_and_later_ones_stay_in_order() {
     for stored in [true, false] {
         let (cluster, client) = Cluster::with_topic(1).await;
         cluster.edit(0, |partition| partition.publish_faults.push_back(PublishFault::Hang { stored }));
-        let timeout = Duration::from_secs(2);
+        let timeout = Duration::from_millis(300);
         let builder = client.producer("t").batch_bytes(1024).delivery_timeout(timeout);
         let producer = builder.build().await.expect("a producer");
         let lost = producer.send(record(0)).await.expect("accepted");
@@ -197,12 +195,12 @@ async fn a_record_without_a_response_is_unknown_and_later_ones_stay_in_order() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn after_an_unknown_outcome_the_producer_continues_under_a_new_epoch() {
     for stored in [true, false] {
         let (cluster, client) = Cluster::with_topic(1).await;
-        let builder = client.producer("t").delivery_timeout(Duration::from_secs(2));
-        let producer = builder.response_timeout(Duration::from_millis(750)).build().await.expect("a producer");
+        let builder = client.producer("t").delivery_timeout(Duration::from_millis(400));
+        let producer = builder.response_timeout(Duration::from_millis(150)).build().await.expect("a producer");
         soon("first", producer.send(record(0)).await.expect("accepted")).await.expect("stored");
         // Every attempt of the next record hangs until the record expires.
         cluster.edit(0, |partition| partition.publish_faults.extend([PublishFault::Hang { stored }; 3]));
@@ -218,15 +216,15 @@ async fn after_an_unknown_outcome_the_producer_continues_under_a_new_epoch() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_retry_that_executes_late_is_neither_duplicated_nor_reordered() {
     let (cluster, client) = Cluster::with_topic(1).await;
     // By the brokers' clock, no deadline has passed.
     cluster.edit_all(|state| state.clock_ahead_ms = -3_600_000);
-    let builder = client.producer("t").delivery_timeout(Duration::from_secs(2));
-    let producer = builder.response_timeout(Duration::from_millis(750)).build().await.expect("a producer");
+    let builder = client.producer("t").delivery_timeout(Duration::from_millis(400));
+    let producer = builder.response_timeout(Duration::from_millis(150)).build().await.expect("a producer");
     soon("first", producer.send(record(0)).await.expect("accepted")).await.expect("stored");
-    let slow = PublishFault::Slow(Duration::from_secs(4));
+    let slow = PublishFault::Slow(Duration::from_millis(1500));
     cluster.edit(0, |partition| partition.publish_faults.extend([slow; 3]));
     let error =
         soon("expiry", producer.send(record(1)).await.expect("accepted")).await.expect_err("no response in time");
@@ -246,7 +244,7 @@ async fn a_retry_that_executes_late_is_neither_duplicated_nor_reordered() {
     assert!(stored.is_sorted_by(|a, b| a < b), "stored: {stored:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_late_batch_is_fenced_before_it_is_resent_under_a_new_epoch() {
     let (cluster, client) = Cluster::with_topic(1).await;
     // The second batch is refused permanently. The later ones are lost in transit, as far as the client can tell.
@@ -261,7 +259,7 @@ async fn a_late_batch_is_fenced_before_it_is_resent_under_a_new_epoch() {
     assert_eq!(cluster.edit(0, |partition| partition.log.fences), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_ended_stream_is_not_reused_although_its_node_keeps_reading() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.edit(0, |partition| partition.publish_faults.push_back(PublishFault::HalfClose));
@@ -272,7 +270,7 @@ async fn an_ended_stream_is_not_reused_although_its_node_keeps_reading() {
     assert_eq!(cluster.values(0), numbers(10));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stuck_partition_does_not_break_the_stream_of_its_neighbours() {
     let (cluster, client) = Cluster::with_topic(3).await;
     let late = PublishFault::Late(Duration::from_secs(3));
@@ -293,7 +291,7 @@ async fn a_stuck_partition_does_not_break_the_stream_of_its_neighbours() {
     assert_eq!(stored.report.attempt_count(), 1, "{}", stored.report);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_permanent_refusal_fails_only_one_batch() {
     for reason in [Reason::CorruptBatch, Reason::BatchTooLarge, Reason::InvalidArgument, Reason::ProducerFenced] {
         let (cluster, client) = Cluster::with_topic(1).await;
@@ -315,7 +313,7 @@ async fn a_permanent_refusal_fails_only_one_batch() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_producer_that_the_broker_forgot_starts_over() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let producer = client.producer("t").build().await.expect("a producer");
@@ -329,7 +327,7 @@ async fn a_producer_that_the_broker_forgot_starts_over() {
     assert_eq!(cluster.values(0), numbers(10));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_producer_of_a_deleted_topic_fails_at_once() {
     for recreated in [true, false] {
         // Waiting for the delivery timeout would exceed the test's time limit.
@@ -362,9 +360,9 @@ async fn a_producer_of_a_deleted_topic_fails_at_once() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lagging_node_does_not_make_the_topic_count_as_deleted() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Cluster::start(3);
     cluster.create("t", 3);
     let client = cluster.client().await;
     let producer = client.producer("t").build().await.expect("a producer");
@@ -380,13 +378,13 @@ async fn a_lagging_node_does_not_make_the_topic_count_as_deleted() {
     assert_eq!(cluster.values(0).len(), 6);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_frozen_leaders_batches_are_stored_by_the_next_one_at_once() {
     for watched in [1, 2] {
-        let mut cluster = Cluster::start(3).await;
+        let cluster = Cluster::start(3);
         cluster.create("t", 1);
         // The watch is served either by the node that freezes or by the other one.
-        let client = busbar_client::Client::connect(cluster.address(watched)).await.expect("the broker responds");
+        let client = cluster.client_of(watched).await;
         // Shorter than the response timeout, so records fail unless they are resent before it.
         let builder = client.producer("t").batch_bytes(1024).delivery_timeout(Duration::from_secs(8));
         let producer = builder.build().await.expect("a producer");
@@ -397,14 +395,14 @@ async fn a_frozen_leaders_batches_are_stored_by_the_next_one_at_once() {
             deliveries.push(producer.send(record(number)).await.expect("accepted"));
         }
         cluster.lead(0, 3);
-        let started = std::time::Instant::now();
+        let started = tokio::time::Instant::now();
         for delivery in deliveries {
             soon("delivery", delivery).await.expect("stored");
         }
         println!("watching through node {watched}: written again {:?} after the election", started.elapsed());
         assert_eq!(cluster.values(0), numbers(500));
         cluster.freeze(1, false);
-        cluster.kill(2).await;
+        cluster.kill(2);
         soon("after", producer.send(record(500)).await.expect("accepted")).await.expect("stored");
     }
 }

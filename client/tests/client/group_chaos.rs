@@ -150,7 +150,7 @@ async fn run(seed: u64) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_group_survives_many_faults_at_once() {
     for seed in 0..4 {
         run(seed).await;

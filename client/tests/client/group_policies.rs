@@ -65,7 +65,7 @@ async fn dead_letters(client: &Client) -> Vec<(u64, Option<u32>, Option<PolicyRe
     found
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_policy_changes_the_redelivery_of_a_running_member_until_it_goes() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let mut consumer = joined(member(&client).max_deliveries(4).dead_letter(DeadLetterPolicy::Default)).await;
@@ -87,7 +87,7 @@ async fn a_policy_changes_the_redelivery_of_a_running_member_until_it_goes() {
     assert_eq!(dead_letters(&client).await, [(0, Some(2), Some(policy)), (1, Some(4), None)]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_policy_drops_no_record_of_a_member_without_dead_letters() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.set_policies([json!({"name": "p", "redelivery": {"max_deliveries": 1}})]).await;
@@ -97,7 +97,7 @@ async fn a_policy_drops_no_record_of_a_member_without_dead_letters() {
     assert_eq!((next(&mut consumer).await.attempt(), consumer.stats().dropped), (7, 0));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_breaker_outlasts_an_outage_and_gives_up_only_poison_records() {
     let (cluster, client) = Cluster::with_topic(3).await;
     (1..3).for_each(|partition| cluster.fill(partition, 2, 10));
@@ -127,7 +127,7 @@ async fn a_breaker_outlasts_an_outage_and_gives_up_only_poison_records() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_probe_that_is_rejected_or_whose_partition_is_lost_allows_the_next() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 1, 5);
@@ -145,7 +145,7 @@ async fn a_probe_that_is_rejected_or_whose_partition_is_lost_allows_the_next() {
     assert!(probe.ack().is_err());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_open_breaker_closes_when_its_policy_goes() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 1, 3);
@@ -158,7 +158,7 @@ async fn an_open_breaker_closes_when_its_policy_goes() {
     assert_eq!((done.len(), consumer.breaker_state("t")), (3, None));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn faults_keep_the_order_of_keys_and_use_up_no_delivery() {
     for is_concurrent in [false, true] {
         let (cluster, client) = Cluster::with_topic(2).await;
@@ -198,9 +198,9 @@ async fn faults_keep_the_order_of_keys_and_use_up_no_delivery() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_fault_expires_by_the_brokers_clock_while_the_cluster_is_away() {
-    let (mut cluster, client) = Cluster::with_topic(1).await;
+    let (cluster, client) = Cluster::with_topic(1).await;
     cluster.edit_all(|state| state.clock_ahead_ms = -3_600_000);
     cluster.fill(0, 1, 3);
     let mut consumer = joined(member(&client).session_timeout(Duration::from_secs(600))).await;
@@ -208,7 +208,7 @@ async fn a_fault_expires_by_the_brokers_clock_while_the_cluster_is_away() {
     apply(&cluster, &consumer, Some(json!({"fault": {"abort_percent": 100, "expires_after": "2s"}}))).await;
     assert!(consumer.try_next().expect("no error").is_none());
     for node in 1..=2 {
-        cluster.kill(node).await;
+        cluster.kill(node);
     }
     let record = next(&mut consumer).await;
     assert_eq!((position(&record), record.attempt()), ((0, 1), 1));

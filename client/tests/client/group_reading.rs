@@ -44,7 +44,7 @@ fn stops_at(error: &ConsumeError) -> Option<(u32, u64, u64)> {
     Some((*partition, *offset, *next_offset))
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_consumer_stops_at_an_undecodable_batch_and_reads_other_partitions() {
     for (attributes, extra, stop) in UNDECODABLE {
         let (cluster, client) = Cluster::with_topic(2).await;
@@ -69,7 +69,7 @@ async fn a_consumer_stops_at_an_undecodable_batch_and_reads_other_partitions() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_group_stops_at_an_undecodable_batch_until_it_can_be_a_dead_letter() {
     for (attributes, extra, stop) in UNDECODABLE {
         let (cluster, client) = Cluster::with_topic(1).await;
@@ -97,7 +97,7 @@ async fn a_group_stops_at_an_undecodable_batch_until_it_can_be_a_dead_letter() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn transactional_batches_are_read_and_control_batches_passed() {
     let (cluster, client) = Cluster::with_topic(1).await;
     for attributes in [0x10, 0x30, 0x08] {
@@ -107,7 +107,7 @@ async fn transactional_batches_are_read_and_control_batches_passed() {
     assert_eq!(work(&mut consumer, 6).await, [0, 1, 2, 6, 7, 8].map(|offset| (0, offset)));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_null_header_stays_null_in_a_dead_letter_and_its_replay() {
     let (cluster, client) = Cluster::with_topic(1).await;
     publish(&client, [Record::new("v").null_header("null").header("empty", "")]).await;
@@ -121,8 +121,7 @@ async fn a_null_header_stays_null_in_a_dead_letter_and_its_replay() {
 }
 
 /// `count` records that are due in 1, 2 and 3 hours in turn, with an ordinary one after each three.
-fn mixed(count: u32) -> impl Iterator<Item = Record> {
-    let now = SystemTime::now();
+fn mixed(now: SystemTime, count: u32) -> impl Iterator<Item = Record> {
     (0..count).map(move |number| match (number + 1) % 4 {
         0 => Record::new("now"),
         hours => Record::new("later").deliver_at(now + HOUR * hours - HOUR / 2),
@@ -137,10 +136,10 @@ fn every_fourth(from: u64, end: u64) -> Vec<(u32, u64)> {
     (from..end).step_by(4).map(|offset| (0, offset)).collect()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn spilled_records_block_nothing_and_are_delivered_once_by_successive_members() {
     let (cluster, client) = Cluster::with_topic(1).await;
-    publish(&client, mixed(4000)).await;
+    publish(&client, mixed(cluster.now(), 4000)).await;
     let mut consumer = joined(member(&client).window_records(50)).await;
     assert_eq!(work(&mut consumer, 1000).await, every_fourth(3, 4000));
     for hours in 1..=3 {
@@ -163,10 +162,10 @@ fn reporting(builder: GroupBuilder) -> (GroupBuilder, Arc<Mutex<Vec<RemovedRecor
     (builder.on_removed(move |removed| shared.lock().expect("not poisoned").push(removed.clone())), reports)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn removed_records_are_reported_even_if_none_follows() {
     let (cluster, client) = Cluster::with_topic(1).await;
-    publish(&client, mixed(400)).await;
+    publish(&client, mixed(cluster.now(), 400)).await;
     let (builder, reports) = reporting(member(&client).window_records(10));
     let mut consumer = joined(builder).await;
     work(&mut consumer, 100).await;
@@ -181,10 +180,10 @@ async fn removed_records_are_reported_even_if_none_follows() {
     assert_eq!(consumer.stats().skipped, 300);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stop_condition_leaves_later_records_to_the_next_member() {
     let (cluster, client) = Cluster::with_topic(1).await;
-    publish(&client, mixed(400)).await;
+    publish(&client, mixed(cluster.now(), 400)).await;
     let limited = |end| member(&client).window_records(10).stop_before(move |record| record.offset() >= end);
     let mut first = joined(limited(200)).await;
     assert_eq!(work(&mut first, 50).await, every_fourth(3, 200));

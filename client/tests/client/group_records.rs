@@ -2,12 +2,10 @@
 //! records lost to retention are counted, and a full coordinator is retried with backoff. A member whose heartbeats go
 //! unanswered may have lost its partitions and its name.
 
-use std::{
-    collections::BTreeSet,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use busbar_client::{Client, DeadLetterPolicy, Dedup, GroupConsumer, GroupError, Reason, Record};
+use tokio::time::Instant;
 
 use crate::{
     fake::Cluster,
@@ -52,7 +50,7 @@ async fn nothing_comes(consumer: &mut GroupConsumer) {
     assert!(more.is_err(), "{more:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_duplicate_is_dropped_also_after_a_crash_and_when_the_partition_has_moved() {
     let (cluster, client) = Cluster::with_topic(1).await;
     publish(&client, (0..50).map(event)).await;
@@ -79,7 +77,7 @@ async fn a_duplicate_is_dropped_also_after_a_crash_and_when_the_partition_has_mo
     assert_eq!((stats.duplicates, stats.delivered), (50, 1), "{stats:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_uncommitted_acknowledgement_is_redelivered_once_after_a_crash() {
     let (cluster, client) = Cluster::with_topic(1).await;
     publish(&client, (0..10).chain(0..10).map(event)).await;
@@ -98,7 +96,7 @@ async fn an_uncommitted_acknowledgement_is_redelivered_once_after_a_crash() {
     assert_eq!(second.stats().duplicates, 10);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_duplicate_waits_and_is_delivered_if_the_first_copy_is_rejected() {
     let (cluster, client) = Cluster::with_topic(1).await;
     publish(&client, [1, 1, 2, 2, 3].map(event)).await;
@@ -121,7 +119,7 @@ async fn a_duplicate_waits_and_is_delivered_if_the_first_copy_is_rejected() {
 }
 
 /// The partition is assigned back to its former owner before the coordinator has seen that owner's release.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_released_partition_is_not_reopened_under_the_same_claim() {
     let (cluster, client) = Cluster::with_topic(4).await;
     (0..4).for_each(|partition| cluster.fill(partition, 1, 5));
@@ -150,7 +148,7 @@ async fn a_released_partition_is_not_reopened_under_the_same_claim() {
 }
 
 /// A join that timed out may be accepted after the next one. The newer stream is then reported as replaced.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_member_rejoins_when_its_own_older_join_supersedes_it() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 1, 3);
@@ -163,7 +161,7 @@ async fn a_member_rejoins_when_its_own_older_join_supersedes_it() {
     work(&mut consumer, 3).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn records_are_deduplicated_by_producer_and_by_header() {
     let (cluster, client) = Cluster::with_topic(1).await;
     publish(&client, (0..3).map(|id: u64| Record::new("v").header("order", id.to_string()))).await;
@@ -183,7 +181,7 @@ async fn records_are_deduplicated_by_producer_and_by_header() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_window_remembers_only_the_configured_number_of_identities() {
     let (_cluster, client) = Cluster::with_topic(1).await;
     publish(&client, [1, 2, 3, 2, 1].map(event)).await;
@@ -192,7 +190,7 @@ async fn the_window_remembers_only_the_configured_number_of_identities() {
     assert_eq!(positions, [(0, 0), (0, 1), (0, 2), (0, 4)], "identity 1 was forgotten");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn records_removed_by_retention_are_counted() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 10, 10);
@@ -208,11 +206,13 @@ async fn records_removed_by_retention_are_counted() {
     assert_eq!(second.stats().skipped, 30, "also after the partition is gone");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_full_coordinator_is_retried_with_backoff_until_it_has_space() {
     let (cluster, client) = Cluster::with_topic(2).await;
     (0..2).for_each(|partition| cluster.fill(partition, 10, 10));
     let mut consumer = joined(member(&client)).await;
+    // A partition delivers nothing before its first commit.
+    until("both have begun", &cluster, |cluster| (0..2).all(|partition| committed(cluster, partition).is_some())).await;
     work(&mut consumer, 20).await;
     cluster.edit_all(|state| state.coordinator.full = BTreeSet::from([0]));
     let began = Instant::now();
@@ -230,7 +230,7 @@ async fn a_full_coordinator_is_retried_with_backoff_until_it_has_space() {
     assert_eq!((committed(&cluster, 0), committed(&cluster, 1)), (Some(100), Some(100)));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_member_without_heartbeat_responses_stops_delivering_when_its_session_expires() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 1, 10);
@@ -253,7 +253,7 @@ async fn a_member_without_heartbeat_responses_stops_delivering_when_its_session_
 }
 
 /// Taking the name back would fence the instance that is meant to replace it.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_expired_member_does_not_take_its_name_back_from_a_later_instance() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 1, 3);
@@ -273,7 +273,7 @@ async fn an_expired_member_does_not_take_its_name_back_from_a_later_instance() {
 }
 
 /// Otherwise it would keep sending heartbeats and hold its partitions until the application drops it.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_failed_member_leaves_its_partitions_to_others() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 1, 1);

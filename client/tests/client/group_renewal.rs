@@ -21,7 +21,7 @@ async fn holding(cluster: &Cluster, builder: GroupBuilder, extension: Duration) 
     (consumer, record)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_extended_lease_keeps_its_record_while_other_partitions_move() {
     let (cluster, client) = Cluster::with_topic(4).await;
     let (_first, record) = holding(&cluster, member(&client), LONG).await;
@@ -35,7 +35,7 @@ async fn an_extended_lease_keeps_its_record_while_other_partitions_move() {
     assert_eq!(work(&mut second, 1).await, [(3, 1)]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_record_moves_when_its_lease_or_the_rebalance_timeout_ends() {
     let short = Duration::from_millis(500);
     for (lease, limit) in [(short, LONG), (LONG, short)] {

@@ -1,14 +1,8 @@
 //! Tests of delayed and expiring records, with member clocks that are correct or an hour off.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant as StdInstant, SystemTime},
-};
+use std::time::Duration;
 
-use busbar_client::{
-    Client, DeadLetterPolicy, Expired, Record, TrySendError,
-    env::{Clock, Env, SystemClock, SystemEntropy},
-};
+use busbar_client::{Client, DeadLetterPolicy, Expired, Record, TrySendError};
 use tokio::time::Instant;
 
 use crate::{
@@ -18,24 +12,10 @@ use crate::{
 };
 
 const HOUR_MS: i64 = 3_600_000;
-const SHORT: Duration = Duration::from_secs(2);
-
-/// A wall clock that runs ahead.
-struct Ahead(i64);
-
-impl Clock for Ahead {
-    fn now(&self) -> Instant {
-        SystemClock.now()
-    }
-
-    fn unix_ms(&self) -> i64 {
-        SystemClock.unix_ms() + self.0
-    }
-}
+const SHORT: Duration = Duration::from_millis(400);
 
 async fn client_ahead(cluster: &Cluster, ms: i64) -> Client {
-    let env = Env::new(Arc::new(Ahead(ms)), Arc::new(SystemEntropy));
-    Client::builder().servers(cluster.servers()).env(env).build().await.expect("a client")
+    cluster.builder_ahead(ms).build().await.expect("a client")
 }
 
 pub(crate) async fn publish(client: &Client, records: impl IntoIterator<Item = Record>) {
@@ -57,17 +37,17 @@ async fn value(consumer: &mut busbar_client::GroupConsumer) -> String {
     value
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_delayed_record_blocks_no_others_and_survives_a_restart() {
     let (cluster, client) = Cluster::with_topic(1).await;
-    let sent = StdInstant::now();
+    let sent = Instant::now();
     let late = SHORT * 2;
     let malformed = plain("c").header("busbar-deliver-at", "soon").header("busbar-expires-at", "-1");
-    publish(&client, [plain("a").deliver_after(late), plain("b"), malformed, plain("d").deliver_at(SystemTime::now())])
+    publish(&client, [plain("a").deliver_after(late), plain("b"), malformed, plain("d").deliver_at(cluster.now())])
         .await;
     let mut first = joined(member(&client)).await;
     assert_eq!([value(&mut first).await, value(&mut first).await, value(&mut first).await], ["b", "c", "d"]);
-    assert!(sent.elapsed() < late, "the machine is too slow for this check");
+    assert!(sent.elapsed() < late, "the others waited for the delayed record");
     assert_eq!(first.stats().malformed, 2);
     soon("close", first.close()).await.expect("committed");
     assert_eq!(committed(&cluster, 0), Some(0));
@@ -80,7 +60,7 @@ async fn a_delayed_record_blocks_no_others_and_survives_a_restart() {
     assert_eq!(committed(&cluster, 0), Some(4));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_expired_record_is_neither_delivered_nor_redelivered() {
     let (cluster, client) = Cluster::with_topic(1).await;
     publish(&client, [plain("a").ttl(Duration::ZERO), plain("b").ttl(SHORT), plain("c")]).await;
@@ -104,7 +84,7 @@ async fn an_expired_record_is_neither_delivered_nor_redelivered() {
     assert!(first.expires_at_ms().is_some_and(|at| at <= first.timestamp_ms() + 1), "{first:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_expired_record_can_become_a_dead_letter_that_does_not_expire() {
     let (cluster, client) = Cluster::with_topic(1).await;
     publish(&client, [plain("a").ttl(Duration::ZERO), plain("b")]).await;
@@ -122,12 +102,12 @@ async fn an_expired_record_can_become_a_dead_letter_that_does_not_expire() {
     assert!(header("busbar-dlq-expires-at").is_some());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_member_whose_clock_is_an_hour_off_delivers_nothing_early_or_late_and_expires_nothing() {
     for ahead_ms in [HOUR_MS, -HOUR_MS] {
         let (cluster, right) = Cluster::with_topic(1).await;
         let wrong = client_ahead(&cluster, ahead_ms).await;
-        let sent = StdInstant::now();
+        let sent = Instant::now();
         let minute = Duration::from_secs(60);
         publish(
             &right,
@@ -144,13 +124,13 @@ async fn a_member_whose_clock_is_an_hour_off_delivers_nothing_early_or_late_and_
         assert_eq!([value(&mut consumer).await, value(&mut consumer).await], ["lasts", "plain"], "{ahead_ms}");
         assert_eq!(value(&mut consumer).await, "late");
         let took = sent.elapsed();
-        assert!((SHORT - Duration::from_millis(20)..Duration::from_secs(10)).contains(&took), "{ahead_ms}: {took:?}");
+        assert!((SHORT - Duration::from_millis(20)..SHORT * 2).contains(&took), "{ahead_ms}: {took:?}");
         assert_eq!(consumer.stats().expired_records, 1, "{ahead_ms}");
-        assert!((consumer.clock_ahead_ms() - ahead_ms).abs() < 5000, "{}", consumer.clock_ahead_ms());
+        assert!((consumer.clock_ahead_ms() - ahead_ms).abs() < 100, "{}", consumer.clock_ahead_ms());
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_member_follows_a_change_of_the_brokers_clock() {
     let (cluster, client) = Cluster::with_topic(1).await;
     publish(&client, [plain("late").deliver_after(Duration::from_secs(1800)), plain("plain")]).await;
@@ -161,21 +141,21 @@ async fn a_member_follows_a_change_of_the_brokers_clock() {
     assert_eq!(value(&mut consumer).await, "late", "with the next heartbeat");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_producer_whose_clock_is_an_hour_off_writes_correct_times() {
     for ahead_ms in [HOUR_MS, -HOUR_MS] {
         let (cluster, right) = Cluster::with_topic(1).await;
         let wrong = client_ahead(&cluster, ahead_ms).await;
-        let sent = StdInstant::now();
+        let sent = Instant::now();
         publish(&wrong, [plain("late").deliver_after(SHORT), plain("lasts").ttl(Duration::from_secs(60))]).await;
         let mut consumer = joined(member(&right)).await;
         assert_eq!([value(&mut consumer).await, value(&mut consumer).await], ["lasts", "late"], "{ahead_ms}");
         let took = sent.elapsed();
-        assert!((SHORT - Duration::from_millis(20)..Duration::from_secs(10)).contains(&took), "{ahead_ms}: {took:?}");
+        assert!((SHORT - Duration::from_millis(20)..SHORT * 2).contains(&took), "{ahead_ms}: {took:?}");
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_record_returned_by_a_full_buffer_keeps_its_original_times() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.edit_all(|state| state.held = true);

@@ -57,15 +57,10 @@ fn members(cluster: &Cluster) -> Vec<u64> {
 }
 
 pub(crate) async fn until(what: &str, cluster: &Cluster, done: impl Fn(&Cluster) -> bool) {
-    soon(what, async {
-        while !done(cluster) {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    })
-    .await;
+    crate::until(what, || done(cluster)).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn acknowledged_records_are_done_and_the_next_member_gets_the_rest() {
     let (cluster, client) = Cluster::with_topic(3).await;
     (0..3).for_each(|partition| cluster.fill(partition, 10, 10));
@@ -96,7 +91,7 @@ async fn acknowledged_records_are_done_and_the_next_member_gets_the_rest() {
     assert!(second.try_next().expect("no error").is_none());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn leases_and_settling() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 1, 4);
@@ -122,7 +117,7 @@ async fn leases_and_settling() {
     assert_eq!((stats.acked, stats.nacked, stats.expired, stats.stale), (4, 1, 1, 1), "{stats:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn rejected_and_repeatedly_failing_records_become_dead_letters() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 1, 3);
@@ -159,7 +154,7 @@ async fn rejected_and_repeatedly_failing_records_become_dead_letters() {
     assert_eq!(metadata["1"], expected("1", "not json"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn building_a_consumer_requires_its_dead_letter_topic() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let build = |dead_letter| member(&client).dead_letter(dead_letter).build();
@@ -176,7 +171,7 @@ async fn building_a_consumer_requires_its_dead_letter_topic() {
     assert_eq!(letter.value().as_ref(), b"0");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn members_share_and_rebalance_partitions_without_duplicates() {
     let (cluster, client) = Cluster::with_topic(6).await;
     let seen = Arc::new(Mutex::new(BTreeMap::<(u32, u64), usize>::new()));
@@ -207,16 +202,8 @@ async fn members_share_and_rebalance_partitions_without_duplicates() {
             held.len() == 6 && holders.len() == 2
         })
         .await;
-        assert_eq!(
-            soon("assignment", async {
-                while second.assignment().len() < 3 {
-                    tokio::task::yield_now().await;
-                }
-                second.assignment().len()
-            })
-            .await,
-            3
-        );
+        until("assignment", &cluster, |_| second.assignment().len() >= 3).await;
+        assert_eq!(second.assignment().len(), 3);
         (0..6).for_each(|partition| cluster.fill(partition, 5, 10));
         let positions = work(&mut second, 30).await;
         for position in positions {
@@ -232,7 +219,7 @@ async fn members_share_and_rebalance_partitions_without_duplicates() {
 
 /// A partition may be assigned and reassigned before the member learns of it. Only the member can release it, so it
 /// would otherwise stay without an owner forever.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_member_releases_claims_that_it_never_received() {
     let (cluster, client) = Cluster::with_topic(6).await;
     let (mut first, mut second) = (joined(member(&client)).await, joined(member(&client)).await);
@@ -256,7 +243,7 @@ async fn a_member_releases_claims_that_it_never_received() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn after_a_crash_the_poison_record_is_found_and_no_other_is_blamed() {
     const POISON: u64 = 7;
     let (cluster, client) = Cluster::with_topic(1).await;
@@ -306,9 +293,9 @@ async fn after_a_crash_the_poison_record_is_found_and_no_other_is_blamed() {
     assert!(handed.iter().all(|(&offset, &times)| offset == POISON || times <= 2), "{handed:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn no_record_is_lost_when_the_coordinator_moves_fails_or_disconnects() {
-    let (mut cluster, client) = Cluster::with_topic(2).await;
+    let (cluster, client) = Cluster::with_topic(2).await;
     let mut consumer = joined(member(&client)).await;
     let mut seen = BTreeSet::new();
     let mut count = 0;
@@ -322,7 +309,7 @@ async fn no_record_is_lost_when_the_coordinator_moves_fails_or_disconnects() {
                 state.coordinator.node = 1;
             }),
             _ => {
-                cluster.kill(1).await;
+                cluster.kill(1);
                 (0..2).for_each(|partition| cluster.lead(partition, 2));
                 cluster.edit_all(|state| state.coordinator.node = 2);
             }
@@ -334,7 +321,7 @@ async fn no_record_is_lost_when_the_coordinator_moves_fails_or_disconnects() {
         seen.extend(work(&mut consumer, 120).await);
         assert_eq!(seen.len(), count, "one came twice in round {round}");
         if round % 4 == 3 {
-            cluster.restart(1).await;
+            cluster.restart(1);
         }
     }
     seen.extend(work(&mut consumer, 400).await);
@@ -344,7 +331,7 @@ async fn no_record_is_lost_when_the_coordinator_moves_fails_or_disconnects() {
     assert_eq!(consumer.stats().lost, 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_expired_member_rejoins_and_its_old_deliveries_are_revoked() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 1, 10);
@@ -369,7 +356,7 @@ async fn an_expired_member_rejoins_and_its_old_deliveries_are_revoked() {
     assert_eq!((stats.joins, stats.lost, stats.stale), (2, 1, 1), "{stats:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_later_of_two_members_with_one_name_fences_the_earlier() {
     let (cluster, client) = Cluster::with_topic(2).await;
     cluster.fill(0, 1, 5);
@@ -393,7 +380,7 @@ async fn the_later_of_two_members_with_one_name_fences_the_earlier() {
     soon("close", younger.close()).await.expect("committed");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn options_and_refusals() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let wrong: [GroupBuilder; 8] = [
@@ -415,14 +402,14 @@ async fn options_and_refusals() {
     cluster.edit_all(|state| state.coordinator.closed = Some(Reason::LimitReached));
     let error = soon("join", member(&client).build()).await.expect_err("refused");
     assert_eq!(error.reason(), Some(Reason::LimitReached), "{error}");
-    let patient = Client::builder().servers(cluster.servers()).request_timeout(Duration::from_millis(500));
+    let patient = cluster.builder().request_timeout(Duration::from_millis(500));
     let client = patient.build().await.expect("a client");
     cluster.edit_all(|state| state.coordinator.closed = Some(Reason::NoLeader));
     let error = soon("join", member(&client).build()).await.expect_err("the join is refused");
     assert!(matches!(error, ClientError::Timeout { .. }), "{error}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn latest_is_resolved_once_when_the_group_starts() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 1, 50);
@@ -435,7 +422,7 @@ async fn latest_is_resolved_once_when_the_group_starts() {
     assert_eq!(work(&mut second, 5).await[0], (0, 50));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_consumer_that_never_acknowledges_is_limited_by_window_and_credit() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 5000, 10);
@@ -452,7 +439,7 @@ async fn a_consumer_that_never_acknowledges_is_limited_by_window_and_credit() {
     work(&mut consumer, 49_975).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn concurrent_keys_keep_their_order_and_a_poison_record_blocks_only_its_key() {
     const KEYS: u64 = 8;
     let (cluster, client) = Cluster::with_topic(1).await;

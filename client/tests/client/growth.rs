@@ -35,7 +35,7 @@ fn assert_each_once(cluster: &Cluster, count: usize) {
     assert_eq!(all, (0..count).collect::<Vec<_>>());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_key_moves_only_after_its_earlier_records_are_stored() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.lead(0, 0);
@@ -61,7 +61,7 @@ async fn a_key_moves_only_after_its_earlier_records_are_stored() {
     assert_eq!(soon("delivery", later.expect("accepted")).await.expect("stored").partition, 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_busy_named_producer_and_a_consumer_from_latest_take_up_new_partitions() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let producer = client.producer("t").name("shop").buffer_bytes(64 << 10).build().await.expect("a producer");
@@ -88,7 +88,7 @@ async fn a_busy_named_producer_and_a_consumer_from_latest_take_up_new_partitions
     assert_eq!(first_only.positions().into_keys().collect::<Vec<_>>(), [0]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_broker_that_cannot_grow_topics_says_so() {
     let (_cluster, client) = Cluster::with_topic(1).await;
     let error = client.admin().grow_topic("t", 2).await.expect_err("it lacks the call");
@@ -101,7 +101,7 @@ fn outbox_of(rows: usize) -> MemoryOutbox {
     outbox
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_relay_resumes_with_the_count_that_its_predecessor_sent_with() {
     for (before, after) in [(2, 3), (2, 4), (3, 7)] {
         let (cluster, client) = Cluster::with_topic(before).await;
@@ -117,7 +117,7 @@ async fn a_relay_resumes_with_the_count_that_its_predecessor_sent_with() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_relay_that_crashes_at_every_step_while_its_topic_grows_stores_each_row_once() {
     let (cluster, client) = Cluster::with_topic(2).await;
     let (outbox, mut rows) = (MemoryOutbox::new(), 0);
@@ -152,7 +152,7 @@ async fn store_as(client: &Client, topic: &str, name: &str, records: impl IntoIt
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_relay_resumes_the_first_releases_rows_whichever_count_they_were_sent_with() {
     for sent_with in [2, 4] {
         let (cluster, client) = Cluster::with_topic(2).await;
@@ -168,7 +168,7 @@ async fn a_relay_resumes_the_first_releases_rows_whichever_count_they_were_sent_
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_running_relay_switches_to_the_new_count() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let outbox = outbox_of(20);
@@ -210,7 +210,7 @@ impl OutboxStore for Outdated {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_relay_does_not_resend_rows_that_its_predecessor_finished_before_it_switched_counts() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let mut outbox = outbox_of(16);
@@ -237,7 +237,7 @@ async fn publish_dead_letters(cluster: &Cluster, client: &Client) {
     store_as(client, "t.dlq", "billing", (0..LETTERS).map(letter)).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_replay_resumes_with_the_count_in_its_journal() {
     let (cluster, client) = Cluster::with_topic(2).await;
     publish_dead_letters(&cluster, &client).await;
@@ -252,7 +252,7 @@ async fn a_replay_resumes_with_the_count_in_its_journal() {
     assert_each_once(&cluster, LETTERS);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_replay_resumes_the_first_releases_entry_whichever_count_it_was_published_with() {
     for sent_with in [2, 4] {
         let (cluster, client) = Cluster::with_topic(2).await;

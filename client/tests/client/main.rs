@@ -1,5 +1,8 @@
-//! Tests of the client against a fake cluster over loopback, with single faults and with many at once. No acknowledged
-//! record is lost, duplicated or reordered, and every failure is reported accurately.
+//! Tests of the client against a fake cluster, with single faults and with many at once. No acknowledged record is lost,
+//! duplicated or reordered, and every failure is reported accurately.
+//!
+//! Time is paused: it advances only when every task waits, so a busy machine changes no result and a wait costs nothing.
+//! A loop that never sleeps stops the clock. Only tests of real sockets and of real databases run on real time.
 
 mod broker_outage;
 mod chaos;
@@ -37,10 +40,27 @@ mod telemetry;
 
 use std::{future::Future, time::Duration};
 
-/// Awaits a future, and panics with `what` if it hangs.
+/// Awaits a future on paused time, and panics with `what` if it hangs.
 async fn soon<T>(what: &str, doing: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(Duration::from_secs(20), doing).await {
-        Ok(done) => done,
-        Err(_) => panic!("{what}: not done within 20 s"),
+    within(Duration::from_secs(20), what, doing).await
+}
+
+/// As [`soon`], on real time. The limit leaves room for a machine that stalls.
+async fn in_real_time<T>(what: &str, doing: impl Future<Output = T>) -> T {
+    within(Duration::from_secs(300), what, doing).await
+}
+
+async fn within<T>(limit: Duration, what: &str, doing: impl Future<Output = T>) -> T {
+    tokio::time::timeout(limit, doing).await.unwrap_or_else(|_| panic!("{what}: not done within {limit:?}"))
+}
+
+/// Waits on paused time for a condition, and panics with `what` if it never holds.
+async fn until(what: &str, holds: impl FnMut() -> bool) {
+    soon(what, condition(holds)).await;
+}
+
+async fn condition(mut holds: impl FnMut() -> bool) {
+    while !holds() {
+        tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }

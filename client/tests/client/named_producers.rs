@@ -29,7 +29,7 @@ async fn assert_fenced(producer: &Producer) {
     soon("close", producer.close()).await.expect("nothing is left");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_older_instance_is_fenced_also_where_the_newer_has_not_written() {
     let (cluster, client) = Cluster::with_topic(2).await;
     let older = named(&client).await;
@@ -58,7 +58,7 @@ async fn the_older_instance_is_fenced_also_where_the_newer_has_not_written() {
     assert_eq!((newer.name(), older.stats().acknowledged), (Some(NAME), 2));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_partition_unaware_of_the_claim_fences_after_a_state_query() {
     let (cluster, client) = Cluster::with_topic(2).await;
     let older = named(&client).await;
@@ -79,7 +79,7 @@ async fn a_partition_unaware_of_the_claim_fences_after_a_state_query() {
     assert_eq!(cluster.values(1), ["1", "2", "4"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_record_without_a_response_is_unknown_when_the_producer_is_fenced() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let older = named(&client).await;
@@ -99,7 +99,7 @@ async fn a_record_without_a_response_is_unknown_when_the_producer_is_fenced() {
     assert_eq!(cluster.values(0), ["0", "1", "3"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_epoch_bump_after_a_gap_does_not_fence_the_producer_itself() {
     let (cluster, client) = Cluster::with_topic(2).await;
     let builder = client.producer("t").name(NAME).batch_bytes(1024).delivery_timeout(Duration::from_secs(5));
@@ -139,14 +139,14 @@ async fn an_epoch_bump_after_a_gap_does_not_fence_the_producer_itself() {
     assert!(matches!(soon("the outcome", late).await, Err(DeliveryError::Fenced { .. })));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unknown_topic_from_a_lagging_node_is_retried() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Cluster::start(3);
     cluster.create("t", 2);
     cluster.edit_all(|state| state.lagging = Some(3));
     for _ in 0..40 {
         // This node is asked first for the topic, and is one of the two that are asked for the last stored record.
-        let client = Client::connect(cluster.address(3)).await.expect("the broker responds");
+        let client = cluster.client_of(3).await;
         let producer = named(&client).await;
         stored(&producer, 0, 1).await;
         assert!(producer.last_stored(1).await.expect("a response").is_some());
@@ -156,7 +156,7 @@ async fn unknown_topic_from_a_lagging_node_is_retried() {
     assert_eq!(error.reason(), Some(Reason::UnknownTopic), "{error}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn names_are_validated_and_an_unnamed_producer_has_no_last_record() {
     let (cluster, client) = Cluster::with_topic(1).await;
     for name in ["", "a b", "."] {

@@ -15,7 +15,7 @@ use busbar_client::{
 
 use crate::{
     fake::{Cluster, PublishFault, numbers},
-    soon,
+    soon, until,
 };
 
 const NAME: &str = "shop";
@@ -50,9 +50,7 @@ pub(crate) async fn finish<S: OutboxStore>(client: &Client, store: S, outbox: &M
     let mut relay = relay(client, store);
     let handle = relay.handle();
     let emptied = async {
-        while !outbox.is_empty() {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
+        until("all rows are relayed", || outbox.is_empty()).await;
         handle.stop();
     };
     let (ended, ()) = soon("the outbox is empty", async { tokio::join!(relay.run(), emptied) }).await;
@@ -73,7 +71,7 @@ fn assert_exact(cluster: &Cluster, rows: usize) {
     assert_eq!(all, (0..rows).collect::<Vec<_>>());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_relay_that_crashes_at_every_step_stores_each_row_once() {
     let (cluster, client) = Cluster::with_topic(2).await;
     let outbox = MemoryOutbox::new();
@@ -91,7 +89,7 @@ async fn a_relay_that_crashes_at_every_step_stores_each_row_once() {
     assert_exact(&cluster, rows);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn each_row_is_stored_once_despite_relay_store_and_broker_faults() {
     for seed in 0..4 {
         let random = SeededEntropy::new(seed);
@@ -157,7 +155,7 @@ impl OutboxStore for Faulty {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn stored_but_unmarked_rows_are_marked_and_not_resent() {
     let (cluster, client) = Cluster::with_topic(2).await;
     let outbox = MemoryOutbox::new();
@@ -172,7 +170,7 @@ async fn stored_but_unmarked_rows_are_marked_and_not_resent() {
     assert_exact(&cluster, 10);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_older_of_two_relays_is_fenced_at_its_next_row() {
     let (cluster, client) = Cluster::with_topic(2).await;
     // Each relay has its own outbox, as if both had fetched the same rows.
@@ -184,9 +182,7 @@ async fn the_older_of_two_relays_is_fenced_at_its_next_row() {
     let mut older = relay(&client, mine.clone());
     let older_handle = older.handle();
     let newer_takes_over = async {
-        while !mine.is_empty() {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
+        until("all rows are relayed", || mine.is_empty()).await;
         let stats = finish(&client, theirs.clone(), &theirs).await;
         (10..20).for_each(|number| push(&mine, number));
         older_handle.notify();
@@ -199,7 +195,7 @@ async fn the_older_of_two_relays_is_fenced_at_its_next_row() {
     assert_exact(&cluster, 10);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_undeliverable_row_is_reported_and_blocks_later_rows() {
     let (cluster, client) = Cluster::with_topic(1).await;
     for (bad, want) in
@@ -221,7 +217,7 @@ async fn an_undeliverable_row_is_reported_and_blocks_later_rows() {
     assert!(matches!(&error, RelayError::Topic { sequence: 1, .. }), "{error}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn rows_before_one_whose_topic_is_missing_are_delivered() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let outbox = MemoryOutbox::new();
@@ -233,7 +229,7 @@ async fn rows_before_one_whose_topic_is_missing_are_delivered() {
     assert_eq!((cluster.values(0), outbox.len()), (numbers(2), 2));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn rows_of_another_outbox_with_the_same_name_do_not_count_as_stored() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let first = MemoryOutbox::new();
@@ -251,7 +247,7 @@ async fn rows_of_another_outbox_with_the_same_name_do_not_count_as_stored() {
     assert_eq!((second.len(), cluster.values(0)), (20, numbers(10)));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn notify_wakes_the_relay_and_stop_ends_it() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let outbox = MemoryOutbox::new();
@@ -262,9 +258,7 @@ async fn notify_wakes_the_relay_and_stop_ends_it() {
         for number in 0..20 {
             outbox.push("t", number.to_string()).expect("room");
             handle.notify();
-            while !outbox.is_empty() {
-                tokio::task::yield_now().await;
-            }
+            until("the row is relayed", || outbox.is_empty()).await;
         }
         handle.stop();
     };
@@ -274,7 +268,7 @@ async fn notify_wakes_the_relay_and_stop_ends_it() {
     assert_eq!((handle.stats().sent, handle.stats().done_up_to), (20, 20));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn stop_does_not_wait_for_brokers_forever() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let outbox = MemoryOutbox::new();
@@ -295,7 +289,7 @@ async fn stop_does_not_wait_for_brokers_forever() {
     assert_eq!(cluster.values(0), ["0"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn options_and_rows_out_of_bounds_are_refused() {
     struct Backwards;
     impl OutboxStore for Backwards {

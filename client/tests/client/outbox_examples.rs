@@ -17,10 +17,10 @@ use self::{
     sqlite_example::SqliteOutbox,
 };
 use crate::{
+    condition,
     fake::{Cluster, numbers},
-    groups::until,
+    in_real_time,
     postgres::Postgres,
-    soon,
 };
 
 fn connect(postgres: &Postgres) -> Database {
@@ -63,7 +63,7 @@ async fn relay_all(client: &Client, name: &str, postgres: &Postgres) {
     let mut relay = relay(client, name, PostgresOutbox(connect(postgres)));
     tokio::select! {
         ended = relay.run() => panic!("the relay ended: {ended:?}"),
-        () = soon("all rows are relayed", wait_until_empty(postgres)) => {}
+        () = in_real_time("all rows are relayed", wait_until_empty(postgres)) => {}
     }
 }
 
@@ -92,17 +92,17 @@ async fn a_relay_outlasts_restarts_of_postgres() {
     insert(&postgres, 0, 49).await;
     let relaying = tokio::spawn(async move { relay.run().await });
     // The first crash comes between the fetch of the rows and their deletion, the second while the relay is idle.
-    until("the rows are fetched", &cluster, |cluster| cluster.edit(0, |at| at.log.fences > 0)).await;
+    in_real_time("the rows are fetched", condition(|| cluster.edit(0, |at| at.log.fences > 0))).await;
     for (first, last) in [(50, 99), (100, 149)] {
         postgres.crash();
         cluster.edit_all(|state| state.held = false);
-        until("the rows are stored", &cluster, |cluster| cluster.values(0).len() == first).await;
+        in_real_time("the rows are stored", condition(|| cluster.values(0).len() == first)).await;
         postgres.start().await;
         insert(&postgres, first, last).await;
-        soon("all rows are relayed", wait_until_empty(&postgres)).await;
+        in_real_time("all rows are relayed", wait_until_empty(&postgres)).await;
     }
     handle.stop();
-    soon("the end", relaying).await.expect("no panic").expect("stopped");
+    in_real_time("the end", relaying).await.expect("no panic").expect("stopped");
     assert_eq!(cluster.values(0), numbers(150));
 }
 
@@ -114,10 +114,10 @@ async fn postgres_restored_under_a_running_relay_keeps_its_new_rows() {
     let mut relay = relay(&client, "shop", PostgresOutbox(connect(&postgres)));
     let relaying = tokio::spawn(async move { relay.run().await });
     insert(&postgres, 0, 99).await;
-    soon("all rows are relayed", wait_until_empty(&postgres)).await;
+    in_real_time("all rows are relayed", wait_until_empty(&postgres)).await;
     postgres.restore();
     insert(&postgres, 100, 200).await;
-    let ended = soon("the failure", relaying).await.expect("no panic");
+    let ended = in_real_time("the failure", relaying).await.expect("no panic");
     assert!(matches!(ended, Err(RelayError::AnotherOutbox { sequence: 100, .. })), "{ended:?}");
     assert_eq!(count(&postgres).await, 101);
     relay_all(&client, "shop-restored", &postgres).await;
@@ -142,7 +142,7 @@ async fn postgres_restored_under_a_stopped_relay_keeps_orders_that_repeat_earlie
     postgres.restore();
     // The sequence passes its old position, with the same customers and order numbers.
     place_orders(30).await;
-    let ended = soon("the failure", relay.run()).await;
+    let ended = in_real_time("the failure", relay.run()).await;
     assert!(matches!(ended, Err(RelayError::AnotherOutbox { .. })), "{ended:?}");
     assert_eq!((count(&postgres).await, cluster.values_by_partition("orders").concat().len()), (30, 20));
 }
@@ -178,8 +178,8 @@ async fn sqlite_restored_while_rows_are_in_flight_keeps_its_new_rows() {
     place_orders(&mut database, 10);
     cluster.edit_all(|state| state.held = true);
     let relaying = tokio::spawn(async move { first.run().await });
-    let is_fetched = |cluster: &Cluster| cluster.edit_all(|state| state.topics["orders"].partitions[0].log.fences > 0);
-    until("the rows are fetched", &cluster, is_fetched).await;
+    let is_fetched = || cluster.edit_all(|state| state.topics["orders"].partitions[0].log.fences > 0);
+    in_real_time("the rows are fetched", condition(is_fetched)).await;
     // The state of a backup that was taken after three orders.
     let restore =
         "DELETE FROM outbox WHERE seq > 3; DELETE FROM orders WHERE id > 3; UPDATE sqlite_sequence SET seq = 3";
@@ -187,7 +187,9 @@ async fn sqlite_restored_while_rows_are_in_flight_keeps_its_new_rows() {
     place_orders(&mut database, 9);
     cluster.edit_all(|state| state.held = false);
     let restarted = async { relay(&client, "shop", SqliteOutbox(open())).run().await };
-    for ended in [soon("the failure", relaying).await.expect("no panic"), soon("the failure", restarted).await] {
+    for ended in
+        [in_real_time("the failure", relaying).await.expect("no panic"), in_real_time("the failure", restarted).await]
+    {
         assert!(matches!(ended, Err(RelayError::AnotherOutbox { sequence: 10, .. })), "{ended:?}");
     }
     assert_eq!(sqlite_example::waiting(&database), Ok(9));

@@ -54,7 +54,7 @@ fn new_rows(count: usize) -> MemoryOutbox {
     outbox_of((0..count).map(|number| format!("new {number}")))
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_restore_under_an_idle_relay_stops_it_before_it_marks_a_row() {
     for count in [1, 10, 11] {
         let (cluster, client) = Cluster::with_topic(1).await;
@@ -71,7 +71,7 @@ async fn a_restore_under_an_idle_relay_stops_it_before_it_marks_a_row() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_restore_while_rows_are_in_flight_marks_only_the_rows_that_were_stored() {
     let (cluster, client) = Cluster::with_topic(1).await;
     // The backup has the first three rows, and later rows are new.
@@ -89,7 +89,7 @@ async fn a_restore_while_rows_are_in_flight_marks_only_the_rows_that_were_stored
     assert_eq!((after.len(), cluster.values(0)), (9, numbers(10)));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_new_row_is_not_skipped_because_the_last_stored_row_matches() {
     let event = |id: &str| Record::new("same").header("ce_id", id.to_owned());
     for (old, new) in [(Record::new("old"), Record::new("new")), (event("a"), event("b"))] {
@@ -103,7 +103,7 @@ async fn a_new_row_is_not_skipped_because_the_last_stored_row_matches() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn stored_rows_are_found_among_the_records_of_other_relays() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let other = client.producer("t").build().await.expect("a producer");
@@ -123,7 +123,7 @@ async fn stored_rows_are_found_among_the_records_of_other_relays() {
     assert_eq!(finish(&client, outbox.clone(), &outbox).await.sent, 3);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn stored_rows_are_found_behind_an_undecodable_batch() {
     let (cluster, client) = Cluster::with_topic(1).await;
     store(&cluster, 1, &[]);
@@ -154,7 +154,7 @@ impl OutboxStore for NewIds {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn rows_that_differ_at_each_read_are_not_taken_for_a_restore() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let outbox = outbox_of(numbers(40));

@@ -1,12 +1,12 @@
 //! Tests of parked records. A stuck partition leaves buffer space for the others, and its records are delivered in
 //! order once it recovers.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use busbar_client::{Client, Delivery, DeliveryError, Producer, Reason, Record, SendError, TrySendError};
 use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
 
-use crate::{fake::Cluster, soon};
+use crate::{fake::Cluster, soon, until};
 
 const BUFFER: usize = 64 << 10;
 /// The stuck partition's share of the buffer.
@@ -21,24 +21,15 @@ fn numbers(range: std::ops::Range<usize>) -> Vec<String> {
     range.map(|number| format!("{number:01000}")).collect()
 }
 
-async fn until(what: &str, mut done: impl FnMut() -> bool) {
-    let waiting = async {
-        while !done() {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-    };
-    soon(what, waiting).await;
-}
-
 /// Sets up partition 0 without a leader and with record 0 waiting.
 async fn stuck() -> (Cluster, Client, Producer, Delivery) {
-    let (mut cluster, client) = Cluster::with_topic(2).await;
+    let (cluster, client) = Cluster::with_topic(2).await;
     let producer = client.producer("t").buffer_bytes(BUFFER).build().await.expect("a producer");
     for partition in 0..2 {
         let delivery = producer.send(Record::new("first").partition(partition)).await.expect("accepted");
         soon("healthy", delivery).await.expect("stored");
     }
-    cluster.kill(1).await;
+    cluster.kill(1);
     let first = producer.send(large(0, 0)).await.expect("accepted");
     until("it is stuck", || producer.stats().parked_bytes > 0).await;
     (cluster, client, producer, first)
@@ -53,9 +44,9 @@ fn fill(producer: &Producer) -> Vec<Delivery> {
     deliveries
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn a_stuck_partition_leaves_buffer_space_for_others_and_keeps_its_order() {
-    let (mut cluster, _client, producer, first) = stuck().await;
+    let (cluster, _client, producer, first) = stuck().await;
     let stuck_sends = {
         let producer = producer.clone();
         tokio::spawn(async move {
@@ -77,7 +68,7 @@ async fn a_stuck_partition_leaves_buffer_space_for_others_and_keeps_its_order() 
     let stats = producer.stats();
     assert!(stats.parked_bytes > SHARE * 3 / 4 && !stuck_sends.is_finished(), "{stats:?}");
     assert_eq!(cluster.values(0), ["first"]);
-    cluster.restart(1).await;
+    cluster.restart(1);
     for delivery in soon("all are taken", stuck_sends).await.expect("joined") {
         soon("recovery", delivery).await.expect("stored");
     }
@@ -88,9 +79,9 @@ async fn a_stuck_partition_leaves_buffer_space_for_others_and_keeps_its_order() 
     assert!(producer.stats().waited > Duration::ZERO);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn sends_that_wait_for_a_stuck_partition_proceed_in_order() {
-    let (mut cluster, _client, producer, first) = stuck().await;
+    let (cluster, _client, producer, first) = stuck().await;
     let mut deliveries = fill(&producer);
     let taken = deliveries.len() + 1;
     let mut waiting: Vec<_> = (taken..taken + 20).map(|number| Box::pin(producer.send(large(number, 0)))).collect();
@@ -101,7 +92,7 @@ async fn sends_that_wait_for_a_stuck_partition_proceed_in_order() {
     drop(waiting.remove(7));
     drop(waiting.remove(0));
     assert!(matches!(producer.try_send(large(0, 0)), Err(TrySendError::Full(_))));
-    cluster.restart(1).await;
+    cluster.restart(1);
     for sent in soon("all are taken", join_all(waiting)).await {
         deliveries.push(sent.expect("accepted"));
     }
@@ -114,11 +105,11 @@ async fn sends_that_wait_for_a_stuck_partition_proceed_in_order() {
     assert_eq!(cluster.values(0)[1..], want);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_record_waits_for_buffer_space_only_until_its_own_deadline() {
-    let (_cluster, _client, producer, _first) = stuck().await;
+    let (cluster, _client, producer, _first) = stuck().await;
     let _deliveries = fill(&producer);
-    let record = large(99, 0).send_before(SystemTime::now() + Duration::from_millis(200));
+    let record = large(99, 0).send_before(cluster.now() + Duration::from_millis(200));
     let delivery = soon("taken or not", producer.send(record)).await.expect("the delivery reports the error");
     let error = soon("the outcome", delivery).await.expect_err("the buffer is full");
     assert!(
@@ -129,7 +120,7 @@ async fn a_record_waits_for_buffer_space_only_until_its_own_deadline() {
     assert_eq!(error.report().attempt_count(), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn close_fails_the_sends_that_wait_for_a_stuck_partition() {
     let (_cluster, _client, producer, first) = stuck().await;
     let deliveries = fill(&producer);
@@ -144,7 +135,7 @@ async fn close_fails_the_sends_that_wait_for_a_stuck_partition() {
     drop((first, deliveries));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_parked_limit_of_the_whole_buffer_is_no_limit_and_others_are_validated() {
     let (_cluster, client) = Cluster::with_topic(2).await;
     for (bytes, ok) in [(BUFFER, true), (1 << 10, true), (BUFFER + 1, false), (0, false)] {

@@ -37,7 +37,7 @@ async fn serving_node(cluster: &Cluster) -> u64 {
     soon("one stream", only).await
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn one_stream_serves_a_client_while_it_has_users() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.set_policies([policy("a", "1m")]).await;
@@ -57,7 +57,7 @@ async fn one_stream_serves_a_client_while_it_has_users() {
     assert_eq!(ids(&open(&client).await), ["a@2"], "a new user does not start with the old policies");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unknown_fields_are_ignored_and_only_an_unreadable_document_is_skipped() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.edit_all(|state| state.policies.principal = Some("shop".to_owned()));
@@ -69,7 +69,7 @@ async fn unknown_fields_are_ignored_and_only_an_unreadable_document_is_skipped()
     assert_eq!(skipped.iter().map(|id| &*id.name).collect::<Vec<_>>(), ["b"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_client_leaves_a_node_that_is_frozen_or_cut_off() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let mut running = open(&client).await;
@@ -86,18 +86,18 @@ async fn a_client_leaves_a_node_that_is_frozen_or_cut_off() {
     wait_for(&mut running, &["a@2"]).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn policies_outlast_an_outage_and_a_node_with_older_ones() {
-    let (mut cluster, client) = Cluster::with_topic(1).await;
+    let (cluster, client) = Cluster::with_topic(1).await;
     cluster.set_policies([policy("a", "1m")]).await;
     let mut running = open(&client).await;
-    cluster.kill(1).await;
-    cluster.kill(2).await;
+    cluster.kill(1);
+    cluster.kill(2);
     let requests = cluster.edit_all(|state| {
         (state.policies.revision, state.policies.in_force) = (0, Vec::new());
         state.policies.requests
     });
-    cluster.restart(1).await;
+    cluster.restart(1);
     soon("two more streams", cluster.shared.until(|state| (state.policies.requests > requests + 1).then_some(())))
         .await;
     assert_eq!(ids(&running), ["a@1"]);
@@ -107,7 +107,7 @@ async fn policies_outlast_an_outage_and_a_node_with_older_ones() {
     wait_for(&mut running, &["b@1"]).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_old_broker_means_no_policies_until_it_is_upgraded() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.edit_all(|state| state.policies.refuse_with = Some(Status::unimplemented("")));
@@ -121,7 +121,7 @@ async fn an_old_broker_means_no_policies_until_it_is_upgraded() {
     wait_for(&mut running, &["a@1"]).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn refused_credentials_are_reported_and_not_retried_in_a_loop() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let refusal = ErrorCode::BadCredentials.refusal("the token is wrong");

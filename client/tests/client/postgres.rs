@@ -13,7 +13,7 @@ use std::{
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use tempfile::TempDir;
 
-use crate::soon;
+use crate::in_real_time;
 
 /// The user and group `nobody`.
 const NOBODY: u32 = 65_534;
@@ -61,7 +61,7 @@ impl Postgres {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        soon("postgres is ready", ready).await;
+        in_real_time("postgres is ready", ready).await;
     }
 
     /// Stops the server without a checkpoint, as a crash does, and breaks its connections.

@@ -2,18 +2,16 @@
 
 use std::time::Duration;
 
-use busbar_client::{
-    Client, Compression, DeadLetterPolicy, DeliveryError, Record, SendError, TopicChanges, TrySendError,
-};
+use busbar_client::{Compression, DeadLetterPolicy, DeliveryError, Record, SendError, TopicChanges, TrySendError};
 use busbar_proto::batch::{BatchHeader, records};
 use bytes::Bytes;
 
 use crate::{
     fake::{Cluster, numbers, record},
-    soon,
+    soon, until,
 };
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn records_are_stored_in_order_with_their_offsets() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let producer = client.producer("t").build().await.expect("a producer");
@@ -32,7 +30,7 @@ async fn records_are_stored_in_order_with_their_offsets() {
     assert_eq!(stats.buffered_bytes, 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_busy_producer_batches_by_itself_and_an_idle_one_sends_at_once() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let producer = client.producer("t").build().await.expect("a producer");
@@ -51,7 +49,7 @@ async fn a_busy_producer_batches_by_itself_and_an_idle_one_sends_at_once() {
     assert_eq!(cluster.values(0), numbers(501));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn full_batches_fill_the_window_and_no_more() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.edit_all(|state| state.held = true);
@@ -59,19 +57,14 @@ async fn full_batches_fill_the_window_and_no_more() {
     for _ in 0..100 {
         drop(producer.send(Record::new(vec![0_u8; 1000])).await.expect("accepted"));
     }
-    soon("three batches", async {
-        while producer.stats().batches < 3 {
-            tokio::task::yield_now().await;
-        }
-    })
-    .await;
+    until("three batches", || producer.stats().batches >= 3).await;
     assert_eq!(producer.stats().batches, 3);
     cluster.edit_all(|state| state.held = false);
     soon("flush", producer.flush()).await.expect("all stored");
     assert_eq!(cluster.values(0).len(), 100);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn linger_waits_for_more_records() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let producer = client.producer("t").linger(Duration::from_secs(1000)).build().await.expect("a producer");
@@ -91,7 +84,7 @@ async fn linger_waits_for_more_records() {
     assert_eq!(cluster.values(0), numbers(21));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn keys_and_numbers_choose_partitions_and_keyless_records_use_all() {
     let (cluster, client) = Cluster::with_topic(4).await;
     let producer = client.producer("t").build().await.expect("a producer");
@@ -116,7 +109,7 @@ async fn keys_and_numbers_choose_partitions_and_keyless_records_use_all() {
     drop(cluster);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn headers_keys_times_and_compression_survive() {
     for compression in [Compression::None, Compression::Lz4, Compression::Zstd] {
         let (cluster, client) = Cluster::with_topic(1).await;
@@ -133,7 +126,7 @@ async fn headers_keys_times_and_compression_survive() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_full_buffer_gives_the_record_back_or_waits() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.edit_all(|state| state.held = true);
@@ -162,7 +155,7 @@ async fn a_full_buffer_gives_the_record_back_or_waits() {
     assert!(stats.waited > Duration::ZERO);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_record_larger_than_the_buffer_takes_all_of_it() {
     let (_cluster, client) = Cluster::with_topic(1).await;
     let producer = client.producer("t").buffer_bytes(64 << 10).build().await.expect("a producer");
@@ -172,7 +165,7 @@ async fn a_record_larger_than_the_buffer_takes_all_of_it() {
     soon("flush", producer.flush()).await.expect("stored");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_record_over_the_topics_limit_is_refused_naming_it() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let producer = client.producer("t").build().await.expect("a producer");
@@ -187,7 +180,7 @@ async fn a_record_over_the_topics_limit_is_refused_naming_it() {
     drop(cluster);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_running_producer_follows_its_topics_current_limit() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let producer = client.producer("t").build().await.expect("a producer");
@@ -198,7 +191,7 @@ async fn a_running_producer_follows_its_topics_current_limit() {
     // Waits until the new limit has arrived and a record of this size is accepted or refused.
     let comes_to = async |bytes: usize, taken: bool| {
         while producer.send(Record::new(vec![0_u8; bytes])).await.is_ok() != taken {
-            tokio::task::yield_now().await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
     soon("the first limit", comes_to(1 << 20, false)).await;
@@ -219,7 +212,7 @@ async fn a_running_producer_follows_its_topics_current_limit() {
     assert!(producer.stats().batches - before >= 5, "{:?}", producer.stats());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn close_delivers_what_is_queued_and_takes_no_more() {
     let (cluster, client) = Cluster::with_topic(2).await;
     let producer = client.producer("t").linger(Duration::from_secs(1000)).build().await.expect("a producer");
@@ -234,7 +227,7 @@ async fn close_delivers_what_is_queued_and_takes_no_more() {
     soon("close again", clone.close()).await.expect("nothing is left");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn dropping_a_producer_resolves_its_deliveries() {
     let (cluster, client) = Cluster::with_topic(2).await;
     let producer = client.producer("t").build().await.expect("a producer");
@@ -242,22 +235,17 @@ async fn dropping_a_producer_resolves_its_deliveries() {
     cluster.edit_all(|state| state.held = true);
     let sent = producer.send(record(1).partition(0)).await.expect("accepted");
     let queued = producer.send(record(2).partition(0)).await.expect("accepted");
-    soon("the second batch", async {
-        while producer.stats().batches < 2 {
-            tokio::task::yield_now().await;
-        }
-    })
-    .await;
+    until("the second batch", || producer.stats().batches >= 2).await;
     drop(producer);
     assert!(matches!(soon("queued", queued).await, Err(DeliveryError::Closed { .. })));
     // The second batch may or may not have been sent by now. It is never reported as delivered.
     assert!(soon("sent", sent).await.is_err());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn maximum_durations_mean_forever() {
     let (cluster, _) = Cluster::with_topic(1).await;
-    let builder = Client::builder().servers(cluster.servers()).request_timeout(Duration::MAX);
+    let builder = cluster.builder().request_timeout(Duration::MAX);
     let client = builder.build().await.expect("a client");
     let builder = client.producer("t").delivery_timeout(Duration::MAX).response_timeout(Duration::MAX);
     let producer = builder.linger(Duration::MAX).build().await.expect("a producer");

@@ -1,17 +1,18 @@
 //! Tests of request/reply. Every caller gets its own reply, or an error that says how far its request got, despite
 //! failures of brokers, responders and topics.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use busbar_client::{
     Client, Reason, Record, ReplyError, Request, RequestError, RequestStatus, Requester, Responder, StartAt,
 };
 use busbar_proto::limits;
 use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
+use tokio::{task::coop::unconstrained, time::Instant};
 
 use crate::{
     fake::{Cluster, PublishFault},
-    soon,
+    soon, until,
 };
 
 const LONG: Duration = Duration::from_secs(15);
@@ -37,16 +38,7 @@ fn text(record: &busbar_client::ConsumedRecord) -> String {
     String::from_utf8(record.value().to_vec()).expect("text")
 }
 
-async fn until(what: &str, mut done: impl FnMut() -> bool) {
-    let waiting = async {
-        while !done() {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-    };
-    soon(what, waiting).await;
-}
-
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn each_caller_gets_its_own_reply_whatever_the_order() {
     let (cluster, client) = Cluster::with_topic(2).await;
     let mut responder = responder(&client).await;
@@ -82,9 +74,9 @@ async fn each_caller_gets_its_own_reply_whatever_the_order() {
     drop(cluster);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_request_survives_the_loss_of_the_leaders_of_both_topics() {
-    let (mut cluster, client) = Cluster::with_topic(1).await;
+    let (cluster, client) = Cluster::with_topic(1).await;
     cluster.create("replies", 1);
     let mut responder = responder(&client).await;
     let requester = client.requester("t").reply_topic("replies").build().await.expect("a requester");
@@ -97,7 +89,7 @@ async fn a_request_survives_the_loss_of_the_leaders_of_both_topics() {
     };
     let failing = async {
         let first = next(&mut responder).await;
-        cluster.kill(1).await;
+        cluster.kill(1);
         cluster.edit_all(|state| {
             for topic in state.topics.values_mut() {
                 (topic.partitions[0].leader, topic.partitions[0].epoch) = (2, 2);
@@ -115,12 +107,12 @@ async fn a_request_survives_the_loss_of_the_leaders_of_both_topics() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn late_repeated_and_foreign_replies_are_counted_and_dropped() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let mut responder = responder(&client).await;
     let requester = requester(&client).await;
-    let error = requester.request("too slow", Duration::from_secs(2)).await.expect_err("no responder replies");
+    let error = requester.request("too slow", SHORT).await.expect_err("no responder replies");
     let RequestError::Deadline(report) = &error else { panic!("{error:?}") };
     assert!(matches!(report.status(), RequestStatus::Stored(delivered) if delivered.offset == 0), "{report}");
     assert!(error.is_retryable() && !error.has_no_side_effects(), "{error}");
@@ -152,7 +144,7 @@ async fn late_repeated_and_foreign_replies_are_counted_and_dropped() {
     drop(cluster);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_dropped_call_releases_its_permit() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let requester = client.requester("t").in_flight(1).build().await.expect("a requester");
@@ -171,7 +163,7 @@ async fn a_dropped_call_releases_its_permit() {
     drop(cluster);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_failure_reply_reaches_the_caller_as_an_error() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let mut responder = responder(&client).await;
@@ -206,7 +198,7 @@ async fn a_failure_reply_reaches_the_caller_as_an_error() {
     drop(cluster);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_request_that_is_certainly_not_stored_fails_at_once() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let requester = requester(&client).await;
@@ -227,7 +219,7 @@ async fn a_request_that_is_certainly_not_stored_fails_at_once() {
     assert_eq!(text(&reply.expect("a reply")), "seen");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn deleting_the_reply_topic_stops_the_requester_with_the_reason() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.create("replies", 1);
@@ -242,7 +234,7 @@ async fn deleting_the_reply_topic_stops_the_requester_with_the_reason() {
     assert!(matches!(again, Err(RequestError::RepliesLost(_))), "{again:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn close_fails_waiting_requests() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let requester = requester(&client).await;
@@ -264,7 +256,7 @@ async fn close_fails_waiting_requests() {
     drop(cluster);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_unusable_reply_address_is_refused() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let producer = client.producer("t").build().await.expect("a producer");
@@ -289,7 +281,7 @@ async fn an_unusable_reply_address_is_refused() {
     drop(cluster);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn replies_to_more_topics_than_a_replier_keeps_producers_for_are_all_delivered() {
     const TOPICS: usize = limits::REPLY_TOPICS_MAX + 16;
     let (cluster, client) = Cluster::with_topic(1).await;
@@ -339,19 +331,19 @@ fn resident_bytes() -> Option<u64> {
 }
 
 /// `cargo nextest run -p busbar-client --test client outstanding --no-capture` prints the figures.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn outstanding_requests_of_a_stopped_broker_all_end_with_a_report() {
     const REQUESTS: usize = 100_000;
     const WITHIN: Duration = Duration::from_secs(1);
     for frozen in [false, true] {
-        let (mut cluster, client) = Cluster::with_topic(1).await;
+        let (cluster, client) = Cluster::with_topic(1).await;
         let requester = client.requester("t").in_flight(REQUESTS).build().await.expect("a requester");
         requester.request("warm", SHORT).await.expect_err("no responder replies");
         if frozen {
             (1..=2).for_each(|node| cluster.freeze(node, true));
         } else {
-            cluster.kill(1).await;
-            cluster.kill(2).await;
+            cluster.kill(1);
+            cluster.kill(2);
         }
         let before = resident_bytes();
         let started = Instant::now();
@@ -362,7 +354,8 @@ async fn outstanding_requests_of_a_stopped_broker_all_end_with_a_report() {
         let future_bytes = std::mem::size_of_val(&ask());
         let mut asked: FuturesUnordered<_> = (0..REQUESTS).map(|_| ask()).collect();
         let (mut ended, mut statuses, mut peak, mut last) = (0, [0_usize; 4], before, Duration::ZERO);
-        while let Some(reply) = soon("the next one ends", asked.next()).await {
+        // Within a task's budget, each poll would visit all requests and advance only a few.
+        while let Some(reply) = soon("the next one ends", unconstrained(asked.next())).await {
             let Err(RequestError::Deadline(report)) = reply else { panic!("{reply:?}") };
             match *report.status() {
                 RequestStatus::BufferFull => statuses[0] += 1,

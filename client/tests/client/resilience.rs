@@ -1,13 +1,13 @@
 //! Tests of retry budgets, circuit breakers, record deadlines and load balancing. A struggling broker gets few
 //! attempts, and the records that wait for it are delivered in order.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use busbar_client::{BreakerState, CircuitBreaker, Delivery, DeliveryError, Producer, Reason, RetryBudget};
 
 use crate::{
     fake::{Cluster, PublishFault, numbers, record},
-    soon,
+    soon, until,
 };
 
 async fn send(producer: &Producer, from: usize, to: usize) -> Vec<Delivery> {
@@ -18,16 +18,7 @@ async fn send(producer: &Producer, from: usize, to: usize) -> Vec<Delivery> {
     deliveries
 }
 
-async fn until(what: &str, mut done: impl FnMut() -> bool) {
-    let waiting = async {
-        while !done() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    soon(what, waiting).await;
-}
-
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_failing_broker_gets_few_attempts_and_parked_records_stay_in_order() {
     for reason in [Reason::Internal, Reason::Overloaded, Reason::NoLeader, Reason::DiskFull] {
         let (cluster, client) = Cluster::with_topic(1).await;
@@ -59,16 +50,18 @@ async fn a_failing_broker_gets_few_attempts_and_parked_records_stay_in_order() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_parked_record_uses_no_attempts_and_its_report_says_so() {
-    let (mut cluster, client) = Cluster::with_topic(1).await;
+    let (cluster, client) = Cluster::with_topic(1).await;
     // The breaker stays open until after the deadline.
     let mut breaker = CircuitBreaker::after(1);
     (breaker.open_min, breaker.open_max) = (Duration::from_secs(3), Duration::from_secs(3));
     let builder = client.producer("t").delivery_timeout(Duration::from_millis(700)).circuit_breaker(breaker);
     let producer = builder.build().await.expect("a producer");
     soon("healthy", producer.send(record(0)).await.expect("accepted")).await.expect("stored");
-    cluster.kill(1).await;
+    cluster.kill(1);
+    // Let the client see its stream break. A record that was written to it would have an unknown outcome.
+    tokio::time::sleep(Duration::from_millis(10)).await;
     let error =
         soon("expiry", producer.send(record(1)).await.expect("accepted")).await.expect_err("the broker is down");
     assert!(matches!(&error, DeliveryError::Rejected { refusal, .. } if refusal.reason == Reason::DeadlineExceeded));
@@ -78,7 +71,7 @@ async fn a_parked_record_uses_no_attempts_and_its_report_says_so() {
     assert!(report.parked() > Duration::from_millis(300) && report.to_string().contains("parked for"), "{report}");
     assert!(producer.stats().breakers_opened >= 1);
     assert_eq!(producer.brokers()[0].breaker, BreakerState::Open);
-    cluster.restart(1).await;
+    cluster.restart(1);
     let stored = soon("recovery", async {
         loop {
             if let Ok(stored) = producer.send(record(1)).await.expect("accepted").await {
@@ -89,7 +82,7 @@ async fn a_parked_record_uses_no_attempts_and_its_report_says_so() {
     assert_eq!(stored.await.offset, 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn retries_stay_within_the_budget() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let builder = client.producer("t").batch_bytes(1024).delivery_timeout(Duration::from_millis(1500));
@@ -108,7 +101,7 @@ async fn retries_stay_within_the_budget() {
     assert!(producer.stats().retries_held > 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_brokers_breaker_and_budget_are_shared_by_the_whole_client() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let build = || client.producer("t");
@@ -138,7 +131,7 @@ async fn a_brokers_breaker_and_budget_are_shared_by_the_whole_client() {
     cluster.edit_all(|state| state.refuse_with = None);
     // A successful probe by any producer closes the breaker for all of them.
     soon("recovery", opens).await.expect("stored");
-    let started = std::time::Instant::now();
+    let started = tokio::time::Instant::now();
     for delivery in parked {
         soon("freed", delivery).await.expect("stored");
     }
@@ -147,10 +140,10 @@ async fn a_brokers_breaker_and_budget_are_shared_by_the_whole_client() {
     assert_eq!([&second, &third].map(|producer| producer.stats().breakers_opened), [0, 0]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn batches_are_resent_to_a_restarted_broker_regardless_of_the_budget() {
     const PARTITIONS: u32 = 60;
-    let mut cluster = Cluster::start(1).await;
+    let cluster = Cluster::start(1);
     cluster.create("t", PARTITIONS);
     let client = cluster.client().await;
     let builder = client.producer("t").delivery_timeout(Duration::from_secs(10));
@@ -162,16 +155,16 @@ async fn batches_are_resent_to_a_restarted_broker_regardless_of_the_budget() {
         deliveries.push(producer.send(record(0).partition(partition)).await.expect("accepted"));
     }
     until("all are in flight", || producer.stats().batches == u64::from(PARTITIONS)).await;
-    cluster.kill(1).await;
+    cluster.kill(1);
     cluster.edit_all(|state| state.held = false);
     until("they are lost", || producer.stats().retries > 0).await;
-    cluster.restart(1).await;
+    cluster.restart(1);
     for delivery in deliveries {
         soon("delivery", delivery).await.expect("stored");
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_election_needs_no_budget() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let builder = client.producer("t").batch_bytes(1024).retry_budget(RetryBudget::new(0, 0));
@@ -183,12 +176,12 @@ async fn an_election_needs_no_budget() {
     assert_eq!(cluster.values(0), numbers(500));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_record_is_not_sent_after_its_own_deadline() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let producer = client.producer("t").build().await.expect("a producer");
     soon("first", producer.send(record(0)).await.expect("accepted")).await.expect("stored");
-    let within = |number, ms| record(number).send_before(SystemTime::now() + Duration::from_millis(ms));
+    let within = |number, ms| record(number).send_before(cluster.now() + Duration::from_millis(ms));
     let in_time = producer.send(within(1, 10_000)).await.expect("accepted");
     soon("in time", in_time).await.expect("stored");
     let deadlines = cluster.edit(0, |partition| partition.deadlines.clone());
@@ -221,9 +214,9 @@ async fn a_record_is_not_sent_after_its_own_deadline() {
     assert_eq!(cluster.values(0), ["0", "1", "5", "6", "7"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn keyless_records_avoid_a_partition_that_is_slow() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Cluster::start(3);
     cluster.create("t", 3);
     cluster.edit(0, |partition| {
         partition.publish_faults.extend(vec![PublishFault::Slow(Duration::from_millis(40)); 1000]);

@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 
 use crate::{
     fake::{Cluster, PublishFault},
-    soon,
+    soon, until,
 };
 
 const LONG: Duration = Duration::from_secs(15);
@@ -29,20 +29,11 @@ async fn next(responder: &mut Responder) -> Request {
     soon("a request", responder.next()).await.expect("readable").expect("not closed")
 }
 
-async fn until(what: &str, mut done: impl FnMut() -> bool) {
-    let waiting = async {
-        while !done() {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-    };
-    soon(what, waiting).await;
-}
-
 fn group_stats(responder: &Responder) -> busbar_client::GroupStats {
     responder.group().expect("a group").stats()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn each_request_is_handled_by_one_responder_of_the_group() {
     let (_cluster, client) = Cluster::with_topic(2).await;
     let (mut first, mut second) = (responder(&client).await, responder(&client).await);
@@ -79,7 +70,7 @@ async fn each_request_is_handled_by_one_responder_of_the_group() {
     assert_eq!((&reply.expect("a reply").value()[..], &request.value()[..]), (&b"yes"[..], &b"new"[..]));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_request_in_progress_gets_its_reply_although_its_topic_is_deleted() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let mut responder = client.responder("t").build().await.expect("a responder");
@@ -96,9 +87,9 @@ async fn a_request_in_progress_gets_its_reply_although_its_topic_is_deleted() {
     let deleted = async {
         started.notified().await;
         cluster.delete();
-        while producer.send(Record::new("y")).await.is_ok() {}
-        // By now the responder has seen the deletion too.
-        tokio::task::yield_now().await;
+        producer.topic_deleted().await;
+        // Let the responder see the deletion too.
+        tokio::time::sleep(Duration::from_millis(10)).await;
         may_end.notify_one();
     };
     let all = async { tokio::join!(responder.serve(8, handler), requester.request("x", LONG), deleted) };
@@ -107,7 +98,7 @@ async fn a_request_in_progress_gets_its_reply_although_its_topic_is_deleted() {
     assert!(ended.is_err(), "there is nothing more to read");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_request_without_a_stored_reply_is_delivered_again() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let mut responder = responder(&client).await;
@@ -147,7 +138,7 @@ async fn a_request_without_a_stored_reply_is_delivered_again() {
     assert_eq!(group_stats(&responder).nacked, 2, "a settled request stays settled");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_request_that_cannot_be_replied_to_is_not_redelivered() {
     let (_cluster, client) = Cluster::with_topic(1).await;
     let mut responder = responder(&client).await;
@@ -164,11 +155,11 @@ async fn a_request_that_cannot_be_replied_to_is_not_redelivered() {
     assert!(matches!(partitions, Err(ClientError::InvalidOption { option: "partitions", .. })), "{partitions:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_responder_group_starts_at_the_end_and_resumes_from_its_commit() {
     let (_cluster, client) = Cluster::with_topic(1).await;
     let requester = requester(&client).await;
-    let short = Duration::from_secs(2);
+    let short = Duration::from_millis(100);
     requester.request("before the group began", short).await.expect_err("no responder replies");
     let mut first = responder(&client).await;
     let (_, request) = tokio::join!(requester.request("first", short), next(&mut first));
@@ -192,7 +183,7 @@ async fn a_responder_group_starts_at_the_end_and_resumes_from_its_commit() {
 }
 
 /// Otherwise the next member after a crash would start at a later offset and miss the first requests.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn building_a_responder_waits_until_its_start_offsets_are_committed() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.edit_all(|state| state.coordinator.refuse_with = Some(Reason::NoLeader));

@@ -28,7 +28,7 @@ async fn stored(deliveries: Vec<Delivery>) {
     soon("deliveries", futures::future::try_join_all(deliveries)).await.expect("stored");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn records_accumulate_while_their_partition_waits_for_a_send_slot() {
     let (cluster, producer) = wide(300).await;
     stored((0..10).flat_map(|number| send(&producer, 0..300, number)).collect()).await;
@@ -37,7 +37,7 @@ async fn records_accumulate_while_their_partition_waits_for_a_send_slot() {
     assert!((0..300).all(|partition| cluster.values(partition) == numbers(10)));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_flush_does_not_bypass_the_send_slots() {
     let (cluster, producer) = wide(300).await;
     send(&producer, 0..300, 0);
@@ -51,7 +51,7 @@ async fn a_flush_does_not_bypass_the_send_slots() {
     assert!((0..300).all(|partition| cluster.values(partition) == numbers(2)));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn partitions_without_responses_do_not_block_the_send_slots() {
     let (cluster, producer) = wide(200).await;
     let silent = 0..4 * SEND_SLOTS;
@@ -64,7 +64,7 @@ async fn partitions_without_responses_do_not_block_the_send_slots() {
 }
 
 /// Otherwise their records could fill the buffer and leave no space for the other node's partitions.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn partitions_queued_for_a_frozen_node_soon_count_as_stuck() {
     // With 32 slots of 250 ms each, draining the queue would exceed the test's time limit.
     let (cluster, producer) = wide(8000).await;
@@ -81,10 +81,10 @@ async fn partitions_queued_for_a_frozen_node_soon_count_as_stuck() {
     stored(deliveries).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn partitions_queued_for_a_former_leader_move_to_the_new_one() {
-    let (mut cluster, producer) = wide(300).await;
-    cluster.kill(1).await;
+    let (cluster, producer) = wide(300).await;
+    cluster.kill(1);
     let deliveries = send(&producer, 0..300, 0);
     (0..300).for_each(|partition| cluster.lead(partition, 2));
     stored(deliveries).await;

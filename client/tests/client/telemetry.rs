@@ -302,7 +302,7 @@ async fn policies(telemetry: &Telemetry, cluster: &Cluster, producer: &Producer)
     assert_eq!(telemetry.total("busbar.client.policy.messages", ("busbar.policy.name", "p")), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn spans_are_linked_and_metrics_are_counted() {
     if ran_in_child_process("telemetry::spans_are_linked_and_metrics_are_counted") {
         return;

@@ -277,7 +277,7 @@ pub(crate) async fn process<T, E: Display>(
     processing: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
     let span = process_span(record, group, policies);
-    let begun = std::time::Instant::now();
+    let begun = tokio::time::Instant::now();
     let processed = processing.instrument(span.clone()).await;
     let kind = processed.as_ref().err().map(|error| {
         fail(&span, type_name::<E>(), error);

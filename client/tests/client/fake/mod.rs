@@ -1,9 +1,11 @@
-//! An in-process fake cluster that serves `busbar.v1` over loopback. It has in-memory logs with the broker's rules for
-//! sequences, and scripted faults. Nodes can be killed, which breaks their connections, and restarted.
+//! An in-process fake cluster that serves `busbar.v1` over in-memory connections. It has in-memory logs with the
+//! broker's rules for sequences, and scripted faults. Nodes can be killed, which breaks their connections, and
+//! restarted. Its clients get its network, its clock and seeded randomness.
 //!
 //! Invariants: every acknowledged record is in the log. A partition has one log, whichever node leads it.
 
 mod access;
+mod clock;
 mod groups;
 mod growth;
 mod log;
@@ -19,14 +21,20 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use busbar_client::{Client, Reason, Record, Refusal};
+use busbar_client::{
+    Client, ClientBuilder, Reason, Record, Refusal,
+    env::{Clock as _, Env, SeededEntropy, SystemClock},
+};
 use busbar_proto::v1;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::{net::TcpListener, sync::watch};
 
 pub(crate) use self::log::Log;
-use self::node::Node;
+use self::{
+    clock::Clock,
+    node::{Network, Node},
+};
 
 /// The fault that a partition's next publish meets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -153,6 +161,8 @@ pub(crate) struct State {
     pub(crate) lagging: Option<u64>,
     pub(crate) policies: policies::Policies,
     pub(crate) coordinator: groups::Coordinator,
+    /// The correct time.
+    clock: Clock,
     /// How far the brokers' clock is ahead; negative if it is behind.
     pub(crate) clock_ahead_ms: i64,
 }
@@ -195,8 +205,7 @@ impl State {
 
     /// The time by the brokers' clock.
     pub(crate) fn time_ms(&self) -> i64 {
-        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
-        since_epoch.as_millis() as i64 + self.clock_ahead_ms
+        self.clock.unix_ms() + self.clock_ahead_ms
     }
 
     fn topic(&self, name: &str) -> Option<v1::Topic> {
@@ -251,26 +260,45 @@ impl State {
 
 pub(crate) struct Cluster {
     pub(crate) shared: Arc<Shared>,
-    nodes: Vec<Node>,
+    network: Arc<Network>,
+    entropy: Arc<SeededEntropy>,
 }
 
 impl Cluster {
     /// Starts a cluster with this many nodes.
-    pub(crate) async fn start(nodes: u64) -> Self {
-        let (changes, disconnect) = (watch::Sender::new(0), watch::Sender::new(0));
-        let shared = Arc::new(Shared { state: Mutex::default(), changes, disconnect });
-        let mut started = Vec::new();
-        for id in 1..=nodes {
-            let node = Node::start(id, shared.clone()).await;
-            shared.state.lock().addresses.push(node.address());
-            started.push(node);
-        }
-        Self { shared, nodes: started }
+    pub(crate) fn start(nodes: u64) -> Self {
+        // Nothing listens at these. They name loopback because a client sends no token elsewhere in plaintext.
+        Self::at((1..=nodes).map(|id| format!("127.0.0.1:{id}")).collect())
+    }
+
+    /// Starts one node that listens on loopback, for `Client::connect` on real time.
+    pub(crate) async fn on_tcp() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a loopback port");
+        let cluster = Self::at(vec![listener.local_addr().expect("a bound port").to_string()]);
+        let correct_ms = cluster.shared.state.lock().clock.unix_ms();
+        cluster.edit_all(|state| state.clock_ahead_ms = SystemClock.unix_ms() - correct_ms);
+        let network = cluster.network.clone();
+        tokio::spawn(async move {
+            loop {
+                let (client, _) = listener.accept().await.expect("a connection");
+                // Otherwise each response waits for the peer's delayed ACK.
+                client.set_nodelay(true).ok();
+                network.nodes[0].accept(client, Duration::ZERO);
+            }
+        });
+        cluster
+    }
+
+    fn at(addresses: Vec<String>) -> Self {
+        let state = Mutex::new(State { addresses: addresses.clone(), ..State::default() });
+        let shared = Arc::new(Shared { state, changes: watch::Sender::new(0), disconnect: watch::Sender::new(0) });
+        let nodes = (1..).zip(addresses).map(|(id, address)| Node::start(id, address, shared.clone())).collect();
+        Self { shared, network: Arc::new(Network { nodes }), entropy: Arc::new(SeededEntropy::new(0)) }
     }
 
     /// Starts two nodes with a topic "t" whose leaders are spread over both, and connects a client.
     pub(crate) async fn with_topic(partitions: u32) -> (Self, Client) {
-        let cluster = Self::start(2).await;
+        let cluster = Self::start(2);
         cluster.create("t", partitions);
         let client = cluster.client().await;
         (cluster, client)
@@ -289,30 +317,53 @@ impl Cluster {
     }
 
     pub(crate) fn servers(&self) -> String {
-        self.nodes.iter().map(Node::address).collect::<Vec<_>>().join(",")
+        self.shared.state.lock().addresses.join(",")
     }
 
-    pub(crate) fn address(&self, node: u64) -> String {
-        self.nodes[node as usize - 1].address()
+    /// The correct time, which clients have unless they are built with [`Self::builder_ahead`].
+    pub(crate) fn now(&self) -> SystemTime {
+        UNIX_EPOCH + Duration::from_millis(self.shared.state.lock().clock.unix_ms().unsigned_abs())
+    }
+
+    /// The builder of a client that knows all nodes.
+    pub(crate) fn builder(&self) -> ClientBuilder {
+        self.builder_ahead(0)
+    }
+
+    /// As [`Self::builder`], for a client whose wall clock is ahead.
+    pub(crate) fn builder_ahead(&self, ahead_ms: i64) -> ClientBuilder {
+        let mut clock = self.shared.state.lock().clock;
+        clock.ahead_ms = ahead_ms;
+        let env = Env::new(Arc::new(clock), self.entropy.clone()).with_dialer(self.network.clone());
+        Client::builder().servers(self.servers()).env(env).without_environment()
     }
 
     pub(crate) async fn client(&self) -> Client {
-        Client::connect(self.servers()).await.expect("the fake cluster responds")
+        self.builder().build().await.expect("the fake cluster responds")
     }
 
-    /// Breaks all connections of a node and stops accepting new ones.
-    pub(crate) async fn kill(&mut self, node: u64) {
-        self.nodes[node as usize - 1].kill().await;
+    /// Connects a client that is given only one node.
+    pub(crate) async fn client_of(&self, node: u64) -> Client {
+        self.builder().servers(&self.node(node).address).build().await.expect("the node responds")
+    }
+
+    /// Breaks all connections of a node and refuses new ones.
+    pub(crate) fn kill(&self, node: u64) {
+        self.node(node).kill();
     }
 
     /// Lets a node accept connections again, at the same address.
-    pub(crate) async fn restart(&mut self, node: u64) {
-        self.nodes[node as usize - 1].restart().await;
+    pub(crate) fn restart(&self, node: u64) {
+        self.node(node).restart();
     }
 
     /// Freezes a node as SIGSTOP would, or resumes it.
     pub(crate) fn freeze(&self, node: u64, frozen: bool) {
-        self.nodes[node as usize - 1].freeze(frozen);
+        self.node(node).freeze(frozen);
+    }
+
+    fn node(&self, id: u64) -> &Node {
+        &self.network.nodes[id as usize - 1]
     }
 
     /// Deletes topic "t". A new topic with that name gets another id.

@@ -1,36 +1,60 @@
-//! One node: a tonic server behind a TCP forwarder that can break or freeze its connections.
+//! The nodes and the network between them and their clients. A node is a tonic server behind links that it can break or
+//! freeze.
+//!
+//! ```text
+//!  client <-- in memory, or TCP --> link <-- in memory --> server
+//! ```
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{convert::Infallible, future::ready, io, sync::Arc, time::Duration};
 
+use busbar_client::env::{Connection, Dialer, Dialing};
 use busbar_proto::{
     limits,
     ops::{policies_server::PoliciesServer, topics_server::TopicsServer},
     v1::{admin_server::AdminServer, broker_server::BrokerServer, groups_server::GroupsServer},
 };
+use futures::StreamExt as _;
 use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
-    net::{TcpListener, TcpStream},
-    sync::watch,
-    task::JoinHandle,
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, duplex, split},
+    sync::{mpsc, watch},
 };
-use tokio_stream::wrappers::TcpListenerStream;
+use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::Server;
 
 use super::{Shared, service::Service};
 
+/// The one-way delay of an in-memory connection. Without one, paused time would stand still while messages flow, so no
+/// timer would fire between them.
+const LATENCY: Duration = Duration::from_millis(1);
+const BUFFER_BYTES: usize = 256 << 10;
+
+pub(crate) struct Network {
+    /// Indexed by node id - 1.
+    pub(crate) nodes: Vec<Node>,
+}
+
+impl Dialer for Network {
+    fn dial(&self, address: &str) -> Dialing {
+        let running = self.nodes.iter().find(|node| node.address == address && !*node.down.borrow());
+        let connection = running.map(|node| {
+            let (client, link) = duplex(BUFFER_BYTES);
+            node.accept(link, LATENCY);
+            Box::new(client) as Box<dyn Connection>
+        });
+        Box::pin(ready(connection.ok_or_else(|| io::ErrorKind::ConnectionRefused.into())))
+    }
+}
+
 pub(crate) struct Node {
-    public: SocketAddr,
-    inner: SocketAddr,
+    pub(crate) address: String,
     shared: Arc<Shared>,
-    forwarder: Option<JoinHandle<()>>,
+    server: mpsc::UnboundedSender<DuplexStream>,
+    down: watch::Sender<bool>,
     frozen: watch::Sender<bool>,
-    _server: JoinHandle<()>,
 }
 
 impl Node {
-    pub(crate) async fn start(id: u64, shared: Arc<Shared>) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a loopback port");
-        let inner = listener.local_addr().expect("a bound port");
+    pub(crate) fn start(id: u64, address: String, shared: Arc<Shared>) -> Self {
         let service = Service { node: id, shared: shared.clone() };
         let broker = BrokerServer::new(service.clone())
             .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
@@ -48,31 +72,37 @@ impl Node {
             .add_service(PoliciesServer::new(service.clone()))
             .add_service(AdminServer::new(service.clone()))
             .add_service(GroupsServer::new(service).max_decoding_message_size(limits::MESSAGE_BYTES_MAX));
-        let server = tokio::spawn(async move {
-            serve.serve_with_incoming(TcpListenerStream::new(listener)).await.expect("the server runs");
+        let (server, accepted) = mpsc::unbounded_channel();
+        let incoming = UnboundedReceiverStream::new(accepted).map(Ok::<_, Infallible>);
+        tokio::spawn(async move { serve.serve_with_incoming(incoming).await.expect("the server runs") });
+        Self { address, shared, server, down: watch::Sender::new(false), frozen: watch::Sender::new(false) }
+    }
+
+    /// Links a client's connection to the server, until either side closes it, the node is killed or a disconnect is
+    /// scripted.
+    pub(crate) fn accept(&self, client: impl Connection + 'static, latency: Duration) {
+        let (link, server) = duplex(BUFFER_BYTES);
+        self.server.send(server).expect("the server runs");
+        let (mut down, mut disconnect) = (self.down.subscribe(), self.shared.disconnect.subscribe());
+        let frozen = self.frozen.subscribe();
+        tokio::spawn(async move {
+            let ((from_client, to_client), (from_server, to_server)) = (split(client), split(link));
+            tokio::select! {
+                biased;
+                _ = down.changed() => {}
+                _ = disconnect.changed() => {}
+                () = copy(from_client, to_server, latency, frozen.clone()) => {}
+                () = copy(from_server, to_client, latency, frozen) => {}
+            }
         });
-        let public = TcpListener::bind("127.0.0.1:0").await.expect("a loopback port");
-        let address = public.local_addr().expect("a bound port");
-        let frozen = watch::Sender::new(false);
-        let forwarder = tokio::spawn(forward(public, inner, shared.clone(), frozen.subscribe()));
-        Self { public: address, inner, shared, forwarder: Some(forwarder), frozen, _server: server }
     }
 
-    pub(crate) fn address(&self) -> String {
-        self.public.to_string()
+    pub(crate) fn kill(&self) {
+        self.down.send_replace(true);
     }
 
-    pub(crate) async fn kill(&mut self) {
-        if let Some(forwarder) = self.forwarder.take() {
-            forwarder.abort();
-            forwarder.await.expect_err("it ends by being aborted");
-        }
-    }
-
-    pub(crate) async fn restart(&mut self) {
-        assert!(self.forwarder.is_none(), "the node is running");
-        let public = TcpListener::bind(self.public).await.expect("its port is free");
-        self.forwarder = Some(tokio::spawn(forward(public, self.inner, self.shared.clone(), self.frozen.subscribe())));
+    pub(crate) fn restart(&self) {
+        assert!(self.down.send_replace(false), "the node is running");
     }
 
     /// Acts like SIGSTOP: connections stay open and new ones are accepted, but no bytes move.
@@ -81,36 +111,18 @@ impl Node {
     }
 }
 
-/// Forwards connections until it is aborted. Each disconnect breaks the current ones.
-async fn forward(public: TcpListener, inner: SocketAddr, shared: Arc<Shared>, frozen: watch::Receiver<bool>) {
-    let mut disconnect = shared.disconnect.subscribe();
-    let mut connections = tokio::task::JoinSet::new();
-    loop {
-        tokio::select! {
-            accepted = public.accept() => {
-                let (client, _) = accepted.expect("a connection");
-                let frozen = frozen.clone();
-                connections.spawn(async move {
-                    let Ok(server) = TcpStream::connect(inner).await else { return };
-                    // Otherwise each response waits for the peer's delayed ACK.
-                    client.set_nodelay(true).and_then(|()| server.set_nodelay(true)).ok();
-                    let ((from_client, to_client), (from_server, to_server)) = (client.into_split(), server.into_split());
-                    // The connection closes when either side closes.
-                    tokio::select! {
-                        () = copy(from_client, to_server, frozen.clone()) => {}
-                        () = copy(from_server, to_client, frozen) => {}
-                    }
-                });
-            }
-            _ = disconnect.changed() => connections.abort_all(),
-        }
-    }
-}
-
 /// Copies until either side closes. While frozen it writes nothing, not even bytes that it has already read.
-async fn copy(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin, mut frozen: watch::Receiver<bool>) {
-    let mut buffer = vec![0; 256 << 10];
+async fn copy(
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+    latency: Duration,
+    mut frozen: watch::Receiver<bool>,
+) {
+    let mut buffer = vec![0; BUFFER_BYTES];
     while let Ok(count @ 1..) = from.read(&mut buffer).await {
+        if !latency.is_zero() {
+            tokio::time::sleep(latency).await;
+        }
         if frozen.wait_for(|frozen| !frozen).await.is_err() || to.write_all(&buffer[..count]).await.is_err() {
             return;
         }

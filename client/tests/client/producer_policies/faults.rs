@@ -11,7 +11,7 @@ use crate::{
     soon,
 };
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn records_under_all_faults_are_stored_in_order_at_their_acknowledged_offsets() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let fault = json!({"delay": "2ms", "delay_percent": 50, "abort_percent": 30, "duplicate_percent": 10, "expires_after": "1h"});
@@ -36,7 +36,7 @@ async fn records_under_all_faults_are_stored_in_order_at_their_acknowledged_offs
     assert_eq!(cluster.edit_all(|state| state.publishes as u64), stats.batches, "no gap made a batch be sent twice");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn aborts_open_only_their_topics_breaker_and_send_nothing() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.create("other", 1);
@@ -61,7 +61,7 @@ async fn aborts_open_only_their_topics_breaker_and_send_nothing() {
     assert_eq!(publish(&producer, record(1)).await.expect("stored").offset, 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_delay_holds_a_batch_until_it_or_its_policy_ends() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let producer = build(client.producer("t")).await;
@@ -76,25 +76,25 @@ async fn a_delay_holds_a_batch_until_it_or_its_policy_ends() {
     assert_eq!(effects(soon("released", held).await.expect("stored").report.policy_effects()), ["p/2 delay 1"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn faults_expire_by_the_brokers_clock_while_the_cluster_is_away() {
     for clock_ahead_ms in [3_600_000, -3_600_000] {
-        let mut cluster = Cluster::start(1).await;
+        let cluster = Cluster::start(1);
         cluster.create("t", 1);
         cluster.edit_all(|state| state.clock_ahead_ms = clock_ahead_ms);
         let producer = build(cluster.client().await.producer("t")).await;
         publish(&producer, record(0)).await.expect("stored");
         apply(&cluster, json!({"fault": {"delay": "1h", "expires_after": "2s"}})).await;
         let held = producer.send(record(1)).await.expect("accepted");
-        cluster.kill(1).await;
+        cluster.kill(1);
         until("an attempt is made", || producer.stats().batches == 2).await;
-        cluster.restart(1).await;
+        cluster.restart(1);
         assert_eq!(effects(soon("stored", held).await.expect("stored").report.policy_effects()), ["p/1 delay 1"]);
         assert_eq!(publish(&producer, record(2)).await.expect("stored").report.policy_effects(), []);
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_duplicate_is_marked_and_follows_its_record_even_at_the_end_of_a_batch() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.edit_all(|state| state.topics.get_mut("t").expect("the topic").max_batch_bytes = 1024);

@@ -5,8 +5,6 @@ mod settings;
 mod shadows;
 mod splits;
 
-use std::time::Duration;
-
 use busbar_client::{
     Client, ConsumedRecord, Delivered, DeliveryError, PolicyEffect, Producer, ProducerBuilder, Record, StartAt,
 };
@@ -14,7 +12,7 @@ use serde_json::Value;
 
 use crate::{
     fake::{Cluster, Partition},
-    soon,
+    soon, until,
 };
 
 /// Replaces all policies with one named "p" that has these sections. It selects topic "t" unless it says otherwise.
@@ -41,15 +39,6 @@ async fn publish_all(producer: &Producer, records: impl IntoIterator<Item = Reco
         deliveries.push(soon("space", producer.send(record)).await.expect("accepted"));
     }
     soon("the outcomes", futures::future::try_join_all(deliveries)).await.expect("stored")
-}
-
-async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let waiting = async {
-        while !holds() {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-    };
-    soon(what, waiting).await;
 }
 
 /// Changes every partition of a topic.

@@ -11,7 +11,7 @@ use crate::{
     outbox, soon,
 };
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_timeout_ends_waiting_records_and_the_codes_value_returns() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let producer = build(client.producer("t").delivery_timeout(Duration::MAX)).await;
@@ -32,7 +32,7 @@ async fn a_timeout_ends_waiting_records_and_the_codes_value_returns() {
     assert_eq!(values(&cluster, "t").last().map(String::as_str), Some("2"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_batch_in_flight_when_its_timeout_is_shortened_is_never_stored_after_a_later_one() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let producer = build(client.producer("t").delivery_timeout(Duration::MAX)).await;
@@ -50,7 +50,7 @@ async fn a_batch_in_flight_when_its_timeout_is_shortened_is_never_stored_after_a
     assert!(stored == ["0", "2"] || stored == ["0", "1", "2"], "{stored:?}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_long_backoff_ends_with_its_policy() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let producer = build(client.producer("t").delivery_timeout(Duration::MAX)).await;
@@ -66,7 +66,7 @@ async fn a_long_backoff_ends_with_its_policy() {
     assert_eq!(effects(report.policy_effects()), ["p/2 retry 1"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_breaker_belongs_to_its_topic_and_goes_with_its_policy() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.create("other", 1);
@@ -85,7 +85,7 @@ async fn a_breaker_belongs_to_its_topic_and_goes_with_its_policy() {
     assert_eq!(effects(report.policy_effects()), ["p/1 breaker 1"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_relay_outlasts_a_policys_timeout() {
     let (cluster, client) = Cluster::with_topic(1).await;
     apply(&cluster, json!({"timeouts": {"delivery": "1ms"}})).await;
@@ -96,7 +96,7 @@ async fn a_relay_outlasts_a_policys_timeout() {
     assert_eq!(outbox::finish(&client, store.clone(), &store).await.sent, 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_relay_sends_its_rows_in_one_batch_under_a_rate_limit() {
     let (cluster, client) = Cluster::with_topic(1).await;
     apply(&cluster, json!({"rate_limit": {"publish_bytes_per_second": 1}})).await;

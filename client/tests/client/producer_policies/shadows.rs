@@ -13,7 +13,7 @@ fn shadow() -> Value {
     json!({"topics": ["*"], "shadow": {"topic": "copies"}})
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn copies_are_marked_lose_their_reply_headers_and_are_stored_by_close() {
     let (cluster, client) = Cluster::with_topic(2).await;
     cluster.create("copies", 1);
@@ -36,7 +36,7 @@ async fn copies_are_marked_lose_their_reply_headers_and_are_stored_by_close() {
     assert_eq!(read(&client, "t", 1).await[0].headers().count(), 4);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_shadow_that_is_missing_stalled_or_forbidden_only_drops() {
     for trouble in ["missing", "leaderless", "silent", "forbidden"] {
         let (cluster, client) = Cluster::with_topic(1).await;
@@ -61,7 +61,7 @@ async fn a_shadow_that_is_missing_stalled_or_forbidden_only_drops() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_share_is_copied_once_from_both_sides_of_a_split() {
     let (cluster, client) = Cluster::with_topic(1).await;
     ["copies", "v2"].into_iter().for_each(|topic| cluster.create(topic, 1));
@@ -80,7 +80,7 @@ async fn a_share_is_copied_once_from_both_sides_of_a_split() {
     assert_eq!(of_a_target.policy_effects(), []);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_running_producer_and_a_relay_start_to_copy() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.create("copies", 1);

@@ -21,7 +21,7 @@ fn keyed(number: usize) -> Record {
     record(number).key(format!("key-{number}"))
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_fifth_of_the_keys_goes_to_the_target_by_the_stated_hash() {
     let (cluster, client) = Cluster::with_topic(3).await;
     cluster.create("v2", 2);
@@ -42,7 +42,7 @@ async fn a_fifth_of_the_keys_goes_to_the_target_by_the_stated_hash() {
     assert!(publish_all(&producer, (0..100).map(keyed)).await.iter().all(|delivered| delivered.topic() == "t"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_stays_in_the_producers_topic() {
     let (cluster, client) = Cluster::with_topic(1).await;
     ["v2", "compacted"].into_iter().for_each(|topic| cluster.create(topic, 1));
@@ -67,7 +67,7 @@ async fn what_stays_in_the_producers_topic() {
     assert_eq!(publish(&of_a_target, keyed(6)).await.expect("stored").topic(), "compacted");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn relays_and_dead_letters_are_neither_split_nor_duplicated() {
     let (cluster, client) = Cluster::with_topic(1).await;
     ["v2", "dead"].into_iter().for_each(|topic| cluster.create(topic, 1));
@@ -84,7 +84,7 @@ async fn relays_and_dead_letters_are_neither_split_nor_duplicated() {
     assert_eq!(["t", "dead", "v2"].map(|topic| values(&cluster, topic).len()), [1, 1, 0]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn flush_close_and_the_buffer_cover_the_target() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.create("v2", 1);
@@ -109,7 +109,7 @@ async fn flush_close_and_the_buffer_cover_the_target() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stuck_target_leaves_buffer_and_keeps_its_order_when_the_split_returns() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.create("v2", 1);
@@ -128,7 +128,7 @@ async fn a_stuck_target_leaves_buffer_and_keeps_its_order_when_the_split_returns
     assert_eq!(values(&cluster, "v2"), numbers(accepted + 1));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_target_that_is_missing_or_forbidden_fails_only_its_records() {
     let (cluster, client) = Cluster::with_topic(1).await;
     apply(&cluster, split(100)).await;
