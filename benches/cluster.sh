@@ -8,7 +8,6 @@ bench="${BUSBAR_BENCH:-$bin/busbar-bench}"
 dir=$(mktemp -d)
 port=${BASE_PORT:-17700} # and 100 above for the peers
 server=127.0.0.1:$port
-up=""
 
 # Replaces the running cluster, if any, with a new one.
 cluster_up() {
@@ -17,18 +16,17 @@ cluster_up() {
 }
 # Starts the cluster with the data that it has.
 cluster_start() {
-    : >"$dir/up.out" # remove the previous cluster's ready line
-    "$busbar" dev up -n 3 --dir "$dir/cluster" --base-port "$port" >"$dir/up.out" 2>&1 &
-    up=$!
-    until grep -q '^ready$' "$dir/up.out"; do
-        kill -0 "$up" 2>/dev/null || { cat "$dir/up.out" >&2; exit 1; }
-        sleep 0.2
-    done
+    set -- dev up --dir "$dir/cluster" --base-port "$port"
+    if "$busbar" dev up --help | grep -q -e --detach; then
+        "$busbar" "$@" --detach --owner $$ >"$dir/up.out" 2>"$dir/errors" || fail
+    else # release 0.2.0 and earlier
+        { "$busbar" "$@" 2>"$dir/errors" & } | sed '/^ready$/q' >"$dir/up.out"
+        grep -q '^ready$' "$dir/up.out" || fail
+    fi
 }
 cluster_stop() {
-    [ -z "$up" ] || kill "$up" 2>/dev/null || true
+    "$busbar" dev down --dir "$dir/cluster" >/dev/null 2>&1 || true
     wait
-    up=""
 }
 cluster_down() {
     cluster_stop

@@ -16,16 +16,10 @@ esac
 unset BUSBAR_TOKEN BUSBAR_TLS_CA BUSBAR_TLS_CERT BUSBAR_TLS_KEY
 
 dir=$(mktemp -d)
-: >"$dir/out"
-"$bin/busbar" dev up -n 3 --dir "$dir/cluster" --base-port "$port" ${secure:+"$secure"} >"$dir/out" &
-up=$!
-trap 'kill "$up" 2>/dev/null; wait "$up" || true; rm -rf "$dir"' EXIT
+trap '"$bin/busbar" dev down --dir "$dir/cluster" >/dev/null 2>&1 || true; rm -rf "$dir"' EXIT
 trap 'exit 1' INT TERM
+"$bin/busbar" dev up --detach --owner $$ --dir "$dir/cluster" --base-port "$port" ${secure:+"$secure"} -o json >/dev/null
 
-until grep -q '^ready$' "$dir/out"; do
-    kill -0 "$up" 2>/dev/null || exit 1
-    sleep 0.2
-done
 if [ -n "$secure" ]; then
     # shellcheck source=/dev/null
     . "$dir/cluster/admin.env"

@@ -1,30 +1,21 @@
 """Starts the clusters of three nodes. Each function yields the bootstrap addresses, and removes the cluster after."""
 
 import contextlib
-import subprocess
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
 from clusters import Launcher, Settings
+from dev_cluster import DevCluster
 from processes import Process, eventually, running
 
 NODES = range(3)
 
 
 @contextlib.contextmanager
-def busbar(program: Path, port: int, log: Path) -> Iterator[str]:
-    with tempfile.TemporaryDirectory() as directory:
-        with running(
-            [program, "dev", "up", "--nodes=3", f"--dir={directory}/cluster", f"--base-port={port}"], log
-        ) as up:
-            try:
-                _wait_for("\nready\n", log, [up])
-                yield _addresses(port)
-            finally:
-                up.terminate()
-                with contextlib.suppress(subprocess.TimeoutExpired):
-                    up.wait(60)
+def busbar(program: Path, port: int) -> Iterator[str]:
+    with tempfile.TemporaryDirectory() as directory, DevCluster(program, Path(directory), port):
+        yield _addresses(port)
 
 
 def kafka(port: int, logs: Path) -> contextlib.AbstractContextManager[str]:

@@ -103,7 +103,7 @@ def start(plan: Plan, arguments: argparse.Namespace, stack: contextlib.ExitStack
         program, is_busbar = Path(PROGRAMS.get(name) or ""), name in ("busbar", "baseline")
         cluster: contextlib.AbstractContextManager[str]
         if is_busbar:
-            cluster = brokers.busbar(program, port, log)
+            cluster = brokers.busbar(program, port)
         elif name == "kafka":
             cluster = contextlib.nullcontext(arguments.kafka) if arguments.kafka else brokers.kafka(port, logs)
         else:

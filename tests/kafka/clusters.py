@@ -1,16 +1,15 @@
 """A cluster of Busbar or of Apache Kafka on loopback, with the same settings, in a temporary directory."""
 
 import contextlib
-import json
 import os
 import socket
-import subprocess
 import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
 import install
+from dev_cluster import DevCluster
 from processes import Process, eventually, output_of, running
 
 SIDES = ("kafka", "busbar")
@@ -66,20 +65,14 @@ class Launcher:
         if not settings.measured:
             # librdkafka's test of compaction sets `max.compaction.lag.ms`, for which Busbar has these node settings.
             env |= {"BUSBAR_RETENTION__ERASE_WITHIN_MS": "10000", "BUSBAR_COMPACTION__CHECK_INTERVAL_MS": "1000"}
-        log = directory / "up.log"
         home = directory / "cluster"
-        options = [f"--nodes={settings.nodes}", f"--dir={home}", f"--base-port={self.base_port}"]
-        with running([self.busbar, "dev", "up", *options], log, env) as up:
-            try:
-                _wait_for_line(up, log, "\nready\n")
-                yield [node["kafka_address"] for node in json.loads((home / "cluster.json").read_text())["nodes"]]
-            finally:
-                up.terminate()
-                with contextlib.suppress(subprocess.TimeoutExpired):
-                    up.wait(60)
-                for node_log in home.glob("node-*/log.txt"):
-                    with (logs / f"{node_log.parent.name}.log").open("ab") as kept:
-                        kept.write(node_log.read_bytes())
+        try:
+            with DevCluster(self.busbar, home, self.base_port, settings.nodes, env) as cluster:
+                yield [node["kafka_address"] for node in cluster.nodes()]
+        finally:
+            for node_log in home.glob("node-*/log.txt"):
+                with (logs / f"{node_log.parent.name}.log").open("ab") as kept:
+                    kept.write(node_log.read_bytes())
 
     @contextlib.contextmanager
     def _kafka(self, directory: Path, logs: Path, settings: Settings) -> Iterator[list[str]]:
@@ -144,12 +137,6 @@ class Launcher:
             "controller.quorum.fetch.timeout.ms": 20_000,
         }
         return properties if settings.measured else properties | for_tests
-
-
-def _wait_for_line(process: Process, log: Path, line: str) -> None:
-    eventually("the cluster is ready", lambda: line in log.read_text() or process.poll() is not None)
-    if process.poll() is not None:
-        raise RuntimeError(f"the cluster did not start:\n{log.read_text()}")
 
 
 def _wait_for_broker(process: Process, port: int, log: Path) -> None:

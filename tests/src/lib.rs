@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`process`] | a cluster of `busbar serve` processes: start, kill, pause, join |
 //! | [`node`] | one such process, its directory and its ports |
+//! | [`dev`] | a local cluster of `busbar dev up` |
 //! | [`relocate`] | changing the addresses of stopped nodes, and replacing them |
 //! | [`rot`] | corruption of a stopped node's files |
 //! | [`secure`] | the certificates of a secure cluster, and credentials for it |
@@ -25,6 +26,7 @@
 
 pub mod cli;
 pub mod curl;
+pub mod dev;
 pub mod flood;
 pub mod groups;
 pub mod hostile;

@@ -2,11 +2,7 @@
 // BUSBAR_BASE_PORT the first port.
 
 import { execFile, spawn } from "node:child_process";
-import { once } from "node:events";
-import { mkdtempSync, readFileSync, rmSync } from "node:fs";
-import { tmpdir } from "node:os";
-import { join } from "node:path";
-import { createInterface } from "node:readline";
+import { readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
 
@@ -28,24 +24,23 @@ export async function eventually(check) {
 }
 
 export class Cluster {
-  /** The address that `dev up` has printed. */
+  /** The console's address on the first node. */
   url;
-  #dir = mkdtempSync(join(tmpdir(), "busbar-console-"));
-  #env = { PATH: process.env.PATH, XDG_CONFIG_HOME: "/dev/null", BUSBAR_SERVER: `127.0.0.1:${BASE_PORT}` };
+  #dir;
+  #env = {
+    PATH: process.env.PATH,
+    TMPDIR: process.env.TMPDIR,
+    XDG_CONFIG_HOME: "/dev/null",
+    BUSBAR_SERVER: `127.0.0.1:${BASE_PORT}`,
+  };
   #children = [];
 
   async start({ nodes, secure = false }) {
-    const flags = ["-n", String(nodes), "--dir", this.#dir, "--base-port", BASE_PORT, ...(secure ? ["--secure"] : [])];
-    const up = this.spawn(["dev", "up", ...flags], { stdio: ["ignore", "ignore", "pipe"] });
-    const said = [];
-    for await (const line of createInterface(up.stderr)) {
-      said.push(line);
-      this.url = /the console is at (\S+)/.exec(line)?.[1];
-      if (this.url) break;
-    }
-    if (!this.url) throw new Error(`dev up did not name the console:\n${said.join("\n")}`);
-    up.stderr.resume();
-    const admin = secure ? readFileSync(join(this.#dir, "admin.env"), "utf8") : "";
+    const flags = [`--nodes=${nodes}`, `--base-port=${BASE_PORT}`, ...(secure ? ["--secure"] : [])];
+    const [ready] = await this.run(["dev", "up", "--detach", "--ephemeral", `--owner=${process.pid}`, ...flags]);
+    this.#dir = ready.dir;
+    this.url = `${secure ? "https" : "http"}://${ready.nodes[0].http_address}/`;
+    const admin = secure ? readFileSync(ready.admin_env, "utf8") : "";
     for (const [, name, value] of admin.matchAll(/^export (\w+)=['"]?(.*?)['"]?$/gm)) this.#env[name] = value;
     this.adminToken = this.#env.BUSBAR_TOKEN;
   }
@@ -64,7 +59,8 @@ export class Cluster {
   }
 
   /** Starts a command that runs until the cluster stops. */
-  spawn(args, { program = PROGRAM, token, stdio = ["pipe", "ignore", "ignore"] } = {}) {
+  spawn(args, { program = PROGRAM, token } = {}) {
+    const stdio = ["pipe", "ignore", "ignore"];
     const child = spawn(program, args, { env: { ...this.#env, ...(token && { BUSBAR_TOKEN: token }) }, stdio });
     child.stdin?.on("error", () => {});
     this.#children.push(child);
@@ -100,9 +96,7 @@ export class Cluster {
   }
 
   async stop() {
-    const [up, ...clients] = this.#children;
-    for (const client of clients) client.kill("SIGKILL");
-    if (up?.exitCode === null && up.kill("SIGTERM")) await once(up, "exit");
-    rmSync(this.#dir, { recursive: true, force: true });
+    for (const child of this.#children) child.kill("SIGKILL");
+    if (this.#dir) await this.dev("down");
   }
 }

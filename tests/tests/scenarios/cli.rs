@@ -5,16 +5,14 @@ use std::{collections::BTreeSet, fs, time::Duration};
 use anyhow::{Context, ensure};
 use busbar_tests::{
     cli::{self, CommandOutput, command, run, run_with_input, wait_for_output},
+    dev::DevCluster,
     node::{free_address, free_base_port},
     process::ProcessCluster,
     wait::{eventually, within},
 };
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
-use tokio::{
-    io::{AsyncBufReadExt as _, BufReader},
-    process::Child,
-};
+use tokio::io::{AsyncBufReadExt as _, BufReader};
 
 const LIMIT: Duration = Duration::from_secs(60);
 const PARTITION_KEYS: [&str; 10] = [
@@ -234,25 +232,17 @@ async fn usage_errors_exit_with_2_and_an_unreachable_cluster_with_1() -> anyhow:
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dev_up_runs_a_local_cluster() -> anyhow::Result<()> {
-    let temp = tempfile::tempdir()?;
-    let dir = temp.path().join("cluster");
-    let dir = dir.to_str().context("the path is not UTF-8")?;
-    let base = free_base_port()?.to_string();
-    let up = up(dir, &["-n", "2", "--base-port", &base]).await?;
-    let outcome = use_local_cluster(dir).await;
-    // Stop the cluster even if the checks failed.
-    let down = run(&["dev", "down", "--dir", dir, "-o", "json"]).await?.success()?;
-    outcome?;
+    let cluster = DevCluster::new()?;
+    cluster.up(&["-n", "2"]).await?.success()?;
+    use_local_cluster(&cluster.dir, &cluster.nodes()?).await?;
+    let down = cluster.dev(&["down", "-o", "json"]).await?.success()?;
     assert_eq!(down.json()?, json!({ "stopped": true }));
-    assert!(wait_for_output(up, "dev up").await?.success().is_ok());
-    let file: Value = serde_json::from_slice(&fs::read(temp.path().join("cluster/cluster.json"))?)?;
-    assert!(file["nodes"].as_array().is_some_and(|nodes| nodes.iter().all(|node| node["pid"].is_null())), "{file}");
+    let nodes = cluster.nodes()?;
+    assert!(nodes.iter().all(|node| node["pid"].is_null()), "{nodes:?}");
     Ok(())
 }
 
-async fn use_local_cluster(dir: &str) -> anyhow::Result<()> {
-    let file: Value = serde_json::from_slice(&fs::read(format!("{dir}/cluster.json"))?)?;
-    let nodes = file["nodes"].as_array().context("no nodes")?;
+async fn use_local_cluster(dir: &str, nodes: &[Value]) -> anyhow::Result<()> {
     assert_eq!(nodes.len(), 2);
     for node in nodes {
         assert_keys(node, &["id", "pid", "address", "peer_address", "http_address", "kafka_address", "data"]);
@@ -288,61 +278,37 @@ async fn use_local_cluster(dir: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Starts `dev up` in `dir` and waits until it is ready.
-async fn up(dir: &str, more: &[&str]) -> anyhow::Result<Child> {
-    let mut up = command(&[&["dev", "up", "--dir", dir], more].concat()).spawn()?;
-    let stdout = up.stdout.take().context("no stdout")?;
-    let mut lines = BufReader::new(stdout).lines();
-    let ready = async {
-        while let Some(line) = lines.next_line().await? {
-            if line == "ready" {
-                return Ok(());
-            }
-        }
-        anyhow::bail!("dev up exited before it was ready")
-    };
-    within(LIMIT, "dev up gets ready", ready).await?;
-    Ok(up)
-}
-
 /// A removed node exits permanently. The local cluster continues without it, also after a restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_local_cluster_continues_without_a_removed_node() -> anyhow::Result<()> {
-    let temp = tempfile::tempdir()?;
-    let dir = temp.path().join("cluster");
-    let dir = dir.to_str().context("the path is not UTF-8")?;
-    let base = free_base_port()?;
-    let first = up(dir, &["-n", "2", "--base-port", &base.to_string()]).await?;
-    let busbar = Busbar { servers: format!("127.0.0.1:{base}") };
-    let state = || async { run(&["dev", "status", "--dir", dir, "-o", "json"]).await?.success()?.json() };
-    let removed = async {
-        busbar.text(&["cluster", "drain", "2"]).await?;
-        busbar.text(&["cluster", "remove", "2"]).await?;
-        eventually(LIMIT, "node 2 counts as removed", || async {
-            let state = state().await?;
-            ensure!(state["nodes"][1]["state"] == "removed", "{state}");
-            Ok(())
-        })
-        .await
-    };
-    let removed = removed.await;
-    run(&["dev", "down", "--dir", dir]).await?.success()?;
-    wait_for_output(first, "dev up").await?.success()?;
-    removed?;
-    let second = up(dir, &[]).await;
-    let state = state().await;
-    let again = run(&["dev", "start", "2", "--dir", dir]).await?;
-    run(&["dev", "down", "--dir", dir]).await?.success()?;
-    wait_for_output(second?, "dev up").await?.success()?;
-    ensure!(state?["nodes"][0]["state"] == "running");
+    let cluster = DevCluster::new()?;
+    cluster.up(&["-n", "2"]).await?.success()?;
+    let busbar = Busbar { servers: cluster.server() };
+    let state = || async { cluster.dev(&["status", "-o", "json"]).await?.success()?.json() };
+    busbar.text(&["cluster", "drain", "2"]).await?;
+    busbar.text(&["cluster", "remove", "2"]).await?;
+    eventually(LIMIT, "node 2 counts as removed", || async {
+        let state = state().await?;
+        ensure!(state["nodes"][1]["state"] == "removed", "{state}");
+        Ok(())
+    })
+    .await?;
+    cluster.dev(&["down"]).await?.success()?;
+    let log = fs::read_to_string(format!("{}/up.log", cluster.dir))?;
+    ensure!(log.contains("node 2 was removed"), "{log}");
+    cluster.up(&[]).await?.success()?;
+    ensure!(state().await?["nodes"][0]["state"] == "running");
+    let again = cluster.dev(&["start", "2"]).await?;
     ensure!(again.code == Some(1) && again.stderr.contains("was removed"), "{again:?}");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_ephemeral_cluster_leaves_nothing() -> anyhow::Result<()> {
-    let base = free_base_port()?.to_string();
-    let mut up = command(&["dev", "up", "-n", "2", "--ephemeral", "--base-port", &base, "-o", "json"]).spawn()?;
+    let (base, owner) = (free_base_port()?.to_string(), std::process::id().to_string());
+    let flags = ["-n", "2", "--ephemeral", "--base-port", &base, "--owner", &owner, "-o", "json"];
+    // If it were killed on drop, it would leave its nodes running.
+    let mut up = command(&["dev", "up"]).args(flags).kill_on_drop(false).spawn()?;
     let stdout = up.stdout.take().context("no stdout")?;
     let mut lines = BufReader::new(stdout).lines();
     let ready = async { lines.next_line().await?.context("dev up exited before it was ready") };

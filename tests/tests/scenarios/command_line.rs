@@ -4,12 +4,11 @@
 #![allow(clippy::unwrap_used)]
 
 use std::{
-    io::{BufRead, BufReader, Write},
-    path::Path,
-    process::{Child, Command, Output, Stdio},
+    io::Write,
+    process::{Command, Output, Stdio},
 };
 
-use busbar_tests::node::free_base_port;
+use busbar_tests::dev::DevCluster;
 use serde_json::Value;
 
 /// An address without a listener: port 1 needs root and has no service.
@@ -99,46 +98,12 @@ fn completions_know_the_commands_and_their_flags() {
     assert_eq!(text(&output.stdout), "--until\n", "{}", text(&output.stderr));
 }
 
-/// A running `dev up` that is stopped on drop, even if the test fails.
-struct Up {
-    child: Child,
-    temp: tempfile::TempDir,
-    server: String,
-}
-
-impl Up {
-    fn start() -> Self {
-        let temp = tempfile::tempdir().unwrap();
-        let base = free_base_port().unwrap();
-        let mut command = busbar(&["dev", "up", "-n", "1", "--base-port", &base.to_string(), "--dir"]);
-        let mut child = command.arg(temp.path()).stdout(Stdio::piped()).spawn().unwrap();
-        let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let lines: Vec<String> = lines.map(Result::unwrap).take_while(|line| line != "ready").collect();
-        assert!(lines[0].starts_with("node ") && lines.len() == 2, "{lines:?}");
-        Self { child, temp, server: format!("127.0.0.1:{base}") }
-    }
-
-    fn dir(&self) -> &str {
-        self.temp.path().to_str().unwrap()
-    }
-}
-
-impl Drop for Up {
-    fn drop(&mut self) {
-        let _ = run(&["dev", "down", "--dir", self.dir()]);
-        let _ = self.child.wait();
-    }
-}
-
-fn pids(dir: &Path) -> Vec<Value> {
-    let file: Value = serde_json::from_slice(&std::fs::read(dir.join("cluster.json")).unwrap()).unwrap();
-    file["nodes"].as_array().unwrap().iter().map(|node| node["pid"].clone()).collect()
-}
-
-#[test]
-fn a_local_cluster_from_up_to_down() {
-    let mut up = Up::start();
-    let (dir, server) = (up.dir().to_owned(), up.server.clone());
+#[tokio::test]
+async fn a_local_cluster_from_up_to_down() {
+    let cluster = DevCluster::new().unwrap();
+    cluster.up(&["-n", "1"]).await.unwrap().success().unwrap();
+    let (dir, server) = (cluster.dir.clone(), cluster.server());
+    let pid = || cluster.nodes().unwrap()[0]["pid"].clone();
     let on_server = |args: &[&str]| done(&[args, &["--server", &server]].concat());
     let created: Value =
         serde_json::from_str(&on_server(&["topic", "create", "t", "--replicas", "1", "-o", "json"])).unwrap();
@@ -163,18 +128,17 @@ fn a_local_cluster_from_up_to_down() {
     assert_eq!(record["headers"], serde_json::json!([{"name": "h", "value": "v"}]));
     assert_eq!((&record["partition"], &record["offset"]), (&0.into(), &3.into()));
 
-    let before = pids(Path::new(&dir));
+    let before = pid();
     done(&["dev", "stop", "1", "--kill", "--dir", &dir]);
-    assert_eq!(pids(Path::new(&dir)), [Value::Null]);
+    assert_eq!(pid(), Value::Null);
     assert_eq!(run(&["dev", "stop", "1", "--dir", &dir]).status.code(), Some(1), "it is stopped already");
     done(&["dev", "start", "1", "--dir", &dir]);
-    assert_ne!(pids(Path::new(&dir)), before);
+    assert_ne!(pid(), before);
     assert_eq!(on_server(&["sub", "t", "--count", "4"]), "one\ntwo\n\nfour\n", "all is there after a kill");
     let again = run(&["dev", "up", "--dir", &dir]);
     assert!(!again.status.success() && text(&again.stderr).contains("runs in"), "{}", text(&again.stderr));
 
     assert_eq!(done(&["dev", "down", "--dir", &dir]), "stopped\n");
-    assert_eq!(up.child.wait().unwrap().code(), Some(0));
     assert_eq!(
         run(&["health", "--server", &server]).status.code(),
         Some(1),

@@ -21,6 +21,7 @@ mod damage;
 mod dead_letters;
 mod demo_policies;
 mod deployment;
+mod detach;
 mod docker;
 mod erasure;
 mod failover;

@@ -5,16 +5,14 @@ use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Stdio, time::Du
 use anyhow::{Context, ensure};
 use busbar_tests::{
     cli::{CommandOutput, command, run, wait_for_output},
-    node::{busbar, free_base_port},
+    dev::DevCluster,
+    node::busbar,
     process::ProcessCluster,
     secure::Certificates,
-    wait::{eventually, within},
+    wait::eventually,
 };
 use serde_json::json;
-use tokio::{
-    io::{AsyncBufReadExt as _, BufReader},
-    process::{Child, Command},
-};
+use tokio::process::Command;
 
 const LIMIT: Duration = Duration::from_secs(90);
 
@@ -62,17 +60,6 @@ async fn cert_keeps_keys_private_and_replaces_nothing_without_force() -> anyhow:
     Ok(())
 }
 
-/// Starts `dev up` and waits until it is ready.
-async fn dev_up(dir: &str, flags: &[&str]) -> anyhow::Result<Child> {
-    let mut up = command(&[&["dev", "up", "--dir", dir], flags].concat()).stderr(Stdio::inherit()).spawn()?;
-    let mut lines = BufReader::new(up.stdout.take().context("no stdout")?).lines();
-    let ready = async {
-        while lines.next_line().await?.context("dev up exited before it was ready")? != "ready" {}
-        Ok(())
-    };
-    within(LIMIT, "dev up gets ready", ready).await.map(|()| up)
-}
-
 /// Runs `busbar` in another directory, from a shell that has read `admin.env`.
 async fn as_admin(dir: &str, arguments: &[&str]) -> anyhow::Result<CommandOutput> {
     let mut shell = Command::new("sh");
@@ -82,25 +69,17 @@ async fn as_admin(dir: &str, arguments: &[&str]) -> anyhow::Result<CommandOutput
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_secure_local_cluster_has_an_admin_and_stays_secure() -> anyhow::Result<()> {
-    let (temp, port) = (tempfile::tempdir()?, free_base_port()?);
-    let dir = temp.path().join("it's $a dir").display().to_string();
-    let outcome = use_secure_local_cluster(&dir, port).await;
-    // The nodes outlive a `dev up` that is killed.
-    let down = run(&["dev", "down", "--dir", &dir]).await;
-    outcome.and(down?.success().map(drop))
-}
-
-async fn use_secure_local_cluster(dir: &str, port: u16) -> anyhow::Result<()> {
-    let (env_file, ca, server) =
-        (format!("{dir}/admin.env"), format!("{dir}/certs/ca.pem"), format!("127.0.0.1:{port}"));
-    let dev = async |arguments: &[&str]| run(&[&["dev"], arguments, &["--dir", dir]].concat()).await?.success();
+    let cluster = DevCluster::new()?;
+    let dir = cluster.dir.as_str();
+    let (env_file, ca, server) = (format!("{dir}/admin.env"), format!("{dir}/certs/ca.pem"), cluster.server());
+    let dev = async |arguments: &[&str]| cluster.dev(arguments).await?.success();
     let is_admin = async || {
         let caller = as_admin(dir, &["whoami", "-o", "json"]).await?.success()?.json()?;
         ensure!(caller["principal"] == "admin" && caller["method"] == "token", "{caller}");
         fails(&run(&["topic", "list", "--server", &server]).await?, 1, "BUSBAR_TLS_CA")?;
         fails(&run(&["topic", "list", "--server", &server, "--tls-ca", &ca]).await?, 1, "NO_CREDENTIALS")
     };
-    let mut up = dev_up(dir, &["--secure", "-n", "2", "--base-port", &port.to_string()]).await?;
+    cluster.up(&["--secure", "-n", "2"]).await?.success()?;
     is_admin().await?;
     ensure!(mode(&env_file)? == 0o600, "admin.env is not private");
     as_admin(dir, &["topic", "create", "orders", "--replicas", "2"]).await?.success()?;
@@ -117,8 +96,7 @@ async fn use_secure_local_cluster(dir: &str, port: u16) -> anyhow::Result<()> {
             as_admin(dir, &["user", "rotate", "admin"]).await?.success()?;
         }
         dev(&["down"]).await?;
-        wait_for_output(up, "dev up").await?.success()?;
-        up = dev_up(dir, if is_rotated { &["--secure"] } else { &[] }).await?;
+        cluster.up(if is_rotated { &["--secure"] } else { &[] }).await?.success()?;
         ensure!((fs::read(&env_file)? != before) == is_rotated, "the token is replaced exactly if it is invalid");
         is_admin().await?;
     }

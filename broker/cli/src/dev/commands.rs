@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::{
     Layout,
     cluster_file::{ClusterFile, Lock, NodeEntry},
-    local,
+    detach, local,
     process::{self, Process},
     ready, secure,
 };
@@ -133,7 +133,7 @@ pub(super) async fn down(layout: &Layout, output: OutputArgs) -> anyhow::Result<
     }
     // Clean up after a supervisor that was killed.
     if layout.cluster_file().exists() {
-        local::stop_nodes(layout, Signal::TERM).await?;
+        local::stop_nodes(layout, &ClusterFile::load(layout)?, Signal::TERM).await?;
         if file.ephemeral {
             std::fs::remove_dir_all(layout.dir())
                 .with_context(|| format!("can't remove {}", layout.dir().display()))?;
@@ -148,6 +148,8 @@ pub(super) async fn down(layout: &Layout, output: OutputArgs) -> anyhow::Result<
 fn supervisor(layout: &Layout, file: &ClusterFile) -> anyhow::Result<Option<Process>> {
     match Lock::try_now(&layout.up_lock())? {
         Some(_free) => Ok(None),
-        None => Ok(Process::of_busbar(file.supervisor)),
+        None => Ok(Process::of_busbar(file.supervisor)
+            // A background supervisor has the executable's own name, even if the command is run through a link.
+            .or_else(|| Process::find(file.supervisor, detach::SUPERVISOR_FLAG))),
     }
 }

@@ -5,6 +5,7 @@
 //! DIR/node-1/node.toml   configuration                     DIR/cluster.lock  held while cluster.json changes
 //! DIR/node-1/data/       data directory                    DIR/certs/        with --secure: the certificates
 //! DIR/node-1/log.txt     the process's output              DIR/admin.env     with --secure: the admin's variables
+//! DIR/up.log             with --detach: the supervisor's messages
 //! ```
 
 use std::{
@@ -71,6 +72,10 @@ impl Layout {
 
     pub(super) fn up_lock(&self) -> PathBuf {
         self.dir.join("up.lock")
+    }
+
+    pub(super) fn up_log(&self) -> PathBuf {
+        self.dir.join("up.log")
     }
 
     pub(super) fn certificates(&self) -> CertDir {

@@ -103,7 +103,9 @@ impl LocalCluster {
 
     /// Stops all nodes, including those started by `dev start`, and waits for them to exit.
     pub(crate) async fn stop(&mut self, signal: Signal) -> anyhow::Result<()> {
-        stop_nodes(&self.layout, signal).await?;
+        // If the directory was removed, the nodes that this process started are still known.
+        let file = ClusterFile::load(&self.layout).unwrap_or_else(|_| self.file.clone());
+        stop_nodes(&self.layout, &file, signal).await?;
         // Reap the children, which have all exited.
         while self.children.join_next().await.is_some() {}
         Ok(())
@@ -141,9 +143,8 @@ impl Claim {
         file.store(&layout)?;
         let mut children = JoinSet::new();
         let started = start_all(&layout, &mut file.nodes, &mut children);
-        file.store(&layout)?;
-        if let Err(error) = started {
-            stop_nodes(&layout, Signal::KILL).await?;
+        if let Err(error) = started.and(file.store(&layout)) {
+            stop_nodes(&layout, &file, Signal::KILL).await?;
             return Err(error);
         }
         Ok(LocalCluster { credentials: secure::credentials(&layout, &file), layout, file, children, _up: lock })
@@ -165,14 +166,12 @@ fn start_all(
     Ok(())
 }
 
-/// Stops all running nodes in `cluster.json` concurrently, and waits for them to exit.
-pub(super) async fn stop_nodes(layout: &Layout, signal: Signal) -> anyhow::Result<()> {
-    let file = ClusterFile::load(layout)?;
+/// Stops all running nodes of `file` concurrently, and waits for them to exit.
+pub(super) async fn stop_nodes(layout: &Layout, file: &ClusterFile, signal: Signal) -> anyhow::Result<()> {
     let running = file.nodes.iter().filter_map(|node| Some((node.id, Process::of_node(layout, node.id, node.pid)?)));
     let stopped = running.map(|(id, process)| async move {
         process.terminate(signal).await?;
         ClusterFile::set_pid(layout, id, None)
     });
-    futures::future::try_join_all(stopped).await?;
-    Ok(())
+    futures::future::join_all(stopped).await.into_iter().collect()
 }

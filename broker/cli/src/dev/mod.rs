@@ -8,6 +8,7 @@
 //! | `ready` | waiting until nodes respond and have formed a cluster |
 //! | `secure` | the certificates and the admin user of `dev up --secure` |
 //! | `local` | the supervised cluster that `dev up` and `demo` run |
+//! | `up`, `detach` | `dev up`, in the foreground and in the background |
 //! | `commands` | `status`, `stop`, `start` and `down`, from another terminal |
 //!
 //! Invariants: no process is signalled based on its pid alone, since pids are reused; nodes outlive the command that
@@ -15,6 +16,7 @@
 
 mod cluster_file;
 mod commands;
+mod detach;
 mod layout;
 mod local;
 mod process;

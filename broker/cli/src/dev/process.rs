@@ -54,7 +54,8 @@ impl Process {
         (name(&pid.to_string())? == name("self")?).then_some(found)
     }
 
-    fn open(pid: u32) -> Option<Self> {
+    /// The process `pid`, whatever it runs. The caller must know that the pid was not reused.
+    pub(super) fn open(pid: u32) -> Option<Self> {
         let raw = Pid::from_raw(i32::try_from(pid).ok()?)?;
         let fd = pidfd_open(raw, PidfdFlags::empty()).ok()?;
         Some(Self { pid, fd })

@@ -1,16 +1,19 @@
-//! `busbar dev up`: starts a local cluster and runs until a signal or `dev down`.
+//! `busbar dev up`: starts a local cluster and supervises it until a signal, `dev down` or the exit of its owner.
 
 use std::process::ExitCode;
 
-use anyhow::bail;
+use anyhow::{Context, bail};
+use futures::future::OptionFuture;
 use rustix::process::Signal;
 use serde::Serialize;
 
 use super::{
     DirArgs, Layout, LocalCluster, Ports,
     cluster_file::NodeEntry,
+    detach,
     layout::{BASE_PORT_DEFAULT, NODES_MAX},
     local::{Exited, Options},
+    process::Process,
 };
 use crate::{
     output::{self, Format, OutputArgs, Table},
@@ -34,6 +37,14 @@ pub(crate) struct Args {
     /// Require TLS and credentials, also at later starts; `. DIR/admin.env` makes a shell's commands those of the admin
     #[arg(long)]
     secure: bool,
+    /// Run in the background, and exit once the cluster is ready; `busbar dev down` stops it
+    #[arg(long)]
+    detach: bool,
+    /// Stop the cluster when this process exits, such as the script or test that uses it
+    #[arg(long, value_name = "PID")]
+    owner: Option<u32>,
+    #[arg(long, hide = true)]
+    background_supervisor: bool,
     #[command(flatten)]
     dir: DirArgs,
     #[command(flatten)]
@@ -51,8 +62,31 @@ struct Up<'a> {
     admin_env: Option<std::path::PathBuf>,
 }
 
+/// The events that stop the cluster.
+struct Shutdown {
+    signals: ShutdownSignals,
+    owner: Option<Process>,
+}
+
+impl Shutdown {
+    /// Waits for a signal or for the owner's exit. Cancel safe.
+    async fn requested(&mut self) -> anyhow::Result<()> {
+        tokio::select! {
+            () = self.signals.next() => Ok(()),
+            Some(exited) = OptionFuture::from(self.owner.as_ref().map(Process::wait_for_exit)) => exited,
+        }
+    }
+}
+
 pub(super) async fn run(args: Args) -> anyhow::Result<ExitCode> {
-    let mut signals = ShutdownSignals::listen()?;
+    let signals = ShutdownSignals::listen()?;
+    if args.background_supervisor {
+        detach::new_session()?;
+    } else if args.detach {
+        return detach::start_supervisor(signals).await;
+    }
+    let open = |pid| Process::open(pid).with_context(|| format!("process {pid}, which --owner names, is not running"));
+    let mut shutdown = Shutdown { signals, owner: args.owner.map(open).transpose()? };
     // Removed on drop, after the nodes have exited.
     let temporary = if args.ephemeral { Some(tempfile::Builder::new().prefix("busbar-dev-").tempdir()?) } else { None };
     let layout = match &temporary {
@@ -62,10 +96,10 @@ pub(super) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let claim = LocalCluster::claim(&layout)?;
     let (ports, nodes) = plan(claim.earlier()?, args.base_port, args.nodes)?;
     let mut cluster = claim.start(Options { nodes, ports, ephemeral: args.ephemeral, secure: args.secure }).await?;
-    let outcome = supervise(&mut cluster, &layout, args.output.format, &mut signals).await;
+    let outcome = supervise(&mut cluster, &layout, &args, &mut shutdown).await;
     let stopped = tokio::select! {
         stopped = cluster.stop(Signal::TERM) => stopped,
-        () = signals.next() => {
+        () = shutdown.signals.next() => {
             output::diagnose("killing the nodes on the second signal");
             cluster.stop(Signal::KILL).await
         }
@@ -88,20 +122,21 @@ fn plan(earlier: Option<(Ports, u16)>, base_port: Option<u16>, nodes: Option<u16
     Ok((ports, count))
 }
 
-/// Waits until the cluster is ready, then reports node exits until a signal arrives.
+/// Waits until the cluster is ready, then reports node exits until it must stop.
 async fn supervise(
     cluster: &mut LocalCluster,
     layout: &Layout,
-    format: Format,
-    signals: &mut ShutdownSignals,
+    args: &Args,
+    shutdown: &mut Shutdown,
 ) -> anyhow::Result<()> {
+    let format = args.output.format;
     let nodes: Vec<NodeEntry> = cluster.file().nodes.iter().filter(|node| !node.removed).cloned().collect();
     if format == Format::Text {
         output::line(table(&nodes))?;
     }
     tokio::select! {
         biased;
-        () = signals.next() => return Ok(()),
+        requested = shutdown.requested() => return requested,
         ready = cluster.ready() => ready?,
     }
     let admin_env = cluster.file().secure.then(|| layout.admin_env());
@@ -112,20 +147,26 @@ async fn supervise(
         let scheme = if cluster.file().secure { "https" } else { "http" };
         output::diagnose(format_args!("the console is at {scheme}://{address}/"));
     }
+    if format == Format::Text && args.background_supervisor {
+        output::diagnose(format_args!("the cluster runs in the background; stop it with {}", layout.hint("down")));
+    }
     match format {
         Format::Text => output::line("ready")?,
         Format::Json => output::json(&Up { ready: true, dir: layout.dir(), nodes: &nodes, admin_env })?,
     }
+    if args.background_supervisor {
+        detach::report_ready(layout)?;
+    }
     loop {
         tokio::select! {
             biased;
-            () = signals.next() => return Ok(()),
+            requested = shutdown.requested() => return requested,
             exited = cluster.next_exited() => {
                 let Exited { node, status } = exited?;
                 // Without a quorum, no node can say whether it was removed, and asking takes until the timeout.
                 let is_removed = tokio::select! {
                     biased;
-                    () = signals.next() => return Ok(()),
+                    requested = shutdown.requested() => return requested,
                     is_removed = cluster.record_if_removed(node) => is_removed?,
                 };
                 if is_removed {
