@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use busbar_client::{Client, Durability, StartAt, TopicOptions};
 use rustix::process::Signal;
 
@@ -31,8 +31,9 @@ const TOPIC: &str = "demo";
 const NODES: u16 = 3;
 /// How long the killed node stays down.
 const DOWNTIME: Duration = Duration::from_secs(2);
-/// How long the reader has to catch up after the last publish.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long the demo waits for a leader, and for the reader to catch up after the last publish.
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -120,24 +121,31 @@ async fn run_scenario(args: &Args, layout: &Layout, cluster: &mut LocalCluster) 
     // Read to the end of the log, not just the last acknowledgement: a duplicate could be stored after it.
     let topic = client.admin().describe_topic(TOPIC).await.context("can't find the end of the log")?;
     let stored = topic.partitions.first().map_or(0, |partition| partition.high_watermark);
-    let read = reader.read_up_to(published.end_offset().max(stored), CATCH_UP_TIMEOUT).await?;
+    let read = reader.read_up_to(published.end_offset().max(stored), TIMEOUT).await?;
     Ok(Report::new(load, &published, &read))
 }
 
 /// Kills the leader halfway through the run, and restarts it.
 async fn crash(client: &Client, layout: &Layout, half: Duration, progress: &Progress) -> anyhow::Result<()> {
     tokio::time::sleep(half).await;
-    let topic = client.admin().describe_topic(TOPIC).await.context("can't find the leader")?;
-    let leader = match topic.partitions.first() {
-        Some(partition) if partition.leader != 0 => partition.leader,
-        _ => bail!("the topic has no leader to kill"),
-    };
+    let leader = tokio::time::timeout(TIMEOUT, leader(client)).await.context("the topic has no leader to kill")??;
     dev::stop_node(layout, leader, Signal::KILL).await?;
     progress.print(format_args!("killed node {leader}, the leader, with kill -9"));
     tokio::time::sleep(DOWNTIME).await;
     dev::start_node(layout, leader).await?;
     progress.print(format_args!("restarted node {leader}"));
     Ok(())
+}
+
+/// Waits for the topic's leader. A stall of the machine can cause an election at any time.
+async fn leader(client: &Client) -> anyhow::Result<u64> {
+    loop {
+        let topic = client.admin().describe_topic(TOPIC).await.context("can't find the leader")?;
+        match topic.partitions.first() {
+            Some(partition) if partition.leader != 0 => return Ok(partition.leader),
+            _ => tokio::time::sleep(POLL_INTERVAL).await,
+        }
+    }
 }
 
 /// Prints progress messages with the elapsed time, in text mode only.

@@ -87,7 +87,7 @@ impl fmt::Display for Report {
             "read           {} records: {lost} lost, {repeated} twice, {misplaced} misplaced, {out_of_order} out of order",
             self.read
         )?;
-        writeln!(f, "rate           {:.0} records/s, {megabytes:.2} MB/s, as requested", self.records_per_second)?;
+        writeln!(f, "rate           {:.0} records/s, {megabytes:.2} MB/s", self.records_per_second)?;
         writeln!(f, "first half     acknowledged after {}", self.ack_undisturbed_ms)?;
         writeln!(f, "with the crash acknowledged after {}", self.ack_ms)?;
         writeln!(f, "               read after         {}", self.end_to_end_ms)?;

@@ -12,12 +12,10 @@ use serde::Serialize;
 
 use self::{
     steps::{BreakerResult, CanaryResult, LimitResult, Measured, ShadowResult, Steps},
-    traffic::{RecordsResult, SHADOW_TOPIC, TOPIC, Traffic},
+    traffic::{PARTITIONS, RecordsResult, SHADOW_TOPIC, TOPIC, Traffic},
 };
 use super::{NODES, Progress, with_cluster};
 use crate::{connection, credentials::Credentials, dev::LocalCluster, output::OutputArgs};
-
-const PARTITIONS: u32 = 4;
 
 #[derive(clap::Args)]
 pub(super) struct Args {
@@ -45,7 +43,7 @@ impl fmt::Display for Report {
         writeln!(f, "limit    {limit}\nshadow   {shadow}\nbreaker  {breaker}\ncanary   {canary}\nrecords  {records}")?;
         match ok {
             true => write!(f, "OK: each policy took effect on the running clients, and no record was lost"),
-            false => write!(f, "FAILED: see above. A busy machine can distort the rates; otherwise please report this"),
+            false => write!(f, "FAILED: see above, and please report this"),
         }
     }
 }

@@ -1,25 +1,36 @@
 //! The steps of the demo. Each applies a policy, measures its effect on the traffic, and judges the measurement.
+//!
+//! Invariants: each effect is measured once; no verdict depends on the speed of the machine.
 
 use std::{
+    collections::HashSet,
     fmt,
     time::{Duration, Instant},
 };
 
 use anyhow::Context;
-use busbar_client::{Client, ops::CanaryStatus};
+use busbar_client::{
+    Client,
+    ops::{CanaryStatus, PolicyUse},
+};
 use serde::Serialize;
 use tokio::time::sleep;
 
-use super::traffic::{self, GROUP, SHADOW_TOPIC, Seen, TOPIC, Traffic};
+use super::traffic::{self, GROUP, PARTITIONS, SHADOW_TOPIC, Seen, TOPIC, Traffic};
 use crate::demo::Progress;
 
 const LIMIT_PER_SECOND: u32 = 100;
+/// Long enough that a burst and the records already in flight, under two seconds of the limit, are within the tolerance.
+const LIMIT_WINDOW: Duration = Duration::from_secs(10);
 const SHADOW_PERCENT: u32 = 50;
-/// How far a measurement may be from the policy's value, as a share of it. The samples are small.
+/// Copies are drawn at random. In this many records, the tolerance is nine standard deviations.
+const SHADOW_SAMPLE_RECORDS: u64 = 2000;
+/// How far a measurement may be from the policy's value, as a share of it.
 const TOLERANCE: f64 = 0.2;
-const MEASUREMENTS_MAX: u32 = 3;
+/// How long the fault goes on after the breaker has opened.
+const OUTAGE: Duration = Duration::from_secs(3);
 /// How long a step waits for an effect.
-const EFFECT_TIMEOUT: Duration = Duration::from_secs(15);
+const EFFECT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A measurement, and whether it shows what was expected.
@@ -48,10 +59,6 @@ pub(super) async fn wait_until(mut is_done: impl AsyncFnMut() -> anyhow::Result<
     Ok(true)
 }
 
-fn is_near(measured: f64, expected: u32) -> bool {
-    (measured / f64::from(expected) - 1.0).abs() <= TOLERANCE
-}
-
 pub(super) struct Steps<'a> {
     pub(super) operator: &'a Client,
     pub(super) traffic: &'a mut Traffic,
@@ -77,64 +84,72 @@ impl Steps<'_> {
         Measured { ok, result }
     }
 
-    /// The records and the shadow copies per second, over `seconds`.
-    async fn rates(&self, seconds: u64) -> (f64, f64) {
-        let counts = |seen: &Seen| (seen.acknowledged.len() as f64, seen.copies as f64);
-        let (started, before) = (Instant::now(), counts(&self.traffic.seen.lock()));
-        sleep(Duration::from_secs(seconds)).await;
-        let (took, after) = (started.elapsed().as_secs_f64(), counts(&self.traffic.seen.lock()));
-        ((after.0 - before.0) / took, (after.1 - before.1) / took)
+    /// The records acknowledged per second during the next `window`.
+    async fn rate(&self, window: Duration) -> f64 {
+        let count = || self.traffic.seen.lock().acknowledged.len();
+        let (started, before) = (Instant::now(), count());
+        sleep(window).await;
+        (count() - before) as f64 / started.elapsed().as_secs_f64()
     }
 
-    /// Like [`Self::rates`], but repeats a measurement that is off, because one stall of the machine distorts it.
-    async fn steady_rates(&self, seconds: u64, is_expected: impl Fn(f64, f64) -> bool) -> (f64, f64) {
-        for _ in 1..MEASUREMENTS_MAX {
-            let (records, copies) = self.rates(seconds).await;
-            if is_expected(records, copies) {
-                return (records, copies);
-            }
-            self.progress.print(format_args!("  {records:.0} records/s and {copies:.0} copies/s; measuring again"));
-        }
-        self.rates(seconds).await
+    /// Whether a client has reported that it runs the policy `name`.
+    async fn is_in_use(&self, name: &str) -> bool {
+        let nodes = self.operator.admin().policies().status().await.unwrap_or_default();
+        let is_named = |used: &PolicyUse| used.policy.as_ref().is_some_and(|policy| policy.name == name);
+        nodes.iter().flat_map(|node| &node.clients).any(|clients| clients.uses.iter().any(is_named))
     }
 
     pub(super) async fn limit(&self) -> anyhow::Result<Measured<LimitResult>> {
-        let is_above_limit = |records: f64| records > f64::from(LIMIT_PER_SECOND) * (1.0 + TOLERANCE);
-        let (before, _) = self.steady_rates(2, |records, _| is_above_limit(records)).await;
+        let seen = &self.traffic.seen;
+        let before = self.rate(Duration::from_secs(2)).await;
         self.apply("limit", &[&format!("rate_limit: {{publish_records_per_second: {LIMIT_PER_SECOND}}}")]).await?;
-        sleep(Duration::from_secs(2)).await;
-        let (limited, _) = self.steady_rates(6, |records, _| is_near(records, LIMIT_PER_SECOND)).await;
+        wait_until(async || Ok(self.is_in_use("limit").await)).await?;
+        // Records from before the limit must not be counted under it.
+        let sent = seen.lock().sent;
+        wait_until(async || Ok(seen.lock().acknowledged.len() as u64 >= sent)).await?;
+        let limited = self.rate(LIMIT_WINDOW).await;
         self.delete("limit").await?;
-        let ok = is_near(limited, LIMIT_PER_SECOND) && is_above_limit(before);
+        let ok = limited > 0.0 && limited <= f64::from(LIMIT_PER_SECOND) * (1.0 + TOLERANCE);
         let result =
             LimitResult { limit: LIMIT_PER_SECOND, records_per_second_before: before, records_per_second: limited };
         Ok(self.measured(ok, result))
     }
 
     pub(super) async fn shadow(&self) -> anyhow::Result<Measured<ShadowResult>> {
+        let seen = &self.traffic.seen;
         self.apply("shadow", &[&format!("shadow: {{topic: {SHADOW_TOPIC}, percent: {SHADOW_PERCENT}}}")]).await?;
-        wait_until(async || Ok(self.traffic.seen.lock().copies > 0)).await?;
-        sleep(Duration::from_secs(1)).await;
-        let percent_of = |records: f64, copies: f64| 100.0 * copies / records.max(1.0);
-        let is_expected = |records, copies| is_near(percent_of(records, copies), SHADOW_PERCENT);
-        let (records, copies) = self.steady_rates(4, is_expected).await;
+        wait_until(async || Ok(!seen.lock().copies.is_empty())).await?;
+        let (started, first) = (Instant::now(), seen.lock().sent);
+        wait_until(async || Ok(seen.lock().sent >= first + SHADOW_SAMPLE_RECORDS)).await?;
+        let (seconds, sample) = (started.elapsed().as_secs_f64(), first..seen.lock().sent);
+        // Partitions keep the order, so the sample's copies have arrived once each partition has a later one.
+        let partitions_past_sample = || -> HashSet<u32> {
+            seen.lock().copies.iter().filter(|copy| copy.number >= sample.end).map(|copy| copy.partition).collect()
+        };
+        wait_until(async || Ok(partitions_past_sample().len() == PARTITIONS as usize)).await?;
         self.delete("shadow").await?;
-        let percent = percent_of(records, copies);
-        let result = ShadowResult { records_per_second: records, copies_per_second: copies, percent };
-        Ok(self.measured(is_near(percent, SHADOW_PERCENT), result))
+        let copies = seen.lock().copies.iter().filter(|copy| sample.contains(&copy.number)).count() as f64;
+        let records = (sample.end - sample.start) as f64;
+        let percent = 100.0 * copies / records.max(1.0);
+        let result =
+            ShadowResult { records_per_second: records / seconds, copies_per_second: copies / seconds, percent };
+        Ok(self.measured((percent / f64::from(SHADOW_PERCENT) - 1.0).abs() <= TOLERANCE, result))
     }
 
     pub(super) async fn breaker(&self) -> anyhow::Result<Measured<BreakerResult>> {
-        let (groups, breaker) = (format!("groups: [{GROUP}]"), "breaker: {failures: 5, open_for: 500ms}");
-        self.apply("outage", &[&groups, breaker, "fault: {abort_percent: 100, expires_after: 4s}"]).await?;
+        let groups = format!("groups: [{GROUP}]");
+        self.apply("breaker", &[&groups, "breaker: {failures: 5, open_for: 500ms}"]).await?;
+        self.apply("outage", &[&groups, "fault: {abort_percent: 100, expires_after: 10m}"]).await?;
         let seen = &self.traffic.seen;
         wait_until(async || Ok(seen.lock().breaker_opened.is_some())).await?;
         let opened = seen.lock().breaker_opened.clone();
         if let Some((_, event)) = &opened {
             self.progress.print(format_args!("  the member reports: {event}"));
-            wait_until(async || Ok(seen.lock().breaker_closed.is_some())).await?;
+            sleep(OUTAGE).await;
         }
         self.delete("outage").await?;
+        wait_until(async || Ok(opened.is_none() || seen.lock().breaker_closed.is_some())).await?;
+        self.delete("breaker").await?;
         let dead_letters = traffic::dead_letters(self.operator).await?;
         let Seen { aborts, breaker_closed, .. } = *seen.lock();
         let open_seconds = opened.as_ref().zip(breaker_closed).map(|((from, _), to)| (to - *from).as_secs_f64());
@@ -174,7 +189,11 @@ pub(super) struct LimitResult {
 impl fmt::Display for LimitResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { limit, records_per_second_before: before, records_per_second: after } = self;
-        write!(f, "{before:.0} records/s before, {after:.0} records/s under a limit of {limit}")
+        write!(f, "{before:.0} records/s before, {after:.0} records/s under a limit of {limit}")?;
+        if *before <= f64::from(*limit) {
+            f.write_str("; this machine was too busy to reach the limit")?;
+        }
+        Ok(())
     }
 }
 

@@ -19,6 +19,9 @@ use super::steps::{Measured, wait_until};
 pub(super) const TOPIC: &str = "orders";
 pub(super) const SHADOW_TOPIC: &str = "orders.shadow";
 pub(super) const GROUP: &str = "billing";
+pub(super) const PARTITIONS: u32 = 4;
+/// Enough that no record becomes a dead letter while a busy machine rolls the canary back.
+const DELIVERIES_MAX: u32 = 100;
 /// 500 records a second.
 const TICK: Duration = Duration::from_millis(20);
 const RECORDS_PER_TICK: u64 = 10;
@@ -26,15 +29,23 @@ const RECORDS_PER_TICK: u64 = 10;
 /// What the application has seen.
 #[derive(Default)]
 pub(super) struct Seen {
+    /// The records that the producer has accepted. Their keys number them from 0.
+    pub(super) sent: u64,
     /// By partition and offset.
     pub(super) acknowledged: Vec<(u32, u64)>,
     pub(super) handled: HashSet<(u32, u64)>,
     failed: u64,
     /// Records in the shadow topic that are marked as copies.
-    pub(super) copies: u64,
+    pub(super) copies: Vec<ShadowCopy>,
     pub(super) aborts: u64,
     pub(super) breaker_opened: Option<(Instant, DeliveryEvent)>,
     pub(super) breaker_closed: Option<Instant>,
+}
+
+pub(super) struct ShadowCopy {
+    pub(super) partition: u32,
+    /// The number of the original.
+    pub(super) number: u64,
 }
 
 #[derive(Clone, Default)]
@@ -76,7 +87,10 @@ impl Traffic {
         traffic.publisher.spawn(publish(producer, seen.clone(), stopped));
         traffic.readers.spawn(async move {
             while let Some(copy) = shadow.next().await? {
-                seen.lock().copies += u64::from(copy.header(Shadow::HEADER).is_some());
+                if copy.header(Shadow::HEADER).is_some() {
+                    let number = str::from_utf8(copy.key().context("a copy has no key")?)?.parse()?;
+                    seen.lock().copies.push(ShadowCopy { partition: copy.partition(), number });
+                }
             }
             Ok(())
         });
@@ -88,8 +102,8 @@ impl Traffic {
     /// Starts a member whose handler always succeeds if it `works`, and otherwise always fails.
     pub(super) async fn add_member(&mut self, version: &str, works: bool) -> anyhow::Result<()> {
         let (seen, events) = (self.seen.clone(), self.seen.clone());
-        let builder =
-            self.client.group(GROUP).topics([TOPIC]).version(version).on_event(move |event| events.note(event));
+        let builder = self.client.group(GROUP).topics([TOPIC]).version(version).max_deliveries(DELIVERIES_MAX);
+        let builder = builder.on_event(move |event| events.note(event));
         let mut member = builder.build().await.context("can't join the group")?;
         self.readers.spawn(async move {
             while let Some(record) = member.next().await? {
@@ -135,16 +149,17 @@ pub(super) async fn dead_letters(client: &Client) -> anyhow::Result<u64> {
 
 async fn publish(producer: Producer, seen: Shared, mut stopped: oneshot::Receiver<()>) -> anyhow::Result<()> {
     let (sent, mut deliveries) = tokio::sync::mpsc::channel::<Delivery>(1024);
+    let seen = &seen;
     let sending = async move {
         let mut ticks = tokio::time::interval(TICK);
         // A producer that was slowed down does not catch up.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let mut number = 0_u64;
         while stopped.try_recv() == Err(oneshot::error::TryRecvError::Empty) {
             ticks.tick().await;
             for _ in 0..RECORDS_PER_TICK {
-                number += 1;
+                let number = seen.lock().sent;
                 let delivery = producer.send(Record::new("an order").key(number.to_string())).await?;
+                seen.lock().sent += 1;
                 sent.send(delivery).await.ok().context("the deliveries are no longer counted")?;
             }
         }
