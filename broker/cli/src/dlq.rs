@@ -9,14 +9,17 @@ use std::{
 
 use anyhow::ensure;
 use busbar_client::{DeadLetterFilter, DeadLetterRecord};
-use busbar_gateway::views::dead_letters::{self, DeadLetterTopic, Metadata, Replay, ReplayTarget};
+use busbar_gateway::views::{
+    dead_letters::{self, DeadLetterTopic, Metadata, Replay, ReplayTarget},
+    record::RecordView,
+};
 use busbar_proto::{GroupName, TopicName};
 use clap::Subcommand;
 use serde::Serialize;
 
 use crate::{
     output::{self, Format, OutputArgs, Table},
-    record::{RecordView, line_of},
+    record::line_of,
     server::ServerArgs,
 };
 
@@ -216,7 +219,7 @@ impl<'a> DeadLetterView<'a> {
         }
         match left_out_bytes {
             Some(bytes) => add_field("value", format!("omitted: too large ({bytes} bytes)")),
-            None => add_field("value", self.record.line()),
+            None => add_field("value", line_of(self.record.value.unwrap_or_default())),
         }
         text
     }

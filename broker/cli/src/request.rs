@@ -8,8 +8,7 @@ use bytes::Bytes;
 
 use crate::{
     output::{self, OutputArgs},
-    publish,
-    record::RecordView,
+    publish, record,
     server::ServerArgs,
     signals::ShutdownSignals,
     units,
@@ -74,6 +73,6 @@ async fn request(args: Args) -> anyhow::Result<ExitCode> {
         }
         Err(error) => return Err(error.into()),
     };
-    RecordView::of(&reply).print(output)?;
+    record::print(&reply, output)?;
     Ok(ExitCode::SUCCESS)
 }

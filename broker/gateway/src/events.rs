@@ -18,6 +18,8 @@ use serde::Serialize;
 use serde_json::{Value, value::RawValue};
 use utoipa::ToSchema;
 
+/// The end of the year 9999.
+pub(crate) const TIMESTAMP_MS_MAX: i64 = 253_402_300_799_999;
 pub(crate) const STRUCTURED: &str = "application/cloudevents+json";
 pub(crate) const BATCH: &str = "application/cloudevents-batch+json";
 pub(crate) const CONTENT_TYPE: &str = "content-type";
@@ -131,7 +133,7 @@ fn wrapper(record: &ConsumedRecord) -> Attributes {
     let event = CloudEvent { specversion: "1.0", id: format!("{partition}-{offset}"), source, r#type: "busbar.record" };
     let mut attributes: Attributes = serde_json::from_str(raw(&event).get()).unwrap_or_default();
     // The formatter panics after the year 9999.
-    let time = u64::try_from(record.timestamp_ms()).ok().filter(|ms| *ms <= crate::record::TIMESTAMP_MS_MAX as u64);
+    let time = u64::try_from(record.timestamp_ms()).ok().filter(|ms| *ms <= TIMESTAMP_MS_MAX as u64);
     let time = time.map(|ms| humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms)).to_string());
     attributes.extend(time.map(|time| ("time".to_owned(), time)));
     let key = record.key().and_then(|key| str::from_utf8(key).ok());

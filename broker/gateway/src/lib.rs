@@ -9,7 +9,7 @@
 //! | `admission`, `browser`, `response_budget` | what every request passes: other sites' pages are kept out, and requests and responses are limited |
 //! | `staleness` | the mark on a response that no quorum has confirmed |
 //! | `openapi` | `/openapi.json` |
-//! | `record`, `events` | a record as JSON, and as a CloudEvent |
+//! | `events` | a record as a CloudEvent |
 //! | `publish`, `read`, `groups` | the paths for records |
 //! | `admin`, `console` | administration; the pages at `/` |
 //! | [`views`] | the JSON documents that administration shares with the `busbar` command |
@@ -32,7 +32,6 @@ mod paging;
 mod problem;
 mod publish;
 mod read;
-mod record;
 mod response_budget;
 mod staleness;
 mod state;

@@ -8,12 +8,10 @@ use std::{
 
 use anyhow::bail;
 use busbar_broker::service::offline::{Exported, Offline, export};
+use busbar_gateway::views::record::RecordView;
 use busbar_proto::batch::{self, BatchError};
 
-use crate::{
-    output::{Format, diagnose, list},
-    record::{RecordView, json},
-};
+use crate::output::{Format, diagnose, list};
 
 #[derive(clap::Args)]
 pub(super) struct ExportArgs {
@@ -116,7 +114,7 @@ fn print_batch(
             headers: record.headers.iter().map(|header| (header.key(), header.value.as_deref())).collect(),
             value: record.value.as_deref(),
         };
-        writeln!(out, "{}", json::line(&view))?;
+        writeln!(out, "{}", serde_json::to_string(&view)?)?;
     }
     Ok(Ok(()))
 }

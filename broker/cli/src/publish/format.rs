@@ -6,11 +6,8 @@ use anyhow::Context;
 use busbar_client::Record;
 use bytes::Bytes;
 
-use super::lines::Line;
-use crate::{
-    output,
-    record::{json, line_of},
-};
+use super::{json, lines::Line};
+use crate::{output, record::line_of};
 
 /// How many different unknown JSON keys are reported.
 const UNKNOWN_KEYS_MAX: usize = 16;

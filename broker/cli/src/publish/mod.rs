@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `args` | the flags |
 //! | `input` | reading, with backpressure |
-//! | `encoding`, `lines`, `format` | from bytes to text, lines and records |
+//! | `encoding`, `lines`, `format`, `json` | from bytes to text, lines and records |
 //! | `publisher` | sending, and stopping early |
 //! | `outage`, `tally` | reporting outages; counting and reporting outcomes |
 //!
@@ -16,6 +16,7 @@ mod args;
 mod encoding;
 mod format;
 mod input;
+mod json;
 mod lines;
 mod outage;
 mod publisher;

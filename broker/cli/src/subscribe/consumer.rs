@@ -10,11 +10,11 @@ use tokio::time::{Interval, MissedTickBehavior};
 use super::{
     Args,
     idle::IdleCheck,
-    print,
     until::{Limit, POSITION_INTERVAL},
 };
 use crate::{
     output::{count, diagnose},
+    record,
     signals::ShutdownSignals,
 };
 
@@ -56,7 +56,7 @@ async fn print_records(args: &Args) -> anyhow::Result<()> {
             () = idle.check() => continue,
         };
         let Some(record) = next else { break };
-        print(&record, args.output)?;
+        record::print(&record, args.output)?;
         printed += 1;
     }
     Ok(())

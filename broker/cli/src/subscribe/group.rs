@@ -9,10 +9,11 @@ use busbar_gateway::views::groups::Removed;
 use busbar_proto::TopicName;
 use serde::Serialize;
 
-use super::{Args, idle::IdleCheck, notices::Notices, print, until::Limit};
+use super::{Args, idle::IdleCheck, notices::Notices, until::Limit};
 use crate::{
     exec::Exec,
     output::{Format, OutputArgs, diagnose},
+    record,
     signals::ShutdownSignals,
     units,
 };
@@ -168,7 +169,7 @@ fn report_removed(removed: &RemovedRecords, output: OutputArgs) {
 /// Prints a record, then acknowledges it. A late acknowledgement is not an error: the record is redelivered to this or
 /// another member.
 fn acknowledge(record: Received, output: OutputArgs) -> anyhow::Result<()> {
-    print(&record, output)?;
+    record::print(&record, output)?;
     if let Err(late) = record.ack() {
         diagnose(format_args!("{late}"));
     }

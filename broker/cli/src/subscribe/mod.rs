@@ -7,13 +7,13 @@ mod idle;
 mod notices;
 mod until;
 
-use std::{io, process::ExitCode};
+use std::process::ExitCode;
 
-use busbar_client::{ConsumedRecord, Filter, FilterError, ReadFrom, StartAt};
+use busbar_client::{Filter, FilterError, ReadFrom, StartAt};
 pub(crate) use busbar_gateway::views::position::parse as start_at;
 use busbar_proto::TopicName;
 
-use crate::{output::OutputArgs, record::RecordView, server::ServerArgs, signals::ShutdownSignals};
+use crate::{output::OutputArgs, server::ServerArgs, signals::ShutdownSignals};
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -60,10 +60,6 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
         Some(_) => group::run(args, signals).await,
         None => consumer::run(args, signals).await.map(|()| ExitCode::SUCCESS),
     }
-}
-
-fn print(record: &ConsumedRecord, output: OutputArgs) -> io::Result<()> {
-    RecordView::of(record).print(output)
 }
 
 /// Parses the filter before connecting. The error points at the position.

@@ -15,9 +15,11 @@ use crate::{
     extract::{Json, Path, Query},
     paging::Paging,
     problem::Problem,
-    record::RecordJson,
     state::Gateway,
-    views::dead_letters::{self, DeadLetterTopic, Metadata, Replay},
+    views::{
+        dead_letters::{self, DeadLetterTopic, Metadata, Replay},
+        record::RecordJson,
+    },
 };
 
 /// How many records of each partition a listing counts.

@@ -20,8 +20,8 @@ use crate::{
     extract::{Json, Path},
     problem::Problem,
     read::{Format, Point},
-    record::RecordJson,
     state::Gateway,
+    views::record::RecordJson,
 };
 
 #[derive(Serialize, Deserialize, ToSchema)]

@@ -6,7 +6,7 @@ use busbar_client::Record;
 use bytes::Bytes;
 use serde_json::value::RawValue;
 
-use crate::{body, events, problem::Problem, record::NewRecord};
+use crate::{body, events, problem::Problem, views::record::NewRecord};
 
 const RECORDS_MAX: usize = 10_000;
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
@@ -25,7 +25,7 @@ pub(super) fn parse(headers: &HeaderMap, body: Bytes) -> Result<Input, Problem> 
     let (mut records, is_list) = match &*body::media_type(headers) {
         "application/x-ndjson" | "application/ndjson" | "application/jsonl" => {
             let lines = (1..).zip(body.split(|&byte| byte == b'\n')).filter(|(_, line)| !line.trim_ascii().is_empty());
-            (list("line", lines, NewRecord::parse)?, true)
+            (list("line", lines, record_of_line)?, true)
         }
         events::BATCH => {
             let batch: Vec<&RawValue> = serde_json::from_slice(&body).map_err(Problem::invalid)?;
@@ -125,6 +125,14 @@ fn number<T: std::str::FromStr>(headers: &HeaderMap, name: &str) -> Result<Optio
     parsed.map(Some).ok_or_else(|| Problem::invalid(format_args!("the header {name} must be a number, 0 or more")))
 }
 
+fn record_of_line(line: &[u8]) -> Result<Record, String> {
+    let record = serde_json::from_slice::<NewRecord>(line).map_err(|error| error.to_string())?.into_record()?;
+    if record.timestamp_ms.is_some_and(|at| !(0..=events::TIMESTAMP_MS_MAX).contains(&at)) {
+        return Err("the timestamp must be in milliseconds, between the years 1970 and 9999".to_owned());
+    }
+    Ok(record)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -156,5 +164,11 @@ mod tests {
         for header in [("busbar-partition", "-1"), ("busbar-deliver-at", "noon"), ("ce-id", "1")] {
             assert!(parsed(&[header], "a").is_err(), "{header:?}");
         }
+    }
+
+    #[test]
+    fn a_timestamp_must_be_a_date() {
+        let parses = |at: i64| record_of_line(format!(r#"{{"value":"a","timestamp":{at}}}"#).as_bytes()).is_ok();
+        assert_eq!([-1, 0, events::TIMESTAMP_MS_MAX, i64::MAX].map(parses), [false, true, true, false]);
     }
 }

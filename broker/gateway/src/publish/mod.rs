@@ -20,8 +20,8 @@ use crate::{
     events::CloudEvent,
     extract::{Json, Path},
     problem::Problem,
-    record::NewRecord,
     state::Gateway,
+    views::record::NewRecord,
 };
 
 /// As much as the largest batch.

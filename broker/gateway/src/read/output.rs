@@ -9,8 +9,8 @@ use super::params::{self, Format, Offsets};
 use crate::{
     events,
     problem::Problem,
-    record::RecordJson,
     response_budget::{Charge, SMALL_BYTES},
+    views::record::RecordJson,
 };
 
 /// So a large record fills its chunk.

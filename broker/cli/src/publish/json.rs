@@ -1,0 +1,87 @@
+//! Reads a line of `pub --input json`: a record in the JSON form of [`busbar_gateway::views::record`].
+
+use std::collections::BTreeMap;
+
+use anyhow::{anyhow, ensure};
+use busbar_client::Record;
+use busbar_gateway::views::record::NewRecord;
+use serde::{Deserialize, de::IgnoredAny};
+
+const RECORD_KEYS: [&str; 7] = ["partition", "timestamp", "key", "key_base64", "headers", "value", "value_base64"];
+/// Keys that `sub` and `dlq show` print about a record, and that a published record has no place for.
+const DESCRIPTIVE_KEYS: [&str; 5] = ["topic", "offset", "metadata", "story", "replayed"];
+/// How much of the parser's message is kept. It may quote a whole value.
+const ERROR_CHARS_MAX: usize = 200;
+
+/// The result of [`parse`].
+#[derive(Debug)]
+pub(crate) struct Parsed {
+    pub(crate) record: Record,
+    pub(crate) unknown_keys: Vec<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(expecting = r#"a record such as {"key":"k","value":"v"}"#)]
+struct Keys {
+    #[serde(flatten)]
+    all: BTreeMap<String, IgnoredAny>,
+}
+
+pub(crate) fn parse(line: &[u8]) -> anyhow::Result<Parsed> {
+    let keys: Keys = serde_json::from_slice(line).map_err(|error| syntax_error(&error))?;
+    let record: NewRecord = serde_json::from_slice(line).map_err(|error| syntax_error(&error))?;
+    ensure!(
+        record.has_value(),
+        r#"no "value" or "value_base64"; to publish each line as it is, leave out --input json"#
+    );
+    let is_known = |key: &str| RECORD_KEYS.contains(&key) || DESCRIPTIVE_KEYS.contains(&key);
+    let unknown_keys = keys.all.into_keys().filter(|key| !is_known(key)).collect();
+    Ok(Parsed { record: record.into_record().map_err(anyhow::Error::msg)?, unknown_keys })
+}
+
+/// Leaves out the parser's line number, which is always 1.
+fn syntax_error(error: &serde_json::Error) -> anyhow::Error {
+    let text = error.to_string();
+    let cause = text.rsplit_once(" at line ").map_or(text.as_str(), |(cause, _)| cause);
+    let cause: String = cause.chars().take(ERROR_CHARS_MAX).collect();
+    let hint = if error.is_eof() { "; a record must be on one line" } else { "" };
+    anyhow!("invalid JSON record at column {}: {cause}{hint}", error.column().max(1))
+}
+
+#[cfg(test)]
+mod tests {
+    use busbar_gateway::views::record::RecordView;
+
+    use super::*;
+
+    #[test]
+    fn every_key_that_sub_prints_is_known_and_any_timestamp_passes() {
+        for bytes in [&b"text"[..], b"\xff"] {
+            let (key, value) = (Some(bytes), Some(bytes));
+            let view =
+                RecordView { topic: "t", partition: 1, offset: 2, timestamp_ms: -1, key, headers: vec![], value };
+            let Parsed { record, unknown_keys } = parse(&serde_json::to_vec(&view).unwrap()).unwrap();
+            assert_eq!((record.timestamp_ms, unknown_keys), (Some(-1), vec![]));
+        }
+    }
+
+    #[test]
+    fn errors_name_their_cause() {
+        for (text, want) in [
+            ("hello", "at column 1"),
+            (r#"["v"]"#, "expected a record such as"),
+            (r#"{"value":"v""#, "must be on one line"),
+            (r#"{"value":"a"}{"value":"b"}"#, "trailing characters"),
+            (r#"{"id":7}"#, r#"no "value" or "value_base64""#),
+            (r#"{"value":{"id":7}}"#, "expected a string"),
+            (r#"{"value":"a","value":"b"}"#, "duplicate field"),
+            (r#"{"value":"a","key":"k","key_base64":"aw=="}"#, r#"both "key" and "key_base64""#),
+            (r#"{"value":"a","headers":[{"name":"h","value_base64":"!"}]}"#, r#"header 1: "value_base64" is not"#),
+            (r#"{"value":"a","headers":[{"name":"h","vaule":"v"}]}"#, "unknown field `vaule`"),
+        ] {
+            let error = format!("{:#}", parse(text.as_bytes()).unwrap_err());
+            assert!(error.contains(want) && !error.contains("line 1"), "{text}: {error}");
+        }
+        assert_eq!(parse(br#"{"value":"v","Key":"k","offset":1}"#).unwrap().unknown_keys, ["Key"]);
+    }
+}
