@@ -34,8 +34,12 @@ pub mod limits;
 pub mod offset;
 pub mod pattern;
 pub mod policy;
+#[doc(hidden)]
+pub mod size;
 #[cfg(test)]
 mod testing;
+#[doc(hidden)]
+pub mod text;
 #[cfg(feature = "tls")]
 #[doc(hidden)]
 pub mod tls;

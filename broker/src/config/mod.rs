@@ -25,7 +25,7 @@ mod validate;
 #[cfg(test)]
 mod tests;
 
-use std::path::Path;
+use std::{io, path::Path};
 
 use busbar_raft::RaftTiming;
 
@@ -111,10 +111,11 @@ impl Config {
 
     fn read_file(&mut self, path: &Path, errors: &mut Vec<ConfigError>) {
         let origin = path.display().to_string();
-        let text = match std::fs::read_to_string(path) {
-            Ok(text) => text,
-            Err(error) => return errors.push(ConfigError::new(&origin, format!("can't be read: {error}"))),
-        };
+        let text =
+            match std::fs::read(path).and_then(|file| busbar_proto::text::decode(&file).map_err(io::Error::other)) {
+                Ok(text) => text,
+                Err(error) => return errors.push(ConfigError::new(&origin, format!("can't be read: {error}"))),
+            };
         let table = match text.parse::<toml::Table>() {
             Ok(table) => table,
             Err(error) => {

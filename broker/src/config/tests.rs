@@ -26,6 +26,15 @@ fn an_empty_file_gives_the_valid_default() {
 }
 
 #[test]
+fn a_file_may_be_utf16() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("node.toml");
+    let text = "\u{feff}[node]\r\ndata_dir = '/größe'\r\n";
+    std::fs::write(&path, text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>()).unwrap();
+    assert_eq!(Config::load(Some(&path), std::iter::empty(), &[]).unwrap().node.data_dir, PathBuf::from("/größe"));
+}
+
+#[test]
 fn default_variables_yield_to_every_other_source() {
     let default = ("BUSBAR_DEFAULT_NODE__DATA_DIR", "/image");
     let dir = |file, env: &[_]| load(file, env, &[]).unwrap().node.data_dir;

@@ -5,24 +5,9 @@
 
 use std::{fmt, time::Duration};
 
-use busbar_proto::address;
+use busbar_proto::{address, size};
 
 use super::Setting;
-
-/// Binary units come first, in descending order, because printing takes the first one that divides the size.
-const SIZE_UNITS: [(&str, u64); 11] = [
-    ("TiB", 1 << 40),
-    ("GiB", 1 << 30),
-    ("MiB", 1 << 20),
-    ("KiB", 1 << 10),
-    ("TB", 1_000_000_000_000),
-    ("GB", 1_000_000_000),
-    ("MB", 1_000_000),
-    ("KB", 1_000),
-    ("kB", 1_000),
-    ("B", 1),
-    ("", 1),
-];
 
 /// A number of bytes, written `64MiB`, `10GB` or `4096`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,7 +37,7 @@ const _: () = assert!(usize::BITS == 64, "byte sizes are held in a usize");
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let whole = |&(_, unit): &(&str, u64)| unit.is_power_of_two() && self.0 >= unit && self.0.is_multiple_of(unit);
-        match SIZE_UNITS.into_iter().find(whole) {
+        match size::UNITS.into_iter().find(whole) {
             Some((name, unit)) => write!(f, "{}{name}", self.0 / unit),
             None => write!(f, "{}B", self.0),
         }
@@ -61,13 +46,7 @@ impl fmt::Display for ByteSize {
 
 impl Setting for ByteSize {
     fn from_text(text: &str) -> Result<Self, String> {
-        let invalid = || format!("{text:?} is not a size: write bytes or a whole number with KiB, MiB, GiB or TiB");
-        let trimmed = text.trim();
-        let digits = trimmed.trim_end_matches(|c: char| !c.is_ascii_digit());
-        let suffix = trimmed[digits.len()..].trim_start();
-        let (_, unit) = SIZE_UNITS.into_iter().find(|(name, _)| *name == suffix).ok_or_else(invalid)?;
-        let count: u64 = digits.parse().map_err(|_| invalid())?;
-        count.checked_mul(unit).map(Self).ok_or_else(|| format!("{text:?} is more than 2^64 bytes"))
+        size::parse(text).map(Self)
     }
 
     fn to_toml(&self) -> Option<toml::Value> {

@@ -6,18 +6,6 @@ use serde::{Deserialize, Deserializer, Serialize, de};
 
 use super::Policy;
 
-const SIZE_UNITS: [(&str, u64); 9] = [
-    ("", 1),
-    ("B", 1),
-    ("kB", 1_000),
-    ("KB", 1_000),
-    ("MB", 1_000_000),
-    ("GB", 1_000_000_000),
-    ("KiB", 1 << 10),
-    ("MiB", 1 << 20),
-    ("GiB", 1 << 30),
-];
-
 /// Limits that hold across all nodes and clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -83,7 +71,7 @@ impl de::Visitor<'_> for SizeVisitor {
     type Value = Size;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("bytes, or a whole number with kB, MB, GB, KiB, MiB or GiB")
+        f.write_str("bytes, or a whole number with kB, MB, GB, TB, KiB, MiB, GiB or TiB")
     }
 
     fn visit_u64<E: de::Error>(self, bytes: u64) -> Result<Size, E> {
@@ -95,10 +83,7 @@ impl de::Visitor<'_> for SizeVisitor {
     }
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<Size, E> {
-        let (digits, suffix) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-        let unit = SIZE_UNITS.iter().find(|(name, _)| *name == suffix.trim());
-        let bytes = digits.parse::<u64>().ok().zip(unit).and_then(|(count, (_, unit))| count.checked_mul(*unit));
-        bytes.map(Size).ok_or_else(|| E::invalid_value(de::Unexpected::Str(text), &self))
+        crate::size::parse(text).map(Size).map_err(|_| E::invalid_value(de::Unexpected::Str(text), &self))
     }
 }
 
@@ -113,7 +98,7 @@ impl schemars::JsonSchema for Size {
     }
 
     fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
-        schemars::json_schema!({"type": ["integer", "string"], "minimum": 1, "pattern": "^[0-9]+ *(B|kB|[KMG]i?B)?$"})
+        schemars::json_schema!({"type": ["integer", "string"], "minimum": 1, "pattern": "^[0-9]+ *(B|kB|[KMGT]i?B)?$"})
     }
 }
 
@@ -128,6 +113,7 @@ mod tests {
             section.ok()?.consume_bytes_per_second
         };
         assert_eq!(["7", r#""10MiB""#, r#""2 kB""#].map(parse), [Some(7), Some(10 << 20), Some(2_000)]);
+        assert_eq!(parse(r#""1TiB""#), Some(1 << 40));
         assert_eq!(["-1", r#""1.5MiB""#, r#""MiB""#, r#""1mb""#, r#""99999999999GiB""#].map(parse), [None; 5]);
     }
 }

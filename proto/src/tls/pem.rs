@@ -16,6 +16,7 @@ use rustls::{
 };
 
 use super::{describe_certificate_error, provider};
+use crate::text::Utf16;
 
 /// Many times the size of a system's CA bundle.
 const FILE_BYTES_MAX: u64 = 4 << 20;
@@ -183,10 +184,8 @@ fn blocks(file: &[u8]) -> Result<Vec<Block>, PemError> {
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark, which Windows PowerShell writes.
 fn decode_text(file: &[u8]) -> String {
-    let unit: fn([u8; 2]) -> u16 = match file {
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
-        _ => return String::from_utf8_lossy(file).into_owned(),
-    };
-    String::from_utf16_lossy(&file.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
+    match Utf16::of_mark(file) {
+        Some(order) => String::from_utf16_lossy(&order.units(file)),
+        None => String::from_utf8_lossy(file).into_owned(),
+    }
 }

@@ -4,10 +4,10 @@
 //! Invariant: the result does not depend on how the input is divided into reads.
 
 use anyhow::{Context, bail, ensure};
+use busbar_proto::text::Utf16;
 
 const UTF8_MARK: &[u8] = b"\xef\xbb\xbf";
-const UTF16_LE_MARK: &[u8] = b"\xff\xfe";
-const UTF16_BE_MARK: &[u8] = b"\xfe\xff";
+const UTF16_MARK_BYTES: usize = 2;
 const UTF32_LE_MARK: &[u8] = b"\xff\xfe\0\0";
 /// How much input is examined to tell UTF-16 from binary data that starts like it.
 const DETECTION_BYTES_MAX: usize = 4 << 10;
@@ -16,7 +16,7 @@ const NOT_UTF16: &str = "the input starts as UTF-16 but is not valid UTF-16; to 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Encoding {
     Bytes,
-    Utf16 { is_big_endian: bool },
+    Utf16(Utf16),
 }
 
 /// Converts input that arrives in pieces.
@@ -33,16 +33,16 @@ impl Decoder {
     pub(super) fn decode(&mut self, bytes: &[u8], is_last: bool, text: &mut Vec<u8>) -> anyhow::Result<()> {
         self.pending.extend_from_slice(bytes);
         if self.encoding.is_none()
-            && let Some((encoding, mark)) = detect(&self.pending, is_last)?
+            && let Some((encoding, mark_bytes)) = detect(&self.pending, is_last)?
         {
             self.encoding = Some(encoding);
-            self.pending.drain(..mark.len());
+            self.pending.drain(..mark_bytes);
         }
         match self.encoding {
             None => {}
             Some(Encoding::Bytes) => text.append(&mut self.pending),
-            Some(Encoding::Utf16 { is_big_endian }) => {
-                let mut units: Vec<u16> = code_units(&self.pending, is_big_endian).collect();
+            Some(Encoding::Utf16(order)) => {
+                let mut units = order.units(&self.pending);
                 // A leading surrogate waits for the other half of its character.
                 units.pop_if(|unit| (0xd800..0xdc00).contains(unit));
                 self.pending.drain(..units.len() * 2);
@@ -61,30 +61,24 @@ impl Decoder {
     }
 }
 
-/// The encoding of input that begins with `start`, and its mark. `None` if more input is needed.
-fn detect(start: &[u8], is_last: bool) -> anyhow::Result<Option<(Encoding, &'static [u8])>> {
+/// The encoding of input that begins with `start`, and the length of its mark. `None` if more input is needed.
+fn detect(start: &[u8], is_last: bool) -> anyhow::Result<Option<(Encoding, usize)>> {
     if start.starts_with(UTF8_MARK) {
-        return Ok(Some((Encoding::Bytes, UTF8_MARK)));
+        return Ok(Some((Encoding::Bytes, UTF8_MARK.len())));
     }
     if start.starts_with(UTF32_LE_MARK) {
         bail!("the input starts as UTF-32: convert it to UTF-8, or use --delimiter to publish its bytes");
     }
-    let unmarked = Some((Encoding::Bytes, &b""[..]));
-    let Some(mark) = [UTF16_LE_MARK, UTF16_BE_MARK].into_iter().find(|mark| start.starts_with(mark)) else {
-        let may_be_mark = [UTF8_MARK, UTF16_LE_MARK, UTF16_BE_MARK].iter().any(|mark| mark.starts_with(start));
+    let unmarked = Some((Encoding::Bytes, 0));
+    let Some(order) = Utf16::of_mark(start) else {
+        let may_be_mark = UTF8_MARK.starts_with(start) || matches!(start, [0xff | 0xfe]);
         return Ok(unmarked.filter(|_| is_last || !may_be_mark));
     };
     // UTF-16 text soon has an ASCII character, if only a line end. Binary lines rarely have one in that form.
-    let is_big_endian = mark == UTF16_BE_MARK;
-    let has_ascii = code_units(start, is_big_endian).any(|unit| (1..0x80).contains(&unit));
+    let has_ascii = order.units(start).iter().any(|unit| (1..0x80).contains(unit));
     let ends_as_utf16 = is_last && start.len().is_multiple_of(2) && !start.ends_with(b"\n");
     if has_ascii || ends_as_utf16 || start.len() >= DETECTION_BYTES_MAX {
-        return Ok(Some((Encoding::Utf16 { is_big_endian }, mark)));
+        return Ok(Some((Encoding::Utf16(order), UTF16_MARK_BYTES)));
     }
     Ok(unmarked.filter(|_| is_last))
-}
-
-fn code_units(bytes: &[u8], is_big_endian: bool) -> impl Iterator<Item = u16> {
-    let unit = if is_big_endian { u16::from_be_bytes } else { u16::from_le_bytes };
-    bytes.as_chunks::<2>().0.iter().copied().map(unit)
 }
