@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Stdio, time::Duration};
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use busbar_tests::{
     cli::{CommandOutput, command, run, wait_for_output},
     dev::DevCluster,
