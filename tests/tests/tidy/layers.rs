@@ -1,7 +1,7 @@
 //! Dependency rules, in two tables: names that only certain directories may use, and the layers of the broker's
 //! modules. Only shipped code is checked; tests may cross layers.
 
-use crate::source::{Source, Token, Violation, tokens, used_paths};
+use crate::source::{Source, Token, Violation, used_paths};
 
 /// Words or paths that may not be used in certain directories.
 struct Rule {
@@ -137,8 +137,7 @@ pub(crate) fn misplaced_words(source: &Source) -> Vec<Violation> {
         rule.within.iter().any(|dir| source.is_under(dir)) && !rule.except.iter().any(|dir| source.is_under(dir))
     };
     let rules: Vec<_> = RULES.iter().filter(applies).collect();
-    let code = source.shipped();
-    let tokens = tokens(&code);
+    let tokens = source.shipped();
     let used = used_paths(&tokens);
     let mut found = Vec::new();
     for rule in rules {
@@ -151,13 +150,14 @@ pub(crate) fn misplaced_words(source: &Source) -> Vec<Violation> {
 }
 
 /// Lines on which `name` occurs as written, or on which a `use` tree imports it or an item below it.
-fn lines_naming(name: &str, tokens: &[Token<'_>], used: &[(String, usize)]) -> Vec<usize> {
+fn lines_naming(name: &str, tokens: &[Token], used: &[(String, usize)]) -> Vec<usize> {
     let mut wanted = Vec::new();
     for word in name.split("::") {
         wanted.extend((!wanted.is_empty()).then_some("::"));
         wanted.push(word);
     }
-    let spelt = tokens.windows(wanted.len()).filter(|window| window.iter().map(|t| t.text).eq(wanted.iter().copied()));
+    let spelt =
+        tokens.windows(wanted.len()).filter(|window| window.iter().map(|t| t.text.as_str()).eq(wanted.iter().copied()));
     let is_within = |path: &str| path.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"));
     let imported = used.iter().filter(|(path, _)| wanted.len() > 1 && is_within(path)).map(|(_, line)| *line);
     let mut lines: Vec<_> = spelt.map(|window| window[0].line).chain(imported).collect();
@@ -180,8 +180,7 @@ pub(crate) fn upward_paths(source: &Source) -> Vec<Violation> {
             source.violation(1, format!("module {own} has no layer yet: give it one in tests/tests/tidy/layers.rs")),
         ];
     };
-    let code = source.shipped();
-    let named = crate_modules(&tokens(&code)).into_iter();
+    let named = crate_modules(&source.shipped()).into_iter();
     let upward = named.filter(|(module, _)| layer_of(module).is_some_and(|layer| layer > own_layer));
     upward
         .map(|(module, line)| source.violation(line, format!("{own} must not know {module}, a layer above it")))
@@ -189,9 +188,9 @@ pub(crate) fn upward_paths(source: &Source) -> Vec<Violation> {
 }
 
 /// The top-level modules of this crate that the code names, each with its line.
-fn crate_modules(tokens: &[Token<'_>]) -> Vec<(String, usize)> {
+fn crate_modules(tokens: &[Token]) -> Vec<(String, usize)> {
     let spelt = tokens.windows(3).filter(|window| window[0].text == "crate" && window[1].text == "::");
-    let spelt = spelt.map(|window| (window[2].text.to_owned(), window[2].line)).filter(|(word, _)| word != "{");
+    let spelt = spelt.map(|window| (window[2].text.clone(), window[2].line)).filter(|(word, _)| word != "{");
     let imported = used_paths(tokens).into_iter();
     let imported =
         imported.filter_map(|(path, line)| Some((path.strip_prefix("crate::")?.split("::").next()?.to_owned(), line)));

@@ -1,5 +1,5 @@
 //! Checks the text of every source file for size, layering and forbidden calls, which the compiler can't check inside
-//! one crate. Each check is a pure function of the text, uses only `std`, and has its own tests. `busbar-proto`'s tests
+//! one crate. Each check is a pure function of the text and has its own tests. `busbar-proto`'s tests
 //! check that `docs/reference/ERRORS.md` matches the code.
 //!
 //! An exception list may only shrink: a new entry needs a reason in the commit, and a stale entry fails.

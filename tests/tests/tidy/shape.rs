@@ -1,6 +1,6 @@
 //! Checks of a single file: its length, its module header, the length of its functions, and markers of unfinished work.
 
-use crate::source::{Source, Token, Violation, item_end, tokens};
+use crate::source::{Source, Token, Violation, item_end};
 
 const FILE_LINES_LIMIT: usize = 500;
 const FUNCTION_LINES_MAX: usize = 70;
@@ -18,7 +18,7 @@ pub(crate) fn file_length(source: &Source, exceptions: &[(&str, usize)]) -> Vec<
 /// Reports functions of more than 70 lines.
 pub(crate) fn function_lengths(source: &Source, exceptions: &[(&str, &str, usize)]) -> Vec<Violation> {
     let mut found = Vec::new();
-    for Function { name, line, lines } in functions(&source.code) {
+    for Function { name, line, lines } in functions(source) {
         let exception = exceptions.iter().find(|(path, function, _)| *path == source.path && *function == name);
         let allowed = exception.map_or(FUNCTION_LINES_MAX, |e| e.2);
         if lines > allowed {
@@ -37,7 +37,7 @@ pub(crate) fn stale_exceptions(
     let lines_of = |path: &str| sources.iter().find(|source| source.path == path).map(|s| s.text.lines().count());
     let lines_of_function = |path: &str, name: &str| {
         let source = sources.iter().find(|source| source.path == path)?;
-        functions(&source.code).into_iter().filter(|function| function.name == name).map(|f| f.lines).max()
+        functions(source).into_iter().filter(|function| function.name == name).map(|f| f.lines).max()
     };
     let files = files.iter().map(|&(path, allowed)| (path, allowed, FILE_LINES_LIMIT - 1, lines_of(path)));
     let named = named.iter().map(|&(path, name, allowed)| {
@@ -68,30 +68,34 @@ pub(crate) fn leftovers(source: &Source) -> Vec<Violation> {
         let word = line.split(|c| !is_word(c)).find(|word| LEFTOVERS.contains(word));
         found.extend(word.map(|word| source.violation(at + 1, format!("{word}: do it now, or open an issue"))));
     }
-    for pair in tokens(&source.code).windows(2) {
-        if matches!(pair[0].text, "todo" | "unimplemented") && pair[1].text == "!" {
+    for pair in source.tokens().windows(2) {
+        if matches!(pair[0].text.as_str(), "todo" | "unimplemented") && pair[1].text == "!" {
             found.push(source.violation(pair[0].line, format!("{}!: do it now", pair[0].text)));
         }
     }
     found
 }
 
-struct Function<'a> {
-    name: &'a str,
+struct Function {
+    name: String,
     line: usize,
     lines: usize,
 }
 
 /// Functions with a body, from the line of `fn` to that of the closing brace.
-fn functions(code: &str) -> Vec<Function<'_>> {
-    let tokens = tokens(code);
-    let is_name = |token: &Token<'_>| token.text.starts_with(|c: char| c.is_alphabetic() || c == '_');
+fn functions(source: &Source) -> Vec<Function> {
+    let tokens = source.tokens();
+    let is_name = |token: &Token| token.text.starts_with(|c: char| c.is_alphabetic() || c == '_');
     let starts = tokens.windows(2).enumerate().filter(|(_, pair)| pair[0].text == "fn" && is_name(&pair[1]));
     let mut found = Vec::new();
     for (at, pair) in starts {
-        let last = tokens[at + item_end(&tokens[at..])];
+        let last = &tokens[at + item_end(&tokens[at..])];
         if last.text == "}" {
-            found.push(Function { name: pair[1].text, line: pair[0].line, lines: last.line - pair[0].line + 1 });
+            found.push(Function {
+                name: pair[1].text.clone(),
+                line: pair[0].line,
+                lines: last.line - pair[0].line + 1,
+            });
         }
     }
     found
@@ -130,7 +134,7 @@ mod tests {
         assert_eq!(function_lengths(&long, &[]), [long.violation(3, "fn f has 71 lines, 70 are allowed")]);
         assert!(function_lengths(&long, &[("a.rs", "f", 71)]).is_empty());
         let braces = format!("fn g() -> impl Fn() {{\n{}}}\nfn h() {{}}\n", "  if a { b }\n".repeat(80));
-        let names: Vec<_> = functions(&braces).iter().map(|f| (f.name.to_owned(), f.lines)).collect();
+        let names: Vec<_> = functions(&Source::new("a.rs", braces)).into_iter().map(|f| (f.name, f.lines)).collect();
         assert_eq!(names, [("g".to_owned(), 82), ("h".to_owned(), 1)]);
     }
 
