@@ -9,6 +9,7 @@ mod catalog_planner;
 mod catalog_recovery;
 mod catalog_rules;
 mod catalog_sets;
+mod catalog_stored;
 mod catalog_trace;
 mod catalog_users;
 mod compaction_model;

@@ -5,6 +5,7 @@ mod classic_model;
 mod consumer;
 mod consumer_model;
 mod offsets;
+mod protocols;
 mod timers;
 
 use std::collections::BTreeSet;
