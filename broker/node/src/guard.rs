@@ -169,16 +169,16 @@ impl Guard {
         Some(self.local.catalog.read(|catalog| Standing {
             has_cluster_id: cluster_id.is_some(),
             is_new: initial_voters.is_some() && self.age() < NEW_FOR,
-            is_alone: is_only_voter && catalog.nodes().len() <= 1,
+            is_alone: is_only_voter && catalog.nodes().iter().len() <= 1,
             is_empty: self.is_empty(catalog),
-            has_other: catalog.node(conflict.node).is_some(),
+            has_other: catalog.nodes().get(conflict.node).is_some(),
             awaits_other: voters.contains(&conflict.node),
         }))
     }
 
     fn is_empty(&self, catalog: &Catalog) -> bool {
         let has_no_replica = || self.local.engine.groups().iter().all(|group| group.0 == GroupId::CATALOG.get());
-        catalog.topics().next().is_none() && has_no_replica()
+        catalog.topics().iter().next().is_none() && has_no_replica()
     }
 
     fn explain(&self, conflict: &Conflict, standing: Standing) -> String {

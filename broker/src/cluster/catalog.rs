@@ -118,7 +118,7 @@ impl ReplicatedCatalog {
     /// Checks that the cluster has reached a feature level, and waits briefly for it.
     pub async fn require_level(&self, level: FeatureLevel) -> Result<(), Refusal> {
         self.wait_until(LEVEL_WAIT, |catalog| catalog.feature_level() >= level).await;
-        self.read(|catalog| catalog.require_level(level))
+        self.read(|catalog| catalog.feature_level().require(level))
     }
 
     async fn attempt(&self, command: Bytes) -> Result<Outcome, Refusal> {
@@ -150,7 +150,7 @@ impl ReplicatedCatalog {
             _ => None,
         };
         if let Command::RaiseFeatureLevel { level, nodes } = &decoded {
-            self.read(|catalog| catalog.require_support(*level, nodes))?;
+            self.read(|catalog| catalog.nodes().require_support(*level, nodes))?;
         }
         let head_len = u32::try_from(command.len())
             .map_err(|_| Refusal::new(Reason::InvalidArgument, "a catalog command of more than 4 GiB"))?;
@@ -177,7 +177,7 @@ impl ReplicatedCatalog {
     /// have no quorum, not even to change the membership. Only the leader knows the voters for certain.
     fn check_removal(&self, command: &Command) -> Result<(), Refusal> {
         let Command::RemoveNode { node } = command else { return Ok(()) };
-        let is_draining = self.read(|catalog| catalog.node(*node).is_some_and(|known| known.draining));
+        let is_draining = self.read(|catalog| catalog.nodes().get(*node).is_some_and(|known| known.draining));
         if !is_draining || !self.group.leadership().is_self || !self.group.members().0.contains(node) {
             return Ok(());
         }

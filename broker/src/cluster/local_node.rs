@@ -107,7 +107,7 @@ impl LocalNode {
     pub(crate) fn unreachable_nodes(&self) -> Vec<NodeId> {
         let now = self.clock.now();
         let is_silent = |node: &NodeId| *node != self.id() && self.leaders.is_silent(*node, now);
-        self.catalog.read(|catalog| catalog.nodes().map(|node| node.id).filter(is_silent).collect())
+        self.catalog.read(|catalog| catalog.nodes().ids().filter(is_silent).collect())
     }
 
     /// Whether `node` is this node, or reports to it and accepts its link.
@@ -118,8 +118,8 @@ impl LocalNode {
     /// A group's name for log messages.
     pub(crate) fn display_name(&self, group: GroupId) -> String {
         let named = self.catalog.read(|catalog| {
-            let found = catalog.partition(group)?;
-            let name = format!("topic {}, partition {}", catalog.topic_by_id(found.topic)?.name, found.partition);
+            let found = catalog.placement().set(group)?;
+            let name = format!("topic {}, partition {}", catalog.topics().by_id(found.topic)?.name, found.partition);
             Some(match found.members().count() - 1 {
                 0 => name,
                 others => format!("{name} and the {others} that share its Raft group"),
@@ -138,9 +138,9 @@ pub(crate) fn unknown_topic_id(topic: TopicId) -> Refusal {
 
 /// The Raft group of a partition.
 fn group_of(catalog: &Catalog, topic: TopicId, partition: PartitionId) -> Result<GroupId, Refusal> {
-    let found = catalog.topic_by_id(topic).ok_or_else(|| unknown_topic_id(topic))?;
-    match catalog.partition_of_topic(topic, partition) {
+    let found = catalog.topics().by_id(topic).ok_or_else(|| unknown_topic_id(topic))?;
+    match catalog.set_of(topic, partition) {
         Some(partition) => Ok(partition.group),
-        None => Err(Catalog::unknown_partition(found, partition)),
+        None => Err(found.unknown_partition(partition)),
     }
 }

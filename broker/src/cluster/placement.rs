@@ -53,7 +53,7 @@ pub(crate) async fn raft_groups(local: &LocalNode, config: &TopicConfig, growth:
     let groups = match growth.raft_groups {
         None if may_share && reaches_level(local, FeatureLevel::V4).await => {
             let unreachable = local.unreachable_nodes();
-            Some(local.catalog.read(|catalog| catalog.default_raft_groups(added, &unreachable)))
+            Some(local.catalog.read(|catalog| catalog.nodes().default_raft_groups(added, &unreachable)))
         }
         chosen => chosen,
     };
@@ -102,11 +102,11 @@ fn unreported_racks(local: &LocalNode) -> Vec<NodeId> {
     // An initial node replicates the catalog before it has registered.
     let (mut nodes, learners) = local.catalog.group().members();
     local.catalog.read(|catalog| {
-        if local.config.node.rack.is_none() && catalog.racks().is_empty() {
+        if local.config.node.rack.is_none() && catalog.nodes().racks().is_empty() {
             return Vec::new();
         }
-        nodes.extend(learners.into_iter().chain(catalog.nodes().map(|node| node.id)).chain([local.id()]));
-        let has_reported = |node: &NodeId| catalog.node(*node).is_some_and(|known| known.rack_reported);
-        nodes.into_iter().filter(|node| !has_reported(node) && !catalog.is_removed(*node)).collect()
+        nodes.extend(learners.into_iter().chain(catalog.nodes().ids()).chain([local.id()]));
+        let has_reported = |node: &NodeId| catalog.nodes().get(*node).is_some_and(|known| known.rack_reported);
+        nodes.into_iter().filter(|node| !has_reported(node) && !catalog.nodes().is_removed(*node)).collect()
     })
 }

@@ -146,7 +146,7 @@ async fn catch_up_by_entry(node: &LocalNode) -> Result<(), Refusal> {
     let is_applied = match catalog.submit(command).await? {
         Outcome::AclsApplied { version } => catalog.wait_until(APPLIED_WAIT, |it| it.version() >= version).await,
         Outcome::ProducerIds { start, .. } => {
-            catalog.wait_until(APPLIED_WAIT, |it| it.next_producer_id() > start).await
+            catalog.wait_until(APPLIED_WAIT, |it| it.producers().next_id() > start).await
         }
         other => {
             return Err(Refusal::new(Reason::Internal, format!("unexpected response from the catalog: {other:?}")));

@@ -21,10 +21,10 @@ pub(crate) fn topic_updates<'a>(
     }
     let mut seen = TopicView { catalog_version: catalog.version(), ..TopicView::default() };
     let known = shard.topics();
-    let named = names.into_iter().filter_map(|name| catalog.topic_by_name(name.as_str())).map(|topic| topic.id);
+    let named = names.into_iter().filter_map(|name| catalog.topics().by_name(name.as_str())).map(|topic| topic.id);
     let wanted: BTreeSet<TopicId> = known.keys().copied().chain(named).chain(ids).collect();
     for id in wanted {
-        let found = catalog.topic_by_id(id).filter(|topic| topic.kind == TopicKind::Records);
+        let found = catalog.topics().by_id(id).filter(|topic| topic.kind == TopicKind::Records);
         let partitions = found.and_then(|topic| u32::try_from(topic.partitions.len()).ok());
         match (found, partitions) {
             (Some(topic), Some(partitions)) => {

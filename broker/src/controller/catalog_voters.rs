@@ -43,7 +43,7 @@ impl CatalogVoters {
     async fn adjust(&mut self) -> Result<(), GroupError> {
         let group = self.node.catalog.group();
         let nodes: BTreeMap<NodeId, bool> =
-            self.node.catalog.read(|catalog| catalog.nodes().map(|node| (node.id, node.draining)).collect());
+            self.node.catalog.read(|catalog| catalog.nodes().iter().map(|node| (node.id, node.draining)).collect());
         if nodes.is_empty() || !group.may_change_members() {
             return Ok(()); // no node has registered yet, or a change is in progress
         }
@@ -60,10 +60,9 @@ impl CatalogVoters {
         // Keep initial voters that have not registered: they still may.
         let mut wanted: BTreeSet<NodeId> =
             voters.iter().copied().filter(|node| nodes.get(node).is_none_or(|draining| !draining)).collect();
-        let removed: BTreeSet<NodeId> = self
-            .node
-            .catalog
-            .read(|catalog| voters.iter().chain(&learners).copied().filter(|node| catalog.is_removed(*node)).collect());
+        let removed: BTreeSet<NodeId> = self.node.catalog.read(|catalog| {
+            voters.iter().chain(&learners).copied().filter(|node| catalog.nodes().is_removed(*node)).collect()
+        });
         wanted.retain(|node| !removed.contains(node));
         let (now, lags) = (self.node.clock.now(), group.lags());
         // A dead or empty voter could cost the catalog its quorum, for example when a single-node cluster grows.
@@ -80,7 +79,7 @@ impl CatalogVoters {
         spread_voters(
             &mut wanted,
             &spare,
-            &self.node.catalog.read(|catalog| catalog.racks()),
+            &self.node.catalog.read(|catalog| catalog.nodes().racks()),
             self.node.id(),
             is_alive,
         );

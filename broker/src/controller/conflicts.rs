@@ -112,8 +112,8 @@ impl ConflictController {
     async fn describe(&self, log: &GroupLog, leader: NodeId, at: Difference, certain: bool) -> io::Result<Description> {
         let (group, Difference { first_index, first_offset, end_offset }) = (log.id().0, at);
         let named = self.node.catalog.read(|catalog| {
-            let found = catalog.partition(GroupId::new(group))?;
-            Some((catalog.topic_by_id(found.topic)?.name.to_string(), found.members().collect::<Vec<_>>()))
+            let found = catalog.placement().set(GroupId::new(group))?;
+            Some((catalog.topics().by_id(found.topic)?.name.to_string(), found.members().collect::<Vec<_>>()))
         });
         let ((topic, members), mut shared) = (named.unwrap_or_default(), Vec::new());
         if members.len() > 1 {
@@ -156,7 +156,8 @@ impl ConflictController {
     /// Waits for `condition`. Returns false if the partition is deleted or moved off this node first.
     async fn wait_while_assigned(&self, group: GroupId, condition: impl Fn() -> bool) -> bool {
         let (catalog, node) = (&self.node.catalog, self.node.id());
-        let is_assigned = || catalog.read(|catalog| catalog.partition(group).is_some_and(|known| known.involves(node)));
+        let is_assigned =
+            || catalog.read(|catalog| catalog.placement().set(group).is_some_and(|known| known.involves(node)));
         while !condition() {
             if !is_assigned() && catalog.catch_up().await && !is_assigned() {
                 return false;
@@ -200,7 +201,7 @@ impl ConflictController {
     async fn exit(&self, Conflict { leader, index, .. }: Conflict) {
         let node = self.node.id();
         let partitions: Vec<(GroupId, NodeId)> = self.node.catalog.read(|catalog| {
-            let with_peer = catalog.partitions_of_node(node).filter_map(|partition| {
+            let with_peer = catalog.placement().sets_on(node).filter_map(|partition| {
                 let others = partition.replicas.iter().copied().filter(|other| *other != node);
                 Some((partition.group, others.max_by_key(|other| *other == leader)?))
             });

@@ -106,10 +106,10 @@ impl Discovery {
 /// be a node's only source of addresses, and it does not replace those that peers have announced.
 pub fn learn_from_catalog(local: &LocalNode) {
     local.catalog.read(|catalog| {
-        for node in catalog.nodes() {
+        for node in catalog.nodes().iter() {
             local.addresses.record(node.id, Source::Registered, &node.peer_address);
         }
-        local.addresses.forget(|node| catalog.is_removed(node));
-        local.identity.learn(catalog.incarnation(), catalog.nodes().map(|node| node.id).collect());
+        local.addresses.forget(|node| catalog.nodes().is_removed(node));
+        local.identity.learn(catalog.incarnation(), catalog.nodes().ids().collect());
     });
 }

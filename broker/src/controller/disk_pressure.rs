@@ -185,8 +185,9 @@ impl DiskPressure {
             leaving.retain(|(replica, _)| !state.last_transfer.contains_key(&replica.group_id()));
         }
         // The move controller decides who leads a moving partition.
-        let stays =
-            |group| self.node.catalog.read(|catalog| catalog.partition(group).is_some_and(|p| p.moving_to.is_none()));
+        let stays = |group| {
+            self.node.catalog.read(|catalog| catalog.placement().set(group).is_some_and(|p| p.moving_to.is_none()))
+        };
         leaving.retain(|(replica, _)| stays(replica.group_id()));
         leaving.sort_by_key(|(replica, _)| replica.group().is_asleep());
         leaving.truncate(TRANSFERS_PER_SCAN);

@@ -45,8 +45,8 @@ impl FeatureLevelController {
         let (voters, learners) = catalog.group().members();
         let mut nodes: BTreeSet<NodeId> = voters.into_iter().chain(learners).collect();
         let current = catalog.read(|catalog| {
-            nodes.extend(catalog.nodes().map(|node| node.id));
-            nodes.retain(|node| !catalog.is_removed(*node));
+            nodes.extend(catalog.nodes().ids());
+            nodes.retain(|node| !catalog.nodes().is_removed(*node));
             catalog.feature_level()
         });
         let now = self.node.clock.now();

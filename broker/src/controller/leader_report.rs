@@ -65,7 +65,7 @@ impl LeaderReporter {
     /// The groups that this node leads and that have a quorum.
     fn led_groups(&self) -> Vec<Led> {
         let (local, now) = (self.node.replicas.all(), self.node.clock.now());
-        let has_consumer_groups = self.node.catalog.read(|catalog| catalog.groups_topic().is_some());
+        let has_consumer_groups = self.node.catalog.read(|catalog| catalog.topics().groups_topic().is_some());
         let with_quorum = local.iter().filter(|replica| self.node.leaders.leads_with_quorum(replica.group(), now));
         with_quorum
             .filter_map(|replica| {
@@ -89,7 +89,7 @@ impl LeaderReporter {
         self.node.leaders.record_details(self.node.id(), &report);
         let led = report.led.iter().map(|led| (GroupId::new(led.group), Term::new(led.term)));
         self.node.leaders.report(self.node.id(), self.node.clock.now(), led);
-        let others: Vec<NodeId> = self.node.catalog.read(|catalog| catalog.nodes().map(|node| node.id).collect());
+        let others: Vec<NodeId> = self.node.catalog.read(|catalog| catalog.nodes().ids().collect());
         self.node.leaders.expect(self.node.clock.now(), others.iter().copied());
         let mut missed = Vec::new();
         for other in others.into_iter().filter(|other| *other != self.node.id()) {

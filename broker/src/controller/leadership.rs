@@ -50,7 +50,7 @@ impl LeaderBalancer {
         // Use this node's last report instead of asking each group. That is safe: a former leader reports no lags.
         let (led, now) = (self.node.leaders.led_by(self.node.id()), self.node.clock.now());
         let wanted: Vec<(GroupId, NodeId)> = self.node.catalog.read(|catalog| {
-            let local_partitions = led.iter().filter_map(|group| catalog.partition(*group));
+            let local_partitions = led.iter().filter_map(|group| catalog.placement().set(*group));
             let stationary = local_partitions.filter(|partition| partition.moving_to.is_none());
             stationary.filter_map(|partition| Some((partition.group, *partition.replicas.first()?))).collect()
         });

@@ -14,7 +14,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Command, Partition};
+use busbar_machine::catalog::{Command, PartitionSet};
 use busbar_proto::{GroupId, NodeId};
 use parking_lot::Mutex;
 
@@ -101,7 +101,7 @@ impl MoveController {
 
     fn led_moves(&self) -> Vec<Move> {
         let recorded: Vec<(GroupId, u64, Vec<NodeId>)> = self.node.catalog.read(|catalog| {
-            let mine = catalog.partitions_of_node(self.node.id());
+            let mine = catalog.placement().sets_on(self.node.id());
             mine.filter_map(|known| Some((known.group, known.move_id, known.moving_to.clone()?))).collect()
         });
         let led = recorded.into_iter().filter_map(|(group, move_id, to)| {
@@ -205,9 +205,9 @@ impl MoveController {
     async fn is_still_wanted(&self, step: &Move) -> bool {
         let (group, catalog) = (step.group(), &self.node.catalog);
         let before = group.leadership();
-        let is_current = |known: &Partition| known.move_id == step.move_id && known.moving_to.is_some();
+        let is_current = |known: &PartitionSet| known.move_id == step.move_id && known.moving_to.is_some();
         catalog.catch_up().await
-            && catalog.read(|catalog| catalog.partition(group.id()).is_some_and(is_current))
+            && catalog.read(|catalog| catalog.placement().set(group.id()).is_some_and(is_current))
             && group.leadership() == before
     }
 

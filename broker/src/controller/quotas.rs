@@ -65,10 +65,8 @@ impl QuotaController {
 
     /// Returns the cluster's nodes.
     fn follow_catalog(&self) -> Vec<NodeId> {
-        let (nodes, policies): (Vec<NodeId>, _) = self
-            .node
-            .catalog
-            .read(|catalog| (catalog.nodes().map(|node| node.id).collect(), catalog.policies().active().clone()));
+        let (nodes, policies): (Vec<NodeId>, _) =
+            self.node.catalog.read(|catalog| (catalog.nodes().ids().collect(), catalog.policies().active().clone()));
         self.node.admission.quotas.set_nodes(nodes.clone(), self.node.id());
         self.node.admission.quotas.set_policies(&policies);
         nodes

@@ -24,8 +24,10 @@ impl RackReporter {
         let (catalog, node, rack) = (&self.node.catalog, self.node.id(), &self.node.config.node.rack);
         // A node without a rack says so once another has one. Placement then need not wait for its report.
         let is_due = |catalog: &Catalog| {
-            let known = catalog.node(node).filter(|_| catalog.feature_level() >= FeatureLevel::V2);
-            known.is_some_and(|known| known.rack != *rack || (!known.rack_reported && !catalog.racks().is_empty()))
+            let known = catalog.nodes().get(node).filter(|_| catalog.feature_level() >= FeatureLevel::V2);
+            known.is_some_and(|known| {
+                known.rack != *rack || (!known.rack_reported && !catalog.nodes().racks().is_empty())
+            })
         };
         let mut applied = catalog.group().machine().watch();
         loop {

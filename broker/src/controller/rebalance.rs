@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use busbar_machine::catalog::{Catalog, Command, MOVES_PER_COMMAND_MAX, Node, Partition, PlannedMove};
+use busbar_machine::catalog::{Catalog, Command, MOVES_PER_COMMAND_MAX, Node, PartitionSet, PlannedMove};
 use busbar_proto::Refusal;
 
 use crate::cluster::{
@@ -69,7 +69,7 @@ impl Rebalancer {
         loop {
             tokio::time::sleep(TICK).await;
             let catalog = &self.node.catalog;
-            let running = catalog.read(|catalog| catalog.running_rebalance().map(|running| running.number));
+            let running = catalog.read(|catalog| catalog.placement().running_rebalance().map(|running| running.number));
             let number = running.filter(|_| catalog.group().leadership().is_self);
             self.plan.take_if(|plan| Some(plan.number) != number);
             if let Some(number) = number
@@ -92,8 +92,9 @@ impl Rebalancer {
             // Refused if the move has finished meanwhile.
             drop(local.catalog.propose(cancel.encode()).await?);
         }
-        let (nodes, in_flight): (Vec<Node>, usize) =
-            local.catalog.read(|catalog| (catalog.nodes().cloned().collect(), catalog.rebalance_moves().count()));
+        let (nodes, in_flight): (Vec<Node>, usize) = local
+            .catalog
+            .read(|catalog| (catalog.nodes().iter().cloned().collect(), catalog.placement().rebalance_moves().count()));
         self.plan.take_if(|plan| plan.nodes != nodes || plan.excluded != excluded);
         if let Some(plan) = self.plan.as_mut().filter(|plan| plan.moves.is_empty()) {
             if in_flight > 0 || plan.is_settling(count_unsettled(local, &excluded), now) {
@@ -117,7 +118,7 @@ impl Rebalancer {
         let moves: Vec<PlannedMove> =
             plan.moves.drain(..plan.moves.len().min(free).min(MOVES_PER_COMMAND_MAX)).collect();
         let waiting = u32::try_from(plan.moves.len()).unwrap_or(u32::MAX);
-        let recorded = local.catalog.read(|catalog| catalog.rebalance().map(|rebalance| rebalance.waiting));
+        let recorded = local.catalog.read(|catalog| catalog.placement().rebalance().map(|rebalance| rebalance.waiting));
         if moves.is_empty() && recorded == Some(waiting) {
             return Ok(());
         }
@@ -132,18 +133,19 @@ async fn propose(local: &LocalNode, command: Command) -> Result<(), Refusal> {
 
 /// The commands that cancel the rebalance's moves to excluded nodes.
 fn cancel_stuck_moves(catalog: &Catalog, excluded: &Excluded) -> Vec<Command> {
-    let stuck = catalog.rebalance_moves().filter(|known| known.joining().any(|node| excluded.contains(node)));
+    let stuck =
+        catalog.placement().rebalance_moves().filter(|known| known.joining().any(|node| excluded.contains(node)));
     stuck.map(|known| Command::CancelMove { group: known.group, move_id: known.move_id }).collect()
 }
 
 /// The partitions that are moving, or whose preferred leader could lead and does not yet.
 fn count_unsettled(local: &LocalNode, excluded: &Excluded) -> usize {
-    let is_unsettled = |known: &&Partition| {
+    let is_unsettled = |known: &&PartitionSet| {
         let preferred = known.replicas.first().copied().filter(|node| !excluded.contains(*node));
         let leader = local.leaders.leader(known.group).map(|(leader, _)| leader);
         known.moving_to.is_some() || (preferred.is_some() && leader != preferred)
     };
-    local.catalog.read(|catalog| catalog.partitions().filter(is_unsettled).count())
+    local.catalog.read(|catalog| catalog.placement().sets().filter(is_unsettled).count())
 }
 
 #[cfg(test)]
@@ -164,7 +166,7 @@ mod tests {
             let _ =
                 catalog.apply(Command::RegisterNode { node: None, address: "a:1".into(), peer_address: "a:2".into() });
         }
-        let (nodes, excluded) = (catalog.nodes().cloned().collect(), unreachable(&[3]));
+        let (nodes, excluded) = (catalog.nodes().iter().cloned().collect(), unreachable(&[3]));
         Plan { number: 1, nodes, excluded, moves: VecDeque::new(), paused_at: None, unsettled: None }
     }
 

@@ -12,7 +12,7 @@ use std::{
 };
 
 use busbar_machine::{
-    catalog::{Catalog, Durability, Partition, TopicConfig, TopicKind},
+    catalog::{self, Catalog, Durability, TopicConfig, TopicKind},
     group::GroupShard,
     partition::SetMachine,
 };
@@ -71,8 +71,8 @@ struct ReplicaSpec {
 }
 
 impl ReplicaSpec {
-    fn of(catalog: &Catalog, partition: &Partition, node: NodeId) -> Option<Self> {
-        let topic = catalog.topic_by_id(partition.topic)?;
+    fn of(catalog: &Catalog, partition: &catalog::PartitionSet, node: NodeId) -> Option<Self> {
+        let topic = catalog.topics().by_id(partition.topic)?;
         Some(Self {
             group: partition.group,
             topic: partition.topic,
@@ -193,7 +193,7 @@ impl Reconciler {
     async fn open_new(self: &Arc<Self>, group: GroupId) {
         let (permit, node) = (self.init_permits.acquire().await, self.node.id());
         let spec = self.node.catalog.read(|catalog| {
-            let partition = catalog.partition(group).filter(|partition| partition.involves(node))?;
+            let partition = catalog.placement().set(group).filter(|partition| partition.involves(node))?;
             ReplicaSpec::of(catalog, partition, node)
         });
         if let Some(spec) = spec {
@@ -205,7 +205,7 @@ impl Reconciler {
     fn log_open_result(&self, spec: &ReplicaSpec, opened: Result<(), GroupError>) {
         let (group, partition) = (spec.group, spec.partitions[0]);
         let topic =
-            self.node.catalog.read(|catalog| catalog.topic_by_id(spec.topic).map(|topic| topic.name.to_string()));
+            self.node.catalog.read(|catalog| catalog.topics().by_id(spec.topic).map(|topic| topic.name.to_string()));
         let topic = topic.unwrap_or_default();
         match opened.map_err(|error| error.to_string()) {
             Ok(()) if self.supervisor.clear_failure(group) => {
@@ -222,7 +222,7 @@ impl Reconciler {
         let node = self.node.id();
         self.node.catalog.read(|catalog| {
             let assigned =
-                catalog.partitions_of_node(node).filter_map(|partition| ReplicaSpec::of(catalog, partition, node));
+                catalog.placement().sets_on(node).filter_map(|partition| ReplicaSpec::of(catalog, partition, node));
             assigned.map(|spec| (spec.group, spec)).collect()
         })
     }
@@ -324,7 +324,7 @@ impl Reconciler {
         for group in groups.into_iter().filter(|group| !wanted.contains_key(group)) {
             let since = *orphans.entry(group).or_insert(now);
             let replica = self.node.replicas.get(group);
-            let is_deleted = self.node.catalog.read(|catalog| catalog.partition(group).is_none());
+            let is_deleted = self.node.catalog.read(|catalog| catalog.placement().set(group).is_none());
             let left = replica.as_ref().is_some_and(|replica| {
                 let (voters, learners) = replica.group().members();
                 !voters.contains(&self.node.id()) && !learners.contains(&self.node.id())
@@ -362,8 +362,8 @@ impl Reconciler {
 
     async fn delete_replica(&self, group: GroupId) {
         // Check again: this deletion may have waited behind many others, and a replica that moved back may vote again.
-        let is_here = |known: &Partition| known.involves(self.node.id());
-        let known = self.node.catalog.read(|catalog| catalog.partition(group).map(is_here));
+        let is_here = |known: &catalog::PartitionSet| known.involves(self.node.id());
+        let known = self.node.catalog.read(|catalog| catalog.placement().set(group).map(is_here));
         if known == Some(true) {
             return;
         }
@@ -373,7 +373,7 @@ impl Reconciler {
 
     /// Removes the replica tombstones ([`replica_tombstone`]) of deleted partitions.
     async fn remove_obsolete_tombstones(&self) {
-        let is_deleted = |group: &GroupId| self.node.catalog.read(|catalog| catalog.partition(*group).is_none());
+        let is_deleted = |group: &GroupId| self.node.catalog.read(|catalog| catalog.placement().set(*group).is_none());
         let left = self.node.engine.left_groups().into_iter().map(|group| GroupId::new(group.0));
         let mut deleted: Vec<GroupId> = left.filter(is_deleted).collect();
         // The local catalog may be too old to contain them.
@@ -402,6 +402,6 @@ impl CatalogClaims {
 
 impl Claims for CatalogClaims {
     fn replaced_by(&self, id: ProducerId, epoch: ProducerEpoch) -> Option<ProducerEpoch> {
-        self.0.read().named_producer(id)?.replaces(id, epoch)
+        self.0.read().producers().by_id(id)?.replaces(id, epoch)
     }
 }

@@ -16,7 +16,7 @@ pub(crate) struct Registration {
 
 /// Whether the catalog has this node with its current addresses.
 pub fn is_registered(local: &LocalNode, catalog: &Catalog) -> bool {
-    let (ours, known) = (&local.advertised, catalog.node(local.id()));
+    let (ours, known) = (&local.advertised, catalog.nodes().get(local.id()));
     catalog.incarnation().is_some()
         && known.is_some_and(|known| known.address == ours.client && known.peer_address == ours.peer)
 }
@@ -30,7 +30,7 @@ impl Registration {
     /// find that one in its stale catalog, and the later one only after it has caught up.
     pub(crate) async fn run(self) {
         let (catalog, node) = (&self.node.catalog, self.node.id());
-        let is_done = |catalog: &Catalog| is_registered(&self.node, catalog) || catalog.is_removed(node);
+        let is_done = |catalog: &Catalog| is_registered(&self.node, catalog) || catalog.nodes().is_removed(node);
         let mut applied = catalog.group().machine().watch();
         while applied.wait_for(|_| !catalog.read(is_done)).await.is_ok() {
             match self.register().await {

@@ -84,7 +84,11 @@ impl RepairController {
     async fn log_missing(&self, group: GroupId, log: &GroupLog, missing: &[Range<u64>]) {
         let name = self.node.display_name(group);
         let shared = self.node.catalog.read(|catalog| {
-            catalog.partition(group).filter(|found| found.is_shared()).map(|found| found.members().collect::<Vec<_>>())
+            catalog
+                .placement()
+                .set(group)
+                .filter(|found| found.is_shared())
+                .map(|found| found.members().collect::<Vec<_>>())
         });
         for entries in missing {
             let offsets = match &shared {

@@ -36,7 +36,7 @@ impl ReplicaGrowth {
         let (excluded, now) = (Excluded::of(&self.node), self.node.clock.now());
         self.node.catalog.read(|catalog| {
             // A node that has joined may never start. Nobody is waiting, so it must have reported first.
-            let nodes = catalog.nodes().map(|node| node.id);
+            let nodes = catalog.nodes().ids();
             let unreachable: Vec<_> =
                 nodes.filter(|node| excluded.contains(*node) || !self.node.leaders.is_alive(*node, now)).collect();
             (catalog.feature_level() >= FeatureLevel::V2 && catalog.can_add_replicas(&unreachable))

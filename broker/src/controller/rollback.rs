@@ -101,10 +101,11 @@ impl RollbackController {
         if phase == Some(Phase::Current) && others.is_empty() {
             let name = self.node.display_name(group.id());
             // The mark of a shared group counts the records of all its partitions.
-            let end = match self.node.catalog.read(|it| it.partition(group.id()).is_some_and(|set| set.is_shared())) {
-                true => "each partition's current end".to_owned(),
-                false => format!("offset {}", group.log().state().last_mark.unwrap_or(0)),
-            };
+            let end =
+                match self.node.catalog.read(|it| it.placement().set(group.id()).is_some_and(|set| set.is_shared())) {
+                    true => "each partition's current end".to_owned(),
+                    false => format!("offset {}", group.log().state().last_mark.unwrap_or(0)),
+                };
             tracing::error!(
                 group = %group.id(),
                 "{name}: this node has the only replica, and was restored from an older copy. Whatever it acknowledged \
@@ -117,7 +118,7 @@ impl RollbackController {
     /// For a partition these come from the catalog, because the restored log may have an old membership.
     fn other_voters(&self, group: &GroupHandle) -> BTreeSet<NodeId> {
         let assigned = self.node.catalog.read(|catalog| {
-            let partition = catalog.partition(group.id())?;
+            let partition = catalog.placement().set(group.id())?;
             Some(partition.replicas.iter().chain(partition.target()).copied().collect())
         });
         let mut voters: BTreeSet<NodeId> = assigned.unwrap_or_else(|| group.members().0);
@@ -129,7 +130,7 @@ impl RollbackController {
     fn local_groups(&self) -> BTreeSet<GroupId> {
         let mut groups: BTreeSet<_> = self.node.engine.groups().iter().map(|group| GroupId::new(group.0)).collect();
         let node = self.node.id();
-        self.node.catalog.read(|catalog| groups.extend(catalog.partitions_of_node(node).map(|known| known.group)));
+        self.node.catalog.read(|catalog| groups.extend(catalog.placement().sets_on(node).map(|known| known.group)));
         groups
     }
 
@@ -143,7 +144,8 @@ impl RollbackController {
                 && self.rollback.phase(GroupId::CATALOG) == Phase::Current
                 && self.node.catalog.catch_up().await
             {
-                let newest = self.node.catalog.read(|catalog| catalog.partitions().map(|known| known.group).max());
+                let newest =
+                    self.node.catalog.read(|catalog| catalog.placement().sets().map(|known| known.group).max());
                 self.rollback.limit_to(epoch, newest.unwrap_or(GroupId::CATALOG), self.local_groups());
             }
             tokio::time::sleep(backoff.next_delay()).await;

@@ -62,7 +62,7 @@ impl ClusterAdminHandler {
 
     async fn remove(&self, node: NodeId) -> Result<(), Refusal> {
         let catalog = &self.node.catalog;
-        let is_draining = || catalog.read(|catalog| catalog.node(node).is_some_and(|node| node.draining));
+        let is_draining = || catalog.read(|catalog| catalog.nodes().get(node).is_some_and(|node| node.draining));
         // This node may not have applied the drain yet.
         if is_draining() || catalog.catch_up().await && is_draining() {
             let group = catalog.group();

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_machine::catalog::{Access, Partition};
+use busbar_machine::catalog::{Access, PartitionSet};
 use busbar_proto::{NodeId, PartitionId, Reason, Refusal, Term, TopicId, TopicName, ops, v1};
 use bytes::Bytes;
 
@@ -80,7 +80,7 @@ impl DescribeHandler {
         self.authorizer.require(context, Access::Monitor).await?;
         let mut replica_bytes = BTreeMap::new();
         for set in self.node.replicas.sets() {
-            let name = self.node.catalog.read(|catalog| Some(catalog.topic_by_id(set.topic())?.name.clone()));
+            let name = self.node.catalog.read(|catalog| Some(catalog.topics().by_id(set.topic())?.name.clone()));
             let Some(name) = name else { continue };
             for replica in set.replicas() {
                 if is_wanted(&name, replica.partition()) {
@@ -88,7 +88,8 @@ impl DescribeHandler {
                 }
             }
         }
-        let is_draining = self.node.catalog.read(|catalog| catalog.node(self.node.id()).is_some_and(|it| it.draining));
+        let is_draining =
+            self.node.catalog.read(|catalog| catalog.nodes().get(self.node.id()).is_some_and(|it| it.draining));
         Ok(DiskUsage { replica_bytes, free_bytes: self.node.engine.free_disk_bytes(), is_draining })
     }
 
@@ -99,12 +100,13 @@ impl DescribeHandler {
         name: &str,
     ) -> Result<Vec<ops::PartitionSet>, Refusal> {
         self.authorizer.require(context, Access::DescribeTopic(name)).await?;
-        let view = |set: &Partition| {
+        let view = |set: &PartitionSet| {
             let mut listed = ops::PartitionSet::default();
             (listed.raft_group, listed.partitions) = (set.group.get(), set.members().map(PartitionId::get).collect());
             listed
         };
-        let sets = self.node.catalog.read(|it| Some(it.sets_of(it.topic_by_name(name)?).map(view).collect()));
+        let sets =
+            self.node.catalog.read(|it| Some(it.placement().sets_of(it.topics().by_name(name)?).map(view).collect()));
         sets.ok_or_else(|| unknown_topic(&self.authorizer, context, name))
     }
 
@@ -130,7 +132,8 @@ impl DescribeHandler {
         awaits_leaders: bool,
     ) -> Result<v1::DescribeTopicResponse, Refusal> {
         self.authorizer.require(context, Access::DescribeTopic(name)).await?;
-        let found = self.node.catalog.read(|catalog| catalog.topic_by_name(name).map(|topic| (topic.id, topic.config)));
+        let found =
+            self.node.catalog.read(|catalog| catalog.topics().by_name(name).map(|topic| (topic.id, topic.config)));
         let (id, config) = found.ok_or_else(|| unknown_topic(&self.authorizer, context, name))?;
         let deadline = self.node.clock.now() + ELECTION_WAIT;
         let partitions = loop {

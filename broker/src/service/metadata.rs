@@ -57,7 +57,7 @@ impl MetadataHandler {
 
     /// The live nodes that serve Kafka clients, by id.
     pub fn kafka_nodes(&self) -> Vec<KafkaNode> {
-        let ids: Vec<NodeId> = self.node.catalog.read(|catalog| catalog.nodes().map(|node| node.id).collect());
+        let ids: Vec<NodeId> = self.node.catalog.read(|catalog| catalog.nodes().ids().collect());
         ids.into_iter().filter_map(|id| self.kafka_node(id)).collect()
     }
 
@@ -65,7 +65,7 @@ impl MetadataHandler {
     pub fn kafka_node(&self, id: NodeId) -> Option<KafkaNode> {
         let is_alive = id == self.node.id() || self.node.leaders.is_alive(id, self.node.clock.now());
         let address = self.node.leaders.kafka_address(id).filter(|_| is_alive)?;
-        let rack = self.node.catalog.read(|catalog| catalog.node(id)?.rack.clone());
+        let rack = self.node.catalog.read(|catalog| catalog.nodes().get(id)?.rack.clone());
         Some(KafkaNode { id: id.get().try_into().ok()?, address, rack })
     }
 
@@ -82,7 +82,7 @@ impl MetadataHandler {
     /// Waits until this node knows the topic and a leader for each of its partitions. Cancel safe.
     pub async fn wait_for_leaders(&self, topic: &str) {
         let is_led = |catalog: &Catalog| {
-            let topic = catalog.topic_by_name(topic);
+            let topic = catalog.topics().by_name(topic);
             topic.is_some_and(|topic| topic.groups().all(|group| self.node.leaders.leader(group).is_some()))
         };
         let mut versions = self.node.leaders.watch();
@@ -146,7 +146,7 @@ impl MetadataHandler {
         let wanted: BTreeSet<&str> = topics.iter().map(String::as_str).collect();
         let version = *self.node.leaders.watch().borrow();
         self.node.catalog.read(|catalog| {
-            let topics = catalog.topics().filter(|topic| match wanted.is_empty() {
+            let topics = catalog.topics().iter().filter(|topic| match wanted.is_empty() {
                 true => topic.kind == TopicKind::Records,
                 false => wanted.contains(topic.name.as_str()),
             });

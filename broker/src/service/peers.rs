@@ -70,7 +70,7 @@ fn serving(cell: &OnceCell<Arc<LocalNode>>) -> Result<Arc<LocalNode>, Refusal> {
 pub(super) fn callee(local: &LocalNode, node: NodeId) -> Option<Callee> {
     let (client_address, registered) = local
         .catalog
-        .read(|catalog| catalog.node(node).map(|found| (found.address.clone(), found.peer_address.clone())))?;
+        .read(|catalog| catalog.nodes().get(node).map(|found| (found.address.clone(), found.peer_address.clone())))?;
     Some(Callee { node, peer_address: local.addresses.get(node).unwrap_or(registered), client_address })
 }
 
@@ -125,7 +125,7 @@ impl PeerHooks for PeerHandler {
     }
 
     fn is_removed(&self, node: NodeId) -> bool {
-        self.local.get().is_some_and(|local| local.catalog.read(|catalog| catalog.is_removed(node)))
+        self.local.get().is_some_and(|local| local.catalog.read(|catalog| catalog.nodes().is_removed(node)))
     }
 
     fn has_disk_space(&self) -> bool {
@@ -221,13 +221,14 @@ async fn join(local: &LocalNode, request: JoinRequest) -> Result<JoinResponse, R
             return Err(Refusal::new(Reason::Internal, format!("unexpected response from the catalog: {other:?}")));
         }
     };
-    local.catalog.wait_until(Duration::from_secs(2), |catalog| catalog.node(node).is_some()).await;
+    local.catalog.wait_until(Duration::from_secs(2), |catalog| catalog.nodes().get(node).is_some()).await;
     let (voters, _) = local.catalog.group().members();
     Ok(local.catalog.read(|catalog| JoinResponse {
         node: node.get(),
         incarnation: catalog.incarnation().unwrap_or_default().to_owned(),
         nodes: catalog
             .nodes()
+            .iter()
             .map(|node| PeerNode {
                 node: node.id.get(),
                 address: node.address.clone(),

@@ -56,7 +56,7 @@ impl PlacementHandler {
         let excluded = Excluded::of(&self.node);
         let moves = plan_rebalance(&self.node, &excluded).await?;
         let (mut response, last) = catalog.read(|catalog| {
-            (describe_plan(catalog, &excluded, &moves), catalog.rebalance().map_or(0, |last| last.number))
+            (describe_plan(catalog, &excluded, &moves), catalog.placement().rebalance().map_or(0, |last| last.number))
         });
         if !dry_run && response.number == 0 && !moves.is_empty() {
             let start = Command::StartRebalance { number: last + 1, planned: response.planned };
@@ -64,7 +64,8 @@ impl PlacementHandler {
                 Outcome::RebalanceRecorded { number } => number,
                 other => return Err(unexpected(&other)),
             };
-            let is_applied = |catalog: &Catalog| catalog.rebalance().is_some_and(|known| known.number > last);
+            let is_applied =
+                |catalog: &Catalog| catalog.placement().rebalance().is_some_and(|known| known.number > last);
             catalog.wait_until(APPLIED_WAIT, is_applied).await;
         }
         Ok(response)
@@ -78,7 +79,7 @@ impl PlacementHandler {
     async fn end_rebalance(&self) -> Result<Option<u32>, Refusal> {
         self.catch_up().await?;
         let catalog = &self.node.catalog;
-        let running = |catalog: &Catalog| catalog.running_rebalance().map(|running| running.number);
+        let running = |catalog: &Catalog| catalog.placement().running_rebalance().map(|running| running.number);
         let Some(number) = catalog.read(running) else { return Ok(None) };
         let outcome = catalog.submit(Command::CancelRebalance { number }).await?;
         let Outcome::RebalanceEnded { cancelled } = outcome else { return Err(unexpected(&outcome)) };
@@ -101,13 +102,14 @@ impl PlacementHandler {
         self.catch_up().await?;
         let catalog = &self.node.catalog;
         let known = catalog.read(|catalog| {
-            let topic = catalog.require_topic(topic)?;
-            let known = catalog.partition_of_topic(topic.id, partition).cloned();
-            known.ok_or_else(|| Catalog::unknown_partition(topic, partition))
+            let topic = catalog.topics().require(topic)?;
+            let known = catalog.set_of(topic.id, partition).cloned();
+            known.ok_or_else(|| topic.unknown_partition(partition))
         })?;
         let outcome = catalog.submit(Command::CancelMove { group: known.group, move_id: known.move_id }).await?;
         let Outcome::MoveStarted { group, move_id } = outcome else { return Err(unexpected(&outcome)) };
-        let is_applied = |catalog: &Catalog| catalog.partition(group).is_none_or(|known| known.move_id >= move_id);
+        let is_applied =
+            |catalog: &Catalog| catalog.placement().set(group).is_none_or(|known| known.move_id >= move_id);
         catalog.wait_until(APPLIED_WAIT, is_applied).await;
         Ok(known.replicas)
     }
@@ -121,7 +123,7 @@ impl PlacementHandler {
         let catalog = &self.node.catalog;
         let outcome = catalog.submit(Command::UndrainNode { node }).await?;
         let Outcome::DrainEnded { cancelled } = outcome else { return Err(unexpected(&outcome)) };
-        catalog.wait_until(APPLIED_WAIT, |catalog| catalog.node(node).is_none_or(|known| !known.draining)).await;
+        catalog.wait_until(APPLIED_WAIT, |catalog| catalog.nodes().get(node).is_none_or(|known| !known.draining)).await;
         Ok(cancelled)
     }
 
@@ -145,13 +147,13 @@ fn count(items: usize) -> u32 {
 
 fn node_placements(catalog: &Catalog) -> BTreeMap<NodeId, ops::NodePlacement> {
     let mut nodes = BTreeMap::new();
-    for node in catalog.nodes() {
+    for node in catalog.nodes().iter() {
         let placement: &mut ops::NodePlacement = nodes.entry(node.id).or_default();
         placement.node = node.id.get();
         placement.rack = node.rack.clone().unwrap_or_default();
         placement.draining = node.draining;
     }
-    for partition in catalog.partitions() {
+    for partition in catalog.placement().sets() {
         let target = partition.target();
         for (rank, node) in target.iter().enumerate() {
             nodes.entry(*node).and_modify(|placement| {
@@ -167,7 +169,7 @@ fn node_placements(catalog: &Catalog) -> BTreeMap<NodeId, ops::NodePlacement> {
 }
 
 pub(super) fn rebalance_progress(catalog: &Catalog) -> Option<ops::RebalanceProgress> {
-    let rebalance = catalog.rebalance()?;
+    let rebalance = catalog.placement().rebalance()?;
     let mut progress = ops::RebalanceProgress::default();
     progress.set_state(match rebalance.state {
         RebalanceState::Running => ops::RebalanceState::Running,
@@ -175,7 +177,7 @@ pub(super) fn rebalance_progress(catalog: &Catalog) -> Option<ops::RebalanceProg
         RebalanceState::Cancelled => ops::RebalanceState::Cancelled,
     });
     progress.number = rebalance.number;
-    progress.moving = count(catalog.rebalance_moves().count());
+    progress.moving = count(catalog.placement().rebalance_moves().count());
     progress.done = rebalance.started.saturating_sub(progress.moving);
     progress.waiting = rebalance.waiting;
     Some(progress)
@@ -191,7 +193,7 @@ fn describe_plan(catalog: &Catalog, excluded: &Excluded, moves: &[PlannedMove]) 
         node.before = Some(before);
     }
     for planned in moves {
-        let Some(partition) = catalog.partition(planned.group) else { continue };
+        let Some(partition) = catalog.placement().set(planned.group) else { continue };
         for (replicas, change) in [(&planned.to[..], 1), (partition.target(), -1)] {
             for (rank, id) in replicas.iter().enumerate() {
                 nodes.entry(*id).and_modify(|node| {
@@ -204,7 +206,8 @@ fn describe_plan(catalog: &Catalog, excluded: &Excluded, moves: &[PlannedMove]) 
         response.copies += count(planned.to.iter().filter(|node| !partition.replicas.contains(node)).count());
         if response.moves.len() < MOVES_LISTED_MAX {
             let mut listed = ops::PlannedMove::default();
-            listed.topic = catalog.topic_by_id(partition.topic).map(|topic| topic.name.to_string()).unwrap_or_default();
+            listed.topic =
+                catalog.topics().by_id(partition.topic).map(|topic| topic.name.to_string()).unwrap_or_default();
             listed.partition = partition.partition.get();
             listed.moves_along = partition.members().skip(1).map(PartitionId::get).collect();
             listed.from = partition.replicas.iter().map(|node| node.get()).collect();
@@ -212,7 +215,7 @@ fn describe_plan(catalog: &Catalog, excluded: &Excluded, moves: &[PlannedMove]) 
             response.moves.push(listed);
         }
     }
-    response.number = catalog.running_rebalance().map_or(0, |running| running.number);
+    response.number = catalog.placement().running_rebalance().map_or(0, |running| running.number);
     response.nodes = nodes.into_values().collect();
     response
 }

@@ -107,9 +107,9 @@ impl ProducerHandler {
         // Once the local catalog has the claim, batches with an older epoch of the name are refused before sequencing,
         // so the fence meets none. For an unnamed producer it may meet a late duplicate: that entry is rejected, and
         // its other batches are retried.
-        let is_known = |catalog: &Catalog| match catalog.named_producer(producer) {
+        let is_known = |catalog: &Catalog| match catalog.producers().by_id(producer) {
             Some(named) => named.id != producer || named.epoch >= epoch,
-            None => producer > ProducerId::new(0) && producer < catalog.next_producer_id(),
+            None => producer > ProducerId::new(0) && producer < catalog.producers().next_id(),
         };
         if !self.node.catalog.wait_until(CLAIM_APPLY_TIMEOUT, is_known).await {
             let message =
@@ -118,7 +118,7 @@ impl ProducerHandler {
         }
         self.authorizer.require_producer(context, producer).await?;
         let named =
-            |catalog: &Catalog| catalog.named_producer(producer).and_then(|named| named.replaces(producer, epoch));
+            |catalog: &Catalog| catalog.producers().by_id(producer).and_then(|named| named.replaces(producer, epoch));
         if let Some(newer) = self.node.catalog.read(named) {
             let message =
                 format!("another instance of producer {producer} took over with epoch {newer}: close this one");

@@ -271,7 +271,7 @@ impl StreamLimits {
     fn look_up(&mut self, topic: TopicId) -> Result<(), Refusal> {
         // Kept until the new meter exists, so that the connection keeps its slots.
         let outdated = self.meters.remove(&topic);
-        let name = self.node.catalog.read(|catalog| catalog.topic_by_id(topic).map(|topic| topic.name.clone()));
+        let name = self.node.catalog.read(|catalog| catalog.topics().by_id(topic).map(|topic| topic.name.clone()));
         let Some(name) = name else {
             return Ok(());
         };

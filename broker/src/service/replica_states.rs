@@ -76,7 +76,7 @@ pub(super) fn group_state(local: &LocalNode, replica: &LocalReplica) -> v1::Repl
 /// Asks every node for its replicas and keeps, for each partition, the state from the newest leader.
 pub(super) async fn gather(local: &LocalNode, topic: Option<TopicId>) -> Gathered {
     let topic_id = topic.map(|id| Bytes::copy_from_slice(id.as_bytes())).unwrap_or_default();
-    let nodes: Vec<NodeId> = local.catalog.read(|catalog| catalog.nodes().map(|node| node.id).collect());
+    let nodes: Vec<NodeId> = local.catalog.read(|catalog| catalog.nodes().ids().collect());
     let others = nodes.into_iter().filter(|node| *node != local.id()).filter_map(|node| peers::callee(local, node));
     let calls = others.map(|callee| {
         let topic_id = topic_id.clone();
@@ -99,7 +99,7 @@ pub(super) async fn gather(local: &LocalNode, topic: Option<TopicId>) -> Gathere
     }
     let states = local.catalog.read(|catalog| {
         let merged = partitions.into_iter().filter_map(|((id, number), replicas)| {
-            let placed = catalog.partition_of_topic(id, PartitionId::new(number));
+            let placed = catalog.set_of(id, PartitionId::new(number));
             let targets = placed.and_then(|partition| Some((&*partition.replicas, partition.moving_to.as_deref()?)));
             Some(((id, number), newest_state(replicas, targets)?))
         });
@@ -133,8 +133,9 @@ pub(super) fn partition_states(
     topic: Option<TopicId>,
 ) -> Vec<v1::TopicPartitionState> {
     local.catalog.read(|catalog| {
-        let topics = catalog.topics().filter(|found| topic.is_none_or(|id| found.id == id));
-        let partitions = topics.flat_map(|topic| catalog.partitions_of(topic).map(move |found| (topic, found)));
+        let topics = catalog.topics().iter().filter(|found| topic.is_none_or(|id| found.id == id));
+        let partitions =
+            topics.flat_map(|topic| catalog.placement().partitions_of(topic).map(move |found| (topic, found)));
         partitions
             .map(|(topic, (number, partition))| {
                 let state = gathered.states.get(&(topic.id, number.get()));

@@ -62,7 +62,7 @@ impl<'a> TopicLookup<'a> {
         };
         match key {
             TopicKey::Name(name) => {
-                let found = node.catalog.read(|catalog| catalog.topic_by_name(name).and_then(allowed));
+                let found = node.catalog.read(|catalog| catalog.topics().by_name(name).and_then(allowed));
                 if found.is_none() {
                     // The name is about to appear in messages and audit records.
                     name.parse::<TopicName>().map_err(|error| Refusal::new(Reason::UnknownTopic, error.to_string()))?;
@@ -72,7 +72,7 @@ impl<'a> TopicLookup<'a> {
             }
             TopicKey::Id(id) => {
                 let named = |catalog: &Catalog| {
-                    catalog.topic_by_id(*id).and_then(|topic| Some((topic.name.clone(), allowed(topic)?)))
+                    catalog.topics().by_id(*id).and_then(|topic| Some((topic.name.clone(), allowed(topic)?)))
                 };
                 let (name, found) = node.catalog.read(named).ok_or_else(|| unknown_topic_id(*id))?;
                 // The denial must not reveal the name.
@@ -120,7 +120,7 @@ impl AllowedTopic<'_> {
 
     /// The topic's partitions and their leaders; `None` if it has just been deleted.
     pub fn describe(&self) -> Option<v1::Topic> {
-        self.node.catalog.read(|catalog| Some(views::topic(self.node, catalog, catalog.topic_by_id(self.id)?)))
+        self.node.catalog.read(|catalog| Some(views::topic(self.node, catalog, catalog.topics().by_id(self.id)?)))
     }
 }
 

@@ -77,12 +77,12 @@ impl TopicHandler {
             raft_groups,
         };
         let _: Outcome = self.submit(context, "topic.create", name.as_str(), command).await?;
-        self.node.catalog.wait_until(LEADERS_WAIT, |catalog| catalog.topic_by_id(id).is_some()).await;
+        self.node.catalog.wait_until(LEADERS_WAIT, |catalog| catalog.topics().by_id(id).is_some()).await;
         self.wait_for_leaders(id).await;
         let gone = || Refusal::new(Reason::UnknownTopic, format!("topic {name} was deleted meanwhile"));
         self.node
             .catalog
-            .read(|catalog| Ok(views::topic(&self.node, catalog, catalog.topic_by_id(id).ok_or_else(gone)?)))
+            .read(|catalog| Ok(views::topic(&self.node, catalog, catalog.topics().by_id(id).ok_or_else(gone)?)))
     }
 
     /// Checks a creation against this node's catalog, and changes nothing.
@@ -120,14 +120,14 @@ impl TopicHandler {
     /// The number of replicas of a new topic that asks for none.
     pub fn default_replicas(&self) -> u32 {
         let unreachable = self.node.unreachable_nodes();
-        self.node.catalog.read(|catalog| catalog.default_replicas(&unreachable))
+        self.node.catalog.read(|catalog| catalog.nodes().default_replicas(&unreachable))
     }
 
     /// The topic with this name, for a caller with `access` to it. The node catches up before it says that there is
     /// none.
     pub async fn get(&self, context: &RequestContext, name: &str, access: TopicAccess) -> Result<Topic, Refusal> {
         self.authorizer.require(context, access(name)).await?;
-        let found = self.find(|catalog| catalog.topic_by_name(name)).await?;
+        let found = self.find(|catalog| catalog.topics().by_name(name)).await?;
         found.ok_or_else(|| {
             let shown = &name[..name.floor_char_boundary(limits::TOPIC_NAME_BYTES_MAX)];
             Refusal::new(Reason::UnknownTopic, format!("there is no topic '{shown}'"))
@@ -142,7 +142,7 @@ impl TopicHandler {
         access: TopicAccess,
     ) -> Result<Topic, Refusal> {
         self.authorizer.admit(context).await?;
-        let topic = self.find(|catalog| catalog.topic_by_id(id)).await?.ok_or_else(|| unknown_topic_id(id))?;
+        let topic = self.find(|catalog| catalog.topics().by_id(id)).await?.ok_or_else(|| unknown_topic_id(id))?;
         self.authorizer.require_topic(context, id, access).await.map(|_| topic)
     }
 
@@ -176,7 +176,7 @@ impl TopicHandler {
         if growth.raft_groups.is_some() || growth.partitions > self.node.config.raft.share_above_partitions {
             self.node.catalog.catch_up().await;
         }
-        let known = self.node.catalog.read(|catalog| catalog.topic_by_name(&name).cloned());
+        let known = self.node.catalog.read(|catalog| catalog.topics().by_name(&name).cloned());
         let raft_groups = match &known {
             Some(topic) => self.groups_of_growth(topic, &growth).await,
             None => growth.raft_groups,
@@ -196,7 +196,7 @@ impl TopicHandler {
             other => return Err(unexpected(&other)),
         };
         let is_grown = |topic: &Topic| topic.partitions.len() >= partitions as usize;
-        self.node.catalog.wait_until(APPLIED_WAIT, |catalog| catalog.topic_by_id(id).is_some_and(is_grown)).await;
+        self.node.catalog.wait_until(APPLIED_WAIT, |catalog| catalog.topics().by_id(id).is_some_and(is_grown)).await;
         self.wait_for_leaders(id).await;
         Ok(())
     }
@@ -209,7 +209,7 @@ impl TopicHandler {
             return Err(Refusal::new(Reason::NoLeader, message));
         }
         self.authorizer.require_topic(context, id, |name| Access::DescribeTopic(name)).await?;
-        let counts = self.node.catalog.read(|catalog| Some(catalog.topic_by_id(id)?.partition_counts().collect()));
+        let counts = self.node.catalog.read(|catalog| Some(catalog.topics().by_id(id)?.partition_counts().collect()));
         counts.ok_or_else(|| Refusal::new(Reason::UnknownTopic, format!("no topic has the id {id}: it was deleted")))
     }
 
@@ -233,7 +233,7 @@ impl TopicHandler {
 
     fn has_leaders(&self, topic: TopicId) -> bool {
         self.node.catalog.read(|catalog| {
-            let found = catalog.topic_by_id(topic);
+            let found = catalog.topics().by_id(topic);
             found.is_none_or(|topic| topic.groups().all(|group| self.node.leaders.leader(group).is_some()))
         })
     }
@@ -244,6 +244,7 @@ impl TopicHandler {
         Ok(self.node.catalog.read(|catalog| v1::ListTopicsResponse {
             topics: catalog
                 .topics()
+                .iter()
                 .filter(|topic| topic.kind == TopicKind::Records)
                 .filter(|topic| is_visible(&self.authorizer, context, topic.name.as_str()))
                 .map(|topic| views::topic(&self.node, catalog, topic))
@@ -260,7 +261,7 @@ impl TopicHandler {
         change: ConfigChange,
     ) -> Result<v1::Topic, Refusal> {
         self.authorizer.require(context, Access::ManageTopic(&name)).await?;
-        let id = self.node.catalog.read(|catalog| catalog.topic_by_name(&name).map(|topic| topic.id));
+        let id = self.node.catalog.read(|catalog| catalog.topics().by_name(&name).map(|topic| topic.id));
         let command = Command::AlterTopic { name: name.clone(), id, number: rand::random(), change };
         let (id, changes) = match self.submit(context, "topic.alter", &name, command).await? {
             Outcome::TopicAltered { id, changes } => (id, changes),
@@ -268,7 +269,7 @@ impl TopicHandler {
         };
         let mut altered = None;
         let is_known = self.node.catalog.wait_until(APPLIED_WAIT, |catalog| {
-            let topic = catalog.topic_by_id(id).filter(|topic| topic.changes.count() >= changes);
+            let topic = catalog.topics().by_id(id).filter(|topic| topic.changes.count() >= changes);
             altered = topic.map(|topic| views::topic(&self.node, catalog, topic));
             altered.is_some()
         });
@@ -294,7 +295,7 @@ impl TopicHandler {
         for _ in 0..RECONFIGURE_ATTEMPTS_MAX {
             let topic = self.get(context, name, |name| Access::ManageTopic(name)).await?;
             let (config, properties) = change(&topic)?;
-            self.node.catalog.read(|catalog| catalog.check_reconfiguration(&topic, &config, &properties))?;
+            self.node.catalog.read(|catalog| catalog.topics().check_reconfiguration(&topic, &config, &properties))?;
             let changed = Topic { config, properties: properties.clone(), ..topic };
             if is_dry_run {
                 return Ok(changed);
@@ -307,7 +308,8 @@ impl TopicHandler {
                     Outcome::TopicChangedMeanwhile { changes } => (changes, false),
                     other => return Err(unexpected(&other)),
                 };
-            let is_applied = |catalog: &Catalog| catalog.topic_by_id(id).is_none_or(|it| it.changes.count() >= changes);
+            let is_applied =
+                |catalog: &Catalog| catalog.topics().by_id(id).is_none_or(|it| it.changes.count() >= changes);
             self.node.catalog.wait_until(APPLIED_WAIT, is_applied).await;
             if is_done {
                 return Ok(changed);
@@ -322,14 +324,14 @@ impl TopicHandler {
         self.authorizer.require(context, Access::ManageTopic(name)).await?;
         let command = Command::DeleteTopic { name: name.to_owned(), id: Some(topic.id) };
         let _: Outcome = self.submit(context, "topic.delete", name, command).await?;
-        self.node.catalog.wait_until(APPLIED_WAIT, |catalog| catalog.topic_by_id(topic.id).is_none()).await;
+        self.node.catalog.wait_until(APPLIED_WAIT, |catalog| catalog.topics().by_id(topic.id).is_none()).await;
         Ok(())
     }
 
     /// Deletes the topic that currently has this name.
     pub async fn delete(&self, context: &RequestContext, name: String) -> Result<(), Refusal> {
         self.authorizer.require(context, Access::ManageTopic(&name)).await?;
-        let id = self.node.catalog.read(|catalog| catalog.topic_by_name(&name).map(|topic| topic.id));
+        let id = self.node.catalog.read(|catalog| catalog.topics().by_name(&name).map(|topic| topic.id));
         self.submit(context, "topic.delete", &name, Command::DeleteTopic { name: name.clone(), id }).await.map(drop)
     }
 }

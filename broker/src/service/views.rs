@@ -15,12 +15,12 @@ pub(crate) fn nodes(local: &LocalNode, catalog: &Catalog) -> Vec<v1::Node> {
         alive: node.id == local.id() || local.leaders.is_alive(node.id, now),
         draining: node.draining,
     };
-    catalog.nodes().map(node).collect()
+    catalog.nodes().iter().map(node).collect()
 }
 
 pub(crate) fn topic(local: &LocalNode, catalog: &Catalog, topic: &Topic) -> v1::Topic {
     let mut partitions = vec![v1::Partition::default(); topic.partitions.len()];
-    for set in catalog.sets_of(topic) {
+    for set in catalog.placement().sets_of(topic) {
         let (leader, epoch) = local.leaders.leader(set.group).map_or((0, 0), |(node, term)| (node.get(), term.get()));
         for partition in set.members().map(PartitionId::get) {
             let replicas = set.replicas.iter().map(|node| node.get()).collect();

@@ -42,7 +42,7 @@ pub fn are_healthy(machines: &[Machine], partitions: u32) -> bool {
     let has_exact_nodes = nodes.iter().all(|node| {
         node.broker().catalog().read(|catalog| {
             let is_ours = |id| nodes.iter().any(|node| node.id() == id);
-            catalog.nodes().all(|known| is_ours(known.id)) && catalog.nodes().len() == nodes.len()
+            catalog.nodes().iter().all(|known| is_ours(known.id)) && catalog.nodes().iter().len() == nodes.len()
         })
     });
     let has_leader = |replicas: &Replicas| {

@@ -127,7 +127,7 @@ impl Delegate {
     /// The live node that `subject` hashes to. A node that fails or returns changes this only for its own share.
     pub fn home_of(&self, subject: &str) -> NodeId {
         let local = &self.0.local;
-        let nodes: Vec<NodeId> = local.catalog.read(|catalog| catalog.nodes().map(|node| node.id).collect());
+        let nodes: Vec<NodeId> = local.catalog.read(|catalog| catalog.nodes().ids().collect());
         let rank = |node: &NodeId| sha256(format!("{node} {subject}").as_bytes());
         nodes.into_iter().filter(|node| local.is_in_contact(*node)).max_by_key(rank).unwrap_or(local.id())
     }
@@ -163,7 +163,8 @@ impl HttpCaller {
             local.tasks.spawn("tunnel", self.node.tunnels.clone().serve(self.origin.clone(), Box::new(far)));
             return Ok(Box::new(near));
         }
-        let found = local.catalog.read(|catalog| Some(catalog.nodes().find(|node| parse(&node.address) == wanted)?.id));
+        let found =
+            local.catalog.read(|catalog| Some(catalog.nodes().iter().find(|node| parse(&node.address) == wanted)?.id));
         self.open(found.ok_or_else(|| io::Error::other("no node has this address"))?, Carries::Grpc).await
     }
 
@@ -189,7 +190,7 @@ impl HttpCaller {
         let failed = |reason, error: &dyn std::fmt::Display| {
             Refusal::new(reason, format!("node {node}, which serves this request, does not respond: {error}"))
         };
-        if local.catalog.read(|catalog| catalog.node(node).is_none()) {
+        if local.catalog.read(|catalog| catalog.nodes().get(node).is_none()) {
             return Err(Refusal::new(Reason::UnknownNode, format!("the cluster has no node {node}")));
         }
         let route = (self.key(), node);

@@ -47,7 +47,7 @@ pub(super) async fn metadata(call: &Call, mut request: MetadataRequest) -> Metad
 /// A request does not say who sends it. Admin clients list all topics, or name some and forbid their creation. Others
 /// ask as a producer does, and wait only for a topic that this node lacks.
 fn may_be_administrative(call: &Call, request: &MetadataRequest) -> bool {
-    let is_missing = |name: &str| call.broker.catalog().read(|catalog| catalog.topic_by_name(name).is_none());
+    let is_missing = |name: &str| call.broker.catalog().read(|catalog| catalog.topics().by_name(name).is_none());
     let is_visible = |name: &str| call.broker.authorizer.allows(&call.context, Access::DescribeTopic(name));
     match &request.topics {
         None => true,

@@ -408,7 +408,7 @@ impl Command {
             Self::ChangeUser(_) => FeatureLevel::V3,
             Self::Acl(_) => FeatureLevel::V3,
             Self::JoinNode { supports, .. } => *supports,
-            // Its gate is the list of nodes: see `Catalog::require_support`.
+            // Its gate is the list of nodes: see `Nodes::require_support`.
             Self::RaiseFeatureLevel { .. } => FeatureLevel::V1,
         }
     }

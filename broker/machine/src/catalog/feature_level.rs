@@ -6,10 +6,10 @@
 
 use std::fmt;
 
-use busbar_proto::{NodeId, Reason, Refusal};
+use busbar_proto::{Reason, Refusal};
 use serde::{Deserialize, Serialize};
 
-use super::{Catalog, Outcome, list, refusal};
+use super::refusal;
 
 /// A version of the replicated state and the peer protocol that this build can decode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -33,6 +33,33 @@ impl FeatureLevel {
     /// The highest level that this build shares with a node that reports `number`. A node that reports none sends 0.
     pub fn shared_with(number: u32) -> Self {
         Self::try_from(number.max(1)).unwrap_or(Self::LATEST)
+    }
+
+    /// Checks that a cluster at this level has reached `level`.
+    ///
+    /// # Errors
+    /// [`Reason::FailedPrecondition`], with what the operator can do.
+    pub fn require(self, level: Self) -> Result<(), Refusal> {
+        if self >= level {
+            return Ok(());
+        }
+        let message = format!(
+            "this needs feature level {level}, and the cluster is at level {self}. The level rises when every node \
+             is running and supports it: upgrade, start or remove the nodes that do not (`busbar cluster status`)"
+        );
+        Err(refusal(Reason::FailedPrecondition, message))
+    }
+
+    /// Refuses a new node that could not decode the catalog of a cluster at this level.
+    pub(super) fn admit(self, supported: Self) -> Result<(), Refusal> {
+        if supported >= self {
+            return Ok(());
+        }
+        let message = format!(
+            "the cluster is at feature level {self}, and the joining node supports only level {supported}: upgrade \
+             it, or raise its cluster.feature_level_max"
+        );
+        Err(refusal(Reason::FailedPrecondition, message))
     }
 
     pub(super) fn is_first(&self) -> bool {
@@ -66,63 +93,5 @@ impl TryFrom<u32> for FeatureLevel {
 impl fmt::Display for FeatureLevel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         u32::from(*self).fmt(f)
-    }
-}
-
-impl Catalog {
-    /// The level that every node of the cluster supports.
-    pub fn feature_level(&self) -> FeatureLevel {
-        self.feature_level
-    }
-
-    /// Checks that the cluster has reached `level`.
-    ///
-    /// # Errors
-    /// [`Reason::FailedPrecondition`], with what the operator can do.
-    pub fn require_level(&self, level: FeatureLevel) -> Result<(), Refusal> {
-        if self.feature_level >= level {
-            return Ok(());
-        }
-        let message = format!(
-            "this needs feature level {level}, and the cluster is at level {}. The level rises when every node is \
-             running and supports it: upgrade, start or remove the nodes that do not (`busbar cluster status`)",
-            self.feature_level
-        );
-        Err(refusal(Reason::FailedPrecondition, message))
-    }
-
-    /// Checks that every registered node is among `supporting`.
-    ///
-    /// # Errors
-    /// [`Reason::FailedPrecondition`], naming the other nodes.
-    pub fn require_support(&self, level: FeatureLevel, supporting: &[NodeId]) -> Result<(), Refusal> {
-        let others: Vec<NodeId> = self.nodes.keys().copied().filter(|node| !supporting.contains(node)).collect();
-        if others.is_empty() {
-            return Ok(());
-        }
-        let message = format!("feature level {level} is not known to be supported by node {}", list(others));
-        Err(refusal(Reason::FailedPrecondition, message))
-    }
-
-    pub(super) fn raise_level(&mut self, level: FeatureLevel, supporting: &[NodeId]) -> Result<Outcome, Refusal> {
-        if level > self.feature_level {
-            self.require_support(level, supporting)?;
-            self.feature_level = level;
-            self.version += 1;
-        }
-        Ok(Outcome::FeatureLevelRaised { level: self.feature_level })
-    }
-
-    /// Refuses a new node that could not decode the catalog.
-    pub(super) fn admit_level(&self, supported: FeatureLevel) -> Result<(), Refusal> {
-        if supported >= self.feature_level {
-            return Ok(());
-        }
-        let message = format!(
-            "the cluster is at feature level {}, and the joining node supports only level {supported}: upgrade it, or \
-             raise its cluster.feature_level_max",
-            self.feature_level
-        );
-        Err(refusal(Reason::FailedPrecondition, message))
     }
 }

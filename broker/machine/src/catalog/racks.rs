@@ -5,9 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use busbar_proto::{NodeId, Reason, Refusal};
-
-use super::{Catalog, Outcome, refusal};
+use busbar_proto::NodeId;
 
 /// Bytes of a rack's name.
 pub const RACK_BYTES_MAX: usize = 64;
@@ -56,21 +54,4 @@ pub fn check_rack(rack: &str) -> Result<(), String> {
     }
     let shown: String = rack.chars().take(RACK_BYTES_MAX).collect();
     Err(format!("{shown:?} is not a valid rack name: use 1 to {RACK_BYTES_MAX} of a-z A-Z 0-9 . _ - / :"))
-}
-
-impl Catalog {
-    /// The racks of all nodes.
-    pub fn racks(&self) -> Racks {
-        Racks::new(self.nodes.values().filter_map(|node| Some((node.id, node.rack.as_deref()?))))
-    }
-
-    pub(super) fn set_rack(&mut self, node: NodeId, rack: Option<String>) -> Result<Outcome, Refusal> {
-        rack.as_deref().map_or(Ok(()), check_rack).map_err(|message| refusal(Reason::InvalidArgument, message))?;
-        let Some(known) = self.nodes.get_mut(&node) else { return Err(self.unknown_node(node)) };
-        if !known.rack_reported || known.rack != rack {
-            (known.rack, known.rack_reported) = (rack, true);
-            self.version += 1;
-        }
-        Ok(Outcome::NodeRegistered { node })
-    }
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use busbar_proto::{ANONYMOUS, ErrorCode, Reason, Refusal};
 use serde::{Deserialize, Serialize};
 
-use super::{AclCommand, Catalog, Effect, Outcome, TokenVerifiers, count, refusal};
+use super::{TokenVerifiers, refusal};
 
 /// The number of users. Each takes up to 700 bytes of the catalog's snapshot, which travels in one message.
 pub const USERS_MAX: usize = 2_000;
@@ -101,7 +101,7 @@ impl Users {
     }
 
     /// Returns whether anything changed.
-    fn apply(&mut self, UserCommand { name, seen, now_ms, change }: UserCommand) -> Result<bool, Refusal> {
+    pub(super) fn apply(&mut self, UserCommand { name, seen, now_ms, change }: UserCommand) -> Result<bool, Refusal> {
         check_user_name(&name)?;
         let (token, created_at_ms) = match (change, self.by_name.get(&name)) {
             (UserChange::Create(token) | UserChange::Rotate(token), Some(user)) if user.token == *token => {
@@ -130,31 +130,6 @@ impl Users {
         self.revision += 1;
         self.by_name.insert(name, User { created_at_ms, token_issued_at_ms: now_ms, token, revision: self.revision });
         Ok(true)
-    }
-}
-
-impl Catalog {
-    /// The users.
-    pub fn users(&self) -> &Users {
-        &self.users
-    }
-
-    pub(super) fn change_user(&mut self, command: UserCommand) -> Result<Outcome, Refusal> {
-        let deleted = (command.change == UserChange::Delete).then(|| command.name.clone());
-        let is_changed = self.users.apply(command)?;
-        self.version += u64::from(is_changed);
-        let rules_removed = deleted.filter(|_| is_changed).map_or(Ok(0), |name| self.revoke_rights(&name))?;
-        Ok(Outcome::UserChanged { rules_removed })
-    }
-
-    /// Removes the rules that allow something to exactly this name, so that a later user does not inherit them. Rules
-    /// that deny stay, because a certificate of that name could gain rights from their removal.
-    fn revoke_rights(&mut self, name: &str) -> Result<u32, Refusal> {
-        let rules = self.acls().rules().into_iter();
-        let own = rules.filter(|rule| rule.effect == Effect::Allow && rule.principal.as_str() == name);
-        let ids: Vec<_> = own.map(|rule| rule.id).collect();
-        let removed = count(ids.len());
-        self.apply_acl(AclCommand::Remove { ids }).map(|_| removed)
     }
 }
 

@@ -126,14 +126,14 @@ struct Seen {
 }
 
 fn finish(catalog: &Catalog, which: Index) -> Option<Command> {
-    let moving: Vec<_> = catalog.partitions().filter(|partition| partition.moving_to.is_some()).collect();
+    let moving: Vec<_> = catalog.placement().sets().filter(|partition| partition.moving_to.is_some()).collect();
     let partition = moving.get(which.index(moving.len().max(1)))?;
     let replicas = partition.moving_to.clone()?;
     Some(Command::FinishMove { group: partition.group, move_id: partition.move_id, replicas })
 }
 
 fn continue_rebalance(catalog: &Catalog, count: usize) -> Option<Command> {
-    let number = catalog.running_rebalance()?.number;
+    let number = catalog.placement().running_rebalance()?.number;
     let moves = Layout::new(catalog, &[], &[]).plan().into_iter().take(count).collect();
     Some(Command::ContinueRebalance { number, moves, waiting: 0 })
 }
@@ -144,24 +144,27 @@ fn check(before: &Catalog, after: &Catalog, command: &Command, outcome: &Outcome
     match (command, outcome) {
         (_, Outcome::Refused { message, .. }) => assert!(!changed && !message.is_empty(), "{command:?}"),
         (Command::RegisterNode { node: None, .. }, Outcome::NodeRegistered { node }) => {
-            assert!(before.node(*node).is_none() && seen.assigned.insert(*node), "{node} is assigned twice");
+            assert!(before.nodes().get(*node).is_none() && seen.assigned.insert(*node), "{node} is assigned twice");
         }
         (Command::RegisterNode { node: Some(id), .. }, Outcome::NodeRegistered { node }) => {
             assert_eq!(id, node);
             seen.assigned.insert(*node);
         }
         (Command::JoinNode { taken, .. }, Outcome::NodeRegistered { node }) => {
-            assert!(before.node(*node).is_none() && seen.assigned.insert(*node), "{node} was already in use");
+            assert!(before.nodes().get(*node).is_none() && seen.assigned.insert(*node), "{node} was already in use");
             assert!(!taken.contains(node), "{node} is reserved for another node");
         }
         (Command::AlterTopic { change, .. }, Outcome::TopicAltered { id, .. }) => {
-            check_altered([before, after].map(|catalog| catalog.topic_by_id(*id).unwrap()), change, changed);
+            check_altered([before, after].map(|catalog| catalog.topics().by_id(*id).unwrap()), change, changed);
         }
         (Command::DrainNode { node, .. }, Outcome::DrainStarted { .. }) => {
-            assert!(after.partitions().all(|partition| !partition.target().contains(node)), "{node} keeps a replica");
+            assert!(
+                after.placement().sets().all(|partition| !partition.target().contains(node)),
+                "{node} keeps a replica"
+            );
         }
         (Command::RemoveNode { node }, Outcome::NodeRemoved { .. }) => {
-            assert_eq!(before.partitions_of_node(*node).count(), 0);
+            assert_eq!(before.placement().sets_on(*node).count(), 0);
             seen.removed.insert(*node);
         }
         (_, Outcome::ProducerIds { start, count }) => {
@@ -180,38 +183,52 @@ fn check(before: &Catalog, after: &Catalog, command: &Command, outcome: &Outcome
         | Command::AddReplicas { unreachable } => unreachable,
         _ => &[],
     };
-    for partition in after.partitions() {
+    for partition in after.placement().sets() {
         for replicas in [&partition.replicas].into_iter().chain(&partition.moving_to) {
             assert!(!replicas.is_empty());
             assert_eq!(replicas.iter().collect::<BTreeSet<_>>().len(), replicas.len(), "two replicas on one node");
-            assert!(replicas.iter().all(|&node| after.node(node).is_some()), "a replica on no node");
+            assert!(replicas.iter().all(|&node| after.nodes().get(node).is_some()), "a replica on no node");
         }
-        let is_new = before.partition(partition.group).is_none();
-        let is_planned = partition.moving_to.is_some() && before.partition(partition.group) != Some(partition);
-        let was_there = |node: &&NodeId| before.partition(partition.group).is_some_and(|was| was.involves(**node));
+        let is_new = before.placement().set(partition.group).is_none();
+        let is_planned = partition.moving_to.is_some() && before.placement().set(partition.group) != Some(partition);
+        let was_there =
+            |node: &&NodeId| before.placement().set(partition.group).is_some_and(|was| was.involves(**node));
         if is_new || is_planned {
             let mut joining = partition.target().iter().filter(|node| !was_there(node));
             assert!(joining.all(|node| !unreachable.contains(node)), "an unreachable node gets a replica");
             assert!(seen.groups.insert(partition.group) || !is_new, "{} is used twice", partition.group);
         }
     }
-    let gone = before.partitions().map(|partition| partition.group).filter(|&group| after.partition(group).is_none());
+    let gone = before
+        .placement()
+        .sets()
+        .map(|partition| partition.group)
+        .filter(|&group| after.placement().set(group).is_none());
     seen.groups_gone.extend(gone);
-    assert!(seen.groups_gone.iter().all(|&group| after.partition(group).is_none()), "a group is back");
-    assert!(seen.removed.iter().all(|&node| after.node(node).is_none() && after.is_removed(node)), "a node is back");
-    assert!(after.topics().all(|topic| after.topic_by_name(topic.name.as_str()) == Some(topic)));
+    assert!(seen.groups_gone.iter().all(|&group| after.placement().set(group).is_none()), "a group is back");
+    assert!(
+        seen.removed.iter().all(|&node| after.nodes().get(node).is_none() && after.nodes().is_removed(node)),
+        "a node is back"
+    );
+    assert!(after.topics().iter().all(|topic| after.topics().by_name(topic.name.as_str()) == Some(topic)));
     check_sets(before, after);
 }
 
 /// Checks that each partition is in exactly one set, and stays there.
 fn check_sets(before: &Catalog, after: &Catalog) {
-    for set in after.partitions() {
-        assert!(set.members().all(|member| after.partition_of_topic(set.topic, member) == Some(set)));
-        assert!(before.partition(set.group).is_none_or(|was| was.members().eq(set.members())));
+    for set in after.placement().sets() {
+        assert!(set.members().all(|member| after.set_of(set.topic, member) == Some(set)));
+        assert!(before.placement().set(set.group).is_none_or(|was| was.members().eq(set.members())));
         assert_eq!(set.is_shared(), set.members().len() > 1);
     }
-    assert_eq!(after.partitions().map(|set| set.members().len()).sum::<usize>(), after.partition_count());
-    assert_eq!(after.topics().flat_map(|topic| after.sets_of(topic)).count(), after.partitions().len());
+    assert_eq!(
+        after.placement().sets().map(|set| set.members().len()).sum::<usize>(),
+        after.topics().partition_count()
+    );
+    assert_eq!(
+        after.topics().iter().flat_map(|topic| after.placement().sets_of(topic)).count(),
+        after.placement().sets().len()
+    );
 }
 
 /// Checks that only the named settings changed.
@@ -237,7 +254,7 @@ fn check_claim(
     let owner = seen.claimed.entry((id, epoch)).or_insert_with(|| (name.clone(), instance));
     assert_eq!(*owner, (name.clone(), instance), "{id} epoch {epoch} is handed out twice");
     assert!(changed || instance != 0, "without a number each claim is another instance");
-    let named = after.named_producer(id).unwrap();
+    let named = after.producers().by_id(id).unwrap();
     assert!(named.name == *name && named.id == id && named.epoch == epoch);
     for epoch in (0..=epoch.get()).map(ProducerEpoch::new) {
         // Exactly the instance's own epochs may write.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use busbar_machine::catalog::{
-    Catalog, Command, FeatureLevel, Layout, MOVES_PER_COMMAND_MAX, NODE_ID_MAX, Outcome, Partition, PlannedMove,
+    Catalog, Command, FeatureLevel, Layout, MOVES_PER_COMMAND_MAX, NODE_ID_MAX, Outcome, PartitionSet, PlannedMove,
     RebalanceState, TopicConfig,
 };
 use busbar_proto::{GroupId, NodeId, PartitionId, Reason, TopicId, limits};
@@ -28,7 +28,7 @@ impl Cluster {
     pub(crate) fn join(&mut self, racks: &str) {
         for rack in racks.chars() {
             self.ok(Command::RegisterNode { node: None, address: "a:1".into(), peer_address: "a:2".into() });
-            let node = self.0.nodes().last().unwrap().id;
+            let node = self.0.nodes().iter().last().unwrap().id;
             self.set_rack(node, rack);
         }
     }
@@ -45,7 +45,7 @@ impl Cluster {
 
     /// Creates the next topic: `t0`, `t1` and so on.
     pub(crate) fn create(&mut self, partitions: u32, replicas: u32) {
-        let number = self.0.topics().count();
+        let number = self.0.topics().iter().count();
         let (name, id) = (format!("t{number}"), TopicId::from_bytes((number as u128).to_be_bytes()));
         let config = TopicConfig { replicas, ..TopicConfig::default() };
         self.ok(Command::CreateTopic {
@@ -62,10 +62,10 @@ impl Cluster {
     }
 
     pub(crate) fn finish_moves(&mut self) {
-        let finish = |known: &Partition| {
+        let finish = |known: &PartitionSet| {
             Some(Command::FinishMove { group: known.group, move_id: known.move_id, replicas: known.moving_to.clone()? })
         };
-        for command in self.0.partitions().filter_map(finish).collect::<Vec<_>>() {
+        for command in self.0.placement().sets().filter_map(finish).collect::<Vec<_>>() {
             self.ok(command);
         }
     }
@@ -85,15 +85,15 @@ impl Cluster {
 
     /// The sorted target of the first partition.
     fn target(&self) -> Vec<u64> {
-        let target = self.0.partitions().next().unwrap().target();
+        let target = self.0.placement().sets().next().unwrap().target();
         target.iter().map(|node| node.get()).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     fn racks_used(&self) -> BTreeSet<usize> {
-        let racks = |known: &Partition| -> BTreeSet<_> {
-            known.target().iter().map(|node| self.0.node(*node).unwrap().rack.clone()).collect()
+        let racks = |known: &PartitionSet| -> BTreeSet<_> {
+            known.target().iter().map(|node| self.0.nodes().get(*node).unwrap().rack.clone()).collect()
         };
-        self.0.partitions().map(|known| racks(known).len()).collect()
+        self.0.placement().sets().map(|known| racks(known).len()).collect()
     }
 }
 
@@ -136,9 +136,9 @@ fn a_growing_topic_evens_out_its_own_leaders_and_keeps_to_the_racks() {
             raft_groups: None,
         });
     }
-    let groups = &cluster.0.topic_by_name("t0").unwrap().partitions;
+    let groups = &cluster.0.topics().by_name("t0").unwrap().partitions;
     let leaders: BTreeSet<NodeId> =
-        groups.iter().map(|group| cluster.0.partition(*group).unwrap().replicas[0]).collect();
+        groups.iter().map(|group| cluster.0.placement().set(*group).unwrap().replicas[0]).collect();
     assert_eq!((leaders.len(), cluster.racks_used()), (4, [3].into()));
 }
 
@@ -200,9 +200,9 @@ fn a_cancelled_move_keeps_its_targets_until_it_is_undone() {
     }
     cluster.ok(Command::FinishMove { group, move_id: 1, replicas: ids(&[1, 2, 4]) });
     assert_eq!(cluster.target(), [1, 2, 3]);
-    assert!(cluster.0.partition(group).unwrap().involves(NodeId::new(4)), "node 4 may be a voter by now");
+    assert!(cluster.0.placement().set(group).unwrap().involves(NodeId::new(4)), "node 4 may be a voter by now");
     cluster.finish_moves();
-    assert!(!cluster.0.partition(group).unwrap().involves(NodeId::new(4)));
+    assert!(!cluster.0.placement().set(group).unwrap().involves(NodeId::new(4)));
     cluster.start_move(&[2, 3, 4]);
     assert_eq!(cluster.0.apply(cancel).into_result().unwrap_err().reason, Reason::FailedPrecondition, "a late copy");
     assert_eq!(cluster.target(), [2, 3, 4]);
@@ -212,7 +212,7 @@ fn a_cancelled_move_keeps_its_targets_until_it_is_undone() {
 fn the_replicas_of_group_shards_follow_the_size_of_the_cluster() {
     let mut cluster = Cluster::new("a");
     cluster.ok(Command::CreateGroupShards { id: TopicId::from_bytes([9; 16]), shards: 4, unreachable: vec![] });
-    let replicas = |cluster: &Cluster| (cluster.0.groups_topic().unwrap().config.replicas, cluster.target());
+    let replicas = |cluster: &Cluster| (cluster.0.topics().groups_topic().unwrap().config.replicas, cluster.target());
     cluster.join("b");
     assert!(cluster.0.can_add_replicas(&[]) && !cluster.0.can_add_replicas(&ids(&[2])));
     cluster.ok(Command::AddReplicas { unreachable: vec![] });
@@ -240,20 +240,20 @@ fn a_rebalance_skips_obsolete_moves_and_cancels_only_its_own() {
     cluster.ok(start.clone());
     let second = cluster.0.apply(Command::StartRebalance { number: 2, planned: 6 });
     assert_eq!(second, Outcome::RebalanceRecorded { number: 1 });
-    let partition = cluster.0.partition(moves[0].group).unwrap().partition;
+    let partition = cluster.0.placement().set(moves[0].group).unwrap().partition;
     cluster.ok(Command::MovePartition { topic: "t0".into(), partition, to: ids(&[4]) });
     cluster.ok(Command::ContinueRebalance { number: 1, moves: moves[..3].to_vec(), waiting: 3 });
-    assert_eq!(cluster.0.rebalance_moves().count(), 2);
+    assert_eq!(cluster.0.placement().rebalance_moves().count(), 2);
     assert_eq!(Catalog::decode(&cluster.0.encode()).unwrap(), cluster.0);
 
     assert_eq!(cluster.0.apply(Command::CancelRebalance { number: 1 }), Outcome::RebalanceEnded { cancelled: 2 });
-    assert_eq!(cluster.0.partitions().filter(|known| known.joining().next().is_some()).count(), 1);
+    assert_eq!(cluster.0.placement().sets().filter(|known| known.joining().next().is_some()).count(), 1);
     let cancelled = cluster.0.clone();
     cluster.ok(start);
     cluster.ok(Command::ContinueRebalance { number: 1, moves, waiting: 0 });
     cluster.ok(Command::FinishRebalance { number: 1 });
     assert_eq!(cluster.0, cancelled, "late commands change nothing");
-    assert_eq!(cancelled.rebalance().unwrap().state, RebalanceState::Cancelled);
+    assert_eq!(cancelled.placement().rebalance().unwrap().state, RebalanceState::Cancelled);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use busbar_machine::catalog::{Catalog, Command, Layout, Partition, PlannedMove};
+use busbar_machine::catalog::{Catalog, Command, Layout, PartitionSet, PlannedMove};
 use busbar_proto::{NodeId, TopicId};
 use proptest::{collection::vec, prelude::*, sample::Index};
 
@@ -30,10 +30,10 @@ impl History {
             cluster.create(partitions, replicas.min(self.first as u32));
         }
         for (which, picks) in &self.moves {
-            let known = cluster.0.partitions().nth(which.index(cluster.0.partitions().len())).unwrap();
-            let mut free: Vec<NodeId> = cluster.0.nodes().map(|node| node.id).collect();
+            let known = cluster.0.placement().sets().nth(which.index(cluster.0.placement().sets().len())).unwrap();
+            let mut free: Vec<NodeId> = cluster.0.nodes().ids().collect();
             let to = picks[..known.replicas.len()].iter().map(|pick| free.remove(pick.index(free.len()))).collect();
-            let topic = cluster.0.topic_by_id(known.topic).unwrap().name.to_string();
+            let topic = cluster.0.topics().by_id(known.topic).unwrap().name.to_string();
             cluster.ok(Command::MovePartition { topic, partition: known.partition, to });
         }
         cluster.finish_moves();
@@ -44,12 +44,12 @@ impl History {
 
 /// Carries out the moves through the catalog, which checks them. Returns the number of new replicas.
 fn carry_out(cluster: &mut Cluster, moves: &[PlannedMove]) -> usize {
-    let number = cluster.0.rebalance().map_or(1, |last| last.number + 1);
+    let number = cluster.0.placement().rebalance().map_or(1, |last| last.number + 1);
     cluster.ok(Command::StartRebalance { number, planned: 0 });
     cluster.ok(Command::ContinueRebalance { number, moves: moves.to_vec(), waiting: 0 });
-    assert_eq!(cluster.0.rebalance_moves().count(), moves.len(), "every move is valid");
-    assert!(cluster.0.rebalance_moves().all(|known| known.target().len() == known.replicas.len()));
-    let copies = cluster.0.rebalance_moves().flat_map(Partition::joining).count();
+    assert_eq!(cluster.0.placement().rebalance_moves().count(), moves.len(), "every move is valid");
+    assert!(cluster.0.placement().rebalance_moves().all(|known| known.target().len() == known.replicas.len()));
+    let copies = cluster.0.placement().rebalance_moves().flat_map(PartitionSet::joining).count();
     cluster.finish_moves();
     cluster.ok(Command::FinishRebalance { number });
     copies
@@ -64,8 +64,8 @@ fn rebalance(cluster: &mut Cluster) -> usize {
 
 /// For each node, in how many partitions it is among the first `ranks` replicas.
 fn counts(catalog: &Catalog, topic: Option<TopicId>, ranks: usize) -> Vec<usize> {
-    let mut counts: BTreeMap<NodeId, usize> = catalog.nodes().map(|node| (node.id, 0)).collect();
-    for known in catalog.partitions().filter(|known| topic.is_none_or(|id| id == known.topic)) {
+    let mut counts: BTreeMap<NodeId, usize> = catalog.nodes().iter().map(|node| (node.id, 0)).collect();
+    for known in catalog.placement().sets().filter(|known| topic.is_none_or(|id| id == known.topic)) {
         known.replicas.iter().take(ranks).for_each(|node| *counts.get_mut(node).unwrap() += 1);
     }
     counts.into_values().collect()
@@ -87,29 +87,29 @@ fn copies_needed(mut counts: Vec<usize>) -> usize {
 }
 
 fn copies_needed_by(catalog: &Catalog) -> usize {
-    let by_topic = catalog.topics().map(|topic| copies_needed(replicas(catalog, Some(topic.id)))).sum();
+    let by_topic = catalog.topics().iter().map(|topic| copies_needed(replicas(catalog, Some(topic.id)))).sum();
     copies_needed(replicas(catalog, None)).max(by_topic)
 }
 
 /// Fails if a replica could move to a rack that has at least two fewer of its partition.
 fn assert_spread_over_racks(catalog: &Catalog) {
-    let racks = catalog.racks();
-    for known in catalog.partitions() {
+    let racks = catalog.nodes().racks();
+    for known in catalog.placement().sets() {
         let in_rack = |node: NodeId| racks.count_in_rack_of(node, &known.replicas);
         let most = known.replicas.iter().copied().map(in_rack).max().unwrap();
-        let mut free = catalog.nodes().filter(|node| !known.replicas.contains(&node.id));
+        let mut free = catalog.nodes().iter().filter(|node| !known.replicas.contains(&node.id));
         assert!(free.all(|node| in_rack(node.id) + 1 >= most), "{known:?}");
     }
 }
 
 /// Fails if leaderships could be passed along some chain of partitions to a node that has at least two fewer.
 fn assert_leaders_are_as_even_as_possible(catalog: &Catalog) {
-    let leaders: BTreeMap<NodeId, usize> = catalog.nodes().map(|node| node.id).zip(counts(catalog, None, 1)).collect();
+    let leaders: BTreeMap<NodeId, usize> = catalog.nodes().ids().zip(counts(catalog, None, 1)).collect();
     for (&start, &count) in &leaders {
         let mut reached = BTreeSet::from([start]);
         for _ in 0..leaders.len() {
-            let led: Vec<&Partition> =
-                catalog.partitions().filter(|known| reached.contains(&known.replicas[0])).collect();
+            let led: Vec<&PartitionSet> =
+                catalog.placement().sets().filter(|known| reached.contains(&known.replicas[0])).collect();
             reached.extend(led.into_iter().flat_map(|known| &known.replicas));
         }
         assert!(reached.iter().all(|node| leaders[node] + 1 >= count), "{leaders:?}");
@@ -124,7 +124,7 @@ proptest! {
         let mut cluster = history.build();
         let needed = copies_needed_by(&cluster.0);
         let copies = rebalance(&mut cluster);
-        for topic in cluster.0.topics().map(|topic| Some(topic.id)).chain([None]) {
+        for topic in cluster.0.topics().iter().map(|topic| Some(topic.id)).chain([None]) {
             prop_assert!(spread(&replicas(&cluster.0, topic)) <= 1);
         }
         assert_leaders_are_as_even_as_possible(&cluster.0);
@@ -142,7 +142,7 @@ proptest! {
     #[test]
     fn racks_are_repaired_and_the_nodes_of_a_rack_become_even(history in any_history(30), racks in "[abc-]{9}") {
         let mut cluster = history.build();
-        let nodes: Vec<(NodeId, char)> = cluster.0.nodes().map(|node| node.id).zip(racks.chars()).collect();
+        let nodes: Vec<(NodeId, char)> = cluster.0.nodes().ids().zip(racks.chars()).collect();
         nodes.iter().for_each(|(node, rack)| cluster.set_rack(*node, *rack));
         rebalance(&mut cluster);
         assert_spread_over_racks(&cluster.0);
@@ -158,12 +158,12 @@ proptest! {
     #[test]
     fn excluded_nodes_get_nothing(history in any_history(30), down: Index, full: Index, drained: Index) {
         let mut cluster = history.build();
-        let nodes: Vec<NodeId> = cluster.0.nodes().map(|node| node.id).collect();
+        let nodes: Vec<NodeId> = cluster.0.nodes().ids().collect();
         let (down, full) = (*down.get(&nodes), *full.get(&nodes));
         let _ = cluster.0.apply(Command::DrainNode { node: *drained.get(&nodes), unreachable: vec![down] });
         let moves = Layout::new(&cluster.0, &[down], &[full]).plan();
         for PlannedMove { group, to, .. } in &moves {
-            let from = &cluster.0.partition(*group).unwrap().replicas;
+            let from = &cluster.0.placement().set(*group).unwrap().replicas;
             prop_assert_eq!((to.contains(&down), to[0] == down), (from.contains(&down), from[0] == down));
             prop_assert!(!to.contains(&full) || from.contains(&full));
             prop_assert!(!from.contains(&down) || from.len() > 2, "a partition without a quorum can't move");
@@ -178,7 +178,7 @@ fn a_new_node_gets_its_share_of_each_topic_and_nothing_else_is_copied() {
     [12, 4, 40].into_iter().for_each(|partitions| cluster.create(partitions, 3));
     cluster.join("-");
     assert_eq!(rebalance(&mut cluster), 42);
-    for topic in cluster.0.topics() {
+    for topic in cluster.0.topics().iter() {
         assert_eq!(replicas(&cluster.0, Some(topic.id)), [topic.partitions.len() * 3 / 4; 4]);
         assert_eq!(counts(&cluster.0, Some(topic.id), 1), [topic.partitions.len() / 4; 4]);
     }

@@ -14,15 +14,17 @@ fn recovered() -> Cluster {
 }
 
 fn replica_counts(cluster: &Cluster) -> Vec<usize> {
-    cluster.0.partitions().map(|partition| partition.replicas.len()).collect()
+    cluster.0.placement().sets().map(|partition| partition.replicas.len()).collect()
 }
 
 #[test]
 fn the_survivor_is_the_only_node_and_reuses_no_producer_id() {
     let mut cluster = recovered();
     let catalog = &cluster.0;
-    assert!([1, 3].into_iter().all(|node| catalog.is_removed(NodeId::new(node))));
-    assert!(catalog.partitions().all(|known| known.replicas == [NodeId::new(2)] && !known.has_initial_replicas()));
+    assert!([1, 3].into_iter().all(|node| catalog.nodes().is_removed(NodeId::new(node))));
+    assert!(
+        catalog.placement().sets().all(|known| known.replicas == [NodeId::new(2)] && !known.has_initial_replicas())
+    );
     assert!(String::from_utf8_lossy(&catalog.encode()).contains(r#""replicas_wanted":3"#));
     assert_eq!(&Catalog::decode(&catalog.encode()).unwrap(), catalog);
     let allocated = cluster.0.apply(Command::AllocateProducerIds { count: 1 });
@@ -41,6 +43,6 @@ fn partitions_grow_back_unless_an_operator_has_moved_them() {
         cluster.finish_moves();
         assert_eq!(replica_counts(&cluster), expected);
     }
-    assert_eq!(cluster.0.partition(GroupId::new(1)).unwrap().replicas_wanted, None);
+    assert_eq!(cluster.0.placement().set(GroupId::new(1)).unwrap().replicas_wanted, None);
     assert!(!cluster.0.can_add_replicas(&[]));
 }

@@ -57,11 +57,11 @@ fn suggests_the_closest_topic_name() {
         ("", Some("x")),
         ("ördërs", Some("orders")),
     ] {
-        assert_eq!(catalog.closest_topic_name(name), want, "{name:?}");
+        assert_eq!(catalog.topics().closest_name(name), want, "{name:?}");
     }
-    let refusal = catalog.unknown_topic("order");
+    let refusal = catalog.topics().unknown("order");
     assert_eq!(refusal.message, "there is no topic 'order': did you mean 'orders'?");
-    assert!(catalog.unknown_topic(&"ä".repeat(100_000)).message.len() < 1_000, "a message has bounds");
+    assert!(catalog.topics().unknown(&"ä".repeat(100_000)).message.len() < 1_000, "a message has bounds");
 }
 
 #[test]
@@ -106,19 +106,19 @@ fn the_last_node_stays() {
 fn queries_agree() {
     let mut catalog = cluster(3);
     let _ = catalog.apply(create("orders", 1, 4));
-    let topic = catalog.topic_by_name("orders").unwrap();
-    assert_eq!(Some(topic), catalog.topic_by_id(TopicId::from_bytes([1; 16])));
+    let topic = catalog.topics().by_name("orders").unwrap();
+    assert_eq!(Some(topic), catalog.topics().by_id(TopicId::from_bytes([1; 16])));
     for (number, &group) in topic.partitions.iter().enumerate() {
-        let partition = catalog.partition(group).unwrap();
-        assert_eq!(Some(partition), catalog.partition_of_topic(topic.id, PartitionId::new(number as u32)));
-        assert_eq!(catalog.partition_name(partition), format!("orders/{number}"));
+        let partition = catalog.placement().set(group).unwrap();
+        assert_eq!(Some(partition), catalog.set_of(topic.id, PartitionId::new(number as u32)));
+        assert_eq!(partition.name(catalog.topics()), format!("orders/{number}"));
         for &node in &partition.replicas {
-            assert!(catalog.partitions_of_node(node).any(|other| other == partition));
+            assert!(catalog.placement().sets_on(node).any(|other| other == partition));
         }
     }
-    assert_eq!(catalog.partition_of_topic(topic.id, PartitionId::new(4)), None);
-    assert_eq!(catalog.partition(GroupId::CATALOG), None);
-    assert!(catalog.topic_by_name("no/name").is_none());
+    assert_eq!(catalog.set_of(topic.id, PartitionId::new(4)), None);
+    assert_eq!(catalog.placement().set(GroupId::CATALOG), None);
+    assert!(catalog.topics().by_name("no/name").is_none());
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn a_delayed_claim_does_not_take_the_name_back() {
     }
     assert_eq!(claimed(catalog.apply(claim("relay", 5, 9))), (1, 4), "its own, again");
     assert_eq!(catalog, before);
-    let named = catalog.named_producer(ProducerId::new(1)).unwrap();
+    let named = catalog.producers().by_id(ProducerId::new(1)).unwrap();
     for (epoch, want) in [(3, Some(4)), (4, None), (5, None)] {
         let replaced = named.replaces(ProducerId::new(1), ProducerEpoch::new(epoch));
         assert_eq!(replaced, want.map(ProducerEpoch::new), "{epoch}");
@@ -191,7 +191,7 @@ fn a_name_that_has_used_up_its_epochs_gets_another_id() {
         assert_eq!(claimed(catalog.apply(claim("relay", 0, 0))), (1, epoch));
     }
     assert_eq!(claimed(catalog.apply(claim("relay", 9, 0))), (2, 0));
-    let retired = catalog.named_producer(ProducerId::new(1)).unwrap();
+    let retired = catalog.producers().by_id(ProducerId::new(1)).unwrap();
     assert!(retired.replaces(ProducerId::new(1), ProducerEpoch::new(i16::MAX)).is_some(), "all of it is fenced");
     assert_eq!(retired.replaces(ProducerId::new(2), ProducerEpoch::new(0)), None);
     assert_eq!(Catalog::decode(&catalog.encode()), Ok(catalog.clone()));
@@ -215,9 +215,9 @@ fn a_full_name_table_evicts_the_oldest_claim() {
     assert_eq!(reason(catalog.apply(claim("one-more", 1, week))), Reason::LimitReached);
     assert_eq!(claimed(catalog.apply(claim("relay-0", 2, week))).1, 1, "known names still work");
     let _ = claimed(catalog.apply(claim("one-more", 1, week + 2)));
-    assert_eq!(catalog.named_producers().len(), limits::NAMED_PRODUCERS_MAX);
-    assert!(catalog.named_producer(ProducerId::new(2)).is_none(), "relay-1 was evicted");
-    assert!(catalog.named_producer(ProducerId::new(1)).is_some());
+    assert_eq!(catalog.producers().named().len(), limits::NAMED_PRODUCERS_MAX);
+    assert!(catalog.producers().by_id(ProducerId::new(2)).is_none(), "relay-1 was evicted");
+    assert!(catalog.producers().by_id(ProducerId::new(1)).is_some());
     let renews = Some(ProducerEpoch::new(0));
     let renewal = Command::ClaimProducer { name: "relay-1".into(), instance: 1, renews, now_ms: week };
     assert_eq!(reason(catalog.apply(renewal)), Reason::ProducerFenced);
@@ -317,23 +317,23 @@ fn group_shards_are_created_once_and_are_internal() {
     let version = catalog.version();
     assert_eq!(catalog.apply(shards(2, &[])), created, "the first one counts");
     assert_eq!(catalog.version(), version);
-    let topic = catalog.groups_topic().unwrap();
+    let topic = catalog.topics().groups_topic().unwrap();
     assert_eq!((topic.kind, topic.partitions.len(), topic.config.replicas), (TopicKind::Groups, 4, 3));
     assert!(
-        catalog.partitions().all(|partition| partition.replicas.len() == 3),
+        catalog.placement().sets().all(|partition| partition.replicas.len() == 3),
         "a node that is down for a moment counts"
     );
     assert_eq!(reason(catalog.apply(create(GROUPS_TOPIC, 9, 1))), Reason::InvalidName);
     assert_eq!(reason(catalog.apply(create("__mine", 9, 1))), Reason::InvalidName);
     let delete = Command::DeleteTopic { name: GROUPS_TOPIC.into(), id: None };
     assert_eq!(reason(catalog.apply(delete)), Reason::InvalidName);
-    assert_eq!(catalog.closest_topic_name("__group"), None, "it is never suggested");
-    assert_eq!(catalog.require_records_topic(GROUPS_TOPIC).unwrap_err().reason, Reason::UnknownTopic);
+    assert_eq!(catalog.topics().closest_name("__group"), None, "it is never suggested");
+    assert_eq!(catalog.topics().require_records(GROUPS_TOPIC).unwrap_err().reason, Reason::UnknownTopic);
     assert_eq!(Catalog::decode(&catalog.encode()), Ok(catalog.clone()));
     // With enough nodes, an unreachable one gets no replica.
     let mut larger = cluster(4);
     let _ = larger.apply(shards(1, &[2]));
-    assert!(larger.partitions().all(|partition| !partition.replicas.contains(&NodeId::new(2))));
+    assert!(larger.placement().sets().all(|partition| !partition.replicas.contains(&NodeId::new(2))));
     assert_eq!(reason(Catalog::new().apply(shards(1, &[]))), Reason::FailedPrecondition);
 }
 
@@ -384,7 +384,7 @@ fn a_late_deletion_leaves_the_next_topic_of_that_name_alone() {
     assert_eq!(catalog, before);
     let _ = catalog.apply(create("orders", 2, 1));
     assert_eq!(reason(catalog.apply(delete(1))), Reason::UnknownTopic, "the same command again");
-    assert_eq!(catalog.topic_by_name("orders").map(|topic| topic.id), Some(id(2)));
+    assert_eq!(catalog.topics().by_name("orders").map(|topic| topic.id), Some(id(2)));
     assert_eq!(catalog.apply(delete(2)), Outcome::TopicDeleted { id: id(2) });
 }
 
@@ -407,27 +407,27 @@ fn a_redirected_move_keeps_its_old_target_involved_until_it_completes() {
     let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId::new).collect::<Vec<_>>();
     let to =
         |ids: &[u64]| Command::MovePartition { topic: "orders".into(), partition: PartitionId::new(0), to: nodes(ids) };
-    assert!(catalog.partition(group).unwrap().has_initial_replicas());
+    assert!(catalog.placement().set(group).unwrap().has_initial_replicas());
     assert_eq!(catalog.apply(to(&[2, 3, 4])), Outcome::MoveStarted { group, move_id: 1 });
-    assert!(catalog.partition(group).unwrap().has_initial_replicas(), "no other nodes would initialize the group");
+    assert!(catalog.placement().set(group).unwrap().has_initial_replicas(), "no other node would initialize it");
     assert_eq!(catalog.apply(to(&[2, 3, 5])), Outcome::MoveStarted { group, move_id: 2 });
-    assert!(catalog.partition(group).unwrap().has_initial_replicas(), "the first move was never carried out");
+    assert!(catalog.placement().set(group).unwrap().has_initial_replicas(), "the first move was never carried out");
     let node = NodeId::new(4);
-    assert!(catalog.partition(group).unwrap().involves(node), "it may vote there already");
+    assert!(catalog.placement().set(group).unwrap().involves(node), "it may vote there already");
     assert_eq!(catalog.apply(Command::DrainNode { node, unreachable: vec![] }), Outcome::DrainStarted { moves: 0 });
     assert_eq!(reason(catalog.apply(Command::RemoveNode { node })), Reason::FailedPrecondition);
     assert_eq!(Catalog::decode(&catalog.encode()), Ok(catalog.clone()));
     // Reaching the first target does not complete the redirected move.
     let finish = |move_id, ids: &[u64]| Command::FinishMove { group, move_id, replicas: nodes(ids) };
     assert_eq!(catalog.apply(finish(1, &[2, 3, 4])), Outcome::MoveFinished { group });
-    assert_eq!(catalog.partition(group).unwrap().replicas, nodes(&[1, 2, 3]));
+    assert_eq!(catalog.placement().set(group).unwrap().replicas, nodes(&[1, 2, 3]));
     assert_eq!(catalog.apply(finish(2, &[2, 3, 5])), Outcome::MoveFinished { group });
-    let partition = catalog.partition(group).unwrap();
+    let partition = catalog.placement().set(group).unwrap();
     assert!(partition.replicas == nodes(&[2, 3, 5]) && !partition.involves(node) && !partition.has_initial_replicas());
     assert_eq!(catalog.apply(Command::RemoveNode { node }), Outcome::NodeRemoved { node });
     // The current replicas are not the initial ones, whatever happens to later moves.
     let _ = (catalog.apply(to(&[1, 2, 3])), catalog.apply(to(&[1, 2, 5])));
-    assert!(!catalog.partition(group).unwrap().has_initial_replicas());
+    assert!(!catalog.placement().set(group).unwrap().has_initial_replicas());
 }
 
 fn alter(name: &str, expected: Option<u8>, number: u64, change: ConfigChange) -> Command {

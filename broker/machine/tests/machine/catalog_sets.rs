@@ -57,11 +57,11 @@ fn with_orders(nodes: u64, partitions: u32, raft_groups: u32) -> Catalog {
 }
 
 fn orders(catalog: &Catalog) -> &Topic {
-    catalog.topic_by_id(ORDERS).unwrap()
+    catalog.topics().by_id(ORDERS).unwrap()
 }
 
 fn members(catalog: &Catalog) -> Vec<Vec<u32>> {
-    catalog.sets_of(orders(catalog)).map(|set| set.members().map(PartitionId::get).collect()).collect()
+    catalog.placement().sets_of(orders(catalog)).map(|set| set.members().map(PartitionId::get).collect()).collect()
 }
 
 fn refusal(catalog: &mut Catalog, command: Command) -> Refusal {
@@ -78,13 +78,14 @@ fn partitions_are_dealt_to_the_sets_and_growth_adds_new_ones() {
         assert_eq!(catalog.apply(growth), Outcome::TopicGrown { id: ORDERS });
     }
     assert_eq!(members(&catalog), [&[0, 3][..], &[1, 4], &[2], &[5, 7], &[6, 8], &[9], &[10]]);
-    let shared: Vec<bool> = catalog.partitions().map(|set| set.is_shared()).collect();
+    let shared: Vec<bool> = catalog.placement().sets().map(|set| set.is_shared()).collect();
     assert_eq!(shared, [true, true, false, true, true, false, false]);
-    let groups: Vec<u64> = catalog.partitions_of(orders(&catalog)).map(|(_, set)| set.group.get()).collect();
+    let groups: Vec<u64> =
+        catalog.placement().partitions_of(orders(&catalog)).map(|(_, set)| set.group.get()).collect();
     assert_eq!(groups, [1, 2, 3, 1, 2, 4, 5, 4, 5, 6, 7]);
     assert_eq!(Catalog::decode(&catalog.encode()).as_ref(), Ok(&catalog));
     let _ = catalog.apply(Command::DeleteTopic { name: "orders".into(), id: None });
-    assert_eq!((catalog.partitions().len(), catalog.partition_count()), (0, 0));
+    assert_eq!((catalog.placement().sets().len(), catalog.topics().partition_count()), (0, 0));
 }
 
 #[test]
@@ -92,18 +93,22 @@ fn the_default_gives_each_node_equally_many_groups() {
     for (nodes, partitions, groups) in
         [(1, 2, 2), (1, 9, 3), (3, 768, 3), (3, 769, 6), (3, 10_000, 42), (5, 16, 5), (20, 16, 16)]
     {
-        assert_eq!(cluster(nodes).default_raft_groups(partitions, &[]), groups, "{partitions} on {nodes} nodes");
+        assert_eq!(
+            cluster(nodes).nodes().default_raft_groups(partitions, &[]),
+            groups,
+            "{partitions} on {nodes} nodes"
+        );
     }
-    assert_eq!(cluster(5).default_raft_groups(16, &nodes(&[5])), 4);
+    assert_eq!(cluster(5).nodes().default_raft_groups(16, &nodes(&[5])), 4);
 }
 
 #[test]
 fn ten_thousand_partitions_cost_what_their_groups_cost() {
     let catalog = with_orders(3, 10_000, 42);
     for node in nodes(&[1, 2, 3]) {
-        assert_eq!(catalog.partitions().filter(|set| set.replicas[0] == node).count(), 14);
+        assert_eq!(catalog.placement().sets().filter(|set| set.replicas[0] == node).count(), 14);
     }
-    assert_eq!(catalog.partition_name(catalog.partitions().next().unwrap()), "orders/0,42,...,9996");
+    assert_eq!(catalog.placement().sets().next().unwrap().name(catalog.topics()), "orders/0,42,...,9996");
     assert!(catalog.encode().len() < 8 << 10, "{} bytes", catalog.encode().len());
     assert_eq!(Catalog::decode(&catalog.encode()).as_ref(), Ok(&catalog));
 }
@@ -168,7 +173,7 @@ fn a_set_moves_as_a_whole_and_once() {
         catalog.apply(Command::MovePartition { topic: "orders".into(), partition, to: nodes(&[4]) })
     });
     assert!(matches!(moved[0], Outcome::MoveStarted { move_id: 1, .. }) && moved[0] == moved[1], "{moved:?}");
-    let moving = catalog.partitions_of(orders(&catalog)).filter(|(_, set)| set.moving_to.is_some());
+    let moving = catalog.placement().partitions_of(orders(&catalog)).filter(|(_, set)| set.moving_to.is_some());
     assert!(moving.map(|(number, _)| number.get()).eq((1..40).step_by(4)));
 }
 

@@ -102,16 +102,16 @@ fn command(words: &[&str]) -> Command {
 fn show(catalog: &Catalog) -> String {
     let list = |nodes: &[NodeId]| nodes.iter().map(|node| node.to_string()).collect::<Vec<_>>().join(",");
     let mut text = String::new();
-    for node in catalog.nodes() {
-        let leads = catalog.partitions().filter(|partition| partition.target().first() == Some(&node.id)).count();
-        let holds = catalog.partitions_of_node(node.id).count();
+    for node in catalog.nodes().iter() {
+        let leads = catalog.placement().sets().filter(|partition| partition.target().first() == Some(&node.id)).count();
+        let holds = catalog.placement().sets_on(node.id).count();
         let draining = if node.draining { " draining" } else { "" };
         text +=
             &format!("node {} {} {}{draining}: leads {leads}, in {holds}\n", node.id, node.address, node.peer_address);
     }
-    for topic in catalog.topics() {
+    for topic in catalog.topics().iter() {
         text += &format!("topic {} replicas {}:", topic.name, topic.config.replicas);
-        for partition in topic.partitions.iter().filter_map(|&group| catalog.partition(group)) {
+        for partition in topic.partitions.iter().filter_map(|&group| catalog.placement().set(group)) {
             text += &format!(" {}:{}", partition.group, list(&partition.replicas));
             if let Some(to) = &partition.moving_to {
                 text += &format!("=>{}", list(to));
@@ -119,7 +119,7 @@ fn show(catalog: &Catalog) -> String {
         }
         text.push('\n');
     }
-    for producer in catalog.named_producers() {
+    for producer in catalog.producers().named() {
         let NamedProducer { name, id, epoch, oldest_epoch, .. } = producer;
         text += &format!("producer {name}: {id}, epochs {oldest_epoch} to {epoch}\n");
     }
@@ -127,7 +127,7 @@ fn show(catalog: &Catalog) -> String {
 }
 
 fn settings(catalog: &Catalog, name: &str) -> String {
-    let topic = catalog.topic_by_name(name).unwrap();
+    let topic = catalog.topics().by_name(name).unwrap();
     let TopicConfig { retention_bytes, retention_ms, max_batch_bytes, .. } = topic.config;
     let changes = topic.changes.count();
     format!("{retention_bytes:?} bytes, {retention_ms:?} ms, batch {max_batch_bytes}, changes {changes}")

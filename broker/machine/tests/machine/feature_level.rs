@@ -25,7 +25,7 @@ fn the_level_rises_only_with_every_node_and_never_falls() {
     let mut catalog = two_nodes();
     let refusal = catalog.apply(raise(FeatureLevel::V2, &[1])).into_result().unwrap_err();
     assert!(refusal.message.contains("node 2"), "{refusal}");
-    assert_eq!(catalog.require_level(FeatureLevel::V2).unwrap_err().reason, Reason::FailedPrecondition);
+    assert_eq!(catalog.feature_level().require(FeatureLevel::V2).unwrap_err().reason, Reason::FailedPrecondition);
     for level in [FeatureLevel::V2, FeatureLevel::V1] {
         assert_eq!(catalog.apply(raise(level, &[1, 2])), Outcome::FeatureLevelRaised { level: FeatureLevel::V2 });
     }

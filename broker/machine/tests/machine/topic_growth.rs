@@ -55,16 +55,16 @@ fn grow(name: &str, partitions: u32) -> Command {
 #[test]
 fn a_topic_grows_once_for_each_count_and_keeps_its_partitions() {
     let mut catalog = catalog();
-    let before: Vec<_> = catalog.partitions().cloned().collect();
+    let before: Vec<_> = catalog.placement().sets().cloned().collect();
     for partitions in [2, 5, 5, 8] {
         assert_eq!(catalog.apply(grow("orders", partitions)), Outcome::TopicGrown { id: ORDERS });
         assert_eq!(Catalog::decode(&catalog.encode()).as_ref(), Ok(&catalog));
     }
-    let topic = catalog.topic_by_id(ORDERS).unwrap();
+    let topic = catalog.topics().by_id(ORDERS).unwrap();
     assert_eq!(topic.partition_counts().collect::<Vec<_>>(), [2, 5, 8]);
-    assert!(catalog.partitions().take(before.len()).eq(&before));
+    assert!(catalog.placement().sets().take(before.len()).eq(&before));
     for (number, group) in (0..).zip(&topic.partitions) {
-        let partition = catalog.partition(*group).unwrap();
+        let partition = catalog.placement().set(*group).unwrap();
         assert_eq!((partition.topic, partition.partition.get(), partition.replicas.len()), (ORDERS, number, 3));
     }
     let grown = catalog.clone();

@@ -81,7 +81,7 @@ fn assigned_replicas_are_checked_and_kept() {
     assert_refused(&mut catalog, grow(&[&[1, 2, 3]]), Reason::InvalidArgument);
     assert_eq!(grow(&[&[3, 1]]).required_level(), FeatureLevel::V3);
     assert_eq!(catalog.apply(grow(&[&[3, 1]])), Outcome::TopicGrown { id: id(1) });
-    let placed: Vec<_> = catalog.partitions().map(|partition| partition.replicas.clone()).collect();
+    let placed: Vec<_> = catalog.placement().sets().map(|partition| partition.replicas.clone()).collect();
     assert_eq!(placed, nodes(&[&[3, 1], &[3, 2], &[3, 1]]));
     let compacted = TopicConfig { cleanup: Cleanup::Compact, ..TopicConfig::default() };
     assert_refused(&mut catalog, reconfigure(1, 0, compacted, Properties::new()), Reason::InvalidArgument);
@@ -104,7 +104,7 @@ fn a_reconfiguration_undoes_no_change_that_its_proposer_has_not_seen() {
     );
     assert_eq!(catalog.apply(reconfigure(9, 1, default, property("2"))), Outcome::TopicChangedMeanwhile { changes: 2 });
     assert_eq!(catalog, before);
-    let topic = catalog.topic_by_id(id(1)).unwrap();
+    let topic = catalog.topics().by_id(id(1)).unwrap();
     assert_eq!((topic.config.retention_ms, &topic.properties), (Some(5), &property("1")));
     let compacted = TopicConfig { cleanup: Cleanup::Compact, retention_ms: Some(5), ..default };
     assert_refused(&mut catalog, reconfigure(10, 2, compacted, Properties::new()), Reason::InvalidArgument);

@@ -16,7 +16,7 @@ const NEXT: TopicId = TopicId::from_bytes([3; 16]);
 async fn new_replicas_stay_unopened_until_they_get_a_permit() {
     let node = start(&TestDisk::new(Arc::new(MemoryState::default())), ANY_PORTS, None).await;
     let (broker, permits) = (node.broker(), &node.controllers().init_permits);
-    assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().next().is_some()).await);
+    assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().iter().next().is_some()).await);
     let mut held = join_all((0..PERMITS).map(|_| permits.acquire())).await;
     let logs = || broker.node().engine.groups().len();
     let before = logs();
@@ -25,7 +25,7 @@ async fn new_replicas_stay_unopened_until_they_get_a_permit() {
     }
     until("all three wait", || broker.node().replicas.reservations().len() == 3).await;
     broker.topics.delete(&CONTEXT, DELETED.to_string()).await.unwrap();
-    assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.topic_by_id(DELETED).is_none()).await);
+    assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.topics().by_id(DELETED).is_none()).await);
     assert_eq!(logs(), before);
 
     held.pop();

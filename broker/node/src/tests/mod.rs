@@ -167,15 +167,15 @@ impl TestCluster {
             disk
         });
         let first = start(&disks[0], ANY_PORTS, None).await;
-        assert!(first.broker().catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().count() == 1).await);
+        assert!(first.broker().catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().iter().count() == 1).await);
         let second = start(&disks[1], ANY_PORTS, Some(&first)).await;
         let third = start(&disks[2], ANY_PORTS, Some(&first)).await;
-        assert!(first.broker().catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().count() == 3).await);
+        assert!(first.broker().catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().iter().count() == 3).await);
         create(first.broker(), TOPIC).await;
         let nodes = [first, second, third];
         let cluster = Self { ports: nodes.each_ref().map(ports_of), nodes: nodes.map(Some), disks };
         for broker in cluster.brokers() {
-            assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.topic_by_id(TOPIC).is_some()).await);
+            assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.topics().by_id(TOPIC).is_some()).await);
         }
         cluster.publish(b"the first").await;
         cluster.catch_up().await;
@@ -196,7 +196,7 @@ impl TestCluster {
         let wanted = self.brokers().next().and_then(|broker| {
             broker
                 .catalog()
-                .read(|catalog| catalog.partitions_of_node(broker.node().id()).next()?.replicas.first().copied())
+                .read(|catalog| catalog.placement().sets_on(broker.node().id()).next()?.replicas.first().copied())
         });
         self.nodes.iter().position(|node| node.as_ref().map(Node::id) == wanted).expect("it runs")
     }

@@ -108,7 +108,7 @@ async fn a_checkpoint_is_not_adopted_after_its_replica_was_removed() {
     let to = vec![nodes[here].id(), nodes[stays].id()];
     let command = Command::MovePartition { topic: TOPIC.to_string(), partition: PartitionId::new(0), to };
     let _ = nodes[here].catalog.submit(command).await.unwrap();
-    let has_moved = |catalog: &Catalog| catalog.partitions_of_node(nodes[leaves].id()).next().is_none();
+    let has_moved = |catalog: &Catalog| catalog.placement().sets_on(nodes[leaves].id()).next().is_none();
     assert!(nodes[leaves].catalog.wait_until(TIMEOUT, has_moved).await);
     // Reconciliation may take half a minute to do this.
     removal::remove_replica(nodes[leaves], stored.id, true).await;

@@ -19,7 +19,7 @@ async fn a_node_that_lags_waits_for_a_drained_node_to_leave_the_voters() {
 
     let lagging = cluster.brokers().nth(1).expect("it runs").clone();
     lagging.cluster_admin.remove_node(&CONTEXT, nodes[2]).await.unwrap();
-    assert!(first.catalog().wait_until(TIMEOUT, |catalog| catalog.is_removed(nodes[2])).await);
+    assert!(first.catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().is_removed(nodes[2])).await);
     drop((first, lagging));
     cluster.shutdown().await;
 }

@@ -12,7 +12,7 @@ use super::{ANY_PORTS, TIMEOUT, TestDisk, start, until};
 #[tokio::test]
 async fn a_doubt_that_closely_follows_another_ends_too() {
     let node = start(&TestDisk::new(Arc::new(MemoryState::default())), ANY_PORTS, None).await;
-    assert!(node.broker().catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().count() == 1).await);
+    assert!(node.broker().catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().iter().count() == 1).await);
     let rollback = node.broker().node().links.rollback().clone();
     for round in 1..=20 {
         rollback.receive(NodeId::new(2), Some(Counters { own: 1, seen: round << 40 }));

@@ -94,6 +94,6 @@ async fn a_catalog_voter_is_not_removed() {
     let _ = fixture.catalog.submit(drain).await.unwrap();
     let refusal = fixture.catalog.submit(Command::RemoveNode { node: NODE }).await.unwrap_err();
     assert!(refusal.message.contains("still votes"), "{refusal}");
-    assert!(fixture.catalog.read(|catalog| catalog.node(NODE).is_some()));
+    assert!(fixture.catalog.read(|catalog| catalog.nodes().get(NODE).is_some()));
     fixture.stop().await;
 }

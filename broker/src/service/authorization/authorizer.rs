@@ -97,7 +97,7 @@ impl Authorizer {
         access: TopicAccess,
     ) -> Result<TopicName, Refusal> {
         self.admit(context).await?;
-        let name = self.node.catalog.read(|catalog| Some(catalog.topic_by_id(topic)?.name.clone()));
+        let name = self.node.catalog.read(|catalog| Some(catalog.topics().by_id(topic)?.name.clone()));
         let name = name.ok_or_else(|| unknown_topic_id(topic))?;
         match self.require(context, access(name.as_str())).await {
             Ok(()) => Ok(name),
@@ -117,7 +117,7 @@ impl Authorizer {
             let message = format!("producer id {producer} is reserved for HTTP's idempotency keys: allocate an id");
             return self.refuse(context, ErrorCode::PermissionDenied.refusal(message));
         }
-        let name = self.node.catalog.read(|catalog| Some(catalog.named_producer(producer)?.name.clone()));
+        let name = self.node.catalog.read(|catalog| Some(catalog.producers().by_id(producer)?.name.clone()));
         let Some(name) = name else { return Ok(()) };
         self.require(context, Access::Producer(&name)).await.map_err(|refusal| match refusal.error_code() {
             Some(code @ ErrorCode::PermissionDenied) => {

@@ -15,7 +15,10 @@ pub(crate) fn is_visible(authorizer: &Authorizer, context: &RequestContext, topi
 
 /// The error for an unknown topic. It suggests the closest name that the caller may see.
 pub(crate) fn unknown_topic(authorizer: &Authorizer, context: &RequestContext, name: &str) -> Refusal {
-    authorizer.node.catalog.read(|catalog| catalog.unknown_topic_among(name, |it| is_visible(authorizer, context, it)))
+    authorizer
+        .node
+        .catalog
+        .read(|catalog| catalog.topics().unknown_among(name, |it| is_visible(authorizer, context, it)))
 }
 
 /// Replaces the suggestion in an error from the catalog, which knows no caller.
@@ -53,7 +56,7 @@ pub(crate) async fn require_creation(
     let denial = || {
         authorizer.denial(context, Access::ManageTopic(name))?;
         let derived = DerivedTopic::of(name)?;
-        let fault = authorizer.node.catalog.read(|catalog| match catalog.topic_by_name(derived.origin()) {
+        let fault = authorizer.node.catalog.read(|catalog| match catalog.topics().by_name(derived.origin()) {
             Some(origin) => fault_of(derived, origin, partitions, config),
             None => Some("its origin must exist"),
         })?;

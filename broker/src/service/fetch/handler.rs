@@ -192,7 +192,7 @@ impl FetchHandler {
         let replica = self.node.replica(topic, partition)?;
         replica.require_leading()?;
         // Nothing ties an unnamed producer to a principal.
-        let is_named = |catalog: &Catalog| catalog.named_producer(producer).is_some();
+        let is_named = |catalog: &Catalog| catalog.producers().by_id(producer).is_some();
         if !self.node.catalog.wait_until(FOLLOWER_LAG_WAIT, is_named).await {
             return Err(Refusal::new(Reason::FailedPrecondition, format!("producer {producer} has no name")));
         }

@@ -56,7 +56,7 @@ impl FetchPacer {
         let quotas = &self.node.admission.quotas;
         if !self.meter.is_current(quotas) {
             let name =
-                self.node.catalog.read(|catalog| catalog.topic_by_id(self.topic).map(|topic| topic.name.clone()));
+                self.node.catalog.read(|catalog| catalog.topics().by_id(self.topic).map(|topic| topic.name.clone()));
             let scope =
                 Scope::new(name.as_ref().map_or("", |name| name.as_str()), self.context.caller.principal(), None);
             self.meter = quotas.meter(scope, Resource::CONSUME, self.context.remote_address.as_ref())?;

@@ -233,7 +233,9 @@ impl LedGroups {
 
 /// The Raft groups of the shards, by number.
 fn all_shards(node: &LocalNode) -> Vec<GroupId> {
-    node.catalog.read(|catalog| catalog.groups_topic().map(|topic| topic.partitions.clone())).unwrap_or_default()
+    node.catalog
+        .read(|catalog| catalog.topics().groups_topic().map(|topic| topic.partitions.clone()))
+        .unwrap_or_default()
 }
 
 /// The request that forwards a reset to the shard's leader.

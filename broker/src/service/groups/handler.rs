@@ -174,7 +174,7 @@ impl GroupHandler {
     /// Checks that a new member's topics exist, waiting briefly for them.
     async fn require_topics(&self, context: &RequestContext, topics: &BTreeSet<TopicName>) -> Result<(), Refusal> {
         let missing = |catalog: &Catalog| {
-            let missing = topics.iter().find(|name| catalog.require_records_topic(name.as_str()).is_err());
+            let missing = topics.iter().find(|name| catalog.topics().require_records(name.as_str()).is_err());
             missing.cloned()
         };
         if self.node.catalog.wait_until(TOPIC_WAIT, |catalog| missing(catalog).is_none()).await {

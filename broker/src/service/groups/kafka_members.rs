@@ -54,7 +54,7 @@ pub(super) fn add_owners(node: &LocalNode, mut owners: Owners, response: &mut v1
         let room = busbar_proto::limits::GROUP_PARTITIONS_MAX.saturating_sub(response.partitions.len());
         // A classic group's leader may assign anything.
         let existing = owners.into_iter().filter_map(|((name, partition), owner)| {
-            let topic = catalog.topic_by_name(name.as_str()).filter(|topic| partition < topic.partition_count())?;
+            let topic = catalog.topics().by_name(name.as_str()).filter(|topic| partition < topic.partition_count())?;
             let topic_id = Bytes::copy_from_slice(topic.id.as_bytes());
             let (topic, member_id) = (name.to_string(), owner.get());
             Some(v1::describe_group_response::Partition { topic_id, topic, partition, member_id, ..Default::default() })

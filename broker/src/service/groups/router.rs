@@ -33,7 +33,7 @@ impl ShardRouter {
 
     /// Creates the shards if the cluster has none yet, and waits for their leaders.
     pub(crate) async fn ensure_shards(&self) -> Result<(), Refusal> {
-        if self.node.catalog.read(|catalog| catalog.groups_topic().is_some()) {
+        if self.node.catalog.read(|catalog| catalog.topics().groups_topic().is_some()) {
             return Ok(());
         }
         crate::cluster::placement::wait_for_racks(&self.node).await;
@@ -43,10 +43,11 @@ impl ShardRouter {
             unreachable: self.node.unreachable_nodes(),
         };
         let _: busbar_machine::catalog::Outcome = self.node.catalog.submit(command).await?;
-        self.node.catalog.wait_until(CALL_TIMEOUT, |catalog| catalog.groups_topic().is_some()).await;
+        self.node.catalog.wait_until(CALL_TIMEOUT, |catalog| catalog.topics().groups_topic().is_some()).await;
         let mut watch = self.node.leaders.watch();
         let all_led = watch.wait_for(|_| {
-            let shards = self.node.catalog.read(|catalog| catalog.groups_topic().map(|topic| topic.partitions.clone()));
+            let shards =
+                self.node.catalog.read(|catalog| catalog.topics().groups_topic().map(|topic| topic.partitions.clone()));
             shards.is_some_and(|shards| shards.iter().all(|group| self.node.leaders.leader(*group).is_some()))
         });
         // After a timeout the caller retries.
@@ -135,7 +136,7 @@ pub(crate) fn shard_of(catalog: &Catalog, name: &GroupName) -> Option<(Partition
 }
 
 pub(super) fn shard_of_text(catalog: &Catalog, name: &str) -> Option<(PartitionId, GroupId)> {
-    let topic = catalog.groups_topic()?;
+    let topic = catalog.topics().groups_topic()?;
     let shard = partition_of_key(name.as_bytes(), u32::try_from(topic.partitions.len()).ok()?);
     Some((shard, *topic.partitions.get(usize::try_from(shard.get()).ok()?)?))
 }

@@ -19,7 +19,7 @@ pub(super) fn export(node: &LocalNode, out: &mut Exposition) {
 
 fn export_cluster(node: &LocalNode, out: &mut Exposition) {
     let (cluster_id, level, nodes) = node.catalog.read(|catalog| {
-        let nodes: Vec<NodeId> = catalog.nodes().map(|known| known.id).collect();
+        let nodes: Vec<NodeId> = catalog.nodes().ids().collect();
         (catalog.incarnation().unwrap_or_default().to_owned(), catalog.feature_level(), nodes)
     });
     let cluster = node.config.cluster.name.clone();
@@ -38,8 +38,8 @@ fn export_partitions(node: &LocalNode, out: &mut Exposition) {
     let mut moving = 0_usize;
     // The number of partitions and of replicas of each group.
     let sizes: BTreeMap<GroupId, (usize, usize)> = node.catalog.read(|catalog| {
-        moving = catalog.partitions().filter(|set| set.moving_to.is_some()).map(|set| set.members().len()).sum();
-        catalog.partitions().map(|set| (set.group, (set.members().len(), set.replicas.len()))).collect()
+        moving = catalog.placement().sets().filter(|set| set.moving_to.is_some()).map(|set| set.members().len()).sum();
+        catalog.placement().sets().map(|set| (set.group, (set.members().len(), set.replicas.len()))).collect()
     });
     let total: usize = sizes.values().map(|(partitions, _)| partitions).sum();
     let without_leader = sizes.iter().filter(|(group, _)| node.leaders.leader(**group).is_none());
@@ -78,7 +78,8 @@ fn export_partitions(node: &LocalNode, out: &mut Exposition) {
 pub(super) fn catching_up_replicas(node: &LocalNode) -> usize {
     // Long after a restore, the new replica of a move starts in doubt too. No quorum depends on it yet.
     let is_placed_here = |group: GroupId| {
-        node.catalog.read(|catalog| catalog.partition(group).is_some_and(|known| known.replicas.contains(&node.id())))
+        node.catalog
+            .read(|catalog| catalog.placement().set(group).is_some_and(|known| known.replicas.contains(&node.id())))
     };
     let replicas = node.replicas.all();
     let in_doubt = replicas.iter().filter(|replica| replica.group().is_catching_up());
@@ -89,7 +90,7 @@ pub(super) fn catching_up_replicas(node: &LocalNode) -> usize {
 /// The number of replicas that this node should have and that are not running.
 pub(super) fn unavailable_replicas(node: &LocalNode) -> usize {
     let assigned: Vec<GroupId> =
-        node.catalog.read(|catalog| catalog.partitions_of_node(node.id()).map(|partition| partition.group).collect());
+        node.catalog.read(|catalog| catalog.placement().sets_on(node.id()).map(|partition| partition.group).collect());
     let is_running = |group| node.replicas.get(group).is_some_and(|replica| replica.group().failure().is_none());
     assigned.into_iter().filter(|group| !is_running(*group)).count()
 }

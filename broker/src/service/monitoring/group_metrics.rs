@@ -70,7 +70,7 @@ impl GroupMetrics {
         lags.truncate(SERIES_MAX);
         let series: Vec<(Labels, Lag)> = node.catalog.read(|catalog| {
             let labelled = |((group, topic), lag): (Key, Lag)| {
-                let topic = catalog.topic_by_id(topic)?.name.to_string();
+                let topic = catalog.topics().by_id(topic)?.name.to_string();
                 Some((vec![("group", group.to_string()), ("topic", topic)], lag))
             };
             lags.into_iter().filter_map(labelled).collect()
@@ -122,7 +122,7 @@ fn lags(node: &LocalNode) -> BTreeMap<Key, Lag> {
 
 /// The newest known log start and high watermark of a partition.
 fn bounds(node: &LocalNode, key: PartitionKey) -> Option<(Offset, Offset)> {
-    let group = node.catalog.read(|catalog| Some(catalog.partition_of_topic(key.topic, key.partition)?.group))?;
+    let group = node.catalog.read(|catalog| Some(catalog.set_of(key.topic, key.partition)?.group))?;
     let local = node.replicas.get(group).and_then(|replica| replica.bounds_of(key.partition));
     let known = local.into_iter().chain(node.leaders.bounds(group, key.partition));
     known.reduce(|local, reported| (local.0.max(reported.0), local.1.max(reported.1)))

@@ -92,7 +92,7 @@ impl MonitoringHandler {
         let nodes: Vec<_> = self.node.catalog.read(|catalog| {
             response.cluster_id = catalog.incarnation().unwrap_or_default().to_owned();
             response.feature_level = catalog.feature_level().into();
-            catalog.nodes().map(|node| node.id).collect()
+            catalog.nodes().ids().collect()
         });
         for node in nodes {
             let mut entry = ops::NodeVersion::default();

@@ -34,7 +34,7 @@ pub(super) fn export(node: &LocalNode, out: &mut Exposition) {
 fn export_topics(node: &LocalNode, out: &mut Exposition) {
     let counters = node.metrics.topics();
     let mut topics: Vec<(String, Arc<TopicCounters>)> = node.catalog.read(|catalog| {
-        let named = |(id, counters)| Some((catalog.topic_by_id(id)?.name.to_string(), counters));
+        let named = |(id, counters)| Some((catalog.topics().by_id(id)?.name.to_string(), counters));
         counters.into_iter().filter_map(named).collect()
     });
     topics.push((OTHER_TOPICS.to_owned(), node.metrics.other_topics.clone()));

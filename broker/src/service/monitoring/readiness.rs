@@ -166,7 +166,7 @@ fn disk(state: &NodeState<'_>) -> Outcome {
 }
 
 fn draining(&NodeState { node, .. }: &NodeState<'_>) -> Outcome {
-    let is_draining = node.catalog.read(|catalog| catalog.node(node.id()).is_some_and(|known| known.draining));
+    let is_draining = node.catalog.read(|catalog| catalog.nodes().get(node.id()).is_some_and(|known| known.draining));
     require(!is_draining, "this node is being drained")
 }
 

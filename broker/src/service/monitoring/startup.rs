@@ -71,7 +71,7 @@ pub(super) async fn wait_for_cluster(node: &LocalNode, readiness: impl Fn() -> R
     let started = node.clock.now();
     loop {
         let voters = expected_voters(node);
-        let registered: BTreeSet<NodeId> = node.catalog.read(|catalog| catalog.nodes().map(|known| known.id).collect());
+        let registered: BTreeSet<NodeId> = node.catalog.read(|catalog| catalog.nodes().ids().collect());
         let is_reachable = |peer: NodeId| peer == node.id() || node.links.get(peer, Lane::Control).is_up();
         let reachable: BTreeSet<NodeId> = voters.union(&registered).copied().filter(|id| is_reachable(*id)).collect();
         let late = reachable.iter().find(|peer| !registered.contains(peer) || !node.is_in_contact(**peer));

@@ -102,8 +102,8 @@ impl Offline {
             return Ok(None);
         }
         let catalog = self.catalog.as_ref().map_err(|why| format!("the catalog can't be read: {why}"))?;
-        let found = catalog.topic_by_name(topic).filter(|found| found.kind == TopicKind::Records);
-        found.map(|found| Some(found.partition_count())).ok_or_else(|| catalog.unknown_topic(topic).message)
+        let found = catalog.topics().by_name(topic).filter(|found| found.kind == TopicKind::Records);
+        found.map(|found| Some(found.partition_count())).ok_or_else(|| catalog.topics().unknown(topic).message)
     }
 
     fn replay<M: Machine>(&self, log: &InspectedLog) -> Result<M, String> {
@@ -119,9 +119,9 @@ impl Offline {
     pub fn owner(&self, log: &InspectedLog) -> Owner {
         let group = GroupId::new(log.id().0);
         let named = self.catalog.as_ref().ok().and_then(|catalog| {
-            let found = catalog.partition(group)?;
+            let found = catalog.placement().set(group)?;
             let partitions = found.members().map(|partition| partition.get()).collect::<Vec<_>>();
-            Some((catalog.topic_by_id(found.topic)?.name.to_string(), partitions))
+            Some((catalog.topics().by_id(found.topic)?.name.to_string(), partitions))
         });
         let archived = self
             .conflict

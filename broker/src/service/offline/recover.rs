@@ -10,7 +10,7 @@ use std::{
 };
 
 use busbar_machine::{
-    catalog::{Catalog, Command, Partition, TopicKind},
+    catalog::{Catalog, Command, PartitionSet, TopicKind},
     group::{self, GroupShard, PartitionKey, ResetEntry, TopicView},
     partition::SetMachine,
 };
@@ -82,13 +82,13 @@ impl Recovery {
         let identity = offline.dir.identity()?.ok_or_else(|| io::Error::other("it has no node.json"))?;
         let catalog = offline.catalog.as_ref().map_err(|why| io::Error::other(format!("the catalog: {why}")))?;
         let node = identity.node;
-        if catalog.node(node).is_none() {
-            return Err(io::Error::other(catalog.unknown_node(node).message));
+        if catalog.nodes().get(node).is_none() {
+            return Err(io::Error::other(catalog.nodes().unknown(node).message));
         }
         let report = RecoveryReport {
             cluster: identity.cluster,
             node,
-            removed_nodes: catalog.nodes().map(|known| known.id).filter(|other| *other != node).collect(),
+            removed_nodes: catalog.nodes().ids().filter(|other| *other != node).collect(),
             partitions: Vec::new(),
             lost_group_shards: 0,
             rewound_groups: Vec::new(),
@@ -147,10 +147,10 @@ impl Planner<'_> {
     fn plan_all(&mut self, catalog: &Catalog) -> Vec<Takeover> {
         let mut takeovers = Vec::new();
         for kind in [TopicKind::Records, TopicKind::Groups] {
-            for topic in catalog.topics().filter(|topic| topic.kind == kind) {
+            for topic in catalog.topics().iter().filter(|topic| topic.kind == kind) {
                 let (groups, reported) =
                     (BTreeSet::from_iter(topic.partitions.iter().copied()), self.report.partitions.len());
-                for set in groups.into_iter().filter_map(|group| catalog.partition(group)) {
+                for set in groups.into_iter().filter_map(|group| catalog.placement().set(group)) {
                     takeovers.push(match kind {
                         TopicKind::Records => self.plan_set(topic.name.as_str(), set),
                         TopicKind::Groups => self.plan_shard(set.group),
@@ -163,7 +163,7 @@ impl Planner<'_> {
     }
 
     /// Plans the partitions of one Raft group.
-    fn plan_set(&mut self, topic: &str, set: &Partition) -> Takeover {
+    fn plan_set(&mut self, topic: &str, set: &PartitionSet) -> Takeover {
         let log = self.logs.get(&set.group);
         let machine = log.map_or_else(|| Ok(SetMachine::new()), |log| self.offline.replay(log));
         let may_lose_records = self.report.removed_nodes.iter().any(|node| set.involves(*node));

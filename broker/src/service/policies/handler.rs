@@ -118,7 +118,8 @@ impl PolicyHandler {
 
     async fn dry_run(&self, command: PolicyCommand) -> Result<ops::PolicyChanges, Refusal> {
         self.node.catalog.require_level(FeatureLevel::V3).await?;
-        let (policies, outcome) = self.node.catalog.read(|catalog| catalog.policies().after(command, catalog))?;
+        let (policies, outcome) =
+            self.node.catalog.read(|catalog| catalog.policies().after(command, catalog.topics()))?;
         Ok(describe(&policies, &outcome))
     }
 

@@ -16,7 +16,7 @@ use busbar_kafka::{
         },
     },
 };
-use busbar_machine::catalog::{Access, Partition, TopicKind};
+use busbar_machine::catalog::{Access, PartitionSet, TopicKind};
 use busbar_proto::{GroupId, NodeId, PartitionId, Refusal, v1};
 use futures::StreamExt as _;
 
@@ -108,7 +108,7 @@ async fn reassign_set(
     may_resize: bool,
 ) -> Result<(), Failure> {
     let (broker, context) = (&call.broker, &call.context);
-    let set = broker.catalog().read(|catalog| catalog.partition(group).cloned());
+    let set = broker.catalog().read(|catalog| catalog.placement().set(group).cloned());
     let (set, wanted) = set.zip(members.first()).ok_or_else(unknown_partition)?;
     if members.iter().any(|other| other.replicas != wanted.replicas) {
         let numbers = set.members_text();
@@ -155,9 +155,9 @@ pub(in crate::kafka) async fn reassignments(
     let wanted = request.topics.as_ref().map(|topics| topics.iter().map(|it| (&it.name, &it.partition_indexes)));
     let wanted = Selection::new(wanted);
     let topics = call.broker.catalog().read(|catalog| {
-        let topics = catalog.topics().filter(|topic| error_code.is_ok() && topic.kind == TopicKind::Records);
+        let topics = catalog.topics().iter().filter(|topic| error_code.is_ok() && topic.kind == TopicKind::Records);
         let topics = topics.map(|topic| {
-            let moves = catalog.partitions_of(topic).filter_map(|(number, set)| ongoing(number, set));
+            let moves = catalog.placement().partitions_of(topic).filter_map(|(number, set)| ongoing(number, set));
             let partitions = moves.filter(|it| wanted.contains(topic.name.as_str(), it.partition_index)).collect();
             OngoingTopicReassignment { name: topic.name.as_str().to_owned(), partitions }
         });
@@ -166,7 +166,7 @@ pub(in crate::kafka) async fn reassignments(
     ListPartitionReassignmentsResponse { error_code, error_message, topics, ..Default::default() }
 }
 
-fn ongoing(number: PartitionId, partition: &Partition) -> Option<OngoingPartitionReassignment> {
+fn ongoing(number: PartitionId, partition: &PartitionSet) -> Option<OngoingPartitionReassignment> {
     let target = partition.moving_to.as_ref()?;
     let id = |node: NodeId| i32::try_from(node.get()).unwrap_or(-1);
     let removing: Vec<i32> = partition.replicas.iter().copied().filter(|node| !target.contains(node)).map(id).collect();

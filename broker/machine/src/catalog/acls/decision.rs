@@ -13,6 +13,7 @@ use super::{
     DerivedTopic, Effect, PrincipalTag, Right, Rule,
     derived::{ReplayProducer, relay_topic},
 };
+use crate::catalog::Producers;
 
 /// The longest chain of derived topics that an implied right creates, as in `orders.dlq.replays`.
 const CREATION_DEPTH_MAX: usize = 2;
@@ -62,7 +63,7 @@ impl Decision<'_> {
     }
 
     /// Falls back to a right that implies this one. A denial of that right does not deny this one.
-    pub(super) fn or_implied_by(self, other: impl FnOnce() -> Self) -> Self {
+    fn or_implied_by(self, other: impl FnOnce() -> Self) -> Self {
         match self {
             Self::NoRule => Some(other()).filter(|other| other.is_allowed()).unwrap_or(Self::NoRule),
             decided => decided,
@@ -118,9 +119,16 @@ impl<'a> Rights<'a> {
         decision.or_implied_by(|| self.stated(Right::Admin, ""))
     }
 
-    /// Whether `name` is that of an outbox relay for a topic that the principal may publish to.
-    pub(super) fn decide_relay_name(&self, name: &str) -> Decision<'a> {
-        relay_topic(name).map_or(Decision::NoRule, |topic| self.publish(topic))
+    /// Like [`Self::decide`], and also allows the available producer names of an outbox relay for a topic that the
+    /// principal may publish to.
+    pub(in crate::catalog) fn decide_with(&self, access: Access<'_>, producers: &Producers) -> Decision<'a> {
+        let decision = self.decide(access);
+        let Access::Producer(name) = access else { return decision };
+        decision.or_implied_by(|| {
+            let by_topic = relay_topic(name).map_or(Decision::NoRule, |topic| self.publish(topic));
+            let is_available = || producers.is_available(name, &PrincipalTag::of(self.principal));
+            if by_topic.is_allowed() && is_available() { by_topic } else { Decision::NoRule }
+        })
     }
 
     /// What the rules say about this right, without implications. Of several allow rules it prefers an exact one.

@@ -6,17 +6,13 @@
 //! | `table` | the bounded set of rules |
 //! | `decision` | what the rules allow a principal, including the rights that they imply |
 //! | `derived` | the names of the topics and producers that the client's patterns derive from a topic's name |
-//! | `owners` | the principal that last claimed each producer name |
 
 mod decision;
 mod derived;
-mod owners;
 mod rule;
 mod table;
 
-use std::sync::Arc;
-
-use busbar_proto::{NamePattern, ProducerEpoch, Refusal};
+use busbar_proto::{NamePattern, ProducerEpoch};
 use serde::{Deserialize, Serialize};
 
 pub use self::{
@@ -25,9 +21,6 @@ pub use self::{
     rule::{Effect, Permission, Right, Rule, RuleId},
     table::{Acls, RULES_MAX, RULES_PER_COMMAND_MAX},
 };
-pub(super) use owners::ProducerOwners;
-
-use super::{Catalog, Outcome, claims::Claim};
 
 /// A change of the rules, or one that depends on a principal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,39 +57,4 @@ pub enum AclCommand {
         /// Whether it may claim a name that is in use and not its own.
         may_take_over: bool,
     },
-}
-
-impl Catalog {
-    /// The access control rules.
-    pub fn acls(&self) -> &Arc<Acls> {
-        &self.acls
-    }
-
-    /// Like [`Rights::decide`], and also allows a relay's producer name unless another principal has it.
-    pub fn decide<'a>(&'a self, principal: &'a str, access: Access<'_>) -> Decision<'a> {
-        let rights = self.acls.rights_of(principal);
-        let decision = rights.decide(access);
-        let Access::Producer(name) = access else { return decision };
-        decision.or_implied_by(|| {
-            let by_topic = rights.decide_relay_name(name);
-            let is_available = || self.is_producer_available(name, &PrincipalTag::of(principal));
-            if by_topic.is_allowed() && is_available() { by_topic } else { Decision::NoRule }
-        })
-    }
-
-    pub(super) fn apply_acl(&mut self, command: AclCommand) -> Result<Outcome, Refusal> {
-        let before = self.acls.version();
-        match command {
-            AclCommand::Add { effect, principal, permissions } => {
-                Arc::make_mut(&mut self.acls).add(effect, &principal, permissions)?;
-            }
-            AclCommand::Remove { ids } => Arc::make_mut(&mut self.acls).remove(&ids),
-            AclCommand::Barrier => {}
-            AclCommand::ClaimProducer { name, instance, renews, now_ms, owner, may_take_over } => {
-                return self.claim_producer_for(owner, may_take_over, name, Claim { instance, renews, now_ms });
-            }
-        }
-        self.version += u64::from(self.acls.version() != before);
-        Ok(Outcome::AclsApplied { version: self.version })
-    }
 }

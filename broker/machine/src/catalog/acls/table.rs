@@ -72,7 +72,7 @@ impl Acls {
         Rights::new(principal, own.chain(self.by_prefix.iter().filter(|rule| rule.applies_to(principal))).collect())
     }
 
-    pub(super) fn add(
+    pub(in crate::catalog) fn add(
         &mut self,
         effect: Effect,
         principal: &NamePattern,
@@ -98,13 +98,22 @@ impl Acls {
         Ok(())
     }
 
-    pub(super) fn remove(&mut self, ids: &[RuleId]) {
+    pub(in crate::catalog) fn remove(&mut self, ids: &[RuleId]) {
         let before = self.unordered().count();
         for rules in self.by_principal.values_mut().chain([&mut self.by_prefix]) {
             rules.retain(|rule| !ids.contains(&rule.id));
         }
         self.by_principal.retain(|_, rules| !rules.is_empty());
         self.version += u64::from(self.unordered().count() < before);
+    }
+
+    /// Removes the rules that allow something to exactly this name, so that a later user does not inherit them. Rules
+    /// that deny stay, because a certificate of that name could gain rights from their removal. Returns their number.
+    pub(in crate::catalog) fn revoke(&mut self, name: &str) -> usize {
+        let own = self.unordered().filter(|rule| rule.effect == Effect::Allow && rule.principal.as_str() == name);
+        let ids: Vec<RuleId> = own.map(|rule| rule.id).collect();
+        self.remove(&ids);
+        ids.len()
     }
 
     fn unordered(&self) -> impl Iterator<Item = &Rule> {

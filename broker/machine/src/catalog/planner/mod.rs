@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 
 use busbar_proto::{GroupId, NodeId};
 
-use super::{Catalog, Partition, PlannedMove};
+use super::{Catalog, PartitionSet, PlannedMove};
 use balancer::{Balancer, Item};
 
 /// A node's index in a [`Layout`].
@@ -56,17 +56,17 @@ impl Layout {
     /// The catalog's placement. Draining and `unreachable` nodes are left out: they neither get nor lose anything.
     /// Nodes with a `full` disk only lose replicas and leaders.
     pub fn new(catalog: &Catalog, unreachable: &[NodeId], full: &[NodeId]) -> Self {
-        let (eligible, racks) = (catalog.eligible_nodes(unreachable), catalog.racks());
-        let others = catalog.nodes().map(|node| node.id).filter(|node| !eligible.contains(node));
+        let (eligible, racks) = (catalog.nodes().eligible(unreachable), catalog.nodes().racks());
+        let others = catalog.nodes().ids().filter(|node| !eligible.contains(node));
         let describe = |id| LayoutNode { id, rack: racks.key(id), has_space: !full.contains(&id) };
         let nodes: Vec<LayoutNode> = eligible.iter().copied().chain(others).map(describe).collect();
         let slots: BTreeMap<NodeId, Slot> = nodes.iter().enumerate().map(|(slot, node)| (node.id, slot)).collect();
-        let has_quorum = |known: &Partition| {
+        let has_quorum = |known: &PartitionSet| {
             known.replicas.iter().filter(|node| !unreachable.contains(node)).count() * 2 > known.replicas.len()
         };
-        let mut partitions = Vec::with_capacity(catalog.partitions().len());
-        for (topic, known) in catalog.topics().enumerate() {
-            partitions.extend(catalog.sets_of(known).map(|known| LayoutPartition {
+        let mut partitions = Vec::with_capacity(catalog.placement().sets().len());
+        for (topic, known) in catalog.topics().iter().enumerate() {
+            partitions.extend(catalog.placement().sets_of(known).map(|known| LayoutPartition {
                 group: known.group,
                 move_id: known.move_id,
                 topic,

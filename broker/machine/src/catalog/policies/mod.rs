@@ -23,7 +23,7 @@ pub use self::{
     footprint::Footprint,
     history::{Authorship, PolicyVersion},
 };
-use super::{Catalog, Outcome, refusal};
+use super::{Applied, Outcome, Topics, refusal};
 use history::History;
 
 /// How many of the latest commands are recognized when they run again.
@@ -94,11 +94,11 @@ impl Policies {
         Err(refusal(Reason::FailedPrecondition, message))
     }
 
-    /// The policies as `command` would leave them, and its outcome. `catalog` supplies the topics.
+    /// The policies as `command` would leave them, and its outcome.
     ///
     /// # Errors
     /// The refusal of the command.
-    pub fn after(&self, command: PolicyCommand, catalog: &Catalog) -> Result<(Self, PolicyOutcome), Refusal> {
+    pub fn after(&self, command: PolicyCommand, topics: &Topics) -> Result<(Self, PolicyOutcome), Refusal> {
         if let Some((_, outcome)) = self.commands.iter().find(|(number, _)| *number == command.number) {
             return Ok((self.clone(), outcome.clone()));
         }
@@ -119,13 +119,19 @@ impl Policies {
         if changes.iter().all(|change| change.before == change.after) {
             return Ok((next, PolicyOutcome { revision: self.revision(), changes }));
         }
-        next.check(&changes, catalog)?;
+        next.check(&changes, topics)?;
         next.history.trim();
         next.activate(change.revision);
         let outcome = PolicyOutcome { revision: change.revision, changes };
         next.commands.push_back((number, outcome.clone()));
         next.commands.drain(..next.commands.len().saturating_sub(COMMANDS_KEPT));
         Ok((next, outcome))
+    }
+
+    pub(super) fn apply(&mut self, command: PolicyCommand, topics: &Topics) -> Result<Applied, Refusal> {
+        let (before, (next, outcome)) = (self.revision(), self.after(command, topics)?);
+        *self = next;
+        Ok(Applied::changed_if(self.revision() != before, Outcome::Policies(outcome)))
     }
 
     /// Stores a new version, unless the same document is in force and its fault, if any, still lasts.
@@ -162,13 +168,13 @@ impl Policies {
     }
 
     /// Checks the new versions against the topics, the other policies and the limits.
-    fn check(&self, changes: &[PolicyChange], catalog: &Catalog) -> Result<(), Refusal> {
+    fn check(&self, changes: &[PolicyChange], topics: &Topics) -> Result<(), Refusal> {
         self.history.check_limits()?;
         let all: Vec<_> = self.in_force().map(|version| &version.document).collect();
         let changed = changes.iter().filter(|change| change.before != change.after);
         for document in changed.filter_map(|change| Some(&self.history.current(&change.name)?.document)) {
             for topic in document.footprint.required_topics() {
-                catalog.require_records_topic(topic).map_err(|unknown| {
+                topics.require_records(topic).map_err(|unknown| {
                     // Not UNKNOWN_TOPIC, which tells a client that this node may lag.
                     refusal(Reason::FailedPrecondition, format!("policy '{}': {}", document.name, unknown.message))
                 })?;
@@ -197,15 +203,6 @@ fn check_version(change: &PolicyChange, expected: Option<u64>) -> Result<(), Ref
     let found = change.before.map_or_else(|| "does not exist".to_owned(), |found| format!("is at version {found}"));
     let message = format!("policy '{}' {found}, but version {expected} was expected: read it again", change.name);
     Err(ErrorCode::VersionConflict.refusal(message))
-}
-
-impl Catalog {
-    pub(super) fn change_policies(&mut self, command: PolicyCommand) -> Result<Outcome, Refusal> {
-        let (policies, outcome) = self.policies.after(command, self)?;
-        self.version += u64::from(policies.revision() != self.policies.revision());
-        self.policies = policies;
-        Ok(Outcome::Policies(outcome))
-    }
 }
 
 /// The stored form of [`Policies`].

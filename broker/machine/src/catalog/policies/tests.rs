@@ -8,7 +8,7 @@ use busbar_proto::{
 };
 
 use super::*;
-use crate::catalog::{Command, FeatureLevel, TopicConfig};
+use crate::catalog::{Catalog, Command, FeatureLevel, TopicConfig};
 
 fn catalog() -> Catalog {
     let mut catalog = Catalog::new();

@@ -85,7 +85,7 @@ async fn authorize<T>(
 }
 
 fn resolve(catalog: &Catalog, topic: &str, partition: i32) -> Result<PartitionKey, GroupError> {
-    let topic = catalog.topic_by_name(topic).filter(|topic| topic.kind == TopicKind::Records);
+    let topic = catalog.topics().by_name(topic).filter(|topic| topic.kind == TopicKind::Records);
     let found = topic.zip(u32::try_from(partition).ok()).filter(|(topic, number)| *number < topic.partition_count());
     let (topic, number) = found.ok_or(GroupError::UnknownPartition)?;
     Ok(PartitionKey { topic: topic.id, partition: PartitionId::new(number) })
@@ -104,7 +104,7 @@ pub async fn commit(
     let allowed = authorize(&led, topics, |topic| Access::Subscribe(topic)).await?;
     let is_known = |catalog: &Catalog| {
         let mut allowed = allowed.iter().filter(|(_, partitions)| partitions.iter().any(|(_, it)| it.is_ok()));
-        allowed.all(|(topic, _)| catalog.topic_by_name(topic).is_some())
+        allowed.all(|(topic, _)| catalog.topics().by_name(topic).is_some())
     };
     groups.node.catalog.wait_until(TOPIC_WAIT, is_known).await;
     let entries = groups.node.catalog.read(|catalog| {
@@ -176,7 +176,7 @@ fn committed<'a>(
     shard: &'a GroupShard,
     group: Option<&'a Group>,
 ) -> BTreeMap<&'a str, BTreeMap<i32, &'a Position>> {
-    let is_deleted = |id| catalog.version() >= shard.catalog_version() && catalog.topic_by_id(id).is_none();
+    let is_deleted = |id| catalog.version() >= shard.catalog_version() && catalog.topics().by_id(id).is_none();
     let mut committed: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
     for (key, position) in group.iter().flat_map(|group| group.partitions()) {
         let topic = shard.topics().get(&key.topic).filter(|_| position.committed.is_some() && !is_deleted(key.topic));

@@ -64,7 +64,7 @@ impl RegexMatcher {
 }
 
 fn topics(catalog: &Catalog) -> impl Iterator<Item = &Topic> {
-    catalog.topics().filter(|topic| topic.kind == TopicKind::Records)
+    catalog.topics().iter().filter(|topic| topic.kind == TopicKind::Records)
 }
 
 /// Changes when a topic is created or deleted, because their ids are random.

@@ -132,7 +132,7 @@ impl TrafficHandler {
         let may_see_topic = |name: &str| self.authorizer.allows(context, Access::DescribeTopic(name));
         let is_asked = |asked: &str, name: &str| asked.is_empty() || asked == name;
         let (mut topics, set) = self.node.catalog.read(|catalog| {
-            let asked = catalog.topics().filter(|topic| is_asked(&request.topic, topic.name.as_str()));
+            let asked = catalog.topics().iter().filter(|topic| is_asked(&request.topic, topic.name.as_str()));
             let topics = asked.filter(|topic| topic.kind == TopicKind::Records);
             let topics = topics.map(|topic| (topic.id, (topic.name.to_string(), topic.partitions.clone())));
             (topics.collect::<BTreeMap<_, _>>(), catalog.policies().active().clone())
@@ -177,7 +177,7 @@ impl TrafficHandler {
         let unknown = || Refusal::new(Reason::UnknownMember, format!("group {group} has no member {member}"));
         let subscribed = subscribed.ok_or_else(unknown)?;
         for failures in topics.iter().filter(|it| subscribed.iter().any(|name| name.as_str() == it.topic)) {
-            if let Some(topic) = self.node.catalog.read(|catalog| Some(catalog.topic_by_name(&failures.topic)?.id)) {
+            if let Some(topic) = self.node.catalog.read(|catalog| Some(catalog.topics().by_name(&failures.topic)?.id)) {
                 self.groups.lock().add_failures(group, topic, failures);
             }
         }

@@ -154,7 +154,7 @@ impl PublishMeter {
     }
 
     fn look_up(&mut self, topic: TopicId) -> Option<Arc<Counters>> {
-        self.node.catalog.read(|catalog| catalog.topic_by_id(topic).map(drop))?;
+        self.node.catalog.read(|catalog| catalog.topics().by_id(topic).map(drop))?;
         if self.cached.len() >= CACHED_MAX {
             self.cached.clear();
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use busbar_machine::catalog::{Catalog, Partition, TopicKind};
+use busbar_machine::catalog::{Catalog, PartitionSet, TopicKind};
 use busbar_proto::{GroupId, NodeId, ops};
 
 use super::count;
@@ -16,7 +16,8 @@ const PARTITIONS_NAMED_MAX: usize = 20;
 const MOVES_LISTED_MAX: usize = 100;
 
 pub(super) fn peers(node: &LocalNode) -> Vec<ops::TrafficPeer> {
-    let nodes: Vec<_> = node.catalog.read(|catalog| catalog.nodes().map(|it| (it.id, it.address.clone())).collect());
+    let nodes: Vec<_> =
+        node.catalog.read(|catalog| catalog.nodes().iter().map(|it| (it.id, it.address.clone())).collect());
     let peer = |(id, address): (NodeId, String)| {
         let mut peer = ops::TrafficPeer::default();
         (peer.node, peer.address, peer.reachable) = (id.get(), address, node.is_in_contact(id));
@@ -51,7 +52,7 @@ pub(super) fn of_node(node: &LocalNode, readiness: &Readiness) -> ops::NodeStatu
     status.under_replicated = Some(node.catalog.read(|catalog| {
         let behind = in_sync.iter().filter_map(|(group, nodes)| {
             let is_current = |replica: &NodeId| nodes.contains(&replica.get());
-            catalog.partition(*group).filter(|partition| !partition.replicas.iter().all(is_current))
+            catalog.placement().set(*group).filter(|partition| !partition.replicas.iter().all(is_current))
         });
         partition_list(catalog, behind)
     }));
@@ -62,17 +63,17 @@ pub(super) fn of_cluster(node: &LocalNode) -> ops::ClusterSummary {
     let (mut summary, mut nodes) = (ops::ClusterSummary::default(), BTreeMap::<NodeId, ops::NodeSummary>::new());
     let groups: Vec<(GroupId, u32)> = node.catalog.read(|catalog| {
         describe_catalog(catalog, &mut summary);
-        for known in catalog.nodes() {
+        for known in catalog.nodes().iter() {
             let listed = nodes.entry(known.id).or_default();
             (listed.node, listed.draining) = (known.id.get(), known.draining);
             listed.rack = known.rack.clone().unwrap_or_default();
         }
-        for set in catalog.partitions() {
+        for set in catalog.placement().sets() {
             for replica in &set.replicas {
                 nodes.entry(*replica).and_modify(|listed| listed.replicas += count(set.members().len()));
             }
         }
-        catalog.partitions().map(|set| (set.group, count(set.members().len()))).collect()
+        catalog.placement().sets().map(|set| (set.group, count(set.members().len()))).collect()
     });
     let mut leaderless = Vec::new();
     for (group, partitions) in groups {
@@ -82,7 +83,8 @@ pub(super) fn of_cluster(node: &LocalNode) -> ops::ClusterSummary {
         }
     }
     summary.leaderless = Some(
-        node.catalog.read(|catalog| partition_list(catalog, leaderless.iter().filter_map(|it| catalog.partition(*it)))),
+        node.catalog
+            .read(|catalog| partition_list(catalog, leaderless.iter().filter_map(|it| catalog.placement().set(*it)))),
     );
     for (id, listed) in &mut nodes {
         listed.version = node.leaders.build_of(*id).unwrap_or_default().0;
@@ -96,10 +98,10 @@ pub(super) fn of_cluster(node: &LocalNode) -> ops::ClusterSummary {
 fn describe_catalog(catalog: &Catalog, summary: &mut ops::ClusterSummary) {
     summary.id = catalog.incarnation().unwrap_or_default().to_owned();
     summary.feature_level = catalog.feature_level().into();
-    let topics = || catalog.topics().filter(|topic| topic.kind == TopicKind::Records);
+    let topics = || catalog.topics().iter().filter(|topic| topic.kind == TopicKind::Records);
     summary.topics = count(topics().count());
     summary.partitions = topics().map(|topic| topic.partition_count()).sum();
-    let moving = || catalog.partitions().filter(|partition| partition.moving_to.is_some());
+    let moving = || catalog.placement().sets().filter(|partition| partition.moving_to.is_some());
     summary.moving = count(moving().map(|set| set.members().len()).sum());
     let members = moving().flat_map(|set| set.members().map(move |number| (number, set)));
     for (number, partition) in members.take(MOVES_LISTED_MAX) {
@@ -117,7 +119,7 @@ fn describe_catalog(catalog: &Catalog, summary: &mut ops::ClusterSummary) {
     });
 }
 
-fn partition_list<'a>(catalog: &Catalog, sets: impl Iterator<Item = &'a Partition>) -> ops::PartitionList {
+fn partition_list<'a>(catalog: &Catalog, sets: impl Iterator<Item = &'a PartitionSet>) -> ops::PartitionList {
     let mut list = ops::PartitionList::default();
     for set in sets {
         list.count += count(set.members().len());
@@ -127,8 +129,8 @@ fn partition_list<'a>(catalog: &Catalog, sets: impl Iterator<Item = &'a Partitio
     list
 }
 
-fn topic_name<'a>(catalog: &'a Catalog, partition: &Partition) -> &'a str {
-    catalog.topic_by_id(partition.topic).map_or("", |topic| topic.name.as_str())
+fn topic_name<'a>(catalog: &'a Catalog, partition: &PartitionSet) -> &'a str {
+    catalog.topics().by_id(partition.topic).map_or("", |topic| topic.name.as_str())
 }
 
 #[cfg(test)]

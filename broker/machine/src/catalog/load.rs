@@ -1,4 +1,4 @@
-//! Replica placement.
+//! Chooses the nodes for new replicas by their load.
 //!
 //! A new partition's leader goes to the node with the fewest leaders of this topic, then the fewest leaders overall,
 //! then the fewest replicas. The other replicas are placed likewise by replica counts. Each topic therefore uses all
@@ -13,9 +13,9 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use busbar_proto::{NodeId, TopicId};
+use busbar_proto::{NodeId, Reason, Refusal, TopicId, TopicName};
 
-use super::{Catalog, Racks};
+use super::{Catalog, Racks, refusal};
 
 /// The leader and replica counts of one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,8 +37,8 @@ impl Load {
     /// Computes the load that the catalog's partitions put on `nodes`. The per-topic counts start at zero.
     pub(super) fn new(catalog: &Catalog, nodes: BTreeSet<NodeId>) -> Self {
         let counts_by_node = nodes.into_iter().map(|node| (node, NodeLoad::default())).collect();
-        let mut load = Self { counts_by_node, racks: catalog.racks() };
-        for partition in catalog.partitions() {
+        let mut load = Self { counts_by_node, racks: catalog.nodes().racks() };
+        for partition in catalog.placement().sets() {
             for (rank, node) in partition.target().iter().enumerate() {
                 if let Some(counts) = load.counts_by_node.get_mut(node) {
                     counts.replicas += 1;
@@ -52,7 +52,8 @@ impl Load {
     /// Like [`Self::new`], for more partitions of `topic`. The per-topic counts start from those that it has.
     pub(super) fn for_topic(catalog: &Catalog, nodes: BTreeSet<NodeId>, topic: TopicId) -> Self {
         let mut load = Self::new(catalog, nodes);
-        for partition in catalog.topic_by_id(topic).into_iter().flat_map(|topic| catalog.sets_of(topic)) {
+        for partition in catalog.topics().by_id(topic).into_iter().flat_map(|topic| catalog.placement().sets_of(topic))
+        {
             for (rank, node) in partition.target().iter().enumerate() {
                 if let Some(counts) = load.counts_by_node.get_mut(node) {
                     counts.topic_replicas += 1;
@@ -63,9 +64,19 @@ impl Load {
         load
     }
 
-    /// The total number of replicas on these nodes.
-    pub(super) fn replicas(&self) -> u64 {
-        self.counts_by_node.values().map(|counts| u64::from(counts.replicas)).sum()
+    /// Each replica of a Raft group costs memory on its node, so their average number per node is limited.
+    pub(super) fn check_room(&self, name: &TopicName, more: u64, max: u32) -> Result<(), Refusal> {
+        let capacity = u64::from(max) * self.counts_by_node.len() as u64;
+        let taken: u64 = self.counts_by_node.values().map(|counts| u64::from(counts.replicas)).sum();
+        if taken + more <= capacity {
+            return Ok(());
+        }
+        let message = format!(
+            "topic '{name}' needs {more} replicas, but the nodes have {taken} of {capacity} already \
+             (limits.replicas_max is {max} a node): use fewer partitions or Raft groups, add nodes, or delete \
+             unneeded topics"
+        );
+        Err(refusal(Reason::LimitReached, message))
     }
 
     /// Whether `node` may get replicas.

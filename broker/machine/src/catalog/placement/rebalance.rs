@@ -1,12 +1,13 @@
-//! The state of a rebalance. The catalog's leader plans it ([`super::planner`]) and starts a few moves at a time. The
-//! plan is not stored: any leader can compute the rest of it from the current placement.
+//! The state of a rebalance. The catalog's leader plans it ([`Layout`](crate::catalog::Layout)) and starts a
+//! few moves at a time. The plan is not stored: any leader can compute the rest of it from the current placement.
 //!
 //! Invariant: each command names its rebalance, so a late duplicate neither restarts nor ends another one.
 
 use busbar_proto::{GroupId, NodeId};
 use serde::{Deserialize, Serialize};
 
-use super::{Catalog, Outcome, Partition};
+use super::{PartitionSet, Placement, Targets};
+use crate::catalog::{Applied, Changed, Nodes, Outcome, Unchanged, count};
 
 /// The moves in one command. With the longest ids they take two thirds of a command's 64 KiB.
 pub const MOVES_PER_COMMAND_MAX: usize = 256;
@@ -51,7 +52,7 @@ pub struct PlannedMove {
     pub to: Vec<NodeId>,
 }
 
-impl Catalog {
+impl Placement {
     /// The latest rebalance, which may have ended.
     pub fn rebalance(&self) -> Option<&Rebalance> {
         self.rebalance.as_ref()
@@ -62,65 +63,66 @@ impl Catalog {
         self.rebalance().filter(|rebalance| rebalance.state == RebalanceState::Running)
     }
 
-    /// The partitions that the latest rebalance is moving now.
-    pub fn rebalance_moves(&self) -> impl Iterator<Item = &Partition> {
+    /// The sets that the latest rebalance is moving now.
+    pub fn rebalance_moves(&self) -> impl Iterator<Item = &PartitionSet> {
         self.rebalance().into_iter().flat_map(|rebalance| &rebalance.moves).filter_map(|(group, move_id)| {
-            self.partition(*group).filter(|known| known.move_id == *move_id && known.moving_to.is_some())
+            self.set(*group).filter(|set| set.move_id == *move_id && set.moving_to.is_some())
         })
     }
 
     /// Starts rebalance `number` if it is the next one and none is running.
-    pub(super) fn start_rebalance(&mut self, number: u64, planned: u32) -> Outcome {
+    pub(in crate::catalog) fn start_rebalance(&mut self, number: u64, planned: u32) -> Applied {
         let last = self.rebalance().map_or(0, |rebalance| rebalance.number);
         if self.running_rebalance().is_some() || number != last + 1 {
-            return Outcome::RebalanceRecorded { number: last };
+            return Unchanged(Outcome::RebalanceRecorded { number: last });
         }
         let state = RebalanceState::Running;
         self.rebalance = Some(Rebalance { number, state, started: 0, waiting: planned, moves: Vec::new() });
-        self.version += 1;
-        Outcome::RebalanceRecorded { number }
+        Changed(Outcome::RebalanceRecorded { number })
     }
 
     /// Starts those of the moves that are not obsolete.
-    pub(super) fn continue_rebalance(&mut self, number: u64, moves: Vec<PlannedMove>, waiting: u32) -> Outcome {
+    pub(in crate::catalog) fn continue_rebalance(
+        &mut self,
+        number: u64,
+        moves: Vec<PlannedMove>,
+        waiting: u32,
+        nodes: &Nodes,
+    ) -> Applied {
         let Some(mut rebalance) = self.running_rebalance().filter(|running| running.number == number).cloned() else {
-            return Outcome::RebalanceRecorded { number };
+            return Unchanged(Outcome::RebalanceRecorded { number });
         };
         let before = (rebalance.started, rebalance.waiting);
-        rebalance.moves = self.rebalance_moves().map(|known| (known.group, known.move_id)).collect();
+        rebalance.moves = self.rebalance_moves().map(|set| (set.group, set.move_id)).collect();
         for PlannedMove { group, after, to } in moves {
-            let unmoved = self.partition(group).filter(|known| known.move_id == after && known.moving_to.is_none());
-            if unmoved.is_some_and(|known| known.replicas != to && self.check_target(known, &to).is_ok()) {
-                rebalance.moves.push((group, self.start_move(group, to)));
+            let unmoved = self.sets.get_mut(&group).filter(|set| set.move_id == after && set.moving_to.is_none());
+            if let Some(set) = unmoved.filter(|set| set.replicas != to && set.check_target(&to, nodes, "").is_ok()) {
+                rebalance.moves.push((group, set.start_move(to)));
                 rebalance.started = rebalance.started.saturating_add(1);
             }
         }
         rebalance.waiting = waiting;
-        if (rebalance.started, rebalance.waiting) != before {
-            self.rebalance = Some(rebalance);
-            self.version += 1;
+        if (rebalance.started, rebalance.waiting) == before {
+            return Unchanged(Outcome::RebalanceRecorded { number });
         }
-        Outcome::RebalanceRecorded { number }
+        self.rebalance = Some(rebalance);
+        Changed(Outcome::RebalanceRecorded { number })
     }
 
     /// Ends the rebalance, and cancels its moves that are in progress.
-    pub(super) fn end_rebalance(&mut self, number: u64, state: RebalanceState) -> Outcome {
+    pub(in crate::catalog) fn end_rebalance(&mut self, number: u64, state: RebalanceState, nodes: &Nodes) -> Applied {
         if self.running_rebalance().is_none_or(|running| running.number != number) {
-            return Outcome::RebalanceEnded { cancelled: 0 };
+            return Unchanged(Outcome::RebalanceEnded { cancelled: 0 });
         }
         // A drain has left alone the moves that already take a replica off its node, so those must go on.
-        let is_draining = |node: &NodeId| self.nodes.get(node).is_some_and(|node| node.draining);
-        let moving = self.rebalance_moves().filter(|known| !known.replicas.iter().any(is_draining));
-        let undone: Vec<(GroupId, Vec<NodeId>)> = moving.map(|known| (known.group, known.replicas.clone())).collect();
-        let cancelled = super::count(undone.len());
-        for (group, replicas) in undone {
-            self.start_move(group, replicas);
-        }
+        let moving = self.rebalance_moves().filter(|set| !set.replicas.iter().any(|node| nodes.is_draining(*node)));
+        let undone: Targets = moving.map(|set| (set.group, set.replicas.clone())).collect();
+        let cancelled = count(undone.len());
+        self.start_moves(undone);
         if let Some(rebalance) = &mut self.rebalance {
             rebalance.started = rebalance.started.saturating_sub(cancelled);
             (rebalance.state, rebalance.waiting) = (state, 0);
         }
-        self.version += 1;
-        Outcome::RebalanceEnded { cancelled }
+        Changed(Outcome::RebalanceEnded { cancelled })
     }
 }

@@ -4,10 +4,10 @@
 //! repeated change (a retry or a late duplicate) does not undo a later one: each change has a random number from its
 //! proposer, and a topic remembers the last few.
 
-use busbar_proto::{Reason, Refusal, TopicId};
+use busbar_proto::{Reason, Refusal};
 use serde::{Deserialize, Serialize};
 
-use super::{Catalog, Cleanup, Outcome, TopicConfig, refusal};
+use super::{Cleanup, TopicConfig, refusal};
 
 /// How many change numbers a topic remembers.
 const REMEMBERED_MAX: usize = 4;
@@ -29,7 +29,7 @@ pub struct ConfigChange {
 
 impl ConfigChange {
     /// The settings after this change.
-    fn apply(self, name: &str, config: TopicConfig) -> Result<TopicConfig, Refusal> {
+    pub(super) fn apply(self, name: &str, config: TopicConfig) -> Result<TopicConfig, Refusal> {
         if self == Self::default() {
             let message =
                 format!("no change to topic '{name}' was given: set retention_bytes, retention_ms or max_batch_bytes");
@@ -87,27 +87,5 @@ impl Changes {
         self.count += 1;
         self.last.insert(0, number);
         self.last.truncate(REMEMBERED_MAX);
-    }
-}
-
-impl Catalog {
-    pub(super) fn alter_topic(
-        &mut self,
-        name: &str,
-        expected_id: Option<TopicId>,
-        number: u64,
-        change: ConfigChange,
-    ) -> Result<Outcome, Refusal> {
-        let topic = self.require_user_topic(name, expected_id)?;
-        let id = topic.id;
-        if topic.changes.includes(number) {
-            return Ok(Outcome::TopicAltered { id, changes: topic.changes.count });
-        }
-        let config = change.apply(name, topic.config)?;
-        let Some(topic) = self.topics.get_mut(&id) else { unreachable!("topic '{name}' was just looked up") };
-        topic.config = config;
-        topic.changes.record(number);
-        self.version += 1;
-        Ok(Outcome::TopicAltered { id, changes: topic.changes.count })
     }
 }

@@ -1,0 +1,222 @@
+//! The replicas of each partition set, and their moves. `rebalance` has the moves that even out the cluster.
+//!
+//! Invariants: a group id is never reused. Each replica is on a registered node, and no set has two on one node.
+//!
+//! The catalog records the start and the completion of a move. A move in progress can be redirected, because its target
+//! node may be lost. A cancellation is a redirection to the old replicas: the group's voters may have changed already,
+//! and only a move changes them back safely.
+
+mod rebalance;
+mod set;
+
+use std::collections::BTreeMap;
+
+use busbar_proto::{GroupId, NodeId, PartitionId, Reason, Refusal};
+
+pub use self::{
+    rebalance::{MOVES_PER_COMMAND_MAX, PlannedMove, Rebalance, RebalanceState},
+    set::{PartitionSet, Sharing},
+};
+use super::{
+    Applied, Changed, Growth, Load, Nodes, Outcome, PARTITIONS_MAX, Topic, Topics, Unchanged, count, ensure, list,
+    refusal,
+};
+use crate::codec::DecodeError;
+
+/// The new target of each set that has to move.
+pub(super) type Targets = Vec<(GroupId, Vec<NodeId>)>;
+
+/// The partition sets of all topics.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Placement {
+    next_group_id: GroupId,
+    sets: BTreeMap<GroupId, PartitionSet>,
+    rebalance: Option<Rebalance>,
+}
+
+impl Placement {
+    /// Every partition set, by Raft group.
+    pub fn sets(&self) -> impl ExactSizeIterator<Item = &PartitionSet> {
+        self.sets.values()
+    }
+
+    /// The partition set that a Raft group replicates.
+    pub fn set(&self, group: GroupId) -> Option<&PartitionSet> {
+        self.sets.get(&group)
+    }
+
+    /// The partition sets that have a replica on `node`, or are getting one.
+    pub fn sets_on(&self, node: NodeId) -> impl Iterator<Item = &PartitionSet> {
+        self.sets.values().filter(move |set| set.involves(node))
+    }
+
+    /// The sets of a topic, each once, ordered by their first partitions.
+    pub fn sets_of<'a>(&'a self, topic: &'a Topic) -> impl Iterator<Item = &'a PartitionSet> {
+        topic.groups().filter_map(|group| self.set(group))
+    }
+
+    /// Each partition of a topic with its set, ascending.
+    pub fn partitions_of<'a>(&'a self, topic: &'a Topic) -> impl Iterator<Item = (PartitionId, &'a PartitionSet)> {
+        let set = |(number, group): (u32, &GroupId)| Some((PartitionId::new(number), self.set(*group)?));
+        (0..).zip(&topic.partitions).filter_map(set)
+    }
+
+    pub(super) fn new() -> Self {
+        Self { next_group_id: GroupId::new(1), sets: BTreeMap::new(), rebalance: None }
+    }
+
+    /// The placement of a snapshot.
+    pub(super) fn restore(
+        next_group_id: GroupId,
+        sets: Vec<PartitionSet>,
+        rebalance: Option<Rebalance>,
+    ) -> Result<Self, DecodeError> {
+        let (mut restored, mut total) = (Self { next_group_id, sets: BTreeMap::new(), rebalance }, 0);
+        for set in sets {
+            let group = set.group;
+            ensure(group > GroupId::CATALOG && group < next_group_id, "group id", group)?;
+            total += set.members().len();
+            ensure(total <= PARTITIONS_MAX, "number of partitions", total)?;
+            ensure(restored.sets.insert(group, set).is_none(), "group id", group)?;
+        }
+        Ok(restored)
+    }
+
+    /// The arguments of [`Self::restore`].
+    pub(super) fn stored(&self) -> (GroupId, Vec<PartitionSet>, Option<Rebalance>) {
+        (self.next_group_id, self.sets().cloned().collect(), self.rebalance.clone())
+    }
+
+    /// Places the partitions that `topic` lacks, and adds their groups to it.
+    pub(super) fn add_sets(&mut self, topic: &mut Topic, growth: Growth, mut load: Load) {
+        let mut assignments = growth.assignments.into_iter();
+        let before = topic.partition_count();
+        let added = growth.partitions - before;
+        let sets = growth.raft_groups.unwrap_or(added);
+        let mut groups = Vec::new();
+        for rank in 0..sets {
+            let group = self.next_group_id;
+            self.next_group_id = GroupId::new(group.get() + 1);
+            let replicas = assignments.next().unwrap_or_else(|| load.place(topic.config.replicas as usize));
+            let placed = PartitionSet {
+                group,
+                topic: topic.id,
+                partition: PartitionId::new(before + rank),
+                shared: Sharing::dealt(added, sets, rank),
+                replicas,
+                moving_to: None,
+                move_id: 0,
+                abandoned: Vec::new(),
+                first_move_turned: false,
+                replicas_wanted: None,
+            };
+            let replaced = self.sets.insert(group, placed);
+            assert!(replaced.is_none(), "group {group} was already allocated");
+            groups.push(group);
+        }
+        topic.partitions.extend(groups.iter().cycle().take(added as usize));
+    }
+
+    pub(super) fn remove_sets(&mut self, topic: &Topic) {
+        for group in topic.groups() {
+            self.sets.remove(&group);
+        }
+    }
+
+    pub(super) fn move_set(
+        &mut self,
+        group: GroupId,
+        to: Vec<NodeId>,
+        nodes: &Nodes,
+        topics: &Topics,
+    ) -> Result<Applied, Refusal> {
+        let set = self.sets.get_mut(&group).ok_or_else(|| unknown_group(group))?;
+        if set.target() == to {
+            return Ok(Unchanged(Outcome::MoveStarted { group, move_id: set.move_id }));
+        }
+        set.check_target(&to, nodes, &set.name(topics))?;
+        set.replicas_wanted = None;
+        Ok(Changed(Outcome::MoveStarted { group, move_id: set.start_move(to) }))
+    }
+
+    pub(super) fn cancel_move(&mut self, group: GroupId, move_id: u64, topics: &Topics) -> Result<Applied, Refusal> {
+        let set = self.sets.get_mut(&group).ok_or_else(|| unknown_group(group))?;
+        let replicas = set.replicas.clone();
+        if set.moving_to.as_ref() == Some(&replicas) {
+            return Ok(Unchanged(Outcome::MoveStarted { group, move_id: set.move_id }));
+        }
+        if set.moving_to.is_none() || set.move_id != move_id {
+            let (what, nodes) = (set.name(topics), list(set.target().iter().copied()));
+            let message = match set.moving_to {
+                None => format!("{what} has no move in progress to cancel: its replicas are on nodes {nodes}"),
+                Some(_) => format!("{what} has just been redirected to nodes {nodes}: cancel again to stop that move"),
+            };
+            return Err(refusal(Reason::FailedPrecondition, message));
+        }
+        Ok(Changed(Outcome::MoveStarted { group, move_id: set.start_move(replicas) }))
+    }
+
+    /// Idempotent: finishing a completed or superseded move changes nothing.
+    pub(super) fn finish_move(
+        &mut self,
+        group: GroupId,
+        move_id: u64,
+        replicas: &[NodeId],
+    ) -> Result<Applied, Refusal> {
+        let set = self.sets.get_mut(&group).ok_or_else(|| unknown_group(group))?;
+        if move_id < set.move_id || (move_id == set.move_id && set.moving_to.is_none()) {
+            return Ok(Unchanged(Outcome::MoveFinished { group }));
+        }
+        match set.moving_to.take_if(|target| move_id == set.move_id && target == replicas) {
+            Some(target) => {
+                set.replicas_wanted.take_if(|wanted| *wanted as usize <= target.len());
+                set.replicas = target;
+                set.abandoned.clear();
+                set.first_move_turned = false;
+                Ok(Changed(Outcome::MoveFinished { group }))
+            }
+            None => {
+                let message = format!(
+                    "raft group {group} has no move {move_id} to nodes {}: its last is move {}",
+                    list(replicas.iter().copied()),
+                    set.move_id
+                );
+                Err(refusal(Reason::FailedPrecondition, message))
+            }
+        }
+    }
+
+    /// Records validated moves.
+    pub(super) fn start_moves(&mut self, targets: Targets) {
+        for (group, to) in targets {
+            let Some(set) = self.sets.get_mut(&group) else { unreachable!("the caller checked that the group exists") };
+            set.start_move(to);
+        }
+    }
+
+    /// Refuses to remove a node that has a replica, or is getting one.
+    pub(super) fn check_node_removal(&self, node: NodeId, topics: &Topics) -> Result<(), Refusal> {
+        let Some(example) = self.sets_on(node).next() else { return Ok(()) };
+        let (count, example) = (self.sets_on(node).count(), example.name(topics));
+        let message =
+            format!("node {node} still holds replicas ({count}, such as of {example}): wait until it is drained");
+        Err(refusal(Reason::FailedPrecondition, message))
+    }
+
+    /// Places every set on `survivor` alone, and ends all moves.
+    pub(super) fn keep_only(&mut self, survivor: NodeId) {
+        self.rebalance = None;
+        for set in self.sets.values_mut() {
+            set.replicas_wanted = set.replicas_wanted.max(Some(count(set.target().len())).filter(|count| *count > 1));
+            set.replicas = vec![survivor];
+            set.moving_to = None;
+            set.abandoned.clear();
+            set.first_move_turned = false;
+            set.move_id += 1;
+        }
+    }
+}
+
+fn unknown_group(group: GroupId) -> Refusal {
+    refusal(Reason::UnknownPartition, format!("there is no partition of raft group {group}: its topic was deleted"))
+}

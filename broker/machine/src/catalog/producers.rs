@@ -1,0 +1,324 @@
+//! Producer ids, and named producers: which instance holds each name, and which epochs are valid.
+//!
+//! ```text
+//!   claim by A     epoch 0    [A]
+//!   renewal by A   epoch 1    [A A]        A may use both epochs
+//!   claim by B     epoch 2     . . [B]     A's epochs are fenced
+//! ```
+//! Invariants: each pair of producer id and epoch goes to one instance only. The epochs of an id only increase. Each id
+//! belongs to one name.
+//!
+//! A duplicate claim (a retry or a delayed copy) changes nothing: each instance sends a random instance id, and the
+//! catalog remembers the last few replaced instances.
+//!
+//! The table is bounded. When it is full, a name that has not been claimed for a long time is evicted. A later claim of
+//! that name gets a new id, so it does not fence an instance that still writes under the old one.
+//!
+//! The owner of a name is the principal that last claimed it. An outbox relay needs no ACL rule for its names. But a
+//! claim fences the name's holder and allows reading its records, so without a rule a principal gets only a name that
+//! is unused or its own. That is checked at apply, because two principals may claim a new name at the same time.
+
+use std::collections::BTreeMap;
+
+use busbar_proto::{ErrorCode, ProducerEpoch, ProducerId, Reason, Refusal, TopicName, limits};
+use serde::{Deserialize, Serialize};
+
+use super::{Applied, Changed, Outcome, PrincipalTag, ensure, refusal};
+use crate::codec::DecodeError;
+
+/// Producer ids that one command may allocate.
+pub const PRODUCER_IDS_PER_BLOCK_MAX: u32 = 1_000_000;
+/// Number of replaced instances that are remembered for each name.
+const FORMER_INSTANCES_MAX: usize = 4;
+/// The names that one principal may have without a rule. Without a limit it could fill the table of names.
+const NAMES_PER_OWNER_MAX: usize = 1_000;
+
+/// The owners by producer id. An id is never reused, so an evicted name does not keep its owner.
+pub(super) type Owners = BTreeMap<ProducerId, PrincipalTag>;
+
+/// The producer ids that are allocated, and the table of named producers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Producers {
+    next_id: ProducerId,
+    by_name: BTreeMap<String, NamedProducer>,
+    /// Includes retired ids.
+    names: BTreeMap<ProducerId, String>,
+    owners: Owners,
+}
+
+impl Producers {
+    /// The next producer id to allocate.
+    pub fn next_id(&self) -> ProducerId {
+        self.next_id
+    }
+
+    /// Every named producer, by name.
+    pub fn named(&self) -> impl ExactSizeIterator<Item = &NamedProducer> {
+        self.by_name.values()
+    }
+
+    /// The named producer with this current or retired id.
+    pub fn by_id(&self, id: ProducerId) -> Option<&NamedProducer> {
+        self.by_name.get(self.names.get(&id)?)
+    }
+
+    pub(super) fn new() -> Self {
+        Self { next_id: ProducerId::new(1), by_name: BTreeMap::new(), names: BTreeMap::new(), owners: Owners::new() }
+    }
+
+    /// The producers of a snapshot.
+    pub(super) fn restore(next_id: ProducerId, named: Vec<NamedProducer>, owners: Owners) -> Result<Self, DecodeError> {
+        let mut restored = Self { next_id, owners, ..Self::new() };
+        for producer in named {
+            let name = producer.name.clone();
+            ensure(restored.restore_one(producer), "named producer", name)?;
+        }
+        Ok(restored)
+    }
+
+    /// The arguments of [`Self::restore`].
+    pub(super) fn stored(&self) -> (ProducerId, Vec<NamedProducer>, Owners) {
+        (self.next_id, self.named().cloned().collect(), self.owners.clone())
+    }
+
+    /// Whether the name is the principal's, or is unused and the principal may have another.
+    pub(super) fn is_available(&self, name: &str, principal: &PrincipalTag) -> bool {
+        let is_own = |id: ProducerId| self.owners.get(&id) == Some(principal);
+        match self.by_name.get(name) {
+            Some(producer) => is_own(producer.id),
+            None => self.named().filter(|producer| is_own(producer.id)).count() < NAMES_PER_OWNER_MAX,
+        }
+    }
+
+    pub(super) fn allocate_block(&mut self, count: u32) -> Result<Applied, Refusal> {
+        if !(1..=PRODUCER_IDS_PER_BLOCK_MAX).contains(&count) {
+            let message =
+                format!("can't allocate {count} producer ids at once: ask for 1 to {PRODUCER_IDS_PER_BLOCK_MAX}");
+            return Err(refusal(Reason::InvalidArgument, message));
+        }
+        let start = allocate_ids(&mut self.next_id, count)?;
+        Ok(Changed(Outcome::ProducerIds { start, count }))
+    }
+
+    /// Leaves the next `count` ids unused.
+    pub(super) fn skip_ids(&mut self, count: u32) -> Result<(), Refusal> {
+        allocate_ids(&mut self.next_id, count).map(drop)
+    }
+
+    pub(super) fn claim(&mut self, name: String, claim: Claim) -> Result<Applied, Refusal> {
+        check(&name)?;
+        let Claim { instance, renews, now_ms } = claim;
+        let Some(known) = self.by_name.get_mut(&name) else {
+            return match renews {
+                Some(_) => Err(evicted(&name)),
+                None => self.insert(name, instance, now_ms),
+            };
+        };
+        if instance != 0 && instance == known.instance {
+            return Ok(Applied::changed_if(known.renew(renews)?, known.outcome()));
+        }
+        if renews.is_some() || known.former.contains(&instance) {
+            return Err(known.fenced());
+        }
+        let (id, epoch) = match after(known.epoch) {
+            Some(epoch) => (known.id, epoch),
+            None => (allocate_ids(&mut self.next_id, 1)?, ProducerEpoch::new(0)),
+        };
+        if id != known.id {
+            if let Some(retired) = known.retired.replace(known.id) {
+                self.names.remove(&retired);
+            }
+            self.names.insert(id, name);
+        }
+        known.replace(instance);
+        (known.id, known.epoch, known.oldest_epoch) = (id, epoch, epoch);
+        known.claimed_ms = known.claimed_ms.max(now_ms);
+        Ok(Changed(known.outcome()))
+    }
+
+    /// Like [`Self::claim`], and makes `owner` the owner of the name.
+    pub(super) fn claim_for(
+        &mut self,
+        owner: PrincipalTag,
+        may_take_over: bool,
+        name: String,
+        claim: Claim,
+    ) -> Result<Applied, Refusal> {
+        if !may_take_over && !self.is_available(&name, &owner) {
+            let message = format!("the producer name {name:?} needs an ACL rule: another principal has claimed it");
+            return Err(ErrorCode::PermissionDenied.refusal(message));
+        }
+        let applied = self.claim(name, claim)?;
+        // A repeated claim changes nothing, and so does not change the owner either.
+        if let Changed(Outcome::ProducerClaimed { id, .. }) = &applied {
+            self.owners.insert(*id, owner);
+            if self.owners.len() > limits::NAMED_PRODUCERS_MAX {
+                let current = |id: &ProducerId| self.by_name.get(self.names.get(id)?);
+                self.owners.retain(|id, _| current(id).is_some_and(|producer| producer.id == *id));
+            }
+        }
+        Ok(applied)
+    }
+
+    fn insert(&mut self, name: String, instance: u64, now_ms: i64) -> Result<Applied, Refusal> {
+        self.evict_if_full(now_ms)?;
+        let id = allocate_ids(&mut self.next_id, 1)?;
+        let epoch = ProducerEpoch::new(0);
+        let (former, retired) = (Vec::new(), None);
+        self.names.insert(id, name.clone());
+        let named = NamedProducer {
+            name: name.clone(),
+            id,
+            epoch,
+            oldest_epoch: epoch,
+            instance,
+            former,
+            claimed_ms: now_ms,
+            retired,
+        };
+        let outcome = named.outcome();
+        self.by_name.insert(name, named);
+        Ok(Changed(outcome))
+    }
+
+    /// Inserts a producer from a snapshot; `false` if it violates an invariant.
+    fn restore_one(&mut self, producer: NamedProducer) -> bool {
+        let NamedProducer { name, id, epoch, oldest_epoch, former, retired, .. } = &producer;
+        let epochs = oldest_epoch.get() >= 0 && oldest_epoch <= epoch;
+        let bounded = former.len() <= FORMER_INSTANCES_MAX && self.by_name.len() < limits::NAMED_PRODUCERS_MAX;
+        let are_new = [Some(*id), *retired].into_iter().flatten().all(|id| {
+            let is_known = id > ProducerId::new(0) && id < self.next_id;
+            is_known && self.names.insert(id, name.clone()).is_none()
+        });
+        epochs && bounded && are_new && check(name).is_ok() && self.by_name.insert(name.clone(), producer).is_none()
+    }
+
+    /// Evicts the oldest name if the table is full.
+    fn evict_if_full(&mut self, now_ms: i64) -> Result<(), Refusal> {
+        if self.by_name.len() < limits::NAMED_PRODUCERS_MAX {
+            return Ok(());
+        }
+        let oldest = self.by_name.values().min_by_key(|producer| producer.claimed_ms);
+        let oldest = oldest.filter(|oldest| now_ms.saturating_sub(oldest.claimed_ms) > limits::PRODUCER_NAME_KEPT_MS);
+        let Some(NamedProducer { name, id, retired, .. }) = oldest.cloned() else {
+            let most = limits::NAMED_PRODUCERS_MAX;
+            let message = format!(
+                "the cluster has {most} producer names, all claimed within the last week: reuse existing names"
+            );
+            return Err(refusal(Reason::LimitReached, message));
+        };
+        self.by_name.remove(&name);
+        self.names.remove(&id);
+        if let Some(retired) = retired {
+            self.names.remove(&retired);
+        }
+        Ok(())
+    }
+}
+
+/// A producer that an application has named.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NamedProducer {
+    /// Its name.
+    pub name: String,
+    /// The current producer id. It changes when its epochs are exhausted.
+    pub id: ProducerId,
+    /// The newest allocated epoch.
+    pub epoch: ProducerEpoch,
+    /// The first epoch of the instance that holds the name. Invariant: `oldest_epoch <= epoch`.
+    pub oldest_epoch: ProducerEpoch,
+    /// The random id of that instance; 0 = none.
+    instance: u64,
+    /// The ids of the replaced instances, newest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    former: Vec<u64>,
+    /// When the name was last claimed, in milliseconds since the Unix epoch.
+    claimed_ms: i64,
+    /// The previous producer id, whose epochs are exhausted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    retired: Option<ProducerId>,
+}
+
+impl NamedProducer {
+    /// If this id and epoch belong to a replaced instance, returns the oldest valid epoch.
+    pub fn replaces(&self, id: ProducerId, epoch: ProducerEpoch) -> Option<ProducerEpoch> {
+        (id != self.id || epoch < self.oldest_epoch).then_some(self.oldest_epoch)
+    }
+
+    fn outcome(&self) -> Outcome {
+        Outcome::ProducerClaimed { id: self.id, epoch: self.epoch }
+    }
+
+    fn fenced(&self) -> Refusal {
+        let Self { name, oldest_epoch, .. } = self;
+        let message = format!(
+            "another instance of producer {name:?} took over with epoch {oldest_epoch}: close this one, or give each \
+             instance a name of its own"
+        );
+        refusal(Reason::ProducerFenced, message)
+    }
+
+    /// Handles a claim from the instance that holds the name. Returns whether anything changed.
+    fn renew(&mut self, renews: Option<ProducerEpoch>) -> Result<bool, Refusal> {
+        // A later epoch is already allocated: the response was lost, or another partition caused the renewal.
+        if renews != Some(self.epoch) {
+            return Ok(false);
+        }
+        self.epoch = after(self.epoch).ok_or_else(|| {
+            let message = format!("producer {:?} has exhausted its epochs: create the producer again", self.name);
+            refusal(Reason::FailedPrecondition, message)
+        })?;
+        Ok(true)
+    }
+
+    /// Another instance takes over.
+    fn replace(&mut self, instance: u64) {
+        let before = std::mem::replace(&mut self.instance, instance);
+        if before != 0 {
+            self.former.insert(0, before);
+            self.former.truncate(FORMER_INSTANCES_MAX);
+        }
+    }
+}
+
+/// An instance's request for a name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Claim {
+    pub(super) instance: u64,
+    /// Set if the instance holds the name and needs an epoch after this one.
+    pub(super) renews: Option<ProducerEpoch>,
+    pub(super) now_ms: i64,
+}
+
+/// Allocates `count` producer ids and returns the first. Ids are never reused.
+fn allocate_ids(next: &mut ProducerId, count: u32) -> Result<ProducerId, Refusal> {
+    let start = *next;
+    let Some(end) = start.get().checked_add(count.into()) else {
+        return Err(refusal(Reason::LimitReached, "the cluster has no producer id left: start a new cluster"));
+    };
+    *next = ProducerId::new(end);
+    Ok(start)
+}
+
+fn after(epoch: ProducerEpoch) -> Option<ProducerEpoch> {
+    epoch.get().checked_add(1).map(ProducerEpoch::new)
+}
+
+/// Producer names follow the rules for topic names.
+fn check(name: &str) -> Result<(), Refusal> {
+    match name.parse::<TopicName>() {
+        Ok(_) => Ok(()),
+        Err(error) => {
+            let shown: String = name.chars().take(limits::TOPIC_NAME_BYTES_MAX).collect();
+            let message = format!("{shown:?} is not a valid producer name; the rules for topic names apply: {error}");
+            Err(refusal(Reason::InvalidName, message))
+        }
+    }
+}
+
+fn evicted(name: &str) -> Refusal {
+    let message =
+        format!("the name of producer {name:?} expired because it was not claimed for a long time: create it again");
+    refusal(Reason::ProducerFenced, message)
+}

@@ -1,0 +1,264 @@
+//! The catalog's rules that involve several of its parts. Each makes all its checks before it changes a part.
+
+use std::sync::Arc;
+
+use busbar_proto::{GroupId, NodeId, Refusal, TopicId, TopicName};
+
+use super::{
+    Access, AclCommand, Applied, Catalog, Changed, Claim, Command, Decision, FeatureLevel, Growth, Load, NewTopic,
+    Outcome, REPLICAS_DEFAULT, Targets, Topic, TopicConfig, TopicKind, Unchanged, UserChange, UserCommand, count,
+    drain, replica_counts, topics,
+};
+
+/// After a lost quorum the survivor's catalog may lack the last changes. Its counters skip this many values, so that no
+/// running producer's id is given out again, and no shard has seen a later version.
+const COUNTER_GAP: u32 = 1 << 30;
+
+impl Catalog {
+    /// Checks the creation of a topic without applying it. Returns the topic, without its partitions.
+    ///
+    /// # Errors
+    /// The refusal that the command would get.
+    pub fn check_creation(
+        &self,
+        name: &TopicName,
+        id: TopicId,
+        wanted: &NewTopic,
+        unreachable: &[NodeId],
+        node_replicas_max: Option<u32>,
+    ) -> Result<Topic, Refusal> {
+        self.topics.check_creation(name, id, wanted)?;
+        let replicas = self.nodes.replicas_for(name, wanted.config.replicas, unreachable)?;
+        let config = TopicConfig { replicas, ..wanted.config };
+        let topic = Topic::without_partitions(id, name.clone(), TopicKind::Records, config);
+        self.check_new_sets(&topic, &wanted.growth(), unreachable, node_replicas_max).map(|()| topic)
+    }
+
+    /// Checks the growth of a topic without applying it.
+    ///
+    /// # Errors
+    /// The refusal that the command would get.
+    pub fn check_growth(
+        &self,
+        topic: &Topic,
+        growth: &Growth,
+        unreachable: &[NodeId],
+        node_replicas_max: u32,
+    ) -> Result<(), Refusal> {
+        self.topics.check_growth(topic, growth.partitions)?;
+        self.nodes.replicas_for(&topic.name, topic.config.replicas, unreachable)?;
+        self.check_new_sets(topic, growth, unreachable, Some(node_replicas_max))
+    }
+
+    /// The commands that redirect the moves which hold up a drain of `node`. Empty from feature level 2, where the
+    /// drain does that itself. A dead node keeps the level from rising, so it must be possible to drain one below it.
+    pub fn redirects_before_drain(&self, node: NodeId, unreachable: &[NodeId]) -> Vec<Command> {
+        if self.feature_level >= FeatureLevel::V2 {
+            return Vec::new();
+        }
+        let redirect = |(group, to): (GroupId, Vec<NodeId>)| {
+            let set = self.placement.set(group).filter(|set| set.moving_to.is_some())?;
+            let topic = self.topics.by_id(set.topic)?.name.to_string();
+            Some(Command::MovePartition { topic, partition: set.partition, to })
+        };
+        drain::plan(self, node, unreachable, true).unwrap_or_default().into_iter().filter_map(redirect).collect()
+    }
+
+    /// Whether [`Command::AddReplicas`] would start a move.
+    pub fn can_add_replicas(&self, unreachable: &[NodeId]) -> bool {
+        replica_counts::lacking(self, unreachable).next().is_some()
+    }
+
+    /// Like [`Rights::decide`](super::Rights::decide), and also allows a relay's producer name unless another principal
+    /// has it.
+    pub fn decide<'a>(&'a self, principal: &'a str, access: Access<'_>) -> Decision<'a> {
+        self.acls.rights_of(principal).decide_with(access, &self.producers)
+    }
+
+    pub(super) fn raise_level(&mut self, level: FeatureLevel, supporting: &[NodeId]) -> Result<Applied, Refusal> {
+        if level <= self.feature_level {
+            return Ok(Unchanged(Outcome::FeatureLevelRaised { level: self.feature_level }));
+        }
+        self.nodes.require_support(level, supporting)?;
+        self.feature_level = level;
+        Ok(Changed(Outcome::FeatureLevelRaised { level }))
+    }
+
+    pub(super) fn create_topic(
+        &mut self,
+        name: &str,
+        id: TopicId,
+        wanted: NewTopic,
+        unreachable: &[NodeId],
+        node_replicas_max: Option<u32>,
+    ) -> Result<Applied, Refusal> {
+        let name = topics::parse_name(name)?;
+        topics::check_not_reserved(&name)?;
+        if self.topics.by_id(id).is_some_and(|known| known.name == name) {
+            return Ok(Unchanged(Outcome::TopicCreated { id }));
+        }
+        let topic = self.check_creation(&name, id, &wanted, unreachable, node_replicas_max)?;
+        let (growth, properties) = (wanted.growth(), wanted.properties);
+        self.place_topic(Topic { properties, ..topic }, growth, unreachable);
+        Ok(Changed(Outcome::TopicCreated { id }))
+    }
+
+    /// Idempotent: existing shards are left unchanged.
+    pub(super) fn create_group_shards(
+        &mut self,
+        id: TopicId,
+        shards: u32,
+        unreachable: &[NodeId],
+    ) -> Result<Applied, Refusal> {
+        if let Some(known) = self.topics.groups_topic() {
+            return Ok(Unchanged(Outcome::TopicCreated { id: known.id }));
+        }
+        let name = self.topics.check_shards(id, shards)?;
+        // The shards are permanent, so a replica on a node that is briefly down is better than one replica fewer.
+        let excluded = if self.nodes.eligible(unreachable).len() < REPLICAS_DEFAULT { &[] } else { unreachable };
+        let config = TopicConfig { replicas: self.nodes.replicas_for(&name, 0, excluded)?, ..Default::default() };
+        let topic = Topic::without_partitions(id, name, TopicKind::Groups, config);
+        self.place_topic(topic, Growth { partitions: shards, ..Growth::default() }, excluded);
+        Ok(Changed(Outcome::TopicCreated { id }))
+    }
+
+    /// Idempotent: the command names the total, and a topic never shrinks.
+    pub(super) fn grow_topic(
+        &mut self,
+        name: &str,
+        expected: Option<TopicId>,
+        growth: Growth,
+        unreachable: &[NodeId],
+        node_replicas_max: u32,
+    ) -> Result<Applied, Refusal> {
+        let mut topic = self.topics.require_user(name, expected)?.clone();
+        let (id, before) = (topic.id, topic.partition_count());
+        if growth.partitions == before {
+            return Ok(Unchanged(Outcome::TopicGrown { id }));
+        }
+        self.check_growth(&topic, &growth, unreachable, node_replicas_max)?;
+        topic.earlier_counts.push(before);
+        self.place_topic(topic, growth, unreachable);
+        Ok(Changed(Outcome::TopicGrown { id }))
+    }
+
+    pub(super) fn delete_topic(&mut self, name: &str, expected: Option<TopicId>) -> Result<Applied, Refusal> {
+        // A retry: the topic was deleted, but the response was lost.
+        if let Some(id) = expected.filter(|id| self.topics.is_deleted(*id) && self.topics.by_name(name).is_none()) {
+            return Ok(Unchanged(Outcome::TopicDeleted { id }));
+        }
+        let topic = self.topics.require_user(name, expected)?;
+        self.policies.check_topic_deletion(name)?;
+        self.placement.remove_sets(topic);
+        let id = topic.id;
+        self.topics.remove(id);
+        Ok(Changed(Outcome::TopicDeleted { id }))
+    }
+
+    pub(super) fn drain_node(&mut self, node: NodeId, unreachable: &[NodeId]) -> Result<Applied, Refusal> {
+        let was_draining = self.nodes.require(node)?.draining;
+        let targets = drain::plan(self, node, unreachable, self.feature_level >= FeatureLevel::V2)?;
+        if was_draining && targets.is_empty() {
+            return Ok(Unchanged(Outcome::DrainStarted { moves: 0 }));
+        }
+        self.nodes.set_draining(node, true);
+        Ok(Changed(Outcome::DrainStarted { moves: self.start_moves(targets) }))
+    }
+
+    /// Puts a node back in service. It keeps the replicas that have not left it yet.
+    pub(super) fn undrain_node(&mut self, node: NodeId) -> Result<Applied, Refusal> {
+        if !self.nodes.require(node)?.draining {
+            return Ok(Unchanged(Outcome::DrainEnded { cancelled: 0 }));
+        }
+        let targets = drain::undo(self, node);
+        self.nodes.set_draining(node, false);
+        Ok(Changed(Outcome::DrainEnded { cancelled: self.start_moves(targets) }))
+    }
+
+    pub(super) fn add_replicas(&mut self, unreachable: &[NodeId]) -> Applied {
+        let targets = replica_counts::plan(self, unreachable);
+        if targets.is_empty() {
+            return Unchanged(Outcome::ReplicasAdded { moves: 0 });
+        }
+        Changed(Outcome::ReplicasAdded { moves: self.start_moves(targets) })
+    }
+
+    pub(super) fn remove_node(&mut self, node: NodeId) -> Result<Applied, Refusal> {
+        if self.nodes.is_draining(node) {
+            self.placement.check_node_removal(node, &self.topics)?;
+        }
+        self.nodes.remove(node)
+    }
+
+    /// One surviving node becomes the whole cluster.
+    pub(super) fn recover(&mut self, survivor: NodeId) -> Result<Applied, Refusal> {
+        self.nodes.require(survivor)?;
+        self.producers.skip_ids(COUNTER_GAP)?;
+        // `apply` adds the last one.
+        self.version += u64::from(COUNTER_GAP - 1);
+        // No older node is left, and none could decode this command.
+        self.feature_level = self.feature_level.max(FeatureLevel::V2);
+        self.nodes.keep_only(survivor);
+        self.placement.keep_only(survivor);
+        Ok(Changed(Outcome::Recovered))
+    }
+
+    pub(super) fn change_user(&mut self, command: UserCommand) -> Result<Applied, Refusal> {
+        let deleted = (command.change == UserChange::Delete).then(|| command.name.clone());
+        let is_changed = self.users.apply(command)?;
+        let removed = deleted.filter(|_| is_changed).map_or(0, |name| Arc::make_mut(&mut self.acls).revoke(&name));
+        // The removal of its rules is a change of its own.
+        self.version += u64::from(removed > 0);
+        Ok(Applied::changed_if(is_changed, Outcome::UserChanged { rules_removed: count(removed) }))
+    }
+
+    pub(super) fn apply_acl(&mut self, command: AclCommand) -> Result<Applied, Refusal> {
+        let before = self.acls.version();
+        match command {
+            AclCommand::Add { effect, principal, permissions } => {
+                Arc::make_mut(&mut self.acls).add(effect, &principal, permissions)?;
+            }
+            AclCommand::Remove { ids } => Arc::make_mut(&mut self.acls).remove(&ids),
+            AclCommand::Barrier => {}
+            AclCommand::ClaimProducer { name, instance, renews, now_ms, owner, may_take_over } => {
+                return self.producers.claim_for(owner, may_take_over, name, Claim { instance, renews, now_ms });
+            }
+        }
+        let is_changed = self.acls.version() != before;
+        Ok(Applied::changed_if(is_changed, Outcome::AclsApplied { version: self.version + u64::from(is_changed) }))
+    }
+
+    /// Checks the sets that `growth` adds to `topic` against the nodes.
+    fn check_new_sets(
+        &self,
+        topic: &Topic,
+        growth: &Growth,
+        unreachable: &[NodeId],
+        node_replicas_max: Option<u32>,
+    ) -> Result<(), Refusal> {
+        let eligible = self.nodes.eligible(unreachable);
+        topic.check_assignments(growth, &eligible)?;
+        let more = u64::from(topic.check_raft_groups(growth)?) * u64::from(topic.config.replicas);
+        node_replicas_max.map_or(Ok(()), |max| Load::new(self, eligible).check_room(&topic.name, more, max))
+    }
+
+    /// Places the partitions that `topic` lacks, and stores it.
+    fn place_topic(&mut self, mut topic: Topic, growth: Growth, unreachable: &[NodeId]) {
+        let load = Load::for_topic(self, self.nodes.eligible(unreachable), topic.id);
+        self.placement.add_sets(&mut topic, growth, load);
+        self.topics.store(topic);
+    }
+
+    /// Starts moves that may change the number of replicas of the shards, which their topic's settings follow from
+    /// feature level 2. Returns the number of moves.
+    fn start_moves(&mut self, targets: Targets) -> u32 {
+        let moves = count(targets.len());
+        self.placement.start_moves(targets);
+        if let Some(shards) = self.topics.groups_topic().filter(|_| self.feature_level >= FeatureLevel::V2)
+            && let Some(fewest) = self.placement.sets_of(shards).map(|shard| shard.target().len()).min()
+        {
+            self.topics.set_replicas(shards.id, count(fewest));
+        }
+        moves
+    }
+}

@@ -1,0 +1,350 @@
+//! The cluster's topics: their names and settings, and the Raft group of each partition.
+//!
+//! Invariants: names and ids are unique, and a delayed command neither recreates a deleted topic nor changes a newer
+//! one of the same name.
+
+mod changes;
+mod config;
+mod properties;
+mod topic;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use busbar_proto::{GroupId, PartitionId, Reason, Refusal, TopicId, TopicName, limits};
+
+pub use self::{
+    changes::{Changes, ConfigChange},
+    config::{Cleanup, Durability, MAX_BATCH_BYTES_MIN, TopicConfig},
+    properties::{Properties, Reconfiguration},
+    topic::{Growth, NewTopic, Topic, TopicKind},
+};
+use super::{Applied, Changed, Outcome, PartitionSet, Unchanged, ensure, refusal};
+use crate::codec::DecodeError;
+
+/// Partitions of all topics together.
+pub const PARTITIONS_MAX: usize = 100_000;
+/// The reserved topic whose partitions are the shards of consumer groups.
+pub const GROUPS_TOPIC: &str = "__groups";
+/// The prefix of internal topic names.
+pub const RESERVED_PREFIX: &str = "__";
+/// Number of deleted topic ids that are remembered. This is ample, because commands are delayed by seconds at most.
+const DELETED_TOPICS_KEPT: usize = 1_000;
+
+/// All topics.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Topics {
+    by_id: BTreeMap<TopicId, Topic>,
+    ids: BTreeMap<TopicName, TopicId>,
+    /// Ids of the most recently deleted topics, oldest first.
+    deleted: VecDeque<TopicId>,
+}
+
+impl Topics {
+    /// Every topic, by name, including internal ones.
+    pub fn iter(&self) -> impl Iterator<Item = &Topic> {
+        self.ids.values().filter_map(|id| self.by_id.get(id))
+    }
+
+    /// The topic of that name.
+    pub fn by_name(&self, name: &str) -> Option<&Topic> {
+        let name = name.parse::<TopicName>().ok()?;
+        self.by_id(*self.ids.get(&name)?)
+    }
+
+    /// The topic of that id.
+    pub fn by_id(&self, id: TopicId) -> Option<&Topic> {
+        self.by_id.get(&id)
+    }
+
+    /// The topic whose partitions are the shards of consumer groups, once there is one.
+    pub fn groups_topic(&self) -> Option<&Topic> {
+        self.by_name(GROUPS_TOPIC).filter(|topic| topic.kind == TopicKind::Groups)
+    }
+
+    /// The number of partitions of all topics.
+    pub fn partition_count(&self) -> usize {
+        self.by_id.values().map(|topic| topic.partitions.len()).sum()
+    }
+
+    /// The topic with this name.
+    ///
+    /// # Errors
+    /// [`Reason::UnknownTopic`].
+    pub fn require(&self, name: &str) -> Result<&Topic, Refusal> {
+        self.by_name(name).ok_or_else(|| self.unknown(name))
+    }
+
+    /// Like [`Self::require`], but treats internal topics as unknown, because clients may not use them.
+    ///
+    /// # Errors
+    /// [`Reason::UnknownTopic`].
+    pub fn require_records(&self, name: &str) -> Result<&Topic, Refusal> {
+        let found = self.by_name(name).filter(|topic| topic.kind == TopicKind::Records);
+        found.ok_or_else(|| self.unknown(name))
+    }
+
+    /// The error for an unknown topic, with a suggestion if a name is close.
+    pub fn unknown(&self, name: &str) -> Refusal {
+        self.unknown_among(name, |_| true)
+    }
+
+    /// Like [`Self::unknown`], but suggests only a name for which `is_visible` holds.
+    pub fn unknown_among(&self, name: &str, is_visible: impl Fn(&str) -> bool) -> Refusal {
+        let shown: String = name.chars().take(busbar_proto::limits::TOPIC_NAME_BYTES_MAX).collect();
+        let advice = match self.closest_name_among(&shown, is_visible) {
+            Some(closest) => format!("did you mean '{closest}'?"),
+            None => "list the topics, or create it".to_owned(),
+        };
+        refusal(Reason::UnknownTopic, format!("there is no topic '{shown}': {advice}"))
+    }
+
+    /// The name of the topic that was probably meant: at most a third of the characters differ.
+    pub fn closest_name(&self, name: &str) -> Option<&str> {
+        self.closest_name_among(name, |_| true)
+    }
+
+    /// Checks that `topic` may get these settings and properties.
+    ///
+    /// # Errors
+    /// [`Reason::InvalidArgument`]; [`Reason::LimitReached`] if all topics together would have too many properties.
+    pub fn check_reconfiguration(
+        &self,
+        topic: &Topic,
+        config: &TopicConfig,
+        properties: &Properties,
+    ) -> Result<(), Refusal> {
+        let (name, before) = (&topic.name, &topic.config);
+        let invalid = |fault: &str| Err(refusal(Reason::InvalidArgument, format!("topic '{name}' {fault}")));
+        if (config.replicas, config.durability) != (before.replicas, before.durability) {
+            return invalid("keeps the replica count and the durability that it was created with");
+        }
+        if config.cleanup.compacts() && !topic.earlier_counts.is_empty() {
+            return invalid("has grown and can't be compacted, because a key may have records in two partitions");
+        }
+        if config.cleanup.compacts() && topic.groups().count() < topic.partitions.len() {
+            return invalid("can't be compacted, because its partitions share Raft groups: create a compacted topic");
+        }
+        config.validate()?;
+        properties::check(self, properties, &topic.properties)
+    }
+
+    /// The topics of a snapshot. They have no partitions until [`Self::restore_partitions`].
+    pub(super) fn restore(topics: Vec<Topic>, deleted: VecDeque<TopicId>) -> Result<Self, DecodeError> {
+        let (mut by_id, mut ids) = (BTreeMap::new(), BTreeMap::new());
+        for topic in topics {
+            let (id, name) = (topic.id, &topic.name);
+            ensure(ids.insert(name.clone(), id).is_none(), "topic name", name)?;
+            ensure(topic.config.replicas > 0 && topic.config.validate().is_ok(), "configuration of topic", name)?;
+            ensure(properties::are_valid(&topic.properties), "properties of topic", name)?;
+            ensure(topic.changes.is_valid(), "changes of topic", name)?;
+            ensure(by_id.insert(id, topic).is_none(), "topic id", id)?;
+        }
+        let are_gone = deleted.iter().all(|id| !by_id.contains_key(id));
+        ensure(are_gone && deleted.len() <= DELETED_TOPICS_KEPT, "deleted topics", deleted.len())?;
+        Ok(Self { by_id, ids, deleted })
+    }
+
+    /// Each partition of a topic must be in exactly one set, and a topic's groups ascend with their first partitions.
+    pub(super) fn restore_partitions<'a>(
+        &mut self,
+        sets: impl Iterator<Item = &'a PartitionSet>,
+    ) -> Result<(), DecodeError> {
+        let mut members: BTreeMap<TopicId, Vec<(PartitionId, GroupId, bool)>> = BTreeMap::new();
+        for set in sets {
+            let of_set = set.members().map(|member| (member, set.group, member == set.partition));
+            members.entry(set.topic).or_default().extend(of_set);
+        }
+        for topic in self.by_id.values_mut() {
+            let mut members = members.remove(&topic.id).unwrap_or_default();
+            members.sort_unstable();
+            let mut newest = GroupId::CATALOG;
+            for (number, (member, group, is_first)) in (0..).zip(members) {
+                ensure(member.get() == number && is_first == (group > newest), "partition number of group", group)?;
+                newest = newest.max(group);
+                topic.partitions.push(group);
+            }
+            ensure(!topic.partitions.is_empty(), "topic without partitions", &topic.name)?;
+            ensure(topic.has_valid_counts(), "earlier partition counts of topic", &topic.name)?;
+        }
+        Ok(())
+    }
+
+    /// The arguments of [`Self::restore`].
+    pub(super) fn stored(&self) -> (Vec<Topic>, VecDeque<TopicId>) {
+        (self.by_id.values().cloned().collect(), self.deleted.clone())
+    }
+
+    pub(super) fn is_deleted(&self, id: TopicId) -> bool {
+        self.deleted.contains(&id)
+    }
+
+    /// Looks up the user topic to delete or alter. `expected` keeps a retried or delayed command from affecting a newer
+    /// topic with the same name.
+    pub(super) fn require_user(&self, name: &str, expected: Option<TopicId>) -> Result<&Topic, Refusal> {
+        let topic = self.require(name)?;
+        if topic.kind != TopicKind::Records {
+            let message =
+                format!("topic '{name}' is internal: it holds the consumer groups and can't be changed or deleted");
+            return Err(refusal(Reason::InvalidName, message));
+        }
+        if expected.is_some_and(|expected| expected != topic.id) {
+            let message = format!("topic '{name}' was deleted and created again: the new topic is left unchanged");
+            return Err(refusal(Reason::UnknownTopic, message));
+        }
+        Ok(topic)
+    }
+
+    /// Checks what does not depend on the nodes.
+    pub(super) fn check_creation(&self, name: &TopicName, id: TopicId, wanted: &NewTopic) -> Result<(), Refusal> {
+        check_not_reserved(name)?;
+        if self.ids.contains_key(name) {
+            return Err(refusal(Reason::TopicExists, format!("topic '{name}' exists: choose another name")));
+        }
+        self.check_new(name, id, wanted.partitions)?;
+        wanted.config.validate()?;
+        properties::check(self, &wanted.properties, &Properties::new())
+    }
+
+    /// Like [`Self::check_creation`], for the topic of the shards. Returns its name.
+    pub(super) fn check_shards(&self, id: TopicId, shards: u32) -> Result<TopicName, Refusal> {
+        let name = parse_name(GROUPS_TOPIC)?;
+        if self.ids.contains_key(&name) {
+            let message = format!(
+                "topic '{name}' was created by a user, but the cluster needs that name: copy its records, then delete it"
+            );
+            return Err(refusal(Reason::TopicExists, message));
+        }
+        self.check_new(&name, id, shards).map(|()| name)
+    }
+
+    /// Like [`Self::check_creation`], for growth to `partitions`.
+    pub(super) fn check_growth(&self, topic: &Topic, partitions: u32) -> Result<(), Refusal> {
+        topic.check_may_grow(partitions)?;
+        check_partition_count(&topic.name, partitions)?;
+        self.check_partitions_left(&topic.name, partitions - topic.partition_count())
+    }
+
+    /// Stores a new or grown topic that has passed its check.
+    pub(super) fn store(&mut self, topic: Topic) {
+        self.ids.insert(topic.name.clone(), topic.id);
+        self.by_id.insert(topic.id, topic);
+    }
+
+    pub(super) fn remove(&mut self, id: TopicId) {
+        if let Some(topic) = self.by_id.remove(&id) {
+            self.ids.remove(&topic.name);
+        }
+        self.deleted.push_back(id);
+        if self.deleted.len() > DELETED_TOPICS_KEPT {
+            self.deleted.pop_front();
+        }
+    }
+
+    pub(super) fn alter(
+        &mut self,
+        name: &str,
+        expected_id: Option<TopicId>,
+        number: u64,
+        change: ConfigChange,
+    ) -> Result<Applied, Refusal> {
+        let topic = self.require_user(name, expected_id)?;
+        let id = topic.id;
+        if topic.changes.includes(number) {
+            return Ok(Unchanged(Outcome::TopicAltered { id, changes: topic.changes.count() }));
+        }
+        let config = change.apply(name, topic.config)?;
+        let Some(topic) = self.by_id.get_mut(&id) else { unreachable!("topic '{name}' was just looked up") };
+        topic.config = config;
+        topic.changes.record(number);
+        Ok(Changed(Outcome::TopicAltered { id, changes: topic.changes.count() }))
+    }
+
+    pub(super) fn reconfigure(&mut self, wanted: Reconfiguration) -> Result<Applied, Refusal> {
+        let topic = self.require_user(&wanted.name, Some(wanted.id))?;
+        let (id, changes) = (topic.id, topic.changes.count());
+        if topic.changes.includes(wanted.number) {
+            return Ok(Unchanged(Outcome::TopicAltered { id, changes }));
+        }
+        if changes != wanted.after_changes {
+            return Ok(Unchanged(Outcome::TopicChangedMeanwhile { changes }));
+        }
+        self.check_reconfiguration(topic, &wanted.config, &wanted.properties)?;
+        let Some(topic) = self.by_id.get_mut(&id) else { unreachable!("topic {id} was just looked up") };
+        (topic.config, topic.properties) = (wanted.config, wanted.properties);
+        topic.changes.record(wanted.number);
+        Ok(Changed(Outcome::TopicAltered { id, changes: changes + 1 }))
+    }
+
+    pub(super) fn set_replicas(&mut self, id: TopicId, replicas: u32) {
+        self.by_id.entry(id).and_modify(|topic| topic.config.replicas = replicas);
+    }
+
+    fn closest_name_among(&self, name: &str, is_visible: impl Fn(&str) -> bool) -> Option<&str> {
+        let differences_max = (name.chars().count() / 3).max(1);
+        let names = self.iter().filter(|topic| topic.kind == TopicKind::Records).map(|topic| topic.name.as_str());
+        let near = names.filter(|known| {
+            // A cheap filter: the difference in length alone can rule a name out.
+            known.len().abs_diff(name.len()) <= differences_max * 4
+        });
+        near.map(|known| (strsim::osa_distance(&known.to_lowercase(), &name.to_lowercase()), known))
+            .filter(|&(differences, known)| differences <= differences_max && is_visible(known))
+            .min()
+            .map(|(_, known)| known)
+    }
+
+    fn check_new(&self, name: &TopicName, id: TopicId, partitions: u32) -> Result<(), Refusal> {
+        // A delayed duplicate of the command must not recreate a deleted topic.
+        if self.deleted.contains(&id) {
+            let message = format!("topic '{name}' was already created and then deleted: create it again");
+            return Err(refusal(Reason::UnknownTopic, message));
+        }
+        if let Some(other) = self.by_id.get(&id) {
+            let message = format!("the id generated for '{name}' already belongs to '{}': try again", other.name);
+            return Err(refusal(Reason::InvalidArgument, message));
+        }
+        check_partition_count(name, partitions)?;
+        if self.by_id.len() >= limits::TOPICS_MAX {
+            let message = format!(
+                "the cluster has the maximum of {} topics: delete one that is no longer needed",
+                self.by_id.len()
+            );
+            return Err(refusal(Reason::LimitReached, message));
+        }
+        self.check_partitions_left(name, partitions)
+    }
+
+    fn check_partitions_left(&self, name: &TopicName, partitions: u32) -> Result<(), Refusal> {
+        let left = PARTITIONS_MAX.saturating_sub(self.partition_count());
+        if partitions as usize > left {
+            let message = format!(
+                "topic '{name}' needs {partitions} partitions, but only {left} of the cluster's {PARTITIONS_MAX} are \
+                 left: use fewer, or delete topics that are no longer needed"
+            );
+            return Err(refusal(Reason::LimitReached, message));
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn parse_name(name: &str) -> Result<TopicName, Refusal> {
+    name.parse().map_err(|error| refusal(Reason::InvalidName, format!("topic name refused: {error}")))
+}
+
+pub(super) fn check_not_reserved(name: &TopicName) -> Result<(), Refusal> {
+    match name.as_str().starts_with(RESERVED_PREFIX) {
+        false => Ok(()),
+        true => {
+            let message = format!("topic name '{name}' refused: names that begin with {RESERVED_PREFIX} are reserved");
+            Err(refusal(Reason::InvalidName, message))
+        }
+    }
+}
+
+fn check_partition_count(name: &TopicName, partitions: u32) -> Result<(), Refusal> {
+    let most = limits::PARTITIONS_PER_TOPIC_MAX;
+    if (1..=most).contains(&partitions) {
+        return Ok(());
+    }
+    let message = format!("topic '{name}' can't have {partitions} partitions: it may have 1 to {most}");
+    Err(refusal(Reason::InvalidArgument, message))
+}

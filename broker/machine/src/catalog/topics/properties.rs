@@ -1,0 +1,66 @@
+//! A topic's properties: the configs that Kafka clients have set, as text. The catalog only stores them. What Busbar
+//! acts on is also in the topic's [`TopicConfig`], which wins.
+//!
+//! Invariant: properties are bounded for each topic and in total, because the catalog's snapshot travels in one message.
+
+use std::collections::BTreeMap;
+
+use busbar_proto::{Reason, Refusal, TopicId};
+use serde::{Deserialize, Serialize};
+
+use super::{TopicConfig, Topics, refusal};
+
+/// The bytes of one topic's properties.
+const TOPIC_BYTES_MAX: usize = 2 << 10;
+/// The bytes of all topics' properties.
+const TOTAL_BYTES_MAX: usize = 2 << 20;
+/// What JSON adds to each property.
+const PUNCTUATION_BYTES: usize = 6;
+
+/// Values by name.
+pub type Properties = BTreeMap<String, String>;
+
+/// Replaces a topic's settings and properties, if they are still those that the proposer has read.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Reconfiguration {
+    /// The topic's name.
+    pub name: String,
+    /// The topic's id.
+    pub id: TopicId,
+    /// A random number from the proposer. A command with the same number is a retry.
+    pub number: u64,
+    /// The topic's count of changes when the proposer read it.
+    pub after_changes: u64,
+    /// The new settings. Replicas and durability must stay.
+    pub config: TopicConfig,
+    /// The new properties.
+    pub properties: Properties,
+}
+
+/// Checks that `new` may take the place of `old`.
+pub(super) fn check(topics: &Topics, new: &Properties, old: &Properties) -> Result<(), Refusal> {
+    if !are_valid(new) {
+        let message = format!(
+            "a topic's configs may have {TOPIC_BYTES_MAX} bytes of printable ASCII, without quotes and backslashes"
+        );
+        return Err(refusal(Reason::InvalidArgument, message));
+    }
+    let added = bytes(new).saturating_sub(bytes(old));
+    let total = || topics.iter().map(|topic| bytes(&topic.properties)).sum::<usize>();
+    if added > 0 && total() + added > TOTAL_BYTES_MAX {
+        let message = format!("the configs of all topics would exceed {TOTAL_BYTES_MAX} bytes: set fewer");
+        return Err(refusal(Reason::LimitReached, message));
+    }
+    Ok(())
+}
+
+/// Only characters that JSON does not escape are allowed, so that `bytes` is the stored size.
+pub(super) fn are_valid(properties: &Properties) -> bool {
+    let is_plain = |text: &str| text.bytes().all(|byte| matches!(byte, b' '..=b'~') && !b"\"\\".contains(&byte));
+    bytes(properties) <= TOPIC_BYTES_MAX && properties.iter().all(|(name, value)| is_plain(name) && is_plain(value))
+}
+
+fn bytes(properties: &Properties) -> usize {
+    properties.iter().map(|(name, value)| name.len() + value.len() + PUNCTUATION_BYTES).sum()
+}

@@ -1,0 +1,194 @@
+//! One topic, and the parameters of its creation and growth.
+
+use std::collections::BTreeSet;
+
+use busbar_proto::{GroupId, NodeId, PartitionId, Reason, Refusal, TopicId, TopicName, limits::PARTITIONS_PER_SET_MAX};
+use serde::{Deserialize, Serialize};
+
+use super::{Changes, Properties, TopicConfig};
+use crate::catalog::{count, list, refusal};
+
+/// A topic.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Topic {
+    /// The topic's id.
+    pub id: TopicId,
+    /// The topic's name, unique among existing topics.
+    pub name: TopicName,
+    /// What the partitions hold.
+    #[serde(default, skip_serializing_if = "TopicKind::is_records")]
+    pub kind: TopicKind,
+    /// The topic's settings.
+    pub config: TopicConfig,
+    /// The configs that Kafka clients have set.
+    #[serde(default, skip_serializing_if = "Properties::is_empty")]
+    pub properties: Properties,
+    /// The change history of the settings.
+    #[serde(default, skip_serializing_if = "Changes::is_none")]
+    pub changes: Changes,
+    /// The Raft group of each partition, from partition 0; never empty. Partitions of one set repeat their group.
+    #[serde(skip)] // restored from the sets
+    pub partitions: Vec<GroupId>,
+    /// The partition counts that it had before it grew, ascending.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier_counts: Vec<u32>,
+}
+
+impl Topic {
+    /// Every partition count that the topic has had, ascending. The last is the current one.
+    pub fn partition_counts(&self) -> impl Iterator<Item = u32> {
+        self.earlier_counts.iter().copied().chain([self.partition_count()])
+    }
+
+    /// The number of partitions.
+    pub fn partition_count(&self) -> u32 {
+        count(self.partitions.len())
+    }
+
+    /// The topic's Raft groups, each once, ascending.
+    pub fn groups(&self) -> impl Iterator<Item = GroupId> {
+        let mut newest = GroupId::CATALOG;
+        self.partitions.iter().copied().filter(move |group| {
+            let is_new = *group > newest;
+            newest = newest.max(*group);
+            is_new
+        })
+    }
+
+    /// The error for a partition that the topic does not have.
+    pub fn unknown_partition(&self, partition: PartitionId) -> Refusal {
+        let last = self.partitions.len().saturating_sub(1);
+        let message = format!("topic '{}' has no partition {partition}: its partitions are 0 to {last}", self.name);
+        refusal(Reason::UnknownPartition, message)
+    }
+
+    pub(in crate::catalog) fn without_partitions(
+        id: TopicId,
+        name: TopicName,
+        kind: TopicKind,
+        config: TopicConfig,
+    ) -> Self {
+        let (properties, changes) = (Properties::new(), Changes::default());
+        Self { id, name, kind, config, properties, changes, partitions: Vec::new(), earlier_counts: Vec::new() }
+    }
+
+    pub(in crate::catalog) fn group_of(&self, partition: PartitionId) -> Result<GroupId, Refusal> {
+        self.partitions.get(partition.get() as usize).copied().ok_or_else(|| self.unknown_partition(partition))
+    }
+
+    /// Checks the replicas that the proposer has chosen for the new partitions, if it has chosen any.
+    pub(in crate::catalog) fn check_assignments(
+        &self,
+        growth: &Growth,
+        eligible: &BTreeSet<NodeId>,
+    ) -> Result<(), Refusal> {
+        let (assignments, replicas) = (&growth.assignments, self.config.replicas as usize);
+        let partitions = growth.partitions - self.partition_count();
+        let is_valid = |nodes: &Vec<NodeId>| {
+            let distinct: BTreeSet<NodeId> = nodes.iter().copied().collect();
+            nodes.len() == replicas && distinct.len() == replicas && distinct.is_subset(eligible)
+        };
+        if assignments.is_empty() || (assignments.len() == partitions as usize && assignments.iter().all(is_valid)) {
+            return Ok(());
+        }
+        let message = format!(
+            "assign each of the {partitions} new partitions to {replicas} different nodes that are running and not \
+             draining: {}",
+            list(eligible.iter().copied())
+        );
+        Err(refusal(Reason::InvalidArgument, message))
+    }
+
+    /// Checks the number of Raft groups that `growth` asks for, and returns it.
+    pub(in crate::catalog) fn check_raft_groups(&self, growth: &Growth) -> Result<u32, Refusal> {
+        let (name, added) = (&self.name, growth.partitions - self.partition_count());
+        let Some(groups) = growth.raft_groups.filter(|groups| *groups != added) else { return Ok(added) };
+        let fewest = added.div_ceil(PARTITIONS_PER_SET_MAX);
+        let advice = if self.config.cleanup.compacts() {
+            "each partition of a compacted topic needs its own group".to_owned()
+        } else if !growth.assignments.is_empty() {
+            "each partition with assigned replicas needs its own group".to_owned()
+        } else if !(fewest..=added).contains(&groups) {
+            format!("a group has 1 to {PARTITIONS_PER_SET_MAX} partitions, so ask for {fewest} to {added}")
+        } else {
+            return Ok(groups);
+        };
+        let message =
+            format!("topic '{name}' can't have {groups} Raft group(s) for {added} new partition(s): {advice}");
+        Err(refusal(Reason::InvalidArgument, message))
+    }
+
+    pub(super) fn has_valid_counts(&self) -> bool {
+        [0].into_iter().chain(self.partition_counts()).is_sorted_by(|before, after| before < after)
+    }
+
+    pub(super) fn check_may_grow(&self, partitions: u32) -> Result<(), Refusal> {
+        let (name, before) = (&self.name, self.partition_count());
+        if partitions < before {
+            let message = format!(
+                "topic '{name}' has {before} partitions and can't shrink to {partitions}, because that would remove \
+                 records: create another topic and publish there"
+            );
+            return Err(refusal(Reason::InvalidArgument, message));
+        }
+        if self.config.cleanup.compacts() {
+            let message = format!(
+                "topic '{name}' is compacted and can't grow, because a key's older record would stay in its old \
+                 partition for good: create a topic with more partitions and copy the records there"
+            );
+            return Err(refusal(Reason::FailedPrecondition, message));
+        }
+        Ok(())
+    }
+}
+
+/// What a topic's partitions hold.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TopicKind {
+    /// Records that clients publish.
+    #[default]
+    Records,
+    /// Consumer group state. The topic is internal and hidden from clients.
+    Groups,
+}
+
+impl TopicKind {
+    fn is_records(&self) -> bool {
+        *self == Self::Records
+    }
+}
+
+/// The parameters of a new topic.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NewTopic {
+    /// How many partitions.
+    pub partitions: u32,
+    /// Its settings.
+    pub config: TopicConfig,
+    /// Its properties.
+    pub properties: Properties,
+    /// The replicas of each partition, preferred leader first. Empty = the catalog places them.
+    pub assignments: Vec<Vec<NodeId>>,
+    /// The number of Raft groups that the partitions share; `None` = one for each partition.
+    pub raft_groups: Option<u32>,
+}
+
+impl NewTopic {
+    /// The growth from no partitions to those of the new topic.
+    pub fn growth(&self) -> Growth {
+        Growth { partitions: self.partitions, assignments: self.assignments.clone(), raft_groups: self.raft_groups }
+    }
+}
+
+/// The parameters of a topic's growth.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Growth {
+    /// The new total.
+    pub partitions: u32,
+    /// The replicas of each new partition, as in [`NewTopic`].
+    pub assignments: Vec<Vec<NodeId>>,
+    /// The number of Raft groups that the new partitions share, as in [`NewTopic`].
+    pub raft_groups: Option<u32>,
+}
