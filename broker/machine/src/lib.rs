@@ -7,10 +7,14 @@
 //! | [`group`] | consumer groups: members, partition assignment, committed offsets |
 //! | [`retention`] | the new log start that a topic's retention limits allow |
 //! | [`codec`] | encoding primitives for entries and checkpoints |
+//! | `field` | binary formats that are declared as lists of fields |
 //!
 //! Invariant: equal inputs give equal states and equal bytes on every replica. This crate therefore reads no clock,
 //! generates no random number, touches no file, starts no task and never iterates in hash order. Time and randomness
 //! are arguments.
+
+#[macro_use]
+mod field;
 
 pub mod catalog;
 pub mod codec;

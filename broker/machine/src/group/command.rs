@@ -11,11 +11,11 @@ use std::collections::BTreeSet;
 use busbar_proto::{ClaimId, CommitNumber, GroupName, MemberId, Offset, PartitionId, TopicId, TopicName, limits};
 use bytes::{BufMut as _, Bytes, BytesMut};
 
-use super::{
-    CanaryRollback, CanaryRule, Committed, PartitionKey, canary,
-    kafka::{Field, KafkaCommand},
+use super::{CanaryRollback, CanaryRule, Committed, PartitionKey, canary, kafka::KafkaCommand};
+use crate::{
+    codec::{DecodeError, Reader, put_bytes, put_signed, put_unsigned},
+    field::Field,
 };
-use crate::codec::{DecodeError, Reader, put_bytes, put_signed, put_unsigned};
 
 const WHAT: &str = "a consumer group command";
 const VERSION: u8 = 1;
@@ -237,13 +237,12 @@ impl Command {
             Self::SetCanary { group, revision, rule } => {
                 begin(&mut out, 11, group);
                 put_unsigned(&mut out, *revision);
-                out.put_u8(u8::from(rule.is_some()));
-                rule.iter().for_each(|rule| canary::put_rule(&mut out, rule));
+                rule.put(&mut out);
             }
             Self::RollBackCanary { group, rule, why } => {
                 begin(&mut out, 12, group);
-                canary::put_rule(&mut out, rule);
-                canary::put_rollback(&mut out, why);
+                rule.put(&mut out);
+                why.put(&mut out);
             }
             Self::Kafka(command) => put_kafka(&mut out, command),
         }
@@ -287,12 +286,12 @@ impl Command {
             11 => Self::SetCanary {
                 group: any_group(&mut reader)?,
                 revision: reader.unsigned("revision")?,
-                rule: reader.flag("rule")?.then(|| canary::rule(&mut reader)).transpose()?,
+                rule: Field::get(&mut reader, "rule")?,
             },
             12 => Self::RollBackCanary {
                 group: group(&mut reader)?,
-                rule: canary::rule(&mut reader)?,
-                why: canary::rollback(&mut reader)?,
+                rule: Field::get(&mut reader, "rule")?,
+                why: Field::get(&mut reader, "rollback")?,
             },
             13 => Self::Kafka(Box::new(Field::get(&mut reader, "Kafka command")?)),
             other => return Err(reader.invalid("kind", other)),
@@ -300,6 +299,12 @@ impl Command {
         reader.finish()?;
         Ok(command)
     }
+}
+
+primitives! {
+    GroupName: |value, out| put_bytes(out, value.as_str().as_bytes()), |reader, _| any_group(reader);
+    PartitionKey: |value, out| put_key(out, value), |reader, _| key(reader);
+    TopicView: |value, out| put_seen(out, value), |reader, _| seen(reader);
 }
 
 fn begin(out: &mut BytesMut, kind: u8, group: &GroupName) {
@@ -377,7 +382,7 @@ pub(super) fn names(reader: &mut Reader<'_>) -> Result<BTreeSet<TopicName>, Deco
     Ok(names)
 }
 
-pub(super) fn put_seen(out: &mut BytesMut, seen: &TopicView) {
+fn put_seen(out: &mut BytesMut, seen: &TopicView) {
     put_unsigned(out, seen.catalog_version);
     put_unsigned(out, seen.known.len() as u64);
     for TopicInfo { id, name, partitions } in &seen.known {
@@ -389,7 +394,7 @@ pub(super) fn put_seen(out: &mut BytesMut, seen: &TopicView) {
     seen.gone.iter().for_each(|id| out.put_slice(id.as_bytes()));
 }
 
-pub(super) fn seen(reader: &mut Reader<'_>) -> Result<TopicView, DecodeError> {
+fn seen(reader: &mut Reader<'_>) -> Result<TopicView, DecodeError> {
     let catalog_version = reader.unsigned("catalog version")?;
     let count = reader.count("topics", 19)?;
     let topic = |_| {

@@ -1,4 +1,4 @@
-//! Group membership: join, remove, and release of partitions.
+//! The commands for native members: join, remove, release of partitions, and [canaries](super::canary).
 //!
 //! ```text
 //!   id 0, no name            a new member, unless this instance has already joined
@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use busbar_proto::{GroupName, MemberId, Reason, Refusal, TopicName, limits};
 
 use super::{
-    Group, GroupShard, HeldClaim, Join, Member, Outcome, PartitionKey, refusal,
+    Canary, CanaryRollback, CanaryRule, Group, GroupShard, HeldClaim, Join, Member, Outcome, PartitionKey, refusal,
     state::{GROUP_BYTES, POSITION_BYTES},
 };
 
@@ -33,8 +33,7 @@ impl GroupShard {
             self.next_member = MemberId::new(id.get() + 1);
         }
         let joins = self.change(&name, |group, _| {
-            group.set_kafka(None);
-            let before = group.members.get(&id);
+            let before = group.members().get(&id);
             let joins = before.map_or(0, |before| before.joins) + 1;
             let replaced = before.is_some_and(|before| before.instance != instance);
             group.insert_member(id, Member { name: member_name, instance, topics, session_timeout_ms, joins, version });
@@ -56,13 +55,13 @@ impl GroupShard {
         joins: u64,
         now_ms: i64,
     ) -> Result<Outcome, Refusal> {
-        let is_current = |group: &Group| group.members.get(&member).is_some_and(|known| known.joins == joins);
+        let is_current = |group: &Group| group.members().get(&member).is_some_and(|known| known.joins == joins);
         if !self.groups.get(name).is_some_and(is_current) {
             return Ok(Outcome::Removed);
         }
         self.change(name, |group, _| {
             group.remove_member(member);
-            if group.members.is_empty() {
+            if group.members().is_empty() {
                 group.idle_since_ms = now_ms;
             }
         });
@@ -85,8 +84,39 @@ impl GroupShard {
         Ok(Outcome::Released)
     }
 
+    pub(super) fn set_canary(
+        &mut self,
+        name: &GroupName,
+        revision: u64,
+        rule: Option<CanaryRule>,
+    ) -> Result<Outcome, Refusal> {
+        if revision < self.policies_revision.max(1) {
+            return Err(refusal(Reason::NoLeader, format!("revision {revision} of the policies is outdated")));
+        }
+        if self.require(name)?.canary().map(|canary| &canary.rule) == rule.as_ref() {
+            return Ok(Outcome::CanaryChanged(false));
+        }
+        let canary = rule.map(|rule| Canary { rule, rollback: None });
+        self.check_capacity(canary.as_ref().map_or(0, Canary::bytes))?;
+        self.policies_revision = revision;
+        self.change(name, |group, _| group.set_canary(canary));
+        self.rebalance(name);
+        Ok(Outcome::CanaryChanged(true))
+    }
+
+    /// Does nothing if the rule has changed since the failures were counted, or if the canary is rolled back already.
+    pub(super) fn roll_back_canary(&mut self, name: &GroupName, rule: &CanaryRule, why: CanaryRollback) -> Outcome {
+        let canary = self.groups.get_mut(name).and_then(|group| group.canary.as_mut());
+        let Some(canary) = canary.filter(|canary| canary.rule == *rule && canary.rollback.is_none()) else {
+            return Outcome::CanaryChanged(false);
+        };
+        canary.rollback = Some(why);
+        self.rebalance(name);
+        Outcome::CanaryChanged(true)
+    }
+
     pub(super) fn require_member(&self, name: &GroupName, member: MemberId) -> Result<&Group, Refusal> {
-        let group = self.groups.get(name).filter(|group| group.members.contains_key(&member));
+        let group = self.groups.get(name).filter(|group| group.members().contains_key(&member));
         group.ok_or_else(|| {
             let message = format!("group '{name}' has no member {member}: its session has ended, join again");
             refusal(Reason::UnknownMember, message)
@@ -99,11 +129,11 @@ impl GroupShard {
             true => member.name.is_empty() && member.instance == join.instance,
             false => member.name == join.name,
         };
-        let matching = group.and_then(|group| group.members.iter().find(|(_, member)| is_same(member)));
+        let matching = group.and_then(|group| group.members().iter().find(|(_, member)| is_same(member)));
         let Some(id) = join.member else { return Ok(matching.map(|(id, _)| *id)) };
         // Another instance with this name is newer, even if this instance's session expired before it joined.
         let successor = matching.map(|(_, member)| member).filter(|member| member.instance != join.instance);
-        let known = group.and_then(|group| group.members.get(&id)).or(successor).ok_or_else(|| {
+        let known = group.and_then(|group| group.members().get(&id)).or(successor).ok_or_else(|| {
             let message = format!("group '{}' has no member {id}: its session has ended, join again", join.group);
             refusal(Reason::UnknownMember, message)
         })?;
@@ -126,7 +156,7 @@ impl GroupShard {
             let message = format!("this shard has the maximum of {} consumer groups", self.groups.len());
             return Err(refusal(Reason::LimitReached, message));
         }
-        if known.is_none() && group.is_some_and(|group| group.members.len() >= limits::GROUP_MEMBERS_MAX) {
+        if known.is_none() && group.is_some_and(|group| group.members().len() >= limits::GROUP_MEMBERS_MAX) {
             let message = format!("group '{}' has the maximum of {} members", join.group, limits::GROUP_MEMBERS_MAX);
             return Err(refusal(Reason::LimitReached, message));
         }
@@ -142,7 +172,7 @@ impl GroupShard {
         let new = partitions.saturating_sub(group.map_or(0, |group| group.partitions.len()));
         let bytes = |topics: &BTreeSet<TopicName>| topics.iter().map(|topic| topic.as_str().len() + 2).sum::<usize>();
         // A reconnecting member needs no new space. Otherwise a full shard would reject all members after a failover.
-        let before = known.and_then(|id| group.and_then(|group| group.members.get(&id)));
+        let before = known.and_then(|id| group.and_then(|group| group.members().get(&id)));
         let needed = match before {
             Some(before) => {
                 let instance = join.instance.len().saturating_sub(before.instance.len());
@@ -165,26 +195,13 @@ impl GroupShard {
     fn partitions_after(&self, join: &Join, group: Option<&Group>) -> usize {
         let is_subscribed = |name: &TopicName| {
             join.topics.contains(name)
-                || group.is_some_and(|group| group.members.values().any(|member| member.topics.contains(name)))
+                || group.is_some_and(|group| group.members().values().any(|member| member.topics.contains(name)))
         };
         let is_updated = |id| join.seen.known.iter().any(|topic| topic.id == id) || join.seen.gone.contains(&id);
         let known = self.topics.iter().filter(|(id, topic)| !is_updated(**id) && is_subscribed(&topic.name));
         let known: usize = known.map(|(_, topic)| topic.partitions as usize).sum();
         let updated = join.seen.known.iter().filter(|topic| is_subscribed(&topic.name));
         known + updated.map(|topic| topic.partitions as usize).sum::<usize>()
-    }
-}
-
-impl Group {
-    /// The partitions that a member holds, including those that it must release.
-    fn held_by(&self, member: MemberId) -> impl Iterator<Item = PartitionKey> {
-        self.partitions.iter().filter(move |(_, position)| position.holder == Some(member)).map(|(key, _)| *key)
-    }
-
-    /// Whether the member holds the partition under this claim.
-    pub(super) fn holds(&self, member: MemberId, held: &HeldClaim) -> bool {
-        let position = self.partitions.get(&held.key);
-        position.is_some_and(|position| position.holder == Some(member) && position.claim == held.claim)
     }
 }
 

@@ -24,6 +24,7 @@ mod canary;
 mod command;
 pub mod kafka;
 mod members;
+mod membership;
 mod offsets;
 mod snapshot;
 mod state;
@@ -33,9 +34,12 @@ use std::collections::BTreeMap;
 
 use busbar_proto::{ClaimId, GroupName, MemberId, Reason, Refusal, TopicId, limits};
 
+use membership::Membership;
+
 pub use canary::{Canary, CanaryRollback, CanaryRule};
 pub use command::{Command, CommitEntry, HeldClaim, Join, ResetEntry, TopicInfo, TopicView};
-pub use state::{Committed, Group, Member, PartitionKey, Position};
+pub use membership::Member;
+pub use state::{Committed, Group, PartitionKey, Position};
 pub use topics::Topic;
 
 /// The result of applying a command.
@@ -166,6 +170,11 @@ impl GroupShard {
     /// The catalog version of the topic metadata.
     pub fn catalog_version(&self) -> u64 {
         self.catalog_version
+    }
+
+    /// The revision of the policies that the last change of a canary rule came from; 0 if there was none.
+    pub fn policies_revision(&self) -> u64 {
+        self.policies_revision
     }
 
     /// Upper bound on the encoded size of the shard.

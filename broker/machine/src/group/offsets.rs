@@ -4,7 +4,7 @@ use busbar_planted::{Bug, planted};
 use busbar_proto::{ClaimId, CommitNumber, GroupName, MemberId, Offset, Reason, Refusal, limits};
 
 use super::{
-    Command, CommitEntry, Committed, GroupShard, Outcome, PartitionKey, ResetEntry, TopicView, refusal,
+    Command, CommitEntry, Committed, GroupShard, Membership, Outcome, PartitionKey, ResetEntry, TopicView, refusal,
     state::POSITION_BYTES,
 };
 
@@ -97,9 +97,9 @@ impl GroupShard {
             let held: Vec<PartitionKey> = entries.iter().map(|entry| entry.key).filter(is_held).collect();
             group.free(&held);
             // A Kafka member reads its offsets only when it gets a partition.
-            if let Some(mut kafka) = group.kafka.clone().filter(|kafka| kafka.member_count() > 0) {
+            if let Some(mut kafka) = group.kafka().filter(|kafka| kafka.member_count() > 0).cloned() {
                 kafka.clear();
-                group.set_kafka(Some(kafka));
+                group.set_membership(Membership::Kafka(kafka));
                 // A reset has no time. The group is idle from its next change.
                 group.idle_since_ms = i64::MAX;
             }

@@ -7,7 +7,7 @@
 //!             members    [ id name instance topics session-timeout joins ]
 //!             partitions [ id(16) partition holder claim target
 //!                          committed?(1) [ offset state record-time claim number ] ] ]
-//!   canaries (see `canary.rs`)
+//!   canaries: revision, and for each group [ member's version ] rule?(1) [ rule rollback?(1) [ rollback ] ]
 //!   kafka    (see `kafka/snapshot.rs`)
 //! ```
 //! Version 2 adds `number`, 3 `claim-floor`, 4 `canaries`, and 5 `kafka` and free-text names. The lowest version that
@@ -20,11 +20,14 @@ use busbar_proto::{ClaimId, CommitNumber, Generation, GroupName, MemberId, Topic
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 use super::{
-    Group, GroupShard, Member, Position, Topic,
+    Group, GroupShard, Member, Membership, Position, Topic, canary,
     command::{NAME_BYTES_MAX, any_group, committed, key, names, put_committed, put_key, put_names},
     kafka,
 };
-use crate::codec::{DecodeError, Reader, put_bytes, put_signed, put_unsigned};
+use crate::{
+    codec::{DecodeError, Reader, put_bytes, put_signed, put_unsigned},
+    field::Field,
+};
 
 const WHAT: &str = "a consumer group checkpoint";
 const VERSION: u8 = 1;
@@ -126,15 +129,48 @@ impl GroupShard {
         reader.finish()?;
         Ok(shard)
     }
+
+    /// Whether a checkpoint needs [`Self::put_canaries`]. Every canary has set the revision.
+    fn has_canary_state(&self) -> bool {
+        let mut members = self.groups.values().flat_map(|group| group.members().values());
+        self.policies_revision > 0 || members.any(|member| !member.version.is_empty())
+    }
+
+    fn put_canaries(&self, out: &mut BytesMut) {
+        put_unsigned(out, self.policies_revision);
+        for group in self.groups.values() {
+            group.members().values().for_each(|member| put_bytes(out, member.version.as_bytes()));
+            group.canary.put(out);
+        }
+    }
+
+    fn read_canaries(&mut self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
+        self.policies_revision = reader.unsigned("policies revision")?;
+        for group in self.groups.values_mut() {
+            self.bytes -= group.bytes;
+            if let Membership::Native(members) = &mut group.membership {
+                for member in members.values_mut() {
+                    member.version = canary::version(reader)?;
+                    group.bytes += member.version.len();
+                }
+            }
+            group.set_canary(Field::get(reader, "canary")?);
+            self.bytes += group.bytes;
+            if group.canary.is_some() && self.policies_revision == 0 {
+                return Err(reader.invalid("policies revision", 0));
+            }
+        }
+        Ok(())
+    }
 }
 
 fn put_group(out: &mut BytesMut, group: &Group, is_numbered: bool) {
-    let Group { generation, last_claim, idle_since_ms, members, partitions, canary: _, kafka: _, bytes: _ } = group;
+    let Group { generation, last_claim, idle_since_ms, membership: _, partitions, canary: _, bytes: _ } = group;
     put_unsigned(out, generation.get());
     put_unsigned(out, last_claim.get());
     put_signed(out, *idle_since_ms);
-    put_unsigned(out, members.len() as u64);
-    for (id, Member { name, instance, topics, session_timeout_ms, joins, version: _ }) in members {
+    put_unsigned(out, group.members().len() as u64);
+    for (id, Member { name, instance, topics, session_timeout_ms, joins, version: _ }) in group.members() {
         put_unsigned(out, id.get());
         put_bytes(out, name.as_bytes());
         put_bytes(out, instance);
@@ -172,7 +208,7 @@ fn read_group(
     group.idle_since_ms = reader.signed("idle since")?;
     for _ in 0..reader.count("members", 6)? {
         let id = MemberId::new(reader.unsigned("member")?);
-        ascending(reader, "member", group.members.last_key_value().map(|(last, _)| last), &id)?;
+        ascending(reader, "member", group.members().last_key_value().map(|(last, _)| last), &id)?;
         if id.get() == 0 || id >= next_member {
             return Err(reader.invalid("member", id));
         }
@@ -221,7 +257,7 @@ fn read_position(reader: &mut Reader<'_>, group: &Group, is_numbered: bool) -> R
 fn read_member(reader: &mut Reader<'_>, group: &Group, field: &'static str) -> Result<Option<MemberId>, DecodeError> {
     match MemberId::new(reader.unsigned(field)?) {
         none if none.get() == 0 => Ok(None),
-        member if group.members.contains_key(&member) => Ok(Some(member)),
+        member if group.members().contains_key(&member) => Ok(Some(member)),
         stranger => Err(reader.invalid(field, stranger)),
     }
 }

@@ -1,17 +1,15 @@
-//! One consumer group: its members, its partitions and their encoded size.
+//! One consumer group: its membership, its partitions and their encoded size.
 //!
-//! Invariants: every holder and target is a member. `bytes` is an upper bound on what [`super::snapshot`] writes. A
-//! partition without a holder, target or committed offset is not stored.
+//! Invariants: every holder and target is a native member. `bytes` is an upper bound on what [`super::snapshot`]
+//! writes. A partition without a holder, target or committed offset is not stored.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::Range,
-};
+use std::{collections::BTreeMap, ops::Range};
 
 use busbar_proto::{ClaimId, CommitNumber, Generation, MemberId, Offset, PartitionId, TopicId, TopicName};
 use bytes::Bytes;
 
 use super::{
+    HeldClaim, Member, Membership,
     assignment::{self, TopicSubscription},
     canary::Canary,
     kafka::{Bounds, KafkaGroup, OffsetMetadata},
@@ -20,7 +18,6 @@ use super::{
 
 /// Upper bound on a group's encoded size, without its name, members and partitions.
 pub(super) const GROUP_BYTES: usize = 64;
-const MEMBER_BYTES: usize = 64;
 /// Upper bound on a partition's encoded size, without the client's state.
 pub(super) const POSITION_BYTES: usize = 112;
 
@@ -31,30 +28,6 @@ pub struct PartitionKey {
     pub topic: TopicId,
     /// The partition's number within the topic.
     pub partition: PartitionId,
-}
-
-/// A member of a group.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Member {
-    /// Empty, or a name that is stable across restarts.
-    pub name: String,
-    /// The random id of the client instance.
-    pub instance: Bytes,
-    /// The subscribed topics.
-    pub topics: BTreeSet<TopicName>,
-    /// The session timeout in milliseconds.
-    pub session_timeout_ms: u64,
-    /// The number of times that the member has joined.
-    pub joins: u64,
-    /// The version that the member names, or empty.
-    pub version: String,
-}
-
-impl Member {
-    pub(super) fn bytes(&self) -> usize {
-        let topics: usize = self.topics.iter().map(|topic| topic.as_str().len() + 2).sum();
-        MEMBER_BYTES + self.name.len() + self.instance.len() + self.version.len() + topics
-    }
 }
 
 /// A group's committed position in one partition.
@@ -105,11 +78,9 @@ pub struct Group {
     pub(super) last_claim: ClaimId,
     /// When the last member left, in milliseconds since the Unix epoch.
     pub(super) idle_since_ms: i64,
-    pub(super) members: BTreeMap<MemberId, Member>,
+    pub(super) membership: Membership,
     pub(super) partitions: BTreeMap<PartitionKey, Position>,
     pub(super) canary: Option<Canary>,
-    /// Set while Kafka clients have used the group last. It has no native members then.
-    pub(super) kafka: Option<KafkaGroup>,
     pub(super) bytes: usize,
 }
 
@@ -119,10 +90,9 @@ impl Group {
             generation: Generation::new(0),
             last_claim: ClaimId::new(0),
             idle_since_ms: 0,
-            members: BTreeMap::new(),
+            membership: Membership::Native(BTreeMap::new()),
             partitions: BTreeMap::new(),
             canary: None,
-            kafka: None,
             bytes: GROUP_BYTES + name_bytes,
         }
     }
@@ -134,28 +104,42 @@ impl Group {
 
     /// Its membership, if Kafka clients have used it last.
     pub fn kafka(&self) -> Option<&KafkaGroup> {
-        self.kafka.as_ref()
+        if let Membership::Kafka(kafka) = &self.membership { Some(kafka) } else { None }
     }
 
     /// The number of its members, of any protocol.
     pub fn member_count(&self) -> usize {
-        self.members.len() + self.kafka().map_or(0, KafkaGroup::member_count)
+        match &self.membership {
+            Membership::Native(members) => members.len(),
+            Membership::Kafka(kafka) => kafka.member_count(),
+        }
     }
 
     /// The topics whose partitions the shard assigns to its members, with repetitions.
     pub fn subscriptions(&self) -> impl Iterator<Item = &TopicName> {
         let consumers = Self::consumer(Some(self)).into_iter().flat_map(|group| group.members.values());
-        self.members.values().flat_map(|member| &member.topics).chain(consumers.flat_map(|it| it.subscription()))
+        self.members().values().flat_map(|member| &member.topics).chain(consumers.flat_map(|it| it.subscription()))
     }
 
     /// Its native members, by id.
     pub fn members(&self) -> &BTreeMap<MemberId, Member> {
-        &self.members
+        static NONE: BTreeMap<MemberId, Member> = BTreeMap::new();
+        if let Membership::Native(members) = &self.membership { members } else { &NONE }
     }
 
     /// The partitions that the group reads or has committed offsets for.
     pub fn partitions(&self) -> &BTreeMap<PartitionKey, Position> {
         &self.partitions
+    }
+
+    /// Its canary, if a policy sets one.
+    pub fn canary(&self) -> Option<&Canary> {
+        self.canary.as_ref()
+    }
+
+    /// Whether a member names the canary's version.
+    pub fn is_canary(&self, member: MemberId) -> bool {
+        self.canary().zip(self.members().get(&member)).is_some_and(|(c, member)| member.version == c.rule.version)
     }
 
     /// When the last member left. Meaningless while the group has members.
@@ -184,27 +168,46 @@ impl Group {
         revoked.map(|(key, position)| (*key, position.claim))
     }
 
+    /// The partitions that a member holds, including those that it must release.
+    pub(super) fn held_by(&self, member: MemberId) -> impl Iterator<Item = PartitionKey> {
+        self.partitions.iter().filter(move |(_, position)| position.holder == Some(member)).map(|(key, _)| *key)
+    }
+
+    /// Whether the member holds the partition under this claim.
+    pub(super) fn holds(&self, member: MemberId, held: &HeldClaim) -> bool {
+        let position = self.partitions.get(&held.key);
+        position.is_some_and(|position| position.holder == Some(member) && position.claim == held.claim)
+    }
+
+    /// Adds or replaces a native member. A group of another protocol must have no member, and becomes native.
     pub(super) fn insert_member(&mut self, id: MemberId, member: Member) {
-        self.bytes += member.bytes();
-        if let Some(before) = self.members.insert(id, member) {
-            self.bytes -= before.bytes();
+        if self.kafka().is_some() {
+            self.set_membership(Membership::Native(BTreeMap::new()));
         }
+        let Membership::Native(members) = &mut self.membership else { unreachable!("the group was made native") };
+        self.bytes += member.bytes();
+        self.bytes -= members.insert(id, member).as_ref().map_or(0, Member::bytes);
         self.bump_generation();
     }
 
-    pub(super) fn remove_member(&mut self, id: MemberId) -> bool {
-        let Some(gone) = self.members.remove(&id) else { return false };
-        self.bytes -= gone.bytes();
-        self.bump_generation();
-        true
-    }
-
-    pub(super) fn set_kafka(&mut self, kafka: Option<KafkaGroup>) {
-        if self.kafka.is_some() || kafka.is_some() {
-            self.bytes += kafka.as_ref().map_or(0, KafkaGroup::bytes);
-            self.bytes -= std::mem::replace(&mut self.kafka, kafka).as_ref().map_or(0, KafkaGroup::bytes);
+    pub(super) fn remove_member(&mut self, id: MemberId) {
+        if let Membership::Native(members) = &mut self.membership
+            && let Some(gone) = members.remove(&id)
+        {
+            self.bytes -= gone.bytes();
             self.bump_generation();
         }
+    }
+
+    pub(super) fn set_membership(&mut self, membership: Membership) {
+        self.bytes += membership.bytes();
+        self.bytes -= std::mem::replace(&mut self.membership, membership).bytes();
+        self.bump_generation();
+    }
+
+    pub(super) fn set_canary(&mut self, canary: Option<Canary>) {
+        self.bytes += canary.as_ref().map_or(0, Canary::bytes);
+        self.bytes -= std::mem::replace(&mut self.canary, canary).as_ref().map_or(0, Canary::bytes);
     }
 
     /// The position of a partition, created if missing.
@@ -293,9 +296,7 @@ impl Group {
     pub(super) fn refers_to(&self, id: TopicId, name: &TopicName) -> bool {
         let first = PartitionKey { topic: id, partition: PartitionId::new(0) };
         let last = PartitionKey { topic: id, partition: PartitionId::new(u32::MAX) };
-        self.members.values().any(|member| member.topics.contains(name))
-            || Self::consumer(Some(self)).is_ok_and(|group| group.members.values().any(|it| it.subscribes(name)))
-            || self.partitions.range(first..=last).next().is_some()
+        self.membership.subscribes(name) || self.partitions.range(first..=last).next().is_some()
     }
 
     /// Recomputes the targets, frees the partitions of removed members, and grants free partitions. New partitions that
@@ -304,7 +305,7 @@ impl Group {
         if let Ok(mut consumer) = Self::consumer(Some(self)).cloned()
             && consumer.follow_topics(Bounds { topics, free_bytes })
         {
-            return self.set_kafka(Some(KafkaGroup::Consumer(consumer)));
+            return self.set_membership(Membership::Kafka(KafkaGroup::Consumer(consumer)));
         }
         let subscriptions = self.subscribed_topics(topics);
         let mut plan = assignment::plan(&subscriptions, |key| {
@@ -322,11 +323,12 @@ impl Group {
             self.position(*key);
         }
         let mut free = Vec::new();
+        let is_member = |id: &MemberId| matches!(&self.membership, Membership::Native(all) if all.contains_key(id));
         for (key, position) in &mut self.partitions {
             let target = plan.get(key).copied();
             changed |= position.target != target;
             position.target = target;
-            let holder = position.holder.filter(|holder| self.members.contains_key(holder));
+            let holder = position.holder.filter(is_member);
             changed |= position.holder != holder;
             position.holder = holder;
             if holder.is_none() && (target.is_some() || !position.is_needed()) {
@@ -344,10 +346,22 @@ impl Group {
     /// The subscribed topics, each with its subscribers. A topic with a canary has two entries.
     fn subscribed_topics(&self, topics: &BTreeMap<TopicId, Topic>) -> Vec<TopicSubscription> {
         let subscription = |(id, topic): (&TopicId, &Topic)| {
-            let subscribes = self.members.iter().filter(|(_, member)| member.topics.contains(&topic.name));
+            let subscribes = self.members().iter().filter(|(_, member)| member.topics.contains(&topic.name));
             let sides = self.divide(topic.partitions, subscribes.map(|(id, _)| *id).collect());
             sides.map(|(partitions, members)| TopicSubscription { topic: *id, partitions, members })
         };
         topics.iter().flat_map(subscription).filter(|subscription| !subscription.members.is_empty()).collect()
+    }
+
+    /// Divides a topic's partitions between its canary and its stable subscribers. The canary gets the first ones, so a
+    /// partition stays on its side when the topic grows or members change.
+    fn divide(&self, partitions: u32, subscribers: Vec<MemberId>) -> [(Range<u32>, Vec<MemberId>); 2] {
+        let (canaries, stable): (Vec<_>, Vec<_>) = subscribers.into_iter().partition(|member| self.is_canary(*member));
+        let share = match self.canary.as_ref().map_or(0, |canary| canary.share_of(partitions)) {
+            _ if canaries.is_empty() => 0,
+            share if share > 0 && stable.is_empty() => partitions,
+            share => share,
+        };
+        [(0..share, canaries), (share..partitions, stable)]
     }
 }

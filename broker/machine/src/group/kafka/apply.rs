@@ -4,10 +4,10 @@
 use busbar_proto::{GroupName, MemberId, limits};
 
 use super::{
-    Change, ClassicGroup, ConsumerGroup, Heartbeat, KafkaCommand, KafkaError, KafkaGroup, MEMBER_BYTES_MAX,
-    MEMBERSHIP_BYTES_MAX, Reply, consumer::Bounds, offsets,
+    Change, ConsumerGroup, Heartbeat, KafkaCommand, KafkaError, KafkaGroup, MEMBER_BYTES_MAX, MEMBERSHIP_BYTES_MAX,
+    Reply, consumer::Bounds, offsets,
 };
-use crate::group::{Group, GroupShard, TopicView, state::GROUP_BYTES};
+use crate::group::{Group, GroupShard, Membership, TopicView, state::GROUP_BYTES};
 
 const SHARD_FULL: KafkaError = KafkaError::LimitReached("the group's shard is full: delete unused groups");
 const MEMBER_TOO_LARGE: KafkaError = KafkaError::LimitReached("a member's subscription and metadata exceed 1 MiB");
@@ -38,12 +38,12 @@ pub(in crate::group) fn apply(shard: &mut GroupShard, command: KafkaCommand) -> 
             (KafkaGroup::Classic(classic), Reply::Joined { replaced })
         }
         Change::EndJoin { generation } => {
-            let mut classic = classic(group)?;
+            let mut classic = Group::classic(group)?.clone();
             classic.end_join(generation);
             (KafkaGroup::Classic(classic), Reply::Done)
         }
         Change::Sync { identity, generation, assignments } => {
-            let mut classic = classic(group)?;
+            let mut classic = Group::classic(group)?.clone();
             classic.sync(&identity, generation, assignments)?;
             (KafkaGroup::Classic(classic), Reply::Done)
         }
@@ -86,10 +86,6 @@ fn record_topics(shard: &mut GroupShard, seen: &TopicView) -> Result<(), KafkaEr
     Ok(())
 }
 
-fn classic(group: Option<&Group>) -> Result<ClassicGroup, KafkaError> {
-    Group::classic(group).cloned()
-}
-
 fn consumer(group: Option<&Group>, heartbeat: &Heartbeat) -> Result<ConsumerGroup, KafkaError> {
     match Group::consumer(group) {
         Ok(consumer) => Ok(consumer.clone()),
@@ -112,16 +108,12 @@ pub(super) fn check_room(shard: &GroupShard, name: &GroupName, bytes: usize) -> 
 
 /// Replaces a group's membership, and creates the group if needed.
 pub(super) fn store(shard: &mut GroupShard, name: &GroupName, next: KafkaGroup, now_ms: i64) {
-    let newest = match &next {
-        KafkaGroup::Classic(classic) => classic.members.keys().next_back(),
-        KafkaGroup::Consumer(consumer) => consumer.members.keys().next_back(),
-    };
-    shard.next_member = shard.next_member.max(MemberId::new(newest.map_or(0, |number| number.get() + 1)));
+    shard.next_member = shard.next_member.max(MemberId::new(next.newest_member().map_or(0, |number| number.get() + 1)));
     shard.ensure_group(name);
     shard.change(name, |group, _| {
-        if group.kafka.as_ref() != Some(&next) {
+        if group.kafka() != Some(&next) {
             group.idle_since_ms = now_ms;
-            group.set_kafka(Some(next));
+            group.set_membership(Membership::Kafka(next));
         }
     });
 }

@@ -1,5 +1,4 @@
-//! The groups of Kafka clients. They share a [`Group`](super::Group)'s offsets with native members, but not its
-//! membership: a group has members of one protocol at a time, and may change it while it has none.
+//! The groups of Kafka clients. They share a [`Group`](super::Group)'s offsets with native members.
 //!
 //! | file | contents |
 //! |---|---|
@@ -9,13 +8,10 @@
 //! | `command`, `apply` | the commands, and their effect on a shard |
 //! | `timers` | the leader's deadlines, which are not replicated |
 //! | `view`, `embedded` | descriptions, and the part of classic members' bytes that names partitions |
-//! | `field`, `snapshot` | the stored formats |
+//! | `snapshot` | their part of a checkpoint |
 //!
 //! Every step of a rebalance is a command, so a new coordinator continues where the last one stopped. A heartbeat that
 //! changes nothing is answered from the applied state. All of this needs feature level 3.
-
-#[macro_use]
-mod field;
 
 mod apply;
 mod assignors;
@@ -33,7 +29,6 @@ use busbar_proto::MemberId;
 pub(super) use self::{
     apply::apply,
     consumer::Bounds,
-    field::Field,
     snapshot::{has_state, put_state, read_state},
 };
 pub use self::{
@@ -121,6 +116,14 @@ impl KafkaGroup {
         match self {
             Self::Classic(group) => group.members.len(),
             Self::Consumer(group) => group.members.len(),
+        }
+    }
+
+    /// The highest number of a member.
+    fn newest_member(&self) -> Option<MemberId> {
+        match self {
+            Self::Classic(group) => group.members.keys().next_back().copied(),
+            Self::Consumer(group) => group.members.keys().next_back().copied(),
         }
     }
 

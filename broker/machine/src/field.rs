@@ -1,21 +1,18 @@
-//! The stored form of the Kafka groups' commands and state. A struct is its fields in the order in which `fields!`
+//! Binary formats that are declared instead of written by hand. A struct is its fields in the order in which `fields!`
 //! lists them, an enum is the number that `variants!` gives it and then its fields, and a collection starts with its
-//! length. So those lists are the format, and must not be reordered.
+//! length. So those lists are the format, and must not be reordered. `primitives!` adds a type with its own encoding.
 //!
 //! Invariants: equal values have equal bytes. Collections grow only as their elements are read.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use busbar_proto::{GroupName, MemberId, Offset, TopicName};
+use busbar_proto::{MemberId, Offset, TopicName};
 use bytes::{BufMut as _, Bytes, BytesMut};
 
-use crate::{
-    codec::{DecodeError, Reader, put_bytes, put_signed, put_unsigned},
-    group::{PartitionKey, TopicView, command},
-};
+use crate::codec::{DecodeError, Reader, put_bytes, put_signed, put_unsigned};
 
 /// A value with a stored form.
-pub(in crate::group) trait Field: Sized {
+pub(crate) trait Field: Sized {
     fn put(&self, out: &mut BytesMut);
 
     /// `name` names the value in errors.
@@ -24,13 +21,13 @@ pub(in crate::group) trait Field: Sized {
 
 macro_rules! fields {
     ($type:ident { $($field:ident),* }) => {
-        impl $crate::group::kafka::Field for $type {
+        impl $crate::field::Field for $type {
             fn put(&self, out: &mut bytes::BytesMut) {
-                $($crate::group::kafka::Field::put(&self.$field, out);)*
+                $($crate::field::Field::put(&self.$field, out);)*
             }
 
             fn get(reader: &mut $crate::codec::Reader<'_>, _: &'static str) -> Result<Self, $crate::codec::DecodeError> {
-                Ok(Self { $($field: $crate::group::kafka::Field::get(reader, stringify!($field))?),* })
+                Ok(Self { $($field: $crate::field::Field::get(reader, stringify!($field))?),* })
             }
         }
     };
@@ -38,13 +35,13 @@ macro_rules! fields {
 
 macro_rules! variants {
     ($type:ident { $($number:literal => $variant:ident $(($inner:ident))? $({ $($field:ident),* })?,)* }) => {
-        impl $crate::group::kafka::Field for $type {
+        impl $crate::field::Field for $type {
             fn put(&self, out: &mut bytes::BytesMut) {
                 match self {
                     $(Self::$variant $(($inner))? $({ $($field),* })? => {
                         bytes::BufMut::put_u8(out, $number);
-                        $($crate::group::kafka::Field::put($inner, out);)?
-                        $($($crate::group::kafka::Field::put($field, out);)*)?
+                        $($crate::field::Field::put($inner, out);)?
+                        $($($crate::field::Field::put($field, out);)*)?
                     })*
                 }
             }
@@ -52,8 +49,8 @@ macro_rules! variants {
             fn get(reader: &mut $crate::codec::Reader<'_>, name: &'static str) -> Result<Self, $crate::codec::DecodeError> {
                 match reader.byte(name)? {
                     $($number => Ok(Self::$variant
-                        $(($crate::group::kafka::Field::get(reader, stringify!($inner))?))?
-                        $({ $($field: $crate::group::kafka::Field::get(reader, stringify!($field))?),* })?
+                        $(($crate::field::Field::get(reader, stringify!($inner))?))?
+                        $({ $($field: $crate::field::Field::get(reader, stringify!($field))?),* })?
                     ),)*
                     other => Err(reader.invalid(name, other)),
                 }
@@ -64,13 +61,13 @@ macro_rules! variants {
 
 macro_rules! primitives {
     ($($type:ty: |$value:ident, $out:ident| $put:expr, |$reader:ident, $name:pat_param| $get:expr;)*) => {$(
-        impl Field for $type {
-            fn put(&self, $out: &mut BytesMut) {
+        impl $crate::field::Field for $type {
+            fn put(&self, $out: &mut bytes::BytesMut) {
                 let $value = self;
                 $put;
             }
 
-            fn get($reader: &mut Reader<'_>, $name: &'static str) -> Result<Self, DecodeError> {
+            fn get($reader: &mut $crate::codec::Reader<'_>, $name: &'static str) -> Result<Self, $crate::codec::DecodeError> {
                 $get
             }
         }
@@ -80,6 +77,7 @@ macro_rules! primitives {
 primitives! {
     bool: |value, out| out.put_u8(u8::from(*value)), |reader, name| reader.flag(name);
     u32: |value, out| put_unsigned(out, (*value).into()), |reader, name| reader.narrow(name);
+    u64: |value, out| put_unsigned(out, *value), |reader, name| reader.unsigned(name);
     i32: |value, out| put_signed(out, (*value).into()), |reader, name| reader.narrow_signed(name);
     i64: |value, out| put_signed(out, *value), |reader, name| reader.signed(name);
     MemberId: |value, out| put_unsigned(out, value.get()), |reader, name| reader.unsigned(name).map(Self::new);
@@ -87,9 +85,6 @@ primitives! {
     Bytes: |value, out| put_bytes(out, value), |reader, name| reader.bytes(name, usize::MAX).map(Self::copy_from_slice);
     String: |value, out| put_bytes(out, value.as_bytes()), |reader, name| reader.text(name, usize::MAX);
     TopicName: |value, out| put_bytes(out, value.as_str().as_bytes()), |reader, name| reader.text(name, usize::MAX);
-    GroupName: |value, out| put_bytes(out, value.as_str().as_bytes()), |reader, _| command::any_group(reader);
-    PartitionKey: |value, out| command::put_key(out, value), |reader, _| command::key(reader);
-    TopicView: |value, out| command::put_seen(out, value), |reader, _| command::seen(reader);
 }
 
 impl<T: Field> Field for Option<T> {
