@@ -91,10 +91,13 @@ async fn without_a_quorum_a_read_is_served_and_marked() -> anyhow::Result<()> {
     assert_eq!(allowed.track(Staleness::allow(admin.list_topics())).await?.len(), 1);
     assert_eq!([listed, missing, allowed].map(|reads| reads.is_possibly_stale()), [true, true, false]);
 
-    for command in ["topic list", "topic describe t", "cluster status", "user list", "acl list", "policy list"] {
+    for command in ["topic list", "topic describe t", "cluster status", "user list", "acl list"] {
         let ran = busbar.run(&command.split(' ').chain(["-o", "json"]).collect::<Vec<_>>()).await?.success()?;
         ensure!(ran.json()?["possibly_stale"] == true && ran.stderr.contains("possibly stale"), "{command}: {ran:?}");
     }
+    // Its JSON is an array, which has no place for the key.
+    let ran = busbar.run(&["policy", "list", "-o", "json"]).await?.success()?;
+    ensure!(ran.stdout.trim() == "[]" && ran.stderr.contains("possibly stale"), "{ran:?}");
     let node = cluster.node(1)?;
     let listed = Curl::new(node, &cluster.admin())?.get("/v1/topics", &[]).await?.json()?;
     ensure!(listed["possibly_stale"] == true && listed["topics"][0]["name"] == "t", "{listed}");
