@@ -1,5 +1,5 @@
 # Busbar's commands; `make` alone lists them. There are three cargo profiles: `release` for what ships or is measured,
-# `quick` for the programs of the demo and the tests, and `dev` for lints and the tests themselves.
+# `quick` for the programs that the tests run, and `dev` for lints, the tests themselves and the demo.
 
 SHELL := /bin/sh
 # Read when a recipe runs, not when make starts: `deps` may have changed what it finds.
@@ -10,7 +10,7 @@ RELEASE_ENV := export BUSBAR_ROCKSDB_OPT_LEVEL=2; $(ENV)
 RUFF := busbar-python -m ruff
 PYTHON_SOURCES := tests/python tests/kafka benches/compare
 KAFKA := busbar-python -B tests/kafka
-# Every build selects all programs, and `--bin` picks one. Another selection would compile with other features.
+# A build selects all programs, and `--bin` picks one. Another selection would compile again, with other features.
 PROGRAMS := -p busbar -p busbar-bench -p busbar-sim -p busbar-chaos -p busbar-checker
 PACKAGES := $(if $(P),--package $(P) --package busbar-features,--workspace)
 # The tests that need a missing program are reported as skipped.
@@ -42,9 +42,9 @@ demo: ## start three brokers, kill the leader, check every acknowledged record
 	@echo "[1/3] checking for a C++ compiler, libclang and RocksDB"
 	@.ci/deps build
 	@echo "[2/3] compiling busbar (some minutes, the first time)"
-	@$(CARGO) build --profile quick --locked $(PROGRAMS) --bin busbar
-	@echo "[3/3] running the demo (15 s)"
-	@$(ENV); "$$CARGO_TARGET_DIR/quick/busbar" demo
+	@$(ENV); CARGO_INCREMENTAL=0 cargo build --locked -p busbar
+	@echo "[3/3] running the demo for 15 s; this build is not optimised, and \`make bench\` shows the speed"
+	@$(ENV); "$$CARGO_TARGET_DIR/debug/busbar" demo
 
 check: lint ## format, lints and the quick tests (P=crate: that crate, with all its tests but the scenarios)
 	$(NEXTEST) $(PACKAGES) --profile $(if $(P),crate,quick) --no-tests=pass
