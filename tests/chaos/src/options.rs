@@ -90,7 +90,7 @@ impl Options {
 /// The broker under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Target {
-    /// Busbar: the binary named by TEST_BUSBAR, or else the release build next to this program
+    /// Busbar: the binary named by TEST_BUSBAR, or else the one next to this program
     Busbar,
     /// The same, with librdkafka's producers and consumers on its Kafka port
     #[cfg(feature = "kafka")]
