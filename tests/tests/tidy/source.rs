@@ -131,7 +131,8 @@ fn push_tokens(stream: TokenStream, tokens: &mut Vec<Token>) {
 pub(crate) fn used_paths(tokens: &[Token]) -> Vec<(String, usize)> {
     let mut found = Vec::new();
     let mut rest = tokens;
-    while let Some(at) = rest.iter().position(|token| token.text == "use") {
+    // `use<..>` is the capture list of an `impl Trait`.
+    while let Some(at) = rest.windows(2).position(|pair| pair[0].text == "use" && pair[1].text != "<") {
         let end = rest[at..].iter().position(|token| token.text == ";").map_or(rest.len(), |end| at + end);
         flatten(&rest[at + 1..end], &mut Vec::new(), &mut found);
         rest = &rest[end..];
@@ -215,7 +216,8 @@ mod tests {
 
     #[test]
     fn use_trees_are_flattened() {
-        let code = "pub use a::b;\nuse c::{d::{e, f as g}, h::*,\n i};\nuse self::j;";
+        let code =
+            "pub use a::b;\nuse c::{d::{e, f as g}, h::*,\n i};\nuse self::j;\nfn k() -> impl L + use<> { m(); n }";
         let want = [("a::b", 1), ("c::d::e", 2), ("c::d::f", 2), ("c::h::*", 2), ("c::i", 3), ("self::j", 4)];
         let want: Vec<_> = want.map(|(path, line)| (path.to_owned(), line)).into();
         assert_eq!(used_paths(&Source::new("a.rs", code).tokens()), want);
