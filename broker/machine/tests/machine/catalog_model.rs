@@ -176,6 +176,12 @@ fn check(before: &Catalog, after: &Catalog, command: &Command, outcome: &Outcome
         }
         _ => (),
     }
+    check_placement(before, after, command, seen);
+    check_sets(before, after);
+}
+
+/// Checks where the replicas are, and that nothing which was removed comes back.
+fn check_placement(before: &Catalog, after: &Catalog, command: &Command, seen: &mut Seen) {
     let unreachable: &[NodeId] = match command {
         Command::CreateTopic { unreachable, .. }
         | Command::GrowTopic { unreachable, .. }
@@ -211,7 +217,6 @@ fn check(before: &Catalog, after: &Catalog, command: &Command, outcome: &Outcome
         "a node is back"
     );
     assert!(after.topics().iter().all(|topic| after.topics().by_name(topic.name.as_str()) == Some(topic)));
-    check_sets(before, after);
 }
 
 /// Checks that each partition is in exactly one set, and stays there.
