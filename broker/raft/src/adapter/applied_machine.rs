@@ -46,7 +46,7 @@ impl<M: Machine> AppliedMachine<M> {
 }
 
 /// The apply task's access to a machine of any type.
-pub(crate) trait Applier: Send + Sync + 'static {
+pub trait Applier: Send + Sync + 'static {
     fn apply(&self, at: LogPosition, head: &[u8]) -> Result<Applied, MachineError>;
     fn advance(&self, at: LogPosition);
     fn mark(&self) -> u64;

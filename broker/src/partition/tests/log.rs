@@ -1,6 +1,6 @@
 //! Tests that a partition's log gives the same results in both layouts, also with rejected entries in it.
 
-use busbar_machine::partition::SetMachine;
+use busbar_machine::{catalog::TopicConfig, partition::SetMachine};
 use busbar_proto::{LogIndex, Offset, Reason, Term, batch};
 use busbar_storage::ReadMode;
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use super::{World, batch_at, batch_of};
 use crate::{
     env::{Clock as _, SystemClock},
     partition::{log::entry::valid_batches, reader::Reader},
-    raft::adapter::convert,
+    raft::adapter::{applied_machine::Applier as _, convert},
 };
 
 test_both_layouts!(
@@ -252,5 +252,19 @@ async fn the_first_record_of_a_time_is_found_whatever_the_order(partitions: u32)
         }
         world.fill_segments(1_000, 2).await;
     }
+    world.stop().await;
+}
+
+/// Apply changes the machine first, and then the applied index. Retention by size removes all before this offset.
+#[tokio::test]
+async fn a_record_that_is_being_applied_is_not_skipped() {
+    let world = World::start(TopicConfig::default()).await;
+    world.store(1_000, b"applied").await;
+    let machine = world.replica.group().machine();
+    let before = machine.applied();
+    let newest = world.store(1_000, b"being applied").await.base_offset;
+    machine.publish(before);
+    let first = world.driven(world.replica.log().first_offset_from(before.at.index.next())).await;
+    assert_eq!(first.unwrap(), newest);
     world.stop().await;
 }

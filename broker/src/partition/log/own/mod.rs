@@ -137,8 +137,8 @@ impl OwnLog {
 
     pub(super) async fn first_offset_from(&self, mut from: LogIndex) -> Result<Offset, ReadError> {
         loop {
-            // Read this before the view, so that a record appended in between is not skipped.
-            let high_watermark = self.bounds().1;
+            // This must not be ahead of the view, or a record would be skipped. The machine's own can be.
+            let high_watermark = Offset::new(self.group.machine().applied().mark);
             let view = self.view(from);
             // Read one entry at a time; the first one is usually enough.
             let (entries, next) = self.group.read_records_to(from, view.end, 1).await?;
