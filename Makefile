@@ -62,11 +62,13 @@ lint: deps ## format and lints; never writes to the tree
 	! .ci/deps has node || tests/console/lint.sh
 
 # The workspace turns on the client's optional features, so the client is also linted and documented without them.
+# The comments of crates that are not published may link to private items.
 doc: ## check the API documentation, and the client without its optional features
 	$(CARGO) clippy --locked -p busbar-client -- -D warnings
 	$(CARGO) clippy --locked -p busbar-client --features tracing -- -D warnings
-	$(ENV); RUSTDOCFLAGS="-D warnings" cargo doc --locked -p busbar-client --no-deps
-	$(ENV); RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps
+	$(ENV); RUSTDOCFLAGS="-D warnings" cargo doc --locked -p busbar-client -p busbar-proto --no-deps
+	$(ENV); RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" \
+		cargo doc --locked --workspace --no-deps --keep-going
 
 test-build:
 	$(CARGO) nextest run --locked --workspace --no-run
