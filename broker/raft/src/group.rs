@@ -33,6 +33,7 @@ use super::{
     recovery::{fatal::FailureReason, rollback::catch_up},
     registry::Registry,
     types::{GroupError, RaftTiming},
+    workarounds,
 };
 
 /// How long the start of a group waits for the end of its log to become durable.
@@ -175,9 +176,8 @@ fn start_core(options: GroupOptions, applier: Arc<dyn Applier>) -> BoxFuture<'st
         let raft = Raft::new(node.get(), config, network, log_store, machine).await;
         let raft = raft.map_err(|fatal| failed(fatal.to_string()))?;
         read_retry.enable();
+        workarounds::wait_for_metrics(&raft).await.map_err(failed)?;
         if lazy {
-            // This returns once the core has published its commit index, which the divergence check needs.
-            raft.is_initialized().await.map_err(|fatal| failed(fatal.to_string()))?;
             // The previous core had allowed these entries to be retired. Without this call, the follower of an idle
             // leader would keep them in the journal permanently.
             let applied = applier.applied_index().get();

@@ -44,6 +44,14 @@ const TRANSFER_STEP_TIMEOUT: Duration = Duration::from_millis(300);
 /// vote for itself does not step down.
 const NO_CANDIDATE: u64 = 0;
 
+/// Waits until a new core has published its stored state.
+///
+/// `Raft::new` returns before the core's task has run, and until then the metrics show no vote, no log and no voters. A
+/// restored replica would take itself for the only one. The core handles requests only after it has published them.
+pub(super) async fn wait_for_metrics(raft: &RaftHandle) -> Result<(), String> {
+    raft.with_raft_state(|_| ()).await.map_err(|fatal| fatal.to_string())
+}
+
 /// Ends the lease of the leader of `vote` on this replica. Does nothing if the leader has changed.
 ///
 /// openraft's voters refuse all candidates while the lease lasts, and only a leader transfer ends a lease early. So

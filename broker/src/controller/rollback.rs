@@ -122,6 +122,10 @@ impl RollbackController {
             Some(partition.replicas.iter().chain(partition.target()).copied().collect())
         });
         let mut voters: BTreeSet<NodeId> = assigned.unwrap_or_else(|| group.members().0);
+        if voters.is_empty() {
+            // The copy is older than the replica's first entry, so any node may be a voter.
+            voters.extend(self.node.addresses.all().into_iter().map(|(node, _)| node));
+        }
         voters.remove(&self.node.id());
         voters
     }

@@ -47,6 +47,20 @@ async fn a_failed_core_is_no_leader_and_its_group_continues_after_a_restart() {
     fixture.shut_down(group).await;
 }
 
+/// With one thread, the core's task runs only if the start waits for it.
+#[tokio::test]
+async fn a_started_group_shows_its_stored_voters_vote_and_log_at_once() {
+    let fixture = Fixture::new(Threading::Threads);
+    let group = fixture.start().await;
+    follow(&group).await;
+    let stored = (group.members(), group.control.core.vote(), group.progress().last);
+    group.stop().await;
+
+    let group = fixture.start().await;
+    assert_eq!((group.members(), group.control.core.vote(), group.progress().last), stored);
+    fixture.shut_down(group).await;
+}
+
 /// The replica has voted for another initial node, which failed before it sent the group's first entry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_that_voted_for_a_failed_initializer_initializes_the_group() {
