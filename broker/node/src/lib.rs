@@ -18,7 +18,10 @@ use std::{sync::Arc, time::Duration};
 use bootstrap::initialize_stored;
 use busbar_broker::{
     admission::Admission,
-    cluster::{LocalNode, ReplicatedCatalog, leaders::Leaders, read_barrier, replicas::ReplicaTable, serving::Serving},
+    cluster::{
+        Components, LocalNode, ReplicatedCatalog, leaders::Leaders, read_barrier, replicas::ReplicaTable,
+        serving::Serving,
+    },
     config::Config,
     controller::{Controllers, discovery},
     data_dir::DataDir,
@@ -110,7 +113,7 @@ impl Node {
             lazy: false,
         };
         let (group, initial_voters) = (Group::start(options, Catalog::new()).await?, membership.initial_voters);
-        let local = Arc::new(LocalNode {
+        let local = LocalNode::new(Components {
             catalog: ReplicatedCatalog::new(membership.node, group, rpc.clone(), addresses.clone(), clock.clone()),
             leaders: Leaders::default(),
             replicas: ReplicaTable::default(),

@@ -1,7 +1,8 @@
 //! The components of one node that request handlers and controllers share.
 
-use std::{sync::Arc, time::Duration};
+use std::{ops::Deref, sync::Arc, time::Duration};
 
+use busbar_env::util::erased::Erased;
 use busbar_machine::catalog::{Catalog, FeatureLevel};
 use busbar_proto::{GroupId, NodeId, PartitionId, Reason, Refusal, TopicId};
 use busbar_storage::{LogEngine, vfs::Vfs};
@@ -26,8 +27,19 @@ use crate::{
     tls::Tls,
 };
 
+/// This node, as handlers and controllers see it.
+pub struct LocalNode(Erased<Components>);
+
+impl Deref for LocalNode {
+    type Target = Components;
+
+    fn deref(&self) -> &Components {
+        &self.0
+    }
+}
+
 /// Handles to this node's components. State that only one handler or controller needs does not belong here.
-pub struct LocalNode {
+pub struct Components {
     pub config: Arc<Config>,
     pub identity: Arc<Identity>,
     pub advertised: AdvertisedAddresses,
@@ -67,6 +79,10 @@ pub struct AdvertisedAddresses {
 }
 
 impl LocalNode {
+    pub fn new(components: Components) -> Arc<Self> {
+        Arc::new(Self(Erased::new(components)))
+    }
+
     pub fn id(&self) -> NodeId {
         self.identity.node
     }

@@ -26,5 +26,5 @@ pub(crate) mod shard_topics;
 
 pub(crate) use catalog::COMMAND_BYTES_MAX;
 pub use catalog::ReplicatedCatalog;
-pub use local_node::LocalNode;
+pub use local_node::{Components, LocalNode};
 pub(crate) use replicas::LocalReplica;

@@ -10,7 +10,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use busbar_proto::{NodeId, backoff::Backoff};
 use futures::{StreamExt as _, stream};
 
-use crate::{cluster::LocalNode, raft::network::Source};
+use crate::{
+    cluster::{Components, LocalNode},
+    raft::network::Source,
+};
 
 /// The delay between two searches. It grows while the same peers stay missing.
 const DELAY_MIN: Duration = Duration::from_millis(250);
@@ -56,7 +59,7 @@ impl Discovery {
 
     /// The known peers: those that are missing, and those that are connected.
     fn peers(&self) -> (Vec<NodeId>, Vec<NodeId>) {
-        let LocalNode { addresses, links, .. } = &*self.node;
+        let Components { addresses, links, .. } = &**self.node;
         let peers = addresses.all().into_iter().map(|(node, _)| node).filter(|node| *node != self.node.id());
         peers.partition(|node| !links.is_up(*node) || addresses.is_uncertain(*node))
     }
@@ -86,7 +89,7 @@ impl Discovery {
 
     /// Learns from the node at an address. Returns that node if it has a cluster id.
     async fn ask(&self, address: String, expected: Vec<NodeId>) -> Option<NodeId> {
-        let LocalNode { identity, addresses, links, rpc, .. } = &*self.node;
+        let Components { identity, addresses, links, rpc, .. } = &**self.node;
         let response = rpc.locate(&address, identity.hello_expecting(&expected)).await;
         let response = response.inspect_err(|refusal| tracing::trace!(address, %refusal, "no peer found")).ok()?;
         if let Some(refusal) = &response.refusal {

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use busbar_machine::catalog::{Catalog, Command, Outcome};
 use busbar_proto::Refusal;
 
-use crate::cluster::LocalNode;
+use crate::cluster::{Components, LocalNode};
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -42,7 +42,7 @@ impl Registration {
     }
 
     async fn register(&self) -> Result<Outcome, Refusal> {
-        let LocalNode { catalog, config, identity, advertised, .. } = &*self.node;
+        let Components { catalog, config, identity, advertised, .. } = &**self.node;
         let incarnation = format!("{:032x}", rand::random::<u128>());
         let _: Outcome =
             catalog.submit(Command::InitCluster { cluster: config.cluster.name.clone(), incarnation }).await?;

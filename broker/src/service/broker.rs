@@ -1,6 +1,8 @@
 //! The request handlers of one node, as listeners receive them.
 
-use std::sync::Arc;
+use std::{ops::Deref, sync::Arc};
+
+use busbar_env::util::erased::Erased;
 
 use super::{
     audit::Audit,
@@ -34,8 +36,19 @@ use crate::{
     partition::Replica,
 };
 
-/// One handler for each kind of request. All listeners of a node share one `Broker`, and so its limits.
-pub struct Broker {
+/// The request handlers. All listeners of a node share one `Broker`, and so its limits.
+pub struct Broker(Erased<Handlers>);
+
+impl Deref for Broker {
+    type Target = Handlers;
+
+    fn deref(&self) -> &Handlers {
+        &self.0
+    }
+}
+
+/// One handler for each kind of request.
+pub struct Handlers {
     node: Arc<LocalNode>,
     /// Checks credentials.
     pub authenticator: Arc<Authenticator>,
@@ -68,7 +81,7 @@ impl Broker {
         let audit = Audit::start(&node);
         let authenticator = Arc::new(Authenticator::new(node.clone(), audit.clone()));
         let authorizer = Authorizer::start(node.clone(), authenticator.clone(), audit.clone());
-        Self {
+        Self(Erased::new(Handlers {
             publish: PublishHandler::new(node.clone()),
             producers: ProducerHandler::new(node.clone(), authorizer.clone()),
             fetch: FetchHandler::new(node.clone(), authorizer.clone()),
@@ -90,7 +103,7 @@ impl Broker {
             authorizer,
             audit,
             node,
-        }
+        }))
     }
 
     /// Waits until the handlers see every change of the catalog that was complete before this call, as far as a quorum

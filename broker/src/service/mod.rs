@@ -50,6 +50,6 @@ mod users;
 pub mod validate;
 pub mod views;
 
-pub use broker::Broker;
+pub use broker::{Broker, Handlers};
 pub use context::{ClientProtocol, RequestContext};
 pub use delete_records::delete_records;

@@ -2,4 +2,5 @@
 
 pub mod channel;
 pub mod coalesce;
+pub mod erased;
 pub mod log_limit;
