@@ -27,15 +27,15 @@ use busbar_broker::{
     data_dir::DataDir,
     service::{Broker, peers::PeerHandler},
     telemetry::Metrics,
-    tls::{PeerNet, Tls},
+    tls::Tls,
 };
 use busbar_env::{Env, NodeClock, Tasks};
 use busbar_listener::{grpc, http, kafka};
 use busbar_machine::catalog::Catalog;
 use busbar_proto::{GroupId, NodeId};
 use busbar_raft::{
-    Group, GroupOptions, Registry,
-    network::{Links, rpc_client::RpcClient, server::PeerServer},
+    Group, Registry,
+    network::{rpc_client::RpcClient, server::PeerServer},
     recovery::{rebuild::StoredGroup, rollback::Rollback},
 };
 use futures::future::BoxFuture;
@@ -45,9 +45,6 @@ use tokio::sync::watch;
 pub use error::StartError;
 
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// A request between nodes fails after this many election timeouts without a response.
-const REPLY_DEADLINE_ELECTIONS: u64 = 4;
 
 /// A running node.
 pub struct Node {
@@ -72,14 +69,14 @@ impl Node {
 
     async fn wire(config: Config, env: Env, tls: Arc<Tls>) -> Result<Self, StartError> {
         let Env { clock, disk, net, blocking } = env;
-        let (peer_net, tasks) = (PeerNet::wrap(net.clone(), &tls), Tasks::with_blocking(blocking));
+        let ((routes, relay), tasks) = (wiring::peer_network(&net, &tls), Tasks::with_blocking(blocking));
         let (config, segments_max) = wiring::fit_descriptor_limit(config)?;
         let dir = DataDir::open(disk.files(), &config.node.data_dir)?;
         dir.check_not_refused().and_then(|()| dir.check_not_recovering())?;
         let listeners = wiring::listen(&config, &*net, &*clock)?;
         let engine = wiring::open_log(&config, &*disk, &dir, segments_max)?;
         let (failed, fatal) = wiring::watch_fatal(&engine);
-        let rpc = Arc::new(RpcClient::new(peer_net.clone()));
+        let rpc = Arc::new(RpcClient::new(routes.clone()));
         let membership = join::find_membership(&config, &dir, &listeners.advertised, &rpc).await?;
         let store = disk.open_state(&dir.state())?;
         let clock = NodeClock::start(clock, &store, config.clock.step_delay_ms.get(), &tasks);
@@ -89,29 +86,19 @@ impl Node {
         let addresses = wiring::address_book(&membership, &listeners.advertised);
         let seed_addresses: Vec<String> = config.cluster.join.iter().map(ToString::to_string).collect();
         engine.set_repair_source(wiring::repair_source(&identity, &addresses, &seed_addresses, &rpc));
-        let reply_deadline = Duration::from_millis(config.raft.election_max_ms.get() * REPLY_DEADLINE_ELECTIONS);
-        let links = Arc::new(Links::new(identity.clone(), addresses.clone(), peer_net, tasks.child(), reply_deadline));
+        let links = wiring::start_links(&config, &identity, &addresses, &routes, &tasks);
         Rollback::start(&links, disk.files(), &dir.log(), &engine, &tasks);
         let (registry, hooks) = (Arc::new(Registry::default()), Arc::new(PeerHandler::new(engine.clone())));
         let watch = wiring::watch_peers(&config, membership.node, &registry, &links, &clock, &tasks);
-        let peers = PeerServer::new(identity.clone(), registry.clone(), watch.clone(), tasks.clone(), hooks.clone());
+        let peers =
+            PeerServer::new(identity.clone(), registry.clone(), watch.clone(), tasks.clone(), hooks.clone(), relay);
         let tunnels = grpc::serve_peers(listeners.peers, peers, tls.clone(), clock.clone(), &tasks);
         let log = engine.group(busbar_storage::GroupId(GroupId::CATALOG.get()))?;
-        let stored = StoredGroup { id: GroupId::CATALOG, log: log.clone(), store: store.clone() };
+        let stored = StoredGroup { id: GroupId::CATALOG, log, store: store.clone() };
         let others = || [addresses.others(membership.node), seed_addresses.clone()].concat();
         wiring::restore_catalog(&stored, others, &rpc).await?;
         initialize_stored(&stored, membership.initial_voters.as_ref())?;
-        let options = GroupOptions {
-            id: GroupId::CATALOG,
-            node: membership.node,
-            log,
-            store: store.clone(),
-            links: links.clone(),
-            registry: registry.clone(),
-            timing: config.raft.group_timing(),
-            tasks: tasks.child(),
-            lazy: false,
-        };
+        let options = wiring::catalog_options(&config, membership.node, &stored, &links, &registry, &tasks);
         let (group, initial_voters) = (Group::start(options, Catalog::new()).await?, membership.initial_voters);
         let local = LocalNode::new(Components {
             catalog: ReplicatedCatalog::new(membership.node, group, rpc.clone(), addresses.clone(), clock.clone()),
@@ -130,6 +117,7 @@ impl Node {
             engine,
             store,
             addresses,
+            routes,
             links,
             liveness: watch.liveness,
             rpc,

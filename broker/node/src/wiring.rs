@@ -11,7 +11,7 @@ use busbar_broker::{
     config::{Config, HostPort, SecurityMode},
     controller::rebuild,
     data_dir::DataDir,
-    tls::Tls,
+    tls::{PeerNet, Tls},
 };
 use busbar_env::{Clock, Disk, Net, StateStore, Tasks, descriptors, net::Listener};
 use busbar_listener::connection::{
@@ -20,13 +20,16 @@ use busbar_listener::connection::{
 };
 use busbar_proto::{NodeId, address};
 use busbar_raft::{
-    GroupError, Registry,
+    GroupError, GroupOptions, Registry,
     failover::{
         election::{Failover, FailoverOptions},
         liveness::Liveness,
     },
     hibernation::{Hibernation, HibernationOptions, tick_suppression::suppress_ticks},
-    network::{AddressBook, Identity, Links, Source, rpc_client::RpcClient, server::PeerWatch},
+    network::{
+        AddressBook, Identity, Links, Source, relay::Relay, router::route_peers, routes::Routes, rpc_client::RpcClient,
+        server::PeerWatch,
+    },
     recovery::{rebuild::StoredGroup, repair::PeerRepairSource},
 };
 use busbar_storage::{LogEngine, LogOptions};
@@ -38,6 +41,9 @@ use super::{error::StartError, join::Membership};
 const CATALOG_REBUILD_ATTEMPTS: u32 = 30;
 
 const CATALOG_REBUILD_DELAY: Duration = Duration::from_secs(1);
+
+/// A request between nodes fails after this many election timeouts without a response.
+const REPLY_DEADLINE_ELECTIONS: u64 = 4;
 
 /// The bound ports.
 pub(super) struct Listeners {
@@ -103,6 +109,51 @@ pub(super) fn address_book(membership: &Membership, advertised: &AdvertisedAddre
     }
     addresses.record(membership.node, Source::Announced, &advertised.peer);
     addresses
+}
+
+/// The routes to the peers, and the relay for their routes to each other.
+pub(super) fn peer_network(net: &Arc<dyn Net>, tls: &Arc<Tls>) -> (Arc<Routes>, Relay) {
+    let tls = tls.clone();
+    let routes = Routes::new(net.clone(), Box::new(move |net| PeerNet::wrap(net, &tls)));
+    // Most relayed connections are the tunnels of a peer's gateway.
+    let tunnels = descriptors::http_shares(descriptors::raise_limit()).tunnels;
+    (Arc::new(routes), Relay::new(net.clone(), tunnels))
+}
+
+/// Creates the set of links, and starts the task that chooses their routes.
+pub(super) fn start_links(
+    config: &Config,
+    identity: &Arc<Identity>,
+    addresses: &Arc<AddressBook>,
+    routes: &Arc<Routes>,
+    tasks: &Tasks,
+) -> Arc<Links> {
+    let reply_deadline = Duration::from_millis(config.raft.election_max_ms.get() * REPLY_DEADLINE_ELECTIONS);
+    let links =
+        Arc::new(Links::new(identity.clone(), addresses.clone(), routes.clone(), tasks.child(), reply_deadline));
+    tasks.spawn("peer routes", route_peers(routes.clone(), links.clone(), tasks.clone()));
+    links
+}
+
+pub(super) fn catalog_options(
+    config: &Config,
+    node: NodeId,
+    stored: &StoredGroup,
+    links: &Arc<Links>,
+    registry: &Arc<Registry>,
+    tasks: &Tasks,
+) -> GroupOptions {
+    GroupOptions {
+        id: stored.id,
+        node,
+        log: stored.log.clone(),
+        store: stored.store.clone(),
+        links: links.clone(),
+        registry: registry.clone(),
+        timing: config.raft.group_timing(),
+        tasks: tasks.child(),
+        lazy: false,
+    }
 }
 
 /// The source from which the log engine fetches intact copies of damaged entries.

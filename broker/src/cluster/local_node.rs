@@ -21,7 +21,7 @@ use crate::{
     raft::{
         Registry,
         failover::liveness::Liveness,
-        network::{AddressBook, Identity, Links, rpc_client::RpcClient},
+        network::{AddressBook, Identity, Links, routes::Routes, rpc_client::RpcClient},
     },
     telemetry::Metrics,
     tls::Tls,
@@ -54,6 +54,8 @@ pub struct Components {
     pub store: Arc<dyn StateStore>,
     /// The peer addresses of the other nodes.
     pub addresses: Arc<AddressBook>,
+    /// The network for connections to other nodes.
+    pub routes: Arc<Routes>,
     pub links: Arc<Links>,
     /// The failure detector.
     pub liveness: Arc<Liveness>,

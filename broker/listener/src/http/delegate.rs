@@ -18,10 +18,10 @@ use axum::{
 use busbar_broker::{
     cluster::LocalNode,
     service::{Broker, ClientProtocol, authentication::Caller},
-    tls::{ConnectionSecurity, PeerNet},
+    tls::ConnectionSecurity,
 };
 use busbar_env::{
-    Net, descriptors,
+    Net as _, descriptors,
     net::{Stream, forward_writes},
 };
 use busbar_machine::catalog::FeatureLevel;
@@ -58,7 +58,6 @@ struct Shared {
     local: Arc<LocalNode>,
     broker: Arc<Broker>,
     tunnels: Tunnels,
-    peer_net: Arc<dyn Net>,
     /// One for each tunnel to another node.
     descriptors: Arc<Semaphore>,
     spares: Mutex<Vec<Spare>>,
@@ -82,9 +81,8 @@ pub struct HttpCaller {
 impl Delegate {
     /// The delegate of this node.
     pub fn new(local: Arc<LocalNode>, broker: Arc<Broker>, tunnels: Tunnels) -> Self {
-        let peer_net = PeerNet::wrap(local.net.clone(), &local.tls);
         let descriptors = Arc::new(Semaphore::new(descriptors::http_shares(descriptors::raise_limit()).tunnels));
-        Self(Arc::new(Shared { local, broker, tunnels, peer_net, descriptors, spares: Mutex::default() }))
+        Self(Arc::new(Shared { local, broker, tunnels, descriptors, spares: Mutex::default() }))
     }
 
     /// Serves the requests that other nodes' gateways forward.
@@ -169,12 +167,12 @@ impl HttpCaller {
     }
 
     async fn open(&self, node: NodeId, carries: Carries) -> io::Result<Stream> {
-        let Shared { local, peer_net, descriptors, .. } = &*self.node;
+        let Shared { local, descriptors, .. } = &*self.node;
         let address = local.addresses.get(node).ok_or_else(|| io::Error::other("the node's address is unknown"))?;
         let limit = |_| io::Error::other("this node has its limit of tunnels open: raise the limit of open files");
         let _descriptor = descriptors.clone().try_acquire_owned().map_err(limit)?;
         let connect = async {
-            let mut stream = peer_net.dial(&address).await?;
+            let mut stream = local.routes.dial(&address).await?;
             Origin { carries, ..self.origin.clone() }.write(&mut stream).await?;
             Ok(Box::new(Counted { stream, _descriptor }) as Stream)
         };

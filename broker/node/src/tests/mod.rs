@@ -1,6 +1,8 @@
 //! Tests of whole nodes in one process, and their harness: nodes on in-memory files that a test can corrupt.
 
+mod availability;
 mod group_init;
+mod network;
 mod read_barrier;
 mod rebuild;
 mod removal;
@@ -19,7 +21,7 @@ use busbar_broker::{
     partition::{PublishBatch, PublishResult, Replica},
     service::{Broker, ClientProtocol, RequestContext},
 };
-use busbar_env::{Disk, Env, StateError, StateStore, state::MemoryState};
+use busbar_env::{Disk, Env, Net, StateError, StateStore, Tcp, state::MemoryState};
 use busbar_machine::catalog::{Command, TopicConfig};
 use busbar_proto::{
     Offset, PartitionId, TopicId,
@@ -29,6 +31,7 @@ use busbar_storage::{LogEngine, LogOptions, OpenError, RecoveryReport, sim::SimV
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
+use self::network::TestNetwork;
 use super::Node;
 
 const CONTEXT: RequestContext = RequestContext {
@@ -80,12 +83,16 @@ fn ports_of(node: &Node) -> Ports {
 
 /// Starts a node that joins the cluster of `other`, or bootstraps its own.
 async fn start(disk: &TestDisk, ports: Ports, other: Option<&Node>) -> Node {
+    start_on(Arc::new(Tcp), disk, ports, other).await
+}
+
+async fn start_on(net: Arc<dyn Net>, disk: &TestDisk, ports: Ports, other: Option<&Node>) -> Node {
     let mut config = Config::default();
     config.node.data_dir = PathBuf::from("/data");
     config.listen.address = HostPort::new("127.0.0.1", ports.0);
     config.listen.peer_address = HostPort::new("127.0.0.1", ports.1);
     config.cluster.join = other.map(|other| HostPort::new("127.0.0.1", ports_of(other).1)).into_iter().collect();
-    Node::start(config, Env::system(disk.clone())).await.unwrap()
+    Node::start(config, Env { net, ..Env::system(disk.clone()) }).await.unwrap()
 }
 
 /// Creates a topic with one partition.
@@ -155,6 +162,7 @@ struct TestCluster {
     nodes: [Option<Node>; 3],
     ports: [Ports; 3],
     disks: [TestDisk; 3],
+    network: TestNetwork,
 }
 
 impl TestCluster {
@@ -166,20 +174,34 @@ impl TestCluster {
             disk.log.tail_cache_bytes = 64 << 10;
             disk
         });
-        let first = start(&disks[0], ANY_PORTS, None).await;
+        let network = TestNetwork::default();
+        let first = start_on(network.of(0), &disks[0], ANY_PORTS, None).await;
         assert!(first.broker().catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().iter().count() == 1).await);
-        let second = start(&disks[1], ANY_PORTS, Some(&first)).await;
-        let third = start(&disks[2], ANY_PORTS, Some(&first)).await;
+        let second = start_on(network.of(1), &disks[1], ANY_PORTS, Some(&first)).await;
+        let third = start_on(network.of(2), &disks[2], ANY_PORTS, Some(&first)).await;
         assert!(first.broker().catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().iter().count() == 3).await);
         create(first.broker(), TOPIC).await;
         let nodes = [first, second, third];
-        let cluster = Self { ports: nodes.each_ref().map(ports_of), nodes: nodes.map(Some), disks };
+        let cluster = Self { ports: nodes.each_ref().map(ports_of), nodes: nodes.map(Some), disks, network };
         for broker in cluster.brokers() {
             assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.topics().by_id(TOPIC).is_some()).await);
         }
         cluster.publish(b"the first").await;
         cluster.catch_up().await;
         cluster
+    }
+
+    async fn start_with_three_voters() -> Self {
+        let cluster = Self::start().await;
+        for broker in cluster.brokers() {
+            let group = broker.catalog().group();
+            until("all nodes vote", || group.members().0.len() == 3 && !group.is_joint_consensus()).await;
+        }
+        cluster
+    }
+
+    fn broker(&self, node: usize) -> &Broker {
+        self.nodes[node].as_ref().expect("it runs").broker()
     }
 
     fn brokers(&self) -> impl Iterator<Item = &Arc<Broker>> {
@@ -242,12 +264,12 @@ impl TestCluster {
     }
 
     async fn restart(&mut self, node: usize) {
-        self.nodes[node] = Some(start(&self.disks[node], self.ports[node], None).await);
+        self.nodes[node] = Some(start_on(self.network.of(node), &self.disks[node], self.ports[node], None).await);
     }
 
-    async fn shutdown(mut self) {
-        for node in 0..3 {
-            self.stop(node).await;
+    async fn shutdown(self) {
+        for node in self.nodes.into_iter().flatten() {
+            node.shutdown().await;
         }
     }
 }

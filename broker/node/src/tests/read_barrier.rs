@@ -6,18 +6,9 @@ use busbar_broker::{
 };
 use busbar_proto::TopicId;
 
-use super::{CONTEXT, TestCluster, create, until};
+use super::{CONTEXT, TestCluster, create};
 
 const MISSED: TopicId = TopicId::from_bytes([2; 16]);
-
-async fn start_with_three_voters() -> TestCluster {
-    let cluster = TestCluster::start().await;
-    for broker in cluster.brokers() {
-        let group = broker.catalog().group();
-        until("all nodes vote", || group.members().0.len() == 3 && !group.is_joint_consensus()).await;
-    }
-    cluster
-}
 
 async fn lists(broker: &Broker, topic: TopicId) -> bool {
     broker.topics.list(&CONTEXT).await.unwrap().topics.iter().any(|listed| listed.name == topic.to_string())
@@ -25,7 +16,7 @@ async fn lists(broker: &Broker, topic: TopicId) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_missed_a_change_is_stale_alone_and_current_with_a_quorum() {
-    let mut cluster = start_with_three_voters().await;
+    let mut cluster = TestCluster::start_with_three_voters().await;
     cluster.stop(2).await;
     create(cluster.brokers().next().expect("it runs"), MISSED).await;
     cluster.stop(1).await;
@@ -52,7 +43,7 @@ async fn a_node_that_missed_a_change_is_stale_alone_and_current_with_a_quorum() 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_has_a_change_after_the_barrier_which_writes_no_entry() {
     const ROUNDS: u8 = 30;
-    let cluster = start_with_three_voters().await;
+    let cluster = TestCluster::start_with_three_voters().await;
     let brokers: Vec<_> = cluster.brokers().collect();
     for (number, writer) in (2..8).zip(brokers.iter().cycle()) {
         let topic = TopicId::from_bytes([number; 16]);

@@ -102,8 +102,14 @@ impl Identity {
             boot: self.boot.get(),
             peer_address: self.peer_address.clone(),
             has_quorum: self.has_quorum.load(Ordering::Relaxed),
+            can_relay: true,
             ..wire::Hello::default()
         }
+    }
+
+    /// A hello to which a node responds without taking the connection for a link.
+    pub(super) fn hello_without_link(&self) -> wire::Hello {
+        wire::Hello { to_node: self.node.get(), ..self.hello() }
     }
 
     /// The hello for an address at which one of `nodes` may listen.

@@ -22,8 +22,8 @@ use crate::recovery::rollback::Rollback;
 
 /// The outgoing links of one node, opened on first use.
 pub struct Links {
-    identity: Arc<Identity>,
-    addresses: Arc<AddressBook>,
+    pub(super) identity: Arc<Identity>,
+    pub(super) addresses: Arc<AddressBook>,
     tasks: Tasks,
     net: Arc<dyn Net>,
     reply_timeout: Duration,
@@ -141,6 +141,22 @@ impl Links {
     /// The peers to which this node has links.
     pub(crate) fn peers(&self) -> BTreeSet<NodeId> {
         self.open.lock().keys().map(|(node, _)| *node).collect()
+    }
+
+    /// The connected peers that can relay, with their addresses.
+    pub(super) fn relays(&self) -> Vec<(NodeId, String)> {
+        let mut nodes = self.addresses.all();
+        let open = self.open.lock();
+        nodes.retain(|(node, _)| {
+            open.get(&(*node, Lane::Control)).and_then(Link::remote).is_some_and(|it| it.can_relay)
+        });
+        nodes
+    }
+
+    /// The connected peer that has this address.
+    pub(super) fn connected_at(&self, address: &str) -> Option<NodeId> {
+        let mut nodes = self.addresses.all().into_iter();
+        nodes.find(|(node, known)| known == address && self.is_up(*node)).map(|(node, _)| node)
     }
 
     /// Whether a link to `peer` is up now.

@@ -22,6 +22,9 @@ mod leader_view;
 pub mod link;
 mod links;
 mod protocol;
+pub mod relay;
+pub mod router;
+pub mod routes;
 pub mod rpc_client;
 pub mod server;
 #[cfg(test)]

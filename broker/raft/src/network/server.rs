@@ -33,6 +33,7 @@ use super::{
     identity::Identity,
     links::Links,
     protocol::{NODE_REMOVED, WINDOW_REQUESTS, failed, stream_ended},
+    relay::Relay,
 };
 use crate::{
     adapter::{
@@ -68,6 +69,7 @@ pub struct PeerServer<H> {
     watch: PeerWatch,
     tasks: Tasks,
     hooks: Arc<H>,
+    relay: Arc<Relay>,
     /// Limits the log lines about refused hellos, which any client can send at any rate.
     refusal_log: Arc<LogRateLimiter>,
 }
@@ -94,13 +96,14 @@ impl PeerWatch {
 
 impl<H> Clone for PeerServer<H> {
     fn clone(&self) -> Self {
-        let Self { identity, registry, watch, tasks, hooks, refusal_log } = self;
+        let Self { identity, registry, watch, tasks, hooks, relay, refusal_log } = self;
         Self {
             identity: identity.clone(),
             registry: registry.clone(),
             watch: watch.clone(),
             tasks: tasks.clone(),
             hooks: hooks.clone(),
+            relay: relay.clone(),
             refusal_log: refusal_log.clone(),
         }
     }
@@ -114,8 +117,9 @@ impl<H: PeerHooks> PeerServer<H> {
         watch: PeerWatch,
         tasks: Tasks,
         hooks: Arc<H>,
+        relay: Relay,
     ) -> Self {
-        Self { identity, registry, watch, tasks, hooks, refusal_log: Arc::default() }
+        Self { identity, registry, watch, tasks, hooks, relay: Arc::new(relay), refusal_log: Arc::default() }
     }
 
     /// The handlers of the peer messages that are not part of Raft.
@@ -163,8 +167,8 @@ impl<H: PeerHooks> PeerServer<H> {
 
     /// Serves one connection after its preamble, until it closes. Calls `on_handshake` once the hello is accepted.
     pub async fn serve(self, socket: impl AsyncRead + AsyncWrite + Send, on_handshake: impl FnOnce() + Send) {
-        let (read, mut write) = tokio::io::split(socket);
-        let mut input = Incoming::untrusted(read);
+        let (mut read, mut write) = tokio::io::split(socket);
+        let mut input = Incoming::untrusted(&mut read);
         let hello = match tokio::time::timeout(HELLO_TIMEOUT, input.next()).await {
             Ok(Ok(Some(Frame { body: Some(Body::Hello(hello)), .. }))) => hello,
             _ => return tracing::debug!("closing a peer connection that did not start with a hello"),
@@ -174,6 +178,14 @@ impl<H: PeerHooks> PeerServer<H> {
             && let Some(times) = self.refusal_log.note(self.watch.clock.now())
         {
             tracing::error!(peer = hello.node, reason = failed.message, times, "refusing a peer");
+        }
+        if let Ok(ours) = &checked
+            && !hello.relay_to.is_empty()
+        {
+            on_handshake();
+            drop(input);
+            let outcome = self.relay.serve((read, write), &hello.relay_to, ours.clone(), &self.watch.links).await;
+            return tracing::debug!(peer = hello.node, ?outcome, "a relayed connection has ended");
         }
         let is_peer = checked.is_ok() && self.identity.is_addressee(&hello);
         let body = Some(checked.map_or_else(Body::Failed, Body::Hello));

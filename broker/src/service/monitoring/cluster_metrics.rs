@@ -30,6 +30,11 @@ fn export_cluster(node: &LocalNode, out: &mut Exposition) {
     out.gauge("busbar_supported_feature_level", "The highest feature level that this node agrees to.", supported);
     let peers = nodes.into_iter().map(|peer| (vec![("peer", peer.to_string())], node.is_in_contact(peer)));
     out.gauges("busbar_peer_up", "1 if this node is in contact with that node, or is that node.", peers);
+    out.gauge(
+        "busbar_relayed_peers",
+        "Peers that this node reaches through another node.",
+        node.routes.relayed_count(),
+    );
     let leader = quorum::confirmed_leader(node.catalog.group(), |peer| node.is_in_contact(peer));
     out.gauge("busbar_catalog_has_leader", "1 if the catalog has a leader with a quorum.", leader.is_some());
 }

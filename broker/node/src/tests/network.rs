@@ -1,0 +1,86 @@
+//! TCP on which a test can drop what one node sends to another.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::Arc,
+};
+
+use busbar_env::{
+    Net, Tcp,
+    net::{Listener, Stream},
+};
+use futures::future::BoxFuture;
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    sync::watch,
+};
+
+/// The sending and the receiving node, by index.
+type Direction = (usize, usize);
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct TestNetwork(watch::Sender<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    listeners: BTreeMap<String, usize>,
+    cuts: BTreeSet<Direction>,
+}
+
+impl TestNetwork {
+    pub(super) fn of(&self, node: usize) -> Arc<dyn Net> {
+        Arc::new(NodeNet { network: self.clone(), node })
+    }
+
+    /// Holds back the bytes in these directions, and in no others.
+    pub(super) fn cut(&self, cuts: &[Direction]) {
+        self.0.send_modify(|state| state.cuts = cuts.iter().copied().collect());
+    }
+
+    async fn wait_open(&self, direction: Direction) {
+        self.0.subscribe().wait_for(|state| !state.cuts.contains(&direction)).await.map(drop).unwrap();
+    }
+
+    async fn copy(self, direction: Direction, mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) {
+        let mut buffer = vec![0; 64 << 10];
+        loop {
+            let read = from.read(&mut buffer).await.unwrap_or(0);
+            self.wait_open(direction).await;
+            if read == 0 || to.write_all(&buffer[..read]).await.is_err() {
+                let _closed = to.shutdown().await;
+                return;
+            }
+        }
+    }
+}
+
+#[derive(Debug)]
+struct NodeNet {
+    network: TestNetwork,
+    node: usize,
+}
+
+impl Net for NodeNet {
+    fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>> {
+        let listener = Tcp.listen(address)?;
+        let bound = listener.address()?;
+        self.network.0.send_modify(|state| state.listeners.extend([(bound, self.node)]));
+        Ok(listener)
+    }
+
+    fn dial(&self, address: &str) -> BoxFuture<'static, io::Result<Stream>> {
+        let (network, from, dialed) = (self.network.clone(), self.node, Tcp.dial(address));
+        let to = network.0.borrow().listeners[address];
+        Box::pin(async move {
+            network.wait_open((from, to)).await;
+            network.wait_open((to, from)).await;
+            let (from_peer, to_peer) = tokio::io::split(dialed.await?);
+            let (near, far) = tokio::io::duplex(64 << 10);
+            let (from_node, to_node) = tokio::io::split(far);
+            tokio::spawn(network.clone().copy((from, to), from_node, to_peer));
+            tokio::spawn(network.copy((to, from), from_peer, to_node));
+            Ok(Box::new(near) as Stream)
+        })
+    }
+}

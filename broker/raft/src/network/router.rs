@@ -1,0 +1,140 @@
+//! Chooses the route to each peer (decision 0045).
+//!
+//! ```text
+//!           a ping fails, the peer responds through a relay, and then still not directly
+//!   direct ──────────────────────────────────────────────────────────────────────────────▶ relayed
+//!          ◀──────────────────────────────────────────────────────────────────────────────
+//!           direct probes succeed for 30 s, or one does while the relay fails
+//! ```
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use busbar_env::{Net, Tasks};
+use busbar_peer::{Beat, frame::Body};
+use busbar_proto::{GroupId, NodeId};
+use futures::{StreamExt as _, stream::FuturesUnordered};
+
+use super::{link::Lane, links::Links, relay::exchange_hellos, routes::Routes};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The time for a ping or a direct probe. A relayed probe makes two connections, and has twice as long.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The direct probes that must succeed in a row before a working relay is left, so that a flapping link is not used.
+const STABLE_PROBES: u32 = 60;
+/// The relays that one check tries.
+const RELAYS_TRIED: usize = 4;
+
+/// Keeps a working route to each peer that has a link, until the node stops.
+pub async fn route_peers(routes: Arc<Routes>, links: Arc<Links>, tasks: Tasks) {
+    let mut known = BTreeSet::from([links.identity.node]);
+    loop {
+        for peer in links.peers().into_iter().filter(|peer| known.insert(*peer)) {
+            let router = Router { peer, routes: routes.clone(), links: links.clone(), state: State::default() };
+            tasks.spawn("peer route", router.run());
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+struct Router {
+    peer: NodeId,
+    routes: Arc<Routes>,
+    links: Arc<Links>,
+    state: State,
+}
+
+/// What is known about one address of the peer.
+#[derive(Default)]
+struct State {
+    address: String,
+    relay: Option<NodeId>,
+    /// Whether a ping has succeeded on the current route.
+    has_responded: bool,
+    /// The direct probes that have succeeded in a row.
+    direct_probes: u32,
+    /// The first candidate of the next search for a relay.
+    next_candidate: usize,
+}
+
+impl Router {
+    async fn run(mut self) {
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let address = self.links.addresses.get(self.peer).unwrap_or_default();
+            if address != self.state.address {
+                if self.state.relay.is_some() {
+                    self.switch(None);
+                }
+                self.state = State { address, ..State::default() };
+            }
+            if !self.state.address.is_empty() {
+                self.check().await;
+            }
+        }
+    }
+
+    async fn check(&mut self) {
+        let (peer, link) = (self.peer, self.links.get(self.peer, Lane::Control));
+        let responds = link.call(GroupId::CATALOG, Body::Beat(Beat::default()), RESPONSE_TIMEOUT).await.is_ok();
+        self.state.has_responded |= responds;
+        if self.state.relay.is_some() {
+            self.state.direct_probes = if self.responds_directly().await { self.state.direct_probes + 1 } else { 0 };
+            let needed = if responds { STABLE_PROBES } else { 1 };
+            if self.state.direct_probes >= needed {
+                tracing::info!(%peer, "a peer can be reached directly again");
+                return self.switch(None);
+            }
+        }
+        if responds {
+            return;
+        }
+        match self.find_relay().await {
+            // The direct probe comes second, because the peer may only just have started or resumed.
+            Some((relay, net)) if self.state.relay != Some(relay) && !self.responds_directly().await => {
+                tracing::warn!(%peer, %relay, "a peer responds only through another node: check the network");
+                self.switch(Some((relay, net)));
+            }
+            // Calls and tunnels to a peer that has vanished would wait much longer than its link.
+            None if self.state.has_responded && !self.links.is_up(peer) => self.switch(None),
+            _ => {}
+        }
+    }
+
+    fn switch(&mut self, relayed: Option<(NodeId, Arc<dyn Net>)>) {
+        let (relay, net) = relayed.unzip();
+        (self.state.relay, self.state.has_responded, self.state.direct_probes) = (relay, false, 0);
+        self.routes.replace(&self.state.address, net);
+        self.links.redial(self.peer);
+    }
+
+    /// The first of a few other nodes through which the peer responds.
+    async fn find_relay(&mut self) -> Option<(NodeId, Arc<dyn Net>)> {
+        let mut candidates = self.links.relays();
+        candidates.retain(|(node, _)| *node != self.peer);
+        let first = self.state.next_candidate.checked_rem(candidates.len())?;
+        candidates.rotate_left(first);
+        self.state.next_candidate = first + RELAYS_TRIED;
+        let (this, mut probes) = (&*self, FuturesUnordered::new());
+        for (relay, address) in candidates.into_iter().take(RELAYS_TRIED) {
+            let net = this.routes.through(address, this.links.identity.clone());
+            probes.push(async move { this.responds_on(&*net, RESPONSE_TIMEOUT * 2).await.then_some((relay, net)) });
+        }
+        loop {
+            if let Some(found) = probes.next().await? {
+                return Some(found);
+            }
+        }
+    }
+
+    async fn responds_directly(&self) -> bool {
+        self.responds_on(&*self.routes.direct, RESPONSE_TIMEOUT).await
+    }
+
+    async fn responds_on(&self, net: &dyn Net, limit: Duration) -> bool {
+        let probe = async {
+            let mut stream = net.dial(&self.state.address).await?;
+            exchange_hellos(&mut stream, self.links.identity.hello_without_link()).await
+        };
+        matches!(tokio::time::timeout(limit, probe).await, Ok(Ok(theirs)) if theirs.node == self.peer.get())
+    }
+}
