@@ -12,7 +12,7 @@ use busbar_machine::catalog::{Catalog, Command, FeatureLevel, Outcome};
 use busbar_proto::{NodeId, Reason, Refusal};
 use bytes::Bytes;
 
-use super::refresh::Refresh;
+use super::{isolation::Isolation, refresh::Refresh};
 use crate::{
     env::Clock,
     raft::{
@@ -41,6 +41,7 @@ pub struct ReplicatedCatalog {
     admitting: tokio::sync::Mutex<()>,
     /// Served by [`super::read_barrier::serve`].
     barrier_rounds: Refresh,
+    pub(crate) isolation: Isolation,
 }
 
 impl ReplicatedCatalog {
@@ -60,6 +61,7 @@ impl ReplicatedCatalog {
             clock,
             admitting: tokio::sync::Mutex::default(),
             barrier_rounds: Refresh::default(),
+            isolation: Isolation::default(),
         }
     }
 
@@ -84,6 +86,7 @@ impl ReplicatedCatalog {
         self.require_level(command.required_level()).await?;
         let bytes = command.encode();
         check_size(&bytes)?;
+        self.isolation.require_quorum().await?;
         let maybe_applied = AtomicBool::new(false);
         let attempts = async {
             loop {
@@ -128,11 +131,24 @@ impl ReplicatedCatalog {
             Some(leader) => {
                 let no_address = || Refusal::new(Reason::NoLeader, format!("no address of node {leader} is known"));
                 let address = self.addresses.get(leader).ok_or_else(no_address)?;
-                let outcome = self.rpc.forward(&address, command).await?;
+                let outcome = tokio::select! {
+                    biased;
+                    outcome = self.rpc.forward(&address, command) => outcome?,
+                    // A leader that is cut off never responds.
+                    () = self.wait_replaced(leader) => {
+                        return Err(Refusal::new(Reason::OutcomeUnknown, "the catalog's leader has changed"));
+                    }
+                };
                 Outcome::decode(&outcome).map_err(|error| Refusal::new(Reason::Internal, error.to_string()))
             }
             None => Err(Refusal::new(Reason::NoLeader, "the catalog has no leader now").retry_after(RETRY_DELAY)),
         }
+    }
+
+    /// Waits until another node than `leader` leads the catalog. Cancel safe.
+    async fn wait_replaced(&self, leader: NodeId) {
+        let mut watch = self.group.watch_leadership();
+        while watch.current().leader.is_none_or(|current| current == leader) && watch.changed().await {}
     }
 
     /// Proposes an encoded command. Fails unless this node leads the catalog.

@@ -8,12 +8,14 @@
 //! | `refresh` | work that waiting callers share |
 //! | `leaders` | the leader of each group and the disk state of each node, from node reports |
 //! | `quorum` | whether a leader has a quorum |
+//! | `isolation` | whether this node is cut off from a quorum |
 //! | `placement` | the nodes that can take replicas, and the wait for their racks |
 //! | `replicas` | the table of replicas on this node |
 //! | `serving` | whether this node serves clients |
 //! | `shard_topics` | the topic changes that a consumer group shard must apply |
 
 mod catalog;
+mod isolation;
 pub mod leaders;
 pub mod local_node;
 pub(crate) mod placement;

@@ -6,6 +6,7 @@
 //! |---|---|---|
 //! | `reconcile` | opens and deletes replicas | `supervisor`, `group_init`, `rebuild`, `removal` |
 //! | `discovery` | finds peers that have changed their address | |
+//! | `isolation` | detects that this node is cut off from a quorum | |
 //! | `registration` | registers this node in the catalog | |
 //! | `feature_level` | raises the cluster's feature level | |
 //! | `leader_report` | reports this node's leaderships and disk state | |
@@ -37,6 +38,7 @@ mod feature_level;
 mod future_times;
 mod group_coordinator;
 pub mod group_init;
+mod isolation;
 mod lag;
 mod leader_report;
 mod leadership;
@@ -105,6 +107,7 @@ impl Controllers {
         tasks.spawn("rollback", RollbackController::new(node.clone()).run());
         tasks.spawn("reconcile", Arc::new(reconciler).run());
         tasks.spawn("discovery", Discovery::new(node.clone()).run());
+        tasks.spawn("isolation", isolation::detect_isolation(node.clone()));
         tasks.spawn("register", Registration::new(node.clone()).run());
         tasks.spawn("feature level", FeatureLevelController::new(node.clone()).run());
         tasks.spawn("leader reports", LeaderReporter::new(node.clone()).run());

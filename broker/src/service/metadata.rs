@@ -16,11 +16,11 @@ use super::{
     views,
 };
 use crate::{
-    cluster::{LocalNode, serving::Target},
+    cluster::{LocalNode, quorum, serving::Target},
     config::HostPort,
 };
 
-/// A live node that serves Kafka clients.
+/// A node that serves Kafka clients.
 #[derive(Clone, Debug)]
 pub struct KafkaNode {
     /// The node's id, which Kafka's protocol limits to 31 bits.
@@ -55,16 +55,47 @@ impl MetadataHandler {
         }
     }
 
-    /// The live nodes that serve Kafka clients, by id.
+    /// Resolves when a client that connects now should go to another node, because this one can't reach a quorum.
+    /// Cancel safe.
+    pub async fn wait_isolated(&self) -> Refusal {
+        self.node.catalog.isolation.wait_isolated().await
+    }
+
+    /// Waits until a quorum has reported since the start. Before that, [`Self::kafka_nodes`] lacks their addresses.
+    /// Cancel safe.
+    pub async fn wait_for_kafka_nodes(&self) {
+        let mut versions = self.node.leaders.watch();
+        while !self.is_quorum(|id| self.node.leaders.build_of(id).is_some()) && versions.changed().await.is_ok() {}
+    }
+
+    /// The nodes that serve Kafka clients, by id: the live ones or, if they are no quorum, all. Clients forget a node
+    /// that is not listed, and would be left with those that are cut off.
     pub fn kafka_nodes(&self) -> Vec<KafkaNode> {
-        let ids: Vec<NodeId> = self.node.catalog.read(|catalog| catalog.nodes().ids().collect());
-        ids.into_iter().filter_map(|id| self.kafka_node(id)).collect()
+        let mut ids: Vec<NodeId> = self.node.catalog.read(|catalog| catalog.nodes().ids().collect());
+        let live: Vec<NodeId> = ids.iter().copied().filter(|id| self.is_alive(*id)).collect();
+        if self.is_quorum(|id| live.contains(&id)) {
+            ids = live;
+        }
+        ids.into_iter().filter_map(|id| self.last_known_kafka_node(id)).collect()
     }
 
     /// Where Kafka clients reach a node; `None` if it is down or serves none.
     pub fn kafka_node(&self, id: NodeId) -> Option<KafkaNode> {
-        let is_alive = id == self.node.id() || self.node.leaders.is_alive(id, self.node.clock.now());
-        let address = self.node.leaders.kafka_address(id).filter(|_| is_alive)?;
+        self.last_known_kafka_node(id).filter(|_| self.is_alive(id))
+    }
+
+    fn is_alive(&self, id: NodeId) -> bool {
+        id == self.node.id() || self.node.leaders.is_alive(id, self.node.clock.now())
+    }
+
+    /// Whether a quorum of the catalog's voters meets `condition`. A new node knows no voters.
+    fn is_quorum(&self, condition: impl Fn(NodeId) -> bool) -> bool {
+        let (voters, _) = self.node.catalog.group().members();
+        voters.is_empty() || quorum::is_quorum(&voters, condition)
+    }
+
+    fn last_known_kafka_node(&self, id: NodeId) -> Option<KafkaNode> {
+        let address = self.node.leaders.kafka_address(id)?;
         let rack = self.node.catalog.read(|catalog| catalog.nodes().get(id)?.rack.clone());
         Some(KafkaNode { id: id.get().try_into().ok()?, address, rack })
     }
@@ -107,7 +138,7 @@ impl MetadataHandler {
     }
 
     /// The metadata now and after each change. Ends with an error when the caller loses its credentials, or the right
-    /// to the only requested topic.
+    /// to the only requested topic, and when this node is isolated.
     pub async fn watch(
         &self,
         context: RequestContext,
@@ -123,6 +154,7 @@ impl MetadataHandler {
                 biased;
                 refusal = handler.authorizer.revoked(&context, access.as_slice()) => return Some((Err(refusal), None)),
                 changed = versions.changed() => changed.ok()?,
+                refusal = handler.wait_isolated() => return Some((Err(refusal), None)),
             }
             let response = handler.current(&context, &topics);
             // A client takes a response without its topic for a deletion.

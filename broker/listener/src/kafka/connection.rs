@@ -45,6 +45,8 @@ enum Closed {
     #[error(transparent)]
     Refused(#[from] Refusal),
     #[error(transparent)]
+    Isolated(Refusal),
+    #[error(transparent)]
     Frame(FrameError),
     #[error("a request can't be decoded: {0}")]
     Decode(#[from] DecodeError),
@@ -70,7 +72,7 @@ struct Server {
     fetcher: Fetcher,
 }
 
-/// Serves a connection until it closes or is evicted, or the node stops.
+/// Serves a connection until it closes or is evicted, or the node stops or is isolated.
 pub(super) async fn serve(connection: Connection, broker: Arc<Broker>, fault_log: Arc<LogRateLimiter>) {
     let tracked = connection.tracked().clone();
     let mut server = Server::new(connection, broker.clone());
@@ -79,6 +81,7 @@ pub(super) async fn serve(connection: Connection, broker: Arc<Broker>, fault_log
         () = tracked.evicted() => return,
         () = broker.tasks().cancelled() => Closed::Expected("the node is stopping"),
         () = login_missed(&tracked) => Closed::Expected("the client did not log in in time"),
+        refusal = broker.metadata.wait_isolated() => Closed::Isolated(refusal),
         closed = server.run() => closed,
     };
     let (peer, client_id) = (tracked.peer(), &server.call.client_id);
@@ -90,6 +93,8 @@ pub(super) async fn serve(connection: Connection, broker: Arc<Broker>, fault_log
         }
         _ => tracing::debug!(%peer, ?client_id, "closing a Kafka connection: {closed}"),
     }
+    // Without a quorum the batches get no results, and the client should not wait for them.
+    let owed_timeout = if matches!(closed, Closed::Isolated(_)) { CLOSE_TIMEOUT } else { OWED_RESPONSES_TIMEOUT };
     let stopped = async {
         broker.tasks().cancelled().await;
         tokio::time::sleep(CLOSE_TIMEOUT).await;
@@ -98,7 +103,7 @@ pub(super) async fn serve(connection: Connection, broker: Arc<Broker>, fault_log
         biased;
         () = tracked.evicted() => {}
         () = stopped => {}
-        _closed = tokio::time::timeout(OWED_RESPONSES_TIMEOUT, server.close()) => {}
+        _closed = tokio::time::timeout(owed_timeout, server.close()) => {}
     }
 }
 
@@ -123,6 +128,7 @@ impl Server {
     async fn run(&mut self) -> Closed {
         // Waits while the node looks for its cluster.
         self.call.broker.metadata.identify().await;
+        self.call.broker.metadata.wait_for_kafka_nodes().await;
         loop {
             if let Err(closed) = self.step().await {
                 return closed;

@@ -3,10 +3,15 @@
 use busbar_broker::service::Broker;
 use busbar_machine::catalog::TopicConfig;
 use busbar_peer::{Frame, Hello, frame::Body};
+use busbar_proto::Reason;
 use busbar_raft::network::frames::{Incoming, PREAMBLE, write_frame};
-use tokio::{io::AsyncWriteExt as _, net::TcpStream};
+use futures::TryStreamExt as _;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+};
 
-use super::{CONTEXT, TestCluster, until};
+use super::{CONTEXT, TIMEOUT, TestCluster, until};
 
 fn names_all_leaders(broker: &Broker) -> bool {
     let topics = broker.metadata.visible_topics(&CONTEXT);
@@ -62,5 +67,45 @@ async fn a_node_relays_only_for_its_cluster_and_only_to_peer_ports() {
         let response = Incoming::untrusted(stream).next().await.unwrap().and_then(|frame| frame.body);
         assert_eq!(matches!(response, Some(Body::Hello(_))), is_relayed, "{name} to {address}: {response:?}");
     }
+    cluster.shutdown().await;
+}
+
+/// Sends Kafka's ApiVersions, and returns the future of all that the node sends until it closes the connection.
+async fn kafka_session(broker: &Broker) -> impl Future<Output = Vec<u8>> + use<> {
+    let mut stream = TcpStream::connect(broker.node().advertised.kafka.as_ref().unwrap()).await.unwrap();
+    stream.write_all(&[0, 0, 0, 10, 0, 18, 0, 0, 0, 0, 0, 1, 0, 0]).await.unwrap();
+    async move {
+        let mut received = Vec::new();
+        tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut received)).await.expect("it is closed").unwrap();
+        received
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_isolated_node_sends_its_clients_to_the_others() {
+    let mut cluster = TestCluster::start_with_three_voters().await;
+    let (isolated, other) = (cluster.broker(0), cluster.broker(1));
+    until("all nodes have reported", || isolated.metadata.kafka_nodes().len() == 3).await;
+    let (kafka, metadata) =
+        (kafka_session(isolated).await, isolated.metadata.watch(CONTEXT, Vec::new()).await.unwrap());
+    cluster.network.cut(&[(0, 1), (1, 0), (0, 2), (2, 0)]);
+    // The first node leads the catalog, so this command is forwarded to it.
+    let context = CONTEXT;
+    let created = other.topics.create(&context, "a".parse().unwrap(), 1, TopicConfig::default());
+    let watched = tokio::time::timeout(TIMEOUT, metadata.try_collect::<Vec<_>>());
+    let (created, watched, received) = tokio::join!(created, watched, kafka);
+    assert!(created.is_ok() && !received.is_empty(), "{created:?}");
+    assert_eq!(watched.unwrap().unwrap_err().reason, Reason::NoLeader);
+    assert!(!isolated.monitoring.readiness().is_ready());
+    assert_eq!(isolated.metadata.kafka_nodes().len(), 3);
+    until("the quorum leaves the node out", || other.metadata.kafka_nodes().len() == 2).await;
+    let refused = isolated.topics.create(&CONTEXT, "b".parse().unwrap(), 1, TopicConfig::default()).await.unwrap_err();
+    assert!(refused.reason.is_retryable() && refused.message.contains("can't reach a quorum"), "{refused}");
+
+    cluster.stop(0).await;
+    cluster.restart(0).await;
+    assert!(kafka_session(cluster.broker(0)).await.await.is_empty(), "it could name no other node");
+    cluster.network.cut(&[]);
+    assert_all_serve(&cluster, "healed").await;
     cluster.shutdown().await;
 }

@@ -95,6 +95,9 @@ impl GroupHandler {
         self.router.ensure_shards().await?;
         let (shard, group) = self.node.catalog.read(|catalog| shard_of(catalog, name)).ok_or_else(no_leader)?;
         let led = self.node.leaders.leader(group);
+        if led.is_none() {
+            self.node.catalog.isolation.require_quorum().await?;
+        }
         if let Some(shard) =
             self.node.replicas.shard(group).filter(|_| led.is_some_and(|(node, _)| node == self.node.id()))
         {
