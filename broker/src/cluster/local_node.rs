@@ -121,7 +121,7 @@ impl LocalNode {
         })
     }
 
-    /// The nodes that have missed their reports. New replicas are not placed on them.
+    /// The nodes that have missed their reports.
     pub(crate) fn unreachable_nodes(&self) -> Vec<NodeId> {
         let now = self.clock.now();
         let is_silent = |node: &NodeId| *node != self.id() && self.leaders.is_silent(*node, now);

@@ -38,6 +38,21 @@ impl Excluded {
     }
 }
 
+/// The nodes that get no new partitions of a topic with this many `replicas` (0 = the default). These are the
+/// unreachable ones, except for those that are needed as a minority of the replicas. They catch up when they return.
+pub(crate) fn avoided_nodes(local: &LocalNode, replicas: u32) -> Vec<NodeId> {
+    let mut avoided = local.unreachable_nodes();
+    local.catalog.read(|catalog| {
+        let wanted = if replicas == 0 { catalog.nodes().default_replicas(&[]) } else { replicas } as usize;
+        let in_service = catalog.nodes().iter().filter(|node| !node.draining).map(|node| node.id);
+        let (down, up): (Vec<NodeId>, Vec<NodeId>) = in_service.partition(|node| avoided.contains(node));
+        if let Some(needed) = down.get(..wanted.saturating_sub(up.len())).filter(|needed| needed.len() < up.len()) {
+            avoided.retain(|node| !needed.contains(node));
+        }
+    });
+    avoided
+}
+
 /// Plans a rebalance of the local catalog, on a blocking thread.
 pub(crate) async fn plan_rebalance(local: &LocalNode, excluded: &Excluded) -> Result<Vec<PlannedMove>, Refusal> {
     let layout = local.catalog.read(|catalog| Layout::new(catalog, &excluded.unreachable, &excluded.full));
@@ -52,7 +67,7 @@ pub(crate) async fn raft_groups(local: &LocalNode, config: &TopicConfig, growth:
         added > local.config.raft.share_above_partitions && growth.assignments.is_empty() && !config.cleanup.compacts();
     let groups = match growth.raft_groups {
         None if may_share && reaches_level(local, FeatureLevel::V4).await => {
-            let unreachable = local.unreachable_nodes();
+            let unreachable = avoided_nodes(local, config.replicas);
             Some(local.catalog.read(|catalog| catalog.nodes().default_raft_groups(added, &unreachable)))
         }
         chosen => chosen,

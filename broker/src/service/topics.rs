@@ -19,7 +19,7 @@ use super::{
 use crate::cluster::{
     LocalNode,
     local_node::unknown_topic_id,
-    placement::{raft_groups, wait_for_racks},
+    placement::{avoided_nodes, raft_groups, wait_for_racks},
 };
 
 /// How long this node waits to apply a change that the catalog's leader has committed.
@@ -70,7 +70,7 @@ impl TopicHandler {
             id,
             partitions,
             config,
-            unreachable: self.node.unreachable_nodes(),
+            unreachable: avoided_nodes(&self.node, config.replicas),
             node_replicas_max: Some(self.node.config.limits.replicas_max),
             properties,
             assignments,
@@ -94,7 +94,8 @@ impl TopicHandler {
     ) -> Result<(), Refusal> {
         self.authorize_creation(context, name, wanted).await?;
         let wanted = &self.with_groups(wanted.clone()).await;
-        let (id, unreachable) = (TopicId::from_bytes(rand::random()), self.node.unreachable_nodes());
+        let (id, unreachable) =
+            (TopicId::from_bytes(rand::random()), avoided_nodes(&self.node, wanted.config.replicas));
         let max = Some(self.node.config.limits.replicas_max);
         self.node.catalog.read(|catalog| catalog.check_creation(name, id, wanted, &unreachable, max).map(drop))
     }
@@ -119,7 +120,7 @@ impl TopicHandler {
 
     /// The number of replicas of a new topic that asks for none.
     pub fn default_replicas(&self) -> u32 {
-        let unreachable = self.node.unreachable_nodes();
+        let unreachable = avoided_nodes(&self.node, 0);
         self.node.catalog.read(|catalog| catalog.nodes().default_replicas(&unreachable))
     }
 
@@ -158,7 +159,8 @@ impl TopicHandler {
     /// Checks the growth of a topic from [`Self::get`] against this node's catalog, and changes nothing.
     pub async fn check_growth(&self, topic: &Topic, growth: Growth) -> Result<(), Refusal> {
         let growth = Growth { raft_groups: self.groups_of_growth(topic, &growth).await, ..growth };
-        let (unreachable, max) = (self.node.unreachable_nodes(), self.node.config.limits.replicas_max);
+        let (unreachable, max) =
+            (avoided_nodes(&self.node, topic.config.replicas), self.node.config.limits.replicas_max);
         self.node.catalog.read(|catalog| catalog.check_growth(topic, &growth, &unreachable, max))
     }
 
@@ -183,10 +185,10 @@ impl TopicHandler {
         };
         let Growth { partitions, assignments, .. } = growth;
         let command = Command::GrowTopic {
-            id: known.map(|topic| topic.id),
+            id: known.as_ref().map(|topic| topic.id),
             name: name.clone(),
             partitions,
-            unreachable: self.node.unreachable_nodes(),
+            unreachable: avoided_nodes(&self.node, known.as_ref().map_or(0, |topic| topic.config.replicas)),
             node_replicas_max: self.node.config.limits.replicas_max,
             assignments,
             raft_groups,

@@ -1,7 +1,7 @@
 //! Tests of a cluster with a broken link or a missing node.
 
 use busbar_broker::service::Broker;
-use busbar_machine::catalog::TopicConfig;
+use busbar_machine::catalog::{Growth, TopicConfig};
 use busbar_peer::{Frame, Hello, frame::Body};
 use busbar_proto::Reason;
 use busbar_raft::network::frames::{Incoming, PREAMBLE, write_frame};
@@ -107,5 +107,33 @@ async fn an_isolated_node_sends_its_clients_to_the_others() {
     assert!(kafka_session(cluster.broker(0)).await.await.is_empty(), "it could name no other node");
     cluster.network.cut(&[]);
     assert_all_serve(&cluster, "healed").await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn topics_are_created_and_grow_with_all_their_replicas_while_a_node_is_down() {
+    let mut cluster = TestCluster::start_with_three_voters().await;
+    let down = cluster.broker(2).node().id().get();
+    until("all nodes have reported", || cluster.broker(0).metadata.kafka_nodes().len() == 3).await;
+    cluster.stop(2).await;
+    let broker = cluster.broker(0);
+    until("the node counts as dead", || broker.metadata.kafka_nodes().len() == 2).await;
+    let create = |replicas: u32| async move {
+        let config = TopicConfig { replicas, ..TopicConfig::default() };
+        broker.topics.create(&CONTEXT, format!("t{replicas}").parse().unwrap(), 3, config).await
+    };
+    let (default, three, two, four) = tokio::join!(create(0), create(3), create(2), create(4));
+    for (topic, replicas) in [(default, 3), (three, 3), (two, 2)] {
+        for partition in topic.unwrap().partitions {
+            assert_eq!((partition.replicas.len(), partition.replicas.contains(&down)), (replicas, replicas == 3));
+        }
+    }
+    assert_eq!(four.unwrap_err().reason, Reason::FailedPrecondition);
+    broker.topics.grow(&CONTEXT, "t3".to_owned(), Growth { partitions: 4, ..Growth::default() }).await.unwrap();
+    until("all partitions have leaders", || names_all_leaders(broker)).await;
+
+    cluster.restart(2).await;
+    let led = || cluster.broker(2).partitions().iter().filter(|it| it.group().leadership().leader.is_some()).count();
+    until("the node has joined its partitions", || led() == 1 + 3 + 4).await;
     cluster.shutdown().await;
 }
