@@ -103,6 +103,7 @@ impl Node {
         let local = LocalNode::new(Components {
             catalog: ReplicatedCatalog::new(membership.node, group, rpc.clone(), addresses.clone(), clock.clone()),
             leaders: Leaders::default(),
+            followers: Default::default(),
             replicas: ReplicaTable::default(),
             admission: Admission::new(&config, engine.clone(), clock.clone()),
             metrics: Metrics::new(clock.clone()),

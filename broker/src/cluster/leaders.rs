@@ -53,6 +53,8 @@ struct State {
     kafka_addresses: BTreeMap<NodeId, HostPort>,
     /// The log start and high watermark of the partitions that each node leads.
     bounds: BTreeMap<NodeId, ReportedBounds>,
+    /// The replicas that are in sync in the groups that each node leads.
+    in_sync: BTreeMap<NodeId, BTreeMap<GroupId, Vec<u64>>>,
 }
 
 impl Default for Leaders {
@@ -94,9 +96,11 @@ impl Leaders {
     pub(crate) fn record_details(&self, node: NodeId, report: &LeaderReport) {
         let version = report.version.chars().take(VERSION_CHARS_MAX).collect();
         let bounds = reported_bounds(&report.led);
+        let in_sync = report.led.iter().map(|led| (GroupId::new(led.group), led.in_sync.clone())).collect();
         let mut state = self.state.lock();
         state.builds.insert(node, (version, report.feature_level.max(1)));
         state.bounds.insert(node, bounds);
+        state.in_sync.insert(node, in_sync);
         match HostPort::from_text(&report.kafka_address) {
             Ok(address) => state.kafka_addresses.insert(node, address),
             Err(_) => state.kafka_addresses.remove(&node),
@@ -121,6 +125,14 @@ impl Leaders {
         reported.get(&(group, None)).or_else(|| reported.get(&(group, Some(partition)))).copied()
     }
 
+    /// Whether a replica is in sync, as its leader last reported. `None` without a leader. Under a leader that is too
+    /// old to report this, every replica is.
+    pub(crate) fn is_in_sync(&self, group: GroupId, replica: NodeId) -> Option<bool> {
+        let state = self.state.lock();
+        let reported = state.in_sync.get(&state.led.get(&group)?.1)?.get(&group)?;
+        Some(reported.is_empty() || reported.contains(&replica.get()))
+    }
+
     /// Whether this node leads a group in which a quorum of the voters is not silent.
     pub(crate) fn leads_with_quorum(&self, group: &GroupHandle, now: Instant) -> bool {
         group.leadership().is_self && group.watch_leadership().receives_records(|node| !self.is_silent(node, now))
@@ -130,13 +142,14 @@ impl Leaders {
     /// again.
     pub(crate) fn expire(&self, now: Instant) {
         let mut state = self.state.lock();
-        let State { led, last_report, full, bounds, .. } = &mut *state;
+        let State { led, last_report, full, bounds, in_sync, .. } = &mut *state;
         let before = led.len();
         let is_alive = |node: &NodeId| {
             last_report.get(node).is_some_and(|last| now.saturating_duration_since(*last) <= REPORT_TIMEOUT)
         };
         led.retain(|_, led| is_alive(&led.1));
         full.retain(is_alive);
+        in_sync.retain(|node, _| is_alive(node));
         bounds.retain(|node, _| is_alive(node));
         let changed = led.len() != before;
         drop(state);

@@ -9,6 +9,7 @@ use busbar_storage::{LogEngine, vfs::Vfs};
 
 use super::{
     catalog::ReplicatedCatalog,
+    in_sync::Followers,
     leaders::Leaders,
     replicas::{LocalReplica, ReplicaTable},
     serving::Serving,
@@ -64,6 +65,7 @@ pub struct Components {
     pub registry: Arc<Registry>,
     pub catalog: ReplicatedCatalog,
     pub leaders: Leaders,
+    pub followers: Followers,
     pub replicas: ReplicaTable,
     pub admission: Admission,
     pub metrics: Arc<Metrics>,

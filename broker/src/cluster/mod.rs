@@ -7,6 +7,7 @@
 //! | `read_barrier` | the wait until this node's catalog is current |
 //! | `refresh` | work that waiting callers share |
 //! | `leaders` | the leader of each group and the disk state of each node, from node reports |
+//! | `in_sync` | which followers have caught up with this node |
 //! | `quorum` | whether a leader has a quorum |
 //! | `isolation` | whether this node is cut off from a quorum |
 //! | `placement` | the nodes that can take replicas, and the wait for their racks |
@@ -15,6 +16,7 @@
 //! | `shard_topics` | the topic changes that a consumer group shard must apply |
 
 mod catalog;
+pub mod in_sync;
 mod isolation;
 pub mod leaders;
 pub mod local_node;

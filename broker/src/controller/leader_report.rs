@@ -11,12 +11,15 @@ use busbar_peer::{
 use busbar_proto::{GroupId, NodeId, Term};
 
 use crate::{
-    cluster::{LocalNode, LocalReplica},
+    cluster::{LocalNode, LocalReplica, in_sync},
     raft::network::link::{Lane, Link},
     telemetry::VERSION,
 };
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(1000);
+
+/// The interval while a follower is about to be in sync.
+const JOINING_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The minimum time between two reports.
 const REPORT_GAP_MIN: Duration = Duration::from_millis(10);
@@ -41,7 +44,10 @@ impl LeaderReporter {
         let mut applied = self.node.catalog.group().machine().watch();
         let mut version = self.node.catalog.read(|catalog| catalog.version());
         loop {
+            let start = self.node.clock.now();
             let missed = self.send_report();
+            self.node.followers.forget_unchecked(start);
+            let interval = if self.node.followers.is_any_joining() { JOINING_INTERVAL } else { REPORT_INTERVAL };
             self.node.leaders.expire(self.node.clock.now());
             // A report lists every group that this node leads. The gap merges a burst of changes, such as a failover or
             // a new topic with a thousand partitions, into one report.
@@ -52,7 +58,7 @@ impl LeaderReporter {
                 // Watchers must see a catalog change, and new nodes need a report.
                 _ = applied.changed() => {}
                 () = any_up(&missed), if !missed.is_empty() => {}
-                () = tokio::time::sleep(REPORT_INTERVAL) => {}
+                () = tokio::time::sleep(interval) => {}
             }
             let now = self.node.catalog.read(|catalog| catalog.version());
             if now != version {
@@ -70,7 +76,8 @@ impl LeaderReporter {
         with_quorum
             .filter_map(|replica| {
                 let term = Some(replica.group().leadership()).filter(|leadership| leadership.is_self)?.term.get();
-                let led = Led { group: replica.group_id().get(), term, ..Led::default() };
+                let in_sync = in_sync::replicas(&self.node, replica.group(), &replica.group().lags());
+                let led = Led { group: replica.group_id().get(), term, in_sync, ..Led::default() };
                 Some(if has_consumer_groups { with_bounds(led, replica) } else { led })
             })
             .collect()

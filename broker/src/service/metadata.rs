@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use busbar_machine::catalog::{Access, Catalog, TopicKind};
-use busbar_proto::{NodeId, Reason, Refusal, v1};
+use busbar_proto::{NodeId, PartitionId, Reason, Refusal, TopicId, v1};
 use futures::Stream;
 
 use super::{
@@ -98,6 +98,15 @@ impl MetadataHandler {
         let address = self.node.leaders.kafka_address(id)?;
         let rack = self.node.catalog.read(|catalog| catalog.nodes().get(id)?.rack.clone());
         Some(KafkaNode { id: id.get().try_into().ok()?, address, rack })
+    }
+
+    /// The replicas of a partition that its leader has reported as in sync.
+    pub fn in_sync(&self, topic: TopicId, partition: PartitionId) -> Vec<NodeId> {
+        self.node.catalog.read(|catalog| {
+            let Some(set) = catalog.set_of(topic, partition) else { return Vec::new() };
+            let is_in_sync = |node: &NodeId| self.node.leaders.is_in_sync(set.group, *node) == Some(true);
+            set.replicas.iter().copied().filter(is_in_sync).collect()
+        })
     }
 
     /// Starts to look up the topics of one request, to each of which the caller needs `access`.

@@ -13,13 +13,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 
 use super::peers;
-use crate::{
-    cluster::{LocalNode, LocalReplica, leaders::REPORT_TIMEOUT, quorum},
-    raft::Lag,
-};
-
-/// A replica is in sync when it is at most this many Raft entries behind its leader.
-const IN_SYNC_ENTRIES: u64 = 1_024;
+use crate::cluster::{LocalNode, LocalReplica, in_sync, quorum};
 
 const GATHER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -54,18 +48,13 @@ pub(super) fn group_state(local: &LocalNode, replica: &LocalReplica) -> v1::Repl
     // A new leader counts only once it knows the commit index; until then its high watermark may be stale.
     let is_leader = replica.require_leading().is_ok() && local.leaders.leads_with_quorum(replica.group(), now);
     let lags = if is_leader { replica.group().lags() } else { Vec::new() };
-    // A live node is not enough: its replica may have failed to open.
-    let is_responsive = |lag: &&Lag| lag.since_response.is_some_and(|since_response| since_response <= REPORT_TIMEOUT);
-    let near = lags.iter().filter(|lag| lag.entries <= IN_SYNC_ENTRIES && local.leaders.is_alive(lag.node, now));
-    let near = near.filter(is_responsive);
-    let in_sync: BTreeSet<u64> = near.map(|lag| lag.node.get()).chain([local.id().get()]).collect();
     let is_confirmed = |leader: &NodeId| is_leader || (!leadership.is_self && !local.leaders.is_silent(*leader, now));
     v1::ReplicaState {
         topic_id: Bytes::copy_from_slice(replica.topic().as_bytes()),
         is_leader,
         leader: leadership.leader.filter(is_confirmed).map_or(0, NodeId::get),
         epoch: leadership.term.get(),
-        in_sync: if is_leader { in_sync.into_iter().collect() } else { Vec::new() },
+        in_sync: if is_leader { in_sync::replicas(local, replica.group(), &lags) } else { Vec::new() },
         lag: lags.iter().map(|lag| v1::ReplicaLag { node: lag.node.get(), entries: lag.entries }).collect(),
         last_index: replica.group().log().state().last.map_or(0, |last| last.index),
         asleep: replica.group().is_asleep(),

@@ -13,7 +13,7 @@ use super::{
         Authorizer, TopicAccess,
         topics::{filter_hint, is_visible, require_creation},
     },
-    context::RequestContext,
+    context::{ClientProtocol, RequestContext},
     views,
 };
 use crate::cluster::{
@@ -27,6 +27,10 @@ const APPLIED_WAIT: Duration = Duration::from_secs(10);
 
 /// How long the creation or growth of a topic waits for the partitions' leaders before it responds anyway.
 const LEADERS_WAIT: Duration = Duration::from_secs(10);
+
+/// How long it then waits for the followers, for a Kafka client.
+const FOLLOWERS_WAIT: Duration = Duration::from_secs(1);
+const FOLLOWERS_POLL: Duration = Duration::from_millis(20);
 
 /// How often a reconfiguration starts over because another change came first.
 const RECONFIGURE_ATTEMPTS_MAX: usize = 8;
@@ -78,7 +82,7 @@ impl TopicHandler {
         };
         let _: Outcome = self.submit(context, "topic.create", name.as_str(), command).await?;
         self.node.catalog.wait_until(LEADERS_WAIT, |catalog| catalog.topics().by_id(id).is_some()).await;
-        self.wait_for_leaders(id).await;
+        self.wait_for_replicas(context, id).await;
         let gone = || Refusal::new(Reason::UnknownTopic, format!("topic {name} was deleted meanwhile"));
         self.node
             .catalog
@@ -199,7 +203,7 @@ impl TopicHandler {
         };
         let is_grown = |topic: &Topic| topic.partitions.len() >= partitions as usize;
         self.node.catalog.wait_until(APPLIED_WAIT, |catalog| catalog.topics().by_id(id).is_some_and(is_grown)).await;
-        self.wait_for_leaders(id).await;
+        self.wait_for_replicas(context, id).await;
         Ok(())
     }
 
@@ -227,10 +231,26 @@ impl TopicHandler {
         submitted.map_err(|refusal| filter_hint(&self.authorizer, context, name, refusal))
     }
 
-    async fn wait_for_leaders(&self, topic: TopicId) {
+    async fn wait_for_replicas(&self, context: &RequestContext, topic: TopicId) {
         let mut watch = self.node.leaders.watch();
         let all_led = watch.wait_for(|_| self.has_leaders(topic));
         let _ = tokio::time::timeout(LEADERS_WAIT, all_led).await;
+        // In Kafka a new partition starts with all its live replicas in sync, and tools expect that.
+        let followed = async {
+            while context.protocol == ClientProtocol::Kafka && !self.has_followers(topic) {
+                tokio::time::sleep(FOLLOWERS_POLL).await;
+            }
+        };
+        let _ = tokio::time::timeout(FOLLOWERS_WAIT, followed).await;
+    }
+
+    fn has_followers(&self, topic: TopicId) -> bool {
+        let lags =
+            |group, node| self.node.leaders.is_in_sync(group, node) == Some(false) && self.node.is_in_contact(node);
+        self.node.catalog.read(|catalog| {
+            let mut sets = catalog.topics().by_id(topic).into_iter().flat_map(|it| catalog.placement().sets_of(it));
+            !sets.any(|set| set.replicas.iter().any(|node| lags(set.group, *node)))
+        })
     }
 
     fn has_leaders(&self, topic: TopicId) -> bool {

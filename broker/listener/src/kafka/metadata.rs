@@ -12,7 +12,7 @@ use busbar_broker::{
 };
 use busbar_kafka::{ErrorCode, Uuid, messages::metadata::*};
 use busbar_machine::catalog::{Access, RESERVED_PREFIX, TopicConfig};
-use busbar_proto::{Reason, Refusal, Term, TopicName, v1};
+use busbar_proto::{NodeId, PartitionId, Reason, Refusal, Term, TopicId, TopicName, v1};
 
 use super::{Call, topics};
 
@@ -70,7 +70,7 @@ pub(super) async fn from_this_node(call: &Call, request: MetadataRequest) -> Met
     let mut response = MetadataResponse {
         cluster_id: handler.identify().await.1,
         controller_id: nodes.first().map_or(-1, |node| node.id),
-        topics: described.into_iter().map(|described| topic(described, &nodes)).collect(),
+        topics: described.into_iter().map(|described| topic(call, described, &nodes)).collect(),
         brokers: nodes.into_iter().map(broker).collect(),
         ..Default::default()
     };
@@ -159,14 +159,18 @@ fn broker(KafkaNode { id, address, rack }: KafkaNode) -> MetadataResponseBroker 
     MetadataResponseBroker { node_id: id, host: address.host().to_owned(), port: address.port().into(), rack }
 }
 
-fn topic(described: Described, nodes: &[KafkaNode]) -> MetadataResponseTopic {
+fn topic(call: &Call, described: Described, nodes: &[KafkaNode]) -> MetadataResponseTopic {
     match described {
-        Ok(topic) => MetadataResponseTopic {
-            topic_id: Uuid(topic.id.as_ref().try_into().unwrap_or_default()),
-            partitions: topic.partitions.iter().map(|found| partition(found, nodes)).collect(),
-            name: Some(topic.name),
-            ..Default::default()
-        },
+        Ok(topic) => {
+            let id: [u8; 16] = topic.id.as_ref().try_into().unwrap_or_default();
+            let in_sync = |number| call.broker.metadata.in_sync(TopicId::from_bytes(id), PartitionId::new(number));
+            MetadataResponseTopic {
+                topic_id: Uuid(id),
+                partitions: topic.partitions.iter().map(|it| partition(it, &in_sync(it.partition), nodes)).collect(),
+                name: Some(topic.name),
+                ..Default::default()
+            }
+        }
         Err((TopicKey::Name(name), error_code)) => {
             MetadataResponseTopic { error_code, name: Some(name.as_ref().to_owned()), ..Default::default() }
         }
@@ -176,11 +180,11 @@ fn topic(described: Described, nodes: &[KafkaNode]) -> MetadataResponseTopic {
     }
 }
 
-/// Only a leader knows which replicas are in sync, so those on live nodes are reported as such.
-fn partition(partition: &v1::Partition, nodes: &[KafkaNode]) -> MetadataResponsePartition {
+fn partition(partition: &v1::Partition, in_sync: &[NodeId], nodes: &[KafkaNode]) -> MetadataResponsePartition {
     let is_live = |id: &i32| nodes.binary_search_by_key(id, |node| node.id).is_ok();
     let replica_nodes: Vec<i32> = partition.replicas.iter().filter_map(|id| i32::try_from(*id).ok()).collect();
-    let (isr_nodes, offline_replicas) = replica_nodes.iter().copied().partition(is_live);
+    let isr_nodes = in_sync.iter().filter_map(|id| i32::try_from(id.get()).ok()).filter(is_live).collect();
+    let offline_replicas = replica_nodes.iter().copied().filter(|id| !is_live(id)).collect();
     let (error_code, leader_id, leader_epoch) = match i32::try_from(partition.leader).ok().filter(is_live) {
         Some(leader) => (ErrorCode::NONE, leader, topics::epoch(Term::new(partition.epoch))),
         None => (ErrorCode::LEADER_NOT_AVAILABLE, -1, -1),

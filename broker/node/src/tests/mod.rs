@@ -2,6 +2,7 @@
 
 mod availability;
 mod group_init;
+mod in_sync;
 mod network;
 mod read_barrier;
 mod rebuild;

@@ -4,6 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     sync::Arc,
+    time::Duration,
 };
 
 use busbar_env::{
@@ -26,6 +27,7 @@ pub(super) struct TestNetwork(watch::Sender<State>);
 struct State {
     listeners: BTreeMap<String, usize>,
     cuts: BTreeSet<Direction>,
+    is_slow: bool,
 }
 
 impl TestNetwork {
@@ -38,6 +40,11 @@ impl TestNetwork {
         self.0.send_modify(|state| state.cuts = cuts.iter().copied().collect());
     }
 
+    /// Limits each connection to about 2 MB/s.
+    pub(super) fn limit_bandwidth(&self) {
+        self.0.send_modify(|state| state.is_slow = true);
+    }
+
     async fn wait_open(&self, direction: Direction) {
         self.0.subscribe().wait_for(|state| !state.cuts.contains(&direction)).await.map(drop).unwrap();
     }
@@ -47,6 +54,10 @@ impl TestNetwork {
         loop {
             let read = from.read(&mut buffer).await.unwrap_or(0);
             self.wait_open(direction).await;
+            let is_slow = self.0.borrow().is_slow;
+            if is_slow {
+                tokio::time::sleep(Duration::from_micros(read as u64 / 2)).await;
+            }
             if read == 0 || to.write_all(&buffer[..read]).await.is_err() {
                 let _closed = to.shutdown().await;
                 return;

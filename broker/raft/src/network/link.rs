@@ -169,7 +169,7 @@ impl Link {
     }
 
     /// The number of the current connection, or `None` while the link is down.
-    pub(super) fn connection(&self) -> Option<u64> {
+    pub fn connection(&self) -> Option<u64> {
         self.is_up().then(|| self.0.connections.load(Ordering::Relaxed))
     }
 

@@ -1,8 +1,8 @@
 //! The readiness checks. To add one, write its function, list it in [`CHECKS`] and describe it in
 //! `docs/operating/MONITORING.md`.
 //!
-//! Invariant: no check depends on whether a partition has a leader or is asleep. One leaderless partition must not
-//! take every node out of a load balancer.
+//! Invariant: after the start, no check depends on whether a partition has a leader or is asleep. One leaderless
+//! partition must not take every node out of a load balancer.
 
 use busbar_proto::{Reason, Refusal, ops};
 
@@ -23,7 +23,7 @@ type Outcome = Result<(), String>;
 struct Check {
     name: &'static str,
     run: fn(&NodeState<'_>) -> Outcome,
-    /// Whether it fails during a normal start and passes without an operator's help.
+    /// Whether the `ready` line waits for it.
     is_part_of_start: bool,
 }
 
@@ -33,6 +33,7 @@ const CHECKS: &[Check] = &[
     Check { name: "registered", run: registered, is_part_of_start: true },
     Check { name: "catalog", run: catalog, is_part_of_start: true },
     Check { name: "replicas", run: replicas, is_part_of_start: true },
+    Check { name: "in_sync", run: in_sync, is_part_of_start: false },
     Check { name: "restore", run: restore, is_part_of_start: false },
     Check { name: "conflict", run: conflict, is_part_of_start: false },
     Check { name: "disk", run: disk, is_part_of_start: false },
@@ -144,6 +145,14 @@ fn catalog(state: &NodeState<'_>) -> Outcome {
 
 fn replicas(state: &NodeState<'_>) -> Outcome {
     require(state.recovery.has_replicas(), "this node has not opened its replicas yet")
+}
+
+fn in_sync(state: &NodeState<'_>) -> Outcome {
+    // A node with a full disk can't catch up, and `disk` names that cause.
+    match state.recovery.lagging_replicas().filter(|_| !state.node.admission.disk.is_low()) {
+        None | Some(0) => Ok(()),
+        Some(count) => Err(format!("replicas that have not caught up since this node started: {count}")),
+    }
 }
 
 fn restore(state: &NodeState<'_>) -> Outcome {

@@ -1,21 +1,24 @@
-//! The part of a node's start that needs the other nodes: catching up with the catalog, opening the replicas, and the
-//! wait before the node announces that it is ready.
+//! The part of a node's start that needs the other nodes: catching up with the catalog, opening the replicas and
+//! catching up with their leaders, and the wait before the node announces that it is ready.
 
 use std::{
     collections::BTreeSet,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{
+            AtomicBool, AtomicUsize,
+            Ordering::{Acquire, Relaxed, Release},
+        },
     },
     time::Duration,
 };
 
-use busbar_proto::NodeId;
+use busbar_proto::{GroupId, NodeId};
 
 use super::{cluster_metrics::unavailable_replicas, readiness::Readiness};
 use crate::{
     cluster::{LocalNode, quorum::is_quorum},
-    raft::network::link::Lane,
+    raft::{GroupHandle, network::link::Lane},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -26,12 +29,15 @@ const CONNECT_WAIT: Duration = Duration::from_secs(1);
 const CLUSTER_WAIT: Duration = Duration::from_secs(6);
 /// If no replica opens for this long, the remaining ones have failed. They must not keep the node unready for good.
 const OPEN_STALL: Duration = Duration::from_secs(5);
+/// How long the start waits while only replicas without a leader remain. Their groups may have no quorum.
+const LEADER_WAIT: Duration = Duration::from_secs(5);
 
 /// The steps of the start that are complete. They stay complete, so a new topic does not make the node unready.
 #[derive(Default)]
 pub(super) struct Recovery {
     has_catalog: AtomicBool,
     has_replicas: AtomicBool,
+    lagging_replicas: AtomicUsize,
 }
 
 impl Recovery {
@@ -41,6 +47,11 @@ impl Recovery {
 
     pub(super) fn has_replicas(&self) -> bool {
         self.has_replicas.load(Relaxed)
+    }
+
+    /// The replicas that have not been in sync since the start, once they are open.
+    pub(super) fn lagging_replicas(&self) -> Option<usize> {
+        self.has_replicas.load(Acquire).then(|| self.lagging_replicas.load(Relaxed))
     }
 
     /// Follows the start until it is complete.
@@ -61,8 +72,33 @@ impl Recovery {
                 (fewest, since) = (missing, node.clock.now());
             }
         }
-        self.has_replicas.store(true, Relaxed);
+        let mut lagging: Vec<GroupId> = node.replicas.all().iter().map(|replica| replica.group_id()).collect();
+        let mut led_at = node.clock.now();
+        loop {
+            lagging.retain(|group| must_catch_up(&node, *group));
+            if lagging.iter().any(|group| node.leaders.leader(*group).is_some()) {
+                led_at = node.clock.now();
+            } else if node.clock.now().saturating_duration_since(led_at) >= LEADER_WAIT {
+                lagging.clear();
+            }
+            self.lagging_replicas.store(lagging.len(), Relaxed);
+            self.has_replicas.store(true, Release);
+            if lagging.is_empty() {
+                return;
+            }
+            tokio::time::sleep(POLL_INTERVAL * 2).await;
+        }
     }
+}
+
+/// Whether a replica on this node is not in sync, and the start waits for it. No quorum depends on the target of a move
+/// yet, and other checks and metrics cover a replica that has failed, was restored or is in conflict.
+fn must_catch_up(node: &LocalNode, group: GroupId) -> bool {
+    let is_shared = |replicas: &[NodeId]| replicas.len() > 1 && replicas.contains(&node.id());
+    let is_healthy = |it: &GroupHandle| it.failure().is_none() && !it.is_stopped() && !it.is_catching_up();
+    node.leaders.is_in_sync(group, node.id()) != Some(true)
+        && node.catalog.read(|catalog| catalog.placement().set(group).is_some_and(|set| is_shared(&set.replicas)))
+        && node.replicas.get(group).is_some_and(|replica| is_healthy(replica.group()))
 }
 
 /// Waits until the start is complete and every node that can be reached is registered and reports to this one, so that

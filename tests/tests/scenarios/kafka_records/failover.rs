@@ -69,6 +69,8 @@ async fn retries_after_a_leader_kill_are_stored_once_and_epochs_end_where_they_d
 
     eventually(LIMIT, "one leader answers all requests", || async {
         let (mut kafka, _, epoch) = leader(&cluster).await?;
+        let isr = describe(&mut kafka).await?.partitions.remove(0).isr_nodes;
+        ensure!(isr.len() == 2 && !isr.contains(&i32::try_from(killed)?), "the ISR is {isr:?}");
         let under = |current_leader_epoch, offset| {
             let mut request = fetch_request([(0, offset)]);
             request.topics[0].partitions[0].current_leader_epoch = current_leader_epoch;

@@ -1,0 +1,128 @@
+//! Which replicas of the groups that this node leads are in sync. Descriptions, metrics, Kafka's ISR and readiness all
+//! take it from here.
+//!
+//! A follower is in sync if it responds, and has every committed entry. Under load the commit index keeps moving, so
+//! the leader notes it as the follower's *target*, and reaching that within [`LAG_MAX`] counts too. Each report checks
+//! all followers, about once a second.
+//!
+//! Invariant: nothing carries over to another term or connection, so a restarted follower starts out of sync.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use busbar_proto::{GroupId, LogIndex, NodeId, Term};
+use parking_lot::Mutex;
+
+use super::{LocalNode, leaders::REPORT_TIMEOUT};
+use crate::raft::{GroupHandle, Lag, network::link::Lane};
+
+/// The time in which a follower must reach its target.
+const LAG_MAX: Duration = Duration::from_secs(2);
+
+/// The followers of the groups that this node leads.
+#[derive(Default)]
+pub struct Followers(Mutex<BTreeMap<(GroupId, NodeId), Follower>>);
+
+impl Followers {
+    /// Forgets the followers that no report has checked since `start`.
+    pub(crate) fn forget_unchecked(&self, start: Instant) {
+        self.0.lock().retain(|_, follower| follower.checked_at >= start);
+    }
+
+    /// Whether a follower of a new leader, or one that has just connected, is not in sync yet. Most are a moment later.
+    pub(crate) fn is_any_joining(&self) -> bool {
+        let is_new = |follower: &Follower| follower.checked_at.saturating_duration_since(follower.since) < LAG_MAX;
+        self.0.lock().values().any(|follower| !follower.is_in_sync && is_new(follower))
+    }
+}
+
+/// The replicas that are in sync, in the order of their ids, in a group that this node leads and that has these `lags`.
+pub(crate) fn replicas(local: &LocalNode, group: &GroupHandle, lags: &[Lag]) -> Vec<u64> {
+    let (term, progress, now) = (group.leadership().term, group.progress(), local.clock.now());
+    // A new leader does not know the commit index until it has committed an entry.
+    let committed = progress.committed.filter(|at| at.term == term).or(progress.last).map(|at| at.index);
+    let mut in_sync = vec![local.id().get()];
+    for lag in lags.iter().filter(|lag| local.leaders.is_alive(lag.node, now)) {
+        let Some(connection) = local.links.get(lag.node, Lane::Control).connection() else { continue };
+        let new = Follower::new((term, connection), now);
+        let mut followers = local.followers.0.lock();
+        let follower = followers.entry((group.id(), lag.node)).or_insert(new);
+        if follower.session != new.session {
+            *follower = new;
+        }
+        if follower.check(lag, committed, now) {
+            in_sync.push(lag.node.get());
+        }
+    }
+    in_sync.sort_unstable();
+    in_sync
+}
+
+#[derive(Clone, Copy)]
+struct Follower {
+    /// The leader's term and the number of its connection.
+    session: (Term, u64),
+    since: Instant,
+    checked_at: Instant,
+    /// Remembered, because the last response in a group that has just woken is from before its sleep.
+    responded_at: Option<Instant>,
+    /// A commit index that the follower lacked, and when.
+    target: Option<(Option<LogIndex>, Instant)>,
+    is_in_sync: bool,
+}
+
+impl Follower {
+    fn new(session: (Term, u64), now: Instant) -> Self {
+        Self { session, since: now, checked_at: now, responded_at: None, target: None, is_in_sync: false }
+    }
+
+    /// Returns whether the follower is in sync.
+    fn check(&mut self, lag: &Lag, committed: Option<LogIndex>, now: Instant) -> bool {
+        let age = |at: Instant| now.saturating_duration_since(at);
+        self.checked_at = self.checked_at.max(now);
+        self.responded_at = lag.since_response.and_then(|since| now.checked_sub(since).max(self.responded_at));
+        let next = Some((committed, now));
+        (self.is_in_sync, self.target) = match self.target {
+            // A live node is not enough: its replica may have failed to open.
+            _ if self.responded_at.is_none_or(|at| age(at) > REPORT_TIMEOUT) => (false, None),
+            _ if lag.matched >= committed => (true, None),
+            None => (self.is_in_sync, next),
+            Some((target, at)) if lag.matched >= target => (self.is_in_sync || age(at) <= LAG_MAX, next),
+            Some((_, at)) if age(at) > LAG_MAX => (false, next),
+            pending => (self.is_in_sync, pending),
+        };
+        self.is_in_sync
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::env::{Clock as _, SystemClock};
+
+    #[test]
+    fn a_follower_is_in_sync_while_it_keeps_up_with_the_commit_index() {
+        let start = SystemClock.now();
+        let mut follower = Follower::new((Term::new(1), 1), start);
+        for (second, matched, committed, silent_seconds, wanted, what) in [
+            (0, 10, 400, Some(0), false, "has just returned"),
+            (1, 399, 400, Some(0), false, "lacks one entry"),
+            (4, 400, 9_000, Some(0), false, "took too long for its target"),
+            (5, 9_000, 20_000, Some(0), true, "is a second behind a busy leader"),
+            (6, 9_001, 20_000, Some(0), true, "still has time"),
+            (8, 19_999, 20_000, Some(0), false, "has missed its target"),
+            (90, 20_000, 20_000, Some(0), true, "has everything"),
+            (91, 20_000, 20_001, Some(60), true, "has just been woken"),
+            (94, 20_001, 20_001, Some(63), false, "does not respond"),
+            (95, 20_001, 20_001, Some(0), true, "responds again"),
+            (96, 20_001, 20_001, None, false, "was restored from a copy"),
+        ] {
+            let (matched, since_response) = (Some(LogIndex::new(matched)), silent_seconds.map(Duration::from_secs));
+            let lag = Lag { node: NodeId::new(2), matched, entries: 0, since_response };
+            let is_in_sync = follower.check(&lag, Some(LogIndex::new(committed)), start + Duration::from_secs(second));
+            assert_eq!(is_in_sync, wanted, "a follower that {what}");
+        }
+    }
+}
