@@ -108,6 +108,7 @@ impl Node {
             admission: Admission::new(&config, engine.clone(), clock.clone()),
             metrics: Metrics::new(clock.clone()),
             serving: Serving::default(),
+            is_disk_stalled: false.into(),
             advertised: listeners.advertised,
             files: disk.files(),
             net,

@@ -1,5 +1,6 @@
-//! Whether this node is cut off from a quorum of the catalog's voters. The others may serve without it, so it refuses
-//! changes, and makes its clients ask another node for metadata. `controller::isolation` decides.
+//! Whether this node is cut off from a quorum of the catalog's voters, by the network or by a stalled disk. The others
+//! may serve without it, so it refuses changes, and makes its clients ask another node for metadata.
+//! `controller::isolation` decides.
 
 use std::time::Duration;
 
@@ -41,5 +42,5 @@ impl Isolation {
 }
 
 fn refusal() -> Refusal {
-    Refusal::new(Reason::NoLeader, "this node can't reach a quorum of the cluster's nodes: are most of them running?")
+    Refusal::new(Reason::NoLeader, "this node can't reach a quorum, or its disk hangs: are most nodes running?")
 }

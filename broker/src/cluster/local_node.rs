@@ -47,6 +47,8 @@ pub struct Components {
     pub clock: Arc<dyn Clock>,
     pub tasks: Tasks,
     pub engine: LogEngine,
+    /// Whether the journal's writes or syncs hang.
+    pub is_disk_stalled: std::sync::atomic::AtomicBool,
     /// The file system of the data directory.
     pub files: Arc<dyn Vfs>,
     /// The network, for connections to other services than nodes.

@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use busbar_proto::NodeId;
 
+use super::disk_stall::is_left_behind;
 use crate::cluster::{LocalNode, quorum::is_quorum};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -16,10 +17,10 @@ pub(super) async fn detect_isolation(node: Arc<LocalNode>) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         failed = if has_lost_quorum(&node) { failed.saturating_add(1) } else { 0 };
-        let is_isolated = failed >= FAILED_CHECKS_MIN;
+        let is_isolated = failed >= FAILED_CHECKS_MIN || is_left_behind(&node);
         match (node.catalog.isolation.set(is_isolated), is_isolated) {
-            (true, true) => tracing::warn!("this node can't reach a quorum: sending its clients to other nodes"),
-            (true, false) => tracing::info!("this node reaches a quorum again"),
+            (true, true) => tracing::warn!("this node is part of no quorum: sending its clients to other nodes"),
+            (true, false) => tracing::info!("this node is part of a quorum again"),
             (false, _) => {}
         }
     }

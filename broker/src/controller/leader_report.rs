@@ -10,6 +10,7 @@ use busbar_peer::{
 };
 use busbar_proto::{GroupId, NodeId, Term};
 
+use super::disk_stall::is_left_behind;
 use crate::{
     cluster::{LocalNode, LocalReplica, in_sync},
     raft::network::link::{Lane, Link},
@@ -90,7 +91,14 @@ impl LeaderReporter {
             disk_full: self.node.admission.disk.is_low(),
             feature_level: self.node.supported_level().into(),
             version: VERSION.to_owned(),
-            kafka_address: self.node.advertised.kafka.clone().unwrap_or_default(),
+            // Without an address, no node lists this one as a broker or as the controller.
+            kafka_address: self
+                .node
+                .advertised
+                .kafka
+                .clone()
+                .filter(|_| !is_left_behind(&self.node))
+                .unwrap_or_default(),
         };
         self.node.leaders.record_supported_level(self.node.id(), self.node.supported_level());
         self.node.leaders.record_details(self.node.id(), &report);

@@ -8,7 +8,10 @@ use super::{
     disk_pressure::DiskPressure,
     lag::{can_lead, is_responsive},
 };
-use crate::cluster::{LocalNode, LocalReplica};
+use crate::{
+    cluster::{LocalNode, LocalReplica},
+    raft::GroupHandle,
+};
 
 /// The maximum number of transfers to preferred leaders in one tick. It prevents a burst of elections after a failure.
 const TRANSFERS_PER_TICK: usize = 4;
@@ -79,22 +82,28 @@ impl LeaderBalancer {
     }
 }
 
-/// Before a shutdown, transfers every leadership to the replica with the least lag, preferring those with free disk
-/// space. Waits briefly for the new leaders.
+/// Transfers the leaderships of these replicas before a shutdown.
 pub(crate) async fn transfer_all_leaderships(local: &LocalNode, replicas: &[LocalReplica]) {
+    let groups = replicas.iter().map(LocalReplica::group).collect();
+    transfer_leaderships(local, groups).await;
+}
+
+/// Transfers the leadership of each group to the replica with the least lag, preferring those with free disk
+/// space. Waits briefly for the new leaders.
+pub(crate) async fn transfer_leaderships(local: &LocalNode, groups: Vec<&GroupHandle>) {
     let (mut transferred, full) = (Vec::new(), local.leaders.full_disks());
-    for replica in replicas.iter().filter(|replica| replica.group().leadership().is_self) {
-        let ((voters, _), lags) = (replica.group().members(), replica.group().lags());
+    for group in groups {
+        // Only a leader has lags.
+        let ((voters, _), lags) = (group.members(), group.lags());
         let targets = lags.iter().filter(|lag| voters.contains(&lag.node) && is_responsive(lag));
         let up = targets.filter(|lag| local.links.is_up(lag.node));
         let Some(best) = up.min_by_key(|lag| (full.contains(&lag.node), lag.entries)) else { continue };
-        if replica.group().transfer_leader(best.node).await.is_ok() {
-            transferred.push(replica.clone());
+        if group.transfer_leader(best.node).await.is_ok() {
+            transferred.push(group.watch_leadership());
         }
     }
-    let stepped_down = transferred.iter().map(|replica| async {
-        let mut watch = replica.group().watch_leadership();
-        while watch.current().is_self && watch.changed().await {}
-    });
+    let stepped_down = transferred
+        .into_iter()
+        .map(|mut watch| async move { while watch.current().is_self && watch.changed().await {} });
     let _ = tokio::time::timeout(Duration::from_secs(2), futures::future::join_all(stepped_down)).await;
 }

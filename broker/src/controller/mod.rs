@@ -7,6 +7,7 @@
 //! | `reconcile` | opens and deletes replicas | `supervisor`, `group_init`, `rebuild`, `removal` |
 //! | `discovery` | finds peers that have changed their address | |
 //! | `isolation` | detects that this node is cut off from a quorum | |
+//! | `disk_stall` | detects that syncs hang | `leadership` |
 //! | `registration` | registers this node in the catalog | |
 //! | `feature_level` | raises the cluster's feature level | |
 //! | `leader_report` | reports this node's leaderships and disk state | |
@@ -33,6 +34,7 @@ mod conflicts;
 mod copy_slots;
 pub mod discovery;
 mod disk_pressure;
+mod disk_stall;
 mod erasure;
 mod feature_level;
 mod future_times;
@@ -108,6 +110,7 @@ impl Controllers {
         tasks.spawn("reconcile", Arc::new(reconciler).run());
         tasks.spawn("discovery", Discovery::new(node.clone()).run());
         tasks.spawn("isolation", isolation::detect_isolation(node.clone()));
+        tasks.spawn("disk stalls", disk_stall::detect_disk_stalls(node.clone()));
         tasks.spawn("register", Registration::new(node.clone()).run());
         tasks.spawn("feature level", FeatureLevelController::new(node.clone()).run());
         tasks.spawn("leader reports", LeaderReporter::new(node.clone()).run());

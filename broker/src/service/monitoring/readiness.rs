@@ -4,6 +4,8 @@
 //! Invariant: after the start, no check depends on whether a partition has a leader or is asleep. One leaderless
 //! partition must not take every node out of a load balancer.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use busbar_proto::{Reason, Refusal, ops};
 
 use super::{cluster_metrics::catching_up_replicas, startup::Recovery};
@@ -37,6 +39,7 @@ const CHECKS: &[Check] = &[
     Check { name: "restore", run: restore, is_part_of_start: false },
     Check { name: "conflict", run: conflict, is_part_of_start: false },
     Check { name: "disk", run: disk, is_part_of_start: false },
+    Check { name: "fsync", run: fsync, is_part_of_start: false },
     Check { name: "draining", run: draining, is_part_of_start: false },
     Check { name: "shutdown", run: shutdown, is_part_of_start: false },
 ];
@@ -172,6 +175,10 @@ fn conflict(&NodeState { node, .. }: &NodeState<'_>) -> Outcome {
 
 fn disk(state: &NodeState<'_>) -> Outcome {
     require(!state.node.admission.disk.is_low(), "free space is below log.reserve_disk_bytes: publishes are refused")
+}
+
+fn fsync(state: &NodeState<'_>) -> Outcome {
+    require(!state.node.is_disk_stalled.load(Relaxed), "writes are waiting, and the disk has completed no sync for 5 s")
 }
 
 fn draining(&NodeState { node, .. }: &NodeState<'_>) -> Outcome {
