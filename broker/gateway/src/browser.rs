@@ -1,5 +1,5 @@
 //! Keeps other sites' pages out. A browser sends a page's requests from inside the network, with the user's client
-//! certificate, so neither a firewall nor credentials do that. Programs send none of the headers that are checked here.
+//! certificate, so neither a firewall nor credentials do that.
 //!
 //! - A request that may change something must come from the gateway's own origin. Browsers say where it comes from in
 //!   `Sec-Fetch-Site`, or at least in `Origin`, also for forms and other requests that need no preflight.
@@ -12,6 +12,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header, uri::Author
 use busbar_client::{ErrorCode, Refusal};
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+const SEC_FETCH_MODE: HeaderName = HeaderName::from_static("sec-fetch-mode");
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; frame-ancestors 'none'";
 
 /// Records are users' text: no browser may run, embed or keep a response.
@@ -29,7 +30,8 @@ pub(crate) fn check(method: &Method, headers: &HeaderMap, browser_hosts: &[Strin
     let (site, origin) = (headers.get(SEC_FETCH_SITE), headers.get(header::ORIGIN));
     // To a plain HTTP address, a page's GET to its own origin has neither header.
     // The page can replace `User-Agent` and `Accept-Language`, but it can't remove the latter.
-    let looks_like_browser = headers.contains_key(header::ACCEPT_LANGUAGE);
+    // Node.js sends that too, and `Sec-Fetch-Mode` without `Sec-Fetch-Site`. A page can set neither.
+    let looks_like_browser = headers.contains_key(header::ACCEPT_LANGUAGE) && !headers.contains_key(SEC_FETCH_MODE);
     if site.is_none() && origin.is_none() && !looks_like_browser {
         return Ok(());
     }
@@ -42,7 +44,8 @@ pub(crate) fn check(method: &Method, headers: &HeaderMap, browser_hosts: &[Strin
         (None, None) => true,
     };
     if !is_own_origin && !method.is_safe() {
-        return Err(ErrorCode::PermissionDenied.refusal("the request comes from a page of another site"));
+        return Err(ErrorCode::PermissionDenied
+            .refusal("the request comes from a page of another site, or a proxy has changed its Host"));
     }
     if !is_allowed_host(host, browser_hosts) {
         return Err(ErrorCode::PermissionDenied.refusal(format_args!(
@@ -71,6 +74,11 @@ mod tests {
         for (method, host, others, is_allowed) in [
             ("POST", "any.example", "user-agent: curl/8", true),
             ("POST", "any.example", "user-agent: Mozilla/5.0 PowerShell/7", true),
+            ("POST", "any.example", "accept-language: *,sec-fetch-mode: cors", true),
+            ("GET", "any.example", "accept-language: en,sec-fetch-mode: cors", true),
+            ("GET", "rebound.example", "user-agent: node,accept-language: *", false),
+            ("GET", "rebound.example", "sec-fetch-mode: cors,sec-fetch-site: same-origin", false),
+            ("POST", "10.0.0.1:7600", "sec-fetch-mode: cors,origin: http://other.example", false),
             ("POST", "127.0.0.1:7600", "sec-fetch-site: same-origin,origin: http://127.0.0.1:7600", true),
             ("POST", "[::1]:7600", "origin: http://[::1]:7600", true),
             ("POST", "Broker.example", "sec-fetch-site: same-origin,origin: https://proxy.example", true),

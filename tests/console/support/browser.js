@@ -47,7 +47,7 @@ export async function openTab(browser, options = {}) {
   });
   if (process.env.BUSBAR_CONSOLE_FROM_DISK) {
     await page.route("**/console/**", (route) =>
-      route.fulfill({ path: SOURCES + new URL(route.request().url()).pathname }),
+      route.fulfill({ path: SOURCES + /\/console\/.*/.exec(route.request().url())[0] }),
     );
   }
   return { page, faults };
@@ -67,8 +67,8 @@ export function useConsole(clusterOptions) {
     assert.deepEqual(tab.faults, []);
   });
   after(() => Promise.all([browser?.close(), cluster.stop()]));
-  const open = async (path) => {
-    await tab.page.goto(`${cluster.url}#/${path}`);
+  const open = async (path, url = cluster.url) => {
+    await tab.page.goto(`${url}#/${path}`);
     return tab.page;
   };
   return { cluster, open };

@@ -48,6 +48,11 @@ async fn a_secure_cluster_asks_for_a_token() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+async fn a_proxy_may_add_a_prefix_or_a_name() -> anyhow::Result<()> {
+    run("proxy.test.js", LIMIT).await
+}
+
+#[tokio::test]
 async fn soak_pages_stay_small_with_ten_thousand_partitions() -> anyhow::Result<()> {
     run("large.test.js", 3 * LIMIT).await
 }

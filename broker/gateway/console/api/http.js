@@ -14,7 +14,9 @@ import { address } from "../lib/route.js";
  * @property {number} [timeoutMs] For the whole response.
  */
 
-const TOKEN_KEY = "busbar.token";
+/** A proxy may serve several clusters under one origin, and none may get another's token. */
+const tokenKey = () => `busbar.token:${location.pathname}`;
+const PROXY_FAILURES = [502, 503, 504];
 const READ_TIMEOUT_MS = 15_000;
 const CHANGE_TIMEOUT_MS = 120_000;
 const PAGE_ITEMS = 1000;
@@ -44,23 +46,23 @@ export function hasStatus(error, status) {
 
 /** The token stays in this tab, and no other site can make the browser send it. */
 export const token = {
-  get: () => sessionStorage.getItem(TOKEN_KEY),
-  set: (/** @type {string} */ value) => sessionStorage.setItem(TOKEN_KEY, value),
-  clear: () => sessionStorage.removeItem(TOKEN_KEY),
+  get: () => sessionStorage.getItem(tokenKey()),
+  set: (/** @type {string} */ value) => sessionStorage.setItem(tokenKey(), value),
+  clear: () => sessionStorage.removeItem(tokenKey()),
 };
 
 /** Has the event `unauthenticated` whenever the node does not accept the credentials. */
 export const refusals = new EventTarget();
 
 /**
- * Sends a request to `/v1/PATH`, and returns the response once its head has arrived.
+ * Sends a request to `v1/PATH` beside the page, and returns the response once its head has arrived.
  * @param {string} method
  * @param {(string | number)[]} path
  * @param {Options} options
  */
 export async function open(method, path, { query, json, body, headers, signal }) {
   const bearer = token.get();
-  const response = await fetch(address(["v1", ...path], query), {
+  const response = await fetch(`.${address(["v1", ...path], query)}`, {
     method,
     signal,
     body: json === undefined ? body : stringify(json),
@@ -72,6 +74,8 @@ export async function open(method, path, { query, json, body, headers, signal })
   }).catch(() => Promise.reject(noResponse(method)));
   if (response.ok) return response;
   if (response.status === 401) refusals.dispatchEvent(new Event("unauthenticated"));
+  const isFromNode = response.headers.get("content-type") === "application/problem+json";
+  if (!isFromNode && PROXY_FAILURES.includes(response.status)) throw noResponse(method);
   throw new Problem({ ...(await response.json().catch(() => ({}))), status: response.status }, method);
 }
 

@@ -58,7 +58,7 @@ export function createFrame(identity, account, signal) {
         h(
           "a.brand",
           { href: href([]) },
-          h("img", { src: "/console/logo.svg", alt: "", width: 24, height: 24 }),
+          h("img", { src: "console/logo.svg", alt: "", width: 24, height: 24 }),
           h("strong", "Busbar"),
           muted(watch.poll.value?.cluster),
         ),

@@ -34,7 +34,7 @@ export function createSignIn(enter, reason) {
       form(
         "form.card.sign-in",
         submit,
-        h("img", { src: "/console/logo.svg", alt: "", width: 36, height: 36 }),
+        h("img", { src: "console/logo.svg", alt: "", width: 36, height: 36 }),
         h("h1", "Sign in to Busbar"),
         errorNotice(action.error) ?? (reason && notice("warning", reason)),
         labelled(

@@ -1,5 +1,5 @@
 //! Serves the console: its page at `/`, and its modules and styles under `/console/`. They hold no data, so they need
-//! no credentials.
+//! no credentials. All their links are relative, so a proxy may serve them under any prefix.
 
 mod files;
 
