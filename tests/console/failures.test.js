@@ -59,3 +59,25 @@ test("without the node that served it, the page keeps its data and leads to anot
   await shows(page, "Node 1 down");
   await shows(rows(page, "Topics"), "payments");
 });
+
+test("an EventSource resumes after a restart without a quorum", async () => {
+  const [{ nodes }] = await cluster.dev("status");
+  for (const { id, pid } of nodes) if (!pid) await cluster.dev("start", String(id));
+  await cluster.createTopic("events");
+  await cluster.publish("events", [{ value: "before" }]);
+  const page = await open("topics");
+  const seen = await page.evaluateHandle(() => {
+    const seen = { values: [], problems: 0 };
+    const source = new EventSource("v1/topics/events/records");
+    source.addEventListener("message", ({ data }) => seen.values.push(JSON.parse(data).value));
+    source.addEventListener("problem", () => (seen.problems += 1));
+    return seen;
+  });
+  await eventually(async () => assert.deepEqual((await seen.jsonValue()).values, ["before"]));
+  for (const node of ["1", "2", "3"]) await cluster.dev("stop", node, "--kill");
+  const started = cluster.dev("start", "1");
+  await eventually(async () => assert((await seen.jsonValue()).problems > 0));
+  await Promise.all([started, cluster.dev("start", "2")]);
+  await cluster.publish("events", [{ value: "after" }]);
+  await eventually(async () => assert.deepEqual((await seen.jsonValue()).values, ["before", "after"]));
+});

@@ -164,6 +164,7 @@ impl EventStream {
                     Some(("event", name)) => event.name = name.to_owned(),
                     Some(("id", id)) => event.id = id.to_owned(),
                     Some(("data", data)) => event.data = serde_json::from_str(data)?,
+                    Some(("retry", _)) => {}
                     None if line.is_empty() && !event.data.is_null() => return Ok(event),
                     None if line.is_empty() || line == ":" => {}
                     _ => bail!("not a line of an event: {line}"),

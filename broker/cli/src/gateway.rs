@@ -28,7 +28,7 @@ struct NodeBackend(Arc<OnceLock<Delegate>>);
 struct Caller(HttpCaller);
 
 impl Gateway {
-    pub(crate) fn start(config: &Config, http: Option<&HttpServer>) -> Self {
+    pub(crate) fn start(config: &Config) -> Self {
         let node = NodeBackend::default();
         let listen = &config.listen;
         let own = [listen.advertise.as_ref(), Some(&listen.address), listen.http_address.as_ref()];
@@ -41,10 +41,11 @@ impl Gateway {
         let has_tls = config.tls.cert_file.is_some();
         let options = Options { browser_hosts, requests_max: HttpServer::api_requests_max(), has_tls };
         let router = busbar_gateway::router(node.clone(), options);
-        if let Some(http) = http.filter(|_| config.serves_http_api()) {
-            http.serve_api(router.clone());
-        }
         Self { router, node }
+    }
+
+    pub(crate) fn router(&self) -> Router {
+        self.router.clone()
     }
 
     pub(crate) fn attach(self, node: &Node) {

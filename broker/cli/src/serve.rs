@@ -79,8 +79,9 @@ async fn serve(config: Config) -> anyhow::Result<Stop> {
     let env = Env::system(DISK);
     let tls = Tls::load(&config, &env)?;
     let http_address = config.listen.http_address.as_ref();
-    let http = http_address.map(|address| HttpServer::start(address, &env, tls.clone())).transpose()?;
-    let gateway = Gateway::start(&config, http.as_ref());
+    let gateway = Gateway::start(&config);
+    let api = config.serves_http_api().then(|| gateway.router());
+    let http = http_address.map(|address| HttpServer::start(address, &env, tls.clone(), api)).transpose()?;
     // Recovery blocks this thread. The runtime's workers serve the HTTP port meanwhile.
     let node = tokio::select! {
         biased;

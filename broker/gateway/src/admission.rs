@@ -13,13 +13,18 @@ use http_body_util::BodyExt as _;
 use crate::{
     browser,
     problem::Problem,
+    read::Reconnect,
     response_budget::{ResponseBudget, SMALL_BYTES},
     staleness,
     state::Gateway,
 };
 
 pub(crate) async fn admit(State(gateway): State<Gateway>, request: Request, next: Next) -> Response {
+    let reconnect = Reconnect::of(&request);
     let mut response = serve(&gateway, request, next).await.into_response();
+    if let Some(reconnect) = reconnect {
+        response = reconnect.apply(response).await;
+    }
     browser::protect(response.headers_mut());
     response
 }

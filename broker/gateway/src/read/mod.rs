@@ -6,11 +6,13 @@
 //! | `plan` | where to start and to stop in each partition |
 //! | `reader` | reading within bounded memory |
 //! | `output` | JSON lines, Server-Sent Events and batches of CloudEvents |
+//! | `reconnect` | problems after which an `EventSource` must try again |
 
 mod output;
 mod params;
 mod plan;
 mod reader;
+mod reconnect;
 
 use std::{io, time::Duration};
 
@@ -24,12 +26,15 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream};
 use tokio::{sync::mpsc, task::JoinHandle};
 
-pub(crate) use self::params::{Format, Point};
 use self::{
     output::{Framing, Output},
     params::ReadQuery,
     plan::{Plan, Source},
     reader::Reader,
+};
+pub(crate) use self::{
+    params::{Format, Point},
+    reconnect::Reconnect,
 };
 use crate::{
     caller::Caller,
@@ -58,7 +63,8 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// connection is closed before the body is complete. That goes for a batch of CloudEvents too.
 ///
 /// **Server-Sent Events** have a `Record` as the data of each unnamed event. The first event is `start`, and the last
-/// is `end` or `problem`. A stream has at most 1,024 partitions.
+/// is `end` or `problem`. After a retryable problem at the start, the status is 200 too, and `problem` is the only event.
+/// A stream has at most 1,024 partitions.
 #[utoipa::path(
     get,
     path = "/v1/topics/{topic}/records",

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_client::{Client, Reason, Staleness, StartAt, v1};
+use busbar_client::{Client, ClientError, Reason, Staleness, StartAt, v1};
 use busbar_proto::TopicId;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep, timeout};
@@ -65,7 +65,14 @@ impl Source {
 
     /// Records stay readable while the catalog has no quorum, so this does not wait for one.
     async fn describe(&self) -> Result<v1::DescribeTopicResponse, Problem> {
-        Ok(Staleness::allow(self.client.admin().describe_topic(&self.topic)).await?)
+        let admin = self.client.admin();
+        match Staleness::allow(admin.describe_topic(&self.topic)).await {
+            // After a crash, a node learns only from a quorum that its newest topics were committed.
+            Err(ClientError::Refused(refusal)) if refusal.reason == Reason::UnknownTopic => {
+                Ok(admin.describe_topic(&self.topic).await?)
+            }
+            described => Ok(described?),
+        }
     }
 
     /// Only a leader's high watermark counts, because a follower may lag.

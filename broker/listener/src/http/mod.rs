@@ -50,15 +50,19 @@ pub struct HttpServer {
 }
 
 impl HttpServer {
-    /// Starts to listen. Until [`HttpServer::attach`], the node is reported as starting.
+    /// Starts to listen. Until [`HttpServer::attach`], the node is reported as starting. The paths that are not the
+    /// node's own go to `gateway`, which must keep to [`Self::api_requests_max`].
     ///
     /// # Errors
     /// The address can't be bound.
-    pub fn start(address: &HostPort, env: &Env, tls: Arc<Tls>) -> io::Result<Self> {
+    pub fn start(address: &HostPort, env: &Env, tls: Arc<Tls>, gateway: Option<Router>) -> io::Result<Self> {
         let listener = accept::bind(&*env.net, &address.to_string(), "HTTP")?;
         let address = listener.address()?;
         let tasks = Tasks::with_blocking(env.blocking);
         let endpoints = Arc::new(Endpoints::new(tasks.clone(), env.clock.unix_ms(), tls.mode()));
+        if let Some(gateway) = gateway {
+            endpoints.attach_gateway(gateway);
+        }
         let router_of = routes::router_of(endpoints.clone());
         let tracker = ConnectionTracker::new(limits(), env.clock.clone());
         let serve = move |connection, _| transport::serve(connection, router_of.clone());
@@ -70,11 +74,6 @@ impl HttpServer {
     pub fn attach(&self, broker: Arc<Broker>) {
         broker.monitoring.traffic.set_http_address(&self.address);
         self.endpoints.attach(broker);
-    }
-
-    /// Passes the paths that are not the node's own to `gateway`, which must keep to [`Self::api_requests_max`].
-    pub fn serve_api(&self, gateway: Router) {
-        self.endpoints.attach_gateway(gateway);
     }
 
     /// How many requests the gateway may have in flight.

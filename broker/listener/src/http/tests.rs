@@ -17,8 +17,13 @@ use crate::connection::preface::Connection;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn start() -> HttpServer {
+    start_with(None)
+}
+
+fn start_with(gateway: Option<Router>) -> HttpServer {
     let env = Env::system(SystemDisk { open_state: |_| Ok(Arc::new(MemoryState::default())) });
-    HttpServer::start(&HostPort::new("127.0.0.1", 0), &env, Tls::load(&Config::default(), &env).unwrap()).unwrap()
+    HttpServer::start(&HostPort::new("127.0.0.1", 0), &env, Tls::load(&Config::default(), &env).unwrap(), gateway)
+        .unwrap()
 }
 
 /// Sends the bytes and returns what arrives until the server closes the connection.
@@ -65,10 +70,9 @@ async fn an_enforcing_node_serves_only_probes_while_it_starts() {
 
 #[tokio::test]
 async fn only_a_pull_ends_when_its_client_shuts_down_its_side() {
-    let server = start();
     let slow = axum::routing::post(|| tokio::time::sleep(Duration::from_millis(50)));
     let endless = axum::routing::post(std::future::pending::<()>);
-    server.serve_api(Router::new().route("/v1/groups/g/ack", slow).route("/v1/groups/g/pull", endless));
+    let server = start_with(Some(Router::new().route("/v1/groups/g/ack", slow).route("/v1/groups/g/pull", endless)));
     for (line, status) in [("GET /livez", 200), ("POST /v1/groups/g/ack", 200), ("POST /v1/groups/g/pull", 400)] {
         let (mut stream, mut response) = (TcpStream::connect(server.address()).await.unwrap(), String::new());
         stream.write_all(format!("{line} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
