@@ -5,9 +5,16 @@ use std::{collections::HashMap, hash::Hash, sync::Arc, time::Duration};
 
 use busbar_client::{Reason, Refusal};
 use parking_lot::Mutex;
-use tokio::{sync::OnceCell, time::Instant};
+use tokio::{
+    sync::OnceCell,
+    time::{Instant, timeout},
+};
 
 use crate::problem::Problem;
+
+/// After a failure, the next waiting request tries to open the value, so their timeouts would add up. This is longer
+/// than one call of the client, whose error says more.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) struct Cache<K, V> {
     /// What the values stand for, in the plural.
@@ -39,8 +46,13 @@ impl<K: Clone + Eq + Hash, V> Cache<K, V> {
         open: impl FnOnce() -> F,
     ) -> Result<Arc<V>, Problem> {
         let cell = self.cell(key)?;
+        if let Some(value) = cell.get() {
+            return Ok(value.clone());
+        }
         // Boxed, so that a hit does not pay for the size of the future.
-        cell.get_or_try_init(|| Box::pin(async { open().await.map(Arc::new) })).await.cloned()
+        let opening = cell.get_or_try_init(|| Box::pin(async { open().await.map(Arc::new) }));
+        let late = |_| Problem::new(Reason::NoLeader, format!("the cluster did not respond within {OPEN_TIMEOUT:?}"));
+        timeout(OPEN_TIMEOUT, opening).await.map_err(late)?.cloned()
     }
 
     fn cell(&self, key: &K) -> Result<Arc<OnceCell<Arc<V>>>, Refusal> {
@@ -120,5 +132,18 @@ mod tests {
         assert_eq!(*get(&cache, 1, 12).await.unwrap(), 12);
         cache.remove(&1, &held);
         assert_eq!(*get(&cache, 1, 13).await.unwrap(), 12, "only the value that failed is removed");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_timeouts_of_waiting_requests_do_not_add_up() {
+        let (cache, started) = (Cache::<u8, u8>::new("values", 8), Instant::now());
+        let fail = || async {
+            tokio::time::sleep(Duration::from_secs(15)).await;
+            Err(Problem::new(Reason::NoLeader, ""))
+        };
+        for result in futures::future::join_all((0..10).map(|_| cache.get_or_open(&1, fail))).await {
+            assert!(result.is_err_and(|problem| problem.is_retryable() && problem.has_no_side_effects()));
+        }
+        assert_eq!(started.elapsed(), OPEN_TIMEOUT);
     }
 }

@@ -20,6 +20,8 @@ use crate::problem::Problem;
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// With the above, this stays below the timeouts of most proxies.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
+/// A policy may give the producer any timeout. Without one, the producer's own error comes first, and says more.
+const OUTCOME_TIMEOUT: Duration = DELIVERY_TIMEOUT.saturating_add(Duration::from_secs(2));
 /// A record waits this long for the producer of rounds to open, and is then sent by itself.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Sending a round visits every partition. In a wider topic, the producer's send slots make batches grow.
@@ -71,8 +73,16 @@ impl Publisher {
             drop(producer.flush().now_or_never());
         }
         let mut outcomes = Vec::with_capacity(records.len());
+        let deadline = Instant::now() + OUTCOME_TIMEOUT;
         for delivery in deliveries {
-            outcomes.push(delivery.await.map_err(Problem::from).map(|done| Stored {
+            let outcome = match timeout_at(deadline, delivery).await {
+                Ok(outcome) => outcome.map_err(Problem::from),
+                Err(_) => Err(Problem::new(
+                    Reason::OutcomeUnknown,
+                    format!("not acknowledged within {OUTCOME_TIMEOUT:?}: the record may still be stored"),
+                )),
+            };
+            outcomes.push(outcome.map(|done| Stored {
                 topic: done.topic().to_owned(),
                 partition: done.partition,
                 offset: done.offset,

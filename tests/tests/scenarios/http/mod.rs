@@ -3,6 +3,7 @@
 mod access;
 mod groups;
 mod limits;
+mod outage;
 mod python;
 mod records;
 
