@@ -5,10 +5,10 @@ use std::sync::{Arc, OnceLock};
 use axum::{Router, extract::Request, http::request::Parts, response::Response};
 use busbar_broker::config::{Config, SecurityMode};
 use busbar_client::{
-    Client, ClientError,
+    Client, ClientBuilder, ClientError,
     env::{Connection, Dialer, Dialing, Env},
 };
-use busbar_gateway::{Backend, Identity, IdentityKey, Options};
+use busbar_gateway::{Backend, Credentials, Identity, IdentityKey, Options};
 use busbar_listener::http::{Delegate, HttpCaller, HttpServer};
 use busbar_node::Node;
 use busbar_proto::{NodeId, Reason, Refusal, headers::HTTP_CLIENT_PREFIX};
@@ -84,13 +84,38 @@ impl Identity for Caller {
     }
 
     fn connect(&self) -> BoxFuture<'_, Result<Client, ClientError>> {
-        // The node's own variables must not give a caller credentials.
-        let builder = Client::builder().without_environment().name(HTTP_CLIENT_PREFIX).servers(self.0.first_server());
-        builder.env(Env::system().with_dialer(Arc::new(self.clone()))).build().boxed()
+        self.builder().env(Env::system().with_dialer(Arc::new(self.clone()))).build().boxed()
     }
 
     fn forward(&self, node: u64, request: Request) -> BoxFuture<'_, Result<Response, Refusal>> {
         self.0.forward(NodeId::new(node), request).boxed()
+    }
+
+    fn credentials(&self) -> Option<Arc<dyn Credentials>> {
+        self.0.is_enforced().then(|| Arc::new(self.clone()) as Arc<dyn Credentials>)
+    }
+}
+
+impl Credentials for Caller {
+    fn token(&self) -> Option<&str> {
+        self.0.token()
+    }
+
+    fn expires_at_ms(&self) -> Option<i64> {
+        self.0.expires_at_ms()
+    }
+
+    fn revalidate(&self) -> Result<(), Refusal> {
+        self.0.revalidate()
+    }
+
+    fn builder(&self) -> ClientBuilder {
+        // The node's own variables must not give a caller credentials.
+        Client::builder().without_environment().name(HTTP_CLIENT_PREFIX).servers(self.0.first_server())
+    }
+
+    fn dial_without_token(&self, address: &str) -> Dialing {
+        Self(self.0.without_token()).dial(address)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::{extract::Request, http::request::Parts, response::Response};
-use busbar_client::{Client, ClientError, Refusal};
+use busbar_client::{Client, ClientBuilder, ClientError, Refusal, env::Dialing};
 use futures::future::BoxFuture;
 
 /// The node that runs the gateway.
@@ -39,4 +39,27 @@ pub trait Identity: Send + Sync + 'static {
 
     /// Sends a request of this caller to the gateway of another node.
     fn forward(&self, node: u64, request: Request) -> BoxFuture<'_, Result<Response, Refusal>>;
+
+    /// Its credentials, if its access ends with them.
+    fn credentials(&self) -> Option<Arc<dyn Credentials>> {
+        None
+    }
+}
+
+/// A caller's token or certificate, for a client that outlives it.
+pub trait Credentials: Send + Sync + 'static {
+    /// `None` for a certificate.
+    fn token(&self) -> Option<&str>;
+
+    /// In milliseconds since the Unix epoch.
+    fn expires_at_ms(&self) -> Option<i64>;
+
+    /// Fails once they have expired or were revoked.
+    fn revalidate(&self) -> Result<(), Refusal>;
+
+    /// A client without credentials and without a dialer.
+    fn builder(&self) -> ClientBuilder;
+
+    /// Opens a confidential connection to a broker, with the caller's address and certificate, but not its token.
+    fn dial_without_token(&self, address: &str) -> Dialing;
 }

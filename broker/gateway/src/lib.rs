@@ -41,7 +41,7 @@ use axum::{Router, http::Uri, middleware::from_fn_with_state};
 use utoipa_axum::{router::OpenApiRouter, routes};
 
 pub use self::{
-    backend::{Backend, Identity, IdentityKey},
+    backend::{Backend, Credentials, Identity, IdentityKey},
     state::Options,
 };
 use self::{problem::Problem, state::Gateway};

@@ -98,6 +98,7 @@ async fn sweep(shared: Weak<Shared>) {
         tokio::time::sleep(SWEEP_INTERVAL).await;
         let Some(shared) = shared.upgrade() else { return };
         shared.producers.evict_idle(IDLE_MAX);
+        shared.members.evict_idle(IDLE_MAX);
         shared.sessions.evict_idle(IDLE_MAX);
     }
 }

@@ -134,8 +134,10 @@ impl Env {
         Self { dialer: Some(dialer), ..self }
     }
 
-    /// Replaces the dialer with one that adds TLS to it.
-    pub(crate) fn with_tls_dialer(self, dialer: Arc<dyn Dialer>) -> Self {
+    /// Replaces the dialer with one that encrypts its connections, so that they may carry a token.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_tls_dialer(self, dialer: Arc<dyn Dialer>) -> Self {
         Self { uses_tls: true, ..self.with_dialer(dialer) }
     }
 

@@ -5,12 +5,15 @@
 
 use std::{
     collections::HashMap,
-    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
 use busbar_client::{
-    GroupBuilder, GroupConsumer, Received,
+    GroupConsumer, Received, StartAt,
     env::{Entropy as _, SystemEntropy},
 };
 use parking_lot::Mutex;
@@ -19,6 +22,7 @@ use tokio::{
     time::{Instant, sleep_until, timeout, timeout_at},
 };
 
+use super::renewal::RenewingClient;
 use crate::{problem::Problem, response_budget::ResponseBudget};
 
 pub(super) const LEASE_MIN: Duration = Duration::from_secs(1);
@@ -38,6 +42,7 @@ pub(super) struct MemberKey {
 
 pub(super) struct Member {
     pub(super) key: MemberKey,
+    pub(super) client: Arc<RenewingClient>,
     /// Tells its receipts from those of all other members.
     pub(super) id: u64,
     /// Whether a task looks after it.
@@ -69,12 +74,13 @@ pub(super) enum Settled {
 }
 
 impl Member {
-    pub(super) async fn join(key: MemberKey, builder: GroupBuilder) -> Result<Self, Problem> {
+    pub(super) async fn join(key: MemberKey, client: Arc<RenewingClient>, from: StartAt) -> Result<Self, Problem> {
         // Each delivery's lease is extended from this to what its pull asks for.
-        let builder = builder.topics(&key.topics).lease(LEASE_MIN);
+        let builder = client.client.group(&key.group).from(from).topics(&key.topics).lease(LEASE_MIN);
         let consumer = key.filter.iter().fold(builder, |builder, filter| builder.filter(filter)).build().await?;
         Ok(Self {
             key,
+            client,
             id: SystemEntropy.next_u64(),
             is_kept: AtomicBool::new(false),
             consumer: RwLock::new(consumer),

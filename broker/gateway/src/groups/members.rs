@@ -7,45 +7,70 @@ use std::{
 
 use busbar_client::StartAt;
 
-use super::member::{Member, MemberKey};
-use crate::{cache::Cache, caller::Caller, problem::Problem, state::Gateway};
+use super::{
+    member::{Member, MemberKey},
+    renewal::RenewingClient,
+};
+use crate::{backend::IdentityKey, cache::Cache, caller::Caller, problem::Problem, state::Gateway};
 
 const MEMBERS_MAX: usize = 128;
 /// A member that nobody pulls from keeps its partitions from the group's other members.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(crate) struct Members(Cache<MemberKey, Member>);
+pub(crate) struct Members {
+    running: Cache<MemberKey, Member>,
+    /// By the caller that started each.
+    clients: Cache<IdentityKey, RenewingClient>,
+}
 
 impl Default for Members {
     fn default() -> Self {
-        Self(Cache::new("members of groups", MEMBERS_MAX))
+        Self {
+            running: Cache::new("members of groups", MEMBERS_MAX),
+            clients: Cache::new("clients of members", MEMBERS_MAX),
+        }
     }
 }
 
 impl Members {
-    /// A new member has the credentials of `caller`. Its key has the principal, so all who share it have its rights.
+    /// `key` has the principal of `caller`, so all who share a member have its rights, and may renew its credentials.
     pub(super) async fn get_or_join(
         gateway: &Gateway,
         caller: &Caller,
         key: &MemberKey,
         from: StartAt,
     ) -> Result<Arc<Member>, Problem> {
-        let join = || Member::join(key.clone(), caller.client().group(&key.group).from(from));
-        let member = gateway.members.0.get_or_open(key, join).await?;
+        let join = || async move {
+            let client = gateway.members.clients.get_or_open(&caller.key(), || RenewingClient::connect(caller)).await?;
+            client.renew(caller);
+            Member::join(key.clone(), client, from).await
+        };
+        let member = gateway.members.running.get_or_open(key, join).await?;
+        member.client.renew(caller);
         if !member.is_kept.swap(true, Relaxed) {
             tokio::spawn(keep(gateway.clone(), member.clone()));
         }
         Ok(member)
     }
 
-    pub(super) fn find(&self, id: u64, principal: &str, group: &str) -> Option<Arc<Member>> {
-        self.0.find(|member| member.id == id && member.key.principal == principal && member.key.group == group)
+    /// Finds a member of the caller's principal, and renews its credentials.
+    pub(super) fn find(&self, id: u64, caller: &Caller, group: &str) -> Option<Arc<Member>> {
+        let principal = caller.identity().principal();
+        let found = self
+            .running
+            .find(|member| member.id == id && member.key.principal == principal && member.key.group == group);
+        found.inspect(|member| member.client.renew(caller))
+    }
+
+    /// Closes the clients that have had no member for `idle`.
+    pub(crate) fn evict_idle(&self, idle: Duration) {
+        self.clients.evict_idle(idle);
     }
 
     /// Makes the next pull join anew. The member's receipts become stale.
     pub(super) fn retire(&self, member: &Arc<Member>) {
-        self.0.remove(&member.key, member);
+        self.running.remove(&member.key, member);
     }
 }
 
@@ -55,7 +80,7 @@ async fn keep(gateway: Gateway, member: Arc<Member>) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let idle = member.expire();
         let has_moved = idle >= CHECK_INTERVAL && gateway.backend.home_of(&member.key.group).is_some();
-        if has_moved || idle >= IDLE_MAX || gateway.members.0.find(|cached| cached.id == member.id).is_none() {
+        if has_moved || idle >= IDLE_MAX || gateway.members.running.find(|cached| cached.id == member.id).is_none() {
             gateway.members.retire(&member);
             return member.close().await;
         }

@@ -9,10 +9,12 @@
 //! | `pull`, `settle` | the paths |
 //! | `member` | one member and its leases |
 //! | `members` | a node's members |
+//! | `renewal` | their clients, which follow the workers' credentials |
 
 mod member;
 mod members;
 mod pull;
+mod renewal;
 mod settle;
 
 use std::{fmt, ops::RangeInclusive, str::FromStr, time::Duration};

@@ -7,13 +7,13 @@ use axum::{
     http::request::Parts,
     response::{IntoResponse as _, Response},
 };
-use busbar_client::{Reason, Received, StartAt};
+use busbar_client::{ErrorCode, Reason, Received, StartAt};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tokio::time::Instant;
 use utoipa::ToSchema;
 
-use super::{Members, Receipt, forward, lease, member::MemberKey, within};
+use super::{Members, Receipt, forward, lease, member::MemberKey, renewal, within};
 use crate::{
     caller::Caller,
     events::{self, CloudEvent},
@@ -109,9 +109,13 @@ pub(super) async fn pull(
     topics.dedup();
     let key = MemberKey { principal: caller.identity().principal().to_owned(), group, topics, filter };
     let mut failure = Problem::new(Reason::Overloaded, "the group's member on this node was closed: pull again");
-    // A member may have failed for a cause that is past, such as the expiry of an earlier caller's token.
+    // A member may have failed for a cause that is past, such as the expiry of an earlier caller's certificate.
     for _ in 0..2 {
         let member = Members::get_or_join(&gateway, &caller, &key, from).await?;
+        if member.client.is_unusable_for(&caller) {
+            gateway.members.retire(&member);
+            continue;
+        }
         let describe = |number, lease: Duration, record: &Received| Delivery {
             receipt: Receipt { node: gateway.backend.node(), member: member.id, number }.to_string(),
             attempt: record.attempt(),
@@ -119,7 +123,16 @@ pub(super) async fn pull(
             record: (format != Some(Format::CloudEvents)).then(|| RecordJson::of(record)),
             event: (format == Some(Format::CloudEvents)).then(|| events::to_json(record)),
         };
-        match member.pull((max, lease, Instant::now() + wait), &gateway.documents, describe).await {
+        let pulled = tokio::select! {
+            biased;
+            // The member goes on with other credentials, so no broker ends this pull.
+            refusal = renewal::ended(&caller) => match refusal.error_code() {
+                Some(ErrorCode::ExpiredCredentials) => Ok(Some(Vec::new())),
+                _ => return Err(refusal.into()),
+            },
+            pulled = member.pull((max, lease, Instant::now() + wait), &gateway.documents, describe) => pulled,
+        };
+        match pulled {
             Ok(Some(deliveries)) => return Ok(Json(Pulled { deliveries }).into_response()),
             Ok(None) => {}
             // One partition can't be read. The member goes on with the others.

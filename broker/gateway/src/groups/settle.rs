@@ -110,7 +110,7 @@ impl<T: Serialize + Sync> Settlement<T> {
         for (id, mut numbers) in by_member {
             numbers.sort_unstable();
             numbers.dedup();
-            if let Some(member) = self.gateway.members.find(id, self.caller.identity().principal(), &self.group) {
+            if let Some(member) = self.gateway.members.find(id, &self.caller, &self.group) {
                 let settled = action.apply(&member, &numbers).await;
                 outcomes.extend(numbers.iter().map(|number| (id, *number)).zip(settled));
             }

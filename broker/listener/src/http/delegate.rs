@@ -17,6 +17,7 @@ use axum::{
 };
 use busbar_broker::{
     cluster::LocalNode,
+    config::SecurityMode,
     service::{Broker, ClientProtocol, authentication::Caller},
     tls::ConnectionSecurity,
 };
@@ -140,6 +141,37 @@ impl HttpCaller {
     /// A digest of the credentials and the host.
     pub fn key(&self) -> [u8; 32] {
         sha256(&serde_json::to_vec(&self.origin).unwrap_or_default())
+    }
+
+    /// Whether the caller loses its access when its credentials end.
+    pub fn is_enforced(&self) -> bool {
+        self.node.local.config.security.mode == SecurityMode::Enforced
+    }
+
+    /// Its bearer token.
+    pub fn token(&self) -> Option<&str> {
+        self.origin.authorization.as_deref()?.split_whitespace().nth(1)
+    }
+
+    /// When its credentials expire, in milliseconds since the Unix epoch.
+    pub fn expires_at_ms(&self) -> Option<i64> {
+        self.caller.expires_at_ms()
+    }
+
+    /// Checks its credentials again.
+    ///
+    /// # Errors
+    /// They have expired or were revoked.
+    pub fn revalidate(&self) -> Result<(), Refusal> {
+        self.node.broker.authenticator.revalidate(&self.caller)
+    }
+
+    /// The same caller, with tunnels in which each call brings its own token.
+    #[must_use]
+    pub fn without_token(&self) -> Self {
+        let mut caller = self.clone();
+        caller.origin.authorization = None;
+        caller
     }
 
     /// The address under which clients know this node.

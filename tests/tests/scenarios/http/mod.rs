@@ -6,6 +6,7 @@ mod limits;
 mod outage;
 mod python;
 mod records;
+mod renewal;
 
 use std::time::Duration;
 

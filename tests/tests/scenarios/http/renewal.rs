@@ -1,0 +1,42 @@
+//! Workers whose credentials change.
+
+use anyhow::ensure;
+use busbar_client::Permission;
+use busbar_tests::{curl::Curl, http::HTTP_PORT, process::ProcessCluster, secure::create_user};
+use serde_json::json;
+
+use super::{RECORDS, prepare};
+
+const PULL: &str = r#"{"topics":["t"],"wait_ms":30000,"lease_ms":600000}"#;
+
+/// Pulls the first delivery of a record, and returns the body that settles it.
+async fn pull(worker: &Curl, group: &str, value: &str) -> anyhow::Result<String> {
+    let delivery = worker.post(&format!("/v1/groups/{group}/pull"), &[], PULL).await?.json()?["deliveries"][0].take();
+    ensure!(delivery["record"]["value"] == value && delivery["attempt"] == 1, "{delivery}");
+    Ok(json!({"receipts": [delivery["receipt"]]}).to_string())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leases_outlive_a_token_and_a_certificate() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_secure(3, &[HTTP_PORT, ("groups.session_timeout_ms", "60000")]).await?;
+    let ((admin, nodes), certificates) = (prepare(&cluster, 1).await?, cluster.certificates()?);
+    let rights = [Permission::Subscribe("t".into()), Permission::Group("*".into())];
+    let old = Curl::new(cluster.node(1)?, &certificates.token(&create_user(&admin, "shop", &rights).await?))?;
+    let certified = Curl::new(cluster.node(2)?, &certificates.client("shop").await?)?;
+    nodes[0].post(RECORDS, &[], "a").await?.json()?;
+    let (by_token, by_certificate) = (pull(&old, "token", "a").await?, pull(&certified, "certificate", "a").await?);
+
+    let renew = async {
+        certificates.cert(&["client", "shop", "--force", "--valid-for", "400d"]).await?;
+        anyhow::Ok(admin.admin().users().rotate("shop").await?.token)
+    };
+    let (waiting, token) = tokio::try_join!(old.post("/v1/groups/token/pull", &[], PULL), renew)?;
+    waiting.problem(401, "BAD_CREDENTIALS")?;
+    let new = Curl::new(cluster.node(3)?, &certificates.token(&token))?;
+    new.post("/v1/groups/token/ack", &[], by_token).await?.json()?;
+    certified.post("/v1/groups/certificate/ack", &[], by_certificate).await?.json()?;
+    nodes[0].post(RECORDS, &[], "b").await?.json()?;
+    pull(&new, "token", "b").await?;
+    pull(&certified, "certificate", "b").await?;
+    cluster.finish().await
+}
