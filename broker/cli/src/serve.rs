@@ -17,10 +17,14 @@ use crate::{config_flags::ConfigArgs, gateway::Gateway, output, signals::Shutdow
 /// The variable with the log filter, such as `info,busbar_raft=debug`.
 const LOG_VARIABLE: &str = "BUSBAR_LOG";
 /// Openraft logs every step of every group at `info`, and harmless events at `warn`. The broker logs the relevant ones
-/// itself.
-const LOG_DEFAULT: &str = "info,openraft=error";
+/// itself. Two of its modules have only errors that need no operator: a heartbeat's response has arrived after its core
+/// stopped, and a change of members is refused, which the caller learns and retries.
+const LOG_DEFAULT: &str =
+    "info,openraft=error,openraft::core::heartbeat::worker=off,openraft::raft::api::management=off";
 /// How long remaining tasks may take to exit after the node has shut down.
 const TASK_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a start may go on after a signal. A Raft core that has just started must be stopped, not dropped.
+const START_GRACE: Duration = Duration::from_secs(1);
 /// The variable with which the container image sets its default data directory.
 const DEFAULT_DATA_DIR_VARIABLE: &str = "BUSBAR_DEFAULT_NODE__DATA_DIR";
 const DISK: SystemDisk = SystemDisk { open_state: |dir| Ok(Arc::new(RocksState::open(dir)?)) };
@@ -83,10 +87,14 @@ async fn serve(config: Config) -> anyhow::Result<Stop> {
     let api = config.serves_http_api().then(|| gateway.router());
     let http = http_address.map(|address| HttpServer::start(address, &env, tls.clone(), api)).transpose()?;
     // Recovery blocks this thread. The runtime's workers serve the HTTP port meanwhile.
+    let mut starting = Node::start_with_tls(config, env, tls);
     let node = tokio::select! {
         biased;
-        () = signals.next() => return Ok(Stop::Graceful),
-        started = Node::start_with_tls(config, env, tls) => started?,
+        () = signals.next() => return match tokio::time::timeout(START_GRACE, starting).await {
+            Ok(Ok(node)) => Ok(stop(node, &mut signals).await),
+            _ => Ok(Stop::Graceful),
+        },
+        started = &mut starting => started?,
     };
     gateway.attach(&node);
     if let Some(http) = &http {
@@ -98,12 +106,16 @@ async fn serve(config: Config) -> anyhow::Result<Stop> {
         () = signals.next() => {}
         Err(error) = announce(&node, http.as_ref()) => return Err(error.into()),
     }
+    Ok(stop(node, &mut signals).await)
+}
+
+async fn stop(node: Node, signals: &mut ShutdownSignals) -> Stop {
     node.broker().monitoring.set_stopping();
     tracing::info!("stopping; a second signal stops at once");
     tokio::select! {
         biased;
-        () = node.shutdown() => Ok(Stop::Graceful),
-        () = signals.next() => Ok(Stop::Forced),
+        () = node.shutdown() => Stop::Graceful,
+        () = signals.next() => Stop::Forced,
     }
 }
 

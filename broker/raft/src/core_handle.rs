@@ -8,6 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     adapter::state_machine::StateMachine,
+    guarded_raft::GuardedRaft,
     types::{LogId, RaftVote, TypeConfig},
 };
 
@@ -15,17 +16,17 @@ pub(crate) type RaftHandle = Raft<TypeConfig, StateMachine>;
 
 /// One replica's openraft core, and whether it is stopping or has exited.
 pub(crate) struct CoreHandle {
-    raft: RaftHandle,
+    raft: GuardedRaft,
     exited: CancellationToken,
     stopping: CancellationToken,
 }
 
 impl CoreHandle {
     pub(crate) fn new(raft: RaftHandle, exited: CancellationToken) -> Self {
-        Self { raft, exited, stopping: CancellationToken::new() }
+        Self { raft: GuardedRaft::new(raft), exited, stopping: CancellationToken::new() }
     }
 
-    pub(crate) fn raft(&self) -> &RaftHandle {
+    pub(crate) fn raft(&self) -> &GuardedRaft {
         &self.raft
     }
 
@@ -34,10 +35,18 @@ impl CoreHandle {
         &self.exited
     }
 
-    /// Cancelled right before the core is stopped. Tasks must stop calling the core then, because openraft reports a
-    /// later call as an error that needs an operator.
+    /// Cancelled right before the core is stopped.
     pub(crate) fn stopping(&self) -> &CancellationToken {
         &self.stopping
+    }
+
+    /// Ends all calls. The core must be stopped next.
+    pub(crate) fn begin_stop(&self) {
+        self.stopping.cancel();
+        // A call to a failed core waits for the core's task, which is not cancel safe.
+        if !self.exited.is_cancelled() {
+            self.raft.close();
+        }
     }
 
     /// This node's id.

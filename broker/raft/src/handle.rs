@@ -128,7 +128,8 @@ impl GroupHandle {
     /// call.
     pub async fn initialize(&self, voters: impl IntoIterator<Item = NodeId>) -> Result<(), GroupError> {
         let members: BTreeMap<u64, EmptyNode> = voters.into_iter().map(|node| (node.get(), EmptyNode {})).collect();
-        match self.raft.initialize(members).await {
+        let Ok(initialized) = self.control.core.raft().call(self.raft.initialize(members)).await else { return Ok(()) };
+        match initialized {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(RaftError::Fatal(_)) if self.is_stopped() => Ok(()),
             Err(error) => Err(self.failed(&error)),
@@ -137,7 +138,11 @@ impl GroupHandle {
 
     /// Whether the group has any entry, vote or membership here.
     pub async fn is_initialized(&self) -> bool {
-        self.raft.is_initialized().await.unwrap_or(false)
+        let asked =
+            self.control.core.raft().with_raft_state(|state| {
+                state.log_ids.last().is_some() || convert::vote_to_log(state.vote_ref()).term > 0
+            });
+        asked.await.unwrap_or(false)
     }
 
     pub(super) fn failed(&self, error: &impl std::fmt::Display) -> GroupError {
@@ -160,7 +165,8 @@ impl GroupHandle {
         self.control.ticks.wake_for_write().await;
         let (responder, result) = OneshotResponder::new_pair();
         let request = self.raft.write(proposal).responder(responder).with_leader(term.get());
-        request.await.map_err(|fatal| ProposeError::Stopped(fatal.to_string()))?;
+        let queued = self.control.core.raft().call(request.into_future()).await;
+        queued.flatten().map_err(|fatal| ProposeError::Stopped(fatal.to_string()))?;
         Ok(Proposed(result))
     }
 
@@ -169,7 +175,8 @@ impl GroupHandle {
         self.control.ticks.wake_for_write().await;
         let (responder, result) = OneshotResponder::new_pair();
         let request = self.raft.write(proposal).responder(responder);
-        request.await.map_err(|fatal| ProposeError::Stopped(fatal.to_string()))?;
+        let queued = self.control.core.raft().call(request.into_future()).await;
+        queued.flatten().map_err(|fatal| ProposeError::Stopped(fatal.to_string()))?;
         Proposed(result).outcome().await.map(|(_, applied)| applied)
     }
 
@@ -182,7 +189,8 @@ impl GroupHandle {
             return Err(ProposeError::NoQuorum);
         }
         let option = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(limit);
-        match self.raft.get_read_linearizer(option).await {
+        let confirmed = self.control.core.raft().call(self.raft.get_read_linearizer(option)).await;
+        match confirmed.map_err(RaftError::Fatal).flatten() {
             Ok(linearizer) => Ok(convert::log_position(linearizer.read_log_id().log_id())),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
                 Err(ProposeError::NotLeader { leader: forward.leader_id.map(NodeId::new) })
@@ -264,12 +272,16 @@ impl GroupHandle {
 
     /// Stores the applied state so that a restart replays little. For a clean shutdown, before [`GroupHandle::stop`].
     pub async fn checkpoint(&self) {
-        let done = self.raft.with_state_machine(|machine| {
+        // `with_state_machine` would log an error after the timeout.
+        let (sender, stored) = tokio::sync::oneshot::channel();
+        let request = self.raft.external_state_machine_request(move |machine| {
             machine.checkpoint_applied();
+            let _ = sender.send(());
             Box::pin(async {})
         });
+        let done = async { request.await.is_ok() && stored.await.is_ok() };
         // A group that waits for the repair of damaged entries must not delay the others.
-        if !matches!(tokio::time::timeout(APPLY_TIMEOUT, done).await, Ok(Ok(()))) {
+        if !matches!(tokio::time::timeout(APPLY_TIMEOUT, done).await, Ok(true)) {
             tracing::debug!(group = %self.id, "no checkpoint at shutdown");
         }
     }
@@ -395,7 +407,7 @@ impl GroupHandle {
     pub async fn stop(&self) {
         self.registry.remove(self.id);
         self.read_retry.disable();
-        self.control.core.stopping().cancel();
+        self.control.core.begin_stop();
         let shutdown = || workarounds::spawn_shutdown(self.raft.clone(), self.id, &self.tasks);
         self.stopped.get_or_init(shutdown).cancelled().await;
         // The apply task exits a little later. It must not overlap with a restart of the group.

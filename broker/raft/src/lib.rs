@@ -17,6 +17,7 @@ mod core_handle;
 pub mod failover;
 mod follower_reads;
 pub mod group;
+mod guarded_raft;
 pub mod handle;
 pub mod hibernation;
 mod leadership;

@@ -69,7 +69,8 @@ impl GroupHandle {
         self.control.ticks.wake_for_write().await;
         // Any change completes an interrupted one. Adding a learner must not remove a member as a side effect.
         let retain_removed = matches!(change, ChangeMembers::AddNodes(_));
-        let changed = workarounds::change_membership(&self.raft, self.leadership(), change, retain_removed).await;
+        let changed = workarounds::change_membership(&self.raft, self.leadership(), change, retain_removed);
+        let changed = self.control.core.raft().call(changed).await.map_err(|fatal| self.failed(&fatal))?;
         changed.map_err(|message| self.failed(&message))
     }
 }

@@ -63,7 +63,7 @@ pub(crate) mod stale_replica;
 mod supervisor;
 pub(crate) mod tombstones;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use crate::cluster::LocalNode;
 use catalog_voters::CatalogVoters;
@@ -91,9 +91,13 @@ use scrub::Scrubber;
 use supervisor::Supervisor;
 use tombstones::TombstoneController;
 
+/// How long a shutdown waits for the replicas that are opening.
+const OPENING_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Starts and stops the controllers of one node.
 pub struct Controllers {
     node: Arc<LocalNode>,
+    reconciler: Arc<Reconciler>,
     pub init_permits: InitPermits,
 }
 
@@ -104,10 +108,10 @@ impl Controllers {
         let disk_pressure = Arc::new(DiskPressure::new(node.clone()));
         let init_permits = InitPermits::new();
         let reconciler = Reconciler::new(node.clone(), supervisor.clone(), disk_pressure.clone(), init_permits.clone());
-        let tasks = &node.tasks;
+        let (reconciler, tasks) = (Arc::new(reconciler), &node.tasks);
         ConflictController::start(node.clone());
         tasks.spawn("rollback", RollbackController::new(node.clone()).run());
-        tasks.spawn("reconcile", Arc::new(reconciler).run());
+        tasks.spawn("reconcile", reconciler.clone().run());
         tasks.spawn("discovery", Discovery::new(node.clone()).run());
         tasks.spawn("isolation", isolation::detect_isolation(node.clone()));
         tasks.spawn("disk stalls", disk_stall::detect_disk_stalls(node.clone()));
@@ -127,13 +131,15 @@ impl Controllers {
         tasks.spawn("scrub", Scrubber::new(node.clone()).run());
         tasks.spawn("tombstones", TombstoneController::new(node.clone()).run());
         tasks.spawn("catalog voters", CatalogVoters::new(node.clone()).run());
-        Self { node, init_permits }
+        Self { node, reconciler, init_permits }
     }
 
     /// Transfers this node's leaderships, then stops every replica and the catalog. Not cancel safe.
     pub async fn stop_replicas(&self) {
         let replicas = self.node.replicas.all();
-        transfer_all_leaderships(&self.node, &replicas).await;
+        let opened = tokio::time::timeout(OPENING_TIMEOUT, self.reconciler.stop_opening());
+        let _ = tokio::join!(opened, transfer_all_leaderships(&self.node, &replicas));
+        let replicas = self.node.replicas.all();
         let stops = replicas.iter().map(|replica| replica.stop(true));
         futures::future::join_all(stops).await;
         self.node.catalog.group().checkpoint().await;

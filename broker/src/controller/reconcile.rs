@@ -18,6 +18,7 @@ use busbar_machine::{
 };
 use busbar_proto::{GroupId, NodeId, PartitionId, ProducerEpoch, ProducerId, TopicId};
 use futures::{StreamExt as _, stream};
+use tokio::sync::RwLock;
 
 use super::{
     discovery::learn_from_catalog,
@@ -94,6 +95,8 @@ pub(crate) struct Reconciler {
     init_permits: InitPermits,
     /// Shared by all replicas, because its limit is the node's.
     opener: BatchOpener,
+    /// Locked for reading while a replica opens.
+    is_stopping: RwLock<bool>,
 }
 
 impl Reconciler {
@@ -103,7 +106,19 @@ impl Reconciler {
         disk_pressure: Arc<DiskPressure>,
         init_permits: InitPermits,
     ) -> Self {
-        Self { opener: BatchOpener::new(node.tasks.clone()), node, supervisor, disk_pressure, init_permits }
+        Self {
+            opener: BatchOpener::new(node.tasks.clone()),
+            node,
+            supervisor,
+            disk_pressure,
+            init_permits,
+            is_stopping: RwLock::new(false),
+        }
+    }
+
+    /// Waits for the replicas that are opening, and opens no more. They would still run when the log is closed.
+    pub(crate) async fn stop_opening(&self) {
+        *self.is_stopping.write().await = true;
     }
 
     pub(crate) async fn run(self: Arc<Self>) {
@@ -180,6 +195,10 @@ impl Reconciler {
     }
 
     async fn try_to_open(self: &Arc<Self>, spec: &ReplicaSpec, permit: Option<InitPermit>) {
+        let is_stopping = self.is_stopping.read().await;
+        if *is_stopping {
+            return;
+        }
         let mut opened = self.open_replica(spec, permit).await;
         let is_fsynced = spec.config.durability == Durability::Fsync;
         if opened.is_err() && is_fsynced && rebuild::advance_log_start(&self.node, spec.group).await {

@@ -77,6 +77,7 @@ mod secure_commands;
 mod securing;
 mod shared_groups;
 mod shared_groups_admin;
+mod shutdown;
 mod simulation;
 mod stock_grpc;
 mod subscribe_command;
