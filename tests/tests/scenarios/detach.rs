@@ -4,22 +4,22 @@ use std::{fs, net::TcpListener, process::Stdio, time::Duration};
 
 use anyhow::{Context, ensure};
 use busbar_tests::{
-    cli::{run, wait_for_output},
+    cli::{command, run, wait_for_output},
     dev::DevCluster,
-    node::busbar,
-    wait::eventually,
+    node::{busbar, free_base_port},
+    wait::{eventually, within},
 };
 use rustix::process::{Pid, getsid};
 use serde_json::Value;
-use tokio::process::Command;
+use tokio::{io::AsyncReadExt as _, process::Command};
 
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// The command lines of the running processes that name the cluster's directory.
-fn processes(cluster: &DevCluster) -> anyhow::Result<Vec<String>> {
+/// The command lines of the running processes that name a cluster's directory.
+fn processes(dir: &str) -> anyhow::Result<Vec<String>> {
     let lines = fs::read_dir("/proc")?.flatten().filter_map(|entry| fs::read(entry.path().join("cmdline")).ok());
     let lines = lines.map(|line| String::from_utf8_lossy(&line).into_owned());
-    Ok(lines.filter(|line| line.contains(&cluster.dir)).collect())
+    Ok(lines.filter(|line| line.contains(dir)).collect())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -42,9 +42,9 @@ async fn a_detached_cluster_holds_no_pipe_and_runs_until_down() -> anyhow::Resul
     ensure!(Some(getsid(supervisor)?) == supervisor, "the supervisor does not lead a session: {status}");
     let second = cluster.up(&[]).await?;
     ensure!(second.code == Some(1) && second.stderr.contains("already runs"), "{second:?}");
-    assert_eq!(processes(&cluster)?.len(), 3);
+    assert_eq!(processes(&cluster.dir)?.len(), 3);
     cluster.dev(&["down"]).await?.success()?;
-    assert_eq!(processes(&cluster)?, [""; 0]);
+    assert_eq!(processes(&cluster.dir)?, [""; 0]);
     Ok(())
 }
 
@@ -54,7 +54,7 @@ async fn a_cluster_that_cannot_start_leaves_nothing_running() -> anyhow::Result<
     let fails_with = async |flags: &[&str], cause: &str| {
         let up = cluster.up(flags).await?;
         ensure!(up.code == Some(1) && up.stderr.contains(cause) && !up.stdout.contains("ready"), "{up:?}");
-        assert_eq!(processes(&cluster)?, [""; 0]);
+        assert_eq!(processes(&cluster.dir)?, [""; 0]);
         Ok(())
     };
     let taken = TcpListener::bind(cluster.server())?;
@@ -78,7 +78,7 @@ async fn a_cluster_stops_when_its_owner_is_killed() -> anyhow::Result<()> {
     fs::remove_file(format!("{}/cluster.json", cluster.dir))?;
     owner.kill().await?;
     eventually(LIMIT, "the cluster has stopped", || async {
-        let running = processes(&cluster)?;
+        let running = processes(&cluster.dir)?;
         ensure!(running.is_empty(), "{running:?}");
         Ok(())
     })
@@ -86,4 +86,22 @@ async fn a_cluster_stops_when_its_owner_is_killed() -> anyhow::Result<()> {
     let again = cluster.dev(&flags).await?;
     ensure!(again.code == Some(1) && again.stderr.contains("is not running"), "{again:?}");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_killed_demo_leaves_no_process_and_no_file() -> anyhow::Result<()> {
+    let (temporary, port) = (tempfile::tempdir()?, free_base_port()?.to_string());
+    let dir = temporary.path().display().to_string();
+    let mut demo =
+        command(&["demo", "--rate", "1", "--seconds", "600", "--base-port", &port]).env("TMPDIR", &dir).spawn()?;
+    let mut progress = demo.stderr.take().context("no stderr")?;
+    within(LIMIT, "the nodes are started", async { Ok(progress.read_u8().await?) }).await?;
+    ensure!(!processes(&dir)?.is_empty());
+    demo.kill().await?;
+    eventually(LIMIT, "the cluster is gone", || async {
+        let running = processes(&dir)?;
+        ensure!(running.is_empty() && fs::read_dir(&dir)?.next().is_none(), "{running:?}");
+        Ok(())
+    })
+    .await
 }

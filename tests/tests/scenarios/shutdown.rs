@@ -1,4 +1,4 @@
-//! What is left after a stop: no error in a log, and no process.
+//! An ERROR in a log means that an operator must act, so a graceful stop causes none.
 
 use std::time::Duration;
 

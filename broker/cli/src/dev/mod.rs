@@ -10,6 +10,7 @@
 //! | `local` | the supervised cluster that `dev up` and `demo` run |
 //! | `up`, `detach` | `dev up`, in the foreground and in the background |
 //! | `commands` | `status`, `stop`, `start` and `down`, from another terminal |
+//! | `watchdog` | cleaning up after a `demo` that was killed |
 //!
 //! Invariants: no process is signalled based on its pid alone, since pids are reused; nodes outlive the command that
 //! started them, so each command works no matter what else was killed.
@@ -23,6 +24,7 @@ mod process;
 mod ready;
 mod secure;
 mod up;
+pub(crate) mod watchdog;
 
 use std::{path::PathBuf, process::ExitCode};
 
@@ -57,6 +59,14 @@ enum Command {
     Start(NodeArgs),
     /// Stop the cluster
     Down(CommonArgs),
+    /// Stop the cluster once a process has exited
+    #[command(hide = true)]
+    Watchdog {
+        /// The process's id
+        owner: u32,
+        #[command(flatten)]
+        common: CommonArgs,
+    },
 }
 
 impl Default for Command {
@@ -133,6 +143,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
         }
         Command::Start(NodeArgs { node, common }) => commands::start(&common.dir.layout()?, node, common.output).await,
         Command::Down(CommonArgs { dir, output }) => commands::down(&dir.layout()?, output).await,
+        Command::Watchdog { owner, common } => watchdog::run(owner, &common.dir.layout()?, common.output).await,
     }
 }
 
