@@ -17,6 +17,7 @@
 //! | `racks` | reports this node's rack | |
 //! | `retention` | advances log starts and purges logs | `future_times` |
 //! | `reclaim` | frees the space of deleted records in shared groups | |
+//! | `merge` | merges small segments | |
 //! | `erasure` | removes deleted records from the disk | |
 //! | `replica_growth` | adds the replicas that shards and recovered partitions lack | |
 //! | `compaction` | compacts partitions | |
@@ -44,6 +45,7 @@ mod isolation;
 mod lag;
 mod leader_report;
 mod leadership;
+mod merge;
 mod moves;
 pub(crate) mod offset_range;
 pub(crate) mod quotas;
@@ -76,6 +78,7 @@ use feature_level::FeatureLevelController;
 use group_init::InitPermits;
 use leader_report::LeaderReporter;
 use leadership::transfer_all_leaderships;
+use merge::MergeController;
 use moves::MoveController;
 use quotas::QuotaController;
 use racks::RackReporter;
@@ -125,6 +128,7 @@ impl Controllers {
         tasks.spawn("replica growth", ReplicaGrowth::new(node.clone()).run());
         tasks.spawn("retention", RetentionController::new(node.clone()).run());
         tasks.spawn("reclaim", ReclaimController::new(node.clone()).run());
+        tasks.spawn("merge", MergeController::new(node.clone()).run());
         tasks.spawn("erasure", ErasureController::new(node.clone()).run());
         tasks.spawn("compaction", CompactionController::new(node.clone()).run());
         tasks.spawn("repair", RepairController::new(node.clone(), supervisor).run());

@@ -159,7 +159,8 @@ impl Compactor {
         let sum = |segments: &mut dyn Iterator<Item = &SegmentInfo>| segments.map(|segment| segment.bytes).sum::<u64>();
         let total = sum(&mut range.segments.iter());
         let compacted_to = state.compacted_to.filter(|_| state.has_thinned == options.thins);
-        let is_new = |segment: &&SegmentInfo| Some(segment.first_index) > compacted_to;
+        // A merged segment may be new only in part.
+        let is_new = |segment: &&SegmentInfo| Some(segment.last_index) > compacted_to;
         let dirty = sum(&mut range.segments.iter().filter(is_new));
         let percent = if std::mem::take(&mut state.is_requested) { 0 } else { options.dirty_percent };
         let is_dirty = dirty > 0 && dirty.saturating_mul(100) >= total.saturating_mul(percent.into());
@@ -175,6 +176,7 @@ impl Compactor {
     /// # Errors
     /// [`CompactionError`].
     pub async fn compact(&self, options: &CompactionOptions, now_ms: i64) -> Result<CompactionStats, CompactionError> {
+        let _pause = self.group.log().pause_merges().await;
         let Some(range) = SealedRange::of(&self.group).await else { return Ok(CompactionStats::default()) };
         let horizon = self.group.machine().read().partition(None).tombstone_horizon().clone();
         let retention_passed = horizon.retention_passed(now_ms, options.delete_retention_ms);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedRwLockWriteGuard, oneshot};
 
 use crate::error::RewriteError;
 use crate::group::Group;
@@ -56,6 +56,13 @@ pub(crate) struct NewSegment {
     pub(crate) done: oneshot::Sender<io::Result<()>>,
 }
 
+/// Neighbouring segments that become one.
+pub(crate) struct Merge {
+    pub(crate) inputs: Vec<Arc<Segment>>,
+    /// The request holds the lock, because a merge that is cancelled may still complete.
+    pub(crate) _boundaries: OwnedRwLockWriteGuard<()>,
+}
+
 /// A request to rewrite a segment.
 pub(crate) struct RewriteRequest {
     pub(crate) group: Arc<Group>,
@@ -65,6 +72,7 @@ pub(crate) struct RewriteRequest {
     pub(crate) copies: BTreeMap<u64, Entry>,
     /// This is an unchanged copy out of a promoted file. It is written although no payload changes.
     pub(crate) is_copy_out: bool,
+    pub(crate) merge: Option<Merge>,
     /// `None` if no caller waits for it.
     pub(crate) reply: Option<oneshot::Sender<Result<RewriteReport, RewriteError>>>,
 }
@@ -73,10 +81,17 @@ impl RewriteRequest {
     /// An unchanged copy of a promoted segment, so that its file can be deleted.
     pub(crate) fn copy_out(group: Arc<Group>, first: u64) -> RewriteRequest {
         let (decide, copies) = (Box::new(|_: &Entry| None), BTreeMap::new());
-        RewriteRequest { group, first, decide, copies, is_copy_out: true, reply: None }
+        RewriteRequest { group, first, decide, copies, is_copy_out: true, merge: None, reply: None }
+    }
+
+    /// An unchanged copy of several segments into one file.
+    pub(crate) fn merge(group: Arc<Group>, merge: Merge) -> RewriteRequest {
+        let copy = RewriteRequest::copy_out(group, merge.inputs[0].first);
+        RewriteRequest { is_copy_out: false, merge: Some(merge), ..copy }
     }
 
     pub(crate) fn finish(self, result: Result<RewriteReport, RewriteError>) {
+        drop(self.merge); // before the reply, so that the caller can take the lock again
         match (self.reply, result) {
             (Some(reply), result) => drop(reply.send(result)),
             (None, Err(error)) => tracing::debug!(%error, "cannot copy a segment out of its shared journal file"),

@@ -23,6 +23,7 @@
 //! | `maintenance` | the background thread: retiring journal files, rewriting and deleting segments |
 //! | `repair` | finding damaged entries and replacing them with other replicas' copies |
 //! | `erase` | removing the bytes of deleted entries from all files |
+//! | `merge` | choosing the small segments that become one |
 //! | `inspect` | read-only access to a stopped node's directory |
 //! | `frame`, `scan`, `hard_state`, `replica_tombstone` | on-disk formats |
 //! | `vfs`, `sim`, `file_systems` | the file system, real and simulated, and which ones are in use |
@@ -43,6 +44,7 @@ mod jobs;
 mod journal;
 mod log;
 mod maintenance;
+mod merge;
 mod options;
 mod parts;
 mod read;
@@ -65,6 +67,7 @@ pub use error::{AppendError, OpenError, ReadError, RepairError, RewriteError};
 pub use inspect::{Corruption, InspectedLog, Inspection};
 pub use journal::recovery::{DamagedEntry, RecoveryReport, TornTail};
 pub use log::GroupLog;
+pub use merge::MergePause;
 pub use options::{LogOptions, Threading};
 pub use repair::scrub::{ScrubCursor, ScrubReport};
 pub use repair::{Damaged, RepairReport};

@@ -309,7 +309,7 @@ impl GroupLog {
 
     /// Rewrites the sealed segment that starts at `first_index`. Each entry keeps its index, term, kind, mark and time,
     /// and also its payload unless `decide` returns a new one. The rewrite is paced and does not block reads. Nothing
-    /// is written if no payload changes. Dropping the future cancels the rewrite.
+    /// is written if no payload changes. Dropping the future cancels the rewrite. See [`GroupLog::pause_merges`].
     ///
     /// # Errors
     /// [`RewriteError`]; the segment is unchanged.
@@ -326,7 +326,8 @@ impl GroupLog {
         copies: BTreeMap<u64, Entry>,
     ) -> Result<RewriteReport, RewriteError> {
         let group = Arc::clone(&self.group);
-        self.run_rewrite(RewriteRequest { group, first, decide, copies, is_copy_out: false, reply: None }).await
+        let request = RewriteRequest { group, first, decide, copies, is_copy_out: false, merge: None, reply: None };
+        self.run_rewrite(request).await
     }
 
     /// Queues a rewrite and waits for its result.

@@ -85,6 +85,42 @@ async fn expired_superseded_and_deleted_records_leave_every_disk() -> anyhow::Re
     cluster.finish().await
 }
 
+/// Each update is erased in a run of its own, which closes a segment.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_segments_of_a_compacted_partition_stay_few() -> anyhow::Result<()> {
+    let settings = [
+        ("log.journal_file_bytes", "16MiB"),
+        ("retention.check_interval_ms", "100"),
+        ("retention.erase_within_ms", "400"),
+        ("compaction.check_interval_ms", "100"),
+    ];
+    let mut cluster = ProcessCluster::start_with(1, &settings).await?;
+    let client = cluster.client().await?;
+    let options = TopicOptions { replicas: 1, cleanup: Cleanup::Compact, ..TopicOptions::default() };
+    client.admin().create_topic("compacted", options).await?;
+    for n in 1..=6 {
+        let (old, new) = (format!("value-{}", n - 1), format!("value-{n}"));
+        let updates = [Record::new("lasting").key(n.to_string()), Record::new(new.clone()).key("updated")];
+        store(&client, "compacted", updates).await?;
+        wait_until_erased(&cluster, &old, &new).await?;
+    }
+    let segments = cluster.node(1)?.data().join("log/groups");
+    eventually(LIMIT, "the segments are merged", || async {
+        let files = files_with(&segments, "lasting").await?;
+        ensure!((1..=3).contains(&files.lines().count()), "the records are in {files}");
+        Ok(())
+    })
+    .await?;
+    cluster.kill_all().await?;
+    cluster.restart_all().await?;
+    let mut consumer = client.consumer("compacted").from(StartAt::Earliest).build().await?;
+    for offset in [0, 2, 4, 6, 8, 10, 11] {
+        let record = within(LIMIT, "a record", async { consumer.next().await?.context("closed") }).await?;
+        ensure!(record.offset() == offset, "offset {} instead of {offset}", record.offset());
+    }
+    cluster.finish().await
+}
+
 /// New records keep arriving, so the log is never empty and its files always hold records that have not expired.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_expired_record_leaves_a_file_that_holds_newer_ones() -> anyhow::Result<()> {

@@ -104,6 +104,12 @@ async fn a_quiet_partition_does_not_keep_the_space_that_retention_frees() -> any
     .await?;
     // Twice the retained bytes and two segments, and the open segment.
     wait_for_segments_below(&cluster, 1, 6 * MIB).await?;
+    eventually(LIMIT, "the emptied segments are merged", || async {
+        let files = on_files("ls", &["-R"], &segments).await?;
+        ensure!(files.lines().filter(|name| name.ends_with(".log")).count() <= 12, "{files}");
+        Ok(())
+    })
+    .await?;
     for is_restarted in [false, true] {
         if is_restarted {
             cluster.kill(1).await?;

@@ -5,6 +5,7 @@ use busbar_proto::{
     ErrorCode, Offset, ProducerEpoch, ProducerId, Sequence,
     batch::{self, BatchBuilder, BatchHeader, BatchOptions, Compression, HEADER_BYTES, NO_HEADERS, ProducerState},
 };
+use busbar_storage::{Eraser, Removal};
 use bytes::Bytes;
 
 use super::{World, batch_at};
@@ -134,6 +135,26 @@ async fn compaction_ignores_a_rejected_entry() {
     world.propose_rejected(keyed(&[(1, "a")], b"x", ProducerState::NONE)).await;
     compact(&world, &OPTIONS).await;
     assert_eq!(read(&world, 0, true).await.0[..2], [0, 2]);
+    world.stop().await;
+}
+
+/// Otherwise the compactor would skip the merged segments, and still report them as compacted.
+#[tokio::test]
+async fn segments_are_merged_only_between_compactions() {
+    let world = World::start(compacted()).await;
+    let (log, compactor) = (world.replica.group().log().clone(), world.replica.compactor());
+    let mut eraser = Eraser::new(&world.engine);
+    for _ in 0..5 {
+        send(&world, keyed(&[(1, "a")], b"x", ProducerState::NONE)).await.unwrap();
+        world.driven(eraser.erase_journal()).await.unwrap();
+        world.driven(eraser.erase_segments(&[(log.id(), Removal::Rewrites)].into())).await.unwrap();
+    }
+    let (stats, merged) =
+        world.driven(futures::future::join(compactor.compact(&OPTIONS, 0), log.merge_segments())).await;
+    assert_eq!((stats.unwrap().entries, merged.unwrap()), (4, 0));
+    assert_eq!(world.driven(log.merge_segments()).await.unwrap(), 3);
+    assert_eq!(read(&world, 0, true).await.0, [4]);
+    assert!(!compactor.needs_compaction(&OPTIONS, 0).await);
     world.stop().await;
 }
 

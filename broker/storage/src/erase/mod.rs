@@ -181,6 +181,7 @@ impl Eraser {
         if self.erased_below.get(&log.id()).copied().unwrap_or(0) >= first {
             return Ok(());
         }
+        let _pause = log.pause_merges().await;
         let segments = log.segments().await;
         if let Some(segment) = segments.first().filter(|segment| segment.first_index < first) {
             let decide = move |entry: &Entry| {

@@ -10,6 +10,8 @@
 //! [`crate::repair`] also rewrites a damaged segment if the available copies differ from the original bytes. Without
 //! copies a damaged segment is left unchanged.
 //!
+//! A merge ([`crate::merge`]) is a rewrite that also copies the following segments, and deletes them after the swap.
+//!
 //! Invariants:
 //! - At every moment, and after any crash, `X.log` is one complete segment: the old one or the new one.
 //! - Each frame is verified before it is copied.
@@ -28,12 +30,14 @@ use tokio::sync::oneshot;
 
 use crate::error::RewriteError;
 use crate::frame::{FrameHeader, Kind};
+use crate::group::Group;
 use crate::hard_state::SegmentEnd;
 use crate::jobs::RewriteRequest;
 use crate::scan::{Found, Scanner};
 use crate::segment::builder::{SegmentBuilder, UNFINISHED};
-use crate::segment::directory::{self, remove};
+use crate::segment::directory::{self, remove, remove_if_present};
 use crate::segment::file::{FOOTER, Opened, Segment, SegmentError};
+use crate::segment::merge_marker;
 use crate::segment::positions::{self, Positions};
 use crate::segment::verify::Cursor;
 use crate::shared::Core;
@@ -45,8 +49,11 @@ const STEP_PART: usize = 4;
 /// A rewrite in progress.
 struct Rewrite {
     request: RewriteRequest,
+    /// The segments to replace: one, unless this is a merge.
+    inputs: Vec<Arc<Segment>>,
+    /// The input that is being read.
     old: Arc<Segment>,
-    /// The new segment. It has the old one's name, unless that was a promoted file.
+    /// The new segment. It has the first input's name, unless that was a promoted file.
     new: Segment,
     opened: Arc<Opened>,
     end: SegmentEnd,
@@ -77,9 +84,9 @@ impl Rewriter {
         let core = Arc::clone(&self.core);
         if self.rewriting.is_none() {
             let Some(request) = core.rewrites.pop() else { return false };
-            match Rewrite::begin(&core, request) {
-                Ok(rewriting) => self.rewriting = Some(rewriting),
-                Err((request, error)) => request.finish(Err(error)),
+            match Rewrite::open(&core, &request) {
+                Ok((old, opened, end)) => self.rewriting = Some(Rewrite::begin(request, old, opened, end)),
+                Err(error) => request.finish(Err(error)),
             }
             return true;
         }
@@ -104,18 +111,14 @@ impl Rewriter {
 }
 
 impl Rewrite {
-    fn begin(core: &Core, request: RewriteRequest) -> Result<Rewrite, (RewriteRequest, RewriteError)> {
-        match Self::open(core, &request) {
-            Ok((old, opened, end)) => {
-                let Cursor { index: next, pos, chain: prev } = old.start();
-                let new = Segment::new(&request.group.segments.dir, old.group, old.first, None);
-                // A repair or a copy out of a shared file always writes, so it needs no probe.
-                let skips_probe = !request.copies.is_empty() || request.is_copy_out;
-                let found = skips_probe.then_some((old.first, None));
-                Ok(Rewrite { request, old, new, opened, end, pos, prev, next, found, builder: None, replaced: 0 })
-            }
-            Err(error) => Err((request, error)),
-        }
+    fn begin(request: RewriteRequest, old: Arc<Segment>, opened: Arc<Opened>, end: SegmentEnd) -> Rewrite {
+        let Cursor { index: next, pos, chain: prev } = old.start();
+        let new = Segment::new(&request.group.segments.dir, old.group, old.first, None);
+        // A repair, a merge or a copy out of a shared file always writes, so it needs no probe.
+        let skips_probe = !request.copies.is_empty() || request.is_copy_out || request.merge.is_some();
+        let found = skips_probe.then_some((old.first, None));
+        let inputs = request.merge.as_ref().map_or_else(|| vec![Arc::clone(&old)], |merge| merge.inputs.clone());
+        Rewrite { request, inputs, old, new, opened, end, pos, prev, next, found, builder: None, replaced: 0 }
     }
 
     fn open(core: &Core, request: &RewriteRequest) -> Result<(Arc<Segment>, Arc<Opened>, SegmentEnd), RewriteError> {
@@ -130,18 +133,20 @@ impl Rewrite {
         let closed = segments.into_iter().find(|segment| segment.first == *first && is_closed);
         let old = closed.filter(|old| !request.is_copy_out || !old.is_written());
         let old = old.ok_or(RewriteError::Missing { group: group.id, first: *first })?;
-        let of = |error: SegmentError| match error {
-            SegmentError::Io(source) => failed(source),
-            SegmentError::Damaged(location) | SegmentError::BadEntry(_, location) => {
-                RewriteError::Damaged { group: group.id, location }
-            }
-        };
-        let (end, opened) = (old.end(&core.store).map_err(of)?, old.opened(&core.store).map_err(of)?);
+        let (opened, end) = open_input(core, group, &old)?;
         Ok((old, opened, end))
     }
 
     fn failed(&self, source: io::Error) -> RewriteError {
         RewriteError::Io { group: self.request.group.id, source }
+    }
+
+    fn missing(&self) -> RewriteError {
+        RewriteError::Missing { group: self.request.group.id, first: self.request.first }
+    }
+
+    fn is_merge(&self) -> bool {
+        self.request.merge.is_some()
     }
 
     /// Reads, and possibly writes, a few frames. Returns the result once the rewrite is complete.
@@ -150,8 +155,16 @@ impl Rewrite {
         if group.inner.lock().removed || self.request.reply.as_ref().is_some_and(oneshot::Sender::is_closed) {
             return Err(RewriteError::Gone(group.id));
         }
-        if !group.segments.contains(&self.old) {
-            return Err(RewriteError::Missing { group: group.id, first: self.request.first });
+        let is_purged = self.is_merge() && self.new.first < group.inner.lock().hard.first;
+        if is_purged || !group.segments.contains_all(&self.inputs) {
+            return Err(self.missing());
+        }
+        let next_input = self.inputs.iter().find(|input| input.first > self.old.first).cloned();
+        if let Some(input) = next_input.as_ref().filter(|_| self.pos >= self.end.bytes) {
+            // `next` stays, so an input that does not continue the previous one counts as damaged.
+            (self.opened, self.end) = open_input(core, group, input)?;
+            (self.pos, self.prev, self.old) = (input.start().pos, input.start().chain, Arc::clone(input));
+            return Ok(None);
         }
         let frames = if self.found.is_some() && self.builder.is_none() { Vec::new() } else { self.read(core)? };
         if let Some(builder) = &mut self.builder {
@@ -166,7 +179,7 @@ impl Rewrite {
             Cursor { index: self.next, pos: self.pos, chain: self.prev } = self.old.start();
             return Ok(None);
         }
-        if self.pos < self.end.bytes {
+        if self.pos < self.end.bytes || next_input.is_some() {
             return Ok(None);
         }
         let bytes_before = self.old.bytes_to(&self.end, true);
@@ -277,24 +290,24 @@ impl Rewrite {
         result.inspect_err(|error| core.poison("sync a rewritten segment", error)).map_err(|source| self.failed(source))
     }
 
-    /// Replaces the old file with the new one and returns the new size.
+    /// Replaces the inputs with the new file and returns the new size.
     fn swap(&mut self, core: &Core, mut builder: SegmentBuilder) -> Result<u64, RewriteError> {
         let (old, group, end) = (Arc::clone(&self.old), Arc::clone(&self.request.group), builder.end);
-        let [log, index] = unfinished(&self.new);
+        // A repair relies on its segment's boundaries, and reads wait for it. So the merge gives way.
+        let _no_repair =
+            self.is_merge().then(|| group.repair_backoff.try_lock()).transpose().map_err(|_| self.missing())?;
+        let [_, index] = unfinished(&self.new);
         let new_positions = std::mem::take(&mut builder.positions);
         let files = builder.finish(core, &index, &self.new).map_err(|source| self.failed(source))?;
         self.synced(core, files.iter().try_for_each(|file| file.sync_data()))?;
-        if positions::remove(&*core.vfs, &self.new).map_err(|source| self.failed(source))? {
-            self.synced(core, core.vfs.sync_dir(&group.segments.dir))?;
+        self.rename(core)?;
+        let new = Arc::new(Segment::new(&group.segments.dir, group.id, self.new.first, Some(end)));
+        assert!(group.segments.replace(&self.inputs, new), "only maintenance changes the segment list");
+        if self.is_merge() {
+            // No later merge or purge may pass an input that is still on the disk. The next start deletes it.
+            let removed = merge_marker::remove_inputs(core, &group, end.first..end.last.index + 1);
+            removed.inspect_err(|error| core.poison("delete merged segments", error)).map_err(|e| self.failed(e))?;
         }
-        old.pin(&self.opened);
-        core.vfs.rename(&log, &self.new.path).map_err(|source| self.failed(source))?;
-        // From here on readers open the new file. A power loss may bring back the old one, which is also valid.
-        let renamed =
-            core.vfs.rename(&index, &self.new.index_path()).and_then(|()| core.vfs.sync_dir(&group.segments.dir));
-        self.synced(core, renamed)?;
-        let new = Arc::new(Segment::new(&group.segments.dir, old.group, old.first, Some(end)));
-        assert!(group.segments.replace(&old, new), "only maintenance changes the segment list");
         if !old.is_written()
             && let Err(error) = remove(core, &old)
         {
@@ -307,6 +320,26 @@ impl Rewrite {
             self.write_positions(core, &new_positions)?;
         }
         Ok(end.bytes + FOOTER)
+    }
+
+    /// Gives the new files their names, durably.
+    fn rename(&self, core: &Core) -> Result<(), RewriteError> {
+        let (group, [log, index]) = (&self.request.group, unfinished(&self.new));
+        let failed = |source: io::Error| self.failed(source);
+        let rename_index = || core.vfs.rename(&index, &self.new.index_path());
+        let opened = self.inputs.iter().map(|input| open_input(core, group, input)).collect::<Result<Vec<_>, _>>()?;
+        if self.is_merge() {
+            // The new index fits the first input too. The old one would pass for the new file's, and lack most points.
+            merge_marker::create(core, group, self.new.first).and_then(|()| rename_index()).map_err(failed)?;
+        }
+        if positions::remove(&*core.vfs, &self.new).map_err(failed)? || self.is_merge() {
+            self.synced(core, core.vfs.sync_dir(&group.segments.dir))?;
+        }
+        self.inputs.iter().zip(&opened).for_each(|(input, (opened, _))| input.pin(opened));
+        core.vfs.rename(&log, &self.new.path).map_err(failed)?;
+        // From here on readers open the new file. A power loss may bring back the old one, which is also valid.
+        let renamed = if self.is_merge() { Ok(()) } else { rename_index() };
+        self.synced(core, renamed.and_then(|()| core.vfs.sync_dir(&group.segments.dir)))
     }
 
     /// Writes the new segment's position file. The rewrite is complete without it.
@@ -324,15 +357,22 @@ impl Rewrite {
     /// Removes any temporary files and reports the result.
     fn finish(self, core: &Core, result: Result<RewriteReport, RewriteError>) {
         for path in unfinished(&self.new) {
-            match core.vfs.remove_file(&path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    tracing::warn!(path = %path.display(), %error, "a temporary file remains until the next start");
-                }
-                _ => {}
+            if let Err(error) = remove_if_present(core, &path) {
+                tracing::warn!(path = %path.display(), %error, "a temporary file remains until the next start");
             }
         }
         self.request.finish(result);
     }
+}
+
+fn open_input(core: &Core, group: &Group, input: &Arc<Segment>) -> Result<(Arc<Opened>, SegmentEnd), RewriteError> {
+    let of = |error: SegmentError| match error {
+        SegmentError::Io(source) => RewriteError::Io { group: group.id, source },
+        SegmentError::Damaged(location) | SegmentError::BadEntry(_, location) => {
+            RewriteError::Damaged { group: group.id, location }
+        }
+    };
+    Ok((input.opened(&core.store).map_err(of)?, input.end(&core.store).map_err(of)?))
 }
 
 fn unfinished(segment: &Segment) -> [PathBuf; 2] {

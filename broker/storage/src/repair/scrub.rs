@@ -68,7 +68,13 @@ pub(crate) fn scrub(
     };
     // A rewrite since the last step may have shortened the file. In that case, start it again.
     let here = here.filter(|from| from.pos <= end.bytes);
-    let file = uncached::open(&*core.vfs, &segment.path).map_err(io)?;
+    let file = match uncached::open(&*core.vfs, &segment.path) {
+        // A purge or a merge has just deleted it.
+        Err(_) if !group.segments.contains(segment) => {
+            return Ok(ScrubReport { bytes: 0, next: Some(behind), damaged });
+        }
+        opened => opened.map_err(io)?,
+    };
     if !segment.is_written() {
         let _ = segment.opened(&core.store); // loads the index, so the scan can skip other groups' frames
     }

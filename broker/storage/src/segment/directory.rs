@@ -8,13 +8,14 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use super::builder::UNFINISHED;
 use super::file::Segment;
 use super::origin::Origin;
-use super::positions;
+use super::{merge_marker, positions};
 use crate::group::Group;
 use crate::hard_state::{SEGMENT_HEADER_BYTES, SegmentEnd};
 use crate::jobs::Job;
@@ -47,6 +48,7 @@ pub(crate) fn list(core: &Core, group: &Arc<Group>) -> io::Result<VecDeque<Arc<S
     let mut segments = VecDeque::new();
     let mut found: Vec<(u64, Origin)> = names.iter().filter_map(|name| Origin::parse(name)).collect();
     found.sort_unstable();
+    merge_marker::recover(core, group, &names, &mut found)?;
     for (start, origin) in found {
         let end = newest.filter(|end| end.first == start && origin.ends_at(end));
         let segment = Segment::of(origin, &group.segments.dir, group.id, start, end);
@@ -58,6 +60,9 @@ pub(crate) fn list(core: &Core, group: &Arc<Group>) -> io::Result<VecDeque<Arc<S
             segments.pop_back();
         }
         let is_replaced = duplicate.is_some();
+        if is_replaced {
+            sync(core, group)?; // the process may have been killed before the replacement's name was durable
+        }
         if !is_replaced && newest.is_some_and(|newest| start <= newest.first) {
             core.track_share(&segment);
             segments.push_back(Arc::new(segment));
@@ -200,11 +205,20 @@ pub(crate) fn infos(core: &Core, group: &Arc<Group>) -> Vec<SegmentInfo> {
 pub(crate) fn remove(core: &Core, segment: &Segment) -> io::Result<()> {
     segment.close();
     for path in [segment.index_path(), segment.positions_path(), segment.end_path(), segment.path.clone()] {
-        match core.vfs.remove_file(&path) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-            _ => {}
-        }
+        remove_if_present(core, &path)?;
     }
     core.untrack_share(segment.group, segment.origin);
     Ok(())
+}
+
+pub(crate) fn remove_if_present(core: &Core, path: &Path) -> io::Result<()> {
+    match core.vfs.remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
+/// Syncs the group's directory. A failure stops the engine.
+pub(super) fn sync(core: &Core, group: &Group) -> io::Result<()> {
+    core.vfs.sync_dir(&group.segments.dir).inspect_err(|error| core.poison("sync a segment directory", error))
 }

@@ -233,10 +233,11 @@ impl Segment {
             return Ok(Arc::clone(opened));
         }
         let end = self.end(store)?;
-        let file = store.vfs.open(&self.path, Open::Existing)?;
+        let file = store.vfs.open(&self.path, Open::Existing);
         if let Some(pinned) = self.pinned.get() {
-            return Ok(Arc::clone(pinned)); // the file just opened may be a rewrite that took this name
+            return Ok(Arc::clone(pinned)); // a rewrite may just have taken or deleted this name
         }
+        let file = file?;
         let head = read_vec(&*file, 0, SEGMENT_HEADER_BYTES as usize)?;
         // A damaged header loses nothing: the file name has the same data, and each frame's checksum confirms it.
         if self.is_written() && head != header(self.group, self.first) && is_header(&head) {

@@ -3,9 +3,11 @@
 use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use parking_lot::Mutex;
+use tokio::sync::RwLock;
 
 use super::file::Segment;
 
@@ -15,13 +17,23 @@ pub(crate) struct SegmentSet {
     pub(crate) dir: PathBuf,
     /// Whether new segments get a position file. Listing the directory sets it if an old segment has one.
     pub(crate) has_positions: AtomicBool,
+    /// Locked for writing by a merge, and for reading by callers that rely on where the segments start.
+    pub(crate) boundaries: Arc<RwLock<()>>,
+    /// No merge is due among the segments below this index. A replaced or inserted segment resets it to 0.
+    pub(crate) merged_below: AtomicU64,
     /// `None` until the directory was listed.
     pub(super) list: Mutex<Option<VecDeque<Arc<Segment>>>>,
 }
 
 impl SegmentSet {
     pub(crate) fn new(dir: PathBuf) -> SegmentSet {
-        SegmentSet { dir, has_positions: AtomicBool::new(false), list: Mutex::new(None) }
+        SegmentSet {
+            dir,
+            has_positions: AtomicBool::new(false),
+            boundaries: Arc::default(),
+            merged_below: AtomicU64::new(0),
+            list: Mutex::new(None),
+        }
     }
 
     /// Adds the newest segment. Maintenance thread only.
@@ -42,6 +54,7 @@ impl SegmentSet {
     pub(crate) fn insert(&self, segment: Arc<Segment>) -> Option<Arc<Segment>> {
         let mut list = self.list.lock();
         let list = list.as_mut()?;
+        self.merged_below.store(0, Relaxed);
         let at = list.partition_point(|known| known.first < segment.first);
         if let Some(known) = list.get_mut(at).filter(|known| known.first == segment.first) {
             return Some(std::mem::replace(known, segment));
@@ -50,11 +63,16 @@ impl SegmentSet {
         None
     }
 
-    /// Replaces `old` by its rewrite `new`. Returns false if `old` is not in the list. Maintenance thread only.
-    pub(crate) fn replace(&self, old: &Arc<Segment>, new: Arc<Segment>) -> bool {
+    /// Replaces the neighbours `old` by their rewrite `new`. Returns false if the list does not have them. Maintenance
+    /// thread only.
+    pub(crate) fn replace(&self, old: &[Arc<Segment>], new: Arc<Segment>) -> bool {
         let mut list = self.list.lock();
-        let slot = list.as_mut().and_then(|list| list.iter_mut().find(|known| Arc::ptr_eq(known, old)));
-        slot.map(|slot| *slot = new).is_some()
+        let Some(list) = list.as_mut() else { return false };
+        let Some(at) = position(list, old) else { return false };
+        list[at] = new;
+        list.drain(at + 1..at + old.len());
+        self.merged_below.store(0, Relaxed);
+        true
     }
 
     /// The listed segment that starts at entry `first`.
@@ -66,6 +84,17 @@ impl SegmentSet {
 
     /// Whether this exact segment is in the list.
     pub(crate) fn contains(&self, segment: &Arc<Segment>) -> bool {
-        self.list.lock().as_ref().is_some_and(|list| list.iter().any(|known| Arc::ptr_eq(known, segment)))
+        self.contains_all(std::slice::from_ref(segment))
     }
+
+    /// Whether these exact segments are neighbours in the list.
+    pub(crate) fn contains_all(&self, segments: &[Arc<Segment>]) -> bool {
+        self.list.lock().as_ref().is_some_and(|list| position(list, segments).is_some())
+    }
+}
+
+fn position(list: &VecDeque<Arc<Segment>>, neighbours: &[Arc<Segment>]) -> Option<usize> {
+    let first = neighbours.first()?;
+    let at = list.iter().position(|known| Arc::ptr_eq(known, first))?;
+    list.range(at..).take(neighbours.len()).map(Arc::as_ptr).eq(neighbours.iter().map(Arc::as_ptr)).then_some(at)
 }

@@ -9,6 +9,7 @@ mod file_systems;
 mod forged;
 mod gaps;
 mod lost;
+mod merge;
 mod model;
 mod parts;
 mod pressure;

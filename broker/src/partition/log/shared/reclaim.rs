@@ -121,7 +121,7 @@ impl Reclaimer {
         if std::mem::replace(&mut state.copied, copied) != copied {
             (state.usages, state.checked) = Default::default();
         }
-        state.usages = state.usages.split_off(&segments.first().map_or(u64::MAX, |first| first.first_index));
+        state.usages.retain(|first, _| segments.binary_search_by_key(first, |segment| segment.first_index).is_ok());
         let applied = self.group.machine().applied().at.index.get();
         segments.retain(|segment| segment.last_index <= applied);
         segments
@@ -138,6 +138,7 @@ impl Reclaimer {
     /// The first failure, such as a full disk or a damaged segment. The other segments are rewritten nevertheless.
     pub(crate) async fn reclaim(&self, retained: Retained) -> io::Result<u64> {
         let mut state = self.state.lock().await;
+        let _pause = self.group.log().pause_merges().await;
         let segments = self.refresh(&mut state).await;
         let is_purged = |segment: &&SegmentInfo| Some(LogIndex::new(segment.last_index)) <= retained.purge_end;
         let purged_bytes: u64 = segments.iter().take_while(is_purged).map(|segment| segment.bytes).sum();
@@ -165,6 +166,7 @@ impl Reclaimer {
         if !state.has_log_starts() {
             return (None, Ok(()));
         }
+        let _pause = self.group.log().pause_merges().await;
         let segments = self.refresh(&mut state).await;
         let mut ahead = self.starts_in_log(&state.safe.starts);
         let (mut last, mut result) = (None, Ok(()));

@@ -1,0 +1,99 @@
+//! Merges neighbouring small segments, so that a log's files grow with its size and not with its age.
+//!
+//! Rewrites shrink segments, and erasure closes them early. `policy` chooses among them, the maintenance thread copies
+//! them in one rewrite, and [`crate::segment::merge_marker`] deletes them safely.
+//!
+//! | never merged | because |
+//! |---|---|
+//! | the newest segment | the journal records its name and its end |
+//! | a segment with purged entries | it is the next to be deleted |
+//! | a promoted file | it has a minimum size, and exists to save this copy |
+//! | a segment with missing entries, or before a gap | a repair needs its boundaries |
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use tokio::sync::OwnedRwLockReadGuard;
+
+use crate::error::RewriteError;
+use crate::group::Group;
+use crate::jobs::{Merge, RewriteRequest};
+use crate::log::GroupLog;
+use crate::segment::directory;
+use crate::segment::file::Segment;
+use crate::shared::Core;
+
+mod policy;
+
+/// While it exists, none of a log's segments are merged.
+#[derive(Debug)]
+#[must_use]
+pub struct MergePause {
+    _boundaries: OwnedRwLockReadGuard<()>,
+}
+
+impl GroupLog {
+    /// Waits for a running merge, and prevents others. Call it before listing segments in order to rewrite them:
+    /// otherwise one that was merged meanwhile would look deleted. Cancel safe.
+    pub async fn pause_merges(&self) -> MergePause {
+        MergePause { _boundaries: Arc::clone(&self.group.segments.boundaries).read_owned().await }
+    }
+
+    /// Merges small segments, unless merges are paused, and returns by how many the segments fell. Another call may
+    /// merge the results. It does no I/O if nothing has changed since a call that found no work. Cancel safe.
+    ///
+    /// # Errors
+    /// The first failure, such as a full disk or a damaged segment. The other segments are merged nevertheless.
+    pub async fn merge_segments(&self) -> io::Result<usize> {
+        let newest = self.group.inner.lock().hard.segment.map_or(0, |end| end.first);
+        if self.group.segments.merged_below.load(Relaxed) == newest {
+            return Ok(0);
+        }
+        let (core, group) = (Arc::clone(&self.core), Arc::clone(&self.group));
+        let planned = self.run_blocking(move || Ok(plan(&core, &group, newest))).await??;
+        let (mut removed, mut result) = (0, Ok(()));
+        for inputs in planned {
+            let Ok(boundaries) = Arc::clone(&self.group.segments.boundaries).try_write_owned() else { break };
+            let count = inputs.len();
+            let request = RewriteRequest::merge(Arc::clone(&self.group), Merge { inputs, _boundaries: boundaries });
+            match self.run_rewrite(request).await {
+                Ok(_) => removed += count - 1,
+                Err(RewriteError::Missing { .. } | RewriteError::Gone(_)) => {}
+                Err(error) => result = result.and(Err(io::Error::other(error))),
+            }
+        }
+        result.map(|()| removed)
+    }
+}
+
+/// The inputs of each merge that is due below the segment that starts at `newest`. Blocks.
+fn plan(core: &Core, group: &Arc<Group>, newest: u64) -> io::Result<Vec<Vec<Arc<Segment>>>> {
+    // Stored first, so that a concurrent change of the list resets it.
+    group.segments.merged_below.store(newest, Relaxed);
+    let planned = directory::list(core, group).map(|segments| {
+        let segments: Vec<_> = segments.into_iter().filter(|segment| segment.first <= newest).collect();
+        let sizes: Vec<_> = segments.windows(2).map(|pair| input_size(core, group, &pair[0], pair[1].first)).collect();
+        let merges = policy::choose(&sizes, core.options.segment_bytes);
+        merges.into_iter().map(|inputs| segments[inputs].to_vec()).collect::<Vec<_>>()
+    });
+    if !planned.as_ref().is_ok_and(Vec::is_empty) {
+        group.segments.merged_below.store(0, Relaxed);
+    }
+    planned
+}
+
+/// The segment's size, if it may be merged. Its successor starts at entry `next`.
+fn input_size(core: &Core, group: &Group, segment: &Segment, next: u64) -> Option<u64> {
+    {
+        let inner = group.inner.lock();
+        let is_damaged = inner.missing.iter().any(|missing| missing.start < next && segment.first < missing.end);
+        if is_damaged || !segment.is_written() || segment.first < inner.hard.first {
+            return None;
+        }
+    }
+    // This also caches the size. Otherwise the log's size could count the merged file beside its inputs.
+    let bytes = segment.sealed_bytes(&core.store).ok()?;
+    let is_small = bytes < policy::small_bytes(core.options.segment_bytes);
+    (is_small && segment.end(&core.store).ok()?.last.index + 1 == next).then_some(bytes)
+}
