@@ -25,18 +25,7 @@ impl FromStr for Size {
 
     /// Reads `100`, `100B`, `16KiB` and `1MiB`.
     fn from_str(text: &str) -> Result<Self, String> {
-        let (digits, unit) = match text.find(|c: char| !c.is_ascii_digit()) {
-            Some(at) => text.split_at(at),
-            None => (text, ""),
-        };
-        let factor: u32 = match unit.trim() {
-            "" | "B" => 1,
-            "KiB" => 1 << 10,
-            "MiB" => 1 << 20,
-            _ => return Err(format!("{unit:?} is not a unit; give bytes (100) or KiB, MiB (16KiB)")),
-        };
-        let bytes = digits.parse::<u32>().ok().and_then(|number| number.checked_mul(factor));
-        bytes.map(Self).ok_or_else(|| format!("{text:?} is not a size; give bytes (100) or KiB, MiB (16KiB)"))
+        u32::try_from(busbar_proto::size::parse(text)?).map(Self).map_err(|_| format!("{text:?} is too large"))
     }
 }
 

@@ -98,7 +98,8 @@ impl schemars::JsonSchema for Size {
     }
 
     fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
-        schemars::json_schema!({"type": ["integer", "string"], "minimum": 1, "pattern": "^[0-9]+ *(B|kB|[KMGT]i?B)?$"})
+        let pattern = "^[0-9]+ *(B|kB|[KMGT](B|iB?))?$";
+        schemars::json_schema!({"type": ["integer", "string"], "minimum": 1, "pattern": pattern})
     }
 }
 
