@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from loads import Report
-from plan import P50, P99, RATE, ROWS, SYSTEMS, Goal
+from plan import P50, P99, RATE, ROWS, SYSTEMS
 
 PLOTS = {RATE: "throughput.svg", P50: "p50.svg", P99: "p99.svg"}
 FAULTS = ("errors", "unresolved", "unsent")
@@ -48,8 +48,8 @@ class Results:
             (directory / file).write_text(text + "\n")
 
     def markdown(self) -> str:
-        lines = [*self.setup, "", "| load | figure | system | median | rounds | Busbar / system | goal |"]
-        lines.append("|---|---|---|---:|---|---:|---|")
+        lines = [*self.setup, "", "| load | figure | system | median | rounds | Busbar / system |"]
+        lines.append("|---|---|---|---:|---|---:|")
         for row, systems in self.runs.items():
             title = ROWS[row].title
             for figure in ROWS[row].figures:
@@ -71,10 +71,8 @@ class Results:
         valid = [(value(a, figure), value(b, figure)) for a, b in pairs if "failed" not in a and "failed" not in b]
         ratios = [ours / theirs for ours, theirs in valid if theirs]
         if system == "busbar" or not ratios:
-            return [*cells, "", ""]
-        ratio = statistics.median(ratios)
-        goals = [_verdict(goal, ratio) for goal in ROWS[row].goals if (goal.figure, goal.system) == (figure, system)]
-        return [*cells, f"{ratio:.2f}", "".join(goals)]
+            return [*cells, ""]
+        return [*cells, f"{statistics.median(ratios):.2f}"]
 
     def _notes(self) -> list[str]:
         notes = []
@@ -108,8 +106,3 @@ class Results:
         head = f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{y + line}" '
         head += 'font-family="sans-serif" font-size="13">'
         return "\n".join([head, '<rect width="100%" height="100%" fill="white"/>', *parts, "</svg>"])
-
-
-def _verdict(goal: Goal, ratio: float) -> str:
-    bound = "at least" if goal.figure == RATE else "at most"
-    return f"{bound} {goal.ratio:g}: {'met' if goal.is_met(ratio) else '**missed**'}"
