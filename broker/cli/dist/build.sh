@@ -13,7 +13,8 @@ rm -rf "$out"
 mkdir -p "$out" "$stage/$name"
 
 strip -o "$stage/$name/busbar" "$CARGO_TARGET_DIR/release/busbar"
-install -m 644 "$here/busbar.service" "$here/node.toml" README.md CHANGELOG.md LICENSE-APACHE LICENSE-MIT "$stage/$name"
+install -m 644 "$here/busbar.service" "$here/node.toml" LICENSE-APACHE LICENSE-MIT "$stage/$name"
+"$here/manual.sh" "$stage/$name"
 tar -C "$stage" --owner=0 --group=0 --sort=name -czf "$out/$name.tar.gz" "$name"
 echo "$out/$name.tar.gz"
 
@@ -26,10 +27,7 @@ root="$stage/root"
 install -D -m 755 -t "$root/usr/bin" "$stage/$name/busbar"
 install -D -m 644 -t "$root/lib/systemd/system" "$here/busbar.service"
 install -D -m 644 -t "$root/etc/busbar" "$here/node.toml"
-# The pages keep their directories, so that the links between them resolve.
-for page in README.md CHANGELOG.md docs/*.md docs/guides/*.md docs/operating/*.md docs/reference/*.md; do
-    install -D -m 644 "$page" "$root/usr/share/doc/busbar/$page"
-done
+"$here/manual.sh" "$root/usr/share/doc/busbar"
 install -D -m 644 -t "$root/usr/share/doc/busbar/examples" docker/alerts.yml docker/grafana/dashboard.json
 cat LICENSE-MIT LICENSE-APACHE >"$root/usr/share/doc/busbar/copyright"
 size=$(du -sk "$root" | cut -f 1)

@@ -10,7 +10,7 @@ mod links;
 mod shape;
 mod source;
 
-use std::path::Path;
+use std::{path::Path, process::Command};
 
 use source::{Source, Violation};
 
@@ -72,8 +72,19 @@ fn broker_modules_use_only_lower_layers() {
 
 #[test]
 fn links_of_the_manual_resolve() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let files = source::read_files(&root, ".md");
+    check_links(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
+}
+
+#[test]
+fn links_of_the_packaged_manual_resolve() {
+    let (root, package) = (Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), tempfile::tempdir().expect("a directory"));
+    let copied = Command::new(root.join("broker/cli/dist/manual.sh")).arg(package.path()).current_dir(&root).status();
+    assert!(copied.expect("the script starts").success());
+    check_links(package.path());
+}
+
+fn check_links(root: &Path) {
+    let files = source::read_files(root, ".md");
     let pages: Vec<_> = files.into_iter().map(|(path, text)| links::Page { path, text }).collect();
     assert!(pages.len() > 20, "only {} pages found in {}", pages.len(), root.display());
     fail_on(links::broken(&pages, |path| root.join(path).exists()));
