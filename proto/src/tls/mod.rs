@@ -2,6 +2,9 @@
 //!
 //! This module is for Busbar's own crates. It names types of rustls, and may change with any release.
 
+mod algorithms;
+mod der;
+mod ec_key;
 mod pem;
 #[cfg(test)]
 mod tests;
@@ -17,6 +20,7 @@ use rustls::{
     pki_types::UnixTime,
 };
 
+pub use self::algorithms::{CA_KEYS, is_supported_ca, signature_problem};
 pub use self::pem::{PemError, certificates, certified_key, private_key, read_file, root_store};
 
 /// The ALPN name of HTTP/2.
@@ -66,7 +70,19 @@ pub fn describe_certificate_error(error: &CertificateError) -> String {
             format!("lacks the extended key usage for {required}")
         }
         CertificateError::BadEncoding => "is not a valid X.509 certificate".to_owned(),
-        // rustls passes these two on without a type of its own.
+        CertificateError::UnsupportedSignatureAlgorithmContext { signature_algorithm_id, .. } => {
+            algorithms::describe_signature(signature_algorithm_id)
+        }
+        CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
+            algorithms::describe_ca_key("another kind of key")
+        }
+        // rustls passes these on without a type of its own.
+        CertificateError::Other(other) if other.to_string().contains("UnsupportedCriticalExtension") => {
+            "has a critical extension that is not supported".to_owned()
+        }
+        CertificateError::Other(other) if other.to_string().contains("EndEntityUsedAsCa") => {
+            "lacks basicConstraints=CA:TRUE in a CA of its chain".to_owned()
+        }
         CertificateError::Other(other) if other.to_string().contains("CaUsedAsEndEntity") => {
             "is that of a CA: use one that the CA has signed, or one with basicConstraints=CA:FALSE".to_owned()
         }
@@ -77,10 +93,21 @@ pub fn describe_certificate_error(error: &CertificateError) -> String {
     }
 }
 
+/// Like [`describe_certificate_error`], for any error from the check of a certificate.
+pub fn describe_error(error: &rustls::Error) -> String {
+    match error {
+        rustls::Error::InvalidCertificate(error) => describe_certificate_error(error),
+        other => format!("is not valid: {other}"),
+    }
+}
+
 /// Why the other side rejected this side's certificate, if that is what its alert means.
 pub fn describe_rejection(alert: AlertDescription) -> Option<&'static str> {
     match alert {
-        AlertDescription::UnknownCA | AlertDescription::DecryptError => Some("it is signed by an unknown CA"),
+        AlertDescription::UnknownCA => Some("it is signed by an unknown CA"),
+        AlertDescription::DecryptError => {
+            Some("it is signed by an unknown CA, or with an unsupported algorithm such as P-521 or ECDSA with SHA-512")
+        }
         AlertDescription::CertificateExpired => Some("it has expired, or is not valid yet"),
         AlertDescription::UnsupportedCertificate => Some("its extended key usage does not allow this use"),
         AlertDescription::CertificateRequired => Some("none was sent"),

@@ -10,12 +10,12 @@ use std::{
 };
 
 use rustls::{
-    RootCertStore,
+    InconsistentKeys, RootCertStore,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
     sign::CertifiedKey,
 };
 
-use super::{describe_certificate_error, provider};
+use super::{describe_error, ec_key::EcKey, provider};
 use crate::text::Utf16;
 
 /// Many times the size of a system's CA bundle.
@@ -24,6 +24,8 @@ const BEGIN: &str = "-----BEGIN ";
 const DASHES: &str = "-----";
 /// The first two bytes of a DER sequence that is 128 to 65,535 bytes long.
 const DER_STARTS: [&[u8]; 2] = [&[0x30, 0x81], &[0x30, 0x82]];
+/// The magic numbers of JKS and JCEKS.
+const KEYSTORE_STARTS: [&[u8]; 2] = [&[0xfe, 0xed, 0xfe, 0xed], &[0xce; 4]];
 
 /// What is wrong with a file. Each message continues a sentence that starts with the file's name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -45,7 +47,10 @@ pub enum PemError {
     #[error("has more than one private key")]
     SeveralKeys,
     /// The key's algorithm or size is not supported.
-    #[error("has a private key that can't be used: use ECDSA P-256 or P-384, Ed25519, or RSA of 2048 to 4096 bits")]
+    #[error(
+        "has a private key that can't be used: use ECDSA with the named curve P-256 or P-384, Ed25519, or RSA \
+         (not RSA-PSS) of 2048 to 4096 bits"
+    )]
     UnsupportedKey,
     /// The key belongs to no certificate of the chain.
     #[error("has a private key that does not match the certificate")]
@@ -53,6 +58,9 @@ pub enum PemError {
     /// A certificate can't be used.
     #[error("has a certificate that {0}")]
     InvalidCertificate(String),
+    /// The file is in one of Java's own formats.
+    #[error("is a Java keystore: convert it to PKCS#12 with `keytool -importkeystore`, then use `openssl pkcs12`")]
+    JavaKeystore,
 }
 
 impl PemError {
@@ -62,10 +70,7 @@ impl PemError {
     }
 
     fn invalid(error: rustls::Error) -> Self {
-        Self::InvalidCertificate(match error {
-            rustls::Error::InvalidCertificate(error) => describe_certificate_error(&error),
-            other => format!("is not valid: {other}"),
-        })
+        Self::InvalidCertificate(describe_error(&error))
     }
 }
 
@@ -117,11 +122,20 @@ pub fn certified_key(
     mut chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 ) -> Result<CertifiedKey, PemError> {
-    let key = provider().key_provider.load_private_key(key).map_err(|_| PemError::UnsupportedKey)?;
+    let keys = provider().key_provider;
+    let ec_key = EcKey::parse(&key);
+    let loaded = keys.load_private_key(key);
     let mut failure = PemError::KeyMismatch;
     for at in 0..chain.len() {
-        match CertifiedKey::new(vec![chain[at].clone()], key.clone()).keys_match() {
-            Ok(()) => {
+        let key = match (&loaded, &ec_key) {
+            (Ok(key), _) => Ok(key.clone()),
+            (Err(_), Some(ec_key)) => ec_key.with_point_of(&chain[at]).and_then(|key| {
+                keys.load_private_key(key).map_err(|_| rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch))
+            }),
+            (Err(_), None) => return Err(PemError::UnsupportedKey),
+        };
+        match key.and_then(|key| CertifiedKey::new(vec![chain[at].clone()], key.clone()).keys_match().map(|()| key)) {
+            Ok(key) => {
                 chain[..=at].rotate_right(1);
                 return Ok(CertifiedKey::new(chain, key));
             }
@@ -163,6 +177,9 @@ impl Block {
 
 /// The blocks of a file, except those that are commented out with `#`.
 fn blocks(file: &[u8]) -> Result<Vec<Block>, PemError> {
+    if KEYSTORE_STARTS.iter().any(|start| file.starts_with(start)) {
+        return Err(PemError::JavaKeystore);
+    }
     // A block that was copied out of JSON has its line ends escaped.
     let text = decode_text(file).replace("\r\n", "\n").replace('\r', "\n").replace("\\r", " ").replace("\\n", " ");
     let (mut blocks, mut line, mut is_comment) = (Vec::new(), 1, false);
