@@ -47,7 +47,7 @@ pub(crate) struct CheckArgs {
 /// `busbar check-config`: prints the effective configuration as TOML, or all of its errors.
 pub(crate) fn check(args: &CheckArgs) -> anyhow::Result<ExitCode> {
     let config = args.config.load()?;
-    busbar_broker::tls::check_files(&config)?;
+    busbar_broker::service::authentication::check_files(&config)?;
     output::line(config.to_toml().trim_end())?;
     Ok(ExitCode::SUCCESS)
 }

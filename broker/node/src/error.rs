@@ -2,7 +2,7 @@
 
 use std::io;
 
-use busbar_broker::config::ConfigErrors;
+use busbar_broker::tls::LoadError;
 use busbar_env::{StateError, descriptors::LimitTooLow};
 use busbar_raft::GroupError;
 use busbar_storage::OpenError;
@@ -15,7 +15,7 @@ pub enum StartError {
     Io(#[from] io::Error),
     /// A certificate file can't be used.
     #[error(transparent)]
-    Tls(#[from] ConfigErrors),
+    Tls(#[from] LoadError),
     /// The log engine did not open.
     #[error("{0}")]
     Log(#[from] OpenError),

@@ -77,8 +77,7 @@ pub(super) fn listen(config: &Config, net: &dyn Net, clock: &dyn Clock) -> Resul
 
 /// Starts the reload of certificates, and warns if other machines can use this node without credentials.
 pub(super) fn watch_security(config: &Config, tls: &Arc<Tls>, tasks: &Tasks) {
-    let listen = &config.listen;
-    tls.watch_files(listen.advertise.as_ref().unwrap_or(&listen.address).host().to_owned(), tasks);
+    tls.watch_files(tasks);
     let exposed = config.open_addresses();
     if !exposed.is_empty() {
         tracing::warn!(

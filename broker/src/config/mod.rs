@@ -7,6 +7,7 @@
 //! | [`units`] | the syntax of sizes, durations, addresses and nodes |
 //! | `validate` | constraints between keys |
 //! | `security` | the security modes, and the constraints between the security keys |
+//! | `providers` | the list of identity providers |
 //! | [`error`] | errors, each with the origin of the value |
 //!
 //! A key may have an alias, which every source accepts. One source may use only one name of a key. Output always uses
@@ -17,6 +18,7 @@
 
 pub mod error;
 mod key;
+mod providers;
 pub mod schema;
 mod security;
 pub mod units;
@@ -32,6 +34,7 @@ use busbar_raft::RaftTiming;
 pub use error::{ConfigError, ConfigErrors};
 use key::Raw;
 pub use key::{Key, Setting};
+pub use providers::Providers;
 pub use schema::{Cluster, Compaction, Config, Groups, Kafka, Limits, Listen, Log, Node, Raft, Retention};
 pub use security::SecurityMode;
 pub use units::{ByteSize, HostPort, InitialNode, Millis};

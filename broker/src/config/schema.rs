@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use busbar_proto::limits;
 
 use super::{
-    SecurityMode,
+    Providers, SecurityMode,
     key::schema,
     units::{ByteSize, HostPort, InitialNode, Millis},
 };
@@ -99,14 +99,24 @@ schema! {
         jwks_url: Option<String> = None;
         /// CAs to trust for `jwt.jwks_url`. Defaults to those of the system.
         jwks_ca_file: Option<PathBuf> = None;
-        /// The required value of the claim `iss`.
+        /// File with a bearer token to send to `jwt.jwks_url`. It is read for each request.
+        jwks_token_file: Option<PathBuf> = None;
+        /// The required value of the claim `iss`. For SPIFFE tokens without one, `spiffe://TRUST_DOMAIN`.
         issuer: Option<String> = None;
-        /// A value that the claim `aud` must contain.
+        /// A value that the claim in `jwt.audience_claim` must contain.
         audience: Option<String> = None;
+        /// The claim that names the audience, such as `client_id` for tokens without `aud`.
+        audience_claim: String = "aud".to_owned();
+        /// Turn this off, in place of `jwt.audience`, to accept every token of the issuer, also one for another
+        /// service.
+        check_audience: bool = true;
         /// The claim that names the principal.
         principal_claim: String = "sub".to_owned();
         /// Text put before that name, so that the provider's subjects can't be mistaken for Busbar's users.
         principal_prefix: String = "jwt:".to_owned();
+        /// Up to 16 more providers, each a table with the other keys of this section. In a variable or a flag, write
+        /// the list in TOML.
+        providers: Providers = Providers::default();
     }
 
     /// The log engine: one journal shared by all partitions, and segments for each partition.

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use busbar_proto::ANONYMOUS;
 use hyper::Uri;
 
-use super::{Config, ConfigError, Setting, schema};
+use super::{Config, ConfigError, Setting, providers, schema};
 
 /// How a node treats clients and peers that lack credentials or rights.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -66,6 +66,13 @@ impl Config {
 pub(super) fn validate(config: &Config, errors: &mut Vec<ConfigError>) {
     validate_tls(&config.tls, config.security.mode, errors);
     validate_jwt(&config.jwt, errors);
+    for (at, provider) in config.jwt.providers.0.iter().enumerate() {
+        let mut found = Vec::new();
+        validate_jwt(provider, &mut found);
+        errors
+            .extend(found.iter().map(|error| ConfigError::new("jwt.providers", format!("entry {}: {error}", at + 1))));
+    }
+    providers::validate_issuers(&config.jwt, errors);
     for admin in config.security.admins.iter().filter(|admin| matches!(admin.trim(), "" | ANONYMOUS)) {
         errors.push(ConfigError::new("security.admins", format!("{admin:?} can't be an admin: name a principal")));
     }
@@ -91,12 +98,15 @@ fn validate_tls(tls: &schema::Tls, mode: SecurityMode, errors: &mut Vec<ConfigEr
 }
 
 fn validate_jwt(jwt: &schema::Jwt, errors: &mut Vec<ConfigError>) {
-    let has_keys = jwt.jwks_file.is_some() || jwt.jwks_url.is_some();
     if jwt.jwks_file.is_some() && jwt.jwks_url.is_some() {
         errors.push(ConfigError::new("jwt.jwks_url", "can't be set together with jwt.jwks_file: choose one"));
     }
-    for (key, value) in [("jwt.issuer", &jwt.issuer), ("jwt.audience", &jwt.audience)] {
-        match (has_keys, value.as_ref().is_some_and(|value| !value.is_empty())) {
+    if !jwt.check_audience && jwt.audience.is_some() {
+        errors.push(ConfigError::new("jwt.audience", "has no effect with jwt.check_audience = false"));
+    }
+    let audience = jwt.check_audience.then_some(("jwt.audience", &jwt.audience));
+    for (key, value) in std::iter::once(("jwt.issuer", &jwt.issuer)).chain(audience) {
+        match (jwt.has_keys(), value.as_ref().is_some_and(|value| !value.is_empty())) {
             (true, false) => {
                 let rule = "is required with a JWK set: otherwise a token for another service would be accepted";
                 errors.push(ConfigError::new(key, rule));
@@ -105,14 +115,16 @@ fn validate_jwt(jwt: &schema::Jwt, errors: &mut Vec<ConfigError>) {
             _ => {}
         }
     }
-    match &jwt.jwks_url {
-        Some(url) if !is_protected_url(url) => {
-            errors.push(ConfigError::new("jwt.jwks_url", "must be an https URL, or an http URL on loopback"));
+    if jwt.jwks_url.as_ref().is_some_and(|url| !is_protected_url(url)) {
+        errors.push(ConfigError::new("jwt.jwks_url", "must be an https URL, or an http URL on loopback"));
+    }
+    for (key, file) in [("jwt.jwks_ca_file", &jwt.jwks_ca_file), ("jwt.jwks_token_file", &jwt.jwks_token_file)] {
+        if file.is_some() && jwt.jwks_url.is_none() {
+            errors.push(ConfigError::new(key, "has no effect without jwt.jwks_url"));
         }
-        None if jwt.jwks_ca_file.is_some() => {
-            errors.push(ConfigError::new("jwt.jwks_ca_file", "has no effect without jwt.jwks_url"));
-        }
-        _ => {}
+    }
+    if jwt.audience_claim.is_empty() {
+        errors.push(ConfigError::new("jwt.audience_claim", "is empty: name a claim, such as aud"));
     }
     if jwt.principal_claim.is_empty() {
         errors.push(ConfigError::new("jwt.principal_claim", "is empty: name a claim, such as sub"));
@@ -177,6 +189,10 @@ mod tests {
             (format!("security.mode=enforced {CLIENTS}"), "tls.peer_cert_file tls.peer_key_file tls.peer_ca_file"),
             ("security.admins=root,anonymous".to_owned(), "security.admins"),
             ("jwt.jwks_file=a".to_owned(), "jwt.issuer jwt.audience"),
+            ("jwt.jwks_file=a jwt.issuer=a jwt.check_audience=false".to_owned(), ""),
+            (format!("{CLAIMS} jwt.jwks_file=a jwt.check_audience=false"), "jwt.audience"),
+            (format!("{CLAIMS} jwt.jwks_file=a jwt.audience_claim="), "jwt.audience_claim"),
+            (format!("{CLAIMS} jwt.jwks_file=a jwt.jwks_token_file=a"), "jwt.jwks_token_file"),
             ("jwt.issuer=a jwt.jwks_ca_file=a".to_owned(), "jwt.issuer jwt.jwks_ca_file"),
             (format!("{CLAIMS} jwt.jwks_file=a jwt.jwks_url=https://a/keys"), "jwt.jwks_url"),
             (format!("{CLAIMS} jwt.jwks_url=https://a/keys"), ""),

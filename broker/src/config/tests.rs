@@ -120,6 +120,34 @@ fn nodes_are_read_from_tables_and_from_text() {
     assert_eq!(from_file.cluster.initial_nodes[1].peer_address, HostPort::new("::1", 2));
 }
 
+const PROVIDER: &str = "[[jwt.providers]]\nissuer = 'a'\naudience = 'b,c'\njwks_file = 'd'\nprincipal_prefix = 'e:'\n";
+
+#[test]
+fn providers_are_read_from_tables_and_from_text_and_printed() {
+    let config = load(PROVIDER, &[], &[]).unwrap();
+    assert_eq!(config.jwt.all_providers().map(|jwt| jwt.audience.as_deref()).collect::<Vec<_>>(), [Some("b,c")]);
+    let text = "[{ issuer = 'a', audience = 'b,c', jwks_file = 'd', principal_prefix = 'e:' }]";
+    assert_eq!(load("", &[("BUSBAR_JWT__PROVIDERS", text)], &[]).unwrap(), config);
+    assert_eq!(load(&config.to_toml(), &[], &[]).unwrap(), config);
+    assert_eq!(load(PROVIDER, &[], &[("jwt.providers", "")]), Ok(Config::default()));
+}
+
+#[test]
+fn each_provider_is_checked_like_the_first() {
+    for (file, want) in [
+        (PROVIDER.repeat(2), "the issuer \"a\" is listed twice"),
+        (PROVIDER.repeat(17), "the maximum is 16"),
+        (PROVIDER.replace("audience", "#"), "entry 1: jwt.audience: is required"),
+        (PROVIDER.replace("principal_prefix", "#"), "entry 1: principal_prefix is required"),
+        (PROVIDER.replace("jwks_file", "#"), "entry 1: jwks_file or jwks_url is required"),
+        (PROVIDER.replace("jwks_file", "jwks_url"), "must be an https URL"),
+        (format!("{PROVIDER}providers = []"), "unknown key \"providers\""),
+    ] {
+        let errors = load(&file, &[], &[]).unwrap_err();
+        assert!(errors.len() == 1 && errors[0].contains(want), "want {want:?}, got {errors:?}");
+    }
+}
+
 const NODES: &str = "[[cluster.initial_nodes]]\nid = 1\naddress = 'a:1'\npeer_address = 'a:2'\n";
 
 /// A file, a variable, a flag, and the start of the single error that they cause.

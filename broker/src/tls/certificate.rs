@@ -1,8 +1,10 @@
-//! Reads from an X.509 certificate what rustls does not expose: its name and its validity period.
+//! Reads from an X.509 certificate what rustls does not expose: its names and its validity period.
 
 use std::ops::RangeInclusive;
 
-use x509_parser::{certificate::X509Certificate, extensions::GeneralName, parse_x509_certificate};
+use x509_parser::{
+    certificate::X509Certificate, extensions::GeneralName, oid_registry::OID_PKCS1_SHA1WITHRSA, parse_x509_certificate,
+};
 
 use super::ClientCertificate;
 
@@ -17,7 +19,22 @@ pub(super) fn validity(der: &[u8]) -> Option<RangeInclusive<i64>> {
     Some(validity.not_before.timestamp().saturating_mul(1000)..=validity.not_after.timestamp().saturating_mul(1000))
 }
 
-/// The identity in a client's certificate; `None` if it does not have exactly one usable name.
+/// Whether a certificate has expired, or is signed with RSA and SHA-1.
+pub(super) fn is_obsolete(der: &[u8], now_ms: i64) -> bool {
+    validity(der).is_some_and(|period| now_ms > *period.end())
+        || parse_x509_certificate(der)
+            .is_ok_and(|(_, parsed)| parsed.signature_algorithm.algorithm == OID_PKCS1_SHA1WITHRSA)
+}
+
+/// Whether a certificate names the subject of `issuer` as its issuer. The signature is not checked.
+pub(super) fn names_issuer(der: &[u8], issuer: &[u8]) -> bool {
+    match (parse_x509_certificate(der), parse_x509_certificate(issuer)) {
+        (Ok((_, certificate)), Ok((_, issuer))) => certificate.issuer().as_raw() == issuer.subject().as_raw(),
+        _ => false,
+    }
+}
+
+/// The identity in a client's certificate; `None` if it has no usable name, or two SPIFFE ids.
 pub(super) fn identity(der: &[u8]) -> Option<ClientCertificate> {
     let (_, certificate) = parse_x509_certificate(der).ok()?;
     let name = name(&certificate)?;
@@ -32,10 +49,17 @@ fn name<'a>(certificate: &'a X509Certificate<'a>) -> Option<&'a str> {
         GeneralName::URI(uri) if uri.starts_with(SPIFFE_SCHEME) => Some(*uri),
         _ => None,
     };
-    let names = alternative_names.iter().flat_map(|names| &names.value.general_names);
-    match names.filter_map(spiffe_id).collect::<Vec<_>>().as_slice() {
+    let dns_name = |name: &GeneralName<'a>| match name {
+        GeneralName::DNSName(name) => Some(*name),
+        _ => None,
+    };
+    let names = || alternative_names.iter().flat_map(|names| &names.value.general_names);
+    match names().filter_map(spiffe_id).collect::<Vec<_>>().as_slice() {
         // A subject goes from the general to the specific, as in DC=example, CN=Users, CN=shop.
-        [] => certificate.subject().iter_common_name().last()?.as_str().ok(),
+        [] => match certificate.subject().iter_common_name().last() {
+            Some(common_name) => common_name.as_str().ok(),
+            None => names().find_map(dns_name),
+        },
         [only] => Some(only),
         _ => None,
     }
@@ -48,19 +72,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_spiffe_id_comes_before_the_common_name() {
-        for (common_name, uris, name) in [
+    fn a_spiffe_id_comes_before_the_common_name_and_that_before_a_dns_name() {
+        for (common_name, others, name) in [
             (Some("shop"), &[][..], Some("shop")),
             (Some("shop"), &["https://example.org"], Some("shop")),
             (Some("shop"), &["https://example.org", "spiffe://example.org/a"], Some("spiffe://example.org/a")),
             (Some("shop"), &["spiffe://example.org/a", "spiffe://example.org/b"], None),
             (Some("shop\nadmin"), &[], None),
+            (Some("shop"), &["shop.svc"], Some("shop")),
+            (None, &["https://example.org", "shop.svc", "admin"], Some("shop.svc")),
+            (None, &["shop.svc", "spiffe://example.org/a"], Some("spiffe://example.org/a")),
+            (None, &["shop.svc", "spiffe://example.org/a", "spiffe://example.org/b"], None),
             (None, &[], None),
         ] {
             let mut params = CertificateParams::default();
             params.distinguished_name = DistinguishedName::new();
             common_name.into_iter().for_each(|name| params.distinguished_name.push(DnType::CommonName, name));
-            params.subject_alt_names = uris.iter().map(|uri| SanType::URI((*uri).try_into().unwrap())).collect();
+            let alternative = |name: &&str| match name.contains("://") {
+                true => SanType::URI((*name).try_into().unwrap()),
+                false => SanType::DnsName((*name).try_into().unwrap()),
+            };
+            params.subject_alt_names = others.iter().map(alternative).collect();
             params.not_after = rcgen::date_time_ymd(2001, 1, 1);
             let found = identity(params.self_signed(&KeyPair::generate().unwrap()).unwrap().der());
             assert_eq!(found, name.map(|name| ClientCertificate { name: name.into(), expires_at_ms: 978_307_200_000 }));

@@ -15,7 +15,7 @@ use rustls::{
 };
 
 use super::{
-    certificate,
+    certificate, client_check,
     files::{File, Files},
     peer_verifier::PeerVerifier,
 };
@@ -46,8 +46,11 @@ pub(super) struct ClientSide {
     pub(super) http: Arc<ServerConfig>,
     pub(super) kafka: Arc<ServerConfig>,
     pub(super) verifier: Arc<dyn ClientCertVerifier>,
-    /// This node's own certificate.
-    pub(super) certificate: CertificateDer<'static>,
+    /// This node's own certificate, then the others of its file.
+    pub(super) chain: Vec<CertificateDer<'static>>,
+    /// The CAs of the clients' certificates.
+    pub(super) cas: Option<Arc<RootCertStore>>,
+    pub(super) loaded_at_ms: i64,
 }
 
 /// The configurations of the connections between nodes.
@@ -72,6 +75,12 @@ impl Credentials {
             true => Ok(Self { generation, clients, peers, expiries: loader.expiries }),
             false => Err(ConfigErrors::new(loader.errors)),
         }
+    }
+
+    /// Why Busbar's client could not use these credentials at `host`. See [`client_check::problems`].
+    pub(super) fn client_problems(&self, previous: Option<&Self>, files: &Files, host: &str) -> Vec<ConfigError> {
+        let previous = previous.and_then(|previous| previous.clients.as_ref());
+        self.clients.as_ref().map(|side| client_check::problems(side, previous, files, host)).unwrap_or_default()
     }
 }
 
@@ -121,12 +130,12 @@ impl Loader {
     }
 
     fn client_side(&self, own: CertifiedKey, cas: Option<Arc<RootCertStore>>) -> ClientSide {
-        let verifier = cas.map_or_else(WebPkiClientVerifier::no_client_auth, client_verifier);
-        let (certificate, own) = (own.cert[0].clone(), Arc::new(SingleCertAndKey::from(own)));
+        let verifier = cas.clone().map_or_else(WebPkiClientVerifier::no_client_auth, client_verifier);
+        let (chain, own) = (own.cert.clone(), Arc::new(SingleCertAndKey::from(own)));
         let config = |alpn| self.server_config(rustls::ALL_VERSIONS, verifier.clone(), own.clone(), &[alpn]);
         let (grpc, http) = (config(ALPN_HTTP2), config(ALPN_HTTP1));
         let kafka = self.server_config(rustls::ALL_VERSIONS, verifier.clone(), own, &[]);
-        ClientSide { grpc, http, kafka, verifier, certificate }
+        ClientSide { grpc, http, kafka, verifier, chain, cas, loaded_at_ms: self.now_ms }
     }
 
     fn peer_side(
@@ -146,10 +155,7 @@ impl Loader {
             return None;
         }
         if let Err(error) = verifier.verify_both_roles(&chain[0], &chain[1..], now) {
-            let problem = match error {
-                rustls::Error::InvalidCertificate(error) => tls::describe_certificate_error(&error),
-                other => format!("is not valid: {other}"),
-            };
+            let problem = tls::signature_problem(&chain[0]).unwrap_or_else(|| tls::describe_error(&error));
             let problem = format!("has a certificate that nodes with this tls.peer_ca_file would refuse: it {problem}");
             self.errors.push(files.peer_cert.as_ref()?.error(problem));
             return None;

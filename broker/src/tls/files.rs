@@ -11,7 +11,7 @@ use crate::config::{ConfigError, schema};
 
 /// One file. It has no `Debug`, because it may hold a private key.
 #[derive(PartialEq, Eq)]
-pub(super) struct File {
+pub(crate) struct File {
     /// The configuration key that names it.
     pub(super) key: &'static str,
     path: PathBuf,
@@ -19,16 +19,16 @@ pub(super) struct File {
 }
 
 impl File {
-    pub(super) fn read(key: &'static str, path: &Path, read: impl FnOnce(&Path) -> io::Result<Vec<u8>>) -> Self {
+    pub(crate) fn read(key: &'static str, path: &Path, read: impl FnOnce(&Path) -> io::Result<Vec<u8>>) -> Self {
         Self { key, path: path.to_owned(), contents: read(path).map_err(|error| error.to_string()) }
     }
 
-    pub(super) fn contents(&self) -> Result<&[u8], ConfigError> {
+    fn contents(&self) -> Result<&[u8], ConfigError> {
         self.contents.as_deref().map_err(|error| self.error(format_args!("can't be read: {error}")))
     }
 
     /// Parses the contents. An error names the key and the path.
-    pub(super) fn parse<T, E: Display>(&self, parse: impl FnOnce(&[u8]) -> Result<T, E>) -> Result<T, ConfigError> {
+    pub(crate) fn parse<T, E: Display>(&self, parse: impl FnOnce(&[u8]) -> Result<T, E>) -> Result<T, ConfigError> {
         parse(self.contents()?).map_err(|error| self.error(error))
     }
 

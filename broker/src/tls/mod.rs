@@ -6,7 +6,8 @@
 //! | `store` | [`Tls`]: what each port accepts, the current credentials, and their reload |
 //! | `files` | the contents of the files that `tls.*` names |
 //! | `credentials` | the checks of those files, and the rustls configurations made from them |
-//! | `certificate` | the name and the validity period in a certificate |
+//! | `client_check` | whether Busbar's client could use those credentials |
+//! | `certificate` | the names and the validity period in a certificate |
 //! | `peer_verifier` | which certificates prove that a node belongs to the cluster |
 //! | `handshake` | both sides of a handshake, and `PeerNet`, through which a node dials its peers |
 //! | `stream` | an encrypted connection |
@@ -15,6 +16,7 @@
 //! certificate for a port also uses plaintext on it.
 
 mod certificate;
+mod client_check;
 mod credentials;
 mod files;
 mod handshake;
@@ -24,10 +26,10 @@ mod stream;
 
 use std::sync::Arc;
 
-pub use self::store::{Tls, check_files};
+pub(crate) use self::{files::File, store::check_files};
 pub use self::{
     handshake::{HandshakeError, PeerNet, accept},
-    store::{Port, Transports},
+    store::{LoadError, Port, Tls, Transports},
 };
 
 /// What the transport proves about the other side of a connection. Listeners put it in each request's extensions.
@@ -42,7 +44,7 @@ pub struct ConnectionSecurity {
 /// The identity in a verified client certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientCertificate {
-    /// Its SPIFFE URI, otherwise the common name of its subject.
+    /// Its SPIFFE URI, otherwise the common name of its subject, otherwise its first DNS name.
     pub name: Arc<str>,
     /// When it expires, in milliseconds since the Unix epoch.
     pub expires_at_ms: i64,

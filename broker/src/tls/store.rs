@@ -12,16 +12,12 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use busbar_proto::tls::{certificates, describe_certificate_error, read_file};
+use busbar_proto::tls::read_file;
 use parking_lot::Mutex;
-use rustls::{client::verify_server_name, pki_types::ServerName, server::ParsedCertificate};
 
-use super::{
-    credentials::Credentials,
-    files::{File, Files},
-};
+use super::{credentials::Credentials, files::Files};
 use crate::{
-    config::{Config, ConfigErrors, SecurityMode, schema},
+    config::{Config, ConfigError, ConfigErrors, SecurityMode, schema},
     env::{Clock, Disk, Env, SystemClock, Tasks},
     telemetry::exposition::Exposition,
 };
@@ -50,6 +46,8 @@ pub enum Transports {
 pub struct Tls {
     mode: SecurityMode,
     paths: schema::Tls,
+    /// The host at which clients reach this node.
+    host: String,
     pub(super) clock: Arc<dyn Clock>,
     disk: Arc<dyn Disk>,
     current: ArcSwap<Credentials>,
@@ -60,21 +58,24 @@ pub struct Tls {
     is_reload_failing: AtomicBool,
 }
 
-/// Checks the files that `config` names under `tls` and `jwt`, on the real disk and by the real clock.
-///
-/// # Errors
-/// As [`Tls::load`].
-pub fn check_files(config: &Config) -> Result<(), ConfigErrors> {
+/// The certificate files can't be used now. Unlike an invalid configuration, that may pass: an agent may write or renew
+/// them after the node has started.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct LoadError(ConfigErrors);
+
+/// The errors of [`Tls::load`], or else what would keep Busbar's client out, on the real disk and by the real clock.
+pub(crate) fn check_files(config: &Config) -> Vec<ConfigError> {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock);
-    let checked = Credentials::new(&Files::read(&config.tls, read_file), &clock, 0);
-    let mut errors = checked.err().map(|errors| errors.errors().to_vec()).unwrap_or_default();
-    if let Some(path) = &config.jwt.jwks_file {
-        errors.extend(File::read("jwt.jwks_file", path, read_file).contents().err());
+    let files = Files::read(&config.tls, read_file);
+    match Credentials::new(&files, &clock, 0) {
+        Ok(credentials) => credentials.client_problems(None, &files, advertised_host(config)),
+        Err(errors) => errors.errors().to_vec(),
     }
-    if let Some(path) = &config.jwt.jwks_ca_file {
-        errors.extend(File::read("jwt.jwks_ca_file", path, read_file).parse(certificates).err());
-    }
-    if errors.is_empty() { Ok(()) } else { Err(ConfigErrors::new(errors)) }
+}
+
+fn advertised_host(config: &Config) -> &str {
+    config.listen.advertise.as_ref().unwrap_or(&config.listen.address).host()
 }
 
 impl Tls {
@@ -83,14 +84,15 @@ impl Tls {
     /// # Errors
     /// A file can't be read or parsed, a key does not match its certificate, a certificate has expired, the peer CAs
     /// do not accept this node, or they would accept its clients.
-    pub fn load(config: &Config, env: &Env) -> Result<Arc<Self>, ConfigErrors> {
+    pub fn load(config: &Config, env: &Env) -> Result<Arc<Self>, LoadError> {
         let files = Files::read(&config.tls, |path| env.disk.read_config_file(path));
         Ok(Arc::new(Self {
             mode: config.security.mode,
             paths: config.tls.clone(),
+            host: advertised_host(config).to_owned(),
             clock: env.clock.clone(),
             disk: env.disk.clone(),
-            current: ArcSwap::from_pointee(Credentials::new(&files, &env.clock, 0)?),
+            current: ArcSwap::from_pointee(Credentials::new(&files, &env.clock, 0).map_err(LoadError)?),
             generation: AtomicU64::new(0),
             loaded: files.into(),
             is_reload_failing: AtomicBool::new(false),
@@ -123,13 +125,12 @@ impl Tls {
         self.generation.load(Ordering::Acquire)
     }
 
-    /// Reloads the files whenever they change, until `tasks` are cancelled. Also warns about each certificate that is
-    /// not valid for `host`, the host at which clients reach this node.
-    pub fn watch_files(self: &Arc<Self>, host: String, tasks: &Tasks) {
+    /// Reloads the files whenever they change, until `tasks` are cancelled.
+    pub fn watch_files(self: &Arc<Self>, tasks: &Tasks) {
         if self.paths == schema::Tls::default() {
             return;
         }
-        self.check_host(&host);
+        self.warn_about_clients();
         let (tls, blocking) = (self.clone(), tasks.clone());
         tasks.spawn("reload certificates", async move {
             let mut reported = None;
@@ -141,7 +142,7 @@ impl Tls {
                     Ok(false) => {}
                     Ok(true) => {
                         tracing::info!("reloaded the certificate files");
-                        tls.check_host(&host);
+                        tls.warn_about_clients();
                     }
                     Err(errors) if reported.as_ref() == Some(errors) => {}
                     Err(errors) => errors.errors().iter().for_each(|error| {
@@ -157,7 +158,7 @@ impl Tls {
     fn reload(&self) -> Result<bool, ConfigErrors> {
         let files = Files::read(&self.paths, |path| self.disk.read_config_file(path));
         let mut loaded = self.loaded.lock();
-        let outcome = (*loaded != files).then(|| Credentials::new(&files, &self.clock, self.generation() + 1));
+        let outcome = (*loaded != files).then(|| self.next_credentials(&files));
         self.is_reload_failing.store(matches!(outcome, Some(Err(_))), Ordering::Relaxed);
         let Some(credentials) = outcome.transpose()? else { return Ok(false) };
         *loaded = files;
@@ -166,15 +167,16 @@ impl Tls {
         Ok(true)
     }
 
-    /// Only a warning, because a client may be set up to expect another name.
-    fn check_host(&self, host: &str) {
-        let current = self.current();
-        let (Some(clients), Ok(name)) = (&current.clients, ServerName::try_from(host)) else { return };
-        let verified =
-            ParsedCertificate::try_from(&clients.certificate).and_then(|own| verify_server_name(&own, &name));
-        if let Err(rustls::Error::InvalidCertificate(error)) = verified {
-            let problem = describe_certificate_error(&error);
-            tracing::warn!("clients will refuse this node at its advertised address: tls.cert_file {problem}");
+    fn next_credentials(&self, files: &Files) -> Result<Credentials, ConfigErrors> {
+        let next = Credentials::new(files, &self.clock, self.generation() + 1)?;
+        let problems = next.client_problems(Some(&*self.current()), files, &self.host);
+        if problems.is_empty() { Ok(next) } else { Err(ConfigErrors::new(problems)) }
+    }
+
+    fn warn_about_clients(&self) {
+        let problems = self.current().client_problems(None, &self.loaded.lock(), &self.host);
+        for error in problems {
+            tracing::warn!(%error, "Busbar's client can't connect with these certificate files");
         }
     }
 

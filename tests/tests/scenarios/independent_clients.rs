@@ -8,7 +8,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use busbar_client::{Permission, TopicOptions};
 use busbar_proto::ErrorCode;
 use busbar_tests::{
-    cli::{CommandOutput, wait_for_output},
+    cli::{CommandOutput, run, wait_for_output},
     http::HTTP_PORT,
     process::{FAST_FAILOVER, ProcessCluster},
     secure::{Certificates, Credentials, create_user},
@@ -23,6 +23,8 @@ use tokio::{
 };
 use tonic::Code;
 use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
+
+use crate::tls_support::{Pki, path_text};
 
 const LIMIT: Duration = Duration::from_secs(90);
 const ISSUER: &str = "https://issuer.example";
@@ -100,6 +102,43 @@ async fn openssl_verifies_the_certificates_strictly_and_connects_to_every_port()
         );
     }
     cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn openssl_makes_certificates_that_work_or_are_refused_with_the_cause() -> anyhow::Result<()> {
+    let pki = Pki::new()?;
+    let script = include_str!("certificates.sh");
+    tool("sh", &["-c", script, "sh", path_text(&pki.path(""))?], &Credentials::default()).await?.success()?;
+    let flag = |key: &str, name: &str| format!("--tls.{key}={}", pki.path(name).display());
+    for (name, client_ca, cause) in [
+        ("java-P-256", "ca", ""),
+        ("java-P-384", "ca", ""),
+        ("rsa-sha512", "ca", ""),
+        ("cross-signed", "rsa-ca", ""),
+        ("java-mismatch", "ca", "does not match the certificate"),
+        ("ecdsa-sha512", "ca", "a certificate that is signed with ECDSA and SHA-512"),
+        ("under-p521", "ca", "such as P-521"),
+        ("under-rsa1024", "ca", "an RSA key of 1024 bits"),
+        ("under-sha512", "ca", "an intermediate CA that is signed with ECDSA and SHA-512"),
+        ("under-expired", "ca", "an intermediate CA that expired at"),
+        ("client-only", "ca", "lacks the extended key usage"),
+        ("dns-only", "ca", "it is for shop.svc; add that host to it, or set listen.advertise"),
+        ("ca", "ca", "is that of a CA"),
+        ("rsa-sha512", "p521-ca", "has no CA with a supported key"),
+        ("rsa-sha512", "rsa1024-ca", "has no CA with a supported key"),
+    ] {
+        let [cert, key, ca] = [flag("cert_file", name), flag("key_file", name), flag("client_ca_file", client_ca)];
+        let ran = run(&["check-config", &cert, &key, &ca]).await?;
+        ensure!((ran.code == Some(0)) == cause.is_empty() && ran.stderr.contains(cause), "{name}: {}", ran.stderr);
+    }
+
+    let [own, ca, client] = ["java-P-384", "ca", "dns-only"].map(|name| pki.path(name));
+    let sections = format!("[tls]\ncert_file = {own:?}\nkey_file = {own:?}\nclient_ca_file = {ca:?}\n");
+    let node = pki.start_node("node", &sections).await?;
+    let client =
+        pki.anonymous(&node.address).tls_ca_file(ca).tls_identity_files(client.clone(), client).build().await?;
+    ensure!(client.whoami().await?.principal == "shop.svc");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -31,6 +31,8 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
+use crate::tls_support::wait_for_log;
+
 const LIMIT: Duration = Duration::from_secs(60);
 const HOUR: f64 = 3600.0;
 const BAD: Option<ErrorCode> = Some(ErrorCode::BadCredentials);
@@ -45,10 +47,14 @@ impl Key {
 
     /// A token for the principal `jwt:shop`, which expires after this many seconds.
     fn token(&self, seconds: f64) -> String {
+        self.token_of("issuer", seconds)
+    }
+
+    fn token_of(&self, issuer: &str, seconds: f64) -> String {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs_f64();
         let parts = [
             json!({"alg": "EdDSA", "kid": self.0}),
-            json!({"iss": "issuer", "aud": "busbar", "sub": "shop", "exp": now + seconds}),
+            json!({"iss": issuer, "aud": "busbar", "sub": "shop", "exp": now + seconds}),
         ];
         let signed = parts.map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
         format!("{signed}.{}", URL_SAFE_NO_PAD.encode(self.1.sign(signed.as_bytes()).expect("a signature")))
@@ -130,6 +136,8 @@ async fn streams_outlive_their_tokens_only_with_a_source() -> anyhow::Result<()>
 #[derive(Default)]
 struct Provider {
     body: Mutex<String>,
+    /// Text that the head of a request must contain.
+    required: Mutex<String>,
     requests: AtomicUsize,
 }
 
@@ -149,7 +157,11 @@ impl Provider {
                     while stream.read_line(&mut head).await? > "\r\n".len() {}
                     provider.requests.fetch_add(1, Relaxed);
                     let body = provider.body.lock().expect("not poisoned").clone();
-                    stream.write_all(format!("HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{body}").as_bytes()).await?;
+                    let is_allowed = head.contains(provider.required.lock().expect("not poisoned").as_str());
+                    let status = if is_allowed { "200 OK" } else { "403 Forbidden" };
+                    stream
+                        .write_all(format!("HTTP/1.1 {status}\r\nConnection: close\r\n\r\n{body}").as_bytes())
+                        .await?;
                     stream.shutdown().await
                 };
                 // The node closes the connection in the middle of a response that is too long.
@@ -189,5 +201,36 @@ async fn keys_follow_the_provider_and_survive_its_failures() -> anyhow::Result<(
     builder(&new).build().await.context("a new key works at once")?;
     let ended = within(LIMIT, "the stream ends", async { Ok(consumer.next().await) }).await?;
     ensure!(ended.as_ref().is_err_and(|error| error.error_code() == BAD), "{ended:?}");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_provider_has_its_own_keys_principals_and_bearer_token() -> anyhow::Result<()> {
+    let (certificates, provider) = (Certificates::new().await?, Arc::new(Provider::default()));
+    let (first, second) = (Key::new("a"), Key::new("a"));
+    let [keys, token, ca] = ["keys.json", "token", "ca.pem"].map(|name| certificates.file(name));
+    fs::write(&keys, key_set(&[&first]).replace("Ed25519", "Ed448"))?;
+    fs::write(&token, "old-secret\n")?;
+    provider.serve(key_set(&[&second]));
+    *provider.required.lock().expect("not poisoned") = "authorization: Bearer new-secret\r\n".to_owned();
+    let url = provider.start(&certificates).await?;
+    let providers = format!(
+        "[{{ issuer = 'pods', audience = 'busbar', principal_prefix = 'pod:', jwks_url = '{url}', \
+         jwks_ca_file = '{ca}', jwks_token_file = '{token}' }}]"
+    );
+    let cluster = start(1, &certificates, &[("jwt.jwks_file", &keys), ("jwt.providers", &providers)]).await?;
+    let builder = |key: &Key, issuer: &str| certificates.token(&key.token_of(issuer, HOUR)).builder(&cluster.servers());
+    wait_for_log(cluster.node(1)?, "it has no usable key").await?;
+    wait_for_log(cluster.node(1)?, "403 Forbidden: it may need a valid token").await?;
+
+    fs::write(&keys, key_set(&[&first]))?;
+    ensure!(builder(&first, "issuer").build().await?.whoami().await?.principal == "jwt:shop");
+    fs::write(&token, "new-secret\n")?;
+    ensure!(builder(&second, "pods").build().await?.whoami().await?.principal == "pod:shop");
+    for (key, issuer) in [(&first, "pods"), (&second, "issuer"), (&first, "other")] {
+        let login = builder(key, issuer).build().await;
+        ensure!(login.as_ref().is_err_and(|error| error.error_code() == BAD), "{issuer}: {login:?}");
+    }
+    ensure!(!cluster.node(1)?.log().contains("-secret"));
     cluster.finish().await
 }

@@ -125,6 +125,35 @@ async fn certificates_and_cas_are_replaced_without_a_restart() -> anyhow::Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_reload_installs_no_certificate_that_locks_clients_out() -> anyhow::Result<()> {
+    let pki = Pki::new()?;
+    let issuing = pki.clients.intermediate("issuing")?;
+    // With one file for both, no reload sees half a pair.
+    let install = |pair: Pair| pki.write("cert_file", pair.chain + &pair.key);
+    install(issuing.issue("elsewhere", FUTURE)?)?;
+    let node = pki.start_node("node", &pki.sections("open").replace("/key_file", "/cert_file")).await?;
+    // Other clients may get along with what the node has started with, and need its renewals.
+    wait_for_log(&node, "it is for elsewhere").await?;
+    install(issuing.issue("renewed", FUTURE)?)?;
+    wait_for_log(&node, "reloaded the certificate files").await?;
+    let good = issuing.issue(HOST, FUTURE)?;
+    install(good.clone())?;
+    eventually(LIMIT, "a client connects", || pki.admin(&node.address)).await?;
+
+    let with_issuer = |pem: &str| Pair { chain: good.chain.replace(&issuing.pem(), pem), key: good.key.clone() };
+    for (pair, words) in [
+        (issuing.issue("other", FUTURE)?, "it is for other"),
+        (with_issuer(""), "lacks the intermediate CA"),
+        (with_issuer(&pki.clients.intermediate("issuing")?.pem()), "is not signed by the intermediate CA"),
+    ] {
+        install(pair)?;
+        wait_for_log(&node, words).await?;
+        pki.admin(&node.address).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_has_renewed_its_certificate_does_not_notice_the_expiry() -> anyhow::Result<()> {
     let pki = Pki::new()?;
     let node = pki.start_node("node", &pki.sections("enforced")).await?;
@@ -219,6 +248,7 @@ async fn check_config_names_the_file_that_is_wrong() -> anyhow::Result<()> {
     );
     std::fs::remove_file(pki.path("peer_key_file"))?;
     let output = run(&["serve", "--config", path_text(&config)?]).await?;
-    assert!(output.code != Some(0) && output.stderr.contains("peer_key_file can't be read"), "{}", output.stderr);
+    // After exit code 2, systemd would not try again when the file has arrived.
+    assert!(output.code == Some(1) && output.stderr.contains("peer_key_file can't be read"), "{}", output.stderr);
     Ok(())
 }

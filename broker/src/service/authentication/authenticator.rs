@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use super::{
     caller::{Caller, Proof},
     failures::{Failures, Source, TokenDigest},
-    jwt::{JwtError, JwtVerifier},
+    jwt::{JwtError, JwtProviders},
     scram::{ScramChallenge, ScramHash},
     user_token,
     user_verifier::UserVerifier,
@@ -40,13 +40,13 @@ pub struct Authenticator {
     node: Arc<LocalNode>,
     audit: Arc<Audit>,
     users: Arc<UserVerifier>,
-    jwts: Option<Arc<JwtVerifier>>,
+    jwts: Option<JwtProviders>,
     failures: Mutex<Failures>,
 }
 
 impl Authenticator {
     pub(crate) fn new(node: Arc<LocalNode>, audit: Arc<Audit>) -> Self {
-        let (users, jwts) = (UserVerifier::start(node.clone()), JwtVerifier::start(&node));
+        let (users, jwts) = (UserVerifier::start(node.clone()), JwtProviders::start(&node));
         Self { node, audit, users, jwts, failures: Mutex::default() }
     }
 
@@ -65,7 +65,7 @@ impl Authenticator {
             Ok(None) if self.mode() == SecurityMode::Open => return Ok(context),
             Ok(None) => {
                 let message = "this cluster requires a token (BUSBAR_TOKEN) or a client certificate (BUSBAR_TLS_CERT, \
-                               BUSBAR_TLS_KEY)";
+                               BUSBAR_TLS_KEY) with one SPIFFE id, a common name or a DNS name";
                 return self.fail(context, ErrorCode::NoCredentials.refusal(message)).await;
             }
             Err(refusal) => refusal,
@@ -213,12 +213,13 @@ impl Authenticator {
         if !delay.is_zero() {
             tokio::time::sleep(delay.min(SIGNATURE_DELAY_MAX)).await;
         }
-        match jwts.verify(token, digest).await {
-            Err(JwtError::UnknownKey) => jwts.request_keys(),
+        let verifier = jwts.verifier(token)?;
+        match verifier.verify(token, digest).await {
+            Err(JwtError::UnknownKey) => verifier.request_keys(),
             verified => return Ok(verified?),
         }
-        self.refresh_once(digest, jwts.wait_for_keys()).await?;
-        Ok(jwts.verify(token, digest).await?)
+        self.refresh_once(digest, verifier.wait_for_keys()).await?;
+        Ok(verifier.verify(token, digest).await?)
     }
 
     /// Waits for `refresh`, unless this token has done so before.

@@ -9,6 +9,7 @@
 //! | `jwt` | tokens from an identity provider |
 //! | `streams` | how the end of credentials reaches the client of a stream |
 //! | `failures` | the delay of failed logins |
+//! | `files` | the check of the files that the configuration names |
 //!
 //! Invariants:
 //! - No message quotes any part of a token, or tells whether a user exists.
@@ -17,6 +18,7 @@
 mod authenticator;
 mod caller;
 mod failures;
+mod files;
 mod jwt;
 mod scram;
 mod streams;
@@ -25,6 +27,7 @@ mod user_verifier;
 
 pub use authenticator::{Authenticator, Credentials};
 pub use caller::Caller;
+pub use files::check_files;
 pub use scram::{ScramChallenge, ScramHash};
 pub use streams::{ends_stream, unless_stream_ends};
 pub(crate) use user_token::issue as issue_token;

@@ -89,7 +89,8 @@ impl Key {
     /// `None` for a key that can't verify signatures here.
     fn of(jwk: Jwk) -> Option<Self> {
         let verifies = jwk.key_ops.is_none_or(|operations| operations.iter().any(|operation| operation == "verify"));
-        if !verifies || jwk.usage.is_some_and(|usage| usage != "sig") {
+        // A SPIFFE bundle marks its keys for tokens as `jwt-svid`.
+        if !verifies || jwk.usage.is_some_and(|usage| usage != "sig" && usage != "jwt-svid") {
             return None;
         }
         let bytes = |text: Option<String>| URL_SAFE_NO_PAD.decode(text?.trim_end_matches('=')).ok();
@@ -151,7 +152,11 @@ impl Key {
 
 /// The usable keys of a JWK set.
 #[derive(Debug, Default)]
-pub(super) struct KeySet(Vec<Arc<Key>>);
+pub(super) struct KeySet {
+    keys: Vec<Arc<Key>>,
+    /// The number of keys in the document, usable or not.
+    listed: usize,
+}
 
 impl KeySet {
     /// Skips keys of other kinds and for other purposes, as RFC 7517 asks.
@@ -160,37 +165,49 @@ impl KeySet {
         struct Document {
             keys: Vec<serde_json::Value>,
         }
-        let json = json.strip_prefix("\u{feff}".as_bytes()).unwrap_or(json);
+        let json = busbar_proto::text::decode(json).map_err(|error| error.to_string())?;
         // Serde's message may quote the file, which could be a secret that was named by mistake.
-        let Document { keys } = serde_json::from_slice(json).map_err(|error| {
+        let Document { keys } = serde_json::from_str(&json).map_err(|error| {
             format!("it is no JWK set, {{\"keys\": [...]}}: see line {}, column {}", error.line(), error.column())
         })?;
         if keys.len() > KEYS_MAX {
             return Err(format!("it has {} keys, and at most {KEYS_MAX} are allowed", keys.len()));
         }
-        Ok(Self(keys.into_iter().filter_map(|jwk| Key::of(serde_json::from_value(jwk).ok()?)).map(Arc::new).collect()))
+        let listed = keys.len();
+        let usable = keys.into_iter().filter_map(|jwk| Key::of(serde_json::from_value(jwk).ok()?));
+        Ok(Self { keys: usable.map(Arc::new).collect(), listed })
+    }
+
+    /// Fails if every key was skipped. A set that lists none is no mistake: it revokes all tokens.
+    pub(super) fn check_usable(&self) -> Result<(), String> {
+        if self.listed == 0 || !self.keys.is_empty() {
+            return Ok(());
+        }
+        Err("it has no usable key: one needs RSA of 2048 to 8192 bits, P-256, P-384 or Ed25519, and no other `use` \
+             than sig or jwt-svid"
+            .to_owned())
     }
 
     pub(super) fn len(&self) -> usize {
-        self.0.len()
+        self.keys.len()
     }
 
     /// The keys that a token with this `kid` may be signed with.
     pub(super) fn candidates(&self, id: Option<&str>) -> impl Iterator<Item = &Arc<Key>> {
-        self.0.iter().filter(move |key| id.is_none() || key.id.is_none() || key.id.as_deref() == id)
+        self.keys.iter().filter(move |key| id.is_none() || key.id.is_none() || key.id.as_deref() == id)
     }
 
     /// Takes over the unchanged keys of `previous`, to which callers refer, and marks the others as removed. Returns
     /// whether the sets differ.
     pub(super) fn succeed(&mut self, previous: &Self) -> bool {
         let mut is_changed = false;
-        for key in &mut self.0 {
-            match previous.0.iter().find(|old| old.is_same(key)) {
+        for key in &mut self.keys {
+            match previous.keys.iter().find(|old| old.is_same(key)) {
                 Some(old) => *key = old.clone(),
                 None => is_changed = true,
             }
         }
-        for old in previous.0.iter().filter(|old| !self.0.iter().any(|key| key.is_same(old))) {
+        for old in previous.keys.iter().filter(|old| !self.keys.iter().any(|key| key.is_same(old))) {
             old.is_removed.store(true, Relaxed);
             is_changed = true;
         }

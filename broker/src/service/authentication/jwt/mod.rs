@@ -5,9 +5,11 @@
 //! | `keys` | the key set, and the signature algorithms that each kind of key allows |
 //! | `token` | the check of one token: header, signature and claims |
 //! | `source` | reading the key set from a file or a URL |
-//! | `verifier` | [`JwtVerifier`]: keeps the keys current, and caches the tokens that it has verified |
+//! | `verifier` | keeps one provider's keys current, and caches the tokens that it has verified |
+//! | `providers` | [`JwtProviders`]: finds the verifier for a token |
 
 mod keys;
+mod providers;
 mod source;
 #[cfg(test)]
 mod tests;
@@ -15,5 +17,6 @@ mod token;
 mod verifier;
 
 pub(super) use keys::Key;
+pub(super) use providers::JwtProviders;
+pub(super) use source::check_files;
 pub(super) use token::JwtError;
-pub(super) use verifier::JwtVerifier;

@@ -11,19 +11,27 @@ use std::{
 use busbar_proto::tls;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Empty, Limited};
-use hyper::{Request, StatusCode, Uri, client::conn::http1, header};
+use hyper::{
+    Request, StatusCode, Uri,
+    client::conn::http1,
+    header::{self, HeaderValue},
+};
 use hyper_util::rt::TokioIo;
 use rustls::{ClientConfig, RootCertStore, pki_types::ServerName};
 use tokio_rustls::TlsConnector;
 
+use super::keys::KeySet;
 use crate::{
     cluster::LocalNode,
+    config::{ConfigError, schema::Jwt},
     env::{Disk, Net, Tasks, net::Stream},
     telemetry::VERSION,
+    tls::File,
 };
 
 /// The disk has a limit of its own for files.
 const RESPONSE_BYTES_MAX: usize = 512 << 10;
+const TOKEN_BYTES_MAX: usize = 16 << 10;
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 type ReadError = Box<dyn Error + Send + Sync>;
@@ -38,18 +46,19 @@ pub(super) struct KeySource {
 
 enum Location {
     File(PathBuf),
-    Url { url: Uri, ca_file: Option<PathBuf> },
+    Url { url: Uri, ca_file: Option<PathBuf>, token_file: Option<PathBuf> },
 }
 
 impl KeySource {
     /// `None` if no key set is configured.
-    pub(super) fn of(node: &LocalNode) -> Option<Self> {
-        let config = &node.config.jwt;
+    pub(super) fn of(node: &LocalNode, config: &Jwt) -> Option<Self> {
         let location = match &config.jwks_file {
             Some(path) => Location::File(path.clone()),
-            None => {
-                Location::Url { url: config.jwks_url.as_ref()?.parse().ok()?, ca_file: config.jwks_ca_file.clone() }
-            }
+            None => Location::Url {
+                url: config.jwks_url.as_ref()?.parse().ok()?,
+                ca_file: config.jwks_ca_file.clone(),
+                token_file: config.jwks_token_file.clone(),
+            },
         };
         Some(Self { location, disk: node.tls.disk(), net: node.net.clone(), tasks: node.tasks.clone() })
     }
@@ -65,15 +74,27 @@ impl KeySource {
     pub(super) async fn read(&self) -> Result<Bytes, String> {
         let read = async {
             match &self.location {
-                Location::File(path) => {
-                    let (disk, path) = (self.disk.clone(), path.clone());
-                    Ok(self.tasks.spawn_blocking(move || disk.read_config_file(&path)).await??.into())
+                Location::File(path) => self.read_file(path).await,
+                Location::Url { url, ca_file, token_file } => {
+                    let token = self.authorization(token_file.as_deref()).await?;
+                    get(self.connect(url, ca_file.clone()).await?, url, token).await
                 }
-                Location::Url { url, ca_file } => get(self.connect(url, ca_file.clone()).await?, url).await,
             }
         };
         let read = tokio::time::timeout(READ_TIMEOUT, read).await;
         read.map_err(|_| format!("no result within {READ_TIMEOUT:?}"))?.map_err(|error| error.to_string())
+    }
+
+    async fn read_file(&self, path: &Path) -> Result<Bytes, ReadError> {
+        let (disk, path) = (self.disk.clone(), path.to_owned());
+        Ok(self.tasks.spawn_blocking(move || disk.read_config_file(&path)).await??.into())
+    }
+
+    /// Reads the token each time, because Kubernetes replaces it before it expires.
+    async fn authorization(&self, token_file: Option<&Path>) -> Result<Option<HeaderValue>, ReadError> {
+        let Some(path) = token_file else { return Ok(None) };
+        let file = self.read_file(path).await.map_err(|error| format!("jwt.jwks_token_file can't be read: {error}"))?;
+        Ok(Some(bearer(&file).map_err(|error| format!("jwt.jwks_token_file {error}"))?))
     }
 
     async fn connect(&self, url: &Uri, ca_file: Option<PathBuf>) -> Result<Stream, ReadError> {
@@ -102,18 +123,49 @@ impl fmt::Display for KeySource {
     }
 }
 
-async fn get(stream: Stream, uri: &Uri) -> Result<Bytes, ReadError> {
+/// Checks the files of one provider, on the real disk.
+pub(in crate::service::authentication) fn check_files(config: &Jwt) -> Vec<ConfigError> {
+    let file = |key, path: &Option<PathBuf>| Some(File::read(key, path.as_ref()?, tls::read_file));
+    let keys = |json: &[u8]| {
+        KeySet::parse(json).and_then(|keys| keys.check_usable()).map_err(|error| format!("can't be used: {error}"))
+    };
+    let errors = [
+        file("jwt.jwks_file", &config.jwks_file).and_then(|file| file.parse(keys).err()),
+        file("jwt.jwks_ca_file", &config.jwks_ca_file).and_then(|file| file.parse(tls::certificates).err()),
+        file("jwt.jwks_token_file", &config.jwks_token_file).and_then(|file| file.parse(bearer).err()),
+    ];
+    errors.into_iter().flatten().collect()
+}
+
+/// The `authorization` header for the token in `file`. No error quotes the file.
+pub(super) fn bearer(file: &[u8]) -> Result<HeaderValue, String> {
+    let text = busbar_proto::text::decode(file).map_err(|error| format!("is no text: {error}"))?;
+    let token = text.trim();
+    if !(1..=TOKEN_BYTES_MAX).contains(&token.len()) || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err(format!("must hold only a token: one word in ASCII, of at most {} KiB", TOKEN_BYTES_MAX >> 10));
+    }
+    let mut value = HeaderValue::from_str(&format!("Bearer {token}")).expect("printable ASCII");
+    value.set_sensitive(true);
+    Ok(value)
+}
+
+async fn get(stream: Stream, uri: &Uri, authorization: Option<HeaderValue>) -> Result<Bytes, ReadError> {
     let target = uri.query().map_or_else(|| uri.path().to_owned(), |query| format!("{}?{query}", uri.path()));
-    let request = Request::get(target)
+    let mut request = Request::get(target)
         .header(header::HOST, host_and_port(uri))
         .header(header::ACCEPT, "application/jwk-set+json, application/json")
         .header(header::USER_AGENT, format!("busbar/{VERSION}"))
         .body(Empty::<Bytes>::new())?;
+    if let Some(value) = authorization {
+        request.headers_mut().insert(header::AUTHORIZATION, value);
+    }
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     let exchange = async {
         let response = sender.send_request(request).await?;
         if response.status() != StatusCode::OK {
-            return Err(ReadError::from(format!("the server responded with {}", response.status())));
+            let is_denied = [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&response.status());
+            let advice = if is_denied { ": it may need a valid token in jwt.jwks_token_file" } else { "" };
+            return Err(ReadError::from(format!("the server responded with {}{advice}", response.status())));
         }
         let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
         let body =

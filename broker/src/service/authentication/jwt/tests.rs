@@ -8,9 +8,9 @@ use ring::{
 };
 use serde_json::{Value, json};
 
-use super::{keys::KeySet, token, token::JwtError};
+use super::{keys::KeySet, source, token, token::JwtError};
 use crate::{
-    config::Config,
+    config::{Config, schema::Jwt},
     service::authentication::{Caller, caller::Proof},
 };
 
@@ -153,5 +153,53 @@ fn unusable_keys_are_skipped_and_bad_sets_refused() {
     assert_eq!(key_set(&keys).len(), 1);
     for json in ["", "{}", r#"{"keys": "secret"}"#, &json!({"keys": vec![jwk(1); 101]}).to_string()] {
         assert!(!KeySet::parse(json.as_bytes()).unwrap_err().contains("secret"));
+    }
+}
+
+/// Whether a provider with `config` accepts a token with these changes to its claims.
+fn accepts(config: &Jwt, keys: &KeySet, claims: &Value) -> bool {
+    token::verify(&sign(1, &json!({}), claims), keys, config, NOW_MS).is_ok()
+}
+
+#[test]
+fn the_audience_may_be_in_another_claim_or_unchecked() {
+    let (keys, base) = (key_set(&[jwk(1)]), Jwt { issuer: Some("issuer".into()), ..Jwt::default() });
+    let by_client = Jwt { audience: Some("busbar".into()), audience_claim: "client_id".into(), ..base.clone() };
+    let unchecked = Jwt { check_audience: false, ..base };
+    for (claims, want) in [
+        (json!({"aud": null, "client_id": "busbar"}), [true, true]),
+        (json!({"client_id": "other"}), [false, true]),
+        (json!({"aud": null}), [false, true]),
+        (json!({"iss": "other", "client_id": "busbar"}), [false, false]),
+    ] {
+        assert_eq!([&by_client, &unchecked].map(|config| accepts(config, &keys, &claims)), want, "{claims}");
+    }
+}
+
+#[test]
+fn a_spiffe_bundle_verifies_the_tokens_of_its_trust_domain() {
+    let config = Jwt { issuer: Some("spiffe://a.org".into()), audience: Some("busbar".into()), ..Jwt::default() };
+    for (usage, claims, want) in [
+        ("jwt-svid", json!({"iss": null, "sub": "spiffe://a.org/shop"}), true),
+        ("x509-svid", json!({"iss": null, "sub": "spiffe://a.org/shop"}), false),
+        ("jwt-svid", json!({"iss": null, "sub": "spiffe://a.org.example/shop"}), false),
+        ("jwt-svid", json!({"iss": "other", "sub": "spiffe://a.org/shop"}), false),
+    ] {
+        let keys = key_set(&[with(jwk(1), &json!({ "use": usage }))]);
+        assert_eq!(accepts(&config, &keys, &claims), want, "{usage} {claims}");
+        assert_eq!(keys.check_usable().is_ok(), usage == "jwt-svid");
+    }
+    assert_eq!(key_set(&[]).check_usable(), Ok(()));
+}
+
+#[test]
+fn a_token_file_is_read_however_it_was_saved_and_never_shown() {
+    let utf16: Vec<u8> = "\u{feff}secret\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for file in ["secret".as_bytes(), "\u{feff} secret\r\n\r\n".as_bytes(), utf16.as_slice()] {
+        let value = source::bearer(file).unwrap();
+        assert!(value == "Bearer secret" && !format!("{value:?}").contains("secret"));
+    }
+    for file in ["\n", "secret\nsecret", "Bearer secret", &"secret".repeat(3000)] {
+        assert!(!source::bearer(file.as_bytes()).unwrap_err().contains("secret"));
     }
 }

@@ -1,5 +1,5 @@
-//! The check of one JWT (RFC 7519). No claim is read before the signature is verified, and keys that a token brings or
-//! points to (`jwk`, `jku`, `x5c`, `x5u`) are ignored. Pure: the caller supplies the keys and the time.
+//! The check of one JWT (RFC 7519). No claim is trusted before the signature is verified, and keys that a token brings
+//! or points to (`jwk`, `jku`, `x5c`, `x5u`) are ignored. Pure: the caller supplies the keys and the time.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use busbar_proto::{ErrorCode, Refusal};
@@ -35,7 +35,6 @@ impl From<JwtError> for Refusal {
 
 /// Checks everything except that the token has not expired, which the returned caller is checked for at each use.
 pub(super) fn verify(token: &str, keys: &KeySet, config: &Jwt, now_ms: i64) -> Result<Caller, JwtError> {
-    let malformed = || bad("the token is neither a user's token (busbar_...) nor a signed JWT, or it is incomplete");
     let (signed, signature) = token.rsplit_once('.').ok_or_else(malformed)?;
     let (header, claims) = signed.split_once('.').ok_or_else(malformed)?;
     let header = object(header).ok_or_else(malformed)?;
@@ -55,15 +54,28 @@ pub(super) fn verify(token: &str, keys: &KeySet, config: &Jwt, now_ms: i64) -> R
     Caller::new(&principal, Proof::Jwt { key: key.clone(), expires_at_ms }).map_err(JwtError::Refused)
 }
 
+/// The issuer that a token claims to have. It only selects the keys for [`verify`].
+pub(super) fn unverified_issuer(token: &str) -> Result<String, JwtError> {
+    let claims = token.split('.').nth(1).and_then(object).ok_or_else(malformed)?;
+    issuer(&claims).ok_or_else(unknown_issuer)
+}
+
+/// `iss`. A SPIFFE token need not have one: its issuer is the trust domain of its subject.
+fn issuer(claims: &Map<String, Value>) -> Option<String> {
+    if let Some(issuer) = claims.get("iss") {
+        return issuer.as_str().map(str::to_owned);
+    }
+    let (trust_domain, _) = text(claims, "sub")?.strip_prefix("spiffe://")?.split_once('/')?;
+    Some(format!("spiffe://{trust_domain}"))
+}
+
 /// Returns the principal and the time of expiry.
 fn check_claims(claims: &Map<String, Value>, config: &Jwt, now_ms: i64) -> Result<(String, i64), JwtError> {
-    let is = |found: &Value, wanted: &Option<String>| wanted.as_ref().is_some_and(|wanted| found == wanted);
-    if !claims.get("iss").is_some_and(|issuer| is(issuer, &config.issuer)) {
-        return Err(bad("the JWT's issuer (`iss`) is not the one in jwt.issuer"));
+    if config.issuer.is_none() || issuer(claims) != config.issuer {
+        return Err(unknown_issuer());
     }
-    let audiences = claims.get("aud").map(|one| one.as_array().map_or(std::slice::from_ref(one), Vec::as_slice));
-    if !audiences.unwrap_or_default().iter().any(|audience| is(audience, &config.audience)) {
-        return Err(bad("the JWT's audience (`aud`) lacks the one in jwt.audience"));
+    if config.check_audience {
+        check_audience(claims, config)?;
     }
     // The cast saturates.
     let milliseconds = |time: &Value| time.as_f64().map(|seconds| (seconds * 1000.0) as i64);
@@ -78,12 +90,31 @@ fn check_claims(claims: &Map<String, Value>, config: &Jwt, now_ms: i64) -> Resul
     Ok((format!("{}{name}", config.principal_prefix), expires_at_ms))
 }
 
+fn check_audience(claims: &Map<String, Value>, config: &Jwt) -> Result<(), JwtError> {
+    let claim = &config.audience_claim;
+    let missing = || bad(format!("the JWT has no audience (`{claim}`): jwt.audience_claim can name another claim"));
+    let found = claims.get(claim).ok_or_else(missing)?;
+    let audiences = found.as_array().map_or(std::slice::from_ref(found), Vec::as_slice);
+    match config.audience.as_ref().is_some_and(|wanted| audiences.iter().any(|audience| audience == wanted)) {
+        true => Ok(()),
+        false => Err(bad(format!("the JWT's audience (`{claim}`) lacks the one in jwt.audience"))),
+    }
+}
+
 fn object(part: &str) -> Option<Map<String, Value>> {
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(part).ok()?).ok()
 }
 
 fn text<'a>(object: &'a Map<String, Value>, name: &str) -> Option<&'a str> {
     object.get(name)?.as_str()
+}
+
+pub(super) fn unknown_issuer() -> JwtError {
+    bad("the JWT's issuer (`iss`) is not in jwt.issuer or jwt.providers")
+}
+
+fn malformed() -> JwtError {
+    bad("the token is neither a user's token (busbar_...) nor a signed JWT, or it is incomplete")
 }
 
 fn bad(message: impl std::fmt::Display) -> JwtError {

@@ -14,6 +14,7 @@ use super::{
 };
 use crate::{
     cluster::{LocalNode, refresh::Refresh},
+    config::schema::Jwt,
     service::authentication::{
         caller::{Caller, Proof},
         failures::TokenDigest,
@@ -25,23 +26,30 @@ const CACHED_MAX: usize = 16_384;
 /// Shorter than the time for which a client waits for one node.
 const KEYS_WAIT: Duration = Duration::from_secs(4);
 
-/// Checks JWTs.
+/// Checks the JWTs of one provider.
 pub(in crate::service::authentication) struct JwtVerifier {
     node: Arc<LocalNode>,
+    pub(super) config: Jwt,
     keys: ArcSwap<KeySet>,
     reload: Refresh,
     reload_failures: LogRateLimiter,
     verified: Mutex<BTreeMap<TokenDigest, Caller>>,
-    /// Signatures are checked one at a time, so that any number of forged tokens takes at most one core.
+    /// All providers check one signature at a time, so that any number of forged tokens takes at most one core.
     verifying: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl JwtVerifier {
     /// Starts to load the keys. `None` if no key set is configured.
-    pub(in crate::service::authentication) fn start(node: &Arc<LocalNode>) -> Option<Arc<Self>> {
-        let source = KeySource::of(node)?;
-        let (keys, reload, reload_failures, verified, verifying) = Default::default();
-        let verifier = Arc::new(Self { node: node.clone(), keys, reload, reload_failures, verified, verifying });
+    pub(super) fn start(
+        node: &Arc<LocalNode>,
+        config: &Jwt,
+        verifying: &Arc<tokio::sync::Mutex<()>>,
+    ) -> Option<Arc<Self>> {
+        let source = KeySource::of(node, config)?;
+        let (config, verifying) = (config.clone(), verifying.clone());
+        let (keys, reload, reload_failures, verified) = Default::default();
+        let verifier =
+            Arc::new(Self { node: node.clone(), config, keys, reload, reload_failures, verified, verifying });
         verifier.request_keys();
         let this = verifier.clone();
         node.tasks.spawn("load JWT keys", async move {
@@ -55,6 +63,11 @@ impl JwtVerifier {
         let previous = self.keys.load_full();
         match source.read().await.and_then(|json| KeySet::parse(&json)) {
             Ok(mut keys) => {
+                if let Err(error) = keys.check_usable()
+                    && self.reload_failures.note(self.node.clock.now()).is_some()
+                {
+                    tracing::warn!(%source, error, "the key set verifies no JWT");
+                }
                 if keys.succeed(&previous) {
                     tracing::info!(%source, usable_keys = keys.len(), "loaded the keys for JWTs");
                     self.keys.store(Arc::new(keys));
@@ -71,7 +84,7 @@ impl JwtVerifier {
     }
 
     /// The caller of a token that was verified with a key which is still in the set. It may have expired.
-    pub(in crate::service::authentication) fn cached(&self, token: TokenDigest) -> Option<Caller> {
+    pub(super) fn cached(&self, token: TokenDigest) -> Option<Caller> {
         let has_key = |caller: &&Caller| matches!(caller.proof(), Some(Proof::Jwt { key, .. }) if !key.is_removed());
         self.verified.lock().get(&token).filter(has_key).cloned()
     }
@@ -90,7 +103,7 @@ impl JwtVerifier {
         let (this, token) = (self.clone(), token.to_owned());
         let verified = self.node.tasks.spawn_blocking(move || {
             let (_turn, now_ms) = (turn, this.node.clock.unix_ms());
-            let caller = token::verify(&token, &this.keys.load(), &this.node.config.jwt, now_ms)?;
+            let caller = token::verify(&token, &this.keys.load(), &this.config, now_ms)?;
             this.cache(digest, caller.clone(), now_ms);
             Ok(caller)
         });
