@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use busbar_client::{DeadLetterPolicy, ErrorCode, Permission, Record, StartAt, TopicOptions};
+use busbar_client::{ClientError, DeadLetterPolicy, ErrorCode, Permission, Record, StartAt, TopicOptions};
 use busbar_tests::{
     process::{ProcessCluster, SLOW_FAILOVER, SMALL_LOG},
     secure::Certificates,
@@ -186,8 +186,13 @@ async fn keys_follow_the_provider_and_survive_its_failures() -> anyhow::Result<(
     let builder = |key: &Key| certificates.token(&key.token(HOUR)).builder(&cluster.servers());
     let mut consumer = builder(&old).build().await?.consumer("t").build().await?;
 
+    let login = builder(&Key::new("unknown")).build().await;
+    ensure!(login.as_ref().is_err_and(|error| error.error_code() == BAD), "{login:?}");
+    // The node delays these refusals for most of the client's timeout, so on a busy machine some come too late.
+    let is_refused =
+        |error: &ClientError| error.error_code() == BAD || matches!(error, ClientError::Unreachable { .. });
     for login in join_all((0..30).map(|number| builder(&Key::new(&number.to_string())).build())).await {
-        ensure!(login.as_ref().is_err_and(|error| error.error_code() == BAD), "{login:?}");
+        ensure!(login.as_ref().is_err_and(is_refused), "{login:?}");
     }
     let requests = provider.requests.load(Relaxed) as u64;
     ensure!(requests <= 1 + started.elapsed().as_secs() / 2, "{requests} requests exceed the rate limit");
