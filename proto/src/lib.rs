@@ -40,6 +40,7 @@ pub mod size;
 mod testing;
 #[doc(hidden)]
 pub mod text;
+pub mod throttle_notice;
 #[cfg(feature = "tls")]
 #[doc(hidden)]
 pub mod tls;

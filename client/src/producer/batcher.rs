@@ -219,6 +219,11 @@ impl Batcher {
         self.has_full() || self.expedite || is_eager
     }
 
+    /// The records and bytes of the open batch.
+    pub(crate) fn open_size(&self) -> Option<(usize, usize)> {
+        self.open.as_ref().map(|open| (open.builder.record_count() as usize, open.builder.estimated_bytes()))
+    }
+
     /// Whether the oldest batch can't grow any more.
     pub(crate) fn has_full(&self) -> bool {
         let is_full =

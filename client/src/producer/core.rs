@@ -445,7 +445,7 @@ impl Core {
                 self.partitioner.acknowledged(finished.partition, took, self.cluster.env.now());
             }
             self.buffer.space.add_permits(finished.held_bytes);
-            self.pacer.finished(finished.held_bytes, report.took());
+            self.pacer.finished(finished.held_bytes);
             finished.completion.resolve(finished.outcome);
         }
     }

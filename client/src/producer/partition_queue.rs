@@ -16,6 +16,7 @@ use crate::{
         failure::Failures,
         identity::LastStored,
         outcome::{AbortReason, FinishedBatch},
+        pacer::Rate,
         policy::Settings,
         publish_stream::PublishStream,
         sealed::SealedBatch,
@@ -297,10 +298,15 @@ impl PartitionQueue {
         self.window.may_admit() && self.batcher.is_ready(self.ahead(), now)
     }
 
-    /// The number of batches ahead of the open one; `usize::MAX` while it waits for the window or for a send slot.
+    /// The number of batches that the open one waits for; `usize::MAX` while it waits for the window or a send slot.
     pub(crate) fn ahead(&self) -> usize {
         let waits = !self.window.may_admit() || matches!(self.slot, SlotState::Waiting(_));
-        if waits { usize::MAX } else { self.window.len() }
+        if waits {
+            return usize::MAX;
+        }
+        let is_large =
+            |rate: &Rate| self.batcher.open_size().is_some_and(|(records, bytes)| rate.is_batch_large(records, bytes));
+        if self.settings.rates.iter().any(is_large) { 0 } else { self.window.len() }
     }
 
     /// Whether unfinished batches are waiting for an identity.

@@ -9,18 +9,19 @@ use std::{
     },
 };
 
-use busbar_proto::{NodeId, PartitionId, Reason, Refusal, limits, v1};
+use busbar_proto::{NodeId, PartitionId, Reason, Refusal, headers, limits, v1};
 use parking_lot::Mutex;
 use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::{StreamExt, wrappers::ReceiverStream};
 use tokio_util::sync::CancellationToken;
-use tonic::Status;
+use tonic::{Status, metadata::MetadataValue};
 
 use crate::{
     cluster::{address::Address, pool},
     error::TransportError,
     producer::{
         core::Core,
+        pacer::ThrottleTimes,
         policy::Role,
         responses::ResponseHandler,
         send_state::SendState,
@@ -179,15 +180,19 @@ async fn run(
     // The task that polls this may outlive the stream and the producer. It must not send cancelled requests.
     let requests =
         ReceiverStream::new(queue).filter_map(|outgoing| outgoing.send_state.mark_sent().then_some(outgoing.request));
-    let mut responses = match pool::broker(channel.only(node)).publish(core.cluster.pool.name.on(requests)).await {
-        Ok(responses) => responses.into_inner(),
+    let mut request = core.cluster.pool.name.on(requests);
+    request.metadata_mut().insert(headers::THROTTLE_NOTICES, MetadataValue::from_static("true"));
+    let opening_at = core.cluster.env.now();
+    let (has_notices, mut responses) = match pool::broker(channel.only(node)).publish(request).await {
+        Ok(response) => (response.metadata().contains_key(headers::THROTTLE_NOTICES), response.into_inner()),
         Err(status) => return failure(&address, &status, false),
     };
+    let mut throttle_times = ThrottleTimes::new(has_notices, core.cluster.env.now() - opening_at);
     loop {
         match responses.message().await {
             Ok(Some(response)) => {
                 *last_response_at.lock() = core.cluster.env.now();
-                ResponseHandler { core, node }.handle(response);
+                ResponseHandler { core, node }.handle(response, &mut throttle_times);
             }
             Ok(None) => return lost("the node closed it"),
             Err(status) => return failure(&address, &status, true),

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use busbar_proto::{
-    ErrorCode, NodeId, Offset, Reason, Refusal,
+    ErrorCode, NodeId, Offset, Reason, Refusal, throttle_notice,
     v1::{self, publish_response::Outcome as Response},
 };
 use parking_lot::Mutex;
@@ -14,6 +14,7 @@ use crate::{
     producer::{
         core::Core,
         outcome::{AbortReason, FinishedBatch},
+        pacer::{ThrottleTimes, Timing},
         partition_queue::PartitionQueue,
         publish_stream::{Correlation, StreamEnd},
         send_slots::SendSlots,
@@ -33,7 +34,10 @@ pub(super) struct ResponseHandler<'a> {
 
 impl ResponseHandler<'_> {
     /// Handles the node's response to an attempt.
-    pub(super) fn handle(&self, response: v1::PublishResponse) {
+    pub(super) fn handle(&self, response: v1::PublishResponse, throttle_times: &mut ThrottleTimes) {
+        if let Some(throttle_time) = throttle_notice::decode(&response) {
+            return throttle_times.add_notice(response.correlation, throttle_time);
+        }
         let Self { core, node } = *self;
         let Correlation { partition, attempt } = Correlation::unpack(response.correlation);
         let Some(queue) = core.queues.get(partition) else {
@@ -66,6 +70,11 @@ impl ResponseHandler<'_> {
             slots.release(partition);
             took.into_iter().for_each(|took| slots.record_latency(took));
         });
+        if let Some((throttled, latency)) = throttle_times.take(response.correlation, took).zip(took)
+            && let Some(FinishedBatch { outcome: Ok(stored), held_bytes, .. }) = &finished
+        {
+            core.pacer.acknowledged(*held_bytes, Timing { total: stored.report.took(), latency, throttled });
+        }
         core.complete(finished);
     }
 
@@ -86,8 +95,11 @@ impl ResponseHandler<'_> {
             _ => {}
         }
         self.update_health(&queue, &refusal, now);
-        if attempt.attempt > 1 && refusal.error_code() == Some(ErrorCode::Throttled) {
-            queue.settings.broker_health.refund(node, 1, now);
+        if refusal.error_code() == Some(ErrorCode::Throttled) {
+            core.pacer.refused();
+            if attempt.attempt > 1 {
+                queue.settings.broker_health.refund(node, 1, now);
+            }
         }
         let fenced =
             (refusal.reason == Reason::ProducerFenced && core.identity.name().is_some()).then(|| refusal.clone());

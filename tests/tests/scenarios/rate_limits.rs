@@ -5,7 +5,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, bail, ensure};
 use busbar_client::{PolicyAction, StartAt, TopicOptions};
-use busbar_proto::v1::{PublishRequest, publish_response::Outcome};
+use busbar_proto::{
+    headers, throttle_notice,
+    v1::{PublishRequest, publish_response::Outcome},
+};
 use busbar_tests::{
     flood,
     http::{HTTP_PORT, Scrape},
@@ -131,6 +134,27 @@ async fn a_waiting_batch_blocks_nothing_else_and_is_freed_with_its_limit() -> an
     assert_eq!(topic::stored(&client, "orders").await?, 1_000);
     client.admin().policies().delete("cap").await?;
     assert_eq!([next().await?, next().await?], [(1, 1_000), (2, 2_000)]);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_broker_says_which_batches_it_has_delayed() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
+    let ((orders, leaders), (other, _)) = (create(&cluster, "orders", 1).await?, create(&cluster, "other", 1).await?);
+    limit(&cluster, "publish_records_per_second: 1000").await?;
+    for (topic_id, want) in [(orders, &[true, false][..]), (other, &[false][..])] {
+        let publish = PublishRequest { topic_id, batch: wire::batch(&["x"; 1_000]), ..Default::default() };
+        let mut request = tonic::Request::new(futures::stream::iter([publish]));
+        request.metadata_mut().insert(headers::THROTTLE_NOTICES, "true".parse()?);
+        let response = wire::connect(&leaders[0]).await?.publish(request).await?;
+        ensure!(response.metadata().contains_key(headers::THROTTLE_NOTICES), "the broker does not confirm notices");
+        let mut responses = response.into_inner();
+        for is_notice in want {
+            let response = within(LIMIT, "a response", async { Ok(responses.next().await.context("ended")??) }).await?;
+            assert_eq!(throttle_notice::decode(&response).is_some_and(|time| !time.is_zero()), *is_notice);
+            assert_eq!(matches!(response.outcome, Some(Outcome::Acknowledged(_))), !*is_notice);
+        }
+    }
     cluster.finish().await
 }
 

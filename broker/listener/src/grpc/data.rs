@@ -13,7 +13,7 @@ use busbar_proto::{
     },
 };
 use futures::{Stream, TryStreamExt as _};
-use tonic::{Extensions, Request, Response, Status, Streaming};
+use tonic::{Extensions, Request, Response, Status, Streaming, metadata::MetadataValue};
 
 use super::{convert, publish, subscribe, traffic, transport::publish_decoder::RawBody};
 use crate::connection::tracker::TrackedConnection;
@@ -54,10 +54,15 @@ impl broker_server::Broker for DataService {
             request.extensions().get::<RawBody>().and_then(RawBody::requests).ok_or_else(unknown_connection)?;
         let connection = tracked_connection(request.extensions())?;
         let (protocol, client) = traffic::client_of(request.metadata());
+        let sends_notices = request.metadata().get(headers::THROTTLE_NOTICES).is_some_and(|value| value == "true");
         let (context, _) = convert::split(request);
         let meter = self.broker.monitoring.traffic.meter(&context, protocol, &client);
-        let responses = publish::run(self.broker.clone(), context, meter, connection, requests);
-        Ok(Response::new(Box::pin(responses)))
+        let responses = publish::run(self.broker.clone(), context, meter, connection, requests, sends_notices);
+        let mut response = Response::<Self::PublishStream>::new(Box::pin(responses));
+        if sends_notices {
+            response.metadata_mut().insert(headers::THROTTLE_NOTICES, MetadataValue::from_static("true"));
+        }
+        Ok(response)
     }
 
     async fn subscribe(

@@ -3,11 +3,14 @@
 //! for a rate limit are set aside ([`busbar_broker::service::publish_throttle`]).
 //!
 //! Invariant: at most [`PENDING_RESPONSES_MAX`] requests have been read whose response the connection has not taken.
-//! The response queue holds as many, so responding never waits.
+//! The response queue holds a response and a throttle notice for each, so responding never waits.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Instant,
 };
 
 use busbar_broker::{
@@ -22,7 +25,7 @@ use busbar_broker::{
 };
 use busbar_env::util::coalesce::coalesced;
 use busbar_proto::{
-    PartitionId, Refusal, TopicId,
+    PartitionId, Refusal, TopicId, throttle_notice,
     v1::{
         Envelope, PublishRequest, PublishResponse,
         publish_response::{Acknowledged, Outcome},
@@ -63,6 +66,8 @@ struct Reply {
     correlation: u64,
     permit: OwnedSemaphorePermit,
     count: BatchCount,
+    /// Only if the client reads throttle notices.
+    arrived_at: Option<Instant>,
 }
 
 type Queued = (Result<PublishResponse, Status>, Option<(OwnedSemaphorePermit, Reservation)>);
@@ -80,6 +85,7 @@ struct PublishStream {
     guard: PublishGuard,
     throttle: PublishThrottle<Reply>,
     meter: PublishMeter,
+    sends_notices: bool,
 }
 
 pub(super) fn run(
@@ -88,14 +94,26 @@ pub(super) fn run(
     meter: PublishMeter,
     connection: Arc<TrackedConnection>,
     requests: PublishDecoder,
+    sends_notices: bool,
 ) -> impl Stream<Item = Result<PublishResponse, Status>> + Send {
-    let (responses, receiver) = mpsc::channel(PENDING_RESPONSES_MAX + 1);
+    let (responses, receiver) = mpsc::channel(2 * PENDING_RESPONSES_MAX + 1);
     let (permits, throttle) = (Arc::new(Semaphore::new(PENDING_RESPONSES_MAX)), broker.publish_throttle(&context));
     let (tasks, (in_flight, targets)) = (broker.tasks().clone(), Default::default());
     let (guard, last_response) = (PublishGuard::new(broker.authorizer.clone(), context.clone()), responses.clone());
     let end = move |refusal: Refusal| drop(last_response.try_send((Err(refusal.to_status()), None)));
-    let mut stream =
-        PublishStream { broker, context, connection, responses, permits, in_flight, targets, guard, throttle, meter };
+    let mut stream = PublishStream {
+        broker,
+        context,
+        connection,
+        responses,
+        permits,
+        in_flight,
+        targets,
+        guard,
+        throttle,
+        meter,
+        sends_notices,
+    };
     let guard = stream.guard.clone();
     let serve = async move {
         if let Err(status) = stream.serve(requests).await {
@@ -123,6 +141,7 @@ impl PublishStream {
                     () = self.responses.closed() => return Ok(()),
                     (mut publish, decision) = self.throttle.next() => {
                         publish.reply.count.set_delayed();
+                        self.send_notice(&publish.reply);
                         // The right may have been revoked while the batch waited.
                         if let Some(publish) = self.authorize(publish).await {
                             self.store((publish, decision)).await;
@@ -140,10 +159,19 @@ impl PublishStream {
         Ok(())
     }
 
+    /// Tells the client how long a rate limit has delayed a request.
+    fn send_notice(&self, reply: &Reply) {
+        if let Some(arrived_at) = reply.arrived_at {
+            let throttle_time = self.broker.clock().now().saturating_duration_since(arrived_at);
+            drop(self.responses.try_send((Ok(throttle_notice::encode(reply.correlation, throttle_time)), None)));
+        }
+    }
+
     async fn accept(&mut self, DecodedPublish { request, batch }: DecodedPublish) {
         let Ok(permit) = self.permits.clone().acquire_owned().await else { return };
         let PublishRequest { correlation, topic_id: id, partition, envelope, deadline_unix_ms, .. } = request;
-        let mut reply = Reply { correlation, permit, count: BatchCount::default() };
+        let arrived_at = self.sends_notices.then(|| self.broker.clock().now());
+        let mut reply = Reply { correlation, permit, count: BatchCount::default(), arrived_at };
         let Envelope { digest, keys } = envelope.unwrap_or_default();
         let topic = match convert::topic_id(&id).and_then(|topic| validate::digests(&digest, &keys).map(|()| topic)) {
             Ok(topic) => topic,

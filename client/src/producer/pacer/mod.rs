@@ -5,6 +5,7 @@
 //! the pacer is locked after a queue, never before.
 
 mod pace;
+mod throttle_times;
 
 use std::{
     sync::atomic::{AtomicBool, Ordering::Relaxed},
@@ -15,8 +16,11 @@ use busbar_proto::{ErrorCode, Reason, Refusal, batch::Compression};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
-pub(crate) use self::pace::Rate;
 use self::pace::{Pace, PaceOptions, Size, Wait};
+pub(crate) use self::{
+    pace::{Rate, Timing},
+    throttle_times::ThrottleTimes,
+};
 use super::{
     buffer_pool::WaitQueue,
     core::Core,
@@ -121,10 +125,22 @@ impl Pacer {
         }
     }
 
-    /// Records the outcome of a batch.
-    pub(super) fn finished(&self, held_bytes: usize, took: Duration) {
+    /// Adapts the window to a stored batch. Call it before [`Self::finished`].
+    pub(super) fn acknowledged(&self, held_bytes: usize, timing: Timing) {
         if self.is_limited.load(Relaxed) {
-            self.state.lock().pace.finished(held_bytes, took);
+            self.state.lock().pace.acknowledged(held_bytes, timing);
+        }
+    }
+
+    /// Adapts the window to a batch that a limit has refused.
+    pub(super) fn refused(&self) {
+        self.state.lock().pace.refused();
+    }
+
+    /// Frees the part of the window that a batch held.
+    pub(super) fn finished(&self, held_bytes: usize) {
+        if self.is_limited.load(Relaxed) {
+            self.state.lock().pace.finished(held_bytes);
             self.changed.notify_one();
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! A producer does not know how many others share its limit, so it applies two rules:
 //! - it never exceeds the whole limit;
-//! - its unfinished records fit a window, which follows the delay that the brokers impose. Records then wait in `send`
+//! - its unfinished records fit a window, which follows the delay that the brokers report. Records then wait in `send`
 //!   and not in the buffer, where their delivery timeout would run, and batches stay small.
 
 use std::time::Duration;
@@ -12,9 +12,11 @@ use tokio::time::Instant;
 
 /// How far a producer may be ahead of a limit. The brokers even that out.
 const BURST: Duration = Duration::from_millis(250);
-/// The window grows while records are acknowledged faster than this, and shrinks otherwise. It is below the time after
-/// which a partition counts as stuck.
+/// The window grows while limits delay records by less than this and a round trip, and shrinks otherwise. It is below
+/// the time after which a partition counts as stuck.
 const DELAY_TARGET: Duration = Duration::from_millis(750);
+/// What a broker lets pass at once, in seconds of the limit. A larger batch waits there even if the limit is unused.
+const BATCH_SECONDS: f64 = 0.2;
 /// The first window and the smallest, in seconds of the limit. Hundreds of producers can start at once.
 const WINDOW_FIRST: f64 = 0.02;
 const WINDOW_MIN: f64 = 0.005;
@@ -47,6 +49,11 @@ impl Rate {
         rates
     }
 
+    /// Whether a batch of this size should be sent instead of growing further.
+    pub(crate) fn is_batch_large(&self, records: usize, bytes: usize) -> bool {
+        self.seconds_for(Load { records, payload: bytes, held: 0 }) >= BATCH_SECONDS
+    }
+
     fn seconds_for(&self, load: Load) -> f64 {
         (if self.counts_bytes { load.payload } else { load.records }) as f64 / self.per_second as f64
     }
@@ -59,6 +66,17 @@ pub(super) struct Size {
     pub(super) payload: usize,
     /// Its buffer space.
     pub(super) held: usize,
+}
+
+/// Where a stored batch has spent its time. Each is a part of the one before.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Timing {
+    /// From its first record to the acknowledgement.
+    pub(crate) total: Duration,
+    /// Its last attempt.
+    pub(crate) latency: Duration,
+    /// Waiting for a limit in the broker.
+    pub(crate) throttled: Duration,
 }
 
 /// A sum of records.
@@ -108,6 +126,8 @@ pub(super) struct Pace {
     tightest: usize,
     /// In seconds of that rate.
     window: f64,
+    /// How much of it was in use at the last timed record. Acknowledgements that arrive together are all judged by it.
+    window_used: f64,
     /// Decaying sums over recent records. Their ratio converts buffer space to seconds of the limit.
     recent_seconds: f64,
     recent_bytes: f64,
@@ -127,6 +147,7 @@ impl Pace {
             rates: rates.iter().map(|rate| (rate.clone(), now)).collect(),
             tightest: 0,
             window: WINDOW_FIRST + options.linger.as_secs_f64(),
+            window_used: 0.0,
             recent_seconds: 0.0,
             recent_bytes: 1.0,
             untimed: Load::default(),
@@ -163,7 +184,8 @@ impl Pace {
     /// Counts a record, unless it has to wait.
     pub(super) fn admit(&mut self, size: Size, now: Instant) -> Result<(), Wait> {
         self.is_open = false;
-        if self.seconds_of(self.unfinished_bytes) >= self.window {
+        self.window_used = self.seconds_of(self.unfinished_bytes);
+        if self.window_used >= self.window {
             return Err(Wait::WindowFull);
         }
         if let Some(allowed_at) = self.rates.iter().map(|(_, at)| *at).max().filter(|at| *at > now + BURST) {
@@ -187,14 +209,27 @@ impl Pace {
         Ok(())
     }
 
-    /// Records the outcome of a batch that held `bytes` for the time `took`.
-    pub(super) fn finished(&mut self, bytes: usize, took: Duration) {
-        let target = (DELAY_TARGET + self.options.linger).as_secs_f64();
-        let change = (target / took.as_secs_f64() - 1.0).clamp(-0.5, 1.0);
+    /// Adapts the window to a stored batch that holds `bytes`.
+    pub(super) fn acknowledged(&mut self, bytes: usize, Timing { total, latency, throttled }: Timing) {
+        let change = if throttled.is_zero() {
+            1.0
+        } else {
+            // In the buffer it waited for earlier batches, which were throttled for a like part of their time.
+            let delay = total.as_secs_f64() * throttled.div_duration_f64(latency);
+            let target = DELAY_TARGET + self.options.linger + latency.saturating_sub(throttled);
+            (target.as_secs_f64() / delay - 1.0).clamp(-0.5, 1.0)
+        };
         // A window that is not used says nothing about this producer's share.
-        if change < 0.0 || self.seconds_of(self.unfinished_bytes) >= self.window / 2.0 {
+        if change < 0.0 || self.window_used >= self.window / 2.0 {
             self.window = (self.window + change * self.seconds_of(bytes)).max(WINDOW_MIN);
         }
+    }
+
+    pub(super) fn refused(&mut self) {
+        self.window = (self.window / 2.0).max(WINDOW_MIN);
+    }
+
+    pub(super) fn finished(&mut self, bytes: usize) {
         self.unfinished_bytes = self.unfinished_bytes.saturating_sub(bytes);
     }
 }
@@ -224,7 +259,10 @@ mod tests {
             for _ in 0..stored_per_ms {
                 let due = queue.pop_front_if(|(_, sent)| *sent + Duration::from_millis(latency_ms) <= now);
                 let Some((producer, sent)) = due else { break };
-                paces[producer].finished(RECORD.held, now - sent);
+                let latency = now - sent;
+                let throttled = latency - Duration::from_millis(latency_ms);
+                paces[producer].acknowledged(RECORD.held, Timing { total: latency, latency, throttled });
+                paces[producer].finished(RECORD.held);
                 longest = longest.max(now - sent);
             }
         }
@@ -235,6 +273,14 @@ mod tests {
     fn a_producer_keeps_the_limit_without_a_broker_that_enforces_it() {
         let (accepted, _) = run(1, 1_000, 100, 50);
         assert!((19_800..=20_300).contains(&accepted), "{accepted}");
+    }
+
+    #[test]
+    fn slow_acknowledgements_are_not_taken_for_throttling() {
+        for latency_ms in [400, 900, 1_500] {
+            let (accepted, _) = run(1, 1_000, 100, latency_ms);
+            assert!(accepted >= 10_000, "{accepted} at {latency_ms} ms");
+        }
     }
 
     #[test]

@@ -61,7 +61,9 @@ impl Broker for Service {
     ) -> Result<Response<Self::PublishStream>, Status> {
         let (responses, stream) = mpsc::channel(1024);
         tokio::spawn(publish::serve(self.node, self.shared.clone(), request.into_inner(), responses));
-        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
+        let mut response = Response::<Self::PublishStream>::new(Box::pin(ReceiverStream::new(stream)));
+        response.metadata_mut().insert(busbar_proto::headers::THROTTLE_NOTICES, "true".parse().expect("ASCII"));
+        Ok(response)
     }
 
     async fn subscribe(

@@ -107,3 +107,18 @@ async fn a_relay_sends_its_rows_in_one_batch_under_a_rate_limit() {
     assert_eq!(outbox::finish(&client, store.clone(), &store).await.sent, 3);
     assert_eq!(cluster.edit_all(|state| state.publishes), 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_producer_with_slow_acknowledgements_reaches_its_rate_limit() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    apply(&cluster, json!({"rate_limit": {"publish_records_per_second": 100}})).await;
+    let late = || PublishFault::Late(Duration::from_millis(900));
+    edit(&cluster, "t", |partition| partition.publish_faults.extend(std::iter::repeat_with(late).take(6_000)));
+    let producer = build(client.producer("t")).await;
+    let end = tokio::time::Instant::now() + Duration::from_secs(60);
+    while tokio::time::Instant::now() < end {
+        drop(soon("space", producer.send(record(0))).await.expect("accepted"));
+    }
+    let stored = values(&cluster, "t").len();
+    assert!((4_800..=6_100).contains(&stored), "{stored} records in a minute");
+}
