@@ -214,7 +214,7 @@ impl AssignedPartition {
 
     /// The state of a record, if the partition is open.
     pub(super) fn inspect(&self, offset: Offset, clock: &Clock) -> Option<RecordInspection> {
-        self.inner.lock().reader.as_ref().map(|reader| reader.dispatcher.inspect(&reader.window, offset, clock))
+        self.inner.lock().reader.as_ref().map(|reader| reader.inspect(offset, clock))
     }
 
     /// Queues a fetched batch.
@@ -261,7 +261,9 @@ impl AssignedPartition {
         let expired = reader.tick(clock);
         let result = reader.dispatcher.settle(&mut reader.window, delivery_id, settlement, clock);
         let result = result.map_err(|Stale| self.expired(delivery_id));
-        reader.window.replace(delivery_id.offset, BufferedRecord::detach);
+        for offset in reader.window.postponed_with(delivery_id.offset).into_iter().chain([delivery_id.offset]) {
+            reader.window.replace(offset, BufferedRecord::detach);
+        }
         if !reader.window.has_isolated() {
             isolation.release(self.assignment_epoch);
         }

@@ -217,7 +217,8 @@ impl GroupBuilder {
 
     /// Limits the records of one partition that have been read and are not done. At the limit the partition delivers no
     /// new records. Delayed records ([`Record::deliver_after`](crate::Record::deliver_after)) use at most half of the
-    /// window; any more are read again when they are due. Default 1000.
+    /// window; any more are read again when they are due. So are records that were nacked with a delay of 10 s or more,
+    /// once the window is full. Default 1000.
     pub fn window_records(mut self, records: usize) -> Self {
         self.options.policy.records_max = records;
         self

@@ -6,11 +6,15 @@ use std::{sync::Arc, time::Duration};
 use busbar_proto::{
     Offset,
     backoff::Backoff,
-    ops::{InspectionAnswer, InspectionQuestion, PollInspectionsRequest, deliveries_client::DeliveriesClient},
+    ops::{
+        InspectionAnswer, InspectionQuestion, Obstacle, PollInspectionsRequest, RecordInspection, RecordStage,
+        deliveries_client::DeliveriesClient,
+    },
+    policy::RateLimit,
 };
 use tonic::Code;
 
-use super::member::Member;
+use super::{assigned_partition::AssignedPartition, member::Member};
 use crate::cluster::address::Address;
 
 /// Longer than the coordinator keeps a call without questions.
@@ -83,11 +87,33 @@ impl Inspector {
         });
         answer.inspection = owned.and_then(|owned| {
             let mut inspection = owned.inspect(Offset::new(question.offset), &self.member.clock())?;
+            if matches!(inspection.stage(), RecordStage::Unread | RecordStage::Queued) {
+                self.add_obstacle(&owned, &mut inspection);
+            }
             let producer = self.member.dlq.producer(&owned.topic);
             inspection.dead_letter_topic = Some(producer.map_or("", |producer| producer.topic()).to_owned());
             Some(inspection)
         });
         answer
+    }
+
+    /// Adds what holds back a waiting record from outside its partition's window.
+    fn add_obstacle(&self, owned: &AssignedPartition, inspection: &mut RecordInspection) {
+        let member = &self.member;
+        if owned.is_revoking() {
+            inspection.set_obstacle(Obstacle::Rebalance);
+        } else if member.session_expired(member.cluster.env.now()) {
+            inspection.set_obstacle(Obstacle::Coordinator);
+        } else if (inspection.stage(), inspection.obstacle()) == (RecordStage::Unread, Obstacle::Unspecified) {
+            let policies = member.cluster.policies.watch().borrow().clone();
+            let limits_reads =
+                |limit: &RateLimit| limit.consume_records_per_second.or(limit.consume_bytes_per_second).is_some();
+            let mut matching = policies.set.matching(policies.scope(&owned.topic, None));
+            if let Some(active) = matching.find(|active| active.policy.rate_limit.as_ref().is_some_and(limits_reads)) {
+                inspection.set_obstacle(Obstacle::RateLimit);
+                (inspection.policy, inspection.policy_version) = (active.id.name.to_string(), active.id.version);
+            }
+        }
     }
 }
 

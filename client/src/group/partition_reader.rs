@@ -9,6 +9,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use busbar_proto::{
     Offset, PartitionId,
     batch::{BatchError, RecordView},
+    ops::{Obstacle, RecordInspection, RecordStage},
 };
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -148,6 +149,16 @@ impl PartitionReader {
         self.batches.push_back(fetched);
     }
 
+    /// The state of a record.
+    pub(super) fn inspect(&self, offset: Offset, clock: &Clock) -> RecordInspection {
+        let mut inspection = self.dispatcher.inspect(&self.window, offset, clock);
+        if inspection.stage() == RecordStage::Unread && self.undecodable_at >= Some(self.window.next_offset()) {
+            inspection.set_obstacle(Obstacle::UndecodableBatch);
+            inspection.blocking_offset = self.undecodable_at.map(Offset::get);
+        }
+        inspection
+    }
+
     /// Returns the events since the last call. `leases` is the number of leases that expired.
     pub(super) fn take_events(&mut self, leases: u64) -> PartitionEvents {
         let DropCounts { duplicates, expired } = self.window.take_drop_counts();
@@ -186,7 +197,7 @@ impl PartitionReader {
             Gate::ProbeDue => return Next::ProbeDue,
         }
         // A record that has not failed yet is the better probe.
-        while turn != Turn::Regular && !self.window.is_blocked() && self.window.has_capacity() {
+        while turn != Turn::Regular && self.window.prepare_read(clock) {
             match self.read(owned, clock) {
                 None => {}
                 Some(Next::Nothing(_)) => break,
@@ -209,7 +220,7 @@ impl PartitionReader {
                 let events = self.dispatcher.delivered(&mut self.window, (delivery_id, &record), turn, clock, random);
                 return Next::Record(delivery_id, record, events);
             }
-            if self.window.is_blocked() || !self.window.has_capacity() {
+            if !self.window.prepare_read(clock) {
                 return Next::Nothing(self.wake_at(clock));
             }
             if let Some(next) = self.read(owned, clock) {

@@ -18,6 +18,10 @@
 //! `history` has the delivery history of some of those records. `seen` has the identities of the most recently
 //! acknowledged records. `delayed` has the ranges in which delayed records wait; `done` includes these records.
 //!
+//! An offset that is in `history` twice starts a *run* of postponed records. The first entry has the run's length in
+//! place of `first_ms`, and the second is the history of all unfinished records in the run. None of them is in flight.
+//! A member that does not know runs keeps only the second entry, so it delivers the other records early.
+//!
 //! Invariants: decoding never panics and never allocates by a declared length. A state round-trips, except that the
 //! oldest of `seen` are dropped to fit into [`STATE_BYTES_MAX`].
 
@@ -42,6 +46,8 @@ const NUMBER_BYTES_MAX: usize = varint::I64_BYTES_MAX;
 const ID_BYTES: usize = size_of::<u64>();
 /// Maximum size of a `history` entry without its gap: delivery count, first delivery time, delay.
 const PAST_BYTES_MAX: usize = 5 + NUMBER_BYTES_MAX + 6;
+/// The size of a run without its gap and length, below 8,192 deliveries.
+const RUN_BYTES: usize = 3 + 2 + 7 + 5;
 /// Maximum redelivery delay. In milliseconds it fits a 6-byte varint.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
@@ -68,6 +74,8 @@ pub(crate) struct State {
     /// Unfinished records below this offset may have been delivered. Never below the committed offset.
     pub(crate) delivered_up_to: Offset,
     pub(crate) history: BTreeMap<Offset, DeliveryHistory>,
+    /// The end of each run of postponed records, by its start, which is in `history`.
+    pub(crate) runs: BTreeMap<Offset, Offset>,
     /// Identities of the most recently acknowledged records, oldest first.
     pub(crate) seen: Vec<u64>,
     /// Sorted and disjoint, and none below the committed offset.
@@ -94,7 +102,15 @@ impl State {
     /// Upper bound on the encoded size of that many ranges, histories and identities within `span` offsets.
     pub(crate) fn bytes_max(ranges: usize, histories: usize, span: u64, ids: usize) -> usize {
         let number = varint::unsigned_bytes(span);
-        1 + 4 * NUMBER_BYTES_MAX + ranges * 2 * number + histories * (number + PAST_BYTES_MAX) + ids * ID_BYTES
+        // The gaps and lengths add up to at most `span`, so only few of them can be long.
+        let longer_than = |bytes: usize| (span >> (7 * bytes)).min(2 * ranges as u64) as usize;
+        let done = 2 * ranges + (1..number).map(longer_than).sum::<usize>();
+        1 + 4 * NUMBER_BYTES_MAX + done + histories * (number + PAST_BYTES_MAX) + ids * ID_BYTES
+    }
+
+    /// What that many runs within `span` offsets add to [`Self::bytes_max`].
+    pub(crate) fn runs_bytes(runs: usize, span: u64) -> usize {
+        runs * (2 * varint::unsigned_bytes(span) + RUN_BYTES)
     }
 
     /// Upper bound on what that many delayed ranges within `span` offsets add to [`Self::bytes_max`].
@@ -109,7 +125,7 @@ impl State {
     }
 
     pub(crate) fn encode(&self, offset: Offset) -> Bytes {
-        let Self { done, delivered_up_to, history, seen, delayed } = self;
+        let Self { done, delivered_up_to, history, runs, seen, delayed } = self;
         let version = match (delayed.is_empty(), seen.is_empty()) {
             (false, _) => VERSION_WITH_DELAYED,
             (true, false) => VERSION_WITH_SEEN,
@@ -124,9 +140,15 @@ impl State {
             put_unsigned(&mut out, end.distance_from(start));
             at = end;
         }
-        put_unsigned(&mut out, history.len() as u64);
+        put_unsigned(&mut out, (history.len() + runs.len()) as u64);
         let mut at = offset;
         for (&offset, history) in history {
+            if let Some(end) = runs.get(&offset) {
+                for number in [offset.distance_from(at), 0, end.distance_from(offset), 0] {
+                    put_unsigned(&mut out, number);
+                }
+                at = offset;
+            }
             put_unsigned(&mut out, offset.distance_from(at));
             put_unsigned(&mut out, u64::from(history.deliveries) << 1 | u64::from(history.in_flight));
             put_unsigned(&mut out, history.first_ms.max(0) as u64);
@@ -173,7 +195,9 @@ impl State {
                 first_ms: i64::try_from(get(from)?).map_err(|_| StateError::Range)?,
                 wait: Duration::from_millis(get(from)?).min(WAIT_MAX),
             };
-            state.history.insert(offset, history);
+            if let Some(first) = state.history.insert(offset, history) {
+                state.runs.insert(offset, checked_advance(offset, first.first_ms.cast_unsigned())?);
+            }
             at = offset;
         }
         if version >= VERSION_WITH_DELAYED {
@@ -274,7 +298,8 @@ mod tests {
                 DelayedRange { start, end, released_before_ms, due_ms, waiting: length }
             };
             let delayed = delayed.into_iter().map(range).collect();
-            (offset, State { done, delivered_up_to: offset.advance(delivered_up_to), history, seen, delayed })
+            let runs = BTreeMap::new();
+            (offset, State { done, delivered_up_to: offset.advance(delivered_up_to), history, runs, seen, delayed })
         })
     }
 
@@ -298,6 +323,17 @@ mod tests {
         assert_eq!(State::decode(offset, &[4]), Err(StateError::Version(4)));
         assert_eq!(State::decode(offset, &[1, 0, 0, 0, 0]), Err(StateError::Length));
         assert_eq!(State::decode(offset, &with_seen[..19]), Err(StateError::Length));
+    }
+
+    #[test]
+    fn a_run_is_a_repeated_history_entry_in_the_first_version() {
+        let (start, mut state) = (Offset::new(2), State::fresh(Offset::ZERO));
+        let wait = Duration::from_millis(5);
+        state.history.insert(start, DeliveryHistory { deliveries: 3, in_flight: false, first_ms: 1, wait });
+        state.runs.insert(start, Offset::new(100));
+        let bytes = [1, 0, 0, 2, 2, 0, 98, 0, 0, 6, 1, 5];
+        assert_eq!(state.encode(Offset::ZERO)[..], bytes);
+        assert_eq!(State::decode(Offset::ZERO, &bytes), Ok(state));
     }
 
     #[test]

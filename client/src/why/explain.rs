@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use busbar_proto::{
-    ops::{RecordInspection, RecordStage},
+    ops::{Obstacle, RecordInspection, RecordStage},
     policy::PolicyRef,
 };
 
@@ -58,9 +58,18 @@ pub(super) fn explain(delivery: &mut GroupDelivery, inspection: RecordInspection
         RecordStage::Unread | RecordStage::Queued if !delivery.is_live => {
             (DeliveryState::Waiting, "the group had not reached it at its last commit")
         }
+        RecordStage::Unread | RecordStage::Queued | RecordStage::GivenUp => {
+            describe_obstacle(inspection.obstacle()).map_or(describe(stage), |detail| (DeliveryState::Waiting, detail))
+        }
         _ => describe(stage),
     };
     (delivery.state, delivery.detail) = (state, detail.to_owned());
+    if let Some(offset) = inspection.blocking_offset
+        && state == DeliveryState::Waiting
+        && stage != RecordStage::BreakerOpen
+    {
+        delivery.detail += &format!("; see offset {offset}");
+    }
     if stage != RecordStage::Done {
         delivery.attempts = Some(inspection.attempts);
         delivery.uncounted_attempts = inspection.uncounted_attempts;
@@ -87,6 +96,21 @@ fn describe(stage: RecordStage) -> (DeliveryState, &'static str) {
         RecordStage::Done => (Done, "the group has acknowledged or skipped it"),
         _ => (Unknown, "it was not done at the last commit, and may be waiting or in flight"),
     }
+}
+
+fn describe_obstacle(obstacle: Obstacle) -> Option<&'static str> {
+    Some(match obstacle {
+        Obstacle::WindowFull => "the member's window is full of unfinished records",
+        Obstacle::Isolation => "the records that a crashed member may have held are delivered one at a time",
+        Obstacle::Coordinator => "the member waits for the group's coordinator to confirm a commit or a heartbeat",
+        Obstacle::Rebalance => "its partition moves to another member once the records in flight are settled",
+        Obstacle::StopCondition => "the member's stop condition leaves it to the next owner",
+        Obstacle::UndecodableBatch => "a batch that can't be decoded has stopped its partition",
+        Obstacle::Application => "the application is working on another record",
+        Obstacle::Rescan => "the member is reading the records that have become due",
+        Obstacle::RateLimit => "the member has not reached it yet, and reads under a rate limit",
+        _ => return None,
+    })
 }
 
 #[cfg(test)]

@@ -156,6 +156,24 @@ async fn spilled_records_block_nothing_and_are_delivered_once_by_successive_memb
     until("commit", &cluster, |cluster| committed(cluster, 0) == Some(4001)).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn postponed_records_block_nothing_and_are_read_again() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    cluster.fill(0, 20, 20);
+    let mut consumer = joined(member(&client).window_records(10)).await;
+    for _ in 0..100 {
+        next(&mut consumer).await.nack(Duration::from_secs(15)).expect("the delivery is current");
+        assert!(work(&mut consumer, 3).await.iter().all(|(_, offset)| offset % 4 > 0));
+    }
+    assert_eq!(consumer.stats().redelivered, 0);
+    let mut again = work(&mut consumer, 100).await;
+    again.sort_unstable();
+    assert_eq!(again, every_fourth(0, 400));
+    cluster.fill(0, 1, 1);
+    assert_eq!(work(&mut consumer, 1).await, [(0, 400)]);
+    until("commit", &cluster, |cluster| committed(cluster, 0) == Some(401)).await;
+}
+
 fn reporting(builder: GroupBuilder) -> (GroupBuilder, Arc<Mutex<Vec<RemovedRecords>>>) {
     let reports = Arc::new(Mutex::new(Vec::new()));
     let shared = reports.clone();

@@ -69,6 +69,8 @@ async fn why_tells_the_live_state_and_after_the_member_has_left_the_committed_on
     for (offset, state) in (0..).zip(&states) {
         expect(&busbar, "billing", offset, state.clone()).await?;
     }
+    let detail = "the application is working on another record; see offset 4";
+    expect(&busbar, "billing", 5, json!({"detail": detail})).await?;
     let text = busbar.text(&["why", "orders/0/1"]).await?;
     ensure!(text.contains("group billing: waiting") && text.contains("1 of 5") && !text.contains('\u{1b}'), "{text}");
 

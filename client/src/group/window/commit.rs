@@ -81,7 +81,7 @@ impl<R> Window<R> {
         if let Some(offset) = self.isolated_offset.take() {
             // An announced delivery that never happened does not count.
             if let Some(entry) = self.entries.get_mut(&offset).filter(|e| matches!(e.phase, Phase::Announced { .. })) {
-                entry.deliveries -= 1;
+                entry.deliveries.total -= 1;
                 entry.phase = Phase::Queued;
                 self.queue(offset);
             }
@@ -109,7 +109,9 @@ impl<R> Window<R> {
         let mut done = self.done.clone();
         done.insert(offset, self.done_up_to);
         let (seen, delayed) = (self.seen.to_vec(), self.ranges.as_slice().to_vec());
-        let state = State { done, delivered_up_to: up_to, history, seen, delayed }.encode(offset);
+        let mut state = State { done, delivered_up_to: up_to, history, runs: BTreeMap::new(), seen, delayed };
+        self.postponed.add_to(&mut state, self.next_offset.max(offset), now);
+        let state = state.encode(offset);
         Snapshot { offset, state, record_time_ms, version: self.version, delivered_up_to: up_to }
     }
 

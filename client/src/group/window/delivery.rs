@@ -11,7 +11,7 @@ use std::time::Duration;
 use busbar_proto::Offset;
 use tokio::time::Instant;
 
-use super::{Clock, DeliveryId, LEASE_EXPIRED, Phase, Version, Window};
+use super::{Clock, DeliveryId, LEASE_EXPIRED, Phase, Version, Window, postponed};
 
 /// The record that the next regular delivery gets.
 #[derive(Clone, Copy, Debug)]
@@ -47,6 +47,9 @@ impl<R> Window<R> {
                 entry.phase = Phase::Backoff { until };
                 self.timers.insert((until, offset));
             }
+            if wait >= postponed::DELAY_MIN {
+                self.postponed.in_window.insert(offset);
+            }
             if let Some(key) = entry.key {
                 self.key_queues.push(key, offset);
             }
@@ -62,7 +65,7 @@ impl<R> Window<R> {
         }
         if entry.poison_candidate {
             self.poison_candidates.insert(offset);
-        } else if entry.deliveries > 0 || entry.since > Version::default() {
+        } else if entry.deliveries.total > 0 || entry.since > Version::default() {
             self.redeliveries.insert((entry.since, offset));
         } else {
             self.ready.insert(offset);
@@ -71,6 +74,7 @@ impl<R> Window<R> {
 
     /// Fires the timers that are due. Returns the records whose lease expired.
     pub(crate) fn tick(&mut self, clock: &Clock) -> Vec<Offset> {
+        self.postponed.runs.advance(self.stop, clock.now);
         let mut expired = Vec::new();
         while let Some(&(at, offset)) = self.timers.first().filter(|(at, _)| *at <= clock.now) {
             self.timers.remove(&(at, offset));
@@ -81,6 +85,7 @@ impl<R> Window<R> {
                     self.fail(offset, None, LEASE_EXPIRED.into(), clock);
                 }
                 Phase::Backoff { .. } => {
+                    self.postponed.in_window.remove(&offset);
                     entry.phase = Phase::Queued;
                     self.queue(offset);
                 }
@@ -99,7 +104,7 @@ impl<R> Window<R> {
         let due = self.timers.iter().take_while(|(at, _)| *at <= now);
         let entries = due.filter_map(|&(_, offset)| Some((offset, self.entries.get(&offset)?)));
         let leased = entries.filter(|(_, entry)| matches!(entry.phase, Phase::Leased { .. }));
-        leased.map(|(offset, entry)| (offset, entry.deliveries)).collect()
+        leased.map(|(offset, entry)| (offset, entry.deliveries.total)).collect()
     }
 
     /// Leases the next deliverable record. `may_isolate` says that no other partition of the member has an isolated
@@ -119,7 +124,7 @@ impl<R> Window<R> {
             }
             entry.phase = Phase::Leased { until };
             entry.renewed = false;
-            let (delivery, attempt) = (entry.deliveries, entry.attempts());
+            let (delivery, attempt) = (entry.deliveries.total, entry.attempts());
             self.timers.insert((until, offset));
             self.last_delivered_end = self.last_delivered_end.max(offset.advance(1));
             self.recent_deliveries += 1;
@@ -254,18 +259,20 @@ impl<R> Window<R> {
         self.isolated_offset.is_some()
     }
 
-    /// Whether the record will not be delivered soon: it is a duplicate, delayed, in backoff or waiting to be
-    /// dead-lettered.
+    /// Whether the record will not be delivered soon: it is a duplicate, delayed, in backoff, behind a postponed
+    /// record or waiting to be dead-lettered.
     pub(crate) fn is_deferred(&self, offset: Offset) -> bool {
         let deferred =
             |phase| matches!(phase, Phase::Duplicate | Phase::Delayed | Phase::Backoff { .. } | Phase::PendingDlq);
-        self.entries.get(&offset).is_some_and(|entry| deferred(entry.phase))
+        self.entries
+            .get(&offset)
+            .is_some_and(|entry| deferred(entry.phase) || entry.key.is_some_and(|key| self.is_key_postponed(key)))
     }
 
     /// The time of the next timer or due record.
     pub(crate) fn wake_at(&self, clock: &Clock) -> Option<Instant> {
         let due = self.delayed.first().map(|&(due_ms, _)| clock.at_shared_ms(due_ms));
-        self.timers.first().map(|&(at, _)| at).into_iter().chain(due).min()
+        self.timers.first().map(|&(at, _)| at).into_iter().chain(due).chain(self.postponed.runs.wake_at()).min()
     }
 
     /// The end of the longest lease that the application has extended.

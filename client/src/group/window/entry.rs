@@ -27,6 +27,26 @@ pub(super) enum Phase {
     PendingDlq,
 }
 
+/// How often a record was delivered.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Deliveries {
+    pub(super) total: u32,
+    /// Those that failed without counting towards the limit. They are never committed.
+    pub(super) uncounted: u32,
+}
+
+impl Deliveries {
+    /// Those that count towards the limit.
+    pub(super) fn attempts(self) -> u32 {
+        self.total - self.uncounted
+    }
+
+    /// Those that count for the next owner, without the last `in_flight`.
+    pub(super) fn to_commit(self, in_flight: u32) -> u32 {
+        self.attempts() - in_flight
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Entry<R> {
     pub(super) record: R,
@@ -35,9 +55,7 @@ pub(super) struct Entry<R> {
     pub(super) key: Option<u64>,
     pub(super) id: Option<u64>,
     pub(super) times: Times,
-    pub(super) deliveries: u32,
-    /// Those of `deliveries` that failed without counting towards the limit. They are never committed.
-    pub(super) uncounted: u32,
+    pub(super) deliveries: Deliveries,
     /// The record is given up because it has reached the limit.
     pub(super) exhausted: bool,
     pub(super) first_ms: i64,
@@ -55,12 +73,12 @@ pub(super) struct Entry<R> {
 impl<R> Entry<R> {
     /// The deliveries that count towards the limit.
     pub(super) fn attempts(&self) -> u32 {
-        self.deliveries - self.uncounted
+        self.deliveries.attempts()
     }
 
     /// Counts a delivery.
     pub(super) fn count(&mut self, clock: &Clock) {
-        self.deliveries += 1;
+        self.deliveries.total += 1;
         if self.first_ms == 0 {
             self.first_ms = clock.unix_ms;
         }
@@ -77,7 +95,7 @@ impl<R> Entry<R> {
             Phase::Duplicate | Phase::Delayed | Phase::Queued | Phase::PendingDlq => (false, now),
         };
         let is_covered = matches!(phase, Phase::Leased { .. }) && !poison_candidate;
-        let deliveries = self.attempts() - u32::from(is_covered);
+        let deliveries = self.deliveries.to_commit(is_covered.into());
         let wait = until.saturating_duration_since(now).min(WAIT_MAX);
         (deliveries > 0).then_some(DeliveryHistory { deliveries, in_flight: is_out, first_ms, wait })
     }

@@ -1,14 +1,14 @@
 //! The state of one record, as a window or a commit shows it. Pure.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use busbar_proto::{
     Offset,
-    ops::{RecordInspection, RecordStage},
+    ops::{Obstacle, RecordInspection, RecordStage},
     v1,
 };
 
-use super::{Clock, DeliveryHistory, Phase, State, Window};
+use super::{Clock, DeliveryHistory, Phase, State, Window, runs::Run};
 use crate::group::delayed_ranges::DelayedRange;
 
 /// The longest reason that is reported.
@@ -16,10 +16,47 @@ const REASON_BYTES_MAX: usize = 1 << 10;
 
 impl<R> Window<R> {
     pub(crate) fn inspect(&self, offset: Offset, clock: &Clock) -> RecordInspection {
+        let mut inspection = self.inspect_stage(offset, clock);
+        let entry = self.entries.get(&offset);
+        let (obstacle, blocking) = match inspection.stage() {
+            RecordStage::Unread | RecordStage::Queued => self.obstacle(offset),
+            RecordStage::BehindKey => {
+                (Obstacle::Unspecified, entry.and_then(|entry| self.key_queues.first(entry.key?)))
+            }
+            RecordStage::BehindDuplicate => {
+                (Obstacle::Unspecified, entry.and_then(|entry| self.id_queues.first(entry.id?)))
+            }
+            _ => (Obstacle::Unspecified, None),
+        };
+        inspection.set_obstacle(obstacle);
+        inspection.blocking_offset = blocking.filter(|blocking| *blocking != offset).map(Offset::get);
+        inspection
+    }
+
+    /// What holds back a record that is unread or queued, and the record that it waits for.
+    fn obstacle(&self, offset: Offset) -> (Obstacle, Option<Offset>) {
+        let entry = self.entries.get(&offset);
+        let candidate = self.isolated_offset.or(self.poison_candidates.first().copied());
+        let needs_commit = self.ready.first().is_some_and(|next| *next >= self.delivered_up_to)
+            || entry.is_some_and(|entry| entry.since > self.durable);
+        let leased = self.entries.iter().find(|(_, entry)| matches!(entry.phase, Phase::Leased { .. }));
+        match entry {
+            None if self.stops_before(offset) => (Obstacle::StopCondition, Some(self.stop)),
+            _ if candidate.is_some() => (Obstacle::Isolation, candidate),
+            _ if needs_commit => (Obstacle::Coordinator, None),
+            None if !self.has_capacity() => (Obstacle::WindowFull, self.entries.keys().next().copied()),
+            _ if leased.is_some() => (Obstacle::Application, leased.map(|(offset, _)| *offset)),
+            None if self.is_rescanning() => (Obstacle::Rescan, None),
+            _ => (Obstacle::Unspecified, None),
+        }
+    }
+
+    fn inspect_stage(&self, offset: Offset, clock: &Clock) -> RecordInspection {
         let Some(entry) = self.entries.get(&offset) else {
-            return match offset < self.done_up_to || self.done.contains(offset) {
-                true => done(self.ranges.as_slice(), offset),
-                false => of_history(RecordStage::Unread, self.inherited.get(&offset)),
+            return match self.postponed.runs.get(offset) {
+                _ if offset < self.done_up_to || self.done.contains(offset) => done(self.ranges.as_slice(), offset),
+                Some(run) => of_run(run, clock),
+                None => of_history(RecordStage::Unread, self.inherited.get(&offset)),
             };
         };
         let is_behind = entry.key.is_some_and(|key| !self.key_queues.is_first(key, offset));
@@ -34,11 +71,9 @@ impl<R> Window<R> {
         };
         let mut inspection = of_history(stage, None);
         inspection.attempts = entry.attempts() - u32::from(matches!(entry.phase, Phase::Announced { .. }));
-        inspection.uncounted_attempts = entry.uncounted;
+        inspection.uncounted_attempts = entry.deliveries.uncounted;
         inspection.wait_ms = millis(until.map_or(Duration::ZERO, |until| until.saturating_duration_since(clock.now)));
-        if let Some((reason, _)) = &entry.failure {
-            reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].clone_into(&mut inspection.last_reason);
-        }
+        inspection.last_reason = reason_of(entry.failure.as_ref());
         inspection
     }
 }
@@ -52,6 +87,12 @@ pub(crate) fn inspect_commit(committed: &v1::Committed, offset: Offset, is_owned
     let state = State::decode(Offset::new(committed.offset), &committed.state).ok()?;
     if state.done.contains(offset) {
         return Some(done(&state.delayed, offset));
+    }
+    if let Some((start, _)) = state.runs.range(..=offset).next_back().filter(|(_, end)| offset < **end) {
+        return Some(of_history(
+            if is_owned { RecordStage::Backoff } else { RecordStage::Queued },
+            state.history.get(start),
+        ));
     }
     let history = state.history.get(&offset);
     let stage = match history {
@@ -74,6 +115,18 @@ fn of_history(stage: RecordStage, history: Option<&DeliveryHistory>) -> RecordIn
     inspection.set_stage(stage);
     inspection.attempts = history.map_or(0, |history| history.deliveries);
     inspection
+}
+
+fn of_run(run: &Run, clock: &Clock) -> RecordInspection {
+    let wait = run.until.saturating_duration_since(clock.now);
+    let mut inspection = of_history(if wait.is_zero() { RecordStage::Queued } else { RecordStage::Backoff }, None);
+    (inspection.attempts, inspection.uncounted_attempts) = (run.deliveries.attempts(), run.deliveries.uncounted);
+    (inspection.wait_ms, inspection.last_reason) = (millis(wait), reason_of(run.failure.as_ref()));
+    inspection
+}
+
+fn reason_of(failure: Option<&(Arc<str>, i64)>) -> String {
+    failure.map(|(reason, _)| reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned()).unwrap_or_default()
 }
 
 fn millis(duration: Duration) -> u64 {

@@ -26,7 +26,11 @@ impl KeyedQueues {
     }
 
     pub(super) fn is_first(&self, key: u64, offset: Offset) -> bool {
-        self.0.get(&key).and_then(VecDeque::front) == Some(&offset)
+        self.first(key) == Some(offset)
+    }
+
+    pub(super) fn first(&self, key: u64) -> Option<Offset> {
+        self.0.get(&key)?.front().copied()
     }
 
     /// Removes a record from any position. Returns the first of the remaining records.

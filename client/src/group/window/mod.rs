@@ -20,7 +20,8 @@
 //! They are dropped if it is acknowledged; the next one is delivered if it is given up. The most recently acknowledged
 //! identities are remembered and committed, and later records with those identities are dropped.
 //!
-//! Delayed records that would fill the window are spilled to delayed ranges and read again; see `reading`.
+//! Delayed records that would fill the window are spilled to delayed ranges and read again; see `reading`. So are
+//! records that were nacked with a long delay; see `postponed`.
 //!
 //! Invariants:
 //! - every record below `done_up_to` is done or spilled, and every record from there to `next_offset` is done, is
@@ -37,7 +38,9 @@ mod delivery;
 mod entry;
 mod inspection;
 mod keyed_queues;
+mod postponed;
 mod reading;
+mod runs;
 mod seen;
 mod settlement;
 #[cfg(test)]
@@ -60,8 +63,9 @@ pub(crate) use self::{
     settlement::{DlqEntry, LEASE_EXPIRED, Stale},
 };
 use self::{
-    entry::{Entry, Phase},
+    entry::{Deliveries, Entry, Phase},
     keyed_queues::KeyedQueues,
+    postponed::Postponed,
     seen::Seen,
     turns::Turns,
 };
@@ -199,6 +203,7 @@ pub(crate) struct Window<R> {
     /// Where the spilled records wait.
     ranges: DelayedRanges,
     turns: Turns,
+    postponed: Postponed,
     /// The last rescan takes back the records that are due by this time.
     cutoff_ms: i64,
     /// The version whose commit includes the last record that a rescan took back.
@@ -232,7 +237,7 @@ pub(crate) struct Window<R> {
 impl<R> Window<R> {
     /// Resumes from a commit.
     pub(crate) fn new(policy: Policy, offset: Offset, state: State, record_time_ms: i64) -> Self {
-        let State { mut done, delivered_up_to: inherited_up_to, history, seen, delayed } = state;
+        let State { mut done, delivered_up_to: inherited_up_to, mut history, runs, seen, delayed } = state;
         let done_up_to = done.absorb(offset);
         Self {
             policy,
@@ -251,6 +256,7 @@ impl<R> Window<R> {
             delayed: BTreeSet::new(),
             ranges: DelayedRanges::new(delayed),
             turns: Turns::default(),
+            postponed: Postponed::new(runs, &mut history),
             cutoff_ms: i64::MIN,
             taken_back: Version::default(),
             released_before_ms: 0,
@@ -292,13 +298,17 @@ impl<R> Window<R> {
         if self.entries.is_empty() {
             return true;
         }
-        let histories = self.entries.len() + self.inherited.len() + 1;
-        let span = self.span() + LOOKAHEAD_MAX + 1;
-        let state_bytes = State::bytes_max(self.done.count() + 1, histories, span, self.policy.ids_max)
-            + State::delayed_bytes_max(self.ranges.as_slice().len() + 1, span);
         self.entries.len() < self.policy.records_max
             && self.bytes < self.policy.bytes_max
-            && state_bytes <= STATE_BYTES_MAX
+            && self.state_bytes(self.entries.len()) <= STATE_BYTES_MAX
+    }
+
+    /// Upper bound on the size of the state with that many entries, after one more record is read.
+    fn state_bytes(&self, entries: usize) -> usize {
+        let (histories, span) = (entries + self.inherited.len() + 1, self.span() + LOOKAHEAD_MAX + 1);
+        State::bytes_max(self.done.count() + 1, histories, span, self.policy.ids_max)
+            + State::delayed_bytes_max(self.ranges.as_slice().len() + 1, span)
+            + State::runs_bytes(self.postponed.run_count() + 1, span)
     }
 
     /// The number of offsets that the committed state spans.
@@ -315,15 +325,19 @@ impl<R> Window<R> {
     /// spilled. Offsets that were skipped count as done, because they hold no record.
     pub(crate) fn insert(&mut self, new_record: NewRecord<R>, clock: &Clock) -> bool {
         let offset = new_record.offset;
+        if let Some(position) = self.postponed.runs.position() {
+            return self.reread(position, new_record);
+        }
         if self.is_rescanning() {
-            return self.take_back(&new_record) && self.add_entry(new_record, None, clock);
+            return self.take_back(&new_record) && self.add_entry(new_record, None, true, clock);
         }
         if offset < self.next_offset {
             return false;
         }
         self.skip_new_to(offset);
         self.next_offset = offset.advance(1);
-        let history = self.inherited.remove(&offset);
+        let of_run = self.postponed.inherit(offset, clock.now);
+        let history = self.inherited.remove(&offset).or(of_run);
         if offset < self.done_up_to || self.done.contains(offset) {
             return false;
         }
@@ -331,11 +345,20 @@ impl<R> Window<R> {
             self.finish_range(offset, offset.advance(1));
             return false;
         }
-        self.add_entry(new_record, history, clock)
+        if of_run.is_some() {
+            self.note_taken_back(offset);
+        }
+        self.add_entry(new_record, history, of_run.is_some(), clock)
     }
 
     /// Adds the entry of a record that is not done. Returns false if it is a duplicate of an acknowledged record.
-    fn add_entry(&mut self, new_record: NewRecord<R>, history: Option<DeliveryHistory>, clock: &Clock) -> bool {
+    fn add_entry(
+        &mut self,
+        new_record: NewRecord<R>,
+        history: Option<DeliveryHistory>,
+        was_spilled: bool,
+        clock: &Clock,
+    ) -> bool {
         let NewRecord { offset, timestamp_ms, bytes, key, id, times, record } = new_record;
         let id = id.filter(|_| self.policy.ids_max > 0);
         if id.is_some_and(|id| self.seen.contains(id)) {
@@ -346,7 +369,6 @@ impl<R> Window<R> {
         }
         let DeliveryHistory { deliveries, in_flight, first_ms, wait } = history.unwrap_or(DeliveryHistory::NONE);
         let may_be_due = !times.is_early(clock.shared_ms.saturating_add(CLOCK_SKEW_MAX_MS));
-        let is_new = !self.is_rescanning();
         let key = key.filter(|_| self.policy.by_key);
         let exhausted = deliveries >= self.policy.deliveries_max;
         let entry = Entry {
@@ -356,14 +378,13 @@ impl<R> Window<R> {
             key,
             id,
             times,
-            deliveries,
-            uncounted: 0,
+            deliveries: Deliveries { total: deliveries, ..Deliveries::default() },
             exhausted,
             first_ms,
             failure: exhausted.then(|| (DeliveryHistory::exhausted_reason(in_flight).into(), 0)),
-            since: if is_new { Version::default() } else { self.taken_back },
+            since: if was_spilled { self.taken_back } else { Version::default() },
             renewed: false,
-            poison_candidate: is_new && offset < self.candidates_end && may_be_due,
+            poison_candidate: !was_spilled && offset < self.candidates_end && may_be_due,
             phase: if exhausted { Phase::PendingDlq } else { Phase::Duplicate },
         };
         self.bytes += bytes;
@@ -387,6 +408,7 @@ impl<R> Window<R> {
             return;
         }
         self.inherited = self.inherited.split_off(&offset);
+        self.postponed.skip_inherited_to(offset);
         self.finish_range(self.next_offset, offset);
         self.next_offset = offset;
     }

@@ -15,7 +15,7 @@ use std::ops::Range;
 use busbar_proto::Offset;
 use tokio::time::Instant;
 
-use super::{Clock, NewRecord, Phase, Window};
+use super::{Clock, NewRecord, Phase, Version, Window};
 use crate::group::delayed_ranges::{DelayedRange, NEVER};
 
 /// The most entries beside which a delayed record waits in memory. So many always fit into the committed state.
@@ -32,6 +32,9 @@ impl<R> Window<R> {
     /// Chooses between new records and a rescan, and returns the offset to read next. `has_backlog` says whether new
     /// records may be stored at an offset or beyond.
     pub(crate) fn position(&mut self, clock: &Clock, has_backlog: impl FnOnce(Offset) -> bool) -> Offset {
+        if let Some(position) = self.postponed.runs.position() {
+            return position;
+        }
         if self.turns.is_rescanning() {
             match self.rescan_position() {
                 Some(position) if !self.turns.is_over(position, clock.now) => return position,
@@ -75,7 +78,7 @@ impl<R> Window<R> {
 
     /// Whether the records from [`Self::position`] on have been read before.
     pub(crate) fn is_rescanning(&self) -> bool {
-        self.turns.is_rescanning()
+        self.turns.is_rescanning() || self.postponed.runs.position().is_some()
     }
 
     /// When [`Self::position`] may start a rescan. Always in the future.
@@ -86,6 +89,10 @@ impl<R> Window<R> {
 
     /// Moves the position to `offset`, because no record to deliver comes before it.
     pub(crate) fn skip_to(&mut self, offset: Offset) {
+        if let Some(position) = self.postponed.runs.position() {
+            self.drop_spilled(position, offset);
+            return;
+        }
         if !self.is_rescanning() {
             return self.skip_new_to(offset);
         }
@@ -97,8 +104,12 @@ impl<R> Window<R> {
     pub(crate) fn truncate(&mut self, log_start: Offset) -> Option<Truncated> {
         let unread_from = self.next_offset.max(self.done_up_to);
         let first_range = self.ranges.as_slice().first();
-        let start = first_range.map_or(unread_from, |range| range.start.min(unread_from));
-        let records = self.done.missing_within(unread_from, log_start) + self.ranges.truncate(log_start);
+        let mut start = first_range.map_or(unread_from, |range| range.start.min(unread_from));
+        let mut records = self.done.missing_within(unread_from, log_start) + self.ranges.truncate(log_start);
+        while let Some(first) = self.postponed.runs.first_offset().filter(|first| *first < log_start) {
+            start = start.min(first);
+            records += self.drop_spilled(first, log_start);
+        }
         self.skip_new_to(log_start);
         self.change();
         (records > 0).then_some(Truncated { offsets: start..log_start, records })
@@ -108,7 +119,7 @@ impl<R> Window<R> {
     pub(super) fn take_back(&mut self, record: &NewRecord<R>) -> bool {
         let offset = record.offset;
         let is_due = self.ranges.rescan(offset, record.times.waits_until(), self.cutoff_ms);
-        let version = self.change();
+        self.change();
         if !is_due || self.entries.contains_key(&offset) {
             self.turns.count_read_in_vain();
             return false;
@@ -119,10 +130,17 @@ impl<R> Window<R> {
         } else {
             self.done.remove(offset);
         }
-        self.taken_back = version;
+        self.postponed.runs.cut(offset, offset.advance(1), &self.done);
+        self.note_taken_back(offset);
+        true
+    }
+
+    /// Returns the version that must be committed before a record that was spilled is delivered.
+    pub(super) fn note_taken_back(&mut self, offset: Offset) -> Version {
+        self.taken_back = self.change();
         // So that one commit allows all deliveries, however far apart their offsets are.
         self.last_delivered_end = self.last_delivered_end.max(offset.advance(1));
-        true
+        self.taken_back
     }
 
     /// Decides whether a new record is spilled. One that was delivered before is not, because it has a history.

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use busbar_proto::{Offset, backoff::Backoff};
 use tokio::time::Instant;
 
-use super::{BackoffPolicy, Clock, Entry, Expired, NewRecord, Phase, WAIT_MAX, Window};
+use super::{BackoffPolicy, Clock, Entry, Expired, NewRecord, Phase, WAIT_MAX, Window, postponed};
 
 /// The reason of a delivery that was not settled in time.
 pub(crate) const LEASE_EXPIRED: &str = "its lease ran out";
@@ -79,7 +79,7 @@ impl<R> Window<R> {
     ) -> Result<(), Stale> {
         let Phase::Leased { .. } = self.latest(offset, delivery)? else { return Err(Stale) };
         self.unschedule(offset);
-        self.entries.entry(offset).and_modify(|entry| entry.uncounted += 1);
+        self.entries.entry(offset).and_modify(|entry| entry.deliveries.uncounted += 1);
         self.back_off(offset, after, reason, clock);
         Ok(())
     }
@@ -127,7 +127,7 @@ impl<R> Window<R> {
 
     /// Returns the record's phase if `delivery` is its latest delivery.
     fn latest(&self, offset: Offset, delivery: u32) -> Result<Phase, Stale> {
-        let entry = self.entries.get(&offset).filter(|entry| entry.deliveries == delivery).ok_or(Stale)?;
+        let entry = self.entries.get(&offset).filter(|entry| entry.deliveries.total == delivery).ok_or(Stale)?;
         match entry.phase {
             Phase::PendingDlq | Phase::Announced { .. } => Err(Stale),
             phase => Ok(phase),
@@ -163,6 +163,9 @@ impl<R> Window<R> {
             entry.failure = Some((reason, clock.unix_ms));
             entry.phase = Phase::Backoff { until };
             self.timers.insert((until, offset));
+            if after >= Some(postponed::DELAY_MIN) {
+                self.postponed.in_window.insert(offset);
+            }
         }
         until
     }
@@ -190,6 +193,7 @@ impl<R> Window<R> {
         let Some(entry) = self.entries.get(&offset) else { return };
         match entry.phase {
             Phase::Leased { until } | Phase::Backoff { until } => {
+                self.postponed.in_window.remove(&offset);
                 self.timers.remove(&(until, offset));
             }
             Phase::Delayed => {
@@ -213,7 +217,7 @@ impl<R> Window<R> {
         }
         let entry = self.entries.get_mut(&offset)?;
         // An announced delivery that never happened does not count.
-        entry.deliveries -= u32::from(matches!(entry.phase, Phase::Announced { .. }));
+        entry.deliveries.total -= u32::from(matches!(entry.phase, Phase::Announced { .. }));
         let reason = match &entry.failure {
             Some((last, _)) => format!("it has expired; its last delivery failed: {last}").into(),
             None => "it has expired".into(),

@@ -3,6 +3,7 @@
 mod control_model;
 mod dedup_model;
 mod model;
+mod postponed;
 mod spill;
 mod timing;
 
@@ -79,6 +80,10 @@ impl Fixture {
     fn nack(&mut self, offset: u64, delivery: u32) -> Result<FailureOutcome, Stale> {
         let clock = self.clock;
         self.window.nack(Offset::new(offset), delivery, None, "why".into(), &clock)
+    }
+
+    fn postpone(&mut self, offset: u64, delivery: u32, delay: Duration) {
+        self.window.nack(Offset::new(offset), delivery, Some(delay), "later".into(), &self.clock).expect("leased");
     }
 
     fn commit(&mut self) -> Snapshot {

@@ -37,7 +37,7 @@ impl Partition {
     /// Reads one record, as the partition reader does. Returns false if there is none or no space for it.
     fn read(&mut self) -> bool {
         let Fixture { window, clock } = &mut self.fixture;
-        if window.is_blocked() || !window.has_capacity() {
+        if !window.prepare_read(clock) {
             return false;
         }
         let offset = window.position(clock, |offset| offset.get() < self.log.len() as u64).get();
@@ -111,9 +111,9 @@ impl Partition {
     fn work_until(&mut self, time_ms: i64) -> Vec<u64> {
         self.fixture.advance(Duration::from_millis((time_ms - self.fixture.clock.shared_ms) as u64));
         let mut delivered = self.work(usize::MAX);
-        // Pauses between rescans end, while no further record becomes due.
-        for _ in 0..3 {
-            self.fixture.clock.now += Duration::from_secs(2);
+        // Pauses between rescans and inherited delays end, while no further record becomes due.
+        for _ in 0..30 {
+            self.fixture.clock.now += Duration::from_secs(30);
             delivered.extend(self.work(usize::MAX));
         }
         let wrong = (0..self.log.len()).find(|&offset| self.acked[offset] != (self.log[offset] <= Some(time_ms)));
@@ -234,6 +234,8 @@ enum Step {
     /// The index selects one of the leased deliveries.
     Ack(usize),
     Nack,
+    /// Reads and delivers up to this many records, and nacks them with a long delay.
+    Postpone(usize),
     Work(usize),
     Commit,
     AdvanceTime(u64),
@@ -249,6 +251,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         6 => Just(Step::Deliver),
         4 => (0_usize..8).prop_map(Step::Ack),
         1 => Just(Step::Nack),
+        3 => (1_usize..30).prop_map(Step::Postpone),
+        1 => Just(Step::AdvanceTime(6_000)),
         4 => (1_usize..60).prop_map(Step::Work),
         4 => Just(Step::Commit),
         4 => (1_u64..1500).prop_map(Step::AdvanceTime),
@@ -260,12 +264,20 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 impl Partition {
+    fn postpone(&mut self) {
+        self.read();
+        if let Some((offset, delivery)) = self.deliver().and_then(|_| self.leased.pop()) {
+            self.fixture.postpone(offset, delivery, Duration::from_secs(10));
+        }
+    }
+
     fn step(&mut self, step: Step) {
         match step {
             Step::Read(count) => _ = (0..count).take_while(|_| self.read()).count(),
             Step::Deliver => _ = self.deliver(),
             Step::Ack(index) => self.ack(index),
             Step::Nack => _ = self.leased.pop().map(|(offset, delivery)| self.fixture.nack(offset, delivery)),
+            Step::Postpone(count) => (0..count).for_each(|_| self.postpone()),
             Step::Work(limit) => drop(self.work(limit)),
             Step::Commit => self.commit(),
             Step::AdvanceTime(ms) => self.fixture.advance(Duration::from_millis(ms)),

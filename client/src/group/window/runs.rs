@@ -1,0 +1,144 @@
+//! Runs of postponed records that have left memory, and the passes that read the due ones again. Pure.
+//!
+//! ```text
+//!  offsets:  ## p p # p # # p ## . . # p p p      # done   p postponed   . in the window
+//!               '---- run ---'         '-run-'
+//! ```
+//! Invariants: runs are disjoint, and each starts at a postponed record. Every record in a run that is not done is
+//! postponed, and none is due after the run.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use busbar_proto::Offset;
+use tokio::time::Instant;
+
+use super::{DeliveryHistory, Ranges, entry::Deliveries};
+
+/// Sharing a run makes a record late by at most this fraction of its delay, or by [`PAUSE`].
+const LATENESS_DIVISOR: u32 = 32;
+/// With this many runs, it may be late by its whole delay. Otherwise mixed delays would soon fill the state.
+const RUNS_TARGET: usize = 512;
+/// The time between two passes, in which new records are read.
+const PAUSE: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Debug)]
+pub(super) struct Run {
+    pub(super) end: Offset,
+    /// When the first of its records is due, and the last.
+    pub(super) earliest: Instant,
+    pub(super) until: Instant,
+    pub(super) deliveries: Deliveries,
+    pub(super) first_ms: i64,
+    /// The last failure, if all records had the same reason.
+    pub(super) failure: Option<(Arc<str>, i64)>,
+}
+
+impl Run {
+    pub(super) fn history(&self, now: Instant) -> DeliveryHistory {
+        let (deliveries, wait) = (self.deliveries.to_commit(0), self.until.saturating_duration_since(now));
+        DeliveryHistory { deliveries, in_flight: false, first_ms: self.first_ms, wait }
+    }
+
+    /// One run for this and the next, if their records are alike.
+    fn merged(&self, next: &Self, lateness_divisor: u32, now: Instant) -> Option<Self> {
+        let (earliest, until) = (self.earliest.min(next.earliest), self.until.max(next.until));
+        let lateness_max = (earliest.saturating_duration_since(now) / lateness_divisor).max(PAUSE);
+        let is_shared = |own: &(Arc<str>, i64)| next.failure.as_ref().is_some_and(|other| other.0 == own.0);
+        (self.deliveries == next.deliveries && until - earliest <= lateness_max).then(|| Self {
+            end: next.end,
+            earliest,
+            until,
+            deliveries: self.deliveries,
+            first_ms: self.first_ms.min(next.first_ms),
+            failure: self.failure.clone().filter(is_shared),
+        })
+    }
+}
+
+/// A pass reads the runs that were due at `started`, in offset order.
+#[derive(Clone, Copy, Debug)]
+struct Pass {
+    started: Instant,
+    position: Offset,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Runs {
+    by_start: BTreeMap<Offset, Run>,
+    pass: Option<Pass>,
+    next_pass_at: Option<Instant>,
+}
+
+impl Runs {
+    pub(super) fn count(&self) -> usize {
+        self.by_start.len()
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (Offset, &Run)> {
+        self.by_start.iter().map(|(&start, run)| (start, run))
+    }
+
+    pub(super) fn first_offset(&self) -> Option<Offset> {
+        self.by_start.keys().next().copied()
+    }
+
+    /// The run that spans `offset`.
+    pub(super) fn get(&self, offset: Offset) -> Option<&Run> {
+        self.by_start.range(..=offset).next_back().map(|(_, run)| run).filter(|run| offset < run.end)
+    }
+
+    /// Adds a run, and merges it with the neighbours from which only `done` records separate it.
+    pub(super) fn add(&mut self, mut start: Offset, mut run: Run, done: &Ranges, now: Instant) {
+        let divisor = if self.count() < RUNS_TARGET { LATENESS_DIVISOR } else { 1 };
+        if let Some((&before, previous)) = self.by_start.range(..start).next_back()
+            && done.first_missing(previous.end) == start
+            && let Some(merged) = previous.merged(&run, divisor, now)
+        {
+            (start, run) = (before, merged);
+        }
+        let after = done.first_missing(run.end);
+        if let Some(merged) = self.by_start.get(&after).and_then(|next| run.merged(next, divisor, now)) {
+            self.by_start.remove(&after);
+            run = merged;
+        }
+        self.next_pass_at = Some(self.next_pass_at.map_or(run.until, |at| at.min(run.until)));
+        self.by_start.insert(start, run);
+    }
+
+    /// Takes `start..end` out of the run that spans `start`, if there is one.
+    pub(super) fn cut(&mut self, start: Offset, end: Offset, done: &Ranges) {
+        let Some((&first, run)) = self.by_start.range_mut(..=start).next_back().filter(|(_, run)| start < run.end)
+        else {
+            return;
+        };
+        let (rest_start, rest) = (done.first_missing(end), run.clone());
+        run.end = start;
+        if first == start {
+            self.by_start.remove(&first);
+        }
+        if rest_start < rest.end {
+            self.by_start.insert(rest_start, rest);
+        }
+    }
+
+    /// Starts, continues or ends a pass. It reads nothing from `stop` on.
+    pub(super) fn advance(&mut self, stop: Offset, now: Instant) {
+        let new = || self.next_pass_at.filter(|at| *at <= now).map(|_| Pass { started: now, position: Offset::ZERO });
+        let Some(Pass { started, position }) = self.pass.or_else(new) else { return };
+        let due = self.by_start.range(position..).find(|(start, run)| **start < stop && run.until <= started);
+        self.pass = due.map(|(&position, _)| Pass { started, position });
+        if self.pass.is_none() {
+            self.next_pass_at = self.by_start.range(..stop).map(|(_, run)| run.until.max(now + PAUSE)).min();
+        }
+    }
+
+    /// The record that the pass reads next, as of the last [`Self::advance`].
+    pub(super) fn position(&self) -> Option<Offset> {
+        self.pass.map(|pass| pass.position)
+    }
+
+    /// When the next pass starts, unless one is in progress.
+    pub(super) fn wake_at(&self) -> Option<Instant> {
+        self.next_pass_at.filter(|_| self.pass.is_none())
+    }
+}
