@@ -385,6 +385,14 @@ impl Admin {
         crate::canaries::describe(&self.cluster, group.into()).await
     }
 
+    /// Gives a canary that was rolled back its share again. Returns false if the group had no rollback.
+    ///
+    /// # Errors
+    /// As [`Self::describe_canary`]; the caller is no administrator.
+    pub async fn lift_canary_rollback(&self, group: impl Into<String>) -> Result<bool, ClientError> {
+        crate::canaries::lift_rollback(&self.cluster, group.into()).await
+    }
+
     /// The protocol and state of each group that Kafka clients have used last, on the nodes that respond.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! `busbar group list | describe | reset | delete`.
+//! `busbar group list | describe | reset | lift-rollback | delete`.
 
 use std::{process::ExitCode, time::Duration};
 
@@ -33,6 +33,8 @@ enum Command {
     Describe(NameArgs),
     /// Set a group's committed offsets
     Reset(ResetArgs),
+    /// Give a group's canary its share again after a rollback
+    LiftRollback(NameArgs),
     /// Permanently delete a group and its offsets; the group must have no members
     Delete(NameArgs),
 }
@@ -80,6 +82,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
         Command::List(args) => list_groups(args).await?,
         Command::Describe(args) => describe(args).await?,
         Command::Reset(args) => reset(args).await?,
+        Command::LiftRollback(args) => lift_rollback(args).await?,
         Command::Delete(args) => delete(args).await?,
     }
     Ok(ExitCode::SUCCESS)
@@ -197,6 +200,22 @@ async fn reset(args: ResetArgs) -> anyhow::Result<()> {
             table.row([format!("{}/{}", to.topic, to.partition), to.offset.to_string()]);
         }
         format!("reset {}\n{table}", reset.group)
+    })?;
+    Ok(())
+}
+
+#[derive(Serialize)]
+struct Lifted {
+    group: String,
+    lifted: bool,
+}
+
+async fn lift_rollback(args: NameArgs) -> anyhow::Result<()> {
+    let admin = args.common.server.connect().await?.admin();
+    let lifted = admin.lift_canary_rollback(args.group.as_str()).await?;
+    args.common.output.print(&Lifted { group: args.group.to_string(), lifted }, |result| match result.lifted {
+        true => format!("lifted the rollback of the canary of group {}", result.group),
+        false => format!("group {} has no canary that is rolled back", result.group),
     })?;
     Ok(())
 }

@@ -6,11 +6,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use busbar_machine::group::{
-    CanaryRule, Command, GroupShard, TopicView,
+    Command, TopicView,
     kafka::{Change, KafkaCommand, Timeouts, Timers},
 };
 use busbar_proto::{Refusal, Term, TopicName, policy::PolicySet};
@@ -18,7 +18,7 @@ use busbar_proto::{Refusal, Term, TopicName, policy::PolicySet};
 use crate::{
     cluster::{LocalNode, shard_topics::topic_updates},
     env::clock::Downtime,
-    groups::Shard,
+    groups::{Shard, canary},
 };
 
 /// The state is checked at least this often.
@@ -47,7 +47,7 @@ impl GroupCoordinator {
                 self.run_term(&shard, term).await;
                 shard.sessions().lock().clear();
                 *shard.kafka_timers().lock() = Timers::default();
-                shard.failure_rates().lock().clear();
+                shard.canaries().lock().clear();
             }
             tokio::select! {
                 alive = leadership.changed() => if !alive { return },
@@ -146,36 +146,39 @@ impl GroupCoordinator {
                 shard.propose(&command).await.map(drop)?;
             }
         }
+        let _changing = shard.lock_canary_changes().await;
         let policies = self.node.catalog.read(|catalog| catalog.policies().active().clone());
-        let changes = canary_changes(&policies, &shard.read());
+        let changes = canary_changes(&policies, shard, self.node.clock.now());
         for command in changes {
             shard.propose(&command).await.map(drop)?;
         }
-        let machine = shard.read();
-        shard
-            .failure_rates()
-            .lock()
-            .retain(|name, _| machine.group(name).is_some_and(|group| group.canary().is_some()));
         Ok(())
     }
 }
 
 /// The commands that give the shard's groups the canary rules of `policies`. There are none without a policy, and so
 /// none below feature level 3.
-fn canary_changes(policies: &PolicySet, shard: &GroupShard) -> Vec<Command> {
-    let (revision, mut rules) = (policies.revision(), BTreeMap::new());
-    for active in policies.policies() {
-        let Some(canary) = &active.policy.canary else { continue };
-        let (policy, policy_version) = (active.id.name.to_string(), active.id.version);
-        let rule = CanaryRule { policy, policy_version, version: canary.version.clone(), percent: canary.percent };
-        rules.insert(canary.group.as_str(), rule);
-    }
-    if revision < shard.policies_revision() || (rules.is_empty() && shard.policies_revision() == 0) {
+fn canary_changes(policies: &PolicySet, shard: &Shard, now: Instant) -> Vec<Command> {
+    let mut rules: BTreeMap<_, _> =
+        canary::rules(policies).map(|(rule, section)| (section.group.as_str(), rule)).collect();
+    let (revision, machine) = (policies.revision(), shard.read());
+    if revision < machine.policies_revision() || (rules.is_empty() && machine.policies_revision() == 0) {
         return Vec::new();
     }
-    let groups = shard.groups().map(|(name, group)| (name, group.canary(), rules.get(name.as_str())));
-    let changed = groups.filter(|(_, canary, rule)| canary.map(|canary| &canary.rule) != *rule);
-    changed.map(|(name, _, rule)| Command::SetCanary { group: name.clone(), revision, rule: rule.cloned() }).collect()
+    let (mut states, mut changes) = (shard.canaries().lock(), Vec::new());
+    states.retain(|name, _| machine.group(name).is_some_and(|group| group.canary().is_some()));
+    for (name, group) in machine.groups() {
+        let holds = || group.partitions().values().filter_map(|position| position.holder).any(|id| group.is_canary(id));
+        let is_paused = states.get_mut(name).is_some_and(|state| {
+            let has_stable = || group.members().keys().any(|id| !group.is_canary(*id));
+            state.update_pause(|| holds() && has_stable(), now) && has_stable()
+        });
+        let rule = rules.remove(name.as_str()).map(|rule| canary::wanted_rule(group.canary(), rule, is_paused));
+        if group.canary().map(|canary| &canary.rule) != rule.as_ref() {
+            changes.push(Command::SetCanary { group: name.clone(), revision, rule });
+        }
+    }
+    changes
 }
 
 /// Logs the grown topics whose new partitions did not fit into the shard.

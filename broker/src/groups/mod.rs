@@ -7,6 +7,7 @@
 //!   session timeout, changed topic ─────────┘
 //! ```
 
+pub mod canary;
 pub mod failure_rate;
 pub mod sessions;
 pub mod shard;

@@ -12,7 +12,7 @@ use busbar_proto::{GroupId, GroupName, LogIndex, MemberId, PartitionId, Reason, 
 use parking_lot::{Mutex, RwLockReadGuard};
 use tokio::sync::watch;
 
-use super::{Sessions, failure_rate::FailureRate};
+use super::{Sessions, canary::CanaryState};
 use crate::{
     env::{Clock, Tasks},
     raft::{Applied, Group, GroupError, Leadership, Proposal, ProposeError},
@@ -46,7 +46,8 @@ pub struct Shard {
     tasks: Tasks,
     sessions: Mutex<Sessions>,
     kafka_timers: Mutex<Timers>,
-    failure_rates: Mutex<BTreeMap<GroupName, FailureRate>>,
+    canaries: Mutex<BTreeMap<GroupName, CanaryState>>,
+    canary_changes: tokio::sync::Mutex<()>,
     limit_log: LogRateLimiter,
     /// The number of assignment changes that the coordinator has published.
     changes: watch::Sender<u64>,
@@ -57,7 +58,7 @@ impl Shard {
     pub fn new(options: ShardOptions) -> Arc<Self> {
         let ShardOptions { topic, partition, group, clock, tasks } = options;
         let changes = watch::Sender::new(0);
-        let (sessions, kafka_timers, failure_rates, limit_log) = Default::default();
+        let (sessions, kafka_timers, canaries, canary_changes, limit_log) = Default::default();
         Arc::new(Self {
             topic,
             partition,
@@ -66,7 +67,8 @@ impl Shard {
             tasks,
             sessions,
             kafka_timers,
-            failure_rates,
+            canaries,
+            canary_changes,
             limit_log,
             changes,
         })
@@ -156,9 +158,14 @@ impl Shard {
         &self.limit_log
     }
 
-    /// The failure rates of the groups' canaries. Only meaningful on the leader.
-    pub(crate) fn failure_rates(&self) -> &Mutex<BTreeMap<GroupName, FailureRate>> {
-        &self.failure_rates
+    /// The state of the groups' canaries. Only meaningful on the leader. Lock it after [`Self::read`], not before.
+    pub(crate) fn canaries(&self) -> &Mutex<BTreeMap<GroupName, CanaryState>> {
+        &self.canaries
+    }
+
+    /// Hold this from reading a canary until its change is applied. Otherwise a new rule could undo a rollback.
+    pub(crate) async fn lock_canary_changes(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.canary_changes.lock().await
     }
 
     /// Records a message from the member.

@@ -12,8 +12,8 @@ use super::{
     describe::DescribeHandler,
     fetch::FetchHandler,
     groups::{
-        authorized_admin::AuthorizedGroupAdmin, canaries::CanaryHandler, handler::GroupHandler,
-        inspection::InspectionHandler, kafka::KafkaGroups,
+        authorized_admin::AuthorizedGroupAdmin, canaries::CanaryHandler, canary_rollback::Rollbacks,
+        handler::GroupHandler, inspection::InspectionHandler, kafka::KafkaGroups,
     },
     metadata::MetadataHandler,
     monitoring::MonitoringHandler,
@@ -79,18 +79,19 @@ pub struct Handlers {
 impl Broker {
     pub fn new(node: Arc<LocalNode>) -> Self {
         let audit = Audit::start(&node);
+        let rollbacks = Rollbacks::new(node.clone(), audit.clone());
         let authenticator = Arc::new(Authenticator::new(node.clone(), audit.clone()));
         let authorizer = Authorizer::start(node.clone(), authenticator.clone(), audit.clone());
         Self(Erased::new(Handlers {
             publish: PublishHandler::new(node.clone()),
             producers: ProducerHandler::new(node.clone(), authorizer.clone()),
             fetch: FetchHandler::new(node.clone(), authorizer.clone()),
-            groups: GroupHandler::new(node.clone(), authorizer.clone()),
+            groups: GroupHandler::new(node.clone(), authorizer.clone(), rollbacks.clone()),
             group_admin: AuthorizedGroupAdmin::new(node.clone(), authorizer.clone()),
             kafka_groups: KafkaGroups::new(node.clone(), authorizer.clone()),
             inspections: InspectionHandler::new(node.clone(), authorizer.clone()),
             acls: AclHandler::new(authorizer.clone()),
-            canaries: CanaryHandler::new(node.clone(), authorizer.clone(), audit.clone()),
+            canaries: CanaryHandler::new(node.clone(), authorizer.clone(), rollbacks),
             metadata: MetadataHandler::new(node.clone(), authorizer.clone()),
             placement: PlacementHandler::new(node.clone(), authorizer.clone()),
             describe: DescribeHandler::new(node.clone(), authorizer.clone()),

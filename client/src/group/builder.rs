@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use super::{
     assigned_partition::RevokeTimeouts,
     callback::Callback,
-    canary,
+    canary::Reporter,
     committer::Committer,
     consumer::GroupConsumer,
     control::{Controls, DeliveryEvent, GroupBreaker},
@@ -101,7 +101,8 @@ impl GroupBuilder {
     }
 
     /// Names the version of the application, such as `v2` or `1.4.0`. While a policy makes that version the group's
-    /// canary, its members share only the policy's part of the partitions, and lose it if too many deliveries fail.
+    /// canary, its members share only the policy's part of the partitions, and lose it if too many deliveries fail,
+    /// or if one of them stalls or ends without [`GroupConsumer::close`].
     pub fn version(mut self, version: impl Into<String>) -> Self {
         self.options.version = Some(version.into());
         self
@@ -310,7 +311,6 @@ impl GroupBuilder {
             member.tasks.spawn(Kind::GroupSession, Session::new(member.clone()).run());
             member.tasks.spawn(Kind::GroupCommitter, Committer::new(member.clone()).run());
             member.tasks.spawn(Kind::DeadLetterTask, DlqTask::new(member.clone()).run());
-            member.tasks.spawn(Kind::GroupOutcomes, canary::report_outcomes(member.clone()));
             member.tasks.spawn(Kind::GroupOutcomes, failures::report(member.clone()));
             let joined = consumer.wait_until(|| member.membership.lock().member_id > 0);
             match tokio::time::timeout(timeout, joined).await {
@@ -322,6 +322,12 @@ impl GroupBuilder {
                 }
             }
             drop(watches);
+            if member.options.version.is_some() {
+                // A canary must know that it is one before its first delivery.
+                let mut reporter = Reporter::new(member.clone());
+                reporter.report().await;
+                member.tasks.spawn(Kind::GroupOutcomes, reporter.run());
+            }
             Ok(consumer)
         })
     }

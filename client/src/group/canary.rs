@@ -1,19 +1,24 @@
 //! A member's version: names it to the coordinator, and reports how the member's deliveries end. The coordinator rolls
-//! a canary back by these reports.
+//! a canary back by these reports, and responds with whether the member is one.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use busbar_proto::{
     headers,
-    ops::{ReportOutcomesRequest, canaries_client::CanariesClient},
+    ops::{ReportOutcomesRequest, ReportOutcomesResponse, canaries_client::CanariesClient},
 };
+use tokio::time::Instant;
 use tonic::{Code, Request, Response};
 
 use super::{member::Member, stats::GroupStats};
 use crate::cluster::{Call, Repeat};
 
-/// Shorter than the first backoff, so that a failing canary is rolled back before its records use up their deliveries.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval while nothing changes.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT: Call =
     Call { what: "report the outcomes of deliveries", repeat: Repeat::Safe, timeout: Duration::from_secs(2) };
 
@@ -26,31 +31,77 @@ pub(super) fn with_version<T>(member: &Member, stream: T) -> Request<T> {
     request
 }
 
-/// Reports the outcomes of a member that has a version. The coordinator ignores those of other versions than the
-/// canary's, so this does not depend on the policies that the client may see.
-pub(super) async fn report_outcomes(member: Arc<Member>) {
-    let mut reported = (0, 0);
-    while member.options.version.is_some() {
-        tokio::time::sleep(REPORT_INTERVAL).await;
-        let GroupStats { acked, nacked, rejected, expired, .. } = member.counters.read();
-        let counted = (acked, nacked + rejected + expired);
-        if counted != reported && send(&member, counted.0 - reported.0, counted.1 - reported.1).await {
-            reported = counted;
+/// Reports for a member that has a version. The coordinator ignores other versions than the canary's, so this does not
+/// depend on the policies that the client may see.
+pub(super) struct Reporter {
+    member: Arc<Member>,
+    /// What the coordinator has confirmed: the deliveries that succeeded and failed, and the version of the partitions.
+    reported: [u64; 3],
+    idle_until: Instant,
+}
+
+impl Reporter {
+    pub(super) fn new(member: Arc<Member>) -> Self {
+        Self { reported: [0; 3], idle_until: member.cluster.env.now(), member }
+    }
+
+    /// Runs until the member stops.
+    pub(super) async fn run(mut self) {
+        loop {
+            tokio::time::sleep(REPORT_INTERVAL).await;
+            self.report().await;
         }
+    }
+
+    /// Sends a report if one is due, and adopts the response.
+    pub(super) async fn report(&mut self) {
+        let member = &self.member;
+        let GroupStats { acked, nacked, rejected, expired, .. } = member.counters.read();
+        let counted = [acked, nacked + rejected + expired, member.partitions_version.load(Ordering::Acquire)];
+        let now = member.cluster.env.now();
+        if counted == self.reported && now < self.idle_until {
+            return;
+        }
+        let mut request = self.request(now);
+        [request.succeeded, request.failed] =
+            [0, 1].map(|at: usize| u32::try_from(counted[at] - self.reported[at]).unwrap_or(u32::MAX));
+        let Some(response) = send(member, request).await else { return };
+        (self.reported, self.idle_until) = (counted, now + IDLE_INTERVAL);
+        let mut changed = false;
+        for topic in &member.options.topics {
+            let is_canary = response.canary_topics.contains(topic);
+            changed |= member.controls.get_or_add(topic).is_canary.swap(is_canary, Ordering::AcqRel) != is_canary;
+        }
+        if changed {
+            member.partitions().iter().for_each(|owned| owned.refresh_settings());
+            member.wake_dlq_task.notify_one();
+        }
+    }
+
+    fn request(&self, now: Instant) -> ReportOutcomesRequest {
+        let (member, mut request) = (&self.member, ReportOutcomesRequest::default());
+        request.group.clone_from(&member.options.group);
+        // An application that closes its consumer asks for no more records.
+        if let Some(activity) = member.activity.as_ref().filter(|_| !member.closing.load(Ordering::Acquire)) {
+            // Locked first, so that a poll that empties the inbox now is noted afterwards.
+            let mut activity = activity.lock();
+            request.stalled_ms = activity.stalled_for(!member.inbox.first_offsets().is_empty(), now).as_millis() as u64;
+        }
+        for owned in member.partitions() {
+            request.lease_ms = request.lease_ms.max(owned.control.settings().lease.as_millis() as u64);
+            request.has_withheld_records |= owned.with_window(|window| window.has_withheld()) == Some(true);
+        }
+        request
     }
 }
 
-/// Returns false if the outcomes must be reported again.
-async fn send(member: &Member, succeeded: u64, failed: u64) -> bool {
-    let mut request = ReportOutcomesRequest::default();
-    request.group.clone_from(&member.options.group);
-    [request.succeeded, request.failed] = [succeeded, failed].map(|count| count.try_into().unwrap_or(u32::MAX));
+/// `None` if the report must be repeated.
+async fn send(member: &Member, mut request: ReportOutcomesRequest) -> Option<ReportOutcomesResponse> {
     let coordinator = {
         let membership = member.membership.lock();
         request.member_id = membership.member_id;
-        membership.coordinator.clone()
+        membership.coordinator.clone()?
     };
-    let Some(coordinator) = coordinator else { return false };
     let request = &request;
     let send = |channel| async move {
         match CanariesClient::new(channel).report_outcomes(request.clone()).await {
@@ -59,5 +110,5 @@ async fn send(member: &Member, succeeded: u64, failed: u64) -> bool {
             response => response,
         }
     };
-    member.cluster.call_at(REPORT, &coordinator, send).await.is_ok()
+    member.cluster.call_at(REPORT, &coordinator, send).await.ok()
 }

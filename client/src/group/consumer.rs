@@ -360,7 +360,11 @@ impl GroupConsumer {
         if self.member.tasks.is_stopped() {
             return Polled::Found(Ok(None));
         }
-        if let Err(error) = self.distribute_batches() {
+        let distributed = self.distribute_batches();
+        if let Some(activity) = &self.member.activity {
+            activity.lock().polled();
+        }
+        if let Err(error) = distributed {
             return Polled::Found(Err(error));
         }
         let clock = self.member.clock();

@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
 use super::{
+    activity::Activity,
     assigned_partition::{AssignedPartition, IsolationSlot, PartitionEvents, RevokeTimeouts},
     assignment_diff::{Assigned, Changes, Claim, compare},
     callback::{Callback, RemovedHandler, StopCondition},
@@ -74,6 +75,8 @@ pub(crate) struct Member {
     pub(super) instance: Bytes,
     pub(super) counters: Arc<Counters>,
     pub(super) controls: Controls,
+    /// Only if the member names a version.
+    pub(super) activity: Option<Mutex<Activity>>,
     pub(super) isolation: IsolationSlot,
     pub(super) dlq: DlqProducers,
     pub(super) membership: Mutex<Membership>,
@@ -113,6 +116,7 @@ impl Member {
             tasks: cluster.tasks.child(),
             cluster,
             inbox: Arc::default(),
+            activity: options.version.is_some().then(Mutex::default),
             options,
             instance: instance.into(),
             counters,

@@ -7,7 +7,7 @@
 //! | `callback` | functions of the application that a member calls |
 //! | `member`, `membership` | state shared by the member's tasks; its registration with the coordinator |
 //! | `session` | task: the stream to the coordinator |
-//! | `canary` | task: reports the outcomes of a member that names a version |
+//! | `canary`, `activity` | task: reports the outcomes and stalls of a member that names a version |
 //! | `failures` | task: reports failed deliveries and dead letters, for operators |
 //! | `opener` | task: starts reading newly assigned partitions |
 //! | `committer` | task: commits, and releases revoked partitions |
@@ -20,6 +20,7 @@
 //! | `state`, `ranges`, `delayed_ranges` | the state committed beside the offset (pure) |
 //! | `dedup` | record identities (pure) |
 
+mod activity;
 mod assigned_partition;
 mod assignment_diff;
 mod builder;

@@ -4,6 +4,8 @@
 
 use std::{fmt, ops::Deref, sync::Arc, time::Duration};
 
+use tokio::time::Instant;
+
 use super::{
     assigned_partition::AssignedPartition,
     control::{DeliveryEvent, DeliverySettings, Settlement, describe},
@@ -44,6 +46,8 @@ pub struct Received {
     delivery_id: DeliveryId,
     events: Vec<DeliveryEvent>,
     settled: bool,
+    /// Only if the member tracks its activity.
+    delivered_at: Option<Instant>,
 }
 
 impl Received {
@@ -55,7 +59,12 @@ impl Received {
         events: Vec<DeliveryEvent>,
     ) -> Self {
         metrics::consumed(record.topic(), Some(&member.options.group));
-        Self { record, member, owned, delivery_id, events, settled: false }
+        let delivered_at = member.activity.as_ref().map(|activity| {
+            let now = member.cluster.env.now();
+            activity.lock().delivered(now);
+            now
+        });
+        Self { record, member, owned, delivery_id, events, settled: false, delivered_at }
     }
 
     /// The number of this delivery, from 1, as far as it is known. Deliveries by earlier owners of the partition count
@@ -183,6 +192,9 @@ impl Deref for Received {
 
 impl Drop for Received {
     fn drop(&mut self) {
+        if let Some((activity, delivered_at)) = self.member.activity.as_ref().zip(self.delivered_at) {
+            activity.lock().settled(delivered_at);
+        }
         if !self.settled {
             // An error can be ignored: the record is redelivered either way.
             let _ = self.nack_inner(None, "dropped without being settled".into());

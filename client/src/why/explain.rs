@@ -109,6 +109,7 @@ fn describe_obstacle(obstacle: Obstacle) -> Option<&'static str> {
         Obstacle::Application => "the application is working on another record",
         Obstacle::Rescan => "the member is reading the records that have become due",
         Obstacle::RateLimit => "the member has not reached it yet, and reads under a rate limit",
+        Obstacle::Canary => "a canary has given it up, and a stable member will try it",
         _ => return None,
     })
 }

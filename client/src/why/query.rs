@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 use busbar_proto::{
     NodeId, Offset, Reason, Refusal, limits,
     ops::{InspectRecordRequest, RecordInspection, deliveries_client::DeliveriesClient},
+    policy::PolicyRef,
     v1::{self, describe_group_response::Partition},
 };
 use futures::{StreamExt, future::BoxFuture, stream};
@@ -196,6 +197,15 @@ impl RecordQuery {
             }
         }
         self.explain_commit(&mut delivery, &described, &partition, record);
+        if delivery.owner.is_none()
+            && delivery.state == DeliveryState::Waiting
+            && !described.members.is_empty()
+            && let Ok(versions) = self.admin().describe_canary(&described.group).await
+            && let Some(canary) = versions.canary.filter(|it| it.topics_without_stable_members.contains(&self.topic))
+        {
+            delivery.detail += &format!(": the canary {}", canary.summary);
+            delivery.policy = Some(PolicyRef::new(canary.policy, canary.policy_version));
+        }
         Ok((delivery, None))
     }
 

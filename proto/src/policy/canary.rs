@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Percent;
+use super::{Percent, Period};
 
 /// A version of a group's members that gets a limited share of the partitions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,6 +18,9 @@ pub struct Canary {
     /// They lose it when more than this share of their deliveries fails.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollback_above_failure_percent: Option<Percent>,
+    /// They lose it when one of them holds a record, or asks for none, for this long.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollback_after_stall: Option<Period>,
 }
 
 impl Canary {

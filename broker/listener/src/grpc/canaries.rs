@@ -1,15 +1,16 @@
 //! The `Canaries` service: translates requests for the canary handler.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use busbar_broker::{
-    groups::failure_rate::Outcomes,
+    groups::{canary::Report, failure_rate::Outcomes},
     service::{Broker, validate},
 };
 use busbar_proto::{
     MemberId, Reason, Refusal, headers,
     ops::{
-        DescribeCanaryRequest, DescribeCanaryResponse, ReportOutcomesRequest, ReportOutcomesResponse,
+        DescribeCanaryRequest, DescribeCanaryResponse, LiftRollbackRequest, LiftRollbackResponse,
+        ReportOutcomesRequest, ReportOutcomesResponse,
         canaries_server::{Canaries, CanariesServer},
     },
     policy::Canary,
@@ -45,8 +46,21 @@ impl Canaries for CanariesService {
         let (group, member) = (validate::group_name(&request.group)?, MemberId::new(request.member_id));
         let failures = u64::from(request.failed);
         let outcomes = Outcomes { deliveries: u64::from(request.succeeded) + failures, failures };
-        self.broker.canaries.report(&context, &group, member, outcomes).await?;
-        Ok(Response::new(ReportOutcomesResponse::default()))
+        let [stalled, lease] = [request.stalled_ms, request.lease_ms].map(Duration::from_millis);
+        let report = Report { outcomes, stalled, lease, has_withheld_records: request.has_withheld_records };
+        let mut response = ReportOutcomesResponse::default();
+        response.canary_topics = self.broker.canaries.report(&context, &group, member, report).await?;
+        Ok(Response::new(response))
+    }
+
+    async fn lift_rollback(
+        &self,
+        request: Request<LiftRollbackRequest>,
+    ) -> Result<Response<LiftRollbackResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let mut response = LiftRollbackResponse::default();
+        response.lifted = self.broker.canaries.lift_rollback(&context, &validate::group_name(&request.group)?).await?;
+        Ok(Response::new(response))
     }
 
     async fn describe_canary(

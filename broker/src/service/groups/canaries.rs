@@ -1,19 +1,25 @@
-//! Canary versions of consumer groups: judges the members' reports, rolls a failing canary back, and describes it.
+//! Canary versions of consumer groups: judges the members' reports, describes a canary, and lifts its rollback.
 //! `controller/group_coordinator.rs` copies the rules from the policies to the shards.
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use busbar_machine::{
     catalog::Access,
-    group::{Canary, CanaryRollback, CanaryRule, Command, Group, GroupShard, Outcome},
+    group::{Canary, CanaryRollback, CanaryRule, Command, Group, GroupShard},
 };
-use busbar_proto::{GroupName, MemberId, Reason, Refusal, TopicName, ops, policy::Percent};
+use busbar_proto::{GroupName, MemberId, Reason, Refusal, TopicName, ops};
 
-use super::router::ShardRouter;
+use super::{
+    canary_rollback::{Rollbacks, VersionedMember, rollback_text, rule_text},
+    router::{ShardRouter, unknown_group},
+};
 use crate::{
     cluster::LocalNode,
-    groups::failure_rate::Outcomes,
-    service::{RequestContext, audit::Audit, authorization::Authorizer},
+    groups::{
+        canary::{Cause, Report},
+        failure_rate::Outcomes,
+    },
+    service::{RequestContext, authorization::Authorizer},
 };
 
 /// Serves the canaries of the groups that this node coordinates.
@@ -21,52 +27,76 @@ pub struct CanaryHandler {
     node: Arc<LocalNode>,
     router: ShardRouter,
     authorizer: Arc<Authorizer>,
-    audit: Arc<Audit>,
+    rollbacks: Rollbacks,
 }
 
 impl CanaryHandler {
-    pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>, audit: Arc<Audit>) -> Self {
-        Self { router: ShardRouter::new(node.clone()), node, authorizer, audit }
+    pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>, rollbacks: Rollbacks) -> Self {
+        Self { router: ShardRouter::new(node.clone()), node, authorizer, rollbacks }
     }
 
-    /// Counts how a member's deliveries have ended, if it belongs to an active canary. Rolls the canary back if its
-    /// failure rate is then above the policy's limit.
+    /// Judges the report of a canary member, which may pause the canary or roll it back. Returns the topics in which
+    /// the member must leave dead letters to the stable members.
     pub async fn report(
         &self,
         context: &RequestContext,
-        group: &GroupName,
-        member: MemberId,
-        outcomes: Outcomes,
-    ) -> Result<(), Refusal> {
-        self.authorizer.require(context, Access::Group(group.as_str())).await?;
-        let shard = self.router.led_shard(group)?;
-        let canary = shard.read().group(group).filter(|found| found.is_canary(member)).and_then(Group::canary).cloned();
-        let Some(Canary { rule, rollback: None }) = canary else { return Ok(()) };
-        let sample = shard.failure_rates().lock().entry(group.clone()).or_default().record(&rule, outcomes);
-        let Some(limit) = self.failure_limit(&rule).filter(|limit| sample.exceed(*limit)) else { return Ok(()) };
-        let Outcomes { deliveries, failures } = sample;
-        let why = CanaryRollback { at_ms: self.node.clock.unix_ms(), deliveries, failures, limit };
-        let what = format!("{group}: {}: {}", rule_text(&rule), rollback_text(&why));
-        let (node, audit, context, group) = (&self.node, self.audit.clone(), context.clone(), group.clone());
-        // Not part of the call, which the member may cancel between the rollback and its audit record.
-        node.tasks.spawn("canary rollback", async move {
-            let outcome = shard.propose(&Command::RollBackCanary { group, rule, why }).await;
-            if outcome == Ok(Outcome::CanaryChanged(true)) {
-                tracing::warn!("rolled back the canary of group {what}");
+        name: &GroupName,
+        id: MemberId,
+        report: Report,
+    ) -> Result<Vec<String>, Refusal> {
+        self.authorizer.require(context, Access::Group(name.as_str())).await?;
+        let shard = self.router.led_shard(name)?;
+        let unknown = || Refusal::new(Reason::UnknownMember, format!("group '{name}' has no member {id}"));
+        let member =
+            shard.read().group(name).and_then(|group| group.members().get(&id).cloned()).ok_or_else(unknown)?;
+        let Some((rule, section)) = self.rollbacks.policy(name, &member.version) else { return Ok(Vec::new()) };
+        let machine = shard.read();
+        let group = machine.group(name).ok_or_else(unknown)?;
+        let is_rolled_back = group.is_canary(id) && group.canary().is_some_and(|canary| canary.rollback.is_some());
+        let holds_partitions = || group.partitions().values().any(|position| position.holder == Some(id));
+        let mut cause = (report.is_stalled(&section) && holds_partitions()).then_some(Cause::Stall);
+        if !is_rolled_back {
+            let mut states = shard.canaries().lock();
+            let state = states.entry(name.clone()).or_default();
+            let sample = state.failure_rate.record(&rule, report.outcomes);
+            if section.rollback_above_failure_percent.is_some_and(|limit| sample.exceed(limit)) {
+                cause = Some(Cause::Failures(sample));
+            } else if report.has_withheld_records {
+                state.request_pause(self.node.clock.now());
             }
-            if outcome != Ok(Outcome::CanaryChanged(false)) {
-                audit.change(&context, "canary.rollback", &what, &outcome);
-            }
-        });
-        Ok(())
+        }
+        if let Some(cause) = cause {
+            let (shard, group, context, version) = (shard.clone(), name.clone(), context.clone(), rule.version);
+            self.rollbacks.start(VersionedMember { shard, group, id, joins: member.joins, version, context }, cause);
+        }
+        let has_stable = |topic: &TopicName| {
+            group.members().values().any(|other| other.version != member.version && other.topics.contains(topic))
+        };
+        let topics = member.topics.iter().filter(|topic| is_rolled_back || has_stable(topic));
+        let mut topics: Vec<String> = topics.map(ToString::to_string).collect();
+        drop(machine);
+        topics.retain(|topic| self.authorizer.allows(context, Access::DescribeTopic(topic)));
+        Ok(topics)
     }
 
-    fn failure_limit(&self, rule: &CanaryRule) -> Option<Percent> {
-        let set = self.node.catalog.read(|catalog| catalog.policies().active().clone());
-        let mut policies = set.policies().iter();
-        let active =
-            policies.find(|active| *active.id.name == rule.policy && active.id.version == rule.policy_version)?;
-        active.policy.canary.as_ref()?.rollback_above_failure_percent
+    /// Gives a canary that was rolled back its share again. Returns false if the group had no rollback.
+    pub async fn lift_rollback(&self, context: &RequestContext, name: &GroupName) -> Result<bool, Refusal> {
+        self.authorizer.change(context, Access::Admin, ("canary.lift", name.as_str()), self.lift(name)).await
+    }
+
+    async fn lift(&self, name: &GroupName) -> Result<bool, Refusal> {
+        let shard = self.router.led_shard(name)?;
+        let _changing = shard.lock_canary_changes().await;
+        let canary = shard.read().group(name).ok_or_else(|| unknown_group(name))?.canary().cloned();
+        let Some(Canary { rule, rollback: Some(_) }) = canary else { return Ok(false) };
+        shard.canaries().lock().remove(name);
+        let revision = shard.read().policies_revision();
+        let current = self.rollbacks.policy(name, &rule.version).map_or(rule, |(current, _)| current);
+        // Only another rule clears a rollback, and no policy has version 0.
+        for rule in [CanaryRule { policy_version: 0, ..current.clone() }, current] {
+            shard.propose(&Command::SetCanary { group: name.clone(), revision, rule: Some(rule) }).await.map(drop)?;
+        }
+        Ok(true)
     }
 
     /// The versions of a group's members, and the state of its canary.
@@ -78,7 +108,7 @@ impl CanaryHandler {
         self.authorizer.require(context, Access::DescribeGroup(name.as_str())).await?;
         let shard = self.router.led_shard(name)?;
         let machine = shard.read();
-        let unknown = || Refusal::new(Reason::UnknownGroup, format!("there is no consumer group '{name}'"));
+        let unknown = || unknown_group(name);
         let (group, mut response) = (machine.group(name).ok_or_else(unknown)?, ops::DescribeCanaryResponse::default());
         for (id, member) in group.members().iter().filter(|(_, member)| !member.version.is_empty()) {
             let mut entry = ops::MemberVersion::default();
@@ -90,7 +120,11 @@ impl CanaryHandler {
         drop(machine);
         let may_see = |topic: &String| self.authorizer.allows(context, Access::DescribeTopic(topic));
         status.topics_without_stable_members.retain(may_see);
-        let sample = shard.failure_rates().lock().get(name).map(|rate| rate.sample(&canary.rule));
+        // The shard's rule has no share during a pause.
+        let rule =
+            self.rollbacks.policy(name, &canary.rule.version).map_or_else(|| canary.rule.clone(), |(rule, _)| rule);
+        status.percent = rule.percent.into();
+        let sample = shard.canaries().lock().get(name).map(|state| state.failure_rate.sample(&rule));
         Outcomes { deliveries: status.deliveries, failures: status.failures } = sample.unwrap_or_default();
         status.summary = summary(&status, &canary);
         response.canary = Some(status);
@@ -123,14 +157,6 @@ fn status(shard: &GroupShard, group: &Group, canary: &Canary) -> ops::CanaryStat
     status
 }
 
-fn rule_text(rule: &CanaryRule) -> String {
-    format!("version {} (policy {} version {})", rule.version, rule.policy, rule.policy_version)
-}
-
-fn rollback_text(CanaryRollback { deliveries, failures, limit, .. }: &CanaryRollback) -> String {
-    format!("{failures} of its last {deliveries} deliveries failed, which is above {limit} %")
-}
-
 fn summary(status: &ops::CanaryStatus, canary: &Canary) -> String {
     let ops::CanaryStatus { partitions, total_partitions, deliveries, failures, .. } = status;
     let state = match &canary.rollback {
@@ -139,6 +165,9 @@ fn summary(status: &ops::CanaryStatus, canary: &Canary) -> String {
             format!("was rolled back at {}: {}", humantime::format_rfc3339_seconds(at), rollback_text(why))
         }
         None if status.members == 0 => "has no members".to_owned(),
+        None if canary.share_of(1) == 0 && status.percent > 0.0 => {
+            "is paused while the stable members try the records that it gave up".to_owned()
+        }
         None => format!(
             "has {partitions} of {total_partitions} partitions; {failures} of its last {deliveries} deliveries failed"
         ),
@@ -146,7 +175,9 @@ fn summary(status: &ops::CanaryStatus, canary: &Canary) -> String {
     let topics = status.topics_without_stable_members.join(", ");
     let note = match canary.share_of(1) {
         _ if topics.is_empty() => String::new(),
-        0 => format!("; nobody reads {topics}: start a member of another version, or change the policy"),
+        0 => {
+            format!("; nobody reads {topics}: start a member of another version, change the policy, or lift a rollback")
+        }
         _ => format!("; it has all partitions of {topics}, which no other version reads"),
     };
     format!("{} {state}{note}", rule_text(&canary.rule))

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 
 use super::{
+    canary_rollback::Rollbacks,
     membership::Membership,
     router::{ShardRouter, shard_of},
 };
@@ -81,11 +82,12 @@ pub struct GroupHandler {
     node: Arc<LocalNode>,
     authorizer: Arc<Authorizer>,
     router: ShardRouter,
+    rollbacks: Rollbacks,
 }
 
 impl GroupHandler {
-    pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
-        Self { router: ShardRouter::new(node.clone()), node, authorizer }
+    pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>, rollbacks: Rollbacks) -> Self {
+        Self { router: ShardRouter::new(node.clone()), node, authorizer, rollbacks }
     }
 
     /// Finds a group's shard and its leader. Creates the shards if there are none.
@@ -151,7 +153,7 @@ impl GroupHandler {
             !version.is_empty() && self.node.catalog.read(Catalog::feature_level) < FeatureLevel::V3;
         let command = match version.is_empty() || is_version_pending {
             true => Command::Join(join),
-            false => Command::JoinAs { join, version },
+            false => Command::JoinAs { join, version: version.clone() },
         };
         let (member, joins) = match shard.propose(&command).await? {
             Outcome::Joined { member, joins } => (member, joins),
@@ -159,7 +161,7 @@ impl GroupHandler {
         };
         shard.touch(&group, member);
         let (router, last_sent) = (self.router.clone(), None);
-        Ok(Membership {
+        let membership = Membership {
             router,
             shard,
             group,
@@ -167,11 +169,16 @@ impl GroupHandler {
             joins,
             instance,
             is_named,
+            has_left: Arc::default(),
             is_version_pending,
             session_timeout_ms,
             changes,
             last_sent,
-        })
+        };
+        if !version.is_empty() {
+            self.rollbacks.watch(context, &membership, version);
+        }
+        Ok(membership)
     }
 
     /// Checks that a new member's topics exist, waiting briefly for them.

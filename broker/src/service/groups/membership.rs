@@ -3,7 +3,10 @@
 //! Invariant: a membership ends when another stream joins with its id, when its session expires, or when this node
 //! stops leading the shard. The error tells the member which.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
 
 use busbar_machine::group::{Command, Committed, HeldClaim, PartitionKey};
 use busbar_proto::{ClaimId, Generation, GroupName, MemberId, Reason, Refusal};
@@ -26,6 +29,8 @@ pub struct Membership {
     pub(super) joins: u64,
     pub(super) instance: Bytes,
     pub(super) is_named: bool,
+    /// The member has sent `Leave`, so the end of its session is no crash.
+    pub(super) has_left: Arc<AtomicBool>,
     /// The member names a version, and the feature level was too low to record it.
     pub(super) is_version_pending: bool,
     pub(super) session_timeout_ms: u64,
@@ -177,6 +182,7 @@ impl Membership {
     /// # Errors
     /// This node does not lead the shard.
     pub async fn leave(&self, now_ms: i64) -> Result<(), Refusal> {
+        self.has_left.store(true, Ordering::Release);
         if self.is_named {
             return Ok(());
         }

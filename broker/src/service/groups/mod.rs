@@ -5,7 +5,8 @@
 //! | `router` | finds a group's shard and the shard's leader |
 //! | `handler` | requests from members: find the coordinator, join, commit |
 //! | `membership` | one member's session on the coordinator |
-//! | `canaries` | the failure rate of a canary version, its rollback and its state |
+//! | `canaries` | requests about canary versions: reports, their state, lifting a rollback |
+//! | `canary_rollback` | rolls a canary back, and notices when one of its members crashes |
 //! | `admin` | list, describe, reset and delete groups, from any node |
 //! | `authorized_admin` | the rights that those calls need |
 //! | `inspection` | passes questions about single records to the members that own them |
@@ -17,6 +18,7 @@
 pub mod admin;
 pub(crate) mod authorized_admin;
 pub(crate) mod canaries;
+pub(crate) mod canary_rollback;
 pub mod handler;
 pub mod inspection;
 pub mod kafka;

@@ -7,7 +7,10 @@
 //! Invariants: without a breaker and a fault, no step takes a lock or allocates. Every probe ends: by a settlement, by
 //! its lease, or with its partition.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use busbar_proto::{
     Offset, PartitionId,
@@ -78,6 +81,7 @@ impl<C> Dispatcher<C> {
     pub(in crate::group) fn new<R>(partition: PartitionId, control: Arc<TopicControl>, window: &mut Window<R>) -> Self {
         let settings = control.settings();
         settings.apply_to(window.policy_mut());
+        window.set_canary(control.is_canary.load(Ordering::Acquire));
         Self { partition, control, settings, faults: Faults::new(), held_events: Vec::new() }
     }
 
@@ -85,6 +89,7 @@ impl<C> Dispatcher<C> {
     pub(in crate::group) fn refresh<R>(&mut self, window: &mut Window<R>) {
         let former = std::mem::replace(&mut self.settings, self.control.settings());
         self.settings.apply_to(window.policy_mut());
+        window.set_canary(self.control.is_canary.load(Ordering::Acquire));
         if former.fault_policy != self.settings.fault_policy {
             self.faults.clear();
         }

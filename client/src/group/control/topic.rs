@@ -2,7 +2,7 @@
 //!
 //! Invariant: no other lock of the member is taken under this one, so a locked partition may call in.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::AtomicBool};
 
 use busbar_proto::{Offset, PartitionId, policy::PolicyRef};
 use parking_lot::Mutex;
@@ -28,12 +28,14 @@ pub(in crate::group) struct TopicControl {
     events: Arc<EventLog>,
     inner: Mutex<Inner>,
     pub(in crate::group) unreported: Unreported,
+    /// The member leaves dead letters to the stable members. After a change, the partitions must be refreshed.
+    pub(in crate::group) is_canary: AtomicBool,
 }
 
 impl TopicControl {
     pub(in crate::group) fn new(topic: Arc<str>, settings: DeliverySettings, events: Arc<EventLog>) -> Self {
         let inner = Mutex::new(Inner { settings: Arc::new(settings), breaker: Breaker::default() });
-        Self { topic, events, inner, unreported: Unreported::default() }
+        Self { topic, events, inner, unreported: Unreported::default(), is_canary: AtomicBool::new(false) }
     }
 
     pub(in crate::group) fn settings(&self) -> Arc<DeliverySettings> {

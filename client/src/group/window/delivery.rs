@@ -120,7 +120,7 @@ impl<R> Window<R> {
             let until = clock.now + self.policy.lease;
             let entry = self.entries.get_mut(&offset)?;
             if isolated.is_none() {
-                entry.count(clock);
+                entry.count(self.is_canary, clock);
             }
             entry.phase = Phase::Leased { until };
             entry.renewed = false;
@@ -157,7 +157,7 @@ impl<R> Window<R> {
         };
         let at = self.change();
         let entry = self.entries.get_mut(&offset)?;
-        entry.count(clock);
+        entry.count(self.is_canary, clock);
         entry.phase = Phase::Announced { at };
         self.isolated_offset = Some(offset);
         None
@@ -281,9 +281,9 @@ impl<R> Window<R> {
         renewed.filter_map(|entry| if let Phase::Leased { until } = entry.phase { Some(until) } else { None }).max()
     }
 
-    /// The number of records that are leased or waiting to be dead-lettered.
+    /// The number of records that are leased, or whose dead letter this member will store.
     pub(crate) fn unsettled(&self) -> usize {
         let unsettled = |phase| matches!(phase, Phase::Leased { .. } | Phase::PendingDlq);
-        self.entries.values().filter(|entry| unsettled(entry.phase)).count()
+        self.entries.values().filter(|entry| unsettled(entry.phase)).count() - self.withheld.len()
     }
 }

@@ -33,6 +33,8 @@ pub(super) struct Deliveries {
     pub(super) total: u32,
     /// Those that failed without counting towards the limit. They are never committed.
     pub(super) uncounted: u32,
+    /// If a canary made the last one: the attempts before its first. Only those are committed.
+    pub(super) before_canary: Option<u32>,
 }
 
 impl Deliveries {
@@ -43,7 +45,7 @@ impl Deliveries {
 
     /// Those that count for the next owner, without the last `in_flight`.
     pub(super) fn to_commit(self, in_flight: u32) -> u32 {
-        self.attempts() - in_flight
+        self.before_canary.unwrap_or(self.attempts() - in_flight)
     }
 }
 
@@ -77,7 +79,8 @@ impl<R> Entry<R> {
     }
 
     /// Counts a delivery.
-    pub(super) fn count(&mut self, clock: &Clock) {
+    pub(super) fn count(&mut self, by_canary: bool, clock: &Clock) {
+        self.deliveries.before_canary = by_canary.then_some(self.deliveries.to_commit(0));
         self.deliveries.total += 1;
         if self.first_ms == 0 {
             self.first_ms = clock.unix_ms;
@@ -97,7 +100,8 @@ impl<R> Entry<R> {
         let is_covered = matches!(phase, Phase::Leased { .. }) && !poison_candidate;
         let deliveries = self.deliveries.to_commit(is_covered.into());
         let wait = until.saturating_duration_since(now).min(WAIT_MAX);
-        (deliveries > 0).then_some(DeliveryHistory { deliveries, in_flight: is_out, first_ms, wait })
+        let keeps_delay = self.deliveries.before_canary.is_some() && !wait.is_zero();
+        (deliveries > 0 || keeps_delay).then_some(DeliveryHistory { deliveries, in_flight: is_out, first_ms, wait })
     }
 }
 

@@ -20,6 +20,7 @@ impl<R> Window<R> {
         let entry = self.entries.get(&offset);
         let (obstacle, blocking) = match inspection.stage() {
             RecordStage::Unread | RecordStage::Queued => self.obstacle(offset),
+            RecordStage::GivenUp if self.withheld.contains(&offset) => (Obstacle::Canary, None),
             RecordStage::BehindKey => {
                 (Obstacle::Unspecified, entry.and_then(|entry| self.key_queues.first(entry.key?)))
             }

@@ -30,6 +30,7 @@
 //!   is committed;
 //! - a poison candidate is delivered only in isolation, and one isolated delivery is in progress at a time;
 //! - at most one record per identity is leased, and none while the identity is remembered as acknowledged;
+//! - a canary's deliveries are not committed, and make no dead letter;
 //! - no record is delivered before it is due or after it has expired, by the brokers' clock;
 //! - the entries, their bytes and the encoded state stay within the policy and [`STATE_BYTES_MAX`].
 
@@ -218,6 +219,10 @@ pub(crate) struct Window<R> {
     drop_counts: DropCounts,
     /// Records to dead-letter that the DLQ task has not taken yet.
     pending_dlq: Vec<Offset>,
+    /// The member is a canary, so a failure may be its own fault.
+    is_canary: bool,
+    /// Records that the canary has given up. They wait for the partition's next owner.
+    withheld: Vec<Offset>,
     /// The delivery history that earlier owners committed for records not read yet.
     inherited: BTreeMap<Offset, DeliveryHistory>,
     /// The inherited `delivered_up_to`. Records below it are poison candidates.
@@ -265,6 +270,8 @@ impl<R> Window<R> {
             seen: Seen::new(policy.ids_max, &seen),
             drop_counts: DropCounts::default(),
             pending_dlq: Vec::new(),
+            is_canary: false,
+            withheld: Vec::new(),
             inherited: history,
             candidates_end: inherited_up_to,
             last_delivered_end: done_up_to,

@@ -183,7 +183,10 @@ impl<R> Window<R> {
             entry.poison_candidate = false;
             entry.failure = Some((reason, clock.unix_ms));
             entry.phase = Phase::PendingDlq;
-            self.pending_dlq.push(offset);
+            match self.is_canary && entry.deliveries.total > 0 {
+                true => self.withheld.push(offset),
+                false => self.pending_dlq.push(offset),
+            }
         }
     }
 
@@ -252,6 +255,19 @@ impl<R> Window<R> {
         self.finish_range(offset, offset.advance(1));
         self.release_key(entry.key, offset);
         Some(entry)
+    }
+
+    /// Sets whether the member is a canary. Once it is none, the records that it has given up become dead letters.
+    pub(crate) fn set_canary(&mut self, is_canary: bool) {
+        self.is_canary = is_canary;
+        if !is_canary {
+            self.pending_dlq.append(&mut self.withheld);
+        }
+    }
+
+    /// Whether records that the canary has given up wait for a stable member.
+    pub(crate) fn has_withheld(&self) -> bool {
+        !self.withheld.is_empty()
     }
 
     /// Takes up to `limit` records that must be dead-lettered. Each is returned once.

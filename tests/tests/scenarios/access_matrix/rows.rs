@@ -96,6 +96,7 @@ fn groups(fixture: &Fixture) -> Vec<Row> {
         "Deliveries/PollInspections", "group g", PollInspectionsRequest { group: "g".into() };
         "Canaries/ReportOutcomes", "group g", ReportOutcomesRequest { group: "g".into() };
         "Traffic/ReportFailures", "group g", ReportFailuresRequest { group: "g".into() };
+        "Canaries/LiftRollback", "admin", LiftRollbackRequest { group: "g".into() };
         "Canaries/DescribeCanary", "group g", DescribeCanaryRequest { group: "g".into() };
         "KafkaGroups/DescribeKafkaGroups", "group g", DescribeKafkaGroupsRequest { group: "g".into() };
     }

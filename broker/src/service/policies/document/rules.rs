@@ -18,6 +18,8 @@ const PERIOD_MIN: Duration = Duration::from_millis(1);
 const PERIOD_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The shortest lease that a group member accepts.
 const LEASE_MIN: Duration = Duration::from_millis(10);
+/// An idle group member reports this often.
+const STALL_MIN: Duration = Duration::from_secs(1);
 const ONLY_PRODUCERS: &str = "it can never apply: it is for producers, and a policy that names groups selects none";
 
 /// A broken rule.
@@ -186,5 +188,6 @@ fn check_canary(policy: &Policy, canary: &Canary) -> Checked {
     canary.group.parse::<GroupName>().map_err(|error| violation("canary.group", error))?;
     let is_selected = policy.groups.is_empty() || policy.groups.iter().any(|pattern| pattern.matches(&canary.group));
     require(is_selected, "canary.group", "it can never apply: `groups` does not select this group")?;
+    check_period("canary.rollback_after_stall", canary.rollback_after_stall, STALL_MIN, PERIOD_MAX)?;
     require(Canary::is_version(&canary.version), "canary.version", format!("a version has {}", Canary::VERSION_RULE))
 }

@@ -356,3 +356,28 @@ fn a_new_owner_with_a_full_state_makes_progress() {
     }
     assert_eq!((next_owner.window.done_up_to(), done), (Offset::new(offset), offset / 2));
 }
+
+#[test]
+fn a_canary_makes_no_dead_letters_and_uses_up_no_deliveries() {
+    let once = Policy { deliveries_max: 1, ..policy() };
+    let mut canary = Fixture::fresh(once);
+    canary.window.set_canary(true);
+    canary.take(0..2);
+    assert_eq!([canary.deliver(), canary.deliver()], [Some((0, 1)), Some((1, 1))]);
+    assert!(canary.nack(0, 1).is_ok() && canary.window.reject(Offset::new(1), 1, "no".into(), &canary.clock).is_ok());
+    assert!(canary.window.has_withheld() && !canary.window.has_pending_dlq() && canary.window.unsettled() == 0);
+
+    // Each owner crashes during an isolated delivery.
+    let mut snapshot = canary.commit();
+    for is_canary in [true, true, false] {
+        let mut owner = canary.next_owner_with(&snapshot, once);
+        owner.window.set_canary(is_canary);
+        owner.take(0..2);
+        assert_eq!(owner.deliver(), None);
+        snapshot = owner.commit();
+        assert_eq!((owner.deliver(), owner.window.has_pending_dlq()), (Some((0, 1)), false));
+    }
+
+    canary.window.set_canary(false);
+    assert_eq!(canary.window.take_pending_dlq(9), [0, 1].map(Offset::new), "it is promoted");
+}

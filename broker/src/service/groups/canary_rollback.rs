@@ -1,0 +1,154 @@
+//! Rolls a group's canary back, and notices when one of its members crashes.
+//!
+//! Invariant: a crash or a stall causes a rollback only while a stable member could take over.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use busbar_machine::group::{CanaryRollback, CanaryRule, Command, Group, Outcome};
+use busbar_proto::{GroupName, MemberId, policy};
+
+use super::membership::Membership;
+use crate::{
+    cluster::LocalNode,
+    groups::{
+        Session, Shard,
+        canary::{self, Cause},
+    },
+    service::{RequestContext, audit::Audit},
+};
+
+/// How often the watch of a member checks that this node still leads its shard.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A member that names a version.
+pub(super) struct VersionedMember {
+    pub(super) shard: Arc<Shard>,
+    pub(super) group: GroupName,
+    pub(super) id: MemberId,
+    pub(super) joins: u64,
+    pub(super) version: String,
+    /// The audit record of a rollback names the member that caused it.
+    pub(super) context: RequestContext,
+}
+
+#[derive(Clone)]
+pub(crate) struct Rollbacks {
+    node: Arc<LocalNode>,
+    audit: Arc<Audit>,
+}
+
+impl Rollbacks {
+    pub(crate) fn new(node: Arc<LocalNode>, audit: Arc<Audit>) -> Self {
+        Self { node, audit }
+    }
+
+    /// The rule and the section of the policy that makes `version` the group's canary.
+    pub(super) fn policy(&self, group: &GroupName, version: &str) -> Option<(CanaryRule, policy::Canary)> {
+        let policies = self.node.catalog.read(|catalog| catalog.policies().active().clone());
+        let found =
+            canary::rules(&policies).find(|(rule, section)| section.group == group.as_str() && rule.version == version);
+        found.map(|(rule, section)| (rule, section.clone()))
+    }
+
+    /// Rolls back in a task, because the member may cancel its call between the rollback and its audit record.
+    pub(super) fn start(&self, member: VersionedMember, cause: Cause) {
+        let rollbacks = self.clone();
+        self.node.tasks.spawn("canary rollback", async move {
+            rollbacks.roll_back(&member, cause).await;
+            if cause == Cause::Stall {
+                rollbacks.evict(member).await;
+            }
+        });
+    }
+
+    /// Treats it as a crash if the member's session expires, or another instance replaces it, before it has left.
+    pub(super) fn watch(&self, context: &RequestContext, membership: &Membership, version: String) {
+        let (shard, group, context) = (membership.shard.clone(), membership.group.clone(), context.clone());
+        let (mut changes, instance, has_left) =
+            (shard.watch_changes(), membership.instance.clone(), membership.has_left.clone());
+        let Ok(term) = shard.require_leading() else { return };
+        let member = VersionedMember { shard, group, id: membership.member, joins: membership.joins, version, context };
+        let rollbacks = self.clone();
+        self.node.tasks.spawn("watch a versioned member", async move {
+            loop {
+                let current =
+                    member.read(|group| group.members().get(&member.id).map(|it| (it.joins, it.instance == instance)));
+                match current {
+                    _ if has_left.load(Ordering::Acquire) || member.shard.require_leading() != Ok(term) => return,
+                    Some((joins, _)) if joins == member.joins => {}
+                    // It has reconnected, and that stream has its own watch.
+                    Some((_, true)) => return,
+                    Some((_, false)) | None => return rollbacks.roll_back(&member, Cause::Crash).await,
+                }
+                let _timed_out = tokio::time::timeout(WATCH_INTERVAL, changes.changed()).await;
+            }
+        });
+    }
+
+    async fn roll_back(&self, member: &VersionedMember, cause: Cause) {
+        let VersionedMember { shard, group, id, version, context, .. } = member;
+        let Some((_, section)) = self.policy(group, version).filter(|(_, section)| canary::may_roll_back(section))
+        else {
+            return;
+        };
+        let _changing = shard.lock_canary_changes().await;
+        let rule = member.read(|found| {
+            let active =
+                found.canary().filter(|canary| canary.rollback.is_none() && canary.rule.version == *version)?;
+            (matches!(cause, Cause::Failures(_)) || self.has_stable_member(member, found)).then(|| active.rule.clone())
+        });
+        let Some(rule) = rule else { return };
+        let why = cause.to_stored(self.node.clock.unix_ms(), &section);
+        let what = format!("{group}: {}: {}", rule_text(&rule), rollback_text(&why));
+        let outcome = shard.propose(&Command::RollBackCanary { group: group.clone(), rule, why }).await;
+        if outcome == Ok(Outcome::CanaryChanged(true)) {
+            tracing::warn!(member = %id, "rolled back the canary of group {what}");
+        }
+        if outcome != Ok(Outcome::CanaryChanged(false)) {
+            self.audit.change(context, "canary.rollback", &what, &outcome);
+        }
+    }
+
+    /// A silent one does not count: if all members are silent, the network or this node is at fault.
+    fn has_stable_member(&self, member: &VersionedMember, group: &Group) -> bool {
+        let (now, sessions) = (self.node.clock.now(), member.shard.sessions().lock());
+        let is_alive = |session: Session| now < session.last_seen + session.timeout / 2;
+        group.members().keys().any(|id| !group.is_canary(*id) && sessions.get(&member.group, *id).is_some_and(is_alive))
+    }
+
+    /// Ends the session of a stalled member that is rolled back. It would keep its partitions while it renews a lease.
+    async fn evict(&self, member: VersionedMember) {
+        if member.read(|group| group.canary()?.rollback).is_none() {
+            return;
+        }
+        let VersionedMember { shard, group, id, joins, .. } = member;
+        let remove = Command::Remove { group, member: id, joins, now_ms: self.node.clock.unix_ms() };
+        if let Err(refusal) = shard.propose(&remove).await {
+            tracing::debug!(%refusal, "a stalled canary member stays until its next report");
+        }
+    }
+}
+
+impl VersionedMember {
+    fn read<T>(&self, find: impl FnOnce(&Group) -> Option<T>) -> Option<T> {
+        self.shard.read().group(&self.group).and_then(find)
+    }
+}
+
+pub(super) fn rule_text(rule: &CanaryRule) -> String {
+    format!("version {} (policy {} version {})", rule.version, rule.policy, rule.policy_version)
+}
+
+pub(super) fn rollback_text(why: &CanaryRollback) -> String {
+    let CanaryRollback { deliveries, failures, limit, .. } = why;
+    match Cause::of(why) {
+        Cause::Crash => "a member crashed, or stopped without leaving the group".to_owned(),
+        Cause::Stall => "a member stalled for longer than rollback_after_stall allows".to_owned(),
+        Cause::Failures(_) => {
+            format!("{failures} of its last {deliveries} deliveries failed, which is above {limit} %")
+        }
+    }
+}
