@@ -92,7 +92,7 @@ impl RaftControl {
         }
         workarounds::commit_before_install(raft, vote, at).await?;
         let meta = SnapshotMeta { last_log_id: Some(at), last_membership: checkpoint.membership };
-        let response = raft.install_full_snapshot(vote, Snapshot { meta, snapshot: checkpoint.state }).await;
-        response.map(|response| response.vote).map_err(|fatal| fatal.to_string())
+        let response = raft.call(raft.install_full_snapshot(vote, Snapshot { meta, snapshot: checkpoint.state })).await;
+        response.flatten().map(|response| response.vote).map_err(|fatal| fatal.to_string())
     }
 }

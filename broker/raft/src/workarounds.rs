@@ -14,6 +14,7 @@
 //! | The metrics of a failed core still show it as the leader. | `recovery/fatal.rs` |
 //! | It assumes that committed entries are the same on all replicas. | `recovery/divergence.rs`, `recovery/conflict` |
 //! | It does not initialize a group that has a vote. | `recovery/rebuild.rs` |
+//! | It logs an error for each call that a stopping core drops. | `guarded_raft.rs` |
 
 use std::time::Duration;
 
@@ -32,6 +33,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     adapter::convert,
     core_handle::{CoreHandle, RaftHandle},
+    guarded_raft::GuardedRaft,
     leadership::Leadership,
     types::{LogId, RaftVote, TypeConfig},
 };
@@ -149,14 +151,15 @@ pub(super) fn leader_probe(vote: &RaftVote, node: NodeId) -> wire::Vote {
 /// A leader sends such a checkpoint when it missed the acknowledgements of its entries. openraft treats an installed
 /// checkpoint as the end of the written log, and would apply none of the later entries until a new one arrives. It
 /// ignores a checkpoint that covers only entries it knows to be committed.
-pub(super) async fn commit_before_install(raft: &RaftHandle, vote: RaftVote, at: LogId) -> Result<(), String> {
+pub(super) async fn commit_before_install(raft: &GuardedRaft, vote: RaftVote, at: LogId) -> Result<(), String> {
     let has_later_entries = raft
         .with_raft_state(move |state| state.log_ids.get(at.index()) == Some(at) && state.log_ids.last() > Some(&at));
     if has_later_entries.await.map_err(|fatal| fatal.to_string())? {
         // If the sender has lost leadership, the response to its checkpoint says so.
         let heartbeat =
             AppendEntriesRequest { vote, prev_log_id: Some(at), entries: Vec::new(), leader_commit: Some(at) };
-        raft.append_entries(heartbeat).await.map_err(|error| error.to_string())?;
+        let appended = raft.call(raft.append_entries(heartbeat)).await.map_err(|fatal| fatal.to_string())?;
+        appended.map_err(|error| error.to_string())?;
     }
     Ok(())
 }
