@@ -1,6 +1,6 @@
 //! Compiles the gRPC definitions in `proto/` with protox, a protobuf compiler in Rust, so `protoc` is not needed.
 
-use std::{env, error::Error, fs, path::Path};
+use std::{env, error::Error, fmt::Write as _, fs, path::Path};
 
 use tonic_prost_build::Builder;
 
@@ -24,6 +24,7 @@ const EXTENSIBLE: &[&str] = &[
 
 fn main() -> Result<(), Box<dyn Error>> {
     write_descriptors()?;
+    write_layouts()?;
     let extensible = tonic_prost_build::configure().type_attribute(".", "#[non_exhaustive]");
     compile(EXTENSIBLE, extensible.extern_path(".busbar.v1", "crate::v1").generate_default_stubs(true))?;
     compile(FROZEN, tonic_prost_build::configure())
@@ -41,8 +42,49 @@ fn compile(files: &[&str], builder: Builder) -> Result<(), Box<dyn Error>> {
 
 /// Writes the descriptors of the clients' services, with their comments, for gRPC reflection.
 fn write_descriptors() -> Result<(), Box<dyn Error>> {
-    let files = FROZEN.iter().chain(EXTENSIBLE).filter(|file| !file.starts_with("busbar/peer/"));
     let mut compiler = protox::Compiler::new(["proto"])?;
-    compiler.include_source_info(true).open_files(files)?;
+    compiler.include_source_info(true).open_files(client_files())?;
     Ok(fs::write(Path::new(&env::var("OUT_DIR")?).join("descriptors.bin"), compiler.encode_file_descriptor_set())?)
+}
+
+fn client_files() -> impl Iterator<Item = &'static str> {
+    FROZEN.iter().chain(EXTENSIBLE).copied().filter(|file| !file.starts_with("busbar/peer/"))
+}
+
+/// Writes the tables of `src/elements.rs`: where each message has lists, and which messages the calls exchange.
+fn write_layouts() -> Result<(), Box<dyn Error>> {
+    let files = protox::compile(client_files(), ["proto"])?.file;
+    let mut scopes: Vec<_> = files.iter().map(|file| (format!(".{}", file.package()), &file.message_type)).collect();
+    let mut messages = Vec::new();
+    while let Some((scope, declared)) = scopes.pop() {
+        for message in declared {
+            let name = format!("{scope}.{}", message.name());
+            scopes.push((name.clone(), &message.nested_type));
+            messages.push((name, &message.field));
+        }
+    }
+    let index_of = |name: &str| messages.iter().position(|(found, _)| found == name).ok_or("an unknown message");
+    let mut code = "const LAYOUTS: &[&[(u32, Field)]] = &[\n".to_owned();
+    for (_, fields) in &messages {
+        code.push_str("&[");
+        for field in *fields {
+            let kind = match (field.label().as_str_name(), field.r#type().as_str_name()) {
+                ("LABEL_REPEATED", "TYPE_MESSAGE") => format!("Messages({})", index_of(field.type_name())?),
+                ("LABEL_REPEATED", "TYPE_STRING" | "TYPE_BYTES") => "Strings".to_owned(),
+                ("LABEL_REPEATED", _) => "Numbers".to_owned(),
+                (_, "TYPE_MESSAGE") => format!("Message({})", index_of(field.type_name())?),
+                _ => continue,
+            };
+            write!(code, "({}, Field::{kind}),", field.number())?;
+        }
+        code.push_str("],\n");
+    }
+    code.push_str("];\nconst CALLS: &[(TypeId, usize, usize)] = &[\n");
+    for method in files.iter().flat_map(|file| &file.service).flat_map(|service| &service.method) {
+        for (name, limit) in [(method.input_type(), "REQUEST"), (method.output_type(), "RESPONSE")] {
+            let path = name.replace(".busbar.ops.v1.", "crate::ops::").replace(".busbar.v1.", "crate::v1::");
+            writeln!(code, "(TypeId::of::<{path}>(), {}, {limit}_ELEMENTS_MAX),", index_of(name)?)?;
+        }
+    }
+    Ok(fs::write(Path::new(&env::var("OUT_DIR")?).join("layouts.rs"), code + "];\n")?)
 }

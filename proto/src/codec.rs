@@ -1,4 +1,4 @@
-//! The gRPC message codec: prost's codec with two changes.
+//! The gRPC message codec: prost's codec with three changes.
 //!
 //! The encoder reserves the whole message at once. A message can have a megabyte batch followed by more fields, and
 //! growing the buffer for those would copy the batch again.
@@ -6,8 +6,10 @@
 //! The decoder does not copy `bytes` fields, so the smallest of them keeps the whole receive buffer alive. If most of a
 //! message is unknown fields, the decoder copies the known ones. Otherwise a few bytes could retain as much memory as
 //! the largest message.
+//!
+//! The decoder first limits the elements of the message's lists.
 
-use std::marker::PhantomData;
+use std::{any::TypeId, marker::PhantomData};
 
 use bytes::{Buf as _, Bytes};
 use prost::Message;
@@ -15,6 +17,8 @@ use tonic::{
     Status,
     codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
 };
+
+use crate::elements;
 
 /// Messages up to this size are never compacted.
 const SMALL_BYTES: usize = 4 << 10;
@@ -40,13 +44,13 @@ impl<T: Message + 'static, U: Message + Default + 'static> Codec for PreallocCod
     }
 
     fn decoder(&mut self) -> Self::Decoder {
-        CompactingDecoder(PhantomData)
+        CompactingDecoder(TypeId::of::<U>(), PhantomData)
     }
 }
 
 /// Decodes `U`, and copies a message that is mostly unknown fields to release its receive buffer.
 #[derive(Clone, Debug)]
-pub struct CompactingDecoder<U>(PhantomData<U>);
+pub struct CompactingDecoder<U>(TypeId, PhantomData<U>);
 
 impl<U: Message + Default> Decoder for CompactingDecoder<U> {
     type Item = U;
@@ -54,6 +58,8 @@ impl<U: Message + Default> Decoder for CompactingDecoder<U> {
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
         let (bytes, to_error) = (buffer.remaining(), |error: prost::DecodeError| Status::internal(error.to_string()));
+        // tonic gathers a message in one chunk.
+        elements::check(self.0, buffer.chunk())?;
         let item = U::decode(buffer).map_err(to_error)?;
         if bytes > SMALL_BYTES && item.encoded_len() < bytes / 2 {
             return U::decode(Bytes::from(item.encode_to_vec())).map(Some).map_err(to_error);

@@ -24,6 +24,7 @@ pub mod codec;
 pub mod compaction;
 #[doc(hidden)]
 pub mod duration;
+mod elements;
 pub mod error;
 pub mod error_code;
 pub mod filter;

@@ -21,6 +21,12 @@ pub const ENTRY_BYTES_TARGET: usize = 1 << 20;
 pub const BATCH_RECORDS_MAX: u32 = 1 << 20;
 /// Bytes of a records section after decompression.
 pub const RECORDS_BYTES_MAX: usize = 64 << 20;
+/// Headers of a record that is published over Kafka's protocol. A stored record may have more.
+pub const RECORD_HEADERS_MAX: usize = 1 << 16;
+/// Elements of all lists in one gRPC request.
+pub const REQUEST_ELEMENTS_MAX: usize = 1 << 14;
+/// Elements of all lists in one gRPC response.
+pub const RESPONSE_ELEMENTS_MAX: usize = 1 << 21;
 /// Bytes of one gRPC message in either direction.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// Bytes of a batch's header digest.
@@ -80,6 +86,7 @@ pub const COMMIT_BYTES_MAX: usize = 8 << 20;
 /// Bytes of a consumer group shard's whole state. Its snapshot must fit into one message.
 pub const SHARD_BYTES_MAX: usize = 12 << 20;
 
+const _: () = assert!(GROUP_PARTITIONS_MAX < REQUEST_ELEMENTS_MAX);
 const _: () = assert!(COMMIT_BYTES_MAX < ENTRY_BYTES_MAX);
 const _: () = assert!(COMMIT_STATE_BYTES_MAX < COMMIT_BYTES_MAX);
 const _: () = assert!(SHARD_BYTES_MAX + (1 << 20) < MESSAGE_BYTES_MAX);
