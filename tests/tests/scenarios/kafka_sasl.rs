@@ -132,6 +132,19 @@ async fn a_connection_keeps_its_principal_and_follows_revocations() -> anyhow::R
     let changed = log_in(&mut kafka, "OAUTHBEARER", &bearer(&setup.token)).await?;
     ensure!(changed.error_code == ErrorCode::SASL_AUTHENTICATION_FAILED && !is_served(&mut kafka).await);
 
+    // A bad token gets an error challenge, after which neither a good token nor an earlier login counts.
+    for response in [Some("\x01".to_owned()), Some(bearer(&setup.jwt)), None] {
+        let mut kafka = setup.connect().await?;
+        ensure!(log_in(&mut kafka, "OAUTHBEARER", &bearer(&setup.jwt)).await?.error_code.is_ok());
+        let challenge = log_in(&mut kafka, "OAUTHBEARER", &bearer(&setup.expired_jwt)).await?;
+        ensure!(challenge.error_code.is_ok() && challenge.auth_bytes.0 == r#"{"status":"invalid_token"}"#);
+        if let Some(response) = response {
+            let failed = kafka.call(2, SaslAuthenticateRequest { auth_bytes: Secret(response.into()) }).await?;
+            assert_eq!(failed.error_code, ErrorCode::SASL_AUTHENTICATION_FAILED);
+        }
+        ensure!(!is_served(&mut kafka).await);
+    }
+
     // The first round of SCRAM does not tell which users exist.
     let mut challenges = Vec::new();
     for user in ["shop", "nobody", "nobody", "other"] {

@@ -59,6 +59,11 @@ impl Login {
         self.tracked.mark_authenticated();
     }
 
+    /// Ends an earlier login, and allows no other.
+    pub(super) fn reject(&mut self, refusal: Refusal) {
+        (self.exchange, self.is_accepted) = (Exchange::Rejected(Box::new(refusal)), false);
+    }
+
     /// Closes the connection once the response to the current request is sent.
     pub(super) fn close_after_response(&mut self) {
         self.is_closing = true;
@@ -70,6 +75,9 @@ impl Login {
 
     /// Logs in a client that has not used SASL: by its certificate, or as `anonymous` if the node allows that.
     pub(super) async fn without_sasl(&mut self, broker: &Broker) -> Result<(), Refusal> {
+        if let Exchange::Rejected(refusal) = &self.exchange {
+            return Err(Refusal::clone(refusal));
+        }
         let credentials = Credentials { authorization: None, certificate: self.security.client_certificate.as_ref() };
         let context = broker.authenticator.authenticate(self.context.clone(), credentials).await?;
         self.accept(context);

@@ -2,7 +2,8 @@
 //! node's authenticator judges them.
 //!
 //! Invariants:
-//! - Every failure closes the connection, so it gets one guess.
+//! - Every failure closes the connection, so it gets one guess. OAUTHBEARER takes one more round to fail, in which
+//!   the connection serves nothing else.
 //! - A connection keeps its principal. It may log in again to renew credentials that expire, with the same mechanism.
 
 mod messages;
@@ -23,6 +24,8 @@ use super::{Call, login::Login};
 
 /// The longest first message of SCRAM, which is kept until the second arrives.
 const SCRAM_MESSAGE_BYTES_MAX: usize = 1 << 10;
+/// The challenge for a refused bearer token (RFC 7628, 3.2.2).
+const INVALID_TOKEN: &str = r#"{"status":"invalid_token"}"#;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mechanism {
@@ -52,6 +55,8 @@ pub(super) enum Exchange {
     None,
     Started(Mechanism),
     Challenged(Box<Scram>),
+    /// The client has got an error challenge. Whatever it responds, the login fails.
+    Rejected(Box<Refusal>),
     Finished(Mechanism),
 }
 
@@ -69,7 +74,7 @@ pub(super) async fn handshake(call: &Call, request: SaslHandshakeRequest, login:
     let may_start = match login.exchange {
         Exchange::None => !login.is_accepted(),
         Exchange::Finished(before) => chosen == Some(before) && call.version > 0,
-        Exchange::Started(_) | Exchange::Challenged(_) => false,
+        Exchange::Started(_) | Exchange::Challenged(_) | Exchange::Rejected(_) => false,
     };
     let error_code = match chosen {
         None => ErrorCode::UNSUPPORTED_SASL_MECHANISM,
@@ -131,6 +136,7 @@ async fn step(broker: &Broker, login: &mut Login, message: &[u8]) -> Result<Stri
         Exchange::None | Exchange::Finished(_) => {
             return Err(Refusal::new(Reason::FailedPrecondition, "choose a mechanism with SaslHandshake first"));
         }
+        Exchange::Rejected(refusal) => return Err(*refusal),
         Exchange::Started(mechanism @ Mechanism::Scram(hash)) => match challenge(broker, hash, message) {
             Some((scram, reply)) => {
                 login.exchange = Exchange::Challenged(Box::new(scram));
@@ -141,10 +147,13 @@ async fn step(broker: &Broker, login: &mut Login, message: &[u8]) -> Result<Stri
         Exchange::Started(mechanism) => {
             let parse = if mechanism == Mechanism::Plain { messages::plain } else { messages::oauth_bearer };
             match parse(message) {
-                Some(it) => {
-                    let context = authenticator.authenticate_token(anonymous.clone(), it.token, it.principal).await?;
-                    (mechanism, Some((context, String::new())))
-                }
+                Some(it) => match authenticator.authenticate_token(anonymous.clone(), it.token, it.principal).await {
+                    Err(refusal) if mechanism == Mechanism::OauthBearer && refusal.denies_access() => {
+                        login.reject(refusal);
+                        return Ok(INVALID_TOKEN.to_owned());
+                    }
+                    context => (mechanism, Some((context?, String::new()))),
+                },
                 None => (mechanism, None),
             }
         }
