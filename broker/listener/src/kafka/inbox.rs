@@ -2,13 +2,15 @@
 //!
 //! Small frames are copied out of one small buffer, so a read can bring several. A large frame is read into memory of
 //! its own, which counts against `limits.unfinished_bytes` until its last slice is dropped. That memory grows with the
-//! bytes that the client has really sent, never with a declared length.
+//! bytes that the client has really sent, never with a declared length. A request with many elements also counts with
+//! the memory that handling it takes, until the next frame is asked for.
 
 use std::{io, sync::Arc, time::Duration};
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
+use super::request_memory;
 use crate::connection::tracker::{PoolKind, Reservation, TrackedConnection};
 
 const LENGTH_BYTES: usize = 4;
@@ -16,7 +18,7 @@ const LENGTH_BYTES: usize = 4;
 const BUFFER_BYTES: usize = 8 << 10;
 /// The first allocation for a large frame, on a connection that has sent none.
 const FIRST_STEP_BYTES: usize = 64 << 10;
-/// How long a client may take to send a large frame.
+/// How long a client may take to send a frame, from its first byte.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why no frame was read.
@@ -37,6 +39,8 @@ pub(super) struct Inbox<R> {
     buffer: BytesMut,
     /// The longest frame that was received in full.
     longest: usize,
+    /// For the elements of the last frame.
+    handling: Option<Reservation>,
 }
 
 struct LargeFrame {
@@ -52,23 +56,41 @@ impl AsRef<[u8]> for LargeFrame {
 
 impl<R: AsyncRead + Unpin> Inbox<R> {
     pub(super) fn new(stream: R, tracked: Arc<TrackedConnection>) -> Self {
-        Self { stream, tracked, buffer: BytesMut::new(), longest: 0 }
+        Self { stream, tracked, buffer: BytesMut::new(), longest: 0, handling: None }
     }
 
     /// The next frame, without its length. Not cancel safe.
     pub(super) async fn next(&mut self, limit: usize) -> Result<Bytes, FrameError> {
+        self.handling = None;
+        self.fill(1).await?;
+        let length = in_time(self.read_length(limit)).await?;
+        let frame = if length > BUFFER_BYTES {
+            self.tracked.wait_for_request_memory().await;
+            in_time(self.read_large(length)).await?
+        } else {
+            let frame = Bytes::copy_from_slice(&self.buffer[..length]);
+            self.buffer.advance(length);
+            frame
+        };
+        // Nothing is decoded for a client that has not logged in, and its frames are small.
+        if self.tracked.is_authenticated()
+            && let Some(bytes) = request_memory::estimate(frame.clone())
+        {
+            self.handling = Some(self.tracked.reserve_spare_request_memory(bytes).await);
+        }
+        Ok(frame)
+    }
+
+    /// Reads a frame's length, and a small frame into the buffer.
+    async fn read_length(&mut self, limit: usize) -> Result<usize, FrameError> {
         self.fill(LENGTH_BYTES).await?;
         let declared = self.buffer.get_i32();
         let length = usize::try_from(declared).ok().filter(|length| *length <= limit);
         let length = length.ok_or(FrameError::Length { length: declared, limit })?;
-        if length > BUFFER_BYTES {
-            self.tracked.wait_for_request_memory().await;
-            return tokio::time::timeout(FRAME_TIMEOUT, self.read_large(length)).await.or(Err(FrameError::Timeout))?;
+        if length <= BUFFER_BYTES {
+            self.fill(length).await?;
         }
-        self.fill(length).await?;
-        let frame = Bytes::copy_from_slice(&self.buffer[..length]);
-        self.buffer.advance(length);
-        Ok(frame)
+        Ok(length)
     }
 
     /// Resolves when the client has closed the connection, unless more than a buffer of requests comes first. Cancel
@@ -118,5 +140,60 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
         }
         self.longest = self.longest.max(length);
         Ok(Bytes::from_owner(frame))
+    }
+}
+
+async fn in_time<T>(read: impl Future<Output = Result<T, FrameError>>) -> Result<T, FrameError> {
+    tokio::time::timeout(FRAME_TIMEOUT, read).await.or(Err(FrameError::Timeout))?
+}
+
+#[cfg(test)]
+mod tests {
+    use busbar_env::clock::SystemClock;
+    use busbar_kafka::{Request, messages::DeleteGroupsRequest};
+    use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
+
+    use super::*;
+    use crate::connection::tracker::{ConnectionLimits, ConnectionTracker};
+
+    fn tracker() -> Arc<ConnectionTracker> {
+        ConnectionTracker::new(ConnectionLimits::new(100, 32 << 20, 1 << 20), Arc::new(SystemClock))
+    }
+
+    /// An inbox that has been sent `bytes`, and the client's end.
+    async fn connect(tracker: &Arc<ConnectionTracker>, bytes: &[u8]) -> (Inbox<DuplexStream>, DuplexStream) {
+        let (mut client, server) = duplex(1 << 20);
+        client.write_all(bytes).await.unwrap();
+        (Inbox::new(server, tracker.try_admit("a test".to_owned()).unwrap().tracked().clone()), client)
+    }
+
+    /// `None` if it keeps waiting.
+    async fn next(inbox: &mut Inbox<DuplexStream>) -> Option<Result<Bytes, FrameError>> {
+        tokio::time::timeout(2 * FRAME_TIMEOUT, inbox.next(1 << 20)).await.ok()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_frame_of_any_size_must_arrive_in_time_once_it_has_begun() {
+        for start in [&[0][..], &[0, 0, 3, 232, 7], &[0, 1, 0, 0, 7]] {
+            let (mut inbox, _client) = connect(&tracker(), start).await;
+            assert!(matches!(next(&mut inbox).await, Some(Err(FrameError::Timeout))), "{start:?}");
+        }
+        let (mut inbox, _client) = connect(&tracker(), &[0, 0, 0, 1, 7]).await;
+        assert_eq!(next(&mut inbox).await.unwrap().unwrap(), [7][..]);
+        assert!(next(&mut inbox).await.is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_requests_with_many_elements_wait_for_each_other() {
+        let tracker = tracker();
+        let send = async |count: usize| {
+            let request: Request = DeleteGroupsRequest { groups_names: vec!["a-group".to_owned(); count] }.into();
+            let (mut inbox, _client) = connect(&tracker, &request.encode(2, 0, None).into_bytes()).await;
+            next(&mut inbox).await?.ok().map(|_| inbox)
+        };
+        let mut handled = send(40_000).await.unwrap();
+        assert!(send(40_000).await.is_none() && send(2_000).await.is_some());
+        next(&mut handled).await;
+        assert!(send(40_000).await.is_some());
     }
 }

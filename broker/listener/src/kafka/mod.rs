@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `connection` | the loop of one connection |
 //! | `inbox`, `outbox` | frames in, and responses out in the order of their requests |
+//! | `request_memory` | what handling a request takes |
 //! | `login` | who the connection belongs to |
 //! | `sasl` | PLAIN, SCRAM and OAUTHBEARER |
 //! | `dispatch` | the table of APIs, and ApiVersions |
@@ -28,6 +29,7 @@ mod metadata;
 mod offsets;
 mod outbox;
 mod produce;
+mod request_memory;
 mod sasl;
 mod topics;
 

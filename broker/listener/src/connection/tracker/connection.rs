@@ -168,6 +168,15 @@ impl TrackedConnection {
         }
     }
 
+    /// Reserves `bytes` of the pool of requests, once the other connections leave it below its soft limit. Requests
+    /// that only wait for the limit go on meanwhile. Cancel safe.
+    pub(crate) async fn reserve_spare_request_memory(self: &Arc<Self>, bytes: usize) -> Reservation {
+        while self.tracker.unfinished.excess() > self.unfinished.bytes() {
+            tokio::time::sleep(super::EVICTION_INTERVAL).await;
+        }
+        self.reserve(PoolKind::Unfinished, bytes)
+    }
+
     /// Waits until the response pool is below its limit, so that the node may read more records. Cancel safe.
     pub(crate) async fn wait_for_memory(&self) {
         let ConnectionTracker { untaken, memory_freed, .. } = &*self.tracker;

@@ -23,7 +23,7 @@ pub(super) mod topics;
 use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_kafka::ErrorCode;
-use busbar_proto::{NodeId, Reason, Refusal};
+use busbar_proto::{NodeId, Reason, Refusal, limits::TOPICS_MAX};
 use futures::{StreamExt as _, stream};
 
 use super::errors::{self, Resource};
@@ -73,7 +73,14 @@ fn error_fields<T>(result: Result<T, Failure>) -> (ErrorCode, Option<String>) {
 
 /// Handles each item, and returns the results in order.
 async fn for_each<T, F: Future>(items: Vec<T>, handle: impl FnMut(T) -> F) -> Vec<F::Output> {
-    stream::iter(items).map(handle).buffered(CONCURRENT_ITEMS_MAX).collect().await
+    let mut results = Vec::with_capacity(items.len());
+    let mut handled = stream::iter(items).map(handle).buffered(CONCURRENT_ITEMS_MAX);
+    while let Some(result) = handled.next().await {
+        results.push(result);
+        // An item may be refused without any other wait.
+        tokio::task::consume_budget().await;
+    }
+    results
 }
 
 /// The first item of each key, with an error if there were more: a request may not change something twice.
@@ -87,6 +94,14 @@ fn distinct<T, K: Ord>(items: Vec<T>, key: impl Fn(&T) -> K) -> Vec<(T, Result<(
         }
     }
     firsts
+}
+
+/// For a request whose results each list all configs: it may name only as many resources as there can be topics.
+fn check_described(count: usize) -> Result<(), Failure> {
+    match count <= TOPICS_MAX {
+        true => Ok(()),
+        false => Err(Failure::invalid_request(format!("name at most {TOPICS_MAX} at once"))),
+    }
 }
 
 /// A negative id becomes 0, which no node has.

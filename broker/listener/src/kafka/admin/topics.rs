@@ -17,7 +17,7 @@ use busbar_machine::catalog::{Access, Growth, NewTopic, Topic, TopicConfig};
 use busbar_proto::{Reason, Refusal, TopicId, limits};
 
 use super::{
-    Failure,
+    Failure, check_described,
     configs::{self, topic::TopicConfigs},
     distinct, error_fields, for_each, nodes,
 };
@@ -25,8 +25,11 @@ use crate::kafka::Call;
 
 pub(in crate::kafka) async fn create(call: &Call, request: CreateTopicsRequest) -> CreateTopicsResponse {
     let validate_only = request.validate_only;
-    let topics = for_each(distinct(request.topics, |topic| topic.name.clone()), |(topic, is_unique)| async move {
-        let created = async { is_unique.map(|()| create_one(call, &topic, validate_only))?.await };
+    let topics = distinct(request.topics, |topic| topic.name.clone());
+    let count = topics.len();
+    let topics = for_each(topics, |(topic, is_unique)| async move {
+        let is_valid = check_described(count).and(is_unique);
+        let created = async { is_valid.map(|()| create_one(call, &topic, validate_only))?.await };
         created.await.unwrap_or_else(|Failure { code, message }| CreatableTopicResult {
             name: topic.name.clone(),
             error_code: code,

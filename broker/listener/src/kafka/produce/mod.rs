@@ -116,6 +116,7 @@ impl Producer {
                             self.record_refusal((&key, index), &batch, arrived_ms, failure.code);
                         }
                         pending.refuse(index, failure);
+                        tokio::task::consume_budget().await;
                     }
                 }
             }

@@ -18,8 +18,8 @@ use crate::kafka::topics;
 
 /// The memory that a request, a topic or a partition is charged with, including an error message.
 const ELEMENT_BYTES: usize = 256;
-/// A request that is charged with this much gets no more errors of single records.
-const RECORD_ERRORS_BYTES_MAX: usize = 1 << 20;
+/// A request that is charged with this much gets only error codes: no messages, and no errors of single records.
+const ERROR_DETAILS_BYTES_MAX: usize = 1 << 20;
 /// The first version that knows KAFKA_STORAGE_ERROR.
 const STORAGE_ERROR_VERSION: i16 = 4;
 
@@ -110,6 +110,7 @@ impl PendingProduce {
     pub(super) fn refuse(&mut self, index: i32, failure: Failure) {
         let mut partition = PartitionProduceResponse { index, ..Default::default() };
         fail(&mut partition, failure, self.version);
+        partition.error_message.take_if(|_| self.bytes > ERROR_DETAILS_BYTES_MAX);
         self.add(partition);
     }
 
@@ -142,7 +143,7 @@ impl PendingProduce {
     /// Names the records of the last batch that have no key. Clients report them apart from the rest of the batch.
     pub(super) fn name_keyless(&mut self, mut positions: Vec<usize>) {
         let Some(&(topic_at, partition_at, _)) = self.submitted.last() else { return };
-        positions.truncate(RECORD_ERRORS_BYTES_MAX.saturating_sub(self.bytes) / ELEMENT_BYTES);
+        positions.truncate(ERROR_DETAILS_BYTES_MAX.saturating_sub(self.bytes) / ELEMENT_BYTES);
         self.bytes += positions.len() * ELEMENT_BYTES;
         let error = |at: usize| BatchIndexAndErrorMessage {
             batch_index: at.try_into().unwrap_or(i32::MAX),

@@ -31,7 +31,7 @@ use busbar_kafka::{
 use busbar_machine::catalog::Access;
 use busbar_proto::Refusal;
 
-use super::{Failure, distinct, error_fields, for_each};
+use super::{Failure, check_described, distinct, error_fields, for_each};
 use crate::kafka::{
     Call,
     errors::{self, Resource},
@@ -103,8 +103,9 @@ impl Entry {
 pub(in crate::kafka) async fn describe(call: &Call, request: DescribeConfigsRequest) -> DescribeConfigsResponse {
     let DescribeConfigsRequest { resources, include_synonyms, include_documentation } = request;
     let resources = distinct(resources, |resource| (resource.resource_type, resource.resource_name.clone()));
+    let count = resources.len();
     let results = for_each(resources, |(resource, _)| async move {
-        let mut entries = entries(call, &resource).await;
+        let mut entries = async { check_described(count).map(|()| entries(call, &resource))?.await }.await;
         let wanted = resource.configuration_keys.unwrap_or_default();
         let configs = entries.iter_mut().flat_map(std::mem::take);
         let configs = configs.filter(|entry| wanted.is_empty() || wanted.iter().any(|name| name == entry.name));

@@ -1,0 +1,47 @@
+//! Estimates the memory that a request takes while it is handled. An element of a few bytes is decoded, and gets a
+//! result with a message, so that follows the number of elements and not the size of the frame.
+
+use busbar_kafka::{ApiKey, DecodeError, Limits, Request, RequestHeader};
+use bytes::Bytes;
+
+/// An element with its result; and one whose result is a list of configs.
+const ELEMENT_BYTES: usize = 256;
+const CONFIGS_BYTES: usize = 4 << 10;
+/// A request that needs no more is not counted. The limit on connections bounds their sum.
+const SMALL_BYTES: usize = 1 << 20;
+/// What other requests are rounded up to. The largest has room for as many elements as a request may have.
+const MEDIUM_BYTES: usize = 3 << 20;
+const LARGEST_BYTES: usize = 25 << 20;
+
+/// `None` for a small request, and for one that can't be decoded.
+pub(super) fn estimate(mut frame: Bytes) -> Option<usize> {
+    let header = RequestHeader::decode(&mut frame).ok()?;
+    let element_bytes = match header.api().ok()? {
+        ApiKey::CreateTopics | ApiKey::DescribeConfigs => CONFIGS_BYTES,
+        _ => ELEMENT_BYTES,
+    };
+    let fits = |bytes: usize| {
+        let limits = Limits { max_elements: bytes / element_bytes, ..Limits::default() };
+        // An element has at least a byte.
+        frame.len() <= limits.max_elements
+            || !matches!(Request::decode(&header, frame.clone(), limits), Err(DecodeError::TooManyElements(_)))
+    };
+    (!fits(SMALL_BYTES)).then(|| if fits(MEDIUM_BYTES) { MEDIUM_BYTES } else { LARGEST_BYTES })
+}
+
+#[cfg(test)]
+mod tests {
+    use busbar_kafka::messages::DeleteGroupsRequest;
+
+    use super::*;
+
+    #[test]
+    fn elements_count_and_bytes_do_not() {
+        let estimated = |count: usize, name: &str| {
+            let request: Request = DeleteGroupsRequest { groups_names: vec![name.to_owned(); count] }.into();
+            estimate(request.encode(2, 0, None).into_bytes().slice(4..))
+        };
+        assert_eq!(estimated(100, &"g".repeat(10_000)), None);
+        assert_eq!([10_000, 99_000].map(|count| estimated(count, "")), [Some(MEDIUM_BYTES), Some(LARGEST_BYTES)]);
+    }
+}
