@@ -69,6 +69,12 @@ impl Client {
         self.cluster.pool.pin.id()
     }
 
+    /// The denial that a publish of this client's `producer` would get, as far as a broker tells.
+    #[doc(hidden)]
+    pub fn publish_denial<'a>(&'a self, producer: &'a crate::Producer) -> BoxFuture<'a, Option<crate::Refusal>> {
+        Box::pin(crate::publish_check::denial(&self.cluster, producer))
+    }
+
     /// The principal that the cluster knows this client as, and how it was authenticated.
     ///
     /// # Errors

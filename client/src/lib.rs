@@ -102,6 +102,8 @@ mod client;
 mod cluster;
 mod consumer;
 mod context;
+#[doc(hidden)]
+pub mod decompression;
 mod error;
 #[cfg(feature = "cloudevents")]
 mod events;
@@ -115,6 +117,7 @@ mod placement;
 mod policies;
 mod policy_effect;
 mod producer;
+mod publish_check;
 mod record;
 mod report;
 mod resilience;

@@ -2,7 +2,6 @@
 //! (`DeadLetters`) does the reading and replaying; this module has the arguments and the output.
 
 use std::{
-    collections::BTreeSet,
     process::ExitCode,
     time::{Duration, UNIX_EPOCH},
 };
@@ -191,8 +190,7 @@ struct DeadLetterView<'a> {
 impl<'a> DeadLetterView<'a> {
     fn of(letter: &'a DeadLetterRecord) -> Self {
         let mut record = RecordView::of(letter);
-        let own: BTreeSet<_> = letter.own_headers().map(|(name, _)| name).collect();
-        record.headers.retain(|(name, _)| own.contains(name));
+        record.headers.filter = Some(DeadLetterRecord::is_original_header);
         Self::new(record, Metadata::of(letter.story()), letter.was_replayed())
     }
 
@@ -214,7 +212,7 @@ impl<'a> DeadLetterView<'a> {
         if let Some(key) = self.record.key {
             add_field("key", line_of(key));
         }
-        for (name, value) in &self.record.headers {
+        for (name, value) in self.record.headers.iter() {
             add_field(&format!("header {}", line_of(name.as_bytes())), line_of(value.unwrap_or_default()));
         }
         match left_out_bytes {
@@ -317,7 +315,7 @@ mod tests {
             offset: 0,
             timestamp_ms: 0,
             key: None,
-            headers: vec![],
+            headers: Default::default(),
             value: None,
         };
         let metadata = Metadata { group: "billing".to_owned(), ..Metadata::default() };

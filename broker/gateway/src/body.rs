@@ -17,20 +17,54 @@ use crate::problem::Problem;
 const BUDGET_BYTES: usize = 64 << 20;
 /// Enough for the largest body at 5 Mbit/s.
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// So much of each request is not counted, so that large ones can't keep out the others. The limit on requests bounds
+/// the sum. A body up to this size is parsed in its own task.
+const SMALL_BYTES: usize = 32 << 10;
+/// Larger bodies that are parsed at one time.
+const PARSERS_MAX: usize = 2;
 
 /// The memory for request bodies.
-pub(crate) struct BodyBudget(Arc<Semaphore>);
+pub(crate) struct BodyBudget {
+    bytes: Arc<Semaphore>,
+    small_bytes: usize,
+    parsers: Arc<Semaphore>,
+}
 
 /// A body's share of the budget. Hold it as long as the bytes, or anything parsed from them.
-pub(crate) struct Reservation(Option<OwnedSemaphorePermit>);
+pub(crate) struct Reservation {
+    budget: Arc<Semaphore>,
+    /// What may still be added without being counted.
+    free_bytes: usize,
+    held: Option<OwnedSemaphorePermit>,
+}
 
 impl Default for BodyBudget {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(BUDGET_BYTES)))
+        let [bytes, parsers] = [BUDGET_BYTES, PARSERS_MAX].map(|permits| Arc::new(Semaphore::new(permits)));
+        Self { bytes, small_bytes: SMALL_BYTES, parsers }
     }
 }
 
 impl BodyBudget {
+    /// An empty share.
+    pub(crate) fn reservation(&self) -> Reservation {
+        Reservation { budget: self.bytes.clone(), free_bytes: self.small_bytes, held: None }
+    }
+
+    /// Parses a large body on a blocking thread, so that other requests go on. Cancel safe.
+    pub(crate) async fn parse<T: Send + 'static>(
+        &self,
+        body: Bytes,
+        parse: impl FnOnce(Bytes) -> Result<T, Problem> + Send + 'static,
+    ) -> Result<T, Problem> {
+        if body.len() <= self.small_bytes {
+            return parse(body);
+        }
+        let turn = self.parsers.clone().acquire_owned().await;
+        let parsed = tokio::task::spawn_blocking(move || (parse(body), turn)).await;
+        parsed.map_err(|error| Problem::new(Reason::Internal, error))?.0
+    }
+
     /// Reads a body of at most `limit` bytes. Bytes count when they arrive, so a declared length reserves nothing.
     pub(crate) async fn read(
         &self,
@@ -52,26 +86,34 @@ impl BodyBudget {
     }
 
     async fn collect(&self, mut body: Body, limit: usize) -> Result<(Bytes, Reservation), Problem> {
-        let (mut bytes, mut reservation) = (Vec::new(), Reservation(None));
+        let (mut bytes, mut reservation) = (Vec::new(), self.reservation());
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|error| Problem::invalid(format_args!("the body can't be read: {error}")))?;
             let Some(data) = frame.data_ref() else { continue };
             if bytes.len() + data.len() > limit {
                 return Err(too_large(limit));
             }
-            self.reserve(&mut reservation, data.len())?;
+            reservation.grow(data.len())?;
             bytes.extend_from_slice(data);
         }
         Ok((bytes.into(), reservation))
     }
+}
 
+impl Reservation {
     /// Does not wait: bodies that wait for each other's bytes would all wait until their timeouts.
-    fn reserve(&self, reservation: &mut Reservation, bytes: usize) -> Result<(), Refusal> {
-        let permit = self.0.clone().try_acquire_many_owned(bytes.try_into().unwrap_or(u32::MAX)).map_err(|_| {
-            let message = format!("this node holds its limit of {} MiB of HTTP requests", BUDGET_BYTES >> 20);
-            Refusal::new(Reason::Overloaded, message).retry_after(Duration::from_secs(1))
-        })?;
-        match &mut reservation.0 {
+    pub(crate) fn grow(&mut self, added: usize) -> Result<(), Refusal> {
+        let bytes = added.saturating_sub(self.free_bytes);
+        self.free_bytes -= added - bytes;
+        if bytes == 0 {
+            return Ok(());
+        }
+        let permit =
+            self.budget.clone().try_acquire_many_owned(bytes.try_into().unwrap_or(u32::MAX)).map_err(|_| {
+                let message = format!("this node holds its limit of {} MiB of HTTP requests", BUDGET_BYTES >> 20);
+                Refusal::new(Reason::Overloaded, message).retry_after(Duration::from_secs(1))
+            })?;
+        match &mut self.held {
             Some(held) => held.merge(permit),
             none => *none = Some(permit),
         }
@@ -104,14 +146,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_body_is_limited_in_size_in_time_and_by_the_other_bodies() {
-        let budget = BodyBudget(Arc::new(Semaphore::new(10)));
+        let budget = BodyBudget { bytes: Arc::new(Semaphore::new(5)), small_bytes: 3, ..BodyBudget::default() };
         let chunks = |count| stream::repeat(Ok::<_, Infallible>("abc")).take(count);
         assert_eq!(status(&budget, "123456789".into()).await, 413);
         assert_eq!(status(&budget, Body::from_stream(chunks(3))).await, 413);
         assert_eq!(status(&budget, Body::from_stream(chunks(1).chain(stream::pending()))).await, 408);
         let held = budget.read(&HeaderMap::new(), Body::from_stream(chunks(2)), 8).await.unwrap();
-        assert_eq!((&held.0[..], status(&budget, "12345".into()).await), (&b"abcabc"[..], 503));
+        assert_eq!((&held.0[..], status(&budget, "123456".into()).await), (&b"abcabc"[..], 503));
         drop(held);
-        assert_eq!(status(&budget, "12345678".into()).await, 200);
+        let _all = budget.read(&HeaderMap::new(), "12345678".into(), 8).await.unwrap();
+        assert_eq!(status(&budget, "123".into()).await, 200, "a small body needs no room");
     }
 }

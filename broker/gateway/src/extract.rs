@@ -8,9 +8,11 @@ use axum::{
 use busbar_client::Reason;
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::{body, problem::Problem, state::Gateway};
+use crate::{body, json, problem::Problem, state::Gateway};
 
 const JSON_BYTES_MAX: usize = 1 << 20;
+/// Enough for the longest list, that of a replay.
+const JSON_ITEMS_MAX: usize = 1 << 15;
 
 /// A JSON body. A request's may be empty, which counts as `{}`. Its media type may also be the one that `curl -d`
 /// sends: the defence against other sites' forms does not depend on it.
@@ -30,7 +32,11 @@ impl<T: DeserializeOwned> FromRequest<Gateway> for Json<T> {
         }
         let (bytes, _reservation) = gateway.bodies.read(&head.headers, body, JSON_BYTES_MAX).await?;
         let text = if bytes.is_empty() { b"{}" } else { &bytes[..] };
-        serde_json::from_slice(text).map(Self).map_err(|error| Problem::invalid(format_args!("the body: {error}")))
+        if json::has_more_items(text, JSON_ITEMS_MAX) {
+            return Err(Problem::invalid(format_args!("the body has more than {JSON_ITEMS_MAX} items and members")));
+        }
+        let invalid = |error| Problem::invalid(format_args!("the body: {}", json::brief(error)));
+        serde_json::from_slice(text).map(Self).map_err(invalid)
     }
 }
 

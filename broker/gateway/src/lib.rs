@@ -26,7 +26,10 @@ mod caller;
 mod console;
 mod events;
 mod extract;
+#[doc(hidden)]
+pub mod fuzz;
 mod groups;
+mod json;
 mod openapi;
 mod paging;
 mod problem;

@@ -4,6 +4,7 @@
 //! and the next one waits until it is not. A charge travels with its bytes, and ends when the connection has sent them.
 
 use std::{
+    convert::Infallible,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering::SeqCst},
@@ -11,9 +12,18 @@ use std::{
     time::Duration,
 };
 
-use busbar_client::{Reason, Refusal};
+use axum::{
+    body::Body,
+    http::header::CONTENT_TYPE,
+    response::{IntoResponse as _, Response},
+};
+use busbar_client::{Reason, Refusal, decompression::DecompressionBudget};
 use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use serde::Serialize;
 use tokio::sync::{Mutex, Notify};
+
+use crate::json::{self, WHOLE_BYTES_MAX};
 
 /// A response or a streamed record up to this size is not counted. The limit on connections bounds their sum.
 pub(crate) const SMALL_BYTES: usize = 32 << 10;
@@ -28,6 +38,7 @@ struct Shared {
     freed: Notify,
     /// Waiters get room in the order of this lock.
     queue: Mutex<()>,
+    batches: DecompressionBudget,
 }
 
 /// A share of the budget, until it is dropped.
@@ -43,7 +54,28 @@ struct Charged {
 
 impl ResponseBudget {
     pub(crate) fn new(limit: usize) -> Self {
-        Self(Arc::new(Shared { limit, used: AtomicUsize::new(0), freed: Notify::new(), queue: Mutex::new(()) }))
+        let (used, freed, queue) = Default::default();
+        Self(Arc::new(Shared { limit, used, freed, queue, batches: DecompressionBudget::new(limit) }))
+    }
+
+    /// For the batches from which the responses take their records.
+    pub(crate) fn batches(&self) -> &DecompressionBudget {
+        &self.0.batches
+    }
+
+    /// The response with a document that has records, and so may be too large to hold.
+    pub(crate) fn respond(&self, document: impl Serialize + Send + 'static) -> Response {
+        let body = match json::encode(&document, WHOLE_BYTES_MAX) {
+            Some(mut whole) => {
+                whole.push(b'\n');
+                Body::from(whole)
+            }
+            None => {
+                let pieces = json::stream(document, self.charge(WHOLE_BYTES_MAX));
+                Body::from_stream(pieces.chain(stream::iter([Bytes::from_static(b"\n")])).map(Ok::<_, Infallible>))
+            }
+        };
+        ([(CONTENT_TYPE, "application/json")], body).into_response()
     }
 
     pub(crate) fn has_room(&self) -> bool {

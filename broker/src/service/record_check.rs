@@ -39,7 +39,8 @@ impl RecordCheck {
 
     /// The inner error says what is wrong with the batch. Cancel safe.
     pub(super) async fn verify(&self, batch: &Bytes) -> Result<Result<(), BatchError>, Refusal> {
-        let verify = |batch, limit| batch::records_within(batch, limit)?.verify();
+        let verify =
+            |batch, limit| batch::records_within(batch, limit)?.headers_max(limits::RECORD_HEADERS_MAX).verify();
         self.run(batch, verify, |error| matches!(error, BatchError::UnfoldsTooLarge { .. })).await
     }
 

@@ -156,7 +156,14 @@ impl ConsumerBuilder {
             if let Some(all) = all {
                 core.tasks.spawn(Kind::ConsumerMaintenance, all.follow(core.clone()));
             }
-            let consumer = Consumer { core, items: VecDeque::new(), reading: None, filtered: 0, since_ms };
+            let consumer = Consumer {
+                core,
+                items: VecDeque::new(),
+                reading: None,
+                filtered: 0,
+                since_ms,
+                opener: Default::default(),
+            };
             consumer.wait_for_ends().await?;
             Ok(consumer)
         })

@@ -46,6 +46,7 @@ pub use crate::record::ConsumedRecord;
 pub(crate) use crate::record::FetchedBatch;
 use crate::{
     context,
+    decompression::BatchOpener,
     error::{ClientError, ConsumeError},
     record::BatchRecords,
 };
@@ -79,6 +80,7 @@ pub struct Consumer {
     filtered: u64,
     /// Partitions that start at a timestamp, until a record that new arrives. The first batch may hold older records.
     since_ms: BTreeMap<PartitionId, i64>,
+    opener: BatchOpener,
 }
 
 /// The batch that is being read.
@@ -115,7 +117,11 @@ impl Consumer {
                 return next.map(Some);
             }
             match self.items.pop_front() {
-                Some(Item::Batch(fetched)) => self.open(fetched),
+                Some(Item::Batch(fetched)) => {
+                    if !self.open(fetched)? {
+                        tokio::time::sleep(self.opener.retry_after()).await;
+                    }
+                }
                 Some(Item::Error(partition, _, fault)) => {
                     self.core.resume(partition);
                     return Err(fault);
@@ -139,7 +145,12 @@ impl Consumer {
                 return Ok(None);
             }
             match self.items.pop_front() {
-                Some(Item::Batch(fetched)) => self.open(fetched),
+                Some(Item::Batch(fetched)) => {
+                    let is_open = self.open(fetched)?;
+                    if !is_open {
+                        return Ok(None);
+                    }
+                }
                 Some(Item::Error(partition, _, fault)) => {
                     self.core.resume(partition);
                     return Err(fault);
@@ -194,6 +205,12 @@ impl Consumer {
     /// The topic that the consumer reads.
     pub fn topic(&self) -> &str {
         &self.core.topic.name
+    }
+
+    /// Whether another thread is decompressing the next batch.
+    #[doc(hidden)]
+    pub fn is_decompressing(&self) -> bool {
+        self.opener.is_running()
     }
 
     /// The producer of the record that was just returned.
@@ -272,13 +289,23 @@ impl Consumer {
         }
     }
 
-    fn open(&mut self, fetched: FetchedBatch) {
+    /// Returns false if the batch is not open yet. It then stays the next item.
+    fn open(&mut self, fetched: FetchedBatch) -> Result<bool, ConsumeError> {
         let (partition, from, bytes) = (fetched.partition, fetched.from, fetched.bytes());
-        context::received(&self.core.topic.name, None, &fetched);
-        match fetched.into_batch().map(|(header, batch)| BatchRecords::new(header, batch)) {
-            Some(records) => self.reading = Some(Reading { partition, records, from, bytes, next: from }),
-            None => self.core.consumed(partition, AssignmentEpoch::default(), bytes),
+        let Some((header, batch)) = fetched.clone().into_batch() else {
+            self.core.consumed(partition, AssignmentEpoch::default(), bytes);
+            return Ok(true);
+        };
+        let now = self.core.cluster.env.now();
+        if let Some(records) = self.opener.open(header, batch, now) {
+            context::received(&self.core.topic.name, None, &fetched);
+            self.reading = Some(Reading { partition, records, from, bytes, next: from });
+            return Ok(true);
         }
+        self.items.push_front(Item::Batch(fetched));
+        let Err(refusal) = self.opener.check_wait(now) else { return Ok(false) };
+        let (topic, position) = (self.topic().to_owned(), from.to_string());
+        Err(ConsumeError::Refused { topic, partition: partition.get(), position, refusal })
     }
 
     fn close_batch(&mut self) {

@@ -1,13 +1,16 @@
 //! Which records a consumer wants, and which replicas it reads from. The choice of replica is pure: the caller supplies
 //! the live replicas, their load and a random number.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use busbar_proto::{
     NodeId,
     batch::RecordView,
     filter::{Filter, FilterError},
 };
+
+/// More headers are read once for all of a filter's tests, instead of once for each.
+const SEARCHED_HEADERS_MAX: usize = 64;
 
 /// Which replica of a partition is read.
 ///
@@ -44,7 +47,15 @@ impl Selection {
 
     /// Whether a record matches the filter. This check is exact; the broker checks only the batch's digest.
     pub(crate) fn wants(&self, record: &RecordView) -> bool {
-        self.filter.as_ref().is_none_or(|filter| filter.matches(|name| record.header(name).map(|value| &value[..])))
+        let Some(filter) = &self.filter else { return true };
+        if record.header_slices().len() <= SEARCHED_HEADERS_MAX {
+            return filter.matches(|name| record.header(name).map(|value| &value[..]));
+        }
+        let mut values: BTreeMap<&str, Option<&[u8]>> = filter.names().into_iter().map(|name| (name, None)).collect();
+        for (name, value) in record.header_slices() {
+            values.entry(name).and_modify(|last| *last = value);
+        }
+        filter.matches(|name| values.get(name).copied().flatten())
     }
 }
 

@@ -93,7 +93,7 @@ impl ConsumedRecord {
 
     /// The record's W3C baggage. Several `baggage` headers are one list.
     pub fn baggage(&self) -> Option<&str> {
-        let values = || self.headers().filter(|(name, _)| *name == BAGGAGE).map(|(_, value)| &value[..]);
+        let values = || self.header_slices().filter(|(name, _)| *name == BAGGAGE).map(|(_, it)| it.unwrap_or_default());
         let list = match values().count() {
             0 | 1 => values().next()?,
             _ => self.joined_baggage.get_or_init(|| values().collect::<Vec<_>>().join(&b',').into()),

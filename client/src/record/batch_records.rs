@@ -3,11 +3,18 @@
 //! Invariant: an error comes before the record at the batch's last offset, so a reader that stops at the error has not
 //! passed the batch.
 
+use std::collections::VecDeque;
+
 use busbar_proto::{
     Offset,
     batch::{BatchError, BatchHeader, RecordView, Records, records},
 };
 use bytes::Bytes;
+
+/// A record with more headers is slow to parse.
+const QUICK_HEADERS_MAX: usize = 4096;
+
+type Parsed = Result<RecordView, BatchError>;
 
 /// Iterates over a batch's records; ends after the first error.
 #[derive(Clone, Debug)]
@@ -16,15 +23,46 @@ pub(crate) struct BatchRecords {
     records: Option<Records>,
     /// Why the batch could not be opened, until that is returned.
     error: Option<BatchError>,
+    /// The items that `records` has passed.
+    index: usize,
+    /// Items that are parsed already: each with its index, and the iterator after it.
+    ahead: VecDeque<(usize, Parsed, Records)>,
 }
 
 impl BatchRecords {
     /// Decompresses a verified batch. A control batch has no records for the application.
     pub(crate) fn new(header: BatchHeader, batch: Bytes) -> Self {
-        match (!header.attributes.is_control()).then(|| records(batch)).transpose() {
-            Ok(records) => Self { header, records, error: None },
-            Err(error) => Self { header, records: None, error: Some(error) },
+        Self::of(header, (!header.attributes.is_control()).then(|| records(batch)).transpose())
+    }
+
+    pub(crate) fn of(header: BatchHeader, opened: Result<Option<Records>, BatchError>) -> Self {
+        let (records, error) = match opened {
+            Ok(records) => (records.map(Records::packed), None),
+            Err(error) => (None, Some(error)),
+        };
+        Self { header, records, error, index: 0, ahead: VecDeque::new() }
+    }
+
+    /// Parses the slow records now, for a caller that may block.
+    pub(crate) fn parse_ahead(mut self) -> Self {
+        let Some(mut records) = self.records.clone() else { return self };
+        for index in self.index.. {
+            match records.next() {
+                Some(Ok(view)) if view.header_slices().len() <= QUICK_HEADERS_MAX => {}
+                Some(parsed) => self.ahead.push_back((index, parsed, records.clone())),
+                None => break,
+            }
         }
+        self
+    }
+
+    fn parse(&mut self) -> Option<Parsed> {
+        let Some(records) = &mut self.records else { return self.error.take().map(Err) };
+        let ahead = self.ahead.pop_front_if(|(index, ..)| *index == self.index);
+        self.index += 1;
+        let Some((_, parsed, rest)) = ahead else { return records.next() };
+        *records = rest;
+        Some(parsed)
     }
 
     pub(crate) fn header(&self) -> &BatchHeader {
@@ -41,11 +79,10 @@ impl Iterator for BatchRecords {
     type Item = Result<RecordView, BatchError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let Some(records) = &mut self.records else { return self.error.take().map(Err) };
-        let record = records.next()?;
+        let record = self.parse()?;
         let is_last = record.as_ref().is_ok_and(|view| view.offset.advance(1) == self.header.next_offset());
         // No record can follow the last offset, so whatever follows is an error.
-        if is_last { records.next().or(Some(record)) } else { Some(record) }
+        if is_last { self.parse().or(Some(record)) } else { Some(record) }
     }
 }
 
@@ -58,13 +95,16 @@ mod tests {
     /// Whether each item is a record, in a batch of two records with these attributes and extra bytes.
     fn read(attributes: u16, extra: &[u8]) -> Vec<bool> {
         let mut builder = BatchBuilder::new(BatchOptions::default());
-        (0..2).for_each(|_| builder.push(0, None, None, NO_HEADERS).expect("fits"));
+        builder.push(0, None, None, &vec![("", ""); QUICK_HEADERS_MAX + 1]).expect("fits");
+        builder.push(0, None, None, NO_HEADERS).expect("fits");
         let batch = builder.build(ProducerState::NONE);
         let mut header = BatchHeader::parse(&batch).expect("a header");
         header.attributes = Attributes::from_bits(attributes);
         header.batch_length += extra.len() as u32;
         let batch = [&header.encode()[..], &batch[HEADER_BYTES..], extra].concat();
-        BatchRecords::new(header, batch.into()).map(|record| record.is_ok()).collect()
+        let records = BatchRecords::new(header, batch.into());
+        assert!(records.clone().parse_ahead().eq(records.clone()));
+        records.map(|record| record.is_ok()).collect()
     }
 
     #[test]

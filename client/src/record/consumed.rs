@@ -3,11 +3,17 @@
 
 use std::sync::{Arc, OnceLock};
 
-use busbar_proto::{PartitionId, batch::RecordView};
+use busbar_proto::{
+    PartitionId,
+    batch::{HeaderSlices, RecordView},
+};
 use bytes::Bytes;
 
 use super::null_header::NULL;
 use crate::schedule::{self, DELIVER_AT, EXPIRES_AT};
+
+/// What a header takes beside its name and value, once it is listed or printed.
+const HEADER_OVERHEAD_BYTES: usize = 72;
 
 static EMPTY: Bytes = Bytes::new();
 
@@ -34,13 +40,17 @@ impl ConsumedRecord {
     }
 
     /// A copy that shares no memory with the batch.
-    pub(crate) fn detached(&self) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn detached(&self) -> Self {
         Self::new(self.topic.clone(), self.partition, self.view.detached())
     }
 
-    /// Bytes of the key, the value and the headers.
-    pub(crate) fn payload_bytes(&self) -> usize {
-        let headers = self.headers().map(|(name, value)| name.len() + value.len()).sum::<usize>();
+    /// Bytes of the key, the value and the headers. An empty header counts too.
+    #[doc(hidden)]
+    pub fn payload_bytes(&self) -> usize {
+        let headers = self.header_slices();
+        let headers = headers.bytes() + headers.len() * HEADER_OVERHEAD_BYTES;
         self.view.key.as_ref().map_or(0, Bytes::len) + self.value().len() + headers
     }
 
@@ -82,12 +92,17 @@ impl ConsumedRecord {
     /// Names and values of the headers, in order; names may repeat. A null value reads as empty, and stays null if it
     /// is cloned into a [`Record`](crate::Record).
     pub fn headers(&self) -> impl Iterator<Item = (&str, &Bytes)> {
-        self.view.headers.iter().map(|header| (header.key(), header.value.as_ref().unwrap_or(&NULL)))
+        self.nullable_headers().map(|(name, value)| (name, value.unwrap_or(&NULL)))
     }
 
     /// Like [`Self::headers`], with `None` for a null value.
     pub fn nullable_headers(&self) -> impl Iterator<Item = (&str, Option<&Bytes>)> {
-        self.view.headers.iter().map(|header| (header.key(), header.value.as_ref()))
+        self.view.shared_headers()
+    }
+
+    /// Like [`Self::nullable_headers`], with borrowed values. It allocates nothing, however many headers there are.
+    pub fn header_slices(&self) -> HeaderSlices<'_> {
+        self.view.header_slices()
     }
 
     /// The value of the last header of that name.

@@ -18,7 +18,7 @@ impl AssignmentEpoch {
 }
 
 /// One verified batch, or a range that the broker's filter skipped.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct FetchedBatch {
     pub(crate) partition: PartitionId,
     pub(crate) assignment_epoch: AssignmentEpoch,

@@ -24,6 +24,7 @@ mod error;
 mod header;
 mod lz4;
 mod record;
+mod record_headers;
 mod snappy;
 
 pub use builder::{BatchBuilder, BatchOptions, Full, NO_HEADERS, ProducerState};
@@ -33,6 +34,7 @@ pub use chunked::ChunkedBatch;
 pub use compress::{Compression, UnknownCompression};
 pub use error::{BatchError, RecordFault};
 pub use header::{Attributes, BatchHeader, HEADER_BYTES, Split, split, stamp, verify, verify_stored};
-pub use record::{RecordHeader, RecordView, Records, records, records_section, records_within};
+pub use record::{RecordView, Records, records, records_section, records_within};
+pub use record_headers::{HeaderSlices, RecordHeader};
 
 pub use crate::varint::VarintError;

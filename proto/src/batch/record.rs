@@ -1,7 +1,9 @@
 //! An iterator over a batch's records. The records share the memory of the batch or of its decompressed section.
 //!
 //! Invariant: every length is checked against the bytes left in its record before use. A header count only bounds a
-//! loop and never sizes a buffer.
+//! loop, and sizes nothing before its headers are read.
+
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -9,15 +11,18 @@ use super::{
     compress,
     error::{BatchError, RecordFault},
     header::{BatchHeader, HEADER_BYTES, check_count, check_length},
+    record_headers::{self, HeaderSlices, RecordHeader},
 };
 use crate::varint::{self, VarintError};
 use crate::{limits, offset::Offset};
 
 /// The smallest record: length, attributes, two deltas, null key, null value and header count, a byte each.
 pub(super) const RECORD_BYTES_MIN: usize = 7;
-/// The most headers of one record: as many as an uncompressed batch can hold. A parsed header takes 32 times the space
+/// The most headers of one record: as many as an uncompressed batch can hold. A parsed header takes 36 times the space
 /// of the smallest encoded one, so the limit on decompressed bytes alone would allow gigabytes.
 const HEADERS_MAX: usize = limits::BATCH_BYTES_MAX as usize / 2;
+/// [`Records::packed`] lists up to this many headers.
+const LISTED_HEADERS_MAX: usize = 64;
 
 /// One record, sharing memory with its batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,40 +42,31 @@ pub struct RecordView {
 impl RecordView {
     /// The value of the last header with this name; `None` if there is none or its value is null.
     pub fn header(&self, name: &str) -> Option<&Bytes> {
-        self.headers.iter().rfind(|header| header.key() == name)?.value.as_ref()
+        record_headers::last(&self.headers, name)
+    }
+
+    /// The names and values of the headers, in order.
+    pub fn header_slices(&self) -> HeaderSlices<'_> {
+        HeaderSlices::of(&self.headers)
+    }
+
+    /// Like [`Self::header_slices`], with values that can outlive the record. A packed value then takes 40 bytes more.
+    pub fn shared_headers(&self) -> impl Iterator<Item = (&str, Option<&Bytes>)> {
+        let numbered = self.header_slices().enumerate();
+        numbered.map(|(index, (name, value))| (name, record_headers::shared(&self.headers, index, value)))
     }
 
     /// Copies the record, so that it does not keep its batch's memory alive.
     #[must_use]
     pub fn detached(&self) -> Self {
         let copy = |bytes: &Option<Bytes>| bytes.as_ref().map(|bytes| Bytes::copy_from_slice(bytes));
-        let header = |header: &RecordHeader| RecordHeader {
-            key: Bytes::copy_from_slice(&header.key),
-            value: copy(&header.value),
-        };
         Self {
             offset: self.offset,
             timestamp_ms: self.timestamp_ms,
             key: copy(&self.key),
             value: copy(&self.value),
-            headers: self.headers.iter().map(header).collect(),
+            headers: self.headers.iter().map(RecordHeader::detached).collect(),
         }
-    }
-}
-
-/// A record's header.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RecordHeader {
-    /// Invariant: valid UTF-8, checked during parsing.
-    key: Bytes,
-    /// The value.
-    pub value: Option<Bytes>,
-}
-
-impl RecordHeader {
-    /// The name.
-    pub fn key(&self) -> &str {
-        std::str::from_utf8(&self.key).unwrap_or_default()
     }
 }
 
@@ -96,6 +92,8 @@ pub fn records_within(batch: Bytes, limit: usize) -> Result<Records, BatchError>
         next_delta: 0,
         ended: false,
         keeps_headers: true,
+        listed_max: HEADERS_MAX,
+        headers_max: HEADERS_MAX,
     })
 }
 
@@ -125,12 +123,36 @@ pub struct Records {
     next_delta: u32,
     ended: bool,
     keeps_headers: bool,
+    /// A record with more headers has them packed.
+    listed_max: usize,
+    headers_max: usize,
 }
 
 impl Records {
     /// The batch's header.
     pub const fn header(&self) -> &BatchHeader {
         &self.header
+    }
+
+    /// Leaves a long list of headers encoded, so that a record takes about as much memory as it has bytes. The headers
+    /// must then be read with the methods of [`RecordView`], not from its field.
+    #[must_use]
+    pub fn packed(self) -> Self {
+        Self { listed_max: LISTED_HEADERS_MAX, ..self }
+    }
+
+    /// Makes a record with more than `limit` headers an error.
+    #[must_use]
+    pub fn headers_max(self, limit: usize) -> Self {
+        Self { headers_max: limit.min(HEADERS_MAX), ..self }
+    }
+
+    /// Gives the decompressed records an owner, which is dropped with the last of them. It must keep their bytes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn owned_by<T: AsRef<[u8]> + Send + 'static>(mut self, owner: impl FnOnce(Bytes) -> T) -> Self {
+        self.cursor.bytes = Bytes::from_owner(owner(self.cursor.bytes));
+        self
     }
 
     /// Checks that the remaining records can be read, without allocating for them.
@@ -150,7 +172,7 @@ impl Records {
         let offset_delta = self.offset_delta(body.varint("offset delta")?)?;
         let key = body.nullable("key length")?;
         let value = body.nullable("value length")?;
-        let headers = read_headers(&mut body, self.keeps_headers)?;
+        let headers = self.read_headers(&mut body)?;
         match body.left() {
             0 => {}
             bytes => return Err(RecordFault::Unread { bytes }),
@@ -166,6 +188,29 @@ impl Records {
             value,
             headers,
         })
+    }
+
+    fn read_headers(&self, body: &mut Cursor) -> Result<Vec<RecordHeader>, RecordFault> {
+        let found = body.varint("header count")?;
+        let max = (body.left() / 2).min(self.headers_max);
+        let count = usize::try_from(found).ok().filter(|&count| count <= max);
+        let count = count.ok_or(RecordFault::Length { field: "header count", found: found.into(), min: 0, max })?;
+        let (start, is_packed, mut headers) = (body.at, count > self.listed_max, Vec::new());
+        for _ in 0..count {
+            let length = body.length("header key length", 0)?.unwrap_or(0);
+            let key = body.skip(length);
+            if std::str::from_utf8(&body.bytes[key.clone()]).is_err() {
+                return Err(RecordFault::HeaderKey);
+            }
+            let value = body.length("header value length", -1)?.map(|length| body.skip(length));
+            if self.keeps_headers && !is_packed {
+                headers.push(RecordHeader::new(body.bytes.slice(key), value.map(|value| body.bytes.slice(value))));
+            }
+        }
+        if self.keeps_headers && is_packed {
+            headers.push(RecordHeader::packed(body.bytes.slice(start..body.at), count));
+        }
+        Ok(headers)
     }
 
     /// Deltas must increase, so that offsets are unique and a reader can skip within a batch.
@@ -205,30 +250,6 @@ impl Iterator for Records {
 }
 
 impl std::iter::FusedIterator for Records {}
-
-fn read_headers(body: &mut Cursor, keep: bool) -> Result<Vec<RecordHeader>, RecordFault> {
-    let count = body.varint("header count")?;
-    let max = (body.left() / 2).min(HEADERS_MAX);
-    let count = usize::try_from(count).ok().filter(|&count| count <= max).ok_or(RecordFault::Length {
-        field: "header count",
-        found: count.into(),
-        min: 0,
-        max,
-    })?;
-    let mut headers = Vec::new();
-    for _ in 0..count {
-        let length = body.length("header key length", 0)?.unwrap_or(0);
-        let key = body.take(length);
-        if std::str::from_utf8(&key).is_err() {
-            return Err(RecordFault::HeaderKey);
-        }
-        let value = body.nullable("header value length")?;
-        if keep {
-            headers.push(RecordHeader { key, value });
-        }
-    }
-    Ok(headers)
-}
 
 /// A position in shared bytes.
 #[derive(Clone, Debug)]
@@ -280,9 +301,13 @@ impl Cursor {
 
     /// Takes the next `length` bytes. The caller has checked `length` against [`Self::left`].
     fn take(&mut self, length: usize) -> Bytes {
-        let taken = self.bytes.slice(self.at..self.at + length);
+        let taken = self.skip(length);
+        self.bytes.slice(taken)
+    }
+
+    fn skip(&mut self, length: usize) -> Range<usize> {
         self.at += length;
-        taken
+        self.at - length..self.at
     }
 }
 

@@ -96,7 +96,7 @@ fn print_batch(
     from: u64,
 ) -> io::Result<Result<(), BatchError>> {
     let records = match batch::verify_stored(&batch).and_then(|_| batch::records(batch)) {
-        Ok(records) => records,
+        Ok(records) => records.packed(),
         Err(error) => return Ok(Err(error)),
     };
     for record in records {
@@ -105,16 +105,8 @@ fn print_batch(
             Ok(record) => record,
             Err(error) => return Ok(Err(error)),
         };
-        let view = RecordView {
-            topic,
-            partition,
-            offset: record.offset.get(),
-            timestamp_ms: record.timestamp_ms,
-            key: record.key.as_deref(),
-            headers: record.headers.iter().map(|header| (header.key(), header.value.as_deref())).collect(),
-            value: record.value.as_deref(),
-        };
-        writeln!(out, "{}", serde_json::to_string(&view)?)?;
+        serde_json::to_writer(&mut *out, &RecordView::in_batch(topic, partition, &record))?;
+        writeln!(out)?;
     }
     Ok(Ok(()))
 }

@@ -58,8 +58,15 @@ mod tests {
     fn every_key_that_sub_prints_is_known_and_any_timestamp_passes() {
         for bytes in [&b"text"[..], b"\xff"] {
             let (key, value) = (Some(bytes), Some(bytes));
-            let view =
-                RecordView { topic: "t", partition: 1, offset: 2, timestamp_ms: -1, key, headers: vec![], value };
+            let view = RecordView {
+                topic: "t",
+                partition: 1,
+                offset: 2,
+                timestamp_ms: -1,
+                key,
+                headers: Default::default(),
+                value,
+            };
             let Parsed { record, unknown_keys } = parse(&serde_json::to_vec(&view).unwrap()).unwrap();
             assert_eq!((record.timestamp_ms, unknown_keys), (Some(-1), vec![]));
         }

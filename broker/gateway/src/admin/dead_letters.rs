@@ -1,8 +1,8 @@
 //! Dead letters: counting, reading and replaying them.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
-use axum::extract::State;
+use axum::{extract::State, response::Response};
 use busbar_client::{DeadLetterFilter, DeadLetterRecord, Reason};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
@@ -13,8 +13,10 @@ use super::{PageInfo, page, topics::TopicPath, within};
 use crate::{
     caller::Caller,
     extract::{Json, Path, Query},
+    json,
     paging::Paging,
     problem::Problem,
+    response_budget::SMALL_BYTES,
     state::Gateway,
     views::{
         dead_letters::{self, DeadLetterTopic, Metadata, Replay},
@@ -62,7 +64,7 @@ async fn list_dead_letter_topics(
         }
         Ok(DeadLetterTopicList { topics, page })
     };
-    search(&gateway.reads, count).await.map(Json)
+    search(&gateway.reads, gateway.documents.batches().scope(count)).await.map(Json)
 }
 
 /// Runs a search in one of the node's slots for reads. The deadline includes the wait for the slot.
@@ -105,9 +107,8 @@ struct DeadLetter {
 
 impl DeadLetter {
     fn of(letter: &DeadLetterRecord) -> Self {
-        let own: BTreeSet<&str> = letter.original_headers().map(|(name, _)| name).collect();
         let mut record = RecordJson::of(letter);
-        record.retain_headers(|name| own.contains(name));
+        record.retain_headers(DeadLetterRecord::is_original_header);
         Self { record, metadata: Metadata::of(letter.metadata()), replayed: letter.was_replayed() }
     }
 }
@@ -123,7 +124,7 @@ async fn read_dead_letters(
     Path(path): Path<TopicPath>,
     Query(selection): Query<Selection>,
     Query(paging): Query<Paging>,
-) -> Result<Json<DeadLetterList>, Problem> {
+) -> Result<Response, Problem> {
     let (limit, mut filter) = (paging.limit()?, filter(selection.waiting == Some(true), selection.group));
     if let Some(after) = &paging.after {
         let parsed = after.split_once('/').and_then(|(left, right)| left.parse().ok().zip(right.parse().ok()));
@@ -137,18 +138,17 @@ async fn read_dead_letters(
             if letters.len() == limit || bytes >= PAGE_BYTES {
                 return Ok(DeadLetterList { letters, next: last });
             }
-            bytes += size_of_record(&letter);
+            bytes += letter.payload_bytes();
             last = Some(format!("{}/{}", letter.partition(), letter.offset()));
             letters.push(DeadLetter::of(&letter));
         }
         Ok(DeadLetterList { letters, next: None })
     };
-    search(&gateway.reads, read).await.map(Json)
-}
-
-fn size_of_record(letter: &DeadLetterRecord) -> usize {
-    let headers = letter.nullable_headers().map(|(name, value)| name.len() + value.map_or(0, |value| value.len()));
-    letter.key().map_or(0, |key| key.len()) + letter.value().len() + headers.sum::<usize>()
+    let page = search(&gateway.reads, gateway.documents.batches().scope(read)).await?;
+    if !gateway.documents.has_room() && json::encode(&page, SMALL_BYTES).is_none() {
+        gateway.documents.require_room()?;
+    }
+    Ok(gateway.documents.respond(page))
 }
 
 fn filter(only_pending: bool, group: Option<String>) -> DeadLetterFilter {
@@ -190,6 +190,7 @@ struct LetterPosition {
     request_body = ReplayOptions, responses((status = OK, description = "What was replayed.", body = Replay)))]
 async fn replay_dead_letters(
     caller: Caller,
+    State(gateway): State<Gateway>,
     Path(path): Path<TopicPath>,
     Json(options): Json<ReplayOptions>,
 ) -> Result<Json<Replay>, Problem> {
@@ -201,7 +202,8 @@ async fn replay_dead_letters(
         within("the number of letters", letters.len(), 0, SELECTED_MAX)?;
         filter = filter.among(letters.iter().map(|letter| (letter.partition, letter.offset)));
     }
-    Ok(Json(Replay::run(&caller.client().dead_letters(path.topic), filter, options.to, options.dry_run).await?))
+    let letters = caller.client().dead_letters(path.topic);
+    Ok(Json(gateway.documents.batches().scope(Replay::run(&letters, filter, options.to, options.dry_run)).await?))
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Topics, their partitions, and the state of one record.
 
-use axum::http::StatusCode;
+use axum::{extract::State, http::StatusCode};
 use busbar_client::{Cleanup, Durability, Reason, TopicChanges, TopicOptions};
 use busbar_proto::limits::{BATCH_BYTES_MAX, PARTITIONS_PER_TOPIC_MAX, REPLICAS_MAX};
 use serde::{Deserialize, Serialize};
@@ -279,6 +279,7 @@ struct RecordOptions {
     responses((status = OK, description = "The record's state, also if it does not exist.", body = RecordState)))]
 async fn explain_record(
     caller: Caller,
+    State(gateway): State<Gateway>,
     Path(RecordPath { topic, partition, offset }): Path<RecordPath>,
     Query(options): Query<RecordOptions>,
 ) -> Result<Json<RecordState>, Problem> {
@@ -292,5 +293,6 @@ async fn explain_record(
     if let Some(topic) = options.dead_letter {
         query = query.dead_letter_topic(topic);
     }
-    Ok(Json(RecordState::new(&topic, partition, offset, &query.run().await?)))
+    let report = gateway.documents.batches().scope(query.run()).await?;
+    Ok(Json(RecordState::new(&topic, partition, offset, &report)))
 }

@@ -6,31 +6,43 @@ use busbar_client::Record;
 use bytes::Bytes;
 use serde_json::value::RawValue;
 
-use crate::{body, events, problem::Problem, views::record::NewRecord};
+use crate::{
+    body::{self, Reservation},
+    events,
+    json::{self, Items},
+    problem::Problem,
+    views::record::{HEADERS_MAX, NewRecord},
+};
 
 const RECORDS_MAX: usize = 10_000;
+/// What a record and a header take in memory beside their bytes.
+const RECORD_BYTES: usize = 256;
+const HEADER_BYTES: usize = 128;
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
 const HEADER_PREFIX: &str = "busbar-header-";
 /// Request headers that become record headers of the same name.
 const TRACE_HEADERS: [&str; 3] = ["traceparent", "tracestate", "baggage"];
 const TIME_HEADERS: [&str; 2] = ["busbar-deliver-at", "busbar-expires-at"];
 
-pub(super) struct Input {
-    pub(super) records: Vec<Record>,
+pub(crate) struct Input {
+    pub(crate) records: Vec<Record>,
     /// Whether the body's format is a list, even if it has one record.
     pub(super) is_list: bool,
+    _reservation: Reservation,
 }
 
-pub(super) fn parse(headers: &HeaderMap, body: Bytes) -> Result<Input, Problem> {
+/// `reservation` grows with the records as they are parsed.
+pub(crate) fn parse(headers: &HeaderMap, body: Bytes, mut reservation: Reservation) -> Result<Input, Problem> {
     let (mut records, is_list) = match &*body::media_type(headers) {
         "application/x-ndjson" | "application/ndjson" | "application/jsonl" => {
             let lines = (1..).zip(body.split(|&byte| byte == b'\n')).filter(|(_, line)| !line.trim_ascii().is_empty());
-            (list("line", lines, record_of_line)?, true)
+            (list("line", lines, &mut reservation, record_of_line)?, true)
         }
         events::BATCH => {
-            let batch: Vec<&RawValue> = serde_json::from_slice(&body).map_err(Problem::invalid)?;
-            let batch = (1..).zip(batch.iter().map(|event| event.get().as_bytes()));
-            (list("event", batch, |event| events::from_structured(body.slice_ref(event)))?, true)
+            let batch: Items<&RawValue, RECORDS_MAX> =
+                serde_json::from_slice(&body).map_err(json::brief).map_err(Problem::invalid)?;
+            let batch = (1..).zip(batch.0.iter().map(|event| event.get().as_bytes()));
+            (list("event", batch, &mut reservation, |event| events::from_structured(body.slice_ref(event)))?, true)
         }
         events::STRUCTURED => (vec![events::from_structured(body).map_err(Problem::invalid)?], false),
         other if other.starts_with("application/cloudevents") => {
@@ -49,28 +61,45 @@ pub(super) fn parse(headers: &HeaderMap, body: Bytes) -> Result<Input, Problem> 
             (vec![record], false)
         }
     };
-    apply_headers(headers, &mut records)?;
-    Ok(Input { records, is_list })
+    if !is_list {
+        reservation.grow(records.iter().map(overhead).sum())?;
+    }
+    apply_headers(headers, &mut records, &mut reservation)?;
+    Ok(Input { records, is_list, _reservation: reservation })
+}
+
+fn overhead(record: &Record) -> usize {
+    RECORD_BYTES + record.headers.len() * HEADER_BYTES
+}
+
+fn too_many(limit: usize, what: &str) -> Problem {
+    Problem::invalid(format_args!("a request has at most {limit} {what}")).with_status(StatusCode::PAYLOAD_TOO_LARGE)
 }
 
 fn list<'a>(
     unit: &str,
     items: impl Iterator<Item = (usize, &'a [u8])>,
+    reservation: &mut Reservation,
     parse: impl Fn(&'a [u8]) -> Result<Record, String>,
 ) -> Result<Vec<Record>, Problem> {
-    let mut records = Vec::new();
+    let (mut records, mut headers) = (Vec::new(), 0);
     for (number, item) in items {
         if records.len() == RECORDS_MAX {
-            let problem = Problem::invalid(format_args!("a request has at most {RECORDS_MAX} records"));
-            return Err(problem.with_status(StatusCode::PAYLOAD_TOO_LARGE));
+            return Err(too_many(RECORDS_MAX, "records"));
         }
-        records.push(parse(item).map_err(|error| Problem::invalid(format_args!("{unit} {number}: {error}")))?);
+        let record = parse(item).map_err(|error| Problem::invalid(format_args!("{unit} {number}: {error}")))?;
+        headers += record.headers.len();
+        if headers > HEADERS_MAX {
+            return Err(too_many(HEADERS_MAX, "record headers and attributes"));
+        }
+        reservation.grow(overhead(&record))?;
+        records.push(record);
     }
     Ok(records)
 }
 
 /// The request's headers apply to each record, unless it has its own key, partition or header of that name.
-fn apply_headers(headers: &HeaderMap, records: &mut [Record]) -> Result<(), Problem> {
+fn apply_headers(headers: &HeaderMap, records: &mut [Record], reservation: &mut Reservation) -> Result<(), Problem> {
     let key = match (bytes(headers, "busbar-key"), bytes(headers, "busbar-key-base64")) {
         (Some(_), Some(_)) => return Err(Problem::invalid("send Busbar-Key or Busbar-Key-Base64, not both")),
         (key, None) => key,
@@ -95,6 +124,7 @@ fn apply_headers(headers: &HeaderMap, records: &mut [Record]) -> Result<(), Prob
         let problem = Problem::invalid("the request's headers are too large to be copied to this many records");
         return Err(problem.with_status(StatusCode::PAYLOAD_TOO_LARGE));
     }
+    reservation.grow(shared_bytes * records.len())?;
     for record in records {
         record.key = record.key.take().or_else(|| key.clone());
         record.partition = record.partition.or(partition);
@@ -126,7 +156,7 @@ fn number<T: std::str::FromStr>(headers: &HeaderMap, name: &str) -> Result<Optio
 }
 
 fn record_of_line(line: &[u8]) -> Result<Record, String> {
-    let record = serde_json::from_slice::<NewRecord>(line).map_err(|error| error.to_string())?.into_record()?;
+    let record = serde_json::from_slice::<NewRecord>(line).map_err(json::brief)?.into_record()?;
     if record.timestamp_ms.is_some_and(|at| !(0..=events::TIMESTAMP_MS_MAX).contains(&at)) {
         return Err("the timestamp must be in milliseconds, between the years 1970 and 9999".to_owned());
     }
@@ -137,9 +167,9 @@ fn record_of_line(line: &[u8]) -> Result<Record, String> {
 mod tests {
     use super::*;
 
-    fn parsed(headers: &[(&'static str, &str)], body: &'static str) -> Result<Vec<Record>, String> {
+    fn parsed(headers: &[(&'static str, &str)], body: &str) -> Result<Vec<Record>, String> {
         let headers = headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
-        parse(&headers, body.into())
+        parse(&headers, body.to_owned().into(), body::BodyBudget::default().reservation())
             .map(|input| input.records)
             .map_err(|problem| serde_json::to_string(&problem).unwrap())
     }
@@ -170,5 +200,18 @@ mod tests {
     fn a_timestamp_must_be_a_date() {
         let parses = |at: i64| record_of_line(format!(r#"{{"value":"a","timestamp":{at}}}"#).as_bytes()).is_ok();
         assert_eq!([-1, 0, events::TIMESTAMP_MS_MAX, i64::MAX].map(parses), [false, true, true, false]);
+    }
+
+    #[test]
+    fn headers_are_limited_in_a_record_and_in_a_request_and_count_in_the_budget() {
+        let line = |count| format!("{{\"value\":\"\",\"headers\":[{}]}}\n", vec![r#"{"name":""}"#; count].join(","));
+        let lines = [("content-type", "application/x-ndjson")];
+        assert!(parsed(&lines, &line(HEADERS_MAX + 1)).unwrap_err().contains("line 1: a record has at most"));
+        assert!(parsed(&lines, &line(100_001).repeat(3)).unwrap_err().contains("at most 300000 record headers"));
+        let mut nearly_all = body::BodyBudget::default().reservation();
+        nearly_all.grow(64 << 20).unwrap();
+        let headers = lines.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
+        let refused = parse(&headers, line(1000).into(), nearly_all).err().unwrap();
+        assert_eq!(refused.reason(), busbar_client::Reason::Overloaded);
     }
 }

@@ -1,6 +1,6 @@
 //! `POST /v1/topics/{topic}/records`. The response follows the acknowledgements of all records.
 
-mod input;
+pub(crate) mod input;
 mod publisher;
 mod rounds;
 
@@ -91,7 +91,7 @@ struct PublishHeaders {
 ///
 /// The content type chooses the format. Any type that is not listed makes the body the value of one record, and with
 /// `ce-` headers that is a CloudEvent in binary mode. `Busbar-Header-NAME` adds the record header `name`. Request
-/// headers are defaults for the records of a list. A body has at most 8 MiB and 10,000 records.
+/// headers are defaults for the records of a list. A body has at most 8 MiB, 10,000 records and 300,000 headers.
 ///
 /// If a list fails after some of it was sent, the problem has `records`, with the `outcome` of each: `stored` (with its
 /// offset), `not_stored` or `unknown`.
@@ -116,17 +116,18 @@ pub(crate) async fn publish(
 ) -> Result<Response, Problem> {
     let (Parts { headers, .. }, body) = request.into_parts();
     let idempotency_key = input::idempotency_key(&headers)?;
-    let (body, _reservation) = gateway.bodies.read(&headers, body, BODY_BYTES_MAX).await?;
-    let input = input::parse(&headers, body)?;
+    let cache_key = (caller.key(), topic);
+    let open = || Publisher::open(caller.client(), &cache_key.1);
+    let mut publisher = gateway.producers.get_or_open(&cache_key, open).await?;
+    publisher.authorize(caller.client()).await?;
+    let (body, reservation) = gateway.bodies.read(&headers, body, BODY_BYTES_MAX).await?;
+    let input = gateway.bodies.parse(body, move |body| input::parse(&headers, body, reservation)).await?;
     if input.records.len() > SMALL_LIST_RECORDS {
         gateway.documents.require_room()?;
     }
     let idempotency_key = idempotency_key.map(|key| bind(caller.identity().principal(), &key, &input.records));
-    let cache_key = (caller.key(), topic);
     let mut may_reopen = true;
     loop {
-        let open = || Publisher::open(caller.client(), &cache_key.1);
-        let publisher = gateway.producers.get_or_open(&cache_key, open).await?;
         let outcomes = match &idempotency_key {
             // Boxed, because it would enlarge the future of every publish.
             Some(key) => Box::pin(publisher.send_once(key.as_ref(), &input.records)).await,
@@ -137,6 +138,7 @@ pub(crate) async fn publish(
             gateway.producers.remove(&cache_key, &publisher);
             // The topic may have been created again since the producer was opened.
             if std::mem::take(&mut may_reopen) && outcomes.iter().all(is_not_stored) {
+                publisher = gateway.producers.get_or_open(&cache_key, open).await?;
                 continue;
             }
         }

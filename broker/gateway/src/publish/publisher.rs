@@ -26,6 +26,9 @@ const OUTCOME_TIMEOUT: Duration = DELIVERY_TIMEOUT.saturating_add(Duration::from
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Sending a round visits every partition. In a wider topic, the producer's send slots make batches grow.
 const ROUND_PARTITIONS_MAX: u32 = 32;
+/// How often the caller's right is checked ahead of a body, and how long a request waits for that.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) struct Publisher {
     builder: ProducerBuilder,
@@ -33,6 +36,8 @@ pub(crate) struct Publisher {
     /// Sends the rounds. It is opened for the first one.
     lingering: OnceCell<Producer>,
     rounds: Mutex<Rounds>,
+    /// When a check last found no denial.
+    allowed_at: Mutex<Option<Instant>>,
 }
 
 /// Counts a request as in flight until it is dropped.
@@ -42,7 +47,26 @@ impl Publisher {
     pub(super) async fn open(client: &Client, topic: &str) -> Result<Self, Problem> {
         let builder = client.producer(topic).delivery_timeout(DELIVERY_TIMEOUT);
         let producer = builder.clone().build().await?;
-        Ok(Self { builder, producer, lingering: OnceCell::new(), rounds: Mutex::default() })
+        Ok(Self {
+            builder,
+            producer,
+            lingering: OnceCell::new(),
+            rounds: Mutex::default(),
+            allowed_at: Mutex::default(),
+        })
+    }
+
+    /// Keeps a caller without the right from making the node read and parse a body. The brokers still check each batch.
+    pub(super) async fn authorize(&self, client: &Client) -> Result<(), Problem> {
+        let now = Instant::now();
+        if self.allowed_at.lock().is_some_and(|at| now < at + CHECK_INTERVAL) {
+            return Ok(());
+        }
+        if let Ok(Some(denial)) = timeout_at(now + CHECK_TIMEOUT, client.publish_denial(&self.producer)).await {
+            return Err(denial.into());
+        }
+        *self.allowed_at.lock() = Some(Instant::now());
+        Ok(())
     }
 
     /// Stops at the first record that the producer does not accept.

@@ -3,14 +3,19 @@
 use axum::http::{HeaderMap, header::ACCEPT};
 use busbar_client::ConsumedRecord;
 use bytes::Bytes;
+use futures::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
 use serde::Serialize;
 
 use super::params::{self, Format, Offsets};
 use crate::{
-    events,
+    events::{self, EventJson, EventView},
+    json,
     problem::Problem,
     response_budget::{Charge, SMALL_BYTES},
-    views::record::RecordJson,
+    views::record::{RecordJson, RecordView},
 };
 
 /// So a large record fills its chunk.
@@ -58,6 +63,8 @@ pub(super) struct Output {
     framing: Framing,
     format: Format,
     topic_tag: String,
+    /// What comes before the chunk, while a record is streamed.
+    pieces: Option<BoxStream<'static, Bytes>>,
     chunk: Vec<u8>,
     /// For the chunk's large record.
     charge: Option<Charge>,
@@ -73,6 +80,7 @@ impl Output {
             framing,
             format,
             topic_tag,
+            pieces: None,
             chunk: Vec::new(),
             charge: None,
             has_records: false,
@@ -90,27 +98,45 @@ impl Output {
         output
     }
 
-    pub(super) fn encode(&self, record: &ConsumedRecord) -> Vec<u8> {
-        let mut json = Vec::with_capacity(record.value().len() + 256);
-        // Writing to memory fails only for a map whose keys are not strings.
-        let _ = match self.format {
-            Format::Record => serde_json::to_writer(&mut json, &RecordJson::of(record)),
-            Format::CloudEvents => serde_json::to_writer(&mut json, &events::to_json(record)),
-        };
-        json
+    /// `None` if the record or its JSON has more than `limit` bytes.
+    pub(super) fn encode(&self, record: &ConsumedRecord, limit: usize) -> Option<Vec<u8>> {
+        match self.format {
+            _ if record.payload_bytes() > limit => None,
+            Format::Record => json::encode(&RecordView::of(record), limit),
+            Format::CloudEvents => json::encode(&EventView(RecordView::of(record)), limit),
+        }
     }
 
     /// Adds an encoded record to a chunk that is not full. `positions` are those after the record.
     pub(super) fn push(&mut self, json: &[u8], charge: Option<Charge>, positions: &Offsets) {
+        self.start_record();
+        self.chunk.extend_from_slice(json);
+        self.charge = charge.or(self.charge.take());
+        self.end_record(positions);
+    }
+
+    /// Like [`Self::push`], for a record that is encoded as it is sent. The output is full until then.
+    pub(super) fn push_streamed(&mut self, record: &ConsumedRecord, charge: Charge, positions: &Offsets) {
+        self.start_record();
+        let (before, record) = (stream::iter([self.take_chunk()]), RecordJson::of(record));
+        self.pieces = Some(match self.format {
+            Format::Record => before.chain(json::stream(record, charge)).boxed(),
+            Format::CloudEvents => before.chain(json::stream(EventJson(record), charge)).boxed(),
+        });
+        self.end_record(positions);
+    }
+
+    fn start_record(&mut self) {
         self.chunk.extend_from_slice(match self.framing {
             Framing::ServerSentEvents if self.is_event_open => b"\ndata: ",
             Framing::ServerSentEvents => b"data: ",
             Framing::Batch if self.has_records => b",",
             Framing::Lines | Framing::Batch => b"",
         });
-        self.chunk.extend_from_slice(json);
+    }
+
+    fn end_record(&mut self, positions: &Offsets) {
         self.chunk.push(b'\n');
-        self.charge = charge.or(self.charge.take());
         (self.has_records, self.is_event_open) = (true, self.framing == Framing::ServerSentEvents);
         if self.is_event_open && positions.len() <= ID_ON_EACH_EVENT_PARTITIONS_MAX {
             self.close_event(positions);
@@ -125,14 +151,21 @@ impl Output {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.chunk.len() >= CHUNK_BYTES
+        self.pieces.is_some() || self.chunk.len() >= CHUNK_BYTES
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.chunk.is_empty()
     }
 
-    pub(super) fn take(&mut self, positions: &Offsets) -> Bytes {
+    /// The next bytes to send. Cancel safe.
+    pub(super) async fn take(&mut self, positions: &Offsets) -> Bytes {
+        if let Some(pieces) = &mut self.pieces
+            && let Some(piece) = pieces.next().await
+        {
+            return piece;
+        }
+        self.pieces = None;
         if self.is_event_open {
             self.close_event(positions);
         }
@@ -148,7 +181,7 @@ impl Output {
         }
     }
 
-    /// The last chunk. A batch that fails stays without its closing bracket.
+    /// The last chunk, of an output that is not full. A batch that fails stays without its closing bracket.
     pub(super) fn finish(mut self, outcome: &Result<(), Problem>, positions: &Offsets) -> Bytes {
         if self.is_event_open {
             self.close_event(positions);

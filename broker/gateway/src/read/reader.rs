@@ -4,6 +4,7 @@
 //! are read a few partitions at a time, by a limited number of passes on the node. A pass that follows the topic has
 //! all partitions, and ends when it falls behind. Between passes, a read holds only its positions and one chunk.
 //! A large record needs room in the node's budget. Without it the pass ends, and the record is read again later.
+//! A very large one is encoded as it is sent, so it stays in memory after its pass.
 //!
 //! Invariant: each partition's position is the offset after its last record in the output, or after filtered ones.
 
@@ -23,6 +24,7 @@ use super::{
     plan::{Bounds, LEADER_TIMEOUT, Plan},
 };
 use crate::{
+    json::WHOLE_BYTES_MAX,
     problem::Problem,
     response_budget::{Charge, SMALL_BYTES},
     state::Gateway,
@@ -34,6 +36,8 @@ const PATIENCE: Duration = Duration::from_secs(1);
 const POSITION_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// Longer than the time for which a client may read nothing, and so keep its share of the budget.
 const ROOM_TIMEOUT: Duration = Duration::from_secs(40);
+/// What one byte can become in JSON.
+const ESCAPE_BYTES_MAX: usize = 6;
 
 pub(super) struct Reader {
     pub(super) gateway: Gateway,
@@ -42,18 +46,21 @@ pub(super) struct Reader {
     /// Records until the request's limit.
     pub(super) left: u64,
     pub(super) chunks: mpsc::Sender<Bytes>,
-    /// The size of a record that has found no room in the budget.
+    /// The most that a record needs which has found no room in the budget.
     pub(super) deferred_bytes: Option<usize>,
 }
 
 impl Reader {
     /// Returns whether the read is complete. It ends early if the response is dropped.
     pub(super) async fn run(mut self) -> bool {
-        let chunks = self.chunks.clone();
+        let (chunks, batches) = (self.chunks.clone(), self.gateway.streams.batches().clone());
         let outcome = tokio::select! {
             () = chunks.closed() => return false,
-            outcome = self.read() => outcome,
+            outcome = batches.scope(self.read()) => outcome,
         };
+        if self.output.is_full() {
+            self.flush().await;
+        }
         chunks.send(self.output.finish(&outcome, &self.plan.positions)).await.is_ok() && outcome.is_ok()
     }
 
@@ -141,8 +148,11 @@ impl Reader {
                 }
                 Some(Ok(None)) => return Err(ClientError::Closed.into()),
                 Some(Err(error)) => return self.recover(error).await,
+                // Ending the pass now would waste the work, perhaps each time.
+                None if consumer.is_decompressing() => continue,
                 None if self.advance(&consumer, &mut ends) => *progressed_at = Instant::now(),
                 None if progressed_at.elapsed() >= LEADER_TIMEOUT * 3 => {
+                    self.gateway.streams.batches().require_room()?;
                     let partitions: Vec<_> = ends.keys().collect();
                     return Err(Problem::new(
                         Reason::NoLeader,
@@ -237,27 +247,31 @@ impl Reader {
 
     /// Returns false if the record is large, and neither the budget nor an earlier reservation has room for it.
     fn push(&mut self, record: &ConsumedRecord, reserved: &mut Option<Charge>) -> bool {
-        let (json, budget) = (self.output.encode(record), &self.gateway.streams);
-        let is_large = json.len() > SMALL_BYTES;
-        let reserved = reserved.take_if(|_| is_large);
-        if is_large && reserved.is_none() && !budget.has_room() {
-            self.deferred_bytes = Some(json.len());
+        let budget = &self.gateway.streams;
+        let has_room = reserved.is_some() || budget.has_room();
+        let json = self.output.encode(record, if has_room { WHOLE_BYTES_MAX } else { SMALL_BYTES });
+        if json.is_none() && !has_room {
+            self.deferred_bytes = Some(record.payload_bytes().saturating_mul(ESCAPE_BYTES_MAX).min(WHOLE_BYTES_MAX));
             return false;
         }
-        let charge = is_large.then(|| budget.charge(json.len()));
+        let is_large = json.as_ref().is_none_or(|json| json.len() > SMALL_BYTES);
+        let _replaced = reserved.take_if(|_| is_large);
         self.plan.positions.insert(record.partition(), record.offset() + 1);
         self.plan.unstarted.remove(&record.partition());
-        self.output.push(&json, charge, &self.plan.positions);
+        match json {
+            Some(json) => self.output.push(&json, is_large.then(|| budget.charge(json.len())), &self.plan.positions),
+            None => self.output.push_streamed(record, budget.charge(WHOLE_BYTES_MAX), &self.plan.positions),
+        }
         self.left -= 1;
         true
     }
 
     /// Cancel safe: the chunk stays in the output until there is room for it.
     async fn flush(&mut self) {
-        if !self.output.is_empty()
+        while !self.output.is_empty()
             && let Ok(room) = self.chunks.reserve().await
         {
-            room.send(self.output.take(&self.plan.positions));
+            room.send(self.output.take(&self.plan.positions).await);
         }
     }
 

@@ -1,12 +1,24 @@
 //! The JSON form of a record, which the HTTP API, `busbar sub -o json` and `busbar pub --input json` share.
 //!
-//! Invariant: parsing a record's JSON gives its timestamp, key, headers and value exactly.
+//! Invariant: parsing a record's JSON gives its timestamp, key, headers and value exactly, or fails for too many
+//! headers. Writing it copies nothing.
+
+use std::borrow::Cow;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use busbar_client::{ConsumedRecord, Record};
+use busbar_proto::batch::{self, HeaderSlices};
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use utoipa::ToSchema;
+use utoipa::{
+    PartialSchema, ToSchema,
+    openapi::{RefOr, schema::Schema},
+};
+
+use crate::json::{Base64, Items, WHOLE_BYTES_MAX};
+
+/// The most headers of a record to publish, and of all records in a request.
+pub(crate) const HEADERS_MAX: usize = 300_000;
 
 /// A stored record, borrowed. It serializes to the JSON form.
 #[derive(Debug)]
@@ -16,13 +28,25 @@ pub struct RecordView<'a> {
     pub offset: u64,
     pub timestamp_ms: i64,
     pub key: Option<&'a [u8]>,
-    /// Names and values; `None` for a null value.
-    pub headers: Vec<(&'a str, Option<&'a [u8]>)>,
+    pub headers: Headers<'a>,
     /// `None` for a record with a null value.
     pub value: Option<&'a [u8]>,
 }
 
 impl<'a> RecordView<'a> {
+    /// A record that was read from a batch without a consumer.
+    pub fn in_batch(topic: &'a str, partition: u32, record: &'a batch::RecordView) -> Self {
+        Self {
+            topic,
+            partition,
+            offset: record.offset.get(),
+            timestamp_ms: record.timestamp_ms,
+            key: record.key.as_deref(),
+            headers: record.header_slices().into(),
+            value: record.value.as_deref(),
+        }
+    }
+
     pub fn of(record: &'a ConsumedRecord) -> Self {
         Self {
             topic: record.topic(),
@@ -30,7 +54,7 @@ impl<'a> RecordView<'a> {
             offset: record.offset(),
             timestamp_ms: record.timestamp_ms(),
             key: record.key().map(AsRef::as_ref),
-            headers: record.nullable_headers().map(|(name, value)| (name, value.map(AsRef::as_ref))).collect(),
+            headers: record.header_slices().into(),
             value: (!record.is_null()).then(|| record.value().as_ref()),
         }
     }
@@ -38,15 +62,48 @@ impl<'a> RecordView<'a> {
 
 impl Serialize for RecordView<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        RecordJson::new(self).serialize(serializer)
+        let Self { topic, partition, offset, timestamp_ms: timestamp, ref headers, .. } = *self;
+        let ((key, key_base64), (value, value_base64)) = (text_or_base64(self.key), text_or_base64(self.value));
+        Form { topic, partition, offset, timestamp, key, key_base64, headers, value, value_base64 }
+            .serialize(serializer)
+    }
+}
+
+/// The headers of a [`RecordView`].
+#[derive(Debug, Default)]
+pub struct Headers<'a> {
+    all: HeaderSlices<'a>,
+    /// Selects by name those that are shown.
+    pub filter: Option<fn(&str) -> bool>,
+}
+
+impl<'a> From<HeaderSlices<'a>> for Headers<'a> {
+    fn from(all: HeaderSlices<'a>) -> Self {
+        Self { all, filter: None }
+    }
+}
+
+impl<'a> Headers<'a> {
+    /// Names and values; `None` for a null value.
+    pub fn iter(&self) -> impl Iterator<Item = (&'a str, Option<&'a [u8]>)> {
+        self.all.clone().filter(|(name, _)| self.filter.is_none_or(|is_shown| is_shown(name)))
+    }
+}
+
+impl Serialize for Headers<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.iter().map(|(name, value)| {
+            let (value, value_base64) = text_or_base64(value);
+            HeaderForm { name, value, value_base64 }
+        }))
     }
 }
 
 /// A stored record. Bytes that are not UTF-8 are in `key_base64` or `value_base64` instead of `key` or `value`.
-#[derive(Clone, Debug, Serialize, ToSchema)]
+#[derive(Serialize, ToSchema)]
 #[schema(as = Record)]
-pub(crate) struct RecordJson {
-    topic: String,
+struct Form<'a> {
+    topic: &'a str,
     partition: u32,
     offset: u64,
     /// Milliseconds since the Unix epoch.
@@ -54,63 +111,90 @@ pub(crate) struct RecordJson {
     /// Null if the record has no key.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
-    key: Option<Option<String>>,
+    key: Option<Option<&'a str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    key_base64: Option<String>,
-    headers: Vec<HeaderJson>,
+    #[schema(value_type = Option<String>)]
+    key_base64: Option<Base64<'a>>,
+    #[schema(value_type = Vec<HeaderJson>)]
+    headers: &'a Headers<'a>,
     /// Null for a tombstone.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
-    value: Option<Option<String>>,
+    value: Option<Option<&'a str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    value_base64: Option<String>,
+    #[schema(value_type = Option<String>)]
+    value_base64: Option<Base64<'a>>,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Serialize)]
+struct HeaderForm<'a> {
+    name: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<Option<&'a str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_base64: Option<Base64<'a>>,
+}
+
+#[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, expecting = r#"a header such as {"name":"h","value":"v"}"#)]
 #[schema(as = RecordHeader)]
 struct HeaderJson {
     name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
-    value: Option<Option<String>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<String>,
     value_base64: Option<String>,
+}
+
+/// A stored record, owned. It serializes to the JSON form.
+#[derive(Clone, Debug)]
+pub(crate) struct RecordJson {
+    record: ConsumedRecord,
+    header_filter: Option<fn(&str) -> bool>,
 }
 
 impl RecordJson {
     pub(crate) fn of(record: &ConsumedRecord) -> Self {
-        Self::new(&RecordView::of(record))
+        // A small record must not keep its batch in memory, and a large one must not be copied.
+        let record = if record.payload_bytes() <= WHOLE_BYTES_MAX { record.detached() } else { record.clone() };
+        Self { record, header_filter: None }
     }
 
-    fn new(record: &RecordView<'_>) -> Self {
-        let header = |&(name, value): &(&str, Option<&[u8]>)| {
-            let (value, value_base64) = text_or_base64(value);
-            HeaderJson { name: name.to_owned(), value, value_base64 }
-        };
-        let ((key, key_base64), (value, value_base64)) = (text_or_base64(record.key), text_or_base64(record.value));
-        Self {
-            topic: record.topic.to_owned(),
-            partition: record.partition,
-            offset: record.offset,
-            timestamp: record.timestamp_ms,
-            key,
-            key_base64,
-            headers: record.headers.iter().map(header).collect(),
-            value,
-            value_base64,
-        }
+    pub(crate) fn retain_headers(&mut self, keep: fn(&str) -> bool) {
+        self.header_filter = Some(keep);
     }
 
-    pub(crate) fn retain_headers(&mut self, keep: impl Fn(&str) -> bool) {
-        self.headers.retain(|header| keep(&header.name));
+    pub(crate) fn view(&self) -> RecordView<'_> {
+        let mut view = RecordView::of(&self.record);
+        view.headers.filter = self.header_filter;
+        view
     }
 }
 
-fn text_or_base64(bytes: Option<&[u8]>) -> (Option<Option<String>>, Option<String>) {
+impl Serialize for RecordJson {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.view().serialize(serializer)
+    }
+}
+
+impl PartialSchema for RecordJson {
+    fn schema() -> RefOr<Schema> {
+        Form::schema()
+    }
+}
+
+impl ToSchema for RecordJson {
+    fn name() -> Cow<'static, str> {
+        Form::name()
+    }
+
+    fn schemas(schemas: &mut Vec<(String, RefOr<Schema>)>) {
+        Form::schemas(schemas);
+    }
+}
+
+fn text_or_base64(bytes: Option<&[u8]>) -> (Option<Option<&str>>, Option<Base64<'_>>) {
     match bytes.map(|bytes| str::from_utf8(bytes).map_err(|_| bytes)).transpose() {
-        Ok(text) => (Some(text.map(str::to_owned)), None),
-        Err(bytes) => (None, Some(STANDARD.encode(bytes))),
+        Ok(text) => (Some(text), None),
+        Err(bytes) => (None, Some(Base64(bytes))),
     }
 }
 
@@ -125,7 +209,8 @@ pub struct NewRecord {
     timestamp: Option<i64>,
     key: Option<String>,
     key_base64: Option<String>,
-    headers: Option<Vec<HeaderJson>>,
+    #[schema(value_type = Option<Vec<HeaderJson>>)]
+    headers: Option<Items<HeaderJson, HEADERS_MAX>>,
     /// Null for a tombstone.
     #[serde(default, deserialize_with = "present")]
     #[schema(value_type = Option<String>)]
@@ -146,10 +231,14 @@ impl NewRecord {
     /// The record that it describes.
     ///
     /// # Errors
-    /// It has no value, or a field has both forms or invalid base64.
+    /// It has no value or too many headers, or a field has both forms or invalid base64.
     pub fn into_record(self) -> Result<Record, String> {
         if !self.has_value() {
             return Err(r#"it has no "value" or "value_base64": write {"value":"text"}"#.to_owned());
+        }
+        let headers = self.headers.map_or_else(Vec::new, |headers| headers.0);
+        if headers.len() > HEADERS_MAX {
+            return Err(format!("a record has at most {HEADERS_MAX} headers"));
         }
         let value = bytes_of("value", self.value.flatten(), self.value_base64)?;
         let mut record = Record {
@@ -160,8 +249,8 @@ impl NewRecord {
             value: value.unwrap_or_default(),
             ..Record::default()
         };
-        for (header, number) in self.headers.into_iter().flatten().zip(1..) {
-            let value = bytes_of("value", header.value.flatten(), header.value_base64);
+        for (header, number) in headers.into_iter().zip(1..) {
+            let value = bytes_of("value", header.value, header.value_base64);
             record = match value.map_err(|error| format!("header {number}: {error}"))? {
                 Some(value) => record.header(header.name, value),
                 None => record.null_header(header.name),
@@ -188,12 +277,13 @@ mod tests {
 
     type Nullable = Option<&'static [u8]>;
 
-    fn view(key: Nullable, headers: &[(&'static str, Nullable)], value: Nullable) -> RecordView<'static> {
-        RecordView { topic: "t", partition: 1, offset: 2, timestamp_ms: 3, key, headers: headers.to_vec(), value }
+    fn view(key: Nullable, headers: &[(&'static str, Nullable)], value: Nullable) -> batch::RecordView {
+        crate::fuzz::stored(key, headers, value)
     }
 
-    fn line(record: &RecordView<'_>) -> String {
-        serde_json::to_string(record).unwrap()
+    fn line(record: &batch::RecordView) -> String {
+        serde_json::to_string(&RecordView { offset: 2, timestamp_ms: 3, ..RecordView::in_batch("t", 1, record) })
+            .unwrap()
     }
 
     fn parse(line: &str) -> Result<Record, String> {

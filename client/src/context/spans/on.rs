@@ -2,7 +2,7 @@
 
 use std::{any::type_name, fmt::Display, future::Future};
 
-use busbar_proto::{Offset, PartitionId, batch::records};
+use busbar_proto::{Offset, PartitionId, batch::BatchHeader};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tracing::{Instrument, Span, field::Empty};
@@ -178,10 +178,10 @@ pub(crate) fn received(topic: &str, group: Option<&str>, partition: PartitionId,
         return;
     }
     // The consumer reports an undecodable batch when it reads it.
-    let Ok(records) = records(batch.clone()) else { return };
-    span.record("messaging.batch.message_count", int(records.header().next_offset().distance_from(from)));
+    let Ok(header) = BatchHeader::parse(batch) else { return };
+    span.record("messaging.batch.message_count", int(header.next_offset().distance_from(from)));
     #[cfg(feature = "opentelemetry")]
-    propagation::link_batch(&span, topic, partition, records, from);
+    propagation::link_batch(&span, topic, partition, batch, from);
 }
 
 /// Runs `settle` for a group's record in a span.

@@ -135,6 +135,11 @@ impl DeadLetterRecord {
         self.record.headers().filter(|(name, _)| is_original(name))
     }
 
+    /// Whether a header of this name is among [`Self::original_headers`].
+    pub fn is_original_header(name: &str) -> bool {
+        is_original(name)
+    }
+
     /// An alias of [`Self::original_headers`].
     pub fn own_headers(&self) -> impl Iterator<Item = (&str, &Bytes)> {
         self.original_headers()

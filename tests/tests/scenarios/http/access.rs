@@ -20,7 +20,7 @@ use busbar_tests::{
 use rcgen::{KeyPair, SigningKey as _};
 use serde_json::json;
 
-use super::{LIMIT, RECORDS, curls, prepare};
+use super::{JSON_LINES, LIMIT, RECORDS, curls, prepare};
 
 const PULL: &str = r#"{"topics":["t"],"wait_ms":30000}"#;
 
@@ -45,7 +45,7 @@ async fn tokens_and_certificates_have_their_own_rights_on_every_node() -> anyhow
             let stored = node.post(RECORDS, &["Idempotency-Key: k"], "a").await?.json()?;
             assert_eq!(stored["offset"], u64::from(principal == "till"), "keys belong to their principal");
             node.get(RECORDS, &[]).await?.lines()?;
-            node.post("/v1/topics/secret/records", &[], "a").await?.problem(403, "PERMISSION_DENIED")?;
+            node.post("/v1/topics/secret/records", &[JSON_LINES], "a").await?.problem(403, "PERMISSION_DENIED")?;
             node.get("/v1/topics/secret/records", &[]).await?.problem(403, "PERMISSION_DENIED")?;
             node.post("/v1/groups/other/pull", &[], PULL).await?.problem(403, "PERMISSION_DENIED")?;
         }
@@ -57,6 +57,8 @@ async fn tokens_and_certificates_have_their_own_rights_on_every_node() -> anyhow
         // It may describe the topic, but neither read nor write it.
         node.get(&format!("{RECORDS}?from=latest"), &[]).await?.problem(403, "PERMISSION_DENIED")?;
         node.post(RECORDS, &[], "a").await?.problem(403, "PERMISSION_DENIED")?;
+        // The right is checked before the body is parsed.
+        node.post(RECORDS, &[JSON_LINES], "a").await?.problem(403, "PERMISSION_DENIED")?;
         node.post(RECORDS, &["Idempotency-Key: k"], "a").await?.problem(403, "PERMISSION_DENIED")?;
         node.post("/v1/groups/g/pull", &[], PULL).await?.problem(403, "PERMISSION_DENIED")?;
         for action in ["ack", "nack", "reject"] {
@@ -76,6 +78,7 @@ async fn tokens_and_certificates_have_their_own_rights_on_every_node() -> anyhow
     let log: String = cluster.ids().into_iter().filter_map(|id| Some(cluster.node(id).ok()?.log())).collect();
     let is_audited = |line: &str| ["denial", "till", "127.0.0.1:0", "secret"].iter().all(|word| line.contains(word));
     ensure!(log.lines().any(is_audited) && !log.contains("busbar_shop_"), "{log}");
+    ensure!(log.contains("'nobody' is not allowed to publish"), "{log}");
     cluster.finish().await
 }
 

@@ -1,0 +1,180 @@
+//! A record as an event in the JSON format. A record that is no event is wrapped in one.
+//!
+//! Other protocols store any attributes, and SDKs fail on an invalid one. So a `time` that is none is left out, and a
+//! URI that is none is percent-encoded.
+
+use std::{
+    borrow::Cow,
+    collections::BTreeMap,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use busbar_client::ConsumedRecord;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::{Serialize, Serializer};
+use serde_json::value::RawValue;
+
+use super::{
+    CONTENT_TYPE, CloudEvent, PREFIX, STRUCTURED, TIMESTAMP_MS_MAX,
+    attributes::{self, ATTRIBUTES_MAX, Attributes},
+    input,
+};
+use crate::{
+    json::{self, Base64},
+    views::record::{RecordJson, RecordView},
+};
+
+const URI_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b':').remove(b'.').remove(b'-').remove(b'_');
+
+/// A borrowed record that serializes as an event.
+pub(crate) struct EventView<'a>(pub(crate) RecordView<'a>);
+
+/// An owned one.
+pub(crate) struct EventJson(pub(crate) RecordJson);
+
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Member<'a> {
+    Text(&'a str),
+    Json(&'a RawValue),
+    Binary(Base64<'a>),
+    Uri(#[serde(serialize_with = "percent_encoded")] &'a str),
+}
+
+type Event<'a> = BTreeMap<&'a str, Member<'a>>;
+
+/// The whole event, on one line.
+pub(crate) fn to_json(record: &ConsumedRecord) -> Box<RawValue> {
+    let json = json::encode(&EventView(RecordView::of(record)), usize::MAX);
+    json.and_then(|json| RawValue::from_string(String::from_utf8(json).ok()?).ok()).unwrap_or_default()
+}
+
+impl Serialize for EventJson {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        EventView(self.0.view()).serialize(serializer)
+    }
+}
+
+impl Serialize for EventView<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let record = &self.0;
+        let content_type = record.headers.iter().filter(|(name, _)| *name == CONTENT_TYPE).last();
+        let content_type = content_type.and_then(|(_, value)| str::from_utf8(value?).ok());
+        let media_type = content_type.and_then(|value| value.split(';').next()).map(|it| it.trim().to_lowercase());
+        if let Some(value) = record.value.filter(|_| media_type.as_deref() == Some(STRUCTURED))
+            && let Ok(members) = input::members(value)
+            && let Ok(attributes) = input::attributes_of(&members)
+            && let Ok(stored) = serde_json::from_slice::<&RawValue>(value)
+        {
+            let mut event: Event<'_> = members.0.iter().map(|(name, it)| (name.as_str(), Member::Json(it))).collect();
+            let is_changed = repair(&mut event, &attributes);
+            return if is_changed { event.serialize(serializer) } else { stored.serialize(serializer) };
+        }
+        let attributes = of_headers(record).unwrap_or_else(|| wrapper(record));
+        let mut event: Event<'_> = attributes.iter().map(|(name, value)| (*name, Member::Text(value))).collect();
+        repair(&mut event, &attributes);
+        event.extend(content_type.map(|value| ("datacontenttype", Member::Text(value))));
+        event.extend(record.value.map(|value| data(media_type.as_deref(), value)));
+        event.serialize(serializer)
+    }
+}
+
+fn of_headers<'a>(record: &RecordView<'a>) -> Option<Attributes<'a>> {
+    let mut attributes = Attributes::new();
+    for (name, value) in record.headers.iter() {
+        if let Some(name) = name.strip_prefix(PREFIX)
+            && let Ok(text) = str::from_utf8(value.unwrap_or_default())
+        {
+            attributes.insert(name, text.into());
+            if attributes.len() > ATTRIBUTES_MAX {
+                return None;
+            }
+        }
+    }
+    attributes::check(&attributes).is_ok().then_some(attributes)
+}
+
+fn wrapper<'a>(record: &RecordView<'a>) -> Attributes<'a> {
+    let (id, source) = (format!("{}-{}", record.partition, record.offset), format!("/topics/{}", record.topic));
+    let event = CloudEvent { specversion: "1.0", id, source, r#type: "busbar.record" };
+    let mut attributes = Attributes::from([
+        ("specversion", event.specversion.into()),
+        ("id", event.id.into()),
+        ("source", event.source.into()),
+        ("type", event.r#type.into()),
+    ]);
+    // The formatter panics after the year 9999.
+    let time = u64::try_from(record.timestamp_ms).ok().filter(|ms| *ms <= TIMESTAMP_MS_MAX as u64);
+    let time = time.map(|ms| humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms)).to_string());
+    attributes.extend(time.map(|time| ("time", Cow::Owned(time))));
+    let key = record.key.and_then(|key| str::from_utf8(key).ok());
+    attributes.extend(key.map(|key| ("partitionkey", Cow::Borrowed(key))));
+    attributes
+}
+
+/// Returns whether any attribute was invalid.
+fn repair<'a>(event: &mut Event<'a>, attributes: &'a Attributes<'_>) -> bool {
+    let mut is_changed = false;
+    for (&name, value) in attributes.iter().filter(|(name, value)| attributes::violated_type(name, value).is_some()) {
+        let invalid = if name == "time" { event.remove(name) } else { event.insert(name, Member::Uri(value)) };
+        is_changed |= invalid.is_some();
+    }
+    is_changed
+}
+
+fn percent_encoded<S: Serializer>(text: &str, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(&utf8_percent_encode(text, URI_ESCAPES))
+}
+
+/// The member that holds the data. Without a content type, the format takes `data` for JSON.
+fn data<'a>(media_type: Option<&str>, value: &'a [u8]) -> (&'a str, Member<'a>) {
+    let data = match media_type {
+        Some(media_type) if !media_type.ends_with("/json") && !media_type.ends_with("+json") => {
+            let is_text = media_type.starts_with("text/") || media_type.ends_with("xml");
+            str::from_utf8(value).ok().filter(|_| is_text).map(Member::Text)
+        }
+        _ => serde_json::from_slice(value).ok().map(Member::Json),
+    };
+    data.map_or(("data_base64", Member::Binary(Base64(value))), |data| ("data", data))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn text(value: &impl Serialize) -> String {
+        String::from_utf8(json::encode(value, usize::MAX).unwrap()).unwrap()
+    }
+
+    fn served(headers: &[(&str, &str)], value: &str) -> String {
+        let headers: Vec<_> = headers.iter().map(|(name, value)| (*name, Some(value.as_bytes()))).collect();
+        text(&EventView(RecordView::in_batch("t", 0, &crate::fuzz::stored(None, &headers, Some(value.as_bytes())))))
+    }
+
+    #[test]
+    fn a_stored_event_that_would_now_be_refused_is_served_as_a_valid_one() {
+        let want = r#"{"data":1.10,"id":"1","source":"/a%20b","specversion":"1.0","type":"t"}"#;
+        let binary =
+            [("ce_specversion", "1.0"), ("ce_id", "1"), ("ce_source", "/a b"), ("ce_type", "t"), ("ce_time", "7")];
+        assert_eq!(served(&binary, "1.10"), want);
+        let structured = [(CONTENT_TYPE, STRUCTURED)];
+        assert_eq!(served(&structured, &want.replace("%20", " ").replace('}', r#","time":"noon"}"#)), want);
+        let many: Vec<_> = (0..ATTRIBUTES_MAX).map(|number| format!(r#","a{number}":0"#)).collect();
+        let wide = want.replace('}', &(many.concat() + "}"));
+        assert!(served(&structured, &wide).starts_with(&format!(r#"{{"data":{wide},"#)));
+    }
+
+    #[test]
+    fn data_takes_the_form_that_its_type_allows() {
+        for (media_type, value, member, json) in [
+            (None, &b"{\n\"a\":1.10}"[..], "data", r#"{"a":1.10}"#),
+            (Some("application/json"), b"\"a\nb\"", "data_base64", r#""ImEKYiI=""#),
+            (Some("text/plain"), b"7", "data", r#""7""#),
+            (Some("text/plain"), b"\xff", "data_base64", r#""/w==""#),
+            (Some("application/octet-stream"), b"7", "data_base64", r#""Nw==""#),
+        ] {
+            let found = data(media_type, value);
+            assert_eq!((found.0, text(&found.1).as_str()), (member, json));
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! Counts items while they are parsed. One takes from 2 bytes in a body, and up to a hundred in memory.
+
+use std::{
+    collections::BTreeMap,
+    fmt::{self, Display},
+    io::Write as _,
+};
+
+use serde::{
+    Deserialize, Deserializer,
+    de::{Error, IgnoredAny, MapAccess, SeqAccess, Visitor},
+};
+use serde_json::value::RawValue;
+
+/// How much of a message is kept. It may quote a whole value.
+const MESSAGE_BYTES_MAX: usize = 300;
+
+/// An array's first `MAX + 1` items, which shows whether it has too many.
+#[derive(Debug)]
+pub(crate) struct Items<T, const MAX: usize>(pub(crate) Vec<T>);
+
+impl<'de, T: Deserialize<'de>, const MAX: usize> Deserialize<'de> for Items<T, MAX> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_seq(Self(Vec::new()))
+    }
+}
+
+impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for Items<T, MAX> {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an array")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(mut self, mut items: A) -> Result<Self, A::Error> {
+        while self.0.len() <= MAX {
+            let Some(item) = items.next_element()? else { return Ok(self) };
+            self.0.push(item);
+        }
+        while items.next_element::<IgnoredAny>()?.is_some() {}
+        Ok(self)
+    }
+}
+
+/// An object of at most `MAX` members, whose values stay text.
+pub(crate) struct Members<'a, const MAX: usize>(pub(crate) BTreeMap<String, &'a RawValue>);
+
+impl<'de, const MAX: usize> Deserialize<'de> for Members<'de, MAX> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Self(BTreeMap::new()))
+    }
+}
+
+impl<'de, const MAX: usize> Visitor<'de> for Members<'de, MAX> {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut members: A) -> Result<Self, A::Error> {
+        while let Some((name, value)) = members.next_entry()? {
+            self.0.insert(name, value);
+            if self.0.len() > MAX {
+                return Err(Error::custom(format_args!("the object has more than {MAX} members")));
+            }
+        }
+        Ok(self)
+    }
+}
+
+/// Whether the arrays and objects of a text have more than `limit` items in all. An empty one counts as one.
+pub(crate) fn has_more_items(text: &[u8], limit: usize) -> bool {
+    let (mut bytes, mut is_in_string, mut items) = (text.iter(), false, 0);
+    while let Some(byte) = bytes.next().filter(|_| items <= limit) {
+        match byte {
+            b'"' => is_in_string = !is_in_string,
+            b'\\' => _ = bytes.next(),
+            b',' | b'[' | b'{' => items += usize::from(!is_in_string),
+            _ => {}
+        }
+    }
+    items > limit
+}
+
+/// The start of a message.
+pub(crate) fn brief(message: impl Display) -> String {
+    let mut buffer = [0; MESSAGE_BYTES_MAX];
+    let mut room = &mut buffer[..];
+    let ending = if write!(room, "{message}").is_ok() { "" } else { "..." };
+    let length = MESSAGE_BYTES_MAX - room.len();
+    String::from_utf8_lossy(&buffer[..length]).into_owned() + ending
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn items_are_counted_and_text_is_not() {
+        assert_eq!(serde_json::from_str::<Items<u8, 1>>("[1,2,{},4]").unwrap().0, [1, 2]);
+        let text = br#"{"a":[1,"\",,,"],"b":0}"#;
+        assert!(serde_json::from_slice::<Members<'_, 1>>(text).is_err());
+        assert!(serde_json::from_slice::<Members<'_, 2>>(text).is_ok());
+        assert_eq!([3, 4].map(|limit| has_more_items(text, limit)), [true, false]);
+        assert_eq!((brief("a"), brief("a".repeat(9999)).len()), ("a".to_owned(), MESSAGE_BYTES_MAX + 3));
+    }
+}

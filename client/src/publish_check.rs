@@ -1,0 +1,38 @@
+//! Asks whether the client may publish to a topic, before it has records to send.
+
+use busbar_proto::{
+    Refusal, headers,
+    ops::{self, AclRight, acls_client::AclsClient},
+    v1::{PublishRequest, publish_response::Outcome},
+};
+use bytes::Bytes;
+use futures::stream;
+use tonic::{Request, Response, metadata::MetadataValue};
+
+use crate::{
+    cluster::{Call, Cluster, Repeat, pool},
+    producer::Producer,
+};
+
+/// The denial that a publish of `producer` would get. `None` also if no broker tells: each publish is checked anyway.
+pub(crate) async fn denial(cluster: &Cluster, producer: &Producer) -> Option<Refusal> {
+    let call = || Call { what: "check the right to publish", repeat: Repeat::Safe, timeout: cluster.request_timeout };
+    let check = |channel| {
+        let mut request = Request::new(ops::CheckAccessRequest::default());
+        let permission = request.get_mut().permission.get_or_insert_default();
+        permission.set_right(AclRight::Publish);
+        permission.name = producer.topic().to_owned();
+        // The data path never waits for the catalog's read barrier.
+        request.metadata_mut().insert(headers::ALLOW_STALE, MetadataValue::from_static("true"));
+        async move { AclsClient::new(channel).check_access(request).await }
+    };
+    cluster.call(call(), check).await.ok().filter(|decision| decision.enforced && !decision.allowed)?;
+    // A publish without a batch stores nothing, and its denial is confirmed and audited like any other.
+    let publish = |channel| {
+        let topic_id = Bytes::copy_from_slice(producer.topic_id().as_bytes());
+        let requests = cluster.pool.name.on(stream::iter([PublishRequest { topic_id, ..PublishRequest::default() }]));
+        async move { pool::broker(channel).publish(requests).await?.into_inner().message().await.map(Response::new) }
+    };
+    let Outcome::Error(error) = cluster.call(call(), publish).await.ok()??.outcome? else { return None };
+    Some(Refusal::from_wire(error)).filter(Refusal::denies_access)
+}
