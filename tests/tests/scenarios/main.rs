@@ -52,6 +52,7 @@ mod limits;
 mod lost_quorum;
 mod manual;
 mod membership;
+mod memory;
 mod metrics;
 mod named_producers;
 mod no_space;
