@@ -92,7 +92,7 @@ function exactly(value, units) {
 
 /** @param {string} text */
 export function parseBytes(text) {
-  const units = { ...BYTE_UNITS, ...DECIMAL_BYTE_UNITS };
+  const units = { ...BYTE_UNITS, ...DECIMAL_BYTE_UNITS, Ki: 2 ** 10, Mi: 2 ** 20, Gi: 2 ** 30, Ti: 2 ** 40 };
   const value = /^\s*\d+\s*$/.test(text) ? BigInt(text) : sumOfUnits(text, units);
   if (value === null) throw new Error(`“${text}” is not a size. Write a whole number with a unit, such as 512MiB.`);
   return value;
