@@ -103,16 +103,16 @@ impl ReplicatedCatalog {
                 tokio::time::sleep(refusal.retry_after.unwrap_or(RETRY_DELAY)).await;
             }
         };
-        let outcome = tokio::time::timeout(COMMAND_TIMEOUT, attempts).await;
-        outcome.unwrap_or_else(|_| match maybe_applied.load(Ordering::Relaxed) {
+        let outcome = self.isolation.timeout(COMMAND_TIMEOUT, attempts).await;
+        outcome.unwrap_or_else(|| match maybe_applied.load(Ordering::Relaxed) {
             // The leader may have the command in its log and may still commit it.
             true => {
-                let message = "the catalog's leader has had no quorum for 10 s: are most nodes running? \
+                let message = "no quorum has confirmed the change: are most nodes running? \
                                The change may still be applied, so check before you retry";
                 Err(Refusal::new(Reason::OutcomeUnknown, message))
             }
             false => {
-                let message = "the catalog has had no leader for 10 s: is a quorum of the cluster's nodes running?";
+                let message = "this node finds no leader of the catalog: is a quorum of the cluster's nodes running?";
                 Err(Refusal::new(Reason::NoLeader, message))
             }
         })
@@ -217,18 +217,19 @@ impl ReplicatedCatalog {
 
     /// Like [`Self::catch_up`], for at most `limit`.
     pub(crate) async fn catch_up_within(&self, limit: Duration) -> bool {
-        tokio::time::timeout(limit, async { while !self.barrier_rounds.wait(limit).await {} }).await.is_ok()
+        self.isolation.timeout(limit, async { while !self.barrier_rounds.wait(limit).await {} }).await.is_some()
     }
 
     pub(super) fn barrier_rounds(&self) -> &Refresh {
         &self.barrier_rounds
     }
 
-    /// Waits at most `limit` until the local catalog satisfies `condition`. Cancel safe.
+    /// Waits at most `limit` until the local catalog satisfies `condition`, and less on an isolated node.
+    /// Cancel safe.
     pub async fn wait_until(&self, limit: Duration, mut condition: impl FnMut(&Catalog) -> bool) -> bool {
         let mut watch = self.group.machine().watch();
         let reached = watch.wait_for(|_| self.read(&mut condition));
-        tokio::time::timeout(limit, reached).await.is_ok_and(|seen| seen.is_ok())
+        self.isolation.timeout(limit, async { reached.await.is_ok() }).await == Some(true)
     }
 }
 

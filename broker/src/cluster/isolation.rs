@@ -28,6 +28,20 @@ impl Isolation {
         tokio::time::timeout(QUORUM_WAIT, self.wait_for(false)).await.map_err(|_| refusal())
     }
 
+    /// Waits at most `limit` for something that needs the other nodes. An isolated node gives up early, so that its
+    /// client has time to try another.
+    pub(crate) async fn timeout<T>(&self, limit: Duration, wanted: impl Future<Output = T>) -> Option<T> {
+        let isolated = async {
+            tokio::time::sleep(QUORUM_WAIT).await;
+            self.wait_for(true).await;
+        };
+        tokio::select! {
+            biased;
+            result = tokio::time::timeout(limit, wanted) => result.ok(),
+            () = isolated => None,
+        }
+    }
+
     /// Resolves when a client that connects now should go to another node. Cancel safe.
     pub(crate) async fn wait_isolated(&self) -> Refusal {
         tokio::time::sleep(CLIENT_GRACE).await;

@@ -81,7 +81,10 @@ impl TopicHandler {
             raft_groups,
         };
         let _: Outcome = self.submit(context, "topic.create", name.as_str(), command).await?;
-        self.node.catalog.wait_until(LEADERS_WAIT, |catalog| catalog.topics().by_id(id).is_some()).await;
+        if !self.node.catalog.wait_until(LEADERS_WAIT, |catalog| catalog.topics().by_id(id).is_some()).await {
+            let message = format!("topic {name} was created, but this node does not have it: ask another node");
+            return Err(Refusal::new(Reason::OutcomeUnknown, message));
+        }
         self.wait_for_replicas(context, id).await;
         let gone = || Refusal::new(Reason::UnknownTopic, format!("topic {name} was deleted meanwhile"));
         self.node
@@ -234,7 +237,7 @@ impl TopicHandler {
     async fn wait_for_replicas(&self, context: &RequestContext, topic: TopicId) {
         let mut watch = self.node.leaders.watch();
         let all_led = watch.wait_for(|_| self.has_leaders(topic));
-        let _ = tokio::time::timeout(LEADERS_WAIT, all_led).await;
+        self.node.catalog.isolation.timeout(LEADERS_WAIT, async { all_led.await.is_ok() }).await;
         // In Kafka a new partition starts with all its live replicas in sync, and tools expect that.
         let followed = async {
             while context.protocol == ClientProtocol::Kafka && !self.has_followers(topic) {

@@ -51,7 +51,7 @@ impl ShardRouter {
             shards.is_some_and(|shards| shards.iter().all(|group| self.node.leaders.leader(*group).is_some()))
         });
         // After a timeout the caller retries.
-        let _ = tokio::time::timeout(CALL_TIMEOUT, all_led).await;
+        self.node.catalog.isolation.timeout(CALL_TIMEOUT, async { all_led.await.is_ok() }).await;
         Ok(())
     }
 
