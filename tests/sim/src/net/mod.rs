@@ -272,7 +272,16 @@ impl State {
 
     /// Resends held events whose link is restored. A later cut holds them again.
     fn release(&mut self) {
-        let (now, held) = (os::elapsed(), std::mem::take(&mut self.held));
+        let (now, mut held) = (os::elapsed(), std::mem::take(&mut self.held));
+        // Packets that are still in flight must not overtake the held ones of their wire.
+        let waiting: BTreeSet<WireId> = held.iter().map(|event| event.wire).collect();
+        for (host, in_flight) in self.in_flight.iter_mut().enumerate() {
+            let mut events = std::mem::take(in_flight).into_vec();
+            held.extend(events.extract_if(.., |event| waiting.contains(&event.0.wire)).map(|event| event.0));
+            *in_flight = events.into();
+            self.arrivals.note(MachineId(host as u8), in_flight.peek());
+        }
+        held.sort();
         for event in held {
             let Some(wire) = self.wires.get(&event.wire) else { continue };
             let to = wire.to;
@@ -354,5 +363,32 @@ impl Dialer for Interface {
     fn dial(&self, address: &str) -> Dialing {
         let socket = self.clone().connect(address.to_owned());
         Box::pin(async { Ok(Box::new(socket.await?) as Box<dyn Connection>) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_stay_in_order_when_a_cut_ends_while_some_are_in_flight() {
+        let simulated = std::thread::spawn(|| {
+            os::begin(1);
+            let (network, from, to) = (Network::new(SimRng::new(1), Trace::default()), MachineId(1), MachineId(2));
+            let send = |text: &'static str| network.0.lock().send(0, Packet::Data(text.into()));
+            let deliver_at = |second| {
+                os::set_elapsed(Duration::from_secs(second));
+                network.deliver(to);
+            };
+            network.0.lock().wires.insert(0, Wire::new(from, to, 1));
+            network.set_conditions(from, to, LinkConditions::cut());
+            send("held");
+            deliver_at(1);
+            send("in flight");
+            network.heal();
+            deliver_at(2);
+            assert_eq!(network.0.lock().wires[&0].arrived, ["held", "in flight"]);
+        });
+        simulated.join().expect("no panic");
     }
 }
