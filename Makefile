@@ -106,7 +106,7 @@ kafka-conformance: busbar ## Kafka clients' test suites and Kafka's tools, again
 	@.ci/deps kafka
 	@$(ENV); $(KAFKA)/conformance.py $(ARGS)
 
-kafka-chaos: ## 30 kills under load from librdkafka, judged by the checker (ARGS: other options of busbar-chaos)
+kafka-chaos: ## 30 kills and partial partitions under load from librdkafka, judged by the checker (ARGS: other options of busbar-chaos)
 	@$(RELEASE_ENV); .ci/deps kafka
 	@$(RELEASE_ENV); lib=$$($(KAFKA)/install.py librdkafka)/prefix/lib && export PKG_CONFIG_PATH="$$lib/pkgconfig:$$PKG_CONFIG_PATH" && \
 	cargo build --release --locked $(PROGRAMS) --features busbar-chaos/kafka && \

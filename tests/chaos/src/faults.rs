@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use busbar_checker::{Key, Kind, Op};
 use tokio::time::sleep;
 
@@ -16,6 +16,11 @@ use crate::{
 
 const SLOW: LinkFault = LinkFault::Slow(64 << 10, Duration::from_millis(100));
 const DRIP: LinkFault = LinkFault::Slow(256, Duration::from_millis(50));
+
+/// The time in which nodes notice a partial partition, and clients fetch their changed metadata.
+const DETECTION: Duration = Duration::from_secs(6);
+/// The time in which a quorum must serve a publish.
+const AVAILABILITY_LIMIT: Duration = Duration::from_secs(10);
 
 /// The nodes that the current step has killed or paused.
 #[derive(Debug, Default)]
@@ -39,12 +44,29 @@ pub(crate) async fn run_step(step: &Step, nodes: &mut impl Nodes, recorder: &Rec
     if !step.faults.is_empty() {
         sleep(step.hold).await;
     }
+    if let [(fault, _)] = step.faults[..]
+        && fault.is_partial_partition()
+    {
+        require_progress(recorder).await.with_context(|| fault.to_string())?;
+    }
     nodes.net().clear();
     nodes.free_disk()?;
     failed.paused.iter().filter(|id| !failed.killed.contains(id)).try_for_each(|id| nodes.resume(*id))?;
     nodes.start(&failed.killed).await.context("restart the killed nodes")?;
     sleep(step.recovery).await;
     Ok(failed.killed.len() as u64)
+}
+
+/// Keeps the fault in place, and fails if a producer is stuck. The history would not show that, because its records are
+/// stored once the fault ends.
+async fn require_progress(recorder: &Recorder) -> anyhow::Result<()> {
+    sleep(DETECTION).await;
+    let (open, acknowledged) = (recorder.open_sends(), recorder.acknowledged());
+    sleep(AVAILABILITY_LIMIT).await;
+    let stuck = recorder.open_sends().intersection(&open).count();
+    ensure!(stuck == 0, "{stuck} records have had no outcome for {AVAILABILITY_LIMIT:?}, although there is a quorum");
+    ensure!(recorder.acknowledged() > acknowledged, "no record was acknowledged, although there is a quorum");
+    Ok(())
 }
 
 async fn inject(
@@ -78,6 +100,7 @@ async fn inject(
         Fault::Membership => nodes.move_partition(draw).await.is_ok(),
         Fault::FullDisk => nodes.fill_disk()?,
         Fault::Rot => nodes.can_repair(),
+        Fault::OneLink | Fault::Isolate => healthy.len() >= 3,
         _ => true,
     };
     if !is_possible {
@@ -106,6 +129,8 @@ async fn inject(
             }
         }
         Fault::Membership | Fault::FullDisk => {}
+        Fault::OneLink => silence_peers(any, &[healthy[(draw + 1) % healthy.len()]], nodes),
+        Fault::Isolate => silence_peers(any, &healthy, nodes),
         Fault::Cut | Fault::OneWay | Fault::HalfOpen | Fault::Slow | Fault::Drip => disrupt_links(fault, any, nodes),
     }
     for victim in &victims {
@@ -125,6 +150,14 @@ fn leaderless(fault: Fault, victim: u64, leaders: &BTreeMap<u32, u64>) -> Vec<Ke
     }
 }
 
+/// Stops all traffic between a node and these peers.
+fn silence_peers(node: u64, peers: &[u64], nodes: &impl Nodes) {
+    for peer in peers.iter().filter(|peer| **peer != node) {
+        nodes.net().set(Endpoint::Node(node), Endpoint::Node(*peer), LinkFault::Silent);
+        nodes.net().set(Endpoint::Node(*peer), Endpoint::Node(node), LinkFault::Silent);
+    }
+}
+
 /// Disrupts the links between a node and all other endpoints, including the clients.
 fn disrupt_links(fault: Fault, node: u64, nodes: &impl Nodes) {
     let others = nodes.ids().into_iter().filter(|id| *id != node).map(Endpoint::Node).chain([Endpoint::Clients]);
@@ -139,5 +172,25 @@ fn disrupt_links(fault: Fault, node: u64, nodes: &impl Nodes) {
         };
         net.set(here, other, out);
         back.into_iter().for_each(|back| net.set(other, here, back));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use busbar_checker::Verdict;
+    use clap::Parser as _;
+
+    use crate::{options::Options, run::run};
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn soak_publishing_goes_on_during_partial_partitions() -> anyhow::Result<()> {
+        for fault in ["one-link", "isolate"] {
+            let options =
+                Options::parse_from(["busbar-chaos", "--seed=1", "--minutes=0.2", "--rate=50", "--faults", fault]);
+            let outcome = run(&options, &mut |_: &str| {}).await?;
+            assert_eq!(outcome.verdict(), Verdict::Clean, "{}", outcome.markdown());
+            assert_eq!(outcome.checked.report.totals.faults.len(), 1, "{fault} was not injected");
+        }
+        Ok(())
     }
 }

@@ -30,7 +30,7 @@ pub struct Options {
     /// Minimum number of processes to kill in each run; the run continues until it is reached
     #[arg(long, default_value_t = 0, value_name = "N")]
     pub kills: u64,
-    /// Faults to draw from, comma-separated [default: all]
+    /// Faults to draw from, comma-separated [default: all; one-link and isolate only with Kafka clients]
     #[arg(long, value_enum, value_delimiter = ',', value_name = "LIST")]
     pub faults: Vec<Fault>,
     /// Factor applied to the duration of faults and of the intervals between them; use 4 for a broker that detects
@@ -83,7 +83,9 @@ impl Options {
 
     /// The faults to draw from.
     pub(crate) fn faults(&self) -> Vec<Fault> {
-        if self.faults.is_empty() { Fault::ALL.to_vec() } else { self.faults.clone() }
+        // A partial partition takes as long as five other steps.
+        let is_default = |fault: &Fault| !fault.is_partial_partition() || self.target.uses_kafka_port();
+        if self.faults.is_empty() { Fault::ALL.into_iter().filter(is_default).collect() } else { self.faults.clone() }
     }
 }
 

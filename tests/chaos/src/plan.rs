@@ -36,10 +36,14 @@ pub enum Fault {
     Rot,
     /// The nodes' disk is nearly full
     FullDisk,
+    /// The link between two nodes delivers nothing; publishing must go on
+    OneLink,
+    /// The same for all links between a node and its peers, while clients still reach it
+    Isolate,
 }
 
 /// The weight of each fault in the random choice. Kills have most of the weight.
-const WEIGHTS: [(Fault, u32); 13] = [
+const WEIGHTS: [(Fault, u32); 15] = [
     (Fault::KillLeader, 8),
     (Fault::Kill, 4),
     (Fault::KillAll, 1),
@@ -53,6 +57,8 @@ const WEIGHTS: [(Fault, u32); 13] = [
     (Fault::Membership, 2),
     (Fault::Rot, 2),
     (Fault::FullDisk, 1),
+    (Fault::OneLink, 2),
+    (Fault::Isolate, 2),
 ];
 /// The share of steps without a fault.
 const QUIET: f64 = 0.25;
@@ -73,6 +79,11 @@ impl Fault {
         }
         all
     };
+
+    /// Whether the fault cuts only links between nodes, and leaves a quorum that all clients reach.
+    pub(crate) fn is_partial_partition(self) -> bool {
+        matches!(self, Self::OneLink | Self::Isolate)
+    }
 }
 
 impl fmt::Display for Fault {
@@ -91,6 +102,8 @@ impl fmt::Display for Fault {
             Self::Membership => "membership change",
             Self::Rot => "bit rot",
             Self::FullDisk => "full disk",
+            Self::OneLink => "one link",
+            Self::Isolate => "isolate",
         })
     }
 }
@@ -138,9 +151,10 @@ impl Plan {
         for _ in 0..count {
             faults.push((self.weighted[rng.random_range(0..self.weighted.len())], rng.random_range(0..1 << 16)));
         }
-        // A rolling restart needs all other nodes to be healthy.
-        if let Some(rolling) = faults.iter().find(|(fault, _)| *fault == Fault::Rolling).copied() {
-            faults = vec![rolling];
+        // A rolling restart and a partial partition need all other nodes to be healthy.
+        let is_alone = |fault: Fault| fault == Fault::Rolling || fault.is_partial_partition();
+        if let Some(alone) = faults.iter().find(|(fault, _)| is_alone(*fault)).copied() {
+            faults = vec![alone];
         }
         let (hold, recovery) = (rng.random_range(HOLD_MS), rng.random_range(RECOVERY_MS));
         Step { faults, hold: Duration::from_millis(hold), recovery: Duration::from_millis(recovery) }

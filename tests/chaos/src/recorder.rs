@@ -4,6 +4,7 @@
 //! operation that the history shows as complete really was complete.
 
 use std::{
+    collections::BTreeSet,
     fs::File,
     io::{self, BufWriter, Write as _},
     path::Path,
@@ -34,6 +35,8 @@ enum Sink {
     File {
         out: BufWriter<File>,
         error: Option<io::Error>,
+        /// The values whose sends have no outcome yet.
+        open: BTreeSet<u64>,
     },
     Monitor(Box<Monitor>),
 }
@@ -41,7 +44,7 @@ enum Sink {
 impl Recorder {
     /// A recorder that writes JSON lines to `file`.
     pub(crate) fn create(file: &Path) -> io::Result<Self> {
-        Ok(Self::new(Sink::File { out: BufWriter::new(File::create(file)?), error: None }))
+        Ok(Self::new(Sink::File { out: BufWriter::new(File::create(file)?), error: None, open: BTreeSet::new() }))
     }
 
     /// A recorder that passes the events to a [`Monitor`] and does not store them.
@@ -74,6 +77,14 @@ impl Recorder {
         self.acknowledged.load(Ordering::Relaxed)
     }
 
+    /// The values whose sends have no outcome yet. A recorder with a monitor does not track them.
+    pub(crate) fn open_sends(&self) -> BTreeSet<u64> {
+        match &*self.sink() {
+            Sink::File { open, .. } => open.clone(),
+            Sink::Monitor(_) => BTreeSet::new(),
+        }
+    }
+
     pub(crate) fn record(&self, process: u32, kind: Kind, op: Op) {
         if matches!((&op, kind), (Op::Send { .. }, Kind::Ok)) {
             self.acknowledged.fetch_add(1, Ordering::Relaxed);
@@ -81,7 +92,12 @@ impl Recorder {
         let mut sink = self.sink();
         let event = Event { time: self.now(), process, kind, op };
         match &mut *sink {
-            Sink::File { out, error } => {
+            Sink::File { out, error, open } => {
+                match event.op {
+                    Op::Send { value, .. } if kind == Kind::Invoke => _ = open.insert(value),
+                    Op::Send { value, .. } => _ = open.remove(&value),
+                    _ => {}
+                }
                 let written = serde_json::to_writer(&mut *out, &event).map_err(io::Error::from);
                 if let Err(failure) = written.and_then(|()| out.write_all(b"\n")) {
                     error.get_or_insert(failure);
@@ -105,7 +121,7 @@ impl Recorder {
     /// # Errors
     /// This write or an earlier one failed.
     pub(crate) fn finish(&self) -> io::Result<()> {
-        let Sink::File { out, error } = &mut *self.sink() else { return Ok(()) };
+        let Sink::File { out, error, .. } = &mut *self.sink() else { return Ok(()) };
         out.flush()?;
         error.take().map_or(Ok(()), Err)
     }
