@@ -15,8 +15,15 @@ code=0
 printf '| bug | seeds until it was found | median |\n|---|---|---|\n'
 for bug in $(echo "$bugs" | cut -d ' ' -f 1); do
     counts=""
+    # Few seeds check availability unless they are told to.
+    case $bug in
+    no-relay) fault=cut ;;
+    trap-kafka-clients) fault=isolate ;;
+    *) fault= ;;
+    esac
     for from in 1 1001 2001; do
-        seed=$("$sim" --planted "$bug" --seeds "${1:-300}" --seconds 20 --from "$from" --no-shrink 2>/dev/null |
+        seed=$("$sim" --planted "$bug" --seeds "${1:-300}" --seconds 20 --from "$from" --no-shrink \
+            ${fault:+--availability "$fault"} 2>/dev/null |
             sed -n 's/^replay *busbar-sim --seed \([0-9]*\) .*/\1/p')
         if [ -n "$seed" ]; then
             counts="$counts $((seed - from + 1))"

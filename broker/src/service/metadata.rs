@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use busbar_machine::catalog::{Access, Catalog, TopicKind};
+use busbar_planted::{Bug, planted};
 use busbar_proto::{NodeId, PartitionId, Reason, Refusal, TopicId, v1};
 use futures::Stream;
 
@@ -58,6 +59,9 @@ impl MetadataHandler {
     /// Resolves when a client that connects now should go to another node, because this one can't reach a quorum.
     /// Cancel safe.
     pub async fn wait_isolated(&self) -> Refusal {
+        if planted(Bug::TrapKafkaClients) {
+            return std::future::pending().await;
+        }
         self.node.catalog.isolation.wait_isolated().await
     }
 
@@ -73,7 +77,7 @@ impl MetadataHandler {
     pub fn kafka_nodes(&self) -> Vec<KafkaNode> {
         let mut ids: Vec<NodeId> = self.node.catalog.read(|catalog| catalog.nodes().ids().collect());
         let live: Vec<NodeId> = ids.iter().copied().filter(|id| self.is_alive(*id)).collect();
-        if self.is_quorum(|id| live.contains(&id)) {
+        if self.is_quorum(|id| live.contains(&id)) || planted(Bug::TrapKafkaClients) {
             ids = live;
         }
         ids.into_iter().filter_map(|id| self.last_known_kafka_node(id)).collect()
@@ -163,7 +167,7 @@ impl MetadataHandler {
                 biased;
                 refusal = handler.authorizer.revoked(&context, access.as_slice()) => return Some((Err(refusal), None)),
                 changed = versions.changed() => changed.ok()?,
-                refusal = handler.wait_isolated() => return Some((Err(refusal), None)),
+                refusal = handler.node.catalog.isolation.wait_isolated() => return Some((Err(refusal), None)),
             }
             let response = handler.current(&context, &topics);
             // A client takes a response without its topic for a deletion.

@@ -67,6 +67,10 @@ bugs! {
     IndexSkipsSection = "index-skips-section",
     /// A section is served without a check of its CRC.
     TrustSectionBytes = "trust-section-bytes",
+    /// No node relays a broken link, so its two ends miss each other's leaders and commands.
+    NoRelay = "no-relay",
+    /// A node that is cut off from its peers keeps its Kafka clients, and lists only itself.
+    TrapKafkaClients = "trap-kafka-clients",
 }
 
 /// The chosen bug's index plus one, or 0 for none.

@@ -17,7 +17,7 @@ use twox_hash::XxHash3_128;
 
 use crate::{
     replicas::is_compacted,
-    workload::{Workload, number_of},
+    workload::{Workload, is_of_probe, number_of},
 };
 
 /// Bytes read at once.
@@ -36,7 +36,7 @@ pub type Content = Vec<(u64, u64)>;
 /// A replica cannot read its log, or a reader and the log disagree.
 pub async fn read_own(node: u64, replicas: Vec<Arc<Replica>>) -> Result<Vec<(u32, Content)>, String> {
     let mut held = Vec::new();
-    for replica in replicas.into_iter().filter(|replica| !is_compacted(replica)) {
+    for replica in replicas.into_iter().filter(|replica| !is_compacted(replica) && !is_of_probe(replica)) {
         let partition = number_of(&replica);
         let content = loop {
             let (start, end) = replica.bounds();

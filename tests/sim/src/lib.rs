@@ -16,6 +16,7 @@ pub mod faults;
 pub mod fork_server;
 pub mod history;
 pub mod invariants;
+pub mod kafka;
 pub mod machine;
 pub mod net;
 pub mod os;

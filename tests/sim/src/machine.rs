@@ -16,6 +16,7 @@ use tokio::{sync::oneshot, task::JoinHandle, time::Instant};
 
 use crate::{
     disk::NodeDisk,
+    kafka,
     net::{MachineId, Network},
     os,
     tasks::Tasks,
@@ -119,6 +120,8 @@ impl Machine {
         config.cluster.initial_nodes = listed.collect();
         [config.listen.address, config.listen.peer_address] = addresses(machine_id);
         config.groups.shards = 1;
+        // The default is a deliberate wait of 3 s, which would count as unavailability.
+        config.kafka.initial_rebalance_delay_ms = Millis::new(0);
         config.retention.check_interval_ms = Millis::new(job_intervals.retention.as_millis() as u64);
         config.scrub.every_ms = Millis::new(job_intervals.scrub.as_millis() as u64);
         // Keep committed offsets even when wall clocks skip a week.
@@ -162,6 +165,7 @@ impl Machine {
 
     /// Starts the broker.
     pub fn start(&mut self) {
+        self.config.listen.kafka_address = Some(HostPort::new(self.address().host(), kafka::PORT));
         let env = Env {
             clock: self.clock.clone(),
             disk: self.disk.clone(),
@@ -241,6 +245,12 @@ impl Machine {
             ProcessState::Ended(reason) => Some(reason.clone()),
             ProcessState::Starting | ProcessState::Running(_) => None,
         }
+    }
+
+    /// Whether the node runs and passes its readiness checks.
+    pub fn is_ready(&self) -> bool {
+        let _inside = self.process.as_ref().map(|process| process.tasks.enter());
+        self.node().is_some_and(|node| node.broker().monitoring.readiness().is_ready())
     }
 
     /// Whether a process exists, running or exited.

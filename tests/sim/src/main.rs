@@ -13,6 +13,7 @@ use busbar_client::Durability;
 use busbar_planted::Bug;
 use busbar_sim::{
     campaign::{Campaign, only, shrink},
+    faults::LastingFault,
     fork_server,
     rng::SimRng,
     rounds::Length,
@@ -20,7 +21,7 @@ use busbar_sim::{
     summary::Summary,
     workload::Load,
 };
-use clap::Parser;
+use clap::{Parser, ValueEnum as _};
 use tracing_subscriber::EnvFilter;
 use twox_hash::XxHash3_128;
 
@@ -42,6 +43,10 @@ const SHARED_PARTITIONS: [u32; 3] = [3, 5, 8];
 const SHARED_RETENTION_PERCENT: u64 = 30;
 /// The share of seeds whose topic acknowledges from memory. They have fewer kinds of faults.
 const REPLICATED_PERCENT: u64 = 10;
+/// The share of seeds with Kafka clients.
+const KAFKA_PERCENT: u64 = 30;
+/// The share of seeds that check availability, of those without policies whose topic acknowledges from disk.
+const AVAILABILITY_PERCENT: u64 = 8;
 /// Long runs always have retention, by size and by age, to bound their memory.
 const LONG_RETENTION_BYTES: u64 = 1_000_000;
 const LONG_RETENTION_MINUTES: [u64; 3] = [5, 15, 40];
@@ -110,6 +115,12 @@ struct RunArgs {
     /// Give the topic the durability `replicated`, and inject faults on one node only [default: by seed]
     #[arg(long)]
     replicated: Option<bool>,
+    /// Add a Kafka producer and a Kafka consumer [default: by seed]
+    #[arg(long)]
+    kafka: Option<bool>,
+    /// First check that the cluster keeps serving while this fault lasts [default: by seed]
+    #[arg(long, value_enum, value_name = "FAULT", conflicts_with_all = ["policies", "replicated"])]
+    availability: Option<LastingFault>,
     /// Also write a compacted topic, and check each of its replicas
     #[arg(long)]
     compaction: bool,
@@ -149,6 +160,7 @@ impl RunArgs {
             consumer_records: CONSUMER_RECORDS,
             has_policies: self.policies.unwrap_or(rng.percent(POLICIES_PERCENT)),
             has_compaction: self.compaction,
+            has_kafka: self.kafka.unwrap_or(SimRng::new(seed ^ 0xcafca).percent(KAFKA_PERCENT)),
         };
         if self.hours.is_some() {
             load.retention_bytes = Some(LONG_RETENTION_BYTES);
@@ -156,12 +168,13 @@ impl RunArgs {
             load.consumer_records = LONG_CONSUMER_RECORDS;
         }
         self.draw_layout(&mut load, SimRng::new(seed ^ 0x5e75));
+        let lasting_fault = self.draw_lasting_fault(&mut load, SimRng::new(seed ^ 0xa7a1));
         let only = self.only.clone().map(|Only(numbers)| numbers);
         let length = match self.hours {
             None => Length::Short(Duration::from_secs(self.seconds)),
             Some(hours) => Length::Long(Duration::from_secs(hours * 3600)),
         };
-        Options { seed, nodes: self.nodes.unwrap_or(nodes), length, only, load }
+        Options { seed, nodes: self.nodes.unwrap_or(nodes), length, only, lasting_fault, load }
     }
 
     /// Chooses the partitions and the durability of the topic.
@@ -177,6 +190,17 @@ impl RunArgs {
         }
     }
 
+    /// Policies refuse requests on purpose. A route that stays relayed makes one node's fault affect the others, which a
+    /// topic that acknowledges from memory does not survive.
+    fn draw_lasting_fault(&self, load: &mut Load, mut rng: SimRng) -> Option<LastingFault> {
+        if self.availability.is_some() {
+            (load.has_policies, load.durability) = (false, Durability::Fsync);
+            return self.availability;
+        }
+        let is_checked = !load.has_policies && !load.is_lazy() && rng.percent(AVAILABILITY_PERCENT);
+        is_checked.then(|| *rng.pick(LastingFault::value_variants()))
+    }
+
     /// These options as command-line arguments.
     fn repeated(&self) -> Vec<String> {
         let length = self.hours.map_or(format!("--seconds={}", self.seconds), |hours| format!("--hours={hours}"));
@@ -186,6 +210,9 @@ impl RunArgs {
         arguments.extend(self.policies.map(|policies| format!("--policies={policies}")));
         arguments.extend(self.shared.map(|shared| format!("--shared={shared}")));
         arguments.extend(self.replicated.map(|replicated| format!("--replicated={replicated}")));
+        arguments.extend(self.kafka.map(|kafka| format!("--kafka={kafka}")));
+        let fault = self.availability.and_then(|fault| fault.to_possible_value());
+        arguments.extend(fault.map(|fault| format!("--availability={}", fault.get_name())));
         arguments.extend(self.compaction.then(|| "--compaction".to_owned()));
         arguments.extend(self.only.iter().map(|Only(numbers)| only(numbers)));
         arguments.extend(self.planted.map(|bug| format!("--planted={}", bug.name())));

@@ -10,7 +10,7 @@ use busbar_raft::AppliedMachine;
 use crate::{
     history::History,
     machine::Machine,
-    workload::{REPLICAS, Workload, number_of},
+    workload::{REPLICAS, Workload, is_of_probe, number_of},
 };
 
 /// A partition's replicas, each with its node.
@@ -21,7 +21,7 @@ fn all(machines: &[Machine]) -> Option<BTreeMap<u32, Replicas>> {
     let mut found: BTreeMap<u32, Replicas> = BTreeMap::new();
     for machine in machines {
         let node = machine.node().filter(|_| !machine.has_lost_data())?;
-        for replica in node.broker().partitions() {
+        for replica in node.broker().partitions().into_iter().filter(|replica| !is_of_probe(replica)) {
             found.entry(number_of(&replica)).or_default().push((node.id().get(), replica));
         }
     }

@@ -10,9 +10,9 @@ use tokio::task::JoinHandle;
 
 use crate::{
     content,
-    faults::{self, Fault, FaultInjector, FaultProfile},
+    faults::{self, Fault, FaultInjector, FaultProfile, LastingFault},
     history::History,
-    invariants::Invariants,
+    invariants::{Availability, Invariants},
     machine::Machine,
     net::MachineId,
     os,
@@ -52,6 +52,8 @@ pub struct Options {
     pub length: Length,
     /// The numbers of the planned faults to inject. `None` injects all.
     pub only: Option<Vec<usize>>,
+    /// The fault under which availability is checked, before the planned faults.
+    pub lasting_fault: Option<LastingFault>,
     /// What the clients do.
     pub load: Load,
 }
@@ -101,6 +103,8 @@ struct Run {
     workload: Workload,
     rng: SimRng,
     invariants: Invariants,
+    /// Set during a lasting fault.
+    availability: Option<Availability>,
     watermarks: Watermarks,
     timeline: Timeline,
     /// The time and the trace's change count at the last invariant check.
@@ -128,6 +132,7 @@ fn run_here(options: &Options) -> Outcome {
         workload,
         rng,
         invariants: Invariants::new(true),
+        availability: None,
         watermarks: Watermarks::default(),
         timeline: Timeline::default(),
         last_check: (Duration::ZERO, 0),
@@ -175,6 +180,9 @@ impl Run {
         let Load { partitions, raft_groups, durability, .. } = options.load;
         self.timeline
             .note(format!("the cluster is up: {partitions} partitions in {raft_groups} groups, {durability:?}"));
+        if let Some(fault) = options.lasting_fault {
+            self.availability_phase(fault)?;
+        }
         let last = rounds.len() - 1;
         for (number, round) in rounds.into_iter().enumerate() {
             self.idle(&round)?;
@@ -200,6 +208,19 @@ impl Run {
         }
         self.until(HEAL_LIMIT, "the damaged replicas are read", |_| readings.iter().all(JoinHandle::is_finished))?;
         readings.into_iter().try_for_each(|reading| result_of(reading)?.map_err(Failure::Invariant))
+    }
+
+    /// Checks that a healthy cluster keeps serving during one fault.
+    fn availability_phase(&mut self, fault: LastingFault) -> Result<(), Failure> {
+        self.heal()?;
+        self.until(HEAL_LIMIT, "all nodes are ready", |run| run.world.machines.iter().all(Machine::is_ready))?;
+        let (availability, round) = Availability::plan(fault, &self.world, &self.workload, &mut self.rng);
+        self.availability = Some(availability);
+        self.fault_phase(round)?;
+        if let Some(availability) = self.availability.take() {
+            self.timeline.note(availability.finish().map_err(Failure::Unfinished)?);
+        }
+        self.heal()
     }
 
     /// The idle phase: no records are sent.
@@ -379,6 +400,11 @@ impl Run {
             self.workload.update_nodes(&self.world.machines);
         }
         self.watermarks.update(&self.world.machines);
+        if let Some(availability) = &mut self.availability {
+            let checked = availability.check(&mut self.world);
+            checked
+                .map_err(|text| Failure::Invariant(format!("{text}{}", replicas::describe(&self.world.machines))))?;
+        }
         self.invariants.check(&self.world.machines).map_err(Failure::Invariant)
     }
 

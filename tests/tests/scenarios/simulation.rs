@@ -3,6 +3,8 @@
 use busbar_tests::node::program;
 use serde_json::Value;
 
+const LASTING_FAULTS: [&str; 6] = ["cut", "one-way-cut", "flapping-link", "slow-node", "isolate", "kill"];
+
 /// Runs the simulator, which must find nothing, and returns its output.
 fn simulate(arguments: &str) -> String {
     let output = std::process::Command::new(program("busbar-sim")).args(arguments.split(' ')).output();
@@ -41,6 +43,21 @@ fn a_seed_runs_the_same_in_a_campaign_as_alone() {
 #[test]
 fn fifty_seeds_lose_duplicate_and_reorder_nothing() {
     assert_eq!(traces("--seeds 50 --from 2000 --seconds 20").len(), 50);
+}
+
+#[test]
+fn a_quorum_serves_both_protocols_while_a_fault_lasts() {
+    for (seed, fault) in (1..).zip(LASTING_FAULTS) {
+        let timeline = simulate(&format!("--seed {seed} --nodes 3 --seconds 0 --pause-ms 600 --availability {fault}"));
+        assert!(timeline.contains(" available: "), "{timeline}");
+    }
+}
+
+#[test]
+fn soak_availability_under_many_seeds() {
+    for fault in LASTING_FAULTS {
+        assert_eq!(traces(&format!("--seeds 30 --seconds 10 --kafka true --availability {fault}")).len(), 30);
+    }
 }
 
 #[test]

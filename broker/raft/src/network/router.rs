@@ -11,6 +11,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use busbar_env::{Net, Tasks};
 use busbar_peer::{Beat, frame::Body};
+use busbar_planted::{Bug, planted};
 use busbar_proto::{GroupId, NodeId};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 
@@ -85,7 +86,7 @@ impl Router {
                 return self.switch(None);
             }
         }
-        if responds {
+        if responds || planted(Bug::NoRelay) {
             return;
         }
         match self.find_relay().await {

@@ -130,11 +130,12 @@ fn degrade(world: &mut World, kind: Kind) -> Vec<MachineId> {
             vec![from, to]
         }
         Kind::Isolate(machine_id) => {
-            let others = world.machines.iter().map(|machine| machine.machine_id).filter(|other| *other != machine_id);
-            for other in others {
-                world.network.set_conditions(machine_id, other, LinkConditions::cut());
-                world.network.set_conditions(other, machine_id, LinkConditions::cut());
-            }
+            set_peer_links(world, machine_id, LinkConditions::cut());
+            vec![machine_id]
+        }
+        Kind::SlowNode(machine_id) => {
+            set_peer_links(world, machine_id, LinkConditions { delay_ms: (50, 250), ..LinkConditions::default() });
+            world.machine(machine_id).disk.set_sync_ms((20, 300));
             vec![machine_id]
         }
         Kind::LossyLink(a, b) => {
@@ -192,11 +193,10 @@ fn repair(world: &mut World, kind: Kind, machine_ids: &[MachineId]) {
             world.network.set_conditions(*a, *b, LinkConditions::default());
             world.network.set_conditions(*b, *a, LinkConditions::default());
         }
-        (Kind::Isolate(machine_id), _) => {
-            for other in 1..=world.machines.len() as u8 {
-                world.network.set_conditions(machine_id, MachineId(other), LinkConditions::default());
-                world.network.set_conditions(MachineId(other), machine_id, LinkConditions::default());
-            }
+        (Kind::Isolate(machine_id), _) => set_peer_links(world, machine_id, LinkConditions::default()),
+        (Kind::SlowNode(machine_id), _) => {
+            set_peer_links(world, machine_id, LinkConditions::default());
+            repair(world, Kind::SlowDisk(machine_id), machine_ids);
         }
         (Kind::SlowDisk(machine_id), _) => world.machine(machine_id).disk.set_sync_ms((0, 2)),
         (Kind::SyncError(machine_id), _) => {
@@ -209,6 +209,14 @@ fn repair(world: &mut World, kind: Kind, machine_ids: &[MachineId]) {
         (Kind::FullDisk(machine_id, _), _) => world.machine(machine_id).disk.set_free_space(None),
         (Kind::Clock(machine_id, _), _) => world.machine(machine_id).set_clock(0),
         _ => {}
+    }
+}
+
+/// Sets both directions of the links between a node and all others.
+fn set_peer_links(world: &World, machine_id: MachineId, conditions: LinkConditions) {
+    for other in world.machines.iter().map(|machine| machine.machine_id).filter(|other| *other != machine_id) {
+        world.network.set_conditions(machine_id, other, conditions);
+        world.network.set_conditions(other, machine_id, conditions);
     }
 }
 

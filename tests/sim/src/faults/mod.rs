@@ -8,6 +8,7 @@
 mod blocks;
 mod identity;
 mod injector;
+mod lasting;
 mod plan;
 mod restore;
 mod rot;
@@ -15,7 +16,9 @@ mod single_node;
 
 use std::{fmt, time::Duration};
 
-pub use self::{blocks::BlockFault, injector::FaultInjector, plan::FaultProfile, rot::rot_partitions};
+pub use self::{
+    blocks::BlockFault, injector::FaultInjector, lasting::LastingFault, plan::FaultProfile, rot::rot_partitions,
+};
 use crate::{net::MachineId, world::World};
 
 /// One scheduled fault.
@@ -65,6 +68,8 @@ pub enum Kind {
     Reset(MachineId, MachineId),
     /// Syncs are slow.
     SlowDisk(MachineId),
+    /// Syncs are slow, and so are the links to all peers.
+    SlowNode(MachineId),
     /// Syncs fail, so the process must exit.
     SyncError(MachineId),
     /// The disk has only this many bytes free.
@@ -114,6 +119,7 @@ impl Kind {
             Self::SlowLink(..) => "drip",
             Self::Reset(..) => "reset",
             Self::SlowDisk(_) => "slow disk",
+            Self::SlowNode(_) => "slow node",
             Self::SyncError(_) => "sync error",
             Self::FullDisk(..) => "full disk",
             Self::Clock(..) => "clock jump",

@@ -1,6 +1,7 @@
 //! Invariants that are checked from outside the nodes during a run. Each has its own file, which names its source. An
 //! invariant remembers what it has seen, so it also finds conflicts between nodes at different times.
 
+mod availability;
 mod cache_within_budget;
 mod committed_is_durable;
 mod election_safety;
@@ -26,6 +27,7 @@ use busbar_proto::{GroupId, NodeId};
 use busbar_raft::{GroupHandle, Leadership, Progress};
 use busbar_storage::LogEngine;
 
+pub use self::availability::Availability;
 use crate::{machine::Machine, net::MachineId, replicas};
 
 /// The number of entries per group that an invariant remembers.

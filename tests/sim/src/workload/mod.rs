@@ -3,10 +3,12 @@
 
 mod consumer;
 mod final_read;
+mod kafka;
 mod member;
 mod names;
 mod operator;
 mod policies;
+mod probes;
 mod producer;
 mod progress;
 mod sends;
@@ -33,9 +35,10 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::{
     final_read::read_all,
+    probes::Probes,
     progress::Progress,
     states::check_states,
-    topics::{SHADOW, SPLIT, STATES, TOPIC, Target, is_main, number_of},
+    topics::{SHADOW, SPLIT, STATES, TOPIC, Target, is_main, is_of_probe, number_of},
 };
 use crate::{
     history::History,
@@ -75,6 +78,8 @@ pub struct Load {
     pub has_policies: bool,
     /// Whether a compacted topic is written too.
     pub has_compaction: bool,
+    /// Whether a Kafka producer and a Kafka consumer use the topic too.
+    pub has_kafka: bool,
 }
 
 impl Load {
@@ -207,7 +212,7 @@ impl Workload {
         let Load { partitions, raft_groups, durability, retention_bytes, retention_ms, .. } = self.load;
         let replicas = REPLICAS as u32;
         let options = TopicOptions { partitions, retention_bytes, retention_ms, replicas, ..TopicOptions::default() };
-        create(&client, TOPIC, TopicOptions { durability, ..options }, raft_groups).await;
+        topics::main_created(&create(&client, TOPIC, TopicOptions { durability, ..options }, raft_groups).await.id);
         for target in self.load.targets() {
             target.created(&create(&client, target.name, TopicOptions { partitions: 1, ..options }, 1).await.id);
         }
@@ -219,6 +224,10 @@ impl Workload {
         }
         if self.load.has_policies {
             tokio::spawn(policies::run(self.clone()));
+        }
+        if self.load.has_kafka {
+            tokio::spawn(kafka::produce(self.clone()));
+            tokio::spawn(kafka::consume(self.clone()));
         }
         for _ in 0..self.load.producers {
             tokio::spawn(producer::run(self.clone()));

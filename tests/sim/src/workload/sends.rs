@@ -18,6 +18,8 @@ use super::{SHADOW, SPLIT, Workload};
 
 /// Set in the value of an injected duplicate.
 pub(super) const DUPLICATE: u64 = 1 << 48;
+/// Marks an injected duplicate.
+pub(super) const DUPLICATE_HEADER: &str = "busbar-fault-duplicate";
 
 /// A send without an outcome yet.
 pub(super) struct OpenSend {
@@ -80,8 +82,12 @@ impl OpenSend {
 
 /// A record's value in the history.
 pub(super) fn value_of(record: &ConsumedRecord) -> u64 {
-    let text = std::str::from_utf8(record.value()).ok().and_then(|text| text.split(' ').next());
+    parse_value(record.value(), record.header(DUPLICATE_HEADER).is_some())
+}
+
+pub(super) fn parse_value(bytes: &[u8], is_duplicate: bool) -> u64 {
+    let text = std::str::from_utf8(bytes).ok().and_then(|text| text.split(' ').next());
     let number: Option<u64> = text.and_then(|text| text.parse().ok());
-    let number = number.unwrap_or_else(|| panic!("a record that was never sent: {:?}", record.value()));
-    if record.header("busbar-fault-duplicate").is_some() { number | DUPLICATE } else { number }
+    let number = number.unwrap_or_else(|| panic!("a record that was never sent: {bytes:?}"));
+    if is_duplicate { number | DUPLICATE } else { number }
 }

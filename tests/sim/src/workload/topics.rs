@@ -3,7 +3,7 @@
 //! The partitions of the main topic have their own numbers. Each other topic has one partition, and a number above
 //! those.
 
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 
 use busbar_broker::partition::Replica;
 use busbar_checker::Key;
@@ -18,6 +18,8 @@ pub const SPLIT: Target = Target { name: "events.v2", number: PARTITIONS_MAX };
 pub const SHADOW: Target = Target { name: "events.shadow", number: PARTITIONS_MAX + 1 };
 /// The topic that only runs with compaction have.
 pub const STATES: Target = Target { name: "states", number: PARTITIONS_MAX + 2 };
+/// Stands for all topics that probes create. They get no records.
+const PROBED: Target = Target { name: "probe", number: PARTITIONS_MAX + 3 };
 /// The topics that only runs with policies have.
 pub(super) const TARGETS: [Target; 2] = [SPLIT, SHADOW];
 /// The most partitions of the main topic.
@@ -25,6 +27,9 @@ const PARTITIONS_MAX: u32 = 16;
 
 /// The ids of the targets. A replica knows its topic only by id, and its node's catalog may lag. A process has one run.
 static TARGET_IDS: Mutex<Vec<(TopicId, u32)>> = Mutex::new(Vec::new());
+
+/// The id of the main topic, once it is created.
+static MAIN_ID: OnceLock<Vec<u8>> = OnceLock::new();
 
 /// A topic beside the main one.
 #[derive(Clone, Copy, Debug)]
@@ -41,10 +46,23 @@ impl Target {
     }
 }
 
+pub(super) fn main_created(id: &[u8]) {
+    MAIN_ID.get_or_init(|| id.to_vec());
+}
+
+/// Whether a probe has created the replica's topic.
+pub fn is_of_probe(replica: &Replica) -> bool {
+    number_of(replica) == PROBED.number
+}
+
 /// The number of a replica's partition.
 pub fn number_of(replica: &Replica) -> u32 {
     let target = TARGET_IDS.lock().iter().copied().find(|(id, _)| *id == replica.topic());
-    target.map_or(replica.partition().get(), |(_, number)| number)
+    match target {
+        Some((_, number)) => number,
+        None if MAIN_ID.get().is_none_or(|id| id[..] == replica.topic().as_bytes()[..]) => replica.partition().get(),
+        None => PROBED.number,
+    }
 }
 
 /// The number of a topic's partition.
@@ -61,7 +79,7 @@ pub fn is_main(number: u32) -> bool {
 pub(super) fn key(number: u32) -> Key {
     static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
         let main = (0..PARTITIONS_MAX).map(|partition| Key::new(TOPIC, partition));
-        main.chain([SPLIT, SHADOW, STATES].map(|target| Key::new(target.name, 0))).collect()
+        main.chain([SPLIT, SHADOW, STATES, PROBED].map(|target| Key::new(target.name, 0))).collect()
     });
     KEYS[number as usize].clone()
 }

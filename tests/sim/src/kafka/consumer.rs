@@ -1,0 +1,56 @@
+//! Reads from a partition's leader, without a fetch session.
+
+use busbar_kafka::messages::{
+    fetch::{FetchPartition, FetchRequest, FetchTopic},
+    list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic},
+};
+use busbar_proto::batch::{self, BatchError, RecordView};
+use bytes::Bytes;
+
+use super::{KafkaClient, Route, only};
+
+/// The timestamp that asks for the log start.
+const EARLIEST: i64 = -2;
+const FETCH_WAIT_MS: i32 = 500;
+const FETCH_BYTES: i32 = 1 << 20;
+
+impl KafkaClient {
+    /// A partition's first offset.
+    pub async fn log_start(&mut self, topic: &str, partition: i32) -> anyhow::Result<u64> {
+        let wanted = ListOffsetsPartition { partition_index: partition, timestamp: EARLIEST, ..Default::default() };
+        let topics = vec![ListOffsetsTopic { name: topic.to_owned(), partitions: vec![wanted] }];
+        let request = ListOffsetsRequest { replica_id: -1, topics, ..Default::default() };
+        let response = self.call(Route::Leader(topic, partition), 7, request).await?;
+        let found = only(only(response.topics)?.partitions)?;
+        self.check(found.error_code)?;
+        Ok(u64::try_from(found.offset)?)
+    }
+
+    /// The records from `offset` on, or none after a short wait. Panics at a damaged batch.
+    pub async fn fetch(&mut self, topic: &str, partition: i32, offset: u64) -> anyhow::Result<Vec<RecordView>> {
+        let fetch_offset = i64::try_from(offset)?;
+        let wanted = FetchPartition { partition, fetch_offset, partition_max_bytes: FETCH_BYTES, ..Default::default() };
+        let topics = vec![FetchTopic { topic: topic.to_owned(), partitions: vec![wanted], ..Default::default() }];
+        let request = FetchRequest { max_wait_ms: FETCH_WAIT_MS, min_bytes: 1, topics, ..Default::default() };
+        let response = self.call(Route::Leader(topic, partition), 12, request).await?;
+        self.check(response.error_code)?;
+        let found = only(only(response.responses)?.partitions)?;
+        self.check(found.error_code)?;
+        let mut records = decode(found.records.unwrap_or_default().into_bytes())
+            .unwrap_or_else(|error| panic!("a fetch of {topic}/{partition} at {offset} is damaged: {error}"));
+        records.retain(|record| record.offset.get() >= offset);
+        Ok(records)
+    }
+}
+
+fn decode(batches: Bytes) -> Result<Vec<RecordView>, BatchError> {
+    let mut records = Vec::new();
+    for stored in batch::split(batches) {
+        let (_, bytes) = stored?;
+        batch::verify_stored(&bytes)?;
+        for record in batch::records(bytes)? {
+            records.push(record?);
+        }
+    }
+    Ok(records)
+}

@@ -1,0 +1,35 @@
+//! A Kafka client on the simulated network. Real clients have threads and clocks of their own, and can't run here.
+//!
+//! `client` finds brokers, and the other files each have one role's requests. A method makes one attempt and keeps the
+//! state that a retry needs, so the caller decides how long to try.
+
+mod admin;
+mod client;
+mod connection;
+mod consumer;
+mod member;
+mod producer;
+
+use busbar_kafka::ErrorCode;
+
+pub use self::{
+    client::{Bootstrap, KafkaClient, Route},
+    member::KafkaMember,
+    producer::KafkaProducer,
+};
+
+/// Every node's Kafka port.
+pub const PORT: u16 = 9092;
+/// The Java client's default. It is far above the availability limit, so a node must not just leave a client waiting.
+const REQUEST_TIMEOUT_MS: i32 = 30_000;
+
+/// Whether an attempt failed because a broker responded with one of these codes.
+pub fn has_code(error: &anyhow::Error, codes: &[ErrorCode]) -> bool {
+    error.downcast_ref::<ErrorCode>().is_some_and(|code| codes.contains(code))
+}
+
+/// The entry of a response to a request for one topic or partition.
+fn only<T>(entries: Vec<T>) -> anyhow::Result<T> {
+    let [entry] = <[T; 1]>::try_from(entries).map_err(|all| anyhow::anyhow!("a response has {} entries", all.len()))?;
+    Ok(entry)
+}

@@ -1,0 +1,156 @@
+//! A Kafka producer and a Kafka consumer of the main topic, which record their operations in the history.
+
+use std::{sync::atomic::Ordering, time::Duration};
+
+use busbar_checker::{Kind, Op};
+use busbar_kafka::ErrorCode;
+use bytes::Bytes;
+use tokio::time::sleep;
+
+use super::{
+    TOPIC, Workload,
+    sends::{DUPLICATE_HEADER, parse_value},
+};
+use crate::{
+    kafka::{self, Bootstrap, KafkaClient, KafkaProducer, has_code},
+    net::CLIENTS,
+};
+
+/// The delay between two attempts.
+pub(super) const BACKOFF: Duration = Duration::from_millis(100);
+
+impl Workload {
+    /// A new Kafka client that starts with the node at this address, or with all nodes.
+    pub(super) fn kafka_client(&self, server: Option<String>) -> KafkaClient {
+        let view = self.cluster_view.clone();
+        let resolve = move || -> Vec<String> {
+            let servers = server.clone().unwrap_or_else(|| view.lock().servers.clone());
+            let hosts = servers.split(',').filter_map(|address| address.split(':').next());
+            hosts.map(|host| format!("{host}:{}", kafka::PORT)).collect()
+        };
+        let (cluster_id, topics) = (self.cluster_id.get().cloned(), vec![TOPIC.to_owned()]);
+        KafkaClient::new(self.network.interface(CLIENTS), Bootstrap { resolve: Box::new(resolve), cluster_id, topics })
+    }
+
+    /// Waits for the time between two records, and until producers may send. Returns false if the run has ended.
+    async fn pause(&self) -> bool {
+        let (pause, mut open) = (self.rng().ms(self.load.pause_ms.0..self.load.pause_ms.1), self.open.subscribe());
+        let ready = async {
+            sleep(pause).await;
+            open.wait_for(|is_open| *is_open).await.is_ok()
+        };
+        self.stop.run_until_cancelled(ready).await == Some(true)
+    }
+}
+
+/// Sends records to random partitions.
+pub(super) async fn produce(workload: Workload) {
+    let (mut rng, mut client, mut writer) = (workload.rng(), workload.kafka_client(None), Writer::default());
+    while workload.pause().await {
+        let partition = rng.within(0..workload.load.partitions.into()) as u32;
+        workload.in_flight.fetch_add(1, Ordering::Relaxed);
+        while let Err(error) = writer.send(&workload, &mut client, partition).await {
+            tracing::debug!("a Kafka producer retries: {error:#}");
+            sleep(BACKOFF).await;
+        }
+        workload.in_flight.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Reads the partitions in turn. It pauses with the producers, so that partitions can hibernate.
+pub(super) async fn consume(workload: Workload) {
+    let mut client = workload.kafka_client(None);
+    let mut readers: Vec<Reader> = (0..workload.load.partitions).map(Reader::new).collect();
+    while workload.pause().await {
+        if let Err(error) = readers[0].poll(&workload, &mut client).await {
+            tracing::debug!("a Kafka consumer retries: {error:#}");
+        }
+        readers.rotate_left(1);
+    }
+}
+
+/// Sends numbered records, one at a time.
+#[derive(Default)]
+pub(super) struct Writer {
+    /// With its process in the history.
+    producer: Option<(u32, KafkaProducer)>,
+    /// The value and the batch that have no outcome yet.
+    pending: Option<(u64, Bytes)>,
+}
+
+impl Writer {
+    /// Tries to store a record, and returns its offset. After an error, call it again for the same partition.
+    pub(super) async fn send(
+        &mut self,
+        workload: &Workload,
+        client: &mut KafkaClient,
+        partition: u32,
+    ) -> anyhow::Result<u64> {
+        let (process, producer) = match &mut self.producer {
+            Some(known) => known,
+            none => none.insert((workload.next_process(), KafkaProducer::init(client).await?)),
+        };
+        let process = *process;
+        let note = |kind: Kind, value: u64, offset: Option<u64>| {
+            workload.history.note(process, kind, Op::Send { key: Workload::key(partition), value, offset });
+        };
+        let (value, batch) = match self.pending.take() {
+            Some(pending) => pending,
+            None => {
+                let value = workload.progress.next_value();
+                note(Kind::Invoke, value, None);
+                (value, producer.batch(TOPIC, partition as i32, value.to_string().as_bytes())?)
+            }
+        };
+        let result = client.produce(TOPIC, partition as i32, batch.clone()).await;
+        match &result {
+            Ok(offset) => note(Kind::Ok, value, Some(*offset)),
+            // Brokers forget a producer when their clocks skip a week.
+            Err(error) if has_code(error, &[ErrorCode::UNKNOWN_PRODUCER_ID]) => {
+                note(Kind::Info, value, None);
+                self.producer = None;
+            }
+            Err(_) => self.pending = Some((value, batch)),
+        }
+        result
+    }
+}
+
+/// Reads one partition from its start, and starts again when retention overtakes it.
+pub(super) struct Reader {
+    partition: u32,
+    /// Its process in the history, and the next offset.
+    position: Option<(u32, u64)>,
+}
+
+impl Reader {
+    pub(super) fn new(partition: u32) -> Self {
+        Self { partition, position: None }
+    }
+
+    /// Fetches once, and returns the next offset.
+    pub(super) async fn poll(&mut self, workload: &Workload, client: &mut KafkaClient) -> anyhow::Result<u64> {
+        let partition = self.partition;
+        let (process, mut next) = match self.position {
+            Some(position) => position,
+            None => {
+                let start = client.log_start(TOPIC, partition as i32).await?;
+                let (process, keys) = (workload.next_process(), vec![(Workload::key(partition), 0)]);
+                workload.history.note(process, Kind::Ok, Op::Assign { keys, group: None });
+                *self.position.insert((process, start))
+            }
+        };
+        let fetched = client.fetch(TOPIC, partition as i32, next).await;
+        if fetched.as_ref().is_err_and(|error| has_code(error, &[ErrorCode::OFFSET_OUT_OF_RANGE])) {
+            self.position = None;
+        }
+        for record in fetched? {
+            let value =
+                parse_value(record.value.as_deref().unwrap_or_default(), record.header(DUPLICATE_HEADER).is_some());
+            workload.history.note_poll(process, partition, record.offset.get(), value);
+            next = record.offset.get() + 1;
+        }
+        self.position = Some((process, next));
+        Ok(next)
+    }
+}
