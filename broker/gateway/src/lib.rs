@@ -7,6 +7,7 @@
 //! | `state`, `cache`, `caller` | the state that requests share; the client of each caller |
 //! | `problem`, `extract`, `body`, `paging` | errors, inputs and their limits, pages |
 //! | `admission`, `browser`, `response_budget` | what every request passes: other sites' pages are kept out, and requests and responses are limited |
+//! | `json`, `fuzz` | JSON within bounded memory; what the fuzz target checks |
 //! | `staleness` | the mark on a response that no quorum has confirmed |
 //! | `openapi` | `/openapi.json` |
 //! | `events` | a record as a CloudEvent |

@@ -21,6 +21,8 @@ use crate::{
 /// An upper bound on the size of the metadata headers. Reasons are truncated to stay within it.
 const METADATA_BYTES: usize = 4 << 10;
 const REASON_BYTES_MAX: usize = 1 << 10;
+/// As many headers as fit into a batch of the default size. More are omitted, because each takes about 100 bytes here.
+const HEADERS_MAX: usize = limits::BATCH_BYTES_DEFAULT as usize / 2;
 
 /// The order in which parts are omitted from a dead letter that is too large for its topic.
 pub(super) const OMIT_ORDER: [Part; 4] = [Part::Value, Part::Headers, Part::Key, Part::Reason];
@@ -147,7 +149,10 @@ impl DlqProducers {
             EXPIRES_AT => "busbar-dlq-expires-at".to_owned(),
             name => name.to_owned(),
         };
-        letter.headers = record.headers().map(|(name, value)| (stored_name(name), value.clone())).collect();
+        let omits_headers = record.header_slices().len() > HEADERS_MAX;
+        if !omits_headers {
+            letter.headers = record.headers().map(|(name, value)| (stored_name(name), value.clone())).collect();
+        }
         let mut reason = dlq_entry.reason.to_string();
         reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
         let mut add_header =
@@ -159,6 +164,9 @@ impl DlqProducers {
         add_header("timestamp", record.timestamp_ms().to_string());
         add_header("attempts", dlq_entry.deliveries.to_string());
         add_header("reason", reason);
+        if omits_headers {
+            add_header("headers-bytes", record.header_slices().bytes().to_string());
+        }
         if let Some(policy) = policy {
             add_header("policy", policy.name.to_string());
             add_header("policy-version", policy.version.to_string());

@@ -24,6 +24,7 @@ use super::{
 };
 use crate::{
     consumer::{ConsumedRecord, Core, FetchedBatch, UNDECODABLE_RETRY, opening::AssignmentEpoch},
+    decompression::BatchOpener,
     error::ConsumeError,
     record::BatchRecords,
     schedule::Times,
@@ -107,6 +108,8 @@ pub(super) struct PartitionReader {
     pub(super) dispatcher: Dispatcher<Arc<ConsumedRecord>>,
     options: ReadOptions,
     batches: VecDeque<FetchedBatch>,
+    /// For the first of `batches`.
+    opener: BatchOpener,
     cursor: Option<BatchCursor>,
     /// The subscription's records below this offset have been decoded or dropped.
     read_up_to: Offset,
@@ -135,6 +138,7 @@ impl PartitionReader {
             window,
             options,
             batches: VecDeque::new(),
+            opener: BatchOpener::default(),
             cursor: None,
             unwanted_bytes: 0,
             undecodable_at: None,
@@ -248,7 +252,14 @@ impl PartitionReader {
             return self.read_record(owned, position, clock);
         }
         if let Some(fetched) = self.batches.pop_front() {
-            return self.open_batch(owned, fetched, position);
+            let wanted = fetched.clone().into_batch().filter(|(header, _)| position < header.next_offset());
+            let opened = wanted.map(|(header, batch)| self.opener.open(header, batch, clock.now));
+            if matches!(opened, Some(None)) {
+                self.batches.push_front(fetched);
+                return Some(Next::Nothing(Some(clock.now + self.opener.retry_after())));
+            }
+            self.opener = BatchOpener::default();
+            return self.open_batch(owned, fetched, opened.flatten());
         }
         let distance = position.distance_from(self.read_up_to);
         if distance >= SEEK_OFFSETS || (distance > 0 && self.unwanted_bytes >= SEEK_BYTES) {
@@ -272,13 +283,18 @@ impl PartitionReader {
         // First, so that the credit that is returned below is not granted to the old subscription.
         self.core.seek(partition, offset, delay);
         self.core.consumed(partition, owned.assignment_epoch, self.batches.drain(..).map(|batch| batch.bytes()).sum());
-        self.cursor = None;
+        (self.cursor, self.opener) = (None, BatchOpener::default());
         self.read_up_to = offset;
         self.unwanted_bytes = 0;
     }
 
-    /// Starts decoding a fetched batch, unless it ends before `position` or only reports skipped offsets.
-    fn open_batch(&mut self, owned: &AssignedPartition, fetched: FetchedBatch, position: Offset) -> Option<Next> {
+    /// Starts decoding a fetched batch, if it is wanted and so has `records`.
+    fn open_batch(
+        &mut self,
+        owned: &AssignedPartition,
+        fetched: FetchedBatch,
+        records: Option<BatchRecords>,
+    ) -> Option<Next> {
         let (core, partition, assignment_epoch) = (self.core.clone(), owned.claim.partition, owned.assignment_epoch);
         let credit = Arc::new(BatchCredit { core, partition, assignment_epoch, bytes: fetched.bytes() });
         self.read_up_to = fetched.from;
@@ -288,12 +304,12 @@ impl PartitionReader {
         }
         self.window.skip_to(fetched.from);
         let (header, batch) = fetched.into_batch()?;
-        if header.next_offset() <= position {
+        if let Some(records) = records {
+            self.unwanted_bytes = 0;
+            self.cursor = Some(BatchCursor { records, batch, credit });
+        } else {
             self.read_up_to = header.next_offset();
             self.unwanted_bytes += batch.len();
-        } else {
-            self.unwanted_bytes = 0;
-            self.cursor = Some(BatchCursor { records: BatchRecords::new(header, batch.clone()), batch, credit });
         }
         None
     }

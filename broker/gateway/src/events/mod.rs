@@ -18,7 +18,7 @@ use utoipa::ToSchema;
 
 pub(crate) use self::{
     input::{from_binary, from_structured},
-    output::{EventJson, EventView, to_json},
+    output::{EventJson, EventView},
 };
 
 /// The end of the year 9999.

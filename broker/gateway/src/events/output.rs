@@ -9,7 +9,6 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use busbar_client::ConsumedRecord;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Serialize, Serializer};
 use serde_json::value::RawValue;
@@ -20,7 +19,7 @@ use super::{
     input,
 };
 use crate::{
-    json::{self, Base64},
+    json::Base64,
     views::record::{RecordJson, RecordView},
 };
 
@@ -42,12 +41,6 @@ enum Member<'a> {
 }
 
 type Event<'a> = BTreeMap<&'a str, Member<'a>>;
-
-/// The whole event, on one line.
-pub(crate) fn to_json(record: &ConsumedRecord) -> Box<RawValue> {
-    let json = json::encode(&EventView(RecordView::of(record)), usize::MAX);
-    json.and_then(|json| RawValue::from_string(String::from_utf8(json).ok()?).ok()).unwrap_or_default()
-}
 
 impl Serialize for EventJson {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -143,7 +136,7 @@ mod tests {
     use super::*;
 
     fn text(value: &impl Serialize) -> String {
-        String::from_utf8(json::encode(value, usize::MAX).unwrap()).unwrap()
+        String::from_utf8(crate::json::encode(value, usize::MAX).unwrap()).unwrap()
     }
 
     fn served(headers: &[(&str, &str)], value: &str) -> String {

@@ -121,8 +121,7 @@ impl Member {
             let lease = if settings.lease_policy.is_some() { settings.lease } else { lease.unwrap_or(LEASE_DEFAULT) };
             if record.extend(lease).is_ok() {
                 let number = self.next_lease.fetch_add(1, Relaxed);
-                bytes += record.value().len() + record.key().map_or(0, |key| key.len());
-                bytes += record.headers().map(|(name, value)| name.len() + value.len()).sum::<usize>();
+                bytes += record.payload_bytes();
                 pulled.push(describe(number, lease, &record));
                 self.leases.lock().insert(number, Lease { record, until: Instant::now() + lease });
             }

@@ -2,21 +2,16 @@
 
 use std::time::Duration;
 
-use axum::{
-    extract::State,
-    http::request::Parts,
-    response::{IntoResponse as _, Response},
-};
+use axum::{extract::State, http::request::Parts, response::Response};
 use busbar_client::{ErrorCode, Reason, Received, StartAt};
 use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
 use tokio::time::Instant;
 use utoipa::ToSchema;
 
 use super::{Members, Receipt, forward, lease, member::MemberKey, renewal, within};
 use crate::{
     caller::Caller,
-    events::{self, CloudEvent},
+    events::{CloudEvent, EventJson},
     extract::{Json, Path},
     problem::Problem,
     read::{Format, Point},
@@ -68,7 +63,7 @@ struct Delivery {
     /// With the format `cloudevents`.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<CloudEvent>, nullable = false)]
-    event: Option<Box<RawValue>>,
+    event: Option<EventJson>,
 }
 
 /// Pull records for a group
@@ -121,8 +116,9 @@ pub(super) async fn pull(
             attempt: record.attempt(),
             lease_ms: lease.as_millis().try_into().unwrap_or(u64::MAX),
             record: (format != Some(Format::CloudEvents)).then(|| RecordJson::of(record)),
-            event: (format == Some(Format::CloudEvents)).then(|| events::to_json(record)),
+            event: (format == Some(Format::CloudEvents)).then(|| EventJson(RecordJson::of(record))),
         };
+        let pull = member.pull((max, lease, Instant::now() + wait), &gateway.documents, describe);
         let pulled = tokio::select! {
             biased;
             // The member goes on with other credentials, so no broker ends this pull.
@@ -130,10 +126,10 @@ pub(super) async fn pull(
                 Some(ErrorCode::ExpiredCredentials) => Ok(Some(Vec::new())),
                 _ => return Err(refusal.into()),
             },
-            pulled = member.pull((max, lease, Instant::now() + wait), &gateway.documents, describe) => pulled,
+            pulled = gateway.documents.batches().scope(pull) => pulled,
         };
         match pulled {
-            Ok(Some(deliveries)) => return Ok(Json(Pulled { deliveries }).into_response()),
+            Ok(Some(deliveries)) => return Ok(gateway.documents.respond(Pulled { deliveries })),
             Ok(None) => {}
             // One partition can't be read. The member goes on with the others.
             Err(problem) if matches!(problem.reason(), Reason::StorageCorrupt | Reason::CorruptBatch) => {

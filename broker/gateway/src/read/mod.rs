@@ -120,9 +120,15 @@ fn body(
     reader: JoinHandle<bool>,
     framing: Framing,
 ) -> impl Stream<Item = io::Result<Bytes>> {
-    let chunks = stream::unfold(written, move |mut written| async move {
-        let chunk = tokio::time::timeout(KEEP_ALIVE_INTERVAL, written.recv()).await;
-        Some((Ok(chunk.unwrap_or_else(|_| Some(framing.keep_alive()))?), written))
+    let chunks = stream::unfold((written, false), move |(mut written, is_in_record)| async move {
+        let chunk = match tokio::time::timeout(KEEP_ALIVE_INTERVAL, written.recv()).await {
+            Ok(chunk) => chunk?,
+            // A keep-alive would become part of a record that is streamed.
+            Err(_) if is_in_record => written.recv().await?,
+            Err(_) => return Some((Ok(framing.keep_alive()), (written, false))),
+        };
+        let is_in_record = !chunk.ends_with(b"\n") && (is_in_record || chunk != "[");
+        Some((Ok(chunk), (written, is_in_record)))
     });
     // A program that looks only at the status and the exit code must not take a failed read for a complete one.
     let abort = stream::once(reader).filter_map(move |is_complete| async move {
@@ -134,4 +140,23 @@ fn body(
         Some(Err(io::Error::other("the read failed")))
     });
     chunks.chain(abort)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_keep_alive_comes_only_between_records() {
+        let (chunks, written) = mpsc::channel(1);
+        let reader = tokio::spawn(async move {
+            for chunk in ["[", "{\"a", "\":1}\n"] {
+                chunks.send(Bytes::from(chunk)).await.unwrap();
+                tokio::time::sleep(KEEP_ALIVE_INTERVAL * 3 / 2).await;
+            }
+            true
+        });
+        let sent: Vec<Bytes> = body(written, reader, Framing::Batch).map(Result::unwrap).collect().await;
+        assert_eq!(sent.concat(), b"[ {\"a\":1}\n ");
+    }
 }

@@ -9,9 +9,10 @@ use busbar_proto::{
 };
 use busbar_tests::wire;
 use bytes::Bytes;
+use futures::future::select_ok;
 use serde_json::Value;
 
-use super::{CappedNode, RECORDS};
+use super::{AT_ONCE, CappedNode, RECORDS};
 
 const HEADERS: usize = 4_000_000;
 const LINES: &str = "application/x-ndjson";
@@ -70,6 +71,15 @@ async fn the_largest_records_are_published_and_read() -> anyhow::Result<()> {
         };
         node.withstands(query, read).await?;
     }
+    let pull = async |group: usize| {
+        let body = r#"{"topics":["t"],"wait_ms":30000}"#;
+        let response = node.http(&format!("POST /v1/groups/g{group}/pull"), "application/json", body, 200_000).await?;
+        ensure!(response.contains(r#""headers":[{"name":"","value":""},"#), "{response:.999}");
+        anyhow::Ok(())
+    };
+    // Leases keep their batches, so the other pulls would wait to their end.
+    select_ok((0..AT_ONCE).map(|group| Box::pin(pull(group)))).await?;
+    node.publish_on_each_port().await?;
     let record = node.client.consumer("t").build().await?.next().await?.context("no record")?;
     assert_eq!(record.headers().count(), HEADERS);
     node.cluster.finish().await
