@@ -11,7 +11,7 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use super::request_memory;
-use crate::connection::tracker::{PoolKind, Reservation, TrackedConnection};
+use crate::connection::tracker::{PoolKind, Reservation, SpareMemory, TrackedConnection};
 
 const LENGTH_BYTES: usize = 4;
 /// The size of the buffer for small frames.
@@ -40,7 +40,7 @@ pub(super) struct Inbox<R> {
     /// The longest frame that was received in full.
     longest: usize,
     /// For the elements of the last frame.
-    handling: Option<Reservation>,
+    handling: Option<SpareMemory>,
 }
 
 struct LargeFrame {
@@ -195,5 +195,9 @@ mod tests {
         assert!(send(40_000).await.is_none() && send(2_000).await.is_some());
         next(&mut handled).await;
         assert!(send(40_000).await.is_some());
+
+        let _waiting_frames = handled.tracked.reserve(PoolKind::Unfinished, 30 << 20);
+        let first = send(10_000).await;
+        assert!(first.is_some() && send(10_000).await.is_none(), "one goes on, whatever fills the pool");
     }
 }

@@ -9,6 +9,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::{ConnectionTracker, PoolKind, RequestPermit, Reservation, memory::Usage};
 
+/// The memory for handling one request, released on drop.
+pub(crate) struct SpareMemory {
+    _reservation: Reservation,
+    _holder: Arc<()>,
+}
+
 /// The accounting state of one connection. It lives as long as any of its permits or reservations.
 pub(crate) struct TrackedConnection {
     pub(super) tracker: Arc<ConnectionTracker>,
@@ -170,11 +176,13 @@ impl TrackedConnection {
 
     /// Reserves `bytes` of the pool of requests, once the other connections leave it below its soft limit. Requests
     /// that only wait for the limit go on meanwhile. Cancel safe.
-    pub(crate) async fn reserve_spare_request_memory(self: &Arc<Self>, bytes: usize) -> Reservation {
-        while self.tracker.unfinished.excess() > self.unfinished.bytes() {
+    pub(crate) async fn reserve_spare_request_memory(self: &Arc<Self>, bytes: usize) -> SpareMemory {
+        // One request always goes on, because the frames of those that wait here may be what fills the pool.
+        let holders = &self.tracker.spare_holders;
+        while Arc::strong_count(holders) > 1 && self.tracker.unfinished.excess() > self.unfinished.bytes() {
             tokio::time::sleep(super::EVICTION_INTERVAL).await;
         }
-        self.reserve(PoolKind::Unfinished, bytes)
+        SpareMemory { _holder: Arc::clone(holders), _reservation: self.reserve(PoolKind::Unfinished, bytes) }
     }
 
     /// Waits until the response pool is below its limit, so that the node may read more records. Cancel safe.

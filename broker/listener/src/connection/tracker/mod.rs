@@ -34,7 +34,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 pub(crate) use self::{
-    connection::TrackedConnection,
+    connection::{SpareMemory, TrackedConnection},
     memory::{PoolKind, Reservation},
     requests::RequestPermit,
     slots::{ConnectionPermit, Full},
@@ -88,6 +88,8 @@ pub struct ConnectionTracker {
     requests: AtomicUsize,
     unfinished: MemoryPool,
     untaken: MemoryPool,
+    /// Each [`SpareMemory`] has a clone.
+    spare_holders: Arc<()>,
     /// Notified when a connection has closed.
     slot_freed: Notify,
     /// Notified when a pool drops below its limit.
@@ -117,6 +119,7 @@ impl ConnectionTracker {
             // A busy machine is slow to read a message, and the client is not to blame for that.
             unfinished: MemoryPool::new(limits.unfinished_bytes, [5_000, 5_000]),
             untaken: MemoryPool::new(limits.untaken_bytes, [2_000, 250]),
+            spare_holders: Arc::new(()),
             slot_freed: Notify::new(),
             memory_freed: Notify::new(),
             memory_pressure: Notify::new(),
