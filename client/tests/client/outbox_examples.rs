@@ -109,13 +109,13 @@ async fn a_relay_outlasts_restarts_of_postgres() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn postgres_restored_under_a_running_relay_keeps_its_new_rows() {
     let postgres = with_schema().await;
-    postgres.back_up();
+    postgres.back_up().await;
     let (cluster, client) = Cluster::with_topic(1).await;
     let mut relay = relay(&client, "shop", PostgresOutbox(connect(&postgres)));
     let relaying = tokio::spawn(async move { relay.run().await });
     insert(&postgres, 0, 99).await;
     in_real_time("all rows are relayed", wait_until_empty(&postgres)).await;
-    postgres.restore();
+    postgres.restore().await;
     insert(&postgres, 100, 200).await;
     let ended = in_real_time("the failure", relaying).await.expect("no panic");
     assert!(matches!(ended, Err(RelayError::AnotherOutbox { sequence: 100, .. })), "{ended:?}");
@@ -127,7 +127,7 @@ async fn postgres_restored_under_a_running_relay_keeps_its_new_rows() {
 #[tokio::test]
 async fn postgres_restored_under_a_stopped_relay_keeps_orders_that_repeat_earlier_ones() {
     let postgres = with_schema().await;
-    postgres.back_up();
+    postgres.back_up().await;
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.create("orders", 2);
     let mut relay = relay(&client, "shop", PostgresOutbox(connect(&postgres)));
@@ -139,7 +139,7 @@ async fn postgres_restored_under_a_stopped_relay_keeps_orders_that_repeat_earlie
     };
     place_orders(20).await;
     relay_all(&client, "shop", &postgres).await;
-    postgres.restore();
+    postgres.restore().await;
     // The sequence passes its old position, with the same customers and order numbers.
     place_orders(30).await;
     let ended = in_real_time("the failure", relay.run()).await;

@@ -38,7 +38,7 @@ impl Postgres {
         let mut ports = std::iter::repeat_with(|| rand::random_range(PORTS));
         let port = ports.find(|&port| TcpListener::bind(("127.0.0.1", port)).is_ok()).expect("a free port");
         let mut postgres = Self { programs, dir, port, server: None };
-        postgres.run("initdb", &["--pgdata=data", "--username=shop", "--auth=trust", "--no-sync", "--no-locale"]);
+        postgres.run("initdb", &["--pgdata=data", "--username=shop", "--auth=trust", "--no-sync", "--no-locale"]).await;
         postgres.start().await;
         postgres
     }
@@ -74,16 +74,19 @@ impl Postgres {
         }
     }
 
-    pub(crate) fn back_up(&self) {
-        self.run("pg_dump", &["--clean", "--file=backup.sql", &self.address()]);
+    pub(crate) async fn back_up(&self) {
+        self.run("pg_dump", &["--clean", "--file=backup.sql", &self.address()]).await;
     }
 
-    pub(crate) fn restore(&self) {
-        self.run("psql", &["--no-psqlrc", "--set=ON_ERROR_STOP=1", "--file=backup.sql", &self.address()]);
+    pub(crate) async fn restore(&self) {
+        self.run("psql", &["--no-psqlrc", "--set=ON_ERROR_STOP=1", "--file=backup.sql", &self.address()]).await;
     }
 
-    fn run(&self, program: &str, arguments: &[&str]) {
-        let output = self.command(program).args(arguments).output().expect("it starts");
+    /// Does not block the runtime: the program may wait for a lock that a dropped transaction has yet to release.
+    async fn run(&self, program: &str, arguments: &[&str]) {
+        let mut command = self.command(program);
+        command.args(arguments);
+        let output = tokio::task::spawn_blocking(move || command.output()).await.expect("no panic").expect("it starts");
         assert!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr));
     }
 
