@@ -8,7 +8,7 @@ use std::{
 
 use busbar_proto::{
     headers,
-    ops::{ReportOutcomesRequest, ReportOutcomesResponse, canaries_client::CanariesClient},
+    ops::{ReportOutcomesRequest, ReportProgressResponse, canaries_client::CanariesClient},
 };
 use tokio::time::Instant;
 use tonic::{Code, Request, Response};
@@ -96,7 +96,7 @@ impl Reporter {
 }
 
 /// `None` if the report must be repeated.
-async fn send(member: &Member, mut request: ReportOutcomesRequest) -> Option<ReportOutcomesResponse> {
+async fn send(member: &Member, mut request: ReportOutcomesRequest) -> Option<ReportProgressResponse> {
     let coordinator = {
         let membership = member.membership.lock();
         request.member_id = membership.member_id;
@@ -104,10 +104,15 @@ async fn send(member: &Member, mut request: ReportOutcomesRequest) -> Option<Rep
     };
     let request = &request;
     let send = |channel| async move {
-        match CanariesClient::new(channel).report_outcomes(request.clone()).await {
-            // A broker of the first release has no canaries.
-            Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(Default::default())),
-            response => response,
+        let mut client = CanariesClient::new(channel);
+        match client.report_progress(request.clone()).await {
+            Err(status) if status.code() == Code::Unimplemented => {}
+            response => return response,
+        }
+        // Release 0.2.0 has only this call, and 0.1.0 has no canaries.
+        match client.report_outcomes(request.clone()).await {
+            Err(status) if status.code() != Code::Unimplemented => Err(status),
+            _ => Ok(Response::new(ReportProgressResponse::default())),
         }
     };
     member.cluster.call_at(REPORT, &coordinator, send).await.ok()

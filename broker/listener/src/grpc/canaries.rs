@@ -10,7 +10,7 @@ use busbar_proto::{
     MemberId, Reason, Refusal, headers,
     ops::{
         DescribeCanaryRequest, DescribeCanaryResponse, LiftRollbackRequest, LiftRollbackResponse,
-        ReportOutcomesRequest, ReportOutcomesResponse,
+        ReportOutcomesRequest, ReportOutcomesResponse, ReportProgressResponse,
         canaries_server::{Canaries, CanariesServer},
     },
     policy::Canary,
@@ -42,13 +42,20 @@ impl Canaries for CanariesService {
         &self,
         request: Request<ReportOutcomesRequest>,
     ) -> Result<Response<ReportOutcomesResponse>, Status> {
+        self.report_progress(request).await.map(|_| Response::new(ReportOutcomesResponse::default()))
+    }
+
+    async fn report_progress(
+        &self,
+        request: Request<ReportOutcomesRequest>,
+    ) -> Result<Response<ReportProgressResponse>, Status> {
         let (context, request) = convert::split(request);
         let (group, member) = (validate::group_name(&request.group)?, MemberId::new(request.member_id));
         let failures = u64::from(request.failed);
         let outcomes = Outcomes { deliveries: u64::from(request.succeeded) + failures, failures };
         let [stalled, lease] = [request.stalled_ms, request.lease_ms].map(Duration::from_millis);
         let report = Report { outcomes, stalled, lease, has_withheld_records: request.has_withheld_records };
-        let mut response = ReportOutcomesResponse::default();
+        let mut response = ReportProgressResponse::default();
         response.canary_topics = self.broker.canaries.report(&context, &group, member, report).await?;
         Ok(Response::new(response))
     }

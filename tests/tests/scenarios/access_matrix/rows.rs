@@ -95,6 +95,7 @@ fn groups(fixture: &Fixture) -> Vec<Row> {
         "Deliveries/InspectRecord", "group g, publish t", InspectRecordRequest { group: "g".into(), topic: "t".into() };
         "Deliveries/PollInspections", "group g", PollInspectionsRequest { group: "g".into() };
         "Canaries/ReportOutcomes", "group g", ReportOutcomesRequest { group: "g".into() };
+        "Canaries/ReportProgress", "group g", ReportOutcomesRequest { group: "g".into() };
         "Traffic/ReportFailures", "group g", ReportFailuresRequest { group: "g".into() };
         "Canaries/LiftRollback", "admin", LiftRollbackRequest { group: "g".into() };
         "Canaries/DescribeCanary", "group g", DescribeCanaryRequest { group: "g".into() };
