@@ -75,6 +75,7 @@ impl Reporter {
         if changed {
             member.partitions().iter().for_each(|owned| owned.refresh_settings());
             member.wake_dlq_task.notify_one();
+            member.inbox.wake();
         }
     }
 

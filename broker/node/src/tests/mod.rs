@@ -1,6 +1,7 @@
 //! Tests of whole nodes in one process, and their harness: nodes on in-memory files that a test can corrupt.
 
 mod availability;
+mod canary;
 mod group_init;
 mod in_sync;
 mod network;

@@ -7,7 +7,7 @@ use busbar_machine::{
     catalog::Access,
     group::{Canary, CanaryRollback, CanaryRule, Command, Group, GroupShard},
 };
-use busbar_proto::{GroupName, MemberId, Reason, Refusal, TopicName, ops};
+use busbar_proto::{GroupName, MemberId, Reason, Refusal, TopicName, ops, policy::Percent};
 
 use super::{
     canary_rollback::{Rollbacks, VersionedMember, rollback_text, rule_text},
@@ -72,7 +72,10 @@ impl CanaryHandler {
         let has_stable = |topic: &TopicName| {
             group.members().values().any(|other| other.version != member.version && other.topics.contains(topic))
         };
-        let topics = member.topics.iter().filter(|topic| is_rolled_back || has_stable(topic));
+        // Until the canary is promoted, the stable members may only be restarting.
+        let awaits_stable =
+            section.percent != Percent::ALL && group.members().values().all(|other| other.version == member.version);
+        let topics = member.topics.iter().filter(|topic| is_rolled_back || awaits_stable || has_stable(topic));
         let mut topics: Vec<String> = topics.map(ToString::to_string).collect();
         drop(machine);
         topics.retain(|topic| self.authorizer.allows(context, Access::DescribeTopic(topic)));

@@ -78,8 +78,11 @@ impl<R> Entry<R> {
         self.deliveries.attempts()
     }
 
-    /// Counts a delivery.
+    /// Counts a delivery. Those of a canary stop counting when the member is no longer one.
     pub(super) fn count(&mut self, by_canary: bool, clock: &Clock) {
+        if !by_canary && let Some(attempts) = self.deliveries.before_canary {
+            self.deliveries.uncounted = self.deliveries.total - attempts;
+        }
         self.deliveries.before_canary = by_canary.then_some(self.deliveries.to_commit(0));
         self.deliveries.total += 1;
         if self.first_ms == 0 {

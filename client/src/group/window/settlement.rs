@@ -99,8 +99,17 @@ impl<R> Window<R> {
     ) -> Result<(), Stale> {
         self.latest(offset, delivery)?;
         self.unschedule(offset);
-        self.route_to_dlq(offset, reason, clock);
+        if self.is_from_former_canary(offset) {
+            self.back_off(offset, None, reason, clock);
+        } else {
+            self.route_to_dlq(offset, reason, clock);
+        }
         Ok(())
+    }
+
+    /// Whether the member made the record's last delivery as a canary, and is none now.
+    fn is_from_former_canary(&self, offset: Offset) -> bool {
+        !self.is_canary && self.entries.get(&offset).is_some_and(|entry| entry.deliveries.before_canary.is_some())
     }
 
     /// Inserts a record that becomes a dead letter without any delivery.
@@ -143,7 +152,9 @@ impl<R> Window<R> {
     ) -> FailureOutcome {
         self.unschedule(offset);
         let deliveries_max = self.policy.deliveries_max;
-        if let Some(entry) = self.entries.get_mut(&offset).filter(|entry| entry.attempts() >= deliveries_max) {
+        if !self.is_from_former_canary(offset)
+            && let Some(entry) = self.entries.get_mut(&offset).filter(|entry| entry.attempts() >= deliveries_max)
+        {
             entry.exhausted = true;
             self.route_to_dlq(offset, reason, clock);
             return FailureOutcome::PendingDlq;
@@ -257,11 +268,21 @@ impl<R> Window<R> {
         Some(entry)
     }
 
-    /// Sets whether the member is a canary. Once it is none, the records that it has given up become dead letters.
+    /// Sets whether the member is a canary. Once it is none, the records that it has given up are delivered again.
     pub(crate) fn set_canary(&mut self, is_canary: bool) {
         self.is_canary = is_canary;
-        if !is_canary {
-            self.pending_dlq.append(&mut self.withheld);
+        if is_canary {
+            return;
+        }
+        for offset in std::mem::take(&mut self.withheld) {
+            match self.entries.get_mut(&offset).filter(|entry| entry.deliveries.before_canary.is_some()) {
+                Some(entry) => {
+                    (entry.phase, entry.exhausted) = (Phase::Queued, false);
+                    self.queue(offset);
+                }
+                // The canary never delivered it: it has expired, for example.
+                None => self.pending_dlq.push(offset),
+            }
         }
     }
 

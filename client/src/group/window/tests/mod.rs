@@ -377,7 +377,32 @@ fn a_canary_makes_no_dead_letters_and_uses_up_no_deliveries() {
         snapshot = owner.commit();
         assert_eq!((owner.deliver(), owner.window.has_pending_dlq()), (Some((0, 1)), false));
     }
+}
 
-    canary.window.set_canary(false);
-    assert_eq!(canary.window.take_pending_dlq(9), [0, 1].map(Offset::new), "it is promoted");
+#[test]
+fn a_former_canary_gives_each_record_all_its_deliveries() {
+    let mut member = Fixture::fresh(Policy { deliveries_max: 2, ..policy() });
+    let deliver_all = |member: &mut Fixture, delivery: u32| {
+        member.advance(LEASE);
+        member.commit();
+        let delivered: BTreeSet<_> = std::iter::from_fn(|| member.deliver()).collect();
+        assert!(delivered.into_iter().eq((0..4).map(|offset| (offset, delivery))), "delivery {delivery}");
+    };
+    member.window.set_canary(true);
+    member.take(0..4);
+    deliver_all(&mut member, 1);
+    assert!((0..4).all(|offset| member.nack(offset, 1).is_ok()));
+    deliver_all(&mut member, 2);
+    // Two deliveries fail before the change, and two after it.
+    for offset in [0, 2] {
+        assert!(member.nack(offset, 2).is_ok());
+        assert!(member.window.reject(Offset::new(offset + 1), 2, "no".into(), &member.clock).is_ok());
+        member.window.set_canary(false);
+    }
+    for delivery in [3, 4] {
+        assert!(!member.window.has_pending_dlq());
+        deliver_all(&mut member, delivery);
+        assert!((0..4).all(|offset| member.nack(offset, delivery).is_ok()));
+    }
+    assert_eq!(member.window.take_pending_dlq(9).len(), 4);
 }
