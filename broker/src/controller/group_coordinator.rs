@@ -13,7 +13,7 @@ use busbar_machine::group::{
     Command, TopicView,
     kafka::{Change, KafkaCommand, Timeouts, Timers},
 };
-use busbar_proto::{Refusal, Term, TopicName, policy::PolicySet};
+use busbar_proto::{GroupName, MemberId, Refusal, Term, TopicName, policy::PolicySet};
 
 use crate::{
     cluster::{LocalNode, shard_topics::topic_updates},
@@ -27,6 +27,9 @@ const TICK: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long a Kafka group with neither members nor offsets is kept. Tools make one at each start.
 const UNUSED_KEPT_MS: u64 = 10 * 60_000;
+
+/// Members of a shard, each with its join count.
+type Joins = BTreeMap<MemberId, u64>;
 
 /// Runs the background work of one shard while this node leads it.
 pub(crate) struct GroupCoordinator {
@@ -61,13 +64,14 @@ impl GroupCoordinator {
         let mut applied = shard.group().machine().watch();
         let mut catalog = self.node.catalog.group().machine().watch();
         let mut synced_version = None;
+        let inherited = canary_members(shard);
         self.watch_members(shard);
         while shard.require_leading() == Ok(term) {
             if shard.publish_changes() {
                 synced_version = None;
                 self.watch_members(shard);
             }
-            if let Err(refusal) = self.maintain(shard, &mut synced_version).await {
+            if let Err(refusal) = self.maintain(shard, &inherited, &mut synced_version).await {
                 tracing::debug!(shard = %shard.partition(), %refusal, "group coordination failed; retrying");
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
@@ -118,7 +122,12 @@ impl GroupCoordinator {
     }
 
     /// One round. `synced_version` is the catalog version whose topics the shard already knows.
-    async fn maintain(&self, shard: &Shard, synced_version: &mut Option<u64>) -> Result<(), Refusal> {
+    async fn maintain(
+        &self,
+        shard: &Shard,
+        inherited: &Joins,
+        synced_version: &mut Option<u64>,
+    ) -> Result<(), Refusal> {
         let version = self.node.catalog.read(|catalog| catalog.version());
         if *synced_version != Some(version) {
             let seen = self.node.catalog.read(|catalog| {
@@ -135,6 +144,9 @@ impl GroupCoordinator {
         let due = shard.sessions().lock().due(self.node.clock.now());
         for (group, member, joins) in due {
             tracing::info!(%group, %member, "a member's session expired; reassigning its partitions");
+            if inherited.get(&member) == Some(&joins) {
+                note_lost_canary(shard, &group, member, self.node.clock.now());
+            }
             let now_ms = self.node.clock.unix_ms();
             shard.propose(&Command::Remove { group, member, joins, now_ms }).await.map(drop)?;
         }
@@ -153,6 +165,22 @@ impl GroupCoordinator {
             shard.propose(&command).await.map(drop)?;
         }
         Ok(())
+    }
+}
+
+fn canary_members(shard: &Shard) -> Joins {
+    let machine = shard.read();
+    let members =
+        machine.groups().flat_map(|(_, group)| group.members().iter().filter(move |(id, _)| group.is_canary(**id)));
+    members.map(|(id, member)| (*id, member.joins)).collect()
+}
+
+/// Asks for a rollback because of a member that has not joined in this term.
+fn note_lost_canary(shard: &Shard, name: &GroupName, id: MemberId, now: Instant) {
+    let machine = shard.read();
+    let group = machine.group(name).filter(|group| shard.sessions().lock().has_stable_member(name, group, now));
+    if let Some(member) = group.and_then(|group| group.members().get(&id)) {
+        shard.canaries().lock().entry(name.clone()).or_default().lost = Some((id, member.clone()));
     }
 }
 

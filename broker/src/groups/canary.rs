@@ -10,8 +10,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use busbar_machine::group::{Canary, CanaryRollback, CanaryRule};
-use busbar_proto::policy::{self, Percent, Period, PolicySet};
+use busbar_machine::group::{Canary, CanaryRollback, CanaryRule, Member};
+use busbar_proto::{
+    MemberId,
+    policy::{self, Percent, Period, PolicySet},
+};
 
 use super::failure_rate::{FailureRate, Outcomes};
 
@@ -77,6 +80,8 @@ impl Cause {
 #[derive(Debug, Default)]
 pub(crate) struct CanaryState {
     pub(crate) failure_rate: FailureRate,
+    /// A member whose session has expired before it reached this leader. Its rollback has not started yet.
+    pub(crate) lost: Option<(MemberId, Member)>,
     pause: Option<Range<Instant>>,
 }
 

@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use busbar_machine::group::Group;
 use busbar_proto::{GroupName, MemberId};
 
 /// A member's session, as the leader tracks it.
@@ -64,6 +65,13 @@ impl Sessions {
     /// A member's session.
     pub fn get(&self, group: &GroupName, member: MemberId) -> Option<Session> {
         self.by_member.get(&(group.clone(), member)).copied()
+    }
+
+    /// Whether a member could take over from the canary. A silent one does not count: if all members are silent, the
+    /// network or this node is at fault.
+    pub(crate) fn has_stable_member(&self, name: &GroupName, group: &Group, now: Instant) -> bool {
+        let is_alive = |session: Session| now < session.last_seen + session.timeout / 2;
+        group.members().keys().any(|id| !group.is_canary(*id) && self.get(name, *id).is_some_and(is_alive))
     }
 
     /// The members whose sessions have expired.

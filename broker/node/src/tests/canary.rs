@@ -75,3 +75,17 @@ async fn a_canary_without_stable_members_makes_dead_letters_only_once_it_is_prom
     assert!(topics().await.is_empty());
     node.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_canary_that_never_reaches_the_next_coordinator_is_rolled_back() {
+    let disk = TestDisk::new(Arc::new(MemoryState::default()));
+    let (node, _) = start_rollout(&disk).await;
+    join(node.broker(), "v2", 2_000).await;
+    node.shutdown().await;
+
+    let node = start(&disk, ANY_PORTS, None).await;
+    let status = async || node.broker().canaries.describe(&CONTEXT, &group()).await.ok()?.canary;
+    let status = eventually("a rollback", async || status().await.filter(|it| it.rollback.is_some())).await;
+    assert!(status.summary.contains("crashed"), "{status:?}");
+    node.shutdown().await;
+}

@@ -7,20 +7,20 @@ use std::{
     time::Duration,
 };
 
-use busbar_machine::group::{CanaryRollback, CanaryRule, Command, Group, Outcome};
+use busbar_machine::group::{CanaryRollback, CanaryRule, Command, Group, Member, Outcome};
 use busbar_proto::{GroupName, MemberId, policy};
 
 use super::membership::Membership;
 use crate::{
     cluster::LocalNode,
     groups::{
-        Session, Shard,
+        Shard,
         canary::{self, Cause},
     },
-    service::{RequestContext, audit::Audit},
+    service::{ClientProtocol, RequestContext, audit::Audit, authentication::Caller},
 };
 
-/// How often the watch of a member checks that this node still leads its shard.
+/// How often the watch of a member checks that this node still leads its shard, and lost members are collected.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A member that names a version.
@@ -41,8 +41,28 @@ pub(crate) struct Rollbacks {
 }
 
 impl Rollbacks {
+    /// Also spawns the task that handles lost members.
     pub(crate) fn new(node: Arc<LocalNode>, audit: Arc<Audit>) -> Self {
-        Self { node, audit }
+        let rollbacks = Self { node, audit };
+        rollbacks.node.tasks.spawn("lost canary members", rollbacks.clone().collect_lost());
+        rollbacks
+    }
+
+    /// Treats it as a crash if a member never came over from an earlier coordinator. It has no [`Self::watch`] here,
+    /// and its principal is unknown.
+    async fn collect_lost(self) {
+        let context =
+            RequestContext { protocol: ClientProtocol::Grpc, remote_address: None, caller: Caller::ANONYMOUS };
+        loop {
+            tokio::time::sleep(WATCH_INTERVAL).await;
+            for shard in self.node.replicas.shards() {
+                for (group, state) in shard.canaries().lock().iter_mut() {
+                    let Some((id, Member { joins, version, .. })) = state.lost.take() else { continue };
+                    let (shard, group, context) = (shard.clone(), group.clone(), context.clone());
+                    self.start(VersionedMember { shard, group, id, joins, version, context }, Cause::Crash);
+                }
+            }
+        }
     }
 
     /// The rule and the section of the policy that makes `version` the group's canary.
@@ -98,7 +118,8 @@ impl Rollbacks {
         let rule = member.read(|found| {
             let active =
                 found.canary().filter(|canary| canary.rollback.is_none() && canary.rule.version == *version)?;
-            (matches!(cause, Cause::Failures(_)) || self.has_stable_member(member, found)).then(|| active.rule.clone())
+            let has_stable = shard.sessions().lock().has_stable_member(group, found, self.node.clock.now());
+            (matches!(cause, Cause::Failures(_)) || has_stable).then(|| active.rule.clone())
         });
         let Some(rule) = rule else { return };
         let why = cause.to_stored(self.node.clock.unix_ms(), &section);
@@ -110,13 +131,6 @@ impl Rollbacks {
         if outcome != Ok(Outcome::CanaryChanged(false)) {
             self.audit.change(context, "canary.rollback", &what, &outcome);
         }
-    }
-
-    /// A silent one does not count: if all members are silent, the network or this node is at fault.
-    fn has_stable_member(&self, member: &VersionedMember, group: &Group) -> bool {
-        let (now, sessions) = (self.node.clock.now(), member.shard.sessions().lock());
-        let is_alive = |session: Session| now < session.last_seen + session.timeout / 2;
-        group.members().keys().any(|id| !group.is_canary(*id) && sessions.get(&member.group, *id).is_some_and(is_alive))
     }
 
     /// Ends the session of a stalled member that is rolled back. It would keep its partitions while it renews a lease.
