@@ -44,6 +44,8 @@ pub(super) struct Postponed {
     inherited: VecDeque<(Range<Offset>, DeliveryHistory)>,
     /// Their delays count from the first read.
     inherited_at: Option<Instant>,
+    /// The last record that was read again although the window was full.
+    over_capacity: Option<Offset>,
 }
 
 impl Postponed {
@@ -101,9 +103,17 @@ impl<R> Window<R> {
             }
         }
         self.postponed.runs.advance(self.stop, clock.now);
-        // The records that fill the window may all wait for a spilled one.
-        let is_awaited = || self.postponed.runs.position().is_some() && self.deliverable() == 0 && !self.has_given_up();
-        !self.is_blocked() && (self.has_capacity() || is_awaited())
+        !self.is_blocked() && (self.has_capacity() || self.may_exceed_capacity())
+    }
+
+    /// Whether a full window takes a spilled record that is due, because its own records are postponed or may wait for
+    /// that one. It takes one at a time, which bounds the state.
+    fn may_exceed_capacity(&self) -> bool {
+        let Postponed { in_window, runs, over_capacity, .. } = &self.postponed;
+        runs.position().is_some()
+            && self.deliverable() == in_window.len()
+            && !over_capacity.is_some_and(|offset| in_window.contains(&offset))
+            && !self.has_given_up()
     }
 
     fn has_given_up(&self) -> bool {
@@ -138,6 +148,7 @@ impl<R> Window<R> {
         self.drop_spilled(position, offset);
         let Some(Run { deliveries, first_ms, failure, .. }) = run else { return false };
         self.postponed.runs.cut(offset, offset.advance(1), &self.done);
+        self.postponed.over_capacity = (!self.has_capacity()).then_some(offset);
         let Places { key, id } = self.postponed.places.remove(&offset).unwrap_or_default();
         let entry = Entry {
             record,

@@ -64,6 +64,21 @@ fn a_full_state_stops_the_partition_and_says_so() {
 }
 
 #[test]
+fn a_due_record_passes_the_later_ones_that_fill_the_window_and_the_state() {
+    for records_max in [100, 10_000] {
+        let (mut fixture, log) = (Fixture::fresh(Policy { records_max, ..policy() }), vec![None; 5_000]);
+        let long = |offset: u64| HOUR * (1 + 9 * (offset % 2) as u32);
+        let delivered = work(&mut fixture, &log, |offset| Some(if offset < 500 { LEASE } else { long(offset) }));
+        assert!(delivered.len() < log.len());
+        let full = fixture.window.entries.len();
+        fixture.advance(LEASE);
+        let again = work(&mut fixture, &log, |offset| (offset >= 100).then(|| long(offset)));
+        assert!(again.into_iter().take(100).eq((0..100).map(|offset| (offset, 2))));
+        assert!(fixture.window.entries.len() <= full + 1, "records that are postponed again do not pile up");
+    }
+}
+
+#[test]
 fn a_spilled_record_keeps_its_key_and_returns_to_a_window_that_waits_for_it() {
     let mut fixture = Fixture::fresh(Policy { records_max: 2, by_key: true, ..policy() });
     let log = [7, 7, 8, 7, 7].map(Some);
