@@ -188,9 +188,12 @@ impl Server {
             outbox.push_pending(pending);
             return Ok(None);
         }
+        let is_wide = inbox.is_wide();
         let handled = async {
             match request {
-                Request::Fetch(request) => Some(Box::pin(fetch::fetch(call, request, fetcher, tracked)).await.into()),
+                Request::Fetch(request) => {
+                    Some(Box::pin(fetch::fetch(call, request, fetcher, tracked, is_wide)).await.into())
+                }
                 other => dispatch::handle(call, login, other).await,
             }
         };

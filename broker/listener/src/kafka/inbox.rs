@@ -81,6 +81,11 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
         Ok(frame)
     }
 
+    /// Whether the last frame has so many elements that other such requests may have to wait for it.
+    pub(super) fn is_wide(&self) -> bool {
+        self.handling.is_some()
+    }
+
     /// Reads a frame's length, and a small frame into the buffer.
     async fn read_length(&mut self, limit: usize) -> Result<usize, FrameError> {
         self.fill(LENGTH_BYTES).await?;

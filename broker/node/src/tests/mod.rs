@@ -11,6 +11,7 @@ mod removal;
 mod repair;
 mod rollback;
 mod supervisor;
+mod wide_fetch;
 
 use std::{
     path::{Path, PathBuf},

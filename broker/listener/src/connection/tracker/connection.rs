@@ -177,12 +177,19 @@ impl TrackedConnection {
     /// Reserves `bytes` of the pool of requests, once the other connections leave it below its soft limit. Requests
     /// that only wait for the limit go on meanwhile. Cancel safe.
     pub(crate) async fn reserve_spare_request_memory(self: &Arc<Self>, bytes: usize) -> SpareMemory {
+        let _first = self.tracker.spare_queue.lock().await;
         // One request always goes on, because the frames of those that wait here may be what fills the pool.
         let holders = &self.tracker.spare_holders;
         while Arc::strong_count(holders) > 1 && self.tracker.unfinished.excess() > self.unfinished.bytes() {
+            self.tracker.spare_wanted.notify_waiters();
             tokio::time::sleep(super::EVICTION_INTERVAL).await;
         }
         SpareMemory { _holder: Arc::clone(holders), _reservation: self.reserve(PoolKind::Unfinished, bytes) }
+    }
+
+    /// Resolves when a request waits in [`Self::reserve_spare_request_memory`]. Cancel safe.
+    pub(crate) async fn spare_request_memory_wanted(&self) {
+        self.tracker.spare_wanted.notified().await;
     }
 
     /// Waits until the response pool is below its limit, so that the node may read more records. Cancel safe.

@@ -90,6 +90,10 @@ pub struct ConnectionTracker {
     untaken: MemoryPool,
     /// Each [`SpareMemory`] has a clone.
     spare_holders: Arc<()>,
+    /// Requests get their [`SpareMemory`] in the order of this lock.
+    spare_queue: tokio::sync::Mutex<()>,
+    /// Notified repeatedly while a request waits for its [`SpareMemory`].
+    spare_wanted: Notify,
     /// Notified when a connection has closed.
     slot_freed: Notify,
     /// Notified when a pool drops below its limit.
@@ -120,6 +124,8 @@ impl ConnectionTracker {
             unfinished: MemoryPool::new(limits.unfinished_bytes, [5_000, 5_000]),
             untaken: MemoryPool::new(limits.untaken_bytes, [2_000, 250]),
             spare_holders: Arc::new(()),
+            spare_queue: tokio::sync::Mutex::default(),
+            spare_wanted: Notify::new(),
             slot_freed: Notify::new(),
             memory_freed: Notify::new(),
             memory_pressure: Notify::new(),

@@ -33,6 +33,9 @@ const SPARE_MEMORY_DIVISOR: usize = 4;
 const RESPONSE_BYTES_MIN: usize = 256 << 10;
 /// The most partitions of one request that are read at a time.
 const READS_MAX: usize = 8;
+/// How long a request with many elements waits for records while others wait for its memory. Without this, such
+/// consumers would poll in a busy loop.
+const CONTENDED_WAIT: Duration = Duration::from_millis(250);
 
 /// What one partition contributes to the response.
 pub(super) struct Part<'a> {
@@ -110,10 +113,12 @@ impl<'a> Gather<'a> {
         }
     }
 
-    /// Returns the parts, and the time that was spent waiting for rate limits.
-    pub(super) async fn run(mut self) -> (Vec<Part<'a>>, Duration) {
+    /// Returns the parts, and the time that was spent waiting for rate limits. A request that `is_wide` responds early
+    /// if another one needs its memory.
+    pub(super) async fn run(mut self, is_wide: bool) -> (Vec<Part<'a>>, Duration) {
         let clock = self.call.broker.clock();
-        let deadline = clock.now() + self.max_wait;
+        let (started, tracked) = (clock.now(), self.tracked);
+        let (mut deadline, contended_deadline) = (started + self.max_wait, started + CONTENDED_WAIT);
         loop {
             self.check().await;
             self.read().await;
@@ -122,7 +127,12 @@ impl<'a> Gather<'a> {
             if is_enough || now >= deadline || self.parts.iter().any(|part| part.error.is_some()) {
                 return (self.parts, self.throttled);
             }
-            let _timed_out = tokio::time::timeout((deadline - now).min(CONTACT_CHECK_INTERVAL), self.wait()).await;
+            let may_end_early = is_wide && contended_deadline < deadline;
+            tokio::select! {
+                biased;
+                () = tracked.spare_request_memory_wanted(), if may_end_early => deadline = contended_deadline,
+                _timed_out = tokio::time::timeout((deadline - now).min(CONTACT_CHECK_INTERVAL), self.wait()) => {}
+            }
             if self.is_throttled {
                 self.throttled += clock.now().saturating_duration_since(now);
             }

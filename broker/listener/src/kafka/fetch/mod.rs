@@ -33,13 +33,14 @@ pub(super) async fn fetch(
     request: FetchRequest,
     fetcher: &mut Fetcher,
     tracked: &Arc<TrackedConnection>,
+    is_wide: bool,
 ) -> FetchResponse {
     let is_incremental = match fetcher.begin(&request, call.version) {
         Ok(is_incremental) => is_incremental,
         Err(error_code) => return FetchResponse { error_code, ..Default::default() },
     };
     let first = fetcher.first.min(fetcher.slots.len());
-    let (parts, throttled) = Gather::new(call, tracked, &request, &mut fetcher.slots, first).run().await;
+    let (parts, throttled) = Gather::new(call, tracked, &request, &mut fetcher.slots, first).run(is_wide).await;
     let (mut responses, mut last_topic) = (Vec::<FetchableTopicResponse>::new(), None);
     for Part { at, slot, error, bounds, records, .. } in parts {
         let (log_start_offset, high_watermark) = bounds.filter(|_| error.is_none()).unwrap_or((-1, -1));
