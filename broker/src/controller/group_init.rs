@@ -19,7 +19,7 @@ use std::{sync::Arc, time::Duration};
 use busbar_proto::NodeId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::raft::GroupHandle;
+use crate::{cluster::LocalNode, raft::GroupHandle};
 
 /// The maximum number of new, leaderless replicas on a node. This many elections take well under [`GRACE`].
 pub const PERMITS: usize = 384;
@@ -27,7 +27,7 @@ pub const PERMITS: usize = 384;
 const GRACE: Duration = Duration::from_secs(2);
 /// How long a group without a leader keeps its permit.
 const PERMIT_HOLD_MAX: Duration = Duration::from_secs(4);
-/// How long a replica waits for the group's first entry after it has voted for another node.
+/// How long a replica waits for the group's first entry after it has voted for a node that it can reach.
 const FIRST_ENTRY_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often it checks for that entry.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -55,8 +55,13 @@ impl InitPermits {
 /// others. All write the same first entry, so it is safe if several do.
 ///
 /// Returns false if this replica voted for another node and then received nothing from it. The group can then be
-/// initialized when it is reopened; see [`StoredGroup::found`](crate::raft::recovery::rebuild::StoredGroup::found).
-pub(crate) async fn initialize(group: &GroupHandle, voters: Vec<NodeId>, permit: Option<InitPermit>) -> bool {
+/// initialized when it is reopened; see `StoredGroup::write_initial_entry`.
+pub(crate) async fn initialize(
+    node: &LocalNode,
+    group: &GroupHandle,
+    voters: Vec<NodeId>,
+    permit: Option<InitPermit>,
+) -> bool {
     let holds = async {
         wait_for_leader(group, PERMIT_HOLD_MAX).await;
         drop(permit);
@@ -73,14 +78,32 @@ pub(crate) async fn initialize(group: &GroupHandle, voters: Vec<NodeId>, permit:
         {
             tracing::error!(%error, "a new partition could not be initialized");
         }
-        let initialized = async {
-            while group.members_entry().is_none() && !group.is_stopped() {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
+        let is_unreachable = |peer| !node.links.is_up(peer) || node.liveness.is_suspect(peer, node.clock.now());
+        let is_candidate_lost = || {
+            let candidate = group.log().read_vote().map(|vote| NodeId::new(vote.node));
+            candidate.is_some_and(|candidate| candidate != node.id() && is_unreachable(candidate))
         };
-        tokio::time::timeout(FIRST_ENTRY_TIMEOUT, initialized).await.is_ok()
+        wait_for_first_entry(|| group.members_entry().is_some() || group.is_stopped(), is_candidate_lost).await
     };
     tokio::join!(holds, initializes).1
+}
+
+/// Returns whether the entry has arrived. A busy candidate gets much time, because reopening adds to the load. One that
+/// is lost in two checks in a row gets no more.
+async fn wait_for_first_entry(has_arrived: impl Fn() -> bool, is_candidate_lost: impl Fn() -> bool) -> bool {
+    let arrives = async {
+        let mut was_lost = false;
+        while !has_arrived() {
+            let is_lost = is_candidate_lost();
+            if was_lost && is_lost {
+                return false;
+            }
+            was_lost = is_lost;
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        true
+    };
+    tokio::time::timeout(FIRST_ENTRY_TIMEOUT, arrives).await.unwrap_or(false)
 }
 
 /// Waits at most `limit` until the replica knows a leader or has stopped.
@@ -88,4 +111,19 @@ async fn wait_for_leader(group: &GroupHandle, limit: Duration) {
     let mut leadership = group.watch_leadership();
     let led = async { while leadership.current().leader.is_none() && leadership.changed().await {} };
     let _ = tokio::time::timeout(limit, led).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_reachable_candidate_is_awaited_for_long() {
+        for (arrival, lost, want) in [(12, 3..4, (true, 12)), (99, 3..4, (false, 15)), (99, 3..99, (false, 4))] {
+            let start = tokio::time::Instant::now();
+            let second = || start.elapsed().as_secs();
+            let has_arrived = wait_for_first_entry(|| second() >= arrival, || lost.contains(&second())).await;
+            assert_eq!((has_arrived, second()), want);
+        }
+    }
 }

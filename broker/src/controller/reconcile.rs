@@ -302,7 +302,7 @@ impl Reconciler {
         if spec.may_initialize {
             let (this, replica, voters) = (self.clone(), replica.clone(), spec.replicas.clone());
             tasks.spawn("initialize group", async move {
-                if !group_init::initialize(replica.group(), voters, permit).await {
+                if !group_init::initialize(&this.node, replica.group(), voters, permit).await {
                     this.node.tasks.spawn("reopen group", this.supervisor.clone().reopen(replica));
                 }
             });

@@ -5,7 +5,7 @@ use busbar_machine::catalog::{Growth, TopicConfig};
 use busbar_peer::{Frame, Hello, frame::Body};
 use busbar_proto::Reason;
 use busbar_raft::network::frames::{Incoming, PREAMBLE, write_frame};
-use futures::TryStreamExt as _;
+use futures::{TryStreamExt as _, future::join_all};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
@@ -86,6 +86,7 @@ async fn an_isolated_node_sends_its_clients_to_the_others() {
     let mut cluster = TestCluster::start_with_three_voters().await;
     let (isolated, other) = (cluster.broker(0), cluster.broker(1));
     until("all nodes have reported", || isolated.metadata.kafka_nodes().len() == 3).await;
+    isolated.groups.find_coordinator(&CONTEXT, &"g".parse().unwrap()).await.unwrap();
     let (kafka, metadata) =
         (kafka_session(isolated).await, isolated.metadata.watch(CONTEXT, Vec::new()).await.unwrap());
     cluster.network.cut(&[(0, 1), (1, 0), (0, 2), (2, 0)]);
@@ -101,6 +102,14 @@ async fn an_isolated_node_sends_its_clients_to_the_others() {
     until("the quorum leaves the node out", || other.metadata.kafka_nodes().len() == 2).await;
     let refused = isolated.topics.create(&CONTEXT, "b".parse().unwrap(), 1, TopicConfig::default()).await.unwrap_err();
     assert!(refused.reason.is_retryable() && refused.message.contains("can't reach a quorum"), "{refused}");
+    let describe = |number: u32| async move {
+        isolated.group_admin.describe(&CONTEXT, &format!("g{number}").parse().unwrap(), false).await.unwrap_err()
+    };
+    let mut refusals = join_all((0..32).map(describe)).await;
+    // The node still answers for the shards that it leads.
+    refusals.retain(|refused| refused.reason != Reason::UnknownGroup);
+    let sends_away = refusals.iter().all(|it| it.reason.is_retryable() && it.message.contains("can't reach a quorum"));
+    assert!(sends_away && !refusals.is_empty(), "{refusals:?}");
 
     cluster.stop(0).await;
     cluster.restart(0).await;

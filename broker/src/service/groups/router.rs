@@ -1,6 +1,6 @@
 //! Finds the shard of a consumer group and routes calls to the shard's leader.
 
-use std::{future::Future, sync::Arc, time::Duration};
+use std::{future::Future, pin::pin, sync::Arc, time::Duration};
 
 use busbar_machine::catalog::{Catalog, Command as CatalogCommand};
 use busbar_proto::{GroupId, GroupName, PartitionId, Reason, Refusal, TopicId, partition_of_key};
@@ -87,7 +87,8 @@ impl ShardRouter {
     }
 
     /// Runs `local_call` if this node leads the group's shard, and otherwise `remote_call` with the leader. Retries up
-    /// to a deadline while there is no leader. With `direct`, only runs `local_call`, once.
+    /// to a deadline while there is no leader, unless this node is isolated. With `direct`, only runs `local_call`,
+    /// once.
     pub(crate) async fn at_leader<T, H, E>(
         &self,
         name: &GroupName,
@@ -105,6 +106,9 @@ impl ShardRouter {
         let (_, group) =
             self.node.catalog.read(|catalog| shard_of(catalog, name)).ok_or_else(|| unknown_group(name))?;
         let deadline = self.node.clock.now() + CALL_TIMEOUT;
+        let mut isolated = pin!(self.node.catalog.isolation.wait_isolated());
+        let outcome_unknown = |refusal: Refusal| Refusal::new(Reason::OutcomeUnknown, refusal.message);
+        let mut maybe_applied = false;
         loop {
             let outcome = match self.led_shard(name) {
                 Ok(_) => local_call().await,
@@ -112,16 +116,24 @@ impl ShardRouter {
                     let leader = refusal.leader.or(self.node.leaders.leader(group).map(|(node, _)| node));
                     let leader = leader.filter(|node| *node != self.node.id());
                     match leader.and_then(|node| peers::callee(&self.node, node)) {
-                        Some(callee) => remote_call(callee).await,
+                        Some(callee) => tokio::select! {
+                            biased;
+                            outcome = remote_call(callee) => outcome,
+                            refusal = &mut isolated => return Err(outcome_unknown(refusal)),
+                        },
                         None => Err(refusal),
                     }
                 }
             };
             match outcome {
-                Err(refusal) if refusal.reason.is_retryable() && self.node.clock.now() + RETRY_DELAY < deadline => {}
+                Err(refusal) if refusal.reason.is_retryable() && self.node.clock.now() + RETRY_DELAY < deadline => {
+                    maybe_applied |= !refusal.reason.has_no_side_effects();
+                }
                 done => return done,
             }
-            tokio::time::sleep(RETRY_DELAY).await;
+            if let Ok(refusal) = tokio::time::timeout(RETRY_DELAY, &mut isolated).await {
+                return Err(if maybe_applied { outcome_unknown(refusal) } else { refusal });
+            }
         }
     }
 }
