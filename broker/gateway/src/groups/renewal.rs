@@ -84,9 +84,10 @@ impl Newest {
     }
 
     fn offer(&self, offered: Arc<dyn Credentials>) {
+        let end_ms = |credentials: &dyn Credentials| credentials.expires_at_ms().unwrap_or(i64::MAX);
         self.credentials.send_if_modified(|held| {
             let is_newer = offered.token().is_some() == held.token().is_some()
-                && (offered.expires_at_ms() > held.expires_at_ms() || held.revalidate().is_err())
+                && (end_ms(&*offered) > end_ms(&**held) || held.revalidate().is_err())
                 && offered.revalidate().is_ok();
             if is_newer {
                 *held = offered;
@@ -162,6 +163,8 @@ mod tests {
 
     use super::*;
 
+    const NEVER: u8 = u8::MAX;
+
     /// A token or a certificate that expires some seconds after the test's start.
     struct Fake(Option<&'static str>, Instant, u8);
 
@@ -171,7 +174,7 @@ mod tests {
         }
 
         fn expires_at_ms(&self) -> Option<i64> {
-            Some(i64::from(self.2) * 1000)
+            (self.2 != NEVER).then(|| i64::from(self.2) * 1000)
         }
 
         fn revalidate(&self) -> Result<(), Refusal> {
@@ -205,6 +208,10 @@ mod tests {
         assert_eq!(next().await, None, "the broker's clock was a second ahead");
         newest.offer(Arc::new(Fake(Some("late"), start, 60)));
         assert_eq!(next().await.as_deref(), Some("late"));
+        for (token, expiry) in [("permanent", NEVER), ("expiring", 90)] {
+            newest.offer(Arc::new(Fake(Some(token), start, expiry)));
+            assert_eq!(next().await.as_deref(), Some("permanent"));
+        }
     }
 
     #[tokio::test(start_paused = true)]
