@@ -139,3 +139,87 @@ impl Router {
         matches!(tokio::time::timeout(limit, probe).await, Ok(Ok(theirs)) if theirs.node == self.peer.get())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        io,
+        sync::atomic::{AtomicBool, Ordering::Relaxed},
+    };
+
+    use busbar_env::net::{Listener, Stream};
+    use busbar_peer::{Frame, Hello};
+    use futures::future::BoxFuture;
+    use tokio::io::{AsyncReadExt as _, DuplexStream};
+
+    use super::*;
+    use crate::network::{
+        AddressBook, Identity,
+        frames::{Incoming, PREAMBLE, write_frame},
+        protocol::PROTOCOL,
+    };
+
+    const PEER: u64 = 2;
+    const RELAY: u64 = 3;
+
+    /// Nodes in memory whose address is their id. The flag cuts the direct link to [`PEER`].
+    #[derive(Clone, Debug, Default)]
+    struct FakeNet(Arc<AtomicBool>);
+
+    impl FakeNet {
+        /// Echoes pings. After a request to relay, it responds as the far end.
+        async fn serve(self, dialed: u64, stream: DuplexStream) -> io::Result<()> {
+            let (mut read, mut write) = tokio::io::split(stream);
+            for node in [dialed, PEER] {
+                read.read_exact(&mut [0; PREAMBLE.len()]).await?;
+                let mut input = Incoming::untrusted(&mut read);
+                while let Some(frame) = input.next().await? {
+                    if dialed == PEER && self.0.load(Relaxed) {
+                        continue;
+                    }
+                    let Some(Body::Hello(theirs)) = &frame.body else {
+                        write_frame(&mut write, frame).await?;
+                        continue;
+                    };
+                    let ours = Hello { protocol: PROTOCOL, node, can_relay: true, ..Hello::default() };
+                    write_frame(&mut write, Frame { body: Some(Body::Hello(ours)), ..Frame::default() }).await?;
+                    if !theirs.relay_to.is_empty() {
+                        break;
+                    }
+                }
+            }
+            Ok(())
+        }
+    }
+
+    impl Net for FakeNet {
+        fn listen(&self, _: &str) -> io::Result<Box<dyn Listener>> {
+            Err(io::ErrorKind::Unsupported.into())
+        }
+
+        fn dial(&self, address: &str) -> BoxFuture<'static, io::Result<Stream>> {
+            let (near, far) = tokio::io::duplex(4 << 10);
+            tokio::spawn(self.clone().serve(address.parse().unwrap(), far));
+            Box::pin(async move { Ok(Box::new(near) as Stream) })
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_route_is_direct_again_after_30_seconds_without_a_failed_probe() {
+        let (net, tasks, addresses) = (FakeNet::default(), Tasks::new(), Arc::new(AddressBook::default()));
+        let routes = Arc::new(Routes::new(Arc::new(net.clone()), Box::new(|net| net)));
+        let identity = Arc::new(Identity::new("test".into(), String::new(), NodeId::new(1)));
+        let links = Arc::new(Links::new(identity, addresses.clone(), routes.clone(), tasks.clone(), RESPONSE_TIMEOUT));
+        for node in [PEER, RELAY] {
+            addresses.insert(NodeId::new(node), node.to_string());
+            links.get(NodeId::new(node), Lane::Control);
+        }
+        tokio::spawn(route_peers(routes.clone(), links.clone(), tasks));
+        let steps = [(false, 2, 0), (true, 5, 1), (false, 28, 1), (true, 2, 1), (false, 28, 1), (false, 4, 0)];
+        for (step, (is_cut, seconds, relayed)) in steps.into_iter().enumerate() {
+            net.0.store(is_cut, Relaxed);
+            tokio::time::sleep(Duration::from_secs(seconds)).await;
+            assert_eq!((routes.relayed_count(), links.is_up(NodeId::new(PEER))), (relayed, true), "step {step}");
+        }
+    }
+}
