@@ -99,8 +99,9 @@ async fn start_on(net: Arc<dyn Net>, disk: &TestDisk, ports: Ports, other: Optio
     Node::start(config, Env { net, ..Env::system(disk.clone()) }).await.unwrap()
 }
 
-/// Creates a topic with one partition.
+/// Creates a topic with one partition, once the first node has registered.
 async fn create(broker: &Broker, id: TopicId) {
+    assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().iter().next().is_some()).await);
     let create = Command::CreateTopic {
         name: id.to_string(),
         id,

@@ -15,7 +15,6 @@ const OTHER: TopicId = TopicId::from_bytes([3; 16]);
 /// Starts a single-node cluster with a topic of one partition.
 async fn start(state: Arc<FaultyState>) -> Node {
     let node = shared::start(&TestDisk::new(state), ANY_PORTS, None).await;
-    assert!(node.broker().catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().iter().next().is_some()).await);
     create(node.broker(), TOPIC).await;
     node
 }
