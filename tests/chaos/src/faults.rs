@@ -76,6 +76,10 @@ async fn inject(
     recorder: &Recorder,
     failed: &mut FailedNodes,
 ) -> anyhow::Result<()> {
+    // A move may have left a partition with two replicas, which have no quorum when one is isolated.
+    if fault == Fault::Isolate {
+        nodes.restore_replicas().await?;
+    }
     let leaders = nodes.leaders().await;
     let healthy: Vec<u64> = nodes.ids().into_iter().filter(|id| !failed.has(*id)).collect();
     // The first of two simultaneous faults may have left no healthy node.

@@ -51,6 +51,8 @@ pub(crate) trait Nodes: Send {
     fn resume(&self, id: u64) -> anyhow::Result<()>;
     /// Changes the replicas of a partition. `draw` selects the partition and the nodes.
     fn move_partition(&self, draw: usize) -> impl Future<Output = anyhow::Result<()>> + Send;
+    /// Gives every partition all its replicas again after [`Self::move_partition`], and waits until they are in sync.
+    fn restore_replicas(&self) -> impl Future<Output = anyhow::Result<()>> + Send;
     /// Whether a node repairs damaged files from other replicas. Without repair, [`Self::corrupt`] would only show that
     /// damaged data is lost.
     fn can_repair(&self) -> bool;

@@ -15,6 +15,7 @@ use busbar_tests::{
     process::{ProcessCluster, SMALL_LOG},
     rot::flip_bits,
     secure::{self, Certificates, Credentials},
+    wait::eventually,
     wire,
 };
 use tokio::time::timeout;
@@ -36,6 +37,8 @@ const REPLICAS: u32 = 3;
 const FLIPPED_BITS: usize = 3;
 /// Timeout for looking up the leaders while faults are active.
 const LEADERS_LIMIT: Duration = Duration::from_secs(2);
+/// Timeout for copying removed replicas again, under load.
+const RESTORE_LIMIT: Duration = Duration::from_secs(120);
 
 /// A running cluster with the test topic.
 pub(crate) struct BusbarNodes {
@@ -167,6 +170,22 @@ impl Nodes for BusbarNodes {
         }
         self.client.admin().move_partition(TOPIC, state.partition, replicas).await?;
         Ok(())
+    }
+
+    async fn restore_replicas(&self) -> anyhow::Result<()> {
+        let admin = self.client.admin();
+        eventually(RESTORE_LIMIT, "every partition has all its replicas", || async {
+            for state in admin.describe_topic(TOPIC).await?.partitions {
+                let absent = self.ids().into_iter().filter(|id| !state.replicas.contains(id));
+                let wanted: Vec<u64> = state.replicas.iter().copied().chain(absent).take(REPLICAS as usize).collect();
+                if state.moving_to.is_empty() && state.replicas != wanted {
+                    admin.move_partition(TOPIC, state.partition, wanted.clone()).await?;
+                }
+                ensure!(state.moving_to.is_empty() && state.in_sync.len() == wanted.len(), "{state:?}");
+            }
+            Ok(())
+        })
+        .await
     }
 
     fn can_repair(&self) -> bool {

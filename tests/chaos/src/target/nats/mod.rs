@@ -112,6 +112,11 @@ impl Nodes for NatsNodes {
         anyhow::bail!("NATS places replicas itself")
     }
 
+    /// None is ever moved.
+    async fn restore_replicas(&self) -> anyhow::Result<()> {
+        Ok(())
+    }
+
     /// NATS does not promise to repair damaged files.
     fn can_repair(&self) -> bool {
         false
