@@ -30,7 +30,7 @@ pub(super) fn initial_voters(config: &Config, node: NodeId) -> Option<BTreeSet<N
 }
 
 /// Initializes the stored catalog if this node has voted for another node and received nothing from it. Runs before the
-/// catalog starts; see [`StoredGroup::found`].
+/// catalog starts; see `StoredGroup::write_initial_entry`.
 pub(super) fn initialize_stored(
     stored: &StoredGroup,
     initial_voters: Option<&BTreeSet<NodeId>>,
