@@ -92,10 +92,7 @@ async fn inject(
     let victims = match fault {
         Fault::KillLeader => vec![leading.get(draw % leading.len().max(1)).copied().unwrap_or(any)],
         Fault::KillAll => healthy.clone(),
-        Fault::Rot => match corruptible {
-            Some(id) => vec![id],
-            None => return Ok(()),
-        },
+        Fault::Rot => Vec::from_iter(corruptible),
         _ => vec![any],
     };
     // A fault may be impossible: the cluster can't commit a move now, the disk can't be filled, or no other replica
@@ -103,7 +100,7 @@ async fn inject(
     let is_possible = match fault {
         Fault::Membership => nodes.move_partition(draw).await.is_ok(),
         Fault::FullDisk => nodes.fill_disk()?,
-        Fault::Rot => nodes.can_repair(),
+        Fault::Rot => corruptible.is_some() && nodes.can_repair(),
         Fault::OneLink | Fault::Isolate => healthy.len() >= 3,
         _ => true,
     };
