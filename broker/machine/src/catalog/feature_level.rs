@@ -24,11 +24,14 @@ pub enum FeatureLevel {
     V3 = 3,
     /// Partitions that share a Raft group.
     V4 = 4,
+    /// Compaction in shared Raft groups, large batches, rules for timestamps, and Kafka's ACLs, quotas, passwords,
+    /// group configs and canaries.
+    V5 = 5,
 }
 
 impl FeatureLevel {
     /// The highest level of this build.
-    pub const LATEST: Self = Self::V4;
+    pub const LATEST: Self = Self::V5;
 
     /// The highest level that this build shares with a node that reports `number`. A node that reports none sends 0.
     pub fn shared_with(number: u32) -> Self {
@@ -82,6 +85,7 @@ impl TryFrom<u32> for FeatureLevel {
             2 => Ok(Self::V2),
             3 => Ok(Self::V3),
             4 => Ok(Self::V4),
+            5 => Ok(Self::V5),
             _ => Err(format!(
                 "the cluster is at feature level {number}, and this version supports 1 to {}: upgrade this node",
                 Self::LATEST
