@@ -14,7 +14,9 @@ pub const REPLICAS_MAX: u32 = 7;
 /// Default for a topic's maximum batch size on the wire, header included.
 pub const BATCH_BYTES_DEFAULT: u32 = 1 << 20;
 /// Upper bound on a topic's maximum batch size.
-pub const BATCH_BYTES_MAX: u32 = 8 << 20;
+pub const BATCH_BYTES_MAX: u32 = 64 << 20;
+/// That bound below feature level 5. Budgets are sized for such batches, and let a larger one pass alone.
+pub const ORDINARY_BATCH_BYTES_MAX: u32 = 8 << 20;
 /// Target size of a Raft entry that the sequencer builds. A single batch may exceed it.
 pub const ENTRY_BYTES_TARGET: usize = 1 << 20;
 /// Records in one batch.
@@ -27,8 +29,10 @@ pub const RECORD_HEADERS_MAX: usize = 1 << 16;
 pub const REQUEST_ELEMENTS_MAX: usize = 1 << 14;
 /// Elements of all lists in one gRPC response.
 pub const RESPONSE_ELEMENTS_MAX: usize = 1 << 21;
-/// Bytes of one gRPC message in either direction.
+/// Bytes of one gRPC message in either direction, unless it carries batches.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
+/// Bytes of a message that carries batches or entries.
+pub const BATCH_MESSAGE_BYTES_MAX: usize = 80 << 20;
 /// Bytes of a batch's header digest.
 pub const DIGEST_BYTES_MAX: usize = 2 << 10;
 /// Records in one batch that has a key digest. Brokers of release 0.1.0 require the digest in a compacted topic.
@@ -51,7 +55,7 @@ pub const REPLY_ERROR_BYTES_MAX: usize = 1 << 10;
 pub const TRACESTATE_BYTES_MAX: usize = 2 << 10;
 /// Bytes of a record's header `baggage`; W3C asks for at least 8,192.
 pub const BAGGAGE_BYTES_MAX: usize = 8 << 10;
-/// Bytes of one raft entry's payload in a journal or segment frame.
+/// Bytes of one raft entry's payload in a journal or segment frame, unless it has a larger batch.
 pub const ENTRY_BYTES_MAX: usize = 12 << 20;
 /// Named producers that the cluster stores at one time.
 pub const NAMED_PRODUCERS_MAX: usize = 10_000;
@@ -92,5 +96,6 @@ const _: () = assert!(COMMIT_STATE_BYTES_MAX < COMMIT_BYTES_MAX);
 const _: () = assert!(SHARD_BYTES_MAX + (1 << 20) < MESSAGE_BYTES_MAX);
 const _: () = assert!(BATCH_BYTES_DEFAULT <= BATCH_BYTES_MAX);
 const _: () = assert!(BATCH_BYTES_MAX as usize <= RECORDS_BYTES_MAX);
-const _: () = assert!(BATCH_BYTES_MAX as usize + ENTRY_BYTES_TARGET < ENTRY_BYTES_MAX);
+const _: () = assert!(ORDINARY_BATCH_BYTES_MAX as usize + ENTRY_BYTES_TARGET < ENTRY_BYTES_MAX);
+const _: () = assert!(BATCH_BYTES_MAX as usize + ENTRY_BYTES_MAX < BATCH_MESSAGE_BYTES_MAX);
 const _: () = assert!(ENTRY_BYTES_MAX + (64 << 10) < MESSAGE_BYTES_MAX);
