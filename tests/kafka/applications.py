@@ -1,4 +1,4 @@
-"""Uses a cluster through Kafka's own programs, kcat and confluent-kafka, each with its default settings."""
+"""Uses a cluster through Kafka's own programs, clients and applications, each with its default settings."""
 
 import argparse
 import collections
@@ -6,18 +6,27 @@ import contextlib
 import json
 import os
 import re
-import socket
 import tempfile
+import time
 import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer
-from confluent_kafka.admin import AdminClient
+from confluent_kafka import (
+    TIMESTAMP_LOG_APPEND_TIME,
+    Consumer,
+    KafkaError,
+    KafkaException,
+    Message,
+    Producer,
+    TopicPartition,
+)
+from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType
 from confluent_kafka.cimpl import NewTopic
 
 import install
-from processes import Process, eventually, output_of, running
+import postgres
+from processes import Process, eventually, free_port, output_of, running
 
 LINES = [f"line {number}" for number in range(200)]
 TEXT = "".join(f"{line}\n" for line in LINES)
@@ -33,14 +42,20 @@ def unique(stem: str) -> str:
     return f"{stem}-{os.urandom(6).hex()}"
 
 
-def new_topic(bootstrap: str, stem: str, partitions: int) -> str:
+def new_topic(bootstrap: str, stem: str, partitions: int, configs: dict[str, str] | None = None) -> str:
     """Creates a topic, and waits until each node knows it."""
     name = unique(stem)
     admin = AdminClient({"bootstrap.servers": bootstrap})
-    admin.create_topics([NewTopic(name, partitions)])[name].result(SECONDS_MAX)
+    admin.create_topics([NewTopic(name, partitions, config=configs or {})])[name].result(SECONDS_MAX)
     for node in bootstrap.split(","):
         eventually("the topic is known", lambda: f"{partitions} partitions" in kcat(node, "-L", "-t", name))  # noqa: B023
     return name
+
+
+def topic_configs(bootstrap: str, topic: str) -> dict[str, str]:
+    admin = AdminClient({"bootstrap.servers": bootstrap})
+    (described,) = admin.describe_configs([ConfigResource(ResourceType.TOPIC, topic)]).values()
+    return {name: entry.value for name, entry in described.result(SECONDS_MAX).items()}
 
 
 def tool(name: str, bootstrap: str, *arguments: str, text: str = "") -> str:
@@ -58,6 +73,14 @@ def publish(bootstrap: str, topic: str, values: list[str], **settings: str) -> N
         producer.produce(topic, value, key=value, on_delivery=lambda error, _: reports.append(error))
     producer.flush(SECONDS_MAX)
     expect(reports, [None] * len(values))
+
+
+def send(producer: Producer, topic: str, value: str | bytes, timestamp_ms: int) -> None:
+    """Writes one record, always with the same key, and waits for its acknowledgement."""
+    reports: list[KafkaError | None] = []
+    producer.produce(topic, value, "key", timestamp=timestamp_ms, on_delivery=lambda error, _: reports.append(error))
+    producer.flush(SECONDS_MAX)
+    expect((topic, reports), (topic, [None]))
 
 
 @contextlib.contextmanager
@@ -223,35 +246,129 @@ def check_streams(bootstrap: str, scratch: Path) -> None:
                 read_until(consumer, has_all_counts)
 
 
+def check_versioned_store(bootstrap: str, scratch: Path) -> None:
+    """The second instance has no local state, so it knows a superseded price only from the changelog."""
+    prices, orders, bills = (new_topic(bootstrap, stem, 1) for stem in ("prices", "orders", "bills"))
+    producer, start_ms = Producer({"bootstrap.servers": bootstrap}), int(time.time() * 1000)
+    for price, after_ms in (("10", 0), ("20", 100), ("30", 200)):
+        send(producer, prices, price, start_ms + after_ms)
+    program = install.HERE / "java" / "PriceAtOrderTime.java"
+    with subscribed(bootstrap, bills, bills) as consumer:
+        for order, after_ms, price in (("new", 250, "30"), ("late", 50, "10")):
+            send(producer, orders, order, start_ms + after_ms)
+            arguments: list[str | Path] = [program, bootstrap, orders, prices, orders, bills, scratch / order]
+            with java_service("kafka-run-class", arguments, scratch):
+                expect(read_values(consumer, 1), [f"{order} at {price}"])
+    # Streams adds a day to the store's hour.
+    expect(topic_configs(bootstrap, f"{orders}-prices-changelog")["min.compaction.lag.ms"], str(25 * 3600 * 1000))
+
+
+class ConnectWorker:
+    """A distributed worker of Kafka Connect, which can be run repeatedly."""
+
+    def __init__(self, bootstrap: str, scratch: Path, plugins: Path | None = None) -> None:
+        self._url, self._properties = f"http://127.0.0.1:{free_port()}", scratch / "worker.properties"
+        name, converter = unique("workers"), "org.apache.kafka.connect.storage.StringConverter"
+        settings = {"bootstrap.servers": bootstrap, "group.id": name, "listeners": self._url}
+        settings |= {f"{kind}.storage.topic": f"{name}-{kind}" for kind in ("config", "offset", "status")}
+        settings |= {"key.converter": converter, "value.converter": converter}
+        # Scanning all jars by reflection would take most of the test's time.
+        settings["plugin.discovery"] = "service_load"
+        if plugins:
+            settings["plugin.path"] = str(plugins)
+        self._properties.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
+
+    def running(self) -> contextlib.AbstractContextManager[Process]:
+        return java_service("connect-distributed", [self._properties], self._properties.parent)
+
+    def create(self, connector: dict[str, str]) -> None:
+        body, headers = json.dumps(connector).encode(), {"Content-Type": "application/json"}
+        request = urllib.request.Request(f"{self._url}/connectors/source/config", body, headers, method="PUT")
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+        def accepts() -> bool:
+            with contextlib.suppress(OSError), opener.open(request):
+                return True
+            return False
+
+        eventually("the worker accepts the connector", accepts, SECONDS_MAX)
+
+
 def check_connect(bootstrap: str, scratch: Path) -> None:
     """After a restart, the worker finds its connector and its position in the file in its compacted topics."""
-    topic, source, properties = new_topic(bootstrap, "file", 1), scratch / "source.txt", scratch / "worker.properties"
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        url = f"http://127.0.0.1:{free.getsockname()[1]}"
-    settings = {"bootstrap.servers": bootstrap, "group.id": f"{topic}-workers", "listeners": url}
-    settings |= {f"{kind}.storage.topic": f"{topic}-{kind}" for kind in ("config", "offset", "status")}
-    settings |= {f"{part}.converter": "org.apache.kafka.connect.storage.StringConverter" for part in ("key", "value")}
-    # Scanning all jars by reflection would take most of the test's time.
-    settings["plugin.discovery"] = "service_load"
-    properties.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
-    connector = {"connector.class": "FileStreamSource", "file": str(source), "topic": topic}
-
-    def create_connector() -> bool:
-        body, headers = json.dumps(connector).encode(), {"Content-Type": "application/json"}
-        request = urllib.request.Request(f"{url}/connectors/file/config", body, headers, method="PUT")
-        with contextlib.suppress(OSError), urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request):
-            return True
-        return False
-
+    topic, source, worker = new_topic(bootstrap, "file", 1), scratch / "source.txt", ConnectWorker(bootstrap, scratch)
     with subscribed(bootstrap, topic, topic) as consumer:
         source.write_text(TEXT)
-        with java_service("connect-distributed", [properties], scratch):
-            eventually("the worker accepts the connector", create_connector, SECONDS_MAX)
+        with worker.running():
+            worker.create({"connector.class": "FileStreamSource", "file": str(source), "topic": topic})
             expect(read_values(consumer, len(LINES)), LINES)
         with source.open("a") as appended:
             appended.write("after the restart\n")
-        with java_service("connect-distributed", [properties], scratch):
+        with worker.running():
             expect(read_values(consumer, 1), ["after the restart"])
+
+
+def check_debezium(bootstrap: str, scratch: Path) -> None:
+    """A heartbeat that can't be written holds up all changes behind it."""
+    prefix, worker = unique("shop"), ConnectWorker(bootstrap, scratch, install.debezium())
+    changes, heartbeats = f"{prefix}.public.items", f"__debezium-heartbeat.{prefix}"
+
+    def operations(consumer: Consumer, count: int) -> list[object]:
+        events = [json.loads(value)["payload"] if value else None for value in read_values(consumer, count)]
+        return [event and (event["op"], event["after"]) for event in events]
+
+    with postgres.server() as port, worker.running():
+        postgres.execute(port, "CREATE TABLE items (id int PRIMARY KEY, price int); INSERT INTO items VALUES (1, 10)")
+        connector = {
+            "connector.class": "io.debezium.connector.postgresql.PostgresConnector",
+            "plugin.name": "pgoutput",
+            "database.hostname": "127.0.0.1",
+            "database.port": str(port),
+            "database.user": postgres.USER,
+            "database.dbname": postgres.USER,
+            "topic.prefix": prefix,
+            "heartbeat.interval.ms": "1000",
+            "value.converter": "org.apache.kafka.connect.json.JsonConverter",
+        }
+        worker.create(connector)
+        eventually(
+            "the topics exist", lambda: {changes, heartbeats} <= set(kcat(bootstrap, "-L").split('"')), SECONDS_MAX
+        )
+        with subscribed(bootstrap, heartbeats, f"{prefix}-heartbeats") as consumer:
+            expect("ts_ms" in json.loads(read_values(consumer, 1)[0])["payload"], True)
+        with subscribed(bootstrap, changes, prefix) as consumer:
+            expect(operations(consumer, 1), [("r", {"id": 1, "price": 10})])
+            postgres.execute(port, "UPDATE items SET price = 20; DELETE FROM items; INSERT INTO items VALUES (1, 30)")
+            expected = [("u", {"id": 1, "price": 20}), ("d", None), None, ("c", {"id": 1, "price": 30})]
+            expect(operations(consumer, 4), expected)
+
+
+def check_sentry_topics(bootstrap: str, _: Path) -> None:
+    """Each topic keeps its configs and its kind of timestamp. The first with each limit takes a record near it."""
+    definitions, tried_limits = install.sentry_topics(), {0}
+    expect(len(definitions), 76)
+    producer = Producer({"bootstrap.servers": bootstrap, "enable.idempotence": True, "message.max.bytes": 64 << 20})
+    admin = AdminClient({"bootstrap.servers": bootstrap})
+    with contextlib.closing(Consumer({"bootstrap.servers": bootstrap, "group.id": unique("sentry")})) as consumer:
+        for name, definition in sorted(definitions.items()):
+            configs = definition["topic_creation_config"]
+            topic = new_topic(bootstrap, name, 1, configs)
+            described = topic_configs(bootstrap, topic)
+            expect({key: described[key] for key in configs}, configs)
+
+            limit = int(configs.get("max.message.bytes", 0))
+            value = os.urandom(100 if limit in tried_limits else limit - 10_000)
+            tried_limits.add(limit)
+            sent_ms = int(time.time() * 1000) - 60_000
+            send(producer, topic, value, sent_ms)
+            consumer.assign([TopicPartition(topic, 0, 0)])
+            (message,) = consumer.consume(1, SECONDS_MAX)
+            consumer.unassign()
+            expect((topic, message.error(), message.value() == value), (topic, None, True))
+            kind, stored_ms = message.timestamp()
+            is_stamped = configs.get("message.timestamp.type") == "LogAppendTime"
+            expect((topic, kind == TIMESTAMP_LOG_APPEND_TIME, stored_ms > sent_ms), (topic, is_stamped, is_stamped))
+            admin.delete_topics([topic])[topic].result(SECONDS_MAX)
 
 
 CHECKS = {
@@ -263,6 +380,9 @@ CHECKS = {
     "group-tool": check_group_tool,
     "streams": check_streams,
     "connect": check_connect,
+    "versioned-store": check_versioned_store,
+    "debezium": check_debezium,
+    "sentry-topics": check_sentry_topics,
 }
 
 

@@ -30,6 +30,7 @@ class Target:
     bootstrap: str
     scratch: Path
     results: Path
+    launcher: Launcher
 
 
 @dataclass(frozen=True)
@@ -153,7 +154,8 @@ class Runner:
         log.write_text("")
         started = time.monotonic()
         with tempfile.TemporaryDirectory() as scratch:
-            call = case.invocation(Target(self.results.side, bootstrap, Path(scratch), self.results.root))
+            target = Target(self.results.side, bootstrap, Path(scratch), self.results.root, self.launcher)
+            call = case.invocation(target)
             with processes.running(call.command, log, call.env, call.cwd or Path(scratch)) as process:
                 try:
                     succeeded = process.wait(case.seconds_max) == 0

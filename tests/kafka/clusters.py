@@ -15,6 +15,8 @@ from processes import Process, eventually, output_of, running
 SIDES = ("kafka", "busbar")
 # librdkafka's tests expect this many partitions in a topic that is created on first use.
 DEFAULT_PARTITIONS = 4
+# How many ports a launcher may use.
+PORTS = 200
 
 
 @dataclass(frozen=True)
@@ -29,6 +31,8 @@ class Settings:
     session_timeout_min_ms: int = 6000
     # The id of Kafka's first node. Busbar's is always 1.
     first_node_id: int = 1
+    # Cases with equal settings share a cluster. One that must not gives its name here.
+    only_for: str = ""
 
     @property
     def node_ids(self) -> range:
@@ -37,7 +41,7 @@ class Settings:
 
 @dataclass(frozen=True)
 class Launcher:
-    """Starts clusters. They use ports from `base_port` to 200 above it."""
+    """Starts clusters. They use the ports from `base_port` on."""
 
     busbar: Path
     base_port: int

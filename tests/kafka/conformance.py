@@ -14,7 +14,7 @@ import install
 from cases import Case, Result, Results, Runner
 from clusters import SIDES, Launcher
 from report import known_failures, report
-from suites import applications, franz_go, kafka_python, librdkafka, oracle
+from suites import applications, franz_go, kafka_python, librdkafka, mirroring, oracle
 
 SUITES: dict[str, Callable[[], list[Case]]] = {
     "librdkafka": librdkafka.classic_cases,
@@ -23,6 +23,7 @@ SUITES: dict[str, Callable[[], list[Case]]] = {
     "kafka-python": kafka_python.cases,
     "oracle": oracle.cases,
     "applications": applications.cases,
+    "mirroring": mirroring.cases,
 }
 
 
@@ -38,7 +39,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--jobs", type=int, default=16, help="the most cases that run at a time (default: %(default)s)")
     add("--busbar", type=Path, default=install.TARGET / "release" / "busbar", help="the program under test")
     add("--bootstrap", metavar="HOST:PORT,...", help="use this running cluster as the --side")
-    add("--base-port", type=int, default=19400, help="the first of 200 ports to use (default: %(default)s)")
+    add("--base-port", type=int, default=19400, help="the first of 400 ports to use (default: %(default)s)")
     add("--results", type=Path, default=install.TARGET / "kafka-conformance", help="where results and logs are kept")
     arguments = parser.parse_args()
     if arguments.bootstrap and not arguments.side:

@@ -1,8 +1,9 @@
-"""Installs Apache Kafka and the outside test suites, at pinned versions, under the tools directory of `.ci/env`.
+"""Installs Apache Kafka, applications and the outside test suites, at pinned versions, among the tools of `.ci/env`.
 
 As a program, it installs `apache-kafka` or `librdkafka` and prints the directory.
 """
 
+import importlib
 import json
 import os
 import re
@@ -13,6 +14,7 @@ import tarfile
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 HERE = Path(__file__).resolve().parent
 # The interpreter is `busbar-python`, whose environment is `tools/python` in cargo's target directory.
@@ -35,10 +37,13 @@ KAFKA_PYTHON_TEST_PACKAGES = [
     "python-snappy==0.7.3",
     "zstandard==0.26.0",
 ]
+SENTRY_SCHEMAS_VERSION = "3.0.2"
+PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
 
 # Maven's jars come without the scripts of Kafka's distribution.
 MAIN_CLASSES = {
     "connect-distributed": "org.apache.kafka.connect.cli.ConnectDistributed",
+    "connect-mirror-maker": "org.apache.kafka.connect.mirror.MirrorMaker",
     "kafka-acls": "org.apache.kafka.tools.AclCommand",
     "kafka-broker-api-versions": "org.apache.kafka.tools.BrokerApiVersionsCommand",
     "kafka-cluster": "org.apache.kafka.tools.ClusterTool",
@@ -68,8 +73,7 @@ def apache_kafka() -> Path:
     """A directory like Kafka's distribution, with `bin` and `libs`."""
 
     def build(home: Path) -> None:
-        plugin = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies"
-        _run("mvn", "--batch-mode", "--quiet", "--file", POM, plugin, f"-DoutputDirectory={home / 'libs'}")
+        _download_jars(POM, home / "libs")
         scripts = {
             name: f'#!/bin/sh\nexec "$(dirname "$0")/kafka-run-class.sh" {main} "$@"\n'
             for name, main in MAIN_CLASSES.items()
@@ -80,12 +84,36 @@ def apache_kafka() -> Path:
             script.write_text(text)
             script.chmod(0o755)
 
-    return _once(f"apache-kafka-{KAFKA_VERSION}", build)
+    return _once(f"apache-kafka-{KAFKA_VERSION}", build, POM.read_text())
 
 
 def kafka_tool(name: str) -> Path:
     """The script of one of Kafka's programs, such as `kafka-topics`."""
     return apache_kafka() / "bin" / f"{name}.sh"
+
+
+def debezium() -> Path:
+    """A directory for Connect's `plugin.path`."""
+    pom = HERE / "java" / "debezium.xml"
+    return _once("debezium", lambda home: _download_jars(pom, home / "postgres"), pom.read_text())
+
+
+def _download_jars(pom: Path, directory: Path) -> None:
+    plugin = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies"
+    _run("mvn", "--batch-mode", "--quiet", "--file", pom, plugin, f"-DoutputDirectory={directory}")
+
+
+def sentry_topics() -> dict[str, Any]:
+    """The definitions of Sentry's topics, by name."""
+
+    def build(home: Path) -> None:
+        packages = [f"sentry-kafka-schemas=={SENTRY_SCHEMAS_VERSION}", "pyyaml==6.0.3"]
+        _run(*PIP, "install", "--no-deps", "--target", home, *packages)
+
+    home = _once(f"sentry-kafka-schemas-{SENTRY_SCHEMAS_VERSION}", build)
+    sys.path.insert(0, str(home))
+    yaml = importlib.import_module("yaml")
+    return {file.stem: yaml.safe_load(file.read_text()) for file in home.glob("sentry_kafka_schemas/topics/*.yaml")}
 
 
 def librdkafka() -> Path:
@@ -135,10 +163,9 @@ def kafka_python() -> Path:
     """A directory with the source distribution in `sources`, and what its tests import in `packages`."""
 
     def build(home: Path) -> None:
-        pip = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
-        _run(*pip, "install", "--target", home / "packages", *KAFKA_PYTHON_TEST_PACKAGES)
+        _run(*PIP, "install", "--target", home / "packages", *KAFKA_PYTHON_TEST_PACKAGES)
         requirement = f"kafka-python=={KAFKA_PYTHON_VERSION}"
-        _run(*pip, "download", "--no-deps", "--no-binary", "kafka-python", "--dest", home, requirement)
+        _run(*PIP, "download", "--no-deps", "--no-binary", "kafka-python", "--dest", home, requirement)
         name = f"kafka_python-{KAFKA_PYTHON_VERSION}"
         with tarfile.open(home / f"{name}.tar.gz") as archive:
             archive.extractall(home, filter="data")
@@ -152,17 +179,18 @@ def kafka_python() -> Path:
     return _once(f"kafka-python-{KAFKA_PYTHON_VERSION}", build)
 
 
-def _once(name: str, build: Callable[[Path], None]) -> Path:
+def _once(name: str, build: Callable[[Path], None], recipe: str = "") -> Path:
+    """Builds again when `recipe` has changed."""
     home = TOOLS / name
     complete = home / ".installed"
-    if not complete.exists():
+    if not complete.exists() or complete.read_text() != recipe:
         if Path(sys.prefix).resolve() != TARGET / "tools" / "python":
             sys.exit("run this with busbar-python: `make deps` installs it, and `. .ci/env` puts it on the PATH")
         print(f"installing {name}", file=sys.stderr, flush=True)
         shutil.rmtree(home, ignore_errors=True)
         home.mkdir(parents=True)
         build(home)
-        complete.touch()
+        complete.write_text(recipe)
     return home
 
 

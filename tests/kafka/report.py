@@ -8,7 +8,7 @@ import install
 from cases import Case, Results
 
 # The share of Kafka's passes in the outside suites that Busbar must pass.
-SHARE_MIN = 0.95
+SHARE_MIN = 0.98
 OUTSIDE_SUITES = ("librdkafka", "librdkafka-848", "franz-go", "kafka-python")
 
 

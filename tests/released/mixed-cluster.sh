@@ -50,9 +50,10 @@ stop() {
     wait "$(cat "$dir/pid$1")" || fail "node $1 did not stop cleanly"
 }
 
-# For the features of level 2.
+# refused LEVEL ARGUMENT..: for a command that needs this level.
 refused() {
-    [ "$old_level" -lt 2 ] || return 0
+    [ "$old_level" -lt "$1" ] || return 0
+    shift
     ! "$new" "$@" >"$dir/said" 2>&1 || fail "busbar $* was accepted"
     grep -q 'feature level' "$dir/said" || fail "busbar $* does not name the feature level: $(cat "$dir/said")"
 }
@@ -65,10 +66,11 @@ for n in 1 2; do
     stop $n
     start "$new" $n --node.rack "rack$n"
 done
-refused topic set t --partitions 3 --server "$(address 1)"
-refused cluster undrain 3 --server "$(address 1)"
+refused 2 topic set t --partitions 3 --server "$(address 1)"
+refused 2 cluster undrain 3 --server "$(address 1)"
+refused 5 topic create table --partitions 4 --raft-groups 2 --cleanup compact --server "$(address 1)"
 stop 3
-refused topic set t --partitions 3 --server "$(address 1)"
+refused 2 topic set t --partitions 3 --server "$(address 1)"
 
 # The old node replays all that the new ones have committed, and can still take over from one of them.
 "$new" topic create mixed --replicas 1 --server "$(address 1)"
@@ -93,6 +95,7 @@ done
 stop 3
 start "$new" 3 --node.rack rack3
 eventually "$new" topic set t --partitions 3
+eventually "$new" topic create table --partitions 4 --raft-groups 2 --cleanup compact
 [ "$("$old" sub t --partition 0 -n 2 | xargs)" = "before during" ] || fail "the records are not whole"
 
 level=$("$new" cluster status -o json | sed -n 's/.*"feature_level": *\([0-9]*\).*/\1/p')

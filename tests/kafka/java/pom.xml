@@ -1,5 +1,6 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- The jars of Apache Kafka: the broker, its command-line tools, Streams and Connect. Maven only downloads them. -->
+<!-- The jars of Apache Kafka: the broker, its command-line tools, Streams, Connect and MirrorMaker.
+     Maven only downloads them. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>busbar</groupId>
@@ -33,6 +34,11 @@
     <dependency>
       <groupId>org.apache.kafka</groupId>
       <artifactId>connect-file</artifactId>
+      <version>${kafka.version}</version>
+    </dependency>
+    <dependency>
+      <groupId>org.apache.kafka</groupId>
+      <artifactId>connect-mirror</artifactId>
       <version>${kafka.version}</version>
     </dependency>
     <dependency>

@@ -9,6 +9,8 @@ from clusters import SIDES
 
 
 def cases() -> list[Case]:
+    # Cases that run at the same time would install over each other.
+    install.apache_kafka()
     return [_case(check) for check in CHECKS]
 
 
