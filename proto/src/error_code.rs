@@ -69,6 +69,8 @@ error_codes! {
     FaultInjected = "FAULT_INJECTED", Overloaded, Unavailable;
     /// A batch for a compacted topic has a record without a key, or records whose keys can't be read.
     InvalidRecord = "INVALID_RECORD", InvalidArgument, InvalidArgument;
+    /// A batch has a record whose timestamp is outside the topic's bounds.
+    InvalidTimestamp = "INVALID_TIMESTAMP", InvalidArgument, InvalidArgument;
 }
 
 impl ErrorCode {

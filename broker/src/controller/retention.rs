@@ -1,6 +1,9 @@
 //! Retention: advances the log start of partitions and purges the logs of partitions, shards and the catalog.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use busbar_proto::{LogIndex, Offset};
 use futures::StreamExt as _;
@@ -9,7 +12,7 @@ use super::future_times::FutureTimes;
 use crate::{
     cluster::{LocalNode, LocalReplica},
     env::clock::Downtime,
-    partition::{PartitionSet, Replica},
+    partition::{PartitionSet, Replica, expiry},
 };
 
 /// Catalog entries that are kept for lagging nodes. A checkpoint replaces older ones.
@@ -17,6 +20,9 @@ const CATALOG_ENTRIES_KEPT: u64 = 10_000;
 
 /// The timeout of one group's retention. A proposal waits indefinitely for a quorum and would block all other groups.
 const TRIM_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long one group's records are read for retention by record time. The next pass goes on from there.
+const READ_TIME: Duration = Duration::from_secs(3);
 
 /// Replicas that are checked at once. The records of thousands of partitions may expire in the same pass.
 const CONCURRENT_TRIMS: usize = 16;
@@ -65,9 +71,9 @@ impl RetentionController {
     /// The leader advances the log starts, all in one entry. Every replica then purges what no partition needs.
     async fn trim(&self, set: &Arc<PartitionSet>) -> Result<(), String> {
         if set.group().leadership().is_self {
-            let mut starts = Vec::new();
+            let (mut starts, read_until) = (Vec::new(), self.node.clock.now() + READ_TIME);
             for replica in set.replicas() {
-                starts.extend(self.new_log_start(&replica).await.map(|start| (replica.partition(), start)));
+                starts.extend(self.new_log_start(&replica, read_until).await.map(|start| (replica.partition(), start)));
             }
             set.trim(&starts).await.map_err(|error| error.to_string())?;
         }
@@ -77,16 +83,26 @@ impl RetentionController {
         Ok(())
     }
 
-    async fn new_log_start(&self, replica: &Replica) -> Option<Offset> {
-        let limits = replica.config().retention();
+    async fn new_log_start(&self, replica: &Arc<Replica>, read_until: Instant) -> Option<Offset> {
+        let config = replica.config();
+        let limits = config.retention();
         let mut start = None;
         if let Some(keep_bytes) = limits.bytes {
             start = replica.log().start_by_size(keep_bytes).await;
         }
         if let Some(keep_ms) = limits.ms {
             let before_ms = self.node.clock.older_than(keep_ms, Downtime::Counts);
-            start = start.max(replica.log().start_by_age(before_ms).await);
-            start = start.max(self.future_times.start_by_age(replica, before_ms).await);
+            let mut by_age = replica.log().start_by_age(before_ms).await;
+            by_age = by_age.max(self.future_times.start_by_age(replica, before_ms).await);
+            if config.times.retains_by_record_time {
+                let has_time = || self.node.clock.now() < read_until;
+                let found = expiry::start_by_record_time(replica, before_ms, by_age, has_time).await;
+                by_age = found.unwrap_or_else(|refusal| {
+                    tracing::warn!(group = %replica.group_id(), %refusal, "retention can't read the records' times");
+                    None
+                });
+            }
+            start = start.max(by_age);
         }
         start
     }

@@ -1,22 +1,29 @@
-//! Serves thinned batches to a subscriber that can't read them, such as one of release 0.1.0. It gets the remaining
-//! records in batches without gaps, and learns of the gaps between them as it does of removed batches.
+//! Serves thinned batches and those with an append time to a subscriber that can't read them, such as one of release
+//! 0.1.0. It gets the records in plain batches without gaps, and learns of gaps as it does of removed batches.
 
 use busbar_machine::partition::records::{DenseBatch, OpenBatch, is_thinned};
-use busbar_proto::{Offset, Reason, Refusal, batch};
+use busbar_proto::{
+    Offset, Reason, Refusal,
+    batch::{self, BatchHeader},
+};
 
 use super::{opener::BatchOpener, reader::Run};
 
 /// The dense batches of one read have about this size at most, however well their records were compressed.
 const DENSE_BYTES_MAX: usize = 1 << 20;
 
-/// Whether the run has a thinned batch.
-pub(super) fn has_thinned(run: &Run) -> bool {
-    batch::split(run.batches.clone()).flatten().any(|(header, _)| is_thinned(&header))
+/// Whether the run has such a batch.
+pub(super) fn needs_conversion(run: &Run) -> bool {
+    batch::split(run.batches.clone()).flatten().any(|(header, _)| !is_plain(&header))
 }
 
-/// Replaces the thinned batches in `runs`, which were read from offset `from`. If the result ends early, also returns
+fn is_plain(header: &BatchHeader) -> bool {
+    !is_thinned(header) && header.append_time_ms().is_none()
+}
+
+/// Replaces those batches in `runs`, which were read from offset `from`. If the result ends early, also returns
 /// the offset to go on from. Cancel safe.
-pub(super) async fn without_thinned(
+pub(super) async fn convert(
     opener: &BatchOpener,
     runs: Vec<Run>,
     from: Offset,
@@ -25,7 +32,7 @@ pub(super) async fn without_thinned(
     for found in runs.into_iter().flat_map(|run| batch::split(run.batches)) {
         let (header, batch) = found.map_err(|error| Refusal::new(Reason::StorageCorrupt, error.to_string()))?;
         let (first_offset, next_offset) = (header.base_offset, header.next_offset());
-        if !is_thinned(&header) {
+        if is_plain(&header) {
             dense_runs.push(Run { first_offset, next_offset, batches: batch });
             continue;
         }

@@ -1,5 +1,5 @@
 //! What the leader reads from the records of a batch before it stores it: the keys, if the topic is compacted and the
-//! batch has no key digest, and the timestamps, if its header has no maximum. The batch is stored unchanged.
+//! batch has no key digest, and the timestamps, if the topic bounds them or the header has no maximum.
 
 use busbar_machine::partition::records::{OpenBatch, OpenError};
 use busbar_proto::{
@@ -9,10 +9,10 @@ use busbar_proto::{
 };
 use bytes::{Bytes, BytesMut};
 
-use super::opener::BatchOpener;
-
-/// The batch format's value for a time that is not set.
-const NO_TIMESTAMP: i64 = -1;
+use super::{
+    opener::BatchOpener,
+    record_times::{NO_TIMESTAMP, RecordTimes},
+};
 
 /// Checks the key digest of a batch for a compacted topic, if it has one.
 pub(super) fn check_key_digest(header: &BatchHeader, keys: &Bytes) -> Result<(), Refusal> {
@@ -32,28 +32,35 @@ pub(super) fn lacks_max_timestamp(header: &BatchHeader) -> bool {
     header.max_timestamp_ms == NO_TIMESTAMP
 }
 
-/// Returns the largest timestamp of a verified batch, for its summary. With `needs_keys`, each record must have a key.
-pub(super) async fn read_records(opener: &BatchOpener, batch: &ChunkedBatch, needs_keys: bool) -> Result<i64, Refusal> {
+/// Returns the timestamps of a verified batch. With `needs_keys`, each record must have a key. With that or
+/// `needs_times`, the records must be readable.
+pub(super) async fn read_records(
+    opener: &BatchOpener,
+    batch: &ChunkedBatch,
+    needs_keys: bool,
+    needs_times: bool,
+) -> Result<RecordTimes, Refusal> {
     let mut whole = BytesMut::with_capacity(batch.len());
     batch.put_to(&mut whole);
     // A producer may leave anything in the base offset.
     batch::stamp(&mut whole, Offset::ZERO, 0);
     let read = |open: &OpenBatch| {
         let keyless = open.records().position(|record| record.key.is_none());
-        (keyless, open.records().map(|record| record.timestamp_ms).max())
+        (keyless, open.records().map(|record| record.timestamp_ms).collect::<RecordTimes>())
     };
     match opener.open(whole.freeze(), read).await? {
         Ok((Some(index), _)) if needs_keys => Err(ErrorCode::InvalidRecord.refusal(format_args!(
             "the topic is compacted, so each record needs a key, and record {index} of the batch has none"
         ))),
-        Ok((_, max_timestamp_ms)) => Ok(max_timestamp_ms.unwrap_or(NO_TIMESTAMP)),
-        Err(error) if needs_keys => Err(unreadable_keys(&error)),
-        Err(_) => Ok(NO_TIMESTAMP),
+        Ok((_, times)) => Ok(times),
+        Err(error) if needs_keys => Err(unreadable("the topic is compacted, and the keys", &error)),
+        Err(error) if needs_times => Err(unreadable("the topic bounds timestamps, and those", &error)),
+        Err(_) => Ok(RecordTimes::default()),
     }
 }
 
-fn unreadable_keys(error: &OpenError) -> Refusal {
-    let message = format!("the topic is compacted, and the keys of the batch can't be read: {error}");
+fn unreadable(what: &str, error: &OpenError) -> Refusal {
+    let message = format!("{what} of the batch can't be read: {error}");
     match error.is_too_large() {
         true => Refusal::new(Reason::BatchTooLarge, message),
         false => ErrorCode::InvalidRecord.refusal(message),

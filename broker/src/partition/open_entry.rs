@@ -43,6 +43,7 @@ impl ProposedSection {
 /// A batch of the open entry.
 struct Accepted {
     base_offset: Offset,
+    append_time_ms: Option<i64>,
     batch: ChunkedBatch,
     digest: Bytes,
     keys: Bytes,
@@ -74,7 +75,18 @@ impl OpenEntry {
         (now_ms, replaced_by): (i64, Option<ProducerEpoch>),
         in_flight: &mut VecDeque<InFlight>,
     ) {
-        let Publish { slot, header, batch, digest, keys, deadline_unix_ms, precondition, respond, permits } = publish;
+        let Publish {
+            slot,
+            mut header,
+            stamps_time,
+            batch,
+            digest,
+            keys,
+            deadline_unix_ms,
+            precondition,
+            respond,
+            permits,
+        } = publish;
         if deadline_unix_ms.is_some_and(|deadline| deadline < now_ms) {
             let message = "the publish's deadline passed before it was stored";
             return respond(Err(Refusal::new(Reason::DeadlineExceeded, message)));
@@ -82,8 +94,10 @@ impl OpenEntry {
         if let Some(Err(refusal)) = precondition.map(|precondition| precondition.check(&header, now_ms)) {
             return respond(Err(refusal));
         }
-        let waiter = |base_offset, duplicate, respond| Waiter {
-            stored: Stored { base_offset, duplicate },
+        let append_time_ms = stamps_time.then_some(now_ms);
+        header.max_timestamp_ms = append_time_ms.unwrap_or(header.max_timestamp_ms);
+        let waiter = |base_offset, duplicate: bool, respond| Waiter {
+            stored: Stored { base_offset, duplicate, append_time_ms: append_time_ms.filter(|_| !duplicate) },
             respond,
             _permits: permits,
         };
@@ -96,9 +110,11 @@ impl OpenEntry {
                 self.records += u64::from(header.record_count);
                 let section = self.sections.entry(slot).or_default();
                 section.waiters.push(waiter(base_offset, false, respond));
-                section.body.push(Accepted { base_offset, batch, digest, keys });
+                section.body.push(Accepted { base_offset, append_time_ms, batch, digest, keys });
             }
-            Admission::DuplicateStored { base_offset } => respond(Ok(Stored { base_offset, duplicate: true })),
+            Admission::DuplicateStored { base_offset } => {
+                respond(Ok(Stored { base_offset, duplicate: true, append_time_ms: None }));
+            }
             Admission::DuplicateInFlight { base_offset } => {
                 let mut sections = in_flight.iter_mut().flat_map(|entry| &mut entry.sections);
                 let waiters = match sections.find(|section| section.slot == slot && base_offset < section.next_offset) {
@@ -138,10 +154,13 @@ impl OpenEntry {
 
 /// Appends the stamped batches and their digests.
 fn put_body(body: &[Accepted], leader_epoch: i32, out: &mut BytesMut) {
-    for Accepted { base_offset, batch, .. } in body {
+    for Accepted { base_offset, append_time_ms, batch, .. } in body {
         let start = out.len();
         batch.put_to(out);
         batch::stamp(&mut out[start..], *base_offset, leader_epoch);
+        if let Some(time_ms) = append_time_ms {
+            batch::stamp_append_time(&mut out[start..], *time_ms);
+        }
     }
     body.iter().for_each(|accepted| out.put_slice(&accepted.digest));
     body.iter().for_each(|accepted| out.put_slice(&accepted.keys));

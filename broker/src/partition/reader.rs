@@ -76,9 +76,9 @@ impl Reader {
         let Read { mut runs, mut next, history_bytes } =
             self.replica.log().read(&mut self.cursor, self.filter.as_ref(), max_bytes).await?;
         self.history_bytes = history_bytes;
-        if !self.reads_thinned && runs.iter().any(dense::has_thinned) {
+        if !self.reads_thinned && runs.iter().any(dense::needs_conversion) {
             let (dense, rest) =
-                Box::pin(dense::without_thinned(self.replica.set().opener(), runs, self.cursor.offset())).await?;
+                Box::pin(dense::convert(self.replica.set().opener(), runs, self.cursor.offset())).await?;
             (runs, next) = (dense, rest.map_or(next, Cursor::at));
         }
         self.cursor = next;

@@ -7,7 +7,7 @@ use busbar_machine::{
     catalog::TopicConfig,
     partition::{PartitionMachine, SetMachine, Slot},
 };
-use busbar_proto::{GroupId, Offset, PartitionId, Refusal, TopicId};
+use busbar_proto::{GroupId, Offset, PartitionId, Refusal, TopicId, batch};
 
 use super::{
     PartitionSet, PublishBatch,
@@ -148,6 +148,16 @@ impl Replica {
     /// The log can't be read.
     pub async fn record_with_max_timestamp(&self) -> Result<Option<TimedOffset>, Refusal> {
         TimeSearch::new(self).latest().await
+    }
+
+    /// The time that the leader gave the batch at `base_offset`; `None` if it gave none, or the batch is removed or
+    /// can't be read. Cancel safe.
+    pub async fn append_time_at(self: &Arc<Self>, base_offset: Offset) -> Option<i64> {
+        let mut reader = self.reader(base_offset).ok()?;
+        reader.readable().await.ok()?;
+        let runs = reader.next(1).await.ok()?;
+        let mut batches = runs.into_iter().flat_map(|run| batch::split(run.batches)).flatten();
+        batches.find(|(header, _)| header.base_offset == base_offset)?.0.append_time_ms()
     }
 
     /// Moves the log start on every replica. Only the leader can do this.

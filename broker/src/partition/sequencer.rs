@@ -50,6 +50,8 @@ pub struct Stored {
     pub base_offset: Offset,
     /// Whether an earlier attempt had already stored the batch.
     pub duplicate: bool,
+    /// The time that the leader gave its records, if the topic asks for that. The sequencer knows none for a duplicate.
+    pub append_time_ms: Option<i64>,
 }
 
 /// The response to a publish.
@@ -71,6 +73,8 @@ pub struct Publish {
     pub slot: Slot,
     /// The verified header. If the leader has read the records, it has their maximum timestamp.
     pub header: BatchHeader,
+    /// Whether the records get the leader's time.
+    pub stamps_time: bool,
     /// The whole batch.
     pub batch: ChunkedBatch,
     /// The producer's digest of the record headers, stored after the batches; valid or empty.

@@ -13,8 +13,8 @@ use std::{
 };
 
 use busbar_machine::{
-    catalog::{Durability, TopicConfig},
-    partition::{EntryHead, Payload, SetMachine, Slot},
+    catalog::{Durability, TimeConfig, TopicConfig},
+    partition::{BatchSummary, EntryHead, Payload, SetMachine, Slot},
 };
 use busbar_proto::{
     GroupId, LogIndex, Offset, PartitionId, Reason, Refusal, TopicId,
@@ -27,7 +27,7 @@ use parking_lot::RwLock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{
-    Claims, Replica,
+    Claims, RecordTimes, Replica,
     compactor::Compactor,
     inspect,
     log::{PartitionLog, Reclaimer, entry},
@@ -97,6 +97,8 @@ pub struct PublishBatch {
     /// The producer's digest of the record keys; valid or empty. Without it, the leader of a compacted topic reads the
     /// keys from the records.
     pub keys: Bytes,
+    /// The records' timestamps, if the listener has read them.
+    pub times: Option<RecordTimes>,
     /// The batch is refused after this time, in milliseconds since the Unix epoch.
     pub deadline_unix_ms: Option<i64>,
     /// Whether publishes to other partitions wait until this one is admitted.
@@ -248,24 +250,32 @@ impl PartitionSet {
         request: PublishBatch,
         respond: Box<dyn FnOnce(PublishResult) + Send>,
     ) {
-        let PublishBatch { batch, digest, keys, deadline_unix_ms, blocks_other_partitions, precondition } = request;
+        let PublishBatch { batch, digest, keys, mut times, deadline_unix_ms, blocks_other_partitions, precondition } =
+            request;
         let leadership = self.group.leadership();
         if !leadership.is_self && leadership.leader.is_some() {
             return respond(Err(not_leader(leadership)));
         }
-        let compacts = self.config().cleanup.compacts();
+        let TopicConfig { cleanup, times: time_config, .. } = self.config();
+        let compacts = cleanup.compacts();
         let keys = if compacts { keys } else { Bytes::new() };
         let checked = self.check(&batch).and_then(|header| inspect::check_key_digest(&header, &keys).map(|()| header));
         let mut header = match checked {
             Ok(header) => header,
             Err(refusal) => return respond(Err(refusal)),
         };
-        let needs_keys = compacts && keys.is_empty();
-        if needs_keys || inspect::lacks_max_timestamp(&header) {
+        let (needs_keys, needs_times) = (compacts && keys.is_empty(), time_config.bounds_timestamps());
+        if needs_keys || times.is_none() && (needs_times || inspect::lacks_max_timestamp(&header)) {
             // Boxed, so that the future of every other publish stays small.
-            match Box::pin(inspect::read_records(&self.opener, &batch, needs_keys)).await {
-                Ok(max_timestamp_ms) => header.max_timestamp_ms = max_timestamp_ms,
+            match Box::pin(inspect::read_records(&self.opener, &batch, needs_keys, needs_times)).await {
+                Ok(read) => times = Some(read),
                 Err(refusal) => return respond(Err(refusal)),
+            }
+        }
+        if let Some(times) = times {
+            header.max_timestamp_ms = times.max_ms();
+            if needs_times && let Err(refusal) = self.check_times(slot, &header, times, &time_config) {
+                return respond(Err(refusal));
             }
         }
         let bytes = u32::try_from(batch.len() + digest.len() + keys.len()).unwrap_or(u32::MAX);
@@ -275,10 +285,37 @@ impl PartitionSet {
                 Ok(Err(refusal)) => return respond(Err(refusal)),
                 Err(_) => return respond(Err(overloaded())),
             };
-        let publish = Publish { slot, header, batch, digest, keys, deadline_unix_ms, precondition, respond, permits };
+        let stamps_time = time_config.stamps_append_time;
+        let publish = Publish {
+            slot,
+            header,
+            stamps_time,
+            batch,
+            digest,
+            keys,
+            deadline_unix_ms,
+            precondition,
+            respond,
+            permits,
+        };
         if let Err(Closed(publish)) = self.queue.send(publish).await {
             (publish.respond)(Err(stopping()));
         }
+    }
+
+    /// The retry of a stored batch passes, although it may have become too old: a refusal says that nothing is stored.
+    fn check_times(
+        &self,
+        slot: Slot,
+        header: &BatchHeader,
+        times: RecordTimes,
+        config: &TimeConfig,
+    ) -> Result<(), Refusal> {
+        times.check(config, self.clock.unix_ms()).or_else(|refusal| {
+            let (machine, batch) = (self.group.machine().read(), BatchSummary::of(header, Offset::ZERO));
+            let producer = machine.partition(slot).producer(header.producer_id);
+            if producer.is_some_and(|producer| producer.has_stored(&batch)) { Ok(()) } else { Err(refusal) }
+        })
     }
 
     /// Waits for `bytes` of the group's budget and the node's budget, and takes them. Cancel safe.

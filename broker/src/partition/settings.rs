@@ -8,6 +8,9 @@ use std::time::{Duration, Instant};
 use busbar_machine::catalog::TopicConfig;
 use busbar_proto::limits;
 
+/// What the default limit accepts. Kafka's is 1 MiB plus a batch's offset and length, and its topics can be copied.
+pub const KAFKA_BATCH_BYTES_DEFAULT: u32 = limits::BATCH_BYTES_DEFAULT + 12;
+
 /// The grace period, equal to a producer's default delivery timeout.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
@@ -40,7 +43,10 @@ impl Settings {
 
     /// The largest batch accepted. `now` is called only if the limit has been lowered.
     pub(super) fn batch_bytes_max(&self, now: impl FnOnce() -> Instant) -> u32 {
-        let limit = self.config.max_batch_bytes;
+        let limit = match self.config.max_batch_bytes {
+            limits::BATCH_BYTES_DEFAULT => KAFKA_BATCH_BYTES_DEFAULT,
+            limit => limit,
+        };
         let previous = self.previous_batch_bytes.filter(|(_, until)| now() < *until);
         previous.map_or(limit, |(previous, _)| previous.max(limit))
     }

@@ -23,6 +23,7 @@
 //! | `peers` | requests from other nodes, except Raft's |
 //! | [`offline`] | read-only access to a stopped node's data directory |
 
+mod append_times;
 pub mod audit;
 pub mod authentication;
 pub mod authorization;

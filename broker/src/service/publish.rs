@@ -6,32 +6,44 @@ use busbar_machine::partition::PartitionMachine;
 use busbar_proto::{PartitionId, Reason, Refusal, TopicId, batch::BatchError};
 use bytes::Bytes;
 
-use super::{context::RequestContext, record_check::RecordCheck};
+use super::{append_times::AppendTimes, context::RequestContext, record_check::RecordCheck};
 use crate::{
     admission::fairness::FairPermit,
     cluster::LocalNode,
-    partition::{PublishBatch, PublishResult},
+    partition::{PublishBatch, PublishResult, RecordTimes},
 };
 
 /// Admits batches and passes them to their partitions.
 pub struct PublishHandler {
     node: Arc<LocalNode>,
     records: RecordCheck,
+    append_times: Arc<AppendTimes>,
 }
 
 impl PublishHandler {
     pub(crate) fn new(node: Arc<LocalNode>) -> Self {
-        Self { records: RecordCheck::new(node.tasks.clone()), node }
+        Self { records: RecordCheck::new(node.tasks.clone()), append_times: AppendTimes::new(node.clone()), node }
     }
 
     /// Checks that consumers can read the records of a batch. The inner error says why not. Cancel safe.
-    pub async fn check_records(&self, batch: &Bytes) -> Result<Result<(), BatchError>, Refusal> {
+    pub async fn check_records(&self, batch: &Bytes) -> Result<Result<RecordTimes, BatchError>, Refusal> {
         self.records.verify(batch).await
     }
 
     /// The positions of the records for which a compacted topic has refused a batch. Cancel safe.
     pub async fn keyless_records(&self, batch: &Bytes) -> Vec<usize> {
         self.records.keyless(batch).await
+    }
+
+    /// Wraps `respond`, so that it also gets the append time of a duplicate. That result can come after later ones.
+    pub fn with_append_time<F: FnOnce(PublishResult) + Send + 'static>(
+        &self,
+        topic: TopicId,
+        partition: PartitionId,
+        respond: F,
+    ) -> impl FnOnce(PublishResult) + Send + use<F> {
+        let times = self.append_times.clone();
+        move |result| times.complete((topic, partition), result, respond)
     }
 
     /// Counts a batch that a listener has refused by itself.

@@ -1,8 +1,8 @@
 //! Checks that the records of a batch can be read, for batches that Busbar's own client did not build. A stored batch
 //! that can't be read would stop every consumer at its offset.
 //!
-//! The check uses the consumers' parser, and looks at lengths and offsets only. Decompression is tried with growing
-//! limits, so that the usual small batch needs neither another thread nor a large part of the memory budget.
+//! The check uses the consumers' parser, and looks at lengths, offsets and times only. Decompression is tried with
+//! growing limits, so that the usual small batch needs neither another thread nor a large part of the memory budget.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use busbar_proto::{
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 
-use crate::{admission::budget::stopping, env::Tasks};
+use crate::{admission::budget::stopping, env::Tasks, partition::RecordTimes};
 
 /// Records that decompress to at most this are checked in the caller's task.
 const INLINE_BYTES: usize = 256 << 10;
@@ -38,9 +38,10 @@ impl RecordCheck {
     }
 
     /// The inner error says what is wrong with the batch. Cancel safe.
-    pub(super) async fn verify(&self, batch: &Bytes) -> Result<Result<(), BatchError>, Refusal> {
-        let verify =
-            |batch, limit| batch::records_within(batch, limit)?.headers_max(limits::RECORD_HEADERS_MAX).verify();
+    pub(super) async fn verify(&self, batch: &Bytes) -> Result<Result<RecordTimes, BatchError>, Refusal> {
+        let verify = |batch, limit| -> Result<RecordTimes, BatchError> {
+            batch::records_within(batch, limit)?.headers_max(limits::RECORD_HEADERS_MAX).timestamps().collect()
+        };
         self.run(batch, verify, |error| matches!(error, BatchError::UnfoldsTooLarge { .. })).await
     }
 

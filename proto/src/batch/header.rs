@@ -189,6 +189,11 @@ impl BatchHeader {
         self.producer_id.get() >= 0
     }
 
+    /// The time of all records, if a broker has set it.
+    pub const fn append_time_ms(&self) -> Option<i64> {
+        if self.attributes.is_log_append_time() { Some(self.max_timestamp_ms) } else { None }
+    }
+
     /// How the records are compressed.
     ///
     /// # Errors
@@ -280,6 +285,17 @@ pub fn stamp(batch: &mut [u8], base_offset: Offset, leader_epoch: i32) {
     assert!(batch.len() >= HEADER_BYTES, "stamping {} bytes, a batch has at least {HEADER_BYTES}", batch.len());
     put(batch, at::BASE_OFFSET, base_offset.get().to_be_bytes());
     put(batch, at::LEADER_EPOCH, leader_epoch.to_be_bytes());
+}
+
+/// Gives every record of a verified batch the broker's time. Only the header and its checksum change.
+///
+/// # Panics
+/// When `batch` is shorter than a header.
+pub fn stamp_append_time(batch: &mut [u8], time_ms: i64) {
+    let attributes = u16::from_be_bytes([batch[at::ATTRIBUTES], batch[at::ATTRIBUTES + 1]]);
+    put(batch, at::ATTRIBUTES, (attributes | Attributes::LOG_APPEND_TIME).to_be_bytes());
+    put(batch, at::MAX_TIMESTAMP, time_ms.to_be_bytes());
+    seal(batch);
 }
 
 /// Splits concatenated batches without copying. Checks lengths but not checksums; use [`verify`] for those. The

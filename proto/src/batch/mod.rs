@@ -33,7 +33,9 @@ pub use chunked::ChunkedBatch as Pieces;
 pub use chunked::ChunkedBatch;
 pub use compress::{Compression, UnknownCompression};
 pub use error::{BatchError, RecordFault};
-pub use header::{Attributes, BatchHeader, HEADER_BYTES, Split, split, stamp, verify, verify_stored};
+pub use header::{
+    Attributes, BatchHeader, HEADER_BYTES, Split, split, stamp, stamp_append_time, verify, verify_stored,
+};
 pub use record::{RecordView, Records, records, records_section, records_within};
 pub use record_headers::{HeaderSlices, RecordHeader};
 

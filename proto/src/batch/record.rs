@@ -159,9 +159,14 @@ impl Records {
     ///
     /// # Errors
     /// The error that the iterator would return.
-    pub fn verify(mut self) -> Result<(), BatchError> {
+    pub fn verify(self) -> Result<(), BatchError> {
+        self.timestamps().try_for_each(|timestamp| timestamp.map(drop))
+    }
+
+    /// The timestamps of the remaining records, which are checked as in [`Self::verify`].
+    pub fn timestamps(mut self) -> impl Iterator<Item = Result<i64, BatchError>> {
         self.keeps_headers = false;
-        self.try_for_each(|record| record.map(drop))
+        self.map(|record| record.map(|record| record.timestamp_ms))
     }
 
     fn read(&mut self) -> Result<RecordView, RecordFault> {

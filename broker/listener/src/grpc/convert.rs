@@ -8,7 +8,7 @@ use busbar_broker::service::{
     validate,
 };
 use busbar_machine::{
-    catalog::{Cleanup, ConfigChange, Durability, TopicConfig},
+    catalog::{Cleanup, ConfigChange, Durability, FeatureLevel, TopicConfig},
     group::{CommitEntry, Committed, HeldClaim, PartitionKey, ResetEntry},
 };
 use busbar_proto::{
@@ -78,8 +78,10 @@ pub(super) fn topic_config(config: Option<&v1::TopicConfig>) -> Result<TopicConf
             bytes => bytes,
         },
         cleanup,
-        delete_retention_ms: None,
+        ..TopicConfig::default()
     };
+    // The proposal waits for the level that it needs.
+    TopicConfig::check_batch_limit(config.max_batch_bytes, FeatureLevel::V5)?;
     config.validate()?;
     Ok(config)
 }
@@ -214,7 +216,7 @@ mod tests {
             retention_ms: Some(2),
             max_batch_bytes: 4_096,
             cleanup: Cleanup::Both,
-            delete_retention_ms: None,
+            ..TopicConfig::default()
         };
         for config in [all, absent] {
             assert_eq!(topic_config(Some(&views::topic_config(&config))).unwrap(), config);
@@ -227,15 +229,18 @@ mod tests {
         for (wire, want) in [
             (v1::TopicConfig { replicas: 8, ..valid }, "replicas is 8: a partition has 1 to 7"),
             (v1::TopicConfig { durability: 9, ..valid }, "durability 9 is unknown: use fsync or replicated"),
-            (v1::TopicConfig { max_batch_bytes: 1_023, ..valid }, "max_batch_bytes is 1023: it may be 1024 to 8388608"),
+            (
+                v1::TopicConfig { max_batch_bytes: 1_023, ..valid },
+                "max_batch_bytes is 1023: it may be 1024 to 67108864",
+            ),
             (v1::TopicConfig { cleanup: 9, ..valid }, "cleanup 9 is unknown: use delete, compact or both"),
             (
                 v1::TopicConfig { cleanup: v1::Cleanup::Compact.into(), retention_ms: 5, ..valid },
                 "cleanup compact keeps the newest record of each key forever: omit retention, or use cleanup both",
             ),
             (
-                v1::TopicConfig { max_batch_bytes: (8 << 20) + 1, ..valid },
-                "max_batch_bytes is 8388609: it may be 1024 to 8388608",
+                v1::TopicConfig { max_batch_bytes: (64 << 20) + 1, ..valid },
+                "max_batch_bytes is 67108865: it may be 1024 to 67108864",
             ),
         ] {
             let refusal = topic_config(Some(&wire)).unwrap_err();

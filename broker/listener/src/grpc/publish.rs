@@ -181,7 +181,15 @@ impl PublishStream {
         let partition = PartitionId::new(partition);
         let deadline_unix_ms = i64::try_from(deadline_unix_ms).ok().filter(|deadline| *deadline > 0);
         let blocks_other_partitions = self.targets.record(topic, partition);
-        let batch = PublishBatch { batch, digest, keys, deadline_unix_ms, blocks_other_partitions, precondition: None };
+        let batch = PublishBatch {
+            batch,
+            digest,
+            keys,
+            times: None,
+            deadline_unix_ms,
+            blocks_other_partitions,
+            precondition: None,
+        };
         let allowed = self.authorize(Publish { topic, partition, batch, reply }).await;
         if let Some(released) = allowed.and_then(|publish| self.throttle.offer(publish)) {
             self.store(released).await;

@@ -372,6 +372,9 @@ impl Command {
     /// so that each new command states its level.
     pub fn required_level(&self) -> FeatureLevel {
         match self {
+            Self::CreateTopic { config, .. } if config.needs_level_5() => FeatureLevel::V5,
+            Self::ReconfigureTopic(wanted) if wanted.config.needs_level_5() => FeatureLevel::V5,
+            Self::AlterTopic { change, .. } if change.needs_level_5() => FeatureLevel::V5,
             Self::CreateTopic { raft_groups: Some(_), .. } | Self::GrowTopic { raft_groups: Some(_), .. } => {
                 FeatureLevel::V4
             }

@@ -72,7 +72,7 @@ pub use producers::{NamedProducer, PRODUCER_IDS_PER_BLOCK_MAX, Producers};
 pub use racks::{RACK_BYTES_MAX, Racks, check_rack};
 pub use topics::{
     Changes, Cleanup, ConfigChange, Durability, GROUPS_TOPIC, Growth, MAX_BATCH_BYTES_MIN, NewTopic, PARTITIONS_MAX,
-    Properties, RESERVED_PREFIX, Reconfiguration, Topic, TopicConfig, TopicKind, Topics,
+    Properties, RESERVED_PREFIX, Reconfiguration, TimeConfig, Topic, TopicConfig, TopicKind, Topics,
 };
 pub use users::{USERS_MAX, User, UserChange, UserCommand, Users, check_user_name};
 pub use verifiers::{Octets, ScramKeys, TokenVerifiers};
@@ -239,7 +239,9 @@ impl Catalog {
                 self.grow_topic(&name, id, growth, &unreachable, node_replicas_max)
             }
             Command::DeleteTopic { name, id } => self.delete_topic(&name, id),
-            Command::AlterTopic { name, id, number, change } => topics.alter(&name, id, number, change),
+            Command::AlterTopic { name, id, number, change } => {
+                topics.alter(&name, id, number, change, self.feature_level)
+            }
             Command::ReconfigureTopic(wanted) => topics.reconfigure(wanted),
             Command::MovePartition { topic, partition, to } => {
                 placement.move_set(topics.require(&topic)?.group_of(partition)?, to, nodes, topics)

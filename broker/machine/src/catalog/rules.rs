@@ -80,6 +80,9 @@ impl Catalog {
             return Ok(Unchanged(Outcome::FeatureLevelRaised { level: self.feature_level }));
         }
         self.nodes.require_support(level, supporting)?;
+        if self.feature_level < FeatureLevel::V5 && level >= FeatureLevel::V5 {
+            self.topics.apply_deferred_properties();
+        }
         self.feature_level = level;
         Ok(Changed(Outcome::FeatureLevelRaised { level }))
     }

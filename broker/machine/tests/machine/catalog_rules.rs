@@ -294,7 +294,7 @@ fn invalid_snapshots_are_rejected() {
             r#""partitions":["#,
             r#""deleted_topics":["01010101010101010101010101010101"],"partitions":["#,
         ),
-        ("an invalid configuration", r#""max_batch_bytes":1048576"#, r#""max_batch_bytes":7"#),
+        ("an invalid configuration", r#""max_batch_bytes":1048576"#, r#""max_batch_bytes":0"#),
         ("an invalid name", r#""name":"orders""#, r#""name":"or/ders""#),
         ("a field too many", r#""changes""#, r#""x":1,"changes""#),
     ] {

@@ -125,6 +125,7 @@ async fn publish(brokers: &[&Broker], topic: TopicId, value: &[u8]) -> Offset {
         let (respond, response) = oneshot::channel::<PublishResult>();
         let (digest, keys) = (Bytes::new(), Bytes::new());
         let request = PublishBatch {
+            times: None,
             batch: batch.clone().into(),
             digest,
             keys,

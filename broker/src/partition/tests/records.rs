@@ -118,7 +118,10 @@ async fn a_thinned_batch_is_still_deduplicated_and_read_by_old_and_new_consumers
     assert_eq!(first_ten(read(&world, 0, true).await), (vec![1, 3, 4, 5, 6, 7, 9], false));
     assert_eq!(first_ten(read(&world, 0, false).await), (vec![1, 3, 4, 5, 6, 7, 9], true));
     assert_eq!(first_ten(read(&world, 8, false).await), (vec![9], true));
-    assert_eq!(send(&world, batch).await, Ok(Stored { base_offset: Offset::ZERO, duplicate: true }));
+    assert_eq!(
+        send(&world, batch).await,
+        Ok(Stored { base_offset: Offset::ZERO, duplicate: true, append_time_ms: None })
+    );
     // The header still has the time of a removed record.
     assert_eq!(at(world.replica.first_record_at(8).await.unwrap()), None);
     assert_eq!(at(world.replica.record_with_max_timestamp().await.unwrap()), Some((5, 7)));

@@ -51,6 +51,9 @@ impl From<Refusal> for Failure {
     fn from(refusal: Refusal) -> Self {
         let code = match refusal.reason {
             _ if refusal.denies_access() => ErrorCode::TOPIC_AUTHORIZATION_FAILED,
+            _ if refusal.error_code() == Some(busbar_proto::ErrorCode::InvalidTimestamp) => {
+                ErrorCode::INVALID_TIMESTAMP
+            }
             // The one code that all clients retry as "not stored" without looking the leader up again.
             Reason::Overloaded | Reason::DeadlineExceeded => ErrorCode::NOT_ENOUGH_REPLICAS,
             Reason::InvalidArgument => ErrorCode::INVALID_RECORD,

@@ -38,7 +38,7 @@ use bytes::Bytes;
 pub(super) use self::pending::PendingProduce;
 use self::{codes::Failure, order::PartitionOrder, pending::Submitted};
 use busbar_broker::{
-    partition::{PublishBatch, PublishResult, sequencer::Precondition},
+    partition::{PublishBatch, PublishResult, RecordTimes, sequencer::Precondition},
     service::{
         monitoring::traffic::{BatchCount, PublishMeter},
         publish_throttle::{Publish, PublishThrottle},
@@ -103,9 +103,9 @@ impl Producer {
                 let chunked = ChunkedBatch::from(batch.clone());
                 let count = topic.as_ref().map(|topic| self.meter.count(topic.id(), &chunked)).unwrap_or_default();
                 match checked {
-                    Ok((topic, partition, header)) => {
+                    Ok((topic, partition, header, record_times)) => {
                         let submitted = Submitted { topic, partition, header, order: self.order(&key, index) };
-                        self.publish(call, submitted, (chunked, count), times, &mut pending).await;
+                        self.publish(call, submitted, (chunked, record_times, count), times, &mut pending).await;
                         if pending.has_invalid_records() {
                             pending.name_keyless(call.broker.publish.keyless_records(&batch).await);
                         }
@@ -147,7 +147,7 @@ impl Producer {
         &mut self,
         call: &Call,
         submitted: Submitted,
-        (batch, mut count): (ChunkedBatch, BatchCount),
+        (batch, times, mut count): (ChunkedBatch, RecordTimes, BatchCount),
         (arrived_ms, deadline_ms): (i64, i64),
         pending: &mut PendingProduce,
     ) {
@@ -159,12 +159,13 @@ impl Producer {
             batch,
             digest: Bytes::new(),
             keys: Bytes::new(),
+            times: Some(times),
             deadline_unix_ms: Some(deadline_ms),
             // The responses are in order, so the other partitions would gain nothing from an early refusal.
             blocks_other_partitions: false,
             precondition: guarded.clone().map(|order| order as Arc<dyn Precondition>),
         };
-        let complete = pending.submit(submitted);
+        let complete = broker.publish.with_append_time(topic, partition, pending.submit(submitted));
         let respond = move |result: PublishResult| {
             if let (Some(order), Err(refusal)) = (guarded, &result) {
                 order.record_refusal(header.crc, arrived_ms, Failure::from(refusal.clone()).code);
@@ -220,7 +221,7 @@ async fn check(
     topic: &AllowedTopic<'_>,
     partition: i32,
     batch: &Bytes,
-) -> Result<(TopicId, PartitionId, BatchHeader), Failure> {
+) -> Result<(TopicId, PartitionId, BatchHeader, RecordTimes), Failure> {
     let partition = topic.partition(partition)?;
     let invalid = |error: BatchError| {
         // The checksum tells damage in transit, which is worth a retry, from a batch that was built wrongly.
@@ -240,8 +241,8 @@ async fn check(
     if header.is_idempotent() {
         call.broker.authorizer.require_producer(&call.context, header.producer_id).await?;
     }
-    call.broker.publish.check_records(batch).await?.map_err(invalid)?;
-    Ok((topic.id(), partition, header))
+    let times = call.broker.publish.check_records(batch).await?.map_err(invalid)?;
+    Ok((topic.id(), partition, header, times))
 }
 
 /// Gives an idempotent producer a new id. It raises its epoch by itself.

@@ -185,7 +185,10 @@ impl PendingProduce {
             let state = state.filter(|_| reason != Some(Reason::NotLeader));
             response.log_start_offset = state.map_or(-1, |(log_start, _)| topics::offset(log_start));
             match result {
-                Ok(stored) => response.base_offset = topics::offset(stored.base_offset),
+                Ok(stored) => {
+                    response.base_offset = topics::offset(stored.base_offset);
+                    response.log_append_time_ms = stored.append_time_ms.unwrap_or(-1);
+                }
                 Err(refusal) => {
                     let mut failure = Failure::from(refusal);
                     failure.code = gap_code.or(state.and_then(|(_, code)| code)).unwrap_or(failure.code);

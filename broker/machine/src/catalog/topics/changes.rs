@@ -8,6 +8,7 @@ use busbar_proto::{Reason, Refusal};
 use serde::{Deserialize, Serialize};
 
 use super::{Cleanup, TopicConfig, refusal};
+use crate::catalog::FeatureLevel;
 
 /// How many change numbers a topic remembers.
 const REMEMBERED_MAX: usize = 4;
@@ -28,8 +29,18 @@ pub struct ConfigChange {
 }
 
 impl ConfigChange {
-    /// The settings after this change.
-    pub(super) fn apply(self, name: &str, config: TopicConfig) -> Result<TopicConfig, Refusal> {
+    /// Whether only a cluster at feature level 5 accepts this change.
+    pub fn needs_level_5(&self) -> bool {
+        let is_valid = |level| self.check(level).is_ok();
+        is_valid(FeatureLevel::V5) && !is_valid(FeatureLevel::V4)
+    }
+
+    fn check(&self, level: FeatureLevel) -> Result<(), Refusal> {
+        self.max_batch_bytes.map_or(Ok(()), |bytes| TopicConfig::check_batch_limit(bytes, level))
+    }
+
+    /// The settings after this change. It is proposed unchecked, so `level` keeps an old refusal the same on replay.
+    pub(super) fn apply(self, name: &str, config: TopicConfig, level: FeatureLevel) -> Result<TopicConfig, Refusal> {
         if self == Self::default() {
             let message =
                 format!("no change to topic '{name}' was given: set retention_bytes, retention_ms or max_batch_bytes");
@@ -49,6 +60,7 @@ impl ConfigChange {
             );
             return Err(refusal(Reason::InvalidArgument, message));
         }
+        self.check(level)?;
         changed.validate()?;
         Ok(changed)
     }
@@ -81,6 +93,11 @@ impl Changes {
     /// Whether one of the latest changes had this number.
     pub(super) fn includes(&self, number: u64) -> bool {
         self.last.contains(&number)
+    }
+
+    /// Counts a change that no proposer can repeat.
+    pub(super) fn record_unnumbered(&mut self) {
+        self.count += 1;
     }
 
     pub(super) fn record(&mut self, number: u64) {

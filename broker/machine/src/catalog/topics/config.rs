@@ -3,9 +3,10 @@
 use busbar_proto::{Reason, Refusal, limits};
 use serde::{Deserialize, Serialize};
 
-use crate::retention;
+use super::times::{TimeConfig, is_default};
+use crate::{catalog::FeatureLevel, retention};
 
-/// The smallest allowed batch limit. Hardly any record would fit in less.
+/// The smallest batch limit of the native API, where less is probably a missing unit. Kafka's configs allow any.
 pub const MAX_BATCH_BYTES_MIN: u32 = 1 << 10;
 
 const _: () = assert!(MAX_BATCH_BYTES_MIN as usize > busbar_proto::batch::HEADER_BYTES);
@@ -65,6 +66,9 @@ pub struct TopicConfig {
     /// How long compaction keeps a tombstone, in milliseconds; `None` is the nodes' `compaction.delete_retention_ms`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub delete_retention_ms: Option<u64>,
+    /// The records' timestamps, and how records age.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub times: TimeConfig,
 }
 
 impl Default for TopicConfig {
@@ -77,6 +81,7 @@ impl Default for TopicConfig {
             max_batch_bytes: limits::BATCH_BYTES_DEFAULT,
             cleanup: Cleanup::Delete,
             delete_retention_ms: None,
+            times: TimeConfig::default(),
         }
     }
 }
@@ -91,10 +96,11 @@ impl TopicConfig {
         if self.replicas > limits::REPLICAS_MAX {
             return invalid(format!("replicas is {}: a partition has 1 to {}", self.replicas, limits::REPLICAS_MAX));
         }
-        let batch_bytes = MAX_BATCH_BYTES_MIN..=limits::BATCH_BYTES_MAX;
-        if !batch_bytes.contains(&self.max_batch_bytes) {
-            let (found, least, most) = (self.max_batch_bytes, batch_bytes.start(), batch_bytes.end());
-            return invalid(format!("max_batch_bytes is {found}: it may be {least} to {most}"));
+        check_batch_bytes(self.max_batch_bytes, 1, limits::BATCH_BYTES_MAX)?;
+        if let (Some(min), Some(max)) = (self.times.min_compaction_lag_ms, self.times.max_compaction_lag_ms)
+            && min > max
+        {
+            return invalid(format!("the minimum compaction lag, {min} ms, is above the maximum, {max} ms"));
         }
         if self.retention_bytes == Some(0) || self.retention_ms == Some(0) {
             return invalid("a retention of 0 keeps nothing: omit it to keep everything".to_owned());
@@ -109,8 +115,29 @@ impl TopicConfig {
         Ok(())
     }
 
+    /// Checks a batch limit that is set through the native API, in a cluster at `level`.
+    ///
+    /// # Errors
+    /// [`Reason::InvalidArgument`], naming the value and its limits.
+    pub fn check_batch_limit(bytes: u32, level: FeatureLevel) -> Result<(), Refusal> {
+        let most = if level >= FeatureLevel::V5 { limits::BATCH_BYTES_MAX } else { limits::ORDINARY_BATCH_BYTES_MAX };
+        check_batch_bytes(bytes, MAX_BATCH_BYTES_MIN, most)
+    }
+
+    /// Whether a node below feature level 5 could not read these settings, or would refuse them.
+    pub fn needs_level_5(&self) -> bool {
+        !is_default(&self.times) || Self::check_batch_limit(self.max_batch_bytes, FeatureLevel::V4).is_err()
+    }
+
     /// The retention limits of the topic's partitions.
     pub fn retention(&self) -> retention::Limits {
         retention::Limits { bytes: self.retention_bytes, ms: self.retention_ms }
     }
+}
+
+fn check_batch_bytes(found: u32, least: u32, most: u32) -> Result<(), Refusal> {
+    if (least..=most).contains(&found) {
+        return Ok(());
+    }
+    Err(Refusal::new(Reason::InvalidArgument, format!("max_batch_bytes is {found}: it may be {least} to {most}")))
 }

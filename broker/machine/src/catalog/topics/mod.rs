@@ -6,6 +6,7 @@
 mod changes;
 mod config;
 mod properties;
+mod times;
 mod topic;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -16,9 +17,10 @@ pub use self::{
     changes::{Changes, ConfigChange},
     config::{Cleanup, Durability, MAX_BATCH_BYTES_MIN, TopicConfig},
     properties::{Properties, Reconfiguration},
+    times::TimeConfig,
     topic::{Growth, NewTopic, Topic, TopicKind},
 };
-use super::{Applied, Changed, Outcome, PartitionSet, Unchanged, ensure, refusal};
+use super::{Applied, Changed, FeatureLevel, Outcome, PartitionSet, Unchanged, ensure, refusal};
 use crate::codec::DecodeError;
 
 /// Partitions of all topics together.
@@ -246,13 +248,14 @@ impl Topics {
         expected_id: Option<TopicId>,
         number: u64,
         change: ConfigChange,
+        level: FeatureLevel,
     ) -> Result<Applied, Refusal> {
         let topic = self.require_user(name, expected_id)?;
         let id = topic.id;
         if topic.changes.includes(number) {
             return Ok(Unchanged(Outcome::TopicAltered { id, changes: topic.changes.count() }));
         }
-        let config = change.apply(name, topic.config)?;
+        let config = change.apply(name, topic.config, level)?;
         let Some(topic) = self.by_id.get_mut(&id) else { unreachable!("topic '{name}' was just looked up") };
         topic.config = config;
         topic.changes.record(number);
@@ -273,6 +276,11 @@ impl Topics {
         (topic.config, topic.properties) = (wanted.config, wanted.properties);
         topic.changes.record(wanted.number);
         Ok(Changed(Outcome::TopicAltered { id, changes: changes + 1 }))
+    }
+
+    /// Runs once, when the cluster reaches feature level 5.
+    pub(super) fn apply_deferred_properties(&mut self) {
+        self.by_id.values_mut().for_each(properties::apply_deferred);
     }
 
     pub(super) fn set_replicas(&mut self, id: TopicId, replicas: u32) {

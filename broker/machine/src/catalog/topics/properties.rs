@@ -1,14 +1,14 @@
-//! A topic's properties: the configs that Kafka clients have set, as text. The catalog only stores them. What Busbar
-//! acts on is also in the topic's [`TopicConfig`], which wins.
+//! A topic's properties: the configs that Kafka clients have set, as text. What Busbar acts on is also in the
+//! topic's [`TopicConfig`], which wins.
 //!
 //! Invariant: properties are bounded for each topic and in total, because the catalog's snapshot travels in one message.
 
 use std::collections::BTreeMap;
 
-use busbar_proto::{Reason, Refusal, TopicId};
+use busbar_proto::{Reason, Refusal, TopicId, limits};
 use serde::{Deserialize, Serialize};
 
-use super::{TopicConfig, Topics, refusal};
+use super::{Topic, TopicConfig, Topics, refusal};
 
 /// The bytes of one topic's properties.
 const TOPIC_BYTES_MAX: usize = 2 << 10;
@@ -53,6 +53,26 @@ pub(super) fn check(topics: &Topics, new: &Properties, old: &Properties) -> Resu
         return Err(refusal(Reason::LimitReached, message));
     }
     Ok(())
+}
+
+/// Turns the properties that are stored but ignored below feature level 5 into settings.
+pub(super) fn apply_deferred(topic: &mut Topic) {
+    let before = topic.config;
+    let lag_ms = topic.properties.get("max.compaction.lag.ms").and_then(|value| value.parse::<u64>().ok());
+    if let Some(lag_ms) = lag_ms.filter(|&ms| ms < i64::MAX.unsigned_abs()) {
+        topic.config.times.max_compaction_lag_ms = Some(lag_ms);
+    }
+    // Any other limit was set later, through the native API.
+    if before.max_batch_bytes == limits::ORDINARY_BATCH_BYTES_MAX
+        && let Some(value) = topic.properties.get_mut("max.message.bytes")
+        && let Some(bytes) = value.parse::<u32>().ok().filter(|&bytes| bytes > before.max_batch_bytes)
+    {
+        topic.config.max_batch_bytes = bytes.min(limits::BATCH_BYTES_MAX);
+        *value = topic.config.max_batch_bytes.to_string();
+    }
+    if topic.config != before {
+        topic.changes.record_unnumbered();
+    }
 }
 
 /// Only characters that JSON does not escape are allowed, so that `bytes` is the stored size.

@@ -118,7 +118,7 @@ fn read_record<'a>(header: &BatchHeader, rest: &mut &'a [u8]) -> Result<RawRecor
     let is_tombstone = nullable(&mut fields).ok_or("value length")?.is_none();
     Ok(RawRecord {
         offset: header.base_offset.advance(offset_delta.into()),
-        timestamp_ms: header.base_timestamp_ms.wrapping_add(timestamp_delta),
+        timestamp_ms: header.append_time_ms().unwrap_or(header.base_timestamp_ms.wrapping_add(timestamp_delta)),
         key,
         is_tombstone,
         encoded: &start[..start.len() - rest.len()],

@@ -2,7 +2,8 @@
 //!
 //! A *thinned* batch is what compaction stores. It has the header of the original, except for the length, the checksum
 //! and the record count. So it still spans the same offsets and sequences, and its maximum timestamp is an upper bound.
-//! *Dense* batches have no gaps. They are made for a subscriber that can't read thinned ones, and are never stored.
+//! *Dense* batches have no gaps, and hold an append time like a producer's. They are made for a subscriber that reads no
+//! other, and are never stored.
 
 use std::{io::Write as _, ops::Range};
 
@@ -20,6 +21,8 @@ use super::{OpenBatch, RawRecord};
 const LENGTH_END: usize = 12;
 /// The leading bytes of a batch that its checksum does not cover.
 const CRC_END: usize = 21;
+/// A record's attributes, which are unused, and a timestamp delta of 0.
+const AT_BASE_TIME: &[u8] = &[0, 0];
 /// The magic and the two versions of Snappy's xerial framing, which every Kafka client reads.
 const XERIAL_HEADER: &[u8] = b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
 const XERIAL_BLOCK_BYTES: usize = 32 << 10;
@@ -79,12 +82,13 @@ impl OpenBatch {
 
     /// A batch of records with consecutive offsets. It is compressed only if it would exceed `bytes_max`.
     fn dense_batch(&self, run: &[RawRecord<'_>], bytes_max: usize) -> Option<DenseBatch> {
-        let mut section = Vec::new();
+        let (mut section, append_time_ms) = (Vec::new(), self.header.append_time_ms());
         for (delta, record) in (0..).zip(run) {
+            let before_delta = if append_time_ms.is_some() { AT_BASE_TIME } else { record.before_delta };
             let delta = varint::zigzag(delta);
-            let length = record.before_delta.len() + varint::unsigned_bytes(delta) + record.after_delta.len();
+            let length = before_delta.len() + varint::unsigned_bytes(delta) + record.after_delta.len();
             varint::put_unsigned(&mut section, varint::zigzag(length as i64));
-            section.extend_from_slice(record.before_delta);
+            section.extend_from_slice(before_delta);
             varint::put_unsigned(&mut section, delta);
             section.extend_from_slice(record.after_delta);
         }
@@ -95,9 +99,9 @@ impl OpenBatch {
             let skipped = base_offset.distance_from(self.header.base_offset);
             header.base_sequence = header.base_sequence.advance(skipped as u32);
         }
-        if section.len() <= bytes_max {
-            header.attributes = Attributes::published(Compression::None);
-        }
+        header.base_timestamp_ms = append_time_ms.unwrap_or(header.base_timestamp_ms);
+        let compression = if section.len() <= bytes_max { Compression::None } else { header.compression().ok()? };
+        header.attributes = Attributes::published(compression);
         Some(DenseBatch { offsets: base_offset..header.next_offset(), batch: assemble(header, &section)? })
     }
 }

@@ -1,0 +1,54 @@
+//! Retention by record time: finds the first batch that has to stay.
+//!
+//! Invariant: a producer's maximum timestamp can be too low, so no batch expires earlier than by its append time unless
+//! its records were read. A record without a timestamp, or one that can't be read, goes by its append time.
+
+use std::sync::Arc;
+
+use busbar_machine::partition::records::OpenBatch;
+use busbar_proto::{Offset, Reason, Refusal, batch};
+
+use super::{Replica, record_times::NO_TIMESTAMP};
+
+/// The first read takes one entry, because usually that one stays. Later ones take this much.
+const READ_BYTES: usize = 1 << 20;
+
+/// The log start that removes only records with a timestamp before `before_ms`, or `None` if there is nothing to
+/// remove. `by_append_time` is the start that their append times give. Once `has_time` is false, it returns what it has
+/// confirmed so far. Cancel safe.
+pub(crate) async fn start_by_record_time(
+    replica: &Arc<Replica>,
+    before_ms: i64,
+    by_append_time: Option<Offset>,
+    has_time: impl Fn() -> bool,
+) -> Result<Option<Offset>, Refusal> {
+    let (log_start, end) = replica.bounds();
+    let mut start = match by_append_time {
+        Some(offset) => replica.offset_at(before_ms).await?.min(offset).max(log_start),
+        None => log_start,
+    };
+    let (mut reader, mut read_bytes) = (replica.reader(start)?, 1);
+    'reads: while start < end && has_time() {
+        for run in reader.next(read_bytes).await? {
+            for found in batch::split(run.batches) {
+                let (header, batch) = found.map_err(|error| Refusal::new(Reason::StorageCorrupt, error.to_string()))?;
+                let is_append_recent = Some(header.next_offset()) > by_append_time;
+                let stays = move |open: &OpenBatch| {
+                    open.records().filter(|record| record.offset >= log_start).any(|record| match record.timestamp_ms {
+                        NO_TIMESTAMP => is_append_recent,
+                        time_ms => time_ms >= before_ms,
+                    })
+                };
+                if !has_time() || replica.set().opener().open(batch, stays).await?.unwrap_or(is_append_recent) {
+                    break 'reads;
+                }
+                start = start.max(header.next_offset());
+            }
+        }
+        (start, read_bytes) = (reader.next_offset(), READ_BYTES);
+        if start < end {
+            reader.readable().await?;
+        }
+    }
+    Ok((start > log_start).then_some(start))
+}
