@@ -149,6 +149,12 @@ apis! {
     46 ListPartitionReassignments(ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse)
         [0..=0] flexible[0..],
     47 OffsetDelete(OffsetDeleteRequest, OffsetDeleteResponse) [0..=0],
+    48 DescribeClientQuotas(DescribeClientQuotasRequest, DescribeClientQuotasResponse) [0..=1] flexible[1..],
+    49 AlterClientQuotas(AlterClientQuotasRequest, AlterClientQuotasResponse) [0..=1] flexible[1..],
+    50 DescribeUserScramCredentials(DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse)
+        [0..=0] flexible[0..],
+    51 AlterUserScramCredentials(AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse)
+        [0..=0] flexible[0..],
     55 DescribeQuorum(DescribeQuorumRequest, DescribeQuorumResponse) [0..=2] flexible[0..],
     60 DescribeCluster(DescribeClusterRequest, DescribeClusterResponse) [0..=2] flexible[0..],
     68 ConsumerGroupHeartbeat(ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse) [0..=1] flexible[0..],

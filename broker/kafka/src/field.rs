@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::reader::{DecodeError, MAX_STRING_BYTES, Reader};
 use crate::writer::Writer;
-use crate::{ErrorCode, Records, Secret, Uuid};
+use crate::{ErrorCode, Float, Records, Secret, Uuid};
 
 pub(crate) trait Field: Sized {
     fn read(reader: &mut Reader) -> Result<Self, DecodeError>;
@@ -39,7 +39,7 @@ pub(crate) fn write_non_null<T: Nullable>(value: &Option<T>, writer: &mut Writer
     value.as_ref().unwrap_or(&T::default()).write(writer);
 }
 
-macro_rules! integers {
+macro_rules! numbers {
     ($($type:ty),*) => {$(
         impl Field for $type {
             fn read(reader: &mut Reader) -> Result<Self, DecodeError> {
@@ -53,7 +53,7 @@ macro_rules! integers {
     )*};
 }
 
-integers!(i8, i16, u16, i32, i64);
+numbers!(i8, i16, u16, i32, i64, f64);
 
 macro_rules! newtypes {
     ($($type:ty),*) => {$(
@@ -69,7 +69,7 @@ macro_rules! newtypes {
     )*};
 }
 
-newtypes!(ErrorCode, Secret);
+newtypes!(ErrorCode, Float, Secret);
 
 impl Field for bool {
     fn read(reader: &mut Reader) -> Result<Self, DecodeError> {

@@ -39,4 +39,4 @@ pub use api::{ApiKey, Request, Response};
 pub use error_code::ErrorCode;
 pub use frame::{ApiRequest, Embedded, RequestHeader};
 pub use reader::{DecodeError, Limits};
-pub use types::{Chunks, Records, Secret, Uuid};
+pub use types::{Chunks, Float, Records, Secret, Uuid};

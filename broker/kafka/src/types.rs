@@ -30,6 +30,18 @@ impl fmt::Debug for Secret {
     }
 }
 
+/// A floating-point number. It is compared by its bits, so that every message equals itself.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Float(pub f64);
+
+impl PartialEq for Float {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.to_bits() == other.0.to_bits()
+    }
+}
+
+impl Eq for Float {}
+
 /// Record batches, back to back. Decoding yields one chunk, a slice of the frame.
 pub type Records = Chunks;
 

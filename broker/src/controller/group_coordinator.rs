@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use busbar_machine::catalog::EntityConfigs;
 use busbar_machine::group::{
     Command, TopicView,
     kafka::{Change, KafkaCommand, Timeouts, Timers},
@@ -18,7 +19,7 @@ use busbar_proto::{GroupName, MemberId, Refusal, Term, TopicName, policy::Policy
 use crate::{
     cluster::{LocalNode, shard_topics::topic_updates},
     env::clock::Downtime,
-    groups::{Shard, canary},
+    groups::{Shard, canary, consumer_times::ConsumerTimes},
 };
 
 /// The state is checked at least this often.
@@ -65,9 +66,11 @@ impl GroupCoordinator {
         let mut catalog = self.node.catalog.group().machine().watch();
         let mut synced_version = None;
         let inherited = canary_members(shard);
+        let mut configs = self.entity_configs();
         self.watch_members(shard);
         while shard.require_leading() == Ok(term) {
-            if shard.publish_changes() {
+            let before = std::mem::replace(&mut configs, self.entity_configs());
+            if shard.publish_changes() || !Arc::ptr_eq(&before, &configs) {
                 synced_version = None;
                 self.watch_members(shard);
             }
@@ -89,13 +92,18 @@ impl GroupCoordinator {
         }
     }
 
+    fn entity_configs(&self) -> Arc<EntityConfigs> {
+        self.node.catalog.read(|catalog| catalog.entity_configs().clone())
+    }
+
     /// Starts the deadlines of new members and rebalances.
     fn watch_members(&self, shard: &Shard) {
         let (now, kafka) = (self.node.clock.now(), &self.node.config.kafka);
         shard.watch_members(now);
-        let timeouts = Timeouts {
+        let configs = self.entity_configs();
+        let timeouts = |group: &GroupName| Timeouts {
             gathering: Duration::from_millis(kafka.initial_rebalance_delay_ms.get()),
-            consumer_session: Duration::from_millis(kafka.consumer_session_timeout_ms.get()),
+            consumer_session: ConsumerTimes::of(group, &configs, &self.node.config).session_timeout,
         };
         let machine = shard.read();
         shard.kafka_timers().lock().update(&machine, timeouts, now);

@@ -8,6 +8,7 @@
 //! ```
 
 pub mod canary;
+pub mod consumer_times;
 pub mod failure_rate;
 pub mod sessions;
 pub mod shard;

@@ -5,7 +5,7 @@ mod oracle;
 
 use bytes::Bytes;
 
-use crate::{ErrorCode, Records, Secret, Uuid};
+use crate::{ErrorCode, Float, Records, Secret, Uuid};
 
 /// SplitMix64.
 pub(crate) struct Random(u64);
@@ -45,6 +45,7 @@ samples! {
     u16 = |random| random.next() as u16;
     i32 = |random| random.next() as i32;
     i64 = |random| random.next() as i64;
+    Float = |random| Float(f64::from(i32::sample(random)) / 8.0);
     ErrorCode = |random| ErrorCode(i16::sample(random));
     Uuid = |random| Uuid(std::array::from_fn(|_| random.next() as u8));
     // A compact length takes a second byte from 127 on.

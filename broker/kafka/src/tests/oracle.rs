@@ -113,7 +113,8 @@ fn every_version_of_every_api_agrees_with_the_oracle() {
         CreateAclsRequest DeleteAclsRequest DescribeConfigsRequest AlterConfigsRequest AlterReplicaLogDirsRequest
         DescribeLogDirsRequest SaslAuthenticateRequest CreatePartitionsRequest DeleteGroupsRequest ElectLeadersRequest
         IncrementalAlterConfigsRequest AlterPartitionReassignmentsRequest ListPartitionReassignmentsRequest
-        OffsetDeleteRequest DescribeQuorumRequest DescribeClusterRequest ConsumerGroupHeartbeatRequest
+        OffsetDeleteRequest DescribeClientQuotasRequest AlterClientQuotasRequest DescribeUserScramCredentialsRequest
+        AlterUserScramCredentialsRequest DescribeQuorumRequest DescribeClusterRequest ConsumerGroupHeartbeatRequest
         ConsumerGroupDescribeRequest ListConfigResourcesRequest DescribeTopicPartitionsRequest
     };
     assert_eq!(checked, ApiKey::ALL);

@@ -219,8 +219,10 @@ pub enum Command {
         /// The node.
         node: NodeId,
     },
-    /// Creates or deletes a user, or replaces its token.
+    /// Creates or deletes a user, or replaces its token or a password.
     ChangeUser(super::UserCommand),
+    /// Changes a client quota, or configs of a group or a broker.
+    ConfigureEntity(super::EntityChange),
     /// Allocates a block of producer ids.
     AllocateProducerIds {
         /// The size of the block.
@@ -343,6 +345,8 @@ pub enum Outcome {
         /// The number of ACL rules that were removed with it.
         rules_removed: u32,
     },
+    /// The entity's configs are as requested.
+    EntityConfigured,
     /// A block of producer ids is allocated to the proposer.
     ProducerIds {
         /// The first id of the block.
@@ -408,7 +412,8 @@ impl Command {
             | Self::FinishRebalance { .. }
             | Self::CancelRebalance { .. } => FeatureLevel::V2,
             Self::Policies(_) => FeatureLevel::V3,
-            Self::ChangeUser(_) => FeatureLevel::V3,
+            Self::ChangeUser(command) => command.change.required_level(),
+            Self::ConfigureEntity(_) => FeatureLevel::V5,
             Self::Acl(_) => FeatureLevel::V3,
             Self::JoinNode { supports, .. } => *supports,
             // Its gate is the list of nodes: see `Nodes::require_support`.

@@ -11,6 +11,7 @@
 //! | [`Topics`] | names, settings, and the Raft group of each partition |
 //! | [`Placement`] | the replicas of each [`PartitionSet`], moves, and the latest rebalance |
 //! | [`Producers`] | producer ids and names |
+//! | [`EntityConfigs`] | Kafka's client quotas, and its configs of groups and brokers |
 //! | [`Users`], [`Acls`], [`Policies`] | what their names say |
 //!
 //! `rules` has the commands that involve several parts. `load`, `drain`, `replica_counts` and `planner` read a catalog
@@ -26,6 +27,7 @@
 mod acls;
 mod command;
 mod drain;
+mod entity_configs;
 mod feature_level;
 mod load;
 mod nodes;
@@ -60,6 +62,7 @@ pub use acls::{
     RULES_PER_COMMAND_MAX, Right, Rights, Rule, RuleId, is_replay_producer,
 };
 pub use command::{Command, Outcome};
+pub use entity_configs::{Entity, EntityChange, EntityConfigs, EntityValues};
 pub use feature_level::FeatureLevel;
 pub use nodes::{ADDRESS_BYTES_MAX, NODE_ID_MAX, NODES_MAX, Node, Nodes};
 pub use placement::{MOVES_PER_COMMAND_MAX, PartitionSet, Placement, PlannedMove, Rebalance, RebalanceState, Sharing};
@@ -75,7 +78,7 @@ pub use topics::{
     Properties, RESERVED_PREFIX, Reconfiguration, TimeConfig, Topic, TopicConfig, TopicKind, Topics,
 };
 pub use users::{USERS_MAX, User, UserChange, UserCommand, Users, check_user_name};
-pub use verifiers::{Octets, ScramKeys, TokenVerifiers};
+pub use verifiers::{OctetString, Octets, Password, ScramHash, ScramKeys, TokenVerifiers};
 
 /// The state machine of the cluster's metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,6 +93,7 @@ pub struct Catalog {
     users: Users,
     acls: Arc<Acls>,
     policies: Policies,
+    entity_configs: Arc<EntityConfigs>,
 }
 
 /// Distinguishes this cluster from others.
@@ -132,6 +136,7 @@ impl Catalog {
             users: Users::default(),
             acls: Arc::default(),
             policies: Policies::default(),
+            entity_configs: Arc::default(),
         }
     }
 
@@ -202,6 +207,11 @@ impl Catalog {
         &self.policies
     }
 
+    /// The client quotas, and the configs of groups and brokers.
+    pub fn entity_configs(&self) -> &Arc<EntityConfigs> {
+        &self.entity_configs
+    }
+
     /// The set that a partition belongs to.
     pub fn set_of(&self, topic: TopicId, partition: PartitionId) -> Option<&PartitionSet> {
         self.placement.set(self.topics.by_id(topic)?.group_of(partition).ok()?)
@@ -265,11 +275,16 @@ impl Catalog {
             Command::Acl(command) => self.apply_acl(command),
             Command::RemoveNode { node } => self.remove_node(node),
             Command::ChangeUser(command) => self.change_user(command),
+            Command::ConfigureEntity(change) => self.configure_entity(change),
             Command::AllocateProducerIds { count } => producers.allocate_block(count),
             Command::ClaimProducer { name, instance, renews, now_ms } => {
                 producers.claim(name, Claim { instance, renews, now_ms })
             }
         }
+    }
+
+    fn configure_entity(&mut self, change: EntityChange) -> Result<Applied, Refusal> {
+        Ok(Applied::changed_if(Arc::make_mut(&mut self.entity_configs).apply(change)?, Outcome::EntityConfigured))
     }
 
     fn init_cluster(&mut self, name: String, incarnation: String) -> Result<Applied, Refusal> {

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{
-    Acls, Catalog, FeatureLevel, Identity, NamedProducer, Node, Nodes, Owners, PartitionSet, Placement, Policies,
-    Producers, Rebalance, Topic, Topics, Users,
+    Acls, Catalog, EntityConfigs, FeatureLevel, Identity, NamedProducer, Node, Nodes, Owners, PartitionSet, Placement,
+    Policies, Producers, Rebalance, Topic, Topics, Users,
 };
 use crate::codec::DecodeError;
 
@@ -85,6 +85,8 @@ struct Snapshot {
     rebalance: Option<Rebalance>,
     #[serde(default, skip_serializing_if = "Policies::is_unused")]
     policies: Policies,
+    #[serde(default, skip_serializing_if = "EntityConfigs::is_unused")]
+    entity_configs: EntityConfigs,
 }
 
 impl Catalog {
@@ -112,6 +114,7 @@ impl Catalog {
             acls: Acls::clone(&self.acls),
             rebalance,
             policies: self.policies.clone(),
+            entity_configs: EntityConfigs::clone(&self.entity_configs),
         })
     }
 
@@ -122,6 +125,7 @@ impl Catalog {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let stored: Snapshot = from_json(WHAT, bytes)?;
         ensure(stored.users.is_valid(), "users at revision", stored.users.revision())?;
+        ensure(stored.entity_configs.is_valid(), "entity configs", "out of order, or empty")?;
         let nodes = Nodes::restore(stored.next_node_id, stored.nodes, stored.removed_nodes)?;
         let mut topics = Topics::restore(stored.topics, stored.deleted_topics)?;
         stored.partitions.iter().try_for_each(|set| set.check_restored(&nodes, &topics))?;
@@ -138,6 +142,7 @@ impl Catalog {
             users: stored.users,
             acls: stored.acls.into(),
             policies: stored.policies,
+            entity_configs: stored.entity_configs.into(),
         })
     }
 }

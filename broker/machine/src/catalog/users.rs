@@ -1,17 +1,17 @@
-//! The cluster's users, each with the verifiers of its token.
+//! The cluster's users, each with the verifiers of its token, of its SCRAM passwords, or of both.
 //!
-//! Invariant: a token that was replaced, or whose user was deleted, never becomes valid again. A late copy of a command
-//! could restore one, so each command names the revision that its proposer saw, and is refused if its user may have
-//! changed since.
+//! Invariant: a token or password that was replaced, or whose user was deleted, never becomes valid again. A late copy
+//! of a command could restore one, so each command names the revision that its proposer saw, and is refused if its user
+//! may have changed since.
 
 use std::collections::BTreeMap;
 
 use busbar_proto::{ANONYMOUS, ErrorCode, Reason, Refusal};
 use serde::{Deserialize, Serialize};
 
-use super::{TokenVerifiers, refusal};
+use super::{FeatureLevel, Octets, Password, ScramHash, TokenVerifiers, refusal};
 
-/// The number of users. Each takes up to 700 bytes of the catalog's snapshot, which travels in one message.
+/// The number of users. Each takes up to 700 bytes of the catalog's snapshot, and up to 900 more with passwords.
 pub const USERS_MAX: usize = 2_000;
 const USER_NAME_BYTES_MAX: usize = 64;
 
@@ -39,20 +39,49 @@ pub enum UserChange {
     Rotate(Box<TokenVerifiers>),
     /// Deletes it if it exists, with the ACL rules that allow something to exactly its name.
     Delete,
+    /// Sets its password for a mechanism. A new user gets no token.
+    SetPassword(ScramHash, Box<Password>),
+    /// Removes that password. A user without other credentials is deleted, and its ACL rules stay.
+    RemovePassword(ScramHash),
+}
+
+impl UserChange {
+    pub(super) fn required_level(&self) -> FeatureLevel {
+        match self {
+            Self::Create(_) | Self::Rotate(_) | Self::Delete => FeatureLevel::V3,
+            Self::SetPassword(..) | Self::RemovePassword(_) => FeatureLevel::V5,
+        }
+    }
 }
 
 /// One user.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct User {
     /// Milliseconds since the Unix epoch.
     pub created_at_ms: i64,
-    /// When its current token was issued.
+    /// When its current token was issued; 0 without one.
     pub token_issued_at_ms: i64,
     /// The verifiers of that token.
-    pub token: TokenVerifiers,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<TokenVerifiers>,
+    /// The passwords that Kafka's tools have set.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub passwords: BTreeMap<ScramHash, Password>,
     /// The revision of its last change.
     revision: u64,
+}
+
+impl User {
+    /// What it logs in with by a SCRAM mechanism: its password, or else its token.
+    pub fn scram_password(&self, hash: ScramHash) -> Option<Password> {
+        self.passwords.get(&hash).cloned().or_else(|| Some(self.token.as_ref()?.password(hash)))
+    }
+
+    /// What identifies its token and each password.
+    pub fn credential_ids(&self) -> impl Iterator<Item = Octets<16>> {
+        self.token.iter().map(|token| token.salt).chain(self.passwords.values().map(|password| password.id))
+    }
 }
 
 /// All users.
@@ -103,33 +132,48 @@ impl Users {
     /// Returns whether anything changed.
     pub(super) fn apply(&mut self, UserCommand { name, seen, now_ms, change }: UserCommand) -> Result<bool, Refusal> {
         check_user_name(&name)?;
-        let (token, created_at_ms) = match (change, self.by_name.get(&name)) {
-            (UserChange::Create(token) | UserChange::Rotate(token), Some(user)) if user.token == *token => {
-                return Ok(false);
-            }
-            (UserChange::Delete, None) => return Ok(false),
-            (UserChange::Create(_), Some(_)) => {
-                let message = format!("user '{name}' exists: `busbar user rotate {name}` gives it a new token");
-                return Err(ErrorCode::AlreadyExists.refusal(message));
-            }
-            (UserChange::Create(_), None) if self.last_deletion > seen => return Err(conflict(&name)),
-            (UserChange::Create(_), None) if self.by_name.len() >= USERS_MAX => {
-                let message = format!("the cluster has {USERS_MAX} users: delete some, or use certificates or JWTs");
-                return Err(refusal(Reason::LimitReached, message));
-            }
-            (UserChange::Create(token), None) => (*token, now_ms),
-            (_, Some(user)) if user.revision > seen => return Err(conflict(&name)),
-            (UserChange::Rotate(token), _) => (*token, self.require(&name)?.created_at_ms),
-            (UserChange::Delete, Some(_)) => {
-                self.by_name.remove(&name);
-                self.revision += 1;
-                self.last_deletion = self.revision;
-                return Ok(true);
-            }
-        };
+        if !self.check(&name, seen, &change)? {
+            return Ok(false);
+        }
         self.revision += 1;
-        self.by_name.insert(name, User { created_at_ms, token_issued_at_ms: now_ms, token, revision: self.revision });
+        let mut user = self.by_name.remove(&name).unwrap_or(User { created_at_ms: now_ms, ..User::default() });
+        match change {
+            UserChange::Create(token) | UserChange::Rotate(token) => {
+                (user.token, user.token_issued_at_ms) = (Some(*token), now_ms);
+            }
+            UserChange::Delete => user = User::default(),
+            UserChange::SetPassword(hash, password) => drop(user.passwords.insert(hash, *password)),
+            UserChange::RemovePassword(hash) => drop(user.passwords.remove(&hash)),
+        }
+        if user.token.is_none() && user.passwords.is_empty() {
+            self.last_deletion = self.revision;
+        } else {
+            self.by_name.insert(name, User { revision: self.revision, ..user });
+        }
         Ok(true)
+    }
+
+    /// Returns whether the change still has to be made.
+    fn check(&self, name: &str, seen: u64, change: &UserChange) -> Result<bool, Refusal> {
+        use UserChange::{Create, Delete, RemovePassword, Rotate, SetPassword};
+        match (change, self.by_name.get(name)) {
+            (Create(token) | Rotate(token), Some(user)) if user.token.as_ref() == Some(&**token) => Ok(false),
+            (SetPassword(hash, password), Some(user)) if user.passwords.get(hash) == Some(&**password) => Ok(false),
+            (RemovePassword(hash), Some(user)) if !user.passwords.contains_key(hash) => Ok(false),
+            (Create(_), Some(_)) => {
+                let message = format!("user '{name}' exists: `busbar user rotate {name}` gives it a new token");
+                Err(ErrorCode::AlreadyExists.refusal(message))
+            }
+            (_, Some(user)) if user.revision > seen => Err(conflict(name)),
+            (Delete | RemovePassword(_), None) => Ok(false),
+            (Rotate(_), None) => self.require(name).map(|_| true),
+            (_, None) if self.last_deletion > seen => Err(conflict(name)),
+            (_, None) if self.by_name.len() >= USERS_MAX => {
+                let message = format!("the cluster has {USERS_MAX} users: delete some, or use certificates or JWTs");
+                Err(refusal(Reason::LimitReached, message))
+            }
+            _ => Ok(true),
+        }
     }
 }
 

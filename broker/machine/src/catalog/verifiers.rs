@@ -1,5 +1,5 @@
-//! What the catalog stores of a user's token: salted hashes, from which the token can't be recovered. The proposer
-//! computes them.
+//! What the catalog stores of a user's token and passwords: salted hashes, from which they can't be recovered. The
+//! proposer computes them.
 
 use std::fmt;
 
@@ -30,6 +30,66 @@ pub struct ScramKeys<const N: usize> {
     pub stored_key: Octets<N>,
     /// Signs the server's response.
     pub server_key: Octets<N>,
+}
+
+/// The hash function of a SCRAM mechanism.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ScramHash {
+    /// SCRAM-SHA-256.
+    Sha256,
+    /// SCRAM-SHA-512.
+    Sha512,
+}
+
+/// The verifiers of a password for one SCRAM mechanism.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Password {
+    /// Random. The salt does not identify a password, because a client chooses it.
+    pub id: Octets<16>,
+    /// SCRAM's salt.
+    pub salt: OctetString,
+    /// SCRAM's iteration count.
+    pub iterations: u32,
+    /// Verifies the client's proof.
+    pub stored_key: OctetString,
+    /// Signs the server's response.
+    pub server_key: OctetString,
+}
+
+impl TokenVerifiers {
+    /// The token as a password.
+    pub(super) fn password(&self, hash: ScramHash) -> Password {
+        let keys = match hash {
+            ScramHash::Sha256 => [self.scram_sha_256.stored_key, self.scram_sha_256.server_key].map(|it| it.0.to_vec()),
+            ScramHash::Sha512 => [self.scram_sha_512.stored_key, self.scram_sha_512.server_key].map(|it| it.0.to_vec()),
+        };
+        let ([stored_key, server_key], salt) = (keys.map(OctetString), OctetString(self.salt.0.to_vec()));
+        Password { id: self.salt, salt, iterations: self.iterations, stored_key, server_key }
+    }
+}
+
+/// Like [`Octets`], of any length.
+#[derive(Clone, PartialEq, Eq)]
+pub struct OctetString(pub Vec<u8>);
+
+impl fmt::Debug for OctetString {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "[{} bytes]", self.0.len())
+    }
+}
+
+impl Serialize for OctetString {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&STANDARD.encode(&self.0))
+    }
+}
+
+impl<'de> Deserialize<'de> for OctetString {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        STANDARD.decode(String::deserialize(deserializer)?).map(Self).map_err(|_| D::Error::custom("expected base64"))
+    }
 }
 
 /// Bytes that are serialized as base64, and that `Debug` does not show.

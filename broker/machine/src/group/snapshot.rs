@@ -180,7 +180,16 @@ fn put_group(out: &mut BytesMut, group: &Group, is_numbered: bool) {
     }
     put_unsigned(out, partitions.len() as u64);
     for (key, position) in partitions {
-        let Position { holder, claim, target, committed, committed_claim, committed_number, metadata: _ } = position;
+        let Position {
+            holder,
+            claim,
+            target,
+            committed,
+            committed_claim,
+            committed_number,
+            metadata: _,
+            negative_offset: _,
+        } = position;
         put_key(out, key);
         put_unsigned(out, holder.map_or(0, MemberId::get));
         put_unsigned(out, claim.get());

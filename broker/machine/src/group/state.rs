@@ -58,6 +58,9 @@ pub struct Position {
     pub committed_number: CommitNumber,
     /// What a Kafka client has stored with the last commit.
     pub metadata: Option<OffsetMetadata>,
+    /// What a Kafka client has committed in place of an offset, such as -2 for "the earliest". Only clients give it a
+    /// meaning. Invariant: it is set exactly if there is `metadata` and nothing is `committed`.
+    pub negative_offset: Option<i64>,
 }
 
 impl Position {
@@ -67,7 +70,7 @@ impl Position {
     }
 
     fn is_needed(&self) -> bool {
-        self.holder.is_some() || self.target.is_some() || self.committed.is_some()
+        self.holder.is_some() || self.target.is_some() || self.committed.is_some() || self.negative_offset.is_some()
     }
 }
 
@@ -223,7 +226,7 @@ impl Group {
     pub(super) fn set_committed(&mut self, key: PartitionKey, committed: Committed, by: (ClaimId, CommitNumber)) {
         let position = self.position(key);
         let before = position.bytes();
-        (position.committed, position.metadata) = (Some(committed), None);
+        (position.committed, position.metadata, position.negative_offset) = (Some(committed), None, None);
         (position.committed_claim, position.committed_number) = by;
         let after = position.bytes();
         self.bytes = self.bytes - before + after;
@@ -239,7 +242,9 @@ impl Group {
     pub(super) fn start_partitions(&mut self, topic: TopicId, partitions: Range<u32>) {
         for partition in partitions.map(PartitionId::new) {
             let start = || Committed { offset: Offset::new(0), state: Bytes::new(), record_time_ms: 0 };
-            self.position(PartitionKey { topic, partition }).committed.get_or_insert_with(start);
+            let position = self.position(PartitionKey { topic, partition });
+            position.committed.get_or_insert_with(start);
+            position.negative_offset = None;
         }
     }
 

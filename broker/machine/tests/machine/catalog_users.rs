@@ -38,7 +38,7 @@ fn a_retry_or_a_late_copy_of_any_command_changes_nothing() {
     ] {
         let command = command(&catalog, "shop", change);
         let outcome = catalog.apply(command.clone()).into_result().unwrap();
-        assert_eq!(catalog.users().get("shop").map(|user| user.token.salt.0[0]), salt);
+        assert_eq!(catalog.users().get("shop").map(|user| user.token.as_ref().unwrap().salt.0[0]), salt);
         let before = catalog.clone();
         assert_eq!(catalog.apply(command.clone()), outcome, "a retry succeeds");
         history.push(command);

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_machine::catalog::Octets;
+use busbar_machine::catalog::ScramHash;
 use busbar_proto::{ErrorCode, Refusal};
 use parking_lot::Mutex;
 
@@ -10,7 +10,7 @@ use super::{
     caller::{Caller, Proof},
     failures::{Failures, Source, TokenDigest},
     jwt::{JwtError, JwtProviders},
-    scram::{ScramChallenge, ScramHash},
+    scram::ScramChallenge,
     user_token,
     user_verifier::UserVerifier,
 };
@@ -111,7 +111,7 @@ impl Authenticator {
         proof: &[u8],
     ) -> Result<(RequestContext, Vec<u8>), Refusal> {
         let verified = match challenge.verify(message, proof) {
-            Some(signature) => Caller::new(&challenge.user, Proof::UserToken { salt: Octets(challenge.salt()) })
+            Some((id, signature)) => Caller::new(&challenge.user, Proof::UserToken { id })
                 .and_then(|caller| self.revalidate(&caller).map(|()| (caller, signature))),
             None => Err(self.users.explain_mismatch(challenge).await),
         };
@@ -163,7 +163,7 @@ impl Authenticator {
             ))),
         };
         match caller.proof() {
-            Some(Proof::UserToken { salt }) if !self.users.is_current(caller.principal(), salt) => {
+            Some(Proof::UserToken { id }) if !self.users.is_current(caller.principal(), id) => {
                 Err(ErrorCode::BadCredentials.refusal("the token was rotated, or its user was deleted"))
             }
             Some(Proof::Jwt { key, .. }) if key.is_removed() => {

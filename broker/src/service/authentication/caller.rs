@@ -20,9 +20,9 @@ struct Login {
 /// What a caller has presented.
 #[derive(Debug)]
 pub(super) enum Proof {
-    /// A user's token, identified by its salt.
+    /// A user's token or password.
     UserToken {
-        salt: Octets<16>,
+        id: Octets<16>,
     },
     Jwt {
         key: Arc<Key>,

@@ -5,7 +5,7 @@
 //! | `authenticator` | [`Authenticator`], which listeners call for each request, and what each security mode refuses |
 //! | `caller` | [`Caller`]: the principal, and how it was proven |
 //! | `user_token`, `user_verifier` | the form and the verifiers of a user's token; its check against the catalog |
-//! | `scram` | the proof that a client has a user's token, without the token |
+//! | `scram` | the proof that a client has a user's password or token, without sending it |
 //! | `jwt` | tokens from an identity provider |
 //! | `streams` | how the end of credentials reaches the client of a stream |
 //! | `failures` | the delay of failed logins |
@@ -28,6 +28,6 @@ mod user_verifier;
 pub use authenticator::{Authenticator, Credentials};
 pub use caller::Caller;
 pub use files::check_files;
-pub use scram::{ScramChallenge, ScramHash};
+pub use scram::{SaltedPassword, ScramChallenge};
 pub use streams::{ends_stream, unless_stream_ends};
 pub(crate) use user_token::issue as issue_token;

@@ -1,68 +1,102 @@
-//! The server's side of SCRAM (RFC 5802) on the verifiers of a user's token. Pure.
+//! The server's side of SCRAM (RFC 5802) on the verifiers of a user's password or token. Pure.
 //!
 //! A user that does not exist gets a challenge too, with a salt that is the same each time and on each node. So the
-//! exchange does not tell which users exist.
+//! exchange does not tell which users exist, unless a password has another length of salt or more iterations.
 
-use busbar_machine::catalog::{Octets, TokenVerifiers};
+use std::ops::RangeInclusive;
+
+use busbar_machine::catalog::{OctetString, Octets, Password, ScramHash};
+use busbar_proto::{Reason, Refusal};
 use ring::{digest, hmac};
 use subtle::ConstantTimeEq as _;
 
 use super::user_token::SCRAM_ITERATIONS;
 
-/// The hash function of an exchange.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ScramHash {
-    Sha256,
-    Sha512,
-}
+/// Kafka's bounds.
+const ITERATIONS: RangeInclusive<u32> = SCRAM_ITERATIONS.get()..=16_384;
+const SALT_BYTES: RangeInclusive<usize> = 1..=128;
 
 /// What a client must prove that it knows.
 pub struct ScramChallenge {
     pub(super) user: String,
     hash: ScramHash,
-    salt: Octets<16>,
+    decoy: [u8; 16],
     /// `None` if there is no such user.
-    verifiers: Option<TokenVerifiers>,
+    password: Option<Password>,
 }
 
 impl ScramChallenge {
     /// `secret` is any that all nodes have and no client has.
-    pub(super) fn new(hash: ScramHash, user: &str, verifiers: Option<&TokenVerifiers>, secret: &[u8]) -> Self {
+    pub(super) fn new(hash: ScramHash, user: &str, password: Option<Password>, secret: &[u8]) -> Self {
         let mut decoy = [0; 16];
         decoy.copy_from_slice(&hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), user.as_bytes()).as_ref()[..16]);
-        let salt = verifiers.map_or(Octets(decoy), |verifiers| verifiers.salt);
-        Self { user: user.to_owned(), hash, salt, verifiers: verifiers.cloned() }
+        Self { user: user.to_owned(), hash, decoy, password }
     }
 
     pub fn hash(&self) -> ScramHash {
         self.hash
     }
 
-    pub fn salt(&self) -> [u8; 16] {
-        self.salt.0
+    pub fn salt(&self) -> &[u8] {
+        self.password.as_ref().map_or(self.decoy.as_slice(), |password| password.salt.0.as_slice())
     }
 
     pub fn iterations(&self) -> u32 {
-        self.verifiers.as_ref().map_or(SCRAM_ITERATIONS.get(), |verifiers| verifiers.iterations)
+        self.password.as_ref().map_or(SCRAM_ITERATIONS.get(), |password| password.iterations)
     }
 
-    /// Whether both are for the same token, or for none.
-    pub(super) fn has_same_token(&self, other: &Self) -> bool {
-        self.verifiers == other.verifiers
+    /// Whether both are for the same password, or for none.
+    pub(super) fn has_same_password(&self, other: &Self) -> bool {
+        self.password == other.password
     }
 
-    /// The server's signature of `message`, if `proof` is the client's. The work is the same if there is no such user.
-    pub(super) fn verify(&self, message: &[u8], proof: &[u8]) -> Option<Vec<u8>> {
-        let (stored_key, server_key): (&[u8], &[u8]) = match (&self.verifiers, self.hash) {
-            (Some(it), ScramHash::Sha256) => (&it.scram_sha_256.stored_key.0, &it.scram_sha_256.server_key.0),
-            (Some(it), ScramHash::Sha512) => (&it.scram_sha_512.stored_key.0, &it.scram_sha_512.server_key.0),
-            (None, _) => (&self.salt.0, &self.salt.0),
+    /// The password's id and the server's signature of `message`, if `proof` is the client's. The work is the same if
+    /// there is no such user.
+    pub(super) fn verify(&self, message: &[u8], proof: &[u8]) -> Option<(Octets<16>, Vec<u8>)> {
+        let (stored_key, server_key) = match &self.password {
+            Some(password) => (password.stored_key.0.as_slice(), password.server_key.0.as_slice()),
+            None => (self.decoy.as_slice(), self.decoy.as_slice()),
         };
-        let algorithm = if self.hash == ScramHash::Sha256 { hmac::HMAC_SHA256 } else { hmac::HMAC_SHA512 };
+        let algorithm = algorithm(self.hash);
         let sign = |key| hmac::sign(&hmac::Key::new(algorithm, key), message);
         let client_key: Vec<u8> = proof.iter().zip(sign(stored_key).as_ref()).map(|(a, b)| a ^ b).collect();
         let is_match = digest::digest(algorithm.digest_algorithm(), &client_key).as_ref().ct_eq(stored_key);
-        let is_proven = bool::from(is_match) && proof.len() == stored_key.len() && self.verifiers.is_some();
-        is_proven.then(|| sign(server_key).as_ref().to_vec())
+        let password = self.password.as_ref().filter(|_| bool::from(is_match) && proof.len() == stored_key.len())?;
+        Some((password.id, sign(server_key).as_ref().to_vec()))
     }
+}
+
+/// A password as Kafka's tools send it. Whoever has `salted` can log in, so it is not stored.
+pub struct SaltedPassword<'a> {
+    pub salt: &'a [u8],
+    pub iterations: u32,
+    pub salted: &'a [u8],
+}
+
+impl SaltedPassword<'_> {
+    /// `id` must be random.
+    pub(crate) fn verifiers(&self, hash: ScramHash, id: [u8; 16]) -> Result<Password, Refusal> {
+        let (&Self { salt, iterations, salted }, algorithm) = (self, algorithm(hash));
+        let faults = [
+            (!ITERATIONS.contains(&iterations), "a password needs 4096 to 16384 iterations"),
+            (!SALT_BYTES.contains(&salt.len()), "a password needs a salt of 1 to 128 bytes"),
+            (salted.len() != algorithm.digest_algorithm().output_len(), "the password is not salted by this mechanism"),
+        ];
+        if let Some((_, fault)) = faults.into_iter().find(|(is_found, _)| *is_found) {
+            return Err(Refusal::new(Reason::InvalidArgument, fault));
+        }
+        let [stored_key, server_key] = keys(algorithm, salted).map(OctetString);
+        Ok(Password { id: Octets(id), salt: OctetString(salt.to_vec()), iterations, stored_key, server_key })
+    }
+}
+
+/// The stored key and the server key (RFC 5802, section 3).
+pub(super) fn keys(algorithm: hmac::Algorithm, salted_password: &[u8]) -> [Vec<u8>; 2] {
+    let key = hmac::Key::new(algorithm, salted_password);
+    let stored_key = digest::digest(algorithm.digest_algorithm(), hmac::sign(&key, b"Client Key").as_ref());
+    [stored_key.as_ref().to_vec(), hmac::sign(&key, b"Server Key").as_ref().to_vec()]
+}
+
+fn algorithm(hash: ScramHash) -> hmac::Algorithm {
+    if hash == ScramHash::Sha256 { hmac::HMAC_SHA256 } else { hmac::HMAC_SHA512 }
 }

@@ -8,7 +8,7 @@ use std::num::NonZeroU32;
 
 use busbar_machine::catalog::{Octets, ScramKeys, TokenVerifiers, check_user_name};
 use rand::CryptoRng;
-use ring::{digest, hmac, pbkdf2};
+use ring::{hmac, pbkdf2};
 use subtle::ConstantTimeEq as _;
 
 /// Lets people and secret scanners recognize a token.
@@ -58,12 +58,8 @@ fn scram_keys<const N: usize>(
 ) -> ScramKeys<N> {
     let mut salted_password = [0; N];
     pbkdf2::derive(derivation, SCRAM_ITERATIONS, salt, password.as_bytes(), &mut salted_password);
-    let key = hmac::Key::new(mac, &salted_password);
-    let client_key = hmac::sign(&key, b"Client Key");
-    ScramKeys {
-        stored_key: octets(digest::digest(mac.digest_algorithm(), client_key.as_ref()).as_ref()),
-        server_key: octets(hmac::sign(&key, b"Server Key").as_ref()),
-    }
+    let [stored_key, server_key] = super::scram::keys(mac, &salted_password);
+    ScramKeys { stored_key: octets(&stored_key), server_key: octets(&server_key) }
 }
 
 fn octets<const N: usize>(hash: &[u8]) -> Octets<N> {
@@ -73,6 +69,7 @@ fn octets<const N: usize>(hash: &[u8]) -> Octets<N> {
 #[cfg(test)]
 mod tests {
     use base64::{Engine as _, engine::general_purpose::STANDARD};
+    use ring::digest;
 
     use super::*;
 

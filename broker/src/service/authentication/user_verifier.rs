@@ -8,12 +8,12 @@ use std::{
     time::Duration,
 };
 
-use busbar_machine::catalog::{Catalog, Octets};
+use busbar_machine::catalog::{Catalog, Octets, ScramHash, User};
 use busbar_proto::{ErrorCode, Reason, Refusal};
 
 use super::{
     caller::{Caller, Proof},
-    scram::{ScramChallenge, ScramHash},
+    scram::ScramChallenge,
     user_token,
 };
 use crate::cluster::{LocalNode, refresh::Refresh};
@@ -55,7 +55,7 @@ impl UserVerifier {
     pub(super) fn verify(&self, name: &str, token: &str) -> Result<Caller, Refusal> {
         let salt =
             self.node.catalog.read(|catalog| self.matching_salt(catalog, name, token)).ok_or_else(wrong_token)?;
-        Caller::new(name, Proof::UserToken { salt })
+        Caller::new(name, Proof::UserToken { id: salt })
     }
 
     /// Waits until the catalog has the token, or has everything that was committed before this call. A token is shown
@@ -77,8 +77,8 @@ impl UserVerifier {
     pub(super) fn challenge(&self, hash: ScramHash, name: &str) -> ScramChallenge {
         self.node.catalog.read(|catalog| {
             let user = catalog.users().get(name).filter(|_| self.has_recovered.load(Ordering::Acquire));
-            let secret = catalog.users().iter().next().map_or([0; 32], |(_, first)| first.token.bearer.0);
-            ScramChallenge::new(hash, name, user.map(|user| &user.token), &secret)
+            let secret = catalog.users().iter().next().and_then(|(_, first)| secret_of(first)).unwrap_or_default();
+            ScramChallenge::new(hash, name, user.and_then(|user| user.scram_password(hash)), secret)
         })
     }
 
@@ -87,23 +87,31 @@ impl UserVerifier {
         if !self.catch_up.wait(CATCH_UP_LIMIT).await {
             return not_caught_up();
         }
-        match self.challenge(challenge.hash(), &challenge.user).has_same_token(challenge) {
-            true => wrong_token(),
+        match self.challenge(challenge.hash(), &challenge.user).has_same_password(challenge) {
+            true => ErrorCode::BadCredentials.refusal("the password or the token is wrong, or its user was deleted"),
             false => Refusal::new(Reason::NoLeader, "this node was behind when the login began: connect again"),
         }
     }
 
-    /// Whether the user still has the token with this salt.
-    pub(super) fn is_current(&self, name: &str, salt: &Octets<16>) -> bool {
-        self.node.catalog.read(|catalog| catalog.users().get(name).is_some_and(|user| user.token.salt == *salt))
+    /// Whether the user still has the token or password with this id.
+    pub(super) fn is_current(&self, name: &str, id: &Octets<16>) -> bool {
+        self.node
+            .catalog
+            .read(|catalog| catalog.users().get(name).is_some_and(|user| user.credential_ids().any(|it| it == *id)))
     }
 
     fn matching_salt(&self, catalog: &Catalog, name: &str, token: &str) -> Option<Octets<16>> {
         let user = catalog.users().get(name).filter(|_| self.has_recovered.load(Ordering::Acquire));
-        let verifiers = user.map(|user| &user.token);
+        let verifiers = user.and_then(|user| user.token.as_ref());
         let is_match = user_token::matches(token, verifiers);
         verifiers.filter(|_| is_match).map(|verifiers| verifiers.salt)
     }
+}
+
+/// Bytes that no client knows, and that do not help to guess a password.
+fn secret_of(user: &User) -> Option<&[u8]> {
+    let of_password = user.passwords.values().next().map(|password| password.id.0.as_slice());
+    user.token.as_ref().map(|token| token.bearer.0.as_slice()).or(of_password)
 }
 
 /// One message for all cases, so that it does not tell which users exist.

@@ -11,12 +11,13 @@ mod messages;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use busbar_broker::service::{
     Broker, RequestContext,
-    authentication::{Caller, ScramChallenge, ScramHash},
+    authentication::{Caller, ScramChallenge},
 };
 use busbar_kafka::{
     Chunks, ErrorCode, Secret,
     messages::{SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse},
 };
+use busbar_machine::catalog::ScramHash;
 use busbar_proto::{Reason, Refusal};
 use bytes::Bytes;
 

@@ -1,6 +1,8 @@
 //! Applies a Kafka group's command to its shard. A change of membership is made on a copy, which replaces the original
 //! only if the change is accepted and fits. So a refused command leaves the group as it was.
 
+use std::collections::BTreeMap;
+
 use busbar_proto::{GroupName, MemberId, limits};
 
 use super::{
@@ -20,7 +22,12 @@ pub(in crate::group) fn apply(shard: &mut GroupShard, command: KafkaCommand) -> 
     let group = shard.groups.get(&name);
     let bounds = Bounds { topics: &shard.topics, free_bytes: limits::SHARD_BYTES_MAX.saturating_sub(shard.bytes) };
     let (next, reply) = match change {
-        Change::Commit { committer, entries } => return offsets::commit(shard, &name, &committer, entries, now_ms),
+        Change::Commit { committer, entries } => {
+            return offsets::commit(shard, &name, &committer, entries, &BTreeMap::new(), now_ms);
+        }
+        Change::CommitWithNegative { committer, entries, negative } => {
+            return offsets::commit(shard, &name, &committer, entries, &negative, now_ms);
+        }
         Change::DeleteOffsets(keys) => return offsets::delete(shard, &name, &keys),
         Change::DeleteIfUnused => {
             if group.is_some_and(Group::is_unused_by_kafka) {

@@ -60,6 +60,15 @@ pub enum Change {
         /// The offsets.
         entries: Vec<OffsetEntry>,
     },
+    /// A commit that keeps negative offsets. Needs feature level 5.
+    CommitWithNegative {
+        /// Who commits.
+        committer: Committer,
+        /// The offsets.
+        entries: Vec<OffsetEntry>,
+        /// What to keep for entries that have no offset.
+        negative: BTreeMap<PartitionKey, i64>,
+    },
     /// Committed offsets are deleted.
     DeleteOffsets(BTreeSet<PartitionKey>),
     /// The group is deleted if it has neither members nor offsets.
@@ -92,4 +101,5 @@ variants!(Change {
     6 => Commit { committer, entries },
     7 => DeleteOffsets(partitions),
     8 => DeleteIfUnused,
+    9 => CommitWithNegative { committer, entries, negative },
 });

@@ -52,12 +52,6 @@ impl Heartbeat {
     /// A static member stops, and keeps its partitions until its session expires.
     pub const PAUSE: i32 = -2;
 
-    /// A member repeats all fields after an error, when it may have missed a response.
-    fn is_full(&self) -> bool {
-        let subscribes = self.topics.is_some() || self.regex.is_some();
-        self.epoch == Self::JOIN || (self.rebalance_timeout_ms.is_some() && subscribes && self.owned.is_some())
-    }
-
     /// Whether the member says that it reads none of these partitions.
     fn disowns<'a>(&self, mut keys: impl Iterator<Item = &'a PartitionKey>) -> bool {
         self.epoch == Self::JOIN || self.owned.as_ref().is_some_and(|owned| !keys.any(|key| owned.contains(key)))
@@ -69,7 +63,8 @@ impl Heartbeat {
 pub struct HeartbeatReply {
     /// The member's epoch.
     pub epoch: i32,
-    /// The partitions that it may read, unless it knows them.
+    /// The partitions that it may read; `None` if it leaves. Each response has them, because the one before may have
+    /// been lost, and librdkafka does not say so.
     pub assignment: Option<Vec<PartitionKey>>,
 }
 
@@ -201,6 +196,22 @@ impl ConsumerGroup {
         if votes(Assignor::Range) > votes(Assignor::Uniform) { Assignor::Range } else { Assignor::Uniform }
     }
 
+    /// Whether a member waits for a partition that another must give up.
+    pub fn is_waiting(&self, identity: &Identity) -> bool {
+        let number = identity.find(self.identities()).ok();
+        number.is_some() && self.slots.values().any(|slot| slot.target == number && slot.owner != number)
+    }
+
+    /// The epoch to handle a heartbeat in. A member that has missed its new epoch and lists no partitions need not be
+    /// fenced: it got that epoch only after it had given up all that it had to.
+    pub fn epoch_of(&self, heartbeat: &Heartbeat) -> i32 {
+        let is_behind = |it: &&ConsumerMember| it.epoch > Heartbeat::JOIN && it.previous_epoch == heartbeat.epoch;
+        match self.member(&heartbeat.identity).ok().filter(is_behind) {
+            Some(member) if heartbeat.epoch > Heartbeat::JOIN && heartbeat.owned.is_none() => member.epoch,
+            _ => heartbeat.epoch,
+        }
+    }
+
     /// The response to a heartbeat that would change nothing; `None` if it must be proposed.
     ///
     /// # Errors
@@ -222,7 +233,7 @@ impl ConsumerGroup {
             }
         };
         let is_same = is_idle && member.has_details_of(heartbeat) && !member.resubscribes(heartbeat);
-        Ok(is_same.then(|| self.reply(number, heartbeat, false)))
+        Ok(is_same.then(|| self.reply(number)))
     }
 
     /// Applies a heartbeat. `unused` is the number for a new member.
@@ -248,8 +259,8 @@ impl ConsumerGroup {
         if starts_epoch {
             self.start_epoch(bounds);
         }
-        let has_changed = self.reconcile(number, heartbeat);
-        Ok(self.reply(number, heartbeat, has_changed))
+        self.reconcile(number, heartbeat);
+        Ok(self.reply(number))
     }
 
     /// Adds the topics that newly match a member's regular expression to the others that have it, so that one epoch
@@ -306,33 +317,30 @@ impl ConsumerGroup {
         Ok(HeartbeatReply { epoch: heartbeat.epoch, assignment: None })
     }
 
-    /// Moves a member towards its targets, and returns whether its assignment has changed.
-    fn reconcile(&mut self, number: MemberId, heartbeat: &Heartbeat) -> bool {
+    /// Moves a member towards its targets.
+    fn reconcile(&mut self, number: MemberId, heartbeat: &Heartbeat) {
         if self.is_revoking(number) && !heartbeat.disowns(self.revoking(number)) {
-            return false;
+            return;
         }
         self.release(|slot| slot.owner == Some(number) && slot.is_revoking);
-        let mut has_changed = false;
         for slot in self.slots.values_mut().filter(|slot| slot.owner == Some(number) && slot.target != Some(number)) {
-            (slot.is_revoking, has_changed) = (true, true);
+            slot.is_revoking = true;
         }
-        if has_changed && !heartbeat.disowns(self.revoking(number)) {
-            return true;
+        if self.is_revoking(number) && !heartbeat.disowns(self.revoking(number)) {
+            return;
         }
         self.release(|slot| slot.owner == Some(number) && slot.is_revoking);
         for slot in self.slots.values_mut().filter(|slot| slot.owner.is_none() && slot.target == Some(number)) {
-            (slot.owner, slot.since_epoch, has_changed) = (Some(number), self.epoch, true);
+            (slot.owner, slot.since_epoch) = (Some(number), self.epoch);
         }
         if let Some(member) = self.members.get_mut(&number).filter(|member| member.epoch != self.epoch) {
             member.previous_epoch = std::mem::replace(&mut member.epoch, self.epoch);
         }
-        has_changed
     }
 
-    fn reply(&self, number: MemberId, heartbeat: &Heartbeat, has_changed: bool) -> HeartbeatReply {
-        let epoch = self.members[&number].epoch;
-        let must_tell = has_changed || heartbeat.is_full();
-        HeartbeatReply { epoch, assignment: must_tell.then(|| self.assignment(number).copied().collect()) }
+    fn reply(&self, number: MemberId) -> HeartbeatReply {
+        let assignment = Some(self.assignment(number).copied().collect());
+        HeartbeatReply { epoch: self.members[&number].epoch, assignment }
     }
 
     /// Removes members, and returns the result for each.

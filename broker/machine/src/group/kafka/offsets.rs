@@ -70,6 +70,7 @@ pub(super) fn commit(
     name: &GroupName,
     committer: &Committer,
     entries: Vec<OffsetEntry>,
+    negative: &BTreeMap<PartitionKey, i64>,
     now_ms: i64,
 ) -> Result<Reply, KafkaError> {
     let entries: BTreeMap<PartitionKey, OffsetEntry> = entries.into_iter().map(|entry| (entry.key, entry)).collect();
@@ -80,7 +81,7 @@ pub(super) fn commit(
     }
     // A native group stays native, so that it still starts new partitions at offset 0.
     let simple = group.is_none().then(|| KafkaGroup::Classic(ClassicGroup::default()));
-    check_room(shard, name, growth(group, &entries)? + simple.as_ref().map_or(0, KafkaGroup::bytes))?;
+    check_room(shard, name, growth(group, &entries, negative)? + simple.as_ref().map_or(0, KafkaGroup::bytes))?;
     if let Some(simple) = simple {
         store(shard, name, simple, now_ms);
     }
@@ -89,6 +90,10 @@ pub(super) fn commit(
         for OffsetEntry { key, offset, metadata } in entries.into_values() {
             let Some(offset) = offset else {
                 group.remove_position(key);
+                if let Some(offset) = negative.get(&key) {
+                    group.position(key).negative_offset = Some(*offset);
+                    group.set_metadata(key, Some(metadata.unwrap_or_default()));
+                }
                 continue;
             };
             // The client does not send its record's time. The record is no newer than the first commit after it.
@@ -122,7 +127,11 @@ fn check_committer(
 }
 
 /// The bytes that the entries add.
-fn growth(group: Option<&Group>, entries: &BTreeMap<PartitionKey, OffsetEntry>) -> Result<usize, KafkaError> {
+fn growth(
+    group: Option<&Group>,
+    entries: &BTreeMap<PartitionKey, OffsetEntry>,
+    negative: &BTreeMap<PartitionKey, i64>,
+) -> Result<usize, KafkaError> {
     let (mut before, mut after, mut added) = (0, 0, 0);
     for entry in entries.values() {
         let is_too_long = entry.metadata.as_ref().is_some_and(|it| it.text.len() > OFFSET_METADATA_BYTES_MAX);
@@ -131,8 +140,9 @@ fn growth(group: Option<&Group>, entries: &BTreeMap<PartitionKey, OffsetEntry>) 
         }
         let position = group.and_then(|group| group.partitions.get(&entry.key));
         before += position.map_or(0, Position::bytes);
-        if entry.offset.is_some() {
-            after += POSITION_BYTES + entry.metadata.as_ref().map_or(0, OffsetMetadata::bytes);
+        if entry.offset.is_some() || negative.contains_key(&entry.key) {
+            let without_text = if entry.offset.is_some() { 0 } else { METADATA_BYTES };
+            after += POSITION_BYTES + entry.metadata.as_ref().map_or(without_text, OffsetMetadata::bytes);
             added += usize::from(position.is_none());
         }
     }

@@ -1,4 +1,5 @@
 //! The end of a checkpoint of version 5: for each group, its Kafka membership and the metadata beside its offsets.
+//! Then, from feature level 5 on, a negative offset for each of those partitions that has no other.
 
 use std::collections::BTreeMap;
 
@@ -26,6 +27,7 @@ pub(in crate::group) fn put_state(shard: &GroupShard, out: &mut BytesMut) {
         group.kafka().iter().for_each(|kafka| kafka.put(out));
         let metadata = group.partitions.iter().filter_map(|(key, position)| Some((*key, position.metadata.clone()?)));
         metadata.collect::<BTreeMap<_, _>>().put(out);
+        group.partitions.values().filter_map(|position| position.negative_offset).for_each(|offset| offset.put(out));
     }
 }
 
@@ -40,8 +42,11 @@ pub(in crate::group) fn read_state(shard: &mut GroupShard, reader: &mut Reader<'
             group.membership = Membership::Kafka(kafka);
         }
         for (key, metadata) in <BTreeMap<PartitionKey, OffsetMetadata> as Field>::get(reader, "offset metadata")? {
-            if group.partitions.get(&key).is_none_or(|position| position.committed.is_none()) {
+            let Some(position) = group.partitions.get_mut(&key) else {
                 return Err(reader.invalid("offset metadata", "it has no offset"));
+            };
+            if position.committed.is_none() {
+                position.negative_offset = Some(reader.signed("negative offset")?);
             }
             group.set_metadata(key, Some(metadata));
         }

@@ -18,7 +18,7 @@ use std::{
 
 use busbar_proto::GroupName;
 
-use super::{Change, ClassicGroup, ConsumerGroup, Identity, KafkaGroup, Phase};
+use super::{Change, ClassicGroup, ConsumerGroup, Heartbeat, Identity, KafkaGroup, Phase};
 use crate::group::GroupShard;
 
 /// The member ids of a shard that have been given out and not used yet. Beyond this, the oldest is forgotten.
@@ -42,6 +42,15 @@ struct MemberTimers {
     session: Option<Duration>,
     /// The epoch in which it must give up partitions, and the deadline.
     revocation: Option<(i32, Instant)>,
+    connection: Connection,
+}
+
+/// Where the heartbeats of a member of the consumer protocol come from.
+#[derive(Debug, Default)]
+struct Connection {
+    address: String,
+    /// Whether the member has listed its partitions on it, or was asked to.
+    has_listed: bool,
 }
 
 impl MemberTimers {
@@ -65,6 +74,7 @@ struct PhaseTimer {
 struct GroupTimers {
     /// The group's count of changes when these were updated.
     changes: u64,
+    consumer_session: Duration,
     members: BTreeMap<String, MemberTimers>,
     phase: Option<PhaseTimer>,
 }
@@ -82,18 +92,20 @@ pub struct Timers {
 
 impl Timers {
     /// Follows the shard's state. Deadlines that are new start at `now`.
-    pub fn update(&mut self, shard: &GroupShard, timeouts: Timeouts, now: Instant) {
+    pub fn update(&mut self, shard: &GroupShard, timeouts: impl Fn(&GroupName) -> Timeouts, now: Instant) {
         let mut before = std::mem::take(&mut self.groups);
         for (name, group) in shard.groups() {
             let Some(kafka) = group.kafka().filter(|kafka| kafka.member_count() > 0) else { continue };
             let mut timers = before.remove(name).unwrap_or_default();
+            let Timeouts { gathering, consumer_session } = timeouts(name);
+            let version = (group.generation().get(), consumer_session);
             // The counter restarts in a group that is created again.
-            let is_same = timers.changes == group.generation().get() && timers.has_members_of(kafka);
-            timers.changes = group.generation().get();
+            let is_same = (timers.changes, timers.consumer_session) == version && timers.has_members_of(kafka);
+            (timers.changes, timers.consumer_session) = version;
             match kafka {
                 _ if is_same => {}
-                KafkaGroup::Classic(classic) => timers.follow_classic(classic, timeouts.gathering, now),
-                KafkaGroup::Consumer(consumer) => timers.follow_consumer(consumer, timeouts.consumer_session, now),
+                KafkaGroup::Classic(classic) => timers.follow_classic(classic, gathering, now),
+                KafkaGroup::Consumer(consumer) => timers.follow_consumer(consumer, consumer_session, now),
             }
             self.groups.insert(name.clone(), timers);
         }
@@ -105,6 +117,20 @@ impl Timers {
         if let Some(member) = self.groups.get_mut(group).and_then(|timers| timers.members.get_mut(member_id)) {
             member.last_seen = member.last_seen.max(now);
         }
+    }
+
+    /// Whether to ask a member for its partitions, which happens at most once for a connection. If the response that gave
+    /// it a partition was lost with the connection before, it sees no change when that is revoked, and never confirms.
+    pub fn asks_for_partitions(&mut self, group: &GroupName, heartbeat: &Heartbeat, address: &str) -> bool {
+        let member = self.groups.get_mut(group).and_then(|it| it.members.get_mut(&heartbeat.identity.member_id));
+        let Some(MemberTimers { connection, revocation, .. }) = member else { return false };
+        if connection.address != address || heartbeat.owned.is_some() {
+            *connection = Connection { address: address.to_owned(), has_listed: heartbeat.owned.is_some() };
+            return false;
+        }
+        heartbeat.epoch > Heartbeat::JOIN
+            && revocation.is_some()
+            && !std::mem::replace(&mut connection.has_listed, true)
     }
 
     /// When a member last sent a request.
@@ -176,7 +202,8 @@ impl GroupTimers {
             has_new_member |= known.is_none();
             let last_seen = known.filter(|known| known.session.is_some()).map_or(now, |known| known.last_seen);
             let session = (!member.is_waiting).then(|| millis(member.join.session_timeout_ms));
-            self.members.insert(id.clone(), MemberTimers { last_seen, session, revocation: None });
+            let connection = Connection::default();
+            self.members.insert(id.clone(), MemberTimers { last_seen, session, revocation: None, connection });
         }
         let phase = (group.generation, group.phase);
         let running = self.phase.take().filter(|timer| timer.phase == phase);
@@ -205,9 +232,11 @@ impl GroupTimers {
             let running = known.as_ref().and_then(|known| known.revocation).filter(|(epoch, _)| *epoch == member.epoch);
             let revocation = running.unwrap_or((member.epoch, now + millis(member.rebalance_timeout_ms)));
             let timers = MemberTimers {
-                last_seen: known.map_or(now, |known| known.last_seen),
+                // A member has yet to learn the heartbeat interval that goes with a new timeout.
+                last_seen: known.as_ref().filter(|it| it.session == Some(session)).map_or(now, |it| it.last_seen),
                 session: Some(session),
                 revocation: revoking.contains(number).then_some(revocation),
+                connection: known.map(|known| known.connection).unwrap_or_default(),
             };
             self.members.insert(member.identity.member_id.clone(), timers);
         }

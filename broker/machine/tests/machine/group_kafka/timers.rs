@@ -23,7 +23,7 @@ impl Leader {
 
     fn update(&mut self, world: &World, second: u64) {
         let timeouts = Timeouts { gathering: Duration::from_secs(3), consumer_session: Duration::from_secs(45) };
-        self.timers.update(&world.shard, timeouts, self.at(second));
+        self.timers.update(&world.shard, |_| timeouts, self.at(second));
     }
 
     /// The first second from `from` on in which something is due, while `alive` send heartbeats.

@@ -6,9 +6,10 @@ use busbar_machine::{
     catalog::Access,
     group::{
         Group,
-        kafka::{Change, Heartbeat, HeartbeatReply, Reply},
+        kafka::{Change, ConsumerGroup, Heartbeat, HeartbeatReply, Identity, Reply},
     },
 };
+use busbar_proto::{Reason, Refusal};
 
 use super::{
     GroupError, KafkaGroups,
@@ -17,12 +18,13 @@ use super::{
 };
 use crate::{
     cluster::shard_topics::topic_updates,
-    groups::shard::no_leader,
+    groups::{consumer_times::ConsumerTimes, shard::no_leader},
     service::{RequestContext, authorization::topics::is_visible},
 };
 
-/// The heartbeat interval while partitions move, because each step of a move takes a heartbeat.
-const RECONCILING_INTERVAL: Duration = Duration::from_millis(500);
+/// The heartbeat interval of a member that waits for a partition, which nobody reads until its next heartbeat. It is no
+/// shorter, because librdkafka also takes the interval as the timeout of a heartbeat.
+const WAITING_INTERVAL: Duration = Duration::from_secs(2);
 
 pub struct Answered {
     pub member_id: String,
@@ -49,18 +51,41 @@ pub async fn heartbeat(
         led.touch(&member_id);
     }
     subscribed?;
+    let address = context.remote_address.as_deref().unwrap_or_default();
+    if led.shard.kafka_timers().lock().asks_for_partitions(&led.name, &heartbeat, address) {
+        // The protocol has no such request, but clients repeat all fields after COORDINATOR_NOT_AVAILABLE.
+        return Err(Refusal::new(Reason::NoLeader, "send a heartbeat with the member's partitions").into());
+    }
     let answer = led.read(|group, _| match heartbeat.epoch {
         Heartbeat::JOIN => Ok(None),
-        _ => Group::consumer(group)?.answer(&heartbeat),
+        _ => {
+            let group = Group::consumer(group)?;
+            heartbeat.epoch = group.epoch_of(&heartbeat);
+            group.answer(&heartbeat)
+        }
     })?;
     let reply = match answer {
         Some(reply) => reply,
         None => propose(&led, &heartbeat).await?,
     };
     led.touch(&member_id);
-    let is_stable = Group::consumer(led.shard.read().group(&led.name)).is_ok_and(|group| group.is_stable());
-    let interval = Duration::from_millis(groups.node.config.kafka.consumer_heartbeat_interval_ms.get());
-    Ok(Answered { member_id, reply, interval: if is_stable { interval } else { interval.min(RECONCILING_INTERVAL) } })
+    Ok(Answered { member_id, reply, interval: interval(&led, &heartbeat.identity) })
+}
+
+fn interval(led: &LedGroup<'_>, member: &Identity) -> Duration {
+    let node = &led.groups.node;
+    let times = node.catalog.read(|catalog| ConsumerTimes::of(&led.name, catalog.entity_configs(), &node.config));
+    let is_waiting = Group::consumer(led.shard.read().group(&led.name)).is_ok_and(|group| group.is_waiting(member));
+    if is_waiting { times.heartbeat_interval.min(WAITING_INTERVAL) } else { times.heartbeat_interval }
+}
+
+/// Whether a member joins with named topics and a regular expression that is new to its group. As in Kafka, it then gets
+/// the named topics first, and the others in its next heartbeat.
+fn defers_matches(led: &LedGroup<'_>, heartbeat: &Heartbeat, regex: &str) -> bool {
+    let has_regex = |group: &ConsumerGroup| group.members.values().any(|member| member.regex == regex);
+    heartbeat.epoch == Heartbeat::JOIN
+        && heartbeat.topics.as_ref().is_some_and(|topics| !topics.is_empty())
+        && !Group::consumer(led.shard.read().group(&led.name)).is_ok_and(has_regex)
 }
 
 /// Authorizes the member's topics and finds those that match its regular expression. Each heartbeat does so anew, and
@@ -81,6 +106,10 @@ async fn subscribe(led: &LedGroup<'_>, heartbeat: &mut Heartbeat) -> Result<(), 
     heartbeat.matched = match regex {
         None => None,
         Some(regex) if regex.is_empty() => Some(BTreeSet::new()),
+        Some(regex) if defers_matches(led, heartbeat, &regex) => {
+            groups.regexes.topics(&groups.node, regex).await?; // an invalid one is refused at once
+            Some(BTreeSet::new())
+        }
         Some(regex) => {
             let matching = groups.regexes.topics(&groups.node, regex).await?;
             Some(matching.iter().filter(|it| is_visible(&groups.authorizer, context, it.as_str())).cloned().collect())

@@ -6,7 +6,7 @@ use std::{
 };
 
 use busbar_machine::{
-    catalog::{Access, Catalog, TopicKind},
+    catalog::{Access, Catalog, FeatureLevel, TopicKind},
     group::{
         Group, GroupShard, PartitionKey, Position,
         kafka::{
@@ -32,7 +32,7 @@ const TOPIC_WAIT: Duration = Duration::from_millis(500);
 /// A committed offset as Kafka clients see it.
 #[derive(Clone, Debug)]
 pub struct KafkaOffset {
-    /// Negative if nothing is committed.
+    /// -1 if nothing is committed.
     pub offset: i64,
     pub metadata: OffsetMetadata,
 }
@@ -40,6 +40,7 @@ pub struct KafkaOffset {
 impl KafkaOffset {
     pub fn of(position: Option<&Position>) -> Self {
         let offset = position.and_then(|position| i64::try_from(position.committed.as_ref()?.offset.get()).ok());
+        let offset = offset.or_else(|| position?.negative_offset);
         let metadata = position.and_then(|position| position.metadata.clone());
         Self { offset: offset.unwrap_or(-1), metadata: metadata.unwrap_or_default() }
     }
@@ -107,12 +108,16 @@ pub async fn commit(
         allowed.all(|(topic, _)| catalog.topics().by_name(topic).is_some())
     };
     groups.node.catalog.wait_until(TOPIC_WAIT, is_known).await;
+    let mut negative = BTreeMap::new();
     let entries = groups.node.catalog.read(|catalog| {
         map(allowed, |topic, partition, allowed| {
             let KafkaOffset { offset, metadata } = allowed?;
             let key = resolve(catalog, topic, partition)?;
             if metadata.text.len() > OFFSET_METADATA_BYTES_MAX {
                 return Err(GroupError::OffsetMetadataTooLarge);
+            }
+            if offset < 0 && catalog.feature_level() >= FeatureLevel::V5 {
+                negative.insert(key, offset);
             }
             let metadata = Some(metadata).filter(|metadata| *metadata != OffsetMetadata::default());
             Ok(OffsetEntry { key, offset: u64::try_from(offset).ok().map(Offset::new), metadata })
@@ -129,7 +134,12 @@ pub async fn commit(
                 Some(seen.ok_or_else(no_leader)?)
             }
         };
-        Ok((Change::Commit { committer: committer.clone(), entries: valid.clone() }, seen))
+        let (committer, entries) = (committer.clone(), valid.clone());
+        let change = match negative.is_empty() {
+            true => Change::Commit { committer, entries },
+            false => Change::CommitWithNegative { committer, entries, negative: negative.clone() },
+        };
+        Ok((change, seen))
     };
     let outcome = if valid.is_empty() { Ok(()) } else { led.propose_with(prepare).await.map(drop) };
     Ok(map(entries, |_, _, entry| entry.and_then(|_| outcome.clone())))
@@ -179,7 +189,8 @@ fn committed<'a>(
     let is_deleted = |id| catalog.version() >= shard.catalog_version() && catalog.topics().by_id(id).is_none();
     let mut committed: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
     for (key, position) in group.iter().flat_map(|group| group.partitions()) {
-        let topic = shard.topics().get(&key.topic).filter(|_| position.committed.is_some() && !is_deleted(key.topic));
+        let has_offset = position.committed.is_some() || position.negative_offset.is_some();
+        let topic = shard.topics().get(&key.topic).filter(|_| has_offset && !is_deleted(key.topic));
         if let Some((topic, number)) = topic.zip(i32::try_from(key.partition.get()).ok()) {
             committed.entry(topic.name.as_str()).or_default().insert(number, position);
         }

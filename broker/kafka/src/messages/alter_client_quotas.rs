@@ -1,0 +1,33 @@
+//! AlterClientQuotas, API key 49.
+
+use super::describe_client_quotas::EntityData;
+use crate::{ErrorCode, Float};
+
+structs! {
+    AlterClientQuotasRequest {
+        entries: Vec<EntryData> [..],
+        validate_only: bool [..],
+    }
+
+    EntryData {
+        entity: Vec<EntityData> [..],
+        ops: Vec<OpData> [..],
+    }
+
+    OpData {
+        key: String [..],
+        value: Float [..],
+        remove: bool [..],
+    }
+
+    AlterClientQuotasResponse {
+        throttle_time_ms: i32 [..],
+        entries: Vec<EntryResult> [..],
+    }
+
+    EntryResult {
+        error_code: ErrorCode [..],
+        error_message: Option<String> [..],
+        entity: Vec<EntityData> [..],
+    }
+}

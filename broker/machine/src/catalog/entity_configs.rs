@@ -1,0 +1,113 @@
+//! What Kafka's tools have set for groups, brokers and clients. All values are numbers. The proposer checks their names
+//! and ranges, so a new config needs no feature level.
+//!
+//! Invariants: an entity without configs is not stored. A late copy of a recent command does not undo a newer one.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use busbar_proto::{Reason, Refusal};
+use serde::{Deserialize, Serialize};
+
+use super::refusal;
+
+/// The bytes of all entities and their configs.
+const TOTAL_BYTES_MAX: usize = 1 << 20;
+/// About what JSON adds to each entity and to each config's name.
+const OVERHEAD_BYTES: usize = 32;
+/// The commands whose retries are recognized.
+const RECENT_COMMANDS_MAX: usize = 256;
+
+/// What has configs. It need not exist. An empty name stands for the default of its kind.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum Entity {
+    /// A consumer group.
+    Group(String),
+    /// A node, by its id.
+    Broker(String),
+    /// The clients that have a quota.
+    Clients {
+        /// Their principal, unless all share the quota.
+        user: Option<String>,
+        /// Their `client.id`, unless all share the quota.
+        client_id: Option<String>,
+    },
+}
+
+/// One entity's values, by name.
+pub type EntityValues = BTreeMap<String, u64>;
+
+/// Changes the configs of one entity.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct EntityChange {
+    /// The entity.
+    pub entity: Entity,
+    /// A random number from the proposer. A command with the same number is a retry.
+    pub number: u64,
+    /// The new values. `None` removes one.
+    pub values: BTreeMap<String, Option<u64>>,
+}
+
+/// The configs of all entities.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct EntityConfigs {
+    /// Sorted. JSON has no map with such keys.
+    entities: Vec<(Entity, EntityValues)>,
+    recent_commands: VecDeque<u64>,
+}
+
+impl EntityConfigs {
+    /// One value, if it is set.
+    pub fn get(&self, entity: &Entity, name: &str) -> Option<u64> {
+        self.entities[self.position(entity).ok()?].1.get(name).copied()
+    }
+
+    /// The entities that have configs.
+    pub fn iter(&self) -> impl Iterator<Item = &(Entity, EntityValues)> {
+        self.entities.iter()
+    }
+
+    fn position(&self, entity: &Entity) -> Result<usize, usize> {
+        self.entities.binary_search_by(|(known, _)| known.cmp(entity))
+    }
+
+    pub(super) fn is_unused(&self) -> bool {
+        self.entities.is_empty() && self.recent_commands.is_empty()
+    }
+
+    /// Whether decoded configs satisfy the invariants.
+    pub(super) fn is_valid(&self) -> bool {
+        self.entities.is_sorted_by(|a, b| a.0 < b.0) && self.iter().all(|(_, values)| !values.is_empty())
+    }
+
+    /// Returns whether the command is new.
+    pub(super) fn apply(&mut self, EntityChange { entity, number, values }: EntityChange) -> Result<bool, Refusal> {
+        if self.recent_commands.contains(&number) {
+            return Ok(false);
+        }
+        let position = self.position(&entity);
+        let mut next = position.map(|at| self.entities[at].1.clone()).unwrap_or_default();
+        next.retain(|name, _| !values.contains_key(name));
+        next.extend(values.into_iter().filter_map(|(name, value)| Some((name, value?))));
+        let others: usize = self.iter().filter(|(other, _)| *other != entity).map(bytes).sum();
+        let entry = (!next.is_empty()).then_some((entity, next));
+        if others + entry.as_ref().map_or(0, bytes) > TOTAL_BYTES_MAX {
+            let message = "the quotas and the configs of groups and brokers would exceed 1 MiB: remove some";
+            return Err(refusal(Reason::LimitReached, message));
+        }
+        self.entities.splice(position.map_or_else(|at| at..at, |at| at..at + 1), entry);
+        self.recent_commands.push_front(number);
+        self.recent_commands.truncate(RECENT_COMMANDS_MAX);
+        Ok(true)
+    }
+}
+
+fn bytes((entity, values): &(Entity, EntityValues)) -> usize {
+    let names = match entity {
+        Entity::Group(name) | Entity::Broker(name) => name.len(),
+        Entity::Clients { user, client_id } => user.iter().chain(client_id).map(String::len).sum(),
+    };
+    OVERHEAD_BYTES + names + values.keys().map(|name| OVERHEAD_BYTES + name.len()).sum::<usize>()
+}
