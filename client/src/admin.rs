@@ -184,7 +184,7 @@ impl TopicOptions {
     }
 }
 
-/// Changes to an existing topic; `None` leaves a setting as it is. Durability and cleanup cannot be changed.
+/// Changes to an existing topic; `None` leaves a setting as it is. [`Admin::topic_configs`] has more settings.
 /// [`Admin::grow_topic`] adds partitions, and [`Admin::move_partition`] moves replicas.
 ///
 /// ```no_run
@@ -330,6 +330,11 @@ impl Admin {
     /// The calls that choose and list a topic's Raft groups, rebalance the cluster, cancel moves and end drains.
     pub fn placement(&self) -> Placement {
         Placement::new(self.cluster.clone())
+    }
+
+    /// The calls that read and change all of a topic's settings, by name.
+    pub fn topic_configs(&self) -> crate::TopicConfigs {
+        crate::TopicConfigs::new(self.cluster.clone())
     }
 
     /// The calls that apply, list and delete policies.

@@ -125,6 +125,7 @@ mod runtime;
 mod schedule;
 #[cfg(test)]
 mod test_support;
+mod topic_configs;
 mod traffic;
 mod users;
 mod why;
@@ -180,6 +181,7 @@ pub use self::{
         budget::RetryBudget,
     },
     schedule::ScheduleTime,
+    topic_configs::TopicConfigs,
     traffic::ClusterTraffic,
     users::{IssuedToken, Users},
     why::{DeadLetterLocation, DeliveryState, GroupDelivery, RecordOwner, RecordPresence, RecordQuery, RecordReport},

@@ -1,10 +1,10 @@
-//! `busbar topic create | set | list | describe | delete`.
+//! `busbar topic create | set | config | list | describe | delete`.
 
-use std::{convert::Infallible, process::ExitCode};
+use std::{collections::BTreeMap, convert::Infallible, process::ExitCode};
 
 use anyhow::Context;
 use busbar_client::{Admin, Cleanup, Durability, TopicChanges, TopicOptions};
-use busbar_gateway::views::topics::{Deleted, Partition, Topic, TopicSettings, topic_id_text};
+use busbar_gateway::views::topics::{Deleted, Partition, Topic, TopicConfigs, TopicSettings, topic_id_text};
 use busbar_proto::TopicName;
 use clap::Subcommand;
 use serde::Serialize;
@@ -28,6 +28,8 @@ enum Command {
     Create(CreateArgs),
     /// Change a topic's partition count, retention or batch size limit while it is in use
     Set(SetArgs),
+    /// Show or change all of a topic's settings, under the names of Kafka's topic configs
+    Config(ConfigArgs),
     /// List the topics
     List(CommonArgs),
     /// Show a topic's partitions: leader, replicas, offsets, Raft group
@@ -85,8 +87,34 @@ struct CreateArgs {
     /// (compact), or both
     #[arg(long, value_enum, default_value_t)]
     cleanup: CleanupArg,
+    /// A config, as in `topic config`. It overrides the options above; may be repeated
+    #[arg(long = "set", value_name = "NAME=VALUE", value_parser = name_and_value)]
+    configs: Vec<(String, String)>,
     #[command(flatten)]
     common: CommonArgs,
+}
+
+#[derive(clap::Args)]
+struct ConfigArgs {
+    /// The topic
+    topic: TopicName,
+    /// Set a config, such as `message.timestamp.type=LogAppendTime` or `busbar.retention.by=record_time`; may be
+    /// repeated
+    #[arg(long, value_name = "NAME=VALUE", value_parser = name_and_value)]
+    set: Vec<(String, String)>,
+    /// Return a config to its default; may be repeated
+    #[arg(long, value_name = "NAME")]
+    reset: Vec<String>,
+    /// Also show the defaults
+    #[arg(long)]
+    all: bool,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+fn name_and_value(text: &str) -> Result<(String, String), &'static str> {
+    let (name, value) = text.split_once('=').ok_or("write NAME=VALUE, such as retention.ms=60000")?;
+    Ok((name.to_owned(), value.to_owned()))
 }
 
 #[derive(clap::Args)]
@@ -143,8 +171,7 @@ struct ImmutableArgs {
 const REPLICAS_HINT: &str = "replicas are changed per partition: name the target nodes with \
  `busbar cluster move TOPIC/PARTITION --to 1,2,3`";
 const DURABILITY_HINT: &str = "a topic keeps its durability: create another topic and publish there";
-const CLEANUP_HINT: &str = "a topic keeps its cleanup policy, because compaction needs the keys of all its records: \
- create another topic and publish there";
+const CLEANUP_HINT: &str = "the cleanup policy is a config: `busbar topic config TOPIC --set cleanup.policy=compact`";
 
 /// A value parser that rejects every value with this advice.
 fn reject(advice: &'static str) -> impl Fn(&str) -> Result<Infallible, &'static str> + Clone + Send + Sync + 'static {
@@ -189,6 +216,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     match args.command {
         Command::Create(args) => create(args).await?,
         Command::Set(args) => set(args).await?,
+        Command::Config(args) => config(args).await?,
         Command::List(args) => list_topics(args).await?,
         Command::Describe(args) => describe(args).await?,
         Command::Delete(args) => delete(args).await?,
@@ -208,6 +236,10 @@ async fn create(args: CreateArgs) -> anyhow::Result<()> {
         cleanup: args.cleanup.into(),
     };
     let created = Topic::from(match args.raft_groups {
+        groups if !args.configs.is_empty() => {
+            let configs = args.configs.into_iter().collect();
+            admin.topic_configs().create_topic(args.topic.as_str(), options, groups.unwrap_or(0), configs).await?
+        }
         Some(raft_groups) => admin.placement().create_topic(args.topic.as_str(), options, raft_groups).await?,
         None => admin.create_topic(args.topic.as_str(), options).await?,
     });
@@ -246,6 +278,30 @@ async fn set(args: SetArgs) -> anyhow::Result<()> {
             bytes => count(bytes, "byte"),
         };
         format!("changed {}: {partitions}, {settings}, batches of up to {batches}", topic.name)
+    })?;
+    Ok(())
+}
+
+async fn config(args: ConfigArgs) -> anyhow::Result<()> {
+    let (configs, name) = (args.common.server.connect().await?.admin().topic_configs(), args.topic.as_str());
+    let mut changes: BTreeMap<_, _> = args.reset.into_iter().map(|name| (name, None)).collect();
+    changes.extend(args.set.into_iter().map(|(name, value)| (name, Some(value))));
+    let mut entries = match changes.is_empty() {
+        true => configs.describe(name).await?,
+        false => configs.alter(name, changes).await?,
+    };
+    entries.retain(|entry| args.all || !entry.is_default);
+    args.common.output.print(&TopicConfigs::from(entries), |shown| {
+        if shown.configs.is_empty() {
+            return format!("{name} has only defaults; --all shows them");
+        }
+        let mut table = Table::new(["config", "value", "source", "effect"]);
+        for config in &shown.configs {
+            let source = if config.is_default { "default" } else { "topic" };
+            let effect = if config.ignored { "ignored" } else { "applied" };
+            table.row([config.name.clone(), config.value.clone(), source.to_owned(), effect.to_owned()]);
+        }
+        table.to_string()
     })?;
     Ok(())
 }

@@ -20,6 +20,7 @@
 //! | `views`, `replica_states` | the `v1` structs in those responses |
 //! | [`policies`] | policy documents, their administration and their distribution to clients |
 //! | `users` | administration of users; the caller's identity |
+//! | `append_times` | the append time of a duplicate batch |
 //! | `peers` | requests from other nodes, except Raft's |
 //! | [`offline`] | read-only access to a stopped node's data directory |
 

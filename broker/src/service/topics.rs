@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_machine::catalog::{
-    Access, Catalog, Command, ConfigChange, Growth, NewTopic, Outcome, Properties, Reconfiguration, Topic, TopicConfig,
-    TopicKind,
+    Access, Catalog, Command, ConfigChange, FeatureLevel, Growth, NewTopic, Outcome, Properties, Reconfiguration,
+    Topic, TopicConfig, TopicKind,
 };
 use busbar_proto::{Reason, Refusal, TopicId, TopicName, limits, v1};
 
@@ -123,6 +123,11 @@ impl TopicHandler {
             return require_creation(&self.authorizer, context, name.as_str(), wanted.partitions, &wanted.config).await;
         }
         self.authorizer.require(context, Access::ManageTopic(name.as_str())).await
+    }
+
+    /// The cluster's level, which decides the settings that a topic may have.
+    pub fn feature_level(&self) -> FeatureLevel {
+        self.node.catalog.read(Catalog::feature_level)
     }
 
     /// The number of replicas of a new topic that asks for none.

@@ -88,6 +88,9 @@ rpcs! {
     }
     TopicsClient::new {
         create_topic(ops::CreateTopicRequest) -> v1::CreateTopicResponse;
+        create_configured_topic(ops::CreateConfiguredTopicRequest) -> v1::CreateTopicResponse;
+        describe_topic_configs(ops::DescribeTopicConfigsRequest) -> ops::TopicConfigList;
+        alter_topic_configs(ops::AlterTopicConfigsRequest) -> ops::TopicConfigList;
         grow_topic(ops::GrowTopicRequest) -> ops::GrowTopicResponse;
         list_partition_sets(ops::ListPartitionSetsRequest) -> ops::ListPartitionSetsResponse;
     }

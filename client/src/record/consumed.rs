@@ -69,7 +69,7 @@ impl ConsumedRecord {
         self.view.offset.get()
     }
 
-    /// The producer's timestamp, in milliseconds since the Unix epoch.
+    /// The producer's timestamp, or the leader's in a topic with `LogAppendTime`, in milliseconds since the Unix epoch.
     pub fn timestamp_ms(&self) -> i64 {
         self.view.timestamp_ms
     }

@@ -105,7 +105,7 @@ async fn settings_change(busbar: &Busbar, mut topic: Value) -> anyhow::Result<()
     let text = busbar.text(&["topic", "set", "orders", "--max-batch-bytes", "0"]).await?;
     assert!(text.contains("1000000 bytes a partition") && text.contains("1048576 bytes"), "{text}");
     for (topic, batch_bytes, why) in
-        [("ordres", "2000000", "did you mean 'orders'?"), ("orders", "9", "1024 to 8388608")]
+        [("ordres", "2000000", "did you mean 'orders'?"), ("orders", "9", "1024 to 67108864")]
     {
         let refused = busbar.ran(&["topic", "set", topic, "--max-batch-bytes", batch_bytes]).await?;
         assert!(refused.code == Some(1) && refused.stderr.contains(why), "{refused:?}");

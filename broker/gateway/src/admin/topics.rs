@@ -1,5 +1,7 @@
 //! Topics, their partitions, and the state of one record.
 
+use std::collections::BTreeMap;
+
 use axum::{extract::State, http::StatusCode};
 use busbar_client::{Cleanup, Durability, Reason, TopicChanges, TopicOptions};
 use busbar_proto::limits::{BATCH_BYTES_MAX, PARTITIONS_PER_TOPIC_MAX, REPLICAS_MAX};
@@ -15,7 +17,7 @@ use crate::{
     problem::Problem,
     state::Gateway,
     views::{
-        topics::{Deleted, Partition, Topic},
+        topics::{Deleted, Partition, Topic, TopicConfigs},
         why::RecordState,
     },
 };
@@ -24,6 +26,7 @@ pub(super) fn router() -> OpenApiRouter<Gateway> {
     OpenApiRouter::new()
         .routes(routes!(list_topics, create_topic))
         .routes(routes!(get_topic, change_topic, delete_topic))
+        .routes(routes!(get_topic_configs, change_topic_configs))
         .routes(routes!(list_partitions))
         .routes(routes!(explain_record))
 }
@@ -76,8 +79,10 @@ struct NewTopic {
     /// Null or 0 = forever.
     retention_ms: Option<u64>,
     /// From 1 KiB; null or 0 = 1 MiB.
-    #[schema(maximum = 8_388_608)]
+    #[schema(maximum = 67_108_864)]
     max_batch_bytes: Option<u32>,
+    /// Values by the names of Kafka's topic configs. They override the settings above.
+    configs: Option<BTreeMap<String, String>>,
 }
 
 /// When a record is acknowledged: once a quorum has it on stable storage (the default), or in memory.
@@ -121,12 +126,13 @@ async fn create_topic(caller: Caller, Json(new): Json<NewTopic>) -> Result<(Stat
         max_batch_bytes: new.max_batch_bytes,
     };
     let admin = caller.client().admin();
-    let created = match new.raft_groups {
-        Some(groups) => {
-            let groups = within("raft_groups", groups, 1, options.partitions)?;
-            admin.placement().create_topic(new.name, options, groups).await?
+    let groups = new.raft_groups.map(|groups| within("raft_groups", groups, 1, options.partitions)).transpose()?;
+    let created = match (new.configs, groups) {
+        (Some(configs), _) => {
+            admin.topic_configs().create_topic(new.name, options, groups.unwrap_or(0), configs).await?
         }
-        None => admin.create_topic(new.name, options).await?,
+        (None, Some(groups)) => admin.placement().create_topic(new.name, options, groups).await?,
+        (None, None) => admin.create_topic(new.name, options).await?,
     };
     Ok((StatusCode::CREATED, Json(created.into())))
 }
@@ -138,7 +144,7 @@ async fn get_topic(caller: Caller, Path(path): Path<TopicPath>) -> Result<Json<T
     Ok(Json(caller.client().admin().describe_topic(path.topic).await?.into()))
 }
 
-/// A setting that is absent stays as it is. Replicas, durability and cleanup can't be changed.
+/// A setting that is absent stays as it is. The topic's configs have more settings.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct TopicChange {
@@ -152,7 +158,7 @@ struct TopicChange {
     #[serde(default, deserialize_with = "null_is_zero")]
     retention_ms: Option<u64>,
     /// From 1 KiB; 0 = 1 MiB.
-    #[schema(maximum = 8_388_608)]
+    #[schema(maximum = 67_108_864)]
     max_batch_bytes: Option<u32>,
 }
 
@@ -190,6 +196,37 @@ async fn change_topic(
         }
         _ => problem,
     })
+}
+
+/// List a topic's configs
+#[utoipa::path(get, path = "/v1/topics/{topic}/configs", tag = "topics", params(TopicPath),
+    responses((status = OK, description = "The configs, including the defaults.", body = TopicConfigs)))]
+async fn get_topic_configs(caller: Caller, Path(path): Path<TopicPath>) -> Result<Json<TopicConfigs>, Problem> {
+    Ok(Json(caller.client().admin().topic_configs().describe(path.topic).await?.into()))
+}
+
+/// All changes are made, or none. A change of the retention or the cleanup policy can permanently remove records.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct TopicConfigChanges {
+    /// Values by name, such as `message.timestamp.type`.
+    set: Option<BTreeMap<String, String>>,
+    /// The configs that return to their defaults, unless they are in `set`.
+    reset: Option<Vec<String>>,
+}
+
+/// Change a topic's configs
+#[utoipa::path(patch, path = "/v1/topics/{topic}/configs", tag = "topics", params(TopicPath),
+    request_body = TopicConfigChanges,
+    responses((status = OK, description = "The configs after the change.", body = TopicConfigs)))]
+async fn change_topic_configs(
+    caller: Caller,
+    Path(path): Path<TopicPath>,
+    Json(TopicConfigChanges { set, reset }): Json<TopicConfigChanges>,
+) -> Result<Json<TopicConfigs>, Problem> {
+    let mut changes: BTreeMap<_, _> = reset.unwrap_or_default().into_iter().map(|name| (name, None)).collect();
+    changes.extend(set.unwrap_or_default().into_iter().map(|(name, value)| (name, Some(value))));
+    Ok(Json(caller.client().admin().topic_configs().alter(path.topic, changes).await?.into()))
 }
 
 /// Permanently delete a topic and its records

@@ -73,6 +73,33 @@ impl From<v1::TopicConfig> for TopicSettings {
     }
 }
 
+/// A topic's settings under the names of Kafka's topic configs.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct TopicConfigs {
+    /// By name.
+    pub configs: Vec<TopicConfig>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct TopicConfig {
+    pub name: String,
+    pub value: String,
+    /// Whether the topic does not set it.
+    pub is_default: bool,
+    /// Whether the value has no effect.
+    pub ignored: bool,
+}
+
+impl From<Vec<ops::TopicConfigEntry>> for TopicConfigs {
+    fn from(entries: Vec<ops::TopicConfigEntry>) -> Self {
+        let view = |entry: ops::TopicConfigEntry| {
+            let ops::TopicConfigEntry { name, value, is_default, ignored, .. } = entry;
+            TopicConfig { name, value, is_default, ignored }
+        };
+        Self { configs: entries.into_iter().map(view).collect() }
+    }
+}
+
 /// One partition as its leader sees it.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Partition {

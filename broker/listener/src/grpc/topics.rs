@@ -1,13 +1,15 @@
-//! The `Topics` service of `busbar.ops.v1`: translates requests about a topic's partitions and their Raft groups.
+//! The `Topics` service of `busbar.ops.v1`: translates requests about a topic's partitions, Raft groups and configs.
 
 use std::sync::Arc;
 
 use busbar_broker::service::{Broker, validate};
 use busbar_machine::catalog::{Growth, NewTopic};
 use busbar_proto::{
+    Refusal, TopicName,
     ops::{
-        CreateTopicRequest, GetPartitionCountsRequest, GetPartitionCountsResponse, GrowTopicRequest, GrowTopicResponse,
-        ListPartitionSetsRequest, ListPartitionSetsResponse,
+        AlterTopicConfigsRequest, CreateConfiguredTopicRequest, CreateTopicRequest, DescribeTopicConfigsRequest,
+        GetPartitionCountsRequest, GetPartitionCountsResponse, GrowTopicRequest, GrowTopicResponse,
+        ListPartitionSetsRequest, ListPartitionSetsResponse, TopicConfigList,
         topics_server::{Topics, TopicsServer},
     },
     v1::CreateTopicResponse,
@@ -15,9 +17,10 @@ use busbar_proto::{
 use tonic::{Request, Response, Status};
 
 use super::{admin_read::AdminRead, convert};
+use crate::kafka::topic_configs;
 
-/// A request holds at most a topic's name and a few numbers.
-const REQUEST_BYTES_MAX: usize = 4 << 10;
+/// A request holds at most a topic's name, a few numbers and its configs.
+const REQUEST_BYTES_MAX: usize = 16 << 10;
 
 pub(super) fn server(broker: Arc<Broker>) -> TopicsServer<TopicsService> {
     TopicsServer::new(TopicsService { broker }).max_decoding_message_size(REQUEST_BYTES_MAX)
@@ -34,11 +37,37 @@ impl Topics for TopicsService {
         request: Request<CreateTopicRequest>,
     ) -> Result<Response<CreateTopicResponse>, Status> {
         let (context, request) = convert::split(request);
-        let (topic, raft_groups) = (request.topic.unwrap_or_default(), chosen(request.raft_groups));
-        let (name, config) = (validate::topic_name(&topic.name)?, convert::topic_config(topic.config.as_ref())?);
-        let wanted = NewTopic { partitions: topic.partitions, config, raft_groups, ..NewTopic::default() };
+        let (name, wanted) = new_topic(request)?;
         let created = self.broker.topics.create_with(&context, name, wanted).await?;
         Ok(Response::new(CreateTopicResponse { topic: Some(created) }))
+    }
+
+    async fn create_configured_topic(
+        &self,
+        request: Request<CreateConfiguredTopicRequest>,
+    ) -> Result<Response<CreateTopicResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let (name, wanted) = new_topic(request.create.unwrap_or_default())?;
+        let wanted = topic_configs::configure(&self.broker, wanted, &request.configs)?;
+        let created = self.broker.topics.create_with(&context, name, wanted).await?;
+        Ok(Response::new(CreateTopicResponse { topic: Some(created) }))
+    }
+
+    async fn describe_topic_configs(
+        &self,
+        request: Request<DescribeTopicConfigsRequest>,
+    ) -> Result<Response<TopicConfigList>, Status> {
+        let read = AdminRead::begin(&self.broker, request.metadata()).await;
+        let (context, request) = convert::split(request);
+        read.respond(topic_configs::describe(&self.broker, &context, &request.name).await)
+    }
+
+    async fn alter_topic_configs(
+        &self,
+        request: Request<AlterTopicConfigsRequest>,
+    ) -> Result<Response<TopicConfigList>, Status> {
+        let (context, request) = convert::split(request);
+        Ok(Response::new(topic_configs::alter(&self.broker, &context, &request.name, &request.changes).await?))
     }
 
     async fn grow_topic(&self, request: Request<GrowTopicRequest>) -> Result<Response<GrowTopicResponse>, Status> {
@@ -71,6 +100,12 @@ impl Topics for TopicsService {
             response
         }))
     }
+}
+
+fn new_topic(request: CreateTopicRequest) -> Result<(TopicName, NewTopic), Refusal> {
+    let (topic, raft_groups) = (request.topic.unwrap_or_default(), chosen(request.raft_groups));
+    let (name, config) = (validate::topic_name(&topic.name)?, convert::topic_config(topic.config.as_ref())?);
+    Ok((name, NewTopic { partitions: topic.partitions, config, raft_groups, ..NewTopic::default() }))
 }
 
 /// 0 leaves the number of Raft groups to the node.

@@ -35,6 +35,7 @@ mod topics;
 
 use std::sync::Arc;
 
+pub(crate) use self::admin::configs::native as topic_configs;
 use self::call::Call;
 use busbar_broker::{
     service::Broker,

@@ -89,7 +89,8 @@ fn options_like(topic: &v1::Topic) -> TopicOptions {
         replicas: u32::try_from(replicas).unwrap_or(1).max(1),
         durability: Durability::Replicated,
         retention_ms: u64::try_from(RETENTION.as_millis()).ok(),
-        max_batch_bytes: topic.config.as_ref().map(|config| config.max_batch_bytes).filter(|&bytes| bytes > 0),
+        // Only a topic config can set a limit below 1 KiB.
+        max_batch_bytes: topic.config.as_ref().map(|config| config.max_batch_bytes).filter(|&bytes| bytes >= 1 << 10),
         ..TopicOptions::default()
     }
 }

@@ -106,6 +106,8 @@ fn groups(fixture: &Fixture) -> Vec<Row> {
 fn administration(fixture: &Fixture) -> Vec<Row> {
     let id = || fixture.topic_id.clone();
     let shared = v1::CreateTopicRequest { name: "v".into(), partitions: 2, config: None };
+    let mut create = CreateTopicRequest::default();
+    create.topic = Some(shared.clone());
     rows! {
         "Admin/CreateTopic", "manage u", v1::CreateTopicRequest { name: "u".into(), partitions: 1 };
         "Admin/AlterTopic", "manage u", v1::AlterTopicRequest { name: "u".into(), retention_ms: Some(1) };
@@ -113,6 +115,10 @@ fn administration(fixture: &Fixture) -> Vec<Row> {
         "Admin/DeleteTopic", "manage u", v1::DeleteTopicRequest { name: "u".into() };
         "Topics/CreateTopic", "manage v", CreateTopicRequest { topic: Some(shared), raft_groups: 1 };
         "Admin/DeleteTopic", "manage v", v1::DeleteTopicRequest { name: "v".into() };
+        "Topics/CreateConfiguredTopic", "manage v", CreateConfiguredTopicRequest { create: Some(create) };
+        "Topics/AlterTopicConfigs", "manage v", AlterTopicConfigsRequest { name: "v".into() };
+        "Admin/DeleteTopic", "manage v", v1::DeleteTopicRequest { name: "v".into() };
+        "Topics/DescribeTopicConfigs", "publish t", DescribeTopicConfigsRequest { name: "t".into() };
         "Topics/ListPartitionSets", "publish t", ListPartitionSetsRequest { name: "t".into() };
         "Admin/DescribeTopic", "manage t", v1::DescribeTopicRequest { name: "t".into() };
         "Admin/ListTopics", "", v1::ListTopicsRequest {};

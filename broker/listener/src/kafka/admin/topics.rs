@@ -45,7 +45,8 @@ async fn create_one(call: &Call, topic: &CreatableTopic, validate_only: bool) ->
     let name = validate::topic_name(&topic.name).map_err(Failure::of_topic)?;
     let mut wanted = layout(topic, call.broker.config().kafka.default_partitions)?;
     let replicas = Some(wanted.config.replicas).filter(|&count| count > 0).unwrap_or_else(|| topics.default_replicas());
-    let mut configs = TopicConfigs::new(call.broker.config(), replicas);
+    let base = TopicConfig { replicas, ..TopicConfig::default() };
+    let mut configs = TopicConfigs::new(call.broker.config(), topics.feature_level(), base);
     let entries = topic.configs.iter().map(|entry| (entry.name.as_str(), entry.value.as_deref()));
     let config = configs.replace(entries).and_then(|()| configs.settings());
     let config = config.map_err(|refusal| Failure::of_topic_or(ErrorCode::INVALID_CONFIG, refusal))?;

@@ -1,14 +1,23 @@
 //! Kafka's topic configs: the type and the default of each, and what Busbar does with it.
 
-use busbar_broker::config::Config;
+use busbar_broker::{config::Config, partition::KAFKA_BATCH_BYTES_DEFAULT};
 use busbar_machine::catalog::{Durability, TopicConfig};
-use busbar_proto::limits;
 
 pub(super) const CLEANUP_POLICY: &str = "cleanup.policy";
 pub(super) const DELETE_RETENTION_MS: &str = "delete.retention.ms";
+pub(super) const MAX_COMPACTION_LAG_MS: &str = "max.compaction.lag.ms";
 pub(super) const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
+pub(super) const MIN_COMPACTION_LAG_MS: &str = "min.compaction.lag.ms";
+pub(super) const RETENTION_BY: &str = "busbar.retention.by";
 pub(super) const RETENTION_BYTES: &str = "retention.bytes";
 pub(super) const RETENTION_MS: &str = "retention.ms";
+pub(super) const TIMESTAMP_AFTER_MAX_MS: &str = "message.timestamp.after.max.ms";
+pub(super) const TIMESTAMP_BEFORE_MAX_MS: &str = "message.timestamp.before.max.ms";
+pub(super) const TIMESTAMP_TYPE: &str = "message.timestamp.type";
+
+// Values.
+pub(super) const LOG_APPEND_TIME: &str = "LogAppendTime";
+pub(super) const RECORD_TIME: &str = "record_time";
 
 /// The values that a config may have.
 #[derive(Clone, Copy)]
@@ -101,7 +110,7 @@ impl Key {
     pub(super) fn default(&self, node: &Config, topic: &TopicConfig) -> String {
         match self.name {
             DELETE_RETENTION_MS => node.compaction.delete_retention_ms.get().to_string(),
-            MAX_MESSAGE_BYTES => limits::BATCH_BYTES_DEFAULT.to_string(),
+            MAX_MESSAGE_BYTES => KAFKA_BATCH_BYTES_DEFAULT.to_string(),
             "min.insync.replicas" => (topic.replicas / 2 + 1).to_string(),
             "segment.bytes" => node.log.segment_bytes.get().min(i32::MAX as u64).to_string(),
             "min.cleanable.dirty.ratio" => (f64::from(node.compaction.dirty_percent) / 100.0).to_string(),
@@ -115,7 +124,6 @@ const NEVER: &str = "9223372036854775807";
 const CODECS: &[&str] = &["producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"];
 
 const AS_PRODUCED: &str = "batches are stored as the producer has compressed them";
-const ANY_TIMESTAMP: &str = "records keep the producer's timestamps, whatever they are";
 const COMPACTION: &str = "the nodes' compaction settings decide when a partition is compacted";
 const MOVES: &str = "the nodes' moves settings limit the copying of replicas";
 const NO_TIERS: &str = "all records stay on the nodes' disks";
@@ -124,7 +132,7 @@ const SYNCED: &str = "with durability fsync, a majority of the replicas syncs ea
 
 macro_rules! keys {
     ($($name:expr, $broker_name:literal, $kind:expr, $default:expr, $support:ident, $note:expr;)*) => {
-        /// Every topic config of Kafka 4, by name.
+        /// Every topic config of Kafka 4 and Busbar's own, by name.
         pub(super) const KEYS: &[Key] = {
             use Kind::{Boolean, Int, List, Long, Ratio, Text};
             &[$(Key {
@@ -140,6 +148,7 @@ macro_rules! keys {
 }
 
 keys! {
+    RETENTION_BY, "", Text(&["append_time", RECORD_TIME]), "append_time", Applied, "the time from which a record ages";
     CLEANUP_POLICY, "log.cleanup.policy", List, "delete", Applied, "whether retention, compaction or both apply";
     "compression.gzip.level", "compression.gzip.level", Int(-1), "-1", Ignored, AS_PRODUCED;
     "compression.lz4.level", "compression.lz4.level", Int(1), "9", Ignored, AS_PRODUCED;
@@ -154,14 +163,18 @@ keys! {
     "leader.replication.throttled.replicas", "", List, "", Ignored, MOVES;
     "local.retention.bytes", "log.local.retention.bytes", Long(-2), "-2", Ignored, NO_TIERS;
     "local.retention.ms", "log.local.retention.ms", Long(-2), "-2", Ignored, NO_TIERS;
-    "max.compaction.lag.ms", "log.cleaner.max.compaction.lag.ms", Long(1), NEVER, Ignored, COMPACTION;
-    MAX_MESSAGE_BYTES, "message.max.bytes", Int(0), "", Applied, "the largest batch; over 8 MiB acts as 8 MiB";
-    "message.timestamp.after.max.ms", "log.message.timestamp.after.max.ms", Long(0), NEVER, Fixed, ANY_TIMESTAMP;
-    "message.timestamp.before.max.ms", "log.message.timestamp.before.max.ms", Long(0), NEVER, Fixed, ANY_TIMESTAMP;
-    "message.timestamp.type", "log.message.timestamp.type", Text(&[]), "CreateTime", Fixed, ANY_TIMESTAMP;
+    MAX_COMPACTION_LAG_MS, "log.cleaner.max.compaction.lag.ms", Long(1), NEVER, Applied,
+        "an older record makes its partition due for compaction";
+    MAX_MESSAGE_BYTES, "message.max.bytes", Int(0), "", Applied, "the largest batch, up to 64 MiB";
+    TIMESTAMP_AFTER_MAX_MS, "log.message.timestamp.after.max.ms", Long(0), NEVER, Applied,
+        "how far a producer's timestamp may be ahead of the leader's clock";
+    TIMESTAMP_BEFORE_MAX_MS, "log.message.timestamp.before.max.ms", Long(0), NEVER, Applied,
+        "how far a producer's timestamp may be behind the leader's clock";
+    TIMESTAMP_TYPE, "log.message.timestamp.type", Text(&["CreateTime", LOG_APPEND_TIME]), "CreateTime", Applied,
+        "whether a record has the producer's time or the leader's";
     "min.cleanable.dirty.ratio", "log.cleaner.min.cleanable.ratio", Ratio, "", Ignored, COMPACTION;
-    "min.compaction.lag.ms", "log.cleaner.min.compaction.lag.ms", Long(0), "0", Fixed,
-        "compaction may remove a superseded record at any age";
+    MIN_COMPACTION_LAG_MS, "log.cleaner.min.compaction.lag.ms", Long(0), "0", Applied,
+        "compaction removes no younger record";
     "min.insync.replicas", "min.insync.replicas", Int(1), "", Quorum,
         "a batch is acknowledged when a majority of the replicas has it";
     "preallocate", "log.preallocate", Boolean, "false", Ignored, SEGMENTS;

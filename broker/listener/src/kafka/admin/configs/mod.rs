@@ -4,18 +4,20 @@
 //! |---|---|
 //! | `keys` | the table of Kafka's topic configs |
 //! | `topic` | one topic's configs, and the settings that they amount to |
+//! | `native` | the same configs for the native API |
 //! | `broker` | this node's configuration under Kafka's names |
 //!
 //! Invariant: a config is applied, refused, or stored and reported as ignored. None is dropped.
 
 mod broker;
 mod keys;
+pub(crate) mod native;
 pub(super) mod topic;
 
 use std::collections::BTreeSet;
 
 use self::{keys::Kind, topic::TopicConfigs};
-use busbar_broker::service::validate;
+use busbar_broker::service::{Broker, validate};
 use busbar_kafka::{
     ErrorCode,
     messages::{
@@ -28,7 +30,7 @@ use busbar_kafka::{
         list_config_resources::{ConfigResource, ListConfigResourcesRequest, ListConfigResourcesResponse},
     },
 };
-use busbar_machine::catalog::Access;
+use busbar_machine::catalog::{Access, Topic};
 use busbar_proto::Refusal;
 
 use super::{Failure, check_described, distinct, error_fields, for_each};
@@ -122,7 +124,7 @@ async fn entries(call: &Call, resource: &DescribeConfigsResource) -> Result<Vec<
     if resource.resource_type == TOPIC {
         validate::topic_name(name).map_err(Failure::of_topic)?;
         let topic = broker.topics.get(&call.context, name, |name| Access::DescribeTopic(name)).await;
-        return Ok(TopicConfigs::of(broker.config(), &topic.map_err(Failure::of_topic)?).entries().collect());
+        return Ok(configs_of(broker, &topic.map_err(Failure::of_topic)?).entries().collect());
     }
     if resource.resource_type == GROUP {
         let allowed = broker.authorizer.require(&call.context, Access::DescribeGroup(name)).await;
@@ -138,6 +140,10 @@ async fn entries(call: &Call, resource: &DescribeConfigsResource) -> Result<Vec<
         BROKER => Err(Failure::invalid_request(format!("this is node {id}: ask each node for its own configs"))),
         other => Err(no_configs(other)),
     }
+}
+
+fn configs_of<'a>(broker: &'a Broker, topic: &Topic) -> TopicConfigs<'a> {
+    TopicConfigs::of(broker.config(), broker.topics.feature_level(), topic)
 }
 
 fn no_configs(resource_type: i8) -> Failure {
@@ -250,12 +256,12 @@ async fn alter(
         });
     }
     let altered = broker.topics.reconfigure(&call.context, name, validate_only, |topic| {
-        let mut configs = TopicConfigs::of(broker.config(), topic);
+        let mut configs = configs_of(broker, topic);
         edit(&mut configs)?;
         Ok((configs.settings()?, configs.overrides().clone()))
     });
     let topic = altered.await.map_err(|refusal| Failure::of_topic_or(ErrorCode::INVALID_CONFIG, refusal))?;
-    Ok(report_ignored(name, &TopicConfigs::of(broker.config(), &topic), validate_only))
+    Ok(report_ignored(name, &configs_of(broker, &topic), validate_only))
 }
 
 fn result_fields(altered: Result<Option<String>, Failure>) -> (ErrorCode, Option<String>) {

@@ -4,19 +4,20 @@
 //! through the native API shows here too.
 
 use busbar_broker::config::Config;
-use busbar_machine::catalog::{Cleanup, Durability, Properties, Topic, TopicConfig};
+use busbar_machine::catalog::{Cleanup, Durability, FeatureLevel, Properties, TimeConfig, Topic, TopicConfig};
 use busbar_proto::{Reason, Refusal, limits};
 
 use super::{
     Entry, Source,
     keys::{
-        CLEANUP_POLICY, DELETE_RETENTION_MS, KEYS, Key, Kind, MAX_MESSAGE_BYTES, RETENTION_BYTES, RETENTION_MS,
-        Support, items,
+        CLEANUP_POLICY, DELETE_RETENTION_MS, KEYS, Key, Kind, LOG_APPEND_TIME, MAX_COMPACTION_LAG_MS,
+        MAX_MESSAGE_BYTES, MIN_COMPACTION_LAG_MS, RECORD_TIME, RETENTION_BY, RETENTION_BYTES, RETENTION_MS, Support,
+        TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_BEFORE_MAX_MS, TIMESTAMP_TYPE, items,
     },
 };
 use crate::kafka::admin::quoted;
 
-/// A read-only config that lists those which are set and have no effect. Tools show it beside them.
+/// A read-only config that lists those which are set and have no effect.
 const IGNORED_CONFIGS: &str = "busbar.ignored.configs";
 /// The longest value. Lists of throttled replicas are the only long ones.
 const VALUE_BYTES_MAX: usize = 1 << 10;
@@ -24,6 +25,7 @@ const VALUE_BYTES_MAX: usize = 1 << 10;
 /// The configs that are set for one topic.
 pub(in crate::kafka::admin) struct TopicConfigs<'a> {
     node: &'a Config,
+    level: FeatureLevel,
     /// Supplies the replica count and the durability, which no config changes.
     base: TopicConfig,
     overrides: Properties,
@@ -31,14 +33,22 @@ pub(in crate::kafka::admin) struct TopicConfigs<'a> {
 
 impl<'a> TopicConfigs<'a> {
     /// Those of a new topic.
-    pub(in crate::kafka::admin) fn new(node: &'a Config, replicas: u32) -> Self {
-        Self { node, base: TopicConfig { replicas, ..TopicConfig::default() }, overrides: Properties::new() }
+    pub(in crate::kafka::admin) fn new(node: &'a Config, level: FeatureLevel, config: TopicConfig) -> Self {
+        Self::agreeing(node, level, config, Properties::new())
     }
 
-    pub(super) fn of(node: &'a Config, topic: &Topic) -> Self {
-        let mut configs = Self { node, base: topic.config, overrides: topic.properties.clone() };
+    pub(super) fn of(node: &'a Config, level: FeatureLevel, topic: &Topic) -> Self {
+        Self::agreeing(node, level, topic.config, topic.properties.clone())
+    }
+
+    fn agreeing(node: &'a Config, level: FeatureLevel, base: TopicConfig, mut overrides: Properties) -> Self {
+        // An empty policy deletes nothing, so it no longer holds once the native API has set a retention.
+        if base.retention_bytes.or(base.retention_ms).is_some() {
+            overrides.retain(|name, value| name != CLEANUP_POLICY || !value.is_empty());
+        }
+        let mut configs = Self { node, level, base, overrides };
         let stated = as_configs(&configs.settings().unwrap_or_default());
-        for ((name, actual), (_, stated)) in as_configs(&topic.config).into_iter().zip(stated) {
+        for ((name, actual), (_, stated)) in as_configs(&base).into_iter().zip(stated) {
             match actual {
                 _ if actual == stated => None,
                 Some(value) => configs.overrides.insert(name.to_owned(), value),
@@ -76,6 +86,9 @@ impl<'a> TopicConfigs<'a> {
         let normalized = key.kind.normalize(value);
         let value =
             normalized.map_err(|wanted| invalid(format!("{name} is {}: it must be {wanted}", quoted(value))))?;
+        if name == MAX_MESSAGE_BYTES && value.parse().is_ok_and(|bytes: u32| bytes > limits::BATCH_BYTES_MAX) {
+            return Err(invalid(format!("{name} is {value}: it may be at most {} (64 MiB)", limits::BATCH_BYTES_MAX)));
+        }
         let (default, replicas) = (key.default(self.node, &self.base), self.base.replicas);
         let is_honoured = match key.support {
             Support::Applied | Support::Ignored => true,
@@ -118,42 +131,67 @@ impl<'a> TopicConfigs<'a> {
 
     /// The settings that the configs amount to.
     pub(in crate::kafka::admin) fn settings(&self) -> Result<TopicConfig, Refusal> {
-        let cleanup = cleanup(self.overrides.get(CLEANUP_POLICY).map_or("delete", String::as_str))?;
+        let policy = self.overrides.get(CLEANUP_POLICY).map_or("delete", String::as_str);
+        let (cleanup, deletes) = (cleanup(policy)?, items(policy).any(|item| item == "delete"));
         // A negative number is no limit.
         let number = |name| self.overrides.get(name).and_then(|value| value.parse::<u64>().ok());
-        // As in Kafka, retention may be set on a topic that only compacts, and has no effect there.
-        let retention = |name| number(name).filter(|_| cleanup != Cleanup::Compact).map(|limit| limit.max(1));
-        let batch_bytes = number(MAX_MESSAGE_BYTES).map(|bytes| bytes.min(limits::BATCH_BYTES_MAX.into()) as u32);
+        // As in Kafka, retention may be set on a topic that does not delete, and has no effect there.
+        let retention = |name| number(name).filter(|_| deletes).map(|limit| limit.max(1));
+        let batch_bytes = number(MAX_MESSAGE_BYTES).map(|bytes| bytes.clamp(1, self.batch_bytes_max().into()) as u32);
+        let finite = |name| number(name).filter(|&ms| ms < i64::MAX.unsigned_abs());
+        let is = |name: &str, wanted: &str| self.overrides.get(name).is_some_and(|value| value == wanted);
+        let times = TimeConfig {
+            stamps_append_time: is(TIMESTAMP_TYPE, LOG_APPEND_TIME),
+            retains_by_record_time: is(RETENTION_BY, RECORD_TIME),
+            timestamp_before_max_ms: finite(TIMESTAMP_BEFORE_MAX_MS),
+            timestamp_after_max_ms: finite(TIMESTAMP_AFTER_MAX_MS),
+            min_compaction_lag_ms: number(MIN_COMPACTION_LAG_MS).filter(|&ms| ms > 0),
+            max_compaction_lag_ms: finite(MAX_COMPACTION_LAG_MS).filter(|_| !self.defers()),
+        };
         let config = TopicConfig {
             cleanup,
             retention_bytes: retention(RETENTION_BYTES),
             retention_ms: retention(RETENTION_MS),
             max_batch_bytes: batch_bytes.unwrap_or(limits::BATCH_BYTES_DEFAULT),
             delete_retention_ms: number(DELETE_RETENTION_MS),
+            times,
             ..self.base
         };
-        config.validate().map_err(|refusal| invalid(refusal.message.replace("max_batch_bytes", MAX_MESSAGE_BYTES)))?;
+        config.validate()?;
         Ok(config)
+    }
+
+    /// Whether a large batch limit and a maximum compaction lag are only stored, as release 0.2.0 does. The catalog
+    /// applies them at level 5. Below level 3 the proposal waits for a higher one, which in a new cluster is the newest.
+    fn defers(&self) -> bool {
+        (FeatureLevel::V3..FeatureLevel::V5).contains(&self.level)
+    }
+
+    fn batch_bytes_max(&self) -> u32 {
+        if self.defers() { limits::ORDINARY_BATCH_BYTES_MAX } else { limits::BATCH_BYTES_MAX }
     }
 
     /// The names of the configs whose values are not in force, as a list.
     pub(super) fn ignored(&self) -> Option<String> {
         let is_ignored = |key: &Key, value: &str| match key.name {
-            MAX_MESSAGE_BYTES => value.parse().is_ok_and(|bytes: u32| bytes > limits::BATCH_BYTES_MAX),
+            MAX_MESSAGE_BYTES => value.parse().is_ok_and(|bytes: u32| bytes > self.batch_bytes_max()),
+            MAX_COMPACTION_LAG_MS => self.defers() && value != key.default(self.node, &self.base),
             _ => key.support == Support::Ignored && value != key.default(self.node, &self.base),
         };
         let ignored = KEYS.iter().filter(|key| self.overrides.get(key.name).is_some_and(|it| is_ignored(key, it)));
         Some(ignored.map(|key| key.name).collect::<Vec<_>>().join(",")).filter(|names| !names.is_empty())
     }
 
-    /// Every config, set or not.
+    /// Every config of Kafka, and Busbar's own if it is set.
     pub(in crate::kafka::admin) fn entries(&self) -> impl Iterator<Item = Entry> {
-        // Not a config of the topic, so that tools which copy those leave it out; not a default, so that they show it.
+        // Marked as a default, so that tools which copy or compare a topic's configs leave it out.
         let ignored = self.ignored().map(|names| Entry {
+            source: Source::Default,
             note: "the configs of this topic whose values are not in force",
             ..Entry::read_only(IGNORED_CONFIGS, Kind::List, Some(names))
         });
-        ignored.into_iter().chain(KEYS.iter().map(|key| {
+        let keys = KEYS.iter().filter(|key| key.name != RETENTION_BY || self.overrides.contains_key(key.name));
+        ignored.into_iter().chain(keys.map(|key| {
             let (set, default) = (self.overrides.get(key.name), key.default(self.node, &self.base));
             Entry {
                 name: key.name,
@@ -170,7 +208,8 @@ impl<'a> TopicConfigs<'a> {
 }
 
 /// The configs that say the same as `config`; `None` for a default.
-fn as_configs(config: &TopicConfig) -> [(&'static str, Option<String>); 5] {
+fn as_configs(config: &TopicConfig) -> [(&'static str, Option<String>); 11] {
+    let times = &config.times;
     let text = |number: Option<u64>| number.map(|number| number.min(i64::MAX as u64).to_string());
     let policy = match config.cleanup {
         Cleanup::Delete => None,
@@ -184,6 +223,12 @@ fn as_configs(config: &TopicConfig) -> [(&'static str, Option<String>); 5] {
         (MAX_MESSAGE_BYTES, text(batch_bytes.map(u64::from))),
         (RETENTION_BYTES, text(config.retention_bytes)),
         (RETENTION_MS, text(config.retention_ms)),
+        (RETENTION_BY, times.retains_by_record_time.then(|| RECORD_TIME.to_owned())),
+        (TIMESTAMP_TYPE, times.stamps_append_time.then(|| LOG_APPEND_TIME.to_owned())),
+        (TIMESTAMP_BEFORE_MAX_MS, text(times.timestamp_before_max_ms)),
+        (TIMESTAMP_AFTER_MAX_MS, text(times.timestamp_after_max_ms)),
+        (MIN_COMPACTION_LAG_MS, text(times.min_compaction_lag_ms)),
+        (MAX_COMPACTION_LAG_MS, text(times.max_compaction_lag_ms)),
     ]
 }
 
@@ -192,8 +237,8 @@ fn cleanup(policy: &str) -> Result<Cleanup, Refusal> {
     match (items(policy).all(|item| matches!(item, "compact" | "delete")), has("compact"), has("delete")) {
         (true, true, true) => Ok(Cleanup::Both),
         (true, true, false) => Ok(Cleanup::Compact),
-        (true, false, true) => Ok(Cleanup::Delete),
-        _ => Err(invalid(format!("{CLEANUP_POLICY} is {}: it must list compact, delete or both", quoted(policy)))),
+        (true, false, _) => Ok(Cleanup::Delete),
+        _ => Err(invalid(format!("{CLEANUP_POLICY} is {}: it may list compact and delete", quoted(policy)))),
     }
 }
 
@@ -203,4 +248,63 @@ fn find(name: &str) -> Result<&'static Key, Refusal> {
 
 fn invalid(message: String) -> Refusal {
     Refusal::new(Reason::InvalidArgument, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The settings and the ignored names. Also checks that the configs are shown again as they were set.
+    fn set(level: FeatureLevel, text: &str) -> Result<(TopicConfig, Option<String>), Refusal> {
+        let node = Config::default();
+        let mut configs = TopicConfigs::new(&node, level, TopicConfig::default());
+        text.split(' ')
+            .filter_map(|pair| pair.split_once('='))
+            .try_for_each(|(name, value)| configs.set(name, value))?;
+        let settings = configs.settings()?;
+        assert_eq!(
+            TopicConfigs::agreeing(&node, level, settings, configs.overrides.clone()).overrides,
+            configs.overrides
+        );
+        assert_eq!(TopicConfigs::new(&node, level, settings).settings(), Ok(settings));
+        Ok((settings, configs.ignored()))
+    }
+
+    #[test]
+    fn each_time_config_has_its_setting() {
+        let text = "message.timestamp.type=LogAppendTime busbar.retention.by=record_time min.compaction.lag.ms=3 \
+                    max.compaction.lag.ms=4 message.timestamp.before.max.ms=0 message.timestamp.after.max.ms=2";
+        let times = TimeConfig {
+            stamps_append_time: true,
+            retains_by_record_time: true,
+            timestamp_before_max_ms: Some(0),
+            timestamp_after_max_ms: Some(2),
+            min_compaction_lag_ms: Some(3),
+            max_compaction_lag_ms: Some(4),
+        };
+        assert_eq!(set(FeatureLevel::V5, text), Ok((TopicConfig { times, ..TopicConfig::default() }, None)));
+        assert!(set(FeatureLevel::V5, "min.compaction.lag.ms=5 max.compaction.lag.ms=4").is_err());
+    }
+
+    #[test]
+    fn a_batch_limit_is_kept_or_refused() {
+        for (bytes, want) in [(0, Some(1)), (100, Some(100)), (64 << 20, Some(64 << 20)), ((64 << 20) + 1, None)] {
+            let settings = set(FeatureLevel::V5, &format!("max.message.bytes={bytes}"));
+            assert_eq!(settings.ok().map(|(config, _)| config.max_batch_bytes), want);
+        }
+    }
+
+    #[test]
+    fn what_release_0_2_accepts_needs_no_higher_level() {
+        let text = "max.message.bytes=10000000 max.compaction.lag.ms=4 min.compaction.lag.ms=0 \
+                    message.timestamp.type=CreateTime message.timestamp.after.max.ms=9223372036854775807";
+        let (config, ignored) = set(FeatureLevel::V4, text).unwrap();
+        assert!(!config.needs_level_5());
+        assert_eq!(ignored.as_deref(), Some("max.compaction.lag.ms,max.message.bytes"));
+    }
+
+    #[test]
+    fn an_empty_cleanup_policy_keeps_everything() {
+        assert_eq!(set(FeatureLevel::V5, "cleanup.policy= retention.ms=5"), Ok((TopicConfig::default(), None)));
+    }
 }

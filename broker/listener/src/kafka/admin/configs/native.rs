@@ -1,0 +1,68 @@
+//! Topic configs for the native API, with the names and the rules that they have in Kafka's protocol.
+
+use busbar_broker::service::{Broker, RequestContext};
+use busbar_machine::catalog::{Access, NewTopic, TopicConfig};
+use busbar_proto::{
+    Refusal,
+    ops::{TopicConfigChange, TopicConfigEntry, TopicConfigList},
+};
+
+use super::{Entry, Source, configs_of, keys::items, report_ignored, topic::TopicConfigs};
+
+/// `wanted` with these configs, which override its settings.
+pub(crate) fn configure(broker: &Broker, wanted: NewTopic, changes: &[TopicConfigChange]) -> Result<NewTopic, Refusal> {
+    let asked = wanted.config.replicas;
+    let replicas = if asked > 0 { asked } else { broker.topics.default_replicas() };
+    let base = TopicConfig { replicas, ..wanted.config };
+    let mut configs = TopicConfigs::new(broker.config(), broker.topics.feature_level(), base);
+    apply(changes, &mut configs)?;
+    let config = TopicConfig { replicas: asked, ..configs.settings()? };
+    Ok(NewTopic { config, properties: configs.overrides().clone(), ..wanted })
+}
+
+pub(crate) async fn describe(
+    broker: &Broker,
+    context: &RequestContext,
+    name: &str,
+) -> Result<TopicConfigList, Refusal> {
+    let topic = broker.topics.get(context, name, |name| Access::DescribeTopic(name)).await?;
+    Ok(list(&configs_of(broker, &topic)))
+}
+
+/// Makes all changes or none.
+pub(crate) async fn alter(
+    broker: &Broker,
+    context: &RequestContext,
+    name: &str,
+    changes: &[TopicConfigChange],
+) -> Result<TopicConfigList, Refusal> {
+    let altered = broker.topics.reconfigure(context, name, false, |topic| {
+        let mut configs = configs_of(broker, topic);
+        apply(changes, &mut configs)?;
+        Ok((configs.settings()?, configs.overrides().clone()))
+    });
+    let configs = configs_of(broker, &altered.await?);
+    report_ignored(name, &configs, false);
+    Ok(list(&configs))
+}
+
+fn apply(changes: &[TopicConfigChange], configs: &mut TopicConfigs<'_>) -> Result<(), Refusal> {
+    changes.iter().try_for_each(|change| match &change.value {
+        Some(value) => configs.set(&change.name, value),
+        None => configs.reset(&change.name),
+    })
+}
+
+fn list(configs: &TopicConfigs<'_>) -> TopicConfigList {
+    let ignored = configs.ignored().unwrap_or_default();
+    let convert = |entry: Entry| {
+        let mut wire = TopicConfigEntry::default();
+        wire.ignored = entry.is_ignored || items(&ignored).any(|name| name == entry.name);
+        wire.is_default = entry.source != Source::Topic;
+        (wire.name, wire.value) = (entry.name.to_owned(), entry.value.unwrap_or_default());
+        wire
+    };
+    let mut list = TopicConfigList::default();
+    list.configs = configs.entries().filter(|entry| !entry.is_read_only).map(convert).collect();
+    list
+}

@@ -1,0 +1,90 @@
+//! A topic's settings by name. The brokers know the names and check the values, so a new one needs no new client.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use busbar_proto::{ops, v1};
+use futures::TryFutureExt as _;
+
+use crate::{
+    TopicOptions,
+    cluster::{Call, Cluster, Repeat, rpc::Rpc},
+    error::ClientError,
+    placement::{change, explain_old_broker},
+};
+
+/// Reads and changes a topic's settings under the names of Kafka's topic configs; see
+/// [`Admin::topic_configs`](crate::Admin::topic_configs). It needs brokers of release 0.3.0. Cheap to clone.
+///
+/// ```no_run
+/// # async fn example(client: busbar_client::Client) -> Result<(), busbar_client::ClientError> {
+/// let change = ("message.timestamp.type".to_owned(), Some("LogAppendTime".to_owned()));
+/// client.admin().topic_configs().alter("orders", [change].into()).await?;
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct TopicConfigs {
+    cluster: Arc<Cluster>,
+}
+
+impl TopicConfigs {
+    pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
+        Self { cluster }
+    }
+
+    /// Like [`Placement::create_topic`](crate::Placement::create_topic), with configs, which override `options`.
+    ///
+    /// # Errors
+    /// Also: a config is unknown, or its value is refused.
+    pub async fn create_topic(
+        &self,
+        name: impl Into<String>,
+        options: TopicOptions,
+        raft_groups: u32,
+        configs: BTreeMap<String, String>,
+    ) -> Result<v1::Topic, ClientError> {
+        let mut request = ops::CreateConfiguredTopicRequest::default();
+        let create = request.create.get_or_insert_default();
+        (create.topic, create.raft_groups) = (Some(options.to_request(name.into())), raft_groups);
+        request.configs = configs.into_iter().map(|(name, value)| to_wire((name, Some(value)))).collect();
+        let lacking = || ClientError::Protocol("the topic was created, but the response lacks it".to_owned());
+        self.call(change("create a topic with configs"), &request).await?.topic.ok_or_else(lacking)
+    }
+
+    /// The configs of a topic, including the defaults, by name.
+    ///
+    /// # Errors
+    /// The topic does not exist.
+    pub async fn describe(&self, topic: impl Into<String>) -> Result<Vec<ops::TopicConfigEntry>, ClientError> {
+        let mut request = ops::DescribeTopicConfigsRequest::default();
+        request.name = topic.into();
+        let call = Call { what: "list topic configs", repeat: Repeat::Safe, timeout: self.cluster.request_timeout };
+        Ok(self.call(call, &request).await?.configs)
+    }
+
+    /// Makes all changes or none, and returns the topic's configs. `None` restores a default. A change of the retention
+    /// or the cleanup policy can permanently remove records.
+    ///
+    /// # Errors
+    /// The topic does not exist, a config is unknown, or its value is refused.
+    pub async fn alter(
+        &self,
+        topic: impl Into<String>,
+        changes: BTreeMap<String, Option<String>>,
+    ) -> Result<Vec<ops::TopicConfigEntry>, ClientError> {
+        let mut request = ops::AlterTopicConfigsRequest::default();
+        (request.name, request.changes) = (topic.into(), changes.into_iter().map(to_wire).collect());
+        Ok(self.call(change("change topic configs"), &request).await?.configs)
+    }
+
+    async fn call<R: Rpc>(&self, call: Call, request: &R) -> Result<R::Response, ClientError> {
+        self.cluster
+            .call(call, |channel| request.send(channel).map_err(|status| explain_old_broker(call, status)))
+            .await
+    }
+}
+
+fn to_wire((name, value): (String, Option<String>)) -> ops::TopicConfigChange {
+    let mut wire = ops::TopicConfigChange::default();
+    (wire.name, wire.value) = (name, value);
+    wire
+}
