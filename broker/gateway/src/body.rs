@@ -15,7 +15,7 @@ use crate::problem::Problem;
 
 /// The bytes of all request bodies that a node holds.
 const BUDGET_BYTES: usize = 64 << 20;
-/// Enough for the largest body at 5 Mbit/s.
+/// Enough for the largest body at 20 Mbit/s.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// So much of each request is not counted, so that large ones can't keep out the others. The limit on requests bounds
 /// the sum. A body up to this size is parsed in its own task.

@@ -6,11 +6,14 @@
 //! timeout: a publish that always left the queue after a short wait would never be admitted.
 
 use std::{
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 
-use busbar_proto::{LogIndex, Reason, Refusal, backoff::Backoff};
+use busbar_proto::{LogIndex, Reason, Refusal, backoff::Backoff, limits::ORDINARY_BATCH_BYTES_MAX};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError, watch};
 
@@ -18,6 +21,8 @@ use crate::{env::Clock, raft::AppliedState};
 
 /// How long a publish waits while its partition stores nothing.
 const STALL_TIMEOUT: Duration = Duration::from_millis(500);
+/// The same behind a large batch, which takes longer to store.
+const LARGE_STALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// The first and the longest wait of a publish that blocks other partitions. After a timeout, no such publish waits for
 /// twice the length of that wait.
 const WAIT_MIN: Duration = Duration::from_millis(250);
@@ -26,6 +31,9 @@ const WAIT_MAX: Duration = Duration::from_secs(4);
 /// Limits the bytes of one partition's publishes in flight.
 pub(crate) struct ByteBudget {
     budget: Arc<Semaphore>,
+    bytes: u32,
+    /// Whether the last publish that was admitted has a large batch.
+    is_last_large: AtomicBool,
     clock: Arc<dyn Clock>,
     /// The last applied index when a stall was detected. No publish waits until a later entry is applied.
     stalled_at: Mutex<Option<LogIndex>>,
@@ -66,7 +74,14 @@ impl ByteBudget {
     /// Creates a budget of `bytes`.
     pub(crate) fn new(bytes: usize, clock: Arc<dyn Clock>) -> Self {
         let next_wait = Mutex::new(WaitBackoff::new(clock.now()));
-        Self { budget: Arc::new(Semaphore::new(bytes)), clock, stalled_at: Mutex::default(), next_wait }
+        Self {
+            budget: Arc::new(Semaphore::new(bytes)),
+            bytes: bytes.try_into().unwrap_or(u32::MAX),
+            is_last_large: AtomicBool::new(false),
+            clock,
+            stalled_at: Mutex::default(),
+            next_wait,
+        }
     }
 
     /// Refuses all current and future waiters.
@@ -74,8 +89,20 @@ impl ByteBudget {
         self.budget.close();
     }
 
-    /// Waits for `bytes` of the budget and takes them. `applied` reports the partition's progress. Cancel safe.
+    /// Waits for `bytes` of the budget and takes them, or all of it if it is smaller. `applied` reports the partition's
+    /// progress. Cancel safe.
     pub(crate) async fn take(
+        &self,
+        bytes: u32,
+        blocks_other_partitions: bool,
+        applied: impl FnOnce() -> watch::Receiver<AppliedState>,
+    ) -> Result<OwnedSemaphorePermit, Refusal> {
+        let permit = self.acquire(bytes.min(self.bytes), blocks_other_partitions, applied).await?;
+        self.is_last_large.store(bytes > ORDINARY_BATCH_BYTES_MAX, Relaxed);
+        Ok(permit)
+    }
+
+    async fn acquire(
         &self,
         bytes: u32,
         blocks_other_partitions: bool,
@@ -113,10 +140,11 @@ impl ByteBudget {
         let permit = self.budget.clone().acquire_many_owned(bytes);
         tokio::pin!(permit);
         loop {
+            let patience = if self.is_last_large.load(Relaxed) { LARGE_STALL_TIMEOUT } else { STALL_TIMEOUT };
             tokio::select! {
                 biased;
                 permit = &mut permit => return permit.map_err(|_| stopping()),
-                change = tokio::time::timeout(STALL_TIMEOUT, applied.changed()) => match change {
+                change = tokio::time::timeout(patience, applied.changed()) => match change {
                     Ok(Ok(())) => {}
                     Ok(Err(_)) => return Err(stopping()),
                     Err(_) => {

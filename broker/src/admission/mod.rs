@@ -27,6 +27,7 @@
 //! | 8 | until an entry completes | publishes merge into larger entries |
 //! | 9 | unbounded | the Raft append waits |
 //!
+//! A batch that is larger than a budget takes all of it. At gate 2, messages above 16 MiB take turns.
 //! Before gate 4, a publish waits for the rate limits of policies (`quotas`, `service/publish_throttle.rs`).
 //! Before gate 5, [`disk_space`] refuses a publish with `DISK_FULL`, without waiting, if the disk is nearly full.
 

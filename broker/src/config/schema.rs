@@ -163,12 +163,12 @@ schema! {
     limits: Limits {
         /// Maximum bytes of accepted but unacknowledged publishes on this node. At the limit the node stops reading
         /// publish streams.
-        node_in_flight_bytes: ByteSize = ByteSize::mib(128), min ByteSize::new(2 * limits::BATCH_BYTES_MAX as u64);
+        node_in_flight_bytes: ByteSize = ByteSize::mib(128), min ByteSize::new(2 * limits::ORDINARY_BATCH_BYTES_MAX as u64);
         /// Maximum bytes of accepted but unacknowledged publishes for one partition, or all that share a Raft group.
-        partition_in_flight_bytes: ByteSize = ByteSize::mib(16), min ByteSize::new(limits::BATCH_BYTES_MAX as u64);
+        partition_in_flight_bytes: ByteSize = ByteSize::mib(16), min ByteSize::new(limits::ORDINARY_BATCH_BYTES_MAX as u64);
         /// Maximum memory for partially received requests. Near the limit the node closes the connections that are slow
         /// to send the rest.
-        unfinished_bytes: ByteSize = ByteSize::mib(128), min ByteSize::new(2 * limits::BATCH_BYTES_MAX as u64),
+        unfinished_bytes: ByteSize = ByteSize::mib(128), min ByteSize::new(2 * limits::ORDINARY_BATCH_BYTES_MAX as u64),
             alias partial_request_bytes;
         /// Maximum memory for responses, including read-ahead, that clients have not yet received. Near the limit the
         /// node closes the connections with the largest and oldest backlog.
@@ -212,8 +212,9 @@ schema! {
         consumer_session_timeout_ms: Millis = Millis::new(45_000), min Millis::new(limits::SESSION_TIMEOUT_MS_MIN);
         /// How often such a member sends a heartbeat. Keep it well below the session timeout.
         consumer_heartbeat_interval_ms: Millis = Millis::new(5_000), min Millis::new(10);
-        /// Maximum size of a request. The node closes a connection that announces a larger one.
-        request_bytes_max: ByteSize = ByteSize::mib(16), min ByteSize::mib(1);
+        /// Maximum size of a request, capped at `limits.unfinished_bytes`.
+        /// The node closes a connection that announces a larger one.
+        request_bytes_max: ByteSize = ByteSize::mib(100), min ByteSize::mib(1);
     }
 
     /// Moves of partitions, including those of drains and rebalances. Use the same values on all nodes.

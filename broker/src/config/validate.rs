@@ -150,11 +150,6 @@ impl Config {
             let rule = format!("{shortest} is more than kafka.session_timeout_max_ms ({longest})");
             errors.push(ConfigError::new("kafka.session_timeout_min_ms", rule));
         }
-        let (request, pool) = (self.kafka.request_bytes_max, self.limits.unfinished_bytes);
-        if self.listen.kafka_address.is_some() && request > pool {
-            let rule = format!("{request} is more than limits.unfinished_bytes ({pool})");
-            errors.push(ConfigError::new("kafka.request_bytes_max", rule));
-        }
     }
 
     fn validate_raft(&self, errors: &mut Vec<ConfigError>) {
@@ -195,9 +190,6 @@ impl Config {
         }
     }
 }
-
-// The largest entry must fit into a journal file of the schema's minimum size, 16 MiB.
-const _: () = assert!(limits::ENTRY_BYTES_MAX + (64 << 10) <= 16 << 20);
 
 fn unreachable(address: &HostPort) -> String {
     format!("{address} is not reachable: use a specific host and a port other than 0")

@@ -281,6 +281,7 @@ impl Reconciler {
                 claims: CatalogClaims::of(&self.node.catalog),
                 tasks: tasks.clone(),
                 node_budget: self.node.admission.node_budget.clone(),
+                node_budget_bytes: self.node.config.limits.node_in_flight_bytes.as_usize(),
                 inflight: self.node.admission.inflight.clone(),
                 opener: self.opener.clone(),
                 metrics: self.node.metrics.partition(spec.topic),

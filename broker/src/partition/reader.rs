@@ -45,6 +45,10 @@ impl Reader {
         Self { reads_thinned, ..self }
     }
 
+    pub(crate) fn replica(&self) -> &Replica {
+        &self.replica
+    }
+
     /// The offset of the next record it will return.
     pub fn next_offset(&self) -> Offset {
         self.cursor.offset()

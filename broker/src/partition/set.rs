@@ -19,7 +19,6 @@ use busbar_machine::{
 use busbar_proto::{
     GroupId, LogIndex, Offset, PartitionId, Reason, Refusal, TopicId,
     batch::{BatchHeader, ChunkedBatch},
-    limits,
 };
 use busbar_storage::ReadError;
 use bytes::Bytes;
@@ -49,8 +48,6 @@ use crate::{
 
 /// The most publishes queued for the sequencer. The budgets bound their bytes.
 const QUEUE_PUBLISHES: usize = 4096;
-/// The largest envelope (header digest and key digest) of a batch.
-const ENVELOPE_BYTES_MAX: usize = limits::DIGEST_BYTES_MAX + limits::KEY_DIGEST_BYTES_MAX;
 /// How long a publish may wait for admission before it is refused.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -78,6 +75,8 @@ pub struct SetOptions {
     pub tasks: Tasks,
     /// The node's budget of publish bytes in flight.
     pub node_budget: Arc<Semaphore>,
+    /// Its size.
+    pub node_budget_bytes: usize,
     /// The node's count of entries in flight.
     pub inflight: InflightLimiter,
     /// The node's access to the records of batches.
@@ -124,6 +123,7 @@ pub struct PartitionSet {
     clock: Arc<dyn Clock>,
     tasks: Tasks,
     node_budget: Arc<Semaphore>,
+    node_budget_bytes: u32,
     budget: ByteBudget,
     queue: Sender<Publish>,
 }
@@ -156,11 +156,11 @@ impl PartitionSet {
             opener,
             disk,
             is_quorum_disk_low: AtomicBool::new(false),
-            // The largest batch must fit together with its envelope, or it would never be admitted.
-            budget: ByteBudget::new(budget_bytes + ENVELOPE_BYTES_MAX, clock.clone()),
+            budget: ByteBudget::new(budget_bytes, clock.clone()),
             clock,
             tasks,
             node_budget,
+            node_budget_bytes: options.node_budget_bytes.try_into().unwrap_or(u32::MAX),
             queue,
         })
     }
@@ -326,6 +326,7 @@ impl PartitionSet {
     ) -> Result<[OwnedSemaphorePermit; 2], Refusal> {
         let group = self.budget.take(bytes, blocks_other_partitions, || self.group.machine().watch()).await?;
         // All groups share this budget, so blocking every stream is intended.
+        let bytes = bytes.min(self.node_budget_bytes);
         let node = self.node_budget.clone().acquire_many_owned(bytes).await.map_err(|_| stopping())?;
         Ok([group, node])
     }

@@ -139,6 +139,7 @@ impl World {
             claims: Arc::new(NoClaims),
             tasks: tasks.child(),
             node_budget: Arc::new(Semaphore::new(8 << 20)),
+            node_budget_bytes: 8 << 20,
             inflight: InflightLimiter::default(),
             opener: BatchOpener::new(tasks.child()),
             metrics: crate::telemetry::Metrics::new(Arc::new(SystemClock)).partition(TopicId::from_bytes([1; 16])),

@@ -68,7 +68,7 @@ pub use inspect::{Corruption, InspectedLog, Inspection};
 pub use journal::recovery::{DamagedEntry, RecoveryReport, TornTail};
 pub use log::GroupLog;
 pub use merge::MergePause;
-pub use options::{LogOptions, Threading};
+pub use options::{LogOptions, PAYLOAD_BYTES_MAX, Threading};
 pub use repair::scrub::{ScrubCursor, ScrubReport};
 pub use repair::{Damaged, RepairReport};
 pub use replica_tombstone::ReplicaTombstone;

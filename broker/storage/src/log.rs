@@ -15,6 +15,7 @@ use crate::error::{AppendError, RewriteError};
 use crate::group::Group;
 use crate::jobs::RewriteRequest;
 use crate::journal::queue::{Op, Pending};
+use crate::options::PAYLOAD_BYTES_MAX;
 use crate::segment::directory;
 use crate::shared::Core;
 use crate::types::{Entry, FlushCallback, GroupId, LogState, Position, RewriteFn, RewriteReport, SegmentInfo, Vote};
@@ -106,7 +107,7 @@ impl GroupLog {
         let core = &self.core;
         let mut inner = self.group.inner.lock();
         self.check_alive(inner.removed)?;
-        inner.check_append(self.group.id, &entries, core.options.max_payload_bytes())?;
+        inner.check_append(self.group.id, &entries, PAYLOAD_BYTES_MAX)?;
         core.cache.added(inner.push(&entries));
         let pending = Pending::new(&self.group, Op::Entries(entries), inner.epoch);
         self.enqueue(Pending { done, sync, ..pending })

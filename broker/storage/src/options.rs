@@ -5,6 +5,9 @@ use std::time::Duration;
 
 use crate::error::OpenError;
 
+/// Largest payload of one entry.
+pub const PAYLOAD_BYTES_MAX: usize = 80 << 20;
+
 /// How the journal writer and maintenance are run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Threading {
@@ -17,9 +20,9 @@ pub enum Threading {
 /// The sizes and rate limits of a [`crate::LogEngine`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogOptions {
-    /// Size of one journal file. Default 32 MiB, at least 64 KiB, a multiple of 4 KiB. An entry may take three quarters
-    /// of it; the rest is reserved for the groups' hard states. When hundreds of groups write at once, new files are up
-    /// to four times as large.
+    /// Size of one journal file. Default 32 MiB, at least 64 KiB, a multiple of 4 KiB. The groups' hard states may take
+    /// a quarter of it. A file is enlarged for an entry that does not fit. When hundreds of groups write at once, new
+    /// files are up to four times as large.
     pub file_bytes: u64,
     /// Journal files the ring starts with. Default 2, at least 1.
     pub files_min: usize,
@@ -117,7 +120,7 @@ impl LogOptions {
         (self.files_max / 4).max(2)
     }
 
-    /// Largest payload of one entry, in bytes.
+    /// Largest payload that is sure to fit into a journal file of the usual size.
     pub fn max_payload_bytes(&self) -> usize {
         usize::try_from(self.file_bytes / 4 * 3).unwrap_or(usize::MAX)
     }

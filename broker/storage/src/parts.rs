@@ -20,6 +20,7 @@ use crate::frame::HEADER;
 use crate::group::Group;
 use crate::group::slots::Slot;
 use crate::log::GroupLog;
+use crate::options::PAYLOAD_BYTES_MAX;
 use crate::read::{check_readable, read_disk};
 use crate::segment::file::Segment;
 use crate::segment::positions;
@@ -167,7 +168,7 @@ impl PartReader {
         let frames = positions::read(&*self.core.vfs, segment, wanted.iter().map(|(part, _)| part.index));
         let place = |((part, _), frame): (&Wanted, Option<u64>)| {
             let start = frame.filter(|_| part.index <= end.last.index)? + HEADER as u64;
-            let len = end.bytes.checked_sub(start)?.min(self.core.options.max_payload_bytes() as u64);
+            let len = end.bytes.checked_sub(start)?.min(PAYLOAD_BYTES_MAX as u64);
             Some(range_at(part, start, len))
         };
         let places = wanted.iter().zip(frames).map(place).collect();

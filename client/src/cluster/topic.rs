@@ -71,6 +71,11 @@ impl TopicView {
         self.changes > 0
     }
 
+    /// The least credit for a partition: one batch, unless it is large. Any credit is enough to get that.
+    pub(crate) fn credit_bytes_min(&self) -> usize {
+        self.batch_bytes_max.min(limits::ORDINARY_BATCH_BYTES_MAX as usize)
+    }
+
     pub(crate) fn partitions(&self) -> u32 {
         self.leaders.len() as u32
     }

@@ -75,7 +75,7 @@ impl ConsumerBuilder {
     }
 
     /// The limit on bytes received and not read yet, over all partitions. Each gets an equal share, but at least the
-    /// topic's largest batch size. Default 8 MiB.
+    /// topic's largest batch size, up to 8 MiB. Default 8 MiB.
     pub fn credit_bytes(mut self, credit_bytes: usize) -> Self {
         self.credit_bytes = credit_bytes;
         self
@@ -122,9 +122,9 @@ impl ConsumerBuilder {
                 // A partition that does not exist is refused below.
                 topic.has_partition(&cluster, highest).await;
             }
-            let (count, batch_bytes_max) = {
+            let (count, credit_bytes_min) = {
                 let view = topic.view();
-                (view.partitions(), view.batch_bytes_max)
+                (view.partitions(), view.credit_bytes_min())
             };
             let all = partitions.is_none().then_some(AllPartitions { count, credit_bytes, on_loss });
             let chosen = partitions.unwrap_or_else(|| (0..count).collect());
@@ -145,7 +145,7 @@ impl ConsumerBuilder {
                 StartAt::Earliest | StartAt::Latest | StartAt::Offset(_) => None,
             });
             let since_ms = since_ms.collect();
-            let window = (credit_bytes / chosen.len()).max(batch_bytes_max) as u64;
+            let window = (credit_bytes / chosen.len()).max(credit_bytes_min) as u64;
             let subscriptions = chosen.iter().map(|partition| {
                 let start = starts.get(partition).copied().unwrap_or(from);
                 Subscription::new(PartitionId::new(*partition), start, on_loss, window)

@@ -24,10 +24,10 @@ impl AllPartitions {
         let mut metadata = core.topic.subscribe();
         loop {
             let grown = metadata.wait_for(|view| view.partitions() > self.count).await;
-            let Ok((count, batch_bytes_max)) = grown.map(|view| (view.partitions(), view.batch_bytes_max)) else {
+            let Ok((count, credit_bytes_min)) = grown.map(|view| (view.partitions(), view.credit_bytes_min())) else {
                 return;
             };
-            let window = (self.credit_bytes / count as usize).max(batch_bytes_max) as u64;
+            let window = (self.credit_bytes / count as usize).max(credit_bytes_min) as u64;
             core.resize(window);
             for partition in (self.count..count).map(PartitionId::new) {
                 let subscription = Subscription::new(partition, StartAt::Offset(0), self.on_loss, window);

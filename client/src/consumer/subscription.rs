@@ -266,7 +266,7 @@ impl Subscription {
             return Err(MessageError::NotOpen);
         };
         let left = self.granted.saturating_sub_unsigned(bytes);
-        if left < -(limits::MESSAGE_BYTES_MAX as i64) {
+        if left < -(limits::BATCH_MESSAGE_BYTES_MAX as i64) {
             return Err(MessageError::OverCredit { bytes, credit: self.granted });
         }
         let mut next = Offset::new(next);

@@ -196,6 +196,9 @@ async fn create(cluster: &Arc<Cluster>, origin: &str, name: &str) -> Result<(), 
         0 => limits::BATCH_BYTES_DEFAULT,
         bytes => bytes,
     };
+    // The cluster may not allow large batches, unless the origin has them.
+    let is_large = batch_bytes > limits::ORDINARY_BATCH_BYTES_MAX;
+    let allowed = if is_large { limits::BATCH_BYTES_MAX } else { limits::ORDINARY_BATCH_BYTES_MAX };
     let options = TopicOptions {
         partitions: topic.partitions.len() as u32,
         replicas: config.replicas.max(1),
@@ -203,7 +206,7 @@ async fn create(cluster: &Arc<Cluster>, origin: &str, name: &str) -> Result<(), 
         retention_bytes: None,
         retention_ms: None,
         cleanup: Cleanup::Delete,
-        max_batch_bytes: Some((batch_bytes + METADATA_BYTES as u32).min(limits::BATCH_BYTES_MAX)),
+        max_batch_bytes: Some((batch_bytes + METADATA_BYTES as u32).min(allowed)),
     };
     match Admin::new(cluster.clone()).create_topic(name, options).await {
         Err(error) if error.reason() == Some(Reason::TopicExists) => Ok(()),

@@ -51,8 +51,8 @@ impl PartitionOpener {
         for core in self.member.cores.lock().await.values() {
             // A separate statement, or the view would stay locked while each subscription is locked. Subscriptions take
             // the two locks in the opposite order.
-            let batch_bytes_max = core.topic.view().batch_bytes_max as u64;
-            core.resize(self.share.max(batch_bytes_max));
+            let credit_bytes_min = core.topic.view().credit_bytes_min() as u64;
+            core.resize(self.share.max(credit_bytes_min));
         }
         let open = |(owned, assigned)| self.open_one(owned, assigned);
         stream::iter(added).for_each_concurrent(None, open).await;
@@ -94,7 +94,7 @@ impl PartitionOpener {
                 (offset, State::fresh(offset), 0)
             }
         };
-        let bytes_max = self.share.max(core.topic.view().batch_bytes_max as u64);
+        let bytes_max = self.share.max(core.topic.view().credit_bytes_min() as u64);
         let by_key = self.member.by_key.load(Ordering::Acquire);
         let policy = Policy { bytes_max: bytes_max as usize, by_key, ..self.member.options.policy };
         let mut window = Window::new(policy, offset, state, record_time_ms);

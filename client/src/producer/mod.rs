@@ -368,7 +368,7 @@ impl Producer {
     }
 
     /// The topic's batch limit in bytes.
-    pub(crate) fn batch_bytes_max(&self) -> usize {
+    pub fn batch_bytes_max(&self) -> usize {
         self.handle.core.batch_bytes_max()
     }
 

@@ -314,9 +314,10 @@ async fn invalid_requests_are_refused_with_a_reason() -> anyhow::Result<()> {
     let outcome = wire::publish(&address, request).await?;
     let refused = matches!(&outcome, v1::publish_response::Outcome::Error(error) if error.reason == "UNKNOWN_TOPIC" || error.reason == "NOT_LEADER");
     ensure!(refused, "{outcome:?}");
-    for outcome in
-        [admin.create_topic("__mine", TopicOptions::default()).await.map(drop), admin.delete_topic("__groups").await]
-    {
+    for outcome in [
+        admin.create_topic("__consumer_offsets", TopicOptions::default()).await.map(drop),
+        admin.delete_topic("__groups").await,
+    ] {
         ensure!(
             outcome.as_ref().is_err_and(|error| error.reason() == Some(busbar_client::Reason::InvalidName)),
             "{outcome:?}"

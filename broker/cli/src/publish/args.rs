@@ -18,8 +18,8 @@ use crate::{
 
 /// The longest line allowed: a record must fit into a batch.
 const LINE_BYTES_MAX: usize = limits::BATCH_BYTES_MAX as usize;
-/// JSON needs up to six bytes for one byte of a value.
-const JSON_LINE_BYTES_MAX: usize = 8 * LINE_BYTES_MAX;
+/// Room for the longest value in Base64.
+const JSON_LINE_BYTES_MAX: usize = 2 * LINE_BYTES_MAX;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 enum InputFormat {

@@ -24,7 +24,7 @@ use crate::{
     views::record::NewRecord,
 };
 
-/// As much as the largest batch.
+/// Unless the topic allows larger batches.
 const BODY_BYTES_MAX: usize = 8 << 20;
 /// The response to a longer list may need room in the budget.
 const SMALL_LIST_RECORDS: usize = 100;
@@ -91,7 +91,8 @@ struct PublishHeaders {
 ///
 /// The content type chooses the format. Any type that is not listed makes the body the value of one record, and with
 /// `ce-` headers that is a CloudEvent in binary mode. `Busbar-Header-NAME` adds the record header `name`. Request
-/// headers are defaults for the records of a list. A body has at most 8 MiB, 10,000 records and 300,000 headers.
+/// headers are defaults for the records of a list. A body has at most 8 MiB (or the topic's `max_batch_bytes`, if that
+/// is more), 10,000 records and 300,000 headers.
 ///
 /// If a list fails after some of it was sent, the problem has `records`, with the `outcome` of each: `stored` (with its
 /// offset), `not_stored` or `unknown`.
@@ -120,7 +121,8 @@ pub(crate) async fn publish(
     let open = || Publisher::open(caller.client(), &cache_key.1);
     let mut publisher = gateway.producers.get_or_open(&cache_key, open).await?;
     publisher.authorize(caller.client()).await?;
-    let (body, reservation) = gateway.bodies.read(&headers, body, BODY_BYTES_MAX).await?;
+    let limit = BODY_BYTES_MAX.max(publisher.batch_bytes_max());
+    let (body, reservation) = gateway.bodies.read(&headers, body, limit).await?;
     let input = gateway.bodies.parse(body, move |body| input::parse(&headers, body, reservation)).await?;
     if input.records.len() > SMALL_LIST_RECORDS {
         gateway.documents.require_room()?;

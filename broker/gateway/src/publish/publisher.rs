@@ -56,6 +56,10 @@ impl Publisher {
         })
     }
 
+    pub(super) fn batch_bytes_max(&self) -> usize {
+        self.producer.batch_bytes_max()
+    }
+
     /// Keeps a caller without the right from making the node read and parse a body. The brokers still check each batch.
     pub(super) async fn authorize(&self, client: &Client) -> Result<(), Problem> {
         let now = Instant::now();

@@ -30,7 +30,7 @@ use busbar_broker::{
 };
 use busbar_env::{Clock, Tasks, net::Listener};
 use busbar_proto::{
-    limits::MESSAGE_BYTES_MAX,
+    limits::{BATCH_MESSAGE_BYTES_MAX, MESSAGE_BYTES_MAX},
     v1::{admin_server::AdminServer, broker_server::BrokerServer, groups_server::GroupsServer},
 };
 use busbar_raft::network::{PeerHooks, grpc::PeerService, server::PeerServer};
@@ -44,7 +44,7 @@ use super::connection::{
 use crate::http::Tunnels;
 
 /// Limits of the peer port. Each node needs two links and an occasional call.
-const PEER_LIMITS: ConnectionLimits = ConnectionLimits::new(1024, 64 << 20, 64 << 20);
+const PEER_LIMITS: ConnectionLimits = ConnectionLimits::new(1024, 64 << 20, 2 * BATCH_MESSAGE_BYTES_MAX);
 const PEER_STREAMS_MAX: u32 = 64;
 
 /// Serves clients until the tasks are cancelled. All client listeners of a node share `tracker`.
@@ -59,7 +59,7 @@ pub fn serve_clients(
     let streams_max = broker.config().limits.streams_per_connection_max;
     let data = BrokerServer::new(data::DataService::new(broker.clone()))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        .max_encoding_message_size(BATCH_MESSAGE_BYTES_MAX);
     let groups = GroupsServer::new(groups::GroupsService::new(broker.clone()))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);

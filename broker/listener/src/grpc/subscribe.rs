@@ -28,7 +28,7 @@ use super::{
         too_large,
     },
 };
-use crate::connection::tracker::{PoolKind, Reservation, TrackedConnection};
+use crate::connection::tracker::{PoolKind, Reservation, TrackedConnection, Turn};
 
 /// An open subscription; closed when dropped.
 struct Subscription {
@@ -52,6 +52,11 @@ struct QueueSink {
 impl FetchSink for QueueSink {
     type Slot = Slot;
     type Reservation = Arc<Reservation>;
+    type Turn = Arc<Turn>;
+
+    fn take_turn(&self, bytes: usize) -> impl Future<Output = Arc<Turn>> + Send {
+        Box::pin(self.connection.take_turn(PoolKind::Untaken, bytes))
+    }
 
     fn wait_for_memory(&self) -> impl Future<Output = ()> + Send {
         self.connection.wait_for_memory()

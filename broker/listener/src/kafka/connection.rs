@@ -138,8 +138,9 @@ impl Server {
 
     /// Handles one frame.
     async fn step(&mut self) -> Result<(), Closed> {
+        let config = self.call.broker.config();
         let limit = match self.tracked.is_authenticated() {
-            true => self.call.broker.config().kafka.request_bytes_max.as_usize(),
+            true => config.kafka.request_bytes_max.as_usize().min(config.limits.unfinished_bytes.as_usize()),
             false => LOGIN_REQUEST_BYTES_MAX,
         };
         let frame = unless_idle(self.outbox.send_until(self.inbox.next(limit))).await??;

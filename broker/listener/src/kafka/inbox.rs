@@ -7,6 +7,8 @@
 
 use std::{io, sync::Arc, time::Duration};
 
+use busbar_broker::service::fetch::guarded;
+use busbar_proto::limits::MESSAGE_BYTES_MAX;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
@@ -64,7 +66,10 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
         self.handling = None;
         self.fill(1).await?;
         let length = in_time(self.read_length(limit)).await?;
-        let frame = if length > BUFFER_BYTES {
+        let frame = if length > MESSAGE_BYTES_MAX {
+            let turn = self.tracked.take_turn(PoolKind::Unfinished, length).await;
+            guarded(in_time(self.read_large(length)).await?, turn)
+        } else if length > BUFFER_BYTES {
             self.tracked.wait_for_request_memory().await;
             in_time(self.read_large(length)).await?
         } else {

@@ -11,7 +11,7 @@ use busbar_broker::{
     },
 };
 use busbar_kafka::{ErrorCode, Uuid, messages::metadata::*};
-use busbar_machine::catalog::{Access, RESERVED_PREFIX, TopicConfig};
+use busbar_machine::catalog::{Access, RESERVED_NAMES, TopicConfig};
 use busbar_proto::{NodeId, PartitionId, Reason, Refusal, Term, TopicId, TopicName, v1};
 
 use super::{Call, topics};
@@ -124,7 +124,7 @@ fn code(refusal: &Refusal, key: &TopicKey) -> ErrorCode {
 /// The name of a topic that does not exist and could be created. Tools ask for Kafka's internal topics, which can't.
 fn missing_name(described: &Described) -> Option<&str> {
     match described {
-        Err((TopicKey::Name(name), ErrorCode::UNKNOWN_TOPIC_OR_PARTITION)) if !name.starts_with(RESERVED_PREFIX) => {
+        Err((TopicKey::Name(name), ErrorCode::UNKNOWN_TOPIC_OR_PARTITION)) if !RESERVED_NAMES.contains(&&**name) => {
             Some(name)
         }
         _ => None,

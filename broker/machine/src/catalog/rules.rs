@@ -27,6 +27,7 @@ impl Catalog {
         unreachable: &[NodeId],
         node_replicas_max: Option<u32>,
     ) -> Result<Topic, Refusal> {
+        topics::check_not_reserved(name, self.feature_level)?;
         self.topics.check_creation(name, id, wanted)?;
         let replicas = self.nodes.replicas_for(name, wanted.config.replicas, unreachable)?;
         let config = TopicConfig { replicas, ..wanted.config };
@@ -96,7 +97,7 @@ impl Catalog {
         node_replicas_max: Option<u32>,
     ) -> Result<Applied, Refusal> {
         let name = topics::parse_name(name)?;
-        topics::check_not_reserved(&name)?;
+        topics::check_not_reserved(&name, self.feature_level)?;
         if self.topics.by_id(id).is_some_and(|known| known.name == name) {
             return Ok(Unchanged(Outcome::TopicCreated { id }));
         }

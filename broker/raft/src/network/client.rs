@@ -255,6 +255,8 @@ struct InFlight {
     last: Option<LogId>,
     leader: u64,
     deadline: Instant,
+    /// [`Link::progress`] when the deadline was set.
+    progress: u64,
 }
 
 /// A deferred request that carries only a new commit index, and the time by which it must be sent.
@@ -349,8 +351,13 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
     /// Handles the timer. The deadline that it was set for may be obsolete.
     async fn on_timer(&mut self) -> Result<(), LinkError> {
         let now = deadline_after(Duration::ZERO);
-        if self.in_flight.front().is_some_and(|oldest| oldest.deadline <= now) {
-            return Err(LinkError::TimedOut { peer: self.link.peer(), after: self.link.reply_timeout() });
+        if let Some(oldest) = self.in_flight.front_mut().filter(|oldest| oldest.deadline <= now) {
+            let (progress, after) = (self.link.progress(), self.link.reply_timeout());
+            if oldest.progress == progress {
+                return Err(LinkError::TimedOut { peer: self.link.peer(), after });
+            }
+            // Sending a large batch again would take as long again.
+            (oldest.progress, oldest.deadline) = (progress, now + after);
         }
         match self.commit_update.take_if(|update| update.due <= now) {
             Some(update) => self.send(update.request).await,
@@ -399,7 +406,7 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
         self.sent = sent.or(self.sent);
         self.bytes += bytes;
         let leader = convert::vote_to_log(&request.vote).node;
-        self.in_flight.push_back(InFlight { reply, bytes, last, leader, deadline });
+        self.in_flight.push_back(InFlight { reply, bytes, last, leader, deadline, progress: self.link.progress() });
         Ok(())
     }
 

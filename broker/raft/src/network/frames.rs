@@ -27,7 +27,7 @@ pub const PREAMBLE: &[u8; 8] = b"BUSBAR/2";
 /// The frame size limit before the handshake, when only a hello is allowed.
 pub(crate) const HELLO_BYTES_MAX: usize = 4 << 10;
 /// The limit of the header, and of the payloads, of a frame after the handshake.
-pub(crate) const FRAME_BYTES_MAX: usize = limits::MESSAGE_BYTES_MAX;
+pub(crate) const FRAME_BYTES_MAX: usize = limits::BATCH_MESSAGE_BYTES_MAX;
 
 const LENGTHS: usize = 8;
 /// The read size when no payload is expected.
@@ -37,6 +37,7 @@ const INLINE_BYTES: usize = 2 << 10;
 /// Queued frames are batched up to this many bytes per write.
 const GATHER_BYTES: usize = 256 << 10;
 
+const _: () = assert!(FRAME_BYTES_MAX <= busbar_storage::PAYLOAD_BYTES_MAX);
 const _: () = assert!(limits::ENTRY_BYTES_MAX <= FRAME_BYTES_MAX && HELLO_BYTES_MAX < FRAME_BYTES_MAX);
 
 /// Frames that wait to be written. Headers share a few buffers, and long payloads are held by reference.
@@ -77,8 +78,13 @@ impl Outgoing {
     }
 
     /// Writes all frames, and flushes: TLS would hold back their end until the next write.
-    async fn write_to(&mut self, socket: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+    async fn write_to(&mut self, socket: &mut (impl AsyncWrite + Unpin), on_progress: impl Fn()) -> io::Result<()> {
         self.close();
+        let is_large = self.bytes > limits::ENTRY_BYTES_MAX;
+        while is_large && self.bytes > 0 {
+            socket.write_all_buf(&mut Buf::take(&mut *self, GATHER_BYTES)).await?;
+            on_progress();
+        }
         socket.write_all_buf(self).await?;
         socket.flush().await
     }
@@ -145,14 +151,15 @@ fn invalid_data(what: &str) -> io::Error {
 pub async fn write_frame(socket: &mut (impl AsyncWrite + Unpin), frame: Frame) -> io::Result<()> {
     let mut outgoing = Outgoing::default();
     outgoing.push(frame);
-    outgoing.write_to(socket).await
+    outgoing.write_to(socket, || {}).await
 }
 
 /// Writes queued frames until the queue closes, and batches the frames that are queued together. Not cancel safe: a
-/// frame may be partly written.
+/// frame may be partly written. `on_progress` is called for each part of a large batch that the socket has taken.
 pub(crate) async fn write_queued(
     queue: &mut Receiver<Frame>,
     socket: &mut (impl AsyncWrite + Unpin),
+    on_progress: impl Fn(),
 ) -> io::Result<()> {
     let (mut outgoing, mut coalescer) = (Outgoing::default(), WriteCoalescer::default());
     while let Some(frame) = queue.recv().await {
@@ -162,7 +169,7 @@ pub(crate) async fn write_queued(
             let Ok(frame) = queue.try_recv() else { break };
             outgoing.push(frame);
         }
-        outgoing.write_to(socket).await?;
+        outgoing.write_to(socket, &on_progress).await?;
         coalescer.record_drained();
     }
     Ok(())
@@ -305,7 +312,7 @@ mod tests {
             }
             drop(sender);
             let mut bytes = Vec::new();
-            write_queued(&mut queue, &mut bytes).await.expect("a write to memory succeeds");
+            write_queued(&mut queue, &mut bytes, || {}).await.expect("a write to memory succeeds");
             bytes
         })
     }
@@ -344,7 +351,10 @@ mod tests {
         write_frame(&mut near, heartbeat(1)).await.unwrap();
         assert_eq!(tokio::time::timeout(limit, incoming.next()).await.unwrap().unwrap(), Some(heartbeat(1)));
         sender.send(heartbeat(2)).await.expect("the queue has space");
-        assert!(tokio::time::timeout(limit, write_queued(&mut queue, &mut near)).await.is_err(), "it waits for more");
+        assert!(
+            tokio::time::timeout(limit, write_queued(&mut queue, &mut near, || {})).await.is_err(),
+            "it waits for more"
+        );
         assert_eq!(tokio::time::timeout(limit, incoming.next()).await.unwrap().unwrap(), Some(heartbeat(2)));
     }
 

@@ -27,7 +27,7 @@ impl<H: PeerHooks> PeerService<H> {
         let hooks = server.hooks().clone();
         GrpcServer::new(Self { server, hooks })
             .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(limits::MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(limits::BATCH_MESSAGE_BYTES_MAX)
     }
 
     /// Checks that the caller is a node of this cluster.

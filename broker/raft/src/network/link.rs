@@ -103,6 +103,8 @@ struct Inner {
     /// Closed append streams that the peer has not been notified of. Bounded by the streams opened on this connection.
     closed_streams: Mutex<Vec<(GroupId, u64)>>,
     backoffs: Backoffs,
+    /// Counts the parts of large batches that were sent.
+    progress: AtomicU64,
     /// Held while a checkpoint is sent in chunks.
     transfer: tokio::sync::Mutex<()>,
 }
@@ -157,6 +159,7 @@ impl Link {
             remote: Mutex::default(),
             closed_streams: Mutex::default(),
             backoffs: Backoffs::default(),
+            progress: AtomicU64::new(0),
             transfer: tokio::sync::Mutex::default(),
         }));
         let run = link.clone();
@@ -189,6 +192,11 @@ impl Link {
 
     pub(crate) fn reply_timeout(&self) -> Duration {
         self.0.options.reply_timeout
+    }
+
+    /// A number that rises while a large batch is being sent, which delays all replies.
+    pub(super) fn progress(&self) -> u64 {
+        self.0.progress.load(Ordering::Relaxed)
     }
 
     /// The groups whose replication fails on this link.
@@ -359,8 +367,13 @@ impl Link {
     async fn exchange_frames(&self, frames: &mut Receiver<Frame>, connection: Connection) -> String {
         let Connection { mut replies, mut requests } = connection;
         let received = AtomicBool::new(true);
+        // A ping would wait behind a large batch. That the peer takes its bytes shows as much.
+        let on_progress = || {
+            received.store(true, Ordering::Relaxed);
+            self.0.progress.fetch_add(1, Ordering::Relaxed);
+        };
         let send = async {
-            match write_queued(frames, &mut requests).await {
+            match write_queued(frames, &mut requests, on_progress).await {
                 Ok(()) => "the node is stopping".to_owned(),
                 Err(error) => error.to_string(),
             }

@@ -19,7 +19,7 @@ use busbar_peer::{
 };
 use busbar_proto::{
     GroupId, LogIndex, LogPosition, NodeId, Reason, Refusal, headers,
-    limits::MESSAGE_BYTES_MAX,
+    limits::{BATCH_MESSAGE_BYTES_MAX, MESSAGE_BYTES_MAX},
     v1::{
         DeleteGroupRequest, DescribeGroupRequest, DescribeGroupResponse, DescribeReplicasRequest,
         DescribeReplicasResponse, ListGroupsRequest, ListGroupsResponse, ResetGroupRequest, admin_client::AdminClient,
@@ -258,7 +258,7 @@ impl RpcClient {
         peer_address: &str,
         request: FetchEntriesRequest,
     ) -> Result<FetchEntriesResponse, Refusal> {
-        let mut client = self.peer(Purpose::Cluster, peer_address)?;
+        let mut client = self.peer(Purpose::Cluster, peer_address)?.max_decoding_message_size(BATCH_MESSAGE_BYTES_MAX);
         let response = client.fetch_entries(request).await;
         response.map(Response::into_inner).map_err(|status| refusal(peer_address, &status))
     }

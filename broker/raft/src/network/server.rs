@@ -200,7 +200,7 @@ impl<H: PeerHooks> PeerServer<H> {
         tokio::select! {
             () = self.dispatch_frames(&hello, input, output, &received) => {}
             () = wait_idle(&received, IDLE_TIMEOUT) => tracing::debug!(peer = hello.node, "closing an idle peer connection"),
-            written = write_queued(&mut responses, &mut write) => if let Err(error) = written {
+            written = write_queued(&mut responses, &mut write, || {}) => if let Err(error) = written {
                 tracing::debug!(peer = hello.node, %error, "could not send responses to a peer");
             },
         }

@@ -18,8 +18,8 @@ use crate::{
 
 /// The limit of payload bytes in one response. The first entry may exceed it.
 const RESPONSE_BYTES: usize = 4 * limits::APPEND_BYTES_TARGET;
-/// How long to wait for the peers' responses.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long to wait for the peers' responses, which may have the largest batch. A call to a silent peer fails earlier.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for more responses once one peer has sent a copy. Another copy may be closer to the lost entry,
 /// because it is not compacted yet.
 const EXTRA_RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 
 use super::{
+    large::large_batch,
     pacer::FetchPacer,
     throttle::{ReadResult, ReadThrottle},
 };
@@ -67,6 +68,13 @@ pub struct Read {
     runs: Vec<Run>,
     /// Bytes from the disk that stay in memory as long as any of the batches.
     pub held_bytes: usize,
+}
+
+impl Read {
+    /// The batch that needs a turn, if there is one.
+    pub fn large_batch(&mut self) -> Option<&mut Bytes> {
+        large_batch(&mut self.runs)
+    }
 }
 
 /// What goes into a response.

@@ -10,6 +10,7 @@
 mod credit;
 mod cursor;
 mod handler;
+mod large;
 mod pacer;
 mod producer_batches;
 mod read_ahead;
@@ -17,6 +18,7 @@ mod sink;
 mod subscription;
 mod throttle;
 
+pub use self::large::{guarded, may_be_large};
 pub use credit::Credit;
 pub use cursor::{Allowance, CONTACT_CHECK_INTERVAL, Cursor, Read};
 pub use handler::{FetchHandler, FetchRequest, StartAt};

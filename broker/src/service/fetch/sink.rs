@@ -21,6 +21,11 @@ pub trait FetchSink: Sync {
     type Slot: Send;
     /// Accounts for bytes that were read for the connection, until it and the events queued with it are dropped.
     type Reservation: Send + Sync;
+    /// The right to hold a large batch, until it is dropped.
+    type Turn: Send + 'static;
+
+    /// Waits until the node has memory for a large batch of `bytes`.
+    fn take_turn(&self, bytes: usize) -> impl Future<Output = Self::Turn> + Send;
 
     /// Waits until the node has memory for more responses.
     fn wait_for_memory(&self) -> impl Future<Output = ()> + Send;

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use busbar_proto::{Offset, Reason, Refusal, limits};
+use futures::FutureExt as _;
 
 use super::{
     credit::Credit,
     cursor::CONTACT_CHECK_INTERVAL,
+    large::{guarded, large_batch},
     pacer::FetchPacer,
     read_ahead::ReadAheadBuffer,
     sink::{FetchEvent, FetchSink},
@@ -57,7 +59,7 @@ impl<S: FetchSink> Subscription<'_, S> {
             return Ok(());
         }
         let mut leadership = replica.group().watch_leadership();
-        let mut caught_up = false;
+        let (mut caught_up, mut awaited_turn) = (false, None);
         loop {
             let now = leadership.current();
             if !any_replica && !now.is_self {
@@ -71,6 +73,16 @@ impl<S: FetchSink> Subscription<'_, S> {
             let before = reader.next_offset();
             let ReadResult { mut runs, slot, resume_at } =
                 self.throttle.read(&mut reader, bytes.min(READ_BYTES), slot).await?;
+            if let (turn, Some(batch)) = (awaited_turn.take(), large_batch(&mut runs)) {
+                let bytes = batch.len();
+                let Some(turn) = turn.or_else(|| self.sink.take_turn(bytes).now_or_never()) else {
+                    drop((runs, slot));
+                    reader.rewind(before);
+                    awaited_turn = Some(self.sink.take_turn(bytes).await);
+                    continue;
+                };
+                *batch = guarded(batch.clone(), turn);
+            }
             let has_advanced = reader.next_offset() > before;
             if has_advanced {
                 caught_up = false;

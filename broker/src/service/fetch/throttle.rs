@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use busbar_proto::Refusal;
 use tokio::{sync::Semaphore, time::Instant};
 
+use super::large::may_be_large;
 use crate::{
     cluster::LocalNode,
     env::clock::deadline_after,
@@ -20,6 +21,10 @@ const READS_MAX: usize = 16;
 /// A read that takes longer, because of damage or a busy disk, releases its permit and its slot.
 const READ_WAIT: Duration = Duration::from_millis(20);
 
+/// The same two limits for topics that allow large batches, where any read may take 64 MiB.
+const LARGE_READS_MAX: usize = 4;
+const LARGE_READ_WAIT: Duration = Duration::from_secs(1);
+
 /// The result of one read.
 pub(super) struct ReadResult<S> {
     pub(super) runs: Vec<Run>,
@@ -33,17 +38,27 @@ pub(super) struct ReadResult<S> {
 pub(super) struct ReadThrottle {
     node: Arc<LocalNode>,
     reads: Semaphore,
+    large_reads: Semaphore,
     history: CatchUpThrottle,
 }
 
 impl ReadThrottle {
     pub(super) fn new(node: Arc<LocalNode>) -> Self {
-        Self { node, reads: Semaphore::new(READS_MAX), history: CatchUpThrottle::default() }
+        Self {
+            node,
+            reads: Semaphore::new(READS_MAX),
+            large_reads: Semaphore::new(LARGE_READS_MAX),
+            history: CatchUpThrottle::default(),
+        }
     }
 
     /// Reads up to `bytes` for a queue slot.
     pub(super) async fn read<S>(&self, reader: &mut Reader, bytes: usize, slot: S) -> Result<ReadResult<S>, Refusal> {
-        let permit = self.reads.acquire().await;
+        let (reads, wait) = match may_be_large(reader.replica()) {
+            true => (&self.large_reads, LARGE_READ_WAIT),
+            false => (&self.reads, READ_WAIT),
+        };
+        let permit = reads.acquire().await;
         let started = self.node.clock.now();
         let (runs, slot) = {
             let reading = reader.next(bytes);
@@ -51,7 +66,7 @@ impl ReadThrottle {
             tokio::select! {
                 biased;
                 runs = &mut reading => (runs?, Some(slot)),
-                () = tokio::time::sleep(READ_WAIT) => {
+                () = tokio::time::sleep(wait) => {
                     drop((permit, slot));
                     (reading.await?, None)
                 }

@@ -31,6 +31,7 @@ use crate::frame::{FrameHeader, Kind, size_of};
 use crate::group::Group;
 use crate::group::slots::Slot;
 use crate::hard_state::Snapshot;
+use crate::maintenance::spares::enlarge;
 use crate::shared::Core;
 use crate::types::{GroupId, Position};
 
@@ -166,7 +167,7 @@ impl Writer {
             return self.idle(taken.closed, wait && empty);
         }
         if self.core.ring.should_roll_early() {
-            self.roll(false)?;
+            self.roll(false, 0)?;
         }
         let before = self.out.batch.frames;
         let mut has_space = self.fill(true)?;
@@ -398,32 +399,21 @@ impl Writer {
     fn frame(&mut self, head: &FrameHeader, payload: &Bytes, urgent: bool) -> io::Result<Option<(u64, u64)>> {
         let size = head.size();
         let fits = self.out.active.as_ref().is_some_and(|a| a.pos + size + size_of(0) <= a.file.bytes);
-        if !fits {
-            self.check_fits_empty(size)?;
-            if !self.roll(urgent)? {
-                return Ok(None);
-            }
+        if !fits && !self.roll(urgent, size)? {
+            return Ok(None);
         }
         self.written.apply(head, payload).expect("the writer's own frames agree with its state");
         Ok(Some(self.out.encode(head, payload)))
     }
 
-    /// Fails if the frame would not fit even into a new file. A write must never pass a file's end.
-    fn check_fits_empty(&self, size: u64) -> io::Result<()> {
-        let bytes = self.core.options.file_bytes;
-        if FileHeader::data_start(self.written.size()) + size + size_of(0) <= bytes {
-            return Ok(());
+    /// Seals the active file and starts one with room for a frame of `size`. Returns false if there is no such file.
+    fn roll(&mut self, urgent: bool, size: u64) -> io::Result<bool> {
+        let Some(mut spare) = self.core.ring.take_spare(urgent) else { return Ok(false) };
+        let needed = FileHeader::data_start(self.written.size()) + size + size_of(0);
+        if needed > spare.bytes && !enlarge(&self.core, &mut spare, needed)? {
+            self.core.ring.put_back(spare);
+            return Ok(false);
         }
-        let groups = self.written.groups.len();
-        let text = format!(
-            "a journal file of {bytes} bytes cannot hold {size} bytes after {groups} group states: raise its size"
-        );
-        Err(io::Error::new(io::ErrorKind::InvalidInput, text))
-    }
-
-    /// Seals the active file and starts the next. Returns false if no spare is available.
-    fn roll(&mut self, urgent: bool) -> io::Result<bool> {
-        let Some(spare) = self.core.ring.take_spare(urgent) else { return Ok(false) };
         if self.out.active.is_some() {
             self.out.encode(&FrameHeader::bare(Kind::Seal, GroupId::default()), &Bytes::new());
             self.out.write_out(true)?;

@@ -33,6 +33,7 @@ use crate::frame::{FrameHeader, Kind};
 use crate::group::Group;
 use crate::hard_state::SegmentEnd;
 use crate::jobs::RewriteRequest;
+use crate::options::PAYLOAD_BYTES_MAX;
 use crate::scan::{Found, Scanner};
 use crate::segment::builder::{SegmentBuilder, UNFINISHED};
 use crate::segment::directory::{self, remove, remove_if_present};
@@ -216,7 +217,7 @@ impl Rewrite {
                 }
             };
             (self.pos, self.prev, self.next) = (scanner.pos(), scanner.prev().or(self.prev), self.next + 1);
-            let new = self.decide(&head, &payload, core.options.max_payload_bytes())?;
+            let new = self.decide(&head, &payload, PAYLOAD_BYTES_MAX)?;
             if self.builder.is_some() {
                 frames.push(new.map_or((head, payload), |new| with_payload(head, new)));
             } else if let Some(new) = new {

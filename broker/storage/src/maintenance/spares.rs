@@ -1,10 +1,11 @@
-//! Creates, zero-fills and deletes the spare files of the journal ring.
+//! Creates, enlarges, zero-fills and deletes the spare files of the journal ring.
 
 use std::io::{self, IoSlice};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::journal::file::{Spare, file_name};
+use crate::journal::header::BLOCK;
 use crate::shared::Core;
 use crate::vfs::{Open, Vfs, read_vec};
 
@@ -58,6 +59,24 @@ fn add_zero_filled(core: &Core) -> io::Result<()> {
     core.ring.added(spare);
     core.queue.wake();
     Ok(())
+}
+
+/// Extends a spare to more than `needed` bytes. Returns false if the disk has no space for that.
+pub(crate) fn enlarge(core: &Core, spare: &mut Spare, needed: u64) -> io::Result<bool> {
+    // With room for the small frames that follow a large entry.
+    let bytes = (needed + core.options.file_bytes / 8).next_multiple_of(BLOCK);
+    if core.vfs.available_bytes(&core.journal_dir()).is_ok_and(|free| free < bytes - spare.bytes) {
+        return Ok(false);
+    }
+    match spare.file.allocate(bytes) {
+        Err(error) if is_full(&error) => return spare.file.set_len(spare.bytes).map(|()| false),
+        Err(error) if error.kind() == io::ErrorKind::Unsupported => spare.file.set_len(bytes)?,
+        allocated => allocated?,
+    }
+    // Recovery ignores a header that states more bytes than its file has.
+    spare.file.sync_data()?;
+    spare.bytes = bytes;
+    Ok(true)
 }
 
 /// Writes zeros over a spare's preallocated blocks. Stops early if the ring urgently needs the file.

@@ -23,6 +23,7 @@ use crate::group::Group;
 use crate::hard_state::SegmentEnd;
 use crate::jobs::{Job, NewSegment};
 use crate::log::GroupLog;
+use crate::options::PAYLOAD_BYTES_MAX;
 use crate::segment::builder::{SegmentBuilder, UNFINISHED, discard};
 use crate::segment::file::Segment;
 use crate::segment::view::{gap_before, segment_view};
@@ -90,13 +91,12 @@ pub(super) async fn repair_gap(
     whole: bool,
 ) -> Result<(Range<u64>, RepairReport), RepairError> {
     let failed = |source| RepairError::Io { group: log.id(), source };
-    let limit = log.core.options.max_payload_bytes();
     let (mut next, mut draft, mut missing) = (gap.start, None::<Draft>, Vec::new());
     let has_space = |d: &Draft| whole || d.builder.end.bytes < log.core.options.segment_bytes;
     while next < gap.end && draft.as_ref().is_none_or(has_space) {
         let responses = log.fetch(next..gap.end, None).await;
         let matches_entry = |response: &RepairData, index: u64, e: &Entry| {
-            e.index == index && index <= response.committed && e.payload.len() <= limit
+            e.index == index && index <= response.committed && e.payload.len() <= PAYLOAD_BYTES_MAX
         };
         let count = |response: &RepairData| {
             (next..gap.end).zip(&response.entries).take_while(|(index, e)| matches_entry(response, *index, e)).count()

@@ -17,6 +17,7 @@ use crate::group::state::GroupState;
 use crate::journal::queue::{Op, Pending, Relocated};
 use crate::journal::reader::{Run, RunError};
 use crate::log::GroupLog;
+use crate::options::PAYLOAD_BYTES_MAX;
 use crate::shared::Core;
 use crate::types::{Entry, Position, RepairData};
 use crate::vfs::read_vec;
@@ -32,8 +33,7 @@ pub(super) async fn repair_journal_entry(log: &GroupLog, index: u64, slot: Slot)
         None => log.fetch(index..index + 1, Some(slot.term)).await,
     };
     let copies: Vec<Entry> = responses.into_iter().flat_map(|response| response.entries).collect();
-    let limit = log.core.options.max_payload_bytes();
-    let matches_entry = |e: &&Entry| (e.index, e.term) == (index, slot.term) && e.payload.len() <= limit;
+    let matches_entry = |e: &&Entry| (e.index, e.term) == (index, slot.term) && e.payload.len() <= PAYLOAD_BYTES_MAX;
     // Another replica may have compacted its copy. Use such a copy only if no replica has the original payload.
     let has_same_payload = |e: &&Entry| Some(crc32fast::hash(&e.payload)) == payload_crc;
     let same = copies.iter().filter(matches_entry).find(has_same_payload).or_else(|| copies.iter().find(matches_entry));
@@ -92,8 +92,7 @@ async fn copies_of_lost(log: &GroupLog, lost: &Range<u64>) -> Vec<Entry> {
             break; // no replica responded
         }
         let inner = log.group.inner.lock();
-        let limit = log.core.options.max_payload_bytes();
-        let fits = |response: &RepairData| matching_prefix(&inner, response, from..lost.end, known, limit);
+        let fits = |response: &RepairData| matching_prefix(&inner, response, from..lost.end, known);
         let most = responses.iter().map(|response| (fits(response), response)).max_by_key(|(count, _)| *count);
         if let Some((count, response)) = most.filter(|(count, _)| *count > 0) {
             return response.entries[..count].to_vec();
@@ -142,13 +141,7 @@ fn damaged_slot(core: &Core, group: &Group, index: u64, slot: Slot) -> Result<Op
 }
 
 /// How many leading entries of a response are verified copies of the lost ones. `later` is a later entry of this log.
-fn matching_prefix(
-    inner: &GroupState,
-    response: &RepairData,
-    lost: Range<u64>,
-    later: Option<Position>,
-    limit: usize,
-) -> usize {
+fn matching_prefix(inner: &GroupState, response: &RepairData, lost: Range<u64>, later: Option<Position>) -> usize {
     let without_gap = (lost.start..).zip(&response.entries).take_while(|(index, e)| e.index == *index);
     // Log matching: a log that has this entry also has all earlier ones.
     let same_log = without_gap.clone().any(|(_, e)| Some(e.position()) == later);
@@ -156,5 +149,7 @@ fn matching_prefix(
         true => same_log || e.index <= response.committed,
         false => inner.term_at(e.index) == Some(e.term),
     };
-    without_gap.take_while(|(index, e)| *index < lost.end && e.payload.len() <= limit && matches_entry(e)).count()
+    without_gap
+        .take_while(|(index, e)| *index < lost.end && e.payload.len() <= PAYLOAD_BYTES_MAX && matches_entry(e))
+        .count()
 }

@@ -22,7 +22,7 @@ use crate::vfs::uncached;
 /// Bytes verified per step.
 const STEP: u64 = 4 << 20;
 /// Maximum bytes of entries collected for one damaged range.
-const HOLE_MAX: usize = 64 << 20;
+const HOLE_MAX: usize = 128 << 20;
 
 /// The result of trying to fill a damaged range.
 enum Outcome {

@@ -251,6 +251,7 @@ impl Segment {
             _ => end.bytes.saturating_sub(self.start().pos),
         };
         let due = span / (store.options.index_interval_bytes + store.options.max_payload_bytes() as u64);
+        let due = due.min(end.last.index.saturating_sub(self.first)); // a large entry has only one point
         let lost = (points.len() as u64) < due || !self.is_index_of(&points, &*file)?;
         let points = if lost { self.rebuild_points(store, &*file, end.bytes)? } else { points };
         let opened = Arc::new(Opened { file, points: Mutex::new(points) });

@@ -405,10 +405,13 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Entries up to the size limit, so that a file holds barely more than one.
+    /// Entries of which a file holds barely more than one, or for which it must be enlarged.
     #[test]
     fn the_largest_entries_with_a_crash_anywhere(
-        calls in proptest::collection::vec(calls(3, small().max_payload_bytes() + 1), 1..60),
+        calls in prop_oneof![
+            proptest::collection::vec(calls(3, small().max_payload_bytes() + 1), 1..60),
+            proptest::collection::vec(calls(3, 7 * small().max_payload_bytes()), 1..20),
+        ],
         crashes in proptest::collection::vec((any::<u16>(), any::<u64>()), 6),
         (direct_io, promote_files, is_busy) in any::<(bool, bool, bool)>(),
     ) {

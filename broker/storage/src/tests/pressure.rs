@@ -154,6 +154,27 @@ fn the_largest_entry_fits_with_as_many_groups_as_are_allowed() {
     assert_eq!(read_all(&engine.group(GroupId(1)).unwrap()).len(), 10);
 }
 
+#[test]
+fn an_entry_larger_than_a_file_waits_for_disk_space() {
+    let vfs = SimVfs::new();
+    let (engine, _) = open(&vfs);
+    let (log, calls) = (engine.group(GroupId(1)).unwrap(), CallbackLog::default());
+    let entries: Vec<_> = (1..=8).map(|index| entry(index, 1, 5 * options().file_bytes as usize)).collect();
+    for large in &entries {
+        let index = large.index;
+        vfs.set_capacity((index == 1).then_some(5 * options().file_bytes));
+        log.append(vec![large.clone()], calls.expect(index)).unwrap();
+        (0..3).for_each(|_| engine.drive());
+        assert_eq!(calls.seen().is_empty(), index == 1);
+        vfs.set_capacity(None);
+        (0..3).for_each(|_| engine.drive());
+        assert_eq!(calls.seen().len() as u64, index);
+        log.save_committed(Some(Position { term: 1, index }));
+    }
+    let (copy, _) = open(&vfs.fork());
+    assert!(read_all(&copy.group(GroupId(1)).unwrap()) == entries);
+}
+
 /// `file_bytes` may be raised between two starts. The new largest entry does not fit into the old files.
 #[test]
 fn files_of_an_old_size_are_not_reused() {

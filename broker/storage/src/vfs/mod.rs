@@ -82,7 +82,7 @@ pub trait VfsFile: Send + Sync + std::fmt::Debug {
     fn sync_data(&self) -> io::Result<()>;
     /// Truncates the file or extends it with zeros.
     fn set_len(&self, len: u64) -> io::Result<()>;
-    /// Preallocates `len` bytes of a new file without writing them. They read as zeros.
+    /// Extends the file to `len` bytes, which are allocated but not written. The new ones read as zeros.
     ///
     /// # Errors
     /// [`io::ErrorKind::Unsupported`] if the file system cannot preallocate. The file is unchanged then.

@@ -7,7 +7,7 @@ use std::sync::{
 
 use busbar_broker::telemetry::LogRateLimiter;
 
-use super::TrackedConnection;
+use super::{TrackedConnection, turns::Turns};
 
 /// A client makes progress once it has accepted this fraction (1/n) of its pending bytes. Accepting less is no sign
 /// that it will accept the rest.
@@ -30,11 +30,18 @@ pub(super) struct MemoryPool {
     /// How long a connection may stall while the pool is over its soft limit, and while it is over its limit.
     stall_timeouts_ms: [u64; 2],
     pub(super) eviction_log: LogRateLimiter,
+    pub(super) turns: Turns,
 }
 
 impl MemoryPool {
     pub(super) fn new(limit: usize, stall_timeouts_ms: [u64; 2]) -> Self {
-        Self { limit, bytes: AtomicUsize::new(0), stall_timeouts_ms, eviction_log: LogRateLimiter::default() }
+        Self {
+            limit,
+            bytes: AtomicUsize::new(0),
+            stall_timeouts_ms,
+            eviction_log: LogRateLimiter::default(),
+            turns: Turns::default(),
+        }
     }
 
     fn soft_limit(&self) -> usize {

@@ -21,6 +21,7 @@ mod requests;
 mod slots;
 #[cfg(test)]
 mod tests;
+mod turns;
 
 use std::{
     sync::{
@@ -38,6 +39,7 @@ pub(crate) use self::{
     memory::{PoolKind, Reservation},
     requests::RequestPermit,
     slots::{ConnectionPermit, Full},
+    turns::Turn,
 };
 use self::{
     eviction::{Candidate, slowest},

@@ -105,6 +105,10 @@ impl<B> MeteredRequestBody<B> {
         }
     }
 
+    pub(super) fn tracked(&self) -> Arc<TrackedConnection> {
+        self.tracked.clone()
+    }
+
     /// Stops holding a partial message against the client, because the node itself has stopped reading.
     pub(super) fn pause(&mut self) {
         self.unfinished.release();
@@ -224,7 +228,10 @@ impl Body for MeteredResponseBody {
         if let Some(demand) = &self.demand {
             demand.ask();
         }
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
+        let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) else {
+            let part = self.demand.as_ref().and_then(|demand| demand.bypass().next_part());
+            return part.map_or(Poll::Pending, |part| Poll::Ready(Some(Ok(Frame::data(self.counted(part))))));
+        };
         Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(|data| self.counted(data)))))
     }
 

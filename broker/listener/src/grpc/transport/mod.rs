@@ -1,6 +1,7 @@
 //! HTTP/2 below the gRPC services: connections, metered bodies and response queues.
 
 pub(crate) mod bodies;
+mod bypass;
 pub(crate) mod connection;
 mod deadline;
 mod keep_alive;

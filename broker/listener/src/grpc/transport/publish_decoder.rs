@@ -19,7 +19,11 @@ use std::{
 };
 
 use busbar_env::clock::deadline_after;
-use busbar_proto::{batch::ChunkedBatch, limits::MESSAGE_BYTES_MAX, v1::PublishRequest};
+use busbar_proto::{
+    batch::ChunkedBatch,
+    limits::{BATCH_MESSAGE_BYTES_MAX, MESSAGE_BYTES_MAX},
+    v1::PublishRequest,
+};
 use bytes::{Buf, BufMut as _, Bytes, BytesMut};
 use http_body::Body;
 use parking_lot::Mutex;
@@ -31,6 +35,7 @@ use tokio::time::Sleep;
 use tonic::{Code, Status, codegen::StdError};
 
 use super::{bodies::MeteredRequestBody, stream::RequestBody};
+use crate::connection::tracker::Turn;
 
 /// The gRPC message prefix: a compression flag and the length.
 const PREFIX_BYTES: usize = 5;
@@ -170,11 +175,13 @@ pub(crate) struct PublishDecoder<B = RequestBody> {
     /// Fires when that message is late. It is reused, because resetting a timer is cheaper than creating one.
     timer: Option<Pin<Box<Sleep>>>,
     is_timer_set: bool,
+    /// For a large message, until the one after it is asked for.
+    turn: Option<Arc<Turn>>,
 }
 
 impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> PublishDecoder<B> {
     fn new(body: MeteredRequestBody<B>) -> Self {
-        Self { body, buffered: Buffered::default(), expected: None, timer: None, is_timer_set: false }
+        Self { body, buffered: Buffered::default(), expected: None, timer: None, is_timer_set: false, turn: None }
     }
 
     /// Returns the next request, or `None` when the client has finished. Cancel safe.
@@ -182,9 +189,15 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> PublishDecoder<B> {
     /// # Errors
     /// The error that broke the stream. No request follows it.
     pub(crate) async fn next(&mut self) -> Result<Option<DecodedPublish>, Status> {
+        self.turn.take_if(|_| self.expected.is_none());
         loop {
             if let Some(decoded) = self.take_buffered()? {
                 return Ok(Some(decoded));
+            }
+            if let Some(bytes) = self.expected.filter(|bytes| *bytes > MESSAGE_BYTES_MAX && self.turn.is_none()) {
+                self.body.pause();
+                let tracked = self.body.tracked();
+                self.turn = Some(Box::pin(tracked.take_stream_turn(bytes)).await);
             }
             let next_frame = poll_fn(|cx| {
                 let frame = Pin::new(&mut self.body).poll_frame(cx);
@@ -206,6 +219,7 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> PublishDecoder<B> {
 
     /// Call it before a long time without [`Self::next`], so that the client does not count as slow.
     pub(crate) fn pause(&mut self) {
+        self.turn = None;
         self.body.pause();
     }
 
@@ -233,8 +247,8 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> PublishDecoder<B> {
                     ));
                 }
                 let length = self.buffered.get_u32() as usize;
-                if length > MESSAGE_BYTES_MAX {
-                    let message = format!("a message of {length} bytes is over the limit of {MESSAGE_BYTES_MAX}");
+                if length > BATCH_MESSAGE_BYTES_MAX {
+                    let message = format!("a message of {length} bytes is over the limit of {BATCH_MESSAGE_BYTES_MAX}");
                     return Err(Status::resource_exhausted(message));
                 }
                 *self.expected.insert(length)
@@ -370,7 +384,7 @@ mod tests {
 
     #[test]
     fn an_invalid_prefix_fails_the_stream() {
-        let too_long = (MESSAGE_BYTES_MAX as u32 + 1).to_be_bytes();
+        let too_long = (BATCH_MESSAGE_BYTES_MAX as u32 + 1).to_be_bytes();
         for (bytes, code) in
             [([&[0][..], &too_long].concat(), Code::ResourceExhausted), (vec![1, 0, 0, 0, 0], Code::Internal)]
         {

@@ -18,6 +18,7 @@ use futures::{Stream, StreamExt as _};
 use tokio::sync::{Semaphore, mpsc};
 use tonic::Status;
 
+use super::bypass::Bypass;
 use crate::connection::tracker::Reservation;
 
 /// The queue's capacity. A larger event is allowed, and then occupies the whole queue.
@@ -31,6 +32,7 @@ const SLOT_KIB: usize = 8;
 pub(crate) struct Queue {
     capacity: Arc<Capacity>,
     events: mpsc::Sender<Queued>,
+    bypass: Arc<Bypass>,
 }
 
 /// The queue's free capacity, in KiB.
@@ -42,7 +44,7 @@ struct Capacity {
 
 /// The connection's handle for signalling that it can send more. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Demand(Arc<Capacity>);
+pub(crate) struct Demand(Arc<Capacity>, Arc<Bypass>);
 
 /// Reserved capacity for one event.
 pub(crate) struct Slot {
@@ -62,12 +64,18 @@ impl Queue {
     pub(crate) fn new() -> (Self, impl Stream<Item = Result<SubscribeResponse, Status>> + Send) {
         let (events, queued) = mpsc::channel(CAPACITY_KIB);
         let capacity = Arc::new(Capacity { free: Semaphore::new(CAPACITY_KIB), taken: AtomicUsize::new(0) });
-        (Self { capacity, events }, coalesced(queued).map(|Queued { event, .. }| Ok(event)))
+        let bypass = Arc::<Bypass>::default();
+        let queue = Self { capacity, events, bypass: bypass.clone() };
+        let responses = coalesced(queued).filter_map(move |Queued { event, .. }| {
+            let bypass = bypass.clone();
+            async move { bypass.divert(event).await.map(Ok) }
+        });
+        (queue, responses)
     }
 
     /// The handle for the connection.
     pub(crate) fn demand(&self) -> Demand {
-        Demand(self.capacity.clone())
+        Demand(self.capacity.clone(), self.bypass.clone())
     }
 
     /// Waits for a slot, in FIFO order. Cancel safe.
@@ -116,6 +124,10 @@ impl Queue {
 }
 
 impl Demand {
+    pub(super) fn bypass(&self) -> &Bypass {
+        &self.1
+    }
+
     /// Signals that the connection can send more, which frees the slots of dequeued events.
     pub(crate) fn ask(&self) {
         let Capacity { free, taken } = &*self.0;

@@ -11,7 +11,7 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_broker::service::{
-    fetch::{Allowance, CONTACT_CHECK_INTERVAL, Read},
+    fetch::{Allowance, CONTACT_CHECK_INTERVAL, Read, guarded, may_be_large},
     topic_lookup::{AllowedTopic, TopicKey},
 };
 use busbar_kafka::{ErrorCode, Records, messages::FetchRequest};
@@ -21,7 +21,7 @@ use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 
 use super::{empty_batch, session::Slot};
 use crate::{
-    connection::tracker::{PoolKind, Reservation, TrackedConnection},
+    connection::tracker::{PoolKind, Reservation, TrackedConnection, Turn},
     kafka::{Call, topics},
 };
 
@@ -75,6 +75,10 @@ pub(super) struct Gather<'a> {
     /// The memory that the records keep allocated, which can be more than their bytes.
     held_bytes: usize,
     reservation: Reservation,
+    /// The size of a large batch that was read without a turn, and dropped.
+    needs_turn: Option<usize>,
+    /// The turn for reading it again.
+    turn: Option<Arc<Turn>>,
     is_full: bool,
     /// Whether records wait for a rate limit now.
     is_throttled: bool,
@@ -107,6 +111,8 @@ impl<'a> Gather<'a> {
             bytes: 0,
             held_bytes: 0,
             reservation: tracked.reserve(PoolKind::Untaken, 0),
+            needs_turn: None,
+            turn: None,
             is_full: false,
             is_throttled: false,
             throttled: Duration::ZERO,
@@ -122,6 +128,11 @@ impl<'a> Gather<'a> {
         loop {
             self.check().await;
             self.read().await;
+            self.turn = None;
+            if let Some(bytes) = self.needs_turn.take().filter(|_| self.bytes == 0) {
+                self.turn = Some(tracked.take_turn(PoolKind::Untaken, bytes).await);
+                continue;
+            }
             let now = clock.now();
             let is_enough = self.bytes >= self.min_bytes || self.is_full || self.parts.iter().all(|part| part.is_full);
             if is_enough || now >= deadline || self.parts.iter().any(|part| part.error.is_some()) {
@@ -169,7 +180,10 @@ impl<'a> Gather<'a> {
     /// Reads the partitions that have records: as many at a time as are sure to fit.
     async fn read(&mut self) {
         let mut next = 0;
-        while !self.is_full && self.parts[next..].iter().any(|part| part.readable.is_some()) {
+        while !self.is_full
+            && self.needs_turn.is_none()
+            && self.parts[next..].iter().any(|part| part.readable.is_some())
+        {
             if self.bytes == 0 {
                 self.tracked.wait_for_memory().await;
             } else if self.tracked.wait_for_memory().now_or_never().is_none() {
@@ -185,7 +199,11 @@ impl<'a> Gather<'a> {
                 let bytes = bytes.min(room);
                 (next, room) = (at + 1, room - bytes);
                 let cursor = part.slot.cursor.as_mut().expect("a readable partition has a cursor");
+                let is_last = may_be_large(cursor.replica());
                 reads.push(async move { (at, cursor.read(bytes).await) });
+                if is_last {
+                    break;
+                }
             }
             for (at, read) in futures::future::join_all(reads).await {
                 match read {
@@ -196,7 +214,16 @@ impl<'a> Gather<'a> {
         }
     }
 
-    fn add(&mut self, at: usize, read: Read) {
+    fn add(&mut self, at: usize, mut read: Read) {
+        // After other records, a large batch does not fit anyway.
+        if let Some(batch) = read.large_batch().filter(|_| self.bytes == 0) {
+            let at_once = || self.tracked.take_turn(PoolKind::Untaken, batch.len()).now_or_never();
+            let Some(turn) = self.turn.take().or_else(at_once) else {
+                self.needs_turn = Some(batch.len());
+                return;
+            };
+            *batch = guarded(batch.clone(), turn);
+        }
         let part = &mut self.parts[at];
         let (own_room, room) = (part.room(), self.max_bytes.saturating_sub(self.bytes));
         let (before, held_bytes) = (part.records.len(), read.held_bytes);

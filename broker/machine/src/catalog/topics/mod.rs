@@ -27,8 +27,12 @@ use crate::codec::DecodeError;
 pub const PARTITIONS_MAX: usize = 100_000;
 /// The reserved topic whose partitions are the shards of consumer groups.
 pub const GROUPS_TOPIC: &str = "__groups";
-/// The prefix of internal topic names.
-pub const RESERVED_PREFIX: &str = "__";
+/// Names that no user's topic may have: [`GROUPS_TOPIC`], the label for further topics in metrics, and those that
+/// Kafka's tools take for internal.
+pub const RESERVED_NAMES: [&str; 6] =
+    [GROUPS_TOPIC, "__other", "__cluster_metadata", "__consumer_offsets", "__share_group_state", "__transaction_state"];
+/// Below feature level 5, all names with this prefix are reserved.
+const RESERVED_PREFIX: &str = "__";
 /// Number of deleted topic ids that are remembered. This is ample, because commands are delayed by seconds at most.
 const DELETED_TOPICS_KEPT: usize = 1_000;
 
@@ -198,7 +202,6 @@ impl Topics {
 
     /// Checks what does not depend on the nodes.
     pub(super) fn check_creation(&self, name: &TopicName, id: TopicId, wanted: &NewTopic) -> Result<(), Refusal> {
-        check_not_reserved(name)?;
         if self.ids.contains_key(name) {
             return Err(refusal(Reason::TopicExists, format!("topic '{name}' exists: choose another name")));
         }
@@ -338,14 +341,18 @@ pub(super) fn parse_name(name: &str) -> Result<TopicName, Refusal> {
     name.parse().map_err(|error| refusal(Reason::InvalidName, format!("topic name refused: {error}")))
 }
 
-pub(super) fn check_not_reserved(name: &TopicName) -> Result<(), Refusal> {
-    match name.as_str().starts_with(RESERVED_PREFIX) {
-        false => Ok(()),
-        true => {
-            let message = format!("topic name '{name}' refused: names that begin with {RESERVED_PREFIX} are reserved");
-            Err(refusal(Reason::InvalidName, message))
-        }
-    }
+/// Whether the name is free only from feature level 5.
+pub(super) fn was_reserved(name: &str) -> bool {
+    name.starts_with(RESERVED_PREFIX) && !RESERVED_NAMES.contains(&name)
+}
+
+pub(super) fn check_not_reserved(name: &TopicName, level: FeatureLevel) -> Result<(), Refusal> {
+    let rule = match name.as_str() {
+        name if RESERVED_NAMES.contains(&name) => "it is reserved",
+        name if was_reserved(name) && level < FeatureLevel::V5 => "names that begin with __ are reserved below level 5",
+        _ => return Ok(()),
+    };
+    Err(refusal(Reason::InvalidName, format!("topic name '{name}' refused: {rule}")))
 }
 
 fn check_partition_count(name: &TopicName, partitions: u32) -> Result<(), Refusal> {

@@ -101,6 +101,11 @@ impl Ring {
         None
     }
 
+    /// Undoes [`Ring::take_spare`].
+    pub(crate) fn put_back(&self, spare: Spare) {
+        self.state.lock().spares.push_front(spare);
+    }
+
     /// Whether the normal lane may write to the active file.
     pub(crate) fn is_open(&self) -> bool {
         let mut state = self.state.lock();
