@@ -6,7 +6,7 @@ use busbar_client::{
     Permission,
     ops::{AclEffect, AclRule},
 };
-use busbar_gateway::views::access::{Decision, Rule, Rules};
+use busbar_gateway::views::access::{Decision, KafkaAcl, Rule, Rules};
 use busbar_proto::NamePattern;
 use clap::Subcommand;
 
@@ -212,9 +212,17 @@ fn table(rules: &[Rule]) -> String {
         return "no rules".to_owned();
     }
     let mut table = Table::new(["id", "effect", "principal", "right", "name"]);
-    for Rule { id, effect, principal, right, name } in rules {
+    for Rule { id, effect, principal, right, name, kafka } in rules {
         let name = name.clone().unwrap_or_else(|| "-".to_owned());
-        table.row([id.to_string(), (*effect).to_owned(), principal.clone(), (*right).to_owned(), name]);
+        let (principal, right, name) = match kafka {
+            None => (principal.clone(), (*right).to_owned(), name),
+            Some(KafkaAcl { resource_type, pattern_type, operation, host }) => (
+                if host == "*" { principal.clone() } else { format!("{principal} at {host}") },
+                format!("{right} {resource_type}:{operation}"),
+                if pattern_type == "Prefixed" { format!("{name} (prefix)") } else { name },
+            ),
+        };
+        table.row([id.to_string(), (*effect).to_owned(), principal, right, name]);
     }
     table.to_string()
 }

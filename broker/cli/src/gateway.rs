@@ -91,6 +91,14 @@ impl Identity for Caller {
         self.0.forward(NodeId::new(node), request).boxed()
     }
 
+    fn require_membership<'a>(&'a self, group: &'a str, topics: &'a [String]) -> BoxFuture<'a, Result<(), Refusal>> {
+        self.0.require_membership(group, topics).boxed()
+    }
+
+    fn membership_revoked<'a>(&'a self, group: &'a str, topics: &'a [String]) -> BoxFuture<'a, Refusal> {
+        self.0.membership_revoked(group, topics).boxed()
+    }
+
     fn credentials(&self) -> Option<Arc<dyn Credentials>> {
         self.0.is_enforced().then(|| Arc::new(self.clone()) as Arc<dyn Credentials>)
     }

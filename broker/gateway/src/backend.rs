@@ -40,6 +40,17 @@ pub trait Identity: Send + Sync + 'static {
     /// Sends a request of this caller to the gateway of another node.
     fn forward(&self, node: u64, request: Request) -> BoxFuture<'_, Result<Response, Refusal>>;
 
+    /// Checks that it may read `topics` as a member of `group`. The callers of a principal share a member, but rules may
+    /// tell them apart by host or certificate. The default is for a backend whose callers they can't tell apart.
+    fn require_membership<'a>(&'a self, _group: &'a str, _topics: &'a [String]) -> BoxFuture<'a, Result<(), Refusal>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Resolves when it no longer may. Cancel safe.
+    fn membership_revoked<'a>(&'a self, _group: &'a str, _topics: &'a [String]) -> BoxFuture<'a, Refusal> {
+        Box::pin(std::future::pending())
+    }
+
     /// Its credentials, if its access ends with them.
     fn credentials(&self) -> Option<Arc<dyn Credentials>> {
         None

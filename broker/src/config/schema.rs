@@ -200,6 +200,8 @@ schema! {
     kafka: Kafka {
         /// Create a topic when a Kafka client that may do so first asks for it.
         auto_create_topics: bool = false;
+        /// Apply Kafka's ACLs even if `security.mode` is not `enforced`. A resource without any then stays open to all.
+        enforce_acls: bool = false;
         /// Number of partitions of a topic that a Kafka client creates without giving a number.
         default_partitions: u32 = 1, min 1;
         /// How long the first rebalance of an empty classic group waits for more members.

@@ -114,9 +114,14 @@ impl Audit {
 
     /// Records a failed login or a denied request, or one that only an enforcing node would deny. Rate-limited.
     pub fn denial(&self, context: &RequestContext, refusal: &Refusal) {
-        let (result, counter) = match self.mode {
-            SecurityMode::Enforced => ("denied", &self.counters.denied),
-            SecurityMode::Open | SecurityMode::Permissive => ("would_deny", &self.counters.would_deny),
+        self.record_denial(context, refusal, self.mode == SecurityMode::Enforced);
+    }
+
+    /// Like [`Self::denial`], where the mode does not tell whether the request is refused.
+    pub(crate) fn record_denial(&self, context: &RequestContext, refusal: &Refusal, is_refused: bool) {
+        let (result, counter) = match is_refused {
+            true => ("denied", &self.counters.denied),
+            false => ("would_deny", &self.counters.would_deny),
         };
         counter.fetch_add(1, Relaxed);
         let (principal, error) = (context.caller.principal(), cut(&refusal.message));

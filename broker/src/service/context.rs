@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use busbar_machine::catalog::Requester;
+
 use super::authentication::Caller;
 
 /// The protocol in which a request arrived.
@@ -25,4 +27,15 @@ pub struct RequestContext {
     pub remote_address: Option<Arc<str>>,
     /// The principal and its credentials.
     pub caller: Caller,
+}
+
+impl RequestContext {
+    /// The caller as access control rules see it.
+    pub(crate) fn requester(&self) -> Requester<'_> {
+        Requester {
+            principal: self.caller.principal(),
+            alias: self.caller.alias(),
+            address: self.remote_address.as_deref(),
+        }
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use busbar_machine::catalog::{Access, Cleanup};
+use busbar_machine::catalog::{Access, Cleanup, Operation};
 use busbar_proto::{Offset, Reason, Refusal};
 
 use super::{Broker, RequestContext, topic_lookup::TopicKey};
@@ -21,7 +21,7 @@ pub async fn delete_records(
     (topic, partition): (&str, i32),
     offset: Option<Offset>,
 ) -> Result<Offset, Refusal> {
-    let mut lookup = broker.metadata.lookup(context, |name| Access::ManageTopic(name));
+    let mut lookup = broker.metadata.lookup(context, |name| Access::OnTopic(Operation::Delete, name));
     let replica = lookup.find(&TopicKey::Name(topic.into())).await?.leader(partition)?;
     broker.audit.record(context, "topic.delete_records", topic, trim(&replica, offset)).await
 }

@@ -44,7 +44,10 @@ impl ProducerHandler {
 
     /// Allocates a unique producer id.
     pub async fn allocate(&self, context: &RequestContext) -> Result<ProducerId, Refusal> {
-        self.authorizer.admit(context).await?;
+        match context.protocol {
+            super::ClientProtocol::Kafka => self.authorizer.require(context, Access::ProducerId).await?,
+            _ => self.authorizer.admit(context).await?,
+        }
         loop {
             if let Some(id) = self.producer_ids.lock().next() {
                 return Ok(ProducerId::new(id));

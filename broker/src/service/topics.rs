@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_machine::catalog::{
-    Access, Catalog, Command, ConfigChange, FeatureLevel, Growth, NewTopic, Outcome, Properties, Reconfiguration,
-    Topic, TopicConfig, TopicKind,
+    Access, Catalog, Command, ConfigChange, FeatureLevel, Growth, NewTopic, Operation, Outcome, Properties,
+    Reconfiguration, Topic, TopicConfig, TopicKind,
 };
 use busbar_proto::{Reason, Refusal, TopicId, TopicName, limits, v1};
 
@@ -122,7 +122,7 @@ impl TopicHandler {
         if wanted.assignments.is_empty() && wanted.properties.is_empty() && wanted.raft_groups.is_none() {
             return require_creation(&self.authorizer, context, name.as_str(), wanted.partitions, &wanted.config).await;
         }
-        self.authorizer.require(context, Access::ManageTopic(name.as_str())).await
+        self.authorizer.require(context, Access::CreateCustomTopic(name.as_str())).await
     }
 
     /// The cluster's level, which decides the settings that a topic may have.
@@ -184,7 +184,7 @@ impl TopicHandler {
     /// Adds partitions to the topic that currently has this name, and waits until they have leaders. Without a number
     /// of Raft groups, the node chooses one.
     pub async fn grow(&self, context: &RequestContext, name: String, growth: Growth) -> Result<(), Refusal> {
-        self.authorizer.require(context, Access::ManageTopic(&name)).await?;
+        self.authorizer.require(context, Access::OnTopic(Operation::Alter, &name)).await?;
         wait_for_racks(&self.node).await;
         // The number of groups depends on the current number of partitions. Without a quorum the command fails too.
         if growth.raft_groups.is_some() || growth.partitions > self.node.config.raft.share_above_partitions {
@@ -290,7 +290,7 @@ impl TopicHandler {
         name: String,
         change: ConfigChange,
     ) -> Result<v1::Topic, Refusal> {
-        self.authorizer.require(context, Access::ManageTopic(&name)).await?;
+        self.authorizer.require(context, Access::OnTopic(Operation::AlterConfigs, &name)).await?;
         let id = self.node.catalog.read(|catalog| catalog.topics().by_name(&name).map(|topic| topic.id));
         let command = Command::AlterTopic { name: name.clone(), id, number: rand::random(), change };
         let (id, changes) = match self.submit(context, "topic.alter", &name, command).await? {
@@ -323,7 +323,7 @@ impl TopicHandler {
         change: impl Fn(&Topic) -> Result<(TopicConfig, Properties), Refusal>,
     ) -> Result<Topic, Refusal> {
         for _ in 0..RECONFIGURE_ATTEMPTS_MAX {
-            let topic = self.get(context, name, |name| Access::ManageTopic(name)).await?;
+            let topic = self.get(context, name, |name| Access::OnTopic(Operation::AlterConfigs, name)).await?;
             let (config, properties) = change(&topic)?;
             self.node.catalog.read(|catalog| catalog.topics().check_reconfiguration(&topic, &config, &properties))?;
             let changed = Topic { config, properties: properties.clone(), ..topic };
@@ -351,7 +351,7 @@ impl TopicHandler {
     /// Deletes a topic from [`Self::get`], and waits until this node has applied that.
     pub async fn delete_exactly(&self, context: &RequestContext, topic: &Topic) -> Result<(), Refusal> {
         let name = topic.name.as_str();
-        self.authorizer.require(context, Access::ManageTopic(name)).await?;
+        self.authorizer.require(context, Access::DeleteTopic(name)).await?;
         let command = Command::DeleteTopic { name: name.to_owned(), id: Some(topic.id) };
         let _: Outcome = self.submit(context, "topic.delete", name, command).await?;
         self.node.catalog.wait_until(APPLIED_WAIT, |catalog| catalog.topics().by_id(topic.id).is_none()).await;
@@ -360,7 +360,7 @@ impl TopicHandler {
 
     /// Deletes the topic that currently has this name.
     pub async fn delete(&self, context: &RequestContext, name: String) -> Result<(), Refusal> {
-        self.authorizer.require(context, Access::ManageTopic(&name)).await?;
+        self.authorizer.require(context, Access::DeleteTopic(&name)).await?;
         let id = self.node.catalog.read(|catalog| catalog.topics().by_name(&name).map(|topic| topic.id));
         self.submit(context, "topic.delete", &name, Command::DeleteTopic { name: name.clone(), id }).await.map(drop)
     }

@@ -6,7 +6,7 @@ use x509_parser::{
     certificate::X509Certificate, extensions::GeneralName, oid_registry::OID_PKCS1_SHA1WITHRSA, parse_x509_certificate,
 };
 
-use super::ClientCertificate;
+use super::{ClientCertificate, subject};
 
 const SPIFFE_SCHEME: &str = "spiffe://";
 /// The limit that SPIFFE sets for its ids.
@@ -40,7 +40,8 @@ pub(super) fn identity(der: &[u8]) -> Option<ClientCertificate> {
     let name = name(&certificate)?;
     let is_usable = (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control);
     let expires_at_ms = *validity(der)?.end();
-    is_usable.then(|| ClientCertificate { name: name.into(), expires_at_ms })
+    let subject = Some(subject::text(certificate.subject()).into());
+    is_usable.then(|| ClientCertificate { name: name.into(), subject, expires_at_ms })
 }
 
 fn name<'a>(certificate: &'a X509Certificate<'a>) -> Option<&'a str> {
@@ -95,7 +96,11 @@ mod tests {
             params.subject_alt_names = others.iter().map(alternative).collect();
             params.not_after = rcgen::date_time_ymd(2001, 1, 1);
             let found = identity(params.self_signed(&KeyPair::generate().unwrap()).unwrap().der());
-            assert_eq!(found, name.map(|name| ClientCertificate { name: name.into(), expires_at_ms: 978_307_200_000 }));
+            let subject = Some(common_name.map(|name| format!("CN={name}")).unwrap_or_default().into());
+            assert_eq!(
+                found,
+                name.map(|name| ClientCertificate { name: name.into(), subject, expires_at_ms: 978_307_200_000 })
+            );
         }
     }
 }

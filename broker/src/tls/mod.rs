@@ -23,6 +23,7 @@ mod handshake;
 mod peer_verifier;
 mod store;
 mod stream;
+mod subject;
 
 use std::sync::Arc;
 
@@ -46,6 +47,8 @@ pub struct ConnectionSecurity {
 pub struct ClientCertificate {
     /// Its SPIFFE URI, otherwise the common name of its subject, otherwise its first DNS name.
     pub name: Arc<str>,
+    /// Its whole subject, as Kafka's ACLs spell it; `None` if an older node has verified it.
+    pub subject: Option<Arc<str>>,
     /// When it expires, in milliseconds since the Unix epoch.
     pub expires_at_ms: i64,
 }

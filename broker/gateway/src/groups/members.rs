@@ -34,17 +34,23 @@ impl Default for Members {
 }
 
 impl Members {
-    /// `key` has the principal of `caller`, so all who share a member have its rights, and may renew its credentials.
+    /// `key` has the principal of `caller`, which may share the member and renew its credentials if it has the rights.
     pub(super) async fn get_or_join(
         gateway: &Gateway,
         caller: &Caller,
         key: &MemberKey,
         from: StartAt,
     ) -> Result<Arc<Member>, Problem> {
+        caller.identity().require_membership(&key.group, &key.topics).await?;
         let join = || async move {
             let client = gateway.members.clients.get_or_open(&caller.key(), || RenewingClient::connect(caller)).await?;
             client.renew(caller);
-            Member::join(key.clone(), client, from).await
+            // The client may have taken the credentials of a caller with other rights, so the next attempt gets a new one.
+            let joined = Member::join(key.clone(), client.clone(), from).await;
+            if joined.as_ref().is_err_and(|problem| !problem.is_retryable()) {
+                gateway.members.clients.remove(&caller.key(), &client);
+            }
+            joined
         };
         let member = gateway.members.running.get_or_open(key, join).await?;
         member.client.renew(caller);
@@ -54,13 +60,17 @@ impl Members {
         Ok(member)
     }
 
-    /// Finds a member of the caller's principal, and renews its credentials.
-    pub(super) fn find(&self, id: u64, caller: &Caller, group: &str) -> Option<Arc<Member>> {
+    /// Finds a member of the caller's principal, checks the caller's rights, and renews the member's credentials.
+    pub(super) async fn find(&self, id: u64, caller: &Caller, group: &str) -> Result<Option<Arc<Member>>, Problem> {
         let principal = caller.identity().principal();
         let found = self
             .running
             .find(|member| member.id == id && member.key.principal == principal && member.key.group == group);
-        found.inspect(|member| member.client.renew(caller))
+        if let Some(member) = &found {
+            caller.identity().require_membership(group, &member.key.topics).await?;
+            member.client.renew(caller);
+        }
+        Ok(found)
     }
 
     /// Closes the clients that have had no member for `idle`.

@@ -126,6 +126,7 @@ pub(super) async fn pull(
                 Some(ErrorCode::ExpiredCredentials) => Ok(Some(Vec::new())),
                 _ => return Err(refusal.into()),
             },
+            refusal = caller.identity().membership_revoked(&key.group, &key.topics) => return Err(refusal.into()),
             pulled = gateway.documents.batches().scope(pull) => pulled,
         };
         match pulled {

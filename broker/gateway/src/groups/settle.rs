@@ -107,13 +107,16 @@ impl<T: Serialize + Sync> Settlement<T> {
         }
         let mut by_member: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
         receipts.iter().for_each(|receipt| by_member.entry(receipt.member).or_default().push(receipt.number));
-        for (id, mut numbers) in by_member {
+        // A denied request settles nothing.
+        let mut found = Vec::new();
+        for (id, numbers) in by_member {
+            found.extend(self.gateway.members.find(id, &self.caller, &self.group).await?.zip(Some(numbers)));
+        }
+        for (member, mut numbers) in found {
             numbers.sort_unstable();
             numbers.dedup();
-            if let Some(member) = self.gateway.members.find(id, &self.caller, &self.group) {
-                let settled = action.apply(&member, &numbers).await;
-                outcomes.extend(numbers.iter().map(|number| (id, *number)).zip(settled));
-            }
+            let settled = action.apply(&member, &numbers).await;
+            outcomes.extend(numbers.iter().map(|number| (member.id, *number)).zip(settled));
         }
         let outcome = |receipt: &Receipt| *outcomes.get(&(receipt.member, receipt.number)).unwrap_or(&Settled::Stale);
         let with =

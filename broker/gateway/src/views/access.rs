@@ -60,11 +60,27 @@ pub struct Rule {
     pub effect: &'static str,
     /// A principal, or a prefix followed by `*`.
     pub principal: String,
-    /// `publish`, `subscribe`, `manage`, `group`, `producer`, `monitor` or `admin`.
+    /// `publish`, `subscribe`, `manage`, `group`, `producer`, `monitor` or `admin`; `kafka` for an ACL of Kafka.
     pub right: &'static str,
     /// A name, or a prefix followed by `*`. Null for `monitor` and `admin`.
     #[schema(required)]
     pub name: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub kafka: Option<KafkaAcl>,
+}
+
+/// The rest of an ACL that was created through Kafka's protocol. Its principal and name are as Kafka spells them.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct KafkaAcl {
+    /// Such as `Topic`.
+    pub resource_type: String,
+    /// `Literal` or `Prefixed`.
+    pub pattern_type: String,
+    /// Such as `DescribeConfigs`.
+    pub operation: String,
+    /// An IP address, or `*`.
+    pub host: String,
 }
 
 impl From<ops::AclRule> for Rule {
@@ -82,9 +98,16 @@ impl From<ops::AclRule> for Rule {
             AclRight::Producer => "producer",
             AclRight::Monitor => "monitor",
             AclRight::Admin => "admin",
+            _ if rule.kafka.is_some() => "kafka",
             _ => "unknown",
         };
-        Self { id: rule.id, effect, principal: rule.principal, right, name: some_unless_empty(rule.name) }
+        let kafka = rule.kafka.map(|ops::KafkaAcl { resource_type, pattern_type, operation, host, .. }| KafkaAcl {
+            resource_type,
+            pattern_type,
+            operation,
+            host,
+        });
+        Self { id: rule.id, effect, principal: rule.principal, right, name: some_unless_empty(rule.name), kafka }
     }
 }
 

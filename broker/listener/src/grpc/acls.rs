@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use busbar_broker::service::{Broker, authorization::RuleSelection};
-use busbar_machine::catalog::{Effect, Permission, Right, Rule, RuleId};
+use busbar_machine::catalog::{AnyRule, Effect, KafkaRule, Permission, Right, RuleId};
 use busbar_proto::{
     NamePattern, Offset, PartitionId, ProducerId, Reason, Refusal,
     limits::MESSAGE_BYTES_MAX,
@@ -52,8 +52,8 @@ impl Acls for AclsService {
         let effect = effect(request.effect)?.ok_or_else(|| invalid("a rule needs an effect: allow or deny"))?;
         let (principal, permissions) = (pattern(&request.principal)?, permissions(&request.permissions)?);
         let mut response = AddAclRulesResponse::default();
-        response.rules =
-            self.broker.acls.add(&context, effect, principal, permissions).await?.iter().map(rule).collect();
+        let added = self.broker.acls.add(&context, effect, principal, permissions).await?;
+        response.rules = added.into_iter().map(|added| rule(&AnyRule::Native(added))).collect();
         Ok(Response::new(response))
     }
 
@@ -152,17 +152,29 @@ fn permission(wire: &AclPermission) -> Result<Permission, Refusal> {
     Ok(Permission { right, name: non_empty(&wire.name).map(pattern).transpose()? })
 }
 
-fn rule(rule: &Rule) -> AclRule {
+fn rule(rule: &AnyRule) -> AclRule {
     let mut wire = AclRule::default();
-    wire.id = rule.id.0;
-    wire.set_effect(match rule.effect {
+    wire.id = rule.id().0;
+    let effect = match rule {
+        AnyRule::Native(rule) => {
+            wire.principal = rule.principal.to_string();
+            let right = RIGHTS.into_iter().find(|(right, _)| *right == rule.permission.right);
+            wire.set_right(right.map_or(AclRight::Unspecified, |(_, right)| right));
+            wire.name = rule.permission.name.as_ref().map(ToString::to_string).unwrap_or_default();
+            rule.effect
+        }
+        AnyRule::Kafka(KafkaRule { acl, .. }) => {
+            (wire.principal, wire.name) = (acl.principal.clone(), acl.name.clone());
+            let kafka = wire.kafka.get_or_insert_default();
+            (kafka.resource_type, kafka.pattern_type) = (acl.resource.as_str().into(), acl.pattern.as_str().into());
+            (kafka.operation, kafka.host) = (acl.operation.as_str().into(), acl.host.clone());
+            acl.effect
+        }
+    };
+    wire.set_effect(match effect {
         Effect::Allow => AclEffect::Allow,
         Effect::Deny => AclEffect::Deny,
     });
-    wire.principal = rule.principal.to_string();
-    let right = RIGHTS.into_iter().find(|(right, _)| *right == rule.permission.right);
-    wire.set_right(right.map_or(AclRight::Unspecified, |(_, right)| right));
-    wire.name = rule.permission.name.as_ref().map(ToString::to_string).unwrap_or_default();
     wire
 }
 

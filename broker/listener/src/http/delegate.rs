@@ -18,14 +18,14 @@ use axum::{
 use busbar_broker::{
     cluster::LocalNode,
     config::SecurityMode,
-    service::{Broker, ClientProtocol, authentication::Caller},
+    service::{Broker, ClientProtocol, RequestContext},
     tls::ConnectionSecurity,
 };
 use busbar_env::{
     Net as _, descriptors,
     net::{Stream, forward_writes},
 };
-use busbar_machine::catalog::FeatureLevel;
+use busbar_machine::catalog::{Access, FeatureLevel};
 use busbar_proto::{NodeId, Reason, Refusal, address};
 use futures::StreamExt as _;
 use hyper::client::conn::http1::{self, SendRequest};
@@ -75,7 +75,7 @@ struct Spare {
 #[derive(Clone)]
 pub struct HttpCaller {
     node: Arc<Shared>,
-    caller: Caller,
+    context: RequestContext,
     origin: Origin,
 }
 
@@ -119,8 +119,9 @@ impl Delegate {
                 .get(AUTHORIZATION)
                 .map(|value| String::from_utf8_lossy(value.as_bytes()).into()),
             certificate: certificate.map(|certificate| (certificate.name.to_string(), certificate.expires_at_ms)),
+            subject: certificate.and_then(|certificate| certificate.subject.as_deref().map(str::to_owned)),
         };
-        Ok(HttpCaller { node: self.0.clone(), caller: context.caller, origin })
+        Ok(HttpCaller { node: self.0.clone(), context, origin })
     }
 
     /// The live node that `subject` hashes to. A node that fails or returns changes this only for its own share.
@@ -135,7 +136,7 @@ impl Delegate {
 impl HttpCaller {
     /// The name that rules and policies match.
     pub fn principal(&self) -> &str {
-        self.caller.principal()
+        self.context.caller.principal()
     }
 
     /// A digest of the credentials and the host.
@@ -155,7 +156,7 @@ impl HttpCaller {
 
     /// When its credentials expire, in milliseconds since the Unix epoch.
     pub fn expires_at_ms(&self) -> Option<i64> {
-        self.caller.expires_at_ms()
+        self.context.caller.expires_at_ms()
     }
 
     /// Checks its credentials again.
@@ -163,7 +164,29 @@ impl HttpCaller {
     /// # Errors
     /// They have expired or were revoked.
     pub fn revalidate(&self) -> Result<(), Refusal> {
-        self.node.broker.authenticator.revalidate(&self.caller)
+        self.node.broker.authenticator.revalidate(&self.context.caller)
+    }
+
+    /// Checks that it may read `topics` as a member of `group`.
+    ///
+    /// # Errors
+    /// It may not, or the node can't tell.
+    pub async fn require_membership(&self, group: &str, topics: &[String]) -> Result<(), Refusal> {
+        for access in self.membership(group, topics) {
+            self.node.broker.authorizer.require(&self.context, access).await?;
+        }
+        Ok(())
+    }
+
+    /// Resolves when it no longer may. Cancel safe.
+    pub async fn membership_revoked(&self, group: &str, topics: &[String]) -> Refusal {
+        self.node.broker.authorizer.rights_revoked(&self.context, &self.membership(group, topics)).await
+    }
+
+    /// Empty on a node that only audits, because the member's own calls are audited.
+    fn membership<'a>(&self, group: &'a str, topics: &'a [String]) -> Vec<Access<'a>> {
+        let accesses = [Access::Group(group)].into_iter().chain(topics.iter().map(|topic| Access::Subscribe(topic)));
+        if self.node.broker.authorizer.can_deny() { accesses.collect() } else { Vec::new() }
     }
 
     /// The same caller, with tunnels in which each call brings its own token.

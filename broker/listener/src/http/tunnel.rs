@@ -5,7 +5,7 @@
 //!  "BUSBAR/T" | length u32 | Origin, as JSON | gRPC or HTTP/1.1, as a client would send it
 //! ```
 //! From then on a tunnel is a connection of that caller: it takes a client's slot, and each request is authenticated,
-//! authorized, audited and limited. Only the address and the name in the certificate are taken on the peer's word.
+//! authorized, audited and limited. Only the address and the names in the certificate are taken on the peer's word.
 
 use std::{
     io,
@@ -59,6 +59,8 @@ pub(super) struct Origin {
     pub(super) authorization: Option<String>,
     /// The name and the expiry of the certificate that the other node has verified.
     pub(super) certificate: Option<(String, i64)>,
+    /// That certificate's subject. Older nodes send none.
+    pub(super) subject: Option<String>,
 }
 
 impl Origin {
@@ -121,12 +123,15 @@ impl Tunnels {
     }
 
     pub(super) async fn serve(self, origin: Origin, stream: Stream) {
-        let Origin { carries, address, is_encrypted, authorization, certificate } = origin;
+        let Origin { carries, address, is_encrypted, authorization, certificate, subject } = origin;
         let Some(Clients { services, tracker, streams_max, tasks }) = self.clients.get() else { return };
         let Ok(authorization) = authorization.map(HeaderValue::try_from).transpose() else { return };
         let Some(permit) = tracker.admit(&address).await else { return };
-        let client_certificate =
-            certificate.map(|(name, expires_at_ms)| ClientCertificate { name: name.into(), expires_at_ms });
+        let client_certificate = certificate.map(|(name, expires_at_ms)| ClientCertificate {
+            name: name.into(),
+            subject: subject.map(Arc::from),
+            expires_at_ms,
+        });
         let connection = Connection::new(stream, ConnectionSecurity { is_encrypted, client_certificate }, permit);
         let gateway = self.gateway.load_full();
         match (carries, gateway.as_deref()) {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use busbar_broker::service::{Broker, RequestContext};
+use busbar_machine::catalog::Access;
 
 /// The request that a connection is handling.
 pub(super) struct Call {
@@ -18,6 +19,11 @@ pub(super) struct Call {
 }
 
 impl Call {
+    /// Whether the caller has `access`. Nothing is audited.
+    pub(super) fn allows(&self, access: Access<'_>) -> bool {
+        self.broker.authorizer.allows(&self.context, access)
+    }
+
     /// The caller's IP address as Kafka shows it: `/127.0.0.1`.
     pub(super) fn client_host(&self) -> String {
         let address = self.context.remote_address.as_deref().unwrap_or_default();

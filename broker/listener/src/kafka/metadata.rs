@@ -14,24 +14,12 @@ use busbar_kafka::{ErrorCode, Uuid, messages::metadata::*};
 use busbar_machine::catalog::{Access, RESERVED_NAMES, TopicConfig};
 use busbar_proto::{NodeId, PartitionId, Reason, Refusal, Term, TopicId, TopicName, v1};
 
-use super::{Call, topics};
+use super::{Call, authorized, topics};
 
 /// The most topics that one request creates. A client asks again for the others.
 const CREATIONS_MAX: usize = 32;
 /// How long a request waits for the topics that it creates, and for their leaders.
 const CREATION_WAIT: Duration = Duration::from_secs(3);
-
-/// The bits of Kafka's ACL operations.
-const READ: i32 = 1 << 3;
-const WRITE: i32 = 1 << 4;
-const CREATE: i32 = 1 << 5;
-const DELETE: i32 = 1 << 6;
-const ALTER: i32 = 1 << 7;
-const DESCRIBE: i32 = 1 << 8;
-const CLUSTER_ACTION: i32 = 1 << 9;
-const DESCRIBE_CONFIGS: i32 = 1 << 10;
-const ALTER_CONFIGS: i32 = 1 << 11;
-const IDEMPOTENT_WRITE: i32 = 1 << 12;
 
 type Described = Result<v1::Topic, (TopicKey, ErrorCode)>;
 
@@ -48,7 +36,7 @@ pub(super) async fn metadata(call: &Call, mut request: MetadataRequest) -> Metad
 /// ask as a producer does, and wait only for a topic that this node lacks.
 fn may_be_administrative(call: &Call, request: &MetadataRequest) -> bool {
     let is_missing = |name: &str| call.broker.catalog().read(|catalog| catalog.topics().by_name(name).is_none());
-    let is_visible = |name: &str| call.broker.authorizer.allows(&call.context, Access::DescribeTopic(name));
+    let is_visible = |name: &str| call.allows(Access::DescribeTopic(name));
     match &request.topics {
         None => true,
         Some(topics) if !request.allow_auto_topic_creation => !topics.is_empty(),
@@ -76,13 +64,11 @@ pub(super) async fn from_this_node(call: &Call, request: MetadataRequest) -> Met
     };
     if request.include_topic_authorized_operations {
         for topic in response.topics.iter_mut().filter(|topic| topic.error_code.is_ok()) {
-            topic.topic_authorized_operations = topic_operations(call, topic.name.as_deref().unwrap_or_default());
+            topic.topic_authorized_operations = authorized::on_topic(call, topic.name.as_deref().unwrap_or_default());
         }
     }
     if request.include_cluster_authorized_operations {
-        let admin = CREATE | ALTER | CLUSTER_ACTION | ALTER_CONFIGS;
-        let rights = [(Access::Monitor, DESCRIBE | DESCRIBE_CONFIGS), (Access::Admin, admin)];
-        response.cluster_authorized_operations = IDEMPOTENT_WRITE | operations(call, rights);
+        response.cluster_authorized_operations = authorized::on_cluster(call);
     }
     response
 }
@@ -199,20 +185,4 @@ fn partition(partition: &v1::Partition, in_sync: &[NodeId], nodes: &[KafkaNode])
         isr_nodes,
         offline_replicas,
     }
-}
-
-fn topic_operations(call: &Call, topic: &str) -> i32 {
-    let rights = [
-        (Access::Subscribe(topic), READ),
-        (Access::Publish(topic), WRITE),
-        (Access::DescribeTopic(topic), DESCRIBE | DESCRIBE_CONFIGS),
-        (Access::ManageTopic(topic), CREATE | DELETE | ALTER | ALTER_CONFIGS),
-    ];
-    operations(call, rights)
-}
-
-/// The bits of those rights that the caller has.
-fn operations<const N: usize>(call: &Call, rights: [(Access<'_>, i32); N]) -> i32 {
-    let allowed = rights.into_iter().filter(|(access, _)| call.broker.authorizer.allows(&call.context, *access));
-    allowed.fold(0, |all, (_, bits)| all | bits)
 }

@@ -17,6 +17,7 @@
 //! | `metadata`, `produce`, `fetch`, `offsets` | the APIs for records |
 
 mod admin;
+mod authorized;
 mod call;
 mod connection;
 mod dispatch;

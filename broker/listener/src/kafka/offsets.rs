@@ -10,7 +10,7 @@ use busbar_kafka::{
     ErrorCode,
     messages::{delete_records::*, list_offsets::*, offset_for_leader_epoch::*},
 };
-use busbar_machine::catalog::Access;
+use busbar_machine::catalog::{Access, Operation};
 use busbar_proto::{Offset, Reason, Term};
 use futures::StreamExt as _;
 
@@ -83,7 +83,11 @@ pub(super) async fn offset_for_leader_epoch(
     call: &Call,
     request: OffsetForLeaderEpochRequest,
 ) -> OffsetForLeaderEpochResponse {
-    let mut lookup = call.broker.metadata.lookup(&call.context, |name| Access::DescribeTopic(name));
+    const AS_BROKER: Access<'_> = Access::OnCluster(Operation::ClusterAction);
+    let mut lookup = match call.broker.authorizer.is_kafka_only(&call.context) && call.allows(AS_BROKER) {
+        true => call.broker.metadata.lookup(&call.context, |_| AS_BROKER),
+        false => call.broker.metadata.lookup(&call.context, |name| Access::DescribeTopic(name)),
+    };
     let mut response = OffsetForLeaderEpochResponse::default();
     for OffsetForLeaderTopic { topic: name, partitions: wanted } in request.topics {
         let (topic, mut partitions) = (lookup.find(&TopicKey::Name(name.as_str().into())).await, Vec::new());

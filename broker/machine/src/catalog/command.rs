@@ -415,6 +415,7 @@ impl Command {
             Self::Policies(_) => FeatureLevel::V3,
             Self::ChangeUser(command) => command.change.required_level(),
             Self::ConfigureEntity(_) => FeatureLevel::V5,
+            Self::Acl(AclCommand::AddKafka { .. }) => FeatureLevel::V5,
             Self::Acl(_) => FeatureLevel::V3,
             Self::JoinNode { supports, .. } => *supports,
             // Its gate is the list of nodes: see `Nodes::require_support`.

@@ -58,8 +58,9 @@ use self::{
 };
 
 pub use acls::{
-    Access, AclCommand, Acls, Decision, DerivedTopic, Effect, Permission, PrincipalTag, RULES_MAX,
-    RULES_PER_COMMAND_MAX, Right, Rights, Rule, RuleId, is_replay_producer,
+    Access, AclCommand, Acls, Alias, AnyRule, Decision, DerivedTopic, Effect, KafkaAcl, KafkaRule, Operation,
+    PatternType, Permission, PrincipalTag, RULES_MAX, RULES_PER_COMMAND_MAX, Requester, ResourceType, Right, Rights,
+    Rule, RuleId, is_replay_producer,
 };
 pub use command::{Command, Outcome};
 pub use entity_configs::{Entity, EntityChange, EntityConfigs, EntityValues};

@@ -6,8 +6,8 @@ use busbar_proto::{GroupId, NodeId, Refusal, TopicId, TopicName};
 
 use super::{
     Access, AclCommand, Applied, Catalog, Changed, Claim, Command, Decision, FeatureLevel, Growth, Load, NewTopic,
-    Outcome, REPLICAS_DEFAULT, Targets, Topic, TopicConfig, TopicKind, Unchanged, UserChange, UserCommand, count,
-    drain, replica_counts, topics,
+    Outcome, REPLICAS_DEFAULT, Requester, Targets, Topic, TopicConfig, TopicKind, Unchanged, UserChange, UserCommand,
+    count, drain, replica_counts, topics,
 };
 
 /// After a lost quorum the survivor's catalog may lack the last changes. Its counters skip this many values, so that no
@@ -72,8 +72,8 @@ impl Catalog {
 
     /// Like [`Rights::decide`](super::Rights::decide), and also allows a relay's producer name unless another principal
     /// has it.
-    pub fn decide<'a>(&'a self, principal: &'a str, access: Access<'_>) -> Decision<'a> {
-        self.acls.rights_of(principal).decide_with(access, &self.producers)
+    pub fn decide<'a>(&'a self, requester: impl Into<Requester<'a>>, access: Access<'_>) -> Decision<'a> {
+        self.acls.rights_of(requester.into()).decide_with(access, Some(&self.producers))
     }
 
     pub(super) fn raise_level(&mut self, level: FeatureLevel, supporting: &[NodeId]) -> Result<Applied, Refusal> {
@@ -222,6 +222,7 @@ impl Catalog {
             AclCommand::Add { effect, principal, permissions } => {
                 Arc::make_mut(&mut self.acls).add(effect, &principal, permissions)?;
             }
+            AclCommand::AddKafka { acls } => Arc::make_mut(&mut self.acls).add_kafka(acls)?,
             AclCommand::Remove { ids } => Arc::make_mut(&mut self.acls).remove(&ids),
             AclCommand::Barrier => {}
             AclCommand::ClaimProducer { name, instance, renews, now_ms, owner, may_take_over } => {

@@ -170,7 +170,7 @@ impl Authenticator {
                 Err(ErrorCode::BadCredentials.refusal("the key that signed the JWT was removed from the key set"))
             }
             Some(Proof::Jwt { expires_at_ms, .. }) => expired("JWT", *expires_at_ms),
-            Some(Proof::Certificate { expires_at_ms }) => expired("client certificate", *expires_at_ms),
+            Some(Proof::Certificate { expires_at_ms, .. }) => expired("client certificate", *expires_at_ms),
             Some(Proof::UserToken { .. } | Proof::Refused(_)) | None => Ok(()),
         }
     }
@@ -184,8 +184,8 @@ impl Authenticator {
         let caller = match (bearer_token(credentials.authorization.unwrap_or_default())?, credentials.certificate) {
             // Boxed, so that calls without a token do not pay for the size of this future.
             (Some(token), _) => Box::pin(self.verify_token(context, token)).await?,
-            (None, Some(ClientCertificate { name, expires_at_ms })) => {
-                Caller::new(name, Proof::Certificate { expires_at_ms: *expires_at_ms })?
+            (None, Some(ClientCertificate { name, subject, expires_at_ms })) => {
+                Caller::new(name, Proof::Certificate { subject: subject.clone(), expires_at_ms: *expires_at_ms })?
             }
             (None, None) => return Ok(None),
         };

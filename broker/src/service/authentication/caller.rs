@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use busbar_machine::catalog::Octets;
+use busbar_machine::catalog::{Alias, Octets};
 use busbar_proto::{ANONYMOUS, ErrorCode, Refusal, pattern::PATTERN_BYTES_MAX};
 
 use super::jwt::Key;
@@ -26,9 +26,12 @@ pub(super) enum Proof {
     },
     Jwt {
         key: Arc<Key>,
+        /// The length of the provider's prefix in the principal.
+        prefix_bytes: usize,
         expires_at_ms: i64,
     },
     Certificate {
+        subject: Option<Arc<str>>,
         expires_at_ms: i64,
     },
     /// Credentials that were not accepted, by a node that does not enforce them. The caller is anonymous.
@@ -61,6 +64,15 @@ impl Caller {
         self.0.as_ref().map_or(ANONYMOUS, |login| &login.principal)
     }
 
+    /// What Kafka would call it instead.
+    pub(crate) fn alias(&self) -> Option<Alias<'_>> {
+        match self.proof()? {
+            Proof::Certificate { subject, .. } => subject.as_deref().map(Alias::Subject),
+            Proof::Jwt { prefix_bytes, .. } => self.principal().get(*prefix_bytes..).map(Alias::Claim),
+            _ => None,
+        }
+    }
+
     /// How the caller was authenticated: `token`, `jwt`, `certificate` or `none`.
     pub fn method(&self) -> &'static str {
         match self.proof() {
@@ -74,7 +86,7 @@ impl Caller {
     /// When its credentials expire, in milliseconds since the Unix epoch.
     pub fn expires_at_ms(&self) -> Option<i64> {
         match self.proof()? {
-            Proof::Jwt { expires_at_ms, .. } | Proof::Certificate { expires_at_ms } => Some(*expires_at_ms),
+            Proof::Jwt { expires_at_ms, .. } | Proof::Certificate { expires_at_ms, .. } => Some(*expires_at_ms),
             Proof::UserToken { .. } | Proof::Refused(_) => None,
         }
     }
@@ -98,7 +110,7 @@ mod tests {
 
     #[test]
     fn credentials_can_not_name_the_anonymous_principal_or_forge_a_log_line() {
-        let caller = |name: &str| Caller::new(name, Proof::Certificate { expires_at_ms: 0 });
+        let caller = |name: &str| Caller::new(name, Proof::Certificate { subject: None, expires_at_ms: 0 });
         assert_eq!(caller("spiffe://example.org/shop").unwrap().principal(), "spiffe://example.org/shop");
         for name in ["", "anonymous", "a\nb", &"a".repeat(PATTERN_BYTES_MAX + 1)] {
             assert_eq!(caller(name).unwrap_err().error_code(), Some(ErrorCode::BadCredentials), "{name:?}");

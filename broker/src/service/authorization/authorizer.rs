@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Access, Decision, DerivedTopic, is_replay_producer};
+use busbar_machine::catalog::{Access, Decision, DerivedTopic, KafkaRule, Requester, Rule, is_replay_producer};
 use busbar_proto::{ANONYMOUS, ErrorCode, ProducerId, Refusal, TopicId, TopicName};
 
 use super::rules::{LocalRules, unconfirmed};
@@ -38,7 +38,7 @@ impl Authorizer {
         let authorizer = Arc::new(Self { rules: LocalRules::new(node.clone()), node, audit, authenticator });
         let (following, confirming) = (authorizer.clone(), authorizer.clone());
         authorizer.node.tasks.spawn("follow ACLs", async move { following.rules.follow().await });
-        if authorizer.is_enforcing() {
+        if authorizer.can_deny() {
             authorizer.node.tasks.spawn("confirm ACLs", async move { confirming.rules.confirm_after_start().await });
         }
         authorizer
@@ -49,11 +49,11 @@ impl Authorizer {
     /// # Errors
     /// The credentials are missing or no longer valid; `NO_LEADER` if the node has not caught up since its start.
     pub async fn admit(&self, context: &RequestContext) -> Result<(), Refusal> {
-        if !self.is_enforcing() {
-            return Ok(());
-        }
         if !self.may_decide(context) {
             self.rules.wait_confirmed().await?;
+        }
+        if !self.is_enforcing() {
+            return Ok(());
         }
         if context.caller.principal() == ANONYMOUS {
             let refusal = ErrorCode::NoCredentials.refusal("this cluster requires a token or a client certificate");
@@ -69,7 +69,7 @@ impl Authorizer {
     /// `PERMISSION_DENIED`; `NO_LEADER` if the node can't confirm a denial; those of [`Self::admit`].
     pub async fn require(&self, context: &RequestContext, access: Access<'_>) -> Result<(), Refusal> {
         self.admit(context).await?;
-        if self.is_enforcing() && self.denial(context, access).is_some() {
+        if !self.allows(context, access) {
             self.rules.confirm().await?;
         }
         self.authorize(context, access)
@@ -83,7 +83,13 @@ impl Authorizer {
         if !self.may_decide(context) {
             return Err(unconfirmed());
         }
-        self.denial(context, access).map_or(Ok(()), |denial| self.refuse(context, denial))
+        let is_refused = self.is_enforcing() || !self.allows(context, access);
+        if !is_refused && self.mode() == SecurityMode::Open {
+            return Ok(());
+        }
+        let Some(denial) = self.denial(context, access) else { return Ok(()) };
+        self.audit.record_denial(context, &denial, is_refused);
+        if is_refused { Err(denial) } else { Ok(()) }
     }
 
     /// Like [`Self::require`], for a topic that the request names by id. Returns its name.
@@ -145,8 +151,17 @@ impl Authorizer {
 
     /// Whether the caller has `access`, for filtering a listing. Nothing is audited.
     pub fn allows(&self, context: &RequestContext, access: Access<'_>) -> bool {
-        let principal = context.caller.principal();
-        !self.is_enforcing() || (self.may_decide(context) && self.decide(principal, access, |it| it.is_allowed()))
+        if !self.can_deny() {
+            return true;
+        }
+        let requester = context.requester();
+        let by_default = || !self.is_enforcing() && self.rules.current().rights_of(requester).allows_by_default(access);
+        self.may_decide(context) && (self.decide(requester, access, |it| it.is_allowed()) || by_default())
+    }
+
+    /// Whether only Kafka's ACLs decide for the caller. It is then shown what Kafka shows, where native rules differ.
+    pub fn is_kafka_only(&self, context: &RequestContext) -> bool {
+        self.rules.current().rights_of(context.requester()).is_kafka_only()
     }
 
     /// The guard of a stream: resolves when the caller's credentials expire or are revoked, or when it loses one of
@@ -160,10 +175,10 @@ impl Authorizer {
     }
 
     /// The part of [`Self::revoked`] that needs no timer, for one of many subscriptions on a guarded stream.
-    pub(crate) async fn rights_revoked(&self, context: &RequestContext, accesses: &[Access<'_>]) -> Refusal {
+    pub async fn rights_revoked(&self, context: &RequestContext, accesses: &[Access<'_>]) -> Refusal {
         let mut changes = self.rules.watch();
         // The rules may have changed since the request was checked. A permissive node would log that check twice.
-        if self.is_enforcing() {
+        if self.can_deny() {
             changes.mark_changed();
         }
         while changes.changed().await.is_ok() {
@@ -209,6 +224,16 @@ impl Authorizer {
         self.mode() == SecurityMode::Enforced
     }
 
+    /// Whether the node refuses any request for a lack of rights.
+    pub fn can_deny(&self) -> bool {
+        self.is_enforcing() || self.node.config.kafka.enforce_acls
+    }
+
+    /// Whether the node neither refuses nor audits any request for a lack of rights.
+    pub(super) fn ignores_rules(&self) -> bool {
+        self.mode() == SecurityMode::Open && !self.can_deny()
+    }
+
     fn is_configured_admin(&self, principal: &str) -> bool {
         self.node.config.security.admins.iter().any(|admin| admin == principal)
     }
@@ -218,36 +243,38 @@ impl Authorizer {
         let principal = context.caller.principal();
         !self.is_enforcing()
             || self.is_configured_admin(principal)
-            || self.rules.current().rights_of(principal).decide(Access::Producer(producer)).is_allowed()
+            || self.rules.current().rights_of(context.requester()).decide(Access::Producer(producer)).is_allowed()
     }
 
     /// Whether the node knows enough to decide this caller's requests. An admin can inspect a node without a quorum.
     fn may_decide(&self, context: &RequestContext) -> bool {
-        !self.is_enforcing() || self.rules.is_confirmed() || self.is_configured_admin(context.caller.principal())
+        !self.can_deny() || self.rules.is_confirmed() || self.is_configured_admin(context.caller.principal())
     }
 
     /// Why an enforcing node would deny the request.
     pub(super) fn denial(&self, context: &RequestContext, access: Access<'_>) -> Option<Refusal> {
-        if self.mode() == SecurityMode::Open {
-            return None;
-        }
-        self.decide(context.caller.principal(), access, |verdict| match verdict {
-            Verdict::ByRules(Decision::Denied(rule)) => {
-                Some(not_allowed(context, access, &format!("ACL rule {} denies it", rule.id)))
+        self.decide(context.requester(), access, |verdict| match verdict {
+            _ if verdict.is_allowed() => None,
+            Verdict::ByRules(Decision::Denied(Rule { id, .. }) | Decision::Kafka(KafkaRule { id, .. })) => {
+                Some(not_allowed(context, access, &format!("ACL rule {id} denies it")))
             }
-            Verdict::ByRules(Decision::NoRule) => Some(not_allowed(context, access, &no_rule(access))),
-            Verdict::ByRules(Decision::Allowed(_)) | Verdict::ConfiguredAdmin => None,
+            _ => Some(not_allowed(context, access, &no_rule(access))),
         })
     }
 
     /// Decides as an enforcing node does.
-    pub(super) fn decide<T>(&self, principal: &str, access: Access<'_>, read: impl FnOnce(Verdict<'_>) -> T) -> T {
-        if self.is_configured_admin(principal) {
+    pub(super) fn decide<T>(
+        &self,
+        requester: Requester<'_>,
+        access: Access<'_>,
+        read: impl FnOnce(Verdict<'_>) -> T,
+    ) -> T {
+        if self.is_configured_admin(requester.principal) {
             return read(Verdict::ConfiguredAdmin);
         }
         match access {
-            Access::Producer(_) => self.node.catalog.read(|it| read(Verdict::ByRules(it.decide(principal, access)))),
-            _ => read(Verdict::ByRules(self.rules.current().rights_of(principal).decide(access))),
+            Access::Producer(_) => self.node.catalog.read(|it| read(Verdict::ByRules(it.decide(requester, access)))),
+            _ => read(Verdict::ByRules(self.rules.current().rights_of(requester).decide(access))),
         }
     }
 
@@ -268,7 +295,10 @@ pub(super) enum Verdict<'a> {
 
 impl Verdict<'_> {
     pub(super) fn is_allowed(self) -> bool {
-        matches!(self, Self::ConfiguredAdmin | Self::ByRules(Decision::Allowed(_)))
+        match self {
+            Self::ConfiguredAdmin => true,
+            Self::ByRules(decision) => decision.is_allowed(),
+        }
     }
 }
 

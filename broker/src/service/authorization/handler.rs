@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use busbar_machine::catalog::{
-    Access, AclCommand, Acls, Decision, Effect, Permission, PrincipalTag, RULES_PER_COMMAND_MAX, Right, Rule, RuleId,
+    Access, AclCommand, Acls, Alias, AnyRule, Decision, Effect, KafkaAcl, Permission, PrincipalTag,
+    RULES_PER_COMMAND_MAX, Requester, Right, Rule, RuleId,
 };
 use busbar_proto::{ANONYMOUS, ErrorCode, NamePattern, Reason, Refusal};
 
@@ -27,7 +28,7 @@ pub enum RuleSelection {
 /// What an enforcing node decides for a request.
 pub struct CheckedAccess {
     pub is_allowed: bool,
-    pub rule: Option<Rule>,
+    pub rule: Option<AnyRule>,
     pub reason: String,
 }
 
@@ -49,36 +50,50 @@ impl AclHandler {
         principal: NamePattern,
         permissions: Vec<Permission>,
     ) -> Result<Vec<Rule>, Refusal> {
-        let Authorizer { rules, audit, .. } = &*self.authorizer;
-        self.authorizer.require(context, Access::Admin).await?;
+        let editor = self.editor(context).await?;
         check_count(permissions.len())?;
         let describe = |permission| format!("{} '{principal}' {permission}", effect.as_str());
         let resources: Vec<String> = permissions.iter().map(describe).collect();
         let command = AclCommand::Add { effect, principal: principal.clone(), permissions: permissions.clone() };
-        audit.record_each(context, "acl.add", &resources, rules.submit(command)).await?;
-        let acls = rules.current();
+        editor.submit("acl.add", resources, command).await?;
+        let acls = self.authorizer.rules.current();
         Ok(permissions.iter().filter_map(|permission| acls.find(effect, &principal, permission).cloned()).collect())
     }
 
-    /// Removes rules, and returns them.
-    pub async fn remove(&self, context: &RequestContext, selection: RuleSelection) -> Result<Vec<Rule>, Refusal> {
-        let Authorizer { rules, audit, .. } = &*self.authorizer;
+    /// Checks the right to change the rules, once for a whole request: its first changes may take that right away.
+    pub async fn editor<'a>(&'a self, context: &'a RequestContext) -> Result<AclEditor<'a>, Refusal> {
         self.authorizer.require(context, Access::Admin).await?;
-        rules.confirm().await?;
-        // The command names ids, so a delayed copy of it can't remove a rule that was added again.
-        let selected = select(&rules.current(), &selection)?;
-        let resources: Vec<String> = selected.iter().map(Rule::to_string).collect();
-        let command = AclCommand::Remove { ids: selected.iter().map(|rule| rule.id).collect() };
-        audit.record_each(context, "acl.remove", &resources, rules.submit(command)).await?;
+        Ok(AclEditor { authorizer: &self.authorizer, context })
+    }
+
+    /// Removes rules, and returns them.
+    pub async fn remove(&self, context: &RequestContext, selection: RuleSelection) -> Result<Vec<AnyRule>, Refusal> {
+        let editor = self.editor(context).await?;
+        let selected = select(&*editor.current().await?, &selection)?;
+        editor.remove(&selected).await?;
         Ok(selected)
     }
 
     /// All rules, or those that apply to a principal or have it as their pattern.
-    pub async fn list(&self, context: &RequestContext, principal: Option<&str>) -> Result<Vec<Rule>, Refusal> {
-        self.authorizer.require(context, Access::Admin).await?;
-        let acls = self.authorizer.rules.current();
-        let rules = acls.rules().into_iter().filter(|rule| principal.is_none_or(|it| rule.applies_to(it)));
-        Ok(rules.cloned().collect())
+    pub async fn list(&self, context: &RequestContext, principal: Option<&str>) -> Result<Vec<AnyRule>, Refusal> {
+        self.authorizer.require(context, Access::ListRules).await?;
+        let mut rules = self.authorizer.rules.current().all();
+        if let Some(principal) = principal {
+            let requester = self.requester(principal);
+            rules.retain(|rule| match rule {
+                AnyRule::Native(rule) => rule.applies_to(principal),
+                AnyRule::Kafka(rule) => requester.is_named_by(&rule.acl) || rule.acl.principal == principal,
+            });
+        }
+        Ok(rules)
+    }
+
+    /// A caller of which only the principal is known.
+    fn requester<'a>(&self, principal: &'a str) -> Requester<'a> {
+        let jwt = &self.authorizer.node.config.jwt;
+        let prefixes = std::iter::once(jwt).chain(&jwt.providers.0).map(|provider| provider.principal_prefix.as_str());
+        let claim = prefixes.filter_map(|prefix| principal.strip_prefix(prefix)).min_by_key(|claim| claim.len());
+        Requester { principal, alias: claim.map(Alias::Claim), address: None }
     }
 
     /// Decides a request of `principal`, or of the caller, as an enforcing node does.
@@ -89,19 +104,20 @@ impl AclHandler {
         permission: &Permission,
     ) -> Result<CheckedAccess, Refusal> {
         let principal = principal.unwrap_or(context.caller.principal());
-        match principal == context.caller.principal() {
-            true => self.authorizer.admit(context).await?,
-            false => self.authorizer.require(context, Access::Admin).await?,
-        }
+        let requester = match principal == context.caller.principal() {
+            true => self.authorizer.admit(context).await.map(|()| context.requester())?,
+            false => self.authorizer.require(context, Access::Admin).await.map(|()| self.requester(principal))?,
+        };
+        let by = |rule: AnyRule| (Some(rule.clone()), format!("by {rule}"));
         let access = access_of(permission)?;
-        Ok(self.authorizer.decide(principal, access, |verdict| {
+        Ok(self.authorizer.decide(requester, access, |verdict| {
             let (rule, reason) = match verdict {
                 _ if principal == ANONYMOUS => (None, "an enforcing node requires credentials".to_owned()),
                 Verdict::ConfiguredAdmin => (None, "the principal is in security.admins".to_owned()),
                 Verdict::ByRules(Decision::NoRule) => (None, no_rule(access)),
-                Verdict::ByRules(Decision::Allowed(rule) | Decision::Denied(rule)) => {
-                    (Some(rule.clone()), format!("by {rule}"))
-                }
+                Verdict::ByRules(Decision::Allowed(rule) | Decision::Denied(rule)) => by(AnyRule::Native(rule.clone())),
+                Verdict::ByRules(Decision::Kafka(rule)) => by(AnyRule::Kafka(rule.clone())),
+                Verdict::ByRules(Decision::Unrestricted) => (None, "it needs no rule".to_owned()),
             };
             CheckedAccess { is_allowed: verdict.is_allowed() && principal != ANONYMOUS, rule, reason }
         }))
@@ -116,6 +132,37 @@ impl AclHandler {
     }
 }
 
+/// Makes and audits the changes of an authorized request, each of at most [`RULES_PER_COMMAND_MAX`] rules.
+pub struct AclEditor<'a> {
+    authorizer: &'a Authorizer,
+    context: &'a RequestContext,
+}
+
+impl AclEditor<'_> {
+    /// The rules, with every change that was complete before this call.
+    pub async fn current(&self) -> Result<Arc<Acls>, Refusal> {
+        self.authorizer.rules.confirm().await?;
+        Ok(self.authorizer.rules.current())
+    }
+
+    /// Adds ACLs of Kafka, all or none.
+    pub async fn add_kafka(&self, acls: Vec<KafkaAcl>) -> Result<(), Refusal> {
+        let resources = acls.iter().map(KafkaAcl::to_string).collect();
+        self.submit("acl.add", resources, AclCommand::AddKafka { acls }).await
+    }
+
+    /// The command names ids, so a delayed copy of it can't remove a rule that was added again.
+    pub async fn remove(&self, rules: &[AnyRule]) -> Result<(), Refusal> {
+        let command = AclCommand::Remove { ids: rules.iter().map(AnyRule::id).collect() };
+        self.submit("acl.remove", rules.iter().map(AnyRule::to_string).collect(), command).await
+    }
+
+    async fn submit(&self, action: &str, resources: Vec<String>, command: AclCommand) -> Result<(), Refusal> {
+        let Authorizer { rules, audit, .. } = self.authorizer;
+        audit.record_each(self.context, action, &resources, rules.submit(command)).await
+    }
+}
+
 fn check_count(rules: usize) -> Result<(), Refusal> {
     if (1..=RULES_PER_COMMAND_MAX).contains(&rules) {
         return Ok(());
@@ -123,14 +170,14 @@ fn check_count(rules: usize) -> Result<(), Refusal> {
     Err(Refusal::new(Reason::InvalidArgument, format!("name 1 to {RULES_PER_COMMAND_MAX} rules at once, not {rules}")))
 }
 
-fn select(acls: &Acls, selection: &RuleSelection) -> Result<Vec<Rule>, Refusal> {
+fn select(acls: &Acls, selection: &RuleSelection) -> Result<Vec<AnyRule>, Refusal> {
     let missing =
         |what: String| ErrorCode::NotFound.refusal(format!("there is no ACL rule {what}: nothing was removed"));
-    let mut selected: Vec<Rule> = match selection {
+    let mut selected: Vec<AnyRule> = match selection {
         RuleSelection::Ids(ids) => {
             check_count(ids.len())?;
-            let rules = acls.rules();
-            let find = |id: &RuleId| rules.iter().find(|rule| rule.id == *id).map(|&rule| rule.clone());
+            let rules = acls.all();
+            let find = |id: &RuleId| rules.iter().find(|rule| rule.id() == *id).cloned();
             ids.iter().map(|id| find(id).ok_or_else(|| missing(id.to_string()))).collect::<Result<_, _>>()?
         }
         RuleSelection::Spelt { effect, principal, permissions } => {
@@ -140,7 +187,7 @@ fn select(acls: &Acls, selection: &RuleSelection) -> Result<Vec<Rule>, Refusal> 
                     [Effect::Allow, Effect::Deny].into_iter().filter(|it| effect.is_none_or(|one| one == *it));
                 let mut found = effects.filter_map(|effect| acls.find(effect, principal, permission));
                 match (found.next(), found.next()) {
-                    (Some(rule), None) => Ok(rule.clone()),
+                    (Some(rule), None) => Ok(AnyRule::Native(rule.clone())),
                     (Some(allow), Some(deny)) => {
                         let message = format!("both {allow} and {deny} match: name the effect or the id");
                         Err(Refusal::new(Reason::InvalidArgument, message))
@@ -151,7 +198,7 @@ fn select(acls: &Acls, selection: &RuleSelection) -> Result<Vec<Rule>, Refusal> 
             permissions.iter().map(find).collect::<Result<_, _>>()?
         }
     };
-    selected.sort_unstable_by_key(|rule| rule.id);
+    selected.sort_unstable_by_key(AnyRule::id);
     selected.dedup();
     Ok(selected)
 }

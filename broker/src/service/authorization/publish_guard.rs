@@ -14,10 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::Authorizer;
-use crate::{
-    config::SecurityMode,
-    service::{RequestContext, authentication::unless_stream_ends},
-};
+use crate::service::{RequestContext, authentication::unless_stream_ends};
 
 /// The cached decisions and the remembered topics of one stream.
 const ENTRIES_MAX: usize = 256;
@@ -59,7 +56,7 @@ impl PublishGuard {
 
     /// Checks a batch. It is left to the listener to refuse a malformed `topic_id`. Cancel safe.
     pub async fn check(&self, topic_id: &[u8], batch: &ChunkedBatch) -> Result<(), Denial> {
-        let is_open = self.0.authorizer.mode() == SecurityMode::Open;
+        let is_open = self.0.authorizer.ignores_rules();
         let Some(topic) = TopicId::from_slice(topic_id).filter(|_| !is_open) else { return Ok(()) };
         let target = (topic, producer_of(batch));
         match self.cached(target) {
@@ -74,7 +71,7 @@ impl PublishGuard {
     /// without a response is then unknown, as on any broken stream.
     pub async fn run(self, end: impl FnOnce(Refusal), stream: impl Future<Output = ()>) {
         let Shared { authorizer, context, .. } = &*self.0;
-        if authorizer.mode() == SecurityMode::Open {
+        if authorizer.ignores_rules() {
             return stream.await;
         }
         tokio::select! {

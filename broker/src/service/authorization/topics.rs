@@ -6,7 +6,7 @@ use busbar_machine::catalog::{Access, Cleanup, DerivedTopic, Topic, TopicConfig}
 use busbar_proto::{Reason, Refusal, TopicId, limits::ORDINARY_BATCH_BYTES_MAX};
 
 use super::{Authorizer, authorizer::not_allowed};
-use crate::service::RequestContext;
+use crate::{config::SecurityMode, service::RequestContext};
 
 /// Whether the caller may see a topic.
 pub(crate) fn is_visible(authorizer: &Authorizer, context: &RequestContext, topic: &str) -> bool {
@@ -23,7 +23,7 @@ pub(crate) fn unknown_topic(authorizer: &Authorizer, context: &RequestContext, n
 
 /// Replaces the suggestion in an error from the catalog, which knows no caller.
 pub(crate) fn filter_hint(authorizer: &Authorizer, context: &RequestContext, name: &str, refusal: Refusal) -> Refusal {
-    let must_filter = refusal.reason == Reason::UnknownTopic && !authorizer.allows(context, Access::Monitor);
+    let must_filter = refusal.reason == Reason::UnknownTopic && authorizer.can_deny();
     if must_filter { unknown_topic(authorizer, context, name) } else { refusal }
 }
 
@@ -53,8 +53,11 @@ pub(crate) async fn require_creation(
 ) -> Result<(), Refusal> {
     let access = Access::CreateTopic(name);
     authorizer.require(context, access).await?;
+    if authorizer.mode() == SecurityMode::Open {
+        return Ok(());
+    }
     let denial = || {
-        authorizer.denial(context, Access::ManageTopic(name))?;
+        authorizer.denial(context, Access::CreateCustomTopic(name))?;
         let derived = DerivedTopic::of(name)?;
         let fault = authorizer.node.catalog.read(|catalog| match catalog.topics().by_name(derived.origin()) {
             Some(origin) => fault_of(derived, origin, partitions, config),

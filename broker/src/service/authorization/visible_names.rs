@@ -2,7 +2,7 @@
 
 use std::{cell::OnceCell, sync::Arc};
 
-use busbar_machine::catalog::{Access, Acls, Effect};
+use busbar_machine::catalog::{Access, Acls, Effect, PatternType};
 use busbar_proto::NamePattern;
 use tokio::sync::watch;
 
@@ -53,7 +53,13 @@ impl<'a> VisibleNames<'a> {
                 .rules()
                 .into_iter()
                 .filter(|rule| rule.effect == Effect::Allow && rule.applies_to(self.principal()));
-            own.filter_map(|rule| rule.permission.name.clone()).collect()
+            let rights = acls.rights_of(self.context.requester());
+            let kafka = rights.kafka_rules().iter().map(|rule| &rule.acl).filter(|acl| acl.effect == Effect::Allow);
+            let kafka = kafka.filter_map(|acl| match acl.pattern {
+                PatternType::Literal => acl.name.parse::<NamePattern>().ok(),
+                PatternType::Prefixed => format!("{}*", acl.name).parse().ok(),
+            });
+            own.filter_map(|rule| rule.permission.name.clone()).chain(kafka).collect()
         })
     }
 }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use busbar_machine::catalog::Access;
+use busbar_machine::catalog::{Access, Operation};
 use busbar_proto::{GroupName, Refusal, v1};
 
 use super::admin::{GroupAdminHandler, ResetOffsets};
@@ -65,6 +65,6 @@ impl AuthorizedGroupAdmin {
 
     pub async fn delete(&self, context: &RequestContext, group: &GroupName, direct: bool) -> Result<(), Refusal> {
         let (name, delete) = (group.as_str(), self.admin.delete(context, group, direct));
-        self.authorizer.change(context, Access::Group(name), ("group.delete", name), delete).await
+        self.authorizer.change(context, Access::OnGroup(Operation::Delete, name), ("group.delete", name), delete).await
     }
 }

@@ -4,11 +4,10 @@ use busbar_kafka::{
     ErrorCode,
     messages::{describe_cluster::*, describe_quorum::*},
 };
-use busbar_machine::catalog::Access;
 use busbar_proto::NodeId;
 
-use super::{Failure, acls::binding::operation};
-use crate::kafka::{Call, topics};
+use super::Failure;
+use crate::kafka::{Call, authorized, topics};
 
 /// Kafka's name for the log of its controllers, which has one partition.
 const METADATA_TOPIC: &str = "__cluster_metadata";
@@ -37,21 +36,9 @@ pub(in crate::kafka) async fn describe(call: &Call, request: DescribeClusterRequ
     let mut response =
         DescribeClusterResponse { cluster_id, controller_id, brokers: brokers.collect(), ..Default::default() };
     if request.include_cluster_authorized_operations {
-        response.cluster_authorized_operations = authorized_operations(call);
+        response.cluster_authorized_operations = authorized::on_cluster(call);
     }
     response
-}
-
-/// A bit for each operation on the cluster that the caller may use.
-fn authorized_operations(call: &Call) -> i32 {
-    use operation::{ALTER, ALTER_CONFIGS, CLUSTER_ACTION, CREATE, DESCRIBE, DESCRIBE_CONFIGS, IDEMPOTENT_WRITE};
-    let allowed = |access, operations: &'static [i8]| match call.broker.authorizer.allows(&call.context, access) {
-        true => operations,
-        false => &[],
-    };
-    let monitoring = allowed(Access::Monitor, &[DESCRIBE, DESCRIBE_CONFIGS]);
-    let administration = allowed(Access::Admin, &[CREATE, ALTER, ALTER_CONFIGS, CLUSTER_ACTION]);
-    monitoring.iter().chain(administration).fold(1 << IDEMPOTENT_WRITE, |bits, operation| bits | 1 << operation)
 }
 
 /// Describes the catalog's Raft group, with its log indexes as offsets. There are no controllers' endpoints to list.

@@ -13,7 +13,7 @@ use busbar_kafka::{
         delete_topics::{DeletableTopicResult, DeleteTopicState, DeleteTopicsRequest, DeleteTopicsResponse},
     },
 };
-use busbar_machine::catalog::{Access, Growth, NewTopic, Topic, TopicConfig};
+use busbar_machine::catalog::{Access, Growth, NewTopic, Operation, Topic, TopicConfig};
 use busbar_proto::{Reason, Refusal, TopicId, limits};
 
 use super::{
@@ -42,6 +42,11 @@ pub(in crate::kafka) async fn create(call: &Call, request: CreateTopicsRequest) 
 
 async fn create_one(call: &Call, topic: &CreatableTopic, validate_only: bool) -> Result<CreatableTopicResult, Failure> {
     let topics = &call.broker.topics;
+    // A denial comes before any fault of the request.
+    let access = Access::CreateTopic(&topic.name);
+    if !call.allows(access) {
+        call.broker.authorizer.require(&call.context, access).await.map_err(Failure::of_topic)?;
+    }
     let name = validate::topic_name(&topic.name).map_err(Failure::of_topic)?;
     let mut wanted = layout(topic, call.broker.config().kafka.default_partitions)?;
     let replicas = Some(wanted.config.replicas).filter(|&count| count > 0).unwrap_or_else(|| topics.default_replicas());
@@ -72,14 +77,20 @@ async fn create_one(call: &Call, topic: &CreatableTopic, validate_only: bool) ->
         value: entry.value,
         is_sensitive: false,
     });
-    Ok(CreatableTopicResult {
+    let result = CreatableTopicResult {
         name: topic.name.clone(),
         topic_id: id.map_or(Uuid::ZERO, |id| Uuid(*id.as_bytes())),
         error_message: configs::report_ignored(&topic.name, &configs, validate_only),
+        ..Default::default()
+    };
+    if !call.allows(Access::OnTopic(Operation::DescribeConfigs, &topic.name)) {
+        return Ok(CreatableTopicResult { topic_config_error_code: ErrorCode::TOPIC_AUTHORIZATION_FAILED, ..result });
+    }
+    Ok(CreatableTopicResult {
         num_partitions: partitions as i32,
         replication_factor: replicas as i16,
         configs: Some(shown.collect()),
-        ..Default::default()
+        ..result
     })
 }
 
@@ -128,7 +139,7 @@ pub(in crate::kafka) async fn grow(call: &Call, request: CreatePartitionsRequest
 
 async fn grow_one(call: &Call, wanted: &CreatePartitionsTopic, validate_only: bool) -> Result<(), Failure> {
     let topics = &call.broker.topics;
-    let topic = topics.get(&call.context, &wanted.name, |name| Access::ManageTopic(name)).await;
+    let topic = topics.get(&call.context, &wanted.name, |name| Access::OnTopic(Operation::Alter, name)).await;
     let topic = topic.map_err(Failure::of_topic)?;
     let (before, max) = (topic.partition_count(), limits::PARTITIONS_PER_TOPIC_MAX);
     let Some(partitions) = u32::try_from(wanted.count).ok().filter(|&count| count > before && count <= max) else {
@@ -168,8 +179,12 @@ pub(in crate::kafka) async fn delete(call: &Call, request: DeleteTopicsRequest) 
 async fn delete_one(call: &Call, wanted: &DeleteTopicState) -> Result<Topic, Failure> {
     let (topics, context, id) = (&call.broker.topics, &call.context, TopicId::from_bytes(wanted.topic_id.0));
     let found = match (&wanted.name, wanted.topic_id.is_zero()) {
-        (Some(name), true) => topics.get(context, name, |name| Access::ManageTopic(name)).await,
-        (None, false) => topics.get_by_id(context, id, |name| Access::ManageTopic(name)).await,
+        // A caller that may see a topic learns that it is missing, even if it may not delete it.
+        (Some(name), true) if !call.allows(Access::OnCluster(Operation::Delete)) => {
+            topics.get(context, name, |name| Access::DescribeTopic(name)).await
+        }
+        (Some(name), true) => topics.get(context, name, |name| Access::DeleteTopic(name)).await,
+        (None, false) => topics.get_by_id(context, id, |name| Access::DeleteTopic(name)).await,
         _ => return Err(Failure::invalid_request("give either the topic's name or its id")),
     };
     let failure = |refusal: Refusal| match refusal.reason {

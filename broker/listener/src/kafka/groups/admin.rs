@@ -15,10 +15,8 @@ use busbar_kafka::{
 use busbar_machine::group::{PartitionKey, kafka::Slot};
 
 use super::{Call, code, consumer::by_topic, distinct};
+use crate::kafka::authorized;
 
-/// Bits of Kafka's ACL operations: DESCRIBE and DESCRIBE_CONFIGS; READ, DELETE and ALTER_CONFIGS.
-const SEEING_OPERATIONS: i32 = 1 << 8 | 1 << 10;
-const USING_OPERATIONS: i32 = 1 << 3 | 1 << 6 | 1 << 11;
 /// The `member_type` of a member that uses the consumer protocol.
 const CONSUMER_MEMBER: i8 = 1;
 
@@ -43,11 +41,7 @@ pub(in crate::kafka) async fn list_groups(call: &Call, request: ListGroupsReques
 }
 
 fn authorized_operations(call: &Call, group: &str, is_wanted: bool) -> i32 {
-    match is_wanted {
-        true if call.broker.kafka_groups.may_use(&call.context, group) => SEEING_OPERATIONS | USING_OPERATIONS,
-        true => SEEING_OPERATIONS,
-        false => i32::MIN,
-    }
+    if is_wanted { authorized::on_group(call, group) } else { i32::MIN }
 }
 
 pub(in crate::kafka) async fn describe_groups(call: &Call, request: DescribeGroupsRequest) -> DescribeGroupsResponse {

@@ -2,13 +2,21 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `rule` | one rule |
+//! | `rule` | one native rule |
+//! | `kafka_acl` | one ACL of Kafka |
 //! | `table` | the bounded set of rules |
-//! | `decision` | what the rules allow a principal, including the rights that they imply |
+//! | `requester`, `access` | who asks, and for what |
+//! | `native_rights`, `kafka_rights` | what each kind allows, including the rights that it implies |
+//! | `decision` | what both allow together |
 //! | `derived` | the names of the topics and producers that the client's patterns derive from a topic's name |
 
+mod access;
 mod decision;
 mod derived;
+mod kafka_acl;
+mod kafka_rights;
+mod native_rights;
+mod requester;
 mod rule;
 mod table;
 
@@ -16,10 +24,13 @@ use busbar_proto::{NamePattern, ProducerEpoch};
 use serde::{Deserialize, Serialize};
 
 pub use self::{
-    decision::{Access, Decision, Rights},
+    access::Access,
+    decision::{Decision, Rights},
     derived::{DerivedTopic, PrincipalTag, is_replay_producer},
+    kafka_acl::{KafkaAcl, KafkaRule, Operation, PatternType, ResourceType},
+    requester::{Alias, Requester},
     rule::{Effect, Permission, Right, Rule, RuleId},
-    table::{Acls, RULES_MAX, RULES_PER_COMMAND_MAX},
+    table::{Acls, AnyRule, RULES_MAX, RULES_PER_COMMAND_MAX},
 };
 
 /// A change of the rules, or one that depends on a principal.
@@ -35,7 +46,12 @@ pub enum AclCommand {
         /// What they allow or deny.
         permissions: Vec<Permission>,
     },
-    /// Removes those of these rules that exist.
+    /// Adds those of these ACLs that do not exist.
+    AddKafka {
+        /// The ACLs.
+        acls: Vec<KafkaAcl>,
+    },
+    /// Removes those of these rules that exist, of either kind.
     Remove {
         /// Their ids.
         ids: Vec<RuleId>,

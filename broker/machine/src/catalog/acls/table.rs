@@ -3,18 +3,18 @@
 //! Invariants: no two rules are equal apart from their ids; the rules stay within [`RULES_MAX`] and [`NAME_BYTES_MAX`],
 //! because the catalog's snapshot travels in one message.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fmt};
 
 use busbar_proto::{NamePattern, Reason, Refusal};
 use serde::{Deserialize, Serialize};
 
-use super::{Effect, Permission, Rights, Rule, RuleId};
+use super::{Effect, KafkaAcl, KafkaRule, Permission, Requester, Rights, Rule, RuleId};
 
 /// The number of rules in a cluster.
 pub const RULES_MAX: usize = 10_000;
 /// The number of rules that one command adds or removes.
 pub const RULES_PER_COMMAND_MAX: usize = 100;
-/// The bytes of the principals and names of all rules.
+/// The bytes of the principals, hosts and names of all rules.
 const NAME_BYTES_MAX: usize = 1 << 20;
 
 /// The access control rules of a cluster.
@@ -27,6 +27,17 @@ pub struct Acls {
     by_principal: BTreeMap<String, Vec<Rule>>,
     /// The rules for a prefix of principals, in the order of their ids.
     by_prefix: Vec<Rule>,
+    /// Kafka's ACLs by [`key`], in the order of their ids.
+    kafka: BTreeMap<String, Vec<KafkaRule>>,
+}
+
+/// A rule of either kind.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AnyRule {
+    /// A native rule.
+    Native(Rule),
+    /// An ACL of Kafka.
+    Kafka(KafkaRule),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -35,6 +46,8 @@ struct Stored {
     version: u64,
     last_id: u64,
     rules: Vec<Rule>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    kafka: Vec<KafkaRule>,
 }
 
 impl Acls {
@@ -48,7 +61,15 @@ impl Acls {
         self.version == 0
     }
 
-    /// Every rule, by id.
+    /// Every rule of either kind, by id.
+    pub fn all(&self) -> Vec<AnyRule> {
+        let kafka = self.kafka_rules().cloned().map(AnyRule::Kafka);
+        let mut rules: Vec<AnyRule> = self.unordered().cloned().map(AnyRule::Native).chain(kafka).collect();
+        rules.sort_unstable_by_key(AnyRule::id);
+        rules
+    }
+
+    /// Every native rule, by id.
     pub fn rules(&self) -> Vec<&Rule> {
         let mut rules: Vec<&Rule> = self.unordered().collect();
         rules.sort_unstable_by_key(|rule| rule.id);
@@ -66,10 +87,14 @@ impl Acls {
             .find(|rule| (rule.effect, &rule.principal, &rule.permission) == (effect, principal, permission))
     }
 
-    /// What `principal` may do.
-    pub fn rights_of<'a>(&'a self, principal: &'a str) -> Rights<'a> {
+    /// What a caller may do.
+    pub fn rights_of<'a>(&'a self, requester: Requester<'a>) -> Rights<'a> {
+        let principal = requester.principal;
         let own = self.by_principal.get(principal).into_iter().flatten();
-        Rights::new(principal, own.chain(self.by_prefix.iter().filter(|rule| rule.applies_to(principal))).collect())
+        let native = own.chain(self.by_prefix.iter().filter(|rule| rule.applies_to(principal))).collect();
+        let named = requester.users().filter_map(|(user, _)| self.kafka.get(user)).flatten();
+        let kafka = named.filter(|rule| requester.is_named_by(&rule.acl) && requester.is_at(&rule.acl.host)).collect();
+        Rights { all: self, principal, native, kafka }
     }
 
     pub(in crate::catalog) fn add(
@@ -78,10 +103,7 @@ impl Acls {
         principal: &NamePattern,
         permissions: Vec<Permission>,
     ) -> Result<(), Refusal> {
-        if !(1..=RULES_PER_COMMAND_MAX).contains(&permissions.len()) {
-            let message = format!("add 1 to {RULES_PER_COMMAND_MAX} rules at once, not {}", permissions.len());
-            return Err(Refusal::new(Reason::InvalidArgument, message));
-        }
+        check_added(permissions.len())?;
         let mut new: Vec<Rule> = Vec::new();
         for permission in permissions {
             permission.validate()?;
@@ -91,29 +113,60 @@ impl Acls {
                 new.push(Rule { id, effect, principal: principal.clone(), permission });
             }
         }
-        check_limits(self.unordered().chain(&new))?;
+        check_limits(self.unordered().chain(&new), self.kafka_rules())?;
         self.version += u64::from(!new.is_empty());
         self.last_id += new.len() as u64;
         new.into_iter().for_each(|rule| self.insert(rule));
         Ok(())
     }
 
+    pub(in crate::catalog) fn add_kafka(&mut self, acls: Vec<KafkaAcl>) -> Result<(), Refusal> {
+        check_added(acls.len())?;
+        let mut new: Vec<KafkaRule> = Vec::new();
+        for acl in acls {
+            acl.validate()?;
+            if !self.kafka.get(key(&acl)).into_iter().flatten().chain(&new).any(|rule| rule.acl == acl) {
+                new.push(KafkaRule { id: RuleId(self.last_id + 1 + new.len() as u64), acl });
+            }
+        }
+        check_limits(self.unordered(), self.kafka_rules().chain(&new))?;
+        self.version += u64::from(!new.is_empty());
+        self.last_id += new.len() as u64;
+        new.into_iter().for_each(|rule| self.insert_kafka(rule));
+        Ok(())
+    }
+
     pub(in crate::catalog) fn remove(&mut self, ids: &[RuleId]) {
-        let before = self.unordered().count();
+        let before = self.count();
         for rules in self.by_principal.values_mut().chain([&mut self.by_prefix]) {
             rules.retain(|rule| !ids.contains(&rule.id));
         }
         self.by_principal.retain(|_, rules| !rules.is_empty());
-        self.version += u64::from(self.unordered().count() < before);
+        self.kafka.values_mut().for_each(|rules| rules.retain(|rule| !ids.contains(&rule.id)));
+        self.kafka.retain(|_, rules| !rules.is_empty());
+        self.version += u64::from(self.count() < before);
     }
 
     /// Removes the rules that allow something to exactly this name, so that a later user does not inherit them. Rules
     /// that deny stay, because a certificate of that name could gain rights from their removal. Returns their number.
     pub(in crate::catalog) fn revoke(&mut self, name: &str) -> usize {
         let own = self.unordered().filter(|rule| rule.effect == Effect::Allow && rule.principal.as_str() == name);
-        let ids: Vec<RuleId> = own.map(|rule| rule.id).collect();
+        let kafka = self.kafka_rules().filter(|rule| rule.acl.effect == Effect::Allow && rule.acl.user() == Some(name));
+        let ids: Vec<RuleId> = own.map(|rule| rule.id).chain(kafka.map(|rule| rule.id)).collect();
         self.remove(&ids);
         ids.len()
+    }
+
+    pub(super) fn kafka_rules(&self) -> impl Iterator<Item = &KafkaRule> {
+        self.kafka.values().flatten()
+    }
+
+    fn count(&self) -> usize {
+        self.unordered().count() + self.kafka_rules().count()
+    }
+
+    fn insert_kafka(&mut self, rule: KafkaRule) {
+        self.kafka.entry(key(&rule.acl).to_owned()).or_default().push(rule);
     }
 
     fn unordered(&self) -> impl Iterator<Item = &Rule> {
@@ -128,8 +181,46 @@ impl Acls {
     }
 }
 
-fn check_limits<'a>(rules: impl Iterator<Item = &'a Rule>) -> Result<(), Refusal> {
+impl AnyRule {
+    /// Its id.
+    pub fn id(&self) -> RuleId {
+        match self {
+            Self::Native(rule) => rule.id,
+            Self::Kafka(rule) => rule.id,
+        }
+    }
+}
+
+impl fmt::Display for AnyRule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Native(rule) => write!(f, "{rule}"),
+            Self::Kafka(KafkaRule { id, acl }) => write!(f, "rule {id} ({acl})"),
+        }
+    }
+}
+
+/// The user's name, so that a lookup builds no text.
+fn key(acl: &KafkaAcl) -> &str {
+    acl.user().unwrap_or(&acl.principal)
+}
+
+fn check_added(count: usize) -> Result<(), Refusal> {
+    if (1..=RULES_PER_COMMAND_MAX).contains(&count) {
+        return Ok(());
+    }
+    Err(Refusal::new(Reason::InvalidArgument, format!("add 1 to {RULES_PER_COMMAND_MAX} rules at once, not {count}")))
+}
+
+fn check_limits<'a>(
+    rules: impl Iterator<Item = &'a Rule>,
+    kafka: impl Iterator<Item = &'a KafkaRule>,
+) -> Result<(), Refusal> {
     let (mut count, mut bytes) = (0, 0);
+    for KafkaRule { acl, .. } in kafka {
+        count += 1;
+        bytes += acl.principal.len() + acl.host.len() + acl.name.len();
+    }
     for Rule { principal, permission, .. } in rules {
         count += 1;
         bytes += principal.as_str().len() + permission.name.as_ref().map_or(0, |name| name.as_str().len());
@@ -146,23 +237,33 @@ fn check_limits<'a>(rules: impl Iterator<Item = &'a Rule>) -> Result<(), Refusal
 
 impl From<Acls> for Stored {
     fn from(acls: Acls) -> Self {
-        Self { version: acls.version, last_id: acls.last_id, rules: acls.rules().into_iter().cloned().collect() }
+        let mut kafka: Vec<KafkaRule> = acls.kafka_rules().cloned().collect();
+        kafka.sort_unstable_by_key(|rule| rule.id);
+        Self { version: acls.version, last_id: acls.last_id, rules: acls.rules().into_iter().cloned().collect(), kafka }
     }
 }
 
 impl TryFrom<Stored> for Acls {
     type Error = Refusal;
 
-    fn try_from(Stored { version, last_id, rules }: Stored) -> Result<Self, Refusal> {
-        check_limits(rules.iter())?;
-        let are_ordered = rules.is_sorted_by(|before, after| before.id < after.id);
-        if !are_ordered || rules.last().is_some_and(|rule| rule.id.0 > last_id) || (version == 0) != (last_id == 0) {
+    fn try_from(Stored { version, last_id, rules, kafka }: Stored) -> Result<Self, Refusal> {
+        check_limits(rules.iter(), kafka.iter())?;
+        let mut ids: Vec<RuleId> = rules.iter().map(|rule| rule.id).chain(kafka.iter().map(|rule| rule.id)).collect();
+        ids.sort_unstable();
+        let are_ordered = rules.is_sorted_by_key(|rule| rule.id)
+            && kafka.is_sorted_by_key(|rule| rule.id)
+            && ids.is_sorted_by(|before, after| before < after);
+        if !are_ordered || ids.last().is_some_and(|id| id.0 > last_id) || (version == 0) != (last_id == 0) {
             return Err(Refusal::new(Reason::Internal, "the ids of the ACL rules are inconsistent"));
         }
         let mut acls = Self { version, last_id, ..Self::default() };
         for rule in rules {
             rule.permission.validate()?;
             acls.insert(rule);
+        }
+        for rule in kafka {
+            rule.acl.validate()?;
+            acls.insert_kafka(rule);
         }
         Ok(acls)
     }

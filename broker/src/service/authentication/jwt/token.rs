@@ -51,7 +51,8 @@ pub(super) fn verify(token: &str, keys: &KeySet, config: &Jwt, now_ms: i64) -> R
         return Err(if is_mismatch { bad("the JWT's algorithm does not match its key") } else { JwtError::UnknownKey });
     };
     let (principal, expires_at_ms) = check_claims(&object(claims).ok_or_else(malformed)?, config, now_ms)?;
-    Caller::new(&principal, Proof::Jwt { key: key.clone(), expires_at_ms }).map_err(JwtError::Refused)
+    Caller::new(&principal, Proof::Jwt { key: key.clone(), prefix_bytes: config.principal_prefix.len(), expires_at_ms })
+        .map_err(JwtError::Refused)
 }
 
 /// The issuer that a token claims to have. It only selects the keys for [`verify`].

@@ -1,10 +1,11 @@
 //! Lists, describes and deletes the groups that this node coordinates. Native groups appear to Kafka clients as classic
-//! groups of consumers, so that their tools show all lag. Topics that the caller may not see are left out.
+//! groups of consumers, so that their tools show all lag. Topics that the caller may not see are left out,
+//! unless only Kafka's ACLs apply to it: Kafka shows them for a classic group, and refuses to describe another.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_machine::{
-    catalog::Access,
+    catalog::{Access, Operation},
     group::{
         Command, Group, GroupShard,
         kafka::{
@@ -51,7 +52,7 @@ async fn visit_all(
         // No other node lists this shard's groups, so the client must ask again.
         shard.require_leading().map_err(|refusal| Refusal::new(Reason::Overloaded, refusal.message))?;
         for (name, group) in shard.read().groups() {
-            if groups.authorizer.allows(context, Access::DescribeGroup(name.as_str())) {
+            if groups.authorizer.allows(context, Access::ListGroup(name.as_str())) {
                 visit(name, group);
             }
         }
@@ -98,7 +99,7 @@ pub async fn describe_classic(
     if described.summary.state != GroupState::Stable {
         described.assignor.clear();
         described.members.iter_mut().for_each(|member| (member.metadata, member.assignment) = Default::default());
-    } else if described.summary.protocol_type == embedded::CONSUMER {
+    } else if described.summary.protocol_type == embedded::CONSUMER && !groups.authorizer.is_kafka_only(context) {
         let is_visible = |topic: &str| is_visible(&groups.authorizer, context, topic);
         described.members.iter_mut().for_each(|member| hide_topics(member, is_visible));
     }
@@ -163,19 +164,24 @@ pub async fn describe_consumers(
 ) -> Result<DescribedConsumers, GroupError> {
     let led = groups.open(context, name, |name| Access::DescribeGroup(name)).await?;
     let is_visible = |topic: &TopicName| is_visible(&groups.authorizer, context, topic.as_str());
-    led.read(|found, shard| {
+    let mut described = led.read(|found, shard| {
         let mut group = Group::consumer(found).map_err(|_| KafkaError::GroupIdNotFound)?.clone();
         group.members.values_mut().for_each(|member| member.topics.retain(is_visible));
         let ids: BTreeSet<TopicId> = group.slots.keys().map(|key| key.topic).collect();
         let named = ids.into_iter().filter_map(|id| Some((id, shard.topics().get(&id)?.name.clone())));
         let state = found.and_then(Group::kafka).map_or(GroupState::Empty, KafkaGroup::state);
-        Ok(DescribedConsumers { state, group, topics: named.filter(|(_, name)| is_visible(name)).collect() })
-    })
+        Ok(DescribedConsumers { state, group, topics: named.collect() })
+    })?;
+    if groups.authorizer.is_kafka_only(context) && !described.topics.values().all(is_visible) {
+        return Err(GroupError::TopicDenied);
+    }
+    described.topics.retain(|_, name| is_visible(name));
+    Ok(described)
 }
 
 /// Deletes a group that has no members.
 pub async fn delete(groups: &KafkaGroups, context: &RequestContext, name: &str) -> Result<(), Refusal> {
-    let led = groups.open(context, name, |name| Access::Group(name)).await?;
+    let led = groups.open(context, name, |name| Access::OnGroup(Operation::Delete, name)).await?;
     groups.require_level().await?;
     let delete = async { led.shard.propose(&Command::Delete { group: led.name.clone() }).await.map(drop) };
     groups.authorizer.audit().record(context, "group.delete", name, delete).await

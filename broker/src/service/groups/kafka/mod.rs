@@ -89,11 +89,6 @@ impl KafkaGroups {
         Ok(leader)
     }
 
-    /// Whether the caller may also join and change a group that it sees.
-    pub fn may_use(&self, context: &RequestContext, name: &str) -> bool {
-        self.authorizer.allows(context, Access::Group(name))
-    }
-
     /// Authorizes a request for a group that this node must coordinate.
     async fn open<'a>(
         &'a self,

@@ -205,7 +205,7 @@ pub async fn delete(
     name: &str,
     topics: ByTopic<()>,
 ) -> Result<Results<()>, GroupError> {
-    let led = groups.open(context, name, |name| Access::Group(name)).await?;
+    let led = groups.open(context, name, |name| Access::OnGroup(Operation::Delete, name)).await?;
     let allowed = authorize(&led, topics, |topic| Access::Subscribe(topic)).await?;
     let resolved = groups.node.catalog.read(|catalog| {
         map(allowed, |topic, partition, allowed| allowed.and_then(|()| resolve(catalog, topic, partition)))

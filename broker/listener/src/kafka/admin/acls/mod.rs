@@ -1,12 +1,14 @@
-//! Kafka's ACL APIs on Busbar's rules. As in the native API, they need the right to administer the cluster, and work in
-//! every security mode.
+//! Kafka's ACL APIs. They work in every security mode, and list and delete native rules too.
 
-pub(in crate::kafka) mod binding;
+mod binding;
+mod native;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use self::binding::{Binding, Filter, Listed, Subject, bindings, list};
-use busbar_broker::service::authorization::RuleSelection;
+use self::{
+    binding::{Binding, Filter},
+    native::{Listed, list},
+};
 use busbar_kafka::{
     ErrorCode,
     messages::{
@@ -17,13 +19,16 @@ use busbar_kafka::{
         describe_acls::{AclDescription, DescribeAclsRequest, DescribeAclsResource, DescribeAclsResponse},
     },
 };
-use busbar_machine::catalog::{Effect, RULES_PER_COMMAND_MAX, Rule};
+use busbar_machine::catalog::{AnyRule, Effect, FeatureLevel, RULES_MAX, RULES_PER_COMMAND_MAX};
+use busbar_proto::Refusal;
 
-use super::{Failure, error_fields, for_each};
+use super::{Failure, error_fields};
 use crate::kafka::Call;
 
 /// Each filter of a DeleteAcls request is compared with every rule.
 const FILTERS_MAX: usize = 1_000;
+/// Its response lists an ACL for each filter that matches it. A native rule counts as up to four.
+const MATCHES_MAX: usize = 4 * RULES_MAX;
 
 pub(in crate::kafka) async fn describe(call: &Call, request: DescribeAclsRequest) -> DescribeAclsResponse {
     let filter = Filter {
@@ -36,7 +41,8 @@ pub(in crate::kafka) async fn describe(call: &Call, request: DescribeAclsRequest
         permission_type: request.permission_type,
     };
     let rules = call.broker.acls.list(&call.context, None).await.map_err(Failure::of_cluster);
-    let mut by_resource: BTreeMap<_, Vec<AclDescription>> = BTreeMap::new();
+    // A set, because a native rule may look like one of the ACLs.
+    let mut by_resource: BTreeMap<_, BTreeSet<(String, String, i8, i8)>> = BTreeMap::new();
     let selected = list(rules.as_deref().unwrap_or_default()).into_iter().flat_map(|mut listed| {
         listed.bindings.retain(|binding| filter.matches(binding, listed.is_part_of_all));
         listed.bindings
@@ -52,102 +58,123 @@ pub(in crate::kafka) async fn describe(call: &Call, request: DescribeAclsRequest
             permission_type,
         } = binding;
         let acls = by_resource.entry((resource_type, resource_name, resource_pattern_type)).or_default();
-        acls.push(AclDescription { principal, host, operation, permission_type });
+        acls.insert((principal, host, operation, permission_type));
     }
-    let resources = by_resource.into_iter().map(|((resource_type, resource_name, pattern_type), acls)| {
-        DescribeAclsResource { resource_type, resource_name, pattern_type, acls }
-    });
+    let description =
+        |(principal, host, operation, permission_type)| AclDescription { principal, host, operation, permission_type };
+    let resources =
+        by_resource.into_iter().map(|((resource_type, resource_name, pattern_type), acls)| DescribeAclsResource {
+            resource_type,
+            resource_name,
+            pattern_type,
+            acls: acls.into_iter().map(description).collect(),
+        });
     let (error_code, error_message) = error_fields(rules);
     DescribeAclsResponse { error_code, error_message, resources: resources.collect(), ..Default::default() }
 }
 
 pub(in crate::kafka) async fn create(call: &Call, request: CreateAclsRequest) -> CreateAclsResponse {
-    let rules = call.broker.acls.list(&call.context, None).await.map_err(Failure::of_cluster);
-    let allowed = rules.as_ref().map(drop).map_err(Failure::clone);
-    let mut existing: BTreeMap<Subject, Vec<i8>> = BTreeMap::new();
-    for binding in rules.iter().flatten().flat_map(bindings) {
-        if let Ok(subject) = Subject::of(&binding) {
-            existing.entry(subject).or_default().push(binding.operation);
-        }
-    }
-    let mut results = vec![Ok(()); request.creations.len()];
-    // For each subject, the operations and their positions in the request.
-    let mut subjects: BTreeMap<Subject, Vec<(i8, usize)>> = BTreeMap::new();
-    for (position, creation) in request.creations.iter().enumerate() {
-        match allowed.clone().and_then(|()| Subject::of(creation).map_err(Failure::invalid_request)) {
-            Ok(subject) => subjects.entry(subject).or_default().push((creation.operation, position)),
-            Err(failure) => results[position] = Err(failure),
-        }
-    }
-    let added = for_each(subjects.into_iter().collect(), |(subject, creations)| {
-        let existing = existing.remove(&subject).unwrap_or_default();
-        add(call, subject, creations, existing)
-    });
-    for (position, result) in added.await.into_iter().flatten() {
-        results[position] = result;
-    }
+    let results = add(call, &request.creations).await;
+    let results = results.unwrap_or_else(|refusal| vec![Err(Failure::of_cluster(refusal)); request.creations.len()]);
     let results = results.into_iter().map(error_fields);
     let results = results.map(|(error_code, error_message)| AclCreationResult { error_code, error_message });
     CreateAclsResponse { results: results.collect(), ..Default::default() }
 }
 
-/// Adds the rules for one subject. Returns the result for each position. Tools send only what they don't find listed,
-/// so an operation may also be implied by the `existing` ones.
-async fn add(
-    call: &Call,
-    subject: Subject,
-    creations: Vec<(i8, usize)>,
-    existing: Vec<i8>,
-) -> Vec<(usize, Result<(), Failure>)> {
-    let mut operations: Vec<i8> = creations.iter().map(|(operation, _)| *operation).collect();
-    operations.sort_unstable();
-    operations.dedup();
-    let permissions = subject.permissions(&operations);
-    let added = match permissions.is_empty() {
-        true => Ok(Vec::new()),
-        false => call.broker.acls.add(&call.context, subject.effect(), subject.principal.clone(), permissions).await,
-    };
-    let added = added.map(drop).map_err(Failure::of_cluster);
-    operations.extend(existing);
-    let result = |operation| subject.require_covered(operation, &operations).map_err(Failure::invalid_request);
-    creations.into_iter().map(|(operation, position)| (position, result(operation).and(added.clone()))).collect()
+async fn add(call: &Call, creations: &[Binding]) -> Result<Vec<Result<(), Failure>>, Refusal> {
+    let editor = call.broker.acls.editor(&call.context).await?;
+    let current = editor.current().await?;
+    // A new cluster is at the first level, and the command waits for the latest.
+    if matches!(call.broker.catalog().read(|catalog| catalog.feature_level()), FeatureLevel::V3 | FeatureLevel::V4) {
+        return Ok(native::create(call, &current.all(), creations).await);
+    }
+    let (mut results, mut valid) = (Vec::new(), Vec::new());
+    for (position, creation) in creations.iter().enumerate() {
+        results.push(binding::parse(creation).map(|acl| valid.push((position, acl))).map_err(Failure::invalid_request));
+    }
+    // Denials come first and a failure ends the request, so a part of it never allows what the whole denies.
+    valid.sort_by_key(|(_, acl)| acl.effect == Effect::Allow);
+    let mut added: Result<(), Failure> = Ok(());
+    for part in valid.chunks(RULES_PER_COMMAND_MAX) {
+        if added.is_ok() {
+            let acls = part.iter().map(|(_, acl)| acl.clone()).collect();
+            added = editor.add_kafka(acls).await.map_err(Failure::of_cluster);
+        }
+        part.iter().for_each(|(position, _)| results[*position] = added.clone());
+    }
+    Ok(results)
 }
 
 pub(in crate::kafka) async fn delete(call: &Call, request: DeleteAclsRequest) -> DeleteAclsResponse {
     let filters: Vec<Filter> = request.filters.into_iter().map(filter).collect();
-    let rules = match call.broker.acls.list(&call.context, None).await {
-        Ok(_) if filters.len() > FILTERS_MAX => {
-            Err(Failure::invalid_request(format!("use at most {FILTERS_MAX} filters")))
-        }
-        listed => listed.map_err(Failure::of_cluster),
+    let filter_results = remove(call, &filters).await.unwrap_or_else(|failure| vec![failed(failure); filters.len()]);
+    DeleteAclsResponse { filter_results, ..Default::default() }
+}
+
+async fn remove(call: &Call, filters: &[Filter]) -> Result<Vec<DeleteAclsFilterResult>, Failure> {
+    let editor = call.broker.acls.editor(&call.context).await.map_err(Failure::of_cluster)?;
+    if filters.len() > FILTERS_MAX {
+        return Err(Failure::invalid_request(format!("use at most {FILTERS_MAX} filters")));
+    }
+    let rules = editor.current().await.map_err(Failure::of_cluster)?.all();
+    let empty = |filter: &Filter| match filter.is_known() {
+        true => DeleteAclsFilterResult { error_code: ErrorCode::NONE, error_message: None, matching_acls: Vec::new() },
+        false => failed(Failure::invalid_request("the filter has an unknown code")),
     };
-    let (error_code, error_message) = error_fields(rules.as_ref().map_err(Failure::clone));
-    let mut results =
-        vec![DeleteAclsFilterResult { error_code, error_message, matching_acls: Vec::new() }; filters.len()];
-    // Each rule to remove, with the first filter that matches it.
-    let mut selected: Vec<(&Rule, usize)> = Vec::new();
-    for Listed { rule, bindings, is_part_of_all } in list(rules.as_deref().unwrap_or_default()) {
-        let first_filter = |binding| filters.iter().position(|filter| filter.matches(binding, is_part_of_all));
-        let matched: Vec<Option<usize>> = bindings.iter().map(first_filter).collect();
-        let Some(&position) = matched.iter().flatten().min() else { continue };
-        // Removing it would allow more than the request asks for.
-        if rule.effect == Effect::Deny && matched.contains(&None) {
-            results[position].error_code = ErrorCode::INVALID_REQUEST;
-            results[position].error_message =
-                Some(format!("{rule} denies Create, Delete, Alter and AlterConfigs together: remove all four"));
-        } else {
-            selected.push((rule, position));
+    let mut results: Vec<DeleteAclsFilterResult> = filters.iter().map(empty).collect();
+    let mut selected = select(&rules, filters, &mut results).await?;
+    // Denials go last and a failure ends the request, so a part of it never allows what was denied.
+    selected.sort_by_key(|(listed, _)| listed.bindings.iter().any(|it| it.permission_type == binding::DENY));
+    let mut removed: Result<(), Failure> = Ok(());
+    for part in selected.chunks(RULES_PER_COMMAND_MAX) {
+        if removed.is_ok() {
+            let rules: Vec<AnyRule> = part.iter().map(|(listed, _)| listed.rule.clone()).collect();
+            removed = editor.remove(&rules).await.map_err(Failure::of_cluster);
         }
+        for (listed, positions) in part {
+            for &position in positions {
+                let bindings = listed.bindings.iter().map(|it| matching(it.clone(), removed.clone()));
+                results[position].matching_acls.extend(bindings);
+            }
+        }
+    }
+    Ok(results)
+}
+
+/// Each rule to remove, with the positions of the filters that report it.
+async fn select<'a>(
+    rules: &'a [AnyRule],
+    filters: &[Filter],
+    results: &mut [DeleteAclsFilterResult],
+) -> Result<Vec<(Listed<'a>, Vec<usize>)>, Failure> {
+    let (mut selected, mut count) = (Vec::new(), 0);
+    for listed in list(rules) {
         tokio::task::consume_budget().await;
-    }
-    for rules in selected.chunks(RULES_PER_COMMAND_MAX) {
-        let ids = RuleSelection::Ids(rules.iter().map(|(rule, _)| rule.id).collect());
-        let removed = call.broker.acls.remove(&call.context, ids).await.map(drop).map_err(Failure::of_cluster);
-        for &(rule, position) in rules {
-            results[position].matching_acls.extend(bindings(rule).into_iter().map(|it| matching(it, removed.clone())));
+        let selects = |at: usize, binding: &Binding| filters[at].matches(binding, listed.is_part_of_all);
+        let mut positions: Vec<usize> =
+            (0..filters.len()).filter(|at| listed.bindings.iter().any(|it| selects(*at, it))).collect();
+        let Some(&first) = positions.first() else { continue };
+        if let AnyRule::Native(rule) = listed.rule {
+            let is_whole = listed.bindings.iter().all(|it| positions.iter().any(|at| selects(*at, it)));
+            // Removing it would allow more than the request asks for.
+            if rule.effect == Effect::Deny && !is_whole {
+                let message = format!("{rule} denies Create, Delete, Alter and AlterConfigs together: remove all four");
+                results[first] = failed(Failure::invalid_request(message));
+                continue;
+            }
+            positions.truncate(1);
         }
+        count += positions.len() * listed.bindings.len();
+        if count > MATCHES_MAX {
+            return Err(Failure::invalid_request(format!("the filters have over {MATCHES_MAX} matches: use fewer")));
+        }
+        selected.push((listed, positions));
     }
-    DeleteAclsResponse { filter_results: results, ..Default::default() }
+    Ok(selected)
+}
+
+fn failed(Failure { code, message }: Failure) -> DeleteAclsFilterResult {
+    DeleteAclsFilterResult { error_code: code, error_message: Some(message), matching_acls: Vec::new() }
 }
 
 fn filter(filter: DeleteAclsFilter) -> Filter {

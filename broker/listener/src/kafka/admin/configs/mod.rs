@@ -123,15 +123,20 @@ async fn entries(call: &Call, resource: &DescribeConfigsResource) -> Result<Vec<
     let (broker, name) = (&call.broker, resource.resource_name.as_str());
     if resource.resource_type == TOPIC {
         validate::topic_name(name).map_err(Failure::of_topic)?;
-        let topic = broker.topics.get(&call.context, name, |name| Access::DescribeTopic(name)).await;
+        let topic =
+            broker.topics.get(&call.context, name, |name| Access::OnTopic(Operation::DescribeConfigs, name)).await;
         return Ok(configs_of(broker, &topic.map_err(Failure::of_topic)?).entries().collect());
     }
     if resource.resource_type == GROUP {
-        let allowed = broker.authorizer.require(&call.context, Access::DescribeGroup(name)).await;
+        let allowed = broker.authorizer.require(&call.context, Access::OnGroup(Operation::DescribeConfigs, name)).await;
         allowed.map_err(|refusal| Failure::new(errors::code(&refusal, Resource::Group), refusal.message))?;
         return Ok(broker::group_entries(broker.config()));
     }
-    broker.authorizer.require(&call.context, Access::Monitor).await.map_err(Failure::of_cluster)?;
+    broker
+        .authorizer
+        .require(&call.context, Access::OnCluster(Operation::DescribeConfigs))
+        .await
+        .map_err(Failure::of_cluster)?;
     let (id, _) = broker.metadata.identify().await;
     match resource.resource_type {
         // The dynamic defaults of all brokers.
@@ -156,7 +161,7 @@ fn no_configs(resource_type: i8) -> Failure {
 pub(in crate::kafka) async fn list(call: &Call, request: ListConfigResourcesRequest) -> ListConfigResourcesResponse {
     let broker = &call.broker;
     let topics = async {
-        broker.authorizer.require(&call.context, Access::Monitor).await?;
+        broker.authorizer.require(&call.context, Access::OnCluster(Operation::DescribeConfigs)).await?;
         broker.topics.list(&call.context).await
     };
     let topics = match topics.await {
@@ -246,7 +251,11 @@ async fn alter(
 ) -> Result<Option<String>, Failure> {
     let broker = &call.broker;
     if resource_type != TOPIC {
-        broker.authorizer.require(&call.context, Access::Admin).await.map_err(Failure::of_cluster)?;
+        broker
+            .authorizer
+            .require(&call.context, Access::OnCluster(Operation::AlterConfigs))
+            .await
+            .map_err(Failure::of_cluster)?;
         let message =
             "the configs of brokers and groups are read-only: change the nodes' configuration, and restart them";
         return Err(if matches!(resource_type, BROKER | GROUP) {

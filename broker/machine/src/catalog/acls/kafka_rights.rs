@@ -1,0 +1,90 @@
+//! Decides a request from Kafka's ACLs alone, as a Kafka broker with its standard authorizer does. Pure.
+
+use super::{
+    Access, Acls, Decision, Effect, KafkaAcl, KafkaRule,
+    Operation::{self, Alter, AlterConfigs, Create, Delete, Describe, IdempotentWrite, Read, Write},
+    PatternType,
+    ResourceType::{self, Cluster, Group, Topic, TransactionalId},
+    kafka_acl::WILDCARD,
+};
+
+/// The ACLs that apply to one caller.
+#[derive(Clone, Copy)]
+pub(super) struct KafkaRights<'r, 'a> {
+    pub(super) rules: &'r [&'a KafkaRule],
+    /// If set, everyone may use a resource for which this table has no ACL.
+    pub(super) open_unless_in: Option<&'a Acls>,
+}
+
+impl<'a> KafkaRights<'_, 'a> {
+    pub(super) fn decide(self, access: Access<'_>) -> Decision<'a> {
+        let cluster = |operation| self.stated(Cluster, operation, KafkaAcl::CLUSTER_NAME);
+        // Kafka does not look at the resource if the operation is allowed on the cluster.
+        let cluster_or = |resource, operation, name| match cluster(operation) {
+            allowed if allowed.is_allowed() => allowed,
+            _ => self.stated(resource, operation, name),
+        };
+        match access {
+            Access::Publish(topic) => self.stated(Topic, Write, topic),
+            Access::Subscribe(topic) | Access::ReadBack(topic) => self.stated(Topic, Read, topic),
+            Access::DescribeTopic(topic) => self.stated(Topic, Describe, topic),
+            Access::CreateTopic(topic) | Access::CreateCustomTopic(topic) => cluster_or(Topic, Create, topic),
+            Access::DeleteTopic(topic) => cluster_or(Topic, Delete, topic),
+            Access::ManageTopic(topic) => {
+                let changes = [Alter, AlterConfigs].map(|operation| self.stated(Topic, operation, topic));
+                let parts = [Create, Delete].map(|operation| cluster_or(Topic, operation, topic));
+                let worst =
+                    parts.into_iter().chain(changes).min_by_key(|it| (it.is_allowed(), *it == Decision::NoRule));
+                worst.unwrap_or(Decision::NoRule)
+            }
+            Access::OnTopic(operation, topic) => self.stated(Topic, operation, topic),
+            Access::ListGroup(group) => cluster_or(Group, Describe, group),
+            Access::DescribeGroup(group) => self.stated(Group, Describe, group),
+            Access::Group(group) => self.stated(Group, Read, group),
+            Access::OnGroup(operation, group) => self.stated(Group, operation, group),
+            Access::Producer(name) => self.stated(TransactionalId, Write, name),
+            Access::ProducerId => {
+                Decision::NoRule.or_implied_by(|| cluster(IdempotentWrite)).or_implied_by(|| self.write_any())
+            }
+            Access::Monitor | Access::ListRules => cluster(Describe),
+            Access::Admin => cluster(Alter),
+            Access::OnCluster(operation) => cluster(operation),
+        }
+    }
+
+    /// The ACL that denies an operation.
+    pub(super) fn denial(self, resource: ResourceType, operation: Operation, name: &str) -> Option<&'a KafkaRule> {
+        self.with(Effect::Deny, resource, operation).find(|rule| rule.acl.covers_resource(resource, name))
+    }
+
+    fn stated(self, resource: ResourceType, operation: Operation, name: &str) -> Decision<'a> {
+        let covers = |rule: &KafkaRule| rule.acl.covers_resource(resource, name);
+        let allowance = || self.with(Effect::Allow, resource, operation).find(|rule| covers(rule));
+        match self.denial(resource, operation, name).or_else(allowance) {
+            Some(rule) => Decision::Kafka(rule),
+            None if self.open_unless_in.is_some_and(|all| !all.kafka_rules().any(covers)) => Decision::Unrestricted,
+            None => Decision::NoRule,
+        }
+    }
+
+    /// Whether there is a name of a topic that the caller may write to.
+    fn write_any(self) -> Decision<'a> {
+        let denials: Vec<&KafkaAcl> = self.with(Effect::Deny, Topic, Write).map(|rule| &rule.acl).collect();
+        let cancels = |deny: &KafkaAcl, allow: &KafkaAcl| match (deny.pattern, allow.pattern) {
+            (PatternType::Literal, PatternType::Prefixed) => deny.name == WILDCARD,
+            _ => deny.covers_resource(Topic, &allow.name),
+        };
+        // Only a wildcard matches the empty name.
+        self.stated(Topic, Write, "").or_implied_by(|| {
+            let mut allowances = self.with(Effect::Allow, Topic, Write);
+            let left = allowances.find(|allow| !denials.iter().any(|deny| cancels(deny, &allow.acl)));
+            left.map_or(Decision::NoRule, Decision::Kafka)
+        })
+    }
+
+    fn with(self, effect: Effect, resource: ResourceType, operation: Operation) -> impl Iterator<Item = &'a KafkaRule> {
+        self.rules.iter().copied().filter(move |KafkaRule { acl, .. }| {
+            (acl.effect, acl.resource) == (effect, resource) && acl.covers_operation(operation)
+        })
+    }
+}

@@ -1,0 +1,66 @@
+//! Who makes a request, as far as rules and Kafka's ACLs tell callers apart.
+
+use std::net::IpAddr;
+
+use busbar_proto::ANONYMOUS;
+
+use super::{Effect, KafkaAcl, kafka_acl::WILDCARD};
+
+/// The caller of a request. Native rules look only at its principal.
+#[derive(Clone, Copy, Debug)]
+pub struct Requester<'a> {
+    /// Its principal in Busbar.
+    pub principal: &'a str,
+    /// What Kafka would call it, if that differs.
+    pub alias: Option<Alias<'a>>,
+    /// Its `IP:PORT`. Without one, only the ACLs for all hosts apply.
+    pub address: Option<&'a str>,
+}
+
+/// A caller's name in Kafka.
+#[derive(Clone, Copy, Debug)]
+pub enum Alias<'a> {
+    /// The whole subject of its certificate.
+    Subject(&'a str),
+    /// The name in its JWT, without the provider's prefix. Only ACLs that deny match it: otherwise a provider could
+    /// claim the rights of any user.
+    Claim(&'a str),
+}
+
+impl<'a> From<&'a str> for Requester<'a> {
+    fn from(principal: &'a str) -> Self {
+        Self { principal, alias: None, address: None }
+    }
+}
+
+impl<'a> Requester<'a> {
+    /// The names that match it after `User:`, each with whether ACLs that allow count too.
+    pub(super) fn users(self) -> impl Iterator<Item = (&'a str, bool)> {
+        let own = match self.alias {
+            _ if self.principal == ANONYMOUS => ("ANONYMOUS", true),
+            // A common name must not pass for the subject of another certificate.
+            Some(Alias::Subject(_)) => (self.principal, !self.principal.contains('=')),
+            _ => (self.principal, true),
+        };
+        let alias = self.alias.map(|alias| match alias {
+            Alias::Subject(subject) => (subject, true),
+            Alias::Claim(name) => (name, false),
+        });
+        [own, (WILDCARD, true)].into_iter().chain(alias)
+    }
+
+    /// Whether the ACL's principal matches, whatever its host.
+    pub fn is_named_by(self, acl: &KafkaAcl) -> bool {
+        self.users().any(|(user, may_allow)| acl.user() == Some(user) && (may_allow || acl.effect == Effect::Deny))
+    }
+
+    pub(super) fn is_at(self, host: &str) -> bool {
+        let own = || ip(self.address?.rsplit_once(':')?.0.trim_matches(['[', ']']));
+        host == WILDCARD || own().is_some_and(|own| ip(host) == Some(own))
+    }
+}
+
+/// Ignores an IPv6 zone. A listener on an IPv6 address sees IPv4 clients at mapped addresses.
+fn ip(text: &str) -> Option<IpAddr> {
+    Some(text.split('%').next()?.parse::<IpAddr>().ok()?.to_canonical())
+}
