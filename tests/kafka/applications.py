@@ -110,7 +110,7 @@ def read_until(consumer: Consumer, is_complete: Callable[[list[tuple[str, str]]]
     try:
         eventually("all records arrive", poll, SECONDS_MAX)
     except TimeoutError:
-        print(f"read so far: {records}")
+        print(f"read so far: {records!s:.20000}")
         raise
     return records
 

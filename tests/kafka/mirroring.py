@@ -23,6 +23,7 @@ from applications import (
     new_topic,
     publish,
     read_until,
+    send,
     subscribed,
     topic_configs,
 )
@@ -34,6 +35,10 @@ GUIDE = install.HERE.parent.parent / "docs" / "guides" / "MIRRORING.md"
 PARTITIONS = range(3)
 # The source's log starts here and the target's at 0, so an offset that is copied without translation skips records.
 FIRST = 5000
+# Above the default limits of producers and topics.
+LARGE_BYTES = 2 << 20
+# Clients that outlive the source would fill the log with their attempts to connect.
+QUIET = {"log_level": 2}
 # For each partition, the numbers of its records in the order of their arrival.
 Numbers = list[list[int]]
 
@@ -44,7 +49,7 @@ class Load:
     def __init__(self, source: str) -> None:
         self.topic = new_topic(source, "orders", len(PARTITIONS))
         self.end = 0
-        self._producer = Producer({"bootstrap.servers": source, "enable.idempotence": True})
+        self._producer = Producer({"bootstrap.servers": source, "enable.idempotence": True, **QUIET})
         self._errors: set[KafkaError | None] = set()
         self._send(FIRST)
         self.flush()
@@ -89,7 +94,7 @@ class Group:
     def __init__(self, bootstrap: str, topic: str, name: str) -> None:
         self._bootstrap, self._topic, self._id = bootstrap, topic, f"{topic}-{name}"
         # It never joins, because MirrorMaker leaves a group with members alone.
-        self._observer = Consumer({"bootstrap.servers": bootstrap, "group.id": self._id})
+        self._observer = Consumer({"bootstrap.servers": bootstrap, "group.id": self._id, **QUIET})
         self.numbers: Numbers = [[] for _ in PARTITIONS]
 
     def read_until(self, is_done: Callable[[], bool]) -> None:
@@ -130,7 +135,7 @@ def mirror_maker(source: str, target: str, scratch: Path) -> contextlib.Abstract
         text, count = re.subn(rf"(?<={name}.bootstrap.servers = ).*", bootstrap, text)
         expect(count, 1)
     properties = scratch / "mirror.properties"
-    properties.write_text(text + "plugin.discovery = service_load\n")
+    properties.write_text(text + "target.plugin.discovery = service_load\n")
     return java_service("connect-mirror-maker", [properties, "--clusters", "target"], scratch)
 
 
@@ -172,7 +177,7 @@ def expect_continued(before: Group, after: Group) -> None:
 def check_from_kafka(launcher: Launcher, target: str, scratch: Path) -> None:
     with launcher.cluster("kafka", Settings(nodes=1)) as source:
         load = Load(source)
-        table = new_topic(source, "table", 9, {"cleanup.policy": "compact"})
+        table = new_topic(source, "table", 9, {"cleanup.policy": "compact", "max.message.bytes": str(2 * LARGE_BYTES)})
         busy, busy_moved = (Group(cluster, load.topic, "busy") for cluster in (source, target))
         drained, drained_moved = (Group(cluster, load.topic, "drained") for cluster in (source, target))
         with mirror_maker(source, target, scratch):
@@ -204,8 +209,10 @@ def grow_table(source: str, target: str, table: str) -> None:
     admin.create_partitions([NewPartitions(table, 12)])[table].result(SECONDS_MAX)
     wait_for_topic(target, table, 12)
     publish(source, table, LINES)
+    large = "x" * LARGE_BYTES
+    send(Producer({"bootstrap.servers": source, "message.max.bytes": 2 * LARGE_BYTES}), table, large, 1)
     with subscribed(target, table, table) as consumer:
-        read_until(consumer, lambda records: dict(records) == {line: line for line in LINES})
+        read_until(consumer, lambda records: dict(records) == {line: line for line in LINES} | {"key": large})
     expect(topic_configs(target, table)["cleanup.policy"], "compact")
 
 
