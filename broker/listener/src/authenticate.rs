@@ -33,7 +33,7 @@ pub(super) async fn context(
     let protocol = head.extensions.get().copied().unwrap_or(protocol);
     let tracked = head.extensions.get::<Arc<TrackedConnection>>();
     let remote_address = tracked.map(|tracked| tracked.peer().clone());
-    let anonymous = RequestContext { protocol, remote_address, caller: Caller::ANONYMOUS };
+    let anonymous = RequestContext { protocol, remote_address, caller: Caller::ANONYMOUS, client_id: None };
     let context = broker.authenticator.authenticate(anonymous, credentials(head)).await?;
     if let Some(tracked) = tracked.filter(|_| context.caller.principal() != ANONYMOUS) {
         tracked.mark_authenticated();

@@ -35,7 +35,7 @@ pub(crate) mod budget;
 pub mod disk_space;
 pub(crate) mod fairness;
 pub mod inflight;
-pub(crate) mod quotas;
+pub mod quotas;
 
 use std::sync::Arc;
 

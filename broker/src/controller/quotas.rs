@@ -1,5 +1,5 @@
 //! Drives this node's rate limits: follows the policies, pays waiting requests, and exchanges demands with the other
-//! nodes. Without a policy that has a limit, it only waits for the catalog to change.
+//! nodes. Without any limit, it only waits for the catalog to change.
 
 use std::{sync::Arc, time::Duration};
 
@@ -69,6 +69,8 @@ impl QuotaController {
             self.node.catalog.read(|catalog| (catalog.nodes().ids().collect(), catalog.policies().active().clone()));
         self.node.admission.quotas.set_nodes(nodes.clone(), self.node.id());
         self.node.admission.quotas.set_policies(&policies);
+        let configs = self.node.catalog.read(|catalog| catalog.entity_configs().clone());
+        self.node.admission.quotas.set_client_quotas(&configs);
         nodes
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use busbar_machine::catalog::Requester;
 
 use super::authentication::Caller;
+use crate::admission::quotas::KafkaClient;
 
 /// The protocol in which a request arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +28,15 @@ pub struct RequestContext {
     pub remote_address: Option<Arc<str>>,
     /// The principal and its credentials.
     pub caller: Caller,
+    /// The `client.id` of a Kafka client.
+    pub client_id: Option<Arc<str>>,
+}
+
+impl RequestContext {
+    /// The names by which Kafka's quotas know the caller; `None` in other protocols.
+    pub(crate) fn kafka_client(&self) -> Option<KafkaClient<'_>> {
+        Some(KafkaClient { user: self.caller.principal(), client_id: self.client_id.as_deref()? })
+    }
 }
 
 impl RequestContext {

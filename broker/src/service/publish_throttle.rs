@@ -50,6 +50,7 @@ const DEADLINE_MARGIN: Duration = Duration::from_millis(200);
 const NEW_LIMIT_GRACE: Duration = Duration::from_millis(700);
 /// How often deadlines are checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const STILL_WAITING: &str = "the batch still has to wait; send it again";
 
 /// A batch, and the listener's means to respond to it.
 pub struct Publish<R> {
@@ -97,6 +98,9 @@ struct Waiting<R> {
     /// Only the first batch of a queue pays.
     payment: Option<Payment>,
     held: HeldBytes,
+    /// How long it may be the first of its queue, and since when it is.
+    wait_max: Option<Duration>,
+    first_since: Instant,
 }
 
 /// Counts in the node's total of waiting bytes until it is dropped.
@@ -131,7 +135,13 @@ impl<R> PublishThrottle<R> {
     }
 
     /// Returns the publish unless it has to wait. It must be authorized, or it could use up the limit of others.
-    pub fn offer(&mut self, mut publish: Publish<R>) -> Option<Released<R>> {
+    pub fn offer(&mut self, publish: Publish<R>) -> Option<Released<R>> {
+        self.offer_within(publish, None)
+    }
+
+    /// Like [`Self::offer`], for a batch without a deadline. It is refused after it has been the first of its topic for
+    /// `wait_max`, so a topic's batches are also refused in order.
+    pub fn offer_within(&mut self, mut publish: Publish<R>, wait_max: Option<Duration>) -> Option<Released<R>> {
         if self.batches == 0 && !self.limits.quotas().is_active() {
             if !self.limits.meters.is_empty() {
                 self.limits.meters.clear();
@@ -155,7 +165,14 @@ impl<R> PublishThrottle<R> {
             self.silent_since = self.limits.node.clock.now();
         }
         (self.batches, self.bytes) = (self.batches + 1, self.bytes + bytes);
-        self.queues.entry(publish.topic).or_default().push_back(Waiting { publish, payment, held });
+        let first_since = self.limits.node.clock.now();
+        self.queues.entry(publish.topic).or_default().push_back(Waiting {
+            publish,
+            payment,
+            held,
+            wait_max,
+            first_since,
+        });
         None
     }
 
@@ -191,7 +208,11 @@ impl<R> PublishThrottle<R> {
         let now_ms = self.limits.node.clock.unix_ms();
         let (mut overdue, mut last) = (Vec::new(), None);
         for (topic, queue) in &self.queues {
-            for (at, Waiting { publish, .. }) in queue.iter().enumerate() {
+            for (at, Waiting { publish, wait_max, first_since, .. }) in queue.iter().enumerate() {
+                if at == 0 && wait_max.is_some_and(|wait| now >= *first_since + wait.min(SILENCE_MAX)) {
+                    overdue.push((*topic, at, self.limits.refusal(publish, STILL_WAITING)));
+                    continue;
+                }
                 let Some(deadline_ms) = publish.batch.deadline_unix_ms else { continue };
                 last = Some((*topic, at, publish));
                 if deadline_ms <= now_ms + DEADLINE_MARGIN.as_millis() as i64 {
@@ -206,7 +227,7 @@ impl<R> PublishThrottle<R> {
         if let Some((topic, at, publish)) =
             last.filter(|_| overdue.is_empty() && now >= self.silent_since + SILENCE_MAX)
         {
-            overdue.push((topic, at, self.limits.refusal(publish, "the batch still has to wait; send it again")));
+            overdue.push((topic, at, self.limits.refusal(publish, STILL_WAITING)));
         }
         for (topic, at, refusal) in overdue.into_iter().rev() {
             if let Some(publish) = self.remove(topic, at, now) {
@@ -218,6 +239,9 @@ impl<R> PublishThrottle<R> {
     fn remove(&mut self, topic: TopicId, at: usize, now: Instant) -> Option<Publish<R>> {
         let queue = self.queues.get_mut(&topic)?;
         let Waiting { publish, held, .. } = queue.remove(at)?;
+        if let Some(next) = queue.front_mut().filter(|_| at == 0) {
+            next.first_since = now;
+        }
         if queue.is_empty() {
             self.queues.remove(&topic);
         }
@@ -276,7 +300,8 @@ impl StreamLimits {
             return Ok(());
         };
         let scope = Scope::new(name.as_str(), self.context.caller.principal(), None);
-        let meter = self.quotas().meter(scope, Resource::PUBLISH, self.context.remote_address.as_ref())?;
+        let mut meter = self.quotas().meter(scope, Resource::PUBLISH, self.context.remote_address.as_ref())?;
+        self.quotas().add_client_quota(&mut meter, self.context.kafka_client(), Resource::PublishBytes);
         if meter.has_rates() && outdated.map_or(self.was_unlimited, |outdated| !outdated.has_rates()) {
             self.grace = self.quotas().changed_at().map(|changed_at| (topic, changed_at + NEW_LIMIT_GRACE));
         }

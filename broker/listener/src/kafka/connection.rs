@@ -39,7 +39,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug, thiserror::Error)]
 enum Closed {
     #[error(transparent)]
-    Io(#[from] io::Error),
+    Write(#[from] io::Error),
+    #[error(transparent)]
+    Read(io::Error),
     #[error("{0}")]
     Expected(&'static str),
     #[error(transparent)]
@@ -55,7 +57,7 @@ enum Closed {
 impl From<FrameError> for Closed {
     fn from(error: FrameError) -> Self {
         match error {
-            FrameError::Io(error) => Self::Io(error),
+            FrameError::Io(error) => Self::Read(error),
             other => Self::Frame(other),
         }
     }
@@ -131,6 +133,11 @@ impl Server {
         self.call.broker.metadata.wait_for_kafka_nodes().await;
         loop {
             if let Err(closed) = self.step().await {
+                // With `acks=0`, a client closes while its batches still wait. A failed write may have
+                // cancelled a batch, which the others must not pass.
+                if !matches!(closed, Closed::Write(_)) {
+                    let _is_broken = self.drain_throttled().await;
+                }
                 return closed;
             }
         }
@@ -143,7 +150,11 @@ impl Server {
             true => config.kafka.request_bytes_max.as_usize().min(config.limits.unfinished_bytes.as_usize()),
             false => LOGIN_REQUEST_BYTES_MAX,
         };
-        let frame = unless_idle(self.outbox.send_until(self.inbox.next(limit))).await??;
+        let reading = unless_idle(self.outbox.send_until(self.inbox.next(limit)));
+        let frame = match &mut self.producer {
+            Some(producer) => producer.throttled.publish_during(&self.call, reading).await??,
+            None => reading.await??,
+        };
         let frame = frame.ok_or(Closed::Expected("a batch was refused, and the client must start again"))??;
         self.tracked.record_request();
         let _permit = self.tracked.try_start_request();
@@ -158,6 +169,12 @@ impl Server {
         if self.login.is_closing() { Err(Closed::Expected("the login failed")) } else { Ok(()) }
     }
 
+    /// Sends responses until no batch waits for a rate limit.
+    async fn drain_throttled(&mut self) -> io::Result<()> {
+        let Some(producer) = &mut self.producer else { return Ok(()) };
+        self.outbox.send_during(producer.throttled.drain(&self.call)).await
+    }
+
     /// Passes a frame without a header to the SASL exchange, and returns the frame to send.
     async fn raw_token(&mut self, token: Bytes) -> Result<Chunks, Closed> {
         Ok(Box::pin(sasl::raw_token(&self.call.broker, &mut self.login, &token)).await?)
@@ -167,6 +184,7 @@ impl Server {
     async fn request(&mut self, mut frame: Bytes) -> Result<Option<Chunks>, Closed> {
         let mut header = RequestHeader::decode(&mut frame)?;
         if header.api_key != ApiKey::Produce.code() {
+            self.drain_throttled().await?;
             unless_idle(self.outbox.flush()).await??;
         }
         (self.call.version, self.call.client_id) = (header.api_version, header.client_id.take().unwrap_or_default());
@@ -222,6 +240,7 @@ impl Server {
             // They hold the rate limits of the earlier principal.
             (self.producer, self.fetcher) = (None, Fetcher::default());
         }
+        self.login.set_client_id(&self.call.client_id);
         self.call.context.clone_from(self.login.context());
         self.call.broker.authorizer.admit(&self.call.context).await
     }

@@ -31,7 +31,12 @@ pub(super) struct Login {
 impl Login {
     pub(super) fn new(tracked: Arc<TrackedConnection>, security: ConnectionSecurity) -> Self {
         let remote_address = Some(tracked.peer().clone());
-        let context = RequestContext { protocol: ClientProtocol::Kafka, remote_address, caller: Caller::ANONYMOUS };
+        let context = RequestContext {
+            protocol: ClientProtocol::Kafka,
+            remote_address,
+            caller: Caller::ANONYMOUS,
+            client_id: None,
+        };
         Self {
             security,
             expects_raw_token: false,
@@ -57,6 +62,13 @@ impl Login {
     pub(super) fn accept(&mut self, context: RequestContext) {
         (self.context, self.is_accepted) = (context, true);
         self.tracked.mark_authenticated();
+    }
+
+    /// Each request has a client id, but it hardly ever changes.
+    pub(super) fn set_client_id(&mut self, client_id: &str) {
+        if self.context.client_id.as_deref() != Some(client_id) {
+            self.context.client_id = Some(client_id.into());
+        }
     }
 
     /// Ends an earlier login, and allows no other.

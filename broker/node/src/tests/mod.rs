@@ -41,6 +41,7 @@ const CONTEXT: RequestContext = RequestContext {
     protocol: ClientProtocol::Grpc,
     remote_address: None,
     caller: busbar_broker::service::authentication::Caller::ANONYMOUS,
+    client_id: None,
 };
 const TOPIC: TopicId = TopicId::from_bytes([1; 16]);
 /// Long enough that only a hang reaches it.

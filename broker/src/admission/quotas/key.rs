@@ -7,6 +7,9 @@ use busbar_proto::{
     policy::{PolicyRef, RateLimit},
 };
 
+/// Stands for Kafka's client quotas. The versions of policies start at 1.
+pub(super) const CLIENT_QUOTA_VERSION: u64 = 0;
+
 /// What a limit counts. The numbers are sent to other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Resource {
@@ -61,8 +64,17 @@ pub(crate) struct QuotaKey {
 }
 
 impl QuotaKey {
+    pub(super) fn of_client(resource: Resource, subject: Arc<str>) -> Self {
+        Self { policy: PolicyRef::new("client quota", CLIENT_QUOTA_VERSION), resource, subject }
+    }
+
+    pub(super) fn is_client_quota(&self) -> bool {
+        self.policy.version == CLIENT_QUOTA_VERSION
+    }
+
     pub(super) fn refusal(&self, limit: u64, why: &str) -> Refusal {
         let Self { policy, resource, subject } = self;
+        let policy = if self.is_client_quota() { "a client quota".to_owned() } else { policy.to_string() };
         ErrorCode::Throttled.refusal(format_args!("{policy} limits {subject:?} to {limit} {}: {why}", resource.name()))
     }
 }

@@ -9,6 +9,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `key` | what a limit counts, and for whom |
+//! | `clients` | which of Kafka's client quotas applies |
 //! | `meter` | the limits of one client and topic; the payment for a request |
 //! | `rate`, `connections` | this node's part of one limit |
 //! | `bucket` | the order in which waiting requests are paid (pure) |
@@ -18,6 +19,7 @@
 
 mod allocation;
 mod bucket;
+mod clients;
 mod connections;
 mod key;
 mod meter;
@@ -35,6 +37,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use busbar_machine::catalog::EntityConfigs;
 use busbar_proto::{
     NodeId, Refusal,
     policy::{ActivePolicy, LimitKey, PolicyRef, PolicySet, Scope},
@@ -42,12 +45,15 @@ use busbar_proto::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+pub use self::clients::{CLIENT_NAME_BYTES_MAX, CLIENT_QUOTAS};
 use self::{
     allocation::{WHOLE, allocate},
     connections::{ConnectionSlot, Connections},
+    key::CLIENT_QUOTA_VERSION,
     rate::{RateLimiter, RateShare},
 };
 pub(crate) use self::{
+    clients::KafkaClient,
     key::{QuotaKey, Resource},
     meter::{Cost, Meter, Payment},
 };
@@ -83,7 +89,7 @@ pub(crate) struct Counters {
 /// The limits that are in use on this node.
 pub(crate) struct Quotas {
     clock: Arc<dyn Clock>,
-    /// 0 while no policy has a limit; otherwise it changes whenever those policies do.
+    /// 0 while there is no limit; otherwise it changes whenever the limits do.
     generation: AtomicU64,
     table: Mutex<Table>,
     /// Notified when a request starts to wait.
@@ -96,6 +102,7 @@ pub(crate) struct Quotas {
 struct Table {
     /// The policies that have limits, and the shadows that decide which limit a publish counts against.
     policies: Vec<Arc<ActivePolicy>>,
+    entity_configs: Arc<EntityConfigs>,
     changes: u64,
     changed_at: Option<Instant>,
     rates: BTreeMap<QuotaKey, RateShare>,
@@ -116,6 +123,9 @@ struct Peers {
 impl Peers {
     /// Every node's demand for a limit, and this node's index.
     fn demands(&self, key: &QuotaKey, own_demand: u64) -> (Vec<u64>, usize) {
+        if key.is_client_quota() {
+            return (vec![own_demand], 0);
+        }
         let reported = |node| self.reports.get(node).and_then(|(_, demands)| demands.get(key)).copied().unwrap_or(0);
         let mut demands: Vec<u64> = self.nodes.iter().map(reported).collect();
         demands.resize(demands.len().max(self.own + 1), 0);
@@ -134,7 +144,7 @@ impl Quotas {
         self.generation.load(Ordering::Acquire)
     }
 
-    /// Whether any policy has a limit.
+    /// Whether any policy or client quota sets a limit.
     pub(crate) fn is_active(&self) -> bool {
         self.generation() != 0
     }
@@ -162,16 +172,10 @@ impl Quotas {
         if policies == table.policies {
             return;
         }
-        (table.changes, table.changed_at) = (table.changes + 1, Some(self.clock.now()));
-        self.generation.store(if policies.is_empty() { 0 } else { table.changes }, Ordering::Release);
-        for share in table.rates.values() {
-            share.limiter.bucket.lock().wakers().for_each(|waker| waker.notify_one());
-        }
         let unchanged = policies.iter().filter(|active| table.policies.contains(active));
         let unchanged: Vec<PolicyRef> = unchanged.map(|active| active.id.clone()).collect();
-        table.rates.retain(|key, _| unchanged.contains(&key.policy));
         table.connections.retain(|key, _| unchanged.contains(&key.policy));
-        table.counters.retain(|(policy, _), _| unchanged.contains(policy));
+        table.counters.retain(|(policy, _), _| policy.version == CLIENT_QUOTA_VERSION || unchanged.contains(policy));
         for active in &policies {
             let is_set = |resource: &Resource| active.policy.rate_limit.iter().any(|set| resource.limit(set).is_some());
             for resource in Resource::all().filter(is_set) {
@@ -179,6 +183,34 @@ impl Quotas {
             }
         }
         table.policies = policies;
+        self.start_generation(&mut table, |key| key.is_client_quota() || unchanged.contains(&key.policy));
+    }
+
+    /// Adopts Kafka's client quotas, like [`Self::set_policies`].
+    pub(crate) fn set_client_quotas(&self, configs: &Arc<EntityConfigs>) {
+        let mut table = self.table.lock();
+        let before = std::mem::replace(&mut table.entity_configs, configs.clone());
+        if !Arc::ptr_eq(&before, configs) && clients::quotas(&before).ne(clients::quotas(configs)) {
+            self.start_generation(&mut table, |key| !key.is_client_quota());
+        }
+    }
+
+    fn start_generation(&self, table: &mut Table, is_kept: impl Fn(&QuotaKey) -> bool) {
+        (table.changes, table.changed_at) = (table.changes + 1, Some(self.clock.now()));
+        let is_active = !table.policies.is_empty() || clients::quotas(&table.entity_configs).next().is_some();
+        self.generation.store(if is_active { table.changes } else { 0 }, Ordering::Release);
+        for share in table.rates.values() {
+            share.limiter.bucket.lock().wakers().for_each(|waker| waker.notify_one());
+        }
+        table.rates.retain(|key, _| is_kept(key));
+    }
+
+    /// Adds a Kafka client's quota on `resource` to its new meter.
+    pub(crate) fn add_client_quota(&self, meter: &mut Meter, client: Option<KafkaClient<'_>>, resource: Resource) {
+        let mut table = self.table.lock();
+        if let Some((key, limit)) = client.and_then(|client| client.quota(&table.entity_configs, resource)) {
+            meter.rates.push(table.rate_limiter(key, limit, self.clock.now()));
+        }
     }
 
     /// The limits on `resources` for a client. Its connection counts against the limits on connections until the meter
@@ -235,7 +267,7 @@ impl Quotas {
         peers.reports.retain(|_, (received, _)| now <= *received + REPORT_TIMEOUT);
         rates.retain(|key, share| {
             let (usage, wanted) = share.update(peers.demands(key, 0), now);
-            if wanted > 0 || usage.used > 0.0 {
+            if (wanted > 0 || usage.used > 0.0) && !key.is_client_quota() {
                 report.push(Demand { key: key.clone(), wanted, used: usage.used });
             }
             !share.is_expired(now)

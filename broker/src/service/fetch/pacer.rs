@@ -60,6 +60,7 @@ impl FetchPacer {
             let scope =
                 Scope::new(name.as_ref().map_or("", |name| name.as_str()), self.context.caller.principal(), None);
             self.meter = quotas.meter(scope, Resource::CONSUME, self.context.remote_address.as_ref())?;
+            quotas.add_client_quota(&mut self.meter, self.context.kafka_client(), Resource::ConsumeBytes);
             (self.payment, self.read_bytes) = (None, usize::MAX);
         }
         Ok(())

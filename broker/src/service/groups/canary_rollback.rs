@@ -51,8 +51,12 @@ impl Rollbacks {
     /// Treats it as a crash if a member never came over from an earlier coordinator. It has no [`Self::watch`] here,
     /// and its principal is unknown.
     async fn collect_lost(self) {
-        let context =
-            RequestContext { protocol: ClientProtocol::Grpc, remote_address: None, caller: Caller::ANONYMOUS };
+        let context = RequestContext {
+            protocol: ClientProtocol::Grpc,
+            remote_address: None,
+            caller: Caller::ANONYMOUS,
+            client_id: None,
+        };
         loop {
             tokio::time::sleep(WATCH_INTERVAL).await;
             for shard in self.node.replicas.shards() {

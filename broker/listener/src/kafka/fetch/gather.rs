@@ -8,7 +8,7 @@
 //! Rights and leadership are checked again after each wait. The first batch of a response is sent even if it exceeds
 //! the client's limits, so that a consumer always advances (KIP-74).
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use busbar_broker::service::{
     fetch::{Allowance, CONTACT_CHECK_INTERVAL, Read, guarded, may_be_large},
@@ -80,7 +80,8 @@ pub(super) struct Gather<'a> {
     /// The turn for reading it again.
     turn: Option<Arc<Turn>>,
     is_full: bool,
-    /// Whether records wait for a rate limit now.
+    /// Whether records of every topic wait for a rate limit now. Only that time is reported, because a client pauses its
+    /// whole connection for it.
     is_throttled: bool,
     throttled: Duration,
 }
@@ -155,7 +156,7 @@ impl<'a> Gather<'a> {
         let call = self.call;
         let mut lookup = call.broker.metadata.lookup(&call.context, |name| Access::Subscribe(name));
         let mut last: Option<(TopicKey, Result<AllowedTopic<'_>, Refusal>)> = None;
-        self.is_throttled = false;
+        let mut throttled = HashSet::new();
         for part in self.parts.iter_mut().filter(|part| part.error.is_none()) {
             let (_, topic) = match last.take().filter(|(key, _)| *key == part.slot.topic) {
                 Some(same) => last.insert(same),
@@ -164,7 +165,7 @@ impl<'a> Gather<'a> {
             part.readable = None;
             match topic.as_ref().map_err(Refusal::clone).and_then(|topic| prepare(call, topic, part)) {
                 Ok(Allowance::Bytes(bytes)) if !part.is_full => part.readable = Some(bytes),
-                Ok(Allowance::Throttled) => self.is_throttled = true,
+                Ok(Allowance::Throttled) => _ = throttled.insert(part.slot.topic.clone()),
                 Ok(_) => {}
                 Err(refusal) => {
                     // Clients fetch again at once after an error, unless they are told to wait.
@@ -175,6 +176,7 @@ impl<'a> Gather<'a> {
                 }
             }
         }
+        self.is_throttled = self.parts.iter().all(|part| throttled.contains(&part.slot.topic));
     }
 
     /// Reads the partitions that have records: as many at a time as are sure to fit.

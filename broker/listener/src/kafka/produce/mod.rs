@@ -1,27 +1,22 @@
 //! Produce and InitProducerId.
 //!
 //! The requests of a connection are submitted in order, each without waiting for the acknowledgements of the one
-//! before. While a batch waits for a rate limit or for [admission](busbar_broker::admission), the connection is not read.
+//! before. While a batch waits for [admission](busbar_broker::admission), the connection is not read.
 //! `acks=1` is stored and acknowledged like `acks=all`.
 //!
 //! | file | contents |
 //! |---|---|
 //! | `pending` | a request that waits for its partitions, and its response |
+//! | `throttled` | the batches that wait for a rate limit |
 //! | `codes` | the error code for a refused batch |
 //! | `order` | keeps a batch from overtaking one that was refused |
 
 mod codes;
 mod order;
 mod pending;
+mod throttled;
 
-use std::{
-    collections::HashMap,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use busbar_kafka::{
     ErrorCode,
@@ -36,12 +31,17 @@ use busbar_proto::{
 use bytes::Bytes;
 
 pub(super) use self::pending::PendingProduce;
-use self::{codes::Failure, order::PartitionOrder, pending::Submitted};
+use self::{
+    codes::Failure,
+    order::PartitionOrder,
+    pending::Submitted,
+    throttled::{Reply, Throttled},
+};
 use busbar_broker::{
     partition::{PublishBatch, PublishResult, RecordTimes, sequencer::Precondition},
     service::{
         monitoring::traffic::{BatchCount, PublishMeter},
-        publish_throttle::{Publish, PublishThrottle},
+        publish_throttle::Publish,
         topic_lookup::{AllowedTopic, TopicKey},
     },
 };
@@ -62,28 +62,25 @@ const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The publishes of one connection.
 pub(super) struct Producer {
-    throttle: PublishThrottle<()>,
+    pub(super) throttled: Throttled,
     meter: PublishMeter,
     orders: HashMap<(TopicKey, i32), Arc<PartitionOrder>>,
     prune_at: usize,
     /// The orders that were added for batches that did not reach a partition.
     unchecked_orders: usize,
-    /// Bytes that were admitted and have no result yet.
-    in_flight: Arc<AtomicUsize>,
 }
 
 impl Producer {
     pub(super) fn new(call: &Call) -> Self {
-        let throttle = call.broker.publish_throttle(&call.context);
+        let throttled = Throttled::new(call);
         let meter = call.broker.monitoring.traffic.meter(&call.context, call.context.protocol, &call.client_id);
-        let (orders, unchecked_orders, in_flight) = Default::default();
-        Self { throttle, meter, orders, prune_at: ORDERS_MIN, unchecked_orders, in_flight }
+        let (orders, unchecked_orders) = Default::default();
+        Self { throttled, meter, orders, prune_at: ORDERS_MIN, unchecked_orders }
     }
 
     /// Passes the request's batches to their partitions. Not cancel safe.
     pub(super) async fn submit(&mut self, call: &Call, correlation_id: i32, request: ProduceRequest) -> PendingProduce {
-        let arrived_ms = call.broker.clock().unix_ms();
-        let times = (arrived_ms, arrived_ms + i64::from(request.timeout_ms.max(THROTTLE_WAIT_MIN_MS)));
+        let wait_max = Duration::from_millis(request.timeout_ms.max(THROTTLE_WAIT_MIN_MS).unsigned_abs().into());
         let mut pending = PendingProduce::new(call.version, correlation_id, request.acks != 0);
         let mut lookup = call.broker.metadata.lookup(&call.context, |name| Access::Publish(name));
         for TopicProduceData { name, topic_id, partition_data } in request.topic_data {
@@ -105,7 +102,7 @@ impl Producer {
                 match checked {
                     Ok((topic, partition, header, record_times)) => {
                         let submitted = Submitted { topic, partition, header, order: self.order(&key, index) };
-                        self.publish(call, submitted, (chunked, record_times, count), times, &mut pending).await;
+                        self.publish(call, submitted, (chunked, record_times, count), wait_max, &mut pending).await;
                         if pending.has_invalid_records() {
                             pending.name_keyless(call.broker.publish.keyless_records(&batch).await);
                         }
@@ -113,7 +110,9 @@ impl Producer {
                     Err(failure) => {
                         count.refuse(failure.code.name().unwrap_or_default());
                         if pending.is_acknowledged() {
-                            self.record_refusal((&key, index), &batch, arrived_ms, failure.code);
+                            // The refusal must not count against the batches before it.
+                            self.throttled.drain(call).await;
+                            self.record_refusal((&key, index), &batch, call.broker.clock().unix_ms(), failure.code);
                         }
                         pending.refuse(index, failure);
                         tokio::task::consume_budget().await;
@@ -147,12 +146,11 @@ impl Producer {
         &mut self,
         call: &Call,
         submitted: Submitted,
-        (batch, times, mut count): (ChunkedBatch, RecordTimes, BatchCount),
-        (arrived_ms, deadline_ms): (i64, i64),
+        (batch, times, count): (ChunkedBatch, RecordTimes, BatchCount),
+        wait_max: Duration,
         pending: &mut PendingProduce,
     ) {
-        let Call { broker, context, .. } = call;
-        let (&Submitted { topic, partition, header, ref order }, bytes) = (&submitted, batch.len());
+        let &Submitted { topic, partition, header, ref order } = &submitted;
         // Sequences order the batches of an idempotent producer, and nothing is sent again without acknowledgements.
         let guarded = (!header.is_idempotent() && pending.is_acknowledged()).then(|| order.clone());
         let batch = PublishBatch {
@@ -160,50 +158,21 @@ impl Producer {
             digest: Bytes::new(),
             keys: Bytes::new(),
             times: Some(times),
-            deadline_unix_ms: Some(deadline_ms),
+            // Kafka stores a batch even if its timeout has passed.
+            deadline_unix_ms: None,
             // The responses are in order, so the other partitions would gain nothing from an early refusal.
             blocks_other_partitions: false,
             precondition: guarded.clone().map(|order| order as Arc<dyn Precondition>),
         };
-        let complete = broker.publish.with_append_time(topic, partition, pending.submit(submitted));
-        let respond = move |result: PublishResult| {
+        let complete = call.broker.publish.with_append_time(topic, partition, pending.submit(submitted));
+        let respond = move |result: PublishResult, arrived_ms: i64| {
             if let (Some(order), Err(refusal)) = (guarded, &result) {
                 order.record_refusal(header.crc, arrived_ms, Failure::from(refusal.clone()).code);
             }
             complete(result);
         };
-        let (Publish { mut batch, .. }, decision) =
-            match self.throttle.offer(Publish { topic, partition, batch, reply: () }) {
-                Some(released) => released,
-                None => {
-                    count.set_delayed();
-                    let started = broker.clock().now();
-                    let (publish, decision) = self.throttle.next().await;
-                    pending.add_throttle_time(broker.clock().now().saturating_duration_since(started));
-                    // The right may have been revoked while the batch waited.
-                    let allowed = broker.authorizer.require_topic(context, topic, |name| Access::Publish(name)).await;
-                    (publish, allowed.and(decision))
-                }
-            };
-        let respond = move |result: PublishResult| {
-            count.finish(&result);
-            respond(result);
-        };
-        let receipt = match decision {
-            Ok(receipt) => receipt,
-            Err(refusal) => return respond(Err(refusal)),
-        };
-        // Kafka stores a batch even if its timeout has passed.
-        batch.deadline_unix_ms = None;
-        let in_flight = self.in_flight.clone();
-        let fair_permit = broker.publish.admit(context, bytes, in_flight.fetch_add(bytes, Relaxed) + bytes).await;
-        let respond = move |result: PublishResult| {
-            in_flight.fetch_sub(bytes, Relaxed);
-            drop(fair_permit);
-            receipt.settle(&result);
-            respond(result);
-        };
-        broker.publish.publish(context, topic, partition, batch, respond).await;
+        let reply = Reply { respond: Box::new(respond), count, throttle_time: pending.throttle_time() };
+        self.throttled.offer(call, Publish { topic, partition, batch, reply }, wait_max).await;
     }
 
     fn order(&mut self, topic: &TopicKey, partition: i32) -> Arc<PartitionOrder> {

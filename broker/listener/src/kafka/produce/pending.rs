@@ -51,6 +51,16 @@ struct Results {
     results: Vec<Option<PublishResult>>,
     missing: usize,
     waker: Option<Waker>,
+    throttled: Duration,
+}
+
+/// Adds up how long the batches of a request have waited for rate limits.
+pub(super) struct ThrottleTime(Arc<Mutex<Results>>);
+
+impl ThrottleTime {
+    pub(super) fn add(&self, waited: Duration) {
+        self.0.lock().throttled += waited;
+    }
 }
 
 /// A request whose batches are all submitted or refused.
@@ -62,7 +72,6 @@ pub(in crate::kafka) struct PendingProduce {
     /// With the positions of their topic and partition in the response.
     submitted: Vec<(usize, usize, Submitted)>,
     results: Arc<Mutex<Results>>,
-    throttled: Duration,
     bytes: usize,
     /// Whether to close the connection after the response.
     pub(super) closes: bool,
@@ -78,9 +87,9 @@ pub(in crate::kafka) struct Completed {
 
 impl PendingProduce {
     pub(super) fn new(version: i16, correlation_id: i32, is_acknowledged: bool) -> Self {
-        let (response, submitted, results, throttled, closes) = Default::default();
+        let (response, submitted, results, closes) = Default::default();
         let bytes = ELEMENT_BYTES;
-        Self { version, correlation_id, is_acknowledged, response, submitted, results, throttled, bytes, closes }
+        Self { version, correlation_id, is_acknowledged, response, submitted, results, bytes, closes }
     }
 
     pub(super) fn is_acknowledged(&self) -> bool {
@@ -153,8 +162,8 @@ impl PendingProduce {
         response.record_errors = positions.into_iter().map(error).collect();
     }
 
-    pub(super) fn add_throttle_time(&mut self, waited: Duration) {
-        self.throttled += waited;
+    pub(super) fn throttle_time(&self) -> ThrottleTime {
+        ThrottleTime(self.results.clone())
     }
 
     /// Ready once every batch has its result.
@@ -202,7 +211,7 @@ impl PendingProduce {
             let mut partitions = self.response.responses.iter().flat_map(|topic| &topic.partition_responses);
             return Completed { response: Chunks::new(), closes: partitions.any(|it| !it.error_code.is_ok()) };
         }
-        self.response.throttle_time_ms = self.throttled.as_millis().try_into().unwrap_or(i32::MAX);
+        self.response.throttle_time_ms = self.results.lock().throttled.as_millis().try_into().unwrap_or(i32::MAX);
         Completed { response: Response::from(self.response).encode(self.version, self.correlation_id), closes }
     }
 }
