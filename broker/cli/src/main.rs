@@ -27,6 +27,7 @@ mod policy;
 mod private_file;
 mod progress;
 mod publish;
+mod push;
 mod record;
 mod reply;
 mod request;
@@ -76,6 +77,8 @@ enum Command {
     Pub(publish::Args),
     /// Print the records of a topic
     Sub(subscribe::Args),
+    /// Post a topic's records to an HTTP service, with retries, a breaker and dead letters
+    Push(push::Args),
     /// Publish a request and print its reply
     Request(request::Args),
     /// Reply to requests with the output of a shell command
@@ -122,6 +125,7 @@ fn main() -> ExitCode {
         Command::Topic(args) => administer(topic::run(args)),
         Command::Pub(args) => block_on(publish::run(args)),
         Command::Sub(args) => block_on(subscribe::run(args)),
+        Command::Push(args) => push::run(args),
         Command::Request(args) => block_on(request::run(args)),
         Command::Reply(args) => block_on(reply::run(args)),
         Command::Cluster(args) => administer(cluster::run(args)),

@@ -39,7 +39,7 @@ pub(crate) struct Args {
 }
 
 #[derive(Clone, Copy, Debug, Default, clap::ValueEnum)]
-enum LogFormat {
+pub(crate) enum LogFormat {
     #[default]
     Text,
     Json,
@@ -157,7 +157,7 @@ fn abort_on_panic() {
     }));
 }
 
-fn start_logging(format: LogFormat) -> anyhow::Result<()> {
+pub(crate) fn start_logging(format: LogFormat) -> anyhow::Result<()> {
     let wanted = std::env::var(LOG_VARIABLE).ok().filter(|text| !text.is_empty());
     let wanted = wanted.as_deref().unwrap_or(LOG_DEFAULT);
     let filter = EnvFilter::builder().parse(with_aliases(wanted)).with_context(|| {

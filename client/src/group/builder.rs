@@ -26,6 +26,7 @@ use crate::{
     cluster::{Cluster, watch::TopicWatch},
     consumer::{ConsumedRecord, ReadFrom, StartAt, selection::Selection},
     error::ClientError,
+    resilience::budget::RetryBudget,
     runtime::{env::FAR, task::Kind},
 };
 
@@ -73,6 +74,8 @@ impl GroupBuilder {
             from: StartAt::Earliest,
             policy,
             breaker: None,
+            retry_budget: None,
+            is_push: false,
             on_event: None,
             dedup: None,
             commit_interval: Duration::from_millis(100),
@@ -163,6 +166,22 @@ impl GroupBuilder {
     pub fn breaker(mut self, breaker: GroupBreaker) -> Self {
         self.options.breaker = Some(breaker);
         self
+    }
+
+    /// Delivers a record only once the previous one with its key is done, as [`GroupConsumer::for_each_concurrent`]
+    /// does, for an application that chooses its own concurrency. Default: off.
+    pub fn key_order(mut self) -> Self {
+        self.options.policy.by_key = true;
+        self
+    }
+
+    /// For `busbar push`, whose handler is another process, and which tells an outage from a poison record itself.
+    /// Every nack uses up a delivery, and nothing else does: no crash, expired lease or dropped record. The breaker and
+    /// the retry budget are on.
+    #[doc(hidden)]
+    pub fn for_push(mut self) -> Self {
+        (self.options.is_push, self.options.retry_budget) = (true, Some(RetryBudget::default()));
+        self.breaker(GroupBreaker::default())
     }
 
     /// Calls `handle` for each action of a policy or the breaker, shortly after it and from a background task. If it

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use busbar_proto::ops::PushStatus;
 use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tokio::time::{Instant, Sleep};
 
@@ -228,6 +229,12 @@ impl GroupConsumer {
     /// half a second. Delays and expiry follow the brokers' clock when the two differ.
     pub fn clock_ahead_ms(&self) -> i64 {
         self.member.cluster.clock_ahead_ms()
+    }
+
+    /// Sets what the console and `busbar why` show about `busbar push`.
+    #[doc(hidden)]
+    pub fn set_push_status(&self, status: PushStatus) {
+        *self.member.push_status.lock() = Some(status);
     }
 
     /// The group's name.

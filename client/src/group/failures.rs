@@ -1,5 +1,5 @@
 //! Reports a member's failed deliveries and dead letters to its coordinator, for the console and `busbar top`. A member
-//! without failures sends nothing.
+//! without failures sends nothing, unless it is `busbar push`.
 
 use std::{
     sync::{
@@ -58,11 +58,13 @@ pub(super) async fn report(member: Arc<Member>) {
 fn take(member: &Member, topic: &str) -> Option<TopicFailures> {
     let control = member.controls.get(topic)?;
     let counts = [&control.unreported.failed, &control.unreported.dead_letters].map(|count| count.swap(0, Relaxed));
-    if counts == [0, 0] {
+    let push = member.push_status.lock().clone();
+    if counts == [0, 0] && push.is_none() {
         return None;
     }
     let mut failures = TopicFailures::default();
     (failures.topic, [failures.failed, failures.dead_letters]) = (topic.to_owned(), counts);
+    failures.push = push;
     if let Some(producer) = member.dlq.producer(topic).filter(|_| failures.dead_letters > 0) {
         failures.dead_letter_topic = producer.topic().to_owned();
     }

@@ -90,6 +90,9 @@ impl Inspector {
             if matches!(inspection.stage(), RecordStage::Unread | RecordStage::Queued) {
                 self.add_obstacle(&owned, &mut inspection);
             }
+            if let Some(status) = &*self.member.push_status.lock() {
+                inspection.push_failure.clone_from(&status.failure);
+            }
             let producer = self.member.dlq.producer(&owned.topic);
             inspection.dead_letter_topic = Some(producer.map_or("", |producer| producer.topic()).to_owned());
             Some(inspection)

@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_proto::{Refusal, TopicId};
+use busbar_proto::{Refusal, TopicId, ops::PushStatus};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
@@ -41,6 +41,7 @@ use super::{
 use crate::{
     cluster::{Cluster, address::Address},
     consumer::{Core, Inbox, StartAt, opening::AssignmentEpoch, selection::Selection},
+    resilience::budget::RetryBudget,
     runtime::task::{Kind, Tasks},
 };
 
@@ -55,6 +56,9 @@ pub(super) struct Options {
     pub(super) from: StartAt,
     pub(super) policy: Policy,
     pub(super) breaker: Option<GroupBreaker>,
+    pub(super) retry_budget: Option<RetryBudget>,
+    /// See `GroupBuilder::for_push`.
+    pub(super) is_push: bool,
     pub(super) on_event: Option<Callback<DeliveryEvent, ()>>,
     pub(super) dedup: Option<Dedup>,
     pub(super) commit_interval: Duration,
@@ -100,6 +104,7 @@ pub(crate) struct Member {
     /// The member id that the coordinator last rejected as unknown in a commit.
     pub(super) unknown_member_id: AtomicU64,
     pub(super) by_key: AtomicBool,
+    pub(super) push_status: Mutex<Option<PushStatus>>,
     /// Why the last stream to the coordinator failed.
     pub(super) last_error: Mutex<String>,
     fatal_error: Mutex<Option<GroupError>>,
@@ -111,12 +116,15 @@ impl Member {
         let instance = [cluster.env.random(), cluster.env.random()].map(u64::to_be_bytes).concat();
         let counters = Arc::<Counters>::default();
         let events = EventLog::new(options.group.clone(), counters.clone(), options.on_event.clone());
-        let controls = Controls::new(DeliverySettings::of_code(&options.policy, options.breaker), events);
+        let mut code = DeliverySettings::of_code(&options.policy, options.breaker);
+        (code.retry_budget, code.is_push) = (options.retry_budget, options.is_push);
+        let controls = Controls::new(code, events);
         Arc::new(Self {
             tasks: cluster.tasks.child(),
             cluster,
             inbox: Arc::default(),
             activity: options.version.is_some().then(Mutex::default),
+            by_key: AtomicBool::new(options.policy.by_key),
             options,
             instance: instance.into(),
             counters,
@@ -137,7 +145,7 @@ impl Member {
             closing: AtomicBool::new(false),
             has_left: AtomicBool::new(false),
             unknown_member_id: AtomicU64::new(0),
-            by_key: AtomicBool::new(false),
+            push_status: Mutex::default(),
             last_error: Mutex::default(),
             fatal_error: Mutex::default(),
             has_failed: AtomicBool::new(false),

@@ -98,6 +98,9 @@ impl PartitionOpener {
         let by_key = self.member.by_key.load(Ordering::Acquire);
         let policy = Policy { bytes_max: bytes_max as usize, by_key, ..self.member.options.policy };
         let mut window = Window::new(policy, offset, state, record_time_ms);
+        if self.member.options.is_push {
+            window.skip_isolation();
+        }
         if assigned.committed.is_none() {
             window.begin();
         }

@@ -200,8 +200,15 @@ impl PartitionReader {
             Gate::Paused(until) => return Next::Nothing(self.wake_at(clock).into_iter().chain(until).min()),
             Gate::ProbeDue => return Next::ProbeDue,
         }
+        // Push gives a record up only while others succeed, so neither the window nor the credit may keep them away.
+        let must_find_other = turn != Turn::Regular && self.dispatcher.is_push();
+        if must_find_other {
+            self.window.replace_all(BufferedRecord::detach);
+        }
         // A record that has not failed yet is the better probe.
-        while turn != Turn::Regular && self.window.prepare_read(clock) {
+        while turn != Turn::Regular
+            && (self.window.prepare_read(clock) || (must_find_other && self.window.may_read_for_probe()))
+        {
             match self.read(owned, clock) {
                 None => {}
                 Some(Next::Nothing(_)) => break,

@@ -4,6 +4,7 @@
 
 use std::{fmt, ops::Deref, sync::Arc, time::Duration};
 
+use busbar_proto::TopicId;
 use tokio::time::Instant;
 
 use super::{
@@ -71,6 +72,22 @@ impl Received {
     /// if they failed or crashed their consumer. Those that failed while the breaker was open do not.
     pub fn attempt(&self) -> u32 {
         self.delivery_id.attempt
+    }
+
+    /// Like [`Self::attempt`], but with this member's deliveries that did not count towards the limit.
+    pub fn deliveries(&self) -> u32 {
+        self.delivery_id.delivery
+    }
+
+    /// Why the record's previous delivery by this member failed.
+    pub fn last_failure(&self) -> Option<Arc<str>> {
+        self.owned.with_window(|window| window.last_failure(self.delivery_id.offset))?
+    }
+
+    /// The topic's id, which differs from that of a deleted topic with the same name.
+    #[doc(hidden)]
+    pub fn topic_id(&self) -> TopicId {
+        self.owned.claim.topic
     }
 
     /// What policies and the breaker did to this delivery: delayed, aborted, duplicated or redelivered it, or made it a
@@ -145,6 +162,30 @@ impl Received {
         self.nack_inner(after.into(), reason.into())
     }
 
+    /// Reports a failure that is not the record's fault. It counts for the breaker, but uses up no delivery.
+    ///
+    /// # Errors
+    /// As [`Self::ack`].
+    pub fn nack_uncounted(
+        mut self,
+        after: impl Into<Option<Duration>>,
+        reason: impl Into<Arc<str>>,
+    ) -> Result<(), SettleError> {
+        self.settled = true;
+        let settlement = Settlement::NackUncounted { after: after.into(), reason: reason.into() };
+        self.settle("nack", settlement, &self.member.counters.nacked)
+    }
+
+    /// Gives the record back unprocessed, to be delivered again after `after`. That is no failure, and uses up no
+    /// delivery.
+    ///
+    /// # Errors
+    /// As [`Self::ack`].
+    pub fn release(mut self, after: Duration, reason: impl Into<Arc<str>>) -> Result<(), SettleError> {
+        self.settled = true;
+        self.release_inner(after, reason.into())
+    }
+
     /// Reports that the record can never be processed. It becomes a dead letter now.
     ///
     /// # Errors
@@ -177,6 +218,10 @@ impl Received {
         Ok(())
     }
 
+    fn release_inner(&self, after: Duration, reason: Arc<str>) -> Result<(), SettleError> {
+        self.member.settle(&self.owned, self.delivery_id, Settlement::Release { after, reason })
+    }
+
     fn nack_inner(&self, after: Option<Duration>, reason: Arc<str>) -> Result<(), SettleError> {
         self.settle("nack", Settlement::Nack { after, reason }, &self.member.counters.nacked)
     }
@@ -196,8 +241,12 @@ impl Drop for Received {
             activity.lock().settled(delivered_at);
         }
         if !self.settled {
+            let reason = "dropped without being settled".into();
             // An error can be ignored: the record is redelivered either way.
-            let _ = self.nack_inner(None, "dropped without being settled".into());
+            let _ = match self.member.options.is_push {
+                true => self.release_inner(Duration::ZERO, reason),
+                false => self.nack_inner(None, reason),
+            };
         }
     }
 }

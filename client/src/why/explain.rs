@@ -70,6 +70,9 @@ pub(super) fn explain(delivery: &mut GroupDelivery, inspection: RecordInspection
     {
         delivery.detail += &format!("; see offset {offset}");
     }
+    if state == DeliveryState::Waiting && !inspection.push_failure.is_empty() {
+        delivery.detail += &format!("; busbar push waits for its service: {}", inspection.push_failure);
+    }
     if stage != RecordStage::Done {
         delivery.attempts = Some(inspection.attempts);
         delivery.uncounted_attempts = inspection.uncounted_attempts;
@@ -109,6 +112,7 @@ fn describe_obstacle(obstacle: Obstacle) -> Option<&'static str> {
         Obstacle::Application => "the application is working on another record",
         Obstacle::Rescan => "the member is reading the records that have become due",
         Obstacle::RateLimit => "the member has not reached it yet, and reads under a rate limit",
+        Obstacle::RetryBudget => "the member's retry budget is used up",
         Obstacle::Canary => "a canary has given it up, and a stable member will try it",
         _ => return None,
     })

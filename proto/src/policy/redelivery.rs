@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Period;
+use super::{Percent, Period};
 
 /// How a consumer group redelivers records.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,4 +22,7 @@ pub struct Redelivery {
     /// The longest delay before a redelivery.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backoff_max: Option<Period>,
+    /// A member's failing redeliveries as a share of its first deliveries, beside ten a second. Further ones wait.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub budget_percent: Option<Percent>,
 }

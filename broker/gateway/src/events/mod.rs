@@ -9,13 +9,16 @@
 //! | `attributes` | the rules for names and values |
 //! | `input` | from a request to a record |
 //! | `output` | from a record to the JSON format |
+//! | `binary` | from a record to the binary mode, for `busbar push` |
 
 mod attributes;
+mod binary;
 mod input;
 mod output;
 
 use utoipa::ToSchema;
 
+pub use self::binary::BinaryEvent;
 pub(crate) use self::{
     input::{from_binary, from_structured},
     output::{EventJson, EventView},

@@ -9,6 +9,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+use busbar_client::TraceParent;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Serialize, Serializer};
 use serde_json::value::RawValue;
@@ -23,7 +24,8 @@ use crate::{
     views::record::{RecordJson, RecordView},
 };
 
-const URI_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b':').remove(b'.').remove(b'-').remove(b'_');
+pub(super) const URI_ESCAPES: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'/').remove(b':').remove(b'.').remove(b'-').remove(b'_');
 
 /// A borrowed record that serializes as an event.
 pub(crate) struct EventView<'a>(pub(crate) RecordView<'a>);
@@ -51,28 +53,52 @@ impl Serialize for EventJson {
 impl Serialize for EventView<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let record = &self.0;
-        let content_type = record.headers.iter().filter(|(name, _)| *name == CONTENT_TYPE).last();
-        let content_type = content_type.and_then(|(_, value)| str::from_utf8(value?).ok());
-        let media_type = content_type.and_then(|value| value.split(';').next()).map(|it| it.trim().to_lowercase());
+        let content_type = header(record, CONTENT_TYPE);
+        let media_type = content_type.map(media_type_of);
         if let Some(value) = record.value.filter(|_| media_type.as_deref() == Some(STRUCTURED))
             && let Ok(members) = input::members(value)
             && let Ok(attributes) = input::attributes_of(&members)
             && let Ok(stored) = serde_json::from_slice::<&RawValue>(value)
         {
             let mut event: Event<'_> = members.0.iter().map(|(name, it)| (name.as_str(), Member::Json(it))).collect();
-            let is_changed = repair(&mut event, &attributes);
+            let trace = missing_trace(record, &attributes);
+            let is_changed = repair(&mut event, &attributes) || !trace.is_empty();
+            event.extend(trace.into_iter().map(|(name, value)| (name, Member::Text(value))));
             return if is_changed { event.serialize(serializer) } else { stored.serialize(serializer) };
         }
         let attributes = of_headers(record).unwrap_or_else(|| wrapper(record));
         let mut event: Event<'_> = attributes.iter().map(|(name, value)| (*name, Member::Text(value))).collect();
         repair(&mut event, &attributes);
+        event.extend(missing_trace(record, &attributes).into_iter().map(|(name, value)| (name, Member::Text(value))));
         event.extend(content_type.map(|value| ("datacontenttype", Member::Text(value))));
         event.extend(record.value.map(|value| data(media_type.as_deref(), value)));
         event.serialize(serializer)
     }
 }
 
-fn of_headers<'a>(record: &RecordView<'a>) -> Option<Attributes<'a>> {
+/// The last header of that name, if it is text.
+pub(super) fn header<'a>(record: &RecordView<'a>, name: &str) -> Option<&'a str> {
+    str::from_utf8(record.headers.iter().filter(|(found, _)| *found == name).last()?.1?).ok()
+}
+
+pub(super) fn media_type_of(content_type: &str) -> String {
+    content_type.split(';').next().unwrap_or_default().trim().to_lowercase()
+}
+
+pub(super) fn is_json(media_type: &str) -> bool {
+    media_type.ends_with("/json") || media_type.ends_with("+json")
+}
+
+/// The record's trace context as attributes of the distributed tracing extension, unless the event has its own.
+pub(super) fn missing_trace<'a>(record: &RecordView<'a>, attributes: &Attributes<'_>) -> Vec<(&'static str, &'a str)> {
+    let is_traced = header(record, "traceparent").is_some_and(|text| text.parse::<TraceParent>().is_ok());
+    if !is_traced || attributes.contains_key("traceparent") {
+        return Vec::new();
+    }
+    ["traceparent", "tracestate"].into_iter().filter_map(|name| Some((name, header(record, name)?))).collect()
+}
+
+pub(super) fn of_headers<'a>(record: &RecordView<'a>) -> Option<Attributes<'a>> {
     let mut attributes = Attributes::new();
     for (name, value) in record.headers.iter() {
         if let Some(name) = name.strip_prefix(PREFIX)
@@ -87,7 +113,7 @@ fn of_headers<'a>(record: &RecordView<'a>) -> Option<Attributes<'a>> {
     attributes::check(&attributes).is_ok().then_some(attributes)
 }
 
-fn wrapper<'a>(record: &RecordView<'a>) -> Attributes<'a> {
+pub(super) fn wrapper<'a>(record: &RecordView<'a>) -> Attributes<'a> {
     let (id, source) = (format!("{}-{}", record.partition, record.offset), format!("/topics/{}", record.topic));
     let event = CloudEvent { specversion: "1.0", id, source, r#type: "busbar.record" };
     let mut attributes = Attributes::from([
@@ -122,7 +148,7 @@ fn percent_encoded<S: Serializer>(text: &str, serializer: S) -> Result<S::Ok, S:
 /// The member that holds the data. Without a content type, the format takes `data` for JSON.
 fn data<'a>(media_type: Option<&str>, value: &'a [u8]) -> (&'a str, Member<'a>) {
     let data = match media_type {
-        Some(media_type) if !media_type.ends_with("/json") && !media_type.ends_with("+json") => {
+        Some(media_type) if !is_json(media_type) => {
             let is_text = media_type.starts_with("text/") || media_type.ends_with("xml");
             str::from_utf8(value).ok().filter(|_| is_text).map(Member::Text)
         }
@@ -155,6 +181,18 @@ mod tests {
         let many: Vec<_> = (0..ATTRIBUTES_MAX).map(|number| format!(r#","a{number}":0"#)).collect();
         let wide = want.replace('}', &(many.concat() + "}"));
         assert!(served(&structured, &wide).starts_with(&format!(r#"{{"data":{wide},"#)));
+    }
+
+    #[test]
+    fn a_record_keeps_its_trace_context_unless_its_event_has_one() {
+        let parent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+        let headers = [("traceparent", parent), ("tracestate", "a=1"), (CONTENT_TYPE, STRUCTURED)];
+        let want = format!(r#""traceparent":"{parent}","tracestate":"a=1""#);
+        let event = r#"{"id":"1","source":"/a","specversion":"1.0","type":"t"}"#;
+        assert!(served(&headers[..2], "1").contains(&want) && served(&headers, event).contains(&want));
+        let traced = event.replace('}', r#","traceparent":"own"}"#);
+        assert_eq!(served(&headers, &traced), traced);
+        assert!(!served(&[("traceparent", "nonsense"), headers[1]], "1").contains("trace"));
     }
 
     #[test]

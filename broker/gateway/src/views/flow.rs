@@ -77,6 +77,21 @@ pub struct GroupFlow {
     pub policies: Vec<AppliedPolicy>,
     /// One sample every 5 s, oldest first. It starts again when another node coordinates the group.
     pub history: Vec<GroupSample>,
+    /// Set if members are `busbar push`.
+    #[schema(required)]
+    pub push: Option<PushFlow>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct PushFlow {
+    pub members: u32,
+    /// The members that wait for their service.
+    pub paused: u32,
+    /// How many requests they may have in flight.
+    pub concurrency: u32,
+    /// How the last request of a paused member failed.
+    #[schema(required)]
+    pub failure: Option<String>,
 }
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -217,6 +232,12 @@ impl From<&ops::GroupTraffic> for GroupFlow {
             dead_letter_topic: some_unless_empty(wire.dead_letter_topic.clone()),
             policies: wire.policies.iter().cloned().map(AppliedPolicy::from).collect(),
             history: wire.history.iter().map(sample).collect(),
+            push: wire.push.clone().map(|ops::PushStatus { members, paused, concurrency, failure, .. }| PushFlow {
+                members,
+                paused,
+                concurrency,
+                failure: some_unless_empty(failure),
+            }),
         }
     }
 }

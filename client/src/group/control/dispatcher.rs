@@ -4,8 +4,8 @@
 //! A delivery takes three steps: [`Dispatcher::gate`], [`Dispatcher::hold`], and after the window's own delivery
 //! [`Dispatcher::delivered`].
 //!
-//! Invariants: without a breaker and a fault, no step takes a lock or allocates. Every probe ends: by a settlement, by
-//! its lease, or with its partition.
+//! Invariants: without a breaker, a retry budget and a fault, no step takes a lock or allocates. Every probe ends: by
+//! a settlement, by its lease, or with its partition.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -14,7 +14,7 @@ use std::{
 
 use busbar_proto::{
     Offset, PartitionId,
-    ops::{RecordInspection, RecordStage},
+    ops::{Obstacle, RecordInspection, RecordStage},
 };
 use tokio::time::Instant;
 
@@ -25,9 +25,12 @@ use super::{
     settings::DeliverySettings,
     topic::TopicControl,
 };
-use crate::group::{
-    state::WAIT_MAX,
-    window::{Clock, DeliveryId, LEASE_EXPIRED, Stale, Window},
+use crate::{
+    group::{
+        state::WAIT_MAX,
+        window::{Clock, DeliveryId, LEASE_EXPIRED, Stale, Window},
+    },
+    resilience::budget::Budget,
 };
 
 /// Why a partition is asked for a record.
@@ -57,6 +60,8 @@ pub(in crate::group) enum Gate<C> {
 pub(in crate::group) enum Settlement {
     Ack,
     Nack { after: Option<Duration>, reason: Arc<str> },
+    NackUncounted { after: Option<Duration>, reason: Arc<str> },
+    Release { after: Duration, reason: Arc<str> },
     Reject { reason: Arc<str> },
 }
 
@@ -118,7 +123,11 @@ impl<C> Dispatcher<C> {
                 Some(policy) => format!("{LEASE_EXPIRED} ({policy})").into(),
                 None => LEASE_EXPIRED.into(),
             };
-            expired.extend(self.fail(window, offset, delivery, None, reason, clock).ok().map(|()| offset));
+            let failed = match self.tell_breaker(window, offset, delivery, clock) && !self.settings.is_push {
+                true => window.nack(offset, delivery, None, reason, clock).map(drop),
+                false => window.nack_uncounted(offset, delivery, None, reason, clock),
+            };
+            expired.extend(failed.ok().map(|()| offset));
         }
         expired.extend(window.tick(clock));
         self.control.unreported.add_failed(expired.len());
@@ -127,6 +136,8 @@ impl<C> Dispatcher<C> {
 
     pub(in crate::group) fn gate<R>(&mut self, window: &mut Window<R>, turn: Turn, clock: &Clock) -> Gate<C> {
         window.prefer_first_deliveries(turn != Turn::Regular);
+        let needs_budget = turn == Turn::Regular && window.has_redeliveries();
+        window.hold_redeliveries(if needs_budget { self.budget_spent_until(clock) } else { None });
         let admission = self.settings.breaker.map_or(Admission::All, |_| self.control.admission(clock.now));
         if admission != Admission::All {
             // Their reserved keys could leave no record for a probe.
@@ -140,6 +151,20 @@ impl<C> Dispatcher<C> {
             (Admission::All, Turn::Probe { .. }) => Gate::Paused(Some(clock.now)),
             (Admission::Nothing(until), _) => Gate::Paused(until),
         }
+    }
+
+    fn with_budget<T>(&self, clock: &Clock, access: impl FnOnce(&mut Budget, Instant) -> T) -> Option<T> {
+        self.settings.retry_budget.and_then(|_| self.control.with_budget(clock.now, access))
+    }
+
+    /// When to check again, if the retry budget allows no redelivery now.
+    fn budget_spent_until(&self, clock: &Clock) -> Option<Instant> {
+        self.with_budget(clock, Budget::check)?.err()
+    }
+
+    /// Whether the member is `busbar push`.
+    pub(in crate::group) fn is_push(&self) -> bool {
+        self.settings.is_push
     }
 
     fn next_duplicate<R>(&mut self, window: &Window<R>, clock: &Clock) -> Gate<C> {
@@ -209,6 +234,7 @@ impl<C> Dispatcher<C> {
                 self.faults.duplicate(window, id, record.clone(), active.id.clone());
             }
         }
+        self.with_budget(clock, if id.delivery > 1 { Budget::withdraw } else { Budget::deposit });
         if let Turn::Probe { has_alternative } = turn {
             self.control.start_probe(position, !has_alternative && window.deliverable() <= 1);
             events.push(self.control.report(
@@ -233,7 +259,7 @@ impl<C> Dispatcher<C> {
         clock: &Clock,
     ) -> Result<(), Stale> {
         let DeliveryId { offset, delivery, .. } = id;
-        let is_failure = !id.is_duplicate && !matches!(settlement, Settlement::Ack);
+        let is_failure = !id.is_duplicate && !matches!(settlement, Settlement::Ack | Settlement::Release { .. });
         match settlement {
             _ if id.is_duplicate => self.faults.end_leases(window, |leased, _| leased == offset),
             Settlement::Ack => {
@@ -242,33 +268,38 @@ impl<C> Dispatcher<C> {
                     self.control.succeeded((self.partition, offset));
                 }
             }
-            Settlement::Nack { after, reason } => self.fail(window, offset, delivery, after, reason, clock)?,
+            Settlement::Nack { after, reason } => {
+                match self.tell_breaker(window, offset, delivery, clock) || self.settings.is_push {
+                    true => window.nack(offset, delivery, after, reason, clock).map(drop)?,
+                    false => window.nack_uncounted(offset, delivery, after, reason, clock)?,
+                }
+            }
+            Settlement::NackUncounted { after, reason } => {
+                self.tell_breaker(window, offset, delivery, clock);
+                window.nack_uncounted(offset, delivery, after, reason, clock)?;
+            }
+            Settlement::Release { after, reason } => {
+                window.release(id, after, reason, clock)?;
+                self.control.cancel_probe(|probe| probe == (self.partition, offset));
+            }
             // A rejection is about the record, and says nothing about the handlers.
             Settlement::Reject { reason } => {
                 window.reject(offset, delivery, reason, clock)?;
                 self.control.cancel_probe(|probe| probe == (self.partition, offset));
             }
         }
+        if delivery > 1 && !is_failure {
+            self.with_budget(clock, Budget::refund);
+        }
         self.control.unreported.add_failed(is_failure.into());
         Ok(())
     }
 
-    fn fail<R>(
-        &self,
-        window: &mut Window<R>,
-        offset: Offset,
-        delivery: u32,
-        after: Option<Duration>,
-        reason: Arc<str>,
-        clock: &Clock,
-    ) -> Result<(), Stale> {
-        if self.settings.breaker.is_some()
-            && window.is_leased(offset, delivery)
-            && !self.control.failed((self.partition, offset), clock.now)
-        {
-            return window.nack_uncounted(offset, delivery, after, reason, clock);
-        }
-        window.nack(offset, delivery, after, reason, clock).map(drop)
+    /// Reports a failure to the breaker, and returns whether that lets it use up a delivery.
+    fn tell_breaker<R>(&self, window: &Window<R>, offset: Offset, delivery: u32, clock: &Clock) -> bool {
+        self.settings.breaker.is_none()
+            || !window.is_leased(offset, delivery)
+            || self.control.failed((self.partition, offset), clock.now)
     }
 
     /// Extends a lease to at least `by` from now.
@@ -307,6 +338,10 @@ impl<C> Dispatcher<C> {
                 inspection.set_stage(RecordStage::Fault);
                 inspection.wait_ms = left(until);
                 policy = self.settings.fault_policy.as_ref().map(|active| &active.id);
+            } else if window.last_failure(offset).is_some() && self.budget_spent_until(clock).is_some() {
+                inspection.set_obstacle(Obstacle::RetryBudget);
+                inspection.blocking_offset = None;
+                policy = self.settings.retry_budget_policy.as_ref();
             }
         }
         if let Some(policy) = policy {

@@ -7,9 +7,12 @@ use std::{fmt, sync::Arc, time::Duration};
 use busbar_proto::policy::{self, ActivePolicy, Period, PolicyRef, PolicySet, Redelivery, Scope};
 
 use super::breaker::GroupBreaker;
-use crate::group::{
-    state::WAIT_MAX,
-    window::{BackoffPolicy, LEASE_MIN, Policy},
+use crate::{
+    group::{
+        state::WAIT_MAX,
+        window::{BackoffPolicy, LEASE_MIN, Policy},
+    },
+    resilience::budget::RetryBudget,
 };
 
 /// The settings with which a member delivers a topic's records, and the policies that they come from. A setting without
@@ -39,12 +42,17 @@ pub struct DeliverySettings {
     pub backoff_max: Duration,
     /// The policy that set one of the two.
     pub backoff_policy: Option<PolicyRef>,
+    /// The limit on failing redeliveries, if there is one.
+    pub retry_budget: Option<RetryBudget>,
+    /// The policy that set it.
+    pub retry_budget_policy: Option<PolicyRef>,
     /// The breaker, if there is one.
     pub breaker: Option<GroupBreaker>,
     /// The policy that turned it on or changed it.
     pub breaker_policy: Option<PolicyRef>,
     /// The policy whose faults are injected now.
     pub fault_policy: Option<Arc<ActivePolicy>>,
+    pub(in crate::group) is_push: bool,
 }
 
 impl DeliverySettings {
@@ -58,9 +66,12 @@ impl DeliverySettings {
             backoff: policy.backoff.base,
             backoff_max: policy.backoff.cap,
             backoff_policy: None,
+            retry_budget: None,
+            retry_budget_policy: None,
             breaker: breaker.map(|breaker| GroupBreaker::new(breaker.failures, breaker.open_for.min(WAIT_MAX))),
             breaker_policy: None,
             fault_policy: None,
+            is_push: false,
         }
     }
 
@@ -87,6 +98,11 @@ impl DeliverySettings {
         if let Some(lease) = section.lease {
             (self.lease, self.lease_policy) = (bounded(lease).max(LEASE_MIN), Some(id.clone()));
         }
+        if let Some(percent) = section.budget_percent {
+            self.retry_budget =
+                Some(RetryBudget { percent: f64::from(percent).round() as u32, ..RetryBudget::default() });
+            self.retry_budget_policy = Some(id.clone());
+        }
         let (base, cap) = (section.backoff.map(bounded), section.backoff_max.map(bounded));
         if base.or(cap).is_some() {
             // If the policy sets only one bound, the other gives way.
@@ -112,7 +128,9 @@ impl DeliverySettings {
 
     /// The policy that set any of the settings for redelivery.
     pub fn redelivery_policy(&self) -> Option<&PolicyRef> {
-        self.max_deliveries_policy.as_ref().or(self.lease_policy.as_ref()).or(self.backoff_policy.as_ref())
+        [&self.max_deliveries_policy, &self.lease_policy, &self.backoff_policy, &self.retry_budget_policy]
+            .into_iter()
+            .find_map(Option::as_ref)
     }
 }
 
@@ -135,6 +153,7 @@ impl fmt::Display for DeliverySettings {
             (&self.max_deliveries_policy, format!("max_deliveries {}", self.max_deliveries)),
             (&self.lease_policy, format!("lease {lease}")),
             (&self.backoff_policy, format!("backoff {backoff} to {backoff_max}")),
+            (&self.retry_budget_policy, format!("retry budget {} %", self.retry_budget.unwrap_or_default().percent)),
             (&self.breaker_policy, format!("breaker open for {} after {failures} failures", Period::from(open_for))),
             (&fault_policy, "injected faults".to_owned()),
         ];

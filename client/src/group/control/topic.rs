@@ -1,4 +1,4 @@
-//! The settings and the breaker that the partitions of one topic share within a member.
+//! The settings, the breaker and the retry budget that the partitions of one topic share within a member.
 //!
 //! Invariant: no other lock of the member is taken under this one, so a locked partition may call in.
 
@@ -13,13 +13,18 @@ use super::{
     events::{DeliveryAction, DeliveryEvent, EventLog},
     settings::DeliverySettings,
 };
-use crate::{group::failures::Unreported, resilience::breaker::BreakerState};
+use crate::{
+    group::failures::Unreported,
+    resilience::{breaker::BreakerState, budget::Budget},
+};
 
 #[derive(Debug)]
 struct Inner {
     settings: Arc<DeliverySettings>,
     /// Closed while the settings have no breaker.
     breaker: Breaker,
+    /// Created at its first use.
+    budget: Option<Budget>,
 }
 
 #[derive(Debug)]
@@ -34,7 +39,7 @@ pub(in crate::group) struct TopicControl {
 
 impl TopicControl {
     pub(in crate::group) fn new(topic: Arc<str>, settings: DeliverySettings, events: Arc<EventLog>) -> Self {
-        let inner = Mutex::new(Inner { settings: Arc::new(settings), breaker: Breaker::default() });
+        let inner = Mutex::new(Inner { settings: Arc::new(settings), breaker: Breaker::default(), budget: None });
         Self { topic, events, inner, unreported: Unreported::default(), is_canary: AtomicBool::new(false) }
     }
 
@@ -50,6 +55,9 @@ impl TopicControl {
             return false;
         }
         let former = std::mem::replace(&mut inner.settings, settings.clone());
+        if former.retry_budget != settings.retry_budget {
+            inner.budget = None;
+        }
         let closed = settings.breaker.is_none() && inner.breaker.reset();
         drop(inner);
         self.report(None, DeliveryAction::SettingsChanged(settings), None);
@@ -67,6 +75,13 @@ impl TopicControl {
 
     pub(in crate::group) fn probed_partition(&self) -> Option<PartitionId> {
         self.inner.lock().breaker.probed_partition()
+    }
+
+    /// `None` without a retry budget.
+    pub(super) fn with_budget<T>(&self, now: Instant, access: impl FnOnce(&mut Budget, Instant) -> T) -> Option<T> {
+        let mut inner = self.inner.lock();
+        let settings = inner.settings.retry_budget?;
+        Some(access(inner.budget.get_or_insert_with(|| Budget::new(settings, now)), now))
     }
 
     pub(super) fn admission(&self, now: Instant) -> Admission {

@@ -176,6 +176,7 @@ impl<R> Window<R> {
         let is_allowed =
             |(since, offset): &&(Version, Offset)| *since <= self.durable && *offset < self.delivered_up_to;
         let redelivery = self.redeliveries.first().filter(is_allowed).map(|&(_, offset)| (offset, false));
+        let redelivery = redelivery.filter(|_| self.redeliveries_held.is_none());
         if redelivery.is_some() && !self.prefers_first_deliveries {
             return redelivery;
         }
@@ -200,6 +201,15 @@ impl<R> Window<R> {
     /// Sets whether a record that was never delivered goes before one that has failed. Usually it does not.
     pub(crate) fn prefer_first_deliveries(&mut self, prefers: bool) {
         self.prefers_first_deliveries = prefers;
+    }
+
+    pub(crate) fn has_redeliveries(&self) -> bool {
+        !self.redeliveries.is_empty()
+    }
+
+    /// Holds back the redeliveries until it is called with `None`. The window asks to be woken at `check_at`.
+    pub(crate) fn hold_redeliveries(&mut self, check_at: Option<Instant>) {
+        self.redeliveries_held = check_at;
     }
 
     /// The number of records that are leased, or that wait for nothing but a backoff, a commit or their turn.
@@ -272,7 +282,8 @@ impl<R> Window<R> {
     /// The time of the next timer or due record.
     pub(crate) fn wake_at(&self, clock: &Clock) -> Option<Instant> {
         let due = self.delayed.first().map(|&(due_ms, _)| clock.at_shared_ms(due_ms));
-        self.timers.first().map(|&(at, _)| at).into_iter().chain(due).chain(self.postponed.runs.wake_at()).min()
+        let held = self.redeliveries_held.filter(|at| *at > clock.now);
+        [self.timers.first().map(|&(at, _)| at), due, held, self.postponed.runs.wake_at()].into_iter().flatten().min()
     }
 
     /// The end of the longest lease that the application has extended.

@@ -197,6 +197,8 @@ pub(crate) struct Window<R> {
     isolated_offset: Option<Offset>,
     /// `ready` is served before `redeliveries`.
     prefers_first_deliveries: bool,
+    /// Set while `redeliveries` is not served: when to ask again.
+    redeliveries_held: Option<Instant>,
     /// When leases and redelivery delays end.
     timers: BTreeSet<(Instant, Offset)>,
     /// Records that are not due yet, by due time in milliseconds since the Unix epoch.
@@ -257,6 +259,7 @@ impl<R> Window<R> {
             poison_candidates: BTreeSet::new(),
             isolated_offset: None,
             prefers_first_deliveries: false,
+            redeliveries_held: None,
             timers: BTreeSet::new(),
             delayed: BTreeSet::new(),
             ranges: DelayedRanges::new(delayed),
@@ -284,6 +287,11 @@ impl<R> Window<R> {
         }
     }
 
+    /// Treats no record as a poison candidate, for a member that no record can crash. Call it before any insert.
+    pub(crate) fn skip_isolation(&mut self) {
+        self.candidates_end = Offset::ZERO;
+    }
+
     /// The rules, of which the lease, the backoff and the limit on deliveries may change at any time.
     pub(crate) fn policy_mut(&mut self) -> &mut Policy {
         &mut self.policy
@@ -302,11 +310,22 @@ impl<R> Window<R> {
 
     /// Whether another record may be inserted. Always true for an empty window, which could not free any space.
     pub(crate) fn has_capacity(&self) -> bool {
+        self.is_within(1)
+    }
+
+    /// Whether to read on for a probe. Records behind a failing one with their key may fill the window, so it may grow
+    /// to twice its limits to find another.
+    pub(crate) fn may_read_for_probe(&self) -> bool {
+        !self.is_blocked() && self.is_within(2)
+    }
+
+    /// Whether the window is below this multiple of its limits.
+    fn is_within(&self, factor: usize) -> bool {
         if self.entries.is_empty() {
             return true;
         }
-        self.entries.len() < self.policy.records_max
-            && self.bytes < self.policy.bytes_max
+        self.entries.len() < self.policy.records_max.saturating_mul(factor)
+            && self.bytes < self.policy.bytes_max.saturating_mul(factor)
             && self.state_bytes(self.entries.len()) <= STATE_BYTES_MAX
     }
 

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use busbar_proto::{Offset, backoff::Backoff};
 use tokio::time::Instant;
 
-use super::{BackoffPolicy, Clock, Entry, Expired, NewRecord, Phase, WAIT_MAX, Window, postponed};
+use super::{BackoffPolicy, Clock, DeliveryId, Entry, Expired, NewRecord, Phase, WAIT_MAX, Window, postponed};
 
 /// The reason of a delivery that was not settled in time.
 pub(crate) const LEASE_EXPIRED: &str = "its lease ran out";
@@ -82,6 +82,25 @@ impl<R> Window<R> {
         self.entries.entry(offset).and_modify(|entry| entry.deliveries.uncounted += 1);
         self.back_off(offset, after, reason, clock);
         Ok(())
+    }
+
+    /// Like [`Self::nack_uncounted`], but the redelivery waits for no commit, unless this delivery was committed.
+    pub(crate) fn release(
+        &mut self,
+        id: DeliveryId,
+        after: Duration,
+        reason: Arc<str>,
+        clock: &Clock,
+    ) -> Result<(), Stale> {
+        self.nack_uncounted(id.offset, id.delivery, Some(after), reason, clock)?;
+        if let Some(entry) = self.entries.get_mut(&id.offset).filter(|_| !id.isolated) {
+            entry.since = self.durable;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn last_failure(&self, offset: Offset) -> Option<Arc<str>> {
+        self.entries.get(&offset)?.failure.as_ref().map(|(reason, _)| reason.clone())
     }
 
     /// Whether the delivery is the record's latest, and its lease is running.
@@ -329,6 +348,11 @@ impl<R> Window<R> {
         if let Some(entry) = self.entries.get_mut(&offset) {
             change(&mut entry.record);
         }
+    }
+
+    /// Modifies all stored records in place.
+    pub(crate) fn replace_all(&mut self, change: impl Fn(&mut R)) {
+        self.entries.values_mut().for_each(|entry| change(&mut entry.record));
     }
 
     /// Returns a stored record.

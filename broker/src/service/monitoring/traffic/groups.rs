@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use busbar_machine::group::{Group, Position};
-use busbar_proto::{GroupName, PartitionId, TopicId, TopicName, ops};
+use busbar_proto::{GroupName, MemberId, PartitionId, TopicId, TopicName, ops};
 
-use super::{HISTORY_SECONDS, Selection, count, keep_busiest, window::Window};
+use super::{HISTORY_SECONDS, Selection, count, keep_busiest, push::PushReports, window::Window};
 use crate::{cluster::LocalNode, service::monitoring::group_metrics::GroupMetrics};
 
 const HISTORY_INTERVAL_MS: i64 = 5_000;
@@ -23,6 +23,7 @@ struct Edge {
     /// Longer than that of producers, because Kafka clients commit only every 5 s.
     window: Window<3, 10>,
     dead_letter_topic: Option<TopicName>,
+    push: PushReports,
     history: VecDeque<ops::GroupSample>,
     /// Whether the current sample has found the pair.
     is_found: bool,
@@ -54,6 +55,7 @@ impl GroupRates {
         self.groups.retain(|_, topics| {
             topics.retain(|_, edge| {
                 edge.window.push(seconds, std::mem::take(&mut edge.counts));
+                edge.push.age();
                 std::mem::take(&mut edge.is_found)
             });
             !topics.is_empty()
@@ -94,7 +96,13 @@ impl GroupRates {
         }
     }
 
-    pub(super) fn add_failures(&mut self, group: &GroupName, topic: TopicId, failures: &ops::TopicFailures) {
+    pub(super) fn add_failures(
+        &mut self,
+        group: &GroupName,
+        member: MemberId,
+        topic: TopicId,
+        failures: &ops::TopicFailures,
+    ) {
         // A member may report before the first sample has found its group.
         let is_new = !self.groups.get(group).is_some_and(|topics| topics.contains_key(&topic));
         if is_new && self.tracked >= TRACKED_MAX {
@@ -105,6 +113,9 @@ impl GroupRates {
         let [_, failed, dead_letters] = &mut edge.counts;
         *failed = failed.saturating_add(failures.failed.into());
         *dead_letters = dead_letters.saturating_add(failures.dead_letters.into());
+        if let Some(status) = &failures.push {
+            edge.push.insert(member, status);
+        }
         if let Ok(name) = failures.dead_letter_topic.parse() {
             edge.dead_letter_topic = Some(name);
         }
@@ -136,6 +147,7 @@ impl GroupRates {
                 let dead_letters = edge.dead_letter_topic.as_ref().map(ToString::to_string);
                 wire.dead_letter_topic =
                     dead_letters.filter(|it| (selection.policies.may_see_topic)(it)).unwrap_or_default();
+                wire.push = edge.push.sum();
                 wire.history =
                     edge.history.iter().filter(|it| it.time_ms >= selection.history_from_ms).copied().collect();
             }

@@ -7,12 +7,14 @@
 //! | `producers` | the counters of each producer and topic, and the handle through which listeners add to them |
 //! | `throughput` | the rates of topics and of the node, and the node's history |
 //! | `groups` | the rates and the history of the groups that this node coordinates |
+//! | `push` | the state of a group's `busbar push` members |
 //! | `policies` | the policies that act on a producer or a group |
 //! | `status` | the summary of the cluster and of this node |
 
 mod groups;
 mod policies;
 mod producers;
+mod push;
 mod status;
 mod throughput;
 mod window;
@@ -178,7 +180,7 @@ impl TrafficHandler {
         let subscribed = subscribed.ok_or_else(unknown)?;
         for failures in topics.iter().filter(|it| subscribed.iter().any(|name| name.as_str() == it.topic)) {
             if let Some(topic) = self.node.catalog.read(|catalog| Some(catalog.topics().by_name(&failures.topic)?.id)) {
-                self.groups.lock().add_failures(group, topic, failures);
+                self.groups.lock().add_failures(group, member, topic, failures);
             }
         }
         Ok(())

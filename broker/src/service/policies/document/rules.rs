@@ -20,7 +20,8 @@ const PERIOD_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 const LEASE_MIN: Duration = Duration::from_millis(10);
 /// An idle group member reports this often.
 const STALL_MIN: Duration = Duration::from_secs(1);
-const ONLY_PRODUCERS: &str = "it can never apply: it is for producers, and a policy that names groups selects none";
+const ONLY_PRODUCERS: &str = "it can never apply: it is for producers, and a policy that names groups selects none; \
+    a group's timeout and retries are in `redelivery`";
 
 /// A broken rule.
 pub(super) struct Violation {

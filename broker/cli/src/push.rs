@@ -1,0 +1,131 @@
+//! `busbar push`: the flags of the sidecar in `busbar-push`.
+
+use std::{net::SocketAddr, path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
+
+use anyhow::Context;
+use busbar_client::{DeadLetterPolicy, Filter, GroupBuilder, StartAt};
+use busbar_proto::TopicName;
+use busbar_push::{Endpoint, InvalidSetting, Metrics, Options, Secrets, Sidecar};
+use tokio::net::TcpListener;
+
+use crate::{
+    output::UsageError,
+    serve::{self, LogFormat},
+    server::ServerArgs,
+    signals::ShutdownSignals,
+    subscribe, units,
+};
+
+const SERVICE: &str = "The service";
+
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// The topic
+    topic: TopicName,
+    /// The consumer group. Sidecars in the same group share the partitions
+    #[arg(long, value_name = "GROUP")]
+    group: TopicName,
+    /// Where a new group starts: earliest, latest, an offset, a time or an age
+    #[arg(long, default_value = "earliest", value_name = "WHERE", value_parser = subscribe::start_at)]
+    from: StartAt,
+    /// Only records whose headers match, as for `busbar sub`
+    #[arg(long, value_name = "EXPRESSION")]
+    filter: Option<Filter>,
+    /// A member name that is stable across restarts, so that the member gets its partitions back at once
+    #[arg(long, value_name = "NAME")]
+    member: Option<TopicName>,
+    /// The service's version, such as v2; a policy can make it the group's canary
+    #[arg(long, value_name = "VERSION")]
+    version: Option<String>,
+    /// A record that has failed this often while the service worked becomes a dead letter at its next failure, unless a
+    /// policy sets the number; 0 means never
+    #[arg(long, default_value_t = 5, value_name = "N")]
+    max_deliveries: u32,
+    /// The dead-letter topic [default: TOPIC.dlq, created if missing]
+    #[arg(long, value_name = "TOPIC")]
+    dead_letter: Option<TopicName>,
+    /// Serve /livez, /readyz and /metrics here, such as 127.0.0.1:7465
+    #[arg(long, value_name = "ADDRESS")]
+    listen: Option<SocketAddr>,
+    /// How long a shutdown waits for the requests in flight
+    #[arg(long, default_value = "20s", value_name = "DURATION", value_parser = timeout)]
+    drain_timeout: Duration,
+    /// The format of the log on stderr
+    #[arg(long, value_enum, default_value = "text", value_name = "FORMAT")]
+    log_format: LogFormat,
+    /// The URL that each record is posted to, as a CloudEvent
+    #[arg(long, value_name = "URL", env = "BUSBAR_PUSH_TO", hide_env_values = true, help_heading = SERVICE)]
+    to: String,
+    /// Trust the CAs in this PEM file for an https URL [default: the system's]
+    #[arg(long, value_name = "FILE", help_heading = SERVICE)]
+    to_ca: Option<PathBuf>,
+    /// File with a bearer token for the service
+    #[arg(long, value_name = "FILE", help_heading = SERVICE)]
+    to_token_file: Option<PathBuf>,
+    /// File with a secret for Standard Webhooks signatures: whsec_ and base64
+    #[arg(long, value_name = "FILE", help_heading = SERVICE)]
+    to_secret_file: Option<PathBuf>,
+    /// A path, such as /healthz, that returns 2xx only while the service can handle records. It tells a poison record
+    /// from an outage [default: other records tell]
+    #[arg(long, value_name = "PATH", help_heading = SERVICE)]
+    health_path: Option<String>,
+    /// How long a request may take, unless a policy sets redelivery.lease
+    #[arg(long, default_value = "30s", value_name = "DURATION", value_parser = timeout, help_heading = SERVICE)]
+    timeout: Duration,
+    /// The most requests in flight; below that, the number adapts to the service
+    #[arg(long, default_value_t = 128, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000), help_heading = SERVICE)]
+    max_concurrency: u32,
+    #[command(flatten)]
+    server: ServerArgs,
+}
+
+impl Args {
+    fn options(&self) -> Result<Options, InvalidSetting> {
+        Ok(Options {
+            topic: self.topic.to_string(),
+            endpoint: Endpoint::new(&self.to, self.to_ca.as_deref(), self.health_path.as_deref())?,
+            secrets: Secrets::load(self.to_token_file.clone(), self.to_secret_file.clone())?,
+            concurrency_max: self.max_concurrency,
+            drain_timeout: self.drain_timeout,
+            metrics: Arc::new(Metrics::new(self.topic.as_str(), self.group.as_str())),
+        })
+    }
+
+    async fn join(&self, options: Options) -> anyhow::Result<Sidecar> {
+        let dead_letter = self.dead_letter.as_ref().map(|topic| DeadLetterPolicy::Topic(topic.to_string()));
+        let group = self.server.connect().await?.group(self.group.as_str()).from(self.from).lease(self.timeout);
+        let group = group.max_deliveries(self.max_deliveries).dead_letter(dead_letter.unwrap_or_default());
+        let group = self.filter.iter().map(Filter::as_str).fold(group, GroupBuilder::filter);
+        let group = self.member.iter().map(TopicName::as_str).fold(group, GroupBuilder::member_name);
+        Ok(Sidecar::join(self.version.iter().fold(group, GroupBuilder::version), options).await?)
+    }
+}
+
+fn timeout(text: &str) -> Result<Duration, String> {
+    let (time, range) = (units::duration(text)?, Duration::from_millis(10)..=Duration::from_secs(24 * 3600));
+    if range.contains(&time) { Ok(time) } else { Err("write 10ms to 24h".to_owned()) }
+}
+
+pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
+    let options = args.options().map_err(|error| UsageError::new(error.to_string()))?;
+    serve::start_logging(args.log_format)?;
+    // One thread, because passing a request between threads costs more than making it.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let outcome = runtime.block_on(push(args, options));
+    runtime.shutdown_background();
+    outcome.map(|()| ExitCode::SUCCESS)
+}
+
+async fn push(args: Args, options: Options) -> anyhow::Result<()> {
+    let mut signals = ShutdownSignals::listen()?;
+    if let Some(address) = args.listen {
+        let listener = TcpListener::bind(address).await.with_context(|| format!("can't listen on {address}"))?;
+        tracing::info!("probes and metrics are at http://{}", listener.local_addr()?);
+        tokio::spawn(busbar_push::serve(listener, options.metrics.clone()));
+    }
+    let sidecar = tokio::select! {
+        () = signals.next() => return Ok(()),
+        joined = args.join(options) => joined?,
+    };
+    Ok(sidecar.run(signals.next()).await?)
+}

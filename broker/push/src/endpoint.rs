@@ -1,0 +1,251 @@
+//! The service's URL, and the HTTP/1.1 connections to it, which are kept alive.
+//!
+//! Invariants: requests go only to this host and port, so no redirect is followed. A response is bounded in bytes and
+//! time, and only its status and `Retry-After` are used.
+
+use std::{
+    error::Error,
+    io,
+    path::Path,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use busbar_client::env::Connection;
+use busbar_proto::{policy::Period, tls};
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::{
+    Method, Request, Response, Uri,
+    body::{Body as _, Incoming},
+    client::conn::http1::{self, SendRequest},
+    header::{AUTHORIZATION, HOST, HeaderMap, HeaderValue, RETRY_AFTER, USER_AGENT},
+};
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use rustls::{ClientConfig, RootCertStore, pki_types::ServerName};
+use tokio::{
+    net::TcpStream,
+    time::{Instant, timeout_at},
+};
+use tokio_rustls::TlsConnector;
+
+use crate::{
+    InvalidSetting,
+    outcome::{self, Outcome},
+};
+
+/// For the head, and again for the body.
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// A body is read only so that its connection can be used again.
+const BODY_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
+/// Below the time after which common servers close a connection, which would fail a request that is on its way.
+const IDLE_MAX: Duration = Duration::from_millis(1500);
+
+type Sender = SendRequest<Full<Bytes>>;
+
+/// The service.
+pub struct Endpoint {
+    /// Host and port.
+    address: String,
+    host: HeaderValue,
+    path: Uri,
+    health_path: Option<Uri>,
+    tls: Option<(TlsConnector, ServerName<'static>)>,
+    /// With the time of their last use, oldest first.
+    idle: Mutex<Vec<(Sender, Instant)>>,
+}
+
+/// How a request ended.
+pub(crate) struct Reply {
+    pub(crate) outcome: Outcome,
+    /// Empty if it was accepted.
+    pub(crate) reason: String,
+    pub(crate) retry_after: Option<Duration>,
+}
+
+impl Endpoint {
+    /// Without `ca_file`, an `https` URL is checked against the system's CAs.
+    pub fn new(url: &str, ca_file: Option<&Path>, health_path: Option<&str>) -> Result<Self, InvalidSetting> {
+        // The URL may hold a secret, so no message quotes it.
+        let invalid = |problem: &str| InvalidSetting::new("the service's URL", problem);
+        let malformed = || invalid("must look like http://127.0.0.1:8080/events, or start with https://");
+        let url: Uri = url.trim().parse().map_err(|_| malformed())?;
+        let authority = url.authority().filter(|it| !it.host().is_empty()).ok_or_else(malformed)?;
+        if authority.as_str().contains('@') {
+            return Err(invalid("can't hold a user or a password: use a token file"));
+        }
+        let (default_port, tls) = match url.scheme_str() {
+            Some("http") if ca_file.is_some() => return Err(invalid("must start with https:// to use a CA file")),
+            Some("http") => (80, None),
+            Some("https") => {
+                let name = ServerName::try_from(authority.host().trim_matches(['[', ']']).to_owned());
+                (443, Some((connector(ca_file)?, name.map_err(|_| malformed())?)))
+            }
+            _ => return Err(malformed()),
+        };
+        let port = if authority.as_str() == authority.host() { Some(default_port) } else { authority.port_u16() };
+        let path = url.query().map_or_else(|| url.path().to_owned(), |query| format!("{}?{query}", url.path()));
+        let health_path = health_path.map(|path| {
+            let parsed = path.parse::<Uri>().ok().filter(|_| path.starts_with('/'));
+            parsed.ok_or_else(|| InvalidSetting::new("the health check", "must be a path, such as /healthz"))
+        });
+        Ok(Self {
+            address: format!("{}:{}", authority.host(), port.ok_or_else(|| invalid("has an invalid port"))?),
+            host: HeaderValue::from_str(authority.as_str()).map_err(|_| malformed())?,
+            path: path.parse().map_err(|_| malformed())?,
+            health_path: health_path.transpose()?,
+            tls,
+            idle: Mutex::default(),
+        })
+    }
+
+    pub(crate) fn address(&self) -> &str {
+        &self.address
+    }
+
+    /// Posts a record. After a failure, also returns the result of the health check, if there is one.
+    pub(crate) async fn post(&self, headers: HeaderMap, body: Bytes, timeout: Duration) -> (Reply, Option<bool>) {
+        let authorization = headers.get(AUTHORIZATION).cloned();
+        let reply = self.send(self.request(Method::POST, &self.path, headers, body), timeout).await;
+        let (Some(path), Outcome::Failed | Outcome::TimedOut) = (&self.health_path, reply.outcome) else {
+            return (reply, None);
+        };
+        let headers = authorization.into_iter().map(|value| (AUTHORIZATION, value)).collect();
+        let health = self.send(self.request(Method::GET, path, headers, Bytes::new()), HEALTH_TIMEOUT).await;
+        match health.outcome {
+            Outcome::Accepted => (reply, Some(true)),
+            _ => (Reply { reason: format!("{}; health check: {}", reply.reason, health.reason), ..reply }, Some(false)),
+        }
+    }
+
+    pub(crate) fn close_idle(&self) {
+        self.idle.lock().retain(|(_, since)| since.elapsed() < IDLE_MAX);
+    }
+
+    fn request(&self, method: Method, path: &Uri, mut headers: HeaderMap, body: Bytes) -> Request<Full<Bytes>> {
+        headers.insert(HOST, self.host.clone());
+        headers.insert(USER_AGENT, HeaderValue::from_static(concat!("busbar-push/", env!("CARGO_PKG_VERSION"))));
+        if method == Method::POST && body.is_empty() {
+            // hyper would leave it out, which some servers refuse.
+            headers.insert(hyper::header::CONTENT_LENGTH, HeaderValue::from_static("0"));
+        }
+        let mut request = Request::new(Full::new(body));
+        *request.method_mut() = method;
+        *request.uri_mut() = path.clone();
+        *request.headers_mut() = headers;
+        request
+    }
+
+    async fn send(&self, request: Request<Full<Bytes>>, timeout: Duration) -> Reply {
+        let started = Instant::now();
+        let failure = |outcome, reason| Reply { outcome, reason, retry_after: None };
+        let mut sender = match timeout_at(started + timeout.min(CONNECT_TIMEOUT), self.connection(started)).await {
+            Ok(Ok(sender)) => sender,
+            Ok(Err(error)) => return failure(Outcome::Unavailable, format!("no connection: {}", describe(&error))),
+            Err(_) => return failure(Outcome::Unavailable, "no connection: timed out".to_owned()),
+        };
+        let response = match timeout_at(started + timeout, sender.send_request(request)).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(error)) => {
+                // A request that is cancelled was never written.
+                let outcome = if error.is_canceled() { Outcome::Unavailable } else { Outcome::Failed };
+                return failure(outcome, format!("no response: {}", error.source().unwrap_or(&error)));
+            }
+            Err(_) => return failure(Outcome::TimedOut, format!("no response within {}", Period::from(timeout))),
+        };
+        let (reply, body, now) = (Reply::of(&response), response.into_body(), Instant::now());
+        let deadline = (started + timeout).min(now + BODY_TIMEOUT);
+        if body.is_end_stream()
+            || matches!(timeout_at(deadline, Limited::new(body, RESPONSE_BYTES_MAX).collect()).await, Ok(Ok(_)))
+        {
+            self.idle.lock().push((sender, now));
+        }
+        reply
+    }
+
+    async fn connection(&self, now: Instant) -> io::Result<Sender> {
+        loop {
+            let idle = self.idle.lock().pop();
+            // Boxed, because the handshakes would make the future of every request large.
+            let Some((mut sender, since)) = idle else { return Box::pin(self.connect()).await };
+            if now < since + IDLE_MAX && sender.ready().await.is_ok() {
+                return Ok(sender);
+            }
+        }
+    }
+
+    async fn connect(&self) -> io::Result<Sender> {
+        let socket = TcpStream::connect(self.address.as_str()).await?;
+        socket.set_nodelay(true)?;
+        let stream: Box<dyn Connection> = match &self.tls {
+            Some((connector, name)) => Box::new(connector.connect(name.clone(), socket).await?),
+            None => Box::new(socket),
+        };
+        let mut builder = http1::Builder::new();
+        let handshake = builder.max_buf_size(RESPONSE_BYTES_MAX).handshake::<_, Full<Bytes>>(TokioIo::new(stream));
+        let (sender, connection) = handshake.await.map_err(io::Error::other)?;
+        // It ends with its sender, which also gets its errors.
+        tokio::spawn(connection);
+        Ok(sender)
+    }
+}
+
+impl Reply {
+    fn of(response: &Response<Incoming>) -> Self {
+        let (status, outcome) = (response.status(), Outcome::of_status(response.status().as_u16()));
+        let reason = match status.canonical_reason() {
+            _ if outcome == Outcome::Accepted => String::new(),
+            Some(_) => format!("HTTP {status}"),
+            None => format!("HTTP {}", status.as_u16()),
+        };
+        let header = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
+        Self { outcome, reason, retry_after: header.and_then(|text| outcome::retry_after(text, SystemTime::now())) }
+    }
+}
+
+fn describe(error: &io::Error) -> String {
+    match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+        Some(rustls::Error::InvalidCertificate(error)) => {
+            format!("the certificate {}", tls::describe_certificate_error(error))
+        }
+        Some(error) => format!("TLS failed: {error}"),
+        None => error.to_string(),
+    }
+}
+
+fn connector(ca_file: Option<&Path>) -> Result<TlsConnector, InvalidSetting> {
+    let invalid = |problem: String| InvalidSetting::new("the service's CA file", problem);
+    let mut roots = RootCertStore::empty();
+    if let Some(path) = ca_file {
+        let file = tls::read_file(path).map_err(|error| invalid(format!("can't be read: {error}")))?;
+        roots = tls::certificates(&file)
+            .and_then(|all| tls::root_store(&all))
+            .map_err(|error| invalid(error.to_string()))?;
+    } else if roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs).0 == 0 {
+        return Err(invalid("is needed, because the system has no CA certificates".to_owned()));
+    }
+    let config = ClientConfig::builder_with_provider(tls::provider())
+        .with_safe_default_protocol_versions()
+        .expect("the provider has cipher suites for each version");
+    Ok(TlsConnector::from(Arc::new(config.with_root_certificates(roots).with_no_client_auth())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_url_is_checked_and_never_quoted() {
+        for (url, want) in [("http://localhost?a=1", "localhost:80 /?a=1"), ("http://[::1]:81/b", "[::1]:81 /b")] {
+            let endpoint = Endpoint::new(url, None, None).unwrap();
+            assert_eq!(format!("{} {}", endpoint.address, endpoint.path), want);
+        }
+        for url in ["", "/secret", "secret:80", "ftp://secret", "http://a:secret@localhost", "http://secret:99999"] {
+            assert!(Endpoint::new(url, None, None).is_err_and(|error| !error.to_string().contains("secret")), "{url}");
+        }
+        assert!(Endpoint::new("http://localhost", None, Some("http://localhost/health")).is_err());
+    }
+}

@@ -1,0 +1,185 @@
+//! How many requests may be in flight: slow start, then additive increase and multiplicative decrease. Below one
+//! request at a time, pauses take over. Pure: the caller supplies the time.
+//!
+//! Invariants: `1 <= limit <= max`. Requests that were sent before a decrease cause no further one.
+
+use std::time::Duration;
+
+use busbar_proto::backoff::Backoff;
+use tokio::time::Instant;
+
+use crate::outcome::Outcome;
+
+const INITIAL: f64 = 2.0;
+/// For each round of requests.
+const INCREASE: f64 = 0.5;
+/// Gentle, because the service is underused until the limit has grown again.
+const DECREASE: f64 = 0.9;
+const TIMEOUT_DECREASE: f64 = 0.5;
+const PAUSE: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(250));
+/// A service that has accepted nothing through this many pauses, about a second, is down.
+const PAUSES_MAX: u32 = 11;
+
+/// A request in flight.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Permit {
+    pub(crate) sent_at: Instant,
+    timeout: Duration,
+    decreases: u64,
+}
+
+#[derive(Debug)]
+pub(crate) struct Limiter {
+    limit: f64,
+    max: f64,
+    in_flight: u32,
+    is_slow_start: bool,
+    decreases: u64,
+    /// Since the last accepted request.
+    pauses: u32,
+    paused_until: Option<Instant>,
+    latency_min: Duration,
+}
+
+impl Limiter {
+    pub(crate) fn new(max: u32) -> Self {
+        let max = f64::from(max.max(1));
+        Self {
+            limit: INITIAL.min(max),
+            max,
+            in_flight: 0,
+            is_slow_start: true,
+            decreases: 0,
+            pauses: 0,
+            paused_until: None,
+            latency_min: Duration::MAX,
+        }
+    }
+
+    pub(crate) fn limit(&self) -> u32 {
+        self.limit as u32
+    }
+
+    pub(crate) fn in_flight(&self) -> u32 {
+        self.in_flight
+    }
+
+    /// How long no request may start.
+    pub(crate) fn pause_left(&self, now: Instant) -> Duration {
+        self.paused_until.unwrap_or(now).saturating_duration_since(now)
+    }
+
+    pub(crate) fn may_start(&self, now: Instant) -> bool {
+        self.in_flight < self.limit() && self.pause_left(now).is_zero()
+    }
+
+    /// Whether sending less has not helped.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.pauses > PAUSES_MAX
+    }
+
+    pub(crate) fn pause(&mut self, until: Instant) {
+        self.paused_until = self.paused_until.max(Some(until));
+    }
+
+    /// Starts slowly again after an outage.
+    pub(crate) fn restart(&mut self) {
+        (self.limit, self.is_slow_start, self.latency_min) = (1.0, true, Duration::MAX);
+    }
+
+    pub(crate) fn start(&mut self, timeout: Duration, now: Instant) -> Permit {
+        self.in_flight += 1;
+        Permit { sent_at: now, timeout, decreases: self.decreases }
+    }
+
+    pub(crate) fn finish(&mut self, permit: Permit, outcome: Outcome, now: Instant) {
+        match outcome {
+            Outcome::Accepted => self.accepted(permit, now - permit.sent_at),
+            Outcome::Overloaded => {
+                if self.limit() == 1 && permit.decreases == self.decreases {
+                    self.pause(now + PAUSE.after(self.pauses).delay());
+                    self.pauses = self.pauses.saturating_add(1);
+                }
+                self.decrease(permit, DECREASE);
+            }
+            Outcome::TimedOut => self.decrease(permit, TIMEOUT_DECREASE),
+            Outcome::Refused | Outcome::Failed | Outcome::Unavailable => {}
+        }
+        self.in_flight -= 1;
+    }
+
+    fn accepted(&mut self, permit: Permit, latency: Duration) {
+        (self.pauses, self.latency_min) = (0, self.latency_min.min(latency));
+        // A service that queues refuses nothing, and its queue must not grow until requests time out.
+        if latency > permit.timeout / 4 && latency / 2 > self.latency_min {
+            self.decrease(permit, DECREASE);
+            // The service may have become slower for good.
+            self.latency_min += latency / (100 * self.limit());
+        } else if self.in_flight * 2 >= self.limit() {
+            self.limit = (self.limit + if self.is_slow_start { 1.0 } else { INCREASE / self.limit }).min(self.max);
+        }
+    }
+
+    fn decrease(&mut self, permit: Permit, factor: f64) {
+        if permit.decreases == self.decreases {
+            self.limit = (self.limit * factor).max(1.0);
+            self.decreases += 1;
+            self.is_slow_start = false;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    /// Ten seconds against workers that take 20 ms. Returns their use in percent, and the longest latency.
+    fn run(limiter: &mut Limiter, now: &mut Instant, workers: usize, sheds: bool) -> (usize, Duration) {
+        let (mut free_at, mut running) = (vec![*now; workers], Vec::<(Instant, Permit, Outcome)>::new());
+        let (end, mut accepted, mut longest) = (*now + MS * 10_000, 0, Duration::ZERO);
+        while *now < end || !running.is_empty() {
+            *now += MS;
+            for (_, permit, outcome) in running.extract_if(.., |(at, ..)| *at <= *now) {
+                limiter.finish(permit, outcome, *now);
+                accepted += usize::from(outcome == Outcome::Accepted && *now <= end);
+                longest = longest.max(*now - permit.sent_at);
+            }
+            while *now < end && limiter.may_start(*now) {
+                let (permit, worker) = (limiter.start(MS * 1000, *now), free_at.iter_mut().min().unwrap());
+                if sheds && *worker > *now {
+                    running.push((*now + MS, permit, Outcome::Overloaded));
+                } else {
+                    *worker = (*worker).max(*now) + MS * 20;
+                    running.push((*worker, permit, Outcome::Accepted));
+                }
+            }
+        }
+        (accepted / (5 * workers), longest)
+    }
+
+    #[test]
+    fn goodput_follows_the_capacity_and_no_request_times_out() {
+        for (workers, sheds) in [2, 8, 50].into_iter().flat_map(|workers| [(workers, true), (workers, false)]) {
+            let (mut limiter, mut now) = (Limiter::new(256), Instant::now());
+            for workers in [workers, workers / 2, workers] {
+                let (percent, longest) = run(&mut limiter, &mut now, workers, sheds);
+                assert!(percent >= 90 && longest < MS * 1000, "{workers} workers, {sheds}: {percent} %, {longest:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn pauses_start_short_and_end_in_an_outage() {
+        let (mut limiter, mut now, mut pauses) = (Limiter::new(1), Instant::now(), Vec::new());
+        while !limiter.is_exhausted() {
+            let permit = limiter.start(MS, now);
+            limiter.finish(permit, Outcome::Overloaded, now);
+            assert!(!limiter.may_start(now));
+            pauses.push(limiter.pause_left(now).as_millis());
+            now += limiter.pause_left(now);
+        }
+        assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 64, 128, 250, 250, 250, 250]);
+    }
+}

@@ -1,0 +1,174 @@
+//! The request for a delivery: a CloudEvent in binary mode, and what has happened to the record.
+//!
+//! Invariant: a record chooses header names only behind `ce-` and `busbar-header-`, and its values are printable ASCII.
+
+use std::{borrow::Cow, time::Duration};
+
+use busbar_client::{Received, TraceParent};
+use busbar_gateway::{BinaryEvent, views::record::RecordView};
+use bytes::Bytes;
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
+use percent_encoding::{AsciiSet, CONTROLS, NON_ALPHANUMERIC, percent_encode};
+
+use crate::secrets::Secrets;
+
+/// Those of the HTTP binding of CloudEvents.
+const VALUE_ESCAPES: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
+const NAME_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
+/// For the headers that a request can do without. Common servers refuse more than 100 headers, or 8 KiB of them.
+const OPTIONAL_HEADERS_MAX: usize = 64;
+const OPTIONAL_BYTES_MAX: usize = 6 << 10;
+
+/// `now` is the time since the Unix epoch.
+pub(crate) fn build(record: &Received, group: &str, secrets: &Secrets, now: Duration) -> (HeaderMap, Bytes) {
+    // With the topic's id, so that it is not repeated when a topic is created again.
+    let topic_id = u128::from_be_bytes(*record.topic_id().as_bytes());
+    let id = format!("{topic_id:032x}-{}-{}", record.partition(), record.offset());
+    let event = BinaryEvent::new(&RecordView::of(record), &id);
+    let mut headers = Headers { map: HeaderMap::with_capacity(24), ..Headers::default() };
+    headers.set("busbar-group", group);
+    headers.add_delivery(record, now);
+    headers.add_trace(record, &event);
+    headers.add_event(&event);
+    headers.add_record(record);
+    let body = match event.data {
+        Cow::Borrowed(_) => record.value().clone(),
+        Cow::Owned(data) => Bytes::from(data),
+    };
+    if let Some(signature) = secrets.sign(&id, now.as_secs(), &body) {
+        headers.set("webhook-id", &id);
+        headers.set_number("webhook-timestamp", now.as_secs());
+        headers.set("webhook-signature", &signature);
+    }
+    if let Some(value) = &secrets.authorization {
+        headers.map.insert(AUTHORIZATION, value.clone());
+    }
+    (headers.map, body)
+}
+
+#[derive(Default)]
+struct Headers {
+    map: HeaderMap,
+    optional: usize,
+    optional_bytes: usize,
+    omitted: u64,
+}
+
+impl Headers {
+    fn add_delivery(&mut self, record: &Received, now: Duration) {
+        let settings = record.settings();
+        self.set("busbar-topic", record.topic());
+        self.set_number("busbar-partition", record.partition().into());
+        self.set_number("busbar-offset", record.offset());
+        self.set_number("busbar-attempt", record.deliveries().into());
+        let own = record.deadline().and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok());
+        self.set_number("busbar-deadline", (now + settings.lease).min(own.unwrap_or(Duration::MAX)).as_millis() as u64);
+        if let Some(reason) = record.last_failure() {
+            self.set("busbar-last-failure", &reason);
+        }
+        let actions = record.events().iter().filter_map(|event| Some((event.policy.as_ref()?, event.action.as_str())));
+        let actions = actions.chain(settings.lease_policy.as_ref().map(|policy| (policy, "deadline")));
+        let actions: Vec<_> =
+            actions.map(|(policy, action)| format!("{}/{} {action}", policy.name, policy.version)).collect();
+        if !actions.is_empty() {
+            self.set("busbar-policy", &actions.join(", "));
+        }
+    }
+
+    /// The record's trace context, or else the event's.
+    fn add_trace(&mut self, record: &Received, event: &BinaryEvent<'_>) {
+        let attribute =
+            |name: &str| event.attributes.iter().find(|(found, _)| found == name).map(|(_, value)| &**value);
+        let own = record.traceparent().map(|parent| (parent, record.tracestate()));
+        let of_event = || Some((attribute("traceparent")?.parse::<TraceParent>().ok()?, attribute("tracestate")));
+        if let Some((parent, state)) = own.or_else(of_event) {
+            self.set("traceparent", &parent.to_string());
+            if let Some(state) = state {
+                self.offer("", "tracestate", state.as_bytes(), CONTROLS);
+            }
+        }
+        if let Some(baggage) = record.baggage() {
+            self.offer("", "baggage", baggage.as_bytes(), CONTROLS);
+        }
+    }
+
+    fn add_event(&mut self, event: &BinaryEvent<'_>) {
+        self.map.insert(CONTENT_TYPE, encoded(event.content_type.as_bytes(), CONTROLS));
+        for (name, value) in &event.attributes {
+            let required = ["ce-id", "ce-source", "ce-specversion", "ce-type"].into_iter().find(|it| it[3..] == **name);
+            match required {
+                Some(header) => drop(self.map.insert(header, encoded(value.as_bytes(), VALUE_ESCAPES))),
+                None => self.offer("ce-", name, value.as_bytes(), VALUE_ESCAPES),
+            }
+        }
+    }
+
+    fn add_record(&mut self, record: &Received) {
+        if let Some(key) = record.key() {
+            self.offer("", "busbar-key", key, VALUE_ESCAPES);
+        }
+        if record.is_null() {
+            self.set("busbar-tombstone", "true");
+        }
+        for (name, value) in record.header_slices() {
+            let is_sent = match name.strip_prefix("ce_") {
+                Some(attribute) => self.map.get(format!("ce-{attribute}")).is_some_and(|sent| {
+                    percent_encoding::percent_decode(sent.as_bytes()).eq(value.unwrap_or_default().iter().copied())
+                }),
+                None => matches!(name, "content-type" | "traceparent" | "tracestate" | "baggage"),
+            };
+            if !is_sent {
+                self.offer("busbar-header-", name, value.unwrap_or_default(), VALUE_ESCAPES);
+            }
+        }
+        if self.omitted > 0 {
+            self.set_number("busbar-omitted-headers", self.omitted);
+        }
+    }
+
+    fn set(&mut self, name: &'static str, text: &str) {
+        self.map.insert(HeaderName::from_static(name), encoded(text.as_bytes(), CONTROLS));
+    }
+
+    fn set_number(&mut self, name: &'static str, number: u64) {
+        self.map.insert(HeaderName::from_static(name), HeaderValue::from(number));
+    }
+
+    /// Adds a header if the limits allow it.
+    fn offer(&mut self, prefix: &str, name: &str, value: &[u8], escapes: &'static AsciiSet) {
+        let left = OPTIONAL_BYTES_MAX - self.optional_bytes;
+        if self.optional < OPTIONAL_HEADERS_MAX && name.len() + value.len() <= left {
+            let name = [prefix, &Cow::from(percent_encode(name.as_bytes(), NAME_ESCAPES))].concat();
+            let value = encoded(value, escapes);
+            let bytes = name.len() + value.len();
+            if bytes <= left
+                && let Ok(name) = HeaderName::try_from(name)
+            {
+                self.optional += 1;
+                self.optional_bytes += bytes;
+                self.map.append(name, value);
+                return;
+            }
+        }
+        self.omitted += 1;
+    }
+}
+
+fn encoded(value: &[u8], escapes: &'static AsciiSet) -> HeaderValue {
+    HeaderValue::from_str(&Cow::from(percent_encode(value, escapes))).expect("only printable ASCII is left")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_headers_of_a_record_are_text_and_bounded() {
+        let mut headers = Headers::default();
+        headers.offer("x-", "A: b", b"\r\nHost: \xff\x7f%", VALUE_ESCAPES);
+        assert_eq!(headers.map["x-a%3a%20b"], "%0D%0AHost:%20%FF%7F%25");
+        headers.offer("x-", "long-once-encoded", &[0; OPTIONAL_BYTES_MAX / 2], VALUE_ESCAPES);
+        (0..OPTIONAL_HEADERS_MAX).for_each(|_| headers.offer("x-", "", b"", VALUE_ESCAPES));
+        assert_eq!((headers.map.len(), headers.omitted), (OPTIONAL_HEADERS_MAX, 2));
+    }
+}

@@ -1,0 +1,75 @@
+//! The sidecar's metrics, which `docs/guides/PUSH.md` lists.
+
+use std::borrow::Cow;
+
+use busbar_client::DeliveryEvent;
+use prometheus_client::{
+    encoding::text,
+    metrics::{
+        counter::Counter,
+        family::Family,
+        gauge::Gauge,
+        histogram::{Histogram, exponential_buckets},
+    },
+    registry::{Metric, Registry},
+};
+
+use crate::outcome::Outcome;
+
+type Counters = Family<Vec<(&'static str, String)>, Counter>;
+
+/// What a sidecar has done, and its state.
+pub struct Metrics {
+    registry: Registry,
+    /// By outcome.
+    pub(crate) requests: [Counter; 6],
+    pub(crate) durations: Histogram,
+    pub(crate) retries: Counter,
+    pub(crate) dead_letters: Counter,
+    actions: Counters,
+    pub(crate) in_flight: Gauge,
+    pub(crate) limit: Gauge,
+    pub(crate) paused: Gauge,
+    pub(crate) ready: Gauge,
+}
+
+impl Metrics {
+    /// Each metric has the topic and the group as labels.
+    pub fn new(topic: &str, group: &str) -> Self {
+        fn add<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
+            let metric = M::default();
+            registry.register(name, help, metric.clone());
+            metric
+        }
+        let labels =
+            [("topic", topic), ("group", group)].map(|(name, it)| (Cow::Borrowed(name), Cow::Owned(it.to_owned())));
+        let mut registry = Registry::with_prefix_and_labels("busbar_push", labels.into_iter());
+        let requests: Counters = add(&mut registry, "requests", "Requests that have ended");
+        let durations = Histogram::new(exponential_buckets(0.001, 2.0, 16));
+        registry.register("request_duration_seconds", "How long they took", durations.clone());
+        Self {
+            requests: Outcome::NAMES
+                .map(|name| Counter::clone(&requests.get_or_create(&vec![("outcome", name.to_owned())]))),
+            durations,
+            retries: add(&mut registry, "retries", "Requests for a record that was posted before"),
+            dead_letters: add(&mut registry, "dead_letters", "Dead letters that were stored"),
+            actions: add(&mut registry, "actions", "What policies and the breaker did"),
+            in_flight: add(&mut registry, "in_flight", "Requests in flight"),
+            limit: add(&mut registry, "concurrency_limit", "How many may be in flight"),
+            paused: add(&mut registry, "paused", "1 while deliveries wait for the service"),
+            ready: add(&mut registry, "ready", "1 from joining the group until the drain"),
+            registry,
+        }
+    }
+
+    pub(crate) fn count(&self, event: &DeliveryEvent) {
+        let policy = event.policy.as_ref().map(|policy| policy.name.to_string()).unwrap_or_default();
+        self.actions.get_or_create(&vec![("action", event.action.as_str().to_owned()), ("policy", policy)]).inc();
+    }
+
+    pub(crate) fn encode(&self) -> String {
+        let mut encoded = String::new();
+        text::encode(&mut encoded, &self.registry).expect("a string takes any text");
+        encoded
+    }
+}

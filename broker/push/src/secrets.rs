@@ -1,0 +1,115 @@
+//! The bearer token and the keys for Standard Webhooks signatures, from files that may be replaced at any time.
+//!
+//! Invariant: no error or log quotes a file's contents.
+
+use std::path::{Path, PathBuf};
+
+use base64::{
+    Engine as _,
+    engine::general_purpose::{STANDARD, STANDARD_NO_PAD},
+};
+use busbar_proto::{text, tls};
+use hyper::header::HeaderValue;
+use ring::hmac;
+
+use crate::InvalidSetting;
+
+const TOKEN_BYTES_MAX: usize = 12 << 10;
+const KEYS_MAX: usize = 4;
+const KEY_BYTES_MIN: usize = 16;
+
+/// How requests prove their origin to the service.
+pub struct Secrets {
+    token_file: Option<PathBuf>,
+    secret_file: Option<PathBuf>,
+    pub(crate) authorization: Option<HeaderValue>,
+    keys: Vec<hmac::Key>,
+    is_stale: bool,
+}
+
+impl Secrets {
+    /// Reads the files.
+    pub fn load(token_file: Option<PathBuf>, secret_file: Option<PathBuf>) -> Result<Self, InvalidSetting> {
+        let mut secrets = Self { token_file, secret_file, authorization: None, keys: Vec::new(), is_stale: false };
+        secrets.read().map(|()| secrets)
+    }
+
+    /// Keeps what a file last held while it is missing or invalid. The files are small, so the reads may block.
+    pub(crate) fn reload(&mut self) {
+        let error = self.read().err();
+        if !std::mem::replace(&mut self.is_stale, error.is_some())
+            && let Some(error) = error
+        {
+            tracing::warn!("{error}; using what it last held");
+        }
+    }
+
+    fn read(&mut self) -> Result<(), InvalidSetting> {
+        let token = self.token_file.as_deref().map(|path| parse_file("token", path, bearer)).transpose();
+        let keys = self.secret_file.as_deref().map(|path| parse_file("secret", path, signing_keys)).transpose();
+        let token = token.map(|token| self.authorization = token);
+        self.keys = keys?.unwrap_or_default();
+        token
+    }
+
+    /// The value of `webhook-signature`; `None` without a key.
+    pub(crate) fn sign(&self, id: &str, unix_seconds: u64, body: &[u8]) -> Option<String> {
+        let signatures = self.keys.iter().map(|key| {
+            let mut context = hmac::Context::with_key(key);
+            context.update(format!("{id}.{unix_seconds}.").as_bytes());
+            context.update(body);
+            format!("v1,{}", STANDARD.encode(context.sign()))
+        });
+        signatures.reduce(|all, next| format!("{all} {next}"))
+    }
+}
+
+fn parse_file<T>(what: &str, path: &Path, parse: fn(&str) -> Result<T, String>) -> Result<T, InvalidSetting> {
+    // What can't be read may be the secret itself in place of its path.
+    let unread = |error| InvalidSetting::new(format!("the service's {what} file"), format!("can't be read: {error}"));
+    let text = text::decode(&tls::read_file(path).map_err(unread)?).map_err(|error| format!("is no text: {error}"));
+    text.and_then(|text| parse(&text)).map_err(|problem| InvalidSetting::new(path.display().to_string(), problem))
+}
+
+fn bearer(text: &str) -> Result<HeaderValue, String> {
+    let token = text.trim();
+    let is_valid = (1..=TOKEN_BYTES_MAX).contains(&token.len()) && token.bytes().all(|byte| byte.is_ascii_graphic());
+    let value = HeaderValue::try_from(format!("Bearer {token}")).ok().filter(|_| is_valid);
+    let mut value = value.ok_or_else(|| {
+        format!("must hold only a token: one word in ASCII, of at most {} KiB", TOKEN_BYTES_MAX >> 10)
+    })?;
+    value.set_sensitive(true);
+    Ok(value)
+}
+
+fn signing_keys(text: &str) -> Result<Vec<hmac::Key>, String> {
+    let key = |word: &str| {
+        let bytes = STANDARD_NO_PAD.decode(word.trim_start_matches("whsec_").trim_end_matches('=')).ok()?;
+        (bytes.len() >= KEY_BYTES_MIN).then(|| hmac::Key::new(hmac::HMAC_SHA256, &bytes))
+    };
+    let keys: Option<Vec<_>> = text.split_whitespace().take(KEYS_MAX + 1).map(key).collect();
+    // Otherwise a secret that base64 has wrapped would pass for two.
+    let are_marked = text.split_whitespace().skip(1).all(|word| word.starts_with("whsec_"));
+    keys.filter(|keys| are_marked && (1..=KEYS_MAX).contains(&keys.len())).ok_or_else(|| {
+        format!("must hold 1 to {KEYS_MAX} secrets, one a line: whsec_ and at least {KEY_BYTES_MIN} bytes in base64")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_secret_signs_and_a_malformed_one_is_not_shown() {
+        let secret = STANDARD.encode([7; 32]);
+        let mut secrets = Secrets::load(None, None).unwrap();
+        assert_eq!(secrets.sign("id", 1, b"a"), None);
+        secrets.keys = signing_keys(&secret).unwrap();
+        let one = secrets.sign("id", 1, b"a").unwrap();
+        secrets.keys = signing_keys(&format!(" whsec_{secret}\r\n\r\nwhsec_{secret}")).unwrap();
+        assert_eq!(secrets.sign("id", 1, b"a"), Some(format!("{one} {one}")));
+        for text in [String::new(), "BwcH BwcH".to_owned(), format!("whsec_{secret}\n{secret}")] {
+            assert!(!signing_keys(&text).unwrap_err().contains("BwcH") && !bearer(&text).unwrap_err().contains("BwcH"));
+        }
+    }
+}
