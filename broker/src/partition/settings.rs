@@ -77,7 +77,8 @@ mod tests {
             // Another setting changes, which does not restart the grace period.
             (60, Some(1_200), 2_000),
             (80, None, 1_200),
-            (81, Some(9_000), 9_000),
+            (80, Some(limits::BATCH_BYTES_DEFAULT), 1_048_588),
+            (81, Some(2_000_000), 2_000_000),
         ] {
             let now = begin + Duration::from_secs(seconds);
             if let Some(limit) = limit {
@@ -85,7 +86,7 @@ mod tests {
             }
             assert_eq!(settings.batch_bytes_max(|| now), want, "after {seconds} s");
         }
-        assert_eq!(settings.config(), limited(9_000));
+        assert_eq!(settings.config(), limited(2_000_000));
     }
 
     #[test]

@@ -21,6 +21,7 @@ macro_rules! test_both_layouts {
 mod log;
 mod records;
 mod shared;
+mod timestamps;
 
 use std::{
     path::{Path, PathBuf},

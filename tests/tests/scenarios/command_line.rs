@@ -52,7 +52,7 @@ fn failures_say_what_where_and_what_to_do() {
         (&["topic", "set", "t"], 2, &["--retention-bytes", "--retention-ms", "--max-batch-bytes"]),
         (&["topic", "set", "t", "--replicas", "5"], 2, &["busbar cluster move TOPIC/PARTITION"]),
         (&["topic", "set", "t", "--retention", "7"], 2, &["--retention", "such as 30s or 7d"]),
-        (&["topic", "set", "t", "--retention-ms", "5", "--cleanup", "both"], 2, &["keeps its cleanup"]),
+        (&["topic", "set", "t", "--retention-ms", "5", "--cleanup", "both"], 2, &["--set cleanup.policy="]),
         (&["sub", "t", "--from", "yesterday"], 2, &["earliest, latest, an offset, a time"]),
         (&["sub", "t", "--until", "earliest"], 2, &["end, an offset, a time"]),
         (&["pub", "t", "--input", "json", "-k", "k", "--server", UNUSED_ADDRESS], 2, &["--key", "--input json"]),

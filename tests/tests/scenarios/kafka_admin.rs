@@ -114,7 +114,7 @@ async fn topics_are_checked_created_and_deleted() -> anyhow::Result<()> {
         (counted(1, 4), ErrorCode::INVALID_REPLICATION_FACTOR),
         (assigned("t", &[&[1], &[9]]), ErrorCode::INVALID_REPLICA_ASSIGNMENT),
         (topic("t", &[("no.such.config", "1")]), ErrorCode::INVALID_CONFIG),
-        (topic("t", &[("message.timestamp.type", "LogAppendTime")]), ErrorCode::INVALID_CONFIG),
+        (topic("t", &[("message.timestamp.type", "AppendTime")]), ErrorCode::INVALID_CONFIG),
         (
             CreatableTopic { replication_factor: 3, ..topic("t", &[("min.insync.replicas", "3")]) },
             ErrorCode::INVALID_CONFIG,
@@ -241,12 +241,12 @@ async fn each_node_describes_the_quorum_and_has_one_directory() -> anyhow::Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_batch_limit_above_the_largest_is_lowered_and_reported() -> anyhow::Result<()> {
+async fn a_large_batch_limit_is_kept() -> anyhow::Result<()> {
     let (cluster, client, mut kafka) = start(1).await?;
     let created = create(&mut kafka, topic("t", &[("max.message.bytes", "10485760")])).await?;
-    assert_eq!(created.error_message.as_deref(), Some("Busbar ignores max.message.bytes"));
-    assert_eq!(describe(&mut kafka, "t").await?, "busbar.ignored.configs=max.message.bytes max.message.bytes=10485760");
-    assert_eq!(settings(&client, "t").await?.max_batch_bytes, 8 << 20);
+    assert_eq!(created.error_message.as_deref(), None);
+    assert_eq!(describe(&mut kafka, "t").await?, "max.message.bytes=10485760");
+    assert_eq!(settings(&client, "t").await?.max_batch_bytes, 10 << 20);
     cluster.finish().await
 }
 
@@ -260,13 +260,15 @@ async fn configs_are_applied_refused_or_reported_as_ignored() -> anyhow::Result<
         (created.error_code, created.error_message.as_deref()),
         (ErrorCode::NONE, Some("Busbar ignores segment.ms"))
     );
-    let shown = "busbar.ignored.configs=segment.ms cleanup.policy=compact retention.ms=5000 segment.ms=100";
+    let ignored = created.configs.iter().flatten().find(|config| config.name == "busbar.ignored.configs");
+    assert_eq!(ignored.and_then(|config| config.value.as_deref()), Some("segment.ms"));
+    let shown = "cleanup.policy=compact retention.ms=5000 segment.ms=100";
     assert_eq!(describe(&mut kafka, "t").await?, shown);
     assert_eq!(settings(&client, "t").await?.retention_ms, 0, "a topic that only compacts deletes nothing by age");
 
-    let half_valid = [(SET, "retention.ms", "1"), (SET, "min.compaction.lag.ms", "60000")];
+    let half_valid = [(SET, "retention.ms", "1"), (SET, "remote.storage.enable", "true")];
     assert_eq!(edit(&mut kafka, "t", &half_valid).await?, ErrorCode::INVALID_CONFIG);
-    assert_eq!(edit(&mut kafka, "t", &[(SET, "max.message.bytes", "100")]).await?, ErrorCode::INVALID_CONFIG);
+    assert_eq!(edit(&mut kafka, "t", &[(SET, "max.message.bytes", "67108865")]).await?, ErrorCode::INVALID_CONFIG);
     assert_eq!(describe(&mut kafka, "t").await?, shown);
     assert_eq!(
         edit(&mut kafka, "t", &[(APPEND, "cleanup.policy", "delete"), (DELETE, "segment.ms", "")]).await?,

@@ -1,7 +1,8 @@
 //! Tests of what Kafka clients add to topics: properties, assigned replicas, and settings that are replaced as a whole.
 
 use busbar_machine::catalog::{
-    Catalog, Cleanup, Command, ConfigChange, FeatureLevel, Outcome, Properties, Reconfiguration, TopicConfig,
+    Catalog, Cleanup, Command, ConfigChange, FeatureLevel, Outcome, Properties, Reconfiguration, TimeConfig,
+    TopicConfig,
 };
 use busbar_proto::{NodeId, Reason, TopicId};
 
@@ -144,4 +145,74 @@ fn the_stored_forms_are_pinned_and_need_the_third_feature_level() {
     let snapshot = catalog.encode();
     assert!(str::from_utf8(&snapshot).unwrap().contains(r#""delete_retention_ms":9},"properties":{"segment.ms":"2"}"#));
     assert_eq!(Catalog::decode(&snapshot).unwrap(), catalog);
+}
+
+fn raise_to_level_5(catalog: &mut Catalog) {
+    let nodes = (1..=3).map(NodeId::new).collect();
+    assert!(catalog.apply(Command::RaiseFeatureLevel { level: FeatureLevel::V5, nodes }).into_result().is_ok());
+}
+
+#[test]
+fn time_settings_and_new_batch_limits_are_pinned_and_need_the_fifth_level() {
+    let (mut catalog, default) = (catalog(), TopicConfig::default());
+    raise_to_level_5(&mut catalog);
+    let times = TimeConfig {
+        stamps_append_time: true,
+        retains_by_record_time: true,
+        timestamp_before_max_ms: Some(0),
+        timestamp_after_max_ms: Some(2),
+        min_compaction_lag_ms: Some(3),
+        max_compaction_lag_ms: Some(4),
+    };
+    let stored_times = concat!(
+        r#""times":{"stamps_append_time":true,"retains_by_record_time":true,"timestamp_before_max_ms":0,"#,
+        r#""timestamp_after_max_ms":2,"min_compaction_lag_ms":3,"max_compaction_lag_ms":4}"#,
+    );
+    for (topic, config, stored) in [
+        (1, TopicConfig { times, ..default }, stored_times),
+        (2, TopicConfig { max_batch_bytes: 1_023, ..default }, r#""max_batch_bytes":1023"#),
+        (3, TopicConfig { max_batch_bytes: (8 << 20) + 1, ..default }, r#""max_batch_bytes":8388609"#),
+    ] {
+        let created = create(topic, config, Properties::new(), &[]);
+        for command in [&created, &reconfigure(1, 0, config, Properties::new())] {
+            assert!(str::from_utf8(&command.encode()).unwrap().contains(stored), "{command:?}");
+            assert_eq!(command.required_level(), FeatureLevel::V5);
+        }
+        assert!(catalog.apply(created).into_result().is_ok());
+    }
+    assert_eq!(Catalog::decode(&catalog.encode()).unwrap(), catalog);
+}
+
+#[test]
+fn a_large_batch_limit_that_an_old_log_has_refused_is_refused_on_replay() {
+    let mut catalog = catalog();
+    assert!(catalog.apply(create(1, TopicConfig::default(), Properties::new(), &[])).into_result().is_ok());
+    let change = ConfigChange { max_batch_bytes: Some(9 << 20), ..ConfigChange::default() };
+    let alter = Command::AlterTopic { name: "t1".into(), id: None, number: 1, change };
+    assert_eq!(alter.required_level(), FeatureLevel::V5);
+    assert!(catalog.apply(alter.clone()).into_result().is_err());
+    raise_to_level_5(&mut catalog);
+    assert!(catalog.apply(alter).into_result().is_ok());
+}
+
+#[test]
+fn ignored_properties_take_effect_at_the_fifth_level() {
+    for (name, value, batch_bytes, want) in [
+        ("max.message.bytes", "50000000", 8 << 20, (50_000_000, None, 1)),
+        ("max.message.bytes", "2147483647", 8 << 20, (64 << 20, None, 1)),
+        ("max.message.bytes", "50000000", 2_000, (2_000, None, 0)),
+        ("max.compaction.lag.ms", "60000", 2_000, (2_000, Some(60_000), 1)),
+        ("max.compaction.lag.ms", "9223372036854775807", 2_000, (2_000, None, 0)),
+    ] {
+        let (mut catalog, config) = (catalog(), TopicConfig { max_batch_bytes: batch_bytes, ..TopicConfig::default() });
+        let properties = Properties::from([(name.to_owned(), value.to_owned())]);
+        assert!(catalog.apply(create(1, config, properties, &[])).into_result().is_ok());
+        raise_to_level_5(&mut catalog);
+        let topic = catalog.topics().by_id(id(1)).unwrap();
+        assert_eq!(
+            (topic.config.max_batch_bytes, topic.config.times.max_compaction_lag_ms, topic.changes.count()),
+            want
+        );
+        assert_eq!(Catalog::decode(&catalog.encode()).unwrap(), catalog);
+    }
 }

@@ -24,7 +24,7 @@ fn compacted() -> TopicConfig {
 }
 
 /// A batch with a record for each timestamp and key. An empty key stands for null.
-fn keyed(records: &[(i64, &str)], value: &[u8], producer: ProducerState) -> Bytes {
+pub(super) fn keyed(records: &[(i64, &str)], value: &[u8], producer: ProducerState) -> Bytes {
     let mut builder = BatchBuilder::new(BatchOptions { compression: Compression::Lz4, ..BatchOptions::default() });
     for &(time_ms, key) in records {
         builder.push(time_ms, (!key.is_empty()).then_some(key.as_bytes()), Some(value), NO_HEADERS).unwrap();
@@ -32,12 +32,12 @@ fn keyed(records: &[(i64, &str)], value: &[u8], producer: ProducerState) -> Byte
     builder.build(producer)
 }
 
-fn timed(times_ms: &[i64]) -> Bytes {
+pub(super) fn timed(times_ms: &[i64]) -> Bytes {
     keyed(&times_ms.iter().map(|&time_ms| (time_ms, "")).collect::<Vec<_>>(), b"x", ProducerState::NONE)
 }
 
 /// `batch` with a changed header and a valid checksum.
-fn with_header(batch: &Bytes, change: fn(&mut BatchHeader)) -> Bytes {
+pub(super) fn with_header(batch: &Bytes, change: fn(&mut BatchHeader)) -> Bytes {
     let mut header = BatchHeader::parse(batch).unwrap();
     change(&mut header);
     let join = |header: &BatchHeader| [&header.encode()[..], &batch[HEADER_BYTES..]].concat();
@@ -47,11 +47,11 @@ fn with_header(batch: &Bytes, change: fn(&mut BatchHeader)) -> Bytes {
     join(&header).into()
 }
 
-async fn send(world: &World, batch: Bytes) -> PublishResult {
+pub(super) async fn send(world: &World, batch: Bytes) -> PublishResult {
     world.driven(async { world.publish_batch(batch).await.await }).await.unwrap()
 }
 
-fn at(found: Option<TimedOffset>) -> Option<(u64, i64)> {
+pub(super) fn at(found: Option<TimedOffset>) -> Option<(u64, i64)> {
     found.map(|found| (found.offset.get(), found.timestamp_ms))
 }
 

@@ -23,6 +23,8 @@ const ROWS: &[(&str, &str, &str)] = &[
     ("create_topic", "manage new", r#"POST /v1/topics {"name":"new","replicas":1}"#),
     ("change_topic", "manage new", r#"PATCH /v1/topics/new {"partitions":2,"retention_ms":1000}"#),
     ("get_topic", "publish new", "GET /v1/topics/new"),
+    ("get_topic_configs", "publish new", "GET /v1/topics/new/configs"),
+    ("change_topic_configs", "manage new", r#"PATCH /v1/topics/new/configs {"reset":["retention.ms"]}"#),
     ("list_partitions", "subscribe new", "GET /v1/topics/new/partitions"),
     ("delete_topic", "manage new", "DELETE /v1/topics/new"),
     ("explain_record", "subscribe orders", "GET /v1/topics/orders/partitions/0/records/0/why"),

@@ -125,3 +125,24 @@ async fn a_policy_is_validated_applied_explained_and_rolled_back() -> anyhow::Re
     api.expect(404, "GET /v1/policies/p").await?;
     cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn topic_configs_are_the_same_through_the_api_and_the_command() -> anyhow::Result<()> {
+    let (cluster, api) = start().await?;
+    let busbar = Busbar::new(cluster.servers());
+    let create = r#"POST /v1/topics {"name":"a","replicas":1,"retention_ms":5,"configs":{"segment.ms":"9"}}"#;
+    assert_eq!(api.expect(201, create).await?["retention_ms"], 5);
+    api.expect(400, r#"PATCH /v1/topics/a/configs {"set":{"retention.bytes":"1","unknown":"1"}}"#).await?;
+    let change = r#"PATCH /v1/topics/a/configs {"set":{"min.compaction.lag.ms":"7"},"reset":["retention.ms"]}"#;
+    assert_eq!(api.expect(200, change).await?, api.get("/v1/topics/a/configs").await?);
+    let want = json!({"configs": [
+        {"name": "min.compaction.lag.ms", "value": "7", "is_default": false, "ignored": false},
+        {"name": "segment.ms", "value": "9", "is_default": false, "ignored": true},
+    ]});
+    assert_eq!(busbar.run(&["topic", "config", "a", "-o", "json"]).await?.json()?, want);
+
+    busbar.text(&["topic", "create", "b", "--replicas=1", "--retention=1h", "--set", "segment.ms=9"]).await?;
+    let change = ["topic", "config", "b", "--set=min.compaction.lag.ms=7", "--reset=retention.ms", "-o", "json"];
+    assert_eq!(busbar.run(&change).await?.json()?, want);
+    cluster.finish().await
+}

@@ -163,7 +163,7 @@ async fn a_consumer_advances_over_batches_that_compaction_has_removed() -> anyho
 }
 
 /// The offset and the timestamp for a time.
-async fn offset_at(kafka: &mut KafkaClient, timestamp: i64) -> anyhow::Result<(i64, i64)> {
+pub(super) async fn offset_at(kafka: &mut KafkaClient, timestamp: i64) -> anyhow::Result<(i64, i64)> {
     let partitions = vec![ListOffsetsPartition { timestamp, ..Default::default() }];
     let topics = vec![ListOffsetsTopic { name: TOPIC.to_owned(), partitions }];
     let found = &kafka.call(8, ListOffsetsRequest { topics, ..Default::default() }).await?.topics[0].partitions[0];

@@ -5,6 +5,7 @@ mod failover;
 mod fetch;
 mod limits;
 mod produce;
+mod timestamps;
 
 use std::time::Duration;
 
