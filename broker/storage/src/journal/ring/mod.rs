@@ -140,7 +140,7 @@ impl Ring {
             left.filled_to.fetch_max(fill, Ordering::Relaxed);
         }
         state.sealed.extend(left);
-        state.is_roll_requested = false;
+        (state.is_roll_requested, state.next_active) = (false, None);
         self.wanted.notify_all();
     }
 
@@ -256,7 +256,8 @@ impl Ring {
         let obsolete = state.to_delete.iter().map(|spare| (spare.slot, Role::Obsolete));
         let spares = state.spares.iter().map(|spare| (spare.slot, Role::Spare));
         let sealed = state.sealed.iter().map(|file| (file.slot, Role::Sealed));
-        obsolete.chain(spares).chain(sealed).chain(state.active.iter().map(|file| (file.slot, Role::Active))).collect()
+        let active = state.active.iter().map(|file| file.slot).chain(state.next_active);
+        obsolete.chain(spares).chain(sealed).chain(active.map(|slot| (slot, Role::Active))).collect()
     }
 
     /// Returns a spare that was taken for zero-filling, filled or not.

@@ -18,6 +18,8 @@ pub(super) struct State {
     pub(super) active: Option<Arc<JournalFile>>,
     pub(super) sealed: VecDeque<Arc<JournalFile>>,
     pub(super) spares: VecDeque<Spare>,
+    /// The slot of the spare that the writer has taken, until it is active.
+    pub(super) next_active: Option<u32>,
     /// Number of spares taken for zero-filling.
     pub(super) being_filled: usize,
     /// Retired files to unlink, because they have an outdated size or were promoted.
@@ -103,7 +105,7 @@ impl State {
         };
         let spares = self.spares.iter().enumerate().filter(|(_, spare)| !stays(spare));
         let (taken, _) = spares.max_by_key(|(at, spare)| (worth(spare), Reverse(*at)))?;
-        self.spares.remove(taken)
+        self.spares.remove(taken).inspect(|spare| self.next_active = Some(spare.slot))
     }
 
     /// The target number of spares, limited by the ring's size.

@@ -183,3 +183,19 @@ fn freeing_a_file_twice_frees_no_other() {
     ring.freed(8, 1 << 16);
     assert!(!ring.is_sealed(8) && ring.len() == 2);
 }
+
+/// The writer syncs between taking a spare and making it active. An erasure that began then would skip that file, and
+/// the entries of its earlier use.
+#[test]
+fn a_file_is_listed_while_the_writer_rolls_to_it() {
+    let vfs = SimVfs::new();
+    vfs.create_dir_all(Path::new("/j")).unwrap();
+    let (bytes, next) = (1 << 20, file(&vfs, 1, 2, 1 << 20));
+    let spare = Spare { slot: 1, bytes, file: Arc::clone(&next.file), filled_to: bytes };
+    let ring = Ring::new(VecDeque::new(), [spare].into(), 2);
+    ring.set_active(file(&vfs, 0, 1, bytes), 0);
+    assert!(ring.take_spare(true).is_some());
+    assert_eq!(ring.slots(), [(0, Role::Active), (1, Role::Active)]);
+    ring.rolled(next);
+    assert_eq!(ring.slots(), [(0, Role::Sealed), (1, Role::Active)]);
+}
