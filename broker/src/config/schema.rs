@@ -244,6 +244,9 @@ schema! {
         /// How long a tombstone is kept after all replicas have removed the older records of its key. A consumer that
         /// takes longer to read from an old record to the end may miss the deletion. Use the same value on all nodes.
         delete_retention_ms: Millis = Millis::new(24 * 3_600_000);
+        /// Whether a topic that a Kafka client has made compacted keeps each partition's last record even if it is a
+        /// tombstone. With false, that key is erased like any other, and applications that wait for the record hang.
+        keep_last_record: bool = true;
     }
 
     /// Background verification of segments. It finds disk corruption while another replica still has an intact copy.

@@ -4,13 +4,17 @@
 //! every log up to its start, has the log engine erase what is purged, and has compacted partitions compacted in full.
 //! Shared groups are rewritten without the records below their partitions' log starts.
 //! A run is local to this node and wakes no hibernating partition.
+//!
+//! A group whose records have waited for their topic's maximum compaction lag gets an extra run.
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use busbar_proto::LogIndex;
 use busbar_storage::{Eraser, Removal};
+use tokio::sync::Notify;
 
-use crate::{cluster::LocalNode, partition::PartitionSet};
+use super::compaction::{compacted_replicas, compaction_options};
+use crate::{cluster::LocalNode, env::clock::deadline_after, partition::PartitionSet};
 
 /// The latest time of the first run, so that frequent restarts do not postpone erasure forever.
 const FIRST_RUN_AFTER: Duration = Duration::from_secs(600);
@@ -21,32 +25,44 @@ const PURGE_CHECKS: u32 = 100;
 const PURGE_CHECK_DELAY: Duration = Duration::from_millis(100);
 /// The timeout for erasing the journal, which yields to publishes.
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(900);
+/// An extra run follows a pause of this many times the previous one's duration, so that no topic keeps the disk busy.
+const PAUSE_FACTOR: u32 = 3;
 
 /// Erases deleted records, twice within the configured time.
 pub(crate) struct ErasureController {
     node: Arc<LocalNode>,
     eraser: Eraser,
+    /// Wakes compaction.
+    sealed: Arc<Notify>,
 }
 
 impl ErasureController {
-    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
-        Self { eraser: Eraser::new(&node.engine), node }
+    pub(crate) fn new(node: Arc<LocalNode>, sealed: Arc<Notify>) -> Self {
+        Self { eraser: Eraser::new(&node.engine), node, sealed }
     }
 
     pub(crate) async fn run(mut self) {
         let interval = self.node.config.retention.erase_within_ms.duration() / 2;
-        tokio::time::sleep(interval.min(FIRST_RUN_AFTER)).await;
+        let check_interval = self.node.config.compaction.check_interval_ms.duration();
+        let (mut full_run_at, mut pause) = (deadline_after(interval.min(FIRST_RUN_AFTER)), Duration::ZERO);
         loop {
-            let next_run = tokio::time::sleep(interval);
-            if let Err(error) = self.erase().await {
+            tokio::time::sleep_until(full_run_at.min(deadline_after(check_interval.max(pause)))).await;
+            let began = deadline_after(Duration::ZERO);
+            let is_full = began >= full_run_at;
+            let sets = if is_full { self.node.replicas.sets() } else { overdue_sets(&self.node).await };
+            if (is_full || !sets.is_empty())
+                && let Err(error) = self.erase(sets).await
+            {
                 tracing::warn!(%error, "some deleted records stay on the disk until the next erasure");
             }
-            next_run.await;
+            match is_full {
+                true => full_run_at = began + interval,
+                false => pause = (deadline_after(Duration::ZERO) - began) * PAUSE_FACTOR,
+            }
         }
     }
 
-    async fn erase(&mut self) -> io::Result<()> {
-        let sets = self.node.replicas.sets();
+    async fn erase(&mut self, sets: Vec<Arc<PartitionSet>>) -> io::Result<()> {
         let purged = purge_all(&sets).await;
         // Erasing the journal then moves the entries that set these log starts into segments, which makes them safe.
         for set in &sets {
@@ -62,20 +78,31 @@ impl ErasureController {
         for set in &sets {
             set.compactor().request_run();
             // The engine has sealed the segment that was open.
-            if let Some(Removal::RewritesTo(_)) = groups.get(&set.group().log().id()) {
+            if let Some(Removal::Rewrites | Removal::RewritesTo(_)) = groups.get(&set.group().log().id()) {
                 segments = segments.and(set.reclaimer().erase().await.1);
             }
         }
+        self.sealed.notify_one();
         purged.and(journal).and(segments)
     }
+}
+
+async fn overdue_sets(local: &LocalNode) -> Vec<Arc<PartitionSet>> {
+    let mut overdue = Vec::new();
+    for set in compacted_replicas(local) {
+        if set.compactor().needs_sealing(&compaction_options(local, &set)).await {
+            overdue.push(set);
+        }
+    }
+    overdue
 }
 
 /// How the set's records are deleted. To find that out, it erases deleted sections from the sealed segments. What fails
 /// there is tried again later in the run.
 async fn removal(set: &PartitionSet) -> Removal {
     match set.reclaimer().erase().await.0 {
+        _ if set.config().cleanup.compacts() => Removal::Rewrites,
         Some(last) => Removal::RewritesTo(last.get()),
-        None if set.config().cleanup.compacts() => Removal::Rewrites,
         None => Removal::Purges,
     }
 }

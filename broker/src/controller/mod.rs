@@ -129,8 +129,9 @@ impl Controllers {
         tasks.spawn("retention", RetentionController::new(node.clone()).run());
         tasks.spawn("reclaim", ReclaimController::new(node.clone()).run());
         tasks.spawn("merge", MergeController::new(node.clone()).run());
-        tasks.spawn("erasure", ErasureController::new(node.clone()).run());
-        tasks.spawn("compaction", CompactionController::new(node.clone()).run());
+        let sealed = Arc::new(tokio::sync::Notify::new());
+        tasks.spawn("erasure", ErasureController::new(node.clone(), sealed.clone()).run());
+        tasks.spawn("compaction", CompactionController::new(node.clone(), sealed).run());
         tasks.spawn("repair", RepairController::new(node.clone(), supervisor).run());
         tasks.spawn("scrub", Scrubber::new(node.clone()).run());
         tasks.spawn("tombstones", TombstoneController::new(node.clone()).run());

@@ -26,7 +26,7 @@ use crate::cluster::{LocalNode, LocalReplica};
 /// Makes `node` drop its stale replica, if that is needed. Returns whether the node may be added as a learner. Runs
 /// only on the leader, when the last membership change is committed and the node is not a member.
 pub(crate) async fn prepare_learner(local: &LocalNode, replica: &LocalReplica, node: NodeId) -> bool {
-    if !matches!(replica, LocalReplica::Set(set) if set.config().cleanup.compacts()) {
+    if !matches!(replica, LocalReplica::Set(set) if set.config().may_have_gaps()) {
         return true;
     }
     let group = replica.group();

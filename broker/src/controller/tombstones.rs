@@ -4,12 +4,13 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_machine::partition::TombstoneHorizon;
-use busbar_peer::{Cleaned, frame::Body};
-use busbar_proto::{GroupId, NodeId, Offset};
+use busbar_peer::{Cleaned, cleaned, frame::Body};
+use busbar_proto::{GroupId, NodeId, Offset, PartitionId};
 
 use super::compaction::{compacted_replicas, compaction_options, tombstone_time_ms};
 use crate::{
     cluster::{LocalNode, LocalReplica},
+    partition::compactor::TombstoneReport,
     raft::network::link::Lane,
 };
 
@@ -31,19 +32,19 @@ impl TombstoneController {
             tokio::time::sleep(Duration::from_millis(self.node.config.compaction.check_interval_ms.get())).await;
             for replica in compacted_replicas(&self.node) {
                 let group = replica.group_id();
-                if let Some((leader, horizon)) = replica.compactor().tombstone_report() {
+                if let Some((leader, report)) = replica.compactor().tombstone_report() {
                     self.node.links.get(leader, Lane::Control).notify(
                         group,
                         0,
-                        Body::Cleaned(report_to_wire(&horizon)),
+                        Body::Cleaned(report_to_wire(report)),
                     );
                 }
                 let options = compaction_options(&self.node, &replica);
                 let (now_ms, stamp_ms) = (tombstone_time_ms(&self.node, &options), self.node.clock.unix_ms());
-                let advanced = replica.compactor().advance_tombstone_horizon(&options, now_ms, stamp_ms);
+                let advanced = replica.set_horizons(replica.compactor().next_horizons(&options, now_ms, stamp_ms));
                 match tokio::time::timeout(PROPOSAL_TIMEOUT, advanced).await {
                     Ok(Ok(())) => {}
-                    Ok(Err(refusal)) => tracing::debug!(%group, %refusal, "the tombstone horizon was not advanced"),
+                    Ok(Err(error)) => tracing::debug!(%group, %error, "the tombstone horizon was not advanced"),
                     Err(_) => tracing::debug!(%group, "the tombstone horizon is waiting for a quorum"),
                 }
             }
@@ -54,14 +55,31 @@ impl TombstoneController {
 /// Records the report of node `from` about its replica of a compacted partition.
 pub(crate) fn receive_report(local: &LocalNode, from: NodeId, group: GroupId, report: Cleaned) {
     if let Some(replica) = local.replicas.get(group).and_then(LocalReplica::into_set) {
-        let blocked = report.blocked.into_iter().map(Offset::new).collect();
-        replica.compactor().record_tombstone_report(
-            from,
-            &TombstoneHorizon { offset: Offset::new(report.examined), stamped_ms: 0, blocked },
-        );
+        replica.compactor().record_tombstone_report(from, &report_from_wire(report));
     }
 }
 
-fn report_to_wire(horizon: &TombstoneHorizon) -> Cleaned {
-    Cleaned { examined: horizon.offset.get(), blocked: horizon.blocked.iter().map(|offset| offset.get()).collect() }
+fn report_from_wire(report: Cleaned) -> TombstoneReport {
+    let horizon = |examined: u64, blocked: Vec<u64>| TombstoneHorizon {
+        offset: Offset::new(examined),
+        stamped_ms: 0,
+        blocked: blocked.into_iter().map(Offset::new).collect(),
+    };
+    if report.partitions.is_empty() {
+        return [(None, horizon(report.examined, report.blocked))].into();
+    }
+    let partitions = report.partitions.into_iter();
+    partitions.map(|it| (Some(PartitionId::new(it.partition)), horizon(it.examined, it.blocked))).collect()
+}
+
+fn report_to_wire(report: TombstoneReport) -> Cleaned {
+    let mut wire = Cleaned::default();
+    for (slot, horizon) in report {
+        let (examined, blocked) = (horizon.offset.get(), horizon.blocked.iter().map(|offset| offset.get()).collect());
+        match slot {
+            None => (wire.examined, wire.blocked) = (examined, blocked),
+            Some(id) => wire.partitions.push(cleaned::Partition { partition: id.get(), examined, blocked }),
+        }
+    }
+    wire
 }

@@ -77,8 +77,9 @@ impl Reader {
     /// `OFFSET_OUT_OF_RANGE` below the log start, `STORAGE_CORRUPT` if stored bytes are damaged.
     pub async fn next(&mut self, max_bytes: usize) -> Result<Vec<Run>, Refusal> {
         self.history_bytes = 0;
+        let has_gaps = self.replica.config().may_have_gaps();
         let Read { mut runs, mut next, history_bytes } =
-            self.replica.log().read(&mut self.cursor, self.filter.as_ref(), max_bytes).await?;
+            self.replica.log().read(&mut self.cursor, self.filter.as_ref(), max_bytes, has_gaps).await?;
         self.history_bytes = history_bytes;
         if !self.reads_thinned && runs.iter().any(dense::needs_conversion) {
             let (dense, rest) =

@@ -14,7 +14,7 @@ use std::{
 
 use busbar_machine::{
     catalog::{Durability, TimeConfig, TopicConfig},
-    partition::{BatchSummary, EntryHead, Payload, SetMachine, Slot},
+    partition::{BatchSummary, EntryHead, Payload, SetMachine, Slot, TombstoneHorizon},
 };
 use busbar_proto::{
     GroupId, LogIndex, Offset, PartitionId, Reason, Refusal, TopicId,
@@ -27,7 +27,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{
     Claims, RecordTimes, Replica,
-    compactor::Compactor,
+    compactor::{CompactionError, CompactionOptions, CompactionStats, Compactor},
     inspect,
     log::{PartitionLog, Reclaimer, entry},
     opener::BatchOpener,
@@ -205,9 +205,28 @@ impl PartitionSet {
         self.group.id()
     }
 
-    /// The compactor. The partitions of a compacted topic never share a group.
+    /// The compactor of all its partitions.
     pub fn compactor(&self) -> &Compactor {
         &self.compactor
+    }
+
+    /// Compacts all sealed segments. Cancel safe: the next run does the remaining work.
+    ///
+    /// # Errors
+    /// [`CompactionError`].
+    pub async fn compact(&self, options: &CompactionOptions, now_ms: i64) -> Result<CompactionStats, CompactionError> {
+        let compacted = self.compactor.compact(options, now_ms).await;
+        // Even if this run has changed nothing: a restart may have interrupted the previous one.
+        self.logs[0].refresh().await;
+        compacted
+    }
+
+    /// Proposes the result of [`Compactor::next_horizons`].
+    pub async fn set_horizons(&self, horizons: Vec<(Slot, TombstoneHorizon)>) -> Result<(), ProposeError> {
+        let sole = self.partitions[0];
+        let heads = horizons.into_iter().map(|(slot, it)| (slot.unwrap_or(sole), EntryHead::TombstoneHorizon(it)));
+        let heads: Vec<_> = heads.collect();
+        self.propose(heads).await
     }
 
     /// Removes the deleted records of a shared group from its segments.

@@ -40,21 +40,15 @@ struct Newest {
 }
 
 /// The candidates' keys, each with its newest record up to the scan end.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct NewestKeys {
     newest: BTreeMap<KeyHash, Newest>,
-    keys_max: usize,
 }
 
 impl NewestKeys {
-    /// An empty map that uses at most about `bytes` of memory.
-    pub fn within(bytes: usize) -> Self {
-        Self { newest: BTreeMap::new(), keys_max: (bytes / KEY_BYTES).max(1) }
-    }
-
-    /// Whether the map is too full for another candidate.
-    pub fn is_full(&self) -> bool {
-        self.newest.len() >= self.keys_max
+    /// About how much memory the map takes.
+    pub fn memory_bytes(&self) -> usize {
+        self.newest.len() * KEY_BYTES
     }
 
     /// The number of keys.
@@ -146,6 +140,8 @@ pub struct CompactionFilter {
     retention_passed: bool,
     /// Whether single records may be removed from a batch.
     thins: bool,
+    /// The record before this offset stays.
+    kept_end: Option<Offset>,
     findings: Findings,
 }
 
@@ -153,7 +149,7 @@ impl CompactionFilter {
     /// A filter for the candidates that `keys` was built from. `findings` come from earlier passes over older
     /// candidates.
     pub fn new(keys: NewestKeys, horizon: TombstoneHorizon, retention_passed: bool, findings: Findings) -> Self {
-        Self { keys, horizon, retention_passed, thins: false, findings }
+        Self { keys, horizon, retention_passed, thins: false, kept_end: None, findings }
     }
 
     /// Sets whether batches are thinned. Otherwise a batch is removed only as a whole.
@@ -162,9 +158,10 @@ impl CompactionFilter {
         Self { thins, ..self }
     }
 
-    /// A filter without candidates.
-    pub fn idle() -> Self {
-        Self::new(NewestKeys::within(0), TombstoneHorizon::default(), false, Findings::default())
+    /// Keeps the record before `end` even if it is a tombstone. Some readers are ready only when they have seen it.
+    #[must_use]
+    pub fn keeping_record_before(self, end: Option<Offset>) -> Self {
+        Self { kept_end: end, ..self }
     }
 
     /// Records a candidate that can't be decoded, so its keys are unknown.
@@ -180,17 +177,20 @@ impl CompactionFilter {
     /// Returns the entry without its removable records; `None` if all stay. Do not pass rejected entries: their content
     /// is ignored and left unchanged.
     pub fn compact(&mut self, head: &EntryHead, body: &[u8]) -> Option<(EntryHead, Bytes)> {
+        self.compact_within(head, body, &mut growth_max(body.len()))
+    }
+
+    /// Like [`Self::compact`], for a section of an entry that may still grow by `spare` bytes.
+    pub fn compact_within(&mut self, head: &EntryHead, body: &[u8], spare: &mut usize) -> Option<(EntryHead, Bytes)> {
         let EntryHead::Batches { epoch, stamped_ms, batches } = head else { return None };
         let Some(entry) = KeyedEntry::new(batches, body) else {
             self.findings.unknown = true;
             return None;
         };
-        // Fewer records can compress to more bytes, and the entry must stay within the limits of log and network.
-        let mut spare = (limits::BATCH_BYTES_MAX as usize).saturating_sub(body.len());
         let mut replacements = Vec::with_capacity(batches.len());
         for batch in entry.batches() {
-            let new = self.compact_batch(&batch, batch.bytes.len() + spare);
-            spare -= new.as_ref().map_or(0, |new| new.len().saturating_sub(batch.bytes.len()));
+            let new = self.compact_batch(&batch, batch.bytes.len() + *spare);
+            *spare -= new.as_ref().map_or(0, |new| new.len().saturating_sub(batch.bytes.len()));
             replacements.push(new);
         }
         if replacements.iter().all(Option::is_none) {
@@ -243,6 +243,7 @@ impl CompactionFilter {
             Some(newest)
                 if newest.offset == offset
                     && newest.tombstone
+                    && self.kept_end != Some(offset.advance(1))
                     && self.horizon.covers(offset)
                     && !self.findings.blocked.contains(&offset) =>
             {
@@ -266,6 +267,12 @@ impl CompactionFilter {
             insert_bounded(&mut self.findings.uncovered, offset);
         }
     }
+}
+
+/// By how much thinning may enlarge an entry's body. Fewer records can compress to more bytes, and the entry must stay
+/// within the limits of log and network.
+pub fn growth_max(body_bytes: usize) -> usize {
+    (limits::ORDINARY_BATCH_BYTES_MAX as usize).saturating_sub(body_bytes)
 }
 
 /// Keeps only the first tombstones, one more than a report can list. The report then ends below that last one.

@@ -67,6 +67,11 @@ impl Location {
         self.base_offset.advance(self.record_count)
     }
 
+    /// Whether the section has only placeholders. One that could not be read has no position either.
+    pub fn is_removed(&self) -> bool {
+        self.bytes == 0 && self.start > 0
+    }
+
     /// The length of the partition's sections up to and including this one.
     pub fn bytes_through(&self) -> u64 {
         self.bytes_before.saturating_add(self.bytes.into())

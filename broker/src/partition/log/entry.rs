@@ -5,6 +5,13 @@ use busbar_proto::{LogIndex, Offset};
 use busbar_storage::Entry;
 use bytes::{BufMut as _, Bytes, BytesMut};
 
+/// What an entry has for one partition.
+pub(in crate::partition) struct OpenSection {
+    pub(in crate::partition) slot: Slot,
+    pub(in crate::partition) head: EntryHead,
+    pub(in crate::partition) body: Bytes,
+}
+
 /// The entry with these heads, by ascending partition, for a group of `set_size` partitions. `put_body` appends the body
 /// of the head at a position.
 pub(in crate::partition) fn assemble(
@@ -20,7 +27,7 @@ pub(in crate::partition) fn assemble(
 }
 
 /// The entry of a group with one partition.
-pub(super) fn assemble_own(head: &EntryHead, put_body: impl FnOnce(&mut BytesMut)) -> Payload {
+fn assemble_own(head: &EntryHead, put_body: impl FnOnce(&mut BytesMut)) -> Payload {
     let (body_bytes, head) = (usize::try_from(head.body_bytes()).unwrap_or(0), head.encode());
     let mut payload = BytesMut::with_capacity(head.len() + body_bytes);
     payload.put_slice(&head);
@@ -32,7 +39,7 @@ pub(super) fn assemble_own(head: &EntryHead, put_body: impl FnOnce(&mut BytesMut
 /// is malformed. Without a `machine` that has applied the entry, not every rejection is known.
 pub(crate) fn valid_batches(entry: &Entry, machine: Option<&SetMachine>) -> Option<Vec<(Slot, Offset, Bytes)>> {
     let mut found = Vec::new();
-    for (slot, head, mut body) in sections_with_bodies(entry)? {
+    for OpenSection { slot, head, mut body } in open_stored(entry)?.1 {
         if body.len() as u64 != head.body_bytes() {
             return None;
         }
@@ -48,16 +55,24 @@ pub(crate) fn valid_batches(entry: &Entry, machine: Option<&SetMachine>) -> Opti
     Some(found)
 }
 
-fn sections_with_bodies(entry: &Entry) -> Option<Vec<(Slot, EntryHead, Bytes)>> {
+/// Like [`open`], for an entry of the log engine.
+pub(super) fn open_stored(entry: &Entry) -> Option<(u32, Vec<OpenSection>)> {
     let head = entry.payload.get(..entry.head_len as usize)?;
-    let body = entry.payload.slice(head.len()..);
+    open(head, &entry.payload.slice(head.len()..))
+}
+
+/// The set size and the sections that [`assemble`] was given; `None` if the entry is malformed.
+pub(super) fn open(head: &[u8], body: &Bytes) -> Option<(u32, Vec<OpenSection>)> {
     if !SetHead::is_shared(head) {
-        return Some(vec![(None, EntryHead::decode(head).ok()?, body)]);
+        return Some((1, vec![OpenSection { slot: None, head: EntryHead::decode(head).ok()?, body: body.clone() }]));
     }
     let head = SetHead::decode(head).ok()?;
-    let opened = head.ranges().filter(|(_, range)| !range.is_empty()).map(|(section, range)| {
-        let (_, body) = Section::open(body.slice_ref(body.get(range)?), section.crc)?;
-        Some((Some(section.partition), section.head.clone(), body))
+    let opened = head.ranges().map(|(section, range)| {
+        let body = match range.is_empty() {
+            true => Bytes::new(),
+            false => Section::open(body.slice_ref(body.get(range)?), section.crc)?.1,
+        };
+        Some(OpenSection { slot: Some(section.partition), head: section.head.clone(), body })
     });
-    opened.collect()
+    Some((head.set_size, opened.collect::<Option<_>>()?))
 }

@@ -11,6 +11,7 @@
 pub(crate) mod entry;
 mod own;
 mod runs;
+mod sealed;
 mod shared;
 mod terms;
 
@@ -21,7 +22,7 @@ use busbar_proto::{LogIndex, Offset, PartitionId, Reason, Refusal, Term, filter:
 use busbar_storage::ReadError;
 use tokio::sync::watch;
 
-pub(super) use self::own::sealed::SealedRange;
+pub(super) use self::sealed::{ScannedEntry, SealedRange, first_append_ms};
 pub use self::runs::Run;
 pub(crate) use self::shared::reclaim::{Reclaimer, Retained};
 use self::{own::OwnLog, shared::SharedLog};
@@ -75,17 +76,25 @@ impl PartitionLog {
         }
     }
 
+    /// Updates what the whole group has derived from its log, after compaction. Cancel safe.
+    pub(super) async fn refresh(&self) {
+        if let Layout::Shared(shared) = &self.layout {
+            shared.refresh().await;
+        }
+    }
+
     /// Reads for [`super::reader::Reader::next`]. Cancel safe: `from` keeps its offset, and only learns where that is
-    /// stored.
+    /// stored. `has_gaps` says that compaction may have removed records.
     pub(super) async fn read(
         &self,
         from: &mut Cursor,
         filter: Option<&Filter>,
         max_bytes: usize,
+        has_gaps: bool,
     ) -> Result<Read, Refusal> {
         match &self.layout {
             Layout::Own(own) => own.read(from, filter, max_bytes).await,
-            Layout::Shared(shared) => shared.read(from.offset, filter, max_bytes).await,
+            Layout::Shared(shared) => shared.read(from.offset, filter, max_bytes, has_gaps).await,
         }
     }
 

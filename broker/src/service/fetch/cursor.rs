@@ -35,8 +35,11 @@ use crate::{
 
 /// How often a reader checks that its replica still receives new records.
 pub const CONTACT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// The most reads in search of a batch that compaction has left.
-const READS_MAX: usize = 4;
+/// The longest search for a batch that compaction has left. Some clients can't pass a gap without one, but none waits
+/// indefinitely for a response.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// The least bytes of each further read in that search.
+const SEARCH_BYTES: usize = 256 << 10;
 
 /// A position in a partition that this node leads.
 pub struct Cursor {
@@ -155,16 +158,22 @@ impl Cursor {
         self.resume_at.is_some_and(|at| at > deadline_after(Duration::ZERO))
     }
 
-    /// Reads about `bytes`, but at least one entry. After a cancellation, seek again.
-    pub async fn read(&mut self, bytes: usize) -> Result<Read, Refusal> {
+    /// Reads about `bytes`, but at least one batch. After a cancellation, seek again.
+    pub async fn read(&mut self, mut bytes: usize) -> Result<Read, Refusal> {
         let mut read = Read { from: self.position(), runs: Vec::new(), held_bytes: 0 };
-        for _ in 0..READS_MAX {
+        let mut deadline = None;
+        loop {
             let ReadResult { runs, resume_at, .. } = self.throttle.read(&mut self.reader, bytes, ()).await?;
             (read.runs, self.resume_at) = (runs, resume_at);
             read.held_bytes = usize::try_from(self.reader.history_bytes()).unwrap_or(usize::MAX);
-            if !read.runs.is_empty() || self.position() >= self.reader.high_watermark() || self.is_resting() {
+            if !read.runs.is_empty() || self.position() >= self.reader.high_watermark() {
                 break;
             }
+            let now = self.node.clock.now();
+            if now >= *deadline.get_or_insert(now + SEARCH_TIMEOUT) {
+                break;
+            }
+            bytes = bytes.max(SEARCH_BYTES);
         }
         Ok(read)
     }

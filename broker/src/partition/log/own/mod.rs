@@ -8,7 +8,6 @@
 //! are purged.
 
 mod retention;
-pub(super) mod sealed;
 
 use std::{ops::Range, sync::Arc};
 

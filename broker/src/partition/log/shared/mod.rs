@@ -51,22 +51,27 @@ impl SharedLog {
         self.index.watch(self.partition)
     }
 
-    pub(super) async fn read(&self, from: Offset, filter: Option<&Filter>, max_bytes: usize) -> Result<Read, Refusal> {
-        let mut sections = loop {
+    pub(super) async fn refresh(&self) {
+        self.index.refresh().await;
+    }
+
+    pub(super) async fn read(&self, from: Offset, filter: Option<&Filter>, max_bytes: usize, has_gaps: bool) -> Result<Read, Refusal> {
+        let (mut sections, start) = loop {
             if !has_record(from, self.bounds())? {
                 return Ok(Read { runs: Vec::new(), next: Cursor::at(from), history_bytes: 0 });
             }
-            match self.sections_from(from, max_bytes).await {
-                Ok(sections) => break sections,
+            match self.sections_from(from, max_bytes, has_gaps).await {
+                Ok(_) if has_gaps && from < self.bounds().0 => {} // retention may have made the gaps
+                Ok(found) => break found,
                 Err(_) if from < self.bounds().0 => {} // the log start has passed it meanwhile
                 Err(error) => return Err(unreadable(&error)),
             }
         };
         // After a recovery from a lost quorum, a leader can have placeholders and never get the trim that made them.
-        let skips_placeholders = || from >= self.bounds().0 && require_leading(&self.group).is_ok();
+        let skips_placeholders = || from >= self.bounds().0 && (has_gaps || require_leading(&self.group).is_ok());
         let readable = sections.iter().take_while(|section| !section.body.is_empty() || skips_placeholders()).count();
         sections.truncate(readable);
-        let (runs, next_offset) = runs::collect(&sections, from, filter)?;
+        let (runs, next_offset) = runs::collect(&sections, start, filter)?;
         if next_offset == from {
             // A replica that is catching up gets removed sections before it applies the trim that removed them.
             let (log_start, high_watermark) = self.bounds();
@@ -123,10 +128,14 @@ impl SharedLog {
     }
 
     /// Reads consecutive sections from the one that has `offset`: about `max_bytes`, but at least one. `offset` must be
-    /// below the high watermark. Cancel safe.
-    async fn sections_from(&self, offset: Offset, max_bytes: usize) -> Result<Vec<StoredEntry>, ReadError> {
-        let locations = self.index.locations(self.partition, offset).await?;
-        self.fetch(within(&locations, max_bytes), max_bytes).await
+    /// below the high watermark. With `has_gaps`, it leaves out those that are known to be removed, which may be all.
+    /// Also returns the first offset that was not left out. Cancel safe.
+    async fn sections_from(&self, offset: Offset, max_bytes: usize, has_gaps: bool) -> Result<(Vec<StoredEntry>, Offset), ReadError> {
+        let mut locations = self.index.locations(self.partition, offset).await?;
+        let end = locations.last().map_or(offset, Location::next_offset);
+        locations.retain(|location| !(has_gaps && location.is_removed()));
+        let start = locations.first().map_or(end, |first| first.base_offset.max(offset));
+        Ok((self.fetch(within(&locations, max_bytes), max_bytes).await?, start))
     }
 
     /// Reads from the first section with one of `offsets` that may have a record at or after `min_ms`. Also returns the
@@ -139,7 +148,7 @@ impl SharedLog {
     ) -> Result<(Vec<StoredEntry>, Offset), ReadError> {
         let mut locations = self.index.locations(self.partition, offsets.start).await?;
         let next = locations.last().map_or(offsets.end, Location::next_offset);
-        locations.retain(|location| location.base_offset < offsets.end && location.latest_time_ms >= min_ms);
+        locations.retain(|it| it.base_offset < offsets.end && it.latest_time_ms >= min_ms && !it.is_removed());
         let sections = self.fetch(within(&locations, max_bytes), max_bytes).await?;
         let next = sections.len().checked_sub(1).map_or(next, |last| locations[last].next_offset());
         Ok((sections, next))

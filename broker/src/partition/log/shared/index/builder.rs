@@ -8,7 +8,7 @@ use busbar_planted::{Bug, planted};
 use busbar_proto::{LogIndex, LogPosition, Offset, PartitionId};
 use busbar_storage::{Entry, ReadError, ReadMode};
 
-use super::{Progress, SectionIndex, applied_end};
+use super::{Progress, SectionIndex, applied_end, refresh::Refresh};
 use crate::raft::adapter::convert;
 
 /// The tail is stored when it has this many locations, which bounds its memory.
@@ -18,13 +18,13 @@ const TAIL_LOCATIONS: usize = 16 << 10;
 const TAIL_BYTES: u64 = 64 << 20;
 const TAIL_AGE: Duration = Duration::from_secs(30);
 /// The bytes of heads in one read.
-const READ_BYTES: usize = 256 << 10;
+pub(super) const READ_BYTES: usize = 256 << 10;
 /// The delay after the log or the state store has failed.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// After this many failed passes in a row, an entry with an I/O error counts as damaged.
 const IO_ATTEMPTS: u32 = 6;
 
-type Failure = Box<dyn Error + Send + Sync>;
+pub(super) type Failure = Box<dyn Error + Send + Sync>;
 
 /// The entries that one pass could not read. They may never be repaired, so the index goes on without them.
 #[derive(Default)]
@@ -154,14 +154,7 @@ impl Builder {
     fn add(&self, entries: &[Entry], damaged: &[LogIndex]) -> Result<Option<LogIndex>, Failure> {
         let SectionIndex { group, tail, attention, .. } = &*self.index;
         let Some(last) = entries.last() else { return Ok(None) };
-        let mut found: Vec<(PartitionId, Location)> = Vec::new();
-        for entry in entries.iter().filter(|entry| convert::is_normal(entry.kind)) {
-            let (head, index, body) =
-                (SetHead::decode(&entry.payload)?, LogIndex::new(entry.index), entry.payload.len());
-            found.extend(head.ranges().filter_map(|(section, range)| {
-                Some((section.partition, Location::of(section, index, body + range.start..body + range.end, 0)?))
-            }));
-        }
+        let mut found = locations_in(entries)?;
         {
             let machine = group.machine().read();
             // A checkpoint that was installed during this pass does not know which earlier entries were rejected.
@@ -191,12 +184,14 @@ impl Builder {
         locations >= TAIL_LOCATIONS || bytes >= TAIL_BYTES.min(self.index.group.log().segment_bytes() / 2)
     }
 
-    /// Stores the tail whenever it is due. Returns when a reader has found damage, with no write in progress.
+    /// Stores the tail whenever it is due, and runs refreshes. Returns when a reader has found damage, with no write in
+    /// progress.
     async fn store_until_damaged(&self) {
-        let SectionIndex { tail, attention, .. } = &*self.index;
-        let mut purged = None;
+        let SectionIndex { tail, attention, requested_refresh, .. } = &*self.index;
+        let (mut purged, mut refresh) = (None, None::<Refresh>);
         loop {
-            let is_old = tokio::time::timeout(TAIL_AGE, attention.notified()).await.is_err();
+            let is_old = refresh.is_none() && tokio::time::timeout(TAIL_AGE, attention.notified()).await.is_err();
+            let requested = requested_refresh.lock().take();
             let (is_damaged, size) = {
                 let tail = tail.read();
                 (tail.is_damaged(), tail.size())
@@ -204,11 +199,17 @@ impl Builder {
             if is_damaged {
                 return;
             }
-            if (is_old || self.is_due(size))
+            if (is_old || requested.is_some() || self.is_due(size))
                 && let Err(error) = self.store(&mut purged).await
             {
                 tracing::debug!(group = %self.index.group.id(), %error, "can't store the section index; retrying");
                 tokio::time::sleep(RETRY_DELAY).await;
+            }
+            if let Some(current) = requested.or(refresh.take()) {
+                refresh = current.step(&self.index).await.unwrap_or_else(|error| {
+                    tracing::debug!(group = %self.index.group.id(), %error, "can't refresh the section index");
+                    None
+                });
             }
         }
     }
@@ -254,4 +255,16 @@ impl Builder {
             readable.send_if_modified(|known| end > std::mem::replace(known, end.max(*known)) && !readable.is_closed());
         }
     }
+}
+
+/// The sections with records in these heads, including rejected ones.
+pub(super) fn locations_in(heads: &[Entry]) -> Result<Vec<(PartitionId, Location)>, Failure> {
+    let mut found = Vec::new();
+    for entry in heads.iter().filter(|entry| convert::is_normal(entry.kind)) {
+        let (head, index, body) = (SetHead::decode(&entry.payload)?, LogIndex::new(entry.index), entry.payload.len());
+        found.extend(head.ranges().filter_map(|(section, range)| {
+            Some((section.partition, Location::of(section, index, body + range.start..body + range.end, 0)?))
+        }));
+    }
+    Ok(found)
 }

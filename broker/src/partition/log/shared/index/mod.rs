@@ -10,6 +10,7 @@
 //! they have its CRC, or come from a verified entry and begin at its offset.
 
 mod builder;
+mod refresh;
 mod rows;
 mod tail;
 
@@ -18,10 +19,10 @@ use std::{collections::BTreeMap, io, sync::Arc};
 use busbar_machine::partition::{Location, SetMachine};
 use busbar_proto::{LogIndex, Offset, PartitionId};
 use busbar_storage::ReadError;
-use parking_lot::RwLock;
-use tokio::sync::{Notify, watch};
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::{Notify, oneshot, watch};
 
-use self::{builder::Builder, rows::Rows, tail::Tail};
+use self::{builder::Builder, refresh::Refresh, rows::Rows, tail::Tail};
 use crate::{
     env::{StateStore, Tasks},
     partition::log::bounds,
@@ -45,8 +46,9 @@ pub(super) struct SectionIndex {
     progress: watch::Sender<Progress>,
     /// Each partition's high watermark, so that an entry wakes only the readers of its own partitions.
     readable: BTreeMap<PartitionId, watch::Sender<Offset>>,
-    /// Tells the builder that the tail is due to be stored, or that the index is damaged.
+    /// Tells the builder that the tail is due to be stored, that the index is damaged, or of a refresh.
     attention: Notify,
+    requested_refresh: Mutex<Option<Refresh>>,
 }
 
 impl SectionIndex {
@@ -64,6 +66,7 @@ impl SectionIndex {
             progress: watch::Sender::default(),
             readable: partitions.iter().map(|partition| (*partition, watch::Sender::default())).collect(),
             attention: Notify::new(),
+            requested_refresh: Mutex::default(),
         });
         tasks.spawn("index sections", Builder::new(index.clone()).run());
         index
@@ -172,7 +175,24 @@ impl SectionIndex {
         }
     }
 
-    /// Changes when the index is built again, and its byte counts with it.
+    /// Has the builder update the locations of rewritten sections, and waits until it has finished or failed. Cancel
+    /// safe.
+    pub(super) async fn refresh(&self) {
+        if self.wait_until_complete().await.is_err() {
+            return;
+        }
+        let ((done, finished), mut progress) = (oneshot::channel(), self.progress.subscribe());
+        *self.requested_refresh.lock() = Some(Refresh::new(done));
+        self.attention.notify_one();
+        let failed = async { drop(progress.wait_for(|progress| progress.failure.is_some()).await) };
+        tokio::select! {
+            biased;
+            _ = finished => {}
+            () = failed => {}
+        }
+    }
+
+    /// Changes when the index is built again or refreshed, and its byte counts with it.
     pub(super) fn generation(&self) -> u64 {
         self.tail.read().generation()
     }

@@ -7,7 +7,7 @@
 //! Invariant: a manifest is written atomically with the blocks that lead up to it. So the index can continue from any
 //! manifest, once everything after it is deleted.
 
-use std::{ops::RangeInclusive, sync::Arc};
+use std::{ops::{Range, RangeInclusive}, sync::Arc};
 
 use busbar_machine::partition::{Location, Manifest};
 use busbar_proto::{GroupId, LogIndex, Offset, PartitionId};
@@ -36,6 +36,23 @@ impl Rows {
     pub(super) async fn block(&self, partition: PartitionId, offset: Offset) -> Result<Vec<Location>, StateError> {
         let row = self.first_value(self.block_keys(partition, offset.get() + 1..=u64::MAX)).await?;
         Ok(row.and_then(|row| Location::decode_block(&row).ok()).unwrap_or_default())
+    }
+
+    /// The blocks whose last record has one of `offsets`, except for damaged ones.
+    pub(super) async fn blocks(&self, partition: PartitionId, offsets: Range<Offset>) -> Result<Vec<Vec<Location>>, StateError> {
+        if offsets.is_empty() {
+            return Ok(Vec::new());
+        }
+        let keys = self.block_keys(partition, offsets.start.get() + 1..=offsets.end.get());
+        self.run(move |store| {
+            let mut blocks = Vec::new();
+            store.visit(keys, &mut |_, row| {
+                blocks.extend(Location::decode_block(row).ok());
+                true
+            })?;
+            Ok(blocks)
+        })
+        .await
     }
 
     /// The newest manifest below the entry `end`, unless it is damaged.

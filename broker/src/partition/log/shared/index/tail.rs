@@ -11,7 +11,7 @@ const LOOKUP_MAX: usize = 1024;
 /// The newest locations of all partitions of a group.
 #[derive(Default)]
 pub(super) struct Tail {
-    /// How often the index was discarded.
+    /// How often the index was discarded, or its bytes were counted again.
     generation: u64,
     is_damaged: bool,
     /// The last indexed entry.
@@ -49,6 +49,12 @@ impl Tail {
     /// Discards everything.
     pub(super) fn clear(&mut self) {
         *self = Self { generation: self.generation + 1, ..Self::default() };
+    }
+
+    /// Forgets what was derived from the stored byte counts.
+    pub(super) fn note_recounted(&mut self) {
+        self.generation += 1;
+        self.partitions.values_mut().for_each(|tail| tail.first_retained = None);
     }
 
     pub(super) fn generation(&self) -> u64 {

@@ -1,0 +1,67 @@
+//! The replicas' agreement on which tombstones may be removed. Each replica reports its result for each partition to the
+//! leader, and the leader writes the horizons that hold for all of them to the log.
+
+use std::collections::BTreeMap;
+
+use busbar_machine::partition::{Slot, TombstoneHorizon};
+use busbar_proto::NodeId;
+
+use super::{CompactionOptions, Compactor};
+use crate::env::clock::FUTURE_MS;
+
+/// How far one replica has compacted. A partition that is not listed keeps its tombstones.
+pub type TombstoneReport = BTreeMap<Slot, TombstoneHorizon>;
+
+impl Compactor {
+    /// The leader and this replica's report for it. `None` on the leader itself, and while either is unknown.
+    pub fn tombstone_report(&self) -> Option<(NodeId, TombstoneReport)> {
+        let leader = self.group.leadership();
+        let leader = leader.leader.filter(|_| !leader.is_self)?;
+        let report = self.current_state().report.clone();
+        (!report.is_empty()).then_some((leader, report))
+    }
+
+    /// Records another replica's report.
+    pub fn record_tombstone_report(&self, node: NodeId, report: &TombstoneReport) {
+        // Normalize it like agreed horizons, sorted and within bounds, whatever the peer sent.
+        let report = report.iter().filter_map(|(slot, it)| Some((*slot, TombstoneHorizon::merge([it], 0)?))).collect();
+        let members_at = self.group.members_at();
+        self.state.lock().peer_reports.insert(node, (members_at, report));
+    }
+
+    /// On the leader, the horizons to propose, by ascending partition: each that holds for all members, if it frees
+    /// tombstones and the previous one has been fully processed. They are stamped with `stamp_ms`, and the previous
+    /// one's age is measured at `now_ms`.
+    pub fn next_horizons(
+        &self,
+        options: &CompactionOptions,
+        now_ms: i64,
+        stamp_ms: i64,
+    ) -> Vec<(Slot, TombstoneHorizon)> {
+        if !self.group.leadership().is_self {
+            self.state.lock().peer_reports.clear();
+            return Vec::new();
+        }
+        let (voters, learners) = self.group.members();
+        let state = self.current_state();
+        let (own, members_at) = (self.group.node(), self.group.members_at());
+        let peer_report =
+            |node: &NodeId| state.peer_reports.get(node).filter(|(at, _)| *at == members_at).map(|(_, report)| report);
+        let report_of = |node: &NodeId| if *node == own { Some(&state.report) } else { peer_report(node) };
+        let set = self.group.machine().read();
+        let next = set.partitions().filter_map(|(slot, machine)| {
+            let before = machine.tombstone_horizon();
+            // A time in the future would keep all tombstones until then.
+            if before.stamped_ms.saturating_sub(stamp_ms) > FUTURE_MS {
+                return Some((slot, TombstoneHorizon { stamped_ms: stamp_ms, ..before.clone() }));
+            }
+            let reports = voters.iter().chain(&learners).map(|node| report_of(node)?.get(&slot));
+            let agreed = TombstoneHorizon::merge(reports.collect::<Option<Vec<_>>>()?, stamp_ms)?;
+            let findings = &state.scanned.get(&slot)?.findings;
+            let is_done = before.retention_passed(now_ms, options.delete_retention_ms) && !findings.is_pending();
+            let is_valid = (before.offset..=machine.next_offset()).contains(&agreed.offset);
+            (is_done && is_valid && findings.covers_more(&agreed, before)).then_some((slot, agreed))
+        });
+        next.collect()
+    }
+}

@@ -1,0 +1,105 @@
+//! One pass of compaction over a group's log. Each partition has its own keys, and all share one memory limit. Does no
+//! I/O, but blocks while it decompresses batches.
+
+use std::collections::BTreeMap;
+
+use busbar_machine::partition::{
+    EntryHead, Slot, TombstoneHorizon,
+    compaction::{self, CompactionFilter, Findings, KeyedEntry, NewestKeys},
+};
+use busbar_proto::Offset;
+
+use super::{CompactionError, CompactionOptions};
+use crate::partition::log::{ScannedEntry, entry::OpenSection};
+
+/// What a run has learned about one partition.
+#[derive(Debug, Default)]
+pub(super) struct Scanned {
+    /// The offset after its last record in the range. Not the log's mark: that can be too high, and later records would
+    /// count as scanned.
+    pub(super) end: Offset,
+    pub(super) findings: Findings,
+}
+
+/// The keys that one pass decides on.
+pub(super) struct Candidates {
+    /// Each partition's keys, and its [`Scanned::end`].
+    partitions: BTreeMap<Slot, (NewestKeys, Offset)>,
+    spare_bytes: usize,
+    /// The first entry of the next pass's candidates, if there is one.
+    pub(super) next: Option<u64>,
+}
+
+impl Candidates {
+    pub(super) fn within(memory_bytes: usize) -> Self {
+        Self { partitions: BTreeMap::new(), spare_bytes: memory_bytes.max(1), next: None }
+    }
+
+    /// Adds the next entry of the range.
+    pub(super) fn add(&mut self, (index, sections): ScannedEntry) -> Result<(), CompactionError> {
+        if self.next.is_none() && self.spare_bytes == 0 {
+            self.next = Some(index.get());
+        }
+        for OpenSection { slot, head, body } in sections.ok_or(CompactionError::Entry(index))? {
+            let EntryHead::Batches { batches, .. } = &head else { continue };
+            let entry = KeyedEntry::new(batches, &body).ok_or(CompactionError::Entry(index))?;
+            let (keys, end) = self.partitions.entry(slot).or_default();
+            let bytes_before = keys.memory_bytes();
+            match self.next {
+                None => keys.insert(&entry),
+                Some(_) => keys.update(&entry),
+            }
+            self.spare_bytes = self.spare_bytes.saturating_sub(keys.memory_bytes() - bytes_before);
+            *end = head.end_offset().unwrap_or_default().max(*end);
+        }
+        Ok(())
+    }
+
+    /// The filters for these candidates. They take the findings of earlier passes, until [`Filters::finish`].
+    pub(super) fn into_filters(
+        self,
+        scanned: &mut BTreeMap<Slot, Scanned>,
+        horizons: &BTreeMap<Slot, TombstoneHorizon>,
+        options: &CompactionOptions,
+        now_ms: i64,
+    ) -> Filters {
+        let mut filters = BTreeMap::new();
+        for (slot, (keys, end)) in self.partitions {
+            let (known, horizon) = (scanned.entry(slot).or_default(), horizons.get(&slot).cloned().unwrap_or_default());
+            known.end = known.end.max(end);
+            let retention_passed = horizon.retention_passed(now_ms, options.delete_retention_ms);
+            let filter = CompactionFilter::new(keys, horizon, retention_passed, std::mem::take(&mut known.findings));
+            let kept_end = options.keeps_last_record.then_some(known.end);
+            filters.insert(slot, filter.thinning(options.thins).keeping_record_before(kept_end));
+        }
+        Filters(filters)
+    }
+}
+
+/// The filter of each partition that has records in the pass.
+pub(super) struct Filters(BTreeMap<Slot, CompactionFilter>);
+
+impl Filters {
+    /// Compacts the sections of an entry whose body has `body_bytes`. Returns whether one has changed.
+    pub(super) fn compact(&mut self, sections: Option<Vec<&mut OpenSection>>, body_bytes: usize) -> bool {
+        let Some(sections) = sections else {
+            self.0.values_mut().for_each(CompactionFilter::mark_unknown);
+            return false;
+        };
+        let (mut spare, mut is_changed) = (compaction::growth_max(body_bytes), false);
+        for section in sections {
+            let Some(filter) = self.0.get_mut(&section.slot) else { continue };
+            if let Some((head, body)) = filter.compact_within(&section.head, &section.body, &mut spare) {
+                (section.head, section.body, is_changed) = (head, body, true);
+            }
+        }
+        is_changed
+    }
+
+    /// Returns the findings and frees the keys.
+    pub(super) fn finish(&mut self, scanned: &mut BTreeMap<Slot, Scanned>) {
+        for (slot, filter) in std::mem::take(&mut self.0) {
+            scanned.entry(slot).or_default().findings = filter.into_findings();
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Updates the stored locations after compaction has moved, shrunk or removed sections. Until then a reader takes such a
+//! section from its whole entry, and a partition's size is too high. The index stays in use meanwhile.
+//!
+//! It goes from the newest manifest to the oldest, and counts each partition's bytes backwards. So the tail stays valid,
+//! and the counts still ascend if it stops half-way.
+//!
+//! Invariant: a location keeps its entry and its offsets, and so a block keeps its key.
+
+use std::{collections::BTreeMap, ops::Range};
+
+use busbar_machine::partition::{Location, Manifest};
+use busbar_proto::{LogIndex, Offset, PartitionId};
+use busbar_storage::{ReadError, ReadMode};
+use tokio::sync::oneshot;
+
+use super::{
+    SectionIndex,
+    builder::{Failure, READ_BYTES, locations_in},
+    tail::Unstored,
+};
+
+/// A refresh in progress.
+pub(super) struct Refresh {
+    /// The blocks of the manifests below this entry remain.
+    end: LogIndex,
+    /// Dropping it tells the caller.
+    _done: oneshot::Sender<()>,
+}
+
+impl Refresh {
+    pub(super) fn new(done: oneshot::Sender<()>) -> Self {
+        Self { end: LogIndex::new(u64::MAX), _done: done }
+    }
+
+    /// Updates the blocks of one manifest. Returns `None` after the last.
+    pub(super) async fn step(self, index: &SectionIndex) -> Result<Option<Self>, Failure> {
+        let Some(newer) = index.rows.manifest_below(self.end).await? else { return Ok(None) };
+        let (end, mut older) = (newer.at.index, index.rows.manifest_below(newer.at.index).await?);
+        let first = older.as_ref().map_or(0, |older| older.at.index.next().get());
+        let current = read_locations(index, first..end.next().get()).await?;
+        let (mut changed, mut is_recounted) = (Vec::new(), false);
+        for &(partition, last) in &newer.ends {
+            let before = older.as_mut().and_then(|older| older.ends.iter_mut().find(|(it, _)| *it == partition));
+            let offsets = before.as_ref().map_or(Offset::ZERO, |(_, it)| it.next_offset)..last.next_offset;
+            let mut bytes = last.bytes;
+            for stored in index.rows.blocks(partition, offsets).await?.into_iter().rev() {
+                let mut block = stored.clone();
+                for location in block.iter_mut().rev() {
+                    let offsets = (location.base_offset, location.record_count);
+                    let found = current.get(&(partition, location.index));
+                    let found = *found.filter(|it| (it.base_offset, it.record_count) == offsets).unwrap_or(&*location);
+                    bytes = bytes.saturating_sub(found.bytes.into());
+                    *location = Location { bytes_before: bytes, ..found };
+                }
+                changed.extend((block != stored).then_some((partition, block)));
+            }
+            is_recounted |= before.is_some_and(|(_, it)| std::mem::replace(&mut it.bytes, bytes) != bytes);
+        }
+        if is_recounted || !changed.is_empty() {
+            let manifest: Manifest = older.unwrap_or(newer);
+            index.rows.append(Unstored { manifest, blocks: changed }).await?;
+            index.tail.write().note_recounted();
+        }
+        Ok(Some(Self { end, ..self }))
+    }
+}
+
+/// Where the sections of these entries are now. It leaves out purged and damaged entries.
+async fn read_locations(
+    index: &SectionIndex,
+    mut entries: Range<u64>,
+) -> Result<BTreeMap<(PartitionId, LogIndex), Location>, Failure> {
+    let mut found = BTreeMap::new();
+    while !entries.is_empty() {
+        let next = match index.group.log().read(entries.start, entries.end, READ_BYTES, ReadMode::HeadOnly).await {
+            Ok(read) => {
+                found.extend(locations_in(&read)?.into_iter().map(|(partition, it)| ((partition, it.index), it)));
+                entries.start + read.len() as u64
+            }
+            Err(ReadError::Purged { first }) => first,
+            Err(ReadError::Corrupt { .. }) => entries.start,
+            Err(error) => return Err(error.into()),
+        };
+        entries.start = next.max(entries.start + 1);
+        tokio::task::coop::consume_budget().await;
+    }
+    Ok(found)
+}
