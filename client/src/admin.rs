@@ -269,7 +269,7 @@ impl Admin {
     /// keys: see [`Producer`](crate::Producer). Repeating the call is harmless.
     ///
     /// # Errors
-    /// The topic does not exist, is compacted or has more partitions; a limit is reached; a node is not upgraded.
+    /// The topic does not exist or has more partitions; a limit is reached; a node is not upgraded.
     pub async fn grow_topic(&self, name: impl Into<String>, partitions: u32) -> Result<(), ClientError> {
         let call = Call { what: "grow the topic", repeat: Repeat::Unsent, timeout: CHANGE_TIMEOUT };
         growth::grow_topic(&self.cluster, call, &name.into(), partitions, 0).await

@@ -54,7 +54,7 @@ impl Placement {
     /// nodes, and moved in smaller steps.
     ///
     /// # Errors
-    /// Also: a group would have no partition or more than 256, or a compacted topic would share groups.
+    /// Also: a group would have no partition or more than 256.
     pub async fn create_topic(
         &self,
         name: impl Into<String>,

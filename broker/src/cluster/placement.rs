@@ -63,10 +63,10 @@ pub(crate) async fn plan_rebalance(local: &LocalNode, excluded: &Excluded) -> Re
 /// The number of Raft groups in the command that adds `added` partitions: that of `growth`, or the default. `None` =
 /// one for each partition, which needs no feature level.
 pub(crate) async fn raft_groups(local: &LocalNode, config: &TopicConfig, growth: &Growth, added: u32) -> Option<u32> {
-    let may_share =
-        added > local.config.raft.share_above_partitions && growth.assignments.is_empty() && !config.cleanup.compacts();
+    let may_share = added > local.config.raft.share_above_partitions && growth.assignments.is_empty();
+    let level = if config.cleanup.compacts() { FeatureLevel::V5 } else { FeatureLevel::V4 };
     let groups = match growth.raft_groups {
-        None if may_share && reaches_level(local, FeatureLevel::V4).await => {
+        None if may_share && reaches_level(local, level).await => {
             let unreachable = avoided_nodes(local, config.replicas);
             Some(local.catalog.read(|catalog| catalog.nodes().default_raft_groups(added, &unreachable)))
         }
@@ -77,7 +77,7 @@ pub(crate) async fn raft_groups(local: &LocalNode, config: &TopicConfig, growth:
 
 /// Whether the cluster has `level`. Waits briefly unless a node is known to hold the level down, so that the first
 /// topics of a new cluster are like later ones.
-async fn reaches_level(local: &LocalNode, level: FeatureLevel) -> bool {
+pub(crate) async fn reaches_level(local: &LocalNode, level: FeatureLevel) -> bool {
     let ((voters, learners), now) = (local.catalog.group().members(), local.clock.now());
     let holds_level = |node: &NodeId| {
         local.leaders.is_silent(*node, now) || local.leaders.supported_level(*node, now).is_some_and(|max| max < level)

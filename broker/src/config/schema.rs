@@ -155,7 +155,7 @@ schema! {
         /// with thousands of awake replicas waits 1 s at most. 0 disables hibernation.
         hibernate_after_ms: Millis = Millis::new(10_000);
         /// When more partitions than this are created at once, they share a few Raft groups, which makes small
-        /// publishes much cheaper. The partitions of a group move together. Compacted topics never share.
+        /// publishes much cheaper. The partitions of a group move together.
         share_above_partitions: u32 = 8;
     }
 
@@ -244,8 +244,8 @@ schema! {
         /// How long a tombstone is kept after all replicas have removed the older records of its key. A consumer that
         /// takes longer to read from an old record to the end may miss the deletion. Use the same value on all nodes.
         delete_retention_ms: Millis = Millis::new(24 * 3_600_000);
-        /// Whether a topic that a Kafka client has made compacted keeps each partition's last record even if it is a
-        /// tombstone. With false, that key is erased like any other, and applications that wait for the record hang.
+        /// Whether a topic may keep each partition's last record even if it is a tombstone, as Kafka's applications
+        /// expect. With false, that key is erased like any other.
         keep_last_record: bool = true;
     }
 

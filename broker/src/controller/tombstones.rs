@@ -33,11 +33,7 @@ impl TombstoneController {
             for replica in compacted_replicas(&self.node) {
                 let group = replica.group_id();
                 if let Some((leader, report)) = replica.compactor().tombstone_report() {
-                    self.node.links.get(leader, Lane::Control).notify(
-                        group,
-                        0,
-                        Body::Cleaned(report_to_wire(report)),
-                    );
+                    self.node.links.get(leader, Lane::Control).notify(group, 0, Body::Cleaned(report_to_wire(report)));
                 }
                 let options = compaction_options(&self.node, &replica);
                 let (now_ms, stamp_ms) = (tombstone_time_ms(&self.node, &options), self.node.clock.unix_ms());

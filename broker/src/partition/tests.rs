@@ -18,6 +18,7 @@ macro_rules! test_both_layouts {
     };
 }
 
+mod compaction;
 mod log;
 mod records;
 mod shared;

@@ -19,7 +19,7 @@ use super::{
 use crate::cluster::{
     LocalNode,
     local_node::unknown_topic_id,
-    placement::{avoided_nodes, raft_groups, wait_for_racks},
+    placement::{avoided_nodes, raft_groups, reaches_level, wait_for_racks},
 };
 
 /// How long this node waits to apply a change that the catalog's leader has committed.
@@ -68,6 +68,7 @@ impl TopicHandler {
         self.authorize_creation(context, &name, &wanted).await?;
         wait_for_racks(&self.node).await;
         let id = TopicId::from_bytes(rand::random());
+        let wanted = NewTopic { config: self.with_last_record(context, wanted.config).await, ..wanted };
         let NewTopic { partitions, config, properties, assignments, raft_groups } = self.with_groups(wanted).await;
         let command = Command::CreateTopic {
             name: name.as_str().to_owned(),
@@ -110,6 +111,16 @@ impl TopicHandler {
     async fn with_groups(&self, wanted: NewTopic) -> NewTopic {
         let raft_groups = raft_groups(&self.node, &wanted.config, &wanted.growth(), wanted.partitions).await;
         NewTopic { raft_groups, ..wanted }
+    }
+
+    /// Completes the settings of a topic that was not compacted before. Kafka's applications expect a partition's last
+    /// record to stay. Other topics erase it like any tombstone, as release 0.2.0 promised.
+    async fn with_last_record(&self, context: &RequestContext, mut config: TopicConfig) -> TopicConfig {
+        let is_expected = config.cleanup.compacts() && context.protocol == ClientProtocol::Kafka;
+        if is_expected && config.keeps_last_record.is_none() && reaches_level(&self.node, FeatureLevel::V5).await {
+            config.keeps_last_record = Some(true);
+        }
+        config
     }
 
     /// A right that is only implied does not include the choice of nodes, Raft groups or properties.
@@ -324,8 +335,13 @@ impl TopicHandler {
     ) -> Result<Topic, Refusal> {
         for _ in 0..RECONFIGURE_ATTEMPTS_MAX {
             let topic = self.get(context, name, |name| Access::OnTopic(Operation::AlterConfigs, name)).await?;
-            let (config, properties) = change(&topic)?;
-            self.node.catalog.read(|catalog| catalog.topics().check_reconfiguration(&topic, &config, &properties))?;
+            let (mut config, properties) = change(&topic)?;
+            if !topic.config.cleanup.compacts() {
+                config = self.with_last_record(context, config).await;
+            }
+            self.node.catalog.read(|catalog| {
+                catalog.topics().check_reconfiguration(&topic, &config, &properties, catalog.feature_level())
+            })?;
             let changed = Topic { config, properties: properties.clone(), ..topic };
             if is_dry_run {
                 return Ok(changed);

@@ -43,6 +43,8 @@ const SHARED_PARTITIONS: [u32; 3] = [3, 5, 8];
 const SHARED_RETENTION_PERCENT: u64 = 30;
 /// The share of seeds whose topic acknowledges from memory. They have fewer kinds of faults.
 const REPLICATED_PERCENT: u64 = 10;
+/// The share of short runs with a compacted topic. Its log is never purged.
+const COMPACTION_PERCENT: u64 = 20;
 /// The share of seeds with Kafka clients.
 const KAFKA_PERCENT: u64 = 30;
 /// The share of seeds that check availability, of those without policies whose topic acknowledges from disk.
@@ -121,9 +123,9 @@ struct RunArgs {
     /// First check that the cluster keeps serving while this fault lasts [default: by seed]
     #[arg(long, value_enum, value_name = "FAULT", conflicts_with_all = ["policies", "replicated"])]
     availability: Option<LastingFault>,
-    /// Also write a compacted topic, and check each of its replicas
-    #[arg(long)]
-    compaction: bool,
+    /// Also write a compacted topic, and check each of its replicas [default: by seed]
+    #[arg(long, num_args = 0..=1, default_missing_value = "true")]
+    compaction: Option<bool>,
     /// Run with this bug planted; with --seeds, stop when it is found
     #[arg(long, value_parser = bug_named)]
     planted: Option<Bug>,
@@ -159,7 +161,9 @@ impl RunArgs {
             retention_ms: None,
             consumer_records: CONSUMER_RECORDS,
             has_policies: self.policies.unwrap_or(rng.percent(POLICIES_PERCENT)),
-            has_compaction: self.compaction,
+            has_compaction: self
+                .compaction
+                .unwrap_or(self.hours.is_none() && SimRng::new(seed ^ 0xc0a7).percent(COMPACTION_PERCENT)),
             has_kafka: self.kafka.unwrap_or(SimRng::new(seed ^ 0xcafca).percent(KAFKA_PERCENT)),
         };
         if self.hours.is_some() {
@@ -213,7 +217,7 @@ impl RunArgs {
         arguments.extend(self.kafka.map(|kafka| format!("--kafka={kafka}")));
         let fault = self.availability.and_then(|fault| fault.to_possible_value());
         arguments.extend(fault.map(|fault| format!("--availability={}", fault.get_name())));
-        arguments.extend(self.compaction.then(|| "--compaction".to_owned()));
+        arguments.extend(self.compaction.map(|compaction| format!("--compaction={compaction}")));
         arguments.extend(self.only.iter().map(|Only(numbers)| only(numbers)));
         arguments.extend(self.planted.map(|bug| format!("--planted={}", bug.name())));
         arguments

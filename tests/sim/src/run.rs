@@ -289,7 +289,7 @@ impl Run {
         self.world.network.heal();
         self.workload.open(true);
         let (load, healed) = (self.workload.load, self.workload.progress.sent());
-        let partitions = load.partitions + load.targets().len() as u32 + u32::from(load.has_compaction);
+        let partitions = load.partitions + load.targets().len() as u32 + load.compacted_partitions();
         let works = |run: &Self| {
             run.workload.progress.is_everywhere_past(healed) && replicas::are_healthy(&run.world.machines, partitions)
         };

@@ -68,6 +68,13 @@ async fn expired_superseded_and_deleted_records_leave_every_disk() -> anyhow::Re
     let updates = [("a", "secret-4"), ("secret-key", "secret-5"), ("a", "current")];
     store(&client, "compacted", updates.map(|(key, value)| Record::new(value).key(key))).await?;
     store(&client, "compacted", [Record::tombstone("secret-key")]).await?;
+    let shared = TopicOptions { partitions: 2, cleanup: Cleanup::Compact, ..TopicOptions::default() };
+    admin.placement().create_topic("shared", shared, 1).await?;
+    for partition in 0..2 {
+        let records = updates.map(|(key, value)| Record::new(value).key(key)).into_iter();
+        store(&client, "shared", records.chain([Record::tombstone("secret-key")]).map(|it| it.partition(partition)))
+            .await?;
+    }
     admin.delete_topic("deleted").await?;
 
     wait_until_erased(&cluster, "secret-", "current").await?;
@@ -75,6 +82,7 @@ async fn expired_superseded_and_deleted_records_leave_every_disk() -> anyhow::Re
     cluster.restart_all().await?;
     store(&client, "compacted", [Record::new("later").key("b")]).await?;
     ensure!(first_record(&client, "compacted").await? == (2, "current".to_owned()));
+    ensure!(first_record(&client, "shared").await? == (2, "current".to_owned()));
     admin.alter_topic("expiring", TopicChanges { retention_ms: Some(3_600_000), ..TopicChanges::default() }).await?;
     store(&client, "expiring", [Record::new("later")]).await?;
     eventually(LIMIT, "only the new record is served", || async {

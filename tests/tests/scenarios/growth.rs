@@ -47,6 +47,7 @@ async fn the_command_takes_human_units_and_refuses_what_cannot_grow() -> anyhow:
     let created = topic(&cluster, create).await?.success()?.stdout;
     ensure!(created.contains("keeps 10GiB a partition, 7d"), "{created}");
     topic(&cluster, "create prices --replicas 1 --cleanup compact").await?.success()?;
+    ensure!(topic(&cluster, "set prices --partitions 2").await?.success()?.stdout.contains("2 partitions"));
 
     let grown = topic(&cluster, "set orders --partitions 3").await?.success()?;
     ensure!(grown.stdout.contains("3 partitions") && grown.stdout.contains("up to 2MiB"), "{grown:?}");
@@ -57,7 +58,6 @@ async fn the_command_takes_human_units_and_refuses_what_cannot_grow() -> anyhow:
     for (arguments, text) in [
         ("set orders --partitions 2 --retention 1h", "can't shrink"),
         ("set orders --partitions 21 --raft-groups 18", "limits.replicas_max"),
-        ("set prices --partitions 2", "compacted"),
         ("set order --partitions 4", "did you mean 'orders'"),
     ] {
         let refused = topic(&cluster, arguments).await?;

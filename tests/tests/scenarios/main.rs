@@ -44,6 +44,7 @@ mod jwt;
 mod kafka_access;
 mod kafka_admin;
 mod kafka_applications;
+mod kafka_compaction;
 mod kafka_groups;
 mod kafka_hostile;
 mod kafka_records;

@@ -75,7 +75,6 @@ async fn a_shared_topic_is_described_grown_moved_and_drained() -> anyhow::Result
     for (arguments, text) in [
         ("create t --partitions 4 --raft-groups 5", "ask for 1 to 4"),
         ("create t --partitions 600 --raft-groups 2", "ask for 3 to 600"),
-        ("create t --partitions 4 --raft-groups 2 --cleanup compact", "compacted"),
     ] {
         let refused = busbar(&cluster, &format!("topic {arguments}")).await?;
         ensure!(refused.code == Some(1) && refused.stderr.contains(text), "{arguments}: {refused:?}");

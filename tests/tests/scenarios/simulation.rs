@@ -62,11 +62,13 @@ fn soak_availability_under_many_seeds() {
 
 #[test]
 fn compaction_loses_no_newest_record_and_restores_no_deleted_key() {
-    let timelines =
-        [1, 2, 3, 4, 5, 7].map(|seed| simulate(&format!("--seed {seed} --seconds 20 --compaction"))).concat();
-    let replicas = || timelines.lines().filter(|line| line.contains("compacted on node"));
-    let has_both = |line: &str| !line.contains(" 0 thinned") && !line.contains(" 0 keys gone");
-    assert!(replicas().count() >= 18 && replicas().any(has_both), "{timelines}");
+    for (seeds, shared, least) in [([1, 2, 3], false, 9), ([4, 5, 7], true, 27)] {
+        let run = |seed| simulate(&format!("--seed {seed} --seconds 20 --compaction --shared={shared}"));
+        let timelines = seeds.map(run).concat();
+        let replicas = || timelines.lines().filter(|line| line.contains("compacted on node"));
+        let has_both = |line: &str| !line.contains(" 0 thinned") && !line.contains(" 0 keys gone");
+        assert!(replicas().count() >= least && replicas().any(has_both), "{timelines}");
+    }
 }
 
 #[test]

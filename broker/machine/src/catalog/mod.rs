@@ -253,7 +253,7 @@ impl Catalog {
             Command::AlterTopic { name, id, number, change } => {
                 topics.alter(&name, id, number, change, self.feature_level)
             }
-            Command::ReconfigureTopic(wanted) => topics.reconfigure(wanted),
+            Command::ReconfigureTopic(wanted) => topics.reconfigure(wanted, self.feature_level),
             Command::MovePartition { topic, partition, to } => {
                 placement.move_set(topics.require(&topic)?.group_of(partition)?, to, nodes, topics)
             }

@@ -46,7 +46,7 @@ impl Catalog {
         unreachable: &[NodeId],
         node_replicas_max: u32,
     ) -> Result<(), Refusal> {
-        self.topics.check_growth(topic, growth.partitions)?;
+        self.topics.check_growth(topic, growth.partitions, self.feature_level)?;
         self.nodes.replicas_for(&topic.name, topic.config.replicas, unreachable)?;
         self.check_new_sets(topic, growth, unreachable, Some(node_replicas_max))
     }
@@ -243,7 +243,7 @@ impl Catalog {
     ) -> Result<(), Refusal> {
         let eligible = self.nodes.eligible(unreachable);
         topic.check_assignments(growth, &eligible)?;
-        let more = u64::from(topic.check_raft_groups(growth)?) * u64::from(topic.config.replicas);
+        let more = u64::from(topic.check_raft_groups(growth, self.feature_level)?) * u64::from(topic.config.replicas);
         node_replicas_max.map_or(Ok(()), |max| Load::new(self, eligible).check_room(&topic.name, more, max))
     }
 

@@ -128,7 +128,7 @@ impl Catalog {
         ensure(stored.entity_configs.is_valid(), "entity configs", "out of order, or empty")?;
         let nodes = Nodes::restore(stored.next_node_id, stored.nodes, stored.removed_nodes)?;
         let mut topics = Topics::restore(stored.topics, stored.deleted_topics)?;
-        stored.partitions.iter().try_for_each(|set| set.check_restored(&nodes, &topics))?;
+        stored.partitions.iter().try_for_each(|set| set.check_restored(&nodes, &topics, stored.feature_level))?;
         let placement = Placement::restore(stored.next_group_id, stored.partitions, stored.rebalance)?;
         topics.restore_partitions(placement.sets())?;
         Ok(Self {

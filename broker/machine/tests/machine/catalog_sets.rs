@@ -146,7 +146,7 @@ fn an_impossible_number_of_groups_is_refused() {
 }
 
 #[test]
-fn a_topic_with_a_shared_group_never_becomes_compacted() {
+fn a_topic_with_a_shared_group_becomes_compacted_from_level_5() {
     let compact = |catalog: &Catalog| {
         let config = TopicConfig { cleanup: Cleanup::Compact, ..orders(catalog).config };
         let (name, properties) = ("orders".into(), Default::default());
@@ -155,7 +155,29 @@ fn a_topic_with_a_shared_group_never_becomes_compacted() {
     let (mut shared, mut unshared) = (with_orders(3, 4, 3), with_orders(3, 3, 3));
     let command = compact(&shared);
     assert!(refusal(&mut shared, command.clone()).message.contains("share Raft groups"));
-    assert_eq!(unshared.apply(command), Outcome::TopicAltered { id: ORDERS, changes: 1 });
+    assert_eq!(unshared.apply(command.clone()), Outcome::TopicAltered { id: ORDERS, changes: 1 });
+
+    let raise = Command::RaiseFeatureLevel { level: FeatureLevel::V5, nodes: nodes(&[1, 2, 3]) };
+    for command in [raise, grow(5, None), command, grow(9, Some(2))] {
+        let _ = shared.apply(command).into_result().unwrap();
+    }
+    assert_eq!((orders(&shared).config.cleanup, orders(&shared).partition_count()), (Cleanup::Compact, 9));
+    assert_eq!(Catalog::decode(&shared.encode()).unwrap(), shared);
+
+    let config = TopicConfig { cleanup: Cleanup::Delete, keeps_last_record: Some(true), ..orders(&shared).config };
+    let (name, properties) = ("orders".into(), Default::default());
+    let undo = Command::ReconfigureTopic(Reconfiguration {
+        name,
+        id: ORDERS,
+        number: 2,
+        after_changes: 1,
+        config,
+        properties,
+    });
+    assert_eq!(undo.required_level(), FeatureLevel::V5);
+    let _ = shared.apply(undo).into_result().unwrap();
+    assert!(orders(&shared).config.may_have_gaps(), "followers must still read past the removed records");
+    assert!(String::from_utf8_lossy(&shared.encode()).contains(r#""keeps_last_record":true,"was_compacted":true"#));
 }
 
 #[test]

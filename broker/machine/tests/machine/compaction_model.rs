@@ -142,9 +142,9 @@ impl Replica {
         let mut findings = Findings::default();
         let (mut from, mut left) = (0, crash.unwrap_or(usize::MAX));
         while from < end {
-            let mut newest = NewestKeys::within(keys * 56);
+            let mut newest = NewestKeys::default();
             let mut to = from;
-            while to < end && !newest.is_full() {
+            while to < end && newest.len() < keys.max(1) {
                 keyed(&self.entries[to], |entry| newest.insert(entry));
                 to += 1;
             }

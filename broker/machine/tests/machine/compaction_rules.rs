@@ -37,7 +37,7 @@ fn log(entries: &[&[&str]]) -> Vec<(EntryHead, Vec<u8>)> {
 }
 
 fn filter_for(log: &[(EntryHead, Vec<u8>)], horizon: TombstoneHorizon, retention_passed: bool) -> CompactionFilter {
-    let mut keys = NewestKeys::within(1 << 20);
+    let mut keys = NewestKeys::default();
     log.iter().for_each(|(head, body)| keys.insert(&KeyedEntry::new(batches(head), body).unwrap()));
     CompactionFilter::new(keys, horizon, retention_passed, Findings::default())
 }
@@ -121,7 +121,7 @@ fn unknown_keys_keep_their_batch_and_every_tombstone() {
     let mut filter = filter_for(&mismatched, TombstoneHorizon::default(), true);
     assert_eq!(left(&mismatched, &mut filter), [0, 2]);
     assert_eq!(filter.into_findings().report(Offset::new(3)), None);
-    let mut filter = CompactionFilter::idle();
+    let mut filter = filter_for(&[], TombstoneHorizon::default(), false);
     filter.mark_unknown();
     assert_eq!(filter.into_findings().report(Offset::new(3)), None);
     assert!(KeyedEntry::new(&[], b"more than there should be").is_none());

@@ -55,7 +55,7 @@ fn left(updates: &[u32], batch_records: usize) -> f64 {
         let body = [&[0], &digest[..]].concat();
         entries.push((EntryHead::Batches { epoch: Term::new(1), stamped_ms: 0, batches }, body));
     }
-    let mut newest = NewestKeys::within(64 << 20);
+    let mut newest = NewestKeys::default();
     for (head, body) in &entries {
         let EntryHead::Batches { batches, .. } = head else { unreachable!() };
         newest.insert(&KeyedEntry::new(batches, body).unwrap());

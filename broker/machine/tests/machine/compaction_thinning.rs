@@ -67,7 +67,7 @@ fn compact(
     retention_passed: bool,
 ) -> (Option<(EntryHead, Bytes)>, Findings) {
     let (head @ EntryHead::Batches { batches, .. }, body) = entry else { panic!("a head of batches") };
-    let mut keys = NewestKeys::within(LIMIT);
+    let mut keys = NewestKeys::default();
     keys.insert(&KeyedEntry::new(batches, body).unwrap());
     let horizon = TombstoneHorizon { offset: Offset::new(covered), ..TombstoneHorizon::default() };
     let mut filter = CompactionFilter::new(keys, horizon, retention_passed, Findings::default()).thinning(true);

@@ -22,8 +22,8 @@ use busbar_proto::{LogIndex, Offset, PartitionId, Reason, Refusal, Term, filter:
 use busbar_storage::ReadError;
 use tokio::sync::watch;
 
-pub(super) use self::sealed::{ScannedEntry, SealedRange, first_append_ms};
 pub use self::runs::Run;
+pub(super) use self::sealed::{ScannedEntry, SealedRange, first_append_ms};
 pub(crate) use self::shared::reclaim::{Reclaimer, Retained};
 use self::{own::OwnLog, shared::SharedLog};
 use crate::{

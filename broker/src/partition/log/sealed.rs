@@ -101,7 +101,8 @@ impl<'a> SealedRange<'a> {
             let valid = opened.as_mut().map(|(_, sections)| sections.iter_mut().filter(is_valid).collect());
             let is_changed = change(valid, stored.payload.len().saturating_sub(stored.head_len as usize));
             let (set_size, sections) = opened.filter(|_| is_changed)?;
-            let (heads, bodies): (Vec<_>, Vec<_>) = sections.into_iter().map(|it| ((it.slot, it.head), it.body)).unzip();
+            let (heads, bodies): (Vec<_>, Vec<_>) =
+                sections.into_iter().map(|it| ((it.slot, it.head), it.body)).unzip();
             let new = entry::assemble(set_size, heads, |at, out| out.extend_from_slice(&bodies[at]));
             Some(NewPayload { head_len: new.head_len, payload: new.bytes })
         };

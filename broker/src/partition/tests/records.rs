@@ -8,16 +8,8 @@ use busbar_proto::{
 use busbar_storage::{Eraser, Removal};
 use bytes::Bytes;
 
-use super::{World, batch_at};
+use super::{World, batch_at, compaction::OPTIONS};
 use crate::partition::{PublishResult, Stored, TimedOffset, compactor::CompactionOptions};
-
-const OPTIONS: CompactionOptions = CompactionOptions {
-    dirty_percent: 0,
-    memory_bytes: 1 << 20,
-    bytes_per_second: u64::MAX,
-    delete_retention_ms: 0,
-    thins: true,
-};
 
 fn compacted() -> TopicConfig {
     TopicConfig { cleanup: Cleanup::Compact, ..TopicConfig::default() }

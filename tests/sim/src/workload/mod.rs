@@ -83,6 +83,12 @@ pub struct Load {
 }
 
 impl Load {
+    /// The partitions of the compacted topic. They share a group if those of the main topic do.
+    pub fn compacted_partitions(&self) -> u32 {
+        let count = if self.partitions > self.raft_groups { topics::STATES_PARTITIONS_MAX } else { 1 };
+        if self.has_compaction { count } else { 0 }
+    }
+
     /// Whether the topic acknowledges from memory.
     pub fn is_lazy(&self) -> bool {
         self.durability != Durability::Fsync
@@ -123,7 +129,7 @@ pub struct Workload {
     rng: Arc<Mutex<SimRng>>,
     processes: Arc<AtomicU32>,
     in_flight: Arc<AtomicU64>,
-    ledger: Arc<Mutex<states::Ledger>>,
+    ledgers: Arc<Mutex<[states::Ledger; topics::STATES_PARTITIONS_MAX as usize]>>,
 }
 
 impl Workload {
@@ -141,7 +147,7 @@ impl Workload {
             rng: Arc::new(Mutex::new(rng)),
             processes: Arc::default(),
             in_flight: Arc::default(),
-            ledger: Arc::default(),
+            ledgers: Arc::default(),
         };
         workload.update_nodes(machines);
         workload
@@ -217,8 +223,8 @@ impl Workload {
             target.created(&create(&client, target.name, TopicOptions { partitions: 1, ..options }, 1).await.id);
         }
         if self.load.has_compaction {
-            let options =
-                TopicOptions { partitions: 1, replicas, cleanup: Cleanup::Compact, ..TopicOptions::default() };
+            let partitions = self.load.compacted_partitions();
+            let options = TopicOptions { partitions, replicas, cleanup: Cleanup::Compact, ..TopicOptions::default() };
             STATES.created(&create(&client, STATES.name, options, 1).await.id);
             tokio::spawn(states::write(self.clone()));
         }

@@ -1,5 +1,5 @@
 //! A compacted topic, with one writer that updates and deletes a few keys. The history's checker assumes that records
-//! stay, so this topic has its own oracle: the list of what was written.
+//! stay, so this topic has its own oracle: the list of what was written. All its partitions get the same keys.
 //!
 //! Invariants of each replica: it holds only records that were written, at their offsets. It has the newest record of
 //! each key unless that is a tombstone, and no value that a tombstone has deleted.
@@ -31,7 +31,7 @@ const PRODUCER_ROUNDS: u64 = 30;
 /// A key, and the number of its value unless it is a tombstone.
 type Write = (u64, Option<u64>);
 
-/// What the writer has sent.
+/// What the writer has sent to one partition.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     sent: u64,
@@ -90,8 +90,9 @@ pub(super) async fn write(workload: Workload) {
 async fn write_round(workload: &Workload, rng: &mut SimRng, producer: &Producer) {
     let mut sent = Vec::new();
     for _ in 0..rng.within(ROUND_RECORDS) {
+        let partition = rng.within(0..u64::from(workload.load.compacted_partitions())) as usize;
         let number = {
-            let mut ledger = workload.ledger.lock();
+            let ledger = &mut workload.ledgers.lock()[partition];
             ledger.sent += 1;
             ledger.sent
         };
@@ -102,16 +103,17 @@ async fn write_round(workload: &Workload, rng: &mut SimRng, producer: &Producer)
             Some(number) => Record::new(format!("{number} {filler}")).key(key.to_string()),
             None => Record::tombstone(key.to_string()),
         };
-        sent.extend(producer.send(record).await.map(|delivery| ((key, value), delivery)));
+        let record = record.partition(partition as u32);
+        sent.extend(producer.send(record).await.map(|delivery| (partition, (key, value), delivery)));
     }
-    for (write, delivery) in sent {
+    for (partition, write, delivery) in sent {
         match delivery.await {
             Ok(delivered) => {
-                let other = workload.ledger.lock().acknowledged.insert(delivered.offset, write);
+                let other = workload.ledgers.lock()[partition].acknowledged.insert(delivered.offset, write);
                 assert_eq!(other, None, "offset {} of {} was acknowledged twice", delivered.offset, STATES.name);
             }
             Err(error) if error.has_no_side_effects() => {}
-            Err(_) => drop(workload.ledger.lock().uncertain.insert(write)),
+            Err(_) => drop(workload.ledgers.lock()[partition].uncertain.insert(write)),
         }
     }
 }
@@ -125,7 +127,7 @@ pub async fn check_states(workload: Workload, replica: Arc<Replica>) -> Result<S
     let mut left = String::new();
     for reads_thinned in [false, true] {
         let (records, thinned) = read(&replica, reads_thinned).await.map_err(|error| error.to_string())?;
-        let gone = workload.ledger.lock().check(&records)?;
+        let gone = workload.ledgers.lock()[replica.partition().get() as usize].check(&records)?;
         let (count, end) = (records.len(), replica.bounds().1);
         left = format!("{count} of {end} records, {thinned} thinned batches, {gone} keys gone");
     }

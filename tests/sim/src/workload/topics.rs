@@ -1,7 +1,6 @@
 //! The topics of a run, and the numbers under which the simulator tracks their partitions.
 //!
-//! The partitions of the main topic have their own numbers. Each other topic has one partition, and a number above
-//! those.
+//! The partitions of the main topic have their own numbers. Those of the other topics have higher ones.
 
 use std::sync::{LazyLock, OnceLock};
 
@@ -18,8 +17,9 @@ pub const SPLIT: Target = Target { name: "events.v2", number: PARTITIONS_MAX };
 pub const SHADOW: Target = Target { name: "events.shadow", number: PARTITIONS_MAX + 1 };
 /// The topic that only runs with compaction have.
 pub const STATES: Target = Target { name: "states", number: PARTITIONS_MAX + 2 };
+pub(super) const STATES_PARTITIONS_MAX: u32 = 3;
 /// Stands for all topics that probes create. They get no records.
-const PROBED: Target = Target { name: "probe", number: PARTITIONS_MAX + 3 };
+const PROBED: Target = Target { name: "probe", number: STATES.number + STATES_PARTITIONS_MAX };
 /// The topics that only runs with policies have.
 pub(super) const TARGETS: [Target; 2] = [SPLIT, SHADOW];
 /// The most partitions of the main topic.
@@ -36,7 +36,7 @@ static MAIN_ID: OnceLock<Vec<u8>> = OnceLock::new();
 pub struct Target {
     /// Its name.
     pub name: &'static str,
-    /// The number of its only partition.
+    /// The number of its first partition.
     pub number: u32,
 }
 
@@ -59,7 +59,7 @@ pub fn is_of_probe(replica: &Replica) -> bool {
 pub fn number_of(replica: &Replica) -> u32 {
     let target = TARGET_IDS.lock().iter().copied().find(|(id, _)| *id == replica.topic());
     match target {
-        Some((_, number)) => number,
+        Some((_, number)) => number + replica.partition().get(),
         None if MAIN_ID.get().is_none_or(|id| id[..] == replica.topic().as_bytes()[..]) => replica.partition().get(),
         None => PROBED.number,
     }
@@ -79,7 +79,9 @@ pub fn is_main(number: u32) -> bool {
 pub(super) fn key(number: u32) -> Key {
     static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
         let main = (0..PARTITIONS_MAX).map(|partition| Key::new(TOPIC, partition));
-        main.chain([SPLIT, SHADOW, STATES, PROBED].map(|target| Key::new(target.name, 0))).collect()
+        let states = (0..STATES_PARTITIONS_MAX).map(|partition| Key::new(STATES.name, partition));
+        let first = |target: Target| Key::new(target.name, 0);
+        main.chain(TARGETS.map(first)).chain(states).chain([first(PROBED)]).collect()
     });
     KEYS[number as usize].clone()
 }

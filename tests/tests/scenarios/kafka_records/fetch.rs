@@ -143,11 +143,11 @@ async fn a_consumer_advances_over_batches_that_compaction_has_removed() -> anyho
     for number in 0..20 {
         producer.send(Record::new(number.to_string()).key("same")).await?.await?;
     }
-    // One entry a read, so that the search for a batch gives up.
+    // The first read takes one entry. An empty batch instead of the next record would stop some clients.
     let from = |offset| with_limit(fetch_request([(0, offset)]), 1);
     eventually(LIMIT, "the first batches are removed", || async {
         let part = fetch(&mut connect(&cluster).await?, from(0)).await?;
-        ensure!(batches(&part)?.first().is_some_and(|(header, _)| header.record_count == 0), "{part:?}");
+        ensure!(batches(&part)?.first().is_some_and(|(header, _)| header.base_offset.get() == 19), "{part:?}");
         Ok(())
     })
     .await?;

@@ -13,7 +13,7 @@ use busbar_kafka::{
         delete_topics::{DeletableTopicResult, DeleteTopicState, DeleteTopicsRequest, DeleteTopicsResponse},
     },
 };
-use busbar_machine::catalog::{Access, Growth, NewTopic, Operation, Topic, TopicConfig};
+use busbar_machine::catalog::{Access, FeatureLevel, Growth, NewTopic, Operation, Topic, TopicConfig};
 use busbar_proto::{Reason, Refusal, TopicId, limits};
 
 use super::{
@@ -148,7 +148,9 @@ async fn grow_one(call: &Call, wanted: &CreatePartitionsTopic, validate_only: bo
     };
     let assignments = wanted.assignments.iter().flatten().map(|assignment| nodes(&assignment.broker_ids)).collect();
     let growth = Growth { partitions, assignments, raft_groups: None };
-    let invalid = match (topic.config.cleanup.compacts(), growth.assignments.is_empty()) {
+    let is_too_early =
+        topic.config.cleanup.compacts() && call.broker.catalog().read(|it| it.feature_level()) < FeatureLevel::V5;
+    let invalid = match (is_too_early, growth.assignments.is_empty()) {
         (true, _) => ErrorCode::POLICY_VIOLATION,
         (false, true) => ErrorCode::INVALID_REPLICATION_FACTOR,
         (false, false) => ErrorCode::INVALID_REPLICA_ASSIGNMENT,

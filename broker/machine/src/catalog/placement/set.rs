@@ -14,7 +14,7 @@ use busbar_proto::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    catalog::{Nodes, TopicKind, Topics, ensure, list, refusal},
+    catalog::{FeatureLevel, Nodes, TopicKind, Topics, ensure, list, refusal},
     codec::DecodeError,
 };
 
@@ -134,7 +134,12 @@ impl PartitionSet {
     }
 
     /// Checks a set from a snapshot.
-    pub(in crate::catalog) fn check_restored(&self, nodes: &Nodes, topics: &Topics) -> Result<(), DecodeError> {
+    pub(in crate::catalog) fn check_restored(
+        &self,
+        nodes: &Nodes,
+        topics: &Topics,
+        level: FeatureLevel,
+    ) -> Result<(), DecodeError> {
         let group = self.group;
         for replicas in [Some(&self.replicas), self.moving_to.as_ref()].into_iter().flatten() {
             let distinct: BTreeSet<_> = replicas.iter().collect();
@@ -147,7 +152,8 @@ impl PartitionSet {
         let is_turned = self.moving_to.is_some() && self.move_id > 1;
         ensure(is_turned || !self.first_move_turned, "first move of group", group)?;
         let Some(topic) = topics.by_id(self.topic) else { return ensure(false, "topic of group", group) };
-        let may_share = topic.kind == TopicKind::Records && !topic.config.cleanup.compacts();
+        let may_share =
+            topic.kind == TopicKind::Records && (level >= FeatureLevel::V5 || !topic.config.cleanup.compacts());
         let is_valid = self.shared.is_none_or(|sharing| may_share && sharing.is_valid(self.partition));
         ensure(is_valid, "shared partitions of group", group)
     }

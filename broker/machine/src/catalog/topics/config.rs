@@ -69,6 +69,13 @@ pub struct TopicConfig {
     /// The records' timestamps, and how records age.
     #[serde(default, skip_serializing_if = "is_default")]
     pub times: TimeConfig,
+    /// Whether compaction keeps a partition's last record even if it is a tombstone; `None` until that is chosen, which
+    /// means no.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keeps_last_record: Option<bool>,
+    /// Whether compaction was ever turned off, from feature level 5.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub was_compacted: bool,
 }
 
 impl Default for TopicConfig {
@@ -82,6 +89,8 @@ impl Default for TopicConfig {
             cleanup: Cleanup::Delete,
             delete_retention_ms: None,
             times: TimeConfig::default(),
+            keeps_last_record: None,
+            was_compacted: false,
         }
     }
 }
@@ -126,7 +135,15 @@ impl TopicConfig {
 
     /// Whether a node below feature level 5 could not read these settings, or would refuse them.
     pub fn needs_level_5(&self) -> bool {
-        !is_default(&self.times) || Self::check_batch_limit(self.max_batch_bytes, FeatureLevel::V4).is_err()
+        !is_default(&self.times)
+            || self.keeps_last_record.is_some()
+            || self.was_compacted
+            || Self::check_batch_limit(self.max_batch_bytes, FeatureLevel::V4).is_err()
+    }
+
+    /// Whether compaction may have removed records.
+    pub fn may_have_gaps(&self) -> bool {
+        self.cleanup.compacts() || self.was_compacted
     }
 
     /// The retention limits of the topic's partitions.

@@ -118,17 +118,19 @@ impl Topics {
         topic: &Topic,
         config: &TopicConfig,
         properties: &Properties,
+        level: FeatureLevel,
     ) -> Result<(), Refusal> {
         let (name, before) = (&topic.name, &topic.config);
         let invalid = |fault: &str| Err(refusal(Reason::InvalidArgument, format!("topic '{name}' {fault}")));
         if (config.replicas, config.durability) != (before.replicas, before.durability) {
             return invalid("keeps the replica count and the durability that it was created with");
         }
-        if config.cleanup.compacts() && !topic.earlier_counts.is_empty() {
-            return invalid("has grown and can't be compacted, because a key may have records in two partitions");
-        }
-        if config.cleanup.compacts() && topic.groups().count() < topic.partitions.len() {
-            return invalid("can't be compacted, because its partitions share Raft groups: create a compacted topic");
+        let is_simple = topic.earlier_counts.is_empty() && topic.groups().count() == topic.partitions.len();
+        if config.cleanup.compacts() && !is_simple && level < FeatureLevel::V5 {
+            return invalid(
+                "can be compacted only from feature level 5, because it has grown or its partitions share Raft groups: \
+                 upgrade all nodes",
+            );
         }
         config.validate()?;
         properties::check(self, properties, &topic.properties)
@@ -223,8 +225,8 @@ impl Topics {
     }
 
     /// Like [`Self::check_creation`], for growth to `partitions`.
-    pub(super) fn check_growth(&self, topic: &Topic, partitions: u32) -> Result<(), Refusal> {
-        topic.check_may_grow(partitions)?;
+    pub(super) fn check_growth(&self, topic: &Topic, partitions: u32, level: FeatureLevel) -> Result<(), Refusal> {
+        topic.check_may_grow(partitions, level)?;
         check_partition_count(&topic.name, partitions)?;
         self.check_partitions_left(&topic.name, partitions - topic.partition_count())
     }
@@ -265,7 +267,7 @@ impl Topics {
         Ok(Changed(Outcome::TopicAltered { id, changes: topic.changes.count() }))
     }
 
-    pub(super) fn reconfigure(&mut self, wanted: Reconfiguration) -> Result<Applied, Refusal> {
+    pub(super) fn reconfigure(&mut self, wanted: Reconfiguration, level: FeatureLevel) -> Result<Applied, Refusal> {
         let topic = self.require_user(&wanted.name, Some(wanted.id))?;
         let (id, changes) = (topic.id, topic.changes.count());
         if topic.changes.includes(wanted.number) {
@@ -274,9 +276,12 @@ impl Topics {
         if changes != wanted.after_changes {
             return Ok(Unchanged(Outcome::TopicChangedMeanwhile { changes }));
         }
-        self.check_reconfiguration(topic, &wanted.config, &wanted.properties)?;
+        self.check_reconfiguration(topic, &wanted.config, &wanted.properties, level)?;
+        let is_turned_off =
+            level >= FeatureLevel::V5 && topic.config.cleanup.compacts() && !wanted.config.cleanup.compacts();
+        let config = TopicConfig { was_compacted: topic.config.was_compacted || is_turned_off, ..wanted.config };
         let Some(topic) = self.by_id.get_mut(&id) else { unreachable!("topic {id} was just looked up") };
-        (topic.config, topic.properties) = (wanted.config, wanted.properties);
+        (topic.config, topic.properties) = (config, wanted.properties);
         topic.changes.record(wanted.number);
         Ok(Changed(Outcome::TopicAltered { id, changes: changes + 1 }))
     }

@@ -6,7 +6,7 @@ use busbar_proto::{GroupId, NodeId, PartitionId, Reason, Refusal, TopicId, Topic
 use serde::{Deserialize, Serialize};
 
 use super::{Changes, Properties, TopicConfig};
-use crate::catalog::{count, list, refusal};
+use crate::catalog::{FeatureLevel, count, list, refusal};
 
 /// A topic.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,12 +101,12 @@ impl Topic {
     }
 
     /// Checks the number of Raft groups that `growth` asks for, and returns it.
-    pub(in crate::catalog) fn check_raft_groups(&self, growth: &Growth) -> Result<u32, Refusal> {
+    pub(in crate::catalog) fn check_raft_groups(&self, growth: &Growth, level: FeatureLevel) -> Result<u32, Refusal> {
         let (name, added) = (&self.name, growth.partitions - self.partition_count());
         let Some(groups) = growth.raft_groups.filter(|groups| *groups != added) else { return Ok(added) };
         let fewest = added.div_ceil(PARTITIONS_PER_SET_MAX);
-        let advice = if self.config.cleanup.compacts() {
-            "each partition of a compacted topic needs its own group".to_owned()
+        let advice = if self.config.cleanup.compacts() && level < FeatureLevel::V5 {
+            "below feature level 5, each partition of a compacted topic needs its own group".to_owned()
         } else if !growth.assignments.is_empty() {
             "each partition with assigned replicas needs its own group".to_owned()
         } else if !(fewest..=added).contains(&groups) {
@@ -123,7 +123,7 @@ impl Topic {
         [0].into_iter().chain(self.partition_counts()).is_sorted_by(|before, after| before < after)
     }
 
-    pub(super) fn check_may_grow(&self, partitions: u32) -> Result<(), Refusal> {
+    pub(super) fn check_may_grow(&self, partitions: u32, level: FeatureLevel) -> Result<(), Refusal> {
         let (name, before) = (&self.name, self.partition_count());
         if partitions < before {
             let message = format!(
@@ -132,11 +132,9 @@ impl Topic {
             );
             return Err(refusal(Reason::InvalidArgument, message));
         }
-        if self.config.cleanup.compacts() {
-            let message = format!(
-                "topic '{name}' is compacted and can't grow, because a key's older record would stay in its old \
-                 partition for good: create a topic with more partitions and copy the records there"
-            );
+        if self.config.cleanup.compacts() && level < FeatureLevel::V5 {
+            let message =
+                format!("topic '{name}' is compacted and can grow only from feature level 5: upgrade all nodes");
             return Err(refusal(Reason::FailedPrecondition, message));
         }
         Ok(())

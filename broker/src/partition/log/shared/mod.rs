@@ -55,7 +55,13 @@ impl SharedLog {
         self.index.refresh().await;
     }
 
-    pub(super) async fn read(&self, from: Offset, filter: Option<&Filter>, max_bytes: usize, has_gaps: bool) -> Result<Read, Refusal> {
+    pub(super) async fn read(
+        &self,
+        from: Offset,
+        filter: Option<&Filter>,
+        max_bytes: usize,
+        has_gaps: bool,
+    ) -> Result<Read, Refusal> {
         let (mut sections, start) = loop {
             if !has_record(from, self.bounds())? {
                 return Ok(Read { runs: Vec::new(), next: Cursor::at(from), history_bytes: 0 });
@@ -130,7 +136,12 @@ impl SharedLog {
     /// Reads consecutive sections from the one that has `offset`: about `max_bytes`, but at least one. `offset` must be
     /// below the high watermark. With `has_gaps`, it leaves out those that are known to be removed, which may be all.
     /// Also returns the first offset that was not left out. Cancel safe.
-    async fn sections_from(&self, offset: Offset, max_bytes: usize, has_gaps: bool) -> Result<(Vec<StoredEntry>, Offset), ReadError> {
+    async fn sections_from(
+        &self,
+        offset: Offset,
+        max_bytes: usize,
+        has_gaps: bool,
+    ) -> Result<(Vec<StoredEntry>, Offset), ReadError> {
         let mut locations = self.index.locations(self.partition, offset).await?;
         let end = locations.last().map_or(offset, Location::next_offset);
         locations.retain(|location| !(has_gaps && location.is_removed()));

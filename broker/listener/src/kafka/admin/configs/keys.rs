@@ -5,6 +5,7 @@ use busbar_machine::catalog::{Durability, TopicConfig};
 
 pub(super) const CLEANUP_POLICY: &str = "cleanup.policy";
 pub(super) const DELETE_RETENTION_MS: &str = "delete.retention.ms";
+pub(super) const KEEP_LAST_RECORD: &str = "busbar.keep.last.record";
 pub(super) const MAX_COMPACTION_LAG_MS: &str = "max.compaction.lag.ms";
 pub(super) const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
 pub(super) const MIN_COMPACTION_LAG_MS: &str = "min.compaction.lag.ms";
@@ -148,6 +149,7 @@ macro_rules! keys {
 }
 
 keys! {
+    KEEP_LAST_RECORD, "", Boolean, "false", Applied, "whether compaction keeps a partition's last tombstone";
     RETENTION_BY, "", Text(&["append_time", RECORD_TIME]), "append_time", Applied, "the time from which a record ages";
     CLEANUP_POLICY, "log.cleanup.policy", List, "delete", Applied, "whether retention, compaction or both apply";
     "compression.gzip.level", "compression.gzip.level", Int(-1), "-1", Ignored, AS_PRODUCED;

@@ -10,7 +10,7 @@ use busbar_proto::{Reason, Refusal, limits};
 use super::{
     Entry, Source,
     keys::{
-        CLEANUP_POLICY, DELETE_RETENTION_MS, KEYS, Key, Kind, LOG_APPEND_TIME, MAX_COMPACTION_LAG_MS,
+        CLEANUP_POLICY, DELETE_RETENTION_MS, KEEP_LAST_RECORD, KEYS, Key, Kind, LOG_APPEND_TIME, MAX_COMPACTION_LAG_MS,
         MAX_MESSAGE_BYTES, MIN_COMPACTION_LAG_MS, RECORD_TIME, RETENTION_BY, RETENTION_BYTES, RETENTION_MS, Support,
         TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_BEFORE_MAX_MS, TIMESTAMP_TYPE, items,
     },
@@ -155,6 +155,11 @@ impl<'a> TopicConfigs<'a> {
             max_batch_bytes: batch_bytes.unwrap_or(limits::BATCH_BYTES_DEFAULT),
             delete_retention_ms: number(DELETE_RETENTION_MS),
             times,
+            keeps_last_record: self
+                .overrides
+                .get(KEEP_LAST_RECORD)
+                .map(|it| it == "true")
+                .or(self.base.keeps_last_record),
             ..self.base
         };
         config.validate()?;
@@ -190,7 +195,7 @@ impl<'a> TopicConfigs<'a> {
             note: "the configs of this topic whose values are not in force",
             ..Entry::read_only(IGNORED_CONFIGS, Kind::List, Some(names))
         });
-        let keys = KEYS.iter().filter(|key| key.name != RETENTION_BY || self.overrides.contains_key(key.name));
+        let keys = KEYS.iter().filter(|key| !key.name.starts_with("busbar.") || self.overrides.contains_key(key.name));
         ignored.into_iter().chain(keys.map(|key| {
             let (set, default) = (self.overrides.get(key.name), key.default(self.node, &self.base));
             Entry {

@@ -7,7 +7,10 @@
 //! Invariant: a manifest is written atomically with the blocks that lead up to it. So the index can continue from any
 //! manifest, once everything after it is deleted.
 
-use std::{ops::{Range, RangeInclusive}, sync::Arc};
+use std::{
+    ops::{Range, RangeInclusive},
+    sync::Arc,
+};
 
 use busbar_machine::partition::{Location, Manifest};
 use busbar_proto::{GroupId, LogIndex, Offset, PartitionId};
@@ -39,7 +42,11 @@ impl Rows {
     }
 
     /// The blocks whose last record has one of `offsets`, except for damaged ones.
-    pub(super) async fn blocks(&self, partition: PartitionId, offsets: Range<Offset>) -> Result<Vec<Vec<Location>>, StateError> {
+    pub(super) async fn blocks(
+        &self,
+        partition: PartitionId,
+        offsets: Range<Offset>,
+    ) -> Result<Vec<Vec<Location>>, StateError> {
         if offsets.is_empty() {
             return Ok(Vec::new());
         }
