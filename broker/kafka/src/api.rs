@@ -157,6 +157,7 @@ apis! {
         [0..=0] flexible[0..],
     55 DescribeQuorum(DescribeQuorumRequest, DescribeQuorumResponse) [0..=2] flexible[0..],
     60 DescribeCluster(DescribeClusterRequest, DescribeClusterResponse) [0..=2] flexible[0..],
+    61 DescribeProducers(DescribeProducersRequest, DescribeProducersResponse) [0..=0] flexible[0..],
     68 ConsumerGroupHeartbeat(ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse) [0..=1] flexible[0..],
     69 ConsumerGroupDescribe(ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse) [0..=1] flexible[0..],
     74 ListConfigResources(ListConfigResourcesRequest, ListConfigResourcesResponse) [0..=1] flexible[0..],

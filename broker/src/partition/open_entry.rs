@@ -72,7 +72,7 @@ impl OpenEntry {
         &mut self,
         sequencer: &mut Sequencer,
         publish: Publish,
-        (now_ms, replaced_by): (i64, Option<ProducerEpoch>),
+        (now_ms, replaced_by, is_new_leader): (i64, Option<ProducerEpoch>, bool),
         in_flight: &mut VecDeque<InFlight>,
     ) {
         let Publish {
@@ -91,7 +91,12 @@ impl OpenEntry {
             let message = "the publish's deadline passed before it was stored";
             return respond(Err(Refusal::new(Reason::DeadlineExceeded, message)));
         }
-        if let Some(Err(refusal)) = precondition.map(|precondition| precondition.check(&header, now_ms)) {
+        let resumes = precondition.is_some() && sequencer.would_resume(&header);
+        let checked = precondition.map(|precondition| {
+            precondition.check(&header, now_ms)?;
+            if resumes { precondition.check_resume(&header, is_new_leader) } else { Ok(()) }
+        });
+        if let Some(Err(refusal)) = checked {
             return respond(Err(refusal));
         }
         let append_time_ms = stamps_time.then_some(now_ms);
@@ -103,7 +108,7 @@ impl OpenEntry {
         };
         let length = |bytes: &Bytes| u32::try_from(bytes.len()).unwrap_or(u32::MAX);
         let envelope = EnvelopeLengths { digest_bytes: length(&digest), key_bytes: length(&keys) };
-        match sequencer.admit_unless(&header, envelope, replaced_by) {
+        match sequencer.admit_unless(&header, envelope, replaced_by, resumes) {
             Admission::Accept { base_offset } => {
                 self.body_bytes += batch.len() + digest.len() + keys.len();
                 self.batch_bytes += batch.len();

@@ -43,6 +43,9 @@ use crate::{
 /// A partition without progress is declared stalled after one to two of these intervals.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A leader that follows another counts as new for this long. By then, clients have given up their requests to that one.
+const NEW_LEADER_MS: u64 = 30_000;
+
 /// Where a batch is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stored {
@@ -65,6 +68,13 @@ pub trait Precondition: Send + Sync {
     /// # Errors
     /// The response to the publish, which is then not stored.
     fn check(&self, header: &BatchHeader, now_ms: i64) -> Result<(), Refusal>;
+
+    /// Runs next if the batch has a sequence above 0 and its producer is unknown. Without a precondition that is a gap.
+    /// If the partition `has_new_leader`, an earlier batch may be in flight to the one before.
+    ///
+    /// # Errors
+    /// As [`Self::check`].
+    fn check_resume(&self, header: &BatchHeader, has_new_leader: bool) -> Result<(), Refusal>;
 }
 
 /// A verified and admitted batch, queued for the sequencer.
@@ -111,6 +121,8 @@ impl InFlight {
 /// The leader's speculative state for one term.
 struct Speculation {
     term: Term,
+    /// When it began, in milliseconds since the Unix epoch.
+    since_ms: i64,
     /// The group's mark after the entries in flight.
     mark: u64,
     /// The partitions that have had a publish. The others have nothing in flight.
@@ -242,7 +254,12 @@ impl SequencerTask {
         // Entries of an earlier term must be resolved before offsets are stamped again.
         let ready = in_flight.is_empty() && self.group.machine().applied().at.term == term;
         *role = if ready {
-            Role::Leading(Speculation { term, mark: self.group.mark(), sequencers: BTreeMap::new() })
+            Role::Leading(Speculation {
+                term,
+                since_ms: self.clock.unix_ms(),
+                mark: self.group.mark(),
+                sequencers: BTreeMap::new(),
+            })
         } else if in_flight.is_empty() {
             Role::Preparing
         } else {
@@ -258,11 +275,12 @@ impl SequencerTask {
         in_flight: &mut VecDeque<InFlight>,
         leadership: &LeadershipWatch,
     ) -> Option<Publish> {
-        let Role::Leading(Speculation { term, mark, sequencers }) = role else {
+        let Role::Leading(Speculation { term, since_ms, mark, sequencers }) = role else {
             (first.respond)(Err(not_leader(leadership.current())));
             return None;
         };
         let (term, now_ms) = (*term, self.clock.unix_ms());
+        let is_new_leader = term.get() > 1 && now_ms.abs_diff(*since_ms) < NEW_LEADER_MS;
         let (mut entry, mut next, mut overflow) = (OpenEntry::default(), Some(first), None);
         while let Some(publish) = next.take() {
             let bytes = publish.batch.len() + publish.digest.len() + publish.keys.len();
@@ -273,7 +291,7 @@ impl SequencerTask {
             let replaced_by = self.claims.replaced_by(publish.header.producer_id, publish.header.producer_epoch);
             let new_sequencer = || self.group.machine().read().sequencer(publish.slot, self.set_size, term);
             let sequencer = sequencers.entry(publish.slot).or_insert_with(new_sequencer);
-            entry.admit(sequencer, publish, (now_ms, replaced_by), in_flight);
+            entry.admit(sequencer, publish, (now_ms, replaced_by, is_new_leader), in_flight);
             next = self.publishes.try_recv().ok();
         }
         *mark = mark.saturating_add(entry.records);

@@ -114,7 +114,8 @@ fn every_version_of_every_api_agrees_with_the_oracle() {
         DescribeLogDirsRequest SaslAuthenticateRequest CreatePartitionsRequest DeleteGroupsRequest ElectLeadersRequest
         IncrementalAlterConfigsRequest AlterPartitionReassignmentsRequest ListPartitionReassignmentsRequest
         OffsetDeleteRequest DescribeClientQuotasRequest AlterClientQuotasRequest DescribeUserScramCredentialsRequest
-        AlterUserScramCredentialsRequest DescribeQuorumRequest DescribeClusterRequest ConsumerGroupHeartbeatRequest
+        AlterUserScramCredentialsRequest DescribeQuorumRequest DescribeClusterRequest
+        DescribeProducersRequest ConsumerGroupHeartbeatRequest
         ConsumerGroupDescribeRequest ListConfigResourcesRequest DescribeTopicPartitionsRequest
     };
     assert_eq!(checked, ApiKey::ALL);

@@ -50,6 +50,7 @@ table! {
         InitProducerId => super::produce::init_producer_id,
         ListOffsets => super::offsets::list_offsets,
         OffsetForLeaderEpoch => super::offsets::offset_for_leader_epoch,
+        DescribeProducers => admin::producers::describe,
         DeleteRecords => super::offsets::delete_records,
 
         // Groups.

@@ -7,6 +7,8 @@
 //! batch = base_offset - expected, record_count, producer_id, producer_epoch, base_sequence,
 //!         max_timestamp_ms - stamped_ms, bytes, (4, 5 only) digest_bytes, (5 only) key_bytes
 //! ```
+//! From feature level 5, a kind with batches may have bit 7 set. Each batch then ends with `resumes u8`.
+//!
 //! The body has all batches, then their header digests (kinds 4 and 5), then their key digests (kind 5), each in the
 //! same order. Consecutive batches are therefore one contiguous range for a reader.
 //!
@@ -34,6 +36,7 @@ const KIND_FENCE: u8 = 3;
 const KIND_BATCHES_WITH_DIGESTS: u8 = 4;
 const KIND_BATCHES_WITH_KEYS: u8 = 5;
 const KIND_SETTLED: u8 = 6;
+const FLAG_RESUMES: u8 = 0x80;
 /// Seven fields of at least one byte.
 const BATCH_BYTES_MIN: usize = 7;
 
@@ -64,6 +67,8 @@ pub struct BatchSummary {
     pub digest_bytes: u32,
     /// Length of its key digest, stored after all header digests; 0 = none.
     pub key_bytes: u32,
+    /// Whether it may have any sequence if the partition does not know its producer.
+    pub resumes: bool,
 }
 
 impl BatchSummary {
@@ -79,6 +84,7 @@ impl BatchSummary {
             bytes: header.total_bytes().try_into().unwrap_or(u32::MAX),
             digest_bytes: 0,
             key_bytes: 0,
+            resumes: false,
         }
     }
 
@@ -181,7 +187,8 @@ impl EntryHead {
         match self {
             Self::Batches { epoch, stamped_ms, batches } => {
                 let kind = kind_of(batches);
-                out.put_u8(kind);
+                let has_flags = batches.iter().any(|batch| batch.resumes);
+                out.put_u8(if has_flags { kind | FLAG_RESUMES } else { kind });
                 put_unsigned(&mut out, epoch.get());
                 put_signed(&mut out, *stamped_ms);
                 put_unsigned(&mut out, batches.len() as u64);
@@ -193,6 +200,9 @@ impl EntryHead {
                     }
                     if kind == KIND_BATCHES_WITH_KEYS {
                         put_unsigned(&mut out, batch.key_bytes.into());
+                    }
+                    if has_flags {
+                        out.put_u8(batch.resumes.into());
                     }
                     expected = batch.next_offset().get();
                 }
@@ -223,7 +233,11 @@ impl EntryHead {
         let mut reader = Reader::new(WHAT, bytes);
         reader.version(VERSION)?;
         let head = match reader.byte("kind")? {
-            kind @ (KIND_BATCHES | KIND_BATCHES_WITH_DIGESTS | KIND_BATCHES_WITH_KEYS) => {
+            kind if matches!(
+                kind & !FLAG_RESUMES,
+                KIND_BATCHES | KIND_BATCHES_WITH_DIGESTS | KIND_BATCHES_WITH_KEYS
+            ) =>
+            {
                 read_batches(&mut reader, kind)?
             }
             KIND_TRIM => Self::Trim { log_start: Offset::new(reader.unsigned("log start")?) },
@@ -262,6 +276,7 @@ fn put_batch(out: &mut BytesMut, batch: &BatchSummary, expected: u64, stamped_ms
 }
 
 fn read_batches(reader: &mut Reader<'_>, kind: u8) -> Result<EntryHead, DecodeError> {
+    let (kind, has_flags) = (kind & !FLAG_RESUMES, kind & FLAG_RESUMES != 0);
     let epoch = Term::new(reader.unsigned("epoch")?);
     let stamped_ms = reader.signed("stamped time")?;
     let count = reader.count("batch count", BATCH_BYTES_MIN)?;
@@ -275,11 +290,17 @@ fn read_batches(reader: &mut Reader<'_>, kind: u8) -> Result<EntryHead, DecodeEr
         if kind == KIND_BATCHES_WITH_KEYS {
             batch.key_bytes = reader.narrow("key digest bytes")?;
         }
+        if has_flags {
+            batch.resumes = match reader.byte("resumes")? {
+                flag @ (0 | 1) => flag == 1,
+                other => return Err(reader.invalid("resumes", other)),
+            };
+        }
         expected = batch.next_offset().get();
         batches.push(batch);
     }
     // Each head has exactly one encoding.
-    if kind_of(&batches) != kind {
+    if kind_of(&batches) != kind || batches.iter().any(|batch| batch.resumes) != has_flags {
         return Err(reader.invalid("kind", kind));
     }
     Ok(EntryHead::Batches { epoch, stamped_ms, batches })
@@ -304,5 +325,6 @@ fn read_batch(reader: &mut Reader<'_>, expected: u64, stamped_ms: i64) -> Result
         bytes: reader.narrow("batch bytes")?,
         digest_bytes: 0,
         key_bytes: 0,
+        resumes: false,
     })
 }

@@ -6,19 +6,20 @@
 //! | the batch | result |
 //! |---|---|
 //! | no producer id | next |
-//! | unknown producer, or a newer epoch | next if its sequence is 0, else a gap |
+//! | unknown producer, and the leader lets it *resume* | next |
+//! | otherwise an unknown producer, or a newer epoch | next if its sequence is 0, else a gap |
 //! | an older epoch, or one below the producer's fence | fenced |
 //! | continues the last batch | next |
 //! | equals one of the recent batches | duplicate, with its offset |
 //! | behind, but not one of them | too old, or with other boundaries than the stored batch |
-//! | ahead | gap |
+//! | ahead, or before the batch with which it resumed | gap |
 //!
 //! Invariants: a producer has at least one recent batch, and its recent batches are consecutive. `by_age` has exactly
 //! the offset of each producer's last batch.
 //!
 //! The table is bounded. Each committed entry evicts the least recently active producers beyond the size limit (by
 //! offset order, which needs no clock) and those idle for longer than the time limit (by the leaders' timestamps). An
-//! evicted producer must restart at sequence 0, preferably with a new id. Duplicates of its old batches are then not
+//! evicted producer must resume, or restart at sequence 0. Duplicates of its old batches are then not
 //! detected, which is the cost of the bound.
 //!
 //! An HTTP request with an idempotency key is a producer of its own, with a *derived* id. There can be very many, so a
@@ -100,6 +101,11 @@ impl Producer {
     /// The producer's epoch.
     pub fn epoch(&self) -> ProducerEpoch {
         self.epoch
+    }
+
+    /// The log time when it last wrote, in milliseconds since the Unix epoch.
+    pub fn last_ms(&self) -> i64 {
+        self.last_ms
     }
 
     /// Its last batches, oldest first; never empty.
@@ -386,6 +392,10 @@ pub(super) struct Draft {
 }
 
 impl Draft {
+    pub(super) fn knows(&self, table: &ProducerTable, id: ProducerId) -> bool {
+        self.touched.contains_key(&id) || table.get(id).is_some()
+    }
+
     /// Checks `batch` against the table and the draft's batches.
     pub(super) fn check(&self, table: &ProducerTable, batch: &BatchSummary) -> SequenceCheck {
         if batch.producer_id.get() < 0 {
@@ -399,6 +409,7 @@ impl Draft {
         }
         match self.touched.get(&batch.producer_id).or_else(|| table.get(batch.producer_id)) {
             Some(producer) => producer.check(batch),
+            None if batch.resumes => SequenceCheck::Next,
             None => first_of_epoch(batch.base_sequence),
         }
     }

@@ -79,20 +79,23 @@ impl Sequencer {
 
     /// Decides on a batch whose bytes were verified. On [`Admission::Accept`] it is part of the open entry.
     pub fn admit(&mut self, header: &BatchHeader) -> Admission {
-        self.admit_unless(header, EnvelopeLengths::default(), None)
+        self.admit_unless(header, EnvelopeLengths::default(), None, false)
     }
 
     /// Like [`Self::admit`], with digest lengths. `replaced_by` is a newer epoch that another instance of the producer
     /// has claimed and may not have written here yet. If it is set, duplicates are still reported as such, and all
     /// other batches are rejected.
+    ///
+    /// If the batch `resumes`, an unknown producer may have any sequence. That needs feature level 5.
     pub fn admit_unless(
         &mut self,
         header: &BatchHeader,
         lengths: EnvelopeLengths,
         replaced_by: Option<ProducerEpoch>,
+        resumes: bool,
     ) -> Admission {
         let EnvelopeLengths { digest_bytes, key_bytes } = lengths;
-        let batch = BatchSummary { digest_bytes, key_bytes, ..BatchSummary::of(header, self.next_offset) };
+        let batch = BatchSummary { digest_bytes, key_bytes, resumes, ..BatchSummary::of(header, self.next_offset) };
         if batch.record_count == 0 {
             return Admission::Reject(Refusal::new(Reason::CorruptBatch, "the batch has no record: send at least one"));
         }
@@ -125,6 +128,13 @@ impl Sequencer {
             }
             SequenceCheck::Error(error) => Admission::Reject(error.refusal(&batch)),
         }
+    }
+
+    /// Whether the batch has a sequence above 0, and its producer is unknown.
+    pub fn would_resume(&self, header: &BatchHeader) -> bool {
+        header.is_idempotent()
+            && header.base_sequence.get() > 0
+            && !self.draft.knows(&self.producers, header.producer_id)
     }
 
     /// Closes the open entry and returns the head for all batches accepted since the last call, in order; `None` if

@@ -50,6 +50,14 @@ fn head_encoding_is_stable() {
             // As above, but the first batch has no bytes, and each is followed by its two digest lengths.
             concat!("01", "05", "05", "d00f", "02", "d00f03d804040e0600", "0000", "00010101010247", "0314"),
         ),
+        (
+            EntryHead::Batches {
+                epoch: Term::new(5),
+                stamped_ms: 1_000,
+                batches: vec![BatchSummary { resumes: true, ..Sent::new(300, 2, 7, 3).at(1_000) }],
+            },
+            concat!("01", "81", "05", "d00f", "01", "d00f03d804040e065b", "01"),
+        ),
         (horizon(300, 1_000, &[7, 290]), concat!("01", "06", "ac02", "d00f", "02", "079b02")),
         (
             EntryHead::Batches { epoch: Term::new(0), stamped_ms: -1, batches: vec![] },
@@ -206,6 +214,7 @@ fn any_batch() -> impl Strategy<Value = BatchSummary> {
                 bytes,
                 digest_bytes,
                 key_bytes,
+                resumes: sequence % 4 == 0,
             }
         },
     )

@@ -242,6 +242,7 @@ impl World {
             &sent.header(),
             EnvelopeLengths::default(),
             claimed.map(|&epoch| ProducerEpoch::new(epoch)),
+            false,
         ) {
             Admission::Accept { base_offset } => {
                 assert_eq!(base_offset, next_offset);

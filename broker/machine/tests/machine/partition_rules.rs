@@ -150,10 +150,14 @@ fn a_newer_claim_rejects_all_but_duplicates() {
     store(&mut machine, &mut sequencer, &mut log, &[Sent::new(7, 3, 0, 2)]);
     let newer = Some(ProducerEpoch::new(4));
     let duplicate = Admission::DuplicateStored { base_offset: Offset::ZERO };
-    assert_eq!(sequencer.admit_unless(&Sent::new(7, 3, 0, 2).header(), EnvelopeLengths::default(), newer), duplicate);
+    assert_eq!(
+        sequencer.admit_unless(&Sent::new(7, 3, 0, 2).header(), EnvelopeLengths::default(), newer, false),
+        duplicate
+    );
     for sequence in [2, 9] {
         let sent = Sent::new(7, 3, sequence, 1);
-        let Admission::Reject(refusal) = sequencer.admit_unless(&sent.header(), EnvelopeLengths::default(), newer)
+        let Admission::Reject(refusal) =
+            sequencer.admit_unless(&sent.header(), EnvelopeLengths::default(), newer, false)
         else {
             panic!("{sent:?}")
         };
@@ -328,4 +332,25 @@ fn offsets_end_where_the_batch_format_ends() {
     let applied = machine.apply(LogPosition::new(TERM, 1), &sequencer.seal(0).unwrap());
     assert!(matches!(applied, Applied::Stored { .. }));
     assert_eq!(PartitionMachine::decode(&machine.encode()), Ok(machine));
+}
+
+#[test]
+fn what_precedes_a_resumed_batch_is_never_called_stored() {
+    let (mut machine, mut sequencer, mut log) = led();
+    let resumed = Sent::new(7, 0, 10, 2).header();
+    assert!(sequencer.would_resume(&resumed) && matches!(sequencer.admit(&resumed), Admission::Reject(_)));
+    let admitted = sequencer.admit_unless(&resumed, EnvelopeLengths::default(), None, true);
+    assert_eq!((admitted, sequencer.would_resume(&resumed)), (Admission::Accept { base_offset: Offset::ZERO }, false));
+    let later: Vec<Sent> = (12..20).map(|sequence| Sent::new(7, 0, sequence, 1)).collect();
+    store(&mut machine, &mut sequencer, &mut log, &later);
+
+    let machine = PartitionMachine::decode(&machine.encode()).unwrap();
+    let (producer, mut sequencer) =
+        (machine.producer(ProducerId::new(7)).unwrap(), Sequencer::new(&machine, Term::new(TERM)));
+    assert!(producer.has_stored(&Sent::new(7, 0, 10, 2).at(0)));
+    for earlier in [Sent::new(7, 0, 0, 10), Sent::new(7, 0, 9, 1), Sent::new(7, 0, 9, 2)] {
+        let admitted = sequencer.admit_unless(&earlier.header(), EnvelopeLengths::default(), None, true);
+        assert!(matches!(admitted, Admission::Reject(refusal) if refusal.reason == Reason::SequenceGap));
+        assert!(!producer.has_stored(&earlier.at(0)), "{earlier:?}");
+    }
 }

@@ -60,6 +60,7 @@ pub(crate) mod tests {
                 bytes: 90,
                 digest_bytes: 0,
                 key_bytes: 0,
+                resumes: false,
             };
             let head = EntryHead::Batches { epoch: Term::new(3), stamped_ms: 60, batches: vec![batch] };
             (PartitionId::new(*partition), head)

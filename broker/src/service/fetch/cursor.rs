@@ -178,6 +178,12 @@ impl Cursor {
         Ok(read)
     }
 
+    /// Moves back before a read, which may then be repeated at once.
+    pub fn undo(&mut self, read: &Read) {
+        self.reader.rewind(read.from);
+        self.resume_at = None;
+    }
+
     /// Takes the batches that fit into `bytes` and that the rate limits allow, and moves back to the first other one.
     /// With `at_least_one`, the first batch always fits.
     pub fn take(&mut self, Read { from, mut runs, .. }: Read, bytes: usize, at_least_one: bool) -> Taken {

@@ -18,8 +18,8 @@ mod sink;
 mod subscription;
 mod throttle;
 
-pub use self::large::{guarded, may_be_large};
 pub use credit::Credit;
 pub use cursor::{Allowance, CONTACT_CHECK_INTERVAL, Cursor, Read};
 pub use handler::{FetchHandler, FetchRequest, StartAt};
+pub use large::{guarded, may_be_large};
 pub use sink::{FetchEvent, FetchSink};

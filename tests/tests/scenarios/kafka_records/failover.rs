@@ -9,7 +9,7 @@ use super::*;
 const WINDOW: i32 = 5;
 
 /// A connection to the leader of the partition, with its id and epoch.
-async fn leader(cluster: &ProcessCluster) -> anyhow::Result<(KafkaClient, u64, i32)> {
+pub(super) async fn leader(cluster: &ProcessCluster) -> anyhow::Result<(KafkaClient, u64, i32)> {
     let running = cluster.ids().into_iter().find(|id| cluster.node(*id).is_ok_and(|node| node.is_running()));
     let mut any = KafkaClient::connect(cluster.node(running.context("no node runs")?)?.kafka_address()?).await?;
     let partition = describe(&mut any).await?.partitions.pop().context("no partition")?;

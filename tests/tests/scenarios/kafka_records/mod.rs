@@ -3,8 +3,10 @@
 
 mod failover;
 mod fetch;
+mod large;
 mod limits;
 mod produce;
+mod sequences;
 mod timestamps;
 
 use std::time::Duration;

@@ -142,7 +142,7 @@ async fn a_compacted_topic_names_the_records_without_a_key() -> anyhow::Result<(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_stored_batch_is_called_a_duplicate() -> anyhow::Result<()> {
-    let (cluster, mut kafka) = single_node(&[], partitions(1)).await?;
+    let (cluster, mut kafka) = single_node(&[("cluster.feature_level_max", "4")], partitions(1)).await?;
     let init = |transactional_id| InitProducerIdRequest { transactional_id, ..Default::default() };
     let transactional = kafka.call(4, init(Some("payments".to_owned()))).await?;
     assert_eq!(transactional.error_code, ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED);

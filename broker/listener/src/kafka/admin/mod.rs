@@ -17,6 +17,7 @@ pub(super) mod cluster;
 pub(super) mod configs;
 pub(super) mod log_dirs;
 pub(super) mod placement;
+pub(super) mod producers;
 pub(super) mod topic_partitions;
 pub(super) mod topics;
 

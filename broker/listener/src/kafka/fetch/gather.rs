@@ -222,6 +222,7 @@ impl<'a> Gather<'a> {
             let at_once = || self.tracked.take_turn(PoolKind::Untaken, batch.len()).now_or_never();
             let Some(turn) = self.turn.take().or_else(at_once) else {
                 self.needs_turn = Some(batch.len());
+                self.parts[at].slot.cursor.iter_mut().for_each(|cursor| cursor.undo(&read));
                 return;
             };
             *batch = guarded(batch.clone(), turn);

@@ -10,10 +10,12 @@
 //! | `throttled` | the batches that wait for a rate limit |
 //! | `codes` | the error code for a refused batch |
 //! | `order` | keeps a batch from overtaking one that was refused |
+//! | `sequences` | its part for idempotent producers |
 
 mod codes;
 mod order;
 mod pending;
+mod sequences;
 mod throttled;
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
@@ -22,7 +24,7 @@ use busbar_kafka::{
     ErrorCode,
     messages::{InitProducerIdRequest, InitProducerIdResponse, produce::*},
 };
-use busbar_machine::catalog::Access;
+use busbar_machine::catalog::{Access, Catalog, FeatureLevel};
 use busbar_proto::{
     PartitionId, Reason, TopicId,
     batch::{self, BatchError, BatchHeader, ChunkedBatch, Compression},
@@ -125,15 +127,22 @@ impl Producer {
     }
 
     /// Keeps later batches from overtaking one that did not reach its partition. The node's catalog may only be late.
-    fn record_refusal(&mut self, (key, index): (&TopicKey, i32), batch: &[u8], arrived_ms: i64, code: ErrorCode) {
+    fn record_refusal(
+        &mut self,
+        (key, index): (&TopicKey, i32),
+        batch: &[u8],
+        (arrived_ms, code): (i64, ErrorCode),
+        pending: &mut PendingProduce,
+    ) {
         let Ok(header) = BatchHeader::parse(batch) else { return };
-        if !codes::is_retried(code) || self.is_closing() {
+        // A client may use a sequence again after any code: Java's splits a batch that is too large.
+        if !(header.is_idempotent() || codes::is_retried(code)) || self.is_closing() {
             return;
         }
+        self.unchecked_orders += usize::from(!self.orders.contains_key(&(key.clone(), index)));
         let order = self.order(key, index);
-        self.unchecked_orders += usize::from(!order.has_refusal());
         match header.is_idempotent() {
-            true => order.record_missing(&header, code),
+            true => pending.add_unsubmitted(order, header, code),
             false => order.record_refusal(header.crc, arrived_ms, code),
         }
     }
@@ -162,7 +171,8 @@ impl Producer {
             deadline_unix_ms: None,
             // The responses are in order, so the other partitions would gain nothing from an early refusal.
             blocks_other_partitions: false,
-            precondition: guarded.clone().map(|order| order as Arc<dyn Precondition>),
+            precondition: (guarded.is_some() || may_resume(call, &header))
+                .then(|| order.clone() as Arc<dyn Precondition>),
         };
         let complete = call.broker.publish.with_append_time(topic, partition, pending.submit(submitted));
         let respond = move |result: PublishResult, arrived_ms: i64| {
@@ -182,6 +192,11 @@ impl Producer {
         }
         self.orders.entry((topic.clone(), partition)).or_default().clone()
     }
+}
+
+/// Whether a partition that does not know the batch's producer may accept any sequence.
+fn may_resume(call: &Call, header: &BatchHeader) -> bool {
+    header.is_idempotent() && call.broker.catalog().read(Catalog::feature_level) >= FeatureLevel::V5
 }
 
 /// Checks what the partition does not: the right to the producer, and that the records can be read.

@@ -13,7 +13,7 @@ use busbar_machine::partition::{BatchSummary, PartitionMachine};
 use busbar_proto::{Offset, PartitionId, Reason, TopicId, batch::BatchHeader};
 use parking_lot::Mutex;
 
-use super::{codes::Failure, order::PartitionOrder};
+use super::{codes::Failure, order::PartitionOrder, sequences::Outcome};
 use crate::kafka::topics;
 
 /// The memory that a request, a topic or a partition is charged with, including an error message.
@@ -33,15 +33,14 @@ pub(super) struct Submitted {
 
 impl Submitted {
     /// Records the result of an idempotent batch. Returns the code for a gap that an earlier refusal explains.
-    fn record(&self, result: &PublishResult) -> Option<ErrorCode> {
-        let Self { header, order, .. } = self;
-        match result {
-            _ if !header.is_idempotent() => {}
-            Ok(_) => order.record_stored(header),
-            Err(refusal) if refusal.reason == Reason::SequenceGap => return order.gap_code(header),
-            Err(refusal) => order.record_missing(header, Failure::from(refusal.clone()).code),
-        }
-        None
+    fn record(&self, result: &PublishResult, now_ms: i64) -> Option<ErrorCode> {
+        let outcome = match result {
+            _ if !self.header.is_idempotent() => return None,
+            Ok(_) => Outcome::Stored,
+            Err(refusal) if refusal.reason == Reason::SequenceGap => Outcome::Gap,
+            Err(refusal) => Outcome::Refused(Failure::from(refusal.clone()).code),
+        };
+        self.order.sequences().finish(&self.header, outcome, now_ms)
     }
 }
 
@@ -71,6 +70,8 @@ pub(in crate::kafka) struct PendingProduce {
     response: ProduceResponse,
     /// With the positions of their topic and partition in the response.
     submitted: Vec<(usize, usize, Submitted)>,
+    /// The idempotent batches that did not reach their partitions.
+    unsubmitted: Vec<(Arc<PartitionOrder>, BatchHeader, ErrorCode)>,
     results: Arc<Mutex<Results>>,
     bytes: usize,
     /// Whether to close the connection after the response.
@@ -87,9 +88,9 @@ pub(in crate::kafka) struct Completed {
 
 impl PendingProduce {
     pub(super) fn new(version: i16, correlation_id: i32, is_acknowledged: bool) -> Self {
-        let (response, submitted, results, closes) = Default::default();
+        let (response, submitted, unsubmitted, results, closes) = Default::default();
         let bytes = ELEMENT_BYTES;
-        Self { version, correlation_id, is_acknowledged, response, submitted, results, bytes, closes }
+        Self { version, correlation_id, is_acknowledged, response, submitted, unsubmitted, results, bytes, closes }
     }
 
     pub(super) fn is_acknowledged(&self) -> bool {
@@ -123,8 +124,18 @@ impl PendingProduce {
         self.add(partition);
     }
 
+    /// Adds an idempotent batch that was refused at once. That is recorded in its turn: the result of an earlier batch
+    /// would otherwise erase it.
+    pub(super) fn add_unsubmitted(&mut self, order: Arc<PartitionOrder>, header: BatchHeader, code: ErrorCode) {
+        order.sequences().start(&header);
+        self.unsubmitted.push((order, header, code));
+    }
+
     /// Adds a batch, and returns the function that takes its result.
     pub(super) fn submit(&mut self, batch: Submitted) -> impl FnOnce(PublishResult) + Send + use<> {
+        if batch.header.is_idempotent() {
+            batch.order.sequences().start(&batch.header);
+        }
         let index = batch.partition.get().cast_signed();
         let (topic_at, partition_at) = self.add(PartitionProduceResponse { index, ..Default::default() });
         let (at, shared) = (self.submitted.len(), self.results.clone());
@@ -182,12 +193,15 @@ impl PendingProduce {
     /// are then applied or refused, so the partition's applied state explains a sequence error.
     pub(in crate::kafka) fn complete(mut self, broker: &Broker) -> Completed {
         let results = std::mem::take(&mut self.results.lock().results);
-        let mut closes = self.closes;
+        let (mut closes, now_ms) = (self.closes, broker.clock().unix_ms());
+        for (order, header, code) in &self.unsubmitted {
+            order.sequences().finish(header, Outcome::Refused(*code), now_ms);
+        }
         for ((topic_at, partition_at, batch), result) in self.submitted.iter().zip(results) {
             let result = result.expect("every batch has its result");
             let response = &mut self.response.responses[*topic_at].partition_responses[*partition_at];
             let reason = result.as_ref().err().map(|refusal| refusal.reason);
-            let gap_code = batch.record(&result);
+            let gap_code = batch.record(&result, now_ms);
             let state = broker.publish.inspect(batch.topic, batch.partition, |machine| {
                 (machine.log_start(), reason.and_then(|it| sequence_code(machine, &batch.header, it)))
             });
@@ -219,7 +233,7 @@ impl PendingProduce {
 /// The code for a sequence error, if it is not OUT_OF_ORDER_SEQUENCE_NUMBER.
 fn sequence_code(machine: &PartitionMachine, header: &BatchHeader, reason: Reason) -> Option<ErrorCode> {
     match (reason, machine.producer(header.producer_id)) {
-        // The partition has forgotten the producer, or the topic is new. This code makes it start a new epoch.
+        // Below feature level 5, a producer can't resume. This code makes most clients start a new epoch.
         (Reason::SequenceGap, None) => Some(ErrorCode::UNKNOWN_PRODUCER_ID),
         (Reason::SequenceTooOld, Some(producer)) if producer.has_stored(&BatchSummary::of(header, Offset::ZERO)) => {
             Some(ErrorCode::DUPLICATE_SEQUENCE_NUMBER)

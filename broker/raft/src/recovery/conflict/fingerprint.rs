@@ -77,6 +77,7 @@ mod tests {
             bytes: 90,
             digest_bytes: 8,
             key_bytes: 20,
+            resumes: false,
         };
         let of = |stamped_ms, batch| {
             let head = EntryHead::Batches { epoch: Term::new(3), stamped_ms, batches: vec![batch] }.encode();

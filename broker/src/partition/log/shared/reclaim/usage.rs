@@ -111,6 +111,7 @@ mod tests {
             bytes: 1_000,
             digest_bytes: 0,
             key_bytes: 0,
+            resumes: false,
         };
         SetHead::new(2, [(BUSY, EntryHead::Batches { epoch: Term::new(1), stamped_ms: 0, batches: vec![batch] })])
     }
