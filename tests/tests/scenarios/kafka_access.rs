@@ -93,6 +93,12 @@ fn data_rows() -> Vec<(Allowed, Request)> {
             }),
         ),
         row(SEE_TOPIC, with!(OffsetForLeaderEpochRequest { topics: [epochs] })),
+        row(
+            READERS,
+            with!(DescribeProducersRequest {
+                topics: [with!(describe_producers::TopicRequest { name: "t", partition_indexes: [0_i32] })]
+            }),
+        ),
         row(MANAGER, with!(DeleteRecordsRequest { topics: [deleted] })),
     ]
 }

@@ -114,7 +114,12 @@ impl Producer {
                         if pending.is_acknowledged() {
                             // The refusal must not count against the batches before it.
                             self.throttled.drain(call).await;
-                            self.record_refusal((&key, index), &batch, call.broker.clock().unix_ms(), failure.code);
+                            self.record_refusal(
+                                (&key, index),
+                                &batch,
+                                (call.broker.clock().unix_ms(), failure.code),
+                                &mut pending,
+                            );
                         }
                         pending.refuse(index, failure);
                         tokio::task::consume_budget().await;
