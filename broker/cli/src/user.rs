@@ -126,7 +126,8 @@ async fn list(common: &CommonArgs) -> anyhow::Result<()> {
         }
         let mut table = Table::new(["user", "created", "token issued"]);
         for view in views {
-            table.row([view.name.clone(), time_text(view.created_at_ms), time_text(view.token_issued_at_ms)]);
+            let issued = if view.token_issued_at_ms == 0 { "-".to_owned() } else { time_text(view.token_issued_at_ms) };
+            table.row([view.name.clone(), time_text(view.created_at_ms), issued]);
         }
         table.to_string()
     })?)

@@ -10,6 +10,7 @@ use super::{
     authorization::{AclHandler, Authorizer},
     cluster_admin::ClusterAdminHandler,
     describe::DescribeHandler,
+    entity_configs::EntityConfigHandler,
     fetch::FetchHandler,
     groups::{
         authorized_admin::AuthorizedGroupAdmin, canaries::CanaryHandler, canary_rollback::Rollbacks,
@@ -70,6 +71,7 @@ pub struct Handlers {
     pub policies: PolicyHandler,
     pub describe: DescribeHandler,
     pub topics: TopicHandler,
+    pub entity_configs: EntityConfigHandler,
     pub users: UserHandler,
     pub cluster_admin: ClusterAdminHandler,
     /// Readiness, metrics and versions.
@@ -99,6 +101,7 @@ impl Broker {
             cluster_admin: ClusterAdminHandler::new(node.clone(), authorizer.clone()),
             monitoring: MonitoringHandler::new(node.clone(), authorizer.clone()),
             policies: PolicyHandler::new(node.clone(), authorizer.clone()),
+            entity_configs: EntityConfigHandler::new(node.clone(), authorizer.clone()),
             users: UserHandler::new(node.clone(), authorizer.clone(), audit.clone()),
             authenticator,
             authorizer,

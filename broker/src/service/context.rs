@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use busbar_machine::catalog::Requester;
+use busbar_machine::catalog::{Alias, Requester};
+use busbar_proto::ANONYMOUS;
 
 use super::authentication::Caller;
 use crate::admission::quotas::KafkaClient;
@@ -35,11 +36,15 @@ pub struct RequestContext {
 impl RequestContext {
     /// The names by which Kafka's quotas know the caller; `None` in other protocols.
     pub(crate) fn kafka_client(&self) -> Option<KafkaClient<'_>> {
-        Some(KafkaClient { user: self.caller.principal(), client_id: self.client_id.as_deref()? })
+        let user = self.caller.principal();
+        let alias = match self.caller.alias() {
+            Some(Alias::Subject(name) | Alias::Claim(name)) => name,
+            None if user == ANONYMOUS => "ANONYMOUS",
+            None => user,
+        };
+        Some(KafkaClient { user, alias, client_id: self.client_id.as_deref()? })
     }
-}
 
-impl RequestContext {
     /// The caller as access control rules see it.
     pub(crate) fn requester(&self) -> Requester<'_> {
         Requester {

@@ -21,6 +21,7 @@
 //! | [`policies`] | policy documents, their administration and their distribution to clients |
 //! | `users` | administration of users; the caller's identity |
 //! | `append_times` | the append time of a duplicate batch |
+//! | `entity_configs` | Kafka's client quotas, and its configs of groups and brokers |
 //! | `peers` | requests from other nodes, except Raft's |
 //! | [`offline`] | read-only access to a stopped node's data directory |
 
@@ -33,6 +34,7 @@ mod cluster_admin;
 mod context;
 mod delete_records;
 mod describe;
+pub mod entity_configs;
 pub mod fetch;
 pub mod groups;
 pub mod metadata;

@@ -1,11 +1,18 @@
 //! Administration of users, and the caller's own identity.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Access, Command, FeatureLevel, Outcome, UserChange, UserCommand, check_user_name};
+use busbar_machine::catalog::{
+    Access, Command, FeatureLevel, Operation, Outcome, ScramHash, User, UserChange, UserCommand, check_user_name,
+};
 use busbar_proto::{ErrorCode, Reason, Refusal, ops};
 
-use super::{RequestContext, audit::Audit, authentication::issue_token, authorization::Authorizer};
+use super::{
+    RequestContext,
+    audit::Audit,
+    authentication::{SaltedPassword, issue_token},
+    authorization::Authorizer,
+};
 use crate::cluster::LocalNode;
 
 /// How long a completed change waits for this node's catalog to catch up.
@@ -45,6 +52,39 @@ impl UserHandler {
         self.change(context, "user.delete", name, UserChange::Delete).await
     }
 
+    /// Sets a user's password for a SCRAM mechanism, or removes it. The first password creates the user.
+    pub async fn set_password(
+        &self,
+        context: &RequestContext,
+        name: &str,
+        hash: ScramHash,
+        password: Option<SaltedPassword<'_>>,
+    ) -> Result<(), Refusal> {
+        self.authorizer.require(context, Access::OnCluster(Operation::Alter)).await?;
+        check_user_name(name)?;
+        let (action, change) = match password {
+            Some(it) => {
+                ("user.set_password", UserChange::SetPassword(hash, it.verifiers(hash, rand::random())?.into()))
+            }
+            None => ("user.remove_password", UserChange::RemovePassword(hash)),
+        };
+        self.change(context, action, name, change).await.map(drop)
+    }
+
+    /// The users that have passwords, with the mechanism and the iteration count of each.
+    pub async fn passwords(
+        &self,
+        context: &RequestContext,
+    ) -> Result<BTreeMap<String, Vec<(ScramHash, u32)>>, Refusal> {
+        self.authorizer.require(context, Access::OnCluster(Operation::Describe)).await?;
+        Ok(self.node.catalog.read(|catalog| {
+            let users = catalog.users().iter().filter(|(_, user)| !user.passwords.is_empty());
+            let counts =
+                |user: &User| user.passwords.iter().map(|(hash, it)| (*hash, it.iterations)).collect::<Vec<_>>();
+            users.map(|(name, user)| (name.to_owned(), counts(user))).collect()
+        }))
+    }
+
     /// The users.
     pub async fn list(&self, context: &RequestContext) -> Result<Vec<ops::User>, Refusal> {
         self.authorizer.require(context, Access::Admin).await?;
@@ -82,7 +122,8 @@ impl UserHandler {
         name: &str,
         change: UserChange,
     ) -> Result<u32, Refusal> {
-        let retries = if matches!(change, UserChange::Create(_)) { CREATE_RETRIES_MAX } else { 0 };
+        let retries =
+            if matches!(change, UserChange::Create(_) | UserChange::SetPassword(..)) { CREATE_RETRIES_MAX } else { 0 };
         let attempts = async {
             for _ in 0..retries {
                 match self.submit(name, change.clone()).await {
@@ -108,6 +149,9 @@ impl UserHandler {
         let seen = catalog.read(|catalog| match change {
             // The catalog accepts the deletion of an unknown user, because it may be a retry.
             UserChange::Delete => catalog.users().require(name).map(|_| catalog.users().revision()),
+            UserChange::RemovePassword(hash) if !catalog.users().require(name)?.passwords.contains_key(&hash) => {
+                Err(ErrorCode::NotFound.refusal(format!("user '{name}' has no password for this mechanism")))
+            }
             _ => Ok(catalog.users().revision()),
         })?;
         let command = UserCommand { name: name.to_owned(), seen, now_ms: self.node.clock.unix_ms(), change };

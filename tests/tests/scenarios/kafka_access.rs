@@ -160,8 +160,15 @@ fn admin_rows() -> Vec<(Allowed, Request)> {
     let grown = with!(create_partitions::CreatePartitionsTopic { name: "t", count: 2 });
     let moved = with!(alter_replica_log_dirs::AlterReplicaLogDirTopic { name: "t", partitions: [0] });
     let directory = with!(alter_replica_log_dirs::AlterReplicaLogDir { topics: [moved] });
+    let user = with!(describe_client_quotas::EntityData { entity_type: "user" });
+    let quota = with!(alter_client_quotas::EntryData { entity: [user] });
     vec![
         row(EVERYONE, DescribeClusterRequest::default()),
+        row(MONITOR, DescribeClientQuotasRequest::default()),
+        row(ADMINISTRATOR, with!(AlterClientQuotasRequest { entries: [quota] })),
+        row(MONITOR, DescribeUserScramCredentialsRequest::default()),
+        row(ADMINISTRATOR, with!(AlterUserScramCredentialsRequest { deletions: one() })),
+        row(ADMINISTRATOR, with!(AlterConfigsRequest { resources: [replaced(32, "g")] })),
         row(SEE_TOPIC, with!(DescribeConfigsRequest { resources: [described(topic, "t")] })),
         row(MONITOR, with!(DescribeConfigsRequest { resources: [described(broker, "1")] })),
         row(MONITOR, ListConfigResourcesRequest::default()),

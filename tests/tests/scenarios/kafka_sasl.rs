@@ -6,7 +6,10 @@ use anyhow::{Context as _, ensure};
 use busbar_client::{Permission, TopicOptions};
 use busbar_kafka::{
     ErrorCode, Secret,
-    messages::{DescribeClusterRequest, SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest},
+    messages::{
+        DescribeClusterRequest, DescribeUserScramCredentialsRequest, SaslAuthenticateRequest, SaslAuthenticateResponse,
+        SaslHandshakeRequest, alter_user_scram_credentials::*,
+    },
 };
 use busbar_tests::{
     cli::wait_for_output,
@@ -163,4 +166,39 @@ async fn a_connection_keeps_its_principal_and_follows_revocations() -> anyhow::R
     setup.cluster.client().await?.admin().users().rotate("shop").await?;
     ensure!(!is_served(&mut kafka).await, "a rotated token was served");
     setup.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn real_clients_log_in_with_a_password_that_kafkas_api_has_set() -> anyhow::Result<()> {
+    /// `hashlib.pbkdf2_hmac("sha256", b"pencil", b"salt", 5000)` in Python.
+    const SALTED: [u128; 2] = [0x5a2d10359b30bea9901ad2ee87938f32, 0x82494b58768e4b9de4faa7adcf571676];
+    let Setup { cluster, .. } = Setup::new().await?;
+    cluster.client().await?.admin().acls().allow("bank", [Permission::Publish("orders".into())]).await?;
+    let address = cluster.node(1)?.kafka_address()?;
+    let mut kafka = KafkaClient::connect_with(address, &cluster.admin()).await?;
+    let set = |iterations| {
+        let (salt, salted_password) = (Secret("salt".into()), Secret(SALTED.map(u128::to_be_bytes).concat().into()));
+        let new = ScramCredentialUpsertion { name: "bank".into(), mechanism: 1, iterations, salt, salted_password };
+        AlterUserScramCredentialsRequest { upsertions: vec![new], deletions: vec![] }
+    };
+    let deletions = vec![ScramCredentialDeletion { name: "bank".into(), mechanism: 1 }];
+    let remove = AlterUserScramCredentialsRequest { upsertions: vec![], deletions };
+    // The rule outlasts the removal.
+    for (request, code, listed) in [
+        (set(100), ErrorCode::UNACCEPTABLE_CREDENTIAL, None),
+        (set(4096), ErrorCode::NONE, Some(4096)),
+        (remove.clone(), ErrorCode::NONE, None),
+        (remove, ErrorCode::RESOURCE_NOT_FOUND, None),
+        (set(5000), ErrorCode::NONE, Some(5000)),
+    ] {
+        assert_eq!(kafka.call(0, request).await?.results[0].error_code, code);
+        let users = kafka.call(0, DescribeUserScramCredentialsRequest::default()).await?.results;
+        ensure!(users.iter().map(|user| user.credential_infos[0].iterations).eq(listed), "{users:?}");
+    }
+    let logins = [("SCRAM-SHA-256", "pencil"), ("SCRAM-SHA-256", "pen"), ("SCRAM-SHA-512", "pencil")];
+    let logins = logins.map(|(mechanism, it)| json!({"mechanism": mechanism, "user": "bank", "password": it}));
+    let results = python("kafka_login.py", [address, &cluster.certificates()?.file("ca.pem")], &json!(logins)).await?;
+    let is_refused = |case: usize| results[case].to_string().contains("the password or the token is wrong");
+    ensure!(results[0] == "ok" && is_refused(1) && is_refused(2), "{results}");
+    cluster.finish().await
 }

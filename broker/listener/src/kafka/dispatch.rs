@@ -88,6 +88,10 @@ table! {
         DescribeAcls => admin::acls::describe,
         CreateAcls => admin::acls::create,
         DeleteAcls => admin::acls::delete,
+        DescribeClientQuotas => admin::quotas::describe,
+        AlterClientQuotas => admin::quotas::alter,
+        DescribeUserScramCredentials => admin::passwords::describe,
+        AlterUserScramCredentials => admin::passwords::alter,
     }
 }
 

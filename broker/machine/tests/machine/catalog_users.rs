@@ -1,8 +1,8 @@
 //! Tests of the users in the catalog: retries, late commands, limits and the stored format.
 
 use busbar_machine::catalog::{
-    AclCommand, Catalog, Command, Effect, FeatureLevel, Octets, Outcome, Permission, Right, ScramKeys, TokenVerifiers,
-    USERS_MAX, UserChange, UserCommand,
+    AclCommand, Catalog, Command, Effect, FeatureLevel, OctetString, Octets, Outcome, Password, Permission, Right,
+    ScramHash, ScramKeys, TokenVerifiers, USERS_MAX, UserChange, UserCommand,
 };
 use busbar_proto::{ErrorCode, Reason, Refusal};
 
@@ -130,4 +130,53 @@ fn the_stored_format_is_pinned() {
     assert!(snapshot.contains(&format!(r#""users":{{"revision":1,"last_deletion":0,"by_name":{{"shop":{user}}}}}"#)));
     assert!(Catalog::decode(snapshot.replace("shop", "anonymous").as_bytes()).is_err());
     assert!(Catalog::decode(snapshot.replace("AQEBAQ==", "").as_bytes()).is_err());
+}
+
+fn set_password(number: u8) -> UserChange {
+    let [salt, stored_key, server_key] = [1, 2, 3].map(|byte| OctetString(vec![byte; 3]));
+    let password = Password { id: Octets([number; 16]), salt, iterations: 8192, stored_key, server_key };
+    UserChange::SetPassword(ScramHash::Sha256, password.into())
+}
+
+#[test]
+fn a_password_takes_the_place_of_the_token_in_its_mechanism_and_is_never_restored() {
+    let (mut catalog, mut earlier) = (Catalog::new(), Vec::new());
+    let steps = [
+        (set_password(1), Some([Some(1), None])),
+        (set_password(2), Some([Some(2), None])),
+        (UserChange::RemovePassword(ScramHash::Sha256), None),
+        (set_password(3), Some([Some(3), None])),
+        (UserChange::Rotate(token(4)), Some([Some(3), Some(4)])),
+        (UserChange::RemovePassword(ScramHash::Sha256), Some([Some(4), Some(4)])),
+        (set_password(5), Some([Some(5), Some(4)])),
+        (UserChange::Delete, None),
+    ];
+    for (change, expected) in steps {
+        earlier.push(command(&catalog, "shop", change));
+        for command in earlier.iter().rev() {
+            let _ = catalog.apply(command.clone());
+            let hashes = [ScramHash::Sha256, ScramHash::Sha512];
+            let ids = catalog.users().get("shop").map(|user| hashes.map(|it| Some(user.scram_password(it)?.id.0[0])));
+            assert_eq!(ids, expected, "{command:?}");
+        }
+        assert_eq!(Catalog::decode(&catalog.encode()).unwrap(), catalog);
+    }
+}
+
+#[test]
+fn the_stored_format_of_passwords_does_not_change() {
+    const PASSWORD: &str =
+        r#"{"id":"AQEBAQEBAQEBAQEBAQEBAQ==","salt":"AQEB","iterations":8192,"stored_key":"AgIC","server_key":"AwMD"}"#;
+    let mut catalog = Catalog::new();
+    for (change, json) in [
+        (UserChange::RemovePassword(ScramHash::Sha512), r#"{"remove_password":"sha512"}"#.to_owned()),
+        (set_password(1), format!(r#"{{"set_password":["sha256",{PASSWORD}]}}"#)),
+    ] {
+        let command = command(&catalog, "shop", change);
+        assert!(String::from_utf8_lossy(&command.encode()).contains(&json), "{json}");
+        assert_eq!(command.required_level(), FeatureLevel::V5);
+        let _ = catalog.apply(command);
+    }
+    let user = format!(r#""token_issued_at_ms":0,"passwords":{{"sha256":{PASSWORD}}},"revision":1"#);
+    assert!(String::from_utf8_lossy(&catalog.encode()).contains(&user));
 }

@@ -3,6 +3,7 @@
 #![allow(missing_docs, clippy::unwrap_used)]
 
 mod catalog_acls;
+mod catalog_entities;
 mod catalog_model;
 mod catalog_placement;
 mod catalog_planner;

@@ -14,6 +14,8 @@ pub const CLIENT_NAME_BYTES_MAX: usize = 512;
 #[derive(Clone, Copy)]
 pub(crate) struct KafkaClient<'a> {
     pub(crate) user: &'a str,
+    /// What Kafka would call that principal.
+    pub(crate) alias: &'a str,
     pub(crate) client_id: &'a str,
 }
 
@@ -22,7 +24,7 @@ impl KafkaClient<'_> {
     pub(super) fn quota(self, configs: &EntityConfigs, resource: Resource) -> Option<(QuotaKey, u64)> {
         let [published, consumed] = CLIENT_QUOTAS;
         let name = if resource == Resource::PublishBytes { published } else { consumed };
-        for user in [Some(self.user), Some(""), None] {
+        for user in [Some(self.user), Some(self.alias), Some(""), None] {
             for client_id in [Some(self.client_id), Some(""), None] {
                 let entity = Entity::Clients { user: user.map(str::to_owned), client_id: client_id.map(str::to_owned) };
                 let Some(limit) = configs.get(&entity, name) else { continue };

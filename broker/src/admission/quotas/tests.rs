@@ -1,5 +1,6 @@
 //! Several nodes' quotas under simulated time, with clients that send the next request as soon as one is paid.
 
+use busbar_machine::catalog::{Catalog, Command, Entity, EntityChange};
 use proptest::{collection::vec, prelude::*};
 
 use super::*;
@@ -234,4 +235,31 @@ fn shadow_copies_take_nothing_from_the_limits_of_the_real_records() {
     for records in [sent[0], sent[1], sent[2] + sent[3]] {
         assert!((9_500..=10_500).contains(&records), "{sent:?}");
     }
+}
+
+#[test]
+fn the_most_specific_client_quota_applies_and_is_not_divided_among_nodes() {
+    let (cluster, mut catalog) = (Cluster::limited_to_1000(3), Catalog::new());
+    let node = &cluster.nodes[0];
+    let meter = |user: &str, client_id: &str, resource| {
+        let mut meter = Meter::default();
+        node.add_client_quota(&mut meter, Some(KafkaClient { user, alias: user, client_id }), resource);
+        meter
+    };
+    let limiter = |user: &str, client_id: &str| meter(user, client_id, Resource::PublishBytes).rates.pop();
+    let entities = [None, Some(""), Some("shop")].map(|user| [None, Some(""), Some("app")].map(|id| (user, id)));
+    for (number, (user, client_id)) in (0..).zip(entities.concat()).skip(1) {
+        let entity = Entity::Clients { user: user.map(str::to_owned), client_id: client_id.map(str::to_owned) };
+        let values = [(CLIENT_QUOTAS[0].to_owned(), Some(number * 1000))].into();
+        let _ = catalog.apply(Command::ConfigureEntity(EntityChange { entity, number, values }));
+        node.set_client_quotas(catalog.entity_configs());
+        let own = limiter("shop", "app").unwrap();
+        assert_eq!(own.limit, number * 1000);
+        let others = [limiter("bank", "app"), limiter("shop", "job")];
+        let is_shared = others.map(|other| other.is_some_and(|other| Arc::ptr_eq(&own, &other)));
+        assert_eq!(is_shared, [user.is_none(), client_id.is_none()]);
+    }
+    assert!(!meter("shop", "app", Resource::ConsumeBytes).has_rates());
+    meter("shop", "app", Resource::PublishBytes).try_pay(node, 0, Cost { records: 1, bytes: 799 }).unwrap().spend();
+    assert!(node.update_shares().is_empty());
 }

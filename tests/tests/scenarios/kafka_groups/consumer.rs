@@ -3,7 +3,7 @@
 use anyhow::ensure;
 use busbar_kafka::{
     ErrorCode,
-    messages::{ConsumerGroupDescribeRequest, ConsumerGroupHeartbeatRequest},
+    messages::{ConsumerGroupDescribeRequest, ConsumerGroupHeartbeatRequest, incremental_alter_configs::*},
 };
 use busbar_tests::wait::eventually;
 
@@ -65,5 +65,33 @@ async fn subscriptions_follow_new_topics_and_a_member_that_keeps_partitions_is_r
     ensure!(group.call(1, join_request("g", "b", "orders")).await?.error_code.is_ok());
     becomes(&group, &["b orders 4"]).await?;
     ensure!(group.commit(("a", joined.member_epoch), 1).await? == ErrorCode::UNKNOWN_MEMBER_ID);
+    cluster.finish().await
+}
+
+#[tokio::test]
+async fn a_groups_configs_apply_to_its_running_members() -> anyhow::Result<()> {
+    let (cluster, _) = start(1).await?;
+    let [group, other] = ["g", "other"].map(|name| Group::new(&cluster, name));
+    let set = async |name: &str, value: &str| {
+        let configs = vec![AlterableConfig { name: name.into(), config_operation: 0, value: Some(value.into()) }];
+        let resources = vec![AlterConfigsResource { resource_type: 32, resource_name: "g".into(), configs }];
+        let response = group.call(1, IncrementalAlterConfigsRequest { resources, validate_only: false }).await?;
+        anyhow::Ok(response.responses[0].error_code)
+    };
+    assert_eq!(set("consumer.heartbeat.interval.ms", "300").await?, ErrorCode::NONE);
+    for (name, value) in [("consumer.session.timeout.ms", "300"), ("consumer.session.timeout.ms", "x"), ("a", "1")] {
+        assert_eq!(set(name, value).await?, ErrorCode::INVALID_CONFIG);
+    }
+    for (group, interval_ms) in [(&group, 300), (&other, 200)] {
+        assert_eq!(group.call(1, join_request(&group.name, "a", "orders")).await?.heartbeat_interval_ms, interval_ms);
+    }
+    assert_eq!(set("consumer.session.timeout.ms", "400").await?, ErrorCode::NONE);
+    eventually(LIMIT, "the silent member is removed, so that a tool can commit", || async {
+        ensure!(group.commit(("", -1), -2).await?.is_ok());
+        Ok(())
+    })
+    .await?;
+    assert_eq!(group.committed().await?.committed_offset, -2);
+    assert_eq!(beat(&other).await?, ["a orders 4"]);
     cluster.finish().await
 }

@@ -3,6 +3,14 @@
 
 use std::time::Instant;
 
+use busbar_kafka::{
+    Float,
+    messages::{
+        DescribeClientQuotasRequest,
+        alter_client_quotas::{AlterClientQuotasRequest, EntryData, OpData},
+        describe_client_quotas::{EntityData, ValueData},
+    },
+};
 use busbar_tests::{
     http::{HTTP_PORT, Scrape},
     wire,
@@ -43,6 +51,70 @@ async fn rate_limits_delay_requests_and_report_the_delay() -> anyhow::Result<()>
         offset += i64::try_from(values(&parts(response)[0])?.len())?;
     }
     assert!(throttled_ms > 0 && start.elapsed() >= Duration::from_millis(1_100), "{throttled_ms} ms");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn other_topics_pass_a_throttled_one_whose_batches_keep_their_order() -> anyhow::Result<()> {
+    let (cluster, mut kafka) = single_node(&[HTTP_PORT], partitions(1)).await?;
+    cluster.client().await?.admin().create_topic("free", partitions(1)).await?;
+    let (mut write_free, mut read_free) = (produce_request(0, wire::batch(&["passes"])), fetch_request([(0, 0)]));
+    (write_free.topic_data[0].name, read_free.topics[0].topic) = ("free".into(), "free".into());
+    eventually(LIMIT, "the other topic is served", || async {
+        ensure!(fetch(&mut connect(&cluster).await?, read_free.clone()).await?.error_code.is_ok());
+        Ok(())
+    })
+    .await?;
+    limit(&cluster, "publish_records_per_second: 10").await?;
+    // The connection closes while they wait. If it were not read on, the first would be refused before the last is read.
+    let waiting = [wire::batch(&["x"; 3_000]), wire::batch(&["behind"])].map(|batch| produce_request(0, batch));
+    for request in waiting.into_iter().chain([write_free]) {
+        kafka.send_unanswered(PRODUCE, ProduceRequest { acks: 0, ..request }).await?;
+    }
+    kafka = connect(&cluster).await?;
+    let patient = |request| FetchRequest { max_wait_ms: FOREVER_MS, ..request };
+    assert_eq!(values(&fetch(&mut kafka, patient(read_free)).await?)?, ["passes"]);
+    assert_eq!(fetch(&mut kafka, fetch_request([(0, 0)])).await?.high_watermark, 0);
+    cluster.client().await?.admin().policies().delete("cap").await?;
+    assert_eq!(values(&fetch(&mut kafka, patient(fetch_request([(0, 0)]))).await?)?[0], "x");
+    assert_eq!(values(&fetch(&mut kafka, patient(fetch_request([(0, 3_000)]))).await?)?, ["behind"]);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_quota_limits_only_its_client() -> anyhow::Result<()> {
+    let (cluster, mut kafka) = single_node(&[], partitions(1)).await?;
+    let entity = vec![EntityData { entity_type: "client-id".into(), entity_name: Some("slow".into()) }];
+    let cases = [
+        ("consumer_byte_rate", 1.0, ErrorCode::NONE),
+        ("producer_byte_rate", 1.0, ErrorCode::NONE),
+        ("producer_byte_rate", f64::NAN, ErrorCode::INVALID_REQUEST),
+        ("request_percentage", 5.0, ErrorCode::INVALID_REQUEST),
+    ];
+    for (key, value, code) in cases {
+        let ops = vec![OpData { key: key.into(), value: Float(value), remove: false }];
+        let request =
+            AlterClientQuotasRequest { entries: vec![EntryData { entity: entity.clone(), ops }], validate_only: false };
+        assert_eq!(kafka.call(1, request).await?.entries[0].error_code, code);
+    }
+    let listed = kafka.call(1, DescribeClientQuotasRequest::default()).await?.entries.context("no entries")?.remove(0);
+    let expected = cases.map(|(key, value, _)| ValueData { key: key.into(), value: Float(value) });
+    assert_eq!((listed.entity, &listed.values[..]), (entity, &expected[..2]));
+
+    let batch = wire::batch(&["x"; 100]);
+    let mut slow = eventually(LIMIT, "the quota applies", || async {
+        let mut slow = connect(&cluster).await?;
+        slow.client_id = "slow".into();
+        let response =
+            slow.call(PRODUCE, ProduceRequest { timeout_ms: 1, ..produce_request(0, batch.clone()) }).await?;
+        ensure!(outcome(&response).0 == ErrorCode::NOT_ENOUGH_REPLICAS && response.throttle_time_ms > 0);
+        Ok(slow)
+    })
+    .await?;
+    assert_eq!(produce(&mut kafka, 0, batch).await?.0, ErrorCode::NONE);
+    for (client, is_limited) in [(&mut kafka, false), (&mut slow, true)] {
+        assert_eq!(values(&fetch(client, fetch_request([(0, 0)])).await?)?.is_empty(), is_limited);
+    }
     cluster.finish().await
 }
 

@@ -9,6 +9,8 @@
 //! | `log_dirs` | DescribeLogDirs, AlterReplicaLogDirs |
 //! | `placement` | AlterPartitionReassignments, ListPartitionReassignments, ElectLeaders |
 //! | `acls` | DescribeAcls, CreateAcls, DeleteAcls |
+//! | `quotas` | DescribeClientQuotas, AlterClientQuotas |
+//! | `passwords` | DescribeUserScramCredentials, AlterUserScramCredentials |
 //!
 //! Any node serves them. A request's `timeout_ms` does not limit a change, which has the catalog's own deadline.
 
@@ -16,8 +18,10 @@ pub(super) mod acls;
 pub(super) mod cluster;
 pub(super) mod configs;
 pub(super) mod log_dirs;
+pub(super) mod passwords;
 pub(super) mod placement;
 pub(super) mod producers;
+pub(super) mod quotas;
 pub(super) mod topic_partitions;
 pub(super) mod topics;
 

@@ -22,22 +22,38 @@ fn a_partition_moves_only_after_its_owner_has_given_it_up() {
     assert_eq!(world.heartbeat(subscribe("a", &["t0"])), reply(1, &[0, 1, 2, 3]));
     assert_eq!(world.heartbeat(subscribe("b", &["t0"])), reply(2, &[]));
     assert_eq!(world.heartbeat(beat("a", 1)), reply(1, &[0, 1]));
-    let unchanged = |epoch| Ok(HeartbeatReply { epoch, assignment: None });
-    assert_eq!(world.heartbeat(owning("a", 1, &[0, 1, 2])), unchanged(1));
-    assert_eq!(world.heartbeat(beat("b", 2)), unchanged(2));
+    assert_eq!(world.heartbeat(owning("a", 1, &[0, 1, 2])), reply(1, &[0, 1]));
+    assert_eq!(world.heartbeat(beat("b", 2)), reply(2, &[]));
     assert_eq!(world.commit(id("a"), 1, &[key(0, 3)]), Ok(()), "it commits what it gives up");
-    assert_eq!(world.heartbeat(owning("a", 1, &[0, 1])), unchanged(2));
+    assert_eq!(world.heartbeat(owning("a", 1, &[0, 1])), reply(2, &[0, 1]));
     assert_eq!(world.heartbeat(beat("b", 2)), reply(2, &[2, 3]));
     assert!(world.consumer().is_stable());
 
     assert_eq!(world.commit(id("a"), 1, &[key(0, 0)]), Ok(()), "it has had this one since epoch 1");
     assert_eq!(world.commit(id("a"), 1, &[key(0, 3)]), Err(KafkaError::StaleMemberEpoch));
     assert_eq!(world.commit(id("a"), 3, &[key(0, 0)]), Err(KafkaError::StaleMemberEpoch));
-    assert_eq!(world.heartbeat(owning("a", 1, &[0, 1])), unchanged(2), "it has missed a response");
+    assert_eq!(world.heartbeat(owning("a", 1, &[0, 1])), reply(2, &[0, 1]), "it has missed a response");
     assert_eq!(world.heartbeat(owning("a", 1, &[0, 2])), Err(KafkaError::FencedMemberEpoch));
     assert_eq!(world.heartbeat(beat("a", 3)), Err(KafkaError::FencedMemberEpoch));
     assert_eq!(world.heartbeat(beat("x", 2)), Err(KafkaError::UnknownMemberId));
     assert_eq!(world.heartbeat(subscribe("a", &["t0"])), reply(2, &[0, 1]), "a fenced member joins again");
+}
+
+#[test]
+fn a_member_learns_what_a_lost_response_said() {
+    let mut world = World::new([2, 1]);
+    world.heartbeat(subscribe("a", &["t0"])).unwrap();
+    world.heartbeat(subscribe("b", &["t0"])).unwrap();
+    assert_eq!(["a", "b"].map(|member| world.consumer().is_waiting(&id(member))), [false, true]);
+    let mut twice = |heartbeat: Heartbeat| {
+        world.heartbeat(heartbeat.clone()).unwrap();
+        world.heartbeat(Heartbeat { epoch: world.consumer().epoch_of(&heartbeat), ..heartbeat })
+    };
+    assert_eq!(twice(beat("a", 1)), reply(1, &[0]), "a revocation");
+    assert_eq!(twice(owning("a", 1, &[0])), reply(2, &[0]), "a new epoch");
+    assert_eq!(twice(beat("b", 2)), reply(2, &[1]), "a partition within an epoch");
+    assert_eq!(twice(beat("a", Heartbeat::LEAVE)), Err(KafkaError::UnknownMemberId));
+    assert_eq!(twice(beat("b", 2)), reply(3, &[0, 1]), "a partition and a new epoch, without a list");
 }
 
 #[test]

@@ -1,10 +1,13 @@
 //! Random histories of the consumer protocol, with lost responses, slow revocations, expiries and changing topics.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use busbar_machine::group::{
-    Command, PartitionKey,
-    kafka::{Assignor, Change, Heartbeat, Identity},
+    Command, Group, PartitionKey,
+    kafka::{Assignor, Change, Heartbeat, Identity, Timeouts, Timers},
 };
 use proptest::{collection::vec, prelude::*};
 
@@ -21,17 +24,29 @@ struct Client {
     assigned: BTreeSet<PartitionKey>,
     /// It reads a new partition at once, and gives one up later.
     reading: BTreeSet<PartitionKey>,
-    reported: BTreeSet<PartitionKey>,
+    must_report: bool,
     must_repeat: bool,
+    /// A lost response ends one.
+    connection: u32,
 }
 
 struct Model {
     world: World,
     assignor: Assignor,
     clients: Vec<Client>,
+    /// Whether clients repeat all fields after a lost response, as Java's does. librdkafka only sends the request again.
+    repeats: bool,
+    timers: Timers,
+    now: Instant,
 }
 
 impl Model {
+    #[expect(clippy::disallowed_methods, reason = "any instant will do, because no time passes")]
+    fn new(assignor: Assignor, repeats: bool) -> Self {
+        let clients = ["a", "b@i", "c", "d@j"].map(|name| Client { name: name.to_owned(), ..Client::default() }).into();
+        Self { world: World::new([5, 2]), assignor, clients, repeats, timers: Timers::default(), now: Instant::now() }
+    }
+
     fn heartbeat(&mut self, index: usize, is_response_lost: bool) {
         let client = &mut self.clients[index];
         let mut heartbeat = beat(&client.name, client.epoch);
@@ -39,18 +54,27 @@ impl Model {
             let full = subscribe(&client.name, SUBSCRIPTIONS[client.subscription]);
             heartbeat = Heartbeat { epoch: client.epoch, assignor: Some(self.assignor), ..full };
         }
-        if heartbeat.owned.is_some() || client.reported != client.reading {
+        if heartbeat.owned.is_some() || client.must_report {
             heartbeat.owned = Some(client.reading.clone());
-            client.reported.clone_from(&client.reading);
         }
+        let timeouts = Timeouts { gathering: Duration::ZERO, consumer_session: Duration::from_secs(45) };
+        self.timers.update(&self.world.shard, |_| timeouts, self.now);
+        let is_asked = self.timers.asks_for_partitions(&self.world.name, &heartbeat, &client.connection.to_string());
+        client.connection += u32::from(is_response_lost);
+        client.must_repeat = if is_response_lost { client.must_repeat || self.repeats } else { is_asked };
+        if is_asked {
+            return;
+        }
+        client.must_report &= is_response_lost;
+        heartbeat.epoch = Group::consumer(self.world.group()).map_or(client.epoch, |group| group.epoch_of(&heartbeat));
         let response = self.world.heartbeat(heartbeat);
-        client.must_repeat = is_response_lost;
         match response {
             _ if is_response_lost => {}
             Ok(reply) => {
                 assert!(reply.epoch >= client.epoch, "{client:?} goes back to epoch {}", reply.epoch);
                 client.epoch = reply.epoch;
                 if let Some(assignment) = reply.assignment {
+                    client.must_report = assignment.iter().any(|key| !client.reading.contains(key));
                     client.reading.extend(&assignment);
                     client.assigned = assignment.into_iter().collect();
                 }
@@ -60,7 +84,8 @@ impl Model {
     }
 
     fn revoke(&mut self, index: usize) {
-        let Client { reading, assigned, .. } = &mut self.clients[index];
+        let Client { reading, assigned, must_report, .. } = &mut self.clients[index];
+        *must_report |= reading != assigned;
         reading.retain(|key| assigned.contains(key));
     }
 
@@ -102,14 +127,35 @@ impl Client {
     }
 }
 
+#[test]
+fn a_partition_moves_on_from_a_member_that_never_learnt_of_it() {
+    let mut model = Model::new(Assignor::Range, false);
+    let settle = |model: &mut Model| {
+        for index in [0, 2].repeat(6) {
+            model.revoke(index);
+            model.heartbeat(index, false);
+        }
+        assert!(model.read().len() == 7 && model.world.consumer().is_stable(), "{:#?}", model.clients);
+    };
+    settle(&mut model);
+    model.world.heartbeat(beat("c", Heartbeat::LEAVE)).unwrap();
+    model.clients[2].lose_partitions();
+    model.heartbeat(0, true);
+    model.heartbeat(2, false);
+    settle(&mut model);
+}
+
 proptest! {
     #![proptest_config(crate::support::seeded(48))]
 
     #[test]
-    fn no_partition_has_two_owners_and_the_group_settles(steps in vec((0..24u8, 0..4usize), 1..200), is_range: bool) {
-        let clients = ["a", "b@i", "c", "d@j"].map(|name| Client { name: name.to_owned(), ..Client::default() });
+    fn no_partition_has_two_owners_and_the_group_settles(
+        steps in vec((0..24u8, 0..4usize), 1..200),
+        is_range: bool,
+        repeats: bool,
+    ) {
         let assignor = if is_range { Assignor::Range } else { Assignor::Uniform };
-        let mut model = Model { world: World::new([5, 2]), assignor, clients: clients.into() };
+        let mut model = Model::new(assignor, repeats);
         model.heartbeat(0, false);
         for (step, index) in steps {
             let client = &mut model.clients[index];

@@ -15,6 +15,11 @@ fn commit_alone(key: PartitionKey, offset: Option<u64>, text: &str) -> Change {
     Change::Commit { committer: Committer { identity: id(""), generation: -1, has_epoch: false }, entries }
 }
 
+fn commit_negative(offset: i64, text: &str) -> Change {
+    let Change::Commit { committer, entries } = commit_alone(key(0, 0), None, text) else { unreachable!() };
+    Change::CommitWithNegative { committer, entries, negative: [(key(0, 0), offset)].into() }
+}
+
 fn stored(world: &World) -> Option<(u64, Option<&str>)> {
     let position = world.group()?.partitions().get(&key(0, 0))?;
     Some((position.committed.as_ref()?.offset.get(), position.metadata.as_ref().map(|it| it.text.as_str())))
@@ -38,6 +43,21 @@ fn a_commit_without_a_member_creates_the_group_and_may_go_backwards() {
     world.apply(commit_alone(key(0, 0), None, "")).unwrap();
     world.apply(Change::DeleteIfUnused).unwrap();
     assert!(world.group().is_none());
+}
+
+#[test]
+fn a_negative_offset_is_kept_until_the_next_commit() {
+    let mut world = World::new([1, 1]);
+    let negative = |world: &World| world.group()?.partitions().get(&key(0, 0))?.negative_offset;
+    for text in ["", "note"] {
+        world.apply(commit_negative(-2, text)).unwrap();
+        world.apply(Change::DeleteIfUnused).unwrap();
+        world.topics.known[0].partitions += 1;
+        let _ = world.run(Command::UpdateTopics(world.topics.clone()));
+        assert_eq!((negative(&world), stored(&world)), (Some(-2), None));
+        world.apply(commit_alone(key(0, 0), Some(4), "")).unwrap();
+        assert_eq!((negative(&world), stored(&world)), (None, Some((4, None))));
+    }
 }
 
 #[test]
@@ -87,6 +107,8 @@ fn stored_bytes_do_not_change() {
             world = stable(["a", "b@i"]);
             world.apply(Change::EndJoin { generation: 1 }).unwrap();
             world.apply(Change::DeleteOffsets([key(1, 0)].into())).unwrap();
+        } else if protocol == "negative" {
+            world.apply(commit_negative(-2, "note")).unwrap();
         } else {
             world.apply(commit_alone(key(0, 0), Some(300), "note")).unwrap();
             let (regex, matched) = (Some("t1.*".to_owned()), Some(["t1".parse().unwrap()].into()));

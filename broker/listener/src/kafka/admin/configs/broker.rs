@@ -1,6 +1,6 @@
-//! This node's configuration under the names of Kafka's broker and group configs. All are read-only.
+//! This node's configuration under the names of Kafka's broker configs. All are read-only.
 
-use busbar_broker::{config::Config, service::Broker};
+use busbar_broker::service::Broker;
 use busbar_machine::catalog::TopicConfig;
 use busbar_proto::NodeId;
 
@@ -9,15 +9,6 @@ use super::{
     keys::{KEYS, Kind},
 };
 use crate::kafka::sasl::Mechanism;
-
-/// Every group has the same.
-pub(super) fn group_entries(config: &Config) -> Vec<Entry> {
-    let times = [
-        ("consumer.heartbeat.interval.ms", config.kafka.consumer_heartbeat_interval_ms),
-        ("consumer.session.timeout.ms", config.kafka.consumer_session_timeout_ms),
-    ];
-    times.map(|(name, time)| Entry::read_only(name, Kind::Int(0), Some(time.get().to_string()))).into()
-}
 
 pub(super) fn entries(broker: &Broker, id: NodeId) -> Vec<Entry> {
     use Kind::{Boolean, Int, List, Text};

@@ -6,17 +6,19 @@
 //! | `topic` | one topic's configs, and the settings that they amount to |
 //! | `native` | the same configs for the native API |
 //! | `broker` | this node's configuration under Kafka's names |
+//! | `dynamic` | the configs of groups, and those of brokers that can be set |
 //!
 //! Invariant: a config is applied, refused, or stored and reported as ignored. None is dropped.
 
 mod broker;
+mod dynamic;
 mod keys;
 pub(crate) mod native;
 pub(super) mod topic;
 
 use std::collections::BTreeSet;
 
-use self::{keys::Kind, topic::TopicConfigs};
+use self::{dynamic::Edit, keys::Kind, topic::TopicConfigs};
 use busbar_broker::service::{Broker, validate};
 use busbar_kafka::{
     ErrorCode,
@@ -30,7 +32,7 @@ use busbar_kafka::{
         list_config_resources::{ConfigResource, ListConfigResourcesRequest, ListConfigResourcesResponse},
     },
 };
-use busbar_machine::catalog::{Access, Topic};
+use busbar_machine::catalog::{Access, Entity, Operation, Topic};
 use busbar_proto::Refusal;
 
 use super::{Failure, check_described, distinct, error_fields, for_each};
@@ -54,8 +56,11 @@ const SUBTRACT: i8 = 3;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Source {
     Topic = 1,
+    Broker = 2,
+    AllBrokers = 3,
     StaticBroker = 4,
     Default = 5,
+    Group = 8,
 }
 
 /// A config with its value.
@@ -130,7 +135,7 @@ async fn entries(call: &Call, resource: &DescribeConfigsResource) -> Result<Vec<
     if resource.resource_type == GROUP {
         let allowed = broker.authorizer.require(&call.context, Access::OnGroup(Operation::DescribeConfigs, name)).await;
         allowed.map_err(|refusal| Failure::new(errors::code(&refusal, Resource::Group), refusal.message))?;
-        return Ok(broker::group_entries(broker.config()));
+        return Ok(dynamic::group_entries(broker, name));
     }
     broker
         .authorizer
@@ -140,8 +145,10 @@ async fn entries(call: &Call, resource: &DescribeConfigsResource) -> Result<Vec<
     let (id, _) = broker.metadata.identify().await;
     match resource.resource_type {
         // The dynamic defaults of all brokers.
-        BROKER if name.is_empty() => Ok(Vec::new()),
-        BROKER if name == id.to_string() => Ok(broker::entries(broker, id)),
+        BROKER if name.is_empty() => Ok(dynamic::broker_entries(broker, name)),
+        BROKER if name == id.to_string() => {
+            Ok(broker::entries(broker, id).into_iter().chain(dynamic::broker_entries(broker, name)).collect())
+        }
         BROKER => Err(Failure::invalid_request(format!("this is node {id}: ask each node for its own configs"))),
         other => Err(no_configs(other)),
     }
@@ -171,10 +178,17 @@ pub(in crate::kafka) async fn list(call: &Call, request: ListConfigResourcesRequ
         }
     };
     let nodes = broker.metadata.kafka_nodes().into_iter().map(|node| (BROKER, node.id.to_string()));
+    let configs = broker.entity_configs.all();
+    let groups = configs.iter().filter_map(|(entity, _)| match entity {
+        Entity::Group(name) if broker.authorizer.allows(&call.context, Access::DescribeGroup(name)) => {
+            Some((GROUP, name.clone()))
+        }
+        _ => None,
+    });
     let is_wanted =
         |kind| call.version > 0 && (request.resource_types.is_empty() || request.resource_types.contains(&kind));
-    let wanted: Vec<i8> = [TOPIC, BROKER].into_iter().filter(|&kind| is_wanted(kind)).collect();
-    let resources = topics.chain(nodes).filter(|(kind, _)| wanted.contains(kind));
+    let wanted: Vec<i8> = [TOPIC, BROKER, GROUP].into_iter().filter(|&kind| is_wanted(kind)).collect();
+    let resources = topics.chain(nodes).chain(groups).filter(|(kind, _)| wanted.contains(kind));
     let resources = resources.map(|(resource_type, resource_name)| ConfigResource { resource_name, resource_type });
     ListConfigResourcesResponse { config_resources: resources.collect(), ..Default::default() }
 }
@@ -188,10 +202,15 @@ pub(in crate::kafka) async fn replace(call: &Call, request: whole::AlterConfigsR
         let altered = async {
             is_unique?;
             require_distinct(configs.iter().map(|entry| entry.name.as_str()))?;
+            if resource_type != TOPIC {
+                let configs = configs.iter().map(|it| (SET, it.name.as_str(), it.value.as_deref())).collect();
+                let edit = Edit { configs, resets_others: true, validate_only };
+                return dynamic::alter(call, resource_type, &resource_name, edit).await;
+            }
             let edit = |topic: &mut TopicConfigs<'_>| {
                 topic.replace(configs.iter().map(|entry| (entry.name.as_str(), entry.value.as_deref())))
             };
-            alter(call, resource_type, &resource_name, validate_only, edit).await
+            alter(call, &resource_name, validate_only, edit).await
         };
         let (error_code, error_message) = result_fields(altered.await);
         whole::AlterConfigsResourceResponse { error_code, error_message, resource_type, resource_name }
@@ -214,8 +233,14 @@ pub(in crate::kafka) async fn edit(
             if !configs.iter().all(is_operation) {
                 return Err(Failure::invalid_request("an operation is unknown, or lacks its value"));
             }
+            if resource_type != TOPIC {
+                let configs =
+                    configs.iter().map(|it| (it.config_operation, it.name.as_str(), it.value.as_deref())).collect();
+                let edit = Edit { configs, resets_others: false, validate_only };
+                return dynamic::alter(call, resource_type, &resource_name, edit).await;
+            }
             let edit = |topic: &mut TopicConfigs<'_>| configs.iter().try_for_each(|entry| apply(entry, topic));
-            alter(call, resource_type, &resource_name, validate_only, edit).await
+            alter(call, &resource_name, validate_only, edit).await
         };
         let (error_code, error_message) = result_fields(altered.await);
         incremental::AlterConfigsResourceResponse { error_code, error_message, resource_type, resource_name }
@@ -241,29 +266,14 @@ fn require_distinct<'a>(mut names: impl Iterator<Item = &'a str>) -> Result<(), 
     if names.all(|name| seen.insert(name)) { Ok(()) } else { Err(Failure::invalid_request("a config is named twice")) }
 }
 
-/// Edits the configs of one resource, all or none. Returns the notice about those that are ignored.
+/// Edits the configs of one topic, all or none. Returns the notice about those that are ignored.
 async fn alter(
     call: &Call,
-    resource_type: i8,
     name: &str,
     validate_only: bool,
     edit: impl Fn(&mut TopicConfigs<'_>) -> Result<(), Refusal>,
 ) -> Result<Option<String>, Failure> {
     let broker = &call.broker;
-    if resource_type != TOPIC {
-        broker
-            .authorizer
-            .require(&call.context, Access::OnCluster(Operation::AlterConfigs))
-            .await
-            .map_err(Failure::of_cluster)?;
-        let message =
-            "the configs of brokers and groups are read-only: change the nodes' configuration, and restart them";
-        return Err(if matches!(resource_type, BROKER | GROUP) {
-            Failure::invalid_request(message)
-        } else {
-            no_configs(resource_type)
-        });
-    }
     let altered = broker.topics.reconfigure(&call.context, name, validate_only, |topic| {
         let mut configs = configs_of(broker, topic);
         edit(&mut configs)?;

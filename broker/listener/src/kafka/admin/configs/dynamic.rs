@@ -1,0 +1,156 @@
+//! The configs of groups, and those of brokers that can be set.
+
+use busbar_broker::{
+    config::Config,
+    groups::consumer_times::{HEARTBEAT_INTERVAL, SESSION_TIMEOUT},
+    service::{Broker, entity_configs::ValueChanges, validate},
+};
+use busbar_kafka::ErrorCode;
+use busbar_machine::catalog::Entity;
+use busbar_proto::{Reason, Refusal};
+
+use super::{BROKER, DELETE, Entry, GROUP, SET, Source, keys::Kind, no_configs};
+use crate::kafka::{
+    Call,
+    admin::{Failure, quoted},
+};
+
+const GROUP_KEYS: &[(&str, Kind)] = &[(HEARTBEAT_INTERVAL, Kind::Int(100)), (SESSION_TIMEOUT, Kind::Int(1))];
+/// They tune parts of Kafka that Busbar does not have, so they are stored and reported as ignored. Tools that move
+/// partitions set and remove the first three.
+const BROKER_KEYS: &[(&str, Kind)] = &[
+    ("follower.replication.throttled.rate", Kind::Long(0)),
+    ("leader.replication.throttled.rate", Kind::Long(0)),
+    ("replica.alter.log.dirs.io.max.bytes.per.second", Kind::Long(0)),
+    ("background.threads", Kind::Int(1)),
+    ("log.cleaner.threads", Kind::Int(1)),
+    ("num.io.threads", Kind::Int(1)),
+    ("num.network.threads", Kind::Int(1)),
+    ("num.recovery.threads.per.data.dir", Kind::Int(1)),
+    ("num.replica.fetchers", Kind::Int(1)),
+    ("sasl.kerberos.min.time.before.relogin", Kind::Long(0)),
+];
+
+/// What a request does to the configs of a group or a broker.
+pub(super) struct Edit<'a> {
+    /// Each with its operation, name and value.
+    pub(super) configs: Vec<(i8, &'a str, Option<&'a str>)>,
+    pub(super) resets_others: bool,
+    pub(super) validate_only: bool,
+}
+
+/// A group's configs, each with the broker config that has its default, and that default.
+fn group_defaults(config: &Config) -> [(&'static str, &'static str, u64); 2] {
+    [
+        (HEARTBEAT_INTERVAL, "group.consumer.heartbeat.interval.ms", config.kafka.consumer_heartbeat_interval_ms.get()),
+        (SESSION_TIMEOUT, "group.consumer.session.timeout.ms", config.kafka.consumer_session_timeout_ms.get()),
+    ]
+}
+
+pub(super) fn group_entries(broker: &Broker, group: &str) -> Vec<Entry> {
+    let (configs, group) = (broker.entity_configs.all(), Entity::Group(group.to_owned()));
+    let entries = group_defaults(broker.config()).map(|(name, broker_name, default)| {
+        let own = configs.get(&group, name);
+        Entry {
+            source: if own.is_some() { Source::Group } else { Source::Default },
+            is_read_only: false,
+            inherited: Some((broker_name, default.to_string())),
+            note: "applies to the members that use the consumer protocol",
+            ..Entry::read_only(name, Kind::Int(0), Some(own.unwrap_or(default).to_string()))
+        }
+    });
+    entries.into()
+}
+
+/// What is set for a broker, or for all. An empty `id` asks only for the latter.
+pub(super) fn broker_entries(broker: &Broker, id: &str) -> Vec<Entry> {
+    let configs = broker.entity_configs.all();
+    let entries = BROKER_KEYS.iter().filter_map(|&(name, kind)| {
+        let (id, value) =
+            [id, ""].into_iter().find_map(|id| Some((id, configs.get(&Entity::Broker(id.into()), name)?)))?;
+        Some(Entry {
+            source: if id.is_empty() { Source::AllBrokers } else { Source::Broker },
+            is_read_only: false,
+            is_ignored: true,
+            note: "only the node's configuration tunes it",
+            ..Entry::read_only(name, kind, Some(value.to_string()))
+        })
+    });
+    entries.collect()
+}
+
+/// Makes all of the changes or none. Returns the notice about the configs that are ignored.
+pub(super) async fn alter(
+    call: &Call,
+    resource_type: i8,
+    name: &str,
+    edit: Edit<'_>,
+) -> Result<Option<String>, Failure> {
+    let Call { broker, context, .. } = call;
+    let (entity, changes) = match resource_type {
+        GROUP => (Entity::Group(name.to_owned()), group_changes(broker, name, &edit)),
+        BROKER => (Entity::Broker(name.to_owned()), broker_changes(broker, name, &edit)),
+        other => return Err(no_configs(other)),
+    };
+    let altered = broker.entity_configs.alter(context, entity, changes, edit.validate_only).await;
+    altered.map_err(|refusal| match (resource_type, refusal.reason) {
+        (GROUP, _) if refusal.denies_access() => Failure::new(ErrorCode::GROUP_AUTHORIZATION_FAILED, refusal.message),
+        (GROUP, Reason::InvalidArgument) => Failure::new(ErrorCode::INVALID_CONFIG, refusal.message),
+        _ => Failure::of_cluster(refusal),
+    })?;
+    let set: Vec<&str> = edit.configs.iter().filter(|config| config.0 == SET).map(|config| config.1).collect();
+    let ignored = (resource_type == BROKER && !set.is_empty()).then(|| set.join(","));
+    if let Some(configs) = ignored.as_ref().filter(|_| !edit.validate_only) {
+        tracing::info!(broker = name, %configs, "these Kafka configs are stored, and have no effect");
+    }
+    Ok(ignored.map(|configs| format!("Busbar ignores {configs}")))
+}
+
+fn group_changes(broker: &Broker, name: &str, edit: &Edit<'_>) -> Result<ValueChanges, Refusal> {
+    validate::group_name(name)?;
+    let changes = edit.changes(GROUP_KEYS, &format!("a group has only {HEARTBEAT_INTERVAL} and {SESSION_TIMEOUT}"))?;
+    let (kafka, group) = (&broker.config().kafka, Entity::Group(name.to_owned()));
+    let (min, max) = (kafka.session_timeout_min_ms.get(), kafka.session_timeout_max_ms.get());
+    if changes.get(SESSION_TIMEOUT).copied().flatten().is_some_and(|timeout| !(min..=max).contains(&timeout)) {
+        return Err(invalid(format!("{SESSION_TIMEOUT} must be from {min} to {max} (kafka.session_timeout_*_ms)")));
+    }
+    let [interval, timeout] = group_defaults(broker.config()).map(|(key, _, default)| {
+        changes.get(key).copied().unwrap_or_else(|| broker.entity_configs.all().get(&group, key)).unwrap_or(default)
+    });
+    if interval >= timeout {
+        return Err(invalid(format!("{HEARTBEAT_INTERVAL} ({interval}) must be below {SESSION_TIMEOUT} ({timeout})")));
+    }
+    Ok(changes)
+}
+
+fn broker_changes(broker: &Broker, id: &str, edit: &Edit<'_>) -> Result<ValueChanges, Refusal> {
+    if !id.is_empty() && !broker.metadata.kafka_nodes().iter().any(|node| node.id.to_string() == id) {
+        return Err(invalid(format!("no running node has the id {}", quoted(id))));
+    }
+    edit.changes(BROKER_KEYS, "change the nodes' configuration, and restart them")
+}
+
+impl Edit<'_> {
+    /// `advice` is for a config that is not among `keys`.
+    fn changes(&self, keys: &[(&str, Kind)], advice: &str) -> Result<ValueChanges, Refusal> {
+        let reset = keys.iter().filter(|_| self.resets_others);
+        let mut changes: ValueChanges = reset.map(|&(name, _)| (name.to_owned(), None)).collect();
+        for &(operation, name, value) in &self.configs {
+            let Some(&(_, kind)) = keys.iter().find(|(key, _)| *key == name) else {
+                return Err(invalid(format!("{} can't be set: {advice}", quoted(name))));
+            };
+            let value = match (operation, kind.normalize(value.unwrap_or_default())) {
+                (DELETE, _) => None,
+                (SET, Ok(number)) => number.parse().ok(),
+                (SET, Err(expected)) => return Err(invalid(format!("{name} must be {expected}"))),
+                _ => return Err(invalid(format!("{name} is not a list"))),
+            };
+            changes.insert(name.to_owned(), value);
+        }
+        Ok(changes)
+    }
+}
+
+fn invalid(message: String) -> Refusal {
+    Refusal::new(Reason::InvalidArgument, message)
+}
