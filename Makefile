@@ -106,12 +106,12 @@ kafka-conformance: busbar ## Kafka clients' test suites and Kafka's tools, again
 	@.ci/deps kafka
 	@$(ENV); $(KAFKA)/conformance.py $(ARGS)
 
-kafka-chaos: ## 30 kills and partial partitions under load from librdkafka, judged by the checker (ARGS: other options of busbar-chaos)
+kafka-chaos: ## 30 kills, partial partitions and a fault policy under load from librdkafka, judged by the checker (ARGS: other options of busbar-chaos)
 	@$(RELEASE_ENV); .ci/deps kafka
 	@$(RELEASE_ENV); lib=$$($(KAFKA)/install.py librdkafka)/prefix/lib && export PKG_CONFIG_PATH="$$lib/pkgconfig:$$PKG_CONFIG_PATH" && \
 	cargo build --release --locked $(PROGRAMS) --features busbar-chaos/kafka && \
 	LD_LIBRARY_PATH="$$lib:$$LD_LIBRARY_PATH" "$$CARGO_TARGET_DIR/release/busbar-chaos" --target busbar-kafka \
-		$(or $(ARGS),--kills 30 --minutes 3 --rate 2000)
+		$(or $(ARGS),--kills 30 --minutes 3 --rate 2000 --fault-policy)
 
 kafka-bench: deps busbar ## Kafka's own performance tests, against Busbar and Apache Kafka (ARGS: --help)
 	@$(ENV); $(KAFKA)/perf.py $(ARGS)

@@ -23,6 +23,7 @@ use crate::{
         dead_letters::DeadLetters,
         outbox::{OutboxStore, RelayBuilder},
         request::{Replier, RequesterBuilder, ResponderBuilder},
+        shadow::ShadowBuilder,
     },
     producer::ProducerBuilder,
     runtime::{
@@ -117,6 +118,11 @@ impl Client {
     /// Its producers are named `<name>.<topic>`, so the name must not contain dots.
     pub fn outbox_relay<S: OutboxStore>(&self, name: impl Into<String>, store: S) -> RelayBuilder<S> {
         RelayBuilder::new(self.cluster.clone(), name.into(), store)
+    }
+
+    /// A follower that copies a share of one topic's records to another, whichever client has published them.
+    pub fn shadow(&self, from: impl Into<String>, to: impl Into<String>) -> ShadowBuilder {
+        ShadowBuilder::new(self.cluster.clone(), from.into(), to.into())
     }
 
     /// A dead-letter topic, for reading and replaying its records.

@@ -168,6 +168,7 @@ pub use self::{
             Replier, ReplierStats, ReplyError, Request, RequestError, RequestReport, RequestStatus, Requester,
             RequesterBuilder, RequesterStats, Responder, ResponderBuilder, ResponderError,
         },
+        shadow::{ShadowBuilder, ShadowError, ShadowFollower, ShadowStats},
     },
     placement::Placement,
     policies::{NodePolicyStatus, Policies, RunningPolicies},

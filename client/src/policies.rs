@@ -24,6 +24,7 @@ use crate::{
         rpc::Rpc,
     },
     error::ClientError,
+    runtime::env::FAR,
 };
 
 /// The timeout for a change, which the catalog's leader must replicate first.
@@ -153,12 +154,20 @@ impl Policies {
     /// # Errors
     /// No node lists its clients.
     pub async fn status(&self) -> Result<Vec<NodePolicyStatus>, ClientError> {
-        self.gather_status().await
+        self.gather_status(STATUS_TIMEOUT).await
     }
 
-    fn gather_status(&self) -> BoxFuture<'_, Result<Vec<NodePolicyStatus>, ClientError>> {
+    /// Like [`Self::status`], and waits this long for each node instead of 3 s.
+    ///
+    /// # Errors
+    /// No node lists its clients.
+    pub async fn status_within(&self, timeout: Duration) -> Result<Vec<NodePolicyStatus>, ClientError> {
+        self.gather_status(timeout.min(FAR)).await
+    }
+
+    fn gather_status(&self, timeout: Duration) -> BoxFuture<'_, Result<Vec<NodePolicyStatus>, ClientError>> {
         Box::pin(async move {
-            let call = Call { what: "list the clients' policies", repeat: Repeat::Safe, timeout: STATUS_TIMEOUT };
+            let call = Call { what: "list the clients' policies", repeat: Repeat::Safe, timeout };
             // No topic can have these names. No name would return all topics, and a single one an error.
             let request = v1::MetadataRequest { topics: vec![String::new(), " ".to_owned()] };
             let list_nodes = |channel| request.send(channel);

@@ -33,6 +33,7 @@ mod reply;
 mod request;
 mod serve;
 mod server;
+mod shadow;
 mod signals;
 mod staleness;
 mod subscribe;
@@ -89,6 +90,8 @@ enum Command {
     Group(group::Args),
     /// Apply, list and explain policies: timeouts, retries, limits, splits and faults for running clients
     Policy(policy::Args),
+    /// Copy a share of a topic's records to another topic, from any producer
+    Shadow(shadow::Args),
     /// Create, list and delete users, and rotate their tokens
     User(user::Args),
     /// Show the principal that the cluster knows this client as
@@ -131,6 +134,7 @@ fn main() -> ExitCode {
         Command::Cluster(args) => administer(cluster::run(args)),
         Command::Group(args) => administer(group::run(args)),
         Command::Policy(args) => administer(policy::run(args)),
+        Command::Shadow(args) => block_on(shadow::run(args)),
         Command::User(args) => administer(user::run(args)),
         Command::Whoami(args) => block_on(user::whoami(args)),
         Command::Dlq(args) => administer(dlq::run(args)),

@@ -3,7 +3,7 @@
 use std::{fmt::Write, process::ExitCode, time::Duration};
 
 use busbar_client::{DeliveryState, GroupDelivery, RecordPresence, RecordReport};
-use busbar_gateway::views::why::RecordState;
+use busbar_gateway::views::{policies::time_text, why::RecordState};
 use busbar_proto::{GroupName, TopicName};
 
 use crate::{
@@ -99,8 +99,10 @@ fn details(delivery: &GroupDelivery) -> impl Iterator<Item = (&'static str, Stri
         0..10 => humantime::format_duration(wait).to_string(),
         seconds => humantime::format_duration(Duration::from_secs(seconds)).to_string(),
     });
+    let since = delivery.committed_at_ms.map(|ms| format!(", since {}", time_text(ms))).unwrap_or_default();
     let lines = [
         ("owner", delivery.owner.as_ref().map(ToString::to_string)),
+        ("last commit", delivery.committed_offset.map(|offset| format!("offset {offset}{since}"))),
         (if delivery.state == DeliveryState::InFlight { "lease left" } else { "waits for" }, wait),
         ("attempts", attempts),
         ("last reason", delivery.last_reason.clone()),

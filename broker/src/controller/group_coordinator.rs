@@ -9,9 +9,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use busbar_machine::catalog::EntityConfigs;
+use busbar_machine::catalog::{EntityConfigs, FeatureLevel};
 use busbar_machine::group::{
-    Command, TopicView,
+    Command, Group, TopicView,
     kafka::{Change, KafkaCommand, Timeouts, Timers},
 };
 use busbar_proto::{GroupName, MemberId, Refusal, Term, TopicName, policy::PolicySet};
@@ -113,7 +113,12 @@ impl GroupCoordinator {
     async fn maintain_kafka_groups(&self, shard: &Shard) -> Result<(), Refusal> {
         let mut due = shard.kafka_timers().lock().due(self.node.clock.now());
         let before_ms = self.node.clock.older_than(UNUSED_KEPT_MS, Downtime::Ignored);
+        let has_canaries = self.node.catalog.read(|catalog| catalog.feature_level() >= FeatureLevel::V5);
         for (name, group) in shard.read().groups() {
+            let ignores_canary = Group::consumer(Some(group)).is_ok_and(|consumer| !consumer.follows_canary);
+            if has_canaries && ignores_canary && group.canary().is_some() {
+                due.push((name.clone(), Change::FollowCanary));
+            }
             if group.idle_since_ms() < before_ms && group.is_unused_by_kafka() {
                 due.push((name.clone(), Change::DeleteIfUnused));
             }

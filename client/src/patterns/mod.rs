@@ -1,8 +1,12 @@
-//! Messaging patterns built on producers and consumers: request/reply, the transactional outbox and dead-letter replay.
+//! Messaging patterns built on producers and consumers: request/reply, the transactional outbox, dead-letter replay
+//! and the shadow follower.
 
 mod access;
 pub(crate) mod dead_letters;
+mod journal_topic;
 pub(crate) mod outbox;
 pub(crate) mod request;
 mod resumable;
+mod scan;
+pub(crate) mod shadow;
 mod stored_records;

@@ -205,6 +205,11 @@ impl ResumableProducer {
         }
     }
 
+    /// Fences like [`Self::resume_point`], and returns only the record's offset.
+    pub(super) async fn last_offset(&self, partition: u32) -> Result<Option<u64>, ClientError> {
+        Ok(self.producer.last_stored(partition).await?.map(|last| last.offset))
+    }
+
     /// A reader of this name's records, if the cluster may deny [`Self::read`].
     pub(super) async fn own_records(&self, partition: u32) -> Result<Option<OwnRecords<'_>>, ClientError> {
         let is_restricted = !access::profile(&self.cluster).await?.reply_suffix.is_empty();

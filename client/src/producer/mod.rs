@@ -55,7 +55,6 @@ use std::{collections::BTreeMap, future::IntoFuture, sync::Arc};
 use busbar_proto::{PartitionId, ProducerId, TopicId};
 use futures::future::BoxFuture;
 
-pub(crate) use self::policy::Role;
 pub use self::{
     builder::ProducerBuilder,
     completion::{Delivered, Delivery},
@@ -64,6 +63,7 @@ pub use self::{
     stats::ProducerStats,
 };
 use self::{core::Core, routing::Router};
+pub(crate) use self::{policy::Role, routing::REPLY_HEADERS};
 use crate::{
     context::spans::SendSpan,
     error::{ClientError, DeliveryError, SendError, TrySendError},

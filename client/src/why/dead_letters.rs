@@ -73,6 +73,8 @@ impl Search {
     pub(super) fn apply(&self, delivery: &mut GroupDelivery, named: Option<&str>) {
         let Some((location, metadata)) = self.by_group.get(&delivery.group) else {
             let doubt = match (&self.incomplete, named) {
+                // Kafka members make no dead letters.
+                _ if delivery.committed_offset.is_some() => return,
                 (Some(why), _) => format!("it may be a dead letter: {why}"),
                 (None, Some("")) => "it may have been dropped: the member has no dead-letter topic".to_owned(),
                 (None, None) => {

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use busbar_proto::{
-    ops::{Obstacle, RecordInspection, RecordStage},
+    ops::{KafkaGroup, Obstacle, RecordInspection, RecordStage},
     policy::PolicyRef,
+    v1::describe_group_response::Partition,
 };
 
 use super::report::{DeliveryState, GroupDelivery, RecordPresence};
@@ -83,6 +84,30 @@ pub(super) fn explain(delivery: &mut GroupDelivery, inspection: RecordInspection
     }
 }
 
+/// The same for the record at `offset` in a Kafka group, whose members report only offsets, and ignore delivery times.
+pub(super) fn explain_kafka(
+    delivery: &mut GroupDelivery,
+    (group, partition): (&KafkaGroup, &Partition),
+    offset: u64,
+    record: &StoredRecord,
+) {
+    if let Some(owner) = &mut delivery.owner {
+        let member = group.members.iter().find(|member| member.member_id == owner.member_id);
+        owner.client = member.map(|it| format!("{} at {}", it.client_id, it.client_host.trim_start_matches('/')));
+    }
+    delivery.committed_offset = partition.committed.as_ref().map(|committed| committed.offset);
+    delivery.committed_at_ms = partition.committed.as_ref().map(|it| it.record_time_ms).filter(|&ms| ms > 0);
+    let (state, detail) = match delivery.committed_offset {
+        Some(next) if offset < next => (DeliveryState::Done, "the group has committed a later offset"),
+        _ if record.is_removed() => (DeliveryState::Removed, "it was removed before the group committed it"),
+        _ if delivery.owner.is_none() => (DeliveryState::Waiting, "no member reads its partition"),
+        Some(_) => (DeliveryState::Waiting, "the group has not committed it yet; the owner may have read it"),
+        None => (DeliveryState::Waiting, "the group has no commit in its partition, and may start behind it"),
+    };
+    (delivery.state, delivery.detail) = (state, detail.to_owned());
+    delivery.unknown = vec!["Kafka clients report only offsets, not whether a record was processed".to_owned()];
+}
+
 fn describe(stage: RecordStage) -> (DeliveryState, &'static str) {
     use DeliveryState::{Delayed, Done, InFlight, Unknown, Waiting};
     match stage {
@@ -143,7 +168,7 @@ mod tests {
             let mut inspection = RecordInspection::default();
             inspection.set_stage(stage);
             inspection.waits_if_due_from_ms = waits_from;
-            let owner = Some(RecordOwner { member_id: 1, member_name: None });
+            let owner = Some(RecordOwner { member_id: 1, member_name: None, client: None });
             let mut delivery = GroupDelivery { is_live, owner, ..GroupDelivery::default() };
             let timestamp_ms = (presence == Stored).then_some(1);
             explain(&mut delivery, inspection, &StoredRecord { presence, timestamp_ms, due_ms, now_ms: 100 });

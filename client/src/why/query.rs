@@ -13,7 +13,7 @@ use tonic::Code;
 
 use super::{
     dead_letters::Search,
-    explain::{StoredRecord, explain},
+    explain::{StoredRecord, explain, explain_kafka},
     report::{DeliveryState, GroupDelivery, RecordOwner, RecordPresence, RecordReport},
 };
 use crate::{
@@ -196,7 +196,10 @@ impl RecordQuery {
                 Err(cause) => delivery.unknown.push(format!("this is the state of the last commit: {cause}")),
             }
         }
-        self.explain_commit(&mut delivery, &described, &partition, record);
+        match self.admin().describe_kafka_group(&described.group).await {
+            Ok(Some(kafka)) => explain_kafka(&mut delivery, (&kafka, &partition), self.offset, record),
+            _ => self.explain_commit(&mut delivery, &described, &partition, record),
+        }
         if delivery.owner.is_none()
             && delivery.state == DeliveryState::Waiting
             && !described.members.is_empty()
@@ -287,5 +290,5 @@ impl RecordQuery {
 fn owner(described: &v1::DescribeGroupResponse, member_id: u64) -> Option<RecordOwner> {
     let member = described.members.iter().find(|member| member.member_id == member_id);
     let member_name = member.map(|member| member.member_name.clone()).filter(|name| !name.is_empty());
-    (member_id != 0).then_some(RecordOwner { member_id, member_name })
+    (member_id != 0).then_some(RecordOwner { member_id, member_name, client: None })
 }

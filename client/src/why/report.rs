@@ -63,6 +63,10 @@ pub struct GroupDelivery {
     pub is_live: bool,
     /// The member that owns the partition.
     pub owner: Option<RecordOwner>,
+    /// The offset of the group's last commit in the partition: the next one to read. Only for a Kafka group.
+    pub committed_offset: Option<u64>,
+    /// When a commit last changed that offset, in milliseconds since the Unix epoch.
+    pub committed_at_ms: Option<i64>,
     /// The deliveries that count towards the limit, including one in flight. A group forgets them once the record is
     /// acknowledged.
     pub attempts: Option<u32>,
@@ -126,12 +130,15 @@ pub struct RecordOwner {
     pub member_id: u64,
     /// Its static name.
     pub member_name: Option<String>,
+    /// A Kafka member's `client.id` and host, as in `billing at 10.0.0.7`.
+    pub client: Option<String>,
 }
 
 impl fmt::Display for RecordOwner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "member {}", self.member_id)?;
-        self.member_name.iter().try_for_each(|name| write!(f, " ({name})"))
+        self.member_name.iter().try_for_each(|name| write!(f, " ({name})"))?;
+        self.client.iter().try_for_each(|client| write!(f, ", Kafka client {client}"))
     }
 }
 

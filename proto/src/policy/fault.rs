@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Percent, Period, Policy};
 
-/// Faults that clients inject.
+/// Faults that clients inject, and brokers for Kafka clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
@@ -26,6 +26,9 @@ pub struct Fault {
     /// The share that is duplicated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub duplicate_percent: Option<Percent>,
+    /// The share of Kafka producers' batches that are stored, and reported as timed out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost_response_percent: Option<Percent>,
     /// The faults end this long after the policy is applied.
     pub expires_after: Period,
 }
@@ -71,6 +74,11 @@ impl Fault {
     /// Whether `random` selects a failure.
     pub fn draw_abort(&self, random: u64) -> bool {
         self.abort_percent.is_some_and(|percent| percent.includes(random))
+    }
+
+    /// Whether `random` selects the loss of a response.
+    pub fn draw_lost_response(&self, random: u64) -> bool {
+        self.lost_response_percent.is_some_and(|percent| percent.includes(random))
     }
 
     /// Whether `random` selects a duplicate.

@@ -14,6 +14,7 @@
 //! |---|---|
 //! | `plan` | the fault schedule, a pure function of a seed |
 //! | `faults` | injecting and healing faults |
+//! | `fault_policy` | the faults that brokers inject for Kafka clients |
 //! | `upgrade` | a rolling upgrade, run instead of the fault schedule |
 //! | [`benchmark`] | consumer group pauses and latency under disruption, for `busbar-bench chaos` |
 //! | `net` | the TCP proxies in front of the nodes, and their link faults |
@@ -26,6 +27,7 @@
 //! run is void if a planned fault did not take effect or the final read failed.
 
 pub mod benchmark;
+mod fault_policy;
 mod faults;
 mod final_read;
 mod load;

@@ -47,6 +47,10 @@ pub struct Options {
     /// Busbar only: use TLS on all ports, and run the load as a user that has only the ACL rules that it needs
     #[arg(long, conflicts_with = "upgrade_from")]
     pub secure: bool,
+    /// With Kafka clients: also apply a policy that injects delays, aborts and lost responses; the run is void unless
+    /// the brokers report each kind
+    #[arg(long, conflicts_with = "upgrade_from")]
+    pub fault_policy: bool,
 
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=7))]

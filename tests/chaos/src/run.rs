@@ -13,7 +13,7 @@ use busbar_checker::{HashedReport, Verdict, check_lines};
 use tokio::time::sleep;
 
 use crate::{
-    faults, final_read,
+    fault_policy, faults, final_read,
     load::Load,
     options::{Options, Target},
     plan::Plan,
@@ -37,6 +37,7 @@ type Print<'a> = &'a mut (dyn FnMut(&str) + Send);
 /// The cluster does not start, a node does not restart, or the cluster does not recover. With several runs, such a run
 /// is void and the others continue. Lost records are not an error here: see the outcome's verdict.
 pub async fn run(options: &Options, print: &mut (dyn FnMut(&str) + Send)) -> anyhow::Result<Outcome> {
+    anyhow::ensure!(!options.fault_policy || options.target.uses_kafka_port(), "--fault-policy needs Kafka clients");
     // 32 bits, so that the following seeds can't overflow.
     let first = options.seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
     if options.runs == 1 {
@@ -115,7 +116,12 @@ async fn run_on<N: Nodes, C: Clients>(
 
     let mut load = Load::start(clients, &recorder, options);
     sleep(WARM_UP).await;
-    let faulted = disrupt(&mut nodes, &recorder, print).await;
+    let policies = nodes.policies().filter(|_| options.fault_policy);
+    let (disrupted, mut injected) = (disrupt(&mut nodes, &recorder, print), None);
+    let faulted = match &policies {
+        Some(policies) => fault_policy::during(policies, disrupted).await.map(|counts| injected = Some(counts)),
+        None => disrupted.await,
+    };
     let ended = async {
         faulted?;
         load.stop_producing().await?;
@@ -131,7 +137,10 @@ async fn run_on<N: Nodes, C: Clients>(
         let path = history.keep()?;
         return Err(error.context(format!("the run did not complete; its history is in {}", path.display())));
     }
-    let checked = check_lines(BufReader::new(File::open(&history.file)?)).context("read the history")?;
+    let mut checked = check_lines(BufReader::new(File::open(&history.file)?)).context("read the history")?;
+    if let Some(injected) = injected {
+        injected.add_to(&mut checked.report);
+    }
     let kept = if checked.report.verdict == Verdict::Clean { Vec::new() } else { vec![history.keep()?] };
     Ok(Outcome { checked, seed, runs: 1, options: options.clone(), kept })
 }

@@ -77,6 +77,7 @@ mod restore;
 mod retention;
 mod secure_commands;
 mod securing;
+mod shadow;
 mod shared_groups;
 mod shared_groups_admin;
 mod shutdown;

@@ -17,16 +17,19 @@ const READ_BYTES_MAX: u64 = 4 * FILE_BYTES_MAX as u64;
 pub(super) async fn apply(path: &Path, args: &ChangeArgs) -> anyhow::Result<()> {
     let name = if path == "-" { "stdin".to_owned() } else { path.display().to_string() };
     let file = read(path).with_context(|| format!("can't read {name}"))?;
-    let changes = policies(args).await?.apply(file).await.with_context(|| format!("can't apply {name}"))?;
-    print(changes, args)
+    let policies = policies(args).await?;
+    let changes = policies.apply(file).await.with_context(|| format!("can't apply {name}"))?;
+    print(changes, &policies, args).await
 }
 
 pub(super) async fn delete(name: &str, args: &ChangeArgs) -> anyhow::Result<()> {
-    print(policies(args).await?.delete(name).await.context("can't delete the policy")?, args)
+    let policies = policies(args).await?;
+    print(policies.delete(name).await.context("can't delete the policy")?, &policies, args).await
 }
 
 pub(super) async fn rollback(name: &str, to: Option<u64>, args: &ChangeArgs) -> anyhow::Result<()> {
-    print(policies(args).await?.rollback(name, to).await.context("can't roll the policy back")?, args)
+    let policies = policies(args).await?;
+    print(policies.rollback(name, to).await.context("can't roll the policy back")?, &policies, args).await
 }
 
 async fn policies(args: &ChangeArgs) -> anyhow::Result<Policies> {
@@ -52,8 +55,8 @@ fn read(path: &Path) -> std::io::Result<Vec<u8>> {
     Ok(if is_unchanged { text } else { format!("{document:#}\n") }.into_bytes())
 }
 
-fn print(changes: ops::PolicyChanges, args: &ChangeArgs) -> anyhow::Result<()> {
-    for change in PolicyChange::all(changes, args.dry_run) {
+async fn print(changes: ops::PolicyChanges, policies: &Policies, args: &ChangeArgs) -> anyhow::Result<()> {
+    for change in PolicyChange::all(changes, args.dry_run, policies).await {
         args.common.output.print(&change, change_text)?;
     }
     Ok(())
@@ -76,6 +79,9 @@ fn change_text(change: &PolicyChange) -> String {
         for (sign, value) in [('-', before), ('+', after)] {
             text.extend(value.as_ref().map(|value| format!("\n{sign} {key}: {}", value_text(value))));
         }
+    }
+    for paragraph in change.reach.paragraphs() {
+        text += &format!("\n{paragraph}");
     }
     text
 }

@@ -24,13 +24,15 @@ pub(super) struct Args {
 
 pub(super) async fn run(args: &Args) -> anyhow::Result<()> {
     let client = args.common.server.connect().await?;
-    let listed = client.admin().policies().list().await.context("can't list the policies")?;
+    let policies = client.admin().policies();
+    let listed = policies.list().await.context("can't list the policies")?;
     let principal = match &args.principal {
         Some(principal) => principal.clone(),
         None => client.policies().await.context("can't find this command's principal")?.principal().to_string(),
     };
     let (topic, group) = (args.topic.as_str(), args.group.as_ref().map(GroupName::as_str));
-    let explanation = Explanation::new(&listed, Scope::new(topic, &principal, group));
+    let scope = Scope::new(topic, &principal, group);
+    let explanation = Explanation::new(&listed, scope, args.principal.as_deref(), &policies).await;
     for name in &explanation.unreadable {
         output::diagnose(format_args!("policy {name} is left out: this version can't read it"));
     }
@@ -50,7 +52,8 @@ fn explanation_text(explanation: &Explanation) -> String {
         ]);
     }
     let group = group.as_ref().map(|group| format!(", group {group}")).unwrap_or_default();
-    format!(
-        "topic {topic}, principal {principal}{group}\n\n{table}\n\nA client's code can replace a default, but no policy's value."
-    )
+    let mut parts = vec![format!("topic {topic}, principal {principal}{group}"), table.to_string()];
+    parts.push("A client's code can replace a default, but no policy's value.".to_owned());
+    parts.extend(explanation.reach.paragraphs());
+    parts.join("\n\n")
 }

@@ -70,7 +70,7 @@ enum Command {
     },
     /// Show each effective value for a topic, and where it comes from
     Explain(explain::Args),
-    /// Show which clients run which versions
+    /// Show which clients run which versions, and which ones a section does not reach
     Status(CommonArgs),
     /// Print the JSON Schema of a policy, for editors
     Schema(OutputArgs),

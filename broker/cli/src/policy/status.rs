@@ -64,6 +64,11 @@ fn status_text(status: &PolicyStatus) -> String {
     }
     let unlisted = status.client_count.saturating_sub(status.clients.len() as u64);
     parts.extend((unlisted > 0).then(|| format!("not listed: {}", count(unlisted, "client"))));
+    for faults in status.injected_faults.chunk_by(|one, other| one.policy == other.policy) {
+        let counts: Vec<_> = faults.iter().map(|injected| format!("{} {}", injected.fault, injected.count)).collect();
+        parts.push(format!("policy {} has injected for Kafka clients: {}", faults[0].policy, counts.join(", ")));
+    }
+    parts.extend(status.reach.paragraphs());
     let missing = status.unreachable_nodes.iter();
     parts.extend(
         missing.map(|UnreachableNode { node, error }| format!("the clients of node {node} are missing: {error}")),

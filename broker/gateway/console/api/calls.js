@@ -108,6 +108,9 @@ export const policies = async (signal) => (await list("policies", ["policies"], 
 export const policyHistory = async (name, signal) =>
   (await list("versions", ["policies", name, "history"], { signal })).versions;
 
+/** @type {(signal: AbortSignal) => Promise<Api.Reach>} */
+export const policyStatus = (signal) => request("GET", ["policy-status"], { signal });
+
 /** @type {(json: object) => Promise<{ changes: Api.PolicyChange[] }>} */
 export const applyPolicies = (json) => request("POST", ["policies"], { json });
 

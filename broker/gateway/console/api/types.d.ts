@@ -160,6 +160,9 @@ export interface Why {
 
 export interface Delivery {
   group: string;
+  client?: string;
+  committed_offset?: number | bigint;
+  committed_at_ms?: number;
   state: "waiting" | "delayed" | "in_flight" | "done" | "dead_letter" | "removed" | "unknown";
   detail: string;
   attempts: number | null;
@@ -251,7 +254,17 @@ export interface PolicyVersion {
   text: string;
 }
 
-export interface PolicyChange {
+export interface Reach {
+  unreached?: {
+    policy: string;
+    section: string;
+    reason: string;
+    clients: { name: string; principal: string; host: string; group: string | null }[];
+    client_count: number;
+  }[];
+}
+
+export interface PolicyChange extends Reach {
   name: string;
   result: "created" | "changed" | "unchanged" | "deleted";
   version: number;

@@ -63,8 +63,9 @@ struct PolicyChanges {
     changes: Vec<PolicyChange>,
 }
 
-fn changes(changes: ops::PolicyChanges, dry_run: bool) -> Json<PolicyChanges> {
-    Json(PolicyChanges { changes: PolicyChange::all(changes, dry_run) })
+async fn changes(caller: &Caller, changes: ops::PolicyChanges, dry_run: bool) -> Json<PolicyChanges> {
+    let policies = caller.client().admin().policies();
+    Json(PolicyChanges { changes: PolicyChange::all(changes, dry_run, &policies).await })
 }
 
 fn policies(caller: &Caller, dry_run: bool, expected_version: Option<u64>) -> Policies {
@@ -88,7 +89,8 @@ struct PolicyFile {
 #[utoipa::path(post, path = "/v1/policies", tag = "policies", request_body = PolicyFile,
     responses((status = OK, description = "One change for each document.", body = PolicyChanges)))]
 async fn apply_policies(caller: Caller, Json(file): Json<PolicyFile>) -> Result<Json<PolicyChanges>, Problem> {
-    Ok(changes(policies(&caller, file.dry_run, file.expected_version).apply(file.text).await?, file.dry_run))
+    let applied = policies(&caller, file.dry_run, file.expected_version).apply(file.text).await?;
+    Ok(changes(&caller, applied, file.dry_run).await)
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -133,7 +135,8 @@ async fn delete_policy(
     Query(options): Query<DeleteOptions>,
 ) -> Result<Json<PolicyChanges>, Problem> {
     let dry_run = options.dry_run == Some(true);
-    Ok(changes(policies(&caller, dry_run, options.expected_version).delete(path.policy).await?, dry_run))
+    let deleted = policies(&caller, dry_run, options.expected_version).delete(path.policy).await?;
+    Ok(changes(&caller, deleted, dry_run).await)
 }
 
 #[derive(Serialize, ToSchema)]
@@ -176,7 +179,8 @@ async fn roll_policy_back(
     Path(path): Path<PolicyPath>,
     Json(RollbackOptions { to, dry_run, expected_version }): Json<RollbackOptions>,
 ) -> Result<Json<PolicyChanges>, Problem> {
-    Ok(changes(policies(&caller, dry_run, expected_version).rollback(path.policy, to).await?, dry_run))
+    let restored = policies(&caller, dry_run, expected_version).rollback(path.policy, to).await?;
+    Ok(changes(&caller, restored, dry_run).await)
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -197,12 +201,14 @@ async fn explain_policies(
     Query(subject): Query<Subject>,
 ) -> Result<Json<Explanation>, Problem> {
     topic.parse::<busbar_proto::TopicName>().map_err(Problem::invalid)?;
-    let listed = caller.client().admin().policies().list().await?;
-    let principal = match subject.principal {
+    let policies = caller.client().admin().policies();
+    let listed = policies.list().await?;
+    let principal = match subject.principal.clone() {
         Some(principal) => principal,
         None => caller.client().whoami().await?.principal,
     };
-    Ok(Json(Explanation::new(&listed, Scope::new(&topic, &principal, subject.group.as_deref()))))
+    let scope = Scope::new(&topic, &principal, subject.group.as_deref());
+    Ok(Json(Explanation::new(&listed, scope, subject.principal.as_deref(), &policies).await))
 }
 
 /// Find out which clients run which versions

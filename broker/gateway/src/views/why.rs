@@ -32,6 +32,15 @@ struct StateInGroup {
     member_id: Option<u64>,
     #[schema(required)]
     member_name: Option<String>,
+    /// A Kafka owner's `client.id` and host.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    client: Option<String>,
+    /// The next offset to read, by a Kafka group's last commit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    committed_offset: Option<u64>,
+    /// When a commit last changed that offset.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    committed_at_ms: Option<i64>,
     #[schema(required)]
     attempts: Option<u32>,
     uncounted_attempts: u32,
@@ -83,6 +92,9 @@ impl StateInGroup {
             live: delivery.is_live,
             member_id: delivery.owner.as_ref().map(|owner| owner.member_id),
             member_name: delivery.owner.as_ref().and_then(|owner| owner.member_name.clone()),
+            client: delivery.owner.as_ref().and_then(|owner| owner.client.clone()),
+            committed_offset: delivery.committed_offset,
+            committed_at_ms: delivery.committed_at_ms,
             attempts: delivery.attempts,
             uncounted_attempts: delivery.uncounted_attempts,
             max_deliveries: delivery.max_deliveries,

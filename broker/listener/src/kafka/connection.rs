@@ -5,7 +5,11 @@
 
 use std::{io, sync::Arc, time::Duration};
 
-use busbar_broker::{cluster::serving::Target, service::Broker, telemetry::LogRateLimiter};
+use busbar_broker::{
+    cluster::serving::Target,
+    service::{Broker, policies::kafka_clients::KafkaRegistration},
+    telemetry::LogRateLimiter,
+};
 use busbar_kafka::{ApiKey, Chunks, DecodeError, Limits, Request, RequestHeader};
 use busbar_proto::Refusal;
 use bytes::Bytes;
@@ -72,6 +76,8 @@ struct Server {
     /// Created by the first Produce request, for the principal that has logged in.
     producer: Option<Box<Producer>>,
     fetcher: Fetcher,
+    /// Created by the first request of a group member.
+    membership: Option<KafkaRegistration>,
 }
 
 /// Serves a connection until it closes or is evicted, or the node stops or is isolated.
@@ -124,7 +130,7 @@ impl Server {
             (Inbox::new(reading, tracked.clone()), Outbox::new(writing, broker.clone(), tracked.clone()));
         let context = login.context().clone();
         let call = Call { broker, context, version: 0, client_id: String::new(), carries_records: false };
-        Self { inbox, outbox, tracked, login, call, producer: None, fetcher: Fetcher::default() }
+        Self { inbox, outbox, tracked, login, call, producer: None, fetcher: Fetcher::default(), membership: None }
     }
 
     async fn run(&mut self) -> Closed {
@@ -199,7 +205,8 @@ impl Server {
             self.require_login().await?;
         }
         let request = Request::decode(&header, frame, Limits::default())?;
-        let Self { inbox, outbox, tracked, login, call, producer, fetcher } = self;
+        self.register_member(&request);
+        let Self { inbox, outbox, tracked, login, call, producer, fetcher, .. } = self;
         call.carries_records |= matches!(api, ApiKey::Produce | ApiKey::Fetch);
         if let Request::Produce(request) = request {
             let producer = producer.get_or_insert_with(|| Box::new(Producer::new(call)));
@@ -230,6 +237,19 @@ impl Server {
         Ok(Some(response.encode(header.api_version, header.correlation_id)))
     }
 
+    /// Lists the group member that sends a request among the node's clients.
+    fn register_member(&mut self, request: &Request) {
+        let (group, member) = match request {
+            Request::SyncGroup(request) => (&request.group_id, &request.member_id),
+            Request::Heartbeat(request) => (&request.group_id, &request.member_id),
+            Request::ConsumerGroupHeartbeat(request) => (&request.group_id, &request.member_id),
+            _ => return,
+        };
+        let Call { broker, context, client_id, .. } = &self.call;
+        let register = || broker.policies.register_kafka_client(context, client_id);
+        self.membership.get_or_insert_with(register).serves_member(group, member);
+    }
+
     /// Checks that the connection has logged in, and that its credentials still hold. A client that is disconnected
     /// logs in again, and learns the cause then.
     async fn require_login(&mut self) -> Result<(), Refusal> {
@@ -238,7 +258,7 @@ impl Server {
         }
         if self.call.context.caller.principal() != self.login.context().caller.principal() {
             // They hold the rate limits of the earlier principal.
-            (self.producer, self.fetcher) = (None, Fetcher::default());
+            (self.producer, self.membership, self.fetcher) = (None, None, Fetcher::default());
         }
         self.login.set_client_id(&self.call.client_id);
         self.call.context.clone_from(self.login.context());

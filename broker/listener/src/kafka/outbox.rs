@@ -113,7 +113,7 @@ impl<W: AsyncWrite + Unpin> Outbox<W> {
     }
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while let Some(produce) = self.pending.pop_front_if(|produce| produce.poll_results(cx).is_ready()) {
+        while let Some(produce) = self.pending.pop_front_if(|produce| produce.poll_ready(cx).is_ready()) {
             self.pending_bytes -= produce.bytes();
             let completed = produce.complete(&self.broker);
             self.is_closing |= completed.closes;

@@ -9,7 +9,9 @@
 //! Invariant: a rollback stays until the group's rule changes. A leader whose policies are older than those that the
 //! shard has seen can't change a rule.
 
-use busbar_proto::policy::Percent;
+use std::ops::Range;
+
+use busbar_proto::{MemberId, policy::Percent};
 use bytes::BytesMut;
 
 use super::command::NAME_BYTES_MAX;
@@ -71,6 +73,28 @@ impl Canary {
     pub(super) fn bytes(&self) -> usize {
         CANARY_BYTES + self.rule.policy.len() + self.rule.version.len()
     }
+}
+
+/// Divides a topic's partitions between its canary and its stable subscribers, which come with their versions. The
+/// canary gets the first ones, so a partition stays on its side when the topic grows or members change.
+pub(super) fn divide<'a>(
+    canary: Option<&Canary>,
+    partitions: u32,
+    subscribers: impl Iterator<Item = (MemberId, &'a str)>,
+) -> [(Range<u32>, Vec<MemberId>); 2] {
+    let (mut canaries, mut stable) = (Vec::new(), Vec::new());
+    for (member, version) in subscribers {
+        match canary.is_some_and(|canary| canary.rule.version == version) {
+            true => canaries.push(member),
+            false => stable.push(member),
+        }
+    }
+    let share = match canary.map_or(0, |canary| canary.share_of(partitions)) {
+        _ if canaries.is_empty() => 0,
+        share if share > 0 && stable.is_empty() => partitions,
+        share => share,
+    };
+    [(0..share, canaries), (share..partitions, stable)]
 }
 
 pub(super) fn version(reader: &mut Reader<'_>) -> Result<String, DecodeError> {

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::{
     HeldClaim, Member, Membership,
     assignment::{self, TopicSubscription},
-    canary::Canary,
+    canary::{self, Canary},
     kafka::{Bounds, KafkaGroup, OffsetMetadata},
     topics::Topic,
 };
@@ -142,7 +142,9 @@ impl Group {
 
     /// Whether a member names the canary's version.
     pub fn is_canary(&self, member: MemberId) -> bool {
-        self.canary().zip(self.members().get(&member)).is_some_and(|(c, member)| member.version == c.rule.version)
+        let native = self.members().get(&member).map(|member| member.version.as_str());
+        let version = native.or_else(|| Some(Self::consumer(Some(self)).ok()?.members.get(&member)?.client.version()));
+        self.canary().zip(version).is_some_and(|(canary, version)| canary.rule.version == version)
     }
 
     /// When the last member left. Meaningless while the group has members.
@@ -308,7 +310,7 @@ impl Group {
     /// do not fit into `free_bytes` stay unassigned.
     pub(super) fn rebalance(&mut self, topics: &BTreeMap<TopicId, Topic>, free_bytes: usize) {
         if let Ok(mut consumer) = Self::consumer(Some(self)).cloned()
-            && consumer.follow_topics(Bounds { topics, free_bytes })
+            && consumer.follow_topics(Bounds { topics, canary: self.canary(), free_bytes })
         {
             return self.set_membership(Membership::Kafka(KafkaGroup::Consumer(consumer)));
         }
@@ -352,21 +354,10 @@ impl Group {
     fn subscribed_topics(&self, topics: &BTreeMap<TopicId, Topic>) -> Vec<TopicSubscription> {
         let subscription = |(id, topic): (&TopicId, &Topic)| {
             let subscribes = self.members().iter().filter(|(_, member)| member.topics.contains(&topic.name));
-            let sides = self.divide(topic.partitions, subscribes.map(|(id, _)| *id).collect());
+            let versions = subscribes.map(|(id, member)| (*id, member.version.as_str()));
+            let sides = canary::divide(self.canary(), topic.partitions, versions);
             sides.map(|(partitions, members)| TopicSubscription { topic: *id, partitions, members })
         };
         topics.iter().flat_map(subscription).filter(|subscription| !subscription.members.is_empty()).collect()
-    }
-
-    /// Divides a topic's partitions between its canary and its stable subscribers. The canary gets the first ones, so a
-    /// partition stays on its side when the topic grows or members change.
-    fn divide(&self, partitions: u32, subscribers: Vec<MemberId>) -> [(Range<u32>, Vec<MemberId>); 2] {
-        let (canaries, stable): (Vec<_>, Vec<_>) = subscribers.into_iter().partition(|member| self.is_canary(*member));
-        let share = match self.canary.as_ref().map_or(0, |canary| canary.share_of(partitions)) {
-            _ if canaries.is_empty() => 0,
-            share if share > 0 && stable.is_empty() => partitions,
-            share => share,
-        };
-        [(0..share, canaries), (share..partitions, stable)]
     }
 }

@@ -29,7 +29,7 @@ use crate::{
         reader::{Reader, Run, out_of_range},
     },
     raft::LeadershipWatch,
-    service::{RequestContext, topic_lookup::require_undisputed},
+    service::{RequestContext, policies::faults::ReadFaults, topic_lookup::require_undisputed},
     telemetry::metrics::TopicCounters,
 };
 
@@ -49,6 +49,7 @@ pub struct Cursor {
     reader: Reader,
     leadership: LeadershipWatch,
     pacer: FetchPacer,
+    faults: ReadFaults,
     counters: Arc<TopicCounters>,
     contact_checked_at: Instant,
     /// No more old records may be read before this time.
@@ -104,6 +105,7 @@ impl Cursor {
             counters: node.metrics.topic(replica.topic()),
             contact_checked_at: node.clock.now(),
             resume_at: None,
+            faults: ReadFaults::default(),
             node,
             throttle,
             replica,
@@ -154,6 +156,14 @@ impl Cursor {
         Ok(paid.map_or(Allowance::Throttled, Allowance::Bytes))
     }
 
+    /// Whether an injected delay holds the next read back.
+    ///
+    /// # Errors
+    /// `NOT_LEADER` for an injected abort.
+    pub fn is_delayed(&mut self, context: &RequestContext) -> Result<bool, Refusal> {
+        self.faults.holds(&self.node, context, self.replica.topic())
+    }
+
     fn is_resting(&self) -> bool {
         self.resume_at.is_some_and(|at| at > deadline_after(Duration::ZERO))
     }
@@ -195,6 +205,9 @@ impl Cursor {
         if let Some(next) = self.pacer.admit(&mut runs).or(unfit) {
             self.reader.rewind(next.max(from));
         }
+        if !runs.is_empty() {
+            self.faults = ReadFaults::default();
+        }
         for run in &runs {
             self.counters.read.add(run.next_offset.distance_from(run.first_offset.max(from)), run.batches.len());
         }
@@ -203,8 +216,9 @@ impl Cursor {
 
     /// Waits until a read may return records, or the leadership has changed. Cancel safe.
     pub async fn changed(&mut self) -> Result<(), Refusal> {
-        let Self { reader, pacer, leadership, resume_at, .. } = self;
+        let Self { reader, pacer, leadership, resume_at, faults, .. } = self;
         let readable = async {
+            faults.released().await;
             if let Some(at) = *resume_at {
                 tokio::time::sleep_until(at).await;
             }

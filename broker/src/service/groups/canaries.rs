@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use busbar_machine::{
     catalog::Access,
-    group::{Canary, CanaryRollback, CanaryRule, Command, Group, GroupShard},
+    group::{Canary, CanaryRollback, CanaryRule, Command, Group, GroupShard, kafka::KafkaGroup},
 };
 use busbar_proto::{GroupName, MemberId, Reason, Refusal, TopicName, ops, policy::Percent};
 
@@ -113,13 +113,14 @@ impl CanaryHandler {
         let machine = shard.read();
         let unknown = || unknown_group(name);
         let (group, mut response) = (machine.group(name).ok_or_else(unknown)?, ops::DescribeCanaryResponse::default());
-        for (id, member) in group.members().iter().filter(|(_, member)| !member.version.is_empty()) {
+        for (id, version, _) in members(group).into_iter().filter(|(_, version, _)| !version.is_empty()) {
             let mut entry = ops::MemberVersion::default();
-            (entry.member_id, entry.version) = (id.get(), member.version.clone());
+            (entry.member_id, entry.version) = (id.get(), version.to_owned());
             response.members.push(entry);
         }
         let Some(canary) = group.canary().cloned() else { return Ok(response) };
         let mut status = status(&machine, group, &canary);
+        let reach = Reach::of(group);
         drop(machine);
         let may_see = |topic: &String| self.authorizer.allows(context, Access::DescribeTopic(topic));
         status.topics_without_stable_members.retain(may_see);
@@ -129,24 +130,58 @@ impl CanaryHandler {
         status.percent = rule.percent.into();
         let sample = shard.canaries().lock().get(name).map(|state| state.failure_rate.sample(&rule));
         Outcomes { deliveries: status.deliveries, failures: status.failures } = sample.unwrap_or_default();
-        status.summary = summary(&status, &canary);
+        status.summary = summary(&status, &canary, reach);
         response.canary = Some(status);
         Ok(response)
     }
 }
 
+/// How far a canary acts on a group's members.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reach {
+    Full,
+    WithoutRollback,
+    /// With the cause.
+    None(&'static str),
+}
+
+impl Reach {
+    fn of(group: &Group) -> Self {
+        match group.kafka().filter(|kafka| kafka.member_count() > 0) {
+            None => Self::Full,
+            Some(KafkaGroup::Consumer(consumer)) if consumer.follows_canary => Self::WithoutRollback,
+            Some(KafkaGroup::Consumer(_)) => Self::None("Kafka groups follow a canary from feature level 5 on"),
+            Some(KafkaGroup::Classic(_)) => Self::None("the members need group.protocol=consumer"),
+        }
+    }
+}
+
+/// The members to which the shard assigns, with their versions and topics.
+fn members(group: &Group) -> Vec<(MemberId, &str, Vec<&TopicName>)> {
+    match Group::consumer(Some(group)) {
+        Ok(kafka) => {
+            kafka.members.iter().map(|(id, it)| (*id, it.client.version(), it.subscription().collect())).collect()
+        }
+        Err(_) => {
+            group.members().iter().map(|(id, it)| (*id, it.version.as_str(), it.topics.iter().collect())).collect()
+        }
+    }
+}
+
 fn status(shard: &GroupShard, group: &Group, canary: &Canary) -> ops::CanaryStatus {
+    let members = members(group);
     let topics_of = |is_canary: bool| -> BTreeSet<&TopicName> {
-        let members = group.members().iter().filter(|(id, _)| group.is_canary(**id) == is_canary);
-        members.flat_map(|(_, member)| &member.topics).collect()
+        let side = members.iter().filter(|(id, ..)| group.is_canary(*id) == is_canary);
+        side.flat_map(|(.., topics)| topics.iter().copied()).collect()
     };
     let (canary_topics, stable_topics) = (topics_of(true), topics_of(false));
     let is_read = |name| canary_topics.contains(name) || stable_topics.contains(name);
-    let targets = group.partitions().values().filter_map(|position| position.target);
+    let slots = Group::consumer(Some(group)).into_iter().flat_map(|kafka| kafka.slots.values());
+    let targets = group.partitions().values().filter_map(|it| it.target).chain(slots.filter_map(|it| it.target));
     let mut status = ops::CanaryStatus::default();
     (status.policy, status.policy_version) = (canary.rule.policy.clone(), canary.rule.policy_version);
     (status.version, status.percent) = (canary.rule.version.clone(), canary.rule.percent.into());
-    status.members = group.members().keys().filter(|id| group.is_canary(**id)).count() as u32;
+    status.members = members.iter().filter(|(id, ..)| group.is_canary(*id)).count() as u32;
     status.partitions = targets.filter(|target| group.is_canary(*target)).count() as u32;
     status.total_partitions =
         shard.topics().values().filter(|topic| is_read(&topic.name)).map(|topic| topic.partitions).sum();
@@ -160,7 +195,10 @@ fn status(shard: &GroupShard, group: &Group, canary: &Canary) -> ops::CanaryStat
     status
 }
 
-fn summary(status: &ops::CanaryStatus, canary: &Canary) -> String {
+fn summary(status: &ops::CanaryStatus, canary: &Canary, reach: Reach) -> String {
+    if let Reach::None(cause) = reach {
+        return format!("{} has no effect: {cause}", rule_text(&canary.rule));
+    }
     let ops::CanaryStatus { partitions, total_partitions, deliveries, failures, .. } = status;
     let state = match &canary.rollback {
         Some(why) => {
@@ -168,6 +206,9 @@ fn summary(status: &ops::CanaryStatus, canary: &Canary) -> String {
             format!("was rolled back at {}: {}", humantime::format_rfc3339_seconds(at), rollback_text(why))
         }
         None if status.members == 0 => "has no members".to_owned(),
+        None if reach == Reach::WithoutRollback => {
+            format!("has {partitions} of {total_partitions} partitions; to roll Kafka members back, set percent to 0")
+        }
         None if canary.share_of(1) == 0 && status.percent > 0.0 => {
             "is paused while the stable members try the records that it gave up".to_owned()
         }

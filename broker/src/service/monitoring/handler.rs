@@ -9,7 +9,7 @@ use busbar_machine::catalog::Access;
 use busbar_proto::{Refusal, ops};
 
 use super::{
-    cluster_metrics,
+    cluster_metrics, fault_metrics,
     group_metrics::GroupMetrics,
     node_metrics, quota_metrics,
     readiness::{NodeState, Readiness},
@@ -71,6 +71,7 @@ impl MonitoringHandler {
         node_metrics::export(&self.node, out);
         node_metrics::export_connections(self.connections.get().map(|source| source()).unwrap_or_default(), out);
         quota_metrics::export(&self.node, out);
+        fault_metrics::export(&self.node, out);
         self.groups.export(&self.node, out);
         self.authorizer.audit().export(out);
         self.node.tls.export(out);

@@ -9,10 +9,11 @@
 //! | `node_metrics` | the metrics of topics, storage, admission and connections |
 //! | `cluster_metrics` | the metrics of nodes, partitions and replicas |
 //! | `group_metrics` | the lag of consumer groups |
-//! | `quota_metrics` | the metrics of rate limits |
+//! | `quota_metrics`, `fault_metrics` | the metrics of rate limits, and of injected faults |
 //! | `traffic` | the rates of producers, topics, groups and the node |
 
 mod cluster_metrics;
+mod fault_metrics;
 mod group_metrics;
 mod handler;
 mod node_metrics;

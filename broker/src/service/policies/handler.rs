@@ -5,9 +5,15 @@ use std::{sync::Arc, time::Duration};
 use busbar_machine::catalog::{
     Access, Command, FeatureLevel, Outcome, Policies, PolicyAction, PolicyCommand, PolicyOutcome, PolicyVersion,
 };
-use busbar_proto::{ErrorCode, Reason, Refusal, ops};
+use busbar_proto::{ErrorCode, Reason, Refusal, TopicId, ops};
 
-use super::{clients::Clients, document, watch::PolicyWatch};
+use super::{
+    clients::Clients,
+    document,
+    faults::{self, BatchFaults},
+    kafka_clients::{KafkaClients, KafkaRegistration},
+    watch::PolicyWatch,
+};
 use crate::{
     cluster::{COMMAND_BYTES_MAX, LocalNode},
     service::{RequestContext, authorization::Authorizer},
@@ -23,11 +29,12 @@ pub struct PolicyHandler {
     node: Arc<LocalNode>,
     authorizer: Arc<Authorizer>,
     clients: Arc<Clients>,
+    kafka_clients: Arc<KafkaClients>,
 }
 
 impl PolicyHandler {
     pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
-        Self { node, authorizer, clients: Arc::default() }
+        Self { node, authorizer, clients: Arc::default(), kafka_clients: Arc::default() }
     }
 
     /// Stores all documents of a file, or none.
@@ -151,12 +158,30 @@ impl PolicyHandler {
         Ok(self.revision())
     }
 
-    /// The clients that watch on this node.
+    /// The clients that watch on this node, and its Kafka clients.
     pub async fn clients(&self, context: &RequestContext) -> Result<ops::ListPolicyClientsResponse, Refusal> {
         self.authorizer.require(context, Access::Admin).await?;
         let mut response = self.clients.list();
         (response.node, response.revision) = (self.node.id().get(), self.revision());
+        response.lists_all_kafka_clients = self.kafka_clients.list(&self.node, &mut response.kafka_clients);
+        response.acts_on_kafka_clients = self.node.catalog.read(|catalog| catalog.feature_level() >= FeatureLevel::V5);
+        for ((policy, kind), count) in faults::injected(&self.node) {
+            let (mut id, mut injected) = (ops::PolicyId::default(), ops::InjectedFaults::default());
+            (id.name, id.version) = (policy.name.to_string(), policy.version);
+            (injected.policy, injected.fault, injected.count) = (Some(id), kind.to_owned(), count);
+            response.injected_faults.push(injected);
+        }
         Ok(response)
+    }
+
+    /// Lists a Kafka client's connection among the clients.
+    pub fn register_kafka_client(&self, context: &RequestContext, client_id: &str) -> KafkaRegistration {
+        self.kafka_clients.register(context, client_id)
+    }
+
+    /// Draws the faults for a Kafka producer's batch.
+    pub fn draw_faults(&self, context: &RequestContext, topic: TopicId) -> BatchFaults {
+        BatchFaults::draw(&self.node, context, topic)
     }
 
     /// Starts a client's watch. It needs no right, because it shows only what the caller may see.

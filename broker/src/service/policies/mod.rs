@@ -7,9 +7,13 @@
 //! | `watch` | one client's stream of policies |
 //! | `visibility` | what a caller may see of a policy |
 //! | `clients` | the clients that watch on this node, and what they run |
+//! | `kafka_clients` | the Kafka clients of this node, which run no policies |
+//! | `faults` | the faults that this node injects for them |
 
 mod clients;
 pub mod document;
+pub mod faults;
 pub(crate) mod handler;
+pub mod kafka_clients;
 mod visibility;
 pub mod watch;

@@ -11,13 +11,14 @@ use bytes::Bytes;
 
 use super::{
     error::DeadLetterError,
-    reader::{self, Scan, Span},
+    reader::Scan,
     record::{DeadLetterRecord, HEADER_PREFIX},
 };
 use crate::{
     cluster::Cluster,
     consumer::ConsumedRecord,
     error::{ClientError, ConsumeError},
+    patterns::scan::{Span, bounds},
     schedule::{DELIVER_AT, EXPIRES_AT},
 };
 
@@ -81,7 +82,7 @@ impl Originals {
 
     async fn spans(&mut self, topic: &str) -> Result<&Result<Vec<Span>, Original>, ClientError> {
         if !self.topics.contains_key(topic) {
-            let spans = match reader::bounds(&self.cluster, topic).await {
+            let spans = match bounds(&self.cluster, topic).await {
                 Ok((spans, _)) => Ok(spans),
                 Err(error) if error.reason() == Some(Reason::UnknownTopic) => Err(Original::TopicGone),
                 Err(error) if is_denied(&error) => Err(Original::Unverified),

@@ -10,30 +10,29 @@ use std::{
     time::Duration,
 };
 
-use busbar_proto::{Offset, Reason, TopicId, backoff::Backoff, limits};
+use busbar_proto::{Offset, Reason, TopicId};
 use futures::future::BoxFuture;
-use tokio::time::Instant;
 
 use super::{
     DeadLetters,
     error::DeadLetterError,
     journal::{self, Batch, Entry, History},
     originals::{Original, Originals},
-    reader::{self, DeadLetterFilter, DeadLetterReader, Scan, Span},
+    reader::{self, DeadLetterFilter, DeadLetterReader, Scan},
     record::{DeadLetterRecord, ENTRY_HEADER},
     routing::{Interrupted, partition_of},
 };
 use crate::{
-    admin::{Admin, Durability, TopicOptions},
-    cluster::Cluster,
+    admin::Cleanup,
     error::ClientError,
     group::Ranges,
     patterns::{
         access,
+        journal_topic::{self, UnknownTopicGrace},
         resumable::{BatchSet, ResumableProducer, ResumePoint, Undelivered},
+        scan::{Span, bounds, id_of},
     },
     record::Record,
-    resilience::RETRY_BACKOFF,
 };
 
 /// The limit on dead letters in one journal entry.
@@ -148,7 +147,7 @@ impl<'a> Replay<'a> {
                 Ok(journal) => break journal,
                 Err(error) if topic_exists => grace.back_off(error).await?,
                 Err(error) if error.reason() == Some(Reason::UnknownTopic) => {
-                    create(cluster, &dead.topic, &name).await?;
+                    journal_topic::create(cluster, &dead.topic, &name, Cleanup::Delete).await?;
                     topic_exists = true;
                 }
                 Err(error) => return Err(error.into()),
@@ -162,14 +161,14 @@ impl<'a> Replay<'a> {
             ResumePoint::Removed { offset } => offset + 1,
         };
         let mut spans = loop {
-            match reader::bounds(cluster, &name).await {
+            match bounds(cluster, &name).await {
                 Ok((spans, _)) => break spans,
                 Err(error) => grace.back_off(error).await?,
             }
         };
         spans.iter_mut().for_each(|span| span.to = span.to.max(last));
-        let (_, described) = reader::bounds(cluster, &dead.topic).await?;
-        let id = reader::id_of(&described)?;
+        let (_, described) = bounds(cluster, &dead.topic).await?;
+        let id = id_of(&described)?;
         let history = reader::history(cluster, &name, spans, id).await?;
         let originals = access::profile(cluster).await?.enforced.then(|| Originals::new(cluster.clone()));
         Ok(Self { dead, id, journal, history, producers: BTreeMap::new(), originals, report: ReplayReport::default() })
@@ -424,44 +423,4 @@ fn fenced_or(error: ClientError, topic: &str) -> DeadLetterError {
 /// Builds the record that replays a dead letter under a journal entry.
 fn replay_record(letter: &DeadLetterRecord, entry: u64) -> Record {
     letter.replay().header(ENTRY_HEADER, entry.to_string())
-}
-
-/// Creates the journal with the dead-letter topic's replica count and durability, and unlimited retention.
-async fn create(cluster: &Arc<Cluster>, topic: &str, journal: &str) -> Result<(), ClientError> {
-    let (_, described) = reader::bounds(cluster, topic).await?;
-    let config = described.config.unwrap_or_default();
-    let options = TopicOptions {
-        partitions: 1,
-        replicas: config.replicas.clamp(1, limits::REPLICAS_MAX),
-        durability: Durability::of(&config),
-        ..TopicOptions::default()
-    };
-    match Admin::new(cluster.clone()).create_topic(journal, options).await {
-        // `TopicExists` means that another replay created it first.
-        Err(error) if error.reason() != Some(Reason::TopicExists) => Err(error),
-        _ => Ok(()),
-    }
-}
-
-/// Retries `UnknownTopic` for a while, because nodes learn of a new topic at different times.
-struct UnknownTopicGrace<'a> {
-    cluster: &'a Cluster,
-    deadline: Instant,
-    backoff: Backoff,
-}
-
-impl<'a> UnknownTopicGrace<'a> {
-    fn new(cluster: &'a Cluster) -> Self {
-        let deadline = cluster.env.now() + cluster.request_timeout;
-        Self { cluster, deadline, backoff: RETRY_BACKOFF }
-    }
-
-    /// Backs off after `UnknownTopic`. Returns the error if it has another reason or the grace period is over.
-    async fn back_off(&mut self, error: ClientError) -> Result<(), ClientError> {
-        if error.reason() != Some(Reason::UnknownTopic) || self.cluster.env.now() >= self.deadline {
-            return Err(error);
-        }
-        tokio::time::sleep(self.backoff.next_jittered(self.cluster.env.random(), None)).await;
-        Ok(())
-    }
 }

@@ -9,7 +9,7 @@ pub(crate) enum Role {
     Named,
     /// The rows of an outbox.
     Relay,
-    /// Replayed dead letters, and the replay journal.
+    /// Replayed dead letters, a shadow follower's copies, and the journals of both.
     Replay,
     /// Dead letters and replies, which their readers expect in one particular topic.
     Addressed,

@@ -23,3 +23,4 @@ mod split;
 mod target;
 
 pub(super) use self::router::Router;
+pub(crate) use self::shadow::REPLY_HEADERS;

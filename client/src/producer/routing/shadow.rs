@@ -22,7 +22,7 @@ use crate::{
 /// Names the policy and version that made a copy, as in `orders/3`.
 const POLICY_HEADER: &str = "busbar-shadow-policy";
 /// With these headers, a reader of the shadow topic would reply to the real requester.
-const REPLY_HEADERS: [&str; 3] = ["busbar-reply-to", "busbar-reply-partition", "busbar-correlation-id"];
+pub(crate) const REPLY_HEADERS: [&str; 3] = ["busbar-reply-to", "busbar-reply-partition", "busbar-correlation-id"];
 
 /// A shadow topic and the queue of its copies.
 #[derive(Debug)]

@@ -39,6 +39,10 @@ pub(crate) type Hashes = Vec<(u64, u64)>;
 pub(crate) trait Nodes: Send {
     fn ids(&self) -> Vec<u64>;
     fn net(&self) -> &Net;
+    /// The administration of policies, if the broker has them.
+    fn policies(&self) -> Option<busbar_client::Policies> {
+        None
+    }
     /// The currently known leader of each partition that has one.
     fn leaders(&self) -> impl Future<Output = BTreeMap<u32, u64>> + Send;
     /// Kills the nodes at the same time with SIGKILL.

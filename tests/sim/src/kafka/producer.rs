@@ -52,7 +52,7 @@ impl KafkaClient {
         let request = ProduceRequest { transactional_id: None, acks: -1, timeout_ms: REQUEST_TIMEOUT_MS, topic_data };
         let response = self.call(Route::Leader(topic, partition), 9, request).await?;
         let stored = only(only(response.responses)?.partition_responses)?;
-        self.check(stored.error_code)?;
+        self.check(stored.error_code).map_err(|code| code.context(stored.error_message.unwrap_or_default()))?;
         Ok(u64::try_from(stored.base_offset)?)
     }
 }

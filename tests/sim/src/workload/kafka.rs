@@ -51,6 +51,10 @@ pub(super) async fn produce(workload: Workload) {
         workload.in_flight.fetch_add(1, Ordering::Relaxed);
         while let Err(error) = writer.send(&workload, &mut client, partition).await {
             tracing::debug!("a Kafka producer retries: {error:#}");
+            if error.to_string().starts_with("FAULT_INJECTED") {
+                let is_lost = has_code(&error, &[ErrorCode::REQUEST_TIMED_OUT]);
+                workload.progress.count_policy(if is_lost { "kafka_lost_response" } else { "kafka_abort" }, 1);
+            }
             sleep(BACKOFF).await;
         }
         workload.in_flight.fetch_sub(1, Ordering::Relaxed);

@@ -22,7 +22,7 @@ pub(super) async fn run(workload: Workload) {
             drop(workload.open.subscribe().wait_for(|is_open| *is_open).await);
             let (what, changed) = match rng.percent(DELETE_PERCENT) {
                 true => ("deleted", policies.delete(NAME).await),
-                false => ("applied", policies.apply(draw(&mut rng).to_string()).await),
+                false => ("applied", policies.apply(draw(&mut rng, workload.load.has_kafka).to_string()).await),
             };
             match changed {
                 Ok(_) => workload.progress.count_policy(what, 1),
@@ -38,18 +38,25 @@ pub(super) async fn run(workload: Workload) {
 }
 
 /// A policy with random sections, and at least one.
-fn draw(rng: &mut SimRng) -> Value {
+fn draw(rng: &mut SimRng, has_kafka: bool) -> Value {
     let mut ms = |range| format!("{}ms", rng.within(range));
     let (delivery, backoff, backoff_max, open_for) = (ms(100..8_000), ms(1..100), ms(100..2_000), ms(20..2_000));
     let (delay, expires_after) = (ms(1..1_500), ms(500..8_000));
     let mut percent = || *rng.pick(&[1, 10, 30, 50, 100]);
-    let fault = json!({
+    let mut fault = json!({
         "delay": delay,
         "delay_percent": percent(),
         "abort_percent": percent(),
         "duplicate_percent": percent(),
         "expires_after": expires_after,
     });
+    if has_kafka {
+        fault["lost_response_percent"] = json!(percent());
+        if percent() >= 30 {
+            // The checker would take a member's second delivery for an anomaly.
+            (fault["applies_to"], fault["duplicate_percent"]) = (json!("both"), json!(0));
+        }
+    }
     let sections = [
         ("timeouts", json!({"delivery": delivery})),
         ("retries", json!({"backoff": backoff, "backoff_max": backoff_max, "budget_percent": percent()})),

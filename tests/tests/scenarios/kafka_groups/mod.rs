@@ -5,6 +5,7 @@ mod classic;
 mod consumer;
 mod librdkafka;
 mod offsets;
+mod policies;
 
 use std::{fmt::Debug, time::Duration};
 

@@ -2,6 +2,7 @@
 //! whose leadership can't move.
 
 mod failover;
+mod faults;
 mod fetch;
 mod large;
 mod limits;

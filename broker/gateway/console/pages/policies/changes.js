@@ -11,7 +11,7 @@ import { notice } from "../../ui/states.js";
 import { toast } from "../../ui/toast.js";
 
 /**
- * @import { PolicyChange, PolicyVersion } from "../../api/types.js"
+ * @import { PolicyChange, PolicyVersion, Reach } from "../../api/types.js"
  * @import { DiffLine } from "../../lib/diff.js"
  */
 
@@ -26,12 +26,23 @@ function diffView(lines) {
   );
 }
 
+/** The connected clients that sections do not reach. @param {Reach["unreached"]} unreached */
+export function unreachedView(unreached = []) {
+  return unreached.map(({ section, reason, clients, client_count: count }) => {
+    const names = clients.map(
+      ({ name, principal, host, group }) => `${name} (${principal} at ${host}${group ? `, group ${group}` : ""})`,
+    );
+    if (count > names.length) names.push(`${count - names.length} more`);
+    return notice("warning", `The setting ${section} does not reach ${names.join(", ")}: ${reason}.`);
+  });
+}
+
 /** The settings that change, as the broker understands the documents. @param {PolicyChange[]} changes */
 export function changesView(changes) {
   /** @type {(change: DiffLine["change"], key: string, value: unknown) => DiffLine[]} */
   const line = (change, key, value) =>
     value === null ? [] : [{ change, text: `${key}: ${typeof value === "string" ? value : stringify(value)}` }];
-  return changes.map(({ name, result, previous_version: previous, diff }) => {
+  return changes.map(({ name, result, previous_version: previous, diff, unreached }) => {
     if (result === "unchanged") return status("neutral", `Valid, and means the same as ${name} does now.`);
     return [
       status(
@@ -42,6 +53,7 @@ export function changesView(changes) {
         diffView(
           diff.flatMap(({ key, before, after }) => [...line("removed", key, before), ...line("added", key, after)]),
         ),
+      unreachedView(unreached),
     ];
   });
 }

@@ -8,7 +8,7 @@ import { navigate } from "../../lib/route.js";
 import { badge, button, card, muted, pageHeader } from "../../ui/parts.js";
 import { loaded, notice } from "../../ui/states.js";
 import { createTable } from "../../ui/table.js";
-import { openDelete, openRollback, openVersion } from "./changes.js";
+import { openDelete, openRollback, openVersion, unreachedView } from "./changes.js";
 import { createEditor } from "./editor.js";
 
 /** @import { PolicyVersion } from "../../api/types.js" */
@@ -47,6 +47,7 @@ export function newPolicyPage(signal) {
 /** @type {import("../index.js").PageFactory} */
 export function policyPage({ path: [, name] }, signal) {
   const poll = new Poll(signal, 3000, async () => (await api.policyHistory(name, signal)).reverse());
+  const reach = new Poll(signal, 5000, () => api.policyStatus(signal));
   const refresh = () => poll.refresh();
   const history = createHistoryTable(() => poll.value ?? [], refresh);
   /** @type {ReturnType<typeof createEditor> | undefined} */
@@ -68,6 +69,7 @@ export function policyPage({ path: [, name] }, signal) {
           `${newest.deleted_by} deleted this policy at ${dateTime(newest.deleted_at_ms)}. Roll back to restore it.`,
         ),
       editor.view(),
+      unreachedView(reach.value?.unreached?.filter(({ policy }) => policy === name)),
       card({ title: "History" }, history(versions)),
     ];
   }

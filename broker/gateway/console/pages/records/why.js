@@ -3,7 +3,7 @@
 import * as api from "../../api/calls.js";
 import { visible } from "../../lib/bytes.js";
 import { h } from "../../lib/dom.js";
-import { parseOffset, plural } from "../../lib/format.js";
+import { dateTime, parseOffset, plural } from "../../lib/format.js";
 import { Poll } from "../../lib/poll.js";
 import { openDialog } from "../../ui/dialog.js";
 import { input, labelled } from "../../ui/form.js";
@@ -69,7 +69,9 @@ function whyView({ record, groups, unknown }) {
 }
 
 /** @param {Delivery} delivery */
-function deliveryView({ group, state, detail, attempts, last_reason: reason, policy, dead_letter: letter, unknown }) {
+function deliveryView(delivery) {
+  const { group, state, detail, attempts, last_reason: reason, policy, dead_letter: letter, unknown } = delivery;
+  const { client, committed_offset: committed, committed_at_ms: since } = delivery;
   return h(
     "li",
     h("div.spread", link("groups", group), badge(TONES[state] ?? "neutral", state.replace("_", " "))),
@@ -78,6 +80,8 @@ function deliveryView({ group, state, detail, attempts, last_reason: reason, pol
     h(
       "small.details",
       attempts ? h("span", plural(attempts, "delivery", "deliveries")) : null,
+      client && h("span", `Owner ${client}`),
+      committed !== undefined && h("span", `Committed offset ${committed}`, since ? ` since ${dateTime(since)}` : null),
       policy && h("span", "Policy ", link("policies", policy)),
       letter && h("span", "In ", link("dead-letters", letter.topic), letter.replayed && ", replayed"),
     ),

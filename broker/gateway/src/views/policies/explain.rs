@@ -1,6 +1,6 @@
 //! Each effective value for a scope, and the policy or default that it comes from.
 
-use busbar_client::{CircuitBreaker, RetryBudget};
+use busbar_client::{CircuitBreaker, Policies, RetryBudget};
 use busbar_proto::{
     ops,
     policy::{FaultTarget, Period, Policy, Scope},
@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use utoipa::ToSchema;
 
-use super::{parse_document, settings, time_text};
+use super::{ClientFilter, Reach, connected_clients, parse_document, settings, time_text};
 
 /// The sections in the order in which they are shown.
 const SECTIONS: [&str; 9] =
@@ -25,6 +25,8 @@ pub struct Explanation {
     /// The policies that are left out, because a newer version wrote them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unreadable: Vec<String>,
+    #[serde(flatten)]
+    pub reach: Reach,
 }
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -44,7 +46,15 @@ pub struct EffectiveValue {
 }
 
 impl Explanation {
-    pub fn new(listed: &ops::ListPoliciesResponse, scope: Scope<'_>) -> Self {
+    /// Asks the nodes which clients of the scope's topic and group are not reached: those of `principal`, or of all.
+    pub async fn new(
+        listed: &ops::ListPoliciesResponse,
+        scope: Scope<'_>,
+        principal: Option<&str>,
+        policies: &Policies,
+    ) -> Self {
+        let nodes = connected_clients(policies).await;
+        let only = ClientFilter { topic: Some(scope.topic), principal, group: scope.group };
         let unreadable = listed.policies.iter().filter(|stored| Policy::from_json(&stored.document).is_err());
         Self {
             topic: scope.topic.to_owned(),
@@ -52,6 +62,7 @@ impl Explanation {
             group: scope.group.map(str::to_owned),
             values: SECTIONS.iter().flat_map(|section| explain(section, listed, scope)).collect(),
             unreadable: unreadable.map(|stored| stored.name.clone()).collect(),
+            reach: Reach::new(&listed.policies, listed.time_ms, &nodes, only),
         }
     }
 }

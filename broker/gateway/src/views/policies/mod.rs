@@ -1,6 +1,7 @@
 //! Policies: their versions and changes, the values that they set, and which clients run them.
 
 mod explain;
+mod reach;
 mod status;
 
 use std::{
@@ -8,6 +9,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+use busbar_client::Policies;
 use busbar_proto::ops;
 use serde::Serialize;
 use serde_json::Value;
@@ -15,7 +17,8 @@ use utoipa::ToSchema;
 
 pub use self::{
     explain::{EffectiveValue, Explanation},
-    status::{PolicyClient, PolicyId, PolicyStatus, PolicyUse, UnreachableNode, canary_groups},
+    reach::{ClientFilter, Reach, Unreached, UnreachedClient, connected_clients},
+    status::{InjectedFaults, PolicyClient, PolicyId, PolicyStatus, PolicyUse, UnreachableNode, canary_groups},
 };
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -72,6 +75,8 @@ pub struct PolicyChange {
     /// The number of changes to the cluster's policies.
     pub revision: u64,
     pub diff: Vec<Difference>,
+    #[serde(flatten)]
+    pub reach: Reach,
 }
 
 #[derive(Debug, PartialEq, Serialize, ToSchema)]
@@ -85,7 +90,10 @@ pub struct Difference {
 }
 
 impl PolicyChange {
-    pub fn all(changes: ops::PolicyChanges, dry_run: bool) -> Vec<Self> {
+    /// Asks the nodes which of their clients the new versions do not reach.
+    pub async fn all(changes: ops::PolicyChanges, dry_run: bool, policies: &Policies) -> Vec<Self> {
+        let only_deletes = changes.changes.iter().all(|change| change.after.is_none());
+        let nodes = if only_deletes { Vec::new() } else { connected_clients(policies).await };
         let revision = changes.revision;
         let change = |ops::PolicyChange { name, before, after, .. }| {
             let [previous_version, version] = [&before, &after].map(|side| side.as_ref().map(|side| side.version));
@@ -96,9 +104,11 @@ impl PolicyChange {
                 _ => "changed",
             };
             let rollback_of = after.as_ref().and_then(|after| after.rollback_of).filter(|_| result != "unchanged");
+            // A fault that was just applied has not expired.
+            let reach = Reach::new(after.as_slice(), i64::MIN, &nodes, ClientFilter::default());
             let [before, after] = [before, after].map(|side| parse_document(&side.unwrap_or_default().document));
             let diff = differences(&before, &after);
-            Self { name, result, version, previous_version, rollback_of, dry_run, revision, diff }
+            Self { name, result, version, previous_version, rollback_of, dry_run, revision, diff, reach }
         };
         changes.changes.into_iter().map(change).collect()
     }

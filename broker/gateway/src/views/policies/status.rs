@@ -7,6 +7,7 @@ use busbar_proto::{ops, policy::Policy};
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use super::{ClientFilter, Reach};
 use crate::views::groups::Canary;
 
 #[derive(Debug, Default, Serialize, ToSchema)]
@@ -18,6 +19,19 @@ pub struct PolicyStatus {
     pub clients: Vec<PolicyClient>,
     pub unreachable_nodes: Vec<UnreachableNode>,
     pub canaries: Vec<Canary>,
+    /// What the nodes have injected for Kafka clients since they started.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub injected_faults: Vec<InjectedFaults>,
+    #[serde(flatten)]
+    pub reach: Reach,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct InjectedFaults {
+    pub policy: String,
+    /// `produce_delay`, `produce_abort`, `lost_response`, `fetch_delay` or `fetch_abort`.
+    pub fault: String,
+    pub count: u64,
 }
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -59,6 +73,8 @@ impl PolicyStatus {
     pub fn new(listed: ops::ListPoliciesResponse, nodes: Vec<NodePolicyStatus>) -> Self {
         let revisions = nodes.iter().filter_map(|node| Some(node.clients.as_ref().ok()?.revision));
         let mut status = Self { revision: revisions.fold(listed.revision, u64::max), ..Self::default() };
+        status.reach = Reach::new(&listed.policies, listed.time_ms, &nodes, ClientFilter::default());
+        status.injected_faults = injected_faults(&nodes);
         let in_force = listed.policies.into_iter().map(|policy| ((policy.name, policy.version), (true, 0)));
         let mut uses: BTreeMap<(String, u64), (bool, u64)> = in_force.collect();
         for NodePolicyStatus { node, clients, .. } in nodes {
@@ -79,6 +95,15 @@ impl PolicyStatus {
         let used = |((name, version), (in_force, clients))| PolicyUse { name, version, in_force, clients };
         Self { policies: uses.into_iter().map(used).collect(), ..status }
     }
+}
+
+fn injected_faults(nodes: &[NodePolicyStatus]) -> Vec<InjectedFaults> {
+    let mut sums: BTreeMap<(String, String), u64> = BTreeMap::new();
+    for injected in nodes.iter().filter_map(|node| node.clients.as_ref().ok()).flat_map(|it| &it.injected_faults) {
+        let policy = injected.policy.clone().unwrap_or_default().name;
+        *sums.entry((policy, injected.fault.clone())).or_default() += injected.count;
+    }
+    sums.into_iter().map(|((policy, fault), count)| InjectedFaults { policy, fault, count }).collect()
 }
 
 fn client(node: u64, listed: ops::PolicyClient, revision: u64) -> PolicyClient {

@@ -276,7 +276,10 @@ fn prepare(call: &Call, topic: &AllowedTopic<'_>, part: &mut Part<'_>) -> Result
     }
     let (log_start, high_watermark) = cursor.seek(part.position)?;
     part.bounds = Some((topics::offset(log_start), topics::offset(high_watermark)));
-    cursor.allowance()
+    let allowance = cursor.allowance()?;
+    // Faults are drawn once for each response, however many reads it takes.
+    let is_first_read = matches!(allowance, Allowance::Bytes(_)) && part.records.is_empty();
+    Ok(if is_first_read && cursor.is_delayed(&call.context)? { Allowance::Nothing } else { allowance })
 }
 
 fn refuse(call: &Call, part: &mut Part<'_>, refusal: &Refusal) {

@@ -11,8 +11,10 @@
 //! | `codes` | the error code for a refused batch |
 //! | `order` | keeps a batch from overtaking one that was refused |
 //! | `sequences` | its part for idempotent producers |
+//! | `faults` | a policy's faults |
 
 mod codes;
+mod faults;
 mod order;
 mod pending;
 mod sequences;
@@ -43,6 +45,7 @@ use busbar_broker::{
     partition::{PublishBatch, PublishResult, RecordTimes, sequencer::Precondition},
     service::{
         monitoring::traffic::{BatchCount, PublishMeter},
+        policies::kafka_clients::KafkaRegistration,
         publish_throttle::Publish,
         topic_lookup::{AllowedTopic, TopicKey},
     },
@@ -66,6 +69,7 @@ const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Producer {
     pub(super) throttled: Throttled,
     meter: PublishMeter,
+    registration: KafkaRegistration,
     orders: HashMap<(TopicKey, i32), Arc<PartitionOrder>>,
     prune_at: usize,
     /// The orders that were added for batches that did not reach a partition.
@@ -77,7 +81,8 @@ impl Producer {
         let throttled = Throttled::new(call);
         let meter = call.broker.monitoring.traffic.meter(&call.context, call.context.protocol, &call.client_id);
         let (orders, unchecked_orders) = Default::default();
-        Self { throttled, meter, orders, prune_at: ORDERS_MIN, unchecked_orders }
+        let registration = call.broker.policies.register_kafka_client(&call.context, &call.client_id);
+        Self { throttled, meter, registration, orders, prune_at: ORDERS_MIN, unchecked_orders }
     }
 
     /// Passes the request's batches to their partitions. Not cancel safe.
@@ -103,6 +108,7 @@ impl Producer {
                 let count = topic.as_ref().map(|topic| self.meter.count(topic.id(), &chunked)).unwrap_or_default();
                 match checked {
                     Ok((topic, partition, header, record_times)) => {
+                        self.registration.produces(topic, pending.is_acknowledged());
                         let submitted = Submitted { topic, partition, header, order: self.order(&key, index) };
                         self.publish(call, submitted, (chunked, record_times, count), wait_max, &mut pending).await;
                         if pending.has_invalid_records() {
@@ -167,7 +173,7 @@ impl Producer {
         let &Submitted { topic, partition, header, ref order } = &submitted;
         // Sequences order the batches of an idempotent producer, and nothing is sent again without acknowledgements.
         let guarded = (!header.is_idempotent() && pending.is_acknowledged()).then(|| order.clone());
-        let batch = PublishBatch {
+        let mut batch = PublishBatch {
             batch,
             digest: Bytes::new(),
             keys: Bytes::new(),
@@ -179,8 +185,10 @@ impl Producer {
             precondition: (guarded.is_some() || may_resume(call, &header))
                 .then(|| order.clone() as Arc<dyn Precondition>),
         };
+        let lost_response = faults::inject(call, &submitted, &mut batch, pending);
         let complete = call.broker.publish.with_append_time(topic, partition, pending.submit(submitted));
         let respond = move |result: PublishResult, arrived_ms: i64| {
+            let result = result.and_then(|stored| lost_response.map_or(Ok(stored), Err));
             if let (Some(order), Err(refusal)) = (guarded, &result) {
                 order.record_refusal(header.crc, arrived_ms, Failure::from(refusal.clone()).code);
             }

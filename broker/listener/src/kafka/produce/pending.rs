@@ -13,7 +13,7 @@ use busbar_machine::partition::{BatchSummary, PartitionMachine};
 use busbar_proto::{Offset, PartitionId, Reason, TopicId, batch::BatchHeader};
 use parking_lot::Mutex;
 
-use super::{codes::Failure, order::PartitionOrder, sequences::Outcome};
+use super::{codes::Failure, faults::Delays, order::PartitionOrder, sequences::Outcome};
 use crate::kafka::topics;
 
 /// The memory that a request, a topic or a partition is charged with, including an error message.
@@ -76,6 +76,7 @@ pub(in crate::kafka) struct PendingProduce {
     bytes: usize,
     /// Whether to close the connection after the response.
     pub(super) closes: bool,
+    pub(super) delays: Delays,
 }
 
 /// What a connection does about a completed request.
@@ -88,9 +89,20 @@ pub(in crate::kafka) struct Completed {
 
 impl PendingProduce {
     pub(super) fn new(version: i16, correlation_id: i32, is_acknowledged: bool) -> Self {
-        let (response, submitted, unsubmitted, results, closes) = Default::default();
+        let (response, submitted, unsubmitted, results, closes, delays) = Default::default();
         let bytes = ELEMENT_BYTES;
-        Self { version, correlation_id, is_acknowledged, response, submitted, unsubmitted, results, bytes, closes }
+        Self {
+            version,
+            correlation_id,
+            is_acknowledged,
+            response,
+            submitted,
+            unsubmitted,
+            results,
+            bytes,
+            closes,
+            delays,
+        }
     }
 
     pub(super) fn is_acknowledged(&self) -> bool {
@@ -177,8 +189,14 @@ impl PendingProduce {
         ThrottleTime(self.results.clone())
     }
 
+    /// Ready once the response may be sent.
+    pub(in crate::kafka) fn poll_ready(&self, cx: &mut Context<'_>) -> Poll<()> {
+        std::task::ready!(self.poll_results(cx));
+        self.delays.poll(cx)
+    }
+
     /// Ready once every batch has its result.
-    pub(in crate::kafka) fn poll_results(&self, cx: &Context<'_>) -> Poll<()> {
+    fn poll_results(&self, cx: &Context<'_>) -> Poll<()> {
         let mut results = self.results.lock();
         if results.missing == 0 {
             return Poll::Ready(());
@@ -189,7 +207,7 @@ impl PendingProduce {
         Poll::Pending
     }
 
-    /// Call this in the order of the requests, after [`Self::poll_results`] is ready. The connection's earlier batches
+    /// Call this in the order of the requests, after [`Self::poll_ready`] is ready. The connection's earlier batches
     /// are then applied or refused, so the partition's applied state explains a sequence error.
     pub(in crate::kafka) fn complete(mut self, broker: &Broker) -> Completed {
         let results = std::mem::take(&mut self.results.lock().results);

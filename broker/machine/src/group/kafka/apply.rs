@@ -20,7 +20,8 @@ pub(in crate::group) fn apply(shard: &mut GroupShard, command: KafkaCommand) -> 
         record_topics(shard, seen)?;
     }
     let group = shard.groups.get(&name);
-    let bounds = Bounds { topics: &shard.topics, free_bytes: limits::SHARD_BYTES_MAX.saturating_sub(shard.bytes) };
+    let free_bytes = limits::SHARD_BYTES_MAX.saturating_sub(shard.bytes);
+    let bounds = Bounds { topics: &shard.topics, canary: group.and_then(Group::canary), free_bytes };
     let (next, reply) = match change {
         Change::Commit { committer, entries } => {
             return offsets::commit(shard, &name, &committer, entries, &BTreeMap::new(), now_ms);
@@ -64,6 +65,7 @@ pub(in crate::group) fn apply(shard: &mut GroupShard, command: KafkaCommand) -> 
             store(shard, &name, next, now_ms);
             return Ok(Reply::Each(results));
         }
+        Change::FollowCanary => (follow_canary(Group::consumer(group)?, bounds), Reply::Done),
         Change::Heartbeat(heartbeat) => {
             let mut consumer = consumer(group, &heartbeat)?;
             let reply = consumer.heartbeat(&heartbeat, shard.next_member, bounds)?;
@@ -80,6 +82,12 @@ pub(in crate::group) fn apply(shard: &mut GroupShard, command: KafkaCommand) -> 
     check_room(shard, &name, after.saturating_sub(before))?;
     store(shard, &name, next, now_ms);
     Ok(reply)
+}
+
+fn follow_canary(group: &ConsumerGroup, bounds: Bounds<'_>) -> KafkaGroup {
+    let mut next = ConsumerGroup { follows_canary: true, ..group.clone() };
+    next.follow_topics(bounds);
+    KafkaGroup::Consumer(next)
 }
 
 fn record_topics(shard: &mut GroupShard, seen: &TopicView) -> Result<(), KafkaError> {

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use busbar_proto::{MemberId, PartitionId, TopicId, TopicName, limits};
 
-use super::ConsumerGroup;
+use super::{Bounds, ConsumerGroup};
 use crate::group::{
-    PartitionKey, Topic,
+    PartitionKey,
     assignment::{self, TopicSubscription},
+    canary,
 };
 
 /// A way to assign partitions.
@@ -36,17 +37,21 @@ impl Assignor {
 variants!(Assignor { 0 => Uniform, 1 => Range, });
 
 /// The target of each partition that a member subscribes to, up to [`limits::GROUP_PARTITIONS_MAX`].
-pub(super) fn targets(group: &ConsumerGroup, topics: &BTreeMap<TopicId, Topic>) -> BTreeMap<PartitionKey, MemberId> {
-    let mut subscribers: BTreeMap<&TopicName, Vec<MemberId>> = BTreeMap::new();
+pub(super) fn targets(group: &ConsumerGroup, bounds: Bounds<'_>) -> BTreeMap<PartitionKey, MemberId> {
+    let mut subscribers: BTreeMap<&TopicName, Vec<(MemberId, &str)>> = BTreeMap::new();
     for (number, member) in &group.members {
-        member.subscription().for_each(|name| subscribers.entry(name).or_default().push(*number));
+        let version = member.client.version();
+        member.subscription().for_each(|name| subscribers.entry(name).or_default().push((*number, version)));
     }
     let mut left = limits::GROUP_PARTITIONS_MAX as u32;
-    let subscriptions = topics.iter().filter_map(|(id, topic)| {
+    let rule = bounds.canary.filter(|_| group.follows_canary);
+    let sides = bounds.topics.iter().filter_map(|(id, topic)| {
         let (members, count) = (subscribers.remove(&topic.name)?, topic.partitions.min(left));
         left -= count;
-        Some(TopicSubscription { topic: *id, partitions: 0..count, members })
+        let sides = canary::divide(rule, count, members.into_iter());
+        Some(sides.map(|(partitions, members)| TopicSubscription { topic: *id, partitions, members }))
     });
+    let subscriptions = sides.flatten().filter(|side| !side.members.is_empty());
     match group.assignor() {
         Assignor::Uniform => uniform(group, subscriptions),
         Assignor::Range => subscriptions.flat_map(|subscription| ranges(group, subscription)).collect(),
@@ -65,9 +70,10 @@ fn uniform(
         by_members.entry(members).or_default().extend(keys);
     }
     let (mut merged, mut originals) = (Vec::new(), BTreeMap::new());
-    for (members, mut keys) in by_members {
+    for (members, mut keys) in by_members.into_iter().filter(|(_, keys)| !keys.is_empty()) {
         keys.sort_by_key(|key| key.partition);
-        let Some(topic) = keys.first().map(|first| first.topic) else { continue };
+        // A real id would not be unique: the two sides of a canary share their topics.
+        let topic = TopicId::from_bytes((merged.len() as u128).to_be_bytes());
         merged.push(TopicSubscription { topic, partitions: 0..keys.len() as u32, members });
         originals.insert(topic, keys);
     }

@@ -73,6 +73,9 @@ pub enum Change {
     DeleteOffsets(BTreeSet<PartitionKey>),
     /// The group is deleted if it has neither members nor offsets.
     DeleteIfUnused,
+    /// A group of the consumer protocol follows its canary from now on. Needs feature level 5: older nodes stored the
+    /// canary and ignored it, and their logs must replay alike.
+    FollowCanary,
 }
 
 /// The result of an accepted [`KafkaCommand`].
@@ -102,4 +105,5 @@ variants!(Change {
     7 => DeleteOffsets(partitions),
     8 => DeleteIfUnused,
     9 => CommitWithNegative { committer, entries, negative },
+    10 => FollowCanary,
 });

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use busbar_proto::{MemberId, TopicId, TopicName, limits};
 
 use super::{Assignor, Client, Committer, Identity, KafkaError, assignors, successor};
-use crate::group::{PartitionKey, Topic};
+use crate::group::{Canary, PartitionKey, Topic};
 
 /// Upper bounds on the encoded size of a group, a member and a partition, without their texts.
 const GROUP_BYTES: usize = 16;
@@ -160,12 +160,15 @@ pub struct ConsumerGroup {
     pub members: BTreeMap<MemberId, ConsumerMember>,
     /// The partitions that have a target or an owner.
     pub slots: BTreeMap<PartitionKey, Slot>,
+    /// Whether the targets follow the group's canary; see [`Change::FollowCanary`](super::Change::FollowCanary).
+    pub follows_canary: bool,
 }
 
 /// What the targets are computed from, besides the members.
 #[derive(Clone, Copy)]
 pub(in crate::group) struct Bounds<'a> {
     pub(in crate::group) topics: &'a BTreeMap<TopicId, Topic>,
+    pub(in crate::group) canary: Option<&'a Canary>,
     /// New partitions that do not fit into this stay unassigned.
     pub(in crate::group) free_bytes: usize,
 }
@@ -251,7 +254,8 @@ impl ConsumerGroup {
         self.share_new_matches(number, heartbeat);
         let new = || ConsumerMember { identity: heartbeat.identity.clone(), ..ConsumerMember::default() };
         let member = self.members.entry(number).or_insert_with(new);
-        let starts_epoch = number == unused || member.resubscribes(heartbeat);
+        let changes_version = self.follows_canary && member.client.version() != heartbeat.client.version();
+        let starts_epoch = number == unused || changes_version || member.resubscribes(heartbeat);
         member.update(heartbeat);
         if heartbeat.epoch == Heartbeat::JOIN {
             member.epoch = Heartbeat::JOIN;
@@ -360,7 +364,7 @@ impl ConsumerGroup {
 
     pub(super) fn clear(&mut self) {
         if !self.members.is_empty() {
-            *self = Self { epoch: successor(self.epoch), ..Self::default() };
+            *self = Self { epoch: successor(self.epoch), follows_canary: self.follows_canary, ..Self::default() };
         }
     }
 
@@ -378,7 +382,7 @@ impl ConsumerGroup {
         self.epoch = successor(self.epoch);
     }
 
-    /// Starts an epoch if a change of topics changes the targets, and returns whether it does.
+    /// Starts an epoch if a change of topics or of the canary changes the targets, and returns whether it does.
     pub(in crate::group) fn follow_topics(&mut self, bounds: Bounds<'_>) -> bool {
         let has_changed = self.set_targets(bounds);
         if has_changed {
@@ -388,7 +392,7 @@ impl ConsumerGroup {
     }
 
     fn set_targets(&mut self, bounds: Bounds<'_>) -> bool {
-        let mut targets = assignors::targets(self, bounds.topics);
+        let mut targets = assignors::targets(self, bounds);
         let mut has_changed = false;
         self.slots.retain(|key, slot| {
             let target = targets.remove(key);
@@ -459,4 +463,3 @@ fields!(ConsumerMember {
     previous_epoch
 });
 fields!(Slot { target, owner, since_epoch, is_revoking });
-fields!(ConsumerGroup { epoch, members, slots });

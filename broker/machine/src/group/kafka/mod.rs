@@ -196,6 +196,12 @@ pub struct Client {
 }
 
 impl Client {
+    /// The version in a `client.id` of the form `NAME@VERSION`, or empty. A second `@` ends it, because some frameworks
+    /// append to the id.
+    pub fn version(&self) -> &str {
+        self.id.split('@').nth(1).filter(|text| busbar_proto::policy::Canary::is_version(text)).unwrap_or_default()
+    }
+
     fn bytes(&self) -> usize {
         self.id.len() + self.host.len()
     }

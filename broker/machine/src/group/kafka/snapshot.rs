@@ -3,16 +3,49 @@
 
 use std::collections::BTreeMap;
 
-use bytes::BytesMut;
+use bytes::{BufMut as _, BytesMut};
 
-use super::{KafkaGroup, OffsetMetadata};
+use super::{ConsumerGroup, KafkaGroup, OffsetMetadata};
 use crate::{
     codec::{DecodeError, Reader},
     field::Field,
     group::{Group, GroupShard, Membership, PartitionKey},
 };
 
-variants!(KafkaGroup { 0 => Classic(classic), 1 => Consumer(consumer), });
+const CLASSIC: u8 = 0;
+const CONSUMER: u8 = 1;
+/// From feature level 5 on.
+const CONSUMER_WITH_CANARY: u8 = 2;
+
+impl Field for KafkaGroup {
+    fn put(&self, out: &mut BytesMut) {
+        match self {
+            Self::Classic(classic) => {
+                out.put_u8(CLASSIC);
+                classic.put(out);
+            }
+            Self::Consumer(ConsumerGroup { epoch, members, slots, follows_canary }) => {
+                out.put_u8(if *follows_canary { CONSUMER_WITH_CANARY } else { CONSUMER });
+                epoch.put(out);
+                members.put(out);
+                slots.put(out);
+            }
+        }
+    }
+
+    fn get(reader: &mut Reader<'_>, name: &'static str) -> Result<Self, DecodeError> {
+        match reader.byte(name)? {
+            CLASSIC => Ok(Self::Classic(Field::get(reader, "classic")?)),
+            kind @ (CONSUMER | CONSUMER_WITH_CANARY) => Ok(Self::Consumer(ConsumerGroup {
+                epoch: Field::get(reader, "epoch")?,
+                members: Field::get(reader, "members")?,
+                slots: Field::get(reader, "slots")?,
+                follows_canary: kind == CONSUMER_WITH_CANARY,
+            })),
+            kind => Err(reader.invalid(name, kind)),
+        }
+    }
+}
 
 /// Whether a checkpoint needs [`put_state`].
 pub(in crate::group) fn has_state(shard: &GroupShard) -> bool {

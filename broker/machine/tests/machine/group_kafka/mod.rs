@@ -1,5 +1,6 @@
 //! The groups of Kafka clients: rules, random histories, deadlines and stored bytes.
 
+mod canary;
 mod classic;
 mod classic_model;
 mod consumer;

@@ -226,7 +226,7 @@ fn group_details(name: &GroupName, group: &KafkaGroup, members: &[MemberView<'_>
 }
 
 /// A client's text, shortened and escaped for a terminal.
-pub(in crate::service::groups) fn printable(text: &str) -> String {
+pub(in crate::service) fn printable(text: &str) -> String {
     const BYTES_MAX: usize = 300;
     text[..text.floor_char_boundary(BYTES_MAX)].escape_debug().to_string()
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use busbar_machine::group::{Group, Position};
 use busbar_proto::{GroupName, MemberId, PartitionId, TopicId, TopicName, ops};
 
-use super::{HISTORY_SECONDS, Selection, count, keep_busiest, push::PushReports, window::Window};
+use super::{HISTORY_SECONDS, Selection, count, keep_busiest, policies::Members, push::PushReports, window::Window};
 use crate::{cluster::LocalNode, service::monitoring::group_metrics::GroupMetrics};
 
 const HISTORY_INTERVAL_MS: i64 = 5_000;
@@ -138,10 +138,10 @@ impl GroupRates {
         for ((group, id), lag) in lags {
             let Some(topic) = selection.topics.get(&id) else { continue };
             let found = shards.iter().find_map(|shard| shard.read().group(&group).map(|it| readers(it, topic)));
-            let (mut wire, (members, is_kafka)) = (ops::GroupTraffic::default(), found.unwrap_or_default());
+            let (mut wire, (members, kind)) = (ops::GroupTraffic::default(), found.unwrap_or_default());
             (wire.group, wire.topic, wire.members) = (group.to_string(), topic.clone(), members);
             (wire.lag, wire.lag_seconds) = (lag.records, lag.seconds);
-            wire.policies = selection.policies.of_group(topic, group.as_str(), selection.principal, is_kafka);
+            wire.policies = selection.policies.of_group(topic, group.as_str(), selection.principal, kind);
             if let Some(edge) = edge(&group, &id) {
                 [wire.records_per_second, wire.failures_per_second, wire.dead_letters_per_second] = edge.window.rates();
                 let dead_letters = edge.dead_letter_topic.as_ref().map(ToString::to_string);
@@ -157,12 +157,12 @@ impl GroupRates {
     }
 }
 
-/// How many members read a topic, and whether they are Kafka clients.
-fn readers(group: &Group, topic: &str) -> (u32, bool) {
+/// How many members read a topic, and what kind they are.
+fn readers(group: &Group, topic: &str) -> (u32, Members) {
     let members = match group.subscriptions().next() {
         Some(_) => group.subscriptions().filter(|name| name.as_str() == topic).count(),
         // The members of a classic Kafka group do not tell the shard what they read.
         None => group.member_count(),
     };
-    (count(members), group.kafka().is_some())
+    (count(members), Members::of(group))
 }

@@ -25,7 +25,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_machine::catalog::{Access, TopicKind};
+use busbar_machine::catalog::{Access, FeatureLevel, TopicKind};
 use busbar_proto::{GroupName, MemberId, Reason, Refusal, TopicId, ops};
 use parking_lot::Mutex;
 
@@ -141,10 +141,11 @@ impl TrafficHandler {
         });
         topics.retain(|_, (name, _)| may_see_topic(name));
         let principal = (!self.authorizer.allows(context, Access::Monitor)).then(|| context.caller.principal());
+        let acts_on_kafka = self.node.catalog.read(|catalog| catalog.feature_level() >= FeatureLevel::V5);
         let selection = Selection {
             topics: topics.iter().map(|(id, (name, _))| (*id, name.clone())).collect(),
             principal,
-            policies: Policies { set: &set, now_ms: response.time_ms, may_see_topic: &may_see_topic },
+            policies: Policies { set: &set, now_ms: response.time_ms, acts_on_kafka, may_see_topic: &may_see_topic },
             history_from_ms,
         };
         let (published, throughput) = (self.producers.by_topic(), self.throughput.lock());

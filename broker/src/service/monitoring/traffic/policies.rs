@@ -1,15 +1,37 @@
 //! The policies that act on a producer or on a group, and with which sections. Kafka clients do not run policies, so
 //! only what the brokers enforce acts on them.
 
+use busbar_machine::group::{Group, kafka::KafkaGroup};
 use busbar_proto::{
     NamePattern, ops,
     policy::{ActivePolicy, FaultTarget, PolicySet, RateLimit, Scope},
 };
 
+/// The members of a group, as far as policies tell them apart.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Members {
+    #[default]
+    Native,
+    Kafka,
+    KafkaWithCanary,
+}
+
+impl Members {
+    pub(super) fn of(group: &Group) -> Self {
+        match group.kafka() {
+            None => Self::Native,
+            Some(KafkaGroup::Consumer(consumer)) if consumer.follows_canary => Self::KafkaWithCanary,
+            Some(_) => Self::Kafka,
+        }
+    }
+}
+
 /// The policies in force, for one request.
 pub(super) struct Policies<'a> {
     pub(super) set: &'a PolicySet,
     pub(super) now_ms: i64,
+    /// Whether the cluster's feature level lets faults act on Kafka clients.
+    pub(super) acts_on_kafka: bool,
     pub(super) may_see_topic: &'a dyn Fn(&str) -> bool,
 }
 
@@ -20,15 +42,15 @@ impl Policies<'_> {
             let limits = |it: &RateLimit| {
                 it.publish_records_per_second.or(it.publish_bytes_per_second).is_some() || it.connections.is_some()
             };
-            let in_client = [
-                ("timeouts", policy.timeouts.is_some()),
-                ("retries", policy.retries.is_some()),
-                ("breaker", policy.breaker.is_some()),
+            let sections = [
+                ("timeouts", !is_kafka && policy.timeouts.is_some()),
+                ("retries", !is_kafka && policy.retries.is_some()),
+                ("breaker", !is_kafka && policy.breaker.is_some()),
                 ("split", routes && !policy.split.is_empty()),
                 ("shadow", routes && policy.shadow.is_some()),
-                ("fault", self.has_fault(active, FaultTarget::Publish)),
+                ("fault", self.has_fault(active, FaultTarget::Publish, is_kafka)),
             ];
-            let mut applied = applied(active, policy.rate_limit.as_ref().is_some_and(limits), &in_client, is_kafka)?;
+            let mut applied = applied(active, policy.rate_limit.as_ref().is_some_and(limits), &sections)?;
             let targets = policy.split.iter().map(|it| &it.topic).chain(policy.shadow.iter().map(|it| &it.topic));
             applied.targets = targets.filter(|target| routes && (self.may_see_topic)(target)).cloned().collect();
             Some(applied)
@@ -42,8 +64,9 @@ impl Policies<'_> {
         topic: &str,
         group: &str,
         only: Option<&str>,
-        is_kafka: bool,
+        members: Members,
     ) -> Vec<ops::AppliedPolicy> {
+        let is_kafka = members != Members::Native;
         let selects =
             |patterns: &[NamePattern], name| patterns.is_empty() || patterns.iter().any(|it| it.matches(name));
         let mut all = Vec::new();
@@ -54,15 +77,16 @@ impl Policies<'_> {
                 continue;
             }
             let limits = |it: &RateLimit| it.consume_records_per_second.or(it.consume_bytes_per_second).is_some();
-            let native = [
-                ("breaker", policy.breaker.is_some()),
-                ("redelivery", policy.redelivery.is_some()),
-                ("fault", self.has_fault(active, FaultTarget::Delivery)),
-                ("canary", policy.canary.as_ref().is_some_and(|canary| canary.group == group)),
+            let sections = [
+                ("breaker", !is_kafka && policy.breaker.is_some()),
+                ("redelivery", !is_kafka && policy.redelivery.is_some()),
+                ("fault", self.has_fault(active, FaultTarget::Delivery, is_kafka)),
+                (
+                    "canary",
+                    members != Members::Kafka && policy.canary.as_ref().is_some_and(|canary| canary.group == group),
+                ),
             ];
-            if let Some(mut applied) =
-                applied(active, policy.rate_limit.as_ref().is_some_and(limits), &native, is_kafka)
-            {
+            if let Some(mut applied) = applied(active, policy.rate_limit.as_ref().is_some_and(limits), &sections) {
                 applied.conditional = !policy.principals.is_empty();
                 all.push(applied);
             }
@@ -70,18 +94,23 @@ impl Policies<'_> {
         all
     }
 
-    fn has_fault(&self, active: &ActivePolicy, target: FaultTarget) -> bool {
+    fn has_fault(&self, active: &ActivePolicy, target: FaultTarget, is_kafka: bool) -> bool {
         let fault = active.policy.fault.as_ref().filter(|fault| fault.acts_on(&active.policy, target));
+        let fault = fault.filter(|fault| {
+            let own = if is_kafka { fault.lost_response_percent } else { fault.duplicate_percent };
+            let injects = fault.delay.is_some() || fault.abort_percent.or(own).is_some();
+            injects && (!is_kafka || (self.acts_on_kafka && active.policy.groups.is_empty()))
+        });
         fault.is_some_and(|fault| self.now_ms < fault.expires_at_ms(active.applied_at_ms))
     }
 }
 
-/// `None` if no section acts. `native` has those that need Busbar's own client.
-fn applied(active: &ActivePolicy, limits: bool, native: &[(&str, bool)], is_kafka: bool) -> Option<ops::AppliedPolicy> {
-    let native = native.iter().filter(|(_, acts)| *acts && !is_kafka).map(|(section, _)| *section);
+/// `None` if no section acts.
+fn applied(active: &ActivePolicy, limits: bool, others: &[(&str, bool)]) -> Option<ops::AppliedPolicy> {
+    let others = others.iter().filter(|(_, acts)| *acts).map(|(section, _)| *section);
     let mut applied = ops::AppliedPolicy::default();
     (applied.name, applied.version) = (active.id.name.to_string(), active.id.version);
-    applied.sections = limits.then_some("rate_limit").into_iter().chain(native).map(str::to_owned).collect();
+    applied.sections = limits.then_some("rate_limit").into_iter().chain(others).map(str::to_owned).collect();
     Some(applied).filter(|applied| !applied.sections.is_empty())
 }
 
@@ -98,7 +127,7 @@ mod tests {
         let json = r#"{"name": "p", "topics": ["t*"], "principals": ["shop"], "redelivery": {"max_deliveries": 2},
             "rate_limit": {"publish_records_per_second": 5}, "split": [{"topic": "t2"}], "shadow": {"topic": "secret"}}"#;
         let set = PolicySet::new(1, vec![Arc::new(ActivePolicy::new(Policy::from_json(json).unwrap(), 1, 0))]);
-        let policies = Policies { set: &set, now_ms: 0, may_see_topic: &|name| name != "secret" };
+        let policies = Policies { set: &set, now_ms: 0, acts_on_kafka: true, may_see_topic: &|name| name != "secret" };
         let text = |all: Vec<ops::AppliedPolicy>| {
             all.into_iter().flat_map(|it| [it.sections, it.targets].concat()).collect::<Vec<_>>().join(" ")
         };
@@ -106,7 +135,7 @@ mod tests {
         assert_eq!(text(policies.of_producer("t", "shop", true)), "rate_limit", "a Kafka client");
         assert_eq!(text(policies.of_producer("t2", "shop", false)), "rate_limit", "the split's target");
         assert_eq!(text(policies.of_producer("t", "other", false)), "");
-        assert_eq!(text(policies.of_group("t", "g", None, false)), "redelivery");
-        assert_eq!(text(policies.of_group("t", "g", Some("other"), false)), "");
+        assert_eq!(text(policies.of_group("t", "g", None, Members::Native)), "redelivery");
+        assert_eq!(text(policies.of_group("t", "g", Some("other"), Members::Native)), "");
     }
 }

@@ -179,8 +179,12 @@ fn check_fault(policy: &Policy, fault: &Fault) -> Checked {
     check_period("fault.expires_after", Some(fault.expires_after), PERIOD_MIN, FAULT_DURATION_MAX)?;
     check_period("fault.delay", fault.delay, PERIOD_MIN, FAULT_DURATION_MAX)?;
     require(fault.delay.is_some() || fault.delay_percent.is_none(), "fault.delay_percent", "it needs a `delay`")?;
-    let acts = fault.delay.is_some() || fault.abort_percent.is_some() || fault.duplicate_percent.is_some();
-    require(acts, "fault", "it injects nothing: add `delay`, `abort_percent` or `duplicate_percent`")?;
+    let loses = fault.lost_response_percent.is_some();
+    let acts = loses || fault.delay.is_some() || fault.abort_percent.is_some() || fault.duplicate_percent.is_some();
+    let advice = "it injects nothing: add `delay`, `abort_percent`, `duplicate_percent` or `lost_response_percent`";
+    require(acts, "fault", advice)?;
+    let can_lose = fault.acts_on(policy, FaultTarget::Publish);
+    require(can_lose || !loses, "fault.lost_response_percent", "it needs a fault that applies to publishing")?;
     let on_publish = matches!(fault.applies_to, Some(FaultTarget::Publish | FaultTarget::Both));
     require(policy.groups.is_empty() || !on_publish, "fault.applies_to", ONLY_PRODUCERS)
 }

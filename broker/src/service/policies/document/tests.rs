@@ -129,6 +129,7 @@ fn a_mistake_names_its_line() {
         ("fault:\n  delay: 1s", "line 2: fault: the key `expires_after` is missing"),
         ("fault:\n  delay: 1s\n  expires_after: 25h", "line 4: fault.expires_after: 1day 1h is out of range"),
         ("fault: {delay_percent: 5, expires_after: 1m}", "line 2: fault.delay_percent: it needs a `delay`"),
+        ("fault: {lost_response_percent: 5, applies_to: delivery, expires_after: 1m}", "line 2: fault.lost_response"),
         ("fault: {expires_after: 1m}", "line 2: fault: it injects nothing"),
         ("groups: [g]\ncanary: {group: h, version: v, percent: 5}", "line 3: canary.group: it can never apply"),
         ("topics: !include x", "line 2: the tag `!include` is not supported"),

@@ -128,6 +128,10 @@ impl Nodes for BusbarNodes {
         &self.net
     }
 
+    fn policies(&self) -> Option<busbar_client::Policies> {
+        Some(self.client.admin().policies())
+    }
+
     async fn leaders(&self) -> BTreeMap<u32, u64> {
         let described = timeout(LEADERS_LIMIT, self.client.admin().describe_topic(TOPIC)).await;
         let partitions = described.ok().and_then(Result::ok).map(|topic| topic.partitions).unwrap_or_default();

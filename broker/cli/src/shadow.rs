@@ -1,0 +1,69 @@
+//! `busbar shadow`: copies a share of one topic's records to another, whichever client has published them.
+
+use std::{process::ExitCode, time::Duration};
+
+use anyhow::Context as _;
+use busbar_client::ShadowStats;
+use busbar_proto::{TopicName, policy::Percent};
+use serde_json::json;
+
+use crate::{
+    output::{self, OutputArgs, count},
+    server::ServerArgs,
+    signals::ShutdownSignals,
+};
+
+/// How long the copies in flight may take after a signal.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// The topic to read
+    #[arg(value_name = "FROM")]
+    source: TopicName,
+    /// The topic that gets the copies
+    #[arg(value_name = "TO")]
+    target: TopicName,
+    /// The share of the records to copy
+    #[arg(long, default_value = "100", value_name = "N", value_parser = percent)]
+    percent: Percent,
+    /// Where the first run starts; later runs continue
+    #[arg(long, default_value = "earliest", value_name = "WHERE", value_parser = ["earliest", "latest"])]
+    from: String,
+    /// Exit with 0 after what is stored now [default: run until Ctrl-C]
+    #[arg(long, value_name = "WHERE", value_parser = ["end"])]
+    until: Option<String>,
+    #[command(flatten)]
+    server: ServerArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+fn percent(text: &str) -> Result<Percent, String> {
+    Percent::try_from(text.parse::<f64>().map_err(|_| "write a number from 0 to 100".to_owned())?)
+}
+
+pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
+    let (source, target) = (args.source.as_str(), args.target.as_str());
+    let failed = || format!("can't copy {source} to {target}");
+    let client = args.server.connect().await?;
+    let builder = client.shadow(source, target).percent(args.percent);
+    let builder = builder.start_at_end(args.from == "latest").stop_at_end(args.until.is_some());
+    let follower = builder.build().await.with_context(failed)?;
+    let (mut stop, mut give_up) = (ShutdownSignals::listen()?, ShutdownSignals::listen()?);
+    output::diagnose(format_args!("copying {} % of {source} to {target}", args.percent));
+    let abandoned = async {
+        give_up.next().await;
+        let _timed_out = tokio::time::timeout(STOP_TIMEOUT, give_up.next()).await;
+    };
+    let ShadowStats { read, copied, removed, .. } = tokio::select! {
+        stats = follower.run(stop.next()) => stats.with_context(failed)?,
+        () = abandoned => anyhow::bail!("stopped before the cluster confirmed the last copies; the next run continues"),
+    };
+    if removed > 0 {
+        output::diagnose(format_args!("warning: retention removed {} before they were read", count(removed, "record")));
+    }
+    let summary = json!({"from": source, "to": target, "read": read, "copied": copied, "removed": removed});
+    args.output.print(&summary, |_| format!("copied {copied} of {}", count(read, "record")))?;
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,277 @@
+//! The connected clients that a policy selects, and that one of its sections does not reach.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    time::Duration,
+};
+
+use busbar_client::{NodePolicyStatus, Policies};
+use busbar_proto::{
+    ops::{self, ConnectedKafkaClient},
+    policy::{FaultTarget, Policy, Scope},
+};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+/// A node that does not respond delays a change or an explanation by this much.
+const NODE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The most clients that are named for one section and reason.
+const NAMED_MAX: usize = 20;
+
+const OWN_SETTINGS: &str = "Kafka producers use their own settings";
+const NO_OUTCOMES: &str = "Kafka consumers report no failures; use `busbar push`";
+const NO_DUPLICATES: &str = "a broker can't duplicate a Kafka client's records";
+const LOW_LEVEL: &str = "it acts on Kafka clients from feature level 5 on";
+
+/// A section or one of its keys, and why it does not act.
+type Gap = (&'static str, &'static str);
+
+#[derive(Debug, Default, Serialize, ToSchema)]
+pub struct Reach {
+    /// The connected clients that a policy selects, and that one of its sections does not reach.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unreached: Vec<Unreached>,
+    /// There may be more, because a node did not list all its clients.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unreached_incomplete: bool,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Unreached {
+    pub policy: String,
+    /// A section, or one of its keys, such as `fault.duplicate_percent`.
+    pub section: &'static str,
+    pub reason: &'static str,
+    /// At most 20.
+    pub clients: Vec<UnreachedClient>,
+    /// All of them, listed or not.
+    pub client_count: usize,
+}
+
+/// Connections that agree in all of this count as one client.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
+pub struct UnreachedClient {
+    /// `kafka` or `grpc`.
+    pub protocol: &'static str,
+    /// A Kafka client's `client.id`, or the library of another.
+    pub name: String,
+    pub principal: String,
+    pub host: String,
+    /// The group of a Kafka consumer.
+    #[schema(required)]
+    pub group: Option<String>,
+}
+
+/// The clients to look at; `None` matches all.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ClientFilter<'a> {
+    pub topic: Option<&'a str>,
+    pub principal: Option<&'a str>,
+    pub group: Option<&'a str>,
+}
+
+impl ClientFilter<'_> {
+    /// The topics of a client for which both this and the policy's selectors match.
+    fn topics<'a>(self, policy: &Policy, client: &UnreachedClient, topics: &'a [String]) -> Vec<&'a str> {
+        let is_selected = |topic: &&str| {
+            let scope = Scope::new(topic, &client.principal, client.group.as_deref());
+            self.matches(scope) && scope.is_selected_by(policy)
+        };
+        topics.iter().map(String::as_str).filter(is_selected).collect()
+    }
+
+    fn matches(self, scope: Scope<'_>) -> bool {
+        self.topic.is_none_or(|topic| topic == scope.topic)
+            && self.principal.is_none_or(|principal| principal == scope.principal)
+            && (self.group.is_none() || self.group == scope.group)
+    }
+}
+
+/// The clients of the nodes that respond promptly. It never fails, because it only adds to another result.
+pub async fn connected_clients(policies: &Policies) -> Vec<NodePolicyStatus> {
+    let nodes = tokio::time::timeout(2 * NODE_TIMEOUT, policies.status_within(NODE_TIMEOUT)).await;
+    nodes.ok().and_then(Result::ok).unwrap_or_default()
+}
+
+impl Reach {
+    /// Faults that have expired at `now_ms` are left out.
+    pub fn new(
+        versions: &[ops::PolicyVersion],
+        now_ms: i64,
+        nodes: &[NodePolicyStatus],
+        only: ClientFilter<'_>,
+    ) -> Self {
+        let listed: Vec<_> = nodes.iter().filter_map(|node| node.clients.as_ref().ok()).collect();
+        let complete = listed.iter().filter(|node| node.lists_all_kafka_clients).count();
+        let mut reach =
+            Self { unreached_incomplete: !versions.is_empty() && complete < nodes.len().max(1), ..Self::default() };
+        for version in versions {
+            let Ok(mut policy) = Policy::from_json(&version.document) else { continue };
+            policy.fault.take_if(|fault| fault.expires_at_ms(version.applied_at_ms) <= now_ms);
+            for ((section, reason), clients) in gaps(&policy, &listed, only) {
+                let (client_count, clients) = (clients.len(), clients.into_iter().take(NAMED_MAX).collect());
+                reach.unreached.push(Unreached {
+                    policy: version.name.clone(),
+                    section,
+                    reason,
+                    clients,
+                    client_count,
+                });
+            }
+        }
+        reach
+    }
+
+    /// For people: one paragraph for each section.
+    pub fn paragraphs(&self) -> Vec<String> {
+        let note = "note: a node did not list all its Kafka clients, so some that are not reached may be missing";
+        self.unreached
+            .iter()
+            .map(ToString::to_string)
+            .chain(self.unreached_incomplete.then(|| note.to_owned()))
+            .collect()
+    }
+}
+
+impl fmt::Display for Unreached {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "policy {}: {} does not reach these clients: {}", self.policy, self.section, self.reason)?;
+        for UnreachedClient { protocol, name, principal, host, group } in &self.clients {
+            write!(f, "\n  {name} ({protocol}) at {host}, principal {principal}")?;
+            group.iter().try_for_each(|group| write!(f, ", group {group}"))?;
+        }
+        match self.client_count - self.clients.len() {
+            0 => Ok(()),
+            more => write!(f, "\n  and {more} more"),
+        }
+    }
+}
+
+impl UnreachedClient {
+    fn new(protocol: &'static str, name: &str, principal: &str, address: &str) -> Self {
+        let host = address.rsplit_once(':').map_or(address, |(host, _port)| host).to_owned();
+        Self { protocol, name: name.to_owned(), principal: principal.to_owned(), host, group: None }
+    }
+}
+
+fn gaps(
+    policy: &Policy,
+    nodes: &[&ops::ListPolicyClientsResponse],
+    only: ClientFilter<'_>,
+) -> BTreeMap<Gap, BTreeSet<UnreachedClient>> {
+    let mut found: BTreeMap<Gap, BTreeSet<UnreachedClient>> = BTreeMap::new();
+    let loses_responses = policy.fault.as_ref().is_some_and(|fault| fault.lost_response_percent.is_some());
+    for node in nodes {
+        for kafka in &node.kafka_clients {
+            let mut client = UnreachedClient::new("kafka", &kafka.client_id, &kafka.principal, &kafka.address);
+            client.group = Some(kafka.group.clone()).filter(|group| !group.is_empty());
+            let mut gaps = match only.topics(policy, &client, &kafka.topics) {
+                topics if topics.is_empty() => Vec::new(),
+                topics => kafka_gaps(policy, kafka, &topics, node.acts_on_kafka_clients),
+            };
+            // A canary acts on its whole group, whatever the selectors say.
+            if !only.topics(&Policy::default(), &client, &kafka.topics).is_empty() {
+                gaps.extend(canary_gaps(policy, kafka, node.acts_on_kafka_clients));
+            }
+            for gap in gaps {
+                found.entry(gap).or_default().insert(client.clone());
+            }
+        }
+        for native in node.clients.iter().filter(|_| loses_responses) {
+            let Some(report) = &native.report else { continue };
+            let client = UnreachedClient::new("grpc", &report.library, &native.principal, &native.address);
+            if !only.topics(policy, &client, &report.topics).is_empty() {
+                let gap = ("fault.lost_response_percent", "only Kafka producers lose responses");
+                found.entry(gap).or_default().insert(client);
+            }
+        }
+    }
+    found
+}
+
+/// The sections that would act on Busbar's own client in these topics, but not on this one.
+fn kafka_gaps(policy: &Policy, client: &ConnectedKafkaClient, topics: &[&str], has_level: bool) -> Vec<Gap> {
+    let produces = client.group.is_empty();
+    let routes = produces && topics.iter().any(|topic| !policy.routes_to(topic));
+    let target = if produces { FaultTarget::Publish } else { FaultTarget::Delivery };
+    let fault = match policy.fault.as_ref().filter(|fault| fault.acts_on(policy, target)) {
+        None => None,
+        Some(_) if !policy.groups.is_empty() => Some(("fault", "a Fetch names no group; select by `principals`")),
+        Some(_) if client.unacknowledged => Some(("fault", "a producer with acks=0 gets no response")),
+        Some(_) if !has_level => Some(("fault", LOW_LEVEL)),
+        Some(fault) => fault.duplicate_percent.map(|_| ("fault.duplicate_percent", NO_DUPLICATES)),
+    };
+    let others = [
+        (produces && policy.timeouts.is_some(), ("timeouts", OWN_SETTINGS)),
+        (produces && policy.retries.is_some(), ("retries", OWN_SETTINGS)),
+        (policy.breaker.is_some(), ("breaker", if produces { OWN_SETTINGS } else { NO_OUTCOMES })),
+        (!produces && policy.redelivery.is_some(), ("redelivery", NO_OUTCOMES)),
+        (routes && !policy.split.is_empty(), ("split", "a broker can't divide a Kafka producer's batches")),
+        (routes && policy.shadow.is_some(), ("shadow", "Kafka producers make no copies; use `busbar shadow`")),
+    ];
+    others.into_iter().filter_map(|(is_set, gap)| is_set.then_some(gap)).chain(fault).collect()
+}
+
+fn canary_gaps(policy: &Policy, client: &ConnectedKafkaClient, has_level: bool) -> Vec<Gap> {
+    match policy.canary.as_ref().filter(|canary| canary.group == client.group) {
+        None => Vec::new(),
+        Some(_) if client.classic => vec![("canary", "it needs group.protocol=consumer")],
+        Some(_) if !has_level => vec![("canary", LOW_LEVEL)],
+        Some(canary) => {
+            let failures = canary.rollback_above_failure_percent.map(|_| "canary.rollback_above_failure_percent");
+            let keys = failures.into_iter().chain(canary.rollback_after_stall.map(|_| "canary.rollback_after_stall"));
+            keys.map(|key| (key, "Kafka consumers report no failures; set `percent: 0` to roll back")).collect()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node() -> ops::ListPolicyClientsResponse {
+        let mut node = ops::ListPolicyClientsResponse::default();
+        node.acts_on_kafka_clients = true;
+        for (id, group) in [("writer", ""), ("writer", ""), ("hasty", ""), ("classic", "old"), ("member", "new")] {
+            let mut client = ConnectedKafkaClient::default();
+            (client.client_id, client.group, client.principal) = (id.into(), group.into(), format!("{id}-user"));
+            (client.classic, client.unacknowledged, client.topics) = (id == "classic", id == "hasty", vec!["t".into()]);
+            client.address = format!("10.0.0.1:{}", node.kafka_clients.len());
+            node.kafka_clients.push(client);
+        }
+        node
+    }
+
+    fn unreached(fields: &str, node: &ops::ListPolicyClientsResponse, only: ClientFilter<'_>) -> String {
+        let policy = Policy::from_json(&format!("{{'name': 'p', {fields}}}").replace('\'', "\"")).unwrap();
+        let mut found = Vec::new();
+        for ((section, _), clients) in gaps(&policy, &[node], only) {
+            found.extend(clients.iter().map(|client| format!("{section} {}", client.name)));
+        }
+        found.join(", ")
+    }
+
+    #[test]
+    fn only_selected_clients_that_miss_a_section_are_named() {
+        for (fields, want) in [
+            ("'rate_limit': {'connections': 1}", ""),
+            ("'timeouts': {}", "timeouts hasty, timeouts writer"),
+            ("'timeouts': {}, 'topics': ['other']", ""),
+            ("'shadow': {'topic': 'copy'}, 'principals': ['writer*']", "shadow writer"),
+            ("'shadow': {'topic': 't'}", ""),
+            ("'redelivery': {}", "redelivery classic, redelivery member"),
+            ("'fault': {'delay': '1s', 'applies_to': 'both', 'expires_after': '1s'}", "fault hasty"),
+            ("'fault': {'delay': '1s', 'expires_after': '1s'}, 'groups': ['new']", "fault member"),
+            ("'fault': {'duplicate_percent': 1, 'expires_after': '1s'}", "fault hasty, fault.duplicate_percent writer"),
+            ("'canary': {'group': 'old', 'version': 'v', 'percent': 1}, 'topics': ['other']", "canary classic"),
+            ("'canary': {'group': 'new', 'version': 'v', 'percent': 1}", ""),
+        ] {
+            assert_eq!(unreached(fields, &node(), ClientFilter::default()), want, "{fields}");
+        }
+        let (mut old, only) = (node(), ClientFilter { group: Some("new"), ..ClientFilter::default() });
+        old.acts_on_kafka_clients = false;
+        let fields = "'breaker': {}, 'canary': {'group': 'new', 'version': 'v', 'percent': 1}";
+        assert_eq!(unreached(fields, &old, only), "breaker member, canary member");
+    }
+}

@@ -1,0 +1,152 @@
+//! The faults that a node injects for Kafka clients. Busbar's own clients inject theirs.
+//!
+//! Invariants: an abort stores nothing. A batch whose response is lost is never reported as not stored. A delay ends
+//! with its policy's version, or when the fault expires.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_machine::catalog::FeatureLevel;
+use busbar_proto::{
+    Reason, Refusal, TopicId,
+    policy::{ActivePolicy, Fault, FaultTarget, PolicyRef, Scope},
+};
+use tokio::time::Instant;
+
+use crate::{cluster::LocalNode, env::clock::deadline_after, service::RequestContext};
+
+/// How often a delay checks that its policy is still in force.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// What happens to one batch.
+#[derive(Default)]
+pub struct BatchFaults {
+    /// Its response waits for this.
+    pub delay: Option<Delay>,
+    /// It is refused with this.
+    pub abort: Option<Refusal>,
+    /// If it is stored, its producer is told this instead.
+    pub lost_response: Option<Refusal>,
+}
+
+impl BatchFaults {
+    pub(super) fn draw(node: &Arc<LocalNode>, context: &RequestContext, topic: TopicId) -> Self {
+        let Some(fault) = ActiveFault::find(node, context, topic, FaultTarget::Publish) else { return Self::default() };
+        let aborts = fault.section.draw_abort(rand::random());
+        let loses = !aborts && fault.section.draw_lost_response(rand::random());
+        Self {
+            delay: fault.draw_delay("produce_delay"),
+            abort: aborts.then(|| fault.refuse("produce_abort", Reason::Overloaded, "aborted the attempt")),
+            lost_response: loses.then(|| fault.refuse("lost_response", Reason::OutcomeUnknown, "lost the response")),
+        }
+    }
+}
+
+/// The faults of a partition's next read. They are drawn once, because a delay can outlast several requests.
+#[derive(Default)]
+pub(crate) struct ReadFaults {
+    is_drawn: bool,
+    delay: Option<Delay>,
+}
+
+impl ReadFaults {
+    /// Whether the read must wait.
+    ///
+    /// # Errors
+    /// `NOT_LEADER` if it is aborted.
+    pub(crate) fn holds(
+        &mut self,
+        node: &Arc<LocalNode>,
+        context: &RequestContext,
+        topic: TopicId,
+    ) -> Result<bool, Refusal> {
+        if !std::mem::replace(&mut self.is_drawn, true)
+            && let Some(fault) = ActiveFault::find(node, context, topic, FaultTarget::Delivery)
+        {
+            if fault.section.draw_abort(rand::random()) {
+                return Err(fault.refuse("fetch_abort", Reason::NotLeader, "aborted the read"));
+            }
+            self.delay = fault.draw_delay("fetch_delay");
+        }
+        Ok(self.delay.as_ref().is_some_and(|delay| !delay.is_over()))
+    }
+
+    /// Waits until the read may proceed. Cancel safe.
+    pub(crate) async fn released(&self) {
+        if let Some(delay) = &self.delay {
+            delay.wait().await;
+        }
+    }
+}
+
+/// An injected delay that has started.
+pub struct Delay {
+    node: Arc<LocalNode>,
+    policy: PolicyRef,
+    until: Instant,
+}
+
+impl Delay {
+    /// Waits for its end. Cancel safe.
+    pub async fn wait(&self) {
+        while !self.is_over() {
+            tokio::time::sleep_until(self.until.min(deadline_after(CHECK_INTERVAL))).await;
+        }
+    }
+
+    fn is_over(&self) -> bool {
+        self.until <= deadline_after(Duration::ZERO) || !is_in_force(&self.node, &self.policy)
+    }
+}
+
+/// The section that applies to a request now.
+struct ActiveFault<'a> {
+    node: &'a Arc<LocalNode>,
+    policy: PolicyRef,
+    section: Fault,
+    remaining: Duration,
+}
+
+impl<'a> ActiveFault<'a> {
+    /// A Fetch names no group, so a policy that names groups never applies.
+    fn find(node: &'a Arc<LocalNode>, context: &RequestContext, topic: TopicId, target: FaultTarget) -> Option<Self> {
+        node.catalog.read(|catalog| {
+            let applying = |active: &ActivePolicy| {
+                let section = active.policy.fault.as_ref().filter(|fault| fault.acts_on(&active.policy, target))?;
+                let remaining = section.remaining(active.applied_at_ms, node.clock.unix_ms())?;
+                let scope = Scope::new(catalog.topics().by_id(topic)?.name.as_str(), context.caller.principal(), None);
+                let applies = catalog.feature_level() >= FeatureLevel::V5 && scope.is_selected_by(&active.policy);
+                applies.then(|| Self { node, policy: active.id.clone(), section: section.clone(), remaining })
+            };
+            catalog.policies().active().policies().iter().find_map(|active| applying(active))
+        })
+    }
+
+    fn draw_delay(&self, kind: &'static str) -> Option<Delay> {
+        let until = deadline_after(self.section.draw_delay(rand::random())?.min(self.remaining));
+        self.count(kind);
+        Some(Delay { node: self.node.clone(), policy: self.policy.clone(), until })
+    }
+
+    fn refuse(&self, kind: &'static str, reason: Reason, action: &str) -> Refusal {
+        self.count(kind);
+        Refusal::new(reason, format!("FAULT_INJECTED: {} {action}", self.policy))
+    }
+
+    fn count(&self, kind: &'static str) {
+        let (mut counts, key) = (self.node.metrics.injected_faults.lock(), (self.policy.clone(), kind));
+        if !counts.contains_key(&key) {
+            counts.retain(|(policy, _), _| is_in_force(self.node, policy));
+        }
+        *counts.entry(key).or_default() += 1;
+    }
+}
+
+/// How many faults of each kind this node has injected under the policies in force.
+pub(crate) fn injected(node: &LocalNode) -> Vec<((PolicyRef, &'static str), u64)> {
+    let counts = node.metrics.injected_faults.lock().clone();
+    counts.into_iter().filter(|((policy, _), _)| is_in_force(node, policy)).collect()
+}
+
+fn is_in_force(node: &LocalNode, policy: &PolicyRef) -> bool {
+    node.catalog.read(|catalog| catalog.policies().active().policies().iter().any(|active| active.id == *policy))
+}

@@ -1,0 +1,123 @@
+//! The Kafka producers and group members that are connected to this node, so that an operator can be told which of
+//! them a policy does not reach. The listener's limit on connections bounds their number.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
+    sync::Arc,
+};
+
+use busbar_machine::group::kafka::KafkaGroup;
+use busbar_proto::{TopicId, ops};
+use parking_lot::Mutex;
+
+use crate::{
+    cluster::LocalNode,
+    service::{RequestContext, groups::kafka::admin::printable},
+};
+
+/// The most topics, and the most members, that are kept of one connection.
+const USES_MAX: usize = 1024;
+const LISTED_BYTES_MAX: usize = 512 << 10;
+
+#[derive(Default)]
+pub(super) struct KafkaClients(Mutex<BTreeMap<u64, Arc<Mutex<Connection>>>>);
+
+#[derive(Clone, Default)]
+struct Connection {
+    /// Without topics and a group.
+    client: ops::ConnectedKafkaClient,
+    topics: BTreeSet<TopicId>,
+    /// Hashes, so that a request holds no memory of the client's choosing.
+    members: BTreeSet<u64>,
+}
+
+/// A connection's place in the list, until it is dropped.
+pub struct KafkaRegistration {
+    clients: Arc<KafkaClients>,
+    id: u64,
+    connection: Arc<Mutex<Connection>>,
+}
+
+impl KafkaClients {
+    pub(super) fn register(self: &Arc<Self>, context: &RequestContext, client_id: &str) -> KafkaRegistration {
+        let mut client = ops::ConnectedKafkaClient::default();
+        client.address = context.remote_address.as_deref().unwrap_or_default().to_owned();
+        (client.principal, client.client_id) = (context.caller.principal().to_owned(), printable(client_id));
+        let connection = Arc::new(Mutex::new(Connection { client, ..Connection::default() }));
+        let mut all = self.0.lock();
+        let id = all.last_key_value().map_or(0, |(last, _)| last + 1);
+        all.insert(id, connection.clone());
+        KafkaRegistration { clients: self.clone(), id, connection }
+    }
+
+    /// Adds the clients to `listed`, and returns whether all of them fit.
+    pub(super) fn list(&self, node: &LocalNode, listed: &mut Vec<ops::ConnectedKafkaClient>) -> bool {
+        let mut bytes = 0;
+        let mut add = |client: ops::ConnectedKafkaClient| {
+            let texts = [&client.address, &client.principal, &client.client_id, &client.group];
+            bytes += texts.into_iter().chain(&client.topics).map(|text| text.len() + 4).sum::<usize>();
+            listed.extend((bytes <= LISTED_BYTES_MAX).then_some(client));
+            bytes <= LISTED_BYTES_MAX
+        };
+        let connections: Vec<_> = self.0.lock().values().cloned().collect();
+        let mut by_member = BTreeMap::new();
+        for connection in &connections {
+            let Connection { mut client, topics, members } = connection.lock().clone();
+            by_member.extend(members.into_iter().map(|member| (member, connection)));
+            client.topics = node.catalog.read(|catalog| {
+                topics.iter().filter_map(|id| Some(catalog.topics().by_id(*id)?.name.to_string())).collect()
+            });
+            if !client.topics.is_empty() && !add(client) {
+                return false;
+            }
+        }
+        for shard in node.replicas.shards() {
+            let machine = shard.read();
+            for (name, group) in machine.groups().filter_map(|(name, group)| Some((name, group.kafka()?))) {
+                for member in group.members(machine.topics()) {
+                    let key = member_key(name.as_str(), &member.identity.member_id);
+                    let Some(mut client) = by_member.get(&key).map(|it| it.lock().client.clone()) else { continue };
+                    (client.group, client.classic) = (name.to_string(), matches!(group, KafkaGroup::Classic(_)));
+                    client.topics = member.topics.iter().map(ToString::to_string).collect();
+                    if !add(client) {
+                        return false;
+                    }
+                }
+            }
+        }
+        true
+    }
+}
+
+impl KafkaRegistration {
+    /// Records that the connection writes to a topic.
+    pub fn produces(&self, topic: TopicId, is_acknowledged: bool) {
+        let mut connection = self.connection.lock();
+        connection.client.unacknowledged = !is_acknowledged;
+        insert_bounded(&mut connection.topics, topic);
+    }
+
+    /// Records that the connection carries a member's requests.
+    pub fn serves_member(&self, group: &str, member_id: &str) {
+        insert_bounded(&mut self.connection.lock().members, member_key(group, member_id));
+    }
+}
+
+impl Drop for KafkaRegistration {
+    fn drop(&mut self) {
+        self.clients.0.lock().remove(&self.id);
+    }
+}
+
+/// A full set starts again. What is still in use returns with its next request.
+fn insert_bounded<T: Ord>(set: &mut BTreeSet<T>, item: T) {
+    if set.len() >= USES_MAX && !set.contains(&item) {
+        set.clear();
+    }
+    set.insert(item);
+}
+
+fn member_key(group: &str, member_id: &str) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one((group, member_id))
+}

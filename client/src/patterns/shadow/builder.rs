@@ -1,0 +1,189 @@
+//! Starts a follower: fences the one before it, and finds out how far that got.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_proto::{Reason, TopicId, limits, policy::Percent};
+use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
+
+use super::{
+    ShadowError, ShadowFollower, ShadowStats,
+    checkpoint::{Checkpoint, Positions},
+    copy,
+};
+use crate::{
+    admin::{Admin, Cleanup},
+    cluster::Cluster,
+    consumer::{ConsumerBuilder, StartAt},
+    error::ClientError,
+    patterns::{
+        journal_topic::{self, UnknownTopicGrace},
+        resumable::ResumableProducer,
+        scan::{Scan, Span, bounds, id_of},
+    },
+};
+
+/// How long a follower waits out an outage.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+const CONCURRENT_FENCES_MAX: usize = 32;
+
+/// The options of a [`ShadowFollower`]; see [`Client::shadow`](crate::Client::shadow).
+#[derive(Clone, Debug)]
+#[must_use = "a builder does nothing until build() is called"]
+pub struct ShadowBuilder {
+    cluster: Arc<Cluster>,
+    source: String,
+    target: String,
+    percent: Percent,
+    starts_at_end: bool,
+    stops_at_end: bool,
+}
+
+impl ShadowBuilder {
+    pub(crate) fn new(cluster: Arc<Cluster>, source: String, target: String) -> Self {
+        Self { cluster, source, target, percent: Percent::ALL, starts_at_end: false, stops_at_end: false }
+    }
+
+    /// The share of the records to copy. Default: all.
+    pub fn percent(mut self, percent: Percent) -> Self {
+        self.percent = percent;
+        self
+    }
+
+    /// Whether the first follower of these topics leaves out what is stored already. Default: no.
+    pub fn start_at_end(mut self, starts_at_end: bool) -> Self {
+        self.starts_at_end = starts_at_end;
+        self
+    }
+
+    /// Whether the follower stops once it has passed what is stored at its start. Default: no.
+    pub fn stop_at_end(mut self, stops_at_end: bool) -> Self {
+        self.stops_at_end = stops_at_end;
+        self
+    }
+
+    /// Takes over from the last follower of these topics. The first one creates the journal `TO.from.FROM`.
+    ///
+    /// # Errors
+    /// A topic does not exist, both are the same, the caller lacks a right, or no broker responds.
+    pub async fn build(self) -> Result<ShadowFollower, ShadowError> {
+        self.start().await
+    }
+
+    fn journal(&self) -> String {
+        format!("{}.from.{}", self.target, self.source)
+    }
+
+    fn start(self) -> BoxFuture<'static, Result<ShadowFollower, ShadowError>> {
+        Box::pin(async move {
+            self.prepare_topics().await?;
+            let mut grace = UnknownTopicGrace::new(&self.cluster);
+            loop {
+                match self.resume().await {
+                    Err(ShadowError::Client(error)) => grace.back_off(error).await?,
+                    result => return result,
+                }
+            }
+        })
+    }
+
+    async fn prepare_topics(&self) -> Result<(), ClientError> {
+        let invalid =
+            |rule| ClientError::InvalidOption { option: "the target", found: format!("{:?}", self.target), rule };
+        if self.source == self.target {
+            return Err(invalid("it must differ from the source"));
+        }
+        if self.journal().len() + ".journal".len() > limits::TOPIC_NAME_BYTES_MAX {
+            return Err(invalid("the names of both topics may have 235 bytes together"));
+        }
+        // These reads show every finished change, so a topic that they do not find is missing.
+        let admin = Admin::new(self.cluster.clone());
+        admin.describe_topic(&self.source).await?;
+        admin.describe_topic(&self.target).await?;
+        match admin.describe_topic(self.journal()).await {
+            Err(error) if error.reason() == Some(Reason::UnknownTopic) => {}
+            found => return found.map(drop),
+        }
+        let (mut grace, journal) = (UnknownTopicGrace::new(&self.cluster), self.journal());
+        while let Err(error) = journal_topic::create(&self.cluster, &self.target, &journal, Cleanup::Compact).await {
+            grace.back_off(error).await?;
+        }
+        Ok(())
+    }
+
+    async fn resume(&self) -> Result<ShadowFollower, ShadowError> {
+        let (cluster, name) = (&self.cluster, self.journal());
+        let journal = ResumableProducer::open(cluster, &name, format!("{name}.journal"), DELIVERY_TIMEOUT).await?;
+        let copies = ResumableProducer::open(cluster, &self.target, name, DELIVERY_TIMEOUT).await?;
+        let saved = self.last_checkpoint(&journal).await?;
+        let (written, target_id) = self.fence(&copies).await?;
+        let (stored, described) = bounds(cluster, &self.source).await?;
+        let source_id = id_of(&described)?;
+        let source = match saved.clone().filter(|saved| saved.target.topic == target_id) {
+            Some(saved) if saved.source.topic == source_id => self.add_later_copies(saved, &written).await?,
+            None if self.starts_at_end => ends(source_id, &stored),
+            _ => Positions::start(source_id),
+        };
+        let mut consumer = ConsumerBuilder::new(cluster.clone(), self.source.clone());
+        for (partition, offset) in source.started() {
+            consumer = consumer.from_in(partition, StartAt::Offset(offset));
+        }
+        let consumer = consumer.build().await?;
+        let mut follower = ShadowFollower {
+            cluster: cluster.clone(),
+            consumer,
+            copies,
+            journal,
+            percent: self.percent,
+            until: self.stops_at_end.then_some(stored),
+            progress: Checkpoint { source, target: ends(target_id, &written) },
+            saved,
+            stats: ShadowStats::default(),
+        };
+        // No copy may precede the first checkpoint, or the next follower would not look for it.
+        follower.save().await?;
+        Ok(follower)
+    }
+
+    /// Fences earlier followers in all partitions of a producer's topic. Returns spans with all that they have stored.
+    async fn fence(&self, producer: &ResumableProducer) -> Result<(Vec<Span>, TopicId), ClientError> {
+        producer.partition_counts().await?;
+        let fences = stream::iter(0..producer.partitions()).map(|partition| producer.last_offset(partition));
+        let last: Vec<Option<u64>> = fences.buffered(CONCURRENT_FENCES_MAX).try_collect().await?;
+        let (stored, described) = bounds(&self.cluster, producer.topic()).await?;
+        let span = |(partition, last): (u32, Option<u64>)| {
+            let (from, end) = stored.get(partition as usize).map_or((0, 0), |span| (span.from, span.to));
+            // A partition forgets a producer that has been idle for long.
+            Span { partition, from, to: last.map_or(end, |last| last + 1) }
+        };
+        Ok(((0..).zip(last).map(span).collect(), id_of(&described)?))
+    }
+
+    async fn last_checkpoint(&self, journal: &ResumableProducer) -> Result<Option<Checkpoint>, ShadowError> {
+        let (spans, _) = self.fence(journal).await?;
+        let last = spans.first().map(|span| Span { from: span.from.max(span.to.saturating_sub(1)), ..*span });
+        let mut scan = Scan::<ShadowError>::new(&self.cluster, journal.topic(), last);
+        let Some(record) = scan.next().await? else { return Ok(None) };
+        Checkpoint::parse(record.value()).map(Some).ok_or_else(|| ShadowError::Journal(self.journal()))
+    }
+
+    /// The positions in the source, counting the copies that were stored after the checkpoint.
+    async fn add_later_copies(&self, mut saved: Checkpoint, written: &[Span]) -> Result<Positions, ShadowError> {
+        let later: Vec<Span> = written
+            .iter()
+            .map(|span| Span { from: span.from.max(saved.target.get(span.partition)), ..*span })
+            .collect();
+        let mut scan = Scan::<ShadowError>::new(&self.cluster, &self.target, later);
+        while let Some(record) = scan.next().await? {
+            if let Some((partition, offset)) = copy::origin(&record, &self.source) {
+                saved.source.advance(partition, offset.saturating_add(1));
+            }
+        }
+        Ok(saved.source)
+    }
+}
+
+fn ends(topic: TopicId, spans: &[Span]) -> Positions {
+    let mut positions = Positions::start(topic);
+    spans.iter().for_each(|span| positions.advance(span.partition, span.to));
+    positions
+}

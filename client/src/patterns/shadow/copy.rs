@@ -1,0 +1,38 @@
+//! Which records a follower copies, and what a copy looks like. Pure.
+
+use busbar_proto::{
+    limits,
+    policy::{Percent, Shadow},
+};
+use twox_hash::XxHash64;
+
+use crate::{consumer::ConsumedRecord, producer::REPLY_HEADERS, record::Record};
+
+/// Names a copy's original, as in `orders/3/4711`.
+const ORIGIN_HEADER: &str = "busbar-shadow-origin";
+
+/// The sample depends only on a record's position, so it is the same after a restart. A record that has come from
+/// `target` is left out, or a cycle of followers would copy it forever.
+pub(super) fn is_selected(record: &ConsumedRecord, percent: Percent, target: &str) -> bool {
+    percent.includes(XxHash64::oneshot(record.partition().into(), &record.offset().to_be_bytes()))
+        && !record.headers().any(|(name, value)| name == Shadow::HEADER && value[..] == *target.as_bytes())
+}
+
+/// The copy, without a partition. It shares no memory with the original's batch, of which it may be a small part.
+pub(super) fn of(original: &ConsumedRecord) -> Record {
+    let original = original.detached();
+    let mut copy = Record::new(original.value().clone()).timestamp_ms(original.timestamp_ms());
+    (copy.key, copy.tombstone) = (original.key().cloned(), original.is_null());
+    let kept = original.headers().filter(|(name, _)| !REPLY_HEADERS.contains(name));
+    copy.headers = kept.map(|(name, value)| (name.to_owned(), value.clone())).collect();
+    let origin = format!("{}/{}/{}", original.topic(), original.partition(), original.offset());
+    copy.header(Shadow::HEADER, original.topic().to_owned()).header(ORIGIN_HEADER, origin)
+}
+
+/// The partition and the offset of a record's original, if it is a copy from `source`.
+pub(super) fn origin(record: &ConsumedRecord, source: &str) -> Option<(u32, u64)> {
+    let text = std::str::from_utf8(record.header(ORIGIN_HEADER)?).ok()?;
+    let (partition, offset) = text.strip_prefix(source)?.strip_prefix('/')?.split_once('/')?;
+    let partition = partition.parse::<u32>().ok().filter(|&partition| partition < limits::PARTITIONS_PER_TOPIC_MAX)?;
+    Some((partition, offset.parse().ok()?))
+}

@@ -1,0 +1,139 @@
+//! The loop of a follower: read, sample, store, and from time to time write a checkpoint.
+
+use std::{pin::pin, sync::Arc, time::Duration};
+
+use busbar_proto::policy::Percent;
+use futures::future::BoxFuture;
+
+use super::{ShadowError, checkpoint::Checkpoint, copy};
+use crate::{
+    cluster::Cluster,
+    consumer::{ConsumedRecord, Consumer},
+    error::ClientError,
+    patterns::{resumable::ResumableProducer, scan::Span},
+    record::Record,
+};
+
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
+/// One round reads at most this many records, and ends once its copies have this many bytes.
+const ROUND_RECORDS_MAX: usize = 16 << 10;
+const ROUND_BYTES: usize = 4 << 20;
+
+/// Copies a share of one topic's records to another. After a crash, the next one continues without gaps or duplicates.
+///
+/// ```no_run
+/// # async fn example(client: busbar_client::Client) -> Result<(), busbar_client::ShadowError> {
+/// let follower = client.shadow("orders", "orders.shadow").build().await?;
+/// follower.run(std::future::pending()).await?;
+/// # Ok(()) }
+/// ```
+#[derive(Debug)]
+pub struct ShadowFollower {
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) consumer: Consumer,
+    pub(super) copies: ResumableProducer,
+    pub(super) journal: ResumableProducer,
+    pub(super) percent: Percent,
+    /// The follower stops once it has passed these.
+    pub(super) until: Option<Vec<Span>>,
+    pub(super) progress: Checkpoint,
+    /// The journal's last checkpoint.
+    pub(super) saved: Option<Checkpoint>,
+    pub(super) stats: ShadowStats,
+}
+
+/// What one [`ShadowFollower`] has done.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ShadowStats {
+    /// The records that it has read.
+    pub read: u64,
+    /// Those of them that it has copied.
+    pub copied: u64,
+    /// The records that retention removed before it could read them.
+    pub removed: u64,
+}
+
+impl ShadowFollower {
+    /// Copies until `stop` completes. Dropping the future is like a crash.
+    ///
+    /// # Errors
+    /// Another follower has taken over, a topic or a right is gone, or the target does not accept a copy.
+    pub async fn run(mut self, stop: impl Future<Output = ()>) -> Result<ShadowStats, ShadowError> {
+        let (mut stop, mut save_at) = (pin!(stop), self.cluster.env.now() + CHECKPOINT_INTERVAL);
+        while !self.is_done() {
+            tokio::select! {
+                biased;
+                () = &mut stop => break,
+                () = tokio::time::sleep_until(save_at) => {
+                    self.save().await?;
+                    save_at = self.cluster.env.now() + CHECKPOINT_INTERVAL;
+                }
+                next = self.consumer.next() => {
+                    let first = next?.ok_or(ClientError::Closed)?;
+                    self.round(first).await?;
+                }
+            }
+        }
+        self.save().await?;
+        Ok(ShadowStats { removed: self.consumer.skipped(), ..self.stats })
+    }
+
+    fn is_done(&self) -> bool {
+        let Some(until) = &self.until else { return false };
+        // These also pass what retention or compaction has removed.
+        let positions = self.consumer.positions();
+        until.iter().all(|span| {
+            let position = positions.get(&span.partition).copied().unwrap_or(0);
+            position.max(self.progress.source.get(span.partition)).max(span.from) >= span.to
+        })
+    }
+
+    /// Copies from `first` and the records that have arrived behind it. After an error, the progress must not be saved.
+    fn round(&mut self, first: ConsumedRecord) -> BoxFuture<'_, Result<(), ShadowError>> {
+        Box::pin(async move {
+            let (mut next, partitions) = (Some(first), self.copies.partitions());
+            let (mut copies, mut origins, mut read, mut bytes) = (Vec::new(), Vec::new(), 0, 0);
+            let mut failure = None;
+            while let Some(record) = next.take() {
+                read += 1;
+                self.progress.source.advance(record.partition(), record.offset() + 1);
+                if copy::is_selected(&record, self.percent, self.copies.topic()) {
+                    let copy = copy::of(&record).partition(record.partition() % partitions);
+                    bytes += copy.bytes_max();
+                    copies.push(copy);
+                    origins.push((record.partition(), record.offset()));
+                }
+                if read < ROUND_RECORDS_MAX && bytes < ROUND_BYTES {
+                    match self.consumer.try_next() {
+                        Ok(arrived) => next = arrived,
+                        Err(error) => failure = Some(error),
+                    }
+                }
+            }
+            let offsets = self.copies.deliver(&copies).await.map_err(|(at, error)| {
+                let (partition, offset) = origins[at];
+                ShadowError::undelivered(format!("the copy of {}/{partition}/{offset}", self.consumer.topic()), error)
+            })?;
+            for ((partition, _), offset) in origins.into_iter().zip(offsets) {
+                self.progress.target.advance(partition % partitions, offset + 1);
+            }
+            self.stats.read += read as u64;
+            self.stats.copied += copies.len() as u64;
+            failure.map_or(Ok(()), |error| Err(ShadowError::Read(error)))
+        })
+    }
+
+    /// Writes a checkpoint, unless the journal has this one.
+    pub(super) fn save(&mut self) -> BoxFuture<'_, Result<(), ShadowError>> {
+        Box::pin(async move {
+            if self.saved.as_ref() != Some(&self.progress) {
+                let record = Record::new(self.progress.to_string()).key("checkpoint").partition(0);
+                let stored = self.journal.deliver_one(&record).await;
+                stored.map_err(|error| ShadowError::undelivered("a checkpoint".to_owned(), error))?;
+                self.saved = Some(self.progress.clone());
+            }
+            Ok(())
+        })
+    }
+}
