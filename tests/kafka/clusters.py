@@ -67,6 +67,8 @@ class Launcher:
             "BUSBAR_KAFKA__SESSION_TIMEOUT_MIN_MS": str(settings.session_timeout_min_ms),
         }
         if not settings.measured:
+            # As Kafka's authorizer below.
+            env["BUSBAR_KAFKA__ENFORCE_ACLS"] = "true"
             # librdkafka's test of compaction sets `max.compaction.lag.ms`, for which Busbar has these node settings.
             env |= {"BUSBAR_RETENTION__ERASE_WITHIN_MS": "10000", "BUSBAR_COMPACTION__CHECK_INTERVAL_MS": "1000"}
         home = directory / "cluster"

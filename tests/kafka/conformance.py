@@ -14,7 +14,7 @@ import install
 from cases import Case, Result, Results, Runner
 from clusters import SIDES, Launcher
 from report import known_failures, report
-from suites import applications, franz_go, kafka_python, librdkafka, mirroring, oracle
+from suites import applications, authorizer, franz_go, kafka_python, librdkafka, mirroring, oracle
 
 SUITES: dict[str, Callable[[], list[Case]]] = {
     "librdkafka": librdkafka.classic_cases,
@@ -22,6 +22,7 @@ SUITES: dict[str, Callable[[], list[Case]]] = {
     "franz-go": franz_go.cases,
     "kafka-python": kafka_python.cases,
     "oracle": oracle.cases,
+    "authorizer": authorizer.cases,
     "applications": applications.cases,
     "mirroring": mirroring.cases,
 }

@@ -20,6 +20,8 @@ pub struct Curl {
     /// The scheme, host and port.
     pub origin: String,
     credentials: Credentials,
+    /// The local address of its connections.
+    source: Option<&'static str>,
 }
 
 /// A complete response.
@@ -55,7 +57,17 @@ impl Curl {
     /// The node has no HTTP port.
     pub fn new(node: &ServerNode, credentials: &Credentials) -> anyhow::Result<Self> {
         let scheme = if credentials.ca_file.is_some() { "https" } else { "http" };
-        Ok(Self { origin: format!("{scheme}://{}", node.http_address()?), credentials: credentials.clone() })
+        Ok(Self {
+            origin: format!("{scheme}://{}", node.http_address()?),
+            credentials: credentials.clone(),
+            source: None,
+        })
+    }
+
+    /// The same caller at another loopback address.
+    #[must_use]
+    pub fn at(&self, source: &'static str) -> Self {
+        Self { source: Some(source), ..self.clone() }
     }
 
     /// The credentials are in a file, and curl gets no variable that could name a proxy.
@@ -71,6 +83,7 @@ impl Curl {
         let mut command = Command::new("curl");
         command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default());
         command.args(["-q", "--silent", "--show-error", "--globoff", "--config"]).arg(config.path());
+        command.args(self.source.into_iter().flat_map(|source| ["--interface", source]));
         command.args(headers.iter().flat_map(|header| ["-H", header])).args(flags).arg(self.origin.clone() + path);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         Ok((command.spawn().context("can't run curl: run .ci/deps")?, config))

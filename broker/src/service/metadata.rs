@@ -180,6 +180,24 @@ impl MetadataHandler {
         }))
     }
 
+    /// All topics of records, now and after each change, for a caller that may elect their leaders.
+    pub async fn watch_leaders(
+        &self,
+        context: &RequestContext,
+    ) -> Result<impl Stream<Item = Vec<v1::Topic>> + Send + use<>, Refusal> {
+        self.authorizer.require(context, Access::Admin).await?;
+        let mut versions = self.node.leaders.watch();
+        versions.mark_changed();
+        Ok(futures::stream::unfold((self.node.clone(), versions), |(node, mut versions)| async move {
+            versions.changed().await.ok()?;
+            let topics: Vec<v1::Topic> = node.catalog.read(|catalog| {
+                let topics = catalog.topics().iter().filter(|topic| topic.kind == TopicKind::Records);
+                topics.map(|topic| views::topic(&node, catalog, topic)).collect()
+            });
+            Some((topics, (node, versions)))
+        }))
+    }
+
     async fn authorize(&self, context: &RequestContext, topics: &[String]) -> Result<(), Refusal> {
         match access_to(topics) {
             Some(access) => self.authorizer.require(context, access).await,

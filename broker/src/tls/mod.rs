@@ -8,6 +8,7 @@
 //! | `credentials` | the checks of those files, and the rustls configurations made from them |
 //! | `client_check` | whether Busbar's client could use those credentials |
 //! | `certificate` | the names and the validity period in a certificate |
+//! | `subject` | its subject as Kafka's ACLs spell it |
 //! | `peer_verifier` | which certificates prove that a node belongs to the cluster |
 //! | `handshake` | both sides of a handshake, and `PeerNet`, through which a node dials its peers |
 //! | `stream` | an encrypted connection |

@@ -101,7 +101,7 @@ class Session:
         header = struct.pack(">hhih", schema(f"{api}Request")["apiKey"], version_in_header, 7, 6) + b"oracle"
         frame = header + (b"\0" if request.flexible else b"") + request.encode(fields)
         if node not in self._connections:
-            self._connections[node] = socket.create_connection(self._addresses[node], timeout=90)
+            self._connections[node] = self._connect(self._addresses[node])
         try:
             self._connections[node].sendall(struct.pack(">i", len(frame)) + frame)
             (size,) = struct.unpack(">i", self._receive(node, 4))
@@ -114,6 +114,9 @@ class Session:
         if response.flexible and api != "ApiVersions":
             read_unsigned_varint(body)
         return (response if version == version_in_header else Codec(f"{api}Response", 0)).decode(body)
+
+    def _connect(self, address: tuple[str, int]) -> socket.socket:
+        return socket.create_connection(address, timeout=90)
 
     def _receive(self, node: int, size: int) -> bytes:
         received = b""

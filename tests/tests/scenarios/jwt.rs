@@ -38,15 +38,15 @@ const HOUR: f64 = 3600.0;
 const BAD: Option<ErrorCode> = Some(ErrorCode::BadCredentials);
 
 /// A signing key of the provider.
-struct Key(String, KeyPair);
+pub(crate) struct Key(String, KeyPair);
 
 impl Key {
-    fn new(id: &str) -> Self {
+    pub(crate) fn new(id: &str) -> Self {
         Self(id.to_owned(), KeyPair::generate_for(&rcgen::PKCS_ED25519).expect("a key"))
     }
 
     /// A token for the principal `jwt:shop`, which expires after this many seconds.
-    fn token(&self, seconds: f64) -> String {
+    pub(crate) fn token(&self, seconds: f64) -> String {
         self.token_of("issuer", seconds)
     }
 
@@ -61,7 +61,7 @@ impl Key {
     }
 }
 
-fn key_set(keys: &[&Key]) -> String {
+pub(crate) fn key_set(keys: &[&Key]) -> String {
     let jwk = |Key(id, key): &&Key| json!({"kty": "OKP", "crv": "Ed25519", "kid": id, "x": URL_SAFE_NO_PAD.encode(key.public_key_raw())});
     json!({"keys": keys.iter().map(jwk).collect::<Vec<Value>>()}).to_string()
 }

@@ -308,10 +308,12 @@ async fn configs_are_applied_refused_or_reported_as_ignored() -> anyhow::Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn acls_become_rules_that_allow_no_more_than_was_asked() -> anyhow::Result<()> {
+async fn below_level_5_acls_become_rules_that_allow_no_more_than_was_asked() -> anyhow::Result<()> {
     let [any, all, read, write, create, describe] = [1, 2, 3, 4, 5, 8];
     let [deny, allow] = [2, 3];
-    let (cluster, _client, mut kafka) = start(1).await?;
+    let cluster = ProcessCluster::start_kafka(1, &[("cluster.feature_level_max", "4")]).await?;
+    busbar_tests::secure::create_user(&cluster.client().await?, "ready", &[Permission::Monitor]).await?;
+    let mut kafka = connect(&cluster, 1).await?;
     let acl = |name: &str, operation, permission_type| AclCreation {
         resource_type: TOPIC,
         resource_name: name.trim_end_matches('*').into(),
@@ -329,6 +331,7 @@ async fn acls_become_rules_that_allow_no_more_than_was_asked() -> anyhow::Result
         (acl("other", describe, allow), false),
         (AclCreation { host: "192.0.2.1".into(), ..acl("other", read, allow) }, false),
         (AclCreation { principal: "User:shop*".into(), ..acl("other", read, allow) }, false),
+        (AclCreation { principal: "User:CN=shop".into(), ..acl("other", read, deny) }, false),
         (acl("orders.eu", all, deny), true),
         (acl("orders.us", all, deny), true),
     ]

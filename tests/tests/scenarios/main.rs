@@ -42,6 +42,7 @@ mod http_admin;
 mod independent_clients;
 mod jwt;
 mod kafka_access;
+mod kafka_acls;
 mod kafka_admin;
 mod kafka_applications;
 mod kafka_compaction;

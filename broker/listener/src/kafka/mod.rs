@@ -11,6 +11,7 @@
 //! | `dispatch` | the table of APIs, and ApiVersions |
 //! | `call` | what a handler knows about its request |
 //! | `admin` | topics, configs, the cluster and ACLs |
+//! | `authorized` | the operations that a response reports as allowed |
 //! | `errors` | Kafka's code for each refusal |
 //! | `groups` | consumer groups and their offsets |
 //! | `topics` | topics, offsets and leader epochs in Kafka's types |

@@ -26,7 +26,7 @@ fn add(rule: &str) -> Command {
     Command::Acl(AclCommand::Add { effect, principal: words[1].parse().unwrap(), permissions })
 }
 
-fn remove(id: u64) -> Command {
+pub(crate) fn remove(id: u64) -> Command {
     Command::Acl(AclCommand::Remove { ids: vec![RuleId(id)] })
 }
 
@@ -35,12 +35,12 @@ fn claim(name: &str, principal: &str, instance: u64, may_take_over: bool) -> Com
     Command::Acl(AclCommand::ClaimProducer { name, instance, renews: None, now_ms: 5, owner, may_take_over })
 }
 
-fn apply(catalog: &mut Catalog, command: Command) -> Result<Outcome, Refusal> {
+pub(crate) fn apply(catalog: &mut Catalog, command: Command) -> Result<Outcome, Refusal> {
     let before = catalog.clone();
     catalog.apply(command).into_result().inspect_err(|_| assert_eq!(*catalog, before, "a refusal changes nothing"))
 }
 
-fn with_rules(rules: impl IntoIterator<Item = impl AsRef<str>>) -> Catalog {
+pub(crate) fn with_rules(rules: impl IntoIterator<Item = impl AsRef<str>>) -> Catalog {
     let mut catalog = Catalog::new();
     rules.into_iter().for_each(|rule| drop(apply(&mut catalog, add(rule.as_ref())).unwrap()));
     catalog
@@ -51,7 +51,7 @@ fn replies(topic: &str, principal: &str) -> String {
 }
 
 #[track_caller]
-fn assert_decides(catalog: &Catalog, principal: &str, allowed: &[Access<'_>], denied: &[Access<'_>]) {
+pub(crate) fn assert_decides(catalog: &Catalog, principal: &str, allowed: &[Access<'_>], denied: &[Access<'_>]) {
     for (accesses, wanted) in [(allowed, true), (denied, false)] {
         for access in accesses {
             assert_eq!(catalog.decide(principal, *access).is_allowed(), wanted, "{principal}: {access}");

@@ -12,7 +12,7 @@ use super::{
     Authorizer,
     authorizer::{Verdict, no_rule},
 };
-use crate::{config::SecurityMode, service::RequestContext};
+use crate::{cluster::catalog::COMMAND_BYTES_MAX, config::SecurityMode, service::RequestContext};
 
 /// The rules to remove.
 pub enum RuleSelection {
@@ -91,7 +91,7 @@ impl AclHandler {
     /// A caller of which only the principal is known.
     fn requester<'a>(&self, principal: &'a str) -> Requester<'a> {
         let jwt = &self.authorizer.node.config.jwt;
-        let prefixes = std::iter::once(jwt).chain(&jwt.providers.0).map(|provider| provider.principal_prefix.as_str());
+        let prefixes = jwt.all_providers().map(|provider| provider.principal_prefix.as_str());
         let claim = prefixes.filter_map(|prefix| principal.strip_prefix(prefix)).min_by_key(|claim| claim.len());
         Requester { principal, alias: claim.map(Alias::Claim), address: None }
     }
@@ -143,6 +143,14 @@ impl AclEditor<'_> {
     pub async fn current(&self) -> Result<Arc<Acls>, Refusal> {
         self.authorizer.rules.confirm().await?;
         Ok(self.authorizer.rules.current())
+    }
+
+    /// How many of these valid ACLs always fit into one call of [`Self::add_kafka`].
+    pub fn kafka_acls_per_change<'a>(acls: impl Iterator<Item = &'a KafkaAcl>) -> usize {
+        // In JSON, escaping can double a text.
+        const FIELDS_BYTES_MAX: usize = 256;
+        let largest = 2 * acls.map(KafkaAcl::text_bytes).max().unwrap_or(0) + FIELDS_BYTES_MAX;
+        (COMMAND_BYTES_MAX / largest).clamp(1, RULES_PER_COMMAND_MAX)
     }
 
     /// Adds ACLs of Kafka, all or none.

@@ -213,22 +213,21 @@ async fn await_leaders(
     wanted: &Selection<'_>,
     codes: &mut Codes,
 ) -> Result<(), Refusal> {
-    call.broker.authorizer.require(&call.context, Access::Admin).await?;
     let (is_led, missing): (fn(&v1::Partition) -> bool, _) = match request.election_type {
         PREFERRED => (|it| it.replicas.first() == Some(&it.leader), ErrorCode::PREFERRED_LEADER_NOT_AVAILABLE),
         _ => (|it| it.leader != 0, ErrorCode::ELIGIBLE_LEADERS_NOT_AVAILABLE),
     };
-    let changes = call.broker.metadata.watch(call.context.clone(), Vec::new()).await?;
+    let changes = call.broker.metadata.watch_leaders(&call.context).await?;
     // The client gives up at its timeout, so the response must leave earlier.
     let wait = Duration::from_millis(request.timeout_ms.try_into().unwrap_or(0)) / 2;
     let (mut changes, mut deadline) = (Box::pin(changes), Box::pin(tokio::time::sleep(wait.min(ELECTION_WAIT_MAX))));
     loop {
-        let metadata = tokio::select! {
+        let topics = tokio::select! {
             biased;
-            Some(metadata) = changes.next() => metadata?,
+            Some(topics) = changes.next() => topics,
             () = &mut deadline => return Ok(()),
         };
-        for topic in &metadata.topics {
+        for topic in &topics {
             for partition in topic.partitions.iter().filter(|it| wanted.contains(&topic.name, it.partition as i32)) {
                 let code = codes.entry(topic.name.clone()).or_default().entry(partition.partition as i32);
                 let code = code.or_insert(ErrorCode::ELECTION_NOT_NEEDED);

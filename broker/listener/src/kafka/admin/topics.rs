@@ -181,8 +181,10 @@ pub(in crate::kafka) async fn delete(call: &Call, request: DeleteTopicsRequest) 
 async fn delete_one(call: &Call, wanted: &DeleteTopicState) -> Result<Topic, Failure> {
     let (topics, context, id) = (&call.broker.topics, &call.context, TopicId::from_bytes(wanted.topic_id.0));
     let found = match (&wanted.name, wanted.topic_id.is_zero()) {
-        // A caller that may see a topic learns that it is missing, even if it may not delete it.
-        (Some(name), true) if !call.allows(Access::OnCluster(Operation::Delete)) => {
+        // In Kafka, a caller that may see a topic learns that it is missing, even if it may not delete it.
+        (Some(name), true)
+            if call.broker.authorizer.is_kafka_only(context) && !call.allows(Access::OnCluster(Operation::Delete)) =>
+        {
             topics.get(context, name, |name| Access::DescribeTopic(name)).await
         }
         (Some(name), true) => topics.get(context, name, |name| Access::DeleteTopic(name)).await,

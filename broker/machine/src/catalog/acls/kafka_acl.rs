@@ -119,6 +119,11 @@ impl KafkaAcl {
         if self.principal.contains(':') { Ok(()) } else { invalid("a principal has the form User:NAME") }
     }
 
+    /// The bytes of its principal, host and name.
+    pub fn text_bytes(&self) -> usize {
+        self.principal.len() + self.host.len() + self.name.len()
+    }
+
     /// The principal's name, if it has the type that callers have.
     pub(super) fn user(&self) -> Option<&str> {
         self.principal.strip_prefix("User:")

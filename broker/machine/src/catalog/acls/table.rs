@@ -219,7 +219,7 @@ fn check_limits<'a>(
     let (mut count, mut bytes) = (0, 0);
     for KafkaRule { acl, .. } in kafka {
         count += 1;
-        bytes += acl.principal.len() + acl.host.len() + acl.name.len();
+        bytes += acl.text_bytes();
     }
     for Rule { principal, permission, .. } in rules {
         count += 1;

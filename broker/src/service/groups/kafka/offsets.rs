@@ -6,7 +6,7 @@ use std::{
 };
 
 use busbar_machine::{
-    catalog::{Access, Catalog, FeatureLevel, TopicKind},
+    catalog::{Access, Catalog, FeatureLevel, Operation, TopicKind},
     group::{
         Group, GroupShard, PartitionKey, Position,
         kafka::{

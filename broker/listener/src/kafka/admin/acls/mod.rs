@@ -9,6 +9,7 @@ use self::{
     binding::{Binding, Filter},
     native::{Listed, list},
 };
+use busbar_broker::service::authorization::AclEditor;
 use busbar_kafka::{
     ErrorCode,
     messages::{
@@ -95,7 +96,8 @@ async fn add(call: &Call, creations: &[Binding]) -> Result<Vec<Result<(), Failur
     // Denials come first and a failure ends the request, so a part of it never allows what the whole denies.
     valid.sort_by_key(|(_, acl)| acl.effect == Effect::Allow);
     let mut added: Result<(), Failure> = Ok(());
-    for part in valid.chunks(RULES_PER_COMMAND_MAX) {
+    let per_change = AclEditor::kafka_acls_per_change(valid.iter().map(|(_, acl)| acl));
+    for part in valid.chunks(per_change) {
         if added.is_ok() {
             let acls = part.iter().map(|(_, acl)| acl.clone()).collect();
             added = editor.add_kafka(acls).await.map_err(Failure::of_cluster);

@@ -1,7 +1,7 @@
 //! Topic configs for the native API, with the names and the rules that they have in Kafka's protocol.
 
 use busbar_broker::service::{Broker, RequestContext};
-use busbar_machine::catalog::{Access, NewTopic, TopicConfig};
+use busbar_machine::catalog::{Access, NewTopic, Operation, TopicConfig};
 use busbar_proto::{
     Refusal,
     ops::{TopicConfigChange, TopicConfigEntry, TopicConfigList},
@@ -25,7 +25,7 @@ pub(crate) async fn describe(
     context: &RequestContext,
     name: &str,
 ) -> Result<TopicConfigList, Refusal> {
-    let topic = broker.topics.get(context, name, |name| Access::DescribeTopic(name)).await?;
+    let topic = broker.topics.get(context, name, |name| Access::OnTopic(Operation::DescribeConfigs, name)).await?;
     Ok(list(&configs_of(broker, &topic)))
 }
 

@@ -1,0 +1,114 @@
+//! Tests of Kafka's ACLs in the catalog, alone and beside native rules.
+
+use busbar_machine::catalog::{
+    Access::*,
+    AclCommand, Alias, Catalog, Command, Effect, FeatureLevel, KafkaAcl,
+    Operation::{self, Alter, AlterConfigs, Delete, DescribeConfigs},
+    PatternType, RULES_MAX, Requester, ResourceType,
+};
+use busbar_proto::Reason;
+
+use crate::catalog_acls::{apply, assert_decides, remove, with_rules};
+
+/// Parses `EFFECT USER OPERATION RESOURCE NAME [HOST]`. A name that ends with `..` is a prefix.
+fn acl(text: &str) -> KafkaAcl {
+    let words: Vec<&str> = text.split(' ').collect();
+    KafkaAcl {
+        effect: if words[0] == "allow" { Effect::Allow } else { Effect::Deny },
+        principal: format!("User:{}", words[1]),
+        operation: (0..16).filter_map(Operation::from_code).find(|it| it.as_str() == words[2]).unwrap(),
+        resource: (0..16).filter_map(ResourceType::from_code).find(|it| it.as_str() == words[3]).unwrap(),
+        pattern: if words[4].ends_with("..") { PatternType::Prefixed } else { PatternType::Literal },
+        name: words[4].trim_end_matches("..").to_owned(),
+        host: words.get(5).copied().unwrap_or("*").to_owned(),
+    }
+}
+
+fn add(acls: Vec<KafkaAcl>) -> Command {
+    Command::Acl(AclCommand::AddKafka { acls })
+}
+
+fn with(native: &[&str], kafka: &[&str]) -> Catalog {
+    let mut catalog = with_rules(native);
+    apply(&mut catalog, add(kafka.iter().copied().map(acl).collect())).unwrap();
+    catalog
+}
+
+#[test]
+fn an_acl_implies_only_what_it_implies_in_kafka() {
+    let reader = with(&[], &["allow a Read Topic t", "allow a Read Group g", "deny a Write Topic t"]);
+    let denied =
+        [Subscribe("t.dlq"), Publish("t.dlq"), OnTopic(DescribeConfigs, "t"), OnGroup(Delete, "g"), ProducerId];
+    assert_decides(&reader, "a", &[Subscribe("t"), DescribeTopic("t"), Group("g"), ListGroup("g")], &denied);
+
+    let owner = with(&[], &["allow * All Topic t..", "deny a Describe Topic t", "deny a AlterConfigs Topic t"]);
+    let allowed = [Subscribe("t.dlq"), Publish("t"), OnTopic(DescribeConfigs, "t"), ManageTopic("t2"), ProducerId];
+    assert_decides(&owner, "a", &allowed, &[DescribeTopic("t"), ManageTopic("t"), Publish("u")]);
+
+    let operator = with(&[], &["allow a Alter Cluster kafka-cluster", "allow a Create Cluster kafka-cluster"]);
+    let denied = [Subscribe("t"), DescribeTopic("t"), DescribeGroup("g"), DeleteTopic("t"), OnCluster(AlterConfigs)];
+    assert_decides(&operator, "a", &[Admin, Monitor, ListRules, ListGroup("g"), CreateCustomTopic("t")], &denied);
+}
+
+#[test]
+fn a_denial_of_either_kind_wins() {
+    let admin = with(&["allow a admin"], &["deny * Read Topic t", "deny a Delete Topic t", "deny a Delete Group g"]);
+    let denied = [Subscribe("t"), ReadBack("t"), Subscribe("t.dlq"), DeleteTopic("t"), OnGroup(Delete, "g")];
+    assert_decides(&admin, "a", &[Publish("t"), OnTopic(Alter, "t"), Group("g"), ProducerId], &denied);
+
+    let native = ["deny a subscribe t u", "deny a publish u", "deny a manage u"];
+    let denied = [Subscribe("t"), Subscribe("t.dlq"), DescribeTopic("u"), DeleteTopic("u")];
+    assert_decides(&with(&native, &["allow * All Topic *"]), "a", &[Publish("t"), DescribeTopic("t")], &denied);
+
+    let mixed = with(&["allow a subscribe u"], &["allow a Read Topic t..", "deny a Read Topic t"]);
+    assert_decides(&mixed, "a", &[Subscribe("t.dlq"), Subscribe("u.dlq")], &[Subscribe("t")]);
+}
+
+#[test]
+fn principals_and_hosts_match() {
+    let named = |principal, alias| Requester { principal, alias: Some(alias), address: None };
+    let at = |address| Requester { principal: "a", alias: None, address: Some(address) };
+    for (requester, user, host, allows, denies) in [
+        (named("a", Alias::Subject("CN=a,O=x")), "CN=a,O=x", "*", true, true),
+        (named("a", Alias::Subject("CN=a,O=x")), "a", "*", true, true),
+        (named("a", Alias::Subject("CN=a,O=y")), "CN=a,O=x", "*", false, false),
+        (named("CN=a", Alias::Subject(r"CN=CN\=a")), "CN=a", "*", false, true),
+        (named("jwt:a", Alias::Claim("a")), "a", "*", false, true),
+        (named("jwt:a", Alias::Claim("a")), "jwt:a", "*", true, true),
+        (Requester::from("anonymous"), "ANONYMOUS", "*", true, true),
+        (Requester::from("ab"), "a*", "*", false, false),
+        (at("127.0.0.2:9"), "a", "127.0.0.1", false, false),
+        (at("[::ffff:127.0.0.1]:9"), "a", "127.0.0.1", true, true),
+        (at("[::1]:9"), "*", "0:0:0:0:0:0:0:1", true, true),
+    ] {
+        let (allow, deny) = (format!("allow {user} Read Topic t {host}"), format!("deny {user} Write Topic t {host}"));
+        let catalog = with(&[], &[allow.as_str(), deny.as_str(), "allow * Write Topic t"]);
+        let decided = [Subscribe("t"), Publish("t")].map(|access| catalog.decide(requester, access).is_allowed());
+        assert_eq!(decided, [allows, !denies], "{requester:?}, {user} at {host}");
+    }
+}
+
+#[test]
+fn acls_are_stored_once_and_share_ids_and_limits_with_rules() {
+    const STORED: &str = r#"{"effect":"deny","principal":"User:a","host":"::1","operation":"alter_configs","resource":"transactional_id","pattern":"prefixed","name":"t"}"#;
+    let text = "deny a AlterConfigs TransactionalId t.. ::1";
+    let command = add(vec![acl(text)]);
+    assert_eq!(command.required_level(), FeatureLevel::V5);
+    assert_eq!(command.encode(), [r#"{"version":1,"body":{"acl":{"add_kafka":{"acls":["#, STORED, "]}}}}"].concat());
+    let mut catalog = with(&["allow a monitor"], &[text, text]);
+    apply(&mut catalog, command).unwrap();
+    let snapshot = String::from_utf8(catalog.encode().to_vec()).unwrap();
+    assert!(snapshot.contains(&[r#""kafka":[{"id":2,"acl":"#, STORED, "}]"].concat()), "{snapshot}");
+    assert_eq!(Catalog::decode(snapshot.as_bytes()).unwrap(), catalog);
+    assert!(Catalog::decode(snapshot.replace(r#""id":2"#, r#""id":1"#).as_bytes()).is_err());
+
+    for invalid in ["allow a Alter Cluster other", "allow a Read Topic ", "allow a\n Read Topic t"] {
+        let refused = apply(&mut catalog, add(vec![acl("allow b Read Topic t"), acl(invalid)]));
+        assert_eq!(refused.unwrap_err().reason, Reason::InvalidArgument);
+    }
+    apply(&mut catalog, remove(2)).unwrap();
+    assert_eq!(catalog.acls().all().len(), 1);
+    let acls: Vec<KafkaAcl> = (0..RULES_MAX).map(|user| acl(&format!("allow {user} Read Topic t"))).collect();
+    let refusals = acls.chunks(100).filter_map(|part| catalog.apply(add(part.to_vec())).into_result().err());
+    assert_eq!(refusals.map(|refusal| refusal.reason).collect::<Vec<_>>(), [Reason::LimitReached]);
+}

@@ -1,0 +1,1 @@
+"""Compares what the two brokers allow under generated sets of ACLs."""

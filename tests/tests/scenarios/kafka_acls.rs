@@ -1,0 +1,144 @@
+//! ACLs that are created through Kafka's protocol, on every protocol. `tests/kafka/authorizer` compares them with Kafka.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use busbar_client::{ErrorCode, Permission, Record, TopicOptions};
+use busbar_kafka::messages::{CreateAclsRequest, DescribeAclsRequest, create_acls::AclCreation};
+use busbar_tests::{
+    cli,
+    curl::Curl,
+    http::HTTP_PORT,
+    kafka::KafkaClient,
+    process::{KAFKA, ProcessCluster, SLOW_FAILOVER, SMALL_LOG},
+    secure::Certificates,
+    wait::eventually,
+};
+use serde_json::json;
+
+use crate::jwt::{Key, key_set};
+
+const LIMIT: Duration = Duration::from_secs(60);
+const RECORDS: &str = "/v1/topics/t/records";
+const DENIED: &str = "PERMISSION_DENIED";
+const DENY: i8 = 2;
+const ALLOW: i8 = 3;
+const READ: i8 = 3;
+const WRITE: i8 = 4;
+
+/// An ACL on the topic `t`.
+fn acl(permission_type: i8, user: &str, operation: i8) -> AclCreation {
+    let (resource_name, principal, host) = ("t".to_owned(), format!("User:{user}"), "*".to_owned());
+    AclCreation {
+        resource_type: 2,
+        resource_name,
+        resource_pattern_type: 3,
+        principal,
+        host,
+        operation,
+        permission_type,
+    }
+}
+
+/// Creates ACLs, and has each node catch up by listing them.
+async fn create(cluster: &ProcessCluster, creations: &[AclCreation]) -> anyhow::Result<()> {
+    let all = DescribeAclsRequest {
+        resource_type_filter: 1,
+        resource_name_filter: None,
+        pattern_type_filter: 1,
+        principal_filter: None,
+        host_filter: None,
+        operation: 1,
+        permission_type: 1,
+    };
+    for id in cluster.ids() {
+        eventually(LIMIT, "the node lists the ACLs", || async {
+            let mut kafka = KafkaClient::connect_with(cluster.node(id)?.kafka_address()?, &cluster.admin()).await?;
+            let results = kafka.call(3, CreateAclsRequest { creations: creations.to_vec() }).await?.results;
+            ensure!(results.iter().all(|result| result.error_code.is_ok()), "{results:?}");
+            let listed: Vec<_> =
+                kafka.call(3, all.clone()).await?.resources.into_iter().flat_map(|it| it.acls).collect();
+            ensure!(
+                creations
+                    .iter()
+                    .all(|new| listed.iter().any(|it| (&it.principal, &it.host) == (&new.principal, &new.host)))
+            );
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_denial_for_a_subject_a_claim_or_a_host_holds_over_grpc_and_http() -> anyhow::Result<()> {
+    let (certificates, key) = (Certificates::new().await?, Key::new("a"));
+    let file = certificates.file("keys.json");
+    std::fs::write(&file, key_set(&[&key]))?;
+    let own = [HTTP_PORT, ("jwt.issuer", "issuer"), ("jwt.audience", "busbar"), ("jwt.jwks_file", file.as_str())];
+    let settings = [SMALL_LOG, SLOW_FAILOVER, KAFKA, &own[..]].concat();
+    let cluster = ProcessCluster::start_with_certificates(2, Some(certificates.clone()), &settings, |_| Ok(())).await?;
+    cluster.client().await?.admin().create_topic("t", TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
+    let group = AclCreation { resource_type: 3, resource_name: "g".into(), ..acl(ALLOW, "CN=till", READ) };
+    create(&cluster, &[acl(ALLOW, "*", WRITE), acl(ALLOW, "CN=till", READ), group]).await?;
+    let (certified, jwt) = (certificates.client("till").await?, certificates.token(&key.token(3600.0)));
+    // One of the two nodes forwards each request.
+    let workers = [Curl::new(cluster.node(1)?, &certified)?, Curl::new(cluster.node(2)?, &certified)?];
+
+    for (credentials, user) in [(&certified, "CN=till"), (&jwt, "shop")] {
+        let client = credentials.connect(&cluster.servers()).await?;
+        let producer = client.producer("t").build().await?;
+        producer.send(Record::new("a")).await?.await?;
+        create(&cluster, &[acl(DENY, user, WRITE)]).await?;
+        let sent = async { anyhow::Ok(producer.send(Record::new("b")).await?.await?) }.await;
+        ensure!(sent.as_ref().is_err_and(|error| format!("{error:#}").contains("denies it")), "{sent:?}");
+        for id in cluster.ids() {
+            Curl::new(cluster.node(id)?, credentials)?.post(RECORDS, &[], "c").await?.problem(403, DENIED)?;
+        }
+    }
+
+    // The member runs for 127.0.0.1, and workers at another host share it.
+    let (pull, body) = ("/v1/groups/g/pull", r#"{"topics":["t"],"wait_ms":30000,"lease_ms":600000}"#);
+    let (others, mut receipts) = (workers.each_ref().map(|worker| worker.at("127.0.0.2")), Vec::new());
+    for worker in [&workers[0], &others[1]] {
+        receipts.push(worker.post(pull, &[], body).await?.json()?["deliveries"][0]["receipt"].take());
+    }
+    let receipts = json!({"receipts": receipts}).to_string();
+    let deny = async {
+        others[0].post(pull, &[], r#"{"topics":["t"],"wait_ms":500}"#).await?.json()?;
+        create(&cluster, &[AclCreation { host: "127.0.0.2".into(), ..acl(DENY, "*", READ) }]).await
+    };
+    tokio::try_join!(others[0].post(pull, &[], body), deny)?.0.problem(403, DENIED)?;
+    for other in &others {
+        other.post(pull, &[], body).await?.problem(403, DENIED)?;
+        other.post("/v1/groups/g/ack", &[], &receipts).await?.problem(403, DENIED)?;
+        other.get(RECORDS, &[]).await?.problem(403, DENIED)?;
+    }
+    workers[1].post("/v1/groups/g/ack", &[], &receipts).await?.json()?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_open_node_can_apply_them_and_the_command_removes_them() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_kafka(1, &[("kafka.enforce_acls", "true")]).await?;
+    let (admin, servers) = (cluster.client().await?.admin(), cluster.servers());
+    for name in ["t", "free"] {
+        admin.create_topic(name, TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
+    }
+    create(&cluster, &[acl(ALLOW, "shop", READ)]).await?;
+    admin.acls().deny("*", [Permission::Publish("free".into())]).await?;
+    let denied = admin.describe_topic("t").await.err().context("the topic has an ACL, and is still open")?;
+    assert_eq!(denied.error_code(), Some(ErrorCode::PermissionDenied));
+    cli::run(&["pub", "free", "a", "--server", &servers]).await?.success()?;
+
+    let listed = cli::run(&["acl", "list", "shop", "--server", &servers]).await?.success()?.stdout;
+    ensure!(["User:shop", "kafka Topic:Read", "publish"].iter().all(|text| listed.contains(text)), "{listed}");
+    cli::run(&["acl", "remove", "--id", "1", "--id", "2", "--server", &servers]).await?.success()?;
+    admin.describe_topic("t").await?;
+
+    // More than one command of the catalog holds.
+    let large: Vec<_> = (0..120).map(|number| acl(ALLOW, &format!("{number}{}", "\\".repeat(1000)), READ)).collect();
+    create(&cluster, &large).await?;
+    assert_eq!(admin.acls().list(None).await?.len(), large.len());
+    cluster.finish().await
+}
