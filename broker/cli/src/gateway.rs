@@ -99,6 +99,10 @@ impl Identity for Caller {
         self.0.membership_revoked(group, topics).boxed()
     }
 
+    fn require_publishing<'a>(&'a self, topic: &'a str) -> BoxFuture<'a, Result<(), Refusal>> {
+        self.0.require_publishing(topic).boxed()
+    }
+
     fn credentials(&self) -> Option<Arc<dyn Credentials>> {
         self.0.is_enforced().then(|| Arc::new(self.clone()) as Arc<dyn Credentials>)
     }

@@ -51,6 +51,11 @@ pub trait Identity: Send + Sync + 'static {
         Box::pin(std::future::pending())
     }
 
+    /// Checks in the same way that it may publish to `topic`.
+    fn require_publishing<'a>(&'a self, _topic: &'a str) -> BoxFuture<'a, Result<(), Refusal>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// Its credentials, if its access ends with them.
     fn credentials(&self) -> Option<Arc<dyn Credentials>> {
         None

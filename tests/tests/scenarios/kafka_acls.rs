@@ -23,6 +23,7 @@ const RECORDS: &str = "/v1/topics/t/records";
 const DENIED: &str = "PERMISSION_DENIED";
 const DENY: i8 = 2;
 const ALLOW: i8 = 3;
+const ALL: i8 = 2;
 const READ: i8 = 3;
 const WRITE: i8 = 4;
 
@@ -80,7 +81,9 @@ async fn a_denial_for_a_subject_a_claim_or_a_host_holds_over_grpc_and_http() -> 
     let cluster = ProcessCluster::start_with_certificates(2, Some(certificates.clone()), &settings, |_| Ok(())).await?;
     cluster.client().await?.admin().create_topic("t", TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
     let group = AclCreation { resource_type: 3, resource_name: "g".into(), ..acl(ALLOW, "CN=till", READ) };
-    create(&cluster, &[acl(ALLOW, "*", WRITE), acl(ALLOW, "CN=till", READ), group]).await?;
+    let dead_letters =
+        AclCreation { resource_name: "t.dlq".into(), host: "127.0.0.1".into(), ..acl(ALLOW, "CN=till", ALL) };
+    create(&cluster, &[acl(ALLOW, "*", WRITE), acl(ALLOW, "CN=till", READ), group, dead_letters]).await?;
     let (certified, jwt) = (certificates.client("till").await?, certificates.token(&key.token(3600.0)));
     // One of the two nodes forwards each request.
     let workers = [Curl::new(cluster.node(1)?, &certified)?, Curl::new(cluster.node(2)?, &certified)?];
@@ -104,6 +107,7 @@ async fn a_denial_for_a_subject_a_claim_or_a_host_holds_over_grpc_and_http() -> 
         receipts.push(worker.post(pull, &[], body).await?.json()?["deliveries"][0]["receipt"].take());
     }
     let receipts = json!({"receipts": receipts}).to_string();
+    others[0].post("/v1/groups/g/reject", &[], &receipts).await?.problem(403, DENIED)?;
     let deny = async {
         others[0].post(pull, &[], r#"{"topics":["t"],"wait_ms":500}"#).await?.json()?;
         create(&cluster, &[AclCreation { host: "127.0.0.2".into(), ..acl(DENY, "*", READ) }]).await

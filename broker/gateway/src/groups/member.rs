@@ -4,7 +4,7 @@
 //! a worker or this node, the record's lease or the member's session expires, and the group delivers it again.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
@@ -132,6 +132,12 @@ impl Member {
             let Ok(Some(next)) = consumer.try_next() else { return Ok(Some(pulled)) };
             record = next;
         }
+    }
+
+    /// Where these deliveries go if they are rejected.
+    pub(super) fn dead_letter_topics(&self, numbers: &[u64]) -> BTreeSet<String> {
+        let leases = self.leases.lock();
+        numbers.iter().filter_map(|number| Some(format!("{}.dlq", leases.get(number)?.record.topic()))).collect()
     }
 
     pub(super) fn extend(&self, number: u64, by: Duration) -> Settled {

@@ -110,7 +110,13 @@ impl<T: Serialize + Sync> Settlement<T> {
         // A denied request settles nothing.
         let mut found = Vec::new();
         for (id, numbers) in by_member {
-            found.extend(self.gateway.members.find(id, &self.caller, &self.group).await?.zip(Some(numbers)));
+            let Some(member) = self.gateway.members.find(id, &self.caller, &self.group).await? else { continue };
+            if matches!(action, Action::Reject(_)) {
+                for topic in member.dead_letter_topics(&numbers) {
+                    self.caller.identity().require_publishing(&topic).await?;
+                }
+            }
+            found.push((member, numbers));
         }
         for (member, mut numbers) in found {
             numbers.sort_unstable();

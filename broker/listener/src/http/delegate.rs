@@ -183,6 +183,15 @@ impl HttpCaller {
         self.node.broker.authorizer.rights_revoked(&self.context, &self.membership(group, topics)).await
     }
 
+    /// Checks that it may publish to `topic` through a member.
+    ///
+    /// # Errors
+    /// It may not, or the node can't tell.
+    pub async fn require_publishing(&self, topic: &str) -> Result<(), Refusal> {
+        let authorizer = &self.node.broker.authorizer;
+        if authorizer.can_deny() { authorizer.require(&self.context, Access::Publish(topic)).await } else { Ok(()) }
+    }
+
     /// Empty on a node that only audits, because the member's own calls are audited.
     fn membership<'a>(&self, group: &'a str, topics: &'a [String]) -> Vec<Access<'a>> {
         let accesses = [Access::Group(group)].into_iter().chain(topics.iter().map(|topic| Access::Subscribe(topic)));

@@ -12,7 +12,7 @@ use super::{
     Authorizer,
     authorizer::{Verdict, no_rule},
 };
-use crate::{cluster::catalog::COMMAND_BYTES_MAX, config::SecurityMode, service::RequestContext};
+use crate::{cluster::COMMAND_BYTES_MAX, config::SecurityMode, service::RequestContext};
 
 /// The rules to remove.
 pub enum RuleSelection {
