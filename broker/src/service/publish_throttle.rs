@@ -209,7 +209,7 @@ impl<R> PublishThrottle<R> {
         let (mut overdue, mut last) = (Vec::new(), None);
         for (topic, queue) in &self.queues {
             for (at, Waiting { publish, wait_max, first_since, .. }) in queue.iter().enumerate() {
-                if at == 0 && wait_max.is_some_and(|wait| now >= *first_since + wait.min(SILENCE_MAX)) {
+                if at == 0 && wait_max.is_some_and(|wait| now >= *first_since + wait) {
                     overdue.push((*topic, at, self.limits.refusal(publish, STILL_WAITING)));
                     continue;
                 }

@@ -14,8 +14,10 @@ from processes import eventually
 
 # The oldest and the newest version of each API that both brokers serve.
 VERSIONS = {
+    "AlterClientQuotas": (0, 1),
     "AlterConfigs": (0, 2),
     "AlterReplicaLogDirs": (1, 2),
+    "AlterUserScramCredentials": (0, 0),
     "ApiVersions": (0, 4),
     "ConsumerGroupDescribe": (0, 1),
     "ConsumerGroupHeartbeat": (0, 1),
@@ -27,10 +29,12 @@ VERSIONS = {
     "DeleteRecords": (0, 2),
     "DeleteTopics": (1, 6),
     "DescribeAcls": (1, 3),
+    "DescribeClientQuotas": (0, 1),
     "DescribeCluster": (0, 2),
     "DescribeConfigs": (1, 4),
     "DescribeGroups": (0, 6),
     "DescribeLogDirs": (1, 5),
+    "DescribeUserScramCredentials": (0, 0),
     "Fetch": (4, 18),
     "FindCoordinator": (0, 4),
     "Heartbeat": (0, 4),

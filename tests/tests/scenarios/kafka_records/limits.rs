@@ -66,7 +66,7 @@ async fn other_topics_pass_a_throttled_one_whose_batches_keep_their_order() -> a
     })
     .await?;
     limit(&cluster, "publish_records_per_second: 10").await?;
-    // The connection closes while they wait. If it were not read on, the first would be refused before the last is read.
+    // The connection closes while they wait.
     let waiting = [wire::batch(&["x"; 3_000]), wire::batch(&["behind"])].map(|batch| produce_request(0, batch));
     for request in waiting.into_iter().chain([write_free]) {
         kafka.send_unanswered(PRODUCE, ProduceRequest { acks: 0, ..request }).await?;

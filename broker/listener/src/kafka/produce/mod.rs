@@ -56,8 +56,11 @@ use super::{Call, topics};
 /// The first version that names topics by id, and the first that allows zstd.
 const TOPIC_IDS_VERSION: i16 = 13;
 const ZSTD_VERSION: i16 = 7;
-/// A batch may wait at least this long for a rate limit, whatever the request's timeout.
+/// A batch waits for a rate limit as long as the request's timeout, within these bounds. Then it is sent again.
 const THROTTLE_WAIT_MIN_MS: i32 = 1_000;
+const THROTTLE_WAIT_MAX_MS: i32 = 8_000;
+/// With `acks=0` a refused batch is lost, so it waits longer.
+const UNACKNOWLEDGED_WAIT: Duration = Duration::from_secs(120);
 /// From this many partitions on, a connection forgets those that it has no reason to remember.
 const ORDERS_MIN: usize = 1024;
 /// A connection is closed after refusals for this many partitions that may not exist, as it must remember each.
@@ -87,7 +90,8 @@ impl Producer {
 
     /// Passes the request's batches to their partitions. Not cancel safe.
     pub(super) async fn submit(&mut self, call: &Call, correlation_id: i32, request: ProduceRequest) -> PendingProduce {
-        let wait_max = Duration::from_millis(request.timeout_ms.max(THROTTLE_WAIT_MIN_MS).unsigned_abs().into());
+        let wait_ms = request.timeout_ms.clamp(THROTTLE_WAIT_MIN_MS, THROTTLE_WAIT_MAX_MS).unsigned_abs();
+        let wait_max = if request.acks == 0 { UNACKNOWLEDGED_WAIT } else { Duration::from_millis(wait_ms.into()) };
         let mut pending = PendingProduce::new(call.version, correlation_id, request.acks != 0);
         let mut lookup = call.broker.metadata.lookup(&call.context, |name| Access::Publish(name));
         for TopicProduceData { name, topic_id, partition_data } in request.topic_data {

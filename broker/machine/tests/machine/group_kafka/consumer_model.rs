@@ -41,7 +41,7 @@ struct Model {
 }
 
 impl Model {
-    #[expect(clippy::disallowed_methods, reason = "any instant will do, because no time passes")]
+    #[allow(clippy::disallowed_methods, reason = "any instant will do, because no time passes")]
     fn new(assignor: Assignor, repeats: bool) -> Self {
         let clients = ["a", "b@i", "c", "d@j"].map(|name| Client { name: name.to_owned(), ..Client::default() }).into();
         Self { world: World::new([5, 2]), assignor, clients, repeats, timers: Timers::default(), now: Instant::now() }
