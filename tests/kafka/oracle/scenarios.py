@@ -2,4 +2,5 @@
 
 from oracle import admin, clients, groups, records
 
-SCENARIOS = {scenario.__name__: scenario for module in (records, admin, groups) for scenario in module.SCENARIOS}
+MODULES = (records, admin, clients, groups)
+SCENARIOS = {scenario.__name__: scenario for module in MODULES for scenario in module.SCENARIOS}

@@ -168,7 +168,7 @@ fn admin_rows() -> Vec<(Allowed, Request)> {
         row(ADMINISTRATOR, with!(AlterClientQuotasRequest { entries: [quota] })),
         row(MONITOR, DescribeUserScramCredentialsRequest::default()),
         row(ADMINISTRATOR, with!(AlterUserScramCredentialsRequest { deletions: one() })),
-        row(ADMINISTRATOR, with!(AlterConfigsRequest { resources: [replaced(32, "g")] })),
+        row(MEMBERS, with!(AlterConfigsRequest { resources: [replaced(32, "g")] })),
         row(SEE_TOPIC, with!(DescribeConfigsRequest { resources: [described(topic, "t")] })),
         row(MONITOR, with!(DescribeConfigsRequest { resources: [described(broker, "1")] })),
         row(MONITOR, ListConfigResourcesRequest::default()),
