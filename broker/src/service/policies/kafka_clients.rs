@@ -61,7 +61,7 @@ impl KafkaClients {
             bytes <= LISTED_BYTES_MAX
         };
         let connections: Vec<_> = self.0.lock().values().cloned().collect();
-        let mut by_member = BTreeMap::new();
+        let mut by_member: BTreeMap<u64, &Arc<Mutex<Connection>>> = BTreeMap::new();
         for connection in &connections {
             let Connection { mut client, topics, members } = connection.lock().clone();
             by_member.extend(members.into_iter().map(|member| (member, connection)));

@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use busbar_proto::{Reason, TopicId, limits, policy::Percent};
 use futures::{StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
+use twox_hash::XxHash64;
 
 use super::{
     ShadowError, ShadowFollower, ShadowStats,
@@ -73,6 +74,15 @@ impl ShadowBuilder {
         format!("{}.from.{}", self.target, self.source)
     }
 
+    /// Named like a relay's producer, which takes only the right to publish to `topic`.
+    fn producer_name(&self, topic: &str) -> String {
+        format!("shadow-{:016x}.{topic}", XxHash64::oneshot(0, self.source.as_bytes()))
+    }
+
+    async fn open(&self, topic: &str) -> Result<ResumableProducer, ClientError> {
+        ResumableProducer::open(&self.cluster, topic, self.producer_name(topic), DELIVERY_TIMEOUT).await
+    }
+
     fn start(self) -> BoxFuture<'static, Result<ShadowFollower, ShadowError>> {
         Box::pin(async move {
             self.prepare_topics().await?;
@@ -92,8 +102,8 @@ impl ShadowBuilder {
         if self.source == self.target {
             return Err(invalid("it must differ from the source"));
         }
-        if self.journal().len() + ".journal".len() > limits::TOPIC_NAME_BYTES_MAX {
-            return Err(invalid("the names of both topics may have 235 bytes together"));
+        if self.producer_name(&self.journal()).len() > limits::TOPIC_NAME_BYTES_MAX {
+            return Err(invalid("the names of both topics may have 219 bytes together"));
         }
         // These reads show every finished change, so a topic that they do not find is missing.
         let admin = Admin::new(self.cluster.clone());
@@ -111,9 +121,8 @@ impl ShadowBuilder {
     }
 
     async fn resume(&self) -> Result<ShadowFollower, ShadowError> {
-        let (cluster, name) = (&self.cluster, self.journal());
-        let journal = ResumableProducer::open(cluster, &name, format!("{name}.journal"), DELIVERY_TIMEOUT).await?;
-        let copies = ResumableProducer::open(cluster, &self.target, name, DELIVERY_TIMEOUT).await?;
+        let cluster = &self.cluster;
+        let (journal, copies) = (self.open(&self.journal()).await?, self.open(&self.target).await?);
         let saved = self.last_checkpoint(&journal).await?;
         let (written, target_id) = self.fence(&copies).await?;
         let (stored, described) = bounds(cluster, &self.source).await?;
