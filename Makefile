@@ -8,7 +8,8 @@ CARGO := $(ENV); cargo
 # The release profile links an optimised RocksDB.
 RELEASE_ENV := export BUSBAR_ROCKSDB_OPT_LEVEL=2; $(ENV)
 RUFF := busbar-python -m ruff
-PYTHON_SOURCES := tests/python tests/kafka benches/compare
+PYTHON_SERVICES := tests/push broker/cli/examples
+PYTHON_SOURCES := $(PYTHON_SERVICES) tests/python tests/kafka benches/compare
 KAFKA := busbar-python -B tests/kafka
 # A build selects all programs, and `--bin` picks one. Another selection would compile again, with other features.
 PROGRAMS := -p busbar -p busbar-bench -p busbar-sim -p busbar-chaos -p busbar-checker
@@ -17,7 +18,7 @@ PACKAGES := $(if $(P),--package $(P) --package busbar-features,--workspace)
 NEXTEST = $(CARGO) nextest run --locked -E "not ($$(.ci/deps missing-filter))"
 
 .DEFAULT_GOAL := help
-.PHONY: help deps busbar build programs demo check test lint doc test-build test-run fix compat dist installcheck deny
+.PHONY: help deps busbar build programs demo shop check test lint doc test-build test-run fix compat dist installcheck deny
 .PHONY: kafka-conformance kafka-chaos kafka-bench bench soak fuzz image screenshot clean
 
 help: ## list the targets
@@ -46,6 +47,11 @@ demo: ## start three brokers, kill the leader, check every acknowledged record
 	@echo "[3/3] running the demo for 15 s; this build is not optimised, and \`make bench\` shows the speed"
 	@$(ENV); "$$CARGO_TARGET_DIR/debug/busbar" demo
 
+shop: ## an example: one policy acts on services in Rust, Python and Node.js (needs python3 and node)
+	@.ci/deps build
+	@$(ENV); CARGO_INCREMENTAL=0 cargo build --locked -p busbar --bin busbar --example shop
+	@$(ENV); broker/cli/examples/shop/run.sh "$$CARGO_TARGET_DIR/debug/busbar" "$$CARGO_TARGET_DIR/debug/examples/shop"
+
 check: lint ## format, lints and the quick tests (P=crate: that crate, with all its tests but the scenarios)
 	$(NEXTEST) $(PACKAGES) --profile $(if $(P),crate,quick) --no-tests=pass
 
@@ -58,6 +64,7 @@ lint: deps ## format and lints; never writes to the tree
 	$(ENV); ! .ci/deps has python || { \
 		$(RUFF) format --no-cache --quiet --check $(PYTHON_SOURCES) && $(RUFF) check --no-cache --quiet $(PYTHON_SOURCES) && \
 		(cd tests/kafka && busbar-python -m mypy --cache-dir "$$CARGO_TARGET_DIR/mypy" .) && \
+		busbar-python -m mypy --strict --cache-dir "$$CARGO_TARGET_DIR/mypy-services" $(PYTHON_SERVICES) && \
 		(cd benches/compare && busbar-python -m mypy --cache-dir "$$CARGO_TARGET_DIR/mypy-compare" .); }
 	! .ci/deps has node || tests/console/lint.sh
 

@@ -29,6 +29,7 @@ module.exports = [
       ],
     },
   },
+  { files: ["**/*.mjs"], languageOptions: { globals: globals.node } },
   // The tests pass functions to the browser.
   { files: ["tests/console/**"], languageOptions: { globals: { ...globals.node, ...globals.browser } } },
 ];

@@ -214,3 +214,32 @@ async fn a_fault_expires_by_the_brokers_clock_while_the_cluster_is_away() {
     assert_eq!((position(&record), record.attempt()), ((0, 1), 1));
     until("the fault is gone", &cluster, |_| record.settings().fault_policy.is_none()).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_retry_budget_delays_redeliveries_and_no_first_delivery() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    let mut consumer = joined(member(&client).max_deliveries(0)).await;
+    apply(&cluster, &consumer, Some(json!({"redelivery": {"budget_percent": 10}}))).await;
+    cluster.fill(0, 2, 100);
+    while let Ok(record) = tokio::time::timeout(Duration::from_secs(1), consumer.next()).await {
+        fail(record.expect("no error").expect("not closed"));
+        assert!(consumer.stats().redelivered <= 120, "a reserve of 100, and a tenth of 200");
+    }
+    assert_eq!(consumer.stats().redelivered, 120);
+    cluster.fill(0, 1, 1);
+    assert_eq!(work(&mut consumer, 201).await[0], (0, 200));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_release_and_an_uncounted_nack_use_no_delivery_and_only_the_nack_is_a_failure() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    cluster.fill(0, 1, 1);
+    let mut consumer = joined(member(&client).max_deliveries(1).breaker(GroupBreaker::new(1, SHORT))).await;
+    next(&mut consumer).await.release(SHORT, "busy").expect("in time");
+    assert_eq!(consumer.breaker_state("t"), Some(BreakerState::Closed));
+    next(&mut consumer).await.nack_uncounted(None, "down").expect("in time");
+    assert_eq!(consumer.breaker_state("t"), Some(BreakerState::Open));
+    next(&mut consumer).await.release(SHORT, "starting").expect("in time");
+    let record = next(&mut consumer).await;
+    assert_eq!((record.attempt(), record.deliveries(), record.last_failure().as_deref()), (1, 4, Some("starting")));
+}

@@ -67,6 +67,7 @@ mod producer_policies;
 mod prometheus;
 mod publish_command;
 mod publish_subscribe;
+mod push;
 mod rate_limits;
 mod read_your_writes;
 mod readiness;

@@ -53,6 +53,7 @@ export interface FlowGroup {
   dead_letters_per_second: number;
   dead_letter_topic: string | null;
   policies: FlowPolicy[];
+  push?: { members: number; paused: number; concurrency: number; failure: string | null } | null;
   history?: { time_ms: number; lag: Int; records_per_second: number }[];
 }
 

@@ -44,7 +44,8 @@ export function isBehind({ lag, lag_seconds: seconds, members }) {
 export const producerTone = (edge) => (isFailing(edge) ? "bad" : edge.throttled_per_second > 0 ? "warning" : "neutral");
 
 /** @type {(edge: FlowGroup) => Tone} */
-export const groupTone = (edge) => (isFailing(edge) ? "bad" : isBehind(edge) ? "warning" : "neutral");
+export const groupTone = (edge) =>
+  isFailing(edge) || edge.push?.paused ? "bad" : isBehind(edge) ? "warning" : "neutral";
 
 /** The lag of groups on topics, in all. @param {FlowGroup[]} edges */
 export function lagView(edges) {

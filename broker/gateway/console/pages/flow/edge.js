@@ -43,9 +43,19 @@ export const groupFigures = (edge) => {
   const age = isBehind(edge) && seconds >= 1 ? ` (${duration(seconds * 1000)})` : "";
   return [
     [`lag ${short(edge.lag)}${age}`, isBehind(edge) ? "warning" : "neutral"],
-    edge.failures_per_second > 0 && [`${rate(edge.failures_per_second)} failing`, "bad"],
+    edge.push?.paused
+      ? ["paused", "bad"]
+      : edge.failures_per_second > 0 && [`${rate(edge.failures_per_second)} failing`, "bad"],
   ];
 };
+
+/** @param {FlowGroup} edge */
+export function groupTitle({ topic, group, push }) {
+  const title = `${topic} to ${group}`;
+  if (!push) return title;
+  if (push.paused === 0) return `${title}; pushed, up to ${push.concurrency} at a time`;
+  return `${title}; ${push.paused} of ${push.members} paused${push.failure ? `: ${push.failure}` : ""}`;
+}
 
 /** @param {Edge} edge */
 export function edgeView({ key, title, edge, tone, figures, from: [x0, y0], to: [x1, y1], y, overhang, isDimmed }) {

@@ -5,7 +5,7 @@ import { plural, rate } from "../../lib/format.js";
 import { href } from "../../lib/route.js";
 import { icon } from "../../ui/icons.js";
 import { groupTone, producerName, producerNote, producerTone } from "../traffic.js";
-import { edgeView, groupFigures, producerFigures } from "./edge.js";
+import { edgeView, groupFigures, groupTitle, producerFigures } from "./edge.js";
 import { fit, NAME_FONT, NOTE_FONT } from "./text.js";
 
 /**
@@ -120,7 +120,7 @@ function groupsView({ groups }, columns, highlight) {
       from: [start, y(topicRow)],
       to: [end, y(boxRow)],
       overhang: 0,
-      title: `${edge.topic} to ${edge.group}`,
+      title: groupTitle(edge),
       isDimmed: isDimmed(highlight, id, edge.topic),
     }),
   );
@@ -129,7 +129,7 @@ function groupsView({ groups }, columns, highlight) {
       id,
       icon: "group",
       name: edge.group,
-      note: edge.members > 0 ? plural(edge.members, "member") : "no members",
+      note: edge.members > 0 ? (edge.push ? "push · " : "") + plural(edge.members, "member") : "no members",
       href: href(["groups", edge.group]),
     }),
   );

@@ -1,0 +1,83 @@
+//! An outage makes no dead letter, and a poison record makes one.
+
+use std::time::Duration;
+
+use busbar_client::Record;
+use busbar_tests::http;
+
+use super::{QUICK, Setup, shows};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_outage_of_any_kind_makes_no_dead_letter_of_a_lone_record_and_is_shown() -> anyhow::Result<()> {
+    let setup = Setup::start().await?;
+    setup.apply(&QUICK.replace("max_deliveries: 2", "max_deliveries: 1")).await?;
+    let _sidecar = setup.push(&[]).await?;
+    setup.publish([Record::new("first").key("k"), Record::new("second").key("k")]).await?;
+    let paused = r#""push":{"members":1,"paused":1,"concurrency":1,"failure":"no connection"#;
+    shows(&setup.cluster.http_addresses()[0], "/v1/flow", paused).await?;
+    shows(&setup.monitor, "/metrics", r#"busbar_push_paused{topic="orders",group="billing"} 1"#).await?;
+    let why = setup.busbar.text(&["why", "orders/0/1"]).await?;
+    assert!(why.contains("busbar push waits for its service: no connection"), "{why}");
+
+    let _service = setup.serve().await?;
+    let accepted = setup.responded(204, 2).await?;
+    assert!(accepted[0]["busbar-last-failure"].to_string().contains("no connection"), "{accepted:?}");
+    http::get(&setup.service, "/set/500").await?;
+    setup.publish([Record::new("third")]).await?;
+    for (status, requests) in [(500, 12), (401, 2), (403, 2), (404, 2), (307, 2), (502, 2), (503, 1)] {
+        http::get(&setup.service, &format!("/set/{status}")).await?;
+        setup.responded(status, requests).await?;
+    }
+    http::get(&setup.service, "/set/0").await?;
+    assert_eq!(setup.responded(204, 3).await?[2]["body"], "third");
+    assert!(setup.dead_letters().await?.is_empty() && setup.log().iter().all(|request| request["url"] == "/events"));
+    setup.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn soak_a_service_that_is_stopped_for_a_minute_gets_every_record() -> anyhow::Result<()> {
+    let setup = Setup::start().await?;
+    let (mut service, _sidecar) = (setup.serve().await?, setup.push(&[]).await?);
+    for second in 0..=60 {
+        setup.publish((0..10).map(|key| Record::new(format!("{second}-{key}")).key(format!("{key}")))).await?;
+        if second == 0 {
+            shows(&setup.monitor, "/metrics", r#"outcome="accepted"} 10"#).await?;
+            service.kill().await?;
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    let _service = setup.serve().await?;
+    assert_eq!(setup.responded(204, 610).await?.len(), 610);
+    assert!(setup.dead_letters().await?.is_empty());
+    setup.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_poison_record_makes_one_dead_letter_even_if_its_key_fills_the_window() -> anyhow::Result<()> {
+    let setup = Setup::start().await?;
+    setup.apply(QUICK).await?;
+    let poison = ["422", "500"].map(|status| Record::new("poison").key("k").header("status", status));
+    let rest = (0..1020).map(|at| Record::new("good").key(if at > 1000 && at % 2 == 0 { "other" } else { "k" }));
+    setup.publish(poison.into_iter().chain(rest)).await?;
+    let _running = (setup.serve().await?, setup.push(&[]).await?);
+    setup.responded(204, 1020).await?;
+    assert_eq!(setup.dead_letters().await?, ["0: HTTP 422 Unprocessable Entity", "1: HTTP 500 Internal Server Error"]);
+    assert_eq!(setup.responded(422, 1).await?.len(), 1);
+    shows(&setup.monitor, "/metrics", r#"busbar_push_dead_letters_total{topic="orders",group="billing"} 2"#).await?;
+    setup.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_health_check_decides_about_a_record_with_only_its_own_key_behind_it() -> anyhow::Result<()> {
+    let setup = Setup::start().await?;
+    setup.apply(QUICK).await?;
+    let _running = (setup.serve().await?, setup.push(&["--health-path", "/health"]).await?);
+    http::get(&setup.service, "/set/502").await?;
+    setup.publish([Record::new("poison").key("k").header("status", "500"), Record::new("good").key("k")]).await?;
+    setup.responded(502, 6).await?;
+    assert!(setup.dead_letters().await?.is_empty());
+    http::get(&setup.service, "/set/0").await?;
+    setup.responded(204, 1).await?;
+    assert_eq!(setup.dead_letters().await?, ["0: HTTP 500 Internal Server Error"]);
+    setup.cluster.finish().await
+}

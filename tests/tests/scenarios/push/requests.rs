@@ -1,0 +1,97 @@
+//! What a request holds, and how long the sidecar waits for it.
+
+use anyhow::ensure;
+use busbar_client::Record;
+use busbar_tests::{http, secure::Certificates, wait::eventually};
+use rustix::process::Signal;
+use serde_json::json;
+
+use super::{LIMIT, QUICK, Setup, shows};
+
+const PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn python_sdks_verify_and_read_the_events_and_kafka_headers_reach_every_consumer() -> anyhow::Result<()> {
+    let (setup, certificates) = (Setup::start().await?, Certificates::new().await?);
+    setup.apply(QUICK).await?;
+    let [ca, certificate, key] =
+        ["ca.pem", "nodes/localhost/server.pem", "nodes/localhost/server.key"].map(|name| certificates.file(name));
+    let (secret, kafka) = (format!("whsec_{}", "test".repeat(8)), setup.cluster.kafka_servers());
+    let _service =
+        setup.serve_with("busbar-python", "receiver.py", &[&certificate, &key, &secret, &kafka, PARENT]).await?;
+    let event =
+        r#"{"specversion":"1.0","id":"7","source":"/shop","type":"paid","subject":"a \"ä\" 5%","data":{"a":1}}"#;
+    let event = Record::new(event).key("Zoë").header("content-type", "application/cloudevents+json");
+    setup.publish([Record::new("{}").key("Zoë").header("region", "us"), event.header("region", "eu")]).await?;
+
+    let [token_file, secret_file] = ["token", "secret"].map(|name| setup.file(name));
+    std::fs::write(&token_file, "expired")?;
+    std::fs::write(&secret_file, format!("\u{feff}{secret}\r\n"))?;
+    let host = setup.service.replace("127.0.0.1", "localhost");
+    let flags =
+        ["--to-ca", &ca, "--to-token-file", &token_file, "--to-secret-file", &secret_file, "--filter", "region = 'eu'"];
+    let _sidecar = setup.push_to(&format!("https://{host}/"), &flags).await?;
+    setup.responded(401, 1).await?;
+    std::fs::write(&token_file, "\u{feff}current\r\n")?;
+    let accepted = json!(setup.responded(200, 2).await?);
+    for (path, want) in [
+        ("/0/data", json!({"total": 12.5})),
+        ("/0/event/partitionkey", json!("Zoë")),
+        ("/0/event/traceparent", json!(PARENT)),
+        ("/0/event/id", accepted[0]["webhook-id"].clone()),
+        ("/0/traceparent", json!(PARENT)),
+        ("/0/host", json!(host)),
+        ("/0/busbar-header-host", json!("a%0D%0Ab:%20c")),
+        ("/0/busbar-header-region", json!("eu")),
+        ("/0/busbar-last-failure", json!("HTTP 401 Unauthorized")),
+        ("/1/data", json!({"a": 1})),
+        ("/1/event/id", json!("7")),
+        ("/1/event/subject", json!("a \"ä\" 5%")),
+        ("/1/busbar-offset", json!("2")),
+        ("/1/busbar-attempt", json!("1")),
+    ] {
+        assert_eq!(accepted.pointer(path), Some(&want), "{path} of {accepted}");
+    }
+
+    let (gateway, header) = (setup.cluster.http_addresses().remove(0), format!(r#""traceparent","value":"{PARENT}""#));
+    shows(&gateway, "/v1/topics/orders/records?format=cloudevents", &format!(r#""traceparent":"{PARENT}""#)).await?;
+    shows(&gateway, "/v1/topics/orders/records", &header).await?;
+    assert!(setup.busbar.text(&["sub", "orders", "--count", "1", "-o", "json"]).await?.contains(&header));
+    setup.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drain_waits_for_requests_and_a_policy_changes_their_timeout() -> anyhow::Result<()> {
+    let setup = Setup::start().await?;
+    let (_service, mut sidecar) = (setup.serve().await?, setup.push(&[]).await?);
+    let endless = ["1", "1000000"].map(|bytes| Record::new("endless").header("endless", bytes));
+    setup
+        .publish(endless.into_iter().chain(["a", "b"].map(|value| Record::new(value).key("k").header("hold", "1"))))
+        .await?;
+    setup.responded(204, 3).await?;
+    assert_eq!(http::get(&setup.monitor, "/readyz").await?.0, 200);
+    sidecar.signal(Signal::TERM)?;
+    sidecar.wait_for_stderr("draining").await?;
+    assert_eq!(http::get(&setup.monitor, "/readyz").await?.0, 503);
+    http::get(&setup.service, "/release").await?;
+    sidecar.wait().await?.success()?;
+    assert_eq!(setup.log().len(), 3);
+
+    // A request that outlasts the drain uses up no delivery.
+    let sidecar = setup.push(&["--drain-timeout", "10ms", "--max-deliveries", "1"]).await?;
+    assert_eq!(setup.responded(204, 4).await?[3]["body"], "b");
+    sidecar.signal(Signal::TERM)?;
+    sidecar.wait().await?.success()?;
+
+    let _sidecar = setup.push(&["--timeout", "200ms"]).await?;
+    setup.apply("redelivery: {lease: 100ms}").await?;
+    let retry = eventually(LIMIT, "the policy's timeout", || async {
+        let last = setup.log().pop().unwrap_or_default();
+        ensure!(last["busbar-last-failure"] == "no response within 100ms", "{last}");
+        Ok(last)
+    })
+    .await?;
+    assert_eq!(retry["busbar-policy"], "p/1 redelivered, p/1 deadline");
+    assert!(setup.dead_letters().await?.is_empty());
+    setup.cluster.finish().await
+}
