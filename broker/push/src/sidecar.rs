@@ -140,7 +140,7 @@ impl Sidecar {
         let timeout = record.settings().lease;
         // A rebalance also waits for an extended lease, so no other member posts this key meanwhile.
         record.extend(timeout + HEALTH_TIMEOUT + LEASE_MARGIN).ok()?;
-        if record.events().iter().any(|event| event.action == DeliveryAction::Probe) {
+        if is_probe(&record) {
             self.limiter.restart();
         }
         self.metrics.retries.inc_by((record.deliveries() > 1).into());
@@ -155,7 +155,7 @@ impl Sidecar {
     }
 
     fn on_posted(&mut self, posted: Posted) {
-        let (now, Posted { record, permit, reply, .. }) = (Instant::now(), &posted);
+        let (now, Posted { record, permit, reply, is_healthy, .. }) = (Instant::now(), &posted);
         self.limiter.finish(*permit, reply.outcome, now);
         self.metrics.requests[reply.outcome as usize].inc();
         self.metrics.durations.observe((now - permit.sent_at).as_secs_f64());
@@ -164,7 +164,13 @@ impl Sidecar {
             let warned_at = &mut self.warned_at[reply.outcome as usize];
             if warned_at.is_none_or(|at| at + WARNING_INTERVAL <= now) {
                 *warned_at = Some(now);
-                tracing::warn!("{}/{}/{}: {}", self.topic, record.partition(), record.offset(), reply.reason);
+                let is_undecided = reply.outcome == Outcome::Failed && is_healthy.is_none() && is_probe(record);
+                let advice = if is_undecided {
+                    "; taken for an outage until another record or --health-path succeeds"
+                } else {
+                    ""
+                };
+                tracing::warn!("{}/{}/{}: {}{advice}", self.topic, record.partition(), record.offset(), reply.reason);
             }
         }
         if let Err(late) = self.settle(posted, now) {
@@ -221,4 +227,8 @@ impl Sidecar {
         metrics.in_flight.set(self.limiter.in_flight().into());
         metrics.dead_letters.inc_by(self.consumer.stats().dead_lettered.saturating_sub(metrics.dead_letters.get()));
     }
+}
+
+fn is_probe(record: &Received) -> bool {
+    record.events().iter().any(|event| event.action == DeliveryAction::Probe)
 }
