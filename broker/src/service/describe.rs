@@ -75,9 +75,10 @@ impl DescribeHandler {
     pub async fn disk_usage(
         &self,
         context: &RequestContext,
+        access: Access<'_>,
         is_wanted: impl Fn(&TopicName, PartitionId) -> bool,
     ) -> Result<DiskUsage, Refusal> {
-        self.authorizer.require(context, Access::Monitor).await?;
+        self.authorizer.require(context, access).await?;
         let mut replica_bytes = BTreeMap::new();
         for set in self.node.replicas.sets() {
             let name = self.node.catalog.read(|catalog| Some(catalog.topics().by_id(set.topic())?.name.clone()));

@@ -19,7 +19,7 @@ fn data_dir(call: &Call) -> String {
 pub(in crate::kafka) async fn describe(call: &Call, request: DescribeLogDirsRequest) -> DescribeLogDirsResponse {
     let wanted = Selection::new(request.topics.as_ref().map(|all| all.iter().map(|it| (&it.topic, &it.partitions))));
     let is_wanted = |name: &TopicName, partition: PartitionId| wanted.contains(name.as_str(), partition.get() as i32);
-    let usage = match call.broker.describe.disk_usage(&call.context, is_wanted).await {
+    let usage = match call.broker.describe.disk_usage(&call.context, Access::Monitor, is_wanted).await {
         Ok(usage) => usage,
         Err(refusal) => {
             return DescribeLogDirsResponse { error_code: Failure::of_cluster(refusal).code, ..Default::default() };
@@ -46,10 +46,7 @@ pub(in crate::kafka) async fn describe(call: &Call, request: DescribeLogDirsRequ
 
 /// Succeeds for a replica that is in the directory already, which is what a reassignment that names directories needs.
 pub(in crate::kafka) async fn alter(call: &Call, request: AlterReplicaLogDirsRequest) -> AlterReplicaLogDirsResponse {
-    let usage = async {
-        call.broker.authorizer.require(&call.context, Access::Admin).await?;
-        call.broker.describe.disk_usage(&call.context, |_, _| true).await
-    };
+    let usage = call.broker.describe.disk_usage(&call.context, Access::Admin, |_, _| true);
     let usage = usage.await.map_err(|refusal| Failure::of_cluster(refusal).code);
     let replicas = usage.iter().flat_map(|usage| usage.replica_bytes.keys());
     let replicas: BTreeSet<_> = replicas.map(|(name, partition)| (name.as_str(), partition.get() as i32)).collect();
