@@ -69,8 +69,7 @@ class Launcher:
         if not settings.measured:
             # As Kafka's authorizer below.
             env["BUSBAR_KAFKA__ENFORCE_ACLS"] = "true"
-            # librdkafka's test of compaction sets `max.compaction.lag.ms`, for which Busbar has these node settings.
-            env |= {"BUSBAR_RETENTION__ERASE_WITHIN_MS": "10000", "BUSBAR_COMPACTION__CHECK_INTERVAL_MS": "1000"}
+            env["BUSBAR_COMPACTION__CHECK_INTERVAL_MS"] = "1000"
         home = directory / "cluster"
         try:
             with DevCluster(self.busbar, home, self.base_port, settings.nodes, env) as cluster:

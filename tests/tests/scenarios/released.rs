@@ -11,7 +11,10 @@ use std::{
 
 use anyhow::{Context, ensure};
 use busbar_client::{Client, OnLoss, Record, StartAt};
-use busbar_kafka::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
+use busbar_kafka::messages::{
+    DescribeClientQuotasRequest, DescribeUserScramCredentialsRequest,
+    fetch::{FetchPartition, FetchRequest, FetchTopic},
+};
 use busbar_proto::batch::{self, RecordView};
 use busbar_tests::{
     cli::{self, Busbar},
@@ -62,23 +65,9 @@ async fn format_2_of_a_cluster_opens_whole_and_takes_new_records() -> anyhow::Re
 /// This fixture has segments and a section index. `format-2.sh` says what else it holds.
 #[tokio::test]
 async fn format_2_with_shared_groups_opens_whole_and_takes_new_records() -> anyhow::Result<()> {
-    let (dir, addresses) = (unpack("format-2.tar.xz").await?, ["127.0.0.1:27611", "127.0.0.1:27711"]);
-    let mut node = ServerNode::new(1, dir.path().join("1"), addresses.map(str::to_owned))?;
-    node.configure(&format!(
-        r#"
-        node = {{ id = 1, data_dir = {:?} }}
-        cluster = {{ name = "released" }}
-        listen = {{ address = {:?}, peer_address = {:?} }}
-        log = {{ journal_file_bytes = "16MiB", journal_files_max = 4, reserve_disk_bytes = "64MiB" }}
-        "#,
-        dir.path().join("node-1"),
-        addresses[0],
-        addresses[1],
-    ))?;
-    node.spawn()?;
-    node.ready().await?;
-
-    let client = Client::connect(addresses[0]).await?;
+    let dir = unpack("format-2.tar.xz").await?;
+    let node = start_single_node(dir.path(), 27611).await?;
+    let client = Client::connect("127.0.0.1:27611").await?;
     let relay = client.producer("events").name("relay").build().await?;
     for (partition, start, end) in [(0, 4_950, 5_000), (1, 0, 100), (2, 0, 100), (3, 0, 100), (4, 0, 0)] {
         let last = relay.last_stored(partition).await?.map(|stored| stored.offset);
@@ -95,6 +84,31 @@ async fn format_2_with_shared_groups_opens_whole_and_takes_new_records() -> anyh
     }
     ensure!(partition_state(&client, "events", 0).await?.log_start > 4_000, "deleted records have returned");
     ensure!(!node.log().contains("section index is damaged"), "{}", node.log_tail());
+    Ok(())
+}
+
+/// `level-5.sh` says what this fixture holds.
+#[tokio::test]
+async fn level_5_opens_whole_and_takes_new_records() -> anyhow::Result<()> {
+    let dir = unpack("level-5.tar.xz").await?;
+    let _node = start_single_node(dir.path(), 27612).await?;
+    let busbar = Busbar::new("127.0.0.1:27612".to_owned());
+    for line in fs::read_to_string(fixture("level-5.txt"))?.lines() {
+        let (expected, command) = line.split_once(' ').context("no command")?;
+        let printed = busbar.run(&command.split(' ').collect::<Vec<_>>()).await?.success()?.stdout;
+        ensure!(digest([printed.clone()]) == expected, "{command} prints {printed:.2000}");
+    }
+
+    let mut kafka = KafkaClient::connect("127.0.0.1:27812").await?;
+    let quotas = kafka.call(1, DescribeClientQuotasRequest::default()).await?.entries.context("no quotas")?;
+    let rates = quotas.iter().flat_map(|quota| &quota.values).map(|rate| format!("{}={}", rate.key, rate.value.0));
+    ensure!(rates.eq(["producer_byte_rate=1048576"]), "{quotas:?}");
+    let users = kafka.call(0, DescribeUserScramCredentialsRequest::default()).await?.results;
+    ensure!(users.iter().flat_map(|user| &user.credential_infos).map(|it| it.iterations).eq([8192]), "{users:?}");
+
+    let client = Client::connect("127.0.0.1:27612").await?;
+    let producer = client.producer("table").build().await?;
+    assert_eq!(producer.send(Record::new("back").key("gone").partition(4)).await?.await?.offset, 2);
     Ok(())
 }
 
@@ -117,6 +131,25 @@ async fn unpack(archive: &str) -> anyhow::Result<TempDir> {
     tar.arg("-C").arg(dir.path()).arg("-xJf").arg(fixture(archive));
     ensure!(tar.status().await?.success(), "tar can't unpack the fixture");
     Ok(dir)
+}
+
+/// Starts the node of a one-node fixture. Its peer port is 100 above `port`, and its Kafka port 200.
+async fn start_single_node(dir: &Path, port: u16) -> anyhow::Result<ServerNode> {
+    let [address, peer_address, kafka] = [0, 100, 200].map(|above| format!("127.0.0.1:{}", port + above));
+    let configuration = format!(
+        r#"
+        node = {{ id = 1, data_dir = {data:?} }}
+        cluster = {{ name = "released" }}
+        listen = {{ address = {address:?}, peer_address = {peer_address:?}, kafka_address = {kafka:?} }}
+        log = {{ journal_file_bytes = "16MiB", journal_files_max = 4, reserve_disk_bytes = "64MiB" }}
+        "#,
+        data = dir.join("node-1"),
+    );
+    let mut node = ServerNode::new(1, dir.join("1"), [address, peer_address])?;
+    node.configure(&configuration)?;
+    node.spawn()?;
+    node.ready().await?;
+    Ok(node)
 }
 
 /// The running nodes of a three-node fixture.
