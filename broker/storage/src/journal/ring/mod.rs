@@ -103,7 +103,9 @@ impl Ring {
 
     /// Undoes [`Ring::take_spare`].
     pub(crate) fn put_back(&self, spare: Spare) {
-        self.state.lock().spares.push_front(spare);
+        let mut state = self.state.lock();
+        state.next_active = None;
+        state.spares.push_front(spare);
     }
 
     /// Whether the normal lane may write to the active file.
