@@ -30,7 +30,7 @@ fn add(acls: Vec<KafkaAcl>) -> Command {
 
 fn with(native: &[&str], kafka: &[&str]) -> Catalog {
     let mut catalog = with_rules(native);
-    apply(&mut catalog, add(kafka.iter().copied().map(acl).collect())).unwrap();
+    drop(apply(&mut catalog, add(kafka.iter().copied().map(acl).collect())).unwrap());
     catalog
 }
 
@@ -96,7 +96,7 @@ fn acls_are_stored_once_and_share_ids_and_limits_with_rules() {
     assert_eq!(command.required_level(), FeatureLevel::V5);
     assert_eq!(command.encode(), [r#"{"version":1,"body":{"acl":{"add_kafka":{"acls":["#, STORED, "]}}}}"].concat());
     let mut catalog = with(&["allow a monitor"], &[text, text]);
-    apply(&mut catalog, command).unwrap();
+    drop(apply(&mut catalog, command).unwrap());
     let snapshot = String::from_utf8(catalog.encode().to_vec()).unwrap();
     assert!(snapshot.contains(&[r#""kafka":[{"id":2,"acl":"#, STORED, "}]"].concat()), "{snapshot}");
     assert_eq!(Catalog::decode(snapshot.as_bytes()).unwrap(), catalog);
@@ -106,7 +106,7 @@ fn acls_are_stored_once_and_share_ids_and_limits_with_rules() {
         let refused = apply(&mut catalog, add(vec![acl("allow b Read Topic t"), acl(invalid)]));
         assert_eq!(refused.unwrap_err().reason, Reason::InvalidArgument);
     }
-    apply(&mut catalog, remove(2)).unwrap();
+    drop(apply(&mut catalog, remove(2)).unwrap());
     assert_eq!(catalog.acls().all().len(), 1);
     let acls: Vec<KafkaAcl> = (0..RULES_MAX).map(|user| acl(&format!("allow {user} Read Topic t"))).collect();
     let refusals = acls.chunks(100).filter_map(|part| catalog.apply(add(part.to_vec())).into_result().err());
