@@ -7,6 +7,7 @@ use busbar_proto::{GroupId, NodeId, PartitionId, ProducerEpoch, ProducerId, Topi
 use proptest::{collection::vec, prelude::*, sample::Index};
 
 #[derive(Clone, Debug)]
+#[allow(clippy::large_enum_variant)] // Most steps are commands.
 enum Step {
     Command(Command),
     /// Completes one of the moves in progress.
