@@ -51,7 +51,7 @@ order() {
 
 echo "Starting a broker and three services. Those in Python and Node.js are plain HTTP servers behind busbar push."
 "$busbar" dev up -n 1 --dir "$dir/cluster" --base-port "$port" --detach --owner $$ >/dev/null
-"$busbar" topic create orders >/dev/null
+"$busbar" topic create orders --replicas 1 >/dev/null
 start stock "$stock" "$BUSBAR_SERVER"
 start billing "$python" "$here/billing.py"
 start shipping "$node" "$here/shipping.mjs"

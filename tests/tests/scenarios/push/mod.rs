@@ -45,7 +45,8 @@ impl Setup {
 
     async fn on(cluster: ProcessCluster, partitions: u32) -> anyhow::Result<Self> {
         let (client, busbar) = (cluster.client().await?, Busbar::new(cluster.servers()));
-        client.admin().create_topic("orders", TopicOptions { partitions, ..TopicOptions::default() }).await?;
+        let replicas = cluster.ids().len().try_into()?;
+        client.admin().create_topic("orders", TopicOptions { partitions, replicas, ..TopicOptions::default() }).await?;
         Ok(Self {
             cluster,
             client,
