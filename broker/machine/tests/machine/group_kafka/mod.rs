@@ -55,7 +55,8 @@ impl World {
     }
 
     fn apply(&mut self, change: Change) -> Result<Reply, KafkaError> {
-        let needs_topics = matches!(change, Change::Heartbeat(_) | Change::Commit { .. });
+        let needs_topics =
+            matches!(change, Change::Heartbeat(_) | Change::Commit { .. } | Change::CommitWithNegative { .. });
         let (before, topics) = (self.group().cloned(), needs_topics.then(|| self.topics.clone()));
         let is_view_new = topics.as_ref().is_some_and(|view| view.catalog_version != self.shard.catalog_version());
         let command = KafkaCommand { group: self.name.clone(), now_ms: NOW_MS, topics, change };
