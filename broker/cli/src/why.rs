@@ -92,7 +92,7 @@ fn details(delivery: &GroupDelivery) -> impl Iterator<Item = (&'static str, Stri
         let limit = delivery.max_deliveries.map(|limit| format!(" of {limit}")).unwrap_or_default();
         match delivery.uncounted_attempts {
             0 => format!("{attempts}{limit}"),
-            more => format!("{attempts}{limit}, and {more} while the breaker was open"),
+            more => format!("{attempts}{limit}, and {more} that did not count"),
         }
     });
     let wait = delivery.wait.map(|wait| match wait.as_secs() {

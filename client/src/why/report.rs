@@ -70,7 +70,7 @@ pub struct GroupDelivery {
     /// The deliveries that count towards the limit, including one in flight. A group forgets them once the record is
     /// acknowledged.
     pub attempts: Option<u32>,
-    /// Failed deliveries that did not count, because the breaker was open.
+    /// Failed deliveries that did not count, such as those under an open breaker.
     pub uncounted_attempts: u32,
     /// The owner's limit on deliveries, if it answered and has one.
     pub max_deliveries: Option<u32>,
