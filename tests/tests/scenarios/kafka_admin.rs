@@ -307,14 +307,8 @@ async fn configs_are_applied_refused_or_reported_as_ignored() -> anyhow::Result<
     cluster.finish().await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn below_level_5_acls_become_rules_that_allow_no_more_than_was_asked() -> anyhow::Result<()> {
-    let [any, all, read, write, create, describe] = [1, 2, 3, 4, 5, 8];
-    let [deny, allow] = [2, 3];
-    let cluster = ProcessCluster::start_kafka(1, &[("cluster.feature_level_max", "4")]).await?;
-    busbar_tests::secure::create_user(&cluster.client().await?, "ready", &[Permission::Monitor]).await?;
-    let mut kafka = connect(&cluster, 1).await?;
-    let acl = |name: &str, operation, permission_type| AclCreation {
+fn acl(name: &str, operation: i8, permission_type: i8) -> AclCreation {
+    AclCreation {
         resource_type: TOPIC,
         resource_name: name.trim_end_matches('*').into(),
         resource_pattern_type: if name.ends_with('*') { 4 } else { 3 },
@@ -322,7 +316,16 @@ async fn below_level_5_acls_become_rules_that_allow_no_more_than_was_asked() -> 
         host: "*".into(),
         operation,
         permission_type,
-    };
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn below_level_5_acls_become_rules_that_allow_no_more_than_was_asked() -> anyhow::Result<()> {
+    let [any, all, read, write, create, describe] = [1, 2, 3, 4, 5, 8];
+    let [deny, allow] = [2, 3];
+    let cluster = ProcessCluster::start_kafka(1, &[("cluster.feature_level_max", "4")]).await?;
+    busbar_tests::secure::create_user(&cluster.client().await?, "ready", &[Permission::Monitor]).await?;
+    let mut kafka = connect(&cluster, 1).await?;
     let (creations, accepted): (Vec<_>, Vec<_>) = [
         (acl("orders*", write, allow), true),
         (acl("orders*", describe, allow), true),
