@@ -135,7 +135,7 @@ def mirror_maker(source: str, target: str, scratch: Path) -> contextlib.Abstract
         text, count = re.subn(rf"(?<={name}.bootstrap.servers = ).*", bootstrap, text)
         expect(count, 1)
     properties = scratch / "mirror.properties"
-    properties.write_text(text + "target.plugin.discovery = service_load\n")
+    properties.write_text(text)
     return java_service("connect-mirror-maker", [properties, "--clusters", "target"], scratch)
 
 
