@@ -411,7 +411,7 @@ impl Writer {
         let Some(mut spare) = self.core.ring.take_spare(urgent) else { return Ok(false) };
         let needed = FileHeader::data_start(self.written.size()) + size + size_of(0);
         if needed > spare.bytes && !enlarge(&self.core, &mut spare, needed)? {
-            self.core.ring.put_back(spare);
+            self.core.ring.put_back(spare, urgent);
             return Ok(false);
         }
         if self.out.active.is_some() {

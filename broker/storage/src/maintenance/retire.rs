@@ -157,6 +157,9 @@ impl Retirer {
             if awaited.is_empty() {
                 return Ok(());
             }
+            if self.core.ring.take_lack_of_space(false) {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
             if self.core.ring.is_waiting() {
                 add_file(&self.core)?;
             }
@@ -380,6 +383,9 @@ impl Retirer {
                     Err(RecvTimeoutError::Disconnected) => return Err(gone()),
                     Err(RecvTimeoutError::Timeout) => {}
                 },
+            }
+            if self.core.ring.take_lack_of_space(true) {
+                return Err(io::ErrorKind::StorageFull.into());
             }
             if self.core.ring.is_urgent_lane_waiting() {
                 add_file(&self.core)?;

@@ -101,11 +101,17 @@ impl Ring {
         None
     }
 
-    /// Undoes [`Ring::take_spare`].
-    pub(crate) fn put_back(&self, spare: Spare) {
+    /// Undoes [`Ring::take_spare`], if the disk has no space to enlarge the spare.
+    pub(crate) fn put_back(&self, spare: Spare, urgent: bool) {
         let mut state = self.state.lock();
         state.next_active = None;
         state.spares.push_front(spare);
+        state.lacks_space[usize::from(urgent)] = true;
+    }
+
+    /// Whether this lane has put a spare back since the last call. Maintenance must not wait for it then.
+    pub(crate) fn take_lack_of_space(&self, urgent: bool) -> bool {
+        std::mem::take(&mut self.state.lock().lacks_space[usize::from(urgent)])
     }
 
     /// Whether the normal lane may write to the active file.

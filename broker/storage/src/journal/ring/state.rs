@@ -37,6 +37,8 @@ pub(super) struct State {
     pub(super) waiting: bool,
     /// The urgent lane is waiting, so an extra file is needed.
     pub(super) urgent_lane_waiting: bool,
+    /// The normal or the urgent lane could not enlarge a file.
+    pub(super) lacks_space: [bool; 2],
     /// The writer must roll although the active file is not full.
     pub(super) is_roll_requested: bool,
     /// The maintenance thread must exit.
