@@ -25,6 +25,9 @@ use crate::{
 /// The heartbeat interval of a member that waits for a partition, which nobody reads until its next heartbeat. It is no
 /// shorter, because librdkafka also takes the interval as the timeout of a heartbeat.
 const WAITING_INTERVAL: Duration = Duration::from_secs(2);
+/// Delays the response to a new subscription. librdkafka 2.16 never joins again if it unsubscribes with a revocation
+/// pending, so that should not arrive between two calls that follow each other.
+const SUBSCRIPTION_DELAY: Duration = Duration::from_millis(100);
 
 pub struct Answered {
     pub member_id: String,
@@ -64,12 +67,17 @@ pub async fn heartbeat(
             group.answer(&heartbeat)
         }
     })?;
+    let resubscribes = answer.is_none() && heartbeat.epoch > Heartbeat::JOIN && heartbeat.topics.is_some();
     let reply = match answer {
         Some(reply) => reply,
         None => propose(&led, &heartbeat).await?,
     };
     led.touch(&member_id);
-    Ok(Answered { member_id, reply, interval: interval(&led, &heartbeat.identity) })
+    let interval = interval(&led, &heartbeat.identity);
+    if resubscribes {
+        tokio::time::sleep(SUBSCRIPTION_DELAY.min(interval / 10)).await;
+    }
+    Ok(Answered { member_id, reply, interval })
 }
 
 fn interval(led: &LedGroup<'_>, member: &Identity) -> Duration {
