@@ -130,7 +130,7 @@ impl Ring {
     pub(crate) fn should_roll_early(&self) -> bool {
         let state = self.state.lock();
         let is_unfilled = state.active.as_ref().is_some_and(|file| !file.is_filled());
-        let is_faster = is_unfilled && state.fill_rate.is_quiet() && state.spares.iter().any(Spare::is_filled);
+        let is_faster = is_unfilled && state.fill_rate.is_quiet() && state.offers_filled();
         (is_faster || state.is_roll_requested) && state.spares.len() > 1
     }
 

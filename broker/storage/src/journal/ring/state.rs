@@ -95,11 +95,19 @@ impl State {
         self.spares.iter().position(|spare| !spare.is_filled() && may_go(spare))
     }
 
-    /// Takes a spare. The largest one is kept until last, because all entries of a large file may need relocation.
+    /// The largest spare is kept until last, because all entries of a large file may need relocation.
+    fn is_kept(&self, spare: &Spare) -> bool {
+        self.spares.iter().filter(|other| other.bytes >= spare.bytes).count() == 1
+    }
+
+    /// Whether the normal lane can get a zero-filled spare.
+    pub(super) fn offers_filled(&self) -> bool {
+        self.spares.iter().any(|spare| spare.is_filled() && !self.is_kept(spare))
+    }
+
+    /// Takes a spare.
     pub(super) fn take(&mut self, may_be_last: bool) -> Option<Spare> {
-        let largest = self.spares.iter().map(|spare| spare.bytes).max()?;
-        let is_only = self.spares.iter().filter(|spare| spare.bytes == largest).count() == 1;
-        let stays = |spare: &Spare| !may_be_last && is_only && spare.bytes == largest;
+        let stays = |spare: &Spare| !may_be_last && self.is_kept(spare);
         // Zero-filled files are saved for quiet periods, when sync latency matters.
         let worth = |spare: &Spare| match self.fill_rate.is_quiet() {
             true => (u64::from(spare.is_filled()), true),

@@ -199,3 +199,17 @@ fn a_file_is_listed_while_the_writer_rolls_to_it() {
     ring.rolled(next);
     assert_eq!(ring.slots(), [(0, Role::Sealed), (1, Role::Active)]);
 }
+
+/// Otherwise each new spare would go to an early roll, and none to the large entry that waits for it.
+#[test]
+fn the_spare_that_is_kept_causes_no_early_roll() {
+    let file = SimVfs::new().open(Path::new("/file"), Open::Fresh).unwrap();
+    let spare = |bytes, filled_to| Spare { slot: 0, bytes, file: Arc::clone(&file), filled_to };
+    for (filled_bytes, rolls) in [(100, true), (500, false)] {
+        let ring = Ring::new(VecDeque::new(), [spare(100, 0), spare(filled_bytes, filled_bytes)].into(), 2);
+        let active = journal_file(&file, 1, 1, 100);
+        active.filled_to.store(0, Ordering::Relaxed);
+        ring.set_active(active, 0);
+        assert_eq!(ring.should_roll_early(), rolls);
+    }
+}
