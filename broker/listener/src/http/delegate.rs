@@ -259,13 +259,7 @@ impl HttpCaller {
         let mut sender = self.sender(route).await.map_err(|error| failed(Reason::NoLeader, &error))?;
         let exchange = async {
             let (head, body) = sender.send_request(request).await?.into_parts();
-            let body = Body::new(body);
-            let body = match body.size_hint().lower() <= BUFFERED_BYTES_MAX as u64 {
-                true => to_bytes(body, BUFFERED_BYTES_MAX).await?.into(),
-                // The head has the length, so the client notices if the body ends early.
-                false => Body::from_stream(body.into_data_stream().take_until(tokio::time::sleep(FORWARD_TIMEOUT))),
-            };
-            Ok::<_, axum::BoxError>(Response::from_parts(head, body))
+            Ok::<_, axum::BoxError>(Response::from_parts(head, pass_on(Body::new(body)).await?))
         };
         let response = tokio::time::timeout(FORWARD_TIMEOUT, exchange).await.unwrap_or_else(|late| Err(late.into()));
         let response = response.map_err(|error| failed(Reason::OutcomeUnknown, &error))?;
@@ -313,3 +307,24 @@ impl AsyncRead for Counted {
 }
 
 forward_writes!(Counted);
+
+/// Buffers a small response. One without a length has a large record.
+async fn pass_on(body: Body) -> Result<Body, axum::Error> {
+    if body.size_hint().upper().is_some_and(|bytes| bytes <= BUFFERED_BYTES_MAX as u64) {
+        return Ok(to_bytes(body, BUFFERED_BYTES_MAX).await?.into());
+    }
+    // If the body ends early, the client notices that by its length or its incomplete JSON.
+    Ok(Body::from_stream(body.into_data_stream().take_until(tokio::time::sleep(FORWARD_TIMEOUT))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_large_response_without_a_length_is_passed_on() {
+        let pieces = [(); 3].map(|()| Ok::<_, std::io::Error>(vec![0_u8; BUFFERED_BYTES_MAX]));
+        let body = pass_on(Body::from_stream(futures::stream::iter(pieces))).await.unwrap();
+        assert_eq!(to_bytes(body, usize::MAX).await.unwrap().len(), 3 * BUFFERED_BYTES_MAX);
+    }
+}

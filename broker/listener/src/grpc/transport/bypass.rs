@@ -27,7 +27,8 @@ pub(super) struct Bypass(Mutex<VecDeque<Bytes>>);
 impl Bypass {
     /// Returns an ordinary response at once, and `None` when the body has taken a large one.
     pub(super) async fn divert(&self, mut response: SubscribeResponse) -> Option<SubscribeResponse> {
-        let is_large = |event: &mut Event| matches!(event, Event::Batches(event) if event.batches.len() > ORDINARY_BATCH_BYTES_MAX as usize);
+        let ordinary = ORDINARY_BATCH_BYTES_MAX as usize;
+        let is_large = |event: &mut Event| matches!(event, Event::Batches(it) if it.batches.len() > ordinary);
         let Some(Event::Batches(mut event)) = response.event.take_if(is_large) else { return Some(response) };
         let batches = std::mem::take(&mut event.batches);
         let inner = open_field(event.encode_to_vec(), BATCHES, batches.len());
