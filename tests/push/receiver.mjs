@@ -23,7 +23,7 @@ createServer((request, response) => {
   request.on("data", (chunk) => (body += chunk));
   request.on("end", () => {
     const status = outage || Number(headers["busbar-header-status"] ?? 204);
-    appendFileSync(log, `${JSON.stringify({ url, status, body, ...headers })}\n`);
+    appendFileSync(log, `${JSON.stringify({ status, url, body, ...headers })}\n`);
     const respond = () => response.writeHead(status, { location: "/elsewhere" }).end();
     if (headers["busbar-header-hold"]) held.push(respond);
     else if (headers["busbar-header-endless"]) response.write("a".repeat(Number(headers["busbar-header-endless"])));

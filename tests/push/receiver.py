@@ -27,7 +27,7 @@ class Receiver(BaseHTTPRequestHandler):
         status = 200 if self.headers.get_all("authorization") == ["Bearer current"] else 401
         line = {"status": status, "event": event.get_attributes(), "data": event.get_data(), **headers}
         with open(log, "a") as file:
-            file.write(json.dumps(line, default=str) + "\n")
+            file.write(json.dumps(line, default=str, separators=(",", ":")) + "\n")
         self.send_response_only(status)
         self.send_header("content-length", "0")
         self.end_headers()
@@ -41,6 +41,7 @@ producer.produce(
     headers={"traceparent": traceparent, "region": "eu", "Authorization": "Bearer forged", "Host": "a\r\nb: c"},
 )
 assert producer.flush(60) == 0
+del producer
 
 tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 tls.load_cert_chain(certificate, key)

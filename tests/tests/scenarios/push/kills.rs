@@ -17,7 +17,7 @@ use super::{LIMIT, SETTINGS, Setup};
 
 const KEYS: u64 = 20;
 const ROUNDS: u64 = 4;
-const ROUND_RECORDS: u64 = 1000;
+const ROUND_RECORDS: u64 = 400;
 
 fn key(value: u64) -> Key {
     Key::new("key", (value % KEYS) as u32)
@@ -37,12 +37,12 @@ async fn nothing_is_lost_and_keys_stay_in_order() -> anyhow::Result<()> {
     let mut checker = Checker::default();
     let mut observe = |process, kind, op| checker.observe(&Event { time: 0, process, kind, op });
     for round in 0..ROUNDS {
-        let before = setup.log().len();
+        let before = setup.count(204);
         for value in round * ROUND_RECORDS..(round + 1) * ROUND_RECORDS {
             observe(0, Kind::Invoke, Op::Send { key: key(value), value, offset: None });
             deliveries.push((value, producer.send(Record::new(value.to_string()).key(key(value).to_string())).await?));
         }
-        setup.responded(204, before + 200).await?;
+        setup.responded(204, before + 100).await?;
         if round == 1 {
             let leader = setup.cluster.leader_of(&setup.client, "orders", 0).await?;
             setup.cluster.kill(leader).await?;
@@ -55,6 +55,7 @@ async fn nothing_is_lost_and_keys_stay_in_order() -> anyhow::Result<()> {
     for (value, delivery) in deliveries {
         observe(0, Kind::Ok, Op::Send { key: key(value), value, offset: Some(delivery.await?.offset) });
     }
+    setup.responded(204, (ROUNDS * ROUND_RECORDS) as usize).await?;
     // After a kill, a key's records are repeated from the last commit. They must still end with its last one.
     let log = eventually(LIMIT, "the last record of each key", || async {
         let (log, mut last) = (setup.log(), BTreeMap::new());

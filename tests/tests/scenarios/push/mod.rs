@@ -106,12 +106,19 @@ impl Setup {
         log.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
     }
 
+    /// How many have had this status. It parses nothing, because tests poll it.
+    fn count(&self, status: u16) -> usize {
+        let (log, start) =
+            (std::fs::read_to_string(self.file("log")).unwrap_or_default(), format!(r#"{{"status":{status},"#));
+        log.split_inclusive('\n').filter(|line| line.starts_with(&start) && line.ends_with('\n')).count()
+    }
+
     /// Waits until at least `count` requests have had this status.
     async fn responded(&self, status: u16, count: usize) -> anyhow::Result<Vec<Value>> {
         eventually(LIMIT, &format!("{count} times {status}"), || async {
-            let found: Vec<_> = self.log().into_iter().filter(|request| request["status"] == status).collect();
-            ensure!(found.len() >= count, "{} so far", found.len());
-            Ok(found)
+            let found = self.count(status);
+            ensure!(found >= count, "{found} so far");
+            Ok(self.log().into_iter().filter(|request| request["status"] == status).collect())
         })
         .await
     }
