@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::World;
 use crate::{
-    env::{Clock as _, SystemClock},
+    env::{Clock as _, StateStore as _, SystemClock},
     partition::{Replica, compactor::CompactionOptions},
 };
 
@@ -132,6 +132,30 @@ async fn a_shared_partition_counts_only_the_bytes_that_compaction_has_left() {
         assert_eq!(world.replica.size_bytes().await, 2 * record_bytes, "round {round}");
         assert_eq!(world.replica.log().start_by_size(2 * record_bytes).await, None);
         assert_eq!(world.replica.log().start_by_size(record_bytes).await, Some(Offset::new(10 * round)));
+    }
+    world.stop().await;
+}
+
+/// Each manifest that stays has cost the refresh a synced write.
+#[tokio::test]
+async fn a_refresh_merges_the_manifests_of_a_slow_log() {
+    let mut world = start(2).await;
+    let key = |kind: &[u8]| [b"ix".as_slice(), &7_u64.to_be_bytes(), kind].concat();
+    let manifests = |world: &World| world.state.scan(key(b"m")..=key(b"n")).unwrap().len();
+    for keys in ["a", "b", "c", "d", "e", "f"] {
+        store(&world, &[keys]).await;
+        settle(&world, &OPTIONS).await;
+    }
+    assert_eq!(manifests(&world), 6);
+    let record_bytes = world.replica.size_bytes().await / 6;
+    store(&world, &["e", "x"]).await;
+    settle(&world, &OPTIONS).await;
+    assert_eq!(manifests(&world), 2, "the oldest and the newest");
+    for _ in 0..2 {
+        assert_eq!(offsets_of(&world.replica).await, [0, 1, 2, 3, 5, 6]);
+        assert_eq!(world.replica.size_bytes().await, 6 * record_bytes);
+        assert_eq!(world.replica.log().start_by_size(4 * record_bytes).await, Some(Offset::new(2)));
+        world.restart().await;
     }
     world.stop().await;
 }

@@ -12,7 +12,7 @@ use super::{Progress, SectionIndex, applied_end, refresh::Refresh};
 use crate::raft::adapter::convert;
 
 /// The tail is stored when it has this many locations, which bounds its memory.
-const TAIL_LOCATIONS: usize = 16 << 10;
+pub(super) const TAIL_LOCATIONS: usize = 16 << 10;
 /// It is also stored after this many bytes of sections or half a segment, and after this time. That bounds what a
 /// restart reads.
 const TAIL_BYTES: u64 = 64 << 20;

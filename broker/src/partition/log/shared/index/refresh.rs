@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 
 use super::{
     SectionIndex,
-    builder::{Failure, READ_BYTES, locations_in},
+    builder::{Failure, READ_BYTES, TAIL_LOCATIONS, locations_in},
     tail::Unstored,
 };
 
@@ -32,10 +32,11 @@ impl Refresh {
         Self { end: LogIndex::new(u64::MAX), _done: done }
     }
 
-    /// Updates the blocks of one manifest. Returns `None` after the last.
+    /// Updates the blocks between two manifests in one write, which deletes the manifests between them.
+    /// Returns `None` after the last.
     pub(super) async fn step(self, index: &SectionIndex) -> Result<Option<Self>, Failure> {
         let Some(newer) = index.rows.manifest_below(self.end).await? else { return Ok(None) };
-        let (end, mut older) = (newer.at.index, index.rows.manifest_below(newer.at.index).await?);
+        let (end, mut older) = (newer.at.index, step_start(index, &newer).await?);
         let first = older.as_ref().map_or(0, |older| older.at.index.next().get());
         let current = read_locations(index, first..end.next().get()).await?;
         let (mut changed, mut is_recounted) = (Vec::new(), false);
@@ -58,11 +59,34 @@ impl Refresh {
         }
         if is_recounted || !changed.is_empty() {
             let manifest: Manifest = older.unwrap_or(newer);
-            index.rows.append(Unstored { manifest, blocks: changed }).await?;
+            index.rows.replace(Unstored { manifest, blocks: changed }, first..end.get()).await?;
             index.tail.write().note_recounted();
         }
         Ok(Some(Self { end, ..self }))
     }
+}
+
+/// The oldest manifest within [`TAIL_LOCATIONS`] of `newer`, or else the one before it. A slow log has a manifest for
+/// every few sections, and each step costs a sync.
+async fn step_start(index: &SectionIndex, newer: &Manifest) -> Result<Option<Manifest>, Failure> {
+    let Some(mut start) = index.rows.manifest_below(newer.at.index).await? else { return Ok(None) };
+    while let Some(older) = index.rows.manifest_below(start.at.index).await? {
+        if most_locations_between(&older, newer) > TAIL_LOCATIONS as u64 {
+            break;
+        }
+        start = older;
+    }
+    Ok(Some(start))
+}
+
+/// A partition has at most one location for each entry, and for each record.
+fn most_locations_between(older: &Manifest, newer: &Manifest) -> u64 {
+    let entries = newer.at.index.get().saturating_sub(older.at.index.get());
+    let locations = newer.ends.iter().map(|(partition, end)| {
+        let first = older.ends.iter().find(|(it, _)| it == partition).map_or(0, |(_, it)| it.next_offset.get());
+        entries.min(end.next_offset.get().saturating_sub(first))
+    });
+    locations.sum()
 }
 
 /// Where the sections of these entries are now. It leaves out purged and damaged entries.

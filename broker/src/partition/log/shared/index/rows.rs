@@ -69,7 +69,13 @@ impl Rows {
         Ok(row.and_then(|row| Manifest::decode(&row).ok()))
     }
 
-    pub(super) async fn append(&self, Unstored { manifest, blocks }: Unstored) -> Result<(), StateError> {
+    pub(super) async fn append(&self, unstored: Unstored) -> Result<(), StateError> {
+        self.replace(unstored, 0..0).await
+    }
+
+    /// Stores the rows, and deletes the manifests at the `outdated` entries in the same write.
+    pub(super) async fn replace(&self, unstored: Unstored, outdated: Range<u64>) -> Result<(), StateError> {
+        let Unstored { manifest, blocks } = unstored;
         let mut puts = vec![(self.manifest_key(manifest.at.index.get()), manifest.encode())];
         for (partition, locations) in &blocks {
             for block in locations.chunks(BLOCK_LOCATIONS) {
@@ -77,7 +83,8 @@ impl Rows {
                 puts.push((self.block_key(*partition, end.get()), Location::encode_block(block)));
             }
         }
-        self.write(puts, Vec::new()).await
+        let deletes = (!outdated.is_empty()).then(|| self.manifest_keys(outdated.start..=outdated.end - 1));
+        self.write(puts, deletes.into_iter().collect()).await
     }
 
     /// Deletes what was written after `kept`, or everything.
