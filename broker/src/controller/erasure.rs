@@ -5,7 +5,8 @@
 //! Shared groups are rewritten without the records below their partitions' log starts.
 //! A run is local to this node and wakes no hibernating partition.
 //!
-//! A group whose records have waited for their topic's maximum compaction lag gets an extra run.
+//! A group whose records have waited for their topic's maximum compaction lag gets an extra run, which leaves the
+//! saved torn tails alone.
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
@@ -51,7 +52,7 @@ impl ErasureController {
             let is_full = began >= full_run_at;
             let sets = if is_full { self.node.replicas.sets() } else { overdue_sets(&self.node).await };
             if (is_full || !sets.is_empty())
-                && let Err(error) = self.erase(sets).await
+                && let Err(error) = self.erase(sets, is_full).await
             {
                 tracing::warn!(%error, "some deleted records stay on the disk until the next erasure");
             }
@@ -62,7 +63,7 @@ impl ErasureController {
         }
     }
 
-    async fn erase(&mut self, sets: Vec<Arc<PartitionSet>>) -> io::Result<()> {
+    async fn erase(&mut self, sets: Vec<Arc<PartitionSet>>, is_full: bool) -> io::Result<()> {
         let purged = purge_all(&sets).await;
         // Erasing the journal then moves the entries that set these log starts into segments, which makes them safe.
         for set in &sets {
@@ -70,6 +71,7 @@ impl ErasureController {
         }
         let journal = tokio::time::timeout(JOURNAL_TIMEOUT, self.eraser.erase_journal()).await;
         let journal = journal.unwrap_or_else(|_| Err(io::Error::other("the journal is too busy, or the disk is full")));
+        let torn_tails = if is_full { self.eraser.erase_torn_tails().await } else { Ok(()) };
         let mut groups = BTreeMap::new();
         for set in &sets {
             groups.insert(set.group().log().id(), removal(set).await);
@@ -83,7 +85,7 @@ impl ErasureController {
             }
         }
         self.sealed.notify_one();
-        purged.and(journal).and(segments)
+        purged.and(journal).and(torn_tails).and(segments)
     }
 }
 

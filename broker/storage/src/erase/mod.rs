@@ -111,6 +111,15 @@ impl Eraser {
             self.run_job(Job::EraseJournal).await?;
             self.journal_erased_at = state;
         }
+        Ok(())
+    }
+
+    /// Deletes the saved torn tails that the previous call saw. An operator has the time between two calls to inspect
+    /// them. Cancel safe.
+    ///
+    /// # Errors
+    /// A file can't be listed or deleted.
+    pub async fn erase_torn_tails(&mut self) -> io::Result<()> {
         let seen = self.torn_tails.clone();
         self.torn_tails = self.run_blocking(move |core| remove_torn_tails(core, &seen)).await?;
         Ok(())
@@ -138,7 +147,7 @@ impl Eraser {
         for (file, shares) in files {
             result = result.and(self.erase_promoted(file, shares, groups).await);
         }
-        self.erased_below.retain(|id, _| groups.contains_key(id));
+        self.erased_below.retain(|id, _| self.core.groups.read().contains_key(id));
         for log in &logs {
             result = result.and(self.erase_purged(log).await);
         }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::basic::{entry, open, read_all};
 use super::promote::{append, at_power_losses, promoted, want};
 use super::repair::driven;
-use crate::sim::SimVfs;
+use crate::sim::{Loss, SimVfs};
 use crate::*;
 
 const QUIET: GroupId = GroupId(7);
@@ -71,6 +71,44 @@ fn a_second_run_without_changes_writes_nothing() {
     vfs.record();
     erase(&engine, &mut eraser, Removal::Purges);
     assert_eq!(vfs.trace_len(), 0);
+}
+
+#[test]
+fn a_run_for_other_groups_does_not_make_the_next_repeat_its_work() {
+    let vfs = SimVfs::new();
+    let (engine, _) = open(&vfs);
+    let (log, mut eraser) = (store(&engine, 1..=3), Eraser::new(&engine));
+    for purged in [1, 2] {
+        log.purge(Position { term: 1, index: purged });
+        engine.drive();
+        erase(&engine, &mut eraser, Removal::Purges);
+    }
+    driven(&engine, eraser.erase_segments(&BTreeMap::from([(BUSY, Removal::Rewrites)]))).unwrap();
+    vfs.count_reads();
+    erase(&engine, &mut eraser, Removal::Purges);
+    assert_eq!(vfs.bytes_read(), 0);
+}
+
+#[test]
+fn a_saved_torn_tail_outlasts_erasures_of_the_journal() {
+    let vfs = SimVfs::new();
+    vfs.record();
+    let (engine, _) = open(&vfs);
+    let log = engine.group(QUIET).unwrap();
+    log.append(vec![entry(1, 1, 100)], Box::new(|_| ())).unwrap();
+    engine.drive();
+    let before = vfs.trace_len();
+    log.append(vec![entry(2, 1, 100)], Box::new(|_| ())).unwrap();
+    engine.drive();
+    let torn = vfs.crashed_at(before + 1, Loss::TornLast(120));
+    let (engine, report) = open(&torn);
+    let (saved, mut eraser) = (report.torn.unwrap().saved_as.unwrap(), Eraser::new(&engine));
+    for _ in 0..2 {
+        erase(&engine, &mut eraser, Removal::Rewrites);
+        assert!(torn.content(&saved).is_some());
+        driven(&engine, eraser.erase_torn_tails()).unwrap();
+    }
+    assert!(torn.content(&saved).is_none());
 }
 
 #[test]
