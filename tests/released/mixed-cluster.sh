@@ -68,7 +68,7 @@ for n in 1 2; do
 done
 refused 2 topic set t --partitions 3 --server "$(address 1)"
 refused 2 cluster undrain 3 --server "$(address 1)"
-refused 5 topic create table --partitions 4 --raft-groups 2 --cleanup compact --server "$(address 1)"
+refused 5 topic config t --set message.timestamp.type=LogAppendTime --server "$(address 1)"
 stop 3
 refused 2 topic set t --partitions 3 --server "$(address 1)"
 
@@ -95,7 +95,7 @@ done
 stop 3
 start "$new" 3 --node.rack rack3
 eventually "$new" topic set t --partitions 3
-eventually "$new" topic create table --partitions 4 --raft-groups 2 --cleanup compact
+eventually "$new" topic config t --set message.timestamp.type=LogAppendTime
 [ "$("$old" sub t --partition 0 -n 2 | xargs)" = "before during" ] || fail "the records are not whole"
 
 level=$("$new" cluster status -o json | sed -n 's/.*"feature_level": *\([0-9]*\).*/\1/p')
