@@ -13,10 +13,10 @@ pub const TOPICS_MAX: usize = 10_000;
 pub const REPLICAS_MAX: u32 = 7;
 /// Default for a topic's maximum batch size on the wire, header included.
 pub const BATCH_BYTES_DEFAULT: u32 = 1 << 20;
-/// Upper bound on a topic's maximum batch size.
-pub const BATCH_BYTES_MAX: u32 = 64 << 20;
+/// Upper bound on a topic's maximum batch size, from feature level 5.
+pub const LARGE_BATCH_BYTES_MAX: u32 = 64 << 20;
 /// That bound below feature level 5. Budgets are sized for such batches, and let a larger one pass alone.
-pub const ORDINARY_BATCH_BYTES_MAX: u32 = 8 << 20;
+pub const BATCH_BYTES_MAX: u32 = 8 << 20;
 /// Target size of a Raft entry that the sequencer builds. A single batch may exceed it.
 pub const ENTRY_BYTES_TARGET: usize = 1 << 20;
 /// Records in one batch.
@@ -94,8 +94,8 @@ const _: () = assert!(GROUP_PARTITIONS_MAX < REQUEST_ELEMENTS_MAX);
 const _: () = assert!(COMMIT_BYTES_MAX < ENTRY_BYTES_MAX);
 const _: () = assert!(COMMIT_STATE_BYTES_MAX < COMMIT_BYTES_MAX);
 const _: () = assert!(SHARD_BYTES_MAX + (1 << 20) < MESSAGE_BYTES_MAX);
-const _: () = assert!(BATCH_BYTES_DEFAULT <= BATCH_BYTES_MAX);
-const _: () = assert!(BATCH_BYTES_MAX as usize <= RECORDS_BYTES_MAX);
-const _: () = assert!(ORDINARY_BATCH_BYTES_MAX as usize + ENTRY_BYTES_TARGET < ENTRY_BYTES_MAX);
-const _: () = assert!(BATCH_BYTES_MAX as usize + ENTRY_BYTES_MAX < BATCH_MESSAGE_BYTES_MAX);
+const _: () = assert!(BATCH_BYTES_DEFAULT <= LARGE_BATCH_BYTES_MAX);
+const _: () = assert!(LARGE_BATCH_BYTES_MAX as usize <= RECORDS_BYTES_MAX);
+const _: () = assert!(BATCH_BYTES_MAX as usize + ENTRY_BYTES_TARGET < ENTRY_BYTES_MAX);
+const _: () = assert!(LARGE_BATCH_BYTES_MAX as usize + ENTRY_BYTES_MAX < BATCH_MESSAGE_BYTES_MAX);
 const _: () = assert!(ENTRY_BYTES_MAX + (64 << 10) < MESSAGE_BYTES_MAX);

@@ -12,7 +12,7 @@ use serde::Serialize;
 use super::{credentials::Credentials, payload::HEADER_BYTES};
 
 /// The upper bound of `--size`: the largest batch that a topic can be configured to accept.
-pub(crate) const SIZE_MAX: i64 = busbar_proto::limits::ORDINARY_BATCH_BYTES_MAX as i64;
+pub(crate) const SIZE_MAX: i64 = busbar_proto::limits::BATCH_BYTES_MAX as i64;
 pub(crate) const PARTITIONS_MAX: i64 = busbar_proto::limits::PARTITIONS_PER_TOPIC_MAX as i64;
 pub(crate) const REPLICAS_MAX: i64 = busbar_proto::limits::REPLICAS_MAX as i64;
 /// The default addresses of `busbar dev up`.

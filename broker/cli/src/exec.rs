@@ -23,7 +23,7 @@ use tokio::{
 };
 
 /// The most stdout that is captured. No record can be larger.
-const STDOUT_BYTES_MAX: u64 = limits::BATCH_BYTES_MAX as u64;
+const STDOUT_BYTES_MAX: u64 = limits::LARGE_BATCH_BYTES_MAX as u64;
 /// Longer values are left out of the environment, because the system refuses to start a command with very long ones.
 const VARIABLE_BYTES_MAX: usize = 32 << 10;
 /// The limit for all variables together.

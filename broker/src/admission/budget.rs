@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use busbar_proto::{LogIndex, Reason, Refusal, backoff::Backoff, limits::ORDINARY_BATCH_BYTES_MAX};
+use busbar_proto::{LogIndex, Reason, Refusal, backoff::Backoff, limits::BATCH_BYTES_MAX};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError, watch};
 
@@ -98,7 +98,7 @@ impl ByteBudget {
         applied: impl FnOnce() -> watch::Receiver<AppliedState>,
     ) -> Result<OwnedSemaphorePermit, Refusal> {
         let permit = self.acquire(bytes.min(self.bytes), blocks_other_partitions, applied).await?;
-        self.is_last_large.store(bytes > ORDINARY_BATCH_BYTES_MAX, Relaxed);
+        self.is_last_large.store(bytes > BATCH_BYTES_MAX, Relaxed);
         Ok(permit)
     }
 

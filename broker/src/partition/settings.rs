@@ -26,10 +26,7 @@ impl Settings {
     /// The settings of a replica that is opened at `now`. If they `were_changed` at any time, the change may be recent
     /// and the previous batch limit may have had any value.
     pub(super) fn new(config: TopicConfig, were_changed: bool, now: Instant) -> Self {
-        Self {
-            config,
-            previous_batch_bytes: were_changed.then_some((limits::ORDINARY_BATCH_BYTES_MAX, now + GRACE_PERIOD)),
-        }
+        Self { config, previous_batch_bytes: were_changed.then_some((limits::BATCH_BYTES_MAX, now + GRACE_PERIOD)) }
     }
 
     pub(super) fn config(&self) -> TopicConfig {
@@ -94,7 +91,7 @@ mod tests {
         let begin = SystemClock.now();
         let config = TopicConfig { max_batch_bytes: 4_000, ..TopicConfig::default() };
         let settings = Settings::new(config, true, begin);
-        assert_eq!(settings.batch_bytes_max(|| begin), limits::ORDINARY_BATCH_BYTES_MAX);
+        assert_eq!(settings.batch_bytes_max(|| begin), limits::BATCH_BYTES_MAX);
         assert_eq!(settings.batch_bytes_max(|| begin + GRACE_PERIOD), 4_000);
     }
 }

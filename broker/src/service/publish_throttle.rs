@@ -287,7 +287,7 @@ impl StreamLimits {
             return Some(Ok(Receipt(payment.take())));
         }
         // The partition responds to these without storing anything.
-        let is_corrupt = is_new && batch.verify(limits::BATCH_BYTES_MAX as usize).is_err();
+        let is_corrupt = is_new && batch.verify(limits::LARGE_BATCH_BYTES_MAX as usize).is_err();
         (is_corrupt || !self.would_store(publish, &header)).then(|| Ok(Receipt::default()))
     }
 

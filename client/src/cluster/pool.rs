@@ -47,7 +47,7 @@ const METADATA_KEEP_ALIVE: KeepAlive =
 /// calls wait for one to finish, which a stream never does.
 const STREAMS_MAX: usize = 64;
 
-const _: () = assert!(STREAM_WINDOW_BYTES as usize >= limits::ORDINARY_BATCH_BYTES_MAX as usize);
+const _: () = assert!(STREAM_WINDOW_BYTES as usize >= limits::BATCH_BYTES_MAX as usize);
 const _: () = assert!(CONNECTION_WINDOW_BYTES >= STREAM_WINDOW_BYTES);
 
 /// How a connection detects that its peer is gone.

@@ -73,7 +73,7 @@ impl TopicView {
 
     /// The least credit for a partition: one batch, unless it is large. Any credit is enough to get that.
     pub(crate) fn credit_bytes_min(&self) -> usize {
-        self.batch_bytes_max.min(limits::ORDINARY_BATCH_BYTES_MAX as usize)
+        self.batch_bytes_max.min(limits::BATCH_BYTES_MAX as usize)
     }
 
     pub(crate) fn partitions(&self) -> u32 {
@@ -114,7 +114,7 @@ impl TopicView {
         if let Some(config) = topic.config.as_ref().filter(|_| topic.changes >= self.changes) {
             self.changes = topic.changes;
             if config.max_batch_bytes > 0 {
-                self.batch_bytes_max = config.max_batch_bytes.min(limits::BATCH_BYTES_MAX) as usize;
+                self.batch_bytes_max = config.max_batch_bytes.min(limits::LARGE_BATCH_BYTES_MAX) as usize;
             }
             self.compacted = matches!(config.cleanup(), v1::Cleanup::Compact | v1::Cleanup::Both);
         }

@@ -197,8 +197,8 @@ async fn create(cluster: &Arc<Cluster>, origin: &str, name: &str) -> Result<(), 
         bytes => bytes,
     };
     // The cluster may not allow large batches, unless the origin has them.
-    let is_large = batch_bytes > limits::ORDINARY_BATCH_BYTES_MAX;
-    let allowed = if is_large { limits::BATCH_BYTES_MAX } else { limits::ORDINARY_BATCH_BYTES_MAX };
+    let is_large = batch_bytes > limits::BATCH_BYTES_MAX;
+    let allowed = if is_large { limits::LARGE_BATCH_BYTES_MAX } else { limits::BATCH_BYTES_MAX };
     let options = TopicOptions {
         partitions: topic.partitions.len() as u32,
         replicas: config.replicas.max(1),

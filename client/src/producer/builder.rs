@@ -322,7 +322,7 @@ impl ProducerBuilder {
         };
         in_range("in_flight", self.in_flight, "1 to 5 batches", (1..=IN_FLIGHT_MAX).contains(&self.in_flight))?;
         in_range("eager_batches", self.eager_batches, "at least 1", self.eager_batches >= 1)?;
-        let batch_range = BATCH_BYTES_MIN..=limits::BATCH_BYTES_MAX as usize;
+        let batch_range = BATCH_BYTES_MIN..=limits::LARGE_BATCH_BYTES_MAX as usize;
         in_range("batch_bytes", self.batch_bytes, "1 KiB to 64 MiB", batch_range.contains(&self.batch_bytes))?;
         let buffer_range = BUFFER_BYTES_MIN..=BUFFER_BYTES_MAX;
         in_range("buffer_bytes", self.buffer_bytes, "64 KiB to 4 GiB", buffer_range.contains(&self.buffer_bytes))?;

@@ -34,7 +34,7 @@ pub const NO_HEADERS: &[(&str, &[u8])] = &[];
 pub struct BatchOptions {
     /// How the records are compressed, unless that saves nothing. Gzip and Snappy are never written.
     pub compression: Compression,
-    /// Maximum size of the batch before compression, header included. Capped at [`limits::BATCH_BYTES_MAX`].
+    /// Maximum size of the batch before compression, header included. Capped at [`limits::LARGE_BATCH_BYTES_MAX`].
     pub max_bytes: usize,
 }
 
@@ -104,7 +104,7 @@ impl BatchBuilder {
     /// An empty batch that is likely to grow to `bytes`. Up to 64 KiB are allocated at once, which saves copies.
     pub fn expecting(options: BatchOptions, bytes: usize) -> Self {
         let BatchOptions { compression, max_bytes } = options;
-        let max_bytes = max_bytes.min(limits::BATCH_BYTES_MAX as usize);
+        let max_bytes = max_bytes.min(limits::LARGE_BATCH_BYTES_MAX as usize);
         let mut buffer = Vec::with_capacity(bytes.clamp(INITIAL_CAPACITY, FULL_ALLOCATION_THRESHOLD));
         buffer.resize(HEADER_BYTES, 0);
         Self { compression, max_bytes, buffer, record_count: 0, base_timestamp_ms: 0, max_timestamp_ms: i64::MIN }

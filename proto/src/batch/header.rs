@@ -39,7 +39,7 @@ mod at {
 const LENGTH_END: usize = at::LEADER_EPOCH;
 
 const _: () = assert!(at::RECORD_COUNT + size_of::<i32>() == HEADER_BYTES);
-const _: () = assert!(limits::BATCH_BYTES_MAX <= i32::MAX as u32);
+const _: () = assert!(limits::LARGE_BATCH_BYTES_MAX <= i32::MAX as u32);
 const _: () = assert!(limits::BATCH_RECORDS_MAX <= i32::MAX as u32);
 
 /// The attribute bits of a batch.
@@ -170,7 +170,7 @@ impl BatchHeader {
 
     /// The length field for a batch of that size. The caller has already checked the size against a limit.
     pub(super) const fn length_of(total_bytes: usize) -> u32 {
-        assert!(total_bytes >= HEADER_BYTES && total_bytes <= limits::BATCH_BYTES_MAX as usize);
+        assert!(total_bytes >= HEADER_BYTES && total_bytes <= limits::LARGE_BATCH_BYTES_MAX as usize);
         (total_bytes - LENGTH_END) as u32
     }
 

@@ -20,7 +20,7 @@ use crate::{limits, offset::Offset};
 pub(super) const RECORD_BYTES_MIN: usize = 7;
 /// The most headers of one record: as many as 8 MiB can hold. A parsed header takes 36 times the space
 /// of the smallest encoded one, so the limit on decompressed bytes alone would allow gigabytes.
-const HEADERS_MAX: usize = limits::ORDINARY_BATCH_BYTES_MAX as usize / 2;
+const HEADERS_MAX: usize = limits::BATCH_BYTES_MAX as usize / 2;
 /// [`Records::packed`] lists up to this many headers.
 const LISTED_HEADERS_MAX: usize = 64;
 

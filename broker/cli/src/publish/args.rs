@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The longest line allowed: a record must fit into a batch.
-const LINE_BYTES_MAX: usize = limits::BATCH_BYTES_MAX as usize;
+const LINE_BYTES_MAX: usize = limits::LARGE_BATCH_BYTES_MAX as usize;
 /// Room for the longest value in Base64.
 const JSON_LINE_BYTES_MAX: usize = 2 * LINE_BYTES_MAX;
 

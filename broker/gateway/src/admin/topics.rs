@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::{extract::State, http::StatusCode};
 use busbar_client::{Cleanup, Durability, Reason, TopicChanges, TopicOptions};
-use busbar_proto::limits::{BATCH_BYTES_MAX, PARTITIONS_PER_TOPIC_MAX, REPLICAS_MAX};
+use busbar_proto::limits::{LARGE_BATCH_BYTES_MAX, PARTITIONS_PER_TOPIC_MAX, REPLICAS_MAX};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::{router::OpenApiRouter, routes};
@@ -179,7 +179,7 @@ async fn change_topic(
     let (admin, changes) = (caller.client().admin(), TopicChanges { retention_bytes, retention_ms, max_batch_bytes });
     if let Some(bytes) = max_batch_bytes.filter(|bytes| *bytes > 0) {
         // The brokers would refuse it only after the growth, which can't be undone.
-        within("max_batch_bytes", bytes, 1 << 10, BATCH_BYTES_MAX)?;
+        within("max_batch_bytes", bytes, 1 << 10, LARGE_BATCH_BYTES_MAX)?;
     }
     if let Some(partitions) = partitions {
         // First, so that nothing has changed if it is refused.

@@ -272,7 +272,7 @@ impl CompactionFilter {
 /// By how much thinning may enlarge an entry's body. Fewer records can compress to more bytes, and the entry must stay
 /// within the limits of log and network.
 pub fn growth_max(body_bytes: usize) -> usize {
-    (limits::ORDINARY_BATCH_BYTES_MAX as usize).saturating_sub(body_bytes)
+    (limits::BATCH_BYTES_MAX as usize).saturating_sub(body_bytes)
 }
 
 /// Keeps only the first tombstones, one more than a report can list. The report then ends below that last one.

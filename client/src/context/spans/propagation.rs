@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use busbar_proto::{Offset, PartitionId, batch::records_within, limits::ORDINARY_BATCH_BYTES_MAX};
+use busbar_proto::{Offset, PartitionId, batch::records_within, limits::BATCH_BYTES_MAX};
 use bytes::Bytes;
 use opentelemetry::{
     Context, global,
@@ -88,7 +88,7 @@ pub(super) fn inject(span: &Span, record: &mut Record) -> Injected {
 /// Links a receive span to the send spans of the batch's records from `from` on, up to the link limit.
 pub(super) fn link_batch(span: &Span, topic: &str, partition: PartitionId, batch: &Bytes, from: Offset) {
     // The batch is decompressed a second time here, so one that grows beyond any stored size gets no links.
-    let Ok(records) = records_within(batch.clone(), ORDINARY_BATCH_BYTES_MAX as usize) else { return };
+    let Ok(records) = records_within(batch.clone(), BATCH_BYTES_MAX as usize) else { return };
     let topic: Arc<str> = topic.into();
     let received = records.packed().map_while(Result::ok).filter(|view| view.offset >= from).take(LINKS_MAX);
     for view in received.filter(|view| !view.headers.is_empty()) {

@@ -6,7 +6,7 @@
 use std::{collections::VecDeque, future::poll_fn, task::Poll};
 
 use busbar_proto::{
-    limits::ORDINARY_BATCH_BYTES_MAX,
+    limits::BATCH_BYTES_MAX,
     v1::{SubscribeResponse, subscribe_response::Event},
 };
 use bytes::Bytes;
@@ -27,7 +27,7 @@ pub(super) struct Bypass(Mutex<VecDeque<Bytes>>);
 impl Bypass {
     /// Returns an ordinary response at once, and `None` when the body has taken a large one.
     pub(super) async fn divert(&self, mut response: SubscribeResponse) -> Option<SubscribeResponse> {
-        let ordinary = ORDINARY_BATCH_BYTES_MAX as usize;
+        let ordinary = BATCH_BYTES_MAX as usize;
         let is_large = |event: &mut Event| matches!(event, Event::Batches(it) if it.batches.len() > ordinary);
         let Some(Event::Batches(mut event)) = response.event.take_if(is_large) else { return Some(response) };
         let batches = std::mem::take(&mut event.batches);

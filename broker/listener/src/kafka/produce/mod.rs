@@ -226,7 +226,7 @@ async fn check(
     let partition = topic.partition(partition)?;
     let invalid = |error: BatchError| {
         // The checksum tells damage in transit, which is worth a retry, from a batch that was built wrongly.
-        let error = batch::verify(batch, limits::BATCH_BYTES_MAX as usize).err().unwrap_or(error);
+        let error = batch::verify(batch, limits::LARGE_BATCH_BYTES_MAX as usize).err().unwrap_or(error);
         call.broker.publish.count_refusal(topic.id(), error.reason());
         Failure::of_batch(&error)
     };
@@ -237,7 +237,7 @@ async fn check(
     // The partition would call these corrupt, which clients retry.
     let lacks_sequence = header.is_idempotent() && (header.producer_epoch.get() < 0 || header.base_sequence.get() < 0);
     if lacks_sequence || header.record_count.checked_sub(1) != Some(header.last_offset_delta) {
-        batch::verify(batch, limits::BATCH_BYTES_MAX as usize).map_err(invalid)?;
+        batch::verify(batch, limits::LARGE_BATCH_BYTES_MAX as usize).map_err(invalid)?;
     }
     if header.is_idempotent() {
         call.broker.authorizer.require_producer(&call.context, header.producer_id).await?;

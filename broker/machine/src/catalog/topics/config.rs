@@ -105,7 +105,7 @@ impl TopicConfig {
         if self.replicas > limits::REPLICAS_MAX {
             return invalid(format!("replicas is {}: a partition has 1 to {}", self.replicas, limits::REPLICAS_MAX));
         }
-        check_batch_bytes(self.max_batch_bytes, 1, limits::BATCH_BYTES_MAX)?;
+        check_batch_bytes(self.max_batch_bytes, 1, limits::LARGE_BATCH_BYTES_MAX)?;
         if let (Some(min), Some(max)) = (self.times.min_compaction_lag_ms, self.times.max_compaction_lag_ms)
             && min > max
         {
@@ -129,7 +129,7 @@ impl TopicConfig {
     /// # Errors
     /// [`Reason::InvalidArgument`], naming the value and its limits.
     pub fn check_batch_limit(bytes: u32, level: FeatureLevel) -> Result<(), Refusal> {
-        let most = if level >= FeatureLevel::V5 { limits::BATCH_BYTES_MAX } else { limits::ORDINARY_BATCH_BYTES_MAX };
+        let most = if level >= FeatureLevel::V5 { limits::LARGE_BATCH_BYTES_MAX } else { limits::BATCH_BYTES_MAX };
         check_batch_bytes(bytes, MAX_BATCH_BYTES_MIN, most)
     }
 

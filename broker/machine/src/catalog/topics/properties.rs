@@ -63,11 +63,11 @@ pub(super) fn apply_deferred(topic: &mut Topic) {
         topic.config.times.max_compaction_lag_ms = Some(lag_ms);
     }
     // Any other limit was set later, through the native API.
-    if before.max_batch_bytes == limits::ORDINARY_BATCH_BYTES_MAX
+    if before.max_batch_bytes == limits::BATCH_BYTES_MAX
         && let Some(value) = topic.properties.get_mut("max.message.bytes")
         && let Some(bytes) = value.parse::<u32>().ok().filter(|&bytes| bytes > before.max_batch_bytes)
     {
-        topic.config.max_batch_bytes = bytes.min(limits::BATCH_BYTES_MAX);
+        topic.config.max_batch_bytes = bytes.min(limits::LARGE_BATCH_BYTES_MAX);
         *value = topic.config.max_batch_bytes.to_string();
     }
     if topic.config != before {

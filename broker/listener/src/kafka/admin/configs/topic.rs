@@ -86,8 +86,11 @@ impl<'a> TopicConfigs<'a> {
         let normalized = key.kind.normalize(value);
         let value =
             normalized.map_err(|wanted| invalid(format!("{name} is {}: it must be {wanted}", quoted(value))))?;
-        if name == MAX_MESSAGE_BYTES && value.parse().is_ok_and(|bytes: u32| bytes > limits::BATCH_BYTES_MAX) {
-            return Err(invalid(format!("{name} is {value}: it may be at most {} (64 MiB)", limits::BATCH_BYTES_MAX)));
+        if name == MAX_MESSAGE_BYTES && value.parse().is_ok_and(|bytes: u32| bytes > limits::LARGE_BATCH_BYTES_MAX) {
+            return Err(invalid(format!(
+                "{name} is {value}: it may be at most {} (64 MiB)",
+                limits::LARGE_BATCH_BYTES_MAX
+            )));
         }
         let (default, replicas) = (key.default(self.node, &self.base), self.base.replicas);
         let is_honoured = match key.support {
@@ -173,7 +176,7 @@ impl<'a> TopicConfigs<'a> {
     }
 
     fn batch_bytes_max(&self) -> u32 {
-        if self.defers() { limits::ORDINARY_BATCH_BYTES_MAX } else { limits::BATCH_BYTES_MAX }
+        if self.defers() { limits::BATCH_BYTES_MAX } else { limits::LARGE_BATCH_BYTES_MAX }
     }
 
     /// The names of the configs whose values are not in force, as a list.
