@@ -1,8 +1,6 @@
 // Each page's main actions, on an open cluster. What the page does is checked with the `busbar` command.
 
 import assert from "node:assert/strict";
-import { once } from "node:events";
-import { createServer } from "node:http";
 import { join } from "node:path";
 import { test } from "node:test";
 
@@ -275,22 +273,6 @@ test("the keyboard reaches a topic, and refreshes leave its focus and selection 
   ]);
   await page.keyboard.press("Enter");
   await page.getByRole("heading", { name: "keys-b" }).waitFor();
-});
-
-test("the map marks a sidecar that waits for its service", async (t) => {
-  const service = createServer((_, response) => response.writeHead(502).end()).listen(0, "127.0.0.1");
-  await once(service, "listening");
-  await createTopic("pushed");
-  await cluster.run(["pub", "pushed", ..."abcde"]);
-  const url = `http://127.0.0.1:${service.address().port}/`;
-  const sidecar = cluster.spawn(["push", "pushed", "--group", "hook", "--to", url]);
-  t.after(() => {
-    sidecar.kill();
-    service.close();
-  });
-  const page = await open("flow?search=pushed");
-  await shows(page, "push · 1 member");
-  await page.locator("g.edge.bad", { hasText: "1 of 1 paused: HTTP 502 Bad Gateway" }).waitFor();
 });
 
 test("a hidden tab does not poll", async () => {

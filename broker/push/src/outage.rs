@@ -24,11 +24,17 @@ enum Failure {
     Undecided(Sequence),
     Confirmed,
     Excused,
+    /// Excused from the start.
+    Unavailable {
+        at: Sequence,
+        repeats: u32,
+    },
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct OutageDetector {
     last: Sequence,
+    last_accepted: Sequence,
     failures: BTreeMap<Position, Failure>,
     undecided: BTreeMap<Sequence, Position>,
     /// The newest request that has told whether the service works, and what it told.
@@ -52,11 +58,19 @@ impl OutageDetector {
 
     pub(crate) fn accepted(&mut self, record: Position, started: Sequence) {
         self.forget(record);
+        self.last_accepted = self.last_accepted.max(started);
         self.observe(started, true);
     }
 
-    pub(crate) fn unavailable(&mut self, record: Position, started: Sequence) {
-        self.replace(record, started, Failure::Excused);
+    /// Returns how often this has happened to the record again although another was accepted in between.
+    pub(crate) fn unavailable(&mut self, record: Position, started: Sequence) -> u32 {
+        let repeats = match self.failures.get(&record) {
+            Some(&Failure::Unavailable { at, repeats }) => repeats.saturating_add((at < self.last_accepted).into()),
+            _ => 0,
+        };
+        let at = self.advance();
+        self.replace(record, started, Failure::Unavailable { at, repeats });
+        repeats
     }
 
     /// Returns whether the failure uses up a delivery. `is_healthy` is the result of a health check after it.
@@ -106,7 +120,7 @@ mod tests {
             let (started, record) = (detector.advance(), |name: char| (0, u64::from(name)));
             match *step {
                 '.' => detector.accepted(record('.'), started),
-                '-' => detector.unavailable(record('a'), started),
+                '-' => _ = detector.unavailable(record('a'), started),
                 '+' | '!' => return detector.failed(record('a'), started, Some(*step == '+')),
                 name => return detector.failed(record(name), started, None),
             }
@@ -131,6 +145,19 @@ mod tests {
         ] {
             assert_eq!(counted(trace), want, "{what}");
         }
+    }
+
+    #[test]
+    fn the_backoff_of_an_unavailable_record_grows_only_while_others_pass() {
+        let mut detector = OutageDetector::default();
+        let repeats = [true, false, false, true, true, false].map(|another_passes| {
+            let started = detector.advance();
+            if another_passes {
+                detector.accepted((0, 1), started);
+            }
+            detector.unavailable((0, 0), started)
+        });
+        assert_eq!(repeats, [0, 0, 0, 1, 2, 2]);
     }
 
     #[test]

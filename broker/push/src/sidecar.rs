@@ -80,7 +80,8 @@ impl Sidecar {
         let Options { topic, endpoint, secrets, concurrency_max, drain_timeout, metrics } = options;
         let counted = metrics.clone();
         let group = group.topics([topic.as_str()]).key_order().for_push().on_event(move |event| counted.count(event));
-        let consumer = group.build().await?;
+        // Every request has a timeout, and until then no other member may post its key.
+        let consumer = group.rebalance_timeout(Duration::MAX).build().await?;
         tracing::info!("pushing topic {topic} to {} for group {}", endpoint.address(), consumer.group());
         let (endpoint, limiter) = (Arc::new(endpoint), Limiter::new(concurrency_max));
         let (outages, last_failure, warned_at) = Default::default();
@@ -195,8 +196,10 @@ impl Sidecar {
                 false => record.nack_uncounted(retry_after, reason),
             },
             Outcome::Unavailable => {
-                self.outages.unavailable(position, started);
-                record.nack_uncounted(retry_after, reason)
+                // The group's backoff grows only with deliveries that count.
+                let (repeats, settings) = (self.outages.unavailable(position, started), record.settings());
+                let backoff = Backoff::new(settings.backoff, settings.backoff_max).after(repeats).delay();
+                record.nack_uncounted(retry_after.or((repeats > 0).then_some(backoff)), reason)
             }
             Outcome::Overloaded => {
                 self.limiter.pause(now + retry_after.unwrap_or_default());
@@ -213,9 +216,11 @@ impl Sidecar {
     fn on_tick(&mut self) {
         self.secrets.reload();
         self.endpoint.close_idle();
-        let is_paused = self.consumer.breaker_state(&self.topic) != Some(BreakerState::Closed)
+        let is_held = self.consumer.breaker_state(&self.topic) != Some(BreakerState::Closed)
             || self.limiter.is_exhausted()
             || self.limiter.pause_left(Instant::now()) > TICK;
+        // The breaker stays open after its last record has become a dead letter.
+        let is_paused = is_held && self.consumer.has_pending_records();
         let mut status = PushStatus::default();
         (status.members, status.paused, status.concurrency) = (1, is_paused.into(), self.limiter.limit());
         status.failure =

@@ -231,10 +231,20 @@ impl GroupConsumer {
         self.member.cluster.clock_ahead_ms()
     }
 
-    /// Sets what the console and `busbar why` show about `busbar push`.
+    /// Sets what the console and `busbar why` show about `busbar push`. The call also shows that it has not stalled
+    /// while it asks for no records, as after a `Retry-After`.
     #[doc(hidden)]
     pub fn set_push_status(&self, status: PushStatus) {
         *self.member.push_status.lock() = Some(status);
+        if let Some(activity) = &self.member.activity {
+            activity.lock().polled();
+        }
+    }
+
+    /// Whether a record that has been read is in flight, or waits for a delivery.
+    #[doc(hidden)]
+    pub fn has_pending_records(&self) -> bool {
+        self.member.partitions().iter().any(|owned| owned.with_window(|window| window.deliverable() > 0) == Some(true))
     }
 
     /// The group's name.

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use anyhow::ensure;
 use busbar_client::Record;
-use busbar_tests::http;
+use busbar_tests::{http, wait::eventually};
 
-use super::{QUICK, Setup, shows};
+use super::{LIMIT, QUICK, Setup, shows};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_outage_of_any_kind_makes_no_dead_letter_of_a_lone_record_and_is_shown() -> anyhow::Result<()> {
@@ -80,5 +81,39 @@ async fn a_health_check_decides_about_a_record_with_only_its_own_key_behind_it()
     http::get(&setup.service, "/set/0").await?;
     setup.responded(204, 1).await?;
     assert_eq!(setup.dead_letters().await?, ["0: HTTP 500 Internal Server Error"]);
+
+    // This one opens the breaker, and leaves no record to close it.
+    setup.publish([Record::new("poison").header("status", "500")]).await?;
+    shows(&setup.monitor, "/metrics", r#"busbar_push_dead_letters_total{topic="orders",group="billing"} 2"#).await?;
+    shows(&setup.monitor, "/metrics", r#"busbar_push_paused{topic="orders",group="billing"} 0"#).await?;
+    setup.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_canary_may_ask_for_a_pause_and_is_rolled_back_when_it_fails() -> anyhow::Result<()> {
+    let setup = Setup::start().await?;
+    let canary = "group: billing, version: v2, percent: 100, rollback_above_failure_percent: 5";
+    setup.apply(&format!("{QUICK}\ncanary: {{{canary}, rollback_after_stall: 4s}}")).await?;
+    let (_service, sidecar) = (setup.serve().await?, setup.push(&["--version", "v2"]).await?);
+    let mut stable = setup.client.group("billing").topics(["orders"]).build().await?;
+    // The second arrives during the pause.
+    for record in [Record::new("first").header("status", "429"), Record::new("second")] {
+        setup.publish([record]).await?;
+        shows(&setup.monitor, "/metrics", r#"outcome="overloaded"} 1"#).await?;
+    }
+    assert!(tokio::time::timeout(Duration::from_secs(7), stable.next()).await.is_err(), "the canary was rolled back");
+    assert_eq!(setup.log().len(), 1, "Retry-After pauses all requests");
+    sidecar.signal(rustix::process::Signal::TERM)?;
+    sidecar.wait().await?.success()?;
+
+    http::get(&setup.service, "/set/500").await?;
+    let _sidecar = setup.push(&["--version", "v2"]).await?;
+    eventually(LIMIT, "the rollback", || async {
+        let described = setup.busbar.text(&["group", "describe", "billing"]).await?;
+        ensure!(described.contains("which is above 5 %"), "{described}");
+        Ok(())
+    })
+    .await?;
+    assert!(setup.dead_letters().await?.is_empty());
     setup.cluster.finish().await
 }
