@@ -142,7 +142,7 @@ impl<R> PublishThrottle<R> {
     /// Like [`Self::offer`], for a batch without a deadline. It is refused after it has been the first of its topic for
     /// `wait_max`, so a topic's batches are also refused in order.
     pub fn offer_within(&mut self, mut publish: Publish<R>, wait_max: Option<Duration>) -> Option<Released<R>> {
-        if self.batches == 0 && !self.limits.quotas().is_active() {
+        if self.is_empty() && !self.limits.quotas().is_active() {
             if !self.limits.meters.is_empty() {
                 self.limits.meters.clear();
             }
@@ -150,7 +150,9 @@ impl<R> PublishThrottle<R> {
             return Some((publish, Ok(Receipt::default())));
         }
         let mut payment = None;
+        // A batch must not pass a refusal that `next` has yet to return.
         if !self.queues.contains_key(&publish.topic)
+            && self.refused.iter().all(|(refused, _)| refused.topic != publish.topic)
             && let Some(decision) = self.limits.decide(&publish, &mut payment)
         {
             return Some((publish, decision));
@@ -188,7 +190,7 @@ impl<R> PublishThrottle<R> {
 
     fn release(&mut self) -> Option<Released<R>> {
         let now = self.limits.node.clock.now();
-        if now >= self.check_at {
+        if now >= self.check_at && self.refused.is_empty() {
             self.check_at = now + CHECK_INTERVAL;
             self.refuse_overdue(now);
         }

@@ -11,6 +11,7 @@ mod removal;
 mod repair;
 mod rollback;
 mod supervisor;
+mod throttle;
 mod wide_fetch;
 
 use std::{
