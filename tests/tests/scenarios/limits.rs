@@ -68,10 +68,12 @@ async fn a_record_of_exactly_the_limit_is_stored_and_one_byte_more_is_not() -> a
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_largest_batch_fits_into_the_smallest_budget() -> anyhow::Result<()> {
-    let largest = busbar_proto::limits::LARGE_BATCH_BYTES_MAX;
+async fn a_large_batch_fits_into_the_smallest_budget() -> anyhow::Result<()> {
+    let largest: u32 = 17 << 20;
     let options = TopicOptions { max_batch_bytes: Some(largest), ..single() };
-    let (cluster, client, _) = single_node(&[("limits.partition_in_flight_bytes", "8MiB")], options).await?;
+    let (cluster, client, _) =
+        single_node(&[("limits.partition_in_flight_bytes", "8MiB"), ("limits.node_in_flight_bytes", "16MiB")], options)
+            .await?;
     // The length varints have the same size for half the value.
     let half = largest as usize / 2;
     let overhead = wire::batch(&["x".repeat(half).as_str()]).len() - half;

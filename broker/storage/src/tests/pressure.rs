@@ -27,7 +27,7 @@ impl Random {
 /// The disk fills up at random moments. Once space is freed, all operations complete and nothing is lost.
 #[test]
 fn a_disk_that_fills_up_at_any_moment_loses_and_stops_nothing() {
-    for seed in 0..300 {
+    for seed in 0..340 {
         let mut random = Random(seed);
         let vfs = SimVfs::new();
         let options = LogOptions { files_max: 4, retire_step_bytes: 4 << 10, ..options() };
@@ -53,7 +53,9 @@ fn a_disk_that_fills_up_at_any_moment_loses_and_stops_nothing() {
                 }
                 4..=7 => log.save_committed(log.durable_index().map(|index| Position { term: 1, index })),
                 _ => {
-                    let size = 200 + random.below(14_000) as usize;
+                    // The last seeds have entries for which a file must be enlarged.
+                    let most = if seed >= 300 && step % 8 == 0 { 4 * options.file_bytes } else { 14_000 };
+                    let size = 200 + random.below(most) as usize;
                     asked += 1;
                     log.append(vec![entry(next[at], 1, size)], calls.expect(asked)).unwrap();
                     next[at] += 1;
@@ -62,7 +64,7 @@ fn a_disk_that_fills_up_at_any_moment_loses_and_stops_nothing() {
             engine.drive();
         }
         vfs.set_capacity(None);
-        for _ in 0..20 {
+        for _ in 0..if seed < 300 { 20 } else { 100 } {
             for id in &ids {
                 let log = engine.group(GroupId(*id)).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
                 log.save_committed(log.durable_index().map(|index| Position { term: 1, index }));

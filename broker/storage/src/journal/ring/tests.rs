@@ -203,7 +203,9 @@ fn a_file_is_listed_while_the_writer_rolls_to_it() {
 /// Otherwise each new spare would go to an early roll, and none to the large entry that waits for it.
 #[test]
 fn the_spare_that_is_kept_causes_no_early_roll() {
-    let file = SimVfs::new().open(Path::new("/file"), Open::Fresh).unwrap();
+    let vfs = SimVfs::new();
+    vfs.create_dir_all(Path::new("/j")).unwrap();
+    let file = vfs.open(Path::new("/j/0"), Open::Fresh).unwrap();
     let spare = |bytes, filled_to| Spare { slot: 0, bytes, file: Arc::clone(&file), filled_to };
     for (filled_bytes, rolls) in [(100, true), (500, false)] {
         let ring = Ring::new(VecDeque::new(), [spare(100, 0), spare(filled_bytes, filled_bytes)].into(), 2);
