@@ -52,4 +52,5 @@ async fn no_batch_passes_a_refusal_that_is_not_returned_yet() {
         let (released, decision) = throttle.next().await;
         assert_eq!((released.reply, decision.is_ok()), expected);
     }
+    node.shutdown().await;
 }
