@@ -1,4 +1,4 @@
-// The console while nodes are down.
+// The console while nodes or services are down.
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
@@ -20,6 +20,22 @@ async function kill(t, node, page, text) {
     ),
   ]);
 }
+
+test("the map marks a sidecar that waits for its service", async (t) => {
+  const service = createServer((_, response) => response.writeHead(502).end()).listen(0, "127.0.0.1");
+  await once(service, "listening");
+  await cluster.createTopic("pushed");
+  await cluster.run(["pub", "pushed", ..."abcde"]);
+  const url = `http://127.0.0.1:${service.address().port}/`;
+  const sidecar = cluster.spawn(["push", "pushed", "--group", "hook", "--to", url]);
+  t.after(() => {
+    sidecar.kill();
+    service.close();
+  });
+  const page = await open("flow?search=pushed");
+  await shows(page, "push · 1 member");
+  await page.locator("g.edge.bad", { hasText: "1 of 1 paused: HTTP 502 Bad Gateway" }).waitFor();
+});
 
 test("a killed node shows, and so does its return", async (t) => {
   await cluster.createTopic("orders", "--partitions", "3");
@@ -82,20 +98,4 @@ test("an EventSource resumes after a restart without a quorum", async () => {
   await Promise.all([started, cluster.dev("start", "2")]);
   await cluster.publish("events", [{ value: "after" }]);
   await eventually(async () => assert.deepEqual((await seen.jsonValue()).values, ["before", "after"]));
-});
-
-test("the map marks a sidecar that waits for its service", async (t) => {
-  const service = createServer((_, response) => response.writeHead(502).end()).listen(0, "127.0.0.1");
-  await once(service, "listening");
-  await cluster.createTopic("pushed");
-  await cluster.run(["pub", "pushed", ..."abcde"]);
-  const url = `http://127.0.0.1:${service.address().port}/`;
-  const sidecar = cluster.spawn(["push", "pushed", "--group", "hook", "--to", url]);
-  t.after(() => {
-    sidecar.kill();
-    service.close();
-  });
-  const page = await open("flow?search=pushed");
-  await shows(page, "push · 1 member");
-  await page.locator("g.edge.bad", { hasText: "1 of 1 paused: HTTP 502 Bad Gateway" }).waitFor();
 });

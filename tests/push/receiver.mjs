@@ -25,7 +25,7 @@ createServer((request, response) => {
     const status = outage || Number(headers["busbar-header-status"] ?? 204);
     appendFileSync(log, `${JSON.stringify({ status, url, body, ...headers })}\n`);
     const respond = () =>
-      response.writeHead(status, { location: "/elsewhere", "retry-after": status === 429 ? 45 : 0 }).end();
+      response.writeHead(status, { location: "/elsewhere", "retry-after": status === 429 ? "45" : "0" }).end();
     if (headers["busbar-header-hold"]) held.push(respond);
     else if (headers["busbar-header-endless"]) response.write("a".repeat(Number(headers["busbar-header-endless"])));
     else respond();
