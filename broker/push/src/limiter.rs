@@ -11,10 +11,11 @@ use tokio::time::Instant;
 use crate::outcome::Outcome;
 
 const INITIAL: f64 = 2.0;
-/// For each round of requests.
-const INCREASE: f64 = 0.5;
+/// The limit grows by one in each round of requests, which counts as at least this many.
+const ROUND_MIN: f64 = 8.0;
 /// Gentle, because the service is underused until the limit has grown again.
-const DECREASE: f64 = 0.9;
+const DECREASE: f64 = 0.95;
+const DECREASE_MIN: f64 = 0.5;
 const TIMEOUT_DECREASE: f64 = 0.5;
 const PAUSE: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(250));
 /// A service that has accepted nothing through this many pauses, about a second, is down.
@@ -116,13 +117,14 @@ impl Limiter {
             // The service may have become slower for good.
             self.latency_min += latency / (100 * self.limit());
         } else if self.in_flight * 2 >= self.limit() {
-            self.limit = (self.limit + if self.is_slow_start { 1.0 } else { INCREASE / self.limit }).min(self.max);
+            self.limit =
+                (self.limit + if self.is_slow_start { 1.0 } else { 1.0 / self.limit.max(ROUND_MIN) }).min(self.max);
         }
     }
 
     fn decrease(&mut self, permit: Permit, factor: f64) {
         if permit.decreases == self.decreases {
-            self.limit = (self.limit * factor).max(1.0);
+            self.limit = (self.limit * factor).min(self.limit - DECREASE_MIN).max(1.0);
             self.decreases += 1;
             self.is_slow_start = false;
         }
