@@ -1,8 +1,6 @@
-// The console while nodes or services are down.
+// The console while nodes are down.
 
 import assert from "node:assert/strict";
-import { once } from "node:events";
-import { createServer } from "node:http";
 import { test } from "node:test";
 
 import { rows, shows, useConsole } from "./support/browser.js";
@@ -20,22 +18,6 @@ async function kill(t, node, page, text) {
     ),
   ]);
 }
-
-test("the map marks a sidecar that waits for its service", async (t) => {
-  const service = createServer((_, response) => response.writeHead(502).end()).listen(0, "127.0.0.1");
-  await once(service, "listening");
-  await cluster.createTopic("pushed");
-  await cluster.run(["pub", "pushed", ..."abcde"]);
-  const url = `http://127.0.0.1:${service.address().port}/`;
-  const sidecar = cluster.spawn(["push", "pushed", "--group", "hook", "--to", url]);
-  t.after(() => {
-    sidecar.kill();
-    service.close();
-  });
-  const page = await open("flow?search=pushed");
-  await shows(page, "push · 1 member");
-  await page.locator("g.edge.bad", { hasText: "1 of 1 paused: HTTP 502 Bad Gateway" }).waitFor();
-});
 
 test("a killed node shows, and so does its return", async (t) => {
   await cluster.createTopic("orders", "--partitions", "3");

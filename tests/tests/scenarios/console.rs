@@ -43,6 +43,11 @@ async fn killed_nodes_show() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+async fn a_paused_sidecar_shows() -> anyhow::Result<()> {
+    run("push.test.js", LIMIT).await
+}
+
+#[tokio::test]
 async fn a_secure_cluster_asks_for_a_token() -> anyhow::Result<()> {
     run("sign-in.test.js", LIMIT).await
 }
