@@ -60,7 +60,7 @@ pub fn batch_from(producer: i64, sequence: i32, values: &[&str]) -> Bytes {
 
 fn batch_of(producer: ProducerState, values: &[&str]) -> Bytes {
     let max_bytes = busbar_proto::limits::LARGE_BATCH_BYTES_MAX as usize;
-    let mut builder = BatchBuilder::new(BatchOptions { max_bytes, ..BatchOptions::default() });
+    let mut builder = BatchBuilder::large(BatchOptions { max_bytes, ..BatchOptions::default() }, 0);
     for value in values {
         let pushed = builder.push(1_000, None, Some(value.as_bytes()), NO_HEADERS);
         assert!(pushed.is_ok(), "the test's batch is too large");

@@ -166,7 +166,7 @@ impl ResumableProducer {
         let max_bytes = self.producer.batch_bytes_max();
         let Record { key, value, headers, tombstone, .. } = record;
         let is_small = || {
-            let mut batch = BatchBuilder::new(BatchOptions { compression: Compression::None, max_bytes });
+            let mut batch = BatchBuilder::large(BatchOptions { compression: Compression::None, max_bytes }, 0);
             batch.push(0, key.as_deref(), (!tombstone).then_some(&value[..]), headers).is_ok()
         };
         (key.is_some() || !self.is_compacted()) && (HEADER_BYTES + record.bytes_max() <= max_bytes || is_small())
@@ -363,7 +363,7 @@ mod tests {
                     continue;
                 }
                 let options = BatchOptions { compression: Compression::None, max_bytes: BATCH_BYTES };
-                let batch = batches.entry(partition).or_insert_with(|| BatchBuilder::new(options));
+                let batch = batches.entry(partition).or_insert_with(|| BatchBuilder::large(options, 0));
                 // The producer's own rule for starting another batch.
                 prop_assert!(is_first || batch.estimated_bytes() + record.bytes_max() <= BATCH_BYTES);
                 batch.push(7, record.key.as_deref(), Some(&record.value), &record.headers).expect("the record fits");

@@ -280,7 +280,7 @@ impl PendingBatch {
     fn new(options: &BatcherOptions, expected_bytes: usize, now: Instant) -> Self {
         let &BatcherOptions { compression, batch_bytes_max, delivery_timeout, ref digest, compacted, .. } = options;
         Self {
-            builder: BatchBuilder::expecting(BatchOptions { compression, max_bytes: batch_bytes_max }, expected_bytes),
+            builder: BatchBuilder::large(BatchOptions { compression, max_bytes: batch_bytes_max }, expected_bytes),
             digest: DigestBuilder::new(digest.clone()),
             keys: compacted.then(KeyDigestBuilder::new),
             completion: Arc::default(),

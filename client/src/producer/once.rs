@@ -114,7 +114,7 @@ fn request(core: &Core, id: ProducerId, partition: u32, records: &[&Record]) -> 
         let message = format!("the records for partition {partition} must fit into one batch, of at most {limit}");
         Refusal::new(Reason::BatchTooLarge, message)
     };
-    let mut batch = BatchBuilder::new(BatchOptions { max_bytes, ..BatchOptions::default() });
+    let mut batch = BatchBuilder::large(BatchOptions { max_bytes, ..BatchOptions::default() }, 0);
     let mut digest = DigestBuilder::new(DigestNames::new(DigestNames::EVENTS).unwrap_or_default());
     let mut keys = core.options.compacted.then(KeyDigestBuilder::new);
     let now_ms = core.cluster.env.unix_ms();

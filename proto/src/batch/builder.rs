@@ -34,7 +34,8 @@ pub const NO_HEADERS: &[(&str, &[u8])] = &[];
 pub struct BatchOptions {
     /// How the records are compressed, unless that saves nothing. Gzip and Snappy are never written.
     pub compression: Compression,
-    /// Maximum size of the batch before compression, header included. Capped at [`limits::LARGE_BATCH_BYTES_MAX`].
+    /// Maximum size of the batch before compression, header included. Capped at [`limits::BATCH_BYTES_MAX`],
+    /// except by [`BatchBuilder::large`].
     pub max_bytes: usize,
 }
 
@@ -103,6 +104,12 @@ impl BatchBuilder {
 
     /// An empty batch that is likely to grow to `bytes`. Up to 64 KiB are allocated at once, which saves copies.
     pub fn expecting(options: BatchOptions, bytes: usize) -> Self {
+        let max_bytes = options.max_bytes.min(limits::BATCH_BYTES_MAX as usize);
+        Self::large(BatchOptions { max_bytes, ..options }, bytes)
+    }
+
+    /// Like [`Self::expecting`], for a topic that may allow up to [`limits::LARGE_BATCH_BYTES_MAX`].
+    pub fn large(options: BatchOptions, bytes: usize) -> Self {
         let BatchOptions { compression, max_bytes } = options;
         let max_bytes = max_bytes.min(limits::LARGE_BATCH_BYTES_MAX as usize);
         let mut buffer = Vec::with_capacity(bytes.clamp(INITIAL_CAPACITY, FULL_ALLOCATION_THRESHOLD));
