@@ -1,20 +1,46 @@
 //! Serves thinned batches and those with an append time to a subscriber that can't read them, such as one of release
 //! 0.1.0. It gets the records in plain batches without gaps, and learns of gaps as it does of removed batches.
+//! Large batches are split in the same way for a subscriber that can't read those, such as one of release 0.2.0.
 
 use busbar_machine::partition::records::{DenseBatch, OpenBatch, is_thinned};
 use busbar_proto::{
     Offset, Reason, Refusal,
     batch::{self, BatchHeader},
+    limits::{BATCH_BYTES_MAX, MESSAGE_BYTES_MAX},
 };
 
 use super::{opener::BatchOpener, reader::Run};
 
 /// The dense batches of one read have about this size at most, however well their records were compressed.
 const DENSE_BYTES_MAX: usize = 1 << 20;
+/// A larger batch is split into pieces of this size, the most that release 0.1.0 reads. Each costs a read of the batch.
+const PIECE_BYTES_MAX: usize = BATCH_BYTES_MAX as usize;
+/// A piece with a single record may fill a message, except for the other fields.
+const SINGLE_RECORD_BYTES_MAX: usize = MESSAGE_BYTES_MAX - 64;
 
-/// Whether the run has such a batch.
-pub(super) fn needs_conversion(run: &Run) -> bool {
-    batch::split(run.batches.clone()).flatten().any(|(header, _)| !is_plain(&header))
+/// The batches that a subscriber reads as they are stored.
+#[derive(Clone, Copy, Debug)]
+pub struct BatchSupport {
+    /// Those from which compaction has removed records, and those with an append time.
+    pub thinned: bool,
+    /// Those above 8 MiB.
+    pub large: bool,
+}
+
+impl BatchSupport {
+    /// Whether the run has any other batch.
+    pub(super) fn needs_conversion(self, run: &Run) -> bool {
+        (!self.thinned || self.must_split(&run.batches))
+            && batch::split(run.batches.clone()).flatten().any(|(header, batch)| !self.reads(&header, &batch))
+    }
+
+    fn reads(self, header: &BatchHeader, batch: &[u8]) -> bool {
+        (self.thinned || is_plain(header)) && !self.must_split(batch)
+    }
+
+    fn must_split(self, batch: &[u8]) -> bool {
+        !self.large && batch.len() > PIECE_BYTES_MAX
+    }
 }
 
 fn is_plain(header: &BatchHeader) -> bool {
@@ -27,23 +53,31 @@ pub(super) async fn convert(
     opener: &BatchOpener,
     runs: Vec<Run>,
     from: Offset,
+    support: BatchSupport,
 ) -> Result<(Vec<Run>, Option<Offset>), Refusal> {
     let (mut dense_runs, mut bytes_left) = (Vec::new(), DENSE_BYTES_MAX);
     for found in runs.into_iter().flat_map(|run| batch::split(run.batches)) {
         let (header, batch) = found.map_err(|error| Refusal::new(Reason::StorageCorrupt, error.to_string()))?;
         let (first_offset, next_offset) = (header.base_offset, header.next_offset());
-        if is_plain(&header) {
+        if support.reads(&header, &batch) {
             dense_runs.push(Run { first_offset, next_offset, batches: batch });
             continue;
         }
-        if bytes_left == 0 {
+        // A piece starts a read, so that the records before it arrive even if it is refused.
+        let must_split = support.must_split(&batch);
+        if bytes_left == 0 || (must_split && first_offset > from && !dense_runs.is_empty()) {
             return Ok((dense_runs, Some(first_offset)));
         }
-        let dense = opener.open(batch, move |open: &OpenBatch| open.dense(from, DENSE_BYTES_MAX)).await?;
+        // Each gap costs credit too, and a subscriber allows only so much excess.
+        let bytes_max = if must_split && !is_thinned(&header) { PIECE_BYTES_MAX } else { DENSE_BYTES_MAX };
+        let dense = opener.open(batch, move |open: &OpenBatch| open.dense(from, bytes_max)).await?;
         let dense = dense.ok().flatten().ok_or_else(|| {
             Refusal::new(Reason::StorageCorrupt, format!("the batch at offset {first_offset} can't be decoded"))
         })?;
         for DenseBatch { offsets, batch } in dense.batches {
+            if !support.large && batch.len() > SINGLE_RECORD_BYTES_MAX {
+                return Err(too_large(offsets.start, batch.len()));
+            }
             bytes_left = bytes_left.saturating_sub(batch.len());
             dense_runs.push(Run { first_offset: offsets.start, next_offset: offsets.end, batches: batch });
         }
@@ -52,4 +86,12 @@ pub(super) async fn convert(
         }
     }
     Ok((dense_runs, None))
+}
+
+fn too_large(offset: Offset, bytes: usize) -> Refusal {
+    let message = format!(
+        "the record at offset {offset} takes {bytes} bytes, and this client reads at most 16 MiB: upgrade it, or \
+         start after that offset"
+    );
+    Refusal::new(Reason::BatchTooLarge, message)
 }

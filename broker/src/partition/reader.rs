@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use busbar_proto::{Offset, Refusal, filter::Filter};
 
-pub use super::log::Run;
 pub(crate) use super::log::out_of_range;
 use super::{
     Replica, dense,
     log::{Cursor, Read, Watch},
 };
+pub use super::{dense::BatchSupport, log::Run};
 use crate::raft::ReaderGuard;
 
 /// A position in a partition.
@@ -18,8 +18,7 @@ pub struct Reader {
     replica: Arc<Replica>,
     cursor: Cursor,
     filter: Option<Filter>,
-    /// Whether thinned batches are returned as they are stored.
-    reads_thinned: bool,
+    support: BatchSupport,
     /// Bytes that the last read fetched from disk because they were not cached.
     history_bytes: u64,
     watch: Watch,
@@ -29,8 +28,8 @@ pub struct Reader {
 impl Reader {
     pub(super) fn new(replica: Arc<Replica>, from: Offset) -> Self {
         let (watch, guard) = (replica.log().watch(), replica.group().register_reader());
-        let cursor = Cursor::at(from);
-        Self { replica, cursor, filter: None, reads_thinned: true, history_bytes: 0, watch, _guard: guard }
+        let (cursor, support) = (Cursor::at(from), BatchSupport { thinned: true, large: true });
+        Self { replica, cursor, filter: None, support, history_bytes: 0, watch, _guard: guard }
     }
 
     /// Makes the reader skip batches in which no record can match the filter.
@@ -42,7 +41,13 @@ impl Reader {
     /// Sets whether the client reads thinned batches. If not, their records are returned in batches without gaps.
     #[must_use]
     pub fn reading_thinned(self, reads_thinned: bool) -> Self {
-        Self { reads_thinned, ..self }
+        Self { support: BatchSupport { thinned: reads_thinned, ..self.support }, ..self }
+    }
+
+    /// Sets whether the client reads batches above 8 MiB. If not, they are split.
+    #[must_use]
+    pub fn reading_large(self, reads_large: bool) -> Self {
+        Self { support: BatchSupport { large: reads_large, ..self.support }, ..self }
     }
 
     pub(crate) fn replica(&self) -> &Replica {
@@ -74,16 +79,17 @@ impl Reader {
     /// changes only on return.
     ///
     /// # Errors
-    /// `OFFSET_OUT_OF_RANGE` below the log start, `STORAGE_CORRUPT` if stored bytes are damaged.
+    /// `OFFSET_OUT_OF_RANGE` below the log start, `STORAGE_CORRUPT` if stored bytes are damaged, `BATCH_TOO_LARGE` at a
+    /// record that the client can't read.
     pub async fn next(&mut self, max_bytes: usize) -> Result<Vec<Run>, Refusal> {
         self.history_bytes = 0;
         let has_gaps = self.replica.config().may_have_gaps();
         let Read { mut runs, mut next, history_bytes } =
             self.replica.log().read(&mut self.cursor, self.filter.as_ref(), max_bytes, has_gaps).await?;
         self.history_bytes = history_bytes;
-        if !self.reads_thinned && runs.iter().any(dense::needs_conversion) {
+        if runs.iter().any(|run| self.support.needs_conversion(run)) {
             let (dense, rest) =
-                Box::pin(dense::convert(self.replica.set().opener(), runs, self.cursor.offset())).await?;
+                Box::pin(dense::convert(self.replica.set().opener(), runs, self.cursor.offset(), self.support)).await?;
             (runs, next) = (dense, rest.map_or(next, Cursor::at));
         }
         self.cursor = next;

@@ -3,7 +3,7 @@
 use busbar_broker::service::{
     ClientProtocol, RequestContext,
     authentication::Caller,
-    fetch::{FetchEvent, FetchRequest, StartAt},
+    fetch::{BatchSupport, FetchEvent, FetchRequest, StartAt},
     groups::{admin::ResetOffsets, handler::JoinGroup, membership::Assignment},
     validate,
 };
@@ -98,7 +98,7 @@ pub(super) fn config_change(request: &v1::AlterTopicRequest) -> ConfigChange {
     ConfigChange { retention_bytes, retention_ms, max_batch_bytes: max_batch_bytes.map(or_default) }
 }
 
-pub(super) fn fetch_request(open: &Open, reads_thinned: bool) -> Result<FetchRequest, Refusal> {
+pub(super) fn fetch_request(open: &Open, support: BatchSupport) -> Result<FetchRequest, Refusal> {
     let from = match open.from {
         Some(WireFrom::Offset(offset)) => StartAt::Offset(Offset::new(offset)),
         Some(WireFrom::Latest(_)) => StartAt::Latest,
@@ -111,7 +111,7 @@ pub(super) fn fetch_request(open: &Open, reads_thinned: bool) -> Result<FetchReq
         text => Some(text.parse().map_err(invalid)?),
     };
     let (topic, partition) = (topic_id(&open.topic_id)?, PartitionId::new(open.partition));
-    Ok(FetchRequest { topic, partition, from, filter, any_replica: open.any_replica, reads_thinned })
+    Ok(FetchRequest { topic, partition, from, filter, any_replica: open.any_replica, support })
 }
 
 pub(super) fn fetch_event(event: FetchEvent) -> subscribe_response::Event {

@@ -3,7 +3,7 @@
 
 use std::{pin::Pin, sync::Arc};
 
-use busbar_broker::service::{Broker, producers::ProducerInstance, validate};
+use busbar_broker::service::{Broker, fetch::BatchSupport, producers::ProducerInstance, validate};
 use busbar_proto::{
     Offset, PartitionId, ProducerEpoch, ProducerId, headers,
     v1::{
@@ -17,6 +17,9 @@ use tonic::{Extensions, Request, Response, Status, Streaming, metadata::Metadata
 
 use super::{convert, publish, subscribe, traffic, transport::publish_decoder::RawBody};
 use crate::connection::tracker::TrackedConnection;
+
+/// Set to `true` on a `Subscribe` stream by a client that reads batches above 8 MiB.
+const LARGE_BATCHES: &str = "busbar-large-batches";
 
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
@@ -70,9 +73,10 @@ impl broker_server::Broker for DataService {
         request: Request<Streaming<SubscribeRequest>>,
     ) -> Result<Response<Self::SubscribeStream>, Status> {
         let connection = tracked_connection(request.extensions())?;
-        let reads_thinned = request.metadata().get(headers::THINNED_BATCHES).is_some_and(|value| value == "true");
+        let is_set = |name: &'static str| request.metadata().get(name).is_some_and(|value| value == "true");
+        let support = BatchSupport { thinned: is_set(headers::THINNED_BATCHES), large: is_set(LARGE_BATCHES) };
         let (context, requests) = convert::split(request);
-        let (events, demand) = subscribe::run(self.broker.clone(), context, connection, requests, reads_thinned);
+        let (events, demand) = subscribe::run(self.broker.clone(), context, connection, requests, support);
         let mut response: Response<Self::SubscribeStream> = Response::new(Box::pin(events));
         response.extensions_mut().insert(demand);
         Ok(response)

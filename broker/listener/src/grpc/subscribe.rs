@@ -5,7 +5,7 @@ use std::{collections::HashMap, sync::Arc};
 
 use busbar_broker::service::{
     Broker, RequestContext,
-    fetch::{Credit, FetchEvent, FetchSink},
+    fetch::{BatchSupport, Credit, FetchEvent, FetchSink},
 };
 use busbar_proto::{
     Reason, Refusal,
@@ -89,7 +89,7 @@ pub(super) fn run(
     context: RequestContext,
     connection: Arc<TrackedConnection>,
     requests: Streaming<SubscribeRequest>,
-    reads_thinned: bool,
+    support: BatchSupport,
 ) -> (impl Stream<Item = Result<SubscribeResponse, Status>> + Send, Demand) {
     let (queue, stream) = Queue::new();
     let demand = queue.demand();
@@ -98,7 +98,7 @@ pub(super) fn run(
         let served = tokio::select! {
             biased;
             refusal = broker.authorizer.revoked(&context, &[]) => Err(refusal.to_status()),
-            served = serve(&broker, &context, &connection, requests, &queue, reads_thinned) => served,
+            served = serve(&broker, &context, &connection, requests, &queue, support) => served,
         };
         if let Err(status) = served {
             drop(fail.send(too_large::correct_status(status)));
@@ -115,7 +115,7 @@ async fn serve(
     connection: &Arc<TrackedConnection>,
     mut requests: Streaming<SubscribeRequest>,
     queue: &Queue,
-    reads_thinned: bool,
+    support: BatchSupport,
 ) -> Result<(), Status> {
     let mut open: HashMap<u32, Subscription> = HashMap::new();
     while let Some(request) = requests.message().await? {
@@ -124,7 +124,7 @@ async fn serve(
             Some(Action::Open(wanted)) => match admit(broker, context, id, &mut open) {
                 Ok(permit) => {
                     let sink = QueueSink { id, queue: queue.clone(), connection: connection.clone() };
-                    drop(open.insert(id, start(broker.clone(), context.clone(), wanted, reads_thinned, sink, permit)));
+                    drop(open.insert(id, start(broker.clone(), context.clone(), wanted, support, sink, permit)));
                 }
                 Err(refusal) => drop(queue.send(id, Event::Ended(refusal.to_wire())).await),
             },
@@ -178,7 +178,7 @@ fn start(
     broker: Arc<Broker>,
     context: RequestContext,
     open: Open,
-    reads_thinned: bool,
+    support: BatchSupport,
     sink: QueueSink,
     permit: OwnedSemaphorePermit,
 ) -> Subscription {
@@ -188,9 +188,8 @@ fn start(
     // Copy the id: a slice would keep the whole message in memory for the life of the subscription.
     let open = Open { topic_id: Bytes::copy_from_slice(&open.topic_id), ..open };
     broker.tasks().clone().spawn("subscription", async move {
-        let serve = async {
-            broker.fetch.subscribe(&context, convert::fetch_request(&open, reads_thinned)?, &credit, &sink).await
-        };
+        let serve =
+            async { broker.fetch.subscribe(&context, convert::fetch_request(&open, support)?, &credit, &sink).await };
         let served = closed.run_until_cancelled(serve).await;
         // Close it first: the client may reuse the id as soon as it receives the error.
         closed.cancel();

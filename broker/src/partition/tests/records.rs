@@ -2,7 +2,7 @@
 
 use busbar_machine::catalog::{Cleanup, TopicConfig};
 use busbar_proto::{
-    ErrorCode, Offset, ProducerEpoch, ProducerId, Sequence,
+    ErrorCode, Offset, ProducerEpoch, ProducerId, Reason, Sequence,
     batch::{self, BatchBuilder, BatchHeader, BatchOptions, Compression, HEADER_BYTES, NO_HEADERS, ProducerState},
 };
 use busbar_storage::{Eraser, Removal};
@@ -117,6 +117,27 @@ async fn a_thinned_batch_is_still_deduplicated_and_read_by_old_and_new_consumers
     // The header still has the time of a removed record.
     assert_eq!(at(world.replica.first_record_at(8).await.unwrap()), None);
     assert_eq!(at(world.replica.record_with_max_timestamp().await.unwrap()), Some((5, 7)));
+    world.stop().await;
+}
+
+#[tokio::test]
+async fn an_old_consumer_gets_a_large_batch_in_pieces_up_to_a_record_that_no_message_holds() {
+    let world = World::start(TopicConfig { max_batch_bytes: 32 << 20, ..TopicConfig::default() }).await;
+    let mut builder = BatchBuilder::new(BatchOptions { compression: Compression::None, max_bytes: 32 << 20 });
+    for bytes in [3 << 20, 3 << 20, 3 << 20, 16 << 20, 1] {
+        builder.push(1, None, Some(&vec![0; bytes]), NO_HEADERS).unwrap();
+    }
+    send(&world, builder.build(ProducerState::NONE)).await.unwrap();
+    let reader = |from: u64| world.replica.reader(Offset::new(from)).unwrap();
+    for (from, next) in [(0, 2), (2, 3), (4, 5)] {
+        let mut old = reader(from).reading_large(false);
+        let runs = old.next(1).await.unwrap();
+        let header = batch::verify(&runs[0].batches, 8 << 20).unwrap();
+        assert_eq!((header.base_offset.get(), header.next_offset().get(), old.next_offset().get()), (from, next, next));
+    }
+    let refusal = reader(3).reading_large(false).next(1).await.map(drop).unwrap_err();
+    assert!(refusal.reason == Reason::BatchTooLarge && refusal.message.contains("offset 3"), "{refusal}");
+    assert_eq!(read(&world, 0, true).await.0, [0, 1, 2, 3, 4]);
     world.stop().await;
 }
 

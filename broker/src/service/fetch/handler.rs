@@ -18,7 +18,11 @@ use super::{
 };
 use crate::{
     cluster::LocalNode,
-    partition::{Replica, reader::Reader, sequencer::not_leader},
+    partition::{
+        Replica,
+        reader::{BatchSupport, Reader},
+        sequencer::not_leader,
+    },
     service::{RequestContext, authorization::Authorizer, topic_lookup::AllowedTopic},
 };
 
@@ -56,8 +60,8 @@ pub struct FetchRequest {
     pub filter: Option<Filter>,
     /// Whether a follower may serve it.
     pub any_replica: bool,
-    /// Whether the client reads batches from which compaction has removed records.
-    pub reads_thinned: bool,
+    /// The batches that the client reads as they are stored.
+    pub support: BatchSupport,
 }
 
 /// The offsets of a partition on its leader.
@@ -145,7 +149,7 @@ impl FetchHandler {
         credit: &Credit,
         sink: &impl FetchSink,
     ) -> Result<(), Refusal> {
-        let FetchRequest { topic, partition, from, filter, any_replica, reads_thinned } = request;
+        let FetchRequest { topic, partition, from, filter, any_replica, support } = request;
         if let (true, StartAt::Offset(offset)) = (any_replica, from) {
             let replica = self.node.replica(topic, partition)?;
             if !replica.group().leadership().is_self {
@@ -156,7 +160,8 @@ impl FetchHandler {
         let Self { node, throttle, read_ahead, .. } = self;
         let counters = node.metrics.topic(topic);
         let subscription = Subscription { node, context, throttle, read_ahead, credit, sink, sent: &counters.read };
-        subscription.run(reader.filtered(filter).reading_thinned(reads_thinned), &replica, any_replica).await
+        let reader = reader.filtered(filter).reading_thinned(support.thinned).reading_large(support.large);
+        subscription.run(reader, &replica, any_replica).await
     }
 
     /// The bounds of a partition and, for `at_time_ms`, the first offset at or after that time. Only on the leader.

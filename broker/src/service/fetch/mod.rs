@@ -3,7 +3,7 @@
 //! ```text
 //!   wait for credit, memory and a slot ──▶ read ──▶ events into the sink ──▶ at the high watermark: wait for records
 //! ```
-//! The loop sends while the subscription's credit is positive. A batch is never split, so the last one may overdraw the
+//! The loop sends while the subscription's credit is positive. Batches are sent whole, so the last one may overdraw the
 //! credit, which must then rise above zero again. A slow consumer costs its credit, the capacity of its sink and a part
 //! of the read-ahead buffer. Nothing is read for a connection that does not receive.
 
@@ -23,3 +23,5 @@ pub use cursor::{Allowance, CONTACT_CHECK_INTERVAL, Cursor, Read};
 pub use handler::{FetchHandler, FetchRequest, StartAt};
 pub use large::{guarded, may_be_large};
 pub use sink::{FetchEvent, FetchSink};
+
+pub use crate::partition::reader::BatchSupport;
