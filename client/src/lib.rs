@@ -140,6 +140,8 @@ pub use busbar_proto::{
     ops, partition_of_key, policy, v1,
 };
 
+#[doc(hidden)]
+pub use self::consumer::fetch_budget::FetchBudget;
 pub use self::{
     acls::{Acls, Permission},
     admin::{Admin, Cleanup, Durability, TopicChanges, TopicOptions, UnknownDurability},

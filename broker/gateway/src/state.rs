@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use busbar_client::FetchBudget;
 use tokio::sync::Semaphore;
 
 use crate::{
@@ -23,6 +24,7 @@ use crate::{
 const SESSIONS_MAX: usize = 256;
 const PRODUCERS_MAX: usize = 1024;
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
+const FETCHED_BYTES_MAX: u32 = 256 << 20;
 /// A client or producer that is unused for this long is closed.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -60,6 +62,10 @@ pub(crate) struct Shared {
     pub(crate) documents: ResponseBudget,
     /// For the records of reads. It is separate, so that stalled reads keep out neither pulls nor the console.
     pub(crate) streams: ResponseBudget,
+    /// For the large batches that reads have fetched.
+    pub(crate) read_batches: FetchBudget,
+    /// For those of the members.
+    pub(crate) pulled_batches: FetchBudget,
     pub(crate) requests: Arc<Semaphore>,
     /// One for each read of stored records that is in flight.
     pub(crate) reads: Semaphore,
@@ -74,6 +80,8 @@ impl Gateway {
             bodies: BodyBudget::default(),
             documents: ResponseBudget::new(RESPONSE_BYTES_MAX),
             streams: ResponseBudget::new(RESPONSE_BYTES_MAX),
+            read_batches: FetchBudget::new(FETCHED_BYTES_MAX),
+            pulled_batches: FetchBudget::new(FETCHED_BYTES_MAX),
             requests: Arc::new(Semaphore::new(options.requests_max)),
             reads: Semaphore::new(read::PASSES_MAX),
             backend,

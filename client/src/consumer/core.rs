@@ -30,6 +30,7 @@ use tokio::{sync::Notify, time::Instant};
 use crate::{
     cluster::{Call, Cluster, Repeat, pool, topic::Route, watch::TopicWatch},
     consumer::{
+        fetch_budget::Reservations,
         inbox::{Inbox, Item},
         opening::{AssignmentEpoch, StreamId, SubscriptionId},
         selection::{ReadFrom, Selection, choose},
@@ -57,6 +58,7 @@ pub(crate) struct Core {
     /// Notified when a subscription opens or halts.
     pub(crate) changed: Notify,
     pub(crate) selection: Selection,
+    pub(super) reservations: Reservations,
     registry: RwLock<Subscriptions>,
     /// With [`ReadFrom::Any`]: which replica each partition is read from.
     sources: Mutex<BTreeMap<PartitionId, NodeId>>,
@@ -91,6 +93,7 @@ impl Core {
             changed: Notify::new(),
             selection,
             registry: RwLock::new(Subscriptions { subscriptions, openings: BTreeMap::new() }),
+            reservations: Reservations::default(),
             sources: Mutex::default(),
             streams: Mutex::default(),
             next_stream: AtomicU64::new(0),
@@ -426,7 +429,7 @@ impl Core {
         }
     }
 
-    /// Resumes a halted subscription after the application has received its error.
+    /// Resumes a halted subscription after the application has received its error, or its batch has room.
     pub(crate) fn resume(&self, partition: PartitionId) {
         if let Some(subscription) = self.one(partition) {
             subscription.lock().resume();

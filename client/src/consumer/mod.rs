@@ -14,6 +14,7 @@
 
 mod builder;
 mod core;
+pub(crate) mod fetch_budget;
 mod growth;
 mod inbox;
 pub(crate) mod opening;

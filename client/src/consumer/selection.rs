@@ -9,6 +9,8 @@ use busbar_proto::{
     filter::{Filter, FilterError},
 };
 
+use super::fetch_budget::FetchBudget;
+
 /// More headers are read once for all of a filter's tests, instead of once for each.
 const SEARCHED_HEADERS_MAX: usize = 64;
 
@@ -37,12 +39,13 @@ pub enum ReadFrom {
 pub(crate) struct Selection {
     pub(crate) filter: Option<Arc<Filter>>,
     pub(crate) read_from: ReadFrom,
+    pub(crate) budget: Option<FetchBudget>,
 }
 
 impl Selection {
     pub(crate) fn new(filter: Option<&str>, read_from: ReadFrom) -> Result<Self, FilterError> {
         let filter = filter.map(str::parse).transpose()?.map(Arc::new);
-        Ok(Self { filter, read_from })
+        Ok(Self { filter, read_from, budget: FetchBudget::current() })
     }
 
     /// Whether a record matches the filter. This check is exact; the broker checks only the batch's digest.

@@ -19,6 +19,7 @@ use crate::{
     cluster::pool,
     consumer::{
         core::Core,
+        fetch_budget,
         opening::{Opening, StreamId, SubscriptionId},
         selection::{ReadFrom, Selection},
         start::StartAt,
@@ -102,6 +103,11 @@ async fn run(core: &Arc<Core>, id: StreamId, queue: mpsc::Receiver<SubscribeRequ
     };
     loop {
         match events.message().await {
+            Ok(Some(event)) if fetch_budget::counts(core, &event) => {
+                fetch_budget::receive(core, id, event);
+                // The decoder keeps the memory of its largest message for as long as the stream lasts.
+                return "it has received a large batch".to_owned();
+            }
             Ok(Some(event)) => core.handle_response(id, event),
             Ok(None) => return "the node closed it".to_owned(),
             Err(status) => return failed(core, id, &status),

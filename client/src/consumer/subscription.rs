@@ -48,7 +48,7 @@ enum Phase {
     BackingOff {
         until: Instant,
     },
-    /// An error was reported; the subscription waits until the application reads on.
+    /// An error was reported; the subscription waits until the application reads on. Or its batch waits for room.
     Halted,
     /// The partition was removed, or another subscription reads it.
     Closed,

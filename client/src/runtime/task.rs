@@ -27,6 +27,8 @@ pub(crate) enum Kind {
     ConsumerMaintenance,
     /// Fetches the bounds of a partition.
     Bounds,
+    /// Reserves memory for a large batch.
+    FetchRoom,
     /// A group member's stream to its coordinator.
     GroupSession,
     /// A group member's commits and revocations.

@@ -13,7 +13,7 @@ use std::{
 };
 
 use busbar_client::{
-    GroupConsumer, Received, StartAt,
+    FetchBudget, GroupConsumer, Received, StartAt,
     env::{Entropy as _, SystemEntropy},
 };
 use parking_lot::Mutex;
@@ -56,6 +56,9 @@ pub(super) struct Member {
     next_lease: AtomicU64,
     /// The end of the latest pull.
     used_until: Mutex<Instant>,
+    batches: FetchBudget,
+    /// When it last had a lease, or kept no large batch waiting.
+    blocking_since: Mutex<Instant>,
 }
 
 struct Lease {
@@ -74,10 +77,16 @@ pub(super) enum Settled {
 }
 
 impl Member {
-    pub(super) async fn join(key: MemberKey, client: Arc<RenewingClient>, from: StartAt) -> Result<Self, Problem> {
+    pub(super) async fn join(
+        key: MemberKey,
+        client: Arc<RenewingClient>,
+        from: StartAt,
+        batches: FetchBudget,
+    ) -> Result<Self, Problem> {
         // Each delivery's lease is extended from this to what its pull asks for.
         let builder = client.client.group(&key.group).from(from).topics(&key.topics).lease(LEASE_MIN);
-        let consumer = key.filter.iter().fold(builder, |builder, filter| builder.filter(filter)).build().await?;
+        let builder = key.filter.iter().fold(builder, |builder, filter| builder.filter(filter));
+        let consumer = batches.scope(builder.build()).await?;
         Ok(Self {
             key,
             client,
@@ -89,6 +98,8 @@ impl Member {
             leases: Mutex::default(),
             next_lease: AtomicU64::new(0),
             used_until: Mutex::new(Instant::now()),
+            batches,
+            blocking_since: Mutex::new(Instant::now()),
         })
     }
 
@@ -116,6 +127,7 @@ impl Member {
             break (consumer, first);
         };
         let (Some(mut record), mut pulled, mut bytes) = (first, Vec::new(), 0) else { return Ok(None) };
+        *self.blocking_since.lock() = Instant::now();
         loop {
             let settings = record.settings();
             let lease = if settings.lease_policy.is_some() { settings.lease } else { lease.unwrap_or(LEASE_DEFAULT) };
@@ -177,6 +189,16 @@ impl Member {
         let (mut leases, now) = (self.leases.lock(), Instant::now());
         leases.retain(|_, lease| lease.until > now);
         if leases.is_empty() { now.saturating_duration_since(*self.used_until.lock()) } else { Duration::ZERO }
+    }
+
+    /// For how long it has delivered nothing, and held memory for which a large batch waits. Call it regularly.
+    pub(super) fn blocking_time(&self) -> Duration {
+        let is_blocking = self.batches.keeps_others_waiting() && self.leases.lock().is_empty();
+        let mut since = self.blocking_since.lock();
+        if !is_blocking {
+            *since = Instant::now();
+        }
+        since.elapsed()
     }
 
     /// Leaves the group, so that other members get its partitions at once.

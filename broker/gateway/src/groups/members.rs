@@ -16,6 +16,8 @@ use crate::{backend::IdentityKey, cache::Cache, caller::Caller, problem::Problem
 const MEMBERS_MAX: usize = 128;
 /// A member that nobody pulls from keeps its partitions from the group's other members.
 const IDLE_MAX: Duration = Duration::from_secs(30);
+/// A member that can't deliver its large batches, as in a paused group, would keep their memory from others for ever.
+const BLOCKING_MAX: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) struct Members {
@@ -46,7 +48,7 @@ impl Members {
             let client = gateway.members.clients.get_or_open(&caller.key(), || RenewingClient::connect(caller)).await?;
             client.renew(caller);
             // The client may have taken the credentials of a caller with other rights, so the next attempt gets a new one.
-            let joined = Member::join(key.clone(), client.clone(), from).await;
+            let joined = Member::join(key.clone(), client.clone(), from, gateway.pulled_batches.for_new_holder()).await;
             if joined.as_ref().is_err_and(|problem| !problem.is_retryable()) {
                 gateway.members.clients.remove(&caller.key(), &client);
             }
@@ -90,7 +92,8 @@ async fn keep(gateway: Gateway, member: Arc<Member>) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let idle = member.expire();
         let has_moved = idle >= CHECK_INTERVAL && gateway.backend.home_of(&member.key.group).is_some();
-        if has_moved || idle >= IDLE_MAX || gateway.members.running.find(|cached| cached.id == member.id).is_none() {
+        let is_unused = idle >= IDLE_MAX || member.blocking_time() >= BLOCKING_MAX;
+        if has_moved || is_unused || gateway.members.running.find(|cached| cached.id == member.id).is_none() {
             gateway.members.retire(&member);
             return member.close().await;
         }

@@ -153,6 +153,7 @@ impl Reader {
                 None if self.advance(&consumer, &mut ends) => *progressed_at = Instant::now(),
                 None if progressed_at.elapsed() >= LEADER_TIMEOUT * 3 => {
                     self.gateway.streams.batches().require_room()?;
+                    self.gateway.read_batches.require_room()?;
                     let partitions: Vec<_> = ends.keys().collect();
                     return Err(Problem::new(
                         Reason::NoLeader,
@@ -229,7 +230,9 @@ impl Reader {
             }
         }
         let builder = partitions.into_iter().fold(builder, |builder, partitions| builder.partitions(partitions));
-        Ok(source.filter.iter().fold(builder, |builder, filter| builder.filter(filter)).build().await?)
+        let builder = source.filter.iter().fold(builder, |builder, filter| builder.filter(filter));
+        let built = self.gateway.read_batches.scope(builder.build());
+        Ok(built.await?)
     }
 
     /// Goes on if retention has only moved the start of a partition of which nothing was sent.

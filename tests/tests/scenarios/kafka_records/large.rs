@@ -35,3 +35,31 @@ async fn a_large_batch_is_replicated_and_read_over_both_protocols() -> anyhow::R
     }
     cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_batches_take_turns_in_a_fetch_budget_and_small_ones_pass() -> anyhow::Result<()> {
+    let options = TopicOptions { max_batch_bytes: Some(18 << 20), ..partitions(3) };
+    let (cluster, mut kafka) = single_node(&[], options).await?;
+    for partition in 0..2 {
+        assert_eq!(produce(&mut kafka, partition, wire::batch(&[&"x".repeat(BYTES)])).await?, (ErrorCode::NONE, 0));
+    }
+    let (client, budget) = (cluster.client().await?, busbar_client::FetchBudget::new(20 << 20));
+    let mut consumer = budget.scope(client.consumer(TOPIC).build()).await?;
+    let first = within(LIMIT, "a large record", async { consumer.next().await?.context("no record") }).await?;
+    eventually(LIMIT, "the other batch waits", || async {
+        ensure!(budget.keeps_others_waiting(), "it does not");
+        Ok(())
+    })
+    .await?;
+    assert!(!budget.for_new_holder().keeps_others_waiting());
+
+    assert_eq!(produce(&mut kafka, 2, wire::batch(&["small"])).await?, (ErrorCode::NONE, 0));
+    let small = within(LIMIT, "the small record", async { consumer.next().await?.context("no record") }).await?;
+    assert_eq!(small.partition(), 2);
+
+    let other = 1 - first.partition();
+    drop(first);
+    let second = within(LIMIT, "the other record", async { consumer.next().await?.context("no record") }).await?;
+    assert_eq!((second.partition(), second.offset(), second.value().len()), (other, 0, BYTES));
+    cluster.finish().await
+}

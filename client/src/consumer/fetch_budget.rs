@@ -1,0 +1,145 @@
+//! Limits the memory of batches above 16 MiB over many consumers. Each partition may exceed its credit by a batch.
+//!
+//! A batch's size is known only when it arrives. Without room it is dropped, and its subscription halts until room is
+//! reserved for it. It then counts until its last slice is dropped.
+//!
+//! Invariant: a subscription waits without the batch, and neither its stream nor other partitions wait with it.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use busbar_proto::{
+    PartitionId, Reason, Refusal,
+    limits::MESSAGE_BYTES_MAX,
+    v1::{SubscribeResponse, subscribe_response::Event},
+};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::{
+    core::Core,
+    opening::{StreamId, SubscriptionId},
+};
+use crate::runtime::task::Kind;
+
+/// How long room stays reserved for a batch that does not come again.
+const RESERVATION_TIMEOUT: Duration = Duration::from_secs(30);
+
+tokio::task_local! {
+    static CURRENT: FetchBudget;
+}
+
+/// The memory that any number of clients share for large fetched batches. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct FetchBudget {
+    room: Arc<Semaphore>,
+    bytes: u32,
+    /// Each batch has a weak reference to it.
+    holder: Arc<()>,
+}
+
+type Reservation = Mutex<Option<OwnedSemaphorePermit>>;
+
+/// The room for a consumer's dropped batches. Its tasks own it, so that it is freed when they stop.
+#[derive(Debug, Default)]
+pub(super) struct Reservations(Mutex<BTreeMap<PartitionId, Weak<Reservation>>>);
+
+struct Charged {
+    batch: Bytes,
+    _permit: OwnedSemaphorePermit,
+    _holder: Weak<()>,
+}
+
+impl FetchBudget {
+    /// A batch above `bytes` takes all of it.
+    pub fn new(bytes: u32) -> Self {
+        Self { room: Arc::new(Semaphore::new(bytes as usize)), bytes, holder: Arc::new(()) }
+    }
+
+    /// The same memory, with its own [`Self::keeps_others_waiting`].
+    #[must_use]
+    pub fn for_new_holder(&self) -> Self {
+        Self { room: self.room.clone(), bytes: self.bytes, holder: Arc::new(()) }
+    }
+
+    /// Applies the budget to the consumers that `work` builds.
+    pub fn scope<F: Future>(&self, work: F) -> impl Future<Output = F::Output> + use<F> {
+        CURRENT.scope(self.clone(), work)
+    }
+
+    pub(super) fn current() -> Option<Self> {
+        CURRENT.try_with(Self::clone).ok()
+    }
+
+    /// Whether this holder has a batch while another batch waits.
+    pub fn keeps_others_waiting(&self) -> bool {
+        Arc::weak_count(&self.holder) > 0 && self.require_room().is_err()
+    }
+
+    /// Checks that no batch waits. One that does takes all the room that is left.
+    ///
+    /// # Errors
+    /// `OVERLOADED`.
+    pub fn require_room(&self) -> Result<(), Refusal> {
+        if self.room.available_permits() > 0 {
+            return Ok(());
+        }
+        let message = "other reads hold all the memory for batches above 16 MiB";
+        Err(Refusal::new(Reason::Overloaded, message).retry_after(Duration::from_secs(1)))
+    }
+}
+
+impl Reservations {
+    fn take(&self, partition: PartitionId) -> Option<OwnedSemaphorePermit> {
+        let reservation = self.0.lock().remove(&partition)?.upgrade()?;
+        reservation.lock().take()
+    }
+}
+
+impl AsRef<[u8]> for Charged {
+    fn as_ref(&self) -> &[u8] {
+        &self.batch
+    }
+}
+
+/// Whether a budget counts this message.
+pub(super) fn counts(core: &Core, response: &SubscribeResponse) -> bool {
+    core.selection.budget.is_some()
+        && matches!(&response.event, Some(Event::Batches(found)) if found.batches.len() > MESSAGE_BYTES_MAX)
+}
+
+/// Passes such a message on if there is room for it. The caller then closes the stream.
+pub(super) fn receive(core: &Arc<Core>, stream: StreamId, mut response: SubscribeResponse) {
+    let id = SubscriptionId::from_wire(response.subscription);
+    let (Some(budget), Some(Event::Batches(found))) = (&core.selection.budget, &mut response.event) else { return };
+    let bytes = found.batches.len().min(budget.bytes as usize);
+    let reserved = core.reservations.take(id.partition()).filter(|permit| permit.num_permits() >= bytes);
+    if let Some(permit) = reserved.or_else(|| budget.room.clone().try_acquire_many_owned(bytes as u32).ok()) {
+        let batch = std::mem::take(&mut found.batches);
+        found.batches = Bytes::from_owner(Charged { batch, _permit: permit, _holder: Arc::downgrade(&budget.holder) });
+        core.handle_response(stream, response);
+    } else if halt(core, stream, id) {
+        core.tasks.spawn(Kind::FetchRoom, reserve(core.clone(), budget.room.clone(), id.partition(), bytes as u32));
+    }
+}
+
+/// Returns false if the subscription was closed before the message arrived.
+fn halt(core: &Core, stream: StreamId, id: SubscriptionId) -> bool {
+    let Some(shared) = core.one(id.partition()) else { return false };
+    let mut subscription = shared.lock();
+    subscription.id() == id && subscription.stream_id() == Some(stream) && subscription.halt()
+}
+
+/// Waits for room, in order of arrival, and has the partition read again.
+async fn reserve(core: Arc<Core>, room: Arc<Semaphore>, partition: PartitionId, bytes: u32) {
+    let permit = room.acquire_many_owned(bytes).await.ok();
+    let reservation: Arc<Reservation> = Arc::new(Mutex::new(permit));
+    core.reservations.0.lock().insert(partition, Arc::downgrade(&reservation));
+    core.resume(partition);
+    tokio::time::sleep(RESERVATION_TIMEOUT).await;
+    drop(reservation);
+}
