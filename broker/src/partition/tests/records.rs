@@ -123,7 +123,7 @@ async fn a_thinned_batch_is_still_deduplicated_and_read_by_old_and_new_consumers
 #[tokio::test]
 async fn an_old_consumer_gets_a_large_batch_in_pieces_up_to_a_record_that_no_message_holds() {
     let world = World::start(TopicConfig { max_batch_bytes: 32 << 20, ..TopicConfig::default() }).await;
-    let mut builder = BatchBuilder::new(BatchOptions { compression: Compression::None, max_bytes: 32 << 20 });
+    let mut builder = BatchBuilder::large(BatchOptions { compression: Compression::None, max_bytes: 32 << 20 }, 0);
     for bytes in [3 << 20, 3 << 20, 3 << 20, 16 << 20, 1] {
         builder.push(1, None, Some(&vec![0; bytes]), NO_HEADERS).unwrap();
     }
