@@ -207,6 +207,6 @@ async fn each_input_format_gives_its_records() -> anyhow::Result<()> {
     let ended = publish.finish().await?;
     ensure!(ended.code == Some(1) && ended.stderr.contains("2 acks"), "{ended:?}");
     let endless = busbar.run(&["pub", "t", "--input", "raw", "-f", "/dev/zero"]).await?;
-    ensure!(endless.code == Some(1) && endless.stderr.contains("8MiB"), "{endless:?}");
+    ensure!(endless.code == Some(1) && endless.stderr.contains("64MiB"), "{endless:?}");
     cluster.finish().await
 }

@@ -57,7 +57,9 @@ fn routes_and_keys(document: &Value) -> BTreeSet<String> {
         }
     }
     for (name, schema) in fields(&document["components"]["schemas"]) {
-        found.extend(fields(&schema["properties"]).map(|(key, _)| format!("json {name} {key}")));
+        for part in schema["allOf"].as_array().into_iter().flatten().chain([schema]) {
+            found.extend(fields(&part["properties"]).map(|(key, _)| format!("json {name} {key}")));
+        }
     }
     found
 }
