@@ -28,9 +28,6 @@ use crate::{
     runtime::task::Kind,
 };
 
-/// Tells the node not to split batches above 8 MiB.
-const LARGE_BATCHES: &str = "busbar-large-batches";
-
 /// The consumer's end of a stream.
 #[derive(Debug)]
 pub(crate) struct SubscribeStream {
@@ -96,7 +93,7 @@ async fn run(core: &Arc<Core>, id: StreamId, queue: mpsc::Receiver<SubscribeRequ
     };
     let mut request = Request::new(ReceiverStream::new(queue));
     request.metadata_mut().insert(headers::THINNED_BATCHES, MetadataValue::from_static("true"));
-    request.metadata_mut().insert(LARGE_BATCHES, MetadataValue::from_static("true"));
+    request.metadata_mut().insert(headers::LARGE_BATCHES, MetadataValue::from_static("true"));
     let mut events = match pool::broker(channel.only(id.node)).subscribe(request).await {
         Ok(events) => events.into_inner(),
         Err(status) => return failed(core, id, &status),

@@ -18,9 +18,6 @@ use tonic::{Extensions, Request, Response, Status, Streaming, metadata::Metadata
 use super::{convert, publish, subscribe, traffic, transport::publish_decoder::RawBody};
 use crate::connection::tracker::TrackedConnection;
 
-/// Set to `true` on a `Subscribe` stream by a client that reads batches above 8 MiB.
-const LARGE_BATCHES: &str = "busbar-large-batches";
-
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 pub(super) struct DataService {
@@ -74,7 +71,7 @@ impl broker_server::Broker for DataService {
     ) -> Result<Response<Self::SubscribeStream>, Status> {
         let connection = tracked_connection(request.extensions())?;
         let is_set = |name: &'static str| request.metadata().get(name).is_some_and(|value| value == "true");
-        let support = BatchSupport { thinned: is_set(headers::THINNED_BATCHES), large: is_set(LARGE_BATCHES) };
+        let support = BatchSupport { thinned: is_set(headers::THINNED_BATCHES), large: is_set(headers::LARGE_BATCHES) };
         let (context, requests) = convert::split(request);
         let (events, demand) = subscribe::run(self.broker.clone(), context, connection, requests, support);
         let mut response: Response<Self::SubscribeStream> = Response::new(Box::pin(events));
