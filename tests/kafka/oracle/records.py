@@ -90,6 +90,7 @@ def idempotence(s: Session) -> None:
         produce(s, f"sequence {sequence}", topic, batch(producer=(first, 0, sequence)))
     produce(s, "older than five batches", topic, batch([0, 1], producer=(first, 0, 0)))
     produce(s, "new epoch, not at 0", topic, batch(producer=(first, 1, 10)))
+    produce(s, "new epoch, not at 0, again", topic, batch(producer=(first, 1, 10)))
     produce(s, "new epoch", topic, batch(producer=(first, 1, 0)))
     produce(s, "old epoch", topic, batch(producer=(first, 0, 10)))
     produce(s, "unknown producer, not at 0", topic, batch(producer=(second, 0, 5)))

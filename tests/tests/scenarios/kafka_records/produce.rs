@@ -154,6 +154,8 @@ async fn only_a_stored_batch_is_called_a_duplicate() -> anyhow::Result<()> {
         let (id, epoch) = (ProducerId::new(id), ProducerEpoch::new(epoch));
         builder.build(ProducerState { id, epoch, sequence: Sequence::new(sequence) })
     };
+    let retry = (ErrorCode::NOT_ENOUGH_REPLICAS, -1);
+    assert_eq!(produce(&mut kafka, 0, batch(0, 4, 2)).await?, retry);
     assert_eq!(produce(&mut kafka, 0, batch(0, 4, 2)).await?, (ErrorCode::UNKNOWN_PRODUCER_ID, -1));
     for sequence in (0..14).step_by(2) {
         assert_eq!(produce(&mut kafka, 0, batch(0, sequence, 2)).await?, (ErrorCode::NONE, sequence.into()));
@@ -165,7 +167,8 @@ async fn only_a_stored_batch_is_called_a_duplicate() -> anyhow::Result<()> {
         ("stored and new records", batch(0, 12, 3), out_of_order),
         ("old and new records", batch(0, 0, 15), out_of_order),
         ("a gap", batch(0, 15, 1), out_of_order),
-        ("a new epoch that does not start at 0", batch(1, 14, 1), out_of_order),
+        ("a new epoch that does not start at 0", batch(1, 14, 1), retry),
+        ("its retry", batch(1, 14, 1), out_of_order),
         ("a new epoch", batch(1, 0, 1), (ErrorCode::NONE, 14)),
         ("the old epoch", batch(0, 14, 1), (ErrorCode::INVALID_PRODUCER_EPOCH, -1)),
     ] {

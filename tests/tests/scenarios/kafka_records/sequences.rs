@@ -35,6 +35,7 @@ async fn an_unknown_producer_resumes_but_overtakes_nothing() -> anyhow::Result<(
     // Such a name waits for the same feature level.
     client.admin().create_topic("__heartbeats", partitions(1)).await?;
     assert_eq!(pipeline(&mut kafka, &[one(7, 5), one(7, 6), one(7, 5)]).await?, [0, 1, 0].map(stored));
+    assert_eq!(produce(&mut kafka, 0, one(7, 4)).await?, RETRY);
     assert_eq!(produce(&mut kafka, 0, one(7, 4)).await?, (ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER, -1));
 
     let too_large = wire::batch_from(8, 0, &[&"x".repeat(2 << 20)]);
@@ -70,5 +71,19 @@ async fn an_acknowledgement_does_not_erase_the_refusal_of_a_later_batch() -> any
         let batches = [one(7, first), damaged(&one(7, first + 1)), one(7, first + 2)];
         assert_eq!(pipeline(&mut kafka, &batches).await?, [(ErrorCode::NONE, first.into()), corrupt, RETRY]);
     }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_batch_that_failed_on_another_connection_is_no_gap() -> anyhow::Result<()> {
+    let (cluster, mut kafka) = single_node(&[], partitions(1)).await?;
+    let stored = |offset| (ErrorCode::NONE, offset);
+    assert_eq!(
+        pipeline(&mut kafka, &[one(7, 0), damaged(&one(7, 1))]).await?,
+        [stored(0), (ErrorCode::CORRUPT_MESSAGE, -1)]
+    );
+    let mut kafka = connect(&cluster).await?;
+    assert_eq!(pipeline(&mut kafka, &[one(7, 2), one(7, 3)]).await?, [RETRY; 2]);
+    assert_eq!(pipeline(&mut kafka, &[one(7, 1), one(7, 2), one(7, 3)]).await?, [1, 2, 3].map(stored));
     cluster.finish().await
 }

@@ -32,7 +32,7 @@ pub(super) struct Submitted {
 }
 
 impl Submitted {
-    /// Records the result of an idempotent batch. Returns the code for a gap that an earlier refusal explains.
+    /// Records the result of an idempotent batch. Returns the code for a gap that a retry may fill.
     fn record(&self, result: &PublishResult, now_ms: i64) -> Option<ErrorCode> {
         let outcome = match result {
             _ if !self.header.is_idempotent() => return None,
@@ -233,6 +233,9 @@ impl PendingProduce {
                 Err(refusal) => {
                     let mut failure = Failure::from(refusal);
                     failure.code = gap_code.or(state.and_then(|(_, code)| code)).unwrap_or(failure.code);
+                    if matches!(reason, Some(Reason::SequenceGap | Reason::SequenceTooOld)) {
+                        tracing::debug!(partition = %batch.partition, code = failure.code.name(), "{}", failure.message);
+                    }
                     fail(response, failure, self.version);
                     closes |= batch.order.needs_reconnect();
                 }

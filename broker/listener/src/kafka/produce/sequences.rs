@@ -1,8 +1,9 @@
 //! The idempotent batches that one connection has sent to one partition, and that are not stored. They answer two
 //! questions:
 //!
-//! - Is a gap only the result of a refusal? Then the client must not be told of it. librdkafka would start a new epoch
-//!   in all partitions, and store again each batch whose response it has missed.
+//! - May a retry still fill a gap? Then the client must not be told of it. librdkafka would start a new epoch in all
+//!   partitions, and store again each batch whose response it has missed. The batch that is missing may have failed on
+//!   another connection, so a gap is reported only when a round of retries starts behind it.
 //! - May an unknown producer resume at a sequence above 0? Not ahead of an earlier batch, which could then never be
 //!   stored.
 //!
@@ -40,6 +41,8 @@ pub(super) struct Sequences {
 struct Missing {
     first: BatchHeader,
     code: ErrorCode,
+    /// It has met a gap, and nothing before it was sent since.
+    is_behind_gap: bool,
     refused_ms: i64,
     /// The batch that was refused last. One that does not follow it starts a round of retries.
     last: BatchHeader,
@@ -68,22 +71,29 @@ impl Sequences {
         self.in_flight.push_back(*header);
     }
 
-    /// Returns the code for a gap that an earlier refusal explains.
+    /// Returns the code for a gap that a retry may fill.
     pub(super) fn finish(&mut self, header: &BatchHeader, outcome: Outcome, now_ms: i64) -> Option<ErrorCode> {
         if let Some(at) = self.in_flight.iter().position(|sent| sent == header) {
             self.in_flight.remove(at);
         }
         let at = self.missing.iter().position(|missing| missing.first.producer_id == header.producer_id);
         let before = at.map(|at| self.missing.remove(at));
+        let refused =
+            |code, is_behind_gap| Missing { first: *header, code, is_behind_gap, refused_ms: now_ms, last: *header };
         let mut gap_code = None;
         let after = match (outcome, before) {
-            (Outcome::Stored, before) => before.filter(|missing| precedes(header, &missing.first)),
+            (Outcome::Stored, before) => before
+                .filter(|missing| precedes(header, &missing.first))
+                .map(|missing| Missing { is_behind_gap: false, ..missing }),
             (_, Some(missing)) if precedes(&missing.first, header) && !missing.is_given_up(header, now_ms) => {
                 gap_code = matches!(outcome, Outcome::Gap).then(|| missing.gap_code());
                 Some(Missing { last: *header, ..missing })
             }
-            (Outcome::Gap, before) => before.filter(|missing| !precedes(&missing.first, header)),
-            (Outcome::Refused(code), _) => Some(Missing { first: *header, code, refused_ms: now_ms, last: *header }),
+            (Outcome::Gap, Some(missing)) if missing.is_behind_gap && position(&missing.first) == position(header) => {
+                Some(refused(ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER, true))
+            }
+            (Outcome::Gap, _) => Some(refused(*gap_code.insert(ErrorCode::NOT_ENOUGH_REPLICAS), true)),
+            (Outcome::Refused(code), _) => Some(refused(code, false)),
         };
         self.missing.extend(after);
         if self.missing.len() > PRODUCERS_MAX {
@@ -138,10 +148,24 @@ mod tests {
             finish(refused, REFUSED);
             finish(earlier, Outcome::Stored);
             assert_eq!(finish(behind, Outcome::Gap), Some(ErrorCode::NOT_ENOUGH_REPLICAS));
+            finish(refused, Outcome::Gap);
             assert_eq!(finish(refused, Outcome::Gap), None, "its own gap has another cause");
             finish(refused, Outcome::Stored);
+            finish(behind, Outcome::Gap);
             assert_eq!(finish(behind, Outcome::Gap), None);
         }
+    }
+
+    #[test]
+    fn a_gap_is_reported_only_when_retries_start_behind_it() {
+        let (mut sequences, retry) = (Sequences::default(), Some(ErrorCode::NOT_ENOUGH_REPLICAS));
+        let mut finish = |sequence, outcome| sequences.finish(&at(sequence), outcome, 0);
+        assert_eq!(finish(3, Outcome::Gap), retry, "the batch before may have gone to the old leader");
+        assert_eq!(finish(4, Outcome::Gap), retry);
+        finish(1, Outcome::Stored);
+        assert_eq!(finish(3, Outcome::Gap), retry, "the client is filling the gap");
+        assert_eq!(finish(3, Outcome::Gap), None);
+        assert_eq!(finish(4, Outcome::Gap), Some(ErrorCode::OUT_OF_ORDER_SEQUENCE_NUMBER));
     }
 
     #[test]
