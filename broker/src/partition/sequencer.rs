@@ -43,9 +43,6 @@ use crate::{
 /// A partition without progress is declared stalled after one to two of these intervals.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A leader that follows another counts as new for this long. By then, clients have given up their requests to that one.
-const NEW_LEADER_MS: u64 = 30_000;
-
 /// Where a batch is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stored {
@@ -121,8 +118,6 @@ impl InFlight {
 /// The leader's speculative state for one term.
 struct Speculation {
     term: Term,
-    /// When it began, in milliseconds since the Unix epoch.
-    since_ms: i64,
     /// The group's mark after the entries in flight.
     mark: u64,
     /// The partitions that have had a publish. The others have nothing in flight.
@@ -254,12 +249,7 @@ impl SequencerTask {
         // Entries of an earlier term must be resolved before offsets are stamped again.
         let ready = in_flight.is_empty() && self.group.machine().applied().at.term == term;
         *role = if ready {
-            Role::Leading(Speculation {
-                term,
-                since_ms: self.clock.unix_ms(),
-                mark: self.group.mark(),
-                sequencers: BTreeMap::new(),
-            })
+            Role::Leading(Speculation { term, mark: self.group.mark(), sequencers: BTreeMap::new() })
         } else if in_flight.is_empty() {
             Role::Preparing
         } else {
@@ -275,12 +265,13 @@ impl SequencerTask {
         in_flight: &mut VecDeque<InFlight>,
         leadership: &LeadershipWatch,
     ) -> Option<Publish> {
-        let Role::Leading(Speculation { term, since_ms, mark, sequencers }) = role else {
+        let Role::Leading(Speculation { term, mark, sequencers }) = role else {
             (first.respond)(Err(not_leader(leadership.current())));
             return None;
         };
         let (term, now_ms) = (*term, self.clock.unix_ms());
-        let is_new_leader = term.get() > 1 && now_ms.abs_diff(*since_ms) < NEW_LEADER_MS;
+        // Without a time limit: a client may wait for the leader before as long as it likes.
+        let is_new_leader = term.get() > 1;
         let (mut entry, mut next, mut overflow) = (OpenEntry::default(), Some(first), None);
         while let Some(publish) = next.take() {
             let bytes = publish.batch.len() + publish.digest.len() + publish.keys.len();

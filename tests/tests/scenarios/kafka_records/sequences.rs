@@ -58,6 +58,11 @@ async fn an_unknown_producer_resumes_but_overtakes_nothing() -> anyhow::Result<(
     let described = kafka.call(0, DescribeProducersRequest { topics }).await?;
     let producers = described.topics[0].partitions[0].active_producers.iter();
     assert_eq!(producers.map(|it| (it.producer_id, it.last_sequence)).collect::<Vec<_>>(), [(7, 7), (8, 1)]);
+
+    // After an election, librdkafka can send its second batch first, and takes its acknowledgement for both.
+    assert_eq!(pipeline(&mut kafka, &[one(10, 1), one(10, 0), one(10, 1)]).await?[..2], [RETRY, stored(5)]);
+    assert_eq!(produce(&mut kafka, 0, one(11, 3)).await?, RETRY);
+    assert_eq!(produce(&mut kafka, 0, one(11, 3)).await?, stored(7));
     cluster.finish().await
 }
 
