@@ -66,7 +66,7 @@ impl ScramChallenge {
     }
 }
 
-/// A password as Kafka's tools send it. Whoever has `salted` can log in, so it is not stored.
+/// A password as Kafka's tools send it. `salted` is enough to log in, so it is not stored.
 pub struct SaltedPassword<'a> {
     pub salt: &'a [u8],
     pub iterations: u32,
