@@ -171,10 +171,13 @@ fn partition(partition: &v1::Partition, in_sync: &[NodeId], nodes: &[KafkaNode])
     let replica_nodes: Vec<i32> = partition.replicas.iter().filter_map(|id| i32::try_from(*id).ok()).collect();
     let isr_nodes = in_sync.iter().filter_map(|id| i32::try_from(id.get()).ok()).filter(is_live).collect();
     let offline_replicas = replica_nodes.iter().copied().filter(|id| !is_live(id)).collect();
-    let (error_code, leader_id, leader_epoch) = match i32::try_from(partition.leader).ok().filter(is_live) {
-        Some(leader) => (ErrorCode::NONE, leader, topics::epoch(Term::new(partition.epoch))),
-        None => (ErrorCode::LEADER_NOT_AVAILABLE, -1, -1),
+    let (error_code, leader_id) = match i32::try_from(partition.leader).ok().filter(is_live) {
+        Some(leader) => (ErrorCode::NONE, leader),
+        None => (ErrorCode::LEADER_NOT_AVAILABLE, -1),
     };
+    // An unknown epoch is 0, which a client that knows more ignores. At -1, librdkafka forgets its epoch. It then
+    // validates its position while a Fetch is in flight, and can read that Fetch's records twice.
+    let leader_epoch = topics::epoch(Term::new(partition.epoch));
     let partition_index = partition.partition.cast_signed();
     MetadataResponsePartition {
         error_code,
@@ -184,5 +187,19 @@ fn partition(partition: &v1::Partition, in_sync: &[NodeId], nodes: &[KafkaNode])
         replica_nodes,
         isr_nodes,
         offline_replicas,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_partition_without_a_live_leader_still_has_an_epoch() {
+        for (leader, epoch) in [(0, 0), (2, 7)] {
+            let described = partition(&v1::Partition { partition: 0, leader, epoch, replicas: vec![2] }, &[], &[]);
+            assert_eq!((described.error_code, described.leader_id), (ErrorCode::LEADER_NOT_AVAILABLE, -1));
+            assert_eq!(u64::try_from(described.leader_epoch), Ok(epoch));
+        }
     }
 }
