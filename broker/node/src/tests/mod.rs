@@ -127,7 +127,7 @@ async fn publish(brokers: &[&Broker], topic: TopicId, value: &[u8]) -> Offset {
         let (respond, response) = oneshot::channel::<PublishResult>();
         let (digest, keys) = (Bytes::new(), Bytes::new());
         let request = PublishBatch {
-            times: None,
+            scan: None,
             batch: batch.clone().into(),
             digest,
             keys,
