@@ -246,7 +246,8 @@ impl Retirer {
             let pending = Pending::new(&group, Op::Retired(end), inner.epoch);
             self.core.queue.push_urgent(pending).map_err(|_| closed())?;
         }
-        self.pace(began.elapsed(), bytes)
+        // A promotion copies nothing. Its sync is long only because it waits behind the journal's writes.
+        self.pace(if bytes > 0 { began.elapsed() } else { Duration::ZERO }, bytes)
     }
 
     /// Gathers a run of entries for a segment, from the cache where possible and otherwise from journal files. Returns

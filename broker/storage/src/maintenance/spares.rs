@@ -95,6 +95,7 @@ pub(crate) fn zero_fill(core: &Core, mut spare: Spare) -> io::Result<()> {
         result = result.and_then(|()| spare.file.sync_data());
         if result.is_ok() {
             spare.filled_to += len;
+            spare.file.drop_page_cache(); // the next step reuses the pages, which is cheaper than new ones
             core.pace_after(began.elapsed(), len);
         }
     }

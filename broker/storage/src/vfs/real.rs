@@ -13,6 +13,8 @@ use super::{Open, Vfs, VfsFile, VfsLock, syncfs};
 
 /// Maximum number of buffers in one `pwritev` call (the kernel's limit).
 const SLICES_MAX: usize = 1024;
+/// The alignment at which a write is split. A split inside a block could make the kernel read that block.
+const SPLIT_BYTES: usize = 64 << 10;
 /// The most bytes in one prefetch call. The kernel cuts a longer one to the device's read-ahead size.
 #[cfg(target_os = "linux")]
 const PREFETCH_BYTES: u64 = 64 << 10;
@@ -160,8 +162,8 @@ impl VfsFile for RealFile {
         let mut rest = &mut owned[..];
         IoSlice::advance_slices(&mut rest, 0); // drops leading empty buffers
         while !rest.is_empty() {
-            let some = &rest[..rest.len().min(SLICES_MAX)];
-            match rustix::io::pwritev(&self.0, some, pos) {
+            let written = rustix::io::pwritev(&self.0, &next_call(rest, pos), pos);
+            match written {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(n) => {
                     pos += n as u64;
@@ -215,9 +217,32 @@ impl VfsFile for RealFile {
     }
 }
 
+/// The start of `bufs` that one system call writes at `pos`. It ends near the end of a long buffer if another follows.
+/// The page cache allocates units of up to a call's length and drops only whole units, so one group's entry would
+/// otherwise keep its neighbours in memory.
+fn next_call<'a>(bufs: &'a [IoSlice<'a>], pos: u64) -> Vec<IoSlice<'a>> {
+    let bufs = &bufs[..bufs.len().min(SLICES_MAX)];
+    let mut long = bufs.iter().enumerate().filter(|(_, buf)| buf.len() >= 2 * SPLIT_BYTES);
+    let (Some((at, last)), Some(_)) = (long.next(), long.next()) else { return bufs.to_vec() };
+    let end = pos + bufs[..=at].iter().map(|buf| buf.len() as u64).sum::<u64>();
+    let mut call = bufs[..at].to_vec();
+    call.push(IoSlice::new(&last[..last.len() - (end % SPLIT_BYTES as u64) as usize]));
+    call
+}
+
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_write_of_long_buffers_is_split_at_aligned_offsets_and_arrives_whole() {
+        let bytes: Vec<u8> = (0..500_000_u32).map(|at| (at % 251) as u8).collect();
+        let bufs = [0..80, 80..200_000, 200_000..350_001, 350_001..500_000].map(|range| IoSlice::new(&bytes[range]));
+        assert_eq!(7 + next_call(&bufs, 7).iter().map(|buf| buf.len()).sum::<usize>(), 3 * SPLIT_BYTES);
+        let file = tempfile::NamedTempFile::new().unwrap();
+        RealVfs::default().open(file.path(), Open::Existing).unwrap().write_at(&bufs, 7).unwrap();
+        assert!(std::fs::read(file.path()).unwrap()[7..] == bytes[..]);
+    }
 
     #[test]
     fn a_durable_write_waits_for_its_data_and_not_for_the_files_times() {
