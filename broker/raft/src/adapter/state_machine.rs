@@ -37,6 +37,11 @@ use crate::{
 
 /// Entries between two checkpoints: bounds what a restart replays.
 const CHECKPOINT_ENTRIES: u64 = 20_000;
+/// With many groups on a node, they share this number of entries instead, but each gets the minimum.
+const NODE_CHECKPOINT_ENTRIES: u64 = 2_000_000;
+const CHECKPOINT_ENTRIES_MIN: u64 = 400;
+/// Those more frequent checkpoints write at most this much for each entry.
+const STATE_BYTES_PER_ENTRY: u64 = 16;
 /// The most that the log grows between two checkpoints, in bytes. Half a segment is used if that is less. A segment can
 /// be deleted only once a later checkpoint is stored, so this bounds how far retention lags behind its limit.
 const CHECKPOINT_LOG_BYTES: u64 = 64 << 20;
@@ -94,6 +99,12 @@ fn growth_min(state: &[u8], mark: u64) -> u64 {
     if mark > 0 && bytes > LARGE_STATE_BYTES { bytes * LOG_BYTES_PER_STATE_BYTE } else { 0 }
 }
 
+/// The entries that make a checkpoint due, on a node with this many logs.
+fn checkpoint_entries(logs: usize, state_bytes: usize) -> u64 {
+    let share = NODE_CHECKPOINT_ENTRIES / logs.max(1) as u64;
+    share.max(state_bytes as u64 / STATE_BYTES_PER_ENTRY).clamp(CHECKPOINT_ENTRIES_MIN, CHECKPOINT_ENTRIES)
+}
+
 /// openraft's state machine over a [`crate::machine::Machine`].
 pub struct StateMachine {
     applier: Arc<dyn Applier>,
@@ -102,6 +113,10 @@ pub struct StateMachine {
     applied: Option<LogId>,
     membership: StoredMembership,
     checkpointed: u64,
+    /// The size of the last checkpoint that was taken since the start.
+    state_bytes: usize,
+    /// See [`checkpoint_entries`]. Each check of the log's size updates it.
+    checkpoint_entries: u64,
     /// Growth of the log since the last checkpoint.
     grown: u64,
     /// See [`growth_min`].
@@ -166,6 +181,8 @@ impl StateMachine {
         Ok(Self {
             applier,
             checkpointed: applied.map_or(0, |at| at.index()),
+            state_bytes: 0,
+            checkpoint_entries: CHECKPOINT_ENTRIES,
             grown: 0,
             growth_min,
             checkpoint_bytes: CHECKPOINT_LOG_BYTES.min(checkpoints.log().segment_bytes() / 2),
@@ -194,7 +211,7 @@ impl StateMachine {
     }
 
     fn checkpoint_if_due(&mut self, at: LogId, all_trimmed: bool) {
-        let has_entries = at.index() - self.checkpointed >= CHECKPOINT_ENTRIES;
+        let has_entries = at.index() - self.checkpointed >= self.checkpoint_entries;
         let is_due = |grown, growth_min| all_trimmed || has_entries && grown >= growth_min;
         if !is_due(self.grown, self.growth_min) && at.index() < self.size_check.next_at {
             return;
@@ -204,10 +221,11 @@ impl StateMachine {
         self.grown += bytes.saturating_sub(self.size_check.bytes);
         if is_due(self.grown, self.growth_min) || self.grown >= self.checkpoint_bytes.max(self.growth_min) {
             let row = self.checkpoint_now(at, false);
-            (self.checkpointed, self.grown) = (at.index(), 0);
+            (self.checkpointed, self.grown, self.state_bytes) = (at.index(), 0, row.state.len());
             self.growth_min = growth_min(&row.state, self.applier.mark());
             self.checkpoints.save_when_durable(row);
         }
+        self.checkpoint_entries = checkpoint_entries(self.checkpoints.log().logs_in_engine(), self.state_bytes);
         let left = self.checkpoint_bytes.max(self.growth_min).saturating_sub(self.grown);
         self.size_check = self.size_check.next(at.index(), bytes, left);
     }

@@ -99,6 +99,22 @@ async fn apply(machine: &mut StateMachine, index: u64, voters: Option<[u64; 2]>)
     machine.apply(stream::iter([Ok((entry, None))])).await.unwrap();
 }
 
+#[tokio::test]
+async fn a_group_among_many_takes_checkpoints_sooner() {
+    for (logs, want) in [(100, 0), (1_000, 2_000)] {
+        let fixture = Fixture::new();
+        let mut machine = fixture.open().await.unwrap();
+        for id in 1..=logs {
+            fixture.engine.group(busbar_storage::GroupId(id)).unwrap();
+        }
+        for index in [1, 1_999, 2_000] {
+            apply(&mut machine, index, None).await;
+        }
+        assert_eq!(machine.checkpointed, want, "{logs} logs");
+    }
+    assert_eq!([100, 1 << 20].map(|bytes| checkpoint_entries(10_000, bytes)), [400, 20_000]);
+}
+
 fn voters(meta: &SnapshotMeta) -> Vec<u64> {
     meta.last_membership.voter_ids().collect()
 }
