@@ -11,6 +11,7 @@
 //! | `quorum` | whether a leader has a quorum |
 //! | `isolation` | whether this node is cut off from a quorum |
 //! | `placement` | the nodes that can take replicas, and the wait for their racks |
+//! | `sharing` | how many Raft groups new partitions get |
 //! | `replicas` | the table of replicas on this node |
 //! | `serving` | whether this node serves clients |
 //! | `shard_topics` | the topic changes that a consumer group shard must apply |
@@ -27,6 +28,7 @@ pub(crate) mod refresh;
 pub mod replicas;
 pub mod serving;
 pub(crate) mod shard_topics;
+pub(crate) mod sharing;
 
 pub(crate) use catalog::COMMAND_BYTES_MAX;
 pub use catalog::ReplicatedCatalog;

@@ -157,6 +157,9 @@ schema! {
         /// When more partitions than this are created at once, they share a few Raft groups, which makes small
         /// publishes much cheaper. The partitions of a group move together.
         share_above_partitions: u32 = 8;
+        /// Once the nodes have this many replicas with records on average, up to 8 partitions that are created at once
+        /// share one Raft group, and so one leader.
+        share_from_replicas: u32 = 16;
     }
 
     /// Limits on the resources that clients can use on this node.
@@ -181,7 +184,7 @@ schema! {
         subscriptions_per_stream_max: u32 = 10_000, min 1;
         /// Maximum number of replicas per node, averaged over the nodes. Partitions that share a Raft group count as
         /// one. A topic that would exceed it is rejected.
-        replicas_max: u32 = 5000, min 1;
+        replicas_max: u32 = 10_000, min 1;
     }
 
     /// Consumer groups.

@@ -10,6 +10,7 @@ mod rebuild;
 mod removal;
 mod repair;
 mod rollback;
+mod small_topics;
 mod supervisor;
 mod throttle;
 mod wide_fetch;
