@@ -4,6 +4,7 @@ mod availability;
 mod canary;
 mod group_init;
 mod in_sync;
+mod metadata;
 mod network;
 mod read_barrier;
 mod rebuild;
