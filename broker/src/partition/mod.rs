@@ -6,7 +6,7 @@
 //!                                                                   └▶ readers woken
 //! ```
 
-pub mod catch_up;
+pub(crate) mod catch_up;
 pub mod claims;
 pub mod compactor;
 mod dense;

@@ -14,8 +14,9 @@ use crate::{admission::budget::stopping, env::Tasks};
 
 /// A batch of up to this size, decompressed, is opened in the calling task: a change of threads would cost more.
 const INLINE_BYTES: usize = 64 << 10;
-/// How many larger batches are open at a time.
-const OPEN_BATCHES_MAX: usize = 4;
+/// One larger batch is open for each core, within these bounds.
+const OPEN_BATCHES_MIN: usize = 4;
+const OPEN_BATCHES_MAX: usize = 32;
 
 /// The node's access to the records of batches. Cheap to clone.
 #[derive(Clone)]
@@ -27,7 +28,7 @@ pub struct BatchOpener {
 impl BatchOpener {
     /// An opener that runs its blocking work in `tasks`.
     pub fn new(tasks: Tasks) -> Self {
-        Self { slots: Arc::new(Semaphore::new(OPEN_BATCHES_MAX)), tasks }
+        Self { slots: Arc::new(Semaphore::new(tasks.cores().clamp(OPEN_BATCHES_MIN, OPEN_BATCHES_MAX))), tasks }
     }
 
     /// Opens `batch` and passes it to `read`. The outer error is of the node, the inner one of the batch. Cancel safe.

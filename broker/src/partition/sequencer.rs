@@ -195,6 +195,7 @@ impl SequencerTask {
         let (mut stall_detector, mut is_stalled) = (StallDetector::new(), false);
         loop {
             self.update_role(&mut role, &leadership, &in_flight);
+            self.group.log().expect_readers(!matches!(role, Role::Following));
             let may_take = match &role {
                 Role::Following => true,
                 Role::Leading(_) => self.has_capacity(&in_flight),

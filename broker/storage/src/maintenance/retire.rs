@@ -99,7 +99,6 @@ impl Retirer {
         }
         if promote(&self.core, &mut self.unsynced, file, &groups)? {
             self.sync_segments()?;
-            file.file.drop_page_cache();
         }
         let many = groups.len() > FEW_GROUPS;
         let ahead = if many { (groups.len() as u64 * RUN_WANTED).div_ceil(file.bytes) as usize } else { 1 };

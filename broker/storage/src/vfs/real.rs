@@ -157,6 +157,26 @@ impl VfsFile for RealFile {
         Ok(done)
     }
 
+    fn read_appending(&self, buf: &mut Vec<u8>, mut pos: u64) -> io::Result<()> {
+        while buf.len() < buf.capacity() {
+            match rustix::io::pread(&self.0, rustix::buffer::spare_capacity(buf), pos) {
+                Ok(0) => break,
+                Ok(n) => pos += n as u64,
+                Err(rustix::io::Errno::INTR) => {}
+                Err(e) => return Err(e.into()),
+            }
+        }
+        Ok(())
+    }
+
+    #[cfg(target_os = "linux")]
+    fn read_cached(&self, bytes: std::ops::Range<u64>) -> Option<Vec<u8>> {
+        let mut buf = vec![0; (bytes.end - bytes.start) as usize];
+        let flags = rustix::io::ReadWriteFlags::NOWAIT;
+        let got = rustix::io::preadv2(&self.0, &mut [io::IoSliceMut::new(&mut buf)], bytes.start, flags).ok()?;
+        (got == buf.len()).then_some(buf)
+    }
+
     fn write_at(&self, bufs: &[IoSlice<'_>], mut pos: u64) -> io::Result<()> {
         let mut owned: Vec<IoSlice<'_>> = bufs.to_vec();
         let mut rest = &mut owned[..];
@@ -207,9 +227,11 @@ impl VfsFile for RealFile {
         }
     }
 
-    fn drop_page_cache(&self) {
-        #[cfg(target_os = "linux")]
-        let _ = rustix::fs::fadvise(&self.0, 0, None, rustix::fs::Advice::DontNeed);
+    #[cfg(target_os = "linux")]
+    fn drop_page_cache(&self, bytes: std::ops::Range<u64>) {
+        if let Some(len) = std::num::NonZeroU64::new(bytes.end - bytes.start) {
+            let _ = rustix::fs::fadvise(&self.0, bytes.start, Some(len), rustix::fs::Advice::DontNeed);
+        }
     }
 
     fn len(&self) -> io::Result<u64> {
