@@ -28,7 +28,7 @@ use super::{
     applied_machine::{AppliedState, Applier},
     checkpoint::{self, Checkpoint, durable_end},
     checkpoint_set::Checkpoints,
-    convert,
+    convert, wake_delay,
 };
 use crate::{
     machine::Applied,
@@ -295,12 +295,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
+        let (mut mark, mut has_only_records) = (self.applier.mark(), true);
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
             let at = entry.log_id;
             let applied = apply_entry(&*self.applier, &mut self.membership, entry)?;
             self.applied = Some(at);
-            let mark = self.applier.mark();
+            let before = std::mem::replace(&mut mark, self.applier.mark());
+            has_only_records &= mark > before;
             let all_trimmed = applied.trims_everything();
             self.applier.publish(AppliedState { at: convert::log_position(&at), mark });
             if let Some(responder) = responder {
@@ -308,6 +310,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             }
             self.checkpoint_if_due(at, all_trimmed);
         }
+        // Proposers and readers have been told, and do not depend on the core.
+        wake_delay::allow(has_only_records);
         Ok(())
     }
 
