@@ -42,6 +42,8 @@ const NODE_CHECKPOINT_ENTRIES: u64 = 2_000_000;
 const CHECKPOINT_ENTRIES_MIN: u64 = 400;
 /// Those more frequent checkpoints write at most this much for each entry.
 const STATE_BYTES_PER_ENTRY: u64 = 16;
+/// After such a checkpoint without records, the next waits for this fraction of its size.
+const STATE_BYTES_PER_COMMAND_BYTE: u64 = 4;
 /// The most that the log grows between two checkpoints, in bytes. Half a segment is used if that is less. A segment can
 /// be deleted only once a later checkpoint is stored, so this bounds how far retention lags behind its limit.
 const CHECKPOINT_LOG_BYTES: u64 = 64 << 20;
@@ -49,6 +51,8 @@ const CHECKPOINT_LOG_BYTES: u64 = 64 << 20;
 /// [`LOG_BYTES_PER_STATE_BYTE`] times its size.
 const LARGE_STATE_BYTES: u64 = 1 << 20;
 const LOG_BYTES_PER_STATE_BYTE: u64 = 16;
+/// After such a checkpoint without records, the next waits for this fraction of its size.
+const STATE_BYTES_PER_COMMAND_BYTE: u64 = 4;
 
 /// The log's size is checked at least once in this many entries. A check visits all segments, so with a long history it
 /// takes longer than storing an entry.
@@ -92,17 +96,15 @@ impl SizeCheck {
     }
 }
 
-/// The growth of the log that must follow a checkpoint. A machine without records is exempt: its log may never grow
-/// that much, and is purged only up to a checkpoint.
+/// The growth of the log that must follow a checkpoint. A machine without records waits for much less: its entries are
+/// small and slow to replay, and its log is purged only up to a checkpoint.
 fn growth_min(state: &[u8], mark: u64) -> u64 {
     let bytes = state.len() as u64;
-    if mark > 0 && bytes > LARGE_STATE_BYTES { bytes * LOG_BYTES_PER_STATE_BYTE } else { 0 }
-}
-
-/// The entries that make a checkpoint due, on a node with this many logs.
-fn checkpoint_entries(logs: usize, state_bytes: usize) -> u64 {
-    let share = NODE_CHECKPOINT_ENTRIES / logs.max(1) as u64;
-    share.max(state_bytes as u64 / STATE_BYTES_PER_ENTRY).clamp(CHECKPOINT_ENTRIES_MIN, CHECKPOINT_ENTRIES)
+    match mark {
+        _ if bytes <= LARGE_STATE_BYTES => 0,
+        0 => bytes / STATE_BYTES_PER_COMMAND_BYTE,
+        _ => bytes * LOG_BYTES_PER_STATE_BYTE,
+    }
 }
 
 /// openraft's state machine over a [`crate::machine::Machine`].

@@ -306,3 +306,8 @@ async fn a_large_checkpoint_is_followed_by_sixteen_times_as_much_log() {
         assert_eq!(entries, entries_needed, "for {state_bytes} bytes");
     }
 }
+
+#[test]
+fn a_large_checkpoint_without_records_is_followed_by_a_quarter_as_much_log() {
+    assert_eq!([1 << 20, 48 << 20].map(|bytes| growth_min(&vec![0; bytes], 0)), [0, 12 << 20]);
+}
