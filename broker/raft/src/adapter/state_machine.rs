@@ -42,8 +42,6 @@ const NODE_CHECKPOINT_ENTRIES: u64 = 2_000_000;
 const CHECKPOINT_ENTRIES_MIN: u64 = 400;
 /// Those more frequent checkpoints write at most this much for each entry.
 const STATE_BYTES_PER_ENTRY: u64 = 16;
-/// After such a checkpoint without records, the next waits for this fraction of its size.
-const STATE_BYTES_PER_COMMAND_BYTE: u64 = 4;
 /// The most that the log grows between two checkpoints, in bytes. Half a segment is used if that is less. A segment can
 /// be deleted only once a later checkpoint is stored, so this bounds how far retention lags behind its limit.
 const CHECKPOINT_LOG_BYTES: u64 = 64 << 20;
@@ -105,6 +103,12 @@ fn growth_min(state: &[u8], mark: u64) -> u64 {
         0 => bytes / STATE_BYTES_PER_COMMAND_BYTE,
         _ => bytes * LOG_BYTES_PER_STATE_BYTE,
     }
+}
+
+/// The entries that make a checkpoint due, on a node with this many logs.
+fn checkpoint_entries(logs: usize, state_bytes: usize) -> u64 {
+    let share = NODE_CHECKPOINT_ENTRIES / logs.max(1) as u64;
+    share.max(state_bytes as u64 / STATE_BYTES_PER_ENTRY).clamp(CHECKPOINT_ENTRIES_MIN, CHECKPOINT_ENTRIES)
 }
 
 /// openraft's state machine over a [`crate::machine::Machine`].
