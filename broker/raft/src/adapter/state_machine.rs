@@ -216,17 +216,31 @@ impl StateMachine {
         Checkpoint { at, membership: self.membership.clone(), state, installed }
     }
 
-    fn checkpoint_if_due(&mut self, at: LogId, all_trimmed: bool) {
+    /// Runs `work` on a state of about `bytes`. A large one gets another thread, because this one also runs the core.
+    async fn offload<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        if bytes as u64 <= LARGE_STATE_BYTES {
+            return work();
+        }
+        self.checkpoints.tasks().spawn_blocking(work).await.map_err(io::Error::other)?
+    }
+
+    async fn checkpoint_if_due(&mut self, at: LogId, all_trimmed: bool) -> io::Result<()> {
         let has_entries = at.index() - self.checkpointed >= self.checkpoint_entries;
         let is_due = |grown, growth_min| all_trimmed || has_entries && grown >= growth_min;
         if !is_due(self.grown, self.growth_min) && at.index() < self.size_check.next_at {
-            return;
+            return Ok(());
         }
         let bytes = self.checkpoints.log().size_bytes();
         // Purges and rewrites shrink the log, so only the increases count.
         self.grown += bytes.saturating_sub(self.size_check.bytes);
         if is_due(self.grown, self.growth_min) || self.grown >= self.checkpoint_bytes.max(self.growth_min) {
-            let row = self.checkpoint_now(at, false);
+            let applier = self.applier.clone();
+            let state = self.offload(self.state_bytes, move || Ok(applier.encode())).await?;
+            let row = Checkpoint { at, membership: self.membership.clone(), state, installed: false };
             (self.checkpointed, self.grown, self.state_bytes) = (at.index(), 0, row.state.len());
             self.growth_min = growth_min(&row.state, self.applier.mark());
             self.checkpoints.save_when_durable(row);
@@ -234,6 +248,7 @@ impl StateMachine {
         self.checkpoint_entries = checkpoint_entries(self.checkpoints.log().logs_in_engine(), self.state_bytes);
         let left = self.checkpoint_bytes.max(self.growth_min).saturating_sub(self.grown);
         self.size_check = self.size_check.next(at.index(), bytes, left);
+        Ok(())
     }
 
     /// Takes a checkpoint of the applied state, for a clean shutdown.
@@ -314,7 +329,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             if let Some(responder) = responder {
                 responder.send(applied);
             }
-            self.checkpoint_if_due(at, all_trimmed);
+            self.checkpoint_if_due(at, all_trimmed).await?;
+            tokio::task::coop::consume_budget().await;
         }
         // Proposers and readers have been told, and do not depend on the core.
         wake_delay::allow(has_only_records);
@@ -347,10 +363,15 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, state: Bytes) -> Result<(), io::Error> {
         let at = meta.last_log_id.ok_or_else(|| io::Error::other("a checkpoint without a position"))?;
         let row = Checkpoint { at, membership: meta.last_membership.clone(), state, installed: true };
-        // Decode before storing: bytes that this version can't read must not replace a usable state.
-        self.applier.restore(&row.state, true).map_err(io::Error::other)?;
-        self.mark_floor.fetch_max(self.applier.mark(), Ordering::AcqRel);
-        self.checkpoints.save(&row)?;
+        let (applier, checkpoints, mark_floor) =
+            (self.applier.clone(), self.checkpoints.clone(), self.mark_floor.clone());
+        let installed = self.offload(row.state.len(), move || {
+            // Decode before storing: bytes that this version can't read must not replace a usable state.
+            applier.restore(&row.state, true).map_err(io::Error::other)?;
+            mark_floor.fetch_max(applier.mark(), Ordering::AcqRel);
+            checkpoints.save(&row).map(|()| row)
+        });
+        let row = installed.await?;
         self.checkpoints.raise_start(at.index());
         self.applied = Some(at);
         self.membership = row.membership;
@@ -362,7 +383,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        Ok(self.checkpoints.current()?.as_ref().map(snapshot_of))
+        let checkpoints = self.checkpoints.clone();
+        Ok(self.offload(self.state_bytes, move || checkpoints.current()).await?.as_ref().map(snapshot_of))
     }
 }
 
