@@ -43,7 +43,10 @@ impl Sharing {
         added: u32,
     ) -> Choice<'_> {
         let is_free = growth.raft_groups.is_none() && growth.assignments.is_empty();
-        let is_small = is_free && (2..=FEW_PARTITIONS).contains(&added);
+        // An operator who has raised that setting wants partitions with their own groups.
+        let is_small = is_free
+            && local.config.raft.share_above_partitions <= FEW_PARTITIONS
+            && (2..=FEW_PARTITIONS).contains(&added);
         let is_wide = is_free && added > local.config.raft.share_above_partitions;
         let level = if config.cleanup.compacts() { FeatureLevel::V5 } else { FeatureLevel::V4 };
         let avoided = avoided_nodes(local, config.replicas);

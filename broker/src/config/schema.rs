@@ -161,7 +161,7 @@ schema! {
         /// publishes much cheaper. The partitions of a group move together.
         share_above_partitions: u32 = 8;
         /// Once the nodes have this many replicas with records on average, up to 8 partitions that are created at once
-        /// share one Raft group, and so one leader.
+        /// share one Raft group, and so one leader. It has no effect if `raft.share_above_partitions` is over 8.
         share_from_replicas: u32 = 16;
     }
 
