@@ -33,7 +33,11 @@ impl GroupShard {
         if known.is_none() {
             self.next_member = MemberId::new(id.get() + 1);
         }
-        let defers = self.is_large(&name, usize::from(known.is_none()));
+        // A topic's first member needs its partitions in its first assignment. Otherwise it would seem ready, and then
+        // start at a later end of the log.
+        let reads_all = |group: &Group| topics.iter().all(|topic| group.membership.subscribes(topic));
+        let defers =
+            self.groups.get(&name).is_some_and(reads_all) && self.is_large(&name, usize::from(known.is_none()));
         let joins = self.change(&name, |group, all_topics| {
             let before = group.members().get(&id);
             let joins = before.map_or(0, |before| before.joins) + 1;

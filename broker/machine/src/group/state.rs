@@ -20,6 +20,8 @@ use super::{
 pub(super) const GROUP_BYTES: usize = 64;
 /// Upper bound on a partition's encoded size, without the client's state.
 pub(super) const POSITION_BYTES: usize = 112;
+/// Bytes of a group without its members. One message must hold an assignment with the state of all its partitions.
+pub(super) const OFFSETS_BYTES_MAX: usize = busbar_proto::limits::SHARD_BYTES_MAX;
 
 /// A partition of any topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -179,6 +181,11 @@ impl Group {
     /// Upper bound on the group's encoded size.
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// How much its offsets and their state may still grow.
+    pub(super) fn room_for_offsets(&self) -> usize {
+        OFFSETS_BYTES_MAX.saturating_sub(self.bytes - self.membership.bytes())
     }
 
     /// The member's assignment: the partitions that it holds and keeps.
