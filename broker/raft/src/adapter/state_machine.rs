@@ -177,6 +177,7 @@ impl StateMachine {
         }
         let applied = newest.as_ref().map(|row| row.at);
         let growth_min = newest.as_ref().map_or(0, |row| growth_min(&row.state, applier.mark()));
+        let state_bytes = newest.as_ref().map_or(0, |row| row.state.len());
         let membership = newest.map(|row| row.membership).unwrap_or_default();
         mark_floor.fetch_max(applier.mark(), Ordering::AcqRel);
         applier.publish(AppliedState {
@@ -187,7 +188,7 @@ impl StateMachine {
         Ok(Self {
             applier,
             checkpointed: applied.map_or(0, |at| at.index()),
-            state_bytes: 0,
+            state_bytes,
             checkpoint_entries: CHECKPOINT_ENTRIES,
             grown: 0,
             growth_min,
@@ -375,7 +376,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.checkpoints.raise_start(at.index());
         self.applied = Some(at);
         self.membership = row.membership;
-        self.checkpointed = at.index();
+        (self.checkpointed, self.state_bytes) = (at.index(), row.state.len());
         let mark = self.applier.mark();
         self.growth_min = growth_min(&row.state, mark);
         self.applier.publish(AppliedState { at: convert::log_position(&at), mark });
