@@ -30,6 +30,7 @@ while [ $# -gt 0 ]; do
     esac
 done
 . "$(dirname "$0")/cluster.sh"
+export BUSBAR_LIMITS__REPLICAS_MAX=10000
 
 load() { "$bench" --server "$server" --topic many --replicas 3 --even "$@" 2>"$dir/errors" || fail; }
 await() { # MIN MAX PATTERN WHAT: waits until PATTERN occurs MIN to MAX times in the topic's description

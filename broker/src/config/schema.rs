@@ -190,7 +190,7 @@ schema! {
         subscriptions_per_stream_max: u32 = 10_000, min 1;
         /// Maximum number of replicas per node, averaged over the nodes. Partitions that share a Raft group count as
         /// one. A topic that would exceed it is rejected.
-        replicas_max: u32 = 10_000, min 1;
+        replicas_max: u32 = 6000, min 1;
     }
 
     /// Consumer groups.
