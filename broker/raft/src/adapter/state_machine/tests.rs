@@ -101,13 +101,13 @@ async fn apply(machine: &mut StateMachine, index: u64, voters: Option<[u64; 2]>)
 
 #[tokio::test]
 async fn a_group_among_many_takes_checkpoints_sooner() {
-    for (logs, want) in [(100, 0), (1_000, 2_000)] {
+    for (logs, want) in [(100, 0), (500, 4_000)] {
         let fixture = Fixture::new();
         let mut machine = fixture.open().await.unwrap();
         for id in 1..=logs {
             fixture.engine.group(busbar_storage::GroupId(id)).unwrap();
         }
-        for index in [1, 1_999, 2_000] {
+        for index in [1, 3_999, 4_000] {
             apply(&mut machine, index, None).await;
         }
         assert_eq!(machine.checkpointed, want, "{logs} logs");
