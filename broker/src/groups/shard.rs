@@ -12,7 +12,7 @@ use busbar_proto::{GroupId, GroupName, LogIndex, MemberId, PartitionId, Reason, 
 use parking_lot::{Mutex, RwLockReadGuard};
 use tokio::sync::watch;
 
-use super::{Sessions, canary::CanaryState, watchers::Watchers};
+use super::{Sessions, canary::CanaryState};
 use crate::{
     env::{Clock, Tasks},
     raft::{Applied, Group, GroupError, Leadership, Proposal, ProposeError},
@@ -49,14 +49,16 @@ pub struct Shard {
     canaries: Mutex<BTreeMap<GroupName, CanaryState>>,
     canary_changes: tokio::sync::Mutex<()>,
     limit_log: LogRateLimiter,
-    watchers: Mutex<Watchers>,
+    /// The number of assignment changes that the coordinator has published.
+    changes: watch::Sender<u64>,
 }
 
 impl Shard {
     /// Wraps a running Raft group.
     pub fn new(options: ShardOptions) -> Arc<Self> {
         let ShardOptions { topic, partition, group, clock, tasks } = options;
-        let (sessions, kafka_timers, canaries, canary_changes, limit_log, watchers) = Default::default();
+        let changes = watch::Sender::new(0);
+        let (sessions, kafka_timers, canaries, canary_changes, limit_log) = Default::default();
         Arc::new(Self {
             topic,
             partition,
@@ -68,7 +70,7 @@ impl Shard {
             canaries,
             canary_changes,
             limit_log,
-            watchers,
+            changes,
         })
     }
 
@@ -182,15 +184,15 @@ impl Shard {
         self.sessions.lock().set_members(now, members);
     }
 
-    /// Subscribes to the changes of a group's members and assignment, on the leader. Read the group afterwards.
-    pub fn watch_changes(&self, group: &GroupName) -> watch::Receiver<()> {
-        self.watchers.lock().subscribe(group)
+    /// Subscribes to assignment changes on the leader.
+    pub fn watch_changes(&self) -> watch::Receiver<u64> {
+        self.changes.subscribe()
     }
 
-    /// Wakes the watchers of the groups that have changed, and returns whether any group has.
+    /// Notifies the member streams of assignment changes, and returns whether there were any.
     pub fn publish_changes(&self) -> bool {
-        let machine = self.read();
-        self.watchers.lock().notify(&machine)
+        let now = self.read().changes();
+        self.changes.send_if_modified(|seen| std::mem::replace(seen, now) != now)
     }
 
     /// Allows old entries to be purged.

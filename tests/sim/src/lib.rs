@@ -24,7 +24,6 @@ pub mod replicas;
 pub mod rng;
 pub mod rounds;
 pub mod run;
-pub mod scale;
 pub mod summary;
 pub mod tasks;
 pub mod timeline;

@@ -185,7 +185,7 @@ impl PublishStream {
             batch,
             digest,
             keys,
-            scan: None,
+            times: None,
             deadline_unix_ms,
             blocks_other_partitions,
             precondition: None,

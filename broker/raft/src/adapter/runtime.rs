@@ -1,6 +1,5 @@
-//! openraft's runtime: Tokio's timers, with an [executor](super::executor) for each replica, a cheaper
-//! [watch](super::watch), and a channel that does not preallocate its capacity ([`busbar_env::util::channel`]). A sleep
-//! below the resolution of tokio's timers returns at once.
+//! Tokio as openraft's runtime, with two changes. A sleep below the resolution of tokio's timers returns at once, and a
+//! channel does not preallocate memory for its capacity ([`busbar_env::util::channel`]).
 //!
 //! openraft batches completed log writes for a microsecond before it notifies its core. Tokio's timers count whole
 //! milliseconds, so each such sleep would add one or two milliseconds to the acknowledgement of a write that completed
@@ -12,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_env::util::channel::{self, Closed, TrySendError};
+use busbar_env::util::channel::{self, Closed};
 use futures::future::Either;
 use openraft::{
     AsyncRuntime, OptionalSend,
@@ -20,17 +19,13 @@ use openraft::{
     impls::TokioRuntime,
 };
 
-use super::{
-    executor::{Executor, JoinError, JoinHandle},
-    wake_delay,
-    watch::Watches,
-};
-
 /// Half the resolution of tokio's timers.
 const SLEEP_MIN: Duration = Duration::from_micros(500);
 /// How long openraft batches completed writes. No other deadline may return early: the tick loop would compute the same
 /// deadline again and spin until it has passed.
 const IO_BATCH_DELAY: Duration = Duration::from_micros(1);
+
+type Tokio<T> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
 
 /// The [`AsyncRuntime`] on which openraft runs.
 pub struct Runtime(TokioRuntime);
@@ -42,15 +37,15 @@ impl fmt::Debug for Runtime {
 }
 
 impl AsyncRuntime for Runtime {
-    type JoinError = JoinError;
-    type JoinHandle<T: OptionalSend + 'static> = JoinHandle<T>;
+    type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
+    type JoinHandle<T: OptionalSend + 'static> = Tokio<T>;
     type Sleep = Either<Ready<()>, <TokioRuntime as AsyncRuntime>::Sleep>;
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
     type Mpsc = Channels;
-    type Watch = Watches;
+    type Watch = <TokioRuntime as AsyncRuntime>::Watch;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
     type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
 
@@ -59,7 +54,7 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        Executor::with_current(Executor::clone).unwrap_or_default().spawn(future)
+        TokioRuntime::spawn(future)
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
@@ -80,7 +75,7 @@ impl AsyncRuntime for Runtime {
     }
 
     fn is_panic(join_error: &Self::JoinError) -> bool {
-        *join_error == JoinError::Panicked
+        TokioRuntime::is_panic(join_error)
     }
 
     fn thread_rng() -> Self::ThreadLocalRng {
@@ -115,16 +110,7 @@ impl Mpsc for Channels {
 
 impl<T: OptionalSend> MpscSender<Channels, T> for channel::Sender<T> {
     async fn send(&self, message: T) -> Result<(), SendError<T>> {
-        let sent = match wake_delay::is_allowed() {
-            true => self.try_send_without_waking(message).map(|core| core.map_or((), wake_delay::wake_when_idle)),
-            false => self.try_send(message),
-        };
-        let message = match sent {
-            Ok(()) => return Ok(()),
-            Err(TrySendError::Full(message) | TrySendError::Closed(message)) => message,
-        };
-        // Boxed, because openraft copies this future for each message.
-        Box::pin(Self::send(self, message)).await.map_err(|Closed(message)| SendError(message))
+        Self::send(self, message).await.map_err(|Closed(message)| SendError(message))
     }
 
     fn downgrade(&self) -> channel::WeakSender<T> {

@@ -5,7 +5,6 @@ mod classic;
 mod classic_model;
 mod consumer;
 mod consumer_model;
-mod large;
 mod offsets;
 mod protocols;
 mod timers;
