@@ -10,6 +10,9 @@ RELEASE_ENV := export BUSBAR_ROCKSDB_OPT_LEVEL=2; $(ENV)
 RUFF := busbar-python -m ruff
 PYTHON_SERVICES := tests/push broker/cli/examples
 PYTHON_SOURCES := $(PYTHON_SERVICES) tests/python tests/kafka benches/compare
+GO_SOURCES := benches/compare/kload
+# vet compiles the dependencies first. It does so without optimisation, and keeps them beside cargo's.
+GO_VET := CGO_ENABLED=0 GOCACHE="$$CARGO_TARGET_DIR/go" go vet -C $(GO_SOURCES) -gcflags='all=-N -l -dwarf=false'
 KAFKA := busbar-python -B tests/kafka
 # A build selects all programs, and `--bin` picks one. Another selection would compile again, with other features.
 PROGRAMS := -p busbar -p busbar-bench -p busbar-sim -p busbar-chaos -p busbar-checker
@@ -67,6 +70,7 @@ lint: deps ## format and lints; never writes to the tree
 		busbar-python -m mypy --strict --cache-dir "$$CARGO_TARGET_DIR/mypy-services" $(PYTHON_SERVICES) && \
 		(cd benches/compare && busbar-python -m mypy --cache-dir "$$CARGO_TARGET_DIR/mypy-compare" .); }
 	! .ci/deps has node || tests/console/lint.sh
+	$(ENV); ! .ci/deps has go || { ! gofmt -d $(GO_SOURCES) | grep . && $(GO_VET); }
 
 # The workspace turns on the client's optional features, so the client is also linted and documented without them.
 # The comments of crates that are not published may link to private items.
@@ -89,6 +93,7 @@ fix: deps ## format and apply clippy's suggestions
 	$(CARGO) fmt --all
 	$(ENV); $(RUFF) format --no-cache --quiet $(PYTHON_SOURCES)
 	tests/console/lint.sh --fix
+	$(ENV); ! .ci/deps has go || gofmt -w $(GO_SOURCES)
 
 compat: programs ## against each release: public API, old and new clients and brokers, a rolling upgrade
 	@.ci/deps compat

@@ -42,6 +42,8 @@ trap 'exit 1' INT TERM
 # Ends the script after a command that wrote its errors to this file.
 fail() { cat "$dir/errors" >&2; exit 1; }
 now_ms() { date +%s%3N; }
+began=$(now_ms)
+since() { echo "$(($(now_ms) - began)) ms"; }
 
 # The original process ids of one node, and of all nodes.
 node() { sed -n "s/^$1 .* \([0-9][0-9]*\) *\/.*$/\1/p" "$dir/up.out"; }
@@ -49,6 +51,12 @@ nodes() { node '[0-9]'; }
 
 # The peak resident memory of each node, in MiB.
 memory() { for pid in $(nodes); do awk '/VmHWM/ {printf "%d ", $2 / 1024}' "/proc/$pid/status" 2>/dev/null || true; done; }
+# Averages over the nodes.
+resident_kib() { for pid in $(nodes); do cat "/proc/$pid/status"; done | awk '/VmRSS/ {sum += $2} END {print int(sum / 3)}'; }
+cpu_ms() {
+    for pid in $(nodes); do cat "/proc/$pid/stat"; done |
+        awk -v hz="$(getconf CLK_TCK)" '{sum += $14 + $15} END {print int(sum * 1000 / hz / 3)}'
+}
 
 # Some disks discard the blocks of deleted files long after the deletion. Wait for that, so that it affects no run.
 discards() { awk '{sum += $15} END {print sum + 0}' /proc/diskstats 2>/dev/null || echo 0; }

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Compares Busbar with Apache Kafka and NATS JetStream on this machine. `--help` lists the rows and options.
-# Needs the Python environment of `make deps`, and for Kafka a JDK and Maven (`.ci/deps kafka`).
+# Needs Python, Go and Apache Kafka, which `make deps` installs.
 set -eu
 
 root=$(cd "$(dirname "$0")/.." && pwd)

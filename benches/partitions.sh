@@ -33,7 +33,6 @@ done
 export BUSBAR_LIMITS__REPLICAS_MAX=10000
 
 load() { "$bench" --server "$server" --topic many --replicas 3 --even "$@" 2>"$dir/errors" || fail; }
-since() { echo "$(($(now_ms) - began)) ms"; }
 await() { # MIN MAX PATTERN WHAT: waits until PATTERN occurs MIN to MAX times in the topic's description
     deadline=$(($(now_ms) + 120000))
     while :; do
@@ -50,12 +49,6 @@ create() {
     created=$(since)
     await_in_sync "$1"
     echo "$1 partitions created in $created, all in sync after $(since)"
-}
-# Averages over the nodes.
-resident_kib() { for pid in $(nodes); do cat "/proc/$pid/status"; done | awk '/VmRSS/ {sum += $2} END {print int(sum / 3)}'; }
-cpu_ms() {
-    for pid in $(nodes); do cat "/proc/$pid/stat"; done |
-        awk -v hz="$(getconf CLK_TCK)" '{sum += $14 + $15} END {print int(sum * 1000 / hz / 3)}'
 }
 
 part_full() {

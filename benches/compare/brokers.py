@@ -1,30 +1,107 @@
-"""Starts the clusters of three nodes. Each function yields the bootstrap addresses, and removes the cluster after."""
+"""Starts the clusters of three nodes, and lets only one run at a time."""
 
 import contextlib
+import os
+import shutil
+import signal
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
+import programs
 from clusters import Launcher, Settings
 from dev_cluster import DevCluster
+from plan import System
 from processes import Process, eventually, running
 
 NODES = range(3)
+# With these, Kafka's nodes don't take a suspension for the others' failure. No node fails in a comparison.
+KAFKA_TIMEOUTS = ("broker.session.timeout.ms", "controller.quorum.fetch.timeout.ms")
+SUSPENSION_MS_MAX = 3_600_000
+DELETION_SECONDS_MAX = 15
+
+
+@dataclass(frozen=True)
+class Cluster:
+    # The bootstrap addresses for the broker's own protocol, and for Kafka's.
+    servers: str = ""
+    kafka_servers: str = ""
+    # Unknown for a cluster that was already running.
+    pids: Sequence[int] = ()
+    directory: Path | None = None
+
+
+@dataclass(frozen=True)
+class Brokers:
+    # It lasts for all runs, so that its JVMs stay warm. The other brokers start anew for each.
+    kafka: Cluster
+    port: int
+
+    @contextlib.contextmanager
+    def alone(self, system: System, logs: Path) -> Iterator[Cluster]:
+        """Yields the system's cluster, while no other uses the CPU or the disk."""
+        if system.broker == "kafka":
+            with _awaiting_deletion(self.kafka.directory):
+                yield self.kafka
+            return
+        program = Path(programs.BROKERS[system.broker])
+        if system.broker == "nats":
+            started = _nats(program, self.port, logs / "nats.log", syncs=system.syncs)
+        else:
+            started = _busbar(program, self.port, logs)
+        with _suspended(self.kafka.pids), started as cluster:
+            yield cluster
 
 
 @contextlib.contextmanager
-def busbar(program: Path, port: int) -> Iterator[str]:
-    with tempfile.TemporaryDirectory() as directory, DevCluster(program, Path(directory), port):
-        yield _addresses(port)
-
-
-def kafka(port: int, logs: Path) -> contextlib.AbstractContextManager[str]:
-    settings = Settings(auto_create_topics=False, measured=True)
-    return Launcher(busbar=Path(), base_port=port, logs=logs).cluster("kafka", settings)
+def kafka(port: int, logs: Path) -> Iterator[Cluster]:
+    properties = dict.fromkeys(KAFKA_TIMEOUTS, SUSPENSION_MS_MAX)
+    # By default, no deleted topic's files are removed in the first 30 s.
+    properties["log.initial.task.delay.ms"] = 1000
+    settings = Settings(auto_create_topics=False, measured=True, kafka_properties=tuple(properties.items()))
+    launcher = Launcher(busbar=Path(), base_port=port, logs=logs)
+    with tempfile.TemporaryDirectory() as directory, launcher.kafka(Path(directory), logs, settings) as pids:
+        yield Cluster(kafka_servers=",".join(pids), pids=list(pids.values()), directory=Path(directory))
 
 
 @contextlib.contextmanager
-def nats(program: Path, port: int, log: Path, *, syncs: bool) -> Iterator[str]:
+def _suspended(pids: Sequence[int]) -> Iterator[None]:
+    try:
+        for pid in pids:
+            os.kill(pid, signal.SIGSTOP)
+        yield
+    finally:
+        for pid in pids:
+            os.kill(pid, signal.SIGCONT)
+
+
+@contextlib.contextmanager
+def _awaiting_deletion(directory: Path | None) -> Iterator[None]:
+    """Kafka removes a topic's files after it responds. If they stayed, the kernel would write them in the next run."""
+
+    def partitions() -> set[Path]:
+        return set(directory.glob("node-*/compare-*")) if directory else set()
+
+    before = partitions()
+    yield
+    eventually("Kafka removes the topics' files", lambda: partitions() <= before, DELETION_SECONDS_MAX)
+
+
+@contextlib.contextmanager
+def _busbar(program: Path, port: int, logs: Path) -> Iterator[Cluster]:
+    with tempfile.TemporaryDirectory() as directory, DevCluster(program, Path(directory), port) as cluster:
+        nodes = cluster.nodes()
+        kafka_servers = ",".join(node.get("kafka_address") or "" for node in nodes)
+        try:
+            yield Cluster(_addresses(port), kafka_servers, [node["pid"] for node in nodes])
+        finally:
+            for log in cluster.directory.glob("node-*/log.txt"):
+                shutil.copy(log, logs / f"{log.parent.name}.log")
+
+
+@contextlib.contextmanager
+def _nats(program: Path, port: int, log: Path, *, syncs: bool) -> Iterator[Cluster]:
     routes = ", ".join(f"nats://127.0.0.1:{port + 10 + node}" for node in NODES)
     with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
         servers = []
@@ -38,7 +115,7 @@ def nats(program: Path, port: int, log: Path, *, syncs: bool) -> Iterator[str]:
             )
             servers.append(stack.enter_context(running([program, "-c", config], log)))
         _wait_for("JetStream cluster new metadata leader", log, servers)
-        yield _addresses(port)
+        yield Cluster(_addresses(port), pids=[server.pid for server in servers])
 
 
 def _addresses(port: int) -> str:

@@ -1,86 +1,155 @@
-"""Runs one row on one system, with the load tool or with Kafka's Java client."""
+"""Runs one row on one cluster, with kload or busbar-bench."""
 
-import contextlib
 import json
-import os
 import subprocess
+import time
 import uuid
-from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import install
+import machine
+import programs
+from brokers import Cluster
 from plan import Row, System
-from processes import output_of
+from processes import Command, Process, output_of, running
 
-# The load tool's JSON object, or {"failed": REASON}.
+# kload's JSON object. A run that failed has "failed" with the reason, and the figures of the phases before.
 Report = dict[str, Any]
-BUFFER_BYTES = 32 << 20
+FAILURES = (OSError, RuntimeError, ValueError, subprocess.TimeoutExpired)
+KLOAD_BUFFER_BYTES = 16 << 20
+BENCH_BUFFER_BYTES = 32 << 20
 NATS_UNACKNOWLEDGED_DEFAULT = 5_000
+# For creating the topics, the last acknowledgements, and reading back.
+SPARE_SECONDS = 40
+DELETE_SECONDS = 15
 
 
-@contextlib.contextmanager
-def java_client(log: Path) -> Iterator["subprocess.Popen[str]"]:
-    """Runs KafkaLoad.java until the end of the block."""
-    command = [install.kafka_tool("kafka-run-class"), Path(__file__).with_name("KafkaLoad.java")]
-    env = {**os.environ, "KAFKA_JVM_OPTIONS": "-Xms1g -Xmx1g -XX:+UseG1GC -XX:MaxGCPauseMillis=20"}
-    pipe = subprocess.PIPE
-    with log.open("w") as errors:
-        with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=errors, env=env, text=True) as java:
-            try:
-                yield java
-            finally:
-                java.kill()
+def failure(error: Exception) -> Report:
+    return {"failed": (str(error).strip() or repr(error)).splitlines()[-1]}
 
 
 @dataclass(frozen=True)
-class Loads:
-    # The bootstrap addresses by cluster.
-    servers: dict[str, str]
-    # The load tool by cluster.
-    tools: dict[str, Path]
-    java: "subprocess.Popen[str] | None"
-    # Whether Busbar's producers share the connections of one client.
-    shares_client: bool
+class Load:
+    row: Row
+    system: System
+    warmup: float
+    seconds: float
+    # A new file for the load program's output.
+    log: Path
+    # Whether the Rust client's producers share its connections.
+    shares_client: bool = False
+    topic: str = field(default_factory=lambda: f"compare-{uuid.uuid4().hex[:12]}")
 
-    def run(self, row: Row, system: System, warmup: float, seconds: float) -> Report:
-        """Loads a new topic, and deletes it."""
-        options: dict[str, object] = {
-            "--server": self.servers[system.cluster],
-            "--topic": f"compare-{uuid.uuid4().hex[:12]}",
-            "--partitions": row.partitions,
-            "--producers": row.producers,
-            "--size": row.size,
-            "--linger": row.kafka_linger_ms if system.cluster == "kafka" else 0,
-            "--warmup": warmup,
-            "--duration": seconds,
-        }
-        if row.rate:
-            options["--rate"] = row.rate
-        words = [str(word) for option in options.items() for word in option]
-        try:
-            report: Report = json.loads(
-                self._java(words) if system.client == "java" else self._tool(row, system, words)
-            )
-        except (RuntimeError, BrokenPipeError, subprocess.TimeoutExpired) as error:
-            return {"failed": str(error).strip().splitlines()[-1]}
-        wrong = [f"{report[key]} {key}" for key in ("lost", "duplicates", "reordered") if report[key]]
-        if wrong or not report["ack_ms"]:
-            return report | {"failed": ", ".join(wrong) or "no measured record was acknowledged"}
+    def run(self, cluster: Cluster) -> Report:
+        if not self.system.target:
+            return self._kload(cluster)
+        report = self._bench(cluster)
+        if self.row.readers and self.system.target == "busbar":
+            try:
+                report |= self._bench_reads(cluster)
+            except FAILURES as error:
+                report |= failure(error)
         return report
 
-    def _tool(self, row: Row, system: System, words: list[str]) -> str:
-        # The NATS client limits records, not bytes. Don't allow it more bytes than the other clients.
-        unacknowledged = min(NATS_UNACKNOWLEDGED_DEFAULT, BUFFER_BYTES // row.size)
-        more = [f"--target={system.client}", f"--durability={system.durability}", "--replicas=3", "--even"]
-        more += [] if self.shares_client else ["--own-connections"]
-        more += [f"--nats-unacknowledged={unacknowledged}", "--delete-topic", "--output=json"]
-        return output_of([self.tools[system.cluster], *words, *more], seconds=3600)
+    @property
+    def _timeout(self) -> float:
+        periods = 1 + self.row.readers + (3 if self.row.trickle else 0)
+        return periods * (self.warmup + self.seconds) + SPARE_SECONDS
 
-    def _java(self, words: list[str]) -> str:
-        assert self.java and self.java.stdin and self.java.stdout
-        print(*words, file=self.java.stdin, flush=True)
-        if not (line := self.java.stdout.readline()):
-            raise RuntimeError("the Java client has exited; see its log")
-        return line
+    def _kload(self, cluster: Cluster) -> Report:
+        row = self.row
+        options = {
+            "b": cluster.kafka_servers,
+            "pids": ",".join(map(str, cluster.pids)),
+            "prefix": self.topic,
+            "topics": row.topics,
+            "partitions": row.partitions,
+            "producers": row.producers,
+            "size": row.size,
+            "rate": row.rate,
+            "lz4": row.lz4,
+            "compact": row.compact,
+            "sync": self.system.syncs and self.system.broker == "kafka",
+            # One reader always counts the records.
+            "readers": max(row.readers, 1),
+            "trickle": row.trickle,
+            "linger": f"{row.linger_ms}ms",
+            "warmup": f"{self.warmup}s",
+            "d": f"{self.seconds}s",
+            "timeout": f"{self._timeout}s",
+        }
+        with running([programs.kload(), *(f"-{key}={value}" for key, value in options.items())], self.log) as process:
+            report = self._report_of(process)
+        # Writes count only if they were read back.
+        return report if "read_rate" in report else {"failed": report["failed"]}
+
+    def _bench_command(self, cluster: Cluster) -> Command:
+        row = self.row
+        buffer_bytes = BENCH_BUFFER_BYTES if row.own_clients else KLOAD_BUFFER_BYTES
+        options = {
+            "target": self.system.target,
+            "server": cluster.servers,
+            "topic": self.topic,
+            "durability": "fsync" if self.system.syncs else "replicated",
+            "replicas": 3,
+            "partitions": row.partitions,
+            "producers": row.producers,
+            "consumers": int(row.own_clients),
+            "size": row.size,
+            "linger": row.linger_ms,
+            "buffer-bytes": buffer_bytes,
+            # The NATS client limits records, not bytes. Don't allow it more bytes than the other clients.
+            "nats-unacknowledged": min(NATS_UNACKNOWLEDGED_DEFAULT, buffer_bytes // row.size),
+            "warmup": self.warmup,
+            "duration": self.seconds,
+            "output": "json",
+        }
+        words = [f"--{key}={value}" for key, value in options.items()]
+        words += ["--even" if row.own_clients else "--keyed"]
+        words += [f"--rate={row.rate}"] if row.rate else []
+        words += [] if self.shares_client else ["--own-connections"]
+        return [programs.BUSBAR_BENCH if self.system.target == "busbar" else programs.PEER_BENCH, *words]
+
+    def _bench(self, cluster: Cluster) -> Report:
+        with running(self._bench_command(cluster), self.log) as process:
+            # The load starts after the first line.
+            deadline = time.monotonic() + SPARE_SECONDS
+            while not self.log.stat().st_size and process.poll() is None and time.monotonic() < deadline:
+                time.sleep(0.01)
+            time.sleep(self.warmup)
+            before = machine.usage(cluster.pids)
+            time.sleep(self.seconds)
+            after = machine.usage(cluster.pids)
+            report = self._report_of(process)
+        faults = ", ".join(f"{report[key]:,} {key}" for key in ("errors", "unresolved") if report.get(key))
+        if "failed" in report or faults or not report["ack_ms"]:
+            raise RuntimeError(report.get("failed") or faults or "no measured record was acknowledged")
+        return {
+            "rate": report["publish"]["records_per_second"],
+            "p50": report["ack_ms"]["p50"],
+            "p99": report["ack_ms"]["p99"],
+            "cpu_us": (after.cpu_us - before.cpu_us) / report["publish"]["records"],
+            "mib": after.mib,
+        }
+
+    def _bench_reads(self, cluster: Cluster) -> Report:
+        command = [programs.BUSBAR_BENCH, "read", f"--server={cluster.servers}", f"--topic={self.topic}", "-o", "json"]
+        before = machine.usage(cluster.pids)
+        reads = [json.loads(output_of(command, seconds=self.seconds + SPARE_SECONDS)) for _ in range(self.row.readers)]
+        after = machine.usage(cluster.pids)
+        if not (records := sum(read["records"] for read in reads)):
+            raise RuntimeError("no record was read")
+        return {
+            "read_rate": records / sum(read["seconds"] for read in reads),
+            "read_cpu_us": (after.cpu_us - before.cpu_us) / records,
+            "read_mib": after.mib,
+        }
+
+    def _report_of(self, process: Process) -> Report:
+        code = process.wait(self._timeout + DELETE_SECONDS)
+        lines = self.log.read_text().strip().splitlines()
+        report: Report = next((json.loads(line) for line in lines if line.startswith("{")), {})
+        if code or not report:
+            report["failed"] = lines[-1] if lines else f"exit code {code}"
+        return report

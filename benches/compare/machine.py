@@ -1,11 +1,25 @@
-"""Watches the CPU and the disks, so that what one run leaves behind does not slow the next."""
+"""Watches the CPU, the memory and the disks: what the brokers use, and what one run leaves behind for the next."""
 
 import os
 import time
+from collections.abc import Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 QUIET_CORES = 0.3
 SETTLE_SECONDS_MAX = 5
+
+
+class Usage(NamedTuple):
+    cpu_us: float
+    mib: float
+
+
+def usage(pids: Sequence[int]) -> Usage:
+    """The CPU time and the resident memory of these processes together."""
+    stats = [Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids]
+    ticks, pages = sum(int(stat[11]) + int(stat[12]) for stat in stats), sum(int(stat[21]) for stat in stats)
+    return Usage(ticks * 1e6 / os.sysconf("SC_CLK_TCK"), pages * os.sysconf("SC_PAGE_SIZE") / (1 << 20))
 
 
 def busy_cores(seconds: float) -> float:
@@ -21,14 +35,14 @@ def busy_cores(seconds: float) -> float:
     return (os.cpu_count() or 1) * (1 - (idle_after - idle_before) / max(all_after - all_before, 1))
 
 
-def settle() -> None:
-    """Waits for unsynced writes, for the discards of deleted topics, and for the JVMs' compilers."""
+def settle() -> float:
+    """Waits for unsynced writes, the discards of deleted topics and the JVMs' compilers. Returns the busy cores."""
     deadline = time.monotonic() + SETTLE_SECONDS_MAX
-    while time.monotonic() < deadline:
+    while True:
         os.sync()
-        before = _discards()
-        if busy_cores(0.25) <= QUIET_CORES and _discards() == before:
-            return
+        before, busy = _discards(), busy_cores(0.25)
+        if (busy <= QUIET_CORES and _discards() == before) or time.monotonic() >= deadline:
+            return busy
 
 
 def _discards() -> int:

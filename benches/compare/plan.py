@@ -1,4 +1,4 @@
-"""The systems to compare, and the rows to run on them."""
+"""The systems to compare, the rows to run on them, and the figures of each row."""
 
 from dataclasses import dataclass
 
@@ -6,43 +6,82 @@ from dataclasses import dataclass
 @dataclass(frozen=True)
 class System:
     title: str
-    # Systems with the same cluster share its processes.
-    cluster: str
-    # The load tool's `--target`, or "java" for KafkaLoad.java.
-    client: str
-    durability: str
-    color: str
+    broker: str
+    # The `--target` of busbar-bench. Without one, kload makes the load.
+    target: str | None = None
+    syncs: bool = True
+    # The system that has a ratio to this one.
+    compared_with: str | None = None
 
 
 SYSTEMS = {
-    "busbar": System("Busbar, fsync", "busbar", "busbar", "fsync", "#1f77b4"),
-    "baseline": System("Busbar baseline, fsync", "baseline", "busbar", "fsync", "#9ec5e0"),
-    "kafka": System("Kafka, no fsync, librdkafka", "kafka", "kafka", "replicated", "#d65e00"),
-    "kafka-java": System("Kafka, no fsync, Java client", "kafka", "java", "replicated", "#e6a23c"),
-    "kafka-sync": System("Kafka, fsync, librdkafka", "kafka", "kafka", "fsync", "#8a3d00"),
-    "nats": System("NATS, no fsync", "nats", "nats", "replicated", "#00875f"),
-    "nats-sync": System("NATS, fsync", "nats-sync", "nats", "fsync", "#004d36"),
+    "busbar": System("Busbar", "busbar"),
+    "kafka": System("Kafka", "kafka", syncs=False, compared_with="busbar"),
+    "kafka-sync": System("Kafka, fsync", "kafka", compared_with="busbar"),
+    "baseline": System("Busbar baseline", "baseline", compared_with="busbar"),
+    "rust": System("Busbar, Rust client", "busbar", "busbar"),
+    "nats": System("NATS", "nats", "nats", syncs=False, compared_with="rust"),
+    "nats-sync": System("NATS, fsync", "nats", "nats", compared_with="rust"),
 }
 
-RATE, P50, P99 = "records/s", "ack p50, ms", "ack p99, ms"
+
+@dataclass(frozen=True)
+class Figure:
+    title: str
+    # Its key in a report, and that of a figure to divide it by.
+    key: str
+    per: str | None = None
+    more_is_better: bool = False
+
+
+def _costs(prefix: str = "") -> tuple[Figure, ...]:
+    return Figure("CPU per record, µs", f"{prefix}cpu_us"), Figure("memory, MiB", f"{prefix}mib")
+
+
+# Latency at full load only measures the client's buffer.
+_FULL = (Figure("records/s", "rate", more_is_better=True), *_costs())
+_PACED = (Figure("ack p50, ms", "p50"), Figure("ack p99, ms", "p99"), *_costs())
+_READ = (Figure("records/s", "read_rate", more_is_better=True), *_costs("read_"))
+_REPLAY = (
+    Figure("replay alone, records/s", "replay_alone", more_is_better=True),
+    Figure("replay beside the trickle, records/s", "replay_beside", more_is_better=True),
+    Figure("replay, beside / alone", "replay_beside", per="replay_alone", more_is_better=True),
+    Figure("trickle alone, ack p99, ms", "trickle_p99_alone"),
+    Figure("trickle beside the replay, ack p99, ms", "trickle_p99_beside"),
+    Figure("trickle's p99, beside / alone", "trickle_p99_beside", per="trickle_p99_alone"),
+)
 
 
 @dataclass(frozen=True)
 class Row:
-    partitions: int
-    producers: int
-    # Records per second. None is full load.
-    rate: int | None
-    systems: tuple[str, ...]
+    topics: int = 1
+    partitions: int = 16
+    producers: int = 1
     size: int = 1024
-    # 5 ms is the default of both Kafka clients. Where no second record would come in that time, it is only a delay.
-    kafka_linger_ms: int = 5
+    # Records per second. 0 is full load.
+    rate: int = 0
+    lz4: bool = False
+    compact: bool = False
+    linger_ms: int = 5
+    # How many measured consumers read everything after the writes.
+    readers: int = 0
+    # Records per second to another topic during a replay after that.
+    trickle: int = 0
+    # Whether each broker gets its own client, with a consumer beside the producers.
+    own_clients: bool = False
 
     @property
     def title(self) -> str:
+        topics = f"{self.topics} topics of " if self.topics > 1 else ""
         size = f"{self.size >> 10} KiB" if self.size >= 1024 else f"{self.size} B"
-        load = f"{self.rate:,} records/s" if self.rate else "full load"
-        return f"{_count(self.partitions, 'partition')}, {_count(self.producers, 'producer')}, {size}, {load}"
+        parts = [
+            f"{self.rate:,} records/s" if self.rate else "write",
+            f"{topics}{self.partitions} partition{'s' if self.partitions > 1 else ''}",
+            f"{self.producers} producers" if self.producers > 1 else "",
+            f"{size} of JSON with lz4" if self.lz4 else size,
+            "compacted" if self.compact else "",
+        ]
+        return ", ".join(filter(None, parts))
 
     @property
     def connect_seconds(self) -> int:
@@ -50,29 +89,41 @@ class Row:
         return self.producers // 100
 
     @property
-    def figures(self) -> tuple[str, ...]:
-        """Latency at full load only measures the client's buffer."""
-        return (P50, P99) if self.rate else (RATE,)
+    def phases(self) -> dict[str, tuple[Figure, ...]]:
+        """The figures of each part of a run, by its title."""
+        phases: dict[str, tuple[Figure, ...]] = {self.title: _PACED if self.rate else _FULL}
+        if self.readers:
+            phases[f"read that {self.readers} times"] = _READ
+        if self.trickle:
+            phases[f"replay it beside a trickle of {self.trickle} records/s on another topic"] = _REPLAY
+        return phases
+
+    @property
+    def default_systems(self) -> tuple[str, ...]:
+        return ("rust", "nats") if self.own_clients else ("busbar", "kafka", "baseline", "rust")
+
+    def runs_on(self, system: System) -> bool:
+        """busbar-bench writes random bytes to one topic that is not compacted."""
+        return system.target is None or not (self.lz4 or self.compact or self.topics > 1)
 
 
-def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'' if number == 1 else 's'}"
+def _own_clients(partitions: int = 1, producers: int = 1, size: int = 1024, rate: int = 0) -> Row:
+    return Row(partitions=partitions, producers=producers, size=size, rate=rate, linger_ms=0, own_clients=True)
 
 
-_KAFKAS = ("kafka", "kafka-java")
-_ALL = ("busbar", "baseline", "kafka", "nats")
-
-# Rows at a constant rate come first, because the disk stays busy for a while after a full load.
 ROWS = {
-    "16x16": Row(16, 16, 5_000, ("busbar", *_KAFKAS, "nats"), kafka_linger_ms=0),
-    "16x200": Row(16, 200, 5_000, ("busbar", *_KAFKAS, "nats"), kafka_linger_ms=0),
-    "100x4": Row(100, 4, 20_000, ("busbar", *_KAFKAS)),
-    "paced": Row(1, 1, 1_000, _ALL, kafka_linger_ms=0),
-    "full16": Row(16, 2, None, ("busbar", "kafka", "kafka-sync")),
-    "full100": Row(100, 2, None, ("busbar", "kafka", "kafka-sync")),
-    "bulk": Row(1, 1, None, _ALL),
-    "100B": Row(1, 1, None, _ALL, size=100),
-    "16KiB": Row(1, 1, None, _ALL, size=16 << 10),
-    "256KiB": Row(1, 1, None, _ALL, size=256 << 10),
+    "write-read": Row(readers=3, trickle=200),
+    "lz4": Row(size=300, lz4=True),
+    "compacted": Row(size=300, compact=True),
+    "light": Row(size=300, rate=500),
+    "producers": Row(size=300, producers=8, rate=2_000),
+    "topics": Row(size=300, topics=100, partitions=3, rate=5_000),
+    "paced": _own_clients(rate=1_000),
+    "16x16": _own_clients(partitions=16, producers=16, rate=5_000),
+    "16x200": _own_clients(partitions=16, producers=200, rate=5_000),
+    "bulk": _own_clients(),
+    "100B": _own_clients(size=100),
+    "16KiB": _own_clients(size=16 << 10),
+    "256KiB": _own_clients(size=256 << 10),
 }
-DEFAULT_ROWS = [name for name, row in ROWS.items() if row.size == 1024]
+DEFAULT_ROWS = [name for name, row in ROWS.items() if not row.own_clients]

@@ -1,25 +1,30 @@
-"""Turns the runs into a Markdown table and SVG bar charts."""
+"""Keeps the runs, and turns them into a Markdown table."""
 
 import json
 import statistics
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from loads import Report
-from plan import P50, P99, RATE, ROWS, SYSTEMS
+from plan import ROWS, SYSTEMS, Figure, Row
 
-PLOTS = {RATE: "throughput.svg", P50: "p50.svg", P99: "p99.svg"}
-FAULTS = ("errors", "unresolved", "unsent")
+RATE_TOLERANCE = 0.05
+UNSUSTAINED = "†"
 
 
-def value(report: Report, figure: str) -> float:
-    if figure == RATE:
-        return float(report["publish"]["records_per_second"])
-    return float(report["ack_ms"]["p50" if figure == P50 else "p99"])
+def value(report: Report, figure: Figure) -> float | None:
+    number, divisor = report.get(figure.key), report.get(figure.per) if figure.per else 1
+    return number / divisor if number and divisor else None
+
+
+def misses_rate(row: Row, report: Report) -> bool:
+    """A broker above the rate is working off a queue, so it has not kept up either."""
+    return bool(row.rate and "rate" in report and abs(report["rate"] / row.rate - 1) > RATE_TOLERANCE)
 
 
 def shown(number: float) -> str:
-    """At least three significant digits."""
+    """Three significant digits."""
+    number = float(f"{number:.3g}")
     return f"{number:,.{0 if number >= 100 else 1 if number >= 10 else 2}f}"
 
 
@@ -29,6 +34,8 @@ class Results:
     setup: list[str]
     # The report of each round, by row and system.
     runs: dict[str, dict[str, list[Report]]] = field(default_factory=dict)
+    # Kafka's report for each row, in each pass of its warm-up.
+    warm_up: list[dict[str, Report]] = field(default_factory=list)
 
     def add(self, row: str, system: str, report: Report) -> None:
         self.runs.setdefault(row, {}).setdefault(system, []).append(report)
@@ -37,72 +44,61 @@ class Results:
         return any("failed" in report for row in self.runs.values() for rounds in row.values() for report in rounds)
 
     def write(self, directory: Path) -> None:
-        plots = {file: svg for figure, file in PLOTS.items() if (svg := self._plot(figure))}
-        images = [f"![{figure}]({file})" for figure, file in PLOTS.items() if file in plots]
-        files = {
-            "compare.md": "\n\n".join([self.markdown(), *images]),
-            "compare.json": json.dumps({"setup": self.setup, "runs": self.runs}),
-            **plots,
-        }
-        for file, text in files.items():
-            (directory / file).write_text(text + "\n")
+        (directory / "compare.json").write_text(json.dumps(asdict(self), indent=1) + "\n")
+        (directory / "compare.md").write_text(self.markdown() + "\n", encoding="utf-8")
 
     def markdown(self) -> str:
-        lines = [*self.setup, "", "| load | figure | system | median | rounds | Busbar / system |"]
-        lines.append("|---|---|---|---:|---|---:|")
-        for row, systems in self.runs.items():
-            title = ROWS[row].title
-            for figure in ROWS[row].figures:
-                for index, system in enumerate(sorted(systems, key=list(SYSTEMS).index)):
-                    cells = [title, figure if index == 0 else "", *self._cells(row, figure, system)]
-                    lines.append(f"| {' | '.join(cells)} |")
-                    title = ""
-        notes = self._notes()
-        return "\n".join([*lines, "", *notes] if notes else lines)
+        return "\n\n".join("\n".join(lines) for lines in (self.setup, self._table(), self._notes()) if lines)
 
-    def _values(self, row: str, figure: str, system: str) -> list[float]:
-        return [value(report, figure) for report in self.runs[row][system] if "failed" not in report]
+    def _table(self) -> list[str]:
+        systems = [name for name in SYSTEMS if any(name in row for row in self.runs.values())]
+        # A column has the medians of one system, or the ratios of a second to it.
+        columns: list[tuple[str, str | None]] = []
+        for name in systems:
+            ours = SYSTEMS[name].compared_with
+            columns += [(name, None), (name, ours)] if ours in systems else [(name, None)]
+        lines = [
+            ["load", "figure", *("ratio (range)" if ours else SYSTEMS[name].title for name, ours in columns)],
+            ["---", "---", *["---:"] * len(columns)],
+        ]
+        for row in self.runs:
+            for title, figures in ROWS[row].phases.items():
+                for index, figure in enumerate(figures):
+                    cells = [
+                        self._ratio(row, figure, ours, name) if ours else self._median(row, figure, name)
+                        for name, ours in columns
+                    ]
+                    lines.append(["" if index else title, figure.title, *cells])
+        return [f"| {' | '.join(cells)} |" for cells in lines]
 
-    def _cells(self, row: str, figure: str, system: str) -> list[str]:
-        values = self._values(row, figure, system)
-        cells = [SYSTEMS[system].title, shown(statistics.median(values)) if values else "-"]
-        cells.append("; ".join(map(shown, values)))
-        pairs = zip(self.runs[row].get("busbar", []), self.runs[row][system], strict=False)
-        valid = [(value(a, figure), value(b, figure)) for a, b in pairs if "failed" not in a and "failed" not in b]
-        ratios = [ours / theirs for ours, theirs in valid if theirs]
-        if system == "busbar" or not ratios:
-            return [*cells, ""]
-        return [*cells, f"{statistics.median(ratios):.2f}"]
+    def _values(self, row: str, figure: Figure, system: str) -> list[float | None]:
+        return [value(report, figure) for report in self.runs[row].get(system, [])]
+
+    def _median(self, row: str, figure: Figure, system: str) -> str:
+        values = [each for each in self._values(row, figure, system) if each]
+        return shown(statistics.median(values)) + self._mark(row, system) if values else ""
+
+    def _ratio(self, row: str, figure: Figure, ours: str, theirs: str) -> str:
+        """Compares within each round, because the machine's speed drifts. Above 1 favours Busbar."""
+        pairs = zip(self._values(row, figure, ours), self._values(row, figure, theirs), strict=False)
+        ratios = [a / b if figure.more_is_better else b / a for a, b in pairs if a and b]
+        if not ratios:
+            return ""
+        spread = f" ({shown(min(ratios))} to {shown(max(ratios))})" if len(ratios) > 1 else ""
+        return shown(statistics.median(ratios)) + spread + self._mark(row, ours, theirs)
+
+    def _mark(self, row: str, *systems: str) -> str:
+        missed = any(misses_rate(ROWS[row], report) for system in systems for report in self.runs[row][system])
+        return f" {UNSUSTAINED}" if missed else ""
 
     def _notes(self) -> list[str]:
         notes = []
         for row, systems in self.runs.items():
             for system, rounds in systems.items():
                 for number, report in enumerate(rounds, 1):
-                    faults = ", ".join(f"{report[key]:,} {key}" for key in FAULTS if report.get(key))
-                    if note := report.get("failed", faults):
-                        notes.append(f"- {ROWS[row].title}; {SYSTEMS[system].title}; round {number}: {note}")
+                    run = f"{ROWS[row].title}; {SYSTEMS[system].title}; round {number}"
+                    if "failed" in report:
+                        notes.append(f"- {run}: failed: {report['failed']}")
+                    if misses_rate(ROWS[row], report):
+                        notes.append(f"- {UNSUSTAINED} {run}: not sustained, at {shown(report['rate'])} records/s.")
         return notes
-
-    def _plot(self, figure: str) -> str | None:
-        """A group of bars for each row. Each group has its own linear scale, because rows differ by far."""
-        width, left, longest, line = 760, 220, 460, 22
-        parts, y = [f'<text x="10" y="24" font-size="18">{figure}</text>'], 34
-        for row in (row for row in self.runs if figure in ROWS[row].figures):
-            values = {system: self._values(row, figure, system) for system in SYSTEMS if system in self.runs[row]}
-            medians = {system: statistics.median(rounds) for system, rounds in values.items() if rounds}
-            y += line + 6
-            parts.append(f'<text x="10" y="{y}" font-weight="bold">{ROWS[row].title}</text>')
-            for system, median in medians.items():
-                y += line
-                length = longest * median / (max(medians.values()) or 1)
-                parts += [
-                    f'<text x="{left - 8}" y="{y}" text-anchor="end">{SYSTEMS[system].title}</text>',
-                    f'<rect x="{left}" y="{y - 13}" width="{length:.1f}" height="16" fill="{SYSTEMS[system].color}"/>',
-                    f'<text x="{left + length + 6:.1f}" y="{y}">{shown(median)}</text>',
-                ]
-        if len(parts) == 1:
-            return None
-        head = f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{y + line}" '
-        head += 'font-family="sans-serif" font-size="13">'
-        return "\n".join([head, '<rect width="100%" height="100%" fill="white"/>', *parts, "</svg>"])

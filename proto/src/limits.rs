@@ -71,7 +71,9 @@ pub const GROUP_SHARDS_MAX: u32 = 256;
 pub const GROUPS_PER_SHARD_MAX: usize = 10_000;
 /// Bytes of a group name that a Kafka client chooses.
 pub const GROUP_NAME_BYTES_MAX: usize = 512;
-/// Members of one consumer group.
+/// Members of one consumer group, from feature level 5.
+pub const LARGE_GROUP_MEMBERS_MAX: usize = 5_000;
+/// That limit below feature level 5.
 pub const GROUP_MEMBERS_MAX: usize = 512;
 /// Partitions that one consumer group reads.
 pub const GROUP_PARTITIONS_MAX: usize = 10_000;
@@ -87,7 +89,9 @@ pub const SESSION_TIMEOUT_MS_MAX: u64 = 3_600_000;
 pub const COMMIT_STATE_BYTES_MAX: usize = 64 << 10;
 /// Bytes of one commit of a consumer group, all partitions together.
 pub const COMMIT_BYTES_MAX: usize = 8 << 20;
-/// Bytes of a consumer group shard's whole state. Its snapshot must fit into one message.
+/// Bytes of a consumer group shard's whole state, from feature level 5.
+pub const LARGE_SHARD_BYTES_MAX: usize = 120 << 20;
+/// That limit below feature level 5, where a shard's checkpoint must fit into one message.
 pub const SHARD_BYTES_MAX: usize = 12 << 20;
 
 const _: () = assert!(GROUP_PARTITIONS_MAX < REQUEST_ELEMENTS_MAX);

@@ -33,6 +33,8 @@ class Settings:
     first_node_id: int = 1
     # Cases with equal settings share a cluster. One that must not gives its name here.
     only_for: str = ""
+    # More settings for Apache Kafka.
+    kafka_properties: tuple[tuple[str, object], ...] = ()
 
     @property
     def node_ids(self) -> range:
@@ -53,7 +55,7 @@ class Launcher:
         logs = self.logs / side / "cluster"
         logs.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(prefix=f"{side}-conformance-") as directory:
-            start = self._kafka if side == "kafka" else self._busbar
+            start = self.kafka if side == "kafka" else self._busbar
             with start(Path(directory), logs, settings) as addresses:
                 yield ",".join(addresses)
 
@@ -80,7 +82,8 @@ class Launcher:
                     kept.write(node_log.read_bytes())
 
     @contextlib.contextmanager
-    def _kafka(self, directory: Path, logs: Path, settings: Settings) -> Iterator[list[str]]:
+    def kafka(self, directory: Path, logs: Path, settings: Settings) -> Iterator[dict[str, int]]:
+        """Runs Apache Kafka in `directory`, and yields the process id of each broker by its address."""
         # Kafka's own start script gives a broker this heap and this collector.
         fast = "-Xms1g -Xmx1g -XX:+UseG1GC -XX:MaxGCPauseMillis=20 -XX:InitiatingHeapOccupancyPercent=35"
         env = {"KAFKA_JVM_OPTIONS": fast if settings.measured else "-Xmx768m -XX:TieredStopAtLevel=1 -XX:+UseSerialGC"}
@@ -97,7 +100,8 @@ class Launcher:
                 brokers.append(stack.enter_context(running(command, logs / f"node-{node}.log", env)))
             for node, broker in zip(settings.node_ids, brokers, strict=True):
                 _wait_for_broker(broker, self._kafka_port(node), logs / f"node-{node}.log")
-            yield [f"127.0.0.1:{self._kafka_port(node)}" for node in settings.node_ids]
+            nodes = zip(settings.node_ids, brokers, strict=True)
+            yield {f"127.0.0.1:{self._kafka_port(node)}": broker.pid for node, broker in nodes}
 
     def _kafka_port(self, node: int) -> int:
         return self.base_port + 80 + node
@@ -119,8 +123,10 @@ class Launcher:
             "num.partitions": DEFAULT_PARTITIONS,
             "default.replication.factor": settings.nodes,
             "offsets.topic.replication.factor": settings.nodes,
-            # Removes a deleted topic's files now, as Busbar does, and not during a later measurement.
-            "log.segment.delete.delay.ms": 0,
+            # Removes a deleted topic's files soon, as Busbar does, and not during a later measurement.
+            # With 0, Kafka looks for them every millisecond, which would count as its CPU time.
+            "log.segment.delete.delay.ms": 250 if settings.measured else 0,
+            **dict(settings.kafka_properties),
         }
         for_tests = {
             "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",

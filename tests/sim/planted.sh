@@ -1,15 +1,42 @@
 #!/bin/sh
-# Plants each bug in turn and prints, as a Markdown table, how many seeds it took to find it: from three first seeds,
-# and their median. Ends with 1 when one was not found within SEEDS (300).
-#   tests/sim/planted.sh [SEEDS]
+# Plants each bug in turn and prints, as a Markdown table, how many seeds it took to find it: from each first seed, and
+# their median. Ends with 1 when one was not found within SEEDS (300).
+#   tests/sim/planted.sh [--profile PROFILE | --program PATH] [--from 'SEED...'] [SEEDS]
+# The defaults are `release` and '1 1001 2001'. PATH is a busbar-sim that was built with `--features planted`.
 set -eu
 
-# A build of its own, so that no other program gets the switches.
-cargo build --quiet --release --locked -p busbar-sim --features planted
+usage() {
+    sed -n 's/^#   /usage: /p' "$0" >&2
+    exit 2
+}
+
+profile=release program='' firsts='1 1001 2001'
+while [ $# -gt 1 ]; do
+    case $1 in
+    --profile) profile=$2 ;;
+    --program) program=$2 ;;
+    --from) firsts=$2 ;;
+    *) usage ;;
+    esac
+    shift 2
+done
+case "$firsts ${1:-}" in ' '* | *[!0-9\ ]*) usage ;; esac
+
+if [ -z "$program" ]; then
+    # A build of its own, so that no other program gets the switches.
+    cargo build --quiet --profile "$profile" --locked -p busbar-sim --features planted
+    [ "$profile" != dev ] || profile=debug
+    program=${CARGO_TARGET_DIR:-target}/$profile/busbar-sim
+fi
 sim=$(mktemp)
 trap 'rm -f "$sim"' EXIT
-install "${CARGO_TARGET_DIR:-target}/release/busbar-sim" "$sim"
+install "$program" "$sim"
 bugs=$("$sim" --list-planted)
+# A program without the switches would seem to find no bug.
+if "$sim" --planted "${bugs%% *}" --seeds 0 2>&1 | grep 'no planted bugs' >&2; then
+    exit 2
+fi
+middle=$(($(echo "$firsts" | wc -w) / 2 + 1))
 code=0
 
 printf '| bug | seeds until it was found | median |\n|---|---|---|\n'
@@ -21,7 +48,7 @@ for bug in $(echo "$bugs" | cut -d ' ' -f 1); do
     trap-kafka-clients) fault=isolate ;;
     *) fault= ;;
     esac
-    for from in 1 1001 2001; do
+    for from in $firsts; do
         seed=$("$sim" --planted "$bug" --seeds "${1:-300}" --seconds 20 --from "$from" --no-shrink \
             ${fault:+--availability "$fault"} 2>/dev/null |
             sed -n 's/^replay *busbar-sim --seed \([0-9]*\) .*/\1/p')
@@ -33,6 +60,6 @@ for bug in $(echo "$bugs" | cut -d ' ' -f 1); do
         fi
     done
     # shellcheck disable=SC2086 # several words on purpose
-    echo "| \`$bug\` | $(echo $counts | sed 's/ /, /g') | $(printf '%s\n' $counts | sort -V | sed -n 2p) |"
+    echo "| \`$bug\` | $(echo $counts | sed 's/ /, /g') | $(printf '%s\n' $counts | sort -V | sed -n "${middle}p") |"
 done
 exit "$code"

@@ -65,7 +65,7 @@ struct CreateArgs {
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     replicas: u32,
     /// Number of Raft groups that the partitions share, with at most 256 in each. Fewer make small publishes cheaper;
-    /// the partitions of a group move together [default: see raft.share_above_partitions]
+    /// the partitions of a group move together [default: see the settings raft.share_*]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     raft_groups: Option<u32>,
     /// When a record is acknowledged: once a quorum has it on stable storage (fsync) or in memory (replicated)

@@ -6,6 +6,9 @@ use std::{future::Future, time::Duration};
 use tokio::task::JoinHandle;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
+/// The cores of a simulated machine.
+const SIMULATED_CORES: usize = 2;
+
 /// Where blocking work runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Blocking {
@@ -62,6 +65,14 @@ impl Tasks {
         match self.blocking {
             Blocking::Threads => self.tracker.spawn_blocking(work),
             Blocking::Inline => self.tracker.spawn(async move { work() }),
+        }
+    }
+
+    /// The cores that run blocking work. With [`Blocking::Inline`] it is the same on every machine.
+    pub fn cores(&self) -> usize {
+        match self.blocking {
+            Blocking::Threads => std::thread::available_parallelism().map_or(1, usize::from),
+            Blocking::Inline => SIMULATED_CORES,
         }
     }
 

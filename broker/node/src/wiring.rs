@@ -215,6 +215,7 @@ fn log_options(config: &Config, open_segments_max: usize) -> LogOptions {
         files_max: log.journal_files_max as usize,
         segment_bytes: log.segment_bytes.get(),
         tail_cache_bytes: log.tail_cache_bytes.as_usize(),
+        page_cache_bytes: log.page_cache_bytes.get(),
         reserve_disk_bytes: log.reserve_disk_bytes.get(),
         other_dirs: vec![config.node.data_dir.join("state")],
         syncfs: log.syncfs,

@@ -7,7 +7,7 @@ use openraft::{Raft, async_runtime::watch::WatchReceiver as _, vote::RaftLeaderI
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    adapter::state_machine::StateMachine,
+    adapter::{executor::Executor, state_machine::StateMachine},
     guarded_raft::GuardedRaft,
     types::{LogId, RaftVote, TypeConfig},
 };
@@ -17,17 +17,22 @@ pub(crate) type RaftHandle = Raft<TypeConfig, StateMachine>;
 /// One replica's openraft core, and whether it is stopping or has exited.
 pub(crate) struct CoreHandle {
     raft: GuardedRaft,
+    executor: Executor,
     exited: CancellationToken,
     stopping: CancellationToken,
 }
 
 impl CoreHandle {
-    pub(crate) fn new(raft: RaftHandle, exited: CancellationToken) -> Self {
-        Self { raft: GuardedRaft::new(raft), exited, stopping: CancellationToken::new() }
+    pub(crate) fn new(raft: RaftHandle, executor: Executor, exited: CancellationToken) -> Self {
+        Self { raft: GuardedRaft::new(raft), executor, exited, stopping: CancellationToken::new() }
     }
 
     pub(crate) fn raft(&self) -> &GuardedRaft {
         &self.raft
+    }
+
+    pub(crate) fn executor(&self) -> &Executor {
+        &self.executor
     }
 
     /// Cancelled once the core has exited, for any reason. Its last metrics are stale from then on.

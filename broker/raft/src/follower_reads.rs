@@ -1,5 +1,5 @@
 //! Counts the readers of one replica. A follower reports to its leader whether it has readers. If it has, the leader
-//! sends each new commit index at once. Otherwise the commit index waits for the next entry.
+//! sends each new commit index at once. Otherwise the commit index waits for a later entry.
 
 use std::sync::{
     Arc,

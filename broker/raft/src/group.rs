@@ -20,6 +20,7 @@ use super::{
     adapter::{
         applied_machine::{AppliedMachine, Applier},
         convert,
+        executor::Executor,
         log_store::LogStore,
         read_retry::ReadRetry,
         state_machine::{StateMachine, StateMachineParts},
@@ -171,9 +172,11 @@ fn start_core(options: GroupOptions, applier: Arc<dyn Applier>) -> BoxFuture<'st
         let read_retry = ReadRetry::disabled();
         let log_store = LogStore::new(log.clone(), mark_floor, lazy, read_retry.clone());
         let (checkpoints, exited) = (machine.checkpoints(), machine.exited());
-        let network = NetworkFactory::new(id, links, Some(checkpoints.clone()));
+        let (executor, flush_gate) = (Executor::default(), log_store.flush_gate.clone());
+        let mut network = NetworkFactory::new(id, links, Some(checkpoints.clone()));
+        network.flush_gate = flush_gate.clone();
         let followers = network.followers.clone();
-        let raft = Raft::new(node.get(), config, network, log_store, machine).await;
+        let raft = executor.scope(Raft::new(node.get(), config, network, log_store, machine)).await;
         let raft = raft.map_err(|fatal| failed(fatal.to_string()))?;
         read_retry.enable();
         workarounds::wait_for_metrics(&raft).await.map_err(failed)?;
@@ -185,7 +188,7 @@ fn start_core(options: GroupOptions, applier: Arc<dyn Applier>) -> BoxFuture<'st
                 log.allow_retire_to(applied);
             }
         }
-        let (core, conflicts) = (CoreHandle::new(raft.clone(), exited), registry.conflicts().clone());
+        let (core, conflicts) = (CoreHandle::new(raft.clone(), executor, exited), registry.conflicts().clone());
         let parts = ControlParts { core, log: log.clone(), lazy, replica_tombstone, rollback, conflicts };
         let control = Arc::new(RaftControl::new(parts));
         registry.insert(id, control.clone());
@@ -197,6 +200,7 @@ fn start_core(options: GroupOptions, applier: Arc<dyn Applier>) -> BoxFuture<'st
             leadership,
             control,
             followers,
+            flush_gate,
             applier,
             checkpoints,
             log,

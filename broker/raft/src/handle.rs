@@ -21,7 +21,10 @@ use openraft::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    adapter::{applied_machine::Applier, checkpoint, checkpoint_set::Checkpoints, convert, read_retry::ReadRetry},
+    adapter::{
+        applied_machine::Applier, checkpoint, checkpoint_set::Checkpoints, convert, flush_gate::FlushGate,
+        read_retry::ReadRetry,
+    },
     control::RaftControl,
     core_handle::RaftHandle,
     follower_reads::ReaderGuard,
@@ -85,6 +88,7 @@ pub struct GroupHandle {
     pub(super) leadership: LeadershipWatch,
     pub(super) control: Arc<RaftControl>,
     pub(super) followers: Arc<FollowerStatuses>,
+    pub(super) flush_gate: Arc<FlushGate>,
     pub(super) applier: Arc<dyn Applier>,
     pub(super) checkpoints: Arc<Checkpoints>,
     pub(super) log: GroupLog,
@@ -163,6 +167,8 @@ impl GroupHandle {
     /// of these calls. Not cancel safe: a cancelled call may have queued it.
     pub async fn propose_in(&self, proposal: Proposal, term: Term) -> Result<Proposed, ProposeError> {
         self.control.ticks.wake_for_write().await;
+        self.flush_gate.set_needs_followers(self.leadership.has_several_voters());
+        self.control.core.executor().wake_delay().record_proposal();
         let (responder, result) = OneshotResponder::new_pair();
         let request = self.raft.write(proposal).responder(responder).with_leader(term.get());
         let queued = self.control.core.raft().call(request.into_future()).await;

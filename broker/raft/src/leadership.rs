@@ -57,6 +57,12 @@ impl LeadershipWatch {
         })
     }
 
+    /// Whether no node is a quorum by itself.
+    pub(super) fn has_several_voters(&self) -> bool {
+        let metrics = self.metrics.borrow_watched();
+        metrics.membership_config.membership().get_joint_config().iter().all(|voters| voters.len() > 1)
+    }
+
     /// Waits for a change. Returns false if the group has stopped. Cancel safe.
     pub async fn changed(&mut self) -> bool {
         self.metrics.changed().await.is_ok()

@@ -10,6 +10,7 @@
 //! | A failed log read is fatal for the group. | `adapter/log_store.rs` |
 //! | A checkpoint beyond the end of the log makes it purge the whole log at startup. | `adapter/checkpoint.rs` |
 //! | It sleeps for 1 µs after a log write, which tokio rounds up to 1 ms or more. | `adapter/runtime.rs` |
+//! | Each pass of its core rebuilds all metrics. | `adapter/flush_gate.rs`, `adapter/wake_delay.rs` |
 //! | It counts the time that a group was asleep as time without a quorum. | `failover/heartbeat_suppression.rs` |
 //! | The metrics of a failed core still show it as the leader. | `recovery/fatal.rs` |
 //! | It assumes that committed entries are the same on all replicas. | `recovery/divergence.rs`, `recovery/conflict` |

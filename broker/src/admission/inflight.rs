@@ -13,8 +13,8 @@ const ENTRIES: usize = 8;
 const ENTRIES_BUSY: usize = 2;
 /// The number of entries in flight at which a node counts as busy.
 const BUSY: usize = 64;
-/// From this size on, an entry's bytes cost more than its Raft work.
-const LARGE_ENTRY_BYTES: usize = 256 << 10;
+/// From this size on, waiting for the entry before costs more throughput than the Raft work of another entry.
+const LARGE_ENTRY_BYTES: usize = 32 << 10;
 
 /// Counts the entries in flight on a node. Cheap to clone.
 #[derive(Clone, Debug, Default)]

@@ -3,7 +3,7 @@
 //!
 //! A follower is in sync if it responds, and has every committed entry. Under load the commit index keeps moving, so
 //! the leader notes it as the follower's *target*, and reaching that within [`LAG_MAX`] counts too. Each report checks
-//! all followers, about once a second.
+//! the followers of the groups that are awake, about once a second.
 //!
 //! Invariant: nothing carries over to another term or connection, so a restarted follower starts out of sync.
 
@@ -26,9 +26,16 @@ const LAG_MAX: Duration = Duration::from_secs(2);
 pub struct Followers(Mutex<BTreeMap<(GroupId, NodeId), Follower>>);
 
 impl Followers {
-    /// Forgets the followers that no report has checked since `start`.
-    pub(crate) fn forget_unchecked(&self, start: Instant) {
-        self.0.lock().retain(|_, follower| follower.checked_at >= start);
+    /// Forgets the followers that no report has checked since `start`, except in the groups that are still `asleep`,
+    /// which ascend. Those count as responding.
+    pub(crate) fn finish_round(&self, start: Instant, asleep: &[GroupId]) {
+        self.0.lock().retain(|(group, _), follower| {
+            if follower.is_in_sync && asleep.binary_search(group).is_ok() {
+                follower.responded_at = follower.responded_at.max(Some(start));
+                return true;
+            }
+            follower.checked_at >= start
+        });
     }
 
     /// Whether a follower of a new leader, or one that has just connected, is not in sync yet. Most are a moment later.

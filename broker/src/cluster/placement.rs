@@ -1,9 +1,8 @@
-//! The input of a placement decision: which nodes can take replicas, whether their racks are known, and how many Raft
-//! groups new partitions get.
+//! The input of a placement decision: which nodes can take replicas, and whether their racks are known.
 
 use std::time::Duration;
 
-use busbar_machine::catalog::{FeatureLevel, Growth, Layout, PlannedMove, TopicConfig};
+use busbar_machine::catalog::{FeatureLevel, Layout, PlannedMove};
 use busbar_proto::{NodeId, Reason, Refusal};
 
 use super::LocalNode;
@@ -58,21 +57,6 @@ pub(crate) async fn plan_rebalance(local: &LocalNode, excluded: &Excluded) -> Re
     let layout = local.catalog.read(|catalog| Layout::new(catalog, &excluded.unreachable, &excluded.full));
     let planned = local.tasks.spawn_blocking(move || layout.plan()).await;
     planned.map_err(|error| Refusal::new(Reason::Internal, format!("the rebalance could not be planned: {error}")))
-}
-
-/// The number of Raft groups in the command that adds `added` partitions: that of `growth`, or the default. `None` =
-/// one for each partition, which needs no feature level.
-pub(crate) async fn raft_groups(local: &LocalNode, config: &TopicConfig, growth: &Growth, added: u32) -> Option<u32> {
-    let may_share = added > local.config.raft.share_above_partitions && growth.assignments.is_empty();
-    let level = if config.cleanup.compacts() { FeatureLevel::V5 } else { FeatureLevel::V4 };
-    let groups = match growth.raft_groups {
-        None if may_share && reaches_level(local, level).await => {
-            let unreachable = avoided_nodes(local, config.replicas);
-            Some(local.catalog.read(|catalog| catalog.nodes().default_raft_groups(added, &unreachable)))
-        }
-        chosen => chosen,
-    };
-    groups.filter(|groups| *groups != added)
 }
 
 /// Whether the cluster has `level`. Waits briefly unless a node is known to hold the level down, so that the first

@@ -130,6 +130,9 @@ schema! {
         segment_bytes: ByteSize = ByteSize::mib(128), min ByteSize::mib(1);
         /// Size of the node-wide cache of recent records. It serves consumers that read near the end of a partition.
         tail_cache_bytes: ByteSize = ByteSize::mib(64), min ByteSize::mib(8);
+        /// How much of the newest segments of the partitions that this node leads stays in the kernel's page cache. The
+        /// kernel takes that memory back when it needs it.
+        page_cache_bytes: ByteSize = ByteSize::mib(1024);
         /// The node rejects publishes when free disk space falls below this. Reads continue.
         reserve_disk_bytes: ByteSize = ByteSize::mib(256), min ByteSize::mib(16);
         /// Write the journal with direct I/O, bypassing the page cache, if the file system supports it.
@@ -157,6 +160,9 @@ schema! {
         /// When more partitions than this are created at once, they share a few Raft groups, which makes small
         /// publishes much cheaper. The partitions of a group move together.
         share_above_partitions: u32 = 8;
+        /// Once the nodes have this many replicas with records on average, up to 8 partitions that are created at once
+        /// share one Raft group, and so one leader. It has no effect if `raft.share_above_partitions` is over 8.
+        share_from_replicas: u32 = 16;
     }
 
     /// Limits on the resources that clients can use on this node.
@@ -173,6 +179,9 @@ schema! {
         /// Maximum memory for responses, including read-ahead, that clients have not yet received. Near the limit the
         /// node closes the connections with the largest and oldest backlog.
         untaken_bytes: ByteSize = ByteSize::mib(128), min ByteSize::mib(1), alias pending_response_bytes;
+        /// How much longer the average publish may take while consumers read old records, before they are throttled.
+        /// Half of its usual time is always allowed.
+        catch_up_latency_ms: Millis = Millis::new(5);
         /// Maximum number of open client connections.
         connections_max: u32 = 4096, min 1;
         /// Maximum number of concurrent streams and calls on one connection. Busbar's client opens up to 64 streams.
@@ -181,7 +190,7 @@ schema! {
         subscriptions_per_stream_max: u32 = 10_000, min 1;
         /// Maximum number of replicas per node, averaged over the nodes. Partitions that share a Raft group count as
         /// one. A topic that would exceed it is rejected.
-        replicas_max: u32 = 5000, min 1;
+        replicas_max: u32 = 6000, min 1;
     }
 
     /// Consumer groups.

@@ -9,7 +9,10 @@ use std::{
 use busbar_proto::NodeId;
 
 use super::{lag::can_lead, racks::spread_voters};
-use crate::{cluster::LocalNode, raft::GroupError};
+use crate::{
+    cluster::LocalNode,
+    raft::{GroupError, network::link::Lane},
+};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -52,11 +55,12 @@ impl CatalogVoters {
             tracing::info!(?voters, "the catalog's voters are committed");
             self.logged.clone_from(&voters);
         }
-        for node in nodes.keys().filter(|node| !voters.contains(node) && !learners.contains(node)) {
+        let mut replicating = self.running_initial_nodes();
+        replicating.extend(nodes.keys());
+        for node in replicating.iter().filter(|node| !voters.contains(node) && !learners.contains(node)) {
             tracing::info!(%node, "adding a node to the catalog as a learner");
             group.add_learner(*node).await?;
         }
-        let registered: BTreeSet<NodeId> = nodes.keys().copied().collect();
         // Keep initial voters that have not registered: they still may.
         let mut wanted: BTreeSet<NodeId> =
             voters.iter().copied().filter(|node| nodes.get(node).is_none_or(|draining| !draining)).collect();
@@ -94,11 +98,20 @@ impl CatalogVoters {
             Step::Keep => {}
         }
         let gone: BTreeSet<NodeId> =
-            learners.into_iter().filter(|node| removed.contains(node) || !registered.contains(node)).collect();
+            learners.into_iter().filter(|node| removed.contains(node) || !replicating.contains(node)).collect();
         if !gone.is_empty() {
             group.remove_learners(gone).await?;
         }
         Ok(())
+    }
+
+    /// Initial nodes beyond the first voters can register only once they replicate the catalog. One that does not run
+    /// is left out, because it would hold the feature level back.
+    fn running_initial_nodes(&self) -> BTreeSet<NodeId> {
+        let listed = self.node.config.cluster.initial_nodes.iter().map(|listed| NodeId::new(listed.id));
+        let is_removed = |node: NodeId| self.node.catalog.read(|catalog| catalog.nodes().is_removed(node));
+        let others = listed.filter(|node| *node != self.node.id() && !is_removed(*node));
+        others.filter(|node| self.node.links.get(*node, Lane::Control).is_up()).collect()
     }
 }
 

@@ -1,5 +1,5 @@
 //! The background work of a shard's leader. It expires member sessions, passes changes of topics and canary rules to the
-//! shard, deletes idle groups, and wakes member streams when an assignment changes.
+//! shard, assigns in large groups, deletes idle groups, and wakes member streams when an assignment changes.
 //!
 //! Each step reads the applied state and proposes a correction, so a new leader simply continues.
 
@@ -11,7 +11,7 @@ use std::{
 
 use busbar_machine::catalog::{EntityConfigs, FeatureLevel};
 use busbar_machine::group::{
-    Command, Group, TopicView,
+    Command, Group, ShardLimits, TopicView,
     kafka::{Change, KafkaCommand, Timeouts, Timers},
 };
 use busbar_proto::{GroupName, MemberId, Refusal, Term, TopicName, policy::PolicySet};
@@ -28,6 +28,16 @@ const TICK: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long a Kafka group with neither members nor offsets is kept. Tools make one at each start.
 const UNUSED_KEPT_MS: u64 = 10 * 60_000;
+/// A round visits every group and member of the shard. The next one waits this long for each, so that a large shard
+/// handles many changes in one round.
+const PAUSE_PER_MEMBER: Duration = Duration::from_micros(20);
+/// A shorter pause is skipped.
+const PAUSE_MIN: Duration = Duration::from_millis(2);
+const PAUSE_MAX: Duration = Duration::from_millis(200);
+/// Assigning costs more than a round, and on every replica.
+const PAUSES_PER_ASSIGNMENT: u32 = 5;
+/// The ids in one log line.
+const LOGGED_MEMBERS_MAX: usize = 20;
 
 /// Members of a shard, each with its join count.
 type Joins = BTreeMap<MemberId, u64>;
@@ -65,6 +75,7 @@ impl GroupCoordinator {
         let mut applied = shard.group().machine().watch();
         let mut catalog = self.node.catalog.group().machine().watch();
         let mut synced_version = None;
+        let mut assign_at = self.node.clock.now();
         let inherited = canary_members(shard);
         let mut configs = self.entity_configs();
         self.watch_members(shard);
@@ -74,14 +85,22 @@ impl GroupCoordinator {
                 synced_version = None;
                 self.watch_members(shard);
             }
-            if let Err(refusal) = self.maintain(shard, &inherited, &mut synced_version).await {
+            let maintained = self.maintain(shard, &inherited, &mut synced_version).await;
+            let pause = pause(shard);
+            // This must not wait for the other steps to succeed: a full shard may refuse one for long.
+            let assigned = self.assign(shard, &mut assign_at, pause).await;
+            if let Err(refusal) = maintained.and(assigned) {
                 tracing::debug!(shard = %shard.partition(), %refusal, "group coordination failed; retrying");
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
+            let next_assignment = shard.read().groups().any(|(_, it)| it.is_assignment_due()).then_some(assign_at);
+            if pause >= PAUSE_MIN {
+                tokio::time::sleep(pause).await;
+            }
             let now = self.node.clock.now();
             let next = shard.sessions().lock().next_expiry();
-            let next = next.into_iter().chain(shard.kafka_timers().lock().next_check()).min();
+            let next = next.into_iter().chain(shard.kafka_timers().lock().next_check()).chain(next_assignment).min();
             let wait = next.map_or(TICK, |end| end.saturating_duration_since(now).min(TICK));
             tokio::select! {
                 alive = leadership.changed() => if !alive { return },
@@ -90,6 +109,19 @@ impl GroupCoordinator {
                 () = tokio::time::sleep(wait) => {}
             }
         }
+    }
+
+    /// Gives new targets to the large groups whose members have changed, unless it is before `not_before`.
+    async fn assign(&self, shard: &Shard, not_before: &mut Instant, pause: Duration) -> Result<(), Refusal> {
+        let now = self.node.clock.now();
+        let mut commands = Vec::new();
+        if now >= *not_before {
+            for (name, _) in shard.read().groups().filter(|(_, group)| group.is_assignment_due()) {
+                commands.push(Command::Assign { group: name.clone() });
+                *not_before = now + pause * PAUSES_PER_ASSIGNMENT;
+            }
+        }
+        propose_all(shard, commands).await
     }
 
     fn entity_configs(&self) -> Arc<EntityConfigs> {
@@ -123,15 +155,18 @@ impl GroupCoordinator {
                 due.push((name.clone(), Change::DeleteIfUnused));
             }
         }
-        let propose = |(group, change)| async move {
+        let mut commands = Vec::new();
+        for (group, change) in due {
             let command = KafkaCommand { group, now_ms: self.node.clock.unix_ms(), topics: None, change };
             if let Change::Leave(members) = &command.change {
-                let members: Vec<&str> = members.iter().map(|member| member.member_id.as_str()).collect();
-                tracing::info!(group = command.group.as_str(), ?members, "Kafka members timed out; removing them");
+                let (group, count) = (command.group.as_str(), members.len());
+                let members: Vec<&str> =
+                    members.iter().take(LOGGED_MEMBERS_MAX).map(|member| member.member_id.as_str()).collect();
+                tracing::info!(group, count, ?members, "Kafka members timed out; removing them");
             }
-            shard.propose(&Command::Kafka(Box::new(command))).await.map(drop)
-        };
-        futures::future::join_all(due.into_iter().map(propose)).await.into_iter().collect()
+            commands.push(Command::Kafka(Box::new(command)));
+        }
+        propose_all(shard, commands).await
     }
 
     /// One round. `synced_version` is the catalog version whose topics the shard already knows.
@@ -141,7 +176,11 @@ impl GroupCoordinator {
         inherited: &Joins,
         synced_version: &mut Option<u64>,
     ) -> Result<(), Refusal> {
-        let version = self.node.catalog.read(|catalog| catalog.version());
+        let (version, level) = self.node.catalog.read(|catalog| (catalog.version(), catalog.feature_level()));
+        let limits = shard.read().limits();
+        if level >= FeatureLevel::V5 && limits == ShardLimits::INITIAL {
+            shard.propose(&Command::RaiseLimits).await.map(drop)?;
+        }
         if *synced_version != Some(version) {
             let seen = self.node.catalog.read(|catalog| {
                 let machine = shard.read();
@@ -155,14 +194,16 @@ impl GroupCoordinator {
             *synced_version = Some(version);
         }
         let due = shard.sessions().lock().due(self.node.clock.now());
+        let mut removals = Vec::new();
         for (group, member, joins) in due {
             tracing::info!(%group, %member, "a member's session expired; reassigning its partitions");
             if inherited.get(&member) == Some(&joins) {
                 note_lost_canary(shard, &group, member, self.node.clock.now());
             }
             let now_ms = self.node.clock.unix_ms();
-            shard.propose(&Command::Remove { group, member, joins, now_ms }).await.map(drop)?;
+            removals.push(Command::Remove { group, member, joins, now_ms });
         }
+        propose_all(shard, removals).await?;
         self.maintain_kafka_groups(shard).await?;
         let retention_ms = self.node.config.groups.offsets_retention_ms.get();
         if retention_ms > 0 {
@@ -179,6 +220,17 @@ impl GroupCoordinator {
         }
         Ok(())
     }
+}
+
+async fn propose_all(shard: &Shard, commands: Vec<Command>) -> Result<(), Refusal> {
+    let propose = |command: Command| async move { shard.propose(&command).await.map(drop) };
+    futures::future::join_all(commands.into_iter().map(propose)).await.into_iter().collect()
+}
+
+/// The least time between two rounds.
+fn pause(shard: &Shard) -> Duration {
+    let visited: usize = shard.read().groups().map(|(_, group)| 1 + group.member_count()).sum();
+    PAUSE_PER_MEMBER.saturating_mul(visited.try_into().unwrap_or(u32::MAX)).min(PAUSE_MAX)
 }
 
 fn canary_members(shard: &Shard) -> Joins {

@@ -15,6 +15,8 @@ use crate::{
 
 /// The maximum number of transfers to preferred leaders in one tick. It prevents a burst of elections after a failure.
 const TRANSFERS_PER_TICK: usize = 4;
+/// A node that leads very many groups may transfer one in this many instead, so that it does not take minutes.
+const LED_PER_TRANSFER: usize = 128;
 
 /// Transfers leaderships on each tick of the move controller.
 pub(crate) struct LeaderBalancer {
@@ -65,7 +67,7 @@ impl LeaderBalancer {
             });
         let mut transferred = 0;
         for (group, preferred) in misplaced {
-            if transferred == TRANSFERS_PER_TICK {
+            if transferred == TRANSFERS_PER_TICK.max(led.len() / LED_PER_TRANSFER) {
                 return;
             }
             let Some(replica) = self.node.replicas.get(group) else { continue };

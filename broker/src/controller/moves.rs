@@ -26,7 +26,7 @@ use super::{
     stale_replica::prepare_learner,
 };
 use crate::{
-    cluster::{LocalNode, LocalReplica},
+    cluster::{LocalNode, LocalReplica, move_rate},
     raft::{GroupError, GroupHandle},
 };
 
@@ -122,7 +122,8 @@ impl MoveController {
             let log_bytes = step.group().log().size_bytes();
             copies.extend(step.joining().into_iter().map(|node| (step.group().id(), node, log_bytes)));
         }
-        self.node.links.copy_throttle.update(limits.bytes_per_second.get(), copies);
+        let rate = self.node.catalog.read(|catalog| move_rate::overridden(catalog.entity_configs(), self.node.id()));
+        self.node.links.copy_throttle.update(rate.unwrap_or(limits.bytes_per_second.get()), copies);
     }
 
     fn wanted_copy(&self, step: &Move) -> Option<WantedCopy> {

@@ -18,7 +18,7 @@ use busbar_machine::{
 };
 use busbar_proto::{GroupId, NodeId, PartitionId, ProducerEpoch, ProducerId, TopicId};
 use futures::{StreamExt as _, stream};
-use tokio::sync::RwLock;
+use tokio::sync::{RwLock, oneshot};
 
 use super::{
     discovery::learn_from_catalog,
@@ -46,7 +46,7 @@ const ORPHAN_AFTER: Duration = Duration::from_secs(30);
 const RECOVERY_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How many replicas are opened, and how many deleted, concurrently.
-const CONCURRENT_OPENS: usize = 32;
+const CONCURRENT_OPENS: usize = 64;
 
 const CONCURRENT_DELETES: usize = 32;
 
@@ -55,6 +55,9 @@ const LOGGED_BATCH_MIN: usize = 64;
 
 /// Reconciliation runs at least this often.
 const TICK: Duration = Duration::from_secs(1);
+
+/// A round visits every replica, so the next waits a millisecond for each of this many. That merges a burst of changes.
+const REPLICAS_PER_GAP_MS: usize = 100;
 
 /// A replica that should be on this node.
 #[derive(Clone)]
@@ -132,17 +135,28 @@ impl Reconciler {
                 Err(_) => return, // the node is stopping
             }
         }
+        let (mut version, mut wanted) = (None, BTreeMap::new());
         loop {
-            self.reconcile(&mut orphans).await;
+            self.supervisor.check().await;
+            let current = self.node.catalog.read(Catalog::version);
+            if version.replace(current) != Some(current) {
+                wanted = self.wanted();
+            }
+            self.reconcile(&wanted, &mut orphans).await;
+            if wanted.len() >= REPLICAS_PER_GAP_MS {
+                tokio::time::sleep(Duration::from_millis((wanted.len() / REPLICAS_PER_GAP_MS) as u64)).await;
+            }
             let _ = tokio::time::timeout(TICK, applied.changed()).await;
         }
     }
 
-    async fn reconcile(self: &Arc<Self>, orphans: &mut BTreeMap<GroupId, Instant>) {
-        self.supervisor.check().await;
-        let wanted = self.wanted();
+    async fn reconcile(
+        self: &Arc<Self>,
+        wanted: &BTreeMap<GroupId, ReplicaSpec>,
+        orphans: &mut BTreeMap<GroupId, Instant>,
+    ) {
         learn_from_catalog(&self.node);
-        let missing = self.reserve_missing(&wanted);
+        let missing = self.reserve_missing(wanted);
         if !missing.is_empty() {
             // Separate tasks, so that a replica with a log never waits behind new ones that need permits.
             let logs = self.node.engine.groups();
@@ -152,7 +166,7 @@ impl Reconciler {
             self.node.tasks.spawn("open new replicas", self.clone().open_replicas(new, true));
         }
         self.supervisor.retain_failures(|group| wanted.contains_key(group));
-        self.delete_unwanted(&wanted, orphans).await;
+        self.delete_unwanted(wanted, orphans).await;
         self.remove_obsolete_tombstones().await;
     }
 
@@ -179,12 +193,18 @@ impl Reconciler {
             return;
         }
         let (started, count) = (self.node.clock.now(), missing.len());
-        let opened = stream::iter(&missing).for_each_concurrent(CONCURRENT_OPENS, |spec| async {
-            match are_new {
-                true => self.open_new(spec.group).await,
-                false => self.try_to_open(spec, None).await,
-            }
-            self.node.replicas.release(spec.group);
+        // Each has its own task. A single one would get too small a share of the CPU beside thousands of Raft cores.
+        let opened = stream::iter(missing).for_each_concurrent(CONCURRENT_OPENS, |spec| {
+            let (this, (done, finished)) = (self.clone(), oneshot::channel());
+            self.node.tasks.spawn("open replica", async move {
+                match are_new {
+                    true => this.open_new(spec.group).await,
+                    false => this.try_to_open(&spec, None).await,
+                }
+                this.node.replicas.release(spec.group);
+                let _ = done.send(());
+            });
+            async move { finished.await.unwrap_or_default() }
         });
         opened.await;
         self.node.leaders.notify_watchers();
@@ -334,14 +354,14 @@ impl Reconciler {
         let has_leader = self.node.catalog.group().leadership().leader.is_some();
         let mut groups: BTreeSet<GroupId> =
             self.node.engine.groups().into_iter().map(|group| GroupId::new(group.0)).collect();
-        groups.remove(&GroupId::CATALOG);
+        groups.retain(|group| *group != GroupId::CATALOG && !wanted.contains_key(group));
         {
             let reserved = self.node.replicas.reservations(); // these are checked once they are open
             groups.retain(|group| !reserved.contains(group));
         }
-        orphans.retain(|group, _| groups.contains(group) && !wanted.contains_key(group));
+        orphans.retain(|group, _| groups.contains(group));
         let (mut to_delete, mut to_confirm) = (Vec::new(), Vec::new());
-        for group in groups.into_iter().filter(|group| !wanted.contains_key(group)) {
+        for group in groups {
             let since = *orphans.entry(group).or_insert(now);
             let replica = self.node.replicas.get(group);
             let is_deleted = self.node.catalog.read(|catalog| catalog.placement().set(group).is_none());

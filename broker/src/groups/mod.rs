@@ -12,6 +12,7 @@ pub mod consumer_times;
 pub mod failure_rate;
 pub mod sessions;
 pub mod shard;
+mod watchers;
 
 pub use sessions::{Session, Sessions};
 pub use shard::{Shard, ShardOptions};

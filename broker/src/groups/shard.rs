@@ -12,7 +12,7 @@ use busbar_proto::{GroupId, GroupName, LogIndex, MemberId, PartitionId, Reason, 
 use parking_lot::{Mutex, RwLockReadGuard};
 use tokio::sync::watch;
 
-use super::{Sessions, canary::CanaryState};
+use super::{Sessions, canary::CanaryState, watchers::Watchers};
 use crate::{
     env::{Clock, Tasks},
     raft::{Applied, Group, GroupError, Leadership, Proposal, ProposeError},
@@ -49,16 +49,14 @@ pub struct Shard {
     canaries: Mutex<BTreeMap<GroupName, CanaryState>>,
     canary_changes: tokio::sync::Mutex<()>,
     limit_log: LogRateLimiter,
-    /// The number of assignment changes that the coordinator has published.
-    changes: watch::Sender<u64>,
+    watchers: Mutex<Watchers>,
 }
 
 impl Shard {
     /// Wraps a running Raft group.
     pub fn new(options: ShardOptions) -> Arc<Self> {
         let ShardOptions { topic, partition, group, clock, tasks } = options;
-        let changes = watch::Sender::new(0);
-        let (sessions, kafka_timers, canaries, canary_changes, limit_log) = Default::default();
+        let (sessions, kafka_timers, canaries, canary_changes, limit_log, watchers) = Default::default();
         Arc::new(Self {
             topic,
             partition,
@@ -70,7 +68,7 @@ impl Shard {
             canaries,
             canary_changes,
             limit_log,
-            changes,
+            watchers,
         })
     }
 
@@ -184,15 +182,15 @@ impl Shard {
         self.sessions.lock().set_members(now, members);
     }
 
-    /// Subscribes to assignment changes on the leader.
-    pub fn watch_changes(&self) -> watch::Receiver<u64> {
-        self.changes.subscribe()
+    /// Subscribes to the changes of a group's members and assignment, on the leader. Read the group afterwards.
+    pub fn watch_changes(&self, group: &GroupName) -> watch::Receiver<()> {
+        self.watchers.lock().subscribe(group)
     }
 
-    /// Notifies the member streams of assignment changes, and returns whether there were any.
+    /// Wakes the watchers of the groups that have changed, and returns whether any group has.
     pub fn publish_changes(&self) -> bool {
-        let now = self.read().changes();
-        self.changes.send_if_modified(|seen| std::mem::replace(seen, now) != now)
+        let machine = self.read();
+        self.watchers.lock().notify(&machine)
     }
 
     /// Allows old entries to be purged.

@@ -14,6 +14,37 @@ use super::{
     record_times::{NO_TIMESTAMP, RecordTimes},
 };
 
+/// What one pass over the records of a batch has found.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RecordScan {
+    pub(super) times: RecordTimes,
+    /// The position of the first record without a key.
+    first_keyless: Option<usize>,
+}
+
+impl RecordScan {
+    /// Checks that a compacted topic can store the records.
+    pub(super) fn require_keys(self) -> Result<(), Refusal> {
+        let Some(index) = self.first_keyless else { return Ok(()) };
+        Err(ErrorCode::InvalidRecord.refusal(format_args!(
+            "the topic is compacted, so each record needs a key, and record {index} of the batch has none"
+        )))
+    }
+}
+
+/// From each record's timestamp, and whether it has a key.
+impl FromIterator<(i64, bool)> for RecordScan {
+    fn from_iter<I: IntoIterator<Item = (i64, bool)>>(records: I) -> Self {
+        let mut first_keyless: Option<usize> = None;
+        let timestamps = records.into_iter().enumerate().map(|(at, (timestamp_ms, has_key))| {
+            first_keyless = first_keyless.or((!has_key).then_some(at));
+            timestamp_ms
+        });
+        let times = timestamps.collect();
+        Self { times, first_keyless }
+    }
+}
+
 /// Checks the key digest of a batch for a compacted topic, if it has one.
 pub(super) fn check_key_digest(header: &BatchHeader, keys: &Bytes) -> Result<(), Refusal> {
     if keys.is_empty() {
@@ -32,30 +63,23 @@ pub(super) fn lacks_max_timestamp(header: &BatchHeader) -> bool {
     header.max_timestamp_ms == NO_TIMESTAMP
 }
 
-/// Returns the timestamps of a verified batch. With `needs_keys`, each record must have a key. With that or
-/// `needs_times`, the records must be readable.
+/// Reads the records of a verified batch. With `needs_keys` or `needs_times`, they must be readable.
 pub(super) async fn read_records(
     opener: &BatchOpener,
     batch: &ChunkedBatch,
     needs_keys: bool,
     needs_times: bool,
-) -> Result<RecordTimes, Refusal> {
+) -> Result<RecordScan, Refusal> {
     let mut whole = BytesMut::with_capacity(batch.len());
     batch.put_to(&mut whole);
     // A producer may leave anything in the base offset.
     batch::stamp(&mut whole, Offset::ZERO, 0);
-    let read = |open: &OpenBatch| {
-        let keyless = open.records().position(|record| record.key.is_none());
-        (keyless, open.records().map(|record| record.timestamp_ms).collect::<RecordTimes>())
-    };
+    let read = |open: &OpenBatch| open.records().map(|it| (it.timestamp_ms, it.key.is_some())).collect::<RecordScan>();
     match opener.open(whole.freeze(), read).await? {
-        Ok((Some(index), _)) if needs_keys => Err(ErrorCode::InvalidRecord.refusal(format_args!(
-            "the topic is compacted, so each record needs a key, and record {index} of the batch has none"
-        ))),
-        Ok((_, times)) => Ok(times),
+        Ok(scan) => Ok(scan),
         Err(error) if needs_keys => Err(unreadable("the topic is compacted, and the keys", &error)),
         Err(error) if needs_times => Err(unreadable("the topic bounds timestamps, and those", &error)),
-        Err(_) => Ok(RecordTimes::default()),
+        Err(_) => Ok(RecordScan::default()),
     }
 }
 

@@ -6,7 +6,7 @@
 //!                                                                   └▶ readers woken
 //! ```
 
-pub mod catch_up;
+pub(crate) mod catch_up;
 pub mod claims;
 pub mod compactor;
 mod dense;
@@ -27,8 +27,8 @@ mod times;
 
 pub use crate::admission::inflight::InflightLimiter;
 pub use claims::Claims;
+pub use inspect::RecordScan;
 pub use opener::BatchOpener;
-pub use record_times::RecordTimes;
 pub use replica::Replica;
 pub use sequencer::{Publish, PublishResult, Stored};
 pub use set::{PartitionSet, PublishBatch, SetOptions};

@@ -1,7 +1,7 @@
 //! Opens batches whose keys or timestamps the broker needs, without stalling the async threads.
 //!
-//! Invariant: a node decompresses at most [`OPEN_BATCHES_MAX`] large batches at a time for its clients, each to at most
-//! [`limits::RECORDS_BYTES_MAX`].
+//! Invariant: the large batches that a node decompresses for its clients take at most [`BUDGET_BYTES`] together. Each
+//! core has a share of that. A batch that exceeds it is opened again, with [`limits::RECORDS_BYTES_MAX`].
 
 use std::sync::Arc;
 
@@ -14,27 +14,31 @@ use crate::{admission::budget::stopping, env::Tasks};
 
 /// A batch of up to this size, decompressed, is opened in the calling task: a change of threads would cost more.
 const INLINE_BYTES: usize = 64 << 10;
-/// How many larger batches are open at a time.
-const OPEN_BATCHES_MAX: usize = 4;
+/// The sum of the limits of all larger batches that are open.
+const BUDGET_BYTES: usize = 4 * limits::RECORDS_BYTES_MAX;
+/// The smallest share of a core.
+const SHARE_BYTES_MIN: usize = 4 << 20;
 
 /// The node's access to the records of batches. Cheap to clone.
 #[derive(Clone)]
 pub struct BatchOpener {
-    slots: Arc<Semaphore>,
+    budget: Arc<Semaphore>,
+    share_bytes: usize,
     tasks: Tasks,
 }
 
 impl BatchOpener {
     /// An opener that runs its blocking work in `tasks`.
     pub fn new(tasks: Tasks) -> Self {
-        Self { slots: Arc::new(Semaphore::new(OPEN_BATCHES_MAX)), tasks }
+        let share_bytes = (BUDGET_BYTES / tasks.cores()).clamp(SHARE_BYTES_MIN, limits::RECORDS_BYTES_MAX);
+        Self { budget: Arc::new(Semaphore::new(BUDGET_BYTES)), share_bytes, tasks }
     }
 
     /// Opens `batch` and passes it to `read`. The outer error is of the node, the inner one of the batch. Cancel safe.
     pub(super) async fn open<T: Send + 'static>(
         &self,
         batch: Bytes,
-        read: impl FnOnce(&OpenBatch) -> T + Send + 'static,
+        mut read: impl FnOnce(&OpenBatch) -> T + Send + 'static,
     ) -> Result<Result<T, OpenError>, Refusal> {
         if batch.len() <= INLINE_BYTES {
             tokio::task::coop::consume_budget().await;
@@ -43,11 +47,43 @@ impl BatchOpener {
                 opened => return Ok(opened.map(|open| read(&open))),
             }
         }
-        let slot = self.slots.clone().acquire_owned().await.map_err(|_| stopping())?;
-        let opened = self.tasks.spawn_blocking(move || {
-            let _slot = slot;
-            OpenBatch::new(batch, limits::RECORDS_BYTES_MAX).map(|open| read(&open))
-        });
-        opened.await.map_err(|error| Refusal::new(Reason::Internal, format!("a batch could not be opened: {error}")))
+        let mut limit = self.share_bytes;
+        loop {
+            let bytes = u32::try_from(limit).unwrap_or(u32::MAX);
+            let permit = self.budget.clone().acquire_many_owned(bytes).await.map_err(|_| stopping())?;
+            let batch = batch.clone();
+            let attempt = self.tasks.spawn_blocking(move || {
+                let _permit = permit;
+                match OpenBatch::new(batch, limit) {
+                    Err(error) if error.is_too_large() && limit < limits::RECORDS_BYTES_MAX => Err(read),
+                    opened => Ok(opened.map(|open| read(&open))),
+                }
+            });
+            let failed = |error| Refusal::new(Reason::Internal, format!("a batch could not be opened: {error}"));
+            match attempt.await.map_err(failed)? {
+                Ok(opened) => return Ok(opened),
+                Err(unused) => (read, limit) = (unused, limits::RECORDS_BYTES_MAX),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use busbar_proto::batch::{BatchBuilder, BatchOptions, Compression, NO_HEADERS, ProducerState};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_batch_that_exceeds_a_cores_share_takes_more_of_the_budget() {
+        let opener = BatchOpener { share_bytes: 2 * INLINE_BYTES, ..BatchOpener::new(Tasks::new()) };
+        for (bytes, want) in [(1, 0), (INLINE_BYTES, opener.share_bytes), (3 * INLINE_BYTES, limits::RECORDS_BYTES_MAX)]
+        {
+            let mut builder = BatchBuilder::new(BatchOptions { compression: Compression::Zstd, max_bytes: 1 << 20 });
+            builder.push(1, None, Some(&vec![0; bytes]), NO_HEADERS).unwrap();
+            let budget = opener.budget.clone();
+            let taken = move |_: &OpenBatch| BUDGET_BYTES - budget.available_permits();
+            assert_eq!(opener.open(builder.build(ProducerState::NONE), taken).await.unwrap().unwrap(), want);
+        }
     }
 }

@@ -1,5 +1,5 @@
 //! Reads a partition's batches in offset order, never past the high watermark. A reader is only a position: it holds no
-//! lock, file or memory between calls, so a slow reader costs nothing.
+//! lock, file or records between calls, so a slow reader costs little.
 
 use std::sync::Arc;
 

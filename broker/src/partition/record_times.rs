@@ -8,7 +8,7 @@ pub(super) const NO_TIMESTAMP: i64 = -1;
 
 /// The earliest and the latest timestamp of the records that have one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RecordTimes(Option<(i64, i64)>);
+pub(super) struct RecordTimes(Option<(i64, i64)>);
 
 impl RecordTimes {
     /// The maximum timestamp that the header should have.

@@ -43,6 +43,11 @@ use crate::{
 /// A partition without progress is declared stalled after one to two of these intervals.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// This many small publishes in the queue suggest that their stream has more.
+const BURST_PUBLISHES: usize = 8;
+const BURST_BATCH_BYTES_MAX: usize = 8 << 10;
+const BURST_YIELDS_MAX: usize = 4;
+
 /// Where a batch is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stored {
@@ -195,6 +200,7 @@ impl SequencerTask {
         let (mut stall_detector, mut is_stalled) = (StallDetector::new(), false);
         loop {
             self.update_role(&mut role, &leadership, &in_flight);
+            self.group.log().expect_readers(!matches!(role, Role::Following));
             let may_take = match &role {
                 Role::Following => true,
                 Role::Leading(_) => self.has_capacity(&in_flight),
@@ -217,7 +223,12 @@ impl SequencerTask {
                 () = &mut cancelled => break,
                 changed = applied.changed(), if matches!(role, Role::Preparing) => if changed.is_err() { break },
                 publish = self.publishes.recv(), if may_take => match publish {
-                    Some(publish) => overflow = self.take(publish, &mut role, &mut in_flight, &leadership).await,
+                    Some(publish) => {
+                        if self.set_size > 1 && in_flight.is_empty() && publish.batch.len() <= BURST_BATCH_BYTES_MAX {
+                            wait_for_burst(&self.publishes).await;
+                        }
+                        overflow = self.take(publish, &mut role, &mut in_flight, &leadership).await;
+                    }
                     None => break,
                 },
                 () = stall_detector.stalled(), if has_pending_work && !is_stalled => {
@@ -381,6 +392,19 @@ impl SequencerTask {
         }
         // This node may never learn their outcome, and the error says so.
         in_flight.iter_mut().for_each(|entry| entry.fail(&refusal(&ProposeError::Unknown, Leadership::default())));
+    }
+}
+
+/// Lets other tasks queue the rest of a burst. In a shared group, it would wait a round trip behind a small entry.
+async fn wait_for_burst(publishes: &Receiver<Publish>) {
+    let mut before = 0;
+    for _ in 0..BURST_YIELDS_MAX {
+        let queued = publishes.queued();
+        if queued < before + BURST_PUBLISHES {
+            return;
+        }
+        before = queued;
+        tokio::task::yield_now().await;
     }
 }
 

@@ -26,11 +26,12 @@ use parking_lot::RwLock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{
-    Claims, RecordTimes, Replica,
+    Claims, RecordScan, Replica,
     compactor::{CompactionError, CompactionOptions, CompactionStats, Compactor},
     inspect,
     log::{PartitionLog, Reclaimer, entry},
     opener::BatchOpener,
+    record_times::RecordTimes,
     sequencer::{Precondition, Publish, PublishResult, SequencerTask, not_leader, require_leading},
     settings::Settings,
 };
@@ -96,8 +97,8 @@ pub struct PublishBatch {
     /// The producer's digest of the record keys; valid or empty. Without it, the leader of a compacted topic reads the
     /// keys from the records.
     pub keys: Bytes,
-    /// The records' timestamps, if the listener has read them.
-    pub times: Option<RecordTimes>,
+    /// What the listener has found in the records, if it has read them.
+    pub scan: Option<RecordScan>,
     /// The batch is refused after this time, in milliseconds since the Unix epoch.
     pub deadline_unix_ms: Option<i64>,
     /// Whether publishes to other partitions wait until this one is admitted.
@@ -269,7 +270,7 @@ impl PartitionSet {
         request: PublishBatch,
         respond: Box<dyn FnOnce(PublishResult) + Send>,
     ) {
-        let PublishBatch { batch, digest, keys, mut times, deadline_unix_ms, blocks_other_partitions, precondition } =
+        let PublishBatch { batch, digest, keys, mut scan, deadline_unix_ms, blocks_other_partitions, precondition } =
             request;
         let leadership = self.group.leadership();
         if !leadership.is_self && leadership.leader.is_some() {
@@ -284,16 +285,19 @@ impl PartitionSet {
             Err(refusal) => return respond(Err(refusal)),
         };
         let (needs_keys, needs_times) = (compacts && keys.is_empty(), time_config.bounds_timestamps());
-        if needs_keys || times.is_none() && (needs_times || inspect::lacks_max_timestamp(&header)) {
+        if scan.is_none() && (needs_keys || needs_times || inspect::lacks_max_timestamp(&header)) {
             // Boxed, so that the future of every other publish stays small.
             match Box::pin(inspect::read_records(&self.opener, &batch, needs_keys, needs_times)).await {
-                Ok(read) => times = Some(read),
+                Ok(read) => scan = Some(read),
                 Err(refusal) => return respond(Err(refusal)),
             }
         }
-        if let Some(times) = times {
-            header.max_timestamp_ms = times.max_ms();
-            if needs_times && let Err(refusal) = self.check_times(slot, &header, times, &time_config) {
+        if let Some(scan) = scan {
+            if needs_keys && let Err(refusal) = scan.require_keys() {
+                return respond(Err(refusal));
+            }
+            header.max_timestamp_ms = scan.times.max_ms();
+            if needs_times && let Err(refusal) = self.check_times(slot, &header, scan.times, &time_config) {
                 return respond(Err(refusal));
             }
         }

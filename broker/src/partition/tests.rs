@@ -194,7 +194,7 @@ impl World {
         let (respond, response) = oneshot::channel();
         let (digest, keys) = (Bytes::new(), Bytes::new());
         let request = PublishBatch {
-            times: None,
+            scan: None,
             batch: batch.into(),
             digest,
             keys,

@@ -13,7 +13,7 @@ use busbar_peer::{
     Checkpoint, Cleaned, DropFormerRequest, FetchEntriesRequest, FetchEntriesResponse, JoinRequest, JoinResponse,
     Leaders as LeaderReport, PeerNode,
 };
-use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Offset, PartitionId, Reason, Refusal, Term, TopicId, v1};
+use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Offset, PartitionId, Reason, Refusal, TopicId, v1};
 use busbar_storage::LogEngine;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -95,10 +95,7 @@ impl PeerHooks for PeerHandler {
             let now = local.clock.now();
             // Record the disk state first: a node may receive leaderships as soon as it counts as alive.
             local.leaders.record_disk_state(node, now, report.disk_full);
-            local.leaders.record_supported_level(node, FeatureLevel::shared_with(report.feature_level));
-            local.leaders.record_details(node, &report);
-            let groups = report.led.into_iter().map(|led| (GroupId::new(led.group), Term::new(led.term)));
-            local.leaders.report(node, now, groups);
+            local.leaders.receive(node, now, report);
         }
     }
 

@@ -10,7 +10,7 @@ use super::{append_times::AppendTimes, context::RequestContext, record_check::Re
 use crate::{
     admission::fairness::FairPermit,
     cluster::LocalNode,
-    partition::{PublishBatch, PublishResult, RecordTimes},
+    partition::{PublishBatch, PublishResult, RecordScan},
 };
 
 /// Admits batches and passes them to their partitions.
@@ -26,7 +26,7 @@ impl PublishHandler {
     }
 
     /// Checks that consumers can read the records of a batch. The inner error says why not. Cancel safe.
-    pub async fn check_records(&self, batch: &Bytes) -> Result<Result<RecordTimes, BatchError>, Refusal> {
+    pub async fn check_records(&self, batch: &Bytes) -> Result<Result<RecordScan, BatchError>, Refusal> {
         self.records.verify(batch).await
     }
 

@@ -9,16 +9,20 @@ use std::sync::Arc;
 use busbar_machine::partition::records::{OpenBatch, OpenError};
 use busbar_proto::{
     Refusal,
-    batch::{self, BatchError},
+    batch::{self, BatchError, BatchHeader, Compression},
     limits,
 };
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 
-use crate::{admission::budget::stopping, env::Tasks, partition::RecordTimes};
+use crate::{admission::budget::stopping, env::Tasks, partition::RecordScan};
 
 /// Records that decompress to at most this are checked in the caller's task.
 const INLINE_BYTES: usize = 256 << 10;
+/// The same for a codec that is several times as fast as gzip. It covers a full batch of Kafka's clients.
+const FAST_INLINE_BYTES: usize = 1 << 20;
+/// The best compression ratio at which that applies.
+const FAST_INLINE_RATIO: usize = 16;
 /// The limits of the attempts on a blocking thread.
 const LIMITS: [usize; 2] = [4 << 20, limits::RECORDS_BYTES_MAX];
 /// The sum of the limits of all those attempts on a node.
@@ -38,9 +42,9 @@ impl RecordCheck {
     }
 
     /// The inner error says what is wrong with the batch. Cancel safe.
-    pub(super) async fn verify(&self, batch: &Bytes) -> Result<Result<RecordTimes, BatchError>, Refusal> {
-        let verify = |batch, limit| -> Result<RecordTimes, BatchError> {
-            batch::records_within(batch, limit)?.headers_max(limits::RECORD_HEADERS_MAX).timestamps().collect()
+    pub(super) async fn verify(&self, batch: &Bytes) -> Result<Result<RecordScan, BatchError>, Refusal> {
+        let verify = |batch, limit| -> Result<RecordScan, BatchError> {
+            batch::records_within(batch, limit)?.headers_max(limits::RECORD_HEADERS_MAX).times_and_keys().collect()
         };
         self.run(batch, verify, |error| matches!(error, BatchError::UnfoldsTooLarge { .. })).await
     }
@@ -61,9 +65,12 @@ impl RecordCheck {
         read: fn(Bytes, usize) -> Result<T, E>,
         is_too_large: fn(&E) -> bool,
     ) -> Result<Result<T, E>, Refusal> {
+        let inline_bytes = inline_bytes(batch);
         // A request can hold thousands of batches that are refused without any other wait.
-        tokio::task::coop::consume_budget().await;
-        let mut result = read(batch.clone(), INLINE_BYTES);
+        for _ in 0..inline_bytes.div_ceil(INLINE_BYTES) {
+            tokio::task::coop::consume_budget().await;
+        }
+        let mut result = read(batch.clone(), inline_bytes);
         for limit in LIMITS {
             if !result.as_ref().is_err_and(is_too_large) {
                 break;
@@ -76,4 +83,14 @@ impl RecordCheck {
         }
         Ok(result)
     }
+}
+
+/// The limit of the attempt in the caller's task.
+fn inline_bytes(batch: &[u8]) -> usize {
+    let ratio = match BatchHeader::parse(batch).and_then(|header| header.compression()) {
+        Ok(Compression::None) => 1,
+        Ok(Compression::Lz4 | Compression::Snappy) => FAST_INLINE_RATIO,
+        _ => return INLINE_BYTES,
+    };
+    batch.len().saturating_mul(ratio).clamp(INLINE_BYTES, FAST_INLINE_BYTES)
 }

@@ -19,7 +19,8 @@ use super::{
 use crate::cluster::{
     LocalNode,
     local_node::unknown_topic_id,
-    placement::{avoided_nodes, raft_groups, reaches_level, wait_for_racks},
+    placement::{avoided_nodes, reaches_level, wait_for_racks},
+    sharing::{Choice, Sharing},
 };
 
 /// How long this node waits to apply a change that the catalog's leader has committed.
@@ -39,11 +40,12 @@ const RECONFIGURE_ATTEMPTS_MAX: usize = 8;
 pub struct TopicHandler {
     node: Arc<LocalNode>,
     authorizer: Arc<Authorizer>,
+    sharing: Sharing,
 }
 
 impl TopicHandler {
     pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
-        Self { node, authorizer }
+        Self { node, authorizer, sharing: Sharing::default() }
     }
 
     /// Creates a topic and waits until its partitions have leaders.
@@ -69,7 +71,8 @@ impl TopicHandler {
         wait_for_racks(&self.node).await;
         let id = TopicId::from_bytes(rand::random());
         let wanted = NewTopic { config: self.with_last_record(context, wanted.config).await, ..wanted };
-        let NewTopic { partitions, config, properties, assignments, raft_groups } = self.with_groups(wanted).await;
+        let choice = self.choose_groups(&wanted).await;
+        let NewTopic { partitions, config, properties, assignments, .. } = wanted;
         let command = Command::CreateTopic {
             name: name.as_str().to_owned(),
             id,
@@ -79,13 +82,14 @@ impl TopicHandler {
             node_replicas_max: Some(self.node.config.limits.replicas_max),
             properties,
             assignments,
-            raft_groups,
+            raft_groups: choice.raft_groups,
         };
         let _: Outcome = self.submit(context, "topic.create", name.as_str(), command).await?;
         if !self.node.catalog.wait_until(LEADERS_WAIT, |catalog| catalog.topics().by_id(id).is_some()).await {
             let message = format!("topic {name} was created, but this node does not have it: ask another node");
             return Err(Refusal::new(Reason::OutcomeUnknown, message));
         }
+        drop(choice);
         self.wait_for_replicas(context, id).await;
         let gone = || Refusal::new(Reason::UnknownTopic, format!("topic {name} was deleted meanwhile"));
         self.node
@@ -101,16 +105,16 @@ impl TopicHandler {
         wanted: &NewTopic,
     ) -> Result<(), Refusal> {
         self.authorize_creation(context, name, wanted).await?;
-        let wanted = &self.with_groups(wanted.clone()).await;
+        let raft_groups = self.choose_groups(wanted).await.raft_groups;
+        let wanted = &NewTopic { raft_groups, ..wanted.clone() };
         let (id, unreachable) =
             (TopicId::from_bytes(rand::random()), avoided_nodes(&self.node, wanted.config.replicas));
         let max = Some(self.node.config.limits.replicas_max);
         self.node.catalog.read(|catalog| catalog.check_creation(name, id, wanted, &unreachable, max).map(drop))
     }
 
-    async fn with_groups(&self, wanted: NewTopic) -> NewTopic {
-        let raft_groups = raft_groups(&self.node, &wanted.config, &wanted.growth(), wanted.partitions).await;
-        NewTopic { raft_groups, ..wanted }
+    async fn choose_groups(&self, wanted: &NewTopic) -> Choice<'_> {
+        self.sharing.choose(&self.node, &wanted.config, &wanted.growth(), wanted.partitions).await
     }
 
     /// Completes the settings of a topic that was not compacted before. Kafka's applications expect a partition's last
@@ -189,7 +193,7 @@ impl TopicHandler {
 
     async fn groups_of_growth(&self, topic: &Topic, growth: &Growth) -> Option<u32> {
         let added = growth.partitions.checked_sub(topic.partition_count()).filter(|added| *added > 0)?;
-        raft_groups(&self.node, &topic.config, growth, added).await
+        self.sharing.choose(&self.node, &topic.config, growth, added).await.raft_groups
     }
 
     /// Adds partitions to the topic that currently has this name, and waits until they have leaders. Without a number

@@ -2,7 +2,7 @@
 //! protocol-neutral read model would only be a copy of these structs.
 
 use busbar_machine::catalog::{Catalog, Cleanup, Durability, Topic, TopicConfig};
-use busbar_proto::{PartitionId, v1};
+use busbar_proto::{GroupId, PartitionId, v1};
 use bytes::Bytes;
 
 use crate::cluster::LocalNode;
@@ -21,7 +21,7 @@ pub(crate) fn nodes(local: &LocalNode, catalog: &Catalog) -> Vec<v1::Node> {
 pub(crate) fn topic(local: &LocalNode, catalog: &Catalog, topic: &Topic) -> v1::Topic {
     let mut partitions = vec![v1::Partition::default(); topic.partitions.len()];
     for set in catalog.placement().sets_of(topic) {
-        let (leader, epoch) = local.leaders.leader(set.group).map_or((0, 0), |(node, term)| (node.get(), term.get()));
+        let (leader, epoch) = leader_and_epoch(local, set.group);
         for partition in set.members().map(PartitionId::get) {
             let replicas = set.replicas.iter().map(|node| node.get()).collect();
             partitions[partition as usize] = v1::Partition { partition, leader, epoch, replicas };
@@ -34,6 +34,23 @@ pub(crate) fn topic(local: &LocalNode, catalog: &Catalog, topic: &Topic) -> v1::
         config: Some(topic_config(&topic.config)),
         changes: topic.changes.count(),
     }
+}
+
+/// Whether [`topic()`] would return `view` again. It allocates nothing, and compares one partition of each Raft group.
+pub(crate) fn is_current(local: &LocalNode, catalog: &Catalog, topic: &Topic, view: &v1::Topic) -> bool {
+    let v1::Topic { name: _, id, partitions, config, changes } = view;
+    id[..] == topic.id.as_bytes()[..]
+        && (partitions.len(), *changes) == (topic.partitions.len(), topic.changes.count())
+        && *config == Some(topic_config(&topic.config))
+        && catalog.placement().sets_of(topic).all(|set| {
+            let first = &partitions[set.partition.get() as usize];
+            (first.leader, first.epoch) == leader_and_epoch(local, set.group)
+                && set.replicas.iter().map(|node| node.get()).eq(first.replicas.iter().copied())
+        })
+}
+
+fn leader_and_epoch(local: &LocalNode, group: GroupId) -> (u64, u64) {
+    local.leaders.leader(group).map_or((0, 0), |(node, term)| (node.get(), term.get()))
 }
 
 pub fn topic_config(config: &TopicConfig) -> v1::TopicConfig {

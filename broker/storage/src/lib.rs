@@ -17,7 +17,7 @@
 //! | module | job |
 //! |---|---|
 //! | `engine`, `log`, `read`, `parts`, `search` | the public API: the engine, and each group's writes, reads and searches |
-//! | `shared`, `group`, `cache`, `jobs` | in-memory state of the engine and of each group |
+//! | `shared`, `group`, `cache`, `page_cache`, `jobs` | in-memory state of the engine and of each group |
 //! | `journal` | the write path: queue, writer, ring, superblock and recovery |
 //! | `segment` | each group's older entries |
 //! | `maintenance` | the background thread: retiring journal files, rewriting and deleting segments |
@@ -46,6 +46,7 @@ mod log;
 mod maintenance;
 mod merge;
 mod options;
+mod page_cache;
 mod parts;
 mod read;
 mod repair;

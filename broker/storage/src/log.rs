@@ -291,6 +291,11 @@ impl GroupLog {
         journal + directory::size_bytes(&self.core, &self.group, newest).unwrap_or(0)
     }
 
+    /// The number of logs in the engine, including this one.
+    pub fn logs_in_engine(&self) -> usize {
+        self.core.groups.read().len()
+    }
+
     /// Size at which a segment of this log is closed.
     pub fn segment_bytes(&self) -> u64 {
         self.core.options.segment_bytes

@@ -35,6 +35,8 @@ pub struct LogOptions {
     /// Node-wide budget of the tail cache. Default 64 MiB. Entries not yet written to the journal come on top,
     /// bounded by `queue_bytes`.
     pub tail_cache_bytes: usize,
+    /// Bytes of new segments that stay in the page cache, for the groups that expect readers. Default 1 GiB.
+    pub page_cache_bytes: u64,
     /// Hard cap on bytes queued for the journal. Default 64 MiB. See [`crate::GroupLog::append`].
     pub queue_bytes: usize,
     /// How long an append may wait at the hard cap before it fails as overloaded. Default 10 s.
@@ -76,6 +78,7 @@ impl Default for LogOptions {
             segment_bytes: 128 << 20,
             index_interval_bytes: 64 << 10,
             tail_cache_bytes: 64 << 20,
+            page_cache_bytes: 1 << 30,
             queue_bytes: 64 << 20,
             append_wait: Duration::from_secs(10),
             batch_bytes: 8 << 20,

@@ -29,7 +29,10 @@ use crate::segment::view::segment_view;
 use crate::shared::Core;
 use crate::types::{Part, ReadMode};
 use crate::vfs::VfsFile;
-use crate::vfs::ranges::read_ranges;
+use crate::vfs::ranges::{prefetch_ranges, read_ranges};
+
+/// Up to this many bytes are read from the page cache in the calling task: a change of threads would cost more.
+const INLINE_BYTES: usize = 64 << 10;
 
 /// Where a part is, or its bytes once they are read.
 enum Source {
@@ -68,14 +71,63 @@ impl GroupLog {
     /// # Errors
     /// [`ReadError::Purged`], [`ReadError::BeyondEnd`], [`ReadError::Gone`] and [`ReadError::Io`].
     pub async fn read_parts(&self, parts: Vec<Part>) -> Result<Vec<Bytes>, ReadError> {
-        let mut wanted = plan(&self.group, parts)?;
-        if wanted.iter().any(|(_, source)| !matches!(source, Source::Found(_))) {
-            let reader = PartReader { core: Arc::clone(&self.core), group: Arc::clone(&self.group) };
-            wanted = self.run_blocking(move || reader.read(&mut wanted).map(|()| wanted)).await?;
-        }
-        let bytes = |(_, source)| if let Source::Found(bytes) = source { bytes } else { Bytes::new() };
-        Ok(wanted.into_iter().map(bytes).collect())
+        self.open_parts(parts, Vec::new(), |found| found).await
     }
+
+    /// Like [`GroupLog::read_parts`], and passes the bytes to `open` on the thread that has read them. If they come from
+    /// files, the disk also starts on the `next` parts, so that it works while the caller sends these. Cancel safe.
+    pub async fn open_parts<T: Send + 'static>(
+        &self,
+        parts: Vec<Part>,
+        mut next: Vec<Part>,
+        open: impl FnOnce(Vec<Bytes>) -> T + Send + 'static,
+    ) -> Result<T, ReadError> {
+        let mut wanted = plan(&self.group, parts)?;
+        if read_inline(&self.core, &mut wanted) {
+            return Ok(open(found_bytes(wanted)));
+        }
+        let reader =
+            PartReader { core: Arc::clone(&self.core), group: Arc::clone(&self.group), only_prefetches: false };
+        self.run_blocking(move || {
+            reader.read(&mut wanted)?;
+            let opened = open(found_bytes(wanted));
+            let cache_base = reader.group.inner.lock().cache_base();
+            next.retain(|part| part.index < cache_base);
+            let reader = PartReader { only_prefetches: true, ..reader };
+            // The read of these parts will report a failure.
+            let _ = plan(&reader.group, next).and_then(|mut next| reader.read_files(&mut next));
+            Ok(opened)
+        })
+        .await
+    }
+}
+
+fn found_bytes(wanted: Vec<Wanted>) -> Vec<Bytes> {
+    let bytes = |(_, source)| if let Source::Found(bytes) = source { bytes } else { Bytes::new() };
+    wanted.into_iter().map(bytes).collect()
+}
+
+/// Takes short parts that have just left the tail cache from the page cache. Returns whether all parts are found.
+fn read_inline(core: &Core, wanted: &mut [Wanted]) -> bool {
+    let missing = wanted.iter().filter(|(_, source)| !matches!(source, Source::Found(_)));
+    if missing.map(|(part, _)| part.range.len()).sum::<usize>() > INLINE_BYTES {
+        return false;
+    }
+    for (part, source) in wanted {
+        let slot = match source {
+            Source::Found(_) => continue,
+            Source::Journal(slot) => *slot,
+            Source::Segments => return false,
+        };
+        let read = core.ring.find(slot.tag).and_then(|file| file.file.read_cached(journal_range(part, &slot)));
+        let Some(bytes) = read else { return false };
+        *source = Source::Found(bytes.into());
+    }
+    true
+}
+
+fn journal_range(part: &Part, slot: &Slot) -> Range<u64> {
+    range_at(part, slot.pos() + HEADER as u64, slot.len.into())
 }
 
 /// Finds each part's source, and takes the cached ones.
@@ -118,17 +170,13 @@ fn cut(payload: &Bytes, part: &Part) -> Bytes {
 struct PartReader {
     core: Arc<Core>,
     group: Arc<Group>,
+    /// It only starts to load the parts into the page cache.
+    only_prefetches: bool,
 }
 
 impl PartReader {
     fn read(&self, wanted: &mut [Wanted]) -> Result<(), ReadError> {
-        for run in wanted.chunk_by_mut(|(_, a), (_, b)| a.is_beside(b)) {
-            match run[0].1 {
-                Source::Found(_) => {}
-                Source::Journal(slot) => self.read_journal(slot.tag, run)?,
-                Source::Segments => self.read_segments(run)?,
-            }
-        }
+        self.read_files(wanted)?;
         for run in wanted.chunk_by_mut(|(a, _), (b, _)| a.index == b.index) {
             if run.iter().any(|(_, source)| !matches!(source, Source::Found(_))) {
                 let payload = self.read_entry(run[0].0.index)?;
@@ -138,11 +186,23 @@ impl PartReader {
         Ok(())
     }
 
+    /// Reads the parts whose places are known.
+    fn read_files(&self, wanted: &mut [Wanted]) -> Result<(), ReadError> {
+        for run in wanted.chunk_by_mut(|(_, a), (_, b)| a.is_beside(b)) {
+            match run[0].1 {
+                Source::Found(_) => {}
+                Source::Journal(slot) => self.read_journal(slot.tag, run)?,
+                Source::Segments => self.read_segments(run)?,
+            }
+        }
+        Ok(())
+    }
+
     /// Reads from one journal file, unless it has left the ring.
     fn read_journal(&self, tag: u32, wanted: &mut [Wanted]) -> Result<(), ReadError> {
         let Some(file) = self.core.ring.find(tag) else { return Ok(()) };
         let place = |(part, source): &Wanted| match source {
-            Source::Journal(slot) => Some(range_at(part, slot.pos() + HEADER as u64, slot.len.into())),
+            Source::Journal(slot) => Some(journal_range(part, slot)),
             _ => None,
         };
         let places = wanted.iter().map(place).collect();
@@ -184,6 +244,10 @@ impl PartReader {
     ) -> Result<(), ReadError> {
         let placed = wanted.iter_mut().zip(places).filter_map(|((_, source), place)| Some((source, place?)));
         let (sources, ranges): (Vec<_>, Vec<_>) = placed.unzip();
+        if self.only_prefetches {
+            prefetch_ranges(file, &ranges);
+            return Ok(());
+        }
         let failed = |source: io::Error| ReadError::Io { group: self.group.id, source };
         let found = read_ranges(file, &ranges).map_err(failed)?;
         sources.into_iter().zip(found).for_each(|(source, bytes)| *source = Source::Found(bytes));
@@ -192,7 +256,7 @@ impl PartReader {
 
     /// An entry's whole payload. Empty if it is damaged: the caller's next read repairs it.
     fn read_entry(&self, index: u64) -> Result<Bytes, ReadError> {
-        let range = ReadRange { from: index, to: index + 1, bytes: 0, mode: ReadMode::Full };
+        let range = ReadRange::new(index..index + 1, 0, ReadMode::Full);
         match read_disk(&self.core, &self.group, range) {
             Ok(mut entries) => Ok(entries.pop().map(|entry| entry.payload).unwrap_or_default()),
             Err(ReadError::Corrupt { .. }) => Ok(Bytes::new()),

@@ -9,6 +9,7 @@
 //! planned again. Only a second failure at the same location counts as damage. Entries are slices of the read buffer.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 
@@ -63,6 +64,10 @@ fn plan(core: &Core, group: &Group, range: ReadRange) -> Result<Plan, ReadError>
             let location = "an unknown location (no journal file holds it)".to_owned();
             return Err(ReadError::Corrupt { group: group.id, index: range.from, location });
         }
+        let is_too_long = |slot: &Slot| range.mode == ReadMode::Full && slot.len as usize > range.bytes;
+        if !range.at_least_one && inner.slots.get(range.from).is_some_and(is_too_long) {
+            return Ok(Plan::Memory(Vec::new()));
+        }
         let to = range.to.min(inner.cache_base());
         return Ok(Run::plan(core, &inner, range.from, to, disk_bytes(range)).map_or(Plan::Moved, Plan::Journal));
     }
@@ -110,12 +115,13 @@ impl PartialRead {
             part => part?,
         };
         let size: usize = part.iter().map(|entry| entry.payload.len()).sum();
-        if !self.entries.is_empty() && size > self.rest.bytes {
+        if !self.entries.is_empty() && (part.is_empty() || size > self.rest.bytes) {
             return Ok(()); // its first entry alone exceeds the remaining budget
         }
         self.rest.from += part.len() as u64;
         self.rest.bytes = self.rest.bytes.saturating_sub(size);
         self.entries.extend(part);
+        self.rest.at_least_one = self.entries.is_empty();
         self.is_done = self.rest.bytes == 0 || self.rest.from >= self.rest.to;
         Ok(())
     }
@@ -132,6 +138,12 @@ impl PartialRead {
 }
 
 impl GroupLog {
+    /// Sets whether entries stay in the page cache when they move to segments, within
+    /// [`crate::LogOptions::page_cache_bytes`]. Default false.
+    pub fn expect_readers(&self, expects: bool) {
+        self.group.expects_readers.store(expects, Relaxed);
+    }
+
     /// Reads contiguous entries from `from`, below `to_exclusive`. Returns as many as fit into `max_bytes` of payload
     /// (of heads, for [`ReadMode::HeadOnly`]), but at least one. Uncommitted and unsynced entries are included. Cached
     /// entries are returned without awaiting. Cancel safe.
@@ -188,7 +200,7 @@ impl GroupLog {
         max_bytes: usize,
         mode: ReadMode,
     ) -> Result<Vec<Entry>, ReadError> {
-        let mut reading = PartialRead::new(ReadRange { from, to: to_exclusive, bytes: max_bytes, mode });
+        let mut reading = PartialRead::new(ReadRange::new(from..to_exclusive, max_bytes, mode));
         while !reading.is_done {
             match plan(&self.core, &self.group, reading.rest) {
                 Ok(Plan::Memory(part)) => reading.add(Ok(part))?,
@@ -212,7 +224,7 @@ impl GroupLog {
     ) -> Option<Vec<Entry>> {
         let inner = self.group.inner.lock();
         let held = from >= inner.cache_base() && from < inner.hard.next && from < to_exclusive;
-        held.then(|| cached(&inner, ReadRange { from, to: to_exclusive, bytes: max_bytes, mode }))
+        held.then(|| cached(&inner, ReadRange::new(from..to_exclusive, max_bytes, mode)))
     }
 
     /// The term of an entry, even if its payload is damaged. Cancel safe.
@@ -259,7 +271,7 @@ impl GroupLog {
     }
 }
 
-/// Reads at least one entry, from wherever it is now. Blocks.
+/// Reads entries from wherever they are now. Blocks.
 pub(crate) fn read_disk(core: &Arc<Core>, group: &Arc<Group>, range: ReadRange) -> Result<Vec<Entry>, ReadError> {
     let mut failed: Option<(u64, u64)> = None;
     loop {

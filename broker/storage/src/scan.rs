@@ -93,6 +93,11 @@ impl<'a> Scanner<'a> {
         Scanner { chunk_bytes, stride: if self.only.is_some() { CHUNK_MIN } else { chunk_bytes }, ..self }
     }
 
+    /// Starts with a short read, for a caller that may stop at any frame. Large frames are then read one by one.
+    pub(crate) fn starting_small(self) -> Scanner<'a> {
+        Scanner { stride: CHUNK_MIN, ..self }
+    }
+
     /// The offset at which the next frame is expected.
     pub(crate) fn pos(&self) -> u64 {
         self.pos
@@ -125,6 +130,12 @@ impl<'a> Scanner<'a> {
 
     /// Reads the next frame. Advances unless the result is [`Found::Bad`].
     pub(crate) fn next(&mut self) -> io::Result<Found> {
+        let header = self.next_header()?;
+        self.finish(header)
+    }
+
+    /// The first half of [`Scanner::next`], which does not need the payload. `None` stands for [`Found::Bad`].
+    pub(crate) fn next_header(&mut self) -> io::Result<Option<DecodedHeader>> {
         if self.chunk.is_empty() {
             self.skip_to_next_entry()?;
         }
@@ -132,11 +143,11 @@ impl<'a> Scanner<'a> {
             (self.found_at, self.found_prev) = (self.pos, self.prev);
             let head = self.window(HEADER as u64)?;
             let Some(read) = self.decode(&head).filter(|read| read.head.size() <= self.end - self.pos) else {
-                return Ok(Found::Bad);
+                return Ok(None);
             };
             if !self.is_foreign(&read.head) {
                 self.next = read.head.index.checked_add(1);
-                return self.frame(read);
+                return Ok(Some(read));
             }
             self.corrected = None;
             (self.pos, self.prev) = (self.pos + read.head.size(), Some(read.crc));
@@ -148,7 +159,9 @@ impl<'a> Scanner<'a> {
         self.only.is_some_and(|group| head.group != group || head.kind != Kind::Entry)
     }
 
-    fn frame(&mut self, read: DecodedHeader) -> io::Result<Found> {
+    /// The second half of [`Scanner::next`]: reads and verifies the payload.
+    pub(crate) fn finish(&mut self, header: Option<DecodedHeader>) -> io::Result<Found> {
+        let Some(read) = header else { return Ok(Found::Bad) };
         let whole = self.window(read.head.size())?;
         let range = HEADER..HEADER + read.head.len as usize;
         // The file may end inside its last payload. That frame is stepped over too.
@@ -202,8 +215,11 @@ impl<'a> Scanner<'a> {
         let len = len.min(self.end.saturating_sub(self.pos));
         let have = self.chunk_pos + self.chunk.len() as u64;
         if self.pos < self.chunk_pos || self.pos + len > have {
-            let want = len.max(self.stride).min(self.end.saturating_sub(self.pos));
-            self.stride = (self.stride * 2).min(self.chunk_bytes);
+            // A frame that is longer than the stride is read with only the next header.
+            let want = (len + HEADER as u64).max(self.stride).min(self.end.saturating_sub(self.pos));
+            if len < self.stride {
+                self.stride = (self.stride * 2).min(self.chunk_bytes);
+            }
             let known = self.pos.checked_sub(self.chunk_pos).and_then(|from| self.chunk.get(from as usize..));
             let known = known.unwrap_or_default();
             let (behind, left) = (self.pos + known.len() as u64, want as usize - known.len());

@@ -22,6 +22,7 @@ use crate::jobs::{Job, RewriteQueue};
 use crate::journal::queue::{Queue, clone_error};
 use crate::journal::ring::Ring;
 use crate::options::{LogOptions, Threading};
+use crate::page_cache::PageCache;
 use crate::replica_tombstone::ReplicaTombstones;
 use crate::segment::file::Segment;
 use crate::segment::origin::Origin;
@@ -76,6 +77,7 @@ pub(crate) struct Core {
     pub(crate) queue: Queue,
     pub(crate) ring: Ring,
     pub(crate) cache: TailCache,
+    pub(crate) page_cache: PageCache,
     pub(crate) store: SegmentStore,
     pub(crate) shared_files: SharedFiles,
     pub(crate) stats: Stats,
@@ -112,6 +114,7 @@ impl Core {
             queue: Queue::new(options.queue_bytes),
             ring,
             cache: TailCache::new(options.tail_cache_bytes),
+            page_cache: PageCache::new(options.page_cache_bytes),
             store: SegmentStore::new(Arc::clone(&vfs), options.clone()),
             shared_files: SharedFiles::new(options.file_bytes),
             file_systems: FileSystems::default(),

@@ -34,8 +34,8 @@ use crate::{
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 /// The receive window of a whole connection.
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
-/// With its header, a frame of the default size is slightly larger than a TLS record, and would always take two.
-const TLS_FRAME_BYTES: u32 = 128_000;
+/// A broker makes a system call for each frame. With its header, this size fills whole TLS records almost exactly.
+const FRAME_BYTES: u32 = 128_000;
 /// A peer that disappears silently is detected after one interval and one timeout.
 const DATA_KEEP_ALIVE: KeepAlive =
     KeepAlive { interval: Duration::from_secs(5), timeout: Duration::from_secs(5), while_idle: true };
@@ -162,7 +162,7 @@ impl Pool {
             .connect_timeout(self.connect_timeout)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .max_frame_size(self.uses_tls.then_some(TLS_FRAME_BYTES))
+            .max_frame_size(Some(FRAME_BYTES))
             .http2_keep_alive_interval(keep_alive.interval)
             .keep_alive_timeout(keep_alive.timeout)
             .keep_alive_while_idle(keep_alive.while_idle);

@@ -130,7 +130,7 @@ impl Core {
             key_routing: KeyRouting::new(partitions),
             batch_bytes_max: AtomicUsize::new(options.batch_bytes_max),
             streams: PublishStreams::default(),
-            scheduler: Scheduler::new(partitions),
+            scheduler: Scheduler::new(partitions, cluster.env.now()),
             partitioner: Partitioner::new(partitions, first, cluster.env.now()),
             timer: Timer::new(cluster.env.now()),
             identity: IdentityState::new(options.named.clone()),
@@ -349,7 +349,7 @@ impl Core {
     /// Moves due batches into a partition's window while it has capacity. A batch that is not full needs a send slot.
     fn fill_window(&self, queue: &mut PartitionQueue, now: Instant) {
         queue.renew();
-        while queue.may_fill(|| now) && (queue.batcher.has_full() || self.scheduler.acquire(queue, &self.timer, now)) {
+        while queue.may_fill(|| now) && (queue.batcher.has_full() || self.scheduler.acquire(queue, now)) {
             let delayed_until =
                 queue.settings.faults.as_ref().and_then(|faults| faults.draw_delay(&self.cluster.env, now));
             queue.admit_oldest(delayed_until);
@@ -365,7 +365,7 @@ impl Core {
 
     /// Lets waiting partitions send while the node has free slots. Call it outside all locks.
     pub(super) fn grant_slots(self: &Arc<Self>, node: NodeId, now: Instant) {
-        while let Some(partition) = self.scheduler.next_waiter(node, &self.timer, now) {
+        while let Some(partition) = self.scheduler.next_waiter(node, now) {
             let mut queue = self.queue(partition).lock();
             if queue.slot == SlotState::Waiting(node) {
                 queue.slot = SlotState::Granted;

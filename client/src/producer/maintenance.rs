@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use busbar_proto::PartitionId;
 use tokio::sync::watch;
 
 use super::{
@@ -18,11 +19,11 @@ use crate::{
 
 /// Runs as long as the core does. `policies` has the changes since the core's settings were resolved.
 pub(super) async fn run(core: Arc<Core>, policies: watch::Receiver<ClientPolicies>) {
-    tokio::join!(run_sweeps(&core, policies), growth::follow(&core), follow_sharing(&core));
+    tokio::join!(run_sweeps(&core, policies), growth::follow(&core), follow_sharing(&core), expire_slots(&core));
 }
 
-/// Tells the scheduler how many shared Raft groups a wide topic has. That only affects speed, so a failure
-/// is not retried until the metadata changes.
+/// Tells the scheduler which partitions of a wide topic share Raft groups. That only affects speed, so a failure is not
+/// retried until the metadata changes.
 async fn follow_sharing(core: &Core) {
     let (mut metadata, mut known) = (core.topic.subscribe(), 0);
     let placement = Placement::new(core.cluster.clone());
@@ -31,12 +32,31 @@ async fn follow_sharing(core: &Core) {
         if partitions > SLOTS_MIN.max(known)
             && let Ok(sets) = Staleness::allow(placement.partition_sets(core.topic.name.to_string())).await
         {
-            core.scheduler.set_shared_groups(sets.iter().filter(|set| set.partitions.len() > 1).count());
+            core.scheduler.set_group_sizes(sets.iter().map(|set| set.partitions.len()));
+            core.add_partitions();
+            for set in &sets {
+                let members = set.partitions.iter().copied().map(PartitionId::new);
+                let Some(first) = members.clone().next() else { continue };
+                members.filter_map(|member| core.queues.get(member)).for_each(|queue| queue.lock().group = first);
+            }
             known = partitions;
         }
         // Fails only when the topic watch is dropped, and `core` holds it.
         let _ = metadata.changed().await;
     }
+}
+
+async fn expire_slots(core: &Arc<Core>) {
+    loop {
+        core.scheduler.timer.wait().await;
+        core.scheduler.timer.begin_sweep();
+        grant_free_slots(core);
+    }
+}
+
+fn grant_free_slots(core: &Arc<Core>) {
+    let now = core.cluster.env.now();
+    core.scheduler.nodes().into_iter().for_each(|node| core.grant_slots(node, now));
 }
 
 async fn run_sweeps(core: &Arc<Core>, mut policies: watch::Receiver<ClientPolicies>) {
@@ -93,6 +113,6 @@ fn sweep(core: &Arc<Core>) {
         }
         core.complete(finished);
     }
-    // Slots also expire by timeout.
-    core.scheduler.nodes().into_iter().for_each(|node| core.grant_slots(node, now));
+    // A blocked partition has given up its slot.
+    grant_free_slots(core);
 }

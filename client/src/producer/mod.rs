@@ -47,6 +47,7 @@ mod scheduler;
 mod sealed;
 mod send_slots;
 mod send_state;
+mod slot_waiters;
 mod stats;
 mod window;
 

@@ -47,6 +47,8 @@ pub(crate) struct PartitionQueue {
     limit_raised_at: Option<Instant>,
     pub(crate) window: Window<SealedBatch>,
     pub(crate) slot: SlotState,
+    /// The first partition of its Raft group, or itself while that is unknown.
+    pub(crate) group: PartitionId,
     /// The last known leader; kept while none is known.
     pub(crate) leader: Option<NodeId>,
     pub(crate) stream: Option<Arc<PublishStream>>,
@@ -107,6 +109,7 @@ impl PartitionQueue {
             limit_raised_at: limit_changed.then_some(now),
             window,
             slot: SlotState::Idle,
+            group: partition,
             leader: None,
             epoch: 0,
             breaker: settings.circuit_breaker().map(|policy| Breaker::new(policy, now)),

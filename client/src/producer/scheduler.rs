@@ -19,26 +19,30 @@ use super::{
 };
 use crate::runtime::timer::Timer;
 
-/// The further slots for each shared Raft group that a node leads, and their limit. With fewer slots, entries get small.
-/// With more, batches do.
-const SLOTS_PER_GROUP: usize = 8;
-const SHARED_SLOTS_MAX: usize = 256;
+/// A shared Raft group adds a slot for this many of its partitions. With fewer slots, entries get small. With more,
+/// batches do.
+const PARTITIONS_PER_SLOT: usize = 12;
+const GROUP_SLOTS_MIN: usize = 8;
+/// The most slots that shared groups add for one node.
+const SHARED_SLOTS_MAX: usize = 512;
 
 /// Limits the partial batches in flight to each node.
 #[derive(Debug)]
 pub(super) struct Scheduler {
     /// A topic with few partitions can never use up the slots, so it skips them.
     enabled: AtomicBool,
-    /// How many of the topic's Raft groups are shared.
-    shared_groups: AtomicUsize,
+    /// The slots that the topic's shared Raft groups add, over all nodes.
+    shared_slots: AtomicUsize,
     /// One entry for each node that has led a partition.
     by_node: Mutex<BTreeMap<NodeId, SendSlots>>,
+    /// Due when a slot times out. The core's timer would visit every partition for that.
+    pub(super) timer: Timer,
 }
 
 impl Scheduler {
-    pub(super) fn new(partitions: u32) -> Self {
+    pub(super) fn new(partitions: u32, now: Instant) -> Self {
         let enabled = AtomicBool::new(partitions as usize > SLOTS_MIN);
-        Self { enabled, shared_groups: AtomicUsize::new(0), by_node: Mutex::default() }
+        Self { enabled, shared_slots: AtomicUsize::new(0), by_node: Mutex::default(), timer: Timer::new(now) }
     }
 
     /// Starts to use slots if the topic now has enough partitions.
@@ -46,8 +50,10 @@ impl Scheduler {
         self.enabled.fetch_or(partitions as usize > SLOTS_MIN, Ordering::AcqRel);
     }
 
-    pub(super) fn set_shared_groups(&self, groups: usize) {
-        self.shared_groups.store(groups, Ordering::Relaxed);
+    /// Takes the number of partitions in each of the topic's Raft groups.
+    pub(super) fn set_group_sizes(&self, sizes: impl Iterator<Item = usize>) {
+        let slots = sizes.filter(|size| *size > 1).map(|size| (size / PARTITIONS_PER_SLOT).max(GROUP_SLOTS_MIN));
+        self.shared_slots.store(slots.sum(), Ordering::Relaxed);
     }
 
     fn is_enabled(&self) -> bool {
@@ -56,20 +62,20 @@ impl Scheduler {
 
     /// Returns whether the partition may send a partial batch now; otherwise it waits for a slot. A flush waits too:
     /// thousands of batches at once would delay the node's heartbeats until it refuses them, and be stored no sooner.
-    pub(super) fn acquire(&self, queue: &mut PartitionQueue, timer: &Timer, now: Instant) -> bool {
+    pub(super) fn acquire(&self, queue: &mut PartitionQueue, now: Instant) -> bool {
         let Some(node) = queue.leader.filter(|_| self.is_enabled()) else { return true };
         if matches!(queue.slot, SlotState::Waiting(_)) {
             return false;
         }
         let mut by_node = self.by_node.lock();
-        let groups = self.shared_groups.load(Ordering::Relaxed) / by_node.len().max(1);
+        let shared_slots = self.shared_slots.load(Ordering::Relaxed) / by_node.len().max(1);
         let slots = by_node.entry(node).or_default();
-        slots.shared_slots = (groups * SLOTS_PER_GROUP).min(SHARED_SLOTS_MAX);
+        slots.shared_slots = shared_slots.min(SHARED_SLOTS_MAX);
         if std::mem::take(&mut queue.slot) == SlotState::Granted {
             slots.occupy(queue.partition, now);
-        } else if !slots.acquire_or_wait(queue.partition, now) {
+        } else if !slots.acquire_or_wait(queue.partition, queue.group, now) {
             queue.slot = SlotState::Waiting(node);
-            timer.set(slots.wake_at());
+            self.timer.set(slots.wake_at());
         }
         queue.slot == SlotState::Idle
     }
@@ -95,11 +101,11 @@ impl Scheduler {
     }
 
     /// The next waiting partition, if the node has a free slot. Otherwise sets the timer for the next slot timeout.
-    pub(super) fn next_waiter(&self, node: NodeId, timer: &Timer, now: Instant) -> Option<PartitionId> {
+    pub(super) fn next_waiter(&self, node: NodeId, now: Instant) -> Option<PartitionId> {
         let mut by_node = self.by_node.lock();
         let slots = by_node.get_mut(&node)?;
         let next = slots.next_waiter(now);
-        timer.set(slots.wake_at().filter(|_| next.is_none()));
+        self.timer.set(slots.wake_at().filter(|_| next.is_none()));
         next
     }
 }

@@ -5,7 +5,7 @@
 //! only enough batches are in flight to keep the node busy. The other partitions wait for a slot and keep batching.
 //!
 //! ```text
-//!   acquire ──▶ [ waiters, oldest first ] ── next_waiter ──▶ [ slots ] ──▶ response or timeout
+//!   acquire ──▶ [ waiters, by Raft group ] ── next_waiter ──▶ [ slots ] ──▶ response or timeout
 //! ```
 //! The number of slots depends on the network path. As in TCP Vegas (Brakmo and Peterson, 1995), the lowest latency
 //! stands for a path without a queue. Slots are added while responses are about that fast, and removed when they show
@@ -17,13 +17,15 @@
 //! A waiting partition looks healthy and may use any amount of buffer. So a slot that times out is replaced by two:
 //! thousands of waiters get a slot, and are found to be stuck, within seconds.
 //!
-//! Invariants: no partition overtakes a waiter. Slots time out, so every waiter gets one whatever happens to earlier
+//! Invariants: waiters go before new requests. Slots time out, so every waiter gets one whatever happens to earlier
 //! batches, provided that [`SendSlots::next_waiter`] is called after each response and at [`SendSlots::wake_at`].
 
 use std::{collections::VecDeque, time::Duration};
 
 use busbar_proto::{NodeId, PartitionId};
 use tokio::time::Instant;
+
+use super::slot_waiters::SlotWaiters;
 
 /// The minimum number of slots. A topic with at most this many partitions uses no slots.
 pub(super) const SLOTS_MIN: usize = 32;
@@ -54,7 +56,7 @@ pub(crate) enum SlotState {
 pub(super) struct SendSlots {
     /// The partitions that hold a slot, and since when; oldest first.
     in_flight: VecDeque<(PartitionId, Instant)>,
-    waiters: VecDeque<PartitionId>,
+    waiters: SlotWaiters,
     /// Slots beyond [`SLOTS_MIN`] because the partitions share Raft groups.
     pub(super) shared_slots: usize,
     /// Further slots, in halves. A round of fast responses doubles the slots; a slow round halves them.
@@ -68,18 +70,19 @@ pub(super) struct SendSlots {
 
 impl SendSlots {
     /// Takes a slot if one is free and has no waiters; otherwise queues the partition, which must not be queued yet.
-    pub(super) fn acquire_or_wait(&mut self, partition: PartitionId, now: Instant) -> bool {
+    /// `group` is the first partition of its Raft group.
+    pub(super) fn acquire_or_wait(&mut self, partition: PartitionId, group: PartitionId, now: Instant) -> bool {
         let is_free = self.waiters.is_empty() && self.has_free_slot(now);
         match is_free {
             true => self.occupy(partition, now),
-            false => self.waiters.push_back(partition),
+            false => self.waiters.push(partition, group),
         }
         is_free
     }
 
     /// Dequeues the first waiter if a slot is free. If it still has a batch to send, it calls [`Self::occupy`].
     pub(super) fn next_waiter(&mut self, now: Instant) -> Option<PartitionId> {
-        if self.has_free_slot(now) { self.waiters.pop_front() } else { None }
+        if self.has_free_slot(now) { self.waiters.pop() } else { None }
     }
 
     /// Takes a slot.
@@ -138,10 +141,15 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
+    /// Requests a slot for a partition with its own Raft group.
+    fn request(slots: &mut SendSlots, partition: u32, now: Instant) -> bool {
+        slots.acquire_or_wait(PartitionId::new(partition), PartitionId::new(partition), now)
+    }
+
     /// Slots after this many partitions have requested one, in order.
     fn with_requests(partitions: u32, now: Instant) -> SendSlots {
         let mut slots = SendSlots::default();
-        let at_once = (0..partitions).filter(|&number| slots.acquire_or_wait(PartitionId::new(number), now)).count();
+        let at_once = (0..partitions).filter(|&number| request(&mut slots, number, now)).count();
         assert_eq!(at_once, SLOTS_MIN.min(partitions as usize));
         slots
     }
@@ -172,7 +180,7 @@ mod tests {
         slots.release(PartitionId::new(999));
         assert!(grant(&mut slots, now).is_empty(), "a full batch holds no slot");
         slots.release(PartitionId::new(7));
-        assert!(!slots.acquire_or_wait(PartitionId::new(7), now), "no partition overtakes a waiter");
+        assert!(!request(&mut slots, 7, now), "no partition overtakes a waiter");
         for partition in 0..3 {
             slots.release(PartitionId::new(partition));
         }
@@ -232,6 +240,6 @@ mod tests {
         let mut now = Instant::now();
         let mut slots = with_requests(20, now);
         round(&mut slots, &mut now, MS);
-        assert_eq!((0..100).filter(|&number| slots.acquire_or_wait(PartitionId::new(number), now)).count(), SLOTS_MIN);
+        assert_eq!((0..100).filter(|&number| request(&mut slots, number, now)).count(), SLOTS_MIN);
     }
 }

@@ -38,6 +38,23 @@ async fn records_accumulate_while_their_partition_waits_for_a_send_slot() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_waiting_batches_of_a_raft_group_are_sent_together() {
+    let (cluster, client) = Cluster::with_topic(600).await;
+    // The groups also list partitions that the producer does not know yet.
+    cluster.edit_all(|state| state.partition_sets = (0..6).map(|first| (first..606).step_by(6).collect()).collect());
+    let producer = client.producer("t").name("wide").build().await.expect("a producer");
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    stored(send(&producer, (0..600).step_by(2), 0)).await;
+    let mut groups: Vec<u32> = cluster.edit_all(|state| state.published_to.iter().map(|it| it % 6).collect());
+    assert_eq!(groups.len(), 300);
+    // The first batches found free slots.
+    groups.drain(..100);
+    groups.dedup();
+    assert_eq!(groups.len(), 3, "{groups:?}");
+    assert!((0..600).step_by(2).all(|partition| cluster.values(partition) == numbers(1)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_flush_does_not_bypass_the_send_slots() {
     let (cluster, producer) = wide(300).await;
     send(&producer, 0..300, 0);

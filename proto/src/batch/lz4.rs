@@ -14,7 +14,7 @@
 
 use std::hash::Hasher;
 
-use lz4_flex::block::{decompress_into, decompress_into_with_dict};
+use lz4_flex::block::{DecompressError, decompress_into, decompress_into_with_dict};
 use twox_hash::XxHash32;
 
 const MAGIC: u32 = 0x184d_2204;
@@ -22,6 +22,9 @@ const MAGIC: u32 = 0x184d_2204;
 const WINDOW_BYTES: usize = 64 << 10;
 /// Maximum number of output bytes for one input byte.
 const RATIO_MAX: usize = 255;
+/// A block's first buffer is this many times its length, and each later one this many times the one before. Some
+/// clients declare blocks of 4 MiB, and zeroing that much would take longer than decompressing a batch.
+const BUFFER_GROWTH: usize = 8;
 /// The highest bit of a block's length: the block is not compressed.
 const STORED: u32 = 1 << 31;
 
@@ -125,27 +128,32 @@ fn read_descriptor(rest: &mut &[u8]) -> Result<Descriptor, Lz4Error> {
     })
 }
 
-/// Decompresses one block and appends it to `out`. The buffer has one byte more than the limit allows, to distinguish
-/// reaching the limit from exceeding it.
+/// Decompresses one block and appends it to `out`. The largest buffer has one byte more than the limit allows, to
+/// distinguish reaching the limit from exceeding it.
 fn decompress_block(block: &[u8], descriptor: &Descriptor, limit: usize, out: &mut Vec<u8>) -> Result<(), Lz4Error> {
     let done = out.len();
     let left = limit - done + 1;
     let format_max = descriptor.block_bytes_max.min(block.len().saturating_mul(RATIO_MAX));
-    let capacity = format_max.min(left);
-    out.resize(done + capacity, 0);
-    let (before, target) = out.split_at_mut(done);
-    let decompressed = if descriptor.linked && done > 0 {
-        decompress_into_with_dict(block, target, &before[done.saturating_sub(WINDOW_BYTES)..])
-    } else {
-        decompress_into(block, target)
-    };
-    match decompressed {
-        Ok(bytes) => {
-            out.truncate(done + bytes);
-            Ok(())
+    let capacity_max = format_max.min(left);
+    let mut capacity = block.len();
+    loop {
+        capacity = (capacity * BUFFER_GROWTH).max(WINDOW_BYTES).min(capacity_max);
+        out.resize(done + capacity, 0);
+        let (before, target) = out.split_at_mut(done);
+        let decompressed = if descriptor.linked && done > 0 {
+            decompress_into_with_dict(block, target, &before[done.saturating_sub(WINDOW_BYTES)..])
+        } else {
+            decompress_into(block, target)
+        };
+        match decompressed {
+            Ok(bytes) => {
+                out.truncate(done + bytes);
+                return Ok(());
+            }
+            Err(DecompressError::OutputTooSmall { .. }) if capacity < capacity_max => {}
+            Err(_) if capacity == left && left < format_max => return Err(Lz4Error::Limit),
+            Err(error) => return Err(Lz4Error::Codec(error.to_string())),
         }
-        Err(_) if capacity == left && left < format_max => Err(Lz4Error::Limit),
-        Err(error) => Err(Lz4Error::Codec(error.to_string())),
     }
 }
 
@@ -251,5 +259,16 @@ mod tests {
     fn declared_block_size_does_not_size_the_buffer() {
         let frame = frame_of(b"abc", FrameInfo::new().block_size(BlockSize::Max4MB));
         assert!(decompress_frame(&frame, 64 << 20).unwrap().capacity() < 4096);
+    }
+
+    #[test]
+    fn the_buffer_of_a_large_block_grows_with_its_content() {
+        let text: Vec<u8> = (0..8_000).flat_map(|n| format!("{{\"order\":{n}}},").into_bytes()).collect();
+        for content in [text, vec![7; 600_000]] {
+            let frame = frame_of(&content, FrameInfo::new().block_size(BlockSize::Max4MB));
+            let read = decompress_frame(&frame, 64 << 20).unwrap();
+            assert!(read == content && read.capacity() <= BUFFER_GROWTH * content.len(), "{}", read.capacity());
+            assert_eq!(decompress_frame(&frame, content.len() - 1), Err(Lz4Error::Limit));
+        }
     }
 }

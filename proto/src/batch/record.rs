@@ -87,7 +87,8 @@ pub fn records_within(batch: Bytes, limit: usize) -> Result<Records, BatchError>
     let (header, section) = records_section(batch, limit)?;
     Ok(Records {
         header,
-        cursor: Cursor { bytes: section, at: 0 },
+        section,
+        at: 0,
         index: 0,
         next_delta: 0,
         ended: false,
@@ -117,7 +118,9 @@ pub fn records_section(batch: Bytes, limit: usize) -> Result<(BatchHeader, Bytes
 #[derive(Clone, Debug)]
 pub struct Records {
     header: BatchHeader,
-    cursor: Cursor,
+    section: Bytes,
+    /// Where the next record begins in `section`.
+    at: usize,
     index: u32,
     /// The smallest offset delta that the next record may have.
     next_delta: u32,
@@ -151,7 +154,7 @@ impl Records {
     #[doc(hidden)]
     #[must_use]
     pub fn owned_by<T: AsRef<[u8]> + Send + 'static>(mut self, owner: impl FnOnce(Bytes) -> T) -> Self {
-        self.cursor.bytes = Bytes::from_owner(owner(self.cursor.bytes));
+        self.section = Bytes::from_owner(owner(self.section));
         self
     }
 
@@ -164,14 +167,37 @@ impl Records {
     }
 
     /// The timestamps of the remaining records, which are checked as in [`Self::verify`].
-    pub fn timestamps(mut self) -> impl Iterator<Item = Result<i64, BatchError>> {
-        self.keeps_headers = false;
-        self.map(|record| record.map(|record| record.timestamp_ms))
+    pub fn timestamps(self) -> impl Iterator<Item = Result<i64, BatchError>> {
+        self.times_and_keys().map(|record| record.map(|(timestamp_ms, _)| timestamp_ms))
     }
 
-    fn read(&mut self) -> Result<RecordView, RecordFault> {
-        let length = self.cursor.length("record length", 0)?.unwrap_or(0);
-        let mut body = Cursor { bytes: self.cursor.take(length), at: 0 };
+    /// Like [`Self::timestamps`], and whether each record has a key.
+    #[doc(hidden)]
+    pub fn times_and_keys(mut self) -> impl Iterator<Item = Result<(i64, bool), BatchError>> {
+        self.keeps_headers = false;
+        std::iter::from_fn(move || Some(self.next_fields()?.map(|record| (record.timestamp_ms, record.key.is_some()))))
+    }
+
+    fn next_fields(&mut self) -> Option<Result<Fields, BatchError>> {
+        if self.ended {
+            return None;
+        }
+        if self.index == self.header.record_count {
+            self.ended = true;
+            let (bytes, count) = (self.section.len() - self.at, self.header.record_count);
+            return (bytes > 0).then_some(Err(BatchError::UnreadRecords { bytes, count }));
+        }
+        let index = self.index;
+        let record = self.read().map_err(|fault| BatchError::Record { index, fault });
+        self.index += 1;
+        self.ended = record.is_err();
+        Some(record)
+    }
+
+    fn read(&mut self) -> Result<Fields, RecordFault> {
+        let mut body = Cursor { bytes: &self.section, at: self.at };
+        let length = body.length("record length", 0)?.unwrap_or(0);
+        body.bytes = &body.bytes[..body.at + length];
         body.byte("record attributes")?;
         let timestamp_delta = body.varlong("timestamp delta")?;
         let offset_delta = self.offset_delta(body.varint("offset delta")?)?;
@@ -182,7 +208,8 @@ impl Records {
             0 => {}
             bytes => return Err(RecordFault::Unread { bytes }),
         }
-        Ok(RecordView {
+        (self.at, self.next_delta) = (body.at, offset_delta + 1);
+        Ok(Fields {
             offset: self.header.base_offset.advance(offset_delta.into()),
             timestamp_ms: match self.header.attributes.is_log_append_time() {
                 true => self.header.max_timestamp_ms,
@@ -195,7 +222,7 @@ impl Records {
         })
     }
 
-    fn read_headers(&self, body: &mut Cursor) -> Result<Vec<RecordHeader>, RecordFault> {
+    fn read_headers(&self, body: &mut Cursor<'_>) -> Result<Vec<RecordHeader>, RecordFault> {
         let found = body.varint("header count")?;
         let max = (body.left() / 2).min(self.headers_max);
         let count = usize::try_from(found).ok().filter(|&count| count <= max);
@@ -207,24 +234,22 @@ impl Records {
             if std::str::from_utf8(&body.bytes[key.clone()]).is_err() {
                 return Err(RecordFault::HeaderKey);
             }
-            let value = body.length("header value length", -1)?.map(|length| body.skip(length));
+            let value = body.nullable("header value length")?;
             if self.keeps_headers && !is_packed {
-                headers.push(RecordHeader::new(body.bytes.slice(key), value.map(|value| body.bytes.slice(value))));
+                headers.push(RecordHeader::new(self.section.slice(key), value.map(|value| self.section.slice(value))));
             }
         }
         if self.keeps_headers && is_packed {
-            headers.push(RecordHeader::packed(body.bytes.slice(start..body.at), count));
+            headers.push(RecordHeader::packed(self.section.slice(start..body.at), count));
         }
         Ok(headers)
     }
 
     /// Deltas must increase, so that offsets are unique and a reader can skip within a batch.
-    fn offset_delta(&mut self, found: i32) -> Result<u32, RecordFault> {
+    fn offset_delta(&self, found: i32) -> Result<u32, RecordFault> {
         let (min, max) = (self.next_delta, self.header.last_offset_delta);
         let delta = u32::try_from(found).ok().filter(|delta| (min..=max).contains(delta));
-        let delta = delta.ok_or(RecordFault::OffsetDelta { found, min, max })?;
-        self.next_delta = delta + 1;
-        Ok(delta)
+        delta.ok_or(RecordFault::OffsetDelta { found, min, max })
     }
 }
 
@@ -232,19 +257,10 @@ impl Iterator for Records {
     type Item = Result<RecordView, BatchError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.ended {
-            return None;
-        }
-        if self.index == self.header.record_count {
-            self.ended = true;
-            let (bytes, count) = (self.cursor.left(), self.header.record_count);
-            return (bytes > 0).then_some(Err(BatchError::UnreadRecords { bytes, count }));
-        }
-        let index = self.index;
-        let record = self.read().map_err(|fault| BatchError::Record { index, fault });
-        self.index += 1;
-        self.ended = record.is_err();
-        Some(record)
+        Some(self.next_fields()?.map(|Fields { offset, timestamp_ms, key, value, headers }| {
+            let share = |range: Range<usize>| self.section.slice(range);
+            RecordView { offset, timestamp_ms, key: key.map(share), value: value.map(share), headers }
+        }))
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
@@ -256,14 +272,22 @@ impl Iterator for Records {
 
 impl std::iter::FusedIterator for Records {}
 
-/// A position in shared bytes.
-#[derive(Clone, Debug)]
-struct Cursor {
-    bytes: Bytes,
+/// A record whose key and value are ranges of the section, so that checking it changes no reference count.
+struct Fields {
+    offset: Offset,
+    timestamp_ms: i64,
+    key: Option<Range<usize>>,
+    value: Option<Range<usize>>,
+    headers: Vec<RecordHeader>,
+}
+
+/// A position in the section, which is cut off where reading must stop.
+struct Cursor<'a> {
+    bytes: &'a [u8],
     at: usize,
 }
 
-impl Cursor {
+impl Cursor<'_> {
     fn left(&self) -> usize {
         self.bytes.len() - self.at
     }
@@ -274,6 +298,7 @@ impl Cursor {
         byte.ok_or(RecordFault::Varint { field, fault: VarintError::Truncated })
     }
 
+    #[inline]
     fn varint(&mut self, field: &'static str) -> Result<i32, RecordFault> {
         let read = varint::get_i32(&self.bytes[self.at..]);
         let (value, taken) = read.map_err(|fault| RecordFault::Varint { field, fault })?;
@@ -281,6 +306,7 @@ impl Cursor {
         Ok(value)
     }
 
+    #[inline]
     fn varlong(&mut self, field: &'static str) -> Result<i64, RecordFault> {
         let read = varint::get_i64(&self.bytes[self.at..]);
         let (value, taken) = read.map_err(|fault| RecordFault::Varint { field, fault })?;
@@ -289,6 +315,7 @@ impl Cursor {
     }
 
     /// Reads a length that fits the remaining bytes; `None` for -1 if `min` allows it.
+    #[inline]
     fn length(&mut self, field: &'static str, min: i64) -> Result<Option<usize>, RecordFault> {
         let found = i64::from(self.varint(field)?);
         let max = self.left();
@@ -299,17 +326,13 @@ impl Cursor {
         }
     }
 
-    fn nullable(&mut self, field: &'static str) -> Result<Option<Bytes>, RecordFault> {
+    #[inline]
+    fn nullable(&mut self, field: &'static str) -> Result<Option<Range<usize>>, RecordFault> {
         let length = self.length(field, -1)?;
-        Ok(length.map(|length| self.take(length)))
+        Ok(length.map(|length| self.skip(length)))
     }
 
-    /// Takes the next `length` bytes. The caller has checked `length` against [`Self::left`].
-    fn take(&mut self, length: usize) -> Bytes {
-        let taken = self.skip(length);
-        self.bytes.slice(taken)
-    }
-
+    /// Passes the next `length` bytes. The caller has checked `length` against [`Self::left`].
     fn skip(&mut self, length: usize) -> Range<usize> {
         self.at += length;
         self.at - length..self.at

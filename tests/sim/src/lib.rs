@@ -24,6 +24,7 @@ pub mod replicas;
 pub mod rng;
 pub mod rounds;
 pub mod run;
+pub mod scale;
 pub mod summary;
 pub mod tasks;
 pub mod timeline;

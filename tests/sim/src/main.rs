@@ -18,6 +18,7 @@ use busbar_sim::{
     rng::SimRng,
     rounds::Length,
     run::{Options, run},
+    scale,
     summary::Summary,
     workload::Load,
 };
@@ -79,6 +80,13 @@ struct Args {
     no_shrink: bool,
     #[command(flatten)]
     run: RunArgs,
+    /// Instead, print a node's traffic and work in clusters of these sizes, such as 3,10,30
+    #[arg(long, value_name = "NODES", value_delimiter = ',', value_parser = clap::value_parser!(u8).range(3..100))]
+    #[arg(conflicts_with_all = ["seed", "seeds", "minutes", "nodes"])]
+    scale: Vec<u8>,
+    /// Raft groups that each node leads, with --scale
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=100))]
+    groups_per_node: u32,
     /// List the bugs that can be planted
     #[arg(long)]
     list_planted: bool,
@@ -244,6 +252,7 @@ fn main() -> anyhow::Result<ExitCode> {
     }
     let exit_code = match args.seed {
         Some(seed) => one(&args, seed)?,
+        None if !args.scale.is_empty() => print_scale(&args).map(|()| 0)?,
         None => many(&args)?,
     };
     Ok(ExitCode::from(exit_code))
@@ -275,6 +284,17 @@ fn exit_on_panic() {
         #[expect(clippy::disallowed_methods, reason = "the other tasks must not keep running")]
         std::process::exit(1);
     }));
+}
+
+fn print_scale(args: &Args) -> anyhow::Result<()> {
+    let mut rows = Vec::new();
+    for &nodes in &args.scale {
+        rows.extend(scale::measure(nodes, args.groups_per_node).with_context(|| format!("with {nodes} nodes"))?);
+    }
+    rows.sort_by_key(|row| row.load);
+    println!("{}", scale::TABLE_HEAD);
+    rows.iter().for_each(|row| println!("{row}"));
+    Ok(())
 }
 
 fn one(args: &Args, seed: u64) -> anyhow::Result<u8> {

@@ -54,6 +54,21 @@ fn a_quorum_serves_both_protocols_while_a_fault_lasts() {
 }
 
 #[test]
+fn idle_groups_add_no_traffic() {
+    let [few, many] = [1, 4].map(|groups| {
+        let table = simulate(&format!("--scale 3 --groups-per-node {groups}"));
+        let bytes = table.lines().find(|row| row.starts_with("| idle")).and_then(|row| row.split(" | ").nth(4));
+        bytes.and_then(|bytes| bytes.parse::<f64>().ok()).expect("the table has the bytes of an idle node")
+    });
+    assert!(few > 0.0 && many < few * 1.05, "{few} and {many} bytes a second");
+}
+
+#[test]
+fn more_initial_nodes_than_voters_form_a_cluster() {
+    assert!(simulate("--scale 6 --groups-per-node 1").contains("| records | 6 |"));
+}
+
+#[test]
 fn soak_availability_under_many_seeds() {
     for fault in LASTING_FAULTS {
         assert_eq!(traces(&format!("--seeds 30 --seconds 10 --kafka true --availability {fault}")).len(), 30);

@@ -167,6 +167,21 @@ impl<T> Sender<T> {
         }
     }
 
+    /// Like [`Sender::try_send`], but returns the waker of a waiting receiver. Any other send still wakes it.
+    ///
+    /// # Errors
+    /// [`TrySendError`].
+    pub fn try_send_without_waking(&self, message: T) -> Result<Option<Waker>, TrySendError<T>> {
+        let mut state = self.0.state.lock();
+        if state.is_closed {
+            return Err(TrySendError::Closed(message));
+        }
+        let Ok(slot) = self.0.slots.try_acquire() else { return Err(TrySendError::Full(message)) };
+        slot.forget();
+        state.queue.push_back(message);
+        Ok(state.waiting.clone())
+    }
+
     /// Whether the receiver is closed or dropped.
     pub fn is_closed(&self) -> bool {
         self.0.state.lock().is_closed
@@ -235,6 +250,11 @@ impl<T> Receiver<T> {
     /// [`TryRecvError`].
     pub fn try_recv(&mut self) -> Result<T, TryRecvError> {
         self.0.pop()
+    }
+
+    /// The number of queued messages.
+    pub fn queued(&self) -> usize {
+        self.0.state.lock().queue.len()
     }
 
     /// Refuses further messages. Queued messages can still be received.

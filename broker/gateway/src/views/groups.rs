@@ -188,15 +188,17 @@ impl Group {
         let now_ms = i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX);
         let partitions: Vec<_> =
             wire.partitions.into_iter().map(|partition| GroupPartition::new(partition, now_ms)).collect();
-        let version =
-            |id| versions.members.iter().find(|named| named.member_id == id).map(|named| named.version.clone());
-        let kafka_member = |id| kafka?.members.iter().find(|known| known.member_id == id).map(KafkaMember::new);
+        let named: BTreeMap<_, _> = versions.members.iter().map(|it| (it.member_id, it.version.clone())).collect();
+        let kafka_members: BTreeMap<_, _> =
+            kafka.into_iter().flat_map(|group| &group.members).map(|it| (it.member_id, it)).collect();
+        let mut held: BTreeMap<u64, usize> = BTreeMap::new();
+        partitions.iter().filter_map(|partition| partition.member).for_each(|id| *held.entry(id).or_default() += 1);
         let member = |member: v1::describe_group_response::Member| Member {
-            partitions: partitions.iter().filter(|held| held.member == Some(member.member_id)).count(),
+            partitions: held.get(&member.member_id).copied().unwrap_or(0),
             id: member.member_id,
             name: some_unless_empty(member.member_name),
-            version: version(member.member_id),
-            kafka: kafka_member(member.member_id),
+            version: named.get(&member.member_id).cloned(),
+            kafka: kafka_members.get(&member.member_id).copied().map(KafkaMember::new),
             topics: member.topics,
             session_timeout_ms: member.session_timeout_ms,
             silent_ms: member.silent_ms,

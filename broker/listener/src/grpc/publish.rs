@@ -185,7 +185,7 @@ impl PublishStream {
             batch,
             digest,
             keys,
-            times: None,
+            scan: None,
             deadline_unix_ms,
             blocks_other_partitions,
             precondition: None,

@@ -8,7 +8,7 @@ use busbar_broker::service::{
     fetch::{BatchSupport, Credit, FetchEvent, FetchSink},
 };
 use busbar_proto::{
-    Reason, Refusal,
+    Offset, Reason, Refusal,
     v1::{
         SubscribeRequest, SubscribeResponse,
         subscribe_request::{Action, Open},
@@ -24,7 +24,7 @@ use tonic::{Status, Streaming};
 use super::{
     convert,
     transport::{
-        queue::{Demand, Queue, Slot},
+        queue::{Demand, Events, Queue, Slot},
         too_large,
     },
 };
@@ -70,8 +70,17 @@ impl FetchSink for QueueSink {
         Arc::new(self.connection.reserve(PoolKind::Untaken, bytes))
     }
 
-    fn put(&self, slot: Slot, event: FetchEvent, bytes: usize, reservation: &Arc<Reservation>) -> bool {
-        self.queue.put(slot, (self.id, convert::fetch_event(event)), bytes, Some(reservation.clone()))
+    fn put(
+        &self,
+        slot: Slot,
+        event: FetchEvent,
+        caught_up: Option<Offset>,
+        bytes: usize,
+        reservation: &Arc<Reservation>,
+    ) -> bool {
+        let trailer = caught_up.map(|high_watermark| convert::fetch_event(FetchEvent::CaughtUp { high_watermark }));
+        let events = Events { subscription: self.id, event: convert::fetch_event(event), trailer };
+        self.queue.put(slot, events, bytes, Some(reservation.clone()))
     }
 
     fn send(&self, event: FetchEvent) -> impl Future<Output = bool> + Send {

@@ -20,6 +20,8 @@ use crate::connection::tracker::{PoolKind, RequestPermit, Reservation, TrackedCo
 
 /// The most pieces in one write.
 const SLICES_MAX: usize = 256;
+/// After a write of about this size, other tasks run. Copying a whole large response would delay publishes.
+const WRITE_BYTES: usize = 256 << 10;
 /// A connection is not read while its pending and unsent responses take this much memory.
 const BYTES_MAX: usize = 1 << 20;
 
@@ -130,6 +132,12 @@ impl<W: AsyncWrite + Unpin> Outbox<W> {
         while !self.unsent.is_empty() {
             let mut slices = [IoSlice::new(&[]); SLICES_MAX];
             let count = self.unsent.chunks_vectored(&mut slices);
+            let mut bytes = 0;
+            let last = slices[..count].iter().position(|slice| {
+                bytes += slice.len();
+                bytes >= WRITE_BYTES
+            });
+            let count = last.map_or(count, |last| last + 1);
             let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, &slices[..count]))?;
             if written == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
@@ -137,6 +145,10 @@ impl<W: AsyncWrite + Unpin> Outbox<W> {
             self.unsent.advance(written);
             self.reservation.shrink(written);
             self.needs_flush = true;
+            if written >= WRITE_BYTES && !self.unsent.is_empty() {
+                // Unlike a plain wake-up, this lets the runtime look for new input first.
+                ready!(pin!(tokio::task::yield_now()).poll(cx));
+            }
         }
         if self.needs_flush {
             ready!(Pin::new(&mut self.stream).poll_flush(cx))?;

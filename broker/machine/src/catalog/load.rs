@@ -36,17 +36,11 @@ pub(super) struct Load {
 impl Load {
     /// Computes the load that the catalog's partitions put on `nodes`. The per-topic counts start at zero.
     pub(super) fn new(catalog: &Catalog, nodes: BTreeSet<NodeId>) -> Self {
-        let counts_by_node = nodes.into_iter().map(|node| (node, NodeLoad::default())).collect();
-        let mut load = Self { counts_by_node, racks: catalog.nodes().racks() };
-        for partition in catalog.placement().sets() {
-            for (rank, node) in partition.target().iter().enumerate() {
-                if let Some(counts) = load.counts_by_node.get_mut(node) {
-                    counts.replicas += 1;
-                    counts.leaders += u32::from(rank == 0);
-                }
-            }
-        }
-        load
+        let load_of = |node| {
+            let counts = catalog.placement().counts_of(node);
+            (node, NodeLoad { replicas: counts.replicas, leaders: counts.leaders, ..NodeLoad::default() })
+        };
+        Self { counts_by_node: nodes.into_iter().map(load_of).collect(), racks: catalog.nodes().racks() }
     }
 
     /// Like [`Self::new`], for more partitions of `topic`. The per-topic counts start from those that it has.

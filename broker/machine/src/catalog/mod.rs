@@ -218,6 +218,13 @@ impl Catalog {
         self.placement.set(self.topics.by_id(topic)?.group_of(partition).ok()?)
     }
 
+    /// The number of replicas in the cluster, without those of consumer group shards.
+    pub fn replicas_with_records(&self) -> u64 {
+        let all: u64 = self.nodes.ids().map(|node| u64::from(self.placement.counts_of(node).replicas)).sum();
+        let shards = self.topics.groups_topic().into_iter().flat_map(|topic| self.placement.sets_of(topic));
+        all - shards.map(|set| set.target().len() as u64).sum::<u64>()
+    }
+
     fn dispatch(&mut self, command: Command) -> Result<Applied, Refusal> {
         let Self { nodes, topics, placement, producers, .. } = self;
         match command {

@@ -10,6 +10,7 @@
 //! its member left or unsubscribed. The canary's and the stable members' partitions of a topic count as two topics here.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     ops::Range,
 };
@@ -33,7 +34,7 @@ pub(super) fn plan(
     subscriptions: &[TopicSubscription],
     current: impl Fn(PartitionKey) -> (Option<MemberId>, Option<MemberId>),
 ) -> BTreeMap<PartitionKey, MemberId> {
-    let mut plan = Plan::new(subscriptions);
+    let mut shares: BTreeMap<MemberId, Share> = BTreeMap::new();
     let mut left = limits::GROUP_PARTITIONS_MAX;
     let mut open = Vec::new();
     for (number, subscription) in subscriptions.iter().enumerate() {
@@ -46,89 +47,203 @@ pub(super) fn plan(
             let subscribes = |member: &MemberId| subscription.members.binary_search(member).is_ok();
             match target.filter(subscribes).or(holder.filter(subscribes)) {
                 // A partition whose target has left is still held, but does not count as stable.
-                Some(member) => plan.assign(number, partition, member, holder == target && target == Some(member)),
+                Some(member) => {
+                    shares.entry(member).or_default().add(number, partition, holder == target && target == Some(member))
+                }
                 None => open.push((subscription.members.len(), number, partition)),
             }
         }
     }
+    let mut plan = Plan::new(subscriptions, shares);
     open.sort_unstable();
     for (_, number, partition) in open {
-        if let Some(member) = plan.least_loaded(number) {
-            plan.assign(number, partition, member, false);
+        if let Some((_, member)) = plan.least_loaded(number) {
+            plan.change(member, |share| share.add(number, partition, false));
         }
     }
-    while plan.improve() {}
-    plan.into_targets()
+    plan.rank_givers();
+    while plan.improve().is_some() {}
+    let mut targets = Vec::new();
+    for (member, share) in plan.shares {
+        let key = |(number, _, partition): Planned| PartitionKey { topic: subscriptions[number].topic, partition };
+        targets.extend(share.partitions.into_iter().map(|planned| (key(planned), member)));
+    }
+    targets.into_iter().collect()
 }
 
-struct Plan<'a> {
-    subscriptions: &'a [TopicSubscription],
-    loads: BTreeMap<MemberId, usize>,
-    /// The partitions of each topic and member, with a flag that is true unless the member holds the partition and
-    /// keeps it. Flagged partitions move first, because moving them interrupts no additional work.
-    assigned: BTreeMap<(usize, MemberId), BTreeSet<(bool, PartitionId)>>,
+/// A partition with the number of its subscription, and a flag that is true unless its member holds it and keeps it.
+/// Flagged partitions move first, because moving them interrupts no additional work.
+type Planned = (usize, bool, PartitionId);
+
+/// One member's part of a plan. Its load is the number of its partitions.
+#[derive(Default)]
+struct Share {
+    partitions: BTreeSet<Planned>,
+    /// The entries of [`Plan::takers`] that the member is in.
+    rankings: Vec<usize>,
 }
 
-impl<'a> Plan<'a> {
-    fn new(subscriptions: &'a [TopicSubscription]) -> Self {
-        let loads =
-            subscriptions.iter().flat_map(|subscription| &subscription.members).map(|member| (*member, 0)).collect();
-        Self { subscriptions, loads, assigned: BTreeMap::new() }
+impl Share {
+    fn add(&mut self, number: usize, partition: PartitionId, is_stable: bool) {
+        self.partitions.insert((number, !is_stable, partition));
     }
 
-    fn load(&self, member: MemberId) -> usize {
-        self.loads.get(&member).copied().unwrap_or(0)
+    /// Removes the partition of a subscription that moves first.
+    fn take(&mut self, number: usize) -> Option<PartitionId> {
+        let last = *self.partitions.range(start_of(number)..start_of(number + 1)).next_back()?;
+        self.partitions.remove(&last);
+        Some(last.2)
     }
 
-    fn assign(&mut self, number: usize, partition: PartitionId, member: MemberId, is_stable: bool) {
-        *self.loads.entry(member).or_default() += 1;
-        self.assigned.entry((number, member)).or_default().insert((!is_stable, partition));
+    /// The subscriptions that it has partitions of.
+    fn subscriptions(&self) -> impl Iterator<Item = usize> {
+        let first_from = move |number| self.partitions.range(start_of(number)..).next().map(|planned| planned.0);
+        std::iter::successors(first_from(0), move |number| first_from(number + 1))
+    }
+}
+
+fn start_of(number: usize) -> Planned {
+    (number, false, PartitionId::new(0))
+}
+
+/// Keeps the members in order of their loads, so that a step does not search them.
+struct Plan {
+    shares: BTreeMap<MemberId, Share>,
+    /// Each distinct set of subscribers, with their loads.
+    takers: Vec<BTreeSet<(usize, MemberId)>>,
+    /// For each subscription, its entry of `takers`.
+    ranking_of: Vec<usize>,
+    /// For each subscription, the members that have a partition of it, with their loads. Empty before step 3.
+    givers: Vec<BTreeSet<(usize, Reverse<MemberId>)>>,
+}
+
+impl Plan {
+    fn new(subscriptions: &[TopicSubscription], mut shares: BTreeMap<MemberId, Share>) -> Self {
+        let mut known: BTreeMap<&[MemberId], usize> = BTreeMap::new();
+        let (mut takers, mut ranking_of) = (Vec::new(), Vec::new());
+        for TopicSubscription { members, .. } in subscriptions {
+            let ranking = *known.entry(members.as_slice()).or_insert(takers.len());
+            if ranking == takers.len() {
+                let loads = members.iter().map(|member| {
+                    let share = shares.entry(*member).or_default();
+                    share.rankings.push(ranking);
+                    (share.partitions.len(), *member)
+                });
+                takers.push(loads.collect::<BTreeSet<_>>());
+            }
+            ranking_of.push(ranking);
+        }
+        Self { shares, takers, ranking_of, givers: Vec::new() }
     }
 
-    fn least_loaded(&self, number: usize) -> Option<MemberId> {
-        let members = self.subscriptions.get(number)?.members.iter().copied();
-        members.min_by_key(|member| (self.load(*member), *member))
+    fn rank_givers(&mut self) {
+        self.givers = vec![BTreeSet::new(); self.ranking_of.len()];
+        for (member, share) in &self.shares {
+            for number in share.subscriptions() {
+                self.givers[number].insert((share.partitions.len(), Reverse(*member)));
+            }
+        }
     }
 
-    fn most_loaded(&self, number: usize) -> Option<MemberId> {
-        let members = self.subscriptions.get(number)?.members.iter().copied();
-        let can_give =
-            members.filter(|member| self.assigned.get(&(number, *member)).is_some_and(|own| !own.is_empty()));
-        can_give.max_by_key(|member| (self.load(*member), std::cmp::Reverse(*member)))
+    /// Changes a member's partitions, and its place in each order.
+    fn change<T>(&mut self, member: MemberId, change: impl FnOnce(&mut Share) -> T) -> T {
+        let share = self.shares.entry(member).or_default();
+        let (before, ranked) = (share.partitions.len(), self.givers.len());
+        for number in share.subscriptions().take(ranked) {
+            self.givers[number].remove(&(before, Reverse(member)));
+        }
+        let result = change(share);
+        let after = share.partitions.len();
+        for number in share.subscriptions().take(ranked) {
+            self.givers[number].insert((after, Reverse(member)));
+        }
+        for ranking in &share.rankings {
+            self.takers[*ranking].remove(&(before, member));
+            self.takers[*ranking].insert((after, member));
+        }
+        result
     }
 
-    /// Moves one partition across the largest imbalance; `false` if the plan is balanced. This terminates because each
+    fn least_loaded(&self, number: usize) -> Option<(usize, MemberId)> {
+        self.takers[self.ranking_of[number]].first().copied()
+    }
+
+    /// Moves one partition across the largest imbalance; `None` if the plan is balanced. This terminates because each
     /// move reduces the sum of the squared loads.
-    fn improve(&mut self) -> bool {
-        let gaps = (0..self.subscriptions.len()).filter_map(|number| {
-            let (from, to) = (self.most_loaded(number)?, self.least_loaded(number)?);
-            let gap = self.load(from).saturating_sub(self.load(to));
-            (gap > 1).then_some((gap, number, from, to))
+    fn improve(&mut self) -> Option<()> {
+        let gaps = self.givers.iter().enumerate().filter_map(|(number, givers)| {
+            let ((most, Reverse(from)), (least, to)) = (*givers.last()?, self.least_loaded(number)?);
+            let gap = most.saturating_sub(least);
+            (gap > 1).then_some((gap, Reverse(number), from, to))
         });
-        let Some((_, number, from, to)) = gaps.max_by_key(|(gap, number, ..)| (*gap, std::cmp::Reverse(*number)))
-        else {
-            return false;
+        let (_, Reverse(number), from, to) = gaps.max()?;
+        let partition = self.change(from, |share| share.take(number))?;
+        self.change(to, |share| share.add(number, partition, false));
+        Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{
+        collection::{btree_set, vec},
+        option,
+        prelude::*,
+    };
+
+    use super::*;
+
+    type Current = BTreeMap<PartitionKey, (Option<MemberId>, Option<MemberId>)>;
+
+    /// The three steps by search. Stored logs depend on how it breaks ties.
+    fn naive(subscriptions: &[TopicSubscription], current: &Current) -> BTreeMap<PartitionKey, MemberId> {
+        type Row = (Planned, MemberId);
+        let load = |rows: &[Row], member: MemberId| rows.iter().filter(|row| row.1 == member).count();
+        let least = |rows: &[Row], number: usize| {
+            subscriptions[number].members.iter().map(|member| (load(rows, *member), *member)).min().unwrap()
         };
-        let Some((_, partition)) = self.assigned.get_mut(&(number, from)).and_then(BTreeSet::pop_last) else {
-            return false;
-        };
-        if let Some(load) = self.loads.get_mut(&from) {
-            *load -= 1;
+        let key = |number: usize, partition| PartitionKey { topic: subscriptions[number].topic, partition };
+        let (mut rows, mut open) = (Vec::<Row>::new(), BTreeSet::new());
+        for (number, TopicSubscription { partitions, members, .. }) in subscriptions.iter().enumerate() {
+            for partition in partitions.clone().map(PartitionId::new) {
+                let (target, holder) = current[&key(number, partition)];
+                match target.into_iter().chain(holder).find(|member| members.contains(member)) {
+                    Some(member) => rows.push(((number, holder != target, partition), member)),
+                    None => open.extend([(members.len(), number, partition)]),
+                }
+            }
         }
-        self.assign(number, partition, to, false);
-        true
+        for (_, number, partition) in open {
+            let (_, member) = least(&rows, number);
+            rows.push(((number, true, partition), member));
+        }
+        loop {
+            let moves = rows.iter().enumerate().map(|(at, &(planned, from))| {
+                let (lowest, to) = least(&rows, planned.0);
+                (load(&rows, from) - lowest, Reverse((planned.0, from)), planned, at, to)
+            });
+            let Some((2.., _, (number, _, partition), at, to)) = moves.max() else { break };
+            rows[at] = ((number, true, partition), to);
+        }
+        rows.into_iter().map(|((number, _, partition), member)| (key(number, partition), member)).collect()
     }
 
-    fn into_targets(self) -> BTreeMap<PartitionKey, MemberId> {
-        let mut targets = BTreeMap::new();
-        for ((number, member), partitions) in self.assigned {
-            let Some(subscription) = self.subscriptions.get(number) else { continue };
-            targets.extend(
-                partitions
-                    .into_iter()
-                    .map(|(_, partition)| (PartitionKey { topic: subscription.topic, partition }, member)),
-            );
+    proptest! {
+        #[test]
+        fn the_plan_is_that_of_a_naive_search(
+            topics in vec((btree_set(1..6_u64, 1..5), vec((option::of(0..3_u64), option::of(0..3_u64)), 0..12)), 1..5),
+        ) {
+            let (mut subscriptions, mut current) = (Vec::new(), Current::new());
+            for (number, (members, partitions)) in (0_u8..).zip(topics) {
+                let topic = TopicId::from_bytes([number; 16]);
+                let members = members.into_iter().map(MemberId::new).collect();
+                subscriptions.push(TopicSubscription { topic, partitions: 0..partitions.len() as u32, members });
+                for (partition, (target, holder)) in (0..).map(PartitionId::new).zip(partitions) {
+                    let members = (target.map(MemberId::new), holder.map(MemberId::new));
+                    current.insert(PartitionKey { topic, partition }, members);
+                }
+            }
+            prop_assert_eq!(plan(&subscriptions, |key| current[&key]), naive(&subscriptions, &current));
         }
-        targets
     }
 }

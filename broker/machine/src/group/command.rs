@@ -177,6 +177,13 @@ pub enum Command {
     },
     /// A change of a Kafka group. Needs feature level 3, as does any command for a group with a free-text name.
     Kafka(Box<KafkaCommand>),
+    /// The shard takes [`ShardLimits::RAISED`](super::ShardLimits::RAISED). Needs feature level 5, like the next one.
+    RaiseLimits,
+    /// Computes the targets of a large group whose members have changed.
+    Assign {
+        /// The group.
+        group: GroupName,
+    },
 }
 
 impl Command {
@@ -199,17 +206,7 @@ impl Command {
                 held.iter().for_each(|held| put_held(&mut out, held));
             }
             Self::Commit { group, member, number, entries } => {
-                let is_numbered = number.get() > 0;
-                begin(&mut out, if is_numbered { 9 } else { 4 }, group);
-                put_unsigned(&mut out, member.get());
-                if is_numbered {
-                    put_unsigned(&mut out, number.get());
-                }
-                put_unsigned(&mut out, entries.len() as u64);
-                for CommitEntry { held, committed } in entries {
-                    put_held(&mut out, held);
-                    put_committed(&mut out, committed);
-                }
+                put_commit(&mut out, group, (*member, *number), entries);
             }
             Self::Reset { group, entries, force, topics } => {
                 begin(&mut out, 5, group);
@@ -245,6 +242,8 @@ impl Command {
                 why.put(&mut out);
             }
             Self::Kafka(command) => put_kafka(&mut out, command),
+            Self::RaiseLimits => out.put_u8(14),
+            Self::Assign { group } => begin(&mut out, 15, group),
         }
         out.freeze()
     }
@@ -294,6 +293,8 @@ impl Command {
                 why: Field::get(&mut reader, "rollback")?,
             },
             13 => Self::Kafka(Box::new(Field::get(&mut reader, "Kafka command")?)),
+            14 => Self::RaiseLimits,
+            15 => Self::Assign { group: any_group(&mut reader)? },
             other => return Err(reader.invalid("kind", other)),
         };
         reader.finish()?;
@@ -348,6 +349,25 @@ fn join(reader: &mut Reader<'_>) -> Result<Join, DecodeError> {
         session_timeout_ms: reader.unsigned("session timeout")?,
         seen: seen(reader)?,
     })
+}
+
+fn put_commit(
+    out: &mut BytesMut,
+    group: &GroupName,
+    (member, number): (MemberId, CommitNumber),
+    entries: &[CommitEntry],
+) {
+    let is_numbered = number.get() > 0;
+    begin(out, if is_numbered { 9 } else { 4 }, group);
+    put_unsigned(out, member.get());
+    if is_numbered {
+        put_unsigned(out, number.get());
+    }
+    put_unsigned(out, entries.len() as u64);
+    for CommitEntry { held, committed } in entries {
+        put_held(out, held);
+        put_committed(out, committed);
+    }
 }
 
 /// Numbered and unnumbered commits are separate kinds in the stored format.

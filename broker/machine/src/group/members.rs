@@ -11,7 +11,8 @@ use std::collections::BTreeSet;
 use busbar_proto::{GroupName, MemberId, Reason, Refusal, TopicName, limits};
 
 use super::{
-    Canary, CanaryRollback, CanaryRule, Group, GroupShard, HeldClaim, Join, Member, Outcome, PartitionKey, refusal,
+    Canary, CanaryRollback, CanaryRule, Group, GroupShard, HeldClaim, Join, Member, Outcome, PartitionKey, ShardLimits,
+    refusal,
     state::{GROUP_BYTES, POSITION_BYTES},
 };
 
@@ -32,18 +33,30 @@ impl GroupShard {
         if known.is_none() {
             self.next_member = MemberId::new(id.get() + 1);
         }
-        let joins = self.change(&name, |group, _| {
+        // A topic's first member needs its partitions in its first assignment. Otherwise it would seem ready, and then
+        // start at a later end of the log.
+        let reads_all = |group: &Group| topics.iter().all(|topic| group.membership.subscribes(topic));
+        let defers =
+            self.groups.get(&name).is_some_and(reads_all) && self.is_large(&name, usize::from(known.is_none()));
+        let joins = self.change(&name, |group, all_topics| {
             let before = group.members().get(&id);
             let joins = before.map_or(0, |before| before.joins) + 1;
             let replaced = before.is_some_and(|before| before.instance != instance);
+            if defers {
+                let keeps_side = group.canary().is_none() || before.is_none_or(|before| before.version == version);
+                group.defer_rebalance(id, |topic| {
+                    keeps_side && all_topics.get(&topic).is_some_and(|topic| topics.contains(&topic.name))
+                });
+            }
             group.insert_member(id, Member { name: member_name, instance, topics, session_timeout_ms, joins, version });
             if replaced {
-                let held: Vec<PartitionKey> = group.held_by(id).collect();
-                group.free(&held);
+                group.free_all(id);
             }
             joins
         });
-        self.rebalance(&name);
+        if !defers {
+            self.rebalance(&name);
+        }
         Ok(Outcome::Joined { member: id, joins: joins.unwrap_or(0) })
     }
 
@@ -65,8 +78,20 @@ impl GroupShard {
                 group.idle_since_ms = now_ms;
             }
         });
-        self.rebalance(name);
+        if self.is_large(name, 0) {
+            self.change(name, |group, _| {
+                group.defer_rebalance(member, |_| false);
+                group.free_all(member);
+            });
+        } else {
+            self.rebalance(name);
+        }
         Ok(Outcome::Removed)
+    }
+
+    /// Whether a group with `added` more members is too large to rebalance for each of them.
+    fn is_large(&self, name: &GroupName, added: usize) -> bool {
+        self.groups.get(name).map_or(0, Group::member_count) + added > self.limits.members_assigned_at_once
     }
 
     pub(super) fn release(
@@ -125,12 +150,8 @@ impl GroupShard {
 
     fn find_member(&self, join: &Join) -> Result<Option<MemberId>, Refusal> {
         let group = self.groups.get(&join.group);
-        let is_same = |member: &Member| match join.name.is_empty() {
-            true => member.name.is_empty() && member.instance == join.instance,
-            false => member.name == join.name,
-        };
-        let matching = group.and_then(|group| group.members().iter().find(|(_, member)| is_same(member)));
-        let Some(id) = join.member else { return Ok(matching.map(|(id, _)| *id)) };
+        let matching = group.and_then(|group| group.membership.find(&join.name, &join.instance));
+        let Some(id) = join.member else { return Ok(matching.map(|(id, _)| id)) };
         // Another instance with this name is newer, even if this instance's session expired before it joined.
         let successor = matching.map(|(_, member)| member).filter(|member| member.instance != join.instance);
         let known = group.and_then(|group| group.members().get(&id)).or(successor).ok_or_else(|| {
@@ -156,8 +177,8 @@ impl GroupShard {
             let message = format!("this shard has the maximum of {} consumer groups", self.groups.len());
             return Err(refusal(Reason::LimitReached, message));
         }
-        if known.is_none() && group.is_some_and(|group| group.members().len() >= limits::GROUP_MEMBERS_MAX) {
-            let message = format!("group '{}' has the maximum of {} members", join.group, limits::GROUP_MEMBERS_MAX);
+        if known.is_none() && group.is_some_and(|group| group.members().len() >= self.limits.members) {
+            let message = format!("group '{}' has the maximum of {} members", join.group, self.limits.members);
             return Err(refusal(Reason::LimitReached, message));
         }
         let partitions = self.partitions_after(join, group);
@@ -184,6 +205,15 @@ impl GroupShard {
                 GROUP_BYTES * 2 + names + bytes(&join.topics)
             }
         };
+        let (used, most) = (group.map_or(0, |group| group.membership.bytes()), self.limits.membership_bytes);
+        if self.limits != ShardLimits::INITIAL && needed > most.saturating_sub(used) {
+            let message = format!(
+                "the names and subscriptions of the members of group '{}' would exceed {most} bytes: read fewer \
+                 topics in one group",
+                join.group
+            );
+            return Err(refusal(Reason::LimitReached, message));
+        }
         let seen: usize = join.seen.known.iter().map(|topic| topic.name.as_str().len() + 32).sum();
         match needed + seen + new * POSITION_BYTES {
             0 => Ok(()),
@@ -194,8 +224,7 @@ impl GroupShard {
     /// The number of partitions that the group reads after this join.
     fn partitions_after(&self, join: &Join, group: Option<&Group>) -> usize {
         let is_subscribed = |name: &TopicName| {
-            join.topics.contains(name)
-                || group.is_some_and(|group| group.members().values().any(|member| member.topics.contains(name)))
+            join.topics.contains(name) || group.is_some_and(|group| group.membership.subscribes(name))
         };
         let is_updated = |id| join.seen.known.iter().any(|topic| topic.id == id) || join.seen.gone.contains(&id);
         let known = self.topics.iter().filter(|(id, topic)| !is_updated(**id) && is_subscribed(&topic.name));

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use busbar_proto::{MemberId, TopicName};
 use bytes::Bytes;
 
-use super::kafka::KafkaGroup;
+use super::{Index, Indexed, indexed, kafka::KafkaGroup};
 
 const MEMBER_BYTES: usize = 64;
 
@@ -13,7 +13,7 @@ const MEMBER_BYTES: usize = 64;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Membership {
     /// Busbar's own protocol. Each partition's [`Position`](super::Position) names its holder and its target.
-    Native(BTreeMap<MemberId, Member>),
+    Native(Indexed<MemberId, Member, NativeIndex>),
     /// Kafka's classic or consumer protocol.
     Kafka(KafkaGroup),
 }
@@ -22,18 +22,30 @@ impl Membership {
     /// Upper bound on the encoded size.
     pub(super) fn bytes(&self) -> usize {
         match self {
-            Self::Native(members) => members.values().map(Member::bytes).sum(),
+            Self::Native(members) => members.index().bytes,
             Self::Kafka(kafka) => kafka.bytes(),
         }
     }
 
-    /// Whether the shard assigns this topic's partitions to a member. In the classic protocol a member assigns.
-    pub(super) fn subscribes(&self, topic: &TopicName) -> bool {
+    /// The topics whose partitions the shard assigns, with the number of their subscribers. In the classic protocol a
+    /// member assigns.
+    pub(super) fn subscriptions(&self) -> Option<&BTreeMap<TopicName, usize>> {
         match self {
-            Self::Native(members) => members.values().any(|member| member.topics.contains(topic)),
-            Self::Kafka(KafkaGroup::Consumer(group)) => group.members.values().any(|member| member.subscribes(topic)),
-            Self::Kafka(KafkaGroup::Classic(_)) => false,
+            Self::Native(members) => Some(&members.index().topics),
+            Self::Kafka(KafkaGroup::Consumer(group)) => Some(&group.members.index().topics),
+            Self::Kafka(KafkaGroup::Classic(_)) => None,
         }
+    }
+
+    pub(super) fn subscribes(&self, topic: &TopicName) -> bool {
+        self.subscriptions().is_some_and(|topics| topics.contains_key(topic))
+    }
+
+    /// The native member with this name or, if that is empty, the one without a name and with this instance.
+    pub(super) fn find(&self, name: &str, instance: &Bytes) -> Option<(MemberId, &Member)> {
+        let Self::Native(members) = self else { return None };
+        let id = indexed::find(&members.index().ids, NativeId::new(name, instance))?;
+        Some((id, members.get(&id)?))
     }
 }
 
@@ -58,5 +70,40 @@ impl Member {
     pub(super) fn bytes(&self) -> usize {
         let topics: usize = self.topics.iter().map(|topic| topic.as_str().len() + 2).sum();
         MEMBER_BYTES + self.name.len() + self.instance.len() + self.version.len() + topics
+    }
+}
+
+/// What identifies a member that joins without its id.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum NativeId {
+    Name(String),
+    Instance(Bytes),
+}
+
+impl NativeId {
+    fn new(name: &str, instance: &Bytes) -> Self {
+        if name.is_empty() { Self::Instance(instance.clone()) } else { Self::Name(name.to_owned()) }
+    }
+}
+
+/// The ids, subscriptions and size of a group's native members.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct NativeIndex {
+    ids: BTreeSet<(NativeId, MemberId)>,
+    topics: BTreeMap<TopicName, usize>,
+    bytes: usize,
+}
+
+impl Index<MemberId, Member> for NativeIndex {
+    fn add(&mut self, id: MemberId, member: &Member) {
+        self.ids.insert((NativeId::new(&member.name, &member.instance), id));
+        indexed::count(&mut self.topics, &member.topics);
+        self.bytes += member.bytes();
+    }
+
+    fn remove(&mut self, id: MemberId, member: &Member) {
+        self.ids.remove(&(NativeId::new(&member.name, &member.instance), id));
+        indexed::uncount(&mut self.topics, &member.topics);
+        self.bytes -= member.bytes();
     }
 }

@@ -16,29 +16,33 @@
 //!   older commit never overwrites a newer one;
 //! - a rebalance does not affect partitions that need not move;
 //! - member ids are never reused within a shard;
-//! - a shard's state is bounded by [`limits::SHARD_BYTES_MAX`], because its snapshot is sent in one message;
+//! - a shard's state is bounded by its [`ShardLimits`], because it is in memory and in one checkpoint;
 //! - time, topics and session timeouts are arguments that the proposer supplies.
 
 mod assignment;
 mod canary;
 mod command;
+mod indexed;
 pub mod kafka;
 mod members;
 mod membership;
 mod offsets;
+mod shard_limits;
 mod snapshot;
 mod state;
 mod topics;
 
 use std::collections::BTreeMap;
 
-use busbar_proto::{ClaimId, GroupName, MemberId, Reason, Refusal, TopicId, limits};
+use busbar_proto::{ClaimId, GroupName, MemberId, Reason, Refusal, TopicId};
 
 use membership::Membership;
 
 pub use canary::{Canary, CanaryRollback, CanaryRule};
 pub use command::{Command, CommitEntry, HeldClaim, Join, ResetEntry, TopicInfo, TopicView};
+pub use indexed::{Index, Indexed, PartitionsByMember};
 pub use membership::Member;
+pub use shard_limits::ShardLimits;
 pub use state::{Committed, Group, PartitionKey, Position};
 pub use topics::Topic;
 
@@ -71,6 +75,10 @@ pub enum Outcome {
     CanaryChanged(bool),
     /// The result of a Kafka group's command.
     Kafka(Result<kafka::Reply, kafka::KafkaError>),
+    /// The shard has the limits of feature level 5.
+    LimitsRaised,
+    /// The group's targets follow its members, or there is no such group.
+    Assigned,
     /// The command was rejected and changed nothing.
     Refused(Refusal),
 }
@@ -101,6 +109,7 @@ pub struct GroupShard {
     /// New groups allocate claims above this. A deleted group may have had the same name, and external stores may
     /// remember its claims.
     claim_floor: ClaimId,
+    limits: ShardLimits,
     /// Upper bound on the encoded size.
     bytes: usize,
     topics: BTreeMap<TopicId, Topic>,
@@ -122,6 +131,7 @@ impl GroupShard {
             changes: 0,
             next_member: MemberId::new(1),
             claim_floor: ClaimId::new(0),
+            limits: ShardLimits::INITIAL,
             bytes: 0,
             topics: BTreeMap::new(),
             groups: BTreeMap::new(),
@@ -143,6 +153,14 @@ impl GroupShard {
             Command::SetCanary { group, revision, rule } => self.set_canary(&group, revision, rule),
             Command::RollBackCanary { group, rule, why } => Ok(self.roll_back_canary(&group, &rule, why)),
             Command::Kafka(command) => Ok(Outcome::Kafka(kafka::apply(self, *command))),
+            Command::RaiseLimits => {
+                self.limits = ShardLimits::RAISED;
+                Ok(Outcome::LimitsRaised)
+            }
+            Command::Assign { group } => {
+                self.rebalance(&group);
+                Ok(Outcome::Assigned)
+            }
         };
         result.unwrap_or_else(Outcome::Refused)
     }
@@ -182,6 +200,15 @@ impl GroupShard {
         self.bytes
     }
 
+    /// The limits in force.
+    pub fn limits(&self) -> ShardLimits {
+        self.limits
+    }
+
+    fn free_bytes(&self) -> usize {
+        self.limits.bytes.saturating_sub(self.bytes)
+    }
+
     /// Creates a group, unless it exists.
     fn ensure_group(&mut self, name: &GroupName) {
         if !self.groups.contains_key(name) {
@@ -208,8 +235,8 @@ impl GroupShard {
 
     /// Rebalances a group within the shard's remaining capacity.
     fn rebalance(&mut self, name: &GroupName) {
-        let free_bytes = limits::SHARD_BYTES_MAX.saturating_sub(self.bytes);
-        self.change(name, |group, topics| group.rebalance(topics, free_bytes));
+        let (free_bytes, limits) = (self.free_bytes(), self.limits);
+        self.change(name, |group, topics| group.rebalance(topics, free_bytes, limits));
     }
 
     fn require(&self, name: &GroupName) -> Result<&Group, Refusal> {
@@ -218,14 +245,13 @@ impl GroupShard {
     }
 
     fn check_capacity(&self, needed: usize) -> Result<(), Refusal> {
-        if self.bytes + needed <= limits::SHARD_BYTES_MAX {
+        if self.bytes + needed <= self.limits.bytes {
             return Ok(());
         }
         let message = format!(
             "the consumer groups of this shard hold {} bytes of at most {}: delete unused groups, or keep less state \
              beside the offsets",
-            self.bytes,
-            limits::SHARD_BYTES_MAX
+            self.bytes, self.limits.bytes
         );
         Err(refusal(Reason::LimitReached, message))
     }

@@ -5,7 +5,7 @@ use busbar_proto::{ClaimId, CommitNumber, GroupName, MemberId, Offset, Reason, R
 
 use super::{
     Command, CommitEntry, Committed, GroupShard, Membership, Outcome, PartitionKey, ResetEntry, TopicView, refusal,
-    state::POSITION_BYTES,
+    state::{OFFSETS_BYTES_MAX, POSITION_BYTES},
 };
 
 /// The largest offset that a log can have.
@@ -60,6 +60,12 @@ impl GroupShard {
         let grown = committed.state.len().saturating_sub(before.map_or(0, |before| before.state.len()));
         if grown > 0 {
             self.check_capacity(grown)?;
+        }
+        if grown > group.room_for_offsets() {
+            let message = format!(
+                "the offsets of group '{name}' would exceed {OFFSETS_BYTES_MAX} bytes: keep less state beside them"
+            );
+            return Err(refusal(Reason::LimitReached, message));
         }
         self.change(name, |group, _| group.set_committed(held.key, committed, (held.claim, number)));
         Ok(())

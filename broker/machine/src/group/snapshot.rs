@@ -9,9 +9,11 @@
 //!                          committed?(1) [ offset state record-time claim number ] ] ]
 //!   canaries: revision, and for each group [ member's version ] rule?(1) [ rule rollback?(1) [ rollback ] ]
 //!   kafka    (see `kafka/snapshot.rs`)
+//!   for each group: assignment-due?(1)
 //! ```
-//! Version 2 adds `number`, 3 `claim-floor`, 4 `canaries`, and 5 `kafka` and free-text names. The lowest version that
-//! holds the state is written, so versions 4 and 5 appear only from feature level 3 on.
+//! Version 2 adds `number`, 3 `claim-floor`, 4 `canaries`, 5 `kafka` and free-text names, and 6 `assignment-due` and
+//! the raised limits. The lowest version that holds the state is written, so versions 4 and 5 appear only from feature
+//! level 3 on, and version 6 from level 5.
 //!
 //! Invariant: a decoded shard satisfies every invariant that can be checked from the bytes, and encodes to the same
 //! bytes.
@@ -20,9 +22,9 @@ use busbar_proto::{ClaimId, CommitNumber, Generation, GroupName, MemberId, Topic
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 use super::{
-    Group, GroupShard, Member, Membership, Position, Topic, canary,
+    Group, GroupShard, Member, Membership, Position, ShardLimits, Topic, canary,
     command::{NAME_BYTES_MAX, any_group, committed, key, names, put_committed, put_key, put_names},
-    kafka,
+    kafka::{self, KafkaGroup},
 };
 use crate::{
     codec::{DecodeError, Reader, put_bytes, put_signed, put_unsigned},
@@ -35,6 +37,7 @@ const VERSION_WITH_NUMBERS: u8 = 2;
 const VERSION_WITH_FLOOR: u8 = 3;
 const VERSION_WITH_CANARIES: u8 = 4;
 const VERSION_WITH_KAFKA: u8 = 5;
+const VERSION_WITH_RAISED_LIMITS: u8 = 6;
 
 impl GroupShard {
     /// Encodes the whole state.
@@ -66,11 +69,17 @@ impl GroupShard {
         if version >= VERSION_WITH_KAFKA {
             kafka::put_state(self, &mut out);
         }
+        if version >= VERSION_WITH_RAISED_LIMITS {
+            self.groups.values().for_each(|group| group.is_assignment_due().put(&mut out));
+        }
         out.freeze()
     }
 
     /// The lowest format version that can represent the state.
     fn version(&self) -> u8 {
+        if self.limits == ShardLimits::RAISED {
+            return VERSION_WITH_RAISED_LIMITS;
+        }
         let mut positions = self.groups.values().flat_map(|group| group.partitions.values());
         match positions.any(|position| position.committed_number.get() > 0) {
             _ if kafka::has_state(self) => VERSION_WITH_KAFKA,
@@ -88,8 +97,8 @@ impl GroupShard {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(WHAT, bytes);
         let version = reader.byte("version")?;
-        if !(VERSION..=VERSION_WITH_KAFKA).contains(&version) {
-            let (found, known) = (version.into(), VERSION_WITH_KAFKA.into());
+        if !(VERSION..=VERSION_WITH_RAISED_LIMITS).contains(&version) {
+            let (found, known) = (version.into(), VERSION_WITH_RAISED_LIMITS.into());
             return Err(DecodeError::UnknownVersion { what: WHAT, found, known });
         }
         let is_numbered = version >= VERSION_WITH_NUMBERS;
@@ -122,6 +131,10 @@ impl GroupShard {
         if version >= VERSION_WITH_KAFKA {
             kafka::read_state(&mut shard, &mut reader)?;
         }
+        if version >= VERSION_WITH_RAISED_LIMITS {
+            shard.limits = ShardLimits::RAISED;
+            shard.groups.values_mut().try_for_each(|group| read_assignment_due(&mut reader, group))?;
+        }
         // Each state has exactly one encoding.
         if version != shard.version() {
             return Err(reader.invalid("version", version));
@@ -149,9 +162,10 @@ impl GroupShard {
         for group in self.groups.values_mut() {
             self.bytes -= group.bytes;
             if let Membership::Native(members) = &mut group.membership {
-                for member in members.values_mut() {
-                    member.version = canary::version(reader)?;
-                    group.bytes += member.version.len();
+                for id in members.keys_where(|_| true) {
+                    let version = canary::version(reader)?;
+                    group.bytes += version.len();
+                    members.update(id, |member| member.version = version);
                 }
             }
             group.set_canary(Field::get(reader, "canary")?);
@@ -165,7 +179,17 @@ impl GroupShard {
 }
 
 fn put_group(out: &mut BytesMut, group: &Group, is_numbered: bool) {
-    let Group { generation, last_claim, idle_since_ms, membership: _, partitions, canary: _, bytes: _ } = group;
+    let Group {
+        generation,
+        last_claim,
+        idle_since_ms,
+        membership: _,
+        partitions,
+        by_member: _,
+        has_stale_targets: _,
+        canary: _,
+        bytes: _,
+    } = group;
     put_unsigned(out, generation.get());
     put_unsigned(out, last_claim.get());
     put_signed(out, *idle_since_ms);
@@ -236,10 +260,22 @@ fn read_group(
         ascending(reader, "partition", group.partitions.last_key_value().map(|(last, _)| last), &key)?;
         let position = read_position(reader, &group, is_numbered)?;
         group.bytes += position.bytes();
+        group.by_member.link(key, [position.holder, position.target]);
         group.partitions.insert(key, position);
     }
     group.generation = generation;
     Ok(group)
+}
+
+fn read_assignment_due(reader: &mut Reader<'_>, group: &mut Group) -> Result<(), DecodeError> {
+    if reader.flag("assignment due")? {
+        match &mut group.membership {
+            Membership::Native(members) if !members.is_empty() => group.has_stale_targets = true,
+            Membership::Kafka(KafkaGroup::Consumer(consumer)) => consumer.has_stale_targets = true,
+            _ => return Err(reader.invalid("assignment due", "the shard does not assign in this group")),
+        }
+    }
+    Ok(())
 }
 
 fn read_position(reader: &mut Reader<'_>, group: &Group, is_numbered: bool) -> Result<Position, DecodeError> {

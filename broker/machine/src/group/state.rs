@@ -9,7 +9,7 @@ use busbar_proto::{ClaimId, CommitNumber, Generation, MemberId, Offset, Partitio
 use bytes::Bytes;
 
 use super::{
-    HeldClaim, Member, Membership,
+    HeldClaim, Indexed, Member, Membership, PartitionsByMember, ShardLimits,
     assignment::{self, TopicSubscription},
     canary::{self, Canary},
     kafka::{Bounds, KafkaGroup, OffsetMetadata},
@@ -20,6 +20,8 @@ use super::{
 pub(super) const GROUP_BYTES: usize = 64;
 /// Upper bound on a partition's encoded size, without the client's state.
 pub(super) const POSITION_BYTES: usize = 112;
+/// Bytes of a group without its members. One message must hold an assignment with the state of all its partitions.
+pub(super) const OFFSETS_BYTES_MAX: usize = busbar_proto::limits::SHARD_BYTES_MAX;
 
 /// A partition of any topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -83,6 +85,10 @@ pub struct Group {
     pub(super) idle_since_ms: i64,
     pub(super) membership: Membership,
     pub(super) partitions: BTreeMap<PartitionKey, Position>,
+    /// The holders and targets of `partitions`.
+    pub(super) by_member: PartitionsByMember,
+    /// Whether native members have changed since the targets were computed.
+    pub(super) has_stale_targets: bool,
     pub(super) canary: Option<Canary>,
     pub(super) bytes: usize,
 }
@@ -93,8 +99,10 @@ impl Group {
             generation: Generation::new(0),
             last_claim: ClaimId::new(0),
             idle_since_ms: 0,
-            membership: Membership::Native(BTreeMap::new()),
+            membership: Membership::Native(Indexed::default()),
             partitions: BTreeMap::new(),
+            by_member: PartitionsByMember::default(),
+            has_stale_targets: false,
             canary: None,
             bytes: GROUP_BYTES + name_bytes,
         }
@@ -118,10 +126,19 @@ impl Group {
         }
     }
 
-    /// The topics whose partitions the shard assigns to its members, with repetitions.
+    /// The topics whose partitions the shard assigns to its members.
     pub fn subscriptions(&self) -> impl Iterator<Item = &TopicName> {
-        let consumers = Self::consumer(Some(self)).into_iter().flat_map(|group| group.members.values());
-        self.members().values().flat_map(|member| &member.topics).chain(consumers.flat_map(|it| it.subscription()))
+        self.membership.subscriptions().into_iter().flat_map(BTreeMap::keys)
+    }
+
+    /// How many members subscribe to one of [`Self::subscriptions`].
+    pub fn subscribers(&self, topic: &TopicName) -> usize {
+        self.membership.subscriptions().and_then(|topics| topics.get(topic)).copied().unwrap_or(0)
+    }
+
+    /// Whether it waits for [`Command::Assign`](super::Command::Assign).
+    pub fn is_assignment_due(&self) -> bool {
+        self.has_stale_targets || Self::consumer(Some(self)).is_ok_and(|group| group.has_stale_targets)
     }
 
     /// Its native members, by id.
@@ -133,6 +150,15 @@ impl Group {
     /// The partitions that the group reads or has committed offsets for.
     pub fn partitions(&self) -> &BTreeMap<PartitionKey, Position> {
         &self.partitions
+    }
+
+    /// The topics of [`Self::partitions`], each once.
+    pub fn topics(&self) -> impl Iterator<Item = TopicId> {
+        let next = move |topic: &TopicId| {
+            let last = PartitionKey { topic: *topic, partition: PartitionId::new(u32::MAX) };
+            self.partitions.range(last..).map(|(key, _)| key.topic).find(|next| next != topic)
+        };
+        std::iter::successors(self.partitions.keys().next().map(|key| key.topic), next)
     }
 
     /// Its canary, if a policy sets one.
@@ -157,25 +183,26 @@ impl Group {
         self.bytes
     }
 
+    /// How much its offsets and their state may still grow.
+    pub(super) fn room_for_offsets(&self) -> usize {
+        OFFSETS_BYTES_MAX.saturating_sub(self.bytes - self.membership.bytes())
+    }
+
     /// The member's assignment: the partitions that it holds and keeps.
     pub fn assignment(&self, member: MemberId) -> impl Iterator<Item = (PartitionKey, &Position)> {
-        let is_assigned = move |position: &Position| position.holder == Some(member) && position.target == Some(member);
-        self.partitions
-            .iter()
-            .filter(move |(_, position)| is_assigned(position))
-            .map(|(key, position)| (*key, position))
+        self.held_by(member).filter(move |(_, position)| position.target == Some(member))
     }
 
     /// The partitions that the member holds and must release. It may not know yet that it holds them.
     pub fn to_release(&self, member: MemberId) -> impl Iterator<Item = (PartitionKey, ClaimId)> {
-        let is_revoked = move |position: &Position| position.holder == Some(member) && position.target != Some(member);
-        let revoked = self.partitions.iter().filter(move |(_, position)| is_revoked(position));
-        revoked.map(|(key, position)| (*key, position.claim))
+        let revoked = self.held_by(member).filter(move |(_, position)| position.target != Some(member));
+        revoked.map(|(key, position)| (key, position.claim))
     }
 
     /// The partitions that a member holds, including those that it must release.
-    pub(super) fn held_by(&self, member: MemberId) -> impl Iterator<Item = PartitionKey> {
-        self.partitions.iter().filter(move |(_, position)| position.holder == Some(member)).map(|(key, _)| *key)
+    fn held_by(&self, member: MemberId) -> impl Iterator<Item = (PartitionKey, &Position)> {
+        let positions = self.by_member.of(member).map(move |key| (*key, &self.partitions[key]));
+        positions.filter(move |(_, position)| position.holder == Some(member))
     }
 
     /// Whether the member holds the partition under this claim.
@@ -187,17 +214,17 @@ impl Group {
     /// Adds or replaces a native member. A group of another protocol must have no member, and becomes native.
     pub(super) fn insert_member(&mut self, id: MemberId, member: Member) {
         if self.kafka().is_some() {
-            self.set_membership(Membership::Native(BTreeMap::new()));
+            self.set_membership(Membership::Native(Indexed::default()));
         }
         let Membership::Native(members) = &mut self.membership else { unreachable!("the group was made native") };
         self.bytes += member.bytes();
-        self.bytes -= members.insert(id, member).as_ref().map_or(0, Member::bytes);
+        self.bytes -= members.set(id, Some(member)).as_ref().map_or(0, Member::bytes);
         self.bump_generation();
     }
 
     pub(super) fn remove_member(&mut self, id: MemberId) {
         if let Membership::Native(members) = &mut self.membership
-            && let Some(gone) = members.remove(&id)
+            && let Some(gone) = members.set(id, None)
         {
             self.bytes -= gone.bytes();
             self.bump_generation();
@@ -262,9 +289,7 @@ impl Group {
     /// Takes partitions from their holders and grants them to their targets.
     pub(super) fn free(&mut self, keys: &[PartitionKey]) {
         for key in keys {
-            if let Some(position) = self.partitions.get_mut(key) {
-                position.holder = None;
-            }
+            self.reassign(*key, |position| position.holder = None);
             self.grant(*key);
         }
         if !keys.is_empty() {
@@ -272,11 +297,36 @@ impl Group {
         }
     }
 
+    /// Frees all partitions that a member holds.
+    pub(super) fn free_all(&mut self, member: MemberId) {
+        let held: Vec<PartitionKey> = self.held_by(member).map(|(key, _)| key).collect();
+        self.free(&held);
+    }
+
+    /// Leaves new targets to a later rebalance. Until then, a member that has changed is the target only of the topics
+    /// that it `keeps`.
+    pub(super) fn defer_rebalance(&mut self, member: MemberId, keeps: impl Fn(TopicId) -> bool) {
+        let lost: Vec<PartitionKey> = self.by_member.of(member).filter(|key| !keeps(key.topic)).copied().collect();
+        for key in lost {
+            self.reassign(key, |position| position.target = position.target.filter(|target| *target != member));
+        }
+        self.has_stale_targets = true;
+    }
+
+    /// Every change of a holder or a target goes through this, which updates the index.
+    fn reassign(&mut self, key: PartitionKey, change: impl FnOnce(&mut Position)) {
+        if let Some(position) = self.partitions.get_mut(&key) {
+            self.by_member.unlink(key, [position.holder, position.target]);
+            change(position);
+            self.by_member.link(key, [position.holder, position.target]);
+        }
+    }
+
     fn grant(&mut self, key: PartitionKey) {
         let claim = self.next_claim();
-        let Some(position) = self.partitions.get_mut(&key) else { return };
+        let Some(position) = self.partitions.get(&key) else { return };
         match position.target {
-            Some(target) => (position.holder, position.claim) = (Some(target), claim),
+            Some(target) => self.reassign(key, |position| (position.holder, position.claim) = (Some(target), claim)),
             None if !position.is_needed() => self.remove_position(key),
             None => {}
         }
@@ -284,6 +334,7 @@ impl Group {
 
     pub(super) fn remove_position(&mut self, key: PartitionKey) {
         if let Some(gone) = self.partitions.remove(&key) {
+            self.by_member.unlink(key, [gone.holder, gone.target]);
             self.bytes -= gone.bytes();
         }
     }
@@ -308,11 +359,14 @@ impl Group {
 
     /// Recomputes the targets, frees the partitions of removed members, and grants free partitions. New partitions that
     /// do not fit into `free_bytes` stay unassigned.
-    pub(super) fn rebalance(&mut self, topics: &BTreeMap<TopicId, Topic>, free_bytes: usize) {
-        if let Ok(mut consumer) = Self::consumer(Some(self)).cloned()
-            && consumer.follow_topics(Bounds { topics, canary: self.canary(), free_bytes })
+    pub(super) fn rebalance(&mut self, topics: &BTreeMap<TopicId, Topic>, free_bytes: usize, limits: ShardLimits) {
+        self.has_stale_targets = false;
+        let bytes_before = self.membership.bytes();
+        if let Membership::Kafka(KafkaGroup::Consumer(consumer)) = &mut self.membership
+            && consumer.follow_topics(Bounds { topics, canary: self.canary.as_ref(), free_bytes, limits })
         {
-            return self.set_membership(Membership::Kafka(KafkaGroup::Consumer(consumer)));
+            self.bytes = self.bytes - bytes_before + self.membership.bytes();
+            return self.bump_generation();
         }
         let subscriptions = self.subscribed_topics(topics);
         let mut plan = assignment::plan(&subscriptions, |key| {
@@ -321,43 +375,46 @@ impl Group {
         });
         let mut left = free_bytes / POSITION_BYTES;
         plan.retain(|key, _| {
-            let fits = self.partitions.contains_key(key) || left > 0;
-            left -= usize::from(fits && !self.partitions.contains_key(key));
-            fits
+            let is_known = self.partitions.contains_key(key);
+            let is_added = !is_known && left > 0;
+            if is_added {
+                left -= 1;
+                self.position(*key);
+            }
+            is_known || is_added
         });
-        let mut changed = false;
-        for key in plan.keys() {
-            self.position(*key);
-        }
-        let mut free = Vec::new();
-        let is_member = |id: &MemberId| matches!(&self.membership, Membership::Native(all) if all.contains_key(id));
-        for (key, position) in &mut self.partitions {
-            let target = plan.get(key).copied();
-            changed |= position.target != target;
-            position.target = target;
-            let holder = position.holder.filter(is_member);
-            changed |= position.holder != holder;
-            position.holder = holder;
-            if holder.is_none() && (target.is_some() || !position.is_needed()) {
-                free.push(*key);
+        let mut changes = Vec::new();
+        for (key, position) in &self.partitions {
+            let next = (position.holder.filter(|id| self.members().contains_key(id)), plan.get(key).copied());
+            if next != (position.holder, position.target) {
+                changes.push((*key, next));
             }
         }
+        for (key, next) in &changes {
+            self.reassign(*key, |position| (position.holder, position.target) = *next);
+        }
+        let is_free = |at: &Position| at.holder.is_none() && (at.target.is_some() || !at.is_needed());
+        let free: Vec<_> = self.partitions.iter().filter(|(_, at)| is_free(at)).map(|(key, _)| *key).collect();
         for key in &free {
             self.grant(*key);
         }
-        if changed || !free.is_empty() {
+        if !changes.is_empty() || !free.is_empty() {
             self.bump_generation();
         }
     }
 
     /// The subscribed topics, each with its subscribers. A topic with a canary has two entries.
     fn subscribed_topics(&self, topics: &BTreeMap<TopicId, Topic>) -> Vec<TopicSubscription> {
-        let subscription = |(id, topic): (&TopicId, &Topic)| {
-            let subscribes = self.members().iter().filter(|(_, member)| member.topics.contains(&topic.name));
-            let versions = subscribes.map(|(id, member)| (*id, member.version.as_str()));
+        let mut subscribers: BTreeMap<&TopicName, Vec<(MemberId, &str)>> = BTreeMap::new();
+        for (id, member) in self.members() {
+            let version = member.version.as_str();
+            member.topics.iter().for_each(|name| subscribers.entry(name).or_default().push((*id, version)));
+        }
+        let sides = topics.iter().flat_map(|(id, topic)| {
+            let versions = subscribers.get(&topic.name).into_iter().flatten().copied();
             let sides = canary::divide(self.canary(), topic.partitions, versions);
             sides.map(|(partitions, members)| TopicSubscription { topic: *id, partitions, members })
-        };
-        topics.iter().flat_map(subscription).filter(|subscription| !subscription.members.is_empty()).collect()
+        });
+        sides.filter(|subscription| !subscription.members.is_empty()).collect()
     }
 }

@@ -7,7 +7,7 @@
 
 use std::ops::Range;
 
-use busbar_proto::{GroupName, Reason, Refusal, TopicId, TopicName, limits};
+use busbar_proto::{GroupName, Reason, Refusal, TopicId, TopicName};
 
 use super::{GroupShard, Outcome, command::TopicView, refusal, state::POSITION_BYTES};
 
@@ -100,7 +100,7 @@ impl GroupShard {
     fn start_partitions(&mut self, id: TopicId, name: &TopicName, added: Range<u32>) -> bool {
         let groups = self.groups.iter().filter(|(_, group)| group.kafka().is_none() && group.refers_to(id, name));
         let groups: Vec<GroupName> = groups.map(|(name, _)| name.clone()).collect();
-        let fits = groups.len() * added.len() * POSITION_BYTES <= limits::SHARD_BYTES_MAX.saturating_sub(self.bytes);
+        let fits = groups.len() * added.len() * POSITION_BYTES <= self.free_bytes();
         if fits {
             for group in &groups {
                 self.change(group, |group, _| group.start_partitions(id, added.clone()));

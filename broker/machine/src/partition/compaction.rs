@@ -43,6 +43,8 @@ struct Newest {
 #[derive(Debug, Default)]
 pub struct NewestKeys {
     newest: BTreeMap<KeyHash, Newest>,
+    /// False only if no key's newest record is a tombstone.
+    has_tombstones: bool,
 }
 
 impl NewestKeys {
@@ -65,6 +67,7 @@ impl NewestKeys {
     pub fn insert(&mut self, entry: &KeyedEntry<'_>) {
         entry.for_each_key(|offset, Keyed { hash, tombstone }| {
             self.newest.insert(hash, Newest { offset, tombstone });
+            self.has_tombstones |= tombstone;
         });
     }
 
@@ -73,6 +76,7 @@ impl NewestKeys {
         entry.for_each_key(|offset, Keyed { hash, tombstone }| {
             if let Some(newest) = self.newest.get_mut(&hash) {
                 *newest = Newest { offset, tombstone };
+                self.has_tombstones |= tombstone;
             }
         });
     }
@@ -227,6 +231,10 @@ impl CompactionFilter {
         self.findings.pending |= waits && (self.thins || !keeps);
         let thin = || batch.thinned(&keys, |offset, keyed| self.verdict(offset, keyed) != Verdict::Remove);
         let thinned = (self.thins && removes).then(thin).flatten().filter(|thinned| thinned.len() <= bytes_max);
+        // The records that stay matter only to tombstones.
+        if !self.keys.has_tombstones {
+            return thinned;
+        }
         for (offset, keyed) in keys.iter() {
             let is_left = thinned.is_none() || self.verdict(offset, keyed) != Verdict::Remove;
             if let Some(Keyed { hash, .. }) = keyed.filter(|_| is_left) {

@@ -297,6 +297,7 @@ proptest! {
             let command_read = Command::decode(&command.encode()).unwrap();
             prop_assert_eq!(twin.apply(command_read), outcome.clone());
             prop_assert_eq!(twin.encode(), catalog.encode());
+prop_assert_eq!(&twin, &catalog, "the running totals equal a new count");
             check(&before, &catalog, &command, &outcome, &mut seen);
             let is_meant_to_add = matches!(
                 command,

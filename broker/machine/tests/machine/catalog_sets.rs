@@ -103,6 +103,21 @@ fn the_default_gives_each_node_equally_many_groups() {
 }
 
 #[test]
+fn topics_with_one_group_have_their_leaders_on_all_nodes() {
+    let mut catalog = cluster(5);
+    for number in 0..100 {
+        let id = TopicId::from_bytes([100 + number; 16]);
+        let _ = catalog.apply(create_as(&format!("t{number}"), id, 3, 1)).into_result().unwrap();
+    }
+    for node in nodes(&[1, 2, 3, 4, 5]) {
+        assert_eq!(catalog.placement().sets().filter(|set| set.replicas[0] == node).count(), 20);
+    }
+    let shards = Command::CreateGroupShards { id: ORDERS, shards: 8, unreachable: vec![] };
+    let _ = catalog.apply(shards).into_result().unwrap();
+    assert_eq!(catalog.replicas_with_records(), 300);
+}
+
+#[test]
 fn ten_thousand_partitions_cost_what_their_groups_cost() {
     let catalog = with_orders(3, 10_000, 42);
     for node in nodes(&[1, 2, 3]) {

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_machine::group::{
-    Command, CommitEntry, Committed, GroupShard, HeldClaim, Join, Outcome, PartitionKey, ResetEntry, TopicInfo,
-    TopicView,
+    Command, CommitEntry, Committed, GroupShard, HeldClaim, Join, Outcome, PartitionKey, ResetEntry, ShardLimits,
+    TopicInfo, TopicView,
 };
 use busbar_proto::{ClaimId, CommitNumber, GroupName, MemberId, Offset, PartitionId, Reason, TopicId, limits};
 use bytes::Bytes;
@@ -45,6 +45,7 @@ enum Step {
         version: u64,
     },
     Idle(i64),
+    Assign(u8),
 }
 
 fn any_step() -> impl Strategy<Value = Step> {
@@ -60,6 +61,7 @@ fn any_step() -> impl Strategy<Value = Step> {
         1 => (0..3_u8).prop_map(Step::Delete),
         2 => (0..8_u8, 0..3_u64).prop_map(|(present, version)| Step::Topics { present, version }),
         1 => (0..20_i64).prop_map(Step::Idle),
+        2 => (0..3_u8).prop_map(Step::Assign),
     ]
 }
 
@@ -82,10 +84,10 @@ fn seen(catalog_version: u64, present: u8) -> TopicView {
     seen
 }
 
-/// Every member of every group.
+/// Every member of every group, except those of [`World::enlarge`].
 fn members(shard: &GroupShard) -> Vec<(GroupName, MemberId)> {
     let all = shard.groups().flat_map(|(name, group)| group.members().keys().map(move |id| (name.clone(), *id)));
-    all.collect()
+    all.filter(|(name, id)| shard.group(name).unwrap().members()[id].instance.len() == 1).collect()
 }
 
 /// Every claim: group, member, partition and claim id.
@@ -112,6 +114,18 @@ struct World {
 }
 
 impl World {
+    /// Adds members without partitions to the first group, so that it is too large to assign at once.
+    fn enlarge(&mut self) {
+        let _ = self.shard.apply(Command::RaiseLimits);
+        let step = Step::Join { group: 0, name: 0, instance: 0, topics: 1, again: None };
+        let Some(Command::Join(join)) = self.command(step) else { unreachable!() };
+        for number in 0..ShardLimits::RAISED.members_assigned_at_once {
+            let topics = ["missing".parse().unwrap()].into();
+            let idle = Join { instance: format!("idle-{number}").into(), topics, ..join.clone() };
+            assert!(self.shard.apply(Command::Join(idle)).into_result().is_ok());
+        }
+    }
+
     fn command(&mut self, step: Step) -> Option<Command> {
         let shard = &self.shard;
         Some(match step {
@@ -172,13 +186,14 @@ impl World {
                 Command::UpdateTopics(seen(version, present))
             }
             Step::Idle(before_ms) => Command::RemoveIdle { before_ms },
+            Step::Assign(group) => Command::Assign { group: group_name(group) },
         })
     }
 }
 
 /// Checks that members with the same subscription differ by at most one partition.
 fn check_balance(shard: &GroupShard) {
-    for (name, group) in shard.groups() {
+    for (name, group) in shard.groups().filter(|(_, group)| !group.is_assignment_due()) {
         let mut loads: BTreeMap<MemberId, usize> = group.members().keys().map(|id| (*id, 0)).collect();
         for position in group.partitions().values() {
             if let Some(target) = position.target {
@@ -200,7 +215,7 @@ fn check_state(shard: &GroupShard) {
     assert!(shard.encode().len() <= shard.bytes() + 64, "{} of {}", shard.encode().len(), shard.bytes());
     for (name, group) in shard.groups() {
         let asked: BTreeSet<_> = group.members().values().flat_map(|member| &member.topics).collect();
-        for (id, topic) in shard.topics() {
+        for (id, topic) in shard.topics().iter().filter(|_| !group.is_assignment_due()) {
             for partition in (0..topic.partitions).map(PartitionId::new) {
                 let position = group.partitions().get(&PartitionKey { topic: *id, partition });
                 let target = position.and_then(|position| position.target);
@@ -301,8 +316,11 @@ proptest! {
     #![proptest_config(crate::support::seeded(32))]
 
     #[test]
-    fn invariants_hold(steps in vec(any_step(), 1..120)) {
+    fn invariants_hold(steps in vec(any_step(), 1..120), is_large in prop::bool::weighted(0.3)) {
         let mut world = World { shard: GroupShard::new(), present: 7, now_ms: 1 };
+        if is_large {
+            world.enlarge();
+        }
         let mut member_ids = BTreeSet::new();
         for step in steps {
             world.now_ms += 1;

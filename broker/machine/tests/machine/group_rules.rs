@@ -227,3 +227,26 @@ fn stored_bytes_stay_readable() {
     );
     assert_eq!(hex(&shard.encode()), shard_want);
 }
+
+#[test]
+fn the_first_member_of_a_topic_is_assigned_at_once_even_in_a_large_group() {
+    let mut shard = GroupShard::new();
+    assert_eq!(shard.apply(Command::RaiseLimits), Outcome::LimitsRaised);
+    for number in 0..40 {
+        joined(&mut shard, Join { topics: ["other".parse().unwrap()].into(), ..join("", &number.to_string()) });
+    }
+    assert!(shard.group(&billing()).unwrap().is_assignment_due());
+    let (member, _) = joined(&mut shard, join("", "first"));
+    assert_eq!(held(&shard, member).len(), 4);
+}
+
+#[test]
+fn the_state_of_one_group_fits_into_an_assignment_even_in_a_large_shard() {
+    let mut shard = GroupShard::new();
+    assert_eq!(shard.apply(Command::RaiseLimits), Outcome::LimitsRaised);
+    let (member, _) = joined(&mut shard, Join { seen: orders(5, 300), ..join("", "a") });
+    let state: &'static str = "s".repeat(64 << 10).leak();
+    let results: Vec<_> =
+        held(&shard, member).into_iter().map(|held| commit_numbered(&mut shard, member, held, (0, 1, state))).collect();
+    assert_eq!(results[190..192], [None, Some(Reason::LimitReached)]);
+}

@@ -4,12 +4,14 @@ mod availability;
 mod canary;
 mod group_init;
 mod in_sync;
+mod metadata;
 mod network;
 mod read_barrier;
 mod rebuild;
 mod removal;
 mod repair;
 mod rollback;
+mod small_topics;
 mod supervisor;
 mod throttle;
 mod wide_fetch;
@@ -127,7 +129,7 @@ async fn publish(brokers: &[&Broker], topic: TopicId, value: &[u8]) -> Offset {
         let (respond, response) = oneshot::channel::<PublishResult>();
         let (digest, keys) = (Bytes::new(), Bytes::new());
         let request = PublishBatch {
-            times: None,
+            scan: None,
             batch: batch.clone().into(),
             digest,
             keys,

@@ -16,7 +16,7 @@ fn sized(topic: TopicId, bytes: usize) -> Publish<usize> {
         batch: builder.build(ProducerState::NONE).into(),
         digest: Bytes::new(),
         keys: Bytes::new(),
-        times: None,
+        scan: None,
         deadline_unix_ms: None,
         blocks_other_partitions: false,
         precondition: None,

@@ -58,6 +58,10 @@ impl Checkpoints {
         Self { group, store, log, tasks, rows: Mutex::new(rows), purge_limit, start_index, missed }
     }
 
+    pub(super) fn tasks(&self) -> &Tasks {
+        &self.tasks
+    }
+
     pub(crate) fn log(&self) -> &GroupLog {
         &self.log
     }

@@ -31,7 +31,7 @@ use openraft::{
 };
 use tokio::sync::oneshot;
 
-use super::{convert, read_retry::ReadRetry};
+use super::{convert, flush_gate::FlushGate, read_retry::ReadRetry};
 use crate::types::{LogId, RaftEntry, RaftVote, TypeConfig};
 
 /// The limit of summary bytes in one read for apply.
@@ -48,6 +48,7 @@ pub struct LogStore {
     /// Acknowledge appends from memory (`durability = replicated`) instead of after the fsync.
     lazy: bool,
     read_retry: ReadRetry,
+    pub(crate) flush_gate: Arc<FlushGate>,
     /// The term and candidate of the vote that was current when this reader was created.
     reader_vote: Option<(u64, u64)>,
 }
@@ -56,7 +57,7 @@ impl LogStore {
     /// Wraps `log`. `mark` is shared with the state machine, which raises it to its checkpoint's mark.
     pub(crate) fn new(log: GroupLog, mark: Arc<AtomicU64>, lazy: bool, read_retry: ReadRetry) -> Self {
         mark.fetch_max(log.state().last_mark.unwrap_or(0), Ordering::AcqRel);
-        Self { log, mark, lazy, read_retry, reader_vote: None }
+        Self { log, mark, lazy, read_retry, flush_gate: Arc::default(), reader_vote: None }
     }
 
     fn current_vote(&self) -> Option<(u64, u64)> {
@@ -232,7 +233,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 stored
             })
             .collect();
-        let done = Box::new(move |result| callback.io_completed(result));
+        if entries.iter().any(|entry| !convert::is_normal(entry.kind)) {
+            // The voters may change.
+            self.flush_gate.set_needs_followers(false);
+        }
+        let (gate, first) = (self.flush_gate.clone(), entries.first().map_or(0, |entry| entry.index));
+        let report = Box::new(move |result| callback.io_completed(result));
+        let done = Box::new(move |result| gate.on_flushed(first, result, report));
         self.log.append_admitted(entries, self.lazy || planted(Bug::AckBeforeFsync), done).map_err(io::Error::other)?;
         self.mark.store(mark, Ordering::Release);
         Ok(())

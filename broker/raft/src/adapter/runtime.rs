@@ -1,5 +1,6 @@
-//! Tokio as openraft's runtime, with two changes. A sleep below the resolution of tokio's timers returns at once, and a
-//! channel does not preallocate memory for its capacity ([`busbar_env::util::channel`]).
+//! openraft's runtime: Tokio's timers, with an [executor](super::executor) for each replica, a cheaper
+//! [watch](super::watch), and a channel that does not preallocate its capacity ([`busbar_env::util::channel`]). A sleep
+//! below the resolution of tokio's timers returns at once.
 //!
 //! openraft batches completed log writes for a microsecond before it notifies its core. Tokio's timers count whole
 //! milliseconds, so each such sleep would add one or two milliseconds to the acknowledgement of a write that completed
@@ -11,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_env::util::channel::{self, Closed};
+use busbar_env::util::channel::{self, Closed, TrySendError};
 use futures::future::Either;
 use openraft::{
     AsyncRuntime, OptionalSend,
@@ -19,13 +20,17 @@ use openraft::{
     impls::TokioRuntime,
 };
 
+use super::{
+    executor::{Executor, JoinError, JoinHandle},
+    wake_delay,
+    watch::Watches,
+};
+
 /// Half the resolution of tokio's timers.
 const SLEEP_MIN: Duration = Duration::from_micros(500);
 /// How long openraft batches completed writes. No other deadline may return early: the tick loop would compute the same
 /// deadline again and spin until it has passed.
 const IO_BATCH_DELAY: Duration = Duration::from_micros(1);
-
-type Tokio<T> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
 
 /// The [`AsyncRuntime`] on which openraft runs.
 pub struct Runtime(TokioRuntime);
@@ -37,15 +42,15 @@ impl fmt::Debug for Runtime {
 }
 
 impl AsyncRuntime for Runtime {
-    type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
-    type JoinHandle<T: OptionalSend + 'static> = Tokio<T>;
+    type JoinError = JoinError;
+    type JoinHandle<T: OptionalSend + 'static> = JoinHandle<T>;
     type Sleep = Either<Ready<()>, <TokioRuntime as AsyncRuntime>::Sleep>;
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
     type Mpsc = Channels;
-    type Watch = <TokioRuntime as AsyncRuntime>::Watch;
+    type Watch = Watches;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
     type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
 
@@ -54,7 +59,7 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        TokioRuntime::spawn(future)
+        Executor::with_current(Executor::clone).unwrap_or_default().spawn(future)
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
@@ -75,7 +80,7 @@ impl AsyncRuntime for Runtime {
     }
 
     fn is_panic(join_error: &Self::JoinError) -> bool {
-        TokioRuntime::is_panic(join_error)
+        *join_error == JoinError::Panicked
     }
 
     fn thread_rng() -> Self::ThreadLocalRng {
@@ -110,7 +115,16 @@ impl Mpsc for Channels {
 
 impl<T: OptionalSend> MpscSender<Channels, T> for channel::Sender<T> {
     async fn send(&self, message: T) -> Result<(), SendError<T>> {
-        Self::send(self, message).await.map_err(|Closed(message)| SendError(message))
+        let sent = match wake_delay::is_allowed() {
+            true => self.try_send_without_waking(message).map(|core| core.map_or((), wake_delay::wake_when_idle)),
+            false => self.try_send(message),
+        };
+        let message = match sent {
+            Ok(()) => return Ok(()),
+            Err(TrySendError::Full(message) | TrySendError::Closed(message)) => message,
+        };
+        // Boxed, because openraft copies this future for each message.
+        Box::pin(Self::send(self, message)).await.map_err(|Closed(message)| SendError(message))
     }
 
     fn downgrade(&self) -> channel::WeakSender<T> {

@@ -28,7 +28,7 @@ use super::{
     applied_machine::{AppliedState, Applier},
     checkpoint::{self, Checkpoint, durable_end},
     checkpoint_set::Checkpoints,
-    convert,
+    convert, wake_delay,
 };
 use crate::{
     machine::Applied,
@@ -37,6 +37,11 @@ use crate::{
 
 /// Entries between two checkpoints: bounds what a restart replays.
 const CHECKPOINT_ENTRIES: u64 = 20_000;
+/// With many groups on a node, they share this number of entries instead, but each gets the minimum.
+const NODE_CHECKPOINT_ENTRIES: u64 = 2_000_000;
+const CHECKPOINT_ENTRIES_MIN: u64 = 400;
+/// Those more frequent checkpoints write at most this much for each entry.
+const STATE_BYTES_PER_ENTRY: u64 = 16;
 /// The most that the log grows between two checkpoints, in bytes. Half a segment is used if that is less. A segment can
 /// be deleted only once a later checkpoint is stored, so this bounds how far retention lags behind its limit.
 const CHECKPOINT_LOG_BYTES: u64 = 64 << 20;
@@ -44,6 +49,8 @@ const CHECKPOINT_LOG_BYTES: u64 = 64 << 20;
 /// [`LOG_BYTES_PER_STATE_BYTE`] times its size.
 const LARGE_STATE_BYTES: u64 = 1 << 20;
 const LOG_BYTES_PER_STATE_BYTE: u64 = 16;
+/// After such a checkpoint without records, the next waits for this fraction of its size.
+const STATE_BYTES_PER_COMMAND_BYTE: u64 = 4;
 
 /// The log's size is checked at least once in this many entries. A check visits all segments, so with a long history it
 /// takes longer than storing an entry.
@@ -87,11 +94,21 @@ impl SizeCheck {
     }
 }
 
-/// The growth of the log that must follow a checkpoint. A machine without records is exempt: its log may never grow
-/// that much, and is purged only up to a checkpoint.
+/// The growth of the log that must follow a checkpoint. A machine without records waits for much less: its entries are
+/// small and slow to replay, and its log is purged only up to a checkpoint.
 fn growth_min(state: &[u8], mark: u64) -> u64 {
     let bytes = state.len() as u64;
-    if mark > 0 && bytes > LARGE_STATE_BYTES { bytes * LOG_BYTES_PER_STATE_BYTE } else { 0 }
+    match mark {
+        _ if bytes <= LARGE_STATE_BYTES => 0,
+        0 => bytes / STATE_BYTES_PER_COMMAND_BYTE,
+        _ => bytes * LOG_BYTES_PER_STATE_BYTE,
+    }
+}
+
+/// The entries that make a checkpoint due, on a node with this many logs.
+fn checkpoint_entries(logs: usize, state_bytes: usize) -> u64 {
+    let share = NODE_CHECKPOINT_ENTRIES / logs.max(1) as u64;
+    share.max(state_bytes as u64 / STATE_BYTES_PER_ENTRY).clamp(CHECKPOINT_ENTRIES_MIN, CHECKPOINT_ENTRIES)
 }
 
 /// openraft's state machine over a [`crate::machine::Machine`].
@@ -102,6 +119,10 @@ pub struct StateMachine {
     applied: Option<LogId>,
     membership: StoredMembership,
     checkpointed: u64,
+    /// The size of the last checkpoint that was taken since the start.
+    state_bytes: usize,
+    /// See [`checkpoint_entries`]. Each check of the log's size updates it.
+    checkpoint_entries: u64,
     /// Growth of the log since the last checkpoint.
     grown: u64,
     /// See [`growth_min`].
@@ -156,6 +177,7 @@ impl StateMachine {
         }
         let applied = newest.as_ref().map(|row| row.at);
         let growth_min = newest.as_ref().map_or(0, |row| growth_min(&row.state, applier.mark()));
+        let state_bytes = newest.as_ref().map_or(0, |row| row.state.len());
         let membership = newest.map(|row| row.membership).unwrap_or_default();
         mark_floor.fetch_max(applier.mark(), Ordering::AcqRel);
         applier.publish(AppliedState {
@@ -166,6 +188,8 @@ impl StateMachine {
         Ok(Self {
             applier,
             checkpointed: applied.map_or(0, |at| at.index()),
+            state_bytes,
+            checkpoint_entries: CHECKPOINT_ENTRIES,
             grown: 0,
             growth_min,
             checkpoint_bytes: CHECKPOINT_LOG_BYTES.min(checkpoints.log().segment_bytes() / 2),
@@ -193,23 +217,39 @@ impl StateMachine {
         Checkpoint { at, membership: self.membership.clone(), state, installed }
     }
 
-    fn checkpoint_if_due(&mut self, at: LogId, all_trimmed: bool) {
-        let has_entries = at.index() - self.checkpointed >= CHECKPOINT_ENTRIES;
+    /// Runs `work` on a state of about `bytes`. A large one gets another thread, because this one also runs the core.
+    async fn offload<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        if bytes as u64 <= LARGE_STATE_BYTES {
+            return work();
+        }
+        self.checkpoints.tasks().spawn_blocking(work).await.map_err(io::Error::other)?
+    }
+
+    async fn checkpoint_if_due(&mut self, at: LogId, all_trimmed: bool) -> io::Result<()> {
+        let has_entries = at.index() - self.checkpointed >= self.checkpoint_entries;
         let is_due = |grown, growth_min| all_trimmed || has_entries && grown >= growth_min;
         if !is_due(self.grown, self.growth_min) && at.index() < self.size_check.next_at {
-            return;
+            return Ok(());
         }
         let bytes = self.checkpoints.log().size_bytes();
         // Purges and rewrites shrink the log, so only the increases count.
         self.grown += bytes.saturating_sub(self.size_check.bytes);
         if is_due(self.grown, self.growth_min) || self.grown >= self.checkpoint_bytes.max(self.growth_min) {
-            let row = self.checkpoint_now(at, false);
-            (self.checkpointed, self.grown) = (at.index(), 0);
+            let applier = self.applier.clone();
+            let state = self.offload(self.state_bytes, move || Ok(applier.encode())).await?;
+            let row = Checkpoint { at, membership: self.membership.clone(), state, installed: false };
+            (self.checkpointed, self.grown, self.state_bytes) = (at.index(), 0, row.state.len());
             self.growth_min = growth_min(&row.state, self.applier.mark());
             self.checkpoints.save_when_durable(row);
         }
+        self.checkpoint_entries = checkpoint_entries(self.checkpoints.log().logs_in_engine(), self.state_bytes);
         let left = self.checkpoint_bytes.max(self.growth_min).saturating_sub(self.grown);
         self.size_check = self.size_check.next(at.index(), bytes, left);
+        Ok(())
     }
 
     /// Takes a checkpoint of the applied state, for a clean shutdown.
@@ -277,19 +317,24 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         S: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
+        let (mut mark, mut has_only_records) = (self.applier.mark(), true);
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
             let at = entry.log_id;
             let applied = apply_entry(&*self.applier, &mut self.membership, entry)?;
             self.applied = Some(at);
-            let mark = self.applier.mark();
+            let before = std::mem::replace(&mut mark, self.applier.mark());
+            has_only_records &= mark > before;
             let all_trimmed = applied.trims_everything();
             self.applier.publish(AppliedState { at: convert::log_position(&at), mark });
             if let Some(responder) = responder {
                 responder.send(applied);
             }
-            self.checkpoint_if_due(at, all_trimmed);
+            self.checkpoint_if_due(at, all_trimmed).await?;
+            tokio::task::coop::consume_budget().await;
         }
+        // Proposers and readers have been told, and do not depend on the core.
+        wake_delay::allow(has_only_records);
         Ok(())
     }
 
@@ -319,14 +364,19 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, state: Bytes) -> Result<(), io::Error> {
         let at = meta.last_log_id.ok_or_else(|| io::Error::other("a checkpoint without a position"))?;
         let row = Checkpoint { at, membership: meta.last_membership.clone(), state, installed: true };
-        // Decode before storing: bytes that this version can't read must not replace a usable state.
-        self.applier.restore(&row.state, true).map_err(io::Error::other)?;
-        self.mark_floor.fetch_max(self.applier.mark(), Ordering::AcqRel);
-        self.checkpoints.save(&row)?;
+        let (applier, checkpoints, mark_floor) =
+            (self.applier.clone(), self.checkpoints.clone(), self.mark_floor.clone());
+        let installed = self.offload(row.state.len(), move || {
+            // Decode before storing: bytes that this version can't read must not replace a usable state.
+            applier.restore(&row.state, true).map_err(io::Error::other)?;
+            mark_floor.fetch_max(applier.mark(), Ordering::AcqRel);
+            checkpoints.save(&row).map(|()| row)
+        });
+        let row = installed.await?;
         self.checkpoints.raise_start(at.index());
         self.applied = Some(at);
         self.membership = row.membership;
-        self.checkpointed = at.index();
+        (self.checkpointed, self.state_bytes) = (at.index(), row.state.len());
         let mark = self.applier.mark();
         self.growth_min = growth_min(&row.state, mark);
         self.applier.publish(AppliedState { at: convert::log_position(&at), mark });
@@ -334,7 +384,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        Ok(self.checkpoints.current()?.as_ref().map(snapshot_of))
+        let checkpoints = self.checkpoints.clone();
+        Ok(self.offload(self.state_bytes, move || checkpoints.current()).await?.as_ref().map(snapshot_of))
     }
 }
 

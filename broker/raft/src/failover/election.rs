@@ -131,9 +131,20 @@ struct PendingElection {
     backoff: Backoff,
     /// When this node last campaigned.
     campaigned_at: Option<Instant>,
+    has_revoked_lease: bool,
 }
 
 impl PendingElection {
+    async fn revoke_lease(&mut self, control: &RaftControl) {
+        self.has_revoked_lease = true;
+        match self.cause {
+            // If the node was only silent for a while and still leads, its next heartbeat restores it.
+            Cause::Suspected(_) => control.lease.revoke_on_suspicion(self.vote).await,
+            Cause::Restarted(_) => control.lease.revoke(self.vote).await,
+            Cause::TransferStarted | Cause::Leaderless => {}
+        }
+    }
+
     /// Whether the group has no new leader and the old one has not returned.
     fn is_needed(&self, control: &RaftControl, liveness: &Liveness, now: Instant) -> bool {
         let no_new_leader = control.core.vote() == self.vote || control.core.last_known_leader().is_none();
@@ -330,6 +341,7 @@ impl Failover {
             campaign_at,
             backoff: Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX),
             campaigned_at: None,
+            has_revoked_lease: false,
         };
         // A leader may repeat its transfer, which must not postpone the election indefinitely.
         let is_repeated =
@@ -374,19 +386,28 @@ impl Failover {
         for (_, group) in waiting {
             let Some(election) = self.elections.get_mut(&group) else { continue };
             let is_transfer = election.cause == Cause::TransferStarted;
+            // A waiting group keeps its due time, so the longest waiter is next. A transfer never waits, because its
+            // leader has stopped accepting proposals. Retries leave half of the slots to first attempts, because a
+            // group without a quorum retries forever.
+            let lacks_slot = free_slots == 0 || (election.campaigned_at.is_some() && free_slots <= CAMPAIGNS_MAX / 2);
+            let must_wait = lacks_slot && !is_transfer;
+            if must_wait && election.has_revoked_lease {
+                continue;
+            }
             let control = self.options.registry.get(group);
             let liveness = &self.options.liveness;
             let Some(control) = control.filter(|control| election.is_needed(control, liveness, now)) else {
                 self.elections.remove(&group);
                 continue;
             };
-            // This also restarts the group's own timers.
-            control.ticks.resume();
-            // A waiting group keeps its due time, so the longest waiter is next. A transfer never waits, because its
-            // leader has stopped accepting proposals. Retries leave half of the slots to first attempts, because a
-            // group without a quorum retries forever.
-            let lacks_slot = free_slots == 0 || (election.campaigned_at.is_some() && free_slots <= CAMPAIGNS_MAX / 2);
-            if lacks_slot && !is_transfer {
+            // This restarts the group's own timers, which campaign without a slot. But a sleeping replica grants
+            // pre-votes only while it suspects its leader.
+            if !must_wait || !matches!(election.cause, Cause::Suspected(_)) {
+                control.ticks.resume();
+            }
+            if must_wait {
+                // Another voter may have a slot, and needs this one's vote.
+                election.revoke_lease(&control).await;
                 continue;
             }
             free_slots = free_slots.saturating_sub(1);
@@ -402,12 +423,7 @@ impl Failover {
                 control.take_over_transfer(election.vote).await;
                 continue;
             }
-            match election.cause {
-                // If the node was only silent for a while and still leads, its next heartbeat restores it.
-                Cause::Suspected(_) => control.lease.revoke_on_suspicion(election.vote).await,
-                Cause::Restarted(_) => control.lease.revoke(election.vote).await,
-                Cause::TransferStarted | Cause::Leaderless => {}
-            }
+            election.revoke_lease(&control).await;
             control.campaign().await;
         }
     }

@@ -1,5 +1,5 @@
-//! Splits a checkpoint that does not fit into one message, and joins the chunks again. Only shared groups have such
-//! checkpoints, so a node that does not know chunks never gets one.
+//! Splits a checkpoint that does not fit into one message, and joins the chunks again. Only shared groups and, from
+//! feature level 5, consumer group shards have such checkpoints, so a node that does not know chunks never gets one.
 //!
 //! Invariant: the receiver's memory grows only with the bytes that have arrived, up to [`CHECKPOINT_BYTES_MAX`].
 
@@ -17,6 +17,7 @@ use super::{
 
 /// The largest checkpoint that a node accepts. A shared group's state has at most 128 MiB.
 const CHECKPOINT_BYTES_MAX: u64 = 160 << 20;
+const _: () = assert!((limits::LARGE_SHARD_BYTES_MAX as u64) < CHECKPOINT_BYTES_MAX);
 /// Entries of other groups wait behind at most one chunk.
 const CHUNK_BYTES: usize = 1 << 20;
 /// Room for the message around a checkpoint.

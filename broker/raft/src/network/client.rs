@@ -3,9 +3,6 @@
 //! Appends are pipelined up to a window of bytes and requests, and responses are yielded in request order. A stream
 //! fails if its oldest request gets no response within the reply timeout. openraft then backs off, and a peer that
 //! never responds does not block retention on this leader.
-//!
-//! A new commit index travels with the next entry. It is sent alone only if no entry follows for a while or if the
-//! follower has readers, because a separate request costs both nodes as much as an entry.
 
 use std::{collections::VecDeque, future::Future, pin::Pin, sync::Arc, time::Duration};
 
@@ -36,6 +33,7 @@ use tokio::time::{Instant, Sleep};
 
 use super::{
     checkpoint_chunks,
+    commit_delay::CommitDelay,
     copy_throttle::CopyThrottle,
     followers::FollowerStatuses,
     leader_view::LeaderView,
@@ -48,15 +46,13 @@ use crate::{
         checkpoint::Checkpoint,
         checkpoint_set::Checkpoints,
         convert::{self, Malformed},
+        flush_gate::FlushGate,
+        wake_delay,
     },
     recovery::rollback::{Phase, Rollback},
     types::{LogId, RaftVote, Snapshot, TypeConfig},
     workarounds,
 };
-
-/// The longest delay before a new commit index is sent without an entry. A new reader at the follower must wait longer
-/// than this, because the leader does not know about that reader yet.
-const COMMIT_UPDATE_DELAY_MAX: Duration = Duration::from_secs(1);
 
 type Request = AppendEntriesRequest<TypeConfig>;
 type AppendResult = StreamAppendResult<TypeConfig>;
@@ -84,11 +80,12 @@ pub(crate) struct NetworkFactory {
     /// Decides which checkpoints may be sent to new replicas. `None` allows all.
     checkpoints: Option<Arc<Checkpoints>>,
     pub(crate) followers: Arc<FollowerStatuses>,
+    pub(crate) flush_gate: Arc<FlushGate>,
 }
 
 impl NetworkFactory {
     pub(crate) fn new(group: GroupId, links: Arc<Links>, checkpoints: Option<Arc<Checkpoints>>) -> Self {
-        Self { group, links, checkpoints, followers: Arc::default() }
+        Self { group, links, checkpoints, followers: Arc::default(), flush_gate: Arc::default() }
     }
 
     fn client(&self, target: u64, lane: Lane) -> Network {
@@ -105,6 +102,7 @@ impl NetworkFactory {
             copy_throttle,
             view,
             followers,
+            flush_gate: self.flush_gate.clone(),
             rollback,
         }
     }
@@ -132,6 +130,7 @@ pub(crate) struct Network {
     copy_throttle: Arc<CopyThrottle>,
     view: LeaderView,
     followers: Arc<FollowerStatuses>,
+    flush_gate: Arc<FlushGate>,
     rollback: Arc<Rollback>,
 }
 
@@ -259,30 +258,21 @@ struct InFlight {
     progress: u64,
 }
 
-/// A deferred request that carries only a new commit index, and the time by which it must be sent.
-struct CommitUpdate {
-    request: Request,
-    due: Instant,
-}
-
 /// Sender's half of one append stream.
 struct AppendStream<'a, S> {
     group: GroupId,
     link: Link,
     view: &'a mut LeaderView,
     followers: &'a FollowerStatuses,
+    flush_gate: &'a FlushGate,
     /// The connection of the last request. An idle stream can outlast it, and is then new to the follower.
     connection: Option<u64>,
     number: u64,
     input: S,
     input_ended: bool,
     in_flight: VecDeque<InFlight>,
-    /// The last entry that was sent on this stream.
-    sent: Option<LogId>,
-    /// Held back until an entry replaces it or it is due. Always `None` once the input has ended.
-    commit_update: Option<CommitUpdate>,
-    /// Whether the follower may have readers. If so, commit updates are sent at once.
-    has_readers: bool,
+    /// Has no pending update once the input has ended.
+    commit: CommitDelay,
     /// Fires no later than the next deadline, and is reset only when necessary. A reset for each request would cost
     /// more than all other work on that request here.
     timer: Pin<Box<Sleep>>,
@@ -293,6 +283,7 @@ struct AppendStream<'a, S> {
 impl<S> Drop for AppendStream<'_, S> {
     fn drop(&mut self) {
         self.link.close_stream(self.group, self.number);
+        self.flush_gate.on_stream_ended();
     }
 }
 
@@ -308,12 +299,14 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
     /// Sends requests until the next response arrives. Returns `None` when the input has ended and nothing is in
     /// flight.
     async fn next(&mut self) -> Option<Result<AppendResult, Failure>> {
+        wake_delay::allow(false);
         if self.failed {
             return None;
         }
         let result = self.advance().await?;
         // openraft starts a new stream after any error, so nothing more may be yielded on this one.
         self.failed = !matches!(result, Ok(Ok(_)));
+        wake_delay::allow(matches!(result, Ok(Ok(matched)) if self.commit.covers(matched)));
         Some(result)
     }
 
@@ -340,8 +333,7 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
     /// Makes sure that the timer fires by the next deadline. Returns false if there is no deadline.
     fn arm_timer(&mut self) -> bool {
         let response = self.in_flight.front().map(|oldest| oldest.deadline);
-        let commit_update = self.commit_update.as_ref().map(|update| update.due);
-        let Some(due) = response.into_iter().chain(commit_update).min() else { return false };
+        let Some(due) = response.into_iter().chain(self.commit.due()).min() else { return false };
         if self.timer.is_elapsed() || due < self.timer.deadline() {
             self.timer.as_mut().reset(due);
         }
@@ -359,37 +351,29 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
             // Sending a large batch again would take as long again.
             (oldest.progress, oldest.deadline) = (progress, now + after);
         }
-        match self.commit_update.take_if(|update| update.due <= now) {
-            Some(update) => self.send(update.request).await,
+        match self.commit.due().filter(|due| *due <= now).and_then(|_| self.commit.take_update()) {
+            Some(update) => self.send(update).await,
             None => Ok(()),
         }
     }
 
     /// Sends the next request, unless it is a commit update that can be deferred.
     async fn on_request(&mut self, request: Option<Request>) -> Result<(), LinkError> {
-        // Any later request carries a commit index that is at least as high.
-        let before = self.commit_update.take();
-        let Some(request) = request else {
-            self.input_ended = true;
-            return match before {
-                Some(update) => self.send(update.request).await,
-                None => Ok(()),
-            };
+        self.input_ended = request.is_none();
+        let request = match request {
+            Some(request) => self.commit.filter(request, deadline_after(Duration::ZERO)),
+            None => self.commit.take_update(),
         };
-        // Any other request without entries probes whether the follower's log matches the leader's.
-        let is_commit_update = request.entries.is_empty() && self.sent.is_some() && request.prev_log_id == self.sent;
-        if !is_commit_update || self.has_readers {
-            return self.send(request).await;
+        match request {
+            Some(request) => self.send(request).await,
+            None => Ok(()),
         }
-        let due = before.map_or_else(|| deadline_after(COMMIT_UPDATE_DELAY_MAX), |update| update.due);
-        self.commit_update = Some(CommitUpdate { request, due });
-        Ok(())
     }
 
     async fn send(&mut self, request: Request) -> Result<(), LinkError> {
         let connection = self.link.connection().ok_or(LinkError::Down { peer: self.link.peer() })?;
         let is_first = self.connection.replace(connection) != Some(connection);
-        let start = if is_first { Some(self.view.stream_start(request.prev_log_id).await) } else { None };
+        let start = if is_first { Some(Box::pin(self.view.stream_start(request.prev_log_id)).await) } else { None };
         let sent = request.entries.last().map(|entry| entry.log_id());
         let last = sent.or(request.prev_log_id);
         let entries: Vec<_> = request.entries.into_iter().map(convert::entry_to_wire).collect();
@@ -403,19 +387,11 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
         };
         let deadline = deadline_after(self.link.reply_timeout());
         let reply = self.link.send(self.group, self.number, Body::Append(message)).await?;
-        self.sent = sent.or(self.sent);
+        self.flush_gate.on_sent(sent.map_or(0, |last| last.index()));
         self.bytes += bytes;
         let leader = convert::vote_to_log(&request.vote).node;
         self.in_flight.push_back(InFlight { reply, bytes, last, leader, deadline, progress: self.link.progress() });
         Ok(())
-    }
-
-    /// Records whether the follower has readers.
-    fn set_has_readers(&mut self, has_readers: bool) {
-        self.has_readers = has_readers;
-        if let Some(commit_update) = self.commit_update.as_mut().filter(|_| has_readers) {
-            commit_update.due = deadline_after(Duration::ZERO);
-        }
     }
 
     fn on_response(&mut self, response: Result<Body, LinkError>) -> Result<AppendResult, Failure> {
@@ -426,7 +402,7 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
             Ok(_) => return Err(unexpected()),
             Err(error) => return Err(failure(&error)),
         };
-        self.set_has_readers(!reply.unread);
+        self.commit.set_unread(reply.unread, deadline_after(Duration::ZERO));
         let status = reply.status();
         self.followers.record(self.group, self.link.peer(), status);
         match reply.result {
@@ -438,6 +414,7 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
                     return Err(unexpected());
                 }
                 self.view.set_acknowledged(matched);
+                self.flush_gate.on_acknowledged(matched.map_or(0, |last| last.index()));
                 Ok(Ok(matched))
             }
             Some(append_reply::Result::Conflict(at)) => {
@@ -475,19 +452,19 @@ impl NetStreamAppend<TypeConfig> for Network {
             link,
             view: &mut self.view,
             followers: &self.followers,
+            flush_gate: &self.flush_gate,
             connection: None,
             input,
             input_ended: false,
             in_flight: VecDeque::new(),
-            sent: None,
-            commit_update: None,
-            has_readers: true,
+            commit: CommitDelay::default(),
             timer,
             bytes: 0,
             failed: false,
         };
         Box::pin(async move {
-            let responses = stream::unfold(append, |mut append| async move {
+            // Boxed, because `unfold` moves its state for each response.
+            let responses = stream::unfold(Box::new(append), |mut append| async move {
                 let next = append.next().await?;
                 Some((next, append))
             });

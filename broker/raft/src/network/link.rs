@@ -9,7 +9,7 @@
 //!   times out or the node stops. A broken link fails all pending requests at once, and openraft retries.
 
 use std::{
-    collections::HashMap,
+    collections::BTreeMap,
     fmt, io,
     sync::{
         Arc,
@@ -77,7 +77,7 @@ pub(crate) enum LinkError {
     Refused { peer: NodeId, message: String },
 }
 
-type Pending = Arc<Mutex<HashMap<u64, oneshot::Sender<Body>>>>;
+type Pending = Arc<Mutex<BTreeMap<u64, oneshot::Sender<Body>>>>;
 
 pub(crate) struct LinkOptions {
     pub(crate) peer: NodeId,
@@ -452,6 +452,8 @@ impl Reply {
 
 impl Drop for Reply {
     fn drop(&mut self) {
-        self.link.0.pending.lock().remove(&self.sequence);
+        if !self.response.is_terminated() {
+            self.link.0.pending.lock().remove(&self.sequence);
+        }
     }
 }

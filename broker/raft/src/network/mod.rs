@@ -12,6 +12,7 @@ pub(crate) mod append_stream;
 mod backoff;
 mod checkpoint_chunks;
 pub mod client;
+mod commit_delay;
 mod copy_throttle;
 pub(crate) mod followers;
 pub mod frames;

@@ -302,7 +302,9 @@ impl<H: PeerHooks> PeerServer<H> {
         let (queue, requests) = channel::<(u64, Request)>(WINDOW_REQUESTS * 2);
         let output = output.clone();
         match self.registry.get(group) {
-            Some(control) => self.tasks.spawn("append stream", append_stream(group, control, requests, output)),
+            Some(control) => {
+                drop(control.core.executor().spawn(append_stream(group, control.clone(), requests, output)))
+            }
             None => self.tasks.spawn("append stream", refuse_stream(group, self.registry.clone(), requests, output)),
         }
         queue

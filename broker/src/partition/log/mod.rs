@@ -25,7 +25,10 @@ use tokio::sync::watch;
 pub use self::runs::Run;
 pub(super) use self::sealed::{ScannedEntry, SealedRange, first_append_ms};
 pub(crate) use self::shared::reclaim::{Reclaimer, Retained};
-use self::{own::OwnLog, shared::SharedLog};
+use self::{
+    own::OwnLog,
+    shared::{Following, SharedLog},
+};
 use crate::{
     env::{StateStore, Tasks},
     raft::{AppliedState, Group, group::StoredEntry},
@@ -94,7 +97,7 @@ impl PartitionLog {
     ) -> Result<Read, Refusal> {
         match &self.layout {
             Layout::Own(own) => own.read(from, filter, max_bytes).await,
-            Layout::Shared(shared) => shared.read(from.offset, filter, max_bytes, has_gaps).await,
+            Layout::Shared(shared) => shared.read(from, filter, max_bytes, has_gaps).await,
         }
     }
 
@@ -170,19 +173,21 @@ impl PartitionLog {
 }
 
 /// Where a read starts.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(super) struct Cursor {
     offset: Offset,
     /// The entry from which `offset` is or will be stored; `None` if it has to be looked up.
     index: Option<LogIndex>,
+    /// In a shared group, the sections from `offset` on; `None` if they have to be looked up.
+    following: Option<Following>,
 }
 
 impl Cursor {
     pub(super) fn at(offset: Offset) -> Self {
-        Self { offset, index: None }
+        Self { offset, index: None, following: None }
     }
 
-    pub(super) fn offset(self) -> Offset {
+    pub(super) fn offset(&self) -> Offset {
         self.offset
     }
 }

@@ -2,8 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Access, Decision, DerivedTopic, KafkaRule, Requester, Rule, is_replay_producer};
+use busbar_machine::catalog::{Access, Acls, Decision, DerivedTopic, KafkaRule, Requester, Rule, is_replay_producer};
 use busbar_proto::{ANONYMOUS, ErrorCode, ProducerId, Refusal, TopicId, TopicName};
+use tokio::sync::watch;
 
 use super::rules::{LocalRules, unconfirmed};
 use crate::{
@@ -157,6 +158,11 @@ impl Authorizer {
         let requester = context.requester();
         let by_default = || !self.is_enforcing() && self.rules.current().rights_of(requester).allows_by_default(access);
         self.may_decide(context) && (self.decide(requester, access, |it| it.is_allowed()) || by_default())
+    }
+
+    /// Signals each change that may affect [`Self::allows`].
+    pub(crate) fn watch_rules(&self) -> watch::Receiver<Arc<Acls>> {
+        self.rules.watch()
     }
 
     /// Whether only Kafka's ACLs decide for the caller. It is then shown what Kafka shows, where native rules differ.

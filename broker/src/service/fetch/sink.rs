@@ -36,8 +36,16 @@ pub trait FetchSink: Sync {
     /// Charges the bytes of one read to the connection.
     fn reserve(&self, bytes: usize) -> Self::Reservation;
 
-    /// Queues an event of `bytes` without waiting. Returns false if the client is gone.
-    fn put(&self, slot: Self::Slot, event: FetchEvent, bytes: usize, reservation: &Self::Reservation) -> bool;
+    /// Queues an event of `bytes` without waiting. If `caught_up` has the high watermark, [`FetchEvent::CaughtUp`]
+    /// follows in the same slot. Returns false if the client is gone.
+    fn put(
+        &self,
+        slot: Self::Slot,
+        event: FetchEvent,
+        caught_up: Option<Offset>,
+        bytes: usize,
+        reservation: &Self::Reservation,
+    ) -> bool;
 
     /// Waits for a slot and queues an event without records. Returns false if the client is gone.
     fn send(&self, event: FetchEvent) -> impl Future<Output = bool> + Send;

@@ -1,6 +1,6 @@
 //! The read loop of one subscription.
 
-use std::sync::Arc;
+use std::{ops::Range, pin::pin, sync::Arc};
 
 use busbar_proto::{Offset, Reason, Refusal, limits};
 use futures::FutureExt as _;
@@ -16,6 +16,7 @@ use super::{
 };
 use crate::{
     cluster::LocalNode,
+    env::clock::deadline_after,
     partition::{
         Replica,
         reader::{Reader, Run},
@@ -49,6 +50,16 @@ struct Step {
     records: u64,
 }
 
+/// The outcome of sending what one read returned.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Delivered {
+    /// There is more to read.
+    Behind,
+    /// It reached the high watermark, and the client was told so.
+    CaughtUp,
+    ClientGone,
+}
+
 impl<S: FetchSink> Subscription<'_, S> {
     /// Sends records until the client is gone or the replica can't serve it.
     pub(super) async fn run(&self, mut reader: Reader, replica: &Replica, any_replica: bool) -> Result<(), Refusal> {
@@ -58,21 +69,25 @@ impl<S: FetchSink> Subscription<'_, S> {
         if !self.sink.send(opened).await {
             return Ok(());
         }
-        let mut leadership = replica.group().watch_leadership();
+        // The first two wait in lists that thousands of subscriptions share, so they join those only once.
+        tokio::select! {
+            biased;
+            refusal = unable_to_serve(replica.group().watch_leadership(), any_replica) => Err(refusal),
+            () = self.sink.closed() => Ok(()),
+            ended = self.send_records(&mut reader, &mut pacer) => ended,
+        }
+    }
+
+    /// Cancel safe: the events that were queued have no gap.
+    async fn send_records(&self, reader: &mut Reader, pacer: &mut FetchPacer) -> Result<(), Refusal> {
         let (mut caught_up, mut awaited_turn) = (false, None);
+        // Postponing a timer is cheaper than creating one.
+        let mut contact_check = pin!(tokio::time::sleep(CONTACT_CHECK_INTERVAL));
         loop {
-            let now = leadership.current();
-            if !any_replica && !now.is_self {
-                return Err(not_leader(now));
-            }
-            let (bytes, slot) = tokio::select! {
-                ready = self.ready(&mut pacer) => ready?,
-                alive = leadership.changed() => if alive { continue } else { return Err(replica_stopped()) },
-                () = self.sink.closed() => return Ok(()),
-            };
+            let (bytes, slot) = self.ready(pacer).await?;
             let before = reader.next_offset();
             let ReadResult { mut runs, slot, resume_at } =
-                self.throttle.read(&mut reader, bytes.min(READ_BYTES), slot).await?;
+                self.throttle.read(reader, bytes.min(READ_BYTES), slot).await?;
             if let (turn, Some(batch)) = (awaited_turn.take(), large_batch(&mut runs)) {
                 let bytes = batch.len();
                 let Some(turn) = turn.or_else(|| self.sink.take_turn(bytes).now_or_never()) else {
@@ -83,34 +98,34 @@ impl<S: FetchSink> Subscription<'_, S> {
                 };
                 *batch = guarded(batch.clone(), turn);
             }
-            let has_advanced = reader.next_offset() > before;
-            if has_advanced {
-                caught_up = false;
+            if reader.next_offset() > before {
                 if let Some(unpaid) = pacer.admit(&mut runs) {
                     reader.rewind(unpaid.max(before));
                 }
-                if !self.deliver(&mut reader, before, runs, slot).await {
+                let delivered = self.deliver(reader, before, runs, slot).await;
+                if delivered == Delivered::ClientGone {
                     return Ok(());
                 }
                 if let Some(until) = resume_at {
                     tokio::time::sleep_until(until).await;
                 }
+                if delivered == Delivered::Behind {
+                    caught_up = false;
+                    continue;
+                }
             } else {
                 drop(slot);
-            }
-            let high_watermark = reader.high_watermark();
-            if has_advanced && reader.next_offset() < high_watermark {
-                continue;
-            }
-            if !caught_up && !self.sink.send(FetchEvent::CaughtUp { high_watermark }).await {
-                return Ok(());
+                let high_watermark = reader.high_watermark();
+                if !caught_up && !self.sink.send(FetchEvent::CaughtUp { high_watermark }).await {
+                    return Ok(());
+                }
             }
             caught_up = true;
+            contact_check.as_mut().reset(deadline_after(CONTACT_CHECK_INTERVAL));
             tokio::select! {
+                biased;
                 readable = reader.readable() => readable?,
-                alive = leadership.changed() => if !alive { return Err(replica_stopped()) },
-                () = self.sink.closed() => return Ok(()),
-                () = tokio::time::sleep(CONTACT_CHECK_INTERVAL) => require_contact(self.node, &leadership)?,
+                () = &mut contact_check => require_contact(self.node, &reader.replica().group().watch_leadership())?,
             }
         }
     }
@@ -123,19 +138,28 @@ impl<S: FetchSink> Subscription<'_, S> {
     }
 
     /// Sends the runs that were read from `position`, and reports skipped offsets. If an event gets no slot in time,
-    /// the rest is dropped and the reader rewinds. Returns false if the client is gone.
-    async fn deliver(&self, reader: &mut Reader, position: Offset, runs: Vec<Run>, mut slot: Option<S::Slot>) -> bool {
+    /// the rest is dropped and the reader rewinds.
+    async fn deliver(
+        &self,
+        reader: &mut Reader,
+        position: Offset,
+        runs: Vec<Run>,
+        mut slot: Option<S::Slot>,
+    ) -> Delivered {
         let read_bytes: usize = runs.iter().map(|run| run.batches.len()).sum();
         let reservation = self.sink.reserve(read_bytes);
         let mut pending = self.read_ahead.pending(read_bytes);
-        for Step { event, bytes, from, records } in steps(reader, position, runs) {
+        let high_watermark = reader.high_watermark();
+        let is_at_end = reader.next_offset() >= high_watermark;
+        let mut steps = steps(position..reader.next_offset(), runs, high_watermark).into_iter();
+        while let Some(Step { event, bytes, from, records }) = steps.next() {
             let slot = match slot.take() {
                 Some(slot) => slot,
                 None => match pending.wait_for_slot(self.sink.slot(), self.sink.closed()).await {
                     Some(slot) => slot,
                     None => {
                         reader.rewind(from);
-                        return true;
+                        return Delivered::Behind;
                     }
                 },
             };
@@ -143,17 +167,18 @@ impl<S: FetchSink> Subscription<'_, S> {
             if records > 0 {
                 self.sent.add(records, bytes);
             }
-            if !self.sink.put(slot, event, bytes, &reservation) {
-                return false;
+            let caught_up = (is_at_end && steps.as_slice().is_empty()).then_some(high_watermark);
+            if !self.sink.put(slot, event, caught_up, bytes, &reservation) {
+                return Delivered::ClientGone;
             }
         }
-        true
+        if is_at_end { Delivered::CaughtUp } else { Delivered::Behind }
     }
 }
 
-/// The events for the runs that were read from `position`.
-fn steps(reader: &Reader, mut position: Offset, runs: Vec<Run>) -> Vec<Step> {
-    let high_watermark = reader.high_watermark();
+/// The events for the runs that a read found in `offsets`.
+fn steps(offsets: Range<Offset>, runs: Vec<Run>, high_watermark: Offset) -> Vec<Step> {
+    let mut position = offsets.start;
     let skipped = |from: Offset, next: Offset| Step {
         event: FetchEvent::Skipped { next_offset: next, high_watermark },
         bytes: limits::PASSED_CREDIT_BYTES,
@@ -170,10 +195,23 @@ fn steps(reader: &Reader, mut position: Offset, runs: Vec<Run>) -> Vec<Step> {
         steps.push(Step { event: FetchEvent::Batches { batches, high_watermark }, bytes, from: position, records });
         position = next_offset;
     }
-    if reader.next_offset() > position {
-        steps.push(skipped(position, reader.next_offset()));
+    if offsets.end > position {
+        steps.push(skipped(position, offsets.end));
     }
     steps
+}
+
+/// Resolves when the replica has stopped, or does not lead although it must. Cancel safe.
+async fn unable_to_serve(mut leadership: LeadershipWatch, any_replica: bool) -> Refusal {
+    loop {
+        let now = leadership.current();
+        if !any_replica && !now.is_self {
+            return not_leader(now);
+        }
+        if !leadership.changed().await {
+            return replica_stopped();
+        }
+    }
 }
 
 /// A follower without a leader, or a leader without a quorum, receives no new records. Its subscribers should move to

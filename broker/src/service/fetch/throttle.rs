@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_proto::Refusal;
+use parking_lot::Mutex;
 use tokio::{sync::Semaphore, time::Instant};
 
 use super::large::may_be_large;
@@ -10,13 +11,15 @@ use crate::{
     cluster::LocalNode,
     env::clock::deadline_after,
     partition::{
-        catch_up::CatchUpThrottle,
+        catch_up::{CatchUpThrottle, SAMPLE_INTERVAL, Sample, Timings},
         reader::{Reader, Run},
     },
 };
 
-/// Concurrent reads on a node.
-const READS_MAX: usize = 16;
+/// Concurrent reads on a node: this many for each core, within the bounds.
+const READS_PER_CORE: usize = 4;
+const READS_MIN: usize = 16;
+const READS_MAX: usize = 128;
 
 /// A read that takes longer, because of damage or a busy disk, releases its permit and its slot.
 const READ_WAIT: Duration = Duration::from_millis(20);
@@ -39,17 +42,16 @@ pub(super) struct ReadThrottle {
     node: Arc<LocalNode>,
     reads: Semaphore,
     large_reads: Semaphore,
-    history: CatchUpThrottle,
+    history: Arc<Mutex<CatchUpThrottle>>,
 }
 
 impl ReadThrottle {
     pub(super) fn new(node: Arc<LocalNode>) -> Self {
-        Self {
-            node,
-            reads: Semaphore::new(READS_MAX),
-            large_reads: Semaphore::new(LARGE_READS_MAX),
-            history: CatchUpThrottle::default(),
-        }
+        let tolerance = node.config.limits.catch_up_latency_ms.duration();
+        let history = Arc::new(Mutex::new(CatchUpThrottle::new(tolerance, sample(&node))));
+        node.tasks.spawn("throttle catch-up reads", observe(node.clone(), history.clone()));
+        let reads = Semaphore::new((READS_PER_CORE * node.tasks.cores()).clamp(READS_MIN, READS_MAX));
+        Self { node, reads, large_reads: Semaphore::new(LARGE_READS_MAX), history }
     }
 
     /// Reads up to `bytes` for a queue slot.
@@ -59,27 +61,40 @@ impl ReadThrottle {
             false => (&self.reads, READ_WAIT),
         };
         let permit = reads.acquire().await;
-        let started = self.node.clock.now();
         let (runs, slot) = {
             let reading = reader.next(bytes);
             tokio::pin!(reading);
             tokio::select! {
                 biased;
                 runs = &mut reading => (runs?, Some(slot)),
-                () = tokio::time::sleep(wait) => {
+                // A read from memory is ready at once, and creates no timer.
+                () = async { tokio::time::sleep(wait).await } => {
                     drop((permit, slot));
                     (reading.await?, None)
                 }
             }
         };
         let history = Some(reader.history_bytes()).filter(|bytes| *bytes > 0);
-        let resume_at = history.map(|bytes| self.catch_up_deadline(started, bytes));
-        Ok(ReadResult { runs, slot, resume_at })
+        let delay = history.and_then(|bytes| self.history.lock().delay_after_read(self.node.clock.now(), bytes));
+        Ok(ReadResult { runs, slot, resume_at: delay.map(deadline_after) })
     }
+}
 
-    /// The time until which a subscription must pause after reading `bytes` of old records since `started`.
-    fn catch_up_deadline(&self, started: std::time::Instant, bytes: u64) -> Instant {
-        let (now, written) = (self.node.clock.now(), self.node.engine.stats().entry_bytes);
-        deadline_after(self.history.delay_after_read(now, now.saturating_duration_since(started), bytes, written))
+/// It also runs while nothing is read, because that is when the throttle learns the usual latency.
+async fn observe(node: Arc<LocalNode>, history: Arc<Mutex<CatchUpThrottle>>) {
+    loop {
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+        let sample = sample(&node);
+        history.lock().observe(sample);
+    }
+}
+
+fn sample(node: &LocalNode) -> Sample {
+    let (log, commits) = (node.engine.stats(), node.metrics.replication_duration.snapshot());
+    Sample {
+        at: node.clock.now(),
+        written_bytes: log.entry_bytes,
+        commits: Timings { count: commits.counts.iter().sum(), sum_us: commits.sum_us },
+        syncs: Timings { count: log.syncs, sum_us: log.sync_us_total },
     }
 }

@@ -257,9 +257,9 @@ fn summaries(number: u32, shard: &Shard) -> Vec<v1::list_groups_response::Summar
     let machine = shard.read();
     let topics_of = |group: &busbar_machine::group::Group| {
         let kafka = group.kafka().map(|kafka| kafka.members(machine.topics())).unwrap_or_default();
-        let native = group.members().values().flat_map(|member| &member.topics);
-        let requested = native.chain(kafka.iter().flat_map(|member| &member.topics)).map(ToString::to_string);
-        let names = group.partitions().keys().filter_map(|key| machine.topics().get(&key.topic));
+        let requested =
+            group.subscriptions().chain(kafka.iter().flat_map(|member| &member.topics)).map(ToString::to_string);
+        let names = group.topics().filter_map(|id| machine.topics().get(&id));
         let topics: BTreeSet<String> = requested.chain(names.map(|topic| topic.name.as_str().to_owned())).collect();
         topics.into_iter().collect()
     };

@@ -92,7 +92,7 @@ impl Rollbacks {
     pub(super) fn watch(&self, context: &RequestContext, membership: &Membership, version: String) {
         let (shard, group, context) = (membership.shard.clone(), membership.group.clone(), context.clone());
         let (mut changes, instance, has_left) =
-            (shard.watch_changes(), membership.instance.clone(), membership.has_left.clone());
+            (shard.watch_changes(&group), membership.instance.clone(), membership.has_left.clone());
         let Ok(term) = shard.require_leading() else { return };
         let member = VersionedMember { shard, group, id: membership.member, joins: membership.joins, version, context };
         let rollbacks = self.clone();

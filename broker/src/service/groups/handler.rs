@@ -139,7 +139,6 @@ impl GroupHandler {
             Some(wanted) => wanted.clamp(limits::SESSION_TIMEOUT_MS_MIN, limits::SESSION_TIMEOUT_MS_MAX),
         };
         let is_named = !name.is_empty();
-        let changes = shard.watch_changes();
         let join = Join {
             group: group.clone(),
             member,
@@ -160,7 +159,7 @@ impl GroupHandler {
             other => return Err(Refusal::new(Reason::Internal, format!("unexpected response to a join: {other:?}"))),
         };
         shard.touch(&group, member);
-        let (router, last_sent) = (self.router.clone(), None);
+        let (router, changes, last_sent) = (self.router.clone(), shard.watch_changes(&group), None);
         let membership = Membership {
             router,
             shard,

@@ -34,7 +34,7 @@ pub struct Membership {
     /// The member names a version, and the feature level was too low to record it.
     pub(super) is_version_pending: bool,
     pub(super) session_timeout_ms: u64,
-    pub(super) changes: watch::Receiver<u64>,
+    pub(super) changes: watch::Receiver<()>,
     pub(super) last_sent: Option<Claims>,
 }
 
@@ -89,7 +89,7 @@ impl Membership {
         CoordinatorWatch(self.shard.group().watch_leadership())
     }
 
-    /// Waits until any assignment in the shard changes. Cancel safe.
+    /// Waits until any assignment in the group changes. Cancel safe.
     pub async fn changed(&mut self) {
         if self.changes.changed().await.is_err() {
             std::future::pending().await // the sender lives in the shard, which `self` keeps alive

@@ -96,6 +96,8 @@ impl GroupMetrics {
 fn lags(node: &LocalNode) -> BTreeMap<Key, Lag> {
     let (now, now_ms) = (node.clock.now(), node.clock.unix_ms());
     let mut lags: BTreeMap<Key, Lag> = BTreeMap::new();
+    // Many groups read the same partitions.
+    let mut known_bounds = BTreeMap::new();
     for shard in node.replicas.shards() {
         if shard.require_leading().is_err() || !node.leaders.leads_with_quorum(shard.group(), now) {
             continue;
@@ -111,10 +113,12 @@ fn lags(node: &LocalNode) -> BTreeMap<Key, Lag> {
             positions.push((name.clone(), partitions.collect::<Vec<_>>()));
         }
         for (name, partitions) in positions {
+            let mut topics: BTreeMap<TopicId, Lag> = BTreeMap::new();
             for (key, progress) in partitions {
-                let Some(bounds) = bounds(node, key) else { continue };
-                lags.entry((name.clone(), key.topic)).or_default().add(progress, bounds, now_ms);
+                let Some(bounds) = *known_bounds.entry(key).or_insert_with(|| bounds(node, key)) else { continue };
+                topics.entry(key.topic).or_default().add(progress, bounds, now_ms);
             }
+            lags.extend(topics.into_iter().map(|(topic, lag)| ((name.clone(), topic), lag)));
         }
     }
     lags

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -27,6 +27,8 @@ pub(crate) struct Group {
     pub(crate) repair_backoff: tokio::sync::Mutex<RepairBackoff>,
     /// See [`crate::GroupLog::copied`].
     pub(crate) copied: AtomicU64,
+    /// See [`crate::GroupLog::expect_readers`].
+    pub(crate) expects_readers: AtomicBool,
 }
 
 impl std::fmt::Debug for Group {
@@ -40,6 +42,7 @@ impl Group {
     pub(crate) fn new(dir: &Path, id: GroupId, inner: GroupState) -> Arc<Group> {
         let segments = SegmentSet::new(dir.join("groups").join(id.to_string()));
         let (inner, changed) = (Mutex::new(inner), Notify::new());
-        Arc::new(Group { id, inner, segments, changed, repair_backoff: Default::default(), copied: AtomicU64::new(0) })
+        let (repair_backoff, copied, expects_readers) = Default::default();
+        Arc::new(Group { id, inner, segments, changed, repair_backoff, copied, expects_readers })
     }
 }

@@ -14,6 +14,7 @@
 //!   before the file can be recycled.
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -24,6 +25,7 @@ use crate::group::state::GroupState;
 use crate::hard_state::SegmentEnd;
 use crate::journal::file::{JournalFile, file_name};
 use crate::journal::file_size::size_factor;
+use crate::page_cache::{Kept, unwanted};
 use crate::segment::directory::{self, remove};
 use crate::segment::file::Segment;
 use crate::segment::index::{IndexBuilder, IndexPoint};
@@ -85,6 +87,7 @@ pub(crate) fn promote(
     if is_too_long || parts.iter().map(|(_, bytes)| bytes).sum::<u64>() < file.bytes / 4 * QUARTERS {
         return Ok(false);
     }
+    let (mut wanted_frames, mut cached_segment) = (Vec::new(), None);
     for (group, _) in parts {
         let next = directory::next_index(core, group)?;
         let extent = {
@@ -97,10 +100,26 @@ pub(crate) fn promote(
             extent
         };
         if let Some(extent) = extent {
+            let indexes = extent.end.first..extent.end.last.index + 1;
             link_segment(core, unsynced, file, group, extent)?;
+            if core.page_cache.wants(group) {
+                cached_segment = group.segments.get(indexes.start).or(cached_segment);
+                wanted_frames.extend(frames(&group.inner.lock(), indexes));
+            }
         }
     }
+    let dropped = unwanted(wanted_frames, file.bytes);
+    let bytes = file.bytes.saturating_sub(dropped.iter().map(|range| range.end - range.start).sum());
+    dropped.into_iter().for_each(|range| file.file.drop_page_cache(range));
+    if let Some(segment) = cached_segment {
+        core.page_cache.keep(&*core.vfs, Kept { path: segment.path.clone(), end: file.bytes, bytes });
+    }
     Ok(true)
+}
+
+/// Where these entries are in their journal file.
+fn frames(inner: &GroupState, indexes: Range<u64>) -> Vec<Range<u64>> {
+    indexes.filter_map(|index| inner.slots.get(index)).map(|slot| slot.pos()..slot.pos() + slot.size()).collect()
 }
 
 /// Hard-links the file into the group's directory and writes its index and end. None of it counts until the caller

@@ -99,7 +99,6 @@ impl Retirer {
         }
         if promote(&self.core, &mut self.unsynced, file, &groups)? {
             self.sync_segments()?;
-            file.file.drop_page_cache();
         }
         let many = groups.len() > FEW_GROUPS;
         let ahead = if many { (groups.len() as u64 * RUN_WANTED).div_ceil(file.bytes) as usize } else { 1 };
@@ -246,7 +245,8 @@ impl Retirer {
             let pending = Pending::new(&group, Op::Retired(end), inner.epoch);
             self.core.queue.push_urgent(pending).map_err(|_| closed())?;
         }
-        self.pace(began.elapsed(), bytes)
+        // A promotion copies nothing. Its sync is long only because it waits behind the journal's writes.
+        self.pace(if bytes > 0 { began.elapsed() } else { Duration::ZERO }, bytes)
     }
 
     /// Gathers a run of entries for a segment, from the cache where possible and otherwise from journal files. Returns

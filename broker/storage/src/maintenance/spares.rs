@@ -95,6 +95,8 @@ pub(crate) fn zero_fill(core: &Core, mut spare: Spare) -> io::Result<()> {
         result = result.and_then(|()| spare.file.sync_data());
         if result.is_ok() {
             spare.filled_to += len;
+            // The next step reuses the pages, which is cheaper than new ones.
+            spare.file.drop_page_cache(0..spare.bytes);
             core.pace_after(began.elapsed(), len);
         }
     }

@@ -1,6 +1,6 @@
 //! Writes long runs to a segment with direct I/O.
 //!
-//! Retired entries were read recently and will be read again late, if ever. A buffered write would allocate new pages
+//! The entries of a group that expects no readers are read late, if ever. A buffered write would allocate new pages
 //! and evict others. On a virtual machine whose free memory is returned to the host, that cost more than all other work
 //! of a broker under full load (docs/internals/decisions/0009).
 //!

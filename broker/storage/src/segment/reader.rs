@@ -15,8 +15,8 @@ use crate::scan::Found;
 use crate::shared::Core;
 use crate::types::{Entry, ReadMode};
 
-/// Maximum size of one disk read, whatever the budget.
-const CHUNK_MAX: u64 = 4 << 20;
+/// The most that one disk read takes beyond the entries that are needed.
+const CHUNK_MAX: u64 = 128 << 10;
 
 /// The index range, byte budget and mode of a read.
 #[derive(Clone, Copy, Debug)]
@@ -25,6 +25,14 @@ pub(crate) struct ReadRange {
     pub(crate) to: u64,
     pub(crate) bytes: usize,
     pub(crate) mode: ReadMode,
+    /// Whether the first entry is wanted even if it exceeds the budget.
+    pub(crate) at_least_one: bool,
+}
+
+impl ReadRange {
+    pub(crate) fn new(indexes: Range<u64>, bytes: usize, mode: ReadMode) -> ReadRange {
+        ReadRange { from: indexes.start, to: indexes.end, bytes, mode, at_least_one: true }
+    }
 }
 
 /// What a search does at unreadable entries.
@@ -38,6 +46,8 @@ pub(crate) enum OnDamage {
 
 /// One item of a scan.
 enum Visited<'a> {
+    /// The next entry's header, before its payload is read.
+    Header(&'a FrameHeader),
     Entry(&'a FrameHeader, &'a Bytes),
     /// An entry with a valid header and a damaged payload.
     BadEntry(&'a FrameHeader),
@@ -45,17 +55,23 @@ enum Visited<'a> {
     Lost(Range<u64>),
 }
 
-/// Reads at least one entry from `range.from`, up to the segment's end or the budget. Damage after the first entry only
+/// Reads entries from `range.from`, up to the segment's end or the budget. Damage after the first entry only
 /// ends the result.
 pub(crate) fn read(core: &Core, segment: &Arc<Segment>, range: ReadRange) -> Result<Vec<Entry>, SegmentError> {
     let mut entries = Vec::new();
     let mut bytes = 0;
-    let mut damaged = None;
-    let chunk = (range.bytes as u64).min(CHUNK_MAX) + core.options.index_interval_bytes;
+    let (mut damaged, mut is_full) = (None, false);
+    let chunk = (range.bytes as u64).saturating_add(core.options.index_interval_bytes).min(CHUNK_MAX);
     let opened = segment.opened(&core.store)?;
     let start = segment.seek(&opened, range.from);
     let walked = walk_from(core, segment, start, chunk, |visited, pos, next| {
         let (head, payload) = match visited {
+            Visited::Header(head) => {
+                let size = if range.mode == ReadMode::HeadOnly { head.head_len.min(head.len) } else { head.len };
+                let is_needed = head.index < range.from || (range.at_least_one && entries.is_empty());
+                is_full = !is_needed && bytes + size as usize > range.bytes;
+                return !is_full;
+            }
             Visited::Entry(head, _) | Visited::BadEntry(head) if head.index < range.from => return true,
             Visited::Lost(lost) if lost.end <= range.from => return true,
             Visited::Entry(head, payload) => (head, payload),
@@ -70,9 +86,6 @@ pub(crate) fn read(core: &Core, segment: &Arc<Segment>, range: ReadRange) -> Res
         };
         let entry = head.entry(payload.clone());
         let entry = if range.mode == ReadMode::HeadOnly { entry.head_only() } else { entry };
-        if !entries.is_empty() && bytes + entry.payload.len() > range.bytes {
-            return false;
-        }
         bytes += entry.payload.len();
         entries.push(entry);
         segment.set_hint(head.index + 1, next);
@@ -81,7 +94,7 @@ pub(crate) fn read(core: &Core, segment: &Arc<Segment>, range: ReadRange) -> Res
     match walked {
         Err(_) if !entries.is_empty() => Ok(entries),
         Err(error) => Err(error),
-        Ok(()) if entries.is_empty() => {
+        Ok(()) if entries.is_empty() && !is_full => {
             Err(damaged.unwrap_or_else(|| SegmentError::Damaged(format!("{}: too short", segment.path.display()))))
         }
         Ok(()) => Ok(entries),
@@ -100,7 +113,7 @@ fn find(
     let mut result = Ok(None);
     walk_from(core, segment, start, 1 << 20, |visited, pos, _| {
         match visited {
-            Visited::Entry(head, _) | Visited::BadEntry(head) if head.index >= from && found(head) => {
+            Visited::Header(head) if head.index >= from && found(head) => {
                 result = Ok(Some(head.index));
             }
             Visited::Lost(lost) if lost.end > from && damage == OnDamage::Fail => {
@@ -119,7 +132,7 @@ pub(crate) fn term_of(core: &Core, segment: &Arc<Segment>, index: u64) -> Result
     let mut term = None;
     walk_from(core, segment, segment.seek(&opened, index), core.options.index_interval_bytes, |visited, pos, _| {
         match visited {
-            Visited::Entry(head, _) | Visited::BadEntry(head) if head.index == index => term = Some(Ok(head.term)),
+            Visited::Header(head) if head.index == index => term = Some(Ok(head.term)),
             Visited::Lost(lost) if lost.contains(&index) => term = Some(Err(segment.bad_entry(index, pos))),
             _ => {}
         }
@@ -175,11 +188,15 @@ fn walk_from(
     let end = segment.end(&core.store)?;
     let ((mut expected, start), begin) = (start, Cursor { chain: None, ..segment.start() });
     let from = Cursor { index: expected, pos: start, chain: None };
-    let mut scanner = segment.scan(&*opened.file, from, end.bytes).reading(chunk);
+    let mut scanner = segment.scan(&*opened.file, from, end.bytes).reading(chunk).starting_small();
     let mut first = true;
     while scanner.pos() < end.bytes {
         let pos = scanner.pos();
-        let found = scanner.next()?;
+        let header = scanner.next_header()?;
+        if header.is_some_and(|read| read.head.index == expected && !visit(Visited::Header(&read.head), pos, pos)) {
+            return Ok(());
+        }
+        let found = scanner.finish(header)?;
         let proceed = match &found {
             Found::Frame(read, payload) if read.head.index == expected => {
                 visit(Visited::Entry(&read.head, payload), pos, scanner.pos())

@@ -19,6 +19,7 @@ use crate::frame::{FrameHeader, HEADER, padding, u32_at};
 use crate::group::Group;
 use crate::hard_state::{SEGMENT_HEADER_BYTES, SegmentEnd};
 use crate::journal::direct::BLOCK;
+use crate::page_cache::Kept;
 use crate::shared::Core;
 use crate::vfs::{Open, is_unreadable, overwrite};
 
@@ -56,9 +57,12 @@ pub(crate) fn append(
     for (bytes, (_, payload)) in headers.iter().zip(run) {
         slices.extend([&bytes[..], payload, padding(payload.len())].map(IoSlice::new));
     }
-    let written = direct_writer.write(core, (&segment, &*opened.file), (start, at.bytes - start), &slices)?;
-    if !written {
+    let (len, is_kept) = (at.bytes - start, core.page_cache.wants(group));
+    if is_kept || !direct_writer.write(core, (&segment, &*opened.file), (start, len), &slices)? {
         opened.file.write_at(&slices, start)?;
+    }
+    if is_kept && len >= core.options.direct_run_bytes {
+        core.page_cache.keep(&*core.vfs, Kept { path: segment.path.clone(), end: at.bytes, bytes: len });
     }
     if group.segments.has_positions.load(Relaxed) {
         positions.write(&*core.vfs, &segment, head.index)?;
@@ -71,7 +75,7 @@ pub(crate) fn append(
         known.extend(points);
     }
     segment.set_end(at);
-    unsynced.bytes += at.bytes - start;
+    unsynced.bytes += len;
     unsynced.add(core, &segment.path, &opened.file)?;
     match unsynced.ends.last_mut() {
         Some((last, end)) if Arc::ptr_eq(last, group) => *end = at,

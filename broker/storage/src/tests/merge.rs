@@ -128,7 +128,7 @@ fn small_segments_become_one_and_their_readers_continue() {
     assert_holds(&log, &entries(1, 20), "merged");
     for segment in old {
         segment.close();
-        let range = ReadRange { from: segment.first, to: 99, bytes: 1 << 20, mode: ReadMode::Full };
+        let range = ReadRange::new(segment.first..99, 1 << 20, ReadMode::Full);
         assert!(read(&log.core, &segment, range).unwrap() == entries(segment.first, segment.first + 3));
     }
 }

@@ -91,6 +91,36 @@ fn a_cold_read_of_one_partition_takes_only_its_own_blocks() {
     }
 }
 
+#[test]
+fn an_entry_that_exceeds_the_budget_is_not_read() {
+    for (promote_files, groups) in [(false, 1), (true, 1), (true, 2)] {
+        let (vfs, len, count) = (SimVfs::new(), 200 << 10, 36 / groups);
+        let engine = indexed(Arc::new(vfs.clone()), Path::new(DIR), large(promote_files));
+        let log = fill(&engine, groups, 1..=count, len);
+        let entries = read_all(&log);
+        for (from, want) in (1..).zip(entries.windows(2)) {
+            vfs.count_reads();
+            assert!(block(log.read(from, count + 1, len * 5 / 2, ReadMode::Full)).unwrap() == want);
+            assert!(vfs.bytes_read() < len as u64 * 5 / 2, "{} bytes from entry {from}", vfs.bytes_read());
+        }
+    }
+}
+
+#[test]
+fn short_parts_of_a_real_journal_are_the_same_with_and_without_the_page_cache() {
+    use crate::vfs::real::RealVfs;
+
+    let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
+    let engine = indexed(Arc::new(RealVfs::default()), dir.path(), large(false));
+    let log = fill(&engine, 1, 1..=4, 9000);
+    let entries = read_all(&log);
+    assert_parts_match(&log, &entries);
+    let slot = *log.group.inner.lock().slots.get(3).unwrap();
+    let file = engine.core().ring.find(slot.tag).unwrap();
+    file.file.drop_page_cache(0..file.bytes);
+    assert_parts_match(&log, &entries);
+}
+
 /// The kernel's read-ahead is not simulated, so this counts what a real disk delivers.
 #[cfg(target_os = "linux")]
 #[test]
@@ -113,7 +143,8 @@ fn the_kernel_does_not_read_ahead() {
     read_all_of(0); // opens the segments
     for files in [engine.core().journal_dir(), log.group.segments.dir.clone()] {
         for name in vfs.list(&files).unwrap() {
-            vfs.open(&files.join(name), Open::Existing).unwrap().drop_page_cache();
+            let file = vfs.open(&files.join(name), Open::Existing).unwrap();
+            file.drop_page_cache(0..file.len().unwrap());
         }
     }
     let (first, all) = (read_all_of(0), count * len as u64);

@@ -209,8 +209,7 @@ fn a_reader_of_the_old_file_keeps_reading_it() {
     old.close();
     let mut from = old.first;
     while from <= last {
-        let entries =
-            read(&log.core, &old, ReadRange { from, to: last + 1, bytes: 5000, mode: ReadMode::Full }).unwrap();
+        let entries = read(&log.core, &old, ReadRange::new(from..last + 1, 5000, ReadMode::Full)).unwrap();
         for found in entries {
             assert_eq!(found, entry(from, 1, 904));
             from += 1;

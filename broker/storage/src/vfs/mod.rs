@@ -8,6 +8,7 @@
 //! presents it to its callers as corrupt bytes.
 
 use std::io::{self, IoSlice};
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -76,6 +77,19 @@ pub trait Vfs: Send + Sync + std::fmt::Debug {
 pub trait VfsFile: Send + Sync + std::fmt::Debug {
     /// Reads up to `buf.len()` bytes; fewer only at the end of the file.
     fn read_at(&self, buf: &mut [u8], pos: u64) -> io::Result<usize>;
+    /// Like [`VfsFile::read_at`], into the spare capacity of `buf`, which need not be zeroed first. After an error,
+    /// what was appended is unspecified.
+    fn read_appending(&self, buf: &mut Vec<u8>, pos: u64) -> io::Result<()> {
+        let start = buf.len();
+        buf.resize(buf.capacity(), 0);
+        let got = self.read_at(&mut buf[start..], pos)?;
+        buf.truncate(start + got);
+        Ok(())
+    }
+    /// These bytes, if all are in the page cache. Never waits for the disk.
+    fn read_cached(&self, _bytes: Range<u64>) -> Option<Vec<u8>> {
+        None
+    }
     /// Writes all buffers, one after the other, at `pos`.
     fn write_at(&self, bufs: &[IoSlice<'_>], pos: u64) -> io::Result<()>;
     /// Makes the content durable (not the name).
@@ -92,8 +106,8 @@ pub trait VfsFile: Send + Sync + std::fmt::Debug {
     }
     /// Starts to load these bytes into the page cache, and no others. Does not wait.
     fn prefetch(&self, _pos: u64, _len: u64) {}
-    /// Hints that the file's pages can be dropped from the page cache.
-    fn drop_page_cache(&self) {}
+    /// Hints that these bytes can be dropped from the page cache.
+    fn drop_page_cache(&self, _bytes: Range<u64>) {}
     /// Length in bytes.
     fn len(&self) -> io::Result<u64>;
     /// True when the file is empty.
@@ -111,14 +125,16 @@ pub(crate) fn read_vec(file: &dyn VfsFile, pos: u64, len: usize) -> io::Result<V
 
 /// Like [`read_vec`], with `before` copied to the front of the result.
 pub(crate) fn read_with_prefix(file: &dyn VfsFile, before: &[u8], pos: u64, len: usize) -> io::Result<Vec<u8>> {
-    let mut buf = vec![0; before.len() + len];
-    let (there, wanted) = buf.split_at_mut(before.len());
-    there.copy_from_slice(before);
-    let got = match file.read_at(wanted, pos) {
-        Err(error) if is_unreadable(&error) => read_by_block(file, pos, wanted, error)?,
-        got => got?,
-    };
-    buf.truncate(before.len() + got);
+    let mut buf = Vec::with_capacity(before.len() + len);
+    buf.extend_from_slice(before);
+    match file.read_appending(&mut buf, pos) {
+        Err(error) if is_unreadable(&error) => {
+            buf.resize(before.len() + len, 0);
+            let got = read_by_block(file, pos, &mut buf[before.len()..], error)?;
+            buf.truncate(before.len() + got);
+        }
+        read => read?,
+    }
     Ok(buf)
 }
 

@@ -34,6 +34,26 @@ impl Span {
 /// The bytes of each range, or fewer at the end of the file. No range may end before its start. Bad blocks are handled
 /// as by [`read_vec`].
 pub(crate) fn read_ranges(file: &dyn VfsFile, ranges: &[Range<u64>]) -> io::Result<Vec<Bytes>> {
+    prefetch_ranges(file, ranges);
+    let mut found = Vec::with_capacity(ranges.len());
+    for span in spans(ranges) {
+        let bytes = Bytes::from(read_vec(file, span.bytes.start, span.len() as usize)?);
+        let at = |pos: u64| bytes.len().min((pos - span.bytes.start) as usize);
+        let ranges = &ranges[found.len()..found.len() + span.count];
+        // Slices would keep the gaps in memory.
+        let has_gaps = ranges.iter().map(|range| range.end - range.start).sum::<u64>() < span.len() / 8 * 7;
+        let parts = ranges.iter().map(|range| at(range.start)..at(range.end));
+        found.extend(parts.map(|part| if has_gaps { Bytes::copy_from_slice(&bytes[part]) } else { bytes.slice(part) }));
+    }
+    Ok(found)
+}
+
+/// Starts to load the ranges into the page cache.
+pub(crate) fn prefetch_ranges(file: &dyn VfsFile, ranges: &[Range<u64>]) {
+    spans(ranges).iter().for_each(|span| file.prefetch(span.bytes.start, span.len()));
+}
+
+fn spans(ranges: &[Range<u64>]) -> Vec<Span> {
     let mut spans: Vec<Span> = Vec::new();
     for range in ranges {
         match spans.last_mut().filter(|span| span.reaches(range)) {
@@ -41,18 +61,5 @@ pub(crate) fn read_ranges(file: &dyn VfsFile, ranges: &[Range<u64>]) -> io::Resu
             None => spans.push(Span { bytes: range.clone(), count: 1 }),
         }
     }
-    spans.iter().for_each(|span| file.prefetch(span.bytes.start, span.len()));
-    let mut found = Vec::with_capacity(ranges.len());
-    for span in spans {
-        let bytes = read_vec(file, span.bytes.start, span.len() as usize)?;
-        if span.count == 1 {
-            found.push(bytes.into());
-            continue;
-        }
-        // Copies, so that a result does not keep the gaps in memory.
-        let at = |pos: u64| bytes.len().min((pos - span.bytes.start) as usize);
-        let ranges = &ranges[found.len()..found.len() + span.count];
-        found.extend(ranges.iter().map(|range| Bytes::copy_from_slice(&bytes[at(range.start)..at(range.end)])));
-    }
-    Ok(found)
+    spans
 }

@@ -13,6 +13,8 @@ use super::{Open, Vfs, VfsFile, VfsLock, syncfs};
 
 /// Maximum number of buffers in one `pwritev` call (the kernel's limit).
 const SLICES_MAX: usize = 1024;
+/// The alignment at which a write is split. A split inside a block could make the kernel read that block.
+const SPLIT_BYTES: usize = 64 << 10;
 /// The most bytes in one prefetch call. The kernel cuts a longer one to the device's read-ahead size.
 #[cfg(target_os = "linux")]
 const PREFETCH_BYTES: u64 = 64 << 10;
@@ -155,13 +157,33 @@ impl VfsFile for RealFile {
         Ok(done)
     }
 
+    fn read_appending(&self, buf: &mut Vec<u8>, mut pos: u64) -> io::Result<()> {
+        while buf.len() < buf.capacity() {
+            match rustix::io::pread(&self.0, rustix::buffer::spare_capacity(buf), pos) {
+                Ok(0) => break,
+                Ok(n) => pos += n as u64,
+                Err(rustix::io::Errno::INTR) => {}
+                Err(e) => return Err(e.into()),
+            }
+        }
+        Ok(())
+    }
+
+    #[cfg(target_os = "linux")]
+    fn read_cached(&self, bytes: std::ops::Range<u64>) -> Option<Vec<u8>> {
+        let mut buf = vec![0; (bytes.end - bytes.start) as usize];
+        let flags = rustix::io::ReadWriteFlags::NOWAIT;
+        let got = rustix::io::preadv2(&self.0, &mut [io::IoSliceMut::new(&mut buf)], bytes.start, flags).ok()?;
+        (got == buf.len()).then_some(buf)
+    }
+
     fn write_at(&self, bufs: &[IoSlice<'_>], mut pos: u64) -> io::Result<()> {
         let mut owned: Vec<IoSlice<'_>> = bufs.to_vec();
         let mut rest = &mut owned[..];
         IoSlice::advance_slices(&mut rest, 0); // drops leading empty buffers
         while !rest.is_empty() {
-            let some = &rest[..rest.len().min(SLICES_MAX)];
-            match rustix::io::pwritev(&self.0, some, pos) {
+            let written = rustix::io::pwritev(&self.0, &next_call(rest, pos), pos);
+            match written {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(n) => {
                     pos += n as u64;
@@ -205,9 +227,11 @@ impl VfsFile for RealFile {
         }
     }
 
-    fn drop_page_cache(&self) {
-        #[cfg(target_os = "linux")]
-        let _ = rustix::fs::fadvise(&self.0, 0, None, rustix::fs::Advice::DontNeed);
+    #[cfg(target_os = "linux")]
+    fn drop_page_cache(&self, bytes: std::ops::Range<u64>) {
+        if let Some(len) = std::num::NonZeroU64::new(bytes.end - bytes.start) {
+            let _ = rustix::fs::fadvise(&self.0, bytes.start, Some(len), rustix::fs::Advice::DontNeed);
+        }
     }
 
     fn len(&self) -> io::Result<u64> {
@@ -215,9 +239,32 @@ impl VfsFile for RealFile {
     }
 }
 
+/// The start of `bufs` that one system call writes at `pos`. It ends near the end of a long buffer if another follows.
+/// The page cache allocates units of up to a call's length and drops only whole units, so one group's entry would
+/// otherwise keep its neighbours in memory.
+fn next_call<'a>(bufs: &'a [IoSlice<'a>], pos: u64) -> Vec<IoSlice<'a>> {
+    let bufs = &bufs[..bufs.len().min(SLICES_MAX)];
+    let mut long = bufs.iter().enumerate().filter(|(_, buf)| buf.len() >= 2 * SPLIT_BYTES);
+    let (Some((at, last)), Some(_)) = (long.next(), long.next()) else { return bufs.to_vec() };
+    let end = pos + bufs[..=at].iter().map(|buf| buf.len() as u64).sum::<u64>();
+    let mut call = bufs[..at].to_vec();
+    call.push(IoSlice::new(&last[..last.len() - (end % SPLIT_BYTES as u64) as usize]));
+    call
+}
+
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_write_of_long_buffers_is_split_at_aligned_offsets_and_arrives_whole() {
+        let bytes: Vec<u8> = (0..500_000_u32).map(|at| (at % 251) as u8).collect();
+        let bufs = [0..80, 80..200_000, 200_000..350_001, 350_001..500_000].map(|range| IoSlice::new(&bytes[range]));
+        assert_eq!(7 + next_call(&bufs, 7).iter().map(|buf| buf.len()).sum::<usize>(), 3 * SPLIT_BYTES);
+        let file = tempfile::NamedTempFile::new().unwrap();
+        RealVfs::default().open(file.path(), Open::Existing).unwrap().write_at(&bufs, 7).unwrap();
+        assert!(std::fs::read(file.path()).unwrap()[7..] == bytes[..]);
+    }
 
     #[test]
     fn a_durable_write_waits_for_its_data_and_not_for_the_files_times() {

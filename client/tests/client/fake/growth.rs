@@ -1,7 +1,10 @@
 //! Growing topics. Only tests grow them: to a client's `GrowTopic` the fake responds like the first release.
 
 use busbar_client::{Reason, Refusal};
-use busbar_proto::ops::{GetPartitionCountsRequest, GetPartitionCountsResponse, topics_server::Topics};
+use busbar_proto::ops::{
+    GetPartitionCountsRequest, GetPartitionCountsResponse, ListPartitionSetsRequest, ListPartitionSetsResponse,
+    PartitionSet, topics_server::Topics,
+};
 use tonic::{Request, Response, Status};
 
 use super::{Cluster, Partition, service::Service};
@@ -24,6 +27,19 @@ impl Cluster {
 
 #[tonic::async_trait]
 impl Topics for Service {
+    async fn list_partition_sets(
+        &self,
+        _: Request<ListPartitionSetsRequest>,
+    ) -> Result<Response<ListPartitionSetsResponse>, Status> {
+        let mut response = ListPartitionSetsResponse::default();
+        for partitions in &self.shared.state.lock().partition_sets {
+            let mut set = PartitionSet::default();
+            set.partitions.clone_from(partitions);
+            response.sets.push(set);
+        }
+        if response.sets.is_empty() { Err(Status::unimplemented("an old broker")) } else { Ok(Response::new(response)) }
+    }
+
     async fn get_partition_counts(
         &self,
         request: Request<GetPartitionCountsRequest>,

@@ -153,6 +153,10 @@ pub(crate) struct State {
     pub(crate) refuse_with: Option<Reason>,
     /// Publishes received.
     pub(crate) publishes: usize,
+    /// The partition of each of them, in order.
+    pub(crate) published_to: Vec<u32>,
+    /// The partitions of each Raft group, as reported for any topic.
+    pub(crate) partition_sets: Vec<Vec<u32>>,
     /// While set, requests for producer ids are refused.
     pub(crate) no_producer_ids: bool,
     /// While set, all connections break after a topic is created, before the response.

@@ -71,6 +71,7 @@ pub(crate) async fn serve(
 fn next_fault(shared: &Shared, request: &PublishRequest) -> PublishFault {
     let mut state = shared.state.lock();
     state.publishes += 1;
+    state.published_to.push(request.partition);
     if let Some(reason) = state.refuse_with {
         return PublishFault::Refuse(reason);
     }

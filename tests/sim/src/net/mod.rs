@@ -83,6 +83,16 @@ struct State {
     arrivals: Arc<Arrivals>,
     /// Events held at a cut link, in order.
     held: Vec<Event>,
+    peer_traffic: Traffic,
+}
+
+/// What has been sent.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Traffic {
+    /// Writes to sockets. One may carry several frames.
+    pub writes: u64,
+    /// Their bytes.
+    pub bytes: u64,
 }
 
 #[derive(Default)]
@@ -116,6 +126,7 @@ impl Network {
             in_flight: (0..MACHINE_IDS).map(|_| BinaryHeap::new()).collect(),
             arrivals: arrivals.clone(),
             held: Vec::new(),
+            peer_traffic: Traffic::default(),
         };
         Self(Arc::new(Mutex::new(state)), arrivals)
     }
@@ -170,6 +181,11 @@ impl Network {
         let between = |wire: &Wire| (wire.from, wire.to) == (a, b) || (wire.from, wire.to) == (b, a);
         let broken: Vec<_> = state.wires.iter().filter(|(_, wire)| between(wire)).map(|(id, _)| *id).collect();
         broken.into_iter().for_each(|id| state.break_connection(id));
+    }
+
+    /// What all nodes have sent to each other.
+    pub fn peer_traffic(&self) -> Traffic {
+        self.0.lock().peer_traffic
     }
 
     /// The time of the next arrival at a machine, if anything is in flight.
@@ -241,6 +257,10 @@ impl State {
     fn send(&mut self, id: WireId, packet: Packet) {
         let Some(wire) = self.wires.get(&id) else { return };
         let (from, to, last_due) = (wire.from, wire.to, wire.last_due);
+        if from.host() != CLIENTS && to.host() != CLIENTS {
+            self.peer_traffic.writes += 1;
+            self.peer_traffic.bytes += packet.bytes() as u64;
+        }
         let delay = self.conditions(from, to).delay(&mut self.rng, packet.bytes());
         let due = (os::elapsed() + delay.max(LATENCY_MIN)).max(last_due);
         if let Some(wire) = self.wires.get_mut(&id) {

@@ -248,7 +248,12 @@ impl Workload {
 }
 
 /// Retries until the cluster has the nodes and the feature level for the topic.
-async fn create(client: &Client, topic: &str, options: TopicOptions, raft_groups: u32) -> busbar_proto::v1::Topic {
+pub(crate) async fn create(
+    client: &Client,
+    topic: &str,
+    options: TopicOptions,
+    raft_groups: u32,
+) -> busbar_proto::v1::Topic {
     loop {
         match client.admin().placement().create_topic(topic, options, raft_groups).await {
             Ok(created) => return created,

@@ -95,3 +95,21 @@ async fn a_groups_configs_apply_to_its_running_members() -> anyhow::Result<()> {
     assert_eq!(beat(&other).await?, ["a orders 4"]);
     cluster.finish().await
 }
+
+#[tokio::test]
+async fn a_group_grows_beyond_512_members_and_its_coordinator_assigns() -> anyhow::Result<()> {
+    let (cluster, _) = start(1).await?;
+    let group = Group::new(&cluster, "g");
+    let join = |member: usize, topic: &str| group.call(1, join_request("g", &member.to_string(), topic));
+    ensure!(join(0, "missing").await?.error_code.is_ok());
+    for first in (1..=512).step_by(64) {
+        let joined = futures::future::try_join_all((first..first + 64).map(|member| join(member, "missing"))).await?;
+        ensure!(joined.iter().all(|response| response.error_code.is_ok()), "{joined:?}");
+    }
+    eventually(LIMIT, "the last member has partitions", || async {
+        let response = join(513, "orders").await?;
+        ensure!(response.assignment.as_ref().is_some_and(|it| !it.topic_partitions.is_empty()), "{response:?}");
+        Ok(())
+    })
+    .await
+}

@@ -5,7 +5,7 @@
 //! ```text
 //!   slot ──▶ read ──▶ put ──▶ dequeued ──▶ encoded and sent, subject to flow control ──▶ next poll frees the slot
 //! ```
-//! Invariant: there are never more events than slots, so `put` never waits.
+//! Invariant: there are never more queued items than slots, so `put` never waits.
 
 use std::sync::{
     Arc,
@@ -14,7 +14,7 @@ use std::sync::{
 
 use busbar_env::util::coalesce::coalesced;
 use busbar_proto::v1::{SubscribeResponse, subscribe_response::Event};
-use futures::{Stream, StreamExt as _};
+use futures::{Stream, StreamExt as _, stream};
 use tokio::sync::{Semaphore, mpsc};
 use tonic::Status;
 
@@ -53,8 +53,23 @@ pub(crate) struct Slot {
     is_used: bool,
 }
 
+/// What one slot carries.
+pub(crate) struct Events {
+    pub(crate) subscription: u32,
+    pub(crate) event: Event,
+    /// An event without records that follows it. Waiting for another slot would cost as much as a small batch.
+    pub(crate) trailer: Option<Event>,
+}
+
+impl Events {
+    fn into_responses(self) -> impl Iterator<Item = SubscribeResponse> {
+        let Self { subscription, event, trailer } = self;
+        std::iter::once(event).chain(trailer).map(move |event| SubscribeResponse { subscription, event: Some(event) })
+    }
+}
+
 struct Queued {
-    event: SubscribeResponse,
+    events: Events,
     _slot: Slot,
     _reservation: Option<Arc<Reservation>>,
 }
@@ -66,7 +81,8 @@ impl Queue {
         let capacity = Arc::new(Capacity { free: Semaphore::new(CAPACITY_KIB), taken: AtomicUsize::new(0) });
         let bypass = Arc::<Bypass>::default();
         let queue = Self { capacity, events, bypass: bypass.clone() };
-        let responses = coalesced(queued).filter_map(move |Queued { event, .. }| {
+        let responses = coalesced(queued).flat_map(|Queued { events, .. }| stream::iter(events.into_responses()));
+        let responses = responses.filter_map(move |event| {
             let bypass = bypass.clone();
             async move { bypass.divert(event).await.map(Ok) }
         });
@@ -93,7 +109,7 @@ impl Queue {
     pub(crate) fn put(
         &self,
         mut slot: Slot,
-        (id, event): (u32, Event),
+        events: Events,
         bytes: usize,
         reservation: Option<Arc<Reservation>>,
     ) -> bool {
@@ -104,15 +120,14 @@ impl Queue {
             slot.kib += slot.capacity.free.forget_permits(wanted - slot.kib);
         }
         slot.is_used = true;
-        let event = SubscribeResponse { subscription: id, event: Some(event) };
-        self.events.try_send(Queued { event, _slot: slot, _reservation: reservation }).is_ok()
+        self.events.try_send(Queued { events, _slot: slot, _reservation: reservation }).is_ok()
     }
 
     /// Waits for a slot and queues an event without records. Returns false if the client disconnects, because no slot
     /// is freed after that.
     pub(crate) async fn send(&self, id: u32, event: Event) -> bool {
         tokio::select! {
-            slot = self.slot() => self.put(slot, (id, event), 0, None),
+            slot = self.slot() => self.put(slot, Events { subscription: id, event, trailer: None }, 0, None),
             () = self.closed() => false,
         }
     }
@@ -158,8 +173,18 @@ mod tests {
 
     use super::*;
 
-    fn event() -> (u32, Event) {
-        (1, Event::CaughtUp(CaughtUp::default()))
+    fn event() -> Events {
+        Events { subscription: 1, event: Event::CaughtUp(CaughtUp::default()), trailer: None }
+    }
+
+    #[tokio::test]
+    async fn a_trailer_follows_its_event_even_if_that_fills_the_queue() {
+        let (queue, stream) = Queue::new();
+        let trailer = Event::CaughtUp(CaughtUp { high_watermark: 7 });
+        assert!(queue.put(queue.slot().await, Events { trailer: Some(trailer.clone()), ..event() }, 1 << 20, None));
+        drop(queue);
+        let sent: Vec<_> = stream.map(|response| response.expect("an event").event).collect().await;
+        assert_eq!(sent, [Some(event().event), Some(trailer)]);
     }
 
     #[tokio::test]
@@ -186,10 +211,10 @@ mod tests {
     #[tokio::test]
     async fn a_disconnect_is_detected() {
         let (queue, stream) = Queue::new();
-        assert!(queue.send(1, event().1).await);
+        assert!(queue.send(1, event().event).await);
         drop(stream);
         queue.closed().await;
-        assert!(!queue.send(1, event().1).await);
+        assert!(!queue.send(1, event().event).await);
     }
 
     /// Otherwise the sender would wait forever and hold one of the node's subscription slots.
@@ -199,7 +224,7 @@ mod tests {
         while let Some(slot) = unconstrained(queue.slot()).now_or_never() {
             assert!(queue.put(slot, event(), 0, None));
         }
-        let sent = queue.send(1, event().1);
+        let sent = queue.send(1, event().event);
         tokio::pin!(sent);
         assert!(futures::poll!(&mut sent).is_pending(), "no slot is free");
         drop(stream);

@@ -34,7 +34,7 @@ use futures::{StreamExt as _, stream};
 use super::errors::{self, Resource};
 
 /// How many items of one request are handled at a time.
-const CONCURRENT_ITEMS_MAX: usize = 32;
+const CONCURRENT_ITEMS_MAX: usize = 128;
 
 /// Why one item of a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -109,9 +109,9 @@ pub(in crate::kafka) async fn consumer_group_describe(
 }
 
 fn consumer_group(DescribedConsumers { state, group, topics }: &DescribedConsumers) -> consumers::DescribedGroup {
-    let assignment = |is_included: &dyn Fn(&Slot) -> bool| {
+    let assignment = |number, is_included: &dyn Fn(&Slot) -> bool| {
         let keys: Vec<PartitionKey> =
-            group.slots.iter().filter(|(_, slot)| is_included(slot)).map(|(key, _)| *key).collect();
+            group.slots_of(number).filter(|(_, slot)| is_included(slot)).map(|(key, _)| *key).collect();
         let named = by_topic(&keys).filter_map(|(id, partitions)| {
             Some(TopicPartitions {
                 topic_id: Uuid(*id.as_bytes()),
@@ -130,8 +130,8 @@ fn consumer_group(DescribedConsumers { state, group, topics }: &DescribedConsume
         client_host: member.client.host.clone(),
         subscribed_topic_names: member.topics.iter().map(ToString::to_string).collect(),
         subscribed_topic_regex: Some(member.regex.clone()),
-        assignment: assignment(&|slot| slot.owner == Some(*number) && !slot.is_revoking),
-        target_assignment: assignment(&|slot| slot.target == Some(*number)),
+        assignment: assignment(*number, &|slot| slot.owner == Some(*number) && !slot.is_revoking),
+        target_assignment: assignment(*number, &|slot| slot.target == Some(*number)),
         member_type: CONSUMER_MEMBER,
     });
     consumers::DescribedGroup {

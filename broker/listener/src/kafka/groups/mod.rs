@@ -103,7 +103,7 @@ fn protocol_code(error: KafkaError) -> ErrorCode {
         KafkaError::GroupIdNotFound | KafkaError::OtherProtocol => ErrorCode::GROUP_ID_NOT_FOUND,
         KafkaError::NonEmptyGroup => ErrorCode::NON_EMPTY_GROUP,
         KafkaError::GroupSubscribedToTopic => ErrorCode::GROUP_SUBSCRIBED_TO_TOPIC,
-        KafkaError::GroupMaxSizeReached | KafkaError::LimitReached(_) => ErrorCode::GROUP_MAX_SIZE_REACHED,
+        KafkaError::GroupMaxSizeReached(_) | KafkaError::LimitReached(_) => ErrorCode::GROUP_MAX_SIZE_REACHED,
         KafkaError::StaleTopics => ErrorCode::COORDINATOR_LOAD_IN_PROGRESS,
     }
 }

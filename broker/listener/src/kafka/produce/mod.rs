@@ -42,7 +42,7 @@ use self::{
     throttled::{Reply, Throttled},
 };
 use busbar_broker::{
-    partition::{PublishBatch, PublishResult, RecordTimes, sequencer::Precondition},
+    partition::{PublishBatch, PublishResult, RecordScan, sequencer::Precondition},
     service::{
         monitoring::traffic::{BatchCount, PublishMeter},
         policies::kafka_clients::KafkaRegistration,
@@ -111,10 +111,10 @@ impl Producer {
                 let chunked = ChunkedBatch::from(batch.clone());
                 let count = topic.as_ref().map(|topic| self.meter.count(topic.id(), &chunked)).unwrap_or_default();
                 match checked {
-                    Ok((topic, partition, header, record_times)) => {
+                    Ok((topic, partition, header, scan)) => {
                         self.registration.produces(topic, pending.is_acknowledged());
                         let submitted = Submitted { topic, partition, header, order: self.order(&key, index) };
-                        self.publish(call, submitted, (chunked, record_times, count), wait_max, &mut pending).await;
+                        self.publish(call, submitted, (chunked, scan, count), wait_max, &mut pending).await;
                         if pending.has_invalid_records() {
                             pending.name_keyless(call.broker.publish.keyless_records(&batch).await);
                         }
@@ -170,7 +170,7 @@ impl Producer {
         &mut self,
         call: &Call,
         submitted: Submitted,
-        (batch, times, count): (ChunkedBatch, RecordTimes, BatchCount),
+        (batch, scan, count): (ChunkedBatch, RecordScan, BatchCount),
         wait_max: Duration,
         pending: &mut PendingProduce,
     ) {
@@ -181,7 +181,7 @@ impl Producer {
             batch,
             digest: Bytes::new(),
             keys: Bytes::new(),
-            times: Some(times),
+            scan: Some(scan),
             // Kafka stores a batch even if its timeout has passed.
             deadline_unix_ms: None,
             // The responses are in order, so the other partitions would gain nothing from an early refusal.
@@ -222,7 +222,7 @@ async fn check(
     topic: &AllowedTopic<'_>,
     partition: i32,
     batch: &Bytes,
-) -> Result<(TopicId, PartitionId, BatchHeader, RecordTimes), Failure> {
+) -> Result<(TopicId, PartitionId, BatchHeader, RecordScan), Failure> {
     let partition = topic.partition(partition)?;
     let invalid = |error: BatchError| {
         // The checksum tells damage in transit, which is worth a retry, from a batch that was built wrongly.
@@ -242,8 +242,8 @@ async fn check(
     if header.is_idempotent() {
         call.broker.authorizer.require_producer(&call.context, header.producer_id).await?;
     }
-    let times = call.broker.publish.check_records(batch).await?.map_err(invalid)?;
-    Ok((topic.id(), partition, header, times))
+    let scan = call.broker.publish.check_records(batch).await?.map_err(invalid)?;
+    Ok((topic.id(), partition, header, scan))
 }
 
 /// Gives an idempotent producer a new id. It raises its epoch by itself.

@@ -6,6 +6,7 @@
 //! node may be lost. A cancellation is a redirection to the old replicas: the group's voters may have changed already,
 //! and only a move changes them back safely.
 
+mod counts;
 mod rebalance;
 mod set;
 
@@ -13,6 +14,7 @@ use std::collections::BTreeMap;
 
 use busbar_proto::{GroupId, NodeId, PartitionId, Reason, Refusal};
 
+use self::counts::{Counts, NodeCounts};
 pub use self::{
     rebalance::{MOVES_PER_COMMAND_MAX, PlannedMove, Rebalance, RebalanceState},
     set::{PartitionSet, Sharing},
@@ -31,6 +33,7 @@ pub(super) type Targets = Vec<(GroupId, Vec<NodeId>)>;
 pub struct Placement {
     next_group_id: GroupId,
     sets: BTreeMap<GroupId, PartitionSet>,
+    counts: Counts,
     rebalance: Option<Rebalance>,
 }
 
@@ -61,8 +64,12 @@ impl Placement {
         (0..).zip(&topic.partitions).filter_map(set)
     }
 
+    pub(super) fn counts_of(&self, node: NodeId) -> NodeCounts {
+        self.counts.of(node)
+    }
+
     pub(super) fn new() -> Self {
-        Self { next_group_id: GroupId::new(1), sets: BTreeMap::new(), rebalance: None }
+        Self { next_group_id: GroupId::new(1), sets: BTreeMap::new(), counts: Counts::default(), rebalance: None }
     }
 
     /// The placement of a snapshot.
@@ -71,12 +78,13 @@ impl Placement {
         sets: Vec<PartitionSet>,
         rebalance: Option<Rebalance>,
     ) -> Result<Self, DecodeError> {
-        let (mut restored, mut total) = (Self { next_group_id, sets: BTreeMap::new(), rebalance }, 0);
+        let (mut restored, mut total) = (Self { next_group_id, rebalance, ..Self::new() }, 0);
         for set in sets {
             let group = set.group;
             ensure(group > GroupId::CATALOG && group < next_group_id, "group id", group)?;
             total += set.members().len();
             ensure(total <= PARTITIONS_MAX, "number of partitions", total)?;
+            restored.counts.add(set.target());
             ensure(restored.sets.insert(group, set).is_none(), "group id", group)?;
         }
         Ok(restored)
@@ -110,6 +118,7 @@ impl Placement {
                 first_move_turned: false,
                 replicas_wanted: None,
             };
+            self.counts.add(placed.target());
             let replaced = self.sets.insert(group, placed);
             assert!(replaced.is_none(), "group {group} was already allocated");
             groups.push(group);
@@ -119,7 +128,9 @@ impl Placement {
 
     pub(super) fn remove_sets(&mut self, topic: &Topic) {
         for group in topic.groups() {
-            self.sets.remove(&group);
+            if let Some(set) = self.sets.remove(&group) {
+                self.counts.remove(set.target());
+            }
         }
     }
 
@@ -136,7 +147,7 @@ impl Placement {
         }
         set.check_target(&to, nodes, &set.name(topics))?;
         set.replicas_wanted = None;
-        Ok(Changed(Outcome::MoveStarted { group, move_id: set.start_move(to) }))
+        Ok(Changed(Outcome::MoveStarted { group, move_id: set.start_move(to, &mut self.counts) }))
     }
 
     pub(super) fn cancel_move(&mut self, group: GroupId, move_id: u64, topics: &Topics) -> Result<Applied, Refusal> {
@@ -153,7 +164,7 @@ impl Placement {
             };
             return Err(refusal(Reason::FailedPrecondition, message));
         }
-        Ok(Changed(Outcome::MoveStarted { group, move_id: set.start_move(replicas) }))
+        Ok(Changed(Outcome::MoveStarted { group, move_id: set.start_move(replicas, &mut self.counts) }))
     }
 
     /// Idempotent: finishing a completed or superseded move changes nothing.
@@ -190,7 +201,7 @@ impl Placement {
     pub(super) fn start_moves(&mut self, targets: Targets) {
         for (group, to) in targets {
             let Some(set) = self.sets.get_mut(&group) else { unreachable!("the caller checked that the group exists") };
-            set.start_move(to);
+            set.start_move(to, &mut self.counts);
         }
     }
 
@@ -205,7 +216,7 @@ impl Placement {
 
     /// Places every set on `survivor` alone, and ends all moves.
     pub(super) fn keep_only(&mut self, survivor: NodeId) {
-        self.rebalance = None;
+        (self.rebalance, self.counts) = (None, Counts::default());
         for set in self.sets.values_mut() {
             set.replicas_wanted = set.replicas_wanted.max(Some(count(set.target().len())).filter(|count| *count > 1));
             set.replicas = vec![survivor];
@@ -213,6 +224,7 @@ impl Placement {
             set.abandoned.clear();
             set.first_move_turned = false;
             set.move_id += 1;
+            self.counts.add(set.target());
         }
     }
 }

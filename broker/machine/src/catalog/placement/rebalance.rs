@@ -97,7 +97,7 @@ impl Placement {
         for PlannedMove { group, after, to } in moves {
             let unmoved = self.sets.get_mut(&group).filter(|set| set.move_id == after && set.moving_to.is_none());
             if let Some(set) = unmoved.filter(|set| set.replicas != to && set.check_target(&to, nodes, "").is_ok()) {
-                rebalance.moves.push((group, set.start_move(to)));
+                rebalance.moves.push((group, set.start_move(to, &mut self.counts)));
                 rebalance.started = rebalance.started.saturating_add(1);
             }
         }

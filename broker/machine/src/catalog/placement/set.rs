@@ -13,6 +13,7 @@ use busbar_proto::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::counts::Counts;
 use crate::{
     catalog::{FeatureLevel, Nodes, TopicKind, Topics, ensure, list, refusal},
     codec::DecodeError,
@@ -120,8 +121,10 @@ impl PartitionSet {
     }
 
     /// Records a validated move and returns its number.
-    pub(super) fn start_move(&mut self, to: Vec<NodeId>) -> u64 {
+    pub(super) fn start_move(&mut self, to: Vec<NodeId>, counts: &mut Counts) -> u64 {
         assert!(!to.is_empty(), "group {} can't move to no node", self.group);
+        counts.remove(self.target());
+        counts.add(&to);
         self.first_move_turned = self.moving_to.is_some() && self.has_initial_replicas();
         let Self { replicas, moving_to, move_id, abandoned, .. } = self;
         abandoned.extend(moving_to.take().into_iter().flatten());

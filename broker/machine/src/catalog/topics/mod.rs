@@ -43,6 +43,9 @@ pub struct Topics {
     ids: BTreeMap<TopicName, TopicId>,
     /// Ids of the most recently deleted topics, oldest first.
     deleted: VecDeque<TopicId>,
+    /// Totals over `by_id`, so that a new topic visits no others.
+    partition_count: usize,
+    property_bytes: usize,
 }
 
 impl Topics {
@@ -69,7 +72,7 @@ impl Topics {
 
     /// The number of partitions of all topics.
     pub fn partition_count(&self) -> usize {
-        self.by_id.values().map(|topic| topic.partitions.len()).sum()
+        self.partition_count
     }
 
     /// The topic with this name.
@@ -149,7 +152,7 @@ impl Topics {
         }
         let are_gone = deleted.iter().all(|id| !by_id.contains_key(id));
         ensure(are_gone && deleted.len() <= DELETED_TOPICS_KEPT, "deleted topics", deleted.len())?;
-        Ok(Self { by_id, ids, deleted })
+        Ok(Self { by_id, ids, deleted, ..Self::default() })
     }
 
     /// Each partition of a topic must be in exactly one set, and a topic's groups ascend with their first partitions.
@@ -174,6 +177,7 @@ impl Topics {
             ensure(!topic.partitions.is_empty(), "topic without partitions", &topic.name)?;
             ensure(topic.has_valid_counts(), "earlier partition counts of topic", &topic.name)?;
         }
+        self.recount();
         Ok(())
     }
 
@@ -234,12 +238,17 @@ impl Topics {
     /// Stores a new or grown topic that has passed its check.
     pub(super) fn store(&mut self, topic: Topic) {
         self.ids.insert(topic.name.clone(), topic.id);
-        self.by_id.insert(topic.id, topic);
+        self.partition_count += topic.partitions.len();
+        self.property_bytes += properties::bytes(&topic.properties);
+        if let Some(replaced) = self.by_id.insert(topic.id, topic) {
+            self.subtract(&replaced);
+        }
     }
 
     pub(super) fn remove(&mut self, id: TopicId) {
         if let Some(topic) = self.by_id.remove(&id) {
             self.ids.remove(&topic.name);
+            self.subtract(&topic);
         }
         self.deleted.push_back(id);
         if self.deleted.len() > DELETED_TOPICS_KEPT {
@@ -281,6 +290,8 @@ impl Topics {
             level >= FeatureLevel::V5 && topic.config.cleanup.compacts() && !wanted.config.cleanup.compacts();
         let config = TopicConfig { was_compacted: topic.config.was_compacted || is_turned_off, ..wanted.config };
         let Some(topic) = self.by_id.get_mut(&id) else { unreachable!("topic {id} was just looked up") };
+        self.property_bytes += properties::bytes(&wanted.properties);
+        self.property_bytes -= properties::bytes(&topic.properties);
         (topic.config, topic.properties) = (config, wanted.properties);
         topic.changes.record(wanted.number);
         Ok(Changed(Outcome::TopicAltered { id, changes: changes + 1 }))
@@ -289,10 +300,21 @@ impl Topics {
     /// Runs once, when the cluster reaches feature level 5.
     pub(super) fn apply_deferred_properties(&mut self) {
         self.by_id.values_mut().for_each(properties::apply_deferred);
+        self.recount();
     }
 
     pub(super) fn set_replicas(&mut self, id: TopicId, replicas: u32) {
         self.by_id.entry(id).and_modify(|topic| topic.config.replicas = replicas);
+    }
+
+    fn subtract(&mut self, topic: &Topic) {
+        self.partition_count -= topic.partitions.len();
+        self.property_bytes -= properties::bytes(&topic.properties);
+    }
+
+    fn recount(&mut self) {
+        self.partition_count = self.by_id.values().map(|topic| topic.partitions.len()).sum();
+        self.property_bytes = self.by_id.values().map(|topic| properties::bytes(&topic.properties)).sum();
     }
 
     fn closest_name_among(&self, name: &str, is_visible: impl Fn(&str) -> bool) -> Option<&str> {

@@ -47,8 +47,7 @@ pub(super) fn check(topics: &Topics, new: &Properties, old: &Properties) -> Resu
         return Err(refusal(Reason::InvalidArgument, message));
     }
     let added = bytes(new).saturating_sub(bytes(old));
-    let total = || topics.iter().map(|topic| bytes(&topic.properties)).sum::<usize>();
-    if added > 0 && total() + added > TOTAL_BYTES_MAX {
+    if added > 0 && topics.property_bytes + added > TOTAL_BYTES_MAX {
         let message = format!("the configs of all topics would exceed {TOTAL_BYTES_MAX} bytes: set fewer");
         return Err(refusal(Reason::LimitReached, message));
     }
@@ -81,6 +80,6 @@ pub(super) fn are_valid(properties: &Properties) -> bool {
     bytes(properties) <= TOPIC_BYTES_MAX && properties.iter().all(|(name, value)| is_plain(name) && is_plain(value))
 }
 
-fn bytes(properties: &Properties) -> usize {
+pub(super) fn bytes(properties: &Properties) -> usize {
     properties.iter().map(|(name, value)| name.len() + value.len() + PUNCTUATION_BYTES).sum()
 }

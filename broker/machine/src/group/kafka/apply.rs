@@ -1,13 +1,13 @@
-//! Applies a Kafka group's command to its shard. A change of membership is made on a copy, which replaces the original
-//! only if the change is accepted and fits. So a refused command leaves the group as it was.
+//! Applies a Kafka group's command to its shard. A change of membership is undone unless it is accepted and fits. So a
+//! refused command leaves the group as it was.
 
 use std::collections::BTreeMap;
 
 use busbar_proto::{GroupName, MemberId, limits};
 
 use super::{
-    Change, ConsumerGroup, Heartbeat, KafkaCommand, KafkaError, KafkaGroup, MEMBER_BYTES_MAX, MEMBERSHIP_BYTES_MAX,
-    Reply, consumer::Bounds, offsets,
+    Change, ClassicGroup, ConsumerGroup, Heartbeat, KafkaCommand, KafkaError, KafkaGroup, MEMBER_BYTES_MAX, Reply,
+    consumer::Bounds, offsets,
 };
 use crate::group::{Group, GroupShard, Membership, TopicView, state::GROUP_BYTES};
 
@@ -20,9 +20,8 @@ pub(in crate::group) fn apply(shard: &mut GroupShard, command: KafkaCommand) -> 
         record_topics(shard, seen)?;
     }
     let group = shard.groups.get(&name);
-    let free_bytes = limits::SHARD_BYTES_MAX.saturating_sub(shard.bytes);
-    let bounds = Bounds { topics: &shard.topics, canary: group.and_then(Group::canary), free_bytes };
-    let (next, reply) = match change {
+    // The membership that the change starts, if the group has none of its protocol.
+    let new = match change {
         Change::Commit { committer, entries } => {
             return offsets::commit(shard, &name, &committer, entries, &BTreeMap::new(), now_ms);
         }
@@ -36,58 +35,104 @@ pub(in crate::group) fn apply(shard: &mut GroupShard, command: KafkaCommand) -> 
             }
             return Ok(Reply::Done);
         }
-        Change::Join { join, .. } if join.bytes() > MEMBER_BYTES_MAX => return Err(MEMBER_TOO_LARGE),
-        Change::Join { protocol_type, join, is_new, gathers } => {
-            let mut classic = match group {
-                None if !is_new => return Err(KafkaError::UnknownMemberId),
-                _ => Group::classic_to_join(group)?.cloned().unwrap_or_default(),
-            };
-            let replaced = classic.join(protocol_type, join, is_new.then_some(shard.next_member), gathers)?;
-            (KafkaGroup::Classic(classic), Reply::Joined { replaced })
+        Change::Join { ref join, .. } if join.bytes() > MEMBER_BYTES_MAX => return Err(MEMBER_TOO_LARGE),
+        Change::Join { is_new: false, .. } if group.is_none() => return Err(KafkaError::UnknownMemberId),
+        Change::Join { .. } => {
+            Group::classic_to_join(group)?.is_none().then(|| KafkaGroup::Classic(ClassicGroup::default()))
         }
-        Change::EndJoin { generation } => {
-            let mut classic = Group::classic(group)?.clone();
-            classic.end_join(generation);
-            (KafkaGroup::Classic(classic), Reply::Done)
+        Change::Heartbeat(Heartbeat { epoch: Heartbeat::JOIN, .. })
+            if matches!(Group::consumer(group), Err(KafkaError::GroupIdNotFound)) =>
+        {
+            Some(KafkaGroup::Consumer(ConsumerGroup::default()))
         }
-        Change::Sync { identity, generation, assignments } => {
-            let mut classic = Group::classic(group)?.clone();
-            classic.sync(&identity, generation, assignments)?;
-            (KafkaGroup::Classic(classic), Reply::Done)
-        }
-        Change::Leave(leaving) => {
-            let mut next = group.and_then(Group::kafka).cloned().ok_or(KafkaError::UnknownMemberId)?;
-            let results = match &mut next {
-                KafkaGroup::Classic(classic) => classic.leave(&leaving),
-                KafkaGroup::Consumer(consumer) => consumer.leave(&leaving, bounds),
-            };
-            // No limit is checked, so that a member can always leave. New targets stay within `bounds`.
-            store(shard, &name, next, now_ms);
-            return Ok(Reply::Each(results));
-        }
-        Change::FollowCanary => (follow_canary(Group::consumer(group)?, bounds), Reply::Done),
-        Change::Heartbeat(heartbeat) => {
-            let mut consumer = consumer(group, &heartbeat)?;
-            let reply = consumer.heartbeat(&heartbeat, shard.next_member, bounds)?;
-            if consumer.member(&heartbeat.identity).is_ok_and(|member| member.bytes() > MEMBER_BYTES_MAX) {
-                return Err(MEMBER_TOO_LARGE);
-            }
-            (KafkaGroup::Consumer(consumer), Reply::Heartbeat(reply))
-        }
+        Change::Heartbeat(_) | Change::FollowCanary => Group::consumer(group).map(|_| None)?,
+        Change::EndJoin { .. } | Change::Sync { .. } | Change::Leave(_) => None,
     };
-    let (before, after) = (group.and_then(Group::kafka).map_or(0, KafkaGroup::bytes), next.bytes());
-    if after > before.max(MEMBERSHIP_BYTES_MAX) {
-        return Err(KafkaError::LimitReached("the members and assignments of the group exceed 6 MiB"));
-    }
-    check_room(shard, &name, after.saturating_sub(before))?;
-    store(shard, &name, next, now_ms);
+    let Some(mut new) = new else { return change_existing(shard, &name, change, now_ms) };
+    let (canary, before) = (group.and_then(Group::canary), group.and_then(Group::kafka).map_or(0, KafkaGroup::bytes));
+    let bounds = Bounds { topics: &shard.topics, canary, free_bytes: shard.free_bytes(), limits: shard.limits };
+    let reply = change_members(&mut new, change, shard.next_member, bounds)?;
+    check_growth(before, new.bytes(), bounds)?;
+    check_room(shard, &name, new.bytes().saturating_sub(before))?;
+    store(shard, &name, new, now_ms);
     Ok(reply)
 }
 
-fn follow_canary(group: &ConsumerGroup, bounds: Bounds<'_>) -> KafkaGroup {
-    let mut next = ConsumerGroup { follows_canary: true, ..group.clone() };
-    next.follow_topics(bounds);
-    KafkaGroup::Consumer(next)
+fn change_existing(shard: &mut GroupShard, name: &GroupName, change: Change, now_ms: i64) -> Result<Reply, KafkaError> {
+    let (free_bytes, limits, unused) = (shard.free_bytes(), shard.limits, shard.next_member);
+    // A member can always leave. New targets stay within the bounds.
+    let is_limited = !matches!(change, Change::Leave(_));
+    let changed = shard.change(name, |group, topics| {
+        let Membership::Kafka(kafka) = &mut group.membership else { return Err(KafkaError::UnknownMemberId) };
+        let (bounds, before) = (Bounds { topics, canary: group.canary.as_ref(), free_bytes, limits }, kafka.bytes());
+        let (reply, differs) = kafka.try_change(|kafka| {
+            let reply = change_members(kafka, change, unused, bounds)?;
+            if is_limited {
+                check_growth(before, kafka.bytes(), bounds)?;
+            }
+            Ok(reply)
+        })?;
+        let next_member = next_member(kafka, unused);
+        if differs {
+            (group.bytes, group.idle_since_ms) = (group.bytes - before + kafka.bytes(), now_ms);
+            group.bump_generation();
+        }
+        Ok((reply, next_member))
+    });
+    let (reply, next_member) = changed.ok_or(KafkaError::UnknownMemberId)??;
+    shard.next_member = next_member;
+    Ok(reply)
+}
+
+/// `unused` is the number for a new member.
+fn change_members(
+    group: &mut KafkaGroup,
+    change: Change,
+    unused: MemberId,
+    bounds: Bounds<'_>,
+) -> Result<Reply, KafkaError> {
+    match (group, change) {
+        (KafkaGroup::Classic(classic), Change::Join { protocol_type, join, is_new, gathers }) => {
+            let replaced = classic.join(protocol_type, join, is_new.then_some(unused), gathers, bounds.limits)?;
+            Ok(Reply::Joined { replaced })
+        }
+        (KafkaGroup::Classic(classic), Change::EndJoin { generation }) => {
+            classic.end_join(generation);
+            Ok(Reply::Done)
+        }
+        (KafkaGroup::Classic(classic), Change::Sync { identity, generation, assignments }) => {
+            classic.sync(&identity, generation, assignments).map(|()| Reply::Done)
+        }
+        (KafkaGroup::Classic(classic), Change::Leave(leaving)) => Ok(Reply::Each(classic.leave(&leaving))),
+        (KafkaGroup::Consumer(consumer), Change::Leave(leaving)) => Ok(Reply::Each(consumer.leave(&leaving, bounds))),
+        (KafkaGroup::Consumer(consumer), Change::FollowCanary) => {
+            consumer.follows_canary = true;
+            consumer.follow_topics(bounds);
+            Ok(Reply::Done)
+        }
+        (KafkaGroup::Consumer(consumer), Change::Heartbeat(heartbeat)) => {
+            let reply = consumer.heartbeat(&heartbeat, unused, bounds)?;
+            if consumer.member(&heartbeat.identity).is_ok_and(|member| member.bytes() > MEMBER_BYTES_MAX) {
+                return Err(MEMBER_TOO_LARGE);
+            }
+            Ok(Reply::Heartbeat(reply))
+        }
+        // A request of the other protocol.
+        _ => Err(KafkaError::UnknownMemberId),
+    }
+}
+
+/// Checks that a membership may go from `before` to `after` bytes.
+fn check_growth(before: usize, after: usize, bounds: Bounds<'_>) -> Result<(), KafkaError> {
+    if after > before.max(bounds.limits.membership_bytes) {
+        let limit = "the members and assignments of the group exceed 12 MiB, or 6 MiB below feature level 5";
+        return Err(KafkaError::LimitReached(limit));
+    }
+    if after > before + bounds.free_bytes { Err(SHARD_FULL) } else { Ok(()) }
+}
+
+fn next_member(group: &KafkaGroup, unused: MemberId) -> MemberId {
+    unused.max(MemberId::new(group.newest_member().map_or(0, |number| number.get() + 1)))
 }
 
 fn record_topics(shard: &mut GroupShard, seen: &TopicView) -> Result<(), KafkaError> {
@@ -99,14 +144,6 @@ fn record_topics(shard: &mut GroupShard, seen: &TopicView) -> Result<(), KafkaEr
     }
     shard.apply_view(seen);
     Ok(())
-}
-
-fn consumer(group: Option<&Group>, heartbeat: &Heartbeat) -> Result<ConsumerGroup, KafkaError> {
-    match Group::consumer(group) {
-        Ok(consumer) => Ok(consumer.clone()),
-        Err(KafkaError::GroupIdNotFound) if heartbeat.epoch == Heartbeat::JOIN => Ok(ConsumerGroup::default()),
-        Err(error) => Err(error),
-    }
 }
 
 /// Checks that the shard can take `bytes` more for a group, and the group itself if it is new.
@@ -121,14 +158,12 @@ pub(super) fn check_room(shard: &GroupShard, name: &GroupName, bytes: usize) -> 
     }
 }
 
-/// Replaces a group's membership, and creates the group if needed.
-pub(super) fn store(shard: &mut GroupShard, name: &GroupName, next: KafkaGroup, now_ms: i64) {
-    shard.next_member = shard.next_member.max(MemberId::new(next.newest_member().map_or(0, |number| number.get() + 1)));
+/// Gives a group a membership of a new protocol, and creates the group if needed.
+pub(super) fn store(shard: &mut GroupShard, name: &GroupName, new: KafkaGroup, now_ms: i64) {
+    shard.next_member = next_member(&new, shard.next_member);
     shard.ensure_group(name);
     shard.change(name, |group, _| {
-        if group.kafka() != Some(&next) {
-            group.idle_since_ms = now_ms;
-            group.set_membership(Membership::Kafka(next));
-        }
+        group.idle_since_ms = now_ms;
+        group.set_membership(Membership::Kafka(new));
     });
 }

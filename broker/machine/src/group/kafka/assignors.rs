@@ -39,7 +39,7 @@ variants!(Assignor { 0 => Uniform, 1 => Range, });
 /// The target of each partition that a member subscribes to, up to [`limits::GROUP_PARTITIONS_MAX`].
 pub(super) fn targets(group: &ConsumerGroup, bounds: Bounds<'_>) -> BTreeMap<PartitionKey, MemberId> {
     let mut subscribers: BTreeMap<&TopicName, Vec<(MemberId, &str)>> = BTreeMap::new();
-    for (number, member) in &group.members {
+    for (number, member) in group.members.iter() {
         let version = member.client.version();
         member.subscription().for_each(|name| subscribers.entry(name).or_default().push((*number, version)));
     }
@@ -85,7 +85,7 @@ fn uniform(
 /// Static members come first, by instance id, so that they get the same ranges in whatever order they join.
 fn ranges(group: &ConsumerGroup, subscription: TopicSubscription) -> impl Iterator<Item = (PartitionKey, MemberId)> {
     let TopicSubscription { topic, partitions, mut members } = subscription;
-    members.sort_by_key(|number| {
+    members.sort_by_cached_key(|number| {
         let instance = &group.members[number].identity.instance_id;
         (instance.is_none(), instance)
     });

@@ -10,10 +10,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use busbar_proto::{MemberId, limits};
+use busbar_proto::MemberId;
 use bytes::Bytes;
 
-use super::{Client, Identity, KafkaError, successor};
+use super::{Client, Identity, KafkaError, identity::Identities, successor};
+use crate::group::{Index, Indexed, ShardLimits, indexed};
 
 /// Upper bounds on the encoded size of a group, a member and a protocol, without their texts and bytes.
 const GROUP_BYTES: usize = 48;
@@ -90,6 +91,32 @@ pub struct ClassicMember {
     pub assignment: Bytes,
 }
 
+/// The ids, protocols and size of a classic group's members.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClassicIndex {
+    identities: Identities,
+    /// How many members support each protocol.
+    protocols: BTreeMap<String, usize>,
+    waiting: usize,
+    bytes: usize,
+}
+
+impl Index<MemberId, ClassicMember> for ClassicIndex {
+    fn add(&mut self, number: MemberId, member: &ClassicMember) {
+        self.identities.add(number, &member.join.identity);
+        indexed::count(&mut self.protocols, member.join.protocol_names());
+        self.waiting += usize::from(member.is_waiting);
+        self.bytes += member.join.bytes() + member.assignment.len();
+    }
+
+    fn remove(&mut self, number: MemberId, member: &ClassicMember) {
+        self.identities.remove(number, &member.join.identity);
+        indexed::uncount(&mut self.protocols, member.join.protocol_names());
+        self.waiting -= usize::from(member.is_waiting);
+        self.bytes -= member.join.bytes() + member.assignment.len();
+    }
+}
+
 /// How far a member's join has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JoinProgress {
@@ -117,7 +144,7 @@ pub struct ClassicGroup {
     /// The member that assigns.
     pub leader: Option<MemberId>,
     /// The members, by their number in the shard.
-    pub members: BTreeMap<MemberId, ClassicMember>,
+    pub members: Indexed<MemberId, ClassicMember, ClassicIndex>,
 }
 
 impl ClassicGroup {
@@ -128,7 +155,7 @@ impl ClassicGroup {
     pub fn check_protocols(&self, protocol_type: &str, join: &ClassicJoin) -> Result<(), KafkaError> {
         let has_type =
             if self.members.is_empty() { !protocol_type.is_empty() } else { protocol_type == self.protocol_type };
-        match has_type && !self.shared_among(join.protocol_names()).is_empty() {
+        match has_type && join.protocols.iter().any(|protocol| self.is_shared(&protocol.name)) {
             true => Ok(()),
             false => Err(KafkaError::InconsistentGroupProtocol),
         }
@@ -182,6 +209,7 @@ impl ClassicGroup {
         join: ClassicJoin,
         unused: Option<MemberId>,
         gathers: bool,
+        limits: ShardLimits,
     ) -> Result<Option<String>, KafkaError> {
         self.check_protocols(&protocol_type, &join)?;
         if join.protocols.iter().any(|protocol| protocol.name.len() > PROTOCOL_NAME_BYTES_MAX) {
@@ -192,11 +220,11 @@ impl ClassicGroup {
             Some(_) => join.identity.find_instance(self.identities()).or(same_id.find(self.identities()).ok()),
             None => Some(join.identity.find(self.identities())?),
         };
-        if known.is_none() && self.members.len() >= limits::GROUP_MEMBERS_MAX {
-            return Err(KafkaError::GroupMaxSizeReached);
+        if known.is_none() && self.members.len() >= limits.members {
+            return Err(KafkaError::GroupMaxSizeReached(limits.members));
         }
         let number = known.or(unused).ok_or(KafkaError::UnknownMemberId)?;
-        let before = self.members.remove(&number);
+        let before = self.members.set(number, None);
         let assignment = before.as_ref().map(|before| before.assignment.clone()).unwrap_or_default();
         let is_unchanged = before.as_ref().is_some_and(|before| before.join.protocols == join.protocols);
         let mut member = ClassicMember { join, is_waiting: false, assignment };
@@ -205,7 +233,7 @@ impl ClassicGroup {
             replaced = Some(member_id).filter(|id| *id != member.join.identity.member_id);
             member.join.identity.instance_id = instance_id;
         }
-        self.members.insert(number, member);
+        self.members.set(number, Some(member));
         self.protocol_type = protocol_type;
         let keeps_generation = match self.phase {
             // A restarted static member takes over its assignment.
@@ -218,7 +246,7 @@ impl ClassicGroup {
         if !keeps_generation {
             let is_first = self.phase == Phase::Gathering || (self.phase == Phase::Empty && gathers);
             self.phase = if is_first { Phase::Gathering } else { Phase::Joining };
-            self.members.entry(number).and_modify(|member| member.is_waiting = true);
+            self.members.update(number, |member| member.is_waiting = true);
             self.complete_join_if_ready();
         }
         Ok(replaced)
@@ -236,8 +264,10 @@ impl ClassicGroup {
             return Err(KafkaError::RebalanceInProgress);
         }
         if self.phase == Phase::Syncing && self.leader == Some(number) {
-            for member in self.members.values_mut() {
-                member.assignment = assignments.remove(&member.join.identity.member_id).unwrap_or_default();
+            for number in self.members.keys_where(|_| true) {
+                self.members.update(number, |member| {
+                    member.assignment = assignments.remove(&member.join.identity.member_id).unwrap_or_default();
+                });
             }
             (self.phase, self.assigned_generation) = (Phase::Stable, generation);
         }
@@ -248,7 +278,7 @@ impl ClassicGroup {
     pub(super) fn leave(&mut self, leaving: &[Identity]) -> Vec<Result<(), KafkaError>> {
         let remove = |identity: &Identity| {
             let number = identity.find_leaving(self.identities())?;
-            self.members.remove(&number);
+            self.members.set(number, None);
             Ok(())
         };
         let results: Vec<_> = leaving.iter().map(remove).collect();
@@ -274,45 +304,44 @@ impl ClassicGroup {
         if !self.is_joining() || generation != self.generation {
             return;
         }
-        self.members.retain(|_, member| member.is_waiting || member.join.identity.instance_id.is_some());
+        for late in self.members.keys_where(|member| !member.is_waiting && member.join.identity.instance_id.is_none()) {
+            self.members.set(late, None);
+        }
         self.leader = self.leader.filter(|leader| self.members.contains_key(leader));
-        if self.members.is_empty() || self.members.values().any(|member| member.is_waiting) {
+        if self.members.is_empty() || self.members.index().waiting > 0 {
             self.start_generation();
         }
     }
 
     fn complete_join_if_ready(&mut self) {
-        if self.phase == Phase::Joining && self.members.values().all(|member| member.is_waiting) {
+        if self.phase == Phase::Joining && self.members.index().waiting == self.members.len() {
             self.start_generation();
         }
     }
 
     fn start_generation(&mut self) {
-        let mut waiting = self.members.iter().filter(|(_, member)| member.is_waiting).map(|(number, _)| *number);
-        self.leader = waiting.clone().find(|number| Some(*number) == self.leader).or(waiting.next());
+        let waiting = self.members.keys_where(|member| member.is_waiting);
+        self.leader = self.leader.filter(|leader| waiting.contains(leader)).or(waiting.first().copied());
         self.generation = successor(self.generation);
         self.protocol = self.select_protocol().to_owned();
         self.phase = if self.members.is_empty() { Phase::Empty } else { Phase::Syncing };
-        self.members.values_mut().for_each(|member| member.is_waiting = false);
+        for number in waiting {
+            self.members.update(number, |member| member.is_waiting = false);
+        }
     }
 
-    /// Those of `names` that all members support.
-    fn shared_among<'a>(&self, mut names: BTreeSet<&'a str>) -> BTreeSet<&'a str> {
-        for member in self.members.values() {
-            let supported = member.join.protocol_names();
-            names.retain(|name| supported.contains(name));
-        }
-        names
+    /// Whether all members support a protocol.
+    fn is_shared(&self, protocol: &str) -> bool {
+        self.members.index().protocols.get(protocol).copied().unwrap_or(0) == self.members.len()
     }
 
     /// Each member votes for the first of its protocols that all support. The oldest member's order breaks a tie.
     fn select_protocol(&self) -> &str {
         let Some(oldest) = self.members.values().next() else { return "" };
-        let shared = self.shared_among(oldest.join.protocol_names());
         let mut votes: BTreeMap<&str, usize> = BTreeMap::new();
         for member in self.members.values() {
             let mut names = member.join.protocols.iter().map(|protocol| protocol.name.as_str());
-            if let Some(name) = names.find(|name| shared.contains(name)) {
+            if let Some(name) = names.find(|name| self.is_shared(name)) {
                 *votes.entry(name).or_default() += 1;
             }
         }
@@ -320,14 +349,13 @@ impl ClassicGroup {
         names.rev().max_by_key(|name| votes.get(name)).unwrap_or_default()
     }
 
-    fn identities(&self) -> impl Iterator<Item = (MemberId, &Identity)> {
-        self.members.iter().map(|(number, member)| (*number, &member.join.identity))
+    fn identities(&self) -> &Identities {
+        &self.members.index().identities
     }
 
     pub(super) fn bytes(&self) -> usize {
-        let members = self.members.values().map(|member| member.join.bytes() + member.assignment.len());
         let protocol = if self.members.is_empty() { 0 } else { PROTOCOL_NAME_BYTES_MAX };
-        GROUP_BYTES + self.protocol_type.len() + protocol.max(self.protocol.len()) + members.sum::<usize>()
+        GROUP_BYTES + self.protocol_type.len() + protocol.max(self.protocol.len()) + self.members.index().bytes
     }
 
     /// Whether a decoded group keeps the invariants.

@@ -1,5 +1,6 @@
 //! The consumer protocol of KIP-848. Each change of members, subscriptions or topics starts an epoch with new targets.
-//! A member reaches that epoch, in its own heartbeats, once it has given up the partitions that it must.
+//! A member reaches that epoch, in its own heartbeats, once it has given up the partitions that it must. A large group
+//! gets its new targets in a further epoch, for many changes at once.
 //!
 //! ```text
 //!   a partition:   free ──its target's heartbeat──▶ owned ──another target──▶ revoking ──the owner confirms──▶ free
@@ -7,136 +8,19 @@
 //! Invariants: a partition has at most one owner, and changes it only after the owner has confirmed that it gave the
 //! partition up, or has been removed. Every owner and target is a member. A partition with neither is not stored.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use busbar_proto::{MemberId, TopicId, TopicName, limits};
+use busbar_proto::{MemberId, TopicId, TopicName};
 
-use super::{Assignor, Client, Committer, Identity, KafkaError, assignors, successor};
-use crate::group::{Canary, PartitionKey, Topic};
+use super::{
+    Assignor, Committer, ConsumerIndex, ConsumerMember, Heartbeat, HeartbeatReply, Identity, KafkaError, assignors,
+    identity::Identities, successor,
+};
+use crate::group::{Canary, Index, Indexed, PartitionKey, PartitionsByMember, ShardLimits, Topic};
 
-/// Upper bounds on the encoded size of a group, a member and a partition, without their texts.
+/// Upper bounds on the encoded size of a group without its members, and of a partition.
 const GROUP_BYTES: usize = 16;
-const MEMBER_BYTES: usize = 64;
 const SLOT_BYTES: usize = 52;
-
-/// A member's heartbeat. A field that is `None` has not changed.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Heartbeat {
-    /// Its ids.
-    pub identity: Identity,
-    /// The epoch that it is in, or one of this type's constants.
-    pub epoch: i32,
-    /// Where it runs.
-    pub client: Client,
-    /// Its rack.
-    pub rack: Option<String>,
-    /// How long it may take to give up partitions.
-    pub rebalance_timeout_ms: Option<u32>,
-    /// The topics that it names. They need not exist.
-    pub topics: Option<BTreeSet<TopicName>>,
-    /// Its regular expression; empty for none.
-    pub regex: Option<String>,
-    /// The topics that match its regular expression and that it may see, as the proposer found them.
-    pub matched: Option<BTreeSet<TopicName>>,
-    /// The assignor that it prefers.
-    pub assignor: Option<Assignor>,
-    /// The partitions that it reads.
-    pub owned: Option<BTreeSet<PartitionKey>>,
-}
-
-impl Heartbeat {
-    /// The member joins, and has no partitions.
-    pub const JOIN: i32 = 0;
-    /// The member leaves.
-    pub const LEAVE: i32 = -1;
-    /// A static member stops, and keeps its partitions until its session expires.
-    pub const PAUSE: i32 = -2;
-
-    /// Whether the member says that it reads none of these partitions.
-    fn disowns<'a>(&self, mut keys: impl Iterator<Item = &'a PartitionKey>) -> bool {
-        self.epoch == Self::JOIN || self.owned.as_ref().is_some_and(|owned| !keys.any(|key| owned.contains(key)))
-    }
-}
-
-/// The response to a heartbeat.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HeartbeatReply {
-    /// The member's epoch.
-    pub epoch: i32,
-    /// The partitions that it may read; `None` if it leaves. Each response has them, because the one before may have
-    /// been lost, and librdkafka does not say so.
-    pub assignment: Option<Vec<PartitionKey>>,
-}
-
-/// A member of a consumer group.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ConsumerMember {
-    /// Its ids.
-    pub identity: Identity,
-    /// Where it runs.
-    pub client: Client,
-    /// Its rack.
-    pub rack: Option<String>,
-    /// How long it may take to give up partitions.
-    pub rebalance_timeout_ms: u32,
-    /// The topics that it names.
-    pub topics: BTreeSet<TopicName>,
-    /// Its regular expression, or empty.
-    pub regex: String,
-    /// The topics that match it.
-    pub matched: BTreeSet<TopicName>,
-    /// The assignor that it prefers.
-    pub assignor: Option<Assignor>,
-    /// The epoch that it has reached, or [`Heartbeat::PAUSE`].
-    pub epoch: i32,
-    /// The epoch before that, in which a member that has missed a response still is.
-    pub previous_epoch: i32,
-}
-
-impl ConsumerMember {
-    /// The topics that it subscribes to, by name or by regular expression.
-    pub fn subscription(&self) -> impl Iterator<Item = &TopicName> {
-        self.topics.union(&self.matched)
-    }
-
-    pub(in crate::group) fn subscribes(&self, topic: &TopicName) -> bool {
-        self.topics.contains(topic) || self.matched.contains(topic)
-    }
-
-    /// Whether a heartbeat changes what the targets depend on.
-    fn resubscribes(&self, heartbeat: &Heartbeat) -> bool {
-        heartbeat.topics.as_ref().is_some_and(|topics| *topics != self.topics)
-            || heartbeat.regex.as_ref().is_some_and(|regex| *regex != self.regex)
-            || heartbeat.matched.as_ref().is_some_and(|matched| *matched != self.matched)
-            || heartbeat.assignor.is_some_and(|assignor| Some(assignor) != self.assignor)
-    }
-
-    fn has_details_of(&self, heartbeat: &Heartbeat) -> bool {
-        heartbeat.client == self.client
-            && (heartbeat.rack.is_none() || heartbeat.rack == self.rack)
-            && heartbeat.rebalance_timeout_ms.is_none_or(|timeout| timeout == self.rebalance_timeout_ms)
-    }
-
-    fn update(&mut self, heartbeat: &Heartbeat) {
-        fn set<T: Clone>(field: &mut T, new: Option<&T>) {
-            new.into_iter().for_each(|new| field.clone_from(new));
-        }
-        self.identity.member_id.clone_from(&heartbeat.identity.member_id);
-        self.client.clone_from(&heartbeat.client);
-        self.rack = heartbeat.rack.clone().or(self.rack.take());
-        self.assignor = heartbeat.assignor.or(self.assignor);
-        set(&mut self.rebalance_timeout_ms, heartbeat.rebalance_timeout_ms.as_ref());
-        set(&mut self.topics, heartbeat.topics.as_ref());
-        set(&mut self.regex, heartbeat.regex.as_ref());
-        set(&mut self.matched, heartbeat.matched.as_ref());
-    }
-
-    pub(super) fn bytes(&self) -> usize {
-        let topics: usize = self.topics.iter().chain(&self.matched).map(|topic| topic.as_str().len() + 2).sum();
-        let texts = self.identity.bytes() + self.client.bytes() + self.rack.as_ref().map_or(0, String::len);
-        MEMBER_BYTES + texts + self.regex.len() + topics
-    }
-}
 
 /// The assignment of one partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -151,17 +35,36 @@ pub struct Slot {
     pub is_revoking: bool,
 }
 
+impl Slot {
+    /// The slot after its owner has given it up.
+    fn released(self) -> Self {
+        Self { target: self.target, ..Self::default() }
+    }
+}
+
+impl Index<PartitionKey, Slot> for PartitionsByMember {
+    fn add(&mut self, key: PartitionKey, slot: &Slot) {
+        self.link(key, [slot.owner, slot.target]);
+    }
+
+    fn remove(&mut self, key: PartitionKey, slot: &Slot) {
+        self.unlink(key, [slot.owner, slot.target]);
+    }
+}
+
 /// A group of the consumer protocol.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConsumerGroup {
     /// The epoch of the targets.
     pub epoch: i32,
     /// The members, by their number in the shard.
-    pub members: BTreeMap<MemberId, ConsumerMember>,
+    pub members: Indexed<MemberId, ConsumerMember, ConsumerIndex>,
     /// The partitions that have a target or an owner.
-    pub slots: BTreeMap<PartitionKey, Slot>,
+    pub slots: Indexed<PartitionKey, Slot, PartitionsByMember>,
     /// Whether the targets follow the group's canary; see [`Change::FollowCanary`](super::Change::FollowCanary).
     pub follows_canary: bool,
+    /// Whether members have changed since the targets were computed.
+    pub has_stale_targets: bool,
 }
 
 /// What the targets are computed from, besides the members.
@@ -171,6 +74,7 @@ pub(in crate::group) struct Bounds<'a> {
     pub(in crate::group) canary: Option<&'a Canary>,
     /// New partitions that do not fit into this stay unassigned.
     pub(in crate::group) free_bytes: usize,
+    pub(in crate::group) limits: ShardLimits,
 }
 
 impl ConsumerGroup {
@@ -182,14 +86,31 @@ impl ConsumerGroup {
         identity.find(self.identities()).map(|number| &self.members[&number])
     }
 
+    /// The partitions that a member owns or is the target of, in order.
+    pub fn slots_of(&self, number: MemberId) -> impl Iterator<Item = (&PartitionKey, &Slot)> {
+        self.slots.index().of(number).map(move |key| (key, &self.slots[key]))
+    }
+
+    /// A copy for a caller who may see only some of the topics that the members name.
+    pub fn with_topics(&self, is_visible: impl Fn(&TopicName) -> bool) -> Self {
+        let mut copy = self.clone();
+        for number in self.members.keys_where(|member| !member.topics.iter().all(&is_visible)) {
+            copy.members.update(number, |member| member.topics.retain(&is_visible));
+        }
+        copy
+    }
+
     /// The partitions that a member has been told to read.
     pub fn assignment(&self, number: MemberId) -> impl Iterator<Item = &PartitionKey> {
-        self.slots.iter().filter(move |(_, slot)| slot.owner == Some(number) && !slot.is_revoking).map(|(key, _)| key)
+        self.slots_of(number)
+            .filter(move |(_, slot)| slot.owner == Some(number) && !slot.is_revoking)
+            .map(|(key, _)| key)
     }
 
     /// Whether every member is in the group's epoch and has its targets.
     pub fn is_stable(&self) -> bool {
-        self.members.values().all(|member| member.epoch == self.epoch)
+        !self.has_stale_targets
+            && self.members.values().all(|member| member.epoch == self.epoch)
             && self.slots.values().all(|slot| slot.owner == slot.target && !slot.is_revoking)
     }
 
@@ -199,10 +120,11 @@ impl ConsumerGroup {
         if votes(Assignor::Range) > votes(Assignor::Uniform) { Assignor::Range } else { Assignor::Uniform }
     }
 
-    /// Whether a member waits for a partition that another must give up.
+    /// Whether a member waits for its first targets, or for a partition that another must give up.
     pub fn is_waiting(&self, identity: &Identity) -> bool {
-        let number = identity.find(self.identities()).ok();
-        number.is_some() && self.slots.values().any(|slot| slot.target == number && slot.owner != number)
+        let Ok(number) = identity.find(self.identities()) else { return false };
+        (self.has_stale_targets && self.slots_of(number).next().is_none())
+            || self.slots_of(number).any(|(_, slot)| slot.owner != Some(number))
     }
 
     /// The epoch to handle a heartbeat in. A member that has missed its new epoch and lists no partitions need not be
@@ -232,7 +154,7 @@ impl ConsumerGroup {
                     None => slot.target == Some(number),
                     Some(owner) => owner == number && slot.target != Some(number),
                 };
-                member.epoch == self.epoch && !self.slots.values().any(is_due)
+                member.epoch == self.epoch && !self.slots_of(number).any(|(_, slot)| is_due(slot))
             }
         };
         let is_same = is_idle && member.has_details_of(heartbeat) && !member.resubscribes(heartbeat);
@@ -247,21 +169,25 @@ impl ConsumerGroup {
         bounds: Bounds<'_>,
     ) -> Result<HeartbeatReply, KafkaError> {
         let number = match heartbeat.epoch {
-            Heartbeat::JOIN => self.admit(heartbeat, unused)?,
+            Heartbeat::JOIN => self.admit(heartbeat, unused, bounds.limits)?,
             epoch if epoch < 0 => return self.depart(heartbeat, bounds),
             _ => self.check_epoch(heartbeat)?,
         };
         self.share_new_matches(number, heartbeat);
         let new = || ConsumerMember { identity: heartbeat.identity.clone(), ..ConsumerMember::default() };
-        let member = self.members.entry(number).or_insert_with(new);
+        let mut member = self.members.get(&number).cloned().unwrap_or_else(new);
         let changes_version = self.follows_canary && member.client.version() != heartbeat.client.version();
         let starts_epoch = number == unused || changes_version || member.resubscribes(heartbeat);
         member.update(heartbeat);
         if heartbeat.epoch == Heartbeat::JOIN {
             member.epoch = Heartbeat::JOIN;
         }
+        if self.members.get(&number) != Some(&member) {
+            self.members.set(number, Some(member));
+        }
         if starts_epoch {
             self.start_epoch(bounds);
+            self.drop_stale_targets(number, changes_version && bounds.canary.is_some(), bounds);
         }
         self.reconcile(number, heartbeat);
         Ok(self.reply(number))
@@ -276,20 +202,24 @@ impl ConsumerGroup {
             return;
         };
         let (regex, new) = (member.regex.clone(), matched - &member.matched);
-        for (_, other) in self.members.iter_mut().filter(|(it, other)| **it != number && other.regex == regex) {
-            other.matched.extend(new.iter().cloned());
+        if new.is_empty() {
+            return;
+        }
+        let lacking = self.members.keys_where(|other| other.regex == regex && !new.is_subset(&other.matched));
+        for other in lacking.into_iter().filter(|other| *other != number) {
+            self.members.update(other, |other| other.matched.extend(new.iter().cloned()));
         }
     }
 
     /// The number of a joining member: its own if it has been fenced, or that of the static member that it replaces.
-    fn admit(&self, heartbeat: &Heartbeat, unused: MemberId) -> Result<MemberId, KafkaError> {
+    fn admit(&self, heartbeat: &Heartbeat, unused: MemberId, limits: ShardLimits) -> Result<MemberId, KafkaError> {
         let same_id = Identity { instance_id: None, ..heartbeat.identity.clone() }.find(self.identities()).ok();
         match (heartbeat.identity.find_instance(self.identities()), same_id) {
             (Some(known), None) if self.members[&known].epoch == Heartbeat::PAUSE => Ok(known),
             (Some(known), _) if same_id != Some(known) => Err(KafkaError::UnreleasedInstanceId),
             (_, Some(known)) if self.members[&known].identity == heartbeat.identity => Ok(known),
             (_, Some(_)) => Err(KafkaError::FencedInstanceId),
-            _ if self.members.len() >= limits::GROUP_MEMBERS_MAX => Err(KafkaError::GroupMaxSizeReached),
+            _ if self.members.len() >= limits.members => Err(KafkaError::GroupMaxSizeReached(limits.members)),
             _ => Ok(unused),
         }
     }
@@ -312,11 +242,12 @@ impl ConsumerGroup {
     fn depart(&mut self, heartbeat: &Heartbeat, bounds: Bounds<'_>) -> Result<HeartbeatReply, KafkaError> {
         let number = heartbeat.identity.find(self.identities())?;
         if heartbeat.epoch == Heartbeat::PAUSE {
-            self.members.entry(number).and_modify(|member| member.epoch = Heartbeat::PAUSE);
-            self.release(|slot| slot.owner == Some(number) && slot.is_revoking);
+            self.members.update(number, |member| member.epoch = Heartbeat::PAUSE);
+            self.release_revoked(number);
         } else {
             self.remove(number);
             self.start_epoch(bounds);
+            self.drop_stale_targets(number, true, bounds);
         }
         Ok(HeartbeatReply { epoch: heartbeat.epoch, assignment: None })
     }
@@ -326,19 +257,16 @@ impl ConsumerGroup {
         if self.is_revoking(number) && !heartbeat.disowns(self.revoking(number)) {
             return;
         }
-        self.release(|slot| slot.owner == Some(number) && slot.is_revoking);
-        for slot in self.slots.values_mut().filter(|slot| slot.owner == Some(number) && slot.target != Some(number)) {
-            slot.is_revoking = true;
-        }
+        self.release_revoked(number);
+        self.change_slots(number, |slot| (slot.target != Some(number)).then_some(Slot { is_revoking: true, ..slot }));
         if self.is_revoking(number) && !heartbeat.disowns(self.revoking(number)) {
             return;
         }
-        self.release(|slot| slot.owner == Some(number) && slot.is_revoking);
-        for slot in self.slots.values_mut().filter(|slot| slot.owner.is_none() && slot.target == Some(number)) {
-            (slot.owner, slot.since_epoch) = (Some(number), self.epoch);
-        }
-        if let Some(member) = self.members.get_mut(&number).filter(|member| member.epoch != self.epoch) {
-            member.previous_epoch = std::mem::replace(&mut member.epoch, self.epoch);
+        self.release_revoked(number);
+        let (owner, epoch) = (Some(number), self.epoch);
+        self.change_slots(number, |slot| slot.owner.is_none().then_some(Slot { owner, since_epoch: epoch, ..slot }));
+        if self.members[&number].epoch != epoch {
+            self.members.update(number, |member| member.previous_epoch = std::mem::replace(&mut member.epoch, epoch));
         }
     }
 
@@ -349,17 +277,18 @@ impl ConsumerGroup {
 
     /// Removes members, and returns the result for each.
     pub(super) fn leave(&mut self, leaving: &[Identity], bounds: Bounds<'_>) -> Vec<Result<(), KafkaError>> {
-        let remove = |identity: &Identity| identity.find_leaving(self.identities()).map(|number| self.remove(number));
+        let remove =
+            |identity: &Identity| identity.find_leaving(self.identities()).inspect(|number| self.remove(*number));
         let results: Vec<_> = leaving.iter().map(remove).collect();
         if results.iter().any(Result::is_ok) {
             self.start_epoch(bounds);
         }
-        results
+        results.into_iter().map(|result| result.map(|number| self.drop_stale_targets(number, true, bounds))).collect()
     }
 
     fn remove(&mut self, number: MemberId) {
-        self.members.remove(&number);
-        self.release(|slot| slot.owner == Some(number));
+        self.members.set(number, None);
+        self.change_slots(number, |slot| (slot.owner == Some(number)).then(|| slot.released()));
     }
 
     pub(super) fn clear(&mut self) {
@@ -368,21 +297,45 @@ impl ConsumerGroup {
         }
     }
 
-    fn release(&mut self, is_released: impl Fn(&Slot) -> bool) {
-        self.slots.retain(|_, slot| {
-            if is_released(slot) {
-                *slot = Slot { target: slot.target, ..Slot::default() };
-            }
-            slot.owner.is_some() || slot.target.is_some()
-        });
+    fn release_revoked(&mut self, number: MemberId) {
+        self.change_slots(number, |slot| (slot.owner == Some(number) && slot.is_revoking).then(|| slot.released()));
+    }
+
+    /// Replaces those of [`Self::slots_of`] for which `change` returns another.
+    fn change_slots(&mut self, number: MemberId, change: impl Fn(Slot) -> Option<Slot>) {
+        let changed = self.slots_of(number).filter_map(|(key, slot)| Some((*key, change(*slot)?))).collect();
+        self.set_slots(changed);
+    }
+
+    fn set_slots(&mut self, slots: Vec<(PartitionKey, Slot)>) {
+        for (key, slot) in slots {
+            self.slots.set(key, (slot.owner.is_some() || slot.target.is_some()).then_some(slot));
+        }
     }
 
     fn start_epoch(&mut self, bounds: Bounds<'_>) {
-        self.set_targets(bounds);
+        self.has_stale_targets = true;
+        if self.members.len() <= bounds.limits.members_assigned_at_once {
+            self.set_targets(bounds);
+        }
         self.epoch = successor(self.epoch);
     }
 
-    /// Starts an epoch if a change of topics or of the canary changes the targets, and returns whether it does.
+    /// While the group waits for new targets, takes from a member those that it does not subscribe to, or `all`.
+    fn drop_stale_targets(&mut self, number: MemberId, all: bool, bounds: Bounds<'_>) {
+        if !self.has_stale_targets {
+            return;
+        }
+        let member = self.members.get(&number).filter(|_| !all);
+        let keeps = |key: &PartitionKey| {
+            member.zip(bounds.topics.get(&key.topic)).is_some_and(|(member, topic)| member.subscribes(&topic.name))
+        };
+        let lost = self.slots_of(number).filter(|(key, slot)| slot.target == Some(number) && !keeps(key));
+        let changed = lost.map(|(key, slot)| (*key, Slot { target: None, ..*slot })).collect();
+        self.set_slots(changed);
+    }
+
+    /// Starts an epoch if the topics, the canary or the members call for other targets, and returns whether they do.
     pub(in crate::group) fn follow_topics(&mut self, bounds: Bounds<'_>) -> bool {
         let has_changed = self.set_targets(bounds);
         if has_changed {
@@ -393,16 +346,18 @@ impl ConsumerGroup {
 
     fn set_targets(&mut self, bounds: Bounds<'_>) -> bool {
         let mut targets = assignors::targets(self, bounds);
-        let mut has_changed = false;
-        self.slots.retain(|key, slot| {
+        let mut changed = Vec::new();
+        for (key, slot) in self.slots.iter() {
             let target = targets.remove(key);
-            has_changed |= std::mem::replace(&mut slot.target, target) != target;
-            slot.owner.is_some() || target.is_some()
-        });
-        for (key, target) in targets.into_iter().take(bounds.free_bytes / SLOT_BYTES) {
-            self.slots.insert(key, Slot { target: Some(target), ..Slot::default() });
-            has_changed = true;
+            if target != slot.target {
+                changed.push((*key, Slot { target, ..*slot }));
+            }
         }
+        let new = targets.into_iter().take(bounds.free_bytes / SLOT_BYTES);
+        changed.extend(new.map(|(key, target)| (key, Slot { target: Some(target), ..Slot::default() })));
+        let has_changed = !changed.is_empty();
+        self.set_slots(changed);
+        self.has_stale_targets = false;
         has_changed
     }
 
@@ -425,19 +380,21 @@ impl ConsumerGroup {
     }
 
     fn revoking(&self, number: MemberId) -> impl Iterator<Item = &PartitionKey> {
-        self.slots.iter().filter(move |(_, slot)| slot.owner == Some(number) && slot.is_revoking).map(|(key, _)| key)
+        self.slots_of(number)
+            .filter(move |(_, slot)| slot.owner == Some(number) && slot.is_revoking)
+            .map(|(key, _)| key)
     }
 
     fn is_revoking(&self, number: MemberId) -> bool {
         self.revoking(number).next().is_some()
     }
 
-    fn identities(&self) -> impl Iterator<Item = (MemberId, &Identity)> {
-        self.members.iter().map(|(number, member)| (*number, &member.identity))
+    fn identities(&self) -> &Identities {
+        &self.members.index().identities
     }
 
     pub(super) fn bytes(&self) -> usize {
-        GROUP_BYTES + self.members.values().map(ConsumerMember::bytes).sum::<usize>() + self.slots.len() * SLOT_BYTES
+        GROUP_BYTES + self.members.index().bytes + self.slots.len() * SLOT_BYTES
     }
 
     /// Whether a decoded group keeps the invariants.
@@ -449,17 +406,4 @@ impl ConsumerGroup {
     }
 }
 
-fields!(Heartbeat { identity, epoch, client, rack, rebalance_timeout_ms, topics, regex, matched, assignor, owned });
-fields!(ConsumerMember {
-    identity,
-    client,
-    rack,
-    rebalance_timeout_ms,
-    topics,
-    regex,
-    matched,
-    assignor,
-    epoch,
-    previous_epoch
-});
 fields!(Slot { target, owner, since_epoch, is_revoking });

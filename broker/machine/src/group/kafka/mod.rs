@@ -3,7 +3,8 @@
 //! | file | contents |
 //! |---|---|
 //! | `classic` | JoinGroup and SyncGroup: the members agree on a generation, and one of them assigns |
-//! | `consumer`, `assignors` | KIP-848: the coordinator assigns, and each member follows at its own pace |
+//! | `consumer`, `consumer_member`, `assignors` | KIP-848: the coordinator assigns, and each member follows at its own pace |
+//! | `identity` | the members' ids |
 //! | `offsets` | commits, and the check of the member that sends them |
 //! | `command`, `apply` | the commands, and their effect on a shard |
 //! | `timers` | the leader's deadlines, which are not replicated |
@@ -18,13 +19,19 @@ mod assignors;
 mod classic;
 mod command;
 mod consumer;
+mod consumer_member;
 pub mod embedded;
+mod identity;
 mod offsets;
 mod snapshot;
 mod timers;
 mod view;
 
+use std::mem::take;
+
 use busbar_proto::MemberId;
+
+use super::Indexed;
 
 pub(super) use self::{
     apply::apply,
@@ -33,9 +40,11 @@ pub(super) use self::{
 };
 pub use self::{
     assignors::Assignor,
-    classic::{ClassicGroup, ClassicJoin, ClassicMember, JoinProgress, Phase, Protocol},
+    classic::{ClassicGroup, ClassicIndex, ClassicJoin, ClassicMember, JoinProgress, Phase, Protocol},
     command::{Change, KafkaCommand, Reply},
-    consumer::{ConsumerGroup, ConsumerMember, Heartbeat, HeartbeatReply, Slot},
+    consumer::{ConsumerGroup, Slot},
+    consumer_member::{ConsumerIndex, ConsumerMember, Heartbeat, HeartbeatReply},
+    identity::Identity,
     offsets::{Committer, OffsetEntry, OffsetMetadata},
     timers::{Timeouts, Timers},
     view::{GroupState, MemberView},
@@ -43,8 +52,6 @@ pub use self::{
 
 /// Bytes of one member: its ids, and its subscription or the metadata of all its protocols.
 pub const MEMBER_BYTES_MAX: usize = 1 << 20;
-/// Bytes of a group's members and their assignments.
-pub const MEMBERSHIP_BYTES_MAX: usize = 6 << 20;
 /// Bytes of the metadata beside a committed offset.
 pub const OFFSET_METADATA_BYTES_MAX: usize = 4096;
 
@@ -91,8 +98,8 @@ pub enum KafkaError {
     #[error("the group subscribes to the topic")]
     GroupSubscribedToTopic,
     /// The group has the maximum number of members.
-    #[error("the group has the maximum of {} members", busbar_proto::limits::GROUP_MEMBERS_MAX)]
-    GroupMaxSizeReached,
+    #[error("the group has the maximum of {0} members")]
+    GroupMaxSizeReached(usize),
     /// A limit on bytes, partitions or groups is reached.
     #[error("{0}")]
     LimitReached(&'static str),
@@ -135,54 +142,68 @@ impl KafkaGroup {
         }
     }
 
+    /// Runs `change`, and undoes it if it fails. Otherwise also returns whether the group differs now.
+    fn try_change<T>(
+        &mut self,
+        change: impl FnOnce(&mut Self) -> Result<T, KafkaError>,
+    ) -> Result<(T, bool), KafkaError> {
+        let before = self.without_maps();
+        match self {
+            Self::Classic(group) => group.members.begin(),
+            Self::Consumer(group) => {
+                group.members.begin();
+                group.slots.begin();
+            }
+        }
+        match change(self) {
+            Ok(result) => {
+                let maps_differ = match self {
+                    Self::Classic(group) => group.members.commit(),
+                    Self::Consumer(group) => group.members.commit() | group.slots.commit(),
+                };
+                Ok((result, maps_differ || self.without_maps() != before))
+            }
+            Err(error) => {
+                self.roll_back(before);
+                Err(error)
+            }
+        }
+    }
+
+    /// A copy of the fields that can't undo their own changes.
+    fn without_maps(&self) -> Self {
+        match self {
+            Self::Classic(group) => {
+                let (protocol_type, protocol) = (group.protocol_type.clone(), group.protocol.clone());
+                Self::Classic(ClassicGroup { protocol_type, protocol, members: Indexed::default(), ..*group })
+            }
+            Self::Consumer(group) => {
+                Self::Consumer(ConsumerGroup { members: Indexed::default(), slots: Indexed::default(), ..*group })
+            }
+        }
+    }
+
+    fn roll_back(&mut self, before: Self) {
+        match (self, before) {
+            (Self::Classic(group), Self::Classic(before)) => {
+                group.members.roll_back();
+                *group = ClassicGroup { members: take(&mut group.members), ..before };
+            }
+            (Self::Consumer(group), Self::Consumer(before)) => {
+                group.members.roll_back();
+                group.slots.roll_back();
+                *group = ConsumerGroup { members: take(&mut group.members), slots: take(&mut group.slots), ..before };
+            }
+            _ => unreachable!("a change keeps the protocol"),
+        }
+    }
+
     /// Removes all members. Their next request fails, and they join again.
     pub(super) fn clear(&mut self) {
         match self {
             Self::Classic(group) => group.clear(),
             Self::Consumer(group) => group.clear(),
         }
-    }
-}
-
-/// How a request names a member.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Identity {
-    /// The member id. An operator who removes a static member leaves it empty.
-    pub member_id: String,
-    /// The `group.instance.id` of a static member.
-    pub instance_id: Option<String>,
-}
-
-impl Identity {
-    /// The member among `members` that this names. An instance id takes precedence, and its member must have the id.
-    fn find<'a>(&self, mut members: impl Iterator<Item = (MemberId, &'a Self)>) -> Result<MemberId, KafkaError> {
-        let found = match &self.instance_id {
-            Some(_) => members.find(|(_, known)| known.instance_id == self.instance_id),
-            None => members.find(|(_, known)| known.member_id == self.member_id),
-        };
-        match found {
-            Some((number, known)) if known.member_id == self.member_id => Ok(number),
-            Some(_) => Err(KafkaError::FencedInstanceId),
-            None => Err(KafkaError::UnknownMemberId),
-        }
-    }
-
-    /// The member with this instance id, whatever its member id.
-    fn find_instance<'a>(&self, mut members: impl Iterator<Item = (MemberId, &'a Self)>) -> Option<MemberId> {
-        self.instance_id.as_ref()?;
-        members.find(|(_, known)| known.instance_id == self.instance_id).map(|(number, _)| number)
-    }
-
-    /// Like [`Self::find`], but an instance id alone is enough.
-    fn find_leaving<'a>(&self, members: impl Iterator<Item = (MemberId, &'a Self)>) -> Result<MemberId, KafkaError> {
-        match self.member_id.is_empty() {
-            true => self.find_instance(members).ok_or(KafkaError::UnknownMemberId),
-            false => self.find(members),
-        }
-    }
-
-    fn bytes(&self) -> usize {
-        self.member_id.len() + self.instance_id.as_ref().map_or(0, String::len)
     }
 }
 
@@ -212,5 +233,4 @@ fn successor(number: i32) -> i32 {
     number.checked_add(1).unwrap_or(1)
 }
 
-fields!(Identity { member_id, instance_id });
 fields!(Client { id, host });

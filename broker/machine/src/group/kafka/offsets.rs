@@ -13,7 +13,10 @@ use super::{
     apply::{check_room, store},
     embedded,
 };
-use crate::group::{Committed, Group, GroupShard, PartitionKey, Position, state::POSITION_BYTES};
+use crate::group::{
+    Committed, Group, GroupShard, PartitionKey, Position,
+    state::{OFFSETS_BYTES_MAX, POSITION_BYTES},
+};
 
 /// Upper bound on the encoded size of an [`OffsetMetadata`] and its key, without its text.
 const METADATA_BYTES: usize = 32;
@@ -81,7 +84,11 @@ pub(super) fn commit(
     }
     // A native group stays native, so that it still starts new partitions at offset 0.
     let simple = group.is_none().then(|| KafkaGroup::Classic(ClassicGroup::default()));
-    check_room(shard, name, growth(group, &entries, negative)? + simple.as_ref().map_or(0, KafkaGroup::bytes))?;
+    let grown = growth(group, &entries, negative)?;
+    check_room(shard, name, grown + simple.as_ref().map_or(0, KafkaGroup::bytes))?;
+    if grown > group.map_or(OFFSETS_BYTES_MAX, Group::room_for_offsets) {
+        return Err(KafkaError::LimitReached("a group's offsets and their metadata exceed 12 MiB"));
+    }
     if let Some(simple) = simple {
         store(shard, name, simple, now_ms);
     }

@@ -1,4 +1,4 @@
-//! The end of a checkpoint of version 5: for each group, its Kafka membership and the metadata beside its offsets.
+//! What version 5 adds to a checkpoint: for each group, its Kafka membership and the metadata beside its offsets.
 //! Then, from feature level 5 on, a negative offset for each of those partitions that has no other.
 
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ impl Field for KafkaGroup {
                 out.put_u8(CLASSIC);
                 classic.put(out);
             }
-            Self::Consumer(ConsumerGroup { epoch, members, slots, follows_canary }) => {
+            Self::Consumer(ConsumerGroup { epoch, members, slots, follows_canary, has_stale_targets: _ }) => {
                 out.put_u8(if *follows_canary { CONSUMER_WITH_CANARY } else { CONSUMER });
                 epoch.put(out);
                 members.put(out);
@@ -41,6 +41,7 @@ impl Field for KafkaGroup {
                 members: Field::get(reader, "members")?,
                 slots: Field::get(reader, "slots")?,
                 follows_canary: kind == CONSUMER_WITH_CANARY,
+                has_stale_targets: false,
             })),
             kind => Err(reader.invalid(name, kind)),
         }

@@ -16,13 +16,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use busbar_proto::GroupName;
+use busbar_proto::{GroupName, limits};
 
 use super::{Change, ClassicGroup, ConsumerGroup, Heartbeat, Identity, KafkaGroup, Phase};
 use crate::group::GroupShard;
 
 /// The member ids of a shard that have been given out and not used yet. Beyond this, the oldest is forgotten.
-const RESERVED_IDS_MAX: usize = 4096;
+const RESERVED_IDS_MAX: usize = 2 * limits::LARGE_GROUP_MEMBERS_MAX;
 /// A deadline that has had no effect is due again after this.
 const REPEAT: Duration = Duration::from_secs(1);
 
@@ -227,7 +227,7 @@ impl GroupTimers {
         let mut before = std::mem::take(&mut self.members);
         let revoking: BTreeSet<_> =
             group.slots.values().filter(|it| it.is_revoking).filter_map(|it| it.owner).collect();
-        for (number, member) in &group.members {
+        for (number, member) in group.members.iter() {
             let known = before.remove(&member.identity.member_id);
             let running = known.as_ref().and_then(|known| known.revocation).filter(|(epoch, _)| *epoch == member.epoch);
             let revocation = running.unwrap_or((member.epoch, now + millis(member.rebalance_timeout_ms)));

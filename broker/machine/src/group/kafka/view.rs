@@ -112,7 +112,7 @@ impl KafkaGroup {
 fn classic_members(group: &ClassicGroup) -> Vec<MemberView<'_>> {
     let is_consumer = group.protocol_type == embedded::CONSUMER;
     let mut views = Vec::new();
-    for (number, member) in &group.members {
+    for (number, member) in group.members.iter() {
         let join = &member.join;
         let metadata = join.metadata(&group.protocol).or(join.protocols.first().map(|first| &first.metadata));
         let topics = metadata.filter(|_| is_consumer).and_then(|metadata| embedded::topics(metadata));
@@ -131,7 +131,7 @@ fn classic_members(group: &ClassicGroup) -> Vec<MemberView<'_>> {
 
 fn consumer_members<'a>(group: &'a ConsumerGroup, topics: &BTreeMap<TopicId, Topic>) -> Vec<MemberView<'a>> {
     let mut owned: BTreeMap<MemberId, BTreeMap<TopicName, Vec<u32>>> = BTreeMap::new();
-    for (key, slot) in &group.slots {
+    for (key, slot) in group.slots.iter() {
         if let Some((owner, topic)) = slot.owner.zip(topics.get(&key.topic)) {
             owned.entry(owner).or_default().entry(topic.name.clone()).or_default().push(key.partition.get());
         }

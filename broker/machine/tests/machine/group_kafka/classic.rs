@@ -146,6 +146,6 @@ fn members_and_their_bytes_are_bounded() {
     let mut world = World::new([1, 1]);
     let accepted = (0..).take_while(|member| world.apply(with_metadata(*member, 0)).is_ok()).count();
     assert_eq!(accepted, limits::GROUP_MEMBERS_MAX);
-    assert_eq!(world.join("late", RANGE, true), Err(KafkaError::GroupMaxSizeReached));
+    assert_eq!(world.join("late", RANGE, true), Err(KafkaError::GroupMaxSizeReached(accepted)));
     assert!(world.join("0", RANGE, false).is_ok(), "a member of a full group joins again");
 }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use busbar_machine::group::{
-    Command, Group, PartitionKey,
+    Command, Group, PartitionKey, ShardLimits,
     kafka::{Assignor, Change, Heartbeat, Identity, Timeouts, Timers},
 };
 use proptest::{collection::vec, prelude::*};
@@ -83,6 +83,27 @@ impl Model {
         }
     }
 
+    /// Lets members without partitions join, or join again, so that the group is too large to assign at once.
+    fn enlarge(&mut self) {
+        let _ = self.world.run(Command::RaiseLimits);
+        for number in 0..ShardLimits::RAISED.members_assigned_at_once {
+            self.world.heartbeat(subscribe(&number.to_string(), &[])).unwrap();
+        }
+    }
+
+    fn check_targets(&self) {
+        let (group, topics) = (self.world.consumer(), self.world.shard.topics());
+        for (key, target) in group.slots.iter().filter_map(|(key, slot)| Some((key, slot.target?))) {
+            assert!(group.members[&target].topics.contains(&topics[&key.topic].name), "{key:?} is not subscribed");
+        }
+    }
+
+    fn assign_if_due(&mut self) {
+        if self.world.group().is_some_and(Group::is_assignment_due) {
+            let _ = self.world.run(Command::Assign { group: self.world.name.clone() });
+        }
+    }
+
     fn revoke(&mut self, index: usize) {
         let Client { reading, assigned, must_report, .. } = &mut self.clients[index];
         *must_report |= reading != assigned;
@@ -150,12 +171,16 @@ proptest! {
 
     #[test]
     fn no_partition_has_two_owners_and_the_group_settles(
-        steps in vec((0..24u8, 0..4usize), 1..200),
+        steps in vec((0..26u8, 0..4usize), 1..200),
         is_range: bool,
         repeats: bool,
+        is_large in prop::bool::weighted(0.2),
     ) {
         let assignor = if is_range { Assignor::Range } else { Assignor::Uniform };
         let mut model = Model::new(assignor, repeats);
+        if is_large {
+            model.enlarge();
+        }
         model.heartbeat(0, false);
         for (step, index) in steps {
             let client = &mut model.clients[index];
@@ -174,14 +199,20 @@ proptest! {
                 4..=6 => model.heartbeat(index, true),
                 7..=8 => model.commit(index),
                 9..=13 => model.revoke(index),
+                14..=15 => model.assign_if_due(),
                 _ => model.heartbeat(index, false),
             }
+            model.check_targets();
             model.read();
         }
         for index in (0..4).cycle().take(4 * 8) {
             model.revoke(index);
             model.heartbeat(index, false);
+            model.assign_if_due();
             model.read();
+        }
+        if is_large {
+            model.enlarge();
         }
         let is_read = |name: &str| model.clients.iter().any(|client| SUBSCRIPTIONS[client.subscription].contains(&name));
         let topics = (0..).zip(&model.world.topics.known).filter(|(_, topic)| is_read(topic.name.as_str()));

@@ -5,6 +5,7 @@ mod classic;
 mod classic_model;
 mod consumer;
 mod consumer_model;
+mod large;
 mod offsets;
 mod protocols;
 mod timers;

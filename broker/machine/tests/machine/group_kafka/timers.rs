@@ -85,6 +85,6 @@ fn a_member_that_keeps_a_revoked_partition_is_removed() {
 #[test]
 fn reserved_member_ids_are_bounded_and_used_once() {
     let (name, mut timers) = ("g".parse().unwrap(), Timers::default());
-    (0..=4096).for_each(|number| timers.reserve_id(&name, &number.to_string()));
+    (0..=10_000).for_each(|number| timers.reserve_id(&name, &number.to_string()));
     assert_eq!(["0", "1", "1"].map(|member| timers.take_reserved_id(&name, member)), [false, true, false]);
 }

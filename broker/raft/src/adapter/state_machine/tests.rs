@@ -99,6 +99,22 @@ async fn apply(machine: &mut StateMachine, index: u64, voters: Option<[u64; 2]>)
     machine.apply(stream::iter([Ok((entry, None))])).await.unwrap();
 }
 
+#[tokio::test]
+async fn a_group_among_many_takes_checkpoints_sooner() {
+    for (logs, want) in [(100, 0), (500, 4_000)] {
+        let fixture = Fixture::new();
+        let mut machine = fixture.open().await.unwrap();
+        for id in 1..=logs {
+            fixture.engine.group(busbar_storage::GroupId(id)).unwrap();
+        }
+        for index in [1, 3_999, 4_000] {
+            apply(&mut machine, index, None).await;
+        }
+        assert_eq!(machine.checkpointed, want, "{logs} logs");
+    }
+    assert_eq!([100, 1 << 20].map(|bytes| checkpoint_entries(10_000, bytes)), [400, 20_000]);
+}
+
 fn voters(meta: &SnapshotMeta) -> Vec<u64> {
     meta.last_membership.voter_ids().collect()
 }
@@ -289,4 +305,9 @@ async fn a_large_checkpoint_is_followed_by_sixteen_times_as_much_log() {
         }
         assert_eq!(entries, entries_needed, "for {state_bytes} bytes");
     }
+}
+
+#[test]
+fn a_large_checkpoint_without_records_is_followed_by_a_quarter_as_much_log() {
+    assert_eq!([1 << 20, 48 << 20].map(|bytes| growth_min(&vec![0; bytes], 0)), [0, 12 << 20]);
 }

@@ -79,7 +79,7 @@ impl OwnLog {
         loop {
             let view = self.view(from.index.unwrap_or_default());
             if !has_record(from.offset, view.bounds)? {
-                return Ok(Read { runs: Vec::new(), next: *from, history_bytes });
+                return Ok(Read { runs: Vec::new(), next: from.clone(), history_bytes });
             }
             let index = match from.index {
                 Some(index) => index,
@@ -106,7 +106,7 @@ impl OwnLog {
                 history_bytes += entries.iter().map(|entry| entry.body.len() as u64).sum::<u64>();
             }
             let (runs, offset) = runs::collect(&view.valid(entries), from.offset, filter)?;
-            let next = Cursor { offset, index: Some(next_index) };
+            let next = Cursor { offset, index: Some(next_index), following: None };
             if offset > from.offset || next_index <= index {
                 return Ok(Read { runs, next, history_bytes });
             }

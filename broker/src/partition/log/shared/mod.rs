@@ -10,6 +10,7 @@ use busbar_machine::partition::{Location, Section, SetHead, SetMachine};
 use busbar_planted::{Bug, planted};
 use busbar_proto::{LogIndex, Offset, PartitionId, Refusal, filter::Filter};
 use busbar_storage::{Part, ReadError};
+use bytes::Bytes;
 use tokio::sync::watch;
 
 use self::index::SectionIndex;
@@ -20,10 +21,30 @@ use crate::{
     raft::{Group, group::StoredEntry},
 };
 
+/// The most locations that a reader remembers.
+const FOLLOWING_MAX: usize = 32;
+
 pub(super) struct SharedLog {
     group: Arc<Group<SetMachine>>,
     index: Arc<SectionIndex>,
     partition: PartitionId,
+}
+
+/// Consecutive locations from the index. A reader keeps those after its read, to save lookups in the state store.
+#[derive(Clone)]
+pub(super) struct Following {
+    generation: u64,
+    locations: Vec<Location>,
+}
+
+impl Following {
+    /// Those from `offset` on, if they are enough for a read of `max_bytes` and for prefetching the next one.
+    fn rest(&self, offset: Offset, max_bytes: usize) -> Option<Self> {
+        let at = self.locations.iter().position(|location| location.base_offset == offset)?;
+        let rest = &self.locations[at..self.locations.len().min(at + FOLLOWING_MAX)];
+        let is_enough = within(rest, max_bytes.saturating_mul(2)).len() < rest.len();
+        is_enough.then(|| Self { generation: self.generation, locations: rest.to_vec() })
+    }
 }
 
 impl SharedLog {
@@ -57,16 +78,17 @@ impl SharedLog {
 
     pub(super) async fn read(
         &self,
-        from: Offset,
+        cursor: &mut Cursor,
         filter: Option<&Filter>,
         max_bytes: usize,
         has_gaps: bool,
     ) -> Result<Read, Refusal> {
-        let (mut sections, start) = loop {
+        let from = cursor.offset;
+        let (mut sections, start, following) = loop {
             if !has_record(from, self.bounds())? {
                 return Ok(Read { runs: Vec::new(), next: Cursor::at(from), history_bytes: 0 });
             }
-            match self.sections_from(from, max_bytes, has_gaps).await {
+            match self.sections_from(cursor, max_bytes, has_gaps).await {
                 Ok(_) if has_gaps && from < self.bounds().0 => {} // retention may have made the gaps
                 Ok(found) => break found,
                 Err(_) if from < self.bounds().0 => {} // the log start has passed it meanwhile
@@ -83,9 +105,10 @@ impl SharedLog {
             let (log_start, high_watermark) = self.bounds();
             return Err(out_of_range(from, log_start.max(from.advance(1)), high_watermark));
         }
-        let from_disk = sections.iter().filter(|section| !self.group.log().is_cached(section.index.get()));
-        let history_bytes = from_disk.map(|section| section.body.len() as u64).sum();
-        Ok(Read { runs: runs::merged(&runs), next: Cursor::at(next_offset), history_bytes })
+        let from_disk = sections.partition_point(|section| !self.group.log().is_cached(section.index.get()));
+        let history_bytes = sections[..from_disk].iter().map(|section| section.body.len() as u64).sum();
+        let next = Cursor { offset: next_offset, index: None, following: following.rest(next_offset, max_bytes) };
+        Ok(Read { runs: runs::merged(&runs), next, history_bytes })
     }
 
     pub(super) async fn read_by_time(
@@ -133,20 +156,26 @@ impl SharedLog {
         (start > self.bounds().0).then_some(start)
     }
 
-    /// Reads consecutive sections from the one that has `offset`: about `max_bytes`, but at least one. `offset` must be
-    /// below the high watermark. With `has_gaps`, it leaves out those that are known to be removed, which may be all.
-    /// Also returns the first offset that was not left out. Cancel safe.
+    /// Reads consecutive sections from the cursor, which must be below the high watermark: about `max_bytes`, but at
+    /// least one. With `has_gaps`, it leaves out those that are known to be removed, which may be all. Also returns the
+    /// first offset that was not left out, and all locations that it has found. Cancel safe.
     async fn sections_from(
         &self,
-        offset: Offset,
+        cursor: &mut Cursor,
         max_bytes: usize,
         has_gaps: bool,
-    ) -> Result<(Vec<StoredEntry>, Offset), ReadError> {
-        let mut locations = self.index.locations(self.partition, offset).await?;
-        let end = locations.last().map_or(offset, Location::next_offset);
-        locations.retain(|location| !(has_gaps && location.is_removed()));
-        let start = locations.first().map_or(end, |first| first.base_offset.max(offset));
-        Ok((self.fetch(within(&locations, max_bytes), max_bytes).await?, start))
+    ) -> Result<(Vec<StoredEntry>, Offset, Following), ReadError> {
+        let (offset, generation) = (cursor.offset, self.index.generation());
+        let all = match cursor.following.take().filter(|known| known.generation == generation) {
+            Some(known) => known.locations,
+            None => self.index.locations(self.partition, offset).await?,
+        };
+        let end = all.last().map_or(offset, Location::next_offset);
+        let left: Vec<Location> = all.iter().filter(|it| !(has_gaps && it.is_removed())).copied().collect();
+        let start = left.first().map_or(end, |first| first.base_offset.max(offset));
+        let now = within(&left, max_bytes);
+        let sections = self.fetch(now, within(&left[now.len()..], max_bytes), max_bytes).await?;
+        Ok((sections, start, Following { generation, locations: all }))
     }
 
     /// Reads from the first section with one of `offsets` that may have a record at or after `min_ms`. Also returns the
@@ -160,22 +189,28 @@ impl SharedLog {
         let mut locations = self.index.locations(self.partition, offsets.start).await?;
         let next = locations.last().map_or(offsets.end, Location::next_offset);
         locations.retain(|it| it.base_offset < offsets.end && it.latest_time_ms >= min_ms && !it.is_removed());
-        let sections = self.fetch(within(&locations, max_bytes), max_bytes).await?;
+        let sections = self.fetch(within(&locations, max_bytes), &[], max_bytes).await?;
         let next = sections.len().checked_sub(1).map_or(next, |last| locations[last].next_offset());
         Ok((sections, next))
     }
 
-    /// Reads the first of these sections, and more unless that fails or costs much more than `max_bytes`.
-    async fn fetch(&self, locations: &[Location], max_bytes: usize) -> Result<Vec<StoredEntry>, ReadError> {
+    /// Reads the first of these sections, and more unless that fails or costs much more than `max_bytes`. The `next`
+    /// ones are prefetched.
+    async fn fetch(
+        &self,
+        locations: &[Location],
+        next: &[Location],
+        max_bytes: usize,
+    ) -> Result<Vec<StoredEntry>, ReadError> {
         let part = |it: &Location| Part { index: it.index.get(), range: it.start..it.start.saturating_add(it.bytes) };
-        let parts = self.group.log().read_parts(locations.iter().map(part).collect()).await;
+        let crcs: Vec<u32> = locations.iter().map(|location| location.crc).collect();
+        let (parts, next) = (locations.iter().map(part).collect(), next.iter().map(part).collect());
+        let parts = self.group.log().open_parts(parts, next, move |parts| open_sections(parts, crcs)).await;
         // Whatever has failed, reading the whole entry either succeeds or names the cause.
         let mut parts = parts.unwrap_or_default().into_iter();
         let (mut sections, mut extra_bytes) = (Vec::with_capacity(locations.len()), 0);
         for location in locations {
-            let crc =
-                |bytes: &[u8]| if planted(Bug::TrustSectionBytes) { crc32fast::hash(bytes) } else { location.crc };
-            if let Some((head, body)) = parts.next().and_then(|bytes| Section::open(bytes.clone(), crc(&bytes))) {
+            if let Some((head, body)) = parts.next().flatten() {
                 sections.push(StoredEntry { index: location.index, head, body });
                 continue;
             }
@@ -207,13 +242,22 @@ impl SharedLog {
                 return None;
             }
             let (head, body) = match range.is_empty() {
-                true => (section.head.encode(), bytes::Bytes::new()),
+                true => (section.head.encode(), Bytes::new()),
                 false => Section::open(entry.body.slice_ref(entry.body.get(range)?), section.crc)?,
             };
             Some((StoredEntry { index, head, body }, entry.body.len()))
         });
         found.ok_or_else(|| self.index.report_damage(generation, self.partition, location.base_offset))
     }
+}
+
+/// The head and body of each part that has its CRC.
+fn open_sections(parts: Vec<Bytes>, crcs: Vec<u32>) -> Vec<Option<(Bytes, Bytes)>> {
+    let open = |(bytes, crc): (Bytes, u32)| {
+        let crc = if planted(Bug::TrustSectionBytes) { crc32fast::hash(&bytes) } else { crc };
+        Section::open(bytes, crc)
+    };
+    parts.into_iter().zip(crcs).map(open).collect()
 }
 
 /// The first locations that have at most `max_bytes` together, but at least one.

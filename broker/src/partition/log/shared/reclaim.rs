@@ -92,11 +92,11 @@ impl Reclaimer {
             state.pending.truncate(1);
             state.pending.push(current);
         }
-        if !state.has_log_starts() {
+        let is_large = state.has_log_starts() && self.group.log().size_bytes() > self.size_limit(0);
+        if !is_large && state.pending.is_empty() {
             return false;
         }
         let segments = self.refresh(&mut state).await;
-        let is_large = self.group.log().size_bytes() > self.size_limit(0);
         is_large && state.checked != Some(progress(&state, &segments))
     }
 

@@ -165,8 +165,7 @@ pub async fn describe_consumers(
     let led = groups.open(context, name, |name| Access::DescribeGroup(name)).await?;
     let is_visible = |topic: &TopicName| is_visible(&groups.authorizer, context, topic.as_str());
     let mut described = led.read(|found, shard| {
-        let mut group = Group::consumer(found).map_err(|_| KafkaError::GroupIdNotFound)?.clone();
-        group.members.values_mut().for_each(|member| member.topics.retain(is_visible));
+        let group = Group::consumer(found).map_err(|_| KafkaError::GroupIdNotFound)?.with_topics(is_visible);
         let ids: BTreeSet<TopicId> = group.slots.keys().map(|key| key.topic).collect();
         let named = ids.into_iter().filter_map(|id| Some((id, shard.topics().get(&id)?.name.clone())));
         let state = found.and_then(Group::kafka).map_or(GroupState::Empty, KafkaGroup::state);

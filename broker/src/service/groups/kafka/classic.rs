@@ -19,8 +19,8 @@ use super::{
 };
 use crate::service::RequestContext;
 
-/// Apply searches the group for each.
-const LEAVING_MEMBERS_MAX: usize = 4 * busbar_proto::limits::GROUP_MEMBERS_MAX;
+/// One request can remove all members of a group.
+const LEAVING_MEMBERS_MAX: usize = busbar_proto::limits::LARGE_GROUP_MEMBERS_MAX;
 
 pub struct JoinRequest {
     pub protocol_type: String,
@@ -107,7 +107,7 @@ fn identify(
 
 fn joined(group: &ClassicGroup, number: MemberId) -> Joined {
     let id_of = |number| group.members.get(&number).map(|member| member.join.identity.member_id.clone());
-    let members = group.members.values().filter(|_| group.leader == Some(number)).map(|member| {
+    let members = group.members.values().take_while(|_| group.leader == Some(number)).map(|member| {
         (member.join.identity.clone(), member.join.metadata(&group.protocol).cloned().unwrap_or_default())
     });
     Joined {

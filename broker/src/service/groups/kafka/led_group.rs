@@ -87,7 +87,7 @@ impl LedGroup<'_> {
         member_id: &str,
         check: impl Fn(Option<&Group>) -> Result<Option<T>, KafkaError>,
     ) -> Result<T, GroupError> {
-        let mut changes = self.shard.watch_changes();
+        let mut changes = self.shard.watch_changes(&self.name);
         let rights = [Access::Group(self.name.as_str())];
         let mut revoked = pin!(self.groups.authorizer.revoked(self.context, &rights));
         loop {

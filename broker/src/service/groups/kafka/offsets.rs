@@ -168,34 +168,34 @@ pub async fn fetch(
         {
             return Err(KafkaError::StaleMemberEpoch.into());
         }
-        let committed = committed(catalog, &shard, group);
+        let ids = topic_ids(catalog, &shard, group);
         let Some(wanted) = wanted else {
-            let visible = committed.into_iter().filter(|(topic, _)| is_visible(&groups.authorizer, context, topic));
-            let offsets = |all: BTreeMap<i32, _>| all.into_iter().map(|(n, at)| (n, Ok(KafkaOffset::of(Some(at)))));
-            return Ok(visible.map(|(topic, all)| (topic.to_owned(), offsets(all).collect())).collect());
+            let visible = ids.into_iter().filter(|(topic, _)| is_visible(&groups.authorizer, context, topic));
+            let all = visible.filter_map(|(topic, id)| Some((topic.to_owned(), committed(group?, id))));
+            return Ok(all.filter(|(_, offsets)| !offsets.is_empty()).collect());
         };
-        let find = |topic: &str, partition| committed.get(topic)?.get(&partition).copied();
+        let find = |topic: &str, partition: i32| {
+            let partition = PartitionId::new(u32::try_from(partition).ok()?);
+            group?.partitions().get(&PartitionKey { topic: *ids.get(topic)?, partition })
+        };
         Ok(map(wanted, |topic, partition, allowed| allowed.map(|()| KafkaOffset::of(find(topic, partition)))))
     })
 }
 
-/// The positions with an offset. The names are the shard's: the catalog of a new coordinator may lack a topic, and a
+/// The group's topics by name. The names are the shard's: the catalog of a new coordinator may lack a topic, and a
 /// client that is told of no offset would skip records or read them again.
-fn committed<'a>(
-    catalog: &Catalog,
-    shard: &'a GroupShard,
-    group: Option<&'a Group>,
-) -> BTreeMap<&'a str, BTreeMap<i32, &'a Position>> {
+fn topic_ids<'a>(catalog: &Catalog, shard: &'a GroupShard, group: Option<&Group>) -> BTreeMap<&'a str, TopicId> {
     let is_deleted = |id| catalog.version() >= shard.catalog_version() && catalog.topics().by_id(id).is_none();
-    let mut committed: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
-    for (key, position) in group.iter().flat_map(|group| group.partitions()) {
-        let has_offset = position.committed.is_some() || position.negative_offset.is_some();
-        let topic = shard.topics().get(&key.topic).filter(|_| has_offset && !is_deleted(key.topic));
-        if let Some((topic, number)) = topic.zip(i32::try_from(key.partition.get()).ok()) {
-            committed.entry(topic.name.as_str()).or_default().insert(number, position);
-        }
-    }
-    committed
+    let ids = group.into_iter().flat_map(Group::topics).filter(|id| !is_deleted(*id));
+    ids.filter_map(|id| Some((shard.topics().get(&id)?.name.as_str(), id))).collect()
+}
+
+/// The partitions of a topic that have an offset.
+fn committed(group: &Group, topic: TopicId) -> Vec<(i32, Result<KafkaOffset, GroupError>)> {
+    let key = |number: i32| PartitionKey { topic, partition: PartitionId::new(number.cast_unsigned()) };
+    let positions = group.partitions().range(key(0)..=key(i32::MAX));
+    let committed = positions.filter(|(_, at)| at.committed.is_some() || at.negative_offset.is_some());
+    committed.map(|(key, at)| (key.partition.get().cast_signed(), Ok(KafkaOffset::of(Some(at))))).collect()
 }
 
 /// Deletes the offsets of topics that the group's members do not subscribe to.

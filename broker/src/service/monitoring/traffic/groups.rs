@@ -160,7 +160,7 @@ impl GroupRates {
 /// How many members read a topic, and what kind they are.
 fn readers(group: &Group, topic: &str) -> (u32, Members) {
     let members = match group.subscriptions().next() {
-        Some(_) => group.subscriptions().filter(|name| name.as_str() == topic).count(),
+        Some(_) => topic.parse::<TopicName>().map_or(0, |name| group.subscribers(&name)),
         // The members of a classic Kafka group do not tell the shard what they read.
         None => group.member_count(),
     };

@@ -198,6 +198,7 @@ impl Ring {
         let filled_to = file.filled_to.load(Ordering::Relaxed);
         let spare = Spare { slot: file.slot, bytes: file.bytes, file: Arc::clone(&file.file), filled_to };
         let is_shared = file.is_shared.load(Ordering::Relaxed);
+        state.promotes = is_shared;
         let wanted = state.file_bytes(usual);
         let suits = spare.bytes == wanted || (spare.bytes >= usual && state.must_keep(spare.bytes, wanted));
         if !suits || is_shared {
@@ -403,8 +404,9 @@ impl Ring {
     /// safe, otherwise about the time to retire those bytes. A writer that slows down early never has to stall.
     pub(crate) fn throttle_time(&self, bytes: u64) -> Duration {
         let rate = self.emptied_per_second.load(Ordering::Relaxed);
-        let spares = self.state.lock().spares.len();
-        if rate == 0 || spares >= SPARES_TO_ROLL {
+        let state = self.state.lock();
+        let spares = state.spares.len();
+        if rate == 0 || spares >= SPARES_TO_ROLL || state.has_time_to_promote(self.fill.load(Ordering::Relaxed)) {
             return Duration::ZERO;
         }
         let share = (spares + 1) as f64 / SPARES_TO_ROLL as f64;

@@ -26,6 +26,8 @@ pub(super) struct State {
     pub(super) to_delete: Vec<Spare>,
     /// Number of promoted or outdated files that have not been replaced yet.
     pub(super) replacements_due: usize,
+    /// The last file that was freed had been promoted.
+    pub(super) promotes: bool,
     /// The size of new files, as a multiple of the configured size.
     pub(super) size_factor: u64,
     /// The disk has no space for enlarged files.
@@ -140,6 +142,12 @@ impl State {
     pub(super) fn file_bytes(&self, usual: u64) -> u64 {
         let is_usual = self.is_disk_tight || self.cannot_preallocate || self.fill_rate.is_quiet();
         if is_usual { usual } else { scaled_size(usual, self.size_factor) }
+    }
+
+    /// Whether the writer need not slow down for retirement yet, with the active file filled to `fill`. A promotion
+    /// mostly waits for the writer's own syncs, so throttling would only delay it.
+    pub(super) fn has_time_to_promote(&self, fill: u64) -> bool {
+        self.promotes && !self.spares.is_empty() && self.active.as_ref().is_some_and(|file| fill <= file.bytes / 4 * 3)
     }
 
     pub(super) fn put(&mut self, spare: Spare) {

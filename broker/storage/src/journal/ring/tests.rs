@@ -215,3 +215,20 @@ fn the_spare_that_is_kept_causes_no_early_roll() {
         assert_eq!(ring.should_roll_early(), rolls);
     }
 }
+
+#[test]
+fn a_ring_that_promotes_throttles_the_writer_only_near_a_roll() {
+    let vfs = SimVfs::new();
+    vfs.create_dir_all(Path::new("/j")).unwrap();
+    for (is_promoted, fill, throttles) in [(false, 10, true), (true, 10, false), (true, 90, true)] {
+        let sealed = file(&vfs, 0, 1, 100);
+        sealed.is_shared.store(is_promoted, Ordering::Relaxed);
+        let replacement =
+            is_promoted.then(|| Spare { slot: 2, bytes: 100, file: Arc::clone(&sealed.file), filled_to: 0 });
+        let ring = Ring::new([sealed].into(), replacement.into_iter().collect(), 3);
+        ring.set_active(file(&vfs, 1, 2, 100), fill);
+        ring.note_emptied(100, Duration::from_secs(1));
+        ring.freed(1, 100);
+        assert_eq!(!ring.throttle_time(1).is_zero(), throttles, "{is_promoted} at {fill}");
+    }
+}

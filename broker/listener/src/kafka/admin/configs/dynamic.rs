@@ -1,6 +1,7 @@
 //! The configs of groups, and those of brokers that can be set.
 
 use busbar_broker::{
+    cluster::move_rate::MOVE_RATE,
     config::Config,
     groups::consumer_times::{HEARTBEAT_INTERVAL, SESSION_TIMEOUT},
     service::{Broker, entity_configs::ValueChanges, validate},
@@ -16,11 +17,11 @@ use crate::kafka::{
 };
 
 const GROUP_KEYS: &[(&str, Kind)] = &[(HEARTBEAT_INTERVAL, Kind::Int(100)), (SESSION_TIMEOUT, Kind::Int(1))];
-/// They tune parts of Kafka that Busbar does not have, so they are stored and reported as ignored. Tools that move
-/// partitions set and remove the first three.
+/// All but [`MOVE_RATE`] tune parts of Kafka that Busbar does not have, so they are stored and reported as ignored.
+/// Tools that move partitions set and remove the first three.
 const BROKER_KEYS: &[(&str, Kind)] = &[
     ("follower.replication.throttled.rate", Kind::Long(0)),
-    ("leader.replication.throttled.rate", Kind::Long(0)),
+    (MOVE_RATE, Kind::Long(0)),
     ("replica.alter.log.dirs.io.max.bytes.per.second", Kind::Long(0)),
     ("background.threads", Kind::Int(1)),
     ("log.cleaner.threads", Kind::Int(1)),
@@ -71,8 +72,11 @@ pub(super) fn broker_entries(broker: &Broker, id: &str) -> Vec<Entry> {
         Some(Entry {
             source: if id.is_empty() { Source::AllBrokers } else { Source::Broker },
             is_read_only: false,
-            is_ignored: true,
-            note: "only the node's configuration tunes it",
+            is_ignored: name != MOVE_RATE,
+            note: match name {
+                MOVE_RATE => "overrides moves.bytes_per_second",
+                _ => "only the node's configuration tunes it",
+            },
             ..Entry::read_only(name, kind, Some(value.to_string()))
         })
     });
@@ -98,7 +102,8 @@ pub(super) async fn alter(
         (GROUP, Reason::InvalidArgument) => Failure::new(ErrorCode::INVALID_CONFIG, refusal.message),
         _ => Failure::of_cluster(refusal),
     })?;
-    let set: Vec<&str> = edit.configs.iter().filter(|config| config.0 == SET).map(|config| config.1).collect();
+    let set: Vec<&str> =
+        edit.configs.iter().filter(|config| config.0 == SET && config.1 != MOVE_RATE).map(|config| config.1).collect();
     let ignored = (resource_type == BROKER && !set.is_empty()).then(|| set.join(","));
     if let Some(configs) = ignored.as_ref().filter(|_| !edit.validate_only) {
         tracing::info!(broker = name, %configs, "these Kafka configs are stored, and have no effect");

@@ -126,7 +126,7 @@ const CODECS: &[&str] = &["producer", "uncompressed", "gzip", "snappy", "lz4", "
 
 const AS_PRODUCED: &str = "batches are stored as the producer has compressed them";
 const COMPACTION: &str = "the nodes' compaction settings decide when a partition is compacted";
-const MOVES: &str = "the nodes' moves settings limit the copying of replicas";
+const MOVES: &str = "the nodes' move rate applies to all new replicas";
 const NO_TIERS: &str = "all records stay on the nodes' disks";
 const SEGMENTS: &str = "the nodes' log settings decide the layout of files";
 const SYNCED: &str = "with durability fsync, a majority of the replicas syncs each batch before it is acknowledged";

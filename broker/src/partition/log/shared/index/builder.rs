@@ -17,6 +17,13 @@ pub(super) const TAIL_LOCATIONS: usize = 16 << 10;
 /// restart reads.
 const TAIL_BYTES: u64 = 64 << 20;
 const TAIL_AGE: Duration = Duration::from_secs(30);
+/// Each group adds up to this many milliseconds, so that groups that started together do not store together.
+const TAIL_AGE_SPREAD_MS: u64 = 10_000;
+/// A tail below both sizes waits for this many periods. Thousands of slow groups would otherwise each cost a sync in
+/// every period.
+const SHORT_TAIL_PERIODS: u32 = 20;
+const SHORT_TAIL_LOCATIONS: usize = 128;
+const SHORT_TAIL_BYTES: u64 = 256 << 10;
 /// The bytes of heads in one read.
 pub(super) const READ_BYTES: usize = 256 << 10;
 /// The delay after the log or the state store has failed.
@@ -146,7 +153,10 @@ impl Builder {
             tail.write().push_unreadable(partition, high_watermark, appended_ms, &damage.entries);
             self.wake_readers(partition, high_watermark);
         }
-        progress.send_replace(Progress { next: end, failure: None });
+        progress.send_if_modified(|known| {
+            *known = Progress { next: end, failure: None };
+            !progress.is_closed() // as in `wake_readers`
+        });
         Ok(())
     }
 
@@ -189,8 +199,10 @@ impl Builder {
     async fn store_until_damaged(&self) {
         let SectionIndex { tail, attention, requested_refresh, .. } = &*self.index;
         let (mut purged, mut refresh) = (None, None::<Refresh>);
+        let spread_ms = self.index.group.id().get().wrapping_mul(10) % TAIL_AGE_SPREAD_MS;
+        let (period, mut periods) = (TAIL_AGE + Duration::from_millis(spread_ms), 0);
         loop {
-            let is_old = refresh.is_none() && tokio::time::timeout(TAIL_AGE, attention.notified()).await.is_err();
+            let is_old = refresh.is_none() && tokio::time::timeout(period, attention.notified()).await.is_err();
             let requested = requested_refresh.lock().take();
             let (is_damaged, size) = {
                 let tail = tail.read();
@@ -199,7 +211,10 @@ impl Builder {
             if is_damaged {
                 return;
             }
-            if (is_old || requested.is_some() || self.is_due(size))
+            periods = (periods + u32::from(is_old)) % SHORT_TAIL_PERIODS;
+            let is_short = (1..SHORT_TAIL_LOCATIONS).contains(&size.0) && size.1 < SHORT_TAIL_BYTES;
+            let has_waited = is_old && (!is_short || periods == 0);
+            if (has_waited || requested.is_some() || self.is_due(size))
                 && let Err(error) = self.store(&mut purged).await
             {
                 tracing::debug!(group = %self.index.group.id(), %error, "can't store the section index; retrying");

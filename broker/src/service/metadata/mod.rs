@@ -1,12 +1,16 @@
 //! Metadata for clients: nodes, topics and partition leaders, as this node sees them.
 
+mod watched;
+mod watcher;
+
 use std::{collections::BTreeSet, sync::Arc};
 
-use busbar_machine::catalog::{Access, Catalog, TopicKind};
+use busbar_machine::catalog::{Access, Catalog, Topic, TopicKind};
 use busbar_planted::{Bug, planted};
 use busbar_proto::{NodeId, PartitionId, Reason, Refusal, TopicId, v1};
 use futures::Stream;
 
+use self::{watched::Watched, watcher::Watcher};
 use super::{
     authorization::{
         Authorizer, TopicAccess,
@@ -35,11 +39,12 @@ pub struct KafkaNode {
 pub struct MetadataHandler {
     node: Arc<LocalNode>,
     authorizer: Arc<Authorizer>,
+    watched: Arc<Watched>,
 }
 
 impl MetadataHandler {
     pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
-        Self { node, authorizer }
+        Self { watched: Watched::start(node.clone()), node, authorizer }
     }
 
     /// This node's id, and its cluster's if it serves one. Waits briefly while the node starts. Cancel safe.
@@ -158,25 +163,12 @@ impl MetadataHandler {
         topics: Vec<String>,
     ) -> Result<impl Stream<Item = Result<v1::MetadataResponse, Refusal>> + Send + use<>, Refusal> {
         self.authorize(&context, &topics).await?;
-        let mut versions = self.node.leaders.watch();
-        versions.mark_changed();
-        Ok(futures::stream::unfold(Some((self.clone(), context, topics, versions)), |state| async {
-            let (handler, context, topics, mut versions) = state?;
-            let access = access_to(&topics);
-            tokio::select! {
-                biased;
-                refusal = handler.authorizer.revoked(&context, access.as_slice()) => return Some((Err(refusal), None)),
-                changed = versions.changed() => changed.ok()?,
-                refusal = handler.node.catalog.isolation.wait_isolated() => return Some((Err(refusal), None)),
-            }
-            let response = handler.current(&context, &topics);
-            // A client takes a response without its topic for a deletion.
-            if let Some(access) = access.filter(|_| response.topics.is_empty())
-                && let Err(refusal) = handler.authorizer.authorize(&context, access)
-            {
-                return Some((Err(refusal), None));
-            }
-            Some((Ok(response), Some((handler, context, topics, versions))))
+        let watcher = Watcher::new(self.clone(), context, topics);
+        Ok(futures::stream::unfold(Some(watcher), |watcher| async {
+            let mut watcher = watcher?;
+            let response = watcher.next_response().await;
+            let next = response.is_ok().then_some(watcher);
+            Some((response, next))
         }))
     }
 
@@ -207,22 +199,21 @@ impl MetadataHandler {
 
     fn current(&self, context: &RequestContext, topics: &[String]) -> v1::MetadataResponse {
         let wanted: BTreeSet<&str> = topics.iter().map(String::as_str).collect();
-        let version = *self.node.leaders.watch().borrow();
+        let empty = self.empty_response();
         self.node.catalog.read(|catalog| {
-            let topics = catalog.topics().iter().filter(|topic| match wanted.is_empty() {
-                true => topic.kind == TopicKind::Records,
-                false => wanted.contains(topic.name.as_str()),
-            });
-            let topics = topics.filter(|topic| is_visible(&self.authorizer, context, topic.name.as_str()));
-            v1::MetadataResponse {
-                cluster: self.node.config.cluster.name.clone(),
-                version,
-                nodes: views::nodes(&self.node, catalog),
-                topics: topics.map(|topic| views::topic(&self.node, catalog, topic)).collect(),
-                answered_by: self.node.id().get(),
-                time_ms: 0,
-            }
+            let mut topics: Vec<&Topic> = match wanted.is_empty() {
+                true => catalog.topics().iter().filter(|topic| topic.kind == TopicKind::Records).collect(),
+                false => wanted.iter().filter_map(|name| catalog.topics().by_name(name)).collect(),
+            };
+            topics.retain(|topic| is_visible(&self.authorizer, context, topic.name.as_str()));
+            let topics = topics.into_iter().map(|topic| views::topic(&self.node, catalog, topic)).collect();
+            v1::MetadataResponse { nodes: views::nodes(&self.node, catalog), topics, ..empty }
         })
+    }
+
+    fn empty_response(&self) -> v1::MetadataResponse {
+        let (cluster, version) = (self.node.config.cluster.name.clone(), *self.node.leaders.watch().borrow());
+        v1::MetadataResponse { cluster, version, answered_by: self.node.id().get(), ..Default::default() }
     }
 }
 

@@ -1,17 +1,20 @@
 //! The leader of each group and the nodes with nearly full disks, from the reports of this node and the others. A
 //! report with a higher term wins. A leader that stops reporting is forgotten.
 
+mod table;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
 use busbar_machine::catalog::FeatureLevel;
-use busbar_peer::{Leaders as LeaderReport, leaders::Led};
+use busbar_peer::Leaders as LeaderReport;
 use busbar_proto::{GroupId, NodeId, Offset, PartitionId, Term};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, futures::Notified, watch};
 
+use self::table::LeaderTable;
 use crate::{
     config::{HostPort, Setting as _},
     raft::GroupHandle,
@@ -26,9 +29,6 @@ const FREE_SPACE_STABLE_AFTER: Duration = Duration::from_secs(60);
 /// A reported version is cut to this length.
 const VERSION_CHARS_MAX: usize = 64;
 
-/// Log starts and high watermarks. Only the partitions of a shared group are reported with their numbers.
-type ReportedBounds = BTreeMap<(GroupId, Option<PartitionId>), (Offset, Offset)>;
-
 /// The leader of each group, and the liveness and disk state of each node.
 pub struct Leaders {
     state: Mutex<State>,
@@ -38,7 +38,11 @@ pub struct Leaders {
 
 #[derive(Default)]
 struct State {
-    led: BTreeMap<GroupId, (Term, NodeId)>,
+    table: LeaderTable,
+    /// The nodes whose leaderships have expired.
+    expired: BTreeSet<NodeId>,
+    /// The nodes whose last report says that they have this node's whole list.
+    confirmed: BTreeSet<NodeId>,
     last_report: BTreeMap<NodeId, Instant>,
     /// When this node started to expect reports from each node.
     expected: BTreeMap<NodeId, Instant>,
@@ -46,15 +50,10 @@ struct State {
     full: BTreeSet<NodeId>,
     /// When each node's disk was last nearly full.
     last_full: BTreeMap<NodeId, Instant>,
-    supported_levels: BTreeMap<NodeId, FeatureLevel>,
     /// Each node's version and supported level as it reported them, which may be newer than this node knows.
     builds: BTreeMap<NodeId, (String, u32)>,
     /// The nodes that serve Kafka clients, and where.
     kafka_addresses: BTreeMap<NodeId, HostPort>,
-    /// The log start and high watermark of the partitions that each node leads.
-    bounds: BTreeMap<NodeId, ReportedBounds>,
-    /// The replicas that are in sync in the groups that each node leads.
-    in_sync: BTreeMap<NodeId, BTreeMap<GroupId, Vec<u64>>>,
 }
 
 impl Default for Leaders {
@@ -64,47 +63,45 @@ impl Default for Leaders {
 }
 
 impl Leaders {
-    /// Records a node's complete list of the groups that it leads.
-    pub(crate) fn report(&self, node: NodeId, now: Instant, groups: impl IntoIterator<Item = (GroupId, Term)>) {
-        let mut state = self.state.lock();
-        let has_returned =
-            state.last_report.insert(node, now).is_none_or(|last| now.duration_since(last) > REPORT_TIMEOUT);
-        if has_returned {
-            // The groups that this node leads may have their quorum again.
-            self.request_report();
-        }
-        let mut changed = has_returned;
-        let mut reported = BTreeSet::new();
-        for (group, term) in groups {
-            reported.insert(group);
-            let known = state.led.get(&group).copied();
-            if known.is_none_or(|(known_term, leader)| term > known_term || (term == known_term && leader != node)) {
-                state.led.insert(group, (term, node));
-                changed = true;
-            }
-        }
-        let before = state.led.len();
-        state.led.retain(|group, (_, leader)| *leader != node || reported.contains(group));
-        changed |= state.led.len() != before;
-        drop(state);
-        if changed {
-            self.notify_watchers();
-        }
-    }
-
-    /// Records the parts of a report that do not affect leadership.
-    pub(crate) fn record_details(&self, node: NodeId, report: &LeaderReport) {
+    /// Records a node's report, except the state of its disk.
+    pub(crate) fn receive(&self, node: NodeId, now: Instant, report: LeaderReport) {
         let version = report.version.chars().take(VERSION_CHARS_MAX).collect();
-        let bounds = reported_bounds(&report.led);
-        let in_sync = report.led.iter().map(|led| (GroupId::new(led.group), led.in_sync.clone())).collect();
         let mut state = self.state.lock();
         state.builds.insert(node, (version, report.feature_level.max(1)));
-        state.bounds.insert(node, bounds);
-        state.in_sync.insert(node, in_sync);
         match HostPort::from_text(&report.kafka_address) {
             Ok(address) => state.kafka_addresses.insert(node, address),
             Err(_) => state.kafka_addresses.remove(&node),
         };
+        let lacks_our_list = state.confirmed.remove(&node) && !report.has_list;
+        state.confirmed.extend(report.has_list.then_some(node));
+        let was_late = state.last_report.insert(node, now).is_none_or(|last| now.duration_since(last) > REPORT_TIMEOUT);
+        let has_returned = state.expired.remove(&node) || was_late;
+        let had_list = state.table.is_complete(node);
+        let has_changed = state.table.apply(node, report);
+        let has_list = state.table.is_complete(node);
+        drop(state);
+        // With a node that has returned, the groups that this one leads may have their quorum again.
+        if has_returned || lacks_our_list || has_list != had_list {
+            self.request_report();
+        }
+        if has_returned || has_changed {
+            self.notify_watchers();
+        }
+    }
+
+    /// Whether this node has the whole list of the groups that `node` leads.
+    pub(crate) fn has_list_of(&self, node: NodeId) -> bool {
+        self.state.lock().table.is_complete(node)
+    }
+
+    /// Whether `node` has recently reported that it has this node's whole list.
+    pub(crate) fn has_confirmed(&self, node: NodeId, now: Instant) -> bool {
+        self.is_alive(node, now) && self.state.lock().confirmed.contains(&node)
+    }
+
+    /// Makes [`Self::has_confirmed`] false until the node's next report.
+    pub(crate) fn forget_confirmation(&self, node: NodeId) {
+        self.state.lock().confirmed.remove(&node);
     }
 
     /// The address for Kafka clients that a node last reported.
@@ -118,18 +115,22 @@ impl Leaders {
     }
 
     /// A partition's log start and high watermark, as its leader last reported them. `None` if it has never had a
-    /// record.
+    /// record. Only a node with a replica of a consumer group shard is kept up to date.
     pub(crate) fn bounds(&self, group: GroupId, partition: PartitionId) -> Option<(Offset, Offset)> {
         let state = self.state.lock();
-        let reported = state.bounds.get(&state.led.get(&group)?.1)?;
-        reported.get(&(group, None)).or_else(|| reported.get(&(group, Some(partition)))).copied()
+        let led = state.table.reported(group)?;
+        let (start, end) = match led.partitions.iter().find(|it| it.partition == partition.get()) {
+            Some(shared) => (shared.log_start, shared.high_watermark),
+            None => (led.log_start, led.high_watermark),
+        };
+        (end > 0).then(|| (Offset::new(start), Offset::new(end)))
     }
 
     /// Whether a replica is in sync, as its leader last reported. `None` without a leader. Under a leader that is too
     /// old to report this, every replica is.
     pub(crate) fn is_in_sync(&self, group: GroupId, replica: NodeId) -> Option<bool> {
         let state = self.state.lock();
-        let reported = state.in_sync.get(&state.led.get(&group)?.1)?.get(&group)?;
+        let reported = &state.table.reported(group)?.in_sync;
         Some(reported.is_empty() || reported.contains(&replica.get()))
     }
 
@@ -142,16 +143,18 @@ impl Leaders {
     /// again.
     pub(crate) fn expire(&self, now: Instant) {
         let mut state = self.state.lock();
-        let State { led, last_report, full, bounds, in_sync, .. } = &mut *state;
-        let before = led.len();
+        let State { table, last_report, full, expired, .. } = &mut *state;
         let is_alive = |node: &NodeId| {
             last_report.get(node).is_some_and(|last| now.saturating_duration_since(*last) <= REPORT_TIMEOUT)
         };
-        led.retain(|_, led| is_alive(&led.1));
         full.retain(is_alive);
-        in_sync.retain(|node, _| is_alive(node));
-        bounds.retain(|node, _| is_alive(node));
-        let changed = led.len() != before;
+        let mut changed = false;
+        for node in last_report.keys() {
+            if !is_alive(node) && expired.insert(*node) {
+                table.suspend(*node);
+                changed = true;
+            }
+        }
         drop(state);
         if changed {
             self.notify_watchers();
@@ -160,12 +163,12 @@ impl Leaders {
 
     /// The leader of a group and its term.
     pub(crate) fn leader(&self, group: GroupId) -> Option<(NodeId, Term)> {
-        self.state.lock().led.get(&group).map(|&(term, node)| (node, term))
+        self.state.lock().table.leader(group)
     }
 
     /// The groups that a node leads.
     pub(crate) fn led_by(&self, node: NodeId) -> Vec<GroupId> {
-        self.state.lock().led.iter().filter(|(_, (_, leader))| *leader == node).map(|(group, _)| *group).collect()
+        self.state.lock().table.led_by(node)
     }
 
     /// Whether a node has reported recently.
@@ -173,15 +176,10 @@ impl Leaders {
         self.state.lock().last_report.get(&node).is_some_and(|last| now.duration_since(*last) <= REPORT_TIMEOUT)
     }
 
-    /// Records the highest feature level that a node supports.
-    pub(crate) fn record_supported_level(&self, node: NodeId, level: FeatureLevel) {
-        self.state.lock().supported_levels.insert(node, level);
-    }
-
     /// The highest feature level that a node supports. `None` without a recent report: the node may come back as an
     /// older version.
     pub(crate) fn supported_level(&self, node: NodeId, now: Instant) -> Option<FeatureLevel> {
-        let level = self.state.lock().supported_levels.get(&node).copied();
+        let level = self.state.lock().builds.get(&node).map(|(_, level)| FeatureLevel::shared_with(*level));
         level.filter(|_| self.is_alive(node, now))
     }
 
@@ -207,12 +205,22 @@ impl Leaders {
         state.last_full.get(&node).is_none_or(|last| now.saturating_duration_since(*last) > FREE_SPACE_STABLE_AFTER)
     }
 
-    /// Starts to expect reports from these nodes.
-    pub(crate) fn expect(&self, now: Instant, nodes: impl IntoIterator<Item = NodeId>) {
+    /// Starts to expect reports from these nodes, and deletes the lists of other nodes that have stopped reporting.
+    pub(crate) fn expect(&self, now: Instant, nodes: &[NodeId]) {
         let mut state = self.state.lock();
+        let State { expected, expired, table, .. } = &mut *state;
         for node in nodes {
-            state.expected.entry(node).or_insert(now);
+            expected.entry(*node).or_insert(now);
         }
+        expired.iter().filter(|node| !nodes.contains(node)).for_each(|node| table.remove(*node));
+    }
+
+    /// The nodes for which [`Self::is_silent`] holds.
+    pub(crate) fn silent_nodes(&self, now: Instant) -> Vec<NodeId> {
+        let state = self.state.lock();
+        let unheard = state.expected.iter().filter(|(node, _)| !state.last_report.contains_key(*node));
+        let all = state.last_report.iter().chain(unheard);
+        all.filter(|(_, since)| now.duration_since(**since) > REPORT_TIMEOUT).map(|(node, _)| *node).collect()
     }
 
     /// Whether a node's report is overdue. A node that this one has only just learned of is neither alive nor silent.
@@ -243,23 +251,29 @@ impl Leaders {
     }
 }
 
-fn reported_bounds(led: &[Led]) -> ReportedBounds {
-    let of_groups = led.iter().flat_map(|led| {
-        let group = GroupId::new(led.group);
-        let shared =
-            led.partitions.iter().map(|it| (Some(PartitionId::new(it.partition)), it.log_start, it.high_watermark));
-        let with_records = [(None, led.log_start, led.high_watermark)].into_iter().chain(shared).filter(|it| it.2 > 0);
-        with_records.map(move |(partition, start, end)| ((group, partition), (Offset::new(start), Offset::new(end))))
-    });
-    of_groups.collect()
-}
-
 #[cfg(test)]
 mod tests {
-    use busbar_peer::leaders::Bounds;
+    use busbar_peer::leaders::{Bounds, Led};
 
     use super::*;
     use crate::env::{Clock, SystemClock};
+
+    fn report(groups: &[(GroupId, Term)]) -> LeaderReport {
+        let led = groups.iter().map(|(group, term)| Led { group: group.get(), term: term.get(), ..Led::default() });
+        LeaderReport { led: led.collect(), ..LeaderReport::default() }
+    }
+
+    #[test]
+    fn a_lower_term_counts_again_only_when_its_node_reports() {
+        let (leaders, now) = (Leaders::default(), SystemClock.now());
+        let (one, two, group) = (NodeId::new(1), NodeId::new(2), GroupId::new(7));
+        leaders.receive(one, now, report(&[(group, Term::new(3))]));
+        leaders.receive(two, now, report(&[(group, Term::new(4))]));
+        leaders.receive(two, now, report(&[]));
+        assert_eq!((leaders.leader(group), leaders.led_by(one)), (None, vec![]));
+        leaders.receive(one, now, LeaderReport { changes_since: Some(0), ..report(&[]) });
+        assert_eq!((leaders.leader(group), leaders.led_by(one)), (Some((one, Term::new(3))), vec![group]));
+    }
 
     #[test]
     fn each_partition_of_a_shared_group_has_its_own_bounds() {
@@ -269,8 +283,7 @@ mod tests {
             Led { group: 7, term: 1, log_start: 1, high_watermark: 2, ..Led::default() },
             Led { group: 8, term: 1, partitions, ..Led::default() },
         ];
-        leaders.record_details(one, &LeaderReport { led, ..LeaderReport::default() });
-        leaders.report(one, SystemClock.now(), [7, 8].map(|group| (GroupId::new(group), Term::new(1))));
+        leaders.receive(one, SystemClock.now(), LeaderReport { led, ..LeaderReport::default() });
         let bounds = |group, partition| {
             leaders
                 .bounds(GroupId::new(group), PartitionId::new(partition))
@@ -283,15 +296,15 @@ mod tests {
     fn a_higher_term_wins_and_silent_leaders_expire() {
         let (leaders, now) = (Leaders::default(), SystemClock.now());
         let (one, two, group) = (NodeId::new(1), NodeId::new(2), GroupId::new(7));
-        leaders.report(one, now, [(group, Term::new(3))]);
-        leaders.report(two, now, [(group, Term::new(2))]);
+        leaders.receive(one, now, report(&[(group, Term::new(3))]));
+        leaders.receive(two, now, report(&[(group, Term::new(2))]));
         assert_eq!(leaders.leader(group), Some((one, Term::new(3))));
-        leaders.report(two, now, [(group, Term::new(4))]);
+        leaders.receive(two, now, report(&[(group, Term::new(4))]));
         assert_eq!(leaders.leader(group), Some((two, Term::new(4))));
-        leaders.report(one, now, []);
+        leaders.receive(one, now, report(&[]));
         assert_eq!(leaders.leader(group), Some((two, Term::new(4))), "a follower's report changes nothing");
         let later = now + REPORT_TIMEOUT * 2;
-        leaders.report(one, later, []);
+        leaders.receive(one, later, report(&[]));
         leaders.expire(later);
         assert_eq!(leaders.leader(group), None);
         assert!(leaders.is_alive(one, later) && !leaders.is_alive(two, later));
@@ -311,7 +324,7 @@ mod tests {
             !leaders.has_stable_free_space(one, now + FREE_SPACE_STABLE_AFTER)
                 && leaders.has_stable_free_space(one, now + FREE_SPACE_STABLE_AFTER * 2)
         );
-        leaders.report(one, now, []);
+        leaders.receive(one, now, report(&[]));
         leaders.record_disk_state(one, now, true);
         leaders.expire(now + REPORT_TIMEOUT * 2);
         assert!(leaders.full_disks().is_empty(), "the disk state of a silent node is unknown");
@@ -321,12 +334,12 @@ mod tests {
     fn a_node_is_silent_only_after_it_had_time_to_report() {
         let (leaders, now, one) = (Leaders::default(), SystemClock.now(), NodeId::new(1));
         assert!(!leaders.is_silent(one, now), "no report is expected");
-        leaders.expect(now, [one]);
+        leaders.expect(now, &[one]);
         let later = now + REPORT_TIMEOUT * 2;
-        leaders.expect(later, [one]);
+        leaders.expect(later, &[one]);
         assert!(!leaders.is_silent(one, now) && !leaders.is_alive(one, now));
         assert!(leaders.is_silent(one, later), "expecting it again does not restart the timer");
-        leaders.report(one, later, []);
+        leaders.receive(one, later, report(&[]));
         assert!(!leaders.is_silent(one, later));
     }
 }

@@ -1,0 +1,98 @@
+"""The order of the runs: Kafka's warm-up, then rounds in which the systems take turns."""
+
+import argparse
+import dataclasses
+import statistics
+import sys
+import time
+
+import machine
+from brokers import Brokers
+from loads import FAILURES, Load, Report, failure
+from plan import ROWS, SYSTEMS, Row
+from results import Results, misses_rate, shown
+
+# The rows to run, and the systems of each.
+Plan = dict[str, list[str]]
+
+# Kafka is warm once this many passes in a row are no more than this much faster than the best before them.
+LEVEL_PASSES = 2
+LEVEL_GAIN = 1.03
+
+
+def speeds(passes: list[dict[str, Report]]) -> list[float]:
+    """A mean over the rows for each pass. At a constant rate, a faster broker needs less CPU."""
+
+    def speed(row: str, report: Report) -> float:
+        return float(1 / (report.get("cpu_us") or report["p50"]) if ROWS[row].rate else report["rate"])
+
+    rows = [row for row in ROWS if all("rate" in reports.get(row, {}) for reports in passes)]
+    return [statistics.geometric_mean([speed(row, reports[row]) for row in rows]) for reports in passes if rows]
+
+
+def is_level(series: list[float]) -> bool:
+    return len(series) > LEVEL_PASSES and max(series[-LEVEL_PASSES:]) <= LEVEL_GAIN * max(series[:-LEVEL_PASSES])
+
+
+@dataclasses.dataclass(frozen=True)
+class Session:
+    plan: Plan
+    arguments: argparse.Namespace
+    brokers: Brokers
+    results: Results
+
+    def warm_kafka(self) -> None:
+        """Short runs with pauses: a cold broker falls behind, and its compilers get little CPU until it is idle."""
+        runs = {row: name for row, names in self.plan.items() for name in names if SYSTEMS[name].broker == "kafka"}
+        if not runs:
+            return
+        start, passes = time.monotonic(), self.results.warm_up
+        deadline = start + self.arguments.jvm_warmup
+        while time.monotonic() < deadline and not is_level(speeds(passes)):
+            reports = {}
+            for name, system in runs.items():
+                if time.monotonic() >= deadline:
+                    break
+                row = dataclasses.replace(ROWS[name], trickle=0)
+                reports[name] = self._run(f"warm-up-{len(passes) + 1}.{name}", row, system)
+            else:
+                passes.append(reports)
+                self.results.write(self.arguments.out)
+        series = speeds(passes)
+        reason = (
+            "until its speed stopped rising" if is_level(series) else "and **its speed may still have been rising**"
+        )
+        line = f"- Kafka was warmed for {time.monotonic() - start:.0f} s, {reason}."
+        if series:
+            line += f" Its passes against the first: {', '.join(shown(each / series[0]) for each in series)}."
+        self.results.setup.append(line)
+        print(line, file=sys.stderr)
+
+    def measure(self) -> None:
+        """Each round has all rows, so an early end leaves figures for each."""
+        for number in range(1, self.arguments.rounds + 1):
+            for name, systems in self.plan.items():
+                for system in systems if number % 2 else systems[::-1]:
+                    self.results.add(name, system, self._run(f"round-{number}.{name}", ROWS[name], system))
+                    self.results.write(self.arguments.out)
+
+    def _run(self, label: str, row: Row, system: str) -> Report:
+        arguments, label = self.arguments, f"{label}.{system}"
+        logs = arguments.out / "logs" / label
+        logs.mkdir()
+        if arguments.linger is not None:
+            row = dataclasses.replace(row, linger_ms=arguments.linger)
+        warmup = arguments.warmup + row.connect_seconds
+        load = Load(row, SYSTEMS[system], warmup, arguments.seconds, logs / "load.log", arguments.shared_client)
+        report: Report = {}
+        try:
+            with self.brokers.alone(load.system, logs) as cluster:
+                report["busy_cores_before"] = machine.settle()
+                report |= load.run(cluster)
+        except FAILURES as error:
+            report = failure(error) | report
+        outcome = [f"{key} {shown(number)}" for key, number in report.items() if isinstance(number, int | float)]
+        outcome += ["NOT SUSTAINED"] if misses_rate(row, report) else []
+        outcome += [f"FAILED: {report['failed']}"] if "failed" in report else []
+        print(f"{time.strftime('%T')} {label}: {'; '.join(outcome)}", file=sys.stderr)
+        return report

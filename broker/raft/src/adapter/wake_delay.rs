@@ -1,0 +1,116 @@
+//! Lets the core of a busy leader handle unimportant notifications together with its next proposal.
+//!
+//! Each pass of openraft's core costs about the same, because it rebuilds all metrics. Two notifications for each entry
+//! change nothing but metrics: that it is applied, and that another follower has it after it was committed.
+//!
+//! Invariants: only the wake-up waits, so messages keep their order. It waits for at most [`BUSY_GAP`].
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    task::Waker,
+    time::Duration,
+};
+
+use busbar_env::clock::deadline_after;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::executor::Executor;
+
+/// A leader whose last two proposals were at most this far apart counts as busy for this long.
+const BUSY_GAP: Duration = Duration::from_millis(100);
+
+/// The delayed wake-up of one core.
+#[derive(Default)]
+pub(crate) struct WakeDelay {
+    /// Whether the running task's messages may wait. The executor clears it before each poll.
+    is_allowed: AtomicBool,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    proposed_at: Option<Instant>,
+    busy_until: Option<Instant>,
+    has_timer: bool,
+}
+
+impl WakeDelay {
+    /// Call it when a proposal is queued, which wakes the core.
+    pub(crate) fn record_proposal(&self) {
+        let (now, mut state) = (deadline_after(Duration::ZERO), self.state.lock());
+        let is_busy = state.proposed_at.replace(now).is_some_and(|before| now < before + BUSY_GAP);
+        state.busy_until = is_busy.then(|| now + BUSY_GAP);
+    }
+
+    pub(super) fn set_allowed(&self, is_allowed: bool) {
+        self.is_allowed.store(is_allowed, Ordering::Relaxed);
+    }
+
+    /// When the timer should check again. `None` ends it.
+    fn next_deadline(&self) -> Option<Instant> {
+        let mut state = self.state.lock();
+        state.busy_until.take_if(|until| *until <= deadline_after(Duration::ZERO));
+        state.has_timer = state.busy_until.is_some();
+        state.busy_until
+    }
+}
+
+/// Says whether the messages that the calling task sends from now until it next waits may reach the core late. The task
+/// must send to no other receiver through openraft's channels.
+pub(crate) fn allow(is_allowed: bool) {
+    Executor::with_current(|executor| executor.wake_delay().set_allowed(is_allowed));
+}
+
+pub(super) fn is_allowed() -> bool {
+    Executor::with_current(|executor| executor.wake_delay().is_allowed.load(Ordering::Relaxed)).unwrap_or(false)
+}
+
+/// Wakes the core once its leader is not busy.
+pub(super) fn wake_when_idle(core: Waker) {
+    let Some(executor) = Executor::with_current(Executor::clone) else { return core.wake() };
+    let had_timer = {
+        let mut state = executor.wake_delay().state.lock();
+        state.busy_until.is_some().then(|| std::mem::replace(&mut state.has_timer, true))
+    };
+    let Some(had_timer) = had_timer else { return core.wake() };
+    if !had_timer {
+        executor.clone().spawn(async move {
+            while let Some(deadline) = executor.wake_delay().next_deadline() {
+                tokio::time::sleep_until(deadline).await;
+            }
+            core.wake();
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::async_runtime::{Mpsc as _, MpscReceiver as _, MpscSender};
+
+    use super::*;
+    use crate::adapter::runtime::Channels;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_message_waits_only_on_a_busy_leader_and_until_an_important_one() {
+        let cases: [(usize, &[bool], bool); 4] =
+            [(1, &[true], false), (2, &[false], false), (2, &[true, true], true), (2, &[true, false], false)];
+        for (proposals, may_wait, want_late) in cases {
+            let (executor, start) = (Executor::default(), Instant::now());
+            (0..proposals).for_each(|_| executor.wake_delay().record_proposal());
+            let (sender, mut receiver) = Channels::channel::<usize>(8);
+            let core = executor.spawn(async move { receiver.recv().await });
+            for (number, &may_wait) in may_wait.iter().enumerate() {
+                let sender = sender.clone();
+                executor.spawn(async move {
+                    if may_wait {
+                        allow(true);
+                    }
+                    MpscSender::<Channels, usize>::send(&sender, number).await.is_ok()
+                });
+            }
+            assert_eq!(tokio::time::timeout(BUSY_GAP * 2, core).await.unwrap(), Ok(Some(0)));
+            assert_eq!(start.elapsed() >= BUSY_GAP, want_late, "{proposals} proposals, {may_wait:?}");
+        }
+    }
+}

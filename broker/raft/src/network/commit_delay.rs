@@ -1,0 +1,153 @@
+//! Decides when an append stream tells its follower a new commit index.
+//!
+//! A request without entries costs both nodes as much as an entry, and applying one entry costs the follower nearly as
+//! much as applying many. So a follower without readers learns the commit index with only some of the entries, and
+//! alone only if no entry follows. Entries themselves never wait.
+//!
+//! Invariant: while the follower has not been sent the newest commit index, an update with it is pending.
+
+use std::time::Duration;
+
+use openraft::{EntryPayload, raft::AppendEntriesRequest};
+use tokio::time::Instant;
+
+use crate::types::{LogId, TypeConfig};
+
+/// The longest delay before a new commit index is sent without an entry. A new reader at the follower must wait longer
+/// than this, because the leader does not know about that reader yet.
+const DELAY_MAX: Duration = Duration::from_secs(1);
+/// Entries carry a new commit index after this time, this many entries or this many bytes.
+const STEP_TIME: Duration = Duration::from_millis(250);
+const STEP_ENTRIES: u64 = 32;
+const STEP_BYTES: usize = 256 << 10;
+
+type Request = AppendEntriesRequest<TypeConfig>;
+
+/// The commit index of one stream.
+#[derive(Default)]
+pub(super) struct CommitDelay {
+    /// The follower has reported that it has no readers.
+    is_unread: bool,
+    last_entry: Option<LogId>,
+    step: Option<Step>,
+    /// A request without entries, and the time by which it must be sent.
+    update: Option<(Request, Instant)>,
+}
+
+/// The commit index that entries repeat, since when, and their size.
+struct Step {
+    committed: LogId,
+    since: Instant,
+    bytes: usize,
+}
+
+impl CommitDelay {
+    /// Returns what to send now in place of `request`.
+    pub(super) fn filter(&mut self, mut request: Request, now: Instant) -> Option<Request> {
+        // Any later request carries a commit index that is at least as high.
+        let due = self.update.take().map_or(now + DELAY_MAX, |(_, due)| due);
+        let Some(last) = request.entries.last().map(|entry| entry.log_id) else {
+            // Any other request without entries probes whether the follower's log matches the leader's.
+            if self.is_unread && self.last_entry.is_some() && request.prev_log_id == self.last_entry {
+                self.update = Some((request, due));
+                return None;
+            }
+            self.step = None;
+            return Some(request);
+        };
+        self.last_entry = Some(last);
+        match self.step.take().filter(|_| self.is_unread).and_then(|step| step.extended(&request, now)) {
+            Some(step) => {
+                let leader_commit = request.leader_commit.replace(step.committed);
+                let update =
+                    Request { vote: request.vote, prev_log_id: Some(last), entries: Vec::new(), leader_commit };
+                (self.step, self.update) = (Some(step), Some((update, due)));
+            }
+            None => self.step = request.leader_commit.map(|committed| Step { committed, since: now, bytes: 0 }),
+        }
+        Some(request)
+    }
+
+    pub(super) fn set_unread(&mut self, is_unread: bool, now: Instant) {
+        self.is_unread = is_unread;
+        if let Some((_, due)) = self.update.as_mut().filter(|_| !is_unread) {
+            *due = now;
+        }
+    }
+
+    /// When the pending update must be sent.
+    pub(super) fn due(&self) -> Option<Instant> {
+        self.update.as_ref().map(|(_, due)| *due)
+    }
+
+    /// Whether the pending update shows that the entry is committed.
+    pub(super) fn covers(&self, entry: Option<LogId>) -> bool {
+        self.update.as_ref().is_some_and(|(update, _)| entry <= update.leader_commit)
+    }
+
+    pub(super) fn take_update(&mut self) -> Option<Request> {
+        self.step = None;
+        self.update.take().map(|(update, _)| update)
+    }
+}
+
+impl Step {
+    /// Includes `request`, unless that must start the next step. Only entries with records are frequent.
+    fn extended(mut self, request: &Request, now: Instant) -> Option<Self> {
+        for entry in &request.entries {
+            let EntryPayload::Normal(proposal) = &entry.payload else { return None };
+            self.bytes += Some(proposal.payload.len()).filter(|bytes| *bytes > proposal.head_len as usize)?;
+        }
+        let newest = request.leader_commit?;
+        let is_near = newest.committed_leader_id() == self.committed.committed_leader_id()
+            && newest.index().checked_sub(self.committed.index())? < STEP_ENTRIES;
+        (is_near && self.bytes < STEP_BYTES && now < self.since + STEP_TIME).then_some(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::entry::RaftEntry as _;
+
+    use super::*;
+    use crate::{
+        adapter::convert::log_id,
+        types::{Proposal, RaftEntry, RaftVote},
+    };
+
+    /// Sends entry `index` when the one before it is committed. Returns the commit index that it carries.
+    fn send(delay: &mut CommitDelay, index: u64, bytes: usize, now: Instant) -> u64 {
+        let proposal = Proposal { mark: index, time_ms: 0, head_len: 0, payload: vec![0; bytes].into() };
+        let entries = vec![RaftEntry::new(log_id(1, index), EntryPayload::Normal(proposal))];
+        let (vote, before) = (RaftVote::new_committed(1, 1), Some(log_id(1, index - 1)));
+        let sent = delay.filter(Request { vote, prev_log_id: before, entries, leader_commit: before }, now).unwrap();
+        assert_eq!(sent.entries.len(), 1);
+        sent.leader_commit.unwrap().index()
+    }
+
+    #[test]
+    fn a_follower_without_readers_learns_the_commit_index_in_steps() {
+        let (mut delay, now) = (CommitDelay::default(), Instant::now());
+        assert_eq!([1, 2].map(|index| send(&mut delay, index, 9, now)), [0, 1], "it may have readers");
+        delay.set_unread(true, now);
+        assert_eq!([3, 4].map(|index| send(&mut delay, index, 9, now)), [1, 1]);
+        assert_eq!(send(&mut delay, 5, STEP_BYTES, now), 4);
+        assert_eq!(send(&mut delay, 6, 9, now + STEP_TIME), 5);
+        assert_eq!(send(&mut delay, 6 + STEP_ENTRIES, 9, now + STEP_TIME), 5 + STEP_ENTRIES);
+        assert_eq!(delay.due(), None);
+    }
+
+    /// openraft sends no update for a commit index that it has put into a request.
+    #[test]
+    fn a_withheld_commit_index_is_sent_if_nothing_follows() {
+        let (mut delay, now) = (CommitDelay::default(), Instant::now());
+        delay.set_unread(true, now);
+        assert_eq!([1, 2, 3].map(|index| send(&mut delay, index, 9, now)), [0, 0, 0]);
+        assert!(delay.covers(Some(log_id(1, 2))) && !delay.covers(Some(log_id(1, 3))));
+        assert_eq!(delay.due(), Some(now + DELAY_MAX));
+        delay.set_unread(false, now);
+        assert_eq!(delay.due(), Some(now));
+        let update = delay.take_update().unwrap();
+        assert_eq!((update.prev_log_id, update.leader_commit), (Some(log_id(1, 3)), Some(log_id(1, 2))));
+    }
+}

@@ -1,0 +1,108 @@
+//! The groups that each node reports to lead, and the leader of each group that follows from them.
+//!
+//! Invariants:
+//! - Each group in a node's list is either led by that node or among its `candidates`.
+//! - A report costs time for what it lists and for its sender's candidates, never for the groups of other nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use busbar_peer::{Leaders as LeaderReport, leaders::Led};
+use busbar_proto::{GroupId, NodeId, Term};
+
+#[derive(Default)]
+pub(super) struct LeaderTable {
+    lists: BTreeMap<NodeId, List>,
+    leaders: BTreeMap<GroupId, (NodeId, Term)>,
+}
+
+/// What one node has reported.
+#[derive(Default)]
+struct List {
+    groups: BTreeMap<GroupId, Led>,
+    /// The groups that another node leads in a higher term, or all while this one is silent. Each report tries again.
+    candidates: BTreeSet<GroupId>,
+    /// The number of the last report. `None` from a missed report until the next whole one.
+    number: Option<u64>,
+}
+
+impl LeaderTable {
+    /// Returns whether a leader has changed. Changes after a missed report are applied too, as they are still news.
+    pub(super) fn apply(&mut self, node: NodeId, report: LeaderReport) -> bool {
+        let mut list = self.lists.remove(&node).unwrap_or_default();
+        let is_complete = report.changes_since.is_none() || report.changes_since == list.number;
+        list.number = is_complete.then_some(report.number);
+        let dropped: Vec<GroupId> = if report.changes_since.is_some() {
+            report.dropped.into_iter().map(GroupId::new).collect()
+        } else {
+            let listed: BTreeSet<u64> = report.led.iter().map(|led| led.group).collect();
+            list.groups.keys().copied().filter(|group| !listed.contains(&group.get())).collect()
+        };
+        let mut has_changed = false;
+        for group in dropped {
+            list.groups.remove(&group);
+            has_changed |= self.unset(group, node);
+        }
+        for led in report.led {
+            let (group, term) = (GroupId::new(led.group), led.term);
+            if list.groups.insert(group, led).is_none_or(|before| before.term != term) {
+                list.candidates.insert(group);
+            }
+        }
+        list.candidates.retain(|group| {
+            let Some(led) = list.groups.get(group) else { return false };
+            let leads = self.try_set(*group, node, Term::new(led.term));
+            has_changed |= leads;
+            !leads
+        });
+        self.lists.insert(node, list);
+        has_changed
+    }
+
+    /// Makes a silent node lead nothing. Its list stays, because its next report may have only changes.
+    pub(super) fn suspend(&mut self, node: NodeId) {
+        let Some(mut list) = self.lists.remove(&node) else { return };
+        list.candidates.extend(list.groups.keys().copied().filter(|group| self.unset(*group, node)));
+        self.lists.insert(node, list);
+    }
+
+    /// Deletes the list of a node.
+    pub(super) fn remove(&mut self, node: NodeId) {
+        self.suspend(node);
+        self.lists.remove(&node);
+    }
+
+    pub(super) fn leader(&self, group: GroupId) -> Option<(NodeId, Term)> {
+        self.leaders.get(&group).copied()
+    }
+
+    /// What a group's leader has reported about it.
+    pub(super) fn reported(&self, group: GroupId) -> Option<&Led> {
+        self.lists.get(&self.leader(group)?.0)?.groups.get(&group)
+    }
+
+    pub(super) fn led_by(&self, node: NodeId) -> Vec<GroupId> {
+        let Some(list) = self.lists.get(&node) else { return Vec::new() };
+        list.groups.keys().copied().filter(|group| !list.candidates.contains(group)).collect()
+    }
+
+    /// Whether there is a whole report from the node, and no later one is known to be missing.
+    pub(super) fn is_complete(&self, node: NodeId) -> bool {
+        self.lists.get(&node).is_some_and(|list| list.number.is_some())
+    }
+
+    fn try_set(&mut self, group: GroupId, node: NodeId, term: Term) -> bool {
+        if let Some((other, other_term)) = self.leader(group).filter(|(leader, _)| *leader != node) {
+            if other_term > term {
+                return false;
+            }
+            self.lists.entry(other).or_default().candidates.insert(group);
+        }
+        self.leaders.insert(group, (node, term));
+        true
+    }
+
+    /// Returns whether `node` was the leader.
+    fn unset(&mut self, group: GroupId, node: NodeId) -> bool {
+        self.leader(group).is_some_and(|(leader, _)| leader == node) && self.leaders.remove(&group).is_some()
+    }
+}

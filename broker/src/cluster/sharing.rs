@@ -1,0 +1,82 @@
+//! Chooses how many Raft groups new partitions get. The choice travels in the command, so apply does not depend on it.
+//!
+//! | partitions added | groups |
+//! |---|---|
+//! | a few, while the nodes have many replicas | one: other topics already spread the leaders |
+//! | more than `raft.share_above_partitions` | about one for each node |
+//! | otherwise, and with assigned replicas | one for each partition |
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use busbar_machine::catalog::{Catalog, FeatureLevel, Growth, TopicConfig};
+
+use super::{
+    LocalNode,
+    placement::{avoided_nodes, reaches_level},
+};
+
+/// The most partitions that get a single group by default.
+const FEW_PARTITIONS: u32 = 8;
+
+/// Makes the choices of one node.
+#[derive(Default)]
+pub(crate) struct Sharing {
+    /// The replicas of the choices in use. Without them, topics that are created together would all see few replicas.
+    pending_replicas: AtomicU64,
+}
+
+/// A number of groups. Their replicas count in other choices until it is dropped.
+pub(crate) struct Choice<'a> {
+    /// `None` = one for each partition, which needs no feature level.
+    pub(crate) raft_groups: Option<u32>,
+    replicas: u64,
+    sharing: &'a Sharing,
+}
+
+impl Sharing {
+    /// The groups for `added` partitions: those that `growth` asks for, or the default.
+    pub(crate) async fn choose(
+        &self,
+        local: &LocalNode,
+        config: &TopicConfig,
+        growth: &Growth,
+        added: u32,
+    ) -> Choice<'_> {
+        let is_free = growth.raft_groups.is_none() && growth.assignments.is_empty();
+        // An operator who has raised that setting wants partitions with their own groups.
+        let is_small = is_free
+            && local.config.raft.share_above_partitions <= FEW_PARTITIONS
+            && (2..=FEW_PARTITIONS).contains(&added);
+        let is_wide = is_free && added > local.config.raft.share_above_partitions;
+        let level = if config.cleanup.compacts() { FeatureLevel::V5 } else { FeatureLevel::V4 };
+        let avoided = avoided_nodes(local, config.replicas);
+        // Below level 5, a topic with a shared group could not become compacted.
+        let groups = if is_small && self.has_many_replicas(local) && reaches_level(local, FeatureLevel::V5).await {
+            1
+        } else if is_wide && reaches_level(local, level).await {
+            local.catalog.read(|catalog| catalog.nodes().default_raft_groups(added, &avoided))
+        } else {
+            growth.raft_groups.unwrap_or(added)
+        };
+        let each = match config.replicas {
+            0 => local.catalog.read(|catalog| catalog.nodes().default_replicas(&avoided)),
+            wanted => wanted,
+        };
+        // The catalog has not checked these numbers yet.
+        let replicas = u64::from(groups.saturating_mul(each));
+        self.pending_replicas.fetch_add(replicas, Relaxed);
+        Choice { raft_groups: (groups != added).then_some(groups), replicas, sharing: self }
+    }
+
+    fn has_many_replicas(&self, local: &LocalNode) -> bool {
+        let nodes = local.catalog.read(|catalog| catalog.nodes().iter().filter(|node| !node.draining).count());
+        let replicas = local.catalog.read(Catalog::replicas_with_records) + self.pending_replicas.load(Relaxed);
+        replicas >= u64::from(local.config.raft.share_from_replicas) * nodes.max(1) as u64
+    }
+}
+
+impl Drop for Choice<'_> {
+    fn drop(&mut self) {
+        self.sharing.pending_replicas.fetch_sub(self.replicas, Relaxed);
+    }
+}

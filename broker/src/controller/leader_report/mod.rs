@@ -1,0 +1,148 @@
+//! This node's periodic report to the other nodes: the groups that it leads, and whether its disk is nearly full.
+//!
+//! | file | job |
+//! |---|---|
+//! | `scan` | finds the state of the groups that this node leads |
+//! | `outbox` | decides which of them each node gets |
+
+mod outbox;
+mod scan;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::BTreeSet,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use busbar_machine::catalog::Catalog;
+use busbar_peer::{Leaders as LeaderReport, frame::Body};
+use busbar_proto::{GroupId, NodeId};
+
+use self::{
+    outbox::{Outbox, Recipient, Round},
+    scan::Scanner,
+};
+use super::disk_stall::is_left_behind;
+use crate::{
+    cluster::LocalNode,
+    raft::network::link::{Lane, Link},
+    telemetry::VERSION,
+};
+
+const REPORT_INTERVAL: Duration = Duration::from_millis(1000);
+
+/// The interval while a follower is about to be in sync.
+const JOINING_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The minimum time between two reports.
+const REPORT_GAP_MIN: Duration = Duration::from_millis(10);
+
+/// The gap also grows by this much for each local replica, because a report may examine all of them.
+const REPORT_GAP_PER_REPLICA: Duration = Duration::from_micros(20);
+
+/// How often the links that were down at the last report are checked.
+const LINK_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Sends the report every second, and earlier when it changes or a link comes up.
+pub(crate) struct LeaderReporter {
+    node: Arc<LocalNode>,
+    scanner: Scanner,
+    outbox: Outbox,
+    /// When the next periodic report is due.
+    due: Instant,
+}
+
+impl LeaderReporter {
+    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+        Self { scanner: Scanner::default(), outbox: Outbox::new(node.identity.boot.get()), due: node.clock.now(), node }
+    }
+
+    pub(crate) async fn run(mut self) {
+        let mut applied = self.node.catalog.group().machine().watch();
+        let mut version = self.node.catalog.read(|catalog| catalog.version());
+        loop {
+            let missed = self.send_reports();
+            self.node.leaders.expire(self.node.clock.now());
+            // The gap merges a burst of changes, such as a failover or a new topic with a thousand partitions.
+            let replicas = u32::try_from(self.node.replicas.count()).unwrap_or(u32::MAX);
+            tokio::time::sleep((REPORT_GAP_PER_REPLICA * replicas).clamp(REPORT_GAP_MIN, REPORT_INTERVAL / 2)).await;
+            let interval = match self.node.followers.is_any_joining() {
+                true => JOINING_INTERVAL,
+                false => self.due.saturating_duration_since(self.node.clock.now()),
+            };
+            tokio::select! {
+                () = self.node.leaders.report_requested() => {}
+                // Watchers must see a catalog change, and new nodes need a report.
+                _ = applied.changed() => {}
+                () = any_up(&missed), if !missed.is_empty() => {}
+                () = tokio::time::sleep(interval) => {}
+            }
+            let now = self.node.catalog.read(|catalog| catalog.version());
+            if now != version {
+                version = now;
+                self.node.leaders.notify_watchers();
+            }
+        }
+    }
+
+    /// Returns the links that were down, and so did not carry a report.
+    fn send_reports(&mut self) -> Vec<Link> {
+        let (own, now) = (self.node.id(), self.node.clock.now());
+        let nodes: Vec<NodeId> = self.node.catalog.read(|catalog| catalog.nodes().ids().collect());
+        self.node.leaders.expect(now, &nodes);
+        let with_shards = self.node.catalog.read(nodes_with_shards);
+        let (mut recipients, mut missed) =
+            (vec![Recipient { node: own, connection: 0, needs_bounds: false }], Vec::new());
+        for node in nodes.into_iter().filter(|node| *node != own) {
+            let (link, needs_bounds) = (self.node.links.get(node, Lane::Control), with_shards.contains(&node));
+            match link.connection() {
+                Some(connection) => recipients.push(Recipient { node, connection, needs_bounds }),
+                None => missed.push(link),
+            }
+        }
+        self.scanner.scan(&self.node, &recipients, now, &mut self.outbox);
+        let round = Round { header: self.header(), is_periodic: now >= self.due, now };
+        if round.is_periodic {
+            self.due = now + REPORT_INTERVAL;
+        }
+        for (node, report) in self.outbox.flush(&round, &recipients, &self.node.leaders) {
+            match node == own {
+                true => self.node.leaders.receive(own, self.node.clock.now(), report),
+                false => self.node.links.get(node, Lane::Control).notify(GroupId::CATALOG, 0, Body::Leaders(report)),
+            }
+        }
+        missed
+    }
+
+    fn header(&self) -> LeaderReport {
+        LeaderReport {
+            disk_full: self.node.admission.disk.is_low(),
+            feature_level: self.node.supported_level().into(),
+            version: VERSION.to_owned(),
+            // Without an address, no node lists this one as a broker or as the controller.
+            kafka_address: self
+                .node
+                .advertised
+                .kafka
+                .clone()
+                .filter(|_| !is_left_behind(&self.node))
+                .unwrap_or_default(),
+            ..LeaderReport::default()
+        }
+    }
+}
+
+/// The nodes that have or are getting a replica of a consumer group shard.
+fn nodes_with_shards(catalog: &Catalog) -> BTreeSet<NodeId> {
+    let shards = catalog.topics().groups_topic().into_iter().flat_map(|topic| catalog.placement().sets_of(topic));
+    shards.flat_map(|set| set.replicas.iter().chain(set.target()).chain(&set.abandoned).copied()).collect()
+}
+
+/// Waits until one of the links is up.
+async fn any_up(links: &[Link]) {
+    while !links.iter().any(Link::is_up) {
+        tokio::time::sleep(LINK_CHECK_INTERVAL).await;
+    }
+}

@@ -1,0 +1,116 @@
+//! What each node gets in a round of reports: all groups that this node leads, their changes, or nothing.
+//!
+//! ```text
+//!   this node   whole ─▶ changes ─▶ (lost) ─▶ changes ──────────────────────▶ whole ─▶ changes
+//!   the peer          has_list                       sees the gap: no has_list      has_list
+//! ```
+//! Invariant: only a node that has confirmed this node's list since their connection began gets changes. Releases up
+//! to 0.2.0 never confirm it.
+
+use std::{collections::BTreeMap, time::Instant};
+
+use busbar_peer::{Leaders as LeaderReport, leaders::Led};
+use busbar_proto::{GroupId, NodeId};
+
+use crate::cluster::leaders::Leaders;
+
+/// The groups that this node leads, and what it has sent about them.
+pub(super) struct Outbox {
+    groups: BTreeMap<GroupId, Led>,
+    /// The number of this round.
+    number: u64,
+    /// The groups that have changed in this round, and whether only their bounds have.
+    changed: Vec<(GroupId, bool)>,
+    dropped: Vec<u64>,
+    sent: BTreeMap<NodeId, Sent>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct Recipient {
+    pub(super) node: NodeId,
+    /// The number of the connection to it.
+    pub(super) connection: u64,
+    /// Whether it may coordinate consumer groups. Only then does it get changes of bounds.
+    pub(super) needs_bounds: bool,
+}
+
+/// What all reports of a round share.
+pub(super) struct Round {
+    /// This node's details, without groups.
+    pub(super) header: LeaderReport,
+    /// Whether each node gets a report even without news, to show that this one is alive.
+    pub(super) is_periodic: bool,
+    pub(super) now: Instant,
+}
+
+/// The last report to one node.
+struct Sent {
+    to: Recipient,
+    header: LeaderReport,
+    number: u64,
+}
+
+impl Outbox {
+    /// `first_number` must be random, so that no report seems to follow one of an earlier process.
+    pub(super) fn new(first_number: u64) -> Self {
+        let (groups, changed, dropped, sent) = Default::default();
+        Self { groups, number: first_number, changed, dropped, sent }
+    }
+
+    /// Records the state of a group that this node leads, at most once in a round.
+    pub(super) fn set(&mut self, led: Led) {
+        let group = GroupId::new(led.group);
+        let before = self.groups.get(&group);
+        if before != Some(&led) {
+            self.changed.push((group, before.is_some_and(|it| it.term == led.term && it.in_sync == led.in_sync)));
+            self.groups.insert(group, led);
+        }
+    }
+
+    /// Drops the groups that are not in `led`, which ascends.
+    pub(super) fn keep_only(&mut self, led: &[GroupId]) {
+        self.groups.retain(|group, _| {
+            let is_led = led.binary_search(group).is_ok();
+            self.dropped.extend((!is_led).then(|| group.get()));
+            is_led
+        });
+    }
+
+    /// Ends a round. A node that is not among the `recipients` misses its changes, so its next report is whole.
+    pub(super) fn flush(
+        &mut self,
+        round: &Round,
+        recipients: &[Recipient],
+        leaders: &Leaders,
+    ) -> Vec<(NodeId, LeaderReport)> {
+        let (mut before, mut reports) = (std::mem::take(&mut self.sent), Vec::new());
+        for &to in recipients {
+            let last = before.remove(&to.node).filter(|last| last.to == to);
+            if last.is_none() {
+                // The node may have restarted, perhaps as an older version.
+                leaders.forget_confirmation(to.node);
+            }
+            let last = last.filter(|_| leaders.has_confirmed(to.node, round.now));
+            let header = LeaderReport { has_list: leaders.has_list_of(to.node), ..round.header.clone() };
+            let report = self.report(header.clone(), last.as_ref());
+            let must_send = round.is_periodic || !report.led.is_empty() || !report.dropped.is_empty();
+            let sent = last.filter(|last| !must_send && last.header == header).unwrap_or_else(|| {
+                reports.push((to.node, report));
+                Sent { to, header, number: self.number }
+            });
+            self.sent.insert(to.node, sent);
+        }
+        self.changed.clear();
+        self.dropped.clear();
+        self.number = self.number.wrapping_add(1);
+        reports
+    }
+
+    fn report(&self, header: LeaderReport, last: Option<&Sent>) -> LeaderReport {
+        let header = LeaderReport { number: self.number, ..header };
+        let Some(last) = last else { return LeaderReport { led: self.groups.values().cloned().collect(), ..header } };
+        let changed = self.changed.iter().filter(|(_, only_bounds)| last.to.needs_bounds || !*only_bounds);
+        let led = changed.filter_map(|(group, _)| self.groups.get(group).cloned()).collect();
+        LeaderReport { led, dropped: self.dropped.clone(), changes_since: Some(last.number), ..header }
+    }
+}

@@ -1,0 +1,93 @@
+//! Decides which bytes of new segments stay in the kernel's page cache: the newest ones of groups that expect readers,
+//! up to a budget. Dropping the others lets the journal reuse their pages, which is cheaper than getting new ones
+//! (docs/internals/decisions/0009). All of it is a hint to the kernel, and no data depends on it.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::atomic::Ordering::Relaxed;
+
+use parking_lot::Mutex;
+
+use crate::group::Group;
+use crate::vfs::{Open, Vfs};
+
+/// A shorter range is not worth a system call.
+const DROPPED_BYTES_MIN: u64 = 256 << 10;
+
+/// The segments that have cached bytes, oldest first.
+pub(crate) struct PageCache {
+    budget: u64,
+    kept: Mutex<VecDeque<Kept>>,
+}
+
+/// Cached bytes of one file. It is not held open, because that would delay its deletion.
+pub(crate) struct Kept {
+    pub(crate) path: PathBuf,
+    /// They are all below this offset.
+    pub(crate) end: u64,
+    pub(crate) bytes: u64,
+}
+
+impl PageCache {
+    pub(crate) fn new(budget: u64) -> PageCache {
+        PageCache { budget, kept: Mutex::default() }
+    }
+
+    /// Whether the group's new segments should stay cached.
+    pub(crate) fn wants(&self, group: &Group) -> bool {
+        self.budget > 0 && group.expects_readers.load(Relaxed)
+    }
+
+    /// Counts new bytes, and drops the oldest beyond the budget. Maintenance thread only.
+    pub(crate) fn keep(&self, vfs: &dyn Vfs, new: Kept) {
+        for old in self.push(new) {
+            if let Ok(file) = vfs.open(&old.path, Open::Existing) {
+                file.drop_page_cache(0..old.end);
+            }
+        }
+    }
+
+    /// Returns what no longer fits.
+    fn push(&self, new: Kept) -> Vec<Kept> {
+        let mut kept = self.kept.lock();
+        kept.push_back(new);
+        let mut bytes = 0;
+        let last_unfit = kept.iter().rposition(|kept| {
+            bytes += kept.bytes;
+            bytes > self.budget
+        });
+        kept.drain(..last_unfit.map_or(0, |at| at + 1)).collect()
+    }
+}
+
+/// What to drop of a file of `len` bytes, so that the `wanted` ranges stay. They must not overlap.
+pub(crate) fn unwanted(mut wanted: Vec<Range<u64>>, len: u64) -> Vec<Range<u64>> {
+    wanted.sort_unstable_by_key(|range| range.start);
+    let starts = std::iter::once(0).chain(wanted.iter().map(|range| range.end));
+    let ends = wanted.iter().map(|range| range.start).chain([len]);
+    starts.zip(ends).filter(|(start, end)| start + DROPPED_BYTES_MIN <= *end).map(|(start, end)| start..end).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn long_gaps_between_wanted_ranges_are_dropped() {
+        let wanted = vec![5 * MIB..6 * MIB, MIB..2 * MIB, 2 * MIB + 4096..3 * MIB];
+        assert_eq!(unwanted(wanted, 8 * MIB), [0..MIB, 3 * MIB..5 * MIB, 6 * MIB..8 * MIB]);
+        assert_eq!(unwanted(Vec::new(), MIB).pop(), Some(0..MIB));
+    }
+
+    #[test]
+    fn the_oldest_bytes_beyond_the_budget_are_dropped() {
+        let cache = PageCache::new(10);
+        for (end, bytes, want) in [(1, 4, vec![]), (2, 6, vec![]), (3, 1, vec![1]), (4, 11, vec![2, 3, 4])] {
+            let dropped = cache.push(Kept { path: PathBuf::new(), end, bytes });
+            assert_eq!(dropped.iter().map(|kept| kept.end).collect::<Vec<u64>>(), want);
+        }
+    }
+}
