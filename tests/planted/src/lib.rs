@@ -71,6 +71,14 @@ bugs! {
     NoRelay = "no-relay",
     /// A node that is cut off from its peers keeps its Kafka clients, and lists only itself.
     TrapKafkaClients = "trap-kafka-clients",
+    /// A reader takes a transaction for committed if its abort has left the list of recent ones.
+    ForgetOldAborts = "forget-old-aborts",
+    /// A coordinator completes a transaction although a marker was not stored.
+    CompleteWithoutMarker = "complete-without-marker",
+    /// An EndTxn request from an abandoned connection ends the producer's next transaction.
+    AcceptLateEnd = "accept-late-end",
+    /// A consumer that asks for stable offsets gets the old ones while a transaction has newer ones.
+    IgnorePendingOffsets = "ignore-pending-offsets",
 }
 
 /// The chosen bug's index plus one, or 0 for none.
