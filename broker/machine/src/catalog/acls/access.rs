@@ -37,6 +37,10 @@ pub enum Access<'a> {
     ProducerId,
     /// Claim a producer name.
     Producer(&'a str),
+    /// Run and abort the transactions of a transactional id.
+    Transaction(&'a str),
+    /// See a transactional id and its state.
+    DescribeTransaction(&'a str),
     /// See the state of the cluster and its metrics.
     Monitor,
     /// Change the cluster, its users, ACLs and policies.
@@ -71,6 +75,8 @@ impl fmt::Display for Access<'_> {
             Self::OnGroup(Operation::Delete, group) => ("delete group", group),
             Self::Group(group) | Self::OnGroup(_, group) => ("use group", group),
             Self::Producer(name) => ("use the producer name", name),
+            Self::Transaction(id) => ("use the transactional id", id),
+            Self::DescribeTransaction(id) => ("describe the transactional id", id),
             Self::ProducerId => return f.write_str("publish to any topic"),
             Self::OnCluster(Operation::DescribeConfigs) => return f.write_str("see the settings of the cluster"),
             Self::Monitor | Self::OnCluster(Operation::Describe) => return f.write_str("monitor the cluster"),

@@ -42,7 +42,8 @@ impl<'a> KafkaRights<'_, 'a> {
             Access::DescribeGroup(group) => self.stated(Group, Describe, group),
             Access::Group(group) => self.stated(Group, Read, group),
             Access::OnGroup(operation, group) => self.stated(Group, operation, group),
-            Access::Producer(name) => self.stated(TransactionalId, Write, name),
+            Access::Producer(name) | Access::Transaction(name) => self.stated(TransactionalId, Write, name),
+            Access::DescribeTransaction(id) => self.stated(TransactionalId, Describe, id),
             Access::ProducerId => {
                 Decision::NoRule.or_implied_by(|| cluster(IdempotentWrite)).or_implied_by(|| self.write_any())
             }

@@ -49,6 +49,10 @@ impl<'a> NativeRights<'_, 'a> {
                 .or_implied_by(|| self.stated(Right::Monitor, "")),
             Access::Group(group) | Access::OnGroup(_, group) => self.stated(Right::Group, group),
             Access::Producer(name) => self.stated(Right::Producer, name).or_implied_by(|| self.replay(name)),
+            Access::Transaction(id) => self.stated(Right::Producer, id),
+            Access::DescribeTransaction(id) => Decision::NoRule
+                .or_implied_by(|| self.stated(Right::Producer, id))
+                .or_implied_by(|| self.stated(Right::Monitor, "")),
             Access::ProducerId | Access::OnCluster(IdempotentWrite) => Decision::Unrestricted,
             Access::Monitor | Access::OnCluster(Describe | DescribeConfigs) => self.stated(Right::Monitor, ""),
             Access::Admin | Access::ListRules | Access::OnCluster(_) => return self.stated(Right::Admin, ""),
@@ -68,7 +72,7 @@ impl<'a> NativeRights<'_, 'a> {
         })
     }
 
-    /// Whether rules deny every right on the topic or group. No rule denies describing, so this stands for it.
+    /// Whether rules deny every right on the resource. No rule denies describing, so this stands for it.
     pub(super) fn hides(&self, access: Access<'_>) -> bool {
         let denies = |right, name| matches!(self.stated(right, name), Decision::Denied(_));
         match access {
@@ -78,6 +82,7 @@ impl<'a> NativeRights<'_, 'a> {
             Access::DescribeGroup(group) | Access::ListGroup(group) | Access::OnGroup(_, group) => {
                 denies(Right::Group, group)
             }
+            Access::DescribeTransaction(id) => denies(Right::Producer, id),
             _ => false,
         }
     }

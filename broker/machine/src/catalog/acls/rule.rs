@@ -32,7 +32,7 @@ pub enum Right {
     Manage,
     /// Using consumer groups.
     Group,
-    /// Using producer names.
+    /// Using producer names and transactional ids.
     Producer,
     /// Seeing the cluster's state and metrics, and so the names of all topics and groups.
     Monitor,
