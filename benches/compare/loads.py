@@ -74,6 +74,7 @@ class Load:
             # One reader always counts the records.
             "readers": max(row.readers, 1),
             "trickle": row.trickle,
+            "transaction": row.transaction,
             "linger": f"{row.linger_ms}ms",
             "warmup": f"{self.warmup}s",
             "d": f"{self.seconds}s",

@@ -30,7 +30,7 @@ def names_of(known: Collection[str]) -> Callable[[str], list[str]]:
 
 
 def parse_arguments() -> argparse.Namespace:
-    rows = "\n".join(f"  {name:10} {'; '.join(row.phases)}" for name, row in ROWS.items())
+    rows = "\n".join(f"  {name:12} {'; '.join(row.phases)}" for name, row in ROWS.items())
     parser = argparse.ArgumentParser(
         "benches/compare.sh",
         description=__doc__,

@@ -67,6 +67,8 @@ class Row:
     readers: int = 0
     # Records per second to another topic during a replay after that.
     trickle: int = 0
+    # Records in each transaction. 0 is none.
+    transaction: int = 0
     # Whether each broker gets its own client, with a consumer beside the producers.
     own_clients: bool = False
 
@@ -80,6 +82,7 @@ class Row:
             f"{self.producers} producers" if self.producers > 1 else "",
             f"{size} of JSON with lz4" if self.lz4 else size,
             "compacted" if self.compact else "",
+            f"in transactions of {self.transaction}" if self.transaction else "",
         ]
         return ", ".join(filter(None, parts))
 
@@ -103,8 +106,8 @@ class Row:
         return ("rust", "nats") if self.own_clients else ("busbar", "kafka", "baseline", "rust")
 
     def runs_on(self, system: System) -> bool:
-        """busbar-bench writes random bytes to one topic that is not compacted."""
-        return system.target is None or not (self.lz4 or self.compact or self.topics > 1)
+        """busbar-bench writes random bytes to one topic that is not compacted, without transactions."""
+        return system.target is None or not (self.lz4 or self.compact or self.transaction or self.topics > 1)
 
 
 def _own_clients(partitions: int = 1, producers: int = 1, size: int = 1024, rate: int = 0) -> Row:
@@ -118,6 +121,7 @@ ROWS = {
     "light": Row(size=300, rate=500),
     "producers": Row(size=300, producers=8, rate=2_000),
     "topics": Row(size=300, topics=100, partitions=3, rate=5_000),
+    "transactions": Row(size=300, partitions=3, transaction=10),
     "paced": _own_clients(rate=1_000),
     "16x16": _own_clients(partitions=16, producers=16, rate=5_000),
     "16x200": _own_clients(partitions=16, producers=200, rate=5_000),

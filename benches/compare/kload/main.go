@@ -19,7 +19,7 @@ import (
 type options struct {
 	brokers, pids, prefix                     string
 	topics, partitions, producers, rate, size int
-	readers, trickle                          int
+	readers, trickle, transaction             int
 	lz4, compact, sync                        bool
 	linger, warmup, duration, timeout         time.Duration
 }
@@ -64,6 +64,7 @@ func parseOptions() (o options) {
 	flag.IntVar(&o.size, "size", 1024, "bytes of a value")
 	flag.IntVar(&o.readers, "readers", 1, "consumers that afterwards read everything, one after another")
 	flag.IntVar(&o.trickle, "trickle", 0, "then replay the topics beside this many records per second to another")
+	flag.IntVar(&o.transaction, "transaction", 0, "commit transactions of this many records, one after another")
 	flag.BoolVar(&o.lz4, "lz4", false, "JSON values, compressed")
 	flag.BoolVar(&o.compact, "compact", false, "compacted topics")
 	flag.BoolVar(&o.sync, "sync", false, "topics with flush.messages=1")
@@ -81,8 +82,10 @@ func (o options) validate() error {
 		return errors.New("-b is required")
 	case min(o.topics, o.partitions, o.producers) < 1 || o.duration <= 0:
 		return errors.New("-topics, -partitions, -producers and -d must be positive")
-	case min(o.rate, o.readers, o.trickle) < 0 || o.warmup < 0:
-		return errors.New("-rate, -readers, -trickle and -warmup must not be negative")
+	case min(o.rate, o.readers, o.trickle, o.transaction) < 0 || o.warmup < 0:
+		return errors.New("-rate, -readers, -trickle, -transaction and -warmup must not be negative")
+	case o.transaction > 0 && o.rate > 0:
+		return errors.New("-transaction runs at full load: leave out -rate")
 	case o.size < 1 || o.size > valueBytesMax:
 		return fmt.Errorf("-size must be from 1 to %d", valueBytesMax)
 	}

@@ -33,7 +33,7 @@ func (l *load) read(ctx context.Context, r *report) error {
 func (l *load) readOnce(ctx context.Context, polled func(records int)) error {
 	// A partition whose start is looked up late waits for the running fetch, by default for up to 5 s.
 	client, err := l.client(kgo.ConsumeTopics(l.names...), kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()),
-		kgo.FetchMaxWait(100*time.Millisecond))
+		kgo.FetchMaxWait(100*time.Millisecond), kgo.FetchIsolationLevel(l.isolation()))
 	if err != nil {
 		return err
 	}

@@ -38,10 +38,14 @@ func (l *load) write(ctx context.Context, r *report) error {
 	}
 	var producers []*producer
 	var group sync.WaitGroup
-	for range l.producers {
-		client, err := l.client(kgo.ProducerBatchCompression(codec), kgo.ProducerLinger(l.linger),
+	for id := range l.producers {
+		settings := []kgo.Opt{kgo.ProducerBatchCompression(codec), kgo.ProducerLinger(l.linger),
 			kgo.UnknownTopicRetries(-1), kgo.RecordPartitioner(kgo.ManualPartitioner()),
-			kgo.MaxBufferedRecords(bufferBytes/l.size))
+			kgo.MaxBufferedRecords(bufferBytes / l.size)}
+		if l.transaction > 0 {
+			settings = append(settings, kgo.TransactionalID(fmt.Sprintf("%s-%d", l.prefix, id)))
+		}
+		client, err := l.client(settings...)
 		if err != nil {
 			return err
 		}
@@ -83,6 +87,10 @@ func (l *load) write(ctx context.Context, r *report) error {
 
 // reachLeaders stores a record in each partition, so that no election or connection falls into the run.
 func (p *producer) reachLeaders(ctx context.Context) {
+	if p.transaction > 0 {
+		p.transact(ctx, p.topics*p.partitions, false)
+		return
+	}
 	for topic := range p.topics {
 		for partition := range p.partitions {
 			p.send(ctx, topic, partition, time.Now(), false)
@@ -98,6 +106,10 @@ func (p *producer) run(ctx context.Context, id int, start time.Time) {
 		due := time.Now()
 		if due.After(until) {
 			break
+		}
+		if p.transaction > 0 {
+			p.transact(ctx, p.transaction, due.After(from))
+			continue
 		}
 		if p.rate > 0 {
 			due = start.Add(time.Duration(n) * time.Second / time.Duration(p.rate))
