@@ -19,6 +19,7 @@ const EXTENSIBLE: &[&str] = &[
     "busbar/ops/v1/status.proto",
     "busbar/ops/v1/topics.proto",
     "busbar/ops/v1/traffic.proto",
+    "busbar/ops/v1/transactions.proto",
     "busbar/ops/v1/users.proto",
 ];
 

@@ -71,6 +71,18 @@ error_codes! {
     InvalidRecord = "INVALID_RECORD", InvalidArgument, InvalidArgument;
     /// A batch has a record whose timestamp is outside the topic's bounds.
     InvalidTimestamp = "INVALID_TIMESTAMP", InvalidArgument, InvalidArgument;
+    /// The coordinator has aborted the transaction: its timeout has passed, or an operator asked for it.
+    TransactionAborted = "TRANSACTION_ABORTED", FailedPrecondition, Aborted;
+    /// The request does not fit the state of its transaction, such as a batch after its end.
+    InvalidTransactionState = "INVALID_TRANSACTION_STATE", FailedPrecondition, FailedPrecondition;
+    /// The transactional id is unknown or has expired, or it has another producer id.
+    UnknownTransactionalId = "UNKNOWN_TRANSACTIONAL_ID", FailedPrecondition, NotFound;
+    /// The timeout for transactions is outside the cluster's bounds.
+    InvalidTransactionTimeout = "INVALID_TRANSACTION_TIMEOUT", InvalidArgument, InvalidArgument;
+    /// The id's previous transaction is still ending. It says nothing about the broker's health.
+    ConcurrentTransactions = "CONCURRENT_TRANSACTIONS", Overloaded, Unavailable;
+    /// A transaction that has not ended may change the group's offsets.
+    UnstableOffsets = "UNSTABLE_OFFSETS", Overloaded, Unavailable;
 }
 
 impl ErrorCode {

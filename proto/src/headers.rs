@@ -27,3 +27,5 @@ pub const POSSIBLY_STALE: &str = "busbar-possibly-stale";
 /// Set to `true` on an administrative read that the node should serve from what it has, without asking a quorum. The
 /// response is not marked.
 pub const ALLOW_STALE: &str = "busbar-allow-stale";
+/// The transactional id of all batches on a `Publish` stream, in UTF-8. It is binary metadata, because an id is any text.
+pub const TRANSACTIONAL_ID: &str = "busbar-transactional-id-bin";
