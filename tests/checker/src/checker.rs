@@ -15,6 +15,7 @@ use crate::{
     partition::{Outcome, Partition, Send},
     positions::Positions,
     report::{Report, Totals, Voids},
+    transactions::Transactions,
 };
 
 /// Checks a whole history.
@@ -33,6 +34,7 @@ pub struct Checker {
     in_flight: HashMap<(usize, u64), (usize, u64)>,
     positions: Positions,
     groups: Groups,
+    transactions: Transactions,
     outages: Outages,
     /// For each kind of fault: how many were planned and how many took effect.
     faults: BTreeMap<Arc<str>, (u64, u64)>,
@@ -60,6 +62,11 @@ impl Checker {
                 self.groups.assign(process, group.as_ref(), &held);
             }
             Op::Commit { key, offset, generation } => self.commit(process, kind, key, *offset, *generation),
+            Op::Transaction { id } => self.transactions.observe(process, kind, *id),
+            Op::Consume { group, key, offset } if kind == Kind::Ok => {
+                let number = self.number(key);
+                self.transactions.consumed(process, (group.clone(), number, *offset));
+            }
             Op::Final { key, offset } if kind == Kind::Ok => self.partition(key).record_final_read(*offset),
             Op::Trimmed { key, offset } if kind == Kind::Ok => {
                 let number = self.number(key);
@@ -71,7 +78,12 @@ impl Checker {
             }
             Op::Fault { name, leaderless } => self.fault(kind, name, leaderless),
             // These operations count only when they succeed.
-            Op::Poll { .. } | Op::Assign { .. } | Op::Final { .. } | Op::Trimmed { .. } | Op::Replica { .. } => {}
+            Op::Poll { .. }
+            | Op::Assign { .. }
+            | Op::Consume { .. }
+            | Op::Final { .. }
+            | Op::Trimmed { .. }
+            | Op::Replica { .. } => {}
         }
     }
 
@@ -84,9 +96,10 @@ impl Checker {
             }
             totals.faults.insert(name.to_string(), fired);
         }
-        for (number, partition) in self.partitions.iter_mut().enumerate() {
-            // The last reported log start also applies to the events after it.
-            partition.record_log_start(partition.log_start);
+        // The last reported log start also applies to the events after it.
+        self.partitions.iter_mut().for_each(|partition| partition.record_log_start(partition.log_start));
+        self.transactions.finish(&mut self.partitions, &mut self.groups, &mut self.findings);
+        for (number, partition) in self.partitions.iter().enumerate() {
             self.groups.trimmed(number, partition.log_start);
         }
         for (number, progress) in self.groups.finish() {
@@ -123,6 +136,7 @@ impl Checker {
             let (process, lowest) = (event.process, partition.next);
             partition.sends.push(Send { value, offset: None, lowest, process, outcome: Outcome::Unknown });
             self.in_flight.insert((number, value), index);
+            self.transactions.sent(process, number, index.0);
             return;
         }
         let Some((index, sent_at)) = self.in_flight.remove(&(number, value)) else {

@@ -80,6 +80,21 @@ pub enum Op {
         /// The generation of the member's assignment.
         generation: u64,
     },
+    /// The sends that the process invokes until the outcome are atomic: `ok` means committed, and `fail` aborted. After
+    /// `info`, any process may report the real outcome.
+    Transaction {
+        /// Unique in the history.
+        id: u64,
+    },
+    /// With `ok`: the group has processed a record if the process's open transaction commits.
+    Consume {
+        /// The consumer group.
+        group: Arc<str>,
+        /// The partition.
+        key: Key,
+        /// The record's offset.
+        offset: u64,
+    },
     /// With `ok`: a new client has read the whole partition from its first record, at the end of the run or in a quiet
     /// period.
     Final {

@@ -17,7 +17,7 @@ pub enum Class {
     InconsistentOffsets,
     /// A value is stored at more than one offset.
     Duplicate,
-    /// A value was read whose send had failed.
+    /// A value was read whose send had failed, or whose transaction was aborted.
     AbortedRead,
     /// A value was read that was never sent.
     ForeignRead,
@@ -45,6 +45,12 @@ pub enum Class {
     GroupFencing,
     /// A group committed past a record that none of its members received.
     GroupSkip,
+    /// Only some records of a transaction were read.
+    TornTransaction,
+    /// No record of a committed transaction was read.
+    LostCommit,
+    /// Two committed transactions consumed the same record for one group.
+    ProcessedTwice,
 }
 
 impl Class {
@@ -67,6 +73,9 @@ impl Class {
             Self::ReadPastCommit => "read-past-commit",
             Self::GroupFencing => "group-fencing",
             Self::GroupSkip => "group-skip",
+            Self::TornTransaction => "torn-transaction",
+            Self::LostCommit => "lost-commit",
+            Self::ProcessedTwice => "processed-twice",
         }
     }
 }

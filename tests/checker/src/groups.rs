@@ -76,6 +76,11 @@ impl Groups {
         (own >= generation).then_some(offset)
     }
 
+    /// Records the input of a transaction that may have committed. It counts as a delivery.
+    pub(crate) fn processed(&mut self, group: &Arc<str>, partition: usize, offset: u64) {
+        self.partitions.entry((group.clone(), partition)).or_default().delivered.add(offset);
+    }
+
     /// Records a new log start. Records below it need not be delivered if they were uncommitted at the previous report.
     /// A record that the group had already skipped by then remains an anomaly.
     pub(crate) fn trimmed(&mut self, partition: usize, start: u64) {

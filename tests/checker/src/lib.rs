@@ -12,6 +12,7 @@
 //! | `checker` | the single pass over a history |
 //! | `partition`, `log` | the operations on a partition; the value at each offset |
 //! | `positions`, `groups`, `outages` | reader positions; assignments and commits; periods of unavailability |
+//! | `transactions` | the rules that span partitions |
 //! | `anomalies/` | one rule per file |
 //! | `report` | the verdict: clean, anomalies, or void |
 //!
@@ -31,6 +32,7 @@ mod partition;
 mod positions;
 mod ranges;
 mod report;
+mod transactions;
 
 pub use self::{
     checker::{Checker, check},

@@ -52,6 +52,8 @@ enum Function {
     Poll,
     Assign,
     Commit,
+    Transaction,
+    Consume,
     Final,
     Trimmed,
     Replica,
@@ -93,6 +95,11 @@ impl From<Event> for Line {
                 generation: Some(generation),
                 ..empty
             },
+            Op::Transaction { id } => Self { f: Function::Transaction, value: Some(id), ..empty },
+            Op::Consume { group, key, offset } => {
+                let group = Some(group.to_string());
+                Self { f: Function::Consume, group, key: Some(key), offset: Some(offset), ..empty }
+            }
             Op::Final { key, offset } => Self { f: Function::Final, key: Some(key), offset: Some(offset), ..empty },
             Op::Trimmed { key, offset } => Self { f: Function::Trimmed, key: Some(key), offset: Some(offset), ..empty },
             Op::Replica { key, replica, records } => {
@@ -120,6 +127,12 @@ impl TryFrom<Line> for Event {
                 key: key()?,
                 offset: offset.ok_or_else(|| missing("offset"))?,
                 generation: line.generation.ok_or_else(|| missing("generation"))?,
+            },
+            Function::Transaction => Op::Transaction { id: value.ok_or_else(|| missing("value"))? },
+            Function::Consume => Op::Consume {
+                group: line.group.ok_or_else(|| missing("group"))?.into(),
+                key: key()?,
+                offset: offset.ok_or_else(|| missing("offset"))?,
             },
             Function::Final => Op::Final { key: key()?, offset: offset.ok_or_else(|| missing("offset"))? },
             Function::Trimmed => Op::Trimmed { key: key()?, offset: offset.ok_or_else(|| missing("offset"))? },

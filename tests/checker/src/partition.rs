@@ -1,6 +1,10 @@
 //! The facts about one partition, collected during the pass over a history and checked at its end.
 
-use std::{collections::BTreeMap, ops::Range, sync::Arc};
+use std::{
+    collections::{BTreeMap, HashMap},
+    ops::Range,
+    sync::Arc,
+};
 
 use crate::{event::Key, ranges::Ranges};
 
@@ -147,6 +151,10 @@ impl Reads {
         self.pairs.sort();
         self.pairs.dedup();
         self.sorted = self.pairs.len();
+    }
+
+    pub(crate) fn offsets_by_value(&self) -> HashMap<u64, u64> {
+        self.pairs.iter().map(|&(offset, value)| (value, offset)).collect()
     }
 
     /// The distinct (offset, value) pairs, sorted.

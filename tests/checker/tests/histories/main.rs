@@ -6,3 +6,4 @@ mod generated;
 mod good;
 mod history;
 mod program;
+mod transactions;
