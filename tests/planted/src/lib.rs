@@ -3,9 +3,12 @@
 //!
 //! Only the simulator enables the feature `armed`. Without it, [`planted`] is the constant `false`. With it, nothing
 //! changes until [`choose`] is called.
+//!
+//! In any build, the simulator can also shrink the limits that its short runs would never reach ([`bound`]).
 
 #[cfg(feature = "armed")]
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 macro_rules! bugs {
     ($($(#[doc = $doc:literal])* $Bug:ident = $name:literal,)*) => {
@@ -79,6 +82,19 @@ bugs! {
     AcceptLateEnd = "accept-late-end",
     /// A consumer that asks for stable offsets gets the old ones while a transaction has newer ones.
     IgnorePendingOffsets = "ignore-pending-offsets",
+}
+
+static HAS_SMALL_BOUNDS: AtomicBool = AtomicBool::new(false);
+
+/// Makes [`bound`] return the small values. Replicas must agree on them, so the whole cluster must run in this process.
+pub fn shrink_bounds() {
+    HAS_SMALL_BOUNDS.store(true, Ordering::Relaxed);
+}
+
+/// A limit that is `small` in some simulated runs, and `normal` everywhere else.
+#[inline]
+pub fn bound<T>(normal: T, small: T) -> T {
+    if HAS_SMALL_BOUNDS.load(Ordering::Relaxed) { small } else { normal }
 }
 
 /// The chosen bug's index plus one, or 0 for none.
