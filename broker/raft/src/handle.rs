@@ -220,9 +220,9 @@ impl GroupHandle {
         }
     }
 
-    /// Whether the group is asleep: it is idle and has no ticks or heartbeats.
+    /// Whether the group is asleep: it is idle, has no ticks or heartbeats, and no member has restarted since.
     pub fn is_asleep(&self) -> bool {
-        self.control.ticks.is_asleep()
+        self.control.ticks.sleeps_with(|_| true)
     }
 
     /// How far each other replica is behind; empty unless this node leads.
@@ -230,11 +230,10 @@ impl GroupHandle {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let last = metrics.last_log_index.map_or(0, |index| index + 1);
         let acked = metrics.heartbeat.unwrap_or_default();
-        let asleep = self.control.ticks.is_asleep();
         let since_response = |node: &u64| match acked.get(node).copied().flatten() {
             _ if self.followers.find(|follower, _| follower.get() == *node).is_some() => None,
             // The replica was caught up when the group fell asleep, and its node is still watched.
-            Some(_) if asleep => Some(Duration::ZERO),
+            Some(_) if self.control.ticks.sleeps_with(|peer| peer.get() == *node) => Some(Duration::ZERO),
             acked => acked.map(|at| at.into_inner().elapsed()),
         };
         let others = metrics.replication.unwrap_or_default().into_iter().filter(|(node, _)| *node != self.node.get());

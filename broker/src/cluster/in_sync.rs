@@ -38,10 +38,11 @@ impl Followers {
         });
     }
 
-    /// Whether a follower of a new leader, or one that has just connected, is not in sync yet. Most are a moment later.
-    pub(crate) fn is_any_joining(&self) -> bool {
+    /// The groups in which a follower of a new leader, or one that has just connected, is not in sync yet. Most are a
+    /// moment later.
+    pub(crate) fn joining(&self) -> Vec<GroupId> {
         let is_new = |follower: &Follower| follower.checked_at.saturating_duration_since(follower.since) < LAG_MAX;
-        self.0.lock().values().any(|follower| !follower.is_in_sync && is_new(follower))
+        self.0.lock().iter().filter(|(_, it)| !it.is_in_sync && is_new(it)).map(|((group, _), _)| *group).collect()
     }
 }
 

@@ -49,7 +49,9 @@ impl ReplicaTable {
 
     /// The replicas of consumer group shards.
     pub(crate) fn shards(&self) -> Vec<Arc<Shard>> {
-        self.all().into_iter().filter_map(LocalReplica::into_shard).collect()
+        let open = self.open.read();
+        let shards = open.values().filter(|replica| matches!(replica, LocalReplica::Shard(_)));
+        shards.cloned().filter_map(LocalReplica::into_shard).collect()
     }
 
     pub(crate) fn shard(&self, group: GroupId) -> Option<Arc<Shard>> {

@@ -31,6 +31,8 @@ use crate::{
 };
 
 const TICK: Duration = Duration::from_millis(300);
+/// A check that visits every replica skips a tick for each of this many.
+const REPLICAS_PER_TICK: usize = 500;
 
 /// A move of a partition that this node leads, and the group's members at this tick.
 struct Move {
@@ -74,7 +76,7 @@ impl MoveController {
 
     pub(crate) async fn run(self: Arc<Self>) {
         let mut slots = CopySlots::default();
-        loop {
+        for tick in 0_usize.. {
             tokio::time::sleep(TICK).await;
             let moves = self.led_moves();
             self.limit_copies(&moves, &mut slots);
@@ -94,14 +96,16 @@ impl MoveController {
                 });
             }
             self.disk_pressure.check().await;
-            self.balancer.transfer_on_missing_checkpoint().await;
+            if tick.is_multiple_of(1 + self.node.replicas.count() / REPLICAS_PER_TICK) {
+                self.balancer.transfer_on_missing_checkpoint().await;
+            }
             self.balancer.restore_preferred_leaders().await;
         }
     }
 
     fn led_moves(&self) -> Vec<Move> {
         let recorded: Vec<(GroupId, u64, Vec<NodeId>)> = self.node.catalog.read(|catalog| {
-            let mine = catalog.placement().sets_on(self.node.id());
+            let mine = catalog.placement().sets().filter(|set| set.moving_to.is_some() && set.involves(self.node.id()));
             mine.filter_map(|known| Some((known.group, known.move_id, known.moving_to.clone()?))).collect()
         });
         let led = recorded.into_iter().filter_map(|(group, move_id, to)| {

@@ -7,6 +7,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Bound,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -56,11 +57,14 @@ const LOGGED_BATCH_MIN: usize = 64;
 /// Reconciliation runs at least this often.
 const TICK: Duration = Duration::from_secs(1);
 
-/// A round visits every replica, so the next waits a millisecond for each of this many. That merges a burst of changes.
-const REPLICAS_PER_GAP_MS: usize = 100;
+/// A round visits every replica, so the next waits this long for each hundred. Only new groups are opened meanwhile.
+const GAP_STEP: Duration = Duration::from_millis(10);
+
+/// The groups that the catalog assigns to this node. It is updated in place: the allocator would reuse a large
+/// temporary copy for the mostly untouched queues of the next Raft core, which would keep all its pages resident.
+type Wanted = BTreeMap<GroupId, TopicConfig>;
 
 /// A replica that should be on this node.
-#[derive(Clone)]
 struct ReplicaSpec {
     group: GroupId,
     topic: TopicId,
@@ -75,10 +79,11 @@ struct ReplicaSpec {
 }
 
 impl ReplicaSpec {
-    fn of(catalog: &Catalog, partition: &catalog::PartitionSet, node: NodeId) -> Option<Self> {
+    fn of(catalog: &Catalog, group: GroupId, node: NodeId) -> Option<Self> {
+        let partition = catalog.placement().set(group).filter(|set| set.involves(node))?;
         let topic = catalog.topics().by_id(partition.topic)?;
         Some(Self {
-            group: partition.group,
+            group,
             topic: partition.topic,
             partitions: partition.members().collect(),
             kind: topic.kind,
@@ -135,52 +140,78 @@ impl Reconciler {
                 Err(_) => return, // the node is stopping
             }
         }
-        let (mut version, mut wanted) = (None, BTreeMap::new());
+        let (mut version, mut wanted) = (None, Wanted::new());
         loop {
             self.supervisor.check().await;
             let current = self.node.catalog.read(Catalog::version);
             if version.replace(current) != Some(current) {
-                wanted = self.wanted();
+                self.node.catalog.read(|catalog| wanted.retain(|group, _| self.is_assigned(catalog, *group)));
+                self.read_wanted(&mut wanted, GroupId::CATALOG);
             }
-            self.reconcile(&wanted, &mut orphans).await;
-            if wanted.len() >= REPLICAS_PER_GAP_MS {
-                tokio::time::sleep(Duration::from_millis((wanted.len() / REPLICAS_PER_GAP_MS) as u64)).await;
+            self.open_missing(&wanted, GroupId::CATALOG);
+            self.supervisor.retain_failures(|group| wanted.contains_key(group));
+            self.delete_unwanted(&wanted, &mut orphans).await;
+            self.remove_obsolete_tombstones().await;
+            let gap = (GAP_STEP * u32::try_from(wanted.len() / 100).unwrap_or(u32::MAX)).min(TICK);
+            if !gap.is_zero() {
+                let _ = tokio::time::timeout(gap, self.follow_new_groups(&mut wanted)).await;
             }
-            let _ = tokio::time::timeout(TICK, applied.changed()).await;
+            let _ = tokio::time::timeout(TICK.saturating_sub(gap), applied.changed()).await;
         }
     }
 
-    async fn reconcile(
-        self: &Arc<Self>,
-        wanted: &BTreeMap<GroupId, ReplicaSpec>,
-        orphans: &mut BTreeMap<GroupId, Instant>,
-    ) {
+    /// Opens the replicas of groups as they are created. Cancel safe.
+    async fn follow_new_groups(self: &Arc<Self>, wanted: &mut Wanted) {
+        let mut applied = self.node.catalog.group().machine().watch();
+        applied.mark_changed();
+        while applied.changed().await.is_ok() {
+            let newest = wanted.keys().next_back().copied().unwrap_or(GroupId::CATALOG);
+            self.read_wanted(wanted, newest);
+            self.open_missing(wanted, newest);
+            tokio::time::sleep(GAP_STEP).await;
+        }
+    }
+
+    fn is_assigned(&self, catalog: &Catalog, group: GroupId) -> bool {
+        catalog.placement().set(group).is_some_and(|set| set.involves(self.node.id()))
+    }
+
+    /// Adds or updates the groups that were created after `after`.
+    fn read_wanted(&self, wanted: &mut Wanted, after: GroupId) {
+        self.node.catalog.read(|catalog| {
+            let assigned = catalog.placement().sets_after(after).filter(|set| set.involves(self.node.id()));
+            wanted.extend(assigned.filter_map(|set| Some((set.group, catalog.topics().by_id(set.topic)?.config))));
+        });
+    }
+
+    fn spec(&self, group: GroupId) -> Option<ReplicaSpec> {
+        self.node.catalog.read(|catalog| ReplicaSpec::of(catalog, group, self.node.id()))
+    }
+
+    fn open_missing(self: &Arc<Self>, wanted: &Wanted, after: GroupId) {
         learn_from_catalog(&self.node);
-        let missing = self.reserve_missing(wanted);
+        let missing = self.reserve_missing(wanted, after);
         if !missing.is_empty() {
             // Separate tasks, so that a replica with a log never waits behind new ones that need permits.
-            let logs = self.node.engine.groups();
-            let has_log = |spec: &ReplicaSpec| logs.binary_search(&busbar_storage::GroupId(spec.group.get())).is_ok();
-            let (new, others) = missing.into_iter().partition(|spec| spec.may_initialize && !has_log(spec));
+            let (new, others) = missing.into_iter().partition(|group: &GroupId| {
+                self.node.engine.find(busbar_storage::GroupId(group.get())).is_none()
+                    && self.spec(*group).is_some_and(|spec| spec.may_initialize)
+            });
             self.node.tasks.spawn("open replicas", self.clone().open_replicas(others, false));
             self.node.tasks.spawn("open new replicas", self.clone().open_replicas(new, true));
         }
-        self.supervisor.retain_failures(|group| wanted.contains_key(group));
-        self.delete_unwanted(wanted, orphans).await;
-        self.remove_obsolete_tombstones().await;
     }
 
-    /// Reserves and returns the replicas that are neither open nor reserved. Reconfigures the open ones.
-    fn reserve_missing(&self, wanted: &BTreeMap<GroupId, ReplicaSpec>) -> Vec<ReplicaSpec> {
+    /// Reserves and returns the groups after `after` that are neither open nor reserved. Reconfigures the open ones.
+    fn reserve_missing(&self, wanted: &Wanted, after: GroupId) -> Vec<GroupId> {
         // Hold the lock, so that a replica that opens right now is seen as either reserved or open, and is never opened
         // twice.
         let mut reserved = self.node.replicas.reservations();
         let mut missing = Vec::new();
-        for spec in wanted.values() {
-            let known = self.node.replicas.get(spec.group);
-            match known {
-                Some(replica) => replica.reconfigure(spec.config),
-                None if reserved.insert(spec.group) => missing.push(spec.clone()),
+        for (&group, config) in wanted.range((Bound::Excluded(after), Bound::Unbounded)) {
+            match self.node.replicas.get(group) {
+                Some(replica) => replica.reconfigure(*config),
+                None if reserved.insert(group) => missing.push(group),
                 None => {}
             }
         }
@@ -188,20 +219,21 @@ impl Reconciler {
     }
 
     /// Opens replicas in the background, because a failing open can take seconds.
-    async fn open_replicas(self: Arc<Self>, missing: Vec<ReplicaSpec>, are_new: bool) {
+    async fn open_replicas(self: Arc<Self>, missing: Vec<GroupId>, are_new: bool) {
         if missing.is_empty() {
             return;
         }
         let (started, count) = (self.node.clock.now(), missing.len());
         // Each has its own task. A single one would get too small a share of the CPU beside thousands of Raft cores.
-        let opened = stream::iter(missing).for_each_concurrent(CONCURRENT_OPENS, |spec| {
+        let opened = stream::iter(missing).for_each_concurrent(CONCURRENT_OPENS, |group| {
             let (this, (done, finished)) = (self.clone(), oneshot::channel());
             self.node.tasks.spawn("open replica", async move {
-                match are_new {
-                    true => this.open_new(spec.group).await,
-                    false => this.try_to_open(&spec, None).await,
+                let permit = if are_new { Some(this.init_permits.acquire().await) } else { None };
+                // The topic may have been altered or deleted during the wait.
+                if let Some(spec) = this.spec(group) {
+                    this.try_to_open(&spec, permit).await;
                 }
-                this.node.replicas.release(spec.group);
+                this.node.replicas.release(group);
                 let _ = done.send(());
             });
             async move { finished.await.unwrap_or_default() }
@@ -227,19 +259,6 @@ impl Reconciler {
         self.log_open_result(spec, opened);
     }
 
-    /// Opens a new replica once it has a permit. Reads the catalog again, as the topic may have been altered or
-    /// deleted.
-    async fn open_new(self: &Arc<Self>, group: GroupId) {
-        let (permit, node) = (self.init_permits.acquire().await, self.node.id());
-        let spec = self.node.catalog.read(|catalog| {
-            let partition = catalog.placement().set(group).filter(|partition| partition.involves(node))?;
-            ReplicaSpec::of(catalog, partition, node)
-        });
-        if let Some(spec) = spec {
-            self.try_to_open(&spec, Some(permit)).await;
-        }
-    }
-
     /// Logs each distinct open error once, and the recovery from it.
     fn log_open_result(&self, spec: &ReplicaSpec, opened: Result<(), GroupError>) {
         let (group, partition) = (spec.group, spec.partitions[0]);
@@ -255,15 +274,6 @@ impl Reconciler {
             }
             Ok(()) | Err(_) => {}
         }
-    }
-
-    fn wanted(&self) -> BTreeMap<GroupId, ReplicaSpec> {
-        let node = self.node.id();
-        self.node.catalog.read(|catalog| {
-            let assigned =
-                catalog.placement().sets_on(node).filter_map(|partition| ReplicaSpec::of(catalog, partition, node));
-            assigned.map(|spec| (spec.group, spec)).collect()
-        })
     }
 
     async fn open_replica(self: &Arc<Self>, spec: &ReplicaSpec, permit: Option<InitPermit>) -> Result<(), GroupError> {
@@ -337,24 +347,26 @@ impl Reconciler {
         let mut watch = replica.group().watch_leadership();
         let mut seen = watch.current();
         let mut leader = seen.leader;
+        self.node.leaders.mark_changed(replica.group_id());
         while watch.changed().await {
+            self.node.leaders.mark_changed(replica.group_id());
             let now = watch.current();
             if (now.leader, now.term) != (seen.leader, seen.term) {
                 if now.is_self {
                     self.disk_pressure.record_election(replica.group_id(), leader);
                 }
                 (seen, leader) = (now, now.leader.or(leader));
-                self.node.leaders.request_report();
+                self.node.leaders.request_changes();
             }
         }
     }
 
-    async fn delete_unwanted(&self, wanted: &BTreeMap<GroupId, ReplicaSpec>, orphans: &mut BTreeMap<GroupId, Instant>) {
+    async fn delete_unwanted(&self, wanted: &Wanted, orphans: &mut BTreeMap<GroupId, Instant>) {
         let now = self.node.clock.now();
         let has_leader = self.node.catalog.group().leadership().leader.is_some();
+        let logs = self.node.engine.groups().into_iter().map(|group| GroupId::new(group.0));
         let mut groups: BTreeSet<GroupId> =
-            self.node.engine.groups().into_iter().map(|group| GroupId::new(group.0)).collect();
-        groups.retain(|group| *group != GroupId::CATALOG && !wanted.contains_key(group));
+            logs.filter(|group| *group != GroupId::CATALOG && !wanted.contains_key(group)).collect();
         {
             let reserved = self.node.replicas.reservations(); // these are checked once they are open
             groups.retain(|group| !reserved.contains(group));
@@ -386,6 +398,7 @@ impl Reconciler {
             let deleted =
                 stream::iter(to_delete).for_each_concurrent(CONCURRENT_DELETES, |group| self.delete_replica(group));
             deleted.await;
+            self.node.leaders.request_report();
             self.node.leaders.notify_watchers();
         }
     }
@@ -396,8 +409,9 @@ impl Reconciler {
         if groups.is_empty() || !self.node.catalog.catch_up().await {
             return Vec::new();
         }
-        let wanted = self.wanted();
-        groups.into_iter().filter(|group| !wanted.contains_key(group)).collect()
+        self.node
+            .catalog
+            .read(|catalog| groups.into_iter().filter(|group| !self.is_assigned(catalog, *group)).collect())
     }
 
     async fn delete_replica(&self, group: GroupId) {

@@ -28,7 +28,7 @@ pub(super) struct Gathered {
 /// The replicas on this node, one for each partition.
 pub(super) fn local_states(local: &LocalNode, topic: Option<TopicId>) -> Vec<v1::ReplicaState> {
     let mut states = Vec::new();
-    for replica in local.replicas.all().iter().filter(|replica| topic.is_none_or(|id| replica.topic() == id)) {
+    for replica in &topic.map_or_else(|| local.replicas.all(), |id| replicas_of(local, id)) {
         // The offsets are read second, so that those of a leader are not from before it led.
         let of_group = group_state(local, replica);
         states.extend(replica.bounds().into_iter().map(|(partition, log_start, high_watermark)| v1::ReplicaState {
@@ -39,6 +39,11 @@ pub(super) fn local_states(local: &LocalNode, topic: Option<TopicId>) -> Vec<v1:
         }));
     }
     states
+}
+
+fn replicas_of(local: &LocalNode, topic: TopicId) -> Vec<LocalReplica> {
+    let groups: Option<Vec<_>> = local.catalog.read(|catalog| Some(catalog.topics().by_id(topic)?.groups().collect()));
+    groups.into_iter().flatten().filter_map(|group| local.replicas.get(group)).collect()
 }
 
 /// What the partitions of a replica's Raft group have in common: everything but their numbers and offsets.

@@ -226,6 +226,9 @@ impl Failover {
                 Some(event) = self.events.recv() => self.on_event(event),
                 () = tokio::time::sleep(delay.unwrap_or_default()), if delay.is_some() => {}
             }
+            while let Ok(event) = self.events.try_recv() {
+                self.on_event(event);
+            }
             self.run_due_campaigns().await;
         }
     }
@@ -402,7 +405,7 @@ impl Failover {
             };
             // This restarts the group's own timers, which campaign without a slot. But a sleeping replica grants
             // pre-votes only while it suspects its leader.
-            if !must_wait || !matches!(election.cause, Cause::Suspected(_)) {
+            if !must_wait || matches!(election.cause, Cause::Restarted(_)) {
                 control.ticks.resume();
             }
             if must_wait {

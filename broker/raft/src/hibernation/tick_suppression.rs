@@ -7,16 +7,19 @@
 //!   leader:     all members responded ── contact timeout ──▶ ticks ─▶ heartbeat ─▶ all members responded
 //!   follower:   request from the leader ────── lease ──────▶ ticks, until the next request or an election
 //! ```
-//! The decision is made a few times a second, and `Ticks` applies it. It never delays an election: a candidate gets its
-//! ticks back at once (`Ticks::resume`), and timers measure elapsed time, not ticks.
+//! The decision is made a few times a second, and `Ticks` applies it. A candidate gets its ticks back at once
+//! (`Ticks::resume`), and timers measure elapsed time, not ticks.
+//!
+//! When hundreds of replicas lack a leader, as after a restart, they tick in turns. Failover elects their leaders in
+//! batches. Their own timers would all campaign at once, and leave no CPU for any election to finish.
 //!
 //! Invariant: a leader is in contact only while every other member, including learners, has responded recently. A
 //! member that gets no entries or can't respond needs heartbeats however busy the others are. There are two exceptions:
 //! it gets none while its whole node is unreachable, and only occasional ones while many replicas are awake.
 
-use std::{sync::Arc, time::Duration};
+use std::{ops::Range, sync::Arc, time::Duration};
 
-use busbar_proto::NodeId;
+use busbar_proto::{GroupId, NodeId};
 use openraft::{Instant as _, async_runtime::watch::WatchReceiver as _};
 
 use crate::{
@@ -34,6 +37,9 @@ const CONTACT_TIMEOUT_MAX_HIGH_LOAD: Duration = Duration::from_secs(2);
 /// [`RETRY_SCAN_PERIOD`] scans.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(3);
 const RETRY_SCAN_PERIOD: u64 = 8;
+/// When more replicas than this lack a leader, only [`LEADERLESS_PER_TURN`] of them tick at a time.
+const LEADERLESS_HIGH: usize = 128;
+const LEADERLESS_PER_TURN: usize = 16;
 
 /// Scans the awake groups until the node stops. `is_unreachable` returns whether a node is known to be unreachable.
 ///
@@ -41,14 +47,38 @@ const RETRY_SCAN_PERIOD: u64 = 8;
 pub async fn suppress_ticks(registry: Arc<Registry>, is_unreachable: impl Fn(NodeId) -> bool) {
     let mut interval = tokio::time::interval(SCAN_INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut turns = Turns(GroupId::CATALOG);
     for scan in 0.. {
         interval.tick().await;
-        let awake = registry.awake();
+        let (awake, mut leaderless) = (registry.awake(), Vec::new());
         for (group, control) in &awake {
             let may_retry = group.get() % RETRY_SCAN_PERIOD == scan % RETRY_SCAN_PERIOD;
             let load = if awake.len() > AWAKE_REPLICAS_HIGH { Load::High { may_retry } } else { Load::Normal };
-            update_contact(control, load, &is_unreachable);
+            let (core, is_in_contact) = (&control.core, is_in_contact(control, load, &is_unreachable));
+            match is_in_contact || *group == GroupId::CATALOG || core.is_leader() || core.has_single_voter() {
+                true => control.ticks.set_in_contact(is_in_contact),
+                false => leaderless.push((*group, control)),
+            }
         }
+        let turn = turns.advance(&leaderless);
+        for (position, (_, control)) in leaderless.iter().enumerate() {
+            control.ticks.set_in_contact(!turn.contains(&position));
+        }
+    }
+}
+
+/// The first group of the next turn.
+struct Turns(GroupId);
+
+impl Turns {
+    /// The positions of the replicas that tick until the next scan. `leaderless` ascends.
+    fn advance<T>(&mut self, leaderless: &[(GroupId, T)]) -> Range<usize> {
+        if leaderless.len() <= LEADERLESS_HIGH {
+            return 0..leaderless.len();
+        }
+        let start = leaderless.partition_point(|(group, _)| *group < self.0);
+        self.0 = leaderless.get(start + LEADERLESS_PER_TURN).map_or(GroupId::CATALOG, |(group, _)| *group);
+        start..start + LEADERLESS_PER_TURN
     }
 }
 
@@ -79,7 +109,7 @@ impl Load {
     }
 }
 
-fn update_contact(control: &RaftControl, load: Load, is_unreachable: impl Fn(NodeId) -> bool) {
+fn is_in_contact(control: &RaftControl, load: Load, is_unreachable: impl Fn(NodeId) -> bool) -> bool {
     let (core, contact) = (&control.core, control.ticks.contact());
     let (id, timeout) = (core.id(), load.contact_timeout(core.lease()));
     let is_in_contact = match &core.raft().data_metrics().borrow_watched().heartbeat {
@@ -92,12 +122,22 @@ fn update_contact(control: &RaftControl, load: Load, is_unreachable: impl Fn(Nod
         None => contact.has_leader(core.lease()),
     };
     // With a shorter timeout the next scan would notice a loss of contact too late.
-    control.ticks.set_in_contact(is_in_contact && timeout > SCAN_INTERVAL);
+    is_in_contact && timeout > SCAN_INTERVAL
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn many_leaderless_replicas_each_get_a_turn() {
+        let mut turns = Turns(GroupId::CATALOG);
+        let all: Vec<_> = (1..).step_by(3).take(LEADERLESS_PER_TURN * 20).map(|id| (GroupId::new(id), ())).collect();
+        assert_eq!(turns.advance(&all[..LEADERLESS_HIGH]), 0..LEADERLESS_HIGH);
+        for _ in 0..2 {
+            assert!((0..20).flat_map(|_| turns.advance(&all)).eq(0..all.len()));
+        }
+    }
 
     #[test]
     fn a_leader_defers_retries_only_under_high_load_and_for_unresponsive_members() {

@@ -14,6 +14,7 @@
 //! watched.
 
 use std::{
+    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -52,6 +53,8 @@ pub(crate) struct Ticks {
     slept_at: AtomicU64,
     contact: PeerContact,
     peer_started_at: Mutex<Option<Instant>>,
+    /// The peers that have restarted, and for which this replica has not been woken yet.
+    restarted: Mutex<BTreeSet<NodeId>>,
 }
 
 impl Ticks {
@@ -63,6 +66,7 @@ impl Ticks {
             slept_at: AtomicU64::new(0),
             contact: PeerContact::default(),
             peer_started_at: Mutex::default(),
+            restarted: Mutex::default(),
         }
     }
 
@@ -111,6 +115,16 @@ impl Ticks {
         was_asleep
     }
 
+    /// Records a new process of `peer`. [`Ticks::wake_if_leader`] must follow.
+    pub(crate) fn record_restart(&self, peer: NodeId) {
+        self.restarted.lock().insert(peer);
+    }
+
+    /// Whether the replica sleeps, and no peer for which `is_meant` holds has restarted meanwhile.
+    pub(crate) fn sleeps_with(&self, is_meant: impl Fn(NodeId) -> bool) -> bool {
+        !self.restarted.lock().iter().any(|peer| is_meant(*peer)) && self.is_asleep()
+    }
+
     /// Handles a new process of `peer`: a leader sends heartbeats until every member has responded. Followers sleep on.
     pub(crate) async fn wake_if_leader(&self, peer: NodeId) {
         if self.core.is_leader() {
@@ -121,6 +135,7 @@ impl Ticks {
             self.wake_and_heartbeat().await;
             self.resume();
         }
+        self.restarted.lock().remove(&peer);
     }
 
     /// Wakes the replica for a proposal. Returns once a quorum has confirmed the leader, or after a timeout. Until a

@@ -45,6 +45,7 @@ use crate::{
         election::FailoverEvents,
         liveness::{Boot, HelloKind, Liveness},
     },
+    hibernation::peer_restart::wake_leaders,
     registry::Registry,
     types::TypeConfig,
     workarounds,
@@ -288,12 +289,7 @@ impl<H: PeerHooks> PeerServer<H> {
             HelloKind::Restarted => events.restarted(node),
         }
         links.redial(node);
-        let registry = self.registry.clone();
-        self.tasks.spawn("wake groups", async move {
-            for (_, control) in registry.all() {
-                control.ticks.wake_if_leader(node).await;
-            }
-        });
+        self.tasks.spawn("wake groups", wake_leaders(self.registry.clone(), node));
     }
 
     /// Starts the task that serves one append stream, and returns the stream's queue.

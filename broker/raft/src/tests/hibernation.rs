@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use busbar_proto::NodeId;
 use busbar_storage::Threading;
 use futures::FutureExt as _;
 
@@ -24,7 +25,9 @@ async fn a_single_voter_wakes_for_a_write_without_waiting_for_a_quorum() {
     // A more recent acknowledgement would confirm any leader.
     tokio::time::sleep(Duration::from_millis(100)).await;
 
-    assert!(ticks.is_asleep());
+    assert!(group.is_asleep());
+    ticks.record_restart(NodeId::new(9));
+    assert!(ticks.is_asleep() && !group.is_asleep(), "a report must not take a restarted peer for in sync");
     assert_eq!(ticks.wake_for_write().now_or_never(), Some(()));
     assert!(!ticks.is_asleep());
     group.propose(proposal()).await.unwrap();

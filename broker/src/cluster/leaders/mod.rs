@@ -34,6 +34,8 @@ pub struct Leaders {
     state: Mutex<State>,
     version: watch::Sender<u64>,
     report_requested: Notify,
+    /// The groups that this node's next report must examine. `None` stands for all.
+    changed: Mutex<Option<BTreeSet<GroupId>>>,
 }
 
 #[derive(Default)]
@@ -58,7 +60,12 @@ struct State {
 
 impl Default for Leaders {
     fn default() -> Self {
-        Self { state: Mutex::default(), version: watch::Sender::new(1), report_requested: Notify::new() }
+        Self {
+            state: Mutex::default(),
+            version: watch::Sender::new(1),
+            report_requested: Notify::new(),
+            changed: Mutex::default(),
+        }
     }
 }
 
@@ -242,7 +249,25 @@ impl Leaders {
 
     /// Asks for an early report from this node, because its leaderships or its disk state changed.
     pub(crate) fn request_report(&self) {
+        *self.changed.lock() = None;
+        self.request_changes();
+    }
+
+    /// Asks for an early report on the groups of [`Leaders::mark_changed`].
+    pub(crate) fn request_changes(&self) {
         self.report_requested.notify_one();
+    }
+
+    /// Makes the next report examine a group.
+    pub(crate) fn mark_changed(&self, group: GroupId) {
+        if let Some(changed) = self.changed.lock().as_mut() {
+            changed.insert(group);
+        }
+    }
+
+    /// The groups to examine since the last call, or `None` for all.
+    pub(crate) fn take_changed(&self) -> Option<BTreeSet<GroupId>> {
+        self.changed.lock().replace(BTreeSet::new())
     }
 
     /// Waits for [`Leaders::request_report`].

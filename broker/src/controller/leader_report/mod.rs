@@ -68,9 +68,9 @@ impl LeaderReporter {
             // The gap merges a burst of changes, such as a failover or a new topic with a thousand partitions.
             let replicas = u32::try_from(self.node.replicas.count()).unwrap_or(u32::MAX);
             tokio::time::sleep((REPORT_GAP_PER_REPLICA * replicas).clamp(REPORT_GAP_MIN, REPORT_INTERVAL / 2)).await;
-            let interval = match self.node.followers.is_any_joining() {
-                true => JOINING_INTERVAL,
-                false => self.due.saturating_duration_since(self.node.clock.now()),
+            let interval = match self.node.followers.joining().is_empty() {
+                true => self.due.saturating_duration_since(self.node.clock.now()),
+                false => JOINING_INTERVAL,
             };
             tokio::select! {
                 () = self.node.leaders.report_requested() => {}
@@ -102,8 +102,8 @@ impl LeaderReporter {
                 None => missed.push(link),
             }
         }
-        self.scanner.scan(&self.node, &recipients, now, &mut self.outbox);
         let round = Round { header: self.header(), is_periodic: now >= self.due, now };
+        self.scanner.scan(&self.node, &recipients, &round, &mut self.outbox);
         if round.is_periodic {
             self.due = now + REPORT_INTERVAL;
         }

@@ -67,6 +67,11 @@ impl Outbox {
         }
     }
 
+    /// Records that this node does not lead a group.
+    pub(super) fn remove(&mut self, group: GroupId) {
+        self.dropped.extend(self.groups.remove(&group).map(|led| led.group));
+    }
+
     /// Drops the groups that are not in `led`, which ascends.
     pub(super) fn keep_only(&mut self, led: &[GroupId]) {
         self.groups.retain(|group, _| {

@@ -1,14 +1,15 @@
 //! Finds the groups that this node leads, with their replicas in sync and their bounds. A group that has lost its
 //! quorum is left out, so that no node names a leader that can't commit.
 //!
-//! A hibernating group is examined again only when its log, its term or the state of a node has changed.
+//! A hibernating group is examined again only when its log, its term or the state of a node has changed. Between
+//! the periodic reports, only groups with a new leader, new members or a joining follower are.
 
-use std::{collections::BTreeMap, time::Instant};
+use std::collections::BTreeMap;
 
 use busbar_peer::leaders::{Bounds, Led};
 use busbar_proto::{GroupId, NodeId, Term};
 
-use super::outbox::{Outbox, Recipient};
+use super::outbox::{Outbox, Recipient, Round};
 use crate::{
     cluster::{LocalNode, LocalReplica, in_sync},
     raft::{GroupHandle, Progress},
@@ -31,8 +32,16 @@ struct Inputs {
     has_consumer_groups: bool,
 }
 
+#[derive(PartialEq)]
+enum Visit {
+    NotLed,
+    Skipped,
+    Examined,
+}
+
 impl Scanner {
-    pub(super) fn scan(&mut self, node: &LocalNode, connected: &[Recipient], now: Instant, outbox: &mut Outbox) {
+    pub(super) fn scan(&mut self, node: &LocalNode, connected: &[Recipient], round: &Round, outbox: &mut Outbox) {
+        let (now, changed) = (round.now, node.leaders.take_changed());
         let inputs = Inputs {
             reachable: connected.iter().copied().filter(|it| node.leaders.is_alive(it.node, now)).collect(),
             silent: node.leaders.silent_nodes(now),
@@ -40,32 +49,50 @@ impl Scanner {
         };
         if inputs != self.inputs {
             *self = Self { inputs, idle: BTreeMap::new() };
+        } else if let Some(mut changed) = changed.filter(|_| !round.is_periodic) {
+            changed.extend(node.followers.joining());
+            for group in changed {
+                self.idle.remove(&group);
+                if node.replicas.get(group).is_none_or(|replica| self.visit(node, &replica, outbox) == Visit::NotLed) {
+                    outbox.remove(group);
+                }
+            }
+            return;
         }
         let (mut led, mut skipped) = (Vec::new(), Vec::new());
         for replica in node.replicas.all() {
-            let (group, leadership) = (replica.group(), replica.group().leadership());
-            if !leadership.is_self {
-                continue;
+            match self.visit(node, &replica, outbox) {
+                Visit::NotLed => continue,
+                Visit::Skipped => skipped.push(replica.group_id()),
+                Visit::Examined => {}
             }
-            // Read before the examination, so that a change during it causes another.
-            let asleep_at = group.is_asleep().then(|| (leadership.term, group.progress()));
-            if asleep_at.is_some() && self.idle.get(&group.id()) == asleep_at.as_ref() {
-                skipped.push(group.id());
-            } else if self.leads_with_quorum(group) {
-                let (state, is_settled) = self.examine(node, &replica, leadership.term);
-                match asleep_at.filter(|_| is_settled) {
-                    Some(at) => self.idle.insert(group.id(), at),
-                    None => self.idle.remove(&group.id()),
-                };
-                outbox.set(state);
-            } else {
-                continue;
-            }
-            led.push(group.id());
+            led.push(replica.group_id());
         }
         self.idle.retain(|group, _| led.binary_search(group).is_ok());
         outbox.keep_only(&led);
         node.followers.finish_round(now, &skipped);
+    }
+
+    fn visit(&mut self, node: &LocalNode, replica: &LocalReplica, outbox: &mut Outbox) -> Visit {
+        let (group, leadership) = (replica.group(), replica.group().leadership());
+        if !leadership.is_self {
+            return Visit::NotLed;
+        }
+        // Read before the examination, so that a change during it causes another.
+        let asleep_at = group.is_asleep().then(|| (leadership.term, group.progress()));
+        if asleep_at.is_some() && self.idle.get(&group.id()) == asleep_at.as_ref() {
+            return Visit::Skipped;
+        }
+        if !self.leads_with_quorum(group) {
+            return Visit::NotLed;
+        }
+        let (state, is_settled) = self.examine(node, replica, leadership.term);
+        match asleep_at.filter(|_| is_settled) {
+            Some(at) => self.idle.insert(group.id(), at),
+            None => self.idle.remove(&group.id()),
+        };
+        outbox.set(state);
+        Visit::Examined
     }
 
     fn leads_with_quorum(&self, group: &GroupHandle) -> bool {

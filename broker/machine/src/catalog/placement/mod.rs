@@ -53,6 +53,11 @@ impl Placement {
         self.sets.values().filter(move |set| set.involves(node))
     }
 
+    /// The sets that were created after `group`, in that order.
+    pub fn sets_after(&self, group: GroupId) -> impl Iterator<Item = &PartitionSet> {
+        self.sets.range(group..).map(|(_, set)| set).filter(move |set| set.group != group)
+    }
+
     /// The sets of a topic, each once, ordered by their first partitions.
     pub fn sets_of<'a>(&'a self, topic: &'a Topic) -> impl Iterator<Item = &'a PartitionSet> {
         topic.groups().filter_map(|group| self.set(group))
