@@ -4,9 +4,9 @@
 //!
 //! Invariants: equal values have equal bytes. Collections grow only as their elements are read.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use busbar_proto::{MemberId, Offset, TopicName};
+use busbar_proto::{ClaimId, CommitNumber, MemberId, Offset, PartitionId, ProducerEpoch, ProducerId, TopicName};
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 use crate::codec::{DecodeError, Reader, put_bytes, put_signed, put_unsigned};
@@ -17,6 +17,20 @@ pub(crate) trait Field: Sized {
 
     /// `name` names the value in errors.
     fn get(reader: &mut Reader<'_>, name: &'static str) -> Result<Self, DecodeError>;
+}
+
+/// The bytes of a value.
+pub(crate) fn encode(value: &impl Field) -> Bytes {
+    let mut out = BytesMut::new();
+    value.put(&mut out);
+    out.freeze()
+}
+
+/// The value that has exactly these bytes. `what` names it in errors.
+pub(crate) fn decode<T: Field>(what: &'static str, bytes: &[u8]) -> Result<T, DecodeError> {
+    let mut reader = Reader::new(what, bytes);
+    let value = T::get(&mut reader, "kind")?;
+    reader.finish().map(|()| value)
 }
 
 macro_rules! fields {
@@ -82,6 +96,12 @@ primitives! {
     i64: |value, out| put_signed(out, *value), |reader, name| reader.signed(name);
     MemberId: |value, out| put_unsigned(out, value.get()), |reader, name| reader.unsigned(name).map(Self::new);
     Offset: |value, out| put_unsigned(out, value.get()), |reader, name| reader.unsigned(name).map(Self::new);
+    ClaimId: |value, out| put_unsigned(out, value.get()), |reader, name| reader.unsigned(name).map(Self::new);
+    CommitNumber: |value, out| put_unsigned(out, value.get()), |reader, name| reader.unsigned(name).map(Self::new);
+    PartitionId: |value, out| put_unsigned(out, value.get().into()), |reader, name| reader.narrow(name).map(Self::new);
+    ProducerId: |value, out| put_signed(out, value.get()), |reader, name| reader.signed(name).map(Self::new);
+    ProducerEpoch: |value, out| put_signed(out, value.get().into()),
+        |reader, name| reader.narrow_signed(name).map(Self::new);
     Bytes: |value, out| put_bytes(out, value), |reader, name| reader.bytes(name, usize::MAX).map(Self::copy_from_slice);
     String: |value, out| put_bytes(out, value.as_bytes()), |reader, name| reader.text(name, usize::MAX);
     TopicName: |value, out| put_bytes(out, value.as_str().as_bytes()), |reader, name| reader.text(name, usize::MAX);
@@ -106,6 +126,28 @@ impl<T: Field> Field for Vec<T> {
 
     fn get(reader: &mut Reader<'_>, name: &'static str) -> Result<Self, DecodeError> {
         (0..reader.count(name, 1)?).map(|_| T::get(reader, name)).collect()
+    }
+}
+
+impl<T: Field> Field for VecDeque<T> {
+    fn put(&self, out: &mut BytesMut) {
+        put_unsigned(out, self.len() as u64);
+        self.iter().for_each(|value| value.put(out));
+    }
+
+    fn get(reader: &mut Reader<'_>, name: &'static str) -> Result<Self, DecodeError> {
+        Vec::<T>::get(reader, name).map(Self::from)
+    }
+}
+
+impl<A: Field, B: Field> Field for (A, B) {
+    fn put(&self, out: &mut BytesMut) {
+        self.0.put(out);
+        self.1.put(out);
+    }
+
+    fn get(reader: &mut Reader<'_>, name: &'static str) -> Result<Self, DecodeError> {
+        Ok((A::get(reader, name)?, B::get(reader, name)?))
     }
 }
 

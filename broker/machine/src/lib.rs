@@ -5,6 +5,7 @@
 //! | [`partition`] | a partition's offsets, log start and producer table, and the leader's speculative copy of them |
 //! | [`catalog`] | cluster metadata: nodes, topics, placement, moves, producer ids |
 //! | [`group`] | consumer groups: members, partition assignment, committed offsets |
+//! | [`transaction`] | transactional ids: their epochs, participants and decisions |
 //! | [`retention`] | the new log start that a topic's retention limits allow |
 //! | [`codec`] | encoding primitives for entries and checkpoints |
 //! | `field` | binary formats that are declared as lists of fields |
@@ -21,3 +22,4 @@ pub mod codec;
 pub mod group;
 pub mod partition;
 pub mod retention;
+pub mod transaction;

@@ -27,11 +27,13 @@ pub enum FeatureLevel {
     /// Compaction in shared Raft groups, large batches, rules for timestamps, and Kafka's ACLs, quotas, passwords,
     /// group configs and canaries.
     V5 = 5,
+    /// Transactions.
+    V6 = 6,
 }
 
 impl FeatureLevel {
     /// The highest level of this build.
-    pub const LATEST: Self = Self::V5;
+    pub const LATEST: Self = Self::V6;
 
     /// The highest level that this build shares with a node that reports `number`. A node that reports none sends 0.
     pub fn shared_with(number: u32) -> Self {
@@ -86,6 +88,7 @@ impl TryFrom<u32> for FeatureLevel {
             3 => Ok(Self::V3),
             4 => Ok(Self::V4),
             5 => Ok(Self::V5),
+            6 => Ok(Self::V6),
             _ => Err(format!(
                 "the cluster is at feature level {number}, and this version supports 1 to {}: upgrade this node",
                 Self::LATEST

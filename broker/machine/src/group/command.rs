@@ -11,10 +11,11 @@ use std::collections::BTreeSet;
 use busbar_proto::{ClaimId, CommitNumber, GroupName, MemberId, Offset, PartitionId, TopicId, TopicName, limits};
 use bytes::{BufMut as _, Bytes, BytesMut};
 
-use super::{CanaryRollback, CanaryRule, Committed, PartitionKey, canary, kafka::KafkaCommand};
+use super::{CanaryRollback, CanaryRule, Committed, PartitionKey, PendingCommand, canary, kafka::KafkaCommand};
 use crate::{
     codec::{DecodeError, Reader, put_bytes, put_signed, put_unsigned},
     field::Field,
+    transaction::TransactionCommand,
 };
 
 const WHAT: &str = "a consumer group command";
@@ -184,6 +185,10 @@ pub enum Command {
         /// The group.
         group: GroupName,
     },
+    /// A change of the transactions that the shard coordinates. Needs feature level 6, like the next one.
+    Transaction(Box<TransactionCommand>),
+    /// A change of the offsets that wait for a transaction's end.
+    Pending(Box<PendingCommand>),
 }
 
 impl Command {
@@ -241,9 +246,11 @@ impl Command {
                 rule.put(&mut out);
                 why.put(&mut out);
             }
-            Self::Kafka(command) => put_kafka(&mut out, command),
+            Self::Kafka(command) => begin(&mut out, 13, &**command),
             Self::RaiseLimits => out.put_u8(14),
             Self::Assign { group } => begin(&mut out, 15, group),
+            Self::Transaction(command) => begin(&mut out, 16, &**command),
+            Self::Pending(command) => begin(&mut out, 17, &**command),
         }
         out.freeze()
     }
@@ -295,6 +302,8 @@ impl Command {
             13 => Self::Kafka(Box::new(Field::get(&mut reader, "Kafka command")?)),
             14 => Self::RaiseLimits,
             15 => Self::Assign { group: any_group(&mut reader)? },
+            16 => Self::Transaction(Box::new(Field::get(&mut reader, "transaction command")?)),
+            17 => Self::Pending(Box::new(Field::get(&mut reader, "pending offsets")?)),
             other => return Err(reader.invalid("kind", other)),
         };
         reader.finish()?;
@@ -306,11 +315,14 @@ primitives! {
     GroupName: |value, out| put_bytes(out, value.as_str().as_bytes()), |reader, _| any_group(reader);
     PartitionKey: |value, out| put_key(out, value), |reader, _| key(reader);
     TopicView: |value, out| put_seen(out, value), |reader, _| seen(reader);
+    HeldClaim: |value, out| put_held(out, value), |reader, _| held(reader);
+    Committed: |value, out| put_committed(out, value), |reader, _| committed(reader);
 }
+fields!(CommitEntry { held, committed });
 
-fn begin(out: &mut BytesMut, kind: u8, group: &GroupName) {
+fn begin(out: &mut BytesMut, kind: u8, first: &impl Field) {
     out.put_u8(kind);
-    put_bytes(out, group.as_str().as_bytes());
+    first.put(out);
 }
 
 fn group(reader: &mut Reader<'_>) -> Result<GroupName, DecodeError> {
@@ -321,11 +333,6 @@ fn group(reader: &mut Reader<'_>) -> Result<GroupName, DecodeError> {
 pub(super) fn any_group(reader: &mut Reader<'_>) -> Result<GroupName, DecodeError> {
     let text: String = reader.text("group", limits::GROUP_NAME_BYTES_MAX)?;
     GroupName::from_free_text(&text).map_err(|_| reader.invalid("group", text.escape_debug()))
-}
-
-fn put_kafka(out: &mut BytesMut, command: &KafkaCommand) {
-    out.put_u8(13);
-    command.put(out);
 }
 
 fn put_join(out: &mut BytesMut, kind: u8, join: &Join) {

@@ -8,7 +8,8 @@
 //!   a partition:   free ──grant(claim n)──▶ held by A ──A releases or leaves──▶ free ──grant(claim n+1)──▶ held by B
 //!                                             └ target B: A is asked to finish; B waits
 //! ```
-//! Kafka clients have [their own protocols](kafka) for membership, on the same offsets.
+//! Kafka clients have [their own protocols](kafka) for membership, on the same offsets. A shard also holds a
+//! [coordinator of transactions](crate::transaction).
 //!
 //! Invariants:
 //! - a partition has at most one holder, and its claim increases whenever the holder changes;
@@ -27,6 +28,7 @@ pub mod kafka;
 mod members;
 mod membership;
 mod offsets;
+mod pending;
 mod shard_limits;
 mod snapshot;
 mod state;
@@ -36,12 +38,14 @@ use std::collections::BTreeMap;
 
 use busbar_proto::{ClaimId, GroupName, MemberId, Reason, Refusal, TopicId};
 
+use crate::transaction::{self, Coordinator};
 use membership::Membership;
 
 pub use canary::{Canary, CanaryRollback, CanaryRule};
 pub use command::{Command, CommitEntry, HeldClaim, Join, ResetEntry, TopicInfo, TopicView};
 pub use indexed::{Index, Indexed, PartitionsByMember};
 pub use membership::Member;
+pub use pending::{Markers, PendingCommand, Staging};
 pub use shard_limits::ShardLimits;
 pub use state::{Committed, Group, PartitionKey, Position};
 pub use topics::Topic;
@@ -79,6 +83,10 @@ pub enum Outcome {
     LimitsRaised,
     /// The group's targets follow its members, or there is no such group.
     Assigned,
+    /// The result of a command for the coordinator of transactions.
+    Transaction(transaction::Reply),
+    /// The offsets are staged, or the marker is applied.
+    PendingChanged,
     /// The command was rejected and changed nothing.
     Refused(Refusal),
 }
@@ -114,6 +122,8 @@ pub struct GroupShard {
     bytes: usize,
     topics: BTreeMap<TopicId, Topic>,
     groups: BTreeMap<GroupName, Group>,
+    markers: Markers,
+    transactions: Coordinator,
 }
 
 impl Default for GroupShard {
@@ -135,6 +145,8 @@ impl GroupShard {
             bytes: 0,
             topics: BTreeMap::new(),
             groups: BTreeMap::new(),
+            markers: Markers::default(),
+            transactions: Coordinator::default(),
         }
     }
 
@@ -152,7 +164,9 @@ impl GroupShard {
             Command::RemoveIdle { before_ms } => Ok(self.remove_idle(before_ms)),
             Command::SetCanary { group, revision, rule } => self.set_canary(&group, revision, rule),
             Command::RollBackCanary { group, rule, why } => Ok(self.roll_back_canary(&group, &rule, why)),
-            Command::Kafka(command) => Ok(Outcome::Kafka(kafka::apply(self, *command))),
+            Command::Kafka(command) => Ok(Outcome::Kafka(kafka::apply(self, *command, None))),
+            Command::Transaction(command) => self.transactions.apply(*command).map(Outcome::Transaction),
+            Command::Pending(command) => pending::apply(self, *command),
             Command::RaiseLimits => {
                 self.limits = ShardLimits::RAISED;
                 Ok(Outcome::LimitsRaised)
@@ -175,6 +189,16 @@ impl GroupShard {
         self.groups.get(name)
     }
 
+    /// The transactions that the shard coordinates.
+    pub fn transactions(&self) -> &Coordinator {
+        &self.transactions
+    }
+
+    /// The markers that its groups have received, from any coordinator.
+    pub fn markers(&self) -> &Markers {
+        &self.markers
+    }
+
     /// The topics that groups read or have committed to, as last seen.
     pub fn topics(&self) -> &BTreeMap<TopicId, Topic> {
         &self.topics
@@ -195,7 +219,7 @@ impl GroupShard {
         self.policies_revision
     }
 
-    /// Upper bound on the encoded size of the shard.
+    /// Upper bound on the encoded size of the shard's groups and topics.
     pub fn bytes(&self) -> usize {
         self.bytes
     }

@@ -31,10 +31,26 @@ impl GroupShard {
         number: CommitNumber,
         entry: CommitEntry,
     ) -> Result<(), Refusal> {
+        if let Some(grown) = self.check_commit(name, member, number, &entry)? {
+            self.check_offsets_fit(name, grown)?;
+            let CommitEntry { held, committed } = entry;
+            self.change(name, |group, _| group.set_committed(held.key, committed, (held.claim, number)));
+        }
+        Ok(())
+    }
+
+    /// The bytes that a valid commit adds; `None` if it is to be ignored.
+    pub(super) fn check_commit(
+        &self,
+        name: &GroupName,
+        member: MemberId,
+        number: CommitNumber,
+        entry: &CommitEntry,
+    ) -> Result<Option<usize>, Refusal> {
         let CommitEntry { held, committed } = entry;
         let group = self.require(name)?;
         let position =
-            group.partitions.get(&held.key).filter(|_| group.holds(member, &held) || planted(Bug::StaleCommit));
+            group.partitions.get(&held.key).filter(|_| group.holds(member, held) || planted(Bug::StaleCommit));
         let Some(position) = position else {
             let message = format!(
                 "claim {} to partition {} of topic {} is stale: the partition was reassigned, drop its local state",
@@ -44,9 +60,9 @@ impl GroupShard {
         };
         // A delayed commit. Ignore it even at the same offset, because its state is older than the stored one.
         if number.get() > 0 && position.committed_claim == held.claim && position.committed_number >= number {
-            return Ok(());
+            return Ok(None);
         }
-        check_committed(&committed)?;
+        check_committed(committed)?;
         let before = position.committed.as_ref();
         if let Some(before) = before.filter(|_| position.committed_claim == held.claim)
             && committed.offset < before.offset
@@ -57,17 +73,19 @@ impl GroupShard {
             );
             return Err(refusal(Reason::OffsetOutOfRange, message));
         }
-        let grown = committed.state.len().saturating_sub(before.map_or(0, |before| before.state.len()));
+        Ok(Some(committed.state.len().saturating_sub(before.map_or(0, |before| before.state.len()))))
+    }
+
+    pub(super) fn check_offsets_fit(&self, name: &GroupName, grown: usize) -> Result<(), Refusal> {
         if grown > 0 {
             self.check_capacity(grown)?;
         }
-        if grown > group.room_for_offsets() {
+        if grown > self.require(name)?.room_for_offsets() {
             let message = format!(
                 "the offsets of group '{name}' would exceed {OFFSETS_BYTES_MAX} bytes: keep less state beside them"
             );
             return Err(refusal(Reason::LimitReached, message));
         }
-        self.change(name, |group, _| group.set_committed(held.key, committed, (held.claim, number)));
         Ok(())
     }
 
@@ -97,6 +115,7 @@ impl GroupShard {
         self.change(name, |group, _| {
             for ResetEntry { key, offset } in entries {
                 let committed = Committed { offset: *offset, state: bytes::Bytes::new(), record_time_ms: 0 };
+                group.take_pending(*key);
                 group.set_committed(*key, committed, (ClaimId::new(0), CommitNumber::new(0)));
             }
             let is_held = |key: &PartitionKey| group.partitions.get(key).is_some_and(|held| held.holder.is_some());
@@ -139,8 +158,7 @@ impl GroupShard {
 
     /// Deletes the groups that have had no member since before `before_ms`.
     pub(super) fn remove_idle(&mut self, before_ms: i64) -> Outcome {
-        let is_idle = |group: &super::Group| group.member_count() == 0 && group.idle_since_ms < before_ms;
-        let idle = self.groups.iter().filter(|(_, group)| is_idle(group));
+        let idle = self.groups.iter().filter(|(_, group)| group.is_idle_before(before_ms));
         let idle: Vec<GroupName> = idle.map(|(name, _)| name.clone()).collect();
         for name in &idle {
             self.remove_group(name);
@@ -150,8 +168,7 @@ impl GroupShard {
 
     /// The command that deletes idle groups, if there are any.
     pub fn idle_before(&self, before_ms: i64) -> Option<Command> {
-        let is_idle = |group: &super::Group| group.member_count() == 0 && group.idle_since_ms < before_ms;
-        self.groups.values().any(is_idle).then_some(Command::RemoveIdle { before_ms })
+        self.groups.values().any(|group| group.is_idle_before(before_ms)).then_some(Command::RemoveIdle { before_ms })
     }
 
     pub(super) fn remove_group(&mut self, name: &GroupName) {

@@ -10,10 +10,11 @@
 //!   canaries: revision, and for each group [ member's version ] rule?(1) [ rule rollback?(1) [ rollback ] ]
 //!   kafka    (see `kafka/snapshot.rs`)
 //!   for each group: assignment-due?(1)
+//!   transactions: raised-limits?(1) coordinator markers, and for each group its pending offsets
 //! ```
-//! Version 2 adds `number`, 3 `claim-floor`, 4 `canaries`, 5 `kafka` and free-text names, and 6 `assignment-due` and
-//! the raised limits. The lowest version that holds the state is written, so versions 4 and 5 appear only from feature
-//! level 3 on, and version 6 from level 5.
+//! Version 2 adds `number`, 3 `claim-floor`, 4 `canaries`, 5 `kafka` and free-text names, 6 `assignment-due` and the
+//! raised limits, and 7 `transactions`. The lowest version that holds the state is written, so versions 4 and 5 appear
+//! only from feature level 3 on, version 6 from level 5, and version 7 from level 6.
 //!
 //! Invariant: a decoded shard satisfies every invariant that can be checked from the bytes, and encodes to the same
 //! bytes.
@@ -22,13 +23,15 @@ use busbar_proto::{ClaimId, CommitNumber, Generation, GroupName, MemberId, Topic
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 use super::{
-    Group, GroupShard, Member, Membership, Position, ShardLimits, Topic, canary,
+    Group, GroupShard, Markers, Member, Membership, Position, ShardLimits, Topic, canary,
     command::{NAME_BYTES_MAX, any_group, committed, key, names, put_committed, put_key, put_names},
     kafka::{self, KafkaGroup},
+    pending::PendingOffsets,
 };
 use crate::{
     codec::{DecodeError, Reader, put_bytes, put_signed, put_unsigned},
     field::Field,
+    transaction::Coordinator,
 };
 
 const WHAT: &str = "a consumer group checkpoint";
@@ -38,6 +41,7 @@ const VERSION_WITH_FLOOR: u8 = 3;
 const VERSION_WITH_CANARIES: u8 = 4;
 const VERSION_WITH_KAFKA: u8 = 5;
 const VERSION_WITH_RAISED_LIMITS: u8 = 6;
+const VERSION_WITH_TRANSACTIONS: u8 = 7;
 
 impl GroupShard {
     /// Encodes the whole state.
@@ -72,11 +76,21 @@ impl GroupShard {
         if version >= VERSION_WITH_RAISED_LIMITS {
             self.groups.values().for_each(|group| group.is_assignment_due().put(&mut out));
         }
+        if version >= VERSION_WITH_TRANSACTIONS {
+            (self.limits == ShardLimits::RAISED).put(&mut out);
+            self.transactions.put(&mut out);
+            self.markers.put(&mut out);
+            self.groups.values().for_each(|group| group.pending.put(&mut out));
+        }
         out.freeze()
     }
 
     /// The lowest format version that can represent the state.
     fn version(&self) -> u8 {
+        let has_pending = self.groups.values().any(|group| !group.pending.is_empty());
+        if has_pending || self.transactions != Coordinator::default() || self.markers != Markers::default() {
+            return VERSION_WITH_TRANSACTIONS;
+        }
         if self.limits == ShardLimits::RAISED {
             return VERSION_WITH_RAISED_LIMITS;
         }
@@ -97,8 +111,8 @@ impl GroupShard {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(WHAT, bytes);
         let version = reader.byte("version")?;
-        if !(VERSION..=VERSION_WITH_RAISED_LIMITS).contains(&version) {
-            let (found, known) = (version.into(), VERSION_WITH_RAISED_LIMITS.into());
+        if !(VERSION..=VERSION_WITH_TRANSACTIONS).contains(&version) {
+            let (found, known) = (version.into(), VERSION_WITH_TRANSACTIONS.into());
             return Err(DecodeError::UnknownVersion { what: WHAT, found, known });
         }
         let is_numbered = version >= VERSION_WITH_NUMBERS;
@@ -135,12 +149,32 @@ impl GroupShard {
             shard.limits = ShardLimits::RAISED;
             shard.groups.values_mut().try_for_each(|group| read_assignment_due(&mut reader, group))?;
         }
+        if version >= VERSION_WITH_TRANSACTIONS {
+            shard.read_transactions(&mut reader)?;
+        }
         // Each state has exactly one encoding.
         if version != shard.version() {
             return Err(reader.invalid("version", version));
         }
         reader.finish()?;
         Ok(shard)
+    }
+
+    fn read_transactions(&mut self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
+        self.limits = if reader.flag("raised limits")? { ShardLimits::RAISED } else { ShardLimits::INITIAL };
+        self.transactions = Field::get(reader, "coordinator")?;
+        self.markers = Field::get(reader, "markers")?;
+        for group in self.groups.values_mut() {
+            self.bytes -= group.bytes;
+            for (key, all) in <PendingOffsets as Field>::get(reader, "pending offsets")? {
+                if all.is_empty() {
+                    return Err(reader.invalid("pending offsets", "a partition has none"));
+                }
+                group.put_pending(key, all);
+            }
+            self.bytes += group.bytes;
+        }
+        Ok(())
     }
 
     /// Whether a checkpoint needs [`Self::put_canaries`]. Every canary has set the revision.
@@ -188,6 +222,7 @@ fn put_group(out: &mut BytesMut, group: &Group, is_numbered: bool) {
         by_member: _,
         has_stale_targets: _,
         canary: _,
+        pending: _,
         bytes: _,
     } = group;
     put_unsigned(out, generation.get());

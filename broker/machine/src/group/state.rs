@@ -13,8 +13,10 @@ use super::{
     assignment::{self, TopicSubscription},
     canary::{self, Canary},
     kafka::{Bounds, KafkaGroup, OffsetMetadata},
+    pending::{Pending, PendingOffsets},
     topics::Topic,
 };
+use crate::transaction::TransactionRef;
 
 /// Upper bound on a group's encoded size, without its name, members and partitions.
 pub(super) const GROUP_BYTES: usize = 64;
@@ -90,6 +92,7 @@ pub struct Group {
     /// Whether native members have changed since the targets were computed.
     pub(super) has_stale_targets: bool,
     pub(super) canary: Option<Canary>,
+    pub(super) pending: PendingOffsets,
     pub(super) bytes: usize,
 }
 
@@ -104,6 +107,7 @@ impl Group {
             by_member: PartitionsByMember::default(),
             has_stale_targets: false,
             canary: None,
+            pending: PendingOffsets::new(),
             bytes: GROUP_BYTES + name_bytes,
         }
     }
@@ -178,6 +182,35 @@ impl Group {
         self.idle_since_ms
     }
 
+    pub(super) fn is_idle_before(&self, before_ms: i64) -> bool {
+        self.member_count() == 0 && self.pending.is_empty() && self.idle_since_ms < before_ms
+    }
+
+    /// The offsets that wait for a marker: the partition and the transaction of each.
+    pub fn pending(&self) -> impl Iterator<Item = (PartitionKey, TransactionRef)> {
+        self.pending.iter().flat_map(|(key, all)| all.iter().map(move |(transaction, _)| (*key, *transaction)))
+    }
+
+    /// Whether the partition's holder must wait for the transaction of an earlier one.
+    pub(super) fn is_delayed(&self, key: PartitionKey) -> bool {
+        let Some(all) = self.pending.get(&key) else { return false };
+        self.partitions.get(&key).is_some_and(|position| all.iter().any(|(_, pending)| pending.delays(position)))
+    }
+
+    pub(super) fn take_pending(&mut self, key: PartitionKey) -> Vec<(TransactionRef, Pending)> {
+        let all = self.pending.remove(&key).unwrap_or_default();
+        self.bytes -= all.iter().map(|(_, pending)| pending.bytes()).sum::<usize>();
+        all
+    }
+
+    /// The partition must have no pending offsets.
+    pub(super) fn put_pending(&mut self, key: PartitionKey, all: Vec<(TransactionRef, Pending)>) {
+        if !all.is_empty() {
+            self.bytes += all.iter().map(|(_, pending)| pending.bytes()).sum::<usize>();
+            self.pending.insert(key, all);
+        }
+    }
+
     /// Upper bound on the group's encoded size.
     pub fn bytes(&self) -> usize {
         self.bytes
@@ -188,9 +221,9 @@ impl Group {
         OFFSETS_BYTES_MAX.saturating_sub(self.bytes - self.membership.bytes())
     }
 
-    /// The member's assignment: the partitions that it holds and keeps.
+    /// The member's assignment: the partitions that it holds and keeps, once their offsets are stable.
     pub fn assignment(&self, member: MemberId) -> impl Iterator<Item = (PartitionKey, &Position)> {
-        self.held_by(member).filter(move |(_, position)| position.target == Some(member))
+        self.held_by(member).filter(move |(key, position)| position.target == Some(member) && !self.is_delayed(*key))
     }
 
     /// The partitions that the member holds and must release. It may not know yet that it holds them.
@@ -341,8 +374,10 @@ impl Group {
 
     /// Removes a deleted topic's partitions.
     pub(super) fn remove_topic(&mut self, topic: TopicId) {
-        let keys: Vec<_> = self.partitions.keys().filter(|key| key.topic == topic).copied().collect();
+        let keys: Vec<_> =
+            self.partitions.keys().chain(self.pending.keys()).filter(|key| key.topic == topic).copied().collect();
         for key in &keys {
+            self.take_pending(*key);
             self.remove_position(*key);
         }
         if !keys.is_empty() {
@@ -354,7 +389,9 @@ impl Group {
     pub(super) fn refers_to(&self, id: TopicId, name: &TopicName) -> bool {
         let first = PartitionKey { topic: id, partition: PartitionId::new(0) };
         let last = PartitionKey { topic: id, partition: PartitionId::new(u32::MAX) };
-        self.membership.subscribes(name) || self.partitions.range(first..=last).next().is_some()
+        self.membership.subscribes(name)
+            || self.partitions.range(first..=last).next().is_some()
+            || self.pending.range(first..=last).next().is_some()
     }
 
     /// Recomputes the targets, frees the partitions of removed members, and grants free partitions. New partitions that

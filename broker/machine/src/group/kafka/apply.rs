@@ -9,12 +9,20 @@ use super::{
     Change, ClassicGroup, ConsumerGroup, Heartbeat, KafkaCommand, KafkaError, KafkaGroup, MEMBER_BYTES_MAX, Reply,
     consumer::Bounds, offsets,
 };
-use crate::group::{Group, GroupShard, Membership, TopicView, state::GROUP_BYTES};
+use crate::{
+    group::{Group, GroupShard, Membership, TopicView, state::GROUP_BYTES},
+    transaction::TransactionRef,
+};
 
 const SHARD_FULL: KafkaError = KafkaError::LimitReached("the group's shard is full: delete unused groups");
 const MEMBER_TOO_LARGE: KafkaError = KafkaError::LimitReached("a member's subscription and metadata exceed 1 MiB");
 
-pub(in crate::group) fn apply(shard: &mut GroupShard, command: KafkaCommand) -> Result<Reply, KafkaError> {
+/// With a `transaction`, a commit waits for its marker.
+pub(in crate::group) fn apply(
+    shard: &mut GroupShard,
+    command: KafkaCommand,
+    transaction: Option<TransactionRef>,
+) -> Result<Reply, KafkaError> {
     let KafkaCommand { group: name, now_ms, topics, change } = command;
     if let Some(seen) = &topics {
         record_topics(shard, seen)?;
@@ -23,10 +31,10 @@ pub(in crate::group) fn apply(shard: &mut GroupShard, command: KafkaCommand) -> 
     // The membership that the change starts, if the group has none of its protocol.
     let new = match change {
         Change::Commit { committer, entries } => {
-            return offsets::commit(shard, &name, &committer, entries, &BTreeMap::new(), now_ms);
+            return offsets::commit(shard, &name, &committer, entries, &BTreeMap::new(), now_ms, transaction);
         }
         Change::CommitWithNegative { committer, entries, negative } => {
-            return offsets::commit(shard, &name, &committer, entries, &negative, now_ms);
+            return offsets::commit(shard, &name, &committer, entries, &negative, now_ms, transaction);
         }
         Change::DeleteOffsets(keys) => return offsets::delete(shard, &name, &keys),
         Change::DeleteIfUnused => {

@@ -36,6 +36,7 @@ use super::Indexed;
 pub(super) use self::{
     apply::apply,
     consumer::Bounds,
+    offsets::set_offset,
     snapshot::{has_state, put_state, read_state},
 };
 pub use self::{

@@ -1,7 +1,8 @@
 //! The offsets that Kafka clients commit. Unlike a native commit, one may go backwards or beyond the log's end, and
 //! needs no member while the group has none.
 //!
-//! Invariant: while a group has members, only a member in the current generation or epoch commits.
+//! Invariant: while a group has members, only a member in the current generation or epoch commits, or a
+//! transaction that names no member.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,9 +14,13 @@ use super::{
     apply::{check_room, store},
     embedded,
 };
-use crate::group::{
-    Committed, Group, GroupShard, PartitionKey, Position,
-    state::{OFFSETS_BYTES_MAX, POSITION_BYTES},
+use crate::{
+    group::{
+        Committed, Group, GroupShard, PartitionKey, Position,
+        pending::{self, Pending},
+        state::{OFFSETS_BYTES_MAX, POSITION_BYTES},
+    },
+    transaction::TransactionRef,
 };
 
 /// Upper bound on the encoded size of an [`OffsetMetadata`] and its key, without its text.
@@ -75,16 +80,22 @@ pub(super) fn commit(
     entries: Vec<OffsetEntry>,
     negative: &BTreeMap<PartitionKey, i64>,
     now_ms: i64,
+    transaction: Option<TransactionRef>,
 ) -> Result<Reply, KafkaError> {
     let entries: BTreeMap<PartitionKey, OffsetEntry> = entries.into_iter().map(|entry| (entry.key, entry)).collect();
     let group = shard.groups.get(name);
-    check_committer(group, committer, &entries)?;
+    check_committer(group, committer, &entries, transaction.is_some())?;
     if entries.keys().any(|key| !shard.topics.contains_key(&key.topic)) {
         return Err(KafkaError::StaleTopics);
     }
     // A native group stays native, so that it still starts new partitions at offset 0.
     let simple = group.is_none().then(|| KafkaGroup::Classic(ClassicGroup::default()));
     let grown = growth(group, &entries, negative)?;
+    let to_pending = |entry: &OffsetEntry| {
+        (entry.key, Pending::Kafka { entry: entry.clone(), negative: negative.get(&entry.key).copied(), now_ms })
+    };
+    let staged = transaction.map(|transaction| (transaction, entries.values().map(to_pending).collect::<Vec<_>>()));
+    let grown = staged.as_ref().map_or(grown, |(_, all)| all.iter().map(|(_, pending)| pending.bytes()).sum());
     check_room(shard, name, grown + simple.as_ref().map_or(0, KafkaGroup::bytes))?;
     if grown > group.map_or(OFFSETS_BYTES_MAX, Group::room_for_offsets) {
         return Err(KafkaError::LimitReached("a group's offsets and their metadata exceed 12 MiB"));
@@ -94,32 +105,46 @@ pub(super) fn commit(
     }
     shard.change(name, |group, _| {
         group.idle_since_ms = now_ms;
-        for OffsetEntry { key, offset, metadata } in entries.into_values() {
-            let Some(offset) = offset else {
-                group.remove_position(key);
-                if let Some(offset) = negative.get(&key) {
-                    group.position(key).negative_offset = Some(*offset);
-                    group.set_metadata(key, Some(metadata.unwrap_or_default()));
-                }
-                continue;
-            };
-            // The client does not send its record's time. The record is no newer than the first commit after it.
-            let same = group.position(key).committed.as_ref().filter(|committed| committed.offset == offset);
-            let record_time_ms = same.map_or(now_ms, |committed| committed.record_time_ms);
-            let committed = Committed { offset, state: Bytes::new(), record_time_ms };
-            group.set_committed(key, committed, (ClaimId::new(0), CommitNumber::new(0)));
-            group.set_metadata(key, metadata);
+        if let Some((transaction, offsets)) = staged {
+            return pending::stage(group, transaction, offsets);
+        }
+        for (key, entry) in entries {
+            group.take_pending(key);
+            set_offset(group, entry, negative.get(&key).copied(), now_ms);
         }
     });
     Ok(Reply::Done)
+}
+
+pub(in crate::group) fn set_offset(group: &mut Group, entry: OffsetEntry, negative: Option<i64>, now_ms: i64) {
+    let OffsetEntry { key, offset, metadata } = entry;
+    let Some(offset) = offset else {
+        group.remove_position(key);
+        if negative.is_some() {
+            group.position(key).negative_offset = negative;
+            group.set_metadata(key, Some(metadata.unwrap_or_default()));
+        }
+        return;
+    };
+    // The client does not send its record's time. The record is no newer than the first commit after it.
+    let same = group.position(key).committed.as_ref().filter(|committed| committed.offset == offset);
+    let record_time_ms = same.map_or(now_ms, |committed| committed.record_time_ms);
+    let committed = Committed { offset, state: Bytes::new(), record_time_ms };
+    group.set_committed(key, committed, (ClaimId::new(0), CommitNumber::new(0)));
+    group.set_metadata(key, metadata);
 }
 
 fn check_committer(
     group: Option<&Group>,
     committer: &Committer,
     entries: &BTreeMap<PartitionKey, OffsetEntry>,
+    is_transactional: bool,
 ) -> Result<(), KafkaError> {
-    if committer.generation < 0 && group.is_none_or(|group| group.member_count() == 0) {
+    // Before KIP-447 a transaction names no member, and only its producer's epoch fences it.
+    let Identity { member_id, instance_id } = &committer.identity;
+    let is_unnamed = is_transactional && member_id.is_empty() && instance_id.is_none();
+    let is_open = |group: &Group| group.member_count() == 0 || (is_unnamed && group.kafka().is_some());
+    if committer.generation < 0 && group.is_none_or(is_open) {
         return Ok(());
     }
     let missing = if committer.has_epoch { KafkaError::GroupIdNotFound } else { KafkaError::IllegalGeneration };
@@ -128,7 +153,11 @@ fn check_committer(
         KafkaGroup::Classic(classic) => {
             classic.check_member(&committer.identity, committer.generation)?;
             // A member commits before it joins again, but not before it has its new assignment.
-            if classic.phase == Phase::Syncing { Err(KafkaError::RebalanceInProgress) } else { Ok(()) }
+            if classic.phase == Phase::Syncing && !is_transactional {
+                Err(KafkaError::RebalanceInProgress)
+            } else {
+                Ok(())
+            }
         }
     }
 }
@@ -184,6 +213,7 @@ pub(super) fn delete(
                 return Err(KafkaError::GroupSubscribedToTopic);
             }
             group.remove_position(*key);
+            group.take_pending(*key);
             Ok(())
         };
         keys.iter().map(delete).collect()

@@ -1,0 +1,206 @@
+//! Offsets that a transaction commits. They are checked like any commit when they are staged, and wait in their group
+//! for the transaction's marker. All of this needs feature level 6.
+//!
+//! Invariants: a pending offset has reserved its room, so a marker never fails. Nothing is staged after its marker. Of
+//! two commits for a partition the one that was sent later wins, whenever their transactions end.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use busbar_planted::bound;
+use busbar_proto::{ClaimId, CommitNumber, ErrorCode, GroupName, MemberId, Refusal};
+
+use super::{
+    CommitEntry, Committed, Group, GroupShard, Outcome, PartitionKey, Position,
+    kafka::{self, KafkaCommand, OffsetEntry},
+    state::POSITION_BYTES,
+};
+use crate::transaction::{self, TransactionRef, TransactionSerial};
+
+/// The markers that a shard remembers.
+const MARKERS_KEPT: usize = 1024;
+/// Upper bound on a pending offset's size without the client's bytes, both before and after its commit.
+const PENDING_BYTES: usize = POSITION_BYTES + 32;
+
+/// A change of pending offsets.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PendingCommand {
+    /// A native member stages offsets, all or none.
+    Stage {
+        /// The transaction.
+        staging: Staging,
+        /// The group.
+        group: GroupName,
+        /// The member.
+        member: MemberId,
+        /// The number among the member's commits.
+        number: CommitNumber,
+        /// The offsets.
+        entries: Vec<CommitEntry>,
+    },
+    /// A Kafka client stages offsets.
+    StageKafka {
+        /// The transaction.
+        staging: Staging,
+        /// The commit.
+        command: KafkaCommand,
+    },
+    /// A transaction has ended.
+    Mark {
+        /// The group.
+        group: GroupName,
+        /// The transaction.
+        transaction: TransactionRef,
+        /// Its outcome.
+        outcome: transaction::Outcome,
+    },
+}
+
+/// A transaction that its coordinator has confirmed as open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Staging {
+    /// The transaction.
+    pub transaction: TransactionRef,
+    /// [`Markers::count`] before the coordinator was asked.
+    pub asked_at: u64,
+}
+
+/// The markers that a shard's groups have received.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Markers {
+    /// Their number.
+    pub count: u64,
+    /// Their highest serial.
+    pub serial_max: TransactionSerial,
+    newest: VecDeque<TransactionRef>,
+}
+
+impl Markers {
+    fn push(&mut self, transaction: TransactionRef) {
+        (self.count, self.serial_max) = (self.count + 1, self.serial_max.max(transaction.serial));
+        self.newest.push_front(transaction);
+        self.newest.truncate(bound(MARKERS_KEPT, 2));
+    }
+
+    /// Fails if the transaction may have ended since it was confirmed. A retry learns from the coordinator how.
+    fn check(&self, staging: Staging) -> Result<TransactionRef, Refusal> {
+        let since = usize::try_from(self.count.saturating_sub(staging.asked_at)).unwrap_or(usize::MAX);
+        if since > self.newest.len() || self.newest.iter().take(since).any(|ended| *ended == staging.transaction) {
+            return Err(ErrorCode::ConcurrentTransactions.refusal("the transaction may have ended meanwhile"));
+        }
+        Ok(staging.transaction)
+    }
+}
+
+/// The pending offsets of a group. Those of a partition are in the order of their arrival, and are never empty.
+pub(super) type PendingOffsets = BTreeMap<PartitionKey, Vec<(TransactionRef, Pending)>>;
+
+/// An offset that waits for a marker.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Pending {
+    Native { claim: ClaimId, number: CommitNumber, committed: Committed },
+    Kafka { entry: OffsetEntry, negative: Option<i64>, now_ms: i64 },
+}
+
+impl Pending {
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::Native { committed, .. } => PENDING_BYTES + committed.state.len(),
+            Self::Kafka { entry, .. } => PENDING_BYTES + entry.metadata.as_ref().map_or(0, |it| it.text.len()),
+        }
+    }
+
+    /// Whether the partition has got a new holder since. That member must not start before the marker.
+    pub(super) fn delays(&self, position: &Position) -> bool {
+        position.holder.is_some() && !matches!(self, Self::Native { claim, .. } if *claim == position.claim)
+    }
+
+    /// Whether a native commit with this claim and number was sent after it.
+    fn is_before(&self, other: (ClaimId, CommitNumber)) -> bool {
+        matches!(self, Self::Native { claim, number, .. } if (*claim, *number) < other)
+    }
+}
+
+pub(super) fn apply(shard: &mut GroupShard, command: PendingCommand) -> Result<Outcome, Refusal> {
+    match command {
+        PendingCommand::Stage { staging, group, member, number, entries } => {
+            let transaction = shard.markers.check(staging)?;
+            shard.require_member(&group, member)?;
+            let mut staged = Vec::new();
+            for entry in entries {
+                if shard.check_commit(&group, member, number, &entry)?.is_some() {
+                    let CommitEntry { held, committed } = entry;
+                    staged.push((held.key, Pending::Native { claim: held.claim, number, committed }));
+                }
+            }
+            shard.check_offsets_fit(&group, staged.iter().map(|(_, pending)| pending.bytes()).sum())?;
+            shard.change(&group, |group, _| stage(group, transaction, staged));
+        }
+        PendingCommand::StageKafka { staging, command } => {
+            let transaction = shard.markers.check(staging)?;
+            return Ok(Outcome::Kafka(kafka::apply(shard, command, Some(transaction))));
+        }
+        PendingCommand::Mark { group, transaction, outcome } => {
+            shard.markers.push(transaction);
+            shard.change(&group, |group, _| mark(group, transaction, outcome));
+        }
+    }
+    Ok(Outcome::PendingChanged)
+}
+
+/// Adds offsets. Each replaces an older one of the same transaction.
+pub(super) fn stage(group: &mut Group, transaction: TransactionRef, offsets: Vec<(PartitionKey, Pending)>) {
+    for (key, new) in offsets {
+        let is_newer = |old: &Pending| match old {
+            Pending::Native { claim, number, .. } => new.is_before((*claim, *number)),
+            Pending::Kafka { .. } => false,
+        };
+        let mut all = group.take_pending(key);
+        all.retain(|(of, old)| *of != transaction || is_newer(old));
+        if all.iter().all(|(of, _)| *of != transaction) {
+            let at = all.iter().position(|(_, old)| is_newer(old)).unwrap_or(all.len());
+            all.insert(at, (transaction, new));
+        }
+        group.put_pending(key, all);
+    }
+}
+
+fn mark(group: &mut Group, transaction: TransactionRef, outcome: transaction::Outcome) {
+    let find = |all: &[(TransactionRef, Pending)]| all.iter().position(|(of, _)| *of == transaction);
+    let found: Vec<_> = group.pending.iter().filter_map(|(key, all)| Some((*key, find(all)?))).collect();
+    for (key, at) in found {
+        if group.is_delayed(key) {
+            group.bump_generation();
+        }
+        let mut all = group.take_pending(key);
+        let (_, pending) = all.remove(at);
+        if outcome == transaction::Outcome::Commit {
+            all.drain(..at);
+            commit(group, key, pending);
+        }
+        group.put_pending(key, all);
+    }
+}
+
+fn commit(group: &mut Group, key: PartitionKey, pending: Pending) {
+    if group.partitions.get(&key).is_some_and(|at| pending.is_before((at.committed_claim, at.committed_number))) {
+        return;
+    }
+    match pending {
+        Pending::Native { claim, number, committed } => group.set_committed(key, committed, (claim, number)),
+        // Native members have joined since, and removing the offset would remove their claim.
+        Pending::Kafka { entry, .. } if entry.offset.is_none() && !group.members().is_empty() => {}
+        Pending::Kafka { entry, negative, now_ms } => kafka::set_offset(group, entry, negative, now_ms),
+    }
+}
+
+fields!(Staging { transaction, asked_at });
+fields!(Markers { count, serial_max, newest });
+variants!(PendingCommand {
+    1 => Stage { staging, group, member, number, entries },
+    2 => StageKafka { staging, command },
+    3 => Mark { group, transaction, outcome },
+});
+variants!(Pending {
+    1 => Native { claim, number, committed },
+    2 => Kafka { entry, negative, now_ms },
+});

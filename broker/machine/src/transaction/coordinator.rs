@@ -1,0 +1,347 @@
+//! The transactional ids of one shard, and their limits. They take no room from the shard's groups.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use busbar_proto::{ErrorCode, PartitionId, Reason, Refusal};
+use bytes::BytesMut;
+
+use super::{
+    Change, Description, EVICTABLE_AFTER_MS, Enlist, IDS_MAX, InitProducer, Outcome, PARTICIPANT_BYTES_MAX,
+    PARTICIPANTS_MAX, Participant, Producer, Query, Reply, State, TEMPORARY_IDS_MAX, Transaction, TransactionCommand,
+    TransactionRef, TransactionSerial, TransactionalId, UNFINISHED_MAX,
+    id_state::{Context, IdState, unknown_id},
+};
+use crate::{
+    codec::{DecodeError, Reader},
+    field::Field,
+};
+
+/// The year 2248. A clock beyond it must not exhaust the serials and producer ids.
+const TIME_MS_MAX: i64 = 1 << 43;
+
+/// The coordinator's state.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Coordinator {
+    last_serial: TransactionSerial,
+    last_producer: u64,
+    totals: Totals,
+    ids: BTreeMap<TransactionalId, IdState>,
+    index: Index,
+    participant_bytes: usize,
+}
+
+/// The transactions that a shard has decided.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Totals {
+    /// The commits.
+    pub committed: u64,
+    /// The aborts.
+    pub aborted: u64,
+    /// The aborts that a timeout has caused.
+    pub timed_out: u64,
+}
+
+impl Coordinator {
+    /// Applies a command.
+    ///
+    /// # Errors
+    /// The change is refused.
+    pub fn apply(&mut self, command: TransactionCommand) -> Result<Reply, Refusal> {
+        let TransactionCommand { shard, now_ms, epoch_max, completed, change } = command;
+        let now_ms = now_ms.clamp(0, TIME_MS_MAX);
+        let unused = Producer::first(shard, self.next_producer(now_ms));
+        let context = Context { shard, now_ms, epoch_max, unused };
+        completed.into_iter().for_each(|serial| self.complete(serial));
+        match change {
+            Change::Init { id, init } if !self.ids.contains_key(&id) => self.create(id, init, context),
+            Change::Init { id, init } => self.update(&id, context, |it| it.init(init, context)).map(Reply::Initialized),
+            Change::Enlist(enlist) => {
+                self.enlist(enlist, context).map(|serial| Reply::Enlisted(TransactionRef { shard, serial }))
+            }
+            Change::End { id, producer, outcome, serial_max } => {
+                self.update(&id, context, |state| state.end(producer, outcome, serial_max, context))
+            }
+            Change::Resolve { id, producer } => {
+                let outcome = self.update(&id, context, |state| Ok(state.resolve(producer, context)));
+                Ok(Reply::Resolved(outcome.ok().flatten()))
+            }
+            Change::Abort { serial, is_overdue } => {
+                let open = self.index.unfinished.get(&serial).filter(|_| !self.is_ending(serial));
+                let Some(id) = open.cloned() else { return Ok(Reply::Changed(false)) };
+                self.totals.timed_out += u64::from(is_overdue);
+                self.update(&id, context, |state| {
+                    state.end_epoch(Outcome::Abort, context);
+                    Ok(Reply::Changed(true))
+                })
+            }
+            Change::Check(mut serials) => {
+                serials.retain(|serial| !self.index.unfinished.contains_key(serial));
+                Ok(Reply::Finished(serials))
+            }
+            Change::RemoveIdle { is_temporary, before_ms } => {
+                let before = self.ids.len();
+                while self.remove_oldest(is_temporary, before_ms) {}
+                Ok(Reply::Changed(self.ids.len() < before))
+            }
+        }
+    }
+
+    /// The number of ids.
+    pub fn id_count(&self) -> usize {
+        self.ids.len()
+    }
+
+    /// The serial of the transaction that began last.
+    pub fn last_serial(&self) -> TransactionSerial {
+        self.last_serial
+    }
+
+    /// The decisions so far.
+    pub fn totals(&self) -> Totals {
+        self.totals
+    }
+
+    /// An id's transaction that is open or ending.
+    pub fn transaction(&self, id: &TransactionalId) -> Option<&Transaction> {
+        self.ids.get(id)?.transaction.as_ref()
+    }
+
+    /// The transaction with this serial, if it is open or ending.
+    pub fn by_serial(&self, serial: TransactionSerial) -> Option<&Transaction> {
+        self.transaction(self.index.unfinished.get(&serial)?)
+    }
+
+    /// The transactions that are open or ending, oldest first.
+    pub fn unfinished(&self) -> impl ExactSizeIterator<Item = (&TransactionalId, &Transaction)> {
+        self.index.unfinished.values().map(|id| (id, self.transaction(id).expect("the index follows the ids")))
+    }
+
+    /// The transactions that are decided and not complete.
+    pub fn ending(&self) -> &BTreeSet<TransactionSerial> {
+        &self.index.ending
+    }
+
+    /// The open transaction, if it is the producer's and has all these participants.
+    pub fn enlisted(&self, enlist: &Enlist) -> Option<TransactionSerial> {
+        let open = self.ids.get(&enlist.id).filter(|state| state.producer == enlist.producer)?.open()?;
+        enlist.participants.is_subset(&open.participants).then_some(open.serial)
+    }
+
+    /// The id of its kind that has been idle for longest, if that is since before `before_ms`.
+    pub fn oldest_idle(&self, is_temporary: bool, before_ms: i64) -> Option<&TransactionalId> {
+        let (since_ms, id) = self.index.idle[usize::from(is_temporary)].first()?;
+        (*since_ms < before_ms).then_some(id)
+    }
+
+    /// Describes ids of shard number `shard`, as they will be once the `completed` transactions are recorded.
+    pub fn describe(&self, shard: PartitionId, query: &Query, completed: &[TransactionSerial]) -> Vec<Description> {
+        let ids: Vec<&TransactionalId> = match query {
+            Query::All => self.ids.keys().collect(),
+            Query::Unfinished => self.index.unfinished.values().collect(),
+            Query::Id(id) => vec![id],
+            Query::Serial(serial) => self.index.unfinished.get(serial).into_iter().collect(),
+        };
+        let describe = |id: &TransactionalId| {
+            let found = self.ids.get(id)?;
+            let transaction = found.transaction.as_ref().filter(|it| !completed.contains(&it.serial));
+            let state = match transaction {
+                Some(transaction) => transaction.marker.map_or(State::Open, |marker| State::Ending(marker.outcome)),
+                None if matches!(query, Query::Unfinished | Query::Serial(_)) => return None,
+                None => found.last_outcome.map_or(State::Empty, State::Ended),
+            };
+            let detailed = transaction.filter(|_| matches!(query, Query::Id(_) | Query::Serial(_)));
+            Some(Description {
+                id: id.clone(),
+                producer: found.producer,
+                timeout_ms: found.timeout_ms,
+                state,
+                updated_ms: found.updated_ms,
+                transaction: transaction.map(|it| TransactionRef { shard, serial: it.serial }),
+                began_ms: transaction.map(|it| it.began_ms),
+                participants: detailed.into_iter().flat_map(|it| &it.participants).cloned().collect(),
+            })
+        };
+        ids.into_iter().filter_map(describe).collect()
+    }
+
+    fn is_ending(&self, serial: TransactionSerial) -> bool {
+        self.index.ending.contains(&serial)
+    }
+
+    fn next_producer(&self, now_ms: i64) -> u64 {
+        self.last_producer.saturating_add(1).max(now_ms.cast_unsigned())
+    }
+
+    fn create(&mut self, id: TransactionalId, init: InitProducer, context: Context) -> Result<Reply, Refusal> {
+        let is_temporary = id.is_temporary();
+        let (most, before_ms, which) = match is_temporary {
+            true => (TEMPORARY_IDS_MAX, i64::MAX, "unnamed producers, all in a transaction"),
+            false => (
+                IDS_MAX,
+                context.now_ms.saturating_sub_unsigned(EVICTABLE_AFTER_MS),
+                "transactional ids, all used within the last hour: reuse ids",
+            ),
+        };
+        if self.index.counts[usize::from(is_temporary)] >= most && !self.remove_oldest(is_temporary, before_ms) {
+            return Err(Refusal::new(Reason::LimitReached, format!("the coordinator has {most} {which}")));
+        }
+        let state = IdState::new(init, context);
+        self.last_producer = self.next_producer(context.now_ms);
+        self.index.add(&id, &state);
+        self.ids.insert(id, state);
+        Ok(Reply::Initialized(context.unused))
+    }
+
+    fn remove_oldest(&mut self, is_temporary: bool, before_ms: i64) -> bool {
+        let oldest = self.oldest_idle(is_temporary, before_ms).cloned();
+        let removed = oldest.and_then(|id| self.ids.remove_entry(&id));
+        removed.inspect(|(id, state)| self.index.remove(id, state)).is_some()
+    }
+
+    fn enlist(&mut self, enlist: Enlist, context: Context) -> Result<TransactionSerial, Refusal> {
+        if let Some(serial) = self.enlisted(&enlist) {
+            return Ok(serial);
+        }
+        let Enlist { id, producer, mut participants, adds, ended: _ } = enlist;
+        let state = self.ids.get(&id).ok_or_else(|| unknown_id(&id))?;
+        state.check(producer)?;
+        let open = state.open();
+        if !adds {
+            let message = "the partition or group was not added to an open transaction";
+            return Err(ErrorCode::InvalidTransactionState.refusal(message));
+        }
+        if open.is_none() && state.transaction.is_some() {
+            return Err(ErrorCode::ConcurrentTransactions.refusal("the previous transaction is still ending"));
+        }
+        participants.retain(|new| open.is_none_or(|open| !open.participants.contains(new)));
+        let bytes = bytes_of(&participants);
+        self.check_room(open, participants.len(), bytes)?;
+        let unused = self.last_serial.get().saturating_add(1).max(context.now_ms.cast_unsigned() * 1000);
+        let serial = open.map_or(TransactionSerial::new(unused), |open| open.serial);
+        self.last_serial = self.last_serial.max(serial);
+        self.participant_bytes += bytes;
+        self.update(&id, context, |state| {
+            let (began_ms, timeout_ms) = (context.now_ms, state.timeout_ms);
+            let new = Transaction { serial, began_ms, timeout_ms, participants: BTreeSet::new(), marker: None };
+            state.transaction.get_or_insert(new).participants.extend(participants);
+            Ok(serial)
+        })
+    }
+
+    fn check_room(&self, open: Option<&Transaction>, added: usize, bytes: usize) -> Result<(), Refusal> {
+        let message = if open.map_or(0, |open| open.participants.len()) + added > PARTICIPANTS_MAX {
+            format!("a transaction writes to at most {PARTICIPANTS_MAX} partitions and groups")
+        } else if open.is_none() && self.index.unfinished.len() >= UNFINISHED_MAX {
+            format!("the coordinator has the maximum of {UNFINISHED_MAX} open transactions")
+        } else if self.participant_bytes + bytes > PARTICIPANT_BYTES_MAX {
+            format!("the partitions and groups of the coordinator's transactions exceed {PARTICIPANT_BYTES_MAX} bytes")
+        } else {
+            return Ok(());
+        };
+        Err(Refusal::new(Reason::LimitReached, message))
+    }
+
+    fn complete(&mut self, serial: TransactionSerial) {
+        let Some(id) = self.index.unfinished.get(&serial).filter(|_| self.is_ending(serial)).cloned() else { return };
+        let Some(state) = self.ids.get_mut(&id) else { return };
+        self.index.remove(&id, state);
+        self.participant_bytes -= state.transaction.take().map_or(0, |done| bytes_of(&done.participants));
+        self.index.add(&id, state);
+    }
+
+    /// Runs `change` on an id, and then updates the index and the counters.
+    fn update<T>(
+        &mut self,
+        id: &TransactionalId,
+        context: Context,
+        change: impl FnOnce(&mut IdState) -> Result<T, Refusal>,
+    ) -> Result<T, Refusal> {
+        let state = self.ids.get_mut(id).ok_or_else(|| unknown_id(id))?;
+        let was_open = state.open().is_some();
+        self.index.remove(id, state);
+        let result = change(state);
+        if result.is_ok() {
+            state.updated_ms = context.now_ms;
+        }
+        self.index.add(id, state);
+        match state.transaction.as_ref().filter(|_| was_open).and_then(|it| it.marker).map(|it| it.outcome) {
+            Some(Outcome::Commit) => self.totals.committed += 1,
+            Some(Outcome::Abort) => self.totals.aborted += 1,
+            None => {}
+        }
+        if state.producer == context.unused {
+            self.last_producer = self.next_producer(context.now_ms);
+        }
+        result
+    }
+}
+
+impl Field for Coordinator {
+    fn put(&self, out: &mut BytesMut) {
+        let Self { last_serial, last_producer, totals, ids, index: _, participant_bytes: _ } = self;
+        last_serial.put(out);
+        last_producer.put(out);
+        totals.put(out);
+        ids.put(out);
+    }
+
+    fn get(reader: &mut Reader<'_>, _: &'static str) -> Result<Self, DecodeError> {
+        let mut all = Self {
+            last_serial: Field::get(reader, "last serial")?,
+            last_producer: Field::get(reader, "last producer")?,
+            totals: Field::get(reader, "totals")?,
+            ids: Field::get(reader, "transactional ids")?,
+            ..Self::default()
+        };
+        for (id, state) in &all.ids {
+            if let Some(Transaction { serial, participants, .. }) = &state.transaction {
+                if *serial > all.last_serial || all.index.unfinished.contains_key(serial) {
+                    return Err(reader.invalid("serial", serial));
+                }
+                all.participant_bytes += bytes_of(participants);
+            }
+            all.index.add(id, state);
+        }
+        Ok(all)
+    }
+}
+
+fields!(Totals { committed, aborted, timed_out });
+
+/// Finds ids by their state. The arrays have the named ids first, and then the temporary ones.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Index {
+    unfinished: BTreeMap<TransactionSerial, TransactionalId>,
+    ending: BTreeSet<TransactionSerial>,
+    /// The ids without a transaction, by their last use.
+    idle: [BTreeSet<(i64, TransactionalId)>; 2],
+    counts: [usize; 2],
+}
+
+impl Index {
+    fn add(&mut self, id: &TransactionalId, state: &IdState) {
+        let kind = usize::from(id.is_temporary());
+        self.counts[kind] += 1;
+        if let Some(Transaction { serial, marker, .. }) = &state.transaction {
+            self.unfinished.insert(*serial, id.clone());
+            self.ending.extend(marker.map(|_| *serial));
+        } else {
+            self.idle[kind].insert((state.updated_ms, id.clone()));
+        }
+    }
+
+    fn remove(&mut self, id: &TransactionalId, state: &IdState) {
+        let kind = usize::from(id.is_temporary());
+        self.counts[kind] -= 1;
+        if let Some(Transaction { serial, .. }) = &state.transaction {
+            self.unfinished.remove(serial);
+            self.ending.remove(serial);
+        } else {
+            self.idle[kind].remove(&(state.updated_ms, id.clone()));
+        }
+    }
+}
+
+fn bytes_of(participants: &BTreeSet<Participant>) -> usize {
+    participants.iter().map(Participant::bytes).sum()
+}

@@ -1,0 +1,202 @@
+//! One transactional id: its epochs, its transaction and its last outcomes.
+//!
+//! Invariants: an open transaction has the newest epoch. Whatever aborts it without its producer also ends that epoch,
+//! so the producer can't commit the rest as a new transaction. A fenced instance never learns a usable epoch.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use busbar_planted::{Bug, planted};
+use busbar_proto::{ErrorCode, PartitionId, ProducerEpoch, Reason, Refusal};
+
+use super::{
+    COMMITS_KEPT, Ended, InitProducer, Marker, Outcome, Participant, Producer, Reply, TransactionRef,
+    TransactionSerial, TransactionalId,
+};
+
+/// The instances whose delayed requests for an epoch are recognized.
+const INSTANCES_KEPT: usize = 4;
+
+/// The state of a transactional id.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct IdState {
+    pub(super) producer: Producer,
+    /// The epoch before, if it was the same instance's. The instance may not know the new one yet.
+    previous: Option<Producer>,
+    /// The last is the one that has the id.
+    instances: VecDeque<u64>,
+    pub(super) timeout_ms: u64,
+    pub(super) updated_ms: i64,
+    pub(super) transaction: Option<Transaction>,
+    pub(super) last_outcome: Option<Outcome>,
+    /// The epochs from `known_from` on that have ended with a commit.
+    commits: VecDeque<Producer>,
+    known_from: Producer,
+}
+
+/// A transaction that is open or ending.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Transaction {
+    /// Its serial.
+    pub serial: TransactionSerial,
+    /// When it began, in milliseconds since the Unix epoch.
+    pub began_ms: i64,
+    /// How long it may stay open.
+    pub timeout_ms: u64,
+    /// What it may have written to.
+    pub participants: BTreeSet<Participant>,
+    /// The decision.
+    pub marker: Option<Marker>,
+}
+
+/// What the rules need from the command and the shard.
+#[derive(Clone, Copy)]
+pub(super) struct Context {
+    pub(super) shard: PartitionId,
+    pub(super) now_ms: i64,
+    pub(super) epoch_max: ProducerEpoch,
+    /// A producer id that no other command may allocate.
+    pub(super) unused: Producer,
+}
+
+impl IdState {
+    pub(super) fn new(init: InitProducer, context: Context) -> Self {
+        Self {
+            producer: context.unused,
+            previous: init.current,
+            instances: [init.instance].into(),
+            timeout_ms: init.timeout_ms,
+            updated_ms: context.now_ms,
+            transaction: None,
+            last_outcome: None,
+            commits: VecDeque::new(),
+            known_from: context.unused,
+        }
+    }
+
+    pub(super) fn open(&self) -> Option<&Transaction> {
+        self.transaction.as_ref().filter(|transaction| transaction.marker.is_none())
+    }
+
+    pub(super) fn init(&mut self, init: InitProducer, context: Context) -> Result<Producer, Refusal> {
+        let InitProducer { timeout_ms, current, instance } = init;
+        if current != Some(self.producer) {
+            let has_id = instance != 0 && self.instances.back() == Some(&instance);
+            if has_id || (current.is_some() && current == self.previous) {
+                return Ok(self.producer);
+            }
+            if current.is_some() || (instance != 0 && self.instances.contains(&instance)) {
+                return Err(fenced());
+            }
+            if self.instances.len() >= INSTANCES_KEPT {
+                self.instances.pop_front();
+            }
+            self.instances.push_back(instance);
+        }
+        self.end_epoch(Outcome::Abort, context);
+        (self.previous, self.timeout_ms, self.last_outcome) = (current, timeout_ms, None);
+        Ok(self.producer)
+    }
+
+    /// Fails unless `producer` is the newest.
+    pub(super) fn check(&self, producer: Producer) -> Result<(), Refusal> {
+        if producer == self.producer {
+            return Ok(());
+        }
+        Err(match self.outcome_of(producer).filter(|_| Some(producer) == self.previous) {
+            Some(Outcome::Commit) => ErrorCode::InvalidTransactionState.refusal("the transaction is already committed"),
+            Some(Outcome::Abort) => ErrorCode::TransactionAborted.refusal(format_args!(
+                "the transaction was aborted, on request or after its timeout of {} ms",
+                self.timeout_ms
+            )),
+            None if (self.known_from.id..=self.producer.id).contains(&producer.id) => fenced(),
+            None => ErrorCode::UnknownTransactionalId
+                .refusal(format_args!("producer id {} does not belong to the transactional id", producer.id)),
+        })
+    }
+
+    pub(super) fn end(
+        &mut self,
+        producer: Producer,
+        outcome: Outcome,
+        serial_max: Option<TransactionSerial>,
+        context: Context,
+    ) -> Result<Reply, Refusal> {
+        let is_previous = Some(producer) == self.previous;
+        // A client that expects to keep its epoch must be told that an abort has ended it.
+        let may_repeat = outcome == Outcome::Commit || (is_previous && serial_max.is_none());
+        if may_repeat && self.outcome_of(producer) == Some(outcome) {
+            let next = if is_previous { self.producer } else { producer.with_next_epoch() };
+            return Ok(Reply::Ended(Ended { outcome, next }));
+        }
+        self.check(producer)?;
+        match (serial_max, self.open().map(|open| open.serial)) {
+            // Also without participants: a batch may be in transit.
+            (None, _) => self.end_epoch(outcome, context),
+            (Some(most), Some(serial)) if serial > most && !planted(Bug::AcceptLateEnd) => return Ok(Reply::Late),
+            (Some(_), Some(_)) => self.decide(outcome, producer, context),
+            (Some(_), None) if self.last_outcome == Some(outcome) => {}
+            (Some(_), None) => return Err(ErrorCode::InvalidTransactionState.refusal("no transaction is open")),
+        }
+        Ok(Reply::Ended(Ended { outcome, next: self.producer }))
+    }
+
+    pub(super) fn resolve(&mut self, producer: Producer, context: Context) -> Option<Outcome> {
+        if producer == self.producer {
+            self.end_epoch(Outcome::Abort, context);
+        }
+        self.outcome_of(producer)
+    }
+
+    /// Decides the open transaction, if there is one, and moves to the next epoch.
+    pub(super) fn end_epoch(&mut self, outcome: Outcome, context: Context) {
+        let (ended, next) = (self.producer, self.producer.with_next_epoch());
+        self.decide(outcome, next, context);
+        if outcome == Outcome::Commit {
+            self.commits.push_back(ended);
+        }
+        if self.commits.len() > COMMITS_KEPT
+            && let Some(oldest) = self.commits.pop_front()
+        {
+            self.known_from = oldest.with_next_epoch();
+        }
+        self.previous = Some(ended);
+        self.producer = if ended.epoch < context.epoch_max { next } else { context.unused };
+    }
+
+    fn decide(&mut self, outcome: Outcome, in_marker: Producer, context: Context) {
+        if let Some(Transaction { serial, marker, .. }) = &mut self.transaction {
+            let transaction = TransactionRef { shard: context.shard, serial: *serial };
+            marker.get_or_insert(Marker { transaction, producer: in_marker.id, epoch: in_marker.epoch, outcome });
+        }
+        self.last_outcome = Some(outcome);
+    }
+
+    /// How an epoch has ended, if it has and that is still known.
+    fn outcome_of(&self, producer: Producer) -> Option<Outcome> {
+        let outcome = if self.commits.contains(&producer) { Outcome::Commit } else { Outcome::Abort };
+        (self.known_from..self.producer).contains(&producer).then_some(outcome)
+    }
+}
+
+fn fenced() -> Refusal {
+    let message = "another instance has taken over the transactional id: close this one, or give each an id of its own";
+    Refusal::new(Reason::ProducerFenced, message)
+}
+
+/// The error for an id that its coordinator lacks.
+pub fn unknown_id(id: &TransactionalId) -> Refusal {
+    ErrorCode::UnknownTransactionalId.refusal(format_args!("transactional id '{id}' was never used, or has expired"))
+}
+
+fields!(IdState {
+    producer,
+    previous,
+    instances,
+    timeout_ms,
+    updated_ms,
+    transaction,
+    last_outcome,
+    commits,
+    known_from
+});
+fields!(Transaction { serial, began_ms, timeout_ms, participants, marker });
