@@ -42,15 +42,16 @@ code=0
 printf '| bug | seeds until it was found | median |\n|---|---|---|\n'
 for bug in $(echo "$bugs" | cut -d ' ' -f 1); do
     counts=""
-    # Few seeds check availability unless they are told to.
+    # Few seeds check availability or run transactions unless they are told to.
     case $bug in
-    no-relay) fault=cut ;;
-    trap-kafka-clients) fault=isolate ;;
-    *) fault= ;;
+    no-relay) option=--availability=cut ;;
+    trap-kafka-clients) option=--availability=isolate ;;
+    forget-old-aborts | complete-without-marker | accept-late-end | ignore-pending-offsets) option=--transactions ;;
+    *) option= ;;
     esac
     for from in $firsts; do
         seed=$("$sim" --planted "$bug" --seeds "${1:-300}" --seconds 20 --from "$from" --no-shrink \
-            ${fault:+--availability "$fault"} 2>/dev/null |
+            ${option:+"$option"} 2>/dev/null |
             sed -n 's/^replay *busbar-sim --seed \([0-9]*\) .*/\1/p')
         if [ -n "$seed" ]; then
             counts="$counts $((seed - from + 1))"

@@ -15,6 +15,7 @@
 //! | `plan` | the fault schedule, a pure function of a seed |
 //! | `faults` | injecting and healing faults |
 //! | `fault_policy` | the faults that brokers inject for Kafka clients |
+//! | `transfers` | an application with transactions, whose processes are killed too |
 //! | `upgrade` | a rolling upgrade, run instead of the fault schedule |
 //! | [`benchmark`] | consumer group pauses and latency under disruption, for `busbar-bench chaos` |
 //! | `net` | the TCP proxies in front of the nodes, and their link faults |
@@ -39,6 +40,7 @@ mod recorder;
 mod report;
 mod run;
 mod target;
+mod transfers;
 mod upgrade;
 
 pub use busbar_checker::Class;
@@ -48,4 +50,5 @@ pub use self::{
     plan::Fault,
     report::Outcome,
     run::run,
+    transfers::run_teller,
 };

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use busbar_chaos::{Options, run};
+use busbar_chaos::{Options, run, run_teller};
 use busbar_checker::Verdict;
 use clap::Parser as _;
 
@@ -19,6 +19,10 @@ fn main() -> ExitCode {
 
 fn run_and_report(options: &Options) -> anyhow::Result<Verdict> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("start the runtime")?;
+    if let [name, servers] = &options.teller[..] {
+        runtime.block_on(run_teller(name, servers));
+        return Ok(Verdict::Clean);
+    }
     let outcome = runtime.block_on(run(options, &mut |line| eprintln!("{line}")));
     runtime.shutdown_background();
     let outcome = outcome?;

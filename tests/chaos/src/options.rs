@@ -51,6 +51,13 @@ pub struct Options {
     /// the brokers report each kind
     #[arg(long, conflicts_with = "upgrade_from")]
     pub fault_policy: bool,
+    /// Busbar only: also run an application that books transfers between accounts in transactions, and kill its
+    /// processes too; each transfer must be booked exactly once
+    #[arg(long, conflicts_with_all = ["upgrade_from", "secure", "target"])]
+    pub transfers: bool,
+    /// Act as a process of that application
+    #[arg(long, hide = true, num_args = 2, value_names = ["NAME", "SERVERS"])]
+    pub teller: Vec<String>,
 
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=7))]

@@ -20,6 +20,7 @@ use crate::{
     recorder::Recorder,
     report::Outcome,
     target::{Clients, Nodes, busbar::BusbarNodes},
+    transfers::Bank,
     upgrade::Upgrade,
 };
 
@@ -67,6 +68,7 @@ async fn run_once(options: &Options, seed: u64, print: Print<'_>) -> anyhow::Res
         return run_on(nodes, &clients, options, seed, print, disrupt).await;
     }
     match options.target {
+        Target::Busbar if options.transfers => run_transfers(options, seed, print).await,
         Target::Busbar => {
             let (nodes, clients) = BusbarNodes::start(options).await?;
             run_faults(nodes, &clients, options, seed, print).await
@@ -99,6 +101,25 @@ async fn run_faults<N: Nodes>(
         inject_faults(nodes, recorder, options, seed, print).await
     };
     run_on(nodes, clients, options, seed, print, disrupt).await
+}
+
+async fn run_transfers(options: &Options, seed: u64, print: Print<'_>) -> anyhow::Result<Outcome> {
+    let (nodes, clients) = BusbarNodes::start(options).await?;
+    let mut bank = Bank::open(nodes.client.clone(), nodes.cluster.servers(), options, seed).await?;
+    let mut books = None;
+    let disrupt = async |nodes: &mut BusbarNodes, recorder: &Recorder, print: Print<'_>| {
+        tokio::select! {
+            done = inject_faults(nodes, recorder, options, seed, print) => done?,
+            failed = bank.run(recorder) => failed?,
+        }
+        books = Some(bank.close().await?);
+        anyhow::Ok(())
+    };
+    let mut outcome = run_on(nodes, &clients, options, seed, print, disrupt).await?;
+    let books = books.context("the books were not read")?;
+    print(&books.totals());
+    books.add_to(&mut outcome.checked.report);
+    Ok(outcome)
 }
 
 /// Runs `disrupt` under load, then reads all data and checks the history.

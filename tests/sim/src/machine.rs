@@ -148,6 +148,11 @@ impl Machine {
         compaction.dirty_percent = 10;
     }
 
+    /// Makes epochs run out within seconds, and lets a transaction and its group be in different shards.
+    pub fn stress_transactions(&mut self) {
+        (self.config.transactions.epoch_max, self.config.groups.shards) = (5, 2);
+    }
+
     /// The node's client address.
     pub fn address(&self) -> &HostPort {
         &self.config.listen.address
@@ -302,6 +307,7 @@ impl Machine {
             return;
         }
         let Self { machine_id, network, disk, process, frozen_until, .. } = self;
+        let _span = tracing::error_span!("machine", id = machine_id.0).entered();
         match process {
             Some(Process { tasks, .. }) if *frozen_until <= now => tasks.run(|| {
                 network.deliver(*machine_id);

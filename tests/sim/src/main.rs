@@ -23,7 +23,7 @@ use busbar_sim::{
     workload::Load,
 };
 use clap::{Parser, ValueEnum as _};
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::{EnvFilter, fmt::format::Writer};
 use twox_hash::XxHash3_128;
 
 /// Cluster sizes to draw from. Larger clusters cost more and find less.
@@ -48,6 +48,8 @@ const REPLICATED_PERCENT: u64 = 10;
 const COMPACTION_PERCENT: u64 = 20;
 /// The share of seeds with Kafka clients.
 const KAFKA_PERCENT: u64 = 30;
+/// The share of seeds with transactions, of those whose topic acknowledges from disk and that check no availability.
+const TRANSACTIONS_PERCENT: u64 = 25;
 /// The share of seeds that check availability, of those without policies whose topic acknowledges from disk.
 const AVAILABILITY_PERCENT: u64 = 8;
 /// Long runs always have retention, by size and by age, to bound their memory.
@@ -128,6 +130,9 @@ struct RunArgs {
     /// Add a Kafka producer and a Kafka consumer [default: by seed]
     #[arg(long)]
     kafka: Option<bool>,
+    /// Add native and Kafka transactions [default: by seed]
+    #[arg(long, num_args = 0..=1, default_missing_value = "true", conflicts_with_all = ["availability", "replicated"])]
+    transactions: Option<bool>,
     /// First check that the cluster keeps serving while this fault lasts [default: by seed]
     #[arg(long, value_enum, value_name = "FAULT", conflicts_with_all = ["policies", "replicated"])]
     availability: Option<LastingFault>,
@@ -173,6 +178,7 @@ impl RunArgs {
                 .compaction
                 .unwrap_or(self.hours.is_none() && SimRng::new(seed ^ 0xc0a7).percent(COMPACTION_PERCENT)),
             has_kafka: self.kafka.unwrap_or(SimRng::new(seed ^ 0xcafca).percent(KAFKA_PERCENT)),
+            has_transactions: self.transactions == Some(true),
         };
         if self.hours.is_some() {
             load.retention_bytes = Some(LONG_RETENTION_BYTES);
@@ -181,6 +187,9 @@ impl RunArgs {
         }
         self.draw_layout(&mut load, SimRng::new(seed ^ 0x5e75));
         let lasting_fault = self.draw_lasting_fault(&mut load, SimRng::new(seed ^ 0xa7a1));
+        if self.transactions.is_none() && !load.is_lazy() && lasting_fault.is_none() {
+            load.has_transactions = SimRng::new(seed ^ 0x7a5).percent(TRANSACTIONS_PERCENT);
+        }
         let only = self.only.clone().map(|Only(numbers)| numbers);
         let length = match self.hours {
             None => Length::Short(Duration::from_secs(self.seconds)),
@@ -191,7 +200,7 @@ impl RunArgs {
 
     /// Chooses the partitions and the durability of the topic.
     fn draw_layout(&self, load: &mut Load, mut rng: SimRng) {
-        if self.replicated.unwrap_or(rng.percent(REPLICATED_PERCENT)) {
+        if self.replicated.unwrap_or(rng.percent(REPLICATED_PERCENT)) && !load.has_transactions {
             load.durability = Durability::Replicated;
         }
         if self.shared.unwrap_or(rng.percent(SHARED_PERCENT)) {
@@ -202,14 +211,15 @@ impl RunArgs {
         }
     }
 
-    /// Policies refuse requests on purpose. A route that stays relayed makes one node's fault affect the others, which a
-    /// topic that acknowledges from memory does not survive.
+    /// Policies refuse requests on purpose, and open transactions hold readers back. A route that stays relayed makes
+    /// one node's fault affect the others, which a topic that acknowledges from memory does not survive.
     fn draw_lasting_fault(&self, load: &mut Load, mut rng: SimRng) -> Option<LastingFault> {
         if self.availability.is_some() {
             (load.has_policies, load.durability) = (false, Durability::Fsync);
             return self.availability;
         }
-        let is_checked = !load.has_policies && !load.is_lazy() && rng.percent(AVAILABILITY_PERCENT);
+        let is_checked =
+            !load.has_transactions && !load.has_policies && !load.is_lazy() && rng.percent(AVAILABILITY_PERCENT);
         is_checked.then(|| *rng.pick(LastingFault::value_variants()))
     }
 
@@ -223,6 +233,7 @@ impl RunArgs {
         arguments.extend(self.shared.map(|shared| format!("--shared={shared}")));
         arguments.extend(self.replicated.map(|replicated| format!("--replicated={replicated}")));
         arguments.extend(self.kafka.map(|kafka| format!("--kafka={kafka}")));
+        arguments.extend(self.transactions.map(|transactions| format!("--transactions={transactions}")));
         let fault = self.availability.and_then(|fault| fault.to_possible_value());
         arguments.extend(fault.map(|fault| format!("--availability={}", fault.get_name())));
         arguments.extend(self.compaction.map(|compaction| format!("--compaction={compaction}")));
@@ -235,7 +246,9 @@ impl RunArgs {
 fn main() -> anyhow::Result<ExitCode> {
     let mut args = Args::parse();
     let logged = EnvFilter::try_from_env("BUSBAR_LOG").unwrap_or_else(|_| EnvFilter::new("off"));
-    tracing_subscriber::fmt().with_env_filter(logged).with_writer(std::io::stderr).without_time().init();
+    let timer: fn(&mut Writer<'_>) -> std::fmt::Result =
+        |out| write!(out, "{:.3}", busbar_sim::os::elapsed().as_secs_f64());
+    tracing_subscriber::fmt().with_env_filter(logged).with_writer(std::io::stderr).with_timer(timer).init();
     exit_on_panic();
     if args.fork_server {
         let Some(requested) = fork_server::serve()? else { return Ok(ExitCode::SUCCESS) };

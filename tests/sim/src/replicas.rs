@@ -9,6 +9,7 @@ use busbar_raft::AppliedMachine;
 
 use crate::{
     history::History,
+    invariants::unfinished_transactions,
     machine::Machine,
     workload::{REPLICAS, Workload, is_of_probe, number_of},
 };
@@ -94,7 +95,7 @@ pub fn describe(machines: &[Machine]) -> String {
             );
         }
     }
-    text
+    text + &unfinished_transactions(machines)
 }
 
 /// Records each partition's log start in the history.

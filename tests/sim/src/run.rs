@@ -12,7 +12,7 @@ use crate::{
     content,
     faults::{self, Fault, FaultInjector, FaultProfile, LastingFault},
     history::History,
-    invariants::{Availability, Invariants},
+    invariants::{Availability, Invariants, unfinished_transactions},
     machine::Machine,
     net::MachineId,
     os,
@@ -38,6 +38,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The supervisor's delay before it restarts an exited process.
 const RESTART_AFTER: Duration = Duration::from_millis(700);
+/// The share of runs with transactions in which partitions soon forget the ended ones.
+const SMALL_BOUNDS_PERCENT: u64 = 75;
 /// The fault injector's process number in the history.
 const INJECTOR_PROCESS: u32 = u32::MAX;
 
@@ -72,6 +74,8 @@ pub struct Outcome {
     pub failure: Option<Failure>,
     /// How often policies were changed, and what they did.
     pub policies: BTreeMap<String, u64>,
+    /// The outcomes of transactions, by protocol.
+    pub transactions: BTreeMap<String, u64>,
     /// What happened.
     pub timeline: Timeline,
 }
@@ -144,13 +148,19 @@ fn run_here(options: &Options) -> Outcome {
     if let Some(failure) = &failure {
         run.timeline.note(format!("{failure:?}"));
     }
+    let (report, transactions) =
+        (run.workload.history.finish(), std::mem::take(&mut *run.workload.transactions.lock()));
+    if failure.is_some() || report.verdict != Verdict::Clean {
+        transactions.explain(&report).into_iter().for_each(|steps| run.timeline.note(steps));
+    }
     let outcome = Outcome {
         trace: run.world.trace.hash(),
         simulated: run.world.now(),
         planned,
-        report: run.workload.history.finish(),
+        report,
         failure,
         policies: run.workload.progress.policies(),
+        transactions: transactions.counts,
         timeline: run.timeline,
     };
     // Skip the teardown, which is slow and checks nothing. The process is about to exit.
@@ -173,6 +183,12 @@ impl Run {
         self.invariants = Invariants::new(may_rot);
         if options.load.has_compaction {
             self.world.machines.iter_mut().for_each(Machine::compact_often);
+        }
+        if options.load.has_transactions {
+            self.world.machines.iter_mut().for_each(Machine::stress_transactions);
+            if self.rng.percent(SMALL_BOUNDS_PERCENT) {
+                busbar_planted::shrink_bounds();
+            }
         }
         self.world.machines.iter_mut().for_each(|machine| machine.start());
         let beginning = self.world.clients.spawn(self.workload.clone().begin());
@@ -293,7 +309,10 @@ impl Run {
         let works = |run: &Self| {
             run.workload.progress.is_everywhere_past(healed) && replicas::are_healthy(&run.world.machines, partitions)
         };
-        self.until(HEAL_LIMIT, "every partition has its replicas and a leader, and accepts records", works)
+        self.until(HEAL_LIMIT, "every partition has its replicas and a leader, and accepts records", works)?;
+        let commits =
+            |run: &Self| !load.has_transactions || run.workload.transactions.lock().is_everywhere_past(healed);
+        self.until(HEAL_LIMIT, "every protocol commits a transaction", commits)
     }
 
     /// Stops the producers, permanently in the last round. Then reads everything from each replica and with a new
@@ -307,6 +326,7 @@ impl Run {
         // A request that its producer has abandoned may still be in flight.
         let quiet = self.world.now() + if self.workload.load.has_policies { QUIET_WITH_POLICIES } else { QUIET };
         self.until(HEAL_LIMIT, "time passes", |run| run.world.now() >= quiet)?;
+        self.until(HEAL_LIMIT, "all transactions end", |run| unfinished_transactions(&run.world.machines).is_empty())?;
         self.until(HEAL_LIMIT, "all replicas are caught up", |run| replicas::are_caught_up(&run.world.machines))?;
         replicas::compare_producers(&self.world.machines).map_err(Failure::Invariant)?;
         self.read_replicas(is_last)?;
@@ -314,6 +334,7 @@ impl Run {
         let reading = self.world.clients.spawn(workload::read_all(self.workload.clone()));
         self.until(HEAL_LIMIT, "a new client reads everything", |_| reading.is_finished())?;
         let read = result_of(reading)?;
+        workload::note_processed(&self.workload, &self.world.machines);
         replicas::note_log_starts(&self.world.machines, &self.workload.history);
         read.map_err(|error| Failure::Liveness(format!("the final read failed: {error}")))
     }

@@ -26,6 +26,8 @@ pub struct Summary {
     pub faults: BTreeMap<String, u64>,
     /// How often policies were changed, and the records by what a policy did to their batch.
     pub policies: BTreeMap<String, u64>,
+    /// The outcomes of transactions, by protocol.
+    pub transactions: BTreeMap<String, u64>,
     /// How many faults the plan has.
     pub planned: usize,
     /// How long partitions accepted no record after a fault hit their leader.
@@ -69,6 +71,7 @@ impl Summary {
             seconds: outcome.simulated.as_secs_f64(),
             faults: report.totals.faults.clone(),
             policies: outcome.policies.clone(),
+            transactions: outcome.transactions.clone(),
             planned: outcome.planned,
             unavailable_ms: report.unavailable.ended_ms.clone(),
             anomalies,
@@ -89,6 +92,7 @@ impl Summary {
         for (from, to) in [
             (&other.faults, &mut self.faults),
             (&other.policies, &mut self.policies),
+            (&other.transactions, &mut self.transactions),
             (&other.anomalies, &mut self.anomalies),
         ] {
             from.iter().for_each(|(name, count)| *to.entry(name.clone()).or_default() += count);
@@ -121,6 +125,7 @@ impl fmt::Display for Summary {
             of(1.0)
         )?;
         writeln!(f, "policies     {}", list(&self.policies))?;
+        writeln!(f, "transactions {}", list(&self.transactions))?;
         writeln!(f, "anomalies    {}", list(&self.anomalies))?;
         let verdict = ["clean", "anomalies", "void"].get(usize::from(self.exit_code)).unwrap_or(&"?");
         write!(f, "verdict      {verdict}")

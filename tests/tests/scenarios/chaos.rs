@@ -10,7 +10,7 @@ const FAULTS: &str = "kill-leader,kill,kill-all,pause,cut";
 
 #[tokio::test]
 async fn five_kills_lose_duplicate_and_reorder_nothing() -> anyhow::Result<()> {
-    kills_leave_a_clean_history(KILLS, &["--raft-groups", "2"]).await
+    kills_leave_a_clean_history(KILLS, &["--raft-groups", "2", "--transfers"]).await
 }
 
 #[tokio::test]

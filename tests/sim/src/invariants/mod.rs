@@ -11,6 +11,7 @@ mod monotonic_commits;
 mod monotonic_terms;
 mod monotonic_watermarks;
 mod no_false_rollback;
+mod no_hanging_transaction;
 mod no_spontaneous_damage;
 mod order_of_positions;
 mod producers_as_replayed;
@@ -27,7 +28,7 @@ use busbar_proto::{GroupId, NodeId};
 use busbar_raft::{GroupHandle, Leadership, Progress};
 use busbar_storage::LogEngine;
 
-pub use self::availability::Availability;
+pub use self::{availability::Availability, no_hanging_transaction::unfinished_transactions};
 use crate::{machine::Machine, net::MachineId, replicas};
 
 /// The number of entries per group that an invariant remembers.

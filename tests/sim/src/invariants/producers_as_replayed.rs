@@ -1,5 +1,5 @@
 //! A replica's producer table equals the result of replaying the log, across restarts and checkpoints. Deduplication
-//! depends on that table alone.
+//! depends on that table alone. The same holds for its open transactions.
 //!
 //! The replay reads cached entries of the most advanced replica, because disk reads would change the run. If an entry
 //! is not cached, the replay adopts that replica's state, and the other replicas are compared with it.
@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use busbar_broker::partition::PartitionSet;
-use busbar_machine::partition::{Producer, SetMachine, Slot};
+use busbar_machine::partition::{OpenTransaction, Producer, SetMachine, Slot};
 use busbar_proto::{GroupId, LogIndex, LogPosition, ProducerId};
 use busbar_storage::ReadMode;
 use futures::FutureExt as _;
@@ -21,11 +21,20 @@ pub(super) struct ProducersAsReplayed(BTreeMap<GroupId, Replay>);
 struct Replay {
     machine: SetMachine,
     /// The producer tables after each entry.
-    tables: BTreeMap<LogIndex, Vec<(Slot, ProducerId, Producer)>>,
+    tables: BTreeMap<LogIndex, Vec<(Slot, Row)>>,
 }
 
-fn table(machine: &SetMachine) -> impl Iterator<Item = (Slot, ProducerId, Producer)> {
-    machine.partitions().flat_map(|(slot, it)| it.producers().map(move |(id, producer)| (slot, id, *producer)))
+#[derive(Clone, Copy, PartialEq)]
+enum Row {
+    Producer(ProducerId, Producer),
+    Open(OpenTransaction),
+}
+
+fn table(machine: &SetMachine) -> impl Iterator<Item = (Slot, Row)> {
+    machine.partitions().flat_map(|(slot, partition)| {
+        let producers = partition.producers().map(|(id, producer)| Row::Producer(id, *producer));
+        producers.chain(partition.open_transactions().copied().map(Row::Open)).map(move |row| (slot, row))
+    })
 }
 
 impl Replay {
@@ -62,7 +71,7 @@ impl Invariant for ProducersAsReplayed {
             if replay.tables.get(&at.index).is_some_and(|replayed| !table(&applied).eq(replayed.iter().copied())) {
                 let node = seen.node.id();
                 return Err(format!(
-                    "group {group} on node {node} has a producer table that differs from a replay up to {at}"
+                    "group {group} on node {node} has producers or transactions that differ from a replay up to {at}"
                 ));
             }
         }

@@ -16,8 +16,8 @@ use busbar_kafka::{
     },
 };
 
-use super::connection::Connection;
-use crate::net::Interface;
+use super::{connection::Connection, late};
+use crate::{net::Interface, rng::SimRng};
 
 /// What a client is configured with.
 pub struct Bootstrap {
@@ -52,13 +52,21 @@ pub struct KafkaClient {
     metadata: Option<MetadataResponse>,
     coordinators: BTreeMap<(i8, String), String>,
     connections: BTreeMap<String, Connection>,
+    /// Chooses the requests that arrive late.
+    late: Option<SimRng>,
 }
 
 impl KafkaClient {
     /// Creates a client, which connects at its first request.
     pub fn new(interface: Interface, bootstrap: Bootstrap) -> Self {
         let (brokers, coordinators, connections) = Default::default();
-        Self { interface, bootstrap, brokers, metadata: None, coordinators, connections }
+        Self { interface, bootstrap, brokers, metadata: None, coordinators, connections, late: None }
+    }
+
+    /// Makes some requests of transactions fail at once, and reach the broker later on the abandoned connection.
+    #[must_use]
+    pub fn with_late_requests(self, rng: SimRng) -> Self {
+        Self { late: Some(rng), ..self }
     }
 
     /// Sends a request once. Pass the response's error code to [`Self::check`].
@@ -153,6 +161,10 @@ impl KafkaClient {
                 Some(open) => open,
                 None => Connection::open(&self.interface, address).await?,
             };
+            if let Some(delay) = self.late.as_mut().and_then(|rng| late::draw_delay(rng, &request, version)) {
+                tokio::spawn(connection.call_late(delay, R::KEY, version, request));
+                return Err(std::io::Error::other(format!("it will arrive {delay:?} late")));
+            }
             connection.call(R::KEY, version, request).await.map(|response| (connection, response))
         };
         let result = exchange.await.with_context(|| format!("{:?} to {address}", R::KEY));

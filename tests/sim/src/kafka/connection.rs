@@ -3,7 +3,7 @@
 use std::{io, time::Duration};
 
 use busbar_env::net::{Net as _, Stream};
-use busbar_kafka::{ApiKey, Limits, Request, Response};
+use busbar_kafka::{ApiKey, Limits, Request, Response, messages::api_versions::ApiVersionsRequest};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     time::timeout,
@@ -22,7 +22,10 @@ pub(super) struct Connection {
 
 impl Connection {
     pub(super) async fn open(interface: &Interface, address: &str) -> io::Result<Self> {
-        Ok(Self { stream: timeout(CONNECT_TIMEOUT, interface.dial(address)).await??, correlation_id: 0 })
+        let mut opened = Self { stream: timeout(CONNECT_TIMEOUT, interface.dial(address)).await??, correlation_id: 0 };
+        // Brokers rely on this round trip to recognize a late EndTxn.
+        opened.call(ApiKey::ApiVersions, 2, ApiVersionsRequest::default().into()).await?;
+        Ok(opened)
     }
 
     /// Panics at a malformed response, because the network damages no bytes.
@@ -34,6 +37,12 @@ impl Connection {
             .unwrap_or_else(|error| panic!("a response to {api:?} can't be decoded: {error}"));
         assert_eq!(correlation_id, self.correlation_id, "{api:?} got another request's response");
         Ok(response)
+    }
+
+    pub(super) async fn call_late(mut self, delay: Duration, api: ApiKey, version: i16, request: Request) {
+        tokio::time::sleep(delay).await;
+        let response = self.call(api, version, request).await;
+        tracing::debug!(?response, "{api:?} {version} has arrived {delay:?} late");
     }
 
     async fn exchange(&mut self, request: &[u8]) -> io::Result<Vec<u8>> {

@@ -11,10 +11,8 @@ use busbar_kafka::{
     },
 };
 
-use super::{KafkaClient, Route, only};
+use super::{GROUP_KEY, KafkaClient, Route, only};
 
-/// FindCoordinator's key type for groups.
-const GROUP_KEY: i8 = 0;
 const SESSION_MS: i32 = 45_000;
 
 /// A group membership.

@@ -7,8 +7,10 @@ mod admin;
 mod client;
 mod connection;
 mod consumer;
+mod late;
 mod member;
 mod producer;
+mod transactions;
 
 use busbar_kafka::ErrorCode;
 
@@ -16,12 +18,16 @@ pub use self::{
     client::{Bootstrap, KafkaClient, Route},
     member::KafkaMember,
     producer::KafkaProducer,
+    transactions::{KafkaTransactions, Step},
 };
 
 /// Every node's Kafka port.
 pub const PORT: u16 = 9092;
 /// The Java client's default. It is far above the availability limit, so a node must not just leave a client waiting.
 const REQUEST_TIMEOUT_MS: i32 = 30_000;
+/// FindCoordinator's key types.
+const GROUP_KEY: i8 = 0;
+const TRANSACTION_KEY: i8 = 1;
 
 /// Whether an attempt failed because a broker responded with one of these codes.
 pub fn has_code(error: &anyhow::Error, codes: &[ErrorCode]) -> bool {

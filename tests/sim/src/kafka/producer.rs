@@ -34,9 +34,7 @@ impl KafkaProducer {
 
     /// Builds the partition's next batch, with one record. Send it until it is stored, or drop the producer.
     pub fn batch(&mut self, topic: &str, partition: i32, value: &[u8]) -> anyhow::Result<Bytes> {
-        let mut builder = BatchBuilder::new(BatchOptions::default());
-        let pushed = builder.push(UNIX_EPOCH.elapsed()?.as_millis() as i64, None, Some(value), NO_HEADERS);
-        anyhow::ensure!(pushed.is_ok(), "the value is too large for a batch");
+        let builder = one_record(value)?;
         let next = self.sequences.entry((topic.to_owned(), partition)).or_default();
         let sequence = Sequence::new(*next);
         *next += 1;
@@ -44,13 +42,30 @@ impl KafkaProducer {
     }
 }
 
+pub(super) fn one_record(value: &[u8]) -> anyhow::Result<BatchBuilder> {
+    let mut builder = BatchBuilder::new(BatchOptions::default());
+    let pushed = builder.push(UNIX_EPOCH.elapsed()?.as_millis() as i64, None, Some(value), NO_HEADERS);
+    anyhow::ensure!(pushed.is_ok(), "the value is too large for a batch");
+    Ok(builder)
+}
+
 impl KafkaClient {
     /// Sends a batch with `acks=all`, and returns its offset.
     pub async fn produce(&mut self, topic: &str, partition: i32, batch: Bytes) -> anyhow::Result<u64> {
+        self.produce_as(None, 9, (topic, partition), batch).await
+    }
+
+    pub(super) async fn produce_as(
+        &mut self,
+        transactional_id: Option<String>,
+        version: i16,
+        (topic, partition): (&str, i32),
+        batch: Bytes,
+    ) -> anyhow::Result<u64> {
         let partition_data = vec![PartitionProduceData { index: partition, records: Some(batch.into()) }];
         let topic_data = vec![TopicProduceData { name: topic.to_owned(), partition_data, ..Default::default() }];
-        let request = ProduceRequest { transactional_id: None, acks: -1, timeout_ms: REQUEST_TIMEOUT_MS, topic_data };
-        let response = self.call(Route::Leader(topic, partition), 9, request).await?;
+        let request = ProduceRequest { transactional_id, acks: -1, timeout_ms: REQUEST_TIMEOUT_MS, topic_data };
+        let response = self.call(Route::Leader(topic, partition), version, request).await?;
         let stored = only(only(response.responses)?.partition_responses)?;
         self.check(stored.error_code).map_err(|code| code.context(stored.error_message.unwrap_or_default()))?;
         Ok(u64::try_from(stored.base_offset)?)

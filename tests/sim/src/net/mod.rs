@@ -183,6 +183,11 @@ impl Network {
         broken.into_iter().for_each(|id| state.break_connection(id));
     }
 
+    /// Resets a machine's connections at its own end only, as a proxy may. What it has sent still arrives.
+    pub fn reset_incoming(&self, machine_id: MachineId) {
+        self.0.lock().wires.values_mut().filter(|wire| wire.to == machine_id).for_each(Wire::break_connection);
+    }
+
     /// What all nodes have sent to each other.
     pub fn peer_traffic(&self) -> Traffic {
         self.0.lock().peer_traffic
@@ -219,6 +224,11 @@ impl Arrivals {
 }
 
 impl MachineId {
+    /// One of [`SEPARATE_CLIENTS`], for a process of the history.
+    pub fn of_client(process: u32) -> Self {
+        Self(SEPARATE_CLIENTS.start + (process % SEPARATE_CLIENTS.len() as u32) as u8)
+    }
+
     /// The machine whose runtime runs this machine's tasks.
     fn host(self) -> Self {
         if SEPARATE_CLIENTS.contains(&self.0) { CLIENTS } else { self }

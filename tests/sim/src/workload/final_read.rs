@@ -1,6 +1,8 @@
 //! The final read: a new client reads every partition completely, so that the loss of any acknowledged record is
 //! detected.
 
+use std::time::Duration;
+
 use busbar_checker::{Kind, Op};
 use busbar_client::{Client, StartAt};
 
@@ -9,6 +11,9 @@ use super::{
     sends::{DUPLICATE, value_of},
     topics,
 };
+
+/// How often a waiting reader checks whether it has reached the end.
+const POSITION_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Reads all partitions up to their end offsets at the time of the call.
 ///
@@ -34,7 +39,14 @@ async fn read_topic(workload: &Workload, client: &Client, name: &str, partitions
         let mut consumer = client.consumer(name).partitions([partition]).from(StartAt::Earliest).build().await?;
         let mut read: Vec<(u64, u64)> = Vec::new();
         while read.last().map_or(start, |(offset, _)| offset + 1) < end {
-            let Some(record) = consumer.next().await? else { anyhow::bail!("{key} ends before {end}") };
+            let Ok(next) = tokio::time::timeout(POSITION_INTERVAL, consumer.next()).await else {
+                // A partition may end with markers and aborted records.
+                match consumer.positions().get(&partition) {
+                    Some(position) if *position >= end => break,
+                    _ => continue,
+                }
+            };
+            let Some(record) = next? else { anyhow::bail!("{key} ends before {end}") };
             let value = value_of(&record);
             let follows_original = read.last().is_none_or(|(_, before)| before | DUPLICATE == value);
             anyhow::ensure!(

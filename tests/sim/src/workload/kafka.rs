@@ -10,6 +10,7 @@ use tokio::time::sleep;
 use super::{
     TOPIC, Workload,
     sends::{DUPLICATE_HEADER, parse_value},
+    topics::RESULTS,
 };
 use crate::{
     kafka::{self, Bootstrap, KafkaClient, KafkaProducer, has_code},
@@ -28,12 +29,13 @@ impl Workload {
             let hosts = servers.split(',').filter_map(|address| address.split(':').next());
             hosts.map(|host| format!("{host}:{}", kafka::PORT)).collect()
         };
-        let (cluster_id, topics) = (self.cluster_id.get().cloned(), vec![TOPIC.to_owned()]);
+        let topics = std::iter::once(TOPIC).chain(self.load.has_transactions.then_some(RESULTS.name));
+        let (cluster_id, topics) = (self.cluster_id.get().cloned(), topics.map(str::to_owned).collect());
         KafkaClient::new(self.network.interface(CLIENTS), Bootstrap { resolve: Box::new(resolve), cluster_id, topics })
     }
 
     /// Waits for the time between two records, and until producers may send. Returns false if the run has ended.
-    async fn pause(&self) -> bool {
+    pub(super) async fn pause(&self) -> bool {
         let (pause, mut open) = (self.rng().ms(self.load.pause_ms.0..self.load.pause_ms.1), self.open.subscribe());
         let ready = async {
             sleep(pause).await;
@@ -135,7 +137,7 @@ impl Reader {
     /// Fetches once, and returns the next offset.
     pub(super) async fn poll(&mut self, workload: &Workload, client: &mut KafkaClient) -> anyhow::Result<u64> {
         let partition = self.partition;
-        let (process, mut next) = match self.position {
+        let (process, next) = match self.position {
             Some(position) => position,
             None => {
                 let start = client.log_start(TOPIC, partition as i32).await?;
@@ -148,11 +150,11 @@ impl Reader {
         if fetched.as_ref().is_err_and(|error| has_code(error, &[ErrorCode::OFFSET_OUT_OF_RANGE])) {
             self.position = None;
         }
-        for record in fetched? {
+        let (records, next) = fetched?;
+        for record in records {
             let value =
                 parse_value(record.value.as_deref().unwrap_or_default(), record.header(DUPLICATE_HEADER).is_some());
             workload.history.note_poll(process, partition, record.offset.get(), value);
-            next = record.offset.get() + 1;
         }
         self.position = Some((process, next));
         Ok(next)

@@ -9,10 +9,7 @@ use busbar_client::{DeadLetterPolicy, GroupConsumer, Received, StartAt};
 use tokio::time::{Instant, timeout};
 
 use super::{TOPIC, Workload, sends::value_of};
-use crate::{
-    net::{MachineId, SEPARATE_CLIENTS},
-    rng::SimRng,
-};
+use crate::{net::MachineId, rng::SimRng};
 
 /// The group.
 const GROUP: &str = "readers";
@@ -62,7 +59,7 @@ pub(super) async fn run(workload: Workload, number: u32) {
 impl Member {
     async fn join(workload: &Workload, name: &str) -> Option<Self> {
         let process = workload.next_process();
-        let machine_id = MachineId(SEPARATE_CLIENTS.start + (process % SEPARATE_CLIENTS.len() as u32) as u8);
+        let machine_id = MachineId::of_client(process);
         let group = workload.client_at(machine_id).await.group(GROUP).topics([TOPIC]).member_name(name);
         let group = group.from(StartAt::Earliest).session_timeout(SESSION).dead_letter(DeadLetterPolicy::Off);
         let consumer = group.build().await.ok()?;

@@ -14,6 +14,7 @@ mod progress;
 mod sends;
 mod states;
 mod topics;
+mod transactions;
 
 use std::{
     collections::BTreeSet,
@@ -39,6 +40,7 @@ pub use self::{
     progress::Progress,
     states::check_states,
     topics::{SHADOW, SPLIT, STATES, TOPIC, Target, is_main, is_of_probe, number_of},
+    transactions::{TransactionLog, note_processed},
 };
 use crate::{
     history::History,
@@ -80,6 +82,8 @@ pub struct Load {
     pub has_compaction: bool,
     /// Whether a Kafka producer and a Kafka consumer use the topic too.
     pub has_kafka: bool,
+    /// Whether native and Kafka clients run transactions too.
+    pub has_transactions: bool,
 }
 
 impl Load {
@@ -94,9 +98,14 @@ impl Load {
         self.durability != Durability::Fsync
     }
 
-    /// The topics that policies may write to.
+    /// The topics that policies and transactions may write to.
     pub fn targets(&self) -> &'static [Target] {
-        if self.has_policies { &topics::TARGETS } else { &[] }
+        match (self.has_policies, self.has_transactions) {
+            (true, true) => &topics::TARGETS,
+            (true, false) => &[SPLIT, SHADOW],
+            (false, true) => &[topics::RESULTS],
+            (false, false) => &[],
+        }
     }
 }
 
@@ -118,6 +127,8 @@ pub struct Workload {
     pub load: Load,
     /// What was sent and acknowledged.
     pub progress: Arc<Progress>,
+    /// What the transactions did.
+    pub transactions: Arc<Mutex<TransactionLog>>,
     /// Cancelled when no more records will be sent.
     pub stop: CancellationToken,
     /// Whether producers may send now.
@@ -139,6 +150,7 @@ impl Workload {
             history,
             load,
             progress: Arc::new(Progress::new(load.partitions)),
+            transactions: Arc::default(),
             stop: CancellationToken::new(),
             open: watch::Sender::new(false),
             network,
@@ -166,7 +178,7 @@ impl Workload {
         self.open.send_replace(is_open);
     }
 
-    /// The number of records without an outcome yet.
+    /// The number of records and transactions without an outcome yet.
     pub fn in_flight(&self) -> u64 {
         self.in_flight.load(Ordering::Relaxed)
     }
@@ -234,6 +246,9 @@ impl Workload {
         if self.load.has_kafka {
             tokio::spawn(kafka::produce(self.clone()));
             tokio::spawn(kafka::consume(self.clone()));
+        }
+        if self.load.has_transactions {
+            transactions::start(&self);
         }
         for _ in 0..self.load.producers {
             tokio::spawn(producer::run(self.clone()));

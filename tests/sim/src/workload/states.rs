@@ -2,16 +2,17 @@
 //! stay, so this topic has its own oracle: the list of what was written. All its partitions get the same keys.
 //!
 //! Invariants of each replica: it holds only records that were written, at their offsets. It has the newest record of
-//! each key unless that is a tombstone, and no value that a tombstone has deleted.
+//! each key unless that is a tombstone, and no value that a tombstone has deleted. Aborted writes do not count.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Range,
     sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
 };
 
-use busbar_broker::partition::Replica;
-use busbar_client::{Compression, Producer, Record};
+use busbar_broker::{partition::Replica, service::fetch::Isolation};
+use busbar_client::{Client, Compression, Delivery, Producer, Record, TransactionOutcome};
 use busbar_machine::partition::records::is_thinned;
 use busbar_proto::{Offset, batch};
 
@@ -27,6 +28,8 @@ const ROUND_PAUSE_MS: Range<u64> = 20..300;
 const FILLER_BYTES: Range<u64> = 0..3_000;
 /// The rounds after which the producer is replaced by one with another codec.
 const PRODUCER_ROUNDS: u64 = 30;
+const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(4);
+const ABORT_PERCENT: u64 = 40;
 
 /// A key, and the number of its value unless it is a tombstone.
 type Write = (u64, Option<u64>);
@@ -80,7 +83,11 @@ pub(super) async fn write(workload: Workload) {
             tokio::time::sleep(rng.ms(ROUND_PAUSE_MS)).await;
             drop(workload.open.subscribe().wait_for(|is_open| *is_open).await);
             workload.in_flight.fetch_add(1, Relaxed);
-            write_round(&workload, &mut rng, &producer).await;
+            if workload.load.has_transactions && rng.percent(50) {
+                drop(write_transaction(&workload, &mut rng, &client).await);
+            } else {
+                write_round(&workload, &mut rng, &producer).await;
+            }
             workload.in_flight.fetch_sub(1, Relaxed);
         }
     }
@@ -90,22 +97,55 @@ pub(super) async fn write(workload: Workload) {
 async fn write_round(workload: &Workload, rng: &mut SimRng, producer: &Producer) {
     let mut sent = Vec::new();
     for _ in 0..rng.within(ROUND_RECORDS) {
-        let partition = rng.within(0..u64::from(workload.load.compacted_partitions())) as usize;
-        let number = {
-            let ledger = &mut workload.ledgers.lock()[partition];
-            ledger.sent += 1;
-            ledger.sent
-        };
-        let key = number / RECORDS_PER_NEW_KEY + rng.within(0..ACTIVE_KEYS);
-        let value = (!rng.percent(TOMBSTONE_PERCENT)).then_some(number);
-        let filler = ".".repeat(rng.within(FILLER_BYTES) as usize);
-        let record = match value {
-            Some(number) => Record::new(format!("{number} {filler}")).key(key.to_string()),
-            None => Record::tombstone(key.to_string()),
-        };
-        let record = record.partition(partition as u32);
-        sent.extend(producer.send(record).await.map(|delivery| (partition, (key, value), delivery)));
+        let (partition, write, record) = draw_write(workload, rng);
+        sent.extend(producer.send(record).await.map(|delivery| (partition, write, delivery)));
     }
+    settle(workload, sent).await;
+}
+
+/// The same in a transaction, which stays open while compaction runs.
+async fn write_transaction(workload: &Workload, rng: &mut SimRng, client: &Client) -> anyhow::Result<()> {
+    let mut producer = client.transactional_producer().timeout(TRANSACTION_TIMEOUT).build().await?;
+    let (mut transaction, mut sent) = (producer.begin().await?, Vec::new());
+    for _ in 0..rng.within(ROUND_RECORDS) {
+        let (partition, write, record) = draw_write(workload, rng);
+        sent.push((partition, write, transaction.send(STATES.name, record).await?));
+    }
+    tokio::time::sleep(rng.ms(ROUND_PAUSE_MS)).await;
+    if rng.percent(ABORT_PERCENT) {
+        return Ok(());
+    }
+    match transaction.commit().await {
+        TransactionOutcome::Committed => settle(workload, sent).await,
+        TransactionOutcome::Aborted(_) => {}
+        TransactionOutcome::Unknown { .. } => {
+            for (partition, write, _) in sent {
+                workload.ledgers.lock()[partition].uncertain.insert(write);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// A partition, a write, and its record.
+fn draw_write(workload: &Workload, rng: &mut SimRng) -> (usize, Write, Record) {
+    let partition = rng.within(0..u64::from(workload.load.compacted_partitions())) as usize;
+    let number = {
+        let ledger = &mut workload.ledgers.lock()[partition];
+        ledger.sent += 1;
+        ledger.sent
+    };
+    let key = number / RECORDS_PER_NEW_KEY + rng.within(0..ACTIVE_KEYS);
+    let value = (!rng.percent(TOMBSTONE_PERCENT)).then_some(number);
+    let filler = ".".repeat(rng.within(FILLER_BYTES) as usize);
+    let record = match value {
+        Some(number) => Record::new(format!("{number} {filler}")).key(key.to_string()),
+        None => Record::tombstone(key.to_string()),
+    };
+    (partition, (key, value), record.partition(partition as u32))
+}
+
+async fn settle(workload: &Workload, sent: Vec<(usize, Write, Delivery)>) {
     for (partition, write, delivery) in sent {
         match delivery.await {
             Ok(delivered) => {
@@ -140,9 +180,9 @@ async fn read(replica: &Arc<Replica>, reads_thinned: bool) -> anyhow::Result<(Ve
         let digits = bytes.split(|&byte| byte == b' ').next().unwrap_or_default();
         anyhow::Ok(std::str::from_utf8(digits)?.parse::<u64>()?)
     };
-    let mut reader = replica.reader(Offset::ZERO)?.reading_thinned(reads_thinned);
+    let mut reader = replica.reader(Offset::ZERO)?.isolated(Isolation::Committed).reading_thinned(reads_thinned);
     let (mut records, mut thinned) = (Vec::new(), 0);
-    while reader.next_offset() < reader.high_watermark() {
+    while reader.next_offset() < reader.end() {
         for found in reader.next(1 << 20).await?.into_iter().flat_map(|run| batch::split(run.batches)) {
             let (_, batch) = found?;
             let header = if reads_thinned { batch::verify_stored(&batch)? } else { batch::verify(&batch, usize::MAX)? };

@@ -15,13 +15,15 @@ pub const TOPIC: &str = "events";
 pub const SPLIT: Target = Target { name: "events.v2", number: PARTITIONS_MAX };
 /// The target of shadows.
 pub const SHADOW: Target = Target { name: "events.shadow", number: PARTITIONS_MAX + 1 };
+/// The second topic of transactions.
+pub(super) const RESULTS: Target = Target { name: "results", number: PARTITIONS_MAX + 2 };
 /// The topic that only runs with compaction have.
-pub const STATES: Target = Target { name: "states", number: PARTITIONS_MAX + 2 };
+pub const STATES: Target = Target { name: "states", number: PARTITIONS_MAX + 3 };
 pub(super) const STATES_PARTITIONS_MAX: u32 = 3;
 /// Stands for all topics that probes create. They get no records.
 const PROBED: Target = Target { name: "probe", number: STATES.number + STATES_PARTITIONS_MAX };
-/// The topics that only runs with policies have.
-pub(super) const TARGETS: [Target; 2] = [SPLIT, SHADOW];
+/// The topics that only runs with policies or transactions have.
+pub(super) const TARGETS: [Target; 3] = [SPLIT, SHADOW, RESULTS];
 /// The most partitions of the main topic.
 const PARTITIONS_MAX: u32 = 16;
 

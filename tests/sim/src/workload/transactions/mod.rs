@@ -1,0 +1,44 @@
+//! Transactional clients. Each transaction may consume records of the main topic for a group, and writes to that topic
+//! and to a second one. So all other clients meet open and aborted transactions too.
+
+mod kafka;
+mod log;
+mod native;
+mod plan;
+
+use busbar_checker::{Kind, Op};
+
+pub use self::log::TransactionLog;
+use super::Workload;
+use crate::machine::Machine;
+
+/// The kinds of clients, as reports name them.
+const PROTOCOLS: [&str; 3] = [NATIVE, KAFKA_V1, KAFKA_V2];
+const NATIVE: &str = "native";
+const KAFKA_V1: &str = "kafka_v1";
+const KAFKA_V2: &str = "kafka_v2";
+
+pub(super) fn start(workload: &Workload) {
+    let input = kafka::Input::default();
+    for protocol in [KAFKA_V1, KAFKA_V2] {
+        tokio::spawn(kafka::run(workload.clone(), protocol, input.clone()));
+        tokio::spawn(native::run(workload.clone()));
+    }
+}
+
+/// Records the groups' offsets in the history. A committed transaction must have consumed each record below them.
+pub fn note_processed(workload: &Workload, machines: &[Machine]) {
+    for shard in machines.iter().filter_map(Machine::node).flat_map(|node| node.broker().shards()) {
+        let state = shard.read();
+        for (name, group) in state.groups().filter(|(name, _)| [native::GROUP, kafka::GROUP].contains(&name.as_str())) {
+            let process = workload.next_process();
+            for (of, position) in group.partitions() {
+                let Some(committed) = &position.committed else { continue };
+                let (key, offset) = (Workload::key(of.partition.get()), committed.offset.get());
+                let assign = Op::Assign { group: Some(name.as_str().into()), keys: vec![(key.clone(), 0)] };
+                workload.history.note(process, Kind::Ok, assign);
+                workload.history.note(process, Kind::Ok, Op::Commit { key, offset, generation: 0 });
+            }
+        }
+    }
+}
