@@ -81,8 +81,6 @@ error_codes! {
     InvalidTransactionTimeout = "INVALID_TRANSACTION_TIMEOUT", InvalidArgument, InvalidArgument;
     /// The id's previous transaction is still ending. It says nothing about the broker's health.
     ConcurrentTransactions = "CONCURRENT_TRANSACTIONS", Overloaded, Unavailable;
-    /// A transaction that has not ended may change the group's offsets.
-    UnstableOffsets = "UNSTABLE_OFFSETS", Overloaded, Unavailable;
 }
 
 impl ErrorCode {

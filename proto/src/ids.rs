@@ -1,7 +1,7 @@
 //! Newtypes for ids and names, so that one kind can't be passed for another. Invariant: the catalog allocates node ids
 //! and group ids and never reuses them.
 
-use std::{fmt, str::FromStr, sync::Arc};
+use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
@@ -215,7 +215,8 @@ impl GroupName {
     /// # Errors
     /// The text is empty or too long, or has a character that would break a line, control a terminal or reorder text.
     pub fn from_free_text(text: &str) -> Result<Self, InvalidFreeTextName> {
-        match is_printable(text, limits::GROUP_NAME_BYTES_MAX) {
+        let is_unsafe = |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        match (1..=limits::GROUP_NAME_BYTES_MAX).contains(&text.len()) && !text.contains(is_unsafe) {
             true => Ok(Self(text.to_owned())),
             false => Err(InvalidFreeTextName),
         }
@@ -245,60 +246,6 @@ impl FromStr for GroupName {
         name.parse::<TopicName>().map(|TopicName(name)| Self(name)).map_err(|_| InvalidGroupName)
     }
 }
-
-/// The name under which one instance at a time runs transactions: any text that is safe to print.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct TransactionalId(Arc<str>);
-
-impl TransactionalId {
-    /// Applies the rules of [`GroupName::from_free_text`].
-    ///
-    /// # Errors
-    /// The text is empty, too long, or not safe to print.
-    pub fn from_free_text(text: &str) -> Result<Self, InvalidTransactionalId> {
-        is_printable(text, limits::TRANSACTIONAL_ID_BYTES_MAX).then(|| Self(text.into())).ok_or(InvalidTransactionalId)
-    }
-
-    /// The id of a producer that has no name, and so no later instance.
-    pub fn ephemeral(random: u128) -> Self {
-        Self(format!("~{random:032x}").into())
-    }
-
-    /// Whether it has the form of [`Self::ephemeral`].
-    pub fn is_ephemeral(&self) -> bool {
-        self.0.strip_prefix('~').is_some_and(|rest| rest.len() == 32 && rest.bytes().all(|b| b.is_ascii_hexdigit()))
-    }
-
-    /// The id as text.
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-}
-
-impl fmt::Display for TransactionalId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl FromStr for TransactionalId {
-    type Err = InvalidTransactionalId;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Self::from_free_text(text)
-    }
-}
-
-fn is_printable(text: &str, bytes_max: usize) -> bool {
-    let is_unsafe = |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    (1..=bytes_max).contains(&text.len()) && !text.contains(is_unsafe)
-}
-
-/// The text is not a valid transactional id.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a transactional id has 1 to {} bytes, and no control characters", limits::TRANSACTIONAL_ID_BYTES_MAX)]
-#[non_exhaustive]
-pub struct InvalidTransactionalId;
 
 /// The text is not a valid name for a consumer group or member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -370,15 +317,6 @@ mod tests {
         }
         for name in ["", "a\nb", "\u{1b}[2J", "\u{9b}", "a\u{202e}b", &"x".repeat(513)] {
             assert!(GroupName::from_free_text(name).is_err(), "{name:?}");
-            assert!(TransactionalId::from_free_text(name).is_err(), "{name:?}");
-        }
-    }
-
-    #[test]
-    fn only_generated_transactional_ids_are_ephemeral() {
-        assert!(TransactionalId::ephemeral(7).is_ephemeral());
-        for text in ["billing", "~", "~7", &"0".repeat(33), &format!("~{}", "x".repeat(32))] {
-            assert!(!text.parse::<TransactionalId>().unwrap().is_ephemeral(), "{text}");
         }
     }
 

@@ -70,7 +70,7 @@ pub use error::{Reason, Refusal};
 pub use error_code::ErrorCode;
 pub use ids::{
     ClaimId, CommitNumber, Generation, GroupId, GroupName, MemberId, NodeId, PartitionId, ProducerEpoch, ProducerId,
-    Sequence, TopicId, TopicName, TransactionalId,
+    Sequence, TopicId, TopicName,
 };
 pub use keys::partition_of_key;
 pub use offset::{LogIndex, LogPosition, Offset, Term};

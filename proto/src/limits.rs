@@ -93,8 +93,6 @@ pub const COMMIT_BYTES_MAX: usize = 8 << 20;
 pub const LARGE_SHARD_BYTES_MAX: usize = 120 << 20;
 /// That limit below feature level 5, where a shard's checkpoint must fit into one message.
 pub const SHARD_BYTES_MAX: usize = 12 << 20;
-/// Bytes of a transactional id.
-pub const TRANSACTIONAL_ID_BYTES_MAX: usize = 512;
 
 const _: () = assert!(GROUP_PARTITIONS_MAX < REQUEST_ELEMENTS_MAX);
 const _: () = assert!(COMMIT_BYTES_MAX < ENTRY_BYTES_MAX);
