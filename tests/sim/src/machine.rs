@@ -148,11 +148,6 @@ impl Machine {
         compaction.dirty_percent = 10;
     }
 
-    /// Makes epochs run out within seconds, and lets a transaction and its group be in different shards.
-    pub fn stress_transactions(&mut self) {
-        (self.config.transactions.epoch_max, self.config.groups.shards) = (5, 2);
-    }
-
     /// The node's client address.
     pub fn address(&self) -> &HostPort {
         &self.config.listen.address

@@ -38,8 +38,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The supervisor's delay before it restarts an exited process.
 const RESTART_AFTER: Duration = Duration::from_millis(700);
-/// The share of runs with transactions in which partitions soon forget the ended ones.
-const SMALL_BOUNDS_PERCENT: u64 = 75;
+/// The share of runs with transactions in which epochs soon run out, and partitions soon forget ended transactions.
+const SMALL_BOUNDS_PERCENT: u64 = 90;
 /// The fault injector's process number in the history.
 const INJECTOR_PROCESS: u32 = u32::MAX;
 
@@ -185,7 +185,8 @@ impl Run {
             self.world.machines.iter_mut().for_each(Machine::compact_often);
         }
         if options.load.has_transactions {
-            self.world.machines.iter_mut().for_each(Machine::stress_transactions);
+            // So a transaction and its group may be in different shards.
+            self.world.machines.iter_mut().for_each(|machine| machine.config_mut().groups.shards = 2);
             if self.rng.percent(SMALL_BOUNDS_PERCENT) {
                 busbar_planted::shrink_bounds();
             }

@@ -38,7 +38,7 @@ impl Books {
             let class = match counts {
                 [1, 1, 1] => continue,
                 [0, ..] => Class::LostWrite,
-                [2.., _, _] => Class::Duplicate,
+                [orders, ..] if *orders > 1 => Class::Duplicate,
                 [_, debits, credits] if debits != credits => Class::TornTransaction,
                 [_, 0, _] => Class::GroupSkip,
                 _ => Class::ProcessedTwice,
