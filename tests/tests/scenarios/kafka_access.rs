@@ -25,17 +25,19 @@ const READERS: Allowed = &["subscriber", "reader"];
 const SEE_TOPIC: Allowed = &["publisher", "subscriber", "reader", "manager", "monitor"];
 const MEMBERS: Allowed = &["member", "reader"];
 const SEE_GROUP: Allowed = &["member", "reader", "monitor"];
+const PRODUCERS: Allowed = &["publisher", "reader"];
+const SEE_PRODUCER: Allowed = &["publisher", "reader", "monitor"];
 const EVERYONE: Allowed = &["stranger", "publisher", "subscriber", "manager", "member", "reader", "monitor"];
 
 fn principals() -> [(&'static str, Vec<Permission>); 8] {
-    use Permission::{Admin, Group, Manage, Monitor, Publish, Subscribe};
+    use Permission::{Admin, Group, Manage, Monitor, Producer, Publish, Subscribe};
     [
-        ("stranger", [Publish, Subscribe, Manage, Group].map(|right| right("other".into())).into()),
-        ("publisher", vec![Publish("t".into())]),
+        ("stranger", [Publish, Subscribe, Manage, Group, Producer].map(|right| right("other".into())).into()),
+        ("publisher", vec![Publish("t".into()), Producer("p".into())]),
         ("subscriber", vec![Subscribe("t".into())]),
         ("manager", vec![Manage("t".into())]),
         ("member", vec![Group("g".into())]),
-        ("reader", vec![Group("g".into()), Subscribe("t".into())]),
+        ("reader", vec![Group("g".into()), Subscribe("t".into()), Producer("p".into())]),
         ("monitor", vec![Monitor]),
         ("administrator", vec![Admin]),
     ]
@@ -148,6 +150,33 @@ fn group_rows() -> Vec<(Allowed, Request)> {
     ]
 }
 
+fn transaction_rows() -> Vec<(Allowed, Request)> {
+    let added = with!(add_partitions_to_txn::AddPartitionsToTxnTopic { name: "t", partitions: [0] });
+    let add = |id: &str| {
+        with!(AddPartitionsToTxnRequest { v3_and_below_transactional_id: id, v3_and_below_topics: [added.clone()] })
+    };
+    let produced = with!(produce::TopicProduceData { name: "t", partition_data: one() });
+    let committed = with!(txn_offset_commit::TxnOffsetCommitRequestTopic { name: "t", partitions: one() });
+    let commit =
+        |id: &str| with!(TxnOffsetCommitRequest { transactional_id: id, group_id: "g", topics: [committed.clone()] });
+    let aborted = with!(write_txn_markers::WritableTxnMarkerTopic { name: "t", partition_indexes: [0] });
+    let marker = with!(write_txn_markers::WritableTxnMarker { topics: [aborted] });
+    vec![
+        row(SEE_PRODUCER, with!(FindCoordinatorRequest { key_type: 1_i8, coordinator_keys: ["p".to_owned()] })),
+        row(PRODUCERS, with!(InitProducerIdRequest { transactional_id: text("p"), transaction_timeout_ms: 60_000 })),
+        row(&["publisher"], add("p")),
+        row(ADMINISTRATOR, add("q")),
+        row(ADMINISTRATOR, with!(ProduceRequest { transactional_id: text("q"), acks: 1_i16, topic_data: [produced] })),
+        row(&["reader"], with!(AddOffsetsToTxnRequest { transactional_id: "p", group_id: "g" })),
+        row(&["reader"], commit("p")),
+        row(ADMINISTRATOR, commit("q")),
+        row(PRODUCERS, with!(EndTxnRequest { transactional_id: "p" })),
+        row(SEE_PRODUCER, with!(DescribeTransactionsRequest { transactional_ids: ["p".to_owned()] })),
+        row(EVERYONE, ListTransactionsRequest::default()),
+        row(ADMINISTRATOR, with!(WriteTxnMarkersRequest { markers: [marker] })),
+    ]
+}
+
 fn admin_rows() -> Vec<(Allowed, Request)> {
     let [topic, broker] = [2_i8, 4];
     let described = |kind: i8, name: &str| {
@@ -194,9 +223,9 @@ fn admin_rows() -> Vec<(Allowed, Request)> {
     ]
 }
 
-/// A request of each API that follows the login, on the topic `t` and the group `g`.
+/// A request of each API that follows the login, on the topic `t`, the group `g` and the transactional id `p`.
 pub(crate) fn rows() -> Vec<(Allowed, Request)> {
-    [data_rows(), group_rows(), admin_rows()].concat()
+    [data_rows(), group_rows(), transaction_rows(), admin_rows()].concat()
 }
 
 /// The newest version that names topics.
@@ -236,7 +265,7 @@ async fn every_api_is_denied_without_its_right_and_allowed_with_it() -> anyhow::
             let is_denied = response.contains("AUTHORIZATION_FAILED");
             let reveals_names = name == "stranger"
                 && allowed.contains(&name)
-                && ["\"t\"", "\"g\""].iter().any(|it| response.contains(it));
+                && ["\"t\"", "\"g\"", "\"p\""].iter().any(|it| response.contains(it));
             if is_denied == (allowed.contains(&name) || name == "administrator") || reveals_names {
                 faults.push(format!("{name}: {response}"));
             }

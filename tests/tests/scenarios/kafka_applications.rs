@@ -27,11 +27,18 @@ async fn script(name: &str, arguments: &[&str], credentials: &Credentials) -> an
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn kcat_python_and_the_java_console_tools_work_and_transactions_are_refused() -> anyhow::Result<()> {
+async fn kcat_python_and_the_java_console_tools_work_also_with_transactions() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_kafka(3, &[]).await?;
     let bootstrap = cluster.kafka_servers();
     let check = async |name| script("applications.py", &[&bootstrap, name], &Credentials::default()).await;
-    tokio::try_join!(check("kcat"), check("confluent-kafka"), check("console"), check("transactions-are-refused"))?;
+    let transactions = async |name| script("transactions.py", &[&bootstrap, name], &Credentials::default()).await;
+    tokio::try_join!(
+        check("kcat"),
+        check("confluent-kafka"),
+        check("console"),
+        transactions("librdkafka"),
+        transactions("java")
+    )?;
     cluster.finish().await
 }
 

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use busbar_broker::service::{Broker, RequestContext};
+use busbar_broker::service::{Broker, RequestContext, transactions::SerialsSeen};
 use busbar_machine::catalog::Access;
+use parking_lot::Mutex;
 
 /// The request that a connection is handling.
 pub(super) struct Call {
@@ -16,6 +17,8 @@ pub(super) struct Call {
     pub(super) client_id: String,
     /// Whether the connection has had a Produce or Fetch request.
     pub(super) carries_records: bool,
+    /// The transactions that had certainly begun when the client sent this request.
+    pub(super) serials_seen: Mutex<SerialsSeen>,
 }
 
 impl Call {

@@ -10,7 +10,7 @@ use busbar_broker::{
     service::{Broker, policies::kafka_clients::KafkaRegistration},
     telemetry::LogRateLimiter,
 };
-use busbar_kafka::{ApiKey, Chunks, DecodeError, Limits, Request, RequestHeader};
+use busbar_kafka::{ApiKey, Chunks, DecodeError, Limits, Request, RequestHeader, Response};
 use busbar_proto::Refusal;
 use bytes::Bytes;
 use tokio::io::{ReadHalf, WriteHalf};
@@ -22,7 +22,7 @@ use super::{
     login::Login,
     outbox::Outbox,
     produce::Producer,
-    sasl,
+    sasl, transactions,
 };
 use crate::connection::{preface::Connection, tracker::TrackedConnection};
 
@@ -129,7 +129,9 @@ impl Server {
         let (inbox, outbox) =
             (Inbox::new(reading, tracked.clone()), Outbox::new(writing, broker.clone(), tracked.clone()));
         let context = login.context().clone();
-        let call = Call { broker, context, version: 0, client_id: String::new(), carries_records: false };
+        // Before the handshake's response, so before the client sends anything else.
+        let serials_seen = broker.transactions.serials_seen().into();
+        let call = Call { broker, context, version: 0, client_id: String::new(), carries_records: false, serials_seen };
         Self { inbox, outbox, tracked, login, call, producer: None, fetcher: Fetcher::default(), membership: None }
     }
 
@@ -218,9 +220,15 @@ impl Server {
         let handled = async {
             match request {
                 Request::Fetch(request) => {
-                    Some(Box::pin(fetch::fetch(call, request, fetcher, tracked, is_wide)).await.into())
+                    Ok(Response::from(Box::pin(fetch::fetch(call, request, fetcher, tracked, is_wide)).await))
                 }
-                other => dispatch::handle(call, login, other).await,
+                Request::EndTxn(request) => {
+                    let response = Box::pin(transactions::end(call, request)).await;
+                    response.map(Response::from).ok_or(Closed::Expected("an EndTxn may be for an earlier transaction"))
+                }
+                other => {
+                    dispatch::handle(call, login, other).await.ok_or(DecodeError::UnsupportedApi(api.code()).into())
+                }
             }
         };
         let abandoned = async {
@@ -229,11 +237,10 @@ impl Server {
         };
         let response = tokio::select! {
             biased;
-            response = handled => response,
+            response = handled => response?,
             refusal = call.broker.authorizer.revoked(&call.context, &[]), if needs_login => return Err(refusal.into()),
             () = abandoned => return Err(Closed::Expected("the client has gone")),
         };
-        let response = response.ok_or(DecodeError::UnsupportedApi(header.api_key))?;
         Ok(Some(response.encode(header.api_version, header.correlation_id)))
     }
 

@@ -1,15 +1,15 @@
 //! The table of the APIs that this listener serves. ApiVersions is derived from it, so only those are advertised.
 
 use busbar_broker::cluster::read_barrier::ReadWait;
-use busbar_kafka::{
-    ApiKey, ErrorCode, Request, Response,
-    messages::{ApiVersionsRequest, ApiVersionsResponse},
-};
+use busbar_kafka::{ApiKey, ErrorCode, Request, Response, messages::api_versions::*};
+use busbar_machine::catalog::{Catalog, FeatureLevel};
 
-use super::{Call, admin, groups, login::Login, sasl};
+use super::{Call, admin, groups, login::Login, sasl, transactions};
 
 /// The APIs with state on the connection, which calls their handlers itself. They need a login.
-const STATEFUL: &[ApiKey] = &[ApiKey::Produce, ApiKey::Fetch];
+const STATEFUL: &[ApiKey] = &[ApiKey::Produce, ApiKey::Fetch, ApiKey::EndTxn];
+/// The feature by which clients choose the protocol of transactions.
+const TRANSACTION_VERSION: &str = "transaction.version";
 
 macro_rules! table {
     (
@@ -63,6 +63,11 @@ table! {
         OffsetCommit => groups::offset_commit,
         OffsetFetch => groups::offset_fetch,
         OffsetDelete => groups::offset_delete,
+
+        // Transactions.
+        AddPartitionsToTxn => transactions::add_partitions,
+        AddOffsetsToTxn => transactions::add_offsets,
+        TxnOffsetCommit => groups::txn_offset_commit,
     }
     after_read_barrier {
         // Administration. Its changes wait too, because they select their targets from this node's catalog.
@@ -70,6 +75,9 @@ table! {
         DescribeGroups => groups::describe_groups,
         ConsumerGroupDescribe => groups::consumer_group_describe,
         DeleteGroups => groups::delete_groups,
+        ListTransactions => transactions::admin::list,
+        DescribeTransactions => transactions::admin::describe,
+        WriteTxnMarkers => transactions::admin::write_markers,
         CreateTopics => admin::topics::create,
         CreatePartitions => admin::topics::grow,
         DeleteTopics => admin::topics::delete,
@@ -101,7 +109,14 @@ async fn api_versions(call: &Call, request: ApiVersionsRequest, _: &mut Login) -
     }
     let is_served = |api: &&ApiKey| [STATEFUL, BEFORE_LOGIN, AFTER_LOGIN].iter().any(|apis| apis.contains(api));
     let api_keys = ApiKey::ALL.iter().filter(is_served).map(|api| api.advertised()).collect();
-    ApiVersionsResponse { api_keys, ..Default::default() }
+    let mut response = ApiVersionsResponse { api_keys, ..Default::default() };
+    if call.broker.catalog().read(Catalog::feature_level) >= FeatureLevel::V6 {
+        let name = TRANSACTION_VERSION.to_owned();
+        response.supported_features = vec![SupportedFeatureKey { name: name.clone(), min_version: 1, max_version: 2 }];
+        response.finalized_features = vec![FinalizedFeatureKey { name, max_version_level: 2, min_version_level: 2 }];
+        response.finalized_features_epoch = 1;
+    }
+    response
 }
 
 /// The response to an unknown version of ApiVersions. It is sent in version 0, and tells the client which to use.

@@ -2,11 +2,7 @@
 //! again or to fail, so the choice follows what Java, librdkafka and franz-go do with each code.
 
 use busbar_kafka::ErrorCode;
-use busbar_proto::{Reason, Refusal};
-
-/// The message for a transactional producer.
-pub(super) const NO_TRANSACTIONS: &str =
-    "Busbar does not support transactions: remove transactional.id (idempotence is supported)";
+use busbar_proto::{ErrorCode as Cause, Reason, Refusal};
 
 /// What a request is about. Kafka has different codes for the same cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,14 +11,19 @@ pub(super) enum Resource {
     Topic,
     /// A group, at its coordinator.
     Group,
+    /// A transactional id, at its coordinator.
+    Transaction,
     Cluster,
 }
 
 /// The code for a refusal. Produce refines it, because there a code also says whether the batch may be stored.
 pub(super) fn code(refusal: &Refusal, resource: Resource) -> ErrorCode {
+    if let Some(code) = transaction_code(refusal, resource) {
+        return code;
+    }
     let by_resource = |topic, group, cluster| match resource {
         Resource::Topic => topic,
-        Resource::Group => group,
+        Resource::Group | Resource::Transaction => group,
         Resource::Cluster => cluster,
     };
     if refusal.denies_access() {
@@ -73,4 +74,20 @@ pub(super) fn code(refusal: &Refusal, resource: Resource) -> ErrorCode {
         Reason::GroupActive => ErrorCode::NON_EMPTY_GROUP,
         Reason::Internal => ErrorCode::UNKNOWN_SERVER_ERROR,
     }
+}
+
+/// The codes that only transactions have. For other refusals their coordinator responds like that of a group.
+fn transaction_code(refusal: &Refusal, resource: Resource) -> Option<ErrorCode> {
+    Some(match refusal.error_code() {
+        // Streams and Flink expect a timeout to look like fencing.
+        Some(Cause::TransactionAborted) => ErrorCode::INVALID_PRODUCER_EPOCH,
+        Some(Cause::InvalidTransactionState) => ErrorCode::INVALID_TXN_STATE,
+        Some(Cause::UnknownTransactionalId) => ErrorCode::INVALID_PRODUCER_ID_MAPPING,
+        _ if resource != Resource::Transaction => return None,
+        Some(Cause::InvalidTransactionTimeout) => ErrorCode::INVALID_TRANSACTION_TIMEOUT,
+        Some(Cause::ConcurrentTransactions) => ErrorCode::CONCURRENT_TRANSACTIONS,
+        _ if refusal.denies_access() => ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
+        _ if refusal.reason == Reason::LimitReached => ErrorCode::POLICY_VIOLATION,
+        _ => return None,
+    })
 }

@@ -14,6 +14,7 @@
 //! | `authorized` | the operations that a response reports as allowed |
 //! | `errors` | Kafka's code for each refusal |
 //! | `groups` | consumer groups and their offsets |
+//! | `transactions` | the coordinator's APIs, for producers and operators |
 //! | `topics` | topics, offsets and leader epochs in Kafka's types |
 //! | `metadata`, `produce`, `fetch`, `offsets` | the APIs for records |
 
@@ -34,6 +35,7 @@ mod produce;
 mod request_memory;
 mod sasl;
 mod topics;
+mod transactions;
 
 use std::sync::Arc;
 

@@ -9,6 +9,7 @@ mod limits;
 mod produce;
 mod sequences;
 mod timestamps;
+mod transactions;
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Produce, InitProducerId and Metadata.
 
 use busbar_client::{Cleanup, Record};
-use busbar_kafka::messages::InitProducerIdRequest;
+use busbar_kafka::messages::{FindCoordinatorRequest, InitProducerIdRequest};
 use busbar_proto::{
     ProducerEpoch, ProducerId, Sequence,
     batch::{BatchBuilder, BatchOptions, Compression, HEADER_BYTES, NO_HEADERS, ProducerState},
@@ -107,7 +107,7 @@ async fn a_batch_that_consumers_could_not_read_is_refused() -> anyhow::Result<()
         ("more offsets than records", patched(&valid, 26, 5), ErrorCode::INVALID_RECORD),
         ("no gzip stream", patched(&valid, 22, 1), ErrorCode::INVALID_RECORD),
         ("no zstd frame", patched(&zstd, HEADER_BYTES, 0), ErrorCode::INVALID_RECORD),
-        ("a transaction", patched(&valid, 22, 0x10), ErrorCode::INVALID_RECORD),
+        ("a transaction without an id", patched(&valid, 22, 0x10), ErrorCode::INVALID_RECORD),
         ("two batches", [&valid[..], &valid[..]].concat().into(), ErrorCode::INVALID_RECORD),
         ("no batch", Bytes::new(), ErrorCode::INVALID_RECORD),
         ("too many bytes", compressed(Compression::None, &vec![0; 2 << 20]), ErrorCode::MESSAGE_TOO_LARGE),
@@ -143,11 +143,12 @@ async fn a_compacted_topic_names_the_records_without_a_key() -> anyhow::Result<(
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_stored_batch_is_called_a_duplicate() -> anyhow::Result<()> {
     let (cluster, mut kafka) = single_node(&[("cluster.feature_level_max", "4")], partitions(1)).await?;
-    let init = |transactional_id| InitProducerIdRequest { transactional_id, ..Default::default() };
-    let transactional = kafka.call(4, init(Some("payments".to_owned()))).await?;
-    assert_eq!(transactional.error_code, ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED);
-    let id = kafka.call(4, init(None)).await?.producer_id;
-    assert!(id >= 0 && kafka.call(4, init(None)).await?.producer_id != id);
+    let found =
+        kafka.call(3, FindCoordinatorRequest { key: "payments".into(), key_type: 1, ..Default::default() }).await?;
+    assert_eq!(found.error_code, ErrorCode::CLUSTER_AUTHORIZATION_FAILED, "this level has no transactions");
+    let init = || InitProducerIdRequest { transactional_id: None, ..Default::default() };
+    let id = kafka.call(4, init()).await?.producer_id;
+    assert!(id >= 0 && kafka.call(4, init()).await?.producer_id != id);
     let batch = |epoch, sequence, records| {
         let mut builder = BatchBuilder::new(BatchOptions::default());
         (0..records).for_each(|_| assert!(builder.push(1_000, None, None, NO_HEADERS).is_ok()));

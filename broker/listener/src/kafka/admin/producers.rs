@@ -2,7 +2,10 @@
 
 use busbar_broker::service::topic_lookup::TopicKey;
 use busbar_kafka::{ErrorCode, messages::describe_producers::*};
-use busbar_machine::{catalog::Access, partition::Producer};
+use busbar_machine::{
+    catalog::Access,
+    partition::{PartitionMachine, Producer},
+};
 use busbar_proto::ProducerId;
 
 use crate::kafka::{Call, topics};
@@ -19,7 +22,7 @@ pub(in crate::kafka) async fn describe(call: &Call, request: DescribeProducersRe
             let found = topics::leader(&topic, partition_index, topics::NO_EPOCH).and_then(|(replica, _)| {
                 replica.read_state(|machine| {
                     room = room.checked_sub(machine.producers().len()).ok_or(ErrorCode::INVALID_REQUEST)?;
-                    Ok(machine.producers().map(state).collect::<Vec<_>>())
+                    Ok(machine.producers().map(|producer| state(machine, producer)).collect::<Vec<_>>())
                 })
             });
             let (error_code, active_producers) = match found {
@@ -35,7 +38,7 @@ pub(in crate::kafka) async fn describe(call: &Call, request: DescribeProducersRe
     response
 }
 
-fn state((id, producer): (ProducerId, &Producer)) -> ProducerState {
+fn state(machine: &PartitionMachine, (id, producer): (ProducerId, &Producer)) -> ProducerState {
     let last = producer.last();
     ProducerState {
         producer_id: id.get(),
@@ -43,6 +46,6 @@ fn state((id, producer): (ProducerId, &Producer)) -> ProducerState {
         last_sequence: last.base_sequence.advance(last.record_count.saturating_sub(1)).get(),
         last_timestamp: producer.last_ms(),
         coordinator_epoch: -1,
-        current_txn_start_offset: -1,
+        current_txn_start_offset: machine.open_transaction(id).map_or(-1, |open| topics::offset(open.first_offset)),
     }
 }

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `classic` | JoinGroup, SyncGroup, Heartbeat, LeaveGroup |
 //! | `consumer` | ConsumerGroupHeartbeat |
-//! | `offsets` | OffsetCommit, OffsetFetch, OffsetDelete |
+//! | `offsets` | OffsetCommit, TxnOffsetCommit, OffsetFetch, OffsetDelete |
 //! | `admin` | ListGroups, DescribeGroups, ConsumerGroupDescribe, DeleteGroups |
 
 mod admin;
@@ -17,12 +17,13 @@ use busbar_kafka::{
     messages::{FindCoordinatorRequest, FindCoordinatorResponse, find_coordinator::Coordinator},
 };
 use busbar_machine::group::kafka::{Client, KafkaError};
+use busbar_proto::{Reason, Refusal};
 
 pub(super) use self::{
     admin::{consumer_group_describe, delete_groups, describe_groups, list_groups},
     classic::{heartbeat, join_group, leave_group, sync_group},
     consumer::consumer_group_heartbeat,
-    offsets::{offset_commit, offset_delete, offset_fetch},
+    offsets::{offset_commit, offset_delete, offset_fetch, txn_offset_commit},
 };
 use busbar_broker::service::groups::kafka::GroupError;
 
@@ -48,19 +49,31 @@ pub(super) async fn find_coordinator(call: &Call, request: FindCoordinatorReques
 }
 
 async fn coordinator(call: &Call, key_type: i8, key: String) -> Coordinator {
-    let found = match key_type {
-        KEY_TYPE_GROUP => match call.broker.kafka_groups.find_coordinator(&call.context, &key).await {
-            Ok(node) => call.broker.metadata.kafka_node(node).ok_or_else(|| {
-                let message = format!("node {node} coordinates the group, and is down or has no listen.kafka_address");
-                (ErrorCode::COORDINATOR_NOT_AVAILABLE, message)
-            }),
-            Err(refusal) if refusal.denies_access() => Err((ErrorCode::GROUP_AUTHORIZATION_FAILED, refusal.message)),
-            Err(refusal) => Err((ErrorCode::COORDINATOR_NOT_AVAILABLE, refusal.message)),
-        },
-        // The only code that ends librdkafka's retries and whose message Java shows.
-        KEY_TYPE_TRANSACTION => Err((ErrorCode::CLUSTER_AUTHORIZATION_FAILED, errors::NO_TRANSACTIONS.to_owned())),
+    let Call { broker, context, .. } = call;
+    let failed = |refusal: Refusal, resource| {
+        let code = match refusal.reason {
+            _ if refusal.denies_access() => errors::code(&refusal, resource),
+            // The feature level is too low. Only this code ends librdkafka's retries and has its message shown by Java.
+            Reason::FailedPrecondition if resource == Resource::Transaction => ErrorCode::CLUSTER_AUTHORIZATION_FAILED,
+            _ => ErrorCode::COORDINATOR_NOT_AVAILABLE,
+        };
+        (code, refusal.message)
+    };
+    let node = match key_type {
+        KEY_TYPE_GROUP => {
+            broker.kafka_groups.find_coordinator(context, &key).await.map_err(|it| failed(it, Resource::Group))
+        }
+        KEY_TYPE_TRANSACTION => {
+            broker.transactions.find_coordinator(context, &key).await.map_err(|it| failed(it, Resource::Transaction))
+        }
         _ => Err((ErrorCode::INVALID_REQUEST, "Busbar does not support share groups".to_owned())),
     };
+    let found = node.and_then(|node| {
+        broker.metadata.kafka_node(node).ok_or_else(|| {
+            let message = format!("node {node} is the coordinator, and is down or has no listen.kafka_address");
+            (ErrorCode::COORDINATOR_NOT_AVAILABLE, message)
+        })
+    });
     match found {
         Ok(node) => {
             let (host, port) = (node.address.host().to_owned(), node.address.port().into());
@@ -81,6 +94,8 @@ fn code(error: &GroupError) -> ErrorCode {
         GroupError::Protocol(error) => protocol_code(*error),
         GroupError::Group(refusal) => errors::code(refusal, Resource::Group),
         GroupError::TopicDenied => ErrorCode::TOPIC_AUTHORIZATION_FAILED,
+        GroupError::TransactionDenied => ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
+        GroupError::UnstableOffset => ErrorCode::UNSTABLE_OFFSET_COMMIT,
         GroupError::UnknownPartition => ErrorCode::UNKNOWN_TOPIC_OR_PARTITION,
         GroupError::InvalidSessionTimeout => ErrorCode::INVALID_SESSION_TIMEOUT,
         GroupError::MemberIdRequired(_) => ErrorCode::MEMBER_ID_REQUIRED,

@@ -1,8 +1,11 @@
-//! OffsetCommit, OffsetFetch and OffsetDelete.
+//! OffsetCommit, TxnOffsetCommit, OffsetFetch and OffsetDelete.
 
-use busbar_broker::service::groups::kafka::{
-    GroupError,
-    offsets::{self, ByTopic, KafkaOffset, Results},
+use busbar_broker::service::{
+    groups::kafka::{
+        GroupError,
+        offsets::{self, ByTopic, KafkaOffset, Results},
+    },
+    transactions::InTransaction,
 };
 use busbar_kafka::{
     ErrorCode,
@@ -15,11 +18,16 @@ use busbar_kafka::{
             OffsetFetchRequestGroup, OffsetFetchResponseGroup, OffsetFetchResponsePartition,
             OffsetFetchResponsePartitions, OffsetFetchResponseTopic, OffsetFetchResponseTopics,
         },
+        txn_offset_commit::*,
     },
 };
 use busbar_machine::group::kafka::{Committer, Identity, KafkaError, OffsetMetadata};
 
 use super::{Call, code, distinct};
+use crate::kafka::transactions;
+
+/// The first version of TxnOffsetCommit that adds the group to the transaction.
+const ADDS_GROUP_VERSION: i16 = 5;
 
 pub(in crate::kafka) async fn offset_commit(call: &Call, request: OffsetCommitRequest) -> OffsetCommitResponse {
     let committer = Committer {
@@ -28,9 +36,7 @@ pub(in crate::kafka) async fn offset_commit(call: &Call, request: OffsetCommitRe
         has_epoch: call.version >= 9,
     };
     let entry = |it: OffsetCommitRequestPartition| {
-        let text = it.committed_metadata.unwrap_or_default();
-        let metadata = OffsetMetadata { leader_epoch: it.committed_leader_epoch.max(-1), text };
-        (it.partition_index, KafkaOffset { offset: it.committed_offset, metadata })
+        (it.partition_index, offset(it.committed_offset, it.committed_leader_epoch, it.committed_metadata))
     };
     let topics: ByTopic<_> =
         request.topics.into_iter().map(|it| (it.name, it.partitions.into_iter().map(entry).collect())).collect();
@@ -38,11 +44,7 @@ pub(in crate::kafka) async fn offset_commit(call: &Call, request: OffsetCommitRe
     let committed = offsets::commit(&call.broker.kafka_groups, &call.context, &request.group_id, committer, topics);
     let partition = |(partition_index, result): (i32, Result<(), GroupError>)| OffsetCommitResponsePartition {
         partition_index,
-        error_code: match result {
-            Ok(()) => ErrorCode::NONE,
-            Err(GroupError::Protocol(KafkaError::LimitReached(_))) => ErrorCode::INVALID_COMMIT_OFFSET_SIZE,
-            Err(error) => code(&error),
-        },
+        error_code: commit_code(result),
     };
     let results = committed.await.unwrap_or_else(|error| fail_each(named, &error));
     let topics = results.into_iter().map(|(name, partitions)| OffsetCommitResponseTopic {
@@ -50,6 +52,58 @@ pub(in crate::kafka) async fn offset_commit(call: &Call, request: OffsetCommitRe
         partitions: partitions.into_iter().map(partition).collect(),
     });
     OffsetCommitResponse { throttle_time_ms: 0, topics: topics.collect() }
+}
+
+pub(in crate::kafka) async fn txn_offset_commit(
+    call: &Call,
+    request: TxnOffsetCommitRequest,
+) -> TxnOffsetCommitResponse {
+    let identity = Identity { member_id: request.member_id, instance_id: request.group_instance_id };
+    let committer = Committer { identity, generation: request.generation_id, has_epoch: true };
+    let entry = |it: TxnOffsetCommitRequestPartition| {
+        (it.partition_index, offset(it.committed_offset, it.committed_leader_epoch, it.committed_metadata))
+    };
+    let topics: ByTopic<_> =
+        request.topics.into_iter().map(|it| (it.name, it.partitions.into_iter().map(entry).collect())).collect();
+    let (groups, named) = (&call.broker.kafka_groups, names(&topics));
+    let committed = match transactions::parse_id(&request.transactional_id) {
+        Ok(id) => {
+            let producer = transactions::producer(request.producer_id, request.producer_epoch);
+            let within = InTransaction { id, producer, adds: call.version >= ADDS_GROUP_VERSION };
+            offsets::commit_in_transaction(groups, &call.context, &request.group_id, committer, topics, within).await
+        }
+        Err(refusal) => Err(refusal.into()),
+    };
+    let partition = |(partition_index, result)| TxnOffsetCommitResponsePartition {
+        partition_index,
+        error_code: match commit_code(result) {
+            // Producers know only the codes of the classic protocol.
+            ErrorCode::STALE_MEMBER_EPOCH | ErrorCode::GROUP_ID_NOT_FOUND => ErrorCode::ILLEGAL_GENERATION,
+            ErrorCode::GROUP_MAX_SIZE_REACHED => ErrorCode::POLICY_VIOLATION,
+            other => other,
+        },
+    };
+    let results = committed.unwrap_or_else(|error| fail_each(named, &error));
+    let topics = results.into_iter().map(|(name, partitions)| TxnOffsetCommitResponseTopic {
+        name,
+        partitions: partitions.into_iter().map(partition).collect(),
+    });
+    TxnOffsetCommitResponse { throttle_time_ms: 0, topics: topics.collect() }
+}
+
+fn offset(offset: i64, leader_epoch: i32, text: Option<String>) -> KafkaOffset {
+    KafkaOffset {
+        offset,
+        metadata: OffsetMetadata { leader_epoch: leader_epoch.max(-1), text: text.unwrap_or_default() },
+    }
+}
+
+fn commit_code(result: Result<(), GroupError>) -> ErrorCode {
+    match result {
+        Ok(()) => ErrorCode::NONE,
+        Err(GroupError::Protocol(KafkaError::LimitReached(_))) => ErrorCode::INVALID_COMMIT_OFFSET_SIZE,
+        Err(error) => code(&error),
+    }
 }
 
 fn names<T>(topics: &ByTopic<T>) -> ByTopic<()> {
@@ -82,12 +136,14 @@ pub(in crate::kafka) async fn offset_fetch(call: &Call, request: OffsetFetchRequ
     if call.version >= 8 {
         let mut groups = Vec::new();
         for group in distinct(request.groups, |group| &group.group_id) {
-            groups.push(fetch_group(call, group).await);
+            groups.push(fetch_group(call, group, request.require_stable).await);
         }
         return OffsetFetchResponse { groups, ..Default::default() };
     }
     let topics = request.topics.map(|all| wanted(all.into_iter().map(|it| (it.name, it.partition_indexes))));
-    let fetched = offsets::fetch(&call.broker.kafka_groups, &call.context, &request.group_id, None, topics.clone());
+    let groups = &call.broker.kafka_groups;
+    let fetched =
+        offsets::fetch(groups, &call.context, &request.group_id, None, topics.clone(), request.require_stable);
     let results = match fetched.await {
         Ok(results) => results,
         Err(error) if call.version < 2 => fail_each(topics.unwrap_or_default(), &error),
@@ -110,11 +166,11 @@ pub(in crate::kafka) async fn offset_fetch(call: &Call, request: OffsetFetchRequ
     OffsetFetchResponse { topics: topics.collect(), ..Default::default() }
 }
 
-async fn fetch_group(call: &Call, request: OffsetFetchRequestGroup) -> OffsetFetchResponseGroup {
+async fn fetch_group(call: &Call, request: OffsetFetchRequestGroup, require_stable: bool) -> OffsetFetchResponseGroup {
     let OffsetFetchRequestGroup { group_id, member_id, member_epoch, topics } = request;
     let topics = topics.map(|all| wanted(all.into_iter().map(|it| (it.name, it.partition_indexes))));
     let member = (member_id.is_some() || member_epoch >= 0).then(|| (member_id.unwrap_or_default(), member_epoch));
-    match offsets::fetch(&call.broker.kafka_groups, &call.context, &group_id, member, topics).await {
+    match offsets::fetch(&call.broker.kafka_groups, &call.context, &group_id, member, topics, require_stable).await {
         Ok(results) => {
             let topics = results.into_iter().map(|(name, partitions)| OffsetFetchResponseTopics {
                 name,

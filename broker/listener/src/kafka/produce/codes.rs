@@ -6,13 +6,10 @@
 
 use busbar_broker::service::topic_lookup::TopicKey;
 use busbar_kafka::ErrorCode;
-use busbar_proto::{
-    Reason, Refusal,
-    batch::{Attributes, BatchError},
-};
+use busbar_proto::{Reason, Refusal, batch::BatchError};
 
 use crate::kafka::{
-    errors::{self, NO_TRANSACTIONS, Resource},
+    errors::{self, Resource},
     topics,
 };
 
@@ -33,14 +30,19 @@ impl Failure {
         Self::new(topics::code(refusal, key), &refusal.message)
     }
 
+    /// For a transactional id that the caller can't use.
+    pub(super) fn of_transaction(refusal: Refusal) -> Self {
+        match refusal.denies_access() {
+            true => Self::new(ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED, refusal.message),
+            false => refusal.into(),
+        }
+    }
+
     pub(super) fn of_batch(error: &BatchError) -> Self {
         let code = match error {
             BatchError::Checksum { .. } => ErrorCode::CORRUPT_MESSAGE,
             BatchError::TooLarge { .. } | BatchError::UnfoldsTooLarge { .. } => ErrorCode::MESSAGE_TOO_LARGE,
             BatchError::UnknownCodec { .. } => ErrorCode::UNSUPPORTED_COMPRESSION_TYPE,
-            BatchError::Attributes { found } if Attributes::from_bits(*found).is_transactional() => {
-                return Self::new(ErrorCode::INVALID_RECORD, NO_TRANSACTIONS);
-            }
             _ => ErrorCode::INVALID_RECORD,
         };
         Self::new(code, error.to_string())

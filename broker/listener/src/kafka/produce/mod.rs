@@ -42,7 +42,7 @@ use self::{
     throttled::{Reply, Throttled},
 };
 use busbar_broker::{
-    partition::{PublishBatch, PublishResult, RecordScan, sequencer::Precondition},
+    partition::{PublishBatch, PublishResult, RecordScan, TransactionalWrite, sequencer::Precondition},
     service::{
         monitoring::traffic::{BatchCount, PublishMeter},
         policies::kafka_clients::KafkaRegistration,
@@ -51,11 +51,13 @@ use busbar_broker::{
     },
 };
 
-use super::{Call, topics};
+use super::{Call, topics, transactions};
 
 /// The first version that names topics by id, and the first that allows zstd.
 const TOPIC_IDS_VERSION: i16 = 13;
 const ZSTD_VERSION: i16 = 7;
+/// The first version in which a batch adds its partition to its transaction.
+const ADDS_PARTITION_VERSION: i16 = 12;
 /// A batch waits for a rate limit as long as the request's timeout, within these bounds. Then it is sent again.
 const THROTTLE_WAIT_MIN_MS: i32 = 1_000;
 const THROTTLE_WAIT_MAX_MS: i32 = 8_000;
@@ -94,10 +96,15 @@ impl Producer {
         let wait_max = if request.acks == 0 { UNACKNOWLEDGED_WAIT } else { Duration::from_millis(wait_ms.into()) };
         let mut pending = PendingProduce::new(call.version, correlation_id, request.acks != 0);
         let mut lookup = call.broker.metadata.lookup(&call.context, |name| Access::Publish(name));
+        let transaction = match &request.transactional_id {
+            Some(id) if !id.is_empty() => Box::pin(transactional_write(call, id)).await.map(Some),
+            _ => Ok(None),
+        };
         for TopicProduceData { name, topic_id, partition_data } in request.topic_data {
             let key = topics::key(call.version >= TOPIC_IDS_VERSION, &name, topic_id);
-            let topic = match request.acks {
-                -1..=1 => lookup.find(&key).await.map_err(|refusal| Failure::of_topic(&refusal, &key)),
+            let topic = match (&transaction, request.acks) {
+                (Err(failure), _) => Err(failure.clone()),
+                (_, -1..=1) => lookup.find(&key).await.map_err(|refusal| Failure::of_topic(&refusal, &key)),
                 _ => Err(Failure::new(ErrorCode::INVALID_REQUIRED_ACKS, "acks must be 0, 1 or -1 (all)")),
             };
             pending.start_topic(name, topic_id);
@@ -114,7 +121,8 @@ impl Producer {
                     Ok((topic, partition, header, scan)) => {
                         self.registration.produces(topic, pending.is_acknowledged());
                         let submitted = Submitted { topic, partition, header, order: self.order(&key, index) };
-                        self.publish(call, submitted, (chunked, scan, count), wait_max, &mut pending).await;
+                        let parts = (chunked, scan, count, transaction.clone().unwrap_or_default());
+                        self.publish(call, submitted, parts, wait_max, &mut pending).await;
                         if pending.has_invalid_records() {
                             pending.name_keyless(call.broker.publish.keyless_records(&batch).await);
                         }
@@ -170,7 +178,7 @@ impl Producer {
         &mut self,
         call: &Call,
         submitted: Submitted,
-        (batch, scan, count): (ChunkedBatch, RecordScan, BatchCount),
+        (batch, scan, count, transaction): (ChunkedBatch, RecordScan, BatchCount, Option<TransactionalWrite>),
         wait_max: Duration,
         pending: &mut PendingProduce,
     ) {
@@ -182,6 +190,7 @@ impl Producer {
             digest: Bytes::new(),
             keys: Bytes::new(),
             scan: Some(scan),
+            transaction,
             // Kafka stores a batch even if its timeout has passed.
             deadline_unix_ms: None,
             // The responses are in order, so the other partitions would gain nothing from an early refusal.
@@ -211,6 +220,11 @@ impl Producer {
     }
 }
 
+async fn transactional_write(call: &Call, id: &str) -> Result<TransactionalWrite, Failure> {
+    let id = transactions::authorize(call, id).await.map_err(Failure::of_transaction)?;
+    Ok(TransactionalWrite { id, adds_partition: call.version >= ADDS_PARTITION_VERSION })
+}
+
 /// Whether a partition that does not know the batch's producer may accept any sequence.
 fn may_resume(call: &Call, header: &BatchHeader) -> bool {
     header.is_idempotent() && call.broker.catalog().read(Catalog::feature_level) >= FeatureLevel::V5
@@ -226,7 +240,7 @@ async fn check(
     let partition = topic.partition(partition)?;
     let invalid = |error: BatchError| {
         // The checksum tells damage in transit, which is worth a retry, from a batch that was built wrongly.
-        let error = batch::verify(batch, limits::LARGE_BATCH_BYTES_MAX as usize).err().unwrap_or(error);
+        let error = batch::verify_transactional(batch, limits::LARGE_BATCH_BYTES_MAX as usize).err().unwrap_or(error);
         call.broker.publish.count_refusal(topic.id(), error.reason());
         Failure::of_batch(&error)
     };
@@ -237,7 +251,7 @@ async fn check(
     // The partition would call these corrupt, which clients retry.
     let lacks_sequence = header.is_idempotent() && (header.producer_epoch.get() < 0 || header.base_sequence.get() < 0);
     if lacks_sequence || header.record_count.checked_sub(1) != Some(header.last_offset_delta) {
-        batch::verify(batch, limits::LARGE_BATCH_BYTES_MAX as usize).map_err(invalid)?;
+        batch::verify_transactional(batch, limits::LARGE_BATCH_BYTES_MAX as usize).map_err(invalid)?;
     }
     if header.is_idempotent() {
         call.broker.authorizer.require_producer(&call.context, header.producer_id).await?;
@@ -246,14 +260,15 @@ async fn check(
     Ok((topic.id(), partition, header, scan))
 }
 
-/// Gives an idempotent producer a new id. It raises its epoch by itself.
+/// Gives an idempotent producer a new id. It raises its epoch by itself, unless it is transactional.
 pub(super) async fn init_producer_id(call: &Call, request: InitProducerIdRequest) -> InitProducerIdResponse {
     let failed = |error_code| InitProducerIdResponse { error_code, producer_epoch: -1, ..Default::default() };
-    match request.transactional_id.as_deref() {
-        Some("") => return failed(ErrorCode::INVALID_REQUEST),
-        // Clients stop at FindCoordinator, whose response has a message.
-        Some(_) => return failed(ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED),
-        None => {}
+    if let Some(id) = &request.transactional_id {
+        return transactions::init(call, id, &request).await.map_or_else(failed, |producer| InitProducerIdResponse {
+            producer_id: producer.id.get(),
+            producer_epoch: producer.epoch.get(),
+            ..Default::default()
+        });
     }
     match tokio::time::timeout(ALLOCATION_TIMEOUT, call.broker.producers.allocate(&call.context)).await {
         Ok(Ok(id)) => InitProducerIdResponse { producer_id: id.get(), ..Default::default() },

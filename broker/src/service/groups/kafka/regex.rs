@@ -1,6 +1,6 @@
-//! Finds the topics that match a member's regular expression. Matching takes time in proportion to the sizes of the
-//! expression and of all names, so it runs on a blocking thread, one expression at a time, and only when the topics
-//! have changed.
+//! Finds the names that match a client's regular expression. Matching takes time in proportion to the sizes of the
+//! expression and of all names, so it runs on a blocking thread, one expression at a time. A member's expression is
+//! matched again only when the topics have changed.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -11,7 +11,7 @@ use regex_lite::{Regex, RegexBuilder};
 use tokio::sync::Semaphore;
 
 use super::GroupError;
-use crate::cluster::LocalNode;
+use crate::{cluster::LocalNode, env::Tasks};
 
 const TEXT_BYTES_MAX: usize = 4 << 10;
 const COMPILED_BYTES_MAX: usize = 256 << 10;
@@ -22,7 +22,8 @@ const CACHED_NAMES_MAX: usize = 100_000;
 /// The topics that matched, and the fingerprint of all topics at that time.
 type Matches = (u128, Arc<[TopicName]>);
 
-pub(super) struct RegexMatcher {
+/// Matches the expressions of all Kafka clients of a node.
+pub struct RegexMatcher {
     cache: Mutex<BTreeMap<String, Matches>>,
     running: Arc<Semaphore>,
 }
@@ -40,19 +41,11 @@ impl RegexMatcher {
         if let Some((_, names)) = self.cache.lock().get(&text).filter(|(cached, _)| *cached == current) {
             return Ok(names.clone());
         }
-        let stopped = || Refusal::new(Reason::ShuttingDown, "the node is stopping");
-        let permit = self.running.clone().acquire_owned().await.map_err(|_| stopped())?;
-        let (current, mut names) = node.catalog.read(|catalog| {
-            (fingerprint(catalog), topics(catalog).map(|topic| topic.name.clone()).collect::<Vec<_>>())
-        });
-        let expression = text.clone();
-        let matching = node.tasks.spawn_blocking(move || {
-            let _permit = permit;
-            let regex = compile(&expression)?;
-            names.retain(|name| regex.is_match(name.as_str()));
-            Ok::<Arc<[TopicName]>, String>(names.into())
-        });
-        let names = matching.await.map_err(|_| stopped())?.map_err(GroupError::InvalidRegex)?;
+        let all = || node.catalog.read(|catalog| topics(catalog).map(|topic| topic.name.clone()).collect::<Vec<_>>());
+        let names: Arc<[TopicName]> = self.filter(&node.tasks, text.clone(), all, TopicName::as_str).await?.into();
+        if node.catalog.read(fingerprint) != current {
+            return Ok(names);
+        }
         let mut cache = self.cache.lock();
         let cached_names: usize = cache.values().map(|(_, names)| names.len()).sum();
         if cache.len() >= CACHED_EXPRESSIONS_MAX || cached_names >= CACHED_NAMES_MAX {
@@ -60,6 +53,26 @@ impl RegexMatcher {
         }
         cache.insert(text, (current, names.clone()));
         Ok(names)
+    }
+
+    /// The items whose whole name matches. They are listed only when it is this expression's turn.
+    pub async fn filter<T: Send + 'static>(
+        &self,
+        tasks: &Tasks,
+        expression: String,
+        items: impl FnOnce() -> Vec<T>,
+        name: fn(&T) -> &str,
+    ) -> Result<Vec<T>, GroupError> {
+        let stopped = || Refusal::new(Reason::ShuttingDown, "the node is stopping");
+        let permit = self.running.clone().acquire_owned().await.map_err(|_| stopped())?;
+        let mut items = items();
+        let matching = tasks.spawn_blocking(move || {
+            let _permit = permit;
+            let regex = compile(&expression)?;
+            items.retain(|item| regex.is_match(name(item)));
+            Ok::<Vec<T>, String>(items)
+        });
+        matching.await.map_err(|_| stopped())?.map_err(GroupError::InvalidRegex)
     }
 }
 
