@@ -1,4 +1,4 @@
-//! Every transaction ends without an operator, at its coordinator and on each replica of its partitions. A run waits
+//! Every transaction ends without an operator, at its coordinator and on each replica of its participants. A run waits
 //! for that once the faults have ended and the clients have paused.
 
 use crate::{
@@ -21,6 +21,9 @@ pub fn unfinished_transactions(machines: &[Machine]) -> String {
             let (leader, state) = (shard.group().leadership().leader, shard.read());
             let unfinished = state.transactions().unfinished();
             lines.extend(unfinished.map(|open| format!("\n  node {id}, a shard led by {leader:?}: {open:?}")));
+            for (name, group) in state.groups() {
+                lines.extend(group.pending().map(|pending| format!("\n  node {id}, group {name}: {pending:?}")));
+            }
         }
     }
     lines
