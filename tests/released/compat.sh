@@ -56,6 +56,9 @@ check() {
     echo "== $1: the released consumer on thinned batches"
     "$here/thinned.sh" "$old/busbar" "$new/busbar"
 
+    echo "== $1: the released consumer on a log with aborted transactions"
+    "$here/aborted.sh" "$old/busbar" "$new/busbar"
+
     echo "== $1: the new client against released brokers"
     "$here/with-cluster.sh" "$old/busbar" "$work/program"
     "$here/with-cluster.sh" "$old/busbar" "$new/busbar-bench" --duration 3 --server

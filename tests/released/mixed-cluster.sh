@@ -69,6 +69,7 @@ done
 refused 2 topic set t --partitions 3 --server "$(address 1)"
 refused 2 cluster undrain 3 --server "$(address 1)"
 refused 5 topic config t --set message.timestamp.type=LogAppendTime --server "$(address 1)"
+refused 6 pub t --atomic --partition 1 early --server "$(address 1)"
 stop 3
 refused 2 topic set t --partitions 3 --server "$(address 1)"
 
@@ -96,7 +97,8 @@ stop 3
 start "$new" 3 --node.rack rack3
 eventually "$new" topic set t --partitions 3
 eventually "$new" topic config t --set message.timestamp.type=LogAppendTime
-[ "$("$old" sub t --partition 0 -n 2 | xargs)" = "before during" ] || fail "the records are not whole"
+eventually "$new" pub t --atomic --partition 0 after
+[ "$("$old" sub t --partition 0 -n 3 | xargs)" = "before during after" ] || fail "the records are not whole"
 
 level=$("$new" cluster status -o json | sed -n 's/.*"feature_level": *\([0-9]*\).*/\1/p')
 [ "$level" -ge "$old_level" ] || fail "the feature level is '$level'"

@@ -14,17 +14,21 @@
 
 mod horizons;
 mod pass;
+mod transactions;
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use busbar_machine::partition::{SetMachine, Slot, TombstoneHorizon};
-use busbar_proto::{LogIndex, NodeId};
+use busbar_proto::{LogIndex, NodeId, Refusal};
 use busbar_storage::{ReadError, RewriteError, SegmentInfo};
 use parking_lot::{Mutex, MutexGuard};
 
 pub use self::horizons::TombstoneReport;
-use self::pass::{Candidates, Scanned};
-use super::log::{SealedRange, first_append_ms};
+use self::{
+    pass::{Candidates, Scanned},
+    transactions::{HeldBack, Transactions},
+};
+use super::log::{PartitionLog, SealedRange, first_append_ms};
 use crate::{env::Tasks, raft::Group};
 
 /// Bytes per read in the key scan.
@@ -71,6 +75,7 @@ struct CompactionState {
     /// The [`CompactionOptions::rules`] of that scan.
     rules: (bool, bool),
     scanned: BTreeMap<Slot, Scanned>,
+    held_back: HeldBack,
     /// This replica's report.
     report: TombstoneReport,
     /// The reports of the other replicas, each with the log index of the membership at the time. A node that left and
@@ -100,6 +105,9 @@ pub enum CompactionError {
     /// A segment can't be rewritten.
     #[error(transparent)]
     Rewrite(#[from] RewriteError),
+    /// The log can't be read up to a transaction's marker.
+    #[error("the outcome of a transaction is not known: {0}")]
+    Outcome(Refusal),
     /// A stored entry is malformed.
     #[error("log entry {0} does not match its summary")]
     Entry(LogIndex),
@@ -157,7 +165,7 @@ impl Compactor {
         let Some(mut range) = SealedRange::of(&self.group).await else { return false };
         let (first_new, is_requested) = {
             let mut state = self.current_state();
-            let first_new = if state.rules == options.rules() { state.scanned_below } else { 0 };
+            let first_new = if state.rules == options.rules() { self.first_unscanned(&state) } else { 0 };
             (first_new, std::mem::take(&mut state.is_requested))
         };
         let is_due = is_requested || self.is_overdue(first_new..range.indexes.end, options).await;
@@ -171,6 +179,13 @@ impl Compactor {
             range.end_at_time(time_ms).await;
         }
         is_dirty(&range) || self.frees_tombstones(options, now_ms)
+    }
+
+    /// What an open transaction has held back counts only once it has ended. Otherwise each check would start a run.
+    fn first_unscanned(&self, state: &CompactionState) -> u64 {
+        let set = self.group.machine().read();
+        let freed = state.held_back.iter().filter(|(slot, held)| set.partition(**slot).last_stable_offset() > held.0);
+        freed.map(|(_, held)| held.1.get()).fold(state.scanned_below, u64::min)
     }
 
     fn frees_tombstones(&self, options: &CompactionOptions, now_ms: i64) -> bool {
@@ -189,6 +204,7 @@ impl Compactor {
     /// See [`super::PartitionSet::compact`].
     pub(super) async fn compact(
         &self,
+        logs: &[PartitionLog],
         options: &CompactionOptions,
         now_ms: i64,
     ) -> Result<CompactionStats, CompactionError> {
@@ -199,11 +215,11 @@ impl Compactor {
         }
         let (horizons, copied) = (self.horizons(), self.group.log().copied());
         let mut stats = CompactionStats::default();
-        let mut scanned = BTreeMap::new();
+        let (mut scanned, mut transactions) = (BTreeMap::new(), Transactions::new(logs));
         let mut damaged = false;
         let mut from = range.indexes.start;
         while from < range.indexes.end {
-            let candidates = self.candidates(&range, from, options).await?;
+            let candidates = self.candidates(&range, from, &mut transactions, options).await?;
             let to = candidates.next.unwrap_or(range.indexes.end);
             let filters = Arc::new(Mutex::new(candidates.into_filters(&mut scanned, &horizons, options, now_ms)));
             for segment in range.segments.iter().filter(|s| s.last_index >= from && s.first_index < to) {
@@ -236,6 +252,7 @@ impl Compactor {
         let reports = scanned.iter().filter_map(|(slot, it)| Some((*slot, it.findings.report(it.end)?)));
         state.report = reports.filter(|_| !damaged).collect();
         (state.scanned_below, state.rules, state.scanned) = (range.indexes.end, options.rules(), scanned);
+        state.held_back = transactions.held_back;
         Ok(stats)
     }
 
@@ -251,13 +268,15 @@ impl Compactor {
         &self,
         range: &SealedRange<'_>,
         from: u64,
+        transactions: &mut Transactions<'_>,
         options: &CompactionOptions,
     ) -> Result<Candidates, CompactionError> {
-        let mut found = Candidates::within(options.memory_bytes);
+        let mut found = Candidates::new(options.memory_bytes, transactions.last_stable_offsets());
         let mut at = from;
         while at < range.indexes.end {
             let (entries, bytes) = range.read(&mut at, READ_BYTES).await?;
-            let scan = move || entries.into_iter().try_for_each(|entry| found.add(entry)).map(|()| found);
+            let aborted = transactions.aborted_in(&entries).await.map_err(CompactionError::Outcome)?;
+            let scan = move || entries.into_iter().try_for_each(|entry| found.add(entry, &aborted)).map(|()| found);
             found = self.tasks.spawn_blocking(scan).await??;
             let due = Duration::from_secs_f64(bytes as f64 / options.bytes_per_second.max(1) as f64);
             tokio::time::sleep(due).await;

@@ -1,5 +1,5 @@
-//! Serves thinned batches and those with an append time to a subscriber that can't read them, such as one of release
-//! 0.1.0. It gets the records in plain batches without gaps, and learns of gaps as it does of removed batches.
+//! Serves thinned and transactional batches, and those with an append time, to a subscriber that can't read them, such
+//! as one of release 0.1.0. It gets plain batches without gaps, and learns of gaps as it does of removed batches.
 //! Large batches are split in the same way for a subscriber that can't read those, such as one of release 0.2.0.
 
 use busbar_machine::partition::records::{DenseBatch, OpenBatch, is_thinned};
@@ -21,7 +21,7 @@ const SINGLE_RECORD_BYTES_MAX: usize = MESSAGE_BYTES_MAX - 64;
 /// The batches that a subscriber reads as they are stored.
 #[derive(Clone, Copy, Debug)]
 pub struct BatchSupport {
-    /// Those from which compaction has removed records, and those with an append time.
+    /// Those from which compaction has removed records, transactional ones, and those with an append time.
     pub thinned: bool,
     /// Those above 8 MiB.
     pub large: bool,
@@ -44,7 +44,7 @@ impl BatchSupport {
 }
 
 fn is_plain(header: &BatchHeader) -> bool {
-    !is_thinned(header) && header.append_time_ms().is_none()
+    !is_thinned(header) && header.append_time_ms().is_none() && !header.attributes.is_transactional()
 }
 
 /// Replaces those batches in `runs`, which were read from offset `from`. If the result ends early, also returns

@@ -32,6 +32,10 @@ pub(crate) async fn start_by_record_time(
         for run in reader.next(read_bytes).await? {
             for found in batch::split(run.batches) {
                 let (header, batch) = found.map_err(|error| Refusal::new(Reason::StorageCorrupt, error.to_string()))?;
+                if header.attributes.is_control() {
+                    start = start.max(header.next_offset()); // a marker expires with the records before it
+                    continue;
+                }
                 let is_append_recent = Some(header.next_offset()) > by_append_time;
                 let stays = move |open: &OpenBatch| {
                     open.records().filter(|record| record.offset >= log_start).any(|record| match record.timestamp_ms {

@@ -1,17 +1,36 @@
-//! Reads a partition's batches in offset order, never past the high watermark. A reader is only a position: it holds no
-//! lock, file or records between calls, so a slow reader costs little.
+//! Reads a partition's batches in offset order, never past the high watermark. A reader holds no lock, file or records
+//! between calls, so a slow reader costs little.
+//!
+//! ```text
+//!   log start                               last stable offset                          high watermark
+//!   |── plain, committed, aborted, markers ──|── an open transaction, and all after it ──|
+//! ```
+//! Transactions are filtered here for all protocols, so no client needs to know of them.
 
 use std::sync::Arc;
 
+use busbar_machine::{partition::BatchSummary, transaction::Outcome};
+use busbar_planted::{Bug, planted};
 use busbar_proto::{Offset, Refusal, filter::Filter};
 
 pub(crate) use super::log::out_of_range;
 use super::{
     Replica, dense,
-    log::{Cursor, Read, Watch},
+    log::{Cursor, Outcomes, Read, Selection, Watch, without},
 };
 pub use super::{dense::BatchSupport, log::Run};
 use crate::raft::ReaderGuard;
+
+/// What a reader sees of transactions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Isolation {
+    /// Everything up to the high watermark.
+    Uncommitted,
+    /// Everything below the last stable offset, except aborted batches and markers.
+    Committed,
+    /// The same with markers, which a Kafka consumer needs to reach the end.
+    CommittedWithMarkers,
+}
 
 /// A position in a partition.
 pub struct Reader {
@@ -19,6 +38,8 @@ pub struct Reader {
     cursor: Cursor,
     filter: Option<Filter>,
     support: BatchSupport,
+    isolation: Isolation,
+    outcomes: Outcomes,
     /// Bytes that the last read fetched from disk because they were not cached.
     history_bytes: u64,
     watch: Watch,
@@ -29,7 +50,18 @@ impl Reader {
     pub(super) fn new(replica: Arc<Replica>, from: Offset) -> Self {
         let (watch, guard) = (replica.log().watch(), replica.group().register_reader());
         let (cursor, support) = (Cursor::at(from), BatchSupport { thinned: true, large: true });
-        Self { replica, cursor, filter: None, support, history_bytes: 0, watch, _guard: guard }
+        let (isolation, outcomes) = (Isolation::Uncommitted, Outcomes::default());
+        Self { replica, cursor, filter: None, support, isolation, outcomes, history_bytes: 0, watch, _guard: guard }
+    }
+
+    /// Sets what the reader sees of transactions. The default is [`Isolation::Uncommitted`].
+    #[must_use]
+    pub fn isolated(self, isolation: Isolation) -> Self {
+        Self { isolation, ..self }
+    }
+
+    pub(crate) fn isolation(&self) -> Isolation {
+        self.isolation
     }
 
     /// Makes the reader skip batches in which no record can match the filter.
@@ -74,8 +106,19 @@ impl Reader {
         self.replica.bounds().1
     }
 
-    /// Reads whole batches from the current position: about `max_bytes`, but at least one entry. The result is empty at
-    /// the high watermark, or if the reader advanced only over filtered or compacted batches. Cancel safe: the position
+    /// The offset up to which it can read now: the last stable offset or the high watermark.
+    pub fn end(&self) -> Offset {
+        self.ends().0
+    }
+
+    /// [`Self::end`] and the high watermark, at one moment.
+    pub(crate) fn ends(&self) -> (Offset, Offset) {
+        let (_, last_stable, high_watermark) = self.replica.log().stable_bounds();
+        (if self.isolation == Isolation::Uncommitted { high_watermark } else { last_stable }, high_watermark)
+    }
+
+    /// Reads whole batches from the current position: about `max_bytes`, but at least one. The result is empty at the
+    /// end, or if the reader advanced only over hidden, filtered or compacted batches. Cancel safe: the position
     /// changes only on return.
     ///
     /// # Errors
@@ -84,9 +127,14 @@ impl Reader {
     pub async fn next(&mut self, max_bytes: usize) -> Result<Vec<Run>, Refusal> {
         self.history_bytes = 0;
         let has_gaps = self.replica.config().may_have_gaps();
-        let Read { mut runs, mut next, history_bytes } =
-            self.replica.log().read(&mut self.cursor, self.filter.as_ref(), max_bytes, has_gaps).await?;
+        let end = if planted(Bug::ReadUncommitted) { Offset::new(u64::MAX) } else { self.end() };
+        let selection = Selection { filter: self.filter.as_ref(), end, max_bytes, has_gaps, lists_removed: false };
+        let Read { mut runs, transactional, mut next, history_bytes } =
+            self.replica.log().read(&mut self.cursor, selection).await?;
         self.history_bytes = history_bytes;
+        if !transactional.is_empty() && self.isolation != Isolation::Uncommitted {
+            runs = Box::pin(self.isolate(runs, transactional)).await?;
+        }
         if runs.iter().any(|run| self.support.needs_conversion(run)) {
             let (dense, rest) =
                 Box::pin(dense::convert(self.replica.set().opener(), runs, self.cursor.offset(), self.support)).await?;
@@ -96,8 +144,34 @@ impl Reader {
         Ok(runs)
     }
 
+    /// Removes from `runs` those of their `transactional` batches that this reader must not see. Cancel safe.
+    async fn isolate(&mut self, runs: Vec<Run>, transactional: Vec<BatchSummary>) -> Result<Vec<Run>, Refusal> {
+        let mut hidden = Vec::new();
+        for batch in transactional {
+            let is_hidden = if batch.is_marker() {
+                self.isolation == Isolation::Committed
+            } else if let Some(outcome) = self.outcomes.of(self.replica.log(), &batch).await? {
+                outcome == Outcome::Abort
+            } else {
+                let (log_start, high_watermark) = self.replica.bounds();
+                return Err(out_of_range(self.cursor.offset(), log_start, high_watermark));
+            };
+            hidden.extend(is_hidden.then_some(batch));
+        }
+        if hidden.is_empty() { Ok(runs) } else { without(runs, &hidden) }
+    }
+
     /// Waits until there is something to read. Cancel safe.
     pub async fn readable(&mut self) -> Result<(), Refusal> {
-        self.watch.wait_for(self.cursor.offset()).await
+        let mut awaited = self.cursor.offset();
+        loop {
+            self.watch.wait_for(awaited).await?;
+            let (end, high_watermark) = self.ends();
+            if end > self.cursor.offset() {
+                return Ok(());
+            }
+            // The marker that ends the open transaction takes an offset.
+            awaited = high_watermark.max(awaited.advance(1));
+        }
     }
 }

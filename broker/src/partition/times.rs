@@ -129,12 +129,13 @@ impl<'a> TimeSearch<'a> {
     }
 }
 
-/// The batches of an entry, each with its summary and leader epoch.
+/// The batches of an entry, each with its summary and leader epoch. Markers have the leader's time, and are left out.
 fn batches_of(entry: StoredEntry) -> Result<Vec<(BatchSummary, Bytes, i32)>, Refusal> {
     let StoredEntry { index, head, mut body } = entry;
     let head = EntryHead::decode(&head).ok().filter(|head| head.body_bytes() == body.len() as u64);
     let malformed = || Refusal::new(Reason::StorageCorrupt, format!("log entry {index} does not match its summary"));
     let EntryHead::Batches { epoch, batches, .. } = head.ok_or_else(malformed)? else { return Ok(Vec::new()) };
     let leader_epoch = epoch.get().try_into().unwrap_or(i32::MAX);
-    Ok(batches.into_iter().map(|summary| (summary, body.split_to(summary.bytes as usize), leader_epoch)).collect())
+    let all = batches.into_iter().map(|summary| (summary, body.split_to(summary.bytes as usize), leader_epoch));
+    Ok(all.filter(|(summary, ..)| !summary.is_marker()).collect())
 }

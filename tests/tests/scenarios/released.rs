@@ -112,6 +112,36 @@ async fn level_5_opens_whole_and_takes_new_records() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// `level-6.sh` says what this fixture holds.
+#[tokio::test]
+async fn level_6_opens_whole_and_ends_its_open_transactions() -> anyhow::Result<()> {
+    let (dir, topics) = (unpack("level-6.tar.xz").await?, ["own", "shared", "table"]);
+    let committed: Vec<Value> = (1..=6).map(|number| format!("kept-{number}").into()).collect();
+    let values = |records: Vec<Value>| records.iter().map(|record| record["value"].clone()).collect::<Vec<_>>();
+    let data = dir.path().join("node-1").display().to_string();
+    for topic in topics {
+        let exported = cli::run(&["log", "export", &data, "--topic", topic]).await?.success()?;
+        assert_eq!(exported.stderr.matches("does not have its outcome").count(), 2, "{exported:?}");
+        assert_eq!(values(exported.json_lines()?), committed, "{topic}");
+    }
+
+    let _node = start_single_node(dir.path(), 27613).await?;
+    let (client, busbar) = (Client::connect("127.0.0.1:27613").await?, Busbar::new("127.0.0.1:27613".to_owned()));
+    let names = ["checkpointed", "replayed"];
+    for name in names {
+        client.transactional_producer().id(name).build().await?.close().await;
+    }
+    for topic in topics {
+        let read = busbar.run(&["sub", topic, "--count", "6", "-o", "json"]).await?.success()?;
+        assert_eq!(values(read.json_lines()?), committed, "{topic}");
+    }
+    for name in names {
+        let group = busbar.run(&["group", "describe", name, "-o", "json"]).await?.success()?.json()?;
+        assert_eq!(group["partitions"][0]["committed"], 2, "{group}");
+    }
+    Ok(())
+}
+
 #[tokio::test]
 async fn the_released_program_passes() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(3).await?;
@@ -142,6 +172,7 @@ async fn start_single_node(dir: &Path, port: u16) -> anyhow::Result<ServerNode> 
         cluster = {{ name = "released" }}
         listen = {{ address = {address:?}, peer_address = {peer_address:?}, kafka_address = {kafka:?} }}
         log = {{ journal_file_bytes = "16MiB", journal_files_max = 4, reserve_disk_bytes = "64MiB" }}
+        groups = {{ offsets_retention_ms = 0 }}
         "#,
         data = dir.join("node-1"),
     );

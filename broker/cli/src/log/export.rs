@@ -52,6 +52,14 @@ pub(super) fn run(args: &ExportArgs) -> anyhow::Result<ExitCode> {
                     ));
                     None
                 }
+                Exported::Undecided { partition, offset } => {
+                    diagnose(format_args!(
+                        "{}/{partition}: the transaction at offset {offset} is left out: the node does not have its \
+                         outcome",
+                        args.topic
+                    ));
+                    None
+                }
                 Exported::Unfiltered => {
                     say(
                         "the log has no checkpoint, so refused batches and records past their retention are printed too",

@@ -17,6 +17,7 @@ use futures::StreamExt as _;
 use super::{
     Call,
     errors::{self, Resource},
+    fetch::READ_COMMITTED,
     topics,
 };
 
@@ -39,13 +40,13 @@ pub(super) async fn list_offsets(call: &Call, request: ListOffsetsRequest) -> Li
         }
     }
     let mut lookup = call.broker.metadata.lookup(&call.context, |name| Access::DescribeTopic(name));
-    let mut response = ListOffsetsResponse::default();
+    let (mut response, is_committed) = (ListOffsetsResponse::default(), request.isolation_level == READ_COMMITTED);
     for ListOffsetsTopic { name, partitions: wanted } in &request.topics {
         let (topic, mut partitions) = (lookup.find(&TopicKey::Name(name.as_str().into())).await, Vec::new());
         for &ListOffsetsPartition { partition_index, current_leader_epoch, timestamp } in wanted {
             let found = match topics::leader(&topic, partition_index, current_leader_epoch) {
                 _ if counts[&(name.as_str(), partition_index)] > 1 => Err(ErrorCode::INVALID_REQUEST),
-                Ok((replica, epoch)) => offset_at(&replica, epoch, timestamp, call.version).await,
+                Ok((replica, epoch)) => offset_at(&replica, epoch, timestamp, call.version, is_committed).await,
                 Err(code) => Err(code),
             };
             let found =
@@ -62,15 +63,17 @@ async fn offset_at(
     leader_epoch: i32,
     time_ms: i64,
     version: i16,
+    is_committed: bool,
 ) -> Result<ListOffsetsPartitionResponse, ErrorCode> {
-    let (log_start, high_watermark) = replica.bounds();
+    let (log_start, last_stable, high_watermark) = replica.log().stable_bounds();
+    let is_visible = |found: &TimedOffset| !is_committed || found.offset < replica.log().stable_bounds().1;
     let untimed = |offset| Ok(Some(TimedOffset { offset, timestamp_ms: -1, leader_epoch }));
     let found = match (time_ms, version) {
-        (LATEST, _) => untimed(high_watermark),
+        (LATEST, _) => untimed(if is_committed { last_stable } else { high_watermark }),
         (EARLIEST, _) | (EARLIEST_LOCAL, 8..) => untimed(log_start),
         (LATEST_TIERED, 9..) | (EARLIEST_PENDING_UPLOAD, 11..) => Ok(None),
-        (0.., _) => replica.first_record_at(time_ms).await,
-        (MAX_TIMESTAMP, 7..) => replica.record_with_max_timestamp().await,
+        (0.., _) => replica.first_record_at(time_ms).await.map(|found| found.filter(is_visible)),
+        (MAX_TIMESTAMP, 7..) => replica.record_with_max_timestamp().await.map(|found| found.filter(is_visible)),
         _ => return Err(ErrorCode::UNSUPPORTED_VERSION),
     };
     let found = found.map_err(|refusal| errors::code(&refusal, Resource::Topic))?;

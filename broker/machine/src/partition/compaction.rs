@@ -16,6 +16,8 @@
 //!   be in the tombstone's own batch, and is removed with it. Later removals keep this true.
 //! * A batch with unknown keys is never removed, and while one exists no tombstone is reported.
 //! * A record without a key is never removed.
+//! * Batches from the last stable offset on stay, and supersede nothing. Below it, aborted batches and markers supersede
+//!   nothing and are removed: their summaries tell the outcomes. A marker at the scan end stays for Kafka's consumers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,10 +29,16 @@ use busbar_proto::{
 use bytes::Bytes;
 
 pub use super::keyed::KeyedEntry;
-use super::{entry::EntryHead, horizon::TombstoneHorizon, keyed::KeyedBatch};
+use super::{
+    entry::{BatchSummary, EntryHead},
+    horizon::TombstoneHorizon,
+    keyed::KeyedBatch,
+};
 
 /// Memory per key: 32 bytes in a B-tree node of eleven entries that is typically two thirds full.
 const KEY_BYTES: usize = 56;
+/// The same for the offset of an aborted batch.
+const ABORTED_BYTES: usize = 16;
 
 /// The newest record of a key.
 #[derive(Clone, Copy, Debug)]
@@ -45,12 +53,26 @@ pub struct NewestKeys {
     newest: BTreeMap<KeyHash, Newest>,
     /// False only if no key's newest record is a tombstone.
     has_tombstones: bool,
+    /// The base offsets of the candidates that were aborted.
+    aborted: BTreeSet<Offset>,
+    last_stable: Option<Offset>,
+    end: Offset,
 }
 
 impl NewestKeys {
+    /// A map that ignores the batches from the last stable offset on.
+    pub fn below(last_stable: Offset) -> Self {
+        Self { last_stable: Some(last_stable), ..Self::default() }
+    }
+
+    /// The scan end: the offset after the last batch that was added and not ignored.
+    pub fn end(&self) -> Offset {
+        self.end
+    }
+
     /// About how much memory the map takes.
     pub fn memory_bytes(&self) -> usize {
-        self.newest.len() * KEY_BYTES
+        self.newest.len() * KEY_BYTES + self.aborted.len() * ABORTED_BYTES
     }
 
     /// The number of keys.
@@ -65,20 +87,38 @@ impl NewestKeys {
 
     /// Adds the keys of a candidate. Call in log order.
     pub fn insert(&mut self, entry: &KeyedEntry<'_>) {
-        entry.for_each_key(|offset, Keyed { hash, tombstone }| {
-            self.newest.insert(hash, Newest { offset, tombstone });
-            self.has_tombstones |= tombstone;
-        });
+        self.add(entry, true);
     }
 
     /// Updates known keys from an entry after the candidates. Call in log order.
     pub fn update(&mut self, entry: &KeyedEntry<'_>) {
-        entry.for_each_key(|offset, Keyed { hash, tombstone }| {
-            if let Some(newest) = self.newest.get_mut(&hash) {
-                *newest = Newest { offset, tombstone };
-                self.has_tombstones |= tombstone;
+        self.add(entry, false);
+    }
+
+    /// Decompresses one batch at a time.
+    fn add(&mut self, entry: &KeyedEntry<'_>, is_candidate: bool) {
+        for batch in entry.batches() {
+            if !self.is_stable(&batch.summary) {
+                break;
             }
-        });
+            self.end = self.end.max(batch.summary.next_offset());
+            if entry.is_aborted(&batch.summary) {
+                self.aborted.extend(is_candidate.then_some(batch.summary.base_offset));
+            } else if !batch.summary.is_marker()
+                && let Some(keys) = batch.keys()
+            {
+                for (offset, Keyed { hash, tombstone }) in keys.iter().filter_map(|(at, keyed)| Some((at, keyed?))) {
+                    if is_candidate || self.newest.contains_key(&hash) {
+                        self.newest.insert(hash, Newest { offset, tombstone });
+                        self.has_tombstones |= tombstone;
+                    }
+                }
+            }
+        }
+    }
+
+    fn is_stable(&self, batch: &BatchSummary) -> bool {
+        self.last_stable.is_none_or(|end| batch.next_offset() <= end)
     }
 }
 
@@ -215,8 +255,14 @@ impl CompactionFilter {
 
     /// The bytes that replace a batch, at most `bytes_max` and none for a placeholder; `None` if it stays as it is.
     fn compact_batch(&mut self, batch: &KeyedBatch<'_>, bytes_max: usize) -> Option<Bytes> {
-        if batch.summary.is_compacted() {
+        if batch.summary.is_compacted() || !self.keys.is_stable(&batch.summary) {
             return None;
+        }
+        if batch.summary.is_marker() {
+            return (batch.summary.next_offset() < self.keys.end).then(Bytes::new);
+        }
+        if self.keys.aborted.contains(&batch.summary.base_offset) {
+            return Some(Bytes::new());
         }
         let Some(keys) = batch.keys() else {
             self.findings.unknown = true;

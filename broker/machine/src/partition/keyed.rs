@@ -18,6 +18,8 @@ pub struct KeyedEntry<'a> {
     batches: &'a [BatchSummary],
     /// All batches, all header digests and all key digests.
     parts: [&'a [u8]; 3],
+    /// The base offsets of aborted batches, ascending.
+    aborted: &'a [Offset],
 }
 
 impl<'a> KeyedEntry<'a> {
@@ -27,7 +29,17 @@ impl<'a> KeyedEntry<'a> {
             body.split_off(..batches.iter().map(|batch| of(batch) as usize).sum::<usize>())
         };
         let parts = [part(|batch| batch.bytes)?, part(|batch| batch.digest_bytes)?, part(|batch| batch.key_bytes)?];
-        body.is_empty().then_some(Self { batches, parts })
+        body.is_empty().then_some(Self { batches, parts, aborted: &[] })
+    }
+
+    /// Marks the batches with these base offsets as aborted. They must ascend, and may include those of other entries.
+    #[must_use]
+    pub fn with_aborted(self, aborted: &'a [Offset]) -> Self {
+        Self { aborted, ..self }
+    }
+
+    pub(super) fn is_aborted(&self, batch: &BatchSummary) -> bool {
+        self.aborted.binary_search(&batch.base_offset).is_ok()
     }
 
     /// All batches, including compacted placeholders.
@@ -41,13 +53,6 @@ impl<'a> KeyedEntry<'a> {
                 key_digest: keys.split_off(..summary.key_bytes as usize)?,
             })
         })
-    }
-
-    /// Passes each record whose key is known to `each`, in offset order. Decompresses one batch at a time.
-    pub(super) fn for_each_key(&self, mut each: impl FnMut(Offset, Keyed)) {
-        for keys in self.batches().filter_map(|batch| batch.keys()) {
-            keys.iter().filter_map(|(offset, keyed)| Some((offset, keyed?))).for_each(|(at, keyed)| each(at, keyed));
-        }
     }
 }
 

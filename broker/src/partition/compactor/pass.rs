@@ -9,48 +9,49 @@ use busbar_machine::partition::{
 };
 use busbar_proto::Offset;
 
-use super::{CompactionError, CompactionOptions};
+use super::{CompactionError, CompactionOptions, transactions::Aborted};
 use crate::partition::log::{ScannedEntry, entry::OpenSection};
 
 /// What a run has learned about one partition.
 #[derive(Debug, Default)]
 pub(super) struct Scanned {
-    /// The offset after its last record in the range. Not the log's mark: that can be too high, and later records would
-    /// count as scanned.
+    /// The offset after its last stable record in the range. Not the log's mark: that can be too high, and later
+    /// records would count as scanned.
     pub(super) end: Offset,
     pub(super) findings: Findings,
 }
 
 /// The keys that one pass decides on.
 pub(super) struct Candidates {
-    /// Each partition's keys, and its [`Scanned::end`].
-    partitions: BTreeMap<Slot, (NewestKeys, Offset)>,
+    partitions: BTreeMap<Slot, NewestKeys>,
+    last_stable: BTreeMap<Slot, Offset>,
     spare_bytes: usize,
     /// The first entry of the next pass's candidates, if there is one.
     pub(super) next: Option<u64>,
 }
 
 impl Candidates {
-    pub(super) fn within(memory_bytes: usize) -> Self {
-        Self { partitions: BTreeMap::new(), spare_bytes: memory_bytes.max(1), next: None }
+    pub(super) fn new(memory_bytes: usize, last_stable: BTreeMap<Slot, Offset>) -> Self {
+        Self { partitions: BTreeMap::new(), last_stable, spare_bytes: memory_bytes.max(1), next: None }
     }
 
     /// Adds the next entry of the range.
-    pub(super) fn add(&mut self, (index, sections): ScannedEntry) -> Result<(), CompactionError> {
+    pub(super) fn add(&mut self, (index, sections): ScannedEntry, aborted: &Aborted) -> Result<(), CompactionError> {
         if self.next.is_none() && self.spare_bytes == 0 {
             self.next = Some(index.get());
         }
         for OpenSection { slot, head, body } in sections.ok_or(CompactionError::Entry(index))? {
             let EntryHead::Batches { batches, .. } = &head else { continue };
             let entry = KeyedEntry::new(batches, &body).ok_or(CompactionError::Entry(index))?;
-            let (keys, end) = self.partitions.entry(slot).or_default();
+            let entry = entry.with_aborted(aborted.get(&slot).map(Vec::as_slice).unwrap_or_default());
+            let last_stable = self.last_stable.get(&slot).copied().unwrap_or_default();
+            let keys = self.partitions.entry(slot).or_insert_with(|| NewestKeys::below(last_stable));
             let bytes_before = keys.memory_bytes();
             match self.next {
                 None => keys.insert(&entry),
                 Some(_) => keys.update(&entry),
             }
             self.spare_bytes = self.spare_bytes.saturating_sub(keys.memory_bytes() - bytes_before);
-            *end = head.end_offset().unwrap_or_default().max(*end);
         }
         Ok(())
     }
@@ -64,9 +65,9 @@ impl Candidates {
         now_ms: i64,
     ) -> Filters {
         let mut filters = BTreeMap::new();
-        for (slot, (keys, end)) in self.partitions {
+        for (slot, keys) in self.partitions {
             let (known, horizon) = (scanned.entry(slot).or_default(), horizons.get(&slot).cloned().unwrap_or_default());
-            known.end = known.end.max(end);
+            known.end = known.end.max(keys.end());
             let retention_passed = horizon.retention_passed(now_ms, options.delete_retention_ms);
             let filter = CompactionFilter::new(keys, horizon, retention_passed, std::mem::take(&mut known.findings));
             let kept_end = options.keeps_last_record.then_some(known.end);

@@ -1,7 +1,7 @@
 //! Builds and opens whole Raft entries of either layout. Does no I/O, and needs no running group.
 
-use busbar_machine::partition::{EntryHead, Payload, Section, SetHead, SetMachine, Slot};
-use busbar_proto::{LogIndex, Offset};
+use busbar_machine::partition::{BatchSummary, EntryHead, Payload, Section, SetHead, SetMachine, Slot};
+use busbar_proto::LogIndex;
 use busbar_storage::Entry;
 use bytes::{BufMut as _, Bytes, BytesMut};
 
@@ -35,9 +35,9 @@ fn assemble_own(head: &EntryHead, put_body: impl FnOnce(&mut BytesMut)) -> Paylo
     Payload { head_len: u32::try_from(head.len()).unwrap_or(u32::MAX), bytes: payload.freeze() }
 }
 
-/// The batches of an entry with their slots and base offsets, except those that are rejected or removed; `None` if it
-/// is malformed. Without a `machine` that has applied the entry, not every rejection is known.
-pub(crate) fn valid_batches(entry: &Entry, machine: Option<&SetMachine>) -> Option<Vec<(Slot, Offset, Bytes)>> {
+/// The batches of an entry with their slots and summaries, except rejected ones; `None` if it is malformed. Without a
+/// `machine` that has applied the entry, not every rejection is known.
+pub(crate) fn valid_batches(entry: &Entry, machine: Option<&SetMachine>) -> Option<Vec<(Slot, BatchSummary, Bytes)>> {
     let mut found = Vec::new();
     for OpenSection { slot, head, mut body } in open_stored(entry)?.1 {
         if body.len() as u64 != head.body_bytes() {
@@ -48,8 +48,7 @@ pub(crate) fn valid_batches(entry: &Entry, machine: Option<&SetMachine>) -> Opti
             && epoch.get() == entry.term
             && !machine.is_some_and(|machine| machine.partition(slot).is_rejected(LogIndex::new(entry.index)))
         {
-            let kept = batches.into_iter().filter(|batch| !batch.is_compacted());
-            found.extend(kept.map(|batch| (slot, batch.base_offset, body.split_to(batch.bytes as usize))));
+            found.extend(batches.into_iter().map(|batch| (slot, batch, body.split_to(batch.bytes as usize))));
         }
     }
     Some(found)

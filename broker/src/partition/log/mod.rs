@@ -9,26 +9,33 @@
 //! Raft log, with offsets that other records may have. A section is returned like a whole entry.
 
 pub(crate) mod entry;
+mod marker_scan;
+mod outcomes;
 mod own;
 mod runs;
 mod sealed;
 mod shared;
 mod terms;
+mod visibility;
 
 use std::{ops::Range, sync::Arc};
 
-use busbar_machine::partition::{SetMachine, Slot};
+use busbar_machine::partition::{BatchSummary, PartitionMachine, SetMachine, Slot};
 use busbar_proto::{LogIndex, Offset, PartitionId, Reason, Refusal, Term, filter::Filter};
 use busbar_storage::ReadError;
 use tokio::sync::watch;
 
-pub use self::runs::Run;
 pub(super) use self::sealed::{ScannedEntry, SealedRange, first_append_ms};
-pub(crate) use self::shared::reclaim::{Reclaimer, Retained};
+pub(crate) use self::{
+    marker_scan::MarkerScan,
+    shared::reclaim::{Reclaimer, Retained},
+};
+pub(super) use self::{outcomes::Outcomes, runs::without};
 use self::{
     own::OwnLog,
     shared::{Following, SharedLog},
 };
+pub use self::{runs::Run, visibility::Visibility};
 use crate::{
     env::{StateStore, Tasks},
     raft::{AppliedState, Group, group::StoredEntry},
@@ -71,6 +78,15 @@ impl PartitionLog {
         bounds(&self.group, self.slot)
     }
 
+    /// Log start, last stable offset and high watermark, at one moment.
+    pub fn stable_bounds(&self) -> (Offset, Offset, Offset) {
+        self.read_state(|it| (it.log_start(), it.last_stable_offset(), it.high_watermark()))
+    }
+
+    fn read_state<T>(&self, read: impl FnOnce(&PartitionMachine) -> T) -> T {
+        read(self.group.machine().read().partition(self.slot))
+    }
+
     /// See [`super::Replica::size_bytes`].
     pub(super) async fn size_bytes(&self) -> u64 {
         match &self.layout {
@@ -87,17 +103,12 @@ impl PartitionLog {
     }
 
     /// Reads for [`super::reader::Reader::next`]. Cancel safe: `from` keeps its offset, and only learns where that is
-    /// stored. `has_gaps` says that compaction may have removed records.
-    pub(super) async fn read(
-        &self,
-        from: &mut Cursor,
-        filter: Option<&Filter>,
-        max_bytes: usize,
-        has_gaps: bool,
-    ) -> Result<Read, Refusal> {
+    /// stored.
+    pub(super) async fn read(&self, from: &mut Cursor, selection: Selection<'_>) -> Result<Read, Refusal> {
         match &self.layout {
-            Layout::Own(own) => own.read(from, filter, max_bytes).await,
-            Layout::Shared(shared) => shared.read(from, filter, max_bytes, has_gaps).await,
+            _ if from.offset >= selection.end => Ok(Read::empty(from.clone())),
+            Layout::Own(own) => own.read(from, selection).await,
+            Layout::Shared(shared) => shared.read(from, selection).await,
         }
     }
 
@@ -124,6 +135,14 @@ impl PartitionLog {
     /// The log can't be read.
     pub async fn end_of_term(&self, term: Term) -> Result<(Term, Offset), Refusal> {
         terms::end_of(self, term).await
+    }
+
+    /// Whether a reader of committed records gets `offset`; `None` if it is not in the log. Cancel safe.
+    ///
+    /// # Errors
+    /// The log can't be read.
+    pub async fn visibility(&self, offset: Offset) -> Result<Option<Visibility>, Refusal> {
+        Box::pin(visibility::of(self, offset)).await
     }
 
     /// The offset of the first record in or after a log entry; the high watermark if there is none.
@@ -192,13 +211,34 @@ impl Cursor {
     }
 }
 
+/// What a read returns.
+#[derive(Clone, Copy)]
+pub(super) struct Selection<'a> {
+    pub(super) filter: Option<&'a Filter>,
+    /// Only batches that start below this offset.
+    pub(super) end: Offset,
+    pub(super) max_bytes: usize,
+    /// Whether compaction may have removed records.
+    pub(super) has_gaps: bool,
+    /// Whether [`Read::transactional`] also lists placeholders.
+    pub(super) lists_removed: bool,
+}
+
 /// The result of [`PartitionLog::read`].
 pub(super) struct Read {
     pub(super) runs: Vec<Run>,
+    /// The transactional batches and the markers in the runs.
+    pub(super) transactional: Vec<BatchSummary>,
     /// Where the next read starts.
     pub(super) next: Cursor,
     /// Bytes that were fetched from disk because they were not cached.
     pub(super) history_bytes: u64,
+}
+
+impl Read {
+    fn empty(next: Cursor) -> Self {
+        Self { runs: Vec::new(), transactional: Vec::new(), next, history_bytes: 0 }
+    }
 }
 
 /// Tells a reader of new records.

@@ -6,13 +6,14 @@
 
 use std::ops::Range;
 
-use busbar_machine::partition::EntryHead;
+use busbar_machine::partition::{BatchKind, BatchSummary, EntryHead};
 use busbar_proto::{
-    Offset, Reason, Refusal,
+    Offset, Reason, Refusal, batch,
     filter::{Digest, Filter},
 };
 use bytes::Bytes;
 
+use super::{Cursor, Read, Selection};
 use crate::raft::group::StoredEntry;
 
 /// Batches are returned in runs of about this size, so that a client that stops reading holds little memory.
@@ -31,26 +32,23 @@ pub struct Run {
     pub batches: Bytes,
 }
 
-/// The matching batches of consecutive entries from offset `from` on, and the offset after these entries.
-pub(super) fn collect(
-    entries: &[StoredEntry],
-    from: Offset,
-    filter: Option<&Filter>,
-) -> Result<(Vec<Run>, Offset), Refusal> {
-    let (mut runs, mut next_offset) = (Vec::with_capacity(entries.len()), from);
+/// The selected batches of consecutive entries from offset `from` on. The result's cursor names an entry only if the
+/// selection ends in or before it.
+pub(super) fn collect(entries: &[StoredEntry], from: Offset, selection: Selection<'_>) -> Result<Read, Refusal> {
+    let mut read = Read::empty(Cursor::at(from));
+    read.runs.reserve(entries.len());
     for entry in entries {
-        collect_entry(entry, filter, &mut next_offset, &mut runs)?;
+        collect_entry(entry, selection, &mut read)?;
+        if read.next.index.is_some() {
+            break;
+        }
     }
-    Ok((runs, next_offset))
+    Ok(read)
 }
 
-/// Appends the matching batches of `entry` from `next_offset` on to `runs`, and moves `next_offset` past the entry.
-fn collect_entry(
-    entry: &StoredEntry,
-    filter: Option<&Filter>,
-    next_offset: &mut Offset,
-    runs: &mut Vec<Run>,
-) -> Result<(), Refusal> {
+/// Adds the selected batches of `entry` from the read's cursor on, and moves the cursor past them.
+fn collect_entry(entry: &StoredEntry, selection: Selection<'_>, read: &mut Read) -> Result<(), Refusal> {
+    let Read { runs, transactional, next, .. } = read;
     let corrupt = |what: &str| Refusal::new(Reason::StorageCorrupt, format!("log entry {}: {what}", entry.index));
     let head = EntryHead::decode(&entry.head).map_err(|error| corrupt(&error.to_string()))?;
     if head.body_bytes() != entry.body.len() as u64 {
@@ -61,11 +59,21 @@ fn collect_entry(
     let mut digest_at: usize = batches.iter().map(|batch| batch.bytes as usize).sum();
     let mut open: Option<(Range<Offset>, Range<usize>)> = None;
     for batch in &batches {
+        if batch.base_offset >= selection.end {
+            next.index = Some(entry.index);
+            break;
+        }
         let bytes = at..at + batch.bytes as usize;
         let digest = digest_at..digest_at + batch.digest_bytes as usize;
         (at, digest_at) = (bytes.end, digest.end);
-        let is_left = batch.next_offset() > *next_offset && !batch.is_compacted();
-        let is_wanted = is_left && may_match(filter, &entry.body[digest]);
+        if batch.next_offset() <= next.offset {
+            continue;
+        }
+        next.offset = batch.next_offset();
+        let is_wanted = !batch.is_compacted() && may_match(selection.filter, &entry.body[digest]);
+        if !matches!(batch.kind, BatchKind::Plain) && (is_wanted || selection.lists_removed) {
+            transactional.push(*batch);
+        }
         match &mut open {
             Some((offsets, run)) if is_wanted && bytes.end - run.start <= RUN_BYTES => {
                 (offsets.end, run.end) = (batch.next_offset(), bytes.end);
@@ -77,10 +85,29 @@ fn collect_entry(
         }
     }
     close(open, &entry.body, runs);
-    if let Some(last) = batches.last() {
-        *next_offset = last.next_offset().max(*next_offset);
-    }
     Ok(())
+}
+
+/// The runs without the `hidden` batches, which are among theirs and in the same order.
+pub(in crate::partition) fn without(runs: Vec<Run>, mut hidden: &[BatchSummary]) -> Result<Vec<Run>, Refusal> {
+    let mut left = Vec::with_capacity(runs.len());
+    for run in runs {
+        let (mut at, mut open) = (0, None::<(Range<Offset>, Range<usize>)>);
+        for found in batch::split(run.batches.clone()) {
+            let (header, batch) = found.map_err(|error| Refusal::new(Reason::StorageCorrupt, error.to_string()))?;
+            if hidden.first().is_some_and(|first| first.base_offset == header.base_offset) {
+                hidden = &hidden[1..];
+                close(open.take(), &run.batches, &mut left);
+            } else {
+                let (offsets, bytes) = open.get_or_insert((header.base_offset..header.base_offset, at..at));
+                (offsets.end, bytes.end) = (header.next_offset(), at + batch.len());
+            }
+            at += batch.len();
+        }
+        close(open, &run.batches, &mut left);
+    }
+    let Some(BatchSummary { base_offset, .. }) = hidden.first() else { return Ok(left) };
+    Err(Refusal::new(Reason::StorageCorrupt, format!("the batch at offset {base_offset} does not match its summary")))
 }
 
 fn may_match(filter: Option<&Filter>, digest: &[u8]) -> bool {

@@ -28,23 +28,27 @@ pub(super) const OPTIONS: CompactionOptions = CompactionOptions {
 };
 const VALUE_BYTES: usize = 1 << 10;
 
-async fn start(partitions: u32) -> World {
+pub(super) async fn start(partitions: u32) -> World {
     let config = TopicConfig { cleanup: Cleanup::Compact, ..TopicConfig::default() };
     World::with_partitions(config, 64 << 10, partitions).await
 }
 
 /// A batch with a record for each letter. A capital is a tombstone.
-fn batch_of(keys: &str) -> Bytes {
+pub(super) fn builder_of(keys: &str) -> BatchBuilder {
     let mut builder = BatchBuilder::new(BatchOptions::default());
     for key in keys.bytes() {
         let value = key.is_ascii_lowercase().then_some(&[7; VALUE_BYTES][..]);
         builder.push(1, Some(&[key.to_ascii_lowercase()]), value, NO_HEADERS).unwrap();
     }
-    builder.build(ProducerState::NONE)
+    builder
+}
+
+fn batch_of(keys: &str) -> Bytes {
+    builder_of(keys).build(ProducerState::NONE)
 }
 
 /// Publishes a batch to each of the first partitions at once, so that they share an entry.
-async fn store(world: &World, batches: &[&str]) {
+pub(super) async fn store(world: &World, batches: &[&str]) {
     let mut responses = Vec::new();
     for (replica, keys) in world.replica.set().replicas().iter().zip(batches) {
         responses.push(World::publish_to(replica, batch_of(keys)).await);
@@ -54,14 +58,14 @@ async fn store(world: &World, batches: &[&str]) {
     }
 }
 
-async fn seal(world: &World) {
+pub(super) async fn seal(world: &World) {
     let (mut eraser, group) = (Eraser::new(&world.engine), world.replica.group().log().id());
     world.driven(eraser.erase_journal()).await.unwrap();
     world.driven(eraser.erase_segments(&[(group, Removal::Rewrites)].into())).await.unwrap();
 }
 
 /// Does what the controllers do, until nothing is due.
-async fn settle(world: &World, options: &CompactionOptions) {
+pub(super) async fn settle(world: &World, options: &CompactionOptions) {
     seal(world).await;
     let set = world.replica.set();
     for _ in 0..4 {
@@ -74,7 +78,7 @@ async fn settle(world: &World, options: &CompactionOptions) {
     panic!("compaction is always due");
 }
 
-async fn offsets_of(replica: &Arc<Replica>) -> Vec<u64> {
+pub(super) async fn offsets_of(replica: &Arc<Replica>) -> Vec<u64> {
     let (mut reader, mut offsets) = (replica.reader(replica.bounds().0).unwrap(), Vec::new());
     while reader.next_offset() < reader.high_watermark() {
         let runs = reader.next(1).await.unwrap();

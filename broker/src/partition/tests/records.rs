@@ -68,7 +68,7 @@ async fn compact(world: &World, options: &CompactionOptions) {
         send(world, keyed(&[(0, "filler")], &filler, ProducerState::NONE)).await.unwrap();
     }
     assert!(world.replica.compactor().needs_compaction(options, 0).await);
-    world.driven(world.replica.compactor().compact(options, 0)).await.unwrap();
+    world.driven(world.replica.set().compact(options, 0)).await.unwrap();
 }
 
 #[tokio::test]

@@ -26,7 +26,7 @@ use crate::{
     env::clock::deadline_after,
     partition::{
         Replica,
-        reader::{Reader, Run, out_of_range},
+        reader::{Isolation, Reader, Run, out_of_range},
     },
     raft::LeadershipWatch,
     service::{RequestContext, policies::faults::ReadFaults, topic_lookup::require_undisputed},
@@ -85,7 +85,7 @@ impl Read {
 pub struct Taken {
     /// Whole batches, as they are stored.
     pub batches: Vec<Bytes>,
-    /// If there are no batches: offsets whose batches compaction has removed.
+    /// If there are no batches: offsets whose batches are aborted, or removed by compaction.
     pub gap: Option<Range<Offset>>,
     /// Whether the next batch did not fit.
     pub is_full: bool,
@@ -97,9 +97,10 @@ impl Cursor {
         throttle: Arc<ReadThrottle>,
         context: &RequestContext,
         replica: Arc<Replica>,
+        isolation: Isolation,
     ) -> Result<Self, Refusal> {
         Ok(Self {
-            reader: replica.reader(replica.bounds().1)?,
+            reader: replica.reader(replica.bounds().1)?.isolated(isolation),
             leadership: replica.group().watch_leadership(),
             pacer: FetchPacer::new(node.clone(), context, &replica)?,
             counters: node.metrics.topic(replica.topic()),
@@ -114,6 +115,10 @@ impl Cursor {
 
     pub fn replica(&self) -> &Replica {
         &self.replica
+    }
+
+    pub fn isolation(&self) -> Isolation {
+        self.reader.isolation()
     }
 
     /// The offset of the next record.
@@ -131,9 +136,9 @@ impl Cursor {
         require_undisputed(&self.node, &self.replica).is_ok()
     }
 
-    /// Moves to `offset`, and returns the log start and the high watermark.
-    pub fn seek(&mut self, offset: Offset) -> Result<(Offset, Offset), Refusal> {
-        let (log_start, high_watermark) = self.replica.bounds();
+    /// Moves to `offset`, and returns the log start, the last stable offset and the high watermark.
+    pub fn seek(&mut self, offset: Offset) -> Result<(Offset, Offset, Offset), Refusal> {
+        let (log_start, last_stable, high_watermark) = self.replica.log().stable_bounds();
         if offset < log_start || offset > high_watermark {
             require_undisputed(&self.node, &self.replica)?;
             return Err(out_of_range(offset, log_start, high_watermark));
@@ -141,7 +146,7 @@ impl Cursor {
         if offset != self.position() {
             self.reader.rewind(offset);
         }
-        Ok((log_start, high_watermark))
+        Ok((log_start, last_stable, high_watermark))
     }
 
     /// Whether the cursor may read now.
@@ -150,7 +155,7 @@ impl Cursor {
     /// `THROTTLED` if the connection exceeds a limit on connections.
     pub fn allowance(&mut self) -> Result<Allowance, Refusal> {
         let paid = self.pacer.ready().now_or_never().transpose()?;
-        if self.position() >= self.reader.high_watermark() || self.is_resting() {
+        if self.position() >= self.reader.end() || self.is_resting() {
             return Ok(Allowance::Nothing);
         }
         Ok(paid.map_or(Allowance::Throttled, Allowance::Bytes))
@@ -176,7 +181,7 @@ impl Cursor {
             let ReadResult { runs, resume_at, .. } = self.throttle.read(&mut self.reader, bytes, ()).await?;
             (read.runs, self.resume_at) = (runs, resume_at);
             read.held_bytes = usize::try_from(self.reader.history_bytes()).unwrap_or(usize::MAX);
-            if !read.runs.is_empty() || self.position() >= self.reader.high_watermark() {
+            if !read.runs.is_empty() || self.position() >= self.reader.end() {
                 break;
             }
             let now = self.node.clock.now();

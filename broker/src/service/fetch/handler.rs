@@ -2,7 +2,10 @@
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Access, Catalog};
+use busbar_machine::{
+    catalog::{Access, Catalog},
+    partition::OpenTransaction,
+};
 use busbar_proto::{Offset, PartitionId, ProducerId, Reason, Refusal, TopicId, filter::Filter};
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -20,7 +23,8 @@ use crate::{
     cluster::LocalNode,
     partition::{
         Replica,
-        reader::{BatchSupport, Reader},
+        log::Visibility,
+        reader::{BatchSupport, Isolation, Reader},
         sequencer::not_leader,
     },
     service::{RequestContext, authorization::Authorizer, topic_lookup::AllowedTopic},
@@ -44,11 +48,11 @@ const FOLLOWER_LAG_WAIT: Duration = Duration::from_secs(2);
 pub enum StartAt {
     /// The log start.
     Earliest,
-    /// The high watermark: only new records.
+    /// The last stable offset: only records that are new, or were held back by an open transaction.
     Latest,
     /// The given offset.
     Offset(Offset),
-    /// The first batch with a record at or after this time (Unix milliseconds), or the high watermark if there is none.
+    /// The first batch with a record at or after this time (Unix milliseconds), but at most the last stable offset.
     Time(i64),
 }
 
@@ -70,6 +74,18 @@ pub struct PartitionOffsets {
     pub high_watermark: Offset,
     /// The offset for the requested time, if the request had one.
     pub at_time: Option<Offset>,
+}
+
+/// The offsets of a partition on its leader, and the transactions that hold its readers back.
+pub struct StableOffsets {
+    pub log_start: Offset,
+    pub high_watermark: Offset,
+    /// The first offset of the oldest open transaction, or else the high watermark.
+    pub last_stable_offset: Offset,
+    /// Oldest first.
+    pub open: Vec<OpenTransaction>,
+    /// That of the requested offset, if the request had one in the log.
+    pub visibility: Option<Visibility>,
 }
 
 /// Serves the subscriptions and offset lookups of all listeners.
@@ -108,8 +124,9 @@ impl FetchHandler {
         context: &RequestContext,
         topic: &AllowedTopic<'_>,
         partition: i32,
+        isolation: Isolation,
     ) -> Result<Cursor, Refusal> {
-        let open = |replica| Cursor::new(self.node.clone(), self.throttle.clone(), context, replica);
+        let open = |replica| Cursor::new(self.node.clone(), self.throttle.clone(), context, replica, isolation);
         topic.leader(partition).and_then(open).inspect_err(|refusal| self.count_refusal(topic.id(), refusal.reason))
     }
 
@@ -180,8 +197,33 @@ impl FetchHandler {
             Some(time_ms) => Some(replica.offset_at(time_ms).await?),
             None => None,
         };
-        let (log_start, high_watermark) = replica.bounds();
+        let (log_start, last_stable_offset, high_watermark) = replica.log().stable_bounds();
+        let at_time = at_time.map(|offset| offset.min(last_stable_offset));
         Ok(PartitionOffsets { log_start, high_watermark, at_time })
+    }
+
+    /// The bounds and open transactions of a partition, and the visibility of `offset`. Only on the leader.
+    pub async fn stable_offsets(
+        &self,
+        context: &RequestContext,
+        topic: TopicId,
+        partition: PartitionId,
+        offset: Option<Offset>,
+    ) -> Result<StableOffsets, Refusal> {
+        self.authorizer.require_topic(context, topic, |name| Access::DescribeTopic(name)).await?;
+        let replica = self.node.replica(topic, partition)?;
+        replica.require_leading()?;
+        let mut found = replica.read_state(|state| StableOffsets {
+            log_start: state.log_start(),
+            high_watermark: state.high_watermark(),
+            last_stable_offset: state.last_stable_offset(),
+            open: state.open_transactions().copied().collect(),
+            visibility: None,
+        });
+        if let Some(offset) = offset {
+            found.visibility = replica.log().visibility(offset).await?;
+        }
+        Ok(found)
     }
 
     /// A named producer's batches in the first part of `offsets`. Only on the leader.
@@ -210,6 +252,7 @@ impl FetchHandler {
         if offsets.start.max(log_start) >= offsets.end {
             return Ok(ProducerBatches { batches: Bytes::new(), next_offset: offsets.end, log_start });
         }
+        // It reads past the last stable offset, or another producer's transaction would block this one's restart.
         let mut reader = replica.reader(offsets.start.max(log_start))?;
         let batches = producer_batches::read(&self.throttle, &mut reader, producer, offsets).await?;
         Ok(ProducerBatches { batches, next_offset: reader.next_offset(), log_start })
@@ -227,18 +270,18 @@ impl FetchHandler {
         if !any_replica {
             replica.require_leading()?;
         }
-        let (log_start, high_watermark) = replica.bounds();
+        let (log_start, last_stable, high_watermark) = replica.log().stable_bounds();
         let offset = match from {
             StartAt::Earliest => log_start,
-            StartAt::Latest => high_watermark,
+            StartAt::Latest => last_stable,
             StartAt::Offset(offset) => offset,
-            StartAt::Time(time_ms) => replica.offset_at(time_ms).await?,
+            StartAt::Time(time_ms) => replica.offset_at(time_ms).await?.min(replica.log().stable_bounds().1),
         };
         let leadership = replica.group().leadership();
         if offset > high_watermark && !leadership.is_self {
             // The offset is valid: the client read up to it on another replica, and this one lags.
             return Err(not_leader(leadership));
         }
-        Ok((replica.reader(offset)?, replica))
+        Ok((replica.reader(offset)?.isolated(Isolation::Committed), replica))
     }
 }

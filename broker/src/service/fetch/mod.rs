@@ -1,7 +1,7 @@
 //! Reading records: offset lookups, the read loop of a subscription, and the cursors of clients that poll (`cursor`).
 //!
 //! ```text
-//!   wait for credit, memory and a slot ──▶ read ──▶ events into the sink ──▶ at the high watermark: wait for records
+//!   wait for credit, memory and a slot ──▶ read ──▶ events into the sink ──▶ at the end: wait for records
 //! ```
 //! The loop sends while the subscription's credit is positive. Batches are sent whole, so the last one may overdraw the
 //! credit, which must then rise above zero again. A slow consumer costs its credit, the capacity of its sink and a part
@@ -20,8 +20,11 @@ mod throttle;
 
 pub use credit::Credit;
 pub use cursor::{Allowance, CONTACT_CHECK_INTERVAL, Cursor, Read};
-pub use handler::{FetchHandler, FetchRequest, StartAt};
+pub use handler::{FetchHandler, FetchRequest, StableOffsets, StartAt};
 pub use large::{guarded, may_be_large};
 pub use sink::{FetchEvent, FetchSink};
 
-pub use crate::partition::reader::BatchSupport;
+pub use crate::partition::{
+    log::Visibility,
+    reader::{BatchSupport, Isolation},
+};

@@ -9,9 +9,9 @@ pub enum FetchEvent {
     Opened { start_offset: Offset, log_start: Offset, high_watermark: Offset },
     /// Consecutive record batches, as stored.
     Batches { batches: Bytes, high_watermark: Offset },
-    /// The offsets before `next_offset` hold nothing for this client: they are filtered out or compacted away.
+    /// The offsets before `next_offset` hold nothing for this client: they are filtered, compacted, aborted or markers.
     Skipped { next_offset: Offset, high_watermark: Offset },
-    /// The subscription has reached the high watermark.
+    /// The subscription has reached the last stable offset, which is the high watermark unless a transaction is open.
     CaughtUp { high_watermark: Offset },
 }
 

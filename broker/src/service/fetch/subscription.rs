@@ -55,7 +55,7 @@ struct Step {
 enum Delivered {
     /// There is more to read.
     Behind,
-    /// It reached the high watermark, and the client was told so.
+    /// It reached the last stable offset, and the client was told so.
     CaughtUp,
     ClientGone,
 }
@@ -149,8 +149,8 @@ impl<S: FetchSink> Subscription<'_, S> {
         let read_bytes: usize = runs.iter().map(|run| run.batches.len()).sum();
         let reservation = self.sink.reserve(read_bytes);
         let mut pending = self.read_ahead.pending(read_bytes);
-        let high_watermark = reader.high_watermark();
-        let is_at_end = reader.next_offset() >= high_watermark;
+        let (end, high_watermark) = reader.ends();
+        let is_at_end = reader.next_offset() >= end;
         let mut steps = steps(position..reader.next_offset(), runs, high_watermark).into_iter();
         while let Some(Step { event, bytes, from, records }) = steps.next() {
             let slot = match slot.take() {

@@ -1,14 +1,21 @@
-//! Reads the record batches of a stopped node's replica, as a consumer would get them.
+//! Reads the record batches of a stopped node's replica, as a consumer would get them. An open transaction hides only
+//! its own batches, because an export may be the last copy of the others.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use busbar_machine::partition::SetMachine;
+use busbar_machine::{
+    partition::{BatchKind, BatchSummary, SetMachine, Slot},
+    transaction::Outcome,
+};
 use busbar_proto::Offset;
 use busbar_storage::InspectedLog;
 use bytes::Bytes;
 
 use super::{Offline, READ_BYTES};
-use crate::{partition::log::entry::valid_batches, raft::adapter::convert};
+use crate::{
+    partition::log::{MarkerScan, entry::valid_batches},
+    raft::adapter::convert,
+};
 
 /// One step of an export, in log order.
 #[derive(Clone, Debug)]
@@ -29,6 +36,13 @@ pub enum Exported {
         /// The offset of the first such batch.
         offset: Offset,
     },
+    /// A transaction is left out, because this replica does not have its outcome.
+    Undecided {
+        /// The partition.
+        partition: u32,
+        /// The offset of its first batch.
+        offset: Offset,
+    },
     /// The replica's state is unknown, so the batches may include some that were refused or are past their retention.
     Unfiltered,
     /// A part of the log can't be read; the export goes on after it.
@@ -45,36 +59,81 @@ pub fn export<E>(
     only: Option<u32>,
     mut each: impl FnMut(Exported) -> Result<(), E>,
 ) -> Result<(), E> {
-    let (Some(mut next), Some(last)) = (log.state().first, log.state().last) else { return Ok(()) };
+    let Some(first) = log.state().first else { return Ok(()) };
     let machine = offline.replay::<SetMachine>(log).ok();
     if machine.is_none() {
         each(Exported::Unfiltered)?;
     }
     let sole = offline.owner(log).sole_partition().unwrap_or(0);
     let (first_uncommitted, mut announced) = (log.committed().map_or(0, |at| at.index + 1), BTreeSet::new());
-    while next <= last.index {
-        let entries = log.read(next, last.index + 1, READ_BYTES).or_else(|_| log.read(next, next + 1, 0));
-        next += entries.as_ref().map_or(1, |entries| entries.len() as u64);
-        if let Err(error) = &entries {
-            each(Exported::Unreadable(error.to_string()))?;
-        }
-        for entry in entries.iter().flatten().filter(|entry| convert::is_normal(entry.kind)) {
-            let Some(batches) = valid_batches(entry, machine.as_ref()) else {
-                each(Exported::Unreadable(format!("entry {} is malformed", entry.index)))?;
+    let (mut markers, mut undecided) = (None, BTreeSet::new());
+    for (index, batches) in entries(log, machine.as_ref(), first) {
+        for (slot, summary, batch) in batches.or_else(|why| each(Exported::Unreadable(why)).map(|()| Vec::new()))? {
+            let (partition, offset) = (slot.map_or(sole, |partition| partition.get()), summary.base_offset);
+            if only.is_some_and(|only| only != partition) || summary.is_compacted() || summary.is_marker() {
                 continue;
-            };
-            for (slot, offset, batch) in batches {
-                let partition = slot.map_or(sole, |partition| partition.get());
-                if only.is_some_and(|only| only != partition) {
+            }
+            if let BatchKind::Transactional(transaction) = summary.kind {
+                let markers = markers.get_or_insert_with(|| Markers::read(log, machine.as_ref(), index));
+                let outcome = markers.outcome(index, slot, &summary);
+                if outcome.is_none() && undecided.insert((partition, transaction)) {
+                    each(Exported::Undecided { partition, offset })?;
+                }
+                if outcome != Some(Outcome::Commit) {
                     continue;
                 }
-                if entry.index >= first_uncommitted && announced.insert(partition) {
-                    each(Exported::Uncommitted { partition, offset })?;
-                }
-                let from = machine.as_ref().map_or(Offset::ZERO, |machine| machine.partition(slot).log_start());
-                each(Exported::Batch { partition, batch, from })?;
             }
+            if index >= first_uncommitted && announced.insert(partition) {
+                each(Exported::Uncommitted { partition, offset })?;
+            }
+            let from = machine.as_ref().map_or(Offset::ZERO, |machine| machine.partition(slot).log_start());
+            each(Exported::Batch { partition, batch, from })?;
         }
     }
     Ok(())
+}
+
+/// The outcomes of a log's transactions. They take a second pass, which a log without transactions is spared.
+#[derive(Default)]
+struct Markers {
+    scans: BTreeMap<Slot, MarkerScan>,
+    /// The entries that this pass could not read. On a failing disk, the other pass may.
+    unreadable: BTreeSet<u64>,
+}
+
+impl Markers {
+    fn read(log: &InspectedLog, machine: Option<&SetMachine>, from: u64) -> Self {
+        let mut markers = Self::default();
+        for (index, batches) in entries(log, machine, from) {
+            markers.unreadable.extend(batches.is_err().then_some(index));
+            for (slot, summary, _) in batches.unwrap_or_default() {
+                markers.scans.entry(slot).or_insert_with(|| MarkerScan::new(Offset::ZERO, usize::MAX)).add(&summary);
+            }
+        }
+        markers
+    }
+
+    fn outcome(&self, index: u64, slot: Slot, batch: &BatchSummary) -> Option<Outcome> {
+        self.scans.get(&slot)?.outcome(batch).filter(|_| !self.unreadable.contains(&index))
+    }
+}
+
+/// An entry's index with its valid batches, or why it can't be read.
+type ReadEntry = (u64, Result<Vec<(Slot, BatchSummary, Bytes)>, String>);
+
+/// The entries from `next` on.
+fn entries(log: &InspectedLog, machine: Option<&SetMachine>, mut next: u64) -> impl Iterator<Item = ReadEntry> {
+    let end = log.state().last.map_or(0, |last| last.index + 1);
+    let read = move || -> Option<Vec<ReadEntry>> {
+        let from = (next < end).then_some(next)?;
+        let entries = log.read(from, end, READ_BYTES).or_else(|_| log.read(from, from + 1, 0));
+        next += entries.as_ref().map_or(1, |entries| entries.len() as u64);
+        let entries = match entries {
+            Ok(entries) => entries.into_iter().filter(|entry| convert::is_normal(entry.kind)),
+            Err(error) => return Some(vec![(from, Err(error.to_string()))]),
+        };
+        let malformed = |index: u64| format!("entry {index} is malformed");
+        Some(entries.map(|it| (it.index, valid_batches(&it, machine).ok_or_else(|| malformed(it.index)))).collect())
+    };
+    std::iter::from_fn(read).flatten()
 }

@@ -11,7 +11,7 @@
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use busbar_broker::service::{
-    fetch::{Allowance, CONTACT_CHECK_INTERVAL, Read, guarded, may_be_large},
+    fetch::{Allowance, CONTACT_CHECK_INTERVAL, Isolation, Read, guarded, may_be_large},
     topic_lookup::{AllowedTopic, TopicKey},
 };
 use busbar_kafka::{ErrorCode, Records, messages::FetchRequest};
@@ -19,7 +19,7 @@ use busbar_machine::catalog::Access;
 use busbar_proto::{Offset, Reason, Refusal};
 use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 
-use super::{empty_batch, session::Slot};
+use super::{READ_COMMITTED, empty_batch, session::Slot};
 use crate::{
     connection::tracker::{PoolKind, Reservation, TrackedConnection, Turn},
     kafka::{Call, topics},
@@ -43,8 +43,8 @@ pub(super) struct Part<'a> {
     pub(super) at: usize,
     pub(super) slot: &'a mut Slot,
     pub(super) error: Option<ErrorCode>,
-    /// The log start and the high watermark.
-    pub(super) bounds: Option<(i64, i64)>,
+    /// The log start, the last stable offset and the high watermark.
+    pub(super) bounds: Option<(Offset, Offset, Offset)>,
     pub(super) records: Records,
     /// The offset after the records. A negative offset of the client's becomes one that is out of range.
     position: Offset,
@@ -68,6 +68,7 @@ pub(super) struct Gather<'a> {
     call: &'a Call,
     tracked: &'a Arc<TrackedConnection>,
     parts: Vec<Part<'a>>,
+    isolation: Isolation,
     min_bytes: usize,
     max_bytes: usize,
     max_wait: Duration,
@@ -106,6 +107,10 @@ impl<'a> Gather<'a> {
             call,
             tracked,
             parts,
+            isolation: match request.isolation_level {
+                READ_COMMITTED => Isolation::CommittedWithMarkers,
+                _ => Isolation::Uncommitted,
+            },
             min_bytes: non_negative(request.min_bytes),
             max_bytes: non_negative(request.max_bytes).min(share.clamp(RESPONSE_BYTES_MIN, RESPONSE_BYTES_MAX)),
             max_wait: Duration::from_millis(request.max_wait_ms.try_into().unwrap_or(0)),
@@ -153,7 +158,7 @@ impl<'a> Gather<'a> {
 
     /// Finds out which partitions can be read now.
     async fn check(&mut self) {
-        let call = self.call;
+        let (call, isolation) = (self.call, self.isolation);
         let mut lookup = call.broker.metadata.lookup(&call.context, |name| Access::Subscribe(name));
         let mut last: Option<(TopicKey, Result<AllowedTopic<'_>, Refusal>)> = None;
         let mut throttled = HashSet::new();
@@ -163,7 +168,7 @@ impl<'a> Gather<'a> {
                 None => last.insert((part.slot.topic.clone(), lookup.find(&part.slot.topic).await)),
             };
             part.readable = None;
-            match topic.as_ref().map_err(Refusal::clone).and_then(|topic| prepare(call, topic, part)) {
+            match topic.as_ref().map_err(Refusal::clone).and_then(|topic| prepare(call, topic, part, isolation)) {
                 Ok(Allowance::Bytes(bytes)) if !part.is_full => part.readable = Some(bytes),
                 Ok(Allowance::Throttled) => _ = throttled.insert(part.slot.topic.clone()),
                 Ok(_) => {}
@@ -233,8 +238,7 @@ impl<'a> Gather<'a> {
         let cursor = part.slot.cursor.as_mut().expect("a partition that was read has a cursor");
         let taken = cursor.take(read, own_room.min(room), self.bytes == 0);
         part.records.extend(taken.batches.into_iter().chain(taken.gap.map(empty_batch)));
-        let (log_start, high_watermark) = cursor.replica().bounds();
-        part.bounds = Some((topics::offset(log_start), topics::offset(high_watermark)));
+        part.bounds = Some(cursor.replica().log().stable_bounds());
         (part.position, part.is_full) = (cursor.position(), taken.is_full);
         part.is_full |= !part.records.is_empty() && part.room() == 0;
         let bytes = part.records.len() - before;
@@ -262,20 +266,26 @@ impl<'a> Gather<'a> {
 }
 
 /// Opens the partition's cursor if it has none that is still valid, and moves it to the part's position.
-fn prepare(call: &Call, topic: &AllowedTopic<'_>, part: &mut Part<'_>) -> Result<Allowance, Refusal> {
+fn prepare(
+    call: &Call,
+    topic: &AllowedTopic<'_>,
+    part: &mut Part<'_>,
+    isolation: Isolation,
+) -> Result<Allowance, Refusal> {
     let Slot { wanted, cursor, .. } = &mut *part.slot;
-    cursor.take_if(|cursor| cursor.replica().topic() != topic.id() || !cursor.is_valid());
+    cursor.take_if(|cursor| {
+        cursor.replica().topic() != topic.id() || cursor.isolation() != isolation || !cursor.is_valid()
+    });
     let cursor = match cursor {
         Some(cursor) => cursor,
-        None => cursor.insert(Box::new(call.broker.fetch.cursor(&call.context, topic, wanted.partition)?)),
+        None => cursor.insert(Box::new(call.broker.fetch.cursor(&call.context, topic, wanted.partition, isolation)?)),
     };
     // The epoch comes first: a leader that the client knows to be replaced can't tell what is out of range.
     if let Err(code) = topics::check_epoch(cursor.replica(), wanted.current_leader_epoch) {
         part.fail(code);
         return Ok(Allowance::Nothing);
     }
-    let (log_start, high_watermark) = cursor.seek(part.position)?;
-    part.bounds = Some((topics::offset(log_start), topics::offset(high_watermark)));
+    part.bounds = Some(cursor.seek(part.position)?);
     let allowance = cursor.allowance()?;
     // Faults are drawn once for each response, however many reads it takes.
     let is_first_read = matches!(allowance, Allowance::Bytes(_)) && part.records.is_empty();

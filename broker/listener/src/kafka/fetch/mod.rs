@@ -1,5 +1,5 @@
-//! Fetch: sends stored batches as they are, without a copy. Only leaders serve it, and everything that they can read is
-//! committed, so both isolation levels see the same records.
+//! Fetch: sends stored batches as they are, without a copy. Only leaders serve it. With `read_committed` the
+//! broker leaves out aborted batches, so the list of aborted transactions is always empty.
 //!
 //! | file | contents |
 //! |---|---|
@@ -21,10 +21,10 @@ use busbar_proto::{
 };
 use bytes::Bytes;
 
-use super::Call;
+use super::{Call, topics};
 use crate::connection::tracker::TrackedConnection;
 
-const READ_COMMITTED: i8 = 1;
+pub(super) const READ_COMMITTED: i8 = 1;
 /// The first version that knows KAFKA_STORAGE_ERROR.
 const STORAGE_ERROR_VERSION: i16 = 6;
 
@@ -43,8 +43,10 @@ pub(super) async fn fetch(
     let (parts, throttled) = Gather::new(call, tracked, &request, &mut fetcher.slots, first).run(is_wide).await;
     let (mut responses, mut last_topic) = (Vec::<FetchableTopicResponse>::new(), None);
     for Part { at, slot, error, bounds, records, .. } in parts {
-        let (log_start_offset, high_watermark) = bounds.filter(|_| error.is_none()).unwrap_or((-1, -1));
-        let is_reported = slot.reported.replace((log_start_offset, high_watermark)) == slot.reported;
+        let bounds =
+            bounds.filter(|_| error.is_none()).map_or([-1; 3], |it| <[Offset; 3]>::from(it).map(topics::offset));
+        let [log_start_offset, last_stable_offset, high_watermark] = bounds;
+        let is_reported = slot.reported.replace(bounds) == slot.reported;
         if !records.is_empty() {
             fetcher.first = at + 1;
         } else if is_incremental && is_reported && error.is_none() {
@@ -61,7 +63,7 @@ pub(super) async fn fetch(
             partition_index: slot.wanted.partition,
             error_code,
             high_watermark,
-            last_stable_offset: high_watermark,
+            last_stable_offset,
             log_start_offset,
             aborted_transactions: (request.isolation_level == READ_COMMITTED).then(Vec::new),
             records: Some(records),

@@ -24,8 +24,8 @@ pub(super) struct Slot {
     pub(super) topic: TopicKey,
     pub(super) wanted: FetchPartition,
     pub(super) cursor: Option<Box<Cursor>>,
-    /// The log start and the high watermark that the client was last told.
-    pub(super) reported: Option<(i64, i64)>,
+    /// The log start, last stable offset and high watermark that the client was last told.
+    pub(super) reported: Option<[i64; 3]>,
 }
 
 #[derive(Clone, Copy)]

@@ -12,11 +12,11 @@ mod retention;
 use std::{ops::Range, sync::Arc};
 
 use busbar_machine::partition::{EntryHead, SetMachine};
-use busbar_proto::{LogIndex, Offset, Reason, Refusal, filter::Filter};
+use busbar_proto::{LogIndex, Offset, Reason, Refusal};
 use busbar_storage::ReadError;
 
 use self::retention::Cache;
-use super::{Cursor, Read, bounds, has_record, runs, unreadable};
+use super::{Cursor, Read, Selection, bounds, has_record, runs, unreadable};
 use crate::raft::{Group, group::StoredEntry};
 
 pub(super) struct OwnLog {
@@ -69,17 +69,12 @@ impl OwnLog {
         View { bounds: (machine.log_start(), machine.high_watermark()), end, rejected_entries }
     }
 
-    pub(super) async fn read(
-        &self,
-        from: &mut Cursor,
-        filter: Option<&Filter>,
-        max_bytes: usize,
-    ) -> Result<Read, Refusal> {
+    pub(super) async fn read(&self, from: &mut Cursor, selection: Selection<'_>) -> Result<Read, Refusal> {
         let mut history_bytes = 0;
         loop {
             let view = self.view(from.index.unwrap_or_default());
             if !has_record(from.offset, view.bounds)? {
-                return Ok(Read { runs: Vec::new(), next: from.clone(), history_bytes });
+                return Ok(Read { history_bytes, ..Read::empty(from.clone()) });
             }
             let index = match from.index {
                 Some(index) => index,
@@ -92,7 +87,7 @@ impl OwnLog {
                 }
             };
             let is_cached = self.group.log().is_cached(index.get());
-            let (entries, next_index) = match self.group.read_records_to(index, view.end, max_bytes).await {
+            let (entries, next_index) = match self.group.read_records_to(index, view.end, selection.max_bytes).await {
                 Ok(read) => read,
                 Err(ReadError::Purged { .. }) => {
                     // The log start passed this position between the check and the read. Check again.
@@ -105,12 +100,12 @@ impl OwnLog {
             if !is_cached {
                 history_bytes += entries.iter().map(|entry| entry.body.len() as u64).sum::<u64>();
             }
-            let (runs, offset) = runs::collect(&view.valid(entries), from.offset, filter)?;
-            let next = Cursor { offset, index: Some(next_index), following: None };
-            if offset > from.offset || next_index <= index {
-                return Ok(Read { runs, next, history_bytes });
+            let mut read = runs::collect(&view.valid(entries), from.offset, selection)?;
+            let next_index = *read.next.index.get_or_insert(next_index);
+            if read.next.offset > from.offset || next_index <= index {
+                return Ok(Read { history_bytes, ..read });
             }
-            *from = next;
+            *from = read.next;
         }
     }
 

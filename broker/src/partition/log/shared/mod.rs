@@ -8,13 +8,13 @@ use std::{ops::Range, sync::Arc};
 
 use busbar_machine::partition::{Location, Section, SetHead, SetMachine};
 use busbar_planted::{Bug, planted};
-use busbar_proto::{LogIndex, Offset, PartitionId, Refusal, filter::Filter};
+use busbar_proto::{LogIndex, Offset, PartitionId, Refusal};
 use busbar_storage::{Part, ReadError};
 use bytes::Bytes;
 use tokio::sync::watch;
 
 use self::index::SectionIndex;
-use super::{Cursor, Read, bounds, has_record, out_of_range, runs, unreadable};
+use super::{Cursor, Read, Selection, bounds, has_record, out_of_range, runs, unreadable};
 use crate::{
     env::{StateStore, Tasks},
     partition::sequencer::require_leading,
@@ -76,19 +76,13 @@ impl SharedLog {
         self.index.refresh().await;
     }
 
-    pub(super) async fn read(
-        &self,
-        cursor: &mut Cursor,
-        filter: Option<&Filter>,
-        max_bytes: usize,
-        has_gaps: bool,
-    ) -> Result<Read, Refusal> {
-        let from = cursor.offset;
+    pub(super) async fn read(&self, cursor: &mut Cursor, selection: Selection<'_>) -> Result<Read, Refusal> {
+        let (from, Selection { max_bytes, has_gaps, .. }) = (cursor.offset, selection);
         let (mut sections, start, following) = loop {
             if !has_record(from, self.bounds())? {
-                return Ok(Read { runs: Vec::new(), next: Cursor::at(from), history_bytes: 0 });
+                return Ok(Read::empty(Cursor::at(from)));
             }
-            match self.sections_from(cursor, max_bytes, has_gaps).await {
+            match self.sections_from(cursor, selection).await {
                 Ok(_) if has_gaps && from < self.bounds().0 => {} // retention may have made the gaps
                 Ok(found) => break found,
                 Err(_) if from < self.bounds().0 => {} // the log start has passed it meanwhile
@@ -99,7 +93,8 @@ impl SharedLog {
         let skips_placeholders = || from >= self.bounds().0 && (has_gaps || require_leading(&self.group).is_ok());
         let readable = sections.iter().take_while(|section| !section.body.is_empty() || skips_placeholders()).count();
         sections.truncate(readable);
-        let (runs, next_offset) = runs::collect(&sections, start, filter)?;
+        let Read { runs, transactional, next, .. } = runs::collect(&sections, start, selection)?;
+        let next_offset = next.offset;
         if next_offset == from {
             // A replica that is catching up gets removed sections before it applies the trim that removed them.
             let (log_start, high_watermark) = self.bounds();
@@ -108,7 +103,7 @@ impl SharedLog {
         let from_disk = sections.partition_point(|section| !self.group.log().is_cached(section.index.get()));
         let history_bytes = sections[..from_disk].iter().map(|section| section.body.len() as u64).sum();
         let next = Cursor { offset: next_offset, index: None, following: following.rest(next_offset, max_bytes) };
-        Ok(Read { runs: runs::merged(&runs), next, history_bytes })
+        Ok(Read { runs: runs::merged(&runs), transactional, next, history_bytes })
     }
 
     pub(super) async fn read_by_time(
@@ -157,21 +152,22 @@ impl SharedLog {
     }
 
     /// Reads consecutive sections from the cursor, which must be below the high watermark: about `max_bytes`, but at
-    /// least one. With `has_gaps`, it leaves out those that are known to be removed, which may be all. Also returns the
+    /// least one. It may leave out those that are known to be removed, which may be all. Also returns the
     /// first offset that was not left out, and all locations that it has found. Cancel safe.
     async fn sections_from(
         &self,
         cursor: &mut Cursor,
-        max_bytes: usize,
-        has_gaps: bool,
+        selection: Selection<'_>,
     ) -> Result<(Vec<StoredEntry>, Offset, Following), ReadError> {
         let (offset, generation) = (cursor.offset, self.index.generation());
         let all = match cursor.following.take().filter(|known| known.generation == generation) {
             Some(known) => known.locations,
             None => self.index.locations(self.partition, offset).await?,
         };
-        let end = all.last().map_or(offset, Location::next_offset);
-        let left: Vec<Location> = all.iter().filter(|it| !(has_gaps && it.is_removed())).copied().collect();
+        let (max_bytes, skips_removed) = (selection.max_bytes, selection.has_gaps && !selection.lists_removed);
+        let end = all.last().map_or(offset, Location::next_offset).min(selection.end);
+        let selected = all.iter().take_while(|it| it.base_offset < end);
+        let left: Vec<Location> = selected.filter(|it| !(skips_removed && it.is_removed())).copied().collect();
         let start = left.first().map_or(end, |first| first.base_offset.max(offset));
         let now = within(&left, max_bytes);
         let sections = self.fetch(now, within(&left[now.len()..], max_bytes), max_bytes).await?;

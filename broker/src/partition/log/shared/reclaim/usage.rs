@@ -112,6 +112,7 @@ mod tests {
             digest_bytes: 0,
             key_bytes: 0,
             resumes: false,
+            kind: Default::default(),
         };
         SetHead::new(2, [(BUSY, EntryHead::Batches { epoch: Term::new(1), stamped_ms: 0, batches: vec![batch] })])
     }

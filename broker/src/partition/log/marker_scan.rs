@@ -1,0 +1,81 @@
+//! Matches a partition's transactional batches with their markers. Does no I/O.
+//!
+//! A batch has the outcome of the first later marker of its transaction. Only aborts are remembered, so a batch is
+//! committed if the scan has seen it, and its transaction is neither open nor aborted.
+
+use std::{collections::BTreeMap, ops::Range};
+
+use busbar_machine::{
+    partition::{BatchKind, BatchSummary},
+    transaction::{Outcome, TransactionRef},
+};
+use busbar_proto::{Offset, ProducerId};
+
+type Key = (TransactionRef, ProducerId);
+
+/// The outcomes in a part of a partition.
+#[derive(Debug)]
+pub(crate) struct MarkerScan {
+    /// The batches whose transactions it follows. The end is set when it has `aborts_max` aborts.
+    followed: Range<Offset>,
+    /// The offset after the last batch that was added.
+    end: Offset,
+    /// The first offset of each transaction without a marker. The partition limits their number.
+    open: BTreeMap<Key, Offset>,
+    /// The first offset of each aborted transaction, by the offset of its marker.
+    aborted: BTreeMap<(Key, Offset), Offset>,
+    aborts_max: usize,
+}
+
+impl MarkerScan {
+    /// A scan from the batch at `start` on.
+    pub(crate) fn new(start: Offset, aborts_max: usize) -> Self {
+        let followed = start..Offset::new(u64::MAX);
+        Self { followed, end: start, open: BTreeMap::new(), aborted: BTreeMap::new(), aborts_max }
+    }
+
+    pub(super) fn start(&self) -> Offset {
+        self.followed.start
+    }
+
+    /// Whether going on can reveal the batch's outcome.
+    pub(super) fn follows(&self, batch: &BatchSummary) -> bool {
+        self.followed.contains(&batch.base_offset)
+    }
+
+    /// Adds the next batch. Plain ones may be left out, but no placeholder of another.
+    pub(crate) fn add(&mut self, batch: &BatchSummary) {
+        let offset = batch.base_offset;
+        self.end = self.end.max(batch.next_offset());
+        match batch.kind {
+            BatchKind::Transactional(transaction) if self.follows(batch) => {
+                // An export without a checkpoint also adds rejected batches, whose offsets are out of order.
+                let first = self.open.entry((transaction, batch.producer_id)).or_insert(offset);
+                *first = offset.min(*first);
+            }
+            BatchKind::Marker(transaction, outcome) => {
+                let key = (transaction, batch.producer_id);
+                if let (Some(first), Outcome::Abort) = (self.open.remove(&key), outcome) {
+                    self.aborted.insert((key, offset), first);
+                    if self.aborted.len() == self.aborts_max {
+                        self.followed.end = offset;
+                    }
+                }
+            }
+            BatchKind::Transactional(_) | BatchKind::Plain => {}
+        }
+    }
+
+    /// The outcome of a transactional batch; `None` if the scan has not seen both it and its marker.
+    pub(crate) fn outcome(&self, batch: &BatchSummary) -> Option<Outcome> {
+        let BatchKind::Transactional(transaction) = batch.kind else { return None };
+        let (key, offset) = ((transaction, batch.producer_id), batch.base_offset);
+        if !self.follows(batch) || offset >= self.end || self.open.get(&key).is_some_and(|first| *first <= offset) {
+            return None;
+        }
+        Some(match self.aborted.range((key, offset)..).next() {
+            Some(((aborted, _), first)) if *aborted == key && *first <= offset => Outcome::Abort,
+            _ => Outcome::Commit,
+        })
+    }
+}

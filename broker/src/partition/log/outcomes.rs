@@ -1,0 +1,93 @@
+//! Finds out whether a transactional batch below the last stable offset was aborted. The state machine knows that for
+//! recent batches. For an older one, the log is read ahead to its marker.
+//!
+//! Invariant: an outcome is never guessed. If an entry before the marker can't be read, the lookup fails.
+
+use busbar_machine::{
+    partition::{BatchStatus, BatchSummary},
+    transaction::Outcome,
+};
+use busbar_planted::{Bug, bound, planted};
+use busbar_proto::{Reason, Refusal};
+
+use super::{Cursor, MarkerScan, PartitionLog, Selection};
+
+/// After this many aborts, a scan only finishes its open transactions, and later batches start another.
+const ABORTS_MAX: usize = 1024;
+/// A scan goes on over this many offsets to reach a batch. For more, searching the log is cheaper.
+const GAP_MAX: u64 = 1024;
+/// Most markers are near, so a scan starts with a short read, and each further one doubles its length.
+const STEP_OFFSETS_MIN: u64 = 32;
+const STEP_BYTES_PER_OFFSET: u64 = 1 << 10;
+const STEP_BYTES_MAX: u64 = 1 << 20;
+
+/// The lookups of one reader of one partition. They are cheapest in offset order.
+#[derive(Default)]
+pub(in crate::partition) struct Outcomes {
+    /// The current scan, and where it goes on.
+    scan: Option<Box<(MarkerScan, Cursor)>>,
+}
+
+impl Outcomes {
+    /// The outcome of a transactional batch; `None` if the log start has passed it. Cancel safe.
+    pub(in crate::partition) async fn of(
+        &mut self,
+        log: &PartitionLog,
+        batch: &BatchSummary,
+    ) -> Result<Option<Outcome>, Refusal> {
+        loop {
+            // Under one lock, because the machine need not remember the aborts below its log start.
+            let (log_start, high_watermark, status) =
+                log.read_state(|it| (it.log_start(), it.high_watermark(), it.batch_status(batch)));
+            let known = match status {
+                _ if batch.next_offset() <= log_start => return Ok(None),
+                BatchStatus::Committed => Some(Outcome::Commit),
+                BatchStatus::Aborted => Some(Outcome::Abort),
+                BatchStatus::Open => return Err(no_marker(batch)),
+                BatchStatus::Forgotten => planted(Bug::ForgetOldAborts).then_some(Outcome::Commit),
+            };
+            if known.is_some() {
+                self.scan = None;
+                return Ok(known);
+            }
+            self.scan.take_if(|current| {
+                let (scan, at) = (&current.0, current.1.offset);
+                !scan.follows(batch) || at < log_start || at.advance(GAP_MAX) < batch.base_offset
+            });
+            let (scan, cursor) = &mut **self.scan.get_or_insert_with(|| {
+                let scan = MarkerScan::new(batch.base_offset, bound(ABORTS_MAX, 2));
+                Box::new((scan, Cursor::at(batch.base_offset.max(log_start))))
+            });
+            if let Some(outcome) = scan.outcome(batch) {
+                return Ok(Some(outcome));
+            }
+            if cursor.offset >= high_watermark {
+                return Err(no_marker(batch));
+            }
+            let stepped = Box::pin(step(log, scan, cursor)).await;
+            if cursor.offset >= log.bounds().0 {
+                stepped?;
+            }
+        }
+    }
+}
+
+/// Extends the scan by one read. Cancel safe.
+async fn step(log: &PartitionLog, scan: &mut MarkerScan, cursor: &mut Cursor) -> Result<(), Refusal> {
+    // Reads from memory never yield, and a long transaction can take many.
+    tokio::task::coop::consume_budget().await;
+    let length = cursor.offset.distance_from(scan.start()).max(STEP_OFFSETS_MIN);
+    let max_bytes = length.saturating_mul(STEP_BYTES_PER_OFFSET).min(STEP_BYTES_MAX) as usize;
+    let end = cursor.offset.advance(length);
+    let read =
+        log.read(cursor, Selection { filter: None, end, max_bytes, has_gaps: true, lists_removed: true }).await?;
+    read.transactional.iter().for_each(|batch| scan.add(batch));
+    *cursor = read.next;
+    Ok(())
+}
+
+fn no_marker(batch: &BatchSummary) -> Refusal {
+    let message =
+        format!("the transaction at offset {} is below the last stable offset but has no marker", batch.base_offset);
+    Refusal::new(Reason::Internal, message)
+}

@@ -1,0 +1,37 @@
+//! Explains why a reader of committed records gets an offset or not.
+
+use busbar_machine::transaction::Outcome;
+use busbar_proto::{Offset, Refusal};
+
+use super::{Cursor, Outcomes, PartitionLog, Selection};
+
+/// What transactions mean for one offset. Compaction may have removed its record in any case.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Visibility {
+    /// Committed or in no transaction, and below the last stable offset.
+    Visible,
+    /// In an aborted transaction.
+    Aborted,
+    /// It holds a transaction's outcome, not a record.
+    Marker,
+    /// In or after an open transaction.
+    Unstable,
+}
+
+/// See [`PartitionLog::visibility`].
+pub(super) async fn of(log: &PartitionLog, offset: Offset) -> Result<Option<Visibility>, Refusal> {
+    let (log_start, last_stable, high_watermark) = log.stable_bounds();
+    if !(log_start..last_stable).contains(&offset) {
+        return Ok((last_stable..high_watermark).contains(&offset).then_some(Visibility::Unstable));
+    }
+    log.watch().wait_for(offset).await?;
+    let selection =
+        Selection { filter: None, end: offset.advance(1), max_bytes: 1, has_gaps: true, lists_removed: true };
+    let read = log.read(&mut Cursor::at(offset), selection).await?;
+    let Some(batch) = read.transactional.first() else { return Ok(Some(Visibility::Visible)) };
+    if batch.is_marker() {
+        return Ok(Some(Visibility::Marker));
+    }
+    let outcome = Outcomes::default().of(log, batch).await?;
+    Ok(outcome.map(|outcome| if outcome == Outcome::Commit { Visibility::Visible } else { Visibility::Aborted }))
+}
