@@ -29,6 +29,8 @@
 //!
 //! A batch that is larger than a budget takes all of it. At gate 2, messages above 16 MiB take turns.
 //! Before gate 4, a publish waits for the rate limits of policies (`quotas`, `service/publish_throttle.rs`).
+//! After gate 4, a transaction's first batches wait for its coordinator (`service/publish_verification.rs`): 64 MiB a
+//! node. Markers enter at gate 7.
 //! Before gate 5, [`disk_space`] refuses a publish with `DISK_FULL`, without waiting, if the disk is nearly full.
 
 pub(crate) mod budget;

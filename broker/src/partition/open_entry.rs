@@ -3,25 +3,32 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use busbar_machine::partition::{Admission, EnvelopeLengths, Payload, Sequencer, Slot};
+use busbar_machine::{
+    partition::{Admission, EnvelopeLengths, Payload, Sequencer, Slot},
+    transaction::{Marker, Outcome},
+};
 use busbar_proto::{
     Offset, ProducerEpoch, Reason, Refusal,
-    batch::{self, ChunkedBatch},
+    batch::{self, BatchHeader, ChunkedBatch},
 };
 use bytes::{BufMut as _, Bytes, BytesMut};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::{
     log::entry,
-    sequencer::{InFlight, Publish, PublishResult, Stored},
+    request::{Publish, Respond},
+    sequencer::{InFlight, Stored},
 };
 use crate::raft::Proposal;
+
+/// The budgets that a write holds. A marker takes none.
+type Permits = Option<[OwnedSemaphorePermit; 2]>;
 
 /// A publish that waits for the outcome of a section.
 pub(super) struct Waiter {
     stored: Stored,
-    respond: Box<dyn FnOnce(PublishResult) + Send>,
-    _permits: [OwnedSemaphorePermit; 2],
+    respond: Respond,
+    _permits: Permits,
 }
 
 /// One partition's part of a proposed entry.
@@ -40,9 +47,10 @@ impl ProposedSection {
     }
 }
 
-/// A batch of the open entry.
-struct Accepted {
-    base_offset: Offset,
+/// What a batch adds to the entry.
+#[derive(Default)]
+struct Content {
+    records: u32,
     append_time_ms: Option<i64>,
     batch: ChunkedBatch,
     digest: Bytes,
@@ -51,7 +59,7 @@ struct Accepted {
 
 #[derive(Default)]
 struct OpenSection {
-    body: Vec<Accepted>,
+    body: Vec<(Offset, Content)>,
     waiters: Vec<Waiter>,
 }
 
@@ -84,6 +92,7 @@ impl OpenEntry {
             keys,
             deadline_unix_ms,
             precondition,
+            verified,
             respond,
             permits,
         } = publish;
@@ -101,21 +110,53 @@ impl OpenEntry {
         }
         let append_time_ms = stamps_time.then_some(now_ms);
         header.max_timestamp_ms = append_time_ms.unwrap_or(header.max_timestamp_ms);
+        let length = |bytes: &Bytes| u32::try_from(bytes.len()).unwrap_or(u32::MAX);
+        let envelope = EnvelopeLengths { digest_bytes: length(&digest), key_bytes: length(&keys) };
+        let admission = match verified {
+            None => sequencer.admit_unless(&header, envelope, replaced_by, resumes),
+            Some(verified) => sequencer.admit_in(verified, &header, envelope, resumes),
+        };
+        let content = Content { records: header.record_count, append_time_ms, batch, digest, keys };
+        self.add(slot, admission, content, (respond, Some(permits)), in_flight);
+    }
+
+    /// Like [`Self::admit`], for a marker.
+    pub(super) fn admit_marker(
+        &mut self,
+        sequencer: &mut Sequencer,
+        (slot, marker, respond): (Slot, Marker, Respond),
+        now_ms: i64,
+        in_flight: &mut VecDeque<InFlight>,
+    ) {
+        let batch = batch::marker(marker.producer, marker.epoch, marker.outcome == Outcome::Commit, now_ms);
+        let header = BatchHeader::parse(&batch).expect("a marker has a header");
+        let content = Content { records: header.record_count, batch: batch.into(), ..Content::default() };
+        self.add(slot, sequencer.admit_marker(&marker, &header), content, (respond, None), in_flight);
+    }
+
+    /// Carries out the sequencer's decision.
+    fn add(
+        &mut self,
+        slot: Slot,
+        admission: Admission,
+        content: Content,
+        (respond, permits): (Respond, Permits),
+        in_flight: &mut VecDeque<InFlight>,
+    ) {
+        let append_time_ms = content.append_time_ms;
         let waiter = |base_offset, duplicate: bool, respond| Waiter {
             stored: Stored { base_offset, duplicate, append_time_ms: append_time_ms.filter(|_| !duplicate) },
             respond,
             _permits: permits,
         };
-        let length = |bytes: &Bytes| u32::try_from(bytes.len()).unwrap_or(u32::MAX);
-        let envelope = EnvelopeLengths { digest_bytes: length(&digest), key_bytes: length(&keys) };
-        match sequencer.admit_unless(&header, envelope, replaced_by, resumes) {
+        match admission {
             Admission::Accept { base_offset } => {
-                self.body_bytes += batch.len() + digest.len() + keys.len();
-                self.batch_bytes += batch.len();
-                self.records += u64::from(header.record_count);
+                self.body_bytes += content.batch.len() + content.digest.len() + content.keys.len();
+                self.batch_bytes += content.batch.len();
+                self.records += u64::from(content.records);
                 let section = self.sections.entry(slot).or_default();
                 section.waiters.push(waiter(base_offset, false, respond));
-                section.body.push(Accepted { base_offset, append_time_ms, batch, digest, keys });
+                section.body.push((base_offset, content));
             }
             Admission::DuplicateStored { base_offset } => {
                 respond(Ok(Stored { base_offset, duplicate: true, append_time_ms: None }));
@@ -158,8 +199,8 @@ impl OpenEntry {
 }
 
 /// Appends the stamped batches and their digests.
-fn put_body(body: &[Accepted], leader_epoch: i32, out: &mut BytesMut) {
-    for Accepted { base_offset, append_time_ms, batch, .. } in body {
+fn put_body(body: &[(Offset, Content)], leader_epoch: i32, out: &mut BytesMut) {
+    for (base_offset, Content { append_time_ms, batch, .. }) in body {
         let start = out.len();
         batch.put_to(out);
         batch::stamp(&mut out[start..], *base_offset, leader_epoch);
@@ -167,6 +208,6 @@ fn put_body(body: &[Accepted], leader_epoch: i32, out: &mut BytesMut) {
             batch::stamp_append_time(&mut out[start..], *time_ms);
         }
     }
-    body.iter().for_each(|accepted| out.put_slice(&accepted.digest));
-    body.iter().for_each(|accepted| out.put_slice(&accepted.keys));
+    body.iter().for_each(|(_, content)| out.put_slice(&content.digest));
+    body.iter().for_each(|(_, content)| out.put_slice(&content.keys));
 }

@@ -5,16 +5,15 @@ use std::{sync::Arc, time::Duration};
 
 use busbar_machine::{
     catalog::TopicConfig,
-    partition::{PartitionMachine, SetMachine, Slot},
+    partition::{PartitionMachine, SetMachine, Slot, Verified},
 };
 use busbar_proto::{GroupId, Offset, PartitionId, Refusal, TopicId, batch};
 
 use super::{
-    PartitionSet, PublishBatch,
+    PartitionSet, PublishBatch, Respond,
     compactor::Compactor,
     log::PartitionLog,
     reader::{Reader, out_of_range},
-    sequencer::PublishResult,
     times::{TimeSearch, TimedOffset},
 };
 use crate::raft::{Group, ProposeError};
@@ -94,8 +93,13 @@ impl Replica {
 
     /// Verifies a batch, waits for admission and queues it. `respond` is called exactly once, also on refusal. Not
     /// cancel safe: a cancelled call may have queued the batch.
-    pub async fn publish(&self, request: PublishBatch, respond: Box<dyn FnOnce(PublishResult) + Send>) {
-        self.set.publish(self.slot(), request, respond).await;
+    pub async fn publish(&self, request: PublishBatch, respond: Respond) {
+        self.set.publish(self.slot(), None, request, respond).await;
+    }
+
+    /// Like [`Self::publish`], for a batch of a transaction.
+    pub async fn publish_in(&self, verified: Verified, request: PublishBatch, respond: Respond) {
+        self.set.publish(self.slot(), Some(verified), request, respond).await;
     }
 
     /// See [`PartitionSet::require_leading`].

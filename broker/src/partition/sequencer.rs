@@ -1,4 +1,4 @@
-//! The only writer of a Raft group's partitions: one task that turns publishes into Raft entries, in order.
+//! The only writer of a Raft group's partitions: one task that turns publishes and markers into Raft entries, in order.
 //!
 //! It combines waiting publishes into one entry of up to [`limits::ENTRY_BYTES_TARGET`]. With few entries in flight it
 //! proposes at once and adds no latency. With many, publishes accumulate into larger entries (see [`InflightLimiter`]).
@@ -20,17 +20,13 @@ use std::{
 
 use busbar_machine::partition::{Applied as PartitionApplied, Sequencer, SetMachine, Slot};
 use busbar_planted::{Bug, planted};
-use busbar_proto::{
-    Offset, Reason, Refusal, Term,
-    batch::{BatchHeader, ChunkedBatch},
-    limits,
-};
-use bytes::Bytes;
-use tokio::{sync::OwnedSemaphorePermit, time::Sleep};
+use busbar_proto::{Offset, Reason, Refusal, Term, batch::BatchHeader, limits};
+use tokio::time::Sleep;
 
 use super::{
     Claims,
     open_entry::{OpenEntry, ProposedSection},
+    request::Request,
 };
 use crate::{
     admission::inflight::{InflightLimiter, InflightPermit},
@@ -77,30 +73,6 @@ pub trait Precondition: Send + Sync {
     /// # Errors
     /// As [`Self::check`].
     fn check_resume(&self, header: &BatchHeader, has_new_leader: bool) -> Result<(), Refusal>;
-}
-
-/// A verified and admitted batch, queued for the sequencer.
-pub struct Publish {
-    /// The partition.
-    pub slot: Slot,
-    /// The verified header. If the leader has read the records, it has their maximum timestamp.
-    pub header: BatchHeader,
-    /// Whether the records get the leader's time.
-    pub stamps_time: bool,
-    /// The whole batch.
-    pub batch: ChunkedBatch,
-    /// The producer's digest of the record headers, stored after the batches; valid or empty.
-    pub digest: Bytes,
-    /// The producer's digest of the record keys, stored after the header digests; valid or empty.
-    pub keys: Bytes,
-    /// The batch is refused after this time, in milliseconds since the Unix epoch.
-    pub deadline_unix_ms: Option<i64>,
-    /// The batch is refused unless this holds.
-    pub precondition: Option<Arc<dyn Precondition>>,
-    /// Called once with the outcome.
-    pub respond: Box<dyn FnOnce(PublishResult) + Send>,
-    /// The bytes taken from the group's and the node's budget, released on drop.
-    pub permits: [OwnedSemaphorePermit; 2],
 }
 
 /// One entry in flight.
@@ -181,7 +153,7 @@ pub(crate) struct SequencerTask {
     pub(crate) claims: Arc<dyn Claims>,
     pub(crate) inflight: InflightLimiter,
     pub(crate) metrics: PartitionMetrics,
-    pub(crate) publishes: Receiver<Publish>,
+    pub(crate) requests: Receiver<Request>,
 }
 
 impl SequencerTask {
@@ -195,7 +167,7 @@ impl SequencerTask {
         let mut in_flight: VecDeque<InFlight> = VecDeque::new();
         let mut role = Role::Following;
         // A dequeued publish that did not fit into the last entry.
-        let mut overflow: Option<Publish> = None;
+        let mut overflow: Option<Request> = None;
         // While the partition is stalled, new publishes are refused.
         let (mut stall_detector, mut is_stalled) = (StallDetector::new(), false);
         loop {
@@ -209,8 +181,8 @@ impl SequencerTask {
             let has_pending_work = !in_flight.is_empty() || matches!(role, Role::Preparing);
             is_stalled &= has_pending_work;
             stall_detector.has_progress |= !has_pending_work;
-            if may_take && let Some(publish) = overflow.take() {
-                overflow = self.take(publish, &mut role, &mut in_flight, &leadership).await;
+            if may_take && let Some(request) = overflow.take() {
+                overflow = self.take(request, &mut role, &mut in_flight, &leadership).await;
                 continue;
             }
             tokio::select! {
@@ -222,12 +194,12 @@ impl SequencerTask {
                 alive = leadership.changed() => if !alive { break },
                 () = &mut cancelled => break,
                 changed = applied.changed(), if matches!(role, Role::Preparing) => if changed.is_err() { break },
-                publish = self.publishes.recv(), if may_take => match publish {
-                    Some(publish) => {
-                        if self.set_size > 1 && in_flight.is_empty() && publish.batch.len() <= BURST_BATCH_BYTES_MAX {
-                            wait_for_burst(&self.publishes).await;
+                request = self.requests.recv(), if may_take => match request {
+                    Some(request) => {
+                        if self.set_size > 1 && in_flight.is_empty() && request.bytes() <= BURST_BATCH_BYTES_MAX {
+                            wait_for_burst(&self.requests).await;
                         }
-                        overflow = self.take(publish, &mut role, &mut in_flight, &leadership).await;
+                        overflow = self.take(request, &mut role, &mut in_flight, &leadership).await;
                     }
                     None => break,
                 },
@@ -271,30 +243,40 @@ impl SequencerTask {
     /// Proposes `first` and other queued publishes as one entry. Returns a publish that did not fit.
     async fn take(
         &mut self,
-        first: Publish,
+        first: Request,
         role: &mut Role,
         in_flight: &mut VecDeque<InFlight>,
         leadership: &LeadershipWatch,
-    ) -> Option<Publish> {
+    ) -> Option<Request> {
         let Role::Leading(Speculation { term, mark, sequencers }) = role else {
-            (first.respond)(Err(not_leader(leadership.current())));
+            first.refuse(not_leader(leadership.current()));
             return None;
         };
         let (term, now_ms) = (*term, self.clock.unix_ms());
         // Without a time limit: a client may wait for the leader before as long as it likes.
         let is_new_leader = term.get() > 1;
+        let new_sequencer = |slot: &Slot| self.group.machine().read().sequencer(*slot, self.set_size, term);
         let (mut entry, mut next, mut overflow) = (OpenEntry::default(), Some(first), None);
-        while let Some(publish) = next.take() {
-            let bytes = publish.batch.len() + publish.digest.len() + publish.keys.len();
-            if entry.body_bytes > 0 && entry.body_bytes + bytes > limits::ENTRY_BYTES_TARGET {
-                overflow = Some(publish);
+        while let Some(request) = next.take() {
+            if entry.body_bytes > 0 && entry.body_bytes + request.bytes() > limits::ENTRY_BYTES_TARGET {
+                overflow = Some(request);
                 break;
             }
-            let replaced_by = self.claims.replaced_by(publish.header.producer_id, publish.header.producer_epoch);
-            let new_sequencer = || self.group.machine().read().sequencer(publish.slot, self.set_size, term);
-            let sequencer = sequencers.entry(publish.slot).or_insert_with(new_sequencer);
-            entry.admit(sequencer, publish, (now_ms, replaced_by, is_new_leader), in_flight);
-            next = self.publishes.try_recv().ok();
+            match request {
+                Request::Publish(publish) => {
+                    let replaced_by =
+                        self.claims.replaced_by(publish.header.producer_id, publish.header.producer_epoch);
+                    let sequencer = sequencers.entry(publish.slot).or_insert_with_key(new_sequencer);
+                    entry.admit(sequencer, publish, (now_ms, replaced_by, is_new_leader), in_flight);
+                }
+                Request::Markers(markers) => {
+                    for (slot, marker, respond) in markers {
+                        let sequencer = sequencers.entry(slot).or_insert_with_key(new_sequencer);
+                        entry.admit_marker(sequencer, (slot, marker, respond), now_ms, in_flight);
+                    }
+                }
+            }
+            next = self.requests.try_recv().ok();
         }
         *mark = mark.saturating_add(entry.records);
         let bytes = entry.batch_bytes;
@@ -381,14 +363,14 @@ impl SequencerTask {
         role.stop_speculating();
     }
 
-    async fn close(&mut self, overflow: Option<Publish>, mut in_flight: VecDeque<InFlight>) {
-        self.publishes.close();
+    async fn close(&mut self, overflow: Option<Request>, mut in_flight: VecDeque<InFlight>) {
+        self.requests.close();
         let stopping = || Refusal::new(Reason::ShuttingDown, "this node is stopping or the partition has moved: retry");
-        if let Some(publish) = overflow {
-            (publish.respond)(Err(stopping()));
+        if let Some(request) = overflow {
+            request.refuse(stopping());
         }
-        while let Ok(publish) = self.publishes.try_recv() {
-            (publish.respond)(Err(stopping()));
+        while let Ok(request) = self.requests.try_recv() {
+            request.refuse(stopping());
         }
         // This node may never learn their outcome, and the error says so.
         in_flight.iter_mut().for_each(|entry| entry.fail(&refusal(&ProposeError::Unknown, Leadership::default())));
@@ -396,7 +378,7 @@ impl SequencerTask {
 }
 
 /// Lets other tasks queue the rest of a burst. In a shared group, it would wait a round trip behind a small entry.
-async fn wait_for_burst(publishes: &Receiver<Publish>) {
+async fn wait_for_burst(publishes: &Receiver<Request>) {
     let mut before = 0;
     for _ in 0..BURST_YIELDS_MAX {
         let queued = publishes.queued();

@@ -14,7 +14,8 @@ use std::{
 
 use busbar_machine::{
     catalog::{Durability, TimeConfig, TopicConfig},
-    partition::{BatchSummary, EntryHead, Payload, SetMachine, Slot, TombstoneHorizon},
+    partition::{BatchSummary, EntryHead, Payload, SetMachine, Slot, TombstoneHorizon, Verified},
+    transaction::Marker,
 };
 use busbar_proto::{
     GroupId, LogIndex, Offset, PartitionId, Reason, Refusal, TopicId,
@@ -23,16 +24,17 @@ use busbar_proto::{
 use busbar_storage::ReadError;
 use bytes::Bytes;
 use parking_lot::RwLock;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::{
-    Claims, RecordScan, Replica,
+    Claims, Replica,
     compactor::{CompactionError, CompactionOptions, CompactionStats, Compactor},
     inspect,
     log::{PartitionLog, Reclaimer, entry},
     opener::BatchOpener,
     record_times::RecordTimes,
-    sequencer::{Precondition, Publish, PublishResult, SequencerTask, not_leader, require_leading},
+    request::{Publish, PublishBatch, Request, Respond},
+    sequencer::{SequencerTask, not_leader, require_leading},
     settings::Settings,
 };
 use crate::{
@@ -49,6 +51,8 @@ use crate::{
 
 /// The most publishes queued for the sequencer. The budgets bound their bytes.
 const QUEUE_PUBLISHES: usize = 4096;
+/// The most markers in one request, so that it fits into an entry.
+const REQUEST_MARKERS_MAX: usize = 4096;
 /// How long a publish may wait for admission before it is refused.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -88,25 +92,6 @@ pub struct SetOptions {
     pub budget_bytes: usize,
 }
 
-/// A batch that a client wants to publish.
-pub struct PublishBatch {
-    /// The whole batch, not verified.
-    pub batch: ChunkedBatch,
-    /// The producer's digest of the record headers; valid or empty.
-    pub digest: Bytes,
-    /// The producer's digest of the record keys; valid or empty. Without it, the leader of a compacted topic reads the
-    /// keys from the records.
-    pub keys: Bytes,
-    /// What the listener has found in the records, if it has read them.
-    pub scan: Option<RecordScan>,
-    /// The batch is refused after this time, in milliseconds since the Unix epoch.
-    pub deadline_unix_ms: Option<i64>,
-    /// Whether publishes to other partitions wait until this one is admitted.
-    pub blocks_other_partitions: bool,
-    /// The batch is refused unless this holds when its turn comes.
-    pub precondition: Option<Arc<dyn Precondition>>,
-}
-
 /// This node's replica of the partitions that one Raft group holds.
 pub struct PartitionSet {
     topic: TopicId,
@@ -126,7 +111,7 @@ pub struct PartitionSet {
     node_budget: Arc<Semaphore>,
     node_budget_bytes: u32,
     budget: ByteBudget,
-    queue: Sender<Publish>,
+    queue: Sender<Request>,
 }
 
 impl PartitionSet {
@@ -135,16 +120,9 @@ impl PartitionSet {
         let SetOptions { topic, partitions, group, config, store, disk, clock, claims, tasks, .. } = options;
         let SetOptions { node_budget, budget_bytes, config_changed, inflight, metrics, opener, .. } = options;
         let (group, set_size) = (Arc::new(group), set_size(&partitions));
-        let (queue, publishes) = channel(QUEUE_PUBLISHES);
-        let sequencer = SequencerTask {
-            group: group.clone(),
-            set_size,
-            clock: clock.clone(),
-            claims,
-            inflight,
-            metrics,
-            publishes,
-        };
+        let (queue, requests) = channel(QUEUE_PUBLISHES);
+        let sequencer =
+            SequencerTask { group: group.clone(), set_size, clock: clock.clone(), claims, inflight, metrics, requests };
         tasks.spawn_until_done(sequencer.run(tasks.clone()));
         Arc::new(Self {
             topic,
@@ -216,7 +194,7 @@ impl PartitionSet {
     /// # Errors
     /// [`CompactionError`].
     pub async fn compact(&self, options: &CompactionOptions, now_ms: i64) -> Result<CompactionStats, CompactionError> {
-        let compacted = self.compactor.compact(options, now_ms).await;
+        let compacted = self.compactor.compact(&self.logs, options, now_ms).await;
         // Even if this run has changed nothing: a restart may have interrupted the previous one.
         self.logs[0].refresh().await;
         compacted
@@ -267,11 +245,12 @@ impl PartitionSet {
     pub(super) async fn publish(
         &self,
         slot: Slot,
+        verified: Option<Verified>,
         request: PublishBatch,
-        respond: Box<dyn FnOnce(PublishResult) + Send>,
+        respond: Respond,
     ) {
-        let PublishBatch { batch, digest, keys, mut scan, deadline_unix_ms, blocks_other_partitions, precondition } =
-            request;
+        let PublishBatch { batch, digest, keys, mut scan, deadline_unix_ms, precondition, .. } = request;
+        let blocks_other_partitions = request.blocks_other_partitions;
         let leadership = self.group.leadership();
         if !leadership.is_self && leadership.leader.is_some() {
             return respond(Err(not_leader(leadership)));
@@ -279,7 +258,8 @@ impl PartitionSet {
         let TopicConfig { cleanup, times: time_config, .. } = self.config();
         let compacts = cleanup.compacts();
         let keys = if compacts { keys } else { Bytes::new() };
-        let checked = self.check(&batch).and_then(|header| inspect::check_key_digest(&header, &keys).map(|()| header));
+        let checked = self.check(&batch, verified.is_some());
+        let checked = checked.and_then(|header| inspect::check_key_digest(&header, &keys).map(|()| header));
         let mut header = match checked {
             Ok(header) => header,
             Err(refusal) => return respond(Err(refusal)),
@@ -318,12 +298,37 @@ impl PartitionSet {
             keys,
             deadline_unix_ms,
             precondition,
+            verified,
             respond,
             permits,
         };
-        if let Err(Closed(publish)) = self.queue.send(publish).await {
-            (publish.respond)(Err(stopping()));
+        if let Err(Closed(request)) = self.queue.send(Request::Publish(publish)).await {
+            request.refuse(stopping());
         }
+    }
+
+    /// Ends transactions in some of the partitions, and returns when all markers are applied. They share an entry, and
+    /// pass every budget and a full disk. Cancel safe, and safe to repeat.
+    pub async fn write_markers(&self, markers: Vec<(PartitionId, Marker)>) -> Result<(), Refusal> {
+        self.group.require_one_history()?;
+        for chunk in markers.chunks(REQUEST_MARKERS_MAX) {
+            let (mut request, mut responses) = (Vec::new(), Vec::new());
+            for &(partition, marker) in chunk {
+                if self.partitions.binary_search(&partition).is_err() {
+                    let message = format!("partition {partition} is not in Raft group {}", self.group_id());
+                    return Err(Refusal::new(Reason::InvalidArgument, message));
+                }
+                let (sender, response) = oneshot::channel::<super::PublishResult>();
+                let respond: Respond = Box::new(move |result| drop(sender.send(result)));
+                request.push((self.slot(partition), marker, respond));
+                responses.push(response);
+            }
+            self.queue.send(Request::Markers(request)).await.map_err(|_| stopping())?;
+            for response in responses {
+                response.await.map_err(|_| stopping())??;
+            }
+        }
+        Ok(())
     }
 
     /// The retry of a stored batch passes, although it may have become too old: a refusal says that nothing is stored.
@@ -373,7 +378,7 @@ impl PartitionSet {
         self.is_quorum_disk_low.store(is_low, Relaxed);
     }
 
-    fn check(&self, batch: &ChunkedBatch) -> Result<BatchHeader, Refusal> {
+    fn check(&self, batch: &ChunkedBatch, in_transaction: bool) -> Result<BatchHeader, Refusal> {
         self.check_disk()?;
         self.group.require_one_history()?;
         let limit = self.settings.read().batch_bytes_max(|| self.clock.now()) as usize;
@@ -381,7 +386,7 @@ impl PartitionSet {
             let message = format!("a batch of {} bytes is over the topic's limit of {limit}", batch.len());
             return Err(Refusal::new(Reason::BatchTooLarge, message));
         }
-        batch.verify(limit).map_err(Refusal::from)
+        Ok(if in_transaction { batch.verify_transactional(limit)? } else { batch.verify(limit)? })
     }
 
     /// Checks that this replica is the leader and has applied everything committed in earlier terms.

@@ -19,7 +19,9 @@ macro_rules! test_both_layouts {
 }
 
 mod compaction;
+mod isolation;
 mod log;
+mod markers;
 mod records;
 mod shared;
 mod timestamps;
@@ -201,6 +203,7 @@ impl World {
             deadline_unix_ms: None,
             blocks_other_partitions: false,
             precondition: None,
+            transaction: None,
         };
         replica.publish(request, Box::new(move |result| drop(respond.send(result)))).await;
         response

@@ -6,7 +6,10 @@ use busbar_machine::partition::PartitionMachine;
 use busbar_proto::{PartitionId, Reason, Refusal, TopicId, batch::BatchError};
 use bytes::Bytes;
 
-use super::{append_times::AppendTimes, context::RequestContext, record_check::RecordCheck};
+use super::{
+    append_times::AppendTimes, context::RequestContext, publish_throttle::header_of, publish_verification::Verifier,
+    record_check::RecordCheck,
+};
 use crate::{
     admission::fairness::FairPermit,
     cluster::LocalNode,
@@ -18,11 +21,17 @@ pub struct PublishHandler {
     node: Arc<LocalNode>,
     records: RecordCheck,
     append_times: Arc<AppendTimes>,
+    verifier: Arc<Verifier>,
 }
 
 impl PublishHandler {
     pub(crate) fn new(node: Arc<LocalNode>) -> Self {
-        Self { records: RecordCheck::new(node.tasks.clone()), append_times: AppendTimes::new(node.clone()), node }
+        Self {
+            records: RecordCheck::new(node.tasks.clone()),
+            append_times: AppendTimes::new(node.clone()),
+            verifier: Verifier::new(node.clone()),
+            node,
+        }
     }
 
     /// Checks that consumers can read the records of a batch. The inner error says why not. Cancel safe.
@@ -69,13 +78,13 @@ impl PublishHandler {
 
     /// Stores a batch and calls `respond` once with the result. Waits while the byte budgets are exhausted. Not cancel
     /// safe. The batch must be authorized: by its stream's [`PublishGuard`](super::authorization::PublishGuard), or by
-    /// a [`TopicLookup`](super::topic_lookup::TopicLookup) and the right to its producer.
+    /// a [`TopicLookup`](super::topic_lookup::TopicLookup) and the right to its producer or transactional id.
     pub async fn publish(
         &self,
         _context: &RequestContext,
         topic: TopicId,
         partition: PartitionId,
-        batch: PublishBatch,
+        mut batch: PublishBatch,
         respond: impl FnOnce(PublishResult) + Send + 'static,
     ) {
         let (metrics, admitted) = (self.node.metrics.clone(), self.node.clock.now());
@@ -86,9 +95,14 @@ impl PublishHandler {
             }
             respond(result);
         };
-        match self.node.replica(topic, partition) {
-            Ok(replica) => replica.publish(batch, Box::new(respond)).await,
-            Err(refusal) => respond(Err(refusal)),
+        let replica = match self.node.replica(topic, partition) {
+            Ok(replica) => replica,
+            Err(refusal) => return respond(Err(refusal)),
+        };
+        let write = batch.transaction.take().and_then(|write| Some((write, header_of(&batch.batch)?)));
+        match write.filter(|(_, header)| header.attributes.is_transactional()) {
+            None => replica.publish(batch, Box::new(respond)).await,
+            Some(write) => self.verifier.publish(replica, write, batch, Box::new(respond)).await,
         }
     }
 }

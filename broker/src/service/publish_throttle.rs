@@ -289,7 +289,7 @@ impl StreamLimits {
             return Some(Ok(Receipt(payment.take())));
         }
         // The partition responds to these without storing anything.
-        let is_corrupt = is_new && batch.verify(limits::LARGE_BATCH_BYTES_MAX as usize).is_err();
+        let is_corrupt = is_new && batch.verify_transactional(limits::LARGE_BATCH_BYTES_MAX as usize).is_err();
         (is_corrupt || !self.would_store(publish, &header)).then(|| Ok(Receipt::default()))
     }
 
@@ -343,7 +343,7 @@ fn detach(PublishBatch { batch, digest, keys, .. }: &mut PublishBatch) -> usize 
 }
 
 /// The header of a batch that is not verified yet. `None` only if verification would fail.
-fn header_of(batch: &ChunkedBatch) -> Option<BatchHeader> {
+pub(super) fn header_of(batch: &ChunkedBatch) -> Option<BatchHeader> {
     let mut head = [0; HEADER_BYTES];
     // The base offset comes first, and a publisher may leave anything there.
     batch.iter().flatten().zip(&mut head).skip(size_of::<i64>()).for_each(|(byte, place)| *place = *byte);

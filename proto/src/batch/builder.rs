@@ -195,6 +195,18 @@ impl BatchBuilder {
     /// # Panics
     /// If the batch is empty.
     pub fn build(self, producer: ProducerState) -> Bytes {
+        self.build_with(producer, 0)
+    }
+
+    /// Like [`Self::build`], for a batch of the producer's transaction.
+    ///
+    /// # Panics
+    /// If the batch is empty.
+    pub fn build_transactional(self, producer: ProducerState) -> Bytes {
+        self.build_with(producer, Attributes::TRANSACTIONAL)
+    }
+
+    fn build_with(self, producer: ProducerState, flags: u16) -> Bytes {
         assert!(self.record_count > 0, "a batch has at least one record");
         let Self { compression, mut buffer, record_count, base_timestamp_ms, max_timestamp_ms, .. } = self;
         let compression = match compress_section(compression, &buffer) {
@@ -209,7 +221,7 @@ impl BatchBuilder {
             batch_length: BatchHeader::length_of(buffer.len()),
             leader_epoch: NO_EPOCH,
             crc: 0,
-            attributes: Attributes::published(compression),
+            attributes: Attributes::from_bits(Attributes::published(compression).bits() | flags),
             last_offset_delta: record_count - 1,
             base_timestamp_ms,
             max_timestamp_ms,
@@ -248,6 +260,16 @@ impl BatchBuilder {
         self.put_number(nullable_length(bytes));
         self.buffer.extend_from_slice(bytes.unwrap_or_default());
     }
+}
+
+/// The control batch with which a broker commits or aborts a producer's transaction in a partition.
+pub fn marker(id: ProducerId, epoch: ProducerEpoch, commits: bool, time_ms: i64) -> Bytes {
+    // Both start with a 16-bit version. The key has the outcome, and the value a coordinator epoch, which is unused.
+    let (key, value) = ([0, 0, 0, u8::from(commits)], [0_u8; 6]);
+    let mut builder = BatchBuilder::new(BatchOptions::default());
+    builder.push(time_ms, Some(&key[..]), Some(&value[..]), NO_HEADERS).expect("an empty batch has room for 10 bytes");
+    let producer = ProducerState { id, epoch, ..ProducerState::NONE };
+    builder.build_with(producer, Attributes::TRANSACTIONAL | Attributes::CONTROL)
 }
 
 /// The batch with compressed records and a blank header; `None` if compression saves nothing.

@@ -7,7 +7,7 @@ use bytes::{Buf, BufMut, Bytes};
 
 use super::{
     error::BatchError,
-    header::{self, BatchHeader},
+    header::{self, Attributes, BatchHeader},
 };
 
 /// The unverified bytes of one batch, as ordered chunks. Most batches are a single chunk, which needs no allocation.
@@ -56,7 +56,15 @@ impl ChunkedBatch {
     /// # Errors
     /// The same as for [`verify`](super::verify).
     pub fn verify(&self, max_bytes: usize) -> Result<BatchHeader, BatchError> {
-        header::verify_chunks(self.iter(), max_bytes)
+        header::verify_chunks(self.iter(), max_bytes, 0)
+    }
+
+    /// Like [`Self::verify`], but the batch may belong to a transaction.
+    ///
+    /// # Errors
+    /// The same as for [`verify`](super::verify).
+    pub fn verify_transactional(&self, max_bytes: usize) -> Result<BatchHeader, BatchError> {
+        header::verify_chunks(self.iter(), max_bytes, Attributes::TRANSACTIONAL)
     }
 
     /// Appends the bytes to `out`.

@@ -70,7 +70,10 @@ pub enum BatchError {
         bytes: usize,
     },
     /// Attribute bits that are reserved or that only a broker may set.
-    #[error("attributes are {found:#06x}: transactional, control, log-append-time and unused bits can't be published")]
+    #[error(
+        "attributes are {found:#06x}: control, log-append-time and unused bits can't be published, and \
+         the transactional bit needs a transactional id"
+    )]
     Attributes {
         /// The attributes of the header.
         found: u16,

@@ -49,8 +49,8 @@ pub struct Attributes(u16);
 impl Attributes {
     const CODEC: u16 = 0b111;
     const LOG_APPEND_TIME: u16 = 1 << 3;
-    const TRANSACTIONAL: u16 = 1 << 4;
-    const CONTROL: u16 = 1 << 5;
+    pub(super) const TRANSACTIONAL: u16 = 1 << 4;
+    pub(super) const CONTROL: u16 = 1 << 5;
 
     /// From the header's bits.
     pub const fn from_bits(bits: u16) -> Self {
@@ -202,8 +202,8 @@ impl BatchHeader {
         self.attributes.compression()
     }
 
-    /// Checks the per-field rules for a batch that a client publishes.
-    fn check_publishable(&self) -> Result<(), BatchError> {
+    /// Checks the per-field rules for a batch that a client publishes. It may have the attribute bits in `flags`.
+    fn check_publishable(&self, flags: u16) -> Result<(), BatchError> {
         let Self { record_count: count, last_offset_delta, .. } = *self;
         if count == 0 || count - 1 != last_offset_delta {
             return Err(BatchError::RecordCount { count, last_offset_delta });
@@ -212,8 +212,11 @@ impl BatchHeader {
             return Err(BatchError::TooManyRecords { count });
         }
         // Also rejects reserved bits, because this version could not honour their future meaning.
-        if self.attributes.0 & !Attributes::CODEC != 0 {
+        if self.attributes.0 & !(Attributes::CODEC | flags) != 0 {
             return Err(BatchError::Attributes { found: self.attributes.0 });
+        }
+        if self.attributes.is_transactional() && !self.is_idempotent() {
+            return Err(field("producer id", self.producer_id.get(), 0));
         }
         if self.is_idempotent() && self.producer_epoch.get() < 0 {
             return Err(field("producer epoch", self.producer_epoch.get().into(), 0));
@@ -234,13 +237,22 @@ impl BatchHeader {
 /// # Errors
 /// The first check that fails. The checksum is computed last.
 pub fn verify(batch: &[u8], max_bytes: usize) -> Result<BatchHeader, BatchError> {
-    verify_chunks(std::iter::once(batch), max_bytes)
+    verify_chunks(std::iter::once(batch), max_bytes, 0)
 }
 
-/// [`verify`] for a batch in chunks.
+/// Like [`verify`], but the batch may belong to a transaction.
+///
+/// # Errors
+/// The same as for [`verify`].
+pub fn verify_transactional(batch: &[u8], max_bytes: usize) -> Result<BatchHeader, BatchError> {
+    verify_chunks(std::iter::once(batch), max_bytes, Attributes::TRANSACTIONAL)
+}
+
+/// [`verify`] for a batch in chunks, which may have the attribute bits in `flags`.
 pub(super) fn verify_chunks<'a>(
     chunks: impl Iterator<Item = &'a [u8]> + Clone,
     max_bytes: usize,
+    flags: u16,
 ) -> Result<BatchHeader, BatchError> {
     let found = chunks.clone().map(<[u8]>::len).sum();
     if found > max_bytes {
@@ -254,7 +266,7 @@ pub(super) fn verify_chunks<'a>(
     }
     let header = BatchHeader::parse(&head[..begin])?;
     check_length(&header, found)?;
-    header.check_publishable()?;
+    header.check_publishable(flags)?;
     let computed = checksum(chunks);
     if computed != header.crc {
         return Err(BatchError::Checksum { stored: header.crc, computed });
@@ -295,6 +307,17 @@ pub fn stamp_append_time(batch: &mut [u8], time_ms: i64) {
     let attributes = u16::from_be_bytes([batch[at::ATTRIBUTES], batch[at::ATTRIBUTES + 1]]);
     put(batch, at::ATTRIBUTES, (attributes | Attributes::LOG_APPEND_TIME).to_be_bytes());
     put(batch, at::MAX_TIMESTAMP, time_ms.to_be_bytes());
+    seal(batch);
+}
+
+/// Sets or clears the transactional bit of a verified batch. Only the header and its checksum change.
+///
+/// # Panics
+/// When `batch` is shorter than a header.
+pub fn set_transactional(batch: &mut [u8], is_transactional: bool) {
+    let others = u16::from_be_bytes([batch[at::ATTRIBUTES], batch[at::ATTRIBUTES + 1]]) & !Attributes::TRANSACTIONAL;
+    let attributes = if is_transactional { others | Attributes::TRANSACTIONAL } else { others };
+    put(batch, at::ATTRIBUTES, attributes.to_be_bytes());
     seal(batch);
 }
 

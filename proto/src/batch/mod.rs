@@ -11,7 +11,7 @@
 //! ```
 //!
 //! Invariants:
-//! - [`verify`] accepts every batch that [`BatchBuilder`] builds, and [`records`] reads it back unchanged;
+//! - [`verify`] accepts every batch that [`BatchBuilder::build`] returns, and [`records`] reads it back unchanged;
 //! - the two stamped fields are outside the checksum, so [`stamp`] never invalidates a batch;
 //! - a declared length is checked against the available bytes before it sizes a buffer, and decompression stops at a
 //!   limit;
@@ -27,14 +27,15 @@ mod record;
 mod record_headers;
 mod snappy;
 
-pub use builder::{BatchBuilder, BatchOptions, Full, NO_HEADERS, ProducerState};
+pub use builder::{BatchBuilder, BatchOptions, Full, NO_HEADERS, ProducerState, marker};
 /// Another name for [`ChunkedBatch`].
 pub use chunked::ChunkedBatch as Pieces;
 pub use chunked::ChunkedBatch;
 pub use compress::{Compression, UnknownCompression};
 pub use error::{BatchError, RecordFault};
 pub use header::{
-    Attributes, BatchHeader, HEADER_BYTES, Split, split, stamp, stamp_append_time, verify, verify_stored,
+    Attributes, BatchHeader, HEADER_BYTES, Split, set_transactional, split, stamp, stamp_append_time, verify,
+    verify_stored, verify_transactional,
 };
 pub use record::{RecordView, Records, records, records_section, records_within};
 pub use record_headers::{HeaderSlices, RecordHeader};

@@ -5,14 +5,15 @@
 //! version u8 | has_applied u8 [term, index] | log_start | next_offset - log_start
 //! rejected entry count, count x index (each as the distance from the one before)
 //! producers_max, idle_ms_max | log_time_ms | producer count, count x producer
-//! version 2, 3: fence count, count x fence | version 3: tombstone horizon, as in an entry's head
+//! from version 2: fence count, count x fence | from 3: tombstone horizon, as in an entry's head
+//! version 4: the fields of `TransactionTable`
 //! crc32 of all before, u32 big-endian
 //! producer = id (distance), epoch, epoch_records, log_time_ms - last_ms, recent count u8, first base_sequence,
 //!            count x (record_count, base_offset as the distance from the end of the one before)
 //! fence    = id (distance), epoch, since_ms - log_time_ms (signed)
 //! ```
 //! The encoder writes the lowest version that can represent the state: 1 without fences, 2 with fences, 3 with a
-//! tombstone horizon.
+//! tombstone horizon, 4 with transactions.
 //!
 //! `(index, next_offset)` relates the log to the offsets: the entry after `index` begins at `next_offset`.
 //!
@@ -30,13 +31,18 @@ use super::{
     horizon::TombstoneHorizon,
     machine::PartitionMachine,
     producers::{Producer, ProducerLimits, ProducerTable, RECENT_BATCHES, StoredBatch},
+    transactions::TransactionTable,
 };
-use crate::codec::{DecodeError, Reader, put_signed, put_unsigned};
+use crate::{
+    codec::{DecodeError, Reader, put_signed, put_unsigned},
+    field::Field as _,
+};
 
 const WHAT: &str = "a partition checkpoint";
 const VERSION: u8 = 1;
 const VERSION_WITH_FENCES: u8 = 2;
 const VERSION_WITH_SETTLED: u8 = 3;
+const VERSION_WITH_TRANSACTIONS: u8 = 4;
 const CRC_BYTES: usize = 4;
 /// Five fields, the count and one batch of three fields.
 const PRODUCER_BYTES_MIN: usize = 8;
@@ -48,6 +54,7 @@ impl PartitionMachine {
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(64 + 32 * self.producers.iter().len());
         let version = match self.producers.fences().len() {
+            _ if self.producers.transactions != TransactionTable::default() => VERSION_WITH_TRANSACTIONS,
             _ if self.horizon != TombstoneHorizon::default() => VERSION_WITH_SETTLED,
             0 => VERSION,
             _ => VERSION_WITH_FENCES,
@@ -76,6 +83,9 @@ impl PartitionMachine {
         if version >= VERSION_WITH_SETTLED {
             self.horizon.put(&mut out);
         }
+        if version >= VERSION_WITH_TRANSACTIONS {
+            self.producers.transactions.put(&mut out);
+        }
         let crc = crc32fast::hash(&out);
         out.put_u32(crc);
         out.freeze()
@@ -94,8 +104,8 @@ impl PartitionMachine {
         }
         let mut reader = Reader::new(WHAT, body);
         let version = reader.byte("version")?;
-        if !(VERSION..=VERSION_WITH_SETTLED).contains(&version) {
-            let (found, known) = (version.into(), VERSION_WITH_SETTLED.into());
+        if !(VERSION..=VERSION_WITH_TRANSACTIONS).contains(&version) {
+            let (found, known) = (version.into(), VERSION_WITH_TRANSACTIONS.into());
             return Err(DecodeError::UnknownVersion { what: WHAT, found, known });
         }
         let applied = read_applied(&mut reader)?;
@@ -110,13 +120,16 @@ impl PartitionMachine {
             read_fences(&mut reader, &mut producers, least)?;
         }
         let horizon = match version {
-            VERSION_WITH_SETTLED => read_settled(&mut reader, next_offset)?,
+            VERSION_WITH_SETTLED.. => read_settled(&mut reader, next_offset, version)?,
             _ => TombstoneHorizon::default(),
         };
-        reader.finish()?;
         if planted(Bug::ForgetProducers) {
             producers = ProducerTable::new(producers.limits());
         }
+        if version >= VERSION_WITH_TRANSACTIONS {
+            producers.transactions = TransactionTable::read(&mut reader, next_offset)?;
+        }
+        reader.finish()?;
         Ok(Self { applied, log_start: Offset::new(log_start), next_offset, rejected_entries, producers, horizon })
     }
 }
@@ -182,9 +195,9 @@ fn put_fences(out: &mut BytesMut, table: &ProducerTable) {
     }
 }
 
-fn read_settled(reader: &mut Reader<'_>, next_offset: Offset) -> Result<TombstoneHorizon, DecodeError> {
+fn read_settled(reader: &mut Reader<'_>, next_offset: Offset, version: u8) -> Result<TombstoneHorizon, DecodeError> {
     let horizon = TombstoneHorizon::read(reader)?;
-    if horizon == TombstoneHorizon::default() || horizon.offset > next_offset {
+    if (version == VERSION_WITH_SETTLED && horizon == TombstoneHorizon::default()) || horizon.offset > next_offset {
         return Err(reader.invalid("tombstone horizon", horizon.offset));
     }
     Ok(horizon)

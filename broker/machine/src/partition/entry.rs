@@ -7,7 +7,8 @@
 //! batch = base_offset - expected, record_count, producer_id, producer_epoch, base_sequence,
 //!         max_timestamp_ms - stamped_ms, bytes, (4, 5 only) digest_bytes, (5 only) key_bytes
 //! ```
-//! From feature level 5, a kind with batches may have bit 7 set. Each batch then ends with `resumes u8`.
+//! From feature level 5, a kind with batches may have bit 7 set. Each batch then ends with `resumes u8`. From level 6
+//! it may have bit 6 set, and a [`BatchKind`] follows: `0 | 1, shard, serial | 2, shard, serial, commits u8`.
 //!
 //! The body has all batches, then their header digests (kinds 4 and 5), then their key digests (kind 5), each in the
 //! same order. Consecutive batches are therefore one contiguous range for a reader.
@@ -26,7 +27,11 @@ use busbar_proto::{Offset, ProducerEpoch, ProducerId, Sequence, Term, batch::Bat
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::horizon::TombstoneHorizon;
-use crate::codec::{DecodeError, Reader, put_signed, put_unsigned};
+use crate::{
+    codec::{DecodeError, Reader, put_signed, put_unsigned},
+    field::Field,
+    transaction::{Outcome, TransactionRef},
+};
 
 const WHAT: &str = "a partition entry's head";
 const VERSION: u8 = 1;
@@ -37,6 +42,8 @@ const KIND_BATCHES_WITH_DIGESTS: u8 = 4;
 const KIND_BATCHES_WITH_KEYS: u8 = 5;
 const KIND_SETTLED: u8 = 6;
 const FLAG_RESUMES: u8 = 0x80;
+const FLAG_TRANSACTIONS: u8 = 0x40;
+const FLAGS: u8 = FLAG_RESUMES | FLAG_TRANSACTIONS;
 /// Seven fields of at least one byte.
 const BATCH_BYTES_MIN: usize = 7;
 
@@ -69,10 +76,12 @@ pub struct BatchSummary {
     pub key_bytes: u32,
     /// Whether it may have any sequence if the partition does not know its producer.
     pub resumes: bool,
+    /// Its part in a transaction.
+    pub kind: BatchKind,
 }
 
 impl BatchSummary {
-    /// The summary of a verified batch at `base_offset`, without digests.
+    /// The summary of a verified batch at `base_offset`, without digests or a transaction.
     pub fn of(header: &BatchHeader, base_offset: Offset) -> Self {
         Self {
             base_offset,
@@ -85,12 +94,18 @@ impl BatchSummary {
             digest_bytes: 0,
             key_bytes: 0,
             resumes: false,
+            kind: BatchKind::Plain,
         }
     }
 
     /// The latest time that one of its records may have. If the maximum is unset, that is any time.
     pub fn latest_time_ms(&self) -> i64 {
         if self.max_timestamp_ms == NO_TIMESTAMP { i64::MAX } else { self.max_timestamp_ms }
+    }
+
+    /// Whether it ends a transaction.
+    pub fn is_marker(&self) -> bool {
+        matches!(self.kind, BatchKind::Marker(..))
     }
 
     /// Whether compaction removed the batch's bytes.
@@ -121,6 +136,44 @@ impl BatchSummary {
     /// If the offset overflows 64 bits, which decoding and the sequencer both prevent.
     pub fn next_offset(&self) -> Offset {
         self.base_offset.advance(self.record_count.into())
+    }
+}
+
+/// A batch's part in a transaction.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum BatchKind {
+    /// Records outside any transaction.
+    #[default]
+    Plain,
+    /// Records of a transaction. Its next marker has their outcome.
+    Transactional(TransactionRef),
+    /// One control record that ends a transaction. It may have no batches before it, or repeat an earlier marker.
+    Marker(TransactionRef, Outcome),
+}
+
+impl Field for BatchKind {
+    fn put(&self, out: &mut BytesMut) {
+        match *self {
+            Self::Plain => out.put_u8(0),
+            Self::Transactional(transaction) => {
+                out.put_u8(1);
+                transaction.put(out);
+            }
+            Self::Marker(transaction, outcome) => {
+                out.put_u8(2);
+                transaction.put(out);
+                outcome.put(out);
+            }
+        }
+    }
+
+    fn get(reader: &mut Reader<'_>, name: &'static str) -> Result<Self, DecodeError> {
+        match reader.byte(name)? {
+            0 => Ok(Self::Plain),
+            1 => Ok(Self::Transactional(Field::get(reader, name)?)),
+            2 => Ok(Self::Marker(Field::get(reader, name)?, Field::get(reader, "outcome")?)),
+            other => Err(reader.invalid(name, other)),
+        }
     }
 }
 
@@ -186,9 +239,8 @@ impl EntryHead {
         out.put_u8(VERSION);
         match self {
             Self::Batches { epoch, stamped_ms, batches } => {
-                let kind = kind_of(batches);
-                let has_flags = batches.iter().any(|batch| batch.resumes);
-                out.put_u8(if has_flags { kind | FLAG_RESUMES } else { kind });
+                let (kind, flags) = (kind_of(batches), flags_of(batches));
+                out.put_u8(kind | flags);
                 put_unsigned(&mut out, epoch.get());
                 put_signed(&mut out, *stamped_ms);
                 put_unsigned(&mut out, batches.len() as u64);
@@ -201,8 +253,11 @@ impl EntryHead {
                     if kind == KIND_BATCHES_WITH_KEYS {
                         put_unsigned(&mut out, batch.key_bytes.into());
                     }
-                    if has_flags {
+                    if flags & FLAG_RESUMES != 0 {
                         out.put_u8(batch.resumes.into());
+                    }
+                    if flags & FLAG_TRANSACTIONS != 0 {
+                        batch.kind.put(&mut out);
                     }
                     expected = batch.next_offset().get();
                 }
@@ -233,11 +288,7 @@ impl EntryHead {
         let mut reader = Reader::new(WHAT, bytes);
         reader.version(VERSION)?;
         let head = match reader.byte("kind")? {
-            kind if matches!(
-                kind & !FLAG_RESUMES,
-                KIND_BATCHES | KIND_BATCHES_WITH_DIGESTS | KIND_BATCHES_WITH_KEYS
-            ) =>
-            {
+            kind if matches!(kind & !FLAGS, KIND_BATCHES | KIND_BATCHES_WITH_DIGESTS | KIND_BATCHES_WITH_KEYS) => {
                 read_batches(&mut reader, kind)?
             }
             KIND_TRIM => Self::Trim { log_start: Offset::new(reader.unsigned("log start")?) },
@@ -265,6 +316,14 @@ fn kind_of(batches: &[BatchSummary]) -> u8 {
     }
 }
 
+/// The flags for the optional fields that these batches need.
+fn flags_of(batches: &[BatchSummary]) -> u8 {
+    let flag = |flag, is_set| if is_set { flag } else { 0 };
+    let needed =
+        |it: &BatchSummary| flag(FLAG_RESUMES, it.resumes) | flag(FLAG_TRANSACTIONS, it.kind != BatchKind::Plain);
+    batches.iter().fold(0, |flags, batch| flags | needed(batch))
+}
+
 fn put_batch(out: &mut BytesMut, batch: &BatchSummary, expected: u64, stamped_ms: i64) {
     put_signed(out, batch.base_offset.get().wrapping_sub(expected) as i64);
     put_unsigned(out, batch.record_count.into());
@@ -276,7 +335,7 @@ fn put_batch(out: &mut BytesMut, batch: &BatchSummary, expected: u64, stamped_ms
 }
 
 fn read_batches(reader: &mut Reader<'_>, kind: u8) -> Result<EntryHead, DecodeError> {
-    let (kind, has_flags) = (kind & !FLAG_RESUMES, kind & FLAG_RESUMES != 0);
+    let (kind, flags) = (kind & !FLAGS, kind & FLAGS);
     let epoch = Term::new(reader.unsigned("epoch")?);
     let stamped_ms = reader.signed("stamped time")?;
     let count = reader.count("batch count", BATCH_BYTES_MIN)?;
@@ -290,17 +349,17 @@ fn read_batches(reader: &mut Reader<'_>, kind: u8) -> Result<EntryHead, DecodeEr
         if kind == KIND_BATCHES_WITH_KEYS {
             batch.key_bytes = reader.narrow("key digest bytes")?;
         }
-        if has_flags {
-            batch.resumes = match reader.byte("resumes")? {
-                flag @ (0 | 1) => flag == 1,
-                other => return Err(reader.invalid("resumes", other)),
-            };
+        if flags & FLAG_RESUMES != 0 {
+            batch.resumes = reader.flag("resumes")?;
+        }
+        if flags & FLAG_TRANSACTIONS != 0 {
+            batch.kind = Field::get(reader, "batch kind")?;
         }
         expected = batch.next_offset().get();
         batches.push(batch);
     }
     // Each head has exactly one encoding.
-    if kind_of(&batches) != kind || batches.iter().any(|batch| batch.resumes) != has_flags {
+    if kind_of(&batches) != kind || flags_of(&batches) != flags {
         return Err(reader.invalid("kind", kind));
     }
     Ok(EntryHead::Batches { epoch, stamped_ms, batches })
@@ -326,5 +385,6 @@ fn read_batch(reader: &mut Reader<'_>, expected: u64, stamped_ms: i64) -> Result
         digest_bytes: 0,
         key_bytes: 0,
         resumes: false,
+        kind: BatchKind::Plain,
     })
 }

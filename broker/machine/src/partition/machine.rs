@@ -1,4 +1,4 @@
-//! The applied state of one partition: its offset range, its rejected entries and its producer table.
+//! The applied state of one partition: its offset range, its rejected entries, its producers and their transactions.
 //!
 //! ```text
 //!            log_start                next_offset = high watermark (applied entries are committed)
@@ -14,10 +14,12 @@ use std::collections::BTreeSet;
 use busbar_proto::{LogIndex, LogPosition, Offset, ProducerEpoch, ProducerId, Term};
 
 use super::{
-    entry::{BatchSummary, EntryHead},
+    entry::{BatchKind, BatchSummary, EntryHead},
     horizon::TombstoneHorizon,
     producers::{Draft, Producer, ProducerLimits, ProducerTable, SequenceCheck, SequenceError},
+    transactions::{BatchStatus, OpenTransaction, TransactionDraft, TransactionError, Verified},
 };
+use crate::transaction::TransactionSerial;
 
 /// The result of applying one entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -91,6 +93,14 @@ pub enum RejectReason {
         producer: ProducerId,
         /// The sequence error.
         error: SequenceError,
+    },
+    /// A batch can't join its transaction.
+    #[error("producer {producer}: {error}")]
+    Transaction {
+        /// The batch's producer.
+        producer: ProducerId,
+        /// The cause.
+        error: TransactionError,
     },
 }
 
@@ -169,6 +179,11 @@ impl PartitionMachine {
         self.next_offset
     }
 
+    /// The offset below which every transaction has ended. It never decreases, and is at least the log start.
+    pub fn last_stable_offset(&self) -> Offset {
+        self.open_transactions().next().map_or(self.next_offset, |oldest| oldest.first_offset.max(self.log_start))
+    }
+
     /// The first offset that may be read.
     pub fn log_start(&self) -> Offset {
         self.log_start
@@ -226,6 +241,31 @@ impl PartitionMachine {
         self.producers.fences().map(|(id, fence)| (id, fence.epoch))
     }
 
+    /// The open transactions, oldest first.
+    pub fn open_transactions(&self) -> impl ExactSizeIterator<Item = &OpenTransaction> {
+        self.producers.transactions.open()
+    }
+
+    /// The producer's open transaction.
+    pub fn open_transaction(&self, producer: ProducerId) -> Option<&OpenTransaction> {
+        self.producers.transactions.open_of(producer)
+    }
+
+    /// An upper bound on the serials of the producer's markers.
+    pub fn ended_serial(&self, producer: ProducerId) -> TransactionSerial {
+        self.producers.transactions.ended_serial(producer)
+    }
+
+    /// Whether the producer may still write under this confirmation, as far as the applied entries show.
+    pub fn accepts(&self, producer: ProducerId, verified: Verified) -> bool {
+        TransactionDraft::default().check_verified(&self.producers.transactions, producer, verified).is_ok()
+    }
+
+    /// What has become of a batch of an applied entry that was not rejected.
+    pub fn batch_status(&self, batch: &BatchSummary) -> BatchStatus {
+        self.producers.transactions.status(batch)
+    }
+
     /// The current tombstone horizon.
     pub fn tombstone_horizon(&self) -> &TombstoneHorizon {
         &self.horizon
@@ -276,6 +316,10 @@ impl PartitionMachine {
                 return Err(RejectReason::Offset { expected, found: batch.base_offset });
             }
             let producer = batch.producer_id;
+            if let BatchKind::Transactional(transaction) = batch.kind {
+                let checked = draft.transactions.check(&self.producers.transactions, producer, transaction);
+                checked.map_err(|error| RejectReason::Transaction { producer, error })?;
+            }
             match draft.check(&self.producers, batch) {
                 SequenceCheck::Next => draft.push(&self.producers, batch),
                 SequenceCheck::Duplicate { base_offset } => {

@@ -27,8 +27,9 @@ pub mod records;
 mod sequencer;
 mod set;
 mod set_entry;
+mod transactions;
 
-pub use entry::{BatchSummary, EntryHead};
+pub use entry::{BatchKind, BatchSummary, EntryHead};
 pub use horizon::TombstoneHorizon;
 pub use locations::{IndexEnd, Location, Manifest};
 pub use machine::{Applied, PartitionMachine, RejectReason};
@@ -36,3 +37,6 @@ pub use producers::{Producer, ProducerLimits, SequenceError, StoredBatch};
 pub use sequencer::{Admission, EnvelopeLengths, Sequencer};
 pub use set::{SET_PARTITIONS_MAX, SetApplied, SetMachine};
 pub use set_entry::{Payload, Section, SetHead, Slot, sections_of};
+pub use transactions::{
+    ABORTS_MAX, BatchStatus, ENDED_TRANSACTIONS_MAX, OPEN_TRANSACTIONS_MAX, OpenTransaction, TransactionError, Verified,
+};

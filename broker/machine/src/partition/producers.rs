@@ -5,7 +5,7 @@
 //!
 //! | the batch | result |
 //! |---|---|
-//! | no producer id | next |
+//! | no producer id, or a marker | next |
 //! | unknown producer, and the leader lets it *resume* | next |
 //! | otherwise an unknown producer, or a newer epoch | next if its sequence is 0, else a gap |
 //! | an older epoch, or one below the producer's fence | fenced |
@@ -20,7 +20,7 @@
 //! The table is bounded. Each committed entry evicts the least recently active producers beyond the size limit (by
 //! offset order, which needs no clock) and those idle for longer than the time limit (by the leaders' timestamps). An
 //! evicted producer must resume, or restart at sequence 0. Duplicates of its old batches are then not
-//! detected, which is the cost of the bound.
+//! detected, which is the cost of the bound. A producer with an open transaction is not evicted.
 //!
 //! An HTTP request with an idempotency key is a producer of its own, with a *derived* id. There can be very many, so a
 //! full table evicts from the kind that has more than half of it.
@@ -33,6 +33,7 @@ use busbar_proto::{Offset, ProducerEpoch, ProducerId, Reason, Refusal, Sequence}
 use super::{
     entry::BatchSummary,
     fences::{Fence, Fences},
+    transactions::{TransactionDraft, TransactionTable},
 };
 
 /// The number of batches per producer that are kept to detect retries.
@@ -262,7 +263,7 @@ impl SequenceError {
     }
 }
 
-/// The producers and fences of one partition.
+/// The producers, fences and transactions of one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ProducerTable {
     limits: ProducerLimits,
@@ -272,12 +273,13 @@ pub(super) struct ProducerTable {
     /// The allocated ids and the derived ones, each by the offset of its last batch.
     by_age: [BTreeMap<Offset, ProducerId>; 2],
     fences: Fences,
+    pub(super) transactions: TransactionTable,
 }
 
 impl ProducerTable {
     pub(super) fn new(limits: ProducerLimits) -> Self {
-        let (producers, by_age, fences) = Default::default();
-        Self { limits, log_time_ms: i64::MIN, producers, by_age, fences }
+        let (producers, by_age, fences, transactions) = Default::default();
+        Self { limits, log_time_ms: i64::MIN, producers, by_age, fences, transactions }
     }
 
     pub(super) fn limits(&self) -> ProducerLimits {
@@ -343,6 +345,7 @@ impl ProducerTable {
     /// Adds the batches of one entry, stamped at `stamped_ms`, then evicts producers beyond the limits.
     pub(super) fn commit(&mut self, draft: Draft, stamped_ms: i64) {
         self.log_time_ms = self.log_time_ms.max(stamped_ms);
+        self.transactions.commit(draft.transactions, self.log_time_ms);
         for (id, mut producer) in draft.touched {
             producer.last_ms = self.log_time_ms;
             self.ages_of(id).insert(producer.last().base_offset, id);
@@ -374,7 +377,15 @@ impl ProducerTable {
 
     /// The producer to evict now, and its age.
     fn next_to_evict(&self) -> Option<(Offset, ProducerId)> {
-        let first = |ages: &BTreeMap<Offset, ProducerId>| ages.first_key_value().map(|(&age, &id)| (age, id));
+        // Usually none is due, and then the open transactions need not be visited.
+        self.due_among(|_| true)?;
+        self.due_among(|id| self.transactions.open_of(id).is_none())
+    }
+
+    fn due_among(&self, may_evict: impl Fn(ProducerId) -> bool) -> Option<(Offset, ProducerId)> {
+        let first = |ages: &BTreeMap<Offset, ProducerId>| {
+            ages.iter().map(|(&age, &id)| (age, id)).find(|&(_, id)| may_evict(id))
+        };
         let (age, id) = self.by_age.iter().filter_map(first).min()?;
         let idle_ms = i128::from(self.log_time_ms) - i128::from(self.producers.get(&id)?.last_ms);
         if idle_ms > i128::from(self.limits.idle_ms_max) {
@@ -389,6 +400,7 @@ impl ProducerTable {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Draft {
     touched: BTreeMap<ProducerId, Producer>,
+    pub(super) transactions: TransactionDraft,
 }
 
 impl Draft {
@@ -398,7 +410,7 @@ impl Draft {
 
     /// Checks `batch` against the table and the draft's batches.
     pub(super) fn check(&self, table: &ProducerTable, batch: &BatchSummary) -> SequenceCheck {
-        if batch.producer_id.get() < 0 {
+        if batch.producer_id.get() < 0 || batch.is_marker() {
             return SequenceCheck::Next;
         }
         if batch.producer_epoch.get() < 0 || batch.base_sequence.get() < 0 {
@@ -417,7 +429,8 @@ impl Draft {
     /// Adds a batch whose check gave [`SequenceCheck::Next`].
     pub(super) fn push(&mut self, table: &ProducerTable, batch: &BatchSummary) {
         let &BatchSummary { producer_id, producer_epoch, base_sequence, record_count, base_offset, .. } = batch;
-        if producer_id.get() < 0 {
+        self.transactions.push(&table.transactions, batch);
+        if producer_id.get() < 0 || batch.is_marker() {
             return;
         }
         let stored = StoredBatch { base_sequence, record_count, base_offset };

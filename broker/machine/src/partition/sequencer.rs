@@ -14,10 +14,12 @@
 use busbar_proto::{LogPosition, Offset, ProducerEpoch, ProducerId, Reason, Refusal, Term, batch::BatchHeader};
 
 use super::{
-    entry::{BatchSummary, EntryHead, OFFSET_END_MAX},
+    entry::{BatchKind, BatchSummary, EntryHead, OFFSET_END_MAX},
     machine::PartitionMachine,
     producers::{Draft, Producer, ProducerTable, SequenceCheck, SequenceError},
+    transactions::Verified,
 };
+use crate::transaction::{self, Marker};
 
 /// The sequencer's decision on a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,8 +96,52 @@ impl Sequencer {
         replaced_by: Option<ProducerEpoch>,
         resumes: bool,
     ) -> Admission {
+        let id = header.producer_id;
+        // Otherwise anyone could take the sequences of a transactional producer, or fence it.
+        if transaction::Producer::shard_of(id).is_some() {
+            let message = format!("producer {id} has a transactional id, and may publish only in a transaction");
+            return Admission::Reject(Refusal::new(Reason::InvalidArgument, message));
+        }
+        self.decide(self.summary(header, lengths, resumes), replaced_by)
+    }
+
+    /// Like [`Self::admit_unless`], for a batch of a transaction. That needs feature level 6.
+    pub fn admit_in(
+        &mut self,
+        verified: Verified,
+        header: &BatchHeader,
+        lengths: EnvelopeLengths,
+        resumes: bool,
+    ) -> Admission {
+        let (producer, kind) = (header.producer_id, BatchKind::Transactional(verified.transaction));
+        match self.draft.transactions.check_verified(&self.producers.transactions, producer, verified) {
+            Ok(()) => self.decide(BatchSummary { kind, ..self.summary(header, lengths, resumes) }, None),
+            Err(error) => Admission::Reject(error.refusal(producer)),
+        }
+    }
+
+    /// Decides on a marker, whose control batch has this header. A late or repeated one is a duplicate.
+    pub fn admit_marker(&mut self, marker: &Marker, header: &BatchHeader) -> Admission {
+        let kind = BatchKind::Marker(marker.transaction, marker.outcome);
+        match self.draft.transactions.ended_at(&self.producers.transactions, marker.producer, marker.transaction) {
+            Some(base_offset) => self.duplicate(base_offset),
+            None => self.decide(BatchSummary { kind, ..BatchSummary::of(header, self.next_offset) }, None),
+        }
+    }
+
+    fn summary(&self, header: &BatchHeader, lengths: EnvelopeLengths, resumes: bool) -> BatchSummary {
         let EnvelopeLengths { digest_bytes, key_bytes } = lengths;
-        let batch = BatchSummary { digest_bytes, key_bytes, resumes, ..BatchSummary::of(header, self.next_offset) };
+        BatchSummary { digest_bytes, key_bytes, resumes, ..BatchSummary::of(header, self.next_offset) }
+    }
+
+    fn duplicate(&self, base_offset: Offset) -> Admission {
+        match base_offset < self.committed {
+            true => Admission::DuplicateStored { base_offset },
+            false => Admission::DuplicateInFlight { base_offset },
+        }
+    }
+
+    fn decide(&mut self, batch: BatchSummary, replaced_by: Option<ProducerEpoch>) -> Admission {
         if batch.record_count == 0 {
             return Admission::Reject(Refusal::new(Reason::CorruptBatch, "the batch has no record: send at least one"));
         }
@@ -117,10 +163,7 @@ impl Sequencer {
                 self.open.push(batch);
                 Admission::Accept { base_offset: batch.base_offset }
             }
-            SequenceCheck::Duplicate { base_offset } if base_offset < self.committed => {
-                Admission::DuplicateStored { base_offset }
-            }
-            SequenceCheck::Duplicate { base_offset } => Admission::DuplicateInFlight { base_offset },
+            SequenceCheck::Duplicate { base_offset } => self.duplicate(base_offset),
             // A retry with more batches in flight than the table keeps: its outcome is not known yet.
             SequenceCheck::Error(SequenceError::TooOld { below, .. }) if below > self.committed => {
                 let message = "the batch may still be in flight: retry it, and keep fewer batches in flight";

@@ -2,9 +2,10 @@
 
 use busbar_machine::{
     codec::DecodeError,
-    partition::{BatchSummary, EntryHead, PartitionMachine, TombstoneHorizon},
+    partition::{BatchKind, BatchSummary, EntryHead, PartitionMachine, TombstoneHorizon},
+    transaction::{Outcome, TransactionRef, TransactionSerial},
 };
-use busbar_proto::{LogPosition, Offset, ProducerEpoch, ProducerId, Sequence, Term};
+use busbar_proto::{LogPosition, Offset, PartitionId, ProducerEpoch, ProducerId, Sequence, Term};
 use proptest::{collection::vec, prelude::*};
 
 use crate::support::Sent;
@@ -204,6 +205,8 @@ fn any_batch() -> impl Strategy<Value = BatchSummary> {
         (any::<u32>(), prop_oneof![3 => Just(0), 1 => any::<u32>()], prop_oneof![3 => Just(0), 1 => any::<u32>()]);
     (0..=i64::MAX as u64 - (1 << 33), 1..=u32::MAX, owner, any::<i64>(), bytes).prop_map(
         |(base_offset, record_count, (id, epoch, sequence), max_timestamp_ms, (bytes, digest_bytes, key_bytes))| {
+            let transaction =
+                TransactionRef { shard: PartitionId::new(bytes), serial: TransactionSerial::new(base_offset) };
             BatchSummary {
                 base_offset: Offset::new(base_offset),
                 record_count,
@@ -215,6 +218,11 @@ fn any_batch() -> impl Strategy<Value = BatchSummary> {
                 digest_bytes,
                 key_bytes,
                 resumes: sequence % 4 == 0,
+                kind: match epoch % 4 {
+                    0 => BatchKind::Transactional(transaction),
+                    1 => BatchKind::Marker(transaction, Outcome::Commit),
+                    _ => BatchKind::Plain,
+                },
             }
         },
     )
@@ -263,7 +271,7 @@ proptest! {
     #[test]
     fn any_bytes_are_a_checkpoint_or_an_error(mut bytes in vec(prop_oneof![0..4_u8, any::<u8>()], 0..80), known: bool) {
         if known && let Some(version) = bytes.first_mut() {
-            *version = 1 + *version % 3;
+            *version = 1 + *version % 4;
         }
         bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
         if let Ok(machine) = PartitionMachine::decode(&bytes) {

@@ -14,6 +14,7 @@ mod rollback;
 mod small_topics;
 mod supervisor;
 mod throttle;
+mod transactions;
 mod wide_fetch;
 
 use std::{
@@ -105,12 +106,16 @@ async fn start_on(net: Arc<dyn Net>, disk: &TestDisk, ports: Ports, other: Optio
 
 /// Creates a topic with one partition, once the first node has registered.
 async fn create(broker: &Broker, id: TopicId) {
+    create_with(broker, id, TopicConfig::default()).await;
+}
+
+async fn create_with(broker: &Broker, id: TopicId, config: TopicConfig) {
     assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().iter().next().is_some()).await);
     let create = Command::CreateTopic {
         name: id.to_string(),
         id,
         partitions: 1,
-        config: TopicConfig::default(),
+        config,
         unreachable: Vec::new(),
         node_replicas_max: None,
         properties: Default::default(),
@@ -136,6 +141,7 @@ async fn publish(brokers: &[&Broker], topic: TopicId, value: &[u8]) -> Offset {
             deadline_unix_ms: None,
             blocks_other_partitions: false,
             precondition: None,
+            transaction: None,
         };
         let respond = Box::new(move |result| drop(respond.send(result)));
         broker.publish.publish(&CONTEXT, topic, PartitionId::new(0), request, respond).await;

@@ -20,6 +20,7 @@ fn sized(topic: TopicId, bytes: usize) -> Publish<usize> {
         deadline_unix_ms: None,
         blocks_other_partitions: false,
         precondition: None,
+        transaction: None,
     };
     Publish { topic, partition: PartitionId::new(0), batch, reply: bytes }
 }

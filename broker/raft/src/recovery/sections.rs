@@ -61,6 +61,7 @@ pub(crate) mod tests {
                 digest_bytes: 0,
                 key_bytes: 0,
                 resumes: false,
+                kind: Default::default(),
             };
             let head = EntryHead::Batches { epoch: Term::new(3), stamped_ms: 60, batches: vec![batch] };
             (PartitionId::new(*partition), head)

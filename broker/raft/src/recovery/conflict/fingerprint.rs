@@ -78,6 +78,7 @@ mod tests {
             digest_bytes: 8,
             key_bytes: 20,
             resumes: false,
+            kind: Default::default(),
         };
         let of = |stamped_ms, batch| {
             let head = EntryHead::Batches { epoch: Term::new(3), stamped_ms, batches: vec![batch] }.encode();

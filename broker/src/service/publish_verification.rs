@@ -1,0 +1,187 @@
+//! Asks the coordinator before a transaction's first batch reaches a partition. It confirms that the producer id belongs
+//! to the transactional id and that the partition will get a marker, and names the transaction.
+//!
+//! Meanwhile the producer's batches for that partition wait here, with a budget of their own, and their stream is read
+//! on. So a coordinator that is down takes no room from publishes without a transaction.
+//!
+//! Invariant: a producer's batches reach a partition in the order in which they arrived.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use busbar_machine::{
+    group::PartitionKey,
+    partition::Verified,
+    transaction::{Enlist, Participant, Producer},
+};
+use busbar_proto::{ProducerEpoch, ProducerId, Reason, Refusal, batch::BatchHeader};
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::{
+    cluster::LocalNode,
+    controller::transactions::enlist,
+    partition::{PublishBatch, Replica, Respond, TransactionalWrite, sequencer::not_leader},
+};
+
+/// The bytes that may wait on a node, and the least that a batch counts as.
+const WAITING_BYTES_MAX: usize = 64 << 20;
+const BATCH_BYTES_MIN: usize = 4 << 10;
+/// How long a batch may block its stream while that budget is exhausted.
+const BUDGET_TIMEOUT: Duration = Duration::from_secs(1);
+/// With this many confirmations, all are dropped. Those still in use are requested again.
+const CONFIRMED_MAX: usize = 32_768;
+
+/// One producer in one partition. Producer ids are no secret, so a confirmation holds only for its transactional id.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Writer {
+    producer: ProducerId,
+    partition: PartitionKey,
+    transaction: TransactionalWrite,
+}
+
+struct Waiting {
+    replica: Arc<Replica>,
+    epoch: ProducerEpoch,
+    batch: PublishBatch,
+    respond: Respond,
+    permit: OwnedSemaphorePermit,
+}
+
+/// The transactional publishes of one node.
+pub(super) struct Verifier {
+    node: Arc<LocalNode>,
+    budget: Arc<Semaphore>,
+    /// A writer has a queue, possibly empty, for as long as a task passes on its batches.
+    queues: Mutex<BTreeMap<Writer, Vec<Waiting>>>,
+    confirmed: Mutex<BTreeMap<Writer, (ProducerEpoch, Verified)>>,
+}
+
+impl Verifier {
+    pub(super) fn new(node: Arc<LocalNode>) -> Arc<Self> {
+        let (queues, confirmed) = Default::default();
+        Arc::new(Self { node, budget: Arc::new(Semaphore::new(WAITING_BYTES_MAX)), queues, confirmed })
+    }
+
+    /// Like [`Replica::publish`], for a transactional batch. Boxed, so that other publishes' futures stay small.
+    pub(super) fn publish<'a>(
+        self: &'a Arc<Self>,
+        replica: Arc<Replica>,
+        write: (TransactionalWrite, BatchHeader),
+        batch: PublishBatch,
+        respond: Respond,
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(self.pass_or_enqueue(replica, write, batch, respond))
+    }
+
+    async fn pass_or_enqueue(
+        self: &Arc<Self>,
+        replica: Arc<Replica>,
+        (transaction, header): (TransactionalWrite, BatchHeader),
+        batch: PublishBatch,
+        respond: Respond,
+    ) {
+        let partition = PartitionKey { topic: replica.topic(), partition: replica.partition() };
+        let (writer, epoch) = (Writer { producer: header.producer_id, partition, transaction }, header.producer_epoch);
+        let has_queue = self.queues.lock().contains_key(&writer);
+        if !has_queue && let Some(verified) = self.confirmation(&replica, &writer, epoch) {
+            return replica.publish_in(verified, batch, respond).await;
+        }
+        let bytes = batch.batch.len() + batch.digest.len() + batch.keys.len();
+        let permit = self.budget.clone().acquire_many_owned(bytes.clamp(BATCH_BYTES_MIN, WAITING_BYTES_MAX) as u32);
+        let Ok(Ok(permit)) = tokio::time::timeout(BUDGET_TIMEOUT, permit).await else {
+            let message = "too many batches on this node wait for their transaction's coordinator: retry";
+            return respond(Err(Refusal::new(Reason::Overloaded, message)));
+        };
+        let batch = PublishBatch { blocks_other_partitions: false, ..batch };
+        self.enqueue(writer, Waiting { replica, epoch, batch, respond, permit });
+    }
+
+    fn enqueue(self: &Arc<Self>, writer: Writer, waiting: Waiting) {
+        let mut queues = self.queues.lock();
+        if let Some(queue) = queues.get_mut(&writer) {
+            return queue.push(waiting);
+        }
+        queues.insert(writer.clone(), vec![waiting]);
+        drop(queues);
+        self.node.tasks.spawn("verify a transaction", self.clone().drain(writer));
+    }
+
+    /// Takes the writer's batches, or removes its queue if there are none.
+    fn dequeue(&self, writer: &Writer) -> Option<Vec<Waiting>> {
+        let mut queues = self.queues.lock();
+        let batches = queues.get_mut(writer).map(std::mem::take).filter(|batches| !batches.is_empty());
+        if batches.is_none() {
+            queues.remove(writer);
+        }
+        batches
+    }
+
+    async fn drain(self: Arc<Self>, writer: Writer) {
+        while let Some(batches) = self.dequeue(&writer) {
+            // One answer serves all batches of an epoch that had arrived before the question.
+            let mut last: Option<(ProducerEpoch, Result<Verified, Refusal>)> = None;
+            for Waiting { replica, epoch, batch, respond, permit } in batches {
+                let answer = match last.take().filter(|(asked, _)| *asked == epoch) {
+                    Some((_, answer)) => answer,
+                    None => self.verify(&replica, &writer, epoch).await,
+                };
+                match &answer {
+                    Ok(verified) => replica.publish_in(*verified, batch, respond).await,
+                    Err(refusal) => respond(Err(refusal.clone())),
+                }
+                drop(permit);
+                last = Some((epoch, answer));
+            }
+        }
+    }
+
+    /// The writer's confirmation, unless its transaction has ended. The sequencer checks that again.
+    fn confirmation(&self, replica: &Replica, writer: &Writer, epoch: ProducerEpoch) -> Option<Verified> {
+        let (confirmed_epoch, verified) = self.confirmed.lock().get(writer).copied()?;
+        let holds = confirmed_epoch == epoch && replica.read_state(|state| state.accepts(writer.producer, verified));
+        holds.then_some(verified)
+    }
+
+    async fn verify(&self, replica: &Replica, writer: &Writer, epoch: ProducerEpoch) -> Result<Verified, Refusal> {
+        if let Some(verified) = self.confirmation(replica, writer, epoch) {
+            return Ok(verified);
+        }
+        check_partition(replica)?;
+        let (asked_at, ended) = replica.read_state(|it| (it.high_watermark(), it.ended_serial(writer.producer)));
+        let request = Enlist {
+            id: writer.transaction.id.parse()?,
+            producer: Producer { id: writer.producer, epoch },
+            participants: [Participant::Partition(writer.partition)].into(),
+            adds: writer.transaction.adds_partition,
+            ended,
+        };
+        let answer = enlist(&self.node, request).await;
+        let (id, partition) = (&writer.transaction.id, writer.partition);
+        tracing::debug!(%id, %epoch, ?partition, ?answer, "asked the coordinator about a batch");
+        let verified = Verified { transaction: answer.map_err(from_coordinator)?, asked_at };
+        let mut confirmed = self.confirmed.lock();
+        if confirmed.len() >= CONFIRMED_MAX {
+            confirmed.clear();
+        }
+        confirmed.insert(writer.clone(), (epoch, verified));
+        Ok(verified)
+    }
+}
+
+fn check_partition(replica: &Replica) -> Result<(), Refusal> {
+    if !replica.set().is_fsynced() {
+        let message = "a topic with durability = replicated could lose part of a transaction: use durability = fsync";
+        return Err(Refusal::new(Reason::FailedPrecondition, message));
+    }
+    let leadership = replica.group().leadership();
+    if leadership.is_self { Ok(()) } else { Err(not_leader(leadership)) }
+}
+
+/// A client would take the coordinator's lack of a leader for the partition's.
+fn from_coordinator(refusal: Refusal) -> Refusal {
+    if !refusal.reason.is_retryable() || refusal.reason == Reason::Overloaded {
+        return refusal;
+    }
+    Refusal::new(Reason::Overloaded, format!("the transaction's coordinator is not available: {refusal}"))
+}
