@@ -29,7 +29,7 @@ until grep -q '^ready' "$dir/out"; do
 done
 "$new" topic create own --partitions 1 --replicas 1
 "$new" topic create shared --partitions 2 --raft-groups 1 --replicas 1
-busbar-python -B "$(dirname "$0")/transactions.py" $kafka own shared
+busbar-python -B "$(dirname "$0")/../python/aborted_transactions.py" $kafka own shared
 for topic in own shared; do
     if "$old" sub --help | grep -q -e --until; then reads 1 5 $topic --until end; fi
     reads 1 5 $topic --count 5 --group $topic

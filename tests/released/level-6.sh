@@ -47,7 +47,7 @@ start 4000
 "$busbar" topic create own --partitions 1 --replicas 1
 "$busbar" topic create shared --partitions 2 --raft-groups 1 --replicas 1
 "$busbar" topic create table --partitions 2 --raft-groups 1 --replicas 1 --cleanup compact
-busbar-python -B "$here/transactions.py" $kafka own shared table
+busbar-python -B "$here/../python/aborted_transactions.py" $kafka own shared table
 leave_open checkpointed
 while kcat -b $kafka -C -t table -eq -X isolation.level=read_uncommitted | grep -q aborted; do sleep 1; done
 kill "$node"

@@ -1,4 +1,4 @@
-"""transactions.py SERVER TOPIC..: writes interleaved transactions to partition 0 of each topic.
+"""aborted_transactions.py SERVER TOPIC..: writes interleaved transactions to partition 0 of each topic.
 
 The committed values are `kept-1` to `kept-5`, in this order. The log ends with an aborted transaction.
 """
