@@ -9,7 +9,7 @@ import re
 import tempfile
 import time
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 from confluent_kafka import (
@@ -140,26 +140,6 @@ def check_confluent_kafka(bootstrap: str, _: Path) -> None:
                 expect(sorted(read_values(consumer, len(lines))), sorted(lines))
 
 
-def check_transactions_are_refused(bootstrap: str, _: Path) -> None:
-    """A producer that kept trying would report a timeout instead."""
-    producer = Producer({"bootstrap.servers": bootstrap, "transactional.id": unique("refused")})
-    try:
-        producer.init_transactions(SECONDS_MAX)
-    except KafkaException as refusal:
-        print(refusal)
-        expect((refusal.args[0].fatal(), "transactions" in refusal.args[0].str()), (True, True))
-    else:
-        raise AssertionError("librdkafka could start transactions")
-    command = ["--topic", new_topic(bootstrap, "refused", 1), "--num-records", "1", "--record-size", "1"]
-    try:
-        tool("kafka-producer-perf-test", bootstrap, *command, "--throughput", "-1", "--transactional-id", "refused")
-    except RuntimeError as failure:
-        print(failure)
-        expect(("TimeoutException" in str(failure), "not support transactions" in str(failure)), (False, True))
-    else:
-        raise AssertionError("Java could start transactions")
-
-
 def check_console(bootstrap: str, _: Path) -> None:
     topic = new_topic(bootstrap, "console", 1)
     tool("kafka-console-producer", bootstrap, "--topic", topic, text=TEXT)
@@ -266,7 +246,7 @@ def check_versioned_store(bootstrap: str, scratch: Path) -> None:
 class ConnectWorker:
     """A distributed worker of Kafka Connect, which can be run repeatedly."""
 
-    def __init__(self, bootstrap: str, scratch: Path, plugins: Path | None = None) -> None:
+    def __init__(self, bootstrap: str, scratch: Path, more: dict[str, str] | None = None) -> None:
         self._url, self._properties = f"http://127.0.0.1:{free_port()}", scratch / "worker.properties"
         name, converter = unique("workers"), "org.apache.kafka.connect.storage.StringConverter"
         settings = {"bootstrap.servers": bootstrap, "group.id": name, "listeners": self._url}
@@ -274,8 +254,7 @@ class ConnectWorker:
         settings |= {"key.converter": converter, "value.converter": converter}
         # Scanning all jars by reflection would take most of the test's time.
         settings["plugin.discovery"] = "service_load"
-        if plugins:
-            settings["plugin.path"] = str(plugins)
+        settings |= more or {}
         self._properties.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
 
     def running(self) -> contextlib.AbstractContextManager[Process]:
@@ -310,7 +289,7 @@ def check_connect(bootstrap: str, scratch: Path) -> None:
 
 def check_debezium(bootstrap: str, scratch: Path) -> None:
     """A heartbeat that can't be written holds up all changes behind it."""
-    prefix, worker = unique("shop"), ConnectWorker(bootstrap, scratch, install.debezium())
+    prefix, worker = unique("shop"), ConnectWorker(bootstrap, scratch, {"plugin.path": str(install.debezium())})
     changes, heartbeats = f"{prefix}.public.items", f"__debezium-heartbeat.{prefix}"
 
     def operations(consumer: Consumer, count: int) -> list[object]:
@@ -374,7 +353,6 @@ def check_sentry_topics(bootstrap: str, _: Path) -> None:
 CHECKS = {
     "kcat": check_kcat,
     "confluent-kafka": check_confluent_kafka,
-    "transactions-are-refused": check_transactions_are_refused,
     "console": check_console,
     "topic-tools": check_topic_tools,
     "group-tool": check_group_tool,
@@ -386,14 +364,14 @@ CHECKS = {
 }
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+def main(description: str, checks: Mapping[str, Callable[[str, Path], None]]) -> None:
+    parser = argparse.ArgumentParser(description=description)
     parser.add_argument("bootstrap")
-    parser.add_argument("check", choices=CHECKS)
+    parser.add_argument("check", choices=checks)
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
-        CHECKS[arguments.check](arguments.bootstrap, Path(scratch))
+        checks[arguments.check](arguments.bootstrap, Path(scratch))
 
 
 if __name__ == "__main__":
-    main()
+    main(__doc__, CHECKS)

@@ -123,6 +123,8 @@ class Launcher:
             "num.partitions": DEFAULT_PARTITIONS,
             "default.replication.factor": settings.nodes,
             "offsets.topic.replication.factor": settings.nodes,
+            "transaction.state.log.replication.factor": settings.nodes,
+            "transaction.state.log.min.isr": settings.nodes // 2 + 1,
             # Removes a deleted topic's files soon, as Busbar does, and not during a later measurement.
             # With 0, Kafka looks for them every millisecond, which would count as its CPU time.
             "log.segment.delete.delay.ms": 250 if settings.measured else 0,
@@ -141,6 +143,7 @@ class Launcher:
                 'username="node" password="node" user_node="node";'
             ),
             "offsets.topic.num.partitions": 4,
+            "transaction.state.log.num.partitions": 4,
             "log.cleaner.dedupe.buffer.size": 16 << 20,
             "log.index.size.max.bytes": 1 << 20,
             # A busy machine must not make the controller fence a broker.

@@ -14,7 +14,7 @@ import install
 from cases import Case, Result, Results, Runner
 from clusters import SIDES, Launcher
 from report import known_failures, report
-from suites import applications, authorizer, franz_go, kafka_python, librdkafka, mirroring, oracle
+from suites import applications, authorizer, franz_go, kafka_python, librdkafka, mirroring, oracle, transactions
 
 SUITES: dict[str, Callable[[], list[Case]]] = {
     "librdkafka": librdkafka.classic_cases,
@@ -24,8 +24,11 @@ SUITES: dict[str, Callable[[], list[Case]]] = {
     "oracle": oracle.cases,
     "authorizer": authorizer.cases,
     "applications": applications.cases,
+    "transactions": transactions.cases,
     "mirroring": mirroring.cases,
 }
+# The tests of the outside suites that use transactions.
+TRANSACTION_TESTS = ["/0061", "/0098", "/0103", "/0129", "/0137*control_msgs", "/TestTxn", "/test_transactional"]
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -33,6 +36,7 @@ def parse_arguments() -> argparse.Namespace:
     add = parser.add_argument
     add("tests", nargs="*", metavar="TEST", help="only cases whose names contain this; may have wildcards")
     add("--suite", action="append", choices=SUITES, help="only this suite; may be repeated")
+    add("--transactions", action="store_true", help="only the outside suites' tests of transactions, and any TEST")
     add("--side", choices=SIDES, help="run only against this side")
     add("--failed", action="store_true", help="run only the cases that failed last time or have no result")
     add("--once", action="store_true", help="give a failed case no second attempt")
@@ -45,6 +49,8 @@ def parse_arguments() -> argparse.Namespace:
     arguments = parser.parse_args()
     if arguments.bootstrap and not arguments.side:
         parser.error("--bootstrap needs --side")
+    if arguments.transactions:
+        arguments.tests += TRANSACTION_TESTS
     return arguments
 
 

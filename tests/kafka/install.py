@@ -98,6 +98,12 @@ def debezium() -> Path:
     return _once("debezium", lambda home: _download_jars(pom, home / "postgres"), pom.read_text())
 
 
+def flink() -> Path:
+    """A directory with the jars that run a Flink job in one process."""
+    pom = HERE / "java" / "flink.xml"
+    return _once("flink", lambda home: _download_jars(pom, home), pom.read_text())
+
+
 def _download_jars(pom: Path, directory: Path) -> None:
     plugin = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies"
     _run("mvn", "--batch-mode", "--quiet", "--file", pom, plugin, f"-DoutputDirectory={directory}")

@@ -69,10 +69,11 @@ def decisions(value: object) -> Iterator[str]:
 
 
 def probe(admin: Caller, caller: Caller, random: Random) -> Entries:
-    topic, group = random.choice(acls.NAMES), random.choice(acls.NAMES)
+    topic, group, producer = random.choices(acls.NAMES, k=3)
     for subject, requests in (
         (f"topic {topic}", probes.on_topic(topic)),
         (f"group {group} with {topic}", probes.on_group(group, topic)),
+        (f"transaction {producer} with {group} and {topic}", probes.on_transaction(producer, group, topic)),
         ("cluster", probes.on_cluster()),
     ):
         for api, version, fields in requests:

@@ -6,7 +6,7 @@ from authorizer.broker import SUBJECTS
 from oracle.codec import Message
 
 ANY, ALL, MATCH, LITERAL, PREFIXED, DENY, ALLOW = 1, 2, 2, 3, 4, 2, 3
-TOPIC, GROUP, CLUSTER = 2, 3, 4
+TOPIC, GROUP, CLUSTER, TRANSACTIONAL_ID = 2, 3, 4, 5
 # The topics and the groups that exist.
 NAMES = ["a", "a.dlq", "ab", "b"]
 PRINCIPALS = [f"User:{SUBJECTS['shop'][1]}", f"User:{SUBJECTS['namesake'][1]}", "User:*"] * 5
@@ -18,7 +18,7 @@ EVERYTHING |= {"ResourceNameFilter": None, "PrincipalFilter": None, "HostFilter"
 
 def acl(random: Random) -> Message:
     """A few are invalid."""
-    resource = random.choice([TOPIC] * 10 + [GROUP] * 6 + [CLUSTER] * 4 + [5, 6, 7])
+    resource = random.choice([TOPIC] * 10 + [GROUP] * 6 + [CLUSTER] * 4 + [TRANSACTIONAL_ID] * 4 + [6, 7])
     names = ["kafka-cluster"] * 9 + ["*"] if resource == CLUSTER else [*NAMES, "a", "*"] * 3 + ["a.", "a*", ""]
     return {
         "ResourceType": resource,

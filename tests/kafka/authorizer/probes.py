@@ -54,6 +54,18 @@ def on_group(name: str, topic: str) -> Iterator[Probe]:
     yield from _on_configs(GROUP_CONFIG, name)
 
 
+def on_transaction(name: str, group: str, topic: str) -> Iterator[Probe]:
+    producer: Message = {"TransactionalId": name, "ProducerId": 1 << 40}
+    added = producer | {"Topics": [{"Name": topic, "Partitions": [0]}]}
+    yield "FindCoordinator", 4, {"KeyType": 1, "CoordinatorKeys": [name]}
+    yield "InitProducerId", 4, {"TransactionalId": name, "TransactionTimeoutMs": 0}
+    yield "AddPartitionsToTxn", 3, {f"V3AndBelow{field}": value for field, value in added.items()}
+    yield "AddOffsetsToTxn", 3, producer | {"GroupId": group}
+    yield "TxnOffsetCommit", 3, producer | commit(group, topic)
+    yield "EndTxn", 3, producer
+    yield "DescribeTransactions", 0, {"TransactionalIds": [name]}
+
+
 def on_cluster() -> Iterator[Probe]:
     yield "DescribeCluster", 1, {"IncludeClusterAuthorizedOperations": True}
     yield "Metadata", 10, {"Topics": [], "IncludeClusterAuthorizedOperations": True}

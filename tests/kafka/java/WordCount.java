@@ -1,3 +1,4 @@
+import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import org.apache.kafka.common.serialization.Serdes;
@@ -8,7 +9,7 @@ import org.apache.kafka.streams.kstream.Consumed;
 import org.apache.kafka.streams.kstream.Grouped;
 import org.apache.kafka.streams.kstream.Produced;
 
-/** Counts words with Kafka Streams' default settings. Arguments: bootstrap, name, input, output, state directory. */
+/** Counts words with Kafka Streams. Arguments: bootstrap, name, input, output, state directory, any SETTING=VALUE. */
 public final class WordCount {
     public static void main(String[] arguments) {
         var text = Serdes.String();
@@ -20,11 +21,15 @@ public final class WordCount {
                 .toStream()
                 .mapValues(count -> count.toString())
                 .to(arguments[3], Produced.with(text, text));
-        var config = new StreamsConfig(Map.of(
+        var config = new HashMap<>(Map.of(
                 StreamsConfig.BOOTSTRAP_SERVERS_CONFIG, arguments[0],
                 StreamsConfig.APPLICATION_ID_CONFIG, arguments[1],
                 StreamsConfig.STATE_DIR_CONFIG, arguments[4]));
-        var streams = new KafkaStreams(topology.build(), config);
+        for (var setting : List.of(arguments).subList(5, arguments.length)) {
+            var parts = setting.split("=", 2);
+            config.put(parts[0], parts[1]);
+        }
+        var streams = new KafkaStreams(topology.build(), new StreamsConfig(config));
         Runtime.getRuntime().addShutdownHook(new Thread(streams::close));
         streams.start();
     }

@@ -1,6 +1,6 @@
 """All scenarios, by name."""
 
-from oracle import admin, clients, groups, records
+from oracle import admin, clients, groups, records, transactions
 
-MODULES = (records, admin, clients, groups)
+MODULES = (records, admin, clients, groups, transactions)
 SCENARIOS = {scenario.__name__: scenario for module in MODULES for scenario in module.SCENARIOS}

@@ -14,6 +14,8 @@ from processes import eventually
 
 # The oldest and the newest version of each API that both brokers serve.
 VERSIONS = {
+    "AddOffsetsToTxn": (0, 4),
+    "AddPartitionsToTxn": (0, 3),
     "AlterClientQuotas": (0, 1),
     "AlterConfigs": (0, 2),
     "AlterReplicaLogDirs": (1, 2),
@@ -34,16 +36,19 @@ VERSIONS = {
     "DescribeConfigs": (1, 4),
     "DescribeGroups": (0, 6),
     "DescribeLogDirs": (1, 5),
+    "DescribeTransactions": (0, 0),
     "DescribeUserScramCredentials": (0, 0),
+    "EndTxn": (0, 5),
     "Fetch": (4, 18),
-    "FindCoordinator": (0, 4),
+    "FindCoordinator": (0, 5),
     "Heartbeat": (0, 4),
     "IncrementalAlterConfigs": (0, 1),
-    "InitProducerId": (0, 4),
+    "InitProducerId": (0, 5),
     "JoinGroup": (0, 9),
     "LeaveGroup": (0, 5),
     "ListGroups": (0, 5),
     "ListOffsets": (1, 11),
+    "ListTransactions": (0, 2),
     "Metadata": (0, 13),
     "OffsetCommit": (2, 9),
     "OffsetDelete": (0, 0),
@@ -51,6 +56,7 @@ VERSIONS = {
     "OffsetForLeaderEpoch": (2, 4),
     "Produce": (3, 13),
     "SyncGroup": (0, 5),
+    "TxnOffsetCommit": (0, 5),
 }
 # Of these numbers, only whether they are set is compared.
 NUMBERS_THAT_VARY = {
@@ -219,5 +225,6 @@ def errors(response: object) -> set[int]:
     if isinstance(response, list):
         return {code for item in response for code in errors(item)}
     if isinstance(response, dict):
-        return ({response.get("ErrorCode", 0)} - {0}) | errors(list(response.values()))
+        codes = {response.get("ErrorCode", 0), response.get("PartitionErrorCode", 0)}
+        return (codes - {0}) | errors(list(response.values()))
     return set()

@@ -5,7 +5,6 @@ import sys
 import install
 from applications import CHECKS
 from cases import Case, Invocation, Target
-from clusters import SIDES
 
 
 def cases() -> list[Case]:
@@ -18,5 +17,4 @@ def _case(check: str) -> Case:
     def invocation(target: Target) -> Invocation:
         return Invocation([sys.executable, "-Bu", install.HERE / "applications.py", target.bootstrap, check])
 
-    sides = ("busbar",) if check == "transactions-are-refused" else SIDES
-    return Case(f"applications/{check}", invocation, jobs_max=3, sides=sides, seconds_max=900)
+    return Case(f"applications/{check}", invocation, jobs_max=3, seconds_max=900)

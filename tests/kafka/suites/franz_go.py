@@ -5,7 +5,7 @@ import re
 import install
 from cases import Case, Invocation, Target
 
-# The records of TestGroupETL. Its default of 500,000 keeps two cores busy for many minutes.
+# The records of TestGroupETL and TestTxnEtl. Their default of 500,000 keeps two cores busy for many minutes.
 RECORDS = 50_000
 
 
@@ -14,7 +14,7 @@ def cases() -> list[Case]:
     tests = re.findall(r"^func (Test\w+)\((.*?)^\}", sources, re.S | re.M)
     # A test that neither creates a topic or group nor sends a request only uses the client's own state.
     uses_broker = re.compile(r"tmp(Named)?Topic|tmpGroup|newTestClient.*(Ping|Request|Poll)", re.S)
-    return [_case(name) for name, body in tests if uses_broker.search(body) and not re.search("Share|Txn", name)]
+    return [_case(name) for name, body in tests if uses_broker.search(body) and "Share" not in name]
 
 
 def _case(name: str) -> Case:

@@ -18,7 +18,7 @@ def cases() -> list[Case]:
     sources = install.kafka_python() / "sources"
     listing = output_of([*_pytest(), "--collect-only", "--quiet", *(sources / file for file in FILES)], env=_env())
     tests = re.findall(r"^test/\S+::\S+$", listing, re.M)
-    return [_case(test) for test in tests if "transactional" not in test]
+    return [_case(test) for test in tests]
 
 
 def _pytest() -> list[str]:

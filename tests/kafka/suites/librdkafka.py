@@ -10,13 +10,10 @@ import install
 from cases import Case, Invocation, Target
 from clusters import Settings
 
-TRANSACTIONS = {"0098", "0103", "0129", "0137/do_test_consume_batch_control_msgs"}
 # Not marked as local, but they use only librdkafka's mock cluster (0139, 0150) or an identity provider (0126).
 WITHOUT_BROKER = {"0126", "0139", "0150"}
-# Long tests, and tests with a part that uses transactions. Each of their functions is a case.
+# Long tests. Each of their functions is a case.
 RUN_BY_FUNCTION = {"0081", "0113", "0137"}
-# The parts of these tests that use no transactions.
-PARTS = {"0061": ["without transactions"]}
 # They keep the CPU busy.
 BUSY = {"0011", "0038", "0041", "0044"}
 # 0019 expects connections to this port to be refused.
@@ -48,11 +45,10 @@ def _cases(suite: str, protocol: str) -> Iterator[Case]:
         if protocol == "consumer" and "subscribe" not in source:
             continue
         if number not in RUN_BY_FUNCTION:
-            for part in PARTS.get(number, [""]):
-                yield _case(f"{suite}/{name}/{part}".rstrip("/"), protocol, number, scenario, part)
+            yield _case(f"{suite}/{name}", protocol, number, scenario, "")
             continue
         for function, body in functions.items():
-            if "SUB_TEST" not in body or "mock" in body or f"{number}/{function}" in TRANSACTIONS:
+            if "SUB_TEST" not in body or "mock" in body:
                 continue
             if protocol == "classic" or number != "0081" or "Group" in function:
                 yield _case(f"{suite}/{name}/{function}", protocol, number, scenario, f"{function}:")
@@ -67,7 +63,7 @@ def _broker_tests(tests: Path) -> Iterator[tuple[str, str, str]]:
         number = name[:4]
         scenario = "noautocreate" if "noautocreate" in entry else "default"
         needs_broker = not re.search("TEST_F_LOCAL|TEST_F_MANUAL", entry) and number not in WITHOUT_BROKER
-        if needs_broker and "share" not in name and number not in TRANSACTIONS and (number, scenario) not in seen:
+        if needs_broker and "share" not in name and (number, scenario) not in seen:
             seen.add((number, scenario))
             yield number, scenario, name
 
