@@ -222,7 +222,7 @@ impl Producer {
 
 async fn transactional_write(call: &Call, id: &str) -> Result<TransactionalWrite, Failure> {
     let id = transactions::authorize(call, id).await.map_err(Failure::of_transaction)?;
-    Ok(TransactionalWrite { id, adds_partition: call.version >= ADDS_PARTITION_VERSION })
+    Ok(TransactionalWrite { id: id.as_str().into(), adds_partition: call.version >= ADDS_PARTITION_VERSION })
 }
 
 /// Whether a partition that does not know the batch's producer may accept any sequence.
