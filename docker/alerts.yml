@@ -119,6 +119,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Group {{ $labels.group }} is {{ $value | humanizeDuration }} behind in {{ $labels.topic }}."
+      - alert: BusbarSlowTransaction
+        expr: max by (job, transactional_id) (busbar_transaction_age_seconds) > 120
+        labels: {severity: warning}
+        annotations:
+          summary: "Transaction {{ $labels.transactional_id }} has held readers back for {{ $value | humanizeDuration }}."
       - alert: BusbarConnectionsNearLimit
         expr: busbar_connections / busbar_connections_limit > 0.9
         for: 5m

@@ -33,7 +33,7 @@ pub enum Permission {
     Manage(String),
     /// Using these consumer groups.
     Group(String),
-    /// Using these producer names.
+    /// Using these producer names and transactional ids.
     Producer(String),
     /// Seeing the cluster's state and metrics, and the names of all topics and groups.
     Monitor,

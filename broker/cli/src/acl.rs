@@ -58,7 +58,7 @@ struct PermissionArgs {
     /// Join, reset and delete this consumer group; may be repeated
     #[arg(long, value_name = "GROUP")]
     group: Vec<NamePattern>,
-    /// Use this producer name, which fences its holder; may be repeated
+    /// Use this producer name or transactional id, which fences its holder; may be repeated
     #[arg(long, value_name = "NAME")]
     producer: Vec<NamePattern>,
     /// Create, change and delete this topic; may be repeated

@@ -39,6 +39,7 @@ mod staleness;
 mod subscribe;
 mod top;
 mod topic;
+mod transaction;
 mod units;
 mod user;
 mod view;
@@ -88,6 +89,8 @@ enum Command {
     Cluster(cluster::Args),
     /// List, describe, reset and delete consumer groups
     Group(group::Args),
+    /// List, describe and abort transactions
+    Transaction(transaction::Args),
     /// Apply, list and explain policies: timeouts, retries, limits, splits and faults for running clients
     Policy(policy::Args),
     /// Copy a share of a topic's records to another topic, from any producer
@@ -133,6 +136,7 @@ fn main() -> ExitCode {
         Command::Reply(args) => block_on(reply::run(args)),
         Command::Cluster(args) => administer(cluster::run(args)),
         Command::Group(args) => administer(group::run(args)),
+        Command::Transaction(args) => administer(transaction::run(args)),
         Command::Policy(args) => administer(policy::run(args)),
         Command::Shadow(args) => block_on(shadow::run(args)),
         Command::User(args) => administer(user::run(args)),

@@ -2,13 +2,14 @@
 
 use std::{fmt::Write, process::ExitCode, time::Duration};
 
-use busbar_client::{DeliveryState, GroupDelivery, RecordPresence, RecordReport};
+use busbar_client::{DeliveryState, GroupDelivery, RecordPresence, RecordReport, ops};
 use busbar_gateway::views::{policies::time_text, why::RecordState};
 use busbar_proto::{GroupName, TopicName};
 
 use crate::{
     output::{OutputArgs, printable},
     server::ServerArgs,
+    units::duration_text,
 };
 
 #[derive(clap::Args)]
@@ -68,13 +69,16 @@ fn text(Location { topic, partition, offset }: &Location, report: &RecordReport)
         RecordPresence::NoSuchOffset => format!("no such offset; the next record gets offset {}", offsets.end),
         RecordPresence::RemovedByRetention => format!("removed by retention; the log starts at {}", offsets.start),
         RecordPresence::RemovedByCompaction => "removed by compaction".to_owned(),
+        RecordPresence::Aborted => "its transaction was aborted, so readers skip it".to_owned(),
+        RecordPresence::Marker => "no record: the offset marks the end of a transaction".to_owned(),
+        RecordPresence::HeldBack => report.held_by.as_ref().map_or_else(|| "held back".to_owned(), held_back),
         _ => "not known whether it is stored: the partition has no leader".to_owned(),
     };
     let mut text = format!("{topic}/{partition}/{offset}: {presence}\n");
     for note in &report.unknown {
         let _ = writeln!(text, "note: {note}");
     }
-    if report.groups.is_empty() && report.presence != RecordPresence::NoSuchOffset {
+    if report.groups.is_empty() && report.presence.is_for_groups() {
         let _ = writeln!(text, "no consumer group that you may see reads {topic}");
     }
     for delivery in &report.groups {
@@ -85,6 +89,15 @@ fn text(Location { topic, partition, offset }: &Location, report: &RecordReport)
         }
     }
     text
+}
+
+fn held_back(open: &ops::OpenTransaction) -> String {
+    let owner = match open.transactional_id.as_str() {
+        "" => format!("producer {}", open.producer_id),
+        id => format!("'{id}'"),
+    };
+    let age = duration_text(Duration::from_millis(open.age_ms));
+    format!("held back by the transaction of {owner}, open from offset {} for {age}", open.first_offset)
 }
 
 fn details(delivery: &GroupDelivery) -> impl Iterator<Item = (&'static str, String)> {

@@ -114,6 +114,10 @@ impl Problem {
         self.0.refusal.reason
     }
 
+    pub(crate) fn code(&self) -> Option<ErrorCode> {
+        self.0.refusal.error_code()
+    }
+
     pub(crate) fn is_retryable(&self) -> bool {
         self.0.is_retryable
     }
@@ -168,9 +172,8 @@ fn status_of(refusal: &Refusal) -> StatusCode {
         (Some(ErrorCode::PermissionDenied), _) => StatusCode::FORBIDDEN,
         (Some(code), _) if code.denies_access() => StatusCode::UNAUTHORIZED,
         (Some(ErrorCode::Throttled), _) => StatusCode::TOO_MANY_REQUESTS,
-        (Some(ErrorCode::NotFound), _) | (_, UnknownTopic | UnknownPartition | UnknownNode | UnknownGroup) => {
-            StatusCode::NOT_FOUND
-        }
+        (Some(ErrorCode::NotFound | ErrorCode::UnknownTransactionalId), _)
+        | (_, UnknownTopic | UnknownPartition | UnknownNode | UnknownGroup) => StatusCode::NOT_FOUND,
         (_, InvalidName | InvalidArgument | CorruptBatch) => StatusCode::BAD_REQUEST,
         (_, BatchTooLarge) => StatusCode::PAYLOAD_TOO_LARGE,
         (_, TopicExists | FailedPrecondition | LimitReached | GroupActive | OffsetOutOfRange) => StatusCode::CONFLICT,

@@ -46,6 +46,9 @@ pub(super) fn explain(delivery: &mut GroupDelivery, inspection: RecordInspection
     let is_in_memory = delivery.is_live && stage != RecordStage::Unread;
     let (state, detail) = match stage {
         RecordStage::Done => describe(stage),
+        _ if record.presence == RecordPresence::HeldBack && !is_in_memory => {
+            (DeliveryState::Waiting, "an open transaction holds it back")
+        }
         _ if record.is_removed() && !is_in_memory && stage != RecordStage::Unspecified => {
             (DeliveryState::Removed, "it was removed before the group finished it")
         }
@@ -155,6 +158,7 @@ mod tests {
             (Stage::InFlight, None, true, RemovedByRetention, None, State::InFlight),
             (Stage::Unread, None, true, RemovedByRetention, None, State::Removed),
             (Stage::Done, None, false, RemovedByRetention, None, State::Done),
+            (Stage::Unspecified, None, false, HeldBack, None, State::Waiting),
             (Stage::Unspecified, None, false, Stored, None, State::Unknown),
             (Stage::Unspecified, None, false, Stored, Some(200), State::Delayed),
             (Stage::Unread, None, false, Stored, Some(50), State::Waiting),

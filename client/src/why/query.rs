@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use busbar_proto::{
-    NodeId, Offset, Reason, Refusal, limits,
-    ops::{InspectRecordRequest, RecordInspection, deliveries_client::DeliveriesClient},
+    NodeId, Offset, Reason, Refusal, TopicId, limits,
+    ops::{InspectRecordRequest, OffsetVisibility, RecordInspection, deliveries_client::DeliveriesClient},
     policy::PolicyRef,
     v1::{self, describe_group_response::Partition},
 };
@@ -88,15 +88,18 @@ impl RecordQuery {
 
     fn query(self) -> BoxFuture<'static, Result<RecordReport, ClientError>> {
         Box::pin(async move {
-            let offsets = self.offsets().await?;
+            let (topic_id, offsets) = self.offsets().await?;
             let presence = match &offsets {
                 None => RecordPresence::Unknown,
                 Some(offsets) if self.offset >= offsets.end => RecordPresence::NoSuchOffset,
                 Some(offsets) if self.offset < offsets.start => RecordPresence::RemovedByRetention,
                 Some(_) => RecordPresence::Stored,
             };
-            let mut report = RecordReport { presence, offsets, groups: Vec::new(), unknown: Vec::new() };
-            if presence == RecordPresence::NoSuchOffset {
+            let mut report = RecordReport { presence, offsets, held_by: None, groups: Vec::new(), unknown: Vec::new() };
+            if presence == RecordPresence::Stored {
+                self.check_transactions(topic_id, &mut report).await;
+            }
+            if !report.presence.is_for_groups() {
                 return Ok(report);
             }
             let record = self.read_record(&mut report).await;
@@ -113,15 +116,32 @@ impl RecordQuery {
         Admin::new(self.cluster.clone())
     }
 
-    async fn offsets(&self) -> Result<Option<Range<u64>>, ClientError> {
+    async fn offsets(&self) -> Result<(TopicId, Option<Range<u64>>), ClientError> {
         let Self { topic, partition, .. } = self;
-        let partitions = self.admin().describe_topic(topic).await?.partitions;
+        let v1::DescribeTopicResponse { id, partitions, .. } = self.admin().describe_topic(topic).await?;
+        let id =
+            TopicId::from_slice(&id).ok_or_else(|| ClientError::Protocol("the topic has no valid id".to_owned()))?;
         let Some(state) = partitions.iter().find(|state| state.partition == *partition) else {
             let last = partitions.len().saturating_sub(1);
             let message = format!("topic '{topic}' has no partition {partition}; its partitions are 0 to {last}");
             return Err(Refusal::new(Reason::UnknownPartition, message).into());
         };
-        Ok((state.leader != 0).then_some(state.log_start..state.high_watermark))
+        Ok((id, (state.leader != 0).then_some(state.log_start..state.high_watermark)))
+    }
+
+    /// Asks the leader whether a transaction hides the offset. A read could not tell that from compaction.
+    async fn check_transactions(&self, topic_id: TopicId, report: &mut RecordReport) {
+        match self.admin().transactions().stable_offsets(topic_id, self.partition, Some(self.offset)).await {
+            Ok(stable) => match stable.visibility() {
+                OffsetVisibility::Aborted => report.presence = RecordPresence::Aborted,
+                OffsetVisibility::Marker => report.presence = RecordPresence::Marker,
+                OffsetVisibility::Unstable => {
+                    (report.presence, report.held_by) = (RecordPresence::HeldBack, stable.open.into_iter().next());
+                }
+                _ => {}
+            },
+            Err(error) => report.unknown.push(format!("it is not known whether a transaction hides it: {error}")),
+        }
     }
 
     /// Reads the record for its times, and to see whether compaction has removed it.

@@ -2,7 +2,7 @@
 
 use std::{fmt, time::Duration};
 
-use busbar_proto::policy::PolicyRef;
+use busbar_proto::{ops, policy::PolicyRef};
 
 /// What has become of a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -12,8 +12,10 @@ pub struct RecordReport {
     pub presence: RecordPresence,
     /// The offsets that the partition holds; `None` if its leader did not respond.
     pub offsets: Option<std::ops::Range<u64>>,
-    /// Its state in each group that reads the topic and that the caller may see, sorted by name. Empty if the offset is
-    /// not written yet.
+    /// For a record that is held back, the partition's oldest open transaction.
+    pub held_by: Option<ops::OpenTransaction>,
+    /// Its state in each group that reads the topic and that the caller may see, sorted by name. Empty unless it
+    /// [is for groups](RecordPresence::is_for_groups).
     pub groups: Vec<GroupDelivery>,
     /// What could not be found out, as sentences.
     pub unknown: Vec<String>,
@@ -33,9 +35,20 @@ pub enum RecordPresence {
     RemovedByCompaction,
     /// The partition's leader did not respond.
     Unknown,
+    /// The record's transaction was aborted.
+    Aborted,
+    /// The offset holds a transaction's outcome, not a record.
+    Marker,
+    /// The offset is in or behind an open transaction.
+    HeldBack,
 }
 
 impl RecordPresence {
+    /// Whether the offset may have, or have had, a record for consumer groups.
+    pub fn is_for_groups(self) -> bool {
+        !matches!(self, Self::NoSuchOffset | Self::Aborted | Self::Marker)
+    }
+
     /// The name in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -43,6 +56,9 @@ impl RecordPresence {
             Self::NoSuchOffset => "no_such_offset",
             Self::RemovedByRetention => "removed_by_retention",
             Self::RemovedByCompaction => "removed_by_compaction",
+            Self::Aborted => "aborted",
+            Self::Marker => "marker",
+            Self::HeldBack => "held_back",
             Self::Unknown => "unknown",
         }
     }

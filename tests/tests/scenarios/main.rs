@@ -89,6 +89,7 @@ mod subscribe_command;
 mod tls;
 mod tls_peers;
 mod tls_support;
+mod transaction_commands;
 mod tutorial;
 mod users;
 mod why;

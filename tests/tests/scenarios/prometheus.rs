@@ -124,6 +124,10 @@ async fn prometheus_scrapes_a_cluster_and_fires_when_a_node_is_killed() -> anyho
     run(&["topic", "create", "orders", "--server", &servers]).await?.success()?;
     run(&["pub", "orders", "a", "b", "--server", &servers]).await?.success()?;
     run(&["sub", "orders", "--group", "billing", "--count", "2", "--server", &servers]).await?.success()?;
+    let client = cluster.client().await?;
+    let mut producer = client.transactional_producer().id("slow \"one\"").timeout(LIMIT).build().await?;
+    let mut transaction = producer.begin().await?;
+    transaction.send("orders", "c").await?.await?;
 
     promtool(dir.path(), &["check", "rules", "alerts.yml"], Stdio::null()).await?;
     for address in cluster.http_addresses() {
@@ -131,9 +135,13 @@ async fn prometheus_scrapes_a_cluster_and_fires_when_a_node_is_killed() -> anyho
         fs::write(&file, Scrape::of(&[address]).await?.0)?;
         promtool(dir.path(), &["check", "metrics"], fs::File::open(&file)?.into()).await?;
     }
-    prometheus.wait_for(r#"sum(busbar_published_records_total{topic="orders"}) == 2 and sum(up) == 3"#).await?;
+    prometheus.wait_for(r#"sum(busbar_published_records_total{topic="orders"}) == 3 and sum(up) == 3"#).await?;
     check_dashboard(&prometheus).await?;
     check_rules(&prometheus).await?;
+    prometheus.wait_for(r#"busbar_transaction_age_seconds{transactional_id='slow "one"'}"#).await?;
+    prometheus.wait_for(r#"busbar_topic_transaction_age_seconds{topic="orders"}"#).await?;
+    assert!(transaction.commit().await.is_committed());
+    prometheus.wait_for(r#"busbar_transactions_total{outcome="committed"} == 1"#).await?;
     let firing = r#"ALERTS{alertstate="firing"}"#;
     assert_eq!(prometheus.query(firing).await?, Vec::<Value>::new(), "the cluster is healthy");
 

@@ -74,9 +74,9 @@ async fn sees_all(node: &NodeEntry, cluster: &ClusterFile, credentials: &Credent
     if let Some(check) = readiness.checks.iter().find(|check| !check.ok) {
         bail!("node {} is not ready: {}", node.id, check.reason);
     }
-    let state = client.admin().describe_cluster().await?;
-    let responding = state.nodes.iter().filter(|node| node.answered).filter_map(|state| state.node.as_ref());
-    let responding: HashSet<u64> = responding.map(|node| node.id).collect();
+    // A description of the cluster would list every partition, which can take longer than the timeout.
+    let nodes = client.monitoring().versions().await?.nodes;
+    let responding: HashSet<u64> = nodes.iter().filter(|it| it.supported_level > 0).map(|it| it.node).collect();
     for other in cluster.members() {
         if !responding.contains(&other.id) {
             bail!("node {} does not see node {}", node.id, other.id);

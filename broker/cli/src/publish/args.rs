@@ -2,7 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use busbar_client::{Client, Compression, ProducerBuilder, Record, ScheduleTime};
+use busbar_client::{Client, Compression, ProducerBuilder, Record, ScheduleTime, TransactionalProducerBuilder};
 use busbar_proto::{TopicName, limits};
 use bytes::Bytes;
 
@@ -51,6 +51,10 @@ pub(crate) struct Args {
     /// Leave out the first N lines, to resume a run that stopped early
     #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "N")]
     pub(super) skip: u64,
+    /// Publish all records or none, in one transaction. --timeout limits it (1m by default), and --producer-name is its
+    /// transactional id
+    #[arg(long, conflicts_with = "skip")]
+    pub(super) atomic: bool,
     /// Key for every record; records with the same key go to one partition, in order
     #[arg(long, short = 'k', value_name = "KEY")]
     key: Option<String>,
@@ -132,15 +136,21 @@ impl Args {
     }
 
     pub(super) fn producer(&self, client: &Client) -> ProducerBuilder {
-        let timeout = self.timeout.unwrap_or(Duration::MAX);
-        let mut builder = client.producer(self.topic.as_str()).compression(self.compression).delivery_timeout(timeout);
-        if !self.digest.is_empty() {
-            builder = builder.digest(self.digest.iter().cloned());
+        let builder = client.producer(self.topic.as_str()).delivery_timeout(self.timeout.unwrap_or(Duration::MAX));
+        self.producer_name.iter().filter(|_| !self.atomic).fold(self.batch_format()(builder), ProducerBuilder::name)
+    }
+
+    pub(super) fn transactional_producer(&self, client: &Client) -> TransactionalProducerBuilder {
+        let builder = client.transactional_producer().producers(self.batch_format());
+        self.producer_name.iter().fold(builder, TransactionalProducerBuilder::id)
+    }
+
+    fn batch_format(&self) -> impl Fn(ProducerBuilder) -> ProducerBuilder + Send + Sync + use<> {
+        let (compression, digest) = (self.compression, self.digest.clone());
+        move |builder: ProducerBuilder| {
+            let builder = builder.compression(compression);
+            if digest.is_empty() { builder } else { builder.digest(digest.iter().cloned()) }
         }
-        if let Some(name) = &self.producer_name {
-            builder = builder.name(name);
-        }
-        builder
     }
 }
 

@@ -6,6 +6,7 @@
 //! | `input` | reading, with backpressure |
 //! | `encoding`, `lines`, `format`, `json` | from bytes to text, lines and records |
 //! | `publisher` | sending, and stopping early |
+//! | `atomic` | sending in one transaction |
 //! | `outage`, `tally` | reporting outages; counting and reporting outcomes |
 //!
 //! Invariants: memory is bounded for any input (the producer's buffer, the records in flight, a few chunks of input); a
@@ -13,6 +14,7 @@
 //! and says which.
 
 mod args;
+mod atomic;
 mod encoding;
 mod format;
 mod input;
@@ -50,6 +52,9 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
         None if args.tombstone => Input::of_messages(&[String::new()]),
         None => Input::of_messages(&args.messages),
     };
+    if args.atomic {
+        return atomic::run(&client, &args, (input, producer.partitions()), signals).await;
+    }
     let tally = RefCell::new(Tally::new(args.skip));
     let publisher = Publisher { producer, input: &mut input, parser: args.parser(), skip: args.skip, tally: &tally };
     let sent = publisher.run(OutageWatch::new(&client, &args.topic, args.timeout), &mut signals).await;

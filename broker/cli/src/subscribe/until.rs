@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::Context;
-use busbar_client::{Client, ConsumedRecord, Consumer, GroupBuilder, Staleness, StartAt};
+use busbar_client::{Client, ConsumedRecord, Consumer, GroupBuilder, Staleness, StartAt, v1};
 use busbar_proto::TopicName;
 
 use super::{Args, start_at};
@@ -86,7 +86,7 @@ impl<'a> Limit<'a> {
         let mut limit = Self { client, topic: &args.topic, partition: args.partition, ends: None };
         let ends = match args.until {
             None => return Ok(limit),
-            Some(Until::End) => Ends { offsets: limit.high_watermarks().await?, ..Ends::default() },
+            Some(Until::End) => Ends { offsets: limit.stable_offsets().await?, ..Ends::default() },
             Some(Until::Offset(end)) => Ends { offsets: limit.ends_at_offset(end).await?, ..Ends::default() },
             Some(Until::Time(time_ms)) if time_until(time_ms).is_zero() => {
                 Ends { offsets: limit.ends_at_time(time_ms).await?, ..Ends::default() }
@@ -154,21 +154,22 @@ impl<'a> Limit<'a> {
         }
     }
 
-    /// The high watermark of each partition that is read. Only a leader's counts, because a follower may lag.
-    async fn high_watermarks(&self) -> anyhow::Result<BTreeMap<u32, u64>> {
-        let mut reported = None;
+    /// The last stable offset of each partition that is read. Only a leader's counts, because a follower may lag.
+    async fn stable_offsets(&self) -> anyhow::Result<BTreeMap<u32, u64>> {
+        let (admin, mut reported) = (self.client.admin().transactions(), None);
         loop {
-            let problem = match Staleness::allow(self.client.admin().describe_topic(self.topic.as_str())).await {
+            let problem = match Staleness::allow(admin.describe_stable(self.topic.as_str())).await {
                 Err(error) if error.is_retryable() => availability::outage_text(&error),
                 described => {
-                    let mut states = described?.partitions;
-                    states.retain(|state| self.partition.is_none_or(|only| only == state.partition));
-                    match availability::leaderless(&states) {
-                        Some(problem) => problem,
-                        None => {
-                            return Ok(states.iter().map(|state| (state.partition, state.high_watermark)).collect());
-                        }
-                    }
+                    let (v1::DescribeTopicResponse { partitions: mut states, .. }, mut stable) = described?;
+                    let is_read = |partition: u32| self.partition.is_none_or(|only| only == partition);
+                    states.retain(|state| is_read(state.partition));
+                    stable.retain(|partition, _| is_read(*partition));
+                    let Some(problem) = availability::leaderless(&states) else {
+                        self.report_held_back(&states, &stable);
+                        return Ok(stable);
+                    };
+                    problem
                 }
             };
             if reported.as_ref() != Some(&problem) {
@@ -179,8 +180,20 @@ impl<'a> Limit<'a> {
         }
     }
 
+    fn report_held_back(&self, states: &[v1::PartitionState], stable: &BTreeMap<u32, u64>) {
+        let held = states
+            .iter()
+            .find_map(|it| stable.get_key_value(&it.partition).filter(|(_, end)| **end < it.high_watermark));
+        if let Some((partition, end)) = held {
+            let topic = self.topic;
+            diagnose(format_args!(
+                "notice: a transaction holds records back: see `busbar why {topic}/{partition}/{end}`"
+            ));
+        }
+    }
+
     async fn ends_at_offset(&self, end: u64) -> anyhow::Result<BTreeMap<u32, u64>> {
-        let stored = self.high_watermarks().await?;
+        let stored = self.stable_offsets().await?;
         if let Some((partition, next)) = stored.iter().find(|(_, next)| **next < end) {
             let topic = self.topic;
             diagnose(format_args!("{topic}/{partition} ends at offset {next}: waiting until it reaches {end}"));
@@ -190,7 +203,7 @@ impl<'a> Limit<'a> {
 
     /// The offsets at which `--from` would start for a time that has passed. Brokers know them only to the batch.
     async fn ends_at_time(&self, time_ms: i64) -> anyhow::Result<BTreeMap<u32, u64>> {
-        let mut ends = self.high_watermarks().await?;
+        let mut ends = self.stable_offsets().await?;
         let mut open: BTreeSet<u32> = ends.keys().copied().collect();
         let partitions: Vec<u32> = self.partition.map_or_else(|| open.iter().copied().collect(), |only| vec![only]);
         let builder = self.client.consumer(self.topic.as_str()).partitions(partitions).from(StartAt::Time(time_ms));

@@ -154,7 +154,16 @@ export interface StoredRecord extends Position {
 }
 
 export interface Why {
-  record: "stored" | "no_such_offset" | "removed_by_retention" | "removed_by_compaction" | "unknown";
+  record:
+    | "stored"
+    | "no_such_offset"
+    | "removed_by_retention"
+    | "removed_by_compaction"
+    | "aborted"
+    | "marker"
+    | "held_back"
+    | "unknown";
+  transaction?: { id: string | null; producer_id: string; first_offset: Int };
   groups: Delivery[];
   unknown: string[];
 }

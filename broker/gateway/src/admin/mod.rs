@@ -7,6 +7,7 @@ mod groups;
 mod policies;
 mod topics;
 mod traffic;
+mod transactions;
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -22,6 +23,7 @@ pub(crate) fn router() -> OpenApiRouter<Gateway> {
     let routers = [
         topics::router(),
         groups::router(),
+        transactions::router(),
         dead_letters::router(),
         policies::router(),
         access::router(),

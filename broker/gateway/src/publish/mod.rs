@@ -1,5 +1,6 @@
 //! `POST /v1/topics/{topic}/records`. The response follows the acknowledgements of all records.
 
+mod atomic;
 pub(crate) mod input;
 mod publisher;
 mod rounds;
@@ -9,16 +10,16 @@ use axum::{
     http::request::Parts,
     response::{IntoResponse as _, Response},
 };
-use busbar_client::{Reason, Record};
+use busbar_client::{Delivered, Reason, Record};
 use ring::digest::{self, Digest, SHA256};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 pub(crate) use self::publisher::Publisher;
 use crate::{
     caller::Caller,
     events::CloudEvent,
-    extract::{Json, Path},
+    extract::{Json, Path, Query},
     problem::Problem,
     state::Gateway,
     views::record::NewRecord,
@@ -42,6 +43,12 @@ struct Stored {
     duplicate: Option<bool>,
 }
 
+impl From<Delivered> for Stored {
+    fn from(done: Delivered) -> Self {
+        Self { topic: done.topic().to_owned(), partition: done.partition, offset: done.offset, duplicate: None }
+    }
+}
+
 #[derive(Serialize, ToSchema)]
 #[serde(untagged)]
 enum Published {
@@ -62,6 +69,13 @@ enum Outcome<'a> {
 }
 
 type Outcomes = Vec<Result<Stored, Problem>>;
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct PublishOptions {
+    /// Publish all records or none, in one transaction. It can't be combined with `Idempotency-Key`.
+    atomic: Option<bool>,
+}
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header, rename_all = "kebab-case")]
@@ -100,7 +114,7 @@ struct PublishHeaders {
     post,
     path = "/v1/topics/{topic}/records",
     tag = "records",
-    params(("topic" = String, Path), PublishHeaders),
+    params(("topic" = String, Path), PublishOptions, PublishHeaders),
     request_body(content(
         ("application/octet-stream"),
         (NewRecord = "application/x-ndjson"),
@@ -113,10 +127,15 @@ pub(crate) async fn publish(
     caller: Caller,
     State(gateway): State<Gateway>,
     Path(topic): Path<String>,
+    Query(options): Query<PublishOptions>,
     request: Request,
 ) -> Result<Response, Problem> {
     let (Parts { headers, .. }, body) = request.into_parts();
     let idempotency_key = input::idempotency_key(&headers)?;
+    let is_atomic = options.atomic == Some(true);
+    if is_atomic && idempotency_key.is_some() {
+        return Err(Problem::invalid("send atomic=true or Idempotency-Key, not both"));
+    }
     let cache_key = (caller.key(), topic);
     let open = || Publisher::open(caller.client(), &cache_key.1);
     let mut publisher = gateway.producers.get_or_open(&cache_key, open).await?;
@@ -133,6 +152,7 @@ pub(crate) async fn publish(
         let outcomes = match &idempotency_key {
             // Boxed, because it would enlarge the future of every publish.
             Some(key) => Box::pin(publisher.send_once(key.as_ref(), &input.records)).await,
+            None if is_atomic => Box::pin(publisher.send_atomically(caller.client(), &input.records)).await,
             None => publisher.send(&input.records).await,
         };
         let is_gone = |problem: &Problem| problem.reason() == Reason::UnknownTopic;

@@ -12,6 +12,7 @@ use tokio::{
 
 use super::{
     Outcomes, Stored,
+    atomic::AtomicPublisher,
     rounds::{LINGER, Rounds, Step},
 };
 use crate::problem::Problem;
@@ -36,6 +37,7 @@ pub(crate) struct Publisher {
     /// Sends the rounds. It is opened for the first one.
     lingering: OnceCell<Producer>,
     rounds: Mutex<Rounds>,
+    atomic: AtomicPublisher,
     /// When a check last found no denial.
     allowed_at: Mutex<Option<Instant>>,
 }
@@ -52,6 +54,7 @@ impl Publisher {
             producer,
             lingering: OnceCell::new(),
             rounds: Mutex::default(),
+            atomic: AtomicPublisher::default(),
             allowed_at: Mutex::default(),
         })
     }
@@ -110,12 +113,7 @@ impl Publisher {
                     format!("not acknowledged within {OUTCOME_TIMEOUT:?}: the record may still be stored"),
                 )),
             };
-            outcomes.push(outcome.map(|done| Stored {
-                topic: done.topic().to_owned(),
-                partition: done.partition,
-                offset: done.offset,
-                duplicate: None,
-            }));
+            outcomes.push(outcome.map(Stored::from));
         }
         if let Some(problem) = refused {
             outcomes.resize(records.len(), Err(problem));
@@ -126,6 +124,13 @@ impl Publisher {
     async fn lingering(&self, deadline: Instant) -> Option<&Producer> {
         let open = || Box::pin(self.builder.clone().linger(LINGER).build());
         timeout_at(deadline, self.lingering.get_or_try_init(open)).await.ok()?.ok()
+    }
+
+    pub(super) async fn send_atomically(&self, client: &Client, records: &[Record]) -> Outcomes {
+        match self.atomic.send(client, self.producer.topic(), records).await {
+            Ok(stored) => stored.into_iter().map(Ok).collect(),
+            Err(problem) => vec![Err(problem); records.len()],
+        }
     }
 
     pub(super) async fn send_once(&self, key: &[u8], records: &[Record]) -> Outcomes {

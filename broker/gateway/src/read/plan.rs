@@ -33,7 +33,10 @@ pub(super) struct Source {
 /// What the partitions hold now.
 pub(super) struct Bounds {
     pub(super) topic_id: TopicId,
+    /// Up to the last stable offset.
     pub(super) stored: BTreeMap<u32, Range<u64>>,
+    /// A read that follows the topic may start up to here, and waits.
+    high_watermarks: Offsets,
 }
 
 pub(super) struct Plan {
@@ -52,7 +55,7 @@ impl Source {
     pub(super) async fn skip_leaderless(&mut self, last_event_id: Option<&str>) -> Result<usize, Problem> {
         // The next ids would lose the position of a partition that the stream has begun.
         let begun = last_event_id.and_then(params::parse_event_id).unwrap_or_default().1;
-        let states = self.describe().await?.partitions;
+        let states = self.describe().await?.0.partitions;
         let mut chosen = self.chosen.clone().unwrap_or_else(|| states.iter().map(|state| state.partition).collect());
         let leaderless = states.iter().filter(|state| state.leader == 0 && !begun.contains_key(&state.partition));
         let skipped = leaderless.filter(|state| chosen.remove(&state.partition)).count();
@@ -64,22 +67,22 @@ impl Source {
     }
 
     /// Records stay readable while the catalog has no quorum, so this does not wait for one.
-    async fn describe(&self) -> Result<v1::DescribeTopicResponse, Problem> {
-        let admin = self.client.admin();
-        match Staleness::allow(admin.describe_topic(&self.topic)).await {
+    async fn describe(&self) -> Result<(v1::DescribeTopicResponse, Offsets), Problem> {
+        let admin = self.client.admin().transactions();
+        match Staleness::allow(admin.describe_stable(&self.topic)).await {
             // After a crash, a node learns only from a quorum that its newest topics were committed.
             Err(ClientError::Refused(refusal)) if refusal.reason == Reason::UnknownTopic => {
-                Ok(admin.describe_topic(&self.topic).await?)
+                Ok(admin.describe_stable(&self.topic).await?)
             }
             described => Ok(described?),
         }
     }
 
-    /// Only a leader's high watermark counts, because a follower may lag.
+    /// Only a leader's offsets count, because a follower may lag.
     pub(super) async fn bounds(&self) -> Result<Bounds, Problem> {
         let deadline = Instant::now() + LEADER_TIMEOUT;
         loop {
-            let described = self.describe().await?;
+            let (described, stable) = self.describe().await?;
             let (mut states, topic) = (described.partitions, &self.topic);
             if let Some(unknown) = self.chosen.iter().flatten().find(|&&partition| partition as usize >= states.len()) {
                 let detail =
@@ -90,8 +93,10 @@ impl Source {
             let Some(leaderless) = states.iter().find(|state| state.leader == 0) else {
                 let topic_id = TopicId::from_slice(&described.id);
                 let topic_id = topic_id.ok_or_else(|| Problem::new(Reason::Internal, "the topic has no valid id"))?;
-                let stored = states.iter().map(|state| (state.partition, state.log_start..state.high_watermark));
-                return Ok(Bounds { topic_id, stored: stored.collect() });
+                let stored =
+                    states.iter().filter_map(|it| Some((it.partition, it.log_start..*stable.get(&it.partition)?)));
+                let high_watermarks = states.iter().map(|state| (state.partition, state.high_watermark)).collect();
+                return Ok(Bounds { topic_id, stored: stored.collect(), high_watermarks });
             };
             if Instant::now() >= deadline {
                 let detail = format!("partition {} of {topic:?} has no leader", leaderless.partition);
@@ -187,8 +192,8 @@ impl Plan {
             ends = Some(wanted.map(|((partition, end), stored)| (partition, end.min(stored.end))).collect());
         }
         for ((partition, &next), stored) in positions.iter().zip(bounds.stored.values()) {
-            if next < stored.start || (next > stored.end && ends.is_none()) {
-                let Range { start, end } = stored;
+            let (start, end) = (stored.start, bounds.high_watermarks[partition]);
+            if next < start || (next > end && ends.is_none()) {
                 let detail =
                     format!("partition {partition} can be read from offsets {start} to {end}, not from {next}");
                 return Err(Problem::new(Reason::OffsetOutOfRange, detail));

@@ -343,9 +343,11 @@ async fn resolve(
     let silent =
         || Refusal::new(Reason::NoLeader, format!("the leader of {topic}/{partition} does not respond: try again"));
     let (start, end) = log_start.zip(high_watermark).ok_or_else(silent)?;
+    let invalid = || ClientError::Protocol("the response has no valid topic id".to_owned());
+    let id = TopicId::from_slice(&topic_id).ok_or_else(invalid)?;
     let offset = match position {
         StartAt::Earliest => start,
-        StartAt::Latest => end,
+        StartAt::Latest => admin.transactions().stable_offsets(id, partition, None).await?.last_stable_offset,
         StartAt::Offset(offset) if (start..=end).contains(&offset) => offset,
         StartAt::Offset(offset) => {
             let message = format!(
@@ -353,11 +355,7 @@ async fn resolve(
             );
             return Err(Refusal::new(Reason::OffsetOutOfRange, message).into());
         }
-        StartAt::Time(time_ms) => {
-            let invalid = || ClientError::Protocol("the response has no valid topic id".to_owned());
-            let id = TopicId::from_slice(&topic_id).ok_or_else(invalid)?;
-            admin.offset_at(id, partition, time_ms).await?.min(end).max(start)
-        }
+        StartAt::Time(time_ms) => admin.offset_at(id, partition, time_ms).await?.min(end).max(start),
     };
     Ok(ResetOffset { topic, partition, offset, topic_id })
 }

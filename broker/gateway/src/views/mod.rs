@@ -12,6 +12,7 @@ pub mod policies;
 pub mod position;
 pub mod record;
 pub mod topics;
+pub mod transactions;
 pub mod why;
 
 /// Maps the wire's 0 to `None`.

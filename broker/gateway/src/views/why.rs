@@ -9,15 +9,29 @@ pub struct RecordState {
     topic: String,
     partition: u32,
     offset: u64,
-    /// `stored`, `no_such_offset`, `removed_by_retention`, `removed_by_compaction` or `unknown`.
+    /// `stored`, `no_such_offset`, `removed_by_retention`, `removed_by_compaction`, `aborted`, `marker`, `held_back` or
+    /// `unknown`.
     record: &'static str,
     #[schema(required)]
     log_start: Option<u64>,
     #[schema(required)]
     high_watermark: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    transaction: Option<OpenTransaction>,
     groups: Vec<StateInGroup>,
     /// What could not be found out, for people.
     unknown: Vec<String>,
+}
+
+/// The transaction that holds the record back: its partition's oldest open one.
+#[derive(Debug, Serialize, ToSchema)]
+struct OpenTransaction {
+    /// Null if the caller may not see it, or its coordinator does not respond.
+    #[schema(required)]
+    id: Option<String>,
+    producer_id: String,
+    first_offset: u64,
+    age_ms: u64,
 }
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -77,6 +91,12 @@ impl RecordState {
             record: report.presence.as_str(),
             log_start: report.offsets.as_ref().map(|offsets| offsets.start),
             high_watermark: report.offsets.as_ref().map(|offsets| offsets.end),
+            transaction: report.held_by.as_ref().map(|open| OpenTransaction {
+                id: super::some_unless_empty(open.transactional_id.clone()),
+                producer_id: open.producer_id.to_string(),
+                first_offset: open.first_offset,
+                age_ms: open.age_ms,
+            }),
             groups: report.groups.iter().map(StateInGroup::of).collect(),
             unknown: report.unknown.clone(),
         }

@@ -4,8 +4,9 @@ use busbar_machine::catalog::{
     Access::*,
     AclCommand, Alias, Catalog, Command, Effect, FeatureLevel, KafkaAcl,
     Operation::{self, Alter, AlterConfigs, Delete, DescribeConfigs},
-    PatternType, RULES_MAX, Requester, ResourceType,
+    PatternType, PrincipalTag, RULES_MAX, Requester, ResourceType,
 };
+use busbar_machine::transaction::TransactionalId;
 use busbar_proto::Reason;
 
 use crate::catalog_acls::{apply, assert_decides, remove, with_rules};
@@ -111,4 +112,18 @@ fn acls_are_stored_once_and_share_ids_and_limits_with_rules() {
     let acls: Vec<KafkaAcl> = (0..RULES_MAX).map(|user| acl(&format!("allow {user} Read Topic t"))).collect();
     let refusals = acls.chunks(100).filter_map(|part| catalog.apply(add(part.to_vec())).into_result().err());
     assert_eq!(refusals.map(|refusal| refusal.reason).collect::<Vec<_>>(), [Reason::LimitReached]);
+}
+
+#[test]
+fn a_transactional_id_needs_a_rule_unless_it_is_the_callers_temporary_one() {
+    let native = ["allow a producer pay*", "allow a publish t", "allow m monitor", "deny k producer pay2"];
+    let catalog = with(&native, &["allow k Write TransactionalId pay..", "allow d Describe TransactionalId *"]);
+    let (run, see) = (Transaction("pay:1"), DescribeTransaction("pay:1"));
+    let temporary = TransactionalId::temporary(PrincipalTag::of("a").as_str(), 7);
+    let of_a = Transaction(temporary.as_str());
+    assert_decides(&catalog, "a", &[run, see, of_a], &[Transaction("relay.t"), DescribeTransaction("other")]);
+    assert_decides(&catalog, "k", &[run, see], &[of_a, Transaction("pay2"), DescribeTransaction("pay2")]);
+    for observer in ["m", "d"] {
+        assert_decides(&catalog, observer, &[see, DescribeTransaction(temporary.as_str())], &[run, of_a]);
+    }
 }

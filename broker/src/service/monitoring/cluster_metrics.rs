@@ -81,6 +81,9 @@ fn export_partitions(node: &LocalNode, out: &mut Exposition) {
 
 /// The number of replicas, including the catalog's, that may lack entries which they have acknowledged.
 pub(super) fn catching_up_replicas(node: &LocalNode) -> usize {
+    if !node.links.rollback().is_active() {
+        return 0;
+    }
     // Long after a restore, the new replica of a move starts in doubt too. No quorum depends on it yet.
     let is_placed_here = |group: GroupId| {
         node.catalog

@@ -15,6 +15,7 @@ use super::{
     readiness::{NodeState, Readiness},
     startup::{self, Recovery},
     traffic::TrafficHandler,
+    transaction_metrics,
 };
 use crate::{
     cluster::LocalNode,
@@ -73,6 +74,7 @@ impl MonitoringHandler {
         quota_metrics::export(&self.node, out);
         fault_metrics::export(&self.node, out);
         self.groups.export(&self.node, out);
+        transaction_metrics::export(&self.node, out);
         self.authorizer.audit().export(out);
         self.node.tls.export(out);
     }

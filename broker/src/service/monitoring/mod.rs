@@ -9,6 +9,7 @@
 //! | `node_metrics` | the metrics of topics, storage, admission and connections |
 //! | `cluster_metrics` | the metrics of nodes, partitions and replicas |
 //! | `group_metrics` | the lag of consumer groups |
+//! | `transaction_metrics` | the counts and ages of transactions |
 //! | `quota_metrics`, `fault_metrics` | the metrics of rate limits, and of injected faults |
 //! | `traffic` | the rates of producers, topics, groups and the node |
 
@@ -21,6 +22,7 @@ mod quota_metrics;
 mod readiness;
 mod startup;
 pub mod traffic;
+mod transaction_metrics;
 
 pub use handler::MonitoringHandler;
 pub use readiness::Readiness;

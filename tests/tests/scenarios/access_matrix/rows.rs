@@ -54,7 +54,10 @@ pub(super) fn permissions(text: &str) -> Vec<Permission> {
 }
 
 pub(super) fn all(fixture: &Fixture) -> Vec<Row> {
-    [data(fixture), groups(fixture), administration(fixture), security_and_policies()].into_iter().flatten().collect()
+    [data(fixture), groups(fixture), transactions(fixture), administration(fixture), security_and_policies()]
+        .into_iter()
+        .flatten()
+        .collect()
 }
 
 fn data(fixture: &Fixture) -> Vec<Row> {
@@ -100,6 +103,28 @@ fn groups(fixture: &Fixture) -> Vec<Row> {
         "Canaries/LiftRollback", "admin", LiftRollbackRequest { group: "g".into() };
         "Canaries/DescribeCanary", "group g", DescribeCanaryRequest { group: "g".into() };
         "KafkaGroups/DescribeKafkaGroups", "group g", DescribeKafkaGroupsRequest { group: "g".into() };
+    }
+}
+
+fn transactions(fixture: &Fixture) -> Vec<Row> {
+    let (topic_id, id) = (|| fixture.topic_id.clone(), || "x".to_owned());
+    let mut name = TransactionName::default();
+    name.transactional_id = id();
+    let claim = Some(v1::Claim { topic_id: topic_id(), partition: 0, claim: 1 });
+    let entries = vec![v1::commit_request::Entry { claim, committed: Some(Default::default()) }];
+    let commit = Some(v1::CommitRequest { group: "g".into(), entries, ..Default::default() });
+    rows! {
+        "Transactions/InitTransactions", "", InitTransactionsRequest { timeout_ms: 60_000 };
+        "Transactions/InitTransactions", "producer x", InitTransactionsRequest { transactional_id: id(), timeout_ms: 60_000 };
+        "Transactions/CommitInTransaction", "producer x, group g, subscribe t",
+            CommitInTransactionRequest { transaction: Some(name.clone()), commit: commit };
+        "Transactions/EndTransaction", "producer x", EndTransactionRequest { transaction: Some(name) };
+        "Transactions/ResolveTransaction", "producer x", TransactionName { transactional_id: id() };
+        "Transactions/ListTransactions", "", ListTransactionsRequest {};
+        "Transactions/DescribeTransaction", "producer x", DescribeTransactionRequest { transactional_id: id() };
+        "Transactions/AbortTransaction", "producer x", AbortTransactionRequest { transactional_id: id() };
+        "Transactions/GetStableOffsets", "publish t", GetStableOffsetsRequest { topic_id: topic_id() };
+        "Transactions/ListStableOffsets", "publish t", ListStableOffsetsRequest { topic_id: topic_id(), partitions: vec![0] };
     }
 }
 

@@ -19,6 +19,9 @@ const ROWS: &[(&str, &str, &str)] = &[
     ("get_flow", "", "GET /v1/flow"),
     ("get_policy_schema", "", "GET /v1/policy-schema"),
     ("check_access", "", "GET /v1/acls/check?right=admin"),
+    ("list_transactions", "", "GET /v1/transactions?all=true"),
+    ("get_transaction", "monitor", "GET /v1/transactions/pay"),
+    ("abort_transaction", "producer pay", "POST /v1/transactions/pay/abort"),
     ("get_cluster", "monitor", "GET /v1/cluster"),
     ("create_topic", "manage new", r#"POST /v1/topics {"name":"new","replicas":1}"#),
     ("change_topic", "manage new", r#"PATCH /v1/topics/new {"partitions":2,"retention_ms":1000}"#),
@@ -55,7 +58,7 @@ const ROWS: &[(&str, &str, &str)] = &[
 ];
 
 /// The tags of the operations that these scenarios cover.
-const TAGS: &[&str] = &["topics", "dead letters", "policies", "users", "ACLs", "cluster"];
+const TAGS: &[&str] = &["topics", "dead letters", "policies", "users", "ACLs", "cluster", "transactions"];
 
 async fn allow(admin: &Api, principal: &str, rights: &str) -> anyhow::Result<Vec<Value>> {
     let permission = |text: &str| json!({"right": text.split(' ').next(), "name": text.split(' ').nth(1)});
@@ -72,6 +75,7 @@ async fn every_path_needs_credentials_and_its_right() -> anyhow::Result<()> {
     create_topic(&client, "orders", 1).await?;
     let nobody = create_user(&client, "nobody", &[Publish("other".to_owned())]).await?;
     make_dead_letters(&client, &["a"]).await?;
+    client.transactional_producer().id("pay").build().await?.close().await;
     let api = |credentials| Api::new(&cluster, 1, credentials);
     let (admin, anonymous) = (api(cluster.admin())?, api(certificates.anonymous())?);
     let created = admin.expect(201, r#"POST /v1/users {"name":"shop"}"#).await?;
@@ -118,6 +122,7 @@ async fn lists_and_the_flow_name_only_what_the_caller_may_see() -> anyhow::Resul
     let shop = user("shop", &[Publish("public".to_owned()), Group("own".to_owned())]).await?;
     let monitor = Api::new(&cluster, 1, user("watch", &[Monitor]).await?)?;
     make_dead_letters(&client, &["a"]).await?;
+    client.transactional_producer().id("foreign").build().await?.close().await;
     let _members = [
         client.group("own").topics(["orders", "public"]).build().await?,
         client.group("foreign").topics(["public"]).build().await?,
@@ -147,6 +152,9 @@ async fn lists_and_the_flow_name_only_what_the_caller_may_see() -> anyhow::Resul
     for path in ["/v1/flow", "/v1/topics", "/v1/groups", "/v1/groups/own", "/v1/dead-letters", "/asyncapi.json"] {
         let text = api.get(path).await?.to_string();
         assert!(["orders", "billing", "foreign"].iter().all(|name| !text.contains(name)), "{path}: {text}");
+    }
+    for (caller, ids) in [(&api, json!([])), (&monitor, json!(["foreign"]))] {
+        assert_eq!(column(&caller.get("/v1/transactions?all=true").await?["transactions"], "id"), ids);
     }
     let document = api.get("/asyncapi.json").await?;
     assert!(document["channels"]["public"].is_object() && document["servers"]["node"]["protocol"] == "https");

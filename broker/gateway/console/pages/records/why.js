@@ -20,6 +20,9 @@ const RECORD_STATES = {
   no_such_offset: "No record has this offset yet.",
   removed_by_retention: "Retention has removed this record.",
   removed_by_compaction: "Compaction has removed this record.",
+  aborted: "This record's transaction was aborted, so readers skip it.",
+  marker: "This offset marks the end of a transaction, and has no record.",
+  held_back: "An open transaction holds this record back.",
   unknown: "Whether this record is stored could not be found out.",
 };
 
@@ -59,11 +62,14 @@ export function openWhy({ name, partitions }, signal) {
 }
 
 /** @param {Why} why */
-function whyView({ record, groups, unknown }) {
+function whyView({ record, transaction: open, groups, unknown }) {
+  const isForGroups = !["no_such_offset", "aborted", "marker"].includes(record);
+  const owner = open && visible(open.id ?? `producer ${open.producer_id}`);
   return [
     RECORD_STATES[record] && notice("neutral", RECORD_STATES[record]),
+    open && h("p", `The transaction of ${owner} begins at offset ${open.first_offset}.`),
     groups.length > 0 && h("ul.rows", groups.map(deliveryView)),
-    groups.length === 0 && record !== "no_such_offset" && muted("No group that you may see reads this topic."),
+    groups.length === 0 && isForGroups && muted("No group that you may see reads this topic."),
     unknown.map((text) => notice("warning", sentence(text))),
   ];
 }

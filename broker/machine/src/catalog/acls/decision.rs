@@ -4,9 +4,12 @@
 //! - Where only one kind applies to a caller, it alone decides.
 //! - A request that one kind denies is denied, whatever the other allows.
 //! - An ACL of Kafka implies none of the rights that a native rule implies.
+//! - No rule applies to a caller's own temporary transactional ids.
 
-use super::{Access, Acls, Effect, KafkaRule, Rule, kafka_rights::KafkaRights, native_rights::NativeRights};
-use crate::catalog::Producers;
+use super::{
+    Access, Acls, Effect, KafkaRule, PrincipalTag, Rule, kafka_rights::KafkaRights, native_rights::NativeRights,
+};
+use crate::{catalog::Producers, transaction::TransactionalId};
 
 /// The result for a request, and the rule that causes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,6 +81,12 @@ impl<'a> Rights<'a> {
 
     /// With `producers`, native rules also allow the available names of an outbox relay.
     pub(in crate::catalog) fn decide_with(&self, access: Access<'_>, producers: Option<&Producers>) -> Decision<'a> {
+        if let Access::Transaction(id) | Access::DescribeTransaction(id) = access
+            && let Some(owner) = TransactionalId::temporary_owner(id)
+            && owner == PrincipalTag::of(self.principal).as_str()
+        {
+            return Decision::Unrestricted;
+        }
         let kafka = KafkaRights { rules: &self.kafka, open_unless_in: None };
         if self.is_kafka_only() {
             return kafka.decide(access);

@@ -42,7 +42,8 @@ impl PrincipalTag {
         format!("{REPLIES_INFIX}{}", self.0)
     }
 
-    pub(super) fn as_str(&self) -> &str {
+    /// The tag as text.
+    pub fn as_str(&self) -> &str {
         &self.0
     }
 }

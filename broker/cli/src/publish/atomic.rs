@@ -1,0 +1,126 @@
+//! `pub --atomic`: publishes the input in one transaction.
+//!
+//! Invariant: it commits only at the end of the input. Any failure or signal before that aborts.
+
+use std::{
+    process::ExitCode,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, anyhow};
+use busbar_client::{Client, Transaction, TransactionOutcome, TransactionalProducer};
+use serde::Serialize;
+use tokio::time::timeout;
+
+use super::{Args, input::Input};
+use crate::{
+    availability::outage_text,
+    output::{self, Format, count},
+    signals::ShutdownSignals,
+    units::duration_text,
+};
+
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
+/// How long the command waits for its abort. The transaction's timeout aborts it otherwise.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Default, Serialize)]
+struct Summary {
+    records: u64,
+    outcome: Outcome,
+    seconds: f64,
+}
+
+/// What holds if the run stops now.
+#[derive(Clone, Copy, Default, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Outcome {
+    #[default]
+    Aborted,
+    Unknown,
+    Committed,
+}
+
+struct Run<'a> {
+    args: &'a Args,
+    input: Input,
+    partitions: u32,
+    summary: Summary,
+}
+
+pub(super) async fn run(
+    client: &Client,
+    args: &Args,
+    (input, partitions): (Input, u32),
+    mut signals: ShutdownSignals,
+) -> anyhow::Result<ExitCode> {
+    let (started, mut producer) = (Instant::now(), None);
+    let mut run = Run { args, input, partitions, summary: Summary::default() };
+    let published = tokio::select! {
+        biased;
+        () = signals.next() => Err(anyhow!("interrupted by a signal")),
+        published = run.publish(client, &mut producer) => published,
+    };
+    if let Some(producer) = producer {
+        let _ = timeout(CLOSE_TIMEOUT, producer.close()).await;
+    }
+    if let Err(error) = &published {
+        output::diagnose(format_args!("error: {}", outage_text(&output::explain(error))));
+    }
+    let summary = Summary { seconds: started.elapsed().as_secs_f64(), ..run.summary };
+    let (records, name) = (count(summary.records, "record"), run.input.name);
+    match (args.output.format, summary.outcome) {
+        (Format::Json, Outcome::Committed) => output::json(&summary)?,
+        // A closed stdout must not turn a failure into a quiet success.
+        (Format::Json, _) => drop(output::json(&summary)),
+        (_, Outcome::Committed) => output::diagnose(format_args!("{records} committed, in {:.3} s", summary.seconds)),
+        (_, Outcome::Aborted) => output::diagnose(format_args!("no line of {name} was published")),
+        (_, Outcome::Unknown) => output::diagnose(format_args!(
+            "either all of {name} was published or none of it; read the topic before you publish it again"
+        )),
+    }
+    Ok(if published.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+impl Run<'_> {
+    /// Leaves the producer in `opened`, so that it can be closed after a cancellation.
+    async fn publish(&mut self, client: &Client, opened: &mut Option<TransactionalProducer>) -> anyhow::Result<()> {
+        // The time counts from the first line, which a pipe may take long to deliver.
+        if self.input.peek().await?.is_some() {
+            let limit = self.args.timeout.unwrap_or(TIMEOUT_DEFAULT);
+            let producer = opened.insert(self.args.transactional_producer(client).timeout(limit).build().await?);
+            let mut transaction = producer.begin().await?;
+            let late = |_| anyhow!("the input was not sent within {}; --timeout allows longer", duration_text(limit));
+            timeout(limit, self.send_all(&mut transaction)).await.map_err(late)??;
+            self.summary.outcome = Outcome::Unknown;
+            let mut outcome = transaction.commit().await;
+            if let TransactionOutcome::Unknown { token, .. } = outcome {
+                outcome = producer.resolve(token).await?;
+            }
+            match outcome {
+                TransactionOutcome::Committed => {}
+                TransactionOutcome::Unknown { cause, .. } => return Err(cause.into()),
+                TransactionOutcome::Aborted(cause) => {
+                    self.summary.outcome = Outcome::Aborted;
+                    return Err(cause.into());
+                }
+            }
+        }
+        self.summary.outcome = Outcome::Committed;
+        Ok(())
+    }
+
+    async fn send_all(&mut self, transaction: &mut Transaction<'_>) -> anyhow::Result<()> {
+        let mut parser = self.args.parser();
+        while let Some(line) = self.input.peek().await? {
+            let place = || format!("{}, line {}", self.input.name, line.number);
+            if let Some(record) = parser.parse(&line, || self.partitions).with_context(place)? {
+                // The commit waits for the delivery.
+                drop(transaction.send(self.args.topic.as_str(), record).await.with_context(place)?);
+                self.summary.records += 1;
+            }
+            self.input.advance();
+        }
+        Ok(())
+    }
+}

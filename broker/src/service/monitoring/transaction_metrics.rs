@@ -1,0 +1,80 @@
+//! The metrics of transactions. A coordinator names the slow ones, and a partition's leader the topics whose readers
+//! they hold back.
+
+use std::collections::BTreeMap;
+
+use busbar_proto::TopicId;
+
+use crate::{
+    cluster::LocalNode,
+    telemetry::exposition::{Exposition, Labels},
+};
+
+/// Younger transactions get no series, because each scrape would find other ids.
+const AGE_MS_MIN: i64 = 5_000;
+const SERIES_MAX: usize = 20;
+
+pub(super) fn export(node: &LocalNode, out: &mut Exposition) {
+    let (now, now_ms) = (node.clock.now(), node.clock.unix_ms());
+    let (mut ids, mut open, mut ended, mut starts) = (0_usize, 0_usize, Vec::new(), Vec::new());
+    for shard in node.replicas.shards() {
+        if !node.leaders.leads_with_quorum(shard.group(), now) {
+            continue;
+        }
+        let machine = shard.read();
+        let (coordinator, totals) = (machine.transactions(), machine.transactions().totals());
+        ids += coordinator.id_count();
+        open += coordinator.unfinished().len();
+        starts.extend(coordinator.unfinished().take(SERIES_MAX).map(|(id, it)| (it.began_ms, id.to_string())));
+        let aborted = totals.aborted.saturating_sub(totals.timed_out);
+        for (outcome, count) in [("committed", totals.committed), ("aborted", aborted), ("timed_out", totals.timed_out)]
+        {
+            ended.push((vec![("shard", shard.partition().to_string()), ("outcome", outcome.to_owned())], count));
+        }
+    }
+    out.gauge("busbar_transactional_ids", "Transactional ids that this node coordinates.", ids);
+    out.gauge("busbar_open_transactions", "Their transactions that are open or ending.", open);
+    out.counters("busbar_transactions_total", "Transactions that a shard has decided.", ended);
+    let help = "The age of a slow transaction that this node coordinates.";
+    out.gauges("busbar_transaction_age_seconds", help, oldest("transactional_id", starts, now_ms));
+    let help = "How long a slow transaction has held back the readers of a partition that this node leads.";
+    out.gauges("busbar_topic_transaction_age_seconds", help, oldest("topic", starts_by_topic(node), now_ms));
+}
+
+/// When each topic's oldest open transaction first wrote to a partition that this node leads.
+fn starts_by_topic(node: &LocalNode) -> Vec<(i64, String)> {
+    let mut starts: BTreeMap<TopicId, i64> = BTreeMap::new();
+    for set in node.replicas.sets().iter().filter(|set| set.group().leadership().is_self) {
+        let machine = set.group().machine().read();
+        for open in machine.partitions().filter_map(|(_, partition)| partition.open_transactions().next()) {
+            let start_ms = starts.entry(set.topic()).or_insert(open.since_ms);
+            *start_ms = open.since_ms.min(*start_ms);
+        }
+    }
+    node.catalog.read(|catalog| {
+        let named =
+            |(topic, start_ms): (TopicId, i64)| Some((start_ms, catalog.topics().by_id(topic)?.name.to_string()));
+        starts.into_iter().filter_map(named).collect()
+    })
+}
+
+/// The ages of the oldest of `starts`, in seconds.
+fn oldest(label: &'static str, mut starts: Vec<(i64, String)>, now_ms: i64) -> Vec<(Labels, f64)> {
+    starts.sort_unstable();
+    let ages = starts.into_iter().take(SERIES_MAX).map(|(start_ms, name)| (name, now_ms.saturating_sub(start_ms)));
+    let slow = ages.filter(|(_, age_ms)| *age_ms >= AGE_MS_MIN);
+    slow.map(|(name, age_ms)| (vec![(label, name)], age_ms as f64 / 1e3)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_oldest_slow_transactions_get_a_series() {
+        let starts = || (0..100).rev().map(|second: i64| (second * 1000, format!("t{second}"))).collect();
+        let series = |name: &str, seconds: f64| (vec![("id", name.to_owned())], seconds);
+        assert_eq!(oldest("id", starts(), 6_000), [series("t0", 6.0), series("t1", 5.0)]);
+        assert_eq!(oldest("id", starts(), 200_000).last(), Some(&series("t19", 181.0)));
+    }
+}
