@@ -205,6 +205,15 @@ schema! {
         session_timeout_ms: Millis = Millis::new(10_000), min Millis::new(limits::SESSION_TIMEOUT_MS_MIN);
     }
 
+    /// Transactions. Use the same values on all nodes.
+    transactions: Transactions {
+        /// The longest timeout that a producer may request. An open transaction holds back the readers of its
+        /// partitions for up to this long.
+        timeout_max_ms: Millis = Millis::new(900_000), min Millis::new(1);
+        /// How long an unused transactional id keeps its epoch and its last outcomes.
+        id_retention_ms: Millis = Millis::new(7 * 24 * 3_600_000), min Millis::new(1_000);
+    }
+
     /// The Kafka protocol. Use the same values on all nodes.
     kafka: Kafka {
         /// Create a topic when a Kafka client that may do so first asks for it.

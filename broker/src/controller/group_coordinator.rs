@@ -16,6 +16,7 @@ use busbar_machine::group::{
 };
 use busbar_proto::{GroupName, MemberId, Refusal, Term, TopicName, policy::PolicySet};
 
+use super::transactions;
 use crate::{
     cluster::{LocalNode, shard_topics::topic_updates},
     env::clock::Downtime,
@@ -58,7 +59,12 @@ impl GroupCoordinator {
         let mut applied = shard.group().machine().watch();
         loop {
             if let Ok(term) = shard.require_leading() {
-                self.run_term(&shard, term).await;
+                tokio::select! {
+                    biased;
+                    () = transactions::coordinate(&self.node, &shard) => {}
+                    () = self.run_term(&shard, term) => {}
+                }
+                shard.deliveries().lock().retain(&BTreeSet::new());
                 shard.sessions().lock().clear();
                 *shard.kafka_timers().lock() = Timers::default();
                 shard.canaries().lock().clear();

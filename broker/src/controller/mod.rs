@@ -27,7 +27,8 @@
 //! | `scrub` | searches segments for damage | |
 //! | `tombstones` | advances tombstone horizons | |
 //! | `catalog_voters` | maintains the catalog's Raft membership | |
-//! | `group_coordinator` | expires members and groups; one loop for each shard | |
+//! | `group_coordinator` | expires members and groups; one loop for each shard | `transactions` |
+//! | `overdue_transactions` | aborts the transactions of partitions that no coordinator knows | `transactions` |
 
 mod catalog_voters;
 mod compaction;
@@ -48,6 +49,7 @@ mod leadership;
 mod merge;
 mod moves;
 pub(crate) mod offset_range;
+mod overdue_transactions;
 pub(crate) mod quotas;
 mod racks;
 mod rebalance;
@@ -64,6 +66,7 @@ mod scrub;
 pub(crate) mod stale_replica;
 mod supervisor;
 pub(crate) mod tombstones;
+pub(crate) mod transactions;
 
 use std::{sync::Arc, time::Duration};
 
@@ -135,6 +138,7 @@ impl Controllers {
         tasks.spawn("repair", RepairController::new(node.clone(), supervisor).run());
         tasks.spawn("scrub", Scrubber::new(node.clone()).run());
         tasks.spawn("tombstones", TombstoneController::new(node.clone()).run());
+        tasks.spawn("overdue transactions", overdue_transactions::abort_overdue(node.clone()));
         tasks.spawn("catalog voters", CatalogVoters::new(node.clone()).run());
         Self { node, reconciler, init_permits }
     }

@@ -9,6 +9,7 @@
 
 pub mod canary;
 pub mod consumer_times;
+mod deliveries;
 pub mod failure_rate;
 pub mod sessions;
 pub mod shard;

@@ -7,12 +7,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-use busbar_machine::group::{Command, GroupShard, Outcome, kafka::Timers};
-use busbar_proto::{GroupId, GroupName, LogIndex, MemberId, PartitionId, Reason, Refusal, Term, TopicId, limits};
+use busbar_machine::{
+    catalog::Catalog,
+    group::{Command, GroupShard, Outcome, kafka::Timers},
+};
+use busbar_proto::{
+    GroupId, GroupName, LogIndex, MemberId, PartitionId, Reason, Refusal, Term, TopicId, limits, partition_of_key,
+};
 use parking_lot::{Mutex, RwLockReadGuard};
 use tokio::sync::watch;
 
-use super::{Sessions, canary::CanaryState, watchers::Watchers};
+use super::{Sessions, canary::CanaryState, deliveries::Deliveries, watchers::Watchers};
 use crate::{
     env::{Clock, Tasks},
     raft::{Applied, Group, GroupError, Leadership, Proposal, ProposeError},
@@ -22,6 +27,8 @@ use crate::{
 /// Entries kept for lagging replicas. A replica that lags further receives a checkpoint.
 const ENTRIES_KEPT: u64 = 10_000;
 const RETRY_AFTER: Duration = Duration::from_millis(50);
+/// How long each step of a read barrier may take.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The parts of a [`Shard`].
 pub struct ShardOptions {
@@ -50,6 +57,7 @@ pub struct Shard {
     canary_changes: tokio::sync::Mutex<()>,
     limit_log: LogRateLimiter,
     watchers: Mutex<Watchers>,
+    deliveries: Mutex<Deliveries>,
 }
 
 impl Shard {
@@ -69,6 +77,7 @@ impl Shard {
             canary_changes,
             limit_log,
             watchers,
+            deliveries: Mutex::default(),
         })
     }
 
@@ -141,6 +150,19 @@ impl Shard {
         Ok(leadership.term)
     }
 
+    /// Waits until this leader has applied everything that was committed before the call. Cancel safe.
+    pub(crate) async fn read_barrier(&self) -> Result<(), Refusal> {
+        let wanted = self.group.read_index(BARRIER_TIMEOUT).await.map_err(|_| not_leader(self.group.leadership()))?;
+        let mut applied = self.group.machine().watch();
+        let reached = async { applied.wait_for(|applied| applied.at >= wanted).await.is_ok() };
+        tokio::time::timeout(BARRIER_TIMEOUT, reached).await.unwrap_or(false).then_some(()).ok_or_else(no_leader)
+    }
+
+    /// The progress of its transactions' markers. Lock it after [`Self::read`], not before.
+    pub(crate) fn deliveries(&self) -> &Mutex<Deliveries> {
+        &self.deliveries
+    }
+
     /// The members' sessions. Only meaningful on the leader.
     pub fn sessions(&self) -> &Mutex<Sessions> {
         &self.sessions
@@ -207,6 +229,13 @@ impl Shard {
         self.group.stop().await;
         self.tasks.shutdown(Duration::from_secs(5)).await;
     }
+}
+
+/// The shard of a group or a transactional id. `None` until the shards are created.
+pub(crate) fn shard_of_text(catalog: &Catalog, name: &str) -> Option<(PartitionId, GroupId)> {
+    let topic = catalog.topics().groups_topic()?;
+    let shard = partition_of_key(name.as_bytes(), u32::try_from(topic.partitions.len()).ok()?);
+    Some((shard, *topic.partitions.get(usize::try_from(shard.get()).ok()?)?))
 }
 
 /// The error for a request to a node that does not lead the shard.

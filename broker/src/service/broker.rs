@@ -24,6 +24,7 @@ use super::{
     publish::PublishHandler,
     publish_throttle::PublishThrottle,
     topics::TopicHandler,
+    transactions::TransactionHandler,
     users::UserHandler,
 };
 use crate::{
@@ -63,6 +64,7 @@ pub struct Handlers {
     pub groups: GroupHandler,
     pub group_admin: AuthorizedGroupAdmin,
     pub kafka_groups: KafkaGroups,
+    pub transactions: TransactionHandler,
     pub inspections: InspectionHandler,
     pub acls: AclHandler,
     pub canaries: CanaryHandler,
@@ -91,6 +93,7 @@ impl Broker {
             groups: GroupHandler::new(node.clone(), authorizer.clone(), rollbacks.clone()),
             group_admin: AuthorizedGroupAdmin::new(node.clone(), authorizer.clone()),
             kafka_groups: KafkaGroups::new(node.clone(), authorizer.clone()),
+            transactions: TransactionHandler::new(node.clone(), authorizer.clone()),
             inspections: InspectionHandler::new(node.clone(), authorizer.clone()),
             acls: AclHandler::new(authorizer.clone()),
             canaries: CanaryHandler::new(node.clone(), authorizer.clone(), rollbacks),

@@ -13,6 +13,7 @@
 //! | `topic_lookup`, `delete_records` | the topics of a request that names many; deleting a partition's oldest records |
 //! | `fetch` | offset lookups and the read loop of a subscription |
 //! | `groups` | consumer groups |
+//! | `transactions`, `publish_verification` | transactions; a partition's check of their batches |
 //! | `metadata`, `describe` | the cluster as this node sees it; the state of replicas on all nodes |
 //! | `topics`, `cluster_admin` | create, alter and delete topics; move partitions, drain and remove nodes |
 //! | [`monitoring`] | readiness, metrics and versions |
@@ -46,10 +47,12 @@ pub mod policies;
 pub mod producers;
 mod publish;
 pub mod publish_throttle;
+mod publish_verification;
 mod record_check;
 mod replica_states;
 pub mod topic_lookup;
 mod topics;
+pub mod transactions;
 mod users;
 pub mod validate;
 pub mod views;

@@ -8,6 +8,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use busbar_machine::{
     catalog::{Command, FeatureLevel, Outcome},
     group::{PartitionKey, ResetEntry},
+    transaction::{Call, Reply},
 };
 use busbar_peer::{
     Checkpoint, Cleaned, DropFormerRequest, FetchEntriesRequest, FetchEntriesResponse, JoinRequest, JoinResponse,
@@ -25,7 +26,7 @@ use super::{
 };
 use crate::{
     cluster::{LocalNode, read_barrier},
-    controller::{quotas, stale_replica, tombstones},
+    controller::{quotas, stale_replica, tombstones, transactions},
     raft::{
         network::{PeerHooks, rpc_client::Callee},
         recovery::repair,
@@ -166,6 +167,11 @@ impl PeerHooks for PeerHandler {
     fn reset_group(&self, request: v1::ResetGroupRequest) -> BoxFuture<'static, Result<(), Refusal>> {
         let cell = self.local.clone();
         Box::pin(async move { LedGroups::new(serving(&cell)?).reset(&reset_offsets(&request)?).await })
+    }
+
+    fn transact(&self, call: Call) -> BoxFuture<'static, Result<Reply, Refusal>> {
+        let cell = self.local.clone();
+        Box::pin(async move { transactions::serve(&*serving(&cell)?, call).await })
     }
 
     fn delete_group(&self, group: String) -> BoxFuture<'static, Result<(), Refusal>> {

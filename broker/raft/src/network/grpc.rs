@@ -1,12 +1,13 @@
-//! The gRPC service for the infrequent calls between nodes. It checks the caller and delegates to [`PeerHooks`].
+//! The gRPC service for the unary calls between nodes. It checks the caller and delegates to [`PeerHooks`].
 
 use std::sync::Arc;
 
+use busbar_machine::transaction::Call;
 use busbar_peer::{
     Checkpoint, CheckpointChunk, DescribeReplicasCall, DropFormerRequest, DropFormerResponse, FetchCheckpointRequest,
     FetchCheckpointResponse, FetchEntriesRequest, FetchEntriesResponse, ForwardCommandRequest, ForwardCommandResponse,
     GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall, LocateRequest, LocateResponse, ReadIndexRequest,
-    ReadIndexResponse, ResetGroupCall,
+    ReadIndexResponse, ResetGroupCall, TransactRequest, TransactResponse,
     peer_server::{Peer, PeerServer as GrpcServer},
 };
 use busbar_proto::{GroupId, LogIndex, limits, v1};
@@ -58,6 +59,13 @@ impl<H: PeerHooks> Peer for PeerService<H> {
         self.check(request.get_ref().hello.as_ref())?;
         let at = self.hooks.read_index().await?;
         Ok(Response::new(ReadIndexResponse { term: at.term.get(), index: at.index.get() }))
+    }
+
+    async fn transact(&self, request: Request<TransactRequest>) -> Result<Response<TransactResponse>, Status> {
+        let TransactRequest { hello, call } = request.into_inner();
+        self.check(hello.as_ref())?;
+        let call = Call::decode(&call).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        Ok(Response::new(TransactResponse { reply: self.hooks.transact(call).await?.encode() }))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {

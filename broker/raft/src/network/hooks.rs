@@ -1,5 +1,6 @@
 //! The interface through which the peer server reaches the layers above Raft.
 
+use busbar_machine::transaction::{Call, Reply};
 use busbar_peer::{
     Checkpoint, Cleaned, DropFormerRequest, FetchEntriesRequest, FetchEntriesResponse, JoinRequest, JoinResponse,
     Leaders,
@@ -40,6 +41,8 @@ pub trait PeerHooks: Send + Sync + 'static {
     fn describe_group(&self, group: String) -> BoxFuture<'static, Result<v1::DescribeGroupResponse, Refusal>>;
     /// Sets the offsets of a consumer group whose shard this node leads.
     fn reset_group(&self, request: v1::ResetGroupRequest) -> BoxFuture<'static, Result<(), Refusal>>;
+    /// Serves a call about transactions as the leader of their shard or of participants.
+    fn transact(&self, call: Call) -> BoxFuture<'static, Result<Reply, Refusal>>;
     /// Deletes a consumer group whose shard this node leads.
     fn delete_group(&self, group: String) -> BoxFuture<'static, Result<(), Refusal>>;
 }

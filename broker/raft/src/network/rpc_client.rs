@@ -1,4 +1,4 @@
-//! The client for the infrequent unary calls between nodes, such as forwarding a catalog command, joining, and
+//! The client for the unary calls between nodes, such as forwarding a catalog command, joining, and
 //! collecting replica states for `describe`. Each call has a deadline. Connections are opened on demand and cached.
 //!
 //! Calls go to the peer port. Only a node of release 0.1.0 is called on its client port, for the calls that it lacks.
@@ -12,10 +12,11 @@ use std::{
 };
 
 use busbar_env::{Net, net::Stream};
+use busbar_machine::transaction::{Call, Reply};
 use busbar_peer::{
     Checkpoint, DescribeReplicasCall, DropFormerRequest, FetchCheckpointRequest, FetchEntriesRequest,
     FetchEntriesResponse, ForwardCommandRequest, GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall,
-    LocateRequest, LocateResponse, ReadIndexRequest, ResetGroupCall, peer_client::PeerClient,
+    LocateRequest, LocateResponse, ReadIndexRequest, ResetGroupCall, TransactRequest, peer_client::PeerClient,
 };
 use busbar_proto::{
     GroupId, LogIndex, LogPosition, NodeId, Reason, Refusal, headers,
@@ -61,6 +62,9 @@ enum Purpose {
     Cluster,
     Replicas,
     Groups,
+    Transactions,
+    /// The calls of transactions may wait for these.
+    Markers,
 }
 
 /// A node that is called for a client's request.
@@ -227,6 +231,15 @@ impl RpcClient {
             Err(status) if status.code() == Code::Unimplemented => Ok(None),
             Err(status) => Err(refusal(peer_address, &status)),
         }
+    }
+
+    /// Makes a call about transactions to the node at `peer_address`. Needs feature level 6.
+    pub async fn transact(&self, peer_address: &str, call: &Call) -> Result<Reply, Refusal> {
+        let purpose = if matches!(call, Call::Mark { .. }) { Purpose::Markers } else { Purpose::Transactions };
+        let mut client = self.peer(purpose, peer_address)?;
+        let response = client.transact(TransactRequest { hello: self.hello(), call: call.encode() }).await;
+        let reply = response.map_err(|status| refusal(peer_address, &status))?.into_inner().reply;
+        Reply::decode(&reply).map_err(|error| Refusal::new(Reason::Internal, error.to_string()))
     }
 
     /// Asks the node at `peer_address` to add this node to the cluster.

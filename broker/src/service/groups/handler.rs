@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use busbar_machine::{
     catalog::{Access, Catalog, FeatureLevel},
-    group::{Command, CommitEntry, Join, Outcome, PartitionKey},
+    group::{Command, CommitEntry, Join, Outcome, PartitionKey, PendingCommand},
 };
 use busbar_proto::{CommitNumber, GroupName, MemberId, NodeId, PartitionId, Reason, Refusal, Term, TopicName, limits};
 use bytes::Bytes;
@@ -24,6 +24,7 @@ use crate::{
             Authorizer,
             topics::{require_readable, unknown_topic},
         },
+        transactions::InTransaction,
     },
 };
 
@@ -224,6 +225,26 @@ impl GroupHandler {
             shard.touch(&group, member);
         }
         Ok(results)
+    }
+
+    /// Like [`Self::commit`], but all or none, and the offsets take effect only if the transaction commits.
+    pub async fn commit_in_transaction(
+        &self,
+        context: &RequestContext,
+        request: CommitOffsets,
+        transaction: InTransaction,
+    ) -> Result<(), Refusal> {
+        let CommitOffsets { group, member, number, entries } = request;
+        self.authorizer.require(context, Access::Transaction(transaction.id.as_str())).await?;
+        self.authorizer.require(context, Access::Group(group.as_str())).await?;
+        require_readable(&self.authorizer, context, entries.iter().map(|entry| entry.held.key.topic).collect()).await?;
+        let shard = self.router.led_shard(&group)?;
+        let checks: Vec<_> = entries.iter().map(|entry| self.check_offset(entry)).collect();
+        join_all(checks).await.into_iter().collect::<Result<(), Refusal>>()?;
+        shard.touch(&group, member);
+        let staging = transaction.enlist(&self.node, &shard, &group).await?;
+        let stage = PendingCommand::Stage { staging, group, member, number, entries };
+        shard.propose(&Command::Pending(Box::new(stage))).await.map(drop)
     }
 
     /// Refuses an offset beyond the high watermark. This is checked only if this node leads the partition.

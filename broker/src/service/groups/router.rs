@@ -3,15 +3,16 @@
 use std::{future::Future, pin::pin, sync::Arc, time::Duration};
 
 use busbar_machine::catalog::{Catalog, Command as CatalogCommand};
-use busbar_proto::{GroupId, GroupName, PartitionId, Reason, Refusal, TopicId, partition_of_key};
+use busbar_proto::{GroupId, GroupName, NodeId, PartitionId, Reason, Refusal, TopicId};
 
 use crate::{
     cluster::LocalNode,
+    controller::transactions::led_shard,
     groups::{
         Shard,
-        shard::{no_leader, not_leader},
+        shard::{no_leader, shard_of_text},
     },
-    raft::{Leadership, network::rpc_client::Callee},
+    raft::network::rpc_client::Callee,
     service::peers,
 };
 
@@ -64,15 +65,18 @@ impl ShardRouter {
     /// The shard of a group, if this node leads it.
     pub(crate) fn led_shard(&self, name: &GroupName) -> Result<Arc<Shard>, Refusal> {
         let (_, group) = self.node.catalog.read(|catalog| shard_of(catalog, name)).ok_or_else(no_leader)?;
-        let Some(shard) = self.node.replicas.shard(group) else {
-            let leader = self.node.leaders.leader(group).map(|(node, _)| node).filter(|node| *node != self.node.id());
-            return Err(match leader {
-                Some(_) => not_leader(Leadership { leader, ..Default::default() }),
-                None => no_leader(),
-            });
-        };
-        shard.require_leading()?;
-        Ok(shard)
+        led_shard(&self.node, group)
+    }
+
+    /// The leader of the shard of a group or a transactional id. Creates the shards if there are none.
+    pub(crate) async fn find_leader(&self, name: &str) -> Result<NodeId, Refusal> {
+        self.ensure_shards().await?;
+        let (_, group) = self.node.catalog.read(|catalog| shard_of_text(catalog, name)).ok_or_else(no_leader)?;
+        let (leader, _) = self.node.leaders.leader(group).ok_or_else(no_leader)?;
+        if let Some(shard) = self.node.replicas.shard(group).filter(|_| leader == self.node.id()) {
+            self.require_quorum(&shard)?; // another node may know a newer leader
+        }
+        Ok(leader)
     }
 
     /// As [`Self::led_shard`], for a group that must exist. None does until the shards are created.
@@ -145,10 +149,4 @@ pub(super) fn unknown_group(name: &GroupName) -> Refusal {
 /// The shard of a group. `None` until the shards are created.
 pub(crate) fn shard_of(catalog: &Catalog, name: &GroupName) -> Option<(PartitionId, GroupId)> {
     shard_of_text(catalog, name.as_str())
-}
-
-pub(super) fn shard_of_text(catalog: &Catalog, name: &str) -> Option<(PartitionId, GroupId)> {
-    let topic = catalog.topics().groups_topic()?;
-    let shard = partition_of_key(name.as_bytes(), u32::try_from(topic.partitions.len()).ok()?);
-    Some((shard, *topic.partitions.get(usize::try_from(shard.get()).ok()?)?))
 }

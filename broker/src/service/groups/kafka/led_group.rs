@@ -5,7 +5,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 use busbar_machine::{
     catalog::Access,
     group::{
-        Command, Group, GroupShard, Outcome, TopicView,
+        Command, Group, GroupShard, Outcome, PendingCommand, Staging, TopicView,
         kafka::{Change, KafkaCommand, KafkaError, Reply},
     },
 };
@@ -24,6 +24,8 @@ pub(super) struct LedGroup<'a> {
     pub(super) context: &'a RequestContext,
     pub(super) shard: Arc<Shard>,
     pub(super) name: GroupName,
+    /// The transaction of the request's commit.
+    pub(super) staging: Option<Staging>,
 }
 
 impl LedGroup<'_> {
@@ -62,7 +64,11 @@ impl LedGroup<'_> {
             let (change, topics) = prepare()?;
             let topics = topics.filter(|seen| !seen.known.is_empty() || !seen.gone.is_empty());
             let now_ms = self.groups.node.clock.unix_ms();
-            let command = Command::Kafka(Box::new(KafkaCommand { group: self.name.clone(), now_ms, topics, change }));
+            let command = KafkaCommand { group: self.name.clone(), now_ms, topics, change };
+            let command = match self.staging {
+                Some(staging) => Command::Pending(Box::new(PendingCommand::StageKafka { staging, command })),
+                None => Command::Kafka(Box::new(command)),
+            };
             match self.shard.propose(&command).await? {
                 Outcome::Kafka(Err(KafkaError::StaleTopics)) => {}
                 Outcome::Kafka(result) => return Ok(result.inspect_err(|error| self.log_limit(*error))?),

@@ -14,7 +14,7 @@ pub mod classic;
 pub mod consumer;
 mod led_group;
 pub mod offsets;
-mod regex;
+pub mod regex;
 
 use std::sync::Arc;
 
@@ -25,10 +25,9 @@ use busbar_machine::{
 use busbar_proto::{NodeId, Reason, Refusal};
 
 use self::{led_group::LedGroup, regex::RegexMatcher};
-use super::router::{ShardRouter, shard_of_text};
+use super::router::ShardRouter;
 use crate::{
     cluster::LocalNode,
-    groups::shard::no_leader,
     service::{RequestContext, authorization::Authorizer, validate},
 };
 
@@ -43,6 +42,10 @@ pub enum GroupError {
     Group(Refusal),
     #[error("the caller lacks the right to one of the topics")]
     TopicDenied,
+    #[error("the caller lacks the right to the transactional id")]
+    TransactionDenied,
+    #[error("a transaction that has not ended may change the offset")]
+    UnstableOffset,
     #[error("there is no such topic or partition")]
     UnknownPartition,
     #[error("the session timeout is outside kafka.session_timeout_min_ms and kafka.session_timeout_max_ms")]
@@ -67,7 +70,7 @@ pub struct KafkaGroups {
     node: Arc<LocalNode>,
     authorizer: Arc<Authorizer>,
     router: ShardRouter,
-    regexes: RegexMatcher,
+    pub regexes: RegexMatcher,
 }
 
 impl KafkaGroups {
@@ -80,13 +83,7 @@ impl KafkaGroups {
     pub async fn find_coordinator(&self, context: &RequestContext, name: &str) -> Result<NodeId, Refusal> {
         self.authorizer.require(context, Access::DescribeGroup(name)).await?;
         self.require_level().await?;
-        self.router.ensure_shards().await?;
-        let (_, group) = self.node.catalog.read(|catalog| shard_of_text(catalog, name)).ok_or_else(no_leader)?;
-        let (leader, _) = self.node.leaders.leader(group).ok_or_else(no_leader)?;
-        if let Some(shard) = self.node.replicas.shard(group).filter(|_| leader == self.node.id()) {
-            self.router.require_quorum(&shard)?; // another node may know a newer leader
-        }
-        Ok(leader)
+        self.router.find_leader(name).await
     }
 
     /// Authorizes a request for a group that this node must coordinate.
@@ -99,7 +96,7 @@ impl KafkaGroups {
         self.authorizer.require(context, access(name)).await?;
         let name = validate::group_name(name)?;
         let shard = self.router.led_shard(&name)?;
-        Ok(LedGroup { groups: self, context, shard, name })
+        Ok(LedGroup { groups: self, context, shard, name, staging: None })
     }
 
     /// During an upgrade the clients retry, as they do while a shard has no leader.

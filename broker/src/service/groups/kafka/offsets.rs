@@ -14,6 +14,7 @@ use busbar_machine::{
         },
     },
 };
+use busbar_planted::{Bug, planted};
 use busbar_proto::{Offset, PartitionId, Reason, Refusal, TopicId};
 
 use super::{
@@ -23,7 +24,7 @@ use super::{
 use crate::{
     cluster::shard_topics::topic_updates,
     groups::shard::no_leader,
-    service::{RequestContext, authorization::topics::is_visible},
+    service::{RequestContext, authorization::topics::is_visible, transactions::InTransaction},
 };
 
 /// How long a commit waits for its topics to appear in the local catalog. They may have just been created.
@@ -101,6 +102,33 @@ pub async fn commit(
     topics: ByTopic<KafkaOffset>,
 ) -> Result<Results<()>, GroupError> {
     let led = groups.open(context, name, |name| Access::Group(name)).await?;
+    commit_to(led, committer, topics, None).await
+}
+
+/// Like [`commit`], but the offsets take effect only if the transaction commits.
+pub async fn commit_in_transaction(
+    groups: &KafkaGroups,
+    context: &RequestContext,
+    name: &str,
+    committer: Committer,
+    topics: ByTopic<KafkaOffset>,
+    transaction: InTransaction,
+) -> Result<Results<()>, GroupError> {
+    match groups.authorizer.require(context, Access::Transaction(transaction.id.as_str())).await {
+        Err(refusal) if refusal.denies_access() => return Err(GroupError::TransactionDenied),
+        checked => checked?,
+    }
+    let led = groups.open(context, name, |name| Access::Group(name)).await?;
+    commit_to(led, committer, topics, Some(transaction)).await
+}
+
+async fn commit_to(
+    mut led: LedGroup<'_>,
+    committer: Committer,
+    topics: ByTopic<KafkaOffset>,
+    transaction: Option<InTransaction>,
+) -> Result<Results<()>, GroupError> {
+    let groups = led.groups;
     led.touch(&committer.identity.member_id);
     let allowed = authorize(&led, topics, |topic| Access::Subscribe(topic)).await?;
     let is_known = |catalog: &Catalog| {
@@ -124,6 +152,13 @@ pub async fn commit(
         })
     });
     let valid: Vec<OffsetEntry> = accepted(&entries).cloned().collect();
+    if let Some(transaction) = transaction.filter(|_| !valid.is_empty()) {
+        let enlisted = transaction.enlist(&groups.node, &led.shard, &led.name).await;
+        match enlisted {
+            Ok(staging) => led.staging = Some(staging),
+            Err(refusal) => return Ok(map(entries, |_, _, entry| entry.and(Err(refusal.clone().into())))),
+        }
+    }
     let prepare = || {
         let is_new = |entry: &OffsetEntry| !led.shard.read().topics().contains_key(&entry.key.topic);
         let new: BTreeSet<TopicId> = valid.iter().filter(|entry| is_new(entry)).map(|entry| entry.key.topic).collect();
@@ -146,13 +181,14 @@ pub async fn commit(
 }
 
 /// The committed offsets of these partitions or, without `topics`, of all that the caller may see. A member of the
-/// consumer protocol names itself and its epoch.
+/// consumer protocol names itself and its epoch. With `require_stable`, no offset is outdated or has a pending one.
 pub async fn fetch(
     groups: &KafkaGroups,
     context: &RequestContext,
     name: &str,
     member: Option<(String, i32)>,
     topics: Option<ByTopic<()>>,
+    require_stable: bool,
 ) -> Result<Results<KafkaOffset>, GroupError> {
     let led = groups.open(context, name, |name| Access::DescribeGroup(name)).await?;
     let wanted = match topics {
@@ -160,6 +196,9 @@ pub async fn fetch(
         None => None,
     };
     led.require_coordinator()?;
+    if require_stable {
+        led.shard.read_barrier().await?;
+    }
     groups.node.catalog.read(|catalog| {
         let shard = led.shard.read();
         let group = shard.group(&led.name);
@@ -168,17 +207,20 @@ pub async fn fetch(
         {
             return Err(KafkaError::StaleMemberEpoch.into());
         }
+        let checked = group.filter(|_| require_stable && !planted(Bug::IgnorePendingOffsets));
+        let unstable: BTreeSet<_> = checked.into_iter().flat_map(Group::pending).map(|(key, _)| key).collect();
         let ids = topic_ids(catalog, &shard, group);
         let Some(wanted) = wanted else {
             let visible = ids.into_iter().filter(|(topic, _)| is_visible(&groups.authorizer, context, topic));
-            let all = visible.filter_map(|(topic, id)| Some((topic.to_owned(), committed(group?, id))));
+            let all = visible.filter_map(|(topic, id)| Some((topic.to_owned(), committed(group?, id, &unstable))));
             return Ok(all.filter(|(_, offsets)| !offsets.is_empty()).collect());
         };
         let find = |topic: &str, partition: i32| {
             let partition = PartitionId::new(u32::try_from(partition).ok()?);
-            group?.partitions().get(&PartitionKey { topic: *ids.get(topic)?, partition })
+            Some(offset_of(group?, PartitionKey { topic: *ids.get(topic)?, partition }, &unstable))
         };
-        Ok(map(wanted, |topic, partition, allowed| allowed.map(|()| KafkaOffset::of(find(topic, partition)))))
+        let or_none = |found: Option<_>| found.unwrap_or_else(|| Ok(KafkaOffset::of(None)));
+        Ok(map(wanted, |topic, partition, allowed| allowed.and_then(|()| or_none(find(topic, partition)))))
     })
 }
 
@@ -186,16 +228,29 @@ pub async fn fetch(
 /// client that is told of no offset would skip records or read them again.
 fn topic_ids<'a>(catalog: &Catalog, shard: &'a GroupShard, group: Option<&Group>) -> BTreeMap<&'a str, TopicId> {
     let is_deleted = |id| catalog.version() >= shard.catalog_version() && catalog.topics().by_id(id).is_none();
-    let ids = group.into_iter().flat_map(Group::topics).filter(|id| !is_deleted(*id));
+    let pending = group.into_iter().flat_map(Group::pending).map(|(key, _)| key.topic);
+    let ids = group.into_iter().flat_map(Group::topics).chain(pending).filter(|id| !is_deleted(*id));
     ids.filter_map(|id| Some((shard.topics().get(&id)?.name.as_str(), id))).collect()
 }
 
+fn offset_of(group: &Group, key: PartitionKey, unstable: &BTreeSet<PartitionKey>) -> Result<KafkaOffset, GroupError> {
+    match unstable.contains(&key) {
+        true => Err(GroupError::UnstableOffset),
+        false => Ok(KafkaOffset::of(group.partitions().get(&key))),
+    }
+}
+
 /// The partitions of a topic that have an offset.
-fn committed(group: &Group, topic: TopicId) -> Vec<(i32, Result<KafkaOffset, GroupError>)> {
+fn committed(
+    group: &Group,
+    topic: TopicId,
+    unstable: &BTreeSet<PartitionKey>,
+) -> Vec<(i32, Result<KafkaOffset, GroupError>)> {
     let key = |number: i32| PartitionKey { topic, partition: PartitionId::new(number.cast_unsigned()) };
     let positions = group.partitions().range(key(0)..=key(i32::MAX));
     let committed = positions.filter(|(_, at)| at.committed.is_some() || at.negative_offset.is_some());
-    committed.map(|(key, at)| (key.partition.get().cast_signed(), Ok(KafkaOffset::of(Some(at))))).collect()
+    let keys: BTreeSet<_> = committed.map(|(key, _)| key).chain(unstable.range(key(0)..=key(i32::MAX))).collect();
+    keys.into_iter().map(|key| (key.partition.get().cast_signed(), offset_of(group, *key, unstable))).collect()
 }
 
 /// Deletes the offsets of topics that the group's members do not subscribe to.

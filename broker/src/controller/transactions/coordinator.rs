@@ -1,0 +1,128 @@
+//! The background work of a shard's leader for transactions. Each loop works from the applied state, so a new leader
+//! simply continues, and none proposes anything below feature level 6.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use busbar_machine::{
+    group::{Command, PendingCommand},
+    transaction::{Change, Marker, Outcome, Participant, TransactionRef, TransactionSerial},
+};
+use busbar_proto::GroupName;
+use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
+
+use super::{calls, leader::propose, markers};
+use crate::{cluster::LocalNode, env::clock::Downtime, groups::Shard};
+
+/// How often timeouts are checked while there are transactions, and while there are none.
+const TICK: Duration = Duration::from_millis(100);
+const IDLE_TICK: Duration = Duration::from_secs(1);
+/// How long an idle temporary id is kept.
+const TEMPORARY_KEPT_MS: u64 = 10 * 60_000;
+/// How long offsets are pending before their coordinator is asked whether it knows their transaction.
+const PENDING_CHECK_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Never returns. The caller drops it when its term as the shard's leader ends.
+pub(in crate::controller) async fn coordinate(node: &Arc<LocalNode>, shard: &Shard) {
+    tokio::join!(send_markers(node, shard), expire(node, shard), abort_unknown(node, shard));
+}
+
+async fn send_markers(node: &LocalNode, shard: &Shard) {
+    let mut applied = shard.group().machine().watch();
+    let (mut started, mut running) = (BTreeSet::new(), FuturesUnordered::new());
+    loop {
+        for (marker, participants) in newly_decided(shard, &mut started) {
+            running.push(async move {
+                markers::deliver(node, marker, participants).await;
+                shard.deliveries().lock().finish(marker.transaction.serial);
+            });
+        }
+        tokio::select! {
+            biased;
+            Some(()) = running.next() => {}
+            seen = applied.changed() => if seen.is_err() { return },
+        }
+    }
+}
+
+fn newly_decided(shard: &Shard, started: &mut BTreeSet<TransactionSerial>) -> Vec<(Marker, Vec<Participant>)> {
+    let machine = shard.read();
+    let (all, ending) = (machine.transactions(), machine.transactions().ending());
+    shard.deliveries().lock().retain(ending);
+    started.retain(|serial| ending.contains(serial));
+    let new = ending.iter().filter(|serial| started.insert(**serial)).filter_map(|serial| all.by_serial(*serial));
+    new.filter_map(|it| Some((it.marker?, it.participants.iter().cloned().collect()))).collect()
+}
+
+/// Aborts overdue transactions, removes idle ids, and records the completions that no other command has carried.
+async fn expire(node: &LocalNode, shard: &Shard) {
+    let mut deadlines = BTreeMap::new();
+    loop {
+        let mut due = overdue(node, shard, &mut deadlines);
+        for (is_temporary, kept_ms) in
+            [(true, TEMPORARY_KEPT_MS), (false, node.config.transactions.id_retention_ms.get())]
+        {
+            let before_ms = node.clock.older_than(kept_ms, Downtime::Ignored);
+            if shard.read().transactions().oldest_idle(is_temporary, before_ms).is_some() {
+                due.push(Change::RemoveIdle { is_temporary, before_ms });
+            }
+        }
+        if due.is_empty() && !shard.deliveries().lock().finished().is_empty() {
+            due.push(Change::Check(Vec::new()));
+        }
+        let proposals: Vec<_> = due.into_iter().map(|change| propose(node, shard, change)).collect();
+        let has_failed = join_all(proposals).await.iter().any(Result::is_err);
+        tokio::time::sleep(if deadlines.is_empty() || has_failed { IDLE_TICK } else { TICK }).await;
+    }
+}
+
+/// The wall clock tells a transaction's age once. From then on, no jump of that clock moves its deadline.
+fn overdue(node: &LocalNode, shard: &Shard, deadlines: &mut BTreeMap<TransactionSerial, Instant>) -> Vec<Change> {
+    let (now, now_ms, known) = (node.clock.now(), node.clock.unix_ms(), std::mem::take(deadlines));
+    let mut aborts = Vec::new();
+    for (id, transaction) in shard.read().transactions().unfinished() {
+        let (serial, timeout_ms) = (transaction.serial, transaction.timeout_ms);
+        let age_ms = u64::try_from(now_ms.saturating_sub(transaction.began_ms)).unwrap_or(0);
+        let left = Duration::from_millis(timeout_ms.saturating_sub(age_ms));
+        let deadline = known.get(&serial).copied().unwrap_or(now + left);
+        deadlines.insert(serial, deadline);
+        if transaction.marker.is_none() && deadline <= now {
+            tracing::info!(id = id.as_str(), %serial, timeout_ms, "a transaction timed out; aborting it");
+            aborts.push(Change::Abort { serial, is_overdue: true });
+        }
+    }
+    aborts
+}
+
+/// Discards the pending offsets of this shard's groups for which no marker will come, as after `cluster recover`.
+async fn abort_unknown(node: &Arc<LocalNode>, shard: &Shard) {
+    loop {
+        let before = pending(shard);
+        tokio::time::sleep(PENDING_CHECK_INTERVAL).await;
+        let old = &before & &pending(shard);
+        let mut by_shard = BTreeMap::<_, Vec<_>>::new();
+        for (transaction, _) in &old {
+            by_shard.entry(transaction.shard).or_default().push(transaction.serial);
+        }
+        let mut unknown = BTreeSet::new();
+        for (shard, serials) in by_shard {
+            let serials = calls::finished(node, shard, serials).await.unwrap_or_default();
+            unknown.extend(serials.into_iter().map(|serial| TransactionRef { shard, serial }));
+        }
+        for (transaction, group) in old {
+            if unknown.contains(&transaction) {
+                let mark = PendingCommand::Mark { group, transaction, outcome: Outcome::Abort };
+                let result = shard.propose(&Command::Pending(Box::new(mark))).await;
+                tracing::debug!(%transaction, ?result, "discarding the offsets of an unknown transaction");
+            }
+        }
+    }
+}
+
+fn pending(shard: &Shard) -> BTreeSet<(TransactionRef, GroupName)> {
+    let machine = shard.read();
+    machine.groups().flat_map(|(name, group)| group.pending().map(move |(_, of)| (of, name.clone()))).collect()
+}

@@ -1,0 +1,105 @@
+//! Serves the calls about transactions on the node that leads their shard. The caller has checked the feature level.
+//!
+//! Invariant: every decision and every refusal comes from the shard's log, never from a leader's memory.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_machine::{
+    group::{Command, Outcome},
+    transaction::{Call, Change, Description, EPOCH_MAX, Query, Reply, TransactionCommand, TransactionRef},
+};
+use busbar_planted::bound;
+use busbar_proto::{ErrorCode, GroupId, PartitionId, ProducerEpoch, Refusal};
+
+use super::{
+    calls::{group_of, leader_of, unexpected},
+    markers,
+};
+use crate::{
+    cluster::LocalNode,
+    groups::{
+        Shard,
+        shard::{no_leader, not_leader},
+    },
+    raft::Leadership,
+};
+
+/// How long a request waits for the markers of its id's last transaction.
+const MARKER_WAIT: Duration = Duration::from_secs(1);
+
+/// Serves a call without forwarding it. Cancel safe.
+pub(crate) async fn serve(node: &LocalNode, call: Call) -> Result<Reply, Refusal> {
+    match call {
+        Call::Change { shard, change } => {
+            let shard = led_shard(node, group_of(node, shard)?)?;
+            serve_change(node, &shard, change).await
+        }
+        Call::Describe { shard, query } => describe_led(node, shard, &query).map(Reply::Described),
+        Call::Mark { marker, participants } => Ok(Reply::Unmarked(markers::store(node, marker, participants).await)),
+    }
+}
+
+/// The shard with this Raft group, if this node leads it.
+pub(crate) fn led_shard(node: &LocalNode, group: GroupId) -> Result<Arc<Shard>, Refusal> {
+    let Some(shard) = node.replicas.shard(group) else {
+        let leader = leader_of(node, group).filter(|leader| *leader != node.id());
+        return Err(not_leader(Leadership { leader, ..Leadership::default() }));
+    };
+    shard.require_leading()?;
+    Ok(shard)
+}
+
+pub(crate) fn describe_led(node: &LocalNode, number: PartitionId, query: &Query) -> Result<Vec<Description>, Refusal> {
+    let shard = led_shard(node, group_of(node, number)?)?;
+    if !node.leaders.leads_with_quorum(shard.group(), node.clock.now()) {
+        return Err(no_leader());
+    }
+    let completed = shard.deliveries().lock().finished();
+    Ok(shard.read().transactions().describe(number, query, &completed))
+}
+
+async fn serve_change(node: &LocalNode, shard: &Shard, change: Change) -> Result<Reply, Refusal> {
+    if let Change::Enlist(enlist) = &change {
+        let known = shard.read().transactions().enlisted(enlist);
+        if let Some(serial) = known.filter(|serial| *serial > enlist.ended) {
+            return Ok(Reply::Enlisted(TransactionRef { shard: shard.partition(), serial }));
+        }
+        wait_for_markers(shard, &change).await;
+        return propose(node, shard, change).await;
+    }
+    let reply = propose(node, shard, change.clone()).await?;
+    // A new instance may read offsets next, and not every client asks for stable ones.
+    if !wait_for_markers(shard, &change).await && matches!(change, Change::Init { .. }) {
+        return Err(ErrorCode::ConcurrentTransactions.refusal("the id's last transaction is still ending"));
+    }
+    Ok(reply)
+}
+
+/// Waits briefly if the transaction that a change concerns is ending. Returns false if it still is.
+async fn wait_for_markers(shard: &Shard, change: &Change) -> bool {
+    let (serial, mut delivery) = {
+        let machine = shard.read();
+        let transaction = match change {
+            Change::Abort { serial, .. } => machine.transactions().by_serial(*serial),
+            _ => change.id().and_then(|id| machine.transactions().transaction(id)),
+        };
+        let Some(ending) = transaction.filter(|it| it.marker.is_some()) else { return true };
+        (ending.serial, shard.deliveries().lock().watch(ending.serial))
+    };
+    let is_done = async { delivery.wait_for(|is_done| *is_done).await.is_ok() };
+    let is_done = tokio::time::timeout(MARKER_WAIT, is_done).await.unwrap_or(false);
+    is_done || !shard.read().transactions().ending().contains(&serial)
+}
+
+pub(super) async fn propose(node: &LocalNode, shard: &Shard, change: Change) -> Result<Reply, Refusal> {
+    let completed = shard.deliveries().lock().finished();
+    let (now_ms, epoch_max) = (node.clock.unix_ms(), ProducerEpoch::new(bound(EPOCH_MAX, 5)));
+    let command = TransactionCommand { shard: shard.partition(), now_ms, epoch_max, completed, change };
+    let command = Command::Transaction(Box::new(command));
+    let outcome = shard.propose(&command).await;
+    tracing::debug!(?command, ?outcome, "proposed a change of a transaction");
+    match outcome? {
+        Outcome::Transaction(reply) => Ok(reply),
+        other => Err(unexpected(&other)),
+    }
+}

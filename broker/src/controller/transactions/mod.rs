@@ -1,0 +1,17 @@
+//! The work of coordinators and participants for transactions. Nothing is authorized here.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `calls` | reaches a coordinator from any node |
+//! | `leader` | serves those calls on a shard's leader |
+//! | `markers` | takes a decision to the participants |
+//! | `coordinator` | the loops of a shard's leader: markers, timeouts and expiry |
+
+mod calls;
+mod coordinator;
+mod leader;
+mod markers;
+
+pub(crate) use calls::{change, describe, enlist, finished, leader_of, locate, shard_groups, unexpected};
+pub(super) use coordinator::coordinate;
+pub(crate) use leader::{describe_led, led_shard, serve};

@@ -1,0 +1,242 @@
+//! The requests of transactional producers and of operators. Any node authorizes one and passes it to the coordinator,
+//! once. The client may repeat each.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use busbar_machine::{
+    catalog::{Access, Catalog, FeatureLevel, Operation, PrincipalTag},
+    transaction::{
+        Change, Description, Ended, Enlist, InitProducer, Outcome, Participant, Producer, Query, Reply, TransactionRef,
+        TransactionSerial, TransactionalId, unknown_id,
+    },
+};
+use busbar_proto::{ErrorCode, NodeId, Refusal};
+use futures::future::try_join_all;
+
+use super::SerialsSeen;
+use crate::{
+    cluster::LocalNode,
+    controller::transactions::{self, leader_of, led_shard, locate, shard_groups, unexpected},
+    groups::shard::no_leader,
+    service::{RequestContext, authorization::Authorizer, groups::router::ShardRouter},
+};
+
+/// Serves transactions.
+pub struct TransactionHandler {
+    node: Arc<LocalNode>,
+    authorizer: Arc<Authorizer>,
+    router: ShardRouter,
+}
+
+impl TransactionHandler {
+    pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
+        Self { router: ShardRouter::new(node.clone()), node, authorizer }
+    }
+
+    /// The node that coordinates an id, even an invalid one. Creates the shards if there are none.
+    pub async fn find_coordinator(&self, context: &RequestContext, id: &str) -> Result<NodeId, Refusal> {
+        self.authorizer.require(context, Access::DescribeTransaction(id)).await?;
+        self.node.catalog.require_level(FeatureLevel::V6).await?;
+        self.router.find_leader(id).await
+    }
+
+    /// The node that probably coordinates an id.
+    pub fn coordinator(&self, id: &TransactionalId) -> Option<NodeId> {
+        leader_of(&self.node, locate(&self.node, id.as_str()).ok()?.1)
+    }
+
+    /// Fails unless this node coordinates the id.
+    pub fn require_coordinator(&self, id: &TransactionalId) -> Result<(), Refusal> {
+        let shard = led_shard(&self.node, locate(&self.node, id.as_str())?.1)?;
+        self.router.require_quorum(&shard)
+    }
+
+    /// A new id that the caller may use without a rule.
+    pub fn temporary_id(&self, context: &RequestContext) -> TransactionalId {
+        TransactionalId::temporary(PrincipalTag::of(context.caller.principal()).as_str(), rand::random())
+    }
+
+    /// The transactions that have begun, as far as this node has applied them. For a new connection.
+    pub fn serials_seen(&self) -> SerialsSeen {
+        let mut seen = SerialsSeen::default();
+        for shard in shard_groups(&self.node).into_iter().filter_map(|(_, group)| self.node.replicas.shard(group)) {
+            seen.note(TransactionRef { shard: shard.partition(), serial: shard.read().transactions().last_serial() });
+        }
+        seen
+    }
+
+    /// Gives an instance its epoch, once the id's last transaction is complete.
+    pub async fn init(
+        &self,
+        context: &RequestContext,
+        id: &TransactionalId,
+        init: InitProducer,
+    ) -> Result<Producer, Refusal> {
+        self.authorizer.require(context, Access::Transaction(id.as_str())).await?;
+        let (wanted, most) = (init.timeout_ms, self.node.config.transactions.timeout_max_ms.get());
+        if !(1..=most).contains(&wanted) {
+            let message =
+                format!("a transaction's timeout is 1 to {most} ms (transactions.timeout_max_ms), not {wanted}");
+            return Err(ErrorCode::InvalidTransactionTimeout.refusal(message));
+        }
+        self.node.catalog.require_level(FeatureLevel::V6).await?;
+        self.router.ensure_shards().await?;
+        match self.change(id, Change::Init { id: id.clone(), init }).await? {
+            Reply::Initialized(producer) => Ok(producer),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Adds participants. The caller has resolved and authorized the partitions' topics.
+    pub async fn add(
+        &self,
+        context: &RequestContext,
+        id: &TransactionalId,
+        producer: Producer,
+        participants: BTreeSet<Participant>,
+    ) -> Result<TransactionRef, Refusal> {
+        self.authorizer.require(context, Access::Transaction(id.as_str())).await?;
+        for participant in &participants {
+            if let Participant::Group(group) = participant {
+                self.authorizer.require(context, Access::Group(group.as_str())).await?;
+            }
+        }
+        // Nothing is known about the participants here, so only the log can answer.
+        let ended = TransactionSerial::new(u64::MAX);
+        let enlist = Enlist { id: id.clone(), producer, participants, adds: true, ended };
+        match self.change(id, Change::Enlist(enlist)).await? {
+            Reply::Enlisted(transaction) => Ok(transaction),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Ends a transaction and its epoch. Returns when its markers are applied, or a second after the decision.
+    pub async fn end(
+        &self,
+        context: &RequestContext,
+        id: &TransactionalId,
+        producer: Producer,
+        outcome: Outcome,
+    ) -> Result<Ended, Refusal> {
+        self.authorizer.require(context, Access::Transaction(id.as_str())).await?;
+        match self.change(id, Change::End { id: id.clone(), producer, outcome, serial_max: None }).await? {
+            Reply::Ended(ended) => Ok(ended),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Like [`Self::end`], for a client that keeps its epoch. Returns false, and ends nothing, if the request may be
+    /// older than the open transaction. The client must then repeat it on a new connection.
+    pub async fn end_in_epoch(
+        &self,
+        context: &RequestContext,
+        id: &TransactionalId,
+        producer: Producer,
+        outcome: Outcome,
+        seen: &SerialsSeen,
+    ) -> Result<bool, Refusal> {
+        self.authorizer.require(context, Access::Transaction(id.as_str())).await?;
+        let serial_max = Some(seen.of(locate(&self.node, id.as_str())?.0));
+        match self.change(id, Change::End { id: id.clone(), producer, outcome, serial_max }).await? {
+            Reply::Ended(_) => Ok(true),
+            Reply::Late => Ok(false),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// The outcome of an epoch's transaction, which is aborted if it has none yet. `None` if it is forgotten.
+    pub async fn resolve(
+        &self,
+        context: &RequestContext,
+        id: &TransactionalId,
+        producer: Producer,
+    ) -> Result<Option<Outcome>, Refusal> {
+        self.authorizer.require(context, Access::Transaction(id.as_str())).await?;
+        match self.change(id, Change::Resolve { id: id.clone(), producer }).await? {
+            Reply::Resolved(outcome) => Ok(outcome),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    pub async fn describe(&self, context: &RequestContext, id: &TransactionalId) -> Result<Description, Refusal> {
+        self.authorizer.require(context, Access::DescribeTransaction(id.as_str())).await?;
+        self.visible(context, self.lookup(id).await?).ok_or_else(|| unknown_id(id))
+    }
+
+    /// The id of an unfinished transaction, if the caller may see it.
+    pub async fn find(&self, context: &RequestContext, of: TransactionRef) -> Result<Option<Description>, Refusal> {
+        self.authorizer.admit(context).await?;
+        let found = transactions::describe(&self.node, of.shard, Query::Serial(of.serial)).await?.pop();
+        Ok(found.and_then(|found| self.visible(context, found)))
+    }
+
+    /// The ids that this node coordinates. Fails if a client that asks every node could miss a shard.
+    pub fn list_led(&self, context: &RequestContext) -> Result<Vec<Description>, Refusal> {
+        let mut all = Vec::new();
+        for (shard, group) in shard_groups(&self.node) {
+            let leader = leader_of(&self.node, group).filter(|leader| self.node.is_in_contact(*leader));
+            if leader.ok_or_else(no_leader)? == self.node.id() {
+                all.extend(transactions::describe_led(&self.node, shard, &Query::All)?);
+            }
+        }
+        Ok(all.into_iter().filter_map(|found| self.visible(context, found)).collect())
+    }
+
+    /// The cluster's ids, in order.
+    pub async fn list(&self, context: &RequestContext, unfinished_only: bool) -> Result<Vec<Description>, Refusal> {
+        self.authorizer.admit(context).await?;
+        if self.node.catalog.read(Catalog::feature_level) < FeatureLevel::V6 {
+            return Ok(Vec::new());
+        }
+        let query = if unfinished_only { Query::Unfinished } else { Query::All };
+        let shards = shard_groups(&self.node).into_iter();
+        let calls: Vec<_> = shards.map(|(shard, _)| transactions::describe(&self.node, shard, query.clone())).collect();
+        let found = try_join_all(calls).await?.into_iter().flatten();
+        let mut all: Vec<_> = found.filter_map(|found| self.visible(context, found)).collect();
+        all.sort_by(|a, b| a.id.cmp(&b.id));
+        Ok(all)
+    }
+
+    /// Aborts an id's transaction, and returns whether one was open. Its producer may begin another.
+    pub async fn abort(&self, context: &RequestContext, id: &TransactionalId) -> Result<bool, Refusal> {
+        let abort = async {
+            let Some(transaction) = self.lookup(id).await?.transaction else { return Ok(false) };
+            self.abort_if_open(transaction).await
+        };
+        let name = id.as_str();
+        self.authorizer.change(context, Access::Transaction(name), ("transaction.abort", name), abort).await
+    }
+
+    /// Like [`Self::abort`], for a transaction that was found in a partition.
+    pub async fn abort_by_ref(&self, context: &RequestContext, transaction: TransactionRef) -> Result<bool, Refusal> {
+        let (access, name) = (Access::OnCluster(Operation::Alter), transaction.to_string());
+        self.authorizer.change(context, access, ("transaction.abort", &name), self.abort_if_open(transaction)).await
+    }
+
+    async fn abort_if_open(&self, transaction: TransactionRef) -> Result<bool, Refusal> {
+        let abort = Change::Abort { serial: transaction.serial, is_overdue: false };
+        Ok(transactions::change(&self.node, transaction.shard, abort).await? == Reply::Changed(true))
+    }
+
+    async fn change(&self, id: &TransactionalId, change: Change) -> Result<Reply, Refusal> {
+        let (shard, _) = locate(&self.node, id.as_str())?;
+        transactions::change(&self.node, shard, change).await
+    }
+
+    async fn lookup(&self, id: &TransactionalId) -> Result<Description, Refusal> {
+        let (shard, _) = locate(&self.node, id.as_str()).map_err(|_| unknown_id(id))?;
+        transactions::describe(&self.node, shard, Query::Id(id.clone())).await?.pop().ok_or_else(|| unknown_id(id))
+    }
+
+    /// What the caller may see of a description. It has no partitions of deleted topics.
+    fn visible(&self, context: &RequestContext, mut found: Description) -> Option<Description> {
+        found.participants.retain(|participant| match participant {
+            Participant::Group(group) => self.authorizer.allows(context, Access::DescribeGroup(group.as_str())),
+            Participant::Partition(key) => {
+                let topic = self.node.catalog.read(|catalog| Some(catalog.topics().by_id(key.topic)?.name.clone()));
+                topic.is_some_and(|topic| self.authorizer.allows(context, Access::DescribeTopic(topic.as_str())))
+            }
+        });
+        self.authorizer.allows(context, Access::DescribeTransaction(found.id.as_str())).then_some(found)
+    }
+}

@@ -1,0 +1,39 @@
+//! Makes a consumer group a participant, before it stages a transaction's offsets.
+
+use std::sync::Arc;
+
+use busbar_machine::{
+    group::Staging,
+    transaction::{Enlist, Participant, Producer, TransactionalId},
+};
+use busbar_proto::{GroupName, Refusal};
+
+use crate::{cluster::LocalNode, controller::transactions, groups::Shard};
+
+/// The transaction in which offsets are committed.
+#[derive(Clone, Debug)]
+pub struct InTransaction {
+    pub id: TransactionalId,
+    pub producer: Producer,
+    /// Whether to add the group. Otherwise the client must have added it.
+    pub adds: bool,
+}
+
+impl InTransaction {
+    /// Asks the transaction's coordinator. `shard` is the group's.
+    pub(crate) async fn enlist(
+        self,
+        node: &Arc<LocalNode>,
+        shard: &Shard,
+        group: &GroupName,
+    ) -> Result<Staging, Refusal> {
+        let Self { id, producer, adds } = self;
+        let (asked_at, ended) = {
+            let machine = shard.read();
+            (machine.markers().count, machine.markers().serial_max)
+        };
+        let participants = [Participant::Group(group.clone())].into();
+        let transaction = transactions::enlist(node, Enlist { id, producer, participants, adds, ended }).await?;
+        Ok(Staging { transaction, asked_at })
+    }
+}
