@@ -142,7 +142,7 @@ async fn batches_keep_their_order_while_the_coordinator_is_asked() {
     for (offset, response) in (1_u64..).zip(responses) {
         assert_eq!(response.await.unwrap().unwrap().base_offset.get(), offset);
     }
-    assert_eq!(replica.log().last_stable_offset().get(), 1);
+    assert_eq!(replica.log().stable_bounds().1.get(), 1);
     writer.end(&brokers, Outcome::Commit).await;
     assert_eq!(committed(&replica).await, Vec::from_iter(0..=200_u64));
     node.shutdown().await;
@@ -231,7 +231,7 @@ async fn transactions_survive_the_restart_of_each_node_and_a_lost_checkpoint() {
         }
         cluster.restart(node).await;
         cluster.catch_up().await;
-        assert_eq!(cluster.replica(node).unwrap().log().last_stable_offset().get(), 3);
+        assert_eq!(cluster.replica(node).unwrap().log().stable_bounds().1.get(), 3);
     }
     writer.end(&running(&cluster), Outcome::Commit).await;
     for node in 0..3 {
@@ -261,7 +261,7 @@ async fn a_transaction_ends_on_a_new_replica_that_lacks_its_first_batch() {
         .unwrap();
     until("it leads", || new.broker().partitions().iter().any(|replica| replica.require_leading().is_ok())).await;
     let replica = new.broker().partitions().remove(0);
-    assert_eq!((replica.bounds().0.get(), replica.log().last_stable_offset().get()), (4, 4));
+    assert_eq!((replica.bounds().0.get(), replica.log().stable_bounds().1.get()), (4, 4));
     writer.end(&running(&cluster), Outcome::Abort).await;
     assert_eq!(committed(&replica).await, [plain.get()]);
     new.shutdown().await;
