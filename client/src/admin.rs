@@ -342,6 +342,11 @@ impl Admin {
         crate::Policies::new(self.cluster.clone())
     }
 
+    /// The calls that inspect and abort transactions, and read last stable offsets.
+    pub fn transactions(&self) -> crate::Transactions {
+        crate::Transactions::new(self.cluster.clone())
+    }
+
     /// The calls that create, list and delete users.
     pub fn users(&self) -> crate::Users {
         crate::Users::new(self.cluster.clone())
@@ -446,8 +451,8 @@ impl Admin {
         self.change("delete the consumer group", request).await.map(drop)
     }
 
-    /// The offset of the first batch with a record at or after a time, in milliseconds since the Unix epoch; the high
-    /// watermark if there is none. Earlier records of that batch may be older.
+    /// The offset of the first batch with a record at or after a time, in milliseconds since the Unix epoch; at most
+    /// the last stable offset. Earlier records of that batch may be older.
     ///
     /// # Errors
     /// The topic or partition does not exist, or its leader does not respond.

@@ -30,6 +30,7 @@ use crate::{
         env::{Env, FAR},
         task::Tasks,
     },
+    transactional::TransactionalProducerBuilder,
     users::Users,
 };
 
@@ -87,6 +88,11 @@ impl Client {
     /// A producer for a topic.
     pub fn producer(&self, topic: impl Into<String>) -> ProducerBuilder {
         ProducerBuilder::new(self.cluster.clone(), topic.into())
+    }
+
+    /// A producer that sends to any topics, and acknowledges received records, in transactions.
+    pub fn transactional_producer(&self) -> TransactionalProducerBuilder {
+        TransactionalProducerBuilder::new(self.cluster.clone())
     }
 
     /// A consumer of a topic.

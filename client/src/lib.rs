@@ -27,6 +27,7 @@
 //! | publish | [`Client::producer`] |
 //! | process records, each acknowledged on its own, the work shared by several processes | [`Client::group`] |
 //! | read without a group: from the start, the end, or a position that you store | [`Client::consumer`] |
+//! | publish to several topics and acknowledge records, atomically | [`Client::transactional_producer`] |
 //! | send a request and get a reply | [`Client::requester`], [`Client::responder`] |
 //! | publish what a database transaction has written, if and only if it commits | [`Client::outbox_relay`] |
 //! | inspect and replay a group's dead letters | [`Client::dead_letters`] |
@@ -80,6 +81,7 @@
 //
 //   client                       the entry point
 //   why, patterns                the state of one record; request/reply, outbox, dead letters
+//   transactional                transactions over producers and groups
 //   group                        consumer groups
 //   producer, consumer, admin
 //   context, events              trace context, deadlines, spans, metrics; CloudEvents
@@ -127,6 +129,8 @@ mod schedule;
 mod test_support;
 mod topic_configs;
 mod traffic;
+mod transactional;
+mod transactions;
 mod users;
 mod why;
 
@@ -186,6 +190,11 @@ pub use self::{
     schedule::ScheduleTime,
     topic_configs::TopicConfigs,
     traffic::ClusterTraffic,
+    transactional::{
+        Transaction, TransactionError, TransactionOutcome, TransactionToken, TransactionalProducer,
+        TransactionalProducerBuilder,
+    },
+    transactions::Transactions,
     users::{IssuedToken, Users},
     why::{DeadLetterLocation, DeliveryState, GroupDelivery, RecordOwner, RecordPresence, RecordQuery, RecordReport},
 };

@@ -5,7 +5,8 @@ use busbar_proto::{
     limits,
     ops::{
         self, acls_client::AclsClient, monitoring_client::MonitoringClient, placement_client::PlacementClient,
-        policies_client::PoliciesClient, topics_client::TopicsClient, users_client::UsersClient,
+        policies_client::PoliciesClient, topics_client::TopicsClient, transactions_client::TransactionsClient,
+        users_client::UsersClient,
     },
     v1,
 };
@@ -93,6 +94,17 @@ rpcs! {
         alter_topic_configs(ops::AlterTopicConfigsRequest) -> ops::TopicConfigList;
         grow_topic(ops::GrowTopicRequest) -> ops::GrowTopicResponse;
         list_partition_sets(ops::ListPartitionSetsRequest) -> ops::ListPartitionSetsResponse;
+    }
+    TransactionsClient::new {
+        init_transactions(ops::InitTransactionsRequest) -> ops::NextTransaction;
+        commit_in_transaction(ops::CommitInTransactionRequest) -> ops::CommitInTransactionResponse;
+        end_transaction(ops::EndTransactionRequest) -> ops::NextTransaction;
+        resolve_transaction(ops::TransactionName) -> ops::ResolveTransactionResponse;
+        list_transactions(ops::ListTransactionsRequest) -> ops::ListTransactionsResponse;
+        describe_transaction(ops::DescribeTransactionRequest) -> ops::TransactionDescription;
+        abort_transaction(ops::AbortTransactionRequest) -> ops::AbortTransactionResponse;
+        get_stable_offsets(ops::GetStableOffsetsRequest) -> ops::GetStableOffsetsResponse;
+        list_stable_offsets(ops::ListStableOffsetsRequest) -> ops::ListStableOffsetsResponse;
     }
     UsersClient::new {
         create_user(ops::CreateUserRequest) -> ops::CreateUserResponse;

@@ -284,7 +284,7 @@ impl Core {
             Event::Batches(batches) => {
                 self.take(&mut subscription, stream, bytes, checked, Offset::new(batches.high_watermark));
             }
-            Event::CaughtUp(caught_up) => subscription.observe_high_watermark(Offset::new(caught_up.high_watermark)),
+            Event::CaughtUp(caught_up) => subscription.caught_up(Offset::new(caught_up.high_watermark)),
             Event::Passed(passed) => self.pass(&mut subscription, stream, passed),
             Event::Ended(error) => self.ended(&mut subscription, stream.node, Refusal::from_wire(error)),
         }

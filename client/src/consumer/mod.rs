@@ -214,6 +214,26 @@ impl Consumer {
         self.opener.is_running()
     }
 
+    /// Like [`Self::next`], but returns `None` when no record has arrived and the partition's position has reached `end`.
+    /// The last offsets before it may hold no record, as after a transaction. Cancel safe.
+    pub(crate) async fn next_until(
+        &mut self,
+        partition: u32,
+        end: u64,
+    ) -> Result<Option<ConsumedRecord>, ConsumeError> {
+        tokio::task::coop::consume_budget().await;
+        loop {
+            let record = self.try_next()?;
+            if record.is_some() || self.positions().get(&partition).is_some_and(|&next| next >= end) {
+                return Ok(record);
+            }
+            match self.items.is_empty() {
+                true => poll_fn(|cx| self.core.inbox.poll_take(&mut self.items, cx)).await,
+                false => tokio::time::sleep(self.opener.retry_after()).await,
+            }
+        }
+    }
+
     /// The producer of the record that was just returned.
     pub(crate) fn last_producer(&self) -> Option<ProducerId> {
         self.reading.as_ref().map(|reading| reading.records.header().producer_id)

@@ -15,7 +15,7 @@ pub enum StartAt {
     /// At the log start: everything that is stored.
     #[default]
     Earliest,
-    /// At the end: only what is published from now on.
+    /// At the end: only what is published from now on, or is in or behind an open transaction.
     Latest,
     /// At this offset.
     Offset(u64),

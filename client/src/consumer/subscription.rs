@@ -93,6 +93,9 @@ pub(crate) struct Subscription {
     /// Bytes in the inbox.
     held: u64,
     high_watermark: Option<Offset>,
+    /// The position, if the broker's last message said that nothing follows. An open transaction keeps it below the
+    /// high watermark.
+    caught_up_at: Option<Offset>,
     /// The high watermark when the subscription first opened.
     first_end: Option<Offset>,
     skipped: u64,
@@ -116,6 +119,7 @@ impl Subscription {
             granted: 0,
             held: 0,
             high_watermark: None,
+            caught_up_at: None,
             first_end: None,
             skipped: 0,
             backoff: RETRY_BACKOFF,
@@ -174,9 +178,9 @@ impl Subscription {
         self.high_watermark
     }
 
-    /// The high watermark, if the subscription is open, so that it is recent.
-    pub(crate) fn open_high_watermark(&self) -> Option<Offset> {
-        self.high_watermark.filter(|_| matches!(self.phase, Phase::Open { .. }))
+    /// Where the records that can be read now end, if the subscription is open, so that this is recent.
+    pub(crate) fn readable_end(&self) -> Option<Offset> {
+        self.caught_up_at.or(self.high_watermark).filter(|_| matches!(self.phase, Phase::Open { .. }))
     }
 
     /// Records that retention removed before they could be read.
@@ -294,7 +298,7 @@ impl Subscription {
         Ok(accepted)
     }
 
-    /// Handles a range below `next` that the broker's filter skipped. Returns the new position if it advanced.
+    /// Handles a range below `next` that the broker skipped. Returns the new position if it advanced.
     pub(crate) fn passed(&mut self, next: Offset, high_watermark: Offset) -> Result<Option<Offset>, MessageError> {
         let (Phase::Open { .. }, StartAt::Offset(at)) = (self.phase, self.next) else {
             return Err(MessageError::NotOpen);
@@ -314,8 +318,16 @@ impl Subscription {
         Ok(Some(next))
     }
 
-    /// Records a high watermark from the broker.
-    pub(crate) fn observe_high_watermark(&mut self, high_watermark: Offset) {
+    /// Handles the broker's notice that it has sent all that can be read.
+    pub(crate) fn caught_up(&mut self, high_watermark: Offset) {
+        self.observe_high_watermark(high_watermark);
+        if let StartAt::Offset(next) = self.next {
+            self.caught_up_at = Some(Offset::new(next));
+        }
+    }
+
+    fn observe_high_watermark(&mut self, high_watermark: Offset) {
+        self.caught_up_at = None;
         self.high_watermark = self.high_watermark.max(Some(high_watermark));
     }
 

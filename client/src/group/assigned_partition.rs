@@ -286,7 +286,7 @@ impl AssignedPartition {
         (result.map_err(|Stale| self.expired(delivery_id)), reader.take_events(expired))
     }
 
-    fn revoked(&self, delivery_id: DeliveryId) -> SettleError {
+    pub(super) fn revoked(&self, delivery_id: DeliveryId) -> SettleError {
         let (topic, partition) = (self.topic.to_string(), self.claim.partition.get());
         SettleError::Revoked { topic, partition, offset: delivery_id.offset.get() }
     }

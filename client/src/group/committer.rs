@@ -52,25 +52,26 @@ struct CommitFailure {
 /// Commits a member's progress and releases its revoked partitions.
 pub(super) struct Committer {
     member: Arc<Member>,
-    /// The number of the last commit request. The coordinator uses it to recognize a commit that arrives late.
-    last_number: u64,
 }
 
 impl Committer {
     pub(super) fn new(member: Arc<Member>) -> Self {
-        Self { member, last_number: 0 }
+        Self { member }
     }
 
     /// Runs until the member stops.
-    pub(super) async fn run(mut self) {
+    pub(super) async fn run(self) {
         let mut committed_at = self.member.cluster.env.now();
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
         loop {
             self.wait_for_work(committed_at).await;
+            let mut number = self.member.last_commit.lock().await;
             self.member.urgent.store(false, Ordering::Release);
             self.member.dirty.store(false, Ordering::Release);
             committed_at = self.member.cluster.env.now();
-            match self.commit_all(committed_at).await {
+            let committed = self.commit_all(&mut number, committed_at).await;
+            drop(number);
+            match committed {
                 Ok(()) => backoff.reset(),
                 Err(CommitFailure { cause, retry_after }) => {
                     tracing::debug!(group = self.member.options.group, cause, "a commit failed; retrying");
@@ -104,7 +105,7 @@ impl Committer {
     }
 
     /// Sends all commits that are due, and releases the partitions whose revocation is complete.
-    async fn commit_all(&mut self, now: Instant) -> Result<(), CommitFailure> {
+    async fn commit_all(&self, number: &mut u64, now: Instant) -> Result<(), CommitFailure> {
         let (mut planned, mut bytes) = (Vec::new(), 0);
         for owned in self.member.partitions() {
             match owned.due(now) {
@@ -116,29 +117,21 @@ impl Committer {
                 }
             }
             if bytes >= REQUEST_BYTES_TARGET {
-                self.commit(std::mem::take(&mut planned)).await?;
+                self.commit(number, std::mem::take(&mut planned)).await?;
                 bytes = 0;
             }
         }
         match planned.is_empty() {
             true => Ok(()),
-            false => self.commit(planned).await,
+            false => self.commit(number, planned).await,
         }
     }
 
-    async fn commit(&mut self, planned: Vec<PlannedCommit>) -> Result<(), CommitFailure> {
-        let entry = |planned: &PlannedCommit| Entry {
-            claim: Some(planned.owned.claim.to_wire()),
-            committed: Some(v1::Committed {
-                offset: planned.snapshot.offset.get(),
-                state: planned.snapshot.state.clone(),
-                record_time_ms: planned.snapshot.record_time_ms,
-            }),
-        };
+    async fn commit(&self, last_number: &mut u64, planned: Vec<PlannedCommit>) -> Result<(), CommitFailure> {
         let (address, member_id) = self.member.coordinator().await;
-        let entries = planned.iter().map(entry).collect();
-        self.last_number += 1;
-        let number = self.last_number;
+        let entries = planned.iter().map(|planned| entry_of(&planned.owned, &planned.snapshot)).collect();
+        *last_number += 1;
+        let number = *last_number;
         let request = v1::CommitRequest { group: self.member.options.group.clone(), member_id, entries, number };
         let results = match self.send_commit(&address, request).await {
             Ok(response) => response.results,
@@ -225,7 +218,7 @@ impl Committer {
         match refusal.reason {
             // The session will receive the new assignment.
             Reason::StaleClaim | Reason::UnknownTopic | Reason::UnknownPartition => {
-                self.member.lose(owned.assignment_epoch);
+                self.member.abandon(owned);
                 Ok(())
             }
             Reason::UnknownMember => {
@@ -259,4 +252,10 @@ impl Committer {
             tracing::debug!(%topic, %partition, %refusal, times, "the coordinator refused a commit");
         }
     }
+}
+
+pub(super) fn entry_of(owned: &AssignedPartition, snapshot: &Snapshot) -> Entry {
+    let Snapshot { offset, state, record_time_ms, .. } = snapshot.clone();
+    let committed = v1::Committed { offset: offset.get(), state, record_time_ms };
+    Entry { claim: Some(owned.claim.to_wire()), committed: Some(committed) }
 }

@@ -6,8 +6,8 @@
 //!  Committer:     partitions -- commit --> coordinator; closed partitions -- released --> Session
 //!  DlqTask:       failed records --> dead-letter producers --> partition
 //! ```
-//! Invariants: no lock of the member is held while a partition is locked. Only the committer commits, one request at a
-//! time, so the committed state never goes back.
+//! Invariants: no lock of the member but `last_commit` is held while a partition is locked. Only the holder of that
+//! lock takes snapshots and commits, one request at a time, so the committed state never goes back.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -91,6 +91,9 @@ pub(crate) struct Member {
     pub(super) partitions_version: AtomicU64,
     next_epoch: AtomicU64,
     pub(super) cores: tokio::sync::Mutex<BTreeMap<TopicId, Arc<Core>>>,
+    /// The number of the last commit, by which the coordinator recognizes one that arrives late. The committer or a
+    /// transaction holds the lock.
+    pub(super) last_commit: Arc<tokio::sync::Mutex<u64>>,
     /// There is something to commit; `urgent` says that it must not wait for the commit interval.
     pub(super) dirty: AtomicBool,
     pub(super) urgent: AtomicBool,
@@ -137,6 +140,7 @@ impl Member {
             partitions_version: AtomicU64::new(0),
             next_epoch: AtomicU64::new(1),
             cores: tokio::sync::Mutex::default(),
+            last_commit: Arc::default(),
             dirty: AtomicBool::new(false),
             urgent: AtomicBool::new(false),
             wake_committer: Notify::new(),
@@ -212,7 +216,7 @@ impl Member {
         let assigned = self.without_released(assigned);
         let share = (self.options.credit_bytes / assigned.len().max(1)) as u64;
         let Changes { begin, keep, revoke, drop } = compare(&current, assigned);
-        drop.into_iter().for_each(|assignment_epoch| self.lose(assignment_epoch));
+        drop.into_iter().filter_map(|epoch| self.partition(epoch)).for_each(|owned| self.abandon(&owned));
         keep.into_iter().filter_map(|assignment_epoch| self.partition(assignment_epoch)).for_each(|owned| owned.keep());
         let now = self.cluster.env.now();
         for owned in revoke.into_iter().filter_map(|assignment_epoch| self.partition(assignment_epoch)) {
@@ -274,7 +278,7 @@ impl Member {
     }
 
     /// Drops a partition that already belongs to another member.
-    pub(super) fn lose(&self, assignment_epoch: AssignmentEpoch) {
+    fn lose(&self, assignment_epoch: AssignmentEpoch) {
         let Some(owned) = self.partition(assignment_epoch) else { return };
         if owned.close(&self.isolation) {
             self.counters.revoked.add(1);
@@ -285,6 +289,14 @@ impl Member {
         // must be gone by then.
         self.partitions.lock().remove(&assignment_epoch);
         self.partitions_changed();
+    }
+
+    /// Releases a partition without a commit. It never opens again under this claim, because the coordinator makes only
+    /// a new claim wait for the outcome of a transaction.
+    pub(super) fn abandon(&self, owned: &AssignedPartition) {
+        self.membership.lock().add_released(owned.claim);
+        self.lose(owned.assignment_epoch);
+        self.wake_session.notify_one();
     }
 
     pub(super) fn lose_all(&self) {

@@ -11,6 +11,7 @@
 //! | `failures` | task: reports failed deliveries and dead letters, for operators |
 //! | `opener` | task: starts reading newly assigned partitions |
 //! | `committer` | task: commits, and releases revoked partitions |
+//! | `pending_acks` | the acknowledgements of a transaction that is committing |
 //! | `dlq_task`, `dead_letter` | task: publishes dead letters; their policy, format and producers |
 //! | `inspector` | task: answers questions about single records |
 //! | `control/`, `probe` | policies, the breaker and injected faults; the choice of the breaker's probe |
@@ -40,6 +41,7 @@ mod member;
 mod membership;
 mod opener;
 mod partition_reader;
+mod pending_acks;
 mod probe;
 mod progress;
 mod ranges;
@@ -63,4 +65,4 @@ pub use self::{
     stats::GroupStats,
     window::Expired,
 };
-pub(crate) use self::{ranges::Ranges, window::inspect_commit};
+pub(crate) use self::{pending_acks::PendingAcks, ranges::Ranges, window::inspect_commit};

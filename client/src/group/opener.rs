@@ -25,6 +25,7 @@ use crate::{
     error::ClientError,
     resilience::RETRY_BACKOFF,
     runtime::task::Kind,
+    transactions::Transactions,
 };
 
 /// The limit on partitions that are opened concurrently.
@@ -158,6 +159,12 @@ impl PartitionOpener {
         if let StartAt::Offset(offset) = self.member.options.from {
             return Ok(Offset::new(offset));
         }
+        if self.member.options.from == StartAt::Latest {
+            // The high watermark may be in the middle of a transaction.
+            let (transactions, topic_id) = (Transactions::new(self.member.cluster.clone()), core.topic.view().id);
+            let bounds = transactions.stable_offsets_within(timeout, topic_id, partition.get(), None).await?;
+            return Ok(Offset::new(bounds.last_stable_offset));
+        }
         let call = Call { what: "read the bounds of a partition", repeat: Repeat::Safe, timeout };
         let topic_id = Bytes::copy_from_slice(core.topic.view().id.as_bytes());
         let at_time_ms = match self.member.options.from {
@@ -170,10 +177,9 @@ impl PartitionOpener {
             async move { pool::broker(channel).offsets(request).await }
         };
         let bounds = self.member.cluster.call(call, send).await?;
-        Ok(Offset::new(match self.member.options.from {
-            StartAt::Latest => bounds.high_watermark,
-            StartAt::Time(_) => bounds.offset_at_time.unwrap_or(bounds.high_watermark),
-            StartAt::Earliest | StartAt::Offset(_) => bounds.log_start,
+        Ok(Offset::new(match at_time_ms {
+            Some(_) => bounds.offset_at_time.unwrap_or(bounds.high_watermark),
+            None => bounds.log_start,
         }))
     }
 }

@@ -245,7 +245,7 @@ impl PartitionReader {
     fn read(&mut self, owned: &AssignedPartition, clock: &Clock) -> Option<Next> {
         let partition = owned.claim.partition;
         let has_backlog = |offset| {
-            let end = || self.core.one(partition).and_then(|subscription| subscription.lock().open_high_watermark());
+            let end = || self.core.one(partition).and_then(|subscription| subscription.lock().readable_end());
             self.undecodable_at != Some(offset) && end().is_none_or(|end| offset < end)
         };
         let position = self.window.position(clock, has_backlog);

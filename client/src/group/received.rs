@@ -42,9 +42,9 @@ use crate::{
 #[must_use = "a record that is dropped unsettled is delivered again"]
 pub struct Received {
     record: Arc<ConsumedRecord>,
-    member: Arc<Member>,
-    owned: Arc<AssignedPartition>,
-    delivery_id: DeliveryId,
+    pub(super) member: Arc<Member>,
+    pub(super) owned: Arc<AssignedPartition>,
+    pub(super) delivery_id: DeliveryId,
     events: Vec<DeliveryEvent>,
     settled: bool,
     /// Only if the member tracks its activity.
@@ -209,6 +209,10 @@ impl Received {
     /// The underlying record. Clone the `Arc` to keep it after settling.
     pub fn record(&self) -> &Arc<ConsumedRecord> {
         &self.record
+    }
+
+    pub(crate) fn is_injected_duplicate(&self) -> bool {
+        self.delivery_id.is_duplicate
     }
 
     fn settle(&self, operation: &'static str, settlement: Settlement, counter: &Counter) -> Result<(), SettleError> {

@@ -375,9 +375,9 @@ impl Session {
                 membership.member_id = 0;
             }
             membership.expires_at = None;
-            membership.released.clear();
         }
-        self.member.lose_all();
+        // If the id is accepted after all, so are its claims. Their committed state may lack a transaction.
+        self.member.partitions().iter().for_each(|owned| self.member.abandon(owned));
     }
 
     fn refused(&self, status: &Status) -> StreamEnd {

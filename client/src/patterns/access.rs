@@ -1,4 +1,4 @@
-//! The calls that let the patterns work within a cluster's access control rules. An open cluster needs none of them.
+//! The calls that let the patterns work within a cluster's access control rules.
 
 use std::{ops::Range, sync::Arc};
 
@@ -30,7 +30,8 @@ pub(super) async fn profile(cluster: &Cluster) -> Result<GetAccessProfileRespons
     cluster.call(call, send).await
 }
 
-/// The records of a named producer in one partition. Reading them takes only the right to publish.
+/// The records of a named producer in one partition. Reading them takes only the right to publish, and waits
+/// for no transaction.
 pub(super) struct OwnRecords<'a> {
     pub(super) cluster: &'a Cluster,
     pub(super) topic: Arc<str>,

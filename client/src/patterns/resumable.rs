@@ -26,6 +26,7 @@ use crate::{
     error::{ClientError, ConsumeError, DeliveryError, SendError},
     producer::{Producer, ProducerBuilder, Role},
     record::Record,
+    transactions::Transactions,
 };
 
 /// The batch size, unless the topic's limit is lower.
@@ -210,11 +211,13 @@ impl ResumableProducer {
         Ok(self.producer.last_stored(partition).await?.map(|last| last.offset))
     }
 
-    /// A reader of this name's records, if the cluster may deny [`Self::read`].
+    /// A reader of this name's records, if the cluster may deny [`Self::read`], or an open transaction delay it.
     pub(super) async fn own_records(&self, partition: u32) -> Result<Option<OwnRecords<'_>>, ClientError> {
         let is_restricted = !access::profile(&self.cluster).await?.reply_suffix.is_empty();
         let (cluster, topic, topic_id) = (&*self.cluster, self.topic().into(), self.producer.topic_id());
-        let producer = self.id().filter(|_| is_restricted);
+        let transactions = Transactions::new(self.cluster.clone());
+        let is_needed = is_restricted || !transactions.stable_offsets(topic_id, partition, None).await?.open.is_empty();
+        let producer = self.id().filter(|_| is_needed);
         Ok(producer.map(|producer| OwnRecords { cluster, topic, topic_id, partition, producer }))
     }
 

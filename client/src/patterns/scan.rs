@@ -1,6 +1,11 @@
 //! Reads what a topic holds now, so that it finishes even while more arrives.
 
-use std::{collections::VecDeque, marker::PhantomData, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    marker::PhantomData,
+    sync::Arc,
+    time::Duration,
+};
 
 use busbar_proto::{TopicId, backoff::Backoff, v1};
 
@@ -9,7 +14,11 @@ use crate::{
     cluster::{Cluster, staleness::Staleness},
     consumer::{ConsumedRecord, Consumer, ConsumerBuilder, StartAt},
     error::{ClientError, ConsumeError},
+    transactions::Transactions,
 };
+
+/// Why a read below the high watermark has timed out.
+const NOTHING_SENT: &str = "its leader sent nothing, or an open transaction holds its readers back";
 
 /// The offsets `from..to` of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,15 +33,35 @@ pub(super) async fn bounds(
     cluster: &Arc<Cluster>,
     topic: &str,
 ) -> Result<(Vec<Span>, v1::DescribeTopicResponse), ClientError> {
+    find_bounds(cluster, topic, false).await
+}
+
+/// Like [`bounds`], but each span ends before the partition's oldest open transaction.
+pub(super) async fn stable_bounds(
+    cluster: &Arc<Cluster>,
+    topic: &str,
+) -> Result<(Vec<Span>, v1::DescribeTopicResponse), ClientError> {
+    find_bounds(cluster, topic, true).await
+}
+
+async fn find_bounds(
+    cluster: &Arc<Cluster>,
+    topic: &str,
+    only_stable: bool,
+) -> Result<(Vec<Span>, v1::DescribeTopicResponse), ClientError> {
     let deadline = cluster.env.now() + cluster.request_timeout;
     let mut backoff = Backoff::new(cluster.request_timeout / 100, Duration::from_secs(1));
     loop {
         let described = Staleness::allow(Admin::new(cluster.clone()).describe_topic(topic)).await?;
+        let (described, stable) = match only_stable {
+            true => Transactions::new(cluster.clone()).with_stable_offsets(described).await,
+            false => (described, BTreeMap::new()),
+        };
         let Some(leaderless) = described.partitions.iter().find(|state| state.leader == 0) else {
             let span = |state: &v1::PartitionState| Span {
                 partition: state.partition,
                 from: state.log_start,
-                to: state.high_watermark,
+                to: stable.get(&state.partition).copied().unwrap_or(state.high_watermark),
             };
             return Ok((described.partitions.iter().map(span).collect(), described));
         };
@@ -79,16 +108,16 @@ impl<E: From<ClientError> + From<ConsumeError>> Scan<E> {
                 }
             };
             let waited = self.cluster.request_timeout;
-            let record = match tokio::time::timeout(waited, consumer.next()).await {
-                Ok(next) => next?.ok_or(ClientError::Closed)?,
-                // Retention may have removed the rest.
-                Err(_) if consumer.positions().get(&span.partition).is_some_and(|&next| next >= span.to) => {
+            let record = match tokio::time::timeout(waited, consumer.next_until(span.partition, span.to)).await {
+                Ok(Ok(Some(record))) => record,
+                Ok(Err(error)) => return Err(error.into()),
+                Ok(Ok(None)) => {
                     self.end_span();
                     continue;
                 }
                 Err(_) => {
                     let what = format!("read partition {} of {:?} from {}", span.partition, self.topic, span.from);
-                    let last = "its leader sent nothing".to_owned();
+                    let last = NOTHING_SENT.to_owned();
                     return Err(ClientError::Timeout { what, waited, last }.into());
                 }
             };

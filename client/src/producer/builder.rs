@@ -56,6 +56,7 @@ pub struct ProducerBuilder {
     cluster: Arc<Cluster>,
     topic: String,
     name: Option<String>,
+    transactional_id: Option<String>,
     role: Role,
     linger: Duration,
     batch_bytes: usize,
@@ -77,6 +78,7 @@ impl ProducerBuilder {
             cluster,
             topic,
             name: None,
+            transactional_id: None,
             role: Role::Application,
             linger: Duration::ZERO,
             batch_bytes: limits::BATCH_BYTES_DEFAULT as usize,
@@ -115,6 +117,17 @@ impl ProducerBuilder {
     /// For dead letters and replies: see [`Role::Addressed`].
     pub(crate) fn addressed(self) -> Self {
         self.role(Role::Addressed)
+    }
+
+    /// For the records that a transactional id sends to `topic`. [`Producer::restart`] gives the producer its identity.
+    pub(crate) fn transactional(self, id: &str, topic: &str) -> Self {
+        Self {
+            topic: topic.to_owned(),
+            name: None,
+            transactional_id: Some(id.to_owned()),
+            role: Role::Transactional,
+            ..self
+        }
     }
 
     pub(super) fn topic(&self) -> &str {
@@ -265,7 +278,7 @@ impl ProducerBuilder {
         let Self { cluster, topic, name, linger, batch_bytes, compression, .. } = self;
         let Self { in_flight, eager_batches, buffer_bytes, parked_bytes, delivery_timeout, response_timeout, .. } =
             self;
-        let Self { health_policy, digest, steady, role, .. } = self;
+        let Self { health_policy, digest, steady, role, transactional_id, .. } = self;
         let [linger, delivery_timeout, response_timeout] =
             [linger, delivery_timeout, response_timeout].map(|time| time.min(FAR));
         let digest = DigestNames::new(digest.iter().map(String::as_str))?;
@@ -305,11 +318,14 @@ impl ProducerBuilder {
             role,
             compacted,
             named,
+            transactional_id,
         };
         let (mut policies, now) = (cluster.policies.watch(), cluster.env.now());
         let settings =
             Arc::new(Settings::resolve(&cluster, &topic.name, &options, &policies.borrow_and_update(), None));
-        let queue_options = QueueOptions { batching, in_flight_max, settings, claimed, limit_changed, now };
+        let transactional = role == Role::Transactional;
+        let queue_options =
+            QueueOptions { batching, in_flight_max, settings, claimed, transactional, limit_changed, now };
         let core = Core::new(cluster, topic, options, queue_options, parent);
         core.tasks.spawn(Kind::ProducerMaintenance, maintenance::run(core.clone(), policies));
         Ok(core)

@@ -81,6 +81,10 @@ impl Delivery {
         Self::new(self.completion.clone(), self.index)
     }
 
+    pub(crate) fn is_first_of_batch(&self) -> bool {
+        self.index == 0
+    }
+
     /// The outcome, if it is known already.
     pub fn outcome(&self) -> Option<Result<Delivered, DeliveryError>> {
         self.completion.outcome.get().map(|outcome| self.for_record(outcome))

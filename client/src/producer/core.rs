@@ -44,6 +44,7 @@ use crate::{
         sealed::SealedBatch,
         send_slots::{SendSlots, SlotState},
         stats::Counters,
+        window::Identity,
     },
     resilience::broker_health::{Blocked, HealthPolicy},
     runtime::{task::Tasks, timer::Timer},
@@ -73,6 +74,7 @@ pub(crate) struct CoreOptions {
     /// Each record needs a key.
     pub(crate) compacted: bool,
     pub(crate) named: Option<Named>,
+    pub(crate) transactional_id: Option<String>,
 }
 
 #[derive(Debug)]
@@ -197,6 +199,13 @@ impl Core {
         self.pacer.set_rates(&settings.rates, now);
         options.settings = Arc::new(settings);
         self.queues.iter().for_each(|queue| queue.lock().apply(&options.settings, now));
+    }
+
+    /// Gives all partitions, and those that the topic gets later, the identity of a new transaction.
+    pub(super) fn restart(&self, identity: Identity) {
+        let mut options = self.queue_options.lock();
+        options.claimed = Some(identity);
+        self.queues.iter().for_each(|queue| queue.lock().window.restart(identity));
     }
 
     /// Waits until [`Self::is_closed`]. Cancel safe.
@@ -406,7 +415,7 @@ impl Core {
         self.abort_all(&AbortReason::Dropped);
     }
 
-    fn abort_all(&self, reason: &AbortReason) {
+    pub(super) fn abort_all(&self, reason: &AbortReason) {
         self.queues.iter().for_each(|queue| self.abort_if(queue, reason, |_| true));
     }
 

@@ -116,7 +116,7 @@ pub(super) fn start_allocation(core: &Arc<Core>) {
         core.identity.allocating.store(false, Ordering::Release);
         let identity = match identity {
             Ok(identity) => identity,
-            Err(refusal) if refusal.denies_access() => {
+            Err(refusal) if refusal.denies_access() || core.options.transactional_id.is_some() => {
                 let denied = AbortReason::Denied(refusal);
                 return core
                     .queues
@@ -141,6 +141,10 @@ pub(super) fn start_allocation(core: &Arc<Core>) {
 
 /// Requests an identity. Fails if the principal is denied, another instance has the name, or its epochs are exhausted.
 async fn allocate(core: &Core) -> Result<Identity, Refusal> {
+    if core.options.transactional_id.is_some() {
+        // Another epoch would be another transaction.
+        return Err(Refusal::new(Reason::SequenceGap, "an earlier batch of the transaction is missing"));
+    }
     let mut backoff = RETRY_BACKOFF;
     loop {
         let result = match &core.identity.named {

@@ -63,8 +63,8 @@ pub use self::{
     once::StoredOnce,
     stats::ProducerStats,
 };
-use self::{core::Core, routing::Router};
-pub(crate) use self::{policy::Role, routing::REPLY_HEADERS};
+use self::{core::Core, outcome::AbortReason, routing::Router};
+pub(crate) use self::{policy::Role, routing::REPLY_HEADERS, window::Identity};
 use crate::{
     context::spans::SendSpan,
     error::{ClientError, DeliveryError, SendError, TrySendError},
@@ -333,6 +333,25 @@ impl Producer {
     /// The producer has no name; the partition does not exist; `PRODUCER_FENCED`; no broker responds.
     pub async fn last_stored(&self, partition: u32) -> Result<Option<LastStored>, ClientError> {
         identity::last_stored(&self.handle.core, PartitionId::new(partition)).await
+    }
+
+    /// Starts a transaction. All earlier records must have their outcomes.
+    pub(crate) fn restart(&self, identity: Identity) {
+        self.handle.core.restart(identity);
+    }
+
+    /// Sends all accepted records without lingering.
+    pub(crate) fn expedite(&self) {
+        self.handle.core.expedite();
+    }
+
+    /// Fails the records that have no outcome yet.
+    pub(crate) fn fail_unfinished(&self, refusal: crate::Refusal) {
+        self.handle.core.abort_all(&AbortReason::Denied(refusal));
+    }
+
+    pub(crate) fn is_topic_deleted(&self) -> bool {
+        self.handle.core.topic.view().gone
     }
 
     /// Gives the shadow copies the time that [`Self::close`] does.

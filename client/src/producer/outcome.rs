@@ -30,7 +30,7 @@ pub(crate) enum AbortReason {
     TopicGone,
     /// Another instance has the producer's name.
     Fenced(Refusal),
-    /// The principal's credentials or rights do not allow publishing.
+    /// The principal's credentials or rights do not allow publishing, or the batches' transaction has failed.
     Denied(Refusal),
 }
 

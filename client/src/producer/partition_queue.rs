@@ -41,6 +41,7 @@ pub(crate) struct PartitionQueue {
     pub(crate) partition: PartitionId,
     /// The producer has a name, so another instance may fence it.
     pub(crate) named: bool,
+    transactional: bool,
     pub(crate) settings: Arc<Settings>,
     pub(crate) batcher: Batcher,
     /// When the producer learned that the batch limit was raised, if it ever was.
@@ -87,6 +88,8 @@ pub(crate) struct QueueOptions {
     pub(crate) settings: Arc<Settings>,
     /// The identity that a named producer has claimed. The instance's first epoch stays valid for new partitions.
     pub(crate) claimed: Option<Identity>,
+    /// The batches belong to transactions, and `claimed` is the identity of the current one.
+    pub(crate) transactional: bool,
     /// The topic's batch limit has been changed, possibly a moment ago.
     pub(crate) limit_changed: bool,
     pub(crate) now: Instant,
@@ -94,7 +97,7 @@ pub(crate) struct QueueOptions {
 
 impl PartitionQueue {
     pub(crate) fn new(topic: Arc<str>, partition: PartitionId, options: QueueOptions) -> Self {
-        let QueueOptions { batching, in_flight_max, settings, claimed, limit_changed, now } = options;
+        let QueueOptions { batching, in_flight_max, settings, claimed, transactional, limit_changed, now } = options;
         let mut window = Window::new(in_flight_max, settings.backoff);
         let mut batcher = Batcher::new(batching);
         batcher.set_timeout(settings.delivery_timeout, settings.timeouts_by.as_ref());
@@ -104,7 +107,8 @@ impl PartitionQueue {
         Self {
             topic,
             partition,
-            named: claimed.is_some(),
+            named: claimed.is_some() && !transactional,
+            transactional,
             batcher,
             limit_raised_at: limit_changed.then_some(now),
             window,
@@ -241,7 +245,7 @@ impl PartitionQueue {
 
     /// Bumps the epoch if the window needs a new identity. A named producer gets its epochs from the cluster instead.
     pub(crate) fn renew(&mut self) {
-        if !self.window.needs_identity() {
+        if !self.window.needs_identity() || self.transactional {
             return;
         }
         let own = self.window.identity().filter(|_| !self.named).and_then(Identity::renewed);
@@ -291,7 +295,7 @@ impl PartitionQueue {
         let records = pending.builder.record_count();
         self.window.admit(records, deadlines, |producer| SealedBatch {
             delayed_until,
-            ..SealedBatch::seal(pending, producer)
+            ..SealedBatch::seal(pending, producer, self.transactional)
         });
     }
 

@@ -182,6 +182,9 @@ async fn run(
         ReceiverStream::new(queue).filter_map(|outgoing| outgoing.send_state.mark_sent().then_some(outgoing.request));
     let mut request = core.cluster.pool.name.on(requests);
     request.metadata_mut().insert(headers::THROTTLE_NOTICES, MetadataValue::from_static("true"));
+    if let Some(id) = &core.options.transactional_id {
+        request.metadata_mut().insert_bin(headers::TRANSACTIONAL_ID, MetadataValue::from_bytes(id.as_bytes()));
+    }
     let opening_at = core.cluster.env.now();
     let (has_notices, mut responses) = match pool::broker(channel.only(node)).publish(request).await {
         Ok(response) => (response.metadata().contains_key(headers::THROTTLE_NOTICES), response.into_inner()),

@@ -34,11 +34,12 @@ pub(crate) struct SealedBatch {
 }
 
 impl SealedBatch {
-    pub(crate) fn seal(pending: PendingBatch, producer: ProducerState) -> Self {
+    pub(crate) fn seal(pending: PendingBatch, producer: ProducerState, transactional: bool) -> Self {
         let PendingBatch { builder, digest, keys, completion, held_bytes, begun, effects, .. } = pending;
         let (records, attempt_log) = (builder.record_count(), AttemptLog::new(begun));
         let keys = keys.map_or_else(Bytes::new, |keys| keys.build());
-        let (bytes, digest, send_state) = (builder.build(producer), digest.build(), SendState::default());
+        let bytes = if transactional { builder.build_transactional(producer) } else { builder.build(producer) };
+        let (digest, send_state) = (digest.build(), SendState::default());
         Self {
             bytes,
             digest,

@@ -211,7 +211,7 @@ pub(crate) enum HealthSignal {
 
 /// What a refusal says about the node that sent it.
 pub(crate) fn broker_signal(refusal: &Refusal) -> HealthSignal {
-    if let Some(signal) = policy_signal(refusal) {
+    if let Some(signal) = code_signal(refusal) {
         return signal;
     }
     match refusal.reason {
@@ -227,7 +227,7 @@ pub(crate) fn broker_signal(refusal: &Refusal) -> HealthSignal {
 
 /// What a refusal says about the partition.
 pub(crate) fn partition_signal(refusal: &Refusal) -> HealthSignal {
-    if let Some(signal) = policy_signal(refusal) {
+    if let Some(signal) = code_signal(refusal) {
         return signal;
     }
     match refusal.reason {
@@ -240,10 +240,10 @@ pub(crate) fn partition_signal(refusal: &Refusal) -> HealthSignal {
     }
 }
 
-/// What a refusal says if a policy caused it.
-fn policy_signal(refusal: &Refusal) -> Option<HealthSignal> {
+/// What a refusal says if its error code decides that.
+fn code_signal(refusal: &Refusal) -> Option<HealthSignal> {
     match refusal.error_code()? {
-        ErrorCode::Throttled => Some(HealthSignal::Neutral),
+        ErrorCode::Throttled | ErrorCode::ConcurrentTransactions => Some(HealthSignal::Neutral),
         ErrorCode::FaultInjected => Some(HealthSignal::Failed(Failure::Hard)),
         _ => None,
     }

@@ -21,6 +21,8 @@ pub(crate) enum Kind {
     ProducerMaintenance,
     /// Requests a producer id or epoch, or fences older epochs.
     Identify,
+    /// Commits or aborts a transaction.
+    TransactionEnding,
     /// One Subscribe stream to one node.
     SubscribeStream,
     /// A consumer's timers.

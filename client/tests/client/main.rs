@@ -37,6 +37,7 @@ mod responders;
 mod send_slots;
 #[cfg(feature = "opentelemetry")]
 mod telemetry;
+mod transactions;
 
 use std::{future::Future, time::Duration};
 

@@ -57,6 +57,7 @@ mod membership;
 mod memory;
 mod metrics;
 mod named_producers;
+mod native_transactions;
 mod no_space;
 mod placement;
 mod policies;

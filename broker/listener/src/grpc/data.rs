@@ -4,6 +4,7 @@
 use std::{pin::Pin, sync::Arc};
 
 use busbar_broker::service::{Broker, fetch::BatchSupport, producers::ProducerInstance, validate};
+use busbar_machine::catalog::Access;
 use busbar_proto::{
     Offset, PartitionId, ProducerEpoch, ProducerId, headers,
     v1::{
@@ -15,7 +16,7 @@ use busbar_proto::{
 use futures::{Stream, TryStreamExt as _};
 use tonic::{Extensions, Request, Response, Status, Streaming, metadata::MetadataValue};
 
-use super::{convert, publish, subscribe, traffic, transport::publish_decoder::RawBody};
+use super::{convert, publish, subscribe, traffic, transactions, transport::publish_decoder::RawBody};
 use crate::connection::tracker::TrackedConnection;
 
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -55,9 +56,14 @@ impl broker_server::Broker for DataService {
         let connection = tracked_connection(request.extensions())?;
         let (protocol, client) = traffic::client_of(request.metadata());
         let sends_notices = request.metadata().get(headers::THROTTLE_NOTICES).is_some_and(|value| value == "true");
+        let transaction = transactions::of_stream(request.metadata())?;
         let (context, _) = convert::split(request);
+        if let Some(transaction) = &transaction {
+            self.broker.authorizer.require(&context, Access::Transaction(&transaction.id)).await?;
+        }
         let meter = self.broker.monitoring.traffic.meter(&context, protocol, &client);
-        let responses = publish::run(self.broker.clone(), context, meter, connection, requests, sends_notices);
+        let responses =
+            publish::run(self.broker.clone(), context, meter, connection, requests, sends_notices, transaction);
         let mut response = Response::<Self::PublishStream>::new(Box::pin(responses));
         if sends_notices {
             response.metadata_mut().insert(headers::THROTTLE_NOTICES, MetadataValue::from_static("true"));

@@ -84,12 +84,8 @@ impl Groups for GroupsService {
 
     async fn commit(&self, request: Request<CommitRequest>) -> Result<Response<CommitResponse>, Status> {
         let (context, request) = convert::split(request);
-        let group = validate::group_name(&request.group)?;
-        // A node that is not the coordinator reports that, even if the entries are invalid.
-        let entries = convert::commit_entries(request.entries)
-            .or_else(|invalid| self.broker.groups.require_coordinator(&context, &group).and(Err(invalid)))?;
-        let (member, number) = (MemberId::new(request.member_id), CommitNumber::new(request.number));
-        let results = self.broker.groups.commit(&context, CommitOffsets { group, member, number, entries }).await?;
+        let commit = commit_request(&self.broker, &context, request)?;
+        let results = self.broker.groups.commit(&context, commit).await?;
         let results =
             results.into_iter().map(|result| commit_response::Result { error: result.err().map(|e| e.to_wire()) });
         Ok(Response::new(CommitResponse { results: results.collect() }))
@@ -126,6 +122,19 @@ impl Groups for GroupsService {
         self.broker.group_admin.delete(&context, &group, direct).await?;
         Ok(Response::new(DeleteGroupResponse {}))
     }
+}
+
+pub(super) fn commit_request(
+    broker: &Broker,
+    context: &RequestContext,
+    request: CommitRequest,
+) -> Result<CommitOffsets, Refusal> {
+    let group = validate::group_name(&request.group)?;
+    // A node that is not the coordinator reports that, even if the entries are invalid.
+    let entries = convert::commit_entries(request.entries)
+        .or_else(|invalid| broker.groups.require_coordinator(context, &group).and(Err(invalid)))?;
+    let (member, number) = (MemberId::new(request.member_id), CommitNumber::new(request.number));
+    Ok(CommitOffsets { group, member, number, entries })
 }
 
 /// Returns false if the member has disconnected.

@@ -19,6 +19,7 @@ mod subscribe;
 mod target;
 mod topics;
 mod traffic;
+mod transactions;
 pub(crate) mod transport;
 mod users;
 
@@ -80,6 +81,7 @@ pub fn serve_clients(
         .add_service(users::server(broker.clone()))
         .add_service(monitoring)
         .add_service(traffic::server(broker.clone()))
+        .add_service(transactions::server(broker.clone()))
         .add_service(placement)
         .add_service(policies::server(broker.clone()))
         .prepare();

@@ -14,7 +14,7 @@ use std::{
 };
 
 use busbar_broker::{
-    partition::{PublishBatch, PublishResult},
+    partition::{PublishBatch, PublishResult, TransactionalWrite},
     service::{
         Broker, RequestContext,
         authorization::PublishGuard,
@@ -24,6 +24,7 @@ use busbar_broker::{
     },
 };
 use busbar_env::util::coalesce::coalesced;
+use busbar_machine::catalog::Access;
 use busbar_proto::{
     PartitionId, Refusal, TopicId, throttle_notice,
     v1::{
@@ -86,6 +87,7 @@ struct PublishStream {
     throttle: PublishThrottle<Reply>,
     meter: PublishMeter,
     sends_notices: bool,
+    transaction: Option<TransactionalWrite>,
 }
 
 pub(super) fn run(
@@ -95,6 +97,7 @@ pub(super) fn run(
     connection: Arc<TrackedConnection>,
     requests: PublishDecoder,
     sends_notices: bool,
+    transaction: Option<TransactionalWrite>,
 ) -> impl Stream<Item = Result<PublishResponse, Status>> + Send {
     let (responses, receiver) = mpsc::channel(2 * PENDING_RESPONSES_MAX + 1);
     let (permits, throttle) = (Arc::new(Semaphore::new(PENDING_RESPONSES_MAX)), broker.publish_throttle(&context));
@@ -113,15 +116,29 @@ pub(super) fn run(
         throttle,
         meter,
         sends_notices,
+        transaction,
     };
     let guard = stream.guard.clone();
     let serve = async move {
-        if let Err(status) = stream.serve(requests).await {
+        let revoked = id_revoked(stream.broker.clone(), stream.context.clone(), stream.transaction.clone());
+        let served = tokio::select! {
+            biased;
+            refusal = revoked => Err(refusal.to_status()),
+            served = stream.serve(requests) => served,
+        };
+        if let Err(status) = served {
             drop(stream.responses.try_send((Err(status), None)));
         }
     };
     tasks.spawn("publish stream", guard.run(end, serve));
     coalesced(receiver).map(|(response, _permit)| response)
+}
+
+/// Waits until the caller has lost the right to the stream's transactional id.
+async fn id_revoked(broker: Arc<Broker>, context: RequestContext, transaction: Option<TransactionalWrite>) -> Refusal {
+    let Some(transaction) = transaction else { return std::future::pending().await };
+    let accesses = [Access::Transaction(&transaction.id)];
+    broker.authorizer.revoked(&context, &accesses).await
 }
 
 impl PublishStream {
@@ -189,6 +206,7 @@ impl PublishStream {
             deadline_unix_ms,
             blocks_other_partitions,
             precondition: None,
+            transaction: self.transaction.clone(),
         };
         let allowed = self.authorize(Publish { topic, partition, batch, reply }).await;
         if let Some(released) = allowed.and_then(|publish| self.throttle.offer(publish)) {

@@ -69,11 +69,16 @@ impl<R> Window<R> {
 
     /// Takes a snapshot to commit now.
     pub(crate) fn snapshot(&mut self, now: Instant) -> Snapshot {
+        self.snapshot_as_if_acked(&[], now)
+    }
+
+    /// Takes a snapshot in which these leased records are done. In the window they stay leased.
+    pub(crate) fn snapshot_as_if_acked(&mut self, acked: &[Offset], now: Instant) -> Snapshot {
         self.lookahead = (self.recent_deliveries * 4).clamp(LOOKAHEAD_MIN, LOOKAHEAD_MAX);
         self.recent_deliveries = 0;
         let next = self.next_queued().map_or(self.last_delivered_end, |offset| self.last_delivered_end.max(offset));
         let up_to = next.advance(self.lookahead).max(self.candidates_end).max(self.delivered_up_to);
-        self.snapshot_with(up_to, now)
+        self.snapshot_with(up_to, acked, now)
     }
 
     /// Takes the snapshot for releasing the partition. No record is delivered after it.
@@ -93,10 +98,10 @@ impl<R> Window<R> {
         // If the revocation is cancelled, this low value forces another commit before the next delivery.
         self.delivered_up_to = last.max(unread_candidates).unwrap_or(self.done_up_to).max(self.done_up_to);
         self.change();
-        self.snapshot_with(self.delivered_up_to, now)
+        self.snapshot_with(self.delivered_up_to, &[], now)
     }
 
-    fn snapshot_with(&self, up_to: Offset, now: Instant) -> Snapshot {
+    fn snapshot_with(&self, up_to: Offset, acked: &[Offset], now: Instant) -> Snapshot {
         // Clear `in_flight` for records not read yet: they may have crashed an earlier owner, but cannot crash this
         // one.
         let settled = |(&offset, history): (&Offset, &DeliveryHistory)| {
@@ -104,11 +109,17 @@ impl<R> Window<R> {
         };
         let mut history: BTreeMap<_, _> = self.inherited.iter().map(settled).collect();
         history.extend(self.entries.iter().filter_map(|(&offset, entry)| Some((offset, entry.history(now)?))));
-        let up_to = up_to.max(self.done_up_to);
-        let (offset, record_time_ms) = (self.first_unfinished(), self.newest_ms);
-        let mut done = self.done.clone();
-        done.insert(offset, self.done_up_to);
-        let (seen, delayed) = (self.seen.to_vec(), self.ranges.as_slice().to_vec());
+        let (mut done, mut seen, mut record_time_ms) = (self.done.clone(), self.seen.to_vec(), self.newest_ms);
+        for (&offset, entry) in acked.iter().filter_map(|offset| self.entries.get_key_value(offset)) {
+            history.remove(&offset);
+            done.insert(offset, offset.advance(1));
+            seen.extend(entry.id);
+            record_time_ms = record_time_ms.max(entry.timestamp_ms);
+        }
+        let done_up_to = done.absorb(self.done_up_to);
+        let (offset, up_to) = (self.first_unfinished(done_up_to), up_to.max(done_up_to));
+        done.insert(offset, done_up_to);
+        let delayed = self.ranges.as_slice().to_vec();
         let mut state = State { done, delivered_up_to: up_to, history, runs: BTreeMap::new(), seen, delayed };
         self.postponed.add_to(&mut state, self.next_offset.max(offset), now);
         let state = state.encode(offset);

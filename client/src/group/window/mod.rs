@@ -339,12 +339,15 @@ impl<R> Window<R> {
 
     /// The number of offsets that the committed state spans.
     fn span(&self) -> u64 {
-        self.next_offset.max(self.candidates_end).max(self.delivered_up_to).distance_from(self.first_unfinished())
+        self.next_offset
+            .max(self.candidates_end)
+            .max(self.delivered_up_to)
+            .distance_from(self.first_unfinished(self.done_up_to))
     }
 
     /// The offset to commit: every record below it is done.
-    fn first_unfinished(&self) -> Offset {
-        self.ranges.as_slice().first().map_or(self.done_up_to, |range| range.start.min(self.done_up_to))
+    fn first_unfinished(&self, done_up_to: Offset) -> Offset {
+        self.ranges.as_slice().first().map_or(done_up_to, |range| range.start.min(done_up_to))
     }
 
     /// Inserts the next record. Returns false if it is already done, is a duplicate, was inserted before, or is

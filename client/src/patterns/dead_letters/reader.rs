@@ -16,7 +16,7 @@ use crate::{
     cluster::Cluster,
     patterns::{
         resumable::number_in,
-        scan::{self, Span, bounds, id_of},
+        scan::{self, Span, bounds, id_of, stable_bounds},
     },
 };
 
@@ -219,7 +219,7 @@ impl DeadLetters {
         history: History,
         filter: DeadLetterFilter,
     ) -> Result<DeadLetterReader, DeadLetterError> {
-        let (spans, _) = bounds(&self.cluster, &self.topic).await?;
+        let (spans, _) = stable_bounds(&self.cluster, &self.topic).await?;
         let unread = spans.iter().map(|span| filter.left_unread(span)).sum();
         let spans = spans.into_iter().filter_map(|span| filter.narrowed(span));
         let letters = DeadLetterReader::new(Scan::new(&self.cluster, &self.topic, spans), history, filter);

@@ -19,7 +19,7 @@ use crate::{
     patterns::{
         journal_topic::{self, UnknownTopicGrace},
         resumable::ResumableProducer,
-        scan::{Scan, Span, bounds, id_of},
+        scan::{Scan, Span, bounds, id_of, stable_bounds},
     },
 };
 
@@ -125,7 +125,7 @@ impl ShadowBuilder {
         let (journal, copies) = (self.open(&self.journal()).await?, self.open(&self.target).await?);
         let saved = self.last_checkpoint(&journal).await?;
         let (written, target_id) = self.fence(&copies).await?;
-        let (stored, described) = bounds(cluster, &self.source).await?;
+        let (stored, described) = stable_bounds(cluster, &self.source).await?;
         let source_id = id_of(&described)?;
         let source = match saved.clone().filter(|saved| saved.target.topic == target_id) {
             Some(saved) if saved.source.topic == source_id => self.add_later_copies(saved, &written).await?,

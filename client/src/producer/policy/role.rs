@@ -7,6 +7,8 @@ pub(crate) enum Role {
     Application,
     /// The same under a name. The name's fencing and its last stored record concern one topic.
     Named,
+    /// The records of transactions. A shadow would expose those that are aborted.
+    Transactional,
     /// The rows of an outbox.
     Relay,
     /// Replayed dead letters, a shadow follower's copies, and the journals of both.

@@ -61,6 +61,13 @@ impl<B: Sealed> Window<B> {
         self.entries.drain(..count).map(|entry| Entry { maybe_stored: true, ..entry }).collect()
     }
 
+    /// Starts a transaction at sequence 0.
+    pub(crate) fn restart(&mut self, identity: Identity) {
+        assert!(self.entries.is_empty(), "a batch must not outlive its transaction");
+        self.phase = Phase::Unidentified;
+        self.identify(identity);
+    }
+
     /// Restarts under a new identity and renumbers the remaining batches from 0, in order.
     pub(crate) fn identify(&mut self, identity: Identity) {
         assert!(self.needs_identity(), "an identity is changed only while nothing is in flight");

@@ -14,6 +14,7 @@ mod policies;
 mod publish;
 mod service;
 mod subscribe;
+mod transactions;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -165,6 +166,7 @@ pub(crate) struct State {
     pub(crate) lagging: Option<u64>,
     pub(crate) policies: policies::Policies,
     pub(crate) coordinator: groups::Coordinator,
+    pub(crate) transactions: transactions::Coordinator,
     /// The correct time.
     clock: Clock,
     /// How far the brokers' clock is ahead; negative if it is behind.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use busbar_client::{ErrorCode, Reason, Refusal};
 use busbar_proto::{
     NodeId,
-    batch::verify,
+    batch::verify_transactional,
     limits,
     v1::{PublishRequest, PublishResponse, publish_response::Acknowledged, publish_response::Outcome},
 };
@@ -126,7 +126,7 @@ fn store(node: u64, state: &mut State, request: &PublishRequest) -> Outcome {
 }
 
 fn try_store(node: u64, state: &mut State, request: &PublishRequest) -> Result<(u64, bool), Refusal> {
-    let header = verify(&request.batch, limits::LARGE_BATCH_BYTES_MAX as usize)?;
+    let header = verify_transactional(&request.batch, limits::LARGE_BATCH_BYTES_MAX as usize)?;
     let now = state.time_ms().unsigned_abs();
     let partition = state.by_id(&request.topic_id, request.partition)?;
     partition.deadlines.push(request.deadline_unix_ms);

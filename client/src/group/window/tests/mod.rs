@@ -406,3 +406,31 @@ fn a_former_canary_gives_each_record_all_its_deliveries() {
     }
     assert_eq!(member.window.take_pending_dlq(9).len(), 4);
 }
+
+#[test]
+fn a_snapshot_for_a_transaction_equals_one_after_its_acknowledgements_and_changes_nothing() {
+    let leased = || {
+        let mut fixture = Fixture::fresh(Policy { ids_max: 10, ..policy() });
+        for offset in 0..5 {
+            fixture.take_with_id(offset, 100 + offset);
+            assert_eq!(fixture.deliver(), Some((offset, 1)));
+        }
+        fixture.ack(4, 1).expect("leased");
+        fixture.nack(0, 1).expect("leased");
+        fixture.commit();
+        fixture.clock.now += Duration::from_secs(1);
+        assert_eq!(fixture.deliver(), Some((0, 2)));
+        fixture
+    };
+    for subset in 0..16_u64 {
+        let acked: Vec<_> = (0..4).filter(|offset| subset & (1 << offset) != 0).map(Offset::new).collect();
+        let (mut pending, mut plain) = (leased(), leased());
+        let snapshot = pending.window.snapshot_as_if_acked(&acked, pending.clock.now);
+        assert_eq!(pending.commit(), plain.commit(), "{acked:?}");
+        for offset in &acked {
+            plain.ack(offset.get(), if offset.get() == 0 { 2 } else { 1 }).expect("leased");
+        }
+        let want = plain.commit();
+        assert_eq!((snapshot.offset, snapshot.state), (want.offset, want.state), "{acked:?}");
+    }
+}

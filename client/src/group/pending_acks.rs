@@ -1,0 +1,105 @@
+//! One member's acknowledgements in a transaction that is committing.
+//!
+//! A commit replaces a partition's whole state. So the transaction sends snapshots in which its records are done, while
+//! the windows keep them leased, and the member commits nothing else until the outcome is known.
+//!
+//! Invariants: no other commit has these acknowledgements before the transaction has committed, or lacks them after it.
+//! If the outcome is unknown, the member gives up the partitions: the coordinator assigns them again when it has the
+//! outcome, with the right state.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use busbar_proto::{Offset, limits, ops, v1};
+use bytes::Bytes;
+use tokio::sync::OwnedMutexGuard;
+
+use super::{
+    assigned_partition::AssignedPartition, committer::entry_of, error::SettleError, member::Member, received::Received,
+    state::WAIT_MAX, window::Snapshot,
+};
+use crate::{
+    cluster::{Call, Repeat, rpc::Rpc as _},
+    error::ClientError,
+};
+
+/// Partitions in one request.
+const ENTRIES_MAX: usize = 100;
+
+const _: () = assert!(ENTRIES_MAX * limits::COMMIT_STATE_BYTES_MAX < limits::COMMIT_BYTES_MAX);
+
+/// Dropping it after [`Self::freeze`] means that the outcome is unknown.
+pub(crate) struct PendingAcks {
+    member: Arc<Member>,
+    records: Vec<Received>,
+    snapshots: Vec<(Arc<AssignedPartition>, Snapshot)>,
+    last_commit: Option<OwnedMutexGuard<u64>>,
+}
+
+impl PendingAcks {
+    /// Groups records by member, in an order that all transactions share, so that they can't deadlock.
+    pub(crate) fn of(records: Vec<Received>) -> Vec<Self> {
+        let mut by_member: BTreeMap<(Bytes, usize), Self> = BTreeMap::new();
+        for record in records {
+            let member = record.member.clone();
+            let key = (member.instance.clone(), Arc::as_ptr(&member).addr());
+            let empty = || Self { member, records: Vec::new(), snapshots: Vec::new(), last_commit: None };
+            by_member.entry(key).or_insert_with(empty).records.push(record);
+        }
+        by_member.into_values().collect()
+    }
+
+    /// Stops the member's commits and the records' leases, and takes the snapshots.
+    pub(crate) async fn freeze(&mut self) -> Result<(), SettleError> {
+        self.last_commit = Some(self.member.last_commit.clone().lock_owned().await);
+        self.records.iter().try_for_each(|record| record.extend(WAIT_MAX))?;
+        self.records.sort_by_key(|record| record.owned.assignment_epoch);
+        let now = self.member.cluster.env.now();
+        for records in self.records.chunk_by(|a, b| Arc::ptr_eq(&a.owned, &b.owned)) {
+            let Received { owned, delivery_id, .. } = &records[0];
+            let acked: Vec<Offset> = records.iter().map(|record| record.delivery_id.offset).collect();
+            let snapshot = owned.with_window(|window| window.snapshot_as_if_acked(&acked, now));
+            self.snapshots.push((owned.clone(), snapshot.ok_or_else(|| owned.revoked(*delivery_id))?));
+        }
+        Ok(())
+    }
+
+    /// Stores the snapshots at the group's coordinator, which checks the claims.
+    pub(crate) async fn send(&mut self, transaction: &ops::TransactionName) -> Result<(), ClientError> {
+        let Some(number) = self.last_commit.as_deref_mut() else { unreachable!("sent before it was frozen") };
+        let (cluster, group) = (&self.member.cluster, &self.member.options.group);
+        let call = Call { what: "acknowledge records", repeat: Repeat::Safe, timeout: cluster.request_timeout };
+        for snapshots in self.snapshots.chunks(ENTRIES_MAX) {
+            let (address, member_id) = self.member.coordinator().await;
+            let entries = snapshots.iter().map(|(owned, snapshot)| entry_of(owned, snapshot)).collect();
+            *number += 1;
+            let mut request = ops::CommitInTransactionRequest::default();
+            request.transaction = Some(transaction.clone());
+            request.commit = Some(v1::CommitRequest { group: group.clone(), member_id, entries, number: *number });
+            cluster.prefer(&address);
+            cluster.call(call, |channel| request.send(channel)).await?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn committed(mut self) {
+        // An error means that the partition was lost. Its next owner gets the transaction's snapshot.
+        self.records.drain(..).for_each(|record| drop(record.ack()));
+        for (owned, snapshot) in self.snapshots.drain(..) {
+            self.member.handle_events(owned.committed(&snapshot).0);
+        }
+        self.member.inbox.wake();
+        self.member.changed.notify_waiters();
+    }
+
+    pub(crate) fn aborted(mut self, reason: &str) {
+        self.snapshots.clear();
+        // An error can be ignored: the record is redelivered either way.
+        self.records.drain(..).for_each(|record| drop(record.nack_uncounted(None, reason)));
+    }
+}
+
+impl Drop for PendingAcks {
+    fn drop(&mut self) {
+        self.snapshots.iter().for_each(|(owned, _)| self.member.abandon(owned));
+    }
+}

@@ -1,0 +1,119 @@
+//! The task that ends a transaction. It outlives a cancelled call, and holds the session, so the next transaction waits.
+//!
+//! Invariant: a commit is requested only after each batch and each acknowledgement has succeeded. Until then, an abort
+//! is certain without the coordinator's response.
+
+use std::collections::VecDeque;
+
+use busbar_proto::ErrorCode;
+use futures::{
+    TryStreamExt as _,
+    future::{ready, try_join},
+    stream::FuturesUnordered,
+};
+use tokio::sync::{OwnedMutexGuard, oneshot};
+
+use super::{
+    outcome::{TransactionError, TransactionOutcome},
+    session::Session,
+};
+use crate::{
+    error::ClientError,
+    group::{PendingAcks, Received},
+    producer::{Delivery, Producer},
+    resilience::RETRY_BACKOFF,
+    runtime::task::Kind,
+};
+
+/// What a transaction has done.
+#[derive(Debug, Default)]
+pub(super) struct Work {
+    pub(super) producers: Vec<Producer>,
+    /// A record of each batch that is not known to be stored.
+    pub(super) batches: VecDeque<Delivery>,
+    pub(super) received: Vec<Received>,
+    /// The first error, after which it can only abort.
+    pub(super) failure: Option<TransactionError>,
+}
+
+pub(super) struct Ending {
+    pub(super) session: OwnedMutexGuard<Session>,
+    pub(super) work: Work,
+}
+
+impl Ending {
+    /// Commits unless the work has a failure.
+    pub(super) fn start(self) -> oneshot::Receiver<TransactionOutcome> {
+        let (report, outcome) = oneshot::channel();
+        self.session.cluster.tasks.clone().spawn(Kind::TransactionEnding, self.run(report));
+        outcome
+    }
+
+    async fn run(mut self, report: oneshot::Sender<TransactionOutcome>) {
+        let token = self.session.token;
+        let outcome = self.decide().await;
+        tracing::debug!(id = self.session.id, %token, ?outcome, "transaction ended");
+        if let TransactionOutcome::Aborted(_) = outcome {
+            let refusal = ErrorCode::TransactionAborted.refusal("the record's transaction was aborted");
+            self.work.producers.iter().for_each(|producer| producer.fail_unfinished(refusal.clone()));
+            // Before the report, because the application may exit then.
+            if !self.must_retry_abort().await {
+                return drop(report.send(outcome));
+            }
+        }
+        drop(report.send(outcome));
+        // An open transaction holds back readers, and the partitions of its acknowledgements, until its timeout.
+        let env = self.session.cluster.env.clone();
+        let (deadline, mut backoff) = (env.now() + self.session.timeout, RETRY_BACKOFF);
+        while self.session.is_in_transaction() && env.now() < deadline && self.must_retry_abort().await {
+            tokio::time::sleep(backoff.next_jittered(env.random(), None)).await;
+        }
+    }
+
+    async fn must_retry_abort(&mut self) -> bool {
+        self.session.abort().await.is_err_and(|error| error.is_retryable())
+    }
+
+    async fn decide(&mut self) -> TransactionOutcome {
+        let received = std::mem::take(&mut self.work.received);
+        if let Some(failure) = self.work.failure.take() {
+            let reason = failure.to_string();
+            // An error can be ignored: the record is redelivered either way.
+            received.into_iter().for_each(|record| drop(record.nack_because(None, reason.as_str())));
+            return TransactionOutcome::Aborted(failure);
+        }
+        let mut acks = PendingAcks::of(received);
+        let outcome = match self.prepare(&mut acks).await {
+            Ok(()) => self.session.commit().await,
+            Err(error) => TransactionOutcome::Aborted(error),
+        };
+        for acks in acks {
+            match &outcome {
+                TransactionOutcome::Committed => acks.committed(),
+                TransactionOutcome::Aborted(error) => acks.aborted(&error.to_string()),
+                TransactionOutcome::Unknown { .. } => drop(acks),
+            }
+        }
+        outcome
+    }
+
+    /// Stores the batches and the acknowledgements, concurrently.
+    async fn prepare(&mut self, acks: &mut [PendingAcks]) -> Result<(), TransactionError> {
+        self.work.producers.iter().for_each(Producer::expedite);
+        let batches: FuturesUnordered<Delivery> = self.work.batches.drain(..).collect();
+        let stored = batches.map_err(TransactionError::Delivery).try_for_each(|_| ready(Ok(())));
+        let (name, waited) = (self.session.name(self.session.token), self.session.timeout);
+        let sent = async {
+            for acks in acks {
+                acks.freeze().await?;
+                acks.send(&name).await?;
+            }
+            Ok::<(), TransactionError>(())
+        };
+        let Ok(prepared) = tokio::time::timeout(waited, try_join(stored, sent)).await else {
+            let last = "a partition's leader or a group's coordinator did not respond".to_owned();
+            return Err(ClientError::Timeout { what: "commit a transaction".to_owned(), waited, last }.into());
+        };
+        prepared.map(drop)
+    }
+}

@@ -1,0 +1,175 @@
+//! Administration of transactions, and the last stable offsets at which they hold readers back.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use busbar_proto::{NodeId, TopicId, ops, v1};
+use bytes::Bytes;
+use futures::{
+    TryFutureExt as _,
+    future::{BoxFuture, join_all},
+};
+use tonic::{Code, Response};
+
+use crate::{
+    admin::Admin,
+    cluster::{Call, Cluster, Repeat, channel::Channel, rpc::Rpc},
+    error::ClientError,
+    placement::{change, explain_old_broker},
+};
+
+/// A topic's description, and the last stable offset of each partition that has a leader in it.
+type StableTopic = (v1::DescribeTopicResponse, BTreeMap<u32, u64>);
+
+/// Inspects and aborts the transactions of any client; see [`Admin::transactions`]. Cheap to clone.
+///
+/// ```no_run
+/// # async fn example(client: busbar_client::Client) -> Result<(), busbar_client::ClientError> {
+/// for unfinished in client.admin().transactions().list(true).await? {
+///     println!("{} began {} ms ago", unfinished.transactional_id, unfinished.age_ms());
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Transactions {
+    cluster: Arc<Cluster>,
+}
+
+impl Transactions {
+    pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
+        Self { cluster }
+    }
+
+    /// The transactional ids in order, without participants: all, or those with a transaction that is open or ending.
+    ///
+    /// # Errors
+    /// A coordinator does not respond.
+    pub async fn list(&self, unfinished_only: bool) -> Result<Vec<ops::TransactionDescription>, ClientError> {
+        let mut request = ops::ListTransactionsRequest::default();
+        request.unfinished_only = unfinished_only;
+        Ok(self.call(self.read("list transactions"), &request).await?.transactions)
+    }
+
+    /// The state of a transactional id, and the participants of its unfinished transaction.
+    ///
+    /// # Errors
+    /// `UNKNOWN_TRANSACTIONAL_ID`; its coordinator does not respond.
+    pub async fn describe(&self, id: &str) -> Result<ops::TransactionDescription, ClientError> {
+        let mut request = ops::DescribeTransactionRequest::default();
+        request.transactional_id = id.to_owned();
+        self.call(self.read("describe a transaction"), &request).await
+    }
+
+    /// Aborts an id's open transaction, as its timeout would. Returns false if it has none.
+    ///
+    /// # Errors
+    /// As [`Self::describe`].
+    pub async fn abort(&self, id: &str) -> Result<bool, ClientError> {
+        let mut request = ops::AbortTransactionRequest::default();
+        request.transactional_id = id.to_owned();
+        Ok(self.call(change("abort a transaction"), &request).await?.aborted)
+    }
+
+    /// How far a partition can be read, and its open transactions. With `offset`, also whether readers see that one,
+    /// and the id of the oldest open transaction.
+    ///
+    /// # Errors
+    /// The topic or partition does not exist, or its leader does not respond.
+    pub async fn stable_offsets(
+        &self,
+        topic_id: TopicId,
+        partition: u32,
+        offset: Option<u64>,
+    ) -> Result<ops::GetStableOffsetsResponse, ClientError> {
+        self.stable_offsets_within(self.cluster.request_timeout, topic_id, partition, offset).await
+    }
+
+    pub(crate) fn stable_offsets_within(
+        &self,
+        timeout: Duration,
+        topic_id: TopicId,
+        partition: u32,
+        offset: Option<u64>,
+    ) -> BoxFuture<'_, Result<ops::GetStableOffsetsResponse, ClientError>> {
+        Box::pin(async move {
+            let topic_id = Bytes::copy_from_slice(topic_id.as_bytes());
+            let mut request = ops::GetStableOffsetsRequest::default();
+            (request.topic_id, request.partition, request.offset) = (topic_id.clone(), partition, offset);
+            let fallback = v1::OffsetsRequest { topic_id, partition, at_time_ms: None };
+            let (request, fallback) = (&request, &fallback);
+            let send = |channel: Channel| async move {
+                match request.send(channel.clone()).await {
+                    Err(status) if status.code() == Code::Unimplemented => {}
+                    response => return response,
+                }
+                // A cluster with an older broker has no transactions.
+                let v1::OffsetsResponse { log_start, high_watermark, .. } = fallback.send(channel).await?.into_inner();
+                let mut response = ops::GetStableOffsetsResponse::default();
+                (response.log_start, response.high_watermark) = (log_start, high_watermark);
+                response.last_stable_offset = high_watermark;
+                Ok(Response::new(response))
+            };
+            self.cluster.call(Call { timeout, ..self.read("read the bounds of a partition") }, send).await
+        })
+    }
+
+    /// [`Admin::describe_topic`], with the offset up to which each partition can be read now. A partition whose leader
+    /// does not respond has none, and is described without a leader.
+    ///
+    /// # Errors
+    /// The topic does not exist.
+    pub async fn describe_stable(&self, topic: &str) -> Result<StableTopic, ClientError> {
+        let described = Admin::new(self.cluster.clone()).describe_topic(topic).await?;
+        Ok(self.with_stable_offsets(described).await)
+    }
+
+    pub(crate) fn with_stable_offsets(&self, mut topic: v1::DescribeTopicResponse) -> BoxFuture<'_, StableTopic> {
+        Box::pin(async move {
+            let mut by_leader: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
+            for state in topic.partitions.iter().filter(|state| state.leader != 0) {
+                by_leader.entry(state.leader).or_default().push(state.partition);
+            }
+            let ask = |(leader, partitions)| self.ask_leader(NodeId::new(leader), topic.id.clone(), partitions);
+            let responses = join_all(by_leader.into_iter().map(ask)).await;
+            let mut stable: BTreeMap<u32, u64> = responses.into_iter().flatten().collect();
+            for state in &mut topic.partitions {
+                match stable.get_mut(&state.partition) {
+                    Some(offset) => *offset = state.high_watermark.min(*offset),
+                    None => state.leader = 0,
+                }
+            }
+            (topic, stable)
+        })
+    }
+
+    /// The last stable offsets that a node confirms. An older broker has no transactions, so it sets no limit.
+    async fn ask_leader(&self, leader: NodeId, topic_id: Bytes, partitions: Vec<u32>) -> Vec<(u32, u64)> {
+        let Some(address) = self.cluster.address_of(leader) else { return Vec::new() };
+        let mut request = ops::ListStableOffsetsRequest::default();
+        (request.topic_id, request.partitions) = (topic_id, partitions);
+        let request = &request;
+        let send = |channel: Channel| async move {
+            match request.send(channel.only(leader)).await {
+                Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
+                response => response.map(|response| response.map(Some)),
+            }
+        };
+        match self.cluster.call_at(self.read("list stable offsets"), &address, send).await {
+            Ok(Some(listed)) => listed.offsets.iter().map(|led| (led.partition, led.last_stable_offset)).collect(),
+            Ok(None) => request.partitions.iter().map(|&partition| (partition, u64::MAX)).collect(),
+            Err(error) => {
+                tracing::debug!(%leader, %error, "a leader did not report its stable offsets");
+                Vec::new()
+            }
+        }
+    }
+
+    fn read(&self, what: &'static str) -> Call {
+        Call { what, repeat: Repeat::Safe, timeout: self.cluster.request_timeout }
+    }
+
+    async fn call<R: Rpc>(&self, call: Call, request: &R) -> Result<R::Response, ClientError> {
+        self.cluster
+            .call(call, |channel| request.send(channel).map_err(|status| explain_old_broker(call, status)))
+            .await
+    }
+}
