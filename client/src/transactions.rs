@@ -128,6 +128,12 @@ impl Transactions {
             for state in topic.partitions.iter().filter(|state| state.leader != 0) {
                 by_leader.entry(state.leader).or_default().push(state.partition);
             }
+            if by_leader.keys().any(|&leader| self.cluster.address_of(NodeId::new(leader)).is_none()) {
+                // The node has joined since the client last listed them.
+                let request = v1::MetadataRequest { topics: vec![topic.name.clone()] };
+                let metadata = self.call(self.read("list the nodes"), &request).await;
+                self.cluster.learn_addresses(&metadata.unwrap_or_default().nodes);
+            }
             let ask = |(leader, partitions)| self.ask_leader(NodeId::new(leader), topic.id.clone(), partitions);
             let responses = join_all(by_leader.into_iter().map(ask)).await;
             let mut stable: BTreeMap<u32, u64> = responses.into_iter().flatten().collect();

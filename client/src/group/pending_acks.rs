@@ -91,10 +91,15 @@ impl PendingAcks {
         self.member.changed.notify_waiters();
     }
 
-    pub(crate) fn aborted(mut self, reason: &str) {
+    pub(crate) fn aborted(mut self, reason: &str, uses_up_delivery: bool) {
         self.snapshots.clear();
-        // An error can be ignored: the record is redelivered either way.
-        self.records.drain(..).for_each(|record| drop(record.nack_uncounted(None, reason)));
+        for record in self.records.drain(..) {
+            // An error can be ignored: the record is redelivered either way.
+            let _ = match uses_up_delivery {
+                true => record.nack_because(None, reason),
+                false => record.nack_uncounted(None, reason),
+            };
+        }
     }
 }
 

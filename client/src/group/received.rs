@@ -2,7 +2,12 @@
 //!
 //! Invariant: each delivery is settled once. A record that is dropped unsettled is nacked.
 
-use std::{fmt, ops::Deref, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    ops::Deref,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use busbar_proto::TopicId;
 use tokio::time::Instant;
@@ -209,6 +214,11 @@ impl Received {
     /// The underlying record. Clone the `Arc` to keep it after settling.
     pub fn record(&self) -> &Arc<ConsumedRecord> {
         &self.record
+    }
+
+    /// Stops the injection of duplicates into this member's deliveries from the topic.
+    pub(crate) fn refuse_duplicates(&self) {
+        self.owned.control.is_transactional.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn is_injected_duplicate(&self) -> bool {

@@ -75,14 +75,7 @@ impl Ending {
     }
 
     async fn decide(&mut self) -> TransactionOutcome {
-        let received = std::mem::take(&mut self.work.received);
-        if let Some(failure) = self.work.failure.take() {
-            let reason = failure.to_string();
-            // An error can be ignored: the record is redelivered either way.
-            received.into_iter().for_each(|record| drop(record.nack_because(None, reason.as_str())));
-            return TransactionOutcome::Aborted(failure);
-        }
-        let mut acks = PendingAcks::of(received);
+        let mut acks = PendingAcks::of(std::mem::take(&mut self.work.received));
         let outcome = match self.prepare(&mut acks).await {
             Ok(()) => self.session.commit().await,
             Err(error) => TransactionOutcome::Aborted(error),
@@ -90,7 +83,7 @@ impl Ending {
         for acks in acks {
             match &outcome {
                 TransactionOutcome::Committed => acks.committed(),
-                TransactionOutcome::Aborted(error) => acks.aborted(&error.to_string()),
+                TransactionOutcome::Aborted(error) => acks.aborted(&error.to_string(), error.uses_up_delivery()),
                 TransactionOutcome::Unknown { .. } => drop(acks),
             }
         }
@@ -99,6 +92,9 @@ impl Ending {
 
     /// Stores the batches and the acknowledgements, concurrently.
     async fn prepare(&mut self, acks: &mut [PendingAcks]) -> Result<(), TransactionError> {
+        if let Some(failure) = self.work.failure.take() {
+            return Err(failure);
+        }
         self.work.producers.iter().for_each(Producer::expedite);
         let batches: FuturesUnordered<Delivery> = self.work.batches.drain(..).collect();
         let stored = batches.map_err(TransactionError::Delivery).try_for_each(|_| ready(Ok(())));

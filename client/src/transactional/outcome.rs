@@ -2,6 +2,8 @@
 
 use std::{fmt, str::FromStr};
 
+use busbar_proto::Reason;
+
 use crate::{
     error::{ClientError, DeliveryError, SendError},
     group::SettleError,
@@ -50,6 +52,23 @@ pub enum TransactionError {
     /// A received record is a copy that a policy has injected. Committing would double its effects.
     #[error("the received record is a duplicate that a policy has injected")]
     InjectedDuplicate,
+    /// The application has aborted or dropped the transaction.
+    #[error("the application aborted the transaction")]
+    Abandoned,
+}
+
+impl TransactionError {
+    /// Whether the received records may be the cause, so that their deliveries count towards a dead letter.
+    pub(super) fn uses_up_delivery(&self) -> bool {
+        match self {
+            Self::Abandoned => true,
+            Self::Send(error) => !matches!(error, SendError::TopicGone { .. }),
+            Self::Delivery(DeliveryError::Rejected { refusal, .. }) => {
+                matches!(refusal.reason, Reason::InvalidArgument | Reason::BatchTooLarge)
+            }
+            Self::Client(_) | Self::Delivery(_) | Self::Settle(_) | Self::InjectedDuplicate => false,
+        }
+    }
 }
 
 /// Names one transaction of a transactional id. Store its text before the commit to learn the outcome after a crash.

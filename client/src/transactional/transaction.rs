@@ -1,6 +1,5 @@
 //! The application's handle to an open transaction.
 
-use busbar_proto::ErrorCode;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use super::{
@@ -53,6 +52,7 @@ impl<'a> Transaction<'a> {
     /// # Errors
     /// The delivery is no longer current. The transaction can then only abort.
     pub fn ack(&mut self, record: Received) -> Result<(), TransactionError> {
+        record.refuse_duplicates();
         if record.is_injected_duplicate() {
             return Err(self.fail(TransactionError::InjectedDuplicate));
         }
@@ -61,8 +61,8 @@ impl<'a> Transaction<'a> {
         Ok(())
     }
 
-    /// Waits until all records are stored, and commits. If that fails, the received records use up no delivery. A call
-    /// that is cancelled continues in the background.
+    /// Waits until all records are stored, and commits. An abort uses up a delivery of the received records only if a
+    /// sent record was invalid. A call that is cancelled continues in the background.
     pub async fn commit(mut self) -> TransactionOutcome {
         let stopped = TransactionOutcome::Unknown { token: self.token, cause: ClientError::Closed };
         match self.end() {
@@ -73,7 +73,7 @@ impl<'a> Transaction<'a> {
 
     /// Aborts, and nacks the received records. Unlike dropping, it waits for one attempt to tell the coordinator.
     pub async fn abort(mut self) {
-        self.give_up();
+        self.fail(TransactionError::Abandoned);
         drop(self.commit().await);
     }
 
@@ -100,11 +100,6 @@ impl<'a> Transaction<'a> {
         self.work.failure.get_or_insert(error).clone()
     }
 
-    fn give_up(&mut self) {
-        let refusal = ErrorCode::TransactionAborted.refusal("the application aborted the transaction");
-        self.fail(ClientError::Refused(refusal).into());
-    }
-
     fn end(&mut self) -> Option<oneshot::Receiver<TransactionOutcome>> {
         Some(Ending { session: self.session.take()?, work: std::mem::take(&mut self.work) }.start())
     }
@@ -112,9 +107,7 @@ impl<'a> Transaction<'a> {
 
 impl Drop for Transaction<'_> {
     fn drop(&mut self) {
-        if self.session.is_some() {
-            self.give_up();
-            self.end();
-        }
+        self.fail(TransactionError::Abandoned);
+        self.end();
     }
 }

@@ -243,3 +243,19 @@ async fn a_release_and_an_uncounted_nack_use_no_delivery_and_only_the_nack_is_a_
     let record = next(&mut consumer).await;
     assert_eq!((record.attempt(), record.deliveries(), record.last_failure().as_deref()), (1, 4, Some("starting")));
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_injected_duplicate_is_never_committed_in_a_transaction_and_uses_up_no_delivery() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    let mut consumer = joined(member(&client).max_deliveries(1)).await;
+    apply(&cluster, &consumer, Some(json!({"fault": {"duplicate_percent": 100, "expires_after": "1h"}}))).await;
+    cluster.fill(0, 1, 4);
+    let mut producer = client.transactional_producer().build().await.expect("a producer");
+    for commits in [false, true, true] {
+        let records = [next(&mut consumer).await, next(&mut consumer).await];
+        let mut transaction = producer.begin().await.expect("a transaction");
+        assert_eq!(records.map(|record| transaction.ack(record).is_ok()), [true, commits]);
+        assert_eq!(soon("commit", transaction.commit()).await.is_committed(), commits);
+    }
+    assert_eq!((committed(&cluster, 0), consumer.stats().acked, consumer.stats().fault_duplicates), (Some(4), 4, 1));
+}

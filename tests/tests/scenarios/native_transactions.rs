@@ -139,10 +139,8 @@ async fn patterns_do_not_wait_for_an_open_transaction(client: &Client) -> anyhow
         assert_eq!(relay.handle().stats().sent, sent);
     }
     // The last offset that this can read is a marker.
-    let (mut reader, mut count) = (client.dead_letters("receipts").read(DeadLetterFilter::default()).await?, 0);
-    while reader.next().await?.is_some() {
-        count += 1;
-    }
-    assert_eq!(count, 4);
+    let mut reader = client.dead_letters("receipts").read(DeadLetterFilter::all()).await?;
+    assert!(reader.next().await?.is_none());
+    assert_eq!(reader.non_dead_letters(), 4);
     Ok(())
 }

@@ -139,6 +139,9 @@ impl<C> Dispatcher<C> {
         let needs_budget = turn == Turn::Regular && window.has_redeliveries();
         window.hold_redeliveries(if needs_budget { self.budget_spent_until(clock) } else { None });
         let admission = self.settings.breaker.map_or(Admission::All, |_| self.control.admission(clock.now));
+        if self.faults.has_duplicates() && self.control.is_transactional.load(Ordering::Relaxed) {
+            self.faults.drop_duplicates(window);
+        }
         if admission != Admission::All {
             // Their reserved keys could leave no record for a probe.
             self.faults.drop_duplicates(window);
@@ -229,6 +232,7 @@ impl<C> Dispatcher<C> {
             events.extend(self.held_events.extract_if(.., is_own));
             let may_repeat = id.delivery == 1 && !id.isolated && turn == Turn::Regular;
             if may_repeat
+                && !self.control.is_transactional.load(Ordering::Relaxed)
                 && faults::in_force(active, clock.shared_ms).is_some_and(|fault| fault.draw_duplicate(random()))
             {
                 self.faults.duplicate(window, id, record.clone(), active.id.clone());

@@ -35,12 +35,15 @@ pub(in crate::group) struct TopicControl {
     pub(in crate::group) unreported: Unreported,
     /// The member leaves dead letters to the stable members. After a change, the partitions must be refreshed.
     pub(in crate::group) is_canary: AtomicBool,
+    /// The application acknowledges in transactions, which each injected duplicate would abort.
+    pub(in crate::group) is_transactional: AtomicBool,
 }
 
 impl TopicControl {
     pub(in crate::group) fn new(topic: Arc<str>, settings: DeliverySettings, events: Arc<EventLog>) -> Self {
         let inner = Mutex::new(Inner { settings: Arc::new(settings), breaker: Breaker::default(), budget: None });
-        Self { topic, events, inner, unreported: Unreported::default(), is_canary: AtomicBool::new(false) }
+        let (unreported, is_canary, is_transactional) = Default::default();
+        Self { topic, events, inner, unreported, is_canary, is_transactional }
     }
 
     pub(in crate::group) fn settings(&self) -> Arc<DeliverySettings> {
