@@ -136,19 +136,19 @@ impl Args {
     }
 
     pub(super) fn producer(&self, client: &Client) -> ProducerBuilder {
-        let builder = client.producer(self.topic.as_str()).delivery_timeout(self.timeout.unwrap_or(Duration::MAX));
-        self.producer_name.iter().filter(|_| !self.atomic).fold(self.batch_format()(builder), ProducerBuilder::name)
+        let builder = self.options()(client.producer(self.topic.as_str()));
+        self.producer_name.iter().filter(|_| !self.atomic).fold(builder, ProducerBuilder::name)
     }
 
     pub(super) fn transactional_producer(&self, client: &Client) -> TransactionalProducerBuilder {
-        let builder = client.transactional_producer().producers(self.batch_format());
+        let builder = client.transactional_producer().producers(self.options());
         self.producer_name.iter().fold(builder, TransactionalProducerBuilder::id)
     }
 
-    fn batch_format(&self) -> impl Fn(ProducerBuilder) -> ProducerBuilder + Send + Sync + use<> {
-        let (compression, digest) = (self.compression, self.digest.clone());
+    fn options(&self) -> impl Fn(ProducerBuilder) -> ProducerBuilder + Send + Sync + use<> {
+        let (compression, digest, timeout) = (self.compression, self.digest.clone(), self.timeout);
         move |builder: ProducerBuilder| {
-            let builder = builder.compression(compression);
+            let builder = builder.compression(compression).delivery_timeout(timeout.unwrap_or(Duration::MAX));
             if digest.is_empty() { builder } else { builder.digest(digest.iter().cloned()) }
         }
     }
