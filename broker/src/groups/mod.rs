@@ -17,3 +17,4 @@ mod watchers;
 
 pub use sessions::{Session, Sessions};
 pub use shard::{Shard, ShardOptions};
+pub(crate) use watchers::MemberWatch;

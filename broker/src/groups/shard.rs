@@ -17,7 +17,7 @@ use busbar_proto::{
 use parking_lot::{Mutex, RwLockReadGuard};
 use tokio::sync::watch;
 
-use super::{Sessions, canary::CanaryState, deliveries::Deliveries, watchers::Watchers};
+use super::{MemberWatch, Sessions, canary::CanaryState, deliveries::Deliveries, watchers::Watchers};
 use crate::{
     env::{Clock, Tasks},
     raft::{Applied, Group, GroupError, Leadership, Proposal, ProposeError},
@@ -207,6 +207,11 @@ impl Shard {
     /// Subscribes to the changes of a group's members and assignment, on the leader. Read the group afterwards.
     pub fn watch_changes(&self, group: &GroupName) -> watch::Receiver<()> {
         self.watchers.lock().subscribe(group)
+    }
+
+    /// Like [`Self::watch_changes`], for the changes that concern one native membership.
+    pub(crate) fn watch_member(&self, group: &GroupName, member: MemberId, joins: u64) -> Arc<MemberWatch> {
+        self.watchers.lock().subscribe_member(group.clone(), member, joins)
     }
 
     /// Wakes the watchers of the groups that have changed, and returns whether any group has.

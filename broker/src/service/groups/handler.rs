@@ -160,7 +160,7 @@ impl GroupHandler {
             other => return Err(Refusal::new(Reason::Internal, format!("unexpected response to a join: {other:?}"))),
         };
         shard.touch(&group, member);
-        let (router, changes, last_sent) = (self.router.clone(), shard.watch_changes(&group), None);
+        let (router, watch) = (self.router.clone(), shard.watch_member(&group, member, joins));
         let membership = Membership {
             router,
             shard,
@@ -172,8 +172,7 @@ impl GroupHandler {
             has_left: Arc::default(),
             is_version_pending,
             session_timeout_ms,
-            changes,
-            last_sent,
+            watch,
         };
         if !version.is_empty() {
             self.rollbacks.watch(context, &membership, version);

@@ -8,13 +8,15 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use busbar_machine::group::{Command, Committed, HeldClaim, PartitionKey};
-use busbar_proto::{ClaimId, Generation, GroupName, MemberId, Reason, Refusal};
+use busbar_machine::group::{Command, Committed, HeldClaim};
+use busbar_proto::{Generation, GroupName, MemberId, Reason, Refusal};
 use bytes::Bytes;
-use tokio::sync::watch;
 
 use super::router::ShardRouter;
-use crate::{groups::Shard, raft::LeadershipWatch};
+use crate::{
+    groups::{MemberWatch, Shard},
+    raft::LeadershipWatch,
+};
 
 /// Heartbeats per session timeout.
 const HEARTBEATS_PER_SESSION: u64 = 4;
@@ -34,15 +36,7 @@ pub struct Membership {
     /// The member names a version, and the feature level was too low to record it.
     pub(super) is_version_pending: bool,
     pub(super) session_timeout_ms: u64,
-    pub(super) changes: watch::Receiver<()>,
-    pub(super) last_sent: Option<Claims>,
-}
-
-/// The claims that a member should hold, and those that it should release.
-#[derive(PartialEq)]
-pub(super) struct Claims {
-    assigned: Vec<(PartitionKey, ClaimId)>,
-    to_release: Vec<(PartitionKey, ClaimId)>,
+    pub(super) watch: Arc<MemberWatch>,
 }
 
 /// The partitions that a member should hold, and those that it should release.
@@ -89,11 +83,9 @@ impl Membership {
         CoordinatorWatch(self.shard.group().watch_leadership())
     }
 
-    /// Waits until any assignment in the group changes. Cancel safe.
+    /// Waits until the assignment may have changed, or the membership may have ended. Cancel safe.
     pub async fn changed(&mut self) {
-        if self.changes.changed().await.is_err() {
-            std::future::pending().await // the sender lives in the shard, which `self` keeps alive
-        }
+        self.watch.changed().await;
     }
 
     /// Extends the member's session.
@@ -140,17 +132,10 @@ impl Membership {
     /// # Errors
     /// The membership has ended.
     pub fn assignment(&mut self) -> Result<Option<Assignment>, Refusal> {
-        self.changes.borrow_and_update();
         self.check()?;
         let machine = self.shard.read();
         let Some(group) = machine.group(&self.group) else { return Ok(None) };
-        let current = Claims {
-            assigned: group.assignment(self.member).map(|(key, position)| (key, position.claim)).collect(),
-            // This includes claims that were assigned and revoked before the member saw them. Only the member can
-            // release them.
-            to_release: group.to_release(self.member).collect(),
-        };
-        if self.last_sent.as_ref() == Some(&current) {
+        if !self.watch.update(group) {
             return Ok(None);
         }
         let partitions = group.assignment(self.member).map(|(key, position)| AssignedPartition {
@@ -161,10 +146,10 @@ impl Membership {
         let assignment = Assignment {
             generation: group.generation(),
             partitions: partitions.collect(),
-            to_release: current.to_release.iter().map(|&(key, claim)| HeldClaim { key, claim }).collect(),
+            // This includes claims that were assigned and revoked before the member saw them. Only the member can
+            // release them.
+            to_release: group.to_release(self.member).map(|(key, claim)| HeldClaim { key, claim }).collect(),
         };
-        drop(machine);
-        self.last_sent = Some(current);
         Ok(Some(assignment))
     }
 
