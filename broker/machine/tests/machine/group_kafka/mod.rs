@@ -7,6 +7,7 @@ mod consumer;
 mod consumer_model;
 mod large;
 mod offsets;
+mod pending;
 mod protocols;
 mod timers;
 
@@ -50,7 +51,12 @@ impl World {
         self.log.push(hex(&encoded[..encoded.len().min(1024)]));
         let outcome = self.shard.apply(command);
         let checkpoint = self.shard.encode();
-        assert!(checkpoint.len() <= self.shard.bytes() + 16, "{} bytes: {:?}", checkpoint.len(), self.shard);
+        assert!(
+            checkpoint.len() <= self.shard.bytes() + 16 + 16 * self.shard.markers().count as usize,
+            "{} bytes: {:?}",
+            checkpoint.len(),
+            self.shard
+        );
         assert_eq!(GroupShard::decode(&checkpoint).as_ref(), Ok(&self.shard));
         outcome
     }
