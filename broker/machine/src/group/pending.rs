@@ -127,10 +127,11 @@ pub(super) fn apply(shard: &mut GroupShard, command: PendingCommand) -> Result<O
             shard.require_member(&group, member)?;
             let mut staged = Vec::new();
             for entry in entries {
-                if shard.check_commit(&group, member, number, &entry)?.is_some() {
-                    let CommitEntry { held, committed } = entry;
-                    staged.push((held.key, Pending::Native { claim: held.claim, number, committed }));
+                if shard.check_commit(&group, member, number, &entry)?.is_none() {
+                    return Err(ErrorCode::InvalidTransactionState.refusal("a later commit of the member is stored"));
                 }
+                let CommitEntry { held, committed } = entry;
+                staged.push((held.key, Pending::Native { claim: held.claim, number, committed }));
             }
             shard.check_offsets_fit(&group, staged.iter().map(|(_, pending)| pending.bytes()).sum())?;
             shard.change(&group, |group, _| stage(group, transaction, staged));

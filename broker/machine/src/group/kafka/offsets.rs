@@ -182,7 +182,11 @@ fn growth(
             added += usize::from(position.is_none());
         }
     }
-    if added > 0 && group.map_or(0, |group| group.partitions.len()) + added > limits::GROUP_PARTITIONS_MAX {
+    let known = |group: &Group| {
+        let is_other = |key: &&PartitionKey| !group.partitions.contains_key(key) && !entries.contains_key(key);
+        group.partitions.len() + group.pending.keys().filter(is_other).count()
+    };
+    if added > 0 && group.map_or(0, known) + added > limits::GROUP_PARTITIONS_MAX {
         return Err(KafkaError::LimitReached("a group has offsets in at most 10,000 partitions"));
     }
     Ok(after.saturating_sub(before))

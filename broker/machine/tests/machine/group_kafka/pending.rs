@@ -143,6 +143,7 @@ fn numbers_order_native_commits_in_and_outside_transactions() {
     assert_eq!(mark(&mut world, 1, Commit), Some(3));
     commit_native(&mut world, held, None, 5).unwrap();
     assert_eq!(mark(&mut world, 2, Commit), Some(5));
+    assert_eq!(commit_native(&mut world, held, Some(3), 4), Err(Reason::FailedPrecondition));
 }
 
 #[test]
