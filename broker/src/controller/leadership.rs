@@ -17,6 +17,10 @@ use crate::{
 const TRANSFERS_PER_TICK: usize = 4;
 /// A node that leads very many groups may transfer one in this many instead, so that it does not take minutes.
 const LED_PER_TRANSFER: usize = 128;
+/// A shutdown transfers this many leaderships at once. Among thousands, no target would take over in time.
+const SHUTDOWN_BATCH: usize = 128;
+/// It starts no batch after this time, and leaves the rest to failover.
+const SHUTDOWN_TRANSFER_TIME: Duration = Duration::from_secs(4);
 
 /// Transfers leaderships on each tick of the move controller.
 pub(crate) struct LeaderBalancer {
@@ -86,8 +90,13 @@ impl LeaderBalancer {
 
 /// Transfers the leaderships of these replicas before a shutdown.
 pub(crate) async fn transfer_all_leaderships(local: &LocalNode, replicas: &[LocalReplica]) {
-    let groups = replicas.iter().map(LocalReplica::group).collect();
-    transfer_leaderships(local, groups).await;
+    let deadline = local.clock.now() + SHUTDOWN_TRANSFER_TIME;
+    let led: Vec<_> = replicas.iter().map(LocalReplica::group).filter(|group| group.leadership().is_self).collect();
+    for batch in led.chunks(SHUTDOWN_BATCH) {
+        if local.clock.now() < deadline {
+            transfer_leaderships(local, batch.to_vec()).await;
+        }
+    }
 }
 
 /// Transfers the leadership of each group to the replica with the least lag, preferring those with free disk

@@ -25,7 +25,7 @@ use busbar_peer::frame::Body;
 use busbar_proto::{GroupId, NodeId, backoff::Backoff};
 use tokio::sync::mpsc;
 
-use super::liveness::Liveness;
+use super::{liveness::Liveness, scan_schedule::ScanSchedule, vote_watch::VoteWatch};
 use crate::{
     control::RaftControl,
     network::{Links, link::Lane},
@@ -39,15 +39,13 @@ const RANK_STEP: Duration = Duration::from_millis(60);
 /// The first and the longest delay between two campaigns of one voter.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(1000);
-/// The interval between scans for groups without a leader.
-const SCAN_INTERVAL: Duration = Duration::from_millis(250);
 /// The time that a transfer target has to take over. The leader accepts no proposals meanwhile, and openraft can't
 /// cancel a transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(400);
 /// The limit of concurrent campaigns. When a node that led thousands of groups fails, they recover in batches. Without
 /// the limit, none would recover for a long time.
 const CAMPAIGNS_MAX: usize = 64;
-/// How long a campaign in progress counts against [`CAMPAIGNS_MAX`].
+/// How long a campaign counts against [`CAMPAIGNS_MAX`], unless it has started an election that needs longer.
 const CAMPAIGN_SLOT_TIME: Duration = Duration::from_millis(500);
 /// The interval between checks for finished campaigns while other groups wait for a slot.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -132,6 +130,7 @@ struct PendingElection {
     /// When this node last campaigned.
     campaigned_at: Option<Instant>,
     has_revoked_lease: bool,
+    votes: VoteWatch,
 }
 
 impl PendingElection {
@@ -154,42 +153,6 @@ impl PendingElection {
             Cause::TransferStarted => control.core.vote() == self.vote,
             Cause::Leaderless => !control.core.has_leader(),
         }
-    }
-}
-
-/// Decides when the groups are scanned, and detects stalls of this node.
-struct ScanSchedule {
-    at: Instant,
-    /// A scan that is later than this means that the node has stalled.
-    stall_threshold: Duration,
-    /// Missing responses are ignored until this time, because a stall of this node also delayed the messages to it.
-    silence_counts_from: Instant,
-    /// The number of scans so far.
-    count: u64,
-}
-
-impl ScanSchedule {
-    fn new(now: Instant, heartbeat_interval: Duration) -> Self {
-        Self {
-            at: now + SCAN_INTERVAL,
-            stall_threshold: SCAN_INTERVAL.max(heartbeat_interval),
-            silence_counts_from: now,
-            count: 0,
-        }
-    }
-
-    /// Returns whether a scan is due, and if so schedules the next one.
-    fn is_due(&mut self, now: Instant) -> bool {
-        if now < self.at {
-            return false;
-        }
-        let late = now.saturating_duration_since(self.at);
-        if late > self.stall_threshold {
-            self.silence_counts_from = now + late; // for as long as the stall lasted
-        }
-        self.at = now + SCAN_INTERVAL;
-        self.count += 1;
-        true
     }
 }
 
@@ -335,8 +298,8 @@ impl Failover {
     fn schedule(&mut self, group: GroupId, control: &RaftControl, cause: Cause) {
         let Some((position, candidates)) = control.core.position_among_candidates(cause.failed_node()) else { return };
         let grace = if cause == Cause::TransferStarted { TRANSFER_TIMEOUT } else { Duration::ZERO };
-        let delay = grace + RANK_STEP * rank(group, position, candidates) + jitter(RANK_STEP / 4);
-        let campaign_at = self.options.clock.now() + delay;
+        let (now, rank) = (self.options.clock.now(), rank(group, position, candidates));
+        let campaign_at = now + grace + RANK_STEP * rank + jitter(RANK_STEP / 4);
         let vote = control.core.vote();
         let election = PendingElection {
             cause,
@@ -345,6 +308,7 @@ impl Failover {
             backoff: Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX),
             campaigned_at: None,
             has_revoked_lease: false,
+            votes: VoteWatch::new(vote, self.options.node.get(), rank, now),
         };
         // A leader may repeat its transfer, which must not postpone the election indefinitely.
         let is_repeated =
@@ -361,12 +325,14 @@ impl Failover {
     /// Counts this node's campaigns in progress, and removes the finished ones.
     fn active_campaigns(&mut self, now: Instant) -> usize {
         let FailoverOptions { registry, liveness, .. } = &self.options;
-        let mut active = 0;
+        let (mut active, elections) = (0, self.elections.len());
         self.elections.retain(|group, election| {
             let Some(campaigned_at) = election.campaigned_at else { return true };
-            let is_needed = registry.get(*group).is_some_and(|control| election.is_needed(&control, liveness, now));
-            active += usize::from(is_needed && now.saturating_duration_since(campaigned_at) < CAMPAIGN_SLOT_TIME);
-            is_needed
+            let control = registry.get(*group).filter(|control| election.is_needed(control, liveness, now));
+            let Some(control) = control else { return false };
+            let is_voting = election.votes.is_in_progress(control.core.vote(), elections, now);
+            active += usize::from(is_voting || now.saturating_duration_since(campaigned_at) < CAMPAIGN_SLOT_TIME);
+            true
         });
         active
     }
@@ -387,6 +353,7 @@ impl Failover {
             .collect();
         waiting.sort_unstable();
         for (_, group) in waiting {
+            let elections = self.elections.len();
             let Some(election) = self.elections.get_mut(&group) else { continue };
             let is_transfer = election.cause == Cause::TransferStarted;
             // A waiting group keeps its due time, so the longest waiter is next. A transfer never waits, because its
@@ -403,6 +370,10 @@ impl Failover {
                 self.elections.remove(&group);
                 continue;
             };
+            if !is_transfer && election.votes.is_in_progress(control.core.vote(), elections, now) {
+                election.campaign_at = now + RETRY_DELAY_MIN + jitter(RETRY_DELAY_MIN);
+                continue;
+            }
             // This restarts the group's own timers, which campaign without a slot. But a sleeping replica grants
             // pre-votes only while it suspects its leader.
             if !must_wait || matches!(election.cause, Cause::Restarted(_)) {
@@ -447,8 +418,6 @@ fn jitter(up_to: Duration) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use busbar_env::SystemClock;
-
     use super::*;
 
     #[test]
@@ -466,25 +435,5 @@ mod tests {
             }
             assert!(firsts.iter().all(|count| (250..350).contains(count)), "{firsts:?} at steps of {step}");
         }
-    }
-
-    /// Otherwise a leader would conclude that it has no quorum, and suppress its heartbeats to live followers for
-    /// seconds.
-    #[test]
-    fn after_a_stall_silence_is_ignored_for_as_long_as_the_stall() {
-        let (start, heartbeat_interval) = (SystemClock.now(), Duration::from_millis(100));
-        let mut scans = ScanSchedule::new(start, heartbeat_interval);
-        let mut counted = Vec::new();
-        // The node stalls from second 2 to second 9.
-        for tick in (0..20).chain(90..180) {
-            let now = start + heartbeat_interval * tick;
-            if scans.is_due(now) {
-                counted.push((tick, now >= scans.silence_counts_from));
-            }
-        }
-        let (before, after): (Vec<_>, Vec<_>) = counted.into_iter().partition(|(tick, _)| *tick < 90);
-        assert!(before.len() > 5 && before.iter().all(|(_, silence_counts)| *silence_counts), "{before:?}");
-        let again = after.iter().find(|(_, silence_counts)| *silence_counts).map(|(tick, _)| *tick);
-        assert!(again.is_some_and(|tick| (155..165).contains(&tick)), "{after:?}");
     }
 }
