@@ -166,7 +166,7 @@ async fn segments_are_merged_only_between_compactions() {
         world.driven(eraser.erase_segments(&[(log.id(), Removal::Rewrites)].into())).await.unwrap();
     }
     let (stats, merged) =
-        world.driven(futures::future::join(compactor.compact(&OPTIONS, 0), log.merge_segments())).await;
+        world.driven(futures::future::join(world.replica.set().compact(&OPTIONS, 0), log.merge_segments())).await;
     assert_eq!((stats.unwrap().entries, merged.unwrap()), (4, 0));
     assert_eq!(world.driven(log.merge_segments()).await.unwrap(), 3);
     assert_eq!(read(&world, 0, true).await.0, [4]);
