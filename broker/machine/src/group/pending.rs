@@ -23,6 +23,7 @@ const PENDING_BYTES: usize = POSITION_BYTES + 32;
 
 /// A change of pending offsets.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(clippy::large_enum_variant, reason = "a command has it in a box")]
 pub enum PendingCommand {
     /// A native member stages offsets, all or none.
     Stage {
