@@ -13,7 +13,7 @@ use std::{process::Stdio, time::Duration};
 use anyhow::{Context as _, ensure};
 use busbar_checker::{Kind, Op};
 use busbar_client::{Client, Producer, Record, StartAt, TopicOptions};
-use busbar_tests::wait::{eventually, within};
+use busbar_tests::{topic, wait::within};
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -88,19 +88,15 @@ impl Bank {
         }
     }
 
-    /// Lets the tellers catch up, stops them, and reads all topics. The faults must have ended.
-    pub(crate) async fn close(mut self) -> anyhow::Result<Books> {
+    /// Lets the tellers catch up, reads all topics, and stops them. The faults must have ended.
+    pub(crate) async fn close(self) -> anyhow::Result<Books> {
         // An order counts if it is in the topic, whatever its producer was told.
         drop(self.orders.close().await);
         let (client, deadline) = (&self.client, Instant::now() + FINISH_LIMIT);
         while !within(FINISH_LIMIT, "read the books", read(client)).await?.is_complete() && Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
         }
-        // A transaction that is still open might book a transfer again.
-        eventually(FINISH_LIMIT, "all transactions end", || require_stable(client)).await?;
-        for teller in &mut self.tellers {
-            teller.kill().await?;
-        }
+        // The tellers may have booked a transfer again during that read.
         within(FINISH_LIMIT, "read the books", read(client)).await
     }
 }
@@ -111,22 +107,12 @@ fn start_teller(number: usize, servers: &str) -> anyhow::Result<Child> {
     command.stdin(Stdio::piped()).kill_on_drop(true).spawn().context("start a teller")
 }
 
-async fn require_stable(client: &Client) -> anyhow::Result<()> {
-    for topic in Books::TOPICS {
-        for partition in 0..PARTITIONS {
-            let offsets = client.admin().stable_offsets(topic, partition).await?;
-            ensure!(offsets.last_stable_offset == offsets.high_watermark, "{topic}/{partition}: {offsets:?}");
-        }
-    }
-    Ok(())
-}
-
-/// Reads each partition up to its last stable offset.
+/// Reads each partition up to its high watermark, and so waits for the open transactions.
 async fn read(client: &Client) -> anyhow::Result<Books> {
     let mut books = Books::default();
     for (index, topic) in Books::TOPICS.into_iter().enumerate() {
         for partition in 0..PARTITIONS {
-            let end = client.admin().stable_offsets(topic, partition).await?.last_stable_offset;
+            let end = topic::end(client, topic, partition).await?;
             let mut consumer = client.consumer(topic).partitions([partition]).from(StartAt::Earliest).build().await?;
             while consumer.positions().get(&partition).copied().unwrap_or(0) < end {
                 if let Ok(next) = timeout(POLL_INTERVAL, consumer.next()).await {
