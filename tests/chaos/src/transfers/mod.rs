@@ -31,9 +31,9 @@ const CREDITS: &str = "credits";
 const PARTITIONS: u32 = 3;
 const ACCOUNTS: u32 = 20;
 const TELLERS: usize = 2;
-const ORDER_INTERVAL: Duration = Duration::from_millis(10);
+const ORDER_INTERVAL: Duration = Duration::from_millis(25);
 /// The orders between two kills of a teller.
-const ORDERS_PER_KILL: std::ops::Range<u32> = 30..150;
+const ORDERS_PER_KILL: std::ops::Range<u32> = 15..65;
 /// Timeout for booking the remaining transfers, and for reading the books.
 const FINISH_LIMIT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -94,7 +94,7 @@ impl Bank {
         drop(self.orders.close().await);
         let (client, deadline) = (&self.client, Instant::now() + FINISH_LIMIT);
         while !within(FINISH_LIMIT, "read the books", read(client)).await?.is_complete() && Instant::now() < deadline {
-            sleep(POLL_INTERVAL).await;
+            sleep(5 * POLL_INTERVAL).await;
         }
         // The tellers may have booked a transfer again during that read.
         within(FINISH_LIMIT, "read the books", read(client)).await

@@ -8,7 +8,7 @@ use tokio::io::AsyncReadExt as _;
 
 use super::{CREDITS, DEBITS, TRANSFERS, Transfer};
 
-const TRANSFERS_MAX: usize = 20;
+const TRANSFERS_MAX: usize = 8;
 /// Keeps transactions open, so that many kills hit one.
 const WORK: Duration = Duration::from_millis(20);
 
@@ -30,7 +30,8 @@ pub async fn run_teller(name: &str, servers: &str) {
 async fn book(name: &str, servers: &str) -> anyhow::Result<()> {
     let client = Client::builder().servers(servers).build().await?;
     let mut producer = client.transactional_producer().id(name).build().await?;
-    let group = client.group("tellers").topics([TRANSFERS]).member_name(name);
+    // After a kill, the records of the window come one at a time.
+    let group = client.group("tellers").topics([TRANSFERS]).member_name(name).window_records(TRANSFERS_MAX);
     let mut consumer = group.max_deliveries(0).dead_letter(DeadLetterPolicy::Off).build().await?;
     loop {
         let mut received = vec![consumer.next().await?.context("the consumer was closed")?];
