@@ -96,6 +96,8 @@ async fn acknowledgements_follow_the_outcome(client: &Client) -> anyhow::Result<
     let (mut consumer, mut producer) = (member().await?, client.transactional_producer().build().await?);
     write(&mut producer, "dropped").await?.ack(next(&mut consumer).await?)?;
     let mut transaction = write(&mut producer, "billed").await?;
+    // A redelivery waits until its failure is committed.
+    consumer.commit().await?;
     transaction.ack(next(&mut consumer).await?)?;
     commit(transaction).await;
     // Like a crash: only the transaction has committed the acknowledgement.
