@@ -7,7 +7,7 @@ use busbar_storage::sim::entries::{EntryLocation, closed, entries};
 use super::{TestCluster, wait_for_leadership};
 
 /// Publishes enough to close several files.
-async fn fill(cluster: &TestCluster) {
+pub(super) async fn fill(cluster: &TestCluster) {
     for byte in 0..100 {
         cluster.publish(&[byte; 16 << 10]).await;
     }
@@ -15,7 +15,7 @@ async fn fill(cluster: &TestCluster) {
 }
 
 /// Flips a bit in each entry of a replica's closed files.
-fn damage(cluster: &TestCluster, node: usize) {
+pub(super) fn damage(cluster: &TestCluster, node: usize) {
     let replica = cluster.replica(node).expect("it is open");
     let files = &cluster.disks[node].files;
     let corrupt = |path: &Path| {

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::{
-    ANY_PORTS, CONTEXT, Node, TIMEOUT, TOPIC, TestCluster, TestDisk, create, create_with, publish, start, until,
+    ANY_PORTS, CONTEXT, Node, TIMEOUT, TOPIC, TestCluster, TestDisk, create, create_with, publish, repair, start, until,
 };
 
 const OTHER_TOPIC: TopicId = TopicId::from_bytes([2; 16]);
@@ -104,15 +104,19 @@ impl Writer {
 
 /// The offsets of the committed batches, once no transaction is open.
 async fn committed(replica: &Arc<Replica>) -> Vec<u64> {
+    try_committed(replica).await.unwrap()
+}
+
+async fn try_committed(replica: &Arc<Replica>) -> Result<Vec<u64>, Refusal> {
     until("no transaction is open", || replica.read_state(|state| state.open_transactions().len() == 0)).await;
     let (start, end) = replica.bounds();
     let (mut reader, mut offsets) = (replica.reader(start).unwrap().isolated(Isolation::Committed), Vec::new());
     while reader.next_offset() < end {
-        reader.readable().await.unwrap();
-        let batches = reader.next(1 << 20).await.unwrap().into_iter().flat_map(|run| batch::split(run.batches));
+        reader.readable().await?;
+        let batches = reader.next(1 << 20).await?.into_iter().flat_map(|run| batch::split(run.batches));
         offsets.extend(batches.map(|batch| batch.unwrap().0.base_offset.get()));
     }
-    offsets
+    Ok(offsets)
 }
 
 /// One node, and its replica of [`TOPIC`] with a plain record at offset 0.
@@ -265,5 +269,23 @@ async fn a_transaction_ends_on_a_new_replica_that_lacks_its_first_batch() {
     writer.end(&running(&cluster), Outcome::Abort).await;
     assert_eq!(committed(&replica).await, [plain.get()]);
     new.shutdown().await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repaired_replica_shows_only_committed_batches() {
+    let cluster = TestCluster::start().await;
+    let mut writer = abort_one_and_open_one(&cluster).await;
+    repair::fill(&cluster).await;
+    let damaged = (cluster.preferred() + 1) % 3;
+    repair::damage(&cluster, damaged);
+    writer.end(&running(&cluster), Outcome::Commit).await;
+    let read = async |_: &Broker| match cluster.replica(damaged) {
+        Some(replica) => try_committed(&replica).await,
+        None => Err(Refusal::new(Reason::NoLeader, "the replica is being reopened")),
+    };
+    let offsets = retry(&running(&cluster), read).await.unwrap();
+    assert_eq!(offsets[..3], [0, 3, 4]);
+    assert_eq!(offsets, committed(&cluster.replica(cluster.preferred()).unwrap()).await);
     cluster.shutdown().await;
 }
