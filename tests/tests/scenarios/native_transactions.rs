@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use busbar_client::{
-    Client, DeadLetterFilter, ErrorCode, GroupConsumer, MemoryOutbox, Reason, Received, StartAt, TopicOptions,
-    Transaction, TransactionOutcome, TransactionalProducer,
+    Client, DeadLetterFilter, ErrorCode, GroupConsumer, GroupProgress, MemoryOutbox, Reason, Received, StartAt,
+    TopicOptions, Transaction, TransactionOutcome, TransactionalProducer,
     ops::{OffsetVisibility, TransactionState},
 };
 use busbar_proto::TopicId;
@@ -78,12 +78,20 @@ async fn an_open_transaction_is_named_and_hides_its_records(client: &Client) -> 
     assert_eq!(start.await?.offset, 0);
     assert!(late.try_next()?.is_none());
     commit(transaction).await;
-    assert_eq!(next(&mut late).await?.value(), "open", "the end was before the open transaction");
+    let record = next(&mut late).await?;
+    assert_eq!(record.value(), "open", "the end was before the open transaction");
+    record.ack()?;
 
     let transaction = write(&mut producer, "aborted by an operator").await?;
     assert!(admin.abort(id).await?);
     assert!(matches!(transaction.commit().await, TransactionOutcome::Aborted(_)));
     commit(producer.begin().await?).await;
+    let no_lag = eventually(LIMIT, "the group has passed the markers and the aborted record", || async {
+        let partition = client.admin().describe_group("late").await?.partitions.pop().context("no partition")?;
+        ensure!((partition.high_watermark, GroupProgress::of(&partition).lag) == (Some(4), Some(0)), "{partition:?}");
+        Ok(())
+    });
+    tokio::select! { passed = no_lag => passed?, record = late.next() => bail!("received {record:?}") }
     let refused = client.transactional_producer().timeout(Duration::MAX).build().await.err();
     assert_eq!(refused.and_then(|error| error.error_code()), Some(ErrorCode::InvalidTransactionTimeout));
     Ok(())

@@ -183,3 +183,14 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn an_open_transaction_keeps_the_readable_end_below_the_high_watermark() {
+    let (mut subscription, end) = (open_at(10, Instant::now()), Offset::new(100));
+    subscription.passed(Offset::new(40), end).expect("open");
+    assert_eq!(subscription.readable_end(), Some(end));
+    subscription.caught_up(end);
+    assert_eq!(subscription.readable_end(), Some(Offset::new(40)));
+    subscription.passed(Offset::new(41), end).expect("open");
+    assert_eq!(subscription.readable_end(), Some(end));
+}
