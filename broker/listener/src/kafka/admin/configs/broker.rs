@@ -33,6 +33,8 @@ pub(super) fn entries(broker: &Broker, id: NodeId) -> Vec<Entry> {
         ("num.partitions", Int(0), text(&kafka.default_partitions)),
         ("sasl.enabled.mechanisms", List, Some(Mechanism::ALL.map(Mechanism::name).join(","))),
         ("socket.request.max.bytes", Int(0), text(&kafka.request_bytes_max.get())),
+        ("transaction.max.timeout.ms", Int(0), text(&config.transactions.timeout_max_ms.get())),
+        ("transactional.id.expiration.ms", Int(0), text(&config.transactions.id_retention_ms.get())),
     ];
     let topic_defaults = KEYS.iter().filter(|key| !key.broker_name.is_empty()).map(|key| Entry {
         source: Source::Default,
