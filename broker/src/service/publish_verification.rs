@@ -11,14 +11,15 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use busbar_machine::{
     group::PartitionKey,
     partition::Verified,
-    transaction::{Enlist, Participant, Producer},
+    transaction::{Enlist, Participant, Producer, TransactionRef, TransactionalId},
 };
 use busbar_proto::{ProducerEpoch, ProducerId, Reason, Refusal, batch::BatchHeader};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::{
+    admission::budget::stopping,
     cluster::LocalNode,
     controller::transactions::enlist,
     partition::{PublishBatch, Replica, Respond, TransactionalWrite, sequencer::not_leader},
@@ -48,6 +49,14 @@ struct Waiting {
     permit: OwnedSemaphorePermit,
 }
 
+type Answer = Result<TransactionRef, Refusal>;
+
+/// A request that further partitions can still join.
+struct SharedAdd {
+    request: Enlist,
+    joined: Vec<oneshot::Sender<Answer>>,
+}
+
 /// The transactional publishes of one node.
 pub(super) struct Verifier {
     node: Arc<LocalNode>,
@@ -55,12 +64,13 @@ pub(super) struct Verifier {
     /// A writer has a queue, possibly empty, for as long as a task passes on its batches.
     queues: Mutex<BTreeMap<Writer, Vec<Waiting>>>,
     confirmed: Mutex<BTreeMap<Writer, (ProducerEpoch, Verified)>>,
+    adds: Mutex<BTreeMap<(Producer, TransactionalId), SharedAdd>>,
 }
 
 impl Verifier {
     pub(super) fn new(node: Arc<LocalNode>) -> Arc<Self> {
-        let (queues, confirmed) = Default::default();
-        Arc::new(Self { node, budget: Arc::new(Semaphore::new(WAITING_BYTES_MAX)), queues, confirmed })
+        let (queues, confirmed, adds) = Default::default();
+        Arc::new(Self { node, budget: Arc::new(Semaphore::new(WAITING_BYTES_MAX)), queues, confirmed, adds })
     }
 
     /// Like [`Replica::publish`], for a transactional batch. Boxed, so that other publishes' futures stay small.
@@ -156,7 +166,8 @@ impl Verifier {
             adds: writer.transaction.adds_partition,
             ended,
         };
-        let answer = enlist(&self.node, request).await;
+        // Verifications are not combined: one partition that was not added would fail the others.
+        let answer = if request.adds { self.add(request).await } else { enlist(&self.node, request).await };
         let (id, partition) = (&writer.transaction.id, writer.partition);
         tracing::debug!(%id, %epoch, ?partition, ?answer, "asked the coordinator about a batch");
         let verified = Verified { transaction: answer.map_err(from_coordinator)?, asked_at };
@@ -166,6 +177,33 @@ impl Verifier {
         }
         confirmed.insert(writer.clone(), (epoch, verified));
         Ok(verified)
+    }
+
+    /// Adds the partitions whose batches have arrived together, with one call and one entry.
+    async fn add(&self, request: Enlist) -> Answer {
+        let key = (request.producer, request.id.clone());
+        if let Some(answer) = self.join_add(request) {
+            return answer.await.unwrap_or_else(|_| Err(stopping()));
+        }
+        tokio::task::yield_now().await;
+        let SharedAdd { request, joined } = self.adds.lock().remove(&key).expect("only its first task removes it");
+        let answer = enlist(&self.node, request).await;
+        joined.into_iter().for_each(|waiter| drop(waiter.send(answer.clone())));
+        answer
+    }
+
+    /// Joins the producer's unsent request. `None` if this is the first, which the caller must then send.
+    fn join_add(&self, request: Enlist) -> Option<oneshot::Receiver<Answer>> {
+        let (key, mut adds) = ((request.producer, request.id.clone()), self.adds.lock());
+        let Some(shared) = adds.get_mut(&key) else {
+            adds.insert(key, SharedAdd { request, joined: Vec::new() });
+            return None;
+        };
+        shared.request.ended = shared.request.ended.max(request.ended);
+        shared.request.participants.extend(request.participants);
+        let (waiter, answer) = oneshot::channel();
+        shared.joined.push(waiter);
+        Some(answer)
     }
 }
 

@@ -153,6 +153,28 @@ async fn batches_keep_their_order_while_the_coordinator_is_asked() {
 }
 
 #[tokio::test]
+async fn partitions_whose_batches_arrive_together_all_get_the_marker() {
+    let (node, _) = single_node().await;
+    let brokers = [&**node.broker()];
+    create(brokers[0], OTHER_TOPIC).await;
+    publish(&brokers, OTHER_TOPIC, b"plain").await;
+    let (mut writer, mut responses) = (Writer::init(&brokers, "a").await, Vec::new());
+    for topic in [TOPIC, OTHER_TOPIC] {
+        let (respond, response) = response();
+        brokers[0].publish.publish(&CONTEXT, topic, PARTITION, writer.batch(0), respond).await;
+        responses.push(response);
+    }
+    for response in responses {
+        response.await.unwrap().unwrap();
+    }
+    writer.end(&brokers, Outcome::Commit).await;
+    for replica in brokers[0].partitions() {
+        assert_eq!(committed(&replica).await, [0, 1]);
+    }
+    node.shutdown().await;
+}
+
+#[tokio::test]
 async fn a_batch_needs_an_open_transaction_of_its_own_id_and_a_synced_topic() {
     let (node, replica) = single_node().await;
     let brokers = [&**node.broker()];
