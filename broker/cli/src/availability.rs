@@ -1,6 +1,6 @@
 //! Explains why a topic can't be read or written, for commands that wait for it.
 
-use std::fmt::Display;
+use std::{collections::BTreeMap, fmt::Display};
 
 use busbar_client::{Client, Staleness, v1};
 use busbar_proto::TopicName;
@@ -30,6 +30,18 @@ pub(crate) fn leaderless(states: &[v1::PartitionState]) -> Option<String> {
     (!partitions.is_empty()).then(|| {
         let partitions = list(&partitions);
         format!("{noun} {partitions} {verb} no leader because too few replicas are up; see `busbar cluster status`")
+    })
+}
+
+/// Names the first partition whose last stable offset is below its end, if there is one.
+pub(crate) fn held_back(
+    topic: &TopicName,
+    states: &[v1::PartitionState],
+    stable: &BTreeMap<u32, u64>,
+) -> Option<String> {
+    states.iter().find_map(|state| {
+        let end = stable.get(&state.partition).filter(|end| **end < state.high_watermark)?;
+        Some(format!("a transaction holds records back; see `busbar why {topic}/{}/{end}`", state.partition))
     })
 }
 

@@ -3,7 +3,7 @@
 use std::{fs, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use busbar_client::Permission::{Monitor, Publish};
+use busbar_client::Permission::{Monitor, Producer, Publish};
 use busbar_tests::{
     cli::{Busbar, Running},
     curl::Curl,
@@ -120,6 +120,15 @@ async fn a_list_is_published_whole_or_not_at_all_with_only_the_right_to_publish(
     open.signal(Signal::TERM)?;
     assert_eq!(open.wait().await?.code, Some(1));
     wait_for(&admin, 0, "aborted").await?;
+
+    // Without the right to its id, the command can't learn the outcome.
+    let right = || [Producer("p".into())];
+    client.admin().acls().allow("shop", right()).await?;
+    let open = begin(&shop, "--atomic --producer-name p -o json", 2).await?;
+    client.admin().acls().deny("shop", right()).await?;
+    let ended = open.finish().await?;
+    assert_eq!((ended.code, &ended.json()?["outcome"]), (Some(1), &json!("unknown")), "{ended:?}");
+    assert_eq!(json(&admin, "transaction abort p").await?["aborted"], true);
 
     let pair =
         |value: &str, last: u32| [0, last].map(|to| json!({"value": value, "partition": to}).to_string()).join("\n");

@@ -1,9 +1,9 @@
 //! Explains missing output: while no records arrive, periodically checks that the topic's partitions have leaders and
-//! reports on stderr if they do not.
+//! that no transaction holds them back, and reports on stderr otherwise.
 
 use std::time::Duration;
 
-use busbar_client::Client;
+use busbar_client::{Client, Staleness};
 use busbar_proto::TopicName;
 
 use crate::{availability, output::diagnose};
@@ -16,17 +16,27 @@ pub(super) struct IdleCheck<'a> {
     client: &'a Client,
     topic: &'a TopicName,
     reported: Option<String>,
+    /// What the last check found. A transaction is reported only if two in a row find it.
+    held_back: Option<String>,
 }
 
 impl<'a> IdleCheck<'a> {
     pub(super) fn new(client: &'a Client, topic: &'a TopicName) -> Self {
-        Self { client, topic, reported: None }
+        Self { client, topic, reported: None, held_back: None }
     }
 
     /// Waits one interval, checks the topic, and reports a change. Cancel safe: each record restarts the interval.
     pub(super) async fn check(&mut self) {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let problem = availability::problem(self.client, self.topic).await;
+        let admin = self.client.admin().transactions();
+        let problem = match Staleness::allow(admin.describe_stable(self.topic.as_str())).await {
+            Ok((described, stable)) => {
+                let found = availability::held_back(self.topic, &described.partitions, &stable);
+                let before = std::mem::replace(&mut self.held_back, found.clone());
+                availability::leaderless(&described.partitions).or(found.filter(|_| before == self.held_back))
+            }
+            Err(error) => Some(availability::outage_text(&error)),
+        };
         if problem != self.reported {
             match &problem {
                 Some(problem) => diagnose(format_args!("waiting for {}: {problem}", self.topic)),

@@ -166,7 +166,9 @@ impl<'a> Limit<'a> {
                     states.retain(|state| is_read(state.partition));
                     stable.retain(|partition, _| is_read(*partition));
                     let Some(problem) = availability::leaderless(&states) else {
-                        self.report_held_back(&states, &stable);
+                        if let Some(notice) = availability::held_back(self.topic, &states, &stable) {
+                            diagnose(format_args!("notice: {notice}"));
+                        }
                         return Ok(stable);
                     };
                     problem
@@ -177,18 +179,6 @@ impl<'a> Limit<'a> {
                 reported = Some(problem);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    fn report_held_back(&self, states: &[v1::PartitionState], stable: &BTreeMap<u32, u64>) {
-        let held = states
-            .iter()
-            .find_map(|it| stable.get_key_value(&it.partition).filter(|(_, end)| **end < it.high_watermark));
-        if let Some((partition, end)) = held {
-            let topic = self.topic;
-            diagnose(format_args!(
-                "notice: a transaction holds records back: see `busbar why {topic}/{partition}/{end}`"
-            ));
         }
     }
 

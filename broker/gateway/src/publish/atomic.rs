@@ -1,7 +1,7 @@
 //! Publishes a list in one transaction. Each request has a producer to itself, and aborts if it is dropped before
 //! its commit.
 
-use std::time::Duration;
+use std::{fmt::Display, time::Duration};
 
 use busbar_client::{
     Client, Delivery, ErrorCode, Reason, Record, Transaction, TransactionError, TransactionOutcome,
@@ -33,19 +33,11 @@ impl AtomicPublisher {
         let deadline = Instant::now() + TIMEOUT;
         let mut producer = before_commit(deadline, self.producer(client)).await?;
         let (transaction, deliveries) = before_commit(deadline, write(&mut producer, topic, records)).await?;
-        let unknown = |cause: String| {
-            Problem::new(Reason::OutcomeUnknown, format!("either all records are published or none: {cause}"))
-        };
         let late = |_| unknown(format!("the commit was not confirmed within {TIMEOUT:?}"));
-        let outcome = timeout_at(deadline, transaction.commit()).await.map_err(late)?;
-        match outcome {
-            TransactionOutcome::Committed => {}
-            TransactionOutcome::Aborted(cause) => return Err(aborted(cause)),
-            TransactionOutcome::Unknown { cause, .. } => return Err(unknown(cause.to_string())),
-        }
+        require_committed(timeout_at(deadline, transaction.commit()).await.map_err(late)?)?;
         let mut stored: Vec<Stored> = Vec::with_capacity(deliveries.len());
         for delivery in deliveries {
-            stored.push(delivery.await.map_err(|error| unknown(error.to_string()))?.into());
+            stored.push(delivery.await.map_err(unknown)?.into());
         }
         let mut idle = self.idle.lock();
         if idle.len() < IDLE_PRODUCERS_MAX {
@@ -86,6 +78,18 @@ async fn before_commit<T>(
     timeout_at(deadline, step).await.map_err(|_| Problem::new(Reason::Overloaded, detail()))?.map_err(aborted)
 }
 
+fn require_committed(outcome: TransactionOutcome) -> Result<(), Problem> {
+    match outcome {
+        TransactionOutcome::Committed => Ok(()),
+        TransactionOutcome::Aborted(cause) => Err(aborted(cause)),
+        TransactionOutcome::Unknown { cause, .. } => Err(unknown(cause)),
+    }
+}
+
+fn unknown(cause: impl Display) -> Problem {
+    Problem::new(Reason::OutcomeUnknown, format!("either all records are published or none: {cause}"))
+}
+
 /// No reader gets an aborted record, so it does not matter whether the failed step has stored one.
 fn aborted(cause: TransactionError) -> Problem {
     let detail = format!("the transaction was aborted: {cause}");
@@ -106,6 +110,14 @@ mod tests {
     use busbar_client::Refusal;
 
     use super::*;
+
+    #[test]
+    fn an_unknown_outcome_may_have_side_effects_even_if_its_cause_has_none() {
+        let cause = Refusal::new(Reason::NoLeader, "").into();
+        let problem =
+            require_committed(TransactionOutcome::Unknown { token: "1:0".parse().unwrap(), cause }).unwrap_err();
+        assert_eq!((problem.reason(), problem.has_no_side_effects()), (Reason::OutcomeUnknown, false));
+    }
 
     #[test]
     fn an_abort_has_no_side_effects_and_is_retryable_unless_the_request_caused_it() {

@@ -95,3 +95,23 @@ async fn a_drain_waits_for_requests_and_a_policy_changes_their_timeout() -> anyh
     assert!(setup.dead_letters().await?.is_empty());
     setup.cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_committed_records_are_posted() -> anyhow::Result<()> {
+    let setup = Setup::start().await?;
+    let (_service, _sidecar) = (setup.serve().await?, setup.push(&[]).await?);
+    let mut producer = setup.client.transactional_producer().build().await?;
+    // With one key, a record that is wrongly posted comes before the later ones.
+    for (value, commits) in [("a", true), ("aborted", false), ("b", true)] {
+        let mut transaction = producer.begin().await?;
+        transaction.send("orders", Record::new(value).key("k")).await?.await?;
+        setup.publish([Record::new("plain").key("k")]).await?;
+        match commits {
+            true => assert!(transaction.commit().await.is_committed()),
+            false => transaction.abort().await,
+        }
+    }
+    let bodies: Vec<_> = setup.responded(204, 5).await?.iter().map(|request| request["body"].clone()).collect();
+    assert_eq!(json!(bodies), json!(["a", "plain", "plain", "b", "plain"]));
+    setup.cluster.finish().await
+}
