@@ -9,6 +9,7 @@ use busbar_machine::{
     catalog::{self, Catalog},
     group::{self, GroupShard},
     partition::{EntryHead, Section, SetHead, SetMachine},
+    transaction::{Call, Reply},
 };
 use busbar_peer as peer;
 use busbar_proto::{LogPosition, compaction::KeyDigest, filter::Digest, filter::Filter, v1};
@@ -137,6 +138,12 @@ fuzz_target!(|input: &[u8]| {
             again::<peer::Frame>(bytes);
             again::<peer::FetchEntriesResponse>(bytes);
             again::<peer::JoinResponse>(bytes);
+            if let Ok(call) = Call::decode(bytes) {
+                assert_eq!(Call::decode(&call.encode()).ok(), Some(call));
+            }
+            if let Ok(reply) = Reply::decode(bytes) {
+                assert_eq!(Reply::decode(&reply.encode()).ok(), Some(reply));
+            }
         }
         _ => {
             again::<v1::PublishRequest>(bytes);
