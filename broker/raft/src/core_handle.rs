@@ -16,6 +16,9 @@ pub(crate) type RaftHandle = Raft<TypeConfig, StateMachine>;
 
 /// One replica's openraft core, and whether it is stopping or has exited.
 pub(crate) struct CoreHandle {
+    /// Copies, because scans over thousands of replicas would miss the CPU cache for each.
+    id: u64,
+    lease: Duration,
     raft: GuardedRaft,
     executor: Executor,
     exited: CancellationToken,
@@ -24,7 +27,9 @@ pub(crate) struct CoreHandle {
 
 impl CoreHandle {
     pub(crate) fn new(raft: RaftHandle, executor: Executor, exited: CancellationToken) -> Self {
-        Self { raft: GuardedRaft::new(raft), executor, exited, stopping: CancellationToken::new() }
+        let id = raft.server_metrics().borrow_watched().id;
+        let lease = Duration::from_millis(raft.config().election_timeout_max);
+        Self { id, lease, raft: GuardedRaft::new(raft), executor, exited, stopping: CancellationToken::new() }
     }
 
     pub(crate) fn raft(&self) -> &GuardedRaft {
@@ -56,7 +61,7 @@ impl CoreHandle {
 
     /// This node's id.
     pub(crate) fn id(&self) -> u64 {
-        self.raft.server_metrics().borrow_watched().id
+        self.id
     }
 
     /// Whether `node` is this node.
@@ -65,7 +70,7 @@ impl CoreHandle {
     }
 
     pub(crate) fn is_leader(&self) -> bool {
-        !self.exited.is_cancelled() && self.raft.server_metrics().borrow_watched().state.is_leader()
+        self.raft.server_metrics().borrow_watched().state.is_leader() && !self.exited.is_cancelled()
     }
 
     /// Whether the group has one voter, which is then a quorum by itself.
@@ -95,7 +100,7 @@ impl CoreHandle {
 
     /// The length of the leader lease: a voter refuses other candidates for this long after its leader's last request.
     pub(crate) fn lease(&self) -> Duration {
-        Duration::from_millis(self.raft.config().election_timeout_max)
+        self.lease
     }
 
     /// The voters and the learners in the latest membership entry.

@@ -20,6 +20,8 @@ use crate::raft::{GroupHandle, Lag, network::link::Lane};
 
 /// The time in which a follower must reach its target.
 const LAG_MAX: Duration = Duration::from_secs(2);
+/// More joining followers than this take a while, and are left to the periodic reports.
+const JOINING_MAX: usize = 256;
 
 /// The followers of the groups that this node leads.
 #[derive(Default)]
@@ -39,10 +41,13 @@ impl Followers {
     }
 
     /// The groups in which a follower of a new leader, or one that has just connected, is not in sync yet. Most are a
-    /// moment later.
+    /// moment later. Empty if there are more than [`JOINING_MAX`].
     pub(crate) fn joining(&self) -> Vec<GroupId> {
         let is_new = |follower: &Follower| follower.checked_at.saturating_duration_since(follower.since) < LAG_MAX;
-        self.0.lock().iter().filter(|(_, it)| !it.is_in_sync && is_new(it)).map(|((group, _), _)| *group).collect()
+        let followers = self.0.lock();
+        let joining = followers.iter().filter(|(_, it)| !it.is_in_sync && is_new(it));
+        let groups: Vec<GroupId> = joining.map(|((group, _), _)| *group).take(JOINING_MAX + 1).collect();
+        if groups.len() > JOINING_MAX { Vec::new() } else { groups }
     }
 }
 

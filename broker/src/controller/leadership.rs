@@ -17,6 +17,9 @@ use crate::{
 const TRANSFERS_PER_TICK: usize = 4;
 /// A node that leads very many groups may transfer one in this many instead, so that it does not take minutes.
 const LED_PER_TRANSFER: usize = 128;
+/// While more groups than this are recovering, which needs the CPU, only one of [`RECOVERY_TICKS`] ticks transfers.
+const RECOVERING_HIGH: usize = 128;
+const RECOVERY_TICKS: usize = 10;
 /// A shutdown transfers this many leaderships at once. Among thousands, no target would take over in time.
 const SHUTDOWN_BATCH: usize = 128;
 /// It starts no batch after this time, and leaves the rest to failover.
@@ -54,8 +57,20 @@ impl LeaderBalancer {
         }
     }
 
+    /// Whether many of this node's groups lack a leader, or have a preferred one that is catching up.
+    fn is_recovering(&self) -> bool {
+        let preferred: Vec<(GroupId, NodeId)> = self.node.catalog.read(|catalog| {
+            let sets = catalog.placement().sets_on(self.node.id());
+            sets.filter_map(|set| Some((set.group, *set.replicas.first()?))).collect()
+        });
+        let mut recovering = preferred.into_iter().filter(|&(group, node)| {
+            self.node.leaders.is_in_sync(group, node) != Some(true) && self.node.is_in_contact(node)
+        });
+        recovering.nth(RECOVERING_HIGH).is_some()
+    }
+
     /// Transfers leaderships back to their preferred replicas once those have caught up.
-    pub(crate) async fn restore_preferred_leaders(&self) {
+    pub(crate) async fn restore_preferred_leaders(&self, tick: usize) {
         // Use this node's last report instead of asking each group. That is safe: a former leader reports no lags.
         let (led, now) = (self.node.leaders.led_by(self.node.id()), self.node.clock.now());
         let wanted: Vec<(GroupId, NodeId)> = self.node.catalog.read(|catalog| {
@@ -63,12 +78,16 @@ impl LeaderBalancer {
             let stationary = local_partitions.filter(|partition| partition.moving_to.is_none());
             stationary.filter_map(|partition| Some((partition.group, *partition.replicas.first()?))).collect()
         });
-        let misplaced = wanted
+        let mut misplaced = wanted
             .into_iter()
             .filter(|(_, preferred)| *preferred != self.node.id() && self.node.leaders.is_alive(*preferred, now))
             .filter(|(_, preferred)| {
                 self.node.leaders.has_stable_free_space(*preferred, now) && self.node.links.is_up(*preferred)
-            });
+            })
+            .peekable();
+        if misplaced.peek().is_none() || (!tick.is_multiple_of(RECOVERY_TICKS) && self.is_recovering()) {
+            return;
+        }
         let mut transferred = 0;
         for (group, preferred) in misplaced {
             if transferred == TRANSFERS_PER_TICK.max(led.len() / LED_PER_TRANSFER) {

@@ -99,7 +99,7 @@ impl MoveController {
             if tick.is_multiple_of(1 + self.node.replicas.count() / REPLICAS_PER_TICK) {
                 self.balancer.transfer_on_missing_checkpoint().await;
             }
-            self.balancer.restore_preferred_leaders().await;
+            self.balancer.restore_preferred_leaders(tick).await;
         }
     }
 

@@ -244,6 +244,7 @@ impl Failover {
             self.schedule_for_node(node, Cause::Suspected(node));
         }
         if is_scan_due {
+            self.scans.pace(groups.len(), now);
             self.scan_groups(&groups, now);
         }
     }

@@ -4,6 +4,8 @@ use std::time::{Duration, Instant};
 
 /// The interval between scans for groups without a leader.
 const SCAN_INTERVAL: Duration = Duration::from_millis(250);
+/// After a scan of thousands of groups it is this long for each, up to four times the usual one.
+const INTERVAL_PER_GROUP: Duration = Duration::from_micros(200);
 
 pub(super) struct ScanSchedule {
     at: Instant,
@@ -23,6 +25,12 @@ impl ScanSchedule {
             silence_counts_from: now,
             count: 0,
         }
+    }
+
+    /// Postpones the next scan if this one has very many groups.
+    pub(super) fn pace(&mut self, groups: usize, now: Instant) {
+        let interval = INTERVAL_PER_GROUP * u32::try_from(groups).unwrap_or(u32::MAX);
+        self.at = now + interval.clamp(SCAN_INTERVAL, SCAN_INTERVAL * 4);
     }
 
     /// Returns whether a scan is due, and if so schedules the next one.

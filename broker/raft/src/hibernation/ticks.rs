@@ -209,8 +209,8 @@ impl Ticks {
 
     /// Wakes the replica if an entry that was in flight when it fell asleep has arrived. Returns whether it woke.
     pub(crate) fn wake_if_log_grew(&self) -> bool {
-        let end = self.core.last_log_id().map(|last| last.index());
-        let grew = self.is_asleep() && end != Some(self.slept_at.load(Ordering::Acquire));
+        let end = || self.core.last_log_id().map(|last| last.index());
+        let grew = self.is_asleep() && end() != Some(self.slept_at.load(Ordering::Acquire));
         grew && self.wake()
     }
 }

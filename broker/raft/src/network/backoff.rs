@@ -11,7 +11,7 @@ use std::{sync::Arc, time::Duration};
 const DELAY_MIN: Duration = Duration::from_millis(100);
 const DELAY_MAX: Duration = Duration::from_secs(2);
 /// The average time between two attempts of any groups on the link, as far as the limits of the delay allow.
-const SPACING: Duration = Duration::from_millis(1);
+const SPACING: Duration = Duration::from_micros(2_500);
 
 /// The groups that back off on one link.
 #[derive(Debug, Default)]
