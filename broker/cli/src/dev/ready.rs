@@ -4,6 +4,7 @@
 use std::{collections::HashSet, time::Duration};
 
 use anyhow::bail;
+use busbar_client::Client;
 
 use super::cluster_file::{ClusterFile, NodeEntry};
 use crate::{connection, credentials::Credentials};
@@ -43,7 +44,10 @@ pub(super) async fn wait_for_response(node: &NodeEntry, credentials: &Credential
 /// Waits until every node is ready and sees all the others. Cancel safe.
 pub(super) async fn cluster_formed(cluster: &ClusterFile, credentials: &Credentials) -> anyhow::Result<()> {
     for node in cluster.members() {
-        retry("the cluster has not formed", || sees_all(node, cluster, credentials)).await?;
+        // Connecting fetches all topics, so it is not repeated for each check.
+        let failure = "the cluster has not formed";
+        let client = retry(failure, || connection::probe(&node.address, credentials, REQUEST_TIMEOUT)).await?;
+        retry(failure, || sees_all(&client, node, cluster)).await?;
     }
     Ok(())
 }
@@ -68,8 +72,7 @@ where
 }
 
 /// Checks that `node` sees the whole cluster. The error says what is missing.
-async fn sees_all(node: &NodeEntry, cluster: &ClusterFile, credentials: &Credentials) -> anyhow::Result<()> {
-    let client = connection::probe(&node.address, credentials, REQUEST_TIMEOUT).await?;
+async fn sees_all(client: &Client, node: &NodeEntry, cluster: &ClusterFile) -> anyhow::Result<()> {
     let readiness = client.monitoring().readiness(&node.address.parse()?, OPERATOR_CHECKS).await?;
     if let Some(check) = readiness.checks.iter().find(|check| !check.ok) {
         bail!("node {} is not ready: {}", node.id, check.reason);

@@ -66,7 +66,7 @@ impl Recovery {
         self.has_catalog.store(true, Relaxed);
         let (mut fewest, mut since) = (unavailable_replicas(&node), node.clock.now());
         while fewest > 0 && node.clock.now().saturating_duration_since(since) < OPEN_STALL {
-            tokio::time::sleep(POLL_INTERVAL * 2).await;
+            tokio::time::sleep(pause(fewest)).await;
             let missing = unavailable_replicas(&node);
             if missing < fewest {
                 (fewest, since) = (missing, node.clock.now());
@@ -86,9 +86,14 @@ impl Recovery {
             if lagging.is_empty() {
                 return;
             }
-            tokio::time::sleep(POLL_INTERVAL * 2).await;
+            tokio::time::sleep(pause(lagging.len())).await;
         }
     }
+}
+
+/// The time until the next check, which is longer while many replicas remain because it visits them all.
+fn pause(remaining: usize) -> Duration {
+    Duration::from_millis(remaining as u64 / 2).clamp(POLL_INTERVAL * 2, Duration::from_secs(1))
 }
 
 /// Whether a replica on this node is not in sync, and the start waits for it. No quorum depends on the target of a move
