@@ -137,7 +137,8 @@ def librdkafka() -> Path:
         _run("make", jobs, "-C", "tests", "build", cwd=home)
         _run("make", "-C", "tests/java", f"KAFKA_PATH={apache_kafka()}", cwd=home)
 
-    return _once(f"librdkafka-{LIBRDKAFKA_VERSION}", build)
+    # Without RapidJSON, the tests that read statistics skip themselves.
+    return _once(f"librdkafka-{LIBRDKAFKA_VERSION}", build, _run("pkg-config", "--modversion", "RapidJSON"))
 
 
 def _librdkafka_sources() -> Path:
