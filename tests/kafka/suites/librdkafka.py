@@ -72,9 +72,13 @@ def _case(name: str, protocol: str, number: str, scenario: str, part: str) -> Ca
     home = install.librdkafka()
 
     def invocation(target: Target) -> Invocation:
-        (target.scratch / "test.conf").write_text(f"bootstrap.servers={target.bootstrap}\ntest.timeout.multiplier=2\n")
+        # 0053 reads a schema from `../src`.
+        (target.scratch / "src").symlink_to(home / "src")
+        directory = target.scratch / "tests"
+        directory.mkdir()
+        (directory / "test.conf").write_text(f"bootstrap.servers={target.bootstrap}\ntest.timeout.multiplier=2\n")
         # The tests call `make java`, which the link satisfies, and `java/run-class.sh`.
-        (target.scratch / "java").symlink_to(home / "tests" / "java")
+        (directory / "java").symlink_to(home / "tests" / "java")
         env = {
             "LD_LIBRARY_PATH": f"{home / 'src'}:{home / 'src-cpp'}",
             "KAFKA_PATH": str(install.apache_kafka()),
@@ -86,7 +90,7 @@ def _case(name: str, protocol: str, number: str, scenario: str, part: str) -> Ca
             # As in librdkafka's own CI, the tests don't judge latencies.
             "CI": "true",
         }
-        return Invocation([home / "tests" / "test-runner", "-L"], env | ({"SUBTESTS": part} if part else {}))
+        return Invocation([home / "tests" / "test-runner", "-L"], env | ({"SUBTESTS": part} if part else {}), directory)
 
     def ran(output: str) -> bool:
         started_part = not part or re.search(rf"\[ .*{re.escape(part)}", output)
