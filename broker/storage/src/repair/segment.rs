@@ -96,22 +96,21 @@ pub(super) async fn repair_segment(log: &GroupLog, index: u64) -> Result<(Range<
         }
     }
     others.retain(|index, _| !before || *index >= start);
-    let closed = sealed || log.group.inner.lock().hard.segment.is_some_and(|newest| newest.is_closed(segment.first));
-    rewrite_with_copies(log, &segment, closed && !before, others, &mut repaired).await?;
+    rewrite_with_copies(log, &segment, !before, others, &mut repaired).await?;
     Ok((segment.first..at.index, repaired))
 }
 
-/// Rewrites a closed segment, using compacted or uncompacted copies for its unreadable entries.
+/// Rewrites a segment, using compacted or uncompacted copies for its unreadable entries.
 async fn rewrite_with_copies(
     log: &GroupLog,
     segment: &Segment,
-    sealed: bool,
+    is_start_intact: bool,
     others: BTreeMap<u64, Entry>,
     repaired: &mut RepairReport,
 ) -> Result<(), RepairError> {
     let indexes: Vec<u64> = others.keys().copied().collect();
-    // An open segment must wait until it is closed, and a rewrite needs all other entries to be readable.
-    if !indexes.is_empty() && sealed && repaired.missing.is_empty() {
+    // A rewrite needs all other entries to be readable.
+    if !indexes.is_empty() && is_start_intact && repaired.missing.is_empty() && close(log, segment.first).await {
         log.group.copied.fetch_add(1, Relaxed);
         log.rewrite_with(segment.first, Box::new(|_| None), others).await?;
         repaired.entries += indexes.len() as u64;
@@ -120,6 +119,21 @@ async fn rewrite_with_copies(
         repaired.missing.sort_unstable_by_key(|missing| missing.start);
     }
     Ok(())
+}
+
+/// Closes a segment if it is open, and returns whether it is closed. It may never fill up, because its damage can keep
+/// the replica from starting.
+async fn close(log: &GroupLog, first: u64) -> bool {
+    let is_closed = || log.group.inner.lock().hard.segment.is_some_and(|newest| newest.is_closed(first));
+    if !is_closed() {
+        let (done, closed) = oneshot::channel();
+        log.core.add_job(Job::CloseSegments(vec![Arc::clone(&log.group)], done));
+        if log.core.stopped().is_some() {
+            log.core.cancel_jobs();
+        }
+        let _ = closed.await;
+    }
+    is_closed()
 }
 
 /// Fills a damaged range with other replicas' copies.

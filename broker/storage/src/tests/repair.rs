@@ -199,10 +199,20 @@ fn only_the_same_entry_is_taken() {
 /// The other replica has compacted its copy. It is still the same entry, so the segment is rewritten with it.
 #[test]
 fn a_compacted_copy_is_accepted() {
+    repair_with_compacted_copies(|all| &all[0], 6000..9000);
+}
+
+#[test]
+fn the_open_segment_is_closed_for_a_compacted_copy() {
+    repair_with_compacted_copies(|all| &all[all.len() - 1], 300..700);
+}
+
+fn repair_with_compacted_copies(choose: fn(&[PathBuf]) -> &PathBuf, damaged: std::ops::Range<usize>) {
     let vfs = filled();
-    let path = &segments(&vfs)[0];
+    let all = segments(&vfs);
+    let path = choose(&all);
     let mut bytes = vfs.content(path).unwrap();
-    bytes[6000..9000].fill(0);
+    bytes[damaged].fill(0);
     vfs.set_content(path, bytes);
     let (engine, _) = open(&vfs);
     let log = engine.group(GROUP).unwrap();
