@@ -80,10 +80,10 @@ pub trait VfsFile: Send + Sync + std::fmt::Debug {
     /// Like [`VfsFile::read_at`], into the spare capacity of `buf`, which need not be zeroed first. After an error,
     /// what was appended is unspecified.
     fn read_appending(&self, buf: &mut Vec<u8>, pos: u64) -> io::Result<()> {
-        let start = buf.len();
-        buf.resize(buf.capacity(), 0);
-        let got = self.read_at(&mut buf[start..], pos)?;
-        buf.truncate(start + got);
+        // `resize` would write byte by byte in the tests' profile.
+        let mut bytes = vec![0; buf.capacity() - buf.len()];
+        let got = self.read_at(&mut bytes, pos)?;
+        buf.extend_from_slice(&bytes[..got]);
         Ok(())
     }
     /// These bytes, if all are in the page cache. Never waits for the disk.
