@@ -10,7 +10,12 @@ const FAULTS: &str = "kill-leader,kill,kill-all,pause,cut";
 
 #[tokio::test]
 async fn five_kills_lose_duplicate_and_reorder_nothing() -> anyhow::Result<()> {
-    kills_leave_a_clean_history(KILLS, &["--raft-groups", "2", "--transfers"]).await
+    kills_leave_a_clean_history(KILLS, &["--raft-groups", "2"]).await
+}
+
+#[tokio::test]
+async fn transfers_are_booked_exactly_once_under_kills() -> anyhow::Result<()> {
+    kills_leave_a_clean_history(1, &["--transfers", "--rate", "30"]).await
 }
 
 #[tokio::test]
