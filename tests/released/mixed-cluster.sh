@@ -55,7 +55,8 @@ refused() {
     [ "$old_level" -lt "$1" ] || return 0
     shift
     ! "$new" "$@" >"$dir/said" 2>&1 || fail "busbar $* was accepted"
-    grep -q 'feature level' "$dir/said" || fail "busbar $* does not name the feature level: $(cat "$dir/said")"
+    # The client may ask the old node, which does not know the call.
+    grep -qE 'feature level|upgrade all nodes' "$dir/said" || fail "busbar $* does not name the cause: $(cat "$dir/said")"
 }
 
 for n in 1 2 3; do start "$old" $n; done
