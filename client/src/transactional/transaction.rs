@@ -13,7 +13,7 @@ use crate::{error::ClientError, group::Received, producer::Delivery, record::Rec
 /// Records and acknowledgements that take effect together or not at all; see [`TransactionalProducer`].
 ///
 /// Dropping it aborts it. Keep it short: from its first record in a partition until it ends, readers get no later
-/// record of that partition, whoever has sent it.
+/// record of that partition, from any producer.
 #[derive(Debug)]
 #[must_use = "a transaction that is dropped is aborted"]
 pub struct Transaction<'a> {
