@@ -16,7 +16,7 @@ use std::{
 
 use busbar_env::state::{LostHook, Pair, StateError, StateStore};
 use parking_lot::RwLock;
-use rocksdb::{DB, Options, ReadOptions, WriteBatch, WriteOptions};
+use rocksdb::{DB, DBCompressionType, Options, ReadOptions, WriteBatch, WriteOptions};
 
 mod space;
 
@@ -153,6 +153,8 @@ impl RocksState {
 fn options() -> Options {
     let mut options = Options::default();
     options.create_if_missing(true);
+    // The default depends on the libraries that RocksDB was built with, and another build may lack them.
+    options.set_compression_type(DBCompressionType::None);
     // The state is small: use little memory, few files and few background threads.
     options.set_write_buffer_size(4 << 20);
     options.set_max_write_buffer_number(2);
@@ -295,6 +297,30 @@ mod tests {
             let left = RocksState::open(dir.path()).unwrap().scan(key(0)..=key(u16::MAX)).unwrap();
             assert_eq!(left, [(key(9), vec![1]), (key(15), vec![2]), (key(last + 1), vec![1])]);
         }
+    }
+
+    /// Version 0.2.0 wrote LZ4 if it linked an installed RocksDB.
+    #[test]
+    fn compressed_files_are_read_and_never_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let value = vec![7; 1 << 16];
+        let file_sizes = |db: &DB| {
+            db.flush().unwrap();
+            let mut sizes: Vec<_> = db.live_files().unwrap().iter().map(|file| file.size).collect();
+            sizes.sort_unstable();
+            sizes
+        };
+        let mut compressing = options();
+        compressing.set_compression_type(DBCompressionType::Lz4);
+        let db = DB::open(&compressing, dir.path()).unwrap();
+        db.put(b"old", &value).unwrap();
+        assert!(file_sizes(&db)[0] < value.len());
+        drop(db);
+
+        let store = RocksState::open(dir.path()).unwrap();
+        assert_eq!(store.get(b"old").unwrap().as_ref(), Some(&value));
+        store.put(b"new", &value).unwrap();
+        assert!(file_sizes(store.opened.read().db().unwrap())[1] > value.len());
     }
 
     /// Without checkpoints no log can be purged, and only a restart helps.
