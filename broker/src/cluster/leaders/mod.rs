@@ -23,6 +23,9 @@ use crate::{
 /// A node counts as dead when it has not reported for this long.
 pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Nodes report every second. So the last reports of two that were lost together are less than this apart.
+const LOST_TOGETHER_WITHIN: Duration = Duration::from_secs(2);
+
 /// How long a disk must have had free space before its node receives leadership transfers again.
 const FREE_SPACE_STABLE_AFTER: Duration = Duration::from_secs(60);
 
@@ -183,6 +186,12 @@ impl Leaders {
         self.state.lock().last_report.get(&node).is_some_and(|last| now.duration_since(*last) <= REPORT_TIMEOUT)
     }
 
+    /// Whether `peer` has gone on reporting after `node` has stopped.
+    pub(crate) fn has_outlasted(&self, peer: NodeId, node: NodeId) -> bool {
+        let state = self.state.lock();
+        state.last_report.get(&peer).copied() > state.last_report.get(&node).map(|last| *last + LOST_TOGETHER_WITHIN)
+    }
+
     /// The highest feature level that a node supports. `None` without a recent report: the node may come back as an
     /// older version.
     pub(crate) fn supported_level(&self, node: NodeId, now: Instant) -> Option<FeatureLevel> {
@@ -333,6 +342,17 @@ mod tests {
         leaders.expire(later);
         assert_eq!(leaders.leader(group), None);
         assert!(leaders.is_alive(one, later) && !leaders.is_alive(two, later));
+    }
+
+    #[test]
+    fn a_node_outlasts_another_only_by_more_than_the_time_between_reports() {
+        let (leaders, now, [one, two]) = (Leaders::default(), SystemClock.now(), [1, 2].map(NodeId::new));
+        leaders.receive(one, now, report(&[]));
+        assert!(leaders.has_outlasted(one, two) && !leaders.has_outlasted(two, one));
+        leaders.receive(two, now + Duration::from_secs(1), report(&[]));
+        assert!(!leaders.has_outlasted(one, two) && !leaders.has_outlasted(two, one));
+        leaders.receive(two, now + REPORT_TIMEOUT, report(&[]));
+        assert!(leaders.has_outlasted(two, one));
     }
 
     #[test]

@@ -79,11 +79,17 @@ impl MetadataHandler {
 
     /// The nodes that serve Kafka clients, by id: the live ones or, if they are no quorum, all. Clients forget a node
     /// that is not listed, and would be left with those that are cut off.
+    ///
+    /// When this node is cut off, its peers time out one after another. So a node is left out only if a quorum has
+    /// outlasted it. Otherwise librdkafka would forget the epochs of the new leaders, and return to this node.
     pub fn kafka_nodes(&self) -> Vec<KafkaNode> {
         let mut ids: Vec<NodeId> = self.node.catalog.read(|catalog| catalog.nodes().ids().collect());
         let live: Vec<NodeId> = ids.iter().copied().filter(|id| self.is_alive(*id)).collect();
-        if self.is_quorum(|id| live.contains(&id)) || planted(Bug::TrapKafkaClients) {
+        if planted(Bug::TrapKafkaClients) {
             ids = live;
+        } else if self.is_quorum(|id| live.contains(&id)) {
+            let has_outlasted = |peer, id| peer == self.node.id() || self.node.leaders.has_outlasted(peer, id);
+            ids.retain(|id| live.contains(id) || !self.is_quorum(|peer| has_outlasted(peer, *id)));
         }
         ids.into_iter().filter_map(|id| self.last_known_kafka_node(id)).collect()
     }
