@@ -1,9 +1,14 @@
 //! Finds and authorizes the topics of a request that names many, each with a result of its own.
 
-use std::sync::Arc;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use busbar_machine::catalog::{Catalog, Topic, TopicKind};
-use busbar_proto::{ErrorCode, PartitionId, Reason, Refusal, TopicId, TopicName, v1};
+use busbar_proto::{ErrorCode, GroupId, PartitionId, Reason, Refusal, TopicId, TopicName, v1};
+use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 
 use super::{
     RequestContext,
@@ -12,8 +17,13 @@ use super::{
 };
 use crate::{
     cluster::{LocalNode, local_node::unknown_topic_id},
-    partition::{Replica, sequencer::no_leader},
+    partition::{PartitionSet, Replica, sequencer::no_leader},
 };
+
+/// How long a request waits for its [`Confirmations`]. An isolated node serves a new connection a little longer.
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1500);
+/// The Raft groups of one request that are confirmed at a time.
+const CONFIRMATIONS_MAX: usize = 64;
 
 /// How a request names a topic.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -124,8 +134,60 @@ impl AllowedTopic<'_> {
     }
 }
 
-/// Checks that the replica leads, hears from a quorum, and that no other node reports a later term. A leader that was
-/// replaced without noticing has an old high watermark, and would make consumers reset their position.
+/// The leaders that must prove to one request that they still lead.
+///
+/// A leader that is cut off is replaced within a second, but notices that only after three. Its records are valid
+/// meanwhile, but its high watermark is old. So it must not tell a consumer that the log ends before its position.
+#[derive(Default)]
+pub struct Confirmations(BTreeMap<GroupId, Arc<PartitionSet>>);
+
+/// The result of [`Confirmations::run`].
+#[derive(Default)]
+pub struct Confirmed(BTreeSet<GroupId>);
+
+impl Confirmations {
+    /// Adds a replica's Raft group.
+    pub fn add(&mut self, replica: &Replica) {
+        self.0.insert(replica.group_id(), replica.set().clone());
+    }
+
+    /// Takes one round of heartbeats in each group. Cancel safe.
+    pub fn run(self) -> BoxFuture<'static, Confirmed> {
+        Box::pin(async move {
+            let (mut waiting, mut running) = (self.0.into_values(), FuturesUnordered::new());
+            let mut confirmed = Confirmed::default();
+            let all = async {
+                loop {
+                    running.extend(waiting.by_ref().take(CONFIRMATIONS_MAX - running.len()).map(confirm));
+                    let Some(group) = running.next().await else { break };
+                    confirmed.0.extend(group);
+                }
+            };
+            let _timed_out = tokio::time::timeout(CONFIRM_TIMEOUT, all).await;
+            confirmed
+        })
+    }
+}
+
+impl Confirmed {
+    /// Checks that the replica has applied everything that was committed before the request, under any leader.
+    ///
+    /// # Errors
+    /// `NO_LEADER`.
+    pub fn require(&self, replica: &Replica) -> Result<(), Refusal> {
+        self.0.contains(&replica.group_id()).then_some(()).ok_or_else(no_leader)
+    }
+}
+
+async fn confirm(set: Arc<PartitionSet>) -> Option<GroupId> {
+    let wanted = set.group().read_index(CONFIRM_TIMEOUT).await.ok()?;
+    let mut applied = set.group().machine().watch();
+    let is_applied = applied.wait_for(|applied| applied.at >= wanted).await.is_ok();
+    is_applied.then(|| set.group_id())
+}
+
+/// Checks that the replica leads, hears from a quorum, and that no other node reports a later term. This asks no other
+/// node, so a leader that was just replaced still passes. See [`Confirmations`].
 pub(super) fn require_undisputed(node: &LocalNode, replica: &Replica) -> Result<(), Refusal> {
     replica.require_leading()?;
     let group = replica.group();

@@ -4,14 +4,17 @@ use std::collections::BTreeMap;
 
 use busbar_broker::{
     partition::{Replica, TimedOffset},
-    service::{self, topic_lookup::TopicKey},
+    service::{
+        self,
+        topic_lookup::{Confirmations, Confirmed, TopicKey},
+    },
 };
 use busbar_kafka::{
     ErrorCode,
     messages::{delete_records::*, list_offsets::*, offset_for_leader_epoch::*},
 };
 use busbar_machine::catalog::{Access, Operation};
-use busbar_proto::{Offset, Reason, Term};
+use busbar_proto::{Offset, Reason, Refusal, Term};
 use futures::StreamExt as _;
 
 use super::{
@@ -91,29 +94,54 @@ pub(super) async fn offset_for_leader_epoch(
         true => call.broker.metadata.lookup(&call.context, |_| AS_BROKER),
         false => call.broker.metadata.lookup(&call.context, |name| Access::DescribeTopic(name)),
     };
-    let mut response = OffsetForLeaderEpochResponse::default();
-    for OffsetForLeaderTopic { topic: name, partitions: wanted } in request.topics {
-        let (topic, mut partitions) = (lookup.find(&TopicKey::Name(name.as_str().into())).await, Vec::new());
+    let (mut found, mut confirmations) = (Vec::new(), Confirmations::default());
+    for OffsetForLeaderTopic { topic: name, partitions } in &request.topics {
+        let topic = lookup.find(&TopicKey::Name(name.as_str().into())).await;
+        for wanted in partitions {
+            match topics::leader(&topic, wanted.partition, wanted.current_leader_epoch) {
+                Ok((replica, _)) if !has_ended(&replica, wanted.leader_epoch) => confirmations.add(&replica),
+                _ => {}
+            }
+        }
+        found.push(topic);
+    }
+    let (confirmed, mut response) = (confirmations.run().await, OffsetForLeaderEpochResponse::default());
+    for (OffsetForLeaderTopic { topic: name, partitions: wanted }, topic) in request.topics.into_iter().zip(found) {
+        let mut partitions = Vec::new();
         for OffsetForLeaderPartition { partition, current_leader_epoch, leader_epoch } in wanted {
-            let found = match topics::leader(&topic, partition, current_leader_epoch) {
-                Ok((replica, current)) if (0..=current).contains(&leader_epoch) => end_of(&replica, leader_epoch).await,
-                Ok(_) => EpochEndOffset::default(),
-                Err(error_code) => EpochEndOffset { error_code, ..Default::default() },
+            let end = match topics::leader(&topic, partition, current_leader_epoch) {
+                Ok((replica, current)) => end_of(&replica, leader_epoch, current, &confirmed).await,
+                Err(code) => Err(code),
             };
-            partitions.push(EpochEndOffset { partition, ..found });
+            let end = end.unwrap_or_else(|error_code| EpochEndOffset { error_code, ..Default::default() });
+            partitions.push(EpochEndOffset { partition, ..end });
         }
         response.topics.push(OffsetForLeaderTopicResult { topic: name, partitions });
     }
     response
 }
 
-async fn end_of(replica: &Replica, epoch: i32) -> EpochEndOffset {
-    match replica.log().end_of_term(Term::new(epoch.unsigned_abs().into())).await {
-        Ok((term, end)) => {
-            EpochEndOffset { leader_epoch: topics::epoch(term), end_offset: topics::offset(end), ..Default::default() }
-        }
-        Err(refusal) => EpochEndOffset { error_code: errors::code(&refusal, Resource::Topic), ..Default::default() },
+/// Whether the replica has applied an entry of a later epoch. Until then, a successor may have committed more of this
+/// one, or begun it. A consumer that has read those records would take the response for a truncation.
+fn has_ended(replica: &Replica, epoch: i32) -> bool {
+    epoch < topics::epoch(replica.group().machine().applied().at.term)
+}
+
+async fn end_of(
+    replica: &Replica,
+    epoch: i32,
+    current: i32,
+    confirmed: &Confirmed,
+) -> Result<EpochEndOffset, ErrorCode> {
+    let code = |refusal: Refusal| errors::code(&refusal, Resource::Topic);
+    if !has_ended(replica, epoch) {
+        confirmed.require(replica).map_err(code)?;
     }
+    if !(0..=current).contains(&epoch) {
+        return Ok(EpochEndOffset::default());
+    }
+    let (term, end) = replica.log().end_of_term(Term::new(epoch.unsigned_abs().into())).await.map_err(code)?;
+    Ok(EpochEndOffset { leader_epoch: topics::epoch(term), end_offset: topics::offset(end), ..Default::default() })
 }
 
 pub(super) async fn delete_records(call: &Call, request: DeleteRecordsRequest) -> DeleteRecordsResponse {

@@ -12,6 +12,7 @@ mod removal;
 mod repair;
 mod rollback;
 mod small_topics;
+mod stale_leader;
 mod supervisor;
 mod throttle;
 mod transactions;

@@ -137,6 +137,9 @@ impl Cursor {
     }
 
     /// Moves to `offset`, and returns the log start, the last stable offset and the high watermark.
+    ///
+    /// # Errors
+    /// `OFFSET_OUT_OF_RANGE`, which is certain only after [`crate::service::topic_lookup::Confirmations`].
     pub fn seek(&mut self, offset: Offset) -> Result<(Offset, Offset, Offset), Refusal> {
         let (log_start, last_stable, high_watermark) = self.replica.log().stable_bounds();
         if offset < log_start || offset > high_watermark {

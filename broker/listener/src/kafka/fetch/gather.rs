@@ -12,7 +12,7 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use busbar_broker::service::{
     fetch::{Allowance, CONTACT_CHECK_INTERVAL, Isolation, Read, guarded, may_be_large},
-    topic_lookup::{AllowedTopic, TopicKey},
+    topic_lookup::{AllowedTopic, Confirmations, TopicKey},
 };
 use busbar_kafka::{ErrorCode, Records, messages::FetchRequest};
 use busbar_machine::catalog::Access;
@@ -161,7 +161,7 @@ impl<'a> Gather<'a> {
         let (call, isolation) = (self.call, self.isolation);
         let mut lookup = call.broker.metadata.lookup(&call.context, |name| Access::Subscribe(name));
         let mut last: Option<(TopicKey, Result<AllowedTopic<'_>, Refusal>)> = None;
-        let mut throttled = HashSet::new();
+        let (mut throttled, mut out_of_range) = (HashSet::new(), Vec::new());
         for part in self.parts.iter_mut().filter(|part| part.error.is_none()) {
             let (_, topic) = match last.take().filter(|(key, _)| *key == part.slot.topic) {
                 Some(same) => last.insert(same),
@@ -172,6 +172,9 @@ impl<'a> Gather<'a> {
                 Ok(Allowance::Bytes(bytes)) if !part.is_full => part.readable = Some(bytes),
                 Ok(Allowance::Throttled) => _ = throttled.insert(part.slot.topic.clone()),
                 Ok(_) => {}
+                Err(refusal) if refusal.reason == Reason::OffsetOutOfRange && part.slot.cursor.is_some() => {
+                    out_of_range.push(part);
+                }
                 Err(refusal) => {
                     // Clients fetch again at once after an error, unless they are told to wait.
                     if refusal.reason == Reason::Overloaded {
@@ -180,6 +183,9 @@ impl<'a> Gather<'a> {
                     refuse(call, part, &refusal);
                 }
             }
+        }
+        if !out_of_range.is_empty() {
+            seek_confirmed(call, out_of_range).await;
         }
         self.is_throttled = self.parts.iter().all(|part| throttled.contains(&part.slot.topic));
     }
@@ -290,6 +296,21 @@ fn prepare(
     // Faults are drawn once for each response, however many reads it takes.
     let is_first_read = matches!(allowance, Allowance::Bytes(_)) && part.records.is_empty();
     Ok(if is_first_read && cursor.is_delayed(&call.context)? { Allowance::Nothing } else { allowance })
+}
+
+/// Seeks again in partitions whose offset seemed out of range. A consumer resets its position on that error, so only a
+/// confirmed leader may send it.
+async fn seek_confirmed(call: &Call, parts: Vec<&mut Part<'_>>) {
+    let mut confirmations = Confirmations::default();
+    parts.iter().filter_map(|part| part.slot.cursor.as_ref()).for_each(|cursor| confirmations.add(cursor.replica()));
+    let confirmed = confirmations.run().await;
+    for part in parts {
+        let Some(cursor) = &mut part.slot.cursor else { continue };
+        match confirmed.require(cursor.replica()).and_then(|()| cursor.seek(part.position)) {
+            Ok(bounds) => part.bounds = Some(bounds),
+            Err(refusal) => refuse(call, part, &refusal),
+        }
+    }
 }
 
 fn refuse(call: &Call, part: &mut Part<'_>, refusal: &Refusal) {
