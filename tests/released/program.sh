@@ -1,6 +1,6 @@
 #!/bin/sh
-# program.sh CLIENT PROTO OUT: compiles program.rs as an application would, against the busbar-client and busbar-proto
-# in those directories, with the client's default features.
+# program.sh CLIENT PROTO OUT [DELIVERY]: compiles program.rs as an application would, against the busbar-client,
+# busbar-proto and busbar-delivery in those directories, with the client's default features.
 set -eu
 
 here=$(cd "$(dirname "$0")" && pwd)
@@ -22,6 +22,7 @@ tokio = { version = "1", features = ["full"] }
 
 [patch.crates-io]
 busbar-proto = { path = "$2" }
+${4:+busbar-delivery.path = '$4'}
 
 [profile.dev]
 debug = false

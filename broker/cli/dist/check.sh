@@ -20,13 +20,14 @@ dpkg-deb --extract "$CARGO_TARGET_DIR"/dist/*.deb deb
 deb/usr/bin/busbar demo
 
 echo "== the packaged crates"
-cargo package --quiet --locked --manifest-path "$checkout/Cargo.toml" -p busbar-proto -p busbar-client --no-verify
-for crate in busbar-proto busbar-client; do
+cargo package --quiet --locked --manifest-path "$checkout/Cargo.toml" -p busbar-proto -p busbar-delivery -p busbar-client \
+    --no-verify
+for crate in busbar-proto busbar-delivery busbar-client; do
     mkdir "$crate"
     version=$(cargo pkgid --manifest-path "$checkout/Cargo.toml" "$crate" | sed 's/.*[@#]//')
     tar -C "$crate" --strip-components 1 -xzf "$CARGO_TARGET_DIR/package/$crate-$version.crate"
 done
-"$checkout/tests/released/program.sh" "$work/busbar-client" "$work/busbar-proto" "$work/program"
+"$checkout/tests/released/program.sh" "$work/busbar-client" "$work/busbar-proto" "$work/program" "$work/busbar-delivery"
 "$checkout/tests/released/with-cluster.sh" tarball/busbar "$work/program"
 
 # This links the RocksDB that is compiled already; compiling it file by file takes half an hour on two cores.

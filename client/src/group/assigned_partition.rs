@@ -15,6 +15,7 @@ use std::{
     time::Duration,
 };
 
+use busbar_delivery::window::{Clock, DeliveryId, Snapshot, Stale, Window};
 use busbar_proto::{Offset, backoff::Backoff, ops::RecordInspection};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -25,7 +26,6 @@ use super::{
     error::SettleError,
     partition_reader::{BufferedRecord, PartitionReader, ReadOptions},
     removed::RemovedRecords,
-    window::{Clock, DeliveryId, Snapshot, Stale, Window},
 };
 use crate::{
     consumer::{ConsumedRecord, Core, FetchedBatch, opening::AssignmentEpoch},

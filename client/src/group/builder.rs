@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use busbar_delivery::window::{self, BackoffPolicy, LEASE_MIN, Policy};
 use busbar_proto::{GroupName, limits, policy::Canary};
 use futures::future::BoxFuture;
 
@@ -12,7 +13,7 @@ use super::{
     committer::Committer,
     consumer::GroupConsumer,
     control::{Controls, DeliveryEvent, GroupBreaker},
-    dead_letter::{DeadLetterPolicy, DlqProducers},
+    dead_letter::{DeadLetterPolicy, DlqProducers, Expired},
     dedup::{Dedup, IDS_MAX},
     dlq_task::DlqTask,
     failures,
@@ -20,7 +21,6 @@ use super::{
     member::{Member, Options},
     removed::RemovedRecords,
     session::Session,
-    window::{BackoffPolicy, Expired, LEASE_MIN, Policy},
 };
 use crate::{
     cluster::{Cluster, watch::TopicWatch},
@@ -63,7 +63,7 @@ impl GroupBuilder {
             bytes_max: 8 << 20,
             by_key: false,
             ids_max: 0,
-            expired: Expired::Drop,
+            expired: window::Expired::Drop,
         };
         let options = Options {
             group,
@@ -231,7 +231,10 @@ impl GroupBuilder {
     /// Sets what happens to records that expire ([`Record::ttl`](crate::Record::ttl)) before they are acknowledged.
     /// Default: they count as done, and in [`GroupStats::expired_records`](crate::GroupStats::expired_records).
     pub fn expired(mut self, expired: Expired) -> Self {
-        self.options.policy.expired = expired;
+        self.options.policy.expired = match expired {
+            Expired::Drop => window::Expired::Drop,
+            Expired::DeadLetter => window::Expired::DeadLetter,
+        };
         self
     }
 

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use busbar_delivery::window::Snapshot;
 use busbar_proto::{
     Reason, Refusal,
     backoff::Backoff,
@@ -21,7 +22,6 @@ use super::{
     assigned_partition::{AssignedPartition, DueCommit},
     error::GroupError,
     member::Member,
-    window::Snapshot,
 };
 use crate::{
     cluster::{address::Address, pool},

@@ -1,13 +1,17 @@
-//! The dead-letter policy, the format of a dead letter, and the producers that publish dead letters.
+//! The dead-letter policy, and the producers that publish dead letters.
 //!
 //! A record becomes a dead letter when it is rejected or has used up its deliveries. So does a whole batch that
 //! cannot be decoded.
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use busbar_delivery::{
+    dead_letter::{HEADERS_MAX, METADATA_BYTES, Metadata, stored_name},
+    window::DlqEntry,
+};
 use busbar_proto::{Reason, limits, policy::PolicyRef, v1};
 
-use super::{partition_reader::BufferedRecord, window::DlqEntry};
+use super::partition_reader::BufferedRecord;
 use crate::{
     admin::{Admin, Cleanup, Durability, TopicOptions},
     cluster::{Call, Cluster, Repeat, pool},
@@ -15,47 +19,16 @@ use crate::{
     error::ClientError,
     producer::{Producer, ProducerBuilder},
     record::Record,
-    schedule::{DELIVER_AT, EXPIRES_AT},
 };
 
-/// An upper bound on the size of the metadata headers. Reasons are truncated to stay within it.
-const METADATA_BYTES: usize = 4 << 10;
-const REASON_BYTES_MAX: usize = 1 << 10;
-/// As many headers as fit into a batch of the default size. More are omitted, because each takes about 100 bytes here.
-const HEADERS_MAX: usize = limits::BATCH_BYTES_DEFAULT as usize / 2;
-
-/// The order in which parts are omitted from a dead letter that is too large for its topic.
-pub(super) const OMIT_ORDER: [Part; 4] = [Part::Value, Part::Headers, Part::Key, Part::Reason];
-
-/// A part that can be omitted from a dead letter.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Part {
-    Value,
-    Headers,
-    Key,
-    Reason,
-}
-
-impl Part {
-    /// Removes the part from `letter` and adds a header with the number of bytes removed.
-    pub(super) fn omit(self, letter: &mut Record) {
-        let (name, bytes) = match self {
-            Self::Value => ("value", std::mem::take(&mut letter.value).len()),
-            Self::Headers => {
-                // The metadata headers come last and start with the group.
-                let metadata_start =
-                    letter.headers.iter().rposition(|(name, _)| name == "busbar-dlq-group").unwrap_or(0);
-                let own = letter.headers.drain(..metadata_start);
-                ("headers", own.map(|(name, value)| name.len() + value.len()).sum::<usize>())
-            }
-            Self::Key => ("key", letter.key.take().map_or(0, |key| key.len())),
-            Self::Reason => {
-                let reason = letter.headers.iter_mut().rfind(|(name, _)| name == "busbar-dlq-reason");
-                ("reason", reason.map_or(0, |(_, reason)| std::mem::take(reason).len()))
-            }
-        };
-        letter.headers.push((format!("busbar-dlq-{name}-bytes"), bytes.to_string().into()));
-    }
+/// What happens to records that expire before they are acknowledged.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Expired {
+    /// They are dropped and counted.
+    #[default]
+    Drop,
+    /// They become dead letters.
+    DeadLetter,
 }
 
 /// What happens to records that are rejected or have used up their deliveries.
@@ -143,42 +116,25 @@ impl DlqProducers {
         let mut letter = Record::new(record.value().clone());
         letter.key = record.key().cloned();
         letter.tombstone = record.is_null();
-        // The original time headers would make a group on the dead-letter topic delay or drop the record.
-        let stored_name = |name: &str| match name {
-            DELIVER_AT => "busbar-dlq-deliver-at".to_owned(),
-            EXPIRES_AT => "busbar-dlq-expires-at".to_owned(),
-            name => name.to_owned(),
-        };
         let omits_headers = record.header_slices().len() > HEADERS_MAX;
         if !omits_headers {
             letter.headers = record.headers().map(|(name, value)| (stored_name(name), value.clone())).collect();
         }
-        let mut reason = dlq_entry.reason.to_string();
-        reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
-        let mut add_header =
-            |name: &str, value: String| letter.headers.push((format!("busbar-dlq-{name}"), value.into()));
-        add_header("group", self.group.clone());
-        add_header("topic", record.topic().to_owned());
-        add_header("partition", record.partition().to_string());
-        add_header("offset", record.offset().to_string());
-        add_header("timestamp", record.timestamp_ms().to_string());
-        add_header("attempts", dlq_entry.deliveries.to_string());
-        add_header("reason", reason);
-        if omits_headers {
-            add_header("headers-bytes", record.header_slices().bytes().to_string());
-        }
-        if let Some(policy) = policy {
-            add_header("policy", policy.name.to_string());
-            add_header("policy-version", policy.version.to_string());
-        }
-        if let Some(records) = dlq_entry.record.batch_records {
-            add_header("batch-records", records.to_string());
-        }
-        for (name, time_ms) in [("first", dlq_entry.first_ms), ("last", dlq_entry.last_ms)] {
-            if time_ms > 0 {
-                add_header(name, time_ms.to_string());
-            }
-        }
+        let metadata = Metadata {
+            group: &self.group,
+            topic: record.topic(),
+            partition: record.partition(),
+            offset: record.offset(),
+            timestamp_ms: record.timestamp_ms(),
+            attempts: dlq_entry.deliveries,
+            reason: &dlq_entry.reason,
+            omitted_header_bytes: omits_headers.then(|| record.header_slices().bytes()),
+            policy,
+            batch_records: dlq_entry.record.batch_records,
+            first_ms: dlq_entry.first_ms,
+            last_ms: dlq_entry.last_ms,
+        };
+        metadata.append_to(&mut letter.headers);
         letter
     }
 }

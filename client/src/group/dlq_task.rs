@@ -6,12 +6,13 @@
 
 use std::{sync::Arc, time::Duration};
 
+use busbar_delivery::{dead_letter::OMIT_ORDER, window::DlqEntry};
 use busbar_proto::{Offset, Reason, Refusal, backoff::Backoff};
 use futures::{StreamExt, stream::FuturesUnordered};
 
 use super::{
-    assigned_partition::AssignedPartition, control::DeliveryAction, dead_letter::OMIT_ORDER, error::GroupError,
-    member::Member, partition_reader::BufferedRecord, window::DlqEntry,
+    assigned_partition::AssignedPartition, control::DeliveryAction, error::GroupError, member::Member,
+    partition_reader::BufferedRecord,
 };
 use crate::error::{DeliveryError, SendError};
 
@@ -86,7 +87,7 @@ impl DlqTask {
                     Some(part) => {
                         let topic = &owned.topic;
                         tracing::warn!(%topic, %offset, %error, ?part, "omitting a part of an oversized dead letter");
-                        part.omit(&mut letter);
+                        part.omit(&mut letter.key, &mut letter.value, &mut letter.headers);
                         continue;
                     }
                     None => error.to_string(),

@@ -18,6 +18,7 @@ use std::{
     time::Duration,
 };
 
+use busbar_delivery::window::{Clock, DeliveryId, Policy};
 use busbar_proto::{Refusal, TopicId, ops::PushStatus};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -36,7 +37,6 @@ use super::{
     opener::PartitionOpener,
     removed::RemovedRecords,
     stats::Counters,
-    window::{Clock, DeliveryId, Policy},
 };
 use crate::{
     cluster::{Cluster, address::Address},

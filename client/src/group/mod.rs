@@ -12,14 +12,14 @@
 //! | `opener` | task: starts reading newly assigned partitions |
 //! | `committer` | task: commits, and releases revoked partitions |
 //! | `pending_acks` | the acknowledgements of a transaction that is committing |
-//! | `dlq_task`, `dead_letter` | task: publishes dead letters; their policy, format and producers |
+//! | `dlq_task`, `dead_letter` | task: publishes dead letters; their policy and producers |
 //! | `inspector` | task: answers questions about single records |
 //! | `control/`, `probe` | policies, the breaker and injected faults; the choice of the breaker's probe |
 //! | `assignment_diff` | compares an assignment with the owned partitions (pure) |
 //! | `assigned_partition`, `partition_reader` | one partition from assignment to release; its fetched batches |
-//! | `window/` | the delivery state of one partition's records (pure) |
-//! | `state`, `ranges`, `delayed_ranges` | the state committed beside the offset (pure) |
 //! | `dedup` | record identities (pure) |
+//!
+//! The delivery state of a partition's records is in `busbar-delivery`.
 
 mod activity;
 mod assigned_partition;
@@ -32,7 +32,6 @@ mod consumer;
 mod control;
 mod dead_letter;
 mod dedup;
-mod delayed_ranges;
 mod dlq_task;
 mod error;
 mod failures;
@@ -44,25 +43,21 @@ mod partition_reader;
 mod pending_acks;
 mod probe;
 mod progress;
-mod ranges;
 mod received;
 mod removed;
 mod session;
-mod state;
 mod stats;
-mod window;
 
+pub(crate) use self::pending_acks::PendingAcks;
 pub use self::{
     builder::GroupBuilder,
     consumer::GroupConsumer,
     control::{DeliveryAction, DeliveryEvent, DeliverySettings, GroupBreaker},
-    dead_letter::DeadLetterPolicy,
+    dead_letter::{DeadLetterPolicy, Expired},
     dedup::Dedup,
     error::{GroupError, SettleError},
     progress::GroupProgress,
     received::Received,
     removed::RemovedRecords,
     stats::GroupStats,
-    window::Expired,
 };
-pub(crate) use self::{pending_acks::PendingAcks, ranges::Ranges, window::inspect_commit};

@@ -6,6 +6,10 @@ use std::{
     time::Duration,
 };
 
+use busbar_delivery::{
+    state::State,
+    window::{Policy, Window},
+};
 use busbar_proto::{Offset, PartitionId, Reason, Refusal, backoff::Backoff, v1};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -16,8 +20,6 @@ use super::{
     assignment_diff::{Assigned, Claim},
     member::Member,
     partition_reader::{BufferedRecord, ReadOptions},
-    state::State,
-    window::{Policy, Window},
 };
 use crate::{
     cluster::{Call, Repeat, pool, watch::TopicWatch},

@@ -6,6 +6,10 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
+use busbar_delivery::{
+    times::Times,
+    window::{Clock, DropCounts, NewRecord, Window},
+};
 use busbar_proto::{
     Offset, PartitionId,
     batch::{BatchError, RecordView},
@@ -20,14 +24,12 @@ use super::{
     control::{Dispatcher, Gate, Turn},
     dedup::Dedup,
     removed::RemovedRecords,
-    window::{Clock, DropCounts, NewRecord, Window},
 };
 use crate::{
     consumer::{ConsumedRecord, Core, FetchedBatch, UNDECODABLE_RETRY, opening::AssignmentEpoch},
     decompression::BatchOpener,
     error::ConsumeError,
     record::BatchRecords,
-    schedule::Times,
 };
 
 /// The memory that a record uses in addition to its payload.
@@ -347,7 +349,7 @@ impl PartitionReader {
             return None;
         }
         let id = self.options.dedup.as_ref().and_then(|dedup| dedup.identity(cursor.records.header(), &view));
-        let (times, malformed) = Times::read(|name| view.header(name));
+        let (times, malformed) = Times::read(|name| view.header(name).map(AsRef::as_ref));
         self.malformed += if is_new { u64::from(malformed) } else { 0 };
         let new_record = NewRecord { id, times, ..new_record(owned, view, Some(cursor.credit.clone()), None) };
         // The few records that a rescan takes from a batch must not hold its credit.

@@ -9,13 +9,13 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use busbar_delivery::{state::WAIT_MAX, window::Snapshot};
 use busbar_proto::{Offset, limits, ops, v1};
 use bytes::Bytes;
 use tokio::sync::OwnedMutexGuard;
 
 use super::{
     assigned_partition::AssignedPartition, committer::entry_of, error::SettleError, member::Member, received::Received,
-    state::WAIT_MAX, window::Snapshot,
 };
 use crate::{
     cluster::{Call, Repeat, rpc::Rpc as _},

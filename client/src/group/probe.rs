@@ -3,11 +3,12 @@
 
 use std::sync::Arc;
 
+use busbar_delivery::window::Clock;
+
 use super::{
     assigned_partition::{AssignedPartition, Next},
     control::Turn,
     member::Member,
-    window::Clock,
 };
 
 /// Asks the partitions of `due`'s topic for a probe until one has something. Returns that partition and its result.

@@ -1,8 +1,9 @@
 //! What a group has left to do in a partition, computed from its description. Pure.
 
+use busbar_delivery::{state::State, window::Truncated};
 use busbar_proto::{Offset, PartitionId, v1::describe_group_response::Partition};
 
-use super::{removed::RemovedRecords, state::State, window::Truncated};
+use super::removed::RemovedRecords;
 
 /// A group's progress in one partition, as of its last commit. Unlike the committed offset alone, it accounts for
 /// records that were finished out of order, such as those behind a delayed record.
@@ -48,7 +49,7 @@ mod tests {
     use busbar_proto::v1;
 
     use super::*;
-    use crate::group::delayed_ranges::DelayedRange;
+    use busbar_delivery::delayed_ranges::DelayedRange;
 
     #[test]
     fn finished_records_are_neither_lag_nor_removed() {

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use busbar_delivery::window::DeliveryId;
 use busbar_proto::TopicId;
 use tokio::time::Instant;
 
@@ -18,7 +19,6 @@ use super::{
     error::SettleError,
     member::Member,
     stats::Counter,
-    window::DeliveryId,
 };
 use crate::{
     consumer::ConsumedRecord,

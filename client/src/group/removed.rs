@@ -4,7 +4,7 @@ use std::{fmt, ops::Range};
 
 use busbar_proto::PartitionId;
 
-use super::window::Truncated;
+use busbar_delivery::window::Truncated;
 
 /// Records that retention removed before the group had read them; see
 /// [`GroupBuilder::on_removed`](crate::GroupBuilder::on_removed).

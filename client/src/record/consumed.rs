@@ -3,6 +3,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use busbar_delivery::times::{self, DELIVER_AT, EXPIRES_AT};
 use busbar_proto::{
     PartitionId,
     batch::{HeaderSlices, RecordView},
@@ -10,7 +11,6 @@ use busbar_proto::{
 use bytes::Bytes;
 
 use super::null_header::NULL;
-use crate::schedule::{self, DELIVER_AT, EXPIRES_AT};
 
 /// What a header takes beside its name and value, once it is listed or printed.
 const HEADER_OVERHEAD_BYTES: usize = 72;
@@ -113,12 +113,12 @@ impl ConsumedRecord {
     /// The earliest time at which a group delivers the record, in milliseconds since the Unix epoch. `None` if the
     /// header is missing or malformed. See [`Record::deliver_after`](crate::Record::deliver_after).
     pub fn deliver_at_ms(&self) -> Option<i64> {
-        self.header(DELIVER_AT).and_then(|text| schedule::parse(text))
+        self.header(DELIVER_AT).and_then(|text| times::parse(text))
     }
 
     /// The time from which a group does not deliver the record, in the form of [`Self::deliver_at_ms`]. See
     /// [`Record::ttl`](crate::Record::ttl).
     pub fn expires_at_ms(&self) -> Option<i64> {
-        self.header(EXPIRES_AT).and_then(|text| schedule::parse(text))
+        self.header(EXPIRES_AT).and_then(|text| times::parse(text))
     }
 }

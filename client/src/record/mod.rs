@@ -7,6 +7,7 @@ mod null_header;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use busbar_delivery::times::{DELIVER_AT, EXPIRES_AT};
 use bytes::Bytes;
 
 pub use self::consumed::ConsumedRecord;
@@ -15,7 +16,7 @@ pub(crate) use self::{
     fetched::{AssignmentEpoch, FetchedBatch},
     null_header::{last_header, push_record},
 };
-use crate::schedule::{DELIVER_AT, EXPIRES_AT, ScheduleTime};
+use crate::schedule::ScheduleTime;
 
 /// Most bytes that a record's own framing takes in a batch: length, attributes, deltas, key and value length,
 /// header count, each a varint at its longest.

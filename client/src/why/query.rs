@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
+use busbar_delivery::{times::Times, window::inspect_commit};
 use busbar_proto::{
     NodeId, Offset, Reason, Refusal, TopicId, limits,
     ops::{InspectRecordRequest, OffsetVisibility, RecordInspection, deliveries_client::DeliveriesClient},
@@ -21,8 +22,6 @@ use crate::{
     cluster::{Call, Cluster, Repeat},
     consumer::{ConsumedRecord, ConsumerBuilder, StartAt},
     error::ClientError,
-    group::inspect_commit,
-    schedule::Times,
 };
 
 const GROUPS_MAX: usize = 256;
@@ -155,7 +154,7 @@ impl RecordQuery {
         match read.unwrap_or_else(|_| Err(format!("nothing arrived within {STEP_TIMEOUT:?}"))) {
             Ok((record, _)) if record.offset() == self.offset => {
                 stored.timestamp_ms = Some(record.timestamp_ms());
-                stored.due_ms = Times::read(|name| record.header(name)).0.waits_until();
+                stored.due_ms = Times::read(|name| record.header(name).map(AsRef::as_ref)).0.waits_until();
             }
             Ok((_, 0)) => stored.presence = RecordPresence::RemovedByCompaction,
             Ok(_) => stored.presence = RecordPresence::RemovedByRetention,

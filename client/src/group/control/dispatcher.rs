@@ -12,6 +12,11 @@ use std::{
     time::Duration,
 };
 
+use busbar_delivery::{
+    breaker::Admission,
+    state::WAIT_MAX,
+    window::{Clock, DeliveryId, LEASE_EXPIRED, Stale, Window},
+};
 use busbar_proto::{
     Offset, PartitionId,
     ops::{Obstacle, RecordInspection, RecordStage},
@@ -19,19 +24,12 @@ use busbar_proto::{
 use tokio::time::Instant;
 
 use super::{
-    breaker::Admission,
     events::{DeliveryAction, DeliveryEvent},
     faults::{self, Decision, Faults},
     settings::DeliverySettings,
     topic::TopicControl,
 };
-use crate::{
-    group::{
-        state::WAIT_MAX,
-        window::{Clock, DeliveryId, LEASE_EXPIRED, Stale, Window},
-    },
-    resilience::budget::Budget,
-};
+use crate::resilience::budget::Budget;
 
 /// Why a partition is asked for a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

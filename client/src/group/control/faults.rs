@@ -8,17 +8,16 @@
 
 use std::{collections::VecDeque, time::Duration};
 
+use busbar_delivery::{
+    state::WAIT_MAX,
+    window::{DeliveryId, Upcoming, Window},
+};
 use busbar_proto::{
     Offset,
     backoff::Backoff,
     policy::{ActivePolicy, Fault, FaultTarget, PolicyRef},
 };
 use tokio::time::Instant;
-
-use crate::group::{
-    state::WAIT_MAX,
-    window::{DeliveryId, Upcoming, Window},
-};
 
 /// The pause after consecutive aborts of one record. It is short at first, because the whole partition waits.
 const ABORT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_secs(1));

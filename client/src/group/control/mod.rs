@@ -16,6 +16,8 @@ mod events;
 mod faults;
 mod settings;
 mod task;
+#[cfg(test)]
+mod tests;
 mod topic;
 
 pub use self::{

@@ -4,16 +4,14 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
+use busbar_delivery::{
+    state::WAIT_MAX,
+    window::{BackoffPolicy, LEASE_MIN, Policy},
+};
 use busbar_proto::policy::{self, ActivePolicy, Period, PolicyRef, PolicySet, Redelivery, Scope};
 
 use super::breaker::GroupBreaker;
-use crate::{
-    group::{
-        state::WAIT_MAX,
-        window::{BackoffPolicy, LEASE_MIN, Policy},
-    },
-    resilience::budget::RetryBudget,
-};
+use crate::resilience::budget::RetryBudget;
 
 /// The settings with which a member delivers a topic's records, and the policies that they come from. A setting without
 /// a policy is that of the [`GroupBuilder`](crate::GroupBuilder).
@@ -168,7 +166,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::group::window::Expired;
+    use busbar_delivery::window::Expired;
 
     const SECOND: Duration = Duration::from_secs(1);
 

@@ -4,12 +4,12 @@
 
 use std::sync::{Arc, atomic::AtomicBool};
 
+use busbar_delivery::breaker::{Admission, Breaker, RecordId};
 use busbar_proto::{Offset, PartitionId, policy::PolicyRef};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{
-    breaker::{Admission, Breaker, RecordId},
     events::{DeliveryAction, DeliveryEvent, EventLog},
     settings::DeliverySettings,
 };
@@ -73,7 +73,11 @@ impl TopicControl {
     /// `None` without a breaker.
     pub(in crate::group) fn breaker_state(&self, now: Instant) -> Option<BreakerState> {
         let inner = self.inner.lock();
-        inner.settings.breaker.map(|settings| inner.breaker.state(settings, now))
+        inner.settings.breaker.map(|breaker| match inner.breaker.admission(breaker.settings(), now) {
+            Admission::All => BreakerState::Closed,
+            Admission::Nothing(Some(_)) => BreakerState::Open,
+            Admission::Nothing(None) | Admission::Probe => BreakerState::HalfOpen,
+        })
     }
 
     pub(in crate::group) fn probed_partition(&self) -> Option<PartitionId> {
@@ -89,7 +93,7 @@ impl TopicControl {
 
     pub(super) fn admission(&self, now: Instant) -> Admission {
         let inner = self.inner.lock();
-        inner.settings.breaker.map_or(Admission::All, |settings| inner.breaker.admission(settings, now))
+        inner.settings.breaker.map_or(Admission::All, |breaker| inner.breaker.admission(breaker.settings(), now))
     }
 
     pub(super) fn start_probe(&self, record: RecordId, is_lone: bool) {
@@ -113,8 +117,8 @@ impl TopicControl {
     /// Records a failed delivery, and returns whether it uses up one of the record's deliveries.
     pub(super) fn failed(&self, record: RecordId, now: Instant) -> bool {
         let mut inner = self.inner.lock();
-        let Some(settings) = inner.settings.breaker else { return true };
-        let failure = inner.breaker.failed(record, settings, now);
+        let Some(breaker) = inner.settings.breaker else { return true };
+        let failure = inner.breaker.failed(record, breaker.settings(), now);
         drop(inner);
         if failure.opened {
             self.report(None, DeliveryAction::BreakerOpened, self.settings().breaker_policy.as_ref());

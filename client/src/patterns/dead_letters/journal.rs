@@ -20,9 +20,8 @@
 
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
+use busbar_delivery::ranges::Ranges;
 use busbar_proto::{Offset, TopicId};
-
-use crate::group::Ranges;
 
 /// The suffix that turns the dead-letter topic's name into the journal's.
 const SUFFIX: &str = ".replays";

@@ -6,6 +6,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use busbar_delivery::times::{DELIVER_AT, EXPIRES_AT};
 use busbar_proto::{ErrorCode, Reason};
 use bytes::Bytes;
 
@@ -19,7 +20,6 @@ use crate::{
     consumer::ConsumedRecord,
     error::{ClientError, ConsumeError},
     patterns::scan::{Span, bounds},
-    schedule::{DELIVER_AT, EXPIRES_AT},
 };
 
 /// The partitions that are read at one time.

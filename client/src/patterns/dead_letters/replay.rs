@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use busbar_delivery::ranges::Ranges;
 use busbar_proto::{Offset, Reason, TopicId};
 use futures::future::BoxFuture;
 
@@ -25,7 +26,6 @@ use super::{
 use crate::{
     admin::Cleanup,
     error::ClientError,
-    group::Ranges,
     patterns::{
         access,
         journal_topic::{self, UnknownTopicGrace},

@@ -11,15 +11,15 @@ use tokio::time::Instant;
 use super::{BackoffPolicy, Clock, DeliveryId, Entry, Expired, NewRecord, Phase, WAIT_MAX, Window, postponed};
 
 /// The reason of a delivery that was not settled in time.
-pub(crate) const LEASE_EXPIRED: &str = "its lease ran out";
+pub const LEASE_EXPIRED: &str = "its lease ran out";
 
 /// The delivery has ended: its lease expired, and the record was redelivered or given up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Stale;
+pub struct Stale;
 
 /// The outcome of a failed delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum FailureOutcome {
+pub enum FailureOutcome {
     /// The record will be redelivered.
     Redeliver { until: Instant },
     /// That was the last delivery, so the record becomes a dead letter.
@@ -28,16 +28,16 @@ pub(crate) enum FailureOutcome {
 
 /// A record to dead-letter, with its delivery history.
 #[derive(Debug)]
-pub(crate) struct DlqEntry<'a, R> {
-    pub(crate) record: &'a R,
-    pub(crate) deliveries: u32,
+pub struct DlqEntry<'a, R> {
+    pub record: &'a R,
+    pub deliveries: u32,
     /// It has reached the limit on deliveries.
-    pub(crate) exhausted: bool,
-    pub(crate) reason: Arc<str>,
+    pub exhausted: bool,
+    pub reason: Arc<str>,
     /// The time of the first delivery in milliseconds since the Unix epoch; 0 if unknown.
-    pub(crate) first_ms: i64,
+    pub first_ms: i64,
     /// When the last delivery failed.
-    pub(crate) last_ms: i64,
+    pub last_ms: i64,
 }
 
 /// How a record became done.
@@ -49,14 +49,14 @@ enum Completion {
 
 impl<R> Window<R> {
     /// Marks the record as done. This also works after the lease expired, until the record is redelivered.
-    pub(crate) fn ack(&mut self, offset: Offset, delivery: u32) -> Result<(), Stale> {
+    pub fn ack(&mut self, offset: Offset, delivery: u32) -> Result<(), Stale> {
         self.latest(offset, delivery)?;
         self.finish(offset, Completion::Acked);
         Ok(())
     }
 
     /// Fails the delivery. The record is redelivered after `after`, or after a backoff.
-    pub(crate) fn nack(
+    pub fn nack(
         &mut self,
         offset: Offset,
         delivery: u32,
@@ -69,7 +69,7 @@ impl<R> Window<R> {
     }
 
     /// Like [`Self::nack`], but the delivery does not count towards the limit, so the record is always redelivered.
-    pub(crate) fn nack_uncounted(
+    pub fn nack_uncounted(
         &mut self,
         offset: Offset,
         delivery: u32,
@@ -85,13 +85,7 @@ impl<R> Window<R> {
     }
 
     /// Like [`Self::nack_uncounted`], but the redelivery waits for no commit, unless this delivery was committed.
-    pub(crate) fn release(
-        &mut self,
-        id: DeliveryId,
-        after: Duration,
-        reason: Arc<str>,
-        clock: &Clock,
-    ) -> Result<(), Stale> {
+    pub fn release(&mut self, id: DeliveryId, after: Duration, reason: Arc<str>, clock: &Clock) -> Result<(), Stale> {
         self.nack_uncounted(id.offset, id.delivery, Some(after), reason, clock)?;
         if let Some(entry) = self.entries.get_mut(&id.offset).filter(|_| !id.isolated) {
             entry.since = self.durable;
@@ -99,23 +93,17 @@ impl<R> Window<R> {
         Ok(())
     }
 
-    pub(crate) fn last_failure(&self, offset: Offset) -> Option<Arc<str>> {
+    pub fn last_failure(&self, offset: Offset) -> Option<Arc<str>> {
         self.entries.get(&offset)?.failure.as_ref().map(|(reason, _)| reason.clone())
     }
 
     /// Whether the delivery is the record's latest, and its lease is running.
-    pub(crate) fn is_leased(&self, offset: Offset, delivery: u32) -> bool {
+    pub fn is_leased(&self, offset: Offset, delivery: u32) -> bool {
         matches!(self.latest(offset, delivery), Ok(Phase::Leased { .. }))
     }
 
     /// Makes the record a dead letter without another delivery.
-    pub(crate) fn reject(
-        &mut self,
-        offset: Offset,
-        delivery: u32,
-        reason: Arc<str>,
-        clock: &Clock,
-    ) -> Result<(), Stale> {
+    pub fn reject(&mut self, offset: Offset, delivery: u32, reason: Arc<str>, clock: &Clock) -> Result<(), Stale> {
         self.latest(offset, delivery)?;
         self.unschedule(offset);
         if self.is_from_former_canary(offset) {
@@ -132,7 +120,7 @@ impl<R> Window<R> {
     }
 
     /// Inserts a record that becomes a dead letter without any delivery.
-    pub(crate) fn insert_failed(&mut self, new_record: NewRecord<R>, reason: Arc<str>, clock: &Clock) {
+    pub fn insert_failed(&mut self, new_record: NewRecord<R>, reason: Arc<str>, clock: &Clock) {
         let offset = new_record.offset;
         if self.insert(new_record, clock) && self.dlq_entry(offset).is_none() {
             self.unschedule(offset);
@@ -141,7 +129,7 @@ impl<R> Window<R> {
     }
 
     /// Extends the lease to at least `by` from now.
-    pub(crate) fn extend(&mut self, offset: Offset, delivery: u32, by: Duration, now: Instant) -> Result<(), Stale> {
+    pub fn extend(&mut self, offset: Offset, delivery: u32, by: Duration, now: Instant) -> Result<(), Stale> {
         let Phase::Leased { until } = self.latest(offset, delivery)? else { return Err(Stale) };
         let longer = until.max(now + by.min(WAIT_MAX));
         self.timers.remove(&(until, offset));
@@ -149,6 +137,9 @@ impl<R> Window<R> {
         if let Some(entry) = self.entries.get_mut(&offset) {
             entry.phase = Phase::Leased { until: longer };
             entry.renewed = true;
+        }
+        if self.queue.is_some() {
+            self.change();
         }
         Ok(())
     }
@@ -221,7 +212,7 @@ impl<R> Window<R> {
     }
 
     /// Removes the record from the timer or delivery queue that it waits in.
-    fn unschedule(&mut self, offset: Offset) {
+    pub(super) fn unschedule(&mut self, offset: Offset) {
         self.isolated_offset.take_if(|isolated| *isolated == offset);
         let Some(entry) = self.entries.get(&offset) else { return };
         match entry.phase {
@@ -236,6 +227,9 @@ impl<R> Window<R> {
                 self.ready.remove(&offset);
                 self.redeliveries.remove(&(entry.since, offset));
                 self.poison_candidates.remove(&offset);
+                if let Some(queue) = &mut self.queue {
+                    queue.suspects.remove(&offset);
+                }
             }
             Phase::Duplicate | Phase::Announced { .. } | Phase::PendingDlq => {}
         }
@@ -288,7 +282,7 @@ impl<R> Window<R> {
     }
 
     /// Sets whether the member is a canary. Once it is none, the records that it has given up are delivered again.
-    pub(crate) fn set_canary(&mut self, is_canary: bool) {
+    pub fn set_canary(&mut self, is_canary: bool) {
         self.is_canary = is_canary;
         if is_canary {
             return;
@@ -306,17 +300,17 @@ impl<R> Window<R> {
     }
 
     /// Whether records that the canary has given up wait for a stable member.
-    pub(crate) fn has_withheld(&self) -> bool {
+    pub fn has_withheld(&self) -> bool {
         !self.withheld.is_empty()
     }
 
     /// Takes up to `limit` records that must be dead-lettered. Each is returned once.
-    pub(crate) fn take_pending_dlq(&mut self, limit: usize) -> Vec<Offset> {
+    pub fn take_pending_dlq(&mut self, limit: usize) -> Vec<Offset> {
         self.pending_dlq.drain(..limit.min(self.pending_dlq.len())).collect()
     }
 
     /// Returns the data for a record's dead letter.
-    pub(crate) fn dlq_entry(&self, offset: Offset) -> Option<DlqEntry<'_, R>> {
+    pub fn dlq_entry(&self, offset: Offset) -> Option<DlqEntry<'_, R>> {
         let entry = self.entries.get(&offset).filter(|entry| entry.phase == Phase::PendingDlq)?;
         let (reason, last_ms) = entry.failure.clone()?;
         Some(DlqEntry {
@@ -330,7 +324,7 @@ impl<R> Window<R> {
     }
 
     /// Marks a record as done after its dead letter was stored or dropped by policy.
-    pub(crate) fn dead_lettered(&mut self, offset: Offset, clock: &Clock) {
+    pub fn dead_lettered(&mut self, offset: Offset, clock: &Clock) {
         if self.entries.get(&offset).is_some_and(|entry| entry.phase == Phase::PendingDlq) {
             self.discard(offset, clock);
         }
@@ -344,19 +338,19 @@ impl<R> Window<R> {
     }
 
     /// Modifies a stored record in place.
-    pub(crate) fn replace(&mut self, offset: Offset, change: impl FnOnce(&mut R)) {
+    pub fn replace(&mut self, offset: Offset, change: impl FnOnce(&mut R)) {
         if let Some(entry) = self.entries.get_mut(&offset) {
             change(&mut entry.record);
         }
     }
 
     /// Modifies all stored records in place.
-    pub(crate) fn replace_all(&mut self, change: impl Fn(&mut R)) {
+    pub fn replace_all(&mut self, change: impl Fn(&mut R)) {
         self.entries.values_mut().for_each(|entry| change(&mut entry.record));
     }
 
     /// Returns a stored record.
-    pub(crate) fn record(&self, offset: Offset) -> Option<&R> {
+    pub fn record(&self, offset: Offset) -> Option<&R> {
         self.entries.get(&offset).map(|entry| &entry.record)
     }
 }

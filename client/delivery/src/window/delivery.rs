@@ -15,11 +15,11 @@ use super::{Clock, DeliveryId, LEASE_EXPIRED, Phase, Version, Window, postponed}
 
 /// The record that the next regular delivery gets.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Upcoming {
-    pub(crate) offset: Offset,
+pub struct Upcoming {
+    pub offset: Offset,
     /// It has not been delivered before.
-    pub(crate) is_first: bool,
-    pub(crate) expires_in: Option<Duration>,
+    pub is_first: bool,
+    pub expires_in: Option<Duration>,
 }
 
 impl<R> Window<R> {
@@ -63,7 +63,9 @@ impl<R> Window<R> {
         if !entry.key.is_none_or(|key| self.key_queues.is_first(key, offset)) {
             return;
         }
-        if entry.poison_candidate {
+        if let Some(queue) = self.queue.as_mut().filter(|_| entry.is_suspect) {
+            queue.suspects.insert(offset);
+        } else if entry.poison_candidate {
             self.poison_candidates.insert(offset);
         } else if entry.deliveries.total > 0 || entry.since > Version::default() {
             self.redeliveries.insert((entry.since, offset));
@@ -73,7 +75,7 @@ impl<R> Window<R> {
     }
 
     /// Fires the timers that are due. Returns the records whose lease expired.
-    pub(crate) fn tick(&mut self, clock: &Clock) -> Vec<Offset> {
+    pub fn tick(&mut self, clock: &Clock) -> Vec<Offset> {
         self.postponed.runs.advance(self.stop, clock.now);
         let mut expired = Vec::new();
         while let Some(&(at, offset)) = self.timers.first().filter(|(at, _)| *at <= clock.now) {
@@ -100,7 +102,7 @@ impl<R> Window<R> {
     }
 
     /// The deliveries whose leases [`Self::tick`] would end, by offset and number.
-    pub(crate) fn expired_leases(&self, now: Instant) -> Vec<(Offset, u32)> {
+    pub fn expired_leases(&self, now: Instant) -> Vec<(Offset, u32)> {
         let due = self.timers.iter().take_while(|(at, _)| *at <= now);
         let entries = due.filter_map(|&(_, offset)| Some((offset, self.entries.get(&offset)?)));
         let leased = entries.filter(|(_, entry)| matches!(entry.phase, Phase::Leased { .. }));
@@ -109,7 +111,7 @@ impl<R> Window<R> {
 
     /// Leases the next deliverable record. `may_isolate` says that no other partition of the member has an isolated
     /// delivery.
-    pub(crate) fn deliver(&mut self, clock: &Clock, may_isolate: bool) -> Option<DeliveryId> {
+    pub fn deliver(&mut self, clock: &Clock, may_isolate: bool) -> Option<DeliveryId> {
         loop {
             let isolated = self.next_isolated(clock, may_isolate);
             let offset = isolated.or_else(|| self.next_regular())?;
@@ -117,27 +119,32 @@ impl<R> Window<R> {
                 self.discard_expired(offset, clock);
                 continue;
             }
-            let until = clock.now + self.policy.lease;
-            let entry = self.entries.get_mut(&offset)?;
             if isolated.is_none() {
-                entry.count(self.is_canary, clock);
+                self.entries.get_mut(&offset)?.count(self.is_canary, clock);
             }
-            entry.phase = Phase::Leased { until };
-            entry.renewed = false;
-            let (delivery, attempt) = (entry.deliveries.total, entry.attempts());
-            self.timers.insert((until, offset));
-            self.last_delivered_end = self.last_delivered_end.max(offset.advance(1));
-            self.recent_deliveries += 1;
-            return Some(DeliveryId { offset, delivery, attempt, isolated: isolated.is_some(), is_duplicate: false });
+            return self.start_lease(offset, isolated.is_some(), clock);
         }
     }
 
-    fn is_expired(&self, offset: Offset, clock: &Clock) -> bool {
+    /// Leases a record that is in no queue, and whose delivery is counted.
+    pub(super) fn start_lease(&mut self, offset: Offset, isolated: bool, clock: &Clock) -> Option<DeliveryId> {
+        let until = clock.now + self.policy.lease;
+        let entry = self.entries.get_mut(&offset)?;
+        entry.phase = Phase::Leased { until };
+        entry.renewed = false;
+        let (delivery, attempt) = (entry.deliveries.total, entry.attempts());
+        self.timers.insert((until, offset));
+        self.last_delivered_end = self.last_delivered_end.max(offset.advance(1));
+        self.recent_deliveries += 1;
+        Some(DeliveryId { offset, delivery, attempt, isolated, is_duplicate: false })
+    }
+
+    pub(super) fn is_expired(&self, offset: Offset, clock: &Clock) -> bool {
         self.entries.get(&offset).is_some_and(|entry| entry.times.is_expired(clock.shared_ms))
     }
 
     /// Expires a record and admits its next duplicate.
-    fn discard_expired(&mut self, offset: Offset, clock: &Clock) {
+    pub(super) fn discard_expired(&mut self, offset: Offset, clock: &Clock) {
         if let Some(copy) = self.expire(offset, clock) {
             self.admit(copy, Duration::ZERO, clock);
         }
@@ -188,7 +195,7 @@ impl<R> Window<R> {
     }
 
     /// The record that [`Self::deliver`] would lease now, unless that is an isolated delivery.
-    pub(crate) fn upcoming(&self, clock: &Clock) -> Option<Upcoming> {
+    pub fn upcoming(&self, clock: &Clock) -> Option<Upcoming> {
         let isolated = self.isolated_offset.and_then(|offset| self.entries.get(&offset));
         if isolated.is_some_and(|entry| matches!(entry.phase, Phase::Announced { at } if at <= self.durable)) {
             return None;
@@ -199,38 +206,39 @@ impl<R> Window<R> {
     }
 
     /// Sets whether a record that was never delivered goes before one that has failed. Usually it does not.
-    pub(crate) fn prefer_first_deliveries(&mut self, prefers: bool) {
+    pub fn prefer_first_deliveries(&mut self, prefers: bool) {
         self.prefers_first_deliveries = prefers;
     }
 
-    pub(crate) fn has_redeliveries(&self) -> bool {
+    pub fn has_redeliveries(&self) -> bool {
         !self.redeliveries.is_empty()
     }
 
     /// Holds back the redeliveries until it is called with `None`. The window asks to be woken at `check_at`.
-    pub(crate) fn hold_redeliveries(&mut self, check_at: Option<Instant>) {
+    pub fn hold_redeliveries(&mut self, check_at: Option<Instant>) {
         self.redeliveries_held = check_at;
     }
 
     /// The number of records that are leased, or that wait for nothing but a backoff, a commit or their turn.
-    pub(crate) fn deliverable(&self) -> usize {
-        self.ready.len() + self.redeliveries.len() + self.poison_candidates.len() + self.timers.len()
+    pub fn deliverable(&self) -> usize {
+        let suspects = self.queue.as_ref().map_or(0, |queue| queue.suspects.len());
+        self.ready.len() + self.redeliveries.len() + self.poison_candidates.len() + suspects + self.timers.len()
     }
 
     /// Under key order, keeps the later records with a leased record's key waiting even after it is done. Returns the
     /// key for [`Self::release_key`].
-    pub(crate) fn reserve_key(&mut self, offset: Offset) -> Option<u64> {
+    pub fn reserve_key(&mut self, offset: Offset) -> Option<u64> {
         self.entries.get(&offset)?.key.filter(|&key| self.key_queues.reserve(key, offset))
     }
 
-    pub(crate) fn release_key(&mut self, key: Option<u64>, offset: Offset) {
+    pub fn release_key(&mut self, key: Option<u64>, offset: Offset) {
         if let Some(next) = key.and_then(|key| self.key_queues.remove(key, offset)) {
             self.queue(next);
         }
     }
 
     /// Turns on [`super::Policy::by_key`], also for records already in the window. `key_of` hashes a record's key.
-    pub(crate) fn enable_key_order(&mut self, key_of: impl Fn(&R) -> Option<u64>) {
+    pub fn enable_key_order(&mut self, key_of: impl Fn(&R) -> Option<u64>) {
         if std::mem::replace(&mut self.policy.by_key, true) {
             return;
         }
@@ -250,28 +258,31 @@ impl<R> Window<R> {
     }
 
     /// Whether a poison candidate waits only for the member's isolation slot.
-    pub(crate) fn wants_isolation(&self) -> bool {
+    pub fn wants_isolation(&self) -> bool {
         self.isolated_offset.is_none() && !self.poison_candidates.is_empty()
     }
 
     /// Whether records in the window wait for a commit or an isolated delivery, so that reading more would not help.
-    pub(crate) fn is_blocked(&self) -> bool {
+    pub fn is_blocked(&self) -> bool {
+        if self.queue.is_some() {
+            return self.has_read_ahead();
+        }
         self.isolated_offset.is_some() || !self.poison_candidates.is_empty() || !self.ready.is_empty()
     }
 
     /// Whether [`Self::take_pending_dlq`] would return records.
-    pub(crate) fn has_pending_dlq(&self) -> bool {
+    pub fn has_pending_dlq(&self) -> bool {
         !self.pending_dlq.is_empty()
     }
 
     /// Whether an isolated delivery is in progress.
-    pub(crate) fn has_isolated(&self) -> bool {
+    pub fn has_isolated(&self) -> bool {
         self.isolated_offset.is_some()
     }
 
     /// Whether the record will not be delivered soon: it is a duplicate, delayed, in backoff, behind a postponed
     /// record or waiting to be dead-lettered.
-    pub(crate) fn is_deferred(&self, offset: Offset) -> bool {
+    pub fn is_deferred(&self, offset: Offset) -> bool {
         let deferred =
             |phase| matches!(phase, Phase::Duplicate | Phase::Delayed | Phase::Backoff { .. } | Phase::PendingDlq);
         self.entries
@@ -280,20 +291,20 @@ impl<R> Window<R> {
     }
 
     /// The time of the next timer or due record.
-    pub(crate) fn wake_at(&self, clock: &Clock) -> Option<Instant> {
+    pub fn wake_at(&self, clock: &Clock) -> Option<Instant> {
         let due = self.delayed.first().map(|&(due_ms, _)| clock.at_shared_ms(due_ms));
         let held = self.redeliveries_held.filter(|at| *at > clock.now);
         [self.timers.first().map(|&(at, _)| at), due, held, self.postponed.runs.wake_at()].into_iter().flatten().min()
     }
 
     /// The end of the longest lease that the application has extended.
-    pub(crate) fn renewed_until(&self) -> Option<Instant> {
+    pub fn renewed_until(&self) -> Option<Instant> {
         let renewed = self.entries.values().filter(|entry| entry.renewed);
         renewed.filter_map(|entry| if let Phase::Leased { until } = entry.phase { Some(until) } else { None }).max()
     }
 
     /// The number of records that are leased, or whose dead letter this member will store.
-    pub(crate) fn unsettled(&self) -> usize {
+    pub fn unsettled(&self) -> usize {
         let unsettled = |phase| matches!(phase, Phase::Leased { .. } | Phase::PendingDlq);
         self.entries.values().filter(|entry| unsettled(entry.phase)).count() - self.withheld.len()
     }

@@ -20,15 +20,15 @@ pub(super) const NEVER: i64 = i64::MAX;
 
 /// The offsets `start..end`. Times are milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct DelayedRange {
-    pub(crate) start: Offset,
-    pub(crate) end: Offset,
+pub struct DelayedRange {
+    pub start: Offset,
+    pub end: Offset,
     /// The records that do not wait have no due time, or one before this.
-    pub(crate) released_before_ms: i64,
+    pub released_before_ms: i64,
     /// No waiting record is due before this.
-    pub(crate) due_ms: i64,
+    pub due_ms: i64,
     /// How many records wait. Too high after retention or compaction, so it serves only for reports.
-    pub(crate) waiting: u64,
+    pub waiting: u64,
 }
 
 impl DelayedRange {

@@ -4,10 +4,13 @@
 //!  version 1:  u8 = 1 | delivered_up_to | done | history
 //!  version 2:  u8 = 2 | delivered_up_to | done | history | seen
 //!  version 3:  u8 = 3 | delivered_up_to | done | history | delayed | seen
+//!  version 4:  u8 = 4 | delivered_up_to | done | history | delayed | leases | given_up | seen
 //!
 //!  done:       count, (gap, length)*
 //!  history:    count, (gap, deliveries*2 + in_flight, first_ms, wait_ms)*
 //!  delayed:    count, (gap, length, released_before_ms, due_ms - released_before_ms, waiting)*
+//!  leases:     count, (gap, length, holder as u64 little-endian, wait_ms)*
+//!  given_up:   count, (gap, reason length, reason)*
 //!  seen:       count, (u64, little-endian)*, oldest first
 //! ```
 //! The lowest sufficient version is written. A member that does not know the version resumes from the committed offset
@@ -17,15 +20,16 @@
 //! previous entry. Any unfinished record below `delivered_up_to` may have been delivered when the state was written.
 //! `history` has the delivery history of some of those records. `seen` has the identities of the most recently
 //! acknowledged records. `delayed` has the ranges in which delayed records wait; `done` includes these records.
+//! Only a queue has `leases`, which are running, and `given_up`, which wait for their dead letters.
 //!
 //! An offset that is in `history` twice starts a *run* of postponed records. The first entry has the run's length in
 //! place of `first_ms`, and the second is the history of all unfinished records in the run. None of them is in flight.
 //! A member that does not know runs keeps only the second entry, so it delivers the other records early.
 //!
 //! Invariants: decoding never panics and never allocates by a declared length. A state round-trips, except that the
-//! oldest of `seen` are dropped to fit into [`STATE_BYTES_MAX`].
+//! oldest of `seen` are dropped, and reasons truncated, to fit into [`STATE_BYTES_MAX`].
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use busbar_proto::{
     Offset, limits,
@@ -33,13 +37,14 @@ use busbar_proto::{
 };
 use bytes::Bytes;
 
-use super::{delayed_ranges::DelayedRange, ranges::Ranges};
+use super::{dead_letter::REASON_BYTES_MAX, delayed_ranges::DelayedRange, ranges::Ranges};
 
 const VERSION: u8 = 1;
 const VERSION_WITH_SEEN: u8 = 2;
 const VERSION_WITH_DELAYED: u8 = 3;
+const VERSION_WITH_LEASES: u8 = 4;
 /// Maximum size of the state that a coordinator stores for a partition.
-pub(crate) const STATE_BYTES_MAX: usize = limits::COMMIT_STATE_BYTES_MAX;
+pub const STATE_BYTES_MAX: usize = limits::COMMIT_STATE_BYTES_MAX;
 /// Maximum length of a varint.
 const NUMBER_BYTES_MAX: usize = varint::I64_BYTES_MAX;
 /// Size of a record identity.
@@ -49,42 +54,56 @@ const PAST_BYTES_MAX: usize = 5 + NUMBER_BYTES_MAX + 6;
 /// The size of a run without its gap and length, below 8,192 deliveries.
 const RUN_BYTES: usize = 3 + 2 + 7 + 5;
 /// Maximum redelivery delay. In milliseconds it fits a 6-byte varint.
-pub(crate) const WAIT_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+pub const WAIT_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
 const _: () = assert!(WAIT_MAX.as_millis() < 1 << 42);
 
 /// The delivery history of an unfinished record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct DeliveryHistory {
+pub struct DeliveryHistory {
     /// Number of deliveries.
-    pub(crate) deliveries: u32,
+    pub deliveries: u32,
     /// Whether the last delivery was still in flight.
-    pub(crate) in_flight: bool,
+    pub in_flight: bool,
     /// Time of the first delivery, in milliseconds since the Unix epoch.
-    pub(crate) first_ms: i64,
+    pub first_ms: i64,
     /// Remaining delay until the next delivery.
-    pub(crate) wait: Duration,
+    pub wait: Duration,
+}
+
+/// Consecutive records that one holder has leased.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseRun {
+    pub start: Offset,
+    pub end: Offset,
+    pub holder: u64,
+    /// The time until the lease ends.
+    pub wait: Duration,
 }
 
 /// A partition's group state, apart from the committed offset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct State {
+pub struct State {
     /// Finished records beyond the committed offset.
-    pub(crate) done: Ranges,
+    pub done: Ranges,
     /// Unfinished records below this offset may have been delivered. Never below the committed offset.
-    pub(crate) delivered_up_to: Offset,
-    pub(crate) history: BTreeMap<Offset, DeliveryHistory>,
+    pub delivered_up_to: Offset,
+    pub history: BTreeMap<Offset, DeliveryHistory>,
     /// The end of each run of postponed records, by its start, which is in `history`.
-    pub(crate) runs: BTreeMap<Offset, Offset>,
+    pub runs: BTreeMap<Offset, Offset>,
     /// Identities of the most recently acknowledged records, oldest first.
-    pub(crate) seen: Vec<u64>,
+    pub seen: Vec<u64>,
     /// Sorted and disjoint, and none below the committed offset.
-    pub(crate) delayed: Vec<DelayedRange>,
+    pub delayed: Vec<DelayedRange>,
+    /// Sorted and disjoint.
+    pub leases: Vec<LeaseRun>,
+    /// Sorted, each with its reason.
+    pub given_up: Vec<(Offset, Arc<str>)>,
 }
 
 /// Why bytes are not a valid state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum StateError {
+pub enum StateError {
     #[error("unknown version {0}")]
     Version(u8),
     #[error("it is truncated or has trailing bytes")]
@@ -95,12 +114,12 @@ pub(crate) enum StateError {
 
 impl State {
     /// The state of a partition without history.
-    pub(crate) fn fresh(offset: Offset) -> Self {
+    pub fn fresh(offset: Offset) -> Self {
         Self { delivered_up_to: offset, ..Self::default() }
     }
 
     /// Upper bound on the encoded size of that many ranges, histories and identities within `span` offsets.
-    pub(crate) fn bytes_max(ranges: usize, histories: usize, span: u64, ids: usize) -> usize {
+    pub fn bytes_max(ranges: usize, histories: usize, span: u64, ids: usize) -> usize {
         let number = varint::unsigned_bytes(span);
         // The gaps and lengths add up to at most `span`, so only few of them can be long.
         let longer_than = |bytes: usize| (span >> (7 * bytes)).min(2 * ranges as u64) as usize;
@@ -109,24 +128,30 @@ impl State {
     }
 
     /// What that many runs within `span` offsets add to [`Self::bytes_max`].
-    pub(crate) fn runs_bytes(runs: usize, span: u64) -> usize {
+    pub fn runs_bytes(runs: usize, span: u64) -> usize {
         runs * (2 * varint::unsigned_bytes(span) + RUN_BYTES)
     }
 
     /// Upper bound on what that many delayed ranges within `span` offsets add to [`Self::bytes_max`].
-    pub(crate) fn delayed_bytes_max(ranges: usize, span: u64) -> usize {
+    pub fn delayed_bytes_max(ranges: usize, span: u64) -> usize {
         NUMBER_BYTES_MAX + ranges * (3 * varint::unsigned_bytes(span) + 2 * NUMBER_BYTES_MAX)
     }
 
+    /// Upper bound on what that many leased or given up records within `span` offsets add to [`Self::bytes_max`].
+    pub fn leases_bytes_max(records: usize, span: u64) -> usize {
+        2 * NUMBER_BYTES_MAX + records * (varint::unsigned_bytes(span) + 1 + ID_BYTES + 5)
+    }
+
     /// The most records within `start..end` that are not done. `start` is not below the committed offset.
-    pub(crate) fn unfinished_within(&self, start: Offset, end: Offset) -> u64 {
+    pub fn unfinished_within(&self, start: Offset, end: Offset) -> u64 {
         let waiting: u64 = self.delayed.iter().map(|range| range.waiting_within(start, end)).sum();
         self.done.missing_within(start, end).saturating_add(waiting).min(end.distance_from(start))
     }
 
-    pub(crate) fn encode(&self, offset: Offset) -> Bytes {
-        let Self { done, delivered_up_to, history, runs, seen, delayed } = self;
+    pub fn encode(&self, offset: Offset) -> Bytes {
+        let Self { done, delivered_up_to, history, runs, seen, delayed, leases, given_up } = self;
         let version = match (delayed.is_empty(), seen.is_empty()) {
+            _ if !leases.is_empty() || !given_up.is_empty() => VERSION_WITH_LEASES,
             (false, _) => VERSION_WITH_DELAYED,
             (true, false) => VERSION_WITH_SEEN,
             (true, true) => VERSION,
@@ -158,6 +183,10 @@ impl State {
         if version >= VERSION_WITH_DELAYED {
             put_delayed(&mut out, offset, delayed);
         }
+        if version >= VERSION_WITH_LEASES {
+            put_leases(&mut out, offset, leases);
+            put_given_up(&mut out, offset, given_up);
+        }
         if version >= VERSION_WITH_SEEN {
             let capacity = STATE_BYTES_MAX.saturating_sub(out.len() + NUMBER_BYTES_MAX) / ID_BYTES;
             let newest = seen.get(seen.len().saturating_sub(capacity)..).unwrap_or_default();
@@ -168,9 +197,9 @@ impl State {
     }
 
     /// Decodes the state that was committed with `offset`. Empty bytes give a fresh state.
-    pub(crate) fn decode(offset: Offset, bytes: &[u8]) -> Result<Self, StateError> {
+    pub fn decode(offset: Offset, bytes: &[u8]) -> Result<Self, StateError> {
         let Some((&version, mut rest)) = bytes.split_first() else { return Ok(Self::fresh(offset)) };
-        if !(VERSION..=VERSION_WITH_DELAYED).contains(&version) {
+        if !(VERSION..=VERSION_WITH_LEASES).contains(&version) {
             return Err(StateError::Version(version));
         }
         let from = &mut rest;
@@ -203,11 +232,13 @@ impl State {
         if version >= VERSION_WITH_DELAYED {
             state.delayed = get_delayed(from, offset)?;
         }
+        if version >= VERSION_WITH_LEASES {
+            state.leases = get_leases(from, offset)?;
+            state.given_up = get_given_up(from, offset)?;
+        }
         if version >= VERSION_WITH_SEEN {
             for _ in 0..get(from)? {
-                let (id, left) = from.split_first_chunk::<ID_BYTES>().ok_or(StateError::Length)?;
-                state.seen.push(u64::from_le_bytes(*id));
-                *from = left;
+                state.seen.push(get_id(from)?);
             }
         }
         if rest.is_empty() { Ok(state) } else { Err(StateError::Length) }
@@ -243,6 +274,57 @@ fn get_delayed(from: &mut &[u8], offset: Offset) -> Result<Vec<DelayedRange>, St
     Ok(delayed)
 }
 
+fn put_leases(out: &mut Vec<u8>, mut at: Offset, leases: &[LeaseRun]) {
+    put_unsigned(out, leases.len() as u64);
+    for &LeaseRun { start, end, holder, wait } in leases {
+        put_unsigned(out, start.distance_from(at));
+        put_unsigned(out, end.distance_from(start));
+        out.extend_from_slice(&holder.to_le_bytes());
+        put_unsigned(out, wait.min(WAIT_MAX).as_millis() as u64);
+        at = end;
+    }
+}
+
+fn get_leases(from: &mut &[u8], mut at: Offset) -> Result<Vec<LeaseRun>, StateError> {
+    let count = get(from)?;
+    let lease = |_| {
+        let start = checked_advance(at, get(from)?)?;
+        at = checked_advance(start, get(from)?)?;
+        Ok(LeaseRun { start, end: at, holder: get_id(from)?, wait: Duration::from_millis(get(from)?).min(WAIT_MAX) })
+    };
+    (0..count).map(lease).collect()
+}
+
+/// The reasons share the space that is left.
+fn put_given_up(out: &mut Vec<u8>, mut at: Offset, given_up: &[(Offset, Arc<str>)]) {
+    put_unsigned(out, given_up.len() as u64);
+    let share = STATE_BYTES_MAX.saturating_sub(out.len() + NUMBER_BYTES_MAX) / given_up.len().max(1);
+    let reason_bytes = share.saturating_sub(NUMBER_BYTES_MAX + 2).min(REASON_BYTES_MAX);
+    for (offset, reason) in given_up {
+        let reason = &reason[..reason.floor_char_boundary(reason_bytes)];
+        put_unsigned(out, offset.distance_from(at));
+        put_unsigned(out, reason.len() as u64);
+        out.extend_from_slice(reason.as_bytes());
+        at = *offset;
+    }
+}
+
+fn get_given_up(from: &mut &[u8], mut at: Offset) -> Result<Vec<(Offset, Arc<str>)>, StateError> {
+    let count = get(from)?;
+    let record = |_| {
+        at = checked_advance(at, get(from)?)?;
+        let bytes = usize::try_from(get(from)?).map_err(|_| StateError::Length)?;
+        Ok((at, String::from_utf8_lossy(from.split_off(..bytes).ok_or(StateError::Length)?).into()))
+    };
+    (0..count).map(record).collect()
+}
+
+fn get_id(from: &mut &[u8]) -> Result<u64, StateError> {
+    let (id, left) = from.split_first_chunk::<ID_BYTES>().ok_or(StateError::Length)?;
+    *from = left;
+    Ok(u64::from_le_bytes(*id))
+}
+
 fn checked_advance(offset: Offset, distance: u64) -> Result<Offset, StateError> {
     // Excludes `u64::MAX`, so that every offset has a successor.
     let raw = offset.get().checked_add(distance).filter(|&raw| raw < u64::MAX);
@@ -259,116 +341,4 @@ fn get(from: &mut &[u8]) -> Result<u64, StateError> {
 }
 
 #[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    fn history() -> impl Strategy<Value = DeliveryHistory> {
-        (any::<u32>(), any::<bool>(), 0..i64::MAX, 0..WAIT_MAX.as_millis() as u64).prop_map(
-            |(deliveries, in_flight, first_ms, wait)| DeliveryHistory {
-                deliveries,
-                in_flight,
-                first_ms,
-                wait: Duration::from_millis(wait),
-            },
-        )
-    }
-
-    fn states() -> impl Strategy<Value = (Offset, State)> {
-        let base = prop_oneof![0_u64..1000, (1_u64 << 62)..(1 << 63)];
-        let done = prop::collection::vec((1_u64..5000, 1_u64..5000), 0..50);
-        let histories = prop::collection::btree_map(0_u64..100_000, history(), 0..50);
-        let seen = prop::collection::vec(any::<u64>(), 0..50);
-        let delayed = prop::collection::vec((0_u64..5000, 1_u64..5000, 0..i64::MAX, 0..=i64::MAX), 0..3);
-        let parts = (base, done, histories, 0_u64..100_000, seen, delayed);
-        parts.prop_map(|(base, ranges, histories, delivered_up_to, seen, delayed)| {
-            let offset = Offset::new(base);
-            let (mut done, mut at) = (Ranges::default(), offset);
-            for (gap, length) in ranges {
-                done.insert(at.advance(gap), at.advance(gap + length));
-                at = at.advance(gap + length);
-            }
-            let history = histories.into_iter().map(|(at, history)| (offset.advance(at), history)).collect();
-            let mut end = offset;
-            let range = |(gap, length, one_ms, other_ms): (u64, u64, i64, i64)| {
-                let start = end.advance(gap);
-                end = start.advance(length);
-                let (released_before_ms, due_ms) = (one_ms.min(other_ms), one_ms.max(other_ms));
-                DelayedRange { start, end, released_before_ms, due_ms, waiting: length }
-            };
-            let delayed = delayed.into_iter().map(range).collect();
-            let runs = BTreeMap::new();
-            (offset, State { done, delivered_up_to: offset.advance(delivered_up_to), history, runs, seen, delayed })
-        })
-    }
-
-    #[test]
-    fn encoding_is_stable() {
-        let offset = Offset::new(1000);
-        let mut state = State { delivered_up_to: Offset::new(1300), ..State::default() };
-        state.done.insert(Offset::new(1001), Offset::new(1003));
-        let wait = Duration::from_millis(5);
-        state.history.insert(offset, DeliveryHistory { deliveries: 3, in_flight: true, first_ms: 1, wait });
-        assert_eq!(state.encode(offset)[..], [1, 0xac, 2, 1, 1, 2, 1, 0, 7, 1, 5]);
-        state.seen = vec![0x0102_0304_0506_0708];
-        let with_seen = [2, 0xac, 2, 1, 1, 2, 1, 0, 7, 1, 5, 1, 8, 7, 6, 5, 4, 3, 2, 1];
-        assert_eq!(state.encode(offset)[..], with_seen);
-        assert_eq!(State::decode(offset, &[]), Ok(State::fresh(offset)));
-        assert_eq!(State::decode(offset, &with_seen).as_ref(), Ok(&state));
-        let (start, end) = (Offset::new(1001), Offset::new(1003));
-        state.delayed.push(DelayedRange { start, end, released_before_ms: 20, due_ms: 50, waiting: 2 });
-        state.seen.clear();
-        assert_eq!(state.encode(offset)[..], [3, 0xac, 2, 1, 1, 2, 1, 0, 7, 1, 5, 1, 1, 2, 20, 30, 2, 0]);
-        assert_eq!(State::decode(offset, &[4]), Err(StateError::Version(4)));
-        assert_eq!(State::decode(offset, &[1, 0, 0, 0, 0]), Err(StateError::Length));
-        assert_eq!(State::decode(offset, &with_seen[..19]), Err(StateError::Length));
-    }
-
-    #[test]
-    fn a_run_is_a_repeated_history_entry_in_the_first_version() {
-        let (start, mut state) = (Offset::new(2), State::fresh(Offset::ZERO));
-        let wait = Duration::from_millis(5);
-        state.history.insert(start, DeliveryHistory { deliveries: 3, in_flight: false, first_ms: 1, wait });
-        state.runs.insert(start, Offset::new(100));
-        let bytes = [1, 0, 0, 2, 2, 0, 98, 0, 0, 6, 1, 5];
-        assert_eq!(state.encode(Offset::ZERO)[..], bytes);
-        assert_eq!(State::decode(Offset::ZERO, &bytes), Ok(state));
-    }
-
-    #[test]
-    fn oldest_identities_are_dropped_to_fit() {
-        let (offset, mut state) = (Offset::ZERO, State::fresh(Offset::ZERO));
-        let ids = STATE_BYTES_MAX as u64 / 8;
-        state.seen = (0..ids).collect();
-        (0..20_000).for_each(|n| state.done.insert(Offset::new(2 * n + 1), Offset::new(2 * n + 2)));
-        let bytes = state.encode(offset);
-        assert!(bytes.len() <= STATE_BYTES_MAX);
-        let decoded = State::decode(offset, &bytes).expect("an encoded state decodes");
-        assert_eq!(decoded.done, state.done);
-        assert!(decoded.seen.len() > 3000, "{} are left", decoded.seen.len());
-        assert_eq!(decoded.seen[..], state.seen[ids as usize - decoded.seen.len()..]);
-    }
-
-    proptest! {
-        #[test]
-        fn round_trips_within_its_size_bound((offset, state) in states()) {
-            let bytes = state.encode(offset);
-            let ends = state.done.iter().map(|(_, end)| end).chain(state.history.keys().copied());
-            let ends = ends.chain(state.delayed.iter().map(|range| range.end));
-            let span = ends.chain([state.delivered_up_to]).max().expect("an offset").distance_from(offset);
-            let bytes_max = State::bytes_max(state.done.count(), state.history.len(), span, state.seen.len());
-            prop_assert!(bytes.len() <= bytes_max + State::delayed_bytes_max(state.delayed.len(), span));
-            prop_assert_eq!(State::decode(offset, &bytes), Ok(state));
-        }
-
-        #[test]
-        fn any_bytes_are_decoded_or_refused(offset: u64, bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let _ = State::decode(Offset::new(offset), &bytes);
-            for version in VERSION..=VERSION_WITH_DELAYED {
-                let versioned = [&[version][..], &bytes].concat();
-                let _ = State::decode(Offset::new(offset), &versioned);
-            }
-        }
-    }
-}
+mod tests;

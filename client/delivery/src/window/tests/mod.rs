@@ -1,13 +1,12 @@
 //! Tests of the window, one rule at a time.
 
-mod control_model;
 mod dedup_model;
 mod model;
 mod postponed;
 mod spill;
 mod timing;
 
-use super::{settlement::FailureOutcome, *};
+use super::*;
 
 const LEASE: Duration = Duration::from_secs(30);
 

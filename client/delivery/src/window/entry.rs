@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use super::{Clock, DeliveryHistory, Times, Version, WAIT_MAX};
+use super::{Clock, DeliveryHistory, Holder, Times, Version, WAIT_MAX};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
@@ -69,6 +69,10 @@ pub(super) struct Entry<R> {
     pub(super) renewed: bool,
     /// An earlier owner may have delivered the record and then crashed. Cleared when its isolated delivery ends.
     pub(super) poison_candidate: bool,
+    /// In a queue: who holds, or held, the latest lease.
+    pub(super) holder: Option<Holder>,
+    /// In a queue: it may have crashed a worker.
+    pub(super) is_suspect: bool,
     pub(super) phase: Phase,
 }
 

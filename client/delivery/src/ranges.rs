@@ -11,11 +11,11 @@ use busbar_proto::Offset;
 
 /// Offsets, as half-open ranges.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Ranges(BTreeMap<Offset, Offset>);
+pub struct Ranges(BTreeMap<Offset, Offset>);
 
 impl Ranges {
     /// Adds the offsets `start..end`.
-    pub(crate) fn insert(&mut self, start: Offset, end: Offset) {
+    pub fn insert(&mut self, start: Offset, end: Offset) {
         if start >= end {
             return;
         }
@@ -31,12 +31,12 @@ impl Ranges {
         self.0.insert(start, end);
     }
 
-    pub(crate) fn contains(&self, offset: Offset) -> bool {
+    pub fn contains(&self, offset: Offset) -> bool {
         self.0.range(..=offset).next_back().is_some_and(|(_, &end)| offset < end)
     }
 
     /// Removes one offset.
-    pub(crate) fn remove(&mut self, offset: Offset) {
+    pub fn remove(&mut self, offset: Offset) {
         let Some((&start, &end)) = self.0.range(..=offset).next_back().filter(|(_, end)| offset < **end) else {
             return;
         };
@@ -45,19 +45,21 @@ impl Ranges {
     }
 
     /// Returns the first offset at or above `from` that is not in the set.
-    pub(crate) fn first_missing(&self, from: Offset) -> Offset {
+    pub fn first_missing(&self, from: Offset) -> Offset {
         self.0.range(..=from).next_back().map_or(from, |(_, &end)| end.max(from))
     }
 
     /// Counts the offsets of `start..end` that are not in the set.
-    pub(crate) fn missing_within(&self, start: Offset, end: Offset) -> u64 {
-        let within = self.iter().map(|(from, to)| to.min(end).distance_from(from.max(start)));
+    pub fn missing_within(&self, start: Offset, end: Offset) -> u64 {
+        let first = self.0.range(..=start).next_back().map_or(start, |(&from, _)| from);
+        let overlapping = self.0.range(first..).take_while(|(from, _)| **from < end);
+        let within = overlapping.map(|(&from, &to)| to.min(end).distance_from(from.max(start)));
         end.distance_from(start) - within.sum::<u64>()
     }
 
     /// Removes the ranges that start at or below `from`. Returns the first offset at or above `from` that was not in
     /// the set.
-    pub(crate) fn absorb(&mut self, from: Offset) -> Offset {
+    pub fn absorb(&mut self, from: Offset) -> Offset {
         let mut from = from;
         while let Some(first) = self.0.first_entry().filter(|first| *first.key() <= from) {
             from = from.max(first.remove());
@@ -66,7 +68,7 @@ impl Ranges {
     }
 
     /// Returns the offsets that are not in `other`.
-    pub(crate) fn without(&self, other: &Ranges) -> Ranges {
+    pub fn without(&self, other: &Ranges) -> Ranges {
         let mut left = Ranges::default();
         for (mut from, end) in self.iter() {
             let begun_before = other.0.range(..=from).next_back();
@@ -80,11 +82,11 @@ impl Ranges {
     }
 
     /// The number of ranges.
-    pub(crate) fn count(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.0.len()
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (Offset, Offset)> {
+    pub fn iter(&self) -> impl Iterator<Item = (Offset, Offset)> {
         self.0.iter().map(|(&start, &end)| (start, end))
     }
 }

@@ -94,7 +94,7 @@ impl Postponed {
 
 impl<R> Window<R> {
     /// Returns whether to read a record now. If the window is full, its postponed records are spilled first.
-    pub(crate) fn prepare_read(&mut self, clock: &Clock) -> bool {
+    pub fn prepare_read(&mut self, clock: &Clock) -> bool {
         if !self.postponed.in_window.is_empty() && !self.has_capacity() {
             while self.may_spill()
                 && let Some(offset) = self.postponed.in_window.pop_first()
@@ -164,6 +164,8 @@ impl<R> Window<R> {
             since: self.note_taken_back(offset),
             renewed: false,
             poison_candidate: false,
+            holder: None,
+            is_suspect: false,
             phase: Phase::Queued,
         };
         self.bytes += bytes;
@@ -201,7 +203,7 @@ impl<R> Window<R> {
     }
 
     /// If a record is postponed: the records with its key.
-    pub(crate) fn postponed_with(&self, offset: Offset) -> Vec<Offset> {
+    pub fn postponed_with(&self, offset: Offset) -> Vec<Offset> {
         let key = self.postponed.in_window.get(&offset).and_then(|offset| self.entries.get(offset)?.key);
         key.map(|key| self.key_queues.offsets(key)).unwrap_or_default()
     }

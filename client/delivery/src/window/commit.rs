@@ -12,15 +12,15 @@ use super::{DeliveryHistory, LOOKAHEAD_MAX, LOOKAHEAD_MIN, Phase, State, Window,
 
 /// Counts the changes that need a commit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Version(u64);
+pub struct Version(u64);
 
 /// The content of one commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Snapshot {
-    pub(crate) offset: Offset,
-    pub(crate) state: Bytes,
-    pub(crate) record_time_ms: i64,
-    version: Version,
+pub struct Snapshot {
+    pub offset: Offset,
+    pub state: Bytes,
+    pub record_time_ms: i64,
+    pub version: Version,
     delivered_up_to: Offset,
 }
 
@@ -31,26 +31,26 @@ impl<R> Window<R> {
     }
 
     /// Marks the window dirty, so that a partition without a committed offset commits its start offset.
-    pub(crate) fn begin(&mut self) {
+    pub fn begin(&mut self) {
         self.change();
     }
 
     /// The version of all changes so far. [`Self::is_durable`] says when they are committed.
-    pub(crate) fn version(&self) -> Version {
+    pub fn version(&self) -> Version {
         self.version
     }
 
-    pub(crate) fn is_durable(&self, version: Version) -> bool {
+    pub fn is_durable(&self, version: Version) -> bool {
         version <= self.durable
     }
 
     /// Whether there is something to commit.
-    pub(crate) fn is_dirty(&self) -> bool {
+    pub fn is_dirty(&self) -> bool {
         self.version > self.durable || self.needs_more_lookahead()
     }
 
     /// Whether the next delivery waits for a commit, or soon will.
-    pub(crate) fn is_urgent(&self) -> bool {
+    pub fn is_urgent(&self) -> bool {
         let announced = self.isolated_offset.and_then(|offset| self.entries.get(&offset)).map(|entry| entry.phase);
         self.needs_more_lookahead()
             || self.taken_back > self.durable
@@ -58,8 +58,9 @@ impl<R> Window<R> {
     }
 
     fn needs_more_lookahead(&self) -> bool {
-        self.last_delivered_end.advance(self.lookahead / 2) > self.delivered_up_to
-            || self.next_queued() >= Some(self.delivered_up_to)
+        self.queue.is_none()
+            && (self.last_delivered_end.advance(self.lookahead / 2) > self.delivered_up_to
+                || self.next_queued() >= Some(self.delivered_up_to))
     }
 
     /// The higher of the offsets at the front of the two delivery queues. It may still wait for a commit.
@@ -68,12 +69,15 @@ impl<R> Window<R> {
     }
 
     /// Takes a snapshot to commit now.
-    pub(crate) fn snapshot(&mut self, now: Instant) -> Snapshot {
+    pub fn snapshot(&mut self, now: Instant) -> Snapshot {
         self.snapshot_as_if_acked(&[], now)
     }
 
     /// Takes a snapshot in which these leased records are done. In the window they stay leased.
-    pub(crate) fn snapshot_as_if_acked(&mut self, acked: &[Offset], now: Instant) -> Snapshot {
+    pub fn snapshot_as_if_acked(&mut self, acked: &[Offset], now: Instant) -> Snapshot {
+        if self.queue.is_some() {
+            return self.snapshot_with(self.last_delivered_end.max(self.delivered_up_to), acked, now);
+        }
         self.lookahead = (self.recent_deliveries * 4).clamp(LOOKAHEAD_MIN, LOOKAHEAD_MAX);
         self.recent_deliveries = 0;
         let next = self.next_queued().map_or(self.last_delivered_end, |offset| self.last_delivered_end.max(offset));
@@ -82,7 +86,7 @@ impl<R> Window<R> {
     }
 
     /// Takes the snapshot for releasing the partition. No record is delivered after it.
-    pub(crate) fn last_snapshot(&mut self, now: Instant) -> Snapshot {
+    pub fn last_snapshot(&mut self, now: Instant) -> Snapshot {
         if let Some(offset) = self.isolated_offset.take() {
             // An announced delivery that never happened does not count.
             if let Some(entry) = self.entries.get_mut(&offset).filter(|e| matches!(e.phase, Phase::Announced { .. })) {
@@ -120,14 +124,15 @@ impl<R> Window<R> {
         let (offset, up_to) = (self.first_unfinished(done_up_to), up_to.max(done_up_to));
         done.insert(offset, done_up_to);
         let delayed = self.ranges.as_slice().to_vec();
-        let mut state = State { done, delivered_up_to: up_to, history, runs: BTreeMap::new(), seen, delayed };
+        let mut state = State { done, delivered_up_to: up_to, history, seen, delayed, ..State::default() };
+        self.add_leases(&mut state, now);
         self.postponed.add_to(&mut state, self.next_offset.max(offset), now);
         let state = state.encode(offset);
         Snapshot { offset, state, record_time_ms, version: self.version, delivered_up_to: up_to }
     }
 
     /// Records that a snapshot is committed.
-    pub(crate) fn committed(&mut self, snapshot: &Snapshot) {
+    pub fn committed(&mut self, snapshot: &Snapshot) {
         self.durable = self.durable.max(snapshot.version);
         self.delivered_up_to = self.delivered_up_to.max(snapshot.delivered_up_to);
     }

@@ -1,4 +1,4 @@
-//! The delivery state of one partition in a group member: which records are leased to the application, which wait for
+//! The delivery state of one partition in a group member or a queue: which records are leased to the application, which wait for
 //! redelivery, which are done, and what must be committed before the next delivery. Pure: the caller supplies time and
 //! randomness, and the record type is generic.
 //!
@@ -23,6 +23,8 @@
 //! Delayed records that would fill the window are spilled to delayed ranges and read again; see `reading`. So are
 //! records that were nacked with a long delay; see `postponed`.
 //!
+//! A queue leases records in another way; see `queue`.
+//!
 //! Invariants:
 //! - every record below `done_up_to` is done or spilled, and every record from there to `next_offset` is done, is
 //!   spilled or has an entry;
@@ -40,6 +42,7 @@ mod entry;
 mod inspection;
 mod keyed_queues;
 mod postponed;
+mod queue;
 mod reading;
 mod runs;
 mod seen;
@@ -56,26 +59,28 @@ use std::{
 use busbar_proto::Offset;
 use tokio::time::Instant;
 
-pub(crate) use self::{
+pub use self::{
     commit::{Snapshot, Version},
     delivery::Upcoming,
     inspection::inspect_commit,
+    queue::{Counts, Holder, Lease, Pick},
     reading::Truncated,
-    settlement::{DlqEntry, LEASE_EXPIRED, Stale},
+    settlement::{DlqEntry, FailureOutcome, LEASE_EXPIRED, Stale},
 };
 use self::{
     entry::{Deliveries, Entry, Phase},
     keyed_queues::KeyedQueues,
     postponed::Postponed,
+    queue::{Inherited, QueueState},
     seen::Seen,
     turns::Turns,
 };
-use super::{
+use crate::{
     delayed_ranges::DelayedRanges,
     ranges::Ranges,
     state::{DeliveryHistory, STATE_BYTES_MAX, State, WAIT_MAX},
+    times::Times,
 };
-use crate::schedule::Times;
 
 /// Bounds on how many records `delivered_up_to` runs ahead of the deliveries. The distance adapts to the rate.
 const LOOKAHEAD_MIN: u64 = 64;
@@ -84,7 +89,7 @@ const LOOKAHEAD_MAX: u64 = 4096;
 /// further in the future than this.
 const CLOCK_SKEW_MAX_MS: i64 = 60_000;
 /// The shortest lease.
-pub(crate) const LEASE_MIN: Duration = Duration::from_millis(10);
+pub const LEASE_MIN: Duration = Duration::from_millis(10);
 /// Later than any timeout.
 const FAR: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
@@ -100,36 +105,36 @@ pub enum Expired {
 
 /// Bounds of the delay before a redelivery.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct BackoffPolicy {
-    pub(crate) base: Duration,
-    pub(crate) cap: Duration,
+pub struct BackoffPolicy {
+    pub base: Duration,
+    pub cap: Duration,
 }
 
 /// The rules for delivery and redelivery.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Policy {
-    pub(crate) lease: Duration,
-    pub(crate) backoff: BackoffPolicy,
-    pub(crate) deliveries_max: u32,
+pub struct Policy {
+    pub lease: Duration,
+    pub backoff: BackoffPolicy,
+    pub deliveries_max: u32,
     /// The limit on records that have been read and are not done.
-    pub(crate) records_max: usize,
-    pub(crate) bytes_max: usize,
+    pub records_max: usize,
+    pub bytes_max: usize,
     /// A record waits until the previous record with its key is done.
-    pub(crate) by_key: bool,
+    pub by_key: bool,
     /// How many identities of acknowledged records are remembered.
-    pub(crate) ids_max: usize,
-    pub(crate) expired: Expired,
+    pub ids_max: usize,
+    pub expired: Expired,
 }
 
 /// The current time and a random number.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Clock {
-    pub(crate) now: Instant,
+pub struct Clock {
+    pub now: Instant,
     /// The time by this machine's clock.
-    pub(crate) unix_ms: i64,
+    pub unix_ms: i64,
     /// The time by the brokers' clock, which decides when records are due and expire.
-    pub(crate) shared_ms: i64,
-    pub(crate) random: u64,
+    pub shared_ms: i64,
+    pub random: u64,
 }
 
 impl Clock {
@@ -142,41 +147,41 @@ impl Clock {
 
 /// A record to insert into the window.
 #[derive(Debug)]
-pub(crate) struct NewRecord<R> {
-    pub(crate) offset: Offset,
-    pub(crate) timestamp_ms: i64,
-    pub(crate) bytes: usize,
+pub struct NewRecord<R> {
+    pub offset: Offset,
+    pub timestamp_ms: i64,
+    pub bytes: usize,
     /// A hash of the record's key.
-    pub(crate) key: Option<u64>,
+    pub key: Option<u64>,
     /// The record's identity. Records with equal identities are duplicates.
-    pub(crate) id: Option<u64>,
-    pub(crate) times: Times,
-    pub(crate) record: R,
+    pub id: Option<u64>,
+    pub times: Times,
+    pub record: R,
 }
 
 /// Counts of records that were dropped instead of delivered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct DropCounts {
+pub struct DropCounts {
     /// Records already acknowledged under another offset.
-    pub(crate) duplicates: u64,
-    pub(crate) expired: u64,
+    pub duplicates: u64,
+    pub expired: u64,
 }
 
 /// Identifies one delivery of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct DeliveryId {
-    pub(crate) offset: Offset,
+pub struct DeliveryId {
+    pub offset: Offset,
     /// The delivery's number, from 1.
-    pub(crate) delivery: u32,
+    pub delivery: u32,
     /// Its number among the deliveries that count towards the limit.
-    pub(crate) attempt: u32,
-    pub(crate) isolated: bool,
+    pub attempt: u32,
+    pub isolated: bool,
     /// An injected copy of that delivery, which the window does not track.
-    pub(crate) is_duplicate: bool,
+    pub is_duplicate: bool,
 }
 
 #[derive(Debug)]
-pub(crate) struct Window<R> {
+pub struct Window<R> {
     policy: Policy,
     /// Every record below this offset is done or spilled.
     done_up_to: Offset,
@@ -239,12 +244,14 @@ pub(crate) struct Window<R> {
     durable: Version,
     /// The committed bound below which records may have been delivered.
     delivered_up_to: Offset,
+    /// Set if the window serves a queue.
+    queue: Option<QueueState>,
 }
 
 impl<R> Window<R> {
     /// Resumes from a commit.
-    pub(crate) fn new(policy: Policy, offset: Offset, state: State, record_time_ms: i64) -> Self {
-        let State { mut done, delivered_up_to: inherited_up_to, mut history, runs, seen, delayed } = state;
+    pub fn new(policy: Policy, offset: Offset, state: State, record_time_ms: i64) -> Self {
+        let State { mut done, delivered_up_to: inherited_up_to, mut history, runs, seen, delayed, .. } = state;
         let done_up_to = done.absorb(offset);
         Self {
             policy,
@@ -284,38 +291,38 @@ impl<R> Window<R> {
             version: Version::default(),
             durable: Version::default(),
             delivered_up_to: inherited_up_to,
+            queue: None,
         }
     }
 
     /// Treats no record as a poison candidate, for a member that no record can crash. Call it before any insert.
-    pub(crate) fn skip_isolation(&mut self) {
+    pub fn skip_isolation(&mut self) {
         self.candidates_end = Offset::ZERO;
     }
 
     /// The rules, of which the lease, the backoff and the limit on deliveries may change at any time.
-    pub(crate) fn policy_mut(&mut self) -> &mut Policy {
+    pub fn policy_mut(&mut self) -> &mut Policy {
         &mut self.policy
     }
 
     /// The offset of the next new record.
-    pub(crate) fn next_offset(&self) -> Offset {
+    pub fn next_offset(&self) -> Offset {
         self.next_offset
     }
 
     /// Every record below this offset is done.
-    #[cfg(test)]
-    pub(crate) fn done_up_to(&self) -> Offset {
+    pub fn done_up_to(&self) -> Offset {
         self.done_up_to
     }
 
     /// Whether another record may be inserted. Always true for an empty window, which could not free any space.
-    pub(crate) fn has_capacity(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.is_within(1)
     }
 
     /// Whether to read on for a probe. Records behind a failing one with their key may fill the window, so it may grow
     /// to twice its limits to find another.
-    pub(crate) fn may_read_for_probe(&self) -> bool {
+    pub fn may_read_for_probe(&self) -> bool {
         !self.is_blocked() && self.is_within(2)
     }
 
@@ -331,6 +338,9 @@ impl<R> Window<R> {
 
     /// Upper bound on the size of the state with that many entries, after one more record is read.
     fn state_bytes(&self, entries: usize) -> usize {
+        if self.queue.is_some() {
+            return self.queue_state_bytes(entries);
+        }
         let (histories, span) = (entries + self.inherited.len() + 1, self.span() + LOOKAHEAD_MAX + 1);
         State::bytes_max(self.done.count() + 1, histories, span, self.policy.ids_max)
             + State::delayed_bytes_max(self.ranges.as_slice().len() + 1, span)
@@ -352,13 +362,13 @@ impl<R> Window<R> {
 
     /// Inserts the next record. Returns false if it is already done, is a duplicate, was inserted before, or is
     /// spilled. Offsets that were skipped count as done, because they hold no record.
-    pub(crate) fn insert(&mut self, new_record: NewRecord<R>, clock: &Clock) -> bool {
+    pub fn insert(&mut self, new_record: NewRecord<R>, clock: &Clock) -> bool {
         let offset = new_record.offset;
         if let Some(position) = self.postponed.runs.position() {
             return self.reread(position, new_record);
         }
         if self.is_rescanning() {
-            return self.take_back(&new_record) && self.add_entry(new_record, None, true, clock);
+            return self.take_back(&new_record) && self.add_entry(new_record, None, None, true, clock);
         }
         if offset < self.next_offset {
             return false;
@@ -367,17 +377,18 @@ impl<R> Window<R> {
         self.next_offset = offset.advance(1);
         let of_run = self.postponed.inherit(offset, clock.now);
         let history = self.inherited.remove(&offset).or(of_run);
-        if offset < self.done_up_to || self.done.contains(offset) {
+        let inherited = self.queue.as_mut().and_then(|queue| queue.inherit(offset));
+        if self.is_done(offset) {
             return false;
         }
-        if self.spill(&new_record, history.is_some(), clock) {
+        if self.spill(&new_record, history.is_some() || inherited.is_some(), clock) {
             self.finish_range(offset, offset.advance(1));
             return false;
         }
         if of_run.is_some() {
             self.note_taken_back(offset);
         }
-        self.add_entry(new_record, history, of_run.is_some(), clock)
+        self.add_entry(new_record, history, inherited, of_run.is_some(), clock)
     }
 
     /// Adds the entry of a record that is not done. Returns false if it is a duplicate of an acknowledged record.
@@ -385,6 +396,7 @@ impl<R> Window<R> {
         &mut self,
         new_record: NewRecord<R>,
         history: Option<DeliveryHistory>,
+        inherited: Option<Inherited>,
         was_spilled: bool,
         clock: &Clock,
     ) -> bool {
@@ -414,12 +426,16 @@ impl<R> Window<R> {
             since: if was_spilled { self.taken_back } else { Version::default() },
             renewed: false,
             poison_candidate: !was_spilled && offset < self.candidates_end && may_be_due,
+            holder: None,
+            is_suspect: false,
             phase: if exhausted { Phase::PendingDlq } else { Phase::Duplicate },
         };
         self.bytes += bytes;
         self.entries.insert(offset, entry);
         let first_copy = id.is_none_or(|id| self.id_queues.push(id, offset));
-        if exhausted {
+        if let Some(inherited) = inherited {
+            self.restore(offset, inherited, clock);
+        } else if exhausted {
             self.pending_dlq.push(offset);
             // Later records with its key wait until its dead letter is stored.
             if let Some(key) = key {
@@ -453,7 +469,7 @@ impl<R> Window<R> {
     }
 
     /// Returns the counts of dropped records since the last call.
-    pub(crate) fn take_drop_counts(&mut self) -> DropCounts {
+    pub fn take_drop_counts(&mut self) -> DropCounts {
         std::mem::take(&mut self.drop_counts)
     }
 }

@@ -6,7 +6,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::group::delayed_ranges::RANGES_TARGET;
+use crate::delayed_ranges::RANGES_TARGET;
 
 /// The fixture's time at the start.
 const START_MS: i64 = 1000;

@@ -16,22 +16,22 @@ use busbar_proto::Offset;
 use tokio::time::Instant;
 
 use super::{Clock, NewRecord, Phase, Version, Window};
-use crate::group::delayed_ranges::{DelayedRange, NEVER};
+use crate::delayed_ranges::{DelayedRange, NEVER};
 
 /// The most entries beside which a delayed record waits in memory. So many always fit into the committed state.
 const SPILL_ENTRIES_MAX: usize = 500;
 
 /// Unfinished records that retention removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Truncated {
-    pub(crate) offsets: Range<Offset>,
-    pub(crate) records: u64,
+pub struct Truncated {
+    pub offsets: Range<Offset>,
+    pub records: u64,
 }
 
 impl<R> Window<R> {
     /// Chooses between new records and a rescan, and returns the offset to read next. `has_backlog` says whether new
     /// records may be stored at an offset or beyond.
-    pub(crate) fn position(&mut self, clock: &Clock, has_backlog: impl FnOnce(Offset) -> bool) -> Offset {
+    pub fn position(&mut self, clock: &Clock, has_backlog: impl FnOnce(Offset) -> bool) -> Offset {
         if let Some(position) = self.postponed.runs.position() {
             return position;
         }
@@ -66,29 +66,29 @@ impl<R> Window<R> {
     }
 
     /// Leaves the record at `offset`, which is read next, and all later ones to the partition's next owner.
-    pub(crate) fn stop_before(&mut self, offset: Offset) {
+    pub fn stop_before(&mut self, offset: Offset) {
         self.skip_to(offset);
         self.stop = self.stop.min(offset);
     }
 
     /// Whether the record is left to the partition's next owner.
-    pub(crate) fn stops_before(&self, offset: Offset) -> bool {
+    pub fn stops_before(&self, offset: Offset) -> bool {
         offset >= self.stop
     }
 
     /// Whether the records from [`Self::position`] on have been read before.
-    pub(crate) fn is_rescanning(&self) -> bool {
+    pub fn is_rescanning(&self) -> bool {
         self.turns.is_rescanning() || self.postponed.runs.position().is_some()
     }
 
     /// When [`Self::position`] may start a rescan. Always in the future.
-    pub(crate) fn rescan_at(&self, clock: &Clock) -> Option<Instant> {
+    pub fn rescan_at(&self, clock: &Clock) -> Option<Instant> {
         let due_ms = Some(self.ranges.earliest_ms()).filter(|&due_ms| due_ms != NEVER && !self.is_rescanning())?;
         Some(self.turns.check_at(clock.at_shared_ms(due_ms), clock.now))
     }
 
     /// Moves the position to `offset`, because no record to deliver comes before it.
-    pub(crate) fn skip_to(&mut self, offset: Offset) {
+    pub fn skip_to(&mut self, offset: Offset) {
         if let Some(position) = self.postponed.runs.position() {
             self.drop_spilled(position, offset);
             return;
@@ -101,7 +101,7 @@ impl<R> Window<R> {
     }
 
     /// Gives up the unread and the spilled records below the log start. Records in the window are still delivered.
-    pub(crate) fn truncate(&mut self, log_start: Offset) -> Option<Truncated> {
+    pub fn truncate(&mut self, log_start: Offset) -> Option<Truncated> {
         let unread_from = self.next_offset.max(self.done_up_to);
         let first_range = self.ranges.as_slice().first();
         let mut start = first_range.map_or(unread_from, |range| range.start.min(unread_from));

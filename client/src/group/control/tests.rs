@@ -4,16 +4,21 @@
 //! letters. An open breaker lets one probe through at a time. Faults keep the order of keys. In the end every record is
 //! done, and a poison record is a dead letter.
 
-use std::{cell::Cell, sync::Arc};
+use std::{cell::Cell, sync::Arc, time::Duration};
 
+use busbar_delivery::{
+    state::State,
+    times::Times,
+    window::{BackoffPolicy, Clock, DeliveryId, Expired, NewRecord, Policy, Window},
+};
 use busbar_proto::{
-    PartitionId,
+    Offset, PartitionId,
     policy::{ActivePolicy, PolicySet, Scope},
 };
 use proptest::prelude::*;
 use serde_json::json;
+use tokio::time::Instant;
 
-use super::*;
 use crate::{
     group::control::{DeliveryAction, DeliverySettings, Dispatcher, EventLog, Gate, Settlement, TopicControl, Turn},
     resilience::breaker::BreakerState,
@@ -22,6 +27,51 @@ use crate::{
 const RECORDS: u64 = 30;
 const KEYS: u64 = 3;
 const DELIVERIES_MAX: u32 = 3;
+const LEASE: Duration = Duration::from_secs(30);
+
+fn policy() -> Policy {
+    Policy {
+        lease: LEASE,
+        backoff: BackoffPolicy { base: Duration::from_millis(100), cap: Duration::from_secs(1) },
+        deliveries_max: DELIVERIES_MAX,
+        records_max: 100,
+        bytes_max: 1 << 20,
+        by_key: false,
+        ids_max: 0,
+        expired: Expired::Drop,
+    }
+}
+
+/// A window with a manual clock.
+struct Fixture {
+    window: Window<u64>,
+    clock: Clock,
+}
+
+impl Fixture {
+    fn fresh(policy: Policy) -> Self {
+        let clock = Clock { now: Instant::now(), unix_ms: 1000, shared_ms: 1000, random: 0 };
+        let mut fixture = Self { window: Window::new(policy, Offset::ZERO, State::fresh(Offset::ZERO), 0), clock };
+        fixture.commit();
+        fixture
+    }
+
+    fn take_of_key(&mut self, record: u64, key: Option<u64>) -> bool {
+        let (offset, times) = (Offset::new(record), Times::default());
+        self.window.insert(NewRecord { offset, timestamp_ms: 0, bytes: 10, key, id: None, times, record }, &self.clock)
+    }
+
+    fn commit(&mut self) {
+        let snapshot = self.window.snapshot(self.clock.now);
+        self.window.committed(&snapshot);
+    }
+
+    fn advance(&mut self, time: Duration) {
+        self.clock.now += time;
+        self.clock.unix_ms += time.as_millis() as i64;
+        self.clock.shared_ms += time.as_millis() as i64;
+    }
+}
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -225,7 +275,7 @@ impl Model {
             Step::Take => self.take(),
             Step::Deliver => self.deliver(),
             Step::Settle { index, succeeds } => self.settle(index, |_| succeeds),
-            Step::Commit => drop(self.fixture.commit()),
+            Step::Commit => self.fixture.commit(),
             Step::AdvanceTime(ms) => self.advance(ms),
             Step::Apply { failures, fault_percent } => self.apply(failures, fault_percent),
         }

@@ -9,13 +9,13 @@ use busbar_proto::{
 };
 
 use super::{Clock, DeliveryHistory, Phase, State, Window, runs::Run};
-use crate::group::delayed_ranges::DelayedRange;
+use crate::delayed_ranges::DelayedRange;
 
 /// The longest reason that is reported.
 const REASON_BYTES_MAX: usize = 1 << 10;
 
 impl<R> Window<R> {
-    pub(crate) fn inspect(&self, offset: Offset, clock: &Clock) -> RecordInspection {
+    pub fn inspect(&self, offset: Offset, clock: &Clock) -> RecordInspection {
         let mut inspection = self.inspect_stage(offset, clock);
         let entry = self.entries.get(&offset);
         let (obstacle, blocking) = match inspection.stage() {
@@ -42,6 +42,11 @@ impl<R> Window<R> {
             || entry.is_some_and(|entry| entry.since > self.durable);
         let leased = self.entries.iter().find(|(_, entry)| matches!(entry.phase, Phase::Leased { .. }));
         match entry {
+            None if self.queue.is_some() && !self.has_capacity() => {
+                (Obstacle::WindowFull, self.entries.keys().next().copied())
+            }
+            Some(entry) if entry.is_suspect => (Obstacle::Isolation, None),
+            _ if self.queue.is_some() => (Obstacle::Unspecified, None),
             None if self.stops_before(offset) => (Obstacle::StopCondition, Some(self.stop)),
             _ if candidate.is_some() => (Obstacle::Isolation, candidate),
             _ if needs_commit => (Obstacle::Coordinator, None),
@@ -81,7 +86,7 @@ impl<R> Window<R> {
 
 /// The state of a record as of a commit; `None` if that can't be decoded. The stage is unspecified if the partition
 /// `is_owned` by a member that may have delivered the record since.
-pub(crate) fn inspect_commit(committed: &v1::Committed, offset: Offset, is_owned: bool) -> Option<RecordInspection> {
+pub fn inspect_commit(committed: &v1::Committed, offset: Offset, is_owned: bool) -> Option<RecordInspection> {
     if offset.get() < committed.offset {
         return Some(done(&[], offset));
     }
@@ -96,6 +101,9 @@ pub(crate) fn inspect_commit(committed: &v1::Committed, offset: Offset, is_owned
         ));
     }
     let history = state.history.get(&offset);
+    if state.given_up.iter().any(|(at, _)| *at == offset) {
+        return Some(of_history(RecordStage::GivenUp, history));
+    }
     let stage = match history {
         _ if is_owned && offset < state.delivered_up_to => RecordStage::Unspecified,
         Some(_) => RecordStage::Queued,

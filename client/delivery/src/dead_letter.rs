@@ -1,0 +1,107 @@
+//! The format of a dead letter: the original record, and headers that say where it is from and why it was given up.
+
+use busbar_proto::{limits, policy::PolicyRef};
+use bytes::Bytes;
+
+use crate::times::{DELIVER_AT, EXPIRES_AT};
+
+/// An upper bound on the size of the metadata headers. Reasons are truncated to stay within it.
+pub const METADATA_BYTES: usize = 4 << 10;
+pub const REASON_BYTES_MAX: usize = 1 << 10;
+/// As many headers as fit into a batch of the default size. More are omitted, because each takes about 100 bytes here.
+pub const HEADERS_MAX: usize = limits::BATCH_BYTES_DEFAULT as usize / 2;
+/// The header that names the topic of the original record.
+pub const TOPIC_HEADER: &str = "busbar-dlq-topic";
+
+/// The order in which parts are omitted from a dead letter that is too large for its topic.
+pub const OMIT_ORDER: [Part; 4] = [Part::Value, Part::Headers, Part::Key, Part::Reason];
+
+/// A part that can be omitted from a dead letter.
+#[derive(Clone, Copy, Debug)]
+pub enum Part {
+    Value,
+    Headers,
+    Key,
+    Reason,
+}
+
+impl Part {
+    /// Removes the part from a dead letter, and adds a header with the number of bytes removed.
+    pub fn omit(self, key: &mut Option<Bytes>, value: &mut Bytes, headers: &mut Vec<(String, Bytes)>) {
+        let (name, bytes) = match self {
+            Self::Value => ("value", std::mem::take(value).len()),
+            Self::Headers => {
+                // The metadata headers come last and start with the group.
+                let metadata_start = headers.iter().rposition(|(name, _)| name == "busbar-dlq-group").unwrap_or(0);
+                let own = headers.drain(..metadata_start);
+                ("headers", own.map(|(name, value)| name.len() + value.len()).sum::<usize>())
+            }
+            Self::Key => ("key", key.take().map_or(0, |key| key.len())),
+            Self::Reason => {
+                let reason = headers.iter_mut().rfind(|(name, _)| name == "busbar-dlq-reason");
+                ("reason", reason.map_or(0, |(_, reason)| std::mem::take(reason).len()))
+            }
+        };
+        headers.push((format!("busbar-dlq-{name}-bytes"), bytes.to_string().into()));
+    }
+}
+
+/// The name that a header of the original record has in its dead letter. The time headers would otherwise make a group
+/// on the dead-letter topic delay or drop it.
+pub fn stored_name(name: &str) -> String {
+    match name {
+        DELIVER_AT => "busbar-dlq-deliver-at".to_owned(),
+        EXPIRES_AT => "busbar-dlq-expires-at".to_owned(),
+        name => name.to_owned(),
+    }
+}
+
+/// What a dead letter says about its record.
+#[derive(Clone, Copy, Debug)]
+pub struct Metadata<'a> {
+    pub group: &'a str,
+    pub topic: &'a str,
+    pub partition: u32,
+    pub offset: u64,
+    pub timestamp_ms: i64,
+    pub attempts: u32,
+    pub reason: &'a str,
+    /// The size of the record's headers, if they are omitted for their number.
+    pub omitted_header_bytes: Option<usize>,
+    /// The policy that set the limit which the record reached.
+    pub policy: Option<&'a PolicyRef>,
+    /// If the value is a whole batch that can't be decoded: its number of records.
+    pub batch_records: Option<u32>,
+    /// The times of the first delivery and of the last failure; 0 if unknown.
+    pub first_ms: i64,
+    pub last_ms: i64,
+}
+
+impl Metadata<'_> {
+    /// Appends the metadata to the record's own headers.
+    pub fn append_to(&self, headers: &mut Vec<(String, Bytes)>) {
+        let mut add = |name: &str, value: String| headers.push((format!("busbar-dlq-{name}"), value.into()));
+        add("group", self.group.to_owned());
+        add("topic", self.topic.to_owned());
+        add("partition", self.partition.to_string());
+        add("offset", self.offset.to_string());
+        add("timestamp", self.timestamp_ms.to_string());
+        add("attempts", self.attempts.to_string());
+        add("reason", self.reason[..self.reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned());
+        if let Some(bytes) = self.omitted_header_bytes {
+            add("headers-bytes", bytes.to_string());
+        }
+        if let Some(policy) = self.policy {
+            add("policy", policy.name.to_string());
+            add("policy-version", policy.version.to_string());
+        }
+        if let Some(records) = self.batch_records {
+            add("batch-records", records.to_string());
+        }
+        for (name, time_ms) in [("first", self.first_ms), ("last", self.last_ms)] {
+            if time_ms > 0 {
+                add(name, time_ms.to_string());
+            }
+        }
+    }
+}

@@ -1,0 +1,25 @@
+//! The delivery state of a partition's records: leases, redelivery, key order, delays and dead letters. A member of a
+//! consumer group runs it in the client, and a partition's leader runs it for a queue. Applications use `busbar-client`;
+//! this crate's API may change in any release.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`window`] | the records of one partition that are read and not done |
+//! | [`state`], [`ranges`], [`delayed_ranges`] | what is committed beside the offset |
+//! | [`times`] | the headers that delay and expire a record |
+//! | [`breaker`] | pauses deliveries that keep failing |
+//! | [`dead_letter`] | the format of a dead letter |
+//!
+//! Everything is pure: the caller supplies time and randomness.
+
+#![allow(missing_docs, reason = "public only to Busbar's crates: a name that says it all needs no comment")]
+
+pub mod breaker;
+pub mod dead_letter;
+pub mod delayed_ranges;
+pub mod ranges;
+pub mod state;
+#[cfg(test)]
+mod test_support;
+pub mod times;
+pub mod window;
