@@ -5,7 +5,7 @@
 //!   busbar-listener ──▶ service ─────┬─▶ cluster ──▶ partition ──▶ busbar-raft ──▶ busbar-storage, peer links
 //!   (gRPC, Kafka,       (handlers)   │   (shared     groups        (openraft)
 //!    HTTP)              controller ──┘    state)     admission     busbar-env (injected dependencies)
-//!                       (loops)
+//!                       (loops)                      queue
 //! ```
 //! `busbar-node` wires these together. Imports go downward only, which `tests/tests/tidy/layers.rs` checks.
 
@@ -18,6 +18,7 @@ pub mod controller;
 pub mod data_dir;
 pub mod groups;
 pub mod partition;
+pub mod queue;
 pub mod service;
 pub mod telemetry;
 pub mod tls;

@@ -25,6 +25,7 @@ use busbar_broker::{
     config::Config,
     controller::{Controllers, discovery},
     data_dir::DataDir,
+    queue::QueueTable,
     service::{Broker, peers::PeerHandler},
     telemetry::Metrics,
     tls::Tls,
@@ -101,6 +102,7 @@ impl Node {
         let options = wiring::catalog_options(&config, membership.node, &stored, &links, &registry, &tasks);
         let (group, initial_voters) = (Group::start(options, Catalog::new()).await?, membership.initial_voters);
         let local = LocalNode::new(Components {
+            queues: QueueTable::new(config.groups.queue_memory_bytes.get()),
             catalog: ReplicatedCatalog::new(membership.node, group, rpc.clone(), addresses.clone(), clock.clone()),
             leaders: Leaders::default(),
             followers: Default::default(),

@@ -19,6 +19,7 @@ use crate::{
     config::Config,
     env::{Clock, Net, StateStore, Tasks},
     partition::Replica,
+    queue::QueueTable,
     raft::{
         Registry,
         failover::liveness::Liveness,
@@ -69,6 +70,7 @@ pub struct Components {
     pub leaders: Leaders,
     pub followers: Followers,
     pub replicas: ReplicaTable,
+    pub queues: QueueTable,
     pub admission: Admission,
     pub metrics: Arc<Metrics>,
     pub serving: Serving,

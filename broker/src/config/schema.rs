@@ -203,6 +203,8 @@ schema! {
         /// Default session timeout: when a member is silent for this long, its partitions are reassigned. A member can
         /// request a different timeout.
         session_timeout_ms: Millis = Millis::new(10_000), min Millis::new(limits::SESSION_TIMEOUT_MS_MIN);
+        /// The memory for the queues whose partitions this node leads. With less, their windows are smaller.
+        queue_memory_bytes: ByteSize = ByteSize::mib(128), min ByteSize::mib(1);
     }
 
     /// Transactions. Use the same values on all nodes.

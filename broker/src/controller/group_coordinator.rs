@@ -13,6 +13,7 @@ use busbar_machine::catalog::{EntityConfigs, FeatureLevel};
 use busbar_machine::group::{
     Command, Group, ShardLimits, TopicView,
     kafka::{Change, KafkaCommand, Timeouts, Timers},
+    queue::QueueCommand,
 };
 use busbar_proto::{GroupName, MemberId, Refusal, Term, TopicName, policy::PolicySet};
 
@@ -20,7 +21,7 @@ use super::transactions;
 use crate::{
     cluster::{LocalNode, shard_topics::topic_updates},
     env::clock::Downtime,
-    groups::{Shard, canary, consumer_times::ConsumerTimes},
+    groups::{Shard, canary, consumer_times::ConsumerTimes, queue_sessions::QueueSessions},
 };
 
 /// The state is checked at least this often.
@@ -63,10 +64,12 @@ impl GroupCoordinator {
                     biased;
                     () = transactions::coordinate(&self.node, &shard) => {}
                     () = self.run_term(&shard, term) => {}
+                    () = self.expire_workers(&shard) => {}
                 }
                 shard.deliveries().lock().retain(&BTreeSet::new());
                 shard.sessions().lock().clear();
                 *shard.kafka_timers().lock() = Timers::default();
+                *shard.queue_sessions().lock() = QueueSessions::default();
                 shard.canaries().lock().clear();
             }
             tokio::select! {
@@ -113,6 +116,22 @@ impl GroupCoordinator {
                 seen = applied.changed() => if seen.is_err() { return },
                 seen = catalog.changed() => if seen.is_err() { return },
                 () = tokio::time::sleep(wait) => {}
+            }
+        }
+    }
+
+    /// Removes the silent workers of queues. It has its own pace, because every commit starts a round.
+    async fn expire_workers(&self, shard: &Shard) {
+        loop {
+            tokio::time::sleep(TICK).await;
+            let changes = {
+                let machine = shard.read();
+                shard.queue_sessions().lock().expire(&machine, self.node.clock.now())
+            };
+            let now_ms = self.node.clock.unix_ms();
+            let command = |change| Command::Queue(Box::new(QueueCommand { now_ms, topics: None, change }));
+            if let Err(refusal) = propose_all(shard, changes.into_iter().map(command).collect()).await {
+                tracing::debug!(shard = %shard.partition(), %refusal, "silent workers stay until the next check");
             }
         }
     }

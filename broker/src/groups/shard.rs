@@ -17,7 +17,10 @@ use busbar_proto::{
 use parking_lot::{Mutex, RwLockReadGuard};
 use tokio::sync::watch;
 
-use super::{MemberWatch, Sessions, canary::CanaryState, deliveries::Deliveries, watchers::Watchers};
+use super::{
+    MemberWatch, Sessions, canary::CanaryState, deliveries::Deliveries, queue_sessions::QueueSessions,
+    watchers::Watchers,
+};
 use crate::{
     env::{Clock, Tasks},
     raft::{Applied, Group, GroupError, Leadership, Proposal, ProposeError},
@@ -53,6 +56,7 @@ pub struct Shard {
     tasks: Tasks,
     sessions: Mutex<Sessions>,
     kafka_timers: Mutex<Timers>,
+    queue_sessions: Mutex<QueueSessions>,
     canaries: Mutex<BTreeMap<GroupName, CanaryState>>,
     canary_changes: tokio::sync::Mutex<()>,
     limit_log: LogRateLimiter,
@@ -78,6 +82,7 @@ impl Shard {
             limit_log,
             watchers,
             deliveries: Mutex::default(),
+            queue_sessions: Mutex::default(),
         })
     }
 
@@ -171,6 +176,11 @@ impl Shard {
     /// The deadlines of the Kafka groups. Only meaningful on the leader. Lock it after [`Self::read`], not before.
     pub(crate) fn kafka_timers(&self) -> &Mutex<Timers> {
         &self.kafka_timers
+    }
+
+    /// The workers of its queues. Only meaningful on the leader. Lock it after [`Self::read`], not before.
+    pub(crate) fn queue_sessions(&self) -> &Mutex<QueueSessions> {
+        &self.queue_sessions
     }
 
     /// Limits the warnings about requests that reach a limit.

@@ -35,7 +35,7 @@ impl BatchOpener {
     }
 
     /// Opens `batch` and passes it to `read`. The outer error is of the node, the inner one of the batch. Cancel safe.
-    pub(super) async fn open<T: Send + 'static>(
+    pub(crate) async fn open<T: Send + 'static>(
         &self,
         batch: Bytes,
         mut read: impl FnOnce(&OpenBatch) -> T + Send + 'static,

@@ -217,7 +217,7 @@ impl PartitionSet {
         &self.logs[position]
     }
 
-    pub(super) fn opener(&self) -> &BatchOpener {
+    pub(crate) fn opener(&self) -> &BatchOpener {
         &self.opener
     }
 

@@ -49,7 +49,8 @@ impl EntityConfigHandler {
         if validate_only {
             return self.node.catalog.require_level(FeatureLevel::V5).await;
         }
-        let command = Command::ConfigureEntity(EntityChange { entity, number: rand::random(), values });
+        let command =
+            Command::ConfigureEntity(EntityChange { entity, number: rand::random(), values, texts: BTreeMap::new() });
         self.authorizer.audit().record(context, action, &resource, self.node.catalog.submit(command)).await.map(drop)
     }
 }

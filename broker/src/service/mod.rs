@@ -13,6 +13,7 @@
 //! | `topic_lookup`, `delete_records` | the topics of a request that names many; deleting a partition's oldest records |
 //! | `fetch` | offset lookups and the read loop of a subscription |
 //! | `groups` | consumer groups |
+//! | [`queues`] | leases of records to workers; the administration of queues |
 //! | `transactions`, `publish_verification` | transactions; a partition's check of their batches |
 //! | `metadata`, `describe` | the cluster as this node sees it; the state of replicas on all nodes |
 //! | `topics`, `cluster_admin` | create, alter and delete topics; move partitions, drain and remove nodes |
@@ -48,6 +49,7 @@ pub mod producers;
 mod publish;
 pub mod publish_throttle;
 mod publish_verification;
+pub mod queues;
 mod record_check;
 mod replica_states;
 pub mod topic_lookup;

@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use busbar_machine::{
     catalog::{Command, FeatureLevel, Outcome},
-    group::{PartitionKey, ResetEntry},
+    group::{PartitionKey, ResetEntry, queue},
     transaction::{Call, Reply},
 };
 use busbar_peer::{
@@ -22,7 +22,7 @@ use tokio::sync::OnceCell;
 
 use super::{
     groups::admin::{LedGroups, ResetOffsets},
-    replica_states, validate,
+    queues, replica_states, validate,
 };
 use crate::{
     cluster::{LocalNode, read_barrier},
@@ -172,6 +172,11 @@ impl PeerHooks for PeerHandler {
     fn transact(&self, call: Call) -> BoxFuture<'static, Result<Reply, Refusal>> {
         let cell = self.local.clone();
         Box::pin(async move { transactions::serve(&*serving(&cell)?, call).await })
+    }
+
+    fn call_queue(&self, call: queue::Call) -> BoxFuture<'static, Result<queue::Reply, Refusal>> {
+        let cell = self.local.clone();
+        Box::pin(async move { queues::coordinator::serve(&*serving(&cell)?, call).await })
     }
 
     fn delete_group(&self, group: String) -> BoxFuture<'static, Result<(), Refusal>> {

@@ -82,6 +82,14 @@ bugs! {
     AcceptLateEnd = "accept-late-end",
     /// A consumer that asks for stable offsets gets the old ones while a transaction has newer ones.
     IgnorePendingOffsets = "ignore-pending-offsets",
+    /// A shard accepts a queue's commit from a leader that has been replaced.
+    StaleQueueCommit = "stale-queue-commit",
+    /// A worker's acknowledgement is confirmed before it is committed.
+    ConfirmBeforeCommit = "confirm-before-commit",
+    /// A record that a queue has given up is done although its dead letter was not stored.
+    LoseDeadLetter = "lose-dead-letter",
+    /// A queue's new leader ignores the leases that are running.
+    ForgetLeases = "forget-leases",
 }
 
 static HAS_SMALL_BOUNDS: AtomicBool = AtomicBool::new(false);

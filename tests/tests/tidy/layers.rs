@@ -126,6 +126,7 @@ const BROKER_LAYERS: &[&[&str]] = &[
     &["config", "data_dir", "telemetry", "tls"],
     &["admission"],
     &["partition", "groups"],
+    &["queue"],
     &["cluster"],
     &["controller"],
     &["service"],

@@ -414,6 +414,7 @@ impl Command {
             | Self::CancelRebalance { .. } => FeatureLevel::V2,
             Self::Policies(_) => FeatureLevel::V3,
             Self::ChangeUser(command) => command.change.required_level(),
+            Self::ConfigureEntity(change) if !change.texts.is_empty() => FeatureLevel::V7,
             Self::ConfigureEntity(_) => FeatureLevel::V5,
             Self::Acl(AclCommand::AddKafka { .. }) => FeatureLevel::V5,
             Self::Acl(_) => FeatureLevel::V3,

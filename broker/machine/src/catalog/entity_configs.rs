@@ -1,5 +1,5 @@
-//! What Kafka's tools have set for groups, brokers and clients. All values are numbers. The proposer checks their names
-//! and ranges, so a new config needs no feature level.
+//! What Kafka's tools have set for groups, brokers and clients. The settings of a group's queue are texts, and all other
+//! values numbers. The proposer checks their names and ranges, so a new config needs no feature level.
 //!
 //! Invariants: an entity without configs is not stored. A late copy of a recent command does not undo a newer one.
 
@@ -37,6 +37,9 @@ pub enum Entity {
 /// One entity's values, by name.
 pub type EntityValues = BTreeMap<String, u64>;
 
+/// The settings of a group's queue, by name.
+pub type QueueTexts = BTreeMap<String, String>;
+
 /// Changes the configs of one entity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -47,6 +50,9 @@ pub struct EntityChange {
     pub number: u64,
     /// The new values. `None` removes one.
     pub values: BTreeMap<String, Option<u64>>,
+    /// The same for the settings of a group's queue. They need feature level 7.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub texts: BTreeMap<String, Option<String>>,
 }
 
 /// The configs of all entities.
@@ -56,6 +62,9 @@ pub struct EntityConfigs {
     /// Sorted. JSON has no map with such keys.
     entities: Vec<(Entity, EntityValues)>,
     recent_commands: VecDeque<u64>,
+    /// By group.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    queues: BTreeMap<String, QueueTexts>,
 }
 
 impl EntityConfigs {
@@ -64,7 +73,12 @@ impl EntityConfigs {
         self.entities[self.position(entity).ok()?].1.get(name).copied()
     }
 
-    /// The entities that have configs.
+    /// The settings of the groups' queues, by group.
+    pub fn queues(&self) -> &BTreeMap<String, QueueTexts> {
+        &self.queues
+    }
+
+    /// The entities that have numbers.
     pub fn iter(&self) -> impl Iterator<Item = &(Entity, EntityValues)> {
         self.entities.iter()
     }
@@ -74,7 +88,7 @@ impl EntityConfigs {
     }
 
     pub(super) fn is_unused(&self) -> bool {
-        self.entities.is_empty() && self.recent_commands.is_empty()
+        self.entities.is_empty() && self.queues.is_empty() && self.recent_commands.is_empty()
     }
 
     /// Whether decoded configs satisfy the invariants.
@@ -83,7 +97,8 @@ impl EntityConfigs {
     }
 
     /// Returns whether the command is new.
-    pub(super) fn apply(&mut self, EntityChange { entity, number, values }: EntityChange) -> Result<bool, Refusal> {
+    pub(super) fn apply(&mut self, change: EntityChange) -> Result<bool, Refusal> {
+        let EntityChange { entity, number, values, texts } = change;
         if self.recent_commands.contains(&number) {
             return Ok(false);
         }
@@ -92,12 +107,23 @@ impl EntityConfigs {
         next.retain(|name, _| !values.contains_key(name));
         next.extend(values.into_iter().filter_map(|(name, value)| Some((name, value?))));
         let others: usize = self.iter().filter(|(other, _)| *other != entity).map(bytes).sum();
+        let group = if let Entity::Group(name) = &entity { Some(name.clone()) } else { None };
+        let mut queue = group.as_ref().and_then(|name| self.queues.get(name)).cloned().unwrap_or_default();
+        queue.retain(|name, _| !texts.contains_key(name));
+        queue.extend(texts.into_iter().filter_map(|(name, text)| Some((name, text?))));
+        let other_queues = self.queues.iter().filter(|(name, _)| Some(*name) != group.as_ref());
+        let others = others + other_queues.chain(group.iter().zip([&queue])).map(queue_bytes).sum::<usize>();
         let entry = (!next.is_empty()).then_some((entity, next));
         if others + entry.as_ref().map_or(0, bytes) > TOTAL_BYTES_MAX {
             let message = "the quotas and the configs of groups and brokers would exceed 1 MiB: remove some";
             return Err(refusal(Reason::LimitReached, message));
         }
         self.entities.splice(position.map_or_else(|at| at..at, |at| at..at + 1), entry);
+        match group {
+            Some(name) if queue.is_empty() => drop(self.queues.remove(&name)),
+            Some(name) => drop(self.queues.insert(name, queue)),
+            None => {}
+        }
         self.recent_commands.push_front(number);
         self.recent_commands.truncate(RECENT_COMMANDS_MAX);
         Ok(true)
@@ -110,4 +136,9 @@ fn bytes((entity, values): &(Entity, EntityValues)) -> usize {
         Entity::Clients { user, client_id } => user.iter().chain(client_id).map(String::len).sum(),
     };
     OVERHEAD_BYTES + names + values.keys().map(|name| OVERHEAD_BYTES + name.len()).sum::<usize>()
+}
+
+fn queue_bytes((group, texts): (&String, &QueueTexts)) -> usize {
+    let bytes: usize = texts.iter().map(|(name, text)| OVERHEAD_BYTES + name.len() + text.len()).sum();
+    if texts.is_empty() { 0 } else { OVERHEAD_BYTES + group.len() + bytes }
 }

@@ -63,7 +63,7 @@ pub use acls::{
     Rule, RuleId, is_replay_producer,
 };
 pub use command::{Command, Outcome};
-pub use entity_configs::{Entity, EntityChange, EntityConfigs, EntityValues};
+pub use entity_configs::{Entity, EntityChange, EntityConfigs, EntityValues, QueueTexts};
 pub use feature_level::FeatureLevel;
 pub use nodes::{ADDRESS_BYTES_MAX, NODE_ID_MAX, NODES_MAX, Node, Nodes};
 pub use placement::{MOVES_PER_COMMAND_MAX, PartitionSet, Placement, PlannedMove, Rebalance, RebalanceState, Sharing};

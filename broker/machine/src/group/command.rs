@@ -11,7 +11,10 @@ use std::collections::BTreeSet;
 use busbar_proto::{ClaimId, CommitNumber, GroupName, MemberId, Offset, PartitionId, TopicId, TopicName, limits};
 use bytes::{BufMut as _, Bytes, BytesMut};
 
-use super::{CanaryRollback, CanaryRule, Committed, PartitionKey, PendingCommand, canary, kafka::KafkaCommand};
+use super::{
+    CanaryRollback, CanaryRule, Committed, PartitionKey, PendingCommand, canary, kafka::KafkaCommand,
+    queue::QueueCommand,
+};
 use crate::{
     codec::{DecodeError, Reader, put_bytes, put_signed, put_unsigned},
     field::Field,
@@ -189,6 +192,8 @@ pub enum Command {
     Transaction(Box<TransactionCommand>),
     /// A change of the offsets that wait for a transaction's end.
     Pending(Box<PendingCommand>),
+    /// A change of queues. Needs feature level 7.
+    Queue(Box<QueueCommand>),
 }
 
 impl Command {
@@ -251,6 +256,7 @@ impl Command {
             Self::Assign { group } => begin(&mut out, 15, group),
             Self::Transaction(command) => begin(&mut out, 16, &**command),
             Self::Pending(command) => begin(&mut out, 17, &**command),
+            Self::Queue(command) => begin(&mut out, 18, &**command),
         }
         out.freeze()
     }
@@ -304,6 +310,7 @@ impl Command {
             15 => Self::Assign { group: any_group(&mut reader)? },
             16 => Self::Transaction(Box::new(Field::get(&mut reader, "transaction command")?)),
             17 => Self::Pending(Box::new(Field::get(&mut reader, "pending offsets")?)),
+            18 => Self::Queue(Box::new(Field::get(&mut reader, "queue command")?)),
             other => return Err(reader.invalid("kind", other)),
         };
         reader.finish()?;
@@ -314,6 +321,7 @@ impl Command {
 primitives! {
     GroupName: |value, out| put_bytes(out, value.as_str().as_bytes()), |reader, _| any_group(reader);
     PartitionKey: |value, out| put_key(out, value), |reader, _| key(reader);
+    TopicId: |value, out| out.put_slice(value.as_bytes()), |reader, name| reader.array(name).map(Self::from_bytes);
     TopicView: |value, out| put_seen(out, value), |reader, _| seen(reader);
     HeldClaim: |value, out| put_held(out, value), |reader, _| held(reader);
     Committed: |value, out| put_committed(out, value), |reader, _| committed(reader);

@@ -25,6 +25,10 @@ impl GroupShard {
             let message = format!("group '{}' has members that use Kafka's protocol: stop them first", join.group);
             return Err(refusal(Reason::GroupActive, message));
         }
+        if self.groups.get(&join.group).and_then(Group::queue).is_some_and(|queue| !queue.workers().is_empty()) {
+            let message = format!("group '{}' is a queue: join it as a worker, or stop its workers first", join.group);
+            return Err(refusal(Reason::GroupActive, message));
+        }
         self.check_join_fits(&join, &version, known)?;
         let id = known.unwrap_or(self.next_member);
         let Join { group: name, member: _, name: member_name, instance, topics, session_timeout_ms, seen } = join;

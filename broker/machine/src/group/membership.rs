@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use busbar_proto::{MemberId, TopicName};
 use bytes::Bytes;
 
-use super::{Index, Indexed, indexed, kafka::KafkaGroup};
+use super::{Index, Indexed, indexed, kafka::KafkaGroup, queue::Queue};
 
 const MEMBER_BYTES: usize = 64;
 
@@ -16,6 +16,8 @@ pub(super) enum Membership {
     Native(Indexed<MemberId, Member, NativeIndex>),
     /// Kafka's classic or consumer protocol.
     Kafka(KafkaGroup),
+    /// Workers of any protocol, which hold no partitions.
+    Queue(Queue),
 }
 
 impl Membership {
@@ -24,6 +26,7 @@ impl Membership {
         match self {
             Self::Native(members) => members.index().bytes,
             Self::Kafka(kafka) => kafka.bytes(),
+            Self::Queue(queue) => queue.bytes(),
         }
     }
 
@@ -34,6 +37,7 @@ impl Membership {
             Self::Native(members) => Some(&members.index().topics),
             Self::Kafka(KafkaGroup::Consumer(group)) => Some(&group.members.index().topics),
             Self::Kafka(KafkaGroup::Classic(_)) => None,
+            Self::Queue(queue) => Some(queue.topics()),
         }
     }
 

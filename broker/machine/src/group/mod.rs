@@ -8,8 +8,8 @@
 //!   a partition:   free ──grant(claim n)──▶ held by A ──A releases or leaves──▶ free ──grant(claim n+1)──▶ held by B
 //!                                             └ target B: A is asked to finish; B waits
 //! ```
-//! Kafka clients have [their own protocols](kafka) for membership, on the same offsets. A shard also holds a
-//! [coordinator of transactions](crate::transaction).
+//! Kafka clients have [their own protocols](kafka) for membership, on the same offsets, and so have [queues](queue).
+//! A shard also holds a [coordinator of transactions](crate::transaction).
 //!
 //! Invariants:
 //! - a partition has at most one holder, and its claim increases whenever the holder changes;
@@ -29,6 +29,7 @@ mod members;
 mod membership;
 mod offsets;
 mod pending;
+pub mod queue;
 mod shard_limits;
 mod snapshot;
 mod state;
@@ -87,6 +88,8 @@ pub enum Outcome {
     Transaction(transaction::Reply),
     /// The offsets are staged, or the marker is applied.
     PendingChanged,
+    /// The result of a queue's command.
+    Queue(queue::Reply),
     /// The command was rejected and changed nothing.
     Refused(Refusal),
 }
@@ -167,6 +170,7 @@ impl GroupShard {
             Command::Kafka(command) => Ok(Outcome::Kafka(kafka::apply(self, *command, None))),
             Command::Transaction(command) => self.transactions.apply(*command).map(Outcome::Transaction),
             Command::Pending(command) => pending::apply(self, *command),
+            Command::Queue(command) => queue::apply(self, *command).map(Outcome::Queue),
             Command::RaiseLimits => {
                 self.limits = ShardLimits::RAISED;
                 Ok(Outcome::LimitsRaised)

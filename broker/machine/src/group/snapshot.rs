@@ -11,10 +11,11 @@
 //!   kafka    (see `kafka/snapshot.rs`)
 //!   for each group: assignment-due?(1)
 //!   transactions: raised-limits?(1) coordinator markers, and for each group its pending offsets
+//!   queues: for each group queue?(1) [ queue ]
 //! ```
 //! Version 2 adds `number`, 3 `claim-floor`, 4 `canaries`, 5 `kafka` and free-text names, 6 `assignment-due` and the
-//! raised limits, and 7 `transactions`. The lowest version that holds the state is written, so versions 4 and 5 appear
-//! only from feature level 3 on, version 6 from level 5, and version 7 from level 6.
+//! raised limits, 7 `transactions`, and 8 `queues`. The lowest version that holds the state is written, so versions 4
+//! and 5 appear only from feature level 3 on, version 6 from level 5, version 7 from level 6, and version 8 from level 7.
 //!
 //! Invariant: a decoded shard satisfies every invariant that can be checked from the bytes, and encodes to the same
 //! bytes.
@@ -27,6 +28,7 @@ use super::{
     command::{NAME_BYTES_MAX, any_group, committed, key, names, put_committed, put_key, put_names},
     kafka::{self, KafkaGroup},
     pending::PendingOffsets,
+    queue::Queue,
 };
 use crate::{
     codec::{DecodeError, Reader, put_bytes, put_signed, put_unsigned},
@@ -42,6 +44,7 @@ const VERSION_WITH_CANARIES: u8 = 4;
 const VERSION_WITH_KAFKA: u8 = 5;
 const VERSION_WITH_RAISED_LIMITS: u8 = 6;
 const VERSION_WITH_TRANSACTIONS: u8 = 7;
+const VERSION_WITH_QUEUES: u8 = 8;
 
 impl GroupShard {
     /// Encodes the whole state.
@@ -82,11 +85,20 @@ impl GroupShard {
             self.markers.put(&mut out);
             self.groups.values().for_each(|group| group.pending.put(&mut out));
         }
+        if version >= VERSION_WITH_QUEUES {
+            for group in self.groups.values() {
+                group.queue().is_some().put(&mut out);
+                group.queue().iter().for_each(|queue| queue.put(&mut out));
+            }
+        }
         out.freeze()
     }
 
     /// The lowest format version that can represent the state.
     fn version(&self) -> u8 {
+        if self.groups.values().any(|group| group.queue().is_some()) {
+            return VERSION_WITH_QUEUES;
+        }
         let has_pending = self.groups.values().any(|group| !group.pending.is_empty());
         if has_pending || self.transactions != Coordinator::default() || self.markers != Markers::default() {
             return VERSION_WITH_TRANSACTIONS;
@@ -111,8 +123,8 @@ impl GroupShard {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(WHAT, bytes);
         let version = reader.byte("version")?;
-        if !(VERSION..=VERSION_WITH_TRANSACTIONS).contains(&version) {
-            let (found, known) = (version.into(), VERSION_WITH_TRANSACTIONS.into());
+        if !(VERSION..=VERSION_WITH_QUEUES).contains(&version) {
+            let (found, known) = (version.into(), VERSION_WITH_QUEUES.into());
             return Err(DecodeError::UnknownVersion { what: WHAT, found, known });
         }
         let is_numbered = version >= VERSION_WITH_NUMBERS;
@@ -152,6 +164,9 @@ impl GroupShard {
         if version >= VERSION_WITH_TRANSACTIONS {
             shard.read_transactions(&mut reader)?;
         }
+        if version >= VERSION_WITH_QUEUES {
+            shard.read_queues(&mut reader)?;
+        }
         // Each state has exactly one encoding.
         if version != shard.version() {
             return Err(reader.invalid("version", version));
@@ -173,6 +188,19 @@ impl GroupShard {
                 group.put_pending(key, all);
             }
             self.bytes += group.bytes;
+        }
+        Ok(())
+    }
+
+    fn read_queues(&mut self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
+        for group in self.groups.values_mut() {
+            let Some(queue) = <Option<Queue> as Field>::get(reader, "queue")? else { continue };
+            if group.kafka().is_some() || group.member_count() > 0 {
+                return Err(reader.invalid("queue", "the group has another protocol"));
+            }
+            group.bytes += queue.bytes();
+            self.bytes += queue.bytes();
+            group.membership = Membership::Queue(queue);
         }
         Ok(())
     }

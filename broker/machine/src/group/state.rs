@@ -14,6 +14,7 @@ use super::{
     canary::{self, Canary},
     kafka::{Bounds, KafkaGroup, OffsetMetadata},
     pending::{Pending, PendingOffsets},
+    queue::Queue,
     topics::Topic,
 };
 use crate::transaction::TransactionRef;
@@ -122,11 +123,17 @@ impl Group {
         if let Membership::Kafka(kafka) = &self.membership { Some(kafka) } else { None }
     }
 
+    /// Its workers, if it is a queue.
+    pub fn queue(&self) -> Option<&Queue> {
+        if let Membership::Queue(queue) = &self.membership { Some(queue) } else { None }
+    }
+
     /// The number of its members, of any protocol.
     pub fn member_count(&self) -> usize {
         match &self.membership {
             Membership::Native(members) => members.len(),
             Membership::Kafka(kafka) => kafka.member_count(),
+            Membership::Queue(queue) => queue.workers().len(),
         }
     }
 
@@ -246,7 +253,7 @@ impl Group {
 
     /// Adds or replaces a native member. A group of another protocol must have no member, and becomes native.
     pub(super) fn insert_member(&mut self, id: MemberId, member: Member) {
-        if self.kafka().is_some() {
+        if !matches!(self.membership, Membership::Native(_)) {
             self.set_membership(Membership::Native(Indexed::default()));
         }
         let Membership::Native(members) = &mut self.membership else { unreachable!("the group was made native") };
@@ -314,7 +321,7 @@ impl Group {
         self.generation = Generation::new(self.generation.get() + 1);
     }
 
-    fn next_claim(&mut self) -> ClaimId {
+    pub(super) fn next_claim(&mut self) -> ClaimId {
         self.last_claim = ClaimId::new(self.last_claim.get() + 1);
         self.last_claim
     }
@@ -379,6 +386,11 @@ impl Group {
         for key in &keys {
             self.take_pending(*key);
             self.remove_position(*key);
+        }
+        if let Membership::Queue(queue) = &mut self.membership {
+            self.bytes -= queue.bytes();
+            queue.retain_totals(|key| key.topic != topic);
+            self.bytes += queue.bytes();
         }
         if !keys.is_empty() {
             self.bump_generation();

@@ -4,7 +4,12 @@ use busbar_machine::catalog::{Catalog, Command, Entity, EntityChange, FeatureLev
 use busbar_proto::Reason;
 
 fn set(entity: &Entity, number: u64, name: &str, value: Option<u64>) -> Command {
-    Command::ConfigureEntity(EntityChange { entity: entity.clone(), number, values: [(name.to_owned(), value)].into() })
+    Command::ConfigureEntity(EntityChange {
+        entity: entity.clone(),
+        number,
+        texts: [].into(),
+        values: [(name.to_owned(), value)].into(),
+    })
 }
 
 #[test]

@@ -36,7 +36,12 @@ async fn no_batch_passes_a_refusal_that_is_not_returned_yet() {
         publish(&[broker], topic, b"the first").await;
     }
     let entity = Entity::Clients { user: None, client_id: Some("slow".to_owned()) };
-    let change = EntityChange { entity, number: 1, values: [("producer_byte_rate".to_owned(), Some(2_000))].into() };
+    let change = EntityChange {
+        entity,
+        number: 1,
+        texts: [].into(),
+        values: [("producer_byte_rate".to_owned(), Some(2_000))].into(),
+    };
     let _ = broker.catalog().submit(Command::ConfigureEntity(change)).await.unwrap();
     let mut context = CONTEXT;
     context.client_id = Some("slow".into());

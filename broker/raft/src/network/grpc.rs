@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use busbar_machine::transaction::Call;
+use busbar_machine::{group::queue, transaction::Call};
 use busbar_peer::{
-    Checkpoint, CheckpointChunk, DescribeReplicasCall, DropFormerRequest, DropFormerResponse, FetchCheckpointRequest,
-    FetchCheckpointResponse, FetchEntriesRequest, FetchEntriesResponse, ForwardCommandRequest, ForwardCommandResponse,
-    GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall, LocateRequest, LocateResponse, ReadIndexRequest,
-    ReadIndexResponse, ResetGroupCall, TransactRequest, TransactResponse,
+    CallQueueRequest, CallQueueResponse, Checkpoint, CheckpointChunk, DescribeReplicasCall, DropFormerRequest,
+    DropFormerResponse, FetchCheckpointRequest, FetchCheckpointResponse, FetchEntriesRequest, FetchEntriesResponse,
+    ForwardCommandRequest, ForwardCommandResponse, GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall,
+    LocateRequest, LocateResponse, ReadIndexRequest, ReadIndexResponse, ResetGroupCall, TransactRequest,
+    TransactResponse,
     peer_server::{Peer, PeerServer as GrpcServer},
 };
 use busbar_proto::{GroupId, LogIndex, limits, v1};
@@ -27,7 +28,8 @@ impl<H: PeerHooks> PeerService<H> {
     pub fn new(server: PeerServer<H>) -> GrpcServer<Self> {
         let hooks = server.hooks().clone();
         GrpcServer::new(Self { server, hooks })
-            .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
+            // A dead letter may be a large batch.
+            .max_decoding_message_size(limits::BATCH_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(limits::BATCH_MESSAGE_BYTES_MAX)
     }
 
@@ -66,6 +68,13 @@ impl<H: PeerHooks> Peer for PeerService<H> {
         self.check(hello.as_ref())?;
         let call = Call::decode(&call).map_err(|error| Status::invalid_argument(error.to_string()))?;
         Ok(Response::new(TransactResponse { reply: self.hooks.transact(call).await?.encode() }))
+    }
+
+    async fn call_queue(&self, request: Request<CallQueueRequest>) -> Result<Response<CallQueueResponse>, Status> {
+        let CallQueueRequest { hello, call } = request.into_inner();
+        self.check(hello.as_ref())?;
+        let call = queue::Call::decode(&call).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        Ok(Response::new(CallQueueResponse { reply: self.hooks.call_queue(call).await?.encode() }))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {

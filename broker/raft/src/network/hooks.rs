@@ -1,6 +1,9 @@
 //! The interface through which the peer server reaches the layers above Raft.
 
-use busbar_machine::transaction::{Call, Reply};
+use busbar_machine::{
+    group::queue,
+    transaction::{Call, Reply},
+};
 use busbar_peer::{
     Checkpoint, Cleaned, DropFormerRequest, FetchEntriesRequest, FetchEntriesResponse, JoinRequest, JoinResponse,
     Leaders,
@@ -43,6 +46,8 @@ pub trait PeerHooks: Send + Sync + 'static {
     fn reset_group(&self, request: v1::ResetGroupRequest) -> BoxFuture<'static, Result<(), Refusal>>;
     /// Serves a call about transactions as the leader of their shard or of participants.
     fn transact(&self, call: Call) -> BoxFuture<'static, Result<Reply, Refusal>>;
+    /// Serves a call about a queue as the leader of its shard or of a partition.
+    fn call_queue(&self, call: queue::Call) -> BoxFuture<'static, Result<queue::Reply, Refusal>>;
     /// Deletes a consumer group whose shard this node leads.
     fn delete_group(&self, group: String) -> BoxFuture<'static, Result<(), Refusal>>;
 }

@@ -12,9 +12,12 @@ use std::{
 };
 
 use busbar_env::{Net, net::Stream};
-use busbar_machine::transaction::{Call, Reply};
+use busbar_machine::{
+    group::queue,
+    transaction::{Call, Reply},
+};
 use busbar_peer::{
-    Checkpoint, DescribeReplicasCall, DropFormerRequest, FetchCheckpointRequest, FetchEntriesRequest,
+    CallQueueRequest, Checkpoint, DescribeReplicasCall, DropFormerRequest, FetchCheckpointRequest, FetchEntriesRequest,
     FetchEntriesResponse, ForwardCommandRequest, GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall,
     LocateRequest, LocateResponse, ReadIndexRequest, ResetGroupCall, TransactRequest, peer_client::PeerClient,
 };
@@ -65,6 +68,12 @@ enum Purpose {
     Transactions,
     /// The calls of transactions may wait for these.
     Markers,
+    /// The calls that leases wait for.
+    Queues,
+    /// Heartbeats and descriptions, which clients cause.
+    QueueWorkers,
+    /// Descriptions wait for some of these, and dead letters are large.
+    QueuePartitions,
 }
 
 /// A node that is called for a client's request.
@@ -240,6 +249,20 @@ impl RpcClient {
         let response = client.transact(TransactRequest { hello: self.hello(), call: call.encode() }).await;
         let reply = response.map_err(|status| refusal(peer_address, &status))?.into_inner().reply;
         Reply::decode(&reply).map_err(|error| Refusal::new(Reason::Internal, error.to_string()))
+    }
+
+    /// Makes a call about a queue to the node at `peer_address`. Needs feature level 7.
+    pub async fn call_queue(&self, peer_address: &str, call: &queue::Call) -> Result<queue::Reply, Refusal> {
+        use queue::Call::{Change, Claim, Commit, Describe, Heartbeat, Inspect, Isolate, Publish, Status};
+        let purpose = match call {
+            Claim { .. } | Commit { .. } | Isolate { .. } => Purpose::Queues,
+            Change(_) | Heartbeat { .. } | Describe(_) => Purpose::QueueWorkers,
+            Status { .. } | Inspect { .. } | Publish { .. } => Purpose::QueuePartitions,
+        };
+        let mut client = self.peer(purpose, peer_address)?;
+        let response = client.call_queue(CallQueueRequest { hello: self.hello(), call: call.encode() }).await;
+        let reply = response.map_err(|status| refusal(peer_address, &status))?.into_inner().reply;
+        queue::Reply::decode(&reply).map_err(|error| Refusal::new(Reason::Internal, error.to_string()))
     }
 
     /// Asks the node at `peer_address` to add this node to the cluster.

@@ -251,7 +251,7 @@ fn the_most_specific_client_quota_applies_and_is_not_divided_among_nodes() {
     for (number, (user, client_id)) in (0..).zip(entities.concat()).skip(1) {
         let entity = Entity::Clients { user: user.map(str::to_owned), client_id: client_id.map(str::to_owned) };
         let values = [(CLIENT_QUOTAS[0].to_owned(), Some(number * 1000))].into();
-        let _ = catalog.apply(Command::ConfigureEntity(EntityChange { entity, number, values }));
+        let _ = catalog.apply(Command::ConfigureEntity(EntityChange { entity, number, values, texts: [].into() }));
         node.set_client_quotas(catalog.entity_configs());
         let own = limiter("shop", "app").unwrap();
         assert_eq!(own.limit, number * 1000);

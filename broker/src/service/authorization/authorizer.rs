@@ -160,6 +160,16 @@ impl Authorizer {
         self.may_decide(context) && (self.decide(requester, access, |it| it.is_allowed()) || by_default())
     }
 
+    /// Checks a right of a principal on whose behalf the node acts by itself. Only rules for its name and all hosts apply.
+    pub(crate) fn require_principal(&self, principal: &str, access: Access<'_>) -> Result<(), Refusal> {
+        let requester = Requester::from(principal);
+        let by_default = || !self.is_enforcing() && self.rules.current().rights_of(requester).allows_by_default(access);
+        if !self.can_deny() || self.decide(requester, access, |it| it.is_allowed()) || by_default() {
+            return Ok(());
+        }
+        Err(busbar_proto::ErrorCode::PermissionDenied.refusal(format!("'{principal}' is not allowed to {access}")))
+    }
+
     /// Signals each change that may affect [`Self::allows`].
     pub(crate) fn watch_rules(&self) -> watch::Receiver<Arc<Acls>> {
         self.rules.watch()

@@ -11,7 +11,7 @@ mod credit;
 mod cursor;
 mod handler;
 mod large;
-mod pacer;
+pub(super) mod pacer;
 mod producer_batches;
 mod read_ahead;
 mod sink;

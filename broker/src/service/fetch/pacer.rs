@@ -6,7 +6,7 @@
 //! ```
 //! Invariants: a batch is paid in full before it is sent. A subscription that waits holds no memory and no slot.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use busbar_proto::{Offset, Refusal, TopicId, batch, policy::Scope};
 use tokio::sync::Notify;
@@ -24,7 +24,7 @@ const PAYMENT_SECONDS: f64 = 0.05;
 const READ_BYTES_MIN: usize = 16 << 10;
 
 /// The rate limits of one subscription.
-pub(super) struct FetchPacer {
+pub(crate) struct FetchPacer {
     node: Arc<LocalNode>,
     context: RequestContext,
     topic: TopicId,
@@ -43,7 +43,7 @@ pub(super) struct FetchPacer {
 impl FetchPacer {
     /// # Errors
     /// `THROTTLED` if a limit on connections is reached.
-    pub(super) fn new(node: Arc<LocalNode>, context: &RequestContext, replica: &Replica) -> Result<Self, Refusal> {
+    pub(crate) fn new(node: Arc<LocalNode>, context: &RequestContext, replica: &Replica) -> Result<Self, Refusal> {
         let (topic, source, context) = (replica.topic(), replica.group_id().get(), context.clone());
         let (meter, wake, prepaid, due, payment) = Default::default();
         let mut pacer =
@@ -81,6 +81,23 @@ impl FetchPacer {
                 None if self.meter.is_current(quotas) => self.wake.notified().await,
                 None => {}
             }
+        }
+    }
+
+    /// Lowers the records and bytes of a lease to what the limits allow in `time`, and at most in a second.
+    pub(crate) fn within(&self, time: Duration, records: usize, bytes: usize) -> (usize, usize) {
+        let share = |cost| (time.as_secs_f64().min(1.0) / self.meter.seconds_for(cost)).min(1.0);
+        let (by_records, by_bytes) =
+            (Cost { records: records as u64, bytes: 0 }, Cost { records: 0, bytes: bytes as u64 });
+        (((records as f64 * share(by_records)) as usize).max(1), (bytes as f64 * share(by_bytes)) as usize)
+    }
+
+    /// Waits until the records of a lease are paid.
+    pub(crate) async fn pay(&mut self, records: usize, bytes: usize) {
+        if self.meter.has_rates() {
+            self.due = Some(Cost { records: records as u64, bytes: bytes as u64 });
+            // A new limit on connections refuses the next request.
+            drop(self.ready().await);
         }
     }
 

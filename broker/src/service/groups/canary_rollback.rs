@@ -60,11 +60,32 @@ impl Rollbacks {
         loop {
             tokio::time::sleep(WATCH_INTERVAL).await;
             for shard in self.node.replicas.shards() {
+                self.check_queues(&shard, &context);
                 for (group, state) in shard.canaries().lock().iter_mut() {
                     let Some((id, Member { joins, version, .. })) = state.lost.take() else { continue };
                     let (shard, group, context) = (shard.clone(), group.clone(), context.clone());
                     self.start(VersionedMember { shard, group, id, joins, version, context }, Cause::Crash);
                 }
+            }
+        }
+    }
+
+    /// Rolls back the canaries of queues that fail too often. The partitions' leaders report that with their commits.
+    fn check_queues(&self, shard: &Arc<Shard>, context: &RequestContext) {
+        let samples: Vec<_> = {
+            let (machine, states) = (shard.read(), shard.canaries().lock());
+            let samples = states.iter().filter_map(|(name, state)| {
+                let canary = machine.group(name).filter(|group| group.queue().is_some())?.canary()?;
+                let sample = state.failure_rate.sample(&canary.rule);
+                canary.rollback.is_none().then(|| (name.clone(), canary.rule.version.clone(), sample))
+            });
+            samples.collect()
+        };
+        for (group, version, sample) in samples {
+            let limit = self.policy(&group, &version).and_then(|(_, section)| section.rollback_above_failure_percent);
+            if limit.is_some_and(|limit| sample.exceed(limit)) {
+                let (shard, id, context) = (shard.clone(), MemberId::new(0), context.clone());
+                self.start(VersionedMember { shard, group, id, joins: 0, version, context }, Cause::Failures(sample));
             }
         }
     }

@@ -1,10 +1,10 @@
-//! Reads the offsets, timestamps and keys of a batch's records, for compaction and time lookups.
+//! Reads the offsets, timestamps and keys of a batch's records, for compaction, time lookups and queues.
 //!
 //! ```text
 //!  record = length | attributes u8 | timestamp delta | offset delta | key length, key | value length, value | headers
 //! ```
-//! Invariants: of a value only the length is read, which marks a tombstone, and headers are not read at all. Both are
-//! copied byte for byte when a batch is rewritten. Decompression stops at a limit.
+//! Invariants: of a value only the length is read, which marks a tombstone, and headers are read only by name. Both
+//! are copied byte for byte when a batch is rewritten. Decompression stops at a limit.
 
 mod write;
 
@@ -15,6 +15,9 @@ use busbar_proto::{
 };
 use bytes::Bytes;
 pub use write::{DenseBatch, DenseBatches};
+
+/// An open batch knows where every record of this many starts.
+const INDEX_STEP: u32 = 32;
 
 /// Why the records of a batch can't be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -56,6 +59,27 @@ pub struct RawRecord<'a> {
     before_delta: &'a [u8],
     /// The fields after the offset delta.
     after_delta: &'a [u8],
+    /// The fields after the value.
+    headers: &'a [u8],
+}
+
+impl<'a> RawRecord<'a> {
+    /// Its size.
+    pub fn bytes(&self) -> usize {
+        self.encoded.len()
+    }
+
+    /// The value of its last header with this name; `None` if there is none, it is null, or the headers are malformed.
+    pub fn header(&self, name: &str) -> Option<&'a [u8]> {
+        let (mut rest, mut found) = (self.headers, None);
+        for _ in 0..number(&mut rest)? {
+            let (key, value) = (nullable(&mut rest)??, nullable(&mut rest)?);
+            if key == name.as_bytes() {
+                found = value;
+            }
+        }
+        found
+    }
 }
 
 /// A decompressed batch whose records are well formed and in offset order.
@@ -63,6 +87,8 @@ pub struct RawRecord<'a> {
 pub struct OpenBatch {
     header: BatchHeader,
     section: Bytes,
+    /// The offsets of some records, and their positions in the section.
+    index: Vec<(Offset, usize)>,
 }
 
 impl OpenBatch {
@@ -74,17 +100,22 @@ impl OpenBatch {
         batch::verify_stored(&batch)?;
         let (header, section) = batch::records_section(batch, limit)?;
         let (mut rest, mut next) = (&section[..], header.base_offset);
+        let mut positions = Vec::new();
         for index in 0..header.record_count {
+            let position = section.len() - rest.len();
             let record = read_record(&header, &mut rest).map_err(|field| OpenError::Record { index, field })?;
             if record.offset < next {
                 return Err(OpenError::Record { index, field: "offset delta" });
             }
             next = record.offset.advance(1);
+            if index > 0 && index % INDEX_STEP == 0 {
+                positions.push((record.offset, position));
+            }
         }
         if !rest.is_empty() {
             return Err(BatchError::UnreadRecords { bytes: rest.len(), count: header.record_count }.into());
         }
-        Ok(Self { header, section })
+        Ok(Self { header, section, index: positions })
     }
 
     /// The batch's header.
@@ -96,6 +127,18 @@ impl OpenBatch {
     pub fn records(&self) -> impl Iterator<Item = RawRecord<'_>> {
         let mut rest = &self.section[..];
         std::iter::from_fn(move || read_record(&self.header, &mut rest).ok())
+    }
+
+    /// The records from an offset on, without reading all before it.
+    pub fn records_from(&self, from: Offset) -> impl Iterator<Item = RawRecord<'_>> {
+        let before = &self.index[..self.index.partition_point(|(offset, _)| *offset <= from)];
+        let mut rest = &self.section[before.last().map_or(0, |(_, position)| *position)..];
+        std::iter::from_fn(move || read_record(&self.header, &mut rest).ok()).skip_while(move |it| it.offset < from)
+    }
+
+    /// The size of the decompressed records.
+    pub fn bytes(&self) -> usize {
+        self.section.len()
     }
 }
 
@@ -124,6 +167,7 @@ fn read_record<'a>(header: &BatchHeader, rest: &mut &'a [u8]) -> Result<RawRecor
         encoded: &start[..start.len() - rest.len()],
         before_delta,
         after_delta,
+        headers: fields,
     })
 }
 

@@ -49,8 +49,13 @@ impl OpenBatch {
     /// The batch with only the records that `keep` selects. It has the same codec, which its consumers are known to
     /// read. `None` if the compressor fails.
     pub fn thinned(&self, mut keep: impl FnMut(&RawRecord<'_>) -> bool) -> Option<Bytes> {
+        self.thinned_to(self.records().filter(|record| keep(record)))
+    }
+
+    /// Like [`Self::thinned`], with some of its records, in their order.
+    pub fn thinned_to<'a>(&self, records: impl IntoIterator<Item = RawRecord<'a>>) -> Option<Bytes> {
         let (mut section, mut record_count) = (Vec::new(), 0);
-        for record in self.records().filter(|record| keep(record)) {
+        for record in records {
             section.extend_from_slice(record.encoded);
             record_count += 1;
         }

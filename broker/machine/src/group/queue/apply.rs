@@ -1,0 +1,179 @@
+//! Applies a [`QueueCommand`] to its shard.
+
+use busbar_planted::{Bug, planted};
+use busbar_proto::{CommitNumber, GroupName, Offset, Reason, Refusal, TopicId, limits};
+use bytes::Bytes;
+
+use super::{Change, Claimed, CommitResult, QUEUE_BYTES, Queue, QueueCommand, QueueCommit, Reply, Totals, Worker};
+use crate::group::{
+    Committed, Group, GroupShard, Membership, PartitionKey, refusal,
+    state::{GROUP_BYTES, POSITION_BYTES},
+};
+
+/// A shard or a group is full this far below its limit, so that the running leases can still be settled within it.
+const RESERVE_BYTES: usize = 1 << 20;
+
+pub(in crate::group) fn apply(shard: &mut GroupShard, command: QueueCommand) -> Result<Reply, Refusal> {
+    let QueueCommand { now_ms, topics, change } = command;
+    if let Some(seen) = &topics {
+        shard.check_view(seen)?;
+        shard.apply_view(seen);
+    }
+    match change {
+        Change::Create(group) => open(shard, &group, 0, now_ms).map(|()| Reply::Done),
+        Change::Join { group, id, worker } => join(shard, &group, &id, worker, now_ms),
+        Change::Claim { group, key, start } => claim(shard, &group, key, start, now_ms),
+        Change::Leave { group, workers } => {
+            change_queue(shard, &group, now_ms, |queue| {
+                for (id, epoch) in &workers {
+                    if queue.workers.get(id).is_some_and(|(joined, _)| joined <= epoch) {
+                        queue.set_worker(id, None);
+                        queue.next_epoch();
+                    }
+                }
+            });
+            Ok(Reply::Done)
+        }
+        Change::Commit(commits) => {
+            Ok(Reply::Committed(commits.into_iter().map(|it| commit(shard, it, now_ms)).collect()))
+        }
+        Change::DeleteOffsets { group, topics } => delete_offsets(shard, &group, &topics),
+    }
+}
+
+/// Makes a group a queue that has room for `bytes` more.
+fn open(shard: &mut GroupShard, name: &GroupName, bytes: usize, now_ms: i64) -> Result<(), Refusal> {
+    let group = shard.groups.get(name);
+    if group.is_some_and(|group| group.queue().is_some()) {
+        return if bytes == 0 { Ok(()) } else { shard.check_capacity(bytes) };
+    }
+    // A transaction's offsets would overwrite the queue's.
+    if group.is_some_and(|group| group.member_count() > 0 || !group.pending.is_empty()) {
+        let message = format!("group '{name}' is in use as a consumer group, so it can't be a queue: stop its members");
+        return Err(refusal(Reason::GroupActive, message));
+    }
+    if group.is_none() && shard.groups.len() >= limits::GROUPS_PER_SHARD_MAX {
+        let message = format!("this shard has {} groups: delete unused ones", limits::GROUPS_PER_SHARD_MAX);
+        return Err(refusal(Reason::LimitReached, message));
+    }
+    shard.check_capacity(GROUP_BYTES + name.as_str().len() + QUEUE_BYTES + bytes)?;
+    shard.ensure_group(name);
+    shard.change(name, |group, _| {
+        group.idle_since_ms = now_ms;
+        group.set_membership(Membership::Queue(Queue::default()));
+    });
+    Ok(())
+}
+
+fn change_queue<T>(
+    shard: &mut GroupShard,
+    name: &GroupName,
+    now_ms: i64,
+    change: impl FnOnce(&mut Queue) -> T,
+) -> Option<T> {
+    let changed = shard.change(name, |group, _| {
+        let Membership::Queue(queue) = &mut group.membership else { return None };
+        let (bytes, epoch) = (queue.bytes(), queue.epoch);
+        let result = change(queue);
+        (group.bytes, group.idle_since_ms) = (group.bytes - bytes + queue.bytes(), now_ms);
+        if queue.epoch != epoch {
+            group.bump_generation();
+        }
+        Some(result)
+    });
+    changed.flatten()
+}
+
+fn join(shard: &mut GroupShard, name: &GroupName, id: &str, worker: Worker, now_ms: i64) -> Result<Reply, Refusal> {
+    let (queue, bytes) = (shard.group(name).and_then(Group::queue), worker.bytes(id));
+    let others = queue.map_or(0, |queue| queue.workers.len() - usize::from(queue.workers.contains_key(id)));
+    if others >= shard.limits.members || queue.map_or(0, Queue::bytes) + bytes > shard.limits.membership_bytes {
+        let (members, bytes) = (shard.limits.members, shard.limits.membership_bytes);
+        let message = format!("queue '{name}' may have {members} workers, whose names and topics take {bytes} bytes");
+        return Err(refusal(Reason::LimitReached, message));
+    }
+    open(shard, name, bytes, now_ms)?;
+    let joined = change_queue(shard, name, now_ms, |queue| {
+        let (epoch, topics) = (queue.next_epoch(), worker.topics.clone());
+        queue.set_worker(id, Some((epoch, worker)));
+        Reply::Joined { epoch, topics }
+    });
+    Ok(joined.unwrap_or(Reply::Done))
+}
+
+fn claim(
+    shard: &mut GroupShard,
+    name: &GroupName,
+    key: PartitionKey,
+    start: Offset,
+    now_ms: i64,
+) -> Result<Reply, Refusal> {
+    if shard.topics.get(&key.topic).is_none_or(|topic| key.partition.get() >= topic.partitions) {
+        let message = format!("the queue's shard does not know partition {} of topic {}", key.partition, key.topic);
+        return Err(refusal(Reason::NoLeader, message));
+    }
+    let partitions = shard.group(name).map(Group::partitions);
+    let is_new = partitions.is_none_or(|all| !all.contains_key(&key));
+    if is_new && partitions.is_some_and(|all| all.len() >= limits::GROUP_PARTITIONS_MAX) {
+        let message = format!("queue '{name}' may have at most {} partitions", limits::GROUP_PARTITIONS_MAX);
+        return Err(refusal(Reason::LimitReached, message));
+    }
+    open(shard, name, if is_new { POSITION_BYTES } else { 0 }, now_ms)?;
+    let claimed = shard.change(name, |group, _| {
+        let (claim, position) = (group.next_claim(), group.position(key));
+        position.claim = claim;
+        let first = || Committed { offset: start, state: Bytes::new(), record_time_ms: 0 };
+        let committed = position.committed.clone().unwrap_or_else(first);
+        group.set_committed(key, committed.clone(), (claim, CommitNumber::new(0)));
+        group.idle_since_ms = now_ms;
+        let totals = group.queue().map(|queue| queue.totals(key)).unwrap_or_default();
+        Reply::Claimed(Claimed { claim, committed, totals, canary: group.canary.clone() })
+    });
+    Ok(claimed.unwrap_or(Reply::Done))
+}
+
+fn commit(shard: &mut GroupShard, commit: QueueCommit, now_ms: i64) -> CommitResult {
+    let result = commit.check(shard);
+    if result == CommitResult::Stale {
+        return result;
+    }
+    let QueueCommit { group: name, held, number, committed, totals } = commit;
+    let is_stored = shard.change(&name, |group, _| {
+        let is_newer = group.partitions.get(&held.key).is_some_and(|position| position.committed_number < number);
+        let committed = committed.filter(|_| is_newer || planted(Bug::StaleQueueCommit));
+        committed.map(|committed| group.set_committed(held.key, committed, (held.claim, number))).is_some()
+    });
+    change_queue(shard, &name, now_ms, |queue| {
+        if is_stored == Some(true) && totals != Totals::default() {
+            queue.totals.insert(held.key, totals);
+        }
+    });
+    result
+}
+
+impl QueueCommit {
+    /// The result that applying it would have.
+    pub fn check(&self, shard: &GroupShard) -> CommitResult {
+        let Some(group) = shard.group(&self.group).filter(|group| group.queue().is_some()) else {
+            return CommitResult::Stale;
+        };
+        let is_current = |claim| claim == self.held.claim || planted(Bug::StaleQueueCommit);
+        if !group.partitions.get(&self.held.key).is_some_and(|position| is_current(position.committed_claim)) {
+            return CommitResult::Stale;
+        }
+        let is_full = shard.free_bytes().min(group.room_for_offsets()) < RESERVE_BYTES;
+        CommitResult::Accepted { is_full, canary: group.canary.clone() }
+    }
+}
+
+fn delete_offsets(shard: &mut GroupShard, name: &GroupName, topics: &[TopicId]) -> Result<Reply, Refusal> {
+    let group = shard.require(name)?;
+    if group.queue().is_none() {
+        return Err(refusal(Reason::UnknownGroup, format!("group '{name}' is not a queue")));
+    }
+    if group.member_count() > 0 {
+        return Err(refusal(Reason::GroupActive, format!("queue '{name}' has workers: stop them first")));
+    }
+    shard.change(name, |group, _| topics.iter().for_each(|topic| group.remove_topic(*topic)));
+    Ok(Reply::Done)
+}

@@ -1,0 +1,218 @@
+//! What nodes ask each other about queues, and the replies. A new variant needs a feature level.
+
+use std::collections::BTreeSet;
+
+use busbar_proto::{GroupName, Offset, TopicName};
+use bytes::Bytes;
+
+use super::{Change, Claimed, CommitResult, Queue, QueueCommit, Totals, Worker};
+use crate::{codec::DecodeError, field, group::PartitionKey};
+
+/// A request to the leader of a queue's shard or, from [`Self::Status`] on, of a partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Call {
+    /// Makes a change that needs nothing else.
+    Change(Change),
+    /// Keeps a worker's session alive.
+    Heartbeat {
+        /// The queue.
+        group: GroupName,
+        /// The worker's id.
+        id: String,
+        /// If set, the worker joins unless the queue has it like this.
+        worker: Option<Worker>,
+    },
+    /// Makes a [`Change::Claim`], unless the partition has a leader with a later term.
+    Claim {
+        /// The queue.
+        group: GroupName,
+        /// The partition.
+        key: PartitionKey,
+        /// The offset to commit if there is none.
+        start: Offset,
+        /// The caller's term in the partition.
+        term: u64,
+    },
+    /// Makes a [`Change::Commit`] in one shard.
+    Commit {
+        /// The commits.
+        commits: Vec<QueueCommit>,
+        /// The deliveries to canaries that have ended since the last call, and the failed ones among them.
+        outcomes: Vec<(GroupName, (u64, u64))>,
+    },
+    /// Asks that no other node gives a worker a record alone while this one does.
+    Isolate {
+        /// The queue.
+        group: GroupName,
+        /// The worker.
+        worker: u64,
+        /// The caller.
+        node: u64,
+        /// Tells this delivery from the caller's others.
+        token: u64,
+        /// For how long; 0 ends it.
+        duration_ms: u64,
+    },
+    /// Describes a queue.
+    Describe(GroupName),
+    /// Reports on partitions.
+    Status {
+        /// The queue.
+        group: GroupName,
+        /// The partitions, each with its committed offset.
+        partitions: Vec<(PartitionKey, Offset)>,
+    },
+    /// Reports on a record.
+    Inspect {
+        /// The queue.
+        group: GroupName,
+        /// The partition.
+        key: PartitionKey,
+        /// The record.
+        offset: Offset,
+    },
+    /// Stores a dead letter.
+    Publish {
+        /// The partition of the dead-letter topic.
+        key: PartitionKey,
+        /// A batch without a producer.
+        batch: Bytes,
+    },
+}
+
+impl Call {
+    /// Encodes the call.
+    pub fn encode(&self) -> Bytes {
+        field::encode(self)
+    }
+
+    /// Decodes a call.
+    ///
+    /// # Errors
+    /// The bytes are invalid.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        field::decode("a call about queues", bytes)
+    }
+}
+
+/// The result of a [`Call`] or of a [`Change`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Reply {
+    /// There is nothing more to say.
+    Done,
+    /// The worker is in the queue.
+    Joined {
+        /// The epoch of its last join.
+        epoch: i32,
+        /// The topics that it reads.
+        topics: BTreeSet<TopicName>,
+    },
+    /// The caller has the claim.
+    Claimed(Claimed),
+    /// The result of each commit, in order.
+    Committed(Vec<CommitResult>),
+    /// Whether the caller may deliver.
+    Isolated(bool),
+    /// The queue.
+    Described(Description),
+    /// For each partition, in order; `None` if the node does not lead it.
+    Status(Vec<Option<LeaderStatus>>),
+    /// An encoded `RecordInspection`; `None` if the partition has no open window.
+    Inspected(Option<Bytes>),
+}
+
+impl Reply {
+    /// Encodes the reply.
+    pub fn encode(&self) -> Bytes {
+        field::encode(self)
+    }
+
+    /// Decodes a reply.
+    ///
+    /// # Errors
+    /// The bytes are invalid.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        field::decode("a reply about queues", bytes)
+    }
+}
+
+/// A queue, as its shard and its partitions' leaders see it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Description {
+    /// Its workers.
+    pub queue: Queue,
+    /// The partitions in which it has an offset.
+    pub partitions: Vec<PartitionStatus>,
+}
+
+/// One partition of a queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PartitionStatus {
+    /// The partition.
+    pub key: PartitionKey,
+    /// Its topic.
+    pub topic: TopicName,
+    /// Every record below this offset is done.
+    pub offset: Offset,
+    /// The counters.
+    pub totals: Totals,
+    /// The records that are not done; 0 without `leader`.
+    pub unfinished: u64,
+    /// `None` if its leader did not respond.
+    pub leader: Option<LeaderStatus>,
+}
+
+impl PartitionStatus {
+    /// The records that wait for a worker or for their key.
+    pub fn waiting(&self) -> u64 {
+        self.unfinished.saturating_sub(self.leader.as_ref().map_or(0, |it| it.leased + it.delayed + it.given_up))
+    }
+}
+
+/// What a partition's leader knows about a queue.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LeaderStatus {
+    /// The log start.
+    pub log_start: Offset,
+    /// The high watermark.
+    pub end: Offset,
+    /// The timestamp of the oldest record that is not done.
+    pub oldest_ms: Option<i64>,
+    /// Whether it has a window open.
+    pub is_open: bool,
+    /// Records that workers hold.
+    pub leased: u64,
+    /// Records that were read, and are not due or wait for a redelivery.
+    pub delayed: u64,
+    /// Records that wait for their dead letter.
+    pub given_up: u64,
+    /// Whether the breaker pauses deliveries.
+    pub is_paused: bool,
+    /// Why dead letters can't be stored.
+    pub dead_letter_error: Option<String>,
+}
+
+variants!(Call {
+    1 => Change(change),
+    2 => Heartbeat { group, id, worker },
+    3 => Claim { group, key, start, term },
+    4 => Commit { commits, outcomes },
+    5 => Isolate { group, worker, node, token, duration_ms },
+    6 => Describe(group),
+    7 => Status { group, partitions },
+    8 => Inspect { group, key, offset },
+    9 => Publish { key, batch },
+});
+variants!(Reply {
+    1 => Done,
+    2 => Joined { epoch, topics },
+    3 => Claimed(claimed),
+    4 => Committed(results),
+    5 => Isolated(is_allowed),
+    6 => Described(description),
+    7 => Status(partitions),
+    8 => Inspected(inspection),
+});
+fields!(Description { queue, partitions });
+fields!(PartitionStatus { key, topic, offset, totals, unfinished, leader });
+fields!(LeaderStatus { log_start, end, oldest_ms, is_open, leased, delayed, given_up, is_paused, dead_letter_error });

@@ -1,0 +1,240 @@
+//! Reads a queue's records from a partition: first their keys and times for the window, and later the records of each
+//! lease. The batches that were read last stay in memory, so that one is decompressed once for many workers.
+//!
+//! Invariant: a worker gets only the records that it has leased, byte for byte.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
+
+use busbar_delivery::{times::Times, window::NewRecord};
+use busbar_machine::partition::records::{OpenBatch, OpenError, RawRecord, is_thinned};
+use busbar_proto::{
+    Offset, Reason, Refusal,
+    batch::{self, BatchHeader},
+};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::Instant,
+};
+use twox_hash::XxHash64;
+
+use super::partition::{Chunk, Record};
+use crate::{
+    env::clock::deadline_after,
+    partition::{Replica, reader::Isolation},
+};
+
+/// What one partition keeps. A batch that takes more than half of it is not kept.
+const CACHE_BYTES_MAX: usize = 8 << 20;
+const CACHED_BATCH_OVERHEAD_BYTES: usize = 512;
+/// How long a batch is kept. Until then, a record that compaction has removed may still be leased.
+const CACHE_TIME: Duration = Duration::from_secs(10);
+const READ_BYTES_MAX: usize = 256 << 10;
+const READ_BYTES_PER_RECORD: usize = 1 << 10;
+
+#[derive(Clone)]
+struct Batch {
+    header: BatchHeader,
+    bytes: Bytes,
+    open: Option<Arc<OpenBatch>>,
+}
+
+#[derive(Default)]
+struct Cache {
+    by_offset: BTreeMap<Offset, Batch>,
+    /// Oldest first, each with the time of its removal and its bytes.
+    order: VecDeque<(Offset, Instant, OwnedSemaphorePermit)>,
+    bytes: usize,
+}
+
+impl Cache {
+    fn remove_while(&mut self, condition: impl Fn(&Self, Instant) -> bool) {
+        while self.order.front().is_some_and(|(_, until, _)| condition(self, *until))
+            && let Some((offset, _, permit)) = self.order.pop_front()
+        {
+            self.by_offset.remove(&offset);
+            self.bytes -= permit.num_permits();
+        }
+    }
+}
+
+/// The records of a lease.
+#[derive(Default)]
+pub(crate) struct Loaded {
+    pub(crate) batches: Vec<Bytes>,
+    /// The offsets that retention or compaction has removed.
+    pub(crate) missing: Vec<Offset>,
+}
+
+pub(crate) struct Batches {
+    pub(crate) replica: Arc<Replica>,
+    budget: Arc<Semaphore>,
+    cache: Mutex<Cache>,
+}
+
+impl Batches {
+    pub(crate) fn new(replica: Arc<Replica>, budget: Arc<Semaphore>) -> Self {
+        Self { replica, budget, cache: Mutex::default() }
+    }
+
+    /// The offset up to which the log can be read now.
+    pub(crate) fn end(&self, isolation: Isolation) -> Offset {
+        let (_, last_stable, high_watermark) = self.replica.log().stable_bounds();
+        if isolation == Isolation::Uncommitted { high_watermark } else { last_stable }
+    }
+
+    pub(crate) fn remove_old(&self, now: Instant) {
+        self.cache.lock().remove_while(|_, until| until <= now);
+    }
+
+    /// Batches from the one with `from` on, and the offset up to which the log was searched.
+    async fn read(&self, from: Offset, isolation: Isolation, records: usize) -> Result<(Vec<Batch>, Offset), Refusal> {
+        let cached = self.cache.lock().by_offset.range(..=from).next_back().map(|(_, batch)| batch.clone());
+        if let Some(batch) = cached.filter(|batch| from < batch.header.next_offset() && from >= self.replica.bounds().0)
+        {
+            let next = batch.header.next_offset();
+            return Ok((vec![batch], next));
+        }
+        let mut reader = self.replica.reader(from)?.isolated(isolation);
+        let runs = reader.next(records.saturating_mul(READ_BYTES_PER_RECORD).min(READ_BYTES_MAX)).await?;
+        let mut batches = Vec::new();
+        for found in runs.into_iter().flat_map(|run| batch::split(run.batches)) {
+            let (header, bytes) = found.map_err(|error| Refusal::new(Reason::StorageCorrupt, error.to_string()))?;
+            batches.extend((!header.attributes.is_control()).then_some(Batch { header, bytes, open: None }));
+        }
+        Ok((batches, reader.next_offset()))
+    }
+
+    /// Passes the open batch to `read`, and keeps it if there is room.
+    async fn open<T: Send + 'static>(
+        &self,
+        Batch { header, bytes, open }: &Batch,
+        mut read: impl FnMut(&OpenBatch) -> T + Send + 'static,
+    ) -> Result<Result<T, OpenError>, Refusal> {
+        if let Some(open) = open {
+            return Ok(Ok(read(open)));
+        }
+        // A slice would keep the whole buffer of its read.
+        let bytes = if bytes.len() <= CACHE_BYTES_MAX / 2 { Bytes::copy_from_slice(bytes) } else { bytes.clone() };
+        let stored_bytes = bytes.len() + CACHED_BATCH_OVERHEAD_BYTES;
+        let read = move |open: &OpenBatch| {
+            (read(open), (stored_bytes + open.bytes() <= CACHE_BYTES_MAX / 2).then(|| Arc::new(open.clone())))
+        };
+        let opened = self.replica.set().opener().open(bytes.clone(), read).await?;
+        Ok(opened.map(|(result, open)| {
+            if let Some(size) = open.as_ref().map(|open| stored_bytes + open.bytes()) {
+                self.keep(Batch { header: *header, bytes, open }, size);
+            }
+            result
+        }))
+    }
+
+    fn keep(&self, batch: Batch, size: usize) {
+        let (mut cache, offset) = (self.cache.lock(), batch.header.base_offset);
+        cache.remove_while(|cache, _| cache.bytes + size > CACHE_BYTES_MAX || self.budget.available_permits() < size);
+        if !cache.by_offset.contains_key(&offset)
+            && let Ok(permit) = self.budget.clone().try_acquire_many_owned(size as u32)
+        {
+            cache.by_offset.insert(offset, batch);
+            cache.order.push_back((offset, deadline_after(CACHE_TIME), permit));
+            cache.bytes += size;
+        }
+    }
+
+    /// Reads the keys and times of at most `limit` records. Cancel safe.
+    pub(crate) async fn scan(&self, from: Offset, limit: usize, isolation: Isolation) -> Result<Chunk, Refusal> {
+        let (batches, next) = self.read(from, isolation, limit).await?;
+        let mut records = Vec::new();
+        for batch in &batches {
+            let (header, left) = (batch.header, limit - records.len());
+            let read = move |open: &OpenBatch| open.records_from(from).take(left).map(new_record).collect::<Vec<_>>();
+            match self.open(batch, read).await? {
+                Ok(found) => records.extend(found.into_iter().map(|record| (record, None))),
+                // One dead letter has the whole batch.
+                Err(error) if from <= header.base_offset => {
+                    let reason = format!("its batch cannot be decoded: {error}");
+                    records.push((undecodable(&header), Some(reason.into())));
+                }
+                Err(_) => {}
+            }
+            if let Some((last, _)) = records.last().filter(|_| records.len() >= limit) {
+                return Ok(Chunk { offsets: from..last.offset.advance(1), records });
+            }
+        }
+        Ok(Chunk { offsets: from..next, records })
+    }
+
+    /// The timestamp of the first record from an offset on, if one read finds it.
+    pub(crate) async fn first_timestamp(&self, from: Offset, isolation: Isolation) -> Option<i64> {
+        Some(self.scan(from, 1, isolation).await.ok()?.records.first()?.0.timestamp_ms)
+    }
+
+    /// Batches with exactly the records at these offsets, which are sorted. One that can't be decoded is returned whole.
+    /// Cancel safe.
+    pub(crate) async fn load(&self, mut offsets: &[Offset]) -> Result<Loaded, Refusal> {
+        let mut loaded = Loaded::default();
+        loop {
+            loaded.missing.extend(take_below(&mut offsets, self.replica.bounds().0));
+            let Some(&first) = offsets.first() else { return Ok(loaded) };
+            let (batches, next) = self.read(first, Isolation::Uncommitted, offsets.len()).await?;
+            for batch in &batches {
+                loaded.missing.extend(take_below(&mut offsets, batch.header.base_offset));
+                let own = take_below(&mut offsets, batch.header.next_offset()).to_vec();
+                if own.len() as u64 == u64::from(batch.header.last_offset_delta) + 1 && !is_thinned(&batch.header) {
+                    loaded.batches.push(batch.bytes.clone());
+                } else if !own.is_empty() {
+                    let (part, missing) = match self.open(batch, move |open| select(open, &own)).await? {
+                        Ok(selected) => selected?,
+                        Err(_) => (Some(batch.bytes.clone()), Vec::new()),
+                    };
+                    loaded.batches.extend(part);
+                    loaded.missing.extend(missing);
+                }
+            }
+            if next <= first {
+                return Err(Refusal::new(Reason::NotLeader, format!("offset {first} can't be read on this node now")));
+            }
+            loaded.missing.extend(take_below(&mut offsets, next));
+        }
+    }
+}
+
+fn take_below<'a>(offsets: &mut &'a [Offset], end: Offset) -> &'a [Offset] {
+    let (below, rest) = offsets.split_at(offsets.partition_point(|offset| *offset < end));
+    *offsets = rest;
+    below
+}
+
+/// The batch with only these records, and the offsets that it lacks.
+fn select(open: &OpenBatch, offsets: &[Offset]) -> Result<(Option<Bytes>, Vec<Offset>), Refusal> {
+    let (first, last) = (offsets.first().copied().unwrap_or_default(), offsets.last().copied().unwrap_or_default());
+    let within = open.records_from(first).take_while(|record| record.offset <= last);
+    let found: Vec<_> = within.filter(|record| offsets.binary_search(&record.offset).is_ok()).collect();
+    let is_missing = |offset: &Offset| found.binary_search_by_key(offset, |record| record.offset).is_err();
+    let missing = offsets.iter().copied().filter(is_missing).collect();
+    let failed = || Refusal::new(Reason::Internal, format!("the records from offset {first} can't be compressed"));
+    Ok(((!found.is_empty()).then(|| open.thinned_to(found).ok_or_else(failed)).transpose()?, missing))
+}
+
+fn new_record(record: RawRecord<'_>) -> NewRecord<Record> {
+    NewRecord {
+        offset: record.offset,
+        timestamp_ms: record.timestamp_ms,
+        bytes: record.bytes(),
+        key: record.key.map(|key| XxHash64::oneshot(0, key)),
+        id: None,
+        times: Times::read(|name| record.header(name)).0,
+        record: Record::default(),
+    }
+}
+
+fn undecodable(header: &BatchHeader) -> NewRecord<Record> {
+    let (offset, timestamp_ms, mut record) = (header.base_offset, header.max_timestamp_ms, Record::default());
+    record.batch_records = Some(header.record_count);
+    NewRecord { offset, timestamp_ms, bytes: 0, key: None, id: None, times: Times::default(), record }
+}

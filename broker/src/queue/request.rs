@@ -1,0 +1,96 @@
+//! What a worker asks of a queue, and what it gets.
+
+use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
+
+use busbar_delivery::window::Version;
+use busbar_machine::group::PartitionKey;
+use busbar_proto::Offset;
+use tokio::time::Instant;
+
+use super::{Handle, settings::Rules};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WorkerKind {
+    /// It names the id of the lease in each settlement, so it can settle at a partition's next leader too.
+    Native,
+    /// It settles only in the session that leased the record. A partition's settlements apply all or not at all, and
+    /// only while their leases run.
+    Kafka,
+}
+
+/// How a worker ends or extends a lease. Without `after` or `by`, the queue's backoff or lease applies.
+#[derive(Clone, Debug)]
+pub enum Action {
+    Ack,
+    /// The delivery failed.
+    Nack {
+        after: Option<Duration>,
+        reason: Arc<str>,
+        counts: bool,
+    },
+    /// The worker did not try. Neither the limit on deliveries nor the breaker counts it.
+    Release {
+        after: Duration,
+        reason: Option<Arc<str>>,
+    },
+    Reject {
+        reason: Arc<str>,
+    },
+    Extend {
+        by: Option<Duration>,
+    },
+    /// Kafka's acknowledgement of offsets without a record. It is never refused.
+    Gap,
+}
+
+#[derive(Clone, Debug)]
+pub struct Settlement {
+    pub offsets: Range<Offset>,
+    /// `None` for a Kafka worker, whose leases all have one id.
+    pub lease_id: Option<u64>,
+    pub action: Action,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Settled {
+    Applied,
+    /// Its first record was done before.
+    AlreadyDone,
+    /// A lease has ended, or is another's. For a Kafka worker, also if that holds for another settlement of the
+    /// partition.
+    NotHeld,
+}
+
+/// A request for records.
+#[derive(Clone, Debug)]
+pub(crate) struct Want {
+    pub(crate) worker: u64,
+    pub(crate) kind: WorkerKind,
+    pub(crate) lease_id: u64,
+    pub(crate) version: Arc<str>,
+    pub(crate) partitions: BTreeMap<PartitionKey, Arc<Rules>>,
+    pub(crate) records_max: usize,
+    pub(crate) bytes_max: usize,
+}
+
+#[derive(Clone, Debug)]
+pub struct LeasedRecord {
+    pub offset: Offset,
+    /// The deliveries that count towards the limit, with this one.
+    pub attempt: u32,
+    /// All deliveries that this leader knows of.
+    pub deliveries: u32,
+    pub last_failure: Option<Arc<str>>,
+}
+
+/// The records of one partition that a request has leased. They may be handed out once `version` is committed.
+pub(crate) struct Grant<H = Arc<Handle>> {
+    pub(crate) handle: H,
+    /// In offset order.
+    pub(crate) records: Vec<LeasedRecord>,
+    pub(crate) bytes: usize,
+    pub(crate) version: Version,
+    pub(crate) until: Instant,
+    /// Set if its one record is delivered alone: what tells this delivery from others.
+    pub(crate) isolation: Option<u64>,
+}

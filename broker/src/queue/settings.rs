@@ -1,0 +1,304 @@
+//! A queue's settings, which are configs of its group, and the rules of a lease: policy over setting over default.
+//!
+//! Invariant: no policy makes a queue drop a record that its settings would have delivered again.
+
+use std::time::Duration;
+
+use busbar_delivery::{
+    breaker::BreakerSettings,
+    state::WAIT_MAX,
+    window::{BackoffPolicy, Expired, LEASE_MIN},
+};
+use busbar_machine::catalog::{EntityConfigs, QueueTexts};
+use busbar_proto::{
+    GroupName, Reason, Refusal, TopicName, limits,
+    policy::{Period, PolicyRef, PolicySet, Scope},
+};
+
+use super::WorkerKind;
+use crate::partition::reader::Isolation;
+
+pub const KEY_ORDER: &str = "busbar.key.order";
+pub const LEASE: &str = "share.record.lock.duration.ms";
+pub const DELIVERIES: &str = "share.delivery.count.limit";
+pub const BACKOFF: &str = "busbar.backoff.ms";
+pub const BACKOFF_MAX: &str = "busbar.backoff.max.ms";
+pub const WINDOW: &str = "share.partition.max.record.locks";
+pub const START: &str = "share.auto.offset.reset";
+pub const ISOLATION: &str = "share.isolation.level";
+pub const RENEWAL: &str = "share.renew.acknowledge.enable";
+pub const HEARTBEAT_INTERVAL: &str = "share.heartbeat.interval.ms";
+pub const SESSION_TIMEOUT: &str = "share.session.timeout.ms";
+pub const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
+pub const DEAD_LETTER_COPY: &str = "errors.deadletterqueue.copy.record.enable";
+pub const DEAD_LETTER_EXPIRED: &str = "busbar.dead.letter.expired";
+/// Who has set [`DEAD_LETTER_TOPIC`]. It is no setting of its own.
+pub(crate) const DEAD_LETTER_PRINCIPAL: &str = "busbar.dead.letter.principal";
+/// In [`DEAD_LETTER_TOPIC`], this stands for the record's topic.
+const TOPIC_PLACEHOLDER: &str = "{topic}";
+pub(crate) const DEFAULT_DEAD_LETTER_TOPIC: &str = "{topic}.dlq";
+
+const WINDOW_MAX: u64 = 10_000;
+const TIME_MS_MAX: u64 = WAIT_MAX.as_millis() as u64;
+/// As in a consumer group. Kafka's clients expect none.
+const DEFAULT_BACKOFF: Duration = Duration::from_millis(200);
+
+/// The values that a setting takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Flag,
+    Number { min: u64, max: u64 },
+    Isolation,
+    Start,
+    Topic,
+}
+
+/// One setting.
+#[derive(Clone, Copy, Debug)]
+pub struct Key {
+    pub name: &'static str,
+    pub kind: Kind,
+    /// As Kafka's clients see it.
+    pub default: &'static str,
+    pub doc: &'static str,
+}
+
+const fn key(name: &'static str, kind: Kind, default: &'static str, doc: &'static str) -> Key {
+    Key { name, kind, default, doc }
+}
+
+const fn number(min: u64, max: u64) -> Kind {
+    Kind::Number { min, max }
+}
+
+pub const KEYS: &[Key] = &[
+    key(KEY_ORDER, Kind::Flag, "false", "A record is leased only once the previous one with its key is done."),
+    key(LEASE, number(LEASE_MIN.as_millis() as u64, TIME_MS_MAX), "30000", "How long a worker may hold a record."),
+    key(DELIVERIES, number(0, 1_000_000), "5", "The deliveries after which a record is given up; 0 means no limit."),
+    key(BACKOFF, number(0, TIME_MS_MAX), "0", "The delay before the first redelivery. It doubles with each one."),
+    key(BACKOFF_MAX, number(1, TIME_MS_MAX), "60000", "The longest delay before a redelivery."),
+    key(WINDOW, number(1, WINDOW_MAX), "2000", "The records of a partition that are read and not done."),
+    key(START, Kind::Start, "latest", "Where the queue starts in a partition without an offset."),
+    key(ISOLATION, Kind::Isolation, "read_committed", "Whether workers get records of open and aborted transactions."),
+    key(RENEWAL, Kind::Flag, "true", "Whether workers may extend their leases."),
+    key(HEARTBEAT_INTERVAL, number(100, 60_000), "5000", "The time between a worker's heartbeats."),
+    key(
+        SESSION_TIMEOUT,
+        number(limits::SESSION_TIMEOUT_MS_MIN, limits::SESSION_TIMEOUT_MS_MAX),
+        "45000",
+        "How long a silent worker stays listed.",
+    ),
+    key(DEAD_LETTER_TOPIC, Kind::Topic, "", "Where records go that are given up. Without it they are dropped."),
+    key(DEAD_LETTER_COPY, Kind::Flag, "true", "Whether a dead letter has the record's key, value and headers."),
+    key(DEAD_LETTER_EXPIRED, Kind::Flag, "false", "Whether a record that expires becomes a dead letter."),
+];
+
+impl Key {
+    pub fn find(name: &str) -> Option<&'static Self> {
+        KEYS.iter().find(|key| key.name == name)
+    }
+
+    /// The form in which a value is stored.
+    ///
+    /// # Errors
+    /// `INVALID_ARGUMENT`, with the values that it takes.
+    pub fn check(&self, text: &str) -> Result<String, Refusal> {
+        let (text, lower) = (text.trim(), text.trim().to_ascii_lowercase());
+        let (stored, rule) = match self.kind {
+            Kind::Flag => (lower.parse::<bool>().ok().map(|_| lower), "true or false".to_owned()),
+            Kind::Number { min, max } => {
+                let number = text.parse::<u64>().ok().filter(|number| (min..=max).contains(number));
+                (number.map(|number| number.to_string()), format!("a number from {min} to {max}"))
+            }
+            Kind::Isolation => {
+                let is_valid = matches!(&*lower, "read_committed" | "read_uncommitted");
+                (is_valid.then_some(lower), "read_committed or read_uncommitted".to_owned())
+            }
+            Kind::Start => {
+                let rule = "earliest, latest, or a duration such as by_duration:PT1H".to_owned();
+                (Start::parse(text).map(|_| text.to_owned()), rule)
+            }
+            Kind::Topic => {
+                let is_valid = text.is_empty() || text.replace(TOPIC_PLACEHOLDER, "t").parse::<TopicName>().is_ok();
+                let is_valid = is_valid && text != TOPIC_PLACEHOLDER && text.len() <= limits::TOPIC_NAME_BYTES_MAX;
+                (
+                    is_valid.then(|| text.to_owned()),
+                    format!("another topic, such as {DEFAULT_DEAD_LETTER_TOPIC}, or empty"),
+                )
+            }
+        };
+        stored.ok_or_else(|| {
+            let shown = text[..text.floor_char_boundary(100)].escape_debug();
+            Refusal::new(Reason::InvalidArgument, format!("{} is '{shown}': it must be {rule}", self.name))
+        })
+    }
+}
+
+/// Where a queue starts in a partition without an offset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Start {
+    Earliest,
+    Latest,
+    /// At this time, in milliseconds since the Unix epoch.
+    Time(i64),
+    /// This long before the first request.
+    Ago(Duration),
+}
+
+impl Start {
+    fn parse(text: &str) -> Option<Self> {
+        match &*Some(text).filter(|text| text.len() <= 64)?.to_ascii_lowercase() {
+            "earliest" => Some(Self::Earliest),
+            "latest" => Some(Self::Latest),
+            other => iso_duration(other.strip_prefix("by_duration:p")?).map(Self::Ago),
+        }
+    }
+}
+
+/// The part of an ISO 8601 duration after the `P`, in lower case: days, and after a `T` hours, minutes and seconds.
+fn iso_duration(text: &str) -> Option<Duration> {
+    let (date, time) = text.split_once('t').unwrap_or((text, ""));
+    let (mut parts, mut seconds) = ([date, time], None);
+    for (part, unit, factor) in [(0, 'd', 86_400.0), (1, 'h', 3_600.0), (1, 'm', 60.0), (1, 's', 1.0)] {
+        if let Some((number, rest)) = parts[part].split_once(unit) {
+            *seconds.get_or_insert(0.0) += number.parse::<f64>().ok().filter(|number| *number >= 0.0)? * factor;
+            parts[part] = rest;
+        }
+    }
+    Duration::try_from_secs_f64(seconds.filter(|_| parts == ["", ""] && !text.ends_with('t'))?).ok()
+}
+
+/// Where dead letters go, and with whose rights.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct DeadLetterTarget {
+    pub(crate) topic: String,
+    pub(crate) principal: String,
+}
+
+/// The settings of one queue.
+#[derive(Clone, Copy)]
+pub struct Settings<'a>(Option<&'a QueueTexts>);
+
+impl<'a> Settings<'a> {
+    pub fn of(configs: &'a EntityConfigs, group: &GroupName) -> Self {
+        Self(configs.queues().get(group.as_str()))
+    }
+
+    /// A setting's value, unless it has its default.
+    pub fn get(self, name: &str) -> Option<&'a str> {
+        self.0?.get(name).map(String::as_str)
+    }
+
+    fn text(self, name: &str) -> &'a str {
+        self.get(name).or_else(|| Some(Key::find(name)?.default)).unwrap_or_default()
+    }
+
+    fn number(self, name: &str) -> u64 {
+        self.text(name).parse().unwrap_or_default()
+    }
+
+    fn time(self, name: &str) -> Duration {
+        Duration::from_millis(self.number(name))
+    }
+
+    pub fn flag(self, name: &str) -> bool {
+        self.text(name) == "true"
+    }
+
+    pub fn session_timeout(self) -> Duration {
+        self.time(SESSION_TIMEOUT)
+    }
+
+    pub fn heartbeat_interval(self) -> Duration {
+        self.time(HEARTBEAT_INTERVAL).min(self.session_timeout() / 3)
+    }
+
+    pub(crate) fn start(self) -> Option<Start> {
+        Start::parse(self.get(START)?)
+    }
+
+    pub(crate) fn dead_letters(self, topic: &str) -> Option<DeadLetterTarget> {
+        let topic = dead_letter_topic(self.get(DEAD_LETTER_TOPIC)?, topic)?;
+        Some(DeadLetterTarget { topic, principal: self.text(DEAD_LETTER_PRINCIPAL).to_owned() })
+    }
+
+    /// What holds for all workers in a partition of `topic`.
+    pub(crate) fn of_partition(self, topic: &str) -> PartitionSettings {
+        let by_key = self.flag(KEY_ORDER);
+        // The records behind a busy key take up room.
+        let records_max = if by_key && self.get(WINDOW).is_none() { WINDOW_MAX } else { self.number(WINDOW) };
+        PartitionSettings {
+            by_key,
+            records_max: records_max as usize,
+            isolation: match self.text(ISOLATION) {
+                "read_uncommitted" => Isolation::Uncommitted,
+                _ => Isolation::Committed,
+            },
+            expired: if self.flag(DEAD_LETTER_EXPIRED) { Expired::DeadLetter } else { Expired::Drop },
+            dead_letters: self.dead_letters(topic),
+            copies_record: self.flag(DEAD_LETTER_COPY),
+        }
+    }
+
+    /// The rules for the leases of one worker.
+    pub(crate) fn rules(self, policies: &PolicySet, scope: Scope<'_>, kind: WorkerKind) -> Rules {
+        let is_default = self.get(BACKOFF).is_none() && kind == WorkerKind::Native;
+        let (base, cap) = (if is_default { DEFAULT_BACKOFF } else { self.time(BACKOFF) }, self.time(BACKOFF_MAX));
+        let cap = if self.get(BACKOFF_MAX).is_some() { cap } else { cap.max(base) };
+        let mut rules = Rules {
+            lease: self.time(LEASE),
+            deliveries_max: limit(self.number(DELIVERIES) as u32),
+            deliveries_policy: None,
+            backoff: BackoffPolicy { base: base.min(cap), cap },
+            breaker: None,
+        };
+        let bounded = |period: Period| period.get().min(WAIT_MAX);
+        if let Some((section, active)) = policies.find(scope, |policy| policy.redelivery.as_ref()) {
+            let is_safe = |max: &u32| *max >= rules.deliveries_max || self.dead_letters(scope.topic).is_some();
+            if let Some(max) = section.max_deliveries.map(limit).filter(is_safe) {
+                (rules.deliveries_max, rules.deliveries_policy) = (max, Some(active.id.clone()));
+            }
+            rules.lease = section.lease.map_or(rules.lease, |lease| bounded(lease).max(LEASE_MIN));
+            let base = section.backoff.map_or(base, bounded);
+            let cap = section.backoff_max.map_or(cap.max(base), bounded);
+            rules.backoff = BackoffPolicy { base: base.min(cap), cap };
+        }
+        rules.breaker = policies.find(scope, |policy| policy.breaker.as_ref()).map(|(section, active)| {
+            let BreakerSettings { failures, open_for } = BreakerSettings::default();
+            let (failures, open_for) =
+                (section.failures.unwrap_or(failures), section.open_for.map_or(open_for, bounded));
+            (BreakerSettings { failures, open_for }, active.id.clone())
+        });
+        rules
+    }
+}
+
+/// The dead-letter topic that a value of [`DEAD_LETTER_TOPIC`] gives the records of `topic`.
+pub(crate) fn dead_letter_topic(setting: &str, topic: &str) -> Option<String> {
+    (!setting.is_empty()).then(|| setting.replace(TOPIC_PLACEHOLDER, topic))
+}
+
+fn limit(deliveries: u32) -> u32 {
+    if deliveries == 0 { u32::MAX } else { deliveries }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct PartitionSettings {
+    pub(crate) by_key: bool,
+    pub(crate) records_max: usize,
+    pub(crate) isolation: Isolation,
+    pub(crate) expired: Expired,
+    pub(crate) dead_letters: Option<DeadLetterTarget>,
+    pub(crate) copies_record: bool,
+}
+
+/// How records are leased and redelivered. Policies select by principal, so workers may have different rules.
+#[derive(Clone, Debug)]
+pub(crate) struct Rules {
+    pub(crate) lease: Duration,
+    pub(crate) deliveries_max: u32,
+    pub(crate) deliveries_policy: Option<PolicyRef>,
+    /// A base of zero means no delay.
+    pub(crate) backoff: BackoffPolicy,
+    pub(crate) breaker: Option<(BreakerSettings, PolicyRef)>,
+}

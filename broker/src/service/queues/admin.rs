@@ -1,0 +1,272 @@
+//! The requests about a queue that any node serves: workers' sessions, descriptions, settings and offsets.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use busbar_machine::{
+    catalog::{Access, Command, Entity, EntityChange, FeatureLevel, Operation, TopicKind},
+    group::{
+        kafka::Client,
+        queue::{Call, Change, Description, Reply, Worker},
+    },
+};
+use busbar_proto::{GroupName, Reason, Refusal, TopicId, TopicName, limits};
+
+use super::{calls, dead_letters::check_rights};
+use crate::{
+    cluster::LocalNode,
+    controller::transactions::locate,
+    queue::settings::{self, DEAD_LETTER_PRINCIPAL, DEAD_LETTER_TOPIC, DEFAULT_DEAD_LETTER_TOPIC, Key, Settings},
+    service::{
+        RequestContext,
+        authorization::{Authorizer, topics},
+        groups::router::ShardRouter,
+    },
+};
+
+/// A worker's id, name and rack.
+const TEXT_BYTES_MAX: usize = 255;
+
+/// New values by name. `None` restores a default.
+pub type SettingChanges = BTreeMap<String, Option<String>>;
+
+#[derive(Clone, Debug, Default)]
+pub struct Heartbeat {
+    pub id: String,
+    pub name: String,
+    pub rack: String,
+    /// If set, the worker joins with these topics. Otherwise it must be in the queue.
+    pub topics: Option<BTreeSet<TopicName>>,
+}
+
+#[derive(Clone, Debug)]
+pub struct Membership {
+    /// The epoch of the worker's last join.
+    pub epoch: i32,
+    /// Its topics that exist and that it may see, with their partition counts. It may lease from all of them.
+    pub assignment: Vec<(TopicId, u32)>,
+    pub heartbeat_interval: Duration,
+}
+
+pub struct QueueAdmin {
+    node: Arc<LocalNode>,
+    authorizer: Arc<Authorizer>,
+}
+
+impl QueueAdmin {
+    pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
+        Self { node, authorizer }
+    }
+
+    fn settings<T>(&self, group: &GroupName, read: impl FnOnce(Settings<'_>) -> T) -> T {
+        self.node.catalog.read(|catalog| read(Settings::of(catalog.entity_configs(), group)))
+    }
+
+    async fn call_creating(&self, group: &GroupName, call: Call) -> Result<Reply, Refusal> {
+        self.node.catalog.require_level(FeatureLevel::V7).await?;
+        ShardRouter::new(self.node.clone()).ensure_shards().await?;
+        calls::to_shard(&self.node, group, call).await
+    }
+
+    async fn call_existing(&self, group: &GroupName, call: Call) -> Result<Reply, Refusal> {
+        let has_queues = self.node.catalog.read(|catalog| catalog.feature_level() >= FeatureLevel::V7);
+        if !has_queues || locate(&self.node, group.as_str()).is_err() {
+            return Err(Refusal::new(Reason::UnknownGroup, format!("there is no queue '{group}'")));
+        }
+        calls::to_shard(&self.node, group, call).await
+    }
+
+    /// Joins a queue, or keeps the session alive.
+    ///
+    /// # Errors
+    /// `UNKNOWN_MEMBER` without topics, if the worker is not in the queue; `GROUP_ACTIVE` if it is a consumer group with
+    /// members; `LIMIT_REACHED`.
+    pub async fn heartbeat(
+        &self,
+        context: &RequestContext,
+        group: &GroupName,
+        heartbeat: Heartbeat,
+    ) -> Result<Membership, Refusal> {
+        self.authorizer.require(context, Access::Group(group.as_str())).await?;
+        let Heartbeat { id, mut name, rack, topics } = heartbeat;
+        if id.is_empty() || id.len().max(rack.len()) > TEXT_BYTES_MAX {
+            let message = format!("a worker needs an id, and its id and rack may have {TEXT_BYTES_MAX} bytes");
+            return Err(Refusal::new(Reason::InvalidArgument, message));
+        }
+        if topics.as_ref().is_some_and(|topics| topics.len() > limits::MEMBER_TOPICS_MAX) {
+            let message = format!("a worker may read at most {} topics", limits::MEMBER_TOPICS_MAX);
+            return Err(Refusal::new(Reason::InvalidArgument, message));
+        }
+        for topic in topics.iter().flatten() {
+            self.authorizer.require(context, Access::DescribeTopic(topic.as_str())).await?;
+        }
+        name.truncate(name.floor_char_boundary(TEXT_BYTES_MAX));
+        // Without the port, so that a new connection is no change.
+        let address = context.remote_address.as_deref().unwrap_or_default();
+        let client = Client { id: name, host: address.rsplit_once(':').map_or(address, |(host, _)| host).to_owned() };
+        let (timeout, heartbeat_interval) = self.settings(group, |it| (it.session_timeout(), it.heartbeat_interval()));
+        let worker =
+            topics.map(|topics| Worker { client, rack, topics, session_timeout_ms: timeout.as_millis() as u64 });
+        let (epoch, topics) =
+            match self.call_creating(group, Call::Heartbeat { group: group.clone(), id, worker }).await? {
+                Reply::Joined { epoch, topics } => (epoch, topics),
+                other => return Err(calls::unexpected(&other)),
+            };
+        let visible = topics.iter().filter(|topic| topics::is_visible(&self.authorizer, context, topic.as_str()));
+        let assignment = visible.filter_map(|name| {
+            self.node.catalog.read(|catalog| {
+                let topic = catalog.topics().by_name(name.as_str()).filter(|topic| topic.kind == TopicKind::Records)?;
+                Some((topic.id, topic.partition_count()))
+            })
+        });
+        Ok(Membership { epoch, assignment: assignment.collect(), heartbeat_interval })
+    }
+
+    /// Removes a worker from the list. Its leases go on.
+    pub async fn leave(&self, context: &RequestContext, group: &GroupName, id: &str) -> Result<(), Refusal> {
+        self.authorizer.require(context, Access::Group(group.as_str())).await?;
+        let workers = vec![(id[..id.floor_char_boundary(TEXT_BYTES_MAX + 1)].to_owned(), i32::MAX)];
+        self.call_existing(group, Call::Change(Change::Leave { group: group.clone(), workers })).await.map(drop)
+    }
+
+    /// Describes a queue without the partitions of topics that the caller may not see. Filter the workers' topics with
+    /// [`Self::is_visible`].
+    ///
+    /// # Errors
+    /// `UNKNOWN_GROUP` if the group does not exist or is no queue.
+    pub async fn describe(&self, context: &RequestContext, group: &GroupName) -> Result<Description, Refusal> {
+        self.authorizer.require(context, Access::DescribeGroup(group.as_str())).await?;
+        match self.call_existing(group, Call::Describe(group.clone())).await? {
+            Reply::Described(mut description) => {
+                description.partitions.retain(|partition| self.is_visible(context, partition.topic.as_str()));
+                Ok(description)
+            }
+            other => Err(calls::unexpected(&other)),
+        }
+    }
+
+    pub fn is_visible(&self, context: &RequestContext, topic: &str) -> bool {
+        topics::is_visible(&self.authorizer, context, topic)
+    }
+
+    /// Makes a group a queue, so that its offsets can be set before any worker has run.
+    pub async fn create(&self, context: &RequestContext, group: &GroupName) -> Result<(), Refusal> {
+        self.authorizer.require(context, Access::Group(group.as_str())).await?;
+        self.call_creating(group, Call::Change(Change::Create(group.clone()))).await.map(drop)
+    }
+
+    /// Deletes the offsets of a queue without workers in these topics.
+    pub async fn delete_offsets(
+        &self,
+        context: &RequestContext,
+        group: &GroupName,
+        topics: Vec<TopicId>,
+    ) -> Result<(), Refusal> {
+        let access = Access::OnGroup(Operation::Delete, group.as_str());
+        self.authorizer.require(context, access).await?;
+        topics::require_readable(&self.authorizer, context, topics.iter().copied().collect()).await?;
+        let delete = self.call_existing(group, Call::Change(Change::DeleteOffsets { group: group.clone(), topics }));
+        self.authorizer.audit().record(context, "group.delete_offsets", group.as_str(), delete).await.map(drop)
+    }
+
+    /// Each setting, with its value unless that is the default.
+    pub async fn get_settings(
+        &self,
+        context: &RequestContext,
+        group: &GroupName,
+    ) -> Result<Vec<(&'static Key, Option<String>)>, Refusal> {
+        self.authorizer.require(context, Access::OnGroup(Operation::DescribeConfigs, group.as_str())).await?;
+        Ok(self.settings(group, |all| {
+            settings::KEYS.iter().map(|key| (key, all.get(key.name).map(str::to_owned))).collect()
+        }))
+    }
+
+    /// Makes all changes or none. Dead letters are stored with the rights of the caller that sets their topic.
+    pub async fn set_settings(
+        &self,
+        context: &RequestContext,
+        group: &GroupName,
+        changes: SettingChanges,
+        validate_only: bool,
+    ) -> Result<(), Refusal> {
+        self.authorizer.require(context, Access::OnGroup(Operation::AlterConfigs, group.as_str())).await?;
+        let mut texts = SettingChanges::new();
+        for (name, text) in changes {
+            let key = Key::find(&name).ok_or_else(|| {
+                let shown = name[..name.floor_char_boundary(100)].escape_debug();
+                Refusal::new(Reason::InvalidArgument, format!("a queue has no setting '{shown}'"))
+            })?;
+            texts.insert(name, text.map(|text| key.check(&text)).transpose()?);
+        }
+        let topics = match texts.get(DEAD_LETTER_TOPIC) {
+            Some(Some(_)) => self.topics_of(group).await?,
+            _ => BTreeSet::new(),
+        };
+        self.store(context, group, texts, &topics, validate_only).await
+    }
+
+    /// Gives a queue the default dead-letter topics for a worker of `topics`, unless it has a setting for them.
+    pub async fn default_dead_letters(
+        &self,
+        context: &RequestContext,
+        group: &GroupName,
+        topics: &BTreeSet<TopicName>,
+    ) -> Result<(), Refusal> {
+        self.authorizer.require(context, Access::Group(group.as_str())).await?;
+        let is_set = || self.settings(group, |settings| settings.get(DEAD_LETTER_TOPIC).is_some());
+        if is_set() || self.authorizer.catch_up().await.map(|()| is_set())? {
+            return Ok(());
+        }
+        let texts = [(DEAD_LETTER_TOPIC.to_owned(), Some(DEFAULT_DEAD_LETTER_TOPIC.to_owned()))];
+        self.store(context, group, texts.into(), topics, false).await
+    }
+
+    /// The topics that a queue reads, if it exists.
+    async fn topics_of(&self, group: &GroupName) -> Result<BTreeSet<TopicName>, Refusal> {
+        match self.call_existing(group, Call::Describe(group.clone())).await {
+            Ok(Reply::Described(Description { queue, partitions })) => {
+                let subscribed = queue.workers().values().flat_map(|(_, worker)| worker.topics.iter().cloned());
+                Ok(subscribed.chain(partitions.into_iter().map(|partition| partition.topic)).collect())
+            }
+            Err(refusal) if refusal.reason != Reason::UnknownGroup => Err(refusal),
+            _ => Ok(BTreeSet::new()),
+        }
+    }
+
+    async fn store(
+        &self,
+        context: &RequestContext,
+        group: &GroupName,
+        mut texts: SettingChanges,
+        topics: &BTreeSet<TopicName>,
+        validate_only: bool,
+    ) -> Result<(), Refusal> {
+        if let Some(setting) = texts.get(DEAD_LETTER_TOPIC).cloned() {
+            let (principal, setting) = (context.caller.principal(), setting.unwrap_or_default());
+            // A name without a placeholder can be checked before the queue has topics.
+            let sources =
+                topics.iter().map(|topic| Some(topic.as_str())).chain(setting.parse::<TopicName>().ok().map(|_| None));
+            for source in sources {
+                let Some(target) = settings::dead_letter_topic(&setting, source.unwrap_or_default()) else { continue };
+                self.authorizer.require(context, Access::Publish(&target)).await?;
+                check_rights(&self.authorizer, principal, source, &target)?;
+            }
+            texts.insert(DEAD_LETTER_PRINCIPAL.to_owned(), (!setting.is_empty()).then(|| principal.to_owned()));
+        }
+        self.node.catalog.require_level(FeatureLevel::V7).await?;
+        if validate_only || texts.is_empty() {
+            return Ok(());
+        }
+        let entity = Entity::Group(group.as_str().to_owned());
+        let command =
+            Command::ConfigureEntity(EntityChange { entity, number: rand::random(), values: BTreeMap::new(), texts });
+        self.authorizer
+            .audit()
+            .record(context, "group.configure", group.as_str(), self.node.catalog.submit(command))
+            .await
+            .map(drop)
+    }
+}

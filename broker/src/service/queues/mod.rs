@@ -1,0 +1,55 @@
+//! Queues: a partition's leader leases its records to workers of any protocol.
+//!
+//! ```text
+//!  worker ── settle, lease ──▶ partition's leader ── commit ──▶ the queue's shard
+//!         ◀── once committed ──        └── dead letter ──▶ the leader of its partition
+//! ```
+//! | file | contents |
+//! |---|---|
+//! | `handler` | settles and leases for a worker |
+//! | `admin` | workers' sessions, descriptions, settings and offsets |
+//! | `leader` | the task of an open partition: its claim, its reads and its timers |
+//! | `committer` | combines the commits of a node for each shard |
+//! | `dead_letters` | copies the records that are given up |
+//! | `calls`, `coordinator` | reach the leader of a shard or a partition; serve those calls |
+//!
+//! Invariant: neither a lease nor the result of a settlement leaves the node before the shard has committed it under the
+//! leader's claim. So a leader that was replaced hands out nothing.
+
+mod admin;
+pub(crate) mod calls;
+mod committer;
+pub(crate) mod coordinator;
+mod dead_letters;
+mod handler;
+mod leader;
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_delivery::window::Clock;
+use busbar_proto::{Reason, Refusal};
+
+pub use self::{
+    admin::{Heartbeat, Membership, QueueAdmin, SettingChanges},
+    handler::{Exchange, Exchanged, Leased, QueueHandler, Worker},
+};
+use super::authorization::Authorizer;
+pub use crate::queue::{Action, LeasedRecord, Settled, Settlement, WorkerKind, settings};
+use crate::{cluster::LocalNode, env::clock::deadline_after};
+
+/// What the handler and the tasks of its partitions share.
+struct Shared {
+    node: Arc<LocalNode>,
+    authorizer: Arc<Authorizer>,
+    committer: Arc<committer::Committer>,
+}
+
+fn clock(node: &LocalNode) -> Clock {
+    let unix_ms = node.clock.unix_ms();
+    Clock { now: deadline_after(Duration::ZERO), unix_ms, shared_ms: unix_ms, random: rand::random() }
+}
+
+/// Closes a partition that the next request may open again.
+fn reopen(why: &str) -> Refusal {
+    Refusal::new(Reason::StaleClaim, why)
+}
