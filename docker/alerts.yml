@@ -114,11 +114,26 @@ groups:
         annotations:
           summary: "Publishes to {{ $labels.topic }} keep failing with {{ $labels.reason }}."
       - alert: BusbarGroupLagging
-        expr: max by (job, group, topic) (busbar_group_lag_seconds) > 300
+        expr: max by (job, group, topic) (busbar_group_lag_seconds unless busbar_queue_waiting_records) > 300
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "Group {{ $labels.group }} is {{ $value | humanizeDuration }} behind in {{ $labels.topic }}."
+      - alert: BusbarQueueBacklogOld
+        # Records that are not due yet may be old without anything being wrong.
+        expr: >-
+          max by (job, group, topic) (busbar_queue_oldest_record_age_seconds) > 300
+          and max by (job, group, topic) (busbar_queue_waiting_records) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The oldest record of queue {{ $labels.group }} in {{ $labels.topic }} is {{ $value | humanizeDuration }} old."
+      - alert: BusbarQueueDeadLettersFailing
+        expr: max by (job, group, topic) (busbar_queue_dead_letters_failing) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Queue {{ $labels.group }} can't store the dead letters of {{ $labels.topic }}."
       - alert: BusbarSlowTransaction
         expr: max by (job, transactional_id) (busbar_transaction_age_seconds) > 120
         labels: {severity: warning}

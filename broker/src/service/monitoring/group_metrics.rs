@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// The most pairs of a group and a topic that one node exports. Those with the least lag are left out.
-const SERIES_MAX: usize = 1_000;
+pub(super) const SERIES_MAX: usize = 1_000;
 
 type Key = (GroupName, TopicId);
 

@@ -11,7 +11,9 @@ use busbar_proto::{Refusal, ops};
 use super::{
     cluster_metrics, fault_metrics,
     group_metrics::GroupMetrics,
-    node_metrics, quota_metrics,
+    node_metrics,
+    queue_metrics::QueueMetrics,
+    quota_metrics,
     readiness::{NodeState, Readiness},
     startup::{self, Recovery},
     traffic::TrafficHandler,
@@ -32,16 +34,18 @@ pub struct MonitoringHandler {
     recovery: Arc<Recovery>,
     is_stopping: AtomicBool,
     groups: GroupMetrics,
+    queues: Arc<QueueMetrics>,
     connections: OnceLock<ConnectionSource>,
     pub traffic: Arc<TrafficHandler>,
 }
 
 impl MonitoringHandler {
     pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
-        let (recovery, is_stopping, groups, connections) = Default::default();
+        let (recovery, is_stopping, groups, queues, connections) = Default::default();
         node.tasks.spawn("track recovery", Recovery::track(Arc::clone(&recovery), node.clone()));
+        node.tasks.spawn("sample queues", QueueMetrics::refresh(Arc::clone(&queues), node.clone()));
         let traffic = TrafficHandler::start(node.clone(), authorizer.clone());
-        Self { node, authorizer, recovery, is_stopping, groups, connections, traffic }
+        Self { node, authorizer, recovery, is_stopping, groups, queues, connections, traffic }
     }
 
     /// Waits until a topic can be created through this node. Returns early if it can't reach a quorum, because the
@@ -74,6 +78,7 @@ impl MonitoringHandler {
         quota_metrics::export(&self.node, out);
         fault_metrics::export(&self.node, out);
         self.groups.export(&self.node, out);
+        self.queues.export(out);
         transaction_metrics::export(&self.node, out);
         self.authorizer.audit().export(out);
         self.node.tls.export(out);

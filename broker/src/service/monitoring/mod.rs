@@ -1,5 +1,5 @@
 //! What operators and their tools ask a node: whether it is ready, its metrics, and the cluster's versions. All of it
-//! comes from this node's state. Nothing here calls another node or wakes a partition.
+//! comes from this node's state. No request here calls another node or wakes a partition.
 //!
 //! | file | contents |
 //! |---|---|
@@ -9,6 +9,7 @@
 //! | `node_metrics` | the metrics of topics, storage, admission and connections |
 //! | `cluster_metrics` | the metrics of nodes, partitions and replicas |
 //! | `group_metrics` | the lag of consumer groups |
+//! | `queue_metrics` | the backlogs of queues, which a task collects from the partitions' leaders |
 //! | `transaction_metrics` | the counts and ages of transactions |
 //! | `quota_metrics`, `fault_metrics` | the metrics of rate limits, and of injected faults |
 //! | `traffic` | the rates of producers, topics, groups and the node |
@@ -18,6 +19,7 @@ mod fault_metrics;
 mod group_metrics;
 mod handler;
 mod node_metrics;
+mod queue_metrics;
 mod quota_metrics;
 mod readiness;
 mod startup;
