@@ -23,6 +23,7 @@ mod golden;
 mod group_canary;
 mod group_kafka;
 mod group_model;
+mod group_queue;
 mod group_rules;
 mod partition_codec;
 mod partition_model;

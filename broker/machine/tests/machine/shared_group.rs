@@ -13,7 +13,7 @@ use crate::support::{Log, Sent, seeded};
 
 const SET_SIZE: u32 = 4;
 
-fn hex(bytes: &[u8]) -> String {
+pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 

@@ -6,6 +6,7 @@ mod group_init;
 mod in_sync;
 mod metadata;
 mod network;
+mod queues;
 mod read_barrier;
 mod rebuild;
 mod removal;
