@@ -7,7 +7,7 @@
 //! - a lost delivery makes a dead letter only if the record was delivered alone;
 //! - beside a stable worker, a canary gets only new records, and its failures don't count.
 
-use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
+use std::{ops::Range, sync::Arc, time::Duration};
 
 use busbar_delivery::{
     breaker::{Admission, Breaker},
@@ -179,11 +179,6 @@ impl QueuePartition {
         self.window.tick(clock);
         let expired = self.window.take_drop_counts().expired;
         self.totals.dropped += if self.settings.expired == Expired::Drop { expired } else { 0 };
-        if self.settings.dead_letters.is_none() && !self.window.given_up().is_empty() {
-            let offsets: BTreeSet<Offset> = self.window.given_up().iter().copied().collect();
-            self.window.finish_given_up(&offsets, clock);
-            (self.totals.dropped, self.dead_letter_error) = (self.totals.dropped + offsets.len() as u64, None);
-        }
     }
 
     /// When [`Self::tick`] or [`Self::next_read`] has something to do, or the breaker allows a probe.

@@ -56,41 +56,50 @@ pub(super) fn check_rights(
     needed.try_for_each(|access| authorizer.require_principal(principal, access))
 }
 
-/// Stores some of the dead letters that are due. After a failure it pauses.
+/// Stores some of the dead letters that are due, or drops the records if there is no topic for them. After a failure
+/// it pauses.
 pub(super) async fn store(leader: &Leader) {
-    let (mut stored, mut missing) = (BTreeSet::new(), Vec::new());
-    let result = try_store(leader, &mut stored, &mut missing).await;
+    let (mut stored, mut dropped) = (BTreeSet::new(), Vec::new());
+    let result = try_store(leader, &mut stored, &mut dropped).await;
     let error = result.err().filter(|refusal| refusal.reason != Reason::StaleClaim).map(|refusal| refusal.message);
     {
         let (clock, mut state) = (clock(&leader.shared.node), leader.queue.state.lock());
         let Some(partition) = state.partition(&leader.handle) else { return };
         partition.window.finish_given_up(&stored, &clock);
         partition.totals.dead_letters += stored.len() as u64;
-        partition.totals.dropped += missing.len() as u64;
+        partition.totals.dropped += dropped.len() as u64;
         if let Some(error) = error.as_ref().filter(|_| partition.dead_letter_error.is_none()) {
             let (group, topic, partition) = (&leader.queue.name, &leader.topic, leader.handle.key.partition);
             tracing::warn!(%group, %topic, %partition, error, "a queue can't store its dead letters; retrying");
         }
         partition.dead_letter_error.clone_from(&error);
-        state.remove_missing(leader.handle.key, &missing, &clock);
+        state.remove_missing(leader.handle.key, &dropped, &clock);
     }
     if error.is_some() {
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-async fn try_store(leader: &Leader, stored: &mut BTreeSet<Offset>, missing: &mut Vec<Offset>) -> Result<(), Refusal> {
-    let found = leader.queue.state.lock().partition(&leader.handle).and_then(|partition| {
-        let target = (partition.settings.dead_letters.clone()?, partition.settings.copies_record);
-        Some((partition.given_up(LETTERS_MAX), partition.window.version(), target))
+async fn try_store(leader: &Leader, stored: &mut BTreeSet<Offset>, dropped: &mut Vec<Offset>) -> Result<(), Refusal> {
+    let found = leader.queue.state.lock().partition(&leader.handle).map(|partition| {
+        (partition.window.given_up().to_vec(), partition.given_up(LETTERS_MAX), partition.window.version())
     });
-    let Some((records, version, (target, copies_record))) = found else { return Ok(()) };
+    let Some((offsets, records, version)) = found else { return Ok(()) };
+    if leader.settings().0.dead_letters.is_none() {
+        // Another node may have confirmed a new dead-letter topic that this one's catalog lacks.
+        leader.shared.authorizer.catch_up().await?;
+    }
+    let (settings, _) = leader.settings();
+    let Some(target) = settings.dead_letters else {
+        *dropped = offsets;
+        return Ok(());
+    };
     leader.handle.committed(version).await?;
-    let target = find_target(leader, target, copies_record)?;
+    let target = find_target(leader, target, settings.copies_record)?;
     let (mut letters, mut bytes, mut result) = (Vec::new(), 0, Ok(()));
     for record in &records {
         let Some(batch) = leader.handle.batches.load(&[record.offset]).await?.batches.pop() else {
-            missing.push(record.offset);
+            dropped.push(record.offset);
             continue;
         };
         match letter(leader, &target, record, batch) {

@@ -61,7 +61,7 @@ impl Leader {
         self.queue.state.lock().close(&self.handle, why);
     }
 
-    fn settings(&self) -> (PartitionSettings, Option<Start>) {
+    pub(super) fn settings(&self) -> (PartitionSettings, Option<Start>) {
         self.shared.node.catalog.read(|catalog| {
             let settings = Settings::of(catalog.entity_configs(), &self.queue.name);
             (settings.of_partition(self.topic.as_str()), settings.start())
@@ -71,6 +71,8 @@ impl Leader {
     /// Takes over from the last commit, and returns the shard's Raft group.
     async fn claim(&self, start: Start, rules: Arc<Rules>) -> Result<GroupId, Refusal> {
         let (node, group, replica) = (&self.shared.node, &self.queue.name, &self.handle.batches.replica);
+        // So that settings apply which were changed just before. Without a quorum, the known ones do.
+        drop(tokio::time::timeout(CHECK_INTERVAL, self.shared.authorizer.catch_up()).await);
         let ((settings, configured), (log_start, last_stable, _)) = (self.settings(), replica.log().stable_bounds());
         let start = match configured.unwrap_or(start) {
             Start::Earliest => log_start,
