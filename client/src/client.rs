@@ -26,6 +26,7 @@ use crate::{
         shadow::ShadowBuilder,
     },
     producer::ProducerBuilder,
+    queue::Queue,
     runtime::{
         env::{Env, FAR},
         task::Tasks,
@@ -103,6 +104,11 @@ impl Client {
     /// A member of a consumer group.
     pub fn group(&self, group: impl Into<String>) -> GroupBuilder {
         GroupBuilder::new(self.cluster.clone(), group.into())
+    }
+
+    /// A queue, to lease and settle its records without a session, and to change its settings.
+    pub fn queue(&self, group: impl Into<String>) -> Queue {
+        Queue::new(self.cluster.clone(), group.into())
     }
 
     /// A requester: publishes to a topic and waits for replies.

@@ -26,6 +26,7 @@
 //! |---|---|
 //! | publish | [`Client::producer`] |
 //! | process records, each acknowledged on its own, the work shared by several processes | [`Client::group`] |
+//! | share slow work among more workers than partitions | [`GroupBuilder::queue`], [`Client::queue`] |
 //! | read without a group: from the start, the end, or a position that you store | [`Client::consumer`] |
 //! | publish to several topics and acknowledge records, atomically | [`Client::transactional_producer`] |
 //! | send a request and get a reply | [`Client::requester`], [`Client::responder`] |
@@ -83,6 +84,7 @@
 //   why, patterns                the state of one record; request/reply, outbox, dead letters
 //   transactional                transactions over producers and groups
 //   group                        consumer groups
+//   queue                        leases of a queue's records
 //   producer, consumer, admin
 //   context, events              trace context, deadlines, spans, metrics; CloudEvents
 //   error                        all error types; re-exports those of cluster
@@ -104,6 +106,7 @@ mod client;
 mod cluster;
 mod consumer;
 mod context;
+mod dead_letter_topic;
 #[doc(hidden)]
 pub mod decompression;
 mod error;
@@ -120,6 +123,7 @@ mod policies;
 mod policy_effect;
 mod producer;
 mod publish_check;
+mod queue;
 mod record;
 mod report;
 mod resilience;
@@ -180,6 +184,7 @@ pub use self::{
     policies::{NodePolicyStatus, Policies, RunningPolicies},
     policy_effect::{PolicyAction, PolicyEffect},
     producer::{Delivered, Delivery, LastStored, Producer, ProducerBuilder, ProducerStats, StoredOnce},
+    queue::{InvalidReceipt, LeasedRecord, PullOptions, Queue, Receipt, Settle, Settled},
     record::Record,
     report::{Attempt, AttemptOutcome, DeliveryReport, RetryDecision},
     resilience::{

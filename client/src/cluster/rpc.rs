@@ -5,8 +5,8 @@ use busbar_proto::{
     limits,
     ops::{
         self, acls_client::AclsClient, monitoring_client::MonitoringClient, placement_client::PlacementClient,
-        policies_client::PoliciesClient, topics_client::TopicsClient, transactions_client::TransactionsClient,
-        users_client::UsersClient,
+        policies_client::PoliciesClient, queues_client::QueuesClient, topics_client::TopicsClient,
+        transactions_client::TransactionsClient, users_client::UsersClient,
     },
     v1,
 };
@@ -86,6 +86,12 @@ rpcs! {
         get_policy_history(ops::GetPolicyHistoryRequest) -> ops::GetPolicyHistoryResponse;
         await_policy_revision(ops::AwaitPolicyRevisionRequest) -> ops::AwaitPolicyRevisionResponse;
         list_policy_clients(ops::ListPolicyClientsRequest) -> ops::ListPolicyClientsResponse;
+    }
+    QueuesClient::new {
+        worker_heartbeat(ops::WorkerHeartbeatRequest) -> ops::WorkerHeartbeatResponse;
+        describe_queue(ops::DescribeQueueRequest) -> ops::DescribeQueueResponse;
+        get_queue_settings(ops::GetQueueSettingsRequest) -> ops::GetQueueSettingsResponse;
+        set_queue_settings(ops::SetQueueSettingsRequest) -> ops::SetQueueSettingsResponse;
     }
     TopicsClient::new {
         create_topic(ops::CreateTopicRequest) -> v1::CreateTopicResponse;

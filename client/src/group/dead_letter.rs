@@ -9,13 +9,13 @@ use busbar_delivery::{
     dead_letter::{HEADERS_MAX, METADATA_BYTES, Metadata, stored_name},
     window::DlqEntry,
 };
-use busbar_proto::{Reason, limits, policy::PolicyRef, v1};
+use busbar_proto::{Reason, policy::PolicyRef};
 
 use super::partition_reader::BufferedRecord;
 use crate::{
-    admin::{Admin, Cleanup, Durability, TopicOptions},
-    cluster::{Call, Cluster, Repeat, pool},
+    cluster::Cluster,
     consumer::ConsumedRecord,
+    dead_letter_topic,
     error::ClientError,
     producer::{Producer, ProducerBuilder},
     record::Record,
@@ -76,14 +76,11 @@ impl DlqProducers {
                 DeadLetterPolicy::Default => format!("{topic}.dlq"),
                 DeadLetterPolicy::Topic(name) => name.clone(),
             };
-            if topics.contains(&name) {
-                let rule = "a topic that the group does not read, or it would receive its own dead letters";
-                return Err(ClientError::InvalidOption { option: "dead_letter", found: name, rule });
-            }
+            dead_letter_topic::check_unread(topics, &name)?;
             let created_if_missing = *policy == DeadLetterPolicy::Default;
             let producer = match ProducerBuilder::new(cluster.clone(), name.clone()).addressed().build().await {
                 Err(error) if created_if_missing && error.reason() == Some(Reason::UnknownTopic) => {
-                    create(cluster, topic, &name).await?;
+                    dead_letter_topic::create(cluster, topic, &name).await?;
                     ProducerBuilder::new(cluster.clone(), name).addressed().build().await?
                 }
                 built => built?,
@@ -136,36 +133,5 @@ impl DlqProducers {
         };
         metadata.append_to(&mut letter.headers);
         letter
-    }
-}
-
-/// Creates the dead-letter topic for `origin` with the same layout and unlimited retention.
-async fn create(cluster: &Arc<Cluster>, origin: &str, name: &str) -> Result<(), ClientError> {
-    let call = Call { what: "read the topic's metadata", repeat: Repeat::Safe, timeout: cluster.request_timeout };
-    let request = || v1::MetadataRequest { topics: vec![origin.to_owned()] };
-    let send = |channel| async move { pool::broker(channel).metadata(request()).await };
-    let metadata = cluster.call(call, send).await?;
-    let missing_config = || ClientError::Protocol(format!("the metadata of topic {origin:?} lacks its configuration"));
-    let topic = metadata.topics.into_iter().find(|topic| topic.name == origin).ok_or_else(missing_config)?;
-    let config = topic.config.as_ref().ok_or_else(missing_config)?;
-    let batch_bytes = match config.max_batch_bytes {
-        0 => limits::BATCH_BYTES_DEFAULT,
-        bytes => bytes,
-    };
-    // The cluster may not allow large batches, unless the origin has them.
-    let is_large = batch_bytes > limits::BATCH_BYTES_MAX;
-    let allowed = if is_large { limits::LARGE_BATCH_BYTES_MAX } else { limits::BATCH_BYTES_MAX };
-    let options = TopicOptions {
-        partitions: topic.partitions.len() as u32,
-        replicas: config.replicas.max(1),
-        durability: Durability::of(config),
-        retention_bytes: None,
-        retention_ms: None,
-        cleanup: Cleanup::Delete,
-        max_batch_bytes: Some((batch_bytes + METADATA_BYTES as u32).min(allowed)),
-    };
-    match Admin::new(cluster.clone()).create_topic(name, options).await {
-        Err(error) if error.reason() == Some(Reason::TopicExists) => Ok(()),
-        created => created.map(drop),
     }
 }

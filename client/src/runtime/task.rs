@@ -45,6 +45,8 @@ pub(crate) enum Kind {
     GroupInspector,
     /// Stores a group's dead letters.
     DeadLetterTask,
+    /// One call to a queue, which may outlast its caller.
+    QueueCall,
     /// Reads a requester's replies.
     Replies,
     /// Settles a group's request once the outcome of its reply is known.

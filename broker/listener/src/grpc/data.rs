@@ -32,7 +32,7 @@ impl DataService {
 }
 
 /// The connection that a request arrived on.
-fn tracked_connection(extensions: &Extensions) -> Result<Arc<TrackedConnection>, Status> {
+pub(super) fn tracked_connection(extensions: &Extensions) -> Result<Arc<TrackedConnection>, Status> {
     extensions.get::<Arc<TrackedConnection>>().cloned().ok_or_else(unknown_connection)
 }
 

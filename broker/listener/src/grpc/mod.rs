@@ -14,6 +14,7 @@ mod monitoring;
 mod placement;
 mod policies;
 mod publish;
+mod queues;
 mod reflection;
 mod subscribe;
 mod target;
@@ -76,6 +77,7 @@ pub fn serve_clients(
         .add_service(canaries::server(broker.clone()))
         .add_service(kafka_groups::server(broker.clone()))
         .add_service(deliveries::server(broker.clone()))
+        .add_service(queues::server(broker.clone()))
         .add_service(admin)
         .add_service(topics)
         .add_service(users::server(broker.clone()))

@@ -26,7 +26,7 @@ use tonic::{
 };
 
 use super::{queue::Demand, stream::RequestBody};
-use crate::connection::tracker::{PoolKind, RequestPermit, Reservation, TrackedConnection};
+use crate::connection::tracker::{PoolKind, RequestPermit, Reservation, TrackedConnection, Turn};
 
 /// Smaller chunks are not worth counting: HTTP/2 buffers at most two per stream.
 const COUNTED_BYTES_MIN: usize = 2 << 10;
@@ -184,6 +184,8 @@ pub(crate) struct MeteredResponseBody {
     body: tonic::body::Body,
     /// Set for a stream that reads records only on demand.
     demand: Option<Demand>,
+    /// For a unary response with a large batch. It lasts until the last byte is sent.
+    turn: Option<Arc<Turn>>,
     tracked: Arc<TrackedConnection>,
     _permit: Option<RequestPermit>,
 }
@@ -192,6 +194,7 @@ pub(crate) struct MeteredResponseBody {
 struct UnsentBytes {
     data: Bytes,
     _reservation: Reservation,
+    _turn: Option<Arc<Turn>>,
 }
 
 impl AsRef<[u8]> for UnsentBytes {
@@ -201,14 +204,15 @@ impl AsRef<[u8]> for UnsentBytes {
 }
 
 impl MeteredResponseBody {
-    /// Wraps a response. Takes the `Demand` from its extensions, if there is one.
+    /// Wraps a response. Takes a `Demand` and a `Turn` from its extensions.
     pub(crate) fn wrap(
         response: Response<tonic::body::Body>,
         tracked: Arc<TrackedConnection>,
         permit: Option<RequestPermit>,
     ) -> Response<Self> {
         let demand = response.extensions().get::<Demand>().cloned();
-        response.map(|body| Self { body, demand, tracked, _permit: permit })
+        let turn = response.extensions().get::<Arc<Turn>>().cloned();
+        response.map(|body| Self { body, demand, turn, tracked, _permit: permit })
     }
 
     fn counted(&self, data: Bytes) -> Bytes {
@@ -216,7 +220,7 @@ impl MeteredResponseBody {
             return data;
         }
         let reservation = self.tracked.reserve(PoolKind::Untaken, data.len());
-        Bytes::from_owner(UnsentBytes { data, _reservation: reservation })
+        Bytes::from_owner(UnsentBytes { data, _reservation: reservation, _turn: self.turn.clone() })
     }
 }
 

@@ -1,0 +1,64 @@
+//! The default dead-letter topic of a group or a queue.
+
+use std::sync::Arc;
+
+use busbar_delivery::dead_letter::METADATA_BYTES;
+use busbar_proto::{Reason, limits, v1};
+
+use crate::{
+    admin::{Admin, Cleanup, Durability, TopicOptions},
+    cluster::{Call, Cluster, Repeat, rpc::Rpc as _},
+    error::ClientError,
+};
+
+/// Refuses a dead-letter topic that is among the topics that are read.
+pub(crate) fn check_unread(topics: &[impl AsRef<str>], name: &str) -> Result<(), ClientError> {
+    if topics.iter().any(|topic| topic.as_ref() == name) {
+        let rule = "a topic that the group does not read, or it would receive its own dead letters";
+        return Err(ClientError::InvalidOption { option: "dead_letter", found: name.to_owned(), rule });
+    }
+    Ok(())
+}
+
+/// Like [`create`], and needs no right to create a topic that exists.
+pub(crate) async fn create_if_missing(cluster: &Arc<Cluster>, origin: &str, name: &str) -> Result<(), ClientError> {
+    match metadata(cluster, name).await {
+        Ok(found) if found.topics.iter().any(|topic| topic.name == name) => Ok(()),
+        Err(error) if error.reason() != Some(Reason::UnknownTopic) => Err(error),
+        _ => create(cluster, origin, name).await,
+    }
+}
+
+async fn metadata(cluster: &Cluster, topic: &str) -> Result<v1::MetadataResponse, ClientError> {
+    let call = Call { what: "read the topic's metadata", repeat: Repeat::Safe, timeout: cluster.request_timeout };
+    let request = v1::MetadataRequest { topics: vec![topic.to_owned()] };
+    cluster.call(call, |channel| request.send(channel)).await
+}
+
+/// Creates the dead-letter topic for `origin` with the same layout and unlimited retention.
+pub(crate) async fn create(cluster: &Arc<Cluster>, origin: &str, name: &str) -> Result<(), ClientError> {
+    let metadata = metadata(cluster, origin).await?;
+    let missing_config = || ClientError::Protocol(format!("the metadata of topic {origin:?} lacks its configuration"));
+    let topic = metadata.topics.into_iter().find(|topic| topic.name == origin).ok_or_else(missing_config)?;
+    let config = topic.config.as_ref().ok_or_else(missing_config)?;
+    let batch_bytes = match config.max_batch_bytes {
+        0 => limits::BATCH_BYTES_DEFAULT,
+        bytes => bytes,
+    };
+    // The cluster may not allow large batches, unless the origin has them.
+    let is_large = batch_bytes > limits::BATCH_BYTES_MAX;
+    let allowed = if is_large { limits::LARGE_BATCH_BYTES_MAX } else { limits::BATCH_BYTES_MAX };
+    let options = TopicOptions {
+        partitions: topic.partitions.len() as u32,
+        replicas: config.replicas.max(1),
+        durability: Durability::of(config),
+        retention_bytes: None,
+        retention_ms: None,
+        cleanup: Cleanup::Delete,
+        max_batch_bytes: Some((batch_bytes + METADATA_BYTES as u32).min(allowed)),
+    };
+    match Admin::new(cluster.clone()).create_topic(name, options).await {
+        Err(error) if error.reason() == Some(Reason::TopicExists) => Ok(()),
+        created => created.map(drop),
+    }
+}

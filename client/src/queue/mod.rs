@@ -1,0 +1,223 @@
+//! Queues without a session: leasing and settling records, and a queue's settings. A worker of
+//! [`GroupBuilder::queue`](crate::GroupBuilder::queue) is built on the same calls.
+//!
+//! | module | job |
+//! |---|---|
+//! | `types`, `receipt` | the public types |
+//! | `exchange` | one Lease call, and the records in its response |
+//! | `pull`, `settle` | reach the partitions' leaders, through elections |
+
+pub(crate) mod exchange;
+mod pull;
+mod receipt;
+pub(crate) mod settle;
+mod types;
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::AtomicUsize},
+};
+
+use busbar_proto::{Reason, Refusal, TopicId, limits, ops};
+use futures::{FutureExt as _, future::BoxFuture};
+use parking_lot::Mutex;
+
+pub use self::{
+    receipt::{InvalidReceipt, Receipt},
+    types::{LeasedRecord, PullOptions, Settle, Settled},
+};
+use crate::{
+    cluster::{Call, Cluster, Repeat, growth::if_implemented, rpc::Rpc, watch::TopicWatch},
+    dead_letter_topic,
+    error::ClientError,
+};
+
+pub(crate) const DEAD_LETTER_SETTING: &str = "errors.deadletterqueue.topic.name";
+const DEFAULT_DEAD_LETTERS: &str = "{topic}.dlq";
+
+/// A queue: a group whose records the partitions' leaders lease to any number of workers. This handle holds no session,
+/// so a record may be settled by another process than the one that pulled it. For a long-running worker, use
+/// [`GroupBuilder::queue`](crate::GroupBuilder::queue).
+///
+/// Cheap to clone. Clones share the metadata of the topics that they have pulled from.
+///
+/// ```no_run
+/// # async fn example(client: busbar_client::Client) -> Result<(), busbar_client::ClientError> {
+/// use busbar_client::{PullOptions, Settle};
+///
+/// let queue = client.queue("resize");
+/// for leased in queue.pull(&["jobs"], PullOptions::default()).await? {
+///     println!("{:?}", leased.record.value());
+///     queue.settle(vec![(leased.receipt, Settle::Ack)]).await.remove(0)?;
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Queue {
+    pub(crate) cluster: Arc<Cluster>,
+    shared: Arc<Shared>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    name: String,
+    /// At most [`limits::MEMBER_TOPICS_MAX`].
+    topics: Mutex<BTreeMap<String, Arc<TopicWatch>>>,
+    /// Chooses the leader that a pull asks first.
+    rotation: AtomicUsize,
+}
+
+impl Queue {
+    pub(crate) fn new(cluster: Arc<Cluster>, name: String) -> Self {
+        let rotation = AtomicUsize::new(cluster.env.random() as usize);
+        Self { cluster, shared: Arc::new(Shared { name, topics: Mutex::default(), rotation }) }
+    }
+
+    /// The name of its group.
+    pub fn name(&self) -> &str {
+        &self.shared.name
+    }
+
+    /// Leases records of `topics`. Returns as soon as there are some, and none after [`PullOptions::wait`].
+    ///
+    /// Cancel safe: records that are leased and not returned are released.
+    ///
+    /// # Errors
+    /// An option is out of range, a topic does not exist, the group has members and is no queue, or no leader has
+    /// responded within the request timeout.
+    pub async fn pull(&self, topics: &[&str], options: PullOptions) -> Result<Vec<LeasedRecord>, ClientError> {
+        pull::pull(self, topics, options).await
+    }
+
+    /// Settles records, and returns a result for each, in order, once it is durable. It retries through elections, for
+    /// up to the request timeout. After an error that [is retryable](ClientError::is_retryable), the settlement may have
+    /// taken effect, and may be sent again.
+    pub async fn settle(&self, settlements: Vec<(Receipt, Settle)>) -> Vec<Result<Settled, ClientError>> {
+        settle::settle(self, settlements).await
+    }
+
+    /// Sends the dead letters of each topic `T` to `T.dlq`, which is created if it is missing. Does nothing if the queue
+    /// has another setting for dead letters.
+    ///
+    /// # Errors
+    /// A topic does not exist, the caller lacks a right, or no broker responds.
+    pub async fn use_default_dead_letters(&self, topics: &[&str]) -> Result<(), ClientError> {
+        self.default_dead_letters(topics).await
+    }
+
+    fn default_dead_letters<'a>(&'a self, topics: &'a [&str]) -> BoxFuture<'a, Result<(), ClientError>> {
+        Box::pin(async move {
+            check_topics(topics)?;
+            let setting = match self.setting(DEAD_LETTER_SETTING).await {
+                // A worker needs no right to read the settings.
+                Err(ClientError::Refused(refusal)) if refusal.denies_access() => None,
+                setting => setting?,
+            };
+            if setting.as_ref().is_some_and(|setting| setting != DEFAULT_DEAD_LETTERS) {
+                return Ok(());
+            }
+            for topic in topics {
+                let name = format!("{topic}.dlq");
+                dead_letter_topic::check_unread(topics, &name)?;
+                dead_letter_topic::create_if_missing(&self.cluster, topic, &name).await?;
+            }
+            if setting.is_some() {
+                return Ok(());
+            }
+            let mut request = ops::SetQueueSettingsRequest::default();
+            request.group = self.name().to_owned();
+            request.default_dead_letters_for = topics.iter().map(|&topic| topic.to_owned()).collect();
+            self.call("set the queue's dead-letter topic", request).await.map(drop)
+        })
+    }
+
+    /// The queue's workers, and the backlog of each partition.
+    ///
+    /// # Errors
+    /// `UNKNOWN_GROUP` if the group does not exist or is no queue.
+    pub async fn describe(&self) -> Result<ops::DescribeQueueResponse, ClientError> {
+        let mut request = ops::DescribeQueueRequest::default();
+        request.group = self.name().to_owned();
+        let unknown = || Refusal::new(Reason::UnknownGroup, format!("there is no queue '{}'", self.name()));
+        Ok(self.call_if_implemented("describe the queue", request).await?.ok_or_else(unknown)?)
+    }
+
+    /// Every setting by name, with its value unless that is the default. The queue need not exist.
+    ///
+    /// # Errors
+    /// The caller lacks the right, or no broker responds.
+    pub async fn settings(&self) -> Result<Vec<(String, Option<String>)>, ClientError> {
+        let mut request = ops::GetQueueSettingsRequest::default();
+        request.group = self.name().to_owned();
+        let response = self.call("read the queue's settings", request).await?;
+        Ok(response.settings.into_iter().map(|setting| (setting.name, setting.value)).collect())
+    }
+
+    /// Changes all of these settings, or none. `None` restores a default. The queue need not exist.
+    ///
+    /// # Errors
+    /// A name or value is invalid, the caller lacks a right, or no broker responds.
+    pub async fn configure(&self, settings: Vec<(String, Option<String>)>) -> Result<(), ClientError> {
+        let mut request = ops::SetQueueSettingsRequest::default();
+        request.group = self.name().to_owned();
+        for (name, value) in settings {
+            let mut setting = ops::QueueSetting::default();
+            (setting.name, setting.value) = (name, value);
+            request.settings.push(setting);
+        }
+        self.call("change the queue's settings", request).await.map(drop)
+    }
+
+    pub(crate) async fn setting(&self, name: &str) -> Result<Option<String>, ClientError> {
+        Ok(self.settings().await?.into_iter().find_map(|(found, value)| value.filter(|_| found == name)))
+    }
+
+    /// Makes a call that any node serves, and that may be repeated.
+    pub(crate) async fn call<R: Rpc + Send>(&self, what: &'static str, request: R) -> Result<R::Response, ClientError> {
+        self.call_if_implemented(what, request).await?.ok_or_else(too_old)
+    }
+
+    fn call_if_implemented<'a, R: Rpc + Send + 'a>(
+        &'a self,
+        what: &'static str,
+        request: R,
+    ) -> BoxFuture<'a, Result<Option<R::Response>, ClientError>> {
+        let call = Call { what, repeat: Repeat::Safe, timeout: self.cluster.request_timeout };
+        Box::pin(async move { self.cluster.call(call, |channel| request.send(channel).map(if_implemented)).await })
+    }
+
+    /// The metadata of a topic. A name whose topic was deleted is looked up again.
+    pub(crate) async fn watch(&self, topic: &str) -> Result<Arc<TopicWatch>, ClientError> {
+        let known = self.shared.topics.lock().get(topic).cloned();
+        if let Some(watch) = known.filter(|watch| !watch.view().gone) {
+            return Ok(watch);
+        }
+        let watch = TopicWatch::open(&self.cluster, topic).await?;
+        let mut topics = self.shared.topics.lock();
+        topics.remove(topic);
+        if topics.len() >= limits::MEMBER_TOPICS_MAX {
+            topics.pop_first();
+        }
+        topics.insert(topic.to_owned(), watch.clone());
+        Ok(watch)
+    }
+
+    pub(crate) fn known_watch(&self, id: TopicId) -> Option<Arc<TopicWatch>> {
+        self.shared.topics.lock().values().find(|watch| watch.view().id == id).cloned()
+    }
+}
+
+fn check_topics(topics: &[&str]) -> Result<(), ClientError> {
+    match (1..=limits::MEMBER_TOPICS_MAX).contains(&topics.len()) {
+        true => Ok(()),
+        false => Err(ClientError::InvalidOption {
+            option: "topics",
+            found: topics.len().to_string(),
+            rule: "1 to 100 topics",
+        }),
+    }
+}
+
+fn too_old() -> ClientError {
+    Refusal::new(Reason::FailedPrecondition, "this broker has no queues: upgrade all nodes first").into()
+}

@@ -1,0 +1,174 @@
+//! A pull. It asks one leader at a time without waiting, so that under a backlog nothing is leased in vain. If none has
+//! records, it waits at all of them.
+//!
+//! Invariant: no call is cancelled, because its response may be on the way with leases. It ends in the background, and
+//! releases what it has got.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use busbar_proto::{NodeId, Reason, Refusal, backoff::Backoff, ops};
+use futures::future::BoxFuture;
+use tokio::{sync::mpsc, time::Instant};
+
+use super::{
+    LeasedRecord, PullOptions, Queue, check_topics,
+    exchange::{self, Leases, RESPONSE_TIMEOUT, WAIT_MAX},
+};
+use crate::{
+    cluster::watch::TopicWatch,
+    error::ClientError,
+    resilience::RETRY_BACKOFF,
+    runtime::{env::FAR, task::Kind},
+};
+
+/// A leader that has not responded after this long holds up no other. It takes up to 250 ms to read its log.
+const HEDGE_DELAY: Duration = Duration::from_millis(400);
+/// The wait of a call while there are several leaders. It may outlast its pull, and then only delays records.
+const SHARED_WAIT: Duration = Duration::from_secs(1);
+/// How often a pull that waits looks for new leaders and partitions.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+type Outcome = (NodeId, Result<(Leases, Option<ClientError>), ClientError>);
+
+struct Leader {
+    /// When its call counts as slow, while it has one.
+    slow_at: Option<Instant>,
+    /// Whether it has served the last call.
+    has_served: bool,
+    retry_at: Instant,
+    backoff: Backoff,
+}
+
+struct Pull<'a> {
+    queue: &'a Queue,
+    topics: Vec<Arc<TopicWatch>>,
+    request: ops::LeaseRequest,
+    deadline: Instant,
+    rotation: usize,
+    /// Those that were asked.
+    leaders: BTreeMap<NodeId, Leader>,
+    outcomes: mpsc::Sender<Outcome>,
+    last_error: Option<ClientError>,
+}
+
+pub(super) fn pull<'a>(
+    queue: &'a Queue,
+    names: &'a [&str],
+    options: PullOptions,
+) -> BoxFuture<'a, Result<Vec<LeasedRecord>, ClientError>> {
+    Box::pin(async move {
+        check_topics(names)?;
+        if options.max_records == 0 {
+            return Err(ClientError::InvalidOption { option: "max_records", found: "0".into(), rule: "at least 1" });
+        }
+        let (request, mut topics) = (queue.request(&options)?, Vec::new());
+        let deadline = queue.cluster.env.now() + options.wait.min(FAR);
+        for name in names {
+            topics.push(queue.watch(name).await?);
+        }
+        let (rotation, (outcomes, received)) =
+            (queue.shared.rotation.fetch_add(1, Ordering::Relaxed), mpsc::channel(1));
+        let leaders = BTreeMap::new();
+        Pull { queue, topics, request, deadline, rotation, leaders, outcomes, last_error: None }.run(received).await
+    })
+}
+
+impl Pull<'_> {
+    async fn run(mut self, mut outcomes: mpsc::Receiver<Outcome>) -> Result<Vec<LeasedRecord>, ClientError> {
+        let cluster = &self.queue.cluster;
+        let give_up_at = self.deadline.max(cluster.env.now() + cluster.request_timeout);
+        loop {
+            if let Some(topic) = self.topics.iter().find(|topic| topic.view().gone) {
+                return Err(Refusal::new(Reason::UnknownTopic, format!("topic {:?} was deleted", topic.name)).into());
+            }
+            let (now, partitions) = (cluster.env.now(), exchange::by_leader(&self.topics));
+            let has_response = self.leaders.values().any(|leader| leader.has_served);
+            let is_asked = partitions.keys().all(|node| self.leaders.contains_key(node));
+            if now >= self.deadline && has_response && is_asked && !self.awaits_response(now) {
+                return Ok(Vec::new());
+            }
+            if now >= give_up_at && !has_response {
+                let no_leader = || Refusal::new(Reason::NoLeader, "no leader of the topics has responded").into();
+                return Err(self.last_error.unwrap_or_else(no_leader));
+            }
+            self.ask(partitions, is_asked, now);
+            let times = self.leaders.values().map(|leader| leader.slow_at.unwrap_or(leader.retry_at));
+            let wake_at = times.chain([self.deadline]).filter(|at| *at > now).fold(now + CHECK_INTERVAL, Instant::min);
+            if let Ok(Some(outcome)) = tokio::time::timeout_at(wake_at, outcomes.recv()).await
+                && let Some(leases) = self.note(outcome)?
+            {
+                return leases.take(&self.topics).await;
+            }
+        }
+    }
+
+    fn awaits_response(&self, now: Instant) -> bool {
+        self.leaders.values().any(|leader| leader.slow_at.is_some_and(|slow_at| now < slow_at))
+    }
+
+    /// Starts the calls that are due. `is_asked` says that each leader has had one.
+    fn ask(&mut self, partitions: BTreeMap<NodeId, Vec<ops::QueuePartition>>, is_asked: bool, now: Instant) {
+        let (count, is_first_round) = (partitions.len(), self.leaders.values().all(|leader| !leader.has_served));
+        let mut partitions = Vec::from_iter(partitions);
+        partitions.rotate_left(self.rotation % count.max(1));
+        let wait = self.deadline.saturating_duration_since(now).min(if count > 1 { SHARED_WAIT } else { WAIT_MAX });
+        if !is_asked && count > 1 {
+            let next = partitions.into_iter().find(|(node, _)| !self.leaders.contains_key(node));
+            if let Some((node, partitions)) = next.filter(|_| !self.awaits_response(now)) {
+                self.call(node, partitions, Duration::ZERO, now);
+            }
+            return;
+        }
+        // The last leader of the round may still have records.
+        let is_new = |leader: &Leader| !leader.has_served && leader.backoff.failures() == 0;
+        if self.leaders.values().any(|leader| is_new(leader) && leader.slow_at.is_some_and(|at| now < at)) && count > 1
+        {
+            return;
+        }
+        for (node, partitions) in partitions {
+            let is_due = |leader: &Leader| leader.slow_at.is_none() && leader.retry_at <= now;
+            if (now < self.deadline || is_first_round || !is_asked) && self.leaders.get(&node).is_none_or(is_due) {
+                self.call(node, partitions, wait, now);
+            }
+        }
+    }
+
+    fn call(&mut self, node: NodeId, partitions: Vec<ops::QueuePartition>, wait: Duration, now: Instant) {
+        let new = Leader { slow_at: None, has_served: false, retry_at: now, backoff: RETRY_BACKOFF };
+        self.leaders.entry(node).or_insert(new).slow_at = Some(now + wait + HEDGE_DELAY);
+        let (queue, outcomes, mut request) = (self.queue.clone(), self.outcomes.clone(), self.request.clone());
+        (request.partitions, request.wait_ms) = (partitions, wait.as_micros().div_ceil(1000) as u32);
+        self.queue.cluster.tasks.spawn(Kind::QueueCall, async move {
+            let response = queue.exchange(node, request, wait + RESPONSE_TIMEOUT).await;
+            drop(outcomes.send((node, response.map(|response| queue.leases(node, response.leased)))).await);
+        });
+    }
+
+    /// Returns the leases of a call that has some.
+    fn note(&mut self, (node, outcome): Outcome) -> Result<Option<Leases>, ClientError> {
+        let error = match outcome {
+            Ok((leases, _)) if !leases.is_empty() => return Ok(Some(leases)),
+            Ok((_, error)) => error,
+            Err(error) => {
+                self.topics.iter().for_each(|topic| topic.request_refresh());
+                Some(error)
+            }
+        };
+        let env = &self.queue.cluster.env;
+        let Some(leader) = self.leaders.get_mut(&node) else { return Ok(None) };
+        (leader.slow_at, leader.has_served) = (None, error.is_none());
+        match error {
+            Some(error) if !exchange::is_transient(&error) => return Err(error),
+            Some(error) => {
+                leader.retry_at = env.now() + leader.backoff.next_jittered(env.random(), None);
+                self.last_error = Some(error);
+            }
+            None => leader.backoff.reset(),
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,131 @@
+//! Sends settlements to their partitions' leaders. A receipt does not name its topic, so without that topic's metadata
+//! any node is asked, and names the leader.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use busbar_proto::{
+    NodeId, Reason,
+    ops::{self, SettlementKind, SettlementResult},
+};
+use futures::{StreamExt as _, future::BoxFuture};
+
+use super::{
+    Queue, Receipt, Settle, Settled,
+    exchange::{PartitionKey, wire_partition},
+};
+use crate::{error::ClientError, resilience::RETRY_BACKOFF};
+
+/// The settlements of one call. With their reasons they fit into a message.
+pub(crate) const SETTLEMENTS_MAX: usize = 2_000;
+/// A leader that is cut off never responds. The timeout doubles with each attempt.
+pub(crate) const FIRST_TIMEOUT: Duration = Duration::from_secs(2);
+const CALLS_MAX: usize = 32;
+const REASON_BYTES_MAX: usize = 1 << 10;
+
+pub(crate) fn wire_settlement(receipt: &Receipt, settle: &Settle) -> ops::Settlement {
+    let (kind, duration, reason) = match settle {
+        Settle::Ack => (SettlementKind::Ack, None, ""),
+        Settle::Nack { after, reason } => (SettlementKind::Nack, *after, &**reason),
+        Settle::NackUncounted { after, reason } => (SettlementKind::NackUncounted, *after, &**reason),
+        Settle::Release { after } => (SettlementKind::Release, Some(*after), ""),
+        Settle::Reject { reason } => (SettlementKind::Reject, None, &**reason),
+        Settle::Extend { by } => (SettlementKind::Extend, *by, ""),
+    };
+    let mut wire = ops::Settlement::default();
+    (wire.offset, wire.lease_id, wire.kind) = (receipt.offset, receipt.lease_id, kind as i32);
+    wire.duration_ms = duration.map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX));
+    reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].clone_into(&mut wire.reason);
+    wire
+}
+
+pub(crate) fn of_partition(key: PartitionKey, settlements: Vec<ops::Settlement>) -> ops::PartitionSettlements {
+    let mut wire = ops::PartitionSettlements::default();
+    (wire.partition, wire.settlements) = (Some(wire_partition(key)), settlements);
+    wire
+}
+
+pub(super) fn settle(queue: &Queue, all: Vec<(Receipt, Settle)>) -> BoxFuture<'_, Vec<Result<Settled, ClientError>>> {
+    let mut partitions: BTreeMap<PartitionKey, Vec<(usize, ops::Settlement)>> = BTreeMap::new();
+    for (index, (receipt, settle)) in all.iter().enumerate() {
+        partitions.entry(receipt.key()).or_default().push((index, wire_settlement(receipt, settle)));
+    }
+    let mut calls = Vec::new();
+    for (key, settlements) in partitions {
+        for chunk in settlements.chunks(SETTLEMENTS_MAX) {
+            let (indexes, settlements): (Vec<_>, Vec<_>) = chunk.iter().cloned().unzip();
+            calls.push(async move { (indexes, queue.settle_in(key, settlements).await) });
+        }
+    }
+    let mut results = vec![Err(ClientError::Closed); all.len()];
+    Box::pin(async move {
+        let mut calls = futures::stream::iter(calls).buffer_unordered(CALLS_MAX);
+        while let Some((indexes, settled)) = calls.next().await {
+            for (at, index) in indexes.into_iter().enumerate() {
+                results[index] = settled.as_ref().map(|settled| settled[at]).map_err(ClientError::clone);
+            }
+        }
+        results
+    })
+}
+
+impl Queue {
+    /// Returns one result for each settlement.
+    async fn settle_in(&self, key: PartitionKey, all: Vec<ops::Settlement>) -> Result<Vec<Settled>, ClientError> {
+        let (cluster, watch, count) = (&self.cluster, self.known_watch(key.0), all.len());
+        let mut request = ops::LeaseRequest::default();
+        (request.group, request.settlements) = (self.name().to_owned(), vec![of_partition(key, all)]);
+        let deadline = cluster.env.now() + cluster.request_timeout;
+        let (mut backoff, mut timeout, mut hint, mut unknown) = (RETRY_BACKOFF, FIRST_TIMEOUT, None, 0);
+        loop {
+            let node = hint.or_else(|| watch.as_ref()?.view().leader(key.1));
+            let known = node.and_then(|node| cluster.address_of(node));
+            let node = node.filter(|_| known.is_some());
+            let address = known.or_else(|| cluster.candidates().into_iter().next()).ok_or(ClientError::Closed)?;
+            let started = cluster.env.now();
+            let limit = timeout.min(deadline.saturating_duration_since(started));
+            let response = self.exchange_at(&address, node, request.clone(), limit).await;
+            let error = match response.and_then(|response| self.settled(node, key, response.settled.first(), count)) {
+                Ok(settled) => return Ok(settled),
+                Err(error) => error,
+            };
+            // One node that does not know the topic may lag.
+            let is_unknown = matches!(error.reason(), Some(Reason::UnknownTopic | Reason::UnknownPartition));
+            unknown += u32::from(is_unknown);
+            let followed_hint = hint.is_some();
+            hint = if let ClientError::Refused(refusal) = &error { refusal.leader } else { None };
+            if hint.is_none() {
+                cluster.avoid(&address);
+                watch.iter().for_each(|watch| watch.request_refresh());
+            }
+            let now = cluster.env.now();
+            timeout = if now >= started + timeout { timeout * 2 } else { timeout };
+            let is_redirect = hint.is_some() && !followed_hint && backoff.failures() == 0;
+            let delay = if is_redirect { Duration::ZERO } else { backoff.next_jittered(cluster.env.random(), None) };
+            if !(error.is_retryable() || is_unknown && unknown < 3) || now + delay >= deadline {
+                return Err(error);
+            }
+            tokio::time::sleep(delay).await;
+        }
+    }
+
+    /// The results of `count` settlements in one partition, from the response of `node`.
+    pub(crate) fn settled(
+        &self,
+        node: Option<NodeId>,
+        key: PartitionKey,
+        wire: Option<&ops::SettledPartition>,
+        count: usize,
+    ) -> Result<Vec<Settled>, ClientError> {
+        if let Some(error) = wire.and_then(|wire| wire.error.as_ref()) {
+            return Err(self.refused(node, key, error).into());
+        }
+        let results = wire.into_iter().flat_map(ops::SettledPartition::results).filter_map(|result| match result {
+            SettlementResult::Applied => Some(Settled::Applied),
+            SettlementResult::AlreadyDone => Some(Settled::AlreadyDone),
+            SettlementResult::NotHeld => Some(Settled::NotHeld),
+            _ => None,
+        });
+        let missing = || ClientError::Protocol("a broker's response lacks the results of settlements".to_owned());
+        Some(results.collect::<Vec<_>>()).filter(|results| results.len() == count).ok_or_else(missing)
+    }
+}
