@@ -76,7 +76,7 @@ impl<R> Window<R> {
 
     /// Fires the timers that are due. Returns the records whose lease expired.
     pub fn tick(&mut self, clock: &Clock) -> Vec<Offset> {
-        self.postponed.runs.advance(self.stop, clock.now);
+        self.advance_pass(clock.now);
         let mut expired = Vec::new();
         while let Some(&(at, offset)) = self.timers.first().filter(|(at, _)| *at <= clock.now) {
             self.timers.remove(&(at, offset));
@@ -294,7 +294,8 @@ impl<R> Window<R> {
     pub fn wake_at(&self, clock: &Clock) -> Option<Instant> {
         let due = self.delayed.first().map(|&(due_ms, _)| clock.at_shared_ms(due_ms));
         let held = self.redeliveries_held.filter(|at| *at > clock.now);
-        [self.timers.first().map(|&(at, _)| at), due, held, self.postponed.runs.wake_at()].into_iter().flatten().min()
+        let pass = self.postponed.runs.wake_at().filter(|_| !self.has_unread_leases());
+        [self.timers.first().map(|&(at, _)| at), due, held, pass].into_iter().flatten().min()
     }
 
     /// The end of the longest lease that the application has extended.

@@ -388,6 +388,9 @@ impl<R> Window<R> {
         if of_run.is_some() {
             self.note_taken_back(offset);
         }
+        if let Some(history) = of_run.filter(|_| self.has_unread_leases()) {
+            return self.keep_spilled(new_record, history, clock);
+        }
         self.add_entry(new_record, history, inherited, of_run.is_some(), clock)
     }
 

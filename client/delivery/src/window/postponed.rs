@@ -102,8 +102,24 @@ impl<R> Window<R> {
                 self.spill_postponed(offset, clock.now);
             }
         }
-        self.postponed.runs.advance(self.stop, clock.now);
+        self.advance_pass(clock.now);
         !self.is_blocked() && (self.has_capacity() || self.may_exceed_capacity())
+    }
+
+    /// Starts or continues a pass. A queue reads its inherited leases first, because that ignores the capacity.
+    pub(super) fn advance_pass(&mut self, now: Instant) {
+        if !self.has_unread_leases() {
+            self.postponed.runs.advance(self.stop, now);
+        }
+    }
+
+    /// Spills an inherited record again, even if it is due. Any number of them may precede a queue's inherited leases.
+    pub(super) fn keep_spilled(&mut self, record: NewRecord<R>, history: DeliveryHistory, clock: &Clock) -> bool {
+        let (offset, wait) = (record.offset, history.wait.max(Duration::from_millis(1)));
+        self.add_entry(record, Some(DeliveryHistory { wait, ..history }), None, true, clock);
+        self.postponed.in_window.remove(&offset);
+        self.spill_postponed(offset, clock.now);
+        self.entries.contains_key(&offset)
     }
 
     /// Whether a full window takes a spilled record that is due, because its own records are postponed or may wait for

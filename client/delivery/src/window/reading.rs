@@ -44,7 +44,8 @@ impl<R> Window<R> {
         // An earlier owner may have finished what comes next.
         self.next_offset = self.done.first_missing(self.next_offset.max(self.done_up_to));
         // The unfinished records that an earlier owner took back from the ranges come first.
-        if self.ranges.earliest_ms() > clock.shared_ms || self.next_offset < self.ranges.end().min(self.stop) {
+        let has_inherited = self.next_offset < self.ranges.end().min(self.stop) || self.has_unread_leases();
+        if self.ranges.earliest_ms() > clock.shared_ms || has_inherited {
             return self.next_offset;
         }
         let is_over = self.turns.is_over(self.next_offset, clock.now);
