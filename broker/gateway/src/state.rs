@@ -14,7 +14,7 @@ use crate::{
     body::BodyBudget,
     cache::Cache,
     caller::Session,
-    groups::Members,
+    groups::{Members, OpenQueue},
     publish::Publisher,
     read,
     response_budget::ResponseBudget,
@@ -23,6 +23,7 @@ use crate::{
 /// Callers that have a client at one time. Each client has two or three connections to each node.
 const SESSIONS_MAX: usize = 256;
 const PRODUCERS_MAX: usize = 1024;
+const QUEUES_MAX: usize = 1024;
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 const FETCHED_BYTES_MAX: u32 = 256 << 20;
 /// A client or producer that is unused for this long is closed.
@@ -57,6 +58,8 @@ pub(crate) struct Shared {
     /// By caller and topic.
     pub(crate) producers: Cache<(IdentityKey, String), Publisher>,
     pub(crate) members: Members,
+    /// By caller and group.
+    pub(crate) queues: Cache<(IdentityKey, String), OpenQueue>,
     pub(crate) bodies: BodyBudget,
     /// For complete responses.
     pub(crate) documents: ResponseBudget,
@@ -77,6 +80,7 @@ impl Gateway {
             sessions: Cache::new("callers", SESSIONS_MAX),
             producers: Cache::new("producers", PRODUCERS_MAX),
             members: Members::default(),
+            queues: Cache::new("queues", QUEUES_MAX),
             bodies: BodyBudget::default(),
             documents: ResponseBudget::new(RESPONSE_BYTES_MAX),
             streams: ResponseBudget::new(RESPONSE_BYTES_MAX),
@@ -107,6 +111,7 @@ async fn sweep(shared: Weak<Shared>) {
         let Some(shared) = shared.upgrade() else { return };
         shared.producers.evict_idle(IDLE_MAX);
         shared.members.evict_idle(IDLE_MAX);
+        shared.queues.evict_idle(IDLE_MAX);
         shared.sessions.evict_idle(IDLE_MAX);
     }
 }

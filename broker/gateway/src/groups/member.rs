@@ -28,7 +28,7 @@ use crate::{problem::Problem, response_budget::ResponseBudget};
 pub(super) const LEASE_MIN: Duration = Duration::from_secs(1);
 const LEASE_DEFAULT: Duration = Duration::from_secs(30);
 /// A pull takes no further record beyond this.
-const PULL_BYTES: usize = 1 << 20;
+pub(super) const PULL_BYTES: usize = 1 << 20;
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Pulls with equal keys share a member.

@@ -2,11 +2,12 @@
 //!
 //! A group's pulls go to one node, whichever node gets them, and share a member there. With a member on each node, a
 //! pull behind a load balancer would see only the partitions of the node that it happened to reach. A receipt names the
-//! node that holds its lease.
+//! node that holds its lease. A queue needs neither a member nor forwarding.
 //!
 //! | module | job |
 //! |---|---|
 //! | `pull`, `settle` | the paths |
+//! | `queue` | both for a queue |
 //! | `member` | one member and its leases |
 //! | `members` | a node's members |
 //! | `renewal` | their clients, which follow the workers' credentials |
@@ -14,6 +15,7 @@
 mod member;
 mod members;
 mod pull;
+mod queue;
 mod renewal;
 mod settle;
 
@@ -27,7 +29,7 @@ use axum::{
 use serde::Serialize;
 use utoipa_axum::{router::OpenApiRouter, routes};
 
-pub(crate) use self::members::Members;
+pub(crate) use self::{members::Members, queue::OpenQueue};
 use crate::{caller::Caller, problem::Problem, state::Gateway};
 
 /// Marks a request that is served where it arrives, even if the nodes disagree on who is alive.

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use axum::{extract::State, http::request::Parts, response::Response};
-use busbar_client::{ErrorCode, Reason, Received, StartAt};
+use busbar_client::{ConsumedRecord, ErrorCode, LeasedRecord, PullOptions, Reason, Received, StartAt};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
 
-use super::{Members, Receipt, forward, lease, member::MemberKey, renewal, within};
+use super::{Members, Receipt, forward, lease, member::MemberKey, queue, renewal, within};
 use crate::{
     caller::Caller,
     events::{CloudEvent, EventJson},
@@ -31,15 +31,20 @@ pub(super) struct Pull {
     /// How long to wait for the first record.
     #[schema(maximum = 30000, default = 10000)]
     wait_ms: Option<u64>,
-    /// How long the records are leased. A policy's lease overrides it.
+    /// How long the records are leased. A policy's lease overrides it. In a queue, it can only lengthen the lease.
     #[schema(minimum = 1000, maximum = 3600000, default = 30000)]
     lease_ms: Option<u64>,
     /// Where the group starts in partitions for which it has no offset: `earliest` (the default), `latest`, a time or
     /// an age.
     from: Option<String>,
-    /// Only records whose headers match. The others count as done.
+    /// Only records whose headers match. The others count as done. Not for a queue.
     filter: Option<String>,
     format: Option<Format>,
+    /// Use the group as a queue, which its native and Kafka workers share.
+    // Older nodes refuse a forwarded pull with this key.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(default = false)]
+    queue: bool,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -56,6 +61,9 @@ struct Delivery {
     /// The number of this delivery of the record, from 1.
     attempt: u32,
     lease_ms: u64,
+    /// Only in a queue: the record may have crashed a worker, so process no other until it is settled.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    isolated: bool,
     /// With the format `record`.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
@@ -66,10 +74,24 @@ struct Delivery {
     event: Option<EventJson>,
 }
 
+impl Delivery {
+    fn new(receipt: String, attempt: u32, lease: Duration, record: &ConsumedRecord, format: Option<Format>) -> Self {
+        Self {
+            receipt,
+            attempt,
+            lease_ms: lease.as_millis().try_into().unwrap_or(u64::MAX),
+            isolated: false,
+            record: (format != Some(Format::CloudEvents)).then(|| RecordJson::of(record)),
+            event: (format == Some(Format::CloudEvents)).then(|| EventJson(RecordJson::of(record))),
+        }
+    }
+}
+
 /// Pull records for a group
 ///
 /// Each record is leased. One that is not settled in time is delivered again, and becomes a dead letter after its
-/// fifth delivery, unless a policy says otherwise. A pull whose client closes the connection leases nothing.
+/// fifth delivery, unless a policy or a queue's settings say otherwise. A pull whose client closes the connection
+/// leases nothing.
 #[utoipa::path(
     post,
     path = "/v1/groups/{group}/pull",
@@ -83,7 +105,7 @@ pub(super) async fn pull(
     State(gateway): State<Gateway>,
     Path(group): Path<String>,
     head: Parts,
-    Json(pull): Json<Pull>,
+    Json(mut pull): Json<Pull>,
 ) -> Result<Response, Problem> {
     let max = within("max", pull.max.unwrap_or(1), 1..=1000)? as usize;
     let wait = Duration::from_millis(within("wait_ms", pull.wait_ms.unwrap_or(10_000), 0..=30_000)?);
@@ -96,12 +118,17 @@ pub(super) async fn pull(
             return Err(Problem::invalid("to start a group at an offset, reset it"));
         }
     };
+    pull.topics.sort();
+    pull.topics.dedup();
+    if pull.queue {
+        let mut options = PullOptions::default();
+        (options.max_records, options.wait, options.start) = (max as u32, wait, from);
+        return pull_from_queue(&gateway, &caller, &group, &pull, (options, lease)).await;
+    }
     if let Some(response) = forward(&caller, gateway.backend.home_of(&group), &head, &pull).await? {
         return Ok(response);
     }
-    let Pull { mut topics, filter, format, .. } = pull;
-    topics.sort();
-    topics.dedup();
+    let Pull { topics, filter, format, .. } = pull;
     let key = MemberKey { principal: caller.identity().principal().to_owned(), group, topics, filter };
     let mut failure = Problem::new(Reason::Overloaded, "the group's member on this node was closed: pull again");
     // A member may have failed for a cause that is past, such as the expiry of an earlier caller's certificate.
@@ -111,12 +138,9 @@ pub(super) async fn pull(
             gateway.members.retire(&member);
             continue;
         }
-        let describe = |number, lease: Duration, record: &Received| Delivery {
-            receipt: Receipt { node: gateway.backend.node(), member: member.id, number }.to_string(),
-            attempt: record.attempt(),
-            lease_ms: lease.as_millis().try_into().unwrap_or(u64::MAX),
-            record: (format != Some(Format::CloudEvents)).then(|| RecordJson::of(record)),
-            event: (format == Some(Format::CloudEvents)).then(|| EventJson(RecordJson::of(record))),
+        let describe = |number, lease: Duration, record: &Received| {
+            let receipt = Receipt { node: gateway.backend.node(), member: member.id, number };
+            Delivery::new(receipt.to_string(), record.attempt(), lease, record, format)
         };
         let pull = member.pull((max, lease, Instant::now() + wait), &gateway.documents, describe);
         let pulled = tokio::select! {
@@ -142,4 +166,23 @@ pub(super) async fn pull(
         gateway.members.retire(&member);
     }
     Err(failure)
+}
+
+async fn pull_from_queue(
+    gateway: &Gateway,
+    caller: &Caller,
+    group: &str,
+    pull: &Pull,
+    (options, lease): (PullOptions, Option<Duration>),
+) -> Result<Response, Problem> {
+    if pull.filter.is_some() {
+        return Err(Problem::invalid("a queue takes no filter: one worker would discard the records of the others"));
+    }
+    let records = queue::pull(gateway, caller, (group, &pull.topics), options, lease).await?;
+    let prefix = queue::receipt_prefix(group);
+    let describe = |it: LeasedRecord| Delivery {
+        isolated: it.is_isolated,
+        ..Delivery::new(format!("{prefix}{}", it.receipt), it.attempt, it.lease, &it.record, pull.format)
+    };
+    Ok(gateway.documents.respond(Pulled { deliveries: records.into_iter().map(describe).collect() }))
 }

@@ -7,14 +7,14 @@ use axum::{
     http::{StatusCode, request::Parts},
     response::{IntoResponse as _, Response},
 };
-use busbar_client::Reason;
+use busbar_client::{Reason, Settle};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use utoipa::ToSchema;
 
 use super::{
     Receipt, forward, lease,
     member::{Member, Settled},
-    within,
+    queue, within,
 };
 use crate::{
     caller::Caller,
@@ -92,9 +92,12 @@ impl<T: DeserializeOwned> FromRequest<Gateway> for Settlement<T> {
 }
 
 impl<T: Serialize + Sync> Settlement<T> {
-    /// The node of the first receipt serves the request.
+    /// Except for a queue, the node of the first receipt serves the request.
     async fn apply(&self, texts: &[String], action: Action<'_>) -> Result<Response, Problem> {
         within("the number of receipts", texts.len() as u64, 0..=1000)?;
+        if texts.iter().any(|text| text.starts_with(queue::RECEIPT_MARK)) {
+            return queue::settle(&self.gateway, &self.caller, &self.group, texts, || action.for_queue()).await;
+        }
         let receipts = texts.iter().map(|text| text.parse()).collect::<Result<Vec<Receipt>, _>>()?;
         let elsewhere = receipts.first().map(|first| first.node).filter(|node| *node != self.gateway.backend.node());
         let mut outcomes = BTreeMap::new();
@@ -132,6 +135,15 @@ impl<T: Serialize + Sync> Settlement<T> {
 }
 
 impl Action<'_> {
+    fn for_queue(&self) -> Settle {
+        match *self {
+            Self::Ack => Settle::Ack,
+            Self::Nack(after, reason) => Settle::Nack { after, reason: reason.to_owned() },
+            Self::Reject(reason) => Settle::Reject { reason: reason.to_owned() },
+            Self::Extend(by) => Settle::Extend { by: Some(by) },
+        }
+    }
+
     async fn apply(&self, member: &Member, numbers: &[u64]) -> Vec<Settled> {
         match *self {
             Self::Ack => member.settle(numbers, |record| record.ack().is_ok()).await,
@@ -144,7 +156,7 @@ impl Action<'_> {
     }
 }
 
-fn respond(stale: Vec<&String>, unknown: Vec<&String>, count: usize) -> Result<Response, Problem> {
+pub(super) fn respond(stale: Vec<&String>, unknown: Vec<&String>, count: usize) -> Result<Response, Problem> {
     let problem = match (stale.len(), unknown.len()) {
         (0, 0) => return Ok(StatusCode::NO_CONTENT.into_response()),
         (failed, 0) => {
@@ -166,6 +178,7 @@ fn reason<'a>(given: Option<&'a str>, default: &'a str) -> Result<&'a str, Probl
 ///
 /// The response follows the group's commit. If any receipt fails, the others still count, and the problem lists those
 /// that are `stale` (used before, or too late) and those whose outcome is `unknown`. So do `nack`, `reject` and `extend`.
+/// In a queue, a record that is done already is no failure, except for `extend`.
 #[utoipa::path(
     post, path = "/v1/groups/{group}/ack", tag = "records", params(("group" = String, Path)), request_body = Ack,
     responses((status = NO_CONTENT, description = "The records are done."))
