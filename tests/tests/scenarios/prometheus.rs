@@ -19,6 +19,7 @@ use crate::tls_support::{Pki, path_text};
 const LIMIT: Duration = Duration::from_secs(90);
 const CONFIG: &str = include_str!("../../../docker/prometheus.yml");
 const ALERTS: &str = include_str!("../../../docker/alerts.yml");
+const ALERT_TESTS: &str = include_str!("alerts_test.yml");
 const DASHBOARD: &str = include_str!("../../../docker/grafana/dashboard.json");
 const MANUAL: &str = include_str!("../../../docs/operating/MONITORING.md");
 
@@ -125,11 +126,14 @@ async fn prometheus_scrapes_a_cluster_and_fires_when_a_node_is_killed() -> anyho
     run(&["pub", "orders", "a", "b", "--server", &servers]).await?.success()?;
     run(&["sub", "orders", "--group", "billing", "--count", "2", "--server", &servers]).await?.success()?;
     let client = cluster.client().await?;
+    client.queue("jobs").pull(&["orders"], busbar_client::PullOptions::default()).await?;
     let mut producer = client.transactional_producer().id("slow \"one\"").timeout(LIMIT).build().await?;
     let mut transaction = producer.begin().await?;
     transaction.send("orders", "c").await?.await?;
 
     promtool(dir.path(), &["check", "rules", "alerts.yml"], Stdio::null()).await?;
+    fs::write(dir.path().join("alerts_test.yml"), ALERT_TESTS)?;
+    promtool(dir.path(), &["test", "rules", "alerts_test.yml"], Stdio::null()).await?;
     for address in cluster.http_addresses() {
         let file = dir.path().join("metrics.txt");
         fs::write(&file, Scrape::of(&[address]).await?.0)?;

@@ -201,6 +201,30 @@ export interface Group {
   kafka: { protocol: string; protocol_type: string | null; state: string; assignor: string | null } | null;
   removed_records: Int | null;
   canary: { state: "active" | "rolled_back"; policy: string; summary: string } | null;
+  queue: Queue | null;
+}
+
+export interface QueueCounts {
+  waiting: Int | null;
+  leased: Int | null;
+  delayed: Int | null;
+  given_up: Int | null;
+  dead_letters: Int;
+  dropped: Int;
+  oldest_seconds: number | null;
+  breaker_open: boolean;
+  dead_letter_error: string | null;
+}
+
+export interface Queue extends QueueCounts {
+  workers: QueueWorker[];
+}
+
+export interface QueueWorker {
+  id: string;
+  name: string | null;
+  host: string;
+  topics: string[];
 }
 
 export interface Member {
@@ -222,6 +246,7 @@ export interface GroupPartition {
   high_watermark: Int | null;
   lag: Int | null;
   lag_seconds: number | null;
+  queue: QueueCounts | null;
 }
 
 export interface DeadLetterTopic {

@@ -1,6 +1,6 @@
-//! Consumer groups.
+//! Consumer groups and queues.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -16,6 +16,7 @@ use crate::{
     views::{
         groups::{Group, GroupPartition, GroupSummary, Reset},
         position,
+        queues::{self, QueueSettings},
         topics::Deleted,
     },
 };
@@ -25,6 +26,7 @@ pub(super) fn router() -> OpenApiRouter<Gateway> {
         .routes(routes!(list_groups))
         .routes(routes!(get_group, delete_group))
         .routes(routes!(reset_group))
+        .routes(routes!(get_queue_settings, change_queue_settings))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -101,9 +103,14 @@ async fn get_group(
 ) -> Result<Json<GroupPage>, Problem> {
     let admin = caller.client().admin();
     let described = admin.describe_group(&path.group).await?;
-    // The rest is useful without the versions and the details of a Kafka group.
-    let (versions, kafka) = tokio::join!(admin.describe_canary(&path.group), admin.describe_kafka_group(&path.group));
-    let group = Group::new(described, versions.unwrap_or_default(), kafka.unwrap_or_default().as_ref());
+    // The rest is useful without the versions and the details of a Kafka group or a queue.
+    let (versions, kafka, queue) = tokio::join!(
+        admin.describe_canary(&path.group),
+        admin.describe_kafka_group(&path.group),
+        queues::describe(caller.client(), &path.group)
+    );
+    let (kafka, queue) = (kafka.unwrap_or_default(), queue.unwrap_or_default());
+    let group = Group::new(described, versions.unwrap_or_default(), kafka.as_ref(), queue.as_ref());
     let topics: BTreeSet<_> = group.partitions.iter().map(|it| &it.topic).collect();
     let topics = topics.into_iter().cloned().collect();
     let lag_seconds = group.partitions.iter().filter_map(|it| it.lag_seconds).reduce(f64::max);
@@ -157,6 +164,44 @@ async fn reset_group(
         reset.apply(&admin, options.force).await?;
     }
     Ok(Json(reset))
+}
+
+/// Get a queue's settings
+///
+/// The group need not exist.
+#[utoipa::path(get, path = "/v1/groups/{group}/settings", tag = "groups", params(GroupPath),
+    responses((status = OK, description = "The settings.", body = QueueSettings)))]
+async fn get_queue_settings(caller: Caller, Path(path): Path<GroupPath>) -> Result<Json<QueueSettings>, Problem> {
+    Ok(Json(QueueSettings::change(caller.client(), &path.group, BTreeMap::new()).await?))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct QueueSettingChanges {
+    /// New values, by name.
+    #[serde(default)]
+    #[schema(example = json!({"busbar.key.order": "true"}))]
+    set: BTreeMap<String, String>,
+    /// The settings that return to their defaults.
+    #[serde(default)]
+    reset: Vec<String>,
+}
+
+/// Change a queue's settings
+///
+/// It makes all changes or none. The group need not exist. Dead letters are stored with the rights of the caller that
+/// sets their topic.
+#[utoipa::path(patch, path = "/v1/groups/{group}/settings", tag = "groups", params(GroupPath),
+    request_body = QueueSettingChanges,
+    responses((status = OK, description = "The settings after the change.", body = QueueSettings)))]
+async fn change_queue_settings(
+    caller: Caller,
+    Path(path): Path<GroupPath>,
+    Json(QueueSettingChanges { set, reset }): Json<QueueSettingChanges>,
+) -> Result<Json<QueueSettings>, Problem> {
+    let mut changes: BTreeMap<_, _> = reset.into_iter().map(|name| (name, None)).collect();
+    changes.extend(set.into_iter().map(|(name, value)| (name, Some(value))));
+    Ok(Json(QueueSettings::change(caller.client(), &path.group, changes).await?))
 }
 
 /// Permanently delete a group without members, and its offsets

@@ -38,6 +38,7 @@ pub(super) const FILES: &[(&str, &str)] = embed![
     "pages/groups/actions.js",
     "pages/groups/group.js",
     "pages/groups/list.js",
+    "pages/groups/queue.js",
     "pages/index.js",
     "pages/policies/changes.js",
     "pages/policies/editor.js",

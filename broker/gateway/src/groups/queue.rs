@@ -59,7 +59,7 @@ impl OpenQueue {
 pub(super) fn receipt_prefix(group: &str) -> String {
     let hash = digest(&SHA256, group.as_bytes());
     let short = hash.as_ref().iter().take(4).fold(0_u32, |short, byte| short << 8 | u32::from(*byte));
-    format!("{RECEIPT_MARK}{short:08x}-")
+    format!("{RECEIPT_MARK}{short:08x}.")
 }
 
 /// Leases records, for at least `lease` if the queue allows extensions.

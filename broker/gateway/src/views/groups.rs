@@ -12,7 +12,11 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::{some_unless_empty, some_unless_zero, topics::topic_id_text};
+use super::{
+    queues::{Queue, QueueCounts},
+    some_unless_empty, some_unless_zero,
+    topics::topic_id_text,
+};
 
 /// How many partitions are asked for the offset of a time at once.
 const LOOKUPS_MAX: usize = 16;
@@ -97,6 +101,9 @@ pub struct Group {
     pub canary: Option<Canary>,
     /// Null for a native group.
     pub kafka: Option<KafkaGroup>,
+    /// Null unless the group is a queue.
+    #[schema(required)]
+    pub queue: Option<Queue>,
 }
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -136,6 +143,9 @@ pub struct GroupPartition {
     pub lag_seconds: Option<f64>,
     #[schema(required)]
     pub removed: Option<Removed>,
+    /// Null unless a queue has started in the partition.
+    #[schema(required)]
+    pub queue: Option<QueueCounts>,
 }
 
 /// Records that retention removed before the group had read them.
@@ -174,6 +184,7 @@ impl GroupPartition {
             lag,
             lag_seconds,
             removed: removed.as_ref().map(Removed::of),
+            queue: None,
         }
     }
 }
@@ -183,11 +194,18 @@ impl Group {
         wire: v1::DescribeGroupResponse,
         versions: ops::DescribeCanaryResponse,
         kafka: Option<&ops::KafkaGroup>,
+        queue: Option<&ops::DescribeQueueResponse>,
     ) -> Self {
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let now_ms = i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX);
-        let partitions: Vec<_> =
-            wire.partitions.into_iter().map(|partition| GroupPartition::new(partition, now_ms)).collect();
+        let statuses: BTreeMap<_, _> =
+            queue.into_iter().flat_map(|queue| &queue.partitions).map(|it| ((&*it.topic, it.partition), it)).collect();
+        let partition = |wire: v1::describe_group_response::Partition| {
+            let status = statuses.get(&(&*wire.topic, wire.partition));
+            let queue = status.map(|status| QueueCounts::sum(std::slice::from_ref(*status), now_ms));
+            GroupPartition { queue, ..GroupPartition::new(wire, now_ms) }
+        };
+        let partitions: Vec<_> = wire.partitions.into_iter().map(partition).collect();
         let named: BTreeMap<_, _> = versions.members.iter().map(|it| (it.member_id, it.version.clone())).collect();
         let kafka_members: BTreeMap<_, _> =
             kafka.into_iter().flat_map(|group| &group.members).map(|it| (it.member_id, it)).collect();
@@ -210,6 +228,7 @@ impl Group {
             removed_records: removed.fold(0, |sum, gone| gone.records.saturating_add(sum)),
             canary: versions.canary.map(|status| Canary::new(&wire.group, status)),
             kafka: kafka.map(KafkaGroup::new),
+            queue: queue.map(|queue| Queue::new(queue, now_ms)),
             group: wire.group,
             shard: wire.shard,
             leader: some_unless_zero(wire.leader),

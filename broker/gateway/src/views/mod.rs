@@ -10,6 +10,7 @@ pub mod flow;
 pub mod groups;
 pub mod policies;
 pub mod position;
+pub mod queues;
 pub mod record;
 pub mod topics;
 pub mod transactions;

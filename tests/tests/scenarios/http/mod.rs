@@ -5,6 +5,7 @@ mod groups;
 mod limits;
 mod outage;
 mod python;
+mod queues;
 mod records;
 mod renewal;
 

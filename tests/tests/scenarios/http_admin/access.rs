@@ -35,6 +35,8 @@ const ROWS: &[(&str, &str, &str)] = &[
     ("replay_dead_letters", "subscribe orders, publish orders", "POST /v1/dead-letters/orders.dlq/replay"),
     ("get_group", "group billing", "GET /v1/groups/billing"),
     ("reset_group", "group billing, subscribe orders", r#"POST /v1/groups/billing/reset {"to":"0","force":true}"#),
+    ("get_queue_settings", "group billing", "GET /v1/groups/billing/settings"),
+    ("change_queue_settings", "group billing", r#"PATCH /v1/groups/billing/settings {"reset":["busbar.key.order"]}"#),
     ("delete_group", "group billing", "DELETE /v1/groups/billing"),
     (
         "apply_policies",

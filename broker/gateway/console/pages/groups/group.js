@@ -13,6 +13,7 @@ import { loaded, notice, sentence } from "../../ui/states.js";
 import { createRemoteTable, createTable } from "../../ui/table.js";
 import { failuresView, isBehind, policyBadges } from "../traffic.js";
 import { openDeleteGroup, openReset } from "./actions.js";
+import { QUEUE_PARTITION_COLUMNS, queueTotals, queueWarnings, WORKER_COLUMNS } from "./queue.js";
 
 /**
  * @import { FlowGroup, Group, GroupPartition, Member } from "../../api/types.js"
@@ -53,16 +54,17 @@ export function groupPage({ path: [, name] }, signal) {
     columns: MEMBER_COLUMNS,
     none: "No member is running. The group keeps its offsets.",
   });
-  const partitionsTable = createRemoteTable(
-    {
-      label: "Partitions",
-      key: (row) => `${row.topic}/${row.partition}`,
-      columns: PARTITION_COLUMNS,
-      none: "The group has not read anything yet.",
-    },
-    reload,
+  const workersTable = createTable({
+    label: "Workers",
+    key: ({ id }) => id,
+    columns: WORKER_COLUMNS,
+    none: "No worker has a session. Those that pull over HTTP are not listed.",
+  });
+  const [groupTable, queueTable] = [PARTITION_COLUMNS, QUEUE_PARTITION_COLUMNS].map((columns) =>
+    partitionsTable(columns, reload),
   );
-  const poll = new Poll(signal, 2000, () => api.group(name, partitionsTable.query(), signal));
+  let table = groupTable;
+  const poll = new Poll(signal, 2000, () => api.group(name, table.query(), signal));
 
   function reload() {
     void poll.refresh();
@@ -74,12 +76,16 @@ export function groupPage({ path: [, name] }, signal) {
     const owners = new Map(group.members.map((member) => [member.id, memberName(member)]));
     const partitions = group.partitions.map((row) => ({ ...row, owner: owners.get(row.member ?? "") }));
     const policies = new Map(edges.flatMap((edge) => edge.policies).map((policy) => [policy.name, policy]));
+    const [queue, actions] = [group.queue, policyBadges([...policies.values()])];
+    table = queue ? queueTable : groupTable;
     return [
       warnings(group),
-      totals(group, edges),
+      queue ? [queueWarnings(queue), queueTotals(queue, edges)] : totals(group, edges),
       h("div.columns", lagPlot(samples(edges, "lag"), now), ratePlot(samples(edges, "records_per_second"), now)),
-      card({ title: "Members", actions: policyBadges([...policies.values()]) }, membersTable(group.members)),
-      card({ title: "Partitions" }, partitionsTable.view(partitions, group.total)),
+      queue
+        ? card({ title: "Workers", actions }, workersTable(queue.workers))
+        : card({ title: "Members", actions }, membersTable(group.members)),
+      card({ title: "Partitions" }, table.view(partitions, group.total)),
     ];
   }
 
@@ -97,9 +103,22 @@ export function groupPage({ path: [, name] }, signal) {
   return { title: name, view };
 }
 
+/**
+ * @param {typeof PARTITION_COLUMNS} columns
+ * @param {() => void} reload
+ */
+function partitionsTable(columns, reload) {
+  const none = "The group has not read anything yet.";
+  return createRemoteTable(
+    { label: "Partitions", key: (row) => `${row.topic}/${row.partition}`, columns, none },
+    reload,
+  );
+}
+
 /** @param {Group} group */
-function summary({ topics, kafka }) {
+function summary({ topics, kafka, queue }) {
   const parts = [
+    queue && "Queue",
     topics.length > 0 && ["Reads ", series(topics.map((topic) => link("topics", topic)))],
     kafka && `Kafka's ${kafka.protocol} protocol: ${kafka.state}`,
     kafka?.protocol_type && `type: ${visible(kafka.protocol_type)}`,

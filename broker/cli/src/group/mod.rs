@@ -1,10 +1,14 @@
-//! `busbar group list | describe | reset | lift-rollback | delete`.
+//! `busbar group list | describe | set | reset | lift-rollback | delete`.
+
+mod queue;
+mod settings;
 
 use std::{process::ExitCode, time::Duration};
 
 use busbar_client::{ClientError, GroupProgress, StartAt};
 use busbar_gateway::views::{
     groups::{Group, GroupSummary, KafkaGroup, Reset},
+    queues,
     topics::Deleted,
 };
 use busbar_proto::{GroupName, TopicName};
@@ -29,8 +33,10 @@ pub(crate) struct Args {
 enum Command {
     /// List the consumer groups
     List(CommonArgs),
-    /// Show a group's members, partition assignment and lag
+    /// Show a group's members, partition assignment and lag, or a queue's workers and records
     Describe(NameArgs),
+    /// Change a queue's settings and show them; the queue need not exist yet
+    Set(Box<settings::Args>),
     /// Set a group's committed offsets
     Reset(ResetArgs),
     /// Give a group's canary its share again after a rollback
@@ -81,6 +87,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     match args.command {
         Command::List(args) => list_groups(args).await?,
         Command::Describe(args) => describe(args).await?,
+        Command::Set(args) => settings::run(*args).await?,
         Command::Reset(args) => reset(args).await?,
         Command::LiftRollback(args) => lift_rollback(args).await?,
         Command::Delete(args) => delete(args).await?,
@@ -130,20 +137,31 @@ fn or_warn<T: Default>(details: Result<T, ClientError>) -> T {
 }
 
 async fn describe(args: NameArgs) -> anyhow::Result<()> {
-    let admin = args.common.server.connect().await?.admin();
+    let client = args.common.server.connect().await?;
+    let admin = client.admin();
     let described = admin.describe_group(args.group.as_str()).await?;
     let removed: Vec<_> = described.partitions.iter().filter_map(|state| GroupProgress::of(state).removed).collect();
     let versions = canary::describe(&admin, args.group.as_str()).await;
     let kafka = or_warn(admin.describe_kafka_group(args.group.as_str()).await);
-    args.common.output.print(&Group::new(described, versions, kafka.as_ref()), description_text)?;
+    let queue = queues::describe(&client, args.group.as_str()).await.unwrap_or_else(|error| {
+        diagnose(format_args!("warning: a queue may be shown as a consumer group: {error}"));
+        None
+    });
+    args.common.output.print(&Group::new(described, versions, kafka.as_ref(), queue.as_ref()), description_text)?;
     for removed in removed {
         diagnose(format_args!("warning: {removed}"));
     }
     Ok(())
 }
 
+fn number(number: Option<u64>) -> String {
+    number.map_or_else(|| "-".to_owned(), |number| number.to_string())
+}
+
 fn description_text(group: &Group) -> String {
-    let number = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
+    if let Some(queue) = &group.queue {
+        return queue::description_text(group, queue);
+    }
     let last = if group.kafka.is_some() { "client" } else { "version" };
     let mut members = Table::new(["member", "name", "partitions", "topics", "silent", "session timeout", last]);
     for member in &group.members {

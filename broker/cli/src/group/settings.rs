@@ -1,0 +1,161 @@
+//! `busbar group set`: the settings of a queue.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use busbar_broker::service::queues::settings::{self as names, Key};
+use busbar_gateway::views::queues::QueueSettings;
+
+use super::NameArgs;
+use crate::{
+    output::Table,
+    units::{self, duration_text},
+};
+
+/// The settings that have a flag, with their defaults. Some of those depend on the worker's protocol.
+const FLAGS: [(&str, &str, &str); 8] = [
+    ("key-order", names::KEY_ORDER, "false"),
+    ("lease", names::LEASE, "30s"),
+    ("max-deliveries", names::DELIVERIES, "5"),
+    ("backoff", names::BACKOFF, "200ms; none for Kafka clients"),
+    ("backoff-max", names::BACKOFF_MAX, "1m"),
+    ("dead-letter", names::DEAD_LETTER_TOPIC, "off; a native or HTTP worker sets {topic}.dlq"),
+    ("from", names::START, "the worker's; latest for Kafka clients"),
+    ("window", names::WINDOW, "2000; 10000 with key order"),
+];
+/// An empty dead-letter topic.
+const OFF: &str = "off";
+
+#[derive(clap::Args)]
+pub(super) struct Args {
+    /// Lease a record only once the previous one with its key is done
+    #[arg(long, value_name = "BOOL")]
+    key_order: Option<bool>,
+    /// How long a worker may hold a record, such as 2m
+    #[arg(long, value_name = "TIME", value_parser = millis)]
+    lease: Option<String>,
+    /// Give a record up after this many deliveries; 0 is no limit
+    #[arg(long, value_name = "N")]
+    max_deliveries: Option<u32>,
+    /// The delay before the first redelivery; it doubles with each one
+    #[arg(long, value_name = "TIME", value_parser = millis)]
+    backoff: Option<String>,
+    /// The longest delay before a redelivery
+    #[arg(long, value_name = "TIME", value_parser = millis)]
+    backoff_max: Option<String>,
+    /// An existing topic for the records that are given up, where {topic} stands for their own; off drops them
+    #[arg(long, value_name = "TOPIC")]
+    dead_letter: Option<String>,
+    /// Where the queue starts in a partition without an offset: earliest, latest, or an age such as 15m
+    #[arg(long, value_name = "POSITION", value_parser = start)]
+    from: Option<String>,
+    /// The most records of a partition that are read and not done
+    #[arg(long, value_name = "N")]
+    window: Option<u32>,
+    /// Any setting, by the name that this command prints; may be repeated
+    #[arg(long, value_name = "SETTING=VALUE", value_parser = assignment)]
+    set: Vec<(String, String)>,
+    /// Restore a default, by the name of the flag or the setting, such as lease; may be repeated
+    #[arg(long, value_name = "SETTING")]
+    reset: Vec<String>,
+    #[command(flatten)]
+    name: NameArgs,
+}
+
+fn millis(text: &str) -> Result<String, String> {
+    Ok(units::duration(text)?.as_millis().to_string())
+}
+
+fn start(text: &str) -> Result<String, String> {
+    match (text, units::duration(text)) {
+        ("earliest" | "latest", _) => Ok(text.to_owned()),
+        (_, Ok(age)) => Ok(format!("by_duration:PT{}S", age.as_secs_f64())),
+        (_, Err(_)) => Err("write earliest, latest, or an age such as 15m".to_owned()),
+    }
+}
+
+fn assignment(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text.split_once('=').ok_or("write SETTING=VALUE")?;
+    Ok((name.to_owned(), value.to_owned()))
+}
+
+impl Args {
+    /// A value wins over a reset.
+    fn changes(&self) -> BTreeMap<String, Option<String>> {
+        let setting = |name: &String| FLAGS.iter().find(|it| it.0 == name).map_or(name.as_str(), |it| it.1).to_owned();
+        let mut changes: BTreeMap<_, _> = self.reset.iter().map(|name| (setting(name), None)).collect();
+        changes.extend(self.set.iter().map(|(name, value)| (name.clone(), Some(value.clone()))));
+        let dead_letter = self.dead_letter.clone().map(|topic| if topic == OFF { String::new() } else { topic });
+        let flags = [
+            (names::KEY_ORDER, self.key_order.map(|is_on| is_on.to_string())),
+            (names::LEASE, self.lease.clone()),
+            (names::DELIVERIES, self.max_deliveries.map(|number| number.to_string())),
+            (names::BACKOFF, self.backoff.clone()),
+            (names::BACKOFF_MAX, self.backoff_max.clone()),
+            (names::DEAD_LETTER_TOPIC, dead_letter),
+            (names::START, self.from.clone()),
+            (names::WINDOW, self.window.map(|number| number.to_string())),
+        ];
+        changes.extend(flags.into_iter().filter(|it| it.1.is_some()).map(|(name, value)| (name.to_owned(), value)));
+        changes
+    }
+}
+
+pub(super) async fn run(args: Args) -> anyhow::Result<()> {
+    let NameArgs { group, common } = &args.name;
+    let client = common.server.connect().await?;
+    common.output.print(&QueueSettings::change(&client, group.as_str(), args.changes()).await?, text)?;
+    Ok(())
+}
+
+fn text(queue: &QueueSettings) -> String {
+    let position = |name: &str| FLAGS.iter().position(|it| it.1 == name);
+    let mut settings = Vec::from_iter(&queue.settings);
+    settings.sort_by_key(|(name, _)| position(name).unwrap_or(FLAGS.len()));
+    let mut table = Table::new(["setting", "flag", "value"]);
+    for (name, value) in settings {
+        let flag = position(name).map(|at| FLAGS[at]);
+        let value = match value.as_deref() {
+            None => {
+                let default = flag.map(|it| it.2).or_else(|| Some(Key::find(name)?.default));
+                default.map_or_else(|| "default".to_owned(), |default| format!("default ({default})"))
+            }
+            Some("") => OFF.to_owned(),
+            Some(value) => match value.parse() {
+                Ok(ms) if flag.is_some() && name.ends_with(".ms") => duration_text(Duration::from_millis(ms)),
+                _ => value.to_owned(),
+            },
+        };
+        table.row([name.clone(), flag.map_or_else(|| "-".to_owned(), |it| format!("--{}", it.0)), value]);
+    }
+    table.to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        args: Args,
+    }
+
+    #[test]
+    fn flags_become_values_that_the_broker_accepts() {
+        let line = "set q --key-order true --lease 2m --dead-letter off --from 90s --reset window --reset lease";
+        let changes = Line::parse_from(line.split(' ')).args.changes();
+        let wanted = [
+            (names::KEY_ORDER, Some("true")),
+            (names::LEASE, Some("120000")),
+            (names::DEAD_LETTER_TOPIC, Some("")),
+            (names::START, Some("by_duration:PT90S")),
+            (names::WINDOW, None),
+        ];
+        assert_eq!(changes, wanted.map(|(name, value)| (name.to_owned(), value.map(str::to_owned))).into());
+        for (name, value) in wanted {
+            assert!(value.is_none_or(|value| Key::find(name).unwrap().check(value).is_ok()), "{name}");
+        }
+    }
+}

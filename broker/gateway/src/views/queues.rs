@@ -1,0 +1,152 @@
+//! Queues: their workers, the counts of their records, and their settings.
+
+use std::collections::BTreeMap;
+
+use busbar_client::{Client, ClientError};
+use busbar_proto::{Reason, ops};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::some_unless_empty;
+
+/// A group whose records the partitions' leaders lease to workers.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Queue {
+    /// Those with a session. A pull over HTTP has none.
+    pub workers: Vec<QueueWorker>,
+    /// In all partitions.
+    #[serde(flatten)]
+    pub counts: QueueCounts,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct QueueWorker {
+    pub id: String,
+    #[schema(required)]
+    pub name: Option<String>,
+    pub host: String,
+    pub topics: Vec<String>,
+}
+
+/// The first four are null if a partition's leader does not respond.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, ToSchema)]
+pub struct QueueCounts {
+    /// For a worker, or for their key.
+    #[schema(required)]
+    pub waiting: Option<u64>,
+    #[schema(required)]
+    pub leased: Option<u64>,
+    /// Not due, or in a backoff.
+    #[schema(required)]
+    pub delayed: Option<u64>,
+    /// They wait for their dead letters to be stored.
+    #[schema(required)]
+    pub given_up: Option<u64>,
+    /// So far, also those that were replayed.
+    pub dead_letters: u64,
+    /// So far: those that expired, or were given up without a dead-letter topic.
+    pub dropped: u64,
+    /// The age of the oldest record that is not done.
+    #[schema(required)]
+    pub oldest_seconds: Option<f64>,
+    pub breaker_open: bool,
+    /// Why dead letters can't be stored.
+    #[schema(required)]
+    pub dead_letter_error: Option<String>,
+}
+
+impl Queue {
+    pub(super) fn new(wire: &ops::DescribeQueueResponse, now_ms: i64) -> Self {
+        let worker = |ops::QueueWorker { id, name, host, topics, .. }| QueueWorker {
+            id,
+            name: some_unless_empty(name),
+            host,
+            topics,
+        };
+        Self {
+            workers: wire.workers.iter().cloned().map(worker).collect(),
+            counts: QueueCounts::sum(&wire.partitions, now_ms),
+        }
+    }
+}
+
+impl QueueCounts {
+    pub(super) fn sum(partitions: &[ops::QueuePartitionStatus], now_ms: i64) -> Self {
+        let total = |count: fn(&ops::QueuePartitionStatus) -> Option<u64>| {
+            partitions.iter().try_fold(0_u64, |sum, partition| Some(sum.saturating_add(count(partition)?)))
+        };
+        let backlogs = || partitions.iter().filter_map(|partition| partition.backlog.as_ref());
+        let oldest_ms = backlogs().filter_map(|backlog| backlog.oldest_ms).min();
+        Self {
+            waiting: total(|it| Some(it.backlog.as_ref()?.waiting)),
+            leased: total(|it| Some(it.backlog.as_ref()?.leased)),
+            delayed: total(|it| Some(it.backlog.as_ref()?.delayed)),
+            given_up: total(|it| Some(it.backlog.as_ref()?.given_up)),
+            dead_letters: total(|it| Some(it.dead_letters)).unwrap_or_default(),
+            dropped: total(|it| Some(it.dropped)).unwrap_or_default(),
+            oldest_seconds: oldest_ms.map(|time_ms| now_ms.saturating_sub(time_ms).max(0) as f64 / 1e3),
+            breaker_open: backlogs().any(|backlog| backlog.is_paused),
+            dead_letter_error: backlogs().find_map(|backlog| some_unless_empty(backlog.dead_letter_error.clone())),
+        }
+    }
+}
+
+/// `None` if the group is no queue.
+///
+/// # Errors
+/// The other errors of [`busbar_client::Queue::describe`].
+pub async fn describe(client: &Client, group: &str) -> Result<Option<ops::DescribeQueueResponse>, ClientError> {
+    match client.queue(group).describe().await {
+        Err(error) if error.reason() == Some(Reason::UnknownGroup) => Ok(None),
+        described => described.map(Some),
+    }
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct QueueSettings {
+    pub group: String,
+    /// All settings, by name. Null is the default.
+    pub settings: BTreeMap<String, Option<String>>,
+}
+
+impl QueueSettings {
+    /// Makes all changes or none, and returns the settings. `None` restores a default. Without changes it only reads.
+    ///
+    /// # Errors
+    /// Those of [`busbar_client::Queue::configure`].
+    pub async fn change(
+        client: &Client,
+        group: &str,
+        changes: BTreeMap<String, Option<String>>,
+    ) -> Result<Self, ClientError> {
+        let queue = client.queue(group);
+        if !changes.is_empty() {
+            queue.configure(changes.into_iter().collect()).await?;
+        }
+        Ok(Self { group: group.to_owned(), settings: queue.settings().await?.into_iter().collect() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn partition(backlog: Option<(u64, i64)>) -> ops::QueuePartitionStatus {
+        let mut status = ops::QueuePartitionStatus::default();
+        status.dead_letters = 2;
+        if let Some((waiting, oldest_ms)) = backlog {
+            let backlog = status.backlog.insert(ops::QueueBacklog::default());
+            (backlog.waiting, backlog.oldest_ms) = (waiting, Some(oldest_ms));
+        }
+        status
+    }
+
+    #[test]
+    fn a_silent_leader_makes_the_backlog_unknown_but_not_the_totals() {
+        let all = [Some((3, 9_000)), Some((4, 4_000)), None].map(partition);
+        let shown = |counts: QueueCounts| (counts.waiting, counts.dead_letters, counts.oldest_seconds);
+        assert_eq!(shown(QueueCounts::sum(&all[..2], 10_000)), (Some(7), 4, Some(6.0)));
+        assert_eq!(shown(QueueCounts::sum(&all, 10_000)), (None, 6, Some(6.0)));
+        assert_eq!(shown(QueueCounts::sum(&[], 10_000)), (Some(0), 0, None));
+    }
+}
