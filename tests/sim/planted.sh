@@ -42,11 +42,12 @@ code=0
 printf '| bug | seeds until it was found | median |\n|---|---|---|\n'
 for bug in $(echo "$bugs" | cut -d ' ' -f 1); do
     counts=""
-    # Few seeds check availability or run transactions unless they are told to.
+    # Few seeds check availability, or have transactions or a queue, unless they are told to.
     case $bug in
     no-relay) option=--availability=cut ;;
     trap-kafka-clients) option=--availability=isolate ;;
     forget-old-aborts | complete-without-marker | accept-late-end | ignore-pending-offsets) option=--transactions ;;
+    stale-queue-commit | confirm-before-commit | lose-dead-letter | forget-leases) option=--queues ;;
     *) option= ;;
     esac
     for from in $firsts; do

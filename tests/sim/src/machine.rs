@@ -282,6 +282,11 @@ impl Machine {
         self.frozen_until = os::elapsed() + how_long;
     }
 
+    /// Whether the wall clock is ahead of the true time.
+    pub fn is_clock_ahead(&self) -> bool {
+        *self.clock.ahead_ms.lock() > 0
+    }
+
     /// Sets the wall clock's offset from the true time.
     pub fn set_clock(&self, ahead_ms: i64) {
         *self.clock.ahead_ms.lock() = ahead_ms;

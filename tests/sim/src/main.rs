@@ -20,7 +20,7 @@ use busbar_sim::{
     run::{Options, run},
     scale,
     summary::Summary,
-    workload::Load,
+    workload::{Load, QueueLoad},
 };
 use clap::{Parser, ValueEnum as _};
 use tracing_subscriber::{EnvFilter, fmt::format::Writer};
@@ -50,6 +50,8 @@ const COMPACTION_PERCENT: u64 = 20;
 const KAFKA_PERCENT: u64 = 30;
 /// The share of seeds with transactions, of those whose topic acknowledges from disk and that check no availability.
 const TRANSACTIONS_PERCENT: u64 = 25;
+/// The share of short runs with a queue, of those that have no transactions and check no availability.
+const QUEUES_PERCENT: u64 = 20;
 /// The share of seeds that check availability, of those without policies whose topic acknowledges from disk.
 const AVAILABILITY_PERCENT: u64 = 8;
 /// Long runs always have retention, by size and by age, to bound their memory.
@@ -133,6 +135,9 @@ struct RunArgs {
     /// Add native and Kafka transactions [default: by seed]
     #[arg(long, num_args = 0..=1, default_missing_value = "true", conflicts_with_all = ["availability", "replicated"])]
     transactions: Option<bool>,
+    /// Add a queue with workers and a dead-letter topic [default: by seed]
+    #[arg(long, num_args = 0..=1, default_missing_value = "true", conflicts_with = "availability")]
+    queues: Option<bool>,
     /// First check that the cluster keeps serving while this fault lasts [default: by seed]
     #[arg(long, value_enum, value_name = "FAULT", conflicts_with_all = ["policies", "replicated"])]
     availability: Option<LastingFault>,
@@ -179,6 +184,7 @@ impl RunArgs {
                 .unwrap_or(self.hours.is_none() && SimRng::new(seed ^ 0xc0a7).percent(COMPACTION_PERCENT)),
             has_kafka: self.kafka.unwrap_or(SimRng::new(seed ^ 0xcafca).percent(KAFKA_PERCENT)),
             has_transactions: self.transactions == Some(true),
+            queue: None,
         };
         if self.hours.is_some() {
             load.retention_bytes = Some(LONG_RETENTION_BYTES);
@@ -190,6 +196,10 @@ impl RunArgs {
         if self.transactions.is_none() && !load.is_lazy() && lasting_fault.is_none() {
             load.has_transactions = SimRng::new(seed ^ 0x7a5).percent(TRANSACTIONS_PERCENT);
         }
+        let mut queue_rng = SimRng::new(seed ^ 0x9164);
+        let is_plain = self.hours.is_none() && !load.has_transactions && lasting_fault.is_none();
+        let has_queue = self.queues.unwrap_or(queue_rng.percent(QUEUES_PERCENT) && is_plain);
+        load.queue = has_queue.then(|| QueueLoad::draw(&mut queue_rng));
         let only = self.only.clone().map(|Only(numbers)| numbers);
         let length = match self.hours {
             None => Length::Short(Duration::from_secs(self.seconds)),
@@ -220,7 +230,7 @@ impl RunArgs {
         }
         let is_checked =
             !load.has_transactions && !load.has_policies && !load.is_lazy() && rng.percent(AVAILABILITY_PERCENT);
-        is_checked.then(|| *rng.pick(LastingFault::value_variants()))
+        (is_checked && self.queues != Some(true)).then(|| *rng.pick(LastingFault::value_variants()))
     }
 
     /// These options as command-line arguments.
@@ -234,6 +244,7 @@ impl RunArgs {
         arguments.extend(self.replicated.map(|replicated| format!("--replicated={replicated}")));
         arguments.extend(self.kafka.map(|kafka| format!("--kafka={kafka}")));
         arguments.extend(self.transactions.map(|transactions| format!("--transactions={transactions}")));
+        arguments.extend(self.queues.map(|queues| format!("--queues={queues}")));
         let fault = self.availability.and_then(|fault| fault.to_possible_value());
         arguments.extend(fault.map(|fault| format!("--availability={}", fault.get_name())));
         arguments.extend(self.compaction.map(|compaction| format!("--compaction={compaction}")));

@@ -20,7 +20,7 @@ use crate::{
     rng::SimRng,
     rounds::{Length, Round},
     timeline::Timeline,
-    workload::{self, Load, Workload},
+    workload::{self, Load, SHADOW, Workload, is_of_queue},
     world::World,
 };
 
@@ -28,6 +28,8 @@ use crate::{
 const BEGIN_LIMIT: Duration = Duration::from_secs(60);
 /// Time limit for recovery after the last fault.
 const HEAL_LIMIT: Duration = Duration::from_secs(60);
+/// Time limit for the queue's backlog, in which each job that crashes its workers holds up its key for several leases.
+const QUEUE_LIMIT: Duration = Duration::from_secs(120);
 /// The delay between the last response and the verification.
 const QUIET: Duration = Duration::from_secs(2);
 /// The same with policies, whose rate limits make brokers hold abandoned requests for longer.
@@ -76,6 +78,8 @@ pub struct Outcome {
     pub policies: BTreeMap<String, u64>,
     /// The outcomes of transactions, by protocol.
     pub transactions: BTreeMap<String, u64>,
+    /// What the workers of the queue did.
+    pub queues: BTreeMap<String, u64>,
     /// What happened.
     pub timeline: Timeline,
 }
@@ -161,6 +165,7 @@ fn run_here(options: &Options) -> Outcome {
         failure,
         policies: run.workload.progress.policies(),
         transactions: transactions.counts,
+        queues: std::mem::take(&mut run.workload.queue.lock().counts),
         timeline: run.timeline,
     };
     // Skip the teardown, which is slow and checks nothing. The process is about to exit.
@@ -306,7 +311,7 @@ impl Run {
         self.world.network.heal();
         self.workload.open(true);
         let (load, healed) = (self.workload.load, self.workload.progress.sent());
-        let partitions = load.partitions + load.targets().len() as u32 + load.compacted_partitions();
+        let partitions = load.all_partitions();
         let works = |run: &Self| {
             run.workload.progress.is_everywhere_past(healed) && replicas::are_healthy(&run.world.machines, partitions)
         };
@@ -327,6 +332,7 @@ impl Run {
         // A request that its producer has abandoned may still be in flight.
         let quiet = self.world.now() + if self.workload.load.has_policies { QUIET_WITH_POLICIES } else { QUIET };
         self.until(HEAL_LIMIT, "time passes", |run| run.world.now() >= quiet)?;
+        self.finish_queue()?;
         self.until(HEAL_LIMIT, "all transactions end", |run| unfinished_transactions(&run.world.machines).is_empty())?;
         self.until(HEAL_LIMIT, "all replicas are caught up", |run| replicas::are_caught_up(&run.world.machines))?;
         replicas::compare_producers(&self.world.machines).map_err(Failure::Invariant)?;
@@ -338,6 +344,16 @@ impl Run {
         workload::note_processed(&self.workload, &self.world.machines);
         replicas::note_log_starts(&self.world.machines, &self.workload.history);
         read.map_err(|error| Failure::Liveness(format!("the final read failed: {error}")))
+    }
+
+    /// Lets the workers finish the queue, and checks how each job has ended.
+    fn finish_queue(&mut self) -> Result<(), Failure> {
+        let Some(load) = self.workload.load.queue else { return Ok(()) };
+        let check = self.world.clients.spawn(workload::check_queue(self.workload.clone()));
+        let finished = self.until(QUEUE_LIMIT, "the queue is finished", |_| check.is_finished());
+        let backlog = finished.is_err().then(|| self.workload.queue.lock().backlog.clone());
+        self.timeline.note(format!("{load:?}: {}", backlog.as_deref().unwrap_or("finished")));
+        finished.and_then(|()| self.check_invariants())
     }
 
     /// Each node reads its own replicas.
@@ -355,7 +371,7 @@ impl Run {
             let read = result_of(reading)?.map_err(Failure::Invariant)?;
             // Only the last round goes into the history, because the partition may move between rounds.
             // Nothing waits for shadow copies, so their topic may still grow before the final read.
-            let is_final = |(number, _): &&(u32, _)| is_last && *number != workload::SHADOW.number;
+            let is_final = |(number, _): &&(u32, _)| is_last && *number != SHADOW.number && !is_of_queue(*number);
             for (partition, records) in read.iter().filter(is_final).cloned() {
                 let op = Op::Replica { key: Workload::key(partition), replica, records };
                 self.workload.history.note(0, End::Ok, op);
@@ -402,6 +418,9 @@ impl Run {
     /// Runs one step, which advances time to `latest` at most.
     fn step(&mut self, latest: Duration) -> Result<(), Failure> {
         self.restart_exited()?;
+        if self.world.machines.iter().any(Machine::is_clock_ahead) {
+            self.workload.queue.lock().clock_ahead_at = self.world.now();
+        }
         self.world.step(self.restarts.iter().map(|(at, _)| *at).fold(latest, Duration::min));
         if self.workload.history.is_unmarked() {
             self.watermarks.update(&self.world.machines);
@@ -427,7 +446,8 @@ impl Run {
             checked
                 .map_err(|text| Failure::Invariant(format!("{text}{}", replicas::describe(&self.world.machines))))?;
         }
-        self.invariants.check(&self.world.machines).map_err(Failure::Invariant)
+        let of_queue = self.workload.queue.lock().violation.take();
+        of_queue.map_or_else(|| self.invariants.check(&self.world.machines), Err).map_err(Failure::Invariant)
     }
 
     /// Restarts exited processes, like a supervisor. A node that has lost its data is rejected by its peers and exits;

@@ -28,6 +28,8 @@ pub struct Summary {
     pub policies: BTreeMap<String, u64>,
     /// The outcomes of transactions, by protocol.
     pub transactions: BTreeMap<String, u64>,
+    /// What the workers of the queue did.
+    pub queues: BTreeMap<String, u64>,
     /// How many faults the plan has.
     pub planned: usize,
     /// How long partitions accepted no record after a fault hit their leader.
@@ -72,6 +74,7 @@ impl Summary {
             faults: report.totals.faults.clone(),
             policies: outcome.policies.clone(),
             transactions: outcome.transactions.clone(),
+            queues: outcome.queues.clone(),
             planned: outcome.planned,
             unavailable_ms: report.unavailable.ended_ms.clone(),
             anomalies,
@@ -93,6 +96,7 @@ impl Summary {
             (&other.faults, &mut self.faults),
             (&other.policies, &mut self.policies),
             (&other.transactions, &mut self.transactions),
+            (&other.queues, &mut self.queues),
             (&other.anomalies, &mut self.anomalies),
         ] {
             from.iter().for_each(|(name, count)| *to.entry(name.clone()).or_default() += count);
@@ -126,6 +130,7 @@ impl fmt::Display for Summary {
         )?;
         writeln!(f, "policies     {}", list(&self.policies))?;
         writeln!(f, "transactions {}", list(&self.transactions))?;
+        writeln!(f, "queues       {}", list(&self.queues))?;
         writeln!(f, "anomalies    {}", list(&self.anomalies))?;
         let verdict = ["clean", "anomalies", "void"].get(usize::from(self.exit_code)).unwrap_or(&"?");
         write!(f, "verdict      {verdict}")

@@ -100,6 +100,18 @@ fn transactions_of_every_protocol_are_atomic_and_repeat_exactly() {
 }
 
 #[test]
+fn a_queue_finishes_every_job_and_repeats_exactly() {
+    let run =
+        |seed| simulate(&format!("--seed {seed} --seconds 20 --pause-ms 1500 --transactions=false --queues --json"));
+    let outputs = [1, 2].map(run);
+    let summaries = outputs.each_ref().map(|output| serde_json::from_str::<Value>(output).expect("a summary is JSON"));
+    for count in ["acked", "nacked", "rejected", "released", "extended", "vanished", "leased-alone", "dead-letters"] {
+        assert!(summaries.iter().any(|summary| summary["queues"][count].as_u64() > Some(0)), "{count}: {outputs:?}");
+    }
+    assert_eq!(run(1), outputs[0]);
+}
+
+#[test]
 fn soak_compaction_under_many_seeds() {
     assert_eq!(traces("--seeds 200 --compaction").len(), 200);
 }

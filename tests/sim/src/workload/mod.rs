@@ -11,6 +11,7 @@ mod policies;
 mod probes;
 mod producer;
 mod progress;
+mod queues;
 mod sends;
 mod states;
 mod topics;
@@ -38,8 +39,9 @@ pub use self::{
     final_read::read_all,
     probes::Probes,
     progress::Progress,
+    queues::{Ledger, QueueLoad, check_queue},
     states::check_states,
-    topics::{SHADOW, SPLIT, STATES, TOPIC, Target, is_main, is_of_probe, number_of},
+    topics::{SHADOW, SPLIT, STATES, TOPIC, Target, is_main, is_of_probe, is_of_queue, number_of},
     transactions::{TransactionLog, note_processed},
 };
 use crate::{
@@ -84,6 +86,8 @@ pub struct Load {
     pub has_kafka: bool,
     /// Whether native and Kafka clients run transactions too.
     pub has_transactions: bool,
+    /// The settings of a queue, if workers use one.
+    pub queue: Option<QueueLoad>,
 }
 
 impl Load {
@@ -91,6 +95,12 @@ impl Load {
     pub fn compacted_partitions(&self) -> u32 {
         let count = if self.partitions > self.raft_groups { topics::STATES_PARTITIONS_MAX } else { 1 };
         if self.has_compaction { count } else { 0 }
+    }
+
+    /// The partitions of all topics.
+    pub fn all_partitions(&self) -> u32 {
+        let of_queue = self.queue.map_or(0, |_| topics::JOBS_PARTITIONS + 1);
+        self.partitions + self.targets().len() as u32 + self.compacted_partitions() + of_queue
     }
 
     /// Whether the topic acknowledges from memory.
@@ -129,6 +139,8 @@ pub struct Workload {
     pub progress: Arc<Progress>,
     /// What the transactions did.
     pub transactions: Arc<Mutex<TransactionLog>>,
+    /// What happened to the jobs of the queue.
+    pub queue: Arc<Mutex<Ledger>>,
     /// Cancelled when no more records will be sent.
     pub stop: CancellationToken,
     /// Whether producers may send now.
@@ -151,6 +163,7 @@ impl Workload {
             load,
             progress: Arc::new(Progress::new(load.partitions)),
             transactions: Arc::default(),
+            queue: Arc::new(Mutex::new(Ledger::new(load.queue.unwrap_or_default()))),
             stop: CancellationToken::new(),
             open: watch::Sender::new(false),
             network,
@@ -239,6 +252,9 @@ impl Workload {
             let options = TopicOptions { partitions, replicas, cleanup: Cleanup::Compact, ..TopicOptions::default() };
             STATES.created(&create(&client, STATES.name, options, 1).await.id);
             tokio::spawn(states::write(self.clone()));
+        }
+        if let Some(load) = self.load.queue {
+            queues::start(&self, &client, load).await;
         }
         if self.load.has_policies {
             tokio::spawn(policies::run(self.clone()));

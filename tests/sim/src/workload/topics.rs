@@ -20,8 +20,12 @@ pub(super) const RESULTS: Target = Target { name: "results", number: PARTITIONS_
 /// The topic that only runs with compaction have.
 pub const STATES: Target = Target { name: "states", number: PARTITIONS_MAX + 3 };
 pub(super) const STATES_PARTITIONS_MAX: u32 = 3;
+/// The topics that only runs with a queue have.
+pub(super) const JOBS: Target = Target { name: "jobs", number: STATES.number + STATES_PARTITIONS_MAX };
+pub(super) const JOBS_PARTITIONS: u32 = 2;
+pub(super) const DEAD_LETTERS: Target = Target { name: "jobs.dlq", number: JOBS.number + JOBS_PARTITIONS };
 /// Stands for all topics that probes create. They get no records.
-const PROBED: Target = Target { name: "probe", number: STATES.number + STATES_PARTITIONS_MAX };
+const PROBED: Target = Target { name: "probe", number: DEAD_LETTERS.number + 1 };
 /// The topics that only runs with policies or transactions have.
 pub(super) const TARGETS: [Target; 3] = [SPLIT, SHADOW, RESULTS];
 /// The most partitions of the main topic.
@@ -77,13 +81,19 @@ pub fn is_main(number: u32) -> bool {
     number < PARTITIONS_MAX
 }
 
+/// Whether the partition with this number belongs to the queue, whose records are not in the history.
+pub fn is_of_queue(number: u32) -> bool {
+    (JOBS.number..=DEAD_LETTERS.number).contains(&number)
+}
+
 /// The partition with this number, as the history names it.
 pub(super) fn key(number: u32) -> Key {
     static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
         let main = (0..PARTITIONS_MAX).map(|partition| Key::new(TOPIC, partition));
         let states = (0..STATES_PARTITIONS_MAX).map(|partition| Key::new(STATES.name, partition));
+        let jobs = (0..JOBS_PARTITIONS).map(|partition| Key::new(JOBS.name, partition));
         let first = |target: Target| Key::new(target.name, 0);
-        main.chain(TARGETS.map(first)).chain(states).chain([first(PROBED)]).collect()
+        main.chain(TARGETS.map(first)).chain(states).chain(jobs).chain([DEAD_LETTERS, PROBED].map(first)).collect()
     });
     KEYS[number as usize].clone()
 }
