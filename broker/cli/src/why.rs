@@ -83,7 +83,8 @@ fn text(Location { topic, partition, offset }: &Location, report: &RecordReport)
     }
     for delivery in &report.groups {
         let state = delivery.state.as_str().replace('_', " ");
-        let _ = writeln!(text, "\ngroup {}: {state}: {}", delivery.group, delivery.detail);
+        let kind = if delivery.is_queue { "queue" } else { "group" };
+        let _ = writeln!(text, "\n{kind} {}: {state}: {}", delivery.group, delivery.detail);
         for (name, value) in details(delivery) {
             let _ = writeln!(text, "  {name:<12} {}", printable(&value));
         }

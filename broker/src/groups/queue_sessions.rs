@@ -23,6 +23,10 @@ impl QueueSessions {
         self.last_seen.insert((group, id), now);
     }
 
+    pub(crate) fn last_seen(&self, group: &GroupName, id: &str) -> Option<Instant> {
+        self.last_seen.get(&(group.clone(), id.to_owned())).copied()
+    }
+
     /// Returns the changes that remove the silent workers.
     pub(crate) fn expire(&mut self, shard: &GroupShard, now: Instant) -> Vec<Change> {
         self.isolations.retain(|_, (_, until)| *until > now);

@@ -76,6 +76,9 @@ impl Search {
                 // Kafka members make no dead letters.
                 _ if delivery.committed_offset.is_some() => return,
                 (Some(why), _) => format!("it may be a dead letter: {why}"),
+                (None, Some("")) if delivery.is_queue => {
+                    "it may have been dropped: the queue has no dead-letter topic".to_owned()
+                }
                 (None, Some("")) => "it may have been dropped: the member has no dead-letter topic".to_owned(),
                 (None, None) => {
                     format!("only {} was searched for a dead letter; the group may use another topic", self.topic)

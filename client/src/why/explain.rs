@@ -56,6 +56,9 @@ pub(super) fn explain(delivery: &mut GroupDelivery, inspection: RecordInspection
             delivery.wait = record.due_in();
             describe(RecordStage::NotDue)
         }
+        _ if delivery.is_queue => {
+            (describe(stage).0, describe_in_queue(stage, inspection.obstacle(), delivery.is_live))
+        }
         RecordStage::Unread | RecordStage::Queued if delivery.owner.is_none() => {
             (DeliveryState::Waiting, "no member reads its partition")
         }
@@ -76,6 +79,9 @@ pub(super) fn explain(delivery: &mut GroupDelivery, inspection: RecordInspection
     }
     if state == DeliveryState::Waiting && !inspection.push_failure.is_empty() {
         delivery.detail += &format!("; busbar push waits for its service: {}", inspection.push_failure);
+    }
+    if stage == RecordStage::GivenUp && !inspection.dead_letter_error.is_empty() {
+        delivery.detail += &format!(": {}", inspection.dead_letter_error);
     }
     if stage != RecordStage::Done {
         delivery.attempts = Some(inspection.attempts);
@@ -126,6 +132,20 @@ fn describe(stage: RecordStage) -> (DeliveryState, &'static str) {
         RecordStage::InFlight => (InFlight, "the application holds it"),
         RecordStage::Done => (Done, "the group has acknowledged or skipped it"),
         _ => (Unknown, "it was not done at the last commit, and may be waiting or in flight"),
+    }
+}
+
+fn describe_in_queue(stage: RecordStage, obstacle: Obstacle, is_live: bool) -> &'static str {
+    use RecordStage::{BreakerOpen, InFlight, Queued, Unread};
+    match (stage, obstacle) {
+        (Unread | Queued, _) if !is_live => "it was not done at the queue's last commit",
+        (Unread | Queued, Obstacle::WindowFull) => "the queue's window is full of unfinished records",
+        (Unread | Queued, Obstacle::Isolation) => "it may have crashed a worker, and waits for one that holds no other",
+        (Unread, _) => "the queue has not reached it yet",
+        (Queued, _) => "it waits for a worker",
+        (BreakerOpen, _) => "the queue's breaker is open",
+        (InFlight, _) => "a worker holds it",
+        _ => describe(stage).1,
     }
 }
 

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 use busbar_delivery::{times::Times, window::inspect_commit};
 use busbar_proto::{
     NodeId, Offset, Reason, Refusal, TopicId, limits,
-    ops::{InspectRecordRequest, OffsetVisibility, RecordInspection, deliveries_client::DeliveriesClient},
+    ops::{InspectRecordRequest, InspectRecordResponse, OffsetVisibility, deliveries_client::DeliveriesClient},
     policy::PolicyRef,
     v1::{self, describe_group_response::Partition},
 };
@@ -22,6 +22,7 @@ use crate::{
     cluster::{Call, Cluster, Repeat},
     consumer::{ConsumedRecord, ConsumerBuilder, StartAt},
     error::ClientError,
+    queue::{DEAD_LETTER_SETTING, Queue},
 };
 
 const GROUPS_MAX: usize = 256;
@@ -34,7 +35,8 @@ const DESCRIBED_STATE_BYTES_SAFE: usize = (1 << 20) - limits::COMMIT_STATE_BYTES
 
 /// A question about one record; see [`Admin::why`].
 ///
-/// The member that owns the record's partition gives the live state. For a group without members, and for members or
+/// The member that owns the record's partition gives the live state, or in a queue the partition's leader.
+/// For a group without members, and for members or
 /// brokers that are too old to be asked, the state is that of the last commit. The caller needs the right to the
 /// groups, and for reasons and dead letters the right to read the topic.
 ///
@@ -204,16 +206,31 @@ impl RecordQuery {
         let partition = described.partitions.iter().find(is_wanted).cloned().unwrap_or_default();
         let mut delivery =
             GroupDelivery { group, owner: owner(&described, partition.member_id), ..GroupDelivery::default() };
-        if delivery.owner.is_some() {
-            match self.ask_owner(&described).await {
-                Ok((member_id, mut inspection)) => {
-                    (delivery.is_live, delivery.owner) = (true, owner(&described, member_id));
-                    let dead_letter_topic = inspection.dead_letter_topic.take();
-                    explain(&mut delivery, inspection, record);
-                    return Ok((delivery, dead_letter_topic));
-                }
-                Err(cause) => delivery.unknown.push(format!("this is the state of the last commit: {cause}")),
+        // The description does not say whether the group is a queue, whose partitions have no owners.
+        let answer = self.ask_owner(&described).await;
+        delivery.is_queue = match &answer {
+            Ok(response) => response.is_queue,
+            Err(_) if delivery.owner.is_some() => false,
+            Err(_) => Queue::new(self.cluster.clone(), described.group.clone()).describe().await.is_ok(),
+        };
+        let silent = match delivery.is_queue {
+            true => "no worker has asked for records lately, or the partition's leader did not answer",
+            false => "the partition's owner did not answer; it may be starting, stopped, or too old to be asked",
+        };
+        match answer.and_then(|response| Ok((response.member_id, response.inspection.ok_or(silent)?))) {
+            Ok((member_id, mut inspection)) => {
+                (delivery.is_live, delivery.owner) = (true, owner(&described, member_id));
+                let dead_letter_topic = inspection.dead_letter_topic.take();
+                explain(&mut delivery, inspection, record);
+                return Ok((delivery, dead_letter_topic));
             }
+            Err(_) if delivery.owner.is_none() && !delivery.is_queue => {}
+            Err(cause) => delivery.unknown.push(format!("this is the state of the last commit: {cause}")),
+        }
+        if delivery.is_queue {
+            self.explain_commit(&mut delivery, &described, &partition, record);
+            let setting = Queue::new(self.cluster.clone(), described.group).setting(DEAD_LETTER_SETTING).await;
+            return Ok((delivery, setting.ok().map(|name| name.unwrap_or_default().replace("{topic}", &self.topic))));
         }
         match self.admin().describe_kafka_group(&described.group).await {
             Ok(Some(kafka)) => explain_kafka(&mut delivery, (&kafka, &partition), self.offset, record),
@@ -231,8 +248,8 @@ impl RecordQuery {
         Ok((delivery, None))
     }
 
-    /// Returns the member that answered and its answer, or why there is none.
-    async fn ask_owner(&self, described: &v1::DescribeGroupResponse) -> Result<(u64, RecordInspection), String> {
+    /// Returns the coordinator's response, or why there is none.
+    async fn ask_owner(&self, described: &v1::DescribeGroupResponse) -> Result<InspectRecordResponse, String> {
         let address = self.cluster.address_of(NodeId::new(described.leader));
         let address = address.ok_or("the address of the group's coordinator is not known")?;
         let mut request = InspectRecordRequest::default();
@@ -249,9 +266,7 @@ impl RecordQuery {
             }
         };
         let call = Call { what: "ask the partition's owner", repeat: Repeat::Safe, timeout: STEP_TIMEOUT };
-        let response = self.cluster.call_at(call, &address, send).await.map_err(|error| error.to_string())?;
-        let silent = "the partition's owner did not answer; it may be starting, stopped, or too old to be asked";
-        Ok((response.member_id, response.inspection.ok_or(silent)?))
+        self.cluster.call_at(call, &address, send).await.map_err(|error| error.to_string())
     }
 
     fn explain_commit(

@@ -70,6 +70,8 @@ impl RecordPresence {
 pub struct GroupDelivery {
     /// The group.
     pub group: String,
+    /// Whether the group is a queue. Its partitions have no owners: their leaders answer.
+    pub is_queue: bool,
     /// The state.
     pub state: DeliveryState,
     /// The cause of the state, as a sentence.

@@ -37,10 +37,13 @@ struct OpenTransaction {
 #[derive(Debug, Serialize, ToSchema)]
 struct StateInGroup {
     group: String,
+    /// Set if the group is a queue. Its partitions have no owners.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    queue: Option<bool>,
     /// `waiting`, `delayed`, `in_flight`, `done`, `dead_letter`, `removed` or `unknown`.
     state: &'static str,
     detail: String,
-    /// Whether the member that owns the partition has answered.
+    /// Whether the member that owns the partition has answered, or in a queue the partition's leader.
     live: bool,
     #[schema(required)]
     member_id: Option<u64>,
@@ -107,6 +110,7 @@ impl StateInGroup {
     fn of(delivery: &GroupDelivery) -> Self {
         Self {
             group: delivery.group.clone(),
+            queue: delivery.is_queue.then_some(true),
             state: delivery.state.as_str(),
             detail: delivery.detail.clone(),
             live: delivery.is_live,

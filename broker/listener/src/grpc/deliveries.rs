@@ -42,11 +42,7 @@ impl Deliveries for DeliveriesService {
             partition: PartitionId::new(request.partition),
             offset: Offset::new(request.offset),
         };
-        let mut response = InspectRecordResponse::default();
-        if let Some((member, inspection)) = self.broker.inspections.inspect(&context, request).await? {
-            (response.member_id, response.inspection) = (member.get(), inspection);
-        }
-        Ok(Response::new(response))
+        Ok(Response::new(self.broker.inspections.inspect(&context, request).await?))
     }
 
     async fn poll_inspections(

@@ -211,6 +211,7 @@ impl LedGroups {
             members: members.collect(),
             partitions: partitions.collect(),
         };
+        super::queue_workers::add_members(shard, (name, group), now, &mut response);
         let owners = kafka_members::add_members(&self.node, (shard, &machine), (name, group), &mut response);
         Ok((response, owners))
     }

@@ -1,24 +1,31 @@
 //! Passes questions about single records to the group members that own them, and their answers back. It runs on the
-//! leader of the group's shard, in memory only.
+//! leader of the group's shard, in memory only. For a queue it asks the partition's leader.
 //!
 //! Invariants: a question exists only while its caller waits, and a member's entry only while its call is open. Only
 //! the instance that owns the partition can answer.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use busbar_machine::{catalog::Access, group::PartitionKey};
+use busbar_machine::{
+    catalog::Access,
+    group::{
+        PartitionKey,
+        queue::{Call, Reply},
+    },
+};
 use busbar_proto::{
     GroupName, MemberId, Offset, PartitionId, Reason, Refusal, TopicName,
-    ops::{InspectionAnswer, InspectionQuestion, RecordInspection, RecordStage},
+    ops::{InspectRecordResponse, InspectionAnswer, InspectionQuestion, RecordInspection, RecordStage},
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
+use prost::Message as _;
 use tokio::sync::{Notify, oneshot};
 
 use super::router::ShardRouter;
 use crate::{
     cluster::LocalNode,
-    service::{RequestContext, authorization::Authorizer},
+    service::{RequestContext, authorization::Authorizer, queues::calls},
 };
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -71,6 +78,7 @@ impl<F: FnMut()> Drop for OnDrop<F> {
 
 /// Serves `busbar why`.
 pub struct InspectionHandler {
+    node: Arc<LocalNode>,
     router: ShardRouter,
     authorizer: Arc<Authorizer>,
     exchange: Mutex<Exchange>,
@@ -78,34 +86,60 @@ pub struct InspectionHandler {
 
 impl InspectionHandler {
     pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
-        Self { router: ShardRouter::new(node), authorizer, exchange: Mutex::default() }
+        Self { router: ShardRouter::new(node.clone()), node, authorizer, exchange: Mutex::default() }
     }
 
-    /// Returns the partition's owner, and its answer if that came in time.
+    /// Asks the partition's owner or, in a queue, its leader. The inspection is missing unless it came in time.
     pub async fn inspect(
         &self,
         context: &RequestContext,
         request: InspectRecord,
-    ) -> Result<Option<(MemberId, Option<RecordInspection>)>, Refusal> {
+    ) -> Result<InspectRecordResponse, Refusal> {
         self.authorizer.require(context, Access::Group(request.group.as_str())).await?;
         self.authorizer.require(context, Access::DescribeTopic(request.topic.as_str())).await?;
-        let Some((key, member)) = self.owner(&request)? else { return Ok(None) };
-        let (id, answer) = self.exchange.lock().ask((request.group, member), key, request.offset)?;
-        let _remove = OnDrop(|| drop(self.exchange.lock().questions.remove(&id)));
-        let mut inspection = tokio::time::timeout(ANSWER_TIMEOUT, answer).await.ok().and_then(Result::ok).flatten();
-        if let Some(inspection) = &mut inspection {
-            // A reason often quotes the record, and its delivery time is one of its headers.
-            if !self.authorizer.allows(context, Access::Subscribe(request.topic.as_str())) {
-                inspection.last_reason.clear();
-                if inspection.stage() == RecordStage::NotDue {
-                    inspection.wait_ms = 0;
-                }
-            }
-            let is_hidden =
-                |name: &mut String| !name.is_empty() && !self.authorizer.allows(context, Access::DescribeTopic(name));
-            inspection.dead_letter_topic.take_if(is_hidden);
+        let mut response = InspectRecordResponse::default();
+        let shard = self.router.led_shard(&request.group)?;
+        response.is_queue = shard.read().group(&request.group).is_some_and(|group| group.queue().is_some());
+        if response.is_queue {
+            response.inspection = self.ask_leader(&request).await;
+        } else if let Some((key, member)) = self.owner(&request)? {
+            let (id, answer) = self.exchange.lock().ask((request.group, member), key, request.offset)?;
+            let _remove = OnDrop(|| drop(self.exchange.lock().questions.remove(&id)));
+            response.member_id = member.get();
+            response.inspection =
+                tokio::time::timeout(ANSWER_TIMEOUT, answer).await.ok().and_then(Result::ok).flatten();
         }
-        Ok(Some((member, inspection)))
+        if let Some(inspection) = &mut response.inspection {
+            self.redact(context, &request.topic, inspection);
+        }
+        Ok(response)
+    }
+
+    async fn ask_leader(&self, request: &InspectRecord) -> Option<RecordInspection> {
+        let topic = self.node.catalog.read(|catalog| Some(catalog.topics().by_name(request.topic.as_str())?.id))?;
+        let key = PartitionKey { topic, partition: request.partition };
+        let call = Call::Inspect { group: request.group.clone(), key, offset: request.offset };
+        match tokio::time::timeout(ANSWER_TIMEOUT, calls::to_partition(&self.node, key, call)).await {
+            Ok(Ok(Reply::Inspected(encoded))) => RecordInspection::decode(encoded?).ok(),
+            _ => None,
+        }
+    }
+
+    fn redact(&self, context: &RequestContext, topic: &TopicName, inspection: &mut RecordInspection) {
+        // A reason often quotes the record, and its delivery time is one of its headers.
+        let may_read = self.authorizer.allows(context, Access::Subscribe(topic.as_str()));
+        if !may_read {
+            inspection.last_reason.clear();
+            if inspection.stage() == RecordStage::NotDue {
+                inspection.wait_ms = 0;
+            }
+        }
+        let is_hidden =
+            |name: &mut String| !name.is_empty() && !self.authorizer.allows(context, Access::DescribeTopic(name));
+        // The error names the dead-letter topic.
+        if inspection.dead_letter_topic.take_if(is_hidden).is_some() || !may_read {
+            inspection.dead_letter_error.clear();
+        }
     }
 
     fn owner(&self, request: &InspectRecord) -> Result<Option<(PartitionKey, MemberId)>, Refusal> {

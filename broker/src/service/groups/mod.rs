@@ -24,4 +24,5 @@ pub mod inspection;
 pub mod kafka;
 mod kafka_members;
 pub mod membership;
+mod queue_workers;
 pub(super) mod router;
