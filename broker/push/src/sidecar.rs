@@ -79,7 +79,7 @@ impl Sidecar {
     pub async fn join(group: GroupBuilder, options: Options) -> Result<Self, ClientError> {
         let Options { topic, endpoint, secrets, concurrency_max, drain_timeout, metrics } = options;
         let counted = metrics.clone();
-        let group = group.topics([topic.as_str()]).key_order().for_push().on_event(move |event| counted.count(event));
+        let group = group.topics([topic.as_str()]).for_push().on_event(move |event| counted.count(event));
         // Every request has a timeout, and until then no other member may post its key.
         let consumer = group.rebalance_timeout(Duration::MAX).build().await?;
         tracing::info!("pushing topic {topic} to {} for group {}", endpoint.address(), consumer.group());

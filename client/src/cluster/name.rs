@@ -20,6 +20,10 @@ impl ClientName {
         Self(Some(name.trim()).filter(|name| !name.is_empty()).and_then(|name| name.parse().ok()))
     }
 
+    pub(crate) fn as_str(&self) -> &str {
+        self.0.as_ref().and_then(|name| name.to_str().ok()).unwrap_or_default()
+    }
+
     /// A request that carries the name.
     pub(crate) fn on<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);

@@ -21,6 +21,7 @@ use super::{
     member::{Member, Options},
     removed::RemovedRecords,
     session::Session,
+    worker,
 };
 use crate::{
     cluster::{Cluster, watch::TopicWatch},
@@ -51,6 +52,8 @@ pub struct GroupBuilder {
     options: Options,
     dead_letter: DeadLetterPolicy,
     filter: Option<String>,
+    /// The options that were set, and that a worker of a queue can't have.
+    for_groups: Vec<&'static str>,
 }
 
 impl GroupBuilder {
@@ -76,6 +79,7 @@ impl GroupBuilder {
             breaker: None,
             retry_budget: None,
             is_push: false,
+            is_queue: false,
             on_event: None,
             dedup: None,
             commit_interval: Duration::from_millis(100),
@@ -85,7 +89,33 @@ impl GroupBuilder {
             on_removed: None,
             stop: None,
         };
-        Self { cluster, options, dead_letter: DeadLetterPolicy::default(), filter: None }
+        Self { cluster, options, dead_letter: DeadLetterPolicy::default(), filter: None, for_groups: Vec::new() }
+    }
+
+    fn for_groups(mut self, option: &'static str) -> Self {
+        self.for_groups.push(option);
+        self
+    }
+
+    /// Makes the consumer a worker of a queue: the partitions' leaders lease it records, so any number of workers can
+    /// share one partition. All members of a group must agree on this. A worker leases what it is expected to take
+    /// within 100 ms, and at least the record that it waits for.
+    ///
+    /// The lease, the deliveries, the backoff, key order and a named dead-letter topic are settings of the queue
+    /// ([`Queue::configure`](crate::Queue::configure)), and the breaker is a policy. `build` refuses those options, and
+    /// the ones that need a member that owns its partitions, such as a filter. A member name only labels the worker.
+    ///
+    /// ```no_run
+    /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let mut worker = client.group("resize").topics(["jobs"]).queue().build().await?;
+    /// while let Some(job) = worker.next().await? {
+    ///     job.ack()?;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn queue(mut self) -> Self {
+        self.options.is_queue = true;
+        self
     }
 
     /// Sets the topics to read; at least one is required. The group reads the union of its members' topics.
@@ -115,7 +145,7 @@ impl GroupBuilder {
     /// Other records count as done, so all members of a group should use the same filter. Default: all records.
     pub fn filter(mut self, filter: impl Into<String>) -> Self {
         self.filter = Some(filter.into());
-        self
+        self.for_groups("filter")
     }
 
     /// Sets which replica of a partition is read. Default: the leader.
@@ -135,27 +165,27 @@ impl GroupBuilder {
     /// runs within [`GroupConsumer::next`] and must not settle records. Default: never.
     pub fn stop_before(mut self, condition: impl Fn(&ConsumedRecord) -> bool + Send + Sync + 'static) -> Self {
         self.options.stop = Some(Callback::new(condition));
-        self
+        self.for_groups("stop_before")
     }
 
     /// Sets how long the application may hold a record before it is redelivered.
     /// [`Received::extend`](super::Received::extend) renews the lease. Default 30 s.
     pub fn lease(mut self, lease: Duration) -> Self {
         self.options.policy.lease = lease;
-        self
+        self.for_groups("lease")
     }
 
     /// Sets how often a record is delivered before it becomes a dead letter; 0 means no limit. Default 5.
     pub fn max_deliveries(mut self, deliveries: u32) -> Self {
         self.options.policy.deliveries_max = if deliveries == 0 { u32::MAX } else { deliveries };
-        self
+        self.for_groups("max_deliveries")
     }
 
     /// Sets the delay before a redelivery. Its ceiling doubles with each delivery from `base` up to `cap`, and the
     /// delay is a random value in the upper half of the ceiling. Default 200 ms to 60 s.
     pub fn backoff(mut self, base: Duration, cap: Duration) -> Self {
         self.options.policy.backoff = BackoffPolicy { base, cap };
-        self
+        self.for_groups("backoff")
     }
 
     /// Pauses a topic's deliveries when they keep failing, and probes with one record at a time until one is
@@ -165,23 +195,25 @@ impl GroupBuilder {
     /// is a record that fails several probes while there is no other to try. Default: no breaker.
     pub fn breaker(mut self, breaker: GroupBreaker) -> Self {
         self.options.breaker = Some(breaker);
-        self
+        self.for_groups("breaker")
     }
 
     /// Delivers a record only once the previous one with its key is done, as [`GroupConsumer::for_each_concurrent`]
     /// does, for an application that chooses its own concurrency. Default: off.
     pub fn key_order(mut self) -> Self {
         self.options.policy.by_key = true;
-        self
+        self.for_groups("key_order")
     }
 
     /// For `busbar push`, whose handler is another process, and which tells an outage from a poison record itself.
     /// Every nack uses up a delivery, and nothing else does: no crash, expired lease or dropped record. The breaker and
-    /// the retry budget are on.
+    /// the retry budget are on, and so is key order. A queue has its own key order and no budget, and counts lost
+    /// leases.
     #[doc(hidden)]
     pub fn for_push(mut self) -> Self {
         (self.options.is_push, self.options.retry_budget) = (true, Some(RetryBudget::default()));
-        self.breaker(GroupBreaker::default())
+        (self.options.breaker, self.options.policy.by_key) = (Some(GroupBreaker::default()), true);
+        self
     }
 
     /// Calls `handle` for each action of a policy or the breaker, shortly after it and from a background task. If it
@@ -225,7 +257,7 @@ impl GroupBuilder {
     pub fn dedup(mut self, dedup: Dedup) -> Self {
         self.options.policy.ids_max = dedup.ids_max();
         self.options.dedup = Some(dedup);
-        self
+        self.for_groups("dedup")
     }
 
     /// Sets what happens to records that expire ([`Record::ttl`](crate::Record::ttl)) before they are acknowledged.
@@ -235,7 +267,7 @@ impl GroupBuilder {
             Expired::Drop => window::Expired::Drop,
             Expired::DeadLetter => window::Expired::DeadLetter,
         };
-        self
+        self.for_groups("expired")
     }
 
     /// Limits the records of one partition that have been read and are not done. At the limit the partition delivers no
@@ -244,7 +276,7 @@ impl GroupBuilder {
     /// once the window is full. Default 1000.
     pub fn window_records(mut self, records: usize) -> Self {
         self.options.policy.records_max = records;
-        self
+        self.for_groups("window_records")
     }
 
     /// Limits the bytes that have been received and are not done, over all partitions. Each partition gets an equal
@@ -265,7 +297,7 @@ impl GroupBuilder {
     /// broker's setting.
     pub fn session_timeout(mut self, timeout: Duration) -> Self {
         self.options.session_timeout = Some(timeout);
-        self
+        self.for_groups("session_timeout")
     }
 
     /// Sets how long a revoked partition waits for the application to settle its records. It waits longer for those
@@ -296,7 +328,7 @@ impl GroupBuilder {
     /// ```
     pub fn on_removed(mut self, handle: impl Fn(&RemovedRecords) + Send + Sync + 'static) -> Self {
         self.options.on_removed = Some(Callback::new(handle));
-        self
+        self.for_groups("on_removed")
     }
 
     /// Joins the group. Returns once the coordinator has accepted the member; partitions are assigned afterwards.
@@ -311,10 +343,14 @@ impl GroupBuilder {
     fn start(self) -> BoxFuture<'static, Result<GroupConsumer, ClientError>> {
         Box::pin(async move {
             self.check()?;
-            let Self { cluster, mut options, dead_letter, filter } = self;
+            let Self { cluster, mut options, dead_letter, filter, for_groups } = self;
             let RevokeTimeouts { settle, renewed } = &mut options.revoke_timeouts;
             for time in [&mut options.policy.lease, &mut options.commit_interval, settle, renewed] {
                 *time = (*time).min(FAR);
+            }
+            if options.is_queue {
+                worker::options::check(&options, &dead_letter, &for_groups)?;
+                return worker::session::join(cluster, options, &dead_letter).await;
             }
             options.selection = Selection::new(filter.as_deref(), options.selection.read_from)?;
             // Held until the member has joined, so that the topics' metadata is not looked up again.
@@ -325,7 +361,7 @@ impl GroupBuilder {
             let dlq = DlqProducers::open(&cluster, &options.group, &options.topics, &dead_letter).await?;
             let timeout = cluster.request_timeout;
             let member = Member::new(cluster, options, dlq);
-            let consumer = GroupConsumer::new(member.clone());
+            let consumer = GroupConsumer::new(member.clone(), None);
             Controls::update(&member);
             member.tasks.spawn(Kind::GroupPolicies, Controls::follow(member.clone()));
             member.tasks.spawn(Kind::GroupPolicies, member.controls.events.clone().run());
@@ -334,7 +370,7 @@ impl GroupBuilder {
             member.tasks.spawn(Kind::GroupCommitter, Committer::new(member.clone()).run());
             member.tasks.spawn(Kind::DeadLetterTask, DlqTask::new(member.clone()).run());
             member.tasks.spawn(Kind::GroupOutcomes, failures::report(member.clone()));
-            let joined = consumer.wait_until(|| member.membership.lock().member_id > 0);
+            let joined = member.wait_until(|| member.membership.lock().member_id > 0);
             match tokio::time::timeout(timeout, joined).await {
                 Ok(joined) => joined?,
                 Err(_) => {

@@ -23,6 +23,7 @@ use super::{
     received::Received,
     session,
     stats::GroupStats,
+    worker::Worker,
 };
 use crate::{consumer::Item, context, error::ClientError, resilience::breaker::BreakerState};
 
@@ -33,7 +34,7 @@ const RELEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reads topics as a member of a consumer group. Each partition is read by one member at a time, and each record is
 /// settled individually ([`Received`]). Acknowledgements are committed in the background. Unacknowledged records are
-/// redelivered, to this member or another.
+/// redelivered, to this member or another. In a [queue](crate::GroupBuilder::queue), all members share each partition.
 ///
 /// [`GroupConsumer::close`] shuts the consumer down gracefully. If it is dropped instead, the group notices only after
 /// the session timeout, and records acknowledged within the last commit interval are redelivered.
@@ -50,6 +51,8 @@ const RELEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct GroupConsumer {
     member: Arc<Member>,
+    /// Set in a queue. The member then has no partitions.
+    worker: Option<Arc<Worker>>,
     items: VecDeque<Item>,
     /// A copy of the member's partitions as of `partitions_version`.
     partitions: Vec<Arc<AssignedPartition>>,
@@ -71,14 +74,15 @@ impl Drop for GroupConsumer {
     fn drop(&mut self) {
         self.member.tasks.stop();
         self.member.lose_all();
+        self.worker.iter().for_each(|worker| worker.abandon());
     }
 }
 
 impl GroupConsumer {
-    pub(super) fn new(member: Arc<Member>) -> Self {
+    pub(super) fn new(member: Arc<Member>, worker: Option<Arc<Worker>>) -> Self {
         let timer = Box::pin(tokio::time::sleep_until(member.cluster.env.now()));
         let (items, partitions) = (VecDeque::new(), Vec::new());
-        Self { member, items, partitions, partitions_version: 0, current: 0, quota: RECORDS_PER_ROUND, timer }
+        Self { member, worker, items, partitions, partitions_version: 0, current: 0, quota: RECORDS_PER_ROUND, timer }
     }
 
     /// Waits for the next record. Returns `None` after [`Self::close`].
@@ -127,7 +131,7 @@ impl GroupConsumer {
     /// Records with the same key in the same partition are handled in order: the next one is delivered once the
     /// previous one is done. Records with other keys or no key continue meanwhile, so a key that keeps failing blocks
     /// only itself. A delayed record joins its key's queue when it is due. `handle` settles its record; a record that
-    /// it drops is redelivered.
+    /// it drops is redelivered. In a queue, keys are in order only with its setting `busbar.key.order`.
     ///
     /// All handlers run on the caller's task; spawn in `handle` to use more than one core. Dropping the future nacks
     /// the unsettled records.
@@ -186,7 +190,8 @@ impl GroupConsumer {
     /// Waits until all earlier acknowledgements are committed, or their partitions have left the member. Cancel safe.
     ///
     /// # Errors
-    /// The member has left its group.
+    /// The member has left its group. In a queue, [`GroupError::Uncommitted`] if an acknowledgement since the last
+    /// commit came too late, or was not confirmed within the request timeout.
     pub async fn commit(&self) -> Result<(), GroupError> {
         let options = &self.member.options;
         context::spans::committing(&options.topics, &options.group, self.commit_now()).await
@@ -194,6 +199,9 @@ impl GroupConsumer {
 
     fn commit_now(&self) -> BoxFuture<'_, Result<(), GroupError>> {
         Box::pin(async move {
+            if let Some(worker) = &self.worker {
+                return worker.commit().await;
+            }
             let wanted: Vec<_> = self
                 .member
                 .partitions()
@@ -203,7 +211,9 @@ impl GroupConsumer {
             self.member.urgent.store(true, Ordering::Release);
             self.member.wake_committer.notify_one();
             for (owned, version) in wanted {
-                self.wait_until(|| owned.with_window(|window| window.is_durable(version)) != Some(false)).await?;
+                self.member
+                    .wait_until(|| owned.with_window(|window| window.is_durable(version)) != Some(false))
+                    .await?;
             }
             Ok(())
         })
@@ -220,9 +230,11 @@ impl GroupConsumer {
         self.member.controls.get(topic).map(|control| control.settings())
     }
 
-    /// The state of a topic's breaker; `None` if it has none.
+    /// The state of a topic's breaker; `None` if it has none. A queue's breakers are in
+    /// [`Queue::describe`](crate::Queue::describe).
     pub fn breaker_state(&self, topic: &str) -> Option<BreakerState> {
-        self.member.controls.get(topic)?.breaker_state(self.member.cluster.env.now())
+        let control = self.member.controls.get(topic).filter(|_| self.worker.is_none() || self.member.options.is_push);
+        control?.breaker_state(self.member.cluster.env.now())
     }
 
     /// How far this machine's clock is ahead of the brokers' clock, in milliseconds; 0 while they differ by less than
@@ -244,7 +256,12 @@ impl GroupConsumer {
     /// Whether a record that has been read is in flight, or waits for a delivery.
     #[doc(hidden)]
     pub fn has_pending_records(&self) -> bool {
-        self.member.partitions().iter().any(|owned| owned.with_window(|window| window.deliverable() > 0) == Some(true))
+        self.worker.as_ref().is_some_and(|worker| worker.has_pending_records())
+            || self
+                .member
+                .partitions()
+                .iter()
+                .any(|owned| owned.with_window(|window| window.deliverable() > 0) == Some(true))
     }
 
     /// The group's name.
@@ -252,7 +269,7 @@ impl GroupConsumer {
         &self.member.options.group
     }
 
-    /// The currently assigned partitions, as topic and partition number.
+    /// The currently assigned partitions, as topic and partition number. A worker of a queue has none.
     pub fn assignment(&self) -> Vec<(String, u32)> {
         let describe = |owned: &Arc<AssignedPartition>| (owned.topic.to_string(), owned.claim.partition.get());
         let mut partitions: Vec<_> = self.member.partitions().iter().map(describe).collect();
@@ -280,6 +297,9 @@ impl GroupConsumer {
 
     fn shut_down(&mut self) -> BoxFuture<'_, Result<(), GroupError>> {
         Box::pin(async move {
+            if let Some(worker) = &self.worker {
+                return worker.close().await;
+            }
             let member = self.member.clone();
             let earlier_error = member.fatal_error();
             member.closing.store(true, Ordering::Release);
@@ -287,7 +307,7 @@ impl GroupConsumer {
             let finished = self.wait_until_released().await;
             if finished.is_ok() {
                 member.wake_session.notify_one();
-                let has_left = self.wait_until(|| member.has_left.load(Ordering::Acquire));
+                let has_left = self.member.wait_until(|| member.has_left.load(Ordering::Acquire));
                 let _ = tokio::time::timeout(session::LEAVE_TIMEOUT, has_left).await;
             }
             member.dlq.close().await;
@@ -308,7 +328,7 @@ impl GroupConsumer {
         let started = member.cluster.env.now();
         let mut release_at = started + member.options.revoke_timeouts.settle;
         loop {
-            let released = self.wait_until(|| member.owns_nothing());
+            let released = self.member.wait_until(|| member.owns_nothing());
             if let Ok(released) = tokio::time::timeout_at(release_at, released).await {
                 return released;
             }
@@ -318,7 +338,8 @@ impl GroupConsumer {
                 _ => break,
             }
         }
-        let released = tokio::time::timeout(member.cluster.request_timeout, self.wait_until(|| member.owns_nothing()));
+        let released =
+            tokio::time::timeout(member.cluster.request_timeout, self.member.wait_until(|| member.owns_nothing()));
         released.await.unwrap_or_else(|_| {
             let waited = member.cluster.env.now().saturating_duration_since(started);
             let last = "the coordinator did not respond".to_owned();
@@ -339,7 +360,7 @@ impl GroupConsumer {
             member.partitions_version.load(Ordering::Acquire) > 0 && member.partitions().iter().all(is_open)
         };
         let committed = async {
-            self.wait_until(all_open).await?;
+            self.member.wait_until(all_open).await?;
             self.commit_now().await
         };
         match tokio::time::timeout(timeout, committed).await {
@@ -353,22 +374,6 @@ impl GroupConsumer {
         }
     }
 
-    /// Waits until `done` returns true or the member fails.
-    pub(super) async fn wait_until(&self, done: impl Fn() -> bool) -> Result<(), GroupError> {
-        loop {
-            let changed = self.member.changed.notified();
-            tokio::pin!(changed);
-            changed.as_mut().enable();
-            if let Some(error) = self.member.fatal_error() {
-                return Err(error);
-            }
-            if done() {
-                return Ok(());
-            }
-            changed.await;
-        }
-    }
-
     /// Polls the partitions round-robin for a record.
     fn poll_partitions(&mut self) -> Polled {
         if let Some(error) = self.member.fatal_error() {
@@ -376,6 +381,9 @@ impl GroupConsumer {
         }
         if self.member.tasks.is_stopped() {
             return Polled::Found(Ok(None));
+        }
+        if let Some(worker) = &self.worker {
+            return worker.poll().map_or_else(Polled::Nothing, |record| Polled::Found(Ok(Some(record))));
         }
         let distributed = self.distribute_batches();
         if let Some(activity) = &self.member.activity {

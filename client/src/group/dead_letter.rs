@@ -59,6 +59,8 @@ pub(super) struct DlqProducers {
     group: String,
     /// Keyed by source topic. Empty if the policy is `Off`.
     producers: BTreeMap<String, Producer>,
+    /// The member is a worker of a queue that stores dead letters itself.
+    is_stored_by_queue: bool,
 }
 
 impl DlqProducers {
@@ -87,7 +89,16 @@ impl DlqProducers {
             };
             producers.insert(topic.clone(), producer);
         }
-        Ok(Self { group: group.to_owned(), producers })
+        Ok(Self { group: group.to_owned(), producers, is_stored_by_queue: false })
+    }
+
+    pub(super) fn of_queue(group: &str, has_dead_letters: bool) -> Self {
+        Self { group: group.to_owned(), producers: BTreeMap::new(), is_stored_by_queue: has_dead_letters }
+    }
+
+    /// Whether a record of `topic` that is given up is kept.
+    pub(super) fn keeps(&self, topic: &str) -> bool {
+        self.is_stored_by_queue || self.producers.contains_key(topic)
     }
 
     /// Returns the producer for the dead letters of `topic`; `None` if the policy is `Off`.

@@ -59,6 +59,7 @@ pub(super) struct Options {
     pub(super) retry_budget: Option<RetryBudget>,
     /// See `GroupBuilder::for_push`.
     pub(super) is_push: bool,
+    pub(super) is_queue: bool,
     pub(super) on_event: Option<Callback<DeliveryEvent, ()>>,
     pub(super) dedup: Option<Dedup>,
     pub(super) commit_interval: Duration,
@@ -79,7 +80,7 @@ pub(crate) struct Member {
     pub(super) instance: Bytes,
     pub(super) counters: Arc<Counters>,
     pub(super) controls: Controls,
-    /// Only if the member names a version.
+    /// Only if the member names a version, and is no worker of a queue.
     pub(super) activity: Option<Mutex<Activity>>,
     pub(super) isolation: IsolationSlot,
     pub(super) dlq: DlqProducers,
@@ -126,7 +127,7 @@ impl Member {
             tasks: cluster.tasks.child(),
             cluster,
             inbox: Arc::default(),
-            activity: options.version.is_some().then(Mutex::default),
+            activity: (options.version.is_some() && !options.is_queue).then(Mutex::default),
             by_key: AtomicBool::new(options.policy.by_key),
             options,
             instance: instance.into(),
@@ -172,6 +173,22 @@ impl Member {
     pub(super) async fn session_ended(&self, (address, member_id): &(Address, u64)) {
         let is_current = |now: &Membership| now.coordinator.as_ref() == Some(address) && now.member_id == *member_id;
         self.wait_for_membership(|membership| (!is_current(membership)).then_some(())).await;
+    }
+
+    /// Waits until `done` returns true or the member fails.
+    pub(super) async fn wait_until(&self, done: impl Fn() -> bool) -> Result<(), GroupError> {
+        loop {
+            let changed = self.changed.notified();
+            tokio::pin!(changed);
+            changed.as_mut().enable();
+            if let Some(error) = self.fatal_error() {
+                return Err(error);
+            }
+            if done() {
+                return Ok(());
+            }
+            changed.await;
+        }
     }
 
     async fn wait_for_membership<T>(&self, find: impl Fn(&Membership) -> Option<T>) -> T {

@@ -17,6 +17,7 @@
 //! | `control/`, `probe` | policies, the breaker and injected faults; the choice of the breaker's probe |
 //! | `assignment_diff` | compares an assignment with the owned partitions (pure) |
 //! | `assigned_partition`, `partition_reader` | one partition from assignment to release; its fetched batches |
+//! | `worker/` | a consumer that is a worker of a queue, in place of the tasks above |
 //! | `dedup` | record identities (pure) |
 //!
 //! The delivery state of a partition's records is in `busbar-delivery`.
@@ -47,6 +48,7 @@ mod received;
 mod removed;
 mod session;
 mod stats;
+mod worker;
 
 pub(crate) use self::pending_acks::PendingAcks;
 pub use self::{

@@ -52,13 +52,14 @@ impl PendingAcks {
     pub(crate) async fn freeze(&mut self) -> Result<(), SettleError> {
         self.last_commit = Some(self.member.last_commit.clone().lock_owned().await);
         self.records.iter().try_for_each(|record| record.extend(WAIT_MAX))?;
-        self.records.sort_by_key(|record| record.owned.assignment_epoch);
+        let mut deliveries: Vec<_> = self.records.iter().filter_map(Received::in_window).collect();
+        deliveries.sort_by_key(|(owned, _)| owned.assignment_epoch);
         let now = self.member.cluster.env.now();
-        for records in self.records.chunk_by(|a, b| Arc::ptr_eq(&a.owned, &b.owned)) {
-            let Received { owned, delivery_id, .. } = &records[0];
-            let acked: Vec<Offset> = records.iter().map(|record| record.delivery_id.offset).collect();
+        for deliveries in deliveries.chunk_by(|a, b| Arc::ptr_eq(a.0, b.0)) {
+            let (owned, delivery_id) = deliveries[0];
+            let acked: Vec<Offset> = deliveries.iter().map(|(_, delivery_id)| delivery_id.offset).collect();
             let snapshot = owned.with_window(|window| window.snapshot_as_if_acked(&acked, now));
-            self.snapshots.push((owned.clone(), snapshot.ok_or_else(|| owned.revoked(*delivery_id))?));
+            self.snapshots.push((owned.clone(), snapshot.ok_or_else(|| owned.revoked(delivery_id))?));
         }
         Ok(())
     }

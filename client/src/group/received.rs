@@ -19,6 +19,7 @@ use super::{
     error::SettleError,
     member::Member,
     stats::Counter,
+    worker::Lease,
 };
 use crate::{
     consumer::ConsumedRecord,
@@ -48,12 +49,17 @@ use crate::{
 pub struct Received {
     record: Arc<ConsumedRecord>,
     pub(super) member: Arc<Member>,
-    pub(super) owned: Arc<AssignedPartition>,
-    pub(super) delivery_id: DeliveryId,
+    source: Source,
     events: Vec<DeliveryEvent>,
     settled: bool,
     /// Only if the member tracks its activity.
     delivered_at: Option<Instant>,
+}
+
+/// What holds the record's lease.
+enum Source {
+    Window(Arc<AssignedPartition>, DeliveryId),
+    Queue(Lease),
 }
 
 impl Received {
@@ -70,29 +76,65 @@ impl Received {
             activity.lock().delivered(now);
             now
         });
-        Self { record, member, owned, delivery_id, events, settled: false, delivered_at }
+        Self { record, member, source: Source::Window(owned, delivery_id), events, settled: false, delivered_at }
+    }
+
+    pub(super) fn leased(
+        record: Arc<ConsumedRecord>,
+        member: Arc<Member>,
+        lease: Lease,
+        events: Vec<DeliveryEvent>,
+    ) -> Self {
+        metrics::consumed(record.topic(), Some(&member.options.group));
+        Self { record, member, source: Source::Queue(lease), events, settled: false, delivered_at: None }
+    }
+
+    /// Its partition and delivery, unless it is from a queue.
+    pub(super) fn in_window(&self) -> Option<(&Arc<AssignedPartition>, DeliveryId)> {
+        match &self.source {
+            Source::Window(owned, delivery_id) => Some((owned, *delivery_id)),
+            Source::Queue(_) => None,
+        }
+    }
+
+    pub(crate) fn is_from_queue(&self) -> bool {
+        self.in_window().is_none()
     }
 
     /// The number of this delivery, from 1, as far as it is known. Deliveries by earlier owners of the partition count
     /// if they failed or crashed their consumer. Those that failed while the breaker was open do not.
     pub fn attempt(&self) -> u32 {
-        self.delivery_id.attempt
+        match &self.source {
+            Source::Window(_, delivery_id) => delivery_id.attempt,
+            Source::Queue(lease) => lease.attempt,
+        }
     }
 
     /// Like [`Self::attempt`], but with this member's deliveries that did not count towards the limit.
     pub fn deliveries(&self) -> u32 {
-        self.delivery_id.delivery
+        match &self.source {
+            Source::Window(_, delivery_id) => delivery_id.delivery,
+            Source::Queue(lease) => lease.deliveries,
+        }
     }
 
-    /// Why the record's previous delivery by this member failed.
+    /// Why the record's previous delivery by this member, or by any worker of its queue, failed.
     pub fn last_failure(&self) -> Option<Arc<str>> {
-        self.owned.with_window(|window| window.last_failure(self.delivery_id.offset))?
+        match &self.source {
+            Source::Window(owned, delivery_id) => {
+                owned.with_window(|window| window.last_failure(delivery_id.offset))?
+            }
+            Source::Queue(lease) => lease.last_failure.clone(),
+        }
     }
 
     /// The topic's id, which differs from that of a deleted topic with the same name.
     #[doc(hidden)]
     pub fn topic_id(&self) -> TopicId {
-        self.owned.claim.topic
+        match &self.source {
+            Source::Window(owned, _) => owned.claim.topic,
+            Source::Queue(lease) => lease.receipt.topic,
+        }
     }
 
     /// What policies and the breaker did to this delivery: delayed, aborted, duplicated or redelivered it, or made it a
@@ -101,16 +143,20 @@ impl Received {
         &self.events
     }
 
-    /// The current settings for the record's topic, and the policies that set them.
+    /// The current settings for the record's topic, and the policies that set them. A queue's own settings are those
+    /// from when the worker joined.
     pub fn settings(&self) -> Arc<DeliverySettings> {
-        self.owned.control.settings()
+        match &self.source {
+            Source::Window(owned, _) => owned.control.settings(),
+            Source::Queue(_) => self.member.controls.get_or_add(self.topic()).settings(),
+        }
     }
 
     /// The claim under which the member owns the record's partition. The number grows each time the partition changes
     /// owner within the group. Store it with the record's effects as a fencing token, so that the store can refuse a
-    /// former owner.
+    /// former owner. In a queue no member owns a partition, and it is 0.
     pub fn claim(&self) -> u64 {
-        self.owned.claim.number
+        self.in_window().map_or(0, |(owned, _)| owned.claim.number)
     }
 
     /// [`ConsumedRecord::process`], with the group's name in the span and the metric, and the policies of
@@ -139,7 +185,8 @@ impl Received {
     /// ```
     ///
     /// # Errors
-    /// [`SettleError`]: the acknowledgement came too late and has no effect. The record is redelivered.
+    /// [`SettleError`]: the acknowledgement came too late and has no effect. The record is redelivered. In a queue only
+    /// the partition's leader can tell, so [`GroupConsumer::commit`](crate::GroupConsumer::commit) reports that.
     pub fn ack(mut self) -> Result<(), SettleError> {
         self.settled = true;
         self.settle("ack", Settlement::Ack, &self.member.counters.acked)
@@ -206,9 +253,14 @@ impl Received {
     /// # Errors
     /// As [`Self::ack`]. The application should then stop working on the record.
     pub fn extend(&self, by: Duration) -> Result<(), SettleError> {
-        let (result, events) = self.owned.extend(self.delivery_id, by, &self.member.clock());
-        self.member.handle_events(events);
-        result
+        match &self.source {
+            Source::Window(owned, delivery_id) => {
+                let (result, events) = owned.extend(*delivery_id, by, &self.member.clock());
+                self.member.handle_events(events);
+                result
+            }
+            Source::Queue(lease) => lease.extend(&self.record, by),
+        }
     }
 
     /// The underlying record. Clone the `Arc` to keep it after settling.
@@ -218,22 +270,31 @@ impl Received {
 
     /// Stops the injection of duplicates into this member's deliveries from the topic.
     pub(crate) fn refuse_duplicates(&self) {
-        self.owned.control.is_transactional.store(true, Ordering::Relaxed);
+        if let Some((owned, _)) = self.in_window() {
+            owned.control.is_transactional.store(true, Ordering::Relaxed);
+        }
     }
 
     pub(crate) fn is_injected_duplicate(&self) -> bool {
-        self.delivery_id.is_duplicate
+        self.in_window().is_some_and(|(_, delivery_id)| delivery_id.is_duplicate)
     }
 
     fn settle(&self, operation: &'static str, settlement: Settlement, counter: &Counter) -> Result<(), SettleError> {
-        let settle = || self.member.settle(&self.owned, self.delivery_id, settlement);
+        let settle = || self.apply(settlement);
         spans::settling(&self.record, &self.member.options.group, operation, settle)?;
-        counter.add(u64::from(!self.delivery_id.is_duplicate));
+        counter.add(u64::from(!self.is_injected_duplicate()));
         Ok(())
     }
 
     fn release_inner(&self, after: Duration, reason: Arc<str>) -> Result<(), SettleError> {
-        self.member.settle(&self.owned, self.delivery_id, Settlement::Release { after, reason })
+        self.apply(Settlement::Release { after, reason })
+    }
+
+    fn apply(&self, settlement: Settlement) -> Result<(), SettleError> {
+        match &self.source {
+            Source::Window(owned, delivery_id) => self.member.settle(owned, *delivery_id, settlement),
+            Source::Queue(lease) => lease.settle(&self.record, settlement),
+        }
     }
 
     fn nack_inner(&self, after: Option<Duration>, reason: Arc<str>) -> Result<(), SettleError> {

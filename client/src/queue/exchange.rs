@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use busbar_proto::{
-    NodeId, PartitionId, Reason, Refusal, TopicId, batch, limits,
+    NodeId, Offset, PartitionId, Reason, Refusal, TopicId, batch, limits,
     ops::{self, QueueStart, queues_client::QueuesClient},
 };
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use super::{LeasedRecord, PullOptions, Queue, Receipt, Settle, too_old};
 use crate::{
     cluster::{address::Address, watch::TopicWatch},
     consumer::{ConsumedRecord, StartAt},
+    context::spans,
     decompression::BatchOpener,
     error::{ClientError, TransportError},
     runtime::task::Kind,
@@ -22,6 +23,9 @@ use crate::{
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(30);
 /// Beyond its wait, a leader takes at most 5 s for a claim and 5 s for a commit.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// A leader that has not responded after this long holds up no other. It takes up to 250 ms to read its log.
+pub(crate) const HEDGE_DELAY: Duration = Duration::from_millis(400);
 
 pub(crate) type PartitionKey = (TopicId, PartitionId);
 
@@ -172,6 +176,8 @@ impl Leases {
         let (env, mut wanted) = (&self.queue.cluster.env, leased.records.iter().peekable());
         for bytes in &leased.batches {
             let (header, mut opener) = (batch::verify_stored(bytes).map_err(invalid)?, BatchOpener::default());
+            let first = Offset::new(wanted.peek().map_or(0, |lease| lease.offset));
+            spans::received(&topic, Some(self.queue.name()), key.1, bytes, first);
             let views = loop {
                 if let Some(views) = opener.open(header, bytes.clone(), env.now()) {
                     break views;

@@ -16,7 +16,7 @@ use tokio::{sync::mpsc, time::Instant};
 
 use super::{
     LeasedRecord, PullOptions, Queue, check_topics,
-    exchange::{self, Leases, RESPONSE_TIMEOUT, WAIT_MAX},
+    exchange::{self, HEDGE_DELAY, Leases, RESPONSE_TIMEOUT, WAIT_MAX},
 };
 use crate::{
     cluster::watch::TopicWatch,
@@ -25,8 +25,6 @@ use crate::{
     runtime::{env::FAR, task::Kind},
 };
 
-/// A leader that has not responded after this long holds up no other. It takes up to 250 ms to read its log.
-const HEDGE_DELAY: Duration = Duration::from_millis(400);
 /// The wait of a call while there are several leaders. It may outlast its pull, and then only delays records.
 const SHARED_WAIT: Duration = Duration::from_secs(1);
 /// How often a pull that waits looks for new leaders and partitions.

@@ -45,6 +45,8 @@ pub(crate) enum Kind {
     GroupInspector,
     /// Stores a group's dead letters.
     DeadLetterTask,
+    /// Settles and leases for a queue's worker.
+    QueueWorker,
     /// One call to a queue, which may outlast its caller.
     QueueCall,
     /// Reads a requester's replies.

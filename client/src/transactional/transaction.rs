@@ -50,8 +50,14 @@ impl<'a> Transaction<'a> {
     /// after a crash. So add further records with [`GroupConsumer::try_next`](crate::GroupConsumer::try_next).
     ///
     /// # Errors
-    /// The delivery is no longer current. The transaction can then only abort.
+    /// The delivery is no longer current, or is from a queue. The transaction can then only abort.
     pub fn ack(&mut self, record: Received) -> Result<(), TransactionError> {
+        if record.is_from_queue() {
+            let rule =
+                "a transaction can't acknowledge it: use a group without queue(), or acknowledge after the commit";
+            let invalid = ClientError::InvalidOption { option: "the record", found: "from a queue".to_owned(), rule };
+            return Err(self.fail(invalid.into()));
+        }
         record.refuse_duplicates();
         if record.is_injected_duplicate() {
             return Err(self.fail(TransactionError::InjectedDuplicate));

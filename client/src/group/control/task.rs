@@ -40,8 +40,11 @@ impl Controls {
         let (mut changed, mut repeat_after) = (false, None);
         for topic in &member.options.topics {
             let scope = policies.scope(topic, Some(&member.options.group));
-            let has_dlq = member.dlq.producer(topic).is_some();
-            let settings = member.controls.code.under(&policies.set, scope, has_dlq, now_ms);
+            let mut settings = member.controls.code.under(&policies.set, scope, member.dlq.keeps(topic), now_ms);
+            if member.options.is_queue {
+                // Neither reaches a queue.
+                (settings.fault_policy, settings.retry_budget, settings.retry_budget_policy) = (None, None, None);
+            }
             let left = settings.fault_policy.as_deref().map(|active| faults::time_left(active, now_ms));
             repeat_after = repeat_after.into_iter().chain(left).min();
             changed |= member.controls.get_or_add(topic).replace(settings);

@@ -91,23 +91,23 @@ impl TopicControl {
         Some(access(inner.budget.get_or_insert_with(|| Budget::new(settings, now)), now))
     }
 
-    pub(super) fn admission(&self, now: Instant) -> Admission {
+    pub(in crate::group) fn admission(&self, now: Instant) -> Admission {
         let inner = self.inner.lock();
         inner.settings.breaker.map_or(Admission::All, |breaker| inner.breaker.admission(breaker.settings(), now))
     }
 
-    pub(super) fn start_probe(&self, record: RecordId, is_lone: bool) {
+    pub(in crate::group) fn start_probe(&self, record: RecordId, is_lone: bool) {
         let mut inner = self.inner.lock();
         if inner.settings.breaker.is_some() {
             inner.breaker.start_probe(record, is_lone);
         }
     }
 
-    pub(super) fn cancel_probe(&self, matches: impl FnOnce(RecordId) -> bool) {
+    pub(in crate::group) fn cancel_probe(&self, matches: impl FnOnce(RecordId) -> bool) {
         self.inner.lock().breaker.cancel_probe(matches);
     }
 
-    pub(super) fn succeeded(&self, record: RecordId) {
+    pub(in crate::group) fn succeeded(&self, record: RecordId) {
         let closed = self.inner.lock().breaker.succeeded(record);
         if closed {
             self.report(None, DeliveryAction::BreakerClosed, self.settings().breaker_policy.as_ref());
@@ -115,7 +115,7 @@ impl TopicControl {
     }
 
     /// Records a failed delivery, and returns whether it uses up one of the record's deliveries.
-    pub(super) fn failed(&self, record: RecordId, now: Instant) -> bool {
+    pub(in crate::group) fn failed(&self, record: RecordId, now: Instant) -> bool {
         let mut inner = self.inner.lock();
         let Some(breaker) = inner.settings.breaker else { return true };
         let failure = inner.breaker.failed(record, breaker.settings(), now);

@@ -1,0 +1,106 @@
+//! How many records a worker leases: one for an application that waits, and ahead of that only as many as it is
+//! expected to take within [`HORIZON`]. So a slow worker leases one at a time, and a fast one in batches. Pure.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// Long enough to hide a call with its commit, and short enough that other workers do not miss the records.
+const HORIZON: Duration = Duration::from_millis(100);
+const AHEAD_MAX: usize = 1_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Demand {
+    /// The application has asked for a record, and none has arrived since.
+    pub(super) is_waiting: bool,
+    /// When it took a record, until it asks for the next.
+    busy_since: Option<Instant>,
+    /// Its recent records, and the time for which they kept it from asking.
+    taken: f64,
+    busy: Duration,
+    /// The limit on records ahead. It doubles with each full response, because a burst says little about the pace.
+    limit: usize,
+}
+
+impl Demand {
+    pub(super) fn asked(&mut self, now: Instant) {
+        if let Some(since) = self.busy_since.take() {
+            self.taken += 1.0;
+            self.busy += now.saturating_duration_since(since);
+        }
+    }
+
+    pub(super) fn took(&mut self, now: Instant) {
+        (self.is_waiting, self.busy_since) = (false, Some(now));
+    }
+
+    pub(super) fn arrived(&mut self, records: usize) {
+        (self.is_waiting, self.limit) = (false, self.limit.max(2 * records).min(AHEAD_MAX));
+        if self.taken >= 2.0 {
+            (self.taken, self.busy) = (self.taken / 2.0, self.busy / 2);
+        }
+    }
+
+    /// Records were leased in vain.
+    pub(super) fn overestimated(&mut self) {
+        (self.is_waiting, self.limit) = (false, 0);
+    }
+
+    /// How many records to ask for, with `buffered` at hand.
+    pub(super) fn wanted(&self, buffered: usize, now: Instant) -> usize {
+        let current = self.busy_since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since));
+        let pace = self.taken * HORIZON.as_secs_f64() / (self.busy + current).as_secs_f64().max(1e-6);
+        let ahead = if current < HORIZON { (pace as usize).min(self.limit) } else { 0 };
+        match self.is_waiting && buffered == 0 {
+            true => ahead.max(1),
+            false if buffered <= ahead / 2 => ahead - buffered,
+            false => 0,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The most records at hand, for an application that takes `each` for one.
+    fn most_buffered(each: Duration) -> usize {
+        let (mut demand, mut now, mut buffered, mut most) = (Demand::default(), Instant::now(), 0, 0);
+        let refill = |demand: &mut Demand, buffered: &mut usize, now| {
+            let wanted = demand.wanted(*buffered, now);
+            if wanted > 0 {
+                demand.arrived(wanted);
+                *buffered += wanted;
+            }
+        };
+        for _ in 0..5_000 {
+            demand.asked(now);
+            demand.is_waiting = buffered == 0;
+            refill(&mut demand, &mut buffered, now);
+            buffered -= 1;
+            demand.took(now);
+            refill(&mut demand, &mut buffered, now);
+            (most, now) = (most.max(buffered), now + each);
+        }
+        most
+    }
+
+    #[test]
+    fn a_worker_holds_what_it_takes_within_the_horizon() {
+        for (each_us, want) in [(1_000_000, 0), (101_000, 0), (51_000, 1), (9_900, 10), (1, AHEAD_MAX)] {
+            assert_eq!(most_buffered(Duration::from_micros(each_us)), want, "{each_us} µs for a record");
+        }
+    }
+
+    #[test]
+    fn an_application_that_stops_asking_gets_nothing() {
+        let (mut demand, now) = (Demand::default(), Instant::now());
+        assert_eq!(demand.wanted(0, now), 0);
+        demand.arrived(100);
+        for _ in 0..100 {
+            demand.asked(now);
+            demand.took(now);
+        }
+        assert_eq!([now, now + HORIZON].map(|now| demand.wanted(0, now)), [200, 0]);
+    }
+}

@@ -1,0 +1,247 @@
+//! A group consumer that is a worker of a queue. The partitions' leaders run the windows, so it only keeps its leases.
+//!
+//! | module | job |
+//! |---|---|
+//! | `options` | which options of the builder a queue can honour |
+//! | `session` | joins, sends heartbeats and leaves |
+//! | `driver` | task: the calls that settle and lease |
+//! | `state`, `demand` | the leases; how many to ask for (pure) |
+
+mod demand;
+mod driver;
+pub(super) mod options;
+pub(super) mod session;
+mod state;
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use busbar_delivery::{breaker::Admission, state::WAIT_MAX};
+use busbar_proto::Offset;
+use parking_lot::Mutex;
+use tokio::{sync::Notify, time::Instant};
+
+use self::state::State;
+use super::{
+    control::{DeliveryAction, Settlement, TopicControl},
+    error::{GroupError, SettleError},
+    member::Member,
+    received::Received,
+};
+use crate::{
+    cluster::watch::TopicWatch,
+    consumer::ConsumedRecord,
+    queue::{Queue, Receipt, Settle},
+    runtime::task::Kind,
+};
+
+/// How long a closing worker waits for the calls that may still lease records, so that it can release those.
+const CALLS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How many records the probes of a breaker try in turn.
+const PROBES_MAX: usize = 1_000;
+
+#[derive(Debug)]
+pub(super) struct Worker {
+    /// It has the options, settings, counters and wakeups, and never a partition.
+    member: Arc<Member>,
+    queue: Queue,
+    id: String,
+    topics: Mutex<Vec<Arc<TopicWatch>>>,
+    /// Only `busbar push` has a breaker of its own, for its one topic.
+    breaker: Option<Arc<TopicControl>>,
+    state: Mutex<State>,
+    wake_driver: Notify,
+}
+
+/// The lease of a [`Received`].
+#[derive(Debug)]
+pub(super) struct Lease {
+    worker: Arc<Worker>,
+    id: u64,
+    pub(super) receipt: Receipt,
+    pub(super) attempt: u32,
+    pub(super) deliveries: u32,
+    pub(super) last_failure: Option<Arc<str>>,
+}
+
+impl Worker {
+    fn now(&self) -> Instant {
+        self.member.cluster.env.now()
+    }
+
+    fn is_closing(&self) -> bool {
+        self.member.closing.load(Ordering::Acquire)
+    }
+
+    fn admission(&self, now: Instant) -> Admission {
+        match &self.breaker {
+            _ if self.is_closing() => Admission::Nothing(None),
+            Some(breaker) => breaker.admission(now),
+            None => Admission::All,
+        }
+    }
+
+    /// The next record, or the time to ask again unless the member's inbox is woken before.
+    pub(super) fn poll(self: &Arc<Self>) -> Result<Received, Option<Instant>> {
+        let now = self.now();
+        let admission = self.admission(now);
+        if let Admission::Nothing(until) = admission {
+            return Err(until);
+        }
+        let mut state = self.state.lock();
+        if admission == Admission::Probe {
+            state.choose_probe();
+        }
+        let (was_waiting, taken) = (state.demand.is_waiting, state.take(now));
+        let has_news = if taken.is_some() { state.calls == 0 } else { !was_waiting };
+        if has_news && (admission == Admission::Probe || state.wanted(now) > 0) {
+            self.wake_driver.notify_one();
+        }
+        let (id, leased) = taken.ok_or(None)?;
+        state.probes = if admission == Admission::Probe { (state.probes + 1) % PROBES_MAX } else { 0 };
+        drop(state);
+        let mut events = Vec::new();
+        if let Some(breaker) = self.breaker.as_ref().filter(|_| admission == Admission::Probe) {
+            let record = (leased.receipt.partition, Offset::new(leased.receipt.offset));
+            breaker.start_probe(record, false);
+            events.push(breaker.report(Some(record), DeliveryAction::Probe, None));
+        }
+        let counters = &self.member.counters;
+        counters.delivered.add(1);
+        counters.redelivered.add(u64::from(leased.deliveries > 1));
+        counters.tried.add(u64::from(leased.is_isolated));
+        let (receipt, attempt, deliveries) = (leased.receipt, leased.attempt, leased.deliveries);
+        let last_failure = leased.last_failure.map(Arc::from);
+        let lease = Lease { worker: self.clone(), id, receipt, attempt, deliveries, last_failure };
+        Ok(Received::leased(Arc::new(leased.record), self.member.clone(), lease, events))
+    }
+
+    pub(super) fn has_pending_records(&self) -> bool {
+        let state = self.state.lock();
+        state.awaits_redelivery || !state.holds_nothing()
+    }
+
+    /// Waits until the settlements so far are confirmed. Fails if an acknowledgement or a rejection has not taken
+    /// effect since the last call that returned. Cancel safe.
+    pub(super) async fn commit(&self) -> Result<(), GroupError> {
+        let (started, (number, reported)) = (self.now(), self.with_state(|state| (state.last_number, state.reported)));
+        self.member.urgent.store(true, Ordering::Release);
+        self.wake_driver.notify_one();
+        self.member.wait_until(|| self.state.lock().is_confirmed(number)).await?;
+        let mut state = self.state.lock();
+        state.reported = state.failures;
+        if state.failures == reported { Ok(()) } else { Err(self.uncommitted(started, state.last_failure.clone())) }
+    }
+
+    fn with_state<T>(&self, access: impl FnOnce(&mut State) -> T) -> T {
+        access(&mut self.state.lock())
+    }
+
+    fn uncommitted(&self, since: Instant, last: String) -> GroupError {
+        let waited = self.now().saturating_duration_since(since);
+        GroupError::Uncommitted { group: self.queue.name().to_owned(), waited, last }
+    }
+
+    /// Releases the records that the application has not taken, waits for it to settle the others, and leaves.
+    pub(super) async fn close(&self) -> Result<(), GroupError> {
+        let (member, started) = (&self.member, self.now());
+        if member.tasks.is_stopped() {
+            return member.fatal_error().map_or(Ok(()), Err);
+        }
+        member.closing.store(true, Ordering::Release);
+        self.with_state(|state| state.reported = state.failures);
+        self.wake_driver.notify_one();
+        let (timeouts, holds_nothing) = (member.options.revoke_timeouts, || self.state.lock().holds_nothing());
+        let mut until = started + timeouts.settle;
+        while tokio::time::timeout_at(until, member.wait_until(holds_nothing)).await.is_err() {
+            let extended = self.state.lock().extended_until().map(|at| at.min(started + timeouts.renewed));
+            let Some(later) = extended.filter(|later| *later > until) else { break };
+            until = later;
+        }
+        let has_no_calls = member.wait_until(|| self.with_state(|state| state.calls == 0));
+        drop(tokio::time::timeout(CALLS_TIMEOUT, has_no_calls).await);
+        let committed = tokio::time::timeout(member.cluster.request_timeout, self.commit()).await;
+        member.tasks.stop();
+        member.tasks.ended().await;
+        self.leave().await;
+        self.abandon();
+        member.controls.events.flush();
+        committed.unwrap_or_else(|_| Err(self.uncommitted(started, "a partition's leader did not respond".to_owned())))
+    }
+
+    /// After the tasks have stopped: sends what is left in the background, so that no record waits for its lease.
+    pub(super) fn abandon(&self) {
+        let unsent = self.with_state(|state| {
+            state.release_buffered(|_| true, self.now());
+            std::mem::take(&mut state.unsent)
+        });
+        if !unsent.is_empty() {
+            let (queue, all) = (self.queue.clone(), unsent.into_iter().map(|it| (it.receipt, it.settle)).collect());
+            self.member.cluster.tasks.spawn(Kind::QueueCall, async move { drop(queue.settle(all).await) });
+        }
+    }
+}
+
+impl Lease {
+    pub(super) fn settle(&self, record: &ConsumedRecord, settlement: Settlement) -> Result<(), SettleError> {
+        let (worker, now) = (&self.worker, self.worker.now());
+        self.require_open(record)?;
+        let settle = match settlement {
+            Settlement::Ack => Settle::Ack,
+            Settlement::Nack { after, reason } => Settle::Nack { after, reason: reason.to_string() },
+            Settlement::NackUncounted { after, reason } => Settle::NackUncounted { after, reason: reason.to_string() },
+            Settlement::Release { after, .. } => Settle::Release { after },
+            Settlement::Reject { reason } => Settle::Reject { reason: reason.to_string() },
+        };
+        if let Some(breaker) = &worker.breaker {
+            let record = (self.receipt.partition, Offset::new(self.receipt.offset));
+            match settle {
+                Settle::Ack => breaker.succeeded(record),
+                Settle::Nack { .. } | Settle::NackUncounted { .. } => _ = breaker.failed(record, now),
+                _ => breaker.cancel_probe(|probe| probe == record),
+            }
+        }
+        let (may_apply, is_first, holds_nothing) = worker.with_state(|state| {
+            let is_first = state.unsent.is_empty();
+            (state.settle(self.id, settle, now), is_first, state.holds_nothing())
+        });
+        if is_first || holds_nothing {
+            worker.wake_driver.notify_one();
+        }
+        // The end of a probe, or of the last delivery before an isolated one, lets the application go on.
+        worker.member.inbox.wake();
+        if worker.is_closing() {
+            worker.member.changed.notify_waiters();
+        }
+        if may_apply {
+            return Ok(());
+        }
+        worker.member.counters.expired.add(1);
+        worker.member.counters.stale.add(1);
+        Err(self.expired(record))
+    }
+
+    pub(super) fn extend(&self, record: &ConsumedRecord, by: Duration) -> Result<(), SettleError> {
+        self.require_open(record)?;
+        let now = self.worker.now();
+        let is_running = self.worker.state.lock().extend(self.id, now + by.min(WAIT_MAX), now);
+        self.worker.wake_driver.notify_one();
+        if is_running { Ok(()) } else { Err(self.expired(record)) }
+    }
+
+    fn require_open(&self, record: &ConsumedRecord) -> Result<(), SettleError> {
+        let (partition, offset) = (record.partition(), record.offset());
+        match self.worker.member.tasks.is_stopped() {
+            true => Err(SettleError::Revoked { topic: record.topic().to_owned(), partition, offset }),
+            false => Ok(()),
+        }
+    }
+
+    fn expired(&self, record: &ConsumedRecord) -> SettleError {
+        let (topic, partition, offset) = (record.topic().to_owned(), record.partition(), record.offset());
+        SettleError::Expired { topic, partition, offset, delivery: self.deliveries }
+    }
+}

@@ -1,0 +1,148 @@
+//! A worker joins its queue, sends heartbeats, and leaves. No lease depends on that: it lists the worker for operators,
+//! and keeps the group from being reset or deleted.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_proto::{PartitionId, ops};
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::{Worker, driver::Driver, options};
+use crate::{
+    cluster::Cluster,
+    error::ClientError,
+    group::{
+        DeadLetterPolicy, GroupConsumer,
+        control::Controls,
+        dead_letter::DlqProducers,
+        member::{Member, Options},
+    },
+    queue::{
+        DEAD_LETTER_SETTING, PullOptions, Queue, exchange,
+        settle::{FIRST_TIMEOUT, of_partition},
+    },
+    runtime::task::Kind,
+};
+
+const INTERVAL_MIN: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Joins a queue. The options have been checked.
+pub(in crate::group) async fn join(
+    cluster: Arc<Cluster>,
+    mut options: Options,
+    dead_letter: &DeadLetterPolicy,
+) -> Result<GroupConsumer, ClientError> {
+    let (queue, mut topics) = (Queue::new(cluster.clone(), options.group.clone()), Vec::new());
+    for topic in &options.topics {
+        topics.push(queue.watch(topic).await?);
+    }
+    let settings = match queue.settings().await {
+        // A worker needs no right to read the settings.
+        Err(ClientError::Refused(refusal)) if refusal.denies_access() => Vec::new(),
+        settings => settings?,
+    };
+    options::adopt(&mut options, &settings);
+    let setting = settings.iter().find_map(|(name, value)| value.as_ref().filter(|_| name == DEAD_LETTER_SETTING));
+    let wants_dead_letters = *dead_letter != DeadLetterPolicy::Off;
+    let dlq = DlqProducers::of_queue(&options.group, setting.map_or(wants_dead_letters, |topic| !topic.is_empty()));
+    let id = format!("{:016x}{:016x}", cluster.env.random(), cluster.env.random());
+    let member = Member::new(cluster, options, dlq);
+    Controls::update(&member);
+    let first_topic = member.options.topics.first();
+    let breaker = first_topic.filter(|_| member.options.is_push).map(|topic| member.controls.get_or_add(topic));
+    let (topics, state, wake_driver) = (Mutex::new(topics), Mutex::default(), Notify::new());
+    let worker = Arc::new(Worker { member: member.clone(), queue, id, topics, breaker, state, wake_driver });
+    let request = worker.queue.request(&worker.pull_options())?;
+    // It fails for a group that has other members, whose settings must stay as they are.
+    let interval = worker.heartbeat().await?;
+    let names: Vec<&str> = member.options.topics.iter().map(String::as_str).collect();
+    if wants_dead_letters && let Err(error) = worker.queue.use_default_dead_letters(&names).await {
+        worker.leave().await;
+        return Err(error);
+    }
+    worker.open_partitions(&request).await;
+    member.counters.joins.add(1);
+    member.tasks.spawn(Kind::GroupPolicies, Controls::follow(member.clone()));
+    member.tasks.spawn(Kind::GroupPolicies, member.controls.events.clone().run());
+    member.tasks.spawn(Kind::GroupSession, worker.clone().stay(interval));
+    member.tasks.spawn(Kind::QueueWorker, Driver::new(worker.clone(), request).run());
+    Ok(GroupConsumer::new(member, Some(worker)))
+}
+
+impl Worker {
+    fn pull_options(&self) -> PullOptions {
+        let options = &self.member.options;
+        // Up to half of the last response may still be there when the next arrives.
+        let max_bytes = u32::try_from(options.credit_bytes / 2).unwrap_or(u32::MAX).max(1);
+        let (version, worker) = (options.version.clone(), Some(self.id.clone()));
+        PullOptions { max_bytes, start: options.from, version, worker, ..PullOptions::default() }
+    }
+
+    /// Fixes where a new queue starts, so that it gets what is published from now on. A partition whose leader does not
+    /// respond starts with the first lease.
+    async fn open_partitions(&self, request: &ops::LeaseRequest) {
+        let (topics, mut requests) = (self.topics.lock().clone(), std::collections::BTreeMap::new());
+        for view in topics.iter().map(|topic| topic.view().clone()) {
+            for partition in (0..view.partitions()).map(PartitionId::new) {
+                let Some(leader) = view.leader(partition) else { continue };
+                let request = requests.entry(leader).or_insert_with(|| request.clone());
+                request.settlements.push(of_partition((view.id, partition), Vec::new()));
+            }
+        }
+        join_all(requests.into_iter().map(|(node, request)| self.queue.exchange(node, request, FIRST_TIMEOUT))).await;
+    }
+
+    fn heartbeat_request(&self) -> ops::WorkerHeartbeatRequest {
+        let (options, mut request) = (&self.member.options, ops::WorkerHeartbeatRequest::default());
+        (request.group, request.worker) = (options.group.clone(), self.id.clone());
+        request.topics.clone_from(&options.topics);
+        request.name = match options.member_name.as_str() {
+            "" => self.member.cluster.pool.name.as_str().to_owned(),
+            name => name.to_owned(),
+        };
+        request
+    }
+
+    /// Returns the time until the next one.
+    async fn heartbeat(&self) -> Result<Duration, ClientError> {
+        let response = self.queue.call("join the queue", self.heartbeat_request()).await?;
+        Ok(Duration::from_millis(response.interval_ms).max(INTERVAL_MIN))
+    }
+
+    /// Sends heartbeats until the worker stops, and finds the topics that were deleted and created again.
+    async fn stay(self: Arc<Self>, mut interval: Duration) {
+        loop {
+            tokio::time::sleep(interval).await;
+            match self.heartbeat().await {
+                Ok(next) => interval = next,
+                Err(error) if exchange::is_transient(&error) => interval = interval.min(RETRY_INTERVAL),
+                Err(error) => return self.fail(error),
+            }
+            let topics = self.topics.lock().clone();
+            for (index, topic) in topics.iter().enumerate() {
+                let is_gone = topic.view().gone;
+                if is_gone && let Ok(created) = self.queue.watch(&topic.name).await {
+                    self.topics.lock()[index] = created;
+                }
+            }
+        }
+    }
+
+    /// If this fails, the worker stays listed until its session timeout.
+    pub(super) async fn leave(&self) {
+        let mut request = self.heartbeat_request();
+        request.leave = true;
+        drop(tokio::time::timeout(LEAVE_TIMEOUT, self.queue.call("leave the queue", request)).await);
+    }
+
+    pub(super) fn fail(&self, error: ClientError) {
+        self.member.fail_refused(match error {
+            ClientError::Refused(refusal) => refusal,
+            other => busbar_proto::Refusal::new(busbar_proto::Reason::Internal, other.to_string()),
+        });
+        self.wake_driver.notify_one();
+    }
+}

@@ -1,0 +1,314 @@
+//! A worker's leases: those that wait for the application, those that it holds, and the settlements that are not
+//! confirmed yet. Pure.
+//!
+//! Invariant: while the application holds an isolated record, it holds no other.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+use super::demand::Demand;
+use crate::queue::{LeasedRecord, Receipt, Settle, Settled};
+
+/// A record that was leased ahead is released if the application has not taken it by then.
+const AHEAD_TIMEOUT: Duration = Duration::from_millis(500);
+
+#[derive(Debug)]
+struct Buffered {
+    leased: LeasedRecord,
+    arrived_at: Instant,
+    release_at: Instant,
+}
+
+#[derive(Debug)]
+struct Held {
+    receipt: Receipt,
+    is_isolated: bool,
+    /// The end of the lease, and the end that the application has asked for.
+    until: Instant,
+    wanted: Instant,
+    /// An extension is not sent before this, because most records are settled by then. `None` while one is in flight,
+    /// or after the lease has ended.
+    renew_at: Option<Instant>,
+    is_lost: bool,
+}
+
+/// A settlement that is not confirmed.
+#[derive(Clone, Debug)]
+pub(super) struct Pending {
+    pub(super) number: u64,
+    pub(super) receipt: Receipt,
+    pub(super) settle: Settle,
+    pub(super) since: Instant,
+}
+
+/// An extension of the lease of a held record.
+pub(super) struct Renewal {
+    pub(super) id: u64,
+    pub(super) receipt: Receipt,
+    pub(super) until: Instant,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct State {
+    pub(super) demand: Demand,
+    buffered: VecDeque<Buffered>,
+    held: BTreeMap<u64, Held>,
+    /// The held records whose extension is still to be sent.
+    extended: BTreeSet<u64>,
+    /// Whether an isolated record is buffered or held.
+    is_isolating: bool,
+    /// The settlements that no call has.
+    pub(super) unsent: Vec<Pending>,
+    unconfirmed: BTreeSet<u64>,
+    /// Counts deliveries and settlements.
+    pub(super) last_number: u64,
+    /// The acknowledgements that did not take effect, how many of them a commit has reported, and the last cause.
+    pub(super) failures: u64,
+    pub(super) reported: u64,
+    pub(super) last_failure: String,
+    /// The calls in flight that may lease.
+    pub(super) calls: usize,
+    /// The probes since the breaker opened.
+    pub(super) probes: usize,
+    /// Whether the last settlement of the application leaves a record to be delivered again.
+    pub(super) awaits_redelivery: bool,
+}
+
+impl State {
+    /// How many records to ask for.
+    pub(super) fn wanted(&self, now: Instant) -> usize {
+        if self.is_isolating { 0 } else { self.demand.wanted(self.buffered.len(), now) }
+    }
+
+    pub(super) fn arrive(&mut self, records: Vec<LeasedRecord>, now: Instant) {
+        let mut is_asked_for = self.demand.is_waiting;
+        self.demand.arrived(records.len());
+        for leased in records {
+            if self.is_isolating {
+                self.release(leased.receipt, now);
+                continue;
+            }
+            if leased.is_isolated {
+                self.release_buffered(|_| true, now);
+                self.is_isolating = true;
+            }
+            let timeout = match std::mem::take(&mut is_asked_for) || leased.is_isolated {
+                true => leased.lease / 2,
+                false => AHEAD_TIMEOUT.min(leased.lease / 4),
+            };
+            self.buffered.push_back(Buffered { leased, arrived_at: now, release_at: now + timeout });
+        }
+    }
+
+    /// A leader leases the oldest records first, and those may be poison. So each probe takes a later one than the last.
+    pub(super) fn choose_probe(&mut self) {
+        self.buffered.rotate_left(self.probes % self.buffered.len().max(1));
+    }
+
+    /// Hands the next record to the application, with the id under which it is held.
+    pub(super) fn take(&mut self, now: Instant) -> Option<(u64, LeasedRecord)> {
+        self.demand.asked(now);
+        while let Some(stale) = self.buffered.pop_front_if(|next| next.arrived_at + next.leased.lease * 3 / 4 < now) {
+            self.is_isolating &= !stale.leased.is_isolated;
+            self.release(stale.leased.receipt, now);
+        }
+        let Some(Buffered { leased, arrived_at, .. }) =
+            self.buffered.pop_front_if(|next| !next.leased.is_isolated || self.held.is_empty())
+        else {
+            self.demand.is_waiting = true;
+            return None;
+        };
+        self.demand.took(now);
+        self.last_number += 1;
+        let (receipt, is_isolated, until) = (leased.receipt.clone(), leased.is_isolated, arrived_at + leased.lease);
+        let renew_at = Some(arrived_at + leased.lease / 3);
+        self.held
+            .insert(self.last_number, Held { receipt, is_isolated, until, wanted: until, renew_at, is_lost: false });
+        Some((self.last_number, leased))
+    }
+
+    /// Releases the buffered records whose time to be released `is_due`. Returns the next such time.
+    pub(super) fn release_buffered(&mut self, is_due: impl Fn(Instant) -> bool, now: Instant) -> Option<Instant> {
+        if self.buffered.iter().any(|buffered| is_due(buffered.release_at)) {
+            self.demand.overestimated();
+            for buffered in std::mem::take(&mut self.buffered) {
+                if is_due(buffered.release_at) {
+                    self.is_isolating &= !buffered.leased.is_isolated;
+                    self.release(buffered.leased.receipt, now);
+                } else {
+                    self.buffered.push_back(buffered);
+                }
+            }
+        }
+        self.buffered.iter().map(|buffered| buffered.release_at).min()
+    }
+
+    fn release(&mut self, receipt: Receipt, now: Instant) {
+        self.send(receipt, Settle::Release { after: Duration::ZERO }, now);
+    }
+
+    fn send(&mut self, receipt: Receipt, settle: Settle, now: Instant) {
+        self.last_number += 1;
+        self.unconfirmed.insert(self.last_number);
+        self.unsent.push(Pending { number: self.last_number, receipt, settle, since: now });
+    }
+
+    /// Returns whether the settlement may take effect. A late acknowledgement or rejection does, unless the record has
+    /// been leased again.
+    pub(super) fn settle(&mut self, id: u64, settle: Settle, now: Instant) -> bool {
+        let Some(held) = self.held.remove(&id) else { return false };
+        self.extended.remove(&id);
+        self.is_isolating &= !held.is_isolated;
+        let is_final = matches!(settle, Settle::Ack | Settle::Reject { .. });
+        self.awaits_redelivery = !is_final;
+        let may_apply = is_final || held.is_running(now);
+        if may_apply {
+            self.send(held.receipt, settle, now);
+        }
+        may_apply
+    }
+
+    /// Returns whether the lease is running.
+    pub(super) fn extend(&mut self, id: u64, until: Instant, now: Instant) -> bool {
+        let Some(held) = self.held.get_mut(&id).filter(|held| held.is_running(now)) else { return false };
+        held.wanted = held.wanted.max(until);
+        if held.wanted > held.until {
+            self.extended.insert(id);
+        }
+        true
+    }
+
+    /// The extensions that are due, and when the next one is.
+    pub(super) fn renewals(&mut self, now: Instant) -> (Vec<Renewal>, Option<Instant>) {
+        let (mut due, mut next) = (Vec::new(), None);
+        self.extended.retain(|&id| {
+            let Some(held) = self.held.get_mut(&id).filter(|held| held.wanted > held.until) else { return false };
+            if held.renew_at.take_if(|at| *at <= now).is_some() {
+                due.push(Renewal { id, receipt: held.receipt.clone(), until: held.wanted });
+            }
+            next = next.into_iter().chain(held.renew_at).min();
+            true
+        });
+        (due, next)
+    }
+
+    /// Records the result of an extension; `None` if it is to be sent again.
+    pub(super) fn renewed(&mut self, renewal: &Renewal, result: Option<Settled>, now: Instant) {
+        let Some(held) = self.held.get_mut(&renewal.id) else { return };
+        match result {
+            Some(Settled::Applied) => {
+                held.until = renewal.until;
+                held.renew_at = Some(now + held.until.saturating_duration_since(now) / 3);
+            }
+            None if now < held.until => held.renew_at = Some(now + AHEAD_TIMEOUT),
+            _ => held.is_lost = true,
+        }
+    }
+
+    /// Records the result of a settlement, or why it has none.
+    pub(super) fn confirm(&mut self, pending: &Pending, failure: Option<String>) {
+        self.unconfirmed.remove(&pending.number);
+        if let Some(failure) = failure.filter(|_| matches!(pending.settle, Settle::Ack | Settle::Reject { .. })) {
+            (self.failures, self.last_failure) = (self.failures + 1, failure);
+        }
+    }
+
+    pub(super) fn is_confirmed(&self, number: u64) -> bool {
+        self.unconfirmed.first().is_none_or(|first| *first > number)
+    }
+
+    pub(super) fn holds_nothing(&self) -> bool {
+        self.held.is_empty() && self.buffered.is_empty()
+    }
+
+    /// The last end of a lease that the application has extended.
+    pub(super) fn extended_until(&self) -> Option<Instant> {
+        self.held.values().filter(|held| !held.is_lost).map(|held| held.wanted).max()
+    }
+}
+
+impl Held {
+    /// An extension in flight may have applied.
+    fn is_running(&self, now: Instant) -> bool {
+        !self.is_lost && (now < self.until || self.renew_at.is_none())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use busbar_proto::{
+        PartitionId, TopicId,
+        batch::{self, BatchBuilder, BatchOptions, NO_HEADERS, ProducerState},
+    };
+
+    use super::*;
+    use crate::consumer::ConsumedRecord;
+
+    const LEASE: Duration = Duration::from_secs(30);
+
+    fn leased(offset: u64, is_isolated: bool) -> LeasedRecord {
+        let mut builder = BatchBuilder::new(BatchOptions::default());
+        builder.push(0, None, None, NO_HEADERS).unwrap();
+        let view = batch::records(builder.build(ProducerState::NONE)).unwrap().next().unwrap().unwrap();
+        let (topic, partition) = (TopicId::from_bytes([1; 16]), PartitionId::new(0));
+        LeasedRecord {
+            record: ConsumedRecord::new("t".into(), partition, view),
+            receipt: Receipt { topic, partition, offset, lease_id: 1 },
+            attempt: 1,
+            deliveries: 1,
+            max_deliveries: 5,
+            lease: LEASE,
+            last_failure: None,
+            is_isolated,
+        }
+    }
+
+    fn released(state: &State) -> Vec<u64> {
+        let releases = state.unsent.iter().filter(|pending| matches!(pending.settle, Settle::Release { .. }));
+        releases.map(|pending| pending.receipt.offset).collect()
+    }
+
+    #[test]
+    fn an_isolated_record_is_held_with_no_other() {
+        let (mut state, now) = (State::default(), Instant::now());
+        state.arrive(vec![leased(0, false), leased(1, false)], now);
+        let (first, _) = state.take(now).unwrap();
+        state.arrive(vec![leased(2, true)], now);
+        assert!(state.take(now).is_none());
+        state.settle(first, Settle::Ack, now);
+        let (isolated, record) = state.take(now).unwrap();
+        state.arrive(vec![leased(3, false)], now);
+        assert!(record.is_isolated && state.take(now).is_none());
+        assert_eq!((released(&state), state.wanted(now)), (vec![1, 3], 0));
+        state.settle(isolated, Settle::Ack, now);
+        assert!(state.wanted(now) > 0);
+    }
+
+    #[test]
+    fn records_that_are_not_taken_are_released_before_their_lease_ends() {
+        let (mut state, now) = (State::default(), Instant::now());
+        assert!(state.take(now).is_none());
+        state.arrive(vec![leased(0, false), leased(1, false)], now);
+        let later = now + AHEAD_TIMEOUT;
+        assert_eq!(state.release_buffered(|at| at <= later, later), Some(now + LEASE / 2));
+        assert!(state.take(now + LEASE).is_none());
+        assert_eq!(released(&state), [1, 0]);
+    }
+
+    #[test]
+    fn an_extension_is_sent_only_for_a_record_that_is_held_for_long() {
+        let (mut state, now) = (State::default(), Instant::now());
+        state.arrive(vec![leased(0, false)], now);
+        let ((id, _), due) = (state.take(now).unwrap(), now + LEASE / 3);
+        assert!(state.extend(id, now + 2 * LEASE, now));
+        assert!(matches!(state.renewals(now), (none, next) if none.is_empty() && next == Some(due)));
+        let renewal = state.renewals(due).0.remove(0);
+        state.renewed(&renewal, Some(Settled::Applied), due);
+        assert!(state.extend(id, now, now + LEASE) && !state.extend(id, now, now + 2 * LEASE));
+        assert!(!state.settle(id, Settle::Release { after: LEASE }, now + 2 * LEASE));
+    }
+}
