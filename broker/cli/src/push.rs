@@ -25,6 +25,10 @@ pub(crate) struct Args {
     /// The consumer group. Sidecars in the same group share the partitions
     #[arg(long, value_name = "GROUP")]
     group: TopicName,
+    /// Work in the group as a queue: any number of sidecars share each partition. `busbar group set` has its settings,
+    /// key order among them
+    #[arg(long, conflicts_with = "filter")]
+    queue: bool,
     /// Where a new group starts: earliest, latest, an offset, a time or an age
     #[arg(long, default_value = "earliest", value_name = "WHERE", value_parser = subscribe::start_at)]
     from: StartAt,
@@ -38,9 +42,9 @@ pub(crate) struct Args {
     #[arg(long, value_name = "VERSION")]
     version: Option<String>,
     /// A record that has failed this often while the service worked becomes a dead letter at its next failure, unless a
-    /// policy sets the number; 0 means never
-    #[arg(long, default_value_t = 5, value_name = "N")]
-    max_deliveries: u32,
+    /// policy sets the number; 0 means never [default: 5]
+    #[arg(long, value_name = "N")]
+    max_deliveries: Option<u32>,
     /// The dead-letter topic [default: TOPIC.dlq, created if missing]
     #[arg(long, value_name = "TOPIC")]
     dead_letter: Option<TopicName>,
@@ -94,7 +98,8 @@ impl Args {
     async fn join(&self, options: Options) -> anyhow::Result<Sidecar> {
         let dead_letter = self.dead_letter.as_ref().map(|topic| DeadLetterPolicy::Topic(topic.to_string()));
         let group = self.server.connect().await?.group(self.group.as_str()).from(self.from).lease(self.timeout);
-        let group = group.max_deliveries(self.max_deliveries).dead_letter(dead_letter.unwrap_or_default());
+        let group = if self.queue { group.queue() } else { group }.dead_letter(dead_letter.unwrap_or_default());
+        let group = self.max_deliveries.into_iter().fold(group, GroupBuilder::max_deliveries);
         let group = self.filter.iter().map(Filter::as_str).fold(group, GroupBuilder::filter);
         let group = self.member.iter().map(TopicName::as_str).fold(group, GroupBuilder::member_name);
         Ok(Sidecar::join(self.version.iter().fold(group, GroupBuilder::version), options).await?)

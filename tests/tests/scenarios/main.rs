@@ -69,6 +69,7 @@ mod prometheus;
 mod publish_command;
 mod publish_subscribe;
 mod push;
+mod queue_workers;
 mod rate_limits;
 mod read_your_writes;
 mod readiness;

@@ -20,6 +20,8 @@ use crate::{
 
 /// The lease of a delivered record, renewed while its command runs. A policy's lease is not renewed.
 const LEASE: Duration = Duration::from_secs(30);
+/// A queue may have a much shorter lease.
+const RENEWAL_MIN: Duration = Duration::from_secs(1);
 const SETTLE_MARGIN: Duration = Duration::from_secs(1);
 /// How long a rebalance waits for a record that is only being printed.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -31,6 +33,9 @@ pub(super) struct GroupArgs {
     /// time. `--from` applies only to partitions that the group has not started
     #[arg(long, value_name = "GROUP")]
     pub(super) group: Option<TopicName>,
+    /// Work in the group as a queue: any number of workers share each partition. `busbar group set` has its settings
+    #[arg(long, requires = "group", conflicts_with_all = ["until", "filter"])]
+    queue: bool,
     /// A member name that is stable across restarts, so that the member gets its partitions back
     #[arg(long, value_name = "NAME", requires = "group")]
     member: Option<TopicName>,
@@ -58,12 +63,17 @@ impl GroupArgs {
         let may_fail = self.exec.is_some() || self.max_deliveries.is_some();
         let dead_letter = match &self.dead_letter {
             Some(topic) => DeadLetterPolicy::Topic(topic.to_string()),
-            None if may_fail => DeadLetterPolicy::Default,
+            None if may_fail || self.queue => DeadLetterPolicy::Default,
             // A record that is only printed never becomes a dead letter.
             None => DeadLetterPolicy::Off,
         };
         let deliveries = self.max_deliveries.unwrap_or(if self.exec.is_some() { 5 } else { 0 });
-        let builder = builder.lease(LEASE).dead_letter(dead_letter).max_deliveries(deliveries);
+        let builder = match self.queue {
+            // The builder refuses what is a setting of the queue, and names that.
+            true => self.max_deliveries.into_iter().fold(builder.queue(), GroupBuilder::max_deliveries),
+            false => builder.lease(LEASE).max_deliveries(deliveries),
+        };
+        let builder = builder.dead_letter(dead_letter);
         let builder = match self.rebalance_timeout {
             Some(timeout) => builder.rebalance_timeout(timeout).revoke_timeout(timeout.min(REVOKE_TIMEOUT)),
             None => builder,
@@ -84,7 +94,10 @@ pub(super) async fn run(args: Args, mut signals: ShutdownSignals) -> anyhow::Res
         Some(filter) => builder.filter(filter.as_str()),
         None => builder,
     };
-    let builder = builder.on_removed(move |removed| report_removed(removed, args.output));
+    let builder = match args.group.queue {
+        true => builder,
+        false => builder.on_removed(move |removed| report_removed(removed, args.output)),
+    };
     let notices = Notices::new(args.output);
     let builder = builder.on_event(move |event| notices.report(event));
     let joining = async {
@@ -216,8 +229,9 @@ async fn run_command(exec: &Exec, record: &Received) -> anyhow::Result<Option<St
         None => loop {
             // Also at the start, because a rebalance waits only for leases that were renewed. If the renewal fails,
             // another member has the record. Still wait for the command.
-            let _ = record.extend(LEASE);
-            if let Ok(exited) = tokio::time::timeout(LEASE / 3, &mut run).await {
+            let lease = settings.lease.max(RENEWAL_MIN);
+            let _ = record.extend(lease);
+            if let Ok(exited) = tokio::time::timeout(lease / 3, &mut run).await {
                 break exited;
             }
         },

@@ -54,10 +54,17 @@ pub(super) fn permissions(text: &str) -> Vec<Permission> {
 }
 
 pub(super) fn all(fixture: &Fixture) -> Vec<Row> {
-    [data(fixture), groups(fixture), transactions(fixture), administration(fixture), security_and_policies()]
-        .into_iter()
-        .flatten()
-        .collect()
+    [
+        data(fixture),
+        groups(fixture),
+        queues(fixture),
+        transactions(fixture),
+        administration(fixture),
+        security_and_policies(),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
 }
 
 fn data(fixture: &Fixture) -> Vec<Row> {
@@ -103,6 +110,19 @@ fn groups(fixture: &Fixture) -> Vec<Row> {
         "Canaries/LiftRollback", "admin", LiftRollbackRequest { group: "g".into() };
         "Canaries/DescribeCanary", "group g", DescribeCanaryRequest { group: "g".into() };
         "KafkaGroups/DescribeKafkaGroups", "group g", DescribeKafkaGroupsRequest { group: "g".into() };
+    }
+}
+
+fn queues(fixture: &Fixture) -> Vec<Row> {
+    let (mut partition, q, t) = (QueuePartition::default(), || "q".to_owned(), || vec!["t".to_owned()]);
+    partition.topic_id = fixture.topic_id.clone();
+    rows! {
+        "Queues/WorkerHeartbeat", "group q, subscribe t", WorkerHeartbeatRequest { group: q(), worker: q(), topics: t() };
+        "Queues/WorkerHeartbeat", "group q", WorkerHeartbeatRequest { group: q(), worker: q(), leave: true };
+        "Queues/Lease", "group q, subscribe t", LeaseRequest { group: q(), partitions: vec![partition], max_records: 1 };
+        "Queues/DescribeQueue", "group q", DescribeQueueRequest { group: q() };
+        "Queues/GetQueueSettings", "group q", GetQueueSettingsRequest { group: q() };
+        "Queues/SetQueueSettings", "group q", SetQueueSettingsRequest { group: q() };
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod failures;
 mod kills;
+mod queue;
 mod requests;
 mod shop;
 

@@ -1,0 +1,29 @@
+//! `busbar push --queue`.
+
+use anyhow::ensure;
+use busbar_client::Record;
+use busbar_tests::wait::eventually;
+
+use super::{LIMIT, Setup, shows};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn in_a_queue_an_outage_makes_no_dead_letter_and_a_refusal_makes_one() -> anyhow::Result<()> {
+    let setup = Setup::start().await?;
+    setup.apply("redelivery: {max_deliveries: 1, backoff: 5ms}").await?;
+    setup.client.queue("billing").configure(vec![("busbar.key.order".into(), Some("true".into()))]).await?;
+    let _sidecar = setup.push(&["--queue"]).await?;
+    let jobs = [Record::new("first"), Record::new("poison").header("status", "422"), Record::new("last")];
+    setup.publish(jobs.map(|record| record.key("k"))).await?;
+    shows(&setup.monitor, "/metrics", r#"busbar_push_paused{topic="orders",group="billing"} 1"#).await?;
+
+    let _service = setup.serve().await?;
+    let accepted = setup.responded(204, 2).await?;
+    assert_eq!([&accepted[0]["body"], &accepted[1]["body"]], ["first", "last"]);
+    eventually(LIMIT, "the dead letter", || async {
+        let letters = setup.dead_letters().await?;
+        ensure!(matches!(&letters[..], [letter] if letter.starts_with("1: ") && letter.contains("422")), "{letters:?}");
+        Ok(())
+    })
+    .await?;
+    setup.cluster.finish().await
+}
