@@ -13,9 +13,16 @@ use crate::{ApiKey, ApiRequest, Chunks, Embedded, Limits, Request, RequestHeader
 
 const SAMPLES: usize = 20;
 /// Versions that the crate lacks. `tests/kafka/oracle` compares them with Apache Kafka.
-const NEWER_VERSIONS: [(ApiKey, i16); 2] = [(ApiKey::ListOffsets, 11), (ApiKey::DescribeLogDirs, 5)];
+const NEWER_VERSIONS: [(ApiKey, i16); 5] = [
+    (ApiKey::ListOffsets, 11),
+    (ApiKey::DescribeLogDirs, 5),
+    (ApiKey::ShareFetch, 2),
+    (ApiKey::ShareAcknowledge, 2),
+    (ApiKey::DescribeShareGroupOffsets, 1),
+];
 /// The fields that those versions add.
-const NEWER_FIELDS: [&str; 1] = ["is_cordoned: "];
+const NEWER_FIELDS: [&str; 5] =
+    ["is_cordoned: ", "share_acquire_mode: ", "is_renew_ack: ", "acquisition_lock_timeout_ms: 0", "lag: "];
 
 /// Decodes the oracle's type off the front of `bytes`, and checks that it encodes to the same bytes again.
 fn round_trip<T: Decodable + Encodable>(bytes: &mut Bytes, version: i16) -> T {
@@ -118,7 +125,9 @@ fn every_version_of_every_api_agrees_with_the_oracle() {
         DescribeUserScramCredentialsRequest AlterUserScramCredentialsRequest DescribeQuorumRequest
         DescribeClusterRequest DescribeProducersRequest DescribeTransactionsRequest ListTransactionsRequest
         ConsumerGroupHeartbeatRequest ConsumerGroupDescribeRequest ListConfigResourcesRequest
-        DescribeTopicPartitionsRequest
+        DescribeTopicPartitionsRequest ShareGroupHeartbeatRequest ShareGroupDescribeRequest ShareFetchRequest
+        ShareAcknowledgeRequest DescribeShareGroupOffsetsRequest AlterShareGroupOffsetsRequest
+        DeleteShareGroupOffsetsRequest
     };
     assert_eq!(checked, ApiKey::ALL);
 }

@@ -15,7 +15,7 @@ pub(super) struct Call {
     pub(super) version: i16,
     /// What the client calls itself; empty if it does not say.
     pub(super) client_id: String,
-    /// Whether the connection has had a Produce or Fetch request.
+    /// Whether the connection has had a Produce, Fetch or ShareFetch request.
     pub(super) carries_records: bool,
     /// The transactions that had certainly begun when the client sent this request.
     pub(super) serials_seen: Mutex<SerialsSeen>,

@@ -22,7 +22,9 @@ use super::{
     login::Login,
     outbox::Outbox,
     produce::Producer,
-    sasl, transactions,
+    sasl,
+    share::{self, ConnectionSessions, Sessions},
+    transactions,
 };
 use crate::connection::{preface::Connection, tracker::TrackedConnection};
 
@@ -76,14 +78,20 @@ struct Server {
     /// Created by the first Produce request, for the principal that has logged in.
     producer: Option<Box<Producer>>,
     fetcher: Fetcher,
+    shares: ConnectionSessions,
     /// Created by the first request of a group member.
     membership: Option<KafkaRegistration>,
 }
 
 /// Serves a connection until it closes or is evicted, or the node stops or is isolated.
-pub(super) async fn serve(connection: Connection, broker: Arc<Broker>, fault_log: Arc<LogRateLimiter>) {
+pub(super) async fn serve(
+    connection: Connection,
+    broker: Arc<Broker>,
+    shares: Arc<Sessions>,
+    fault_log: Arc<LogRateLimiter>,
+) {
     let tracked = connection.tracked().clone();
-    let mut server = Server::new(connection, broker.clone());
+    let mut server = Server::new(connection, broker.clone(), shares);
     let closed = tokio::select! {
         biased;
         () = tracked.evicted() => return,
@@ -92,6 +100,7 @@ pub(super) async fn serve(connection: Connection, broker: Arc<Broker>, fault_log
         refusal = broker.metadata.wait_isolated() => Closed::Isolated(refusal),
         closed = server.run() => closed,
     };
+    server.shares.abandon();
     let (peer, client_id) = (tracked.peer(), &server.call.client_id);
     match closed {
         Closed::Frame(_) | Closed::Decode(_) => {
@@ -122,7 +131,7 @@ async fn login_missed(tracked: &TrackedConnection) {
 }
 
 impl Server {
-    fn new(connection: Connection, broker: Arc<Broker>) -> Self {
+    fn new(connection: Connection, broker: Arc<Broker>, shares: Arc<Sessions>) -> Self {
         let tracked = connection.tracked().clone();
         let login = Login::new(tracked.clone(), connection.security().clone());
         let (reading, writing) = tokio::io::split(connection);
@@ -131,8 +140,19 @@ impl Server {
         let context = login.context().clone();
         // Before the handshake's response, so before the client sends anything else.
         let serials_seen = broker.transactions.serials_seen().into();
+        let shares = ConnectionSessions::new(shares, broker.clone());
         let call = Call { broker, context, version: 0, client_id: String::new(), carries_records: false, serials_seen };
-        Self { inbox, outbox, tracked, login, call, producer: None, fetcher: Fetcher::default(), membership: None }
+        Self {
+            inbox,
+            outbox,
+            tracked,
+            login,
+            call,
+            producer: None,
+            fetcher: Fetcher::default(),
+            shares,
+            membership: None,
+        }
     }
 
     async fn run(&mut self) -> Closed {
@@ -208,8 +228,8 @@ impl Server {
         }
         let request = Request::decode(&header, frame, Limits::default())?;
         self.register_member(&request);
-        let Self { inbox, outbox, tracked, login, call, producer, fetcher, .. } = self;
-        call.carries_records |= matches!(api, ApiKey::Produce | ApiKey::Fetch);
+        let Self { inbox, outbox, tracked, login, call, producer, fetcher, shares, .. } = self;
+        call.carries_records |= matches!(api, ApiKey::Produce | ApiKey::Fetch | ApiKey::ShareFetch);
         if let Request::Produce(request) = request {
             let producer = producer.get_or_insert_with(|| Box::new(Producer::new(call)));
             let pending = outbox.send_during(producer.submit(call, header.correlation_id, request)).await?;
@@ -222,6 +242,10 @@ impl Server {
                 Request::Fetch(request) => {
                     Ok(Response::from(Box::pin(fetch::fetch(call, request, fetcher, tracked, is_wide)).await))
                 }
+                Request::ShareFetch(request) => {
+                    Ok(Box::pin(share::fetch(call, request, shares, tracked, is_wide)).await.into())
+                }
+                Request::ShareAcknowledge(it) => Ok(Box::pin(share::acknowledge(call, it, shares)).await.into()),
                 Request::EndTxn(request) => {
                     let response = Box::pin(transactions::end(call, request)).await;
                     response.map(Response::from).ok_or(Closed::Expected("an EndTxn may be for an earlier transaction"))
@@ -231,15 +255,11 @@ impl Server {
                 }
             }
         };
-        let abandoned = async {
-            inbox.closed().await;
-            tokio::time::sleep(ABANDONED_TIMEOUT).await;
-        };
         let response = tokio::select! {
             biased;
             response = handled => response?,
             refusal = call.broker.authorizer.revoked(&call.context, &[]), if needs_login => return Err(refusal.into()),
-            () = abandoned => return Err(Closed::Expected("the client has gone")),
+            () = abandoned(inbox, api) => return Err(Closed::Expected("the client has gone")),
         };
         Ok(Some(response.encode(header.api_version, header.correlation_id)))
     }
@@ -277,6 +297,15 @@ impl Server {
         self.outbox.shutdown().await?;
         let _timed_out = tokio::time::timeout(CLOSE_TIMEOUT, self.inbox.discard()).await;
         Ok(())
+    }
+}
+
+/// Resolves when a request is not worth finishing, because its client has gone.
+async fn abandoned(inbox: &mut Inbox<ReadHalf<Connection>>, api: ApiKey) {
+    inbox.closed().await;
+    // A record that was leased to nobody would lose one of its attempts.
+    if api != ApiKey::ShareFetch {
+        tokio::time::sleep(ABANDONED_TIMEOUT).await;
     }
 }
 

@@ -4,12 +4,14 @@ use busbar_broker::cluster::read_barrier::ReadWait;
 use busbar_kafka::{ApiKey, ErrorCode, Request, Response, messages::api_versions::*};
 use busbar_machine::catalog::{Catalog, FeatureLevel};
 
-use super::{Call, admin, groups, login::Login, sasl, transactions};
+use super::{Call, admin, groups, login::Login, sasl, share, transactions};
 
 /// The APIs with state on the connection, which calls their handlers itself. They need a login.
-const STATEFUL: &[ApiKey] = &[ApiKey::Produce, ApiKey::Fetch, ApiKey::EndTxn];
-/// The feature by which clients choose the protocol of transactions.
-const TRANSACTION_VERSION: &str = "transaction.version";
+const STATEFUL: &[ApiKey] =
+    &[ApiKey::Produce, ApiKey::Fetch, ApiKey::EndTxn, ApiKey::ShareFetch, ApiKey::ShareAcknowledge];
+/// The features by which clients choose their protocols, each with the level that it needs and its newest version.
+const FEATURES: [(&str, FeatureLevel, i16); 2] =
+    [("transaction.version", FeatureLevel::V6, 2), ("share.version", FeatureLevel::V7, 1)];
 
 macro_rules! table {
     (
@@ -63,6 +65,7 @@ table! {
         OffsetCommit => groups::offset_commit,
         OffsetFetch => groups::offset_fetch,
         OffsetDelete => groups::offset_delete,
+        ShareGroupHeartbeat => share::members::heartbeat,
 
         // Transactions.
         AddPartitionsToTxn => transactions::add_partitions,
@@ -75,6 +78,10 @@ table! {
         DescribeGroups => groups::describe_groups,
         ConsumerGroupDescribe => groups::consumer_group_describe,
         DeleteGroups => groups::delete_groups,
+        ShareGroupDescribe => share::members::describe,
+        DescribeShareGroupOffsets => share::offsets::describe,
+        AlterShareGroupOffsets => share::offsets::alter,
+        DeleteShareGroupOffsets => share::offsets::delete,
         ListTransactions => transactions::admin::list,
         DescribeTransactions => transactions::admin::describe,
         WriteTxnMarkers => transactions::admin::write_markers,
@@ -110,11 +117,17 @@ async fn api_versions(call: &Call, request: ApiVersionsRequest, _: &mut Login) -
     let is_served = |api: &&ApiKey| [STATEFUL, BEFORE_LOGIN, AFTER_LOGIN].iter().any(|apis| apis.contains(api));
     let api_keys = ApiKey::ALL.iter().filter(is_served).map(|api| api.advertised()).collect();
     let mut response = ApiVersionsResponse { api_keys, ..Default::default() };
-    if call.broker.catalog().read(Catalog::feature_level) >= FeatureLevel::V6 {
-        let name = TRANSACTION_VERSION.to_owned();
-        response.supported_features = vec![SupportedFeatureKey { name: name.clone(), min_version: 1, max_version: 2 }];
-        response.finalized_features = vec![FinalizedFeatureKey { name, max_version_level: 2, min_version_level: 2 }];
-        response.finalized_features_epoch = 1;
+    let level = call.broker.catalog().read(Catalog::feature_level);
+    for (name, _, version) in FEATURES.into_iter().filter(|(_, needed, _)| level >= *needed) {
+        response.supported_features.push(SupportedFeatureKey {
+            name: name.into(),
+            min_version: 1,
+            max_version: version,
+        });
+        let finalized =
+            FinalizedFeatureKey { name: name.into(), max_version_level: version, min_version_level: version };
+        response.finalized_features.push(finalized);
+        response.finalized_features_epoch = response.finalized_features.len() as i64;
     }
     response
 }

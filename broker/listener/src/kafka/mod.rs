@@ -14,6 +14,7 @@
 //! | `authorized` | the operations that a response reports as allowed |
 //! | `errors` | Kafka's code for each refusal |
 //! | `groups` | consumer groups and their offsets |
+//! | `share` | share groups, which are queues |
 //! | `transactions` | the coordinator's APIs, for producers and operators |
 //! | `topics` | topics, offsets and leader epochs in Kafka's types |
 //! | `metadata`, `produce`, `fetch`, `offsets` | the APIs for records |
@@ -34,6 +35,7 @@ mod outbox;
 mod produce;
 mod request_memory;
 mod sasl;
+mod share;
 mod topics;
 mod transactions;
 
@@ -59,10 +61,12 @@ pub fn serve(
     tasks: &Tasks,
 ) {
     let fault_log = Arc::new(LogRateLimiter::default());
+    let share_sessions = Arc::new(share::Sessions::default());
     accept::serve(listener, (Port::Kafka, tls), tracker, tasks, move |connection, protocol| {
         if protocol == Protocol::Other {
             // The connection outlives a cancellation briefly, to send the responses that it owes.
-            broker.tasks().spawn_until_done(connection::serve(connection, broker.clone(), fault_log.clone()));
+            let served = connection::serve(connection, broker.clone(), share_sessions.clone(), fault_log.clone());
+            broker.tasks().spawn_until_done(served);
         } else if let Some(times) = fault_log.note(broker.clock().now()) {
             let peer = connection.tracked().peer();
             tracing::warn!(%peer, times, "closing gRPC and peer connections to the Kafka port: check their address");

@@ -35,7 +35,12 @@ const RESPONSE_BYTES_MIN: usize = 256 << 10;
 const READS_MAX: usize = 8;
 /// How long a request with many elements waits for records while others wait for its memory. Without this, such
 /// consumers would poll in a busy loop.
-const CONTENDED_WAIT: Duration = Duration::from_millis(250);
+pub(in crate::kafka) const CONTENDED_WAIT: Duration = Duration::from_millis(250);
+
+/// The bytes that the next response of a connection may have.
+pub(in crate::kafka) fn response_bytes_max(tracked: &TrackedConnection) -> usize {
+    (tracked.spare_response_bytes() / SPARE_MEMORY_DIVISOR).clamp(RESPONSE_BYTES_MIN, RESPONSE_BYTES_MAX)
+}
 
 /// What one partition contributes to the response.
 pub(super) struct Part<'a> {
@@ -102,7 +107,6 @@ impl<'a> Gather<'a> {
         };
         let mut parts: Vec<Part<'a>> = slots.iter_mut().enumerate().map(part).collect();
         parts.rotate_left(first);
-        let share = tracked.spare_response_bytes() / SPARE_MEMORY_DIVISOR;
         Self {
             call,
             tracked,
@@ -112,7 +116,7 @@ impl<'a> Gather<'a> {
                 _ => Isolation::Uncommitted,
             },
             min_bytes: non_negative(request.min_bytes),
-            max_bytes: non_negative(request.max_bytes).min(share.clamp(RESPONSE_BYTES_MIN, RESPONSE_BYTES_MAX)),
+            max_bytes: non_negative(request.max_bytes).min(response_bytes_max(tracked)),
             max_wait: Duration::from_millis(request.max_wait_ms.try_into().unwrap_or(0)),
             bytes: 0,
             held_bytes: 0,

@@ -12,7 +12,10 @@ mod session;
 use std::{ops::Range, sync::Arc};
 
 use self::gather::{Gather, Part};
-pub(super) use self::session::Fetcher;
+pub(super) use self::{
+    gather::{CONTENDED_WAIT, response_bytes_max},
+    session::Fetcher,
+};
 use busbar_broker::service::topic_lookup::TopicKey;
 use busbar_kafka::{ErrorCode, Uuid, messages::fetch::*};
 use busbar_proto::{

@@ -40,7 +40,7 @@ pub(in crate::kafka) async fn list_groups(call: &Call, request: ListGroupsReques
     ListGroupsResponse { groups: listed.into_iter().map(group).collect(), ..Default::default() }
 }
 
-fn authorized_operations(call: &Call, group: &str, is_wanted: bool) -> i32 {
+pub(in crate::kafka) fn authorized_operations(call: &Call, group: &str, is_wanted: bool) -> i32 {
     if is_wanted { authorized::on_group(call, group) } else { i32::MIN }
 }
 

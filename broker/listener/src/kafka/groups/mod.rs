@@ -20,7 +20,7 @@ use busbar_machine::group::kafka::{Client, KafkaError};
 use busbar_proto::{Reason, Refusal};
 
 pub(super) use self::{
-    admin::{consumer_group_describe, delete_groups, describe_groups, list_groups},
+    admin::{authorized_operations, consumer_group_describe, delete_groups, describe_groups, list_groups},
     classic::{heartbeat, join_group, leave_group, sync_group},
     consumer::consumer_group_heartbeat,
     offsets::{offset_commit, offset_delete, offset_fetch, txn_offset_commit},
@@ -66,7 +66,10 @@ async fn coordinator(call: &Call, key_type: i8, key: String) -> Coordinator {
         KEY_TYPE_TRANSACTION => {
             broker.transactions.find_coordinator(context, &key).await.map_err(|it| failed(it, Resource::Transaction))
         }
-        _ => Err((ErrorCode::INVALID_REQUEST, "Busbar does not support share groups".to_owned())),
+        _ => Err((
+            ErrorCode::INVALID_REQUEST,
+            "only groups, which include share groups, and transactions have coordinators".to_owned(),
+        )),
     };
     let found = node.and_then(|node| {
         broker.metadata.kafka_node(node).ok_or_else(|| {
@@ -124,7 +127,7 @@ fn protocol_code(error: KafkaError) -> ErrorCode {
 }
 
 /// The distinct groups of a request, in order. Without this, repeating a large group's name would multiply the response.
-fn distinct<T>(mut groups: Vec<T>, name: impl Fn(&T) -> &str) -> Vec<T> {
+pub(super) fn distinct<T>(mut groups: Vec<T>, name: impl Fn(&T) -> &str) -> Vec<T> {
     let mut seen = std::collections::BTreeSet::new();
     groups.retain(|group| seen.insert(name(group).to_owned()));
     groups

@@ -21,6 +21,8 @@ use crate::service::{RequestContext, authorization::topics::is_visible, groups::
 
 /// The name of the assignor of native groups.
 const NATIVE_ASSIGNOR: &str = "busbar";
+/// The type of a queue.
+const SHARE: &str = "share";
 
 pub struct Listed {
     pub name: String,
@@ -31,11 +33,12 @@ pub struct Listed {
 
 impl Listed {
     fn new(name: &GroupName, group: &Group) -> Self {
-        let native_state = if group.members().is_empty() { GroupState::Empty } else { GroupState::Stable };
+        let native_state = if group.member_count() == 0 { GroupState::Empty } else { GroupState::Stable };
+        let (protocol, protocol_type) = group.queue().map_or(("classic", embedded::CONSUMER), |_| (SHARE, SHARE));
         Self {
             name: name.to_string(),
-            protocol: group.kafka().map_or("classic", KafkaGroup::protocol),
-            protocol_type: group.kafka().map_or(embedded::CONSUMER, KafkaGroup::protocol_type).to_owned(),
+            protocol: group.kafka().map_or(protocol, KafkaGroup::protocol),
+            protocol_type: group.kafka().map_or(protocol_type, KafkaGroup::protocol_type).to_owned(),
             state: group.kafka().map_or(native_state, KafkaGroup::state),
         }
     }
@@ -88,7 +91,7 @@ pub async fn describe_classic(
 ) -> Result<Described, GroupError> {
     let led = groups.open(context, name, |name| Access::DescribeGroup(name)).await?;
     let mut described = led.read(|group, shard| {
-        let group = group.ok_or(KafkaError::GroupIdNotFound)?;
+        let group = group.filter(|group| group.queue().is_none()).ok_or(KafkaError::GroupIdNotFound)?;
         let (assignor, members) = match group.kafka() {
             Some(KafkaGroup::Classic(classic)) => (classic.protocol.as_str(), classic_members(classic)),
             Some(KafkaGroup::Consumer(_)) => return Err(KafkaError::GroupIdNotFound),

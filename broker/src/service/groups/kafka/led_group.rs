@@ -62,6 +62,7 @@ impl LedGroup<'_> {
         self.groups.require_level().await?;
         for _ in 0..ATTEMPTS_MAX {
             let (change, topics) = prepare()?;
+            self.refuse_queue(&change)?;
             let topics = topics.filter(|seen| !seen.known.is_empty() || !seen.gone.is_empty());
             let now_ms = self.groups.node.clock.unix_ms();
             let command = KafkaCommand { group: self.name.clone(), now_ms, topics, change };
@@ -76,6 +77,17 @@ impl LedGroup<'_> {
             }
         }
         Err(KafkaError::StaleTopics.into())
+    }
+
+    /// As in Kafka, a consumer can't take over a share group, even an empty one. A queue may be in use without any listed
+    /// worker.
+    fn refuse_queue(&self, change: &Change) -> Result<(), KafkaError> {
+        match change {
+            _ if self.shard.read().group(&self.name).and_then(Group::queue).is_none() => Ok(()),
+            Change::Join { .. } => Err(KafkaError::InconsistentGroupProtocol),
+            Change::Sync { .. } | Change::Leave(_) => Err(KafkaError::UnknownMemberId),
+            _ => Err(KafkaError::GroupIdNotFound),
+        }
     }
 
     /// Most responses have no place for a message, so only the log can tell which limit it is.

@@ -10,7 +10,7 @@ use busbar_kafka::ErrorCode;
 use busbar_machine::catalog::Entity;
 use busbar_proto::{Reason, Refusal};
 
-use super::{BROKER, DELETE, Entry, GROUP, SET, Source, keys::Kind, no_configs};
+use super::{BROKER, DELETE, Entry, GROUP, SET, Source, keys::Kind, no_configs, queue};
 use crate::kafka::{
     Call,
     admin::{Failure, quoted},
@@ -91,12 +91,14 @@ pub(super) async fn alter(
     edit: Edit<'_>,
 ) -> Result<Option<String>, Failure> {
     let Call { broker, context, .. } = call;
-    let (entity, changes) = match resource_type {
-        GROUP => (Entity::Group(name.to_owned()), group_changes(broker, name, &edit)),
-        BROKER => (Entity::Broker(name.to_owned()), broker_changes(broker, name, &edit)),
+    let altered = match resource_type {
+        GROUP => alter_group(call, name, &edit).await,
+        BROKER => {
+            let (entity, changes) = (Entity::Broker(name.to_owned()), broker_changes(broker, name, &edit));
+            broker.entity_configs.alter(context, entity, changes, edit.validate_only).await
+        }
         other => return Err(no_configs(other)),
     };
-    let altered = broker.entity_configs.alter(context, entity, changes, edit.validate_only).await;
     altered.map_err(|refusal| match (resource_type, refusal.reason) {
         (GROUP, _) if refusal.denies_access() => Failure::new(ErrorCode::GROUP_AUTHORIZATION_FAILED, refusal.message),
         (GROUP, Reason::InvalidArgument) => Failure::new(ErrorCode::INVALID_CONFIG, refusal.message),
@@ -111,9 +113,23 @@ pub(super) async fn alter(
     Ok(ignored.map(|configs| format!("Busbar ignores {configs}")))
 }
 
+/// The settings of its queue and the other configs are stored one after the other, once all are known to be valid.
+async fn alter_group(call: &Call, name: &str, edit: &Edit<'_>) -> Result<(), Refusal> {
+    let Call { broker, context, .. } = call;
+    let (of_queue, others): (Vec<_>, Vec<_>) = edit.configs.iter().copied().partition(|it| queue::is_setting(it.1));
+    let (of_queue, others) = (Edit { configs: of_queue, ..*edit }, Edit { configs: others, ..*edit });
+    let (entity, changes) = (Entity::Group(name.to_owned()), group_changes(broker, name, &others));
+    broker.entity_configs.alter(context, entity.clone(), changes.clone(), true).await?;
+    queue::alter(call, name, &of_queue).await?;
+    if edit.validate_only || changes.as_ref().is_ok_and(ValueChanges::is_empty) {
+        return Ok(());
+    }
+    broker.entity_configs.alter(context, entity, changes, false).await
+}
+
 fn group_changes(broker: &Broker, name: &str, edit: &Edit<'_>) -> Result<ValueChanges, Refusal> {
     validate::group_name(name)?;
-    let changes = edit.changes(GROUP_KEYS, &format!("a group has only {HEARTBEAT_INTERVAL} and {SESSION_TIMEOUT}"))?;
+    let changes = edit.changes(GROUP_KEYS, "describe a group's configs to see those that it has")?;
     let (kafka, group) = (&broker.config().kafka, Entity::Group(name.to_owned()));
     let (min, max) = (kafka.session_timeout_min_ms.get(), kafka.session_timeout_max_ms.get());
     if changes.get(SESSION_TIMEOUT).copied().flatten().is_some_and(|timeout| !(min..=max).contains(&timeout)) {
@@ -156,6 +172,6 @@ impl Edit<'_> {
     }
 }
 
-fn invalid(message: String) -> Refusal {
+pub(super) fn invalid(message: String) -> Refusal {
     Refusal::new(Reason::InvalidArgument, message)
 }

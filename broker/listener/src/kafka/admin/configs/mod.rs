@@ -7,6 +7,7 @@
 //! | `native` | the same configs for the native API |
 //! | `broker` | this node's configuration under Kafka's names |
 //! | `dynamic` | the configs of groups, and those of brokers that can be set |
+//! | `queue` | the configs of a group that are the settings of its queue |
 //!
 //! Invariant: a config is applied, refused, or stored and reported as ignored. None is dropped.
 
@@ -14,6 +15,7 @@ mod broker;
 mod dynamic;
 mod keys;
 pub(crate) mod native;
+mod queue;
 pub(super) mod topic;
 
 use std::collections::BTreeSet;
@@ -135,7 +137,7 @@ async fn entries(call: &Call, resource: &DescribeConfigsResource) -> Result<Vec<
     if resource.resource_type == GROUP {
         let allowed = broker.authorizer.require(&call.context, Access::OnGroup(Operation::DescribeConfigs, name)).await;
         allowed.map_err(|refusal| Failure::new(errors::code(&refusal, Resource::Group), refusal.message))?;
-        return Ok(dynamic::group_entries(broker, name));
+        return Ok(dynamic::group_entries(broker, name).into_iter().chain(queue::entries(call, name).await?).collect());
     }
     broker
         .authorizer
@@ -179,12 +181,11 @@ pub(in crate::kafka) async fn list(call: &Call, request: ListConfigResourcesRequ
     };
     let nodes = broker.metadata.kafka_nodes().into_iter().map(|node| (BROKER, node.id.to_string()));
     let configs = broker.entity_configs.all();
-    let groups = configs.iter().filter_map(|(entity, _)| match entity {
-        Entity::Group(name) if broker.authorizer.allows(&call.context, Access::DescribeGroup(name)) => {
-            Some((GROUP, name.clone()))
-        }
-        _ => None,
-    });
+    let groups =
+        configs.iter().filter_map(|(entity, _)| if let Entity::Group(name) = entity { Some(name) } else { None });
+    let groups: BTreeSet<&String> = groups.chain(configs.queues().keys()).collect();
+    let groups =
+        groups.into_iter().filter(|name| call.allows(Access::DescribeGroup(name))).map(|it| (GROUP, it.clone()));
     let is_wanted =
         |kind| call.version > 0 && (request.resource_types.is_empty() || request.resource_types.contains(&kind));
     let wanted: Vec<i8> = [TOPIC, BROKER, GROUP].into_iter().filter(|&kind| is_wanted(kind)).collect();
