@@ -52,6 +52,8 @@ class Case:
     # Whether the output of a successful process shows that the test ran and was not skipped.
     ran: Callable[[str], bool] = lambda _: True
     settings: Settings = Settings()
+    # Otherwise a skip counts as a failure.
+    may_skip: bool = True
     # How many such cases run at a time. Most tests mainly wait, but some keep the CPU busy.
     jobs_max: int = 16
     seconds_max: int = 600
@@ -170,7 +172,9 @@ class Runner:
         seconds = round(time.monotonic() - started, 1)
         if not succeeded:
             return Result("failed", seconds, repeated)
-        return Result("passed" if case.ran(log.read_text(errors="replace")) else "skipped", seconds, repeated)
+        if case.ran(log.read_text(errors="replace")):
+            return Result("passed", seconds, repeated)
+        return Result("skipped" if case.may_skip else "failed", seconds, repeated)
 
 
 def _grouped(cases: Sequence[Case], key: Callable[[Case], object]) -> list[list[Case]]:

@@ -144,6 +144,9 @@ class Launcher:
             ),
             "offsets.topic.num.partitions": 4,
             "transaction.state.log.num.partitions": 4,
+            "share.coordinator.state.topic.num.partitions": 4,
+            # As in librdkafka's own CI.
+            "group.share.min.record.lock.duration.ms": 1000,
             "log.cleaner.dedupe.buffer.size": 16 << 20,
             "log.index.size.max.bytes": 1 << 20,
             # A busy machine must not make the controller fence a broker.

@@ -14,21 +14,25 @@ import install
 from cases import Case, Result, Results, Runner
 from clusters import SIDES, Launcher
 from report import known_failures, report
-from suites import applications, authorizer, franz_go, kafka_python, librdkafka, mirroring, oracle, transactions
+from suites import applications, authorizer, franz_go, kafka_python, librdkafka, mirroring, oracle, shares, transactions
 
 SUITES: dict[str, Callable[[], list[Case]]] = {
     "librdkafka": librdkafka.classic_cases,
     "librdkafka-848": librdkafka.consumer_protocol_cases,
+    "librdkafka-share": librdkafka.share_cases,
     "franz-go": franz_go.cases,
     "kafka-python": kafka_python.cases,
     "oracle": oracle.cases,
     "authorizer": authorizer.cases,
     "applications": applications.cases,
     "transactions": transactions.cases,
+    "shares": shares.cases,
     "mirroring": mirroring.cases,
 }
 # The tests of the outside suites that use transactions.
 TRANSACTION_TESTS = ["/0061", "/0098", "/0103", "/0129", "/0137*control_msgs", "/TestTxn", "/test_transactional"]
+# The tests of share groups, by suite.
+SHARE_TESTS = {"librdkafka-share": "", "franz-go": "*Share", "shares": "", "oracle": "*share_"}
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -37,6 +41,7 @@ def parse_arguments() -> argparse.Namespace:
     add("tests", nargs="*", metavar="TEST", help="only cases whose names contain this; may have wildcards")
     add("--suite", action="append", choices=SUITES, help="only this suite; may be repeated")
     add("--transactions", action="store_true", help="only the outside suites' tests of transactions, and any TEST")
+    add("--shares", action="store_true", help="only the tests of share groups, and any TEST of their suites")
     add("--side", choices=SIDES, help="run only against this side")
     add("--failed", action="store_true", help="run only the cases that failed last time or have no result")
     add("--once", action="store_true", help="give a failed case no second attempt")
@@ -51,6 +56,9 @@ def parse_arguments() -> argparse.Namespace:
         parser.error("--bootstrap needs --side")
     if arguments.transactions:
         arguments.tests += TRANSACTION_TESTS
+    if arguments.shares:
+        arguments.suite = arguments.suite or list(SHARE_TESTS)
+        arguments.tests += [f"{suite}/{pattern}" for suite, pattern in SHARE_TESTS.items()]
     return arguments
 
 

@@ -9,7 +9,7 @@ from cases import Case, Results
 
 # The share of Kafka's passes in the outside suites that Busbar must pass.
 SHARE_MIN = 0.98
-OUTSIDE_SUITES = ("librdkafka", "librdkafka-848", "franz-go", "kafka-python")
+OUTSIDE_SUITES = ("librdkafka", "librdkafka-848", "librdkafka-share", "franz-go", "kafka-python")
 
 
 class Reasons:

@@ -1,6 +1,10 @@
-"""librdkafka's tests, with the classic group protocol and again, where they use groups, with KIP-848."""
+"""librdkafka's tests, with the classic group protocol and again, where they use groups, with KIP-848.
+
+Those of share groups are a suite of their own.
+"""
 
 import contextlib
+import dataclasses
 import re
 import socket
 from collections.abc import Iterator
@@ -28,6 +32,20 @@ def consumer_protocol_cases() -> list[Case]:
     return list(_cases("librdkafka-848", "consumer"))
 
 
+def share_cases() -> list[Case]:
+    """Each function that starts a part of a test is a case."""
+    tests, cases = install.librdkafka() / "tests", []
+    for number, scenario, name in _broker_tests(tests, of_shares=True):
+        functions = _functions(_source(tests, number))
+        # A file also has the tests that use a mock cluster, under another main function.
+        called = [f"main_{name}"]
+        for caller in called:
+            called += [each for each in functions if each not in called and f"{each}(" in functions[caller]]
+        parts = [function for function in called if "SUB_TEST" in functions[function]]
+        cases += [_case(f"librdkafka-share/{name}/{part}", "classic", number, scenario, f"{part}:") for part in parts]
+    return [dataclasses.replace(case, may_skip=False) for case in cases]
+
+
 @contextlib.contextmanager
 def closed_port() -> Iterator[None]:
     """Keeps other programs from listening on the port."""
@@ -40,21 +58,30 @@ def closed_port() -> Iterator[None]:
 def _cases(suite: str, protocol: str) -> Iterator[Case]:
     tests = install.librdkafka() / "tests"
     for number, scenario, name in _broker_tests(tests):
-        (source,) = (file.read_text() for file in tests.glob(f"{number}-*") if file.suffix in (".c", ".cpp"))
-        functions = dict(re.findall(r"^(?:static )?(?:void|int)\s+(\w+)\([^;{]*\{(.*?)^\}", source, re.S | re.M))
+        source = _source(tests, number)
         if protocol == "consumer" and "subscribe" not in source:
             continue
         if number not in RUN_BY_FUNCTION:
             yield _case(f"{suite}/{name}", protocol, number, scenario, "")
             continue
-        for function, body in functions.items():
+        for function, body in _functions(source).items():
             if "SUB_TEST" not in body or "mock" in body:
                 continue
             if protocol == "classic" or number != "0081" or "Group" in function:
                 yield _case(f"{suite}/{name}/{function}", protocol, number, scenario, f"{function}:")
 
 
-def _broker_tests(tests: Path) -> Iterator[tuple[str, str, str]]:
+def _source(tests: Path, number: str) -> str:
+    (source,) = (file.read_text() for file in tests.glob(f"{number}-*") if file.suffix in (".c", ".cpp"))
+    return source
+
+
+def _functions(source: str) -> dict[str, str]:
+    """The body of each function, by name."""
+    return dict(re.findall(r"^(?:static )?(?:void|int)\s+(\w+)\([^;{]*\{(.*?)^\}", source, re.S | re.M))
+
+
+def _broker_tests(tests: Path, of_shares: bool = False) -> Iterator[tuple[str, str, str]]:
     """The number, scenario and name of each test. The runner selects by number, so a number's tests are one case."""
     table = (tests / "test.c").read_text().partition("struct test tests[] = {")[2].partition("{NULL}")[0]
     seen = set()
@@ -63,7 +90,7 @@ def _broker_tests(tests: Path) -> Iterator[tuple[str, str, str]]:
         number = name[:4]
         scenario = "noautocreate" if "noautocreate" in entry else "default"
         needs_broker = not re.search("TEST_F_LOCAL|TEST_F_MANUAL", entry) and number not in WITHOUT_BROKER
-        if needs_broker and "share" not in name and (number, scenario) not in seen:
+        if needs_broker and ("share" in name) == of_shares and (number, scenario) not in seen:
             seen.add((number, scenario))
             yield number, scenario, name
 

@@ -150,6 +150,29 @@ fn group_rows() -> Vec<(Allowed, Request)> {
     ]
 }
 
+fn share_rows() -> Vec<(Allowed, Request)> {
+    let described = with!(describe_share_group_offsets::RequestGroup { group_id: "g", topics: None });
+    let altered = with!(alter_share_group_offsets::RequestTopic { topic_name: "t", partitions: one() });
+    let deleted = with!(delete_share_group_offsets::RequestTopic { topic_name: "t" });
+    let topics = vec!["t".to_owned()];
+    vec![
+        row(&["reader"], with!(AlterShareGroupOffsetsRequest { group_id: "g", topics: [altered] })),
+        row(SEE_GROUP, with!(DescribeShareGroupOffsetsRequest { groups: [described] })),
+        row(&["reader"], with!(DeleteShareGroupOffsetsRequest { group_id: "g", topics: [deleted] })),
+        row(
+            &["reader"],
+            with!(ShareGroupHeartbeatRequest { group_id: "g", member_id: "m", subscribed_topic_names: topics }),
+        ),
+        row(SEE_GROUP, with!(ShareGroupDescribeRequest { group_ids: ["g".to_owned()] })),
+        row(MEMBERS, with!(ShareFetchRequest { group_id: text("g"), member_id: text("m") })),
+        row(
+            MEMBERS,
+            with!(ShareAcknowledgeRequest { group_id: text("g"), member_id: text("m"), share_session_epoch: -1 }),
+        ),
+        row(MEMBERS, with!(ShareGroupHeartbeatRequest { group_id: "g", member_id: "m", member_epoch: -1 })),
+    ]
+}
+
 fn transaction_rows() -> Vec<(Allowed, Request)> {
     let added = with!(add_partitions_to_txn::AddPartitionsToTxnTopic { name: "t", partitions: [0] });
     let add = |id: &str| {
@@ -225,7 +248,7 @@ fn admin_rows() -> Vec<(Allowed, Request)> {
 
 /// A request of each API that follows the login, on the topic `t`, the group `g` and the transactional id `p`.
 pub(crate) fn rows() -> Vec<(Allowed, Request)> {
-    [data_rows(), group_rows(), transaction_rows(), admin_rows()].concat()
+    [data_rows(), group_rows(), transaction_rows(), share_rows(), admin_rows()].concat()
 }
 
 /// The newest version that names topics.

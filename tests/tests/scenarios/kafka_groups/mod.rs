@@ -6,6 +6,7 @@ mod consumer;
 mod librdkafka;
 mod offsets;
 mod policies;
+mod share;
 
 use std::{fmt::Debug, time::Duration};
 

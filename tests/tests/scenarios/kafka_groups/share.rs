@@ -1,0 +1,107 @@
+//! Share groups: with librdkafka, and with raw requests in version 2.
+
+use std::process::Stdio;
+
+use anyhow::ensure;
+use busbar_kafka::{
+    ErrorCode, Uuid,
+    messages::{
+        DescribeShareGroupOffsetsRequest, IncrementalAlterConfigsRequest, ListGroupsRequest,
+        describe_share_group_offsets::RequestGroup,
+        incremental_alter_configs::{AlterConfigsResource, AlterableConfig},
+        share_fetch::*,
+    },
+};
+use busbar_tests::{cli::wait_for_output, kafka::KafkaClient, wait::eventually, wire};
+use tokio::process::Command;
+
+use super::{Group, LIMIT, fill, start};
+
+const ACCEPT: i8 = 1;
+const RENEW: i8 = 4;
+
+async fn start_at_earliest(group: &Group) -> anyhow::Result<()> {
+    let (name, value) = ("share.auto.offset.reset".to_owned(), Some("earliest".to_owned()));
+    let configs = vec![AlterableConfig { name, config_operation: 0, value }];
+    let resources = vec![AlterConfigsResource { resource_type: 32, resource_name: group.name.clone(), configs }];
+    let altered = group.call(1, IncrementalAlterConfigsRequest { resources, validate_only: false }).await?;
+    ensure!(altered.responses[0].error_code.is_ok(), "{altered:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn librdkafka_accepts_releases_and_rejects_records() -> anyhow::Result<()> {
+    let (cluster, client) = start(1).await?;
+    let (group, values) = (Group::new(&cluster, "resize"), fill(&cluster, &client, 0).await?);
+    start_at_earliest(&group).await?;
+    let again = values.iter().filter(|value| value.ends_with('0')).map(|value| format!("{value}/2"));
+    let mut expected: Vec<String> = values.iter().map(|value| format!("{value}/1")).chain(again).collect();
+
+    let mut worker = Command::new("busbar-python");
+    worker.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/python/kafka_share_worker.py"));
+    worker.args([&group.servers, &group.name, "orders", &expected.len().to_string()]);
+    let worker = worker.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true).spawn()?;
+    let output = wait_for_output(worker, "the worker").await?.success()?;
+    let mut delivered: Vec<&str> = output.stdout.lines().collect();
+    delivered.sort_unstable();
+    expected.sort();
+    assert_eq!(delivered, expected);
+
+    let groups = vec![RequestGroup { group_id: group.name.clone(), topics: None }];
+    let described = group.call(1, DescribeShareGroupOffsetsRequest { groups }).await?;
+    let offsets: Vec<_> = described.groups[0].topics[0].partitions.iter().map(|it| (it.start_offset, it.lag)).collect();
+    assert_eq!(offsets, [(10, 0); 4]);
+    assert_eq!(group.call(5, ListGroupsRequest::default()).await?.groups[0].group_type, "share");
+    assert_eq!(group.commit(("", -1), 0).await?, ErrorCode::GROUP_ID_NOT_FOUND);
+    cluster.finish().await
+}
+
+#[tokio::test]
+async fn a_member_holds_records_until_its_session_ends() -> anyhow::Result<()> {
+    let (cluster, client) = start(1).await?;
+    fill(&cluster, &client, 0).await?;
+    let group = Group::new(&cluster, "resize");
+    start_at_earliest(&group).await?;
+    let topic_id = Uuid(wire::topic_id(&client, "orders").await?[..].try_into()?);
+    // With a type, it acknowledges offset 0 and fetches nothing.
+    let request = |member: &str, share_session_epoch, kind: Option<i8>| {
+        let batch =
+            kind.map(|it| AcknowledgementBatch { first_offset: 0, last_offset: 0, acknowledge_types: vec![it] });
+        let partitions = vec![FetchPartition { partition_index: 0, acknowledgement_batches: Vec::from_iter(batch) }];
+        let [max_wait_ms, max_bytes, max_records] = if kind.is_some() { [0; 3] } else { [30_000, 1 << 20, 2] };
+        ShareFetchRequest {
+            group_id: Some(group.name.clone()),
+            member_id: Some(member.to_owned()),
+            share_session_epoch,
+            max_wait_ms,
+            max_bytes,
+            max_records,
+            is_renew_ack: kind == Some(RENEW),
+            topics: vec![FetchTopic { topic_id, partitions }],
+            ..Default::default()
+        }
+    };
+    let acquired = |response: ShareFetchResponse| -> Vec<(i64, i64, i16)> {
+        let ranges = response.responses.into_iter().flat_map(|it| it.partitions).flat_map(|it| it.acquired_records);
+        ranges.map(|it| (it.first_offset, it.last_offset, it.delivery_count)).collect()
+    };
+    let code = |response: ShareFetchResponse| response.responses[0].partitions[0].acknowledge_error_code;
+    let (mut a, mut b) = (KafkaClient::connect(&group.servers).await?, KafkaClient::connect(&group.servers).await?);
+    assert_eq!(a.call(2, request("a", 1, None)).await?.error_code, ErrorCode::SHARE_SESSION_NOT_FOUND);
+    assert_eq!(acquired(a.call(2, request("a", 0, None)).await?), [(0, 1, 1)]);
+    assert_eq!(acquired(b.call(2, request("b", 0, None)).await?), [(2, 3, 1)]);
+    assert_eq!(a.call(2, request("a", 2, None)).await?.error_code, ErrorCode::INVALID_SHARE_SESSION_EPOCH);
+    assert_eq!(code(b.call(2, request("b", 1, Some(ACCEPT))).await?), ErrorCode::INVALID_RECORD_STATE);
+    assert_eq!(code(a.call(2, request("a", 1, Some(RENEW))).await?), ErrorCode::NONE);
+    assert_eq!(code(a.call(2, request("a", 2, Some(ACCEPT))).await?), ErrorCode::NONE);
+
+    drop(a);
+    eventually(LIMIT, "the session ends with its connection", || async {
+        let response = KafkaClient::connect(&group.servers).await?.call(2, request("a", 9, None)).await?;
+        ensure!(response.error_code == ErrorCode::SHARE_SESSION_NOT_FOUND, "{response:?}");
+        Ok(())
+    })
+    .await?;
+    assert_eq!(acquired(b.call(2, request("b", 2, None)).await?), [(1, 1, 2), (4, 4, 1)]);
+    cluster.finish().await
+}
