@@ -112,14 +112,14 @@ impl Leader {
     /// Returns why the partition is closed.
     async fn serve(&self, shard: GroupId) -> Refusal {
         let mut leadership = self.handle.batches.replica.group().watch_leadership();
-        let mut reading: Option<(Offset, BoxFuture<'_, ()>)> = None;
+        let mut reading: Option<((Offset, Isolation), BoxFuture<'_, ()>)> = None;
         let mut storing: Option<BoxFuture<'_, ()>> = None;
         let mut check_at = clock(&self.shared.node).now + CHECK_INTERVAL;
         loop {
             let Some(plan) = self.step(shard) else { return reopen("the partition was closed") };
-            if let Some((from, limit)) = plan.read.filter(|(from, _)| reading.as_ref().is_none_or(|(at, _)| at != from))
-            {
-                reading = Some((from, Box::pin(self.read(from, limit, plan.isolation))));
+            let running = reading.as_ref().map(|(read, _)| *read);
+            if let Some((from, limit)) = plan.read.filter(|(from, _)| running != Some((*from, plan.isolation))) {
+                reading = Some(((from, plan.isolation), Box::pin(self.read(from, limit, plan.isolation))));
             }
             if plan.has_given_up && storing.is_none() {
                 storing = Some(Box::pin(dead_letters::store(self)));
@@ -233,8 +233,12 @@ impl Leader {
         match scanned.await {
             Ok(chunk) => {
                 let (clock, end) = (clock(&self.shared.node), batches.end(isolation));
-                if let Some(partition) = self.queue.state.lock().partition(&self.handle) {
-                    partition.insert(chunk, end, &clock);
+                // Records that follow a change of the isolation must not be judged by the old one.
+                let current = self.settings().0.isolation;
+                match self.queue.state.lock().partition(&self.handle) {
+                    Some(partition) if current == isolation => partition.insert(chunk, end, &clock),
+                    Some(partition) => partition.settings.isolation = current,
+                    None => {}
                 }
             }
             Err(refusal) => {
