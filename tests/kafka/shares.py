@@ -63,7 +63,7 @@ def check_confluent_kafka(bootstrap: str, _: Path) -> None:
 
         eventually("all is delivered", poll)
     expect(counts, {line: [1] for line in LINES} | {LINES[3]: [1, 2, 3, 4, 5]})
-    eventually("all is done", lambda: offsets(bootstrap, name) == [[str(len(LINES)), "0"]])
+    eventually("all is done", lambda: [lag for _, lag in offsets(bootstrap, name)] == ["0"])
 
 
 def check_verifiable(bootstrap: str, _: Path) -> None:

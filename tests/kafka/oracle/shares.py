@@ -40,8 +40,10 @@ def share_sessions(s: Session) -> None:
         names = ("FirstOffset", "LastOffset", "AcknowledgeTypes")
         partitions = [{"AcknowledgementBatches": [dict(zip(names, each, strict=True)) for each in acknowledged]}]
         request: Message = {"GroupId": group.id, "MemberId": MEMBER, "ShareSessionEpoch": epoch}
-        request |= {"Topics": [{"TopicId": topic.id, "Partitions": partitions}], "MaxWaitMs": 20_000, "MinBytes": 1}
-        response = s.call(api, topic.leader, None, **request | {"MaxRecords": 100, "BatchSize": 100} | more)
+        request |= {"Topics": [{"TopicId": topic.id, "Partitions": partitions}]}
+        if api == "ShareFetch":
+            request |= {"MaxWaitMs": 20_000, "MinBytes": 1, "MaxRecords": 100, "BatchSize": 100}
+        response = s.call(api, topic.leader, None, **request | more)
         parts = [part for each in response["Responses"] for part in each["Partitions"]]
         codes = errors(response) | {part.get("AcknowledgeErrorCode", 0) for part in parts} - {0}
         ranges = [each for part in parts for each in part.get("AcquiredRecords", [])]
@@ -69,15 +71,15 @@ def share_group_refusals(s: Session) -> None:
     group = joined(s, topic)
 
     def step(title: str, api: str, **fields: object) -> None:
-        s.record(f"{api} {title}", {"Errors": list(errors(s.call(api, group.node, None, GroupId=group.id, **fields)))})
+        named = {} if fields.keys() & {"GroupIds", "Groups", "GroupsNames"} else {"GroupId": group.id}
+        s.record(f"{api} {title}", {"Errors": list(errors(s.call(api, group.node, None, **named, **fields)))})
 
     step("without topics", "ShareGroupHeartbeat", MemberId="other")
     step("unknown member", "ShareGroupHeartbeat", MemberId="other", MemberEpoch=3)
-    step("unknown group", "ShareGroupDescribe", GroupIds=[group.id, s.name("unknown")])
     topics = [{"TopicName": topic.name, "Partitions": [{"StartOffset": 0}]}]
     for state in ("with a member", "empty"):
         step(state, "AlterShareGroupOffsets", Topics=topics)
-        step(state, "DeleteShareGroupOffsets", Topics=topics)
+        step(state, "DeleteShareGroupOffsets", Topics=[{"TopicName": topic.name}])
         step(state, "DescribeGroups", Groups=[group.id])
         step(state, "ConsumerGroupDescribe", GroupIds=[group.id])
         step(state, "OffsetCommit", Topics=[{"Name": topic.name, "Partitions": [{"CommittedOffset": 1}]}])
@@ -86,6 +88,7 @@ def share_group_refusals(s: Session) -> None:
         step(state, "DeleteGroups", GroupsNames=[group.id])
         if state != "empty":
             step("leave", "ShareGroupHeartbeat", MemberId=MEMBER, MemberEpoch=-1)
+    step("deleted", "ShareGroupDescribe", GroupIds=[group.id])
 
 
 SCENARIOS = [share_sessions, share_group_refusals]

@@ -73,13 +73,14 @@ async fn try_fetch(
     let listed = request.topics.iter().flat_map(|topic| {
         topic.partitions.iter().map(|it| (key(topic.topic_id, it.partition_index), &it.acknowledgement_batches))
     });
-    let acknowledged = listed.clone().filter(|(_, batches)| !batches.is_empty());
-    if epoch == INITIAL_EPOCH && acknowledged.clone().next().is_some() {
+    let listed: Vec<_> = listed.collect();
+    let acknowledged: Vec<_> = listed.iter().copied().filter(|(_, batches)| !batches.is_empty()).collect();
+    if epoch == INITIAL_EPOCH && !acknowledged.is_empty() {
         return Err(Failure::invalid("a request that opens a share session must not acknowledge records"));
     }
     let forgotten = request.forgotten_topics_data.iter();
     let forgotten = forgotten.flat_map(|topic| topic.partitions.iter().map(|number| key(topic.topic_id, *number)));
-    let update = Update { added: listed.map(|(key, _)| key).collect(), forgotten: forgotten.collect() };
+    let update = Update { added: listed.iter().map(|(key, _)| *key).collect(), forgotten: forgotten.collect() };
     let mut current = sessions.begin(&worker, epoch, update)?;
     let (mut exchange, mut parts) = settling(acknowledged, request.is_renew_ack);
     let has_acknowledgements = !parts.is_empty();
@@ -200,7 +201,7 @@ fn only(settlements: Vec<(PartitionKey, Vec<Settlement>)>) -> Exchange {
 
 /// An exchange with the valid acknowledgements, and a part of the response for each partition.
 fn settling<'a>(
-    acknowledged: impl Iterator<Item = (PartitionKey, &'a Vec<AcknowledgementBatch>)>,
+    acknowledged: impl IntoIterator<Item = (PartitionKey, &'a Vec<AcknowledgementBatch>)>,
     may_renew: bool,
 ) -> (Exchange, Parts) {
     let (mut valid, mut parts) = (Vec::new(), Parts::new());
