@@ -8,6 +8,7 @@ mod load;
 mod matrix;
 mod overload;
 mod propagation;
+mod queue;
 mod read;
 
 use std::{io::Write as _, path::PathBuf, process::ExitCode};
@@ -64,6 +65,8 @@ enum Command {
     Http(http::Options),
     /// Read a topic's backlog as fast as possible, and measure the rate and the lag
     Read(read::Options),
+    /// Work on a topic's backlog with slow workers of one queue, and measure their share of the ideal rate
+    Queue(queue::Options),
 }
 
 fn main() -> ExitCode {
@@ -77,6 +80,7 @@ fn main() -> ExitCode {
         Some(Command::Limits(options)) => run_limits(&options),
         Some(Command::Http(options)) => http::run(&options),
         Some(Command::Read(options)) => read::run(&options),
+        Some(Command::Queue(options)) => queue::run(&options),
         Some(Command::Disk(options)) => disk::run(&options).and_then(|results| show(&results)),
     };
     match outcome {
