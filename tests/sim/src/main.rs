@@ -51,7 +51,7 @@ const KAFKA_PERCENT: u64 = 30;
 /// The share of seeds with transactions, of those whose topic acknowledges from disk and that check no availability.
 const TRANSACTIONS_PERCENT: u64 = 25;
 /// The share of short runs with a queue, of those that have no transactions and check no availability.
-const QUEUES_PERCENT: u64 = 20;
+const QUEUES_PERCENT: u64 = 15;
 /// The share of seeds that check availability, of those without policies whose topic acknowledges from disk.
 const AVAILABILITY_PERCENT: u64 = 8;
 /// Long runs always have retention, by size and by age, to bound their memory.
