@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use busbar_client::{Client, OnLoss, Record, StartAt};
+use busbar_client::{Client, OnLoss, PullOptions, Record, Settle, Settled, StartAt};
 use busbar_kafka::messages::{
     DescribeClientQuotasRequest, DescribeUserScramCredentialsRequest,
     fetch::{FetchPartition, FetchRequest, FetchTopic},
@@ -138,6 +138,26 @@ async fn level_6_opens_whole_and_ends_its_open_transactions() -> anyhow::Result<
     for name in names {
         let group = busbar.run(&["group", "describe", name, "-o", "json"]).await?.success()?.json()?;
         assert_eq!(group["partitions"][0]["committed"], 2, "{group}");
+    }
+    Ok(())
+}
+
+/// `level-7.sh` says what this fixture holds.
+#[tokio::test]
+async fn level_7_opens_whole_and_goes_on_with_its_leases() -> anyhow::Result<()> {
+    let dir = unpack("level-7.tar.xz").await?;
+    let _node = start_single_node(dir.path(), 27614).await?;
+    let (client, busbar) = (Client::connect("127.0.0.1:27614").await?, Busbar::new("127.0.0.1:27614".to_owned()));
+    for name in ["checkpointed", "replayed"] {
+        let (queue, dead, mut options) = (client.queue(name), format!("{name}.dead"), PullOptions::default());
+        busbar.run(&["topic", "create", &dead, "--replicas", "1"]).await?.success()?;
+        let receipt = fs::read_to_string(dir.path().join(format!("{name}.receipt")))?.trim().parse()?;
+        assert_eq!(queue.settle(vec![(receipt, Settle::Ack)]).await.remove(0)?, Settled::Applied);
+        (options.max_records, options.wait) = (10, Duration::from_secs(30));
+        let leased = queue.pull(&["jobs"], options).await?;
+        assert_eq!(leased.iter().map(|leased| &leased.record.value()[..]).collect::<Vec<_>>(), [b"behind"]);
+        let letter = busbar.run(&["sub", &dead, "--count", "1", "-o", "json"]).await?.success()?.json()?;
+        ensure!(letter["value"] == "bad" && letter.to_string().contains("unreadable"), "{letter}");
     }
     Ok(())
 }
