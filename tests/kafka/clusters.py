@@ -29,6 +29,8 @@ class Settings:
     measured: bool = False
     # The shortest session of a classic group's member.
     session_timeout_min_ms: int = 6000
+    # Whether the partitions of a small topic always have different leaders, as in Kafka.
+    spreads_leaders: bool = False
     # The id of Kafka's first node. Busbar's is always 1.
     first_node_id: int = 1
     # Cases with equal settings share a cluster. One that must not gives its name here.
@@ -68,6 +70,8 @@ class Launcher:
             "BUSBAR_KAFKA__INITIAL_REBALANCE_DELAY_MS": "3000",
             "BUSBAR_KAFKA__SESSION_TIMEOUT_MIN_MS": str(settings.session_timeout_min_ms),
         }
+        if settings.spreads_leaders:
+            env["BUSBAR_RAFT__SHARE_ABOVE_PARTITIONS"] = "9"
         if not settings.measured:
             # As Kafka's authorizer below.
             env["BUSBAR_KAFKA__ENFORCE_ACLS"] = "true"
@@ -125,6 +129,8 @@ class Launcher:
             "offsets.topic.replication.factor": settings.nodes,
             "transaction.state.log.replication.factor": settings.nodes,
             "transaction.state.log.min.isr": settings.nodes // 2 + 1,
+            "share.coordinator.state.topic.replication.factor": settings.nodes,
+            "share.coordinator.state.topic.min.isr": settings.nodes // 2 + 1,
             # Removes a deleted topic's files soon, as Busbar does, and not during a later measurement.
             # With 0, Kafka looks for them every millisecond, which would count as its CPU time.
             "log.segment.delete.delay.ms": 250 if settings.measured else 0,

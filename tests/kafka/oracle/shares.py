@@ -65,6 +65,12 @@ def share_sessions(s: Session) -> None:
     step("closing", "ShareAcknowledge", -1, (0, 0, [ACCEPT]))
     step("closed", "ShareAcknowledge", 8)
 
+    wanted: Message = {"Topics": [{"TopicId": topic.id, "Partitions": [{}]}], "MaxRecords": 1, "BatchSize": 1}
+    moved = s.call("ShareFetch", s.other_than(topic.leader), None, GroupId=group.id, MemberId=MEMBER, **wanted)
+    leaders = [part["CurrentLeader"]["LeaderId"] for each in moved["Responses"] for part in each["Partitions"]]
+    leaders += [endpoint["NodeId"] for endpoint in moved["NodeEndpoints"]]
+    s.record("ShareFetch at a follower", {"Errors": list(errors(moved)), "NamesLeader": leaders == [topic.leader] * 2})
+
 
 def share_group_refusals(s: Session) -> None:
     topic = s.create_topic("refusals")

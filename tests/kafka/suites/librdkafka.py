@@ -19,7 +19,15 @@ WITHOUT_BROKER = {"0126", "0139", "0150"}
 # Long tests. Each of their functions is a case.
 RUN_BY_FUNCTION = {"0081", "0113", "0137"}
 # They keep the CPU busy.
-BUSY = {"0011", "0038", "0041", "0044"}
+BUSY = {"0011", "0038", "0041", "0044", "0174"}
+# Its producers wait for each of 5,000 writes within a time limit, which three nodes on a busy machine miss.
+ON_ONE_NODE = "0174"
+# They expect a topic's partitions in separate responses, and so on different nodes.
+NEED_SPREAD_LEADERS = {
+    "do_test_destroy_with_explicit_ack:",
+    "do_test_destroy_with_implicit_ack:",
+    "do_test_mixed_ack_mode_same_group:",
+}
 # 0019 expects connections to this port to be refused.
 CLOSED_PORT = 65531
 
@@ -123,5 +131,7 @@ def _case(name: str, protocol: str, number: str, scenario: str, part: str) -> Ca
         started_part = not part or re.search(rf"\[ .*{re.escape(part)}", output)
         return bool(started_part and re.search(rf"Test {number}\w+ PASSED", output))
 
-    settings = Settings(auto_create_topics=scenario == "default")
+    settings = Settings(auto_create_topics=scenario == "default", spreads_leaders=part in NEED_SPREAD_LEADERS)
+    if number == ON_ONE_NODE:
+        settings = Settings(nodes=1)
     return Case(name, invocation, ran, settings, jobs_max=3 if number in BUSY else 16)

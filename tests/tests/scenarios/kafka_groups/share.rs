@@ -102,6 +102,7 @@ async fn a_member_holds_records_until_its_session_ends() -> anyhow::Result<()> {
         Ok(())
     })
     .await?;
-    assert_eq!(acquired(b.call(2, request("b", 2, None)).await?), [(1, 1, 2), (4, 4, 1)]);
+    assert_eq!(code(b.call(2, request("b", 2, Some(ACCEPT))).await?), ErrorCode::INVALID_RECORD_STATE);
+    assert_eq!(acquired(b.call(2, request("b", 3, None)).await?), [(1, 1, 2), (4, 4, 1)]);
     cluster.finish().await
 }
