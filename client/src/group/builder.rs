@@ -99,7 +99,7 @@ impl GroupBuilder {
 
     /// Makes the consumer a worker of a queue: the partitions' leaders lease it records, so any number of workers can
     /// share one partition. All members of a group must agree on this. A worker leases what it is expected to take
-    /// within 100 ms, and at least the record that it waits for.
+    /// within about 100 ms, and at least the record that it waits for.
     ///
     /// The lease, the deliveries, the backoff, key order and a named dead-letter topic are settings of the queue
     /// ([`Queue::configure`](crate::Queue::configure)), and the breaker is a policy. `build` refuses those options, and

@@ -1,5 +1,5 @@
 //! How many records a worker leases: one for an application that waits, and ahead of that only as many as it is
-//! expected to take within [`HORIZON`]. So a slow worker leases one at a time, and a fast one in batches. Pure.
+//! expected to take within a short horizon. So a slow worker leases one at a time, and a fast one in batches. Pure.
 
 use std::time::Duration;
 
@@ -7,6 +7,8 @@ use tokio::time::Instant;
 
 /// Long enough to hide a call with its commit, and short enough that other workers do not miss the records.
 const HORIZON: Duration = Duration::from_millis(100);
+/// While calls are slow, the horizon is three of them, up to this.
+const HORIZON_MAX: Duration = Duration::from_millis(400);
 const AHEAD_MAX: usize = 1_000;
 
 #[derive(Debug, Default)]
@@ -20,6 +22,8 @@ pub(super) struct Demand {
     busy: Duration,
     /// The limit on records ahead. It doubles with each full response, because a burst says little about the pace.
     limit: usize,
+    /// The smoothed time of a call that leases without waiting.
+    round_trip: Duration,
 }
 
 impl Demand {
@@ -41,6 +45,10 @@ impl Demand {
         }
     }
 
+    pub(super) fn measured(&mut self, round_trip: Duration) {
+        self.round_trip = (self.round_trip * 3 + round_trip.min(HORIZON_MAX)) / 4;
+    }
+
     /// Records were leased in vain.
     pub(super) fn overestimated(&mut self) {
         (self.is_waiting, self.limit) = (false, 0);
@@ -49,8 +57,9 @@ impl Demand {
     /// How many records to ask for, with `buffered` at hand.
     pub(super) fn wanted(&self, buffered: usize, now: Instant) -> usize {
         let current = self.busy_since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since));
-        let pace = self.taken * HORIZON.as_secs_f64() / (self.busy + current).as_secs_f64().max(1e-6);
-        let ahead = if current < HORIZON { (pace as usize).min(self.limit) } else { 0 };
+        let horizon = (self.round_trip * 3).clamp(HORIZON, HORIZON_MAX);
+        let pace = self.taken * horizon.as_secs_f64() / (self.busy + current).as_secs_f64().max(1e-6);
+        let ahead = if current < horizon { (pace as usize).min(self.limit) } else { 0 };
         match self.is_waiting && buffered == 0 {
             true => ahead.max(1),
             false if buffered <= ahead / 2 => ahead - buffered,
@@ -64,8 +73,9 @@ mod tests {
     use super::*;
 
     /// The most records at hand, for an application that takes `each` for one.
-    fn most_buffered(each: Duration) -> usize {
+    fn most_buffered(each: Duration, round_trip: Duration) -> usize {
         let (mut demand, mut now, mut buffered, mut most) = (Demand::default(), Instant::now(), 0, 0);
+        (0..100).for_each(|_| demand.measured(round_trip));
         let refill = |demand: &mut Demand, buffered: &mut usize, now| {
             let wanted = demand.wanted(*buffered, now);
             if wanted > 0 {
@@ -88,7 +98,14 @@ mod tests {
     #[test]
     fn a_worker_holds_what_it_takes_within_the_horizon() {
         for (each_us, want) in [(1_000_000, 0), (101_000, 0), (51_000, 1), (9_900, 10), (1, AHEAD_MAX)] {
-            assert_eq!(most_buffered(Duration::from_micros(each_us)), want, "{each_us} µs for a record");
+            assert_eq!(
+                most_buffered(Duration::from_micros(each_us), Duration::ZERO),
+                want,
+                "{each_us} µs for a record"
+            );
+        }
+        for (each_ms, want) in [(1_000, 0), (51, 7)] {
+            assert_eq!(most_buffered(Duration::from_millis(each_ms), Duration::from_secs(1)), want, "with slow calls");
         }
     }
 

@@ -289,6 +289,9 @@ impl Driver {
     ) {
         let Some(leader) = self.leaders.get_mut(&node) else { return };
         leader.empty_until = if is_empty { now + TURN } else { now };
+        if let Some(call) = leader.call.as_ref().filter(|call| !call.waits && !is_empty) {
+            self.worker.state.lock().demand.measured(now.saturating_duration_since(call.started));
+        }
         self.routes_until = if error.is_some() { now } else { self.routes_until };
         match error {
             // The node's limits on waiting calls and open partitions are met only for a while.
