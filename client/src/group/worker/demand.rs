@@ -20,7 +20,7 @@ pub(super) struct Demand {
     /// Its recent records, and the time for which they kept it from asking.
     taken: f64,
     busy: Duration,
-    /// The limit on records ahead. It doubles with each full response, because a burst says little about the pace.
+    /// The limit on records ahead. It grows by what arrives, because a burst says little about the pace.
     limit: usize,
     /// The smoothed time of a call that leases without waiting.
     round_trip: Duration,
@@ -39,7 +39,7 @@ impl Demand {
     }
 
     pub(super) fn arrived(&mut self, records: usize) {
-        (self.is_waiting, self.limit) = (false, self.limit.max(2 * records).min(AHEAD_MAX));
+        (self.is_waiting, self.limit) = (false, (self.limit + records + 1).min(AHEAD_MAX));
         if self.taken >= 2.0 {
             (self.taken, self.busy) = (self.taken / 2.0, self.busy / 2);
         }
@@ -118,6 +118,6 @@ mod tests {
             demand.asked(now);
             demand.took(now);
         }
-        assert_eq!([now, now + HORIZON].map(|now| demand.wanted(0, now)), [200, 0]);
+        assert_eq!([now, now + HORIZON].map(|now| demand.wanted(0, now)), [101, 0]);
     }
 }
