@@ -49,8 +49,8 @@ class Brokers:
         if system.broker == "nats":
             started = _nats(program, self.port, logs / "nats.log", syncs=system.syncs)
         else:
-            started = _busbar(program, self.port, logs)
-        with _suspended(self.kafka.pids), started as cluster:
+            started = busbar(program, self.port, logs)
+        with suspended(self.kafka.pids), started as cluster:
             yield cluster
 
 
@@ -59,6 +59,8 @@ def kafka(port: int, logs: Path) -> Iterator[Cluster]:
     properties = dict.fromkeys(KAFKA_TIMEOUTS, SUSPENSION_MS_MAX)
     # By default, no deleted topic's files are removed in the first 30 s.
     properties["log.initial.task.delay.ms"] = 1000
+    # The workers of a share group get their partitions with a heartbeat. This lets a group ask for more of those.
+    properties["group.share.min.heartbeat.interval.ms"] = 1000
     settings = Settings(auto_create_topics=False, measured=True, kafka_properties=tuple(properties.items()))
     launcher = Launcher(busbar=Path(), base_port=port, logs=logs)
     with tempfile.TemporaryDirectory() as directory, launcher.kafka(Path(directory), logs, settings) as pids:
@@ -66,7 +68,7 @@ def kafka(port: int, logs: Path) -> Iterator[Cluster]:
 
 
 @contextlib.contextmanager
-def _suspended(pids: Sequence[int]) -> Iterator[None]:
+def suspended(pids: Sequence[int]) -> Iterator[None]:
     try:
         for pid in pids:
             os.kill(pid, signal.SIGSTOP)
@@ -89,7 +91,7 @@ def _awaiting_deletion(directory: Path | None) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _busbar(program: Path, port: int, logs: Path) -> Iterator[Cluster]:
+def busbar(program: Path, port: int, logs: Path) -> Iterator[Cluster]:
     with tempfile.TemporaryDirectory() as directory, DevCluster(program, Path(directory), port) as cluster:
         nodes = cluster.nodes()
         kafka_servers = ",".join(node.get("kafka_address") or "" for node in nodes)

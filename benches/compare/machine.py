@@ -1,8 +1,10 @@
 """Watches the CPU, the memory and the disks: what the brokers use, and what one run leaves behind for the next."""
 
+import contextlib
 import os
+import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,6 +22,24 @@ def usage(pids: Sequence[int]) -> Usage:
     stats = [Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids]
     ticks, pages = sum(int(stat[11]) + int(stat[12]) for stat in stats), sum(int(stat[21]) for stat in stats)
     return Usage(ticks * 1e6 / os.sysconf("SC_CLK_TCK"), pages * os.sysconf("SC_PAGE_SIZE") / (1 << 20))
+
+
+@contextlib.contextmanager
+def peak_memory(pids: Sequence[int]) -> Iterator[list[float]]:
+    """The most resident MiB of each process during the block, sampled ten times a second."""
+    peaks, stop = [0.0] * len(pids), threading.Event()
+
+    def sample() -> None:
+        while not stop.wait(0.1):
+            peaks[:] = [max(peak, usage([pid]).mib) for peak, pid in zip(peaks, pids, strict=True)]
+
+    thread = threading.Thread(target=sample)
+    thread.start()
+    try:
+        yield peaks
+    finally:
+        stop.set()
+        thread.join()
 
 
 def busy_cores(seconds: float) -> float:

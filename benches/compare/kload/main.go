@@ -1,5 +1,6 @@
 // kload puts the same load, from the same client (franz-go), on any broker that speaks Kafka's protocol.
 // It writes to new topics, reads them back, deletes them, and prints its figures as one JSON object.
+// `kload backlog` and `kload queue` fill a topic, and work on it with share consumers.
 package main
 
 import (
@@ -44,6 +45,13 @@ type report struct {
 
 func main() {
 	log.SetFlags(0)
+	commands := map[string]func([]string) error{"backlog": runBacklog, "queue": runQueue}
+	if len(os.Args) > 1 && commands[os.Args[1]] != nil {
+		if err := commands[os.Args[1]](os.Args[2:]); err != nil {
+			log.Fatal(err)
+		}
+		return
+	}
 	o := parseOptions()
 	if err := o.validate(); err != nil {
 		log.Fatal(err)
