@@ -304,6 +304,12 @@ impl QueuePartition {
                 Settled::Applied
             }
             None if self.window.is_done(settlement.offsets.start) => Settled::AlreadyDone,
+            // A rejection that is sent again, while its dead letter is being stored.
+            None if matches!(settlement.action, Action::Reject { .. })
+                && self.window.given_up().contains(&settlement.offsets.start) =>
+            {
+                Settled::AlreadyDone
+            }
             None => Settled::NotHeld,
         };
         settlements.iter().map(apply).collect()

@@ -165,6 +165,7 @@ fn the_next_leader_honours_leases_and_rejections_and_leases_the_rest_at_once() {
     assert_eq!(queue.lease(2, 1000), (4..100).collect::<Vec<_>>());
     assert_eq!(queue.settle(1, 0, &Action::Ack), Settled::Applied);
     assert_eq!(queue.settle(1, 0, &Action::Ack), Settled::AlreadyDone);
+    assert_eq!(queue.settle(1, 1, &Action::Reject { reason: "again".into() }), Settled::AlreadyDone);
     assert_eq!(queue.given_up(), [(1, "bad".to_owned())]);
     queue.settle_all(2, &(4..100).collect::<Vec<_>>(), &Action::Ack);
     queue.advance(2 * LEASE);
