@@ -22,6 +22,9 @@ schema! {
         /// The rack, zone or other failure domain of this node. The replicas of a partition are spread over racks. A
         /// node without one counts as a rack of its own.
         rack: Option<String> = None;
+        /// How long a node that is told to stop may go on serving, until no Raft group would lose its quorum and no
+        /// other node is stopping. 0 stops it at once.
+        stop_wait_ms: Millis = Millis::new(0);
     }
 
     /// The cluster this node belongs to.
@@ -35,6 +38,13 @@ schema! {
         /// Peer addresses of a running cluster to join, tried in order. A node that is already a member looks there for
         /// peers that have changed their address.
         join: Vec<HostPort> = Vec::new();
+        /// Peer addresses of some nodes; use the same list on all nodes, in place of `cluster.initial_nodes`,
+        /// `cluster.join` and `node.id`. An empty node joins the cluster of any seed. The seeds found a cluster only if
+        /// all of them respond and are empty.
+        seeds: Vec<HostPort> = Vec::new();
+        /// Whether an empty node replaces the dead node that is registered at its addresses. It does so only while
+        /// every Raft group has a quorum without that node.
+        replace_dead_node: bool = false;
         /// The highest feature level that this node agrees to. Set it to the cluster's level during an upgrade to keep
         /// a downgrade possible. If not set, the level rises as soon as all nodes support a higher one.
         feature_level_max: Option<u32> = None;

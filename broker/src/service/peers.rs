@@ -11,8 +11,8 @@ use busbar_machine::{
     transaction::{Call, Reply},
 };
 use busbar_peer::{
-    Checkpoint, Cleaned, DropFormerRequest, FetchEntriesRequest, FetchEntriesResponse, JoinRequest, JoinResponse,
-    Leaders as LeaderReport, PeerNode,
+    Checkpoint, Cleaned, DropFormerRequest, FetchEntriesRequest, FetchEntriesResponse, GetStopStateResponse,
+    JoinRequest, JoinResponse, Leaders as LeaderReport, PeerNode,
 };
 use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Offset, PartitionId, Reason, Refusal, TopicId, v1};
 use busbar_storage::LogEngine;
@@ -148,6 +148,10 @@ impl PeerHooks for PeerHandler {
     fn join(&self, request: JoinRequest) -> BoxFuture<'static, Result<JoinResponse, Refusal>> {
         let cell = self.local.clone();
         Box::pin(async move { join(&*attached(&cell)?, request).await })
+    }
+
+    fn stop_state(&self) -> Result<GetStopStateResponse, Refusal> {
+        serving(&self.local).map(|_| GetStopStateResponse::default())
     }
 
     fn describe_replicas(&self, topic: &[u8]) -> Result<v1::DescribeReplicasResponse, Refusal> {

@@ -4,18 +4,37 @@ use std::sync::Arc;
 
 use busbar_machine::{group::queue, transaction::Call};
 use busbar_peer::{
-    CallQueueRequest, CallQueueResponse, Checkpoint, CheckpointChunk, DescribeReplicasCall, DropFormerRequest,
-    DropFormerResponse, FetchCheckpointRequest, FetchCheckpointResponse, FetchEntriesRequest, FetchEntriesResponse,
-    ForwardCommandRequest, ForwardCommandResponse, GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall,
-    LocateRequest, LocateResponse, ReadIndexRequest, ReadIndexResponse, ResetGroupCall, TransactRequest,
-    TransactResponse,
+    CallQueueRequest, CallQueueResponse, Checkpoint, CheckpointChunk, DescribeReplicasCall, DescribeSeedRequest,
+    DescribeSeedResponse, DropFormerRequest, DropFormerResponse, FetchCheckpointRequest, FetchCheckpointResponse,
+    FetchEntriesRequest, FetchEntriesResponse, ForwardCommandRequest, ForwardCommandResponse, GetStopStateRequest,
+    GetStopStateResponse, GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall, LocateRequest, LocateResponse,
+    ReadIndexRequest, ReadIndexResponse, ResetGroupCall, TransactRequest, TransactResponse,
     peer_server::{Peer, PeerServer as GrpcServer},
+    seed_server::{Seed, SeedServer},
 };
 use busbar_proto::{GroupId, LogIndex, limits, v1};
 use futures::{StreamExt as _, stream::BoxStream};
+use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 use super::{checkpoint_chunks, hooks::PeerHooks, server::PeerServer};
+
+/// Tells empty nodes what this node knows of a cluster. It needs no node id.
+pub struct SeedService(watch::Receiver<DescribeSeedResponse>);
+
+impl SeedService {
+    /// Creates the tonic service, which responds with the current `state`.
+    pub fn new(state: watch::Receiver<DescribeSeedResponse>) -> SeedServer<Self> {
+        SeedServer::new(Self(state))
+    }
+}
+
+#[tonic::async_trait]
+impl Seed for SeedService {
+    async fn describe_seed(&self, _: Request<DescribeSeedRequest>) -> Result<Response<DescribeSeedResponse>, Status> {
+        Ok(Response::new(self.0.borrow().clone()))
+    }
+}
 
 /// The gRPC service.
 pub struct PeerService<H> {
@@ -79,6 +98,14 @@ impl<H: PeerHooks> Peer for PeerService<H> {
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
         Ok(Response::new(self.hooks.join(request.into_inner()).await?))
+    }
+
+    async fn get_stop_state(
+        &self,
+        request: Request<GetStopStateRequest>,
+    ) -> Result<Response<GetStopStateResponse>, Status> {
+        self.check(request.get_ref().hello.as_ref())?;
+        Ok(Response::new(self.hooks.stop_state()?))
     }
 
     async fn fetch_checkpoint(

@@ -5,8 +5,8 @@ use busbar_machine::{
     transaction::{Call, Reply},
 };
 use busbar_peer::{
-    Checkpoint, Cleaned, DropFormerRequest, FetchEntriesRequest, FetchEntriesResponse, JoinRequest, JoinResponse,
-    Leaders,
+    Checkpoint, Cleaned, DropFormerRequest, FetchEntriesRequest, FetchEntriesResponse, GetStopStateResponse,
+    JoinRequest, JoinResponse, Leaders,
 };
 use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Refusal, v1};
 use bytes::Bytes;
@@ -30,6 +30,8 @@ pub trait PeerHooks: Send + Sync + 'static {
     fn has_disk_space(&self) -> bool;
     /// A new node wants to join.
     fn join(&self, request: JoinRequest) -> BoxFuture<'static, Result<JoinResponse, Refusal>>;
+    /// A node asks whether it may count on this one when it stops.
+    fn stop_state(&self) -> Result<GetStopStateResponse, Refusal>;
     /// Returns a group's state at the given entry or a later one.
     fn checkpoint(&self, group: GroupId, at: LogIndex) -> BoxFuture<'static, Result<Option<Checkpoint>, Refusal>>;
     /// Returns copies of log entries that are damaged on a peer. The peer is known to belong to this cluster.

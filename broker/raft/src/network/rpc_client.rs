@@ -17,9 +17,10 @@ use busbar_machine::{
     transaction::{Call, Reply},
 };
 use busbar_peer::{
-    CallQueueRequest, Checkpoint, DescribeReplicasCall, DropFormerRequest, FetchCheckpointRequest, FetchEntriesRequest,
-    FetchEntriesResponse, ForwardCommandRequest, GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall,
-    LocateRequest, LocateResponse, ReadIndexRequest, ResetGroupCall, TransactRequest, peer_client::PeerClient,
+    CallQueueRequest, Checkpoint, DescribeReplicasCall, DescribeSeedRequest, DescribeSeedResponse, DropFormerRequest,
+    FetchCheckpointRequest, FetchEntriesRequest, FetchEntriesResponse, ForwardCommandRequest, GetStopStateRequest,
+    GetStopStateResponse, GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall, LocateRequest, LocateResponse,
+    ReadIndexRequest, ResetGroupCall, TransactRequest, peer_client::PeerClient, seed_client::SeedClient,
 };
 use busbar_proto::{
     GroupId, LogIndex, LogPosition, NodeId, Reason, Refusal, headers,
@@ -130,6 +131,19 @@ fn was_reached(status: &Status) -> bool {
     true
 }
 
+/// Awaits a quick call that older releases lack.
+async fn optional_call<T>(
+    address: &str,
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<Option<T>, Refusal> {
+    let response = tokio::time::timeout(CONNECT_TIMEOUT, call).await;
+    match response.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out"))) {
+        Ok(response) => Ok(Some(response.into_inner())),
+        Err(status) if status.code() == Code::Unimplemented => Ok(None),
+        Err(status) => Err(refusal(address, &status)),
+    }
+}
+
 /// Fetches a checkpoint that is too large for one response. Each chunk has the deadline of a call.
 async fn fetch_in_chunks(
     mut client: PeerClient<Channel>,
@@ -222,6 +236,20 @@ impl RpcClient {
         let response = tokio::time::timeout(LOCATE_TIMEOUT, client.locate(LocateRequest { hello: Some(hello) })).await;
         let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));
         response.map(Response::into_inner).map_err(|status| refusal(peer_address, &status))
+    }
+
+    /// Asks the node at `peer_address` what it knows of a cluster. `None` if its release lacks the call. Like
+    /// [`Self::locate`], it uses a new connection.
+    pub async fn describe_seed(&self, peer_address: &str) -> Result<Option<DescribeSeedResponse>, Refusal> {
+        let mut client = SeedClient::new(self.new_channel(peer_address)?);
+        optional_call(peer_address, client.describe_seed(DescribeSeedRequest {})).await
+    }
+
+    /// Asks whether `callee` is leaving. `None` if its release lacks the call.
+    pub async fn stop_state(&self, callee: &Callee) -> Result<Option<GetStopStateResponse>, Refusal> {
+        let mut client = self.peer(Purpose::Cluster, &callee.peer_address)?;
+        let request = GetStopStateRequest { hello: self.hello_to(callee) };
+        optional_call(&callee.peer_address, client.get_stop_state(request)).await
     }
 
     /// Forwards a catalog command to the node at `peer_address`, which must lead the catalog. Returns the encoded
