@@ -87,7 +87,6 @@ async fn join(
         peer_address: advertised.peer.clone(),
         ticket,
         feature_level: FeatureLevel::shared_with(config.cluster.feature_level_max.unwrap_or(u32::MAX)).into(),
-        replaces: config.cluster.replace_dead_node,
     };
     let mut message = String::new();
     for _ in 0..5 {
