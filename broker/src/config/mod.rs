@@ -7,6 +7,7 @@
 //! | [`units`] | the syntax of sizes, durations, addresses and nodes |
 //! | `validate` | constraints between keys |
 //! | `security` | the security modes, and the constraints between the security keys |
+//! | `listeners` | the list of named listeners |
 //! | `providers` | the list of identity providers |
 //! | [`error`] | errors, each with the origin of the value |
 //!
@@ -18,6 +19,7 @@
 
 pub mod error;
 mod key;
+pub(crate) mod listeners;
 mod providers;
 pub mod schema;
 mod security;
@@ -34,6 +36,7 @@ use busbar_raft::RaftTiming;
 pub use error::{ConfigError, ConfigErrors};
 use key::Raw;
 pub use key::{Key, Setting};
+pub use listeners::{NamedListener, NamedListeners};
 pub use providers::Providers;
 pub use schema::{Cluster, Compaction, Config, Groups, Kafka, Limits, Listen, Log, Node, Raft, Retention};
 pub use security::SecurityMode;

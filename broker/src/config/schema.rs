@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use busbar_proto::limits;
 
 use super::{
-    Providers, SecurityMode,
+    NamedListeners, Providers, SecurityMode,
     key::schema,
     units::{ByteSize, HostPort, InitialNode, Millis},
 };
@@ -74,6 +74,10 @@ schema! {
         kafka_address: Option<HostPort> = None;
         /// Address advertised to Kafka clients. Defaults to `listen.kafka_address`.
         advertise_kafka: Option<HostPort> = None;
+        /// Up to 8 more listeners for clients in other networks, each a table with `name`, `address`, `advertise`,
+        /// `kafka_address`, `advertise_kafka`, `cert_file` and `key_file`. Clients get the addresses of the listener
+        /// that they use, so use the same names on all nodes. In a variable or a flag, write the list in TOML.
+        named: NamedListeners = NamedListeners::default();
     }
 
     /// Authentication and access control. Use the same values on all nodes.

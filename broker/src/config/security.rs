@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use busbar_proto::ANONYMOUS;
 use hyper::Uri;
 
-use super::{Config, ConfigError, Setting, providers, schema};
+use super::{Config, ConfigError, NamedListener, Setting, providers, schema};
 
 /// How a node treats clients and peers that lack credentials or rights.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -48,7 +48,7 @@ impl Config {
     pub fn open_addresses(&self) -> Vec<String> {
         let listen = &self.listen;
         let bound = [&listen.address, &listen.peer_address].into_iter().chain(&listen.http_address);
-        let bound = bound.chain(&listen.kafka_address);
+        let bound = bound.chain(&listen.kafka_address).chain(listen.named.0.iter().flat_map(NamedListener::bound));
         let exposed = bound.filter(|address| self.security.mode == SecurityMode::Open && !is_loopback(address.host()));
         exposed.map(ToString::to_string).collect()
     }

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use busbar_proto::limits;
 
-use super::{Config, ConfigError, HostPort, security};
+use super::{Config, ConfigError, HostPort, listeners, security};
 
 /// Missed heartbeats before an election. With fewer, one lost packet could depose a healthy leader.
 const HEARTBEATS_PER_ELECTION_MIN: u64 = 3;
@@ -22,6 +22,7 @@ impl Config {
         self.validate_compaction(errors);
         self.validate_kafka_addresses(errors);
         self.validate_kafka(errors);
+        listeners::validate(self, errors);
         security::validate(self, errors);
     }
 
@@ -132,13 +133,16 @@ impl Config {
             _ => None,
         };
         errors.extend(advice.map(|advice| ConfigError::new("listen.advertise_kafka", advice)));
-        let Some(kafka) = &listen.kafka_address else { return };
         let mut others = [&listen.address, &listen.peer_address].into_iter().chain(&listen.http_address);
-        if kafka.port() != 0 && others.any(|other| other == kafka) {
+        if let Some(kafka) = &listen.kafka_address
+            && kafka.port() != 0
+            && others.any(|other| other == kafka)
+        {
             let advice = format!("is {kafka}, the address for clients, peers or HTTP: Kafka needs its own port");
             errors.push(ConfigError::new("listen.kafka_address", advice));
         }
-        if let Some(id) = self.node.id.filter(|id| i32::try_from(*id).is_err()) {
+        let serves_kafka = listen.kafka_address.is_some() || listen.named.0.iter().any(|it| it.kafka_address.is_some());
+        if let Some(id) = self.node.id.filter(|id| serves_kafka && i32::try_from(*id).is_err()) {
             let rule = format!("{id} is too large for Kafka's protocol: the maximum is {}", i32::MAX);
             errors.push(ConfigError::new("node.id", rule));
         }
@@ -191,6 +195,6 @@ impl Config {
     }
 }
 
-fn unreachable(address: &HostPort) -> String {
+pub(super) fn unreachable(address: &HostPort) -> String {
     format!("{address} is not reachable: use a specific host and a port other than 0")
 }
