@@ -282,6 +282,7 @@ struct AppendStream<'a, S> {
 
 impl<S> Drop for AppendStream<'_, S> {
     fn drop(&mut self) {
+        self.link.release_window(self.bytes);
         self.link.close_stream(self.group, self.number);
         self.flush_gate.on_stream_ended();
     }
@@ -316,7 +317,9 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
             if self.input_ended && !has_in_flight {
                 return None;
             }
-            let has_capacity = self.bytes < WINDOW_BYTES && self.in_flight.len() < WINDOW_REQUESTS && !self.input_ended;
+            // One request is always allowed, so a stream waits only for its own responses, never for another group's.
+            let has_bytes = !has_in_flight || (self.bytes < WINDOW_BYTES && self.link.has_window());
+            let has_capacity = has_bytes && self.in_flight.len() < WINDOW_REQUESTS && !self.input_ended;
             let is_armed = self.arm_timer();
             let done = tokio::select! {
                 biased;
@@ -389,6 +392,7 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
         let reply = self.link.send(self.group, self.number, Body::Append(message)).await?;
         self.flush_gate.on_sent(sent.map_or(0, |last| last.index()));
         self.bytes += bytes;
+        self.link.take_window(bytes);
         let leader = convert::vote_to_log(&request.vote).node;
         self.in_flight.push_back(InFlight { reply, bytes, last, leader, deadline, progress: self.link.progress() });
         Ok(())
@@ -397,6 +401,7 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
     fn on_response(&mut self, response: Result<Body, LinkError>) -> Result<AppendResult, Failure> {
         let Some(request) = self.in_flight.pop_front() else { return Err(unexpected()) };
         self.bytes -= request.bytes;
+        self.link.release_window(request.bytes);
         let reply = match response {
             Ok(Body::AppendReply(reply)) => reply,
             Ok(_) => return Err(unexpected()),

@@ -13,7 +13,7 @@ use std::{
     fmt, io,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -85,6 +85,7 @@ pub(crate) struct LinkOptions {
     pub(crate) identity: Arc<Identity>,
     pub(crate) addresses: Arc<AddressBook>,
     pub(crate) reply_timeout: Duration,
+    pub(crate) window_bytes: usize,
     pub(crate) net: Arc<dyn Net>,
 }
 
@@ -105,6 +106,8 @@ struct Inner {
     backoffs: Backoffs,
     /// Counts the parts of large batches that were sent.
     progress: AtomicU64,
+    /// Bytes of appends without a response, of all groups.
+    appended_bytes: AtomicUsize,
     /// Held while a checkpoint is sent in chunks.
     transfer: tokio::sync::Mutex<()>,
 }
@@ -160,6 +163,7 @@ impl Link {
             closed_streams: Mutex::default(),
             backoffs: Backoffs::default(),
             progress: AtomicU64::new(0),
+            appended_bytes: AtomicUsize::new(0),
             transfer: tokio::sync::Mutex::default(),
         }));
         let run = link.clone();
@@ -197,6 +201,19 @@ impl Link {
     /// A number that rises while a large batch is being sent, which delays all replies.
     pub(super) fn progress(&self) -> u64 {
         self.0.progress.load(Ordering::Relaxed)
+    }
+
+    /// Whether the appends of all groups leave room in the link's window.
+    pub(super) fn has_window(&self) -> bool {
+        self.0.appended_bytes.load(Ordering::Relaxed) < self.0.options.window_bytes
+    }
+
+    pub(super) fn take_window(&self, bytes: usize) {
+        self.0.appended_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    pub(super) fn release_window(&self, bytes: usize) {
+        self.0.appended_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
     /// The groups whose replication fails on this link.

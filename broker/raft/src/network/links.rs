@@ -27,6 +27,7 @@ pub struct Links {
     tasks: Tasks,
     net: Arc<dyn Net>,
     reply_timeout: Duration,
+    window_bytes: usize,
     open: Mutex<BTreeMap<(NodeId, Lane), Link>>,
     /// Limits the copying of logs to new replicas, on all links together.
     pub copy_throttle: Arc<CopyThrottle>,
@@ -47,9 +48,15 @@ impl Links {
             tasks,
             net,
             reply_timeout,
+            window_bytes: usize::MAX,
             open: Mutex::new(BTreeMap::new()),
             copy_throttle: Arc::default(),
         }
+    }
+
+    /// Limits the bytes that all groups together have in flight to one peer. Beyond it, each sends one append at a time.
+    pub fn with_window(self, window_bytes: usize) -> Self {
+        Self { window_bytes, ..self }
     }
 
     /// What this node knows about rollbacks of its data. The links' handshakes and heartbeats feed it.
@@ -66,6 +73,7 @@ impl Links {
             identity: self.identity.clone(),
             addresses: self.addresses.clone(),
             reply_timeout: self.reply_timeout,
+            window_bytes: self.window_bytes,
             net: self.net.clone(),
         };
         open.entry((peer, lane)).or_insert_with(|| Link::start(options(), &self.tasks)).clone()

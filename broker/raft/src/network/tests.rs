@@ -191,6 +191,30 @@ async fn an_append_stream_to_a_black_hole_fails_within_the_deadline() {
 }
 
 #[tokio::test]
+async fn a_full_link_window_allows_one_append_and_is_released_with_its_stream() {
+    for (window_bytes, unsent) in [(1, 2), (usize::MAX, 0)] {
+        let links = Arc::into_inner(links_on(&[], |_| None, Duration::from_millis(200)).await).unwrap();
+        let links = Arc::new(links.with_window(window_bytes));
+        let link = links.get(PEER, Lane::Bulk);
+        while !link.is_up() {
+            tokio::task::yield_now().await;
+        }
+        let blank = |index| vec![RaftEntry::new_blank(convert::log_id(1, index))];
+        let (requests, input) = futures::channel::mpsc::unbounded();
+        for index in 1..=3 {
+            requests.unbounded_send(AppendEntriesRequest { entries: blank(index), ..append(Some(index - 1)) }).unwrap();
+        }
+        let mut factory = NetworkFactory::new(GroupId::new(7), links, None);
+        let mut network = factory.new_client(PEER.get(), &openraft::impls::EmptyNode {}).await;
+        let mut responses = network.stream_append(input, RPCOption::new(Duration::from_secs(60))).await.unwrap();
+        assert!(matches!(responses.next().await, Some(Err(RPCError::Network(_)))));
+        assert_eq!((requests.len(), link.has_window()), (unsent, unsent == 0));
+        drop(responses);
+        assert!(link.has_window());
+    }
+}
+
+#[tokio::test]
 async fn an_acknowledgement_beyond_the_sent_entries_is_an_error() {
     let links = links(|_| Some(matched(9)), Duration::from_secs(5)).await;
     let got = responses(links, vec![append(Some(3))]).await;
