@@ -285,7 +285,8 @@ async fn a_local_cluster_continues_without_a_removed_node() -> anyhow::Result<()
     cluster.up(&["-n", "2"]).await?.success()?;
     let busbar = Busbar { servers: cluster.server() };
     let state = || async { cluster.dev(&["status", "-o", "json"]).await?.success()?.json() };
-    busbar.text(&["cluster", "drain", "2"]).await?;
+    let status: serde_json::Value = serde_json::from_str(&busbar.text(&["cluster", "status", "-o", "json"]).await?)?;
+    busbar.text(&["cluster", "drain", status["nodes"][1]["address"].as_str().unwrap_or_default()]).await?;
     busbar.text(&["cluster", "remove", "2"]).await?;
     eventually(LIMIT, "node 2 counts as removed", || async {
         let state = state().await?;

@@ -2,6 +2,7 @@
 //! once it is recorded, also if the command exits.
 
 mod moves;
+mod node_name;
 mod nodes;
 mod rebalance;
 mod recover;

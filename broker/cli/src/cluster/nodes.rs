@@ -5,14 +5,15 @@ use serde::Serialize;
 
 use super::{
     CommonArgs,
+    node_name::NodeName,
     wait::{PROGRESS_HINT, State, WaitArgs},
 };
 use crate::output::count;
 
 #[derive(clap::Args)]
 pub(super) struct NodeArgs {
-    /// The node's id
-    node: u64,
+    /// The node's id, or its address or host as `busbar cluster status` shows it; the host's first label is enough
+    node: NodeName,
     #[command(flatten)]
     common: CommonArgs,
 }
@@ -35,6 +36,7 @@ struct Drained {
 pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
     let NodeArgs { node, common } = args.node;
     let admin = common.server.connect().await?.admin();
+    let node = node.id(&admin).await?;
     let moves = admin.drain_node(node).await?;
     let mut total = u64::from(moves);
     let poll = async || drain_state(&admin, node, &mut total).await;
@@ -77,8 +79,10 @@ struct Undrained {
 }
 
 pub(super) async fn undrain(args: NodeArgs) -> anyhow::Result<()> {
-    let response = args.common.server.connect().await?.admin().placement().undrain_node(args.node).await?;
-    args.common.output.print(&Undrained { node: args.node, cancelled_moves: response.cancelled }, |undrained| {
+    let admin = args.common.server.connect().await?.admin();
+    let node = args.node.id(&admin).await?;
+    let response = admin.placement().undrain_node(node).await?;
+    args.common.output.print(&Undrained { node, cancelled_moves: response.cancelled }, |undrained| {
         let (node, moves) = (undrained.node, count(undrained.cancelled_moves, "move"));
         format!("node {node} is in service, {moves} off it cancelled; `busbar cluster rebalance` gives it its share")
     })?;
@@ -92,7 +96,8 @@ struct Removed {
 
 pub(super) async fn remove(args: NodeArgs) -> anyhow::Result<()> {
     let admin = args.common.server.connect().await?.admin();
-    admin.remove_node(args.node).await?;
-    args.common.output.print(&Removed { removed: args.node }, |node| format!("removed node {}", node.removed))?;
+    let node = args.node.id(&admin).await?;
+    admin.remove_node(node).await?;
+    args.common.output.print(&Removed { removed: node }, |node| format!("removed node {}", node.removed))?;
     Ok(())
 }
