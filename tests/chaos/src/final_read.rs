@@ -10,15 +10,16 @@ use tokio::time::timeout;
 use crate::{
     load::readers,
     recorder::Recorder,
-    target::{Clients, Nodes, Publisher as _, Reader as _, SendOutcome},
+    target::{Clients, Hashes, Publisher as _, Reader as _, SendOutcome},
 };
 
 /// Reading counts as stuck when no record arrives for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// Reads every partition and every replica, and records the results in the history.
-pub(crate) async fn read_all(
-    nodes: &impl Nodes,
+/// Reads every partition and every replica, and records the results in the history. `replicas` reads each replica of a
+/// partition up to an offset.
+pub(crate) async fn read_all<F: Future<Output = anyhow::Result<Vec<(u64, Hashes)>>>>(
+    replicas: impl Fn(u32, u64) -> F,
     clients: &impl Clients,
     recorder: &Recorder,
     partitions: u32,
@@ -37,7 +38,7 @@ pub(crate) async fn read_all(
     }
     for (partition, end) in &ends {
         let key = Key::new("chaos", *partition);
-        for (replica, records) in nodes.replicas(*partition, *end).await? {
+        for (replica, records) in replicas(*partition, *end).await? {
             recorder.record(process, Kind::Ok, Op::Replica { key: key.clone(), replica, records });
         }
         recorder.record(process, Kind::Ok, Op::Final { key, offset: *end });

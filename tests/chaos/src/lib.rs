@@ -17,6 +17,7 @@
 //! | `fault_policy` | the faults that brokers inject for Kafka clients |
 //! | `transfers` | an application with transactions, whose processes are killed too |
 //! | `upgrade` | a rolling upgrade, run instead of the fault schedule |
+//! | `attached` | the load on a cluster that another program runs |
 //! | [`benchmark`] | consumer group pauses and latency under disruption, for `busbar-bench chaos` |
 //! | `net` | the TCP proxies in front of the nodes, and their link faults |
 //! | `load` | producers and consumers that record their operations |
@@ -27,6 +28,7 @@
 //! Invariants: the checker decides whether a history is valid. Only processes that this crate started are signalled. A
 //! run is void if a planned fault did not take effect or the final read failed.
 
+mod attached;
 pub mod benchmark;
 mod fault_policy;
 mod faults;

@@ -58,6 +58,12 @@ pub struct Options {
     /// Act as a process of that application
     #[arg(long, hide = true, num_args = 2, value_names = ["NAME", "SERVERS"])]
     pub teller: Vec<String>,
+    /// Instead of starting nodes and injecting faults, load this running cluster until standard input ends. Each line
+    /// of the input goes into the history as a fault. Credentials come from the variables of `busbar`
+    #[arg(long, value_name = "ADDRESS,..", conflicts_with_all = [
+        "target", "runs", "minutes", "kills", "faults", "upgrade_from", "secure", "transfers", "nodes", "raft_groups",
+    ])]
+    pub attach: Option<String>,
 
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=7))]

@@ -13,7 +13,7 @@ use busbar_checker::{HashedReport, Verdict, check_lines};
 use tokio::time::sleep;
 
 use crate::{
-    fault_policy, faults, final_read,
+    attached, fault_policy, faults, final_read,
     load::Load,
     options::{Options, Target},
     plan::Plan,
@@ -59,6 +59,13 @@ pub async fn run(options: &Options, print: &mut (dyn FnMut(&str) + Send)) -> any
 }
 
 async fn run_once(options: &Options, seed: u64, print: Print<'_>) -> anyhow::Result<Outcome> {
+    if let Some(servers) = &options.attach {
+        let mut history = History::new(options.history.as_deref())?;
+        let recorder = Arc::new(Recorder::create(&history.file)?);
+        let ended = attached::run(servers, &recorder, options, print).await;
+        let checked = history.check(&recorder, ended)?;
+        return Ok(history.into_outcome(checked, seed, options));
+    }
     if let Some(old) = &options.upgrade_from {
         let upgrade = Upgrade::new(old, options)?;
         let (nodes, clients) = BusbarNodes::start(options).await?;
@@ -131,7 +138,7 @@ async fn run_on<N: Nodes, C: Clients>(
     print: Print<'_>,
     disrupt: impl AsyncFnOnce(&mut N, &Recorder, Print<'_>) -> anyhow::Result<()>,
 ) -> anyhow::Result<Outcome> {
-    let history = History::new(options.history.as_deref())?;
+    let mut history = History::new(options.history.as_deref())?;
     let recorder = Arc::new(Recorder::create(&history.file)?);
     print(&format!("seed {seed}, {} nodes, history {}", options.nodes, history.file.display()));
 
@@ -148,22 +155,17 @@ async fn run_on<N: Nodes, C: Clients>(
         load.stop_producing().await?;
         print("waiting for the replicas to catch up, then reading all data");
         nodes.caught_up().await.context("wait for the replicas to catch up")?;
-        final_read::read_all(&nodes, clients, &recorder, options.partitions).await?;
+        final_read::read_all(|partition, end| nodes.replicas(partition, end), clients, &recorder, options.partitions)
+            .await?;
         load.stop_reading().await?;
         nodes.finish().await
     };
     let ended = ended.await;
-    recorder.finish().context("write the history")?;
-    if let Err(error) = ended {
-        let path = history.keep()?;
-        return Err(error.context(format!("the run did not complete; its history is in {}", path.display())));
-    }
-    let mut checked = check_lines(BufReader::new(File::open(&history.file)?)).context("read the history")?;
+    let mut checked = history.check(&recorder, ended)?;
     if let Some(injected) = injected {
         injected.add_to(&mut checked.report);
     }
-    let kept = if checked.report.verdict == Verdict::Clean { Vec::new() } else { vec![history.keep()?] };
-    Ok(Outcome { checked, seed, runs: 1, options: options.clone(), kept })
+    Ok(history.into_outcome(checked, seed, options))
 }
 
 /// Injects faults until both the minimum duration and the minimum number of kills are reached.
@@ -207,9 +209,21 @@ impl History {
         Ok(Self { file: dir.path().join("history.jsonl"), dir: Some(dir) })
     }
 
+    /// Checks the history of a run that has `ended` well. That of any other run is kept.
+    fn check(&mut self, recorder: &Recorder, ended: anyhow::Result<()>) -> anyhow::Result<HashedReport> {
+        recorder.finish().context("write the history")?;
+        ended.with_context(|| format!("the run did not complete; its history is in {}", self.keep().display()))?;
+        check_lines(BufReader::new(File::open(&self.file)?)).context("read the history")
+    }
+
+    fn into_outcome(mut self, checked: HashedReport, seed: u64, options: &Options) -> Outcome {
+        let kept = if checked.report.verdict == Verdict::Clean { Vec::new() } else { vec![self.keep()] };
+        Outcome { checked, seed, runs: 1, options: options.clone(), kept }
+    }
+
     /// Keeps the file and returns its path.
-    fn keep(self) -> anyhow::Result<PathBuf> {
-        self.dir.map(tempfile::TempDir::keep);
-        Ok(self.file)
+    fn keep(&mut self) -> PathBuf {
+        self.dir.take().map(tempfile::TempDir::keep);
+        self.file.clone()
     }
 }

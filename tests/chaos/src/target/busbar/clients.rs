@@ -31,7 +31,7 @@ impl BusbarClients {
         Self { servers, credentials: Credentials::default(), value_bytes }
     }
 
-    pub(super) fn with(self, credentials: Credentials) -> Self {
+    pub(crate) fn with(self, credentials: Credentials) -> Self {
         Self { credentials, ..self }
     }
 

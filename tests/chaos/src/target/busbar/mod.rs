@@ -32,7 +32,7 @@ use crate::{
 pub(crate) const TOPIC: &str = "chaos";
 /// The principal of the load in a secure cluster.
 const USER: &str = "load";
-const REPLICAS: u32 = 3;
+pub(crate) const REPLICAS: u32 = 3;
 /// Bits flipped in a node's log by one fault.
 const FLIPPED_BITS: usize = 3;
 /// Timeout for looking up the leaders while faults are active.
@@ -117,6 +117,29 @@ async fn create_user(cluster: &ProcessCluster) -> anyhow::Result<Credentials> {
     ];
     let token = secure::create_user(&cluster.client().await?, USER, &rights).await?;
     Ok(cluster.certificates()?.token(&token))
+}
+
+/// Reads each replica of a partition separately, up to `end`. `address` gives the address of a node.
+pub(crate) async fn read_replicas(
+    client: &Client,
+    credentials: &Credentials,
+    address: impl Fn(u64) -> anyhow::Result<String>,
+    partition: u32,
+    end: u64,
+) -> anyhow::Result<Vec<(u64, Hashes)>> {
+    let described = client.admin().describe_topic(TOPIC).await?;
+    let state = described.partitions.iter().find(|state| state.partition == partition).context("no such partition")?;
+    let mut found = Vec::new();
+    for &node in &state.replicas {
+        let (mut hash, mut hashes) = (XxHash64::with_seed(0), Hashes::new());
+        let each = |next: u64, batch: bytes::Bytes| {
+            hash.write(&batch);
+            hashes.push((next - 1, hash.finish()));
+        };
+        wire::read_replica(credentials, &address(node)?, &described.id, partition, end, each).await?;
+        found.push((node, hashes));
+    }
+    Ok(found)
 }
 
 impl Nodes for BusbarNodes {
@@ -214,21 +237,8 @@ impl Nodes for BusbarNodes {
     }
 
     async fn replicas(&self, partition: u32, end: u64) -> anyhow::Result<Vec<(u64, Hashes)>> {
-        let described = self.client.admin().describe_topic(TOPIC).await?;
-        let state =
-            described.partitions.iter().find(|state| state.partition == partition).context("no such partition")?;
-        let mut found = Vec::new();
-        for &node in &state.replicas {
-            let (mut hash, mut hashes) = (XxHash64::with_seed(0), Hashes::new());
-            let address = &self.cluster.node(node)?.address;
-            let each = |next: u64, batch: bytes::Bytes| {
-                hash.write(&batch);
-                hashes.push((next - 1, hash.finish()));
-            };
-            wire::read_replica(&self.cluster.admin(), address, &described.id, partition, end, each).await?;
-            found.push((node, hashes));
-        }
-        Ok(found)
+        let address = |id| anyhow::Ok(self.cluster.node(id)?.address.clone());
+        read_replicas(&self.client, &self.cluster.admin(), address, partition, end).await
     }
 
     async fn finish(self) -> anyhow::Result<()> {
