@@ -4,10 +4,7 @@ use std::sync::Arc;
 
 use axum::http::{header::AUTHORIZATION, request::Parts};
 use busbar_broker::{
-    service::{
-        Broker, ClientProtocol, RequestContext,
-        authentication::{Caller, Credentials},
-    },
+    service::{Broker, ClientProtocol, RequestContext, authentication::Credentials},
     tls::ConnectionSecurity,
 };
 use busbar_proto::{ANONYMOUS, Refusal};
@@ -33,7 +30,8 @@ pub(super) async fn context(
     let protocol = head.extensions.get().copied().unwrap_or(protocol);
     let tracked = head.extensions.get::<Arc<TrackedConnection>>();
     let remote_address = tracked.map(|tracked| tracked.peer().clone());
-    let anonymous = RequestContext { protocol, remote_address, caller: Caller::ANONYMOUS, client_id: None };
+    let listener = head.extensions.get::<ConnectionSecurity>().and_then(|security| security.listener.clone());
+    let anonymous = RequestContext { remote_address, listener, ..RequestContext::anonymous(protocol) };
     let context = broker.authenticator.authenticate(anonymous, credentials(head)).await?;
     if let Some(tracked) = tracked.filter(|_| context.caller.principal() != ANONYMOUS) {
         tracked.mark_authenticated();

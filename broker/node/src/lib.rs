@@ -150,9 +150,7 @@ impl Node {
         let controllers = Controllers::start(local.clone());
         let broker = Arc::new(Broker::new(local.clone()));
         let tracker = wiring::start_client_tracker(&local.config, local.clock.clone(), &local.tasks);
-        if let Some(listener) = clients.kafka {
-            kafka::serve(listener, broker.clone(), local.tls.clone(), tracker.clone(), &local.tasks);
-        }
+        kafka::serve(clients.kafka, broker.clone(), local.tls.clone(), tracker.clone(), &local.tasks);
         grpc::serve_clients(clients.grpc, broker.clone(), local.tls.clone(), tracker, &tunnels, &local.tasks);
         Self { local, broker, controllers, fatal, tunnels }
     }

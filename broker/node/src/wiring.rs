@@ -15,9 +15,10 @@ use busbar_broker::{
 };
 use busbar_env::{Clock, Disk, Net, StateStore, Tasks, descriptors, net::Listener};
 use busbar_listener::connection::{
-    accept,
+    accept::{self, ClientPort},
     tracker::{ConnectionLimits, ConnectionTracker},
 };
+use busbar_peer::leaders::NamedListener;
 use busbar_proto::{NodeId, address};
 use busbar_raft::{
     GroupError, GroupOptions, Registry,
@@ -54,25 +55,43 @@ pub(super) struct Listeners {
     pub(super) since: Instant,
 }
 
-/// The ports that serve clients.
+/// The ports that serve clients, of all listeners.
+#[derive(Default)]
 pub(super) struct ClientListeners {
-    pub(super) grpc: Box<dyn Listener>,
-    pub(super) kafka: Option<Box<dyn Listener>>,
+    pub(super) grpc: Vec<ClientPort>,
+    pub(super) kafka: Vec<ClientPort>,
 }
 
 pub(super) fn listen(config: &Config, net: &dyn Net, clock: &dyn Clock) -> Result<Listeners, StartError> {
-    let listen = &config.listen;
-    let clients = accept::bind(net, &listen.address.to_string(), "clients")?;
+    let (listen, mut clients) = (&config.listen, ClientListeners::default());
+    // Adds a port if its address is set, and returns the advertised one.
+    let bind = |ports: &mut Vec<ClientPort>,
+                what: &str,
+                name: Option<&str>,
+                address: Option<&HostPort>,
+                advertise: &Option<HostPort>| {
+        let Some(address) = address else { return io::Result::Ok(None) };
+        let what = name.map_or_else(|| what.to_owned(), |name| format!("{what} of the listener {name}"));
+        let socket = accept::bind(net, &address.to_string(), &what)?;
+        let advertised = advertised(advertise.as_ref(), address, &*socket)?;
+        ports.push(ClientPort { socket, listener: name.map(Arc::from) });
+        Ok(Some(advertised))
+    };
+    let ClientListeners { grpc: grpc_ports, kafka: kafka_ports } = &mut clients;
+    let client = bind(grpc_ports, "clients", None, Some(&listen.address), &listen.advertise)?.unwrap_or_default();
     let peers = accept::bind(net, &listen.peer_address.to_string(), "peers")?;
-    let client = advertised(listen.advertise.as_ref(), &listen.address, &*clients)?;
     let peer = advertised(listen.advertise_peer.as_ref(), &listen.peer_address, &*peers)?;
-    let (mut clients, mut kafka) = (ClientListeners { grpc: clients, kafka: None }, None);
-    if let Some(address) = &listen.kafka_address {
-        let listener = accept::bind(net, &address.to_string(), "Kafka clients")?;
-        kafka = Some(advertised(listen.advertise_kafka.as_ref(), address, &*listener)?);
-        clients.kafka = Some(listener);
+    let kafka = bind(kafka_ports, "Kafka clients", None, listen.kafka_address.as_ref(), &listen.advertise_kafka)?;
+    let mut named = Vec::new();
+    for it in &listen.named.0 {
+        let name = Some(it.name.as_str());
+        let grpc = bind(grpc_ports, "clients", name, it.address.as_ref(), &it.advertise)?;
+        let kafka = bind(kafka_ports, "Kafka clients", name, it.kafka_address.as_ref(), &it.advertise_kafka)?;
+        tracing::info!(name, address = grpc, kafka_address = kafka, "advertising a named listener");
+        let (address, kafka_address) = (grpc.unwrap_or_default(), kafka.unwrap_or_default());
+        named.push(NamedListener { name: it.name.clone(), address, kafka_address });
     }
-    Ok(Listeners { clients, peers, advertised: AdvertisedAddresses { client, peer, kafka }, since: clock.now() })
+    Ok(Listeners { clients, peers, advertised: AdvertisedAddresses { client, peer, kafka, named }, since: clock.now() })
 }
 
 /// Starts the reload of certificates, and warns if other machines can use this node without credentials.

@@ -4,6 +4,7 @@ use std::{ops::Deref, sync::Arc, time::Duration};
 
 use busbar_env::util::erased::Erased;
 use busbar_machine::catalog::{Catalog, FeatureLevel};
+use busbar_peer::leaders::NamedListener;
 use busbar_proto::{GroupId, NodeId, PartitionId, Reason, Refusal, TopicId};
 use busbar_storage::{LogEngine, vfs::Vfs};
 
@@ -84,6 +85,7 @@ pub struct AdvertisedAddresses {
     pub peer: String,
     /// `None` if this node serves no Kafka clients.
     pub kafka: Option<String>,
+    pub named: Vec<NamedListener>,
 }
 
 impl LocalNode {

@@ -31,9 +31,16 @@ pub struct RequestContext {
     pub caller: Caller,
     /// The `client.id` of a Kafka client.
     pub client_id: Option<Arc<str>>,
+    /// The named listener on which the request arrived; `None` for the default one. Responses have its addresses.
+    pub listener: Option<Arc<str>>,
 }
 
 impl RequestContext {
+    /// A caller without credentials or a connection.
+    pub const fn anonymous(protocol: ClientProtocol) -> Self {
+        Self { protocol, remote_address: None, caller: Caller::ANONYMOUS, client_id: None, listener: None }
+    }
+
     /// The names by which Kafka's quotas know the caller; `None` in other protocols.
     pub(crate) fn kafka_client(&self) -> Option<KafkaClient<'_>> {
         let user = self.caller.principal();

@@ -162,7 +162,7 @@ impl DescribeHandler {
         let partitions = replica_states::partition_states(&self.node, &gathered, None);
         let is_up = |node| gathered.responded.contains(&node);
         let catalog_leader = quorum::confirmed_leader(self.node.catalog.group(), is_up).map_or(0, NodeId::get);
-        let nodes = self.node.catalog.read(|catalog| views::nodes(&self.node, catalog));
+        let nodes = self.node.catalog.read(|catalog| views::nodes(&self.node, catalog, context.listener.as_deref()));
         let states = || partitions.iter().filter_map(|partition| partition.state.as_ref());
         let nodes = nodes.into_iter().map(|node| v1::NodeState {
             leaders: count(states().filter(|state| state.leader == node.id)),

@@ -7,11 +7,16 @@ use bytes::Bytes;
 
 use crate::cluster::LocalNode;
 
-pub(crate) fn nodes(local: &LocalNode, catalog: &Catalog) -> Vec<v1::Node> {
+/// The nodes, with their addresses for the gRPC clients of `listener`. The address is empty if a node has not reported
+/// that listener: clients then wait for one, whereas another listener's may lead them to a stranger.
+pub(crate) fn nodes(local: &LocalNode, catalog: &Catalog, listener: Option<&str>) -> Vec<v1::Node> {
     let now = local.clock.now();
     let node = |node: &busbar_machine::catalog::Node| v1::Node {
         id: node.id.get(),
-        address: node.address.clone(),
+        address: match listener {
+            Some(name) => local.leaders.grpc_address(node.id, name).map(|it| it.to_string()).unwrap_or_default(),
+            None => node.address.clone(),
+        },
         alive: node.id == local.id() || local.leaders.is_alive(node.id, now),
         draining: node.draining,
     };

@@ -11,28 +11,48 @@ use rustls::{
     server::ParsedCertificate,
 };
 
-use super::{certificate, credentials::ClientSide, files::Files};
-use crate::config::ConfigError;
+use super::{
+    certificate,
+    credentials::{ClientSide, Credentials},
+    files::Files,
+};
+use crate::config::{ConfigError, Listen};
 
 type Certificate = CertificateDer<'static>;
 
-/// The problems of `side`, which was made from `files`, for clients that dial `host`. If it replaces `previous`, only
-/// those of a kind that `previous` did not have when it was loaded.
+/// The problems of `current`, which was made from `files`, for the clients of each listener. If it replaces `previous`,
+/// only those of a kind that `previous` did not have when it was loaded.
 pub(super) fn problems(
-    side: &ClientSide,
-    previous: Option<&ClientSide>,
+    current: &Credentials,
+    previous: Option<&Credentials>,
     files: &Files,
-    host: &str,
+    listen: &Listen,
 ) -> Vec<ConfigError> {
-    let added =
-        |check: &dyn Fn(&ClientSide) -> Option<String>| check(side).filter(|_| previous.and_then(check).is_none());
-    let found = [
-        (&files.cert, added(&chain_problem)),
-        (&files.cert, added(&|side| host_problem(side, host))),
-        (&files.cert, previous.and_then(|previous| dropped_intermediate(side, previous))),
-        (&files.client_ca, added(&ca_problem)),
-    ];
-    found.into_iter().filter_map(|(file, problem)| Some(file.as_ref()?.error(problem?))).collect()
+    let default = (None, listen.advertise.as_ref().or(Some(&listen.address)), "listen.advertise".to_owned());
+    let named = listen.named.0.iter();
+    let named =
+        named.map(|it| (Some(it.name.as_str()), it.advertise.as_ref().or(it.address.as_ref()), it.key("advertise")));
+    let mut errors = Vec::new();
+    for (name, advertised, key) in std::iter::once(default).chain(named) {
+        let Some(side) = current.of_listener(name) else { continue };
+        let previous = previous.and_then(|previous| previous.of_listener(name));
+        let cert = name.and_then(|name| files.named.get(name)).map(|(cert, _)| cert).or(files.cert.as_ref());
+        let added =
+            |check: &dyn Fn(&ClientSide) -> Option<String>| check(side).filter(|_| previous.and_then(check).is_none());
+        let found = [
+            (cert, added(&chain_problem)),
+            (cert, added(&|side| host_problem(side, advertised?.host(), &key))),
+            (cert, previous.and_then(|previous| dropped_intermediate(side, previous))),
+            (files.client_ca.as_ref(), added(&ca_problem)),
+        ];
+        for error in found.into_iter().filter_map(|(file, problem)| Some(file?.error(problem?))) {
+            // Listeners may share a file.
+            if !errors.contains(&error) {
+                errors.push(error);
+            }
+        }
+    }
+    errors
 }
 
 fn chain_problem(side: &ClientSide) -> Option<String> {
@@ -77,11 +97,11 @@ fn path(chain: &[Certificate], now_ms: i64) -> Vec<Certificate> {
     }
 }
 
-fn host_problem(side: &ClientSide, host: &str) -> Option<String> {
+fn host_problem(side: &ClientSide, host: &str, key: &str) -> Option<String> {
     let name = ServerName::try_from(host).ok()?;
     let error = ParsedCertificate::try_from(&side.chain[0]).and_then(|own| verify_server_name(&own, &name)).err()?;
     let problem = tls::describe_error(&error);
-    Some(format!("has a certificate that {problem}; add that host to it, or set listen.advertise to one of its names"))
+    Some(format!("has a certificate that {problem}; add that host to it, or set {key} to one of its names"))
 }
 
 /// A renewal often installs the certificate alone, in place of the full chain.

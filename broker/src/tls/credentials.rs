@@ -2,7 +2,7 @@
 //!
 //! Sessions are never resumed, so every connection is verified against the current CAs.
 
-use std::{fmt, sync::Arc};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use busbar_proto::tls::{self, ALPN_HTTP2, format_time, unix_time};
 use rustls::{
@@ -15,7 +15,7 @@ use rustls::{
 };
 
 use super::{
-    certificate, client_check,
+    certificate,
     files::{File, Files},
     peer_verifier::PeerVerifier,
 };
@@ -35,9 +35,11 @@ pub(super) struct Credentials {
     /// Counts the reloads before this one.
     pub(super) generation: u64,
     pub(super) clients: Option<ClientSide>,
+    /// For the named listeners that have their own certificate.
+    pub(super) named: BTreeMap<String, ClientSide>,
     pub(super) peers: Option<PeerSide>,
     /// For each file with certificates: its key, and when the first of them expires, in Unix milliseconds.
-    pub(super) expiries: Vec<(&'static str, i64)>,
+    pub(super) expiries: Vec<(String, i64)>,
 }
 
 /// The configurations of the client, HTTP and Kafka ports.
@@ -70,17 +72,21 @@ impl Credentials {
         let peer_own = loader.certified_key(files.peer_cert.as_ref(), files.peer_key.as_ref());
         let peer_cas = loader.cas(files.peer_ca.as_ref());
         let clients = own.map(|own| loader.client_side(own, client_cas.clone()));
+        let mut named = BTreeMap::new();
+        for (name, (chain_file, key_file)) in &files.named {
+            let own = loader.certified_key(Some(chain_file), Some(key_file));
+            named.extend(own.map(|own| (name.clone(), loader.client_side(own, client_cas.clone()))));
+        }
         let peers = peer_own.zip(peer_cas).and_then(|(own, cas)| loader.peer_side(files, own, cas, client_cas));
         match loader.errors.is_empty() {
-            true => Ok(Self { generation, clients, peers, expiries: loader.expiries }),
+            true => Ok(Self { generation, clients, named, peers, expiries: loader.expiries }),
             false => Err(ConfigErrors::new(loader.errors)),
         }
     }
 
-    /// Why Busbar's client could not use these credentials at `host`. See [`client_check::problems`].
-    pub(super) fn client_problems(&self, previous: Option<&Self>, files: &Files, host: &str) -> Vec<ConfigError> {
-        let previous = previous.and_then(|previous| previous.clients.as_ref());
-        self.clients.as_ref().map(|side| client_check::problems(side, previous, files, host)).unwrap_or_default()
+    /// The configurations of a listener: its own, or else those of the default ports.
+    pub(super) fn of_listener(&self, listener: Option<&str>) -> Option<&ClientSide> {
+        listener.and_then(|name| self.named.get(name)).or(self.clients.as_ref())
     }
 }
 
@@ -88,7 +94,7 @@ impl Credentials {
 struct Loader {
     now_ms: i64,
     time: Arc<InjectedTime>,
-    expiries: Vec<(&'static str, i64)>,
+    expiries: Vec<(String, i64)>,
     errors: Vec<ConfigError>,
 }
 
@@ -126,7 +132,7 @@ impl Loader {
     fn record_expiry(&mut self, file: &File, certificates: &[CertificateDer<'_>]) {
         let ends = certificates.iter().filter_map(|der| Some(*certificate::validity(der)?.end()));
         let first = ends.filter(|end| self.now_ms <= *end).min();
-        self.expiries.extend(first.map(|end| (file.key, end)));
+        self.expiries.extend(first.map(|end| (file.key.clone(), end)));
     }
 
     fn client_side(&self, own: CertifiedKey, cas: Option<Arc<RootCertStore>>) -> ClientSide {

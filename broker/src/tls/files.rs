@@ -1,26 +1,27 @@
-//! The files that the `tls.*` keys name, read together. A reload compares their contents, because modification times
-//! miss a swapped symbolic link or a copy that keeps its time.
+//! The files that `tls.*` and `listen.named` name, read together. A reload compares their contents, because
+//! modification times miss a swapped symbolic link or a copy that keeps its time.
 
 use std::{
+    collections::BTreeMap,
     fmt::Display,
     io,
     path::{Path, PathBuf},
 };
 
-use crate::config::{ConfigError, schema};
+use crate::config::{ConfigError, NamedListener, NamedListeners, schema};
 
 /// One file. It has no `Debug`, because it may hold a private key.
 #[derive(PartialEq, Eq)]
 pub(crate) struct File {
     /// The configuration key that names it.
-    pub(super) key: &'static str,
+    pub(super) key: String,
     path: PathBuf,
     contents: Result<Vec<u8>, String>,
 }
 
 impl File {
-    pub(crate) fn read(key: &'static str, path: &Path, read: impl FnOnce(&Path) -> io::Result<Vec<u8>>) -> Self {
-        Self { key, path: path.to_owned(), contents: read(path).map_err(|error| error.to_string()) }
+    pub(crate) fn read(key: &str, path: &Path, read: impl FnOnce(&Path) -> io::Result<Vec<u8>>) -> Self {
+        Self { key: key.to_owned(), path: path.to_owned(), contents: read(path).map_err(|error| error.to_string()) }
     }
 
     fn contents(&self) -> Result<&[u8], ConfigError> {
@@ -34,7 +35,7 @@ impl File {
 
     /// An error whose sentence starts with the path and continues with `problem`.
     pub(super) fn error(&self, problem: impl Display) -> ConfigError {
-        ConfigError::new(self.key, format!("{} {problem}", self.path.display()))
+        ConfigError::new(&self.key, format!("{} {problem}", self.path.display()))
     }
 }
 
@@ -47,11 +48,23 @@ pub(super) struct Files {
     pub(super) peer_cert: Option<File>,
     pub(super) peer_key: Option<File>,
     pub(super) peer_ca: Option<File>,
+    /// The certificate and the key of each named listener that has its own.
+    pub(super) named: BTreeMap<String, (File, File)>,
 }
 
 impl Files {
-    pub(super) fn read(paths: &schema::Tls, read: impl Fn(&Path) -> io::Result<Vec<u8>>) -> Self {
-        let file = |key, path: &Option<PathBuf>| Some(File::read(key, path.as_ref()?, &read));
+    pub(super) fn read(
+        paths: &schema::Tls,
+        listeners: &NamedListeners,
+        read: impl Fn(&Path) -> io::Result<Vec<u8>>,
+    ) -> Self {
+        let file = |key: &str, path: &Option<PathBuf>| Some(File::read(key, path.as_ref()?, &read));
+        let pair = |it: &NamedListener| {
+            Some((
+                it.name.clone(),
+                (file(&it.key("cert_file"), &it.cert_file)?, file(&it.key("key_file"), &it.key_file)?),
+            ))
+        };
         Self {
             cert: file("tls.cert_file", &paths.cert_file),
             key: file("tls.key_file", &paths.key_file),
@@ -59,6 +72,7 @@ impl Files {
             peer_cert: file("tls.peer_cert_file", &paths.peer_cert_file),
             peer_key: file("tls.peer_key_file", &paths.peer_key_file),
             peer_ca: file("tls.peer_ca_file", &paths.peer_ca_file),
+            named: listeners.0.iter().filter_map(pair).collect(),
         }
     }
 }

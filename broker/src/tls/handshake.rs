@@ -66,18 +66,20 @@ impl From<io::Error> for HandshakeError {
     }
 }
 
-/// Accepts a connection on `port`, of which the bytes `read` have been read already.
+/// Accepts a connection on `port` of `listener`, of which the bytes `read` have been read already.
 pub async fn accept(
     tls: &Arc<Tls>,
     port: Port,
+    listener: Option<Arc<str>>,
     read: &[u8],
     stream: Stream,
 ) -> Result<(Stream, ConnectionSecurity), HandshakeError> {
     let credentials = tls.current();
+    let clients = credentials.of_listener(listener.as_deref());
     let config = match port {
-        Port::Client => credentials.clients.as_ref().map(|clients| &clients.grpc),
-        Port::Http => credentials.clients.as_ref().map(|clients| &clients.http),
-        Port::Kafka => credentials.clients.as_ref().map(|clients| &clients.kafka),
+        Port::Client => clients.map(|clients| &clients.grpc),
+        Port::Http => clients.map(|clients| &clients.http),
+        Port::Kafka => clients.map(|clients| &clients.kafka),
         Port::Peer => credentials.peers.as_ref().map(|peers| &peers.accept),
     };
     let acceptor = TlsAcceptor::from(config.ok_or(HandshakeError::Plaintext)?.clone());
@@ -93,8 +95,8 @@ pub async fn accept(
         stream.flush().await?;
     }
     let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first).filter(|_| port != Port::Peer);
-    let security =
-        ConnectionSecurity { is_encrypted: true, client_certificate: leaf.and_then(|der| certificate::identity(der)) };
+    let client_certificate = leaf.and_then(|der| certificate::identity(der));
+    let security = ConnectionSecurity { is_encrypted: true, client_certificate, listener };
     Ok((Box::new(EncryptedStream::new(stream.into(), tls.clone(), port, credentials.generation)), security))
 }
 
@@ -123,7 +125,7 @@ pub struct PeerNet {
 impl PeerNet {
     /// Wraps `net`, unless the peer port is in plaintext.
     pub fn wrap(net: Arc<dyn Net>, tls: &Arc<Tls>) -> Arc<dyn Net> {
-        match tls.transports(Port::Peer) {
+        match tls.transports(Port::Peer, None) {
             Transports::Plaintext => net,
             Transports::Both | Transports::Tls => Arc::new(Self { net, tls: tls.clone(), logs: Arc::default() }),
         }
@@ -134,7 +136,7 @@ impl PeerNet {
             Ok(stream) => return Ok(stream),
             Err(error) => error,
         };
-        let may_fall_back = self.tls.transports(Port::Peer) == Transports::Both;
+        let may_fall_back = self.tls.transports(Port::Peer, None) == Transports::Both;
         let is_refused = matches!(error, HandshakeError::Refused(_));
         if let Some(times) = self.logs[usize::from(is_refused)].note(self.tls.clock.now()) {
             match (may_fall_back, is_refused) {

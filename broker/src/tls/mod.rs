@@ -4,7 +4,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `store` | [`Tls`]: what each port accepts, the current credentials, and their reload |
-//! | `files` | the contents of the files that `tls.*` names |
+//! | `files` | the contents of the files that `tls.*` and `listen.named` name |
 //! | `credentials` | the checks of those files, and the rustls configurations made from them |
 //! | `client_check` | whether Busbar's client could use those credentials |
 //! | `certificate` | the names and the validity period in a certificate |
@@ -34,13 +34,15 @@ pub use self::{
     store::{LoadError, Port, Tls, Transports},
 };
 
-/// What the transport proves about the other side of a connection. Listeners put it in each request's extensions.
+/// What the transport proves about a connection. Listeners put it in each request's extensions.
 #[derive(Clone, Debug, Default)]
 pub struct ConnectionSecurity {
     /// Whether the connection uses TLS.
     pub is_encrypted: bool,
     /// The verified client certificate, if the client sent one.
     pub client_certificate: Option<ClientCertificate>,
+    /// The named listener that accepted it; `None` for the default ports.
+    pub listener: Option<Arc<str>>,
 }
 
 /// The identity in a verified client certificate.

@@ -15,9 +15,9 @@ use arc_swap::ArcSwap;
 use busbar_proto::tls::read_file;
 use parking_lot::Mutex;
 
-use super::{credentials::Credentials, files::Files};
+use super::{client_check, credentials::Credentials, files::Files};
 use crate::{
-    config::{Config, ConfigError, ConfigErrors, SecurityMode, schema},
+    config::{Config, ConfigError, ConfigErrors, Listen, SecurityMode, schema},
     env::{Clock, Disk, Env, SystemClock, Tasks},
     telemetry::exposition::Exposition,
 };
@@ -46,8 +46,8 @@ pub enum Transports {
 pub struct Tls {
     mode: SecurityMode,
     paths: schema::Tls,
-    /// The host at which clients reach this node.
-    host: String,
+    /// The hosts at which clients reach this node, and the files of the named listeners.
+    listen: Listen,
     pub(super) clock: Arc<dyn Clock>,
     disk: Arc<dyn Disk>,
     current: ArcSwap<Credentials>,
@@ -67,15 +67,11 @@ pub struct LoadError(ConfigErrors);
 /// The errors of [`Tls::load`], or else what would keep Busbar's client out, on the real disk and by the real clock.
 pub(crate) fn check_files(config: &Config) -> Vec<ConfigError> {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock);
-    let files = Files::read(&config.tls, read_file);
+    let files = Files::read(&config.tls, &config.listen.named, read_file);
     match Credentials::new(&files, &clock, 0) {
-        Ok(credentials) => credentials.client_problems(None, &files, advertised_host(config)),
+        Ok(credentials) => client_check::problems(&credentials, None, &files, &config.listen),
         Err(errors) => errors.errors().to_vec(),
     }
-}
-
-fn advertised_host(config: &Config) -> &str {
-    config.listen.advertise.as_ref().unwrap_or(&config.listen.address).host()
 }
 
 impl Tls {
@@ -85,11 +81,11 @@ impl Tls {
     /// A file can't be read or parsed, a key does not match its certificate, a certificate has expired, the peer CAs
     /// do not accept this node, or they would accept its clients.
     pub fn load(config: &Config, env: &Env) -> Result<Arc<Self>, LoadError> {
-        let files = Files::read(&config.tls, |path| env.disk.read_config_file(path));
+        let files = Files::read(&config.tls, &config.listen.named, |path| env.disk.read_config_file(path));
         Ok(Arc::new(Self {
             mode: config.security.mode,
             paths: config.tls.clone(),
-            host: advertised_host(config).to_owned(),
+            listen: config.listen.clone(),
             clock: env.clock.clone(),
             disk: env.disk.clone(),
             current: ArcSwap::from_pointee(Credentials::new(&files, &env.clock, 0).map_err(LoadError)?),
@@ -99,9 +95,11 @@ impl Tls {
         }))
     }
 
-    pub fn transports(&self, port: Port) -> Transports {
-        let certificate = if port == Port::Peer { &self.paths.peer_cert_file } else { &self.paths.cert_file };
-        match (self.mode, certificate) {
+    /// What a port of a named listener or, with `None`, of the default one accepts.
+    pub fn transports(&self, port: Port, listener: Option<&str>) -> Transports {
+        let default = if port == Port::Peer { &self.paths.peer_cert_file } else { &self.paths.cert_file };
+        let own = self.listen.named.get(listener).and_then(|listener| listener.cert_file.as_ref());
+        match (self.mode, own.or(default.as_ref())) {
             (SecurityMode::Open | SecurityMode::Permissive, None) => Transports::Plaintext,
             (SecurityMode::Permissive, Some(_)) => Transports::Both,
             (SecurityMode::Open, Some(_)) | (SecurityMode::Enforced, _) => Transports::Tls,
@@ -127,7 +125,7 @@ impl Tls {
 
     /// Reloads the files whenever they change, until `tasks` are cancelled.
     pub fn watch_files(self: &Arc<Self>, tasks: &Tasks) {
-        if self.paths == schema::Tls::default() {
+        if self.paths == schema::Tls::default() && self.current().named.is_empty() {
             return;
         }
         self.warn_about_clients();
@@ -156,7 +154,7 @@ impl Tls {
 
     /// Replaces the credentials if the files have changed and are valid, and returns whether it did. Blocks.
     fn reload(&self) -> Result<bool, ConfigErrors> {
-        let files = Files::read(&self.paths, |path| self.disk.read_config_file(path));
+        let files = Files::read(&self.paths, &self.listen.named, |path| self.disk.read_config_file(path));
         let mut loaded = self.loaded.lock();
         let outcome = (*loaded != files).then(|| self.next_credentials(&files));
         self.is_reload_failing.store(matches!(outcome, Some(Err(_))), Ordering::Relaxed);
@@ -169,19 +167,19 @@ impl Tls {
 
     fn next_credentials(&self, files: &Files) -> Result<Credentials, ConfigErrors> {
         let next = Credentials::new(files, &self.clock, self.generation() + 1)?;
-        let problems = next.client_problems(Some(&*self.current()), files, &self.host);
+        let problems = client_check::problems(&next, Some(&*self.current()), files, &self.listen);
         if problems.is_empty() { Ok(next) } else { Err(ConfigErrors::new(problems)) }
     }
 
     fn warn_about_clients(&self) {
-        let problems = self.current().client_problems(None, &self.loaded.lock(), &self.host);
+        let problems = client_check::problems(&self.current(), None, &self.loaded.lock(), &self.listen);
         for error in problems {
             tracing::warn!(%error, "Busbar's client can't connect with these certificate files");
         }
     }
 
     pub(crate) fn export(&self, out: &mut Exposition) {
-        let series = |&(key, unix_ms): &(&str, i64)| (vec![("file", key.to_owned())], unix_ms.unsigned_abs() / 1000);
+        let series = |(key, unix_ms): &(String, i64)| (vec![("file", key.clone())], unix_ms.unsigned_abs() / 1000);
         out.gauges(
             "busbar_tls_certificate_expiry_time_seconds",
             "When the first certificate of a file in use expires, since the Unix epoch.",

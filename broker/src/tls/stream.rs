@@ -53,6 +53,7 @@ impl EncryptedStream {
                 Port::Peer => {
                     credentials.peers.iter().any(|peers| peers.verifier.verify_both_roles(leaf, chain, at).is_ok())
                 }
+                // All listeners trust the same CAs.
                 Port::Client | Port::Http | Port::Kafka => {
                     credentials.clients.iter().any(|side| side.verifier.verify_client_cert(leaf, chain, at).is_ok())
                 }

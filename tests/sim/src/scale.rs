@@ -4,7 +4,7 @@
 use std::{fmt, sync::Arc, thread, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use busbar_broker::service::{ClientProtocol, RequestContext, authentication::Caller};
+use busbar_broker::service::{ClientProtocol, RequestContext};
 use busbar_client::{
     Client, Record, TopicOptions,
     env::{Env, SeededEntropy, SystemClock},
@@ -192,7 +192,7 @@ fn topic_options(partitions: u32) -> TopicOptions {
 }
 
 fn anonymous() -> RequestContext {
-    RequestContext { protocol: ClientProtocol::Grpc, remote_address: None, caller: Caller::ANONYMOUS, client_id: None }
+    RequestContext::anonymous(ClientProtocol::Grpc)
 }
 
 /// Whether the node names a leader for each partition, and never the first node.

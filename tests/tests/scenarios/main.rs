@@ -56,6 +56,7 @@ mod manual;
 mod membership;
 mod memory;
 mod metrics;
+mod named_listeners;
 mod named_producers;
 mod native_transactions;
 mod no_space;

@@ -22,6 +22,14 @@ const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay after a failed accept. The usual cause is a lack of file descriptors, and other tasks need time to close some.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// A bound port for clients.
+pub struct ClientPort {
+    /// The bound socket.
+    pub socket: Box<dyn Listener>,
+    /// The named listener that it belongs to; `None` for the default one.
+    pub listener: Option<Arc<str>>,
+}
+
 /// Listens on an address. The error names the address and suggests a fix.
 pub fn bind(net: &dyn Net, address: &str, what: &str) -> io::Result<Box<dyn Listener>> {
     net.listen(address).map_err(|error| {
@@ -36,18 +44,19 @@ pub fn bind(net: &dyn Net, address: &str, what: &str) -> io::Result<Box<dyn List
 
 /// Accepts connections as long as the node runs. Each connection with a valid preface is served in its own task.
 pub(crate) fn serve<F: Future<Output = ()> + Send + 'static>(
-    listener: Box<dyn Listener>,
-    (port, tls): (Port, Arc<Tls>),
+    socket: Box<dyn Listener>,
+    (port, listener, tls): (Port, Option<Arc<str>>, Arc<Tls>),
     tracker: Arc<ConnectionTracker>,
     tasks: &Tasks,
     handler: impl Fn(Connection, Protocol) -> F + Clone + Send + Sync + 'static,
 ) {
     let rejections = Arc::new(RejectionLog::default());
-    serve_streams(listener, tracker.clone(), tasks, move |stream, permit| {
+    serve_streams(socket, tracker.clone(), tasks, move |stream, permit| {
         let (handler, rejections, tracker, tls) = (handler.clone(), rejections.clone(), tracker.clone(), tls.clone());
+        let security = ConnectionSecurity { listener: listener.clone(), ..ConnectionSecurity::default() };
         async move {
             let tracked = permit.tracked().clone();
-            let opening = preface::open(Connection::new(stream, ConnectionSecurity::default(), permit), &tls, port);
+            let opening = preface::open(Connection::new(stream, security, permit), &tls, port);
             let opened = tokio::select! {
                 opened = tokio::time::timeout(PREFACE_TIMEOUT, opening) => opened,
                 () = tracked.evicted() => return,

@@ -136,15 +136,15 @@ pub(super) async fn open(
     port: Port,
 ) -> Result<(Connection, Protocol), Rejection> {
     let mut protocol = connection.detect_protocol().await?;
-    match (protocol, tls.transports(port)) {
+    match (protocol, tls.transports(port, connection.security.listener.as_deref())) {
         (Protocol::Tls, Transports::Plaintext) => {
             wrong_transport::refuse_tls(connection).await;
             return Err(Rejection::Tls);
         }
         (Protocol::Tls, _) => {
-            let Connection { unread, stream, permit, .. } = connection;
+            let Connection { unread, stream, permit, security } = connection;
             // Boxed, so that the task of a plain connection has no space reserved for a handshake.
-            let (stream, security) = Box::pin(tls::accept(tls, port, &unread, stream)).await?;
+            let (stream, security) = Box::pin(tls::accept(tls, port, security.listener, &unread, stream)).await?;
             if port == Port::Peer {
                 permit.tracked().mark_authenticated();
             }

@@ -2,7 +2,6 @@
 
 use busbar_broker::service::{
     ClientProtocol, RequestContext,
-    authentication::Caller,
     fetch::{BatchSupport, FetchEvent, FetchRequest, StartAt},
     groups::{admin::ResetOffsets, handler::JoinGroup, membership::Assignment},
     validate,
@@ -27,12 +26,7 @@ use tonic::Request;
 /// Splits a call into the caller's context and its message.
 pub(super) fn split<T>(request: Request<T>) -> (RequestContext, T) {
     // `target` gives every request a context. If one had none, it would get no rights.
-    let anonymous = RequestContext {
-        protocol: ClientProtocol::Grpc,
-        remote_address: None,
-        caller: Caller::ANONYMOUS,
-        client_id: None,
-    };
+    let anonymous = RequestContext::anonymous(ClientProtocol::Grpc);
     (request.extensions().get().cloned().unwrap_or(anonymous), request.into_inner())
 }
 

@@ -39,7 +39,7 @@ use busbar_raft::network::{PeerHooks, grpc::PeerService, server::PeerServer};
 use tonic::service::Routes;
 
 use super::connection::{
-    accept,
+    accept::{self, ClientPort},
     preface::Protocol,
     tracker::{ConnectionLimits, ConnectionTracker},
 };
@@ -51,7 +51,7 @@ const PEER_STREAMS_MAX: u32 = 64;
 
 /// Serves clients until the tasks are cancelled. All client listeners of a node share `tracker`.
 pub fn serve_clients(
-    listener: Box<dyn Listener>,
+    ports: Vec<ClientPort>,
     broker: Arc<Broker>,
     tls: Arc<Tls>,
     tracker: Arc<ConnectionTracker>,
@@ -92,7 +92,7 @@ pub fn serve_clients(
         target::checked(reflection::add_to(routes), broker.clone()).add_service(health::server(broker)).prepare();
     tunnels.attach(routes.clone().into_axum_router(), tracker.clone(), streams_max, tasks.clone());
     let inner = tasks.clone();
-    accept::serve(listener, (Port::Client, tls), tracker, tasks, move |connection, protocol| {
+    let serve = move |connection, protocol| {
         let (routes, tasks) = (routes.clone(), inner.clone());
         async move {
             match protocol {
@@ -100,7 +100,10 @@ pub fn serve_clients(
                 _ => tracing::debug!("closing a peer link that connected to the client port"),
             }
         }
-    });
+    };
+    for ClientPort { socket, listener } in ports {
+        accept::serve(socket, (Port::Client, listener, tls.clone()), tracker.clone(), tasks, serve.clone());
+    }
 }
 
 /// Serves the other nodes until the tasks are cancelled. Raft links and gRPC calls share the port; the preface
@@ -115,10 +118,12 @@ pub fn serve_peers<H: PeerHooks>(
     let routes = Routes::new(PeerService::new(peers.clone())).prepare();
     let (inner, tunnels) = (tasks.clone(), Tunnels::default());
     let arriving = tunnels.clone();
-    let limits =
-        ConnectionLimits { requires_authentication: tls.transports(Port::Peer) == Transports::Tls, ..PEER_LIMITS };
+    let limits = ConnectionLimits {
+        requires_authentication: tls.transports(Port::Peer, None) == Transports::Tls,
+        ..PEER_LIMITS
+    };
     let tracker = ConnectionTracker::start(limits, clock, tasks);
-    accept::serve(listener, (Port::Peer, tls), tracker, tasks, move |connection, protocol| {
+    accept::serve(listener, (Port::Peer, None, tls), tracker, tasks, move |connection, protocol| {
         let (routes, tasks, peers, tunnels) = (routes.clone(), inner.clone(), peers.clone(), arriving.clone());
         async move {
             if protocol == Protocol::Tunnel {

@@ -66,7 +66,7 @@ impl HttpServer {
         let router_of = routes::router_of(endpoints.clone());
         let tracker = ConnectionTracker::new(limits(), env.clock.clone());
         let serve = move |connection, _| transport::serve(connection, router_of.clone());
-        accept::serve(listener, (Port::Http, tls), tracker, &tasks, serve);
+        accept::serve(listener, (Port::Http, None, tls), tracker, &tasks, serve);
         Ok(Self { address, endpoints, tasks })
     }
 

@@ -132,7 +132,9 @@ impl Tunnels {
             subject: subject.map(Arc::from),
             expires_at_ms,
         });
-        let connection = Connection::new(stream, ConnectionSecurity { is_encrypted, client_certificate }, permit);
+        // The gateway finds nodes by their default addresses.
+        let security = ConnectionSecurity { is_encrypted, client_certificate, listener: None };
+        let connection = Connection::new(stream, security, permit);
         let gateway = self.gateway.load_full();
         match (carries, gateway.as_deref()) {
             (Carries::Grpc, _) => {

@@ -158,7 +158,7 @@ impl Server {
     async fn run(&mut self) -> Closed {
         // Waits while the node looks for its cluster.
         self.call.broker.metadata.identify().await;
-        self.call.broker.metadata.wait_for_kafka_nodes().await;
+        self.call.broker.metadata.wait_for_addresses().await;
         loop {
             if let Err(closed) = self.step().await {
                 // With `acks=0`, a client closes while its batches still wait. A failed write may have

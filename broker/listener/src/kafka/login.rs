@@ -4,10 +4,7 @@
 use std::sync::Arc;
 
 use busbar_broker::{
-    service::{
-        Broker, ClientProtocol, RequestContext,
-        authentication::{Caller, Credentials},
-    },
+    service::{Broker, ClientProtocol, RequestContext, authentication::Credentials},
     tls::ConnectionSecurity,
 };
 use busbar_proto::Refusal;
@@ -30,13 +27,8 @@ pub(super) struct Login {
 
 impl Login {
     pub(super) fn new(tracked: Arc<TrackedConnection>, security: ConnectionSecurity) -> Self {
-        let remote_address = Some(tracked.peer().clone());
-        let context = RequestContext {
-            protocol: ClientProtocol::Kafka,
-            remote_address,
-            caller: Caller::ANONYMOUS,
-            client_id: None,
-        };
+        let (remote_address, listener) = (Some(tracked.peer().clone()), security.listener.clone());
+        let context = RequestContext { remote_address, listener, ..RequestContext::anonymous(ClientProtocol::Kafka) };
         Self {
             security,
             expects_raw_token: false,

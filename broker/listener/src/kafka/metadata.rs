@@ -54,7 +54,7 @@ pub(super) async fn from_this_node(call: &Call, request: MetadataRequest) -> Met
             describe_all(call, wanted, may_create).await
         }
     };
-    let nodes = handler.kafka_nodes();
+    let nodes = handler.kafka_nodes(&call.context);
     let mut response = MetadataResponse {
         cluster_id: handler.identify().await.1,
         controller_id: nodes.first().map_or(-1, |node| node.id),

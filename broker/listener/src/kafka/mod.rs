@@ -48,13 +48,17 @@ use busbar_broker::{
     telemetry::LogRateLimiter,
     tls::{Port, Tls},
 };
-use busbar_env::{Tasks, net::Listener};
+use busbar_env::Tasks;
 
-use super::connection::{accept, preface::Protocol, tracker::ConnectionTracker};
+use super::connection::{
+    accept::{self, ClientPort},
+    preface::{Connection, Protocol},
+    tracker::ConnectionTracker,
+};
 
 /// Serves Kafka clients until the tasks are cancelled. All client listeners of a node share `tracker`.
 pub fn serve(
-    listener: Box<dyn Listener>,
+    ports: Vec<ClientPort>,
     broker: Arc<Broker>,
     tls: Arc<Tls>,
     tracker: Arc<ConnectionTracker>,
@@ -62,7 +66,7 @@ pub fn serve(
 ) {
     let fault_log = Arc::new(LogRateLimiter::default());
     let share_sessions = Arc::new(share::Sessions::default());
-    accept::serve(listener, (Port::Kafka, tls), tracker, tasks, move |connection, protocol| {
+    let serve = move |connection: Connection, protocol: Protocol| {
         if protocol == Protocol::Other {
             // The connection outlives a cancellation briefly, to send the responses that it owes.
             let served = connection::serve(connection, broker.clone(), share_sessions.clone(), fault_log.clone());
@@ -72,5 +76,8 @@ pub fn serve(
             tracing::warn!(%peer, times, "closing gRPC and peer connections to the Kafka port: check their address");
         }
         std::future::ready(())
-    });
+    };
+    for ClientPort { socket, listener } in ports {
+        accept::serve(socket, (Port::Kafka, listener, tls.clone()), tracker.clone(), tasks, serve.clone());
+    }
 }

@@ -85,7 +85,7 @@ async fn kafka_session(broker: &Broker) -> impl Future<Output = Vec<u8>> + use<>
 async fn an_isolated_node_sends_its_clients_to_the_others() {
     let mut cluster = TestCluster::start_with_three_voters().await;
     let (isolated, other) = (cluster.broker(0), cluster.broker(1));
-    until("all nodes have reported", || isolated.metadata.kafka_nodes().len() == 3).await;
+    until("all nodes have reported", || isolated.metadata.kafka_nodes(&CONTEXT).len() == 3).await;
     isolated.groups.find_coordinator(&CONTEXT, &"g".parse().unwrap()).await.unwrap();
     let (kafka, metadata) =
         (kafka_session(isolated).await, isolated.metadata.watch(CONTEXT, Vec::new()).await.unwrap());
@@ -98,8 +98,8 @@ async fn an_isolated_node_sends_its_clients_to_the_others() {
     assert!(created.is_ok() && !received.is_empty(), "{created:?}");
     assert_eq!(watched.unwrap().unwrap_err().reason, Reason::NoLeader);
     assert!(!isolated.monitoring.readiness().is_ready());
-    assert_eq!(isolated.metadata.kafka_nodes().len(), 3);
-    until("the quorum leaves the node out", || other.metadata.kafka_nodes().len() == 2).await;
+    assert_eq!(isolated.metadata.kafka_nodes(&CONTEXT).len(), 3);
+    until("the quorum leaves the node out", || other.metadata.kafka_nodes(&CONTEXT).len() == 2).await;
     let refused = isolated.topics.create(&CONTEXT, "b".parse().unwrap(), 1, TopicConfig::default()).await.unwrap_err();
     assert!(refused.reason.is_retryable() && refused.message.contains("can't reach a quorum"), "{refused}");
     let describe = |number: u32| async move {
@@ -123,10 +123,10 @@ async fn an_isolated_node_sends_its_clients_to_the_others() {
 async fn topics_are_created_and_grow_with_all_their_replicas_while_a_node_is_down() {
     let mut cluster = TestCluster::start_with_three_voters().await;
     let down = cluster.broker(2).node().id().get();
-    until("all nodes have reported", || cluster.broker(0).metadata.kafka_nodes().len() == 3).await;
+    until("all nodes have reported", || cluster.broker(0).metadata.kafka_nodes(&CONTEXT).len() == 3).await;
     cluster.stop(2).await;
     let broker = cluster.broker(0);
-    until("the node counts as dead", || broker.metadata.kafka_nodes().len() == 2).await;
+    until("the node counts as dead", || broker.metadata.kafka_nodes(&CONTEXT).len() == 2).await;
     let create = |replicas: u32| async move {
         let config = TopicConfig { replicas, ..TopicConfig::default() };
         broker.topics.create(&CONTEXT, format!("t{replicas}").parse().unwrap(), 3, config).await

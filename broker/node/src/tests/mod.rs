@@ -4,6 +4,7 @@ mod availability;
 mod canary;
 mod group_init;
 mod in_sync;
+mod listeners;
 mod metadata;
 mod network;
 mod queues;
@@ -43,12 +44,7 @@ use tokio::sync::oneshot;
 use self::network::TestNetwork;
 use super::Node;
 
-const CONTEXT: RequestContext = RequestContext {
-    protocol: ClientProtocol::Grpc,
-    remote_address: None,
-    caller: busbar_broker::service::authentication::Caller::ANONYMOUS,
-    client_id: None,
-};
+const CONTEXT: RequestContext = RequestContext::anonymous(ClientProtocol::Grpc);
 const TOPIC: TopicId = TopicId::from_bytes([1; 16]);
 /// Long enough that only a hang reaches it.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -10,7 +10,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{TIMEOUT, TOPIC, TestCluster, publish, until, wait_for_leadership};
+use super::{CONTEXT, TIMEOUT, TOPIC, TestCluster, publish, until, wait_for_leadership};
 
 const OFFSET_OUT_OF_RANGE: i16 = 1;
 const NOT_LEADER_OR_FOLLOWER: i16 = 6;
@@ -98,13 +98,13 @@ async fn only_a_confirmed_leader_tells_a_consumer_where_the_log_ends() {
 async fn a_node_that_is_cut_off_never_leaves_out_a_peer() {
     let cluster = TestCluster::start_with_three_voters().await;
     let metadata = &cluster.broker(0).metadata;
-    until("all nodes have reported", || metadata.kafka_nodes().len() == 3).await;
+    until("all nodes have reported", || metadata.kafka_nodes(&CONTEXT).len() == 3).await;
     // The last reports of the peers are a while apart, and so are their timeouts.
     sleep(Duration::from_secs(2)).await;
     isolate(&cluster, 0);
     let watched = async {
         loop {
-            assert_eq!(metadata.kafka_nodes().len(), 3);
+            assert_eq!(metadata.kafka_nodes(&CONTEXT).len(), 3);
             sleep(Duration::from_millis(1)).await;
         }
     };

@@ -1,6 +1,7 @@
 //! The leader of each group and the nodes with nearly full disks, from the reports of this node and the others. A
 //! report with a higher term wins. A leader that stops reporting is forgotten.
 
+mod addresses;
 mod table;
 
 use std::{
@@ -14,11 +15,8 @@ use busbar_proto::{GroupId, NodeId, Offset, PartitionId, Term};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, futures::Notified, watch};
 
-use self::table::LeaderTable;
-use crate::{
-    config::{HostPort, Setting as _},
-    raft::GroupHandle,
-};
+use self::{addresses::Addresses, table::LeaderTable};
+use crate::{config::HostPort, raft::GroupHandle};
 
 /// A node counts as dead when it has not reported for this long.
 pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -57,8 +55,8 @@ struct State {
     last_full: BTreeMap<NodeId, Instant>,
     /// Each node's version and supported level as it reported them, which may be newer than this node knows.
     builds: BTreeMap<NodeId, (String, u32)>,
-    /// The nodes that serve Kafka clients, and where.
-    kafka_addresses: BTreeMap<NodeId, HostPort>,
+    /// Where each node last said that it serves clients.
+    addresses: BTreeMap<NodeId, Addresses>,
 }
 
 impl Default for Leaders {
@@ -76,12 +74,11 @@ impl Leaders {
     /// Records a node's report, except the state of its disk.
     pub(crate) fn receive(&self, node: NodeId, now: Instant, report: LeaderReport) {
         let version = report.version.chars().take(VERSION_CHARS_MAX).collect();
+        let addresses = Addresses::of(&report);
         let mut state = self.state.lock();
         state.builds.insert(node, (version, report.feature_level.max(1)));
-        match HostPort::from_text(&report.kafka_address) {
-            Ok(address) => state.kafka_addresses.insert(node, address),
-            Err(_) => state.kafka_addresses.remove(&node),
-        };
+        let has_moved = state.addresses.get(&node) != Some(&addresses);
+        state.addresses.insert(node, addresses);
         let lacks_our_list = state.confirmed.remove(&node) && !report.has_list;
         state.confirmed.extend(report.has_list.then_some(node));
         let was_late = state.last_report.insert(node, now).is_none_or(|last| now.duration_since(last) > REPORT_TIMEOUT);
@@ -94,7 +91,7 @@ impl Leaders {
         if has_returned || lacks_our_list || has_list != had_list {
             self.request_report();
         }
-        if has_returned || has_changed {
+        if has_returned || has_changed || has_moved {
             self.notify_watchers();
         }
     }
@@ -114,9 +111,14 @@ impl Leaders {
         self.state.lock().confirmed.remove(&node);
     }
 
-    /// The address for Kafka clients that a node last reported.
-    pub(crate) fn kafka_address(&self, node: NodeId) -> Option<HostPort> {
-        self.state.lock().kafka_addresses.get(&node).cloned()
+    /// The address for the Kafka clients of a listener that a node last reported.
+    pub(crate) fn kafka_address(&self, node: NodeId, listener: Option<&str>) -> Option<HostPort> {
+        self.state.lock().addresses.get(&node)?.kafka(listener).cloned()
+    }
+
+    /// The address for the gRPC clients of a named listener that a node last reported.
+    pub(crate) fn grpc_address(&self, node: NodeId, listener: &str) -> Option<HostPort> {
+        self.state.lock().addresses.get(&node)?.grpc(listener).cloned()
     }
 
     /// The version and the supported level that a node last reported. The first release reports no version.
@@ -287,7 +289,7 @@ impl Leaders {
 
 #[cfg(test)]
 mod tests {
-    use busbar_peer::leaders::{Bounds, Led};
+    use busbar_peer::leaders::{Bounds, Led, NamedListener};
 
     use super::*;
     use crate::env::{Clock, SystemClock};
@@ -295,6 +297,17 @@ mod tests {
     fn report(groups: &[(GroupId, Term)]) -> LeaderReport {
         let led = groups.iter().map(|(group, term)| Led { group: group.get(), term: term.get(), ..Led::default() });
         LeaderReport { led: led.collect(), ..LeaderReport::default() }
+    }
+
+    #[test]
+    fn watchers_hear_of_a_new_address_once() {
+        let (leaders, now, node) = (Leaders::default(), SystemClock.now(), NodeId::new(1));
+        let versions = ["a:1", "a:1", "b:1"].map(|address| {
+            let listener = NamedListener { name: "n".to_owned(), address: address.to_owned(), ..Default::default() };
+            leaders.receive(node, now, LeaderReport { listeners: vec![listener], ..report(&[]) });
+            *leaders.watch().borrow()
+        });
+        assert_eq!((versions, leaders.grpc_address(node, "n")), ([2, 2, 3], Some(HostPort::new("b", 1))));
     }
 
     #[test]

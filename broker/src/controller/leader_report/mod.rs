@@ -117,20 +117,20 @@ impl LeaderReporter {
     }
 
     fn header(&self) -> LeaderReport {
-        LeaderReport {
+        let mut header = LeaderReport {
             disk_full: self.node.admission.disk.is_low(),
             feature_level: self.node.supported_level().into(),
             version: VERSION.to_owned(),
-            // Without an address, no node lists this one as a broker or as the controller.
-            kafka_address: self
-                .node
-                .advertised
-                .kafka
-                .clone()
-                .filter(|_| !is_left_behind(&self.node))
-                .unwrap_or_default(),
+            kafka_address: self.node.advertised.kafka.clone().unwrap_or_default(),
+            listeners: self.node.advertised.named.clone(),
             ..LeaderReport::default()
+        };
+        if is_left_behind(&self.node) {
+            // Without an address, no node lists this one as a broker or as the controller.
+            header.kafka_address.clear();
+            header.listeners.iter_mut().for_each(|listener| listener.kafka_address.clear());
         }
+        header
     }
 }
 

@@ -17,7 +17,7 @@ use crate::{
         Shard,
         canary::{self, Cause},
     },
-    service::{ClientProtocol, RequestContext, audit::Audit, authentication::Caller},
+    service::{ClientProtocol, RequestContext, audit::Audit},
 };
 
 /// How often the watch of a member checks that this node still leads its shard, and lost members are collected.
@@ -51,12 +51,7 @@ impl Rollbacks {
     /// Treats it as a crash if a member never came over from an earlier coordinator. It has no [`Self::watch`] here,
     /// and its principal is unknown.
     async fn collect_lost(self) {
-        let context = RequestContext {
-            protocol: ClientProtocol::Grpc,
-            remote_address: None,
-            caller: Caller::ANONYMOUS,
-            client_id: None,
-        };
+        let context = RequestContext::anonymous(ClientProtocol::Grpc);
         loop {
             tokio::time::sleep(WATCH_INTERVAL).await;
             for shard in self.node.replicas.shards() {

@@ -3,7 +3,7 @@
 mod watched;
 mod watcher;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use busbar_machine::catalog::{Access, Catalog, Topic, TopicKind};
 use busbar_planted::{Bug, planted};
@@ -24,6 +24,9 @@ use crate::{
     cluster::{LocalNode, quorum, serving::Target},
     config::HostPort,
 };
+
+/// How long a named listener's request for metadata waits for the addresses of a quorum.
+const ADDRESSES_WAIT: Duration = Duration::from_secs(1);
 
 /// A node that serves Kafka clients.
 #[derive(Clone, Debug)]
@@ -70,19 +73,19 @@ impl MetadataHandler {
         self.node.catalog.isolation.wait_isolated().await
     }
 
-    /// Waits until a quorum has reported since the start. Before that, [`Self::kafka_nodes`] lacks their addresses.
-    /// Cancel safe.
-    pub async fn wait_for_kafka_nodes(&self) {
+    /// Waits until a quorum has reported since the start. Before that, this node lacks their addresses for Kafka
+    /// clients and those of their named listeners. Cancel safe.
+    pub async fn wait_for_addresses(&self) {
         let mut versions = self.node.leaders.watch();
         while !self.is_quorum(|id| self.node.leaders.build_of(id).is_some()) && versions.changed().await.is_ok() {}
     }
 
-    /// The nodes that serve Kafka clients, by id: the live ones or, if they are no quorum, all. Clients forget a node
-    /// that is not listed, and would be left with those that are cut off.
+    /// The nodes that serve Kafka clients on the caller's listener, by id: the live ones or, if they are no quorum,
+    /// all. Clients forget a node that is not listed, and would be left with those that are cut off.
     ///
     /// When this node is cut off, its peers time out one after another. So a node is left out only if a quorum has
     /// outlasted it. Otherwise librdkafka would forget the epochs of the new leaders, and return to this node.
-    pub fn kafka_nodes(&self) -> Vec<KafkaNode> {
+    pub fn kafka_nodes(&self, context: &RequestContext) -> Vec<KafkaNode> {
         let mut ids: Vec<NodeId> = self.node.catalog.read(|catalog| catalog.nodes().ids().collect());
         let live: Vec<NodeId> = ids.iter().copied().filter(|id| self.is_alive(*id)).collect();
         if planted(Bug::TrapKafkaClients) {
@@ -91,12 +94,12 @@ impl MetadataHandler {
             let has_outlasted = |peer, id| peer == self.node.id() || self.node.leaders.has_outlasted(peer, id);
             ids.retain(|id| live.contains(id) || !self.is_quorum(|peer| has_outlasted(peer, *id)));
         }
-        ids.into_iter().filter_map(|id| self.last_known_kafka_node(id)).collect()
+        ids.into_iter().filter_map(|id| self.last_known_kafka_node(context, id)).collect()
     }
 
-    /// Where Kafka clients reach a node; `None` if it is down or serves none.
-    pub fn kafka_node(&self, id: NodeId) -> Option<KafkaNode> {
-        self.last_known_kafka_node(id).filter(|_| self.is_alive(id))
+    /// Where the Kafka clients of the caller's listener reach a node; `None` if it is down or lacks that listener.
+    pub fn kafka_node(&self, context: &RequestContext, id: NodeId) -> Option<KafkaNode> {
+        self.last_known_kafka_node(context, id).filter(|_| self.is_alive(id))
     }
 
     fn is_alive(&self, id: NodeId) -> bool {
@@ -109,8 +112,8 @@ impl MetadataHandler {
         voters.is_empty() || quorum::is_quorum(&voters, condition)
     }
 
-    fn last_known_kafka_node(&self, id: NodeId) -> Option<KafkaNode> {
-        let address = self.node.leaders.kafka_address(id)?;
+    fn last_known_kafka_node(&self, context: &RequestContext, id: NodeId) -> Option<KafkaNode> {
+        let address = self.node.leaders.kafka_address(id, context.listener.as_deref())?;
         let rack = self.node.catalog.read(|catalog| catalog.nodes().get(id)?.rack.clone());
         Some(KafkaNode { id: id.get().try_into().ok()?, address, rack })
     }
@@ -151,6 +154,7 @@ impl MetadataHandler {
     /// The only requested topic would be left out.
     pub async fn get(&self, context: &RequestContext, topics: &[String]) -> Result<v1::MetadataResponse, Refusal> {
         self.authorize(context, topics).await?;
+        self.wait_for_listener(context).await;
         let response = self.current(context, topics);
         match topics {
             [only] if response.topics.is_empty() => {
@@ -169,6 +173,7 @@ impl MetadataHandler {
         topics: Vec<String>,
     ) -> Result<impl Stream<Item = Result<v1::MetadataResponse, Refusal>> + Send + use<>, Refusal> {
         self.authorize(&context, &topics).await?;
+        self.wait_for_listener(&context).await;
         let watcher = Watcher::new(self.clone(), context, topics);
         Ok(futures::stream::unfold(Some(watcher), |watcher| async {
             let mut watcher = watcher?;
@@ -203,6 +208,14 @@ impl MetadataHandler {
         }
     }
 
+    /// A client forgets the addresses that a response lacks, so a node that has just started must not hurry. The wait
+    /// is bounded, so that a node without a quorum can still be inspected.
+    async fn wait_for_listener(&self, context: &RequestContext) {
+        if context.listener.is_some() {
+            let _is_late = tokio::time::timeout(ADDRESSES_WAIT, self.wait_for_addresses()).await;
+        }
+    }
+
     fn current(&self, context: &RequestContext, topics: &[String]) -> v1::MetadataResponse {
         let wanted: BTreeSet<&str> = topics.iter().map(String::as_str).collect();
         let empty = self.empty_response();
@@ -213,7 +226,8 @@ impl MetadataHandler {
             };
             topics.retain(|topic| is_visible(&self.authorizer, context, topic.name.as_str()));
             let topics = topics.into_iter().map(|topic| views::topic(&self.node, catalog, topic)).collect();
-            v1::MetadataResponse { nodes: views::nodes(&self.node, catalog), topics, ..empty }
+            let nodes = views::nodes(&self.node, catalog, context.listener.as_deref());
+            v1::MetadataResponse { nodes, topics, ..empty }
         })
     }
 

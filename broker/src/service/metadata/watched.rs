@@ -1,5 +1,6 @@
-//! The metadata that clients watch: one copy of each watched topic, and one of the nodes. After a change, one task
-//! compares the copies with the catalog and the leaders, so that only the watchers of those that differ wake.
+//! The metadata that clients watch: one copy of each watched topic, and one of the nodes for each listener. After a
+//! change, one task compares the copies with the catalog and the leaders, so that only the watchers of those that
+//! differ wake.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -17,10 +18,12 @@ const PAUSE_MS_MAX: usize = 200;
 
 /// `None` while no topic has the name.
 type TopicCopy = Option<v1::Topic>;
+/// `None` for the default listener.
+type ListenerName = Option<Arc<str>>;
 
 pub(super) struct Watched {
     node: Arc<LocalNode>,
-    nodes: watch::Sender<Vec<v1::Node>>,
+    nodes: Mutex<BTreeMap<ListenerName, watch::Sender<Vec<v1::Node>>>>,
     /// All updates hold this lock, so an older state never replaces a newer one.
     topics: Mutex<BTreeMap<String, watch::Sender<TopicCopy>>>,
 }
@@ -35,14 +38,15 @@ pub(super) struct Subscription {
 impl Watched {
     pub(super) fn start(node: Arc<LocalNode>) -> Arc<Self> {
         let versions = node.leaders.watch();
-        let watched = Arc::new(Self { node, nodes: watch::Sender::new(Vec::new()), topics: Mutex::default() });
+        let watched = Arc::new(Self { node, nodes: Mutex::default(), topics: Mutex::default() });
         watched.node.tasks.spawn("metadata watches", watched.clone().run(versions));
         watched
     }
 
     /// `names` must not be empty. The subscription starts with the current state.
-    pub(super) fn subscribe(self: &Arc<Self>, names: &[String]) -> Subscription {
+    pub(super) fn subscribe(self: &Arc<Self>, names: &[String], listener: ListenerName) -> Subscription {
         let mut copies = self.topics.lock();
+        let nodes = self.nodes.lock().entry(listener).or_insert_with(|| watch::Sender::new(Vec::new())).subscribe();
         let topics: Vec<_> = self.node.catalog.read(|catalog| {
             self.update_nodes(catalog);
             let subscribe = |name: &String| {
@@ -52,7 +56,7 @@ impl Watched {
             };
             names.iter().map(subscribe).collect()
         });
-        Subscription { watched: self.clone(), nodes: self.nodes.subscribe(), topics }
+        Subscription { watched: self.clone(), nodes, topics }
     }
 
     async fn run(self: Arc<Self>, mut versions: watch::Receiver<u64>) {
@@ -77,10 +81,12 @@ impl Watched {
     }
 
     fn update_nodes(&self, catalog: &Catalog) {
-        let nodes = views::nodes(&self.node, catalog);
-        let is_current = *self.nodes.borrow() == nodes;
-        if !is_current {
-            self.nodes.send_replace(nodes);
+        for (listener, copy) in self.nodes.lock().iter() {
+            let nodes = views::nodes(&self.node, catalog, listener.as_deref());
+            let is_current = *copy.borrow() == nodes;
+            if !is_current {
+                copy.send_replace(nodes);
+            }
         }
     }
 

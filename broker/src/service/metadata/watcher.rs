@@ -37,7 +37,7 @@ enum Source {
 impl Watcher {
     pub(super) fn new(handler: MetadataHandler, context: RequestContext, topics: Vec<String>) -> Self {
         let source = match topics.len() {
-            1..=SUBSCRIBED_TOPICS_MAX => Source::Named(handler.watched.subscribe(&topics)),
+            1..=SUBSCRIBED_TOPICS_MAX => Source::Named(handler.watched.subscribe(&topics, context.listener.clone())),
             _ => Source::Any(handler.node.leaders.watch()),
         };
         let mut rules = handler.authorizer.watch_rules();

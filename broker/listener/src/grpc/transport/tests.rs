@@ -47,7 +47,7 @@ impl Fixture {
             drop(request);
         }));
         let (near, far) = tokio::io::duplex(1 << 16);
-        let security = ConnectionSecurity { is_encrypted: true, client_certificate: None };
+        let security = ConnectionSecurity { is_encrypted: true, ..ConnectionSecurity::default() };
         let served = tokio::spawn(serve(Connection::new(Box::new(far), security, permit), routes, 256, Tasks::new()));
         let (client, connection) =
             h2::client::Builder::new().max_send_buffer_size(64 << 20).handshake(near).await.unwrap();

@@ -72,8 +72,9 @@ async fn coordinator(call: &Call, key_type: i8, key: String) -> Coordinator {
         )),
     };
     let found = node.and_then(|node| {
-        broker.metadata.kafka_node(node).ok_or_else(|| {
-            let message = format!("node {node} is the coordinator, and is down or has no listen.kafka_address");
+        broker.metadata.kafka_node(context, node).ok_or_else(|| {
+            let message =
+                format!("node {node} is the coordinator, and is down or has no kafka_address on this listener");
             (ErrorCode::COORDINATOR_NOT_AVAILABLE, message)
         })
     });

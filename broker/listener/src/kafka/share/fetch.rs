@@ -323,7 +323,7 @@ async fn name_leaders(call: &Call, parts: &mut Parts) -> Vec<NodeEndpoint> {
         }
         let found = described[&key.topic].as_ref().and_then(|topic| topic.partitions.get(key.partition.get() as usize));
         let Some(partition) = found.filter(|partition| partition.leader != 0) else { continue };
-        let Some(node) = metadata.kafka_node(NodeId::new(partition.leader)) else { continue };
+        let Some(node) = metadata.kafka_node(&call.context, NodeId::new(partition.leader)) else { continue };
         part.current_leader =
             LeaderIdAndEpoch { leader_id: node.id, leader_epoch: topics::epoch(Term::new(partition.epoch)) };
         if named.insert(node.id) {

@@ -107,7 +107,7 @@ impl TrafficHandler {
         }
         let mut response = ops::GetTrafficResponse::default();
         (response.node, response.time_ms) = (self.node.id().get(), self.node.clock.unix_ms());
-        response.peers = status::peers(&self.node);
+        response.peers = status::peers(&self.node, context.listener.as_deref());
         let history_from_ms = match request.history_seconds {
             0 => i64::MAX,
             seconds => response.time_ms - i64::from(seconds) * 1_000,
@@ -115,7 +115,9 @@ impl TrafficHandler {
         if request.status {
             let mut status = status::of_node(&self.node, &readiness());
             (status.rates, status.history) = self.throughput.lock().of_node(history_from_ms);
-            status.http_address = self.http_address.get().cloned().unwrap_or_default();
+            // A named listener has no HTTP port.
+            status.http_address =
+                self.http_address.get().filter(|_| context.listener.is_none()).cloned().unwrap_or_default();
             (response.cluster, response.status) = (Some(status::of_cluster(&self.node)), Some(status));
         }
         if request.flow {

@@ -3,24 +3,23 @@
 use std::collections::BTreeMap;
 
 use busbar_machine::catalog::{Catalog, PartitionSet, TopicKind};
-use busbar_proto::{GroupId, NodeId, ops};
+use busbar_proto::{GroupId, NodeId, ops, v1};
 
 use super::count;
 use crate::{
     cluster::{LocalNode, quorum},
     config::{HostPort, Setting as _},
-    service::{monitoring::Readiness, placement::rebalance_progress, replica_states},
+    service::{monitoring::Readiness, placement::rebalance_progress, replica_states, views},
 };
 
 const PARTITIONS_NAMED_MAX: usize = 20;
 const MOVES_LISTED_MAX: usize = 100;
 
-pub(super) fn peers(node: &LocalNode) -> Vec<ops::TrafficPeer> {
-    let nodes: Vec<_> =
-        node.catalog.read(|catalog| catalog.nodes().iter().map(|it| (it.id, it.address.clone())).collect());
-    let peer = |(id, address): (NodeId, String)| {
+pub(super) fn peers(node: &LocalNode, listener: Option<&str>) -> Vec<ops::TrafficPeer> {
+    let nodes = node.catalog.read(|catalog| views::nodes(node, catalog, listener));
+    let peer = |v1::Node { id, address, .. }| {
         let mut peer = ops::TrafficPeer::default();
-        (peer.node, peer.address, peer.reachable) = (id.get(), address, node.is_in_contact(id));
+        (peer.node, peer.address, peer.reachable) = (id, address, node.is_in_contact(NodeId::new(id)));
         peer
     };
     nodes.into_iter().map(peer).collect()

@@ -1,6 +1,5 @@
 //! This node's configuration under the names of Kafka's broker configs. All are read-only.
 
-use busbar_broker::service::Broker;
 use busbar_machine::catalog::TopicConfig;
 use busbar_proto::NodeId;
 
@@ -8,13 +7,17 @@ use super::{
     Entry, Source,
     keys::{KEYS, Kind},
 };
-use crate::kafka::sasl::Mechanism;
+use crate::kafka::{Call, sasl::Mechanism};
 
-pub(super) fn entries(broker: &Broker, id: NodeId) -> Vec<Entry> {
+/// The listeners are only the caller's.
+pub(super) fn entries(Call { broker, context, .. }: &Call, id: NodeId) -> Vec<Entry> {
     use Kind::{Boolean, Int, List, Text};
-    let (config, node) = (broker.config(), broker.metadata.kafka_node(id));
+    let (config, node) = (broker.config(), broker.metadata.kafka_node(context, id));
     let topic = TopicConfig { replicas: broker.topics.default_replicas(), ..TopicConfig::default() };
-    let protocol = if config.tls.cert_file.is_some() { "SSL" } else { "PLAINTEXT" };
+    let named = config.listen.named.get(context.listener.as_deref());
+    let bound = named.map_or(&config.listen.kafka_address, |named| &named.kafka_address);
+    let has_tls = config.tls.cert_file.is_some() || named.is_some_and(|named| named.cert_file.is_some());
+    let protocol = if has_tls { "SSL" } else { "PLAINTEXT" };
     let kafka = &config.kafka;
     let text = |value: &dyn ToString| Some(value.to_string());
     let own = [
@@ -27,7 +30,7 @@ pub(super) fn entries(broker: &Broker, id: NodeId) -> Vec<Entry> {
         ("group.initial.rebalance.delay.ms", Int(0), text(&kafka.initial_rebalance_delay_ms.get())),
         ("group.max.session.timeout.ms", Int(0), text(&kafka.session_timeout_max_ms.get())),
         ("group.min.session.timeout.ms", Int(0), text(&kafka.session_timeout_min_ms.get())),
-        ("listeners", List, config.listen.kafka_address.as_ref().map(|address| format!("{protocol}://{address}"))),
+        ("listeners", List, bound.as_ref().map(|address| format!("{protocol}://{address}"))),
         ("log.dirs", List, text(&config.node.data_dir.display())),
         ("node.id", Int(0), text(&id)),
         ("num.partitions", Int(0), text(&kafka.default_partitions)),

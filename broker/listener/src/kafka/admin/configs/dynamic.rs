@@ -94,7 +94,7 @@ pub(super) async fn alter(
     let altered = match resource_type {
         GROUP => alter_group(call, name, &edit).await,
         BROKER => {
-            let (entity, changes) = (Entity::Broker(name.to_owned()), broker_changes(broker, name, &edit));
+            let (entity, changes) = (Entity::Broker(name.to_owned()), broker_changes(call, name, &edit));
             broker.entity_configs.alter(context, entity, changes, edit.validate_only).await
         }
         other => return Err(no_configs(other)),
@@ -144,8 +144,8 @@ fn group_changes(broker: &Broker, name: &str, edit: &Edit<'_>) -> Result<ValueCh
     Ok(changes)
 }
 
-fn broker_changes(broker: &Broker, id: &str, edit: &Edit<'_>) -> Result<ValueChanges, Refusal> {
-    if !id.is_empty() && !broker.metadata.kafka_nodes().iter().any(|node| node.id.to_string() == id) {
+fn broker_changes(call: &Call, id: &str, edit: &Edit<'_>) -> Result<ValueChanges, Refusal> {
+    if !id.is_empty() && !call.broker.metadata.kafka_nodes(&call.context).iter().any(|node| node.id.to_string() == id) {
         return Err(invalid(format!("no running node has the id {}", quoted(id))));
     }
     edit.changes(BROKER_KEYS, "change the nodes' configuration, and restart them")

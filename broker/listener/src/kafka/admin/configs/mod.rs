@@ -149,7 +149,7 @@ async fn entries(call: &Call, resource: &DescribeConfigsResource) -> Result<Vec<
         // The dynamic defaults of all brokers.
         BROKER if name.is_empty() => Ok(dynamic::broker_entries(broker, name)),
         BROKER if name == id.to_string() => {
-            Ok(broker::entries(broker, id).into_iter().chain(dynamic::broker_entries(broker, name)).collect())
+            Ok(broker::entries(call, id).into_iter().chain(dynamic::broker_entries(broker, name)).collect())
         }
         BROKER => Err(Failure::invalid_request(format!("this is node {id}: ask each node for its own configs"))),
         other => Err(no_configs(other)),
@@ -179,7 +179,7 @@ pub(in crate::kafka) async fn list(call: &Call, request: ListConfigResourcesRequ
             return ListConfigResourcesResponse { error_code: Failure::of_cluster(refusal).code, ..Default::default() };
         }
     };
-    let nodes = broker.metadata.kafka_nodes().into_iter().map(|node| (BROKER, node.id.to_string()));
+    let nodes = broker.metadata.kafka_nodes(&call.context).into_iter().map(|node| (BROKER, node.id.to_string()));
     let configs = broker.entity_configs.all();
     let groups =
         configs.iter().filter_map(|(entity, _)| if let Entity::Group(name) = entity { Some(name) } else { None });
