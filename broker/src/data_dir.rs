@@ -38,12 +38,49 @@ pub struct DirIdentity {
     pub incarnation: String,
     /// The node's id.
     pub node: NodeId,
+    /// Releases up to 0.2.0 ignore this.
+    #[serde(default, skip_serializing_if = "Origin::is_empty")]
+    pub origin: Origin,
+}
+
+/// How a node came to its cluster, as far as it must remember that.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Origin {
+    /// The seeds with which it founded the cluster, itself included. Empty if it did not.
+    pub founders: Vec<Founder>,
+    /// The nodes that were registered at its peer address when it joined.
+    pub replaces: Vec<NodeId>,
+}
+
+/// A data directory that was empty when the seeds founded their cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Founder {
+    /// See [`DataDir::ticket`].
+    pub ticket: u64,
+    pub peer_address: String,
+}
+
+impl Origin {
+    /// The founders with their ids.
+    pub fn founders(&self) -> impl Iterator<Item = (NodeId, &Founder)> {
+        (1..).map(NodeId::new).zip(&self.founders)
+    }
+
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 impl DirIdentity {
     /// The identity of a new node.
     pub fn new(cluster: String, incarnation: String, node: NodeId) -> Self {
-        Self { format: FORMAT, cluster, incarnation, node }
+        Self { format: FORMAT, cluster, incarnation, node, origin: Origin::default() }
+    }
+
+    #[must_use]
+    pub fn with_origin(self, origin: Origin) -> Self {
+        Self { origin, ..self }
     }
 }
 
@@ -232,8 +269,11 @@ mod tests {
         let dir = DataDir::open(Arc::new(RealVfs::default()), &temp.path().join("new")).unwrap();
         assert_eq!(dir.identity().unwrap(), None);
         let identity = DirIdentity::new("c".into(), String::new(), NodeId::new(3));
-        dir.claim(&identity).unwrap();
-        assert_eq!(dir.identity().unwrap(), Some(identity));
+        let founders = vec![Founder { ticket: u64::MAX, peer_address: "a:1".into() }];
+        for identity in [identity.clone(), identity.with_origin(Origin { founders, replaces: vec![NodeId::new(2)] })] {
+            dir.claim(&identity).unwrap();
+            assert_eq!(dir.identity().unwrap(), Some(identity));
+        }
         std::fs::write(dir.file(), "{").unwrap();
         assert!(dir.identity().unwrap_err().to_string().contains("node.json is damaged"));
     }

@@ -114,6 +114,12 @@ async fn stop(node: Node, signals: &mut ShutdownSignals) -> Stop {
     tracing::info!("stopping; a second signal stops at once");
     tokio::select! {
         biased;
+        () = node.wait_safe_to_stop() => {}
+        reason = node.wait_fatal() => return Stop::Fatal(reason),
+        () = signals.next() => return Stop::Forced,
+    }
+    tokio::select! {
+        biased;
         () = node.shutdown() => Stop::Graceful,
         () = signals.next() => Stop::Forced,
     }

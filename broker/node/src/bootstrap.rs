@@ -3,13 +3,13 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use busbar_broker::{cluster::LocalNode, config::Config};
+use busbar_broker::{cluster::LocalNode, config::Config, data_dir::Origin};
 use busbar_proto::NodeId;
 use busbar_raft::{GroupError, recovery::rebuild::StoredGroup};
 use tokio::sync::watch;
 
 /// The maximum number of initial voters of the catalog.
-const CATALOG_VOTERS_MAX: usize = 5;
+pub(super) const CATALOG_VOTERS_MAX: usize = 5;
 /// How long the other initial nodes wait for the first one to bootstrap the cluster.
 const BOOTSTRAP_GRACE: Duration = Duration::from_secs(3);
 /// How long a node waits for the catalog's first entry after it has voted for another node.
@@ -18,11 +18,13 @@ const FIRST_ENTRY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The catalog's initial voters, if this node is one of them.
-pub(super) fn initial_voters(config: &Config, node: NodeId) -> Option<BTreeSet<NodeId>> {
+pub(super) fn initial_voters(config: &Config, origin: &Origin, node: NodeId) -> Option<BTreeSet<NodeId>> {
     let mut listed: Vec<NodeId> = config.cluster.initial_nodes.iter().map(|listed| NodeId::new(listed.id)).collect();
+    listed.extend(origin.founders().map(|(founder, _)| founder));
     listed.sort_unstable();
+    listed.dedup();
     listed.truncate(CATALOG_VOTERS_MAX);
-    let initial_voters: BTreeSet<NodeId> = match (listed.is_empty(), config.cluster.join.is_empty()) {
+    let initial_voters: BTreeSet<NodeId> = match (listed.is_empty(), config.cluster.contacts().next().is_none()) {
         (true, true) => BTreeSet::from([node]), // a single-node cluster
         _ => listed.into_iter().collect(),
     };

@@ -27,7 +27,7 @@ use super::bootstrap::bootstrap_cluster;
 
 /// How long the peer port is open before a new cluster is bootstrapped or served. Most of it passes while the node
 /// creates its files.
-const PEER_WAIT: Duration = REDIAL_INTERVAL.saturating_mul(3);
+pub(super) const PEER_WAIT: Duration = REDIAL_INTERVAL.saturating_mul(3);
 /// The time to read the hellos of the connections that were made during a slow start.
 const HELLO_WAIT: Duration = Duration::from_millis(50);
 /// How long requests wait for the node to register. After that it responds from what it has, as health checks need.

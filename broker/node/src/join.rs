@@ -5,14 +5,16 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use busbar_broker::{
     cluster::{LocalNode, local_node::AdvertisedAddresses},
     config::Config,
-    data_dir::{DataDir, DirIdentity},
+    data_dir::{DataDir, DirIdentity, Origin},
+    tls::Tls,
 };
+use busbar_env::{Clock, Tasks, net::Listener};
 use busbar_machine::catalog::FeatureLevel;
-use busbar_peer::JoinRequest;
+use busbar_peer::{JoinRequest, JoinResponse};
 use busbar_proto::NodeId;
 use busbar_raft::network::{Identity, rpc_client::RpcClient};
 
-use super::{bootstrap::initial_voters, error::StartError};
+use super::{bootstrap::initial_voters, error::StartError, seeds::Search};
 
 /// Delay between two attempts to write `node.json`.
 const PERSIST_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -24,9 +26,20 @@ pub(super) struct Membership {
     pub(super) peers: Vec<(NodeId, String)>,
     /// The catalog's initial voters. Set only on the initial nodes of a new cluster.
     pub(super) initial_voters: Option<BTreeSet<NodeId>>,
+    pub(super) origin: Origin,
 }
 
 impl Membership {
+    /// The membership of a node that has not just joined.
+    pub(super) fn stored(config: &Config, node: NodeId, incarnation: String, origin: Origin) -> Self {
+        let initial = config.cluster.initial_nodes.iter().map(|it| (NodeId::new(it.id), it.peer_address.to_string()));
+        let founders = origin.founders().map(|(id, founder)| (id, founder.peer_address.clone()));
+        let peers = founders.chain(initial).collect();
+        // A known cluster id means that the cluster exists, so this node must not bootstrap another.
+        let initial_voters = initial_voters(config, &origin, node).filter(|_| incarnation.is_empty());
+        Self { node, incarnation, peers, initial_voters, origin }
+    }
+
     /// How this node introduces itself to its peers.
     pub(super) fn identity(&self, config: &Config, advertised: &AdvertisedAddresses) -> Identity {
         let identity = Identity::new(config.cluster.name.clone(), self.incarnation.clone(), self.node);
@@ -34,31 +47,32 @@ impl Membership {
     }
 }
 
-/// Reads the membership from the data directory. A new directory gets it from the configuration or by joining.
+/// Reads the membership from the data directory. A new directory gets it from the configuration, from the seeds or by
+/// joining. Seeds use the peer port meanwhile, so it is passed through.
 pub(super) async fn find_membership(
     config: &Config,
     dir: &DataDir,
-    advertised: &AdvertisedAddresses,
+    (advertised, mut port): (&AdvertisedAddresses, Box<dyn Listener>),
     rpc: &RpcClient,
-) -> Result<Membership, StartError> {
+    services: (&Arc<Tls>, &Arc<dyn Clock>, &Tasks),
+) -> Result<(Membership, Box<dyn Listener>), StartError> {
     let cluster = &config.cluster;
-    let initial: Vec<(NodeId, String)> =
-        cluster.initial_nodes.iter().map(|node| (NodeId::new(node.id), node.peer_address.to_string())).collect();
     if let Some(known) = dir.identity()? {
         check_data_dir(config, &known)?;
-        // A known cluster id means that the cluster exists, so this node must not bootstrap another.
-        let initial_voters = initial_voters(config, known.node).filter(|_| known.incarnation.is_empty());
-        return Ok(Membership { node: known.node, incarnation: known.incarnation, peers: initial, initial_voters });
+        return Ok((Membership::stored(config, known.node, known.incarnation, known.origin), port));
     }
-    let membership = if cluster.join.is_empty() {
-        let node = NodeId::new(config.node.id.unwrap_or(1));
-        Membership { node, incarnation: String::new(), peers: initial, initial_voters: initial_voters(config, node) }
+    let membership;
+    if !cluster.seeds.is_empty() {
+        (membership, port) = Search { config, advertised, rpc, ticket: dir.ticket()? }.run(port, services).await;
+    } else if !cluster.join.is_empty() {
+        membership = join(config, advertised, rpc, dir.ticket()?).await?;
     } else {
-        join(config, advertised, rpc, dir.ticket()?).await?
-    };
+        let node = NodeId::new(config.node.id.unwrap_or(1));
+        membership = Membership::stored(config, node, String::new(), Origin::default());
+    }
     let identity = DirIdentity::new(cluster.name.clone(), membership.incarnation.clone(), membership.node);
-    dir.claim(&identity)?;
-    Ok(membership)
+    dir.claim(&identity.with_origin(membership.origin.clone()))?;
+    Ok((membership, port))
 }
 
 fn check_data_dir(config: &Config, known: &DirIdentity) -> Result<(), StartError> {
@@ -80,6 +94,25 @@ async fn join(
     rpc: &RpcClient,
     ticket: u64,
 ) -> Result<Membership, StartError> {
+    let (addresses, mut message) = (config.cluster.contacts().collect::<Vec<_>>(), String::new());
+    for _ in 0..5 {
+        match join_at(&addresses, config, advertised, rpc, ticket).await {
+            Ok(membership) => return Ok(membership),
+            Err(last) => message = last,
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    Err(StartError::Join { addresses: addresses.join(", "), message })
+}
+
+/// Tries to join at each address once. Fails with the last refusal.
+pub(super) async fn join_at(
+    addresses: &[String],
+    config: &Config,
+    advertised: &AdvertisedAddresses,
+    rpc: &RpcClient,
+    ticket: u64,
+) -> Result<Membership, String> {
     let request = JoinRequest {
         cluster: config.cluster.name.clone(),
         node: config.node.id.unwrap_or(0),
@@ -89,25 +122,27 @@ async fn join(
         feature_level: FeatureLevel::shared_with(config.cluster.feature_level_max.unwrap_or(u32::MAX)).into(),
     };
     let mut message = String::new();
-    for _ in 0..5 {
-        for address in &config.cluster.join {
-            match rpc.join(&address.to_string(), request.clone()).await {
-                Ok(joined) => {
-                    let peers = joined.nodes.into_iter().map(|node| (NodeId::new(node.node), node.peer_address));
-                    return Ok(Membership {
-                        node: NodeId::new(joined.node),
-                        incarnation: joined.incarnation,
-                        peers: peers.collect(),
-                        initial_voters: None,
-                    });
-                }
-                Err(refusal) => message = refusal.message,
-            }
+    for address in addresses {
+        match rpc.join(address, request.clone()).await {
+            Ok(response) => return Ok(joined(config, &advertised.peer, response)),
+            Err(refusal) => message = refusal.message,
         }
-        tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    let addresses: Vec<String> = config.cluster.join.iter().map(ToString::to_string).collect();
-    Err(StartError::Join { addresses: addresses.join(", "), message })
+    Err(message)
+}
+
+fn joined(config: &Config, peer_address: &str, response: JoinResponse) -> Membership {
+    let node = NodeId::new(response.node);
+    let peers: Vec<_> = response.nodes.into_iter().map(|peer| (NodeId::new(peer.node), peer.peer_address)).collect();
+    let predecessors = peers.iter().filter(|(peer, address)| *peer != node && address == peer_address);
+    let mut origin = Origin { founders: Vec::new(), replaces: predecessors.map(|(peer, _)| *peer).collect() };
+    if !config.cluster.replace_dead_node {
+        for dead in origin.replaces.drain(..) {
+            let steps = format!("`busbar cluster drain {dead} --wait` and `busbar cluster remove {dead}`");
+            tracing::warn!(%node, "joined at the address of node {dead}. If its data is lost, run {steps}");
+        }
+    }
+    Membership { node, incarnation: response.incarnation, peers, initial_voters: None, origin }
 }
 
 /// Writes the cluster id to the data directory once it is known. This tells the directory apart from one of
@@ -118,7 +153,7 @@ pub(super) async fn persist_cluster_id(local: Arc<LocalNode>, dir: DataDir) {
         let incarnation = local.catalog.read(|catalog| catalog.incarnation().map(str::to_owned));
         if let Some(incarnation) = incarnation {
             let name = local.config.cluster.name.clone();
-            let identity = DirIdentity::new(name, incarnation.clone(), local.id());
+            let identity = DirIdentity::new(name, incarnation.clone(), local.id()).with_origin(local.origin.clone());
             match dir.claim(&identity) {
                 Ok(()) => return local.identity.set_persisted(incarnation),
                 Err(error) => {

@@ -9,6 +9,7 @@ mod bootstrap;
 mod error;
 mod guard;
 mod join;
+mod seeds;
 #[cfg(test)]
 mod tests;
 mod wiring;
@@ -26,7 +27,7 @@ use busbar_broker::{
     controller::{Controllers, discovery},
     data_dir::DataDir,
     queue::QueueTable,
-    service::{Broker, peers::PeerHandler},
+    service::{Broker, peers::PeerHandler, safe_stop},
     telemetry::Metrics,
     tls::Tls,
 };
@@ -78,25 +79,27 @@ impl Node {
         let engine = wiring::open_log(&config, &*disk, &dir, segments_max)?;
         let (failed, fatal) = wiring::watch_fatal(&engine);
         let rpc = Arc::new(RpcClient::new(routes.clone()));
-        let membership = join::find_membership(&config, &dir, &listeners.advertised, &rpc).await?;
+        let port = (&listeners.advertised, listeners.peers);
+        let (membership, port) = join::find_membership(&config, &dir, port, &rpc, (&tls, &clock, &tasks)).await?;
         let store = disk.open_state(&dir.state())?;
         let clock = NodeClock::start(clock, &store, config.clock.step_delay_ms.get(), &tasks);
         wiring::watch_store(&*store, failed.clone());
         let identity = Arc::new(membership.identity(&config, &listeners.advertised));
         rpc.set_identity(identity.clone());
         let addresses = wiring::address_book(&membership, &listeners.advertised);
-        let seed_addresses: Vec<String> = config.cluster.join.iter().map(ToString::to_string).collect();
-        engine.set_repair_source(wiring::repair_source(&identity, &addresses, &seed_addresses, &rpc));
+        let contacts: Vec<_> = config.cluster.contacts().filter(|at| *at != listeners.advertised.peer).collect();
+        engine.set_repair_source(wiring::repair_source(&identity, &addresses, &contacts, &rpc));
         let links = wiring::start_links(&config, &identity, &addresses, &routes, &tasks);
         Rollback::start(&links, disk.files(), &dir.log(), &engine, &tasks);
         let (registry, hooks) = (Arc::new(Registry::default()), Arc::new(PeerHandler::new(engine.clone())));
         let watch = wiring::watch_peers(&config, membership.node, &registry, &links, &clock, &tasks);
         let peers =
             PeerServer::new(identity.clone(), registry.clone(), watch.clone(), tasks.clone(), hooks.clone(), relay);
-        let tunnels = grpc::serve_peers(listeners.peers, peers, tls.clone(), clock.clone(), &tasks);
+        let description = seeds::member_description(&config, &membership.origin);
+        let tunnels = grpc::serve_peers(port, peers, description, tls.clone(), clock.clone(), &tasks);
         let log = engine.group(busbar_storage::GroupId(GroupId::CATALOG.get()))?;
         let stored = StoredGroup { id: GroupId::CATALOG, log, store: store.clone() };
-        let others = || [addresses.others(membership.node), seed_addresses.clone()].concat();
+        let others = || [addresses.others(membership.node), contacts.clone()].concat();
         wiring::restore_catalog(&stored, others, &rpc).await?;
         initialize_stored(&stored, membership.initial_voters.as_ref())?;
         let options = wiring::catalog_options(&config, membership.node, &stored, &links, &registry, &tasks);
@@ -112,6 +115,7 @@ impl Node {
             serving: Serving::default(),
             is_disk_stalled: false.into(),
             advertised: listeners.advertised,
+            origin: membership.origin,
             files: disk.files(),
             net,
             config,
@@ -206,6 +210,11 @@ impl Node {
             conflict = self.local.registry.conflicts().wait_fatal() => conflict,
             catalog = self.local.catalog.wait_failed() => catalog,
         }
+    }
+
+    /// Goes on serving until it is safe to stop, for at most `node.stop_wait_ms`. Call it before [`Self::shutdown`].
+    pub fn wait_safe_to_stop(&self) -> BoxFuture<'_, ()> {
+        Box::pin(safe_stop::wait(&self.local))
     }
 
     /// Transfers leaderships, stops all tasks and closes the log cleanly. Not cancel safe.

@@ -18,6 +18,7 @@ use super::{
 use crate::{
     admission::Admission,
     config::Config,
+    data_dir::Origin,
     env::{Clock, Net, StateStore, Tasks},
     partition::Replica,
     queue::QueueTable,
@@ -45,6 +46,7 @@ impl Deref for LocalNode {
 pub struct Components {
     pub config: Arc<Config>,
     pub identity: Arc<Identity>,
+    pub origin: Origin,
     pub advertised: AdvertisedAddresses,
     pub clock: Arc<dyn Clock>,
     pub tasks: Tasks,

@@ -11,6 +11,7 @@
 //! | `quorum` | whether a leader has a quorum |
 //! | `isolation` | whether this node is cut off from a quorum |
 //! | `placement` | the nodes that can take replicas, and the wait for their racks |
+//! | `node_removal` | the drain and the removal of a node |
 //! | `sharing` | how many Raft groups new partitions get |
 //! | `move_rate` | the rate of moves, if it is set in the catalog |
 //! | `replicas` | the table of replicas on this node |
@@ -23,6 +24,7 @@ mod isolation;
 pub mod leaders;
 pub mod local_node;
 pub mod move_rate;
+pub(crate) mod node_removal;
 pub(crate) mod placement;
 pub(crate) mod quorum;
 pub mod read_barrier;

@@ -1,11 +1,19 @@
 //! Whether this node serves clients, and whether a request has reached the cluster and the node that it is meant for.
 
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+
+use busbar_peer::GetStopStateResponse;
 use busbar_proto::{NodeId, Reason, Refusal};
 use tokio::sync::watch;
 
-/// Whether this node serves clients. The state only advances.
+/// Whether this node serves clients, and whether another node that stops may count on it.
 #[derive(Debug, Default)]
-pub struct Serving(watch::Sender<State>);
+pub struct Serving {
+    /// It only advances.
+    state: watch::Sender<State>,
+    has_caught_up: AtomicBool,
+    is_leaving: AtomicBool,
+}
 
 #[derive(Debug, Default)]
 enum State {
@@ -27,7 +35,7 @@ pub struct Target {
 impl Serving {
     /// Starts to serve clients, unless the node has stopped.
     pub fn open(&self) {
-        self.0.send_modify(|state| {
+        self.state.send_modify(|state| {
             if matches!(state, State::Starting) {
                 *state = State::Open;
             }
@@ -36,12 +44,29 @@ impl Serving {
 
     /// Refuses all further requests.
     pub fn stop(&self, reason: String) {
-        self.0.send_replace(State::Stopped(reason));
+        self.state.send_replace(State::Stopped(reason));
+    }
+
+    /// Records that the replicas have caught up since the start.
+    pub(crate) fn set_caught_up(&self) {
+        self.has_caught_up.store(true, SeqCst);
+    }
+
+    /// Records whether this node is about to stop, or is checking whether it may.
+    pub(crate) fn set_leaving(&self, is_leaving: bool) {
+        self.is_leaving.store(is_leaving, SeqCst);
+    }
+
+    pub(crate) fn stop_state(&self) -> GetStopStateResponse {
+        GetStopStateResponse {
+            is_leaving: self.is_leaving.load(SeqCst),
+            has_caught_up: self.has_caught_up.load(SeqCst),
+        }
     }
 
     /// Why the node does not serve clients now.
     pub(crate) fn refusal(&self) -> Option<String> {
-        match &*self.0.borrow() {
+        match &*self.state.borrow() {
             State::Starting => Some("the node is looking for its cluster".to_owned()),
             State::Open => None,
             State::Stopped(reason) => Some(reason.clone()),
@@ -51,7 +76,7 @@ impl Serving {
     /// Waits until the node serves clients or has stopped. Cancel safe.
     pub(crate) async fn wait_started(&self) {
         // This can't fail, because `self` owns the sender.
-        let _ = self.0.subscribe().wait_for(|state| !matches!(state, State::Starting)).await;
+        let _ = self.state.subscribe().wait_for(|state| !matches!(state, State::Starting)).await;
     }
 }
 

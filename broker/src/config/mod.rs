@@ -47,6 +47,13 @@ const ENV_PREFIX: &str = "BUSBAR_";
 /// Variables with this prefix only replace defaults. A container image sets them, and a file still overrides them.
 const DEFAULT_ENV_PREFIX: &str = "BUSBAR_DEFAULT_";
 
+impl Cluster {
+    /// The configured peer addresses at which any node of the cluster may be.
+    pub fn contacts(&self) -> impl Iterator<Item = String> {
+        self.join.iter().chain(&self.seeds).map(ToString::to_string)
+    }
+}
+
 impl Raft {
     /// The timers of each Raft group.
     pub fn group_timing(&self) -> RaftTiming {

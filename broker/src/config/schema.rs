@@ -42,8 +42,8 @@ schema! {
         /// `cluster.join` and `node.id`. An empty node joins the cluster of any seed. The seeds found a cluster only if
         /// all of them respond and are empty.
         seeds: Vec<HostPort> = Vec::new();
-        /// Whether an empty node replaces the dead node that is registered at its addresses. It does so only while
-        /// every Raft group has a quorum without that node.
+        /// Whether a node that joins at a dead node's peer address drains and removes that node. It does so only while
+        /// all Raft groups of that node have a quorum.
         replace_dead_node: bool = false;
         /// The highest feature level that this node agrees to. Set it to the cluster's level during an upgrade to keep
         /// a downgrade possible. If not set, the level rises as soon as all nodes support a higher one.

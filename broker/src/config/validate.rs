@@ -8,6 +8,7 @@ use super::{Config, ConfigError, HostPort, listeners, security};
 
 /// Missed heartbeats before an election. With fewer, one lost packet could depose a healthy leader.
 const HEARTBEATS_PER_ELECTION_MIN: u64 = 3;
+const SEEDS_MAX: usize = 64;
 /// Maximum length of a cluster name.
 const CLUSTER_NAME_BYTES_MAX: usize = 64;
 
@@ -15,6 +16,7 @@ impl Config {
     pub(super) fn validate(&self, errors: &mut Vec<ConfigError>) {
         self.validate_identity(errors);
         self.validate_initial_nodes(errors);
+        self.validate_seeds(errors);
         self.validate_addresses(errors);
         self.validate_raft(errors);
         self.validate_sizes(errors);
@@ -84,6 +86,34 @@ impl Config {
                 errors.push(ConfigError::new("node.id", format!("{id} is not among cluster.initial_nodes ({listed})")));
             }
             Some(_) => {}
+        }
+    }
+
+    fn validate_seeds(&self, errors: &mut Vec<ConfigError>) {
+        let (cluster, mut seen) = (&self.cluster, HashSet::new());
+        if cluster.replace_dead_node && cluster.contacts().next().is_none() {
+            let rule = "needs cluster.seeds or cluster.join: only a node that joins can replace another";
+            errors.push(ConfigError::new("cluster.replace_dead_node", rule));
+        }
+        let mut refuse = |rule: String| errors.push(ConfigError::new("cluster.seeds", rule));
+        for (key, is_set) in [
+            ("node.id", self.node.id.is_some()),
+            ("cluster.initial_nodes", !cluster.initial_nodes.is_empty()),
+            ("cluster.join", !cluster.join.is_empty()),
+        ] {
+            if is_set && !cluster.seeds.is_empty() {
+                refuse(format!("takes the place of {key}: remove that key. A node with data keeps its id"));
+            }
+        }
+        if cluster.seeds.len() > SEEDS_MAX {
+            refuse(format!("{} are too many: the maximum is {SEEDS_MAX}, and 3 are enough", cluster.seeds.len()));
+        }
+        for seed in &cluster.seeds {
+            if !seed.is_reachable() {
+                refuse(unreachable(seed));
+            } else if !seen.insert(seed) {
+                refuse(format!("{seed} is listed twice"));
+            }
         }
     }
 

@@ -1,7 +1,7 @@
 //! Finds the peers that are not at their known addresses.
 //!
 //! A node that comes back at another address announces it in its hellos, which is enough while it reaches its peers. If
-//! they have moved too, it asks at every address that it has for them, at those in `cluster.join`, and at a few peers
+//! they have moved too, it asks at every address that it has for them, at the configured ones, and at a few peers
 //! that it does reach. Each response introduces both nodes to each other and has the addresses that the other one uses.
 //! So the nodes find each other as long as their current addresses connect them, directly or through other nodes.
 
@@ -82,7 +82,7 @@ impl Discovery {
                 asked.entry(address).or_default().push(*node);
             }
         }
-        asked.extend(self.node.config.cluster.join.iter().map(|seed| (seed.to_string(), missing.clone())));
+        asked.extend(self.node.config.cluster.contacts().map(|contact| (contact, missing.clone())));
         asked.remove(&self.node.advertised.peer);
         asked
     }

@@ -9,6 +9,7 @@
 //! | `isolation` | detects that this node is cut off from a quorum | |
 //! | `disk_stall` | detects that syncs hang | `leadership` |
 //! | `registration` | registers this node in the catalog | |
+//! | `replacement` | drains and removes the dead node that this one replaces | |
 //! | `feature_level` | raises the cluster's feature level | |
 //! | `leader_report` | reports this node's leaderships and disk state | |
 //! | `quotas` | shares rate limits with the other nodes, and pays waiting requests | |
@@ -59,6 +60,7 @@ mod reconcile;
 pub mod registration;
 pub mod removal;
 mod repair;
+mod replacement;
 mod replica_growth;
 mod retention;
 mod rollback;
@@ -122,6 +124,7 @@ impl Controllers {
         tasks.spawn("isolation", isolation::detect_isolation(node.clone()));
         tasks.spawn("disk stalls", disk_stall::detect_disk_stalls(node.clone()));
         tasks.spawn("register", Registration::new(node.clone()).run());
+        tasks.spawn("replacement", replacement::replace_dead_nodes(node.clone()));
         tasks.spawn("feature level", FeatureLevelController::new(node.clone()).run());
         tasks.spawn("leader reports", LeaderReporter::new(node.clone()).run());
         tasks.spawn("quotas", QuotaController::new(node.clone()).run());

@@ -24,7 +24,8 @@
 //! | `users` | administration of users; the caller's identity |
 //! | `append_times` | the append time of a duplicate batch |
 //! | `entity_configs` | Kafka's client quotas, and its configs of groups and brokers |
-//! | `peers` | requests from other nodes, except Raft's |
+//! | `peers`, `join` | requests from other nodes, except Raft's |
+//! | [`safe_stop`] | the wait until this node may stop |
 //! | [`offline`] | read-only access to a stopped node's data directory |
 
 mod append_times;
@@ -39,6 +40,7 @@ mod describe;
 pub mod entity_configs;
 pub mod fetch;
 pub mod groups;
+mod join;
 pub mod metadata;
 pub mod monitoring;
 pub mod offline;
@@ -52,6 +54,7 @@ mod publish_verification;
 pub mod queues;
 mod record_check;
 mod replica_states;
+pub mod safe_stop;
 pub mod topic_lookup;
 mod topics;
 pub mod transactions;

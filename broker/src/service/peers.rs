@@ -3,16 +3,15 @@
 //!
 //! Nothing is authorized or audited here: peers are trusted, and the node that a client called has done both.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use busbar_machine::{
-    catalog::{Command, FeatureLevel, Outcome},
     group::{PartitionKey, ResetEntry, queue},
     transaction::{Call, Reply},
 };
 use busbar_peer::{
     Checkpoint, Cleaned, DropFormerRequest, FetchEntriesRequest, FetchEntriesResponse, GetStopStateResponse,
-    JoinRequest, JoinResponse, Leaders as LeaderReport, PeerNode,
+    JoinRequest, JoinResponse, Leaders as LeaderReport,
 };
 use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Offset, PartitionId, Reason, Refusal, TopicId, v1};
 use busbar_storage::LogEngine;
@@ -22,6 +21,7 @@ use tokio::sync::OnceCell;
 
 use super::{
     groups::admin::{LedGroups, ResetOffsets},
+    join::join,
     queues, replica_states, validate,
 };
 use crate::{
@@ -32,9 +32,6 @@ use crate::{
         recovery::repair,
     },
 };
-
-/// How long a join waits for the cluster's bootstrap to reach this node.
-const BOOTSTRAP_WAIT: Duration = Duration::from_secs(8);
 
 /// Handles requests from peers. The peer listener starts before the rest of the node, so until [`PeerHandler::attach`]
 /// only the log is served, and other requests get a retryable error.
@@ -151,7 +148,7 @@ impl PeerHooks for PeerHandler {
     }
 
     fn stop_state(&self) -> Result<GetStopStateResponse, Refusal> {
-        serving(&self.local).map(|_| GetStopStateResponse::default())
+        Ok(attached(&self.local)?.serving.stop_state())
     }
 
     fn describe_replicas(&self, topic: &[u8]) -> Result<v1::DescribeReplicasResponse, Refusal> {
@@ -202,51 +199,4 @@ async fn checkpoint_for(local: &LocalNode, group: GroupId, at: LogIndex) -> Resu
         }
     };
     found.map_err(|error| Refusal::new(Reason::Internal, error.to_string()))
-}
-
-async fn join(local: &LocalNode, request: JoinRequest) -> Result<JoinResponse, Refusal> {
-    let ours = &local.config.cluster.name;
-    if request.cluster != *ours {
-        let message =
-            format!("this is cluster {ours:?}, not {:?}: check cluster.name and cluster.join", request.cluster);
-        return Err(Refusal::new(Reason::WrongCluster, message));
-    }
-    // The response carries the cluster id. Later it proves to peers that the node still has its data.
-    if !local.catalog.wait_until(BOOTSTRAP_WAIT, |catalog| catalog.incarnation().is_some()).await {
-        let message = "this node has not seen the cluster's bootstrap finish yet: try again";
-        return Err(Refusal::new(Reason::NoLeader, message));
-    }
-    let (voters, learners) = local.catalog.group().members();
-    let first = local.config.cluster.initial_nodes.iter().map(|node| NodeId::new(node.id));
-    let taken: BTreeSet<NodeId> = voters.into_iter().chain(learners).chain(first).collect();
-    let command = Command::JoinNode {
-        node: (request.node > 0).then(|| NodeId::new(request.node)),
-        address: request.address,
-        peer_address: request.peer_address,
-        ticket: (request.ticket > 0).then_some(request.ticket),
-        taken: taken.into_iter().collect(),
-        supports: FeatureLevel::shared_with(request.feature_level).min(local.catalog.read(|all| all.feature_level())),
-    };
-    let node = match local.catalog.submit(command).await? {
-        Outcome::NodeRegistered { node } => node,
-        other => {
-            return Err(Refusal::new(Reason::Internal, format!("unexpected response from the catalog: {other:?}")));
-        }
-    };
-    local.catalog.wait_until(Duration::from_secs(2), |catalog| catalog.nodes().get(node).is_some()).await;
-    let (voters, _) = local.catalog.group().members();
-    Ok(local.catalog.read(|catalog| JoinResponse {
-        node: node.get(),
-        incarnation: catalog.incarnation().unwrap_or_default().to_owned(),
-        nodes: catalog
-            .nodes()
-            .iter()
-            .map(|node| PeerNode {
-                node: node.id.get(),
-                address: node.address.clone(),
-                peer_address: node.peer_address.clone(),
-            })
-            .collect(),
-        catalog_voters: voters.into_iter().map(NodeId::get).collect(),
-    }))
 }

@@ -197,6 +197,11 @@ impl Machine {
         let _ = stop.map(|stop| stop.send(()));
     }
 
+    /// Whether the process has been asked to stop.
+    pub fn is_stopping(&self) -> bool {
+        self.process.as_ref().is_some_and(|process| process.stop.is_none())
+    }
+
     /// Spawns a task in the node's process. It is dropped with the process.
     pub fn spawn<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> Option<JoinHandle<T>> {
         self.process.as_ref().map(|process| process.tasks.spawn(task))
@@ -336,6 +341,11 @@ async fn run_node(node: Node, shared_state: &Mutex<ProcessState>, stopped: onesh
         biased;
         reason = node.wait_fatal() => return reason,
         Ok(()) = stopped => {}
+    }
+    tokio::select! {
+        biased;
+        reason = node.wait_fatal() => return reason,
+        () = node.wait_safe_to_stop() => {}
     }
     *shared_state.lock() = ProcessState::Starting;
     // No other reference exists between two steps.

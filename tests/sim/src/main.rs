@@ -52,6 +52,8 @@ const KAFKA_PERCENT: u64 = 30;
 const TRANSACTIONS_PERCENT: u64 = 25;
 /// The share of short runs with a queue, of those that have no transactions and check no availability.
 const QUEUES_PERCENT: u64 = 15;
+/// The share of seeds whose nodes run as on Kubernetes, of those that check no availability and acknowledge from disk.
+const KUBERNETES_PERCENT: u64 = 15;
 /// The share of seeds that check availability, of those without policies whose topic acknowledges from disk.
 const AVAILABILITY_PERCENT: u64 = 8;
 /// Long runs always have retention, by size and by age, to bound their memory.
@@ -138,6 +140,9 @@ struct RunArgs {
     /// Add a queue with workers and a dead-letter topic [default: by seed]
     #[arg(long, num_args = 0..=1, default_missing_value = "true", conflicts_with = "availability")]
     queues: Option<bool>,
+    /// Give all nodes one configuration, with seeds, replacement and safe stops [default: by seed]
+    #[arg(long, num_args = 0..=1, default_missing_value = "true", conflicts_with_all = ["availability", "replicated"])]
+    kubernetes: Option<bool>,
     /// First check that the cluster keeps serving while this fault lasts [default: by seed]
     #[arg(long, value_enum, value_name = "FAULT", conflicts_with_all = ["policies", "replicated"])]
     availability: Option<LastingFault>,
@@ -205,12 +210,15 @@ impl RunArgs {
             None => Length::Short(Duration::from_secs(self.seconds)),
             Some(hours) => Length::Long(Duration::from_secs(hours * 3600)),
         };
-        Options { seed, nodes: self.nodes.unwrap_or(nodes), length, only, lasting_fault, load }
+        let is_drawn = SimRng::new(seed ^ 0x8e7e5).percent(KUBERNETES_PERCENT);
+        let is_on_kubernetes = self.kubernetes.unwrap_or(is_drawn && !load.is_lazy() && lasting_fault.is_none());
+        Options { seed, nodes: self.nodes.unwrap_or(nodes), length, only, lasting_fault, is_on_kubernetes, load }
     }
 
     /// Chooses the partitions and the durability of the topic.
     fn draw_layout(&self, load: &mut Load, mut rng: SimRng) {
-        if self.replicated.unwrap_or(rng.percent(REPLICATED_PERCENT)) && !load.has_transactions {
+        let needs_fsync = load.has_transactions || self.kubernetes == Some(true);
+        if self.replicated.unwrap_or(rng.percent(REPLICATED_PERCENT)) && !needs_fsync {
             load.durability = Durability::Replicated;
         }
         if self.shared.unwrap_or(rng.percent(SHARED_PERCENT)) {
@@ -230,7 +238,8 @@ impl RunArgs {
         }
         let is_checked =
             !load.has_transactions && !load.has_policies && !load.is_lazy() && rng.percent(AVAILABILITY_PERCENT);
-        (is_checked && self.queues != Some(true)).then(|| *rng.pick(LastingFault::value_variants()))
+        (is_checked && self.queues != Some(true) && self.kubernetes != Some(true))
+            .then(|| *rng.pick(LastingFault::value_variants()))
     }
 
     /// These options as command-line arguments.
@@ -245,6 +254,7 @@ impl RunArgs {
         arguments.extend(self.kafka.map(|kafka| format!("--kafka={kafka}")));
         arguments.extend(self.transactions.map(|transactions| format!("--transactions={transactions}")));
         arguments.extend(self.queues.map(|queues| format!("--queues={queues}")));
+        arguments.extend(self.kubernetes.map(|kubernetes| format!("--kubernetes={kubernetes}")));
         let fault = self.availability.and_then(|fault| fault.to_possible_value());
         arguments.extend(fault.map(|fault| format!("--availability={}", fault.get_name())));
         arguments.extend(self.compaction.map(|compaction| format!("--compaction={compaction}")));

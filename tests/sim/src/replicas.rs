@@ -21,7 +21,7 @@ type Replicas = Vec<(u64, Arc<Replica>)>;
 fn all(machines: &[Machine]) -> Option<BTreeMap<u32, Replicas>> {
     let mut found: BTreeMap<u32, Replicas> = BTreeMap::new();
     for machine in machines {
-        let node = machine.node().filter(|_| !machine.has_lost_data())?;
+        let node = machine.node().filter(|_| !machine.has_lost_data() && !machine.is_stopping())?;
         for replica in node.broker().partitions().into_iter().filter(|replica| !is_of_probe(replica)) {
             found.entry(number_of(&replica)).or_default().push((node.id().get(), replica));
         }

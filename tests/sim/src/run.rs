@@ -1,9 +1,9 @@
 //! One run of one seed: faults, healing, then verification of all remaining data. A long run repeats this, with idle
 //! phases in between.
 
-use std::{collections::BTreeMap, thread, time::Duration};
+use std::{thread, time::Duration};
 
-use busbar_checker::{Kind as End, Op, Report, Verdict};
+use busbar_checker::{Kind as End, Op, Verdict};
 use busbar_storage::sim::Loss;
 use futures::FutureExt as _;
 use tokio::task::JoinHandle;
@@ -13,9 +13,11 @@ use crate::{
     faults::{self, Fault, FaultInjector, FaultProfile, LastingFault},
     history::History,
     invariants::{Availability, Invariants, unfinished_transactions},
+    kubernetes,
     machine::Machine,
     net::MachineId,
     os,
+    outcome::{Failure, Outcome},
     replicas::{self, Watermarks},
     rng::SimRng,
     rounds::{Length, Round},
@@ -58,52 +60,10 @@ pub struct Options {
     pub only: Option<Vec<usize>>,
     /// The fault under which availability is checked, before the planned faults.
     pub lasting_fault: Option<LastingFault>,
+    /// Whether the nodes run as the Helm chart runs them.
+    pub is_on_kubernetes: bool,
     /// What the clients do.
     pub load: Load,
-}
-
-/// The result of a run.
-pub struct Outcome {
-    /// The trace hash. Runs with equal hashes behaved identically.
-    pub trace: u64,
-    /// The total simulated time.
-    pub simulated: Duration,
-    /// How many faults the plan had.
-    pub planned: usize,
-    /// The checker's report on the history.
-    pub report: Report,
-    /// A violated invariant, or a phase that did not finish.
-    pub failure: Option<Failure>,
-    /// How often policies were changed, and what they did.
-    pub policies: BTreeMap<String, u64>,
-    /// The outcomes of transactions, by protocol.
-    pub transactions: BTreeMap<String, u64>,
-    /// What the workers of the queue did.
-    pub queues: BTreeMap<String, u64>,
-    /// What happened.
-    pub timeline: Timeline,
-}
-
-/// A failure that is independent of the history.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Failure {
-    /// An invariant was violated.
-    Invariant(String),
-    /// The cluster did not recover in time after all faults were cleared.
-    Liveness(String),
-    /// The run did not finish.
-    Unfinished(String),
-}
-
-impl Outcome {
-    /// 0 clean, 1 anomalies, 2 void.
-    pub fn exit_code(&self) -> u8 {
-        match &self.failure {
-            Some(Failure::Invariant(_) | Failure::Liveness(_)) => 1,
-            Some(Failure::Unfinished(_)) if self.report.verdict != Verdict::Anomalies => 2,
-            _ => self.report.verdict.exit_code(),
-        }
-    }
 }
 
 struct Run {
@@ -196,7 +156,12 @@ impl Run {
                 busbar_planted::shrink_bounds();
             }
         }
-        self.world.machines.iter_mut().for_each(|machine| machine.start());
+        if options.is_on_kubernetes {
+            kubernetes::configure(&mut self.world.machines);
+            kubernetes::found(&mut self.world, &mut self.rng, &mut self.timeline)?;
+        } else {
+            self.world.machines.iter_mut().for_each(|machine| machine.start());
+        }
         let beginning = self.world.clients.spawn(self.workload.clone().begin());
         self.until(BEGIN_LIMIT, "the topic is created", |_| beginning.is_finished())?;
         let Load { partitions, raft_groups, durability, .. } = options.load;
@@ -204,6 +169,9 @@ impl Run {
             .note(format!("the cluster is up: {partitions} partitions in {raft_groups} groups, {durability:?}"));
         if let Some(fault) = options.lasting_fault {
             self.availability_phase(fault)?;
+        }
+        if options.is_on_kubernetes {
+            self.stop_all()?;
         }
         let last = rounds.len() - 1;
         for (number, round) in rounds.into_iter().enumerate() {
@@ -216,7 +184,22 @@ impl Run {
         if may_rot && !options.load.is_lazy() {
             self.read_damaged()?;
         }
+        if options.is_on_kubernetes {
+            kubernetes::wipe_all_but_one(&mut self.world, &mut self.rng, &mut self.timeline)?;
+        }
         Ok(())
+    }
+
+    /// Tells all nodes to stop at once, under load. They must take turns.
+    fn stop_all(&mut self) -> Result<(), Failure> {
+        self.heal()?;
+        self.until(HEAL_LIMIT, "all nodes are ready", |run| kubernetes::is_complete(&run.world.machines))?;
+        self.world.machines.iter_mut().for_each(Machine::stop);
+        self.until(HEAL_LIMIT, "all nodes are restarted", |run| {
+            kubernetes::is_complete(&run.world.machines) || kubernetes::check_quorums(&run.world.machines).is_err()
+        })?;
+        kubernetes::check_quorums(&self.world.machines).map_err(Failure::Invariant)?;
+        self.heal()
     }
 
     /// Damages the replicas, and has each node read its own at once. The damage of the fault phases is nearly always

@@ -4,7 +4,10 @@ use std::{collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize};
 
-use crate::run::{Failure, Options, Outcome};
+use crate::{
+    outcome::{Failure, Outcome},
+    run::Options,
+};
 
 /// The number of timeline lines shown for a failed run.
 const LINES_SHOWN: usize = 60;

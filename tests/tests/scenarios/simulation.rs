@@ -69,6 +69,11 @@ fn more_initial_nodes_than_voters_form_a_cluster() {
 }
 
 #[test]
+fn seeds_found_one_cluster_and_nodes_stop_in_turn() {
+    assert_eq!(traces("--seeds 4 --seconds 5 --pause-ms 1500 --kubernetes").len(), 4);
+}
+
+#[test]
 fn soak_availability_under_many_seeds() {
     for fault in LASTING_FAULTS {
         assert_eq!(traces(&format!("--seeds 30 --seconds 10 --kafka true --availability {fault}")).len(), 30);

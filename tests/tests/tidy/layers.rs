@@ -57,7 +57,7 @@ const RULES: &[Rule] = &[
     Rule {
         names: &["busbar_raft"],
         within: &["broker/listener/src/grpc/"],
-        except: &["broker/listener/src/grpc/mod.rs"],
+        except: &["broker/listener/src/grpc/mod.rs", "broker/listener/src/grpc/seed.rs"],
         why: "client requests reach Raft through the handlers in service; only the peer server uses it directly",
     },
     Rule {

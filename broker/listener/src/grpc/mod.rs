@@ -16,6 +16,7 @@ mod policies;
 mod publish;
 mod queues;
 mod reflection;
+pub mod seed;
 mod subscribe;
 mod target;
 mod topics;
@@ -31,11 +32,17 @@ use busbar_broker::{
     tls::{Port, Tls, Transports},
 };
 use busbar_env::{Clock, Tasks, net::Listener};
+use busbar_peer::DescribeSeedResponse;
 use busbar_proto::{
     limits::{BATCH_MESSAGE_BYTES_MAX, MESSAGE_BYTES_MAX},
     v1::{admin_server::AdminServer, broker_server::BrokerServer, groups_server::GroupsServer},
 };
-use busbar_raft::network::{PeerHooks, grpc::PeerService, server::PeerServer};
+use busbar_raft::network::{
+    PeerHooks,
+    grpc::{PeerService, SeedService},
+    server::PeerServer,
+};
+use tokio::sync::watch;
 use tonic::service::Routes;
 
 use super::connection::{
@@ -111,18 +118,16 @@ pub fn serve_clients(
 pub fn serve_peers<H: PeerHooks>(
     listener: Box<dyn Listener>,
     peers: PeerServer<H>,
+    description: DescribeSeedResponse,
     tls: Arc<Tls>,
     clock: Arc<dyn Clock>,
     tasks: &Tasks,
 ) -> Tunnels {
-    let routes = Routes::new(PeerService::new(peers.clone())).prepare();
+    let seed = SeedService::new(watch::channel(description).1);
+    let routes = Routes::new(PeerService::new(peers.clone())).add_service(seed).prepare();
     let (inner, tunnels) = (tasks.clone(), Tunnels::default());
     let arriving = tunnels.clone();
-    let limits = ConnectionLimits {
-        requires_authentication: tls.transports(Port::Peer, None) == Transports::Tls,
-        ..PEER_LIMITS
-    };
-    let tracker = ConnectionTracker::start(limits, clock, tasks);
+    let tracker = peer_tracker(&tls, clock, tasks);
     accept::serve(listener, (Port::Peer, None, tls), tracker, tasks, move |connection, protocol| {
         let (routes, tasks, peers, tunnels) = (routes.clone(), inner.clone(), peers.clone(), arriving.clone());
         async move {
@@ -141,4 +146,9 @@ pub fn serve_peers<H: PeerHooks>(
         }
     });
     tunnels
+}
+
+fn peer_tracker(tls: &Tls, clock: Arc<dyn Clock>, tasks: &Tasks) -> Arc<ConnectionTracker> {
+    let requires_authentication = tls.transports(Port::Peer, None) == Transports::Tls;
+    ConnectionTracker::start(ConnectionLimits { requires_authentication, ..PEER_LIMITS }, clock, tasks)
 }

@@ -84,7 +84,7 @@ impl Recovery {
             self.lagging_replicas.store(lagging.len(), Relaxed);
             self.has_replicas.store(true, Release);
             if lagging.is_empty() {
-                return;
+                return node.serving.set_caught_up();
             }
             tokio::time::sleep(pause(lagging.len())).await;
         }

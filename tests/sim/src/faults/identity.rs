@@ -28,6 +28,10 @@ pub(super) fn vary(plan: &mut [Fault], rng: &mut SimRng) {
 
 /// Gives stopped nodes other addresses. Every configuration is updated, which a running node reads at its next start.
 pub(super) fn change_addresses(world: &mut World, stopped: &[MachineId], rng: &mut SimRng) {
+    // A pod keeps its name.
+    if world.machines.iter_mut().any(|machine| !machine.config_mut().cluster.seeds.is_empty()) {
+        return;
+    }
     // An empty node at an address that no peer knows is a new cluster by any measure.
     let moved: Vec<MachineId> = stopped.iter().copied().filter(|id| !world.machine(*id).has_lost_data()).collect();
     let old: Vec<String> = moved.iter().map(|id| world.machine(*id).address().host().to_owned()).collect();

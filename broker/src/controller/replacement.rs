@@ -1,0 +1,67 @@
+//! Drains and removes the dead nodes at whose address this node joined with `cluster.replace_dead_node`.
+//!
+//! The steps are an operator's, and none deletes data: a drain waits for replicas that it can't copy.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_proto::{NodeId, backoff::Backoff};
+
+use crate::{
+    cluster::{LocalNode, node_removal},
+    telemetry::LogRateLimiter,
+};
+
+/// The delay between two steps. It grows, because a copy may take hours.
+const DELAY_MIN: Duration = Duration::from_millis(250);
+const DELAY_MAX: Duration = Duration::from_secs(3);
+
+/// Runs until those nodes are removed, or have returned at another address.
+pub(crate) async fn replace_dead_nodes(local: Arc<LocalNode>) {
+    let (log, mut backoff) = (LogRateLimiter::default(), Backoff::new(DELAY_MIN, DELAY_MAX));
+    for &dead in local.origin.replaces.iter().filter(|_| local.config.cluster.replace_dead_node) {
+        while let Err(reason) = replace(&local, dead).await {
+            if log.note(local.clock.now()).is_some() {
+                tracing::info!(node = %dead, reason, "the dead node at this address is not replaced yet");
+            }
+            tokio::time::sleep(backoff.next_delay()).await;
+        }
+    }
+}
+
+/// Takes the next step. An error says what the replacement waits for.
+async fn replace(local: &LocalNode, dead: NodeId) -> Result<(), String> {
+    let is_here = || {
+        let known = local.catalog.read(|catalog| catalog.nodes().get(dead).map(|node| node.peer_address.clone()));
+        known.is_some_and(|address| address == local.advertised.peer)
+    };
+    if local.catalog.read(|catalog| catalog.nodes().is_removed(dead)) {
+        return Ok(());
+    }
+    if !local.catalog.catch_up().await {
+        return Err("the catalog has no quorum, or this node has not caught up with it".to_owned());
+    }
+    if !is_here() {
+        return Ok(());
+    }
+    if !local.leaders.is_silent(dead, local.clock.now()) {
+        return Err("it has not been silent for long enough".to_owned());
+    }
+    // A leader reports its group only while it has a quorum.
+    let without_quorum = local.catalog.read(|catalog| {
+        let mut groups = catalog.placement().sets_on(dead).map(|set| set.group);
+        groups.find(|group| local.leaders.leader(*group).is_none())
+    });
+    if let Some(group) = without_quorum {
+        return Err(format!("{} has no quorum without it: see docs/operating/RECOVERY.md", local.display_name(group)));
+    }
+    let moves = node_removal::drain(local, dead).await.map_err(|refusal| refusal.message)?;
+    if moves > 0 {
+        tracing::warn!(node = %dead, moves, "replacing the dead node at this address");
+    }
+    if local.catalog.read(|catalog| catalog.placement().sets_on(dead).next().is_some()) {
+        return Err("its replicas are being copied".to_owned());
+    }
+    node_removal::remove(local, dead).await.map_err(|refusal| refusal.message)?;
+    tracing::info!(node = %dead, "removed the dead node at this address");
+    Ok(())
+}

@@ -1,0 +1,80 @@
+//! Adds an empty node to the cluster, at its request.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use busbar_machine::catalog::{Command, FeatureLevel, Outcome};
+use busbar_peer::{JoinRequest, JoinResponse, PeerNode};
+use busbar_proto::{NodeId, Reason, Refusal};
+
+use crate::cluster::LocalNode;
+
+/// How long a join waits for the cluster's bootstrap to reach this node.
+const BOOTSTRAP_WAIT: Duration = Duration::from_secs(8);
+
+pub(super) async fn join(local: &LocalNode, request: JoinRequest) -> Result<JoinResponse, Refusal> {
+    let ours = &local.config.cluster.name;
+    if request.cluster != *ours {
+        let message =
+            format!("this is cluster {ours:?}, not {:?}: check cluster.name and cluster.join", request.cluster);
+        return Err(Refusal::new(Reason::WrongCluster, message));
+    }
+    // The response carries the cluster id. Later it proves to peers that the node still has its data.
+    if !local.catalog.wait_until(BOOTSTRAP_WAIT, |catalog| catalog.incarnation().is_some()).await {
+        let message = "this node has not seen the cluster's bootstrap finish yet: try again";
+        return Err(Refusal::new(Reason::NoLeader, message));
+    }
+    register_lost_founder(local, &request).await?;
+    let (voters, learners) = local.catalog.group().members();
+    let first = local.config.cluster.initial_nodes.iter().map(|node| NodeId::new(node.id));
+    let taken: BTreeSet<NodeId> = voters.into_iter().chain(learners).chain(first).collect();
+    let command = Command::JoinNode {
+        node: (request.node > 0).then(|| NodeId::new(request.node)),
+        address: request.address,
+        peer_address: request.peer_address,
+        ticket: (request.ticket > 0).then_some(request.ticket),
+        taken: taken.into_iter().collect(),
+        supports: FeatureLevel::shared_with(request.feature_level).min(local.catalog.read(|all| all.feature_level())),
+    };
+    let node = match local.catalog.submit(command).await? {
+        Outcome::NodeRegistered { node } => node,
+        other => {
+            return Err(Refusal::new(Reason::Internal, format!("unexpected response from the catalog: {other:?}")));
+        }
+    };
+    local.catalog.wait_until(Duration::from_secs(2), |catalog| catalog.nodes().get(node).is_some()).await;
+    let (voters, _) = local.catalog.group().members();
+    Ok(local.catalog.read(|catalog| JoinResponse {
+        node: node.get(),
+        incarnation: catalog.incarnation().unwrap_or_default().to_owned(),
+        nodes: catalog
+            .nodes()
+            .iter()
+            .map(|node| PeerNode {
+                node: node.id.get(),
+                address: node.address.clone(),
+                peer_address: node.peer_address.clone(),
+            })
+            .collect(),
+        catalog_voters: voters.into_iter().map(NodeId::get).collect(),
+    }))
+}
+
+/// A founder that lost its directory before it registered would stay a voter of the catalog for good, because only a
+/// registered node can be removed. So it is registered when another directory joins at its address.
+async fn register_lost_founder(local: &LocalNode, request: &JoinRequest) -> Result<(), Refusal> {
+    let (voters, _) = local.catalog.group().members();
+    let is_absent = |node: &NodeId| {
+        local.catalog.read(|catalog| catalog.nodes().get(*node).is_none() && !catalog.nodes().is_removed(*node))
+    };
+    if local.config.cluster.seeds.is_empty() || !voters.iter().any(is_absent) {
+        return Ok(());
+    }
+    let founder = local.origin.founders().find(|(_, it)| it.peer_address == request.peer_address);
+    // The caller may be that founder, with an id that only the other founders can tell it.
+    if local.origin.founders.is_empty() || founder.is_some_and(|(_, it)| it.ticket == request.ticket) {
+        return Err(Refusal::new(Reason::NoLeader, "a founder of the cluster has not registered yet: try again"));
+    }
+    let Some((node, _)) = founder.filter(|(node, _)| is_absent(node)) else { return Ok(()) };
+    let (address, peer_address) = (request.address.clone(), request.peer_address.clone());
+    local.catalog.submit(Command::RegisterNode { node: Some(node), address, peer_address }).await.map(drop)
+}

@@ -1,0 +1,137 @@
+//! The wait before a stop: until no Raft group would lose its quorum, and no other node is stopping.
+//!
+//! Invariant: a node says that it is leaving before it asks the others, so of two that ask at once, at least one sees the
+//! other. A node that does not respond counts as down. That needs no shared state, and holds in a partition too.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use busbar_proto::{GroupId, NodeId};
+use futures::future::join_all;
+
+use super::peers::callee;
+use crate::{
+    cluster::{LocalNode, quorum::is_quorum},
+    raft::GroupHandle,
+    telemetry::LogRateLimiter,
+};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// What a stopping node knows of another that is in contact with it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Peer {
+    Serving,
+    /// It has not responded, or is still catching up after its start.
+    Uncertain,
+    Leaving,
+}
+
+/// Waits for at most `node.stop_wait_ms`. From its return on, the other nodes no longer count on this one.
+pub async fn wait(local: &LocalNode) {
+    let limit = local.config.node.stop_wait_ms.duration();
+    let (until, log) = (local.clock.now() + limit, LogRateLimiter::default());
+    while !limit.is_zero() {
+        local.serving.set_leaving(true);
+        let peers = ask_peers(local).await;
+        let rival = peers.iter().find(|(_, peer)| **peer == Peer::Leaving).map(|(node, _)| *node);
+        let needed_by = needed_by(local, &peers);
+        let reason = match (rival, needed_by) {
+            (None, None) => break,
+            (Some(node), _) => format!("node {node} is stopping"),
+            (None, Some(group)) => format!("{} would lose its quorum", local.display_name(group)),
+        };
+        if local.clock.now() >= until {
+            tracing::warn!(reason, "stopping although it is not safe, because node.stop_wait_ms has passed");
+            break;
+        }
+        // Of two nodes that ask at once, the one with the lower id goes first.
+        local.serving.set_leaving(rival.is_some_and(|rival| local.id() < rival));
+        if log.note(local.clock.now()).is_some() {
+            tracing::info!(reason, "still serving");
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+    local.serving.set_leaving(true);
+}
+
+async fn ask_peers(local: &LocalNode) -> BTreeMap<NodeId, Peer> {
+    let nodes: Vec<NodeId> = local.catalog.read(|catalog| catalog.nodes().ids().collect());
+    let others = nodes.into_iter().filter(|node| *node != local.id() && local.is_in_contact(*node));
+    let ask = async |node| {
+        let peer = match local.rpc.stop_state(&callee(local, node)?).await {
+            Ok(Some(state)) if state.is_leaving => Peer::Leaving,
+            Ok(Some(state)) if !state.has_caught_up => Peer::Uncertain,
+            Ok(_) => Peer::Serving,
+            Err(_) => Peer::Uncertain,
+        };
+        Some((node, peer))
+    };
+    join_all(others.map(ask)).await.into_iter().flatten().collect()
+}
+
+/// A group that needs this node for its quorum.
+fn needed_by(local: &LocalNode, peers: &BTreeMap<NodeId, Peer>) -> Option<GroupId> {
+    let is_needed = |group: &GroupHandle| {
+        // Leaders don't report on the catalog. A node that has caught up since its start has that too.
+        let is_in_sync =
+            |node| group.id() == GroupId::CATALOG || local.leaders.is_in_sync(group.id(), node) == Some(true);
+        let (voters, _) = group.members();
+        // A change of voters has two quorums for a moment.
+        is_needed(local.id(), &voters, peers, |node| is_in_sync(node) && !group.is_joint_consensus())
+    };
+    let replicas = local.replicas.all();
+    let catalog: &GroupHandle = local.catalog.group();
+    replicas.iter().map(|replica| replica.group()).chain([catalog]).find(|group| is_needed(group)).map(GroupHandle::id)
+}
+
+/// Whether waiting helps a group: it has a quorum with `node`, and could have one without it, but has none in sync.
+fn is_needed(
+    node: NodeId,
+    voters: &BTreeSet<NodeId>,
+    peers: &BTreeMap<NodeId, Peer>,
+    is_in_sync: impl Fn(NodeId) -> bool,
+) -> bool {
+    voters.contains(&node)
+        && is_quorum(voters, |voter| voter == node || peers.contains_key(&voter))
+        && is_quorum(voters, |voter| voter != node)
+        && !is_quorum(voters, |voter| peers.get(&voter) == Some(&Peer::Serving) && is_in_sync(voter))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_is_needed_while_the_others_are_no_quorum_in_sync() {
+        // One letter for each other voter: serving, behind, uncertain, leaving or down.
+        for (others, wanted) in [
+            ("ss", false),
+            ("sd", true),
+            ("sb", true),
+            ("su", true),
+            ("sl", true),
+            ("sssd", false),
+            ("ssbd", true),
+            // There is no quorum to lose.
+            ("dd", false),
+            // No wait could keep the quorum.
+            ("s", false),
+            ("", false),
+        ] {
+            let others: BTreeMap<NodeId, char> = (2..).map(NodeId::new).zip(others.chars()).collect();
+            let peer = |(node, letter): (&NodeId, &char)| match letter {
+                's' | 'b' => Some((*node, Peer::Serving)),
+                'u' => Some((*node, Peer::Uncertain)),
+                'l' => Some((*node, Peer::Leaving)),
+                _ => None,
+            };
+            let (node, peers) = (NodeId::new(1), others.iter().filter_map(peer).collect());
+            let voters = others.keys().copied().chain([node]).collect();
+            assert_eq!(is_needed(node, &voters, &peers, |voter| others[&voter] != 'b'), wanted, "{others:?}");
+            assert!(!is_needed(NodeId::new(9), &voters, &peers, |_| false), "it has no vote");
+        }
+    }
+}
