@@ -33,7 +33,7 @@ schema! {
         name: String = "busbar".to_owned();
         /// The nodes that bootstrap the cluster; use the same list on each of them. Write `{ id, address, peer_address
         /// }` in the file and `ID=ADDRESS/PEER_ADDRESS` elsewhere. Later it only tells where to look for these
-        /// nodes. If this and `cluster.join` are empty, a new node forms a single-node cluster.
+        /// nodes. Without this, `cluster.join` and `cluster.seeds`, a new node forms a single-node cluster.
         initial_nodes: Vec<InitialNode> = Vec::new();
         /// Peer addresses of a running cluster to join, tried in order. A node that is already a member looks there for
         /// peers that have changed their address.
