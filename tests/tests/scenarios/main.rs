@@ -82,6 +82,7 @@ mod restore;
 mod retention;
 mod secure_commands;
 mod securing;
+mod seeds;
 mod shadow;
 mod shared_groups;
 mod shared_groups_admin;
