@@ -3,10 +3,10 @@
 
 use std::{path::PathBuf, process::ExitCode};
 
-use busbar_broker::config::{Config, ConfigErrors, Key};
+use busbar_broker::config::{Config, ConfigErrors, Key, MemorySource};
 use clap::{Arg, ArgMatches, Command, FromArgMatches};
 
-use crate::output;
+use crate::{cgroup, output};
 
 const JOIN_KEY: &str = "cluster.join";
 
@@ -27,14 +27,14 @@ pub(crate) struct ConfigArgs {
 }
 
 impl ConfigArgs {
-    /// Loads the configuration from the file, the environment and these flags.
-    pub(crate) fn load(&self) -> Result<Config, ConfigErrors> {
+    /// Loads the configuration from the file, the environment and these flags, within the cgroup's memory limit.
+    pub(crate) fn load(&self) -> Result<(Config, MemorySource), ConfigErrors> {
         let join = self.join.iter().map(|addresses| (JOIN_KEY.to_owned(), addresses.clone()));
         let flags: Vec<_> = self.set.iter().cloned().chain(join).chain(self.keys.0.iter().cloned()).collect();
         // A variable that is not UTF-8 can't be a configuration key.
         let env =
             std::env::vars_os().filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)));
-        Config::load(self.config.as_deref(), env, &flags)
+        Config::load_within(self.config.as_deref(), env, &flags, cgroup::memory_limit())
     }
 }
 
@@ -46,10 +46,25 @@ pub(crate) struct CheckArgs {
 
 /// `busbar check-config`: prints the effective configuration as TOML, or all of its errors.
 pub(crate) fn check(args: &CheckArgs) -> anyhow::Result<ExitCode> {
-    let config = args.config.load()?;
+    let (config, source) = args.config.load()?;
     busbar_broker::service::authentication::check_files(&config)?;
-    output::line(config.to_toml().trim_end())?;
+    output::line(config.to_toml())?;
+    output::line(format_args!("# Memory: {} ({source})", memory_text(&config)))?;
+    output::line(format_args!("# Budgets without a key: {}", config.budgets()))?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Logs the memory that the node plans with, where that figure is from, and the budgets.
+pub(crate) fn log_memory(config: &Config, source: MemorySource) {
+    let (memory, budgets) = (memory_text(config), format!("{}, {}", config.describe_memory_keys(), config.budgets()));
+    match source {
+        MemorySource::SmallCgroup(_) => tracing::warn!(memory, source = source.to_string(), budgets, "memory budgets"),
+        _ => tracing::info!(memory, source = source.to_string(), budgets, "memory budgets"),
+    }
+}
+
+fn memory_text(config: &Config) -> String {
+    config.memory().map_or_else(|| "unlimited".to_owned(), |memory| memory.to_string())
 }
 
 /// `--section.key VALUE` for each configuration key. [`Config::load`] validates the values.
@@ -131,7 +146,7 @@ mod tests {
     fn an_alias_is_shown_in_help_and_sets_its_key() {
         let help = <Line as clap::CommandFactory>::command().term_width(0).render_long_help().to_string();
         assert!(help.contains("[alias: --scrub.interval_ms]"), "{help}");
-        assert_eq!(parse(&["--scrub.interval_ms", "5"]).load().unwrap().scrub.every_ms.get(), 5);
+        assert_eq!(parse(&["--scrub.interval_ms", "5"]).load().unwrap().0.scrub.every_ms.get(), 5);
         let both = parse(&["--scrub.interval_ms", "5", "--scrub.every_ms", "5"]).load().unwrap_err().to_string();
         assert!(both.contains("two names for the same key"), "{both}");
     }
@@ -139,7 +154,7 @@ mod tests {
     #[test]
     fn flags_set_and_join_reach_the_configuration() {
         let args = parse(&["--set", "node.id=7", "--log.direct_io", "false", "--join", "a:1,b:2"]);
-        let config = args.load().unwrap();
+        let (config, _) = args.load().unwrap();
         assert_eq!(config.node.id, Some(7));
         assert!(!config.log.direct_io);
         assert_eq!(config.cluster.join.len(), 2);

@@ -39,7 +39,14 @@ impl Gateway {
             browser_hosts.push("*".to_owned());
         }
         let has_tls = config.tls.cert_file.is_some();
-        let options = Options { browser_hosts, requests_max: HttpServer::api_requests_max(), has_tls };
+        let budgets = config.budgets();
+        let options = Options {
+            browser_hosts,
+            requests_max: HttpServer::api_requests_max(),
+            has_tls,
+            response_bytes: budgets.http_responses,
+            fetched_bytes: budgets.http_batches,
+        };
         let router = busbar_gateway::router(node.clone(), options);
         Self { router, node }
     }

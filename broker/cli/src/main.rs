@@ -8,6 +8,7 @@ mod acl;
 mod availability;
 mod canary;
 mod cert;
+mod cgroup;
 mod cluster;
 mod completions;
 mod config_flags;
@@ -182,6 +183,7 @@ fn block_on(command: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::
     outcome
 }
 
+/// Tokio starts a worker for each core that the process may use, which respects a cgroup's CPU quota.
 fn runtime() -> io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_multi_thread().enable_all().thread_name("busbar").build()
 }

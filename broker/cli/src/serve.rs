@@ -12,7 +12,12 @@ use busbar_node::Node;
 use busbar_rocks::RocksState;
 use tracing_subscriber::{EnvFilter, fmt};
 
-use crate::{config_flags::ConfigArgs, gateway::Gateway, output, signals::ShutdownSignals};
+use crate::{
+    config_flags::{self, ConfigArgs},
+    gateway::Gateway,
+    output,
+    signals::ShutdownSignals,
+};
 
 /// The variable with the log filter, such as `info,busbar_raft=debug`.
 const LOG_VARIABLE: &str = "BUSBAR_LOG";
@@ -53,12 +58,13 @@ enum Stop {
 }
 
 pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
-    let config = args.config.load()?;
+    let (config, memory) = args.config.load()?;
     if let Some(default) = std::env::var_os(DEFAULT_DATA_DIR_VARIABLE).filter(|path| !path.is_empty()) {
         check_data_not_left_behind(Path::new(&default), &config.node.data_dir)?;
     }
     abort_on_panic();
     start_logging(args.log_format)?;
+    config_flags::log_memory(&config, memory);
     let runtime = crate::runtime().context("can't start the runtime: out of threads or memory")?;
     let code = match runtime.block_on(serve(config))? {
         Stop::Graceful => {

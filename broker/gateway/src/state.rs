@@ -24,8 +24,6 @@ use crate::{
 const SESSIONS_MAX: usize = 256;
 const PRODUCERS_MAX: usize = 1024;
 const QUEUES_MAX: usize = 1024;
-const RESPONSE_BYTES_MAX: usize = 64 << 20;
-const FETCHED_BYTES_MAX: u32 = 256 << 20;
 /// A client or producer that is unused for this long is closed.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -39,11 +37,21 @@ pub struct Options {
     pub requests_max: usize,
     /// Whether callers can reach the gateway with TLS.
     pub has_tls: bool,
+    /// The memory for responses, and for the batches that are decompressed for them. Reads have as much of their own.
+    pub response_bytes: usize,
+    /// The memory for the large batches of pulls. Reads have as much of their own.
+    pub fetched_bytes: usize,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Self { browser_hosts: Vec::new(), requests_max: 1024, has_tls: false }
+        Self {
+            browser_hosts: Vec::new(),
+            requests_max: 1024,
+            has_tls: false,
+            response_bytes: 64 << 20,
+            fetched_bytes: 256 << 20,
+        }
     }
 }
 
@@ -76,16 +84,17 @@ pub(crate) struct Shared {
 
 impl Gateway {
     pub(crate) fn start(backend: Box<dyn Backend>, options: Options) -> Self {
+        let fetched_bytes = u32::try_from(options.fetched_bytes).unwrap_or(u32::MAX);
         let shared = Arc::new(Shared {
             sessions: Cache::new("callers", SESSIONS_MAX),
             producers: Cache::new("producers", PRODUCERS_MAX),
             members: Members::default(),
             queues: Cache::new("queues", QUEUES_MAX),
             bodies: BodyBudget::default(),
-            documents: ResponseBudget::new(RESPONSE_BYTES_MAX),
-            streams: ResponseBudget::new(RESPONSE_BYTES_MAX),
-            read_batches: FetchBudget::new(FETCHED_BYTES_MAX),
-            pulled_batches: FetchBudget::new(FETCHED_BYTES_MAX),
+            documents: ResponseBudget::new(options.response_bytes),
+            streams: ResponseBudget::new(options.response_bytes),
+            read_batches: FetchBudget::new(fetched_bytes),
+            pulled_batches: FetchBudget::new(fetched_bytes),
             requests: Arc::new(Semaphore::new(options.requests_max)),
             reads: Semaphore::new(read::PASSES_MAX),
             backend,

@@ -147,8 +147,8 @@ pub(super) fn start_links(
     tasks: &Tasks,
 ) -> Arc<Links> {
     let reply_deadline = Duration::from_millis(config.raft.election_max_ms.get() * REPLY_DEADLINE_ELECTIONS);
-    let links =
-        Arc::new(Links::new(identity.clone(), addresses.clone(), routes.clone(), tasks.child(), reply_deadline));
+    let links = Links::new(identity.clone(), addresses.clone(), routes.clone(), tasks.child(), reply_deadline);
+    let links = Arc::new(links.with_window(config.budgets().peer_window));
     tasks.spawn("peer routes", route_peers(routes.clone(), links.clone(), tasks.clone()));
     links
 }
@@ -191,6 +191,7 @@ pub(super) fn start_client_tracker(config: &Config, clock: Arc<dyn Clock>, tasks
         connections_max: config.limits.connections_max as usize,
         unfinished_bytes: config.limits.unfinished_bytes.as_usize(),
         untaken_bytes: config.limits.untaken_bytes.as_usize(),
+        windows_bytes: config.budgets().windows,
         requires_authentication: config.security.mode == SecurityMode::Enforced,
     };
     ConnectionTracker::start(limits, clock, tasks)
@@ -235,6 +236,7 @@ fn log_options(config: &Config, open_segments_max: usize) -> LogOptions {
         segment_bytes: log.segment_bytes.get(),
         tail_cache_bytes: log.tail_cache_bytes.as_usize(),
         page_cache_bytes: log.page_cache_bytes.get(),
+        queue_bytes: config.budgets().journal_queue,
         reserve_disk_bytes: log.reserve_disk_bytes.get(),
         other_dirs: vec![config.node.data_dir.join("state")],
         syncfs: log.syncfs,

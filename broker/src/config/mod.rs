@@ -6,6 +6,7 @@
 //! | `key` | the key type, and the macro that generates sections from the schema |
 //! | [`units`] | the syntax of sizes, durations, addresses and nodes |
 //! | `validate` | constraints between keys |
+//! | `memory` | the budgets that follow from `limits.memory_bytes` |
 //! | `security` | the security modes, and the constraints between the security keys |
 //! | `listeners` | the list of named listeners |
 //! | `providers` | the list of identity providers |
@@ -20,6 +21,7 @@
 pub mod error;
 mod key;
 pub(crate) mod listeners;
+mod memory;
 mod providers;
 pub mod schema;
 mod security;
@@ -37,6 +39,7 @@ pub use error::{ConfigError, ConfigErrors};
 use key::Raw;
 pub use key::{Key, Setting};
 pub use listeners::{NamedListener, NamedListeners};
+pub use memory::{Budgets, MemorySource};
 pub use providers::Providers;
 pub use schema::{Cluster, Compaction, Config, Groups, Kafka, Limits, Listen, Log, Node, Raft, Retention};
 pub use security::SecurityMode;
@@ -76,23 +79,37 @@ impl Config {
         env: impl Iterator<Item = (String, String)>,
         flags: &[(String, String)],
     ) -> Result<Self, ConfigErrors> {
+        Self::load_within(file, env, flags, None).map(|(config, _)| config)
+    }
+
+    /// Like [`Self::load`], for a process whose cgroup has a memory limit of `cgroup_limit` bytes.
+    ///
+    /// # Errors
+    /// Those of [`Self::load`].
+    pub fn load_within(
+        file: Option<&Path>,
+        env: impl Iterator<Item = (String, String)>,
+        flags: &[(String, String)],
+        cgroup_limit: Option<u64>,
+    ) -> Result<(Self, MemorySource), ConfigErrors> {
         let mut config = Self::default();
         let mut errors = Vec::new();
         let (defaults, env) = env.partition(|(variable, _)| variable.starts_with(DEFAULT_ENV_PREFIX));
-        config.read_variables(DEFAULT_ENV_PREFIX, defaults, &mut errors);
+        let mut seen: [Vec<&'static str>; 4] = Default::default();
+        config.read_variables(DEFAULT_ENV_PREFIX, defaults, &mut seen[0], &mut errors);
         if let Some(path) = file {
-            config.read_file(path, &mut errors);
+            config.read_file(path, &mut seen[1], &mut errors);
         }
-        config.read_variables(ENV_PREFIX, env, &mut errors);
-        let mut seen = Vec::new();
+        config.read_variables(ENV_PREFIX, env, &mut seen[2], &mut errors);
         for (name, value) in flags {
-            config.assign(&format!("--{name}"), name, &Raw::Text(value.clone()), &mut seen, &mut errors);
+            config.assign(&format!("--{name}"), name, &Raw::Text(value.clone()), &mut seen[3], &mut errors);
         }
+        let memory = config.fit_memory(cgroup_limit, &seen.concat());
         // Constraint errors would be noise if a value failed to parse.
         if errors.is_empty() {
             config.validate(&mut errors);
         }
-        if errors.is_empty() { Ok(config) } else { Err(ConfigErrors::new(errors)) }
+        if errors.is_empty() { Ok((config, memory)) } else { Err(ConfigErrors::new(errors)) }
     }
 
     /// The configuration as a TOML file that lists every key.
@@ -113,16 +130,21 @@ impl Config {
         text
     }
 
-    fn read_variables(&mut self, prefix: &str, variables: Vec<(String, String)>, errors: &mut Vec<ConfigError>) {
-        let mut seen = Vec::new();
+    fn read_variables(
+        &mut self,
+        prefix: &str,
+        variables: Vec<(String, String)>,
+        seen: &mut Vec<&'static str>,
+        errors: &mut Vec<ConfigError>,
+    ) {
         for (variable, value) in variables {
             if let Some(name) = env_key(prefix, &variable) {
-                self.assign(&variable, &name, &Raw::Text(value), &mut seen, errors);
+                self.assign(&variable, &name, &Raw::Text(value), seen, errors);
             }
         }
     }
 
-    fn read_file(&mut self, path: &Path, errors: &mut Vec<ConfigError>) {
+    fn read_file(&mut self, path: &Path, seen: &mut Vec<&'static str>, errors: &mut Vec<ConfigError>) {
         let origin = path.display().to_string();
         let text =
             match std::fs::read(path).and_then(|file| busbar_proto::text::decode(&file).map_err(io::Error::other)) {
@@ -136,12 +158,11 @@ impl Config {
                     .push(ConfigError::new(&origin, format!("invalid TOML: {}", error.to_string().trim_end())));
             }
         };
-        let mut seen = Vec::new();
         for (section, value) in table {
             match value {
                 toml::Value::Table(keys) => {
                     for (name, value) in keys {
-                        self.assign(&origin, &format!("{section}.{name}"), &Raw::Toml(value), &mut seen, errors);
+                        self.assign(&origin, &format!("{section}.{name}"), &Raw::Toml(value), seen, errors);
                     }
                 }
                 _ => errors.push(ConfigError::unknown_key(&origin, &section)),

@@ -181,6 +181,10 @@ schema! {
 
     /// Limits on the resources that clients can use on this node.
     limits: Limits {
+        /// The memory that the node plans with, at least 256 MiB. Its budgets and `limits.replicas_max` follow from it,
+        /// unless their keys are set. If not set, 75 % of the cgroup's limit. Without such a limit, or with 0, the
+        /// defaults apply.
+        memory_bytes: Option<ByteSize> = None;
         /// Maximum bytes of accepted but unacknowledged publishes on this node. At the limit the node stops reading
         /// publish streams.
         node_in_flight_bytes: ByteSize = ByteSize::mib(128), min ByteSize::new(2 * limits::BATCH_BYTES_MAX as u64);
@@ -248,7 +252,7 @@ schema! {
         consumer_session_timeout_ms: Millis = Millis::new(45_000), min Millis::new(limits::SESSION_TIMEOUT_MS_MIN);
         /// How often such a member sends a heartbeat. Keep it well below the session timeout.
         consumer_heartbeat_interval_ms: Millis = Millis::new(5_000), min Millis::new(10);
-        /// Maximum size of a request, capped at `limits.unfinished_bytes`.
+        /// Maximum size of a request, capped at `limits.unfinished_bytes`; under a memory limit, at no less than 80 MiB.
         /// The node closes a connection that announces a larger one.
         request_bytes_max: ByteSize = ByteSize::mib(100), min ByteSize::mib(1);
     }

@@ -20,6 +20,7 @@ impl Config {
         self.validate_addresses(errors);
         self.validate_raft(errors);
         self.validate_sizes(errors);
+        self.validate_memory(errors);
         self.validate_groups(errors);
         self.validate_compaction(errors);
         self.validate_kafka_addresses(errors);

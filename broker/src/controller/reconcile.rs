@@ -115,7 +115,7 @@ impl Reconciler {
         init_permits: InitPermits,
     ) -> Self {
         Self {
-            opener: BatchOpener::new(node.tasks.clone()),
+            opener: BatchOpener::new(node.tasks.clone(), node.config.budgets().opened),
             node,
             supervisor,
             disk_pressure,

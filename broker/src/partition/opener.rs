@@ -1,6 +1,6 @@
 //! Opens batches whose keys or timestamps the broker needs, without stalling the async threads.
 //!
-//! Invariant: the large batches that a node decompresses for its clients take at most [`BUDGET_BYTES`] together. Each
+//! Invariant: the large batches that a node decompresses for its clients take at most its budget together. Each
 //! core has a share of that. A batch that exceeds it is opened again, with [`limits::RECORDS_BYTES_MAX`].
 
 use std::sync::Arc;
@@ -14,8 +14,6 @@ use crate::{admission::budget::stopping, env::Tasks};
 
 /// A batch of up to this size, decompressed, is opened in the calling task: a change of threads would cost more.
 const INLINE_BYTES: usize = 64 << 10;
-/// The sum of the limits of all larger batches that are open.
-const BUDGET_BYTES: usize = 4 * limits::RECORDS_BYTES_MAX;
 /// The smallest share of a core.
 const SHARE_BYTES_MIN: usize = 4 << 20;
 
@@ -28,10 +26,11 @@ pub struct BatchOpener {
 }
 
 impl BatchOpener {
-    /// An opener that runs its blocking work in `tasks`.
-    pub fn new(tasks: Tasks) -> Self {
-        let share_bytes = (BUDGET_BYTES / tasks.cores()).clamp(SHARE_BYTES_MIN, limits::RECORDS_BYTES_MAX);
-        Self { budget: Arc::new(Semaphore::new(BUDGET_BYTES)), share_bytes, tasks }
+    /// An opener that runs its blocking work in `tasks`. `budget_bytes` is the sum of the limits of all large batches
+    /// that are open, and at least [`limits::RECORDS_BYTES_MAX`].
+    pub fn new(tasks: Tasks, budget_bytes: usize) -> Self {
+        let share_bytes = (budget_bytes / tasks.cores()).clamp(SHARE_BYTES_MIN, limits::RECORDS_BYTES_MAX);
+        Self { budget: Arc::new(Semaphore::new(budget_bytes)), share_bytes, tasks }
     }
 
     /// Opens `batch` and passes it to `read`. The outer error is of the node, the inner one of the batch. Cancel safe.
@@ -76,13 +75,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_batch_that_exceeds_a_cores_share_takes_more_of_the_budget() {
-        let opener = BatchOpener { share_bytes: 2 * INLINE_BYTES, ..BatchOpener::new(Tasks::new()) };
+        let opener =
+            BatchOpener { share_bytes: 2 * INLINE_BYTES, ..BatchOpener::new(Tasks::new(), limits::RECORDS_BYTES_MAX) };
         for (bytes, want) in [(1, 0), (INLINE_BYTES, opener.share_bytes), (3 * INLINE_BYTES, limits::RECORDS_BYTES_MAX)]
         {
             let mut builder = BatchBuilder::new(BatchOptions { compression: Compression::Zstd, max_bytes: 1 << 20 });
             builder.push(1, None, Some(&vec![0; bytes]), NO_HEADERS).unwrap();
             let budget = opener.budget.clone();
-            let taken = move |_: &OpenBatch| BUDGET_BYTES - budget.available_permits();
+            let taken = move |_: &OpenBatch| limits::RECORDS_BYTES_MAX - budget.available_permits();
             assert_eq!(opener.open(builder.build(ProducerState::NONE), taken).await.unwrap().unwrap(), want);
         }
     }

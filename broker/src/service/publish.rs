@@ -27,7 +27,7 @@ pub struct PublishHandler {
 impl PublishHandler {
     pub(crate) fn new(node: Arc<LocalNode>) -> Self {
         Self {
-            records: RecordCheck::new(node.tasks.clone()),
+            records: RecordCheck::new(node.tasks.clone(), node.config.budgets().record_check),
             append_times: AppendTimes::new(node.clone()),
             verifier: Verifier::new(node.clone()),
             node,

@@ -35,10 +35,8 @@ use crate::{
 /// A stream is not read while this many of its batches wait, or this many bytes: a producer's default buffer.
 const STREAM_BATCHES_MAX: usize = 1024;
 const STREAM_BYTES_MAX: usize = 32 << 20;
-/// With this many bytes waiting on the node, a stream is not read while any of its batches waits.
-const NODE_READ_AHEAD_BYTES: usize = 64 << 20;
-/// With this many, further batches that would wait are refused.
-const NODE_BYTES_MAX: usize = 256 << 20;
+/// With this fraction (1/n) of the node's budget waiting, a stream is not read while any of its batches waits.
+const READ_AHEAD_DIVISOR: usize = 4;
 /// The most topics whose limits a stream remembers.
 const METERS_MAX: usize = 1024;
 /// A producer takes a stream that is silent for 10 s for broken. So one of its batches is refused after this time.
@@ -87,6 +85,8 @@ pub struct PublishThrottle<R> {
     queues: BTreeMap<TopicId, VecDeque<Waiting<R>>>,
     batches: usize,
     bytes: usize,
+    /// With this many bytes waiting on the node, further batches that would wait are refused.
+    node_bytes_max: usize,
     /// When a batch last left the queues, or the first one entered.
     silent_since: Instant,
     check_at: Instant,
@@ -114,11 +114,11 @@ impl Drop for HeldBytes {
 
 impl<R> PublishThrottle<R> {
     pub(super) fn new(node: Arc<LocalNode>, context: RequestContext) -> Self {
-        let now = node.clock.now();
+        let (now, node_bytes_max) = (node.clock.now(), node.config.budgets().throttled);
         let (meters, wake, was_unlimited, grace) = Default::default();
         let limits = StreamLimits { node, context, meters, wake, was_unlimited, grace };
         let (queues, refused) = Default::default();
-        Self { limits, queues, batches: 0, bytes: 0, silent_since: now, check_at: now, refused }
+        Self { limits, queues, batches: 0, bytes: 0, node_bytes_max, silent_since: now, check_at: now, refused }
     }
 
     /// Whether [`Self::next`] has nothing to return.
@@ -131,7 +131,7 @@ impl<R> PublishThrottle<R> {
         let on_node = self.limits.quotas().waiting_bytes.load(Relaxed);
         self.batches + self.refused.len() >= STREAM_BATCHES_MAX
             || self.bytes >= STREAM_BYTES_MAX
-            || (self.batches > 0 && on_node >= NODE_READ_AHEAD_BYTES)
+            || (self.batches > 0 && on_node >= self.node_bytes_max / READ_AHEAD_DIVISOR)
     }
 
     /// Returns the publish unless it has to wait. It must be authorized, or it could use up the limit of others.
@@ -159,7 +159,7 @@ impl<R> PublishThrottle<R> {
         }
         let (quotas, bytes) = (self.limits.quotas(), detach(&mut publish.batch));
         let (on_node, held) = (quotas.waiting_bytes.fetch_add(bytes, Relaxed), HeldBytes(quotas.clone(), bytes));
-        if on_node >= NODE_BYTES_MAX {
+        if on_node >= self.node_bytes_max {
             let refusal = self.limits.refusal(&publish, "too many batches wait on this node");
             return Some((publish, Err(refusal.retry_after(DEADLINE_MARGIN))));
         }

@@ -25,8 +25,7 @@ use crate::{
     partition::{PublishBatch, Replica, Respond, TransactionalWrite, sequencer::not_leader},
 };
 
-/// The bytes that may wait on a node, and the least that a batch counts as.
-const WAITING_BYTES_MAX: usize = 64 << 20;
+/// The least that a waiting batch counts as.
 const BATCH_BYTES_MIN: usize = 4 << 10;
 /// How long a batch may block its stream while that budget is exhausted.
 const BUDGET_TIMEOUT: Duration = Duration::from_secs(1);
@@ -70,7 +69,8 @@ pub(super) struct Verifier {
 impl Verifier {
     pub(super) fn new(node: Arc<LocalNode>) -> Arc<Self> {
         let (queues, confirmed, adds) = Default::default();
-        Arc::new(Self { node, budget: Arc::new(Semaphore::new(WAITING_BYTES_MAX)), queues, confirmed, adds })
+        let budget = Arc::new(Semaphore::new(node.config.budgets().unverified));
+        Arc::new(Self { node, budget, queues, confirmed, adds })
     }
 
     /// Like [`Replica::publish`], for a transactional batch. Boxed, so that other publishes' futures stay small.
@@ -98,7 +98,8 @@ impl Verifier {
             return replica.publish_in(verified, batch, respond).await;
         }
         let bytes = batch.batch.len() + batch.digest.len() + batch.keys.len();
-        let permit = self.budget.clone().acquire_many_owned(bytes.clamp(BATCH_BYTES_MIN, WAITING_BYTES_MAX) as u32);
+        let bytes = bytes.clamp(BATCH_BYTES_MIN, self.node.config.budgets().unverified);
+        let permit = self.budget.clone().acquire_many_owned(bytes as u32);
         let Ok(Ok(permit)) = tokio::time::timeout(BUDGET_TIMEOUT, permit).await else {
             let message = "too many batches on this node wait for their transaction's coordinator: retry";
             return respond(Err(Refusal::new(Reason::Overloaded, message)));

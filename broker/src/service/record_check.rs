@@ -25,8 +25,6 @@ const FAST_INLINE_BYTES: usize = 1 << 20;
 const FAST_INLINE_RATIO: usize = 16;
 /// The limits of the attempts on a blocking thread.
 const LIMITS: [usize; 2] = [4 << 20, limits::RECORDS_BYTES_MAX];
-/// The sum of the limits of all those attempts on a node.
-const BUDGET_BYTES: usize = limits::RECORDS_BYTES_MAX + (32 << 20);
 /// The most records without a key that are listed.
 const KEYLESS_MAX: usize = 1_000;
 
@@ -37,8 +35,9 @@ pub(super) struct RecordCheck {
 }
 
 impl RecordCheck {
-    pub(super) fn new(tasks: Tasks) -> Self {
-        Self { tasks, budget: Arc::new(Semaphore::new(BUDGET_BYTES)) }
+    /// `budget_bytes` is the sum of the limits of all attempts on blocking threads.
+    pub(super) fn new(tasks: Tasks, budget_bytes: usize) -> Self {
+        Self { tasks, budget: Arc::new(Semaphore::new(budget_bytes)) }
     }
 
     /// The inner error says what is wrong with the batch. Cancel safe.

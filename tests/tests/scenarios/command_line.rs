@@ -79,7 +79,10 @@ fn failures_say_what_where_and_what_to_do() {
 fn the_effective_configuration_is_a_configuration() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("node.toml");
-    let printed = done(&["check-config", "--log.segment_bytes", "32MiB"]);
+    let printed = done(&["check-config", "--log.segment_bytes", "32MiB", "--limits.memory_bytes", "1GiB"]);
+    for line in ["node_in_flight_bytes = \"64MiB\"", "# Memory: 1GiB (set in", "HTTP/2 windows 96MiB"] {
+        assert!(printed.contains(line), "{printed}");
+    }
     assert!(printed.contains("[log]\n") && printed.contains("segment_bytes = \"32MiB\""), "{printed}");
     std::fs::write(&path, &printed).unwrap();
     assert_eq!(done(&["check-config", "--config", path.to_str().unwrap()]), printed);

@@ -10,12 +10,10 @@
 //! ```text
 //!   grant ──▶ granted ── first message ──▶ counted until closed; if the budget is spent, the client must reconnect
 //! ```
-//! Invariant: counted windows total at most [`WINDOWS_BYTES`]. Every connection has the minimum window for free.
+//! Invariant: counted windows total at most the budget. Every connection has the minimum window for free.
 
 use std::collections::{HashMap, VecDeque};
 
-/// The budget for all connections, not counting the minimum window of each.
-const WINDOWS_BYTES: usize = 192 << 20;
 /// One connection gets this fraction (1/n) of the remaining budget.
 const WINDOW_DIVISOR: usize = 12;
 pub(super) const WINDOW_MIN: usize = 64 << 10;
@@ -30,6 +28,8 @@ const REFUSALS_MAX: usize = 256;
 /// The windows of all connections, by connection id. Ids are never reused.
 #[derive(Default)]
 pub(super) struct Windows {
+    /// The bytes for all connections, not counting the minimum window of each.
+    budget: usize,
     granted: HashMap<u64, Window>,
     /// Recent connections, as (time until which it counts as new, id).
     recent: VecDeque<(u64, u64)>,
@@ -54,6 +54,10 @@ enum State {
 }
 
 impl Windows {
+    pub(super) fn new(budget: usize) -> Self {
+        Self { budget, ..Self::default() }
+    }
+
     /// Grants a new connection its window.
     pub(super) fn grant(&mut self, id: u64, now_ms: u64) -> usize {
         while let Some((_, id)) = self.recent.pop_front_if(|(until_ms, _)| *until_ms <= now_ms) {
@@ -64,7 +68,7 @@ impl Windows {
         while self.refusals.pop_front_if(|until_ms| *until_ms <= now_ms).is_some() {}
         // Summed over any number of new connections, these fractions add up to about the remaining budget.
         let divisor = (WINDOW_DIVISOR + self.new + self.refusals.len()).pow(2) / WINDOW_DIVISOR;
-        let window = ((WINDOWS_BYTES - self.counted) / divisor).clamp(WINDOW_MIN, WINDOW_MAX);
+        let window = ((self.budget - self.counted) / divisor).clamp(WINDOW_MIN, WINDOW_MAX);
         self.granted.insert(id, Window { bytes: window - WINDOW_MIN, state: State::New });
         self.recent.push_back((now_ms + FIRST_MESSAGE_MS, id));
         self.new += 1;
@@ -75,10 +79,10 @@ impl Windows {
     /// was silent at first assumed that it was the only new one. So it must leave a quarter of the budget to others,
     /// unless its window is about what it would get now, as that of a client on a slow path is.
     pub(super) fn activate(&mut self, id: u64, now_ms: u64) -> bool {
-        let left = WINDOWS_BYTES - self.counted;
+        let left = self.budget - self.counted;
         let fits = |window: &Window| match window.state {
             State::New => window.bytes <= left,
-            State::Silent => window.bytes <= left.saturating_sub(WINDOWS_BYTES / 4).max(2 * left / WINDOW_DIVISOR),
+            State::Silent => window.bytes <= left.saturating_sub(self.budget / 4).max(2 * left / WINDOW_DIVISOR),
             State::Counted => true,
         };
         let is_within_budget = self.granted.get(&id).is_none_or(fits);
@@ -120,9 +124,11 @@ mod tests {
 
     use super::*;
 
+    const WINDOWS_BYTES: usize = 192 << 20;
+
     #[test]
     fn windows_shrink_with_more_connections_and_are_released() {
-        let mut windows = Windows::default();
+        let mut windows = Windows::new(WINDOWS_BYTES);
         let granted: Vec<_> = (0..4_000).map(|id| windows.grant(id, 0)).collect();
         assert_eq!((granted[0], granted[3_999]), (WINDOW_MAX, WINDOW_MIN));
         assert!((0..4_000).all(|id| windows.activate(id, 0)));
@@ -132,7 +138,7 @@ mod tests {
 
     #[test]
     fn silent_connections_use_no_budget() {
-        let mut windows = Windows::default();
+        let mut windows = Windows::new(WINDOWS_BYTES);
         for id in 0..2_000 {
             windows.grant(id, id);
         }
@@ -156,7 +162,7 @@ mod tests {
 
     #[test]
     fn a_client_on_a_slow_path_is_admitted_beside_any_number_of_active_ones() {
-        let (mut windows, mut now_ms) = (Windows::default(), 0);
+        let (mut windows, mut now_ms) = (Windows::new(WINDOWS_BYTES), 0);
         for id in 0..500 {
             assert_eq!(refused_of_slow_clients(&mut windows, id, 1, &mut now_ms), 0, "beside {id} others");
         }
@@ -164,7 +170,7 @@ mod tests {
 
     #[test]
     fn refused_clients_fit_when_they_reconnect() {
-        let (mut windows, mut now_ms) = (Windows::default(), 0);
+        let (mut windows, mut now_ms) = (Windows::new(WINDOWS_BYTES), 0);
         let refused = refused_of_slow_clients(&mut windows, 0, 200, &mut now_ms);
         assert!(refused > 100, "{refused}");
         assert_eq!(refused_of_slow_clients(&mut windows, 1_000, refused, &mut now_ms), 0);
@@ -173,7 +179,7 @@ mod tests {
     proptest! {
         #[test]
         fn counted_windows_never_exceed_the_budget(steps in vec((0u64..40, 0u8..3, 0u64..30), 0..400)) {
-            let (mut windows, mut now_ms, mut next) = (Windows::default(), 0, 0);
+            let (mut windows, mut now_ms, mut next) = (Windows::new(WINDOWS_BYTES), 0, 0);
             for (back, what, passed) in steps {
                 now_ms += passed;
                 let id = next - back.min(next);

@@ -175,7 +175,7 @@ impl Server {
     async fn step(&mut self) -> Result<(), Closed> {
         let config = self.call.broker.config();
         let limit = match self.tracked.is_authenticated() {
-            true => config.kafka.request_bytes_max.as_usize().min(config.limits.unfinished_bytes.as_usize()),
+            true => config.budgets().kafka_request,
             false => LOGIN_REQUEST_BYTES_MAX,
         };
         let reading = unless_idle(self.outbox.send_until(self.inbox.next(limit)));

@@ -23,6 +23,8 @@ pub(super) fn export(node: &LocalNode, out: &mut Exposition) {
     export_topics(node, out);
     export_storage(node, out);
     export_repair(node, out);
+    let memory = node.config.memory().map_or(0, |memory| memory.get());
+    out.gauge("busbar_memory_limit_bytes", "The value of limits.memory_bytes, or 0 without a limit.", memory);
     let limit = node.config.limits.node_in_flight_bytes.as_usize();
     let admitted = limit.saturating_sub(node.admission.node_budget.available_permits());
     out.gauge("busbar_admission_in_flight_bytes", "Bytes of admitted publishes without a response.", admitted);

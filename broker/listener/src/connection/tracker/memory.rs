@@ -62,9 +62,11 @@ impl MemoryPool {
         self.bytes.load(Relaxed) >= self.limit
     }
 
-    /// How long a connection may stall at the current fill level; zero from twice the limit on.
+    /// How long a connection may stall at the current fill level; zero from twice the limit on. A large message that
+    /// goes alone counts as half of the pool, because it could never pass a small one otherwise.
     pub(super) fn stall_timeout_ms(&self) -> u64 {
-        match self.bytes.load(Relaxed) / self.limit.max(1) {
+        let oversize = self.turns.bytes().saturating_sub(self.limit / 2);
+        match self.bytes.load(Relaxed).saturating_sub(oversize) / self.limit.max(1) {
             0 => self.stall_timeouts_ms[0],
             1 => self.stall_timeouts_ms[1],
             _ => 0,

@@ -58,6 +58,9 @@ const EVICTION_WAIT: Duration = Duration::from_millis(500);
 /// Interval between eviction passes under memory pressure.
 const EVICTION_INTERVAL: Duration = Duration::from_millis(25);
 
+/// The HTTP/2 windows of a port whose budget is not configured.
+const WINDOWS_BYTES: usize = 192 << 20;
+
 /// The limits of one tracker.
 #[derive(Clone, Copy, Debug)]
 pub struct ConnectionLimits {
@@ -67,6 +70,8 @@ pub struct ConnectionLimits {
     pub unfinished_bytes: usize,
     /// Bytes of responses, sent or read for sending, that clients have not accepted yet.
     pub untaken_bytes: usize,
+    /// Bytes of HTTP/2 windows, beyond the minimum of each connection.
+    pub windows_bytes: usize,
     /// Whether a connection is limited until it is marked as authenticated.
     pub requires_authentication: bool,
 }
@@ -74,7 +79,13 @@ pub struct ConnectionLimits {
 impl ConnectionLimits {
     /// The limits of a port that requires no authentication.
     pub const fn new(connections_max: usize, unfinished_bytes: usize, untaken_bytes: usize) -> Self {
-        Self { connections_max, unfinished_bytes, untaken_bytes, requires_authentication: false }
+        Self {
+            connections_max,
+            unfinished_bytes,
+            untaken_bytes,
+            windows_bytes: WINDOWS_BYTES,
+            requires_authentication: false,
+        }
     }
 }
 
@@ -120,7 +131,7 @@ impl ConnectionTracker {
             started: clock.now(),
             clock,
             table: Mutex::default(),
-            windows: Mutex::default(),
+            windows: Mutex::new(Windows::new(limits.windows_bytes)),
             requests: AtomicUsize::new(0),
             // A busy machine is slow to read a message, and the client is not to blame for that.
             unfinished: MemoryPool::new(limits.unfinished_bytes, [5_000, 5_000]),

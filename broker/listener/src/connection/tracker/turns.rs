@@ -34,6 +34,11 @@ impl Turns {
         granted.retain(|turn| turn.strong_count() > 0);
         granted.iter().filter_map(Weak::upgrade).collect()
     }
+
+    /// The sizes of the messages that have a turn.
+    pub(super) fn bytes(&self) -> usize {
+        self.current().iter().map(|turn| turn.bytes).sum()
+    }
 }
 
 impl TrackedConnection {
@@ -42,7 +47,7 @@ impl TrackedConnection {
         let pool = self.tracker.pool(kind);
         let _first = pool.turns.queue.lock().await;
         loop {
-            let held: usize = pool.turns.current().iter().map(|turn| turn.bytes).sum();
+            let held = pool.turns.bytes();
             if held == 0 || held + bytes <= pool.limit / 2 {
                 return self.grant_turn(kind, bytes);
             }
@@ -103,5 +108,16 @@ mod tests {
         let _alone = take(90).unwrap();
         assert!(other.tracked().take_stream_turn(20).now_or_never().is_none());
         assert!(one.tracked().take_stream_turn(20).now_or_never().is_some());
+    }
+
+    #[tokio::test]
+    async fn a_message_that_goes_alone_may_exceed_twice_its_pool() {
+        let tracker = ConnectionTracker::new(ConnectionLimits::new(100, 100, 100), Arc::new(SystemClock));
+        let connection = tracker.try_admit("a test".to_owned()).unwrap();
+        let turn = connection.tracked().take_turn(PoolKind::Untaken, 250).await;
+        let _message = connection.tracked().reserve(PoolKind::Untaken, 250);
+        assert!(tracker.untaken.stall_timeout_ms() > 0);
+        drop(turn);
+        assert_eq!(tracker.untaken.stall_timeout_ms(), 0);
     }
 }

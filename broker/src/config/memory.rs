@@ -1,0 +1,262 @@
+//! Derives a node's memory budgets from `limits.memory_bytes`.
+//!
+//! Each budget has its full size from [`FULL`] on, and shrinks in proportion below that, down to a floor at which the
+//! largest request still passes. Together they exceed the figure, because no load fills all of them at once.
+//! `benches/memory.sh` measures the result.
+
+use std::fmt;
+
+use busbar_proto::limits;
+
+use super::{ByteSize, Config, ConfigError, Key};
+
+const MEMORY_KEY: &str = "limits.memory_bytes";
+/// The least memory with which a node stores and serves a batch of the largest size.
+const MINIMUM: ByteSize = ByteSize::mib(256);
+const FULL: ByteSize = ByteSize::mib(2048);
+/// The node's share of a cgroup's limit. The rest is for sockets, dirty pages and what the allocator has yet to return.
+const CGROUP_PERCENT: u64 = 75;
+/// What a replica of a busy Raft group takes. Replicas get a third of the memory, or all above [`FULL`].
+const REPLICA: ByteSize = ByteSize::mib(1);
+
+/// Where `limits.memory_bytes` came from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MemorySource {
+    /// Nothing limits the node.
+    Unlimited,
+    /// The configuration sets it.
+    Configured,
+    /// A share of this limit of the node's cgroup.
+    Cgroup(ByteSize),
+    /// The minimum, because the share of this limit is less.
+    SmallCgroup(ByteSize),
+}
+
+impl fmt::Display for MemorySource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unlimited => write!(f, "the cgroup has no memory limit"),
+            Self::Configured => write!(f, "set in the configuration"),
+            Self::Cgroup(limit) => write!(f, "{CGROUP_PERCENT} % of the cgroup's limit of {limit}"),
+            Self::SmallCgroup(limit) => write!(
+                f,
+                "the minimum; the cgroup's limit of {limit} is too small, and the kernel may kill the node under load: \
+                 raise it to at least {}",
+                ByteSize::mib((MINIMUM.get() >> 20).saturating_mul(100).div_ceil(CGROUP_PERCENT))
+            ),
+        }
+    }
+}
+
+/// The budgets that have no key of their own, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Budgets {
+    /// The HTTP/2 windows of all client connections.
+    pub windows: usize,
+    /// Entries queued for the journal.
+    pub journal_queue: usize,
+    /// Entries in flight to one peer. `usize::MAX` leaves only each Raft group's own window.
+    pub peer_window: usize,
+    /// Publishes that wait for a rate limit.
+    pub throttled: usize,
+    /// Publishes that wait for a transaction's coordinator.
+    pub unverified: usize,
+    /// Batches of Kafka's clients that are decompressed to be checked.
+    pub record_check: usize,
+    /// Batches that are decompressed for their keys or times.
+    pub opened: usize,
+    /// The gateway's responses, and its decompressed batches; once for reads and once for the rest.
+    pub http_responses: usize,
+    /// The large batches that the gateway has fetched; once for reads and once for pulls.
+    pub http_batches: usize,
+    /// The largest request of a Kafka client.
+    pub kafka_request: usize,
+}
+
+impl fmt::Display for Budgets {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let named = [
+            ("HTTP/2 windows", self.windows),
+            ("journal queue", self.journal_queue),
+            ("in flight to a peer", self.peer_window),
+            ("waiting for rate limits", self.throttled),
+            ("waiting for coordinators", self.unverified),
+            ("checked batches", self.record_check),
+            ("opened batches", self.opened),
+            ("HTTP responses", self.http_responses),
+            ("HTTP batches", self.http_batches),
+        ];
+        let limited = named.into_iter().filter(|(_, bytes)| *bytes != usize::MAX);
+        let texts: Vec<_> = limited.map(|(name, bytes)| format!("{name} {}", ByteSize::new(bytes as u64))).collect();
+        f.write_str(&texts.join(", "))
+    }
+}
+
+/// The budget whose full size is `full`, in whole MiB.
+fn scale(memory: Option<ByteSize>, full: ByteSize, floor_mib: u64) -> ByteSize {
+    let memory = memory.map_or(FULL, |memory| memory.min(FULL));
+    ByteSize::mib(((full.get() >> 20) * memory.get() / FULL.get()).max(floor_mib))
+}
+
+impl Config {
+    /// The memory that the budgets follow from. `None` gives all their full size.
+    pub fn memory(&self) -> Option<ByteSize> {
+        self.limits.memory_bytes.filter(|memory| memory.get() > 0)
+    }
+
+    /// The budgets without a key.
+    pub fn budgets(&self) -> Budgets {
+        let memory = self.memory();
+        let scaled = |full_mib, floor_mib| scale(memory, ByteSize::mib(full_mib), floor_mib).as_usize();
+        let decompressed_mib = limits::RECORDS_BYTES_MAX as u64 >> 20;
+        // A request above 16 MiB goes alone if it must, so a smaller pool does not have to refuse it.
+        let request_room = self.limits.unfinished_bytes.as_usize();
+        let request_room = memory.map_or(request_room, |_| request_room.max(limits::BATCH_MESSAGE_BYTES_MAX));
+        Budgets {
+            windows: scaled(192, 16),
+            journal_queue: scaled(64, 8),
+            peer_window: memory.map_or(usize::MAX, |memory| ByteSize::mib((memory.get() >> 20) / 48).as_usize()),
+            throttled: scaled(256, 32),
+            unverified: scaled(64, 8),
+            record_check: scaled(decompressed_mib + 32, decompressed_mib + 4),
+            opened: scaled(4 * decompressed_mib, decompressed_mib),
+            http_responses: scaled(64, 8),
+            http_batches: scaled(256, 32),
+            kafka_request: self.kafka.request_bytes_max.as_usize().min(request_room),
+        }
+    }
+
+    /// The keys that follow from the memory, with their floors in MiB.
+    fn scaled_keys(&mut self) -> [(&'static str, &mut ByteSize, u64); 8] {
+        [
+            ("log.tail_cache_bytes", &mut self.log.tail_cache_bytes, 8),
+            ("log.page_cache_bytes", &mut self.log.page_cache_bytes, 0),
+            ("limits.node_in_flight_bytes", &mut self.limits.node_in_flight_bytes, 16),
+            ("limits.partition_in_flight_bytes", &mut self.limits.partition_in_flight_bytes, 8),
+            ("limits.unfinished_bytes", &mut self.limits.unfinished_bytes, 32),
+            ("limits.untaken_bytes", &mut self.limits.untaken_bytes, 32),
+            ("groups.queue_memory_bytes", &mut self.groups.queue_memory_bytes, 1),
+            ("compaction.memory_bytes", &mut self.compaction.memory_bytes, 1),
+        ]
+    }
+
+    /// The values of the keys that follow from the memory, for the log.
+    pub fn describe_memory_keys(&self) -> String {
+        let sizes = self.clone().scaled_keys().map(|(path, size, _)| format!("{path} {size}"));
+        format!("{}, limits.replicas_max {}", sizes.join(", "), self.limits.replicas_max)
+    }
+
+    /// Settles `limits.memory_bytes`, and sets the keys that follow from it. `given` has the names that a source has
+    /// set, whose values stay. The others must still have their defaults.
+    pub(super) fn fit_memory(&mut self, cgroup_limit: Option<u64>, given: &[&str]) -> MemorySource {
+        let source = match (self.limits.memory_bytes, cgroup_limit) {
+            (Some(_), _) => MemorySource::Configured,
+            (None, None) => MemorySource::Unlimited,
+            (None, Some(limit)) => {
+                let share = ByteSize::mib((limit >> 20) * CGROUP_PERCENT / 100);
+                self.limits.memory_bytes = Some(share.max(MINIMUM));
+                let limit = ByteSize::new(limit);
+                if share < MINIMUM { MemorySource::SmallCgroup(limit) } else { MemorySource::Cgroup(limit) }
+            }
+        };
+        let Some(memory) = self.memory() else { return source };
+        let is_given = |path: &str| {
+            Self::KEYS.iter().filter(|key| key.path == path).flat_map(Key::paths).any(|name| given.contains(&name))
+        };
+        let node_default = self.limits.node_in_flight_bytes;
+        for (_, size, floor_mib) in self.scaled_keys().into_iter().filter(|(path, ..)| !is_given(path)) {
+            *size = scale(Some(memory), *size, floor_mib);
+        }
+        let limits = &mut self.limits;
+        // A partition's budget that is valid beside the default stays valid.
+        limits.node_in_flight_bytes =
+            limits.node_in_flight_bytes.max(limits.partition_in_flight_bytes.min(node_default));
+        if !is_given("limits.replicas_max") {
+            let replicas = (memory.get() / 3).max(memory.get().saturating_sub(FULL.get())) / REPLICA.get();
+            limits.replicas_max = limits.replicas_max.min(u32::try_from(replicas).unwrap_or(u32::MAX));
+        }
+        source
+    }
+
+    pub(super) fn validate_memory(&self, errors: &mut Vec<ConfigError>) {
+        if let Some(memory) = self.memory().filter(|memory| *memory < MINIMUM) {
+            let rule = format!(
+                "{memory} is too small: the minimum is {MINIMUM}, which a batch of the largest size needs. 0 turns the \
+                 limit off"
+            );
+            errors.push(ConfigError::new(MEMORY_KEY, rule));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn load(cgroup_mib: Option<u64>, flags: &[(&str, &str)]) -> Result<(Config, MemorySource), String> {
+        let flags: Vec<_> = flags.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+        Config::load_within(None, std::iter::empty(), &flags, cgroup_mib.map(|mib| mib << 20))
+            .map_err(|errors| errors.to_string())
+    }
+
+    #[test]
+    fn without_a_limit_all_budgets_have_their_full_size() {
+        assert_eq!(load(None, &[]), Ok((Config::default(), MemorySource::Unlimited)));
+        assert_eq!(
+            Config::default().budgets().to_string(),
+            "HTTP/2 windows 192MiB, journal queue 64MiB, waiting for rate limits 256MiB, waiting for coordinators 64MiB, \
+             checked batches 96MiB, opened batches 256MiB, HTTP responses 64MiB, HTTP batches 256MiB"
+        );
+        for (cgroup_mib, flags) in [(512, &[(MEMORY_KEY, "0")][..]), (16 << 10, &[])] {
+            let (config, _) = load(Some(cgroup_mib), flags).unwrap();
+            assert_eq!(config.describe_memory_keys(), Config::default().describe_memory_keys());
+        }
+    }
+
+    #[test]
+    fn the_budgets_follow_from_a_share_of_the_cgroups_limit() {
+        let (config, source) = load(Some(512), &[]).unwrap();
+        assert_eq!((config.memory(), source), (Some(ByteSize::mib(384)), MemorySource::Cgroup(ByteSize::mib(512))));
+        assert_eq!((config.limits.node_in_flight_bytes, config.limits.replicas_max), (ByteSize::mib(24), 128));
+        assert_eq!((config.budgets().windows, config.budgets().peer_window), (36 << 20, 8 << 20));
+        assert_eq!(load(Some(4096), &[(MEMORY_KEY, "384MiB")]), Ok((config, MemorySource::Configured)));
+    }
+
+    #[test]
+    fn a_key_that_is_set_wins_also_by_its_alias_or_with_its_default() {
+        let flags = [
+            ("limits.pending_response_bytes", "128MiB"),
+            ("limits.partition_in_flight_bytes", "100MiB"),
+            ("limits.replicas_max", "6000"),
+        ];
+        let limits = load(Some(512), &flags).unwrap().0.limits;
+        assert_eq!((limits.untaken_bytes, limits.unfinished_bytes), (ByteSize::mib(128), ByteSize::mib(32)));
+        assert_eq!((limits.node_in_flight_bytes, limits.replicas_max), (ByteSize::mib(100), 6000));
+        let contradiction = [flags[1], ("limits.node_in_flight_bytes", "50MiB")];
+        assert!(load(Some(512), &contradiction).unwrap_err().contains("100MiB is more than"));
+    }
+
+    #[test]
+    fn too_little_is_refused_if_it_is_set_and_reported_if_it_is_the_cgroups() {
+        assert!(load(None, &[(MEMORY_KEY, "255MiB")]).unwrap_err().contains("the minimum is 256MiB"));
+        let (config, source) = load(Some(341), &[]).unwrap();
+        assert_eq!(config.memory(), Some(MINIMUM));
+        assert!(source.to_string().ends_with("at least 342MiB"), "{source}");
+        assert_eq!(load(Some(342), &[]).unwrap().1, MemorySource::Cgroup(ByteSize::mib(342)));
+    }
+
+    proptest! {
+        #[test]
+        fn any_limit_gives_valid_keys_and_room_for_the_largest_batch(mib in prop_oneof![0..4096u64, 0..1u64 << 44]) {
+            let (config, _) = load(Some(mib), &[]).unwrap();
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(&file, config.to_toml()).unwrap();
+            prop_assert_eq!(&Config::load(Some(file.path()), std::iter::empty(), &[]).unwrap(), &config);
+            let budgets = config.budgets();
+            prop_assert!(budgets.kafka_request >= limits::BATCH_MESSAGE_BYTES_MAX);
+            prop_assert!(budgets.opened.min(budgets.record_check) >= limits::RECORDS_BYTES_MAX);
+        }
+    }
+}
