@@ -11,6 +11,7 @@ use crate::{
         Cluster, address, connect,
         name::ClientName,
         pool::Pool,
+        rack::{self, Rack, RackEvents},
         tls::{Pem, TlsOptions},
         token_source::TokenSource,
         tokens::Tokens,
@@ -98,12 +99,18 @@ impl Client {
 
     /// A consumer of a topic.
     pub fn consumer(&self, topic: impl Into<String>) -> ConsumerBuilder {
-        ConsumerBuilder::new(self.cluster.clone(), topic.into())
+        ConsumerBuilder::new(self.cluster.clone(), topic.into()).preferring_rack()
     }
 
     /// A member of a consumer group.
     pub fn group(&self, group: impl Into<String>) -> GroupBuilder {
-        GroupBuilder::new(self.cluster.clone(), group.into())
+        GroupBuilder::new(self.cluster.clone(), group.into()).preferring_rack()
+    }
+
+    /// Tells when and why a partition is read outside the client's [rack](ClientBuilder::rack), and when it returns.
+    /// Call it before building consumers, because it has only later events.
+    pub fn rack_events(&self) -> RackEvents {
+        RackEvents::new(&self.cluster)
     }
 
     /// A queue, to lease and settle its records without a session, and to change its settings.
@@ -178,6 +185,7 @@ pub struct ClientBuilder {
     servers: String,
     cluster_id: Option<String>,
     name: Option<String>,
+    rack: String,
     connect_timeout: Duration,
     request_timeout: Duration,
     env: Env,
@@ -192,6 +200,7 @@ impl Default for ClientBuilder {
             servers: format!("127.0.0.1:{}", address::DEFAULT_PORT),
             cluster_id: None,
             name: None,
+            rack: String::new(),
             connect_timeout: Duration::from_secs(5),
             request_timeout: Duration::from_secs(15),
             env: Env::system(),
@@ -221,6 +230,17 @@ impl ClientBuilder {
     /// kept, and those outside printable ASCII become `_`. Default: the file name of the program.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
+        self
+    }
+
+    /// The rack or zone that this client runs in, as the nodes' `node.rack` names it. Default, or if empty: none.
+    ///
+    /// [`Client::consumer`] and [`Client::group`] then read each partition from a live replica in that rack, unless they
+    /// are given [`ReadFrom::Leader`](crate::ReadFrom::Leader). If there is none, or it fails or lags, they read as they
+    /// would without a rack, and try it again after 5 to 60 s. [`Client::rack_events`] tells why. Queues and the
+    /// patterns, such as requests and replies, always read from leaders.
+    pub fn rack(mut self, rack: impl Into<String>) -> Self {
+        self.rack = rack.into();
         self
     }
 
@@ -341,8 +361,10 @@ impl ClientBuilder {
             if let Some(source) = token.or_else(|| uses_environment.then(TokenSource::from_environment)?) {
                 pool.tokens = Some(Tokens::new(source, env.clone()).await?);
             }
-            let cluster = Cluster::new(env, Tasks::new(), bootstrap, pool, request_timeout);
+            let rack = Rack::new(self.rack, env.now())?;
+            let cluster = Cluster::new(env, Tasks::new(), bootstrap, pool, request_timeout, rack);
             connect::connect(&cluster, cluster_id.as_deref()).await?;
+            rack::load(&cluster).await;
             Ok(Client { cluster })
         })
     }

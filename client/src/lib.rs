@@ -155,6 +155,7 @@ pub use self::{
     admin::{Admin, Cleanup, Durability, TopicChanges, TopicOptions, UnknownDurability},
     client::{Client, ClientBuilder},
     cluster::address::{Address, DEFAULT_PORT, InvalidAddress},
+    cluster::rack::{RackEvent, RackEvents},
     cluster::staleness::Staleness,
     cluster::tls::{TlsError, TlsErrorKind},
     consumer::{ConsumedRecord, Consumer, ConsumerBuilder, OnLoss, ReadFrom, StartAt},

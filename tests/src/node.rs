@@ -72,6 +72,8 @@ pub struct ServerNode {
     pub kafka_address: Option<String>,
     /// The advertised one, if the node is behind a proxy.
     pub advertised_kafka: Option<String>,
+    /// The value of `node.rack`.
+    pub rack: Option<String>,
     /// The binary for the next start. `None` means [`busbar`].
     pub binary: Option<PathBuf>,
     http_address: Option<String>,
@@ -94,6 +96,7 @@ impl ServerNode {
             advertised,
             kafka_address: None,
             advertised_kafka: None,
+            rack: None,
             binary: None,
             http_address: None,
             dir,

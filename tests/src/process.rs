@@ -438,6 +438,7 @@ impl ProcessCluster {
         if with_id {
             set("node", "id", node.id.to_string());
         }
+        node.rack.iter().for_each(|rack| set("node", "rack", format!("{rack:?}")));
         set("node", "data_dir", format!("{:?}", node.data()));
         set("listen", "address", format!("{:?}", node.address));
         set("listen", "peer_address", format!("{:?}", node.peer_address));

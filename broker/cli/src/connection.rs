@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use busbar_client::Client;
+use busbar_client::{Client, ClientBuilder};
 
 use crate::credentials::Credentials;
 
@@ -10,7 +10,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connects to the cluster through any of `servers` (comma-separated).
 pub(crate) async fn connect(servers: &str, credentials: &Credentials) -> anyhow::Result<Client> {
-    Ok(credentials.apply(Client::builder().servers(servers).connect_timeout(CONNECT_TIMEOUT))?.build().await?)
+    Ok(builder(servers, credentials)?.build().await?)
+}
+
+/// The options of [`connect`].
+pub(crate) fn builder(servers: &str, credentials: &Credentials) -> anyhow::Result<ClientBuilder> {
+    Ok(credentials.apply(Client::builder().servers(servers).connect_timeout(CONNECT_TIMEOUT))?)
 }
 
 /// Connects in order to check that one of `servers` responds. The connection and each request are limited to `timeout`.

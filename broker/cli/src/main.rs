@@ -29,6 +29,7 @@ mod private_file;
 mod progress;
 mod publish;
 mod push;
+mod rack;
 mod record;
 mod reply;
 mod request;

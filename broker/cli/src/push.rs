@@ -10,6 +10,7 @@ use tokio::net::TcpListener;
 
 use crate::{
     output::UsageError,
+    rack::RackArgs,
     serve::{self, LogFormat},
     server::ServerArgs,
     signals::ShutdownSignals,
@@ -57,6 +58,8 @@ pub(crate) struct Args {
     /// The format of the log on stderr
     #[arg(long, value_enum, default_value = "text", value_name = "FORMAT")]
     log_format: LogFormat,
+    #[command(flatten)]
+    rack: RackArgs,
     /// The URL that each record is posted to, as a CloudEvent
     #[arg(long, value_name = "URL", env = "BUSBAR_PUSH_TO", hide_env_values = true, help_heading = SERVICE)]
     to: String,
@@ -97,7 +100,8 @@ impl Args {
 
     async fn join(&self, options: Options) -> anyhow::Result<Sidecar> {
         let dead_letter = self.dead_letter.as_ref().map(|topic| DeadLetterPolicy::Topic(topic.to_string()));
-        let group = self.server.connect().await?.group(self.group.as_str()).from(self.from).lease(self.timeout);
+        let group =
+            self.rack.connect(&self.server).await?.group(self.group.as_str()).from(self.from).lease(self.timeout);
         let group = if self.queue { group.queue() } else { group }.dead_letter(dead_letter.unwrap_or_default());
         let group = self.max_deliveries.into_iter().fold(group, GroupBuilder::max_deliveries);
         let group = self.filter.iter().map(Filter::as_str).fold(group, GroupBuilder::filter);

@@ -38,6 +38,20 @@ impl PlacementHandler {
         Ok(response)
     }
 
+    /// The racks of the nodes that have one. Like metadata, they need no right.
+    pub async fn racks(&self, context: &RequestContext) -> Result<ops::ListRacksResponse, Refusal> {
+        self.authorizer.admit(context).await?;
+        let mut response = ops::ListRacksResponse::default();
+        self.node.catalog.read(|catalog| {
+            for (id, rack) in catalog.nodes().iter().filter_map(|node| Some((node.id, node.rack.clone()?))) {
+                let mut listed = ops::NodeRack::default();
+                (listed.node, listed.rack) = (id.get(), rack);
+                response.racks.push(listed);
+            }
+        });
+        Ok(response)
+    }
+
     /// Plans a rebalance, and starts it unless this is a dry run or there is nothing to move.
     pub async fn rebalance(&self, context: &RequestContext, dry_run: bool) -> Result<ops::RebalanceResponse, Refusal> {
         if dry_run {

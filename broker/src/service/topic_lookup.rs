@@ -7,7 +7,7 @@ use std::{
 };
 
 use busbar_machine::catalog::{Catalog, Topic, TopicKind};
-use busbar_proto::{ErrorCode, GroupId, PartitionId, Reason, Refusal, TopicId, TopicName, v1};
+use busbar_proto::{ErrorCode, GroupId, NodeId, PartitionId, Reason, Refusal, TopicId, TopicName, v1};
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 
 use super::{
@@ -126,6 +126,13 @@ impl AllowedTopic<'_> {
     pub fn leader(&self, partition: i32) -> Result<Arc<Replica>, Refusal> {
         let replica = self.node.replica(self.id, self.partition(partition)?)?;
         require_undisputed(self.node, &replica).map(|()| replica)
+    }
+
+    /// The node that has last reported to lead a partition, unless that is this one.
+    pub fn other_leader(&self, partition: i32) -> Option<NodeId> {
+        let partition = self.partition(partition).ok()?;
+        let group = self.node.catalog.read(|catalog| Some(catalog.set_of(self.id, partition)?.group))?;
+        self.node.leaders.leader(group).map(|(leader, _)| leader).filter(|leader| *leader != self.node.id())
     }
 
     /// The topic's partitions and their leaders; `None` if it has just been deleted.

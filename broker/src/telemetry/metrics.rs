@@ -40,6 +40,17 @@ pub struct Metrics {
 pub(crate) struct TopicCounters {
     pub(crate) published: Traffic,
     pub(crate) read: Traffic,
+    /// The part of `read` that this node sent as a follower.
+    pub(crate) follower_read: Traffic,
+}
+
+impl TopicCounters {
+    pub(crate) fn add_read(&self, records: u64, bytes: usize, is_follower: bool) {
+        self.read.add(records, bytes);
+        if is_follower {
+            self.follower_read.add(records, bytes);
+        }
+    }
 }
 
 /// The records that went in one direction, and the requests that failed.

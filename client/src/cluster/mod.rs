@@ -12,6 +12,7 @@ pub(crate) mod name;
 pub(crate) mod policies;
 pub(crate) mod pool;
 mod probe;
+pub(crate) mod rack;
 pub(crate) mod rpc;
 pub(crate) mod staleness;
 pub(crate) mod tls;
@@ -35,7 +36,7 @@ pub(crate) use self::call::{Call, Repeat};
 use crate::{
     cluster::{
         address::Address, call::RESPONSE_TIMEOUT, channel::Channel, clock::ClusterClock, policies::PolicyStore,
-        pool::Pool, rpc::Rpc as _, watch_state::WatchRegistry,
+        pool::Pool, rack::Rack, rpc::Rpc as _, watch_state::WatchRegistry,
     },
     resilience::broker_health::{BrokerHealth, HealthPolicy},
     runtime::{
@@ -56,6 +57,7 @@ pub(crate) struct Cluster {
     pub(crate) tasks: Tasks,
     pub(crate) policies: PolicyStore,
     pub(crate) request_timeout: Duration,
+    pub(crate) rack: Option<Rack>,
     bootstrap: Vec<Address>,
     nodes: Arc<Mutex<Nodes>>,
     clock: Mutex<ClusterClock>,
@@ -90,6 +92,7 @@ impl Cluster {
         bootstrap: Vec<Address>,
         pool: Pool,
         request_timeout: Duration,
+        rack: Option<Rack>,
     ) -> Arc<Self> {
         Arc::new(Self {
             pool,
@@ -97,6 +100,7 @@ impl Cluster {
             tasks,
             policies: PolicyStore::default(),
             request_timeout,
+            rack,
             bootstrap,
             nodes: Arc::default(),
             clock: Mutex::default(),
@@ -141,8 +145,12 @@ impl Cluster {
         let silent = nodes.iter().filter(|node| !node.alive).map(|node| NodeId::new(node.id));
         let mut known = self.nodes.lock();
         known.by_id = listed.collect();
-        known.silent = silent.collect();
+        let has_changed = std::mem::replace(&mut known.silent, silent.collect()) != known.silent;
         known.refreshed_at = Some(self.env.now());
+        drop(known);
+        if let Some(rack) = self.rack.as_ref().filter(|_| has_changed) {
+            rack.notify();
+        }
     }
 
     /// Learns where nodes have moved from the metadata of a node that may lag. Forgets none.

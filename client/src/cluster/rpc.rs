@@ -73,6 +73,7 @@ rpcs! {
     }
     PlacementClient::new {
         describe_placement(ops::DescribePlacementRequest) -> ops::DescribePlacementResponse;
+        list_racks(ops::ListRacksRequest) -> ops::ListRacksResponse;
         rebalance(ops::RebalanceRequest) -> ops::RebalanceResponse;
         cancel_rebalance(ops::CancelRebalanceRequest) -> ops::CancelRebalanceResponse;
         cancel_move(ops::CancelMoveRequest) -> ops::CancelMoveResponse;

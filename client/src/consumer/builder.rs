@@ -38,7 +38,7 @@ pub struct ConsumerBuilder {
     starts: BTreeMap<u32, StartAt>,
     credit_bytes: usize,
     filter: Option<String>,
-    read_from: ReadFrom,
+    selection: Selection,
 }
 
 impl ConsumerBuilder {
@@ -52,8 +52,14 @@ impl ConsumerBuilder {
             starts: BTreeMap::new(),
             credit_bytes: 8 << 20,
             filter: None,
-            read_from: ReadFrom::default(),
+            selection: Selection::default(),
         }
+    }
+
+    /// Reads in the client's rack, unless the application chooses the leader.
+    pub(crate) fn preferring_rack(mut self) -> Self {
+        self.selection.prefers_rack = true;
+        self
     }
 
     /// Where to start in every partition. Default: earliest.
@@ -90,9 +96,10 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Which replica of a partition is read. Default: its leader.
+    /// Which replica of a partition is read. Default: one in the client's [rack](crate::ClientBuilder::rack), or else
+    /// the leader.
     pub fn read_from(mut self, read_from: ReadFrom) -> Self {
-        self.read_from = read_from;
+        self.selection.set_read_from(read_from);
         self
     }
 
@@ -115,8 +122,8 @@ impl ConsumerBuilder {
 
     fn start(self) -> BoxFuture<'static, Result<Consumer, ClientError>> {
         Box::pin(async move {
-            let Self { cluster, topic, from, on_loss, partitions, starts, credit_bytes, filter, read_from } = self;
-            let selection = Selection::new(filter.as_deref(), read_from)?;
+            let Self { cluster, topic, from, on_loss, partitions, starts, credit_bytes, filter, selection } = self;
+            let selection = selection.complete(filter.as_deref())?;
             let topic = TopicWatch::open(&cluster, &topic).await?;
             if let Some(&highest) = partitions.iter().flatten().chain(starts.keys()).max() {
                 // A partition that does not exist is refused below.

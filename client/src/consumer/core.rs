@@ -28,12 +28,13 @@ use parking_lot::{Mutex, RwLock};
 use tokio::{sync::Notify, time::Instant};
 
 use crate::{
-    cluster::{Call, Cluster, Repeat, pool, topic::Route, watch::TopicWatch},
+    cluster::{Call, Cluster, Repeat, pool, rack, watch::TopicWatch},
     consumer::{
         fetch_budget::Reservations,
         inbox::{Inbox, Item},
         opening::{AssignmentEpoch, StreamId, SubscriptionId},
-        selection::{ReadFrom, Selection, choose},
+        routing::Sources,
+        selection::Selection,
         start::StartAt,
         subscribe_stream::SubscribeStream,
         subscription::{self, MessageError, Subscription},
@@ -60,11 +61,10 @@ pub(crate) struct Core {
     pub(crate) selection: Selection,
     pub(super) reservations: Reservations,
     registry: RwLock<Subscriptions>,
-    /// With [`ReadFrom::Any`]: which replica each partition is read from.
-    sources: Mutex<BTreeMap<PartitionId, NodeId>>,
+    pub(super) sources: Sources,
     streams: Mutex<HashMap<NodeId, Arc<SubscribeStream>>>,
     next_stream: AtomicU64,
-    timer: Timer,
+    pub(super) timer: Timer,
 }
 
 /// The current subscriptions, and the opening counters of removed ones.
@@ -94,7 +94,7 @@ impl Core {
             selection,
             registry: RwLock::new(Subscriptions { subscriptions, openings: BTreeMap::new() }),
             reservations: Reservations::default(),
-            sources: Mutex::default(),
+            sources: Sources::default(),
             streams: Mutex::default(),
             next_stream: AtomicU64::new(0),
             timer: Timer::new(cluster.env.now()),
@@ -136,7 +136,7 @@ impl Core {
             self.close(stream, subscription.id());
         }
         subscription.close();
-        self.sources.lock().remove(&partition);
+        self.sources.remove(partition);
         registry.subscriptions.remove(&partition);
         registry.openings.insert(partition, subscription.opening());
     }
@@ -172,53 +172,27 @@ impl Core {
         if self.topic.view().gone {
             return self.end(subscription);
         }
-        let route = self.route(subscription);
+        let (route, any_replica) = self.route(subscription, now);
         if let Some(old) = route.and_then(|route| subscription.follow(route)) {
             self.close(old, subscription.id());
         }
         if let Some(stream) = subscription.stream_id().filter(|_| subscription.is_overdue(now)) {
             self.close(stream, subscription.id());
             subscription.lost(stream, now, self.cluster.env.random());
+            if self.source_failed(subscription.partition(), stream.node, &"it did not respond") {
+                return self.maintain(subscription, now);
+            }
         }
         subscription.tick(now);
         if let Some(route) = route.filter(|_| subscription.is_due()) {
             let stream = self.stream_to(route.leader);
             let opening = subscription.subscribe(stream.id, now);
             let topic_id = Bytes::copy_from_slice(self.topic.view().id.as_bytes());
-            if !stream.subscribe(topic_id, opening, &self.selection) {
+            if !stream.subscribe(topic_id, opening, &self.selection, any_replica) {
                 subscription.lost(stream.id, now, self.cluster.env.random());
             }
         }
         self.timer.set(subscription.wake_at());
-    }
-
-    /// The node that a partition is read from.
-    fn route(&self, subscription: &Subscription) -> Option<Route> {
-        let (partition, source) = (subscription.partition(), subscription.source());
-        let view = self.topic.view();
-        if self.selection.read_from == ReadFrom::Leader || subscription.needs_leader() {
-            return view.route(partition);
-        }
-        let replicas: Vec<_> =
-            view.replicas(partition).iter().copied().filter(|&node| self.cluster.is_alive(node)).collect();
-        if replicas.is_empty() {
-            return view.route(partition);
-        }
-        // Treated like a hint: switching replicas skips the backoff only a few times.
-        let to = |leader| Some(Route { leader, epoch: 0, hinted: true });
-        let mut sources = self.sources.lock();
-        // A leader that only resolved the start offset is not a chosen replica.
-        let source = source.filter(|_| sources.contains_key(&partition));
-        // A replica that failed earlier may be healthy again and just have nothing to send.
-        let serves_well = subscription.failures() == 0 || subscription.stream_id().is_some();
-        if let Some(source) = source.filter(|source| serves_well && replicas.contains(source)) {
-            return to(source);
-        }
-        sources.remove(&partition);
-        let serves = |node| sources.values().filter(|&&source| source == node).count();
-        let chosen = choose(&replicas, source, serves, self.cluster.env.random())?;
-        sources.insert(partition, chosen);
-        to(chosen)
     }
 
     /// The topic was deleted: reports that to the application each time it reads on.
@@ -280,6 +254,11 @@ impl Core {
                 subscription.opened(Offset::new(opened.start_offset), Offset::new(opened.high_watermark));
                 self.inbox.put(subscription.removed_since(skipped).map(Item::Batch));
                 self.changed.notify_waiters();
+                self.source_opened(subscription.partition(), stream.node);
+                if self.rack().is_some() {
+                    // The leader may only have been needed for the start offset.
+                    self.maintain(&mut subscription, self.cluster.env.now());
+                }
             }
             Event::Batches(batches) => {
                 self.take(&mut subscription, stream, bytes, checked, Offset::new(batches.high_watermark));
@@ -332,6 +311,7 @@ impl Core {
         let partition = subscription.partition();
         tracing::warn!(topic = %self.topic.name, %partition, node = %stream.node, %error, "invalid message; reopening");
         self.close(stream, subscription.id());
+        self.source_failed(partition, stream.node, &error);
         let now = self.cluster.env.now();
         if let Some(error) = subscription.reject_message(error, now, self.cluster.env.random()) {
             self.report_error(subscription, self.corrupt(subscription, &error));
@@ -339,9 +319,13 @@ impl Core {
         self.timer.set(subscription.wake_at());
     }
 
-    fn ended(self: &Arc<Self>, subscription: &mut Subscription, node: NodeId, refusal: Refusal) {
+    fn ended(self: &Arc<Self>, subscription: &mut Subscription, node: NodeId, mut refusal: Refusal) {
         let partition = subscription.partition();
         tracing::debug!(topic = %self.topic.name, %partition, %node, %refusal, "subscription ended");
+        if self.source_failed(partition, node, &refusal) && !refusal.reason.is_retryable() {
+            // The application gets an error only if the leader has it too.
+            refusal = Refusal::new(Reason::NotLeader, refusal.message);
+        }
         match refusal.reason {
             Reason::NotLeader => self.topic.hint(partition, node, refusal.leader),
             Reason::NoLeader => self.topic.request_refresh(),
@@ -409,6 +393,7 @@ impl Core {
         for subscription in self.all() {
             let mut subscription = subscription.lock();
             if subscription.lost(stream, now, self.cluster.env.random()) {
+                self.source_failed(subscription.partition(), stream.node, &"the connection was lost");
                 self.topic.request_refresh();
                 self.maintain(&mut subscription, now);
             }
@@ -448,13 +433,14 @@ impl Core {
 
     /// The maintenance task. It sweeps on timers and on metadata changes.
     pub(crate) async fn run_maintenance(self: Arc<Self>) {
-        let mut metadata = self.topic.subscribe();
+        let (mut metadata, mut racks) = (self.topic.subscribe(), self.rack().map(rack::Rack::subscribe));
         loop {
             if self.topic.view().gone && self.registry.read().subscriptions.is_empty() {
                 return;
             }
             self.timer.begin_sweep();
             let now = self.cluster.env.now();
+            self.timer.set(self.rack().and_then(|_| rack::refresh(&self.cluster, now)));
             for subscription in self.all() {
                 self.maintain(&mut subscription.lock(), now);
             }
@@ -462,6 +448,7 @@ impl Core {
                 () = self.timer.wait() => {}
                 // Fails only when the topic watch is dropped, and `self` holds it.
                 _ = metadata.changed() => {}
+                Some(()) = async { racks.as_mut()?.changed().await.ok() } => {}
             }
         }
     }

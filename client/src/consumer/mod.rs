@@ -7,6 +7,7 @@
 //! | `subscription` | one partition: position, credit, retries (pure) |
 //! | `opening` | the ids of openings and streams |
 //! | `core` | all subscriptions and streams; maintenance |
+//! | `routing` | which node a partition is read from |
 //! | `growth` | adding the partitions of a growing topic |
 //! | `subscribe_stream` | one Subscribe stream |
 //! | `inbox` | batches received and not read yet |
@@ -18,6 +19,7 @@ pub(crate) mod fetch_budget;
 mod growth;
 mod inbox;
 pub(crate) mod opening;
+mod routing;
 pub(crate) mod selection;
 mod start;
 mod subscribe_stream;

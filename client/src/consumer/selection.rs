@@ -25,12 +25,14 @@ const SEARCHED_HEADERS_MAX: usize = 64;
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReadFrom {
-    /// The leader: acknowledged records are readable at once.
+    /// The leader: acknowledged records are readable at once. If it is set explicitly, it also holds for a client with a
+    /// [rack](crate::ClientBuilder::rack).
     #[default]
     Leader,
     /// The replica that serves the fewest of this consumer's partitions, and another if it fails. Records are as
     /// durable as from the leader, but arrive slightly later (about one heartbeat when traffic is low). A replica that
-    /// loses contact with the leader closes its subscriptions, which move to another replica.
+    /// loses contact with the leader closes its subscriptions, which move to another replica. A replica in the
+    /// client's rack comes first.
     Any,
 }
 
@@ -39,13 +41,21 @@ pub enum ReadFrom {
 pub(crate) struct Selection {
     pub(crate) filter: Option<Arc<Filter>>,
     pub(crate) read_from: ReadFrom,
+    /// Whether a replica in the client's rack comes before `read_from`.
+    pub(crate) prefers_rack: bool,
     pub(crate) budget: Option<FetchBudget>,
 }
 
 impl Selection {
-    pub(crate) fn new(filter: Option<&str>, read_from: ReadFrom) -> Result<Self, FilterError> {
+    /// Applies the application's explicit choice.
+    pub(crate) fn set_read_from(&mut self, read_from: ReadFrom) {
+        (self.read_from, self.prefers_rack) = (read_from, read_from == ReadFrom::Any);
+    }
+
+    /// Adds the filter, and the budget of the task that builds the consumer.
+    pub(crate) fn complete(self, filter: Option<&str>) -> Result<Self, FilterError> {
         let filter = filter.map(str::parse).transpose()?.map(Arc::new);
-        Ok(Self { filter, read_from, budget: FetchBudget::current() })
+        Ok(Self { filter, budget: FetchBudget::current(), ..self })
     }
 
     /// Whether a record matches the filter. This check is exact; the broker checks only the batch's digest.

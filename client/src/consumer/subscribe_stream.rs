@@ -21,7 +21,7 @@ use crate::{
         core::Core,
         fetch_budget,
         opening::{Opening, StreamId, SubscriptionId},
-        selection::{ReadFrom, Selection},
+        selection::Selection,
         start::StartAt,
     },
     error::TransportError,
@@ -53,10 +53,14 @@ impl SubscribeStream {
     }
 
     /// Opens a subscription. Returns `false` if the stream is broken or its queue is full.
-    pub(crate) fn subscribe(&self, topic_id: Bytes, opening: Opening, selection: &Selection) -> bool {
+    pub(crate) fn subscribe(
+        &self,
+        topic_id: Bytes,
+        opening: Opening,
+        selection: &Selection,
+        any_replica: bool,
+    ) -> bool {
         let Opening { id, from, credit } = opening;
-        // Only the current leader knows the end of the log; a deposed one must not report it.
-        let any_replica = selection.read_from == ReadFrom::Any && !from.needs_leader();
         let from = match from {
             StartAt::Earliest => From::Earliest(true),
             StartAt::Latest => From::Latest(true),

@@ -92,6 +92,12 @@ impl GroupBuilder {
         Self { cluster, options, dead_letter: DeadLetterPolicy::default(), filter: None, for_groups: Vec::new() }
     }
 
+    /// Reads in the client's rack, unless the application chooses the leader.
+    pub(crate) fn preferring_rack(mut self) -> Self {
+        self.options.selection.prefers_rack = true;
+        self
+    }
+
     fn for_groups(mut self, option: &'static str) -> Self {
         self.for_groups.push(option);
         self
@@ -148,9 +154,10 @@ impl GroupBuilder {
         self.for_groups("filter")
     }
 
-    /// Sets which replica of a partition is read. Default: the leader.
+    /// Sets which replica of a partition is read. Default: one in the client's [rack](crate::ClientBuilder::rack), or
+    /// else the leader.
     pub fn read_from(mut self, read_from: ReadFrom) -> Self {
-        self.options.selection.read_from = read_from;
+        self.options.selection.set_read_from(read_from);
         self
     }
 
@@ -352,7 +359,7 @@ impl GroupBuilder {
                 worker::options::check(&options, &dead_letter, &for_groups)?;
                 return worker::session::join(cluster, options, &dead_letter).await;
             }
-            options.selection = Selection::new(filter.as_deref(), options.selection.read_from)?;
+            options.selection = options.selection.complete(filter.as_deref())?;
             // Held until the member has joined, so that the topics' metadata is not looked up again.
             let mut watches = Vec::new();
             for topic in &options.topics {

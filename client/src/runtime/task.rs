@@ -13,7 +13,7 @@ pub(crate) enum Kind {
     TopicWatch,
     /// Watches the policies.
     PolicyWatch,
-    /// Refreshes the list of nodes.
+    /// Refreshes the list of nodes, or their racks.
     NodeRefresh,
     /// One Publish stream to one node.
     PublishStream,

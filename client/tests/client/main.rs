@@ -30,6 +30,7 @@ mod policies;
 mod postgres;
 mod producer;
 mod producer_policies;
+mod racks;
 mod readme;
 mod requests;
 mod resilience;

@@ -30,9 +30,12 @@ pub(super) async fn run(args: Args, mut signals: ShutdownSignals) -> anyhow::Res
 }
 
 async fn print_records(args: &Args) -> anyhow::Result<()> {
-    let client = args.server.connect().await?;
+    let client = args.connect().await?;
     let limit = Limit::new(&client, args).await?;
-    let mut builder = client.consumer(args.topic.as_str()).from(args.from).read_from(args.read_from);
+    let mut builder = client.consumer(args.topic.as_str()).from(args.from);
+    if let Some(read_from) = args.read_from {
+        builder = builder.read_from(read_from);
+    }
     if let Some(filter) = &args.filter {
         builder = builder.filter(filter.as_str());
     }

@@ -88,8 +88,9 @@ impl GroupArgs {
 
 pub(super) async fn run(args: Args, mut signals: ShutdownSignals) -> anyhow::Result<ExitCode> {
     let group = args.group.group.as_ref().context("--group is missing")?;
-    let client = args.server.connect().await?;
-    let builder = client.group(group.as_str()).topics([args.topic.as_str()]).from(args.from).read_from(args.read_from);
+    let client = args.connect().await?;
+    let builder = client.group(group.as_str()).topics([args.topic.as_str()]).from(args.from);
+    let builder = args.read_from.into_iter().fold(builder, GroupBuilder::read_from);
     let builder = match &args.filter {
         Some(filter) => builder.filter(filter.as_str()),
         None => builder,

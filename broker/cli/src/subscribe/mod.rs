@@ -9,11 +9,11 @@ mod until;
 
 use std::process::ExitCode;
 
-use busbar_client::{Filter, FilterError, ReadFrom, StartAt};
+use busbar_client::{Client, Filter, FilterError, ReadFrom, StartAt};
 pub(crate) use busbar_gateway::views::position::parse as start_at;
 use busbar_proto::TopicName;
 
-use crate::{output::OutputArgs, server::ServerArgs, signals::ShutdownSignals};
+use crate::{output::OutputArgs, rack::RackArgs, server::ServerArgs, signals::ShutdownSignals};
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -32,9 +32,11 @@ pub(crate) struct Args {
     /// (begins with), in (...), exists(...), and, or, not, parentheses
     #[arg(long, value_name = "EXPRESSION", value_parser = filter)]
     filter: Option<Filter>,
-    /// Which replica of each partition to read from: leader or any
-    #[arg(long, default_value = "leader", value_name = "WHICH", value_parser = read_from)]
-    read_from: ReadFrom,
+    /// Which replica of each partition to read from: leader or any [default: one in --rack, otherwise the leader]
+    #[arg(long, value_name = "WHICH", value_parser = read_from)]
+    read_from: Option<ReadFrom>,
+    #[command(flatten)]
+    rack: RackArgs,
     /// Exit with 0 after N records [default: run until Ctrl-C]
     #[arg(long, short = 'n', value_name = "N")]
     count: Option<u64>,
@@ -47,6 +49,12 @@ pub(crate) struct Args {
 }
 
 impl Args {
+    async fn connect(&self) -> anyhow::Result<Client> {
+        let client = self.rack.connect(&self.server).await?;
+        tokio::spawn(notices::report_racks(client.rack_events(), self.output));
+        Ok(client)
+    }
+
     /// The result after a signal. With `--until` the output is incomplete, and a script must not take it for whole.
     fn interrupted(&self) -> anyhow::Result<()> {
         anyhow::ensure!(self.until.is_none(), "interrupted by a signal before --until was reached");

@@ -1,8 +1,8 @@
-//! Tells on stderr what policies do to the deliveries of `busbar sub --group`.
+//! Tells on stderr what policies do to the deliveries of `busbar sub --group`, and when `--rack` is left.
 
 use std::{collections::HashSet, sync::Mutex};
 
-use busbar_client::{DeliveryAction, DeliveryEvent, policy::PolicyRef};
+use busbar_client::{DeliveryAction, DeliveryEvent, RackEvents, policy::PolicyRef};
 use serde::Serialize;
 
 use crate::output::{Format, OutputArgs, diagnose};
@@ -15,6 +15,15 @@ struct NoticeView<'a> {
     action: &'static str,
     policy: Option<&'a str>,
     policy_version: Option<u64>,
+}
+
+impl NoticeView<'_> {
+    fn print(&self, output: OutputArgs) {
+        match serde_json::to_string(self) {
+            Ok(json) if output.format == Format::Json => diagnose(json),
+            _ => diagnose(format_args!("notice: {}", self.notice)),
+        }
+    }
 }
 
 /// Prints every change and every dead letter. Of the other actions on records, it prints the first of each kind.
@@ -44,10 +53,14 @@ impl Notices {
             _ => return,
         };
         let (policy, policy_version) = event.policy.as_ref().map(|policy| (&*policy.name, policy.version)).unzip();
-        let view = NoticeView { notice, topic: &event.topic, action, policy, policy_version };
-        match serde_json::to_string(&view) {
-            Ok(json) if self.output.format == Format::Json => diagnose(json),
-            _ => diagnose(format_args!("notice: {}", view.notice)),
-        }
+        NoticeView { notice, topic: &event.topic, action, policy, policy_version }.print(self.output);
+    }
+}
+
+/// Prints when a partition is read outside the rack, and when it returns.
+pub(super) async fn report_racks(mut events: RackEvents, output: OutputArgs) {
+    while let Some(event) = events.next().await {
+        let (notice, action) = (event.to_string(), if event.is_in_rack { "entered_rack" } else { "left_rack" });
+        NoticeView { notice, topic: &event.topic, action, policy: None, policy_version: None }.print(output);
     }
 }

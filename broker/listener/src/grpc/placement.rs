@@ -8,8 +8,8 @@ use busbar_proto::{
     limits::MESSAGE_BYTES_MAX,
     ops::{
         CancelMoveRequest, CancelMoveResponse, CancelRebalanceRequest, CancelRebalanceResponse,
-        DescribePlacementRequest, DescribePlacementResponse, RebalanceRequest, RebalanceResponse, UndrainNodeRequest,
-        UndrainNodeResponse,
+        DescribePlacementRequest, DescribePlacementResponse, ListRacksRequest, ListRacksResponse, RebalanceRequest,
+        RebalanceResponse, UndrainNodeRequest, UndrainNodeResponse,
         placement_server::{Placement, PlacementServer},
     },
 };
@@ -39,6 +39,11 @@ impl Placement for PlacementService {
         let read = AdminRead::begin(&self.broker, request.metadata()).await;
         let (context, _) = convert::split(request);
         read.respond(self.broker.placement.describe(&context).await)
+    }
+
+    async fn list_racks(&self, request: Request<ListRacksRequest>) -> Result<Response<ListRacksResponse>, Status> {
+        let (context, _) = convert::split(request);
+        Ok(Response::new(self.broker.placement.racks(&context).await?))
     }
 
     async fn rebalance(&self, request: Request<RebalanceRequest>) -> Result<Response<RebalanceResponse>, Status> {

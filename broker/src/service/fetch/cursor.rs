@@ -17,6 +17,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 
 use super::{
+    followers::require_following,
     large::large_batch,
     pacer::FetchPacer,
     throttle::{ReadResult, ReadThrottle},
@@ -35,17 +36,21 @@ use crate::{
 
 /// How often a reader checks that its replica still receives new records.
 pub const CONTACT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The same for a follower's cursor. Its client has a leader to go to.
+const FOLLOWER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest search for a batch that compaction has left. Some clients can't pass a gap without one, but none waits
 /// indefinitely for a response.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The least bytes of each further read in that search.
 const SEARCH_BYTES: usize = 256 << 10;
 
-/// A position in a partition that this node leads.
+/// A position in a partition that this node leads, or follows.
 pub struct Cursor {
     node: Arc<LocalNode>,
     throttle: Arc<ReadThrottle>,
     replica: Arc<Replica>,
+    /// The role in which the replica serves. A cursor does not outlast it.
+    is_follower: bool,
     reader: Reader,
     leadership: LeadershipWatch,
     pacer: FetchPacer,
@@ -97,6 +102,7 @@ impl Cursor {
         throttle: Arc<ReadThrottle>,
         context: &RequestContext,
         replica: Arc<Replica>,
+        is_follower: bool,
         isolation: Isolation,
     ) -> Result<Self, Refusal> {
         Ok(Self {
@@ -110,11 +116,16 @@ impl Cursor {
             node,
             throttle,
             replica,
+            is_follower,
         })
     }
 
     pub fn replica(&self) -> &Replica {
         &self.replica
+    }
+
+    pub fn is_follower(&self) -> bool {
+        self.is_follower
     }
 
     pub fn isolation(&self) -> Isolation {
@@ -126,24 +137,33 @@ impl Cursor {
         self.reader.next_offset()
     }
 
-    /// Whether the replica still leads. If not, open another cursor to learn why.
+    /// Whether the replica still serves in its role. If not, open another cursor to learn why.
     pub fn is_valid(&mut self) -> bool {
         let now = self.node.clock.now();
-        if now < self.contact_checked_at + CONTACT_CHECK_INTERVAL {
-            return self.replica.require_leading().is_ok();
+        let interval = if self.is_follower { FOLLOWER_CHECK_INTERVAL } else { CONTACT_CHECK_INTERVAL };
+        if now < self.contact_checked_at + interval {
+            return self.is_follower != self.replica.require_leading().is_ok();
         }
         self.contact_checked_at = now;
-        require_undisputed(&self.node, &self.replica).is_ok()
+        self.require_role().is_ok()
+    }
+
+    fn require_role(&self) -> Result<(), Refusal> {
+        match self.is_follower {
+            true => require_following(&self.node, &self.replica),
+            false => require_undisputed(&self.node, &self.replica),
+        }
     }
 
     /// Moves to `offset`, and returns the log start, the last stable offset and the high watermark.
     ///
     /// # Errors
-    /// `OFFSET_OUT_OF_RANGE`, which is certain only after [`crate::service::topic_lookup::Confirmations`].
+    /// `OFFSET_OUT_OF_RANGE`, which is certain only after [`crate::service::topic_lookup::Confirmations`], and never on
+    /// a follower.
     pub fn seek(&mut self, offset: Offset) -> Result<(Offset, Offset, Offset), Refusal> {
         let (log_start, last_stable, high_watermark) = self.replica.log().stable_bounds();
         if offset < log_start || offset > high_watermark {
-            require_undisputed(&self.node, &self.replica)?;
+            self.require_role()?;
             return Err(out_of_range(offset, log_start, high_watermark));
         }
         if offset != self.position() {
@@ -217,7 +237,8 @@ impl Cursor {
             self.faults = ReadFaults::default();
         }
         for run in &runs {
-            self.counters.read.add(run.next_offset.distance_from(run.first_offset.max(from)), run.batches.len());
+            let records = run.next_offset.distance_from(run.first_offset.max(from));
+            self.counters.add_read(records, run.batches.len(), self.is_follower);
         }
         Taken { batches: runs.into_iter().map(|run| run.batches).collect(), gap: None, is_full: unfit.is_some() }
     }

@@ -6,13 +6,14 @@ use busbar_machine::{
     catalog::{Access, Catalog},
     partition::OpenTransaction,
 };
-use busbar_proto::{Offset, PartitionId, ProducerId, Reason, Refusal, TopicId, filter::Filter};
+use busbar_proto::{NodeId, Offset, PartitionId, ProducerId, Reason, Refusal, TopicId, filter::Filter};
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{
     credit::Credit,
     cursor::Cursor,
+    followers,
     producer_batches::{self, ProducerBatches},
     read_ahead::ReadAheadBuffer,
     sink::FetchSink,
@@ -27,7 +28,11 @@ use crate::{
         reader::{BatchSupport, Isolation, Reader},
         sequencer::not_leader,
     },
-    service::{RequestContext, authorization::Authorizer, topic_lookup::AllowedTopic},
+    service::{
+        RequestContext,
+        authorization::Authorizer,
+        topic_lookup::{AllowedTopic, require_undisputed},
+    },
 };
 
 /// The read-ahead buffer is `limits.untaken_bytes` divided by this.
@@ -41,7 +46,7 @@ const SUBSCRIPTIONS_MAX: usize = 1 << 17;
 
 /// How long a follower may take to reach a subscription's start offset. It learns the commit index in just over a
 /// second.
-const FOLLOWER_LAG_WAIT: Duration = Duration::from_secs(2);
+pub const FOLLOWER_LAG_WAIT: Duration = Duration::from_secs(2);
 
 /// Where a subscription starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,16 +123,30 @@ impl FetchHandler {
         })
     }
 
-    /// Opens a cursor in a partition that this node leads. The caller must have looked `topic` up for subscribing.
+    /// Opens a cursor in a partition that this node leads or, with `may_follow`, follows in sync. The caller must have
+    /// looked `topic` up for subscribing.
     pub fn cursor(
         &self,
         context: &RequestContext,
         topic: &AllowedTopic<'_>,
         partition: i32,
         isolation: Isolation,
+        may_follow: bool,
     ) -> Result<Cursor, Refusal> {
-        let open = |replica| Cursor::new(self.node.clone(), self.throttle.clone(), context, replica, isolation);
-        topic.leader(partition).and_then(open).inspect_err(|refusal| self.count_refusal(topic.id(), refusal.reason))
+        let open = |number| {
+            let replica = self.node.replica(topic.id(), number)?;
+            let is_follower = may_follow && followers::require_following(&self.node, &replica).is_ok();
+            if !is_follower {
+                require_undisputed(&self.node, &replica)?;
+            }
+            Cursor::new(self.node.clone(), self.throttle.clone(), context, replica, is_follower, isolation)
+        };
+        topic.partition(partition).and_then(open).inspect_err(|refusal| self.count_refusal(topic.id(), refusal.reason))
+    }
+
+    /// The followers in `rack` that serve a partition which this node leads: those that are in sync and not draining.
+    pub fn followers_in_rack(&self, replica: &Replica, rack: &str) -> Vec<NodeId> {
+        followers::in_rack(&self.node, replica, rack)
     }
 
     /// Counts a failed read.
@@ -169,16 +188,17 @@ impl FetchHandler {
         let FetchRequest { topic, partition, from, filter, any_replica, support } = request;
         if let (true, StartAt::Offset(offset)) = (any_replica, from) {
             let replica = self.node.replica(topic, partition)?;
-            if !replica.group().leadership().is_self {
+            if !replica.group().leadership().is_self && offset > replica.bounds().1 {
+                followers::require_not_lagging(&self.node, &replica)?;
                 replica.wait_for_offset(offset, FOLLOWER_LAG_WAIT).await;
             }
         }
         let (reader, replica) = self.reader(topic, partition, from, any_replica).await?;
         let Self { node, throttle, read_ahead, .. } = self;
-        let counters = node.metrics.topic(topic);
-        let subscription = Subscription { node, context, throttle, read_ahead, credit, sink, sent: &counters.read };
+        let counters = &*node.metrics.topic(topic);
+        let subscription = Subscription { node, context, throttle, read_ahead, credit, sink, counters, any_replica };
         let reader = reader.filtered(filter).reading_thinned(support.thinned).reading_large(support.large);
-        subscription.run(reader, &replica, any_replica).await
+        subscription.run(reader, &replica).await
     }
 
     /// The bounds of a partition and, for `at_time_ms`, the first offset at or after that time. Only on the leader.

@@ -8,6 +8,7 @@ use futures::FutureExt as _;
 use super::{
     credit::Credit,
     cursor::CONTACT_CHECK_INTERVAL,
+    followers::require_not_lagging,
     large::{guarded, large_batch},
     pacer::FetchPacer,
     read_ahead::ReadAheadBuffer,
@@ -24,7 +25,7 @@ use crate::{
     },
     raft::LeadershipWatch,
     service::RequestContext,
-    telemetry::metrics::Traffic,
+    telemetry::metrics::TopicCounters,
 };
 
 /// The maximum bytes of one read.
@@ -38,7 +39,9 @@ pub(super) struct Subscription<'a, S> {
     pub(super) read_ahead: &'a ReadAheadBuffer,
     pub(super) credit: &'a Credit,
     pub(super) sink: &'a S,
-    pub(super) sent: &'a Traffic,
+    pub(super) counters: &'a TopicCounters,
+    /// Whether a follower may serve it.
+    pub(super) any_replica: bool,
 }
 
 /// An event to send, its cost in credit, and the offset to rewind to if it is not sent.
@@ -62,7 +65,7 @@ enum Delivered {
 
 impl<S: FetchSink> Subscription<'_, S> {
     /// Sends records until the client is gone or the replica can't serve it.
-    pub(super) async fn run(&self, mut reader: Reader, replica: &Replica, any_replica: bool) -> Result<(), Refusal> {
+    pub(super) async fn run(&self, mut reader: Reader, replica: &Replica) -> Result<(), Refusal> {
         let mut pacer = FetchPacer::new(self.node.clone(), self.context, replica)?;
         let (log_start, high_watermark) = replica.bounds();
         let opened = FetchEvent::Opened { start_offset: reader.next_offset(), log_start, high_watermark };
@@ -72,8 +75,9 @@ impl<S: FetchSink> Subscription<'_, S> {
         // The first two wait in lists that thousands of subscriptions share, so they join those only once.
         tokio::select! {
             biased;
-            refusal = unable_to_serve(replica.group().watch_leadership(), any_replica) => Err(refusal),
+            refusal = unable_to_serve(replica.group().watch_leadership(), self.any_replica) => Err(refusal),
             () = self.sink.closed() => Ok(()),
+            refusal = lagging(self.node, replica), if self.any_replica => Err(refusal),
             ended = self.send_records(&mut reader, &mut pacer) => ended,
         }
     }
@@ -151,6 +155,7 @@ impl<S: FetchSink> Subscription<'_, S> {
         let mut pending = self.read_ahead.pending(read_bytes);
         let (end, high_watermark) = reader.ends();
         let is_at_end = reader.next_offset() >= end;
+        let is_follower = self.any_replica && !reader.replica().group().leadership().is_self;
         let mut steps = steps(position..reader.next_offset(), runs, high_watermark).into_iter();
         while let Some(Step { event, bytes, from, records }) = steps.next() {
             let slot = match slot.take() {
@@ -165,7 +170,7 @@ impl<S: FetchSink> Subscription<'_, S> {
             };
             self.credit.spend(bytes);
             if records > 0 {
-                self.sent.add(records, bytes);
+                self.counters.add_read(records, bytes, is_follower);
             }
             let caught_up = (is_at_end && steps.as_slice().is_empty()).then_some(high_watermark);
             if !self.sink.put(slot, event, caught_up, bytes, &reservation) {
@@ -210,6 +215,19 @@ async fn unable_to_serve(mut leadership: LeadershipWatch, any_replica: bool) -> 
         }
         if !leadership.changed().await {
             return replica_stopped();
+        }
+    }
+}
+
+/// Resolves when a follower is not in sync at two checks in a row. One proves little: none is in sync right after an
+/// election. Cancel safe.
+async fn lagging(node: &LocalNode, replica: &Replica) -> Refusal {
+    let mut has_lagged = false;
+    loop {
+        tokio::time::sleep(CONTACT_CHECK_INTERVAL).await;
+        match require_not_lagging(node, replica) {
+            Err(refusal) if has_lagged => return refusal,
+            checked => has_lagged = checked.is_err(),
         }
     }
 }

@@ -52,6 +52,9 @@ fn export_topics(node: &LocalNode, out: &mut Exposition) {
     out.counters("busbar_read_records_total", help, totals(&read, Traffic::records));
     let help = "Bytes of the batches that this node sent to subscriptions.";
     out.counters("busbar_read_bytes_total", help, totals(&read, Traffic::bytes));
+    let followed: Vec<_> = topics.iter().map(|(name, topic)| (name.as_str(), &topic.follower_read)).collect();
+    let help = "The part of those bytes that this node sent as a follower.";
+    out.counters("busbar_follower_read_bytes_total", help, totals(&followed, Traffic::bytes));
     let help = "Subscriptions that this node refused or ended with an error.";
     out.counters("busbar_read_errors_total", help, errors(&read, COMMON_READ_ERRORS));
     let help = "Time from the admission of a batch to its acknowledgement.";

@@ -12,6 +12,7 @@ mod log;
 mod node;
 mod policies;
 mod publish;
+mod racks;
 mod service;
 mod subscribe;
 mod transactions;
@@ -148,6 +149,8 @@ pub(crate) struct State {
     pub(crate) access: access::Access,
     /// Node addresses, indexed by node id - 1.
     addresses: Vec<String>,
+    /// Their racks.
+    pub(crate) racks: Vec<&'static str>,
     /// While set, publishes are held back.
     pub(crate) held: bool,
     /// While set, every publish is refused with this reason.

@@ -10,7 +10,10 @@ use std::{convert::Infallible, future::ready, io, sync::Arc, time::Duration};
 use busbar_client::env::{Connection, Dialer, Dialing};
 use busbar_proto::{
     limits,
-    ops::{policies_server::PoliciesServer, topics_server::TopicsServer, transactions_server::TransactionsServer},
+    ops::{
+        placement_server::PlacementServer, policies_server::PoliciesServer, topics_server::TopicsServer,
+        transactions_server::TransactionsServer,
+    },
     v1::{admin_server::AdminServer, broker_server::BrokerServer, groups_server::GroupsServer},
 };
 use futures::StreamExt as _;
@@ -71,6 +74,7 @@ impl Node {
             .add_service(TopicsServer::new(service.clone()))
             .add_service(TransactionsServer::new(service.clone()))
             .add_service(PoliciesServer::new(service.clone()))
+            .add_service(PlacementServer::new(service.clone()))
             .add_service(AdminServer::new(service.clone()))
             .add_service(GroupsServer::new(service).max_decoding_message_size(limits::MESSAGE_BYTES_MAX));
         let (server, accepted) = mpsc::unbounded_channel();

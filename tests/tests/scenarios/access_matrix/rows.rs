@@ -175,6 +175,7 @@ fn administration(fixture: &Fixture) -> Vec<Row> {
         "Monitoring/GetVersions", "monitor", GetVersionsRequest {};
         "Traffic/GetTraffic", "", GetTrafficRequest { flow: true };
         "Traffic/GetTraffic", "monitor", GetTrafficRequest { status: true };
+        "Placement/ListRacks", "", ListRacksRequest {};
         "Placement/DescribePlacement", "monitor", DescribePlacementRequest {};
         "Admin/MovePartition", "admin", v1::MovePartitionRequest { topic: "t".into(), to: vec![1] };
         "Admin/DrainNode", "admin", v1::DrainNodeRequest { node: 9 };

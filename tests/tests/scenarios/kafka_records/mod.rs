@@ -7,6 +7,7 @@ mod fetch;
 mod large;
 mod limits;
 mod produce;
+mod racks;
 mod sequences;
 mod timestamps;
 mod transactions;

@@ -11,7 +11,7 @@
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use busbar_broker::service::{
-    fetch::{Allowance, CONTACT_CHECK_INTERVAL, Isolation, Read, guarded, may_be_large},
+    fetch::{Allowance, CONTACT_CHECK_INTERVAL, FOLLOWER_LAG_WAIT, Isolation, Read, guarded, may_be_large},
     topic_lookup::{AllowedTopic, Confirmations, TopicKey},
 };
 use busbar_kafka::{ErrorCode, Records, messages::FetchRequest};
@@ -19,7 +19,11 @@ use busbar_machine::catalog::Access;
 use busbar_proto::{Offset, Reason, Refusal};
 use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 
-use super::{READ_COMMITTED, empty_batch, session::Slot};
+use super::{
+    READ_COMMITTED, empty_batch,
+    racks::{self, ClientRack, Redirects},
+    session::Slot,
+};
 use crate::{
     connection::tracker::{PoolKind, Reservation, TrackedConnection, Turn},
     kafka::{Call, topics},
@@ -48,6 +52,8 @@ pub(super) struct Part<'a> {
     pub(super) at: usize,
     pub(super) slot: &'a mut Slot,
     pub(super) error: Option<ErrorCode>,
+    /// The node that the client should read from instead.
+    pub(super) read_replica: Option<i32>,
     /// The log start, the last stable offset and the high watermark.
     pub(super) bounds: Option<(Offset, Offset, Offset)>,
     pub(super) records: Records,
@@ -63,6 +69,15 @@ impl Part<'_> {
         non_negative(self.slot.wanted.partition_max_bytes).saturating_sub(self.records.len())
     }
 
+    /// Whether the client must act before it can get more.
+    fn is_final(&self) -> bool {
+        self.error.is_some() || self.read_replica.is_some()
+    }
+
+    fn is_on_follower(&self) -> bool {
+        self.slot.cursor.as_ref().is_some_and(|cursor| cursor.is_follower())
+    }
+
     fn fail(&mut self, code: ErrorCode) {
         (self.error, self.readable, self.records) = (Some(code), None, Records::new());
     }
@@ -74,6 +89,8 @@ pub(super) struct Gather<'a> {
     tracked: &'a Arc<TrackedConnection>,
     parts: Vec<Part<'a>>,
     isolation: Isolation,
+    rack: ClientRack<'a>,
+    redirects: &'a mut Redirects,
     min_bytes: usize,
     max_bytes: usize,
     max_wait: Duration,
@@ -97,13 +114,24 @@ impl<'a> Gather<'a> {
     pub(super) fn new(
         call: &'a Call,
         tracked: &'a Arc<TrackedConnection>,
-        request: &FetchRequest,
+        request: &'a FetchRequest,
         slots: &'a mut [Slot],
+        redirects: &'a mut Redirects,
         first: usize,
     ) -> Self {
         let part = |(at, slot): (usize, &'a mut Slot)| {
             let (position, records) = (Offset::new(slot.wanted.fetch_offset.cast_unsigned()), Records::new());
-            Part { at, slot, error: None, bounds: None, records, position, readable: None, is_full: false }
+            Part {
+                at,
+                slot,
+                error: None,
+                read_replica: None,
+                bounds: None,
+                records,
+                position,
+                readable: None,
+                is_full: false,
+            }
         };
         let mut parts: Vec<Part<'a>> = slots.iter_mut().enumerate().map(part).collect();
         parts.rotate_left(first);
@@ -115,6 +143,8 @@ impl<'a> Gather<'a> {
                 READ_COMMITTED => Isolation::CommittedWithMarkers,
                 _ => Isolation::Uncommitted,
             },
+            rack: ClientRack::new(call, &request.rack_id),
+            redirects,
             min_bytes: non_negative(request.min_bytes),
             max_bytes: non_negative(request.max_bytes).min(response_bytes_max(tracked)),
             max_wait: Duration::from_millis(request.max_wait_ms.try_into().unwrap_or(0)),
@@ -145,7 +175,10 @@ impl<'a> Gather<'a> {
             }
             let now = clock.now();
             let is_enough = self.bytes >= self.min_bytes || self.is_full || self.parts.iter().all(|part| part.is_full);
-            if is_enough || now >= deadline || self.parts.iter().any(|part| part.error.is_some()) {
+            if is_enough || now >= deadline || self.parts.iter().any(Part::is_final) {
+                if self.rack == ClientRack::Same {
+                    self.name_leaders().await;
+                }
                 return (self.parts, self.throttled);
             }
             let may_end_early = is_wide && contended_deadline < deadline;
@@ -162,17 +195,18 @@ impl<'a> Gather<'a> {
 
     /// Finds out which partitions can be read now.
     async fn check(&mut self) {
-        let (call, isolation) = (self.call, self.isolation);
+        let (call, isolation, rack) = (self.call, self.isolation, self.rack);
         let mut lookup = call.broker.metadata.lookup(&call.context, |name| Access::Subscribe(name));
         let mut last: Option<(TopicKey, Result<AllowedTopic<'_>, Refusal>)> = None;
         let (mut throttled, mut out_of_range) = (HashSet::new(), Vec::new());
-        for part in self.parts.iter_mut().filter(|part| part.error.is_none()) {
+        for part in self.parts.iter_mut().filter(|part| !part.is_final()) {
             let (_, topic) = match last.take().filter(|(key, _)| *key == part.slot.topic) {
                 Some(same) => last.insert(same),
                 None => last.insert((part.slot.topic.clone(), lookup.find(&part.slot.topic).await)),
             };
             part.readable = None;
-            match topic.as_ref().map_err(Refusal::clone).and_then(|topic| prepare(call, topic, part, isolation)) {
+            let topic = topic.as_ref().map_err(Refusal::clone);
+            match topic.and_then(|topic| prepare(call, topic, part, isolation, rack, self.redirects)) {
                 Ok(Allowance::Bytes(bytes)) if !part.is_full => part.readable = Some(bytes),
                 Ok(Allowance::Throttled) => _ = throttled.insert(part.slot.topic.clone()),
                 Ok(_) => {}
@@ -188,10 +222,24 @@ impl<'a> Gather<'a> {
                 }
             }
         }
-        if !out_of_range.is_empty() {
-            seek_confirmed(call, out_of_range).await;
+        let (followed, led): (Vec<_>, Vec<_>) = out_of_range.into_iter().partition(|part| part.is_on_follower());
+        if !led.is_empty() {
+            seek_confirmed(call, led).await;
+        }
+        if !followed.is_empty() {
+            seek_caught_up(call, followed).await;
         }
         self.is_throttled = self.parts.iter().all(|part| throttled.contains(&part.slot.topic));
+    }
+
+    /// Tells a client where to go with the partitions that this node has refused as a follower.
+    async fn name_leaders(&mut self) {
+        let call = self.call;
+        let mut lookup = call.broker.metadata.lookup(&call.context, |name| Access::Subscribe(name));
+        for part in self.parts.iter_mut().filter(|part| part.error == Some(ErrorCode::NOT_LEADER_OR_FOLLOWER)) {
+            let topic = lookup.find(&part.slot.topic).await;
+            part.read_replica = topic.ok().and_then(|topic| racks::leader(call, &topic, part.slot.wanted.partition));
+        }
     }
 
     /// Reads the partitions that have records: as many at a time as are sure to fit.
@@ -281,21 +329,34 @@ fn prepare(
     topic: &AllowedTopic<'_>,
     part: &mut Part<'_>,
     isolation: Isolation,
+    rack: ClientRack<'_>,
+    redirects: &mut Redirects,
 ) -> Result<Allowance, Refusal> {
-    let Slot { wanted, cursor, .. } = &mut *part.slot;
+    let (Slot { wanted, cursor, .. }, may_follow) = (&mut *part.slot, rack == ClientRack::Same);
     cursor.take_if(|cursor| {
-        cursor.replica().topic() != topic.id() || cursor.isolation() != isolation || !cursor.is_valid()
+        let is_other = cursor.replica().topic() != topic.id() || cursor.isolation() != isolation;
+        is_other || (cursor.is_follower() && !may_follow) || !cursor.is_valid()
     });
+    let open = || call.broker.fetch.cursor(&call.context, topic, wanted.partition, isolation, may_follow);
     let cursor = match cursor {
         Some(cursor) => cursor,
-        None => cursor.insert(Box::new(call.broker.fetch.cursor(&call.context, topic, wanted.partition, isolation)?)),
+        None => cursor.insert(Box::new(open()?)),
     };
     // The epoch comes first: a leader that the client knows to be replaced can't tell what is out of range.
     if let Err(code) = topics::check_epoch(cursor.replica(), wanted.current_leader_epoch) {
-        part.fail(code);
+        // On this code, Java would stay with a follower that has missed an election.
+        let is_behind = cursor.is_follower() && code == ErrorCode::UNKNOWN_LEADER_EPOCH;
+        part.fail(if is_behind { ErrorCode::NOT_LEADER_OR_FOLLOWER } else { code });
         return Ok(Allowance::Nothing);
     }
     part.bounds = Some(cursor.seek(part.position)?);
+    // The offset is valid by now. Clients drop records that come with a redirect.
+    if let (ClientRack::Other(rack), true) = (rack, part.records.is_empty()) {
+        part.read_replica = redirects.follower(call, cursor.replica(), rack, part.position);
+        if part.read_replica.is_some() {
+            return Ok(Allowance::Nothing);
+        }
+    }
     let allowance = cursor.allowance()?;
     // Faults are drawn once for each response, however many reads it takes.
     let is_first_read = matches!(allowance, Allowance::Bytes(_)) && part.records.is_empty();
@@ -317,7 +378,22 @@ async fn seek_confirmed(call: &Call, parts: Vec<&mut Part<'_>>) {
     }
 }
 
+/// Seeks again in partitions whose follower lacks the offset. It may not have learned of the last commit yet.
+async fn seek_caught_up(call: &Call, parts: Vec<&mut Part<'_>>) {
+    let deadline = call.broker.clock().now() + FOLLOWER_LAG_WAIT;
+    for part in parts {
+        let Some(cursor) = &mut part.slot.cursor else { continue };
+        let left = deadline.saturating_duration_since(call.broker.clock().now());
+        cursor.replica().wait_for_offset(part.position, left).await;
+        match cursor.seek(part.position) {
+            Ok(bounds) => part.bounds = Some(bounds),
+            Err(refusal) => refuse(call, part, &refusal),
+        }
+    }
+}
+
 fn refuse(call: &Call, part: &mut Part<'_>, refusal: &Refusal) {
+    let is_on_follower = part.is_on_follower();
     if let Some(cursor) = part.slot.cursor.take() {
         call.broker.fetch.count_refusal(cursor.replica().topic(), refusal.reason);
     }
@@ -325,6 +401,8 @@ fn refuse(call: &Call, part: &mut Part<'_>, refusal: &Refusal) {
     let code = match refusal.reason {
         _ if refusal.denies_access() => ErrorCode::TOPIC_AUTHORIZATION_FAILED,
         Reason::Overloaded => ErrorCode::REPLICA_NOT_AVAILABLE,
+        // Only the leader may make a consumer reset its position, or fail.
+        _ if is_on_follower => ErrorCode::NOT_LEADER_OR_FOLLOWER,
         _ => topics::code(refusal, &part.slot.topic),
     };
     part.fail(code);

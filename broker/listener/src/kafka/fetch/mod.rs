@@ -1,12 +1,14 @@
-//! Fetch: sends stored batches as they are, without a copy. Only leaders serve it. With `read_committed` the
-//! broker leaves out aborted batches, so the list of aborted transactions is always empty.
+//! Fetch: sends stored batches as they are, without a copy. With `read_committed` the broker leaves out aborted
+//! batches, so the list of aborted transactions is always empty.
 //!
 //! | file | contents |
 //! |---|---|
 //! | `session` | the partitions that a connection fetches, and their cursors |
 //! | `gather` | one request's reads, until it has enough or has waited long enough |
+//! | `racks` | sending a client to a follower in its rack, and back |
 
 mod gather;
+mod racks;
 mod session;
 
 use std::{ops::Range, sync::Arc};
@@ -43,16 +45,17 @@ pub(super) async fn fetch(
         Err(error_code) => return FetchResponse { error_code, ..Default::default() },
     };
     let first = fetcher.first.min(fetcher.slots.len());
-    let (parts, throttled) = Gather::new(call, tracked, &request, &mut fetcher.slots, first).run(is_wide).await;
+    let Fetcher { slots, redirects, .. } = fetcher;
+    let (parts, throttled) = Gather::new(call, tracked, &request, slots, redirects, first).run(is_wide).await;
     let (mut responses, mut last_topic) = (Vec::<FetchableTopicResponse>::new(), None);
-    for Part { at, slot, error, bounds, records, .. } in parts {
+    for Part { at, slot, error, read_replica, bounds, records, .. } in parts {
         let bounds =
             bounds.filter(|_| error.is_none()).map_or([-1; 3], |it| <[Offset; 3]>::from(it).map(topics::offset));
         let [log_start_offset, last_stable_offset, high_watermark] = bounds;
         let is_reported = slot.reported.replace(bounds) == slot.reported;
         if !records.is_empty() {
             fetcher.first = at + 1;
-        } else if is_incremental && is_reported && error.is_none() {
+        } else if is_incremental && is_reported && error.is_none() && read_replica.is_none() {
             continue;
         }
         if last_topic.as_ref() != Some(&slot.topic) {
@@ -69,6 +72,7 @@ pub(super) async fn fetch(
             last_stable_offset,
             log_start_offset,
             aborted_transactions: (request.isolation_level == READ_COMMITTED).then(Vec::new),
+            preferred_read_replica: read_replica.unwrap_or(-1),
             records: Some(records),
             ..Default::default()
         });

@@ -11,6 +11,7 @@ use busbar_kafka::{ErrorCode, messages::fetch::*};
 use busbar_proto::limits;
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::racks::Redirects;
 use crate::kafka::{Call, topics};
 
 /// The first version that names topics by id.
@@ -41,6 +42,7 @@ pub(in crate::kafka) struct Fetcher {
     pub(super) slots: Vec<Slot>,
     /// The slot that is read first. It moves on, so that no partition starves when responses are full.
     pub(super) first: usize,
+    pub(super) redirects: Redirects,
     positions: HashMap<(TopicKey, i32), usize>,
     session: Option<Session>,
     last_session_id: i32,
@@ -92,7 +94,8 @@ impl Fetcher {
             |slot: &Slot| matches!(&slot.topic, TopicKey::Name(name) if name.len() > limits::TOPIC_NAME_BYTES_MAX);
         let count_max = call.broker.config().limits.subscriptions_per_stream_max as usize;
         if self.permit.is_none() || !(1..=count_max).contains(&count) || self.slots.iter().any(is_oversized) {
-            *self = Self { last_session_id: self.last_session_id, ..Self::default() };
+            let redirects = std::mem::take(&mut self.redirects);
+            *self = Self { last_session_id: self.last_session_id, redirects, ..Self::default() };
         }
         self.session.map_or(0, |session| session.id)
     }
