@@ -26,7 +26,7 @@ async fn ask(kafka: &mut KafkaClient, request: FetchRequest) -> anyhow::Result<(
 /// Three nodes in three racks, and a partition with one record. Returns its leader and a follower, which both agree that
 /// the follower serves.
 async fn start() -> anyhow::Result<(ProcessCluster, u64, u64)> {
-    let cluster = ProcessCluster::start_custom(3, &[SMALL_LOG, SLOW_FAILOVER, KAFKA, HTTP_PORT].concat(), |node| {
+    let cluster = ProcessCluster::start_custom(3, &[SMALL_LOG, SLOW_FAILOVER, KAFKA, &[HTTP_PORT]].concat(), |node| {
         node.rack = Some(format!("rack-{}", node.id));
         Ok(())
     })
