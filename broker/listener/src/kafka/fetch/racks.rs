@@ -92,7 +92,7 @@ pub(super) fn leader(call: &Call, topic: &AllowedTopic<'_>, partition: i32) -> O
 
 /// A node's id, if the client has an address for it.
 fn kafka_id(call: &Call, node: NodeId) -> Option<i32> {
-    Some(call.broker.metadata.kafka_node(node)?.id)
+    Some(call.broker.metadata.kafka_node(&call.context, node)?.id)
 }
 
 #[cfg(test)]
