@@ -79,6 +79,7 @@ impl Node {
         let engine = wiring::open_log(&config, &*disk, &dir, segments_max)?;
         let (failed, fatal) = wiring::watch_fatal(&engine);
         let rpc = Arc::new(RpcClient::new(routes.clone()));
+        wiring::watch_security(&config, &tls, &tasks);
         let port = (&listeners.advertised, listeners.peers);
         let (membership, port) = join::find_membership(&config, &dir, port, &rpc, (&tls, &clock, &tasks)).await?;
         let store = disk.open_state(&dir.state())?;
@@ -145,7 +146,6 @@ impl Node {
         tunnels: http::Tunnels,
     ) -> Self {
         let local = guard.local.clone();
-        wiring::watch_security(&local.config, &local.tls, &local.tasks);
         discovery::learn_from_catalog(&local);
         tracing::info!(node = %local.id(), cluster_id = local.identity.cluster_id(), "starting to serve");
         local.tasks.spawn("persist cluster id", join::persist_cluster_id(local.clone(), guard.dir.clone()));

@@ -64,14 +64,13 @@ impl Search<'_> {
         let mut empty_before = None;
         let membership = loop {
             // A member that connects proves that a cluster exists, even if all seeds have lost their data.
-            let members = server.members();
-            server.set_ticket(if members.is_empty() { self.ticket } else { 0 });
-            let verdict = judge(&own, &self.advertised.peer, &self.ask(&own.seeds, members).await);
+            let verdict = judge(&own, &self.advertised.peer, &self.ask(&own.seeds, server.members()).await);
             let reason = match (verdict, empty_before.take()) {
                 (Verdict::Founded(founders), _) => match self.found(founders) {
                     Some(membership) => break membership,
                     None => "the founders don't include this node".to_owned(),
                 },
+                (Verdict::Empty(_), _) if !server.members().is_empty() => "a member has just connected".to_owned(),
                 (Verdict::Empty(seeds), Some(before)) if seeds == before => match self.found(seeds) {
                     Some(membership) => break membership,
                     None => "the first seeds are founding the cluster".to_owned(),
@@ -90,9 +89,7 @@ impl Search<'_> {
                 }
                 (Verdict::Wait(reason), _) => reason,
             };
-            if server.members().is_empty() {
-                server.set_ticket(self.ticket);
-            }
+            server.set_ticket(self.ticket);
             if empty_before.is_none() && log.note(clock.now()).is_some() {
                 tracing::info!(reason, "this node is empty, and looks for its cluster at cluster.seeds");
             }

@@ -5,6 +5,7 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_proto::{NodeId, backoff::Backoff};
+use futures::future::join_all;
 
 use crate::{
     cluster::{LocalNode, node_removal},
@@ -17,19 +18,23 @@ const DELAY_MAX: Duration = Duration::from_secs(3);
 
 /// Runs until those nodes are removed, or have returned at another address.
 pub(crate) async fn replace_dead_nodes(local: Arc<LocalNode>) {
-    let (log, mut backoff) = (LogRateLimiter::default(), Backoff::new(DELAY_MIN, DELAY_MAX));
-    for &dead in local.origin.replaces.iter().filter(|_| local.config.cluster.replace_dead_node) {
-        while let Err(reason) = replace(&local, dead).await {
+    let replace = async |dead: NodeId| {
+        let (log, mut backoff) = (LogRateLimiter::default(), Backoff::new(DELAY_MIN, DELAY_MAX));
+        while let Err(reason) = step(&local, dead).await {
             if log.note(local.clock.now()).is_some() {
                 tracing::info!(node = %dead, reason, "the dead node at this address is not replaced yet");
             }
             tokio::time::sleep(backoff.next_delay()).await;
         }
+    };
+    // One that can't be replaced must not hold up the others.
+    if local.config.cluster.replace_dead_node {
+        join_all(local.origin.replaces.clone().into_iter().map(replace)).await;
     }
 }
 
 /// Takes the next step. An error says what the replacement waits for.
-async fn replace(local: &LocalNode, dead: NodeId) -> Result<(), String> {
+async fn step(local: &LocalNode, dead: NodeId) -> Result<(), String> {
     let is_here = || {
         let known = local.catalog.read(|catalog| catalog.nodes().get(dead).map(|node| node.peer_address.clone()));
         known.is_some_and(|address| address == local.advertised.peer)

@@ -10,6 +10,8 @@ use crate::cluster::LocalNode;
 
 /// How long a join waits for the cluster's bootstrap to reach this node.
 const BOOTSTRAP_WAIT: Duration = Duration::from_secs(8);
+/// How long it waits for the local catalog to show the new node.
+const APPLY_WAIT: Duration = Duration::from_secs(2);
 
 pub(super) async fn join(local: &LocalNode, request: JoinRequest) -> Result<JoinResponse, Refusal> {
     let ours = &local.config.cluster.name;
@@ -41,7 +43,11 @@ pub(super) async fn join(local: &LocalNode, request: JoinRequest) -> Result<Join
             return Err(Refusal::new(Reason::Internal, format!("unexpected response from the catalog: {other:?}")));
         }
     };
-    local.catalog.wait_until(Duration::from_secs(2), |catalog| catalog.nodes().get(node).is_some()).await;
+    // The caller learns from the list of nodes which ones it replaces. With a ticket, it can safely ask again.
+    let is_current = local.catalog.wait_until(APPLY_WAIT, |catalog| catalog.nodes().get(node).is_some()).await;
+    if !is_current && request.ticket > 0 {
+        return Err(Refusal::new(Reason::NoLeader, "this node has not caught up with the catalog yet: try again"));
+    }
     let (voters, _) = local.catalog.group().members();
     Ok(local.catalog.read(|catalog| JoinResponse {
         node: node.get(),
@@ -70,9 +76,14 @@ async fn register_lost_founder(local: &LocalNode, request: &JoinRequest) -> Resu
         return Ok(());
     }
     let founder = local.origin.founders().find(|(_, it)| it.peer_address == request.peer_address);
-    // The caller may be that founder, with an id that only the other founders can tell it.
-    if local.origin.founders.is_empty() || founder.is_some_and(|(_, it)| it.ticket == request.ticket) {
-        return Err(Refusal::new(Reason::NoLeader, "a founder of the cluster has not registered yet: try again"));
+    let is_at_address = |node: &NodeId| local.addresses.get(*node).is_some_and(|at| at == request.peer_address);
+    // Only a founder can tell whether the caller is the absent one, and give it its id.
+    let may_be_founder = match founder {
+        Some((_, founder)) => founder.ticket == request.ticket,
+        None => voters.iter().any(|node| is_absent(node) && is_at_address(node)),
+    };
+    if may_be_founder {
+        return Err(Refusal::new(Reason::NoLeader, "a founder at that address has not registered yet: try again"));
     }
     let Some((node, _)) = founder.filter(|(node, _)| is_absent(node)) else { return Ok(()) };
     let (address, peer_address) = (request.address.clone(), request.peer_address.clone());

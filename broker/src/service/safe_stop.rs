@@ -5,7 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use busbar_proto::{GroupId, NodeId};
@@ -19,8 +19,11 @@ use crate::{
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a peer must be out of contact before a group counts as having lost its quorum already. A link that is down
+/// for a moment must not end the wait.
+const LOST_AFTER: Duration = Duration::from_secs(10);
 
-/// What a stopping node knows of another that is in contact with it.
+/// What a stopping node knows of another that is not lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Peer {
     Serving,
@@ -33,9 +36,10 @@ enum Peer {
 pub async fn wait(local: &LocalNode) {
     let limit = local.config.node.stop_wait_ms.duration();
     let (until, log) = (local.clock.now() + limit, LogRateLimiter::default());
+    let mut last_contacts = BTreeMap::new();
     while !limit.is_zero() {
         local.serving.set_leaving(true);
-        let peers = ask_peers(local).await;
+        let peers = ask_peers(local, &mut last_contacts).await;
         let rival = peers.iter().find(|(_, peer)| **peer == Peer::Leaving).map(|(node, _)| *node);
         let needed_by = needed_by(local, &peers);
         let reason = match (rival, needed_by) {
@@ -57,10 +61,18 @@ pub async fn wait(local: &LocalNode) {
     local.serving.set_leaving(true);
 }
 
-async fn ask_peers(local: &LocalNode) -> BTreeMap<NodeId, Peer> {
-    let nodes: Vec<NodeId> = local.catalog.read(|catalog| catalog.nodes().ids().collect());
-    let others = nodes.into_iter().filter(|node| *node != local.id() && local.is_in_contact(*node));
+async fn ask_peers(local: &LocalNode, last_contacts: &mut BTreeMap<NodeId, Instant>) -> BTreeMap<NodeId, Peer> {
+    let (mut others, now) =
+        (local.catalog.read(|catalog| catalog.nodes().ids().collect::<Vec<_>>()), local.clock.now());
+    others.retain(|&node| {
+        let last = last_contacts.entry(node).or_insert(now);
+        *last = if local.is_in_contact(node) { now } else { *last };
+        node != local.id() && now.saturating_duration_since(*last) < LOST_AFTER
+    });
     let ask = async |node| {
+        if !local.is_in_contact(node) {
+            return Some((node, Peer::Uncertain));
+        }
         let peer = match local.rpc.stop_state(&callee(local, node)?).await {
             Ok(Some(state)) if state.is_leaving => Peer::Leaving,
             Ok(Some(state)) if !state.has_caught_up => Peer::Uncertain,
@@ -69,7 +81,7 @@ async fn ask_peers(local: &LocalNode) -> BTreeMap<NodeId, Peer> {
         };
         Some((node, peer))
     };
-    join_all(others.map(ask)).await.into_iter().flatten().collect()
+    join_all(others.into_iter().map(ask)).await.into_iter().flatten().collect()
 }
 
 /// A group that needs this node for its quorum.
@@ -106,17 +118,18 @@ mod tests {
 
     #[test]
     fn a_node_is_needed_while_the_others_are_no_quorum_in_sync() {
-        // One letter for each other voter: serving, behind, uncertain, leaving or down.
+        // One letter for each other voter: serving, behind, uncertain, leaving or lost.
         for (others, wanted) in [
             ("ss", false),
-            ("sd", true),
+            ("sx", true),
             ("sb", true),
             ("su", true),
+            ("uu", true),
             ("sl", true),
-            ("sssd", false),
-            ("ssbd", true),
+            ("sssx", false),
+            ("ssbx", true),
             // There is no quorum to lose.
-            ("dd", false),
+            ("xx", false),
             // No wait could keep the quorum.
             ("s", false),
             ("", false),

@@ -56,14 +56,14 @@ impl EmptyNodeServer {
         let (description, members) = (watch::Sender::new(description), Arc::new(Mutex::new(BTreeMap::new())));
         let routes = Routes::new(SeedService::new(description.subscribe())).prepare();
         let tracker = peer_tracker(&tls, clock.clone(), &tasks);
-        let shared = (routes, tasks.clone(), members.clone(), cluster, clock.clone());
+        let shared = (routes, tasks.clone(), members.clone(), cluster, clock.clone(), description.clone());
         accept::serve(
             Box::new(listener.clone()),
             (Port::Peer, None, tls),
             tracker,
             &tasks,
             move |connection, protocol| {
-                let (routes, tasks, members, cluster, clock) = shared.clone();
+                let (routes, tasks, members, cluster, clock, description) = shared.clone();
                 async move {
                     if protocol == Protocol::Http2 {
                         return transport::connection::serve(connection, routes, PEER_STREAMS_MAX, tasks).await;
@@ -75,6 +75,7 @@ impl EmptyNodeServer {
                     let has_room = members.len() < MEMBERS_MAX || members.contains_key(&address);
                     if is_member && has_room && (1..=ADDRESS_BYTES_MAX).contains(&address.len()) {
                         members.insert(address, clock.now());
+                        description.send_modify(|description| description.ticket = 0);
                     }
                 }
             },
@@ -82,9 +83,11 @@ impl EmptyNodeServer {
         Self { listener, description, members, clock, tasks }
     }
 
-    /// Sets the ticket in the responses. With 0, no cluster is founded with this node.
+    /// Sets the ticket in the responses. With 0, no cluster is founded with this node. It stays 0 while there are
+    /// [`Self::members`].
     pub fn set_ticket(&self, ticket: u64) {
-        self.description.send_modify(|description| description.ticket = ticket);
+        let members = self.members.lock();
+        self.description.send_modify(|description| description.ticket = if members.is_empty() { ticket } else { 0 });
     }
 
     /// The peer addresses of the members of a cluster of this name that have recently connected.
