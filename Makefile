@@ -9,7 +9,7 @@ CARGO := $(ENV); cargo
 RELEASE_ENV := export BUSBAR_ROCKSDB_OPT_LEVEL=2; $(ENV)
 RUFF := busbar-python -m ruff
 PYTHON_SERVICES := tests/push broker/cli/examples
-PYTHON_SOURCES := $(PYTHON_SERVICES) tests/python tests/kafka tests/chaos/queues benches/compare
+PYTHON_SOURCES := $(PYTHON_SERVICES) tests/python tests/kafka tests/chaos/queues tests/kubernetes benches/compare
 GO_SOURCES := benches/compare/kload
 # vet compiles the dependencies first. It does so without optimisation, and keeps them beside cargo's.
 GO_VET := CGO_ENABLED=0 GOCACHE="$$CARGO_TARGET_DIR/go" go vet -C $(GO_SOURCES) -gcflags='all=-N -l -dwarf=false'
@@ -22,7 +22,7 @@ NEXTEST = $(CARGO) nextest run --locked -E "not ($$(.ci/deps missing-filter))"
 
 .DEFAULT_GOAL := help
 .PHONY: help deps busbar build programs demo shop check test lint doc test-build test-run fix compat dist installcheck deny
-.PHONY: kafka-conformance kafka-chaos kafka-bench queue-chaos queue-bench bench soak fuzz image screenshot clean
+.PHONY: kafka-conformance kafka-chaos kafka-bench queue-chaos queue-bench kubernetes bench soak fuzz image screenshot clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 19
@@ -69,6 +69,7 @@ lint: deps ## format and lints; never writes to the tree
 		(cd tests/kafka && busbar-python -m mypy --cache-dir "$$CARGO_TARGET_DIR/mypy" .) && \
 		busbar-python -m mypy --strict --cache-dir "$$CARGO_TARGET_DIR/mypy-services" $(PYTHON_SERVICES) && \
 		(cd tests/chaos/queues && busbar-python -m mypy --cache-dir "$$CARGO_TARGET_DIR/mypy-queues" .) && \
+		(cd tests/kubernetes && busbar-python -m mypy --cache-dir "$$CARGO_TARGET_DIR/mypy-kubernetes" .) && \
 		(cd benches/compare && busbar-python -m mypy --cache-dir "$$CARGO_TARGET_DIR/mypy-compare" .); }
 	! .ci/deps has node || tests/console/lint.sh
 	$(ENV); ! .ci/deps has go || { ! gofmt -d $(GO_SOURCES) | grep . && $(GO_VET); }
@@ -136,6 +137,10 @@ queue-chaos: deps programs ## 30 kills under 100 workers of three protocols on o
 
 queue-bench: deps build ## a queue with slow workers, against Kafka's share groups, and its memory (ARGS: --help)
 	@$(ENV); PYTHONPATH=tests/kafka busbar-python -Bu benches/compare/queues.py $(ARGS)
+
+kubernetes: programs ## the Helm chart under load, on Kubernetes' control plane with real brokers (ARGS: --help)
+	@.ci/deps kubernetes
+	@$(ENV); PYTHONPATH=tests/kafka busbar-python -Bu tests/kubernetes/lane.py $(ARGS)
 
 soak: deps build programs ## HOURS=8 of simulated and real clusters under faults, then the other long tests; writes soak.md
 	@$(ENV); tests/soak.sh $(or $(HOURS),8)

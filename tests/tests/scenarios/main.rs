@@ -8,6 +8,7 @@ mod bad_input;
 mod bench;
 mod canaries;
 mod chaos;
+mod chart;
 mod cli;
 mod clock;
 mod cluster_id;

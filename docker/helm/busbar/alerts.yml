@@ -1,0 +1,147 @@
+# Prometheus alert rules for Busbar; docs/operating/MONITORING.md says what to do about each. One job is one cluster.
+# critical: records can't be published or read, or soon can't. warning: the cluster works, with less to spare.
+groups:
+  - name: busbar-availability
+    rules:
+      - alert: BusbarNodeDown
+        expr: max by (job, peer) (busbar_peer_up) == 0
+        for: 15s
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.peer }} is down: no other node is in contact with it."
+      - alert: BusbarScrapeFailing
+        expr: up{job=~"busbar.*"} == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} can't be scraped."
+      - alert: BusbarClusterDown
+        expr: max by (job) (up{job=~"busbar.*"}) == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "No node of {{ $labels.job }} can be scraped."
+      - alert: BusbarNoQuorum
+        expr: max by (job) (busbar_catalog_has_leader) == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "The catalog has no leader with a quorum."
+      - alert: BusbarNodeNotReady
+        expr: busbar_readiness_check{check!="draining"} == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} fails the readiness check {{ $labels.check }}."
+      - alert: BusbarLeaderlessPartitions
+        # The minimum, because a node that is cut off sees no leaders.
+        expr: min by (job) (busbar_leaderless_partitions) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} partitions have no leader."
+      - alert: BusbarUnderReplicatedPartitions
+        expr: sum by (job) (busbar_under_replicated_partitions) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} partitions have a replica out of sync."
+      - alert: BusbarUnavailableReplicas
+        expr: busbar_unavailable_replicas > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} replicas on {{ $labels.instance }} are not running."
+
+  - name: busbar-storage
+    rules:
+      - alert: BusbarDiskFull
+        expr: busbar_disk_free_bytes < busbar_disk_reserve_bytes
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is nearly full, and the node refuses publishes."
+      - alert: BusbarDiskFillingUp
+        expr: predict_linear(busbar_disk_free_bytes[1h], 4 * 3600) < busbar_disk_reserve_bytes
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "At this rate, the disk of {{ $labels.instance }} is full within four hours."
+      - alert: BusbarSlowDisk
+        expr: histogram_quantile(0.99, rate(busbar_fsync_duration_seconds_bucket[5m])) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "1 in 100 syncs on {{ $labels.instance }} takes over {{ $value | humanizeDuration }}."
+      - alert: BusbarUnrepairedEntries
+        expr: busbar_unrepaired_entries > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} entries on {{ $labels.instance }} are damaged, and no replica supplies a copy."
+      - alert: BusbarConflictingHistories
+        expr: busbar_conflicting_replicas > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} partitions have another history on {{ $labels.instance }} and are not served."
+      - alert: BusbarDamageRepaired
+        expr: increase(busbar_repaired_entries_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has repaired damaged entries: check its disk."
+
+  - name: busbar-certificates
+    rules:
+      - alert: BusbarCertificateExpiring
+        expr: busbar_tls_certificate_expiry_time_seconds - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.file }} of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
+      - alert: BusbarCertificateReloadFailing
+        expr: busbar_tls_reload_failing == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} can't load its certificate files, and uses the previous ones."
+
+  - name: busbar-clients
+    rules:
+      - alert: BusbarPublishErrors
+        expr: sum by (job, topic, reason) (rate(busbar_publish_errors_total{reason!="NOT_LEADER"}[1m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Publishes to {{ $labels.topic }} keep failing with {{ $labels.reason }}."
+      - alert: BusbarGroupLagging
+        expr: max by (job, group, topic) (busbar_group_lag_seconds unless busbar_queue_waiting_records) > 300
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Group {{ $labels.group }} is {{ $value | humanizeDuration }} behind in {{ $labels.topic }}."
+      - alert: BusbarQueueBacklogOld
+        # Records that are not due yet may be old without anything being wrong.
+        expr: >-
+          max by (job, group, topic) (busbar_queue_oldest_record_age_seconds) > 300
+          and max by (job, group, topic) (busbar_queue_waiting_records) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The oldest record of queue {{ $labels.group }} in {{ $labels.topic }} is {{ $value | humanizeDuration }} old."
+      - alert: BusbarQueueDeadLettersFailing
+        expr: max by (job, group, topic) (busbar_queue_dead_letters_failing) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Queue {{ $labels.group }} can't store the dead letters of {{ $labels.topic }}."
+      - alert: BusbarSlowTransaction
+        expr: max by (job, transactional_id) (busbar_transaction_age_seconds) > 120
+        labels: {severity: warning}
+        annotations:
+          summary: "Transaction {{ $labels.transactional_id }} has held readers back for {{ $value | humanizeDuration }}."
+      - alert: BusbarConnectionsNearLimit
+        expr: busbar_connections / busbar_connections_limit > 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its connections."

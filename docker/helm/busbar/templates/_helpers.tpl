@@ -1,0 +1,95 @@
+{{/* The longest name leaves room for the suffixes of pods, Services and revisions within a DNS label. */}}
+{{- define "busbar.name" -}}
+{{- $default := contains "busbar" .Release.Name | ternary .Release.Name (print .Release.Name "-busbar") }}
+{{- $name := .Values.fullnameOverride | default $default }}
+{{- if not (regexMatch "^[a-z]([a-z0-9-]{0,46}[a-z0-9])?$" $name) }}
+{{- fail (printf "%q can't name the Services: set fullnameOverride to at most 48 of a-z 0-9 -, with a letter first" $name) }}
+{{- end }}
+{{- $name }}
+{{- end }}
+
+{{/* A pod's host name is POD.DOMAIN. */}}
+{{- define "busbar.domain" -}}
+{{ include "busbar.name" . }}-nodes.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{- end }}
+
+{{/* The names of the bootstrap Service, as a JSON list. */}}
+{{- define "busbar.serviceHosts" -}}
+{{- $name := include "busbar.name" . }}
+{{- $host := print $name "." .Release.Namespace }}
+{{- list $name $host (print $host ".svc") (print $host ".svc." .Values.clusterDomain) | toJson }}
+{{- end }}
+
+{{/* Takes the root and a role: server, peer or admin. */}}
+{{- define "busbar.secret" -}}
+{{- $root := first . }}
+{{- get $root.Values.tls (print (last .) "Secret") | default (print (include "busbar.name" $root) "-" (last .)) }}
+{{- end }}
+
+{{- define "busbar.selector" -}}
+app.kubernetes.io/name: busbar
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
+{{- define "busbar.labels" -}}
+{{ include "busbar.selector" . }}
+app.kubernetes.io/managed-by: {{ .Release.Service }}
+helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
+{{- end }}
+
+{{/* A value in TOML. `toToml` would write whole numbers as floats. */}}
+{{- define "busbar.toml" -}}
+{{- if kindIs "map" . -}}
+{ {{- range $i, $key := keys . | sortAlpha }}{{ if $i }}, {{ end }}{{ $key }} = {{ include "busbar.toml" (get $ $key) }}{{ end -}} }
+{{- else if kindIs "slice" . -}}
+[ {{- range $i, $item := . }}{{ if $i }}, {{ end }}{{ include "busbar.toml" $item }}{{ end -}} ]
+{{- else -}}
+{{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{/* The node.toml of all pods. From three replicas on it does not depend on their number, so scaling restarts none. */}}
+{{- define "busbar.config" -}}
+{{- $name := include "busbar.name" . }}
+{{- $seeds := list }}
+{{- range until (min 3 .Values.replicas | int) }}
+{{- $seeds = append $seeds (printf "%s-%d.%s:7500" $name . (include "busbar.domain" $)) }}
+{{- end }}
+{{- /* With the namespace in its name, a cluster rejects another's pod that has got the address of one of its own. */}}
+{{- $cluster := print $name "." .Release.Namespace | trunc 64 }}
+{{- $config := dict
+  "node" (dict "data_dir" "/var/lib/busbar/data" "stop_wait_ms" (mul .Values.stopWaitSeconds 1000))
+  "cluster" (dict "name" $cluster "seeds" $seeds "replace_dead_node" true "feature_level_max" .Values.featureLevel)
+  "listen" (dict "http_hosts" (include "busbar.serviceHosts" . | fromJsonArray))
+  "security" (deepCopy .Values.security) }}
+{{- if .Values.tls.enabled }}
+{{- $_ := set $config "tls" (dict
+  "cert_file" "/etc/busbar/server/tls.crt"
+  "key_file" "/etc/busbar/server/tls.key"
+  "client_ca_file" "/etc/busbar/admin/ca.crt"
+  "peer_cert_file" "/etc/busbar/peer/tls.crt"
+  "peer_key_file" "/etc/busbar/peer/tls.key"
+  "peer_ca_file" "/etc/busbar/peer/ca.crt") }}
+{{- end }}
+{{- range $section, $keys := mergeOverwrite $config .Values.config }}
+[{{ $section }}]
+{{- range $key, $value := $keys }}
+{{- if not (kindIs "invalid" $value) }}
+{{ $key }} = {{ include "busbar.toml" $value }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The value of `listen.named`. */}}
+{{- define "busbar.externalListener" -}}
+{{- $host := print "$(POD_NAME)." .Values.external.domain }}
+{{- $listener := dict "name" "external" "address" (print .Values.listenHost ":7401") "advertise" (print $host ":7401") }}
+{{- if .Values.kafka.enabled }}
+{{- $_ := merge $listener (dict "kafka_address" (print .Values.listenHost ":9094") "advertise_kafka" (print $host ":9094")) }}
+{{- end }}
+{{- if .Values.external.tlsSecret }}
+{{- $_ := merge $listener (dict "cert_file" "/etc/busbar/external/tls.crt" "key_file" "/etc/busbar/external/tls.key") }}
+{{- end }}
+{{- include "busbar.toml" (list $listener) }}
+{{- end }}

@@ -1,0 +1,15 @@
+{{/* Rules between values. values.schema.json has those for single ones. */}}
+{{- with .Values }}
+{{- if and (not .tls.enabled) (or (ne .security.mode "open") .tls.certManager .external.tlsSecret) }}
+{{- fail "set tls.enabled: tls.certManager, external.tlsSecret and any security.mode but open need it" }}
+{{- end }}
+{{- if and .external.enabled (not .external.domain) }}
+{{- fail "set external.domain: clients outside reach each pod at POD.DOMAIN" }}
+{{- end }}
+{{- if and .external.enabled (eq .external.type "LoadBalancer") (ne .security.mode "enforced") (not .external.loadBalancerSourceRanges) }}
+{{- fail "anyone who reaches the load balancers could do anything: set security.mode to enforced, or external.loadBalancerSourceRanges" }}
+{{- end }}
+{{- if and .monitoring.serviceMonitor (eq .security.mode "enforced") (not .monitoring.tokenSecret) }}
+{{- fail "set monitoring.tokenSecret: an enforced node serves its metrics only with credentials" }}
+{{- end }}
+{{- end }}

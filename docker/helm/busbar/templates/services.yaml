@@ -1,0 +1,66 @@
+{{- $name := include "busbar.name" . -}}
+# Where clients start. They learn the nodes' own names from the one that responds.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}
+  labels: {{- include "busbar.labels" . | nindent 4 }}
+spec:
+  selector: {{- include "busbar.selector" . | nindent 4 }}
+  ports:
+    - {name: grpc, port: 7400}
+    - {name: http, port: 7600}
+    {{- if .Values.kafka.enabled }}
+    - {name: kafka, port: 9092}
+    {{- end }}
+---
+# Gives each pod its name, also while it starts or waits to stop.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-nodes
+  labels:
+    {{- include "busbar.labels" . | nindent 4 }}
+    app.kubernetes.io/component: nodes
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {{- include "busbar.selector" . | nindent 4 }}
+  ports:
+    - {name: grpc, port: 7400}
+    - {name: peer, port: 7500}
+    - {name: http, port: 7600}
+    {{- if .Values.kafka.enabled }}
+    - {name: kafka, port: 9092}
+    {{- end }}
+{{- if .Values.external.enabled }}
+{{- $hosts := list $name }}
+{{- range until (int .Values.replicas) }}{{ $hosts = append $hosts (print $name "-" .) }}{{ end }}
+{{- range $host := $hosts }}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $host }}-external
+  labels: {{- include "busbar.labels" $ | nindent 4 }}
+  annotations:
+    {{- $dns := dict "external-dns.alpha.kubernetes.io/hostname" (print $host "." $.Values.external.domain) }}
+    {{- merge $dns $.Values.external.annotations | toYaml | nindent 4 }}
+spec:
+  type: {{ $.Values.external.type }}
+  {{- if and (eq $.Values.external.type "LoadBalancer") $.Values.external.loadBalancerSourceRanges }}
+  loadBalancerSourceRanges: {{- toYaml $.Values.external.loadBalancerSourceRanges | nindent 4 }}
+  {{- end }}
+  publishNotReadyAddresses: {{ ne $host $name }}
+  selector:
+    {{- include "busbar.selector" $ | nindent 4 }}
+    {{- if ne $host $name }}
+    statefulset.kubernetes.io/pod-name: {{ $host }}
+    {{- end }}
+  ports:
+    - {name: grpc, port: 7401}
+    {{- if $.Values.kafka.enabled }}
+    - {name: kafka, port: 9094}
+    {{- end }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,104 @@
+# docs/operating/KUBERNETES.md has the procedures.
+
+image:
+  # No public image exists: push that of `make image` to a registry of your own.
+  repository: busbar
+  # Defaults to the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# Drain and remove the last nodes before you lower this.
+replicas: 3
+
+# The cluster rises to this feature level and no further, so an upgrade can be rolled back. Keep it in your own values:
+# a newer chart may have a higher default. With null, the level rises with the last upgraded pod.
+featureLevel: 7
+
+# How long a pod that is told to stop goes on serving while a quorum needs it. The grace period is 30 s longer.
+stopWaitSeconds: 120
+
+# Other keys of node.toml, by section, such as `log: {segment_bytes: 256MiB}`. A change restarts the pods.
+config: {}
+
+storage:
+  size: 20Gi
+  # Defaults to the cluster's default class.
+  className: ""
+
+# A node sizes its buffers by the memory limit. Set no CPU limit: a throttled node looks dead to the others.
+resources:
+  requests: {cpu: 1, memory: 2Gi}
+  limits: {memory: 2Gi}
+# Otherwise a node would start one for each core of its machine.
+workerThreads: 4
+
+kafka:
+  enabled: true
+
+security:
+  # open, permissive or enforced. The last two need TLS.
+  mode: open
+  admins: [admin]
+
+tls:
+  enabled: false
+  # Let cert-manager issue the three Secrets, from two CAs that belong to this release.
+  certManager: false
+  # Each Secret has tls.crt, tls.key and ca.crt. The names default to NAME-server, NAME-peer and NAME-admin.
+  # For the client, Kafka and HTTP ports.
+  serverSecret: ""
+  # For the peer port. Its CA must sign nothing else: any certificate from it is a node.
+  peerSecret: ""
+  # The client certificate of `kubectl exec POD -- busbar ..`. The nodes accept all client certificates of its CA.
+  adminSecret: ""
+
+# Access from outside: a Service for each pod at POD.DOMAIN, and one for all at NAME.DOMAIN.
+external:
+  enabled: false
+  domain: ""
+  # LoadBalancer, or ClusterIP behind a gateway that passes TLS through.
+  type: LoadBalancer
+  annotations: {}
+  loadBalancerSourceRanges: []
+  # A certificate for *.DOMAIN, with tls.crt and tls.key. Defaults to that of tls.serverSecret.
+  tlsSecret: ""
+
+# These need the Prometheus operator.
+monitoring:
+  serviceMonitor: false
+  # The rules cover all releases, so one for each Prometheus is enough.
+  alerts: false
+  # The labels by which your Prometheus selects both.
+  labels: {}
+  # For an enforced cluster: a Secret whose key `token` has the token of a user with the right `--monitor`.
+  tokenSecret: ""
+
+# The NAME of the StatefulSet and its Service. Defaults to the release's name, with `-busbar` unless it has that word.
+fullnameOverride: ""
+clusterDomain: cluster.local
+# "[::]" for IPv6. With "$(POD_IP)", `kubectl port-forward` does not work.
+listenHost: 0.0.0.0
+
+# DoNotSchedule insists on an even spread over zones, and on machines that have a zone.
+zoneSpread: ScheduleAnyway
+# Replaces the default, which prefers one pod on each machine.
+affinity: {}
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+podAnnotations: {}
+podLabels: {}
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  # Otherwise each start would visit every file of the volume.
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+# Nodes need the token only to fetch Kubernetes' keys for JWTs.
+automountServiceAccountToken: false
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []

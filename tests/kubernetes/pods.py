@@ -1,0 +1,43 @@
+"""What a kubelet derives from a Pod for its container: the variables and the arguments."""
+
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+Object = dict[str, Any]
+
+ROOT = Path(__file__).resolve().parents[2]
+CHART = ROOT / "docker/helm/busbar"
+SIDECAR = ROOT / "docker/helm/push-sidecar.yaml"
+ZONE = "topology.kubernetes.io/zone"
+
+
+def busbar_container(pod: Object) -> Object:
+    """The one container with Busbar's image."""
+    [container] = (each for each in pod["spec"]["containers"] if re.search(r"(^|/)busbar:", each["image"]))
+    return dict(container)
+
+
+def variables(pod: Object, ip: str) -> dict[str, str]:
+    """The image's variables, and then the container's."""
+    found = dict(re.findall(r"\b(PATH|BUSBAR_\w+)=(\S+)", (ROOT / "docker/Dockerfile").read_text()))
+    fields = {
+        "metadata.name": pod["metadata"]["name"],
+        f"metadata.labels['{ZONE}']": pod["metadata"]["labels"].get(ZONE, ""),
+        "status.podIP": ip,
+    }
+    for each in busbar_container(pod).get("env", []):
+        source = each.get("valueFrom")
+        found[each["name"]] = fields[source["fieldRef"]["fieldPath"]] if source else _expand(each["value"], found)
+    return found
+
+
+def arguments(pod: Object, ip: str) -> list[str]:
+    known = variables(pod, ip)
+    return [_expand(argument, known) for argument in busbar_container(pod)["args"]]
+
+
+def _expand(text: str, known: Mapping[str, str]) -> str:
+    """Kubernetes leaves an unknown variable in place. Here it is an error."""
+    return re.sub(r"\$\((\w+)\)", lambda reference: known[reference[1]], text)

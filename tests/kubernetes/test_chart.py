@@ -1,0 +1,167 @@
+"""Lints the chart, and gives what it renders to `busbar check-config`. BUSBAR names the program."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import tempfile
+import unittest
+from pathlib import Path
+
+import yaml
+
+import load
+import pods
+from pods import CHART, SIDECAR, ZONE, Object
+from processes import output_of
+
+BUSBAR = os.environ["BUSBAR"]
+IP = "127.1.0.1"
+EVERYTHING: Object = {
+    "security": {"mode": "enforced"},
+    "tls": {"enabled": True, "certManager": True},
+    "external": {"enabled": True, "domain": "bus.example.com"},
+    "monitoring": {"serviceMonitor": True, "alerts": True, "tokenSecret": "scraper", "labels": {"release": "main"}},
+}
+# What `busbar cert` calls the tls.crt, tls.key and ca.crt of each volume.
+SECRETS = {
+    "server": ("nodes/inside/server.pem", "nodes/inside/server.key", "ca.pem"),
+    "external": ("nodes/outside/server.pem", "nodes/outside/server.key", "ca.pem"),
+    "peer": ("nodes/inside/peer.pem", "nodes/inside/peer.key", "peer-ca.pem"),
+    "admin": ("clients/admin.pem", "clients/admin.key", "ca.pem"),
+}
+
+
+def render(values: Object) -> dict[str, Object]:
+    """The objects of the release `shop`, by KIND/NAME."""
+    text = output_of(["helm", "template", "shop", CHART, "--namespace=prod", "--values=-"], json.dumps(values))
+    return {f"{each['kind']}/{each['metadata']['name']}": each for each in yaml.safe_load_all(text) if each}
+
+
+def first_pod(owner: Object, labels: Object) -> Object:
+    return {**owner["spec"]["template"], "metadata": {"name": f"{owner['metadata']['name']}-0", "labels": labels}}
+
+
+def check_config(objects: dict[str, Object], labels: Object, hosts: list[str]) -> str:
+    """The effective configuration of the first pod, whose certificate has `hosts`. /etc/busbar is moved elsewhere."""
+    pod = first_pod(objects["StatefulSet/shop-busbar"], labels)
+    with tempfile.TemporaryDirectory() as root:
+
+        def moved(text: str) -> str:
+            return text.replace("/etc/busbar", root)
+
+        if hosts:
+            for command in (["init"], ["node", "inside", *(f"--host={host}" for host in hosts)]):
+                output_of([BUSBAR, "cert", *command, f"--dir={root}/certs"])
+            output_of([BUSBAR, "cert", "node", "outside", "--host=*.bus.example.com", f"--dir={root}/certs"])
+        for mount in pods.busbar_container(pod)["volumeMounts"]:
+            directory = Path(moved(mount["mountPath"]))
+            if mount["name"] == "config":
+                directory.mkdir()
+                (directory / "node.toml").write_text(moved(objects["ConfigMap/shop-busbar"]["data"]["node.toml"]))
+            elif mount["name"] in SECRETS:
+                directory.mkdir()
+                for file, key in zip(SECRETS[mount["name"]], ("tls.crt", "tls.key", "ca.crt"), strict=True):
+                    shutil.copy(f"{root}/certs/{file}", directory / key)
+        env = {name: moved(value) for name, value in pods.variables(pod, IP).items()}
+        return output_of([BUSBAR, "check-config", *map(moved, pods.arguments(pod, IP)[1:])], env=env)
+
+
+class Chart(unittest.TestCase):
+    def assert_has(self, config: str, *parts: str) -> None:
+        for part in parts:
+            self.assertIn(part, config)
+
+    def test_lint(self) -> None:
+        for values in ({}, EVERYTHING):
+            output_of(["helm", "lint", "--strict", CHART, "--values=-"], json.dumps(values))
+
+    def test_versions_are_those_of_the_source(self) -> None:
+        chart, version = yaml.safe_load((CHART / "Chart.yaml").read_text()), output_of([BUSBAR, "--version"]).split()[1]
+        self.assertEqual((chart["version"], chart["appVersion"]), (version, version))
+        levels = re.findall(r"(?m)^\| (\d+) \|", (pods.ROOT / "docs/operating/UPGRADING.md").read_text())
+        self.assertEqual(yaml.safe_load((CHART / "values.yaml").read_text())["featureLevel"], max(map(int, levels)))
+
+    def test_defaults(self) -> None:
+        objects = render({})
+        host = "shop-busbar-0.shop-busbar-nodes.prod.svc.cluster.local"
+        config = check_config(objects, {ZONE: "west-1"}, [])
+        self.assert_has(config, 'rack = "west-1"', f'advertise_peer = "{host}:7500"', "feature_level_max = ")
+        self.assertEqual(config.count(f'"{host}:7500"'), 2, "the first pod is a seed")
+        self.assertNotIn("rack = ", check_config(objects, {}, []))
+
+    def test_scaling_restarts_no_pod(self) -> None:
+        three, five = (render({**EVERYTHING, "replicas": count}) for count in (3, 5))
+        five["StatefulSet/shop-busbar"]["spec"]["replicas"] = 3
+        del five["Service/shop-busbar-3-external"], five["Service/shop-busbar-4-external"]
+        self.assertEqual(three, five)
+
+    def test_one_node_with_other_keys(self) -> None:
+        provider = {"jwks_url": "https://id.example.com/k", "issuer": "i", "audience": "a", "principal_prefix": "p:"}
+        keys = {
+            "node": {"rack": "mine"},
+            "cluster": {"replace_dead_node": False},
+            "log": {"segment_bytes": 268435456, "journal_files_max": 12},
+            "jwt": {"providers": [provider]},
+        }
+        values = {"replicas": 1, "featureLevel": None, "kafka": {"enabled": False}, "listenHost": "[::]"}
+        config = check_config(render({**values, "config": keys}), {ZONE: "west-1"}, [])
+        self.assert_has(config, 'rack = "mine"', "replace_dead_node = false", 'segment_bytes = "256MiB"', '"p:"')
+        for absent in ("feature_level_max = ", "kafka_address = ", "shop-busbar-1"):
+            self.assertNotIn(absent, config)
+
+    def test_cert_manager_covers_the_advertised_hosts(self) -> None:
+        objects = render(EVERYTHING)
+        server, peer = (objects[f"Certificate/shop-busbar-{role}"]["spec"] for role in ("server", "peer"))
+        config = check_config(objects, {}, server["dnsNames"])
+        self.assert_has(config, 'mode = "enforced"', '"shop-busbar-0.bus.example.com:9094"')
+        self.assertNotEqual(server["issuerRef"], peer["issuerRef"])
+        volumes = objects["StatefulSet/shop-busbar"]["spec"]["template"]["spec"]["volumes"]
+        issued = {each["spec"]["secretName"] for each in objects.values() if each["kind"] == "Certificate"}
+        self.assertLess({volume["secret"]["secretName"] for volume in volumes if "secret" in volume}, issued)
+        alerts = yaml.safe_load((pods.ROOT / "docker/alerts.yml").read_text())
+        self.assertEqual(objects["PrometheusRule/shop-busbar"]["spec"], alerts)
+
+    def test_secrets_with_a_certificate_for_outside(self) -> None:
+        external = {**EVERYTHING["external"], "tlsSecret": "public"}
+        objects = render({"security": {"mode": "enforced"}, "tls": {"enabled": True}, "external": external})
+        config = check_config(objects, {}, ["*.shop-busbar-nodes.prod.svc.cluster.local"])
+        self.assert_has(config, "/external/tls.crt")
+
+    def test_bad_values_are_refused(self) -> None:
+        cases: list[tuple[Object, str]] = [
+            ({"replica": 5}, "replica"),
+            ({"replicas": 0}, "replicas"),
+            ({"storage": {"size": "20GB"}}, "size"),
+            ({"security": {"mode": "strict"}}, "mode"),
+            ({"config": {"node": {"id": 1}}}, "config.node"),
+            ({"config": {"cluster": {"initial_nodes": []}}}, "config.cluster"),
+            ({"fullnameOverride": "a" * 49}, "at most 48"),
+            ({"security": {"mode": "enforced"}}, "set tls.enabled"),
+            ({"external": {"enabled": True}}, "set external.domain"),
+            ({"external": EVERYTHING["external"]}, "could do anything"),
+            ({**EVERYTHING, "monitoring": {"serviceMonitor": True}}, "set monitoring.tokenSecret"),
+        ]
+        for values, message in cases:
+            command = ["helm", "template", str(CHART), "--values=-"]
+            done = subprocess.run(command, input=json.dumps(values), capture_output=True, text=True, check=False)
+            self.assertNotEqual(done.returncode, 0, values)
+            self.assertRegex(done.stderr, message)
+
+    def test_the_sidecar_has_valid_flags(self) -> None:
+        # The flags before --help are parsed. `make kubernetes` runs the sidecar.
+        pod = first_pod(yaml.safe_load(SIDECAR.read_text()), {})
+        self.assertIn("Usage: busbar push", output_of([BUSBAR, *pods.arguments(pod, IP), "--help"]))
+
+
+class Pauses(unittest.TestCase):
+    def test_a_pause_of_one_partition_counts_for_the_step_in_which_it_began(self) -> None:
+        events = [(0, "fault", "one"), (1, "send", "a"), (2, "send", "b"), (3, "fault", "two"), (4, "send", "b")]
+        events += [(5, "send", "b"), (6, "send", "a")]
+        lines = (json.dumps({"time": s * 1e9, "type": "ok", "f": f, "name": n, "key": n}) for s, f, n in events)
+        self.assertEqual([(step.name, step.pause) for step in load.steps(lines)], [("one", 5), ("two", 1)])
+
+
+if __name__ == "__main__":
+    unittest.main()
