@@ -1,6 +1,6 @@
 //! The wait before a stop: until no Raft group would lose its quorum, and no other node is stopping.
 //!
-//! Invariant: a node says that it is leaving before it asks the others, so of two that ask at once, at least one sees the
+//! Invariant: a node says that it is leaving before it asks the others for the last time, so of two that ask at once, at least one sees the
 //! other. A node that does not respond counts as down. That needs no shared state, and holds in a partition too.
 
 use std::{
@@ -36,14 +36,19 @@ enum Peer {
 pub async fn wait(local: &LocalNode) {
     let limit = local.config.node.stop_wait_ms.duration();
     let (until, log) = (local.clock.now() + limit, LogRateLimiter::default());
-    let mut last_contacts = BTreeMap::new();
+    let (mut last_contacts, mut is_leaving) = (BTreeMap::new(), false);
     while !limit.is_zero() {
-        local.serving.set_leaving(true);
         let peers = ask_peers(local, &mut last_contacts).await;
         let rival = peers.iter().find(|(_, peer)| **peer == Peer::Leaving).map(|(node, _)| *node);
         let needed_by = needed_by(local, &peers);
         let reason = match (rival, needed_by) {
-            (None, None) => break,
+            (None, None) if is_leaving => break,
+            // A node that said so at every check could keep the others from ever seeing their turn.
+            (None, None) => {
+                is_leaving = true;
+                local.serving.set_leaving(true);
+                continue;
+            }
             (Some(node), _) => format!("node {node} is stopping"),
             (None, Some(group)) => format!("{} would lose its quorum", local.display_name(group)),
         };
@@ -52,7 +57,8 @@ pub async fn wait(local: &LocalNode) {
             break;
         }
         // Of two nodes that ask at once, the one with the lower id goes first.
-        local.serving.set_leaving(rival.is_some_and(|rival| local.id() < rival));
+        is_leaving &= rival.is_some_and(|rival| local.id() < rival);
+        local.serving.set_leaving(is_leaving);
         if log.note(local.clock.now()).is_some() {
             tracing::info!(reason, "still serving");
         }

@@ -52,7 +52,7 @@ fn find(name: &str, nodes: &[v1::Node]) -> anyhow::Result<u64> {
 fn is_named(address: &str, name: &str) -> bool {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let label = host.split_once('.').map_or(host, |(label, _)| label);
-    [address, host, label].iter().any(|known| known.eq_ignore_ascii_case(name))
+    !name.is_empty() && [address, host, label].iter().any(|known| known.eq_ignore_ascii_case(name))
 }
 
 #[cfg(test)]
