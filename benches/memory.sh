@@ -23,7 +23,7 @@ clean_up() {
     kill -KILL "${nodes[@]}" "${loads[@]}" "${others[@]}" 2>/dev/null || true
     wait 2>/dev/null
     rmdir "$cgroup"-* 2>/dev/null || true
-    [ -z "${LOGS:-}" ] || cp "$dir"/*.log "$dir"/*.json "$LOGS"
+    [ -z "${LOGS:-}" ] || cp "$dir"/*.{log,json,samples} "$LOGS"
     rm -rf "$dir"
 }
 trap clean_up EXIT
@@ -39,16 +39,12 @@ start_node() {
     nodes[$1]=$!
 }
 
-# Appends each node's anonymous and socket memory in bytes: what the kernel can't take back.
+# Appends each node's anonymous memory (v2: and its sockets') in MiB: what the kernel can't take back.
 sample() {
     while sleep 0.1; do
-        for id in 1 2 3; do
-            local bytes=0 name value
-            while read -r name value; do
-                case $name in rss | anon | sock) bytes=$((bytes + value)) ;; esac
-            done <"$cgroup-$id/memory.stat"
-            echo $bytes >>"$dir/$id.samples"
-        done
+        awk -v dir="$dir" 'FNR == 1 { id++ } $1 ~ /^(rss|anon|sock)$/ { bytes[id] += $2 }
+            END { for (id in bytes) printf "%d\n", bytes[id] / 2^20 >> (dir "/" id ".samples") }' \
+            "$cgroup"-[123]/memory.stat
     done
 }
 
@@ -125,6 +121,6 @@ for id in 1 2 3; do
     kills=$(cat "$cgroup-$id"/memory.{events,oom_control} 2>/dev/null | awk '$1 == "oom_kill" { print $2 }')
     state=running
     kill -0 "${nodes[id]}" 2>/dev/null || state=dead failed=1
-    echo "node $id: $state, peak $(($(sort -n "$dir/$id.samples" | tail -1) >> 20)) MiB, $kills OOM kills"
+    echo "node $id: $state, peak $(sort -n "$dir/$id.samples" | tail -1) MiB, $kills OOM kills"
 done
 exit $failed
