@@ -111,6 +111,12 @@ kill -KILL "${others[@]: -6}" 2>/dev/null || true
 for load in "${loads[@]}"; do wait "$load" 2>/dev/null || failed=1; done
 stored=$(kcat -b $kafka -Q -tkafka:{0..5}:-1 | awk '{ n += $4 } END { print n + 0 }')
 
+# A start after a crash reads the whole journal.
+kill -KILL "${nodes[2]}" || failed=1
+wait "${nodes[2]}" 2>/dev/null || true
+start_node 2
+sleep 8
+
 echo "offered $((2 * peak * 16384 / 1000000)) MB/s, acknowledged $(sum megabytes_per_second wide.json) MB/s," \
     "beside $(sum megabytes_per_second large.json) MB/s in large batches and $((stored * 9 / 10 / seconds)) MB/s from Kafka's clients"
 for field in errors unresolved lost duplicates reordered corrupt; do

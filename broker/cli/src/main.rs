@@ -47,7 +47,7 @@ mod user;
 mod view;
 mod why;
 
-use std::{future::Future, io, process::ExitCode};
+use std::{future::Future, process::ExitCode};
 
 use anyhow::Context;
 use clap::{CommandFactory, Parser, Subcommand};
@@ -178,13 +178,15 @@ fn administer(command: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow
 /// Runs a client command. Blocking tasks are abandoned afterwards, so that a pending read of stdin does not keep the
 /// process alive.
 fn block_on(command: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::Result<ExitCode> {
-    let runtime = runtime().context("can't start the runtime: out of threads or memory")?;
+    let runtime = runtime_builder().build().context("can't start the runtime: out of threads or memory")?;
     let outcome = runtime.block_on(command);
     runtime.shutdown_background();
     outcome
 }
 
 /// Tokio starts a worker for each core that the process may use, which respects a cgroup's CPU quota.
-fn runtime() -> io::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_multi_thread().enable_all().thread_name("busbar").build()
+fn runtime_builder() -> tokio::runtime::Builder {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder.enable_all().thread_name("busbar");
+    builder
 }

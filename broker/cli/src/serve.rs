@@ -65,7 +65,8 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
     abort_on_panic();
     start_logging(args.log_format)?;
     config_flags::log_memory(&config, memory);
-    let runtime = crate::runtime().context("can't start the runtime: out of threads or memory")?;
+    let runtime = crate::runtime_builder().max_blocking_threads(config.budgets().blocking_threads).build();
+    let runtime = runtime.context("can't start the runtime: out of threads or memory")?;
     let code = match runtime.block_on(serve(config))? {
         Stop::Graceful => {
             runtime.shutdown_timeout(TASK_EXIT_TIMEOUT);

@@ -18,6 +18,10 @@ const FULL: ByteSize = ByteSize::mib(2048);
 const CGROUP_PERCENT: u64 = 75;
 /// What a replica of a busy Raft group takes. Replicas get a third of the memory, or all above [`FULL`].
 const REPLICA: ByteSize = ByteSize::mib(1);
+/// The memory for each blocking thread, and Tokio's default for their number. A read of the log takes 4 MiB or more,
+/// and at a start all Raft groups read at once.
+const BLOCKING_THREAD: ByteSize = ByteSize::mib(24);
+const BLOCKING_THREADS_MAX: u64 = 512;
 
 /// Where `limits.memory_bytes` came from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +52,7 @@ impl fmt::Display for MemorySource {
     }
 }
 
-/// The budgets that have no key of their own, in bytes.
+/// The budgets that have no key of their own. Sizes are in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budgets {
     /// The HTTP/2 windows of all client connections.
@@ -71,6 +75,8 @@ pub struct Budgets {
     pub http_batches: usize,
     /// The largest request of a Kafka client.
     pub kafka_request: usize,
+    /// Threads for blocking work, such as reads from the disk.
+    pub blocking_threads: usize,
 }
 
 impl fmt::Display for Budgets {
@@ -88,7 +94,7 @@ impl fmt::Display for Budgets {
         ];
         let limited = named.into_iter().filter(|(_, bytes)| *bytes != usize::MAX);
         let texts: Vec<_> = limited.map(|(name, bytes)| format!("{name} {}", ByteSize::new(bytes as u64))).collect();
-        f.write_str(&texts.join(", "))
+        write!(f, "{}, blocking threads {}", texts.join(", "), self.blocking_threads)
     }
 }
 
@@ -112,6 +118,7 @@ impl Config {
         // A request above 16 MiB goes alone if it must, so a smaller pool does not have to refuse it.
         let request_room = self.limits.unfinished_bytes.as_usize();
         let request_room = memory.map_or(request_room, |_| request_room.max(limits::BATCH_MESSAGE_BYTES_MAX));
+        let threads = memory.map_or(u64::MAX, |memory| memory.get() / BLOCKING_THREAD.get());
         Budgets {
             windows: scaled(192, 16),
             journal_queue: scaled(64, 8),
@@ -123,6 +130,7 @@ impl Config {
             http_responses: scaled(64, 8),
             http_batches: scaled(256, 32),
             kafka_request: self.kafka.request_bytes_max.as_usize().min(request_room),
+            blocking_threads: threads.clamp(1, BLOCKING_THREADS_MAX) as usize,
         }
     }
 
@@ -207,7 +215,8 @@ mod tests {
         assert_eq!(
             Config::default().budgets().to_string(),
             "HTTP/2 windows 192MiB, journal queue 64MiB, waiting for rate limits 256MiB, waiting for coordinators 64MiB, \
-             checked batches 96MiB, opened batches 256MiB, HTTP responses 64MiB, HTTP batches 256MiB"
+             checked batches 96MiB, opened batches 256MiB, HTTP responses 64MiB, HTTP batches 256MiB, \
+             blocking threads 512"
         );
         for (cgroup_mib, flags) in [(512, &[(MEMORY_KEY, "0")][..]), (16 << 10, &[])] {
             let (config, _) = load(Some(cgroup_mib), flags).unwrap();
@@ -221,6 +230,7 @@ mod tests {
         assert_eq!((config.memory(), source), (Some(ByteSize::mib(384)), MemorySource::Cgroup(ByteSize::mib(512))));
         assert_eq!((config.limits.node_in_flight_bytes, config.limits.replicas_max), (ByteSize::mib(24), 128));
         assert_eq!((config.budgets().windows, config.budgets().peer_window), (36 << 20, 8 << 20));
+        assert_eq!(config.budgets().blocking_threads, 16);
         assert_eq!(load(Some(4096), &[(MEMORY_KEY, "384MiB")]), Ok((config, MemorySource::Configured)));
     }
 

@@ -102,6 +102,8 @@ fn read_failed(error: ReadError) -> io::Error {
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {
+    /// Returns only heads. openraft calls this at a start, to apply entries again and to find the membership, and
+    /// holds 64 entries at a time in each group.
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
@@ -109,7 +111,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let (mut from, to) = self.clamp(range);
         let mut entries = Vec::new();
         while from < to {
-            let more = self.read(from, to, READ_BYTES, ReadMode::Full).await?;
+            let more = self.read(from, to, READ_BYTES, ReadMode::HeadOnly).await?;
             let Some(last) = more.last() else { break };
             from = last.log_id.index() + 1;
             entries.extend(more);

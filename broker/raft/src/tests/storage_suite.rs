@@ -7,8 +7,11 @@ use busbar_env::{Tasks, state::MemoryState};
 use busbar_machine::partition::SetMachine;
 use busbar_proto::GroupId;
 use busbar_storage::{LogEngine, LogOptions, vfs::real::RealVfs};
+use bytes::Bytes;
 use openraft::{
-    StorageError,
+    EntryPayload, StorageError,
+    entry::RaftEntry as _,
+    storage::{RaftLogReader as _, RaftLogStorageExt as _},
     testing::log::{StoreBuilder, Suite},
 };
 use tempfile::TempDir;
@@ -16,11 +19,12 @@ use tempfile::TempDir;
 use crate::{
     adapter::{
         applied_machine::AppliedMachine,
+        convert,
         log_store::LogStore,
         read_retry::ReadRetry,
         state_machine::{StateMachine, StateMachineParts},
     },
-    types::TypeConfig,
+    types::{Proposal, RaftEntry, TypeConfig},
 };
 
 struct Builder;
@@ -60,4 +64,16 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, EngineGuard> for Builder {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn openraft_storage_suite() {
     Suite::test_all(Builder).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_start_reads_heads_and_replication_reads_whole_entries() {
+    let (_engine, mut store, _) = Builder.build().await.unwrap();
+    let entry = |payload: &'static str| {
+        let proposal = Proposal { mark: 1, time_ms: 0, head_len: 4, payload: Bytes::from(payload) };
+        RaftEntry::new(convert::log_id(1, 0), EntryPayload::Normal(proposal))
+    };
+    store.blocking_append([entry("head and body")]).await.unwrap();
+    assert_eq!(store.try_get_log_entries(0..1).await.unwrap(), [entry("head")]);
+    assert_eq!(store.limited_get_log_entries(0, 1).await.unwrap(), [entry("head and body")]);
 }
