@@ -10,7 +10,7 @@ parent=${1:?usage: benches/memory.sh PARENT-CGROUP [serve options]}
 shift
 options=("$@")
 bin=${BIN:-${CARGO_TARGET_DIR:-target}/release}
-limit=$((${LIMIT_MIB:-512} << 20)) port=${PORT:-17600} seconds=${DURATION:-36}
+limit=$((${LIMIT_MIB:-512} << 20)) port=${PORT:-17600} seconds=${DURATION:-24}
 groups=${RAFT_GROUPS:-48} large=${LARGE_MIB:-8} clients=${CLIENTS:-16}
 unset BUSBAR_TOKEN BUSBAR_TLS_CA BUSBAR_TLS_CERT BUSBAR_TLS_KEY
 export BUSBAR_SERVER=127.0.0.1:$((port + 1)),127.0.0.1:$((port + 2)),127.0.0.1:$((port + 3))
@@ -50,7 +50,12 @@ sample() {
 
 # The sum of a field in the JSON of some runs.
 sum() { (cd "$dir" && grep -oh "\"$1\":[0-9.]*" "${@:2}" | awk -F: '{ n += $2 } END { printf "%d", n }'); }
-bench() { exec "$bin/busbar-bench" -o json --topic "$1" --own-connections --warmup 1 "${@:3}" >"$dir/$2.json" 2>"$dir/$2.log"; }
+
+# bench TOPIC NAME [options] replaces its subshell.
+bench() {
+    exec "$bin/busbar-bench" -o json --topic "$1" --own-connections --warmup 1 "${@:3}" >"$dir/$2.json" 2>"$dir/$2.log"
+}
+
 background() {
     "$@" >/dev/null 2>>"$dir/clients.log" &
     others+=($!)
@@ -76,7 +81,10 @@ others+=($!)
 
 (bench wide peak --size 16384 --producers 4 --duration 4 --drain 20)
 peak=$(sum records_per_second peak.json)
-echo "alone: $(sum megabytes_per_second peak.json) MB/s"
+offered=$((2 * peak * 16384 / 1000000))
+echo "full load: $(sum megabytes_per_second peak.json) MB/s"
+(bench wide twice --size 16384 --producers "$clients" --rate $((2 * peak)) --duration 8 --drain 60) || failed=1
+echo "twice that: offered $offered MB/s, acknowledged $(sum megabytes_per_second twice.json) MB/s"
 
 # Consumers that stop reading, with a backlog before them.
 for _ in $(seq $((clients / 2))); do
@@ -86,7 +94,7 @@ for _ in $(seq $((clients / 2))); do
     kill -STOP "${others[@]: -2}"
 done
 
-# Twice that rate is offered on a schedule. The other clients come on top, as fast as they can.
+# The same rate is offered again. The other clients come on top, as fast as they can.
 bench wide wide --size 16384 --producers "$clients" --rate $((2 * peak)) --duration "$seconds" --drain 60 &
 loads+=($!)
 timeout 30 sh -c "until grep -qs acked '$dir/wide.log'; do sleep 0.2; done"
@@ -117,10 +125,11 @@ wait "${nodes[2]}" 2>/dev/null || true
 start_node 2
 sleep 8
 
-echo "offered $((2 * peak * 16384 / 1000000)) MB/s, acknowledged $(sum megabytes_per_second wide.json) MB/s," \
-    "beside $(sum megabytes_per_second large.json) MB/s in large batches and $((stored * 9 / 10 / seconds)) MB/s from Kafka's clients"
+echo "everything: offered $offered MB/s, acknowledged $(sum megabytes_per_second wide.json) MB/s," \
+    "beside $(sum megabytes_per_second large.json) MB/s in large batches" \
+    "and $((stored * 9 / 10 / seconds)) MB/s from Kafka's clients"
 for field in errors unresolved lost duplicates reordered corrupt; do
-    echo -n "$field $(sum $field wide.json large.json)  "
+    echo -n "$field $(sum $field twice.json wide.json large.json)  "
 done
 echo
 for id in 1 2 3; do
