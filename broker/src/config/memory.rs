@@ -214,9 +214,9 @@ mod tests {
         assert_eq!(load(None, &[]), Ok((Config::default(), MemorySource::Unlimited)));
         assert_eq!(
             Config::default().budgets().to_string(),
-            "HTTP/2 windows 192MiB, journal queue 64MiB, waiting for rate limits 256MiB, waiting for coordinators 64MiB, \
-             checked batches 96MiB, opened batches 256MiB, HTTP responses 64MiB, HTTP batches 256MiB, \
-             blocking threads 512"
+            "HTTP/2 windows 192MiB, journal queue 64MiB, waiting for rate limits 256MiB, \
+             waiting for coordinators 64MiB, checked batches 96MiB, opened batches 256MiB, HTTP responses 64MiB, \
+             HTTP batches 256MiB, blocking threads 512"
         );
         for (cgroup_mib, flags) in [(512, &[(MEMORY_KEY, "0")][..]), (16 << 10, &[])] {
             let (config, _) = load(Some(cgroup_mib), flags).unwrap();

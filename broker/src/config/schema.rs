@@ -252,8 +252,8 @@ schema! {
         consumer_session_timeout_ms: Millis = Millis::new(45_000), min Millis::new(limits::SESSION_TIMEOUT_MS_MIN);
         /// How often such a member sends a heartbeat. Keep it well below the session timeout.
         consumer_heartbeat_interval_ms: Millis = Millis::new(5_000), min Millis::new(10);
-        /// Maximum size of a request, capped at `limits.unfinished_bytes`; under a memory limit, at no less than 80 MiB.
-        /// The node closes a connection that announces a larger one.
+        /// Maximum size of a request, capped at `limits.unfinished_bytes`; under a memory limit, at no less than
+        /// 80 MiB. The node closes a connection that announces a larger one.
         request_bytes_max: ByteSize = ByteSize::mib(100), min ByteSize::mib(1);
     }
 
