@@ -179,7 +179,8 @@ impl Config {
         // A partition's budget that is valid beside the default stays valid.
         limits.node_in_flight_bytes =
             limits.node_in_flight_bytes.max(limits.partition_in_flight_bytes.min(node_default));
-        if !is_given("limits.replicas_max") {
+        // Idle replicas take far less, so a default must not refuse topics that a cluster could create before its upgrade.
+        if source == MemorySource::Configured && !is_given("limits.replicas_max") {
             let replicas = (memory.get() / 3).max(memory.get().saturating_sub(FULL.get())) / REPLICA.get();
             limits.replicas_max = limits.replicas_max.min(u32::try_from(replicas).unwrap_or(u32::MAX));
         }
@@ -228,10 +229,12 @@ mod tests {
     fn the_budgets_follow_from_a_share_of_the_cgroups_limit() {
         let (config, source) = load(Some(512), &[]).unwrap();
         assert_eq!((config.memory(), source), (Some(ByteSize::mib(384)), MemorySource::Cgroup(ByteSize::mib(512))));
-        assert_eq!((config.limits.node_in_flight_bytes, config.limits.replicas_max), (ByteSize::mib(24), 128));
+        assert_eq!((config.limits.node_in_flight_bytes, config.limits.replicas_max), (ByteSize::mib(24), 6000));
         assert_eq!((config.budgets().windows, config.budgets().peer_window), (36 << 20, 8 << 20));
         assert_eq!(config.budgets().blocking_threads, 16);
-        assert_eq!(load(Some(4096), &[(MEMORY_KEY, "384MiB")]), Ok((config, MemorySource::Configured)));
+        let mut configured = config;
+        configured.limits.replicas_max = 128;
+        assert_eq!(load(Some(4096), &[(MEMORY_KEY, "384MiB")]), Ok((configured, MemorySource::Configured)));
     }
 
     #[test]
@@ -240,6 +243,7 @@ mod tests {
             ("limits.pending_response_bytes", "128MiB"),
             ("limits.partition_in_flight_bytes", "100MiB"),
             ("limits.replicas_max", "6000"),
+            (MEMORY_KEY, "384MiB"),
         ];
         let limits = load(Some(512), &flags).unwrap().0.limits;
         assert_eq!((limits.untaken_bytes, limits.unfinished_bytes), (ByteSize::mib(128), ByteSize::mib(32)));

@@ -181,9 +181,8 @@ schema! {
 
     /// Limits on the resources that clients can use on this node.
     limits: Limits {
-        /// The memory that the node plans with, at least 256 MiB. Its budgets and `limits.replicas_max` follow from it,
-        /// unless their keys are set. If not set, 75 % of the cgroup's limit. Without such a limit, or with 0, the
-        /// defaults apply.
+        /// The memory that the node plans with, at least 256 MiB. Its budgets follow from it, unless their keys are
+        /// set. If not set, 75 % of the cgroup's limit. Without such a limit, or with 0, the defaults apply.
         memory_bytes: Option<ByteSize> = None;
         /// Maximum bytes of accepted but unacknowledged publishes on this node. At the limit the node stops reading
         /// publish streams.
