@@ -58,7 +58,9 @@ def control_plane(programs: Path, state: Path, logs: Path) -> Iterator[Api]:
     with contextlib.ExitStack() as stack:
 
         def start(name: str, *flags: str) -> Process:
-            return stack.enter_context(running([programs / name, *flags], logs / f"{name}.log"))
+            # They must end even if this process is killed.
+            command = ["bwrap", "--die-with-parent", "--dev-bind", "/", "/", str(programs / name), *flags]
+            return stack.enter_context(running(command, logs / f"{name}.log"))
 
         start(
             "etcd",

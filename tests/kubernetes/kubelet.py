@@ -92,6 +92,7 @@ class Kubelet:
 
     def _sync(self, threads: ThreadPoolExecutor) -> None:
         pending: collections.deque[tuple[float, str]] = collections.deque()
+        published = ""
         while not self._stop.wait(TICK_SECONDS):
             for claim in self.api.all("persistentvolumeclaims").values():
                 if self._is_new(claim):
@@ -102,11 +103,13 @@ class Kubelet:
                     self._tasks.append(threads.submit(self._run_pod, self.pods[name]))
                 elif (pod := self.pods.get(name)) and pod.object["metadata"]["uid"] == found["metadata"]["uid"]:
                     pod.object = found
-            pending.append((time.monotonic() + self.dns_delay, self._hosts()))
+            services, names = self._hosts()
+            pending.append((time.monotonic() + self.dns_delay, names))
             while pending and pending[0][0] <= time.monotonic():
-                # The file is mounted, so it can't be replaced. With a fixed length, no reader finds it empty.
-                with (self.state / "hosts").open("r+") as hosts:
-                    hosts.write(pending.popleft()[1].ljust(HOSTS_BYTES, "\n"))
+                published = pending.popleft()[1]
+            # The file is mounted, so it can't be replaced. With a fixed length, no reader finds it empty.
+            with (self.state / "hosts").open("r+") as hosts:
+                hosts.write((services + published).ljust(HOSTS_BYTES, "\n"))
 
     def _is_new(self, found: Object) -> bool:
         is_new = found["metadata"]["uid"] not in self._seen
@@ -125,8 +128,9 @@ class Kubelet:
         (self.state / reference["uid"]).mkdir()
         self.api.call("POST", "/api/v1/persistentvolumes", {"metadata": {"name": reference["uid"]}, "spec": spec})
 
-    def _hosts(self) -> str:
-        lines = ["127.0.0.1 localhost"]
+    def _hosts(self) -> tuple[str, str]:
+        """The lines for Services, whose real addresses never change, and those for the pods' own names."""
+        services, names = "127.0.0.1 localhost\n", ""
         for name, service in self.api.all("services").items():
             spec, domain = service["spec"], f"{name}.default.svc.cluster.local"
             outside = service["metadata"].get("annotations", {}).get("external-dns.alpha.kubernetes.io/hostname", "")
@@ -135,9 +139,10 @@ class Kubelet:
                     "selector" in spec and spec["selector"].items() <= pod.object["metadata"]["labels"].items()
                 )
                 if is_selected and (spec.get("publishNotReadyAddresses") or (pod.is_ready and not pod.is_deleted)):
-                    own = f"{pod.name}.{domain}" if pod.object["spec"].get("subdomain") == name else ""
-                    lines.append(f"{pod.ip} {name} {domain} {own} {outside}")
-        return "\n".join(lines)
+                    services += f"{pod.ip} {name} {domain} {outside}\n"
+                    if pod.object["spec"].get("subdomain") == name:
+                        names += f"{pod.ip} {pod.name}.{domain}\n"
+        return services, names
 
     def _run_pod(self, pod: Pod) -> None:
         path, uid = f"{NAMESPACE}/pods/{pod.name}", pod.object["metadata"]["uid"]

@@ -255,7 +255,13 @@ def parse_arguments() -> argparse.Namespace:
     add = parser.add_argument
     add("--secure", action="store_true", help="an enforced cluster, with the load on its external listener")
     add("--rate", type=int, default=600, help="records per second (default: %(default)s)")
-    add("--dns-delay", type=float, default=0, metavar="SECONDS", help="how late names follow their pods (default: 0)")
+    add(
+        "--dns-delay",
+        type=float,
+        default=0,
+        metavar="SECONDS",
+        help="how late the names of pods follow them (default: 0)",
+    )
     add("--busbar", type=path, default=TARGET / "quick/busbar", help="the pods' program (default: %(default)s)")
     add("--chaos", type=path, default=TARGET / "quick/busbar-chaos", help="the load (default: %(default)s)")
     add("--out", type=path, default=TARGET / "kubernetes", help="for the logs (default: %(default)s)")
@@ -270,7 +276,7 @@ def run_isolated() -> int:
         Path(state, "host.conf").write_text("multi on\n")
         command = [f"{PROGRAMS}/bwrap", "--die-with-parent", "--unshare-user", "--unshare-net", "--dev-bind", "/", "/"]
         command += ["--ro-bind", f"{state}/hosts", "/etc/hosts", "--setenv", "RESOLV_HOST_CONF", f"{state}/host.conf"]
-        # On Ctrl-C, the other run ends its processes first.
+        # Ctrl-C ends the other run, and its files are removed after that.
         signal.signal(signal.SIGINT, lambda *_: None)
         return subprocess.call([*command, sys.executable, "-Bu", *sys.argv, f"--state={state}"])
 

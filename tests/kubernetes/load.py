@@ -4,6 +4,7 @@ import bisect
 import contextlib
 import json
 import os
+import re
 import subprocess
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -14,7 +15,8 @@ from processes import eventually
 
 @dataclass(frozen=True)
 class Load:
-    process: "subprocess.Popen[str]"
+    process: subprocess.Popen[str]
+    log: Path
 
     def begin(self, step: str) -> None:
         print(step, file=self.process.stdin, flush=True)
@@ -22,7 +24,10 @@ class Load:
     def finish(self) -> tuple[int, str]:
         """Reads all records again. Returns the checker's exit code and report."""
         report, _ = self.process.communicate(timeout=300)
-        return self.process.returncode, report
+        if not report:
+            raise RuntimeError(self.log.read_text())
+        # These lines are about faults that the program injects itself.
+        return self.process.returncode, re.sub(r"(?m)^(faults|unavailable|killed|seed) .*\n", "", report)
 
 
 @contextlib.contextmanager
@@ -37,7 +42,7 @@ def loading(program: Path, flags: list[str], credentials: Mapping[str, str], log
             eventually("the load starts", log.read_text)
             if "the load runs" not in log.read_text():
                 raise RuntimeError(log.read_text())
-            yield Load(process)
+            yield Load(process, log)
         finally:
             process.kill()
 
