@@ -152,7 +152,7 @@ class Chart(unittest.TestCase):
     def test_the_sidecar_has_valid_flags(self) -> None:
         # The flags before --help are parsed. `make kubernetes` runs the sidecar.
         pod = first_pod(yaml.safe_load(SIDECAR.read_text()), {})
-        self.assertIn("Usage: busbar push", output_of([BUSBAR, *pods.arguments(pod, IP), "--help"]))
+        self.assertIn("--drain-timeout", output_of([BUSBAR, *pods.arguments(pod, IP), "--help"]))
 
 
 class Pauses(unittest.TestCase):
