@@ -14,6 +14,8 @@ build() {
     # The releases share a target directory, in which cargo takes their crates for the same. With the present as their
     # time of modification, it compiles them again and keeps the dependencies.
     git archive "$1" | tar -C "$2/src" -xm
+    # The RocksDB that .ci/rocksdb compiles needs LZ4. That adds one edge to the release's lock file.
+    sed -i '/^rocksdb = /s/"bindgen-runtime"/&, "lz4"/' "$2/src/Cargo.toml"
     # The same settings for all releases, whatever their manifests say. Only the hot loops are optimised.
     cat >"$work/profile.toml" <<END
 [profile.dev]
@@ -31,7 +33,7 @@ twox-hash.opt-level = 2
 zstd-sys.opt-level = 1
 END
     (cd "$2/src" &&
-        cargo build --locked --config "$work/profile.toml" --target-dir "$work/target" -p busbar -p busbar-bench)
+        cargo build --config "$work/profile.toml" --target-dir "$work/target" -p busbar -p busbar-bench)
     cp "$work/target/debug/busbar" "$work/target/debug/busbar-bench" "$2/"
     "$here/program.sh" "$2/src/client" "$2/src/proto" "$2/program"
     touch "$2/complete"
