@@ -19,6 +19,7 @@ pub mod data_dir;
 pub mod groups;
 pub mod partition;
 pub mod queue;
+pub mod remote;
 pub mod service;
 pub mod telemetry;
 pub mod tls;

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+pub mod bucket;
 pub mod clock;
 pub mod descriptors;
 pub mod disk;
@@ -14,6 +15,7 @@ pub mod task;
 mod time_filter;
 pub mod util;
 
+pub use bucket::{Bucket, BucketError, Buckets};
 pub use clock::{Clock, SystemClock};
 pub use disk::{Disk, OpenState, SystemDisk};
 pub use net::{Net, Tcp};
@@ -30,13 +32,22 @@ pub struct Env {
     pub disk: Arc<dyn Disk>,
     /// The network, for listening and connecting.
     pub net: Arc<dyn Net>,
+    /// The object stores.
+    pub buckets: Arc<dyn Buckets>,
     /// Where blocking work runs.
     pub blocking: Blocking,
 }
 
 impl Env {
-    /// The real clock and network, with this disk.
+    /// The real clock and network, with this disk and no object store.
     pub fn system(disk: impl Disk + 'static) -> Self {
-        Self { clock: Arc::new(SystemClock), disk: Arc::new(disk), net: Arc::new(Tcp), blocking: Blocking::Threads }
+        let buckets = Arc::new(bucket::NoBuckets);
+        Self {
+            clock: Arc::new(SystemClock),
+            disk: Arc::new(disk),
+            net: Arc::new(Tcp),
+            buckets,
+            blocking: Blocking::Threads,
+        }
     }
 }

@@ -165,6 +165,10 @@ impl<'a> Reader<'a> {
         }
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.rest.is_empty()
+    }
+
     /// Checks that the input is fully consumed.
     pub(crate) fn finish(self) -> Result<(), DecodeError> {
         match self.rest.len() {

@@ -6,6 +6,7 @@
 //! | [`catalog`] | cluster metadata: nodes, topics, placement, moves, producer ids |
 //! | [`group`] | consumer groups: members, partition assignment, committed offsets |
 //! | [`transaction`] | transactional ids: their epochs, participants and decisions |
+//! | [`remote`] | what a partition has in the bucket, and the formats there |
 //! | [`retention`] | the new log start that a topic's retention limits allow |
 //! | [`codec`] | encoding primitives for entries and checkpoints |
 //! | `field` | binary formats that are declared as lists of fields |
@@ -21,5 +22,6 @@ pub mod catalog;
 pub mod codec;
 pub mod group;
 pub mod partition;
+pub mod remote;
 pub mod retention;
 pub mod transaction;

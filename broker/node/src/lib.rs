@@ -27,6 +27,7 @@ use busbar_broker::{
     controller::{Controllers, discovery},
     data_dir::DataDir,
     queue::QueueTable,
+    remote::RemoteStore,
     service::{Broker, peers::PeerHandler, safe_stop},
     telemetry::Metrics,
     tls::Tls,
@@ -70,7 +71,7 @@ impl Node {
     }
 
     async fn wire(config: Config, env: Env, tls: Arc<Tls>) -> Result<Self, StartError> {
-        let Env { clock, disk, net, blocking } = env;
+        let Env { clock, disk, net, buckets, blocking } = env;
         let ((routes, relay), tasks) = (wiring::peer_network(&net, &tls), Tasks::with_blocking(blocking));
         let (config, segments_max) = wiring::fit_descriptor_limit(config)?;
         let dir = DataDir::open(disk.files(), &config.node.data_dir)?;
@@ -108,6 +109,7 @@ impl Node {
         let local = LocalNode::new(Components {
             queues: QueueTable::new(config.groups.queue_memory_bytes.get()),
             catalog: ReplicatedCatalog::new(membership.node, group, rpc.clone(), addresses.clone(), clock.clone()),
+            remote: RemoteStore::new(buckets, &config, clock.clone(), tasks.clone()),
             leaders: Leaders::default(),
             followers: Default::default(),
             replicas: ReplicaTable::default(),

@@ -27,6 +27,7 @@ use crate::{
         failover::liveness::Liveness,
         network::{AddressBook, Identity, Links, routes::Routes, rpc_client::RpcClient},
     },
+    remote::{Dir, RemoteStore},
     telemetry::Metrics,
     tls::Tls,
 };
@@ -75,6 +76,8 @@ pub struct Components {
     pub replicas: ReplicaTable,
     pub queues: QueueTable,
     pub admission: Admission,
+    /// The buckets.
+    pub remote: Arc<RemoteStore>,
     pub metrics: Arc<Metrics>,
     pub serving: Serving,
     pub tls: Arc<Tls>,
@@ -129,6 +132,12 @@ impl LocalNode {
             let message = "this node has no replica of the partition (yet): ask its leader";
             Refusal::new(Reason::NotLeader, message).led_by(leader).retry_after(Duration::from_millis(50))
         })
+    }
+
+    /// The cluster's directory in its bucket. Requests to it fail if this node has no `remote.url`.
+    pub(crate) fn remote_dir(&self) -> Dir {
+        let cluster_id = self.catalog.read(|catalog| catalog.incarnation().map(str::to_owned));
+        self.remote.root(self.config.remote.url.as_deref().unwrap_or_default()).join(cluster_id.unwrap_or_default())
     }
 
     /// The nodes that have missed their reports.

@@ -73,6 +73,8 @@ pub struct Budgets {
     pub http_responses: usize,
     /// The large batches that the gateway has fetched; once for reads and once for pulls.
     pub http_batches: usize,
+    /// Objects that are being built or uploaded.
+    pub uploads: usize,
     /// The largest request of a Kafka client.
     pub kafka_request: usize,
     /// Threads for blocking work, such as reads from the disk.
@@ -91,6 +93,7 @@ impl fmt::Display for Budgets {
             ("opened batches", self.opened),
             ("HTTP responses", self.http_responses),
             ("HTTP batches", self.http_batches),
+            ("uploads", self.uploads),
         ];
         let limited = named.into_iter().filter(|(_, bytes)| *bytes != usize::MAX);
         let texts: Vec<_> = limited.map(|(name, bytes)| format!("{name} {}", ByteSize::new(bytes as u64))).collect();
@@ -129,13 +132,14 @@ impl Config {
             opened: scaled(4 * decompressed_mib, decompressed_mib),
             http_responses: scaled(64, 8),
             http_batches: scaled(256, 32),
+            uploads: scaled(96, 16),
             kafka_request: self.kafka.request_bytes_max.as_usize().min(request_room),
             blocking_threads: threads.clamp(1, BLOCKING_THREADS_MAX) as usize,
         }
     }
 
     /// The keys that follow from the memory, with their floors in MiB.
-    fn scaled_keys(&mut self) -> [(&'static str, &mut ByteSize, u64); 8] {
+    fn scaled_keys(&mut self) -> [(&'static str, &mut ByteSize, u64); 9] {
         [
             ("log.tail_cache_bytes", &mut self.log.tail_cache_bytes, 8),
             ("log.page_cache_bytes", &mut self.log.page_cache_bytes, 0),
@@ -145,6 +149,7 @@ impl Config {
             ("limits.untaken_bytes", &mut self.limits.untaken_bytes, 32),
             ("groups.queue_memory_bytes", &mut self.groups.queue_memory_bytes, 1),
             ("compaction.memory_bytes", &mut self.compaction.memory_bytes, 1),
+            ("remote.cache_bytes", &mut self.remote.cache_bytes, 16),
         ]
     }
 

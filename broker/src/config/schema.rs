@@ -304,6 +304,35 @@ schema! {
         erase_within_ms: Millis = Millis::new(24 * 3_600_000), min Millis::new(200);
     }
 
+    /// The bucket for topics with remote storage, and for the backup of the catalog and the groups' offsets. Use the same
+    /// values on all nodes.
+    remote: Remote {
+        /// `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX`, or `file:///DIRECTORY` for a directory
+        /// that all nodes share. Credentials come from the provider's usual environment variables.
+        url: Option<String> = None;
+        /// The URL of the service, for one other than the provider's own: `https`, or `http` with `remote.allow_http`
+        /// or on loopback.
+        endpoint: Option<String> = None;
+        /// Allow a `remote.endpoint` without TLS beyond loopback.
+        allow_http: bool = false;
+        /// The bucket's region, for S3.
+        region: Option<String> = None;
+        /// CAs to trust for the service. Defaults to those of the system.
+        ca_file: Option<PathBuf> = None;
+        /// Time within which records, groups' offsets and changes of the catalog are in the bucket. A restore loses at
+        /// most this much. Each active Raft group makes two requests in this time. A topic can set its own.
+        upload_within_ms: Millis = Millis::new(60_000), min Millis::new(100);
+        /// Size at which a Raft group's new records are uploaded at once, as one object. At most 256 MiB.
+        object_bytes: ByteSize = ByteSize::mib(16), min ByteSize::new(1 << 10);
+        /// Memory for records and indexes that were read from the bucket.
+        cache_bytes: ByteSize = ByteSize::mib(128), min ByteSize::mib(16);
+        /// Time after which a request to the bucket counts as failed.
+        request_timeout_ms: Millis = Millis::new(30_000), min Millis::new(100);
+        /// How long an object that is no longer needed stays for readers and restores that have just found it. At most
+        /// an eighth of `retention.erase_within_ms` is used.
+        delete_delay_ms: Millis = Millis::new(600_000), min Millis::new(100);
+    }
+
     /// Protection against a wrong system clock.
     clock: Clock {
         /// How long a jump of the system clock must last before the node follows it. After a longer downtime, a node

@@ -17,6 +17,7 @@
 //! | `rebalance` | plans a rebalance and starts its moves | |
 //! | `racks` | reports this node's rack | |
 //! | `retention` | advances log starts and purges logs | `future_times` |
+//! | `remote` | uploads records to the bucket, and deletes them there | |
 //! | `reclaim` | frees the space of deleted records in shared groups | |
 //! | `merge` | merges small segments | |
 //! | `erasure` | removes deleted records from the disk | |
@@ -58,6 +59,7 @@ pub mod rebuild;
 mod reclaim;
 mod reconcile;
 pub mod registration;
+pub(crate) mod remote;
 pub mod removal;
 mod repair;
 mod replacement;
@@ -133,6 +135,7 @@ impl Controllers {
         tasks.spawn("rack", RackReporter::new(node.clone()).run());
         tasks.spawn("replica growth", ReplicaGrowth::new(node.clone()).run());
         tasks.spawn("retention", RetentionController::new(node.clone()).run());
+        tasks.spawn("remote storage", remote::run(node.clone()));
         tasks.spawn("reclaim", ReclaimController::new(node.clone()).run());
         tasks.spawn("merge", MergeController::new(node.clone()).run());
         let sealed = Arc::new(tokio::sync::Notify::new());

@@ -85,7 +85,7 @@ impl RetentionController {
 
     async fn new_log_start(&self, replica: &Arc<Replica>, read_until: Instant) -> Option<Offset> {
         let config = replica.config();
-        let limits = config.retention();
+        let limits = config.retention_at(self.node.clock.unix_ms());
         let mut start = None;
         if let Some(keep_bytes) = limits.bytes {
             start = replica.log().start_by_size(keep_bytes).await;
@@ -94,7 +94,9 @@ impl RetentionController {
             let before_ms = self.node.clock.older_than(keep_ms, Downtime::Counts);
             let mut by_age = replica.log().start_by_age(before_ms).await;
             by_age = by_age.max(self.future_times.start_by_age(replica, before_ms).await);
-            if config.times.retains_by_record_time {
+            if config.times.retains_by_record_time && !replica.remote_only().is_empty() {
+                by_age = None; // the oldest records are in the bucket, which `remote` reads
+            } else if config.times.retains_by_record_time {
                 let has_time = || self.node.clock.now() < read_until;
                 let found = expiry::start_by_record_time(replica, before_ms, by_age, has_time).await;
                 by_age = found.unwrap_or_else(|refusal| {

@@ -24,6 +24,7 @@ use busbar_storage::{ReadError, RewriteError, SegmentInfo};
 use parking_lot::{Mutex, MutexGuard};
 
 pub use self::horizons::TombstoneReport;
+pub(super) use self::horizons::limit_to_uploaded;
 use self::{
     pass::{Candidates, Scanned},
     transactions::{HeldBack, Transactions},
@@ -83,6 +84,15 @@ struct CompactionState {
     peer_reports: BTreeMap<NodeId, (LogIndex, TombstoneReport)>,
 }
 
+/// What compaction has done since the replica was opened.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct CompactionActivity {
+    /// The runs that have begun. Each looks only at records that were stable by then.
+    pub(crate) runs: u64,
+    /// The entries that have lost a record.
+    pub(crate) entries: u64,
+}
+
 /// The result of a compaction run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CompactionStats {
@@ -121,11 +131,16 @@ pub struct Compactor {
     group: Arc<Group<SetMachine>>,
     tasks: Tasks,
     state: Mutex<CompactionState>,
+    activity: Mutex<CompactionActivity>,
 }
 
 impl Compactor {
     pub(super) fn new(group: Arc<Group<SetMachine>>, tasks: Tasks) -> Self {
-        Self { group, tasks, state: Mutex::default() }
+        Self { group, tasks, state: Mutex::default(), activity: Mutex::default() }
+    }
+
+    pub(crate) fn activity(&self) -> CompactionActivity {
+        *self.activity.lock()
     }
 
     /// Locks the state. If a repair has brought compacted data back, only the other replicas' reports are kept.
@@ -216,6 +231,7 @@ impl Compactor {
         let (horizons, copied) = (self.horizons(), self.group.log().copied());
         let mut stats = CompactionStats::default();
         let (mut scanned, mut transactions) = (BTreeMap::new(), Transactions::new(logs));
+        self.activity.lock().runs += 1;
         let mut damaged = false;
         let mut from = range.indexes.start;
         while from < range.indexes.end {
@@ -229,6 +245,7 @@ impl Compactor {
                         stats.bytes_before += done.bytes_before;
                         stats.bytes_after += done.bytes_after;
                         stats.entries += done.entries;
+                        self.activity.lock().entries += done.entries;
                     }
                     // The segment is repaired. The next run scans everything again.
                     Err(RewriteError::Damaged { .. }) if self.try_repair(segment).await => return Ok(stats),

@@ -17,6 +17,7 @@ mod open_entry;
 mod opener;
 pub mod reader;
 mod record_times;
+pub mod remote;
 pub mod replica;
 mod request;
 pub mod sequencer;
@@ -25,6 +26,7 @@ mod settings;
 #[cfg(test)]
 mod tests;
 mod times;
+mod visibility;
 
 pub use crate::admission::inflight::InflightLimiter;
 pub use claims::Claims;
@@ -36,3 +38,4 @@ pub use sequencer::{PublishResult, Stored};
 pub use set::{PartitionSet, SetOptions};
 pub use settings::KAFKA_BATCH_BYTES_DEFAULT;
 pub use times::TimedOffset;
+pub use visibility::Visibility;

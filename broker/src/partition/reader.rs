@@ -5,18 +5,21 @@
 //!   log start                               last stable offset                          high watermark
 //!   |── plain, committed, aborted, markers ──|── an open transaction, and all after it ──|
 //! ```
-//! Transactions are filtered here for all protocols, so no client needs to know of them.
+//! Transactions are filtered here for all protocols, so no client needs to know of them. Records below the replica's
+//! local start come from the bucket, which has no aborted ones.
 
 use std::sync::Arc;
 
 use busbar_machine::{partition::BatchSummary, transaction::Outcome};
 use busbar_planted::{Bug, planted};
-use busbar_proto::{Offset, Refusal, filter::Filter};
+use busbar_proto::{Offset, Reason, Refusal, filter::Filter};
+use futures::FutureExt as _;
 
 pub(crate) use super::log::out_of_range;
 use super::{
     Replica, dense,
-    log::{Cursor, Outcomes, Read, Selection, Watch, without},
+    log::{Cursor, Listing, Outcomes, Read, Selection, Watch, without},
+    remote::RemoteReader,
 };
 pub use super::{dense::BatchSupport, log::Run};
 use crate::raft::ReaderGuard;
@@ -40,6 +43,7 @@ pub struct Reader {
     support: BatchSupport,
     isolation: Isolation,
     outcomes: Outcomes,
+    remote: RemoteReader,
     /// Bytes that the last read fetched from disk because they were not cached.
     history_bytes: u64,
     watch: Watch,
@@ -51,7 +55,8 @@ impl Reader {
         let (watch, guard) = (replica.log().watch(), replica.group().register_reader());
         let (cursor, support) = (Cursor::at(from), BatchSupport { thinned: true, large: true });
         let (isolation, outcomes) = (Isolation::Uncommitted, Outcomes::default());
-        Self { replica, cursor, filter: None, support, isolation, outcomes, history_bytes: 0, watch, _guard: guard }
+        let (filter, remote) = (None, RemoteReader::default());
+        Self { replica, cursor, filter, support, isolation, outcomes, remote, history_bytes: 0, watch, _guard: guard }
     }
 
     /// Sets what the reader sees of transactions. The default is [`Isolation::Uncommitted`].
@@ -123,18 +128,13 @@ impl Reader {
     ///
     /// # Errors
     /// `OFFSET_OUT_OF_RANGE` below the log start, `STORAGE_CORRUPT` if stored bytes are damaged, `BATCH_TOO_LARGE` at a
-    /// record that the client can't read.
+    /// record that the client can't read, `OVERLOADED` while the bucket is unavailable.
     pub async fn next(&mut self, max_bytes: usize) -> Result<Vec<Run>, Refusal> {
         self.history_bytes = 0;
-        let has_gaps = self.replica.config().may_have_gaps();
-        let end = if planted(Bug::ReadUncommitted) { Offset::new(u64::MAX) } else { self.end() };
-        let selection = Selection { filter: self.filter.as_ref(), end, max_bytes, has_gaps, lists_removed: false };
-        let Read { mut runs, transactional, mut next, history_bytes } =
-            self.replica.log().read(&mut self.cursor, selection).await?;
-        self.history_bytes = history_bytes;
-        if !transactional.is_empty() && self.isolation != Isolation::Uncommitted {
-            runs = Box::pin(self.isolate(runs, transactional)).await?;
-        }
+        let (mut runs, mut next) = match self.read_local(max_bytes).await {
+            Err(refusal) if refusal.reason == Reason::OffsetOutOfRange => Box::pin(self.read_remote(max_bytes)).await?,
+            read => read?,
+        };
         if runs.iter().any(|run| self.support.needs_conversion(run)) {
             let (dense, rest) =
                 Box::pin(dense::convert(self.replica.set().opener(), runs, self.cursor.offset(), self.support)).await?;
@@ -142,6 +142,45 @@ impl Reader {
         }
         self.cursor = next;
         Ok(runs)
+    }
+
+    async fn read_local(&mut self, max_bytes: usize) -> Result<(Vec<Run>, Cursor), Refusal> {
+        let has_gaps = self.replica.config().may_have_gaps();
+        let end = if planted(Bug::ReadUncommitted) { Offset::new(u64::MAX) } else { self.end() };
+        let selection = Selection { filter: self.filter.as_ref(), end, max_bytes, has_gaps, listing: Listing::Runs };
+        let Read { mut runs, transactional, next, history_bytes, .. } =
+            self.replica.log().read(&mut self.cursor, selection).await?;
+        self.history_bytes = history_bytes;
+        if !transactional.is_empty() && self.isolation != Isolation::Uncommitted {
+            runs = Box::pin(self.isolate(runs, transactional)).await?;
+        }
+        Ok((runs, next))
+    }
+
+    async fn read_remote(&mut self, max_bytes: usize) -> Result<(Vec<Run>, Cursor), Refusal> {
+        let (replica, offset, filter) = (&self.replica, self.cursor.offset(), self.filter.as_ref());
+        if !replica.is_remote(offset) {
+            return Err(replica.out_of_range(offset));
+        }
+        let selection = Selection { filter, end: self.end(), max_bytes, has_gaps: true, listing: Listing::Runs };
+        let Read { runs, mut transactional, next, .. } = match self.remote.read(replica, offset, selection).await {
+            Err(_) if offset < replica.bounds().0 => return Err(replica.out_of_range(offset)),
+            read => read?,
+        };
+        transactional.retain(|batch| batch.is_marker() && self.isolation == Isolation::Committed);
+        Ok((if transactional.is_empty() { runs } else { without(runs, &transactional)? }, next))
+    }
+
+    /// Waits until the next read would not wait for the bucket. Cancel safe: the download goes on.
+    pub(crate) async fn downloaded(&mut self) {
+        if self.replica.is_remote(self.cursor.offset()) {
+            Box::pin(self.remote.download(&self.replica, self.cursor.offset())).await;
+        }
+    }
+
+    /// Whether the next read would not wait for the bucket. If it would, its download has begun.
+    pub(crate) fn is_downloaded(&mut self) -> bool {
+        self.downloaded().now_or_never().is_some()
     }
 
     /// Removes from `runs` those of their `transactional` batches that this reader must not see. Cancel safe.

@@ -1,7 +1,7 @@
 //! One partition on this node: its offset bounds, publishes, readers and searches. The partition may share its Raft
 //! group, and so its [`PartitionSet`], with others.
 
-use std::{sync::Arc, time::Duration};
+use std::{ops::Range, sync::Arc, time::Duration};
 
 use busbar_machine::{
     catalog::TopicConfig,
@@ -14,7 +14,8 @@ use super::{
     compactor::Compactor,
     log::PartitionLog,
     reader::{Reader, out_of_range},
-    times::{TimeSearch, TimedOffset},
+    times::{self, TimedOffset, Wanted},
+    visibility::{self, Visibility},
 };
 use crate::raft::{Group, ProposeError};
 
@@ -82,7 +83,34 @@ impl Replica {
 
     /// Log start and high watermark.
     pub fn bounds(&self) -> (Offset, Offset) {
-        self.log().bounds()
+        self.read_state(|state| (state.log_start(), state.high_watermark()))
+    }
+
+    /// The offsets that are retained, and not stored on this replica.
+    pub fn remote_only(&self) -> Range<Offset> {
+        self.read_state(|state| state.log_start()..state.local_start())
+    }
+
+    /// Whether the record at `offset` has to be read from the bucket.
+    pub(crate) fn is_remote(&self, offset: Offset) -> bool {
+        self.remote_only().contains(&offset)
+    }
+
+    /// The error for an offset outside the bounds. A follower that is catching up may not know yet what is in the bucket.
+    pub(super) fn out_of_range(&self, offset: Offset) -> Refusal {
+        let (log_start, high_watermark) = self.bounds();
+        match self.require_leading() {
+            Err(not_leader) if self.config().remote.is_enabled => not_leader,
+            _ => out_of_range(offset, log_start, high_watermark),
+        }
+    }
+
+    /// Whether a reader of committed records gets `offset`; `None` if it is not in the log. Cancel safe.
+    ///
+    /// # Errors
+    /// The log can't be read.
+    pub async fn visibility(&self, offset: Offset) -> Result<Option<Visibility>, Refusal> {
+        Box::pin(visibility::of(self, offset)).await
     }
 
     /// The bytes of the partition's log. In a shared group, those of its retained sections, or 0 while they are not
@@ -105,9 +133,9 @@ impl Replica {
     /// See [`PartitionSet::require_leading`].
     ///
     /// # Errors
-    /// `NOT_LEADER` or `NO_LEADER`.
+    /// `NOT_LEADER` or `NO_LEADER`, also while the topic is being restored.
     pub fn require_leading(&self) -> Result<(), Refusal> {
-        self.set.require_leading()
+        self.set.require_leading().and_then(|()| self.set.require_restored())
     }
 
     /// Waits at most `timeout` for the high watermark to reach `offset`. A follower can be slightly behind the replica
@@ -124,9 +152,10 @@ impl Replica {
     /// # Errors
     /// `OFFSET_OUT_OF_RANGE`.
     pub fn reader(self: &Arc<Self>, offset: Offset) -> Result<Reader, Refusal> {
+        self.set.require_restored()?;
         let (log_start, high_watermark) = self.bounds();
         if offset < log_start || offset > high_watermark {
-            return Err(out_of_range(offset, log_start, high_watermark));
+            return Err(self.out_of_range(offset));
         }
         Ok(Reader::new(self.clone(), offset))
     }
@@ -135,7 +164,7 @@ impl Replica {
     /// is none. A batch whose maximum timestamp is not known matches every time.
     pub async fn offset_at(&self, time_ms: i64) -> Result<Offset, Refusal> {
         let high_watermark = self.bounds().1;
-        Ok(TimeSearch::new(self).first_batch_at(time_ms).await?.unwrap_or(high_watermark))
+        Ok(times::search(self, time_ms, Wanted::FirstBatch).await?.map_or(high_watermark, |found| found.offset))
     }
 
     /// The first record whose timestamp is at or after `time_ms`. Cancel safe.
@@ -143,7 +172,7 @@ impl Replica {
     /// # Errors
     /// The log can't be read.
     pub async fn first_record_at(&self, time_ms: i64) -> Result<Option<TimedOffset>, Refusal> {
-        TimeSearch::new(self).first_at(time_ms).await
+        times::search(self, time_ms, Wanted::First).await
     }
 
     /// The first record with the largest timestamp; `None` if no record has a timestamp. Cancel safe.
@@ -151,13 +180,13 @@ impl Replica {
     /// # Errors
     /// The log can't be read.
     pub async fn record_with_max_timestamp(&self) -> Result<Option<TimedOffset>, Refusal> {
-        TimeSearch::new(self).latest().await
+        times::search(self, 0, Wanted::Latest).await
     }
 
-    /// The time that the leader gave the batch at `base_offset`; `None` if it gave none, or the batch is removed or
-    /// can't be read. Cancel safe.
+    /// The time that the leader gave the batch at `base_offset`; `None` if it gave none, or the batch is removed, is
+    /// only in the bucket or can't be read. Cancel safe.
     pub async fn append_time_at(self: &Arc<Self>, base_offset: Offset) -> Option<i64> {
-        let mut reader = self.reader(base_offset).ok()?;
+        let mut reader = self.reader(base_offset).ok().filter(|_| !self.is_remote(base_offset))?;
         reader.readable().await.ok()?;
         let runs = reader.next(1).await.ok()?;
         let mut batches = runs.into_iter().flat_map(|run| batch::split(run.batches)).flatten();

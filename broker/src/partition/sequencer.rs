@@ -253,6 +253,9 @@ impl SequencerTask {
             return None;
         };
         let (term, now_ms) = (*term, self.clock.unix_ms());
+        if sequencers.is_empty() {
+            *mark = self.group.mark(); // a restore has appended without the sequencer
+        }
         // Without a time limit: a client may wait for the leader before as long as it likes.
         let is_new_leader = term.get() > 1;
         let new_sequencer = |slot: &Slot| self.group.machine().read().sequencer(*slot, self.set_size, term);

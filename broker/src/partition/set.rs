@@ -14,7 +14,7 @@ use std::{
 
 use busbar_machine::{
     catalog::{Durability, TimeConfig, TopicConfig},
-    partition::{BatchSummary, EntryHead, Payload, SetMachine, Slot, TombstoneHorizon, Verified},
+    partition::{Applied, BatchSummary, EntryHead, Payload, SetMachine, Slot, TombstoneHorizon, Verified},
     transaction::Marker,
 };
 use busbar_proto::{
@@ -28,11 +28,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::{
     Claims, Replica,
-    compactor::{CompactionError, CompactionOptions, CompactionStats, Compactor},
+    compactor::{CompactionError, CompactionOptions, CompactionStats, Compactor, limit_to_uploaded},
     inspect,
-    log::{PartitionLog, Reclaimer, entry},
+    log::{self, PartitionLog, Reclaimer, entry},
     opener::BatchOpener,
     record_times::RecordTimes,
+    remote::RemoteLog,
     request::{Publish, PublishBatch, Request, Respond},
     sequencer::{SequencerTask, not_leader, require_leading},
     settings::Settings,
@@ -44,7 +45,8 @@ use crate::{
         inflight::InflightLimiter,
     },
     env::{Clock, StateStore, Tasks},
-    raft::{Group, Proposal, ProposeError},
+    raft::{self, Group, Proposal, ProposeError},
+    remote::Dir,
     telemetry::PartitionMetrics,
     util::channel::{Closed, Sender, channel},
 };
@@ -70,6 +72,8 @@ pub struct SetOptions {
     pub config_changed: bool,
     /// The store for a shared group's section index.
     pub store: Arc<dyn StateStore>,
+    /// The group's directory in the bucket.
+    pub remote_dir: Dir,
     /// The node's free disk space.
     pub disk: Arc<DiskSpace>,
     /// The node's clock.
@@ -102,6 +106,7 @@ pub struct PartitionSet {
     settings: RwLock<Settings>,
     compactor: Compactor,
     reclaimer: Reclaimer,
+    remote: RemoteLog,
     opener: BatchOpener,
     disk: Arc<DiskSpace>,
     /// Whether too few replicas have free disk space.
@@ -131,6 +136,7 @@ impl PartitionSet {
             settings: RwLock::new(Settings::new(config, config_changed, clock.now())),
             compactor: Compactor::new(group.clone(), tasks.clone()),
             reclaimer: Reclaimer::new(group.clone(), config.durability == Durability::Fsync),
+            remote: RemoteLog::new(options.remote_dir),
             group,
             opener,
             disk,
@@ -157,6 +163,11 @@ impl PartitionSet {
     /// Whether the group has several partitions.
     pub fn is_shared(&self) -> bool {
         self.partitions.len() > 1
+    }
+
+    /// The number of its partitions.
+    pub(super) fn size(&self) -> u32 {
+        set_size(&self.partitions)
     }
 
     /// One of the partitions; `None` if it is in another group.
@@ -201,16 +212,26 @@ impl PartitionSet {
     }
 
     /// Proposes the result of [`Compactor::next_horizons`].
-    pub async fn set_horizons(&self, horizons: Vec<(Slot, TombstoneHorizon)>) -> Result<(), ProposeError> {
+    pub async fn set_horizons(&self, mut horizons: Vec<(Slot, TombstoneHorizon)>) -> Result<(), ProposeError> {
+        if self.config().remote.is_enabled {
+            let is_replacing = self.remote.status.lock().is_replacing;
+            let machine = self.group.machine().read();
+            horizons.retain_mut(|(slot, it)| !is_replacing && limit_to_uploaded(it, machine.partition(*slot)));
+        }
         let sole = self.partitions[0];
         let heads = horizons.into_iter().map(|(slot, it)| (slot.unwrap_or(sole), EntryHead::TombstoneHorizon(it)));
         let heads: Vec<_> = heads.collect();
-        self.propose(heads).await
+        self.propose(heads).await.map(drop)
     }
 
     /// Removes the deleted records of a shared group from its segments.
     pub(crate) fn reclaimer(&self) -> &Reclaimer {
         &self.reclaimer
+    }
+
+    /// What the group has in the bucket.
+    pub fn remote(&self) -> &RemoteLog {
+        &self.remote
     }
 
     pub(super) fn log(&self, position: usize) -> &PartitionLog {
@@ -311,6 +332,7 @@ impl PartitionSet {
     /// pass every budget and a full disk. Cancel safe, and safe to repeat.
     pub async fn write_markers(&self, markers: Vec<(PartitionId, Marker)>) -> Result<(), Refusal> {
         self.group.require_one_history()?;
+        self.settings.read().require_restored()?;
         for chunk in markers.chunks(REQUEST_MARKERS_MAX) {
             let (mut request, mut responses) = (Vec::new(), Vec::new());
             for &(partition, marker) in chunk {
@@ -381,7 +403,10 @@ impl PartitionSet {
     fn check(&self, batch: &ChunkedBatch, in_transaction: bool) -> Result<BatchHeader, Refusal> {
         self.check_disk()?;
         self.group.require_one_history()?;
-        let limit = self.settings.read().batch_bytes_max(|| self.clock.now()) as usize;
+        let settings = self.settings.read();
+        settings.require_restored()?;
+        let limit = settings.batch_bytes_max(|| self.clock.now()) as usize;
+        drop(settings);
         if batch.len() > limit {
             let message = format!("a batch of {} bytes is over the topic's limit of {limit}", batch.len());
             return Err(Refusal::new(Reason::BatchTooLarge, message));
@@ -398,35 +423,34 @@ impl PartitionSet {
         require_leading(&self.group)
     }
 
+    /// Refuses clients while the topic is being restored.
+    pub(super) fn require_restored(&self) -> Result<(), Refusal> {
+        self.settings.read().require_restored()
+    }
+
     /// Moves the log starts of partitions on every replica. Only the leader can do this.
     pub async fn trim(&self, starts: &[(PartitionId, Offset)]) -> Result<(), ProposeError> {
         self.propose(starts.iter().map(|&(partition, log_start)| (partition, EntryHead::Trim { log_start })).collect())
             .await
+            .map(drop)
     }
 
-    /// Proposes one entry without records, with a head for each of some partitions, ascending.
-    pub(super) async fn propose(&self, heads: Vec<(PartitionId, EntryHead)>) -> Result<(), ProposeError> {
+    /// Proposes one entry without records, with a head for each of some partitions, ascending. Returns whether each
+    /// has had an effect.
+    pub(crate) async fn propose(&self, heads: Vec<(PartitionId, EntryHead)>) -> Result<bool, ProposeError> {
         if heads.is_empty() {
-            return Ok(());
+            return Ok(true);
         }
         let heads = heads.into_iter().map(|(partition, head)| (self.slot(partition), head)).collect();
-        let Payload { head_len, bytes: payload } = entry::assemble(set_size(&self.partitions), heads, |_, _| {});
+        let Payload { head_len, bytes: payload } = entry::assemble(self.size(), heads, |_, _| {});
         let proposal = Proposal { mark: self.group.mark(), time_ms: Proposal::NO_TIME, head_len, payload };
-        self.group.propose(proposal).await.map(drop)
+        let applied = self.group.propose(proposal).await?;
+        Ok(matches!(applied, raft::Applied::Partition(it) if !it.sections.contains(&Applied::NoChange)))
     }
 
     /// The last entry that no partition needs, or `None`.
     pub async fn purgeable(&self) -> Result<Option<LogIndex>, ReadError> {
-        // Read this before the search, so that entries written meanwhile are not purged.
-        let applied = self.group.machine().applied().at.index;
-        if self.group.machine().read().partitions().all(|(_, state)| state.log_start() == Offset::ZERO) {
-            return Ok(None);
-        }
-        let mut first = None;
-        for log in &self.logs {
-            first = first.into_iter().chain(log.first_needed(applied).await?).min();
-        }
-        Ok(last_purgeable(applied, first))
+        log::purgeable(&self.group, &self.logs).await
     }
 
     /// Applies the topic's new configuration at once. Only a smaller batch limit has a grace period, for batches in
@@ -448,28 +472,4 @@ impl PartitionSet {
 
 fn set_size(partitions: &[PartitionId]) -> u32 {
     partitions.len().try_into().unwrap_or(u32::MAX)
-}
-
-/// The last index that may be purged: before `first`, the first entry with a retained record, and never beyond the
-/// applied index. Later entries may still be replaced.
-fn last_purgeable(applied: LogIndex, first: Option<LogIndex>) -> Option<LogIndex> {
-    first.map_or(Some(applied), |first| first.prev().map(|last| last.min(applied)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_log_is_purged_up_to_its_start_and_not_beyond_the_applied_index() {
-        for (applied, first, want, why) in [
-            (9, Some(4), Some(3), "entry 4 has a retained record"),
-            (9, None, Some(9), "no record is retained, and entry 10 is not known yet"),
-            (9, Some(12), Some(9), "entries 10 and 11 may be replaced by some with records"),
-            (9, Some(0), None, "nothing may be purged"),
-        ] {
-            let got = last_purgeable(LogIndex::new(applied), first.map(LogIndex::new));
-            assert_eq!(got, want.map(LogIndex::new), "{why}");
-        }
-    }
 }

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use busbar_machine::catalog::TopicConfig;
-use busbar_proto::limits;
+use busbar_proto::{Reason, Refusal, limits};
 
 /// What the default limit accepts. Kafka's is 1 MiB plus a batch's offset and length, and its topics can be copied.
 pub const KAFKA_BATCH_BYTES_DEFAULT: u32 = limits::BATCH_BYTES_DEFAULT + 12;
@@ -31,6 +31,15 @@ impl Settings {
 
     pub(super) fn config(&self) -> TopicConfig {
         self.config
+    }
+
+    /// A client must neither write at an offset that is yet to be restored, nor learn that it is out of range.
+    pub(super) fn require_restored(&self) -> Result<(), Refusal> {
+        if !self.config.remote.is_restoring {
+            return Ok(());
+        }
+        Err(Refusal::new(Reason::NoLeader, "the topic is being restored: retry")
+            .retry_after(Duration::from_millis(250)))
     }
 
     /// Applies the topic's current configuration.

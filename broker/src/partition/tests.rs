@@ -53,11 +53,12 @@ use super::{
 };
 use crate::{
     admission::disk_space::DiskSpace,
-    env::{SystemClock, Tasks, Tcp, state::MemoryState},
+    env::{SystemClock, Tasks, Tcp, bucket::NoBuckets, state::MemoryState},
     raft::{
         Applied, Group, GroupOptions, Proposal, RaftTiming, Registry,
         network::{AddressBook, Identity, Links},
     },
+    remote::RemoteStore,
 };
 
 const NODE: NodeId = NodeId::new(1);
@@ -136,6 +137,13 @@ impl World {
             partitions: (0..partitions).map(PartitionId::new).collect(),
             group: Group::start(options, SetMachine::new()).await.unwrap(),
             config,
+            remote_dir: RemoteStore::new(
+                Arc::new(NoBuckets),
+                &Default::default(),
+                Arc::new(SystemClock),
+                tasks.child(),
+            )
+            .root(""),
             config_changed: false,
             store: state.clone(),
             disk: Arc::new(DiskSpace::new(engine.clone(), Arc::new(SystemClock))),

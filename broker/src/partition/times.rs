@@ -4,13 +4,19 @@
 //! that had the maximum, and a batch without a maximum may hold any time. So each candidate batch is opened, and the
 //! search goes on if it has no match. A batch that can't be opened counts as one record, at its base offset and with
 //! its maximum timestamp.
+//!
+//! The bucket is searched only if a record below the local start may match.
 
-use busbar_machine::partition::{BatchSummary, EntryHead, records::OpenBatch};
-use busbar_proto::{Offset, Reason, Refusal};
+use busbar_machine::{
+    partition::{BatchSummary, EntryHead, records::OpenBatch},
+    remote::Extent,
+};
+use busbar_proto::{Offset, Reason, Refusal, Term};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 
-use super::{Replica, log::Span};
-use crate::raft::group::StoredEntry;
+use super::{Replica, log::Span, remote::with_tree};
+use crate::{raft::group::StoredEntry, remote::Tree};
 
 /// The first read takes one entry. Later ones grow to this size, because many candidates in a row can be placeholders.
 const READ_BYTES_MAX: usize = 1 << 20;
@@ -29,73 +35,132 @@ pub struct TimedOffset {
 
 /// Which of the records at or after a time a search returns.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Wanted {
+pub(super) enum Wanted {
+    /// The first retained offset of the first batch that may have one. No batch is opened.
+    FirstBatch,
     First,
     /// The first one with the largest timestamp.
     Latest,
 }
 
-/// One search in the records of a replica.
-pub(super) struct TimeSearch<'a> {
-    replica: &'a Replica,
-    log_start: Offset,
-    /// What was committed when the search began.
-    span: Span<'a>,
+/// A batch with its summary and the term of its leader.
+type Candidate = (BatchSummary, Bytes, Term);
+
+/// Finds a record at or after `min_ms` among those that are committed now. Cancel safe.
+pub(super) fn search(
+    replica: &Replica,
+    min_ms: i64,
+    wanted: Wanted,
+) -> BoxFuture<'_, Result<Option<TimedOffset>, Refusal>> {
+    Box::pin(async move {
+        let search = TimeSearch { replica, log_start: replica.bounds().0, wanted };
+        if wanted == Wanted::Latest { search.latest().await } else { search.first(min_ms).await }
+    })
 }
 
-impl<'a> TimeSearch<'a> {
-    pub(super) fn new(replica: &'a Replica) -> Self {
-        Self { replica, span: replica.log().committed(), log_start: replica.bounds().0 }
-    }
+/// One search in the records of a replica.
+struct TimeSearch<'a> {
+    replica: &'a Replica,
+    log_start: Offset,
+    wanted: Wanted,
+}
 
-    /// The first retained offset of the first batch that may have a record at or after `time_ms`. No batch is opened.
-    pub(super) async fn first_batch_at(mut self, time_ms: i64) -> Result<Option<Offset>, Refusal> {
-        while !self.span.is_empty() {
-            for entry in self.span.read_by_time(time_ms, 1).await? {
-                if let Some((batch, ..)) = batches_of(entry)?.iter().find(|(it, ..)| it.latest_time_ms() >= time_ms) {
-                    return Ok(Some(batch.base_offset.max(self.log_start)));
-                }
+/// The best record so far, and the earliest time of a better one; `None` if there can't be any.
+struct Progress {
+    best: Option<TimedOffset>,
+    min_ms: Option<i64>,
+}
+
+impl TimeSearch<'_> {
+    async fn first(&self, min_ms: i64) -> Result<Option<TimedOffset>, Refusal> {
+        let mut from = self.log_start;
+        loop {
+            let local_start = self.replica.remote_only().end;
+            if let Some(found) = self.scan_remote(from, local_start, min_ms).await? {
+                return Ok(Some(found));
             }
+            let found = self.scan_local(self.replica.log().committed(), min_ms).await?;
+            // Otherwise the scan may have missed records that left the replica, and are still retained.
+            let now = self.replica.remote_only();
+            if now.is_empty() || now.end == local_start {
+                return Ok(found);
+            }
+            from = local_start;
         }
-        Ok(None)
     }
 
-    /// The first record at or after `time_ms`.
-    pub(super) async fn first_at(self, time_ms: i64) -> Result<Option<TimedOffset>, Refusal> {
-        self.scan(self.span.clone(), time_ms, Wanted::First).await
-    }
-
-    /// The first record with the largest timestamp. It is usually near the end, so the search goes backwards through
-    /// ranges of doubling length, and the time index then rules out most of them.
-    pub(super) async fn latest(mut self) -> Result<Option<TimedOffset>, Refusal> {
-        let (mut best, mut length) = (None::<TimedOffset>, 1_u64);
-        while !self.span.is_empty() {
-            let (last, min_ms) = (self.span.split_off_last(length), best.map_or(0, |best| best.timestamp_ms));
-            best = self.scan(last, min_ms, Wanted::Latest).await?.or(best);
+    /// That record is usually near the end, so the search goes backwards through ranges of doubling length, and the time
+    /// index then rules out most of them.
+    async fn latest(&self) -> Result<Option<TimedOffset>, Refusal> {
+        let min_ms = |best: Option<TimedOffset>| best.map_or(0, |best| best.timestamp_ms);
+        let (mut span, mut best, mut length) = (self.replica.log().committed(), None, 1_u64);
+        while !span.is_empty() {
+            best = self.scan_local(span.split_off_last(length), min_ms(best)).await?.or(best);
             length = length.saturating_mul(2);
         }
-        Ok(best)
+        Ok(self.scan_remote(self.log_start, self.replica.remote_only().end, min_ms(best)).await?.or(best))
     }
 
-    async fn scan(&self, mut span: Span<'_>, mut min_ms: i64, wanted: Wanted) -> Result<Option<TimedOffset>, Refusal> {
-        let (mut read_bytes, mut best) = (1, None);
-        while !span.is_empty() {
-            let entries = span.read_by_time(min_ms, read_bytes).await?;
+    async fn scan_local(&self, mut span: Span<'_>, min_ms: i64) -> Result<Option<TimedOffset>, Refusal> {
+        let (mut read_bytes, mut progress) = (1, Progress { best: None, min_ms: Some(min_ms) });
+        while let Some(min_ms) = progress.min_ms.filter(|_| !span.is_empty()) {
+            for entry in span.read_by_time(min_ms, read_bytes).await? {
+                self.scan_batches(batches_of(entry)?, &mut progress).await?;
+            }
             read_bytes = (read_bytes * READ_GROWTH).min(READ_BYTES_MAX);
-            for entry in entries {
-                for (summary, batch, leader_epoch) in batches_of(entry)? {
-                    let Some((offset, timestamp_ms)) = self.search_batch(summary, batch, min_ms, wanted).await? else {
-                        continue;
-                    };
-                    best = Some(TimedOffset { offset, timestamp_ms, leader_epoch });
-                    match timestamp_ms.checked_add(1) {
-                        Some(later_ms) if wanted == Wanted::Latest => min_ms = later_ms,
-                        _ => return Ok(best),
-                    }
-                }
+        }
+        Ok(progress.best)
+    }
+
+    /// Searches the blocks that have offsets from `from` to `end`.
+    async fn scan_remote(&self, from: Offset, end: Offset, min_ms: i64) -> Result<Option<TimedOffset>, Refusal> {
+        let state = self.replica.read_state(|state| state.remote());
+        if state.is_none_or(|state| state.latest_time_ms < min_ms) {
+            return Ok(None);
+        }
+        // The block with the latest time usually has the latest record, which saves reading all that come before it.
+        if self.wanted == Wanted::Latest && from.max(self.replica.bounds().0) < end {
+            let (partition, offsets) = (self.replica.partition(), from..end);
+            let find = |tree: Tree| {
+                let offsets = offsets.clone();
+                async move { super::remote::latest_time_ms(&tree, partition, offsets).await }
+            };
+            let latest_ms = with_tree(self.replica, end, find).await?;
+            if let Some(found) = self.scan_blocks(from, end, latest_ms.max(min_ms)).await? {
+                return Ok(Some(found));
             }
         }
-        Ok(best)
+        self.scan_blocks(from, end, min_ms).await
+    }
+
+    async fn scan_blocks(&self, mut from: Offset, end: Offset, min_ms: i64) -> Result<Option<TimedOffset>, Refusal> {
+        let (partition, mut progress) = (self.replica.partition(), Progress { best: None, min_ms: Some(min_ms) });
+        loop {
+            from = from.max(self.replica.bounds().0);
+            let Some(min_ms) = progress.min_ms.filter(|_| from < end) else { return Ok(progress.best) };
+            let read = |tree: Tree| async move {
+                let may_match = |it: &Extent| it.end > from && it.start < end && it.latest_time_ms >= min_ms;
+                let Some(block) = tree.find(partition, may_match).await? else { return Ok((Vec::new(), end)) };
+                Ok((tree.batches(&block, from).await?, block.extent.end))
+            };
+            let (batches, next) = with_tree(self.replica, end, read).await?;
+            let candidates = batches.into_iter().map(|it| (it.summary, it.batch, it.epoch)).collect();
+            self.scan_batches(candidates, &mut progress).await?;
+            from = next;
+        }
+    }
+
+    /// Markers have the leader's time, and are left out.
+    async fn scan_batches(&self, batches: Vec<Candidate>, progress: &mut Progress) -> Result<(), Refusal> {
+        for (summary, batch, epoch) in batches.into_iter().filter(|(summary, ..)| !summary.is_marker()) {
+            let Some(min_ms) = progress.min_ms else { break };
+            if let Some((offset, timestamp_ms)) = self.search_batch(summary, batch, min_ms).await? {
+                let leader_epoch = epoch.get().try_into().unwrap_or(i32::MAX);
+                progress.best = Some(TimedOffset { offset, timestamp_ms, leader_epoch });
+                progress.min_ms = timestamp_ms.checked_add(1).filter(|_| self.wanted == Wanted::Latest);
+            }
+        }
+        Ok(())
     }
 
     /// The offset and timestamp of the wanted record of one batch.
@@ -104,9 +169,12 @@ impl<'a> TimeSearch<'a> {
         summary: BatchSummary,
         batch: Bytes,
         min_ms: i64,
-        wanted: Wanted,
     ) -> Result<Option<(Offset, i64)>, Refusal> {
-        let log_start = self.log_start;
+        let (log_start, wanted) = (self.log_start, self.wanted);
+        let whole = (summary.base_offset.max(log_start), summary.max_timestamp_ms);
+        if wanted == Wanted::FirstBatch {
+            return Ok((summary.latest_time_ms() >= min_ms).then_some(whole));
+        }
         if summary.is_compacted() || summary.latest_time_ms() < min_ms || summary.next_offset() <= log_start {
             return Ok(None);
         }
@@ -114,11 +182,10 @@ impl<'a> TimeSearch<'a> {
             let records = open.records().map(|record| (record.offset, record.timestamp_ms));
             let mut matches = records.filter(|&(offset, time_ms)| offset >= log_start && time_ms >= min_ms);
             match wanted {
-                Wanted::First => matches.next(),
+                Wanted::FirstBatch | Wanted::First => matches.next(),
                 Wanted::Latest => matches.min_by_key(|&(_, time_ms)| std::cmp::Reverse(time_ms)),
             }
         };
-        let whole = (summary.base_offset.max(log_start), summary.max_timestamp_ms);
         Ok(self
             .replica
             .set()
@@ -129,13 +196,10 @@ impl<'a> TimeSearch<'a> {
     }
 }
 
-/// The batches of an entry, each with its summary and leader epoch. Markers have the leader's time, and are left out.
-fn batches_of(entry: StoredEntry) -> Result<Vec<(BatchSummary, Bytes, i32)>, Refusal> {
+fn batches_of(entry: StoredEntry) -> Result<Vec<Candidate>, Refusal> {
     let StoredEntry { index, head, mut body } = entry;
     let head = EntryHead::decode(&head).ok().filter(|head| head.body_bytes() == body.len() as u64);
     let malformed = || Refusal::new(Reason::StorageCorrupt, format!("log entry {index} does not match its summary"));
     let EntryHead::Batches { epoch, batches, .. } = head.ok_or_else(malformed)? else { return Ok(Vec::new()) };
-    let leader_epoch = epoch.get().try_into().unwrap_or(i32::MAX);
-    let all = batches.into_iter().map(|summary| (summary, body.split_to(summary.bytes as usize), leader_epoch));
-    Ok(all.filter(|(summary, ..)| !summary.is_marker()).collect())
+    Ok(batches.into_iter().map(|summary| (summary, body.split_to(summary.bytes as usize), epoch)).collect())
 }

@@ -90,6 +90,14 @@ bugs! {
     LoseDeadLetter = "lose-dead-letter",
     /// A queue's new leader ignores the leases that are running.
     ForgetLeases = "forget-leases",
+    /// A partition's local start passes the end of what is uploaded.
+    TrimBeforeUpload = "trim-before-upload",
+    /// An upload that has failed counts as stored.
+    TrustFailedUpload = "trust-failed-upload",
+    /// A sweep also deletes the objects that are newer than its manifest.
+    SweepNewObjects = "sweep-new-objects",
+    /// Aborted batches are uploaded like committed ones.
+    UploadAborted = "upload-aborted",
 }
 
 static HAS_SMALL_BOUNDS: AtomicBool = AtomicBool::new(false);

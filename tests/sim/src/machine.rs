@@ -167,6 +167,7 @@ impl Machine {
     pub fn start(&mut self) {
         self.config.listen.kafka_address = Some(HostPort::new(self.address().host(), kafka::PORT));
         let env = Env {
+            buckets: Arc::new(busbar_env::bucket::NoBuckets),
             clock: self.clock.clone(),
             disk: self.disk.clone(),
             net: Arc::new(self.network.interface(self.machine_id)),

@@ -124,7 +124,7 @@ const RULES: &[Rule] = &[
 /// The broker's own modules, lowest layer first. A module may use its own layer and those before it.
 const BROKER_LAYERS: &[&[&str]] = &[
     &["config", "data_dir", "telemetry", "tls"],
-    &["admission"],
+    &["admission", "remote"],
     &["partition", "groups"],
     &["queue"],
     &["cluster"],

@@ -376,6 +376,8 @@ impl Command {
     /// so that each new command states its level.
     pub fn required_level(&self) -> FeatureLevel {
         match self {
+            Self::CreateTopic { config, .. } if config.needs_level_8() => FeatureLevel::V8,
+            Self::ReconfigureTopic(wanted) if wanted.config.needs_level_8() => FeatureLevel::V8,
             Self::CreateTopic { name, .. } if super::topics::was_reserved(name) => FeatureLevel::V5,
             Self::CreateTopic { config, .. } if config.needs_level_5() => FeatureLevel::V5,
             Self::ReconfigureTopic(wanted) if wanted.config.needs_level_5() => FeatureLevel::V5,

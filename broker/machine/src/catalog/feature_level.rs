@@ -31,11 +31,13 @@ pub enum FeatureLevel {
     V6 = 6,
     /// Queues.
     V7 = 7,
+    /// Remote storage, and restores from it.
+    V8 = 8,
 }
 
 impl FeatureLevel {
     /// The highest level of this build.
-    pub const LATEST: Self = Self::V7;
+    pub const LATEST: Self = Self::V8;
 
     /// The highest level that this build shares with a node that reports `number`. A node that reports none sends 0.
     pub fn shared_with(number: u32) -> Self {
@@ -92,6 +94,7 @@ impl TryFrom<u32> for FeatureLevel {
             5 => Ok(Self::V5),
             6 => Ok(Self::V6),
             7 => Ok(Self::V7),
+            8 => Ok(Self::V8),
             _ => Err(format!(
                 "the cluster is at feature level {number}, and this version supports 1 to {}: upgrade this node",
                 Self::LATEST

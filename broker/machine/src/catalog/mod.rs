@@ -76,7 +76,8 @@ pub use producers::{NamedProducer, PRODUCER_IDS_PER_BLOCK_MAX, Producers};
 pub use racks::{RACK_BYTES_MAX, Racks, check_rack};
 pub use topics::{
     Changes, Cleanup, ConfigChange, Durability, GROUPS_TOPIC, Growth, MAX_BATCH_BYTES_MIN, NewTopic, PARTITIONS_MAX,
-    Properties, RESERVED_NAMES, Reconfiguration, TimeConfig, Topic, TopicConfig, TopicKind, Topics,
+    Properties, RESERVED_NAMES, Reconfiguration, RemoteConfig, TimeConfig, Topic, TopicConfig, TopicKind, Topics,
+    UPLOAD_WITHIN_MS_MIN,
 };
 pub use users::{USERS_MAX, User, UserChange, UserCommand, Users, check_user_name};
 pub use verifiers::{OctetString, Octets, Password, ScramHash, ScramKeys, TokenVerifiers};

@@ -2,18 +2,18 @@
 //! instead of purged entries.
 //!
 //! ```text
-//! version u8 | has_applied u8 [term, index] | log_start | next_offset - log_start
+//! version u8 | has_applied u8 [term, index] | local_start | next_offset - local_start
 //! rejected entry count, count x index (each as the distance from the one before)
 //! producers_max, idle_ms_max | log_time_ms | producer count, count x producer
 //! from version 2: fence count, count x fence | from 3: tombstone horizon, as in an entry's head
-//! version 4: the fields of `TransactionTable`
+//! version 4: the fields of `TransactionTable` | version 5: has_transactions u8 [those], the fields of `RemoteState`
 //! crc32 of all before, u32 big-endian
 //! producer = id (distance), epoch, epoch_records, log_time_ms - last_ms, recent count u8, first base_sequence,
 //!            count x (record_count, base_offset as the distance from the end of the one before)
 //! fence    = id (distance), epoch, since_ms - log_time_ms (signed)
 //! ```
 //! The encoder writes the lowest version that can represent the state: 1 without fences, 2 with fences, 3 with a
-//! tombstone horizon, 4 with transactions.
+//! tombstone horizon, 4 with transactions, 5 with remote storage.
 //!
 //! `(index, next_offset)` relates the log to the offsets: the entry after `index` begins at `next_offset`.
 //!
@@ -36,6 +36,7 @@ use super::{
 use crate::{
     codec::{DecodeError, Reader, put_signed, put_unsigned},
     field::Field as _,
+    remote::RemoteState,
 };
 
 const WHAT: &str = "a partition checkpoint";
@@ -43,6 +44,7 @@ const VERSION: u8 = 1;
 const VERSION_WITH_FENCES: u8 = 2;
 const VERSION_WITH_SETTLED: u8 = 3;
 const VERSION_WITH_TRANSACTIONS: u8 = 4;
+const VERSION_WITH_REMOTE: u8 = 5;
 const CRC_BYTES: usize = 4;
 /// Five fields, the count and one batch of three fields.
 const PRODUCER_BYTES_MIN: usize = 8;
@@ -53,8 +55,10 @@ impl PartitionMachine {
     /// Encodes the whole state.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(64 + 32 * self.producers.iter().len());
+        let has_transactions = self.producers.transactions != TransactionTable::default();
         let version = match self.producers.fences().len() {
-            _ if self.producers.transactions != TransactionTable::default() => VERSION_WITH_TRANSACTIONS,
+            _ if self.remote.is_some() => VERSION_WITH_REMOTE,
+            _ if has_transactions => VERSION_WITH_TRANSACTIONS,
             _ if self.horizon != TombstoneHorizon::default() => VERSION_WITH_SETTLED,
             0 => VERSION,
             _ => VERSION_WITH_FENCES,
@@ -68,8 +72,8 @@ impl PartitionMachine {
             }
             None => out.put_u8(0),
         }
-        put_unsigned(&mut out, self.log_start.get());
-        put_unsigned(&mut out, self.next_offset.distance_from(self.log_start));
+        put_unsigned(&mut out, self.local_start.get());
+        put_unsigned(&mut out, self.next_offset.distance_from(self.local_start));
         put_unsigned(&mut out, self.rejected_entries.len() as u64);
         let mut before = 0;
         for index in &self.rejected_entries {
@@ -83,9 +87,13 @@ impl PartitionMachine {
         if version >= VERSION_WITH_SETTLED {
             self.horizon.put(&mut out);
         }
-        if version >= VERSION_WITH_TRANSACTIONS {
+        if version >= VERSION_WITH_REMOTE {
+            has_transactions.put(&mut out);
+        }
+        if has_transactions {
             self.producers.transactions.put(&mut out);
         }
+        self.remote.iter().for_each(|remote| remote.put(&mut out));
         let crc = crc32fast::hash(&out);
         out.put_u32(crc);
         out.freeze()
@@ -104,8 +112,8 @@ impl PartitionMachine {
         }
         let mut reader = Reader::new(WHAT, body);
         let version = reader.byte("version")?;
-        if !(VERSION..=VERSION_WITH_TRANSACTIONS).contains(&version) {
-            let (found, known) = (version.into(), VERSION_WITH_TRANSACTIONS.into());
+        if !(VERSION..=VERSION_WITH_REMOTE).contains(&version) {
+            let (found, known) = (version.into(), VERSION_WITH_REMOTE.into());
             return Err(DecodeError::UnknownVersion { what: WHAT, found, known });
         }
         let applied = read_applied(&mut reader)?;
@@ -126,11 +134,22 @@ impl PartitionMachine {
         if planted(Bug::ForgetProducers) {
             producers = ProducerTable::new(producers.limits());
         }
-        if version >= VERSION_WITH_TRANSACTIONS {
+        let has_remote = version == VERSION_WITH_REMOTE;
+        if version == VERSION_WITH_TRANSACTIONS || (has_remote && reader.flag("transactions")?) {
             producers.transactions = TransactionTable::read(&mut reader, next_offset)?;
         }
+        let local_start = Offset::new(log_start);
+        let remote = has_remote.then(|| read_remote(&mut reader, local_start, next_offset)).transpose()?;
         reader.finish()?;
-        Ok(Self { applied, log_start: Offset::new(log_start), next_offset, rejected_entries, producers, horizon })
+        Ok(Self { applied, local_start, next_offset, rejected_entries, producers, horizon, remote })
+    }
+}
+
+fn read_remote(reader: &mut Reader<'_>, local_start: Offset, next_offset: Offset) -> Result<RemoteState, DecodeError> {
+    let remote = RemoteState::get(reader, "remote state")?;
+    match remote.start <= remote.end.min(local_start) && remote.end <= next_offset {
+        true => Ok(remote),
+        false => Err(reader.invalid("remote offsets", format_args!("{} to {}", remote.start, remote.end))),
     }
 }
 

@@ -4,6 +4,7 @@
 //! version u8 | kind u8 | 1, 4, 5: epoch, stamped_ms, count, count x batch
 //!                      | 2: log_start | 3: producer, epoch, stamped_ms
 //!                      | 6: offset, stamped_ms, count, count x blocked offset (each as distance from the one before)
+//!                      | 7: a `RemoteChange`
 //! batch = base_offset - expected, record_count, producer_id, producer_epoch, base_sequence,
 //!         max_timestamp_ms - stamped_ms, bytes, (4, 5 only) digest_bytes, (5 only) key_bytes
 //! ```
@@ -30,6 +31,7 @@ use super::horizon::TombstoneHorizon;
 use crate::{
     codec::{DecodeError, Reader, put_signed, put_unsigned},
     field::Field,
+    remote::RemoteChange,
     transaction::{Outcome, TransactionRef},
 };
 
@@ -41,6 +43,7 @@ const KIND_FENCE: u8 = 3;
 const KIND_BATCHES_WITH_DIGESTS: u8 = 4;
 const KIND_BATCHES_WITH_KEYS: u8 = 5;
 const KIND_SETTLED: u8 = 6;
+const KIND_REMOTE: u8 = 7;
 const FLAG_RESUMES: u8 = 0x80;
 const FLAG_TRANSACTIONS: u8 = 0x40;
 const FLAGS: u8 = FLAG_RESUMES | FLAG_TRANSACTIONS;
@@ -206,6 +209,8 @@ pub enum EntryHead {
     },
     /// Compaction: sets the tombstone horizon.
     TombstoneHorizon(TombstoneHorizon),
+    /// Remote storage: changes what the partition has in the bucket.
+    Remote(RemoteChange),
 }
 
 impl EntryHead {
@@ -213,7 +218,7 @@ impl EntryHead {
     pub fn end_offset(&self) -> Option<Offset> {
         match self {
             Self::Batches { batches, .. } => batches.last().map(BatchSummary::next_offset),
-            Self::Trim { .. } | Self::Fence { .. } | Self::TombstoneHorizon(_) => None,
+            Self::Trim { .. } | Self::Fence { .. } | Self::TombstoneHorizon(_) | Self::Remote(_) => None,
         }
     }
 
@@ -221,7 +226,7 @@ impl EntryHead {
     pub fn max_timestamp_ms(&self) -> Option<i64> {
         match self {
             Self::Batches { batches, .. } => batches.iter().map(BatchSummary::latest_time_ms).max(),
-            Self::Trim { .. } | Self::Fence { .. } | Self::TombstoneHorizon(_) => None,
+            Self::Trim { .. } | Self::Fence { .. } | Self::TombstoneHorizon(_) | Self::Remote(_) => None,
         }
     }
 
@@ -229,7 +234,7 @@ impl EntryHead {
     pub fn body_bytes(&self) -> u64 {
         match self {
             Self::Batches { batches, .. } => batches.iter().map(BatchSummary::body_bytes).sum(),
-            Self::Trim { .. } | Self::Fence { .. } | Self::TombstoneHorizon(_) => 0,
+            Self::Trim { .. } | Self::Fence { .. } | Self::TombstoneHorizon(_) | Self::Remote(_) => 0,
         }
     }
 
@@ -276,6 +281,10 @@ impl EntryHead {
                 out.put_u8(KIND_SETTLED);
                 horizon.put(&mut out);
             }
+            Self::Remote(change) => {
+                out.put_u8(KIND_REMOTE);
+                change.put(&mut out);
+            }
         }
         out.freeze()
     }
@@ -298,6 +307,7 @@ impl EntryHead {
                 stamped_ms: reader.signed("stamped time")?,
             },
             KIND_SETTLED => Self::TombstoneHorizon(TombstoneHorizon::read(&mut reader)?),
+            KIND_REMOTE => Self::Remote(Field::get(&mut reader, "remote change")?),
             other => return Err(reader.invalid("kind", other)),
         };
         reader.finish()?;

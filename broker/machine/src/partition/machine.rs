@@ -5,12 +5,15 @@
 //!   ─ ─ ─ ─ ─|────────────────────────|
 //!   trimmed    readable                 the next record goes here
 //! ```
+//! With remote storage, the oldest records may be only in the bucket. The replica's own then begin at the *local start*.
+//!
 //! Invariants: offsets are dense, so each stored batch begins where the previous one ended. `log_start <= next_offset`.
 //! An entry is stored or rejected as a whole. A rejected entry changes no offset and no producer, and readers skip it
 //! by asking [`PartitionMachine::is_rejected`]. The machine never reads an entry's body.
 
 use std::collections::BTreeSet;
 
+use busbar_planted::{Bug, planted};
 use busbar_proto::{LogIndex, LogPosition, Offset, ProducerEpoch, ProducerId, Term};
 
 use super::{
@@ -19,7 +22,10 @@ use super::{
     producers::{Draft, Producer, ProducerLimits, ProducerTable, SequenceCheck, SequenceError},
     transactions::{BatchStatus, OpenTransaction, TransactionDraft, TransactionError, Verified},
 };
-use crate::transaction::TransactionSerial;
+use crate::{
+    remote::{RemoteChange, RemoteState},
+    transaction::TransactionSerial,
+};
 
 /// The result of applying one entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,9 +43,9 @@ pub enum Applied {
     /// The entry is rejected and none of it is stored. If the leader proposed it, its speculation has failed and it
     /// must create a new [`super::Sequencer`].
     Rejected(RejectReason),
-    /// The log start moved.
+    /// The local start moved.
     Trimmed {
-        /// The first offset that stays.
+        /// The first offset that stays on the replicas.
         log_start: Offset,
     },
     /// Older epochs of a producer are refused from now on.
@@ -54,8 +60,10 @@ pub enum Applied {
         /// Every replica has scanned its log below this offset.
         offset: Offset,
     },
-    /// The entry had no effect: it has no batch, trims to an offset outside the log, sets a redundant fence, or has an
-    /// outdated tombstone horizon.
+    /// Only the state of remote storage changed.
+    RemoteChanged,
+    /// The entry had no effect: it has no batch, trims to an offset outside the log, sets a redundant fence, has an
+    /// outdated tombstone horizon, or is from a fenced writer.
     NoChange,
 }
 
@@ -108,11 +116,12 @@ pub enum RejectReason {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionMachine {
     pub(super) applied: Option<LogPosition>,
-    pub(super) log_start: Offset,
+    pub(super) local_start: Offset,
     pub(super) next_offset: Offset,
     pub(super) rejected_entries: BTreeSet<LogIndex>,
     pub(super) producers: ProducerTable,
     pub(super) horizon: TombstoneHorizon,
+    pub(super) remote: Option<RemoteState>,
 }
 
 impl Default for PartitionMachine {
@@ -131,11 +140,12 @@ impl PartitionMachine {
     pub fn with_limits(limits: ProducerLimits) -> Self {
         Self {
             applied: None,
-            log_start: Offset::ZERO,
+            local_start: Offset::ZERO,
             next_offset: Offset::ZERO,
             rejected_entries: BTreeSet::new(),
             producers: ProducerTable::new(limits),
             horizon: TombstoneHorizon::default(),
+            remote: None,
         }
     }
 
@@ -150,6 +160,7 @@ impl PartitionMachine {
             EntryHead::Trim { log_start } => self.trim(*log_start),
             EntryHead::Fence { producer, epoch, stamped_ms } => self.fence(*producer, *epoch, *stamped_ms),
             EntryHead::TombstoneHorizon(horizon) => self.set_horizon(horizon),
+            EntryHead::Remote(change) => self.change_remote(*change),
         }
     }
 
@@ -181,12 +192,27 @@ impl PartitionMachine {
 
     /// The offset below which every transaction has ended. It never decreases, and is at least the log start.
     pub fn last_stable_offset(&self) -> Offset {
-        self.open_transactions().next().map_or(self.next_offset, |oldest| oldest.first_offset.max(self.log_start))
+        self.open_transactions().next().map_or(self.next_offset, |oldest| oldest.first_offset.max(self.local_start))
     }
 
     /// The first offset that may be read.
     pub fn log_start(&self) -> Offset {
-        self.log_start
+        self.remote.filter(|remote| remote.start < remote.end).map_or(self.local_start, |remote| remote.start)
+    }
+
+    /// The first offset that this replica stores. Without remote storage, that is the log start.
+    pub fn local_start(&self) -> Offset {
+        self.local_start
+    }
+
+    /// What is in the bucket; `None` until the group has had a writer.
+    pub fn remote(&self) -> Option<RemoteState> {
+        self.remote
+    }
+
+    /// The first offset that is retained and not yet in the bucket.
+    pub fn upload_start(&self) -> Offset {
+        self.remote.map_or(self.local_start, |remote| remote.end.max(self.local_start))
     }
 
     /// The append time of the newest record, in milliseconds since the Unix epoch. No record has a later one.
@@ -214,10 +240,10 @@ impl PartitionMachine {
         self.rejected_entries = self.rejected_entries.split_off(&index);
     }
 
-    /// Moves the log start to the next offset, for a replica that installs a peer's checkpoint and has none of the
+    /// Moves the local start to the next offset, for a replica that installs a peer's checkpoint and has none of the
     /// entries that it covers. The trim that let the peer purge them is already applied or follows in the log.
     pub fn begin_after_checkpoint(&mut self) {
-        self.log_start = self.next_offset;
+        self.local_start = self.next_offset;
         self.rejected_entries.clear();
     }
 
@@ -332,11 +358,29 @@ impl PartitionMachine {
         Ok((draft, expected))
     }
 
+    fn change_remote(&mut self, change: RemoteChange) -> Applied {
+        let after = RemoteState::after(self.remote, change).filter(|after| after.end <= self.next_offset);
+        let Some(after) = after else { return Applied::NoChange };
+        self.remote = Some(after);
+        let RemoteChange::Commit { local_start, .. } = change else { return Applied::RemoteChanged };
+        let uploaded = if planted(Bug::TrimBeforeUpload) { self.next_offset } else { after.end };
+        self.trim_local(local_start.min(uploaded).max(after.start)).unwrap_or(Applied::RemoteChanged)
+    }
+
     fn trim(&mut self, log_start: Offset) -> Applied {
-        if log_start <= self.log_start || log_start > self.next_offset {
+        if log_start > self.next_offset {
             return Applied::NoChange;
         }
-        self.log_start = log_start;
-        Applied::Trimmed { log_start }
+        let before = self.remote;
+        self.remote.iter_mut().for_each(|remote| remote.trim(log_start));
+        let otherwise = if self.remote == before { Applied::NoChange } else { Applied::RemoteChanged };
+        self.trim_local(log_start).unwrap_or(otherwise)
+    }
+
+    fn trim_local(&mut self, start: Offset) -> Option<Applied> {
+        (start > self.local_start).then(|| {
+            self.local_start = start;
+            Applied::Trimmed { log_start: start }
+        })
     }
 }

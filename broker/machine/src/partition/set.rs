@@ -52,6 +52,8 @@ pub struct SetMachine {
     shared_records: u64,
     /// The index of a checkpoint that came from a peer. Not replicated.
     installed_at: Option<LogIndex>,
+    /// See [`Self::applied_bytes`].
+    applied_bytes: u64,
 }
 
 impl SetMachine {
@@ -70,10 +72,14 @@ impl SetMachine {
     pub fn apply(&mut self, at: LogPosition, head: &[u8]) -> Result<SetApplied, DecodeError> {
         let sections = match SetHead::is_shared(head) {
             true => self.apply_sections(at, &SetHead::decode(head)?),
-            false => vec![self.sole.apply(at, &EntryHead::decode(head)?)],
+            false => {
+                let head = EntryHead::decode(head)?;
+                self.applied_bytes = self.applied_bytes.wrapping_add(head.body_bytes());
+                vec![self.sole.apply(at, &head)]
+            }
         };
         let has_trimmed = sections.iter().any(|section| matches!(section, Applied::Trimmed { .. }));
-        let is_emptied = has_trimmed && self.partitions().all(|(_, it)| it.log_start() == it.next_offset());
+        let is_emptied = has_trimmed && self.partitions().all(|(_, it)| it.local_start() == it.next_offset());
         Ok(SetApplied { sections, is_emptied })
     }
 
@@ -83,6 +89,7 @@ impl SetMachine {
         for section in &head.sections {
             let machine = self.shared.entry(section.partition).or_insert_with(|| empty_partition(head.set_size));
             let applied = machine.apply(at, &section.head);
+            self.applied_bytes = self.applied_bytes.wrapping_add(section.head.body_bytes());
             if let Applied::Stored { base_offset, next_offset, .. } = applied {
                 self.shared_records = self.shared_records.saturating_add(next_offset.distance_from(base_offset));
             }
@@ -118,6 +125,11 @@ impl SetMachine {
     /// The number of records that the group has ever stored. For a single partition, that is its high watermark.
     pub fn mark(&self) -> u64 {
         self.sole.next_offset().get().saturating_add(self.shared_records)
+    }
+
+    /// The length of the batches that were applied since this state was created or decoded. Not replicated.
+    pub fn applied_bytes(&self) -> u64 {
+        self.applied_bytes
     }
 
     /// A [`Sequencer`] for one of the group's `set_size` partitions, which must have no entry in flight.

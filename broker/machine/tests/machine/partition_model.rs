@@ -348,7 +348,7 @@ impl World {
 fn batches(head: &EntryHead) -> std::slice::Iter<'_, BatchSummary> {
     match head {
         EntryHead::Batches { batches, .. } => batches.iter(),
-        EntryHead::Trim { .. } | EntryHead::Fence { .. } | EntryHead::TombstoneHorizon(_) => [].iter(),
+        _ => [].iter(),
     }
 }
 

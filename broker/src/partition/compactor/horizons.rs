@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use busbar_machine::partition::{Slot, TombstoneHorizon};
+use busbar_machine::partition::{PartitionMachine, Slot, TombstoneHorizon};
 use busbar_proto::NodeId;
 
 use super::{CompactionOptions, Compactor};
@@ -11,6 +11,18 @@ use crate::env::clock::FUTURE_MS;
 
 /// How far one replica has compacted. A partition that is not listed keeps its tombstones.
 pub type TombstoneReport = BTreeMap<Slot, TombstoneHorizon>;
+
+/// Lowers a new horizon to the end of what is in the bucket, because older records of a tombstone's key are there.
+/// Returns whether it is still worth proposing.
+pub(in crate::partition) fn limit_to_uploaded(horizon: &mut TombstoneHorizon, state: &PartitionMachine) -> bool {
+    let uploaded = state.upload_start();
+    if horizon.offset <= uploaded {
+        return true;
+    }
+    horizon.offset = uploaded;
+    horizon.blocked.retain(|offset| *offset < uploaded);
+    uploaded > state.tombstone_horizon().offset
+}
 
 impl Compactor {
     /// The leader and this replica's report for it. `None` on the leader itself, and while either is unknown.

@@ -5,6 +5,8 @@
 //!   own      │ entry │ rejected │ entry │ trim │    one partition; found by the log's marks and times
 //!   shared   │ p0 p3 │ p3 │ p0 p3 p6 │ p6 │         a section for each partition; found by the section index
 //! ```
+//! It has only the replica's own records, so its *log start* is the local start. Older ones are in [`super::remote`].
+//!
 //! Invariant: it returns only *valid* entries, which are applied and were not rejected. A rejected entry stays in the
 //! Raft log, with offsets that other records may have. A section is returned like a whole entry.
 
@@ -12,30 +14,37 @@ pub(crate) mod entry;
 mod marker_scan;
 mod outcomes;
 mod own;
+mod purge;
 mod runs;
 mod sealed;
 mod shared;
 mod terms;
-mod visibility;
 
 use std::{ops::Range, sync::Arc};
 
-use busbar_machine::partition::{BatchSummary, PartitionMachine, SetMachine, Slot};
+use busbar_machine::{
+    partition::{BatchSummary, PartitionMachine, SetMachine, Slot},
+    remote::LoggedBatch,
+};
 use busbar_proto::{LogIndex, Offset, PartitionId, Reason, Refusal, Term, filter::Filter};
 use busbar_storage::ReadError;
 use tokio::sync::watch;
 
+pub use self::runs::Run;
 pub(super) use self::sealed::{ScannedEntry, SealedRange, first_append_ms};
 pub(crate) use self::{
     marker_scan::MarkerScan,
     shared::reclaim::{Reclaimer, Retained},
 };
-pub(super) use self::{outcomes::Outcomes, runs::without};
+pub(super) use self::{
+    outcomes::Outcomes,
+    purge::purgeable,
+    runs::{collect_merged, without},
+};
 use self::{
     own::OwnLog,
     shared::{Following, SharedLog},
 };
-pub use self::{runs::Run, visibility::Visibility};
 use crate::{
     env::{StateStore, Tasks},
     raft::{AppliedState, Group, group::StoredEntry},
@@ -73,12 +82,12 @@ impl PartitionLog {
         self.slot
     }
 
-    /// Log start and high watermark.
+    /// Local start and high watermark.
     pub(super) fn bounds(&self) -> (Offset, Offset) {
         bounds(&self.group, self.slot)
     }
 
-    /// Log start, last stable offset and high watermark, at one moment.
+    /// The log start that clients see, the last stable offset and the high watermark, at one moment.
     pub fn stable_bounds(&self) -> (Offset, Offset, Offset) {
         self.read_state(|it| (it.log_start(), it.last_stable_offset(), it.high_watermark()))
     }
@@ -135,14 +144,6 @@ impl PartitionLog {
     /// The log can't be read.
     pub async fn end_of_term(&self, term: Term) -> Result<(Term, Offset), Refusal> {
         terms::end_of(self, term).await
-    }
-
-    /// Whether a reader of committed records gets `offset`; `None` if it is not in the log. Cancel safe.
-    ///
-    /// # Errors
-    /// The log can't be read.
-    pub async fn visibility(&self, offset: Offset) -> Result<Option<Visibility>, Refusal> {
-        Box::pin(visibility::of(self, offset)).await
     }
 
     /// The offset of the first record in or after a log entry; the high watermark if there is none.
@@ -220,8 +221,18 @@ pub(super) struct Selection<'a> {
     pub(super) max_bytes: usize,
     /// Whether compaction may have removed records.
     pub(super) has_gaps: bool,
-    /// Whether [`Read::transactional`] also lists placeholders.
-    pub(super) lists_removed: bool,
+    pub(super) listing: Listing,
+}
+
+/// Which lists a [`Read`] has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Listing {
+    /// The runs, and their transactional batches.
+    Runs,
+    /// The same, with placeholders among the transactional batches.
+    RunsAndRemoved,
+    /// Only the batches.
+    Batches,
 }
 
 /// The result of [`PartitionLog::read`].
@@ -229,6 +240,7 @@ pub(super) struct Read {
     pub(super) runs: Vec<Run>,
     /// The transactional batches and the markers in the runs.
     pub(super) transactional: Vec<BatchSummary>,
+    pub(super) batches: Vec<LoggedBatch>,
     /// Where the next read starts.
     pub(super) next: Cursor,
     /// Bytes that were fetched from disk because they were not cached.
@@ -237,7 +249,7 @@ pub(super) struct Read {
 
 impl Read {
     fn empty(next: Cursor) -> Self {
-        Self { runs: Vec::new(), transactional: Vec::new(), next, history_bytes: 0 }
+        Self { runs: Vec::new(), transactional: Vec::new(), batches: Vec::new(), next, history_bytes: 0 }
     }
 }
 
@@ -304,7 +316,7 @@ impl Span<'_> {
 fn bounds(group: &Group<SetMachine>, slot: Slot) -> (Offset, Offset) {
     let set = group.machine().read();
     let machine = set.partition(slot);
-    (machine.log_start(), machine.high_watermark())
+    (machine.local_start(), machine.high_watermark())
 }
 
 /// Whether a log with these bounds has reached `offset`. It is an error if its start has passed it.

@@ -10,7 +10,7 @@ use busbar_machine::{
 use busbar_planted::{Bug, bound, planted};
 use busbar_proto::{Reason, Refusal};
 
-use super::{Cursor, MarkerScan, PartitionLog, Selection};
+use super::{Cursor, Listing, MarkerScan, PartitionLog, Selection};
 
 /// After this many aborts, a scan only finishes its open transactions, and later batches start another.
 const ABORTS_MAX: usize = 1024;
@@ -38,7 +38,7 @@ impl Outcomes {
         loop {
             // Under one lock, because the machine need not remember the aborts below its log start.
             let (log_start, high_watermark, status) =
-                log.read_state(|it| (it.log_start(), it.high_watermark(), it.batch_status(batch)));
+                log.read_state(|it| (it.local_start(), it.high_watermark(), it.batch_status(batch)));
             let known = match status {
                 _ if batch.next_offset() <= log_start => return Ok(None),
                 BatchStatus::Committed => Some(Outcome::Commit),
@@ -79,8 +79,9 @@ async fn step(log: &PartitionLog, scan: &mut MarkerScan, cursor: &mut Cursor) ->
     let length = cursor.offset.distance_from(scan.start()).max(STEP_OFFSETS_MIN);
     let max_bytes = length.saturating_mul(STEP_BYTES_PER_OFFSET).min(STEP_BYTES_MAX) as usize;
     let end = cursor.offset.advance(length);
-    let read =
-        log.read(cursor, Selection { filter: None, end, max_bytes, has_gaps: true, lists_removed: true }).await?;
+    let read = log
+        .read(cursor, Selection { filter: None, end, max_bytes, has_gaps: true, listing: Listing::RunsAndRemoved })
+        .await?;
     read.transactional.iter().for_each(|batch| scan.add(batch));
     *cursor = read.next;
     Ok(())

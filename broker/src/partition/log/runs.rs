@@ -6,14 +6,17 @@
 
 use std::ops::Range;
 
-use busbar_machine::partition::{BatchKind, BatchSummary, EntryHead};
+use busbar_machine::{
+    partition::{BatchKind, BatchSummary, EntryHead},
+    remote::LoggedBatch,
+};
 use busbar_proto::{
     Offset, Reason, Refusal, batch,
     filter::{Digest, Filter},
 };
 use bytes::Bytes;
 
-use super::{Cursor, Read, Selection};
+use super::{Cursor, Listing, Read, Selection};
 use crate::raft::group::StoredEntry;
 
 /// Batches are returned in runs of about this size, so that a client that stops reading holds little memory.
@@ -46,17 +49,28 @@ pub(super) fn collect(entries: &[StoredEntry], from: Offset, selection: Selectio
     Ok(read)
 }
 
+/// Like [`collect`], for entries that are often small.
+pub(in crate::partition) fn collect_merged(
+    entries: &[StoredEntry],
+    from: Offset,
+    selection: Selection<'_>,
+) -> Result<Read, Refusal> {
+    let read = collect(entries, from, selection)?;
+    Ok(Read { runs: merged(&read.runs), next: Cursor::at(read.next.offset), ..read })
+}
+
 /// Adds the selected batches of `entry` from the read's cursor on, and moves the cursor past them.
 fn collect_entry(entry: &StoredEntry, selection: Selection<'_>, read: &mut Read) -> Result<(), Refusal> {
-    let Read { runs, transactional, next, .. } = read;
+    let Read { runs, transactional, batches: logged, next, .. } = read;
     let corrupt = |what: &str| Refusal::new(Reason::StorageCorrupt, format!("log entry {}: {what}", entry.index));
     let head = EntryHead::decode(&entry.head).map_err(|error| corrupt(&error.to_string()))?;
     if head.body_bytes() != entry.body.len() as u64 {
         return Err(corrupt("the body length does not match the entry head"));
     }
-    let EntryHead::Batches { batches, .. } = head else { return Ok(()) };
+    let EntryHead::Batches { epoch, stamped_ms, batches } = head else { return Ok(()) };
     let mut at = 0;
     let mut digest_at: usize = batches.iter().map(|batch| batch.bytes as usize).sum();
+    let mut keys_at = digest_at + batches.iter().map(|batch| batch.digest_bytes as usize).sum::<usize>();
     let mut open: Option<(Range<Offset>, Range<usize>)> = None;
     for batch in &batches {
         if batch.base_offset >= selection.end {
@@ -65,13 +79,26 @@ fn collect_entry(entry: &StoredEntry, selection: Selection<'_>, read: &mut Read)
         }
         let bytes = at..at + batch.bytes as usize;
         let digest = digest_at..digest_at + batch.digest_bytes as usize;
-        (at, digest_at) = (bytes.end, digest.end);
+        let keys = keys_at..keys_at + batch.key_bytes as usize;
+        (at, digest_at, keys_at) = (bytes.end, digest.end, keys.end);
         if batch.next_offset() <= next.offset {
             continue;
         }
         next.offset = batch.next_offset();
+        if selection.listing == Listing::Batches {
+            let (summary, [batch, digest, keys]) = (*batch, [bytes, digest, keys].map(|it| entry.body.slice(it)));
+            logged.extend((!batch.is_empty()).then_some(LoggedBatch {
+                epoch,
+                stamped_ms,
+                summary,
+                batch,
+                digest,
+                keys,
+            }));
+            continue;
+        }
         let is_wanted = !batch.is_compacted() && may_match(selection.filter, &entry.body[digest]);
-        if !matches!(batch.kind, BatchKind::Plain) && (is_wanted || selection.lists_removed) {
+        if !matches!(batch.kind, BatchKind::Plain) && (is_wanted || selection.listing == Listing::RunsAndRemoved) {
             transactional.push(*batch);
         }
         match &mut open {
@@ -125,7 +152,7 @@ fn close(open: Option<(Range<Offset>, Range<usize>)>, body: &Bytes, runs: &mut V
 }
 
 /// Joins the short runs of consecutive sections, because each run becomes a message.
-pub(super) fn merged(mut runs: &[Run]) -> Vec<Run> {
+fn merged(mut runs: &[Run]) -> Vec<Run> {
     let mut result = Vec::new();
     while let [first, rest @ ..] = runs {
         let (mut bytes, mut next_offset, mut count) = (first.batches.len(), first.next_offset, 1);

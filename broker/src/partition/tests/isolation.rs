@@ -24,8 +24,8 @@ use super::{
     compaction::{OPTIONS, builder_of, offsets_of, seal, settle, start, store},
 };
 use crate::partition::{
-    PublishBatch, expiry,
-    log::{MarkerScan, Visibility},
+    PublishBatch, Visibility, expiry,
+    log::MarkerScan,
     reader::{
         Isolation::{self, Committed, CommittedWithMarkers, Uncommitted},
         Reader,
@@ -130,7 +130,7 @@ async fn read(world: &World, from: u64, isolation: Isolation) -> Vec<u64> {
 }
 
 async fn visibility(world: &World, offset: u64) -> Option<Visibility> {
-    world.driven(world.replica.log().visibility(Offset::new(offset))).await.unwrap()
+    world.driven(world.replica.visibility(Offset::new(offset))).await.unwrap()
 }
 
 async fn each_isolation_sees_its_own_batches(partitions: u32) {

@@ -65,7 +65,7 @@ pub struct Cursor {
 pub enum Allowance {
     /// Up to this many bytes are worth reading.
     Bytes(usize),
-    /// There are no records, or old records must wait for live publishes.
+    /// There are no records, or old records must wait for live publishes or for the bucket.
     Nothing,
     /// There are records, and they wait for a rate limit.
     Throttled,
@@ -178,7 +178,7 @@ impl Cursor {
     /// `THROTTLED` if the connection exceeds a limit on connections.
     pub fn allowance(&mut self) -> Result<Allowance, Refusal> {
         let paid = self.pacer.ready().now_or_never().transpose()?;
-        if self.position() >= self.reader.end() || self.is_resting() {
+        if self.position() >= self.reader.end() || self.is_resting() || !self.reader.is_downloaded() {
             return Ok(Allowance::Nothing);
         }
         Ok(paid.map_or(Allowance::Throttled, Allowance::Bytes))
@@ -204,7 +204,7 @@ impl Cursor {
             let ReadResult { runs, resume_at, .. } = self.throttle.read(&mut self.reader, bytes, ()).await?;
             (read.runs, self.resume_at) = (runs, resume_at);
             read.held_bytes = usize::try_from(self.reader.history_bytes()).unwrap_or(usize::MAX);
-            if !read.runs.is_empty() || self.position() >= self.reader.end() {
+            if !read.runs.is_empty() || self.position() >= self.reader.end() || !self.reader.is_downloaded() {
                 break;
             }
             let now = self.node.clock.now();
@@ -252,7 +252,9 @@ impl Cursor {
                 tokio::time::sleep_until(at).await;
             }
             pacer.ready().await?;
-            reader.readable().await
+            reader.readable().await?;
+            reader.downloaded().await;
+            Ok(())
         };
         tokio::select! {
             biased;

@@ -23,8 +23,7 @@ use super::{
 use crate::{
     cluster::LocalNode,
     partition::{
-        Replica,
-        log::Visibility,
+        Replica, Visibility,
         reader::{BatchSupport, Isolation, Reader},
         sequencer::not_leader,
     },
@@ -241,7 +240,7 @@ impl FetchHandler {
             visibility: None,
         });
         if let Some(offset) = offset {
-            found.visibility = replica.log().visibility(offset).await?;
+            found.visibility = replica.visibility(offset).await?;
         }
         Ok(found)
     }
@@ -289,6 +288,9 @@ impl FetchHandler {
         let replica = self.node.replica(topic, partition)?;
         if !any_replica {
             replica.require_leading()?;
+        } else if replica.config().remote.is_enabled {
+            // A new replica does not know its log start until it has caught up.
+            followers::require_not_lagging(&self.node, &replica)?;
         }
         let (log_start, last_stable, high_watermark) = replica.log().stable_bounds();
         let offset = match from {

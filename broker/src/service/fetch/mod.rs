@@ -26,6 +26,6 @@ pub use large::{guarded, may_be_large};
 pub use sink::{FetchEvent, FetchSink};
 
 pub use crate::partition::{
-    log::Visibility,
+    Visibility,
     reader::{BatchSupport, Isolation},
 };

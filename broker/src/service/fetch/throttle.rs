@@ -60,13 +60,18 @@ impl ReadThrottle {
             true => (&self.large_reads, LARGE_READ_WAIT),
             false => (&self.reads, READ_WAIT),
         };
+        let mut slot = Some(slot);
+        if !reader.is_downloaded() {
+            slot = None;
+            reader.downloaded().await;
+        }
         let permit = reads.acquire().await;
         let (runs, slot) = {
             let reading = reader.next(bytes);
             tokio::pin!(reading);
             tokio::select! {
                 biased;
-                runs = &mut reading => (runs?, Some(slot)),
+                runs = &mut reading => (runs?, slot),
                 // A read from memory is ready at once, and creates no timer.
                 () = async { tokio::time::sleep(wait).await } => {
                     drop((permit, slot));

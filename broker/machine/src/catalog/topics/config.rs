@@ -3,7 +3,10 @@
 use busbar_proto::{Reason, Refusal, limits};
 use serde::{Deserialize, Serialize};
 
-use super::times::{TimeConfig, is_default};
+use super::{
+    RemoteConfig,
+    times::{TimeConfig, is_default},
+};
 use crate::{catalog::FeatureLevel, retention};
 
 /// The smallest batch limit of the native API, where less is probably a missing unit. Kafka's configs allow any.
@@ -76,6 +79,9 @@ pub struct TopicConfig {
     /// Whether compaction was ever turned off, from feature level 5.
     #[serde(default, skip_serializing_if = "is_default")]
     pub was_compacted: bool,
+    /// Remote storage, from feature level 8.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub remote: RemoteConfig,
 }
 
 impl Default for TopicConfig {
@@ -91,6 +97,7 @@ impl Default for TopicConfig {
             times: TimeConfig::default(),
             keeps_last_record: None,
             was_compacted: false,
+            remote: RemoteConfig::default(),
         }
     }
 }
@@ -121,7 +128,7 @@ impl TopicConfig {
                     .to_owned(),
             );
         }
-        Ok(())
+        self.remote_fault().map_or(Ok(()), invalid)
     }
 
     /// Checks a batch limit that is set through the native API, in a cluster at `level`.

@@ -6,6 +6,7 @@
 mod changes;
 mod config;
 mod properties;
+mod remote;
 mod times;
 mod topic;
 
@@ -17,6 +18,7 @@ pub use self::{
     changes::{Changes, ConfigChange},
     config::{Cleanup, Durability, MAX_BATCH_BYTES_MIN, TopicConfig},
     properties::{Properties, Reconfiguration},
+    remote::{RemoteConfig, UPLOAD_WITHIN_MS_MIN},
     times::TimeConfig,
     topic::{Growth, NewTopic, Topic, TopicKind},
 };
@@ -127,6 +129,9 @@ impl Topics {
         let invalid = |fault: &str| Err(refusal(Reason::InvalidArgument, format!("topic '{name}' {fault}")));
         if (config.replicas, config.durability) != (before.replicas, before.durability) {
             return invalid("keeps the replica count and the durability that it was created with");
+        }
+        if let Some(fault) = before.remote_change_fault(config) {
+            return invalid(fault);
         }
         let is_simple = topic.earlier_counts.is_empty() && topic.groups().count() == topic.partitions.len();
         if config.cleanup.compacts() && !is_simple && level < FeatureLevel::V5 {
@@ -288,7 +293,10 @@ impl Topics {
         self.check_reconfiguration(topic, &wanted.config, &wanted.properties, level)?;
         let is_turned_off =
             level >= FeatureLevel::V5 && topic.config.cleanup.compacts() && !wanted.config.cleanup.compacts();
-        let config = TopicConfig { was_compacted: topic.config.was_compacted || is_turned_off, ..wanted.config };
+        let RemoteConfig { is_restoring, expires_from_ms, .. } = topic.config.remote;
+        let remote = RemoteConfig { is_restoring, expires_from_ms, ..wanted.config.remote };
+        let config =
+            TopicConfig { was_compacted: topic.config.was_compacted || is_turned_off, remote, ..wanted.config };
         let Some(topic) = self.by_id.get_mut(&id) else { unreachable!("topic {id} was just looked up") };
         self.property_bytes += properties::bytes(&wanted.properties);
         self.property_bytes -= properties::bytes(&topic.properties);

@@ -66,7 +66,7 @@ impl OwnLog {
         let set = self.group.machine().read();
         let machine = set.partition(None);
         let rejected_entries = machine.rejected_entries_from(from).collect();
-        View { bounds: (machine.log_start(), machine.high_watermark()), end, rejected_entries }
+        View { bounds: (machine.local_start(), machine.high_watermark()), end, rejected_entries }
     }
 
     pub(super) async fn read(&self, from: &mut Cursor, selection: Selection<'_>) -> Result<Read, Refusal> {

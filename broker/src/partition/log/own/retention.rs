@@ -57,7 +57,7 @@ impl OwnLog {
         let (offsets, newest_ms) = {
             let set = self.group.machine().read();
             let machine = set.partition(None);
-            (machine.log_start()..machine.high_watermark(), machine.log_time_ms())
+            (machine.local_start()..machine.high_watermark(), machine.log_time_ms())
         };
         if newest_ms < before_ms {
             return (!offsets.is_empty()).then_some(offsets.end);

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 
 use self::index::SectionIndex;
-use super::{Cursor, Read, Selection, bounds, has_record, out_of_range, runs, unreadable};
+use super::{Cursor, Listing, Read, Selection, bounds, has_record, out_of_range, runs, unreadable};
 use crate::{
     env::{StateStore, Tasks},
     partition::sequencer::require_leading,
@@ -93,8 +93,8 @@ impl SharedLog {
         let skips_placeholders = || from >= self.bounds().0 && (has_gaps || require_leading(&self.group).is_ok());
         let readable = sections.iter().take_while(|section| !section.body.is_empty() || skips_placeholders()).count();
         sections.truncate(readable);
-        let Read { runs, transactional, next, .. } = runs::collect(&sections, start, selection)?;
-        let next_offset = next.offset;
+        let read = runs::collect_merged(&sections, start, selection)?;
+        let next_offset = read.next.offset;
         if next_offset == from {
             // A replica that is catching up gets removed sections before it applies the trim that removed them.
             let (log_start, high_watermark) = self.bounds();
@@ -103,7 +103,7 @@ impl SharedLog {
         let from_disk = sections.partition_point(|section| !self.group.log().is_cached(section.index.get()));
         let history_bytes = sections[..from_disk].iter().map(|section| section.body.len() as u64).sum();
         let next = Cursor { offset: next_offset, index: None, following: following.rest(next_offset, max_bytes) };
-        Ok(Read { runs: runs::merged(&runs), transactional, next, history_bytes })
+        Ok(Read { next, history_bytes, ..read })
     }
 
     pub(super) async fn read_by_time(
@@ -164,7 +164,8 @@ impl SharedLog {
             Some(known) => known.locations,
             None => self.index.locations(self.partition, offset).await?,
         };
-        let (max_bytes, skips_removed) = (selection.max_bytes, selection.has_gaps && !selection.lists_removed);
+        let (max_bytes, skips_removed) =
+            (selection.max_bytes, selection.has_gaps && selection.listing != Listing::RunsAndRemoved);
         let end = all.last().map_or(offset, Location::next_offset).min(selection.end);
         let selected = all.iter().take_while(|it| it.base_offset < end);
         let left: Vec<Location> = selected.filter(|it| !(skips_removed && it.is_removed())).copied().collect();

@@ -102,7 +102,7 @@ impl Reclaimer {
 
     fn snapshot(&self) -> Snapshot {
         let machine = self.group.machine().read();
-        let starts = machine.partitions().filter_map(|(slot, partition)| Some((slot?, partition.log_start())));
+        let starts = machine.partitions().filter_map(|(slot, partition)| Some((slot?, partition.local_start())));
         let starts = starts.filter(|(_, start)| *start > Offset::ZERO).collect();
         Snapshot { at: machine.applied().map_or(0, |at| at.index.get()), starts }
     }

@@ -3,7 +3,11 @@
 use busbar_machine::transaction::Outcome;
 use busbar_proto::{Offset, Refusal};
 
-use super::{Cursor, Outcomes, PartitionLog, Selection};
+use super::{
+    Replica,
+    log::{Cursor, Listing, Outcomes, Selection},
+    remote::RemoteReader,
+};
 
 /// What transactions mean for one offset. Compaction may have removed its record in any case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,15 +22,30 @@ pub enum Visibility {
     Unstable,
 }
 
-/// See [`PartitionLog::visibility`].
-pub(super) async fn of(log: &PartitionLog, offset: Offset) -> Result<Option<Visibility>, Refusal> {
+/// See [`Replica::visibility`].
+pub(super) async fn of(replica: &Replica, offset: Offset) -> Result<Option<Visibility>, Refusal> {
+    let log = replica.log();
     let (log_start, last_stable, high_watermark) = log.stable_bounds();
     if !(log_start..last_stable).contains(&offset) {
         return Ok((last_stable..high_watermark).contains(&offset).then_some(Visibility::Unstable));
     }
     log.watch().wait_for(offset).await?;
-    let selection =
-        Selection { filter: None, end: offset.advance(1), max_bytes: 1, has_gaps: true, lists_removed: true };
+    let selection = Selection {
+        filter: None,
+        end: offset.advance(1),
+        max_bytes: 1,
+        has_gaps: true,
+        listing: Listing::RunsAndRemoved,
+    };
+    if replica.is_remote(offset) {
+        let read = RemoteReader::default().read(replica, offset, selection).await?;
+        // The bucket has no aborted batch.
+        return Ok(Some(match read.runs.first().filter(|run| run.first_offset <= offset) {
+            Some(_) if read.transactional.first().is_some_and(|batch| batch.is_marker()) => Visibility::Marker,
+            None if !replica.config().may_have_gaps() => Visibility::Aborted,
+            _ => Visibility::Visible,
+        }));
+    }
     let read = log.read(&mut Cursor::at(offset), selection).await?;
     let Some(batch) = read.transactional.first() else { return Ok(Some(Visibility::Visible)) };
     if batch.is_marker() {

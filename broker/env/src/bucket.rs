@@ -1,0 +1,158 @@
+//! The injected object store. It needs no conditional writes, renames or multipart uploads.
+//!
+//! Paths are relative to the bucket's URL, and their parts are separated by `/`. A write that fails or is cancelled may
+//! still take effect, also much later.
+
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
+
+use bytes::Bytes;
+use futures::{FutureExt as _, future::BoxFuture};
+use parking_lot::Mutex;
+
+/// The most names in one response of [`Bucket::list`].
+pub const LIST_NAMES_MAX: usize = 1000;
+
+/// A failed request. Its message names the cause, and has no secret.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BucketError {
+    /// The bucket exists, and has no such object.
+    #[error("{0}")]
+    Missing(String),
+    /// The object does not have the expected length or content.
+    #[error("{0}")]
+    Damaged(String),
+    /// The bucket can't be reached, does not exist, or refuses the request.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+/// A request in flight. Dropping it cancels it.
+pub type Request<'a, T> = BoxFuture<'a, Result<T, BucketError>>;
+
+/// The objects under one URL. The caller limits the time and the number of requests.
+pub trait Bucket: Send + Sync + 'static {
+    /// Stores the concatenation of `chunks`, atomically and durably.
+    fn put<'a>(&'a self, path: &'a str, chunks: Vec<Bytes>) -> Request<'a, ()>;
+    /// A whole object. One above `bytes_max` counts as damaged, and is not downloaded.
+    fn get<'a>(&'a self, path: &'a str, bytes_max: u64) -> Request<'a, Bytes>;
+    /// A part of an object. An object that ends before the range does counts as damaged.
+    fn get_range<'a>(&'a self, path: &'a str, range: Range<u64>) -> Request<'a, Bytes>;
+    /// The first [`LIST_NAMES_MAX`] objects at any depth under `dir` that sort after `after`, ascending. Both `after`
+    /// and the results are relative to `dir`.
+    fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Vec<String>>;
+    /// The names of the directories directly under `dir`, which may be empty for the root. Ascending.
+    fn list_dirs<'a>(&'a self, dir: &'a str) -> Request<'a, Vec<String>>;
+    /// Deletes objects. One that is missing is no error.
+    fn delete(&self, paths: Vec<String>) -> Request<'_, ()>;
+}
+
+/// Opens buckets with the node's credentials.
+pub trait Buckets: Send + Sync + 'static {
+    /// The bucket at `url`, such as `s3://bucket/prefix`. It sends no request.
+    ///
+    /// # Errors
+    /// The URL or the settings are invalid.
+    fn open(&self, url: &str) -> Result<Arc<dyn Bucket>, BucketError>;
+}
+
+/// Buckets in memory, for tests and simulation. Each URL is a bucket of its own.
+#[derive(Debug, Default)]
+pub struct MemoryBuckets(Mutex<BTreeMap<String, Arc<MemoryBucket>>>);
+
+impl MemoryBuckets {
+    /// The bucket at `url`, which is empty at first.
+    pub fn bucket(&self, url: &str) -> Arc<MemoryBucket> {
+        self.0.lock().entry(url.to_owned()).or_default().clone()
+    }
+}
+
+impl Buckets for MemoryBuckets {
+    fn open(&self, url: &str) -> Result<Arc<dyn Bucket>, BucketError> {
+        Ok(self.bucket(url))
+    }
+}
+
+/// Opens no bucket.
+#[derive(Clone, Copy, Debug)]
+pub struct NoBuckets;
+
+impl Buckets for NoBuckets {
+    fn open(&self, _url: &str) -> Result<Arc<dyn Bucket>, BucketError> {
+        Err(BucketError::Unavailable("this node was started without support for buckets".to_owned()))
+    }
+}
+
+/// A bucket in memory. A request takes effect when it is made.
+#[derive(Debug, Default)]
+pub struct MemoryBucket {
+    /// The objects, by path.
+    pub objects: Mutex<BTreeMap<String, Bytes>>,
+    /// While this is set, all requests fail.
+    pub is_down: Mutex<bool>,
+}
+
+impl MemoryBucket {
+    fn respond<T: Send + 'static>(
+        &self,
+        request: impl FnOnce(&mut BTreeMap<String, Bytes>) -> Result<T, BucketError>,
+    ) -> Request<'static, T> {
+        let result = match *self.is_down.lock() {
+            true => Err(BucketError::Unavailable("the bucket is down".to_owned())),
+            false => request(&mut self.objects.lock()),
+        };
+        std::future::ready(result).boxed()
+    }
+
+    fn read(&self, path: &str, select: impl FnOnce(&Bytes) -> Option<Bytes>) -> Request<'static, Bytes> {
+        self.respond(|objects| {
+            let object = objects.get(path).ok_or_else(|| BucketError::Missing("no such object".to_owned()))?;
+            select(object).ok_or_else(|| BucketError::Damaged(format!("it has {} bytes", object.len())))
+        })
+    }
+}
+
+/// The paths under `dir`, relative to it.
+fn under<'a>(objects: &'a BTreeMap<String, Bytes>, dir: &str) -> impl Iterator<Item = &'a str> {
+    let prefix = if dir.is_empty() { String::new() } else { format!("{dir}/") };
+    objects.range(prefix.clone()..).map_while(move |(path, _)| path.strip_prefix(&prefix))
+}
+
+impl Bucket for MemoryBucket {
+    fn put<'a>(&'a self, path: &'a str, chunks: Vec<Bytes>) -> Request<'a, ()> {
+        self.respond(|objects| {
+            objects.insert(path.to_owned(), chunks.concat().into());
+            Ok(())
+        })
+    }
+
+    fn get<'a>(&'a self, path: &'a str, bytes_max: u64) -> Request<'a, Bytes> {
+        self.read(path, |object| (object.len() as u64 <= bytes_max).then(|| object.clone()))
+    }
+
+    fn get_range<'a>(&'a self, path: &'a str, range: Range<u64>) -> Request<'a, Bytes> {
+        let part = |object: &Bytes| object.slice(range.start as usize..range.end as usize);
+        self.read(path, |object| (range.end <= object.len() as u64).then(|| part(object)))
+    }
+
+    fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Vec<String>> {
+        self.respond(|objects| {
+            Ok(under(objects, dir).filter(|name| Some(*name) > after).take(LIST_NAMES_MAX).map(Into::into).collect())
+        })
+    }
+
+    fn list_dirs<'a>(&'a self, dir: &'a str) -> Request<'a, Vec<String>> {
+        self.respond(|objects| {
+            let mut names: Vec<String> =
+                under(objects, dir).filter_map(|it| Some(it.split_once('/')?.0.into())).collect();
+            names.dedup();
+            Ok(names)
+        })
+    }
+
+    fn delete(&self, paths: Vec<String>) -> Request<'_, ()> {
+        self.respond(|objects| {
+            paths.iter().for_each(|path| drop(objects.remove(path)));
+            Ok(())
+        })
+    }
+}

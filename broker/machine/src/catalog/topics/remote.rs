@@ -1,0 +1,76 @@
+//! A topic's settings for remote storage.
+//!
+//! Invariant: only the defaults are stored below feature level 8.
+
+use serde::{Deserialize, Serialize};
+
+use super::{TopicConfig, times::is_default};
+use crate::retention::Limits;
+
+/// The shortest time within which records are uploaded.
+pub const UPLOAD_WITHIN_MS_MIN: u64 = 100;
+
+/// The part of [`TopicConfig`] that is about the bucket.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct RemoteConfig {
+    /// Whether the records are uploaded. It can't be turned off.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_enabled: bool,
+    /// The minimum bytes of a partition that the replicas keep; `None` is all that is retained.
+    #[serde(skip_serializing_if = "is_default")]
+    pub local_retention_bytes: Option<u64>,
+    /// The minimum time that the replicas keep a record, in milliseconds; `None` is as long as it is retained.
+    #[serde(skip_serializing_if = "is_default")]
+    pub local_retention_ms: Option<u64>,
+    /// The time within which a record is in the bucket; `None` is the nodes' `remote.upload_within_ms`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub upload_within_ms: Option<u64>,
+    /// Whether a restore is in progress, during which the topic serves no client. Only the catalog changes it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_restoring: bool,
+    /// No record expires by age before this time, so that the restore of an old backup does not delete it at once.
+    #[serde(skip_serializing_if = "is_default")]
+    pub expires_from_ms: Option<i64>,
+}
+
+impl TopicConfig {
+    /// What the replicas keep of the uploaded records. Compaction needs them all.
+    pub fn local_retention(&self) -> Limits {
+        match self.remote.is_enabled && !self.cleanup.compacts() {
+            true => Limits { bytes: self.remote.local_retention_bytes, ms: self.remote.local_retention_ms },
+            false => Limits::default(),
+        }
+    }
+
+    /// The retention limits that are in force at `now_ms`.
+    pub fn retention_at(&self, now_ms: i64) -> Limits {
+        let expires = self.remote.expires_from_ms.is_none_or(|from_ms| now_ms >= from_ms);
+        match self.remote.is_restoring {
+            true => Limits::default(),
+            false => Limits { bytes: self.retention_bytes, ms: self.retention_ms.filter(|_| expires) },
+        }
+    }
+
+    /// Whether a node below feature level 8 could not read these settings.
+    pub fn needs_level_8(&self) -> bool {
+        !is_default(&self.remote)
+    }
+
+    /// What is wrong with the settings for remote storage.
+    pub(super) fn remote_fault(&self) -> Option<String> {
+        let ms = self.remote.upload_within_ms.filter(|ms| *ms < UPLOAD_WITHIN_MS_MIN)?;
+        Some(format!("records can't be uploaded within {ms} ms: allow at least {UPLOAD_WITHIN_MS_MIN} ms"))
+    }
+
+    /// Why a topic with these settings can't get `new` ones.
+    pub(super) fn remote_change_fault(&self, new: &Self) -> Option<&'static str> {
+        if self.remote.is_enabled && !new.remote.is_enabled {
+            return Some("has remote storage, which can't be turned off: its oldest records may be only in the bucket");
+        }
+        if self.remote.is_enabled && !self.cleanup.compacts() && new.cleanup.compacts() {
+            return Some("has remote storage and can't become compacted: its oldest records may be only in the bucket");
+        }
+        self.remote.is_restoring.then_some("is being restored: change it afterwards")
+    }
+}

@@ -1,0 +1,106 @@
+//! A block: batches of one partition in offset order, each as the head and body of a log entry of its own.
+//!
+//! ```text
+//! frame = offset after the batch | length, head | length, body
+//! ```
+//! It has no rejected or aborted batch, and no placeholder.
+
+use std::ops::Range;
+
+use busbar_proto::{Offset, Term, batch};
+use bytes::{BufMut as _, Bytes, BytesMut};
+
+use crate::{
+    codec::{DecodeError, Reader, put_bytes, put_unsigned},
+    partition::{BatchSummary, EntryHead},
+};
+
+const WHAT: &str = "a block";
+
+/// A stored batch with all that its log entry has for it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LoggedBatch {
+    /// The term of the leader that stored it.
+    pub epoch: Term,
+    /// When that leader appended it, in milliseconds since the Unix epoch.
+    pub stamped_ms: i64,
+    /// Its summary, which has the lengths of the next three.
+    pub summary: BatchSummary,
+    /// The batch.
+    pub batch: Bytes,
+    /// Its header digest.
+    pub digest: Bytes,
+    /// Its key digest.
+    pub keys: Bytes,
+}
+
+impl LoggedBatch {
+    /// The length of the batch and its digests.
+    pub fn body_bytes(&self) -> usize {
+        self.batch.len() + self.digest.len() + self.keys.len()
+    }
+
+    /// Appends the batch, with another leader epoch.
+    pub fn put_restamped(&self, epoch: Term, out: &mut BytesMut) {
+        let start = out.len();
+        out.put_slice(&self.batch);
+        batch::stamp(&mut out[start..], self.summary.base_offset, epoch.get().try_into().unwrap_or(i32::MAX));
+    }
+
+    /// Appends its frame to a block.
+    pub fn put_frame(&self, out: &mut BytesMut) {
+        let head = EntryHead::Batches { epoch: self.epoch, stamped_ms: self.stamped_ms, batches: vec![self.summary] };
+        put_unsigned(out, self.summary.next_offset().get());
+        put_bytes(out, &head.encode());
+        put_unsigned(out, self.body_bytes() as u64);
+        self.put_restamped(self.epoch, out);
+        out.put_slice(&self.digest);
+        out.put_slice(&self.keys);
+    }
+}
+
+/// The head and body of each batch of `block` that ends above `offsets.start` and not above `offsets.end`.
+pub fn frames(block: &[u8], offsets: Range<Offset>) -> impl Iterator<Item = Result<(&[u8], &[u8]), DecodeError>> {
+    let mut reader = Some(Reader::new(WHAT, block));
+    std::iter::from_fn(move || {
+        loop {
+            let mut rest = reader.take().filter(|rest| !rest.is_empty())?;
+            let (next_offset, frame) = match read_frame(&mut rest) {
+                Ok(read) => read,
+                Err(error) => return Some(Err(error)),
+            };
+            if next_offset > offsets.end {
+                return None;
+            }
+            reader = Some(rest);
+            if next_offset > offsets.start {
+                return Some(Ok(frame));
+            }
+        }
+    })
+}
+
+type Frame<'a> = (&'a [u8], &'a [u8]);
+
+fn read_frame<'a>(reader: &mut Reader<'a>) -> Result<(Offset, Frame<'a>), DecodeError> {
+    let next_offset = Offset::new(reader.unsigned("offset")?);
+    Ok((next_offset, (reader.bytes("head", usize::MAX)?, reader.bytes("body", usize::MAX)?)))
+}
+
+/// Like [`frames`], decoded.
+pub fn logged_batches(block: &Bytes, offsets: Range<Offset>) -> impl Iterator<Item = Result<LoggedBatch, DecodeError>> {
+    frames(block, offsets).map(|frame| {
+        let (head, body) = frame?;
+        let (head, mut body) = (EntryHead::decode(head)?, block.slice_ref(body));
+        let is_whole = head.body_bytes() == body.len() as u64;
+        if let EntryHead::Batches { epoch, stamped_ms, batches } = head
+            && let [summary] = batches[..]
+            && is_whole
+            && summary.bytes as usize >= batch::HEADER_BYTES
+        {
+            let (batch, digest) = (body.split_to(summary.bytes as usize), body.split_to(summary.digest_bytes as usize));
+            return Ok(LoggedBatch { epoch, stamped_ms, summary, batch, digest, keys: body });
+        }
+        Err(DecodeError::Invalid { what: WHAT, field: "frame", found: "its head does not match its body".to_owned() })
+    })
+}

@@ -1,0 +1,304 @@
+//! Manifests, and the lists of parts that footers and indexes are.
+//!
+//! ```text
+//! manifest = version u8 | the fields of `Manifest` | crc32 of all before, u32 big-endian
+//! list     = version u8 | count, count x the fields of `Part`; its parent has its checksum
+//! ```
+
+use std::{collections::BTreeMap, fmt, str::FromStr};
+
+use busbar_proto::{Offset, PartitionId};
+use bytes::{BufMut as _, Bytes, BytesMut};
+
+use crate::{
+    codec::{DecodeError, Reader},
+    field::Field,
+};
+
+const VERSION: u8 = 1;
+const MANIFEST: &str = "the manifest";
+
+/// Names an object or a manifest of one Raft group. Later ones have higher ids.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ObjectId {
+    /// The epoch of its writer.
+    pub epoch: u64,
+    /// Its number among all that this writer has tried to store.
+    pub number: u64,
+}
+
+fields!(ObjectId { epoch, number });
+
+impl fmt::Display for ObjectId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:012}-{:010}", self.epoch, self.number)
+    }
+}
+
+impl FromStr for ObjectId {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let parse =
+            |(epoch, number): (&str, &str)| Some(Self { epoch: epoch.parse().ok()?, number: number.parse().ok()? });
+        let id = text.split_once('-').and_then(parse).filter(|id| id.to_string() == text);
+        id.ok_or_else(|| format!("'{text}' is not the name of an object"))
+    }
+}
+
+/// What a part has of one partition. Offsets without a batch were aborted, or removed by compaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Extent {
+    /// The partition.
+    pub partition: PartitionId,
+    /// The first offset.
+    pub start: Offset,
+    /// The offset after the last one.
+    pub end: Offset,
+    /// The length of the blocks.
+    pub bytes: u64,
+    /// The earliest append time; `i64::MAX` without a batch.
+    pub first_append_ms: i64,
+    /// The latest append time; `i64::MIN` without a batch.
+    pub last_append_ms: i64,
+    /// The latest time that a record may have; `i64::MIN` without a batch.
+    pub latest_time_ms: i64,
+}
+
+fields!(Extent { partition, start, end, bytes, first_append_ms, last_append_ms, latest_time_ms });
+
+impl Extent {
+    pub(super) fn empty(partition: PartitionId, start: Offset) -> Self {
+        let (first_append_ms, last_append_ms, latest_time_ms) = (i64::MAX, i64::MIN, i64::MIN);
+        Self { partition, start, end: start, bytes: 0, first_append_ms, last_append_ms, latest_time_ms }
+    }
+
+    pub(super) fn extend(&mut self, next: &Self) {
+        (self.end, self.bytes) = (next.end, self.bytes.saturating_add(next.bytes));
+        self.first_append_ms = self.first_append_ms.min(next.first_append_ms);
+        self.last_append_ms = self.last_append_ms.max(next.last_append_ms);
+        self.latest_time_ms = self.latest_time_ms.max(next.latest_time_ms);
+    }
+}
+
+/// A checksummed range of an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Place {
+    /// 0 for the directory of the list or manifest that has this place; otherwise how many of the manifest's
+    /// [`Source`]s further it is.
+    pub source: u32,
+    /// The object.
+    pub object: ObjectId,
+    /// The first byte.
+    pub position: u64,
+    /// The number of bytes.
+    pub length: u64,
+    /// Their CRC-32.
+    pub crc: u32,
+}
+
+fields!(Place { source, object, position, length, crc });
+
+impl Place {
+    /// The place of `bytes`, at `position` in a new object.
+    pub fn of(object: ObjectId, position: u64, bytes: &[u8]) -> Self {
+        Self { source: 0, object, position, length: bytes.len() as u64, crc: crc32fast::hash(bytes) }
+    }
+
+    /// The position after it.
+    pub fn end(&self) -> u64 {
+        self.position.saturating_add(self.length)
+    }
+}
+
+/// What a part's bytes are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PartKind {
+    /// Batches of one partition.
+    Block,
+    /// A list of the blocks in its object.
+    Footer,
+    /// A list of footers and indexes in other objects.
+    Index,
+}
+
+variants!(PartKind { 0 => Block, 1 => Footer, 2 => Index, });
+
+/// A node of the tree.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Part {
+    /// Where it is.
+    pub place: Place,
+    /// What it is.
+    pub kind: PartKind,
+    /// How many times roots were joined to make it. Only roots of equal rank are joined.
+    pub rank: u32,
+    /// Whether it, or a part below it, is still in a [`Source`].
+    pub has_foreign: bool,
+    /// By ascending partition. A part below it counts only as far as these reach.
+    pub extents: Vec<Extent>,
+}
+
+fields!(Part { place, kind, rank, has_foreign, extents });
+
+impl Part {
+    /// The part that lists `children`.
+    pub fn parent(place: Place, kind: PartKind, rank: u32, children: &[Self]) -> Self {
+        let mut extents = BTreeMap::<PartitionId, Extent>::new();
+        for extent in children.iter().flat_map(|child| &child.extents) {
+            extents.entry(extent.partition).and_modify(|known| known.extend(extent)).or_insert(*extent);
+        }
+        let has_foreign = children.iter().any(|child| child.has_foreign);
+        Self { place, kind, rank, has_foreign, extents: extents.into_values().collect() }
+    }
+
+    /// What it has of one partition.
+    pub fn extent(&self, partition: PartitionId) -> Option<&Extent> {
+        self.extents.get(self.extents.binary_search_by_key(&partition, |extent| extent.partition).ok()?)
+    }
+
+    /// The length of its blocks.
+    pub fn bytes(&self) -> u64 {
+        self.extents.iter().fold(0, |bytes, extent| bytes.saturating_add(extent.bytes))
+    }
+
+    /// The part without the offsets from each partition's `end_of` on; `None` if nothing is left.
+    pub fn clipped(mut self, end_of: impl Fn(PartitionId) -> Offset) -> Option<Self> {
+        self.extents.retain_mut(|extent| {
+            extent.end = extent.end.min(end_of(extent.partition));
+            extent.start < extent.end
+        });
+        (!self.extents.is_empty()).then_some(self)
+    }
+
+    /// The part as it is seen from `sources` directories before its own.
+    #[must_use]
+    pub fn seen_from(mut self, sources: u32) -> Self {
+        self.place.source = self.place.source.saturating_add(sources);
+        self.has_foreign |= sources > 0;
+        self
+    }
+}
+
+/// A directory of another cluster, whose objects a restored group reads until it has copied them.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Source {
+    /// The bucket.
+    pub url: String,
+    /// The directory in it.
+    pub path: String,
+}
+
+fields!(Source { url, path });
+
+/// The retained offsets of one partition in a manifest.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct OffsetRange {
+    /// The first offset.
+    pub start: Offset,
+    /// The offset after the last one.
+    pub end: Offset,
+}
+
+fields!(OffsetRange { start, end });
+
+/// All that one Raft group has in the bucket.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Manifest {
+    /// Its name.
+    pub id: ObjectId,
+    /// The term and index of the last entry that its writer had applied.
+    pub applied: (u64, u64),
+    /// When it was written, in milliseconds since the Unix epoch.
+    pub written_ms: i64,
+    /// When the last complete removal of deleted or superseded records began.
+    pub erased_ms: i64,
+    /// Every partition of the group.
+    pub offsets: BTreeMap<PartitionId, OffsetRange>,
+    /// The directories that [`Place::source`] counts.
+    pub sources: Vec<Source>,
+    /// The roots, oldest first.
+    pub roots: Vec<Part>,
+    /// The roots of an unfinished copy of a compacted log, which will replace `roots`.
+    pub staged: Vec<Part>,
+}
+
+fields!(Manifest { id, applied, written_ms, erased_ms, offsets, sources, roots, staged });
+
+impl Manifest {
+    /// The retained offsets of a partition.
+    pub fn offsets_of(&self, partition: PartitionId) -> OffsetRange {
+        self.offsets.get(&partition).copied().unwrap_or_default()
+    }
+
+    /// When the newest record of a partition was appended, in milliseconds since the Unix epoch.
+    pub fn last_append_ms(&self, partition: PartitionId) -> Option<i64> {
+        let times = self.roots.iter().filter_map(|root| Some(root.extent(partition)?.last_append_ms));
+        times.max().filter(|time_ms| *time_ms > i64::MIN)
+    }
+
+    /// The length of all blocks under the roots.
+    pub fn bytes(&self) -> u64 {
+        self.roots.iter().fold(0, |bytes, root| bytes.saturating_add(root.bytes()))
+    }
+
+    /// Whether any record of `part` is retained.
+    pub fn needs(&self, part: &Part) -> bool {
+        part.extents.iter().any(|extent| extent.end > self.offsets_of(extent.partition).start)
+    }
+
+    /// Whether any record of `part` is deleted.
+    pub fn has_deleted_in(&self, part: &Part) -> bool {
+        part.extents.iter().any(|extent| extent.start < self.offsets_of(extent.partition).start)
+    }
+
+    /// Encodes the manifest.
+    pub fn encode(&self) -> Bytes {
+        let mut out = versioned(self);
+        let crc = crc32fast::hash(&out);
+        out.put_u32(crc);
+        out.freeze()
+    }
+
+    /// Decodes a manifest that fills all of `bytes`.
+    ///
+    /// # Errors
+    /// The bytes are corrupt, or have an unknown version.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        let (body, crc) =
+            bytes.split_last_chunk().ok_or(DecodeError::Truncated { what: MANIFEST, field: "checksum" })?;
+        let (found, computed) = (u32::from_be_bytes(*crc), crc32fast::hash(body));
+        if found != computed {
+            return Err(DecodeError::Checksum { what: MANIFEST, found, computed });
+        }
+        decode_versioned(MANIFEST, body)
+    }
+}
+
+/// The bytes of a footer or an index.
+#[allow(clippy::ptr_arg, reason = "only a vector has a stored form")]
+pub fn encode_list(parts: &Vec<Part>) -> Bytes {
+    versioned(parts).freeze()
+}
+
+/// Decodes a footer or an index.
+///
+/// # Errors
+/// The bytes are invalid, or have an unknown version.
+pub fn decode_list(bytes: &[u8]) -> Result<Vec<Part>, DecodeError> {
+    decode_versioned("the list of parts", bytes)
+}
+
+fn versioned(value: &impl Field) -> BytesMut {
+    let mut out = BytesMut::new();
+    out.put_u8(VERSION);
+    value.put(&mut out);
+    out
+}
+
+fn decode_versioned<T: Field>(what: &'static str, bytes: &[u8]) -> Result<T, DecodeError> {
+    let mut reader = Reader::new(what, bytes);
+    reader.version(VERSION)?;
+    let value = T::get(&mut reader, "content")?;
+    reader.finish().map(|()| value)
+}

@@ -1,0 +1,99 @@
+//! Builds an object: blocks of batches, and then the footer that lists them.
+
+use busbar_planted::bound;
+use busbar_proto::{Offset, PartitionId};
+use bytes::{Bytes, BytesMut};
+
+use super::{Extent, LoggedBatch, ObjectId, Part, PartKind, Place, encode_list};
+
+/// A block is what a reader downloads at once. Only one with a single batch is larger.
+const BLOCK_BYTES: usize = 2 << 20;
+/// The most that a frame adds to its batch.
+const FRAME_BYTES_MAX: usize = 128;
+
+/// An object that is ready to be stored.
+#[derive(Clone, Debug)]
+pub struct NewObject {
+    /// Its footer.
+    pub part: Part,
+    /// Its bytes.
+    pub chunks: Vec<Bytes>,
+}
+
+/// An object that is being built.
+#[derive(Debug)]
+pub struct ObjectWriter {
+    id: ObjectId,
+    blocks: Vec<Part>,
+    chunks: Vec<Bytes>,
+    position: u64,
+    open: Option<Extent>,
+    buffer: BytesMut,
+}
+
+impl ObjectWriter {
+    /// An empty object.
+    pub fn new(id: ObjectId) -> Self {
+        Self { id, blocks: Vec::new(), chunks: Vec::new(), position: 0, open: None, buffer: BytesMut::new() }
+    }
+
+    /// Its length so far.
+    pub fn bytes(&self) -> u64 {
+        self.position + self.buffer.len() as u64
+    }
+
+    /// Makes `offset` of `partition` the next one.
+    pub fn seek(&mut self, partition: PartitionId, offset: Offset) {
+        if self.open.is_none_or(|open| (open.partition, open.end) != (partition, offset)) {
+            self.close_block();
+            self.open = Some(Extent::empty(partition, offset));
+        }
+    }
+
+    /// Adds the next batch of the partition. Offsets before it that have none become a gap.
+    pub fn push(&mut self, batch: &LoggedBatch) {
+        let Some(mut open) = self.open else { unreachable!("a batch follows a seek") };
+        let (bytes, block_bytes) = (batch.body_bytes() + FRAME_BYTES_MAX, bound(BLOCK_BYTES, 1 << 10));
+        if !self.buffer.is_empty() && self.buffer.len() + bytes > block_bytes {
+            self.close_block();
+            open = Extent::empty(open.partition, open.end);
+            // After a full block, the next one is probably full too.
+            self.buffer.reserve(block_bytes);
+        }
+        self.buffer.reserve(bytes);
+        batch.put_frame(&mut self.buffer);
+        open.extend(&Extent {
+            end: batch.summary.next_offset(),
+            first_append_ms: batch.stamped_ms,
+            last_append_ms: batch.stamped_ms,
+            latest_time_ms: if batch.summary.is_marker() { i64::MIN } else { batch.summary.latest_time_ms() },
+            ..open
+        });
+        self.open = Some(open);
+    }
+
+    /// Covers the partition's offsets below `end`, which have no further batch.
+    pub fn skip_to(&mut self, end: Offset) {
+        self.open.iter_mut().for_each(|open| open.end = open.end.max(end));
+    }
+
+    fn close_block(&mut self) {
+        let Some(open) = self.open.take().filter(|open| open.start < open.end) else { return };
+        let block = std::mem::take(&mut self.buffer).freeze();
+        let place = Place::of(self.id, self.position, &block);
+        let extents = vec![Extent { bytes: place.length, ..open }];
+        self.blocks.push(Part { place, kind: PartKind::Block, rank: 0, has_foreign: false, extents });
+        self.position = place.end();
+        self.chunks.push(block);
+    }
+
+    /// Adds the footer; `None` if the object covers no offset.
+    pub fn finish(mut self, rank: u32) -> Option<NewObject> {
+        self.close_block();
+        self.blocks.first()?;
+        let footer = encode_list(&self.blocks);
+        let part = Part::parent(Place::of(self.id, self.position, &footer), PartKind::Footer, rank, &self.blocks);
+        self.chunks.push(footer);
+        Some(NewObject { part, chunks: self.chunks })
+    }
+}

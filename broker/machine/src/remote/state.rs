@@ -1,0 +1,79 @@
+//! What a partition's replicas know of its records in the bucket.
+//!
+//! ```text
+//!     start              local start            end               high watermark
+//!   ─ ─ |── only in the bucket ──|── in both ────|── only local ──|
+//! ```
+//! Invariant: the state follows from the entries alone, and never from the local start. That differs between replicas
+//! while a new one catches up.
+
+use busbar_proto::Offset;
+
+use super::ObjectId;
+
+/// The replicated state of a partition whose Raft group has had a writer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RemoteState {
+    /// The epoch of the only writer that may commit.
+    pub epoch: u64,
+    /// The last manifest that was committed.
+    pub manifest: Option<ObjectId>,
+    /// The first retained offset in the bucket.
+    pub start: Offset,
+    /// The offset after the last one there; at least `start`.
+    pub end: Offset,
+    /// No record below the local start has a later timestamp, so a search for a later one needs no request.
+    pub latest_time_ms: i64,
+}
+
+fields!(RemoteState { epoch, manifest, start, end, latest_time_ms });
+
+/// An entry that changes a [`RemoteState`]. It needs feature level 8.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RemoteChange {
+    /// A new writer fences the earlier ones.
+    Claim {
+        /// Its epoch, which must be above the current one.
+        epoch: u64,
+    },
+    /// The writer has stored a manifest.
+    Commit {
+        /// The manifest, whose epoch must be the current one.
+        manifest: ObjectId,
+        /// The partition's first offset in it.
+        start: Offset,
+        /// The offset after its last one.
+        end: Offset,
+        /// Replicas may delete their records below this offset, and below `end`.
+        local_start: Offset,
+        /// The latest timestamp of those records.
+        latest_time_ms: i64,
+    },
+}
+
+variants!(RemoteChange {
+    1 => Claim { epoch },
+    2 => Commit { manifest, start, end, local_start, latest_time_ms },
+});
+
+impl RemoteState {
+    /// The state after `change`; `None` if its writer is fenced, or it is late.
+    pub(crate) fn after(before: Option<Self>, change: RemoteChange) -> Option<Self> {
+        let zero = Offset::ZERO;
+        let before = before.unwrap_or(Self { epoch: 0, manifest: None, start: zero, end: zero, latest_time_ms: -1 });
+        match change {
+            RemoteChange::Claim { epoch } => (epoch > before.epoch).then_some(Self { epoch, ..before }),
+            RemoteChange::Commit { manifest, start, end, latest_time_ms, .. } => {
+                // Records may have been deleted while the manifest was written.
+                let (start, latest_time_ms) = (start.max(before.start), latest_time_ms.max(before.latest_time_ms));
+                let after = Self { manifest: Some(manifest), start, end: end.max(start), latest_time_ms, ..before };
+                (manifest.epoch == before.epoch && after.manifest > before.manifest).then_some(after)
+            }
+        }
+    }
+
+    /// Deletes the records below `start`.
+    pub(crate) fn trim(&mut self, start: Offset) {
+        (self.start, self.end) = (self.start.max(start), self.end.max(start));
+    }
+}

@@ -1,0 +1,106 @@
+//! Appends restored batches to a partition, at their offsets. Placeholders take the offsets between them.
+//!
+//! Invariants: the topic serves no client meanwhile, so the sequencer has nothing in flight. Apply rejects an entry that
+//! does not continue the partition, so an import can be repeated by any leader.
+
+use busbar_machine::{
+    partition::{BatchKind, BatchSummary, EntryHead, Payload},
+    remote::LoggedBatch,
+};
+use busbar_proto::{Offset, ProducerEpoch, ProducerId, Reason, Refusal, Sequence, limits};
+use bytes::{BufMut as _, BytesMut};
+
+use crate::{
+    partition::{Replica, log::entry, sequencer},
+    raft::Proposal,
+};
+
+/// The offsets of one placeholder, which are those that a batch can have.
+const PLACEHOLDER_RECORDS_MAX: u32 = i32::MAX as u32;
+/// The most placeholders in an entry.
+const PLACEHOLDERS_MAX: usize = 4096;
+
+/// Advances the high watermark to `end`, without records.
+pub(crate) async fn skip_to(replica: &Replica, end: Offset) -> Result<(), Refusal> {
+    while replica.bounds().1 < end {
+        let (gap, stamped_ms) = (placeholders(replica.bounds().1, end), replica.read_state(|it| it.log_time_ms()));
+        append(replica, stamped_ms, gap.take(PLACEHOLDERS_MAX).collect(), &[]).await?;
+    }
+    Ok(())
+}
+
+/// Appends consecutive batches, of which none begins below the high watermark. Their transactions are committed, and
+/// their producers unknown here.
+pub(crate) async fn import(replica: &Replica, mut batches: Vec<LoggedBatch>) -> Result<(), Refusal> {
+    batches.retain(|batch| !batch.summary.is_marker());
+    let mut rest = &batches[..];
+    while let Some(first) = rest.first() {
+        if first.summary.base_offset.distance_from(replica.bounds().1) > PLACEHOLDER_RECORDS_MAX.into() {
+            skip_to(replica, first.summary.base_offset).await?;
+        }
+        let (mut summaries, mut next, mut bytes, mut count) = (Vec::new(), replica.bounds().1, 0, 0);
+        for batch in rest {
+            let is_far = batch.summary.base_offset.distance_from(next) > PLACEHOLDER_RECORDS_MAX.into();
+            if count > 0 && (is_far || bytes + batch.body_bytes() > limits::ENTRY_BYTES_TARGET) {
+                break;
+            }
+            summaries.extend(placeholders(next, batch.summary.base_offset));
+            summaries.push(anonymous(batch.summary));
+            (next, bytes, count) = (batch.summary.next_offset(), bytes + batch.body_bytes(), count + 1);
+        }
+        let (now, later) = rest.split_at(count);
+        // An entry has one append time. With the latest, nothing expires early.
+        append(replica, now[count - 1].stamped_ms, summaries, now).await?;
+        rest = later;
+    }
+    Ok(())
+}
+
+fn anonymous(summary: BatchSummary) -> BatchSummary {
+    let (producer_id, producer_epoch, base_sequence) = (ProducerId::new(-1), ProducerEpoch::new(-1), Sequence::new(-1));
+    BatchSummary { producer_id, producer_epoch, base_sequence, resumes: false, kind: BatchKind::Plain, ..summary }
+}
+
+fn placeholders(start: Offset, end: Offset) -> impl Iterator<Item = BatchSummary> {
+    (start.get()..end.get()).step_by(PLACEHOLDER_RECORDS_MAX as usize).map(move |base| BatchSummary {
+        base_offset: Offset::new(base),
+        record_count: (end.get() - base).min(PLACEHOLDER_RECORDS_MAX.into()) as u32,
+        producer_id: ProducerId::new(-1),
+        producer_epoch: ProducerEpoch::new(-1),
+        base_sequence: Sequence::new(-1),
+        max_timestamp_ms: Proposal::NO_TIME,
+        bytes: 0,
+        digest_bytes: 0,
+        key_bytes: 0,
+        resumes: false,
+        kind: BatchKind::Plain,
+    })
+}
+
+async fn append(
+    replica: &Replica,
+    stamped_ms: i64,
+    summaries: Vec<BatchSummary>,
+    batches: &[LoggedBatch],
+) -> Result<(), Refusal> {
+    let (set, group) = (replica.set(), replica.group());
+    set.require_leading()?;
+    set.check_disk()?;
+    let (epoch, records) =
+        (group.leadership().term, summaries.iter().map(|it| u64::from(it.record_count)).sum::<u64>());
+    let head = EntryHead::Batches { epoch, stamped_ms, batches: summaries };
+    let (end, time_ms) = (head.end_offset(), head.max_timestamp_ms().unwrap_or(Proposal::NO_TIME));
+    let put_body = |_, out: &mut BytesMut| {
+        batches.iter().for_each(|batch| batch.put_restamped(epoch, out));
+        batches.iter().for_each(|batch| out.put_slice(&batch.digest));
+        batches.iter().for_each(|batch| out.put_slice(&batch.keys));
+    };
+    let Payload { head_len, bytes: payload } = entry::assemble(set.size(), vec![(replica.slot(), head)], put_body);
+    let proposal = Proposal { mark: group.mark().saturating_add(records), time_ms, head_len, payload };
+    let proposed = async { group.propose_in(proposal, epoch).await?.outcome().await };
+    let _ = proposed.await.map_err(|error| sequencer::refusal(&error, group.leadership()))?;
+    match Some(replica.bounds().1) == end {
+        true => Ok(()),
+        false => Err(Refusal::new(Reason::NotLeader, "restored batches did not continue the partition")),
+    }
+}

@@ -1,0 +1,143 @@
+//! The records of a replica that are in the bucket: reading and searching them, and the state of their upload.
+//!
+//! Invariant: a failure is never reported as an offset out of range, on which a consumer would skip records.
+
+mod import;
+mod reader;
+mod retention;
+mod source;
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use busbar_machine::remote::{ObjectId, RemoteState};
+use busbar_proto::{Offset, Reason, Refusal};
+use parking_lot::Mutex;
+
+pub(super) use self::reader::RemoteReader;
+pub(crate) use self::{
+    import::{import, skip_to},
+    retention::{latest_time_ms, start_by_age, start_by_size},
+    source::UploadSource,
+};
+use super::Replica;
+use crate::{
+    env::BucketError,
+    remote::{Dir, Tree},
+};
+
+/// How long a client should wait after the bucket has failed.
+const RETRY_AFTER: std::time::Duration = std::time::Duration::from_secs(1);
+
+/// The background work on a Raft group's objects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RemoteJob {
+    Upload,
+    /// Erasure, and copying from the source of a restore.
+    Rewrite,
+    Retention,
+    Sweep,
+}
+
+/// How the leader's work goes. It is the default on a follower.
+#[derive(Clone, Debug, Default)]
+pub struct RemoteStatus {
+    /// Since when the oldest record that is not in the bucket has waited, in milliseconds since the Unix epoch.
+    pub pending_since_ms: Option<i64>,
+    /// The length of the records in the bucket.
+    pub bytes: u64,
+    /// Whether some of them are still read from the source of a restore.
+    pub reads_source: bool,
+    /// Why each job has failed, if its last attempt did.
+    pub failures: std::collections::BTreeMap<RemoteJob, String>,
+    /// Whether a compacted log is being uploaded again. Tombstones stay meanwhile.
+    pub is_replacing: bool,
+}
+
+/// One Raft group's place in the bucket.
+pub struct RemoteLog {
+    dir: Dir,
+    /// The newest committed manifest that this replica has loaded or written.
+    known: Mutex<Option<Tree>>,
+    pub status: Mutex<RemoteStatus>,
+}
+
+impl RemoteLog {
+    pub(super) fn new(dir: Dir) -> Self {
+        Self { dir, known: Mutex::default(), status: Mutex::default() }
+    }
+
+    pub(crate) fn dir(&self) -> &Dir {
+        &self.dir
+    }
+
+    /// Remembers a committed manifest.
+    pub(crate) fn remember(&self, tree: &Tree) {
+        let mut known = self.known.lock();
+        if known.as_ref().is_none_or(|known| known.manifest().id < tree.manifest().id) {
+            *known = Some(tree.clone());
+        }
+    }
+
+    /// The tree of a committed manifest. Cancel safe.
+    pub(crate) async fn tree(&self, id: ObjectId) -> Result<Tree, BucketError> {
+        if let Some(known) = self.known.lock().clone().filter(|known| known.manifest().id == id) {
+            return Ok(known);
+        }
+        Tree::open_cached(&self.dir, id).await.inspect(|tree| self.remember(tree))
+    }
+}
+
+fn state(replica: &Replica) -> Option<RemoteState> {
+    replica.read_state(|state| state.remote())
+}
+
+/// Runs `read` on a tree that has the replica's records below `end`. That may be an earlier one than the last that was
+/// committed, which saves a busy follower from loading each. Cancel safe.
+pub(super) async fn with_tree<T, F: Future<Output = Result<T, BucketError>>>(
+    replica: &Replica,
+    end: Offset,
+    read: impl Fn(Tree) -> F,
+) -> Result<T, Refusal> {
+    let remote = replica.set().remote();
+    let covers = |tree: &Tree| tree.manifest().offsets_of(replica.partition()).end >= end;
+    let mut known = remote.known.lock().clone().filter(covers);
+    loop {
+        let Some(current) = state(replica).filter(|state| state.end >= end).and_then(|state| state.manifest) else {
+            // A new replica learns what is in the bucket as it catches up.
+            let cause = format!("the records below offset {end} are not known to be in the bucket");
+            return Err(refusal(replica, &BucketError::Unavailable(cause)));
+        };
+        let used = known.as_ref().map_or(current, |tree| tree.manifest().id);
+        let tree = match known.take() {
+            Some(tree) => Ok(tree),
+            None => remote.tree(current).await,
+        };
+        let error = match async { read(tree?).await }.await {
+            Ok(found) => return Ok(found),
+            Err(error) => error,
+        };
+        // What an earlier manifest lists may be replaced by now.
+        let is_outdated = state(replica).and_then(|state| state.manifest) > Some(used);
+        if !is_outdated || matches!(error, BucketError::Unavailable(_)) {
+            return Err(refusal(replica, &error));
+        }
+        remote.known.lock().take_if(|known| known.manifest().id == used);
+    }
+}
+
+/// The retryable error for a reader. A follower may lag or have other credentials, so it sends the reader to its leader.
+fn refusal(replica: &Replica, error: &BucketError) -> Refusal {
+    if let Err(not_leader) = replica.require_leading() {
+        return not_leader;
+    }
+    if let BucketError::Unavailable(cause) = error {
+        let message = format!("these records are in the bucket, which is unavailable: {cause}");
+        return Refusal::new(Reason::Overloaded, message).retry_after(RETRY_AFTER);
+    }
+    let count = replica.set().remote().dir.store().damaged.fetch_add(1, Relaxed) + 1;
+    if count.is_power_of_two() {
+        tracing::error!(group = %replica.group_id(), %error, count, "records in the bucket can't be read");
+    }
+    Refusal::new(Reason::StorageCorrupt, format!("these records are only in the bucket, where {error}"))
+        .retry_after(RETRY_AFTER)
+}

@@ -1,0 +1,98 @@
+//! Reads the records below a replica's local start, block by block, and downloads ahead of its position.
+
+use busbar_machine::remote::frames;
+use busbar_proto::{LogIndex, Offset, Refusal};
+use bytes::Bytes;
+
+use super::with_tree;
+use crate::{
+    env::BucketError,
+    partition::{
+        Replica,
+        log::{Cursor, Read, Selection, collect_merged},
+    },
+    raft::group::StoredEntry,
+    remote::{Block, Tree},
+};
+
+/// A reader downloads ahead this many times what it has read, so that a single lookup downloads nothing in vain.
+const PREFETCH_FACTOR: u64 = 8;
+const PREFETCH_BYTES_MAX: u64 = 32 << 20;
+
+/// What a reader keeps between its reads from the bucket. The blocks themselves stay in the node's cache.
+#[derive(Default)]
+pub(in crate::partition) struct RemoteReader {
+    read_bytes: u64,
+    /// A failure that [`Self::download`] has met at an offset, for the next read.
+    failure: Option<Box<(Offset, Refusal)>>,
+}
+
+impl RemoteReader {
+    /// Waits until a read from `offset` would not wait. Cancel safe: the download goes on.
+    pub(in crate::partition) async fn download(&mut self, replica: &Replica, offset: Offset) {
+        if self.failure.as_ref().is_none_or(|failure| failure.0 != offset) {
+            self.failure = self.block_at(replica, offset).await.err().map(|refusal| Box::new((offset, refusal)));
+        }
+    }
+
+    async fn block_at(&self, replica: &Replica, offset: Offset) -> Result<(Tree, Block, Bytes), Refusal> {
+        let (partition, ahead) = (replica.partition(), self.read_bytes.saturating_mul(PREFETCH_FACTOR));
+        let read = |tree: Tree| async move {
+            let block = tree.block_at(partition, offset).await?;
+            tree.prefetch(partition, offset..replica.remote_only().end, ahead.min(PREFETCH_BYTES_MAX));
+            tree.load(&block).await.map(|bytes| (tree, block, bytes))
+        };
+        with_tree(replica, offset.advance(1), read).await
+    }
+
+    /// Reads from `offset`, at most to the end of its block. Cancel safe.
+    pub(in crate::partition) async fn read(
+        &mut self,
+        replica: &Replica,
+        offset: Offset,
+        selection: Selection<'_>,
+    ) -> Result<Read, Refusal> {
+        if let Some((_, refusal)) = self.failure.take().map(|failure| *failure).filter(|(at, _)| *at == offset) {
+            return Err(refusal);
+        }
+        let (tree, block, bytes) = self.block_at(replica, offset).await?;
+        let (entries, is_last) = copy_entries(&tree, &block, &bytes, offset, selection.max_bytes)
+            .map_err(|error| super::refusal(replica, &error))?;
+        self.read_bytes += entries.iter().map(|entry| entry.body.len() as u64).sum::<u64>();
+        // All is below the last stable offset, whatever a replica that is catching up takes that to be.
+        let mut read = collect_merged(&entries, offset, Selection { end: block.extent.end, ..selection })?;
+        if is_last {
+            tree.release(&block);
+            read.next = Cursor::at(block.extent.end);
+        }
+        Ok(read)
+    }
+}
+
+/// About `max_bytes` of a block, and whether that is its end. They are copied, because a slow client would otherwise
+/// keep the whole block in memory.
+fn copy_entries(
+    tree: &Tree,
+    block: &Block,
+    bytes: &[u8],
+    from: Offset,
+    max_bytes: usize,
+) -> Result<(Vec<StoredEntry>, bool), BucketError> {
+    let (mut pieces, mut total, mut is_last) = (Vec::new(), 0, true);
+    for frame in frames(bytes, from..block.extent.end) {
+        let (head, body) = frame.map_err(|error| tree.damaged(block, error))?;
+        if total > 0 && total + body.len() > max_bytes {
+            is_last = false;
+            break;
+        }
+        pieces.extend([head, body]);
+        total += body.len();
+    }
+    let mut copy = Bytes::from(pieces.concat());
+    let entry = |frame: &[&[u8]]| StoredEntry {
+        index: LogIndex::default(),
+        head: copy.split_to(frame[0].len()),
+        body: copy.split_to(frame[1].len()),
+    };
+    Ok((pieces.chunks_exact(2).map(entry).collect(), is_last))
+}

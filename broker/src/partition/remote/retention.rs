@@ -1,0 +1,68 @@
+//! What retention needs to know of a partition's records in the bucket. All searches are cancel safe.
+
+use std::ops::Range;
+
+use busbar_machine::remote::Extent;
+use busbar_proto::{Offset, PartitionId};
+
+use crate::{env::BucketError, remote::Tree};
+
+/// The log start that keeps at least `keep_bytes`. Whole blocks are deleted.
+pub(crate) async fn start_by_size(tree: &Tree, partition: PartitionId, keep_bytes: u64) -> Result<Offset, BucketError> {
+    let mut start = tree.manifest().offsets_of(partition).start;
+    let roots = tree.manifest().roots.iter().filter_map(|root| root.extent(partition));
+    let mut left_bytes: u64 = roots.map(|extent| extent.bytes).sum();
+    let stays = |extent: &Extent| {
+        let rest = left_bytes.saturating_sub(extent.bytes);
+        let stays = extent.end > start && rest < keep_bytes;
+        if !stays {
+            (left_bytes, start) = (rest, start.max(extent.end));
+        }
+        stays
+    };
+    tree.find(partition, stays).await?;
+    Ok(start)
+}
+
+/// The log start that removes only records which were appended before `before_ms`. It keeps those of the last
+/// `slack_ms` before that if this saves a download.
+pub(crate) async fn start_by_age(
+    tree: &Tree,
+    partition: PartitionId,
+    before_ms: i64,
+    slack_ms: u64,
+) -> Result<Offset, BucketError> {
+    let (mut start, mut is_done) = (tree.manifest().offsets_of(partition).start, false);
+    let is_mixed = |extent: &Extent| {
+        if is_done || extent.end <= start {
+            return false;
+        }
+        if extent.last_append_ms < before_ms {
+            start = extent.end;
+            return false;
+        }
+        is_done = extent.first_append_ms >= before_ms.saturating_sub_unsigned(slack_ms);
+        !is_done
+    };
+    let Some(block) = tree.find(partition, is_mixed).await? else { return Ok(start) };
+    let batches = tree.batches(&block, start).await?;
+    let expired = batches.iter().take_while(|batch| batch.stamped_ms < before_ms);
+    Ok(expired.last().map_or(start, |batch| batch.summary.next_offset()))
+}
+
+/// No record with one of these offsets has a later timestamp.
+pub(crate) async fn latest_time_ms(
+    tree: &Tree,
+    partition: PartitionId,
+    offsets: Range<Offset>,
+) -> Result<i64, BucketError> {
+    let mut latest_ms = i64::MIN;
+    let is_cut = |extent: &Extent| {
+        if extent.end > offsets.start && extent.end <= offsets.end {
+            latest_ms = latest_ms.max(extent.latest_time_ms);
+        }
+        extent.start < offsets.end && extent.end > offsets.end
+    };
+    let cut = tree.find(partition, is_cut).await?;
+    Ok(cut.map_or(latest_ms, |block| latest_ms.max(block.extent.latest_time_ms)))
+}

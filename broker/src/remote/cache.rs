@@ -1,0 +1,193 @@
+//! A cache of downloads, bounded in bytes. A download runs in a task of its own, so it survives a cancelled reader, and
+//! all readers of a key share it.
+//!
+//! Invariant: a value stays for a *protection* time after its last use, unless it is released. When many read at once,
+//! some therefore wait for memory, and none loses a block that it has only begun to read.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use busbar_machine::remote::{ObjectId, Source};
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::env::{BucketError, Clock, Tasks, clock::deadline_after};
+
+/// The least that an entry counts for, which bounds their number.
+const ENTRY_BYTES_MIN: usize = 8 << 10;
+/// How often a reader checks for free memory.
+const ADMISSION_INTERVAL: Duration = Duration::from_millis(10);
+/// A failure takes at least this long, because some clients retry without a pause.
+const FAILURE_TIME: Duration = Duration::from_millis(500);
+
+/// An object and a position in it.
+pub(super) type Key = (Arc<Source>, ObjectId, u64);
+
+type Loaded<T> = watch::Receiver<Option<Result<T, BucketError>>>;
+pub(super) type Load<T> = BoxFuture<'static, Result<T, BucketError>>;
+
+pub(super) struct Cache<T> {
+    capacity: usize,
+    protection: Duration,
+    clock: Arc<dyn Clock>,
+    tasks: Tasks,
+    entries: Mutex<Entries<T>>,
+}
+
+struct Entries<T> {
+    by_key: BTreeMap<Key, Entry<T>>,
+    /// By the time from which each may be evicted.
+    by_time: BTreeSet<(Instant, Key)>,
+    bytes: usize,
+}
+
+struct Entry<T> {
+    loaded: Loaded<T>,
+    bytes: usize,
+    evictable_at: Instant,
+}
+
+impl<T> Entries<T> {
+    fn touch(&mut self, key: &Key, evictable_at: Instant) -> Option<Loaded<T>> {
+        let entry = self.by_key.get_mut(key)?;
+        self.by_time.remove(&(std::mem::replace(&mut entry.evictable_at, evictable_at), key.clone()));
+        self.by_time.insert((evictable_at, key.clone()));
+        Some(entry.loaded.clone())
+    }
+
+    fn remove(&mut self, key: &Key) {
+        if let Some(entry) = self.by_key.remove(key) {
+            self.by_time.remove(&(entry.evictable_at, key.clone()));
+            self.bytes -= entry.bytes;
+        }
+    }
+
+    /// Returns whether at most `bytes` are left. A download in flight keeps its memory.
+    fn evict_to(&mut self, bytes: usize, now: Instant) -> bool {
+        while self.bytes > bytes {
+            let mut evictable = self.by_time.iter().take_while(|(at, _)| *at <= now).map(|(_, key)| key);
+            let Some(key) = evictable.find(|key| self.by_key[*key].loaded.borrow().is_some()) else { return false };
+            self.remove(&key.clone());
+        }
+        true
+    }
+}
+
+impl<T: Clone + Send + Sync + 'static> Cache<T> {
+    pub(super) fn new(capacity: usize, protection: Duration, clock: Arc<dyn Clock>, tasks: Tasks) -> Self {
+        let entries = Mutex::new(Entries { by_key: BTreeMap::new(), by_time: BTreeSet::new(), bytes: 0 });
+        Self { capacity, protection, clock, tasks, entries }
+    }
+
+    /// The value, which takes about `bytes`. A failure is reported once, and the next call loads again. Cancel safe.
+    pub(super) async fn get(&self, key: Key, bytes: usize, load: impl Fn() -> Load<T>) -> Result<T, BucketError> {
+        let mut loaded = loop {
+            match self.start(&key, bytes, self.capacity, &load) {
+                Some(loaded) => break loaded,
+                None => tokio::time::sleep(ADMISSION_INTERVAL).await,
+            }
+        };
+        // A value that is there must be returned by the first poll, whatever the task's budget.
+        if loaded.borrow().is_none() {
+            drop(loaded.wait_for(Option::is_some).await);
+        }
+        let result = loaded.borrow().clone();
+        let result = result.unwrap_or_else(|| Err(BucketError::Unavailable("this node is stopping".to_owned())));
+        if result.is_err() {
+            let mut entries = self.entries.lock();
+            if entries.by_key.get(&key).is_some_and(|entry| entry.loaded.same_channel(&loaded)) {
+                entries.remove(&key);
+            }
+        }
+        result
+    }
+
+    /// Starts to load a value that may be needed soon, unless that leaves too little for those that are needed now.
+    /// Returns `None` in that case, and otherwise the value if it is there already.
+    pub(super) fn prefetch(&self, key: &Key, bytes: usize, load: impl Fn() -> Load<T>) -> Option<Option<T>> {
+        let loaded = self.start(key, bytes, self.capacity / 4 * 3, &load)?;
+        Some(loaded.borrow().clone().and_then(Result::ok))
+    }
+
+    /// Ends a value's protection.
+    pub(super) fn release(&self, key: &Key) {
+        self.entries.lock().touch(key, self.clock.now());
+    }
+
+    fn start(&self, key: &Key, bytes: usize, limit: usize, load: &impl Fn() -> Load<T>) -> Option<Loaded<T>> {
+        let (mut entries, now) = (self.entries.lock(), self.clock.now());
+        let evictable_at = now + self.protection;
+        if let Some(loaded) = entries.touch(key, evictable_at) {
+            return Some(loaded);
+        }
+        // A value that is larger than the cache must still be read.
+        let bytes = bytes.max(ENTRY_BYTES_MIN).min(self.capacity / 2);
+        entries.evict_to(limit - bytes, now).then_some(())?;
+        let ((sender, loaded), load) = (watch::channel(None), load());
+        entries.by_key.insert(key.clone(), Entry { loaded: loaded.clone(), bytes, evictable_at });
+        entries.by_time.insert((evictable_at, key.clone()));
+        entries.bytes += bytes;
+        self.tasks.spawn("download", async move {
+            let (earliest_failure, result) = (deadline_after(FAILURE_TIME), load.await);
+            if result.is_err() {
+                tokio::time::sleep_until(earliest_failure).await;
+            }
+            sender.send_replace(Some(result));
+        });
+        Some(loaded)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+    use futures::FutureExt as _;
+
+    use super::*;
+    use crate::env::SystemClock;
+
+    const MIB: usize = 1 << 20;
+
+    fn key(number: u64) -> Key {
+        (Arc::new(Source { url: String::new(), path: String::new() }), ObjectId { epoch: 1, number }, 0)
+    }
+
+    fn cache() -> Cache<u64> {
+        Cache::new(4 * MIB, Duration::from_secs(3600), Arc::new(SystemClock), Tasks::new())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_reader_waits_for_memory_until_another_releases_its_block() {
+        let cache = cache();
+        let get = |number| cache.get(key(number), MIB, move || async move { Ok(number) }.boxed());
+        for number in 0..3 {
+            assert_eq!(get(number).await, Ok(number));
+        }
+        assert_eq!(cache.prefetch(&key(3), MIB, || unreachable!()), None, "a quarter is kept for what is needed now");
+        assert_eq!(get(3).await, Ok(3));
+        assert!(tokio::time::timeout(Duration::from_secs(1), get(4)).await.is_err());
+        cache.release(&key(2));
+        assert_eq!(get(4).await, Ok(4));
+        assert_eq!(get(0).now_or_never(), Some(Ok(0)));
+        assert_eq!(cache.entries.lock().bytes, 4 * MIB);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn readers_share_a_download_and_a_failure_is_not_kept() {
+        let (cache, loads) = (cache(), AtomicUsize::new(0));
+        let load = || {
+            let result = if loads.fetch_add(1, Relaxed) == 0 { Err(BucketError::Missing("a".into())) } else { Ok(7) };
+            std::future::ready(result).boxed()
+        };
+        assert_eq!(cache.get(key(0), MIB, load).now_or_never(), None);
+        let (first, second) = tokio::join!(cache.get(key(0), MIB, load), cache.get(key(0), MIB, load));
+        assert!(first.is_err() && second.is_err());
+        assert_eq!(cache.get(key(0), MIB, load).await, Ok(7));
+        assert_eq!(loads.load(Relaxed), 2);
+    }
+}

@@ -1,0 +1,151 @@
+//! A directory of a bucket, and the requests to it.
+
+use std::{
+    fmt,
+    ops::Range,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
+
+use busbar_machine::remote::Source;
+use busbar_proto::{PartitionId, TopicId};
+use bytes::Bytes;
+
+use super::{Operation, RemoteStore};
+use crate::env::{BucketError, bucket::LIST_NAMES_MAX};
+
+/// The directories of a Raft group.
+pub const MANIFESTS: &str = "manifests";
+pub const OBJECTS: &str = "objects";
+pub const DIVERGED: &str = "diverged";
+
+/// The longest download: the largest object, with a batch of the largest size at its end.
+const DOWNLOAD_BYTES_MAX: u64 = 384 << 20;
+
+/// A directory. It is only a name, and cheap to clone. All its requests are cancel safe.
+#[derive(Clone)]
+pub struct Dir {
+    store: Arc<RemoteStore>,
+    at: Arc<Source>,
+}
+
+impl fmt::Display for Dir {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Source { url, path } = &*self.at;
+        if path.is_empty() { f.write_str(url) } else { write!(f, "{}/{path}", url.trim_end_matches('/')) }
+    }
+}
+
+impl Dir {
+    pub(crate) fn new(store: Arc<RemoteStore>, at: Source) -> Self {
+        Self { store, at: Arc::new(at) }
+    }
+
+    pub(crate) fn store(&self) -> &Arc<RemoteStore> {
+        &self.store
+    }
+
+    /// Its bucket and path.
+    pub fn source(&self) -> &Arc<Source> {
+        &self.at
+    }
+
+    #[must_use]
+    pub fn join(&self, name: impl fmt::Display) -> Self {
+        Self::new(self.store.clone(), Source { url: self.at.url.clone(), path: self.path_of(&name.to_string()) })
+    }
+
+    /// In a cluster's directory, that of all topics.
+    #[must_use]
+    pub fn topics(&self) -> Self {
+        self.join("topics")
+    }
+
+    /// In a cluster's directory, that of one topic.
+    #[must_use]
+    pub fn topic(&self, id: TopicId) -> Self {
+        self.topics().join(id)
+    }
+
+    /// In a topic's directory, that of the Raft group whose first partition this is.
+    #[must_use]
+    pub fn set(&self, first: PartitionId) -> Self {
+        self.join(first)
+    }
+
+    fn path_of(&self, name: &str) -> String {
+        if self.at.path.is_empty() { name.to_owned() } else { format!("{}/{name}", self.at.path) }
+    }
+
+    /// The error for an object whose content is wrong.
+    pub fn damaged(&self, name: &str, cause: impl fmt::Display) -> BucketError {
+        BucketError::Damaged(format!("{} is damaged: {cause}", self.join(name)))
+    }
+
+    fn count_bytes(&self, operation: Operation, bytes: usize) {
+        self.store.counts(operation).bytes.fetch_add(bytes as u64, Relaxed);
+    }
+
+    /// Stores an object. After an error, it may still appear.
+    pub async fn put(&self, name: &str, chunks: Vec<Bytes>) -> Result<(), BucketError> {
+        let (bytes, shown) = (chunks.iter().map(Bytes::len).sum(), self.join(name).to_string());
+        let what = (Operation::Put, &*self.at.url, &*shown);
+        self.store.request(what, &self.path_of(name), |bucket, path| bucket.put(path, chunks)).await?;
+        self.count_bytes(Operation::Put, bytes);
+        Ok(())
+    }
+
+    /// A whole object of at most `bytes_max`.
+    pub async fn get(&self, name: &str, bytes_max: u64) -> Result<Bytes, BucketError> {
+        let what = (Operation::Get, &*self.at.url, &*self.join(name).to_string());
+        let got = self.store.request(what, &self.path_of(name), |bucket, path| bucket.get(path, bytes_max)).await;
+        got.inspect(|bytes| self.count_bytes(Operation::Get, bytes.len()))
+    }
+
+    /// A part of an object.
+    pub async fn get_range(&self, name: &str, range: Range<u64>) -> Result<Bytes, BucketError> {
+        match range.end.saturating_sub(range.start) {
+            0 => return Ok(Bytes::new()),
+            1..=DOWNLOAD_BYTES_MAX => {}
+            length => return Err(self.damaged(name, format_args!("it is said to have {length} bytes"))),
+        }
+        let what = (Operation::Get, &*self.at.url, &*self.join(name).to_string());
+        let got = self.store.request(what, &self.path_of(name), |bucket, path| bucket.get_range(path, range)).await;
+        got.inspect(|bytes| self.count_bytes(Operation::Get, bytes.len()))
+    }
+
+    /// The next objects at any depth, ascending. `after` is the last one so far. Fewer than [`LIST_NAMES_MAX`] end the
+    /// list.
+    pub async fn list_after(&self, after: Option<String>) -> Result<Vec<String>, BucketError> {
+        let (what, from) = ((Operation::List, &*self.at.url, &*self.to_string()), (self.at.path.clone(), after));
+        self.store.request(what, &from, |bucket, (path, after)| bucket.list(path, after.as_deref())).await
+    }
+
+    /// Passes each object at any depth to `visit`, ascending.
+    pub async fn visit(&self, mut visit: impl FnMut(&str)) -> Result<(), BucketError> {
+        let mut after = None;
+        loop {
+            let mut names = self.list_after(after).await?;
+            names.iter().for_each(|name| visit(name));
+            if names.len() < LIST_NAMES_MAX {
+                return Ok(());
+            }
+            after = names.pop();
+        }
+    }
+
+    /// The names of the directories in it.
+    pub async fn list_dirs(&self) -> Result<Vec<String>, BucketError> {
+        let what = (Operation::List, &*self.at.url, &*self.to_string());
+        self.store.request(what, &self.at.path, |bucket, path| bucket.list_dirs(path)).await
+    }
+
+    /// Deletes objects. One that is missing is no error.
+    pub async fn delete(&self, names: &[String]) -> Result<(), BucketError> {
+        for some in names.chunks(LIST_NAMES_MAX) {
+            let paths = some.iter().map(|name| self.path_of(name)).collect();
+            let what = (Operation::Delete, &*self.at.url, &*self.to_string());
+            self.store.request(what, &(), |bucket, ()| bucket.delete(paths)).await?;
+        }
+        Ok(())
+    }
+}

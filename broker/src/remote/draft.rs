@@ -1,0 +1,228 @@
+//! The next manifest of a Raft group, and the uploads that change it.
+//!
+//! Roots are joined like the digits of a counter: sixteen of one rank become one of the next. Small objects are merged
+//! into one, and others get an index. So a manifest grows with the logarithm of the history, and a quiet partition does
+//! not leave an object for each minute.
+//!
+//! Invariant: a manifest has only objects of the one that it was made from, and newer ones. The sweep relies on that.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering::Relaxed},
+};
+
+use busbar_machine::remote::{
+    Manifest, NewObject, ObjectId, ObjectWriter, Part, PartKind, Place, encode_list, logged_batches,
+};
+use busbar_planted::{Bug, bound, planted};
+use busbar_proto::{Offset, PartitionId};
+use futures::future::{BoxFuture, try_join_all};
+
+use super::{MANIFESTS, Tree, store::Reservation, tree::object_name};
+use crate::env::BucketError;
+
+/// How many roots are joined.
+const FANOUT: usize = 16;
+
+/// One of a manifest's lists of roots.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Roots {
+    Current,
+    Staged,
+}
+
+/// A manifest that one writer changes and stores, again and again.
+pub(crate) struct Draft {
+    tree: Tree,
+    epoch: u64,
+    numbers: AtomicU64,
+}
+
+/// The progress of [`Draft::rewrite`].
+struct Rewrite<'a> {
+    erases: Option<&'a Manifest>,
+    objects_left: usize,
+    /// An object that can't be read, and stays as it is.
+    damage: Option<BucketError>,
+}
+
+impl Draft {
+    /// A draft that continues `base`. No other writer of the group may ever have `epoch`.
+    pub(crate) fn new(base: Tree, epoch: u64) -> Self {
+        Self { tree: base, epoch, numbers: AtomicU64::new(0) }
+    }
+
+    pub(crate) fn tree(&self) -> &Tree {
+        &self.tree
+    }
+
+    pub(crate) fn manifest_mut(&mut self) -> &mut Manifest {
+        Arc::make_mut(&mut self.tree.manifest)
+    }
+
+    fn roots_mut(&mut self, roots: Roots) -> &mut Vec<Part> {
+        let manifest = self.manifest_mut();
+        if roots == Roots::Current { &mut manifest.roots } else { &mut manifest.staged }
+    }
+
+    fn next_id(&self) -> ObjectId {
+        ObjectId { epoch: self.epoch, number: self.numbers.fetch_add(1, Relaxed) }
+    }
+
+    /// The size at which an object is full.
+    pub(crate) fn object_bytes(&self) -> u64 {
+        self.tree.dir.store().object_bytes
+    }
+
+    /// Waits for memory, and begins an object.
+    pub(crate) async fn begin_object(&self) -> (ObjectWriter, Reservation) {
+        let reservation = self.tree.dir.store().reserve_object().await;
+        (ObjectWriter::new(self.next_id()), reservation)
+    }
+
+    /// Stores an object, and returns its footer.
+    pub(crate) async fn put(&self, object: NewObject, mut reservation: Reservation) -> Result<Part, BucketError> {
+        reservation.shrink_to(object.part.place.end());
+        match self.tree.dir.put(&object_name(&object.part.place), object.chunks).await {
+            Err(error) if !planted(Bug::TrustFailedUpload) => Err(error),
+            _ => Ok(object.part),
+        }
+    }
+
+    /// Deletes a partition's records below `start`.
+    pub(crate) fn trim(&mut self, partition: PartitionId, start: Offset) {
+        let offsets = self.manifest_mut().offsets.entry(partition).or_default();
+        (offsets.start, offsets.end) = (offsets.start.max(start), offsets.end.max(start));
+    }
+
+    /// Adds a stored object after all others.
+    pub(crate) async fn push(&mut self, roots: Roots, part: Part) -> Result<(), BucketError> {
+        for extent in part.extents.iter().filter(|_| roots == Roots::Current) {
+            let offsets = self.manifest_mut().offsets.entry(extent.partition).or_default();
+            offsets.end = offsets.end.max(extent.end);
+        }
+        self.roots_mut(roots).push(part);
+        loop {
+            let list = self.roots_mut(roots);
+            let Some(at) = list.len().checked_sub(bound(FANOUT, 3)) else { return Ok(()) };
+            if list[at..].iter().any(|part| part.rank != list[at].rank) {
+                return Ok(());
+            }
+            let last = list.split_off(at);
+            let joined = self.join(&last, last[0].rank + 1).await?;
+            self.roots_mut(roots).extend(joined);
+        }
+    }
+
+    /// One part for consecutive ones; `None` if they have no retained record.
+    async fn join(&self, parts: &[Part], rank: u32) -> Result<Option<Part>, BucketError> {
+        let parts: Vec<Part> = parts.iter().filter(|part| self.tree.manifest.needs(part)).cloned().collect();
+        let are_own_objects = parts.iter().all(|part| part.kind == PartKind::Footer && !part.has_foreign);
+        if are_own_objects && parts.iter().map(Part::bytes).sum::<u64>() <= self.object_bytes() {
+            match self.copy(&parts, rank).await {
+                // An index keeps the uploads going. Whoever reads the object will report it.
+                Err(BucketError::Missing(_) | BucketError::Damaged(_)) => {}
+                merged => return merged,
+            }
+        }
+        self.put_index(parts, rank).await
+    }
+
+    async fn put_index(&self, parts: Vec<Part>, rank: u32) -> Result<Option<Part>, BucketError> {
+        if parts.is_empty() {
+            return Ok(None);
+        }
+        let list = encode_list(&parts);
+        let place = Place::of(self.next_id(), 0, &list);
+        self.tree.dir.put(&object_name(&place), vec![list]).await?;
+        Ok(Some(Part::parent(place, PartKind::Index, rank, &parts)))
+    }
+
+    /// Stores the retained records of consecutive objects as one; `None` if they have none.
+    async fn copy(&self, footers: &[Part], rank: u32) -> Result<Option<Part>, BucketError> {
+        let (mut writer, reservation) = self.begin_object().await;
+        let mut blocks = try_join_all(footers.iter().map(|footer| self.tree.download(footer))).await?.concat();
+        blocks.sort_by_key(|(block, _)| block.extent.partition);
+        for (block, bytes) in blocks {
+            let (partition, end) = (block.extent.partition, block.extent.end);
+            let start = block.extent.start.max(self.tree.manifest.offsets_of(partition).start);
+            if start < end {
+                writer.seek(partition, start);
+                for batch in logged_batches(&bytes, start..end) {
+                    writer.push(&batch.map_err(|error| self.tree.damaged(&block, error))?);
+                }
+                writer.skip_to(end);
+            }
+        }
+        let Some(object) = writer.finish(rank) else { return Ok(None) };
+        self.put(object, reservation).await.map(Some)
+    }
+
+    /// Replaces up to `objects_max` objects that are in another cluster's directory or have records that the
+    /// manifest `erases` has deleted. The newest go first, because a source that still runs merges those soonest. Returns whether it got to
+    /// the end, and an object that can't be read.
+    pub(crate) async fn rewrite(
+        &mut self,
+        erases: Option<&Manifest>,
+        objects_max: usize,
+    ) -> Result<(bool, Option<BucketError>), BucketError> {
+        let mut rewrite = Rewrite { erases, objects_left: objects_max, damage: None };
+        let roots = self.rewrite_all(self.tree.manifest.roots.clone(), &mut rewrite).await?;
+        self.manifest_mut().roots = roots;
+        Ok((rewrite.objects_left > 0, rewrite.damage))
+    }
+
+    fn rewrite_all<'a>(
+        &'a self,
+        parts: Vec<Part>,
+        run: &'a mut Rewrite<'_>,
+    ) -> BoxFuture<'a, Result<Vec<Part>, BucketError>> {
+        Box::pin(async move {
+            let (manifest, mut result) = (self.tree.manifest(), Vec::new());
+            for part in parts.into_iter().rev().filter(|part| manifest.needs(part)) {
+                if run.objects_left == 0 || !(part.has_foreign || run.erases.is_some_and(|it| it.has_deleted_in(&part)))
+                {
+                    result.push(part);
+                    continue;
+                }
+                match self.rewrite_one(&part, run).await {
+                    Ok(new) => result.extend(new),
+                    Err(outage @ BucketError::Unavailable(_)) if part.place.source == 0 => return Err(outage),
+                    Err(error) => {
+                        // The outage of a source must not stop this cluster's uploads.
+                        if matches!(error, BucketError::Unavailable(_)) {
+                            run.objects_left = 0;
+                        }
+                        run.damage.get_or_insert(error);
+                        result.push(part);
+                    }
+                }
+            }
+            result.reverse();
+            Ok(result)
+        })
+    }
+
+    async fn rewrite_one(&self, part: &Part, run: &mut Rewrite<'_>) -> Result<Option<Part>, BucketError> {
+        if part.kind != PartKind::Index {
+            let copied = self.copy(std::slice::from_ref(part), part.rank).await?;
+            run.objects_left -= 1;
+            return Ok(copied);
+        }
+        let before = self.tree.children(part).await?;
+        let after = self.rewrite_all(before.clone(), run).await?;
+        if after == before { Ok(Some(part.clone())) } else { self.put_index(after, part.rank).await }
+    }
+
+    /// Stores the manifest under a new id.
+    pub(crate) async fn write(&mut self, applied: (u64, u64), now_ms: i64) -> Result<(), BucketError> {
+        let (id, before) = (self.next_id(), self.tree.manifest.clone());
+        let manifest = self.manifest_mut();
+        (manifest.id, manifest.applied, manifest.written_ms) = (id, applied, now_ms);
+        manifest.roots.retain(|root| before.needs(root));
+        if manifest.roots.iter().all(|root| !root.has_foreign) {
+            manifest.sources.clear();
+        }
+        self.tree.dir.put(&format!("{MANIFESTS}/{id}"), vec![self.tree.manifest.encode()]).await
+    }
+}

@@ -1,0 +1,309 @@
+//! Reads what one manifest describes. Every byte is verified against the checksum in its parent. All reads are cancel
+//! safe.
+
+use std::{ops::Range, sync::Arc};
+
+use busbar_machine::{
+    codec::DecodeError,
+    remote::{Extent, LoggedBatch, Manifest, ObjectId, Part, PartKind, Place, decode_list, logged_batches},
+};
+use busbar_proto::{Offset, PartitionId, Term};
+use bytes::{Bytes, BytesMut};
+use futures::FutureExt as _;
+
+use super::{
+    Dir, MANIFESTS, OBJECTS,
+    cache::{Key, Load},
+};
+use crate::env::BucketError;
+
+/// The largest manifest. One of 256 partitions with a petabyte of history has 2 MiB.
+const MANIFEST_BYTES_MAX: u64 = 16 << 20;
+/// What a cached manifest counts for. Its size is not known in advance, and those of followers are seldom read.
+const MANIFEST_CACHE_BYTES: usize = 512 << 10;
+/// A decoded list takes about this many times its stored length.
+const LIST_EXPANSION: usize = 4;
+/// The most downloads that one reader has ahead of its position.
+const PREFETCH_PARTS_MAX: usize = 24;
+
+/// One Raft group's records, as of one manifest. Cheap to clone.
+#[derive(Clone)]
+pub struct Tree {
+    pub(super) dir: Dir,
+    pub(super) manifest: Arc<Manifest>,
+}
+
+/// One partition's view of a part. Those that a [`Tree`] returns are blocks.
+#[derive(Clone, Copy, Debug)]
+pub struct Block {
+    place: Place,
+    kind: PartKind,
+    pub extent: Extent,
+}
+
+impl Block {
+    /// The views of `parts`, which `parent` lists, last first.
+    fn all(parts: &[Part], partition: PartitionId, parent: Option<&Self>) -> impl Iterator<Item = Self> {
+        let (source, end) = parent.map_or((0, Offset::new(u64::MAX)), |it| (it.place.source, it.extent.end));
+        parts.iter().rev().filter_map(move |part| {
+            let extent = part.extent(partition).filter(|extent| extent.start < end)?;
+            let place = Place { source: part.place.source.saturating_add(source), ..part.place };
+            Some(Self { place, kind: part.kind, extent: Extent { end: extent.end.min(end), ..*extent } })
+        })
+    }
+
+    pub fn offsets(&self) -> Range<Offset> {
+        self.extent.start..self.extent.end
+    }
+}
+
+impl Tree {
+    pub(crate) fn new(dir: Dir, manifest: Manifest) -> Self {
+        Self { dir, manifest: Arc::new(manifest) }
+    }
+
+    /// The highest id among the manifests in a Raft group's `dir`.
+    pub async fn newest_id(dir: &Dir) -> Result<Option<ObjectId>, BucketError> {
+        let mut newest = None;
+        dir.join(MANIFESTS).visit(|name| newest = newest.max(name.parse().ok())).await?;
+        Ok(newest)
+    }
+
+    /// The tree of the newest manifest in a Raft group's `dir`; `None` if it has none.
+    pub async fn newest(dir: &Dir) -> Result<Option<Self>, BucketError> {
+        let Some(id) = Self::newest_id(dir).await? else { return Ok(None) };
+        Self::open(dir, MANIFESTS, id).await.map(Some)
+    }
+
+    /// The tree of one manifest in `subdir`, which is [`MANIFESTS`] or [`super::DIVERGED`].
+    pub async fn open(dir: &Dir, subdir: &str, id: ObjectId) -> Result<Self, BucketError> {
+        Ok(Self { dir: dir.clone(), manifest: load_manifest(dir.join(subdir), id).await? })
+    }
+
+    /// Like [`Self::open`], through the cache.
+    pub(crate) async fn open_cached(dir: &Dir, id: ObjectId) -> Result<Self, BucketError> {
+        let load = || load_manifest(dir.join(MANIFESTS), id).boxed();
+        let manifest = dir.store().manifests.get((dir.source().clone(), id, 0), MANIFEST_CACHE_BYTES, load).await?;
+        Ok(Self { dir: dir.clone(), manifest })
+    }
+
+    pub fn dir(&self) -> &Dir {
+        &self.dir
+    }
+
+    pub fn manifest(&self) -> &Manifest {
+        &self.manifest
+    }
+
+    /// The directory of the Raft group that has the object of `place`.
+    fn dir_of(&self, place: &Place) -> Result<Dir, BucketError> {
+        let Some(at) = place.source.checked_sub(1) else { return Ok(self.dir.clone()) };
+        match self.manifest.sources.get(at as usize) {
+            Some(source) => Ok(Dir::new(self.dir.store().clone(), source.clone())),
+            None => Err(self.damaged_manifest(format_args!("it lacks source {}", place.source))),
+        }
+    }
+
+    /// The error for a manifest that contradicts itself.
+    pub fn damaged_manifest(&self, cause: impl std::fmt::Display) -> BucketError {
+        self.dir.damaged(&format!("{MANIFESTS}/{}", self.manifest.id), cause)
+    }
+
+    /// The error for a block whose content is wrong.
+    pub fn damaged(&self, block: &Block, cause: impl std::fmt::Display) -> BucketError {
+        self.dir_of(&block.place).map_or_else(|error| error, |dir| damaged(&dir, &block.place, cause))
+    }
+
+    async fn list(&self, place: &Place) -> Result<Arc<Vec<Part>>, BucketError> {
+        let (dir, bytes) = (self.dir_of(place)?, length(place).saturating_mul(LIST_EXPANSION));
+        dir.store().lists.get(key(&dir, place), bytes, || load_list(&dir, *place)).await
+    }
+
+    /// What a footer or an index lists, as the manifest would list it.
+    pub(super) async fn children(&self, part: &Part) -> Result<Vec<Part>, BucketError> {
+        let end_of = |partition| part.extent(partition).map_or(Offset::ZERO, |extent| extent.end);
+        let child = |child: &Part| child.clone().seen_from(part.place.source).clipped(end_of);
+        Ok(self.list(&part.place).await?.iter().filter_map(child).collect())
+    }
+
+    /// Visits a partition's parts in offset order, and descends into those that `enters`. Returns the first block that
+    /// it enters. Deleted records are visited too.
+    pub async fn find(
+        &self,
+        partition: PartitionId,
+        mut enters: impl FnMut(&Extent) -> bool,
+    ) -> Result<Option<Block>, BucketError> {
+        let mut stack: Vec<Block> = Block::all(&self.manifest.roots, partition, None).collect();
+        while let Some(next) = stack.pop() {
+            match next.kind {
+                _ if !enters(&next.extent) => {}
+                PartKind::Block => return Ok(Some(next)),
+                _ => stack.extend(Block::all(&self.list(&next.place).await?, partition, Some(&next))),
+            }
+        }
+        Ok(None)
+    }
+
+    /// The block that covers `offset`, which must be retained.
+    pub async fn block_at(&self, partition: PartitionId, offset: Offset) -> Result<Block, BucketError> {
+        let found = self.find(partition, |extent| extent.end > offset).await?.filter(|it| it.extent.start <= offset);
+        found.ok_or_else(|| self.damaged_manifest(format_args!("it lacks offset {offset} of partition {partition}")))
+    }
+
+    /// A block's bytes, for [`busbar_machine::remote::frames`]. They stay in the cache for a while, or until
+    /// [`Self::release`].
+    pub(crate) async fn load(&self, block: &Block) -> Result<Bytes, BucketError> {
+        let (dir, place) = (self.dir_of(&block.place)?, block.place);
+        dir.store().blocks.get(key(&dir, &place), length(&place), || load_block(&dir, place)).await
+    }
+
+    pub(crate) fn release(&self, block: &Block) {
+        if let Ok(dir) = self.dir_of(&block.place) {
+            dir.store().blocks.release(&key(&dir, &block.place));
+        }
+    }
+
+    /// The batches of a block that end above `from`. The first may begin below it.
+    pub async fn batches(&self, block: &Block, from: Offset) -> Result<Vec<LoggedBatch>, BucketError> {
+        let bytes = self.load(block).await?;
+        self.release(block);
+        let batches: Result<_, _> = logged_batches(&bytes, from..block.extent.end).collect();
+        batches.map_err(|error| self.damaged(block, error))
+    }
+
+    /// Starts to download about `bytes` of `offsets`, as far as the cache has room. It does not wait, so it finds
+    /// more blocks in a later call, when their footers have arrived.
+    pub fn prefetch(&self, partition: PartitionId, offsets: Range<Offset>, mut bytes: u64) {
+        let mut stack: Vec<Block> = Block::all(&self.manifest.roots, partition, None).collect();
+        let mut parts = 0;
+        while let Some(next) = stack.pop().filter(|_| bytes > 0 && parts < PREFETCH_PARTS_MAX) {
+            if next.extent.end <= offsets.start || next.extent.start >= offsets.end {
+                continue;
+            }
+            let (Ok(dir), place) = (self.dir_of(&next.place), next.place) else { return };
+            let (store, key) = (dir.store(), key(&dir, &place));
+            let started = match next.kind {
+                PartKind::Block => {
+                    store.blocks.prefetch(&key, length(&place), || load_block(&dir, place)).map(|_| None)
+                }
+                _ => {
+                    store.lists.prefetch(&key, length(&place).saturating_mul(LIST_EXPANSION), || load_list(&dir, place))
+                }
+            };
+            match started {
+                Some(Some(list)) => stack.extend(Block::all(&list, partition, Some(&next))),
+                Some(None) => (bytes, parts) = (bytes.saturating_sub(next.extent.bytes), parts + 1),
+                None => return,
+            }
+        }
+    }
+
+    /// All blocks of the object that ends with `footer`, with one request and past the cache.
+    pub async fn download(&self, footer: &Part) -> Result<Vec<(Block, Bytes)>, BucketError> {
+        let dir = self.dir_of(&footer.place)?;
+        let object = dir.get_range(&object_name(&footer.place), 0..footer.place.end()).await?;
+        let part_of = |place: &Place| {
+            let part = object.get(place.position as usize..place.end() as usize).unwrap_or_default();
+            verified(&dir, place, object.slice_ref(part))
+        };
+        let listed = decode_list(&part_of(&footer.place)?).map_err(|error| damaged(&dir, &footer.place, error))?;
+        let mut blocks = Vec::new();
+        for extent in &footer.extents {
+            let parent = Block { place: footer.place, kind: footer.kind, extent: *extent };
+            let views: Vec<Block> = Block::all(&listed, extent.partition, Some(&parent)).collect();
+            for block in views.into_iter().rev() {
+                blocks.push((block, adapted(&dir, &block.place, part_of(&block.place)?)?));
+            }
+        }
+        Ok(blocks)
+    }
+
+    /// A walk over the footers and indexes that have retained records.
+    pub fn walk(&self) -> Walk<'_> {
+        Walk { tree: self, stack: self.manifest.roots.iter().rev().cloned().collect() }
+    }
+}
+
+/// See [`Tree::walk`]. Each index comes before what it lists, and each partition's offsets ascend.
+pub struct Walk<'a> {
+    tree: &'a Tree,
+    pub(super) stack: Vec<Part>,
+}
+
+impl Walk<'_> {
+    /// The next part. After an error, which is an index that can't be read, the walk can go on.
+    pub async fn next(&mut self) -> Result<Option<Part>, BucketError> {
+        while let Some(part) = self.stack.pop() {
+            if !self.tree.manifest.needs(&part) {
+                continue;
+            }
+            if part.kind == PartKind::Index {
+                self.stack.extend(self.tree.children(&part).await?.into_iter().rev());
+            }
+            return Ok(Some(part));
+        }
+        Ok(None)
+    }
+}
+
+fn key(dir: &Dir, place: &Place) -> Key {
+    (dir.source().clone(), place.object, place.position)
+}
+
+fn length(place: &Place) -> usize {
+    place.length.try_into().unwrap_or(usize::MAX)
+}
+
+pub(super) fn object_name(place: &Place) -> String {
+    format!("{OBJECTS}/{}", place.object)
+}
+
+fn damaged(dir: &Dir, place: &Place, cause: impl std::fmt::Display) -> BucketError {
+    dir.damaged(&object_name(place), format_args!("in bytes {} to {}, {cause}", place.position, place.end()))
+}
+
+fn verified(dir: &Dir, place: &Place, bytes: Bytes) -> Result<Bytes, BucketError> {
+    match bytes.len() as u64 == place.length && crc32fast::hash(&bytes) == place.crc {
+        true => Ok(bytes),
+        false => Err(damaged(dir, place, "the checksum does not match")),
+    }
+}
+
+/// Gives the batches of another cluster the leader epoch 0. A Kafka consumer would take a higher one than its leader's
+/// for a sign that records were lost.
+fn adapted(dir: &Dir, place: &Place, block: Bytes) -> Result<Bytes, BucketError> {
+    if place.source == 0 {
+        return Ok(block);
+    }
+    let mut out = BytesMut::with_capacity(block.len());
+    let restamp = |batch: Result<LoggedBatch, DecodeError>| {
+        batch.map(|batch| LoggedBatch { epoch: Term::new(0), ..batch }.put_frame(&mut out))
+    };
+    let restamped = logged_batches(&block, Offset::ZERO..Offset::new(u64::MAX)).try_for_each(restamp);
+    restamped.map(|()| out.freeze()).map_err(|error| damaged(dir, place, error))
+}
+
+async fn load_manifest(dir: Dir, id: ObjectId) -> Result<Arc<Manifest>, BucketError> {
+    let name = id.to_string();
+    match Manifest::decode(&dir.get(&name, MANIFEST_BYTES_MAX).await?) {
+        Ok(manifest) if manifest.id == id => Ok(Arc::new(manifest)),
+        Ok(other) => Err(dir.damaged(&name, format_args!("it has the content of manifest {}", other.id))),
+        Err(error) => Err(dir.damaged(&name, error)),
+    }
+}
+
+async fn load_place(dir: &Dir, place: &Place) -> Result<Bytes, BucketError> {
+    verified(dir, place, dir.get_range(&object_name(place), place.position..place.end()).await?)
+}
+
+fn load_list(dir: &Dir, place: Place) -> Load<Arc<Vec<Part>>> {
+    let dir = dir.clone();
+    Box::pin(async move {
+        decode_list(&load_place(&dir, &place).await?).map(Arc::new).map_err(|error| damaged(&dir, &place, error))
+    })
+}
+
+fn load_block(dir: &Dir, place: Place) -> Load<Bytes> {
+    let dir = dir.clone();
+    Box::pin(async move { adapted(&dir, &place, load_place(&dir, &place).await?) })
+}
