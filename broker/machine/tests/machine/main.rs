@@ -30,6 +30,7 @@ mod partition_model;
 mod partition_rules;
 mod partition_trace;
 mod partition_transactions;
+mod remote;
 mod shared_group;
 mod support;
 mod topic_growth;

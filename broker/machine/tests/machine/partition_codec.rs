@@ -271,7 +271,7 @@ proptest! {
     #[test]
     fn any_bytes_are_a_checkpoint_or_an_error(mut bytes in vec(prop_oneof![0..4_u8, any::<u8>()], 0..80), known: bool) {
         if known && let Some(version) = bytes.first_mut() {
-            *version = 1 + *version % 4;
+            *version = 1 + *version % 5;
         }
         bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
         if let Ok(machine) = PartitionMachine::decode(&bytes) {

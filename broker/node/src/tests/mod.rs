@@ -10,6 +10,7 @@ mod network;
 mod queues;
 mod read_barrier;
 mod rebuild;
+mod remote;
 mod removal;
 mod repair;
 mod rollback;

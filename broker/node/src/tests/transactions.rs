@@ -47,14 +47,14 @@ fn response() -> (Respond, oneshot::Receiver<PublishResult>) {
 
 /// A transactional producer.
 #[derive(Clone)]
-struct Writer {
+pub(super) struct Writer {
     id: TransactionalId,
     producer: Producer,
     adds_partition: bool,
 }
 
 impl Writer {
-    async fn init(brokers: &[&Broker], name: &str) -> Self {
+    pub(super) async fn init(brokers: &[&Broker], name: &str) -> Self {
         for broker in brokers {
             assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.feature_level() >= FeatureLevel::V6).await);
         }
@@ -86,7 +86,7 @@ impl Writer {
         }
     }
 
-    async fn send(&self, brokers: &[&Broker], topic: TopicId, sequence: i32) -> Result<u64, Refusal> {
+    pub(super) async fn send(&self, brokers: &[&Broker], topic: TopicId, sequence: i32) -> Result<u64, Refusal> {
         let send = async |broker: &Broker| {
             let (respond, response) = response();
             broker.publish.publish(&CONTEXT, topic, PARTITION, self.batch(sequence), respond).await;
@@ -95,7 +95,7 @@ impl Writer {
         retry(brokers, send).await.map(|stored| stored.base_offset.get())
     }
 
-    async fn end(&mut self, brokers: &[&Broker], outcome: Outcome) {
+    pub(super) async fn end(&mut self, brokers: &[&Broker], outcome: Outcome) {
         let end = async |broker: &Broker| broker.transactions.end(&CONTEXT, &self.id, self.producer, outcome).await;
         let ended = retry(brokers, end).await.unwrap();
         self.producer = ended.next;

@@ -1,0 +1,152 @@
+//! Tests of a partition's state of remote storage, and of the formats in the bucket.
+
+use busbar_machine::{
+    partition::{Applied, BatchSummary, EntryHead, PartitionMachine},
+    remote::{
+        LoggedBatch, Manifest, ObjectId, ObjectWriter, OffsetRange, Part, RemoteChange, Source, decode_list,
+        logged_batches,
+    },
+};
+use busbar_proto::{Offset, PartitionId, Term, batch};
+use bytes::Bytes;
+use proptest::{collection::vec, prelude::*};
+
+use crate::support::{Log, Sent, seeded};
+
+fn claim(epoch: u64) -> EntryHead {
+    EntryHead::Remote(RemoteChange::Claim { epoch })
+}
+
+fn commit((epoch, number): (u64, u64), start: u64, end: u64, local_start: u64) -> EntryHead {
+    let [start, end, local_start] = [start, end, local_start].map(Offset::new);
+    let manifest = ObjectId { epoch, number };
+    EntryHead::Remote(RemoteChange::Commit { manifest, start, end, local_start, latest_time_ms: 5 })
+}
+
+fn trim(log_start: u64) -> EntryHead {
+    EntryHead::Trim { log_start: Offset::new(log_start) }
+}
+
+/// A partition with the offsets 0 to 100.
+fn filled(log: &mut Log) -> PartitionMachine {
+    let (mut machine, batches) = (PartitionMachine::new(), vec![Sent::anonymous(100).at(0)]);
+    let _ = machine.apply(log.next(1), &EntryHead::Batches { epoch: Term::new(1), stamped_ms: 0, batches });
+    machine
+}
+
+fn starts(machine: &PartitionMachine) -> [u64; 3] {
+    [machine.log_start(), machine.local_start(), machine.upload_start()].map(Offset::get)
+}
+
+#[test]
+fn only_the_current_writer_commits_and_the_local_start_follows_it() {
+    let mut log = Log::default();
+    let mut machine = filled(&mut log);
+    // (entry, whether it has an effect, [log start, local start, upload start])
+    for (head, has_effect, wanted, why) in [
+        (commit((1, 0), 0, 10, 10), false, [0, 0, 0], "nobody has claimed"),
+        (trim(5), true, [5, 5, 5], "before the first writer"),
+        (claim(2), true, [5, 5, 5], "a claim brings nothing back"),
+        (claim(2), false, [5, 5, 5], "an epoch has one writer"),
+        (trim(8), true, [8, 8, 8], "during the upload"),
+        (commit((2, 3), 5, 40, 20), true, [8, 20, 40], "the deleted records stay deleted"),
+        (commit((2, 2), 8, 50, 50), false, [8, 20, 40], "a late commit"),
+        (commit((2, 4), 8, 101, 0), false, [8, 20, 40], "beyond the high watermark"),
+        (commit((2, 5), 8, 50, 90), true, [8, 50, 50], "what is not uploaded stays"),
+        (claim(3), true, [8, 50, 50], "another writer"),
+        (commit((2, 6), 8, 60, 60), false, [8, 50, 50], "the first is fenced"),
+        (trim(30), true, [30, 50, 50], "only in the bucket"),
+        (trim(70), true, [70, 70, 70], "beyond the upload"),
+        (commit((3, 1), 30, 60, 60), true, [70, 70, 70], "all of it is deleted by now"),
+    ] {
+        assert_eq!(EntryHead::decode(&head.encode()).unwrap(), head);
+        assert_eq!(machine.apply(log.next(1), &head) != Applied::NoChange, has_effect, "{why}");
+        assert_eq!(starts(&machine), wanted, "{why}");
+        assert_eq!(PartitionMachine::decode(&machine.encode()).unwrap(), machine, "{why}");
+    }
+}
+
+#[test]
+fn a_replica_that_begins_with_a_checkpoint_has_the_same_log_start_once_it_has_caught_up() {
+    let entries = [claim(1), commit((1, 1), 0, 60, 0), trim(10), commit((1, 3), 10, 100, 100)];
+    for installed_after in 0..=entries.len() {
+        let mut log = Log::default();
+        let mut machine = filled(&mut log);
+        entries[..installed_after].iter().for_each(|head| drop(machine.apply(log.next(1), head)));
+        machine.begin_after_checkpoint();
+        entries[installed_after..].iter().for_each(|head| drop(machine.apply(log.next(1), head)));
+        assert_eq!(starts(&machine), [10, 100, 100], "after {installed_after} entries");
+    }
+}
+
+fn logged(offset: u64, bytes: usize) -> LoggedBatch {
+    let mut batch = vec![7; bytes];
+    batch::stamp(&mut batch, Offset::new(offset), 3);
+    let summary = BatchSummary { bytes: bytes as u32, digest_bytes: 1, key_bytes: 2, ..Sent::anonymous(2).at(offset) };
+    let (digest, keys) = (Bytes::from_static(b"d"), Bytes::from_static(b"kk"));
+    LoggedBatch { epoch: Term::new(3), stamped_ms: offset as i64, summary, batch: batch.into(), digest, keys }
+}
+
+/// Partition 1 has the offsets 11 to 30, with gaps. Partition 4 has only a gap.
+fn object(batches: &[LoggedBatch]) -> (Part, Bytes) {
+    let mut writer = ObjectWriter::new(ObjectId { epoch: 2, number: 9 });
+    writer.seek(PartitionId::new(1), Offset::new(11));
+    batches.iter().for_each(|batch| writer.push(batch));
+    writer.skip_to(Offset::new(30));
+    writer.seek(PartitionId::new(4), Offset::ZERO);
+    writer.skip_to(Offset::new(5));
+    let object = writer.finish(0).unwrap();
+    (object.part, object.chunks.concat().into())
+}
+
+#[test]
+fn the_blocks_of_an_object_cover_its_offsets_and_have_its_batches() {
+    let batches = [logged(10, 100), logged(14, 3 << 20), logged(16, 100), logged(20, 100)];
+    let (footer, bytes) = object(&batches);
+    let blocks = decode_list(&bytes[footer.place.position as usize..]).unwrap();
+    let covered =
+        blocks.iter().map(|it| (it.extents[0].partition.get(), it.extents[0].start.get(), it.extents[0].end.get()));
+    assert_eq!(covered.collect::<Vec<_>>(), [(1, 11, 12), (1, 12, 16), (1, 16, 30), (4, 0, 5)]);
+    let extent = footer.extent(PartitionId::new(1)).unwrap();
+    assert_eq!((extent.first_append_ms, extent.last_append_ms, extent.bytes), (10, 20, footer.place.position));
+    let records = bytes.slice(..footer.place.position as usize);
+    let read =
+        |from, to| logged_batches(&records, Offset::new(from)..Offset::new(to)).map(Result::unwrap).collect::<Vec<_>>();
+    assert_eq!(read(11, 30), batches);
+    assert_eq!(read(12, 18), batches[1..3]);
+}
+
+/// These bytes are in buckets: a change here needs a new version, and a reader of the old one.
+#[test]
+fn the_encodings_are_stable() {
+    let (footer, bytes) = object(&[logged(10, 61)]);
+    let manifest = Manifest {
+        id: ObjectId { epoch: 2, number: 10 },
+        applied: (3, 40),
+        written_ms: 1_000,
+        erased_ms: 500,
+        offsets: [(PartitionId::new(1), OffsetRange { start: Offset::new(11), end: Offset::new(30) })].into(),
+        sources: vec![Source { url: "s3://b".to_owned(), path: "c".to_owned() }],
+        roots: vec![footer.clone().seen_from(1)],
+        staged: vec![footer],
+    };
+    assert_eq!(Manifest::decode(&manifest.encode()).unwrap(), manifest);
+    assert_eq!(manifest.id.to_string().parse(), Ok(manifest.id));
+    assert_eq!(commit((2, 3), 5, 40, 20).encode()[..], [1, 7, 2, 2, 3, 5, 40, 20, 10]);
+    let checksum = |bytes: &[u8]| (bytes.len(), crc32fast::hash(&bytes[..bytes.len() - 4]));
+    assert_eq!([checksum(&bytes), checksum(&manifest.encode())], [(0, 0), (0, 0)]);
+}
+
+proptest! {
+    #![proptest_config(seeded(256))]
+
+    #[test]
+    fn arbitrary_bytes_are_refused_without_a_panic(mut bytes in vec(0_u8..4, 0..80)) {
+        let _ = logged_batches(&bytes.clone().into(), Offset::ZERO..Offset::new(9)).count();
+        bytes.insert(0, 1);
+        if let Ok(list) = decode_list(&bytes) {
+            prop_assert_eq!(&busbar_machine::remote::encode_list(&list)[..], &bytes[..]);
+        }
+        prop_assert!(Manifest::decode(&bytes).is_err());
+    }
+}
