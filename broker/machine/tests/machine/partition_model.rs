@@ -308,6 +308,7 @@ impl World {
             Applied::Fenced { producer, epoch } => {
                 self.fenced.insert(producer.get(), epoch.get());
             }
+            Applied::RemoteChanged => panic!("no entry of this model is about the bucket"),
             Applied::Trimmed { log_start } => assert!(log_start > before.log_start()),
             Applied::TombstoneHorizon { .. } => unreachable!("none was proposed"),
             Applied::NoChange => assert_eq!(self.machine.log_start(), before.log_start()),

@@ -88,6 +88,7 @@ impl Trace {
                 format!("{at} stored {base_offset}..{next_offset} in {batches} batches")
             }
             Applied::Rejected(reason) => format!("{at} rejected: {reason}"),
+            Applied::RemoteChanged => format!("{at} remote storage changed"),
             Applied::Trimmed { log_start } => format!("{at} log starts at {log_start}"),
             Applied::Fenced { producer, epoch } => format!("{at} producer {producer} is fenced below epoch {epoch}"),
             Applied::TombstoneHorizon { offset } => format!("{at} tombstone horizon at {offset}"),
