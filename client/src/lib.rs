@@ -125,6 +125,7 @@ mod producer;
 mod publish_check;
 mod queue;
 mod record;
+mod remote_status;
 mod report;
 mod resilience;
 mod runtime;

@@ -23,7 +23,7 @@ use crate::{
 /// ```
 #[derive(Clone, Debug)]
 pub struct TopicConfigs {
-    cluster: Arc<Cluster>,
+    pub(crate) cluster: Arc<Cluster>,
 }
 
 impl TopicConfigs {

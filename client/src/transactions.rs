@@ -124,16 +124,7 @@ impl Transactions {
 
     pub(crate) fn with_stable_offsets(&self, mut topic: v1::DescribeTopicResponse) -> BoxFuture<'_, StableTopic> {
         Box::pin(async move {
-            let mut by_leader: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
-            for state in topic.partitions.iter().filter(|state| state.leader != 0) {
-                by_leader.entry(state.leader).or_default().push(state.partition);
-            }
-            if by_leader.keys().any(|&leader| self.cluster.address_of(NodeId::new(leader)).is_none()) {
-                // The node has joined since the client last listed them.
-                let request = v1::MetadataRequest { topics: vec![topic.name.clone()] };
-                let metadata = self.call(self.read("list the nodes"), &request).await;
-                self.cluster.learn_addresses(&metadata.unwrap_or_default().nodes);
-            }
+            let by_leader = self.partitions_by_leader(&topic).await;
             let ask = |(leader, partitions)| self.ask_leader(NodeId::new(leader), topic.id.clone(), partitions);
             let responses = join_all(by_leader.into_iter().map(ask)).await;
             let mut stable: BTreeMap<u32, u64> = responses.into_iter().flatten().collect();
@@ -145,6 +136,21 @@ impl Transactions {
             }
             (topic, stable)
         })
+    }
+
+    /// The partitions of each leader. Afterwards the client knows their addresses, if it can find them.
+    pub(crate) async fn partitions_by_leader(&self, topic: &v1::DescribeTopicResponse) -> BTreeMap<u64, Vec<u32>> {
+        let mut by_leader: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
+        for state in topic.partitions.iter().filter(|state| state.leader != 0) {
+            by_leader.entry(state.leader).or_default().push(state.partition);
+        }
+        if by_leader.keys().any(|&leader| self.cluster.address_of(NodeId::new(leader)).is_none()) {
+            // The node has joined since the client last listed them.
+            let request = v1::MetadataRequest { topics: vec![topic.name.clone()] };
+            let metadata = self.call(self.read("list the nodes"), &request).await;
+            self.cluster.learn_addresses(&metadata.unwrap_or_default().nodes);
+        }
+        by_leader
     }
 
     /// The last stable offsets that a node confirms. An older broker has no transactions, so it sets no limit.

@@ -37,7 +37,7 @@ pub(crate) fn partitions_text(partitions: &[u32]) -> String {
 }
 
 /// `10GiB`, or `1000 bytes` if no unit divides the size.
-fn bytes_text(bytes: u64) -> String {
+pub(crate) fn bytes_text(bytes: u64) -> String {
     if bytes.is_multiple_of(1 << 10) { units::size_text(bytes) } else { count(bytes, "byte") }
 }
 

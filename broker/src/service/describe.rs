@@ -13,10 +13,10 @@ use bytes::Bytes;
 use super::{
     authorization::{Authorizer, topics::unknown_topic},
     context::RequestContext,
-    replica_states, views,
+    remote_status, replica_states, views,
 };
 use crate::{
-    cluster::{LocalNode, quorum},
+    cluster::{LocalNode, local_node::unknown_topic_id, quorum},
     telemetry::VERSION,
 };
 
@@ -109,6 +109,21 @@ impl DescribeHandler {
         let sets =
             self.node.catalog.read(|it| Some(it.placement().sets_of(it.topics().by_name(name)?).map(view).collect()));
         sets.ok_or_else(|| unknown_topic(&self.authorizer, context, name))
+    }
+
+    /// A topic's settings for remote storage, and the state of its Raft groups that this node leads.
+    pub async fn remote_status(
+        &self,
+        context: &RequestContext,
+        id: TopicId,
+    ) -> Result<ops::GetRemoteStatusResponse, Refusal> {
+        self.authorizer.admit(context).await?;
+        let config = || self.node.catalog.read(|catalog| catalog.topics().by_id(id).map(|topic| topic.config));
+        if config().is_none() {
+            self.authorizer.catch_up().await?;
+        }
+        self.authorizer.require_topic(context, id, |name| Access::DescribeTopic(name)).await?;
+        Ok(remote_status::of_topic(&self.node, id, &config().ok_or_else(|| unknown_topic_id(id))?))
     }
 
     /// Describes the catalog's Raft group, without calling other nodes.

@@ -53,6 +53,7 @@ pub mod publish_throttle;
 mod publish_verification;
 pub mod queues;
 mod record_check;
+mod remote_status;
 mod replica_states;
 pub mod safe_stop;
 pub mod topic_lookup;

@@ -99,6 +99,7 @@ rpcs! {
         create_configured_topic(ops::CreateConfiguredTopicRequest) -> v1::CreateTopicResponse;
         describe_topic_configs(ops::DescribeTopicConfigsRequest) -> ops::TopicConfigList;
         alter_topic_configs(ops::AlterTopicConfigsRequest) -> ops::TopicConfigList;
+        get_remote_status(ops::GetRemoteStatusRequest) -> ops::GetRemoteStatusResponse;
         grow_topic(ops::GrowTopicRequest) -> ops::GrowTopicResponse;
         list_partition_sets(ops::ListPartitionSetsRequest) -> ops::ListPartitionSetsResponse;
     }

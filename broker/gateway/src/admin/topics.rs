@@ -17,7 +17,7 @@ use crate::{
     problem::Problem,
     state::Gateway,
     views::{
-        topics::{Deleted, Partition, Topic, TopicConfigs},
+        topics::{Deleted, Partition, Topic, TopicConfigs, TopicDetails},
         why::RecordState,
     },
 };
@@ -81,7 +81,7 @@ struct NewTopic {
     /// From 1 KiB; null or 0 = 1 MiB.
     #[schema(maximum = 67_108_864)]
     max_batch_bytes: Option<u32>,
-    /// Values by the names of Kafka's topic configs. They override the settings above.
+    /// Values by the names of Kafka's topic configs, such as `remote.storage.enable`. They override the settings above.
     configs: Option<BTreeMap<String, String>>,
 }
 
@@ -139,9 +139,12 @@ async fn create_topic(caller: Caller, Json(new): Json<NewTopic>) -> Result<(Stat
 
 /// Get a topic's settings
 #[utoipa::path(get, path = "/v1/topics/{topic}", tag = "topics", params(TopicPath),
-    responses((status = OK, description = "The topic.", body = Topic)))]
-async fn get_topic(caller: Caller, Path(path): Path<TopicPath>) -> Result<Json<Topic>, Problem> {
-    Ok(Json(caller.client().admin().describe_topic(path.topic).await?.into()))
+    responses((status = OK, description = "The topic.", body = TopicDetails)))]
+async fn get_topic(caller: Caller, Path(path): Path<TopicPath>) -> Result<Json<TopicDetails>, Problem> {
+    let admin = caller.client().admin();
+    let described = admin.describe_topic(path.topic).await?;
+    let remote = admin.topic_configs().remote_settings(&described.id).await?;
+    Ok(Json(TopicDetails { topic: described.into(), storage: (&remote).into() }))
 }
 
 /// A setting that is absent stays as it is. The topic's configs have more settings.
@@ -247,7 +250,7 @@ struct PartitionList {
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 struct PartitionOptions {
-    /// Only partitions without a leader, or with a replica that is not in sync.
+    /// Only partitions without a leader, with a replica that is not in sync, or whose remote storage fails.
     in_trouble: Option<bool>,
     #[param(inline)]
     sort: Option<PartitionOrder>,
@@ -275,9 +278,14 @@ async fn list_partitions(
     let admin = caller.client().admin();
     let described = admin.describe_topic(&path.topic).await?;
     let sets = admin.placement().partition_sets(path.topic).await?;
-    let mut partitions = Partition::with_groups(described.partitions, &sets);
+    let remote = admin.topic_configs().remote_status(&described).await?;
+    let mut partitions = Partition::of_topic(described.partitions, &sets, &remote);
     if options.in_trouble == Some(true) {
-        partitions.retain(|it| it.leader.is_none() || it.is_under_replicated());
+        partitions.retain(|it| {
+            it.leader.is_none()
+                || it.is_under_replicated()
+                || it.remote.as_ref().is_some_and(|it| !it.failures.is_empty())
+        });
     }
     let value = |it: &Partition| match options.sort {
         None | Some(PartitionOrder::Partition) => it.partition.into(),

@@ -12,6 +12,7 @@ pub mod policies;
 pub mod position;
 pub mod queues;
 pub mod record;
+pub mod remote;
 pub mod topics;
 pub mod transactions;
 pub mod why;

@@ -6,7 +6,10 @@ use busbar_proto::{TopicId, ops, v1};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::some_unless_zero;
+use super::{
+    remote::{RemotePartition, RemoteSettings},
+    some_unless_zero,
+};
 
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Topic {
@@ -16,6 +19,32 @@ pub struct Topic {
     pub partitions: usize,
     #[serde(flatten)]
     pub settings: TopicSettings,
+}
+
+/// A topic, with what a list of topics leaves out.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct TopicDetails {
+    #[serde(flatten)]
+    pub topic: Topic,
+    #[serde(flatten)]
+    pub storage: Storage,
+}
+
+#[derive(Debug, Default, Serialize, ToSchema)]
+#[schema(as = TopicStorage)]
+pub struct Storage {
+    /// Only with remote storage.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub remote: Option<RemoteSettings>,
+    /// Only while a restore is in progress, during which the topic serves no client.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub restoring: Option<bool>,
+}
+
+impl From<&ops::GetRemoteStatusResponse> for Storage {
+    fn from(status: &ops::GetRemoteStatusResponse) -> Self {
+        Self { remote: RemoteSettings::of(status), restoring: status.restoring.then_some(true) }
+    }
 }
 
 impl From<v1::Topic> for Topic {
@@ -118,6 +147,9 @@ pub struct Partition {
     /// Only in a topic whose partitions share Raft groups. Those of one group have the same replicas and move together.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub raft_group: Option<u64>,
+    /// Only in the description of a topic with remote storage, if the partition's leader responds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub remote: Option<RemotePartition>,
 }
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -141,18 +173,27 @@ impl From<v1::PartitionState> for Partition {
             moving_to: state.moving_to,
             asleep: state.asleep,
             raft_group: None,
+            remote: None,
         }
     }
 }
 
 impl Partition {
-    /// Partitions of one topic, with their Raft groups if `sets` has a shared one.
-    pub fn with_groups(states: Vec<v1::PartitionState>, sets: &[ops::PartitionSet]) -> Vec<Self> {
+    /// Partitions of one topic, with their Raft groups if `sets` has a shared one, and their state in the bucket.
+    pub fn of_topic(
+        states: Vec<v1::PartitionState>,
+        sets: &[ops::PartitionSet],
+        status: &ops::GetRemoteStatusResponse,
+    ) -> Vec<Self> {
         let members = sets.iter().flat_map(|set| set.partitions.iter().map(|partition| (*partition, set.raft_group)));
         let is_shared = sets.iter().any(|set| set.partitions.len() > 1);
         let groups: BTreeMap<u32, u64> = members.filter(|_| is_shared).collect();
-        let view =
-            |state: v1::PartitionState| Self { raft_group: groups.get(&state.partition).copied(), ..state.into() };
+        let mut remote = RemotePartition::by_number(status);
+        let view = |state: v1::PartitionState| Self {
+            raft_group: groups.get(&state.partition).copied(),
+            remote: remote.remove(&state.partition),
+            ..state.into()
+        };
         states.into_iter().map(view).collect()
     }
 

@@ -8,8 +8,8 @@ use busbar_proto::{
     Refusal, TopicName,
     ops::{
         AlterTopicConfigsRequest, CreateConfiguredTopicRequest, CreateTopicRequest, DescribeTopicConfigsRequest,
-        GetPartitionCountsRequest, GetPartitionCountsResponse, GrowTopicRequest, GrowTopicResponse,
-        ListPartitionSetsRequest, ListPartitionSetsResponse, TopicConfigList,
+        GetPartitionCountsRequest, GetPartitionCountsResponse, GetRemoteStatusRequest, GetRemoteStatusResponse,
+        GrowTopicRequest, GrowTopicResponse, ListPartitionSetsRequest, ListPartitionSetsResponse, TopicConfigList,
         topics_server::{Topics, TopicsServer},
     },
     v1::CreateTopicResponse,
@@ -68,6 +68,14 @@ impl Topics for TopicsService {
     ) -> Result<Response<TopicConfigList>, Status> {
         let (context, request) = convert::split(request);
         Ok(Response::new(topic_configs::alter(&self.broker, &context, &request.name, &request.changes).await?))
+    }
+
+    async fn get_remote_status(
+        &self,
+        request: Request<GetRemoteStatusRequest>,
+    ) -> Result<Response<GetRemoteStatusResponse>, Status> {
+        let (context, request) = convert::split(request);
+        Ok(Response::new(self.broker.describe.remote_status(&context, convert::topic_id(&request.topic_id)?).await?))
     }
 
     async fn grow_topic(&self, request: Request<GrowTopicRequest>) -> Result<Response<GrowTopicResponse>, Status> {

@@ -69,11 +69,16 @@ async fn offset_at(
     is_committed: bool,
 ) -> Result<ListOffsetsPartitionResponse, ErrorCode> {
     let (log_start, last_stable, high_watermark) = replica.log().stable_bounds();
+    let (local_start, upload_start) = replica.read_state(|state| (state.local_start(), state.upload_start()));
+    let is_remote = replica.config().remote.is_enabled;
     let is_visible = |found: &TimedOffset| !is_committed || found.offset < replica.log().stable_bounds().1;
     let untimed = |offset| Ok(Some(TimedOffset { offset, timestamp_ms: -1, leader_epoch }));
     let found = match (time_ms, version) {
         (LATEST, _) => untimed(if is_committed { last_stable } else { high_watermark }),
-        (EARLIEST, _) | (EARLIEST_LOCAL, 8..) => untimed(log_start),
+        (EARLIEST, _) => untimed(log_start),
+        (EARLIEST_LOCAL, 8..) => untimed(local_start),
+        (LATEST_TIERED, 9..) if is_remote && upload_start > log_start => untimed(Offset::new(upload_start.get() - 1)),
+        (EARLIEST_PENDING_UPLOAD, 11..) if is_remote => untimed(upload_start),
         (LATEST_TIERED, 9..) | (EARLIEST_PENDING_UPLOAD, 11..) => Ok(None),
         (0.., _) => replica.first_record_at(time_ms).await.map(|found| found.filter(is_visible)),
         (MAX_TIMESTAMP, 7..) => replica.record_with_max_timestamp().await.map(|found| found.filter(is_visible)),

@@ -38,6 +38,19 @@ pub enum RemoteJob {
     Sweep,
 }
 
+impl RemoteJob {
+    pub const ALL: [Self; 4] = [Self::Upload, Self::Rewrite, Self::Retention, Self::Sweep];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Upload => "upload",
+            Self::Rewrite => "rewrite",
+            Self::Retention => "retention",
+            Self::Sweep => "sweep",
+        }
+    }
+}
+
 /// How the leader's work goes. It is the default on a follower.
 #[derive(Clone, Debug, Default)]
 pub struct RemoteStatus {
@@ -51,6 +64,13 @@ pub struct RemoteStatus {
     pub failures: std::collections::BTreeMap<RemoteJob, String>,
     /// Whether a compacted log is being uploaded again. Tombstones stay meanwhile.
     pub is_replacing: bool,
+}
+
+impl RemoteStatus {
+    /// How long the oldest record that is not in the bucket has waited; 0 without one.
+    pub fn lag_ms(&self, now_ms: i64) -> u64 {
+        self.pending_since_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms).max(0).unsigned_abs())
+    }
 }
 
 /// One Raft group's place in the bucket.

@@ -15,6 +15,7 @@ use super::{
     queue_metrics::QueueMetrics,
     quota_metrics,
     readiness::{NodeState, Readiness},
+    remote_metrics,
     startup::{self, Recovery},
     traffic::TrafficHandler,
     transaction_metrics,
@@ -80,6 +81,7 @@ impl MonitoringHandler {
         self.groups.export(&self.node, out);
         self.queues.export(out);
         transaction_metrics::export(&self.node, out);
+        remote_metrics::export(&self.node, out);
         self.authorizer.audit().export(out);
         self.node.tls.export(out);
     }

@@ -11,6 +11,7 @@
 //! | `group_metrics` | the lag of consumer groups |
 //! | `queue_metrics` | the backlogs of queues, which a task collects from the partitions' leaders |
 //! | `transaction_metrics` | the counts and ages of transactions |
+//! | `remote_metrics` | the lag of uploads, and the requests to buckets |
 //! | `quota_metrics`, `fault_metrics` | the metrics of rate limits, and of injected faults |
 //! | `traffic` | the rates of producers, topics, groups and the node |
 
@@ -22,6 +23,7 @@ mod node_metrics;
 mod queue_metrics;
 mod quota_metrics;
 mod readiness;
+mod remote_metrics;
 mod startup;
 pub mod traffic;
 mod transaction_metrics;

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The label of the counters that topics share. No topic has this name, because the prefix is reserved.
-const OTHER_TOPICS: &str = "__other";
+pub(super) const OTHER_TOPICS: &str = "__other";
 /// These reasons always have a series, so that a sum over errors is 0 rather than empty.
 const COMMON_PUBLISH_ERRORS: &[Reason] = &[Reason::NoLeader, Reason::Overloaded, Reason::DiskFull];
 const COMMON_READ_ERRORS: &[Reason] = &[Reason::NoLeader, Reason::StorageCorrupt];

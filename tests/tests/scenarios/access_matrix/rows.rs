@@ -167,6 +167,7 @@ fn administration(fixture: &Fixture) -> Vec<Row> {
         "Topics/ListPartitionSets", "publish t", ListPartitionSetsRequest { name: "t".into() };
         "Admin/DescribeTopic", "manage t", v1::DescribeTopicRequest { name: "t".into() };
         "Admin/ListTopics", "", v1::ListTopicsRequest {};
+        "Topics/GetRemoteStatus", "publish t", GetRemoteStatusRequest { topic_id: id() };
         "Topics/GetPartitionCounts", "publish t", GetPartitionCountsRequest { topic_id: id() };
         "Admin/DescribeReplicas", "publish t", v1::DescribeReplicasRequest { topic_id: id() };
         "Admin/DescribeReplicas", "monitor", v1::DescribeReplicasRequest {};

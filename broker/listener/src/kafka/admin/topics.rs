@@ -53,7 +53,7 @@ async fn create_one(call: &Call, topic: &CreatableTopic, validate_only: bool) ->
     let base = TopicConfig { replicas, ..TopicConfig::default() };
     let mut configs = TopicConfigs::new(call.broker.config(), topics.feature_level(), base);
     let entries = topic.configs.iter().map(|entry| (entry.name.as_str(), entry.value.as_deref()));
-    let config = configs.replace(entries).and_then(|()| configs.settings());
+    let config = configs.replace(entries).and_then(|()| configs.checked_settings());
     let config = config.map_err(|refusal| Failure::of_topic_or(ErrorCode::INVALID_CONFIG, refusal))?;
     wanted.config = TopicConfig { replicas: wanted.config.replicas, ..config };
     wanted.properties = configs.overrides().clone();

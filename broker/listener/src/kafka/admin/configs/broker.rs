@@ -34,6 +34,7 @@ pub(super) fn entries(Call { broker, context, .. }: &Call, id: NodeId) -> Vec<En
         ("log.dirs", List, text(&config.node.data_dir.display())),
         ("node.id", Int(0), text(&id)),
         ("num.partitions", Int(0), text(&kafka.default_partitions)),
+        ("remote.log.storage.system.enable", Boolean, text(&config.remote.url.is_some())),
         ("sasl.enabled.mechanisms", List, Some(Mechanism::ALL.map(Mechanism::name).join(","))),
         ("socket.request.max.bytes", Int(0), text(&kafka.request_bytes_max.get())),
         ("transaction.max.timeout.ms", Int(0), text(&config.transactions.timeout_max_ms.get())),

@@ -1,20 +1,24 @@
 //! Kafka's topic configs: the type and the default of each, and what Busbar does with it.
 
 use busbar_broker::{config::Config, partition::KAFKA_BATCH_BYTES_DEFAULT};
-use busbar_machine::catalog::{Durability, TopicConfig};
+use busbar_machine::catalog::{Durability, TopicConfig, UPLOAD_WITHIN_MS_MIN};
 
 pub(super) const CLEANUP_POLICY: &str = "cleanup.policy";
 pub(super) const DELETE_RETENTION_MS: &str = "delete.retention.ms";
 pub(super) const KEEP_LAST_RECORD: &str = "busbar.keep.last.record";
+pub(super) const LOCAL_RETENTION_BYTES: &str = "local.retention.bytes";
+pub(super) const LOCAL_RETENTION_MS: &str = "local.retention.ms";
 pub(super) const MAX_COMPACTION_LAG_MS: &str = "max.compaction.lag.ms";
 pub(super) const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
 pub(super) const MIN_COMPACTION_LAG_MS: &str = "min.compaction.lag.ms";
+pub(super) const REMOTE_STORAGE: &str = "remote.storage.enable";
 pub(super) const RETENTION_BY: &str = "busbar.retention.by";
 pub(super) const RETENTION_BYTES: &str = "retention.bytes";
 pub(super) const RETENTION_MS: &str = "retention.ms";
 pub(super) const TIMESTAMP_AFTER_MAX_MS: &str = "message.timestamp.after.max.ms";
 pub(super) const TIMESTAMP_BEFORE_MAX_MS: &str = "message.timestamp.before.max.ms";
 pub(super) const TIMESTAMP_TYPE: &str = "message.timestamp.type";
+pub(super) const UPLOAD_WITHIN_MS: &str = "busbar.upload.within.ms";
 
 // Values.
 pub(super) const LOG_APPEND_TIME: &str = "LogAppendTime";
@@ -85,8 +89,6 @@ pub(super) enum Support {
     Fsync,
     /// Stored, and reported as ignored. Clients can read the same records with or without it.
     Ignored,
-    /// Only the default is accepted, because an application could rely on another value.
-    Fixed,
 }
 
 /// One config.
@@ -112,6 +114,7 @@ impl Key {
         match self.name {
             DELETE_RETENTION_MS => node.compaction.delete_retention_ms.get().to_string(),
             MAX_MESSAGE_BYTES => KAFKA_BATCH_BYTES_DEFAULT.to_string(),
+            UPLOAD_WITHIN_MS => node.remote.upload_within_ms.get().to_string(),
             "min.insync.replicas" => (topic.replicas / 2 + 1).to_string(),
             "segment.bytes" => node.log.segment_bytes.get().min(i32::MAX as u64).to_string(),
             "min.cleanable.dirty.ratio" => (f64::from(node.compaction.dirty_percent) / 100.0).to_string(),
@@ -127,7 +130,7 @@ const CODECS: &[&str] = &["producer", "uncompressed", "gzip", "snappy", "lz4", "
 const AS_PRODUCED: &str = "batches are stored as the producer has compressed them";
 const COMPACTION: &str = "the nodes' compaction settings decide when a partition is compacted";
 const MOVES: &str = "the nodes' move rate applies to all new replicas";
-const NO_TIERS: &str = "all records stay on the nodes' disks";
+const NO_PAUSE: &str = "remote storage can't be paused or turned off";
 const SEGMENTS: &str = "the nodes' log settings decide the layout of files";
 const SYNCED: &str = "with durability fsync, a majority of the replicas syncs each batch before it is acknowledged";
 
@@ -151,6 +154,8 @@ macro_rules! keys {
 keys! {
     KEEP_LAST_RECORD, "", Boolean, "false", Applied, "whether compaction keeps a partition's last tombstone";
     RETENTION_BY, "", Text(&["append_time", RECORD_TIME]), "append_time", Applied, "the time from which a record ages";
+    UPLOAD_WITHIN_MS, "", Long(UPLOAD_WITHIN_MS_MIN as i64), "", Applied,
+        "with remote storage, the time within which a record is in the bucket";
     CLEANUP_POLICY, "log.cleanup.policy", List, "delete", Applied, "whether retention, compaction or both apply";
     "compression.gzip.level", "compression.gzip.level", Int(-1), "-1", Ignored, AS_PRODUCED;
     "compression.lz4.level", "compression.lz4.level", Int(1), "9", Ignored, AS_PRODUCED;
@@ -163,8 +168,10 @@ keys! {
     "follower.replication.throttled.replicas", "", List, "", Ignored, MOVES;
     "index.interval.bytes", "log.index.interval.bytes", Int(0), "4096", Ignored, SEGMENTS;
     "leader.replication.throttled.replicas", "", List, "", Ignored, MOVES;
-    "local.retention.bytes", "log.local.retention.bytes", Long(-2), "-2", Ignored, NO_TIERS;
-    "local.retention.ms", "log.local.retention.ms", Long(-2), "-2", Ignored, NO_TIERS;
+    LOCAL_RETENTION_BYTES, "log.local.retention.bytes", Long(-2), "-2", Applied,
+        "with remote storage, the bytes of a partition that stay on the nodes' disks at least";
+    LOCAL_RETENTION_MS, "log.local.retention.ms", Long(-2), "-2", Applied,
+        "with remote storage, how long a record stays on the nodes' disks at least";
     MAX_COMPACTION_LAG_MS, "log.cleaner.max.compaction.lag.ms", Long(1), NEVER, Applied,
         "an older record makes its partition due for compaction";
     MAX_MESSAGE_BYTES, "message.max.bytes", Int(0), "", Applied, "the largest batch, up to 64 MiB";
@@ -180,9 +187,9 @@ keys! {
     "min.insync.replicas", "min.insync.replicas", Int(1), "", Quorum,
         "a batch is acknowledged when a majority of the replicas has it";
     "preallocate", "log.preallocate", Boolean, "false", Ignored, SEGMENTS;
-    "remote.log.copy.disable", "", Boolean, "false", Ignored, NO_TIERS;
-    "remote.log.delete.on.disable", "", Boolean, "false", Ignored, NO_TIERS;
-    "remote.storage.enable", "", Boolean, "false", Fixed, NO_TIERS;
+    "remote.log.copy.disable", "", Boolean, "false", Ignored, NO_PAUSE;
+    "remote.log.delete.on.disable", "", Boolean, "false", Ignored, NO_PAUSE;
+    REMOTE_STORAGE, "", Boolean, "false", Applied, "whether the records are also stored in the nodes' bucket";
     RETENTION_BYTES, "log.retention.bytes", Long(i64::MIN), "-1", Applied, "the bytes that a partition keeps at least";
     RETENTION_MS, "log.retention.ms", Long(-1), "-1", Applied, "how long a record is kept at least";
     "segment.bytes", "log.segment.bytes", Int(14), "", Ignored, SEGMENTS;

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `keys` | the table of Kafka's topic configs |
 //! | `topic` | one topic's configs, and the settings that they amount to |
+//! | `remote` | those of remote storage |
 //! | `native` | the same configs for the native API |
 //! | `broker` | this node's configuration under Kafka's names |
 //! | `dynamic` | the configs of groups, and those of brokers that can be set |
@@ -16,6 +17,7 @@ mod dynamic;
 mod keys;
 pub(crate) mod native;
 mod queue;
+mod remote;
 pub(super) mod topic;
 
 use std::collections::BTreeSet;
@@ -278,7 +280,7 @@ async fn alter(
     let altered = broker.topics.reconfigure(&call.context, name, validate_only, |topic| {
         let mut configs = configs_of(broker, topic);
         edit(&mut configs)?;
-        Ok((configs.settings()?, configs.overrides().clone()))
+        Ok((configs.checked_settings()?, configs.overrides().clone()))
     });
     let topic = altered.await.map_err(|refusal| Failure::of_topic_or(ErrorCode::INVALID_CONFIG, refusal))?;
     Ok(report_ignored(name, &configs_of(broker, &topic), validate_only))

@@ -16,7 +16,7 @@ pub(crate) fn configure(broker: &Broker, wanted: NewTopic, changes: &[TopicConfi
     let base = TopicConfig { replicas, ..wanted.config };
     let mut configs = TopicConfigs::new(broker.config(), broker.topics.feature_level(), base);
     apply(changes, &mut configs)?;
-    let config = TopicConfig { replicas: asked, ..configs.settings()? };
+    let config = TopicConfig { replicas: asked, ..configs.checked_settings()? };
     Ok(NewTopic { config, properties: configs.overrides().clone(), ..wanted })
 }
 
@@ -39,7 +39,7 @@ pub(crate) async fn alter(
     let altered = broker.topics.reconfigure(context, name, false, |topic| {
         let mut configs = configs_of(broker, topic);
         apply(changes, &mut configs)?;
-        Ok((configs.settings()?, configs.overrides().clone()))
+        Ok((configs.checked_settings()?, configs.overrides().clone()))
     });
     let configs = configs_of(broker, &altered.await?);
     report_ignored(name, &configs, false);

@@ -10,10 +10,12 @@ use busbar_proto::{Reason, Refusal, limits};
 use super::{
     Entry, Source,
     keys::{
-        CLEANUP_POLICY, DELETE_RETENTION_MS, KEEP_LAST_RECORD, KEYS, Key, Kind, LOG_APPEND_TIME, MAX_COMPACTION_LAG_MS,
-        MAX_MESSAGE_BYTES, MIN_COMPACTION_LAG_MS, RECORD_TIME, RETENTION_BY, RETENTION_BYTES, RETENTION_MS, Support,
-        TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_BEFORE_MAX_MS, TIMESTAMP_TYPE, items,
+        CLEANUP_POLICY, DELETE_RETENTION_MS, KEEP_LAST_RECORD, KEYS, Key, Kind, LOCAL_RETENTION_BYTES,
+        LOCAL_RETENTION_MS, LOG_APPEND_TIME, MAX_COMPACTION_LAG_MS, MAX_MESSAGE_BYTES, MIN_COMPACTION_LAG_MS,
+        RECORD_TIME, REMOTE_STORAGE, RETENTION_BY, RETENTION_BYTES, RETENTION_MS, Support, TIMESTAMP_AFTER_MAX_MS,
+        TIMESTAMP_BEFORE_MAX_MS, TIMESTAMP_TYPE, UPLOAD_WITHIN_MS, items,
     },
+    remote,
 };
 use crate::kafka::admin::quoted;
 
@@ -29,6 +31,8 @@ pub(in crate::kafka::admin) struct TopicConfigs<'a> {
     /// Supplies the replica count and the durability, which no config changes.
     base: TopicConfig,
     overrides: Properties,
+    /// The overrides before any change.
+    unchanged: Properties,
 }
 
 impl<'a> TopicConfigs<'a> {
@@ -46,7 +50,7 @@ impl<'a> TopicConfigs<'a> {
         if base.retention_bytes.or(base.retention_ms).is_some() {
             overrides.retain(|name, value| name != CLEANUP_POLICY || !value.is_empty());
         }
-        let mut configs = Self { node, level, base, overrides };
+        let mut configs = Self { node, level, base, overrides, unchanged: Properties::new() };
         let stated = as_configs(&configs.settings().unwrap_or_default());
         for ((name, actual), (_, stated)) in as_configs(&base).into_iter().zip(stated) {
             match actual {
@@ -55,6 +59,7 @@ impl<'a> TopicConfigs<'a> {
                 None => configs.overrides.remove(name),
             };
         }
+        configs.unchanged = configs.overrides.clone();
         configs
     }
 
@@ -98,7 +103,6 @@ impl<'a> TopicConfigs<'a> {
             // Kafka also asks for no more replicas than there are.
             Support::Quorum => value.parse().is_ok_and(|wanted: u32| wanted.min(replicas) <= replicas / 2 + 1),
             Support::Fsync => self.base.durability == Durability::Fsync,
-            Support::Fixed => false,
         };
         if !is_honoured && value != default {
             let (shown, note) = (quoted(&value), key.note);
@@ -132,8 +136,14 @@ impl<'a> TopicConfigs<'a> {
         self.set(name, &list.join(","))
     }
 
-    /// The settings that the configs amount to.
-    pub(in crate::kafka::admin) fn settings(&self) -> Result<TopicConfig, Refusal> {
+    /// The settings that the configs amount to, if the changes are allowed.
+    pub(in crate::kafka::admin) fn checked_settings(&self) -> Result<TopicConfig, Refusal> {
+        let settings = self.settings()?;
+        remote::check((self.node, self.level), (&self.unchanged, &self.overrides), &settings)?;
+        Ok(settings)
+    }
+
+    fn settings(&self) -> Result<TopicConfig, Refusal> {
         let policy = self.overrides.get(CLEANUP_POLICY).map_or("delete", String::as_str);
         let (cleanup, deletes) = (cleanup(policy)?, items(policy).any(|item| item == "delete"));
         // A negative number is no limit.
@@ -163,6 +173,7 @@ impl<'a> TopicConfigs<'a> {
                 .get(KEEP_LAST_RECORD)
                 .map(|it| it == "true")
                 .or(self.base.keeps_last_record),
+            remote: remote::settings(&self.overrides, self.base.remote),
             ..self.base
         };
         config.validate()?;
@@ -179,12 +190,16 @@ impl<'a> TopicConfigs<'a> {
         if self.defers() { limits::BATCH_BYTES_MAX } else { limits::LARGE_BATCH_BYTES_MAX }
     }
 
+    fn has_no_effect(&self, key: &Key) -> bool {
+        key.support == Support::Ignored || (remote::is_dependent(key.name) && !remote::is_enabled(&self.overrides))
+    }
+
     /// The names of the configs whose values are not in force, as a list.
     pub(super) fn ignored(&self) -> Option<String> {
         let is_ignored = |key: &Key, value: &str| match key.name {
             MAX_MESSAGE_BYTES => value.parse().is_ok_and(|bytes: u32| bytes > self.batch_bytes_max()),
             MAX_COMPACTION_LAG_MS => self.defers() && value != key.default(self.node, &self.base),
-            _ => key.support == Support::Ignored && value != key.default(self.node, &self.base),
+            _ => self.has_no_effect(key) && value != key.default(self.node, &self.base),
         };
         let ignored = KEYS.iter().filter(|key| self.overrides.get(key.name).is_some_and(|it| is_ignored(key, it)));
         Some(ignored.map(|key| key.name).collect::<Vec<_>>().join(",")).filter(|names| !names.is_empty())
@@ -208,7 +223,7 @@ impl<'a> TopicConfigs<'a> {
                 value: Some(set.unwrap_or(&default).clone()),
                 inherited: Some((key.broker_name, default)).filter(|(name, _)| !name.is_empty()),
                 is_read_only: false,
-                is_ignored: key.support == Support::Ignored,
+                is_ignored: self.has_no_effect(key),
                 note: key.note,
             }
         }))
@@ -216,8 +231,8 @@ impl<'a> TopicConfigs<'a> {
 }
 
 /// The configs that say the same as `config`; `None` for a default.
-fn as_configs(config: &TopicConfig) -> [(&'static str, Option<String>); 11] {
-    let times = &config.times;
+fn as_configs(config: &TopicConfig) -> [(&'static str, Option<String>); 15] {
+    let (times, remote) = (&config.times, &config.remote);
     let text = |number: Option<u64>| number.map(|number| number.min(i64::MAX as u64).to_string());
     let policy = match config.cleanup {
         Cleanup::Delete => None,
@@ -237,6 +252,10 @@ fn as_configs(config: &TopicConfig) -> [(&'static str, Option<String>); 11] {
         (TIMESTAMP_AFTER_MAX_MS, text(times.timestamp_after_max_ms)),
         (MIN_COMPACTION_LAG_MS, text(times.min_compaction_lag_ms)),
         (MAX_COMPACTION_LAG_MS, text(times.max_compaction_lag_ms)),
+        (REMOTE_STORAGE, remote.is_enabled.then(|| "true".to_owned())),
+        (LOCAL_RETENTION_BYTES, text(remote.local_retention_bytes)),
+        (LOCAL_RETENTION_MS, text(remote.local_retention_ms)),
+        (UPLOAD_WITHIN_MS, text(remote.upload_within_ms)),
     ]
 }
 

@@ -1,14 +1,19 @@
 //! `busbar topic create | set | config | list | describe | delete`.
 
+mod remote;
+
 use std::{collections::BTreeMap, convert::Infallible, process::ExitCode};
 
 use anyhow::Context;
 use busbar_client::{Admin, Cleanup, Durability, TopicChanges, TopicOptions};
-use busbar_gateway::views::topics::{Deleted, Partition, Topic, TopicConfigs, TopicSettings, topic_id_text};
-use busbar_proto::TopicName;
+use busbar_gateway::views::topics::{
+    Deleted, Partition, Storage, Topic, TopicConfigs, TopicDetails, TopicSettings, topic_id_text,
+};
+use busbar_proto::{TopicName, v1};
 use clap::Subcommand;
 use serde::Serialize;
 
+use self::remote::{RemoteArgs, limit_text, settings_line};
 use crate::{
     output::{OutputArgs, Table, count, list},
     server::ServerArgs,
@@ -26,13 +31,14 @@ pub(crate) struct Args {
 enum Command {
     /// Create a topic
     Create(CreateArgs),
-    /// Change a topic's partition count, retention or batch size limit while it is in use
+    /// Change a topic's partition count, retention, batch size limit or remote storage while it is in use
+    #[command(alias = "alter")]
     Set(SetArgs),
     /// Show or change all of a topic's settings, under the names of Kafka's topic configs
     Config(ConfigArgs),
     /// List the topics
     List(CommonArgs),
-    /// Show a topic's partitions: leader, replicas, offsets, Raft group
+    /// Show a topic's partitions: leader, replicas, offsets, Raft group, uploads
     Describe(NameArgs),
     /// Permanently delete a topic and all its records
     Delete(NameArgs),
@@ -87,6 +93,8 @@ struct CreateArgs {
     /// (compact), or both
     #[arg(long, value_enum, default_value_t)]
     cleanup: CleanupArg,
+    #[command(flatten)]
+    remote: RemoteArgs,
     /// A config, as in `topic config`. It overrides the options above; may be repeated
     #[arg(long = "set", value_name = "NAME=VALUE", value_parser = name_and_value)]
     configs: Vec<(String, String)>,
@@ -118,11 +126,14 @@ fn name_and_value(text: &str) -> Result<(String, String), &'static str> {
 }
 
 #[derive(clap::Args)]
+#[command(group = clap::ArgGroup::new("change").required(true).multiple(true).args(ChangeArgs::IDS).args(RemoteArgs::IDS))]
 struct SetArgs {
     /// The topic
     topic: TopicName,
     #[command(flatten)]
     changes: ChangeArgs,
+    #[command(flatten)]
+    remote: RemoteArgs,
     /// Number of Raft groups that the new partitions share, as in `topic create`
     #[arg(long, value_name = "N", requires = "partitions", value_parser = clap::value_parser!(u32).range(1..))]
     raft_groups: Option<u32>,
@@ -133,7 +144,7 @@ struct SetArgs {
 }
 
 #[derive(clap::Args)]
-#[group(required = true, multiple = true)]
+#[group(skip)]
 struct ChangeArgs {
     /// Add partitions until there are N. It can't be undone, and many keys change their partition
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
@@ -150,6 +161,10 @@ struct ChangeArgs {
     /// Largest batch that a producer may send; 0 = 1MiB
     #[arg(long, value_name = "SIZE", value_parser = units::size::<u32>)]
     max_batch_bytes: Option<u32>,
+}
+
+impl ChangeArgs {
+    const IDS: [&str; 5] = ["partitions", "retention", "retention_ms", "retention_bytes", "max_batch_bytes"];
 }
 
 /// Parses `--retention`. It rounds up, because 0 ms means forever.
@@ -225,6 +240,9 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
 }
 
 async fn create(args: CreateArgs) -> anyhow::Result<()> {
+    args.remote.check(false)?;
+    let flags = args.remote.changes().into_iter().filter_map(|(name, value)| Some((name, value?)));
+    let configs: BTreeMap<_, _> = flags.chain(args.configs).collect();
     let admin = args.common.server.connect().await?.admin();
     let options = TopicOptions {
         partitions: args.partitions,
@@ -235,19 +253,25 @@ async fn create(args: CreateArgs) -> anyhow::Result<()> {
         max_batch_bytes: args.max_batch_bytes,
         cleanup: args.cleanup.into(),
     };
-    let created = Topic::from(match args.raft_groups {
-        groups if !args.configs.is_empty() => {
-            let configs = args.configs.into_iter().collect();
+    let has_configs = !configs.is_empty();
+    let created = match args.raft_groups {
+        groups if has_configs => {
             admin.topic_configs().create_topic(args.topic.as_str(), options, groups.unwrap_or(0), configs).await?
         }
         Some(raft_groups) => admin.placement().create_topic(args.topic.as_str(), options, raft_groups).await?,
         None => admin.create_topic(args.topic.as_str(), options).await?,
-    });
-    args.common.output.print(&created, |topic| {
+    };
+    let storage = if has_configs { storage_of(&admin, &created.id).await? } else { Storage::default() };
+    args.common.output.print(&TopicDetails { topic: created.into(), storage }, |TopicDetails { topic, storage }| {
+        let remote = settings_line(storage.remote.as_ref());
         let partitions = count(topic.partitions as u64, "partition");
-        format!("created {}: {partitions}, {}", topic.name, settings_text(&topic.settings))
+        format!("created {}: {partitions}, {}{remote}", topic.name, settings_text(&topic.settings))
     })?;
     Ok(())
+}
+
+async fn storage_of(admin: &Admin, topic_id: &[u8]) -> anyhow::Result<Storage> {
+    Ok((&admin.topic_configs().remote_settings(topic_id).await?).into())
 }
 
 /// Printed after a growth, because the brokers can't tell which clients are old.
@@ -258,28 +282,67 @@ const GROWTH_NOTE: &str = "note: a key's new records may go to another partition
 async fn set(args: SetArgs) -> anyhow::Result<()> {
     let (admin, name) = (args.common.server.connect().await?.admin(), args.topic.as_str());
     let ChangeArgs { partitions, retention, retention_ms, retention_bytes, max_batch_bytes } = args.changes;
-    let changes = TopicChanges { retention_bytes, retention_ms: retention.or(retention_ms), max_batch_bytes };
-    let changed = match partitions {
-        Some(partitions) if changes == TopicChanges::default() => {
-            grow(&admin, name, partitions, args.raft_groups).await?
-        }
-        Some(partitions) => {
-            // First, so that nothing has changed if it is refused.
-            grow(&admin, name, partitions, args.raft_groups).await?;
-            let altered = admin.alter_topic(name, changes).await;
-            altered.context("the partition count is set, but the other settings are not")?.into()
-        }
-        None => admin.alter_topic(name, changes).await?.into(),
+    let mut changes = TopicChanges { retention_bytes, retention_ms: retention.or(retention_ms), max_batch_bytes };
+    let storage = match args.remote.changes().is_empty() {
+        true => Storage::default(),
+        false => set_remote(&admin, name, &args.remote, &mut changes).await?,
     };
-    args.common.output.print(&changed, |topic| {
+    let changed = match set_others(&admin, name, partitions, args.raft_groups, changes).await {
+        Err(error) if storage.remote.is_some() => {
+            Err(error.context("remote storage is set, but not all other settings"))
+        }
+        changed => changed,
+    }?;
+    args.common.output.print(&TopicDetails { topic: changed, storage }, |TopicDetails { topic, storage }| {
+        let remote = settings_line(storage.remote.as_ref());
         let (partitions, settings) = (count(topic.partitions as u64, "partition"), settings_text(&topic.settings));
         let batches = match u64::from(topic.settings.max_batch_bytes) {
             bytes if bytes.is_multiple_of(1 << 10) => format!("{} ({bytes} bytes)", units::size_text(bytes)),
             bytes => count(bytes, "byte"),
         };
-        format!("changed {}: {partitions}, {settings}, batches of up to {batches}", topic.name)
+        format!("changed {}: {partitions}, {settings}, batches of up to {batches}{remote}", topic.name)
     })?;
     Ok(())
+}
+
+async fn set_others(
+    admin: &Admin,
+    name: &str,
+    partitions: Option<u32>,
+    raft_groups: Option<u32>,
+    changes: TopicChanges,
+) -> anyhow::Result<Topic> {
+    match (partitions, changes == TopicChanges::default()) {
+        (None, true) => Ok(admin.describe_topic(name).await?.into()),
+        (None, false) => Ok(admin.alter_topic(name, changes).await?.into()),
+        (Some(partitions), true) => grow(admin, name, partitions, raft_groups).await,
+        (Some(partitions), false) => {
+            // First, so that nothing has changed if it is refused.
+            grow(admin, name, partitions, raft_groups).await?;
+            let altered = admin.alter_topic(name, changes).await;
+            Ok(altered.context("the partition count is set, but the other settings are not")?.into())
+        }
+    }
+}
+
+/// Applies the flags of remote storage. It takes the retention out of `changes` and sets it in the same step, because the
+/// local retention must be within it.
+async fn set_remote(
+    admin: &Admin,
+    name: &str,
+    flags: &RemoteArgs,
+    changes: &mut TopicChanges,
+) -> anyhow::Result<Storage> {
+    let (topic, mut configs) = (admin.describe_topic(name).await?, flags.changes());
+    flags.check(storage_of(admin, &topic.id).await?.remote.is_some())?;
+    // Otherwise they stay, and are refused: as configs they would be stored without an effect.
+    if topic.config.is_some_and(|config| config.cleanup() != v1::Cleanup::Compact) {
+        let limits =
+            [("retention.ms", changes.retention_ms.take()), ("retention.bytes", changes.retention_bytes.take())];
+        configs.extend(limits.into_iter().filter_map(|(name, limit)| Some((name.to_owned(), limit_text(limit?)))));
+    }
+    admin.topic_configs().alter(name, configs).await?;
+    storage_of(admin, &topic.id).await
 }
 
 async fn config(args: ConfigArgs) -> anyhow::Result<()> {
@@ -341,6 +404,8 @@ struct Description {
     id: String,
     #[serde(flatten)]
     settings: TopicSettings,
+    #[serde(flatten)]
+    storage: Storage,
     partitions: Vec<Partition>,
 }
 
@@ -348,11 +413,13 @@ async fn describe(args: NameArgs) -> anyhow::Result<()> {
     let admin = args.common.server.connect().await?.admin();
     let topic = admin.describe_topic(args.topic.as_str()).await?;
     let sets = admin.placement().partition_sets(args.topic.as_str()).await?;
+    let remote = admin.topic_configs().remote_status(&topic).await?;
     let description = Description {
         id: topic_id_text(&topic.id),
         name: topic.name,
         settings: topic.config.unwrap_or_default().into(),
-        partitions: Partition::with_groups(topic.partitions, &sets),
+        storage: (&remote).into(),
+        partitions: Partition::of_topic(topic.partitions, &sets, &remote),
     };
     args.common.output.print(&description, |topic| {
         let is_shared = topic.partitions.iter().any(|partition| partition.raft_group.is_some());
@@ -379,7 +446,14 @@ async fn describe(args: NameArgs) -> anyhow::Result<()> {
                 partition.raft_group.map(|group| group.to_string()).unwrap_or_default(),
             ]);
         }
-        format!("{} ({}): {}\n{table}", topic.name, topic.id, settings_text(&topic.settings))
+        let mut text = format!("{} ({}): {}\n{table}", topic.name, topic.id, settings_text(&topic.settings));
+        if let Some(settings) = &topic.storage.remote {
+            text += &format!("\n{}\n{}", settings_line(Some(settings)), remote::status_text(&topic.partitions));
+        }
+        if topic.storage.restoring.is_some() {
+            text += "\n\nthe topic is being restored, and serves no client until that ends";
+        }
+        text
     })?;
     Ok(())
 }

@@ -1,0 +1,143 @@
+//! A topic's remote storage: the flags of `create` and `set`, and its part of `describe`.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use busbar_gateway::views::{
+    remote::{RemoteFailure, RemoteSettings},
+    topics::Partition,
+};
+
+use super::retention_ms;
+use crate::{
+    output::{Table, count, printable},
+    units,
+    view::{bytes_text, partitions_text},
+};
+
+/// The most failures that are printed as text. Each names its own object, so an outage has one for each Raft group.
+const FAILURES_MAX: usize = 5;
+
+#[derive(clap::Args)]
+#[group(skip)]
+pub(super) struct RemoteArgs {
+    /// Also store the records in the nodes' bucket (remote.url). It can't be turned off
+    #[arg(long)]
+    remote: bool,
+    /// How long the nodes keep a record that is in the bucket, such as 1h; 0 = as long as it is retained, the default
+    #[arg(long, value_name = "TIME", value_parser = retention_ms)]
+    local_retention: Option<u64>,
+    /// How much the nodes keep per partition of what is in the bucket, such as 1GiB; 0 = all, the default
+    #[arg(long, value_name = "SIZE", value_parser = units::size::<u64>)]
+    local_retention_bytes: Option<u64>,
+    /// The time within which a record is in the bucket, such as 10s; 0 = the nodes' remote.upload_within_ms, the default
+    #[arg(long, value_name = "TIME", value_parser = retention_ms)]
+    upload_within: Option<u64>,
+}
+
+impl RemoteArgs {
+    /// The ids of the flags.
+    pub(super) const IDS: [&str; 4] = ["remote", "local_retention", "local_retention_bytes", "upload_within"];
+
+    /// The flags as configs; `None` restores a default.
+    pub(super) fn changes(&self) -> BTreeMap<String, Option<String>> {
+        let numbers = [
+            ("local.retention.ms", self.local_retention),
+            ("local.retention.bytes", self.local_retention_bytes),
+            ("busbar.upload.within.ms", self.upload_within),
+        ];
+        let numbers = numbers.into_iter().filter_map(|(name, number)| Some((name, limit_text(number?))));
+        let enabled = self.remote.then(|| ("remote.storage.enable", Some("true".to_owned())));
+        numbers.chain(enabled).map(|(name, value)| (name.to_owned(), value)).collect()
+    }
+
+    /// Refuses flags that the brokers would store and ignore, as Kafka does.
+    pub(super) fn check(&self, has_remote_storage: bool) -> anyhow::Result<()> {
+        anyhow::ensure!(
+            self.remote || has_remote_storage || self.changes().values().all(Option::is_none),
+            "--local-retention, --local-retention-bytes and --upload-within need remote storage: add --remote"
+        );
+        Ok(())
+    }
+}
+
+/// A config's value for a flag in which 0 is the default.
+pub(super) fn limit_text(number: u64) -> Option<String> {
+    (number > 0).then(|| number.to_string())
+}
+
+/// A line that follows a topic's summary; empty without remote storage.
+pub(super) fn settings_line(settings: Option<&RemoteSettings>) -> String {
+    let Some(settings) = settings else { return String::new() };
+    let mut kept = Vec::new();
+    kept.extend(settings.local_retention_bytes.map(|bytes| format!("{} a partition", bytes_text(bytes))));
+    kept.extend(settings.local_retention_ms.map(time_text));
+    let kept = if kept.is_empty() { "all that is retained".to_owned() } else { kept.join(", ") };
+    format!("\nremote storage: uploads within {}, the nodes keep {kept}", time_text(settings.upload_within_ms))
+}
+
+/// A table of the partitions in the bucket, and the failures.
+pub(super) fn status_text(partitions: &[Partition]) -> String {
+    let mut table = Table::new(["partition", "local start", "uploaded end", "upload lag", "bytes in bucket", "state"]);
+    let (mut firsts, mut failures) = (BTreeMap::new(), BTreeMap::<&RemoteFailure, Vec<u32>>::new());
+    for &Partition { partition, raft_group, ref remote, .. } in partitions {
+        let Some(remote) = remote else {
+            let unknown = || "-".to_owned();
+            table.row([partition.to_string(), unknown(), unknown(), unknown(), unknown(), "no leader".to_owned()]);
+            continue;
+        };
+        let bytes = match raft_group.map_or(partition, |group| *firsts.entry(group).or_insert(partition)) {
+            first if first == partition => remote.group_bytes.to_string(),
+            first => format!("(with {first})"),
+        };
+        let mut states: Vec<_> = remote.failures.iter().map(|it| format!("{} fails", printable(&it.job))).collect();
+        states.extend(remote.reads_source.then(|| "reads the restore's source".to_owned()));
+        let state = if states.is_empty() { "ok".to_owned() } else { states.join(", ") };
+        let (start, end) = (remote.local_start.to_string(), remote.uploaded_end.to_string());
+        let lag = time_text(remote.upload_lag_ms.div_ceil(1000).saturating_mul(1000));
+        table.row([partition.to_string(), start, end, lag, bytes, state]);
+        remote.failures.iter().for_each(|failure| failures.entry(failure).or_default().push(partition));
+    }
+    let mut lines = vec![table.to_string()];
+    lines.extend(failures.iter().take(FAILURES_MAX).map(|(RemoteFailure { job, message }, partitions)| {
+        printable(&format!("{job} of partition {}: {message}", partitions_text(partitions)))
+    }));
+    if failures.len() > FAILURES_MAX {
+        lines.push(format!("-o json has {}", count((failures.len() - FAILURES_MAX) as u64, "more failure")));
+    }
+    lines.join("\n")
+}
+
+fn time_text(ms: u64) -> String {
+    units::duration_text(Duration::from_millis(ms))
+}
+
+#[cfg(test)]
+mod tests {
+    use busbar_gateway::views::remote::RemotePartition;
+    use busbar_proto::v1;
+
+    use super::*;
+
+    #[test]
+    fn a_shared_group_shows_its_bytes_and_its_failure_once() {
+        let partition = |partition, is_led: bool| Partition {
+            raft_group: Some(if is_led { 7 } else { 8 }),
+            remote: is_led.then(|| RemotePartition {
+                local_start: 3,
+                uploaded_end: 5,
+                upload_lag_ms: 61_001,
+                group_bytes: 900,
+                reads_source: false,
+                failures: vec![RemoteFailure { job: "upload".to_owned(), message: "denied".to_owned() }],
+            }),
+            ..v1::PartitionState { partition, ..Default::default() }.into()
+        };
+        let want = "\
+partition  local start  uploaded end  upload lag  bytes in bucket  state
+0          3            5             1m2s        900              upload fails
+1          -            -             -           -                no leader
+2          3            5             1m2s        (with 0)         upload fails
+upload of partition 0,2: denied";
+        assert_eq!(status_text(&[partition(0, true), partition(1, false), partition(2, true)]), want);
+    }
+}

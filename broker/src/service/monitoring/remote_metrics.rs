@@ -1,0 +1,97 @@
+//! The metrics of remote storage: how far the bucket lags behind the groups that this node leads, and its requests.
+
+use std::{
+    cmp::Reverse,
+    collections::BTreeMap,
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+};
+
+use busbar_proto::TopicId;
+
+use super::{group_metrics::SERIES_MAX, node_metrics::OTHER_TOPICS};
+use crate::{
+    cluster::LocalNode,
+    partition::remote::RemoteJob,
+    remote::{Operation, RequestCounts},
+    service::remote_status,
+    telemetry::exposition::Exposition,
+};
+
+/// A topic's groups that this node leads.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+struct Uploads {
+    lag_ms: u64,
+    within_ms: u64,
+    bytes: u64,
+}
+
+pub(super) fn export(node: &LocalNode, out: &mut Exposition) {
+    export_groups(node, out);
+    let help = "The value of remote.upload_within_ms.";
+    out.gauge("busbar_remote_default_upload_within_seconds", help, seconds(node.config.remote.upload_within_ms.get()));
+    let each = |count: fn(&RequestCounts) -> &AtomicU64| {
+        Operation::ALL
+            .map(|it| (vec![("operation", it.name().to_owned())], count(node.remote.counts(it)).load(Relaxed)))
+    };
+    out.counters("busbar_remote_requests_total", "Requests to buckets that have ended.", each(|it| &it.requests));
+    out.counters("busbar_remote_request_errors_total", "Those that have failed.", each(|it| &it.failures));
+    out.counters("busbar_remote_transferred_bytes_total", "The bytes of objects in them.", each(|it| &it.bytes));
+    let help = "Reads that found an object in the bucket damaged or missing.";
+    out.counter("busbar_remote_damaged_reads_total", help, node.remote.damaged.load(Relaxed));
+}
+
+fn export_groups(node: &LocalNode, out: &mut Exposition) {
+    let (now_ms, mut by_id) = (node.clock.unix_ms(), BTreeMap::<TopicId, Uploads>::new());
+    let (mut failing, mut reading_source) = (BTreeMap::from(RemoteJob::ALL.map(|job| (job, 0_usize))), 0_usize);
+    for set in remote_status::led_sets(node) {
+        let topic = by_id.entry(set.topic()).or_default();
+        topic.within_ms = remote_status::upload_within_ms(node, &set.config());
+        let status = set.remote().status.lock();
+        (topic.lag_ms, topic.bytes) = (topic.lag_ms.max(status.lag_ms(now_ms)), topic.bytes + status.bytes);
+        reading_source += usize::from(status.reads_source);
+        status.failures.keys().for_each(|job| *failing.entry(*job).or_default() += 1);
+    }
+    let named = node.catalog.read(|catalog| {
+        let named = |(id, uploads)| Some((catalog.topics().by_id(id)?.name.to_string(), uploads));
+        by_id.into_iter().filter_map(named).collect()
+    });
+    let topics = bounded(named, SERIES_MAX);
+    let labelled = || topics.iter().map(|(name, uploads)| (vec![("topic", name.clone())], uploads));
+    let help = "How long the oldest record that is not in the bucket has waited; 0 without one.";
+    out.gauges("busbar_remote_upload_lag_seconds", help, labelled().map(|(topic, it)| (topic, seconds(it.lag_ms))));
+    let help = "The time within which the topic's records should be in the bucket.";
+    let bounds = labelled().map(|(topic, it)| (topic, seconds(it.within_ms)));
+    out.gauges("busbar_remote_upload_within_seconds", help, bounds);
+    let help = "Bytes of records in the bucket, of the Raft groups that this node leads.";
+    out.gauges("busbar_remote_stored_bytes", help, labelled().map(|(topic, it)| (topic, it.bytes)));
+    let failing = failing.into_iter().map(|(job, count)| (vec![("task", job.name().to_owned())], count));
+    out.gauges("busbar_remote_failing_groups", "Raft groups whose last attempt at this task has failed.", failing);
+    let help = "Raft groups that still read from the bucket that they were restored from.";
+    out.gauge("busbar_remote_groups_reading_source", help, reading_source);
+}
+
+/// Keeps the `most` topics that are furthest beyond their bounds. The others share a series, with the lag of their worst.
+fn bounded(mut topics: Vec<(String, Uploads)>, most: usize) -> Vec<(String, Uploads)> {
+    topics.sort_by_key(|(_, it)| Reverse(i128::from(it.lag_ms) - i128::from(it.within_ms)));
+    let others = topics.split_off(most.min(topics.len()));
+    let bytes = others.iter().map(|(_, it)| it.bytes).sum();
+    topics.extend(others.first().map(|(_, worst)| (OTHER_TOPICS.to_owned(), Uploads { bytes, ..*worst })));
+    topics
+}
+
+fn seconds(ms: u64) -> f64 {
+    ms as f64 / 1e3
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_topics_that_are_least_late_share_a_series() {
+        let topic = |name: &str, lag_ms, within_ms, bytes| (name.to_owned(), Uploads { lag_ms, within_ms, bytes });
+        let topics = vec![topic("slow", 50, 60, 1), topic("late", 9, 1, 2), topic("idle", 0, 5, 4)];
+        assert_eq!(bounded(topics.clone(), 1), [topic("late", 9, 1, 2), topic(OTHER_TOPICS, 0, 5, 5)]);
+        assert_eq!(bounded(topics, 3).len(), 3);
+    }
+}

@@ -1,0 +1,83 @@
+//! A topic's settings for remote storage, and how far its partitions are in the bucket.
+
+use busbar_proto::{NodeId, ops, v1};
+use bytes::Bytes;
+use futures::{
+    FutureExt as _,
+    future::{BoxFuture, join_all},
+};
+
+use crate::{
+    TopicConfigs,
+    cluster::{Call, Repeat, channel::Channel, growth::if_implemented, rpc::Rpc as _},
+    error::ClientError,
+    transactions::Transactions,
+};
+
+impl TopicConfigs {
+    /// The settings for remote storage of the topic with this id. The response has no groups. An older broker has no
+    /// remote storage. To change them, set `remote.storage.enable`, `local.retention.ms`, `local.retention.bytes` or
+    /// `busbar.upload.within.ms` with [`Self::alter`].
+    ///
+    /// # Errors
+    /// The topic does not exist.
+    pub async fn remote_settings(&self, topic_id: &[u8]) -> Result<ops::GetRemoteStatusResponse, ClientError> {
+        let request = request(topic_id);
+        let send = |channel| request.send(channel).map(if_implemented);
+        let mut settings = self.cluster.call(self.status_call(), send).await?.unwrap_or_default();
+        settings.groups.clear();
+        Ok(settings)
+    }
+
+    /// [`Self::remote_settings`] of a topic from [`Admin::describe_topic`](crate::Admin::describe_topic), with the state
+    /// of each Raft group whose leader responds.
+    ///
+    /// # Errors
+    /// The topic does not exist.
+    pub async fn remote_status(
+        &self,
+        topic: &v1::DescribeTopicResponse,
+    ) -> Result<ops::GetRemoteStatusResponse, ClientError> {
+        let mut status = self.remote_settings(&topic.id).await?;
+        if status.enabled {
+            status.groups = self.ask_leaders(topic).await;
+        }
+        Ok(status)
+    }
+
+    fn ask_leaders<'a>(&'a self, topic: &'a v1::DescribeTopicResponse) -> BoxFuture<'a, Vec<ops::RemoteGroupStatus>> {
+        Box::pin(async move {
+            let by_leader = Transactions::new(self.cluster.clone()).partitions_by_leader(topic).await;
+            let request = request(&topic.id);
+            let responses = by_leader.into_keys().map(|leader| self.ask_leader(NodeId::new(leader), &request));
+            let mut groups: Vec<_> = join_all(responses).await.into_iter().flatten().collect();
+            let first = |group: &ops::RemoteGroupStatus| group.partitions.first().map(|it| it.partition);
+            groups.sort_by_key(first);
+            // A replaced leader may not know it yet.
+            groups.dedup_by_key(|group| first(group));
+            groups
+        })
+    }
+
+    async fn ask_leader(&self, leader: NodeId, request: &ops::GetRemoteStatusRequest) -> Vec<ops::RemoteGroupStatus> {
+        let Some(address) = self.cluster.address_of(leader) else { return Vec::new() };
+        let send = |channel: Channel| request.send(channel.only(leader));
+        match self.cluster.call_at(self.status_call(), &address, send).await {
+            Ok(status) => status.groups,
+            Err(error) => {
+                tracing::debug!(%leader, %error, "a leader did not report on its uploads");
+                Vec::new()
+            }
+        }
+    }
+
+    fn status_call(&self) -> Call {
+        Call { what: "describe remote storage", repeat: Repeat::Safe, timeout: self.cluster.request_timeout }
+    }
+}
+
+fn request(topic_id: &[u8]) -> ops::GetRemoteStatusRequest {
+    let mut request = ops::GetRemoteStatusRequest::default();
+    request.topic_id = Bytes::copy_from_slice(topic_id);
+    request
+}
