@@ -37,6 +37,9 @@ export const createTopic = (json) => request("POST", ["topics"], { json });
 /** @type {(name: string, json: object) => Promise<Api.Topic>} */
 export const changeTopic = (name, json) => request("PATCH", ["topics", name], { json });
 
+/** @type {(name: string, json: { set: Record<string, string>, reset: string[] }) => Promise<unknown>} */
+export const changeTopicConfigs = (name, json) => request("PATCH", ["topics", name, "configs"], { json });
+
 /** @type {(name: string) => Promise<unknown>} */
 export const deleteTopic = (name) => request("DELETE", ["topics", name]);
 

@@ -122,6 +122,8 @@ export interface Topic {
   retention_ms: Int | null;
   retention_bytes: Int | null;
   max_batch_bytes: number | null;
+  remote?: { local_retention_ms: Int | null; local_retention_bytes: Int | null; upload_within_ms: Int };
+  restoring?: boolean;
 }
 
 export interface Partition {
@@ -134,6 +136,13 @@ export interface Partition {
   high_watermark: Int | null;
   asleep: boolean;
   raft_group?: number;
+  remote?: {
+    local_start: Int;
+    uploaded_end: Int;
+    upload_lag_ms: number;
+    reads_source: boolean;
+    failures: { job: string; message: string }[];
+  };
 }
 
 export interface PartitionPage {

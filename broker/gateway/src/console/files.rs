@@ -53,6 +53,7 @@ pub(super) const FILES: &[(&str, &str)] = embed![
     "pages/topics/clients.js",
     "pages/topics/list.js",
     "pages/topics/partitions.js",
+    "pages/topics/remote.js",
     "pages/topics/settings.js",
     "pages/topics/topic.js",
     "pages/traffic.js",

@@ -2,11 +2,11 @@
 
 import * as api from "../../api/calls.js";
 import { h } from "../../lib/dom.js";
-import { count, UNKNOWN } from "../../lib/format.js";
+import { count, duration, UNKNOWN } from "../../lib/format.js";
 import { Poll } from "../../lib/poll.js";
 import { href } from "../../lib/route.js";
 import { badge, card, segmented, status } from "../../ui/parts.js";
-import { loaded } from "../../ui/states.js";
+import { loaded, notice } from "../../ui/states.js";
 import { createRemoteTable, rowLink } from "../../ui/table.js";
 
 /** @import { Partition } from "../../api/types.js" */
@@ -36,6 +36,12 @@ export function createPartitions(topic, signal) {
   ];
   /** @type {import("../../ui/table.js").Column<Partition>} */
   const groupColumn = { title: "Raft group", kind: "number", cell: (row) => row.raft_group ?? UNKNOWN };
+  /** @type {import("../../ui/table.js").Column<Partition>[]} */
+  const remoteColumns = [
+    { title: "First local", kind: "number", cell: (row) => count(row.remote?.local_start) },
+    { title: "Next to upload", kind: "number", cell: (row) => count(row.remote?.uploaded_end) },
+    { title: "Upload lag", kind: "number", cell: ({ remote }) => (remote ? duration(remote.upload_lag_ms) : UNKNOWN) },
+  ];
   const none = "Every partition has a leader, and all its replicas in sync.";
   const table = createRemoteTable({ label: "Partitions", key: (row) => row.partition, columns, none }, reload);
   const query = () => ({ ...table.query(), in_trouble: String(scope === "trouble") });
@@ -54,7 +60,9 @@ export function createPartitions(topic, signal) {
       { title: "Partitions", actions },
       loaded(poll, ({ partitions, total }) => {
         if (partitions.some((row) => row.raft_group) && !columns.includes(groupColumn)) columns.push(groupColumn);
-        return table.view(partitions, total);
+        if (partitions.some((row) => row.remote) && !columns.includes(remoteColumns[0])) columns.push(...remoteColumns);
+        const [failure] = partitions.flatMap((row) => row.remote?.failures ?? []);
+        return [failure && notice("warning", `Remote storage: ${failure.message}`), table.view(partitions, total)];
       }),
     );
   };
@@ -65,6 +73,8 @@ function stateView(partition) {
   if (!partition.leader) return status("bad", "No leader");
   if (partition.moving_to.length > 0) return status("neutral", `Moving to ${partition.moving_to.join(", ")}`);
   if (partition.in_sync.length < partition.replicas.length) return status("warning", "Under-replicated");
+  if (partition.remote?.failures.length) return status("warning", "Remote storage fails");
+  if (partition.remote?.reads_source) return status("neutral", "Reads the restore's source");
   return status("good", partition.asleep ? "Asleep" : "In sync");
 }
 

@@ -8,6 +8,7 @@ import { openDialog } from "../../ui/dialog.js";
 import { checkbox, input, labelled, select } from "../../ui/form.js";
 import { notice } from "../../ui/states.js";
 import { toast } from "../../ui/toast.js";
+import { configChanges, remoteConfigs, remoteFields, remoteValues } from "./remote.js";
 
 /**
  * @import { Topic } from "../../api/types.js"
@@ -29,6 +30,7 @@ export function openCreateTopic() {
     cleanup: "delete",
     retention: "",
     retentionBytes: "",
+    ...remoteValues(),
   };
   const body = () => [
     labelled("Name", input(values, "name", { required: true, autofocus: true })),
@@ -56,9 +58,11 @@ export function openCreateTopic() {
       ),
     ),
     values.cleanup !== "compact" && limitFields(values),
+    remoteFields(values, values.cleanup, false),
   ];
   const run = async () => {
     const { ms, size } = values.cleanup === "compact" ? { ms: 0n, size: 0n } : parseLimits(values);
+    const { set } = configChanges(remoteConfigs(values, remoteValues(), values.cleanup));
     const { name } = await api.createTopic({
       name: values.name.trim(),
       partitions: Number(values.partitions),
@@ -67,6 +71,7 @@ export function openCreateTopic() {
       cleanup: values.cleanup,
       retention_ms: ms || undefined,
       retention_bytes: size || undefined,
+      configs: values.remote === "on" ? set : undefined,
     });
     toast(`Created the topic ${name}.`);
     navigate(["topics", name]);
@@ -84,6 +89,7 @@ export function openChangeTopic(topic, onChanged) {
     retention: topic.retention_ms ? exactDuration(topic.retention_ms) : "",
     retentionBytes: topic.retention_bytes ? exactBytes(topic.retention_bytes) : "",
     batch: topic.max_batch_bytes ? exactBytes(topic.max_batch_bytes) : "",
+    ...remoteValues(topic.remote),
   };
   const values = { ...initial };
   let isAccepted = false;
@@ -101,6 +107,7 @@ export function openChangeTopic(topic, onChanged) {
         labelled("Largest batch", input(values, "batch", { placeholder: "1MiB" })),
       ),
       topic.cleanup !== "compact" && limitFields(values),
+      remoteFields(values, topic.cleanup, Boolean(topic.remote)),
       risks && [
         notice("warning", risks),
         h(
@@ -116,6 +123,13 @@ export function openChangeTopic(topic, onChanged) {
   // Only what the user changed is sent, so that another's change of the rest stays.
   const run = async () => {
     const { ms, size } = parseLimits(values);
+    const configs = remoteConfigs(values, initial, topic.cleanup);
+    if (Object.keys(configs).length > 0) {
+      // In the same step, because the local retention must be within the retention.
+      if (isChanged("retention")) configs["retention.ms"] = ms;
+      if (isChanged("retentionBytes")) configs["retention.bytes"] = size;
+      await api.changeTopicConfigs(topic.name, configChanges(configs));
+    }
     await api.changeTopic(topic.name, {
       partitions: isChanged("partitions") ? Number(values.partitions) : undefined,
       retention_ms: isChanged("retention") ? ms : undefined,
@@ -167,7 +181,7 @@ function parseLimits({ retention: time, retentionBytes: size }) {
 
 /**
  * @param {Topic} topic
- * @param {Limits & { partitions: string }} values
+ * @param {Limits & { partitions: string, remote: string }} values
  */
 function irreversibleEffects(topic, values) {
   /** @type {(parse: (text: string) => bigint, text: string, old: Topic["retention_ms"]) => boolean} */
@@ -185,6 +199,7 @@ function irreversibleEffects(topic, values) {
     deletes && "Records beyond the lower retention limit will be deleted, also those that no group has read.",
     Number(values.partitions) > topic.partitions &&
       "Keys will move to other partitions, so a key's new records may be read before its old ones.",
+    values.remote === "on" && !topic.remote && "Remote storage can't be turned off again.",
   ]
     .filter(Boolean)
     .join(" ");

@@ -13,6 +13,7 @@ import { openWhy } from "../records/why.js";
 import { isBehind, lagView } from "../traffic.js";
 import { createClients } from "./clients.js";
 import { createPartitions } from "./partitions.js";
+import { remoteSummary } from "./remote.js";
 import { openChangeTopic, openDeleteTopic, retention } from "./settings.js";
 
 /** @import { Flow, Topic } from "../../api/types.js" */
@@ -71,7 +72,7 @@ export function topicPage({ path: [, name], query }, signal) {
 /** @param {Topic} topic */
 function describe(topic) {
   const { partitions, replicas, durability } = topic;
-  return `${plural(partitions, "partition")} · ${plural(replicas, "replica")} · durability: ${durability} · retention: ${retention(topic)}`;
+  return `${plural(partitions, "partition")} · ${plural(replicas, "replica")} · durability: ${durability} · retention: ${retention(topic)}${remoteSummary(topic)}`;
 }
 
 /**

@@ -1,0 +1,93 @@
+// A topic's remote storage: the fields of the dialogs, and the configs that they amount to.
+
+import { h } from "../../lib/dom.js";
+import { exactBytes, exactDuration, parseBytes, parseDuration } from "../../lib/format.js";
+import { input, labelled, select } from "../../ui/form.js";
+
+/**
+ * @import { Topic } from "../../api/types.js"
+ * @typedef {{ remote: string, localTime: string, localBytes: string, uploadWithin: string }} Remote
+ */
+
+/** The fields' values for a topic, or for a new one. @param {Topic["remote"]} [remote] @returns {Remote} */
+export function remoteValues(remote) {
+  return {
+    remote: remote ? "on" : "off",
+    localTime: remote?.local_retention_ms ? exactDuration(remote.local_retention_ms) : "",
+    localBytes: remote?.local_retention_bytes ? exactBytes(remote.local_retention_bytes) : "",
+    uploadWithin: remote ? exactDuration(remote.upload_within_ms) : "",
+  };
+}
+
+/**
+ * @param {Remote} values
+ * @param {string} cleanup
+ * @param {boolean} wasOn It can't be turned off.
+ */
+export function remoteFields(values, cleanup, wasOn) {
+  const isOn = values.remote === "on";
+  /** @type {[string, string][]} */
+  const choices = [
+    ["off", "Off"],
+    ["on", "On"],
+  ];
+  const placeholder = "All that is retained";
+  return [
+    h(
+      "div.fields",
+      labelled(
+        "Remote storage",
+        select(values, "remote", choices, { disabled: wasOn }),
+        "Also stores the records in the nodes' bucket.",
+      ),
+      isOn && labelled("Upload within", input(values, "uploadWithin", { placeholder: "The nodes' setting" })),
+    ),
+    isOn &&
+      cleanup === "delete" &&
+      h(
+        "div.fields",
+        labelled("Local time", input(values, "localTime", { placeholder }), "How long the nodes keep a record."),
+        labelled("Local size", input(values, "localBytes", { placeholder }), "For each partition."),
+      ),
+  ];
+}
+
+/**
+ * The configs for the fields that differ from `initial`. 0 stands for a default.
+ * @param {Remote} values
+ * @param {Remote} initial
+ * @param {string} cleanup
+ */
+export function remoteConfigs(values, initial, cleanup) {
+  /** @type {Record<string, bigint | true>} */
+  const configs = {};
+  if (values.remote === "off") return configs;
+  /** @type {(name: string, field: keyof Remote, parse: (text: string) => bigint) => void} */
+  const add = (name, field, parse) => {
+    if (values[field] !== initial[field]) configs[name] = /^\s*0?\s*$/.test(values[field]) ? 0n : parse(values[field]);
+  };
+  if (initial.remote === "off") configs["remote.storage.enable"] = true;
+  add("busbar.upload.within.ms", "uploadWithin", parseDuration);
+  if (cleanup === "delete") {
+    add("local.retention.ms", "localTime", parseDuration);
+    add("local.retention.bytes", "localBytes", parseBytes);
+  }
+  return configs;
+}
+
+/** The body of a change of configs. @param {Record<string, bigint | true>} configs */
+export function configChanges(configs) {
+  const entries = Object.entries(configs);
+  return {
+    set: Object.fromEntries(entries.filter(([, value]) => value).map(([name, value]) => [name, String(value)])),
+    reset: entries.filter(([, value]) => !value).map(([name]) => name),
+  };
+}
+
+/** The end of a topic's summary. @param {Topic} topic */
+export function remoteSummary({ remote, restoring }) {
+  const { localTime, localBytes } = remoteValues(remote);
+  const local = [localTime, localBytes].filter(Boolean).join(", ");
+  const parts = [remote && "remote storage", local && `local: ${local}`, restoring && "being restored"];
+  return parts.map((part) => (part ? ` · ${part}` : "")).join("");
+}
