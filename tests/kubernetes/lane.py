@@ -211,7 +211,7 @@ class Lane:
             "upgrade": lambda: self.roll("Upgrade", 6),
             "rollback": lambda: self.roll("Rollback", 6),
             "upgrade with a pod down": self.upgrade_with_a_pod_down,
-            "raise the feature level": lambda: self.roll("Raising the feature level", 7),
+            "raise the feature level": lambda: self.roll("Raising the feature level", 8),
             "wiped volume": self.wipe_a_volume,
             "3 to 5 nodes": self.scale_up,
             "5 to 3 nodes": self.scale_down,
