@@ -1,1 +1,69 @@
-//! Buckets.
+//! The real buckets: S3, Google Cloud Storage and Azure through `object_store`, and a directory.
+//!
+//! | module | owns |
+//! |---|---|
+//! | `connect` | a provider's client, from the settings and the environment variables |
+//! | `service` | the requests to an object store |
+//! | `explain` | the messages for their failures, which have no secret |
+//! | `directory`, `listing` | a directory as a bucket |
+
+mod connect;
+mod directory;
+mod explain;
+mod listing;
+mod service;
+
+use std::{path::PathBuf, sync::Arc};
+
+use busbar_env::{Bucket, BucketError, BucketUrl, Buckets};
+
+pub use directory::mark_directory;
+
+/// How to reach object stores. It has no `Debug`, because the variables hold secrets.
+#[derive(Clone, Default)]
+pub struct SystemBuckets {
+    /// The URL of the service, if it is not the provider's own. The caller has checked it: it has no credentials, and is
+    /// `http` only on loopback or with `allow_http`.
+    pub endpoint: Option<String>,
+    /// Whether requests may cross a network without TLS.
+    pub allow_http: bool,
+    /// The region, for S3.
+    pub region: Option<String>,
+    /// The CAs to trust in place of the system's.
+    pub ca_file: Option<PathBuf>,
+    /// The environment variables. Those of the providers are used, and the fields above override them.
+    pub variables: Vec<(String, String)>,
+}
+
+impl Buckets for SystemBuckets {
+    fn open(&self, url: &str) -> Result<Arc<dyn Bucket>, BucketError> {
+        match BucketUrl::parse(url).map_err(|rule| BucketError::Unavailable(format!("the URL {rule}")))? {
+            BucketUrl::Directory(root) => Ok(Arc::new(directory::Directory::new(root.into()))),
+            BucketUrl::Service { provider, bucket, prefix } => {
+                let client = connect::connect(self, provider, bucket).map_err(BucketError::Unavailable)?;
+                let target = explain::Target { provider, bucket: bucket.to_owned(), endpoint: self.endpoint.clone() };
+                Ok(Arc::new(service::Service { client, target, prefix: prefix.to_owned() }))
+            }
+        }
+    }
+}
+
+fn check_length(length: u64, bytes_max: u64) -> Result<(), BucketError> {
+    match length <= bytes_max {
+        true => Ok(()),
+        false => Err(BucketError::Damaged(format!("it has {length} bytes, and the maximum is {bytes_max}"))),
+    }
+}
+
+fn ends_before(end: u64) -> BucketError {
+    BucketError::Damaged(format!("it ends before byte {end}"))
+}
+
+fn missing() -> BucketError {
+    BucketError::Missing("no such object".to_owned())
+}
+
+/// Paths come from manifests too, which are outside input.
+fn invalid_path(path: &str) -> BucketError {
+    BucketError::Damaged(format!("{path:?} is not a valid path"))
+}

@@ -6,6 +6,7 @@
 
 mod acl;
 mod availability;
+mod bucket;
 mod canary;
 mod cert;
 mod cgroup;

@@ -13,6 +13,7 @@ use busbar_rocks::RocksState;
 use tracing_subscriber::{EnvFilter, fmt};
 
 use crate::{
+    bucket,
     config_flags::{self, ConfigArgs},
     gateway::Gateway,
     output,
@@ -23,9 +24,10 @@ use crate::{
 const LOG_VARIABLE: &str = "BUSBAR_LOG";
 /// Openraft logs every step of every group at `info`, and harmless events at `warn`. The broker logs the relevant ones
 /// itself. Two of its modules have only errors that need no operator: a heartbeat's response has arrived after its core
-/// stopped, and a change of members is refused, which the caller learns and retries.
+/// stopped, and a change of members is refused, which the caller learns and retries. `object_store` logs each
+/// retry at `info`.
 const LOG_DEFAULT: &str =
-    "info,openraft=error,openraft::core::heartbeat::worker=off,openraft::raft::api::management=off";
+    "info,object_store=warn,openraft=error,openraft::core::heartbeat::worker=off,openraft::raft::api::management=off";
 /// How long remaining tasks may take to exit after the node has shut down.
 const TASK_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a start may go on after a signal. A Raft core that has just started must be stopped, not dropped.
@@ -87,7 +89,8 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
 
 async fn serve(config: Config) -> anyhow::Result<Stop> {
     let mut signals = ShutdownSignals::listen().context("can't listen for signals")?;
-    let env = Env::system(DISK);
+    bucket::mark_directory_of_new_cluster(&config);
+    let env = Env { buckets: bucket::buckets(&config.remote), ..Env::system(DISK) };
     let tls = Tls::load(&config, &env)?;
     let http_address = config.listen.http_address.as_ref();
     let gateway = Gateway::start(&config);

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 pub mod bucket;
+pub mod bucket_url;
 pub mod clock;
 pub mod descriptors;
 pub mod disk;
@@ -16,6 +17,7 @@ mod time_filter;
 pub mod util;
 
 pub use bucket::{Bucket, BucketError, Buckets};
+pub use bucket_url::BucketUrl;
 pub use clock::{Clock, SystemClock};
 pub use disk::{Disk, OpenState, SystemDisk};
 pub use net::{Net, Tcp};

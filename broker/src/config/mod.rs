@@ -10,6 +10,7 @@
 //! | `security` | the security modes, and the constraints between the security keys |
 //! | `listeners` | the list of named listeners |
 //! | `providers` | the list of identity providers |
+//! | `remote` | the constraints on the bucket's keys |
 //! | [`error`] | errors, each with the origin of the value |
 //!
 //! A key may have an alias, which every source accepts. One source may use only one name of a key. Output always uses
@@ -23,6 +24,7 @@ mod key;
 pub(crate) mod listeners;
 mod memory;
 mod providers;
+mod remote;
 pub mod schema;
 mod security;
 pub mod units;
@@ -41,7 +43,7 @@ pub use key::{Key, Setting};
 pub use listeners::{NamedListener, NamedListeners};
 pub use memory::{Budgets, MemorySource};
 pub use providers::Providers;
-pub use schema::{Cluster, Compaction, Config, Groups, Kafka, Limits, Listen, Log, Node, Raft, Retention};
+pub use schema::{Cluster, Compaction, Config, Groups, Kafka, Limits, Listen, Log, Node, Raft, Remote, Retention};
 pub use security::SecurityMode;
 pub use units::{ByteSize, HostPort, InitialNode, Millis};
 

@@ -308,7 +308,8 @@ schema! {
     /// values on all nodes.
     remote: Remote {
         /// `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX`, or `file:///DIRECTORY` for a directory
-        /// that all nodes share. Credentials come from the provider's usual environment variables.
+        /// that all nodes share. Credentials come from the provider's usual environment variables. A directory must exist
+        /// and not be empty: for a new one, create the file `.busbar-bucket` in it.
         url: Option<String> = None;
         /// The URL of the service, for one other than the provider's own: `https`, or `http` with `remote.allow_http`
         /// or on loopback.

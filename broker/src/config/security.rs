@@ -137,7 +137,7 @@ fn is_loopback(host: &str) -> bool {
 }
 
 /// Whether nobody on the network can replace the response.
-fn is_protected_url(url: &str) -> bool {
+pub(super) fn is_protected_url(url: &str) -> bool {
     let Ok(url) = url.parse::<Uri>() else { return false };
     match (url.scheme_str(), url.host()) {
         (Some("https"), Some(host)) => !host.is_empty(),

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use busbar_proto::limits;
 
-use super::{Config, ConfigError, HostPort, listeners, security};
+use super::{Config, ConfigError, HostPort, listeners, remote, security};
 
 /// Missed heartbeats before an election. With fewer, one lost packet could depose a healthy leader.
 const HEARTBEATS_PER_ELECTION_MIN: u64 = 3;
@@ -26,6 +26,7 @@ impl Config {
         self.validate_kafka_addresses(errors);
         self.validate_kafka(errors);
         listeners::validate(self, errors);
+        remote::validate(&self.remote, errors);
         security::validate(self, errors);
     }
 

@@ -37,6 +37,12 @@ const RULES: &[Rule] = &[
         why: "the state store is injected: only its real implementation uses RocksDB",
     },
     Rule {
+        names: &["object_store"],
+        within: PRODUCT,
+        except: &["broker/bucket/"],
+        why: "buckets are injected: only their real implementation uses object_store",
+    },
+    Rule {
         names: &["openraft", "openraft_rt_tokio"],
         within: PRODUCT,
         except: &["broker/raft/"],

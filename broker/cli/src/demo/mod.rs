@@ -82,7 +82,7 @@ async fn with_cluster<T>(
     let dir = tempfile::Builder::new().prefix("busbar-demo-").tempdir()?;
     let layout = Layout::at(dir.path())?;
     let ports = Ports::first_free(base_port, NODES)?;
-    let options = Options { nodes: NODES, ports, ephemeral: true, secure: false };
+    let options = Options { nodes: NODES, ports, ephemeral: true, secure: false, remote: None };
     let _watchdog = dev::watchdog::spawn(&layout)?;
     let mut cluster = LocalCluster::claim(&layout)?.start(options).await?;
     let outcome = tokio::select! {

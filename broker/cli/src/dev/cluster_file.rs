@@ -25,6 +25,9 @@ pub(crate) struct ClusterFile {
     /// Whether the nodes require TLS and credentials.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) secure: bool,
+    /// The URL of the bucket.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) remote: Option<String>,
 }
 
 /// One node of a local cluster.
@@ -61,7 +64,7 @@ impl ClusterFile {
             removed: false,
         };
         let nodes = (1..=u64::from(count)).map(entry).collect();
-        Self { nodes, supervisor: std::process::id(), base_port: ports.base(), ephemeral, secure: false }
+        Self { nodes, supervisor: std::process::id(), base_port: ports.base(), ephemeral, secure: false, remote: None }
     }
 
     /// Reads the cluster file; `None` if the directory has none.

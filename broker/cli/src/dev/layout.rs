@@ -136,6 +136,10 @@ impl Layout {
                 "\n[[cluster.initial_nodes]]\nid = {id}\naddress = \"{address}\"\npeer_address = \"{peer}\"\n"
             ));
         }
+        if let Some(url) = cluster.remote.clone().map(toml::Value::String) {
+            // Short times, so that a trial shows its effects soon.
+            text.push_str(&format!("\n[remote]\nurl = {url}\nupload_within_ms = 2000\ndelete_delay_ms = 10000\n"));
+        }
         if cluster.secure {
             text.push_str(&format!("\n{}", self.certificates().node_config(&Self::node_name(*id))));
         }
@@ -245,7 +249,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::at(&dir.path().join("a \"quoted\" directory")).unwrap();
         let ports = Ports::from_base(17_400).unwrap();
-        let cluster = ClusterFile::new(&layout, ports, 3, false);
+        let remote = Some("file:///a \"quoted\" bucket".to_owned());
+        let cluster = ClusterFile { remote: remote.clone(), ..ClusterFile::new(&layout, ports, 3, false) };
         layout.write_configs(&cluster).unwrap();
         let nodes = cluster.nodes;
         for id in 1..=3 {
@@ -258,6 +263,7 @@ mod tests {
                 config.listen.kafka_address.map(|kafka| kafka.to_string()),
                 nodes[id as usize - 1].kafka_address
             );
+            assert_eq!(config.remote.url, remote);
             assert!(config.kafka.auto_create_topics);
             assert_eq!(config.cluster.initial_nodes.len(), 3);
         }

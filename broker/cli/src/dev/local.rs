@@ -3,7 +3,8 @@
 
 use std::process::ExitStatus;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
+use busbar_env::BucketUrl;
 use rustix::process::Signal;
 use tokio::task::JoinSet;
 
@@ -23,6 +24,8 @@ pub(crate) struct Options {
     pub(crate) ephemeral: bool,
     /// Require TLS and credentials. A cluster that has done so once always does.
     pub(crate) secure: bool,
+    /// The URL of the bucket. Later starts keep it.
+    pub(crate) remote: Option<String>,
 }
 
 /// A node whose process has exited.
@@ -129,7 +132,7 @@ impl Claim {
     /// Starts the nodes without waiting for them to respond. On failure, kills those already started.
     pub(crate) async fn start(self, options: Options) -> anyhow::Result<LocalCluster> {
         let Self { layout, lock, earlier } = self;
-        let Options { nodes, ports, ephemeral, secure } = options;
+        let Options { nodes, ports, ephemeral, secure, remote } = options;
         ports.check_free(nodes)?;
         let mut file = ClusterFile::new(&layout, ports, nodes, ephemeral);
         // `admin.env` still tells after `cluster.json` was removed as damaged.
@@ -137,6 +140,7 @@ impl Claim {
         if file.secure {
             secure::issue_certificates(&layout, &file)?;
         }
+        file.remote = choose_bucket(earlier.as_ref().and_then(|file| file.remote.clone()), remote)?;
         layout.write_configs(&file)?;
         let removed = |id| earlier.iter().flat_map(|file| &file.nodes).any(|node| node.id == id && node.removed);
         file.nodes.iter_mut().for_each(|node| node.removed = removed(node.id));
@@ -149,6 +153,22 @@ impl Claim {
         }
         Ok(LocalCluster { credentials: secure::credentials(&layout, &file), layout, file, children, _up: lock })
     }
+}
+
+/// The URL of the cluster's bucket. Creates the directory of a new one.
+fn choose_bucket(earlier: Option<String>, wanted: Option<String>) -> anyhow::Result<Option<String>> {
+    let Some(wanted) = wanted else { return Ok(earlier) };
+    let url = BucketUrl::parse(&wanted).map_err(|rule| anyhow!("--remote {rule}"))?;
+    match (&earlier, url) {
+        (Some(earlier), _) if BucketUrl::parse(earlier) != Ok(url) => {
+            bail!("the directory holds a cluster with the bucket {earlier}: omit --remote, or use another --dir")
+        }
+        (None, BucketUrl::Directory(root)) => std::fs::create_dir_all(root)
+            .and_then(|()| busbar_bucket::mark_directory(root.as_ref()))
+            .with_context(|| format!("can't create the bucket's directory {root}"))?,
+        _ => {}
+    }
+    Ok(earlier.or(Some(wanted)))
 }
 
 fn start_all(

@@ -37,6 +37,10 @@ pub(crate) struct Args {
     /// Require TLS and credentials, also at later starts; `. DIR/admin.env` makes a shell's commands those of the admin
     #[arg(long)]
     secure: bool,
+    /// Bucket for remote storage, also at later starts, such as file:///srv/bucket or s3://bucket/prefix; variables
+    /// such as BUSBAR_REMOTE__ENDPOINT set the other keys
+    #[arg(long, value_name = "URL")]
+    remote: Option<String>,
     /// Run in the background, and exit once the cluster is ready; `busbar dev down` stops it
     #[arg(long)]
     detach: bool,
@@ -95,7 +99,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     };
     let claim = LocalCluster::claim(&layout)?;
     let (ports, nodes) = plan(claim.earlier()?, args.base_port, args.nodes)?;
-    let mut cluster = claim.start(Options { nodes, ports, ephemeral: args.ephemeral, secure: args.secure }).await?;
+    let options = Options { nodes, ports, ephemeral: args.ephemeral, secure: args.secure, remote: args.remote.clone() };
+    let mut cluster = claim.start(options).await?;
     let outcome = supervise(&mut cluster, &layout, &args, &mut shutdown).await;
     let stopped = tokio::select! {
         stopped = cluster.stop(Signal::TERM) => stopped,

@@ -1,0 +1,116 @@
+//! Builds a provider's client. That sends no request.
+
+use std::{path::Path, str::FromStr, sync::Arc, time::Duration};
+
+use busbar_env::bucket_url::Provider;
+use futures::{FutureExt as _, future::BoxFuture};
+use object_store::{
+    BackoffConfig, Certificate, ClientOptions, CredentialProvider, ObjectStore, RetryConfig,
+    aws::{AmazonS3Builder, AmazonS3ConfigKey},
+    azure::MicrosoftAzureBuilder,
+    gcp::GoogleCloudStorageBuilder,
+};
+
+use crate::{SystemBuckets, explain};
+
+/// Enough for a connection that the service has closed, or a passing 503. The caller retries the rest.
+const RETRY: RetryConfig = RetryConfig {
+    backoff: BackoffConfig {
+        init_backoff: Duration::from_millis(50),
+        max_backoff: Duration::from_millis(500),
+        base: 2.,
+    },
+    max_retries: 2,
+    retry_timeout: Duration::from_secs(5),
+};
+
+type Login = Box<dyn Fn() -> BoxFuture<'static, object_store::Result<()>> + Send + Sync>;
+
+pub(crate) struct Client {
+    pub(crate) store: Box<dyn ObjectStore>,
+    /// Gets the credentials, which the store then has cached. So a failure to get them can be told from others.
+    pub(crate) login: Login,
+}
+
+impl Client {
+    fn new<C: 'static>(credentials: Arc<dyn CredentialProvider<Credential = C>>, store: impl ObjectStore) -> Self {
+        let login = move || {
+            let credentials = credentials.clone();
+            async move { credentials.get_credential().await.map(drop) }.boxed()
+        };
+        Self { store: Box::new(store), login: Box::new(login) }
+    }
+}
+
+pub(crate) fn connect(settings: &SystemBuckets, provider: Provider, bucket: &str) -> Result<Client, String> {
+    // It fails only if the process has its provider already.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    // The caller limits the time.
+    let mut options = ClientOptions::new().with_timeout_disabled().with_allow_http(settings.uses_http());
+    if let Some(path) = &settings.ca_file {
+        let cas = read_cas(path).map_err(|cause| format!("can't use remote.ca_file {}: {cause}", path.display()))?;
+        options = cas.into_iter().fold(options.with_no_system_certificates(true), ClientOptions::with_root_certificate);
+    }
+    let client = match provider {
+        Provider::S3 => s3(settings, bucket, options),
+        Provider::Google => google(settings, bucket, options),
+        Provider::Azure => azure(settings, bucket, options),
+    };
+    client.map_err(|error| explain::setup(provider, &error))
+}
+
+fn read_cas(path: &Path) -> Result<Vec<Certificate>, Box<dyn std::error::Error>> {
+    let cas = busbar_proto::tls::certificates(&std::fs::read(path)?)?;
+    Ok(cas.iter().map(|der| Certificate::from_der(der)).collect::<Result<_, _>>()?)
+}
+
+impl SystemBuckets {
+    fn uses_http(&self) -> bool {
+        self.endpoint.as_ref().map_or(self.allow_http, |endpoint| endpoint.starts_with("http://"))
+    }
+
+    /// The provider's variables that are set. None of them can turn TLS off.
+    fn keys<K: FromStr>(&self, prefix: &str) -> impl Iterator<Item = (K, &String)> {
+        let is_used = move |name: &str| name.starts_with(prefix) && !name.ends_with("_ALLOW_HTTP");
+        let set = self.variables.iter().filter(move |(name, value)| is_used(name) && !value.is_empty());
+        set.filter_map(|(name, value)| Some((name.to_ascii_lowercase().parse().ok()?, value)))
+    }
+}
+
+fn s3(settings: &SystemBuckets, bucket: &str, options: ClientOptions) -> object_store::Result<Client> {
+    // Hashing each upload costs more than all else, and protects nothing under TLS or on loopback.
+    let is_exposed = settings.allow_http && settings.uses_http();
+    let builder = AmazonS3Builder::new().with_client_options(options).with_unsigned_payload(!is_exposed);
+    let mut builder = settings.keys("AWS_").fold(builder, |builder, (key, value)| builder.with_config(key, value));
+    if let Some(endpoint) = &settings.endpoint {
+        builder = builder.with_config(AmazonS3ConfigKey::S3Endpoint, endpoint);
+    }
+    if let Some(region) = &settings.region {
+        builder = builder.with_region(region);
+    }
+    let store = builder.with_bucket_name(bucket).with_retry(RETRY).build()?;
+    Ok(Client::new(store.credentials().clone(), store))
+}
+
+fn google(settings: &SystemBuckets, bucket: &str, options: ClientOptions) -> object_store::Result<Client> {
+    let builder = GoogleCloudStorageBuilder::new().with_client_options(options);
+    let mut builder = settings.keys("GOOGLE_").fold(builder, |builder, (key, value)| builder.with_config(key, value));
+    if let Some(endpoint) = &settings.endpoint {
+        builder = builder.with_base_url(endpoint.trim_end_matches('/'));
+    }
+    let store = builder.with_bucket_name(bucket).with_retry(RETRY).build()?;
+    Ok(Client::new(store.credentials().clone(), store))
+}
+
+fn azure(settings: &SystemBuckets, container: &str, options: ClientOptions) -> object_store::Result<Client> {
+    let builder = MicrosoftAzureBuilder::new().with_client_options(options);
+    let mut builder = settings.keys("AZURE_").fold(builder, |builder, (key, value)| builder.with_config(key, value));
+    if let Some((_, endpoint)) = settings.variables.iter().find(|(name, _)| name == "IDENTITY_ENDPOINT") {
+        builder = builder.with_msi_endpoint(endpoint);
+    }
+    if let Some(endpoint) = &settings.endpoint {
+        builder = builder.with_endpoint(endpoint.clone());
+    }
+    let store = builder.with_container_name(container).with_retry(RETRY).build()?;
+    Ok(Client::new(store.credentials().clone(), store))
+}

@@ -1,0 +1,289 @@
+//! A directory as a bucket. `object_store`'s own lists in no order, keeps the files of killed writers, and takes a
+//! missing directory for an empty one.
+//!
+//! The directory must exist and have an entry, such as [`MARKER`]: an empty one may be the mount point of a share that
+//! is not mounted. Names that start with a dot are not objects.
+
+use std::{
+    fs::{self, File},
+    io::{self, BufWriter, ErrorKind, Read as _, Seek as _, Write as _},
+    ops::Range,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use busbar_env::{Bucket, BucketError, bucket::Request, bucket_url::is_plain_path};
+use bytes::Bytes;
+use futures::FutureExt as _;
+use tokio::sync::{Semaphore, oneshot};
+
+use crate::{
+    check_length, ends_before, invalid_path,
+    listing::{self, Listings},
+    missing,
+};
+
+const MARKER: &str = ".busbar-bucket";
+/// Where objects are written before they get their names.
+const STAGING: &str = ".staging";
+/// A staged file this old has lost its writer. If not, that writer fails and tries again.
+const STAGED_AGE_MAX: Duration = Duration::from_secs(600);
+const THREADS_MAX: usize = 16;
+/// How often a put makes the object's directory, which a deletion may remove while it is empty.
+const RENAME_ATTEMPTS: usize = 8;
+
+/// Makes an existing directory a bucket.
+///
+/// # Errors
+/// It is missing or read-only.
+pub fn mark_directory(root: &Path) -> io::Result<()> {
+    File::options().create(true).append(true).open(root.join(MARKER))?;
+    File::open(root)?.sync_all()
+}
+
+pub(crate) struct Directory {
+    files: Arc<Files>,
+    threads: Arc<Semaphore>,
+}
+
+impl Directory {
+    pub(crate) fn new(root: PathBuf) -> Self {
+        let files = Arc::new(Files { root, listings: Listings::default() });
+        Self { files, threads: Arc::new(Semaphore::new(THREADS_MAX)) }
+    }
+
+    /// Runs `work` on a thread of its own. A share that hangs must not take the threads that read the node's log.
+    fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Files) -> Result<T, BucketError> + Send + 'static,
+    ) -> Request<'_, T> {
+        async move {
+            let (permit, files) = (self.threads.clone().acquire_owned().await, self.files.clone());
+            let (sender, result) = oneshot::channel();
+            let thread = std::thread::Builder::new().name("bucket".to_owned()).spawn(move || {
+                let _ = sender.send(work(&files));
+                drop(permit);
+            });
+            thread.map_err(|error| BucketError::Unavailable(format!("can't start a thread: {error}")))?;
+            result.await.unwrap_or_else(|_| Err(BucketError::Unavailable("the request's thread failed".to_owned())))
+        }
+        .boxed()
+    }
+}
+
+impl Bucket for Directory {
+    fn put<'a>(&'a self, path: &'a str, chunks: Vec<Bytes>) -> Request<'a, ()> {
+        let path = path.to_owned();
+        self.run(move |files| {
+            let path = files.object(&path)?;
+            files.check_root()?;
+            files.put(&path, &chunks).map_err(|error| files.unavailable(&error))
+        })
+    }
+
+    fn get<'a>(&'a self, path: &'a str, bytes_max: u64) -> Request<'a, Bytes> {
+        let path = path.to_owned();
+        self.run(move |files| files.read(&path, |length| check_length(length, bytes_max).map(|()| 0..length)))
+    }
+
+    fn get_range<'a>(&'a self, path: &'a str, range: Range<u64>) -> Request<'a, Bytes> {
+        let path = path.to_owned();
+        let select = |length| if range.end <= length { Ok(range) } else { Err(ends_before(range.end)) };
+        self.run(move |files| files.read(&path, select))
+    }
+
+    fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Vec<String>> {
+        let (dir, after) = (dir.to_owned(), after.map(str::to_owned));
+        self.run(move |files| files.list(&dir, |dir| files.listings.page(dir, after.as_deref())))
+    }
+
+    fn list_dirs<'a>(&'a self, dir: &'a str) -> Request<'a, Vec<String>> {
+        let dir = dir.to_owned();
+        self.run(move |files| files.list(&dir, listing::dirs))
+    }
+
+    fn delete(&self, paths: Vec<String>) -> Request<'_, ()> {
+        self.run(move |files| {
+            let paths = paths.iter().map(|path| files.object(path)).collect::<Result<Vec<_>, _>>()?;
+            files.check_root()?;
+            files.delete(&paths).map_err(|error| files.unavailable(&error))
+        })
+    }
+}
+
+/// The blocking side.
+struct Files {
+    root: PathBuf,
+    listings: Listings,
+}
+
+impl Files {
+    fn object(&self, path: &str) -> Result<PathBuf, BucketError> {
+        if is_plain_path(path) { Ok(self.root.join(path)) } else { Err(invalid_path(path)) }
+    }
+
+    fn check_root(&self) -> Result<(), BucketError> {
+        let advice = match fs::read_dir(&self.root).map(|mut entries| entries.next()) {
+            Ok(Some(Ok(_))) => return Ok(()),
+            Ok(None) => format!("is empty: mount it, or for a new bucket create the file {MARKER} in it"),
+            Err(error) if error.kind() == ErrorKind::NotFound => "does not exist: mount it, or correct the URL".into(),
+            Err(error) | Ok(Some(Err(error))) => format!("can't be read: {error}"),
+        };
+        Err(BucketError::Unavailable(format!("the directory {} {advice}", self.root.display())))
+    }
+
+    fn unavailable(&self, error: &io::Error) -> BucketError {
+        self.check_root().err().unwrap_or_else(|| BucketError::Unavailable(error.to_string()))
+    }
+
+    /// The directories between the root and `path`, innermost first.
+    fn parents<'a>(&'a self, path: &'a Path) -> impl Iterator<Item = &'a Path> {
+        path.ancestors().skip(1).take_while(|dir| *dir != self.root)
+    }
+
+    /// Reads the range that `select` chooses by the object's length.
+    fn read(
+        &self,
+        path: &str,
+        select: impl FnOnce(u64) -> Result<Range<u64>, BucketError>,
+    ) -> Result<Bytes, BucketError> {
+        let failed = |error: io::Error| match listing::is_absent(&error) {
+            true => self.check_root().err().unwrap_or_else(missing),
+            false => self.unavailable(&error),
+        };
+        let mut file = File::open(self.object(path)?).map_err(failed)?;
+        let range = select(file.metadata().map_err(failed)?.len())?;
+        let length = range.end.saturating_sub(range.start);
+        let mut bytes = Vec::with_capacity(length as usize);
+        file.seek(io::SeekFrom::Start(range.start)).map_err(failed)?;
+        file.take(length).read_to_end(&mut bytes).map_err(failed)?;
+        if bytes.len() as u64 == length { Ok(bytes.into()) } else { Err(ends_before(range.end)) }
+    }
+
+    fn list(&self, dir: &str, list: impl FnOnce(&Path) -> io::Result<Vec<String>>) -> Result<Vec<String>, BucketError> {
+        let dir = if dir.is_empty() { self.root.clone() } else { self.object(dir)? };
+        let names = list(&dir).map_err(|error| self.unavailable(&error))?;
+        self.check_root().map(|()| names)
+    }
+
+    fn put(&self, path: &Path, chunks: &[Bytes]) -> io::Result<()> {
+        let staging = self.root.join(STAGING);
+        create_dir(&staging)?;
+        remove_stale(&staging)?;
+        // Nodes may run as different users, so the mode follows the umask.
+        let mode = std::os::unix::fs::PermissionsExt::from_mode(0o666);
+        let staged = tempfile::Builder::new().rand_bytes(16).permissions(mode).tempfile_in(&staging)?;
+        let mut writer = BufWriter::with_capacity(32 << 10, staged.as_file());
+        chunks.iter().try_for_each(|chunk| writer.write_all(chunk))?;
+        writer.into_inner()?.sync_all()?;
+        let (mut staged, parents) = (staged.into_temp_path(), self.parents(path).collect::<Vec<_>>());
+        // Never `create_dir_all`: it would make a root that has gone.
+        let rename =
+            || parents.iter().rev().try_for_each(|dir| create_dir(dir)).and_then(|()| fs::rename(&staged, path));
+        let is_raced = |result: &io::Result<()>| result.as_ref().is_err_and(|it| it.kind() == ErrorKind::NotFound);
+        (1..RENAME_ATTEMPTS).map(|_| rename()).find(|result| !is_raced(result)).unwrap_or_else(rename)?;
+        staged.disable_cleanup(true);
+        // Another writer may have made any of them, and not synced it yet.
+        parents.into_iter().chain([&*self.root]).try_for_each(sync_dir)
+    }
+
+    fn delete(&self, paths: &[PathBuf]) -> io::Result<()> {
+        for path in paths {
+            fs::remove_file(path).or_else(|error| if listing::is_absent(&error) { Ok(()) } else { Err(error) })?;
+        }
+        for path in paths.chunk_by(|a, b| a.parent() == b.parent()).filter_map(<[_]>::first) {
+            let stays = |dir: &&Path| fs::remove_dir(dir).is_err_and(|error| error.kind() != ErrorKind::NotFound);
+            // Erased records must not come back after a power failure.
+            sync_dir(self.parents(path).find(stays).unwrap_or(&self.root))?;
+        }
+        Ok(())
+    }
+}
+
+fn create_dir(dir: &Path) -> io::Result<()> {
+    fs::create_dir(dir).or_else(|error| if error.kind() == ErrorKind::AlreadyExists { Ok(()) } else { Err(error) })
+}
+
+/// A directory that is gone was emptied by a deletion.
+fn sync_dir(dir: &Path) -> io::Result<()> {
+    File::open(dir)
+        .map_or_else(|error| if listing::is_absent(&error) { Ok(()) } else { Err(error) }, |it| it.sync_all())
+}
+
+/// Removes what killed writers have left. Other nodes do the same, so a file may be gone at any step.
+fn remove_stale(staging: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(staging)?.flatten() {
+        let age = entry.metadata().ok().and_then(|metadata| metadata.modified().ok()?.elapsed().ok());
+        if age.is_some_and(|age| age > STAGED_AGE_MAX) {
+            let _ = fs::remove_file(entry.path());
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::SystemTime;
+
+    use super::*;
+
+    fn marked() -> (tempfile::TempDir, Directory) {
+        let root = tempfile::tempdir().unwrap();
+        mark_directory(root.path()).unwrap();
+        let bucket = Directory::new(root.path().to_owned());
+        (root, bucket)
+    }
+
+    #[tokio::test]
+    async fn a_missing_or_unmounted_directory_is_unavailable_and_stays_as_it_is() {
+        let mount_point = tempfile::tempdir().unwrap();
+        for (root, cause) in [(mount_point.path().to_owned(), "is empty"), (mount_point.path().join("b"), "not exist")]
+        {
+            let bucket = Directory::new(root);
+            for error in [
+                bucket.get("a", 1).await.unwrap_err(),
+                bucket.list("a", None).await.unwrap_err(),
+                bucket.list_dirs("").await.unwrap_err(),
+                bucket.put("a/b", vec![]).await.unwrap_err(),
+                bucket.delete(vec!["a".into()]).await.unwrap_err(),
+            ] {
+                assert!(matches!(&error, BucketError::Unavailable(text) if text.contains(cause)), "{error:?}");
+            }
+        }
+        assert_eq!(fs::read_dir(mount_point.path()).unwrap().count(), 0);
+    }
+
+    #[tokio::test]
+    async fn a_killed_writers_file_is_not_listed_and_is_removed_when_old() {
+        let (root, bucket) = marked();
+        let [old, new] = ["old", "new"].map(|name| root.path().join(STAGING).join(name));
+        fs::create_dir(root.path().join(STAGING)).unwrap();
+        File::create(&old).unwrap().set_modified(SystemTime::now() - 2 * STAGED_AGE_MAX).unwrap();
+        File::create(&new).unwrap();
+        bucket.put("a", vec![]).await.unwrap();
+        assert_eq!(bucket.list("", None).await.unwrap(), ["a"]);
+        assert!(!old.exists() && new.exists());
+    }
+
+    #[tokio::test]
+    async fn empty_directories_go_without_failing_a_put() {
+        let (root, bucket) = marked();
+        let churn = async |path: &str| {
+            for _ in 0..20 {
+                bucket.put(path, vec![]).await.unwrap();
+                bucket.delete(vec![path.to_owned()]).await.unwrap();
+            }
+        };
+        tokio::join!(churn("a/b/1"), churn("a/b/2"));
+        assert!(!root.path().join("a").exists());
+    }
+
+    #[tokio::test]
+    async fn no_path_leaves_the_directory() {
+        let (_root, bucket) = marked();
+        for path in ["../a", "/a", "a/../../b"] {
+            assert_eq!(bucket.get(path, 1).await, Err(invalid_path(path)));
+        }
+    }
+}

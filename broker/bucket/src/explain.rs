@@ -1,0 +1,194 @@
+//! Messages for failed requests.
+//!
+//! The library's own errors are never shown. They have the request's URL, which may be signed, and the response's body,
+//! in which S3 repeats the key's id and the session token. Only a status, an error code, a region and the cause of a
+//! failed connection are taken from them.
+
+use std::{error::Error, iter::successors};
+
+use busbar_env::bucket_url::Provider;
+use object_store::client::{HttpError, HttpErrorKind};
+
+const WORD_BYTES_MAX: usize = 64;
+const CAUSE_CHARS_MAX: usize = 200;
+
+/// What may be shown of an error.
+#[derive(Debug, Default)]
+pub(crate) struct Failure {
+    pub(crate) status: Option<u16>,
+    code: Option<String>,
+    /// The region that the service expects.
+    region: Option<String>,
+    is_redirect: bool,
+    /// Why there was no response.
+    transport: Option<(HttpErrorKind, String)>,
+}
+
+fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    successors(Some(error), |&error| error.source())
+}
+
+/// The short name between `before` and `after`.
+fn word_between(text: &str, before: &str, after: &str) -> Option<String> {
+    let (word, _) = text.split_once(before)?.1.split_once(after)?;
+    let is_word = word.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    (is_word && (1..=WORD_BYTES_MAX).contains(&word.len())).then(|| word.to_owned())
+}
+
+impl Failure {
+    pub(crate) fn of(error: &(dyn Error + 'static)) -> Self {
+        if let Some(http) = causes(error).find_map(|cause| cause.downcast_ref::<HttpError>()) {
+            // The library has removed the URL from these.
+            let cause = causes(http).last().map(ToString::to_string).unwrap_or_default();
+            let cause = cause.chars().filter(|c| !c.is_control()).take(CAUSE_CHARS_MAX).collect();
+            return Self { transport: Some((http.kind(), cause)), ..Self::default() };
+        }
+        // The type with the status and the body is private.
+        let text = error.to_string();
+        let status = word_between(&text, "status code: ", " ").and_then(|status| status.parse().ok());
+        Self {
+            status,
+            code: word_between(&text, "<Code>", "<").or_else(|| word_between(&text, "(code: ", ")")),
+            region: word_between(&text, "<Region>", "<"),
+            is_redirect: matches!(status, Some(301 | 307)) || text.contains("redirect without LOCATION"),
+            transport: None,
+        }
+    }
+
+    /// A 404 alone may also come from a wrong bucket, or from a server that is no object store.
+    pub(crate) fn is_missing_object(&self) -> bool {
+        matches!(self.code.as_deref(), Some("NoSuchKey" | "BlobNotFound"))
+    }
+
+    pub(crate) fn is_missing_bucket(&self) -> bool {
+        matches!(self.code.as_deref(), Some("NoSuchBucket" | "ContainerNotFound" | "InvalidBucketName"))
+    }
+
+    fn detail(&self) -> String {
+        match (&self.transport, &self.code, self.status) {
+            (Some((_, cause)), ..) => cause.clone(),
+            (_, Some(code), _) => code.clone(),
+            (_, _, Some(status)) => format!("HTTP {status}"),
+            _ => "no valid response".to_owned(),
+        }
+    }
+}
+
+fn variables(provider: Provider) -> &'static str {
+    match provider {
+        Provider::S3 => "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+        Provider::Google => "GOOGLE_APPLICATION_CREDENTIALS or GOOGLE_SERVICE_ACCOUNT_KEY",
+        Provider::Azure => "AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY",
+    }
+}
+
+/// Why a client can't be built. A parser's error may quote a key.
+pub(crate) fn setup(provider: Provider, error: &object_store::Error) -> String {
+    match causes(error).any(|cause| cause.to_string().contains("No CA certificates")) {
+        true => "this system has no CA certificates: install them, or set remote.ca_file".to_owned(),
+        false => format!("the provider's variables are incomplete or invalid: check {}", variables(provider)),
+    }
+}
+
+/// Where requests go.
+pub(crate) struct Target {
+    pub(crate) provider: Provider,
+    pub(crate) bucket: String,
+    pub(crate) endpoint: Option<String>,
+}
+
+impl Target {
+    pub(crate) fn explain_login(&self, failure: &Failure) -> String {
+        let (detail, variables) = (failure.detail(), variables(self.provider));
+        format!("found no credentials ({detail}): set {variables}, or give the machine or pod a role")
+    }
+
+    pub(crate) fn explain(&self, failure: &Failure) -> String {
+        let (bucket, detail, variables) = (&self.bucket, failure.detail(), variables(self.provider));
+        let service = self.endpoint.as_deref().unwrap_or("the service");
+        match &failure.transport {
+            Some((_, cause)) if cause.contains("certificate") => {
+                return format!(
+                    "can't trust {service} ({cause}): check remote.ca_file and the host in remote.endpoint"
+                );
+            }
+            Some((HttpErrorKind::InvalidRequest, _)) => {
+                return "the endpoint is invalid or has no TLS: set remote.endpoint".to_owned();
+            }
+            Some(_) => return format!("can't reach {service} ({detail}): check remote.endpoint and the network"),
+            None => {}
+        }
+        match (failure.code.as_deref().unwrap_or_default(), failure.status, &failure.region) {
+            _ if failure.is_missing_bucket() => {
+                format!("the bucket {bucket} does not exist ({detail}): create it, or correct the URL")
+            }
+            ("AuthorizationHeaderMalformed" | "InvalidRegion", _, Some(region)) => {
+                format!("the bucket {bucket} is in another region: set remote.region to {region}")
+            }
+            _ if failure.is_redirect => format!("the bucket {bucket} is in another region: set remote.region"),
+            ("AuthorizationHeaderMalformed" | "InvalidRegion" | "IllegalLocationConstraintException", ..) => {
+                format!("the region or the key's id is wrong ({detail}): check remote.region and {variables}")
+            }
+            ("RequestTimeTooSkewed", ..) => format!("this machine's clock is wrong ({detail}): set it"),
+            ("ExpiredToken" | "InvalidToken" | "InvalidTokenId", ..) => {
+                format!("the session token is wrong or has expired ({detail}): renew the credentials")
+            }
+            ("InvalidAccessKeyId" | "SignatureDoesNotMatch" | "AuthenticationFailed", ..) | (_, Some(401), _) => {
+                format!("the credentials are wrong ({detail}): check {variables}")
+            }
+            ("AccessDenied", ..) | (_, Some(403), _) => {
+                format!("access is denied ({detail}): let the credentials get, put, list and delete in {bucket}")
+            }
+            (_, Some(429 | 500..), _) => format!("{service} is overloaded or failing ({detail})"),
+            ("", ..) => format!("{service} does not respond like an object store ({detail}): check remote.endpoint"),
+            _ => format!("{service} refuses the request ({detail})"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use super::*;
+
+    fn target() -> Target {
+        Target { provider: Provider::S3, bucket: "b".to_owned(), endpoint: None }
+    }
+
+    fn response(status: &str, body: &str) -> Failure {
+        Failure::of(&io::Error::other(format!(
+            "Error performing GET https://host/b/a?sig=SECRET in 1ms - Server returned non-2xx status code: {status}: \
+             <Error>{body}<CanonicalRequest>x-amz-security-token:SECRET</CanonicalRequest></Error>"
+        )))
+    }
+
+    #[test]
+    fn a_response_is_explained_without_its_secrets() {
+        for (status, body, expected) in [
+            ("403 Forbidden", "<Code>SignatureDoesNotMatch</Code>", "check AWS_ACCESS_KEY_ID"),
+            ("403 Forbidden", "<Code>AccessDenied</Code>", "get, put, list and delete in b"),
+            ("400 Bad Request", "<Code>ExpiredToken</Code>", "has expired"),
+            ("400 Bad Request", "<Code>AuthorizationHeaderMalformed</Code><Region>eu-1</Region>", "region to eu-1"),
+            ("404 Not Found", "<Code>ContainerNotFound</Code>", "the bucket b does not exist"),
+            ("404 Not Found", "<Code>not a code: SECRET</Code>", "like an object store (HTTP 404)"),
+            ("503 Service Unavailable", "<Code>SlowDown</Code>", "overloaded or failing (SlowDown)"),
+        ] {
+            let failure = response(status, body);
+            let message = target().explain(&failure);
+            assert!(message.contains(expected) && !message.contains("SECRET"), "{message}");
+            assert!(!failure.is_missing_object(), "{body}");
+        }
+        assert!(response("404 Not Found", "<Code>NoSuchKey</Code>").is_missing_object());
+    }
+
+    #[test]
+    fn a_failed_connection_names_its_cause() {
+        let failure = |cause| Failure::of(&HttpError::new(HttpErrorKind::Connect, io::Error::other(cause)));
+        assert!(target().explain(&failure("invalid peer certificate: UnknownIssuer")).contains("remote.ca_file"));
+        assert!(target().explain(&failure("refused")).starts_with("can't reach the service (refused)"));
+        assert!(
+            target().explain_login(&failure("timed out")).starts_with("found no credentials (timed out): set AWS_")
+        );
+    }
+}

@@ -1,0 +1,154 @@
+//! A prefix in an object store as a bucket.
+
+use std::ops::Range;
+
+use busbar_env::{
+    Bucket, BucketError,
+    bucket::{LIST_NAMES_MAX, Request},
+};
+use bytes::Bytes;
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::ready, stream};
+use object_store::{Error, GetOptions, GetResult, ObjectStore, PutOptions, path::Path};
+
+use crate::{
+    check_length,
+    connect::Client,
+    ends_before,
+    explain::{Failure, Target},
+    invalid_path, missing,
+};
+
+pub(crate) struct Service {
+    pub(crate) client: Client,
+    pub(crate) target: Target,
+    pub(crate) prefix: String,
+}
+
+impl Service {
+    fn path(&self, path: &str) -> Result<Path, BucketError> {
+        // Parsing drops a `/` at either end.
+        Path::parse(format!("{}/{path}", self.prefix)).map_err(|_| invalid_path(path))
+    }
+
+    async fn store(&self) -> Result<&dyn ObjectStore, BucketError> {
+        match (self.client.login)().await {
+            Ok(()) => Ok(&*self.client.store),
+            Err(error) => Err(BucketError::Unavailable(self.target.explain_login(&Failure::of(&error)))),
+        }
+    }
+
+    fn unavailable(&self, error: &Error) -> BucketError {
+        BucketError::Unavailable(self.target.explain(&Failure::of(error)))
+    }
+
+    /// Waits for the head of the response only.
+    async fn start_download(&self, path: &str, range: Option<Range<u64>>) -> Result<GetResult, BucketError> {
+        let end = range.as_ref().map(|range| range.end);
+        let options = GetOptions { range: range.map(Into::into), ..GetOptions::default() };
+        self.store().await?.get_opts(&self.path(path)?, options).await.map_err(|error| {
+            match (Failure::of(&error), end) {
+                (failure, _) if failure.is_missing_object() => missing(),
+                (Failure { status: Some(416), .. }, Some(end)) => ends_before(end),
+                _ => self.unavailable(&error),
+            }
+        })
+    }
+
+    async fn finish_download(&self, response: GetResult) -> Result<Bytes, BucketError> {
+        let length = (response.range.end - response.range.start) as usize;
+        let (mut body, mut bytes) = (response.into_stream(), Vec::with_capacity(length));
+        let wrong_length = || BucketError::Unavailable("the response does not have the length that it states".into());
+        while let Some(chunk) = body.try_next().await.map_err(|error| self.unavailable(&error))? {
+            if chunk.len() > length - bytes.len() {
+                return Err(wrong_length());
+            }
+            bytes.extend_from_slice(&chunk);
+        }
+        if bytes.len() == length { Ok(bytes.into()) } else { Err(wrong_length()) }
+    }
+}
+
+/// `path` relative to `dir`. `None` for the empty object with which some tools mark `dir` itself.
+fn relative(path: &Path, dir: &Path) -> Option<String> {
+    let rest = path.as_ref().strip_prefix(dir.as_ref())?;
+    if dir.as_ref().is_empty() { Some(rest) } else { rest.strip_prefix('/') }.map(Into::into)
+}
+
+impl Bucket for Service {
+    fn put<'a>(&'a self, path: &'a str, chunks: Vec<Bytes>) -> Request<'a, ()> {
+        async move {
+            let (path, payload) = (self.path(path)?, chunks.into_iter().collect());
+            let stored = self.store().await?.put_opts(&path, payload, PutOptions::default()).await;
+            stored.map(drop).map_err(|error| self.unavailable(&error))
+        }
+        .boxed()
+    }
+
+    fn get<'a>(&'a self, path: &'a str, bytes_max: u64) -> Request<'a, Bytes> {
+        async move {
+            let response = self.start_download(path, None).await?;
+            check_length(response.meta.size, bytes_max)?;
+            self.finish_download(response).await
+        }
+        .boxed()
+    }
+
+    fn get_range<'a>(&'a self, path: &'a str, range: Range<u64>) -> Request<'a, Bytes> {
+        async move {
+            if range.is_empty() {
+                return Ok(Bytes::new());
+            }
+            let response = self.start_download(path, Some(range.clone())).await?;
+            if response.range == range { self.finish_download(response).await } else { Err(ends_before(range.end)) }
+        }
+        .boxed()
+    }
+
+    fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Vec<String>> {
+        async move {
+            let (store, dir) = (self.store().await?, self.path(dir)?);
+            let objects = match after {
+                None => store.list(Some(&dir)),
+                Some(after) => {
+                    let offset = Path::parse(format!("{dir}/{after}")).map_err(|_| invalid_path(after))?;
+                    store.list_with_offset(Some(&dir), &offset)
+                }
+            };
+            let names = objects.try_filter_map(|object| {
+                ready(Ok(relative(&object.location, &dir).filter(|name| Some(name.as_str()) > after)))
+            });
+            let names = names.take(LIST_NAMES_MAX).try_collect::<Vec<_>>().await;
+            let mut names = names.map_err(|error| self.unavailable(&error))?;
+            // The objects that mark directories have lost their last `/`, and with it their place.
+            names.sort_unstable();
+            Ok(names)
+        }
+        .boxed()
+    }
+
+    fn list_dirs<'a>(&'a self, dir: &'a str) -> Request<'a, Vec<String>> {
+        async move {
+            let dir = self.path(dir)?;
+            let listed = self.store().await?.list_with_delimiter(Some(&dir)).await;
+            let dirs = listed.map_err(|error| self.unavailable(&error))?.common_prefixes;
+            Ok(dirs.iter().filter_map(|path| relative(path, &dir)).collect())
+        }
+        .boxed()
+    }
+
+    fn delete(&self, paths: Vec<String>) -> Request<'_, ()> {
+        async move {
+            let paths = paths.iter().map(|path| self.path(path)).collect::<Result<Vec<_>, _>>()?;
+            let mut results = self.store().await?.delete_stream(stream::iter(paths).map(Ok).boxed());
+            while let Some(result) = results.next().await {
+                match result {
+                    Err(error @ Error::NotFound { .. }) if !Failure::of(&error).is_missing_bucket() => {}
+                    Err(error) => return Err(self.unavailable(&error)),
+                    Ok(_) => {}
+                }
+            }
+            Ok(())
+        }
+        .boxed()
+    }
+}
