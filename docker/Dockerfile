@@ -1,5 +1,5 @@
 # Busbar's image, made from a binary built on the host. `docker/image.sh` stages the files and runs the build.
-# With BASE=scratch the staged files include the binary's shared libraries; with another BASE, only the binary.
+# The staged files are the binary and the host's CA certificates, and with BASE=scratch the binary's shared libraries.
 ARG BASE=scratch
 FROM ${BASE}
 

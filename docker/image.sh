@@ -1,7 +1,7 @@
 #!/bin/sh
 # Builds the container image from the busbar binary built here (`make build`).
 #   docker/image.sh [docker build options]
-# Variables: BASE (scratch), TAG (busbar:dev), BUSBAR_BINARY (release build of this checkout).
+# Variables: BASE (scratch), TAG (busbar:dev), BUSBAR_BINARY (release build of this checkout), CA_BUNDLE (the host's).
 set -eu
 
 here=$(cd "$(dirname "$0")" && pwd)
@@ -33,6 +33,17 @@ if [ "$base" = scratch ]; then
         esac
     done
 fi
+
+# The CAs by which a node trusts its bucket and its identity providers. Slim base images have none either.
+cas=${CA_BUNDLE:-}
+for file in /etc/ssl/certs/ca-certificates.crt /etc/pki/tls/certs/ca-bundle.crt /etc/ssl/ca-bundle.pem; do
+    if [ -z "$cas" ] && [ -s "$file" ]; then cas=$file; fi
+done
+[ -s "$cas" ] || {
+    echo "image: no CA certificates: install ca-certificates, or name a file with CA_BUNDLE" >&2
+    exit 1
+}
+install -D -m 644 "$cas" "$stage/root/etc/ssl/certs/ca-certificates.crt"
 
 docker build --quiet --build-arg "BASE=$base" --tag "$tag" --file "$here/Dockerfile" "$@" "$stage"
 echo "built $tag from $binary"

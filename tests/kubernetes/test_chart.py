@@ -129,6 +129,16 @@ class Chart(unittest.TestCase):
         config = check_config(objects, {}, ["*.shop-busbar-nodes.prod.svc.cluster.local"])
         self.assert_has(config, "/external/tls.crt")
 
+    def test_a_bucket(self) -> None:
+        remote = {"url": "s3://b/p", "endpoint": "https://127.0.0.1:1", "credentialsSecret": "keys", "caSecret": "ca"}
+        objects = render({"remote": remote, "serviceAccountName": "own", "config": {"remote": {"allow_http": True}}})
+        config = check_config(objects, {}, [])
+        self.assert_has(config, 'url = "s3://b/p"', "https://127.0.0.1:1", "/remote/ca.crt", "allow_http = true")
+        pod = objects["StatefulSet/shop-busbar"]["spec"]["template"]
+        self.assertEqual(pod["spec"]["serviceAccountName"], "own")
+        self.assertEqual(pods.busbar_container(pod)["envFrom"], [{"secretRef": {"name": "keys"}}])
+        self.assertIn({"name": "remote", "secret": {"secretName": "ca"}}, pod["spec"]["volumes"])
+
     def test_bad_values_are_refused(self) -> None:
         cases: list[tuple[Object, str]] = [
             ({"replica": 5}, "replica"),
@@ -137,6 +147,8 @@ class Chart(unittest.TestCase):
             ({"security": {"mode": "strict"}}, "mode"),
             ({"config": {"node": {"id": 1}}}, "config.node"),
             ({"config": {"cluster": {"initial_nodes": []}}}, "config.cluster"),
+            ({"remote": {"region": "eu-west-1"}}, "set remote.url"),
+            ({"remote": {"url": "s3://key:secret@b"}}, "use remote.credentialsSecret"),
             ({"fullnameOverride": "a" * 49}, "at most 48"),
             ({"security": {"mode": "enforced"}}, "set tls.enabled"),
             ({"external": {"enabled": True}}, "set external.domain"),

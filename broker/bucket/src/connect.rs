@@ -60,7 +60,7 @@ pub(crate) fn connect(settings: &SystemBuckets, provider: Provider, bucket: &str
 }
 
 fn read_cas(path: &Path) -> Result<Vec<Certificate>, Box<dyn std::error::Error>> {
-    let cas = busbar_proto::tls::certificates(&std::fs::read(path)?)?;
+    let cas = busbar_proto::tls::certificates(&busbar_proto::tls::read_file(path)?)?;
     Ok(cas.iter().map(|der| Certificate::from_der(der)).collect::<Result<_, _>>()?)
 }
 

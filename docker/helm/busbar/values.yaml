@@ -64,6 +64,21 @@ external:
   # A certificate for *.DOMAIN, with tls.crt and tls.key. Defaults to that of tls.serverSecret.
   tlsSecret: ""
 
+# The bucket for remote storage. The other `remote.*` keys go into `config`.
+remote:
+  # s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX. It needs feature level 8.
+  url: ""
+  region: ""
+  # For a service other than the provider's own.
+  endpoint: ""
+  # A Secret whose keys are the provider's variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  credentialsSecret: ""
+  # A Secret whose key ca.crt has the CAs of the endpoint. Defaults to those of the image.
+  caSecret: ""
+
+# An existing ServiceAccount for the pods, such as one that the cloud lets use the bucket.
+serviceAccountName: ""
+
 # These need the Prometheus operator.
 monitoring:
   serviceMonitor: false

@@ -71,6 +71,14 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
   "peer_key_file" "/etc/busbar/peer/tls.key"
   "peer_ca_file" "/etc/busbar/peer/ca.crt") }}
 {{- end }}
+{{- if .Values.remote.url }}
+{{- $remote := dict }}
+{{- range $key, $value := pick .Values.remote "url" "region" "endpoint" }}
+{{- if $value }}{{ $_ := set $remote $key $value }}{{ end }}
+{{- end }}
+{{- if .Values.remote.caSecret }}{{ $_ := set $remote "ca_file" "/etc/busbar/remote/ca.crt" }}{{ end }}
+{{- $_ := set $config "remote" $remote }}
+{{- end }}
 {{- range $section, $keys := mergeOverwrite $config .Values.config }}
 [{{ $section }}]
 {{- range $key, $value := $keys }}

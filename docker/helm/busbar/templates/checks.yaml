@@ -9,6 +9,12 @@
 {{- if and .external.enabled (eq .external.type "LoadBalancer") (ne .security.mode "enforced") (not .external.loadBalancerSourceRanges) }}
 {{- fail "anyone who reaches the load balancers could do anything: set security.mode to enforced, or external.loadBalancerSourceRanges" }}
 {{- end }}
+{{- if and (not .remote.url) (or .remote.region .remote.endpoint) }}
+{{- fail "set remote.url: remote.region and remote.endpoint need it" }}
+{{- end }}
+{{- if or (regexMatch "[@?]" .remote.endpoint) (regexMatch "^[^f].*@|[?]" .remote.url) }}
+{{- fail "a URL in remote can't have credentials or a query: use remote.credentialsSecret" }}
+{{- end }}
 {{- if and .monitoring.serviceMonitor (eq .security.mode "enforced") (not .monitoring.tokenSecret) }}
 {{- fail "set monitoring.tokenSecret: an enforced node serves its metrics only with credentials" }}
 {{- end }}

@@ -7,6 +7,9 @@
 {{- $_ := set $secrets . (include "busbar.secret" (list $ .)) }}
 {{- end }}
 {{- end }}
+{{- with .Values.remote.caSecret }}
+{{- $_ := set $secrets "remote" . }}
+{{- end }}
 {{- if and .Values.external.enabled .Values.external.tlsSecret }}
 {{- $_ := set $secrets "external" .Values.external.tlsSecret }}
 {{- end -}}
@@ -35,6 +38,9 @@ spec:
       terminationGracePeriodSeconds: {{ add .Values.stopWaitSeconds 30 }}
       # They would add variables that start with BUSBAR_.
       enableServiceLinks: false
+      {{- with .Values.serviceAccountName }}
+      serviceAccountName: {{ . | quote }}
+      {{- end }}
       automountServiceAccountToken: {{ .Values.automountServiceAccountToken }}
       securityContext: {{- toYaml .Values.podSecurityContext | nindent 8 }}
       {{- with .Values.image.pullSecrets }}
@@ -93,6 +99,10 @@ spec:
             - {name: BUSBAR_TLS_KEY, value: /etc/busbar/admin/tls.key}
             {{- end }}
             {{- with .Values.extraEnv }}{{ toYaml . | nindent 12 }}{{ end }}
+          {{- with .Values.remote.credentialsSecret }}
+          envFrom:
+            - secretRef: {name: {{ . | quote }}}
+          {{- end }}
           ports:
             - {name: grpc, containerPort: 7400}
             - {name: peer, containerPort: 7500}
