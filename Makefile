@@ -8,7 +8,7 @@ CARGO := $(ENV); cargo
 # The release profile links an optimised RocksDB.
 RELEASE_ENV := export BUSBAR_ROCKSDB_OPT_LEVEL=2; $(ENV)
 RUFF := busbar-python -m ruff
-PYTHON_SERVICES := tests/push broker/cli/examples
+PYTHON_SERVICES := tests/push broker/cli/examples benches/delay.py
 PYTHON_SOURCES := $(PYTHON_SERVICES) tests/python tests/kafka tests/chaos/queues tests/kubernetes benches/compare
 GO_SOURCES := benches/compare/kload
 # vet compiles the dependencies first. It does so without optimisation, and keeps them beside cargo's.
