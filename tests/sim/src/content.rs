@@ -39,10 +39,15 @@ pub async fn read_own(node: u64, replicas: Vec<Arc<Replica>>) -> Result<Vec<(u32
     for replica in replicas.into_iter().filter(|replica| !is_compacted(replica) && !is_of_probe(replica)) {
         let partition = number_of(&replica);
         let content = loop {
-            let (start, end) = replica.bounds();
-            let content = checked(&replica, start, end).await;
-            // Otherwise retention has advanced the log start meanwhile.
-            if replica.bounds().0 == start {
+            let (remote, end) = (replica.remote_only(), replica.bounds().1);
+            let content = async {
+                let mut content = read(&replica, remote.start, remote.end).await.context("a reader of the bucket")?;
+                content.extend(checked(&replica, remote.end, end).await?);
+                anyhow::Ok(content)
+            };
+            let content = content.await;
+            // Otherwise retention has advanced a start meanwhile.
+            if replica.remote_only() == remote {
                 break content;
             }
         };
@@ -60,7 +65,7 @@ pub async fn read_own(node: u64, replicas: Vec<Arc<Replica>>) -> Result<Vec<(u32
 /// A reader returns a damaged batch. It may fail or wait instead.
 pub async fn read_damaged(node: u64, replicas: Vec<Arc<Replica>>) -> Result<(), String> {
     for replica in replicas.into_iter().filter(|replica| !is_compacted(replica)) {
-        let (start, end) = replica.bounds();
+        let (start, end) = (replica.remote_only().end, replica.bounds().1);
         if let Ok(Err(error)) = tokio::time::timeout(DAMAGED_READ_LIMIT, read(&replica, start, end)).await
             && error.is::<BatchError>()
         {
@@ -103,6 +108,9 @@ async fn checked(replica: &Arc<Replica>, start: Offset, end: Offset) -> anyhow::
 }
 
 async fn read(replica: &Arc<Replica>, from: Offset, end: Offset) -> anyhow::Result<Content> {
+    if from == end {
+        return Ok(Vec::new());
+    }
     let (mut reader, mut found) = (replica.reader(from)?, Vec::new());
     while reader.next_offset() < end {
         let before = reader.next_offset();

@@ -22,6 +22,7 @@ pub mod machine;
 pub mod net;
 pub mod os;
 pub mod outcome;
+pub mod remote;
 pub mod replicas;
 pub mod rng;
 pub mod rounds;

@@ -7,7 +7,7 @@ use std::{
 };
 
 use busbar_broker::config::{Config, HostPort, InitialNode, Millis};
-use busbar_env::{Blocking, Clock, Env};
+use busbar_env::{Blocking, Buckets, Clock, Env, bucket::NoBuckets};
 use busbar_node::Node;
 use busbar_proto::NodeId;
 use busbar_storage::sim::Loss;
@@ -32,6 +32,8 @@ pub struct Machine {
     pub machine_id: MachineId,
     /// The disk, which survives crashes.
     pub disk: Arc<NodeDisk>,
+    /// What it reaches of remote storage.
+    pub buckets: Arc<dyn Buckets>,
     config: Config,
     network: Network,
     clock: Arc<MachineClock>,
@@ -129,6 +131,7 @@ impl Machine {
         Self {
             machine_id,
             disk,
+            buckets: Arc::new(NoBuckets),
             config,
             network,
             clock: Arc::default(),
@@ -167,7 +170,7 @@ impl Machine {
     pub fn start(&mut self) {
         self.config.listen.kafka_address = Some(HostPort::new(self.address().host(), kafka::PORT));
         let env = Env {
-            buckets: Arc::new(busbar_env::bucket::NoBuckets),
+            buckets: self.buckets.clone(),
             clock: self.clock.clone(),
             disk: self.disk.clone(),
             net: Arc::new(self.network.interface(self.machine_id)),

@@ -15,6 +15,7 @@ use busbar_sim::{
     campaign::{Campaign, only, shrink},
     faults::LastingFault,
     fork_server,
+    remote::RemoteLoad,
     rng::SimRng,
     rounds::Length,
     run::{Options, run},
@@ -56,6 +57,10 @@ const QUEUES_PERCENT: u64 = 15;
 const KUBERNETES_PERCENT: u64 = 15;
 /// The share of seeds that check availability, of those without policies whose topic acknowledges from disk.
 const AVAILABILITY_PERCENT: u64 = 8;
+/// The share of seeds with remote storage, of those that check no availability. Lower seeds than the first have none,
+/// because tests and the documentation rely on what they do.
+const REMOTE_PERCENT: u64 = 20;
+const REMOTE_SEED_MIN: u64 = 2_500;
 /// Long runs always have retention, by size and by age, to bound their memory.
 const LONG_RETENTION_BYTES: u64 = 1_000_000;
 const LONG_RETENTION_MINUTES: [u64; 3] = [5, 15, 40];
@@ -140,6 +145,9 @@ struct RunArgs {
     /// Add a queue with workers and a dead-letter topic [default: by seed]
     #[arg(long, num_args = 0..=1, default_missing_value = "true", conflicts_with = "availability")]
     queues: Option<bool>,
+    /// Give the topics remote storage, in a bucket with faults [default: by seed]
+    #[arg(long, num_args = 0..=1, default_missing_value = "true", conflicts_with = "availability")]
+    remote: Option<bool>,
     /// Give all nodes one configuration, with seeds, replacement and safe stops [default: by seed]
     #[arg(long, num_args = 0..=1, default_missing_value = "true", conflicts_with_all = ["availability", "replicated"])]
     kubernetes: Option<bool>,
@@ -190,6 +198,7 @@ impl RunArgs {
             has_kafka: self.kafka.unwrap_or(SimRng::new(seed ^ 0xcafca).percent(KAFKA_PERCENT)),
             has_transactions: self.transactions == Some(true),
             queue: None,
+            remote: None,
         };
         if self.hours.is_some() {
             load.retention_bytes = Some(LONG_RETENTION_BYTES);
@@ -205,6 +214,9 @@ impl RunArgs {
         let is_plain = self.hours.is_none() && !load.has_transactions && lasting_fault.is_none();
         let has_queue = self.queues.unwrap_or(queue_rng.percent(QUEUES_PERCENT) && is_plain);
         load.queue = has_queue.then(|| QueueLoad::draw(&mut queue_rng));
+        let mut remote_rng = SimRng::new(seed ^ 0xb0c7);
+        let is_drawn = remote_rng.percent(REMOTE_PERCENT) && seed >= REMOTE_SEED_MIN && lasting_fault.is_none();
+        load.remote = self.remote.unwrap_or(is_drawn).then(|| RemoteLoad::draw(&mut remote_rng, self.hours.is_some()));
         let only = self.only.clone().map(|Only(numbers)| numbers);
         let length = match self.hours {
             None => Length::Short(Duration::from_secs(self.seconds)),
@@ -238,7 +250,7 @@ impl RunArgs {
         }
         let is_checked =
             !load.has_transactions && !load.has_policies && !load.is_lazy() && rng.percent(AVAILABILITY_PERCENT);
-        (is_checked && self.queues != Some(true) && self.kubernetes != Some(true))
+        (is_checked && ![self.queues, self.kubernetes, self.remote].contains(&Some(true)))
             .then(|| *rng.pick(LastingFault::value_variants()))
     }
 
@@ -254,6 +266,7 @@ impl RunArgs {
         arguments.extend(self.kafka.map(|kafka| format!("--kafka={kafka}")));
         arguments.extend(self.transactions.map(|transactions| format!("--transactions={transactions}")));
         arguments.extend(self.queues.map(|queues| format!("--queues={queues}")));
+        arguments.extend(self.remote.map(|remote| format!("--remote={remote}")));
         arguments.extend(self.kubernetes.map(|kubernetes| format!("--kubernetes={kubernetes}")));
         let fault = self.availability.and_then(|fault| fault.to_possible_value());
         arguments.extend(fault.map(|fault| format!("--availability={}", fault.get_name())));

@@ -1,6 +1,8 @@
 //! One run of one seed: faults, healing, then verification of all remaining data. A long run repeats this, with idle
 //! phases in between.
 
+mod remote;
+
 use std::{thread, time::Duration};
 
 use busbar_checker::{Kind as End, Op, Verdict};
@@ -18,6 +20,7 @@ use crate::{
     net::MachineId,
     os,
     outcome::{Failure, Outcome},
+    remote::SimBucket,
     replicas::{self, Watermarks},
     rng::SimRng,
     rounds::{Length, Round},
@@ -81,6 +84,8 @@ struct Run {
     restarts: Vec<(Duration, MachineId)>,
     /// The operator task that removes lost nodes is running.
     has_operator: bool,
+    /// When to try next to turn remote storage on.
+    enable_remote_at: Option<Duration>,
 }
 
 /// Runs a seed on its own thread. It only repeats in a fresh process, because some libraries have global counters.
@@ -93,8 +98,10 @@ fn run_here(options: &Options) -> Outcome {
     let world = World::new(options.seed, options.nodes, options.length.job_intervals());
     let mut rng = SimRng::new(options.seed ^ 0x5eed);
     let history = History::new(world.trace.clone());
-    let workload = Workload::new(history, options.load, world.network.clone(), &world.machines, rng.split());
+    let mut workload =
+        Workload::new(history.clone(), options.load, world.network.clone(), &world.machines, rng.split());
     let plan_rng = rng.split();
+    workload.bucket = options.load.remote.map(|load| SimBucket::new(load, rng.split(), world.trace.clone(), history));
     let mut run = Run {
         world,
         workload,
@@ -106,6 +113,7 @@ fn run_here(options: &Options) -> Outcome {
         last_check: (Duration::ZERO, 0),
         restarts: Vec::new(),
         has_operator: false,
+        enable_remote_at: None,
     };
     let mut planned = 0;
     let failure = run.all_phases(options, plan_rng, &mut planned).err();
@@ -126,6 +134,7 @@ fn run_here(options: &Options) -> Outcome {
         policies: run.workload.progress.policies(),
         transactions: transactions.counts,
         queues: std::mem::take(&mut run.workload.queue.lock().counts),
+        remote: run.workload.bucket.iter().flat_map(|bucket| std::mem::take(&mut bucket.audit().counts)).collect(),
         timeline: run.timeline,
     };
     // Skip the teardown, which is slow and checks nothing. The process is about to exit.
@@ -138,6 +147,7 @@ impl Run {
         let profile = FaultProfile::draw(&mut rng, options.nodes, options.load.partitions);
         let profile = profile.confined(options.load.is_lazy());
         let mut rounds = options.length.rounds(&mut rng, &profile);
+        self.attach_bucket(&mut rounds, &mut rng);
         *planned = rounds.iter().map(|round| round.plan.len()).sum();
         if let Some(only) = &options.only {
             let mut number = 0..;
@@ -164,6 +174,7 @@ impl Run {
         }
         let beginning = self.world.clients.spawn(self.workload.clone().begin());
         self.until(BEGIN_LIMIT, "the topic is created", |_| beginning.is_finished())?;
+        self.enable_remote_at = options.load.remote.map(|load| self.world.now() + load.enabled_after);
         let Load { partitions, raft_groups, durability, .. } = options.load;
         self.timeline
             .note(format!("the cluster is up: {partitions} partitions in {raft_groups} groups, {durability:?}"));
@@ -292,6 +303,7 @@ impl Run {
     fn heal(&mut self) -> Result<(), Failure> {
         self.timeline.note("healed");
         self.world.network.heal();
+        self.workload.bucket.iter().for_each(SimBucket::heal);
         self.workload.open(true);
         let (load, healed) = (self.workload.load, self.workload.progress.sent());
         let partitions = load.all_partitions();
@@ -317,6 +329,7 @@ impl Run {
         self.until(HEAL_LIMIT, "time passes", |run| run.world.now() >= quiet)?;
         self.finish_queue()?;
         self.until(HEAL_LIMIT, "all transactions end", |run| unfinished_transactions(&run.world.machines).is_empty())?;
+        self.verify_bucket()?;
         self.until(HEAL_LIMIT, "all replicas are caught up", |run| replicas::are_caught_up(&run.world.machines))?;
         replicas::compare_producers(&self.world.machines).map_err(Failure::Invariant)?;
         self.read_replicas(is_last)?;
@@ -429,6 +442,7 @@ impl Run {
             checked
                 .map_err(|text| Failure::Invariant(format!("{text}{}", replicas::describe(&self.world.machines))))?;
         }
+        self.check_bucket()?;
         let of_queue = self.workload.queue.lock().violation.take();
         of_queue.map_or_else(|| self.invariants.check(&self.world.machines), Err).map_err(Failure::Invariant)
     }

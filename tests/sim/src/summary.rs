@@ -33,6 +33,8 @@ pub struct Summary {
     pub transactions: BTreeMap<String, u64>,
     /// What the workers of the queue did.
     pub queues: BTreeMap<String, u64>,
+    /// What happened in the bucket.
+    pub remote: BTreeMap<String, u64>,
     /// How many faults the plan has.
     pub planned: usize,
     /// How long partitions accepted no record after a fault hit their leader.
@@ -78,6 +80,7 @@ impl Summary {
             policies: outcome.policies.clone(),
             transactions: outcome.transactions.clone(),
             queues: outcome.queues.clone(),
+            remote: outcome.remote.clone(),
             planned: outcome.planned,
             unavailable_ms: report.unavailable.ended_ms.clone(),
             anomalies,
@@ -100,6 +103,7 @@ impl Summary {
             (&other.policies, &mut self.policies),
             (&other.transactions, &mut self.transactions),
             (&other.queues, &mut self.queues),
+            (&other.remote, &mut self.remote),
             (&other.anomalies, &mut self.anomalies),
         ] {
             from.iter().for_each(|(name, count)| *to.entry(name.clone()).or_default() += count);
@@ -134,6 +138,7 @@ impl fmt::Display for Summary {
         writeln!(f, "policies     {}", list(&self.policies))?;
         writeln!(f, "transactions {}", list(&self.transactions))?;
         writeln!(f, "queues       {}", list(&self.queues))?;
+        writeln!(f, "remote       {}", list(&self.remote))?;
         writeln!(f, "anomalies    {}", list(&self.anomalies))?;
         let verdict = ["clean", "anomalies", "void"].get(usize::from(self.exit_code)).unwrap_or(&"?");
         write!(f, "verdict      {verdict}")

@@ -115,6 +115,10 @@ fn inject(world: &mut World, workload: &Workload, rng: &mut SimRng, fault: Fault
             world.clients.spawn(workload.clone().move_partition(partition, rng.split()));
             vec![CLIENTS]
         }
+        Kind::Bucket(bucket_fault) => {
+            workload.bucket.iter().for_each(|bucket| bucket.disturb(bucket_fault, fault.lasts));
+            vec![CLIENTS]
+        }
         disturbance => degrade(world, disturbance),
     }
 }

@@ -6,6 +6,7 @@
 //! only one machine.
 
 mod blocks;
+mod bucket;
 mod identity;
 mod injector;
 mod lasting;
@@ -17,9 +18,10 @@ mod single_node;
 use std::{fmt, time::Duration};
 
 pub use self::{
-    blocks::BlockFault, injector::FaultInjector, lasting::LastingFault, plan::FaultProfile, rot::rot_partitions,
+    blocks::BlockFault, bucket::add_bucket_faults, injector::FaultInjector, lasting::LastingFault, plan::FaultProfile,
+    rot::rot_partitions,
 };
-use crate::{net::MachineId, world::World};
+use crate::{net::MachineId, remote::BucketFault, world::World};
 
 /// One scheduled fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,6 +100,8 @@ pub enum Kind {
     Restart(MachineId),
     /// A partition's replicas are moved or reordered.
     Move(u32),
+    /// Requests to the bucket go wrong.
+    Bucket(BucketFault),
 }
 
 impl Kind {
@@ -137,6 +141,7 @@ impl Kind {
             Self::ReadErrors(_) => "read errors",
             Self::Restart(_) => "rolling restart",
             Self::Move(_) => "move",
+            Self::Bucket(fault) => fault.name(),
         }
     }
 

@@ -1,5 +1,6 @@
 //! While a node runs, the high watermark and the log start of its partitions never decrease, so a reader can rely on an
-//! offset that it was given.
+//! offset that it was given. With remote storage, only a leader is sure of the log start: a new replica learns what is
+//! in the bucket as it catches up.
 
 use std::collections::BTreeMap;
 
@@ -17,8 +18,10 @@ impl Invariant for MonotonicWatermarks {
         self.0.retain(|(group, _, node, run), _| *node != seen.node.id() || (*run == seen.run && is_here(group)));
         for replica in seen.partitions {
             let (group, partition, node) = (replica.group_id(), replica.partition(), seen.node.id());
-            let now = replica.bounds();
-            let before = self.0.entry((group, partition, node, seen.run)).or_insert(now);
+            let (mut now, is_sure) =
+                (replica.bounds(), !replica.config().remote.is_enabled || replica.require_leading().is_ok());
+            let before = self.0.entry((group, partition, node, seen.run)).or_default();
+            now.0 = if is_sure { now.0 } else { before.0 };
             if now.0 < before.0 || now.1 < before.1 {
                 return Err(format!(
                     "partition {partition} of group {group} on node {node} went back from {before:?} to {now:?}"

@@ -1,5 +1,6 @@
 //! Reads committed records from a partition's leader, without a fetch session.
 
+use anyhow::Context as _;
 use busbar_kafka::messages::{
     fetch::{FetchPartition, FetchRequest, FetchTopic},
     list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic},
@@ -19,13 +20,18 @@ const FETCH_BYTES: i32 = 1 << 20;
 impl KafkaClient {
     /// A partition's first offset.
     pub async fn log_start(&mut self, topic: &str, partition: i32) -> anyhow::Result<u64> {
-        let wanted = ListOffsetsPartition { partition_index: partition, timestamp: EARLIEST, ..Default::default() };
+        self.offset_at(topic, partition, EARLIEST).await?.context("the partition has no log start")
+    }
+
+    /// The offset of the first record at or after `timestamp`.
+    pub async fn offset_at(&mut self, topic: &str, partition: i32, timestamp: i64) -> anyhow::Result<Option<u64>> {
+        let wanted = ListOffsetsPartition { partition_index: partition, timestamp, ..Default::default() };
         let topics = vec![ListOffsetsTopic { name: topic.to_owned(), partitions: vec![wanted] }];
         let request = ListOffsetsRequest { replica_id: -1, topics, ..Default::default() };
         let response = self.call(Route::Leader(topic, partition), 7, request).await?;
         let found = only(only(response.topics)?.partitions)?;
         self.check(found.error_code)?;
-        Ok(u64::try_from(found.offset)?)
+        Ok(u64::try_from(found.offset).ok())
     }
 
     /// A group's committed offset. Fails while a transaction has a newer one.

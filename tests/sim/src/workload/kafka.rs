@@ -7,11 +7,7 @@ use busbar_kafka::ErrorCode;
 use bytes::Bytes;
 use tokio::time::sleep;
 
-use super::{
-    TOPIC, Workload,
-    sends::{DUPLICATE_HEADER, parse_value},
-    topics::RESULTS,
-};
+use super::{TOPIC, Workload, sends::value_in, topics::RESULTS};
 use crate::{
     kafka::{self, Bootstrap, KafkaClient, KafkaProducer, has_code},
     net::CLIENTS,
@@ -152,9 +148,7 @@ impl Reader {
         }
         let (records, next) = fetched?;
         for record in records {
-            let value =
-                parse_value(record.value.as_deref().unwrap_or_default(), record.header(DUPLICATE_HEADER).is_some());
-            workload.history.note_poll(process, partition, record.offset.get(), value);
+            workload.history.note_poll(process, partition, record.offset.get(), value_in(&record));
         }
         self.position = Some((process, next));
         Ok(next)

@@ -6,6 +6,7 @@ mod final_read;
 mod kafka;
 mod member;
 mod names;
+mod old_records;
 mod operator;
 mod policies;
 mod probes;
@@ -40,7 +41,8 @@ pub use self::{
     probes::Probes,
     progress::Progress,
     queues::{Ledger, QueueLoad, check_queue},
-    states::check_states,
+    sends::value_in,
+    states::{check_restored_states, check_states},
     topics::{SHADOW, SPLIT, STATES, TOPIC, Target, is_main, is_of_probe, is_of_queue, number_of},
     transactions::{TransactionLog, note_processed},
 };
@@ -48,6 +50,7 @@ use crate::{
     history::History,
     machine::Machine,
     net::{CLIENTS, MachineId, Network},
+    remote::{RemoteLoad, SimBucket},
     rng::SimRng,
 };
 
@@ -88,6 +91,8 @@ pub struct Load {
     pub has_transactions: bool,
     /// The settings of a queue, if workers use one.
     pub queue: Option<QueueLoad>,
+    /// The settings of remote storage, if the cluster has a bucket.
+    pub remote: Option<RemoteLoad>,
 }
 
 impl Load {
@@ -106,6 +111,12 @@ impl Load {
     /// Whether the topic acknowledges from memory.
     pub fn is_lazy(&self) -> bool {
         self.durability != Durability::Fsync
+    }
+
+    /// The topics that get remote storage, in a run that has it.
+    pub fn remote_topics(&self) -> impl Iterator<Item = Target> + use<> {
+        let main = Some(Target { name: TOPIC, number: 0 });
+        [main, self.has_compaction.then_some(STATES), self.queue.map(|_| topics::JOBS)].into_iter().flatten()
     }
 
     /// The topics that policies and transactions may write to.
@@ -141,6 +152,8 @@ pub struct Workload {
     pub transactions: Arc<Mutex<TransactionLog>>,
     /// What happened to the jobs of the queue.
     pub queue: Arc<Mutex<Ledger>>,
+    /// The bucket, in a run with remote storage.
+    pub bucket: Option<SimBucket>,
     /// Cancelled when no more records will be sent.
     pub stop: CancellationToken,
     /// Whether producers may send now.
@@ -164,6 +177,7 @@ impl Workload {
             progress: Arc::new(Progress::new(load.partitions)),
             transactions: Arc::default(),
             queue: Arc::new(Mutex::new(Ledger::new(load.queue.unwrap_or_default()))),
+            bucket: None,
             stop: CancellationToken::new(),
             open: watch::Sender::new(false),
             network,
@@ -265,6 +279,9 @@ impl Workload {
         }
         if self.load.has_transactions {
             transactions::start(&self);
+        }
+        if let Some(bucket) = &self.bucket {
+            tokio::spawn(old_records::read(self.clone(), bucket.clone()));
         }
         for _ in 0..self.load.producers {
             tokio::spawn(producer::run(self.clone()));

@@ -13,6 +13,7 @@
 
 use busbar_checker::{Kind, Op};
 use busbar_client::ConsumedRecord;
+use busbar_proto::batch::RecordView;
 
 use super::{SHADOW, SPLIT, Workload};
 
@@ -83,6 +84,11 @@ impl OpenSend {
 /// A record's value in the history.
 pub(super) fn value_of(record: &ConsumedRecord) -> u64 {
     parse_value(record.value(), record.header(DUPLICATE_HEADER).is_some())
+}
+
+/// The same for a record of a batch.
+pub fn value_in(record: &RecordView) -> u64 {
+    parse_value(record.value.as_deref().unwrap_or_default(), record.header(DUPLICATE_HEADER).is_some())
 }
 
 pub(super) fn parse_value(bytes: &[u8], is_duplicate: bool) -> u64 {

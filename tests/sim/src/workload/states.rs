@@ -14,10 +14,13 @@ use std::{
 use busbar_broker::{partition::Replica, service::fetch::Isolation};
 use busbar_client::{Client, Compression, Delivery, Producer, Record, TransactionOutcome};
 use busbar_machine::partition::records::is_thinned;
-use busbar_proto::{Offset, batch};
+use busbar_proto::{
+    Offset, PartitionId,
+    batch::{self, RecordView},
+};
 
 use super::{STATES, Workload};
-use crate::rng::SimRng;
+use crate::{remote::Batch, rng::SimRng};
 
 /// Keys are drawn from this many, and the range moves on, so that some tombstones are never superseded.
 const ACTIVE_KEYS: u64 = 20;
@@ -45,8 +48,8 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    /// Checks all records of a replica, in offset order. Returns the number of keys whose tombstones are gone.
-    fn check(&self, records: &[(u64, Write)]) -> Result<usize, String> {
+    /// Checks all records below `end`, in offset order. Returns the number of keys whose tombstones are gone.
+    fn check(&self, records: &[(u64, Write)], end: u64) -> Result<usize, String> {
         if !records.is_sorted_by(|one, next| one.0 < next.0) {
             return Err("its offsets do not ascend".to_owned());
         }
@@ -56,7 +59,8 @@ impl Ledger {
             }
         }
         let held: BTreeMap<_, _> = records.iter().map(|&(offset, (key, value))| (key, (offset, value))).collect();
-        let newest: BTreeMap<_, _> = self.acknowledged.iter().map(|(&at, &(key, value))| (key, (at, value))).collect();
+        let newest: BTreeMap<_, _> =
+            self.acknowledged.range(..end).map(|(&at, &(key, value))| (key, (at, value))).collect();
         let mut gone = 0;
         for (key, (offset, value)) in newest {
             let may_be_deleted = value.is_none() || self.uncertain.contains(&(key, None));
@@ -167,19 +171,40 @@ pub async fn check_states(workload: Workload, replica: Arc<Replica>) -> Result<S
     let mut left = String::new();
     for reads_thinned in [false, true] {
         let (records, thinned) = read(&replica, reads_thinned).await.map_err(|error| error.to_string())?;
-        let gone = workload.ledgers.lock()[replica.partition().get() as usize].check(&records)?;
+        let gone = workload.ledgers.lock()[replica.partition().get() as usize].check(&records, u64::MAX)?;
         let (count, end) = (records.len(), replica.bounds().1);
         left = format!("{count} of {end} records, {thinned} thinned batches, {gone} keys gone");
     }
     Ok(left)
 }
 
-/// A replica's records, and the number of thinned batches among them.
-async fn read(replica: &Arc<Replica>, reads_thinned: bool) -> anyhow::Result<(Vec<(u64, Write)>, usize)> {
+/// Checks what the bucket restores of a partition, which ends at `end`. All writes must have an outcome.
+///
+/// # Errors
+/// An invariant is violated.
+pub fn check_restored_states(
+    workload: &Workload,
+    partition: PartitionId,
+    end: Offset,
+    batches: &[Arc<Batch>],
+) -> Result<(), String> {
+    let records: Result<Vec<_>, _> = batches.iter().flat_map(|batch| &batch.records).map(write_of).collect();
+    let records = records.map_err(|error| error.to_string())?;
+    workload.ledgers.lock()[partition.get() as usize].check(&records, end.get()).map(drop)
+}
+
+/// A record's offset and write.
+fn write_of(record: &RecordView) -> anyhow::Result<(u64, Write)> {
     let number = |bytes: &[u8]| {
         let digits = bytes.split(|&byte| byte == b' ').next().unwrap_or_default();
         anyhow::Ok(std::str::from_utf8(digits)?.parse::<u64>()?)
     };
+    let key = number(record.key.as_deref().unwrap_or_default())?;
+    Ok((record.offset.get(), (key, record.value.as_deref().map(number).transpose()?)))
+}
+
+/// A replica's records, and the number of thinned batches among them.
+async fn read(replica: &Arc<Replica>, reads_thinned: bool) -> anyhow::Result<(Vec<(u64, Write)>, usize)> {
     let mut reader = replica.reader(Offset::ZERO)?.isolated(Isolation::Committed).reading_thinned(reads_thinned);
     let (mut records, mut thinned) = (Vec::new(), 0);
     while reader.next_offset() < reader.end() {
@@ -188,9 +213,7 @@ async fn read(replica: &Arc<Replica>, reads_thinned: bool) -> anyhow::Result<(Ve
             let header = if reads_thinned { batch::verify_stored(&batch)? } else { batch::verify(&batch, usize::MAX)? };
             thinned += usize::from(is_thinned(&header));
             for record in batch::records(batch)? {
-                let record = record?;
-                let key = number(record.key.as_deref().unwrap_or_default())?;
-                records.push((record.offset.get(), (key, record.value.as_deref().map(number).transpose()?)));
+                records.push(write_of(&record?)?);
             }
         }
     }
@@ -205,10 +228,11 @@ mod tests {
     fn a_lost_value_and_a_resurrected_key_are_found() {
         let written = [(0, (1, Some(10))), (1, (2, Some(11))), (2, (1, None)), (3, (2, Some(12)))];
         let ledger = Ledger { acknowledged: written.into(), ..Ledger::default() };
-        let check = |kept: &[usize]| ledger.check(&kept.iter().map(|&at| written[at]).collect::<Vec<_>>());
+        let check = |kept: &[usize]| ledger.check(&kept.iter().map(|&at| written[at]).collect::<Vec<_>>(), 4);
         assert_eq!((check(&[0, 1, 2, 3]), check(&[2, 3]), check(&[3])), (Ok(0), Ok(0), Ok(1)));
         assert!(check(&[0, 3]).is_err(), "the tombstone went before the value");
         assert!(check(&[1, 2]).is_err() && check(&[2]).is_err(), "the newest value is lost");
-        assert!(ledger.check(&[(3, (2, Some(11)))]).is_err(), "a record has moved");
+        assert!(ledger.check(&[(3, (2, Some(11)))], 4).is_err(), "a record has moved");
+        assert_eq!(ledger.check(&written[..2], 2), Ok(0), "a prefix needs none of the later records");
     }
 }

@@ -1,0 +1,79 @@
+//! The state that the bucket and the replicas must reach once nothing is written and nothing fails.
+
+use std::{collections::BTreeSet, sync::Arc, time::SystemTime};
+
+use anyhow::{Context as _, ensure};
+use busbar_broker::partition::Replica;
+
+use super::{Audit, Batch, directory::Directory};
+use crate::{
+    machine::Machine,
+    workload::{Workload, number_of},
+};
+
+/// Retention by size deletes whole entries and blocks, and counts their framing too.
+const SLACK_BYTES: u64 = 64 << 10;
+
+impl Audit {
+    /// Checks that all records are uploaded, that the replicas keep only what they should, and that the bucket has no
+    /// orphan and no deleted or superseded record.
+    ///
+    /// # Errors
+    /// What is still to be done.
+    pub fn check_settled(&self, machines: &[Machine]) -> anyhow::Result<()> {
+        for node in machines.iter().filter_map(Machine::node) {
+            for replica in node.broker().partitions() {
+                if self.subjects.contains_key(&replica.topic().to_string()) {
+                    let failures = || replica.set().remote().status.lock().failures.clone();
+                    let name =
+                        || format!("{} on node {} {:?}", Workload::key(number_of(&replica)), node.id(), failures());
+                    self.check_partition(&replica).with_context(name)?;
+                }
+            }
+        }
+        self.directories.iter().try_for_each(|(number, it)| check_swept(it).with_context(|| Workload::key(*number)))
+    }
+
+    fn check_partition(&self, replica: &Replica) -> anyhow::Result<()> {
+        let (known, config) = (self.partitions.get(&number_of(replica)).context("no manifest")?, replica.config());
+        let (offsets, (start, end), local_start) = (known.offsets, replica.bounds(), replica.remote_only().end);
+        ensure!((offsets.start, offsets.end) == (start, end), "it has {start} to {end}, and the bucket {offsets:?}");
+        if config.cleanup.compacts() {
+            let mut keys = BTreeSet::new();
+            let mut records = known.batches.iter().rev().flat_map(|batch| batch.records.iter().rev());
+            let superseded = records.find(|record| !keys.insert(&record.key) && record.value.is_some());
+            return superseded.map_or(Ok(()), |it| anyhow::bail!("the bucket has the superseded offset {}", it.offset));
+        }
+        if let Some(limit) = config.retention_bytes {
+            let (bytes, is_cut) = (bytes_of(&known.batches), start.get() > 0 && config.retention_ms.is_none());
+            ensure!(!is_cut || bytes >= limit / 2, "retention has left only {bytes} of {limit} bytes");
+            ensure!(bytes <= 2 * limit + SLACK_BYTES + largest_block(replica), "{bytes} bytes are retained");
+        }
+        let (local, limits) =
+            (known.batches.partition_point(|batch| batch.end <= local_start), config.local_retention());
+        let (local, now_ms) = (&known.batches[local..], SystemTime::UNIX_EPOCH.elapsed()?.as_millis() as i64);
+        ensure!(limits.bytes.is_none_or(|limit| bytes_of(local) <= limit + SLACK_BYTES), "too many bytes are local");
+        // A node whose clock was ahead may have stamped a record that waits for an hour.
+        let is_waiting = local.iter().chain(known.batches.last()).any(|batch| batch.stamped_ms > now_ms);
+        let is_aged = limits.ms.is_some() && !is_waiting && !local.is_empty();
+        ensure!(!is_aged, "the records from {local_start} on are still local");
+        Ok(())
+    }
+}
+
+/// Retention by size keeps whole blocks of records that are only in the bucket.
+fn largest_block(replica: &Replica) -> u64 {
+    if replica.remote_only().is_empty() { 0 } else { super::OBJECT_KIB.iter().max().map_or(0, |kib| kib << 10) }
+}
+
+fn bytes_of(batches: &[Arc<Batch>]) -> u64 {
+    batches.iter().map(|batch| batch.bytes).sum()
+}
+
+fn check_swept(directory: &Directory) -> anyhow::Result<()> {
+    let (restored, newest) = (&directory.restored, directory.restored.manifest.id);
+    ensure!(!restored.has_deleted, "manifest {newest} has deleted records");
+    ensure!(directory.manifests.len() == 1, "the manifests {:?} are left", directory.manifests);
+    let orphan = directory.objects.keys().find(|id| !restored.objects.contains_key(id));
+    orphan.map_or(Ok(()), |id| anyhow::bail!("object {id} is an orphan beside manifest {newest}"))
+}
