@@ -17,6 +17,7 @@ const EXTENSIBLE: &[&str] = &[
     "busbar/ops/v1/placement.proto",
     "busbar/ops/v1/policies.proto",
     "busbar/ops/v1/queues.proto",
+    "busbar/ops/v1/restores.proto",
     "busbar/ops/v1/status.proto",
     "busbar/ops/v1/topics.proto",
     "busbar/ops/v1/traffic.proto",

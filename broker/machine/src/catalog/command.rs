@@ -223,6 +223,10 @@ pub enum Command {
     ChangeUser(super::UserCommand),
     /// Changes a client quota, or configs of a group or a broker.
     ConfigureEntity(super::EntityChange),
+    /// Starts or advances the restore of a topic.
+    Restore(super::RestoreCommand),
+    /// Records that a deleted topic has nothing left in the bucket.
+    ForgetTopic(TopicId),
     /// Allocates a block of producer ids.
     AllocateProducerIds {
         /// The size of the block.
@@ -347,6 +351,8 @@ pub enum Outcome {
     },
     /// The entity's configs are as requested.
     EntityConfigured,
+    /// The step of a restore or a deletion is recorded, or is obsolete.
+    Recorded,
     /// A block of producer ids is allocated to the proposer.
     ProducerIds {
         /// The first id of the block.
@@ -376,6 +382,7 @@ impl Command {
     /// so that each new command states its level.
     pub fn required_level(&self) -> FeatureLevel {
         match self {
+            Self::Restore(_) | Self::ForgetTopic(_) => FeatureLevel::V8,
             Self::CreateTopic { config, .. } if config.needs_level_8() => FeatureLevel::V8,
             Self::ReconfigureTopic(wanted) if wanted.config.needs_level_8() => FeatureLevel::V8,
             Self::CreateTopic { name, .. } if super::topics::was_reserved(name) => FeatureLevel::V5,

@@ -12,6 +12,7 @@
 //! | [`Placement`] | the replicas of each [`PartitionSet`], moves, and the latest rebalance |
 //! | [`Producers`] | producer ids and names |
 //! | [`EntityConfigs`] | Kafka's client quotas, and its configs of groups and brokers |
+//! | [`Restores`], [`DeletedTopics`] | the topics that come from a bucket, and those that are yet to leave it |
 //! | [`Users`], [`Acls`], [`Policies`] | what their names say |
 //!
 //! `rules` has the commands that involve several parts. `load`, `drain`, `replica_counts` and `planner` read a catalog
@@ -26,6 +27,7 @@
 
 mod acls;
 mod command;
+mod deleted_topics;
 mod drain;
 mod entity_configs;
 mod feature_level;
@@ -37,6 +39,7 @@ mod policies;
 mod producers;
 mod racks;
 mod replica_counts;
+mod restores;
 mod rules;
 mod snapshot;
 mod topics;
@@ -63,6 +66,7 @@ pub use acls::{
     Rule, RuleId, is_replay_producer,
 };
 pub use command::{Command, Outcome};
+pub use deleted_topics::DeletedTopics;
 pub use entity_configs::{Entity, EntityChange, EntityConfigs, EntityValues, QueueTexts};
 pub use feature_level::FeatureLevel;
 pub use nodes::{ADDRESS_BYTES_MAX, NODE_ID_MAX, NODES_MAX, Node, Nodes};
@@ -74,6 +78,7 @@ pub use policies::{
 };
 pub use producers::{NamedProducer, PRODUCER_IDS_PER_BLOCK_MAX, Producers};
 pub use racks::{RACK_BYTES_MAX, Racks, check_rack};
+pub use restores::{Origin, Pin, Progress, RESTORE_CAUSE_BYTES_MAX, RestoreCommand, RestoredTopic, Restores};
 pub use topics::{
     Changes, Cleanup, ConfigChange, Durability, GROUPS_TOPIC, Growth, MAX_BATCH_BYTES_MIN, NewTopic, PARTITIONS_MAX,
     Properties, RESERVED_NAMES, Reconfiguration, RemoteConfig, TimeConfig, Topic, TopicConfig, TopicKind, Topics,
@@ -96,6 +101,8 @@ pub struct Catalog {
     acls: Arc<Acls>,
     policies: Policies,
     entity_configs: Arc<EntityConfigs>,
+    restores: Restores,
+    deleted_topics: DeletedTopics,
 }
 
 /// Distinguishes this cluster from others.
@@ -139,6 +146,8 @@ impl Catalog {
             acls: Arc::default(),
             policies: Policies::default(),
             entity_configs: Arc::default(),
+            restores: Restores::default(),
+            deleted_topics: DeletedTopics::default(),
         }
     }
 
@@ -214,6 +223,16 @@ impl Catalog {
         &self.entity_configs
     }
 
+    /// The topics that were restored from another cluster's bucket.
+    pub fn restores(&self) -> &Restores {
+        &self.restores
+    }
+
+    /// The deleted topics that may still have objects in the bucket.
+    pub fn deleted_topics(&self) -> &DeletedTopics {
+        &self.deleted_topics
+    }
+
     /// The set that a partition belongs to.
     pub fn set_of(&self, topic: TopicId, partition: PartitionId) -> Option<&PartitionSet> {
         self.placement.set(self.topics.by_id(topic)?.group_of(partition).ok()?)
@@ -285,6 +304,8 @@ impl Catalog {
             Command::RemoveNode { node } => self.remove_node(node),
             Command::ChangeUser(command) => self.change_user(command),
             Command::ConfigureEntity(change) => self.configure_entity(change),
+            Command::Restore(command) => self.apply_restore(command),
+            Command::ForgetTopic(id) => Ok(Applied::changed_if(self.deleted_topics.forget(id), Outcome::Recorded)),
             Command::AllocateProducerIds { count } => producers.allocate_block(count),
             Command::ClaimProducer { name, instance, renews, now_ms } => {
                 producers.claim(name, Claim { instance, renews, now_ms })

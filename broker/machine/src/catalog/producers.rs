@@ -105,6 +105,11 @@ impl Producers {
         allocate_ids(&mut self.next_id, count).map(drop)
     }
 
+    /// Leaves the ids below `floor` unused.
+    pub(super) fn skip_to(&mut self, floor: ProducerId) {
+        self.next_id = self.next_id.max(floor);
+    }
+
     pub(super) fn claim(&mut self, name: String, claim: Claim) -> Result<Applied, Refusal> {
         check(&name)?;
         let Claim { instance, renews, now_ms } = claim;

@@ -153,8 +153,10 @@ impl Catalog {
         }
         let topic = self.topics.require_user(name, expected)?;
         self.policies.check_topic_deletion(name)?;
+        self.deleted_topics.add(topic, self.version + 1)?;
         self.placement.remove_sets(topic);
         let id = topic.id;
+        self.restores.remove(id);
         self.topics.remove(id);
         Ok(Changed(Outcome::TopicDeleted { id }))
     }
@@ -248,7 +250,7 @@ impl Catalog {
     }
 
     /// Places the partitions that `topic` lacks, and stores it.
-    fn place_topic(&mut self, mut topic: Topic, growth: Growth, unreachable: &[NodeId]) {
+    pub(super) fn place_topic(&mut self, mut topic: Topic, growth: Growth, unreachable: &[NodeId]) {
         let load = Load::for_topic(self, self.nodes.eligible(unreachable), topic.id);
         self.placement.add_sets(&mut topic, growth, load);
         self.topics.store(topic);

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{
-    Acls, Catalog, EntityConfigs, FeatureLevel, Identity, NamedProducer, Node, Nodes, Owners, PartitionSet, Placement,
-    Policies, Producers, Rebalance, Topic, Topics, Users,
+    Acls, Catalog, DeletedTopics, EntityConfigs, FeatureLevel, Identity, NamedProducer, Node, Nodes, Owners,
+    PartitionSet, Placement, Policies, Producers, Rebalance, Restores, Topic, Topics, Users,
 };
 use crate::codec::DecodeError;
 
@@ -87,6 +87,10 @@ struct Snapshot {
     policies: Policies,
     #[serde(default, skip_serializing_if = "EntityConfigs::is_unused")]
     entity_configs: EntityConfigs,
+    #[serde(default, skip_serializing_if = "Restores::is_unused")]
+    restores: Restores,
+    #[serde(default, skip_serializing_if = "DeletedTopics::is_unused")]
+    deleted_remote_topics: DeletedTopics,
 }
 
 impl Catalog {
@@ -115,6 +119,8 @@ impl Catalog {
             rebalance,
             policies: self.policies.clone(),
             entity_configs: EntityConfigs::clone(&self.entity_configs),
+            restores: self.restores.clone(),
+            deleted_remote_topics: self.deleted_topics.clone(),
         })
     }
 
@@ -131,6 +137,9 @@ impl Catalog {
         stored.partitions.iter().try_for_each(|set| set.check_restored(&nodes, &topics, stored.feature_level))?;
         let placement = Placement::restore(stored.next_group_id, stored.partitions, stored.rebalance)?;
         topics.restore_partitions(placement.sets())?;
+        ensure(stored.restores.is_valid(&topics), "restores", "they contradict the topics")?;
+        let are_gone = stored.deleted_remote_topics.iter().all(|(id, _)| topics.by_id(id).is_none());
+        ensure(are_gone, "deleted topics", "one exists")?;
         Ok(Self {
             cluster: stored.cluster,
             version: stored.changes,
@@ -143,6 +152,8 @@ impl Catalog {
             acls: stored.acls.into(),
             policies: stored.policies,
             entity_configs: stored.entity_configs.into(),
+            restores: stored.restores,
+            deleted_topics: stored.deleted_remote_topics,
         })
     }
 }

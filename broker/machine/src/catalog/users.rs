@@ -43,6 +43,8 @@ pub enum UserChange {
     SetPassword(ScramHash, Box<Password>),
     /// Removes that password. A user without other credentials is deleted, and its ACL rules stay.
     RemovePassword(ScramHash),
+    /// Creates the user as another cluster had it, unless it exists.
+    Restore(Box<User>),
 }
 
 impl UserChange {
@@ -50,6 +52,7 @@ impl UserChange {
         match self {
             Self::Create(_) | Self::Rotate(_) | Self::Delete => FeatureLevel::V3,
             Self::SetPassword(..) | Self::RemovePassword(_) => FeatureLevel::V5,
+            Self::Restore(_) => FeatureLevel::V8,
         }
     }
 }
@@ -144,6 +147,7 @@ impl Users {
             UserChange::Delete => user = User::default(),
             UserChange::SetPassword(hash, password) => drop(user.passwords.insert(hash, *password)),
             UserChange::RemovePassword(hash) => drop(user.passwords.remove(&hash)),
+            UserChange::Restore(restored) => user = *restored,
         }
         if user.token.is_none() && user.passwords.is_empty() {
             self.last_deletion = self.revision;
@@ -155,11 +159,12 @@ impl Users {
 
     /// Returns whether the change still has to be made.
     fn check(&self, name: &str, seen: u64, change: &UserChange) -> Result<bool, Refusal> {
-        use UserChange::{Create, Delete, RemovePassword, Rotate, SetPassword};
+        use UserChange::{Create, Delete, RemovePassword, Restore, Rotate, SetPassword};
         match (change, self.by_name.get(name)) {
             (Create(token) | Rotate(token), Some(user)) if user.token.as_ref() == Some(&**token) => Ok(false),
             (SetPassword(hash, password), Some(user)) if user.passwords.get(hash) == Some(&**password) => Ok(false),
             (RemovePassword(hash), Some(user)) if !user.passwords.contains_key(hash) => Ok(false),
+            (Restore(_), Some(_)) => Ok(false),
             (Create(_), Some(_)) => {
                 let message = format!("user '{name}' exists: `busbar user rotate {name}` gives it a new token");
                 Err(ErrorCode::AlreadyExists.refusal(message))

@@ -12,7 +12,7 @@ use busbar_proto::{ClaimId, CommitNumber, GroupName, MemberId, Offset, Partition
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 use super::{
-    CanaryRollback, CanaryRule, Committed, PartitionKey, PendingCommand, canary, kafka::KafkaCommand,
+    CanaryRollback, CanaryRule, Committed, PartitionKey, PendingCommand, RestoreGroup, canary, kafka::KafkaCommand,
     queue::QueueCommand,
 };
 use crate::{
@@ -194,6 +194,8 @@ pub enum Command {
     Pending(Box<PendingCommand>),
     /// A change of queues. Needs feature level 7.
     Queue(Box<QueueCommand>),
+    /// A group gets offsets from another cluster's backup. Needs feature level 8.
+    Restore(Box<RestoreGroup>),
 }
 
 impl Command {
@@ -257,6 +259,7 @@ impl Command {
             Self::Transaction(command) => begin(&mut out, 16, &**command),
             Self::Pending(command) => begin(&mut out, 17, &**command),
             Self::Queue(command) => begin(&mut out, 18, &**command),
+            Self::Restore(command) => begin(&mut out, 19, &**command),
         }
         out.freeze()
     }
@@ -311,6 +314,7 @@ impl Command {
             16 => Self::Transaction(Box::new(Field::get(&mut reader, "transaction command")?)),
             17 => Self::Pending(Box::new(Field::get(&mut reader, "pending offsets")?)),
             18 => Self::Queue(Box::new(Field::get(&mut reader, "queue command")?)),
+            19 => Self::Restore(Box::new(Field::get(&mut reader, "restored group")?)),
             other => return Err(reader.invalid("kind", other)),
         };
         reader.finish()?;

@@ -30,6 +30,7 @@ mod membership;
 mod offsets;
 mod pending;
 pub mod queue;
+mod restore;
 mod shard_limits;
 mod snapshot;
 mod state;
@@ -47,6 +48,7 @@ pub use command::{Command, CommitEntry, HeldClaim, Join, ResetEntry, TopicInfo, 
 pub use indexed::{Index, Indexed, PartitionsByMember};
 pub use membership::Member;
 pub use pending::{Markers, PendingCommand, Staging};
+pub use restore::{GroupKind, RestoreGroup, SavedGroup, SavedGroups, SavedOffset};
 pub use shard_limits::ShardLimits;
 pub use state::{Committed, Group, PartitionKey, Position};
 pub use topics::Topic;
@@ -171,6 +173,7 @@ impl GroupShard {
             Command::Transaction(command) => self.transactions.apply(*command).map(Outcome::Transaction),
             Command::Pending(command) => pending::apply(self, *command),
             Command::Queue(command) => queue::apply(self, *command).map(Outcome::Queue),
+            Command::Restore(command) => self.restore(*command),
             Command::RaiseLimits => {
                 self.limits = ShardLimits::RAISED;
                 Ok(Outcome::LimitsRaised)

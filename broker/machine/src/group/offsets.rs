@@ -4,7 +4,8 @@ use busbar_planted::{Bug, planted};
 use busbar_proto::{ClaimId, CommitNumber, GroupName, MemberId, Offset, Reason, Refusal, limits};
 
 use super::{
-    Command, CommitEntry, Committed, GroupShard, Membership, Outcome, PartitionKey, ResetEntry, TopicView, refusal,
+    Command, CommitEntry, Committed, Group, GroupShard, Membership, Outcome, PartitionKey, ResetEntry, TopicView,
+    refusal,
     state::{OFFSETS_BYTES_MAX, POSITION_BYTES},
 };
 
@@ -118,21 +119,12 @@ impl GroupShard {
                 group.take_pending(*key);
                 group.set_committed(*key, committed, (ClaimId::new(0), CommitNumber::new(0)));
             }
-            let is_held = |key: &PartitionKey| group.partitions.get(key).is_some_and(|held| held.holder.is_some());
-            let held: Vec<PartitionKey> = entries.iter().map(|entry| entry.key).filter(is_held).collect();
-            group.free(&held);
-            // A Kafka member reads its offsets only when it gets a partition.
-            if let Some(mut kafka) = group.kafka().filter(|kafka| kafka.member_count() > 0).cloned() {
-                kafka.clear();
-                group.set_membership(Membership::Kafka(kafka));
-                // A reset has no time. The group is idle from its next change.
-                group.idle_since_ms = i64::MAX;
-            }
+            group.restart_readers(entries.iter().map(|entry| entry.key));
         });
         Ok(Outcome::Reset)
     }
 
-    fn check_target(&self, entry: &ResetEntry, seen: &TopicView) -> Result<(), Refusal> {
+    pub(super) fn check_target(&self, entry: &ResetEntry, seen: &TopicView) -> Result<(), Refusal> {
         let PartitionKey { topic, partition } = entry.key;
         let updated = seen.known.iter().find(|known| known.id == topic).map(|known| known.partitions);
         let known = updated.or_else(|| self.topics.get(&topic).map(|known| known.partitions));
@@ -180,11 +172,27 @@ impl GroupShard {
     }
 }
 
+impl Group {
+    /// Makes the members read the offsets of these partitions again.
+    pub(super) fn restart_readers(&mut self, keys: impl Iterator<Item = PartitionKey>) {
+        let is_held = |key: &PartitionKey| self.partitions.get(key).is_some_and(|held| held.holder.is_some());
+        let held: Vec<PartitionKey> = keys.filter(is_held).collect();
+        self.free(&held);
+        // A Kafka member reads its offsets only when it gets a partition.
+        if let Some(mut kafka) = self.kafka().filter(|kafka| kafka.member_count() > 0).cloned() {
+            kafka.clear();
+            self.set_membership(Membership::Kafka(kafka));
+            // A reset has no time. The group is idle from its next change.
+            self.idle_since_ms = i64::MAX;
+        }
+    }
+}
+
 /// Checks the offset's range and the state's size.
 ///
 /// # Errors
 /// [`Reason::OffsetOutOfRange`], [`Reason::InvalidArgument`].
-fn check_committed(committed: &Committed) -> Result<(), Refusal> {
+pub(super) fn check_committed(committed: &Committed) -> Result<(), Refusal> {
     check_offset(committed.offset)?;
     let (found, most) = (committed.state.len(), limits::COMMIT_STATE_BYTES_MAX);
     if found > most {

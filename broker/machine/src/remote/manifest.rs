@@ -254,10 +254,7 @@ impl Manifest {
 
     /// Encodes the manifest.
     pub fn encode(&self) -> Bytes {
-        let mut out = versioned(self);
-        let crc = crc32fast::hash(&out);
-        out.put_u32(crc);
-        out.freeze()
+        encode_checksummed(self)
     }
 
     /// Decodes a manifest that fills all of `bytes`.
@@ -265,13 +262,7 @@ impl Manifest {
     /// # Errors
     /// The bytes are corrupt, or have an unknown version.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let (body, crc) =
-            bytes.split_last_chunk().ok_or(DecodeError::Truncated { what: MANIFEST, field: "checksum" })?;
-        let (found, computed) = (u32::from_be_bytes(*crc), crc32fast::hash(body));
-        if found != computed {
-            return Err(DecodeError::Checksum { what: MANIFEST, found, computed });
-        }
-        decode_versioned(MANIFEST, body)
+        decode_checksummed(MANIFEST, bytes)
     }
 }
 
@@ -287,6 +278,22 @@ pub fn encode_list(parts: &Vec<Part>) -> Bytes {
 /// The bytes are invalid, or have an unknown version.
 pub fn decode_list(bytes: &[u8]) -> Result<Vec<Part>, DecodeError> {
     decode_versioned("the list of parts", bytes)
+}
+
+pub(super) fn encode_checksummed(value: &impl Field) -> Bytes {
+    let mut out = versioned(value);
+    let crc = crc32fast::hash(&out);
+    out.put_u32(crc);
+    out.freeze()
+}
+
+pub(super) fn decode_checksummed<T: Field>(what: &'static str, bytes: &[u8]) -> Result<T, DecodeError> {
+    let (body, crc) = bytes.split_last_chunk().ok_or(DecodeError::Truncated { what, field: "checksum" })?;
+    let (found, computed) = (u32::from_be_bytes(*crc), crc32fast::hash(body));
+    if found != computed {
+        return Err(DecodeError::Checksum { what, found, computed });
+    }
+    decode_versioned(what, body)
 }
 
 fn versioned(value: &impl Field) -> BytesMut {

@@ -9,11 +9,13 @@
 //! ```
 //! Invariant: each partition's [`Extent`]s ascend along every list, and have no gap between its start and its end.
 
+mod backup;
 mod block;
 mod manifest;
 mod object;
 mod state;
 
+pub use backup::Backup;
 pub use block::{LoggedBatch, frames, logged_batches};
 pub use manifest::{Extent, Manifest, ObjectId, OffsetRange, Part, PartKind, Place, Source, decode_list, encode_list};
 pub use object::{NewObject, ObjectWriter};

@@ -235,6 +235,7 @@ impl Topics {
 
     /// Like [`Self::check_creation`], for growth to `partitions`.
     pub(super) fn check_growth(&self, topic: &Topic, partitions: u32, level: FeatureLevel) -> Result<(), Refusal> {
+        topic.require_restored()?;
         topic.check_may_grow(partitions, level)?;
         check_partition_count(&topic.name, partitions)?;
         self.check_partitions_left(&topic.name, partitions - topic.partition_count())
@@ -274,6 +275,7 @@ impl Topics {
         if topic.changes.includes(number) {
             return Ok(Unchanged(Outcome::TopicAltered { id, changes: topic.changes.count() }));
         }
+        topic.require_restored()?;
         let config = change.apply(name, topic.config, level)?;
         let Some(topic) = self.by_id.get_mut(&id) else { unreachable!("topic '{name}' was just looked up") };
         topic.config = config;
@@ -309,6 +311,10 @@ impl Topics {
     pub(super) fn apply_deferred_properties(&mut self) {
         self.by_id.values_mut().for_each(properties::apply_deferred);
         self.recount();
+    }
+
+    pub(super) fn finish_restore(&mut self, id: TopicId) {
+        self.by_id.entry(id).and_modify(|topic| topic.config.remote.is_restoring = false);
     }
 
     pub(super) fn set_replicas(&mut self, id: TopicId, replicas: u32) {

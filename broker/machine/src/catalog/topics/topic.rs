@@ -119,6 +119,16 @@ impl Topic {
         Err(refusal(Reason::InvalidArgument, message))
     }
 
+    pub(super) fn require_restored(&self) -> Result<(), Refusal> {
+        if !self.config.remote.is_restoring {
+            return Ok(());
+        }
+        Err(refusal(
+            Reason::FailedPrecondition,
+            format!("topic '{}' is being restored: change it afterwards", self.name),
+        ))
+    }
+
     pub(super) fn has_valid_counts(&self) -> bool {
         [0].into_iter().chain(self.partition_counts()).is_sorted_by(|before, after| before < after)
     }

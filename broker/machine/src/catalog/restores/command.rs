@@ -1,0 +1,134 @@
+//! The commands of restores. They need feature level 8, and their serde names are stored data.
+
+use std::collections::BTreeMap;
+
+use busbar_proto::{NodeId, Offset, PartitionId, ProducerId, TopicId};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    catalog::{Properties, Topic, TopicConfig, count},
+    remote::{ObjectId, OffsetRange},
+};
+
+/// A step of a restore. One for a topic that is not being restored changes nothing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum RestoreCommand {
+    /// Creates the topic.
+    Start(Box<RestoredTopic>),
+    /// Decides what Raft groups are restored to. A group keeps its first pin.
+    Pin {
+        /// The new topic.
+        topic: TopicId,
+        /// By the first partition of each group.
+        pins: BTreeMap<PartitionId, Pin>,
+    },
+    /// A Raft group has its records.
+    FinishSet {
+        /// The new topic.
+        topic: TopicId,
+        /// The group's first partition.
+        first: PartitionId,
+    },
+    /// A shard of consumer groups has its offsets in these topics.
+    FinishShard {
+        /// The shard.
+        shard: PartitionId,
+        /// The new topics.
+        topics: Vec<TopicId>,
+    },
+    /// A step has failed, and is retried.
+    Fail {
+        /// The new topic.
+        topic: TopicId,
+        /// The cause, for the operator.
+        cause: String,
+    },
+}
+
+/// A topic of another cluster, as this one is to have it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RestoredTopic {
+    /// Its name; checked when the command is applied.
+    pub name: String,
+    /// A random id from the proposer.
+    pub id: TopicId,
+    /// What it is a copy of. A command with the same name and origin is a retry.
+    pub origin: Origin,
+    /// Its settings. Without `is_restoring` it has no records, and is complete at once.
+    pub config: TopicConfig,
+    /// Its properties.
+    pub properties: Properties,
+    /// Each partition count that it has had, with the number of Raft groups that were added then.
+    pub layout: Vec<(u32, u32)>,
+    /// Whether consumer groups may have offsets in it.
+    pub has_offsets: bool,
+    /// New producer ids are at least this, so that none is in a restored batch.
+    pub producer_floor: ProducerId,
+    /// Nodes that the proposer recently could not reach. They get no replica.
+    pub unreachable: Vec<NodeId>,
+    /// Maximum replicas per node, averaged over the eligible nodes.
+    pub node_replicas_max: u32,
+}
+
+impl RestoredTopic {
+    /// The `layout` that puts the same partitions into one Raft group as `topic` does.
+    pub fn layout_of(topic: &Topic) -> Vec<(u32, u32)> {
+        let mut before = 0;
+        let step = |total: u32| {
+            let added = &topic.partitions[std::mem::replace(&mut before, total as usize)..total as usize];
+            (total, count(added.iter().collect::<std::collections::BTreeSet<_>>().len()))
+        };
+        topic.partition_counts().map(step).collect()
+    }
+}
+
+/// The topic that a restored one is a copy of.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Origin {
+    /// The bucket.
+    pub url: String,
+    /// The cluster's directory in it.
+    pub path: String,
+    /// The cluster's id.
+    pub cluster: String,
+    /// The topic's id there.
+    pub topic: TopicId,
+}
+
+impl Origin {
+    /// Whether both name one topic, maybe in different copies of its bucket.
+    pub fn is_same(&self, other: &Self) -> bool {
+        (&self.cluster, self.topic) == (&other.cluster, other.topic)
+    }
+}
+
+/// The state that one Raft group is restored to. The source may go on to write newer manifests.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Pin {
+    /// The epoch and number of the manifest; `None` if the group has none, and stays empty.
+    manifest: Option<(u64, u64)>,
+    /// The start and end of each of its partitions, ascending.
+    offsets: Vec<(Offset, Offset)>,
+}
+
+impl Pin {
+    /// A pin with the offsets of each of the group's partitions, ascending.
+    pub fn new(manifest: Option<ObjectId>, offsets: impl Iterator<Item = OffsetRange>) -> Self {
+        let offsets = offsets.map(|range| (range.start, range.end)).collect();
+        Self { manifest: manifest.map(|id| (id.epoch, id.number)), offsets }
+    }
+
+    /// The manifest.
+    pub fn manifest(&self) -> Option<ObjectId> {
+        self.manifest.map(|(epoch, number)| ObjectId { epoch, number })
+    }
+
+    /// The offsets of each of the group's partitions, ascending.
+    pub fn offsets(&self) -> impl ExactSizeIterator<Item = OffsetRange> {
+        self.offsets.iter().map(|&(start, end)| OffsetRange { start, end })
+    }
+}

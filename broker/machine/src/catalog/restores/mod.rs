@@ -1,0 +1,175 @@
+//! The topics that were restored from another cluster's bucket, and the progress of those that still are.
+//!
+//! ```text
+//!   Start ──▶ Pin ─┬─▶ FinishSet, from the leader of each Raft group ─┬─▶ the topic serves clients
+//!                  └─▶ FinishShard, from the leader of each shard ────┘
+//! ```
+//! Invariant: a topic has a [`Progress`] exactly while its settings say `is_restoring`. That never begins again.
+
+mod command;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use busbar_proto::{PartitionId, ProducerId, Reason, Refusal, TopicId, limits::PARTITIONS_PER_SET_MAX};
+use serde::{Deserialize, Serialize};
+
+pub use self::command::{Origin, Pin, RestoreCommand, RestoredTopic};
+use super::{Applied, Catalog, Changed, Growth, NewTopic, Outcome, Topic, Topics, Unchanged, refusal, topics};
+
+/// The most that is kept of a failure's cause.
+pub const RESTORE_CAUSE_BYTES_MAX: usize = 1024;
+
+/// The restored topics that still exist.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Restores {
+    origins: BTreeMap<TopicId, Origin>,
+    running: BTreeMap<TopicId, Progress>,
+    producer_floor: Option<ProducerId>,
+}
+
+/// What is left of a topic's restore.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Progress {
+    /// By the first partition of each Raft group.
+    pub pins: BTreeMap<PartitionId, Pin>,
+    /// The first partitions of the Raft groups that lack their records.
+    pub sets_left: BTreeSet<PartitionId>,
+    /// The shards that lack their groups' offsets.
+    pub shards_left: BTreeSet<PartitionId>,
+    /// The cause of the latest failure, until the next step succeeds.
+    pub failure: Option<String>,
+}
+
+impl Progress {
+    /// Whether every Raft group has a pin.
+    pub fn is_pinned(&self) -> bool {
+        self.sets_left.iter().all(|first| self.pins.contains_key(first))
+    }
+}
+
+impl Restores {
+    /// What a topic is a copy of, if it was restored.
+    pub fn origin(&self, topic: TopicId) -> Option<&Origin> {
+        self.origins.get(&topic)
+    }
+
+    /// The restores that are not complete, by new topic.
+    pub fn running(&self) -> &BTreeMap<TopicId, Progress> {
+        &self.running
+    }
+
+    /// Producer ids below this may be in restored batches. A node gives up those that it had taken before.
+    pub fn producer_floor(&self) -> Option<ProducerId> {
+        self.producer_floor
+    }
+
+    pub(super) fn is_unused(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Whether decoded restores satisfy the invariants.
+    pub(super) fn is_valid(&self, topics: &Topics) -> bool {
+        self.origins.keys().all(|id| topics.by_id(*id).is_some())
+            && self.running.keys().all(|id| self.origins.contains_key(id))
+            && topics.iter().all(|topic| topic.config.remote.is_restoring == self.running.contains_key(&topic.id))
+    }
+
+    pub(super) fn remove(&mut self, topic: TopicId) {
+        self.origins.remove(&topic);
+        self.running.remove(&topic);
+    }
+}
+
+impl Catalog {
+    pub(super) fn apply_restore(&mut self, command: RestoreCommand) -> Result<Applied, Refusal> {
+        let is_changed = match command {
+            RestoreCommand::Start(wanted) => return self.start_restore(*wanted),
+            RestoreCommand::Pin { topic, pins } => self.pin(topic, pins)?,
+            RestoreCommand::FinishSet { topic, first } => {
+                self.advance(topic, |progress| progress.pins.contains_key(&first) && progress.sets_left.remove(&first))
+            }
+            RestoreCommand::FinishShard { shard, topics } => {
+                let finish = |topic| self.advance(topic, |progress| progress.shards_left.remove(&shard));
+                topics.into_iter().map(finish).filter(|is_changed| *is_changed).count() > 0
+            }
+            RestoreCommand::Fail { topic, mut cause } => {
+                cause.truncate(cause.floor_char_boundary(RESTORE_CAUSE_BYTES_MAX));
+                let progress = self.restores.running.get_mut(&topic);
+                progress.is_some_and(|progress| progress.failure.replace(cause.clone()) != Some(cause))
+            }
+        };
+        Ok(Applied::changed_if(is_changed, Outcome::Recorded))
+    }
+
+    fn start_restore(&mut self, wanted: RestoredTopic) -> Result<Applied, Refusal> {
+        let RestoredTopic { name, id, origin, config, properties, layout, unreachable, .. } = wanted;
+        let is_same = |known: &&Topic| self.restores.origin(known.id).is_some_and(|known| known.is_same(&origin));
+        if let Some(known) = self.topics.by_name(&name).filter(is_same) {
+            return Ok(Unchanged(Outcome::TopicCreated { id: known.id }));
+        }
+        let (name, (partitions, raft_groups)) = (topics::parse_name(&name)?, check_layout(&layout)?);
+        let whole = NewTopic { partitions, config, properties, raft_groups: Some(raft_groups), ..NewTopic::default() };
+        let topic = self.check_creation(&name, id, &whole, &unreachable, Some(wanted.node_replicas_max))?;
+        let mut topic = Topic { properties: whole.properties, ..topic };
+        for (partitions, raft_groups) in layout {
+            topic.earlier_counts.extend(Some(topic.partition_count()).filter(|before| *before > 0));
+            let growth = Growth { partitions, raft_groups: Some(raft_groups), ..Growth::default() };
+            self.place_topic(topic.clone(), growth, &unreachable);
+            topic = self.topics.by_id(id).cloned().unwrap_or(topic);
+        }
+        if config.remote.is_restoring {
+            let sets_left = self.placement.sets_of(&topic).map(|set| set.partition).collect();
+            let shards = self.topics.groups_topic().filter(|_| wanted.has_offsets).map_or(0, Topic::partition_count);
+            let shards_left = (0..shards).map(PartitionId::new).collect();
+            self.restores.running.insert(id, Progress { pins: BTreeMap::new(), sets_left, shards_left, failure: None });
+            self.restores.producer_floor = self.restores.producer_floor.max(Some(wanted.producer_floor));
+            self.producers.skip_to(wanted.producer_floor);
+        }
+        self.restores.origins.insert(id, origin);
+        Ok(Changed(Outcome::TopicCreated { id }))
+    }
+
+    fn pin(&mut self, topic: TopicId, pins: BTreeMap<PartitionId, Pin>) -> Result<bool, Refusal> {
+        let fits = |(first, pin): (&PartitionId, &Pin)| {
+            let set = self.set_of(topic, *first).filter(|set| set.partition == *first);
+            set.is_some_and(|set| set.members().len() == pin.offsets().len())
+                && pin.offsets().all(|range| range.start <= range.end && i64::try_from(range.end.get()).is_ok())
+        };
+        let are_valid = pins.iter().all(fits);
+        let Some(progress) = self.restores.running.get_mut(&topic) else { return Ok(false) };
+        if !are_valid {
+            return Err(refusal(Reason::InvalidArgument, "a manifest's offsets do not fit the topic's partitions"));
+        }
+        let before = progress.pins.len();
+        for (first, pin) in pins {
+            progress.pins.entry(first).or_insert(pin);
+        }
+        Ok(progress.pins.len() > before)
+    }
+
+    /// Records a step, and ends the restore after its last one. `step` returns whether it is new.
+    fn advance(&mut self, topic: TopicId, step: impl FnOnce(&mut Progress) -> bool) -> bool {
+        let Some(progress) = self.restores.running.get_mut(&topic) else { return false };
+        if !step(progress) {
+            return false;
+        }
+        progress.failure = None;
+        if progress.sets_left.is_empty() && progress.shards_left.is_empty() {
+            self.restores.running.remove(&topic);
+            self.topics.finish_restore(topic);
+        }
+        true
+    }
+}
+
+/// Returns the numbers of partitions and of Raft groups.
+fn check_layout(layout: &[(u32, u32)]) -> Result<(u32, u32), Refusal> {
+    let add = |(before, groups): (u32, u32), &(total, more): &(u32, u32)| {
+        let added = total.checked_sub(before).filter(|added| *added > 0)?;
+        (added.div_ceil(PARTITIONS_PER_SET_MAX)..=added).contains(&more).then(|| (total, groups + more))
+    };
+    let invalid = || refusal(Reason::InvalidArgument, "the partitions of the topic do not fit its Raft groups");
+    layout.iter().try_fold((0, 0), add).ok_or_else(invalid)
+}

@@ -1,0 +1,180 @@
+//! What a backup has of a shard's groups, and the command that gives it to a shard of another cluster.
+//!
+//! Invariant: a restore sets only offsets that the group lacks. So a late or repeated command moves no group back.
+
+use std::collections::BTreeMap;
+
+use busbar_proto::{ClaimId, CommitNumber, GroupName, Reason, Refusal, TopicId, limits};
+use bytes::Bytes;
+
+use super::{
+    Committed, Group, GroupShard, Membership, Outcome, PartitionKey, Position, ResetEntry, TopicView,
+    kafka::{ClassicGroup, KafkaGroup, OffsetMetadata},
+    offsets::check_committed,
+    queue::Queue,
+    refusal,
+    state::{GROUP_BYTES, OFFSETS_BYTES_MAX},
+};
+use crate::{codec::DecodeError, field};
+
+/// External stores may remember claims that the source gave out after its last backup.
+const CLAIM_GAP: u64 = 1 << 30;
+
+/// The protocol that a group has used last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GroupKind {
+    /// Busbar's own.
+    Native,
+    /// One of Kafka's.
+    Kafka,
+    /// That of queues.
+    Queue,
+}
+
+variants!(GroupKind { 0 => Native, 1 => Kafka, 2 => Queue, });
+
+/// A committed offset. It has no leader epoch, which would mean nothing in another cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SavedOffset {
+    /// The offset and its delivery state.
+    pub committed: Committed,
+    /// What a Kafka client has stored with it, or empty.
+    pub text: String,
+}
+
+fields!(SavedOffset { committed, text });
+
+/// A group without its members and pending offsets.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SavedGroup {
+    /// Its name.
+    pub name: GroupName,
+    /// Its protocol.
+    pub kind: GroupKind,
+    /// Its highest claim.
+    pub last_claim: ClaimId,
+    /// Its offsets.
+    pub offsets: BTreeMap<PartitionKey, SavedOffset>,
+}
+
+fields!(SavedGroup { name, kind, last_claim, offsets });
+
+/// The groups of one shard that have offsets.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SavedGroups(pub Vec<SavedGroup>);
+
+impl SavedGroups {
+    /// Encodes the groups. The backup around them has the version.
+    pub fn encode(&self) -> Bytes {
+        field::encode(&self.0)
+    }
+
+    /// Decodes groups that fill all of `bytes`.
+    ///
+    /// # Errors
+    /// The bytes are invalid.
+    pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
+        field::decode("the groups' offsets", bytes).map(Self)
+    }
+}
+
+/// Gives a group offsets in topics that are being restored. Needs feature level 8.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RestoreGroup {
+    /// The group, with the ids of the new topics.
+    pub group: SavedGroup,
+    /// The proposer's view of those topics.
+    pub topics: TopicView,
+    /// The proposer's clock, in milliseconds since the Unix epoch.
+    pub now_ms: i64,
+}
+
+fields!(RestoreGroup { group, topics, now_ms });
+
+impl GroupShard {
+    /// The committed offsets in the topics that it `keeps`.
+    pub fn save(&self, keeps: impl Fn(TopicId) -> bool) -> SavedGroups {
+        let save_offset = |(key, position): (&PartitionKey, &Position)| {
+            let committed = position.committed.clone().filter(|_| keeps(key.topic))?;
+            let text = position.metadata.as_ref().map(|metadata| metadata.text.clone()).unwrap_or_default();
+            Some((*key, SavedOffset { committed, text }))
+        };
+        let save_group = |(name, group): (&GroupName, &Group)| {
+            let kind = match group.membership {
+                Membership::Native(_) => GroupKind::Native,
+                Membership::Kafka(_) => GroupKind::Kafka,
+                Membership::Queue(_) => GroupKind::Queue,
+            };
+            let offsets = group.partitions.iter().filter_map(save_offset).collect();
+            SavedGroup { name: name.clone(), kind, last_claim: group.last_claim, offsets }
+        };
+        SavedGroups(self.groups.iter().map(save_group).filter(|group| !group.offsets.is_empty()).collect())
+    }
+
+    pub(super) fn restore(&mut self, command: RestoreGroup) -> Result<Outcome, Refusal> {
+        let RestoreGroup { group: SavedGroup { name, kind, last_claim, offsets }, topics, now_ms } = command;
+        self.check_view(&topics)?;
+        let known = self.groups.get(&name);
+        let position = |key: &PartitionKey| known.and_then(|group| group.partitions.get(key));
+        let is_lacking = |(key, _): &(PartitionKey, _)| position(key).is_none_or(|known| known.committed.is_none());
+        let offsets: Vec<_> = offsets.into_iter().filter(is_lacking).map(|(key, it)| (key, it.position())).collect();
+        if offsets.is_empty() {
+            return Ok(Outcome::Reset);
+        }
+        let membership = match kind {
+            _ if known.is_some() => None,
+            GroupKind::Native => None,
+            GroupKind::Kafka => Some(Membership::Kafka(KafkaGroup::Classic(ClassicGroup::default()))),
+            GroupKind::Queue => Some(Membership::Queue(Queue::default())),
+        };
+        self.check_restore(&name, &offsets, &topics, membership.as_ref().map_or(0, Membership::bytes))?;
+        self.apply_view(&topics);
+        self.ensure_group(&name);
+        self.change(&name, |group, _| {
+            membership.into_iter().for_each(|membership| group.set_membership(membership));
+            let floor = ClaimId::new(last_claim.get().min(u64::MAX / 4) + CLAIM_GAP);
+            (group.last_claim, group.idle_since_ms) = (group.last_claim.max(floor), now_ms);
+            let keys: Vec<PartitionKey> = offsets.iter().map(|(key, _)| *key).collect();
+            for (key, Position { committed, metadata, .. }) in offsets {
+                let Some(committed) = committed else { continue };
+                group.set_committed(key, committed, (ClaimId::new(0), CommitNumber::new(0)));
+                group.set_metadata(key, metadata);
+            }
+            // A member that has joined during the restore has found no offsets.
+            group.restart_readers(keys.into_iter());
+        });
+        Ok(Outcome::Reset)
+    }
+
+    fn check_restore(
+        &self,
+        name: &GroupName,
+        offsets: &[(PartitionKey, Position)],
+        seen: &TopicView,
+        membership_bytes: usize,
+    ) -> Result<(), Refusal> {
+        for (key, committed) in offsets.iter().filter_map(|(key, at)| Some((*key, at.committed.as_ref()?))) {
+            self.check_target(&ResetEntry { key, offset: committed.offset }, seen)?;
+            check_committed(committed)?;
+        }
+        let (group, bytes) = (self.groups.get(name), offsets.iter().map(|(_, at)| at.bytes()).sum::<usize>());
+        let is_new = |key: &PartitionKey| group.is_none_or(|group| !group.partitions.contains_key(key));
+        let new = offsets.iter().filter(|(key, _)| is_new(key)).count();
+        if group.map_or(0, |group| group.partitions.len()) + new > limits::GROUP_PARTITIONS_MAX
+            || bytes > group.map_or(OFFSETS_BYTES_MAX, Group::room_for_offsets)
+            || (group.is_none() && self.groups.len() >= limits::GROUPS_PER_SHARD_MAX)
+        {
+            let message = format!("group '{name}' has no room for more offsets, or its shard for more groups");
+            return Err(refusal(Reason::LimitReached, message));
+        }
+        let topics: usize = seen.known.iter().map(|topic| topic.name.as_str().len() + 32).sum();
+        self.check_capacity(GROUP_BYTES + name.as_str().len() + membership_bytes + bytes + topics)
+    }
+}
+
+impl SavedOffset {
+    fn position(self) -> Position {
+        let metadata = (!self.text.is_empty()).then(|| OffsetMetadata { text: self.text, ..OffsetMetadata::default() });
+        Position { committed: Some(self.committed), metadata, ..Position::default() }
+    }
+}
