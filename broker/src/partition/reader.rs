@@ -145,7 +145,10 @@ impl Reader {
     }
 
     async fn read_local(&mut self, max_bytes: usize) -> Result<(Vec<Run>, Cursor), Refusal> {
-        let has_gaps = self.replica.config().may_have_gaps();
+        let config = self.replica.config();
+        // A follower that is catching up can get placeholders for records that have left its leader for the bucket.
+        let may_be_remote = || config.remote.is_enabled && !config.cleanup.compacts();
+        let has_gaps = config.may_have_gaps() && (!may_be_remote() || self.replica.require_leading().is_ok());
         let end = if planted(Bug::ReadUncommitted) { Offset::new(u64::MAX) } else { self.end() };
         let selection = Selection { filter: self.filter.as_ref(), end, max_bytes, has_gaps, listing: Listing::Runs };
         let Read { mut runs, transactional, next, history_bytes, .. } =

@@ -1,8 +1,8 @@
 //! A cache of downloads, bounded in bytes. A download runs in a task of its own, so it survives a cancelled reader, and
 //! all readers of a key share it.
 //!
-//! Invariant: a value stays for a *protection* time after its last use, unless it is released. When many read at once,
-//! some therefore wait for memory, and none loses a block that it has only begun to read.
+//! Invariant: a value stays for a *protection* time after its download, unless it is released. When many read at once,
+//! they therefore wait for memory in turn, and none loses a block that it has only begun to read.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,8 +24,8 @@ const ADMISSION_INTERVAL: Duration = Duration::from_millis(10);
 /// A failure takes at least this long, because some clients retry without a pause.
 const FAILURE_TIME: Duration = Duration::from_millis(500);
 
-/// An object and a position in it.
-pub(super) type Key = (Arc<Source>, ObjectId, u64);
+/// An object, and the start and end of a range in it. An empty block starts where the next one does.
+pub(super) type Key = (Arc<Source>, ObjectId, u64, u64);
 
 type Loaded<T> = watch::Receiver<Option<Result<T, BucketError>>>;
 pub(super) type Load<T> = BoxFuture<'static, Result<T, BucketError>>;
@@ -36,6 +36,8 @@ pub(super) struct Cache<T> {
     clock: Arc<dyn Clock>,
     tasks: Tasks,
     entries: Mutex<Entries<T>>,
+    /// The queue of those who wait for memory.
+    admission: tokio::sync::Mutex<()>,
 }
 
 struct Entries<T> {
@@ -52,10 +54,11 @@ struct Entry<T> {
 }
 
 impl<T> Entries<T> {
-    fn touch(&mut self, key: &Key, evictable_at: Instant) -> Option<Loaded<T>> {
+    fn touch(&mut self, key: &Key, evictable_at: impl FnOnce(Instant) -> Instant) -> Option<Loaded<T>> {
         let entry = self.by_key.get_mut(key)?;
-        self.by_time.remove(&(std::mem::replace(&mut entry.evictable_at, evictable_at), key.clone()));
-        self.by_time.insert((evictable_at, key.clone()));
+        self.by_time.remove(&(entry.evictable_at, key.clone()));
+        entry.evictable_at = evictable_at(entry.evictable_at);
+        self.by_time.insert((entry.evictable_at, key.clone()));
         Some(entry.loaded.clone())
     }
 
@@ -80,20 +83,27 @@ impl<T> Entries<T> {
 impl<T: Clone + Send + Sync + 'static> Cache<T> {
     pub(super) fn new(capacity: usize, protection: Duration, clock: Arc<dyn Clock>, tasks: Tasks) -> Self {
         let entries = Mutex::new(Entries { by_key: BTreeMap::new(), by_time: BTreeSet::new(), bytes: 0 });
-        Self { capacity, protection, clock, tasks, entries }
+        Self { capacity, protection, clock, tasks, entries, admission: tokio::sync::Mutex::default() }
     }
 
     /// The value, which takes about `bytes`. A failure is reported once, and the next call loads again. Cancel safe.
     pub(super) async fn get(&self, key: Key, bytes: usize, load: impl Fn() -> Load<T>) -> Result<T, BucketError> {
-        let mut loaded = loop {
-            match self.start(&key, bytes, self.capacity, &load) {
-                Some(loaded) => break loaded,
-                None => tokio::time::sleep(ADMISSION_INTERVAL).await,
+        let mut loaded = match self.find(&key) {
+            Some(loaded) => loaded,
+            None => {
+                let _turn = self.admission.lock().await;
+                loop {
+                    match self.start(&key, bytes, self.capacity, &load) {
+                        Some(loaded) => break loaded,
+                        None => tokio::time::sleep(ADMISSION_INTERVAL).await,
+                    }
+                }
             }
         };
         // A value that is there must be returned by the first poll, whatever the task's budget.
         if loaded.borrow().is_none() {
             drop(loaded.wait_for(Option::is_some).await);
+            self.entries.lock().touch(&key, |_| self.clock.now() + self.protection);
         }
         let result = loaded.borrow().clone();
         let result = result.unwrap_or_else(|| Err(BucketError::Unavailable("this node is stopping".to_owned())));
@@ -109,20 +119,26 @@ impl<T: Clone + Send + Sync + 'static> Cache<T> {
     /// Starts to load a value that may be needed soon, unless that leaves too little for those that are needed now.
     /// Returns `None` in that case, and otherwise the value if it is there already.
     pub(super) fn prefetch(&self, key: &Key, bytes: usize, load: impl Fn() -> Load<T>) -> Option<Option<T>> {
-        let loaded = self.start(key, bytes, self.capacity / 4 * 3, &load)?;
+        let start =
+            || self.admission.try_lock().ok().and_then(|_turn| self.start(key, bytes, self.capacity / 4 * 3, &load));
+        let loaded = self.find(key).or_else(start)?;
         Some(loaded.borrow().clone().and_then(Result::ok))
     }
 
     /// Ends a value's protection.
     pub(super) fn release(&self, key: &Key) {
-        self.entries.lock().touch(key, self.clock.now());
+        self.entries.lock().touch(key, |_| self.clock.now());
+    }
+
+    fn find(&self, key: &Key) -> Option<Loaded<T>> {
+        self.entries.lock().touch(key, |before| before.max(self.clock.now()))
     }
 
     fn start(&self, key: &Key, bytes: usize, limit: usize, load: &impl Fn() -> Load<T>) -> Option<Loaded<T>> {
         let (mut entries, now) = (self.entries.lock(), self.clock.now());
         let evictable_at = now + self.protection;
-        if let Some(loaded) = entries.touch(key, evictable_at) {
-            return Some(loaded);
+        if let Some(entry) = entries.by_key.get(key) {
+            return Some(entry.loaded.clone());
         }
         // A value that is larger than the cache must still be read.
         let bytes = bytes.max(ENTRY_BYTES_MIN).min(self.capacity / 2);
@@ -154,7 +170,7 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     fn key(number: u64) -> Key {
-        (Arc::new(Source { url: String::new(), path: String::new() }), ObjectId { epoch: 1, number }, 0)
+        (Arc::new(Source { url: String::new(), path: String::new() }), ObjectId { epoch: 1, number }, 0, 0)
     }
 
     fn cache() -> Cache<u64> {

@@ -80,13 +80,25 @@ impl Draft {
         (ObjectWriter::new(self.next_id()), reservation)
     }
 
-    /// Stores an object, and returns its footer.
-    pub(crate) async fn put(&self, object: NewObject, mut reservation: Reservation) -> Result<Part, BucketError> {
-        reservation.shrink_to(object.part.place.end());
-        match self.tree.dir.put(&object_name(&object.part.place), object.chunks).await {
-            Err(error) if !planted(Bug::TrustFailedUpload) => Err(error),
-            _ => Ok(object.part),
+    /// Stores an object, with up to this many attempts, and returns its footer.
+    pub(crate) async fn put(
+        &self,
+        object: NewObject,
+        mut memory: Reservation,
+        attempts: u32,
+    ) -> Result<Part, BucketError> {
+        memory.shrink_to(object.part.place.end());
+        let (name, mut attempt) = (object_name(&object.part.place), 1);
+        while let Err(error) = self.tree.dir.put(&name, object.chunks.clone()).await {
+            if planted(Bug::TrustFailedUpload) {
+                break;
+            }
+            if attempt >= attempts {
+                return Err(error);
+            }
+            attempt += 1;
         }
+        Ok(object.part)
     }
 
     /// Deletes a partition's records below `start`.
@@ -155,7 +167,7 @@ impl Draft {
             }
         }
         let Some(object) = writer.finish(rank) else { return Ok(None) };
-        self.put(object, reservation).await.map(Some)
+        self.put(object, reservation, 1).await.map(Some)
     }
 
     /// Replaces up to `objects_max` objects that are in another cluster's directory or have records that the

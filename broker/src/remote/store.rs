@@ -24,9 +24,12 @@ use crate::{
 const REQUESTS_MAX: usize = 64;
 /// The most buckets that stay open. Only restores open more than one.
 const OPEN_BUCKETS_MAX: usize = 16;
+/// The most Raft groups that rewrite objects at once. Each holds memory for uploads while it waits for a download, which
+/// may be from a source that does not respond.
+const REWRITES_MAX: usize = 2;
 /// An upload holds at least this much of the budget.
 const UPLOAD_KIB_MIN: usize = 256;
-/// How long a block that nobody has finished reading stays in the cache without being used.
+/// How long a block that nobody has finished reading stays in the cache.
 const BLOCK_PROTECTION: Duration = Duration::from_secs(5);
 
 /// A kind of request.
@@ -67,6 +70,7 @@ pub struct RemoteStore {
     timeout: Duration,
     downloads: Semaphore,
     other_requests: Semaphore,
+    pub(crate) rewrites: Semaphore,
     /// In KiB.
     upload_budget: Arc<Semaphore>,
     pub(super) object_bytes: u64,
@@ -89,6 +93,7 @@ impl RemoteStore {
             timeout: remote.request_timeout_ms.duration(),
             downloads: Semaphore::new(REQUESTS_MAX),
             other_requests: Semaphore::new(REQUESTS_MAX),
+            rewrites: Semaphore::new(REWRITES_MAX),
             upload_budget: Arc::new(Semaphore::new(
                 upload_bytes.max(remote.object_bytes.as_usize()) / 1024 + UPLOAD_KIB_MIN,
             )),

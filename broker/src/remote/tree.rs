@@ -83,7 +83,7 @@ impl Tree {
     /// Like [`Self::open`], through the cache.
     pub(crate) async fn open_cached(dir: &Dir, id: ObjectId) -> Result<Self, BucketError> {
         let load = || load_manifest(dir.join(MANIFESTS), id).boxed();
-        let manifest = dir.store().manifests.get((dir.source().clone(), id, 0), MANIFEST_CACHE_BYTES, load).await?;
+        let manifest = dir.store().manifests.get((dir.source().clone(), id, 0, 0), MANIFEST_CACHE_BYTES, load).await?;
         Ok(Self { dir: dir.clone(), manifest })
     }
 
@@ -227,7 +227,7 @@ impl Tree {
 /// See [`Tree::walk`]. Each index comes before what it lists, and each partition's offsets ascend.
 pub struct Walk<'a> {
     tree: &'a Tree,
-    pub(super) stack: Vec<Part>,
+    stack: Vec<Part>,
 }
 
 impl Walk<'_> {
@@ -247,7 +247,7 @@ impl Walk<'_> {
 }
 
 fn key(dir: &Dir, place: &Place) -> Key {
-    (dir.source().clone(), place.object, place.position)
+    (dir.source().clone(), place.object, place.position, place.end())
 }
 
 fn length(place: &Place) -> usize {

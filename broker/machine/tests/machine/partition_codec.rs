@@ -188,7 +188,7 @@ fn each_defect_has_its_own_error() {
             with(|b| b[0] = 2),
             "a partition entry's head has format version 2, this build reads version 1: upgrade this node",
         ),
-        (with(|b| b[1] = 7), "a partition entry's head has an invalid kind: 7"),
+        (with(|b| b[1] = 8), "a partition entry's head has an invalid kind: 8"),
         (with(|b| b[8] = 0), "a partition entry's head has an invalid record count: 0"),
     ] {
         assert_eq!(got, want);

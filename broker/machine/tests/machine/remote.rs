@@ -134,7 +134,7 @@ fn the_encodings_are_stable() {
     assert_eq!(manifest.id.to_string().parse(), Ok(manifest.id));
     assert_eq!(commit((2, 3), 5, 40, 20).encode()[..], [1, 7, 2, 2, 3, 5, 40, 20, 10]);
     let checksum = |bytes: &[u8]| (bytes.len(), crc32fast::hash(&bytes[..bytes.len() - 4]));
-    assert_eq!([checksum(&bytes), checksum(&manifest.encode())], [(0, 0), (0, 0)]);
+    assert_eq!([checksum(&bytes), checksum(&manifest.encode())], [(150, 3_288_296_419), (141, 1_546_808_298)]);
 }
 
 proptest! {

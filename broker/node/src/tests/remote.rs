@@ -123,14 +123,14 @@ impl World {
 
     /// Gives each partition these records. The timestamp of each is ten times its number.
     async fn publish(&self, numbers: Range<u64>) {
-        let mut responses = Vec::new();
         for number in numbers {
+            let mut responses = Vec::new();
             for replica in self.replicas() {
                 responses.push(send(&replica, number as i64 * 10, "", Some(&value(number))).await);
             }
-        }
-        for response in responses {
-            response.await.unwrap().unwrap();
+            for response in responses {
+                response.await.unwrap().unwrap();
+            }
         }
     }
 
@@ -342,6 +342,24 @@ async fn an_open_transaction_is_not_uploaded_and_an_aborted_one_never() {
     for (offset, wanted) in [(1, Visibility::Aborted), (2, Visibility::Visible), (3, Visibility::Marker)] {
         assert_eq!(replica.visibility(Offset::new(offset)).await.unwrap(), Some(wanted));
     }
+    world.node.shutdown().await;
+}
+
+/// Its block is empty, and so begins where the next partition's does.
+#[tokio::test]
+async fn a_partition_with_only_aborted_records_hides_none_of_another() {
+    let world = World::start(2, TopicConfig::default(), 1 << 20).await;
+    let (brokers, replicas) = ([&**world.node.broker()], world.replicas());
+    let (mut aborted, open) = (Writer::init(&brokers, "a").await, Writer::init(&brokers, "b").await);
+    aborted.send(&brokers, TOPIC, 0).await.unwrap();
+    open.send(&brokers, TOPIC, 0).await.unwrap();
+    aborted.end(&brokers, Outcome::Abort).await;
+    until("the first is stable", || replicas[0].log().stable_bounds().1.get() == 1).await;
+    send(&replicas[1], 0, "", Some(&value(0))).await.await.unwrap().unwrap();
+    world.reconfigure(|config| config.remote = TIERED).await.unwrap();
+    until("both are only remote", || replicas.iter().all(|it| it.remote_only().end.get() == 1)).await;
+    assert_eq!(read(&replicas[0], 0, Isolation::Committed).await.unwrap(), []);
+    assert_has(&replicas[1], 0..1).await;
     world.node.shutdown().await;
 }
 

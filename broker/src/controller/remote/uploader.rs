@@ -35,6 +35,8 @@ const LOCAL_TRIM_INTERVAL: Duration = Duration::from_millis(500);
 /// The most objects between two commits, and how many of them are in flight.
 const STEP_OBJECTS_MAX: usize = 16;
 const PUTS_MAX: usize = 4;
+/// A failure would discard all objects of a compacted log, because they are committed together.
+const COMPACTED_PUT_ATTEMPTS: u32 = 4;
 /// The most objects that are rewritten between two uploads.
 const REWRITES_MAX: usize = 4;
 
@@ -49,6 +51,7 @@ pub(super) struct Uploader<'a> {
     local_checked_at: Instant,
     /// Rewrites pause until then, after an object that can't be read.
     rewrite_at: Instant,
+    waits_for_turn: bool,
     /// For an erasure in progress: when it began, and the log starts then. Later deletions must not prolong it.
     erasure: Option<(i64, Tree)>,
     /// The entries that compaction had changed when the log was last uploaded in full; `None` if that is not known.
@@ -69,6 +72,7 @@ impl<'a> Uploader<'a> {
             committed_at: now,
             local_checked_at: now,
             rewrite_at: now,
+            waits_for_turn: false,
             erasure: None,
             replaced_entries: None,
             replacement: None,
@@ -91,6 +95,7 @@ impl<'a> Uploader<'a> {
             retry_delay = RETRY_DELAY_MIN;
             if matches!(result, Ok(false)) {
                 let idle = self.node.config.retention.check_interval_ms.duration();
+                let idle = if self.waits_for_turn { idle.min(RETRY_DELAY_MIN) } else { idle };
                 let wait = self.time_until_due().map_or(idle, |wait| wait.min(idle));
                 let _ = tokio::time::timeout(wait, applied.changed()).await;
                 tokio::time::sleep(TICK).await;
@@ -141,7 +146,9 @@ impl<'a> Uploader<'a> {
         let is_full = new_bytes >= self.node.config.remote.object_bytes.get();
         let is_due = self.time_until_due().is_some_and(|wait| wait.is_zero() || is_full);
         let (rewrites, replaces) = manifest.map_or((false, false), |it| (self.must_rewrite(it), self.must_replace(it)));
-        if !(is_due || rewrites || replaces || self.has_new_starts(manifest).await) {
+        let turn = (rewrites && !replaces).then(|| self.node.remote.rewrites.try_acquire().ok()).flatten();
+        self.waits_for_turn = rewrites && turn.is_none();
+        if !(is_due || turn.is_some() || replaces || self.has_new_starts(manifest).await) {
             return Ok(false);
         }
         let mut writer = match self.writer.take() {
@@ -151,9 +158,10 @@ impl<'a> Uploader<'a> {
         writer.take_log_starts();
         if replaces {
             self.replace(&mut writer).await?;
-        } else if rewrites {
+        } else if turn.is_some() {
             self.rewrite(&mut writer).await?;
         }
+        drop(turn);
         self.upload(&mut writer).await?;
         self.writer = Some(writer);
         Ok(true)
@@ -325,7 +333,8 @@ impl<'a> Uploader<'a> {
 
 /// Uploads the next objects of `sources`, and adds them to the draft. Returns whether those were the last.
 async fn put_objects(writer: &mut Writer<'_>, sources: &mut [UploadSource], roots: Roots) -> Result<bool, RemoteError> {
-    let draft = &writer.draft;
+    let (draft, attempts) =
+        (&writer.draft, if writer.set.config().cleanup.compacts() { COMPACTED_PUT_ATTEMPTS } else { 1 });
     let objects = stream::try_unfold(&mut *sources, |sources| async move {
         if sources.iter().all(UploadSource::is_done) {
             return Ok::<_, RemoteError>(None);
@@ -335,7 +344,7 @@ async fn put_objects(writer: &mut Writer<'_>, sources: &mut [UploadSource], root
             source.fill(&mut object, draft.object_bytes()).await?;
         }
         let Some(object) = object.finish(0) else { return Ok(None) };
-        let put = async move { Ok(draft.put(object, reservation).await?) };
+        let put = async move { Ok(draft.put(object, reservation, attempts).await?) };
         Ok(Some((put, sources)))
     });
     let parts: Vec<_> = objects.take(STEP_OBJECTS_MAX).try_buffered(PUTS_MAX).boxed().try_collect().await?;

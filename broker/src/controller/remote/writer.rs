@@ -8,16 +8,16 @@ use std::sync::Arc;
 
 use busbar_machine::{
     partition::{EntryHead, PartitionMachine},
-    remote::{Manifest, ObjectId, OffsetRange, RemoteChange},
+    remote::{Manifest, ObjectId, OffsetRange, Part, RemoteChange},
 };
 use busbar_proto::{Offset, PartitionId, Reason, Refusal};
-use busbar_storage::ReadMode;
+use busbar_storage::{ReadError, ReadMode};
 
 use super::{RemoteError, committed_id};
 use crate::{
     cluster::LocalNode,
     env::BucketError,
-    partition::{PartitionSet, remote::latest_time_ms, sequencer},
+    partition::{PartitionSet, Replica, remote::latest_time_ms, sequencer},
     remote::{DIVERGED, Draft, MANIFESTS, Tree},
 };
 
@@ -26,7 +26,7 @@ const EPOCHS_PER_TERM: u64 = 1_000_000;
 
 pub(super) struct Writer<'a> {
     node: &'a LocalNode,
-    set: &'a Arc<PartitionSet>,
+    pub(super) set: &'a Arc<PartitionSet>,
     pub(super) draft: Draft,
 }
 
@@ -40,66 +40,48 @@ impl<'a> Writer<'a> {
         let of_term = set.group().leadership().term.get().saturating_mul(EPOCHS_PER_TERM);
         let epoch = listed.max(claimed).max(of_term).saturating_add(1);
         propose(set, vec![RemoteChange::Claim { epoch }; set.partitions().len()]).await?;
-        let base = base(set, Tree::newest_id(dir).await?).await?;
-        if base.manifest().id.epoch >= epoch {
+        let newest = Tree::newest_id(dir).await?;
+        if newest.is_some_and(|id| id.epoch >= epoch) {
             return Err(fenced().into());
         }
-        let mut writer = Self { node, set, draft: Draft::new(base, epoch) };
-        writer.drop_uncommitted().await?;
+        let mut manifest = match base(node, set, newest).await? {
+            Some(found) => committed_part(set, found.manifest()),
+            None => {
+                let empty = |(partition, start, _)| (partition, OffsetRange { start, end: start });
+                let offsets = set.bounds().into_iter().map(empty).collect();
+                Manifest { offsets, erased_ms: node.clock.unix_ms(), ..Manifest::default() }
+            }
+        };
+        manifest.staged.clear();
+        let mut writer = Self { node, set, draft: Draft::new(Tree::new(dir.clone(), manifest), epoch) };
+        writer.require_no_gap()?;
         Ok(writer)
     }
 
-    /// Takes out of the draft what the group has not committed. It will be uploaded again, from the log.
-    async fn drop_uncommitted(&mut self) -> Result<(), RemoteError> {
-        let (found, replicas) = (self.draft.tree().clone(), self.set.replicas());
-        let before = found.manifest();
-        if Some(before.id) != committed_id(self.set) && is_lost(self.set, before).await {
-            found.dir().put(&format!("{DIVERGED}/{}", before.id), vec![before.encode()]).await?;
-            tracing::error!(
-                partition = self.node.display_name(self.set.group_id()),
-                manifest = %found.dir().join(DIVERGED).join(before.id),
-                "the bucket has records that this cluster has lost; they stay there until this manifest is deleted"
-            );
-        }
-        let manifest = self.draft.manifest_mut();
-        for replica in &replicas {
-            let (partition, offsets) = (replica.partition(), before.offsets_of(replica.partition()));
-            let (log_start, local_start, upload_start) =
-                replica.read_state(|it| (it.log_start(), it.local_start(), it.upload_start()));
-            // A history that was lost may have deleted records, which this one still has.
-            let is_complete = offsets.start <= upload_start;
-            let end = if is_complete { offsets.end.min(upload_start) } else { Offset::ZERO };
-            let start = match is_complete {
-                true => offsets.start.max(log_start),
-                false => local_start,
-            };
-            if end.max(start) < local_start {
-                let cause = format!(
-                    "{} lacks offsets {} to {local_start} of partition {partition}: check that all nodes have the same \
-                     remote.url. If those records are lost, delete them from the topic",
-                    found.dir(),
-                    end.max(start)
-                );
-                return Err(BucketError::Missing(cause).into());
+    fn require_no_gap(&mut self) -> Result<(), BucketError> {
+        for replica in self.set.replicas() {
+            let (partition, local_start) = (replica.partition(), replica.remote_only().end);
+            // After the local start is read, because a deletion moves both.
+            self.take_log_start(&replica);
+            let (dir, end) = (self.draft.tree().dir(), self.draft.tree().manifest().offsets_of(partition).end);
+            if end < local_start {
+                return Err(BucketError::Missing(format!(
+                    "{dir} lacks offsets {end} to {local_start} of partition {partition}: check that all nodes have the \
+                     same remote.url. If those records are lost, delete them from the topic"
+                )));
             }
-            manifest.offsets.insert(partition, OffsetRange { start, end });
         }
-        let ends = manifest.offsets.clone();
-        let end_of = |partition| ends.get(&partition).map_or(Offset::ZERO, |offsets| offsets.end);
-        manifest.roots = before.roots.iter().filter_map(|root| root.clone().clipped(end_of)).collect();
-        manifest.staged.clear();
-        if manifest.roots.is_empty() {
-            manifest.erased_ms = self.node.clock.unix_ms();
-        }
-        manifest.offsets.values_mut().for_each(|offsets| offsets.end = offsets.end.max(offsets.start));
         Ok(())
     }
 
-    /// Brings the draft's starts up to the log starts.
+    /// Deletes from the draft what the group has deleted.
     pub(super) fn take_log_starts(&mut self) {
-        for (partition, log_start, _) in self.set.bounds() {
-            self.draft.trim(partition, log_start);
-        }
+        self.set.replicas().iter().for_each(|replica| self.take_log_start(replica));
+    }
+
+    /// Not the replica's log start: the survivor of a lost quorum may not know of any manifest.
+    fn take_log_start(&mut self, replica: &Replica) {
+        self.draft.trim(replica.partition(), replica.read_state(|it| it.remote()).map_or(Offset::ZERO, |it| it.start));
     }
 
     /// Stores and commits the draft. `local_starts` has an offset for each partition, below which the replicas may then
@@ -137,33 +119,78 @@ async fn leaving(tree: &Tree, partition: PartitionId, from: Offset, to: Offset) 
     }
 }
 
-/// The manifest to continue from: the newest, or else the committed one, or else an empty one.
-async fn base(set: &PartitionSet, newest: Option<ObjectId>) -> Result<Tree, BucketError> {
+/// The manifest to continue from; `None` if the bucket has none that is of use. That is the committed one, unless the
+/// group's state has gone back and that one may be swept.
+async fn base(node: &LocalNode, set: &PartitionSet, newest: Option<ObjectId>) -> Result<Option<Tree>, RemoteError> {
     let (dir, committed) = (set.remote().dir(), committed_id(set));
-    let mut found = Err(BucketError::Missing(String::new()));
-    if let Some(id) = newest.filter(|id| Some(*id) >= committed) {
-        found = Tree::open(dir, MANIFESTS, id).await;
+    let mut later = None;
+    if let Some(id) = newest.filter(|id| Some(*id) > committed) {
+        later = if_intact(Tree::open(dir, MANIFESTS, id).await)?;
     }
-    if let (Err(BucketError::Damaged(_)), Some(id)) = (&found, committed) {
-        found = set.remote().tree(id).await;
+    if let Some(manifest) = later.as_ref().map(Tree::manifest)
+        && is_lost(set, manifest).await?
+    {
+        dir.put(&format!("{DIVERGED}/{}", manifest.id), vec![manifest.encode()]).await?;
+        tracing::error!(
+            partition = node.display_name(set.group_id()),
+            manifest = %dir.join(DIVERGED).join(manifest.id),
+            "the bucket has records that this cluster has lost; they stay there until this manifest is deleted"
+        );
+        return Ok(later);
     }
-    let is_all_local = set.group().machine().read().partitions().all(|(_, it)| it.log_start() == it.local_start());
-    match found {
-        Err(BucketError::Missing(_)) => Ok(Tree::new(dir.clone(), Manifest::default())),
-        Err(BucketError::Damaged(_)) if is_all_local => Ok(Tree::new(dir.clone(), Manifest::default())),
-        found => found,
+    let Some(id) = committed else { return Ok(later) };
+    Ok(match Tree::open(dir, MANIFESTS, id).await {
+        // This node may still have it in memory.
+        Err(BucketError::Damaged(_)) => if_intact(set.remote().tree(id).await)?.or(later),
+        opened => if_intact(opened)?.or(later),
+    })
+}
+
+fn if_intact(opened: Result<Tree, BucketError>) -> Result<Option<Tree>, BucketError> {
+    match opened {
+        Err(BucketError::Missing(_) | BucketError::Damaged(_)) => Ok(None),
+        opened => opened.map(Some),
     }
 }
 
-/// Whether the manifest has records of entries that the group's log has lost.
-async fn is_lost(set: &PartitionSet, manifest: &Manifest) -> bool {
-    let ((term, index), log) = (manifest.applied, set.group().log());
-    if manifest.roots.is_empty() || set.config().remote.is_restoring || log.state().first.is_none_or(|it| index < it) {
-        return false;
+/// A manifest without the records that the group has not committed as uploaded. They are uploaded again, from the log.
+fn committed_part(set: &Arc<PartitionSet>, found: &Manifest) -> Manifest {
+    let mut manifest = found.clone();
+    for replica in set.replicas() {
+        let OffsetRange { start, end } = found.offsets_of(replica.partition());
+        let (local_start, upload_start) = replica.read_state(|it| (it.local_start(), it.upload_start()));
+        let offsets = match start <= upload_start {
+            true => OffsetRange { start, end: end.min(upload_start) },
+            // A history that was lost has deleted records which this one still has.
+            false => OffsetRange { start: local_start, end: local_start },
+        };
+        manifest.offsets.insert(replica.partition(), offsets);
     }
-    let entries = log.read(index, index.saturating_add(1), 0, ReadMode::HeadOnly).await.unwrap_or_default();
+    let end_of = |partition| manifest.offsets_of(partition).end;
+    // A part that is cut counts for nothing, or retention by size would count its records twice.
+    let clip = |root: &Part| {
+        let mut left = root.clone().clipped(end_of)?;
+        left.extents.iter_mut().filter(|it| root.extent(it.partition) != Some(it)).for_each(|it| it.bytes = 0);
+        Some(left)
+    };
+    Manifest { roots: found.roots.iter().filter_map(clip).collect(), ..manifest }
+}
+
+/// Whether the manifest has records of entries that the group's log has lost.
+async fn is_lost(set: &PartitionSet, manifest: &Manifest) -> Result<bool, Refusal> {
+    let (term, index) = manifest.applied;
+    if manifest.roots.is_empty() || set.config().remote.is_restoring {
+        return Ok(false);
+    }
     let is_ahead = set.bounds().into_iter().any(|(partition, _, end)| manifest.offsets_of(partition).end > end);
-    is_ahead || entries.first().is_none_or(|entry| entry.term != term)
+    if is_ahead || index > set.group().machine().applied().at.index.get() {
+        return Ok(true);
+    }
+    match set.group().log().read(index, index + 1, 0, ReadMode::HeadOnly).await {
+        Ok(entries) => Ok(entries.first().is_none_or(|entry| entry.term != term)),
+        Err(ReadError::Purged { .. }) => Ok(false),
+        Err(error) => Err(Refusal::new(Reason::StorageCorrupt, format!("the log can't be read: {error}"))),
+    }
 }
 
 fn first_state<T>(set: &Arc<PartitionSet>, read: impl FnOnce(&PartitionMachine) -> T) -> T {

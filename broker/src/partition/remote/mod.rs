@@ -7,7 +7,7 @@ mod reader;
 mod retention;
 mod source;
 
-use std::sync::atomic::Ordering::Relaxed;
+use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use busbar_machine::remote::{ObjectId, RemoteState};
 use busbar_proto::{Offset, Reason, Refusal};
@@ -26,7 +26,9 @@ use crate::{
 };
 
 /// How long a client should wait after the bucket has failed.
-const RETRY_AFTER: std::time::Duration = std::time::Duration::from_secs(1);
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// See [`within_download_time`].
+const DOWNLOAD_TIME: Duration = Duration::from_secs(2);
 
 /// The background work on a Raft group's objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,7 +63,7 @@ pub struct RemoteStatus {
     /// Whether some of them are still read from the source of a restore.
     pub reads_source: bool,
     /// Why each job has failed, if its last attempt did.
-    pub failures: std::collections::BTreeMap<RemoteJob, String>,
+    pub failures: BTreeMap<RemoteJob, String>,
     /// Whether a compacted log is being uploaded again. Tombstones stay meanwhile.
     pub is_replacing: bool,
 }
@@ -105,6 +107,17 @@ impl RemoteLog {
         }
         Tree::open_cached(&self.dir, id).await.inspect(|tree| self.remember(tree))
     }
+}
+
+/// Limits a read from the bucket whose request is also for other partitions. Its downloads go on, so a retry gets
+/// further.
+///
+/// # Errors
+/// Those of `read`, or `OVERLOADED` after the time.
+pub async fn within_download_time<T>(read: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
+    let is_slow =
+        |_| Err(Refusal::new(Reason::Overloaded, "these records are in the bucket, and have not arrived yet: retry"));
+    tokio::time::timeout(DOWNLOAD_TIME, read).await.unwrap_or_else(is_slow)
 }
 
 fn state(replica: &Replica) -> Option<RemoteState> {

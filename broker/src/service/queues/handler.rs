@@ -21,6 +21,7 @@ use super::{Shared, calls, clock, committer::Committer, leader::Leader};
 use crate::{
     cluster::{LocalNode, local_node::unknown_topic_id},
     env::clock::deadline_after,
+    partition::remote::within_download_time,
     queue::{
         Action, Batches, Grant, Handle, LeasedRecord, LocalQueue, Settled, Settlement, Want, WorkerKind,
         settings::{self, Rules, Settings, Start},
@@ -332,7 +333,12 @@ impl QueueHandler {
         }
         let offsets: Vec<Offset> = grant.records.iter().map(|record| record.offset).collect();
         let committed = within(deadline_after(COMMIT_TIMEOUT), handle.committed(grant.version));
-        let (loaded, ()) = tokio::try_join!(handle.batches.load(&offsets), committed)?;
+        let is_remote = offsets.first().is_some_and(|first| handle.batches.replica.is_remote(*first));
+        let loaded = async {
+            let load = handle.batches.load(&offsets);
+            if is_remote { within_download_time(load).await } else { load.await }
+        };
+        let (loaded, ()) = tokio::try_join!(loaded, committed)?;
         let mut records = grant.records.clone();
         if !loaded.missing.is_empty() {
             request.queue.state.lock().remove_missing(handle.key, &loaded.missing, &clock(node));
