@@ -91,6 +91,34 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has repaired damaged entries: check its disk."
 
+  - name: busbar-remote-storage
+    rules:
+      - alert: BusbarUploadsLagging
+        expr: max by (job, topic) (busbar_remote_upload_lag_seconds > busbar_remote_upload_within_seconds)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The bucket is {{ $value | humanizeDuration }} behind {{ $labels.topic }}, and the disks fill."
+      - alert: BusbarBackupLagging
+        expr: >-
+          max by (job, instance) (busbar_remote_backup_lag_seconds)
+          > max by (job, instance) (busbar_remote_default_upload_within_seconds)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The backup of the catalog or of groups by {{ $labels.instance }} is {{ $value | humanizeDuration }} behind."
+      - alert: BusbarRemoteStorageFailing
+        expr: sum by (job, task) (busbar_remote_failing_groups) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Remote storage's task {{ $labels.task }} keeps failing for {{ $value }} Raft groups."
+      - alert: BusbarDamagedObjects
+        expr: increase(busbar_remote_damaged_reads_total[15m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} can't serve records, because an object in the bucket is damaged or missing."
+
   - name: busbar-certificates
     rules:
       - alert: BusbarCertificateExpiring

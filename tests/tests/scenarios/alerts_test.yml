@@ -1,4 +1,4 @@
-# For `promtool test rules`: the alerts about queues.
+# For `promtool test rules`: the alerts about queues and remote storage.
 rule_files: [alerts.yml]
 tests:
   - interval: 1m
@@ -29,3 +29,40 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: b, group: no-queue, topic: t}
             exp_annotations: {summary: "Group no-queue is 10m 0s behind in t."}
+  - interval: 1m
+    input_series:
+      - {series: 'busbar_remote_upload_lag_seconds{job="b", instance="n1", topic="stuck"}', values: 0+60x20}
+      - {series: 'busbar_remote_upload_within_seconds{job="b", instance="n1", topic="stuck"}', values: 60x20}
+      # It waits as long, within its own bound.
+      - {series: 'busbar_remote_upload_lag_seconds{job="b", instance="n1", topic="hourly"}', values: 0+60x20}
+      - {series: 'busbar_remote_upload_within_seconds{job="b", instance="n1", topic="hourly"}', values: 3600x20}
+      - {series: 'busbar_remote_backup_lag_seconds{job="b", instance="n1"}', values: 0+60x20}
+      - {series: 'busbar_remote_backup_lag_seconds{job="b", instance="n2"}', values: 50x20}
+      - {series: 'busbar_remote_default_upload_within_seconds{job="b", instance="n1"}', values: 60x20}
+      - {series: 'busbar_remote_default_upload_within_seconds{job="b", instance="n2"}', values: 60x20}
+      - {series: 'busbar_remote_failing_groups{job="b", instance="n1", task="upload"}', values: 2x20}
+      - {series: 'busbar_remote_failing_groups{job="b", instance="n2", task="upload"}', values: 1x20}
+      - {series: 'busbar_remote_failing_groups{job="b", instance="n1", task="sweep"}', values: 0x13 1 1 0x5}
+      - {series: 'busbar_remote_damaged_reads_total{job="b", instance="n1"}', values: 0x10 1x10}
+      - {series: 'busbar_remote_damaged_reads_total{job="b", instance="n2"}', values: 4x20}
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: BusbarUploadsLagging
+        exp_alerts:
+          - exp_labels: {severity: warning, job: b, topic: stuck}
+            exp_annotations: {summary: "The bucket is 15m 0s behind stuck, and the disks fill."}
+      - eval_time: 15m
+        alertname: BusbarBackupLagging
+        exp_alerts:
+          - exp_labels: {severity: warning, job: b, instance: n1}
+            exp_annotations: {summary: "The backup of the catalog or of groups by n1 is 15m 0s behind."}
+      - eval_time: 15m
+        alertname: BusbarRemoteStorageFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, job: b, task: upload}
+            exp_annotations: {summary: "Remote storage's task upload keeps failing for 3 Raft groups."}
+      - eval_time: 15m
+        alertname: BusbarDamagedObjects
+        exp_alerts:
+          - exp_labels: {severity: critical, job: b, instance: n1}
+            exp_annotations: {summary: "n1 can't serve records, because an object in the bucket is damaged or missing."}

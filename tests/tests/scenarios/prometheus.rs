@@ -118,11 +118,13 @@ async fn prometheus_scrapes_a_cluster_and_fires_when_a_node_is_killed() -> anyho
     let (cert, key) = (pki.path("cert_file"), pki.path("key_file"));
     let tls =
         [("security.mode", "permissive"), ("tls.cert_file", path_text(&cert)?), ("tls.key_file", path_text(&key)?)];
-    let mut cluster =
-        ProcessCluster::start_with(3, &[FAST_FAILOVER, &[HTTP_PORT, ("groups.shards", "1")], &tls].concat()).await?;
+    let bucket = tempfile::tempdir()?;
+    let url = format!("file://{}", bucket.path().display());
+    let settings = [HTTP_PORT, ("groups.shards", "1"), ("remote.url", &url)];
+    let mut cluster = ProcessCluster::start_with(3, &[FAST_FAILOVER, &settings, &tls].concat()).await?;
     let (dir, servers) = (tempfile::tempdir()?, cluster.servers());
     let prometheus = Prometheus::start(dir.path(), &cluster.http_addresses())?;
-    run(&["topic", "create", "orders", "--server", &servers]).await?.success()?;
+    run(&["topic", "create", "orders", "--remote", "--server", &servers]).await?.success()?;
     run(&["pub", "orders", "a", "b", "--server", &servers]).await?.success()?;
     run(&["sub", "orders", "--group", "billing", "--count", "2", "--server", &servers]).await?.success()?;
     let client = cluster.client().await?;

@@ -1,0 +1,80 @@
+//! A topic's settings for remote storage and its state in the bucket, as the command, HTTP, Kafka and the metrics show them.
+
+use std::{fs, time::Duration};
+
+use anyhow::ensure;
+use busbar_kafka::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use busbar_tests::{
+    cli::Busbar,
+    http::{HTTP_PORT, Scrape, get},
+    kafka::KafkaClient,
+    process::ProcessCluster,
+    wait::eventually,
+};
+use serde_json::{Value, json};
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// Waits until the state of the only partition of `t` in the bucket satisfies `holds`.
+async fn wait_for(busbar: &Busbar, what: &str, holds: impl Fn(&Value) -> bool) -> anyhow::Result<Value> {
+    eventually(LIMIT, what, || async {
+        let mut topic = busbar.run(&["topic", "describe", "t", "-o", "json"]).await?.success()?.json()?;
+        ensure!(holds(&topic["partitions"][0]["remote"]), "{topic}");
+        Ok(topic["partitions"][0]["remote"].take())
+    })
+    .await
+}
+
+/// The earliest, the earliest local, the latest tiered and the earliest pending offset.
+async fn kafka_offsets(cluster: &ProcessCluster) -> anyhow::Result<Vec<i64>> {
+    let (mut kafka, mut offsets) = (KafkaClient::connect(cluster.node(1)?.kafka_address()?).await?, Vec::new());
+    for timestamp in [-2, -4, -5, -6] {
+        let partitions = vec![ListOffsetsPartition { timestamp, ..Default::default() }];
+        let topics = vec![ListOffsetsTopic { name: "t".to_owned(), partitions }];
+        let found = &kafka.call(11, ListOffsetsRequest { topics, ..Default::default() }).await?.topics[0].partitions[0];
+        ensure!(found.error_code.is_ok(), "{found:?}");
+        offsets.push(found.offset);
+    }
+    Ok(offsets)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_existing_topic_gets_remote_storage_and_shows_an_outage() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (bucket, away) = (dir.path().join("bucket"), dir.path().join("away"));
+    fs::create_dir(&bucket)?;
+    let url = format!("file://{}", bucket.display());
+    let settings = [HTTP_PORT, ("remote.url", &url), ("retention.check_interval_ms", "100")];
+    let cluster = ProcessCluster::start_kafka(1, &settings).await?;
+    let busbar = Busbar::new(cluster.servers());
+    busbar.text(&["topic", "create", "t", "--replicas=1"]).await?;
+    busbar.text(&["pub", "t", "a", "b"]).await?;
+    assert_eq!(kafka_offsets(&cluster).await?, [0, 0, -1, -1]);
+    let refused = busbar.run(&["topic", "set", "t", "--local-retention=1ms"]).await?;
+    ensure!(refused.stderr.contains("add --remote"), "{refused:?}");
+
+    busbar.text(&["topic", "set", "t", "--remote", "--local-retention=1ms", "--upload-within=100ms"]).await?;
+    let state = wait_for(&busbar, "the records leave the node", |it| it["local_start"] == 2).await?;
+    ensure!(state["uploaded_end"] == 2 && state["failures"] == json!([]), "{state}");
+    assert_eq!(kafka_offsets(&cluster).await?, [0, 2, 1, 2]);
+    let topic: Value = serde_json::from_str(&get(cluster.node(1)?.http_address()?, "/v1/topics/t").await?.1)?;
+    let want = json!({"local_retention_ms": 1, "local_retention_bytes": null, "upload_within_ms": 100});
+    assert_eq!(topic["remote"], want);
+    let refused = busbar.run(&["topic", "config", "t", "--reset=remote.storage.enable"]).await?;
+    ensure!(refused.stderr.contains("can't be turned off"), "{refused:?}");
+
+    // A file in its place keeps a request in progress from creating the directory again.
+    fs::rename(&bucket, &away)?;
+    fs::write(&bucket, "")?;
+    busbar.text(&["pub", "t", "c"]).await?;
+    let is_failing = |it: &Value| it["failures"][0]["job"] == "upload" && it["upload_lag_ms"].as_u64() > Some(100);
+    wait_for(&busbar, "the upload fails", is_failing).await?;
+    let scrape = Scrape::of(&cluster.http_addresses()).await?;
+    ensure!(scrape.sum(r#"busbar_remote_upload_lag_seconds{topic="t"}"#) > 0.1, "{}", scrape.0);
+    ensure!(scrape.sum(r#"busbar_remote_failing_groups{task="upload"}"#) > 0.0, "{}", scrape.0);
+
+    fs::remove_file(&bucket)?;
+    fs::rename(&away, &bucket)?;
+    wait_for(&busbar, "the upload catches up", |it| it["uploaded_end"] == 3 && it["upload_lag_ms"] == 0).await?;
+    cluster.finish().await
+}
