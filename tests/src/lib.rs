@@ -5,6 +5,7 @@
 //! | [`process`] | a cluster of `busbar serve` processes: start, kill, pause, join |
 //! | [`node`] | one such process, its directory and its ports |
 //! | [`dev`] | a local cluster of `busbar dev up` |
+//! | [`minio`] | a MinIO server, as the nodes' object store |
 //! | [`relocate`] | changing the addresses of stopped nodes, and replacing them |
 //! | [`rot`] | corruption of a stopped node's files |
 //! | [`secure`] | the certificates of a secure cluster, and credentials for it |
@@ -32,6 +33,7 @@ pub mod groups;
 pub mod hostile;
 pub mod http;
 pub mod kafka;
+pub mod minio;
 pub mod node;
 mod ports;
 pub mod process;

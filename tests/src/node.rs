@@ -76,6 +76,8 @@ pub struct ServerNode {
     pub rack: Option<String>,
     /// The binary for the next start. `None` means [`busbar`].
     pub binary: Option<PathBuf>,
+    /// Environment variables for the next start.
+    pub variables: Vec<(String, String)>,
     http_address: Option<String>,
     dir: PathBuf,
     child: Option<Child>,
@@ -98,6 +100,7 @@ impl ServerNode {
             advertised_kafka: None,
             rack: None,
             binary: None,
+            variables: Vec::new(),
             http_address: None,
             dir,
             child: None,
@@ -164,11 +167,12 @@ impl ServerNode {
         let log = File::options().create(true).append(true).open(self.dir.join("log.txt"))?;
         let mut command = Command::new(self.binary.clone().unwrap_or_else(busbar));
         command.arg("serve").arg("--config").arg(self.config_file());
-        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("BUSBAR_")) {
-            if name != "BUSBAR_LOG" {
+        for (name, _) in std::env::vars_os().filter(|(name, _)| name != "BUSBAR_LOG") {
+            if ["BUSBAR_", "AWS_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
                 command.env_remove(name);
             }
         }
+        command.envs(self.variables.clone());
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).kill_on_drop(true);
         self.child = Some(command.spawn().context("can't run busbar serve")?);
         Ok(())

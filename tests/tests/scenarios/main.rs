@@ -78,6 +78,7 @@ mod readiness;
 mod reclaim;
 mod released;
 mod released_interface;
+mod remote_storage;
 mod remote_topics;
 mod request_reply;
 mod restore;

@@ -1,0 +1,8 @@
+//! Remote storage with real object stores: a MinIO on loopback, and a directory.
+
+mod buckets;
+mod history;
+
+use std::time::Duration;
+
+const LIMIT: Duration = Duration::from_secs(90);
