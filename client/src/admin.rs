@@ -347,6 +347,11 @@ impl Admin {
         crate::Transactions::new(self.cluster.clone())
     }
 
+    /// The calls that restore from another cluster's bucket.
+    pub fn restores(&self) -> crate::Restores {
+        crate::Restores::new(self.cluster.clone())
+    }
+
     /// The calls that create, list and delete users.
     pub fn users(&self) -> crate::Users {
         crate::Users::new(self.cluster.clone())

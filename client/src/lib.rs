@@ -128,6 +128,7 @@ mod record;
 mod remote_status;
 mod report;
 mod resilience;
+mod restores;
 mod runtime;
 mod schedule;
 #[cfg(test)]
@@ -194,6 +195,7 @@ pub use self::{
         broker_health::BrokerStats,
         budget::RetryBudget,
     },
+    restores::Restores,
     schedule::ScheduleTime,
     topic_configs::TopicConfigs,
     traffic::ClusterTraffic,

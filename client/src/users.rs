@@ -115,7 +115,7 @@ fn change(what: &'static str) -> Call {
     Call { what, repeat: Repeat::Unsent, timeout: CHANGE_TIMEOUT }
 }
 
-fn explain_old_broker(call: Call, status: Status) -> Status {
+pub(crate) fn explain_old_broker(call: Call, status: Status) -> Status {
     if status.code() != Code::Unimplemented {
         return status;
     }

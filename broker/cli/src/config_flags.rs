@@ -9,6 +9,9 @@ use clap::{Arg, ArgMatches, Command, FromArgMatches};
 use crate::{cgroup, output};
 
 const JOIN_KEY: &str = "cluster.join";
+/// The keys that say how a bucket is reached.
+const BUCKET_KEYS: [&str; 5] =
+    ["remote.endpoint", "remote.allow_http", "remote.region", "remote.ca_file", "remote.request_timeout_ms"];
 
 /// The sources of a node's configuration.
 #[derive(Debug, Default, clap::Args)]
@@ -23,7 +26,7 @@ pub(crate) struct ConfigArgs {
     #[arg(long, value_name = "PEER_ADDRESS,..")]
     join: Option<String>,
     #[command(flatten)]
-    keys: KeyFlags,
+    keys: KeyFlags<false>,
 }
 
 impl ConfigArgs {
@@ -35,6 +38,24 @@ impl ConfigArgs {
         let env =
             std::env::vars_os().filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)));
         Config::load_within(self.config.as_deref(), env, &flags, cgroup::memory_limit())
+    }
+}
+
+/// The same sources, for a command that reads a bucket itself.
+#[derive(clap::Args)]
+pub(crate) struct BucketConfigArgs {
+    /// A node's configuration file (TOML), for its section `remote`
+    #[arg(long, value_name = "FILE", requires = "remote")]
+    config: Option<PathBuf>,
+    #[command(flatten)]
+    keys: KeyFlags<true>,
+}
+
+impl BucketConfigArgs {
+    /// Loads the configuration, with `url` as its `remote.url`.
+    pub(crate) fn load(&self, url: &str) -> Result<Config, ConfigErrors> {
+        let keys = KeyFlags(self.keys.0.iter().cloned().chain([("remote.url".to_owned(), url.to_owned())]).collect());
+        ConfigArgs { config: self.config.clone(), keys, ..ConfigArgs::default() }.load().map(|(config, _)| config)
     }
 }
 
@@ -67,13 +88,19 @@ fn memory_text(config: &Config) -> String {
     config.memory().map_or_else(|| "unlimited".to_owned(), |memory| memory.to_string())
 }
 
-/// `--section.key VALUE` for each configuration key. [`Config::load`] validates the values.
+/// `--section.key VALUE` for each configuration key, or each of [`BUCKET_KEYS`]. [`Config::load`] validates the values.
 #[derive(Debug, Default)]
-struct KeyFlags(Vec<(String, String)>);
+struct KeyFlags<const IS_FOR_BUCKET: bool>(Vec<(String, String)>);
 
-impl clap::Args for KeyFlags {
+impl<const IS_FOR_BUCKET: bool> KeyFlags<IS_FOR_BUCKET> {
+    fn keys() -> impl Iterator<Item = &'static Key> {
+        Config::KEYS.iter().filter(|key| !IS_FOR_BUCKET || BUCKET_KEYS.contains(&key.path))
+    }
+}
+
+impl<const IS_FOR_BUCKET: bool> clap::Args for KeyFlags<IS_FOR_BUCKET> {
     fn augment_args(command: Command) -> Command {
-        Config::KEYS.iter().fold(command, |command, key| {
+        Self::keys().fold(command, |command, key| {
             let mut help = key.description_line();
             if let Some(default) = (key.default)() {
                 help.push_str(&format!(" [default: {}]", default.to_string().trim_matches('"')));
@@ -92,10 +119,10 @@ impl clap::Args for KeyFlags {
     }
 }
 
-impl FromArgMatches for KeyFlags {
+impl<const IS_FOR_BUCKET: bool> FromArgMatches for KeyFlags<IS_FOR_BUCKET> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let given = |path: &str| Some((path.to_owned(), matches.get_one::<String>(path)?.clone()));
-        Ok(Self(Config::KEYS.iter().flat_map(Key::paths).filter_map(given).collect()))
+        Ok(Self(Self::keys().flat_map(Key::paths).filter_map(given).collect()))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {

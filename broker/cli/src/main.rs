@@ -34,6 +34,7 @@ mod rack;
 mod record;
 mod reply;
 mod request;
+mod restore;
 mod serve;
 mod server;
 mod shadow;
@@ -112,7 +113,12 @@ enum Command {
     Why(why::Args),
     /// Watch the rates of nodes, topics, producers and groups, and the lag of groups
     Top(top::Args),
-    /// Verify or dump the stored logs of a stopped node, or export its records
+    /// Restore topics, groups' offsets, policies, users and ACLs from another cluster's bucket
+    ///
+    /// The source is only read. Nothing that this cluster has is replaced, and the same command continues an interrupted
+    /// restore. The exit code is 1 if some records or offsets are skipped or can't be read.
+    Restore(restore::Args),
+    /// Verify, dump or export the logs of a stopped node; verify or export a bucket
     Log(log::Args),
     /// Exit with 0 if a node responds
     Health(health::Args),
@@ -149,6 +155,7 @@ fn main() -> ExitCode {
         Command::Cert(args) => cert::run(args),
         Command::Why(args) => administer(why::run(args)),
         Command::Top(args) => block_on(top::run(args)),
+        Command::Restore(args) => administer(restore::run(args)),
         Command::Log(args) => log::run(args),
         Command::Health(args) => block_on(health::run(args)),
         Command::Demo(args) => block_on(demo::run(args)),

@@ -17,7 +17,7 @@
 //! | `rebalance` | plans a rebalance and starts its moves | |
 //! | `racks` | reports this node's rack | |
 //! | `retention` | advances log starts and purges logs | `future_times` |
-//! | `remote` | uploads records to the bucket, and deletes them there | |
+//! | `remote` | uploads records and backups to the bucket, deletes them there, and restores from another | |
 //! | `reclaim` | frees the space of deleted records in shared groups | |
 //! | `merge` | merges small segments | |
 //! | `erasure` | removes deleted records from the disk | |
@@ -136,6 +136,8 @@ impl Controllers {
         tasks.spawn("replica growth", ReplicaGrowth::new(node.clone()).run());
         tasks.spawn("retention", RetentionController::new(node.clone()).run());
         tasks.spawn("remote storage", remote::run(node.clone()));
+        tasks.spawn("backups", remote::backup::run(node.clone()));
+        tasks.spawn("restores", remote::restore::run(node.clone()));
         tasks.spawn("reclaim", ReclaimController::new(node.clone()).run());
         tasks.spawn("merge", MergeController::new(node.clone()).run());
         let sealed = Arc::new(tokio::sync::Notify::new());

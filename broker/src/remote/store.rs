@@ -80,6 +80,8 @@ pub struct RemoteStore {
     counts: [RequestCounts; 4],
     /// How many downloads were missing or damaged.
     pub(crate) damaged: AtomicU64,
+    /// Since when each backup that is due has waited, in milliseconds since the Unix epoch.
+    pending_backups: Mutex<Vec<i64>>,
 }
 
 impl RemoteStore {
@@ -103,6 +105,7 @@ impl RemoteStore {
             manifests: Cache::new(eighth, Duration::ZERO, clock, tasks),
             counts: Default::default(),
             damaged: AtomicU64::new(0),
+            pending_backups: Mutex::default(),
         })
     }
 
@@ -113,6 +116,21 @@ impl RemoteStore {
 
     pub fn counts(&self, operation: Operation) -> &RequestCounts {
         &self.counts[operation as usize]
+    }
+
+    /// Checks a URL from outside. It sends no request, and the error does not repeat the URL.
+    pub(crate) fn check(&self, url: &str) -> Result<(), BucketError> {
+        self.bucket(url).map(drop)
+    }
+
+    /// Records that a change waits for its backup, until the result is dropped.
+    pub(crate) fn pending_backup(&self, since_ms: i64) -> PendingBackup<'_> {
+        self.pending_backups.lock().push(since_ms);
+        PendingBackup { store: self, since_ms }
+    }
+
+    pub(crate) fn oldest_pending_backup_ms(&self) -> Option<i64> {
+        self.pending_backups.lock().iter().copied().min()
     }
 
     /// Waits until there is memory to build an object. Cancel safe.
@@ -160,6 +178,21 @@ impl RemoteStore {
                 }
             }
         })
+    }
+}
+
+/// See [`RemoteStore::pending_backup`].
+pub(crate) struct PendingBackup<'a> {
+    store: &'a RemoteStore,
+    since_ms: i64,
+}
+
+impl Drop for PendingBackup<'_> {
+    fn drop(&mut self) {
+        let mut all = self.store.pending_backups.lock();
+        if let Some(at) = all.iter().position(|since_ms| *since_ms == self.since_ms) {
+            all.swap_remove(at);
+        }
     }
 }
 

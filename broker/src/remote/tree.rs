@@ -120,7 +120,7 @@ impl Tree {
     }
 
     /// What a footer or an index lists, as the manifest would list it.
-    pub(super) async fn children(&self, part: &Part) -> Result<Vec<Part>, BucketError> {
+    pub(crate) async fn children(&self, part: &Part) -> Result<Vec<Part>, BucketError> {
         let end_of = |partition| part.extent(partition).map_or(Offset::ZERO, |extent| extent.end);
         let child = |child: &Part| child.clone().seen_from(part.place.source).clipped(end_of);
         Ok(self.list(&part.place).await?.iter().filter_map(child).collect())

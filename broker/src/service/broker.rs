@@ -24,6 +24,7 @@ use super::{
     publish::PublishHandler,
     publish_throttle::PublishThrottle,
     queues::{QueueAdmin, QueueHandler},
+    restore::RestoreHandler,
     topics::TopicHandler,
     transactions::TransactionHandler,
     users::UserHandler,
@@ -78,6 +79,7 @@ pub struct Handlers {
     pub topics: TopicHandler,
     pub entity_configs: EntityConfigHandler,
     pub users: UserHandler,
+    pub restores: RestoreHandler,
     pub cluster_admin: ClusterAdminHandler,
     /// Readiness, metrics and versions.
     pub monitoring: MonitoringHandler,
@@ -111,6 +113,7 @@ impl Broker {
             policies: PolicyHandler::new(node.clone(), authorizer.clone()),
             entity_configs: EntityConfigHandler::new(node.clone(), authorizer.clone()),
             users: UserHandler::new(node.clone(), authorizer.clone(), audit.clone()),
+            restores: RestoreHandler::new(node.clone(), authorizer.clone()),
             authenticator,
             authorizer,
             audit,

@@ -22,6 +22,7 @@
 //! | `views`, `replica_states` | the `v1` structs in those responses |
 //! | [`policies`] | policy documents, their administration and their distribution to clients |
 //! | `users` | administration of users; the caller's identity |
+//! | `restore` | restores from the bucket of another cluster |
 //! | `append_times` | the append time of a duplicate batch |
 //! | `entity_configs` | Kafka's client quotas, and its configs of groups and brokers |
 //! | `peers`, `join` | requests from other nodes, except Raft's |
@@ -55,6 +56,7 @@ pub mod queues;
 mod record_check;
 mod remote_status;
 mod replica_states;
+mod restore;
 pub mod safe_stop;
 pub mod topic_lookup;
 mod topics;

@@ -49,8 +49,10 @@ impl ProducerHandler {
             _ => self.authorizer.admit(context).await?,
         }
         loop {
-            if let Some(id) = self.producer_ids.lock().next() {
-                return Ok(ProducerId::new(id));
+            // Restored batches may have the ids of a block that is older than their restore.
+            let floor = self.node.catalog.read(|catalog| catalog.restores().producer_floor());
+            if let Some(id) = self.producer_ids.lock().next().map(ProducerId::new).filter(|id| Some(*id) >= floor) {
+                return Ok(id);
             }
             let command = Command::AllocateProducerIds { count: PRODUCER_IDS_BLOCK };
             if let Outcome::ProducerIds { start, count } = self.node.catalog.submit(command).await? {

@@ -5,8 +5,8 @@ use busbar_proto::{
     limits,
     ops::{
         self, acls_client::AclsClient, monitoring_client::MonitoringClient, placement_client::PlacementClient,
-        policies_client::PoliciesClient, queues_client::QueuesClient, topics_client::TopicsClient,
-        transactions_client::TransactionsClient, users_client::UsersClient,
+        policies_client::PoliciesClient, queues_client::QueuesClient, restores_client::RestoresClient,
+        topics_client::TopicsClient, transactions_client::TransactionsClient, users_client::UsersClient,
     },
     v1,
 };
@@ -93,6 +93,10 @@ rpcs! {
         describe_queue(ops::DescribeQueueRequest) -> ops::DescribeQueueResponse;
         get_queue_settings(ops::GetQueueSettingsRequest) -> ops::GetQueueSettingsResponse;
         set_queue_settings(ops::SetQueueSettingsRequest) -> ops::SetQueueSettingsResponse;
+    }
+    RestoresClient::new {
+        start_restore(ops::StartRestoreRequest) -> ops::StartRestoreResponse;
+        list_restores(ops::ListRestoresRequest) -> ops::ListRestoresResponse;
     }
     TopicsClient::new {
         create_topic(ops::CreateTopicRequest) -> v1::CreateTopicResponse;

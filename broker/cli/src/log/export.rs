@@ -2,7 +2,7 @@
 
 use std::{
     io::{self, BufWriter, Write},
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::ExitCode,
 };
 
@@ -16,7 +16,8 @@ use crate::output::{Format, diagnose, list};
 #[derive(clap::Args)]
 pub(super) struct ExportArgs {
     /// The data directory of a stopped node, or a directory in its `conflicts`
-    dir: PathBuf,
+    #[arg(required_unless_present = "remote")]
+    dir: Option<PathBuf>,
     /// The topic
     #[arg(long, value_name = "TOPIC")]
     topic: String,
@@ -26,14 +27,19 @@ pub(super) struct ExportArgs {
     /// Accepted for symmetry with `sub`: the output is always JSON lines
     #[arg(short, long, value_enum, hide = true)]
     output: Option<Format>,
+    #[command(flatten)]
+    bucket: super::remote::RemoteArgs,
 }
 
 pub(super) fn run(args: &ExportArgs) -> anyhow::Result<ExitCode> {
-    let offline = super::open(&args.dir)?;
+    let Some(dir) = &args.dir else {
+        return crate::block_on(super::remote::export(&args.bucket, &args.topic, args.partition));
+    };
+    let offline = super::open(dir)?;
     let logs = offline.inspection().groups().into_iter().map(|log| (offline.owner(&log), log));
     let logs: Vec<_> = logs.filter(|(owner, _)| super::matches(owner, Some(&args.topic), args.partition)).collect();
     let found: Vec<u32> = logs.iter().flat_map(|(owner, _)| owner.partitions.iter().copied()).collect();
-    check_partitions(args, &offline, &found)?;
+    check_partitions(args, dir, &offline, &found)?;
     let (mut out, mut is_complete) = (BufWriter::new(io::stdout().lock()), true);
     for (owner, log) in &logs {
         let say = |text: &str| diagnose(format_args!("{owner}: {text}"));
@@ -79,8 +85,8 @@ pub(super) fn run(args: &ExportArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// Fails if there is nothing to export, and names the partitions that are on other nodes.
-fn check_partitions(args: &ExportArgs, offline: &Offline, found: &[u32]) -> anyhow::Result<()> {
-    let (dir, topic) = (args.dir.display(), &args.topic);
+fn check_partitions(args: &ExportArgs, dir: &Path, offline: &Offline, found: &[u32]) -> anyhow::Result<()> {
+    let (dir, topic) = (dir.display(), &args.topic);
     let count = offline.partition_count(topic).map_err(|why| anyhow::anyhow!("can't export from {dir}: {why}"))?;
     let wanted = args.partition.map_or_else(|| (0..count.unwrap_or(0)).collect(), |only| vec![only]);
     let missing: Vec<u32> = wanted.into_iter().filter(|partition| !found.contains(partition)).collect();
@@ -96,7 +102,7 @@ fn check_partitions(args: &ExportArgs, offline: &Offline, found: &[u32]) -> anyh
 }
 
 /// The outer error is of the output, the inner one of the batch.
-fn print_batch(
+pub(super) fn print_batch(
     out: &mut impl Write,
     topic: &str,
     partition: u32,

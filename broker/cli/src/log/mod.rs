@@ -1,6 +1,7 @@
-//! `busbar log verify | dump | export`: reads the data directory of a stopped node.
+//! `busbar log verify | dump | export`: reads the data directory of a stopped node. `remote` reads a bucket.
 
 mod export;
+mod remote;
 
 use std::{path::PathBuf, process::ExitCode, sync::Arc};
 
@@ -24,14 +25,14 @@ pub(crate) struct Args {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Check every stored byte of a stopped node; exit with 1 if any is damaged
+    /// Check every stored byte of a stopped node, or of a bucket; exit with 1 if any is damaged
     ///
     /// Prints the damage by topic, partition and offset. A running node repairs damage by itself from the other
     /// replicas. Use this command to inspect the damage first, or to check a suspect disk.
     Verify(VerifyArgs),
     /// Print the log entries of a stopped node, without the records
     Dump(DumpArgs),
-    /// Print a topic's records from a stopped node, in the JSON of `sub -o json`
+    /// Print a topic's records from a stopped node or a bucket, in the JSON of `sub -o json`
     ///
     /// `busbar pub --input json` loads the output. The exit code is 1 if some records can't be read.
     Export(export::ExportArgs),
@@ -40,9 +41,18 @@ enum Command {
 #[derive(clap::Args)]
 struct VerifyArgs {
     /// The node's data directory (node.data_dir); the node must be stopped
-    dir: PathBuf,
+    #[arg(required_unless_present = "remote")]
+    dir: Option<PathBuf>,
+    /// With --remote, only this topic
+    #[arg(long, value_name = "TOPIC", requires = "remote", conflicts_with = "dir")]
+    topic: Option<String>,
+    /// With --remote, only this partition
+    #[arg(long, value_name = "N", requires = "topic", conflicts_with = "dir")]
+    partition: Option<u32>,
     #[command(flatten)]
     output: OutputArgs,
+    #[command(flatten)]
+    bucket: remote::RemoteArgs,
 }
 
 #[derive(clap::Args)]
@@ -68,15 +78,15 @@ struct DumpArgs {
     output: OutputArgs,
 }
 
-/// One damaged range of one partition, as JSON.
-#[derive(Serialize)]
+/// One damaged range of one partition, as JSON. A bucket has no Raft groups and entries.
+#[derive(Default, Serialize)]
 struct Damage<'a> {
     topic: Option<&'a str>,
     partition: Option<u32>,
-    group: u64,
-    first_index: u64,
+    group: Option<u64>,
+    first_index: Option<u64>,
     /// The index after the last damaged entry; equal to the first when nothing is lost.
-    next_index: u64,
+    next_index: Option<u64>,
     first_offset: Option<u64>,
     next_offset: Option<u64>,
     place: &'a str,
@@ -111,7 +121,15 @@ pub(crate) fn open(dir: &std::path::Path) -> anyhow::Result<Offline> {
 }
 
 fn verify(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
-    let offline = open(&args.dir)?;
+    let Some(dir) = &args.dir else {
+        return crate::block_on(remote::verify(
+            &args.bucket,
+            args.topic.as_deref(),
+            args.partition,
+            args.output.format,
+        ));
+    };
+    let offline = open(dir)?;
     let (mut logs, mut lost, mut ranges) = (0, 0, 0);
     for log in offline.inspection().groups() {
         logs += 1;
@@ -160,9 +178,9 @@ fn damage_json(finding: &Finding, partition: Option<u32>, offsets: Offsets) -> D
     Damage {
         topic: finding.owner.topic.as_deref(),
         partition,
-        group: finding.owner.group.get(),
-        first_index: finding.entries.start,
-        next_index: finding.entries.end,
+        group: Some(finding.owner.group.get()),
+        first_index: Some(finding.entries.start),
+        next_index: Some(finding.entries.end),
         first_offset: offsets.0,
         next_offset: offsets.1,
         place: &finding.place,

@@ -16,6 +16,7 @@ mod policies;
 mod publish;
 mod queues;
 mod reflection;
+mod restores;
 pub mod seed;
 mod subscribe;
 mod target;
@@ -88,6 +89,7 @@ pub fn serve_clients(
         .add_service(admin)
         .add_service(topics)
         .add_service(users::server(broker.clone()))
+        .add_service(restores::server(broker.clone()))
         .add_service(monitoring)
         .add_service(traffic::server(broker.clone()))
         .add_service(transactions::server(broker.clone()))

@@ -27,7 +27,7 @@ const READ_TIME: Duration = Duration::from_secs(30);
 /// A sweep lists all objects, so the next one waits this long for each.
 const SWEEP_PAUSE_PER_OBJECT: Duration = Duration::from_millis(100);
 
-fn longest_wait(node: &LocalNode) -> Duration {
+pub(super) fn longest_wait(node: &LocalNode) -> Duration {
     node.config.retention.erase_within_ms.duration() / 8
 }
 

@@ -7,7 +7,11 @@
 //! Invariant: nothing here holds what a publish or a read of local records needs.
 
 mod adopt;
+pub(super) mod backup;
+mod deleted_topics;
+mod jobs;
 mod maintenance;
+pub(crate) mod restore;
 mod uploader;
 mod writer;
 
@@ -15,7 +19,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use busbar_proto::Refusal;
 
-pub(crate) use self::adopt::restore_set;
+use self::adopt::restore_set;
 use crate::{
     cluster::LocalNode,
     env::{BucketError, Tasks},

@@ -106,8 +106,7 @@ impl<'a> Uploader<'a> {
     /// How long a change may wait for its upload.
     fn delay(&self) -> Duration {
         let own = self.set.config().remote.upload_within_ms.map(Duration::from_millis);
-        let within = own.unwrap_or(self.node.config.remote.upload_within_ms.duration());
-        within - (within / 2).min(UPLOAD_TIME)
+        upload_delay(own.unwrap_or(self.node.config.remote.upload_within_ms.duration()))
     }
 
     fn time_until_due(&self) -> Option<Duration> {
@@ -329,6 +328,11 @@ impl<'a> Uploader<'a> {
         }
         Ok(())
     }
+}
+
+/// How long a change may wait, if it must be in the bucket `within` this time.
+pub(super) fn upload_delay(within: Duration) -> Duration {
+    within - (within / 2).min(UPLOAD_TIME)
 }
 
 /// Uploads the next objects of `sources`, and adds them to the draft. Returns whether those were the last.

@@ -38,10 +38,12 @@ pub enum RemoteJob {
     Rewrite,
     Retention,
     Sweep,
+    /// The restore of its records from another cluster's bucket.
+    Restore,
 }
 
 impl RemoteJob {
-    pub const ALL: [Self; 4] = [Self::Upload, Self::Rewrite, Self::Retention, Self::Sweep];
+    pub const ALL: [Self; 5] = [Self::Upload, Self::Rewrite, Self::Retention, Self::Sweep, Self::Restore];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -49,6 +51,7 @@ impl RemoteJob {
             Self::Rewrite => "rewrite",
             Self::Retention => "retention",
             Self::Sweep => "sweep",
+            Self::Restore => "restore",
         }
     }
 }

@@ -9,7 +9,7 @@ use busbar_machine::catalog::Access;
 use busbar_proto::{Refusal, ops};
 
 use super::{
-    cluster_metrics, fault_metrics,
+    backup_metrics, cluster_metrics, fault_metrics,
     group_metrics::GroupMetrics,
     node_metrics,
     queue_metrics::QueueMetrics,
@@ -78,6 +78,7 @@ impl MonitoringHandler {
         node_metrics::export_connections(self.connections.get().map(|source| source()).unwrap_or_default(), out);
         quota_metrics::export(&self.node, out);
         fault_metrics::export(&self.node, out);
+        backup_metrics::export(&self.node, out);
         self.groups.export(&self.node, out);
         self.queues.export(out);
         transaction_metrics::export(&self.node, out);

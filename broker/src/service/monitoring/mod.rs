@@ -13,8 +13,10 @@
 //! | `transaction_metrics` | the counts and ages of transactions |
 //! | `remote_metrics` | the lag of uploads, and the requests to buckets |
 //! | `quota_metrics`, `fault_metrics` | the metrics of rate limits, and of injected faults |
+//! | `backup_metrics` | the lag of the backups in the bucket |
 //! | `traffic` | the rates of producers, topics, groups and the node |
 
+mod backup_metrics;
 mod cluster_metrics;
 mod fault_metrics;
 mod group_metrics;

@@ -1,6 +1,7 @@
 //! The data directory of a stopped node: inspection, export and recovery. It maps log entries to topics, partitions and
-//! offsets.
+//! offsets. `bucket` reads a cluster's bucket in the same way.
 
+mod bucket;
 mod export;
 mod findings;
 mod parts;
@@ -22,6 +23,7 @@ use crate::{
         recovery::conflict::archive::{Archive, Description},
     },
 };
+pub use bucket::{RemoteFinding, RemoteGroup, Scanned, Selection, remote_groups, verify_backups};
 pub use export::{Exported, export};
 pub use findings::Finding;
 pub use parts::{Part, parts_of};

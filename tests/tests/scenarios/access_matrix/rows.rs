@@ -203,6 +203,8 @@ fn security_and_policies() -> Vec<Row> {
         "Users/RotateUserToken", "admin", RotateUserTokenRequest { name: "x".into() };
         "Users/DeleteUser", "admin", DeleteUserRequest { name: "x".into() };
         "Users/ListUsers", "admin", ListUsersRequest {};
+        "Restores/StartRestore", "admin", StartRestoreRequest {};
+        "Restores/ListRestores", "admin", ListRestoresRequest {};
         "Users/WhoAmI", "", WhoAmIRequest {};
         "Policies/ApplyPolicies", "admin", ApplyPoliciesRequest {};
         "Policies/RollbackPolicy", "admin", RollbackPolicyRequest { name: "x".into() };

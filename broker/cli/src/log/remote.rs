@@ -1,0 +1,145 @@
+//! `busbar log verify --remote` and `busbar log export --remote`: read a bucket, without a cluster.
+
+use std::{
+    io::{self, BufWriter, Write as _},
+    process::ExitCode,
+    sync::Arc,
+};
+
+use anyhow::{anyhow, ensure};
+use busbar_broker::{
+    remote::{ClusterChoice, RemoteStore, SourceCluster},
+    service::offline::{RemoteFinding, RemoteGroup, Scanned, Selection, remote_groups, verify_backups},
+};
+use busbar_env::{Clock as _, SystemClock, Tasks};
+
+use super::{Damage, export::print_batch};
+use crate::{
+    bucket,
+    config_flags::BucketConfigArgs,
+    output::{Format, count, diagnose, json, line, printable},
+};
+
+#[derive(clap::Args)]
+#[command(next_help_heading = "Reading a bucket")]
+pub(super) struct RemoteArgs {
+    /// Read this remote.url in place of a data directory; the cluster may be running
+    #[arg(long, value_name = "URL", conflicts_with = "dir")]
+    remote: Option<String>,
+    /// The cluster's id, if the URL has several
+    #[arg(long, value_name = "ID", requires = "remote", conflicts_with = "dir")]
+    cluster: Option<String>,
+    /// Read the histories that the cluster has lost, in place of its current one
+    #[arg(long, requires = "remote", conflicts_with = "dir")]
+    diverged: bool,
+    #[command(flatten)]
+    config: BucketConfigArgs,
+}
+
+impl RemoteArgs {
+    /// The cluster, and its Raft groups that may have this topic and partition.
+    async fn open(
+        &self,
+        topic: Option<&str>,
+        partition: Option<u32>,
+    ) -> anyhow::Result<(SourceCluster, Vec<RemoteGroup>)> {
+        let url = self.remote.as_deref().unwrap_or_default();
+        let config = self.config.load(url)?;
+        let store = RemoteStore::new(bucket::buckets(&config.remote), &config, Arc::new(SystemClock), Tasks::new());
+        let choice = ClusterChoice { wanted: self.cluster.as_deref(), own: None, now_ms: SystemClock.unix_ms() };
+        let source = SourceCluster::find(&store.root(url), choice).await.map_err(|refusal| anyhow!(refusal.message))?;
+        let mut groups = remote_groups(&source, topic).await.map_err(|cause| anyhow!(cause))?;
+        if let Some((topic, only)) = topic.zip(partition) {
+            groups.retain(|group| group.partitions.is_empty() || group.partitions.contains(&only));
+            ensure!(!groups.is_empty(), "topic {topic} has no partition {only} in {}", source.dir);
+        }
+        Ok((source, groups))
+    }
+}
+
+pub(super) async fn verify(
+    args: &RemoteArgs,
+    topic: Option<&str>,
+    partition: Option<u32>,
+    format: Format,
+) -> anyhow::Result<ExitCode> {
+    let (source, groups) = args.open(topic, partition).await?;
+    let (mut manifests, mut backups, mut batches, mut faults) = (0, 0, 0_u64, 0_u64);
+    let mut print = |finding: &RemoteFinding| {
+        faults += 1;
+        match format {
+            Format::Text => damage_lines(finding).try_for_each(line),
+            Format::Json => finding.offsets.iter().try_for_each(|&(partition, offsets)| {
+                let (topic, place) = (finding.topic.as_deref(), &finding.cause);
+                json(&Damage {
+                    topic,
+                    partition,
+                    first_offset: offsets.0,
+                    next_offset: offsets.1,
+                    place,
+                    ..Damage::default()
+                })
+            }),
+        }
+    };
+    if topic.is_none() && !args.diverged {
+        let (checked, findings) = verify_backups(&source).await?;
+        findings.iter().try_for_each(&mut print)?;
+        backups = checked;
+    }
+    for group in &groups {
+        let each = |scanned| {
+            match scanned {
+                Scanned::Batch { .. } => batches += 1,
+                Scanned::Damage(finding) => print(&finding)?,
+            }
+            anyhow::Ok(())
+        };
+        manifests += group.scan(Selection { partition, is_diverged: args.diverged }, each).await?;
+    }
+    if format == Format::Text {
+        let found = if faults == 0 { "nothing is damaged".to_owned() } else { count(faults, "fault") };
+        let (backups, manifests) = (count(backups as u64, "backup"), count(manifests as u64, "manifest"));
+        line(format_args!("{}: {backups}, {manifests}, {batches} intact batches: {found}", source.dir))?;
+    }
+    Ok(if faults == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+pub(super) async fn export(args: &RemoteArgs, topic: &str, partition: Option<u32>) -> anyhow::Result<ExitCode> {
+    let (source, groups) = args.open(Some(topic), partition).await?;
+    source.catalog.damage.iter().for_each(|damage| diagnose(format_args!("warning: {damage}")));
+    let (mut out, mut is_complete, mut manifests) = (BufWriter::new(io::stdout().lock()), true, 0);
+    for group in &groups {
+        let each = |scanned| {
+            let failures: Vec<String> = match scanned {
+                Scanned::Batch { partition, batch, from } => {
+                    let printed = print_batch(&mut out, topic, partition, batch, from.get())?;
+                    printed
+                        .err()
+                        .map(|error| format!("{topic}/{partition}: a batch can't be decoded: {error}"))
+                        .into_iter()
+                        .collect()
+                }
+                Scanned::Damage(finding) => damage_lines(&finding).collect(),
+            };
+            is_complete &= failures.is_empty();
+            failures.iter().for_each(|failure| diagnose(format_args!("records are missing: {failure}")));
+            anyhow::Ok(())
+        };
+        manifests += group.scan(Selection { partition, is_diverged: args.diverged }, each).await?;
+    }
+    out.flush()?;
+    ensure!(manifests > 0 || !args.diverged || !is_complete, "topic {topic} has no lost history in {}", source.dir);
+    Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn damage_lines(finding: &RemoteFinding) -> impl Iterator<Item = String> {
+    let RemoteFinding { topic, offsets, cause } = finding;
+    offsets.iter().map(move |(partition, offsets)| {
+        printable(&match (topic, partition) {
+            (Some(topic), Some(partition)) => format!("{topic}/{partition}: {offsets}: {cause}"),
+            (Some(topic), None) => format!("{topic}: {cause}"),
+            (None, _) => cause.clone(),
+        })
+    })
+}

@@ -1,0 +1,228 @@
+//! `busbar restore`: starts a restore from another cluster's bucket, prints its report, and waits for it. The nodes do
+//! the work, so interrupting the wait cancels nothing.
+
+use std::{collections::BTreeSet, process::ExitCode, time::Duration};
+
+use anyhow::{Context as _, bail, ensure};
+use busbar_client::{Admin, ClientError, Staleness};
+use busbar_proto::ops::{self, restored_topic::Status};
+use serde::Serialize;
+
+use crate::{
+    output::{self, Format, OutputArgs, Table, count, printable},
+    progress::Progress,
+    server::ServerArgs,
+    units,
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long the wait outlasts a cluster that does not respond.
+const SILENCE_MAX: Duration = Duration::from_secs(120);
+
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// The source cluster's remote.url, which the nodes read with their own credentials
+    url: String,
+    /// Restore only this topic and its groups' offsets; may be repeated
+    #[arg(long = "topic", value_name = "NAME")]
+    topics: Vec<String>,
+    /// The source cluster's id, if the URL has several
+    #[arg(long, value_name = "ID")]
+    cluster: Option<String>,
+    /// Return once the restore has started; the cluster continues in the background
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    server: ServerArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(Serialize)]
+struct Report {
+    source: String,
+    cluster_id: String,
+    catalog_age_ms: Option<u64>,
+    complete: bool,
+    topics: Vec<Topic>,
+    groups: Vec<Group>,
+    policies: u32,
+    users: u32,
+    acl_rules: u32,
+    configs: u32,
+    skipped: Vec<Skipped>,
+    warnings: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct Topic {
+    name: String,
+    status: &'static str,
+    replicas: u32,
+    reads_source: bool,
+    expires_from_ms: Option<i64>,
+    partitions: Vec<Partition>,
+}
+
+#[derive(Serialize)]
+struct Partition {
+    partition: u32,
+    start_offset: u64,
+    end_offset: u64,
+    newest_record_age_ms: Option<u64>,
+    manifest_age_ms: Option<u64>,
+}
+
+#[derive(Serialize)]
+struct Group {
+    name: String,
+    partitions: u32,
+    clamped_partitions: u32,
+}
+
+#[derive(Serialize)]
+struct Skipped {
+    kind: String,
+    name: String,
+    reason: String,
+}
+
+pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
+    let (admin, topics) = (args.server.connect().await?.admin(), args.topics.iter().map(String::as_str));
+    let started = admin.restores().start(&args.url, args.cluster.as_deref(), &topics.collect::<Vec<_>>()).await?;
+    let report = Report::of(&started);
+    // Only the first call reports all that it has added, so the report must not wait.
+    args.output.print(&report, Report::text)?;
+    let running: Vec<_> =
+        started.topics.iter().filter(|topic| matches!(topic.status(), Status::Started | Status::Continued)).collect();
+    if !args.no_wait && !running.is_empty() {
+        wait(&admin, &running).await?;
+    }
+    if args.output.format == Format::Text {
+        output::line(match (args.no_wait && !running.is_empty(), report.complete) {
+            (true, _) => "the restore continues in the background; run the command again to wait for it",
+            (false, true) => "the restore is complete",
+            (false, false) => "the restore has ended, without what is skipped or missing",
+        })?;
+    }
+    Ok(if report.complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+async fn wait(admin: &Admin, topics: &[&ops::RestoredTopic]) -> anyhow::Result<()> {
+    let (bar, ids) = (Progress::items("restoring", 1), topics.iter().map(|it| &it.topic_id).collect::<BTreeSet<_>>());
+    let (mut shown, mut total, mut heard_at) = (BTreeSet::new(), 0, tokio::time::Instant::now());
+    loop {
+        let staleness = Staleness::default();
+        match staleness.track(admin.restores().list()).await {
+            // A node that lags may not know the topics yet.
+            Ok(mut running) if !staleness.is_possibly_stale() => {
+                running.retain(|restore| ids.contains(&restore.topic_id));
+                if running.is_empty() {
+                    break;
+                }
+                let left = running.iter().map(|it| u64::from(it.raft_groups_left + it.shards_left)).sum();
+                (total, heard_at) = (u64::max(total, left), tokio::time::Instant::now());
+                bar.set(total - left, total);
+                for ops::RunningRestore { topic, failure, .. } in running {
+                    if !failure.is_empty() && shown.insert((topic.clone(), failure.clone())) {
+                        output::diagnose(format_args!("topic {topic}: {}; the nodes retry", printable(&failure)));
+                    }
+                }
+            }
+            Err(ClientError::Refused(refusal)) if refusal.denies_access() => bail!("can't wait: {refusal}"),
+            _ if heard_at.elapsed() < SILENCE_MAX => bar.set_message("(no quorum responds)"),
+            _ => bail!("no quorum responds; the restore continues with one, and the same command waits for it again"),
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    let existing = admin.list_topics().await.context("can't check that the restored topics exist")?;
+    let existing: BTreeSet<&[u8]> = existing.iter().map(|topic| &topic.id[..]).collect();
+    let deleted: Vec<_> = topics.iter().filter(|it| !existing.contains(&it.topic_id[..])).map(|it| &it.name).collect();
+    ensure!(deleted.is_empty(), "topic {} was deleted, which has cancelled its restore", output::list(&deleted));
+    Ok(())
+}
+
+impl Report {
+    fn of(started: &ops::StartRestoreResponse) -> Self {
+        let age = |at_ms: i64| (at_ms != 0).then(|| started.now_ms.saturating_sub(at_ms).max(0).unsigned_abs());
+        let partition = |it: &ops::RestoredPartition| Partition {
+            partition: it.partition,
+            start_offset: it.start_offset,
+            end_offset: it.end_offset,
+            newest_record_age_ms: age(it.newest_record_at_ms),
+            manifest_age_ms: age(it.manifest_written_at_ms),
+        };
+        let topic = |it: &ops::RestoredTopic| Topic {
+            name: it.name.clone(),
+            status: match it.status() {
+                Status::Started => "started",
+                Status::Continued => "continued",
+                Status::AlreadyRestored => "already_restored",
+                Status::Empty => "empty",
+                _ => "unknown",
+            },
+            replicas: it.replicas,
+            reads_source: it.reads_source,
+            expires_from_ms: Some(it.expires_from_ms).filter(|from_ms| *from_ms > started.now_ms),
+            partitions: it.partitions.iter().map(partition).collect(),
+        };
+        let group = |it: &ops::RestoredGroup| Group {
+            name: it.name.clone(),
+            partitions: it.partitions,
+            clamped_partitions: it.clamped_partitions,
+        };
+        let skipped =
+            |it: &ops::SkippedItem| Skipped { kind: it.kind.clone(), name: it.name.clone(), reason: it.reason.clone() };
+        Self {
+            source: started.source.clone(),
+            cluster_id: started.cluster_id.clone(),
+            catalog_age_ms: age(started.catalog_written_at_ms),
+            complete: started.is_complete,
+            topics: started.topics.iter().map(topic).collect(),
+            groups: started.groups.iter().map(group).collect(),
+            policies: started.policies,
+            users: started.users,
+            acl_rules: started.acl_rules,
+            configs: started.configs,
+            skipped: started.skipped.iter().map(skipped).collect(),
+            warnings: started.warnings.clone(),
+        }
+    }
+
+    fn text(&self) -> String {
+        let mut lines = vec![format!("source: {} (catalog: {})", self.source, age_text(self.catalog_age_ms))];
+        let mut table = Table::new(["topic", "partition", "start", "end", "newest record", "manifest"]);
+        for (topic, it) in self.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it))) {
+            let [partition, start, end] = [it.partition.into(), it.start_offset, it.end_offset].map(|n| n.to_string());
+            let (newest, manifest) = (age_text(it.newest_record_age_ms), age_text(it.manifest_age_ms));
+            table.row([topic.name.clone(), partition, start, end, newest, manifest]);
+        }
+        if self.topics.iter().any(|topic| !topic.partitions.is_empty()) {
+            lines.extend(table.to_string().lines().map(str::to_owned));
+        }
+        let (groups, clamped) = (self.groups.len() as u64, self.groups.iter().filter(|it| it.clamped_partitions > 0));
+        let policies = if self.policies == 1 { "1 policy".to_owned() } else { format!("{} policies", self.policies) };
+        let (users, rules) = (count(self.users, "user"), count(self.acl_rules, "ACL rule"));
+        let configs = count(self.configs, "quota or group config");
+        lines
+            .push(format!("added: the offsets of {}, {policies}, {users}, {rules}, {configs}", count(groups, "group")));
+        lines.extend(clamped.map(|Group { name, partitions, clamped_partitions }| {
+            format!("group {name}: in {clamped_partitions} of {partitions} partitions, its offset is moved into the restored range")
+        }));
+        lines.extend(self.skipped.iter().map(|it| format!("skipped {} {}: {}", it.kind, it.name, it.reason)));
+        lines.extend(self.warnings.iter().map(|warning| format!("warning: {warning}")));
+        let mut note = |text: &str, applies: fn(&Topic) -> bool| {
+            let names: Vec<&str> = self.topics.iter().filter(|it| applies(it)).map(|it| it.name.as_str()).collect();
+            lines.extend((!names.is_empty()).then(|| format!("{text}: {}", names.join(", "))));
+        };
+        note("already restored, and left as they are", |topic| topic.status == "already_restored");
+        note("created without records or offsets, because they had no remote storage", |it| it.status == "empty");
+        note("retention by age pauses for a day from the restore", |topic| topic.expires_from_ms.is_some());
+        note("keep the source until `busbar topic describe` no longer says that it is read", |it| it.reads_source);
+        lines.iter().map(|line| printable(line)).collect::<Vec<_>>().join("\n")
+    }
+}
+
+fn age_text(age_ms: Option<u64>) -> String {
+    age_ms.map_or_else(|| "-".to_owned(), |ms| format!("{} old", units::duration_text(Duration::from_secs(ms / 1000))))
+}

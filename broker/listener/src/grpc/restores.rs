@@ -1,0 +1,48 @@
+//! The `Restores` service of `busbar.ops.v1`.
+
+use std::sync::Arc;
+
+use busbar_broker::service::Broker;
+use busbar_proto::{
+    limits::MESSAGE_BYTES_MAX,
+    ops::{
+        ListRestoresRequest, ListRestoresResponse, StartRestoreRequest, StartRestoreResponse,
+        restores_server::{Restores, RestoresServer},
+    },
+};
+use tonic::{Request, Response, Status};
+
+use super::{admin_read::AdminRead, convert};
+
+/// A request holds a URL and names of topics.
+const REQUEST_BYTES_MAX: usize = 1 << 20;
+
+pub(super) fn server(broker: Arc<Broker>) -> RestoresServer<RestoresService> {
+    RestoresServer::new(RestoresService { broker })
+        .max_decoding_message_size(REQUEST_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+pub(super) struct RestoresService {
+    broker: Arc<Broker>,
+}
+
+#[tonic::async_trait]
+impl Restores for RestoresService {
+    async fn start_restore(
+        &self,
+        request: Request<StartRestoreRequest>,
+    ) -> Result<Response<StartRestoreResponse>, Status> {
+        let (context, request) = convert::split(request);
+        Ok(Response::new(self.broker.restores.start(&context, request).await?))
+    }
+
+    async fn list_restores(
+        &self,
+        request: Request<ListRestoresRequest>,
+    ) -> Result<Response<ListRestoresResponse>, Status> {
+        let read = AdminRead::begin(&self.broker, request.metadata()).await;
+        let (context, _) = convert::split(request);
+        read.respond(self.broker.restores.list(&context).await)
+    }
+}

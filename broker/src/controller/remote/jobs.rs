@@ -1,0 +1,68 @@
+//! Tasks that run while this node leads a Raft group in one term, and the log of a step that is retried.
+
+use std::{collections::BTreeMap, fmt::Display, time::Duration};
+
+use busbar_proto::{GroupId, Term};
+use futures::future::BoxFuture;
+
+use crate::{cluster::LocalNode, env::Tasks};
+
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
+
+/// At most one task for each leadership.
+#[derive(Default)]
+pub(super) struct Jobs(BTreeMap<(GroupId, Term), Tasks>);
+
+impl Jobs {
+    /// Starts the tasks that are `due` and new, and cancels those that are not due.
+    pub(super) fn update<T>(
+        &mut self,
+        node: &LocalNode,
+        due: BTreeMap<(GroupId, Term), T>,
+        start: impl Fn(T) -> BoxFuture<'static, ()>,
+    ) {
+        self.0.extract_if(.., |key, _| !due.contains_key(key)).for_each(|(_, until)| until.cancel());
+        for (key, work) in due {
+            self.0.entry(key).or_insert_with(|| {
+                let (until, job) = (node.tasks.child(), start(work));
+                let handle = until.clone();
+                node.tasks.spawn("remote storage", async move {
+                    tokio::select! {
+                        biased;
+                        () = until.cancelled() => {}
+                        () = job => {}
+                    }
+                });
+                handle
+            });
+        }
+    }
+}
+
+/// Counts the failures of a step in a row. Only the first one and the recovery are logged.
+pub(super) struct Retries {
+    what: String,
+    pub(super) failures: u32,
+}
+
+impl Retries {
+    pub(super) fn of(what: String) -> Self {
+        Self { what, failures: 0 }
+    }
+
+    /// Returns how long to wait before the next attempt.
+    pub(super) fn failed(&mut self, error: &dyn Display) -> Duration {
+        if self.failures == 0 {
+            tracing::warn!(%error, "{} has failed; retrying", self.what);
+        }
+        self.failures = self.failures.saturating_add(1);
+        RETRY_DELAY_MIN.saturating_mul(1 << (self.failures - 1).min(10)).min(RETRY_DELAY_MAX)
+    }
+
+    pub(super) fn succeeded(&mut self) {
+        if std::mem::take(&mut self.failures) > 0 {
+            tracing::info!("{} works again", self.what);
+        }
+    }
+}

@@ -1,0 +1,236 @@
+//! Does this node's part of the restores in the catalog: the records of the Raft groups that it leads, and the offsets
+//! of the shards that it leads. Each step can be repeated, so a new leader needs no handover.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use busbar_machine::{
+    catalog::{Catalog, Command, Durability, Origin, RESTORE_CAUSE_BYTES_MAX, RestoreCommand},
+    group::{self, PartitionKey, RestoreGroup, SavedGroup},
+    remote::ObjectId,
+};
+use busbar_proto::{GroupId, PartitionId, Refusal, Term, TopicId};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use tokio::sync::Semaphore;
+
+use super::{
+    RemoteError,
+    jobs::{Jobs, Retries},
+    restore_set,
+};
+use crate::{
+    cluster::{LocalNode, LocalReplica, shard_topics::topic_updates},
+    env::BucketError,
+    groups::{
+        Shard,
+        shard::{no_leader, shard_of_text},
+    },
+    partition::{PartitionSet, remote::RemoteJob},
+    remote::{
+        Dir, MANIFESTS, Tree,
+        offsets::{Targets, fit},
+        visit_groups,
+    },
+};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The Raft groups that a node restores at once.
+const SETS_MAX: usize = 8;
+/// The proposals to one shard in flight.
+const PROPOSALS_MAX: usize = 16;
+/// The offsets in one proposal. With the largest delivery states they fit into an entry.
+const OFFSETS_PER_PROPOSAL_MAX: usize = 128;
+/// The topics that a shard restores together. Their ids fit into a command of the catalog.
+const TOPICS_MAX: usize = 1_000;
+/// An election is no failure to tell the operator of, unless a step fails this often.
+const QUIET_FAILURES_MAX: u32 = 3;
+
+enum Work {
+    Set { set: Arc<PartitionSet>, topic: TopicId, dir: Dir, manifest: Option<ObjectId> },
+    Shard(Arc<Shard>),
+}
+
+pub(in crate::controller) async fn run(node: Arc<LocalNode>) {
+    let (mut jobs, slots) = (Jobs::default(), Arc::new(Semaphore::new(SETS_MAX)));
+    let mut applied = node.catalog.group().machine().watch();
+    loop {
+        applied.mark_unchanged();
+        let (due, is_idle) =
+            node.catalog.read(|catalog| (due(&node, catalog), catalog.restores().running().is_empty()));
+        jobs.update(&node, due, |work| match work {
+            Work::Set { set, topic, dir, manifest } => {
+                restore_records(node.clone(), slots.clone(), set, topic, (dir, manifest)).boxed()
+            }
+            Work::Shard(shard) => restore_offsets(node.clone(), shard).boxed(),
+        });
+        match is_idle {
+            true if applied.changed().await.is_err() => return,
+            true => {}
+            false => tokio::time::sleep(CHECK_INTERVAL).await,
+        }
+    }
+}
+
+/// The directory of the cluster that a topic comes from.
+pub(crate) fn source_dir(node: &LocalNode, origin: &Origin) -> Dir {
+    let root = node.remote.root(&origin.url);
+    if origin.path.is_empty() { root } else { root.join(&origin.path) }
+}
+
+fn due(node: &LocalNode, catalog: &Catalog) -> BTreeMap<(GroupId, Term), Work> {
+    let (mut due, running) = (BTreeMap::new(), catalog.restores().running());
+    for (&topic, progress) in running {
+        let work = |first: &PartitionId| {
+            let (pin, origin) = (progress.pins.get(first)?, catalog.restores().origin(topic)?);
+            let set = node.replicas.get(catalog.set_of(topic, *first)?.group).and_then(LocalReplica::into_set)?;
+            let key = (set.group_id(), set.group().leadership().term);
+            let dir = source_dir(node, origin).topic(origin.topic).set(*first);
+            let leads = !set.group().is_stopped() && set.require_leading().is_ok();
+            leads.then(|| (key, Work::Set { set, topic, dir, manifest: pin.manifest() }))
+        };
+        due.extend(progress.sets_left.iter().filter_map(work));
+    }
+    if running.values().any(|progress| !progress.shards_left.is_empty()) {
+        let work = |shard: Arc<Shard>| Some(((shard.group_id(), shard.require_leading().ok()?), Work::Shard(shard)));
+        due.extend(node.replicas.shards().into_iter().filter_map(work));
+    }
+    due
+}
+
+async fn restore_records(
+    node: Arc<LocalNode>,
+    slots: Arc<Semaphore>,
+    set: Arc<PartitionSet>,
+    topic: TopicId,
+    (dir, manifest): (Dir, Option<ObjectId>),
+) {
+    let name = node.display_name(set.group_id());
+    let (mut retries, first) = (Retries::of(format!("the restore of {name}")), set.partitions()[0]);
+    let attempt = || async {
+        if let Some(id) = manifest {
+            let _slot = slots.acquire().await;
+            restore_set(&node, &set, &Tree::open(&dir, MANIFESTS, id).await?).await?;
+        }
+        if set.config().durability == Durability::Replicated {
+            // The replicas sync what they have acknowledged within this time.
+            tokio::time::sleep(2 * node.config.log.flush_interval_ms.duration()).await;
+        }
+        Ok::<_, RemoteError>(submit(&node, RestoreCommand::FinishSet { topic, first }).await?)
+    };
+    let _shown = ShownFailure(&set);
+    while let Err(error) = attempt().await {
+        set.remote().status.lock().failures.insert(RemoteJob::Restore, cause(&error));
+        failed(&node, &[topic], &mut retries, &error).await;
+    }
+    retries.succeeded();
+}
+
+/// Takes a failure out of the status when its job ends.
+struct ShownFailure<'a>(&'a PartitionSet);
+
+impl Drop for ShownFailure<'_> {
+    fn drop(&mut self) {
+        self.0.remote().status.lock().failures.remove(&RemoteJob::Restore);
+    }
+}
+
+async fn restore_offsets(node: Arc<LocalNode>, shard: Arc<Shard>) {
+    let mut retries = Retries::of(format!("the restore of the offsets in shard {}", shard.partition()));
+    for turn in (0..usize::MAX).cycle() {
+        let next = node.catalog.read(|catalog| next_topics(&node, catalog, shard.partition(), turn));
+        let Some((source, topics)) = next else {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            continue;
+        };
+        match write_offsets(&node, &shard, &source, &topics).await {
+            Ok(()) => retries.succeeded(),
+            Err(error) => failed(&node, &topics, &mut retries, &error).await,
+        }
+        node.catalog.catch_up().await;
+    }
+}
+
+/// Topics of one source whose offsets the shard lacks. The sources take turns, so that one that can't be read does
+/// not hold up another.
+fn next_topics(node: &LocalNode, catalog: &Catalog, shard: PartitionId, turn: usize) -> Option<(Dir, Vec<TopicId>)> {
+    let running = catalog.restores().running().iter();
+    let ready = running.filter(|(_, progress)| progress.shards_left.contains(&shard) && progress.is_pinned());
+    let ready: Vec<_> = ready.filter_map(|(id, _)| Some((*id, catalog.restores().origin(*id)?))).collect();
+    let (_, first) = ready.get(turn.checked_rem(ready.len())?)?;
+    let same = ready.iter().filter(|(_, origin)| (&origin.url, &origin.path) == (&first.url, &first.path));
+    Some((source_dir(node, first), same.map(|(id, _)| *id).take(TOPICS_MAX).collect()))
+}
+
+/// The partitions of those `topics` whose offsets the shard still lacks.
+fn targets(catalog: &Catalog, shard: PartitionId, topics: &[TopicId]) -> Targets {
+    let mut targets = Targets::new();
+    for &topic in topics {
+        let progress = catalog.restores().running().get(&topic).filter(|it| it.shards_left.contains(&shard));
+        let Some((progress, origin)) = progress.zip(catalog.restores().origin(topic)) else { continue };
+        for (first, pin) in &progress.pins {
+            let members = catalog.set_of(topic, *first).into_iter().flat_map(|set| set.members());
+            targets.extend(members.zip(pin.offsets()).map(|(partition, range)| {
+                (PartitionKey { topic: origin.topic, partition }, (PartitionKey { topic, partition }, range))
+            }));
+        }
+    }
+    targets
+}
+
+async fn write_offsets(node: &LocalNode, shard: &Shard, source: &Dir, topics: &[TopicId]) -> Result<(), RemoteError> {
+    // An earlier leader may have finished, and the topics may serve clients by now.
+    if !node.catalog.catch_up().await {
+        return Err(no_leader().into());
+    }
+    let (targets, mut parts) = (node.catalog.read(|catalog| targets(catalog, shard.partition(), topics)), Vec::new());
+    let add = |group: SavedGroup| {
+        let home = node.catalog.read(|catalog| shard_of_text(catalog, group.name.as_str()));
+        if home.is_some_and(|(home, _)| home == shard.partition()) {
+            let (mut group, _) = fit(group, &targets);
+            let offsets: Vec<_> = std::mem::take(&mut group.offsets).into_iter().collect();
+            let part = |some: &[_]| SavedGroup { offsets: some.iter().cloned().collect(), ..group.clone() };
+            parts.extend(offsets.chunks(OFFSETS_PER_PROPOSAL_MAX).map(part));
+        }
+    };
+    // The request that started the restore has reported what is damaged.
+    visit_groups(source, add).await?;
+    let proposals = stream::iter(parts).map(|group| propose(node, shard, group));
+    proposals.buffer_unordered(PROPOSALS_MAX).boxed().try_collect::<()>().await?;
+    Ok(submit(node, RestoreCommand::FinishShard { shard: shard.partition(), topics: topics.to_vec() }).await?)
+}
+
+async fn propose(node: &LocalNode, shard: &Shard, group: SavedGroup) -> Result<(), Refusal> {
+    let ids = group.offsets.keys().map(|key| key.topic);
+    let topics = node.catalog.read(|catalog| topic_updates(catalog, &shard.read(), [], ids)).ok_or_else(no_leader)?;
+    let command = RestoreGroup { group, topics, now_ms: node.clock.unix_ms() };
+    shard.propose(&group::Command::Restore(Box::new(command))).await.map(drop)
+}
+
+async fn submit(node: &LocalNode, command: RestoreCommand) -> Result<(), Refusal> {
+    node.catalog.submit(Command::Restore(command)).await.map(drop)
+}
+
+fn cause(error: &RemoteError) -> String {
+    let mut cause = match error {
+        RemoteError::Bucket(BucketError::Missing(_)) => {
+            format!("{error}. If the source still runs and has replaced it, delete the topic and restore it again")
+        }
+        _ => error.to_string(),
+    };
+    cause.truncate(cause.floor_char_boundary(RESTORE_CAUSE_BYTES_MAX));
+    cause
+}
+
+/// Tells the catalog of a failure, and waits for the next attempt. Groups that fail for different causes must not
+/// overwrite each other forever, so a failure is replaced only by the first one of a step.
+async fn failed(node: &LocalNode, topics: &[TopicId], retries: &mut Retries, error: &RemoteError) {
+    let (wait, is_first) = (retries.failed(error), retries.failures == 1);
+    let is_passing = matches!(error, RemoteError::Local(refusal) if refusal.reason.is_retryable());
+    for &topic in topics.iter().filter(|_| !is_passing || retries.failures > QUIET_FAILURES_MAX) {
+        let is_shown = node.catalog.read(|it| it.restores().running().get(&topic).map(|it| it.failure.is_some()));
+        if is_shown.is_some_and(|is_shown| is_first || !is_shown) {
+            // If this fails, the next attempt tries again.
+            let _ = submit(node, RestoreCommand::Fail { topic, cause: cause(error) }).await;
+        }
+    }
+    tokio::time::sleep(wait).await;
+}

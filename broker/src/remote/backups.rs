@@ -1,0 +1,136 @@
+//! The backups of the catalog and of the shards' offsets: their names, and how the newest readable one is found.
+//!
+//! Invariant: a name has the log position of the state that it copies. So neither a deposed leader nor a late PUT can
+//! make an older state the newest, and a recovery, which skips terms, comes after all that it has lost.
+
+use std::{collections::BTreeSet, fmt, str::FromStr};
+
+use busbar_machine::{codec::DecodeError, remote::Backup};
+
+use super::Dir;
+use crate::env::BucketError;
+
+/// Above the largest shard, and the largest catalog.
+const BACKUP_BYTES_MAX: u64 = 256 << 20;
+/// How many of the newest copies are tried.
+const CANDIDATES_MAX: usize = 8;
+/// How often a directory is listed again because a running cluster has deleted what was listed.
+const LISTINGS_MAX: usize = 5;
+
+/// The name of a backup. Later states have higher names.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct BackupName {
+    /// Rises when the Raft log has gone back, because all data directories were restored from older copies.
+    pub generation: u64,
+    /// The term and index of an entry that the state includes.
+    pub applied: (u64, u64),
+    /// A version of the catalog that the writer had.
+    pub catalog_version: u64,
+}
+
+impl fmt::Display for BackupName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { generation, applied: (term, index), catalog_version } = self;
+        write!(f, "{generation:04}-{term:010}-{index:012}-{catalog_version:012}")
+    }
+}
+
+impl FromStr for BackupName {
+    type Err = ();
+
+    fn from_str(text: &str) -> Result<Self, ()> {
+        let numbers: Vec<u64> = text.splitn(4, '-').map_while(|number| number.parse().ok()).collect();
+        let [generation, term, index, catalog_version] = numbers[..] else { return Err(()) };
+        let name = Self { generation, applied: (term, index), catalog_version };
+        if name.to_string() == text { Ok(name) } else { Err(()) }
+    }
+}
+
+/// The newest readable object of a directory.
+pub struct Newest<T> {
+    /// `None` if there is none.
+    pub found: Option<T>,
+    /// The newer ones that can't be read.
+    pub damage: Vec<BucketError>,
+}
+
+impl Dir {
+    /// In a cluster's directory, that of the catalog's backups.
+    #[must_use]
+    pub fn catalog(&self) -> Self {
+        self.join("catalog")
+    }
+
+    /// In a cluster's directory, the one that has a directory of backups for each shard.
+    #[must_use]
+    pub fn groups(&self) -> Self {
+        self.join("groups")
+    }
+
+    /// The highest names of one kind, ascending.
+    pub(crate) async fn highest<N: FromStr + Ord>(&self) -> Result<BTreeSet<N>, BucketError> {
+        let mut names = BTreeSet::new();
+        let add = |name: &str| {
+            names.extend(name.parse::<N>().ok());
+            if names.len() > CANDIDATES_MAX {
+                names.pop_first();
+            }
+        };
+        self.visit(add).await.map(|()| names)
+    }
+
+    /// Tries to `load` the highest names in turn.
+    pub(super) async fn newest<N: FromStr + Ord, T, F: Future<Output = Result<T, BucketError>>>(
+        &self,
+        load: impl Fn(N) -> F,
+    ) -> Result<Newest<T>, BucketError> {
+        'listing: for _ in 0..LISTINGS_MAX {
+            let (mut names, mut damage) = (self.highest::<N>().await?, Vec::new());
+            while let Some(name) = names.pop_last() {
+                match load(name).await {
+                    Ok(found) => return Ok(Newest { found: Some(found), damage }),
+                    Err(BucketError::Missing(_)) => continue 'listing,
+                    Err(error @ BucketError::Damaged(_)) => damage.push(error),
+                    Err(outage) => return Err(outage),
+                }
+            }
+            return Ok(Newest { found: None, damage });
+        }
+        Err(BucketError::Unavailable(format!("the objects in {self} are deleted faster than they can be read")))
+    }
+
+    /// One backup: its content, and when it was written.
+    pub(crate) async fn backup<T>(
+        &self,
+        name: BackupName,
+        decode: fn(&[u8]) -> Result<T, DecodeError>,
+    ) -> Result<(T, i64), BucketError> {
+        let name = name.to_string();
+        let backup = Backup::decode(&self.get(&name, BACKUP_BYTES_MAX).await?);
+        backup.and_then(|it| Ok((decode(&it.content)?, it.written_ms))).map_err(|error| self.damaged(&name, error))
+    }
+
+    /// The newest readable backup, as [`Self::backup`] returns it.
+    pub(crate) async fn newest_backup<T>(
+        &self,
+        decode: fn(&[u8]) -> Result<T, DecodeError>,
+    ) -> Result<Newest<(T, i64)>, BucketError> {
+        self.newest(|name| self.backup(name, decode)).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_has_one_spelling_and_the_term_outranks_the_index() {
+        let name = |generation, term, index| BackupName { generation, applied: (term, index), catalog_version: 7 };
+        let names = [name(0, 2, 900), name(0, 2, 1_000), name(0, 100_002, 5), name(1, 1, 1)];
+        assert!(names.is_sorted() && names.map(|name| name.to_string()).is_sorted());
+        assert_eq!(names.map(|name| name.to_string().parse()), names.map(Ok));
+        for text in ["", "0-2-900-7", "0000-0000000002-000000000900", "0000-0000000002-000000000900-000000000007-1"] {
+            assert_eq!(text.parse::<BackupName>(), Err(()), "{text}");
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! Finds a cluster in a bucket, for a restore and for the tools. It only reads.
+
+use std::time::Duration;
+
+use busbar_machine::{
+    catalog::Catalog,
+    group::{SavedGroup, SavedGroups},
+};
+use busbar_proto::{ErrorCode, Reason, Refusal};
+
+use super::{Dir, MANIFESTS, Tree, backups::Newest};
+use crate::env::BucketError;
+
+/// The most clusters that an error lists.
+const LISTED_CLUSTERS_MAX: usize = 20;
+
+/// Which cluster under a URL is meant.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ClusterChoice<'a> {
+    /// Its id; `None` if there is only one.
+    pub wanted: Option<&'a str>,
+    /// The id of the cluster that looks for it.
+    pub own: Option<&'a str>,
+    /// The time, for the ages in an error.
+    pub now_ms: i64,
+}
+
+/// One cluster's directory.
+pub struct SourceCluster {
+    pub dir: Dir,
+    /// Its catalog, and when that was copied.
+    pub catalog: Newest<(Catalog, i64)>,
+}
+
+impl SourceCluster {
+    /// `root` is a cluster's `remote.url`, or the cluster's directory in it.
+    ///
+    /// # Errors
+    /// The bucket can't be read, or has not exactly one such cluster.
+    pub async fn find(root: &Dir, choice: ClusterChoice<'_>) -> Result<Self, Refusal> {
+        let names = root.list_dirs().await.map_err(|error| refusal(&error))?;
+        let dir = match is_cluster(&names) {
+            true => root.clone(),
+            false => root.join(choose(root, names, choice).await?),
+        };
+        let catalog = dir.catalog().newest_backup(Catalog::decode).await.map_err(|error| refusal(&error))?;
+        let id = catalog.found.as_ref().and_then(|(catalog, _)| catalog.incarnation());
+        let fault = match id {
+            Some(id) if Some(id) == choice.own => "this cluster's own directory: restore into another cluster".into(),
+            Some(id) if choice.wanted.is_some_and(|wanted| wanted != id) => format!("the directory of cluster {id}"),
+            _ => return Ok(Self { dir, catalog }),
+        };
+        Err(Refusal::new(Reason::InvalidArgument, format!("{dir} is {fault}")))
+    }
+
+    /// The newest readable catalog, and when it was copied.
+    ///
+    /// # Errors
+    /// There is none.
+    pub fn require_catalog(&self) -> Result<&(Catalog, i64), Refusal> {
+        self.catalog.found.as_ref().ok_or_else(|| {
+            let cause = self.catalog.damage.first().map_or_else(|| "it has none".to_owned(), ToString::to_string);
+            let message = format!("{} has no readable backup of the catalog: {cause}", self.dir);
+            Refusal::new(Reason::FailedPrecondition, message)
+        })
+    }
+}
+
+/// The newest readable tree in a Raft group's directory.
+pub(crate) async fn newest_tree(dir: &Dir) -> Result<Newest<Tree>, BucketError> {
+    dir.join(MANIFESTS).newest(|id| Tree::open(dir, MANIFESTS, id)).await
+}
+
+/// Passes each group in the newest readable backups of a cluster's shards to `visit`. Returns each shard's directory
+/// with the damage in it, and whether a backup was read.
+pub(crate) async fn visit_groups(
+    cluster: &Dir,
+    mut visit: impl FnMut(SavedGroup),
+) -> Result<Vec<(String, Newest<()>)>, BucketError> {
+    let mut shards = Vec::new();
+    for shard in cluster.groups().list_dirs().await? {
+        let Newest { found, damage } = cluster.groups().join(&shard).newest_backup(SavedGroups::decode).await?;
+        let found = found.map(|(SavedGroups(groups), _)| groups.into_iter().for_each(&mut visit));
+        shards.push((shard, Newest { found, damage }));
+    }
+    Ok(shards)
+}
+
+/// The error for an operator. Repeating the request at once would not help.
+pub(crate) fn refusal(error: &BucketError) -> Refusal {
+    Refusal::new(Reason::FailedPrecondition, error.to_string())
+}
+
+fn is_cluster(dirs: &[String]) -> bool {
+    dirs.iter().any(|name| name == "catalog")
+}
+
+async fn choose(root: &Dir, mut names: Vec<String>, choice: ClusterChoice<'_>) -> Result<String, Refusal> {
+    if let Some(wanted) = names.iter().find(|name| Some(name.as_str()) == choice.wanted) {
+        return Ok(wanted.clone());
+    }
+    names.retain(|name| Some(name.as_str()) != choice.own);
+    let (mut clusters, more) = (Vec::new(), names.len().saturating_sub(LISTED_CLUSTERS_MAX));
+    for name in names.into_iter().take(LISTED_CLUSTERS_MAX) {
+        // Decoding a catalog is the costly part, and the age needs only the envelope.
+        let newest = root.join(&name).catalog().newest_backup(|_| Ok(())).await.map_err(|error| refusal(&error))?;
+        let state = match newest.found {
+            Some(((), written_ms)) => {
+                let age = Duration::from_secs(choice.now_ms.saturating_sub(written_ms).max(0).unsigned_abs() / 1000);
+                format!("catalog backed up {} ago", humantime::format_duration(age))
+            }
+            None if newest.damage.is_empty() => continue,
+            None => "its catalog is damaged".to_owned(),
+        };
+        clusters.push((name, state));
+    }
+    let listed = clusters.iter().map(|(id, state)| format!("{id} ({state})"));
+    let listed = listed.chain((more > 0).then(|| format!("{more} more directories"))).collect::<Vec<_>>().join(", ");
+    match (choice.wanted, &clusters[..]) {
+        (None, [(only, _)]) if more == 0 => Ok(only.clone()),
+        (_, []) if more == 0 => {
+            let other = if choice.own.is_some() { "another" } else { "a" };
+            let message = format!("{root} has no backup of {other} cluster: name that cluster's remote.url");
+            Err(ErrorCode::NotFound.refusal(message))
+        }
+        (Some(_), _) => Err(ErrorCode::NotFound.refusal(format!("{root} has no cluster with that id, only {listed}"))),
+        (None, _) => {
+            let message = format!("{root} has several clusters; choose one with --cluster: {listed}");
+            Err(Refusal::new(Reason::InvalidArgument, message))
+        }
+    }
+}

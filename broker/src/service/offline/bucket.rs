@@ -1,0 +1,309 @@
+//! Verifies and exports what a cluster has in its bucket, without a node. It only reads.
+//!
+//! The cluster may be running. Its sweep deletes a manifest before its objects, so a missing object is damage only while
+//! its manifest exists. Otherwise the scan goes on in the newest one.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
+
+use busbar_machine::{
+    catalog::{Catalog, Topic},
+    codec::DecodeError,
+    group::SavedGroups,
+    remote::{Extent, LoggedBatch, ObjectId, Part, PartKind, logged_batches},
+};
+use busbar_proto::{Offset, PartitionId, TopicId, batch};
+use bytes::Bytes;
+
+use super::Offsets;
+use crate::{
+    env::BucketError,
+    remote::{BackupName, Block, DIVERGED, Dir, MANIFESTS, SourceCluster, Tree, newest_tree},
+};
+
+/// One Raft group's directory.
+pub struct RemoteGroup {
+    /// The topic's name, or its id if the catalog's backup lacks it.
+    pub topic: String,
+    /// Ascending. Empty if the catalog's backup lacks the topic.
+    pub partitions: Vec<u32>,
+    dir: Dir,
+}
+
+/// An object that is damaged or missing.
+#[derive(Clone, Debug)]
+pub struct RemoteFinding {
+    /// `None` for a backup.
+    pub topic: Option<String>,
+    /// The records that can't be read, by partition. Never empty: if no partition can be named, one element has none.
+    pub offsets: Vec<(Option<u32>, Offsets)>,
+    /// The object, and what is wrong with it.
+    pub cause: String,
+}
+
+/// One step of a scan.
+pub enum Scanned {
+    /// A stored batch. Its records below `from` are deleted. Each partition's offsets ascend within one manifest.
+    Batch {
+        partition: u32,
+        batch: Bytes,
+        from: Offset,
+    },
+    Damage(RemoteFinding),
+}
+
+/// What a scan reads.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Selection {
+    /// Only this partition.
+    pub partition: Option<u32>,
+    /// The manifests of lost histories in place of the newest one.
+    pub is_diverged: bool,
+}
+
+/// The Raft groups of the topic with this name or id, or of all topics that are not deleted.
+///
+/// # Errors
+/// The bucket can't be read, or has no such topic.
+pub async fn remote_groups(source: &SourceCluster, only: Option<&str>) -> Result<Vec<RemoteGroup>, String> {
+    let (catalog, mut groups) = (source.catalog.found.as_ref().map(|(catalog, _)| catalog), Vec::new());
+    let is_wanted = |name: &str| only.is_none_or(|only| only == name);
+    for (catalog, topic) in catalog.into_iter().flat_map(|it| it.topics().iter().map(move |topic| (it, topic))) {
+        let (remote, name) = (topic.config.remote, topic.name.as_str());
+        if remote.is_enabled && !remote.is_restoring && is_wanted(name) {
+            groups.extend(catalog.placement().sets_of(topic).map(|set| RemoteGroup {
+                topic: name.to_owned(),
+                partitions: set.members().map(PartitionId::get).collect(),
+                dir: source.dir.topic(topic.id).set(set.partition),
+            }));
+        }
+    }
+    let is_known =
+        |it: &Catalog, id| it.topics().by_id(id).is_some() || it.deleted_topics().iter().any(|it| it.0 == id);
+    for name in source.dir.topics().list_dirs().await.map_err(|error| error.to_string())? {
+        let Some(id) = name.parse::<TopicId>().ok().filter(|_| is_wanted(&name)) else { continue };
+        if !catalog.is_some_and(|catalog| is_known(catalog, id)) {
+            let (dir, sets) = (source.dir.topic(id), source.dir.topic(id).list_dirs().await);
+            let group = |set| RemoteGroup { topic: name.clone(), partitions: Vec::new(), dir: dir.join(set) };
+            groups.extend(sets.map_err(|error| error.to_string())?.into_iter().map(group));
+        }
+    }
+    let Some(name) = only.filter(|_| groups.is_empty()) else { return Ok(groups) };
+    let (catalog, _) = source.require_catalog().map_err(|refusal| refusal.message)?;
+    catalog.topics().require_records(name).map_err(|unknown| format!("in {}, {}", source.dir, unknown.message))?;
+    Err(format!("topic {name} has no records in {}: it has no remote storage, or is being restored", source.dir))
+}
+
+/// Checks every backup of the catalog and of the shards. Returns their number and their damage.
+///
+/// # Errors
+/// The bucket can't be read.
+pub async fn verify_backups(source: &SourceCluster) -> Result<(usize, Vec<RemoteFinding>), BucketError> {
+    type Check = fn(&[u8]) -> Result<(), DecodeError>;
+    let groups = source.dir.groups();
+    let mut shards: BTreeSet<String> = groups.list_dirs().await?.into_iter().collect();
+    let topic = source.catalog.found.as_ref().and_then(|(catalog, _)| catalog.topics().groups_topic());
+    shards.extend((0..topic.map_or(0, Topic::partition_count)).map(|shard| shard.to_string()));
+    let mut dirs: Vec<(Dir, Check)> = vec![(source.dir.catalog(), |bytes| Catalog::decode(bytes).map(drop))];
+    for shard in shards {
+        dirs.push((groups.join(shard), |bytes| SavedGroups::decode(bytes).map(drop)));
+    }
+    let (mut count, mut causes) = (0, Vec::new());
+    for (dir, check) in dirs {
+        let mut names = Vec::new();
+        dir.visit(|name| names.extend(name.parse::<BackupName>())).await?;
+        causes.extend(names.is_empty().then(|| format!("{dir} has no backup")));
+        count += names.len();
+        for name in names {
+            match dir.backup(name, check).await {
+                Ok(_) | Err(BucketError::Missing(_)) => {}
+                Err(BucketError::Damaged(cause)) => causes.push(cause),
+                Err(outage) => return Err(outage),
+            }
+        }
+    }
+    let finding = |cause| RemoteFinding { topic: None, offsets: vec![(None, Offsets::default())], cause };
+    Ok((count, causes.into_iter().map(finding).collect()))
+}
+
+impl RemoteGroup {
+    /// Passes the group's batches and damage to `each`. Returns the number of manifests that it has read.
+    ///
+    /// # Errors
+    /// The first error of `each`; the bucket can't be read.
+    pub async fn scan<E: From<BucketError>>(
+        &self,
+        selection: Selection,
+        mut each: impl FnMut(Scanned) -> Result<(), E>,
+    ) -> Result<usize, E> {
+        let (mut trees, mut damage) = (Vec::new(), Vec::new());
+        if selection.is_diverged {
+            let mut ids = Vec::new();
+            self.dir.join(DIVERGED).visit(|name| ids.extend(name.parse::<ObjectId>())).await?;
+            for id in ids {
+                match Tree::open(&self.dir, DIVERGED, id).await {
+                    Ok(tree) => trees.push(tree),
+                    Err(outage @ BucketError::Unavailable(_)) => return Err(outage.into()),
+                    Err(error) => damage.push(error),
+                }
+            }
+        } else {
+            let newest = newest_tree(&self.dir).await?;
+            (trees, damage) = (newest.found.into_iter().collect(), newest.damage);
+            if trees.is_empty() && damage.is_empty() && !self.partitions.is_empty() {
+                damage.push(BucketError::Missing(format!("{} has no manifest", self.dir)));
+            }
+        }
+        for error in damage {
+            let known = trees.first().filter(|_| !selection.is_diverged).map(Tree::manifest);
+            let from = |partition| known.map(|it| it.offsets_of(PartitionId::new(partition)).end.get());
+            let offsets = self.partitions.iter().map(|&partition| (Some(partition), Offsets(from(partition), None)));
+            each(self.finding(offsets.collect(), &error))?;
+        }
+        let count = trees.len();
+        for tree in trees {
+            let is_wanted = |partition: &PartitionId| selection.partition.is_none_or(|only| only == partition.get());
+            let offsets = tree.manifest().offsets.iter().filter(|(partition, _)| is_wanted(partition));
+            let left = offsets.map(|(partition, range)| (*partition, range.start..range.end)).collect();
+            Scan { group: self, tree, left, each: &mut each }.run(!selection.is_diverged).await?;
+        }
+        Ok(count)
+    }
+
+    fn finding(&self, mut offsets: Vec<(Option<u32>, Offsets)>, error: &BucketError) -> Scanned {
+        offsets.extend(offsets.is_empty().then_some((None, Offsets::default())));
+        Scanned::Damage(RemoteFinding { topic: Some(self.topic.clone()), offsets, cause: error.to_string() })
+    }
+}
+
+struct Scan<'a, F> {
+    group: &'a RemoteGroup,
+    tree: Tree,
+    /// The offsets that are neither passed on nor reported.
+    left: BTreeMap<PartitionId, Range<Offset>>,
+    each: &'a mut F,
+}
+
+impl<E: From<BucketError>, F: FnMut(Scanned) -> Result<(), E>> Scan<'_, F> {
+    async fn run(mut self, may_be_swept: bool) -> Result<(), E> {
+        let roots = |tree: &Tree| tree.manifest().roots.iter().rev().cloned().collect::<Vec<_>>();
+        let mut stack = roots(&self.tree);
+        while let Some(part) = stack.pop() {
+            if !part.extents.iter().any(|extent| self.wanted(extent).is_some()) {
+                continue;
+            }
+            let read = match part.kind {
+                PartKind::Index => self.tree.children(&part).await.map(|children| (children, Vec::new())),
+                _ => self.tree.download(&part).await.map(|blocks| (Vec::new(), blocks)),
+            };
+            match read {
+                Ok((children, blocks)) => {
+                    stack.extend(children.into_iter().rev());
+                    for (block, bytes) in blocks {
+                        let batches = logged_batches(&bytes, block.offsets()).collect::<Result<_, _>>();
+                        self.pass_on(&block, batches.map_err(|error| self.tree.damaged(&block, error)))?;
+                    }
+                }
+                Err(outage @ BucketError::Unavailable(_)) => return Err(outage.into()),
+                Err(BucketError::Missing(_)) if may_be_swept && self.is_swept().await? => {
+                    // Without any manifest, the topic has been deleted.
+                    let Some(tree) = newest_tree(&self.group.dir).await?.found else { return Ok(()) };
+                    for (partition, left) in &mut self.left {
+                        left.start = left.start.max(tree.manifest().offsets_of(*partition).start);
+                    }
+                    (stack, self.tree) = (roots(&tree), tree);
+                }
+                Err(BucketError::Damaged(_)) if part.kind == PartKind::Footer && self.salvage(&part).await? => {}
+                Err(error) => self.lose(&part.extents, &error)?,
+            }
+        }
+        let ends: Vec<_> = self.left.iter().map(|(partition, left)| (*partition, left.end)).collect();
+        ends.into_iter().try_for_each(|(partition, end)| self.require_covered(partition, end))
+    }
+
+    async fn is_swept(&self) -> Result<bool, BucketError> {
+        match Tree::open(&self.group.dir, MANIFESTS, self.tree.manifest().id).await {
+            Err(outage @ BucketError::Unavailable(_)) => Err(outage),
+            opened => Ok(matches!(opened, Err(BucketError::Missing(_)))),
+        }
+    }
+
+    /// Reads a damaged object block by block. Returns false if its footer can't be read.
+    async fn salvage(&mut self, footer: &Part) -> Result<bool, E> {
+        for extent in &footer.extents {
+            while let Some(wanted) = self.wanted(extent) {
+                let block = match self.tree.block_at(extent.partition, wanted.start).await {
+                    Err(outage @ BucketError::Unavailable(_)) => return Err(outage.into()),
+                    Err(_) => return Ok(false),
+                    Ok(block) => block,
+                };
+                let batches = self.tree.batches(&block, block.extent.start).await;
+                self.pass_on(&block, batches)?;
+            }
+        }
+        Ok(true)
+    }
+
+    /// The offsets of `extent` that are left.
+    fn wanted(&self, extent: &Extent) -> Option<Range<Offset>> {
+        let left = self.left.get(&extent.partition)?;
+        Some(left.start.max(extent.start)..left.end.min(extent.end)).filter(|wanted| !wanted.is_empty())
+    }
+
+    /// Marks the offsets of `extent` as done, and returns those that were left.
+    fn take(&mut self, extent: &Extent) -> Result<Option<Range<Offset>>, E> {
+        let Some(wanted) = self.wanted(extent) else { return Ok(None) };
+        self.require_covered(extent.partition, wanted.start)?;
+        self.left.entry(extent.partition).and_modify(|left| left.start = wanted.end);
+        Ok(Some(wanted))
+    }
+
+    fn require_covered(&mut self, partition: PartitionId, until: Offset) -> Result<(), E> {
+        let Some(left) = self.left.get(&partition).filter(|left| left.start < until) else { return Ok(()) };
+        let offsets = vec![(Some(partition.get()), Offsets(Some(left.start.get()), Some(until.get())))];
+        (self.each)(self.group.finding(offsets, &self.tree.damaged_manifest("no object has these offsets")))
+    }
+
+    fn lose(&mut self, extents: &[Extent], error: &BucketError) -> Result<(), E> {
+        let mut offsets = Vec::new();
+        for extent in extents {
+            let lost = self.take(extent)?.map(|lost| Offsets(Some(lost.start.get()), Some(lost.end.get())));
+            offsets.extend(lost.map(|lost| (Some(extent.partition.get()), lost)));
+        }
+        if offsets.is_empty() { Ok(()) } else { (self.each)(self.group.finding(offsets, error)) }
+    }
+
+    fn pass_on(&mut self, block: &Block, batches: Result<Vec<LoggedBatch>, BucketError>) -> Result<(), E> {
+        let checked = batches.and_then(|it| check(&it).map(|()| it).map_err(|cause| self.tree.damaged(block, cause)));
+        let batches = match checked {
+            Ok(batches) => batches,
+            Err(outage @ BucketError::Unavailable(_)) => return Err(outage.into()),
+            Err(error) => return self.lose(&[block.extent], &error),
+        };
+        let (Some(wanted), partition) = (self.take(&block.extent)?, block.extent.partition.get()) else {
+            return Ok(());
+        };
+        for LoggedBatch { summary, batch, .. } in batches {
+            if !summary.is_marker() && summary.next_offset() > wanted.start && summary.base_offset < wanted.end {
+                (self.each)(Scanned::Batch { partition, batch, from: wanted.start })?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Checks each batch against its own checksum and its summary, and that their offsets ascend.
+fn check(batches: &[LoggedBatch]) -> Result<(), String> {
+    let mut next = Offset::ZERO;
+    for LoggedBatch { summary, batch, .. } in batches {
+        let offset = summary.base_offset;
+        let header = batch::verify_stored(batch).map_err(|error| format!("the batch at offset {offset}: {error}"))?;
+        if header.base_offset != offset || offset < next {
+            return Err(format!("the batch at offset {offset} is out of order"));
+        }
+        next = summary.next_offset();
+    }
+    Ok(())
+}

@@ -1,0 +1,185 @@
+//! Plans the rest of a full restore: ACL rules, users, quotas, the configs of groups, and policies.
+//!
+//! Invariants: nothing that this cluster has is replaced, and the caller can still administer it.
+
+use std::collections::BTreeMap;
+
+use busbar_machine::catalog::{
+    Access, AclCommand, AnyRule, Catalog, Command, Effect, Entity, EntityChange, EntityValues, PolicyAction,
+    PolicyCommand, QueueTexts, Requester, UserChange, UserCommand,
+};
+use busbar_proto::{Reason, Refusal};
+
+use super::{Trial, skip};
+
+/// The rules in one command. They fit with the longest names.
+const RULES_PER_COMMAND: usize = 16;
+const EXISTS: &str = "this cluster has its own";
+
+/// The commands, in the order in which they are submitted.
+#[derive(Default)]
+pub(super) struct Settings {
+    /// The rules that deny, so that an interrupted restore allows no more than the source did.
+    pub(super) denials: Vec<Command>,
+    pub(super) others: Vec<Command>,
+    /// They need their topics.
+    pub(super) policies: Vec<Command>,
+}
+
+impl Settings {
+    /// `caller` is `None` if no rule can take its rights.
+    pub(super) fn plan(trial: &mut Trial, theirs: &Catalog, caller: Option<Requester<'_>>) -> Result<Self, Refusal> {
+        let caller = caller.filter(|caller| is_admin(&trial.catalog, *caller));
+        let denials = rules(trial, theirs, Effect::Deny, caller)?;
+        let mut others = rules(trial, theirs, Effect::Allow, None)?;
+        if caller.is_some_and(|caller| !is_admin(&trial.catalog, caller)) {
+            let message = "the source's ACL rules would lock the caller out: restore as one of security.admins";
+            return Err(Refusal::new(Reason::FailedPrecondition, message));
+        }
+        others.extend(users(trial, theirs)?);
+        others.extend(configs(trial, theirs)?);
+        Ok(Self { denials, others, policies: policies(trial, theirs) })
+    }
+}
+
+fn is_admin(catalog: &Catalog, caller: Requester<'_>) -> bool {
+    catalog.decide(caller, Access::Admin).is_allowed()
+}
+
+/// The commands for the rules with one effect, except those that lock `caller` out.
+fn rules(
+    trial: &mut Trial,
+    theirs: &Catalog,
+    effect: Effect,
+    caller: Option<Requester<'_>>,
+) -> Result<Vec<Command>, Refusal> {
+    let (mut native, mut kafka, own) = (BTreeMap::new(), Vec::new(), trial.catalog.acls().all());
+    for rule in theirs.acls().all() {
+        let (is_known, may_apply) = match &rule {
+            AnyRule::Native(it) if it.effect == effect => (
+                trial.catalog.acls().find(effect, &it.principal, &it.permission).is_some(),
+                caller.filter(|caller| it.applies_to(caller.principal)),
+            ),
+            AnyRule::Kafka(it) if it.acl.effect == effect => (
+                own.iter().any(|own| matches!(own, AnyRule::Kafka(own) if own.acl == it.acl)),
+                caller.filter(|caller| caller.is_named_by(&it.acl)),
+            ),
+            _ => continue,
+        };
+        if may_apply.is_some_and(|caller| locks_out(&trial.catalog, &rule, caller)) {
+            skip(&mut trial.report, "acl", &rule, "it would lock the caller out");
+        } else if !is_known {
+            trial.report.acl_rules += 1;
+            match rule {
+                AnyRule::Native(it) => native.entry(it.principal.to_string()).or_insert_with(Vec::new).push(it),
+                AnyRule::Kafka(it) => kafka.push(it.acl),
+            }
+        }
+    }
+    let native = native.values().flat_map(|rules| rules.chunks(RULES_PER_COMMAND)).map(|rules| {
+        let permissions = rules.iter().map(|rule| rule.permission.clone()).collect();
+        AclCommand::Add { effect, principal: rules[0].principal.clone(), permissions }
+    });
+    let kafka = kafka.chunks(RULES_PER_COMMAND).map(|acls| AclCommand::AddKafka { acls: acls.to_vec() });
+    native.chain(kafka).map(Command::Acl).map(|command| trial.apply(&command).map(|()| command)).collect()
+}
+
+fn locks_out(catalog: &Catalog, rule: &AnyRule, caller: Requester<'_>) -> bool {
+    let command = match rule.clone() {
+        AnyRule::Native(it) => {
+            AclCommand::Add { effect: it.effect, principal: it.principal, permissions: vec![it.permission] }
+        }
+        AnyRule::Kafka(it) => AclCommand::AddKafka { acls: vec![it.acl] },
+    };
+    let mut catalog = catalog.clone();
+    catalog.apply(Command::Acl(command)).into_result().is_ok() && !is_admin(&catalog, caller)
+}
+
+fn users(trial: &mut Trial, theirs: &Catalog) -> Result<Vec<Command>, Refusal> {
+    let (mut commands, seen) = (Vec::new(), trial.catalog.users().revision());
+    for (name, user) in theirs.users().iter() {
+        match trial.catalog.users().get(name) {
+            Some(own) if (&own.token, &own.passwords) == (&user.token, &user.passwords) => {}
+            Some(_) => skip(&mut trial.report, "user", name, EXISTS),
+            None => {
+                let (change, now_ms) = (UserChange::Restore(Box::new(user.clone())), trial.report.now_ms);
+                let command = Command::ChangeUser(UserCommand { name: name.to_owned(), seen, now_ms, change });
+                trial.apply(&command)?;
+                trial.report.users += 1;
+                commands.push(command);
+            }
+        }
+    }
+    Ok(commands)
+}
+
+/// The quotas and the configs of groups. Those of brokers are about the source's nodes.
+fn entities(catalog: &Catalog) -> BTreeMap<Entity, (EntityValues, QueueTexts)> {
+    let (configs, mut all) = (catalog.entity_configs(), BTreeMap::<_, (EntityValues, QueueTexts)>::new());
+    for (entity, values) in configs.iter().filter(|(entity, _)| !matches!(entity, Entity::Broker(_))) {
+        all.entry(entity.clone()).or_default().0 = values.clone();
+    }
+    for (group, texts) in configs.queues() {
+        all.entry(Entity::Group(group.clone())).or_default().1 = texts.clone();
+    }
+    all
+}
+
+fn configs(trial: &mut Trial, theirs: &Catalog) -> Result<Vec<Command>, Refusal> {
+    let (mut commands, own) = (Vec::new(), entities(&trial.catalog));
+    for (entity, wanted) in entities(theirs) {
+        match own.get(&entity) {
+            Some(own) if *own == wanted => {}
+            Some(_) => skip(&mut trial.report, "config", entity_text(&entity), EXISTS),
+            None => {
+                let values = wanted.0.into_iter().map(|(name, value)| (name, Some(value))).collect();
+                let texts = wanted.1.into_iter().map(|(name, text)| (name, Some(text))).collect();
+                let command = Command::ConfigureEntity(EntityChange { entity, number: rand::random(), values, texts });
+                trial.apply(&command)?;
+                trial.report.configs += 1;
+                commands.push(command);
+            }
+        }
+    }
+    Ok(commands)
+}
+
+fn entity_text(entity: &Entity) -> String {
+    match entity {
+        Entity::Group(name) => format!("group '{name}'"),
+        Entity::Broker(name) => format!("broker '{name}'"),
+        Entity::Clients { user, client_id } => {
+            let parts = [("user", user), ("client id", client_id)].into_iter();
+            let parts = parts.filter_map(|(kind, name)| Some(format!("{kind} '{}'", name.as_ref()?)));
+            format!("quota of {}", parts.collect::<Vec<_>>().join(", "))
+        }
+    }
+}
+
+fn policies(trial: &mut Trial, theirs: &Catalog) -> Vec<Command> {
+    let mut commands = Vec::new();
+    for version in theirs.policies().in_force() {
+        let (document, applied) = (&version.document, &version.applied);
+        let own = trial.catalog.policies().in_force().find(|own| own.document.name == document.name);
+        match own.map(|own| own.document.json == document.json) {
+            Some(true) => {}
+            Some(false) => skip(&mut trial.report, "policy", &document.name, EXISTS),
+            None => {
+                let command = Command::Policies(PolicyCommand {
+                    number: rand::random(),
+                    author: applied.author.clone(),
+                    // With its own time, a fault that has ended does not begin again.
+                    now_ms: applied.at_ms,
+                    expected_version: Some(0),
+                    action: PolicyAction::Apply(vec![document.clone()]),
+                });
+                match trial.apply(&command) {
+                    Ok(()) => commands.push(command),
+                    Err(refusal) => skip(&mut trial.report, "policy", &document.name, refusal.message),
+                }
+            }
+        }
+    }
+    trial.report.policies = super::count(&commands);
+    commands
+}
