@@ -82,6 +82,7 @@ mod remote_storage;
 mod remote_topics;
 mod request_reply;
 mod restore;
+mod restore_command;
 mod retention;
 mod secure_commands;
 mod securing;

@@ -31,6 +31,7 @@ mod partition_rules;
 mod partition_trace;
 mod partition_transactions;
 mod remote;
+mod restores;
 mod shared_group;
 mod support;
 mod topic_growth;

@@ -13,6 +13,7 @@ mod rebuild;
 mod remote;
 mod removal;
 mod repair;
+mod restore;
 mod rollback;
 mod small_topics;
 mod stale_leader;

@@ -162,7 +162,12 @@ fn value(number: u64) -> String {
     format!("record {number:04} {}", "x".repeat(300))
 }
 
-async fn send(replica: &Replica, time_ms: i64, key: &str, value: Option<&str>) -> oneshot::Receiver<PublishResult> {
+pub(super) async fn send(
+    replica: &Replica,
+    time_ms: i64,
+    key: &str,
+    value: Option<&str>,
+) -> oneshot::Receiver<PublishResult> {
     let mut builder = BatchBuilder::new(BatchOptions::default());
     builder.push(time_ms, Some(key.as_bytes()), value.map(str::as_bytes), NO_HEADERS).unwrap();
     let (respond, response) = oneshot::channel();
@@ -181,7 +186,11 @@ async fn send(replica: &Replica, time_ms: i64, key: &str, value: Option<&str>) -
 }
 
 /// The offsets and values from `from` on.
-async fn read(replica: &Arc<Replica>, from: u64, isolation: Isolation) -> Result<Vec<(u64, String)>, Refusal> {
+pub(super) async fn read(
+    replica: &Arc<Replica>,
+    from: u64,
+    isolation: Isolation,
+) -> Result<Vec<(u64, String)>, Refusal> {
     let (mut reader, mut found) = (replica.reader(Offset::new(from))?.isolated(isolation), Vec::new());
     while reader.next_offset() < reader.end() {
         reader.readable().await?;

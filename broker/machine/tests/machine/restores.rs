@@ -1,0 +1,197 @@
+//! Tests of restores and deleted remote topics in the catalog, and of restored groups in a shard.
+
+use busbar_machine::{
+    catalog::{
+        Catalog, Command, ConfigChange, FeatureLevel, Origin, Outcome, Pin, RemoteConfig, RestoreCommand,
+        RestoredTopic, TopicConfig,
+    },
+    group::{
+        self, Committed, GroupKind, GroupShard, Join, PartitionKey, RestoreGroup, SavedGroup, SavedGroups, SavedOffset,
+        TopicInfo, TopicView,
+    },
+    remote::{Backup, ObjectId, OffsetRange},
+};
+use busbar_proto::{ClaimId, Offset, PartitionId, ProducerId, Reason, TopicId};
+use bytes::Bytes;
+
+use crate::{catalog_placement::Cluster, shared_group::hex};
+
+const TOPIC: TopicId = TopicId::from_bytes([1; 16]);
+const OTHER: TopicId = TopicId::from_bytes([2; 16]);
+
+/// Also checks that the command and the state survive their encodings, and that a refusal changes nothing.
+fn apply(catalog: &mut Catalog, command: &Command) -> Result<Outcome, Reason> {
+    let before = catalog.clone();
+    let outcome = catalog.apply(Command::decode(&command.encode()).unwrap()).into_result();
+    assert_eq!(Catalog::decode(&catalog.encode()).as_ref(), Ok(&*catalog));
+    assert!(outcome.is_ok() || *catalog == before);
+    outcome.map_err(|refusal| refusal.reason)
+}
+
+fn cluster() -> Catalog {
+    let mut cluster = Cluster::new("---");
+    cluster.ok(Command::RaiseFeatureLevel { level: FeatureLevel::V8, nodes: cluster.0.nodes().ids().collect() });
+    cluster.ok(Command::CreateGroupShards { id: TopicId::from_bytes([9; 16]), shards: 2, unreachable: Vec::new() });
+    cluster.0
+}
+
+/// Partitions 0 and 2 share a group, 1 has its own, and 3 and 4 were added in one.
+fn start(change: impl FnOnce(&mut RestoredTopic)) -> Command {
+    let remote = RemoteConfig { is_enabled: true, is_restoring: true, ..RemoteConfig::default() };
+    let mut wanted = RestoredTopic {
+        name: "events".to_owned(),
+        id: TOPIC,
+        origin: Origin { url: "s3://b".to_owned(), path: "c".to_owned(), cluster: "c".to_owned(), topic: OTHER },
+        config: TopicConfig { remote, ..TopicConfig::default() },
+        properties: Default::default(),
+        layout: vec![(3, 2), (5, 1)],
+        has_offsets: true,
+        producer_floor: ProducerId::new(500),
+        unreachable: Vec::new(),
+        node_replicas_max: 100,
+    };
+    change(&mut wanted);
+    Command::Restore(RestoreCommand::Start(Box::new(wanted)))
+}
+
+fn pin(first: u32, partitions: usize, number: u64) -> Command {
+    let offsets = std::iter::repeat_n(OffsetRange { start: Offset::new(1), end: Offset::new(4) }, partitions);
+    let pins = [(PartitionId::new(first), Pin::new(Some(ObjectId { epoch: 7, number }), offsets))].into();
+    Command::Restore(RestoreCommand::Pin { topic: TOPIC, pins })
+}
+
+fn finish_set(first: u32) -> Command {
+    Command::Restore(RestoreCommand::FinishSet { topic: TOPIC, first: PartitionId::new(first) })
+}
+
+fn finish_shard(shard: u32) -> Command {
+    Command::Restore(RestoreCommand::FinishShard { shard: PartitionId::new(shard), topics: vec![OTHER, TOPIC] })
+}
+
+#[test]
+fn a_topic_is_restoring_until_its_last_step_and_no_late_copy_changes_it() {
+    let (mut catalog, mut history) = (cluster(), Vec::new());
+    let pins = [start(|_| {}), pin(0, 2, 1), pin(1, 1, 1), pin(3, 2, 1)];
+    for command in
+        pins.into_iter().chain([finish_set(0), finish_shard(1), finish_set(1), finish_set(3), finish_shard(0)])
+    {
+        assert!(catalog.topics().by_id(TOPIC).is_none_or(|topic| topic.config.remote.is_restoring));
+        assert_eq!(command.required_level(), FeatureLevel::V8);
+        let _ = apply(&mut catalog, &command).unwrap();
+        history.push(command);
+        let before = catalog.clone();
+        history.iter().for_each(|late| drop(apply(&mut catalog, late).unwrap()));
+        assert_eq!(catalog, before);
+    }
+    let topic = catalog.topics().by_id(TOPIC).unwrap();
+    assert!(!topic.config.remote.is_restoring && catalog.restores().running().is_empty());
+    assert_eq!((RestoredTopic::layout_of(topic), &topic.earlier_counts), (vec![(3, 2), (5, 1)], &vec![3]));
+    assert_eq!(catalog.producers().next_id(), ProducerId::new(500));
+    let again = start(|wanted| wanted.id = OTHER);
+    assert_eq!(apply(&mut catalog, &again), Ok(Outcome::TopicCreated { id: TOPIC }));
+}
+
+#[test]
+fn a_restore_refuses_what_would_change_its_topic_or_another() {
+    let mut catalog = cluster();
+    for layout in [vec![], vec![(3, 4)], vec![(3, 1), (3, 1)], vec![(300, 1)]] {
+        assert_eq!(apply(&mut catalog, &start(|wanted| wanted.layout = layout)), Err(Reason::InvalidArgument));
+    }
+    let _ = apply(&mut catalog, &start(|_| {})).unwrap();
+    let (name, change) = (|| "events".to_owned(), ConfigChange { retention_ms: Some(5), ..ConfigChange::default() });
+    let (unreachable, assignments, raft_groups) = (Vec::new(), Vec::new(), None);
+    let grow = Command::GrowTopic {
+        name: name(),
+        id: None,
+        partitions: 6,
+        unreachable,
+        node_replicas_max: 99,
+        assignments,
+        raft_groups,
+    };
+    for (command, reason) in [
+        (start(|wanted| (wanted.id, wanted.origin.topic) = (OTHER, TOPIC)), Reason::TopicExists),
+        (Command::AlterTopic { name: name(), id: None, number: 1, change }, Reason::FailedPrecondition),
+        (grow, Reason::FailedPrecondition),
+        (pin(0, 1, 1), Reason::InvalidArgument),
+        (pin(2, 2, 1), Reason::InvalidArgument),
+    ] {
+        assert_eq!(apply(&mut catalog, &command), Err(reason));
+    }
+    let fail = Command::Restore(RestoreCommand::Fail { topic: TOPIC, cause: "é".repeat(1_000) });
+    for command in [pin(0, 2, 1), pin(0, 2, 2), finish_set(1), fail] {
+        let _ = apply(&mut catalog, &command).unwrap();
+    }
+    let progress = &catalog.restores().running()[&TOPIC];
+    assert_eq!(progress.pins[&PartitionId::new(0)].manifest(), Some(ObjectId { epoch: 7, number: 1 }));
+    assert_eq!((progress.sets_left.len(), progress.failure.as_ref().map(String::len)), (3, Some(1_024)));
+}
+
+#[test]
+fn deleting_cancels_a_restore_and_is_remembered_until_the_bucket_is_empty() {
+    let mut catalog = cluster();
+    for command in [start(|_| {}), Command::DeleteTopic { name: "events".to_owned(), id: None }, pin(0, 2, 1)] {
+        let _ = apply(&mut catalog, &command).unwrap();
+    }
+    assert!(catalog.restores().running().is_empty() && catalog.restores().origin(TOPIC).is_none());
+    assert_eq!(catalog.deleted_topics().iter().collect::<Vec<_>>(), [(TOPIC, catalog.version())]);
+    assert_eq!(apply(&mut catalog, &start(|_| {})), Err(Reason::UnknownTopic));
+    let _ = apply(&mut catalog, &Command::ForgetTopic(TOPIC)).unwrap();
+    assert_eq!(catalog.deleted_topics().iter().count(), 0);
+}
+
+fn view() -> TopicView {
+    let known = vec![TopicInfo { id: TOPIC, name: "t".parse().unwrap(), partitions: 1 }];
+    TopicView { catalog_version: 1, known, gone: Vec::new() }
+}
+
+fn saved(name: &str, kind: GroupKind, offset: u64) -> SavedGroup {
+    let committed = Committed { offset: Offset::new(offset), state: Bytes::from_static(b"s"), record_time_ms: 3 };
+    let key = PartitionKey { topic: TOPIC, partition: PartitionId::new(0) };
+    let offsets = [(key, SavedOffset { committed, text: "m".to_owned() })].into();
+    SavedGroup { name: name.parse().unwrap(), kind, last_claim: ClaimId::new(6), offsets }
+}
+
+fn restore(shard: &mut GroupShard, group: SavedGroup) {
+    let command = group::Command::Restore(Box::new(RestoreGroup { group, topics: view(), now_ms: 5 }));
+    let _ = shard.apply(group::Command::decode(&command.encode()).unwrap()).into_result().unwrap();
+    assert_eq!(GroupShard::decode(&shard.encode()).as_ref(), Ok(&*shard));
+}
+
+#[test]
+fn a_group_keeps_its_kind_and_only_lacking_offsets_are_restored() {
+    let mut shard = GroupShard::new();
+    let groups = [saved("a", GroupKind::Native, 4), saved("b", GroupKind::Kafka, 4), saved("c", GroupKind::Queue, 4)];
+    for group in &groups {
+        restore(&mut shard, group.clone());
+        restore(&mut shard, saved(group.name.as_str(), GroupKind::Native, 2));
+    }
+    let with_gap = groups.map(|group| SavedGroup { last_claim: ClaimId::new(6 + (1 << 30)), ..group });
+    assert_eq!(shard.save(|_| true), SavedGroups(with_gap.to_vec()));
+    assert_eq!(shard.save(|_| false), SavedGroups::default());
+}
+
+#[test]
+fn a_member_that_has_joined_early_gets_its_partition_again() {
+    let (mut shard, name) = (GroupShard::new(), "a".parse().unwrap());
+    let (group, topics, instance) = ("a".parse().unwrap(), ["t".parse().unwrap()].into(), Bytes::from_static(b"i"));
+    let join = Join { group, member: None, name: String::new(), instance, topics, session_timeout_ms: 9, seen: view() };
+    let _ = shard.apply(group::Command::Join(join)).into_result().unwrap();
+    restore(&mut shard, saved("a", GroupKind::Queue, 4));
+    let group = shard.group(&name).unwrap();
+    let position = group.partitions().values().next().unwrap();
+    assert!(group.queue().is_none() && position.holder.is_some() && position.claim.get() > 1 << 30);
+}
+
+#[test]
+fn a_backup_has_stable_bytes_and_detects_any_damage() {
+    let groups = SavedGroups(vec![saved("a", GroupKind::Kafka, 4)]);
+    assert_eq!(hex(&groups.encode()), "010161010601010101010101010101010101010101010004017306016d");
+    let bytes = Backup { written_ms: 9, content: groups.encode() }.encode();
+    assert_eq!(SavedGroups::decode(&Backup::decode(&bytes).unwrap().content), Ok(groups));
+    for at in 0..bytes.len() {
+        let mut damaged = bytes.to_vec();
+        damaged[at] ^= 1;
+        assert!(Backup::decode(&damaged).is_err() && Backup::decode(&bytes[..at]).is_err());
+    }
+}
