@@ -66,6 +66,14 @@ pub(super) fn run(args: &ExportArgs) -> anyhow::Result<ExitCode> {
                     ));
                     None
                 }
+                Exported::Remote { partition, local_start } => {
+                    diagnose(format_args!(
+                        "{}/{partition}: the records below offset {local_start} are in the bucket: export them with \
+                         --remote",
+                        args.topic
+                    ));
+                    None
+                }
                 Exported::Unfiltered => {
                     say(
                         "the log has no checkpoint, so refused batches and records past their retention are printed too",

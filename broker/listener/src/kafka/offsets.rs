@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use busbar_broker::{
-    partition::{Replica, TimedOffset},
+    partition::{Replica, TimedOffset, remote::within_download_time},
     service::{
         self,
         topic_lookup::{Confirmations, Confirmed, TopicKey},
@@ -15,7 +15,7 @@ use busbar_kafka::{
 };
 use busbar_machine::catalog::{Access, Operation};
 use busbar_proto::{Offset, Reason, Refusal, Term};
-use futures::StreamExt as _;
+use futures::{FutureExt as _, StreamExt as _};
 
 use super::{
     Call,
@@ -32,6 +32,8 @@ const EARLIEST_LOCAL: i64 = -4;
 const LATEST_TIERED: i64 = -5;
 const EARLIEST_PENDING_UPLOAD: i64 = -6;
 
+/// The searches of one request that run at a time, if they may need the bucket.
+const BUCKET_SEARCHES_MAX: usize = 32;
 /// The deletions of one request that run at a time.
 const DELETIONS_MAX: usize = 32;
 
@@ -44,21 +46,48 @@ pub(super) async fn list_offsets(call: &Call, request: ListOffsetsRequest) -> Li
     }
     let mut lookup = call.broker.metadata.lookup(&call.context, |name| Access::DescribeTopic(name));
     let (mut response, is_committed) = (ListOffsetsResponse::default(), request.isolation_level == READ_COMMITTED);
+    let mut cold = Vec::new();
     for ListOffsetsTopic { name, partitions: wanted } in &request.topics {
         let (topic, mut partitions) = (lookup.find(&TopicKey::Name(name.as_str().into())).await, Vec::new());
         for &ListOffsetsPartition { partition_index, current_leader_epoch, timestamp } in wanted {
             let found = match topics::leader(&topic, partition_index, current_leader_epoch) {
                 _ if counts[&(name.as_str(), partition_index)] > 1 => Err(ErrorCode::INVALID_REQUEST),
+                Ok((replica, epoch)) if may_search_bucket(&replica, timestamp) => {
+                    let at = (response.topics.len(), partitions.len());
+                    cold.push(
+                        async move { (at, offset_at(&replica, epoch, timestamp, call.version, is_committed).await) },
+                    );
+                    Err(ErrorCode::REQUEST_TIMED_OUT)
+                }
                 Ok((replica, epoch)) => offset_at(&replica, epoch, timestamp, call.version, is_committed).await,
                 Err(code) => Err(code),
             };
-            let found =
-                found.unwrap_or_else(|error_code| ListOffsetsPartitionResponse { error_code, ..Default::default() });
-            partitions.push(ListOffsetsPartitionResponse { partition_index, ..found });
+            partitions.push(listed(partition_index, found));
         }
         response.topics.push(ListOffsetsTopicResponse { name: name.clone(), partitions });
     }
+    // The connection's later responses wait for this one. A client asks again for the partitions that time out.
+    let searches =
+        futures::stream::iter(cold).buffer_unordered(BUCKET_SEARCHES_MAX).for_each(|((topic, at), found)| {
+            let partition = &mut response.topics[topic].partitions[at];
+            *partition = listed(partition.partition_index, found);
+            std::future::ready(())
+        });
+    let _ = within_download_time(searches.map(Ok).boxed()).await;
     response
+}
+
+fn listed(
+    partition_index: i32,
+    found: Result<ListOffsetsPartitionResponse, ErrorCode>,
+) -> ListOffsetsPartitionResponse {
+    let found = found.unwrap_or_else(|error_code| ListOffsetsPartitionResponse { error_code, ..Default::default() });
+    ListOffsetsPartitionResponse { partition_index, ..found }
+}
+
+fn may_search_bucket(replica: &Replica, time_ms: i64) -> bool {
+    let latest_ms = replica.read_state(|state| state.remote()).map_or(i64::MIN, |remote| remote.latest_time_ms);
+    (time_ms == MAX_TIMESTAMP || (0..=latest_ms).contains(&time_ms)) && !replica.remote_only().is_empty()
 }
 
 async fn offset_at(

@@ -20,13 +20,13 @@ use crate::{
 /// One step of an export, in log order.
 #[derive(Clone, Debug)]
 pub enum Exported {
-    /// A stored batch. Its records below `from` are past their retention.
+    /// A stored batch. Its records below `from` are past their retention, or in the bucket.
     Batch {
         /// The partition.
         partition: u32,
         /// The batch.
         batch: Bytes,
-        /// The partition's log start.
+        /// The partition's local start.
         from: Offset,
     },
     /// The batches from this offset on are not marked as committed. They may or may not have been acknowledged.
@@ -42,6 +42,13 @@ pub enum Exported {
         partition: u32,
         /// The offset of its first batch.
         offset: Offset,
+    },
+    /// Retained records are only in the bucket.
+    Remote {
+        /// The partition.
+        partition: u32,
+        /// The replica has all records from this offset on.
+        local_start: Offset,
     },
     /// The replica's state is unknown, so the batches may include some that were refused or are past their retention.
     Unfiltered,
@@ -59,12 +66,17 @@ pub fn export<E>(
     only: Option<u32>,
     mut each: impl FnMut(Exported) -> Result<(), E>,
 ) -> Result<(), E> {
+    let (machine, sole) = (offline.replay::<SetMachine>(log).ok(), offline.owner(log).sole_partition().unwrap_or(0));
+    for (slot, state) in machine.iter().flat_map(SetMachine::partitions) {
+        let (partition, local_start) = (slot.map_or(sole, |partition| partition.get()), state.local_start());
+        if state.log_start() < local_start && only.is_none_or(|only| only == partition) {
+            each(Exported::Remote { partition, local_start })?;
+        }
+    }
     let Some(first) = log.state().first else { return Ok(()) };
-    let machine = offline.replay::<SetMachine>(log).ok();
     if machine.is_none() {
         each(Exported::Unfiltered)?;
     }
-    let sole = offline.owner(log).sole_partition().unwrap_or(0);
     let (first_uncommitted, mut announced) = (log.committed().map_or(0, |at| at.index + 1), BTreeSet::new());
     let (mut markers, mut undecided) = (None, BTreeSet::new());
     for (index, batches) in entries(log, machine.as_ref(), first) {
@@ -86,7 +98,7 @@ pub fn export<E>(
             if index >= first_uncommitted && announced.insert(partition) {
                 each(Exported::Uncommitted { partition, offset })?;
             }
-            let from = machine.as_ref().map_or(Offset::ZERO, |machine| machine.partition(slot).log_start());
+            let from = machine.as_ref().map_or(Offset::ZERO, |machine| machine.partition(slot).local_start());
             each(Exported::Batch { partition, batch, from })?;
         }
     }

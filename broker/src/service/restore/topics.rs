@@ -134,7 +134,8 @@ fn plan_topic(
     let nodes = count(target.nodes().iter().filter(|node| !node.draining));
     config.replicas = config.replicas.min(nodes.max(1));
     if node.config.remote.url.is_none() {
-        config.remote = RemoteConfig::default();
+        // The log gets gaps where the bucket has no aborted records.
+        (config.remote, config.was_compacted) = (RemoteConfig::default(), config.was_compacted || has_records);
         properties.remove("remote.storage.enable");
     }
     config.remote.is_restoring = has_records;
