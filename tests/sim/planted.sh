@@ -42,17 +42,19 @@ code=0
 printf '| bug | seeds until it was found | median |\n|---|---|---|\n'
 for bug in $(echo "$bugs" | cut -d ' ' -f 1); do
     counts=""
-    # Few seeds check availability, or have transactions or a queue, unless they are told to.
+    # Few seeds check availability, or have transactions, a queue or a bucket, unless they are told to.
     case $bug in
     no-relay) option=--availability=cut ;;
     trap-kafka-clients) option=--availability=isolate ;;
     forget-old-aborts | complete-without-marker | accept-late-end | ignore-pending-offsets) option=--transactions ;;
     stale-queue-commit | confirm-before-commit | lose-dead-letter | forget-leases) option=--queues ;;
+    trim-before-upload | trust-failed-upload | sweep-new-objects) option=--remote ;;
+    upload-aborted) option='--remote --transactions' ;;
     *) option= ;;
     esac
     for from in $firsts; do
-        seed=$("$sim" --planted "$bug" --seeds "${1:-300}" --seconds 20 --from "$from" --no-shrink \
-            ${option:+"$option"} 2>/dev/null |
+        # shellcheck disable=SC2086 # several words on purpose
+        seed=$("$sim" --planted "$bug" --seeds "${1:-300}" --seconds 20 --from "$from" --no-shrink $option 2>/dev/null |
             sed -n 's/^replay *busbar-sim --seed \([0-9]*\) .*/\1/p')
         if [ -n "$seed" ]; then
             counts="$counts $((seed - from + 1))"
