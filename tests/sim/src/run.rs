@@ -2,6 +2,7 @@
 //! phases in between.
 
 mod remote;
+mod restore;
 
 use std::{thread, time::Duration};
 
@@ -198,7 +199,7 @@ impl Run {
         if options.is_on_kubernetes {
             kubernetes::wipe_all_but_one(&mut self.world, &mut self.rng, &mut self.timeline)?;
         }
-        Ok(())
+        self.restore_elsewhere(options)
     }
 
     /// Tells all nodes to stop at once, under load. They must take turns.

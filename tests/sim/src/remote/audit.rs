@@ -73,6 +73,9 @@ pub struct Audit {
     /// The checkpoints that replicas have received, and how far each has purged its log.
     installs: BTreeSet<(GroupId, NodeId, LogIndex)>,
     purged: BTreeMap<(GroupId, NodeId), u64>,
+    /// The first cluster's directory, and whether that cluster is gone.
+    pub(super) source: Option<String>,
+    is_frozen: bool,
     violation: Option<String>,
     /// What has happened.
     pub counts: BTreeMap<String, u64>,
@@ -89,6 +92,8 @@ impl Audit {
             skipped: Vec::new(),
             installs: BTreeSet::new(),
             purged: BTreeMap::new(),
+            source: None,
+            is_frozen: false,
             violation: None,
             counts: BTreeMap::new(),
         }
@@ -116,6 +121,13 @@ impl Audit {
 
     /// Checks one change: new content, or a deletion.
     pub(super) fn written(&mut self, path: &str, content: Option<Bytes>) {
+        let source = self.source.get_or_insert_with(|| path.split('/').next().unwrap_or_default().to_owned());
+        if self.is_frozen {
+            if path.starts_with(&**source) {
+                self.violation.get_or_insert(format!("a restore has changed {path} of its source"));
+            }
+            return;
+        }
         let [_, "topics", topic, first, kind, name] = path.split('/').collect::<Vec<_>>()[..] else { return };
         let Some(subject) = self.subjects.get(topic).copied() else { return };
         tracing::debug!(path, bytes = content.as_ref().map(Bytes::len), "the bucket changes");
@@ -192,12 +204,32 @@ impl Audit {
         }
     }
 
+    /// From now on, nothing may change in the first cluster's directory, and no other is audited.
+    pub fn freeze_source(&mut self) {
+        self.is_frozen = true;
+    }
+
+    /// What a restore must find of a partition of the topic that begins at `number`, and whether it has a retention limit.
+    pub fn restorable(&self, number: u32, partition: u32) -> (OffsetRange, Vec<Arc<Batch>>, bool) {
+        let expires = self.subjects.values().any(|subject| subject.number == number && subject.expires);
+        let Some(known) = self.partitions.get(&(number + partition)) else { return Default::default() };
+        (known.offsets, known.batches.iter().filter(|batch| batch.end <= known.offsets.end).cloned().collect(), expires)
+    }
+
+    /// Reports on the changes since the last call.
+    ///
+    /// # Errors
+    /// The first violation.
+    pub fn take_violation(&mut self) -> Result<(), String> {
+        self.violation.take().map_or(Ok(()), Err)
+    }
+
     /// Compares the replicas with the bucket.
     ///
     /// # Errors
     /// The first violation, also of the changes since the last call.
     pub fn check(&mut self, machines: &[Machine]) -> Result<(), String> {
-        self.violation.take().map_or(Ok(()), Err)?;
+        self.take_violation()?;
         for node in machines.iter().filter_map(Machine::node) {
             for set in replicas::sets(&node.broker().partitions()) {
                 let Some(subject) = self.subjects.get(&set.topic().to_string()).copied() else { continue };

@@ -116,6 +116,12 @@ impl SimBucket {
         state.writes.last_key_value().is_some_and(|(at, _)| *at > healthy)
     }
 
+    /// Deletes the directory of the cluster that was restored.
+    pub fn delete_source(&self) {
+        let source = self.audit().source.clone().unwrap_or_default();
+        self.objects.objects.lock().retain(|path, _| !path.starts_with(&source));
+    }
+
     /// Makes the writes that are due, and audits each.
     pub fn apply_due(&self) {
         let (state, mut objects) = (&mut *self.state.lock(), self.objects.objects.lock());

@@ -23,7 +23,8 @@ pub use self::{
 };
 use crate::rng::SimRng;
 
-const URL: &str = "s3://simulated";
+/// The bucket of all clusters.
+pub const URL: &str = "s3://simulated";
 /// The choices are small, so that a short run merges, erases and sweeps many times.
 const OBJECT_KIB: [u64; 4] = [2, 16, 64, 256];
 const UPLOAD_WITHIN_MS: [u64; 3] = [200, 1_000, 4_000];

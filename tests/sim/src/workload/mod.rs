@@ -13,6 +13,7 @@ mod probes;
 mod producer;
 mod progress;
 mod queues;
+mod restored;
 mod sends;
 mod states;
 mod topics;
@@ -41,6 +42,7 @@ pub use self::{
     probes::Probes,
     progress::Progress,
     queues::{Ledger, QueueLoad, check_queue},
+    restored::{check_restored, restore},
     sends::value_in,
     states::{check_restored_states, check_states},
     topics::{SHADOW, SPLIT, STATES, TOPIC, Target, is_main, is_of_probe, is_of_queue, number_of},

@@ -1,0 +1,84 @@
+//! The operator of a second cluster, who restores all topics from the first one's bucket and reads them.
+
+use std::{sync::Arc, time::Duration};
+
+use anyhow::{Context as _, ensure};
+use busbar_client::{Client, StartAt};
+use busbar_proto::batch::RecordView;
+use tokio::time::sleep;
+
+use super::{Target, Workload};
+use crate::remote::{SimBucket, URL};
+
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+impl Workload {
+    /// The same workload for clients that know nothing of the first cluster.
+    #[must_use]
+    pub fn for_new_cluster(&self) -> Self {
+        Self { cluster_id: Arc::default(), ..self.clone() }
+    }
+}
+
+/// Repeats the restore until all topics serve clients.
+pub async fn restore(workload: Workload) {
+    let restores = workload.client().await.admin().restores();
+    loop {
+        match restores.start(URL, None, &[]).await {
+            Ok(report) if report.is_complete => break,
+            other => tracing::debug!(?other, "the restore has not begun yet"),
+        }
+        sleep(RETRY_DELAY).await;
+    }
+    while !restores.list().await.is_ok_and(|running| running.is_empty()) {
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Compares the restored partitions with what the first cluster has left in the bucket.
+///
+/// # Errors
+/// A partition differs, or can't be read.
+pub async fn check_restored(workload: Workload, bucket: SimBucket) -> anyhow::Result<()> {
+    let client = workload.client().await;
+    for target in workload.load.remote_topics() {
+        for partition in 0..client.admin().describe_topic(target.name).await?.partitions.len() as u32 {
+            let checked = check_partition(&client, &bucket, target, partition).await;
+            checked.with_context(|| format!("the restored {}-{partition}", target.name))?;
+        }
+    }
+    Ok(())
+}
+
+async fn check_partition(client: &Client, bucket: &SimBucket, target: Target, partition: u32) -> anyhow::Result<()> {
+    let (offsets, batches, expires) = bucket.audit().restorable(target.number, partition);
+    let bounds = async || {
+        let topic = client.admin().describe_topic(target.name).await?;
+        let state = topic.partitions.iter().find(|state| state.partition == partition);
+        state.map(|state| (state.log_start, state.high_watermark)).context("it is unknown")
+    };
+    let mut consumer = client.consumer(target.name).partitions([partition]).from(StartAt::Earliest).build().await?;
+    // Compaction goes on, and may remove a tombstone for a later one.
+    let is_wanted = |record: &&RecordView| record.offset >= offsets.start && record.value.is_some();
+    let (mut wanted, mut skipped) =
+        (batches.iter().flat_map(|batch| &batch.records).filter(is_wanted).peekable(), None);
+    while wanted.peek().is_some() {
+        let record = consumer.next().await?.context("it ends early")?;
+        if record.is_null() {
+            continue;
+        }
+        while let Some(passed) = wanted.next_if(|wanted| wanted.offset.get() < record.offset()) {
+            skipped = Some(passed.offset.get());
+        }
+        let is_equal = wanted.next().is_some_and(|wanted| {
+            (wanted.offset.get(), wanted.timestamp_ms) == (record.offset(), record.timestamp_ms())
+                && wanted.value.as_deref() == Some(&record.value()[..])
+        });
+        ensure!(is_equal, "it has another record at offset {}", record.offset());
+    }
+    let (start, end) = bounds().await?;
+    let is_start_right = start == offsets.start.get() || (expires && start > offsets.start.get());
+    ensure!(is_start_right && end == offsets.end.get(), "it has {start} to {end}, and the bucket {offsets:?}");
+    ensure!(skipped.is_none_or(|offset| offset < start), "it lacks offset {skipped:?}");
+    Ok(())
+}
