@@ -23,6 +23,8 @@ const ENTRY_BYTES_MIN: usize = 8 << 10;
 const ADMISSION_INTERVAL: Duration = Duration::from_millis(10);
 /// A failure takes at least this long, because some clients retry without a pause.
 const FAILURE_TIME: Duration = Duration::from_millis(500);
+/// A failure that nobody has asked for by then is forgotten, so that no reader gets it long after an outage.
+const FAILURE_KEPT: Duration = Duration::from_secs(2);
 
 /// An object, and the start and end of a range in it. An empty block starts where the next one does.
 pub(super) type Key = (Arc<Source>, ObjectId, u64, u64);
@@ -35,7 +37,7 @@ pub(super) struct Cache<T> {
     protection: Duration,
     clock: Arc<dyn Clock>,
     tasks: Tasks,
-    entries: Mutex<Entries<T>>,
+    entries: Arc<Mutex<Entries<T>>>,
     /// The queue of those who wait for memory.
     admission: tokio::sync::Mutex<()>,
 }
@@ -69,6 +71,13 @@ impl<T> Entries<T> {
         }
     }
 
+    /// Removes a download, unless another has taken its place.
+    fn forget(&mut self, key: &Key, loaded: &Loaded<T>) {
+        if self.by_key.get(key).is_some_and(|entry| entry.loaded.same_channel(loaded)) {
+            self.remove(key);
+        }
+    }
+
     /// Returns whether at most `bytes` are left. A download in flight keeps its memory.
     fn evict_to(&mut self, bytes: usize, now: Instant) -> bool {
         while self.bytes > bytes {
@@ -82,7 +91,7 @@ impl<T> Entries<T> {
 
 impl<T: Clone + Send + Sync + 'static> Cache<T> {
     pub(super) fn new(capacity: usize, protection: Duration, clock: Arc<dyn Clock>, tasks: Tasks) -> Self {
-        let entries = Mutex::new(Entries { by_key: BTreeMap::new(), by_time: BTreeSet::new(), bytes: 0 });
+        let entries = Arc::new(Mutex::new(Entries { by_key: BTreeMap::new(), by_time: BTreeSet::new(), bytes: 0 }));
         Self { capacity, protection, clock, tasks, entries, admission: tokio::sync::Mutex::default() }
     }
 
@@ -108,10 +117,7 @@ impl<T: Clone + Send + Sync + 'static> Cache<T> {
         let result = loaded.borrow().clone();
         let result = result.unwrap_or_else(|| Err(BucketError::Unavailable("this node is stopping".to_owned())));
         if result.is_err() {
-            let mut entries = self.entries.lock();
-            if entries.by_key.get(&key).is_some_and(|entry| entry.loaded.same_channel(&loaded)) {
-                entries.remove(&key);
-            }
+            self.entries.lock().forget(&key, &loaded);
         }
         result
     }
@@ -147,12 +153,17 @@ impl<T: Clone + Send + Sync + 'static> Cache<T> {
         entries.by_key.insert(key.clone(), Entry { loaded: loaded.clone(), bytes, evictable_at });
         entries.by_time.insert((evictable_at, key.clone()));
         entries.bytes += bytes;
+        let (shared, key) = (self.entries.clone(), key.clone());
         self.tasks.spawn("download", async move {
             let (earliest_failure, result) = (deadline_after(FAILURE_TIME), load.await);
-            if result.is_err() {
-                tokio::time::sleep_until(earliest_failure).await;
+            if result.is_ok() {
+                sender.send_replace(Some(result));
+                return;
             }
+            tokio::time::sleep_until(earliest_failure).await;
             sender.send_replace(Some(result));
+            tokio::time::sleep(FAILURE_KEPT).await;
+            shared.lock().forget(&key, &sender.subscribe());
         });
         Some(loaded)
     }
@@ -205,5 +216,13 @@ mod tests {
         assert!(first.is_err() && second.is_err());
         assert_eq!(cache.get(key(0), MIB, load).await, Ok(7));
         assert_eq!(loads.load(Relaxed), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_later_reader_does_not_get_the_failure_of_a_prefetch() {
+        let cache = cache();
+        cache.prefetch(&key(0), MIB, || async { Err(BucketError::Unavailable("down".into())) }.boxed());
+        tokio::time::sleep(FAILURE_TIME + 2 * FAILURE_KEPT).await;
+        assert_eq!(cache.get(key(0), MIB, || async { Ok(7) }.boxed()).await, Ok(7));
     }
 }
