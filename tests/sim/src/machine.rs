@@ -166,6 +166,11 @@ impl Machine {
         &mut self.config
     }
 
+    /// Whether the node has a `remote.url`.
+    pub fn has_bucket(&self) -> bool {
+        self.config.remote.url.is_some()
+    }
+
     /// Starts the broker.
     pub fn start(&mut self) {
         self.config.listen.kafka_address = Some(HostPort::new(self.address().host(), kafka::PORT));

@@ -54,7 +54,8 @@ impl Invariant for LogMatching {
     fn node(&mut self, seen: &NodeView<'_>) -> Result<(), String> {
         for set in seen.sets {
             let config = set.config();
-            let has_retention = config.retention_bytes.is_some() || config.retention_ms.is_some();
+            let has_retention =
+                config.retention_bytes.is_some() || config.retention_ms.is_some() || seen.machine.has_bucket();
             self.rewritten
                 .extend((config.cleanup.compacts() || set.is_shared() && has_retention).then(|| set.group_id()));
         }

@@ -69,8 +69,8 @@ impl Directory {
             ensure!(!self.restored.objects.contains_key(&id), "it is deleted, but manifest {newest} needs it");
             return Ok(());
         };
-        let before = self.objects.insert(id, Object { bytes, parts: BTreeMap::new() });
-        ensure!(before.is_none(), "it is written twice");
+        let stored = self.objects.entry(id).or_insert_with(|| Object { bytes: bytes.clone(), parts: BTreeMap::new() });
+        ensure!(stored.bytes == bytes, "it is overwritten with other content");
         Ok(())
     }
 

@@ -11,8 +11,10 @@ use crate::{
     workload::{Workload, number_of},
 };
 
-/// Retention by size deletes whole entries and blocks, and counts their framing too.
+/// Retention by size deletes whole sections of a shared log.
 const SLACK_BYTES: u64 = 64 << 10;
+/// In the bucket it deletes whole blocks, and in a partition's own log whole segments, but never the open one.
+const COARSE_SLACK_BYTES: u64 = 600 << 10;
 
 impl Audit {
     /// Checks that all records are uploaded, that the replicas keep only what they should, and that the bucket has no
@@ -47,23 +49,19 @@ impl Audit {
         if let Some(limit) = config.retention_bytes {
             let (bytes, is_cut) = (bytes_of(&known.batches), start.get() > 0 && config.retention_ms.is_none());
             ensure!(!is_cut || bytes >= limit / 2, "retention has left only {bytes} of {limit} bytes");
-            ensure!(bytes <= 2 * limit + SLACK_BYTES + largest_block(replica), "{bytes} bytes are retained");
+            ensure!(bytes <= limit + COARSE_SLACK_BYTES, "{bytes} bytes are retained");
         }
         let (local, limits) =
             (known.batches.partition_point(|batch| batch.end <= local_start), config.local_retention());
+        let slack = if replica.set().is_shared() { SLACK_BYTES } else { COARSE_SLACK_BYTES };
         let (local, now_ms) = (&known.batches[local..], SystemTime::UNIX_EPOCH.elapsed()?.as_millis() as i64);
-        ensure!(limits.bytes.is_none_or(|limit| bytes_of(local) <= limit + SLACK_BYTES), "too many bytes are local");
+        ensure!(limits.bytes.is_none_or(|limit| bytes_of(local) <= limit + slack), "too many bytes are local");
         // A node whose clock was ahead may have stamped a record that waits for an hour.
         let is_waiting = local.iter().chain(known.batches.last()).any(|batch| batch.stamped_ms > now_ms);
         let is_aged = limits.ms.is_some() && !is_waiting && !local.is_empty();
         ensure!(!is_aged, "the records from {local_start} on are still local");
         Ok(())
     }
-}
-
-/// Retention by size keeps whole blocks of records that are only in the bucket.
-fn largest_block(replica: &Replica) -> u64 {
-    if replica.remote_only().is_empty() { 0 } else { super::OBJECT_KIB.iter().max().map_or(0, |kib| kib << 10) }
 }
 
 fn bytes_of(batches: &[Arc<Batch>]) -> u64 {

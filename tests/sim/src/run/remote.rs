@@ -17,6 +17,8 @@ use crate::{
 
 /// The delay between two attempts to turn remote storage on.
 const ENABLE_INTERVAL: Duration = Duration::from_millis(300);
+/// By then a request that began under a fault has timed out, and its failure is forgotten.
+const QUIET: Duration = Duration::from_secs(4);
 
 impl Run {
     /// Gives all nodes the bucket before they start, and plans its faults.
@@ -79,7 +81,8 @@ impl Run {
         };
         snapshots(self)?;
         self.until(HEAL_LIMIT, "remote storage is turned on", |run| run.enable_remote_at.is_none())?;
-        self.until(HEAL_LIMIT, "late writes arrive", |_| !bucket.has_late_writes())?;
+        let quiet = self.world.now() + QUIET;
+        self.until(HEAL_LIMIT, "late writes arrive", |run| run.world.now() >= quiet && !bucket.has_late_writes())?;
         let settled = |run: &Self| bucket.audit().check_settled(&run.world.machines);
         match self.until(HEAL_LIMIT + 2 * load.erase_within, "the bucket settles", |run| settled(run).is_ok()) {
             Ok(()) => self.timeline.note("the bucket has settled"),
