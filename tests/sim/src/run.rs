@@ -1,8 +1,8 @@
 //! One run of one seed: faults, healing, then verification of all remaining data. A long run repeats this, with idle
 //! phases in between.
 
+mod endings;
 mod remote;
-mod restore;
 
 use std::{thread, time::Duration};
 
@@ -199,7 +199,7 @@ impl Run {
         if options.is_on_kubernetes {
             kubernetes::wipe_all_but_one(&mut self.world, &mut self.rng, &mut self.timeline)?;
         }
-        self.restore_elsewhere(options)
+        self.end_remote(options, may_rot)
     }
 
     /// Tells all nodes to stop at once, under load. They must take turns.

@@ -104,6 +104,11 @@ impl Audit {
         self.subjects.insert(topic.to_string(), subject);
     }
 
+    /// Ends the audit of all topics, before they are deleted.
+    pub fn unwatch_all(&mut self) {
+        self.subjects.clear();
+    }
+
     /// Counts an event for the summary.
     pub fn count(&mut self, what: &'static str) {
         *self.counts.entry(what.to_owned()).or_default() += 1;

@@ -116,6 +116,11 @@ impl SimBucket {
         state.writes.last_key_value().is_some_and(|(at, _)| *at > healthy)
     }
 
+    /// Whether it has an object of any topic.
+    pub fn has_topics(&self) -> bool {
+        self.objects.objects.lock().keys().any(|path| path.contains("/topics/"))
+    }
+
     /// Deletes the directory of the cluster that was restored.
     pub fn delete_source(&self) {
         let source = self.audit().source.clone().unwrap_or_default();

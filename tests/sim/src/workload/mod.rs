@@ -42,7 +42,7 @@ pub use self::{
     probes::Probes,
     progress::Progress,
     queues::{Ledger, QueueLoad, check_queue},
-    restored::{check_restored, restore},
+    restored::{check_restored, delete_remote_topics, restore},
     sends::value_in,
     states::{check_restored_states, check_states},
     topics::{SHADOW, SPLIT, STATES, TOPIC, Target, is_main, is_of_probe, is_of_queue, number_of},

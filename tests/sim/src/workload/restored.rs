@@ -1,10 +1,11 @@
-//! The operator of a second cluster, who restores all topics from the first one's bucket and reads them.
+//! The operator at the end of a run with remote storage, who deletes the topics, or restores them in a second cluster and
+//! reads them.
 
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use busbar_client::{Client, StartAt};
-use busbar_proto::batch::RecordView;
+use busbar_proto::{Reason, batch::RecordView};
 use tokio::time::sleep;
 
 use super::{Target, Workload};
@@ -17,6 +18,16 @@ impl Workload {
     #[must_use]
     pub fn for_new_cluster(&self) -> Self {
         Self { cluster_id: Arc::default(), ..self.clone() }
+    }
+}
+
+/// Repeats each deletion until the topic is gone.
+pub async fn delete_remote_topics(workload: Workload) {
+    let admin = workload.client().await.admin();
+    for target in workload.load.remote_topics() {
+        while admin.delete_topic(target.name).await.is_err_and(|error| error.reason() != Some(Reason::UnknownTopic)) {
+            sleep(RETRY_DELAY).await;
+        }
     }
 }
 
@@ -52,16 +63,11 @@ pub async fn check_restored(workload: Workload, bucket: SimBucket) -> anyhow::Re
 
 async fn check_partition(client: &Client, bucket: &SimBucket, target: Target, partition: u32) -> anyhow::Result<()> {
     let (offsets, batches, expires) = bucket.audit().restorable(target.number, partition);
-    let bounds = async || {
-        let topic = client.admin().describe_topic(target.name).await?;
-        let state = topic.partitions.iter().find(|state| state.partition == partition);
-        state.map(|state| (state.log_start, state.high_watermark)).context("it is unknown")
-    };
     let mut consumer = client.consumer(target.name).partitions([partition]).from(StartAt::Earliest).build().await?;
     // Compaction goes on, and may remove a tombstone for a later one.
     let is_wanted = |record: &&RecordView| record.offset >= offsets.start && record.value.is_some();
-    let (mut wanted, mut skipped) =
-        (batches.iter().flat_map(|batch| &batch.records).filter(is_wanted).peekable(), None);
+    let wanted: Vec<&RecordView> = batches.iter().flat_map(|batch| &batch.records).filter(is_wanted).collect();
+    let (mut wanted, mut skipped) = (wanted.into_iter().peekable(), None);
     while wanted.peek().is_some() {
         let record = consumer.next().await?.context("it ends early")?;
         if record.is_null() {
@@ -76,7 +82,9 @@ async fn check_partition(client: &Client, bucket: &SimBucket, target: Target, pa
         });
         ensure!(is_equal, "it has another record at offset {}", record.offset());
     }
-    let (start, end) = bounds().await?;
+    let topic = client.admin().describe_topic(target.name).await?;
+    let state = topic.partitions.iter().find(|state| state.partition == partition).context("it is unknown")?;
+    let (start, end) = (state.log_start, state.high_watermark);
     let is_start_right = start == offsets.start.get() || (expires && start > offsets.start.get());
     ensure!(is_start_right && end == offsets.end.get(), "it has {start} to {end}, and the bucket {offsets:?}");
     ensure!(skipped.is_none_or(|offset| offset < start), "it lacks offset {skipped:?}");

@@ -1,6 +1,7 @@
-//! The end of some runs with remote storage: all disks are lost, and a new cluster restores the topics under faults.
+//! How some runs with remote storage end, under further faults: all disks are lost and a new cluster restores the topics,
+//! or the topics are deleted.
 //!
-//! Invariant: nothing changes in the first cluster's directory.
+//! Invariant: a restore changes nothing in the first cluster's directory.
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
@@ -21,23 +22,44 @@ const RESTORE_PERCENT: u64 = 40;
 const OWN_BUCKET_PERCENT: u64 = 70;
 const FAULTS: Range<u64> = 0..8;
 const FAULT_MS: Range<u64> = 100..2_000;
-const BUCKET_FAULTS: [BucketFault; 4] =
-    [BucketFault::Outage(None), BucketFault::Hang, BucketFault::LostResponses, BucketFault::LateWrites];
+const BUCKET_FAULTS: [BucketFault; 5] = [
+    BucketFault::Outage(None),
+    BucketFault::Hang,
+    BucketFault::LostResponses,
+    BucketFault::LateWrites,
+    BucketFault::PartialDeletes,
+];
 
 impl Run {
     /// This comes last. The invariants know only the first cluster, and are no longer checked.
-    pub(super) fn restore_elsewhere(&mut self, options: &Options) -> Result<(), Failure> {
+    pub(super) fn end_remote(&mut self, options: &Options, is_damaged: bool) -> Result<(), Failure> {
         let Some((load, bucket)) = self.workload.load.remote.zip(self.workload.bucket.clone()) else { return Ok(()) };
-        if !self.rng.percent(RESTORE_PERCENT) {
-            return Ok(());
+        match self.rng.percent(RESTORE_PERCENT) {
+            true => self.restore_elsewhere(options, load, bucket),
+            // The last checks of those runs leave no working cluster.
+            false if is_damaged || options.is_on_kubernetes => Ok(()),
+            false => self.delete_topics(&bucket),
         }
+    }
+
+    fn delete_topics(&mut self, bucket: &SimBucket) -> Result<(), Failure> {
+        self.timeline.note("the topics are deleted");
+        bucket.audit().unwatch_all();
+        self.world.clients.spawn(workload::delete_remote_topics(self.workload.clone()));
+        self.disturb(bucket);
+        self.await_unchecked("the deleted topics leave the bucket", |_| !bucket.has_topics())?;
+        bucket.audit().count("deletions-of-topics");
+        Ok(())
+    }
+
+    fn restore_elsewhere(&mut self, options: &Options, load: RemoteLoad, bucket: SimBucket) -> Result<(), Failure> {
         let has_bucket = self.rng.percent(OWN_BUCKET_PERCENT);
         self.timeline.note(format!("a new cluster restores the topics; it has a bucket: {has_bucket}"));
         self.replace_cluster(options, &bucket, has_bucket.then_some(load));
         let workload = self.workload.for_new_cluster();
         let restoring = self.world.clients.spawn(workload::restore(workload.clone()));
         self.await_unchecked("the new cluster is ready", |run| run.world.machines.iter().all(Machine::is_ready))?;
-        self.disturb_restore(&bucket);
+        self.disturb(&bucket);
         self.await_unchecked("the topics are restored", |_| restoring.is_finished())?;
         self.read_restored(&workload, &bucket)?;
         bucket.audit().count(if has_bucket { "restores" } else { "restores-into-logs" });
@@ -72,7 +94,7 @@ impl Run {
         self.workload.update_nodes(&self.world.machines);
     }
 
-    fn disturb_restore(&mut self, bucket: &SimBucket) {
+    fn disturb(&mut self, bucket: &SimBucket) {
         for _ in 0..self.rng.within(FAULTS) {
             let (pause, lasts) = (self.rng.ms(FAULT_MS) / 4, self.rng.ms(FAULT_MS));
             self.pass(pause);
