@@ -207,7 +207,7 @@ impl Report {
         lines
             .push(format!("added: the offsets of {}, {policies}, {users}, {rules}, {configs}", count(groups, "group")));
         lines.extend(clamped.map(|Group { name, partitions, clamped_partitions }| {
-            format!("group {name}: in {clamped_partitions} of {partitions} partitions, its offset is moved into the restored range")
+            format!("group {name}: {clamped_partitions} of its {partitions} offsets are moved into the restored range")
         }));
         lines.extend(self.skipped.iter().map(|it| format!("skipped {} {}: {}", it.kind, it.name, it.reason)));
         lines.extend(self.warnings.iter().map(|warning| format!("warning: {warning}")));

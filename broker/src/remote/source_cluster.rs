@@ -6,7 +6,7 @@ use busbar_machine::{
     catalog::Catalog,
     group::{SavedGroup, SavedGroups},
 };
-use busbar_proto::{ErrorCode, Reason, Refusal};
+use busbar_proto::{ErrorCode, Reason, Refusal, limits::TOPIC_NAME_BYTES_MAX};
 
 use super::{Dir, MANIFESTS, Tree, backups::Newest};
 use crate::env::BucketError;
@@ -62,6 +62,16 @@ impl SourceCluster {
             let cause = self.catalog.damage.first().map_or_else(|| "it has none".to_owned(), ToString::to_string);
             let message = format!("{} has no readable backup of the catalog: {cause}", self.dir);
             Refusal::new(Reason::FailedPrecondition, message)
+        })
+    }
+
+    /// Checks that the catalog has a topic.
+    pub(crate) fn require_topic(&self, name: &str) -> Result<(), Refusal> {
+        let topics = self.require_catalog()?.0.topics();
+        topics.require_records(name).map(drop).map_err(|_| {
+            let shown = &name[..name.floor_char_boundary(TOPIC_NAME_BYTES_MAX)];
+            let hint = topics.closest_name(shown).map(|it| format!(": did you mean '{it}'?")).unwrap_or_default();
+            Refusal::new(Reason::InvalidArgument, format!("{} has no topic '{shown}'{hint}", self.dir))
         })
     }
 }

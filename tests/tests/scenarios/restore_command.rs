@@ -37,7 +37,7 @@ async fn a_bucket_is_restored_exported_and_verified() -> anyhow::Result<()> {
     let settings = [("remote.url", url.as_str()), ("remote.upload_within_ms", "100"), ("groups.shards", "1")];
     let (mut source, target) = (ProcessCluster::start_with(1, &settings).await?, ProcessCluster::start(1).await?);
     let (old, new) = (Busbar::new(source.servers()), Busbar::new(target.servers()));
-    for line in ["topic create t --remote", "pub t -k key a b c", "sub t --group g -n 2"] {
+    for line in ["topic create t --remote --replicas 1", "pub t -k key a b c", "sub t --group g -n 2"] {
         run(&old, line).await?.success()?;
     }
     let records = run(&old, "sub t -n 3 -o json").await?.success()?.json_lines()?;

@@ -373,8 +373,10 @@ async fn a_restore_that_still_reads_its_source_can_be_restored() {
     second.node.shutdown().await;
 
     let third = Site::start(&buckets, Some(THIRD), 1).await;
-    let refusal = third.start_restore(SECOND, &[]).await.unwrap_err();
-    assert!(refusal.message.contains(FIRST) && third.catalog().topics().iter().count() == 0, "{refusal}");
+    let refusal = third.start_restore(SECOND, &["grown"]).await.unwrap_err();
+    let report = third.restore(SECOND, &[]).await;
+    assert!(refusal.message.contains(FIRST) && report.skipped[0].reason.contains(FIRST), "{refusal} {report:?}");
+    assert!(!report.is_complete && third.catalog().topics().iter().count() == 0);
     show_records();
     third.restore(SECOND, &[]).await;
     assert_eq!(third.records("grown").await, records);

@@ -91,8 +91,7 @@ pub async fn remote_groups(source: &SourceCluster, only: Option<&str>) -> Result
         }
     }
     let Some(name) = only.filter(|_| groups.is_empty()) else { return Ok(groups) };
-    let (catalog, _) = source.require_catalog().map_err(|refusal| refusal.message)?;
-    catalog.topics().require_records(name).map_err(|unknown| format!("in {}, {}", source.dir, unknown.message))?;
+    source.require_topic(name).map_err(|refusal| refusal.message)?;
     Err(format!("topic {name} has no records in {}: it has no remote storage, or is being restored", source.dir))
 }
 

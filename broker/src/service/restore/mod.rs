@@ -114,7 +114,7 @@ impl RestoreHandler {
         (report.source, report.cluster_id) = (source.dir.to_string(), theirs.incarnation().unwrap_or_default().into());
         (report.catalog_written_at_ms, report.now_ms, report.is_complete) = (*written_ms, now_ms, true);
         report.warnings.extend(source.catalog.damage.iter().map(|damage| format!("{damage}; an older backup is used")));
-        let mut topics = topics::plan(node, (&source.dir, theirs), &target, &request.topics, &mut report).await?;
+        let mut topics = topics::plan(node, &source, &target, &request.topics, &mut report).await?;
         let starts: Vec<Command> = topics.iter().filter_map(PlannedTopic::start).collect();
         let (whole, context) = (request.topics.is_empty().then(|| theirs.clone()), context.clone());
         let is_admin = node.config.security.admins.iter().any(|admin| admin == context.caller.principal());

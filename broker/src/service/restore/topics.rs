@@ -21,7 +21,7 @@ use crate::{
     cluster::{LocalNode, placement::avoided_nodes},
     env::BucketError,
     remote::{
-        Dir, MANIFESTS, Tree, newest_tree,
+        Dir, MANIFESTS, SourceCluster, Tree, newest_tree,
         offsets::{Targets, fit},
         refusal, visit_groups,
     },
@@ -70,34 +70,39 @@ impl PlannedTopic {
     }
 }
 
-/// Plans the topics with these `names`, or all. `source` is the other cluster's directory and catalog.
+/// Plans the topics with these `names`, or all.
 pub(super) async fn plan(
     node: &LocalNode,
-    (dir, theirs): (&Dir, &Catalog),
+    source: &SourceCluster,
     target: &Catalog,
     names: &[String],
     report: &mut ops::StartRestoreResponse,
 ) -> Result<Vec<PlannedTopic>, Refusal> {
     for name in names {
-        let unknown = |it: Refusal| Refusal::new(Reason::InvalidArgument, format!("in {dir}, {}", it.message));
-        theirs.topics().require_records(name).map_err(unknown)?;
+        source.require_topic(name)?;
     }
-    let (names, mut planned) = (names.iter().map(String::as_str).collect::<BTreeSet<_>>(), Vec::new());
+    let (dir, (theirs, _)) = (&source.dir, source.require_catalog()?);
+    let (names, mut planned, mut left_out) =
+        (names.iter().map(String::as_str).collect::<BTreeSet<_>>(), Vec::new(), BTreeMap::new());
     let is_wanted = |topic: &&Topic| names.is_empty() || names.contains(topic.name.as_str());
-    for topic in theirs.topics().iter().filter(|topic| topic.kind == TopicKind::Records).filter(is_wanted) {
+    let wanted = || theirs.topics().iter().filter(|topic| topic.kind == TopicKind::Records).filter(is_wanted);
+    for topic in wanted() {
         match plan_topic(node, (dir, theirs), target, topic) {
             Ok(topic) => planned.push(topic),
-            Err(reason) if names.is_empty() => {
-                report.is_complete &= !topic.config.remote.is_enabled;
-                skip(report, "topic", &topic.name, reason);
-            }
-            Err(reason) => {
-                let message = format!("topic '{}' can't be restored: {reason}", topic.name);
-                return Err(Refusal::new(Reason::FailedPrecondition, message));
-            }
+            Err(reason) => drop(left_out.insert(topic.id, reason)),
         }
     }
-    let targets = read_manifests((dir, theirs), target, &mut planned, report).await?;
+    let mut targets = read_manifests((dir, theirs), target, &mut planned, &mut left_out, report).await?;
+    for (topic, reason) in wanted().filter_map(|topic| Some((topic, left_out.get(&topic.id)?))) {
+        if !names.is_empty() {
+            let message = format!("topic '{}' can't be restored: {reason}", topic.name);
+            return Err(Refusal::new(Reason::FailedPrecondition, message));
+        }
+        report.is_complete &= !topic.config.remote.is_enabled;
+        skip(report, "topic", &topic.name, reason);
+    }
+    planned.retain(|topic| !left_out.contains_key(&topic.source_id));
+    targets.retain(|key, _| !left_out.contains_key(&key.topic));
     if !targets.is_empty() {
         read_offsets((dir, theirs), &targets, &mut planned, report).await?;
     }
@@ -163,11 +168,12 @@ struct PinnedSet {
     warnings: Vec<String>,
 }
 
-/// Pins the Raft groups of the topics that get records.
+/// Pins the Raft groups of the topics that get records. `left_out` gets the damage of those that can't.
 async fn read_manifests(
     (dir, theirs): (&Dir, &Catalog),
     target: &Catalog,
     planned: &mut [PlannedTopic],
+    left_out: &mut BTreeMap<TopicId, String>,
     report: &mut ops::StartRestoreResponse,
 ) -> Result<Targets, Refusal> {
     let mut reads = Vec::new();
@@ -184,7 +190,14 @@ async fn read_manifests(
     }
     let (mut results, mut targets) = (stream::iter(reads).buffered(MANIFESTS_MAX), Targets::new());
     while let Some((at, set, result)) = results.next().await {
-        let (topic, PinnedSet { pin, partitions, warnings }) = (&mut planned[at], result?);
+        let (topic, PinnedSet { pin, partitions, warnings }) = match result {
+            Ok(pinned) => (&mut planned[at], pinned),
+            Err(outage @ BucketError::Unavailable(_)) => return Err(refusal(&outage)),
+            Err(damage) => {
+                left_out.entry(set.topic).or_insert(damage.to_string());
+                continue;
+            }
+        };
         targets.extend(set.members().zip(pin.offsets()).map(|(partition, range)| {
             (PartitionKey { topic: set.topic, partition }, (PartitionKey { topic: topic.id, partition }, range))
         }));
@@ -197,16 +210,18 @@ async fn read_manifests(
     Ok(targets)
 }
 
-async fn pin_set(dir: &Dir, theirs: &Catalog, set: &PartitionSet, pinned: Option<&Pin>) -> Result<PinnedSet, Refusal> {
+async fn pin_set(
+    dir: &Dir,
+    theirs: &Catalog,
+    set: &PartitionSet,
+    pinned: Option<&Pin>,
+) -> Result<PinnedSet, BucketError> {
     let (dir, name, mut warnings) = (dir.topic(set.topic).set(set.partition), set.name(theirs.topics()), Vec::new());
     let tree = match pinned.map(Pin::manifest) {
         // It is needed only for the times in the report.
         Some(Some(id)) => Tree::open(&dir, MANIFESTS, id).await.ok(),
         Some(None) => None,
-        None => newest_readable(&dir, &mut warnings).await.map_err(|error| {
-            let message = format!("{name} can't be restored: {error}. Other topics can be named with --topic");
-            Refusal::new(Reason::FailedPrecondition, message)
-        })?,
+        None => newest_readable(&dir, &mut warnings).await?,
     };
     let manifest = tree.as_ref().map(Tree::manifest);
     let offsets = set.members().map(|partition| manifest.map(|it| it.offsets_of(partition)).unwrap_or_default());
