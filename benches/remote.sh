@@ -96,18 +96,22 @@ total() {
 is_uploaded() { [ "$(total uploaded_end)" -ge "$(total high_watermark)" ]; }
 is_remote() { [ "$(total local_start)" -ge $(($(total high_watermark) - 256)) ]; }
 
+minio_cpu_ms() { awk -v hz="$(getconf CLK_TCK)" '{print int(($14 + $15) * 1000 / hz)}' "/proc/$minio/stat"; }
+
 part_publish() {
     for _ in $(seq "$pairs"); do
         for bucket in none minio directory; do
             fresh $bucket --partitions 4
-            before=$(cpu_ms)
+            before=$(cpu_ms) minio_before=${minio:+$(minio_cpu_ms)}
             load --duration "${seconds}s" --even -o json
             ended=$(now_ms) uploaded=$(total uploaded_end) records=$(total high_watermark)
             [ $bucket = none ] || wait_until "all is uploaded" is_uploaded
             rate=$(field megabytes_per_second <"$dir/load")
             [ $bucket != none ] || alone=$rate
-            echo "$bucket $rate $alone $((3 * ($(cpu_ms) - before))) $records $uploaded $(($(now_ms) - ended))" | awk -v size=$size '{
+            cpu=$((3 * ($(cpu_ms) - before))) minio_cpu=${minio:+$(($(minio_cpu_ms) - minio_before))}
+            echo "$bucket $rate $alone $cpu $records $uploaded $(($(now_ms) - ended)) $minio_cpu" | awk -v size=$size '{
                 printf "%-9s %4.0f MB/s, %3.0f %%; %.1f ms of the brokers\047 CPU per MB", $1, $2, 100 * $2 / $3, $4 / ($5 * size / 1e6)
+                if ($1 == "minio") printf ", and %.1f of MinIO\047s", $8 / ($5 * size / 1e6)
                 if ($1 != "none") printf "; %.0f %% uploaded by the end, the rest in %.1f s", 100 * $6 / $5, $7 / 1000
                 print ""
             }'
