@@ -122,7 +122,10 @@ async fn minio_keeps_the_contract_and_wrong_settings_are_named() -> anyhow::Resu
         check_refused(&wrong, BUCKET_URL, cause).await?;
     }
     let elsewhere = SystemBuckets { region: Some("test-2".into()), ..right.clone() };
-    check_refused(&elsewhere, BUCKET_URL, &format!("set remote.region to {REGION}")).await?;
+    check_refused(&elsewhere, BUCKET_URL, "remote.region").await?;
+    // The response to a deletion does not name the right one.
+    let refused = elsewhere.open(BUCKET_URL)?.get("a", 1).await.err().context("the region was accepted")?;
+    ensure!(refused.to_string().ends_with(&format!("set remote.region to {REGION}")), "{refused}");
     check_refused(&SystemBuckets { ca_file: None, ..right.clone() }, BUCKET_URL, "remote.ca_file").await?;
     check_log(&minio).await?;
     minio.kill().await?;
