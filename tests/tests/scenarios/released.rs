@@ -162,6 +162,42 @@ async fn level_7_opens_whole_and_goes_on_with_its_leases() -> anyhow::Result<()>
     Ok(())
 }
 
+/// `level-8.sh` says what this fixture holds.
+#[tokio::test(flavor = "multi_thread")]
+async fn level_8_opens_whole_and_its_bucket_restores() -> anyhow::Result<()> {
+    let dir = unpack("level-8.tar.xz").await?;
+    let url = format!("file://{}", dir.path().join("bucket").display());
+    cli::run(&["log", "verify", "--remote", &url]).await?.success()?;
+
+    let restored = ProcessCluster::start_with(1, &[("groups.offsets_retention_ms", "0")]).await?;
+    let busbar = Busbar::new(restored.servers());
+    busbar.text(&["restore", &url]).await?;
+    check_level_8(&busbar, 6).await?;
+    restored.finish().await?;
+
+    let _node = start_single_node_with(dir.path(), 27615, &format!("remote = {{ url = {url:?} }}")).await?;
+    let busbar = Busbar::new("127.0.0.1:27615".to_owned());
+    check_level_8(&busbar, 7).await?;
+    for topic in ["own", "shared"] {
+        let described = busbar.run(&["topic", "describe", topic, "-o", "json"]).await?.success()?.json()?;
+        ensure!(described["partitions"][0]["remote"]["local_start"].as_u64() > Some(5), "{described}");
+    }
+    Ok(())
+}
+
+async fn check_level_8(busbar: &Busbar, records: u32) -> anyhow::Result<()> {
+    for topic in ["own", "shared", "table"] {
+        let read = busbar.run(&["sub", topic, "--until", "end"]).await?.success()?.stdout;
+        let mut values: Vec<_> = read.lines().collect();
+        values.sort_unstable();
+        assert_eq!(values, (1..=records).map(|number| format!("kept-{number}")).collect::<Vec<_>>(), "{topic}");
+    }
+    let group = busbar.run(&["group", "describe", "billing", "-o", "json"]).await?.success()?.json()?;
+    ensure!(group["partitions"][0]["committed"].as_u64() > Some(1), "{group}");
+    ensure!(busbar.text(&["user", "list"]).await?.contains("shop"));
+    Ok(())
+}
+
 #[tokio::test]
 async fn the_released_program_passes() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(3).await?;
@@ -185,6 +221,10 @@ async fn unpack(archive: &str) -> anyhow::Result<TempDir> {
 
 /// Starts the node of a one-node fixture. Its peer port is 100 above `port`, and its Kafka port 200.
 async fn start_single_node(dir: &Path, port: u16) -> anyhow::Result<ServerNode> {
+    start_single_node_with(dir, port, "").await
+}
+
+async fn start_single_node_with(dir: &Path, port: u16, more_settings: &str) -> anyhow::Result<ServerNode> {
     let [address, peer_address, kafka] = [0, 100, 200].map(|above| format!("127.0.0.1:{}", port + above));
     let configuration = format!(
         r#"
@@ -193,6 +233,7 @@ async fn start_single_node(dir: &Path, port: u16) -> anyhow::Result<ServerNode> 
         listen = {{ address = {address:?}, peer_address = {peer_address:?}, kafka_address = {kafka:?} }}
         log = {{ journal_file_bytes = "16MiB", journal_files_max = 4, reserve_disk_bytes = "64MiB" }}
         groups = {{ offsets_retention_ms = 0 }}
+        {more_settings}
         "#,
         data = dir.join("node-1"),
     );
