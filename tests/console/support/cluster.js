@@ -2,7 +2,9 @@
 // BUSBAR_BASE_PORT the first port.
 
 import { execFile, spawn } from "node:child_process";
-import { readFileSync } from "node:fs";
+import { mkdtempSync, readFileSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
 
@@ -27,6 +29,7 @@ export class Cluster {
   /** The console's address on the first node. */
   url;
   #dir;
+  #bucket;
   #env = {
     PATH: process.env.PATH,
     TMPDIR: process.env.TMPDIR,
@@ -35,8 +38,12 @@ export class Cluster {
   };
   #children = [];
 
-  async start({ nodes, secure = false }) {
+  async start({ nodes, secure = false, remote = false }) {
     const flags = [`--nodes=${nodes}`, `--base-port=${BASE_PORT}`, ...(secure ? ["--secure"] : [])];
+    if (remote) {
+      this.#bucket = mkdtempSync(join(tmpdir(), "busbar-bucket-"));
+      flags.push(`--remote=file://${this.#bucket}`);
+    }
     const [ready] = await this.run(["dev", "up", "--detach", "--ephemeral", `--owner=${process.pid}`, ...flags]);
     this.#dir = ready.dir;
     this.url = `${secure ? "https" : "http"}://${ready.nodes[0].http_address}/`;
@@ -98,5 +105,6 @@ export class Cluster {
   async stop() {
     for (const child of this.#children) child.kill("SIGKILL");
     if (this.#dir) await this.dev("down");
+    if (this.#bucket) rmSync(this.#bucket, { recursive: true });
   }
 }

@@ -38,6 +38,11 @@ async fn every_page_does_its_job() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+async fn a_topic_gets_remote_storage() -> anyhow::Result<()> {
+    run("remote.test.js", LIMIT).await
+}
+
+#[tokio::test]
 async fn killed_nodes_show() -> anyhow::Result<()> {
     run("failures.test.js", LIMIT).await
 }

@@ -1,0 +1,34 @@
+// A topic's remote storage, on a cluster with a bucket.
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import { click, shows, useConsole } from "./support/browser.js";
+
+const { cluster, open } = useConsole({ nodes: 1, remote: true });
+
+test("a topic is created with remote storage, whose limits change with the retention", async () => {
+  const page = await open("topics");
+  const dialog = page.getByRole("dialog");
+  await click(page, "Create topic");
+  await dialog.getByLabel("Name").fill("tiered");
+  await dialog.getByLabel("Replicas").fill("1");
+  await dialog.getByLabel("Retention time").fill("2h");
+  await dialog.getByLabel("Remote storage").selectOption("on");
+  await dialog.getByLabel("Local time").fill("1h");
+  await dialog.getByLabel("Local size").fill("1GiB");
+  await click(dialog, "Create topic");
+  await shows(page, "remote storage · local: 1h, 1GiB");
+
+  await click(page, "Change");
+  await dialog.getByLabel("Retention time").fill("4h");
+  await dialog.getByLabel("Local time").fill("3h");
+  await dialog.getByLabel("Local size").fill("");
+  await dialog.getByLabel("Upload within").fill("1s");
+  await click(dialog, "Save changes");
+  await shows(page, "retention: 4h · remote storage · local: 3h");
+  const [{ remote }] = await cluster.run(["topic", "describe", "tiered"]);
+  assert.deepEqual(remote, { local_retention_ms: 10_800_000, local_retention_bytes: null, upload_within_ms: 1000 });
+  await click(page, "Partitions");
+  await shows(page, "Upload lag");
+});
