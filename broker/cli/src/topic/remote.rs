@@ -93,7 +93,7 @@ pub(super) fn status_text(partitions: &[Partition]) -> String {
         states.extend(remote.reads_source.then(|| "reads the restore's source".to_owned()));
         let state = if states.is_empty() { "ok".to_owned() } else { states.join(", ") };
         let (start, end) = (remote.local_start.to_string(), remote.uploaded_end.to_string());
-        let lag = time_text(remote.upload_lag_ms.div_ceil(1000).saturating_mul(1000));
+        let lag = time_text(remote.upload_lag_ms / 1000 * 1000);
         table.row([partition.to_string(), start, end, lag, bytes, state]);
         remote.failures.iter().for_each(|failure| failures.entry(failure).or_default().push(partition));
     }
@@ -134,9 +134,9 @@ mod tests {
         };
         let want = "\
 partition  local start  uploaded end  upload lag  bytes in bucket  state
-0          3            5             1m2s        900              upload fails
+0          3            5             1m1s        900              upload fails
 1          -            -             -           -                no leader
-2          3            5             1m2s        (with 0)         upload fails
+2          3            5             1m1s        (with 0)         upload fails
 upload of partition 0,2: denied";
         assert_eq!(status_text(&[partition(0, true), partition(1, false), partition(2, true)]), want);
     }
