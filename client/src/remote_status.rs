@@ -29,8 +29,8 @@ impl TopicConfigs {
         Ok(settings)
     }
 
-    /// [`Self::remote_settings`] of a topic from [`Admin::describe_topic`](crate::Admin::describe_topic), with the state
-    /// of each Raft group whose leader responds.
+    /// [`Self::remote_settings`] of a topic from [`Admin::describe_topic`](crate::Admin::describe_topic), with the
+    /// state of each Raft group whose leader responds.
     ///
     /// # Errors
     /// The topic does not exist.

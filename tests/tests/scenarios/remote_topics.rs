@@ -1,4 +1,4 @@
-//! A topic's settings for remote storage and its state in the bucket, as the command, HTTP, Kafka and the metrics show them.
+//! A topic's remote storage and its state in the bucket, as the command, HTTP, Kafka and the metrics show them.
 
 use std::{fs, time::Duration};
 

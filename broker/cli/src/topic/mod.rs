@@ -126,7 +126,8 @@ fn name_and_value(text: &str) -> Result<(String, String), &'static str> {
 }
 
 #[derive(clap::Args)]
-#[command(group = clap::ArgGroup::new("change").required(true).multiple(true).args(ChangeArgs::IDS).args(RemoteArgs::IDS))]
+#[command(group = clap::ArgGroup::new("change").required(true).multiple(true)
+    .args(ChangeArgs::IDS).args(RemoteArgs::IDS))]
 struct SetArgs {
     /// The topic
     topic: TopicName,
@@ -325,8 +326,8 @@ async fn set_others(
     }
 }
 
-/// Applies the flags of remote storage. It takes the retention out of `changes` and sets it in the same step, because the
-/// local retention must be within it.
+/// Applies the flags of remote storage. It takes the retention out of `changes` and sets it in the same step, because
+/// the local retention must be within it.
 async fn set_remote(
     admin: &Admin,
     name: &str,

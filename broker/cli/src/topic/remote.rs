@@ -29,7 +29,7 @@ pub(super) struct RemoteArgs {
     /// How much the nodes keep per partition of what is in the bucket, such as 1GiB; 0 = all, the default
     #[arg(long, value_name = "SIZE", value_parser = units::size::<u64>)]
     local_retention_bytes: Option<u64>,
-    /// The time within which a record is in the bucket, such as 10s; 0 = the nodes' remote.upload_within_ms, the default
+    /// The time within which a record is in the bucket, such as 10s; 0 = remote.upload_within_ms, the default
     #[arg(long, value_name = "TIME", value_parser = retention_ms)]
     upload_within: Option<u64>,
 }

@@ -70,7 +70,7 @@ fn export_groups(node: &LocalNode, out: &mut Exposition) {
     out.gauge("busbar_remote_groups_reading_source", help, reading_source);
 }
 
-/// Keeps the `most` topics that are furthest beyond their bounds. The others share a series, with the lag of their worst.
+/// Keeps the `most` topics that are furthest beyond their bounds. The others share a series, with their worst lag.
 fn bounded(mut topics: Vec<(String, Uploads)>, most: usize) -> Vec<(String, Uploads)> {
     topics.sort_by_key(|(_, it)| Reverse(i128::from(it.lag_ms) - i128::from(it.within_ms)));
     let others = topics.split_off(most.min(topics.len()));

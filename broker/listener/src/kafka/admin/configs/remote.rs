@@ -36,8 +36,8 @@ pub(super) fn settings(configs: &Properties, base: RemoteConfig) -> RemoteConfig
     }
 }
 
-/// Checks the change from the configs `before` to those `after`, which amount to `settings`. What has not changed is not
-/// checked: the native API may have lowered the retention, and this node may lack the bucket.
+/// Checks the change from the configs `before` to those `after`, which amount to `settings`. What has not changed is
+/// not checked: the native API may have lowered the retention, and this node may lack the bucket.
 pub(super) fn check(
     (node, level): (&Config, FeatureLevel),
     (before, after): (&Properties, &Properties),
