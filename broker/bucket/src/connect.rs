@@ -47,6 +47,11 @@ pub(crate) fn connect(settings: &SystemBuckets, provider: Provider, bucket: &str
     let _ = rustls::crypto::ring::default_provider().install_default();
     // The caller limits the time.
     let mut options = ClientOptions::new().with_timeout_disabled().with_allow_http(settings.uses_http());
+    if settings.uses_http() && !settings.allow_http {
+        // The endpoint is on loopback, and `HTTP_PROXY` must not take its traffic elsewhere. The library ignores that
+        // variable only if it has a proxy of its own.
+        options = options.with_proxy_url("http://127.0.0.1:1").with_proxy_excludes("*,0.0.0.0/0,::/0");
+    }
     if let Some(path) = &settings.ca_file {
         let cas = read_cas(path).map_err(|cause| format!("can't use remote.ca_file {}: {cause}", path.display()))?;
         options = cas.into_iter().fold(options.with_no_system_certificates(true), ClientOptions::with_root_certificate);

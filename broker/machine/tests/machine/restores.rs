@@ -45,7 +45,7 @@ fn start(change: impl FnOnce(&mut RestoredTopic)) -> Command {
         config: TopicConfig { remote, ..TopicConfig::default() },
         properties: Default::default(),
         layout: vec![(3, 2), (5, 1)],
-        has_offsets: true,
+        offset_backups: 8,
         producer_floor: ProducerId::new(500),
         unreachable: Vec::new(),
         node_replicas_max: 100,

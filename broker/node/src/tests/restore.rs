@@ -6,12 +6,13 @@ use busbar_broker::{
     config::{ByteSize, Config, HostPort, Millis},
     partition::{Replica, reader::Isolation},
     remote::BackupName,
+    service::groups::kafka::offsets,
 };
 use busbar_env::{Env, bucket::MemoryBuckets, state::MemoryState};
 use busbar_machine::{
     catalog::{
-        AclCommand, Catalog, Cleanup, Command, Effect, FeatureLevel, Footprint, Permission, PolicyAction,
-        PolicyCommand, PolicyDocument, RemoteConfig, Right, Topic, TopicConfig,
+        AclCommand, Catalog, Cleanup, Command, Effect, FeatureLevel, Footprint, Origin, Permission, PolicyAction,
+        PolicyCommand, PolicyDocument, RemoteConfig, RestoreCommand, RestoredTopic, Right, Topic, TopicConfig,
     },
     group::{
         self, PartitionKey, SavedGroups, TopicInfo, TopicView,
@@ -20,7 +21,7 @@ use busbar_machine::{
     remote::Backup,
     transaction::Outcome,
 };
-use busbar_proto::{Offset, PartitionId, Reason, Refusal, TopicId, ops, ops::restored_topic::Status};
+use busbar_proto::{Offset, PartitionId, ProducerId, Reason, Refusal, TopicId, ops, ops::restored_topic::Status};
 use bytes::Bytes;
 
 use super::{
@@ -317,7 +318,8 @@ async fn a_restore_has_the_same_records_and_outlives_its_source() {
     second.publish("plain", 2).await;
     let is_copied = |replica: &Arc<Replica>| {
         let status = replica.set().remote().status.lock();
-        !replica.set().config().remote.is_enabled || (status.bytes > 0 && !status.reads_source)
+        !replica.set().config().remote.is_enabled
+            || (status.bytes > 0 && !replica.set().remote().reads_source(&replica.config()))
     };
     until("nothing is read from the source", || second.node.broker().partitions().iter().all(is_copied)).await;
     assert_eq!(objects(&buckets, FIRST, ""), before);
@@ -422,8 +424,40 @@ async fn a_full_restore_adds_users_rules_and_policies_and_replaces_nothing() {
     assert_eq!(catalog.users().get("shop").unwrap().token, first.catalog().users().get("shop").unwrap().token);
     assert_eq!(catalog.policies().in_force().map(|it| it.applied.at_ms).collect::<Vec<_>>(), [7]);
     assert_eq!(second.offsets(), [RESTORED_OFFSETS[0], "reader plain 0 9 note", RESTORED_OFFSETS[3]]);
+    second.node.broker().users.delete(&CONTEXT, "shop").await.unwrap();
+    assert_eq!(second.restore(FIRST, &[]).await.users, 0);
+    assert!(second.catalog().users().get("shop").is_none(), "a revocation is undone");
     first.node.shutdown().await;
     second.node.shutdown().await;
+}
+
+/// It would start at the latest offset.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_kafka_client_is_not_told_of_no_offset_before_its_shard_is_restored() {
+    let site = Site::start(&Arc::default(), None, 1).await;
+    site.create("other", 1, TopicConfig::default()).await;
+    site.commit("reader", "other", 0).await;
+    let (id, remote) = (TopicId::from_bytes([5; 16]), RemoteConfig { is_restoring: true, ..RemoteConfig::default() });
+    let wanted = RestoredTopic {
+        name: "events".to_owned(),
+        id,
+        origin: Origin { url: FIRST.to_owned(), path: String::new(), cluster: "first".to_owned(), topic: id },
+        config: TopicConfig { remote, ..TopicConfig::default() },
+        properties: BTreeMap::new(),
+        layout: vec![(1, 1)],
+        offset_backups: 1,
+        producer_floor: ProducerId::new(1),
+        unreachable: Vec::new(),
+        node_replicas_max: 100,
+    };
+    site.submit(Command::Restore(RestoreCommand::Start(Box::new(wanted)))).await.unwrap();
+    let fetch = |topic: &str| {
+        let topics = Some(vec![(topic.to_owned(), vec![(0, ())])]);
+        offsets::fetch(&site.node.broker().kafka_groups, &CONTEXT, "reader", None, topics, false)
+    };
+    assert!(fetch("events").await.unwrap_err().to_string().contains("being restored"));
+    assert!(fetch("other").await.is_ok());
+    site.node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,7 +6,10 @@
 
 use std::sync::Arc;
 
-use busbar_machine::remote::{OffsetRange, Source};
+use busbar_machine::{
+    catalog::Pin,
+    remote::{OffsetRange, Source},
+};
 use busbar_proto::Offset;
 
 use super::{RemoteError, committed_id, writer::Writer};
@@ -23,12 +26,23 @@ use crate::{
 /// How far an import downloads ahead.
 const PREFETCH_BYTES: u64 = 16 << 20;
 
+fn downloads(set: &PartitionSet) -> bool {
+    let config = set.config();
+    config.cleanup.compacts() || !config.remote.is_enabled
+}
+
+/// Whether [`restore_set`] has nothing left to do for the manifest of `pin`.
+pub(super) fn is_restored(set: &PartitionSet, pin: &Pin) -> bool {
+    let mut bounds = set.bounds().into_iter().zip(pin.offsets());
+    bounds.all(|((_, start, end), wanted)| start >= wanted.start && end >= wanted.end)
+        && (downloads(set) || committed_id(set).is_some())
+}
+
 /// Only on the leader, while the topic is being restored. It continues what any earlier call with the same manifest has
 /// done, and changes nothing once one has succeeded. Cancel safe.
-pub(crate) async fn restore_set(node: &LocalNode, set: &Arc<PartitionSet>, source: &Tree) -> Result<(), RemoteError> {
+pub(super) async fn restore_set(node: &LocalNode, set: &Arc<PartitionSet>, source: &Tree) -> Result<(), RemoteError> {
     set.require_leading()?;
-    let config = set.config();
-    let downloads = config.cleanup.compacts() || !config.remote.is_enabled;
+    let downloads = downloads(set);
     let mut starts = Vec::new();
     for replica in set.replicas() {
         let offsets = source.manifest().offsets_of(replica.partition());

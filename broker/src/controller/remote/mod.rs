@@ -19,7 +19,6 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use busbar_proto::Refusal;
 
-use self::adopt::restore_set;
 use crate::{
     cluster::LocalNode,
     env::{BucketError, Tasks},

@@ -4,9 +4,8 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use busbar_machine::{
-    catalog::{Catalog, Command, Durability, Origin, RESTORE_CAUSE_BYTES_MAX, RestoreCommand},
+    catalog::{Catalog, Command, Durability, Origin, Pin, RESTORE_CAUSE_BYTES_MAX, RestoreCommand},
     group::{self, PartitionKey, RestoreGroup, SavedGroup},
-    remote::ObjectId,
 };
 use busbar_proto::{GroupId, PartitionId, Refusal, Term, TopicId};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
@@ -14,8 +13,8 @@ use tokio::sync::Semaphore;
 
 use super::{
     RemoteError,
+    adopt::{is_restored, restore_set},
     jobs::{Jobs, Retries},
-    restore_set,
 };
 use crate::{
     cluster::{LocalNode, LocalReplica, shard_topics::topic_updates},
@@ -45,7 +44,7 @@ const TOPICS_MAX: usize = 1_000;
 const QUIET_FAILURES_MAX: u32 = 3;
 
 enum Work {
-    Set { set: Arc<PartitionSet>, topic: TopicId, dir: Dir, manifest: Option<ObjectId> },
+    Set { set: Arc<PartitionSet>, topic: TopicId, dir: Dir, pin: Pin },
     Shard(Arc<Shard>),
 }
 
@@ -57,8 +56,8 @@ pub(in crate::controller) async fn run(node: Arc<LocalNode>) {
         let (due, is_idle) =
             node.catalog.read(|catalog| (due(&node, catalog), catalog.restores().running().is_empty()));
         jobs.update(&node, due, |work| match work {
-            Work::Set { set, topic, dir, manifest } => {
-                restore_records(node.clone(), slots.clone(), set, topic, (dir, manifest)).boxed()
+            Work::Set { set, topic, dir, pin } => {
+                restore_records(node.clone(), slots.clone(), set, topic, (dir, pin)).boxed()
             }
             Work::Shard(shard) => restore_offsets(node.clone(), shard).boxed(),
         });
@@ -85,7 +84,7 @@ fn due(node: &LocalNode, catalog: &Catalog) -> BTreeMap<(GroupId, Term), Work> {
             let key = (set.group_id(), set.group().leadership().term);
             let dir = source_dir(node, origin).topic(origin.topic).set(*first);
             let leads = !set.group().is_stopped() && set.require_leading().is_ok();
-            leads.then(|| (key, Work::Set { set, topic, dir, manifest: pin.manifest() }))
+            leads.then(|| (key, Work::Set { set, topic, dir, pin: pin.clone() }))
         };
         due.extend(progress.sets_left.iter().filter_map(work));
     }
@@ -101,12 +100,13 @@ async fn restore_records(
     slots: Arc<Semaphore>,
     set: Arc<PartitionSet>,
     topic: TopicId,
-    (dir, manifest): (Dir, Option<ObjectId>),
+    (dir, pin): (Dir, Pin),
 ) {
     let name = node.display_name(set.group_id());
     let (mut retries, first) = (Retries::of(format!("the restore of {name}")), set.partitions()[0]);
     let attempt = || async {
-        if let Some(id) = manifest {
+        // A source that still runs may have deleted the manifest since an earlier leader has finished.
+        if let Some(id) = pin.manifest().filter(|_| !is_restored(&set, &pin)) {
             let _slot = slots.acquire().await;
             restore_set(&node, &set, &Tree::open(&dir, MANIFESTS, id).await?).await?;
         }
@@ -192,7 +192,14 @@ async fn write_offsets(node: &LocalNode, shard: &Shard, source: &Dir, topics: &[
         }
     };
     // The request that started the restore has reported what is damaged.
-    visit_groups(source, add).await?;
+    let found = visit_groups(source, add).await?.iter().filter(|(_, shard)| shard.found.is_some()).count();
+    let wanted = node.catalog.read(|catalog| {
+        topics.iter().filter_map(|id| Some(catalog.restores().running().get(id)?.offset_backups)).max().unwrap_or(0)
+    });
+    if found < wanted as usize {
+        let cause = format!("node {} can read {found} of the {wanted} backups in {}", node.id(), source.groups());
+        return Err(BucketError::Unavailable(cause).into());
+    }
     let proposals = stream::iter(parts).map(|group| propose(node, shard, group));
     proposals.buffer_unordered(PROPOSALS_MAX).boxed().try_collect::<()>().await?;
     Ok(submit(node, RestoreCommand::FinishShard { shard: shard.partition(), topics: topics.to_vec() }).await?)

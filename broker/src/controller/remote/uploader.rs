@@ -173,9 +173,7 @@ impl<'a> Uploader<'a> {
             Err(BucketError::Missing(_) | BucketError::Damaged(_)) => return Ok(None),
             loaded => loaded?,
         };
-        let mut status = self.set.remote().status.lock();
-        (status.bytes, status.reads_source) = (tree.manifest().bytes(), !tree.manifest().sources.is_empty());
-        drop(status);
+        self.set.remote().status.lock().bytes = tree.manifest().bytes();
         Ok(Some(tree))
     }
 

@@ -9,7 +9,10 @@ mod source;
 
 use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration};
 
-use busbar_machine::remote::{ObjectId, RemoteState};
+use busbar_machine::{
+    catalog::TopicConfig,
+    remote::{ObjectId, RemoteState},
+};
 use busbar_proto::{Offset, Reason, Refusal};
 use parking_lot::Mutex;
 
@@ -63,8 +66,6 @@ pub struct RemoteStatus {
     pub pending_since_ms: Option<i64>,
     /// The length of the records in the bucket.
     pub bytes: u64,
-    /// Whether some of them are still read from the source of a restore.
-    pub reads_source: bool,
     /// Why each job has failed, if its last attempt did.
     pub failures: BTreeMap<RemoteJob, String>,
     /// Whether a compacted log is being uploaded again. Tombstones stay meanwhile.
@@ -93,6 +94,15 @@ impl RemoteLog {
 
     pub(crate) fn dir(&self) -> &Dir {
         &self.dir
+    }
+
+    /// Whether records may still be read from the source of a restore. An operator deletes the source once this is
+    /// false, so it stays true until a manifest shows otherwise.
+    pub fn reads_source(&self, config: &TopicConfig) -> bool {
+        let is_restored = config.remote.is_enabled && config.remote.expires_from_ms.is_some();
+        is_restored
+            && !config.cleanup.compacts()
+            && self.known.lock().as_ref().is_none_or(|known| !known.manifest().sources.is_empty())
     }
 
     /// Remembers a committed manifest.

@@ -46,9 +46,9 @@ fn export_groups(node: &LocalNode, out: &mut Exposition) {
     for set in remote_status::led_sets(node) {
         let topic = by_id.entry(set.topic()).or_default();
         topic.within_ms = remote_status::upload_within_ms(node, &set.config());
+        reading_source += usize::from(set.remote().reads_source(&set.config()));
         let status = set.remote().status.lock();
         (topic.lag_ms, topic.bytes) = (topic.lag_ms.max(status.lag_ms(now_ms)), topic.bytes + status.bytes);
-        reading_source += usize::from(status.reads_source);
         status.failures.keys().for_each(|job| *failing.entry(*job).or_default() += 1);
     }
     let named = node.catalog.read(|catalog| {

@@ -116,7 +116,15 @@ impl RestoreHandler {
         report.warnings.extend(source.catalog.damage.iter().map(|damage| format!("{damage}; an older backup is used")));
         let mut topics = topics::plan(node, &source, &target, &request.topics, &mut report).await?;
         let starts: Vec<Command> = topics.iter().filter_map(PlannedTopic::start).collect();
-        let (whole, context) = (request.topics.is_empty().then(|| theirs.clone()), context.clone());
+        let mut adds_settings = request.topics.is_empty();
+        // They may have been revoked here since.
+        if adds_settings && target.restores().has_settings_of(&report.cluster_id) {
+            skip(&mut report, "settings", "users, ACLs, configs and policies", "an earlier restore has added them");
+            adds_settings = false;
+        }
+        let finish = RestoreCommand::FinishSettings { cluster: report.cluster_id.clone() };
+        let finish = adds_settings.then_some(Command::Restore(finish));
+        let (whole, context) = (adds_settings.then(|| theirs.clone()), context.clone());
         let is_admin = node.config.security.admins.iter().any(|admin| admin == context.caller.principal());
         let checked = node.tasks.spawn_blocking(move || {
             let mut trial = Trial { catalog: target, report };
@@ -126,7 +134,7 @@ impl RestoreHandler {
             Ok::<_, Refusal>((settings.unwrap_or_default(), trial.report))
         });
         let (settings, mut report) = checked.await.map_err(|it| Refusal::new(Reason::Internal, it.to_string()))??;
-        self.submit(&mut topics, settings).await.map_err(|refusal| Refusal {
+        self.submit(&mut topics, settings, finish).await.map_err(|refusal| Refusal {
             message: format!("the restore is incomplete, and continues if it is run again: {}", refusal.message),
             ..refusal
         })?;
@@ -136,7 +144,12 @@ impl RestoreHandler {
     }
 
     /// Nothing is restored without its pin. So the pins come last, and no topic serves before its rules and policies.
-    async fn submit(&self, topics: &mut [PlannedTopic], settings: Settings) -> Result<(), Refusal> {
+    async fn submit(
+        &self,
+        topics: &mut [PlannedTopic],
+        settings: Settings,
+        finish_settings: Option<Command>,
+    ) -> Result<(), Refusal> {
         if topics.iter().any(PlannedTopic::needs_shards) {
             ShardRouter::new(self.node.clone()).ensure_shards().await?;
         }
@@ -150,6 +163,7 @@ impl RestoreHandler {
             }
         }
         self.submit_all(settings.policies).await?;
+        self.submit_all(finish_settings.into_iter().collect()).await?;
         self.submit_all(topics.iter().flat_map(|topic| pin_commands(topic.id, &topic.pins)).collect()).await.map(drop)
     }
 

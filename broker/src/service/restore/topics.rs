@@ -52,7 +52,7 @@ impl PlannedTopic {
     }
 
     pub(super) fn needs_shards(&self) -> bool {
-        self.wanted.as_ref().is_some_and(|wanted| wanted.has_offsets)
+        self.wanted.as_ref().is_some_and(|wanted| wanted.offset_backups > 0)
     }
 
     pub(super) fn set_id(&mut self, id: TopicId) {
@@ -126,6 +126,10 @@ fn plan_topic(
         if !target.restores().origin(known.id).is_some_and(|known| known.is_same(&origin)) {
             return Err("this cluster has another topic of that name; delete that one to restore it".to_owned());
         }
+        let begun = target.restores().origin(known.id).filter(|it| known.config.remote.is_restoring && **it != origin);
+        if let Some(Origin { url, .. }) = begun {
+            return Err(format!("it is being restored from {url}; delete it to restore it from here"));
+        }
         let status = if known.config.remote.is_restoring { Status::Continued } else { Status::AlreadyRestored };
         return Ok(PlannedTopic::new(topic, known.id, &known.config, status));
     }
@@ -153,7 +157,7 @@ fn plan_topic(
         config,
         properties,
         layout: RestoredTopic::layout_of(topic),
-        has_offsets: false,
+        offset_backups: 0,
         producer_floor: ProducerId::new(theirs.producers().next_id().get().saturating_add(PRODUCER_ID_GAP)),
         unreachable: avoided_nodes(node, config.replicas),
         node_replicas_max: node.config.limits.replicas_max,
@@ -269,6 +273,7 @@ async fn read_offsets(
     };
     let mut shards: BTreeMap<_, _> =
         visit_groups(dir, add).await.map_err(|error| refusal(&error))?.into_iter().collect();
+    let readable = count(shards.values().filter(|shard| shard.found.is_some()));
     report.groups.sort_by(|a, b| a.name.cmp(&b.name));
     for shard in 0..theirs.topics().groups_topic().map_or(0, Topic::partition_count) {
         let (found, damage) = shards.remove(&shard.to_string()).map(|it| (it.found, it.damage)).unwrap_or_default();
@@ -280,7 +285,7 @@ async fn read_offsets(
         report.is_complete &= found.is_some();
     }
     for wanted in planned.iter_mut().filter_map(|topic| topic.wanted.as_mut()) {
-        wanted.has_offsets = topics.contains(&wanted.id);
+        wanted.offset_backups = if topics.contains(&wanted.id) { readable } else { 0 };
     }
     Ok(())
 }

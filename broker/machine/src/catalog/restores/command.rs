@@ -37,6 +37,11 @@ pub enum RestoreCommand {
         /// The new topics.
         topics: Vec<TopicId>,
     },
+    /// The users, rules, configs and policies of a source are all added.
+    FinishSettings {
+        /// The source's cluster id.
+        cluster: String,
+    },
     /// A step has failed, and is retried.
     Fail {
         /// The new topic.
@@ -62,8 +67,8 @@ pub struct RestoredTopic {
     pub properties: Properties,
     /// Each partition count that it has had, with the number of Raft groups that were added then.
     pub layout: Vec<(u32, u32)>,
-    /// Whether consumer groups may have offsets in it.
-    pub has_offsets: bool,
+    /// The number of the source's shards with a readable backup; 0 if no consumer group has offsets in it.
+    pub offset_backups: u32,
     /// New producer ids are at least this, so that none is in a restored batch.
     pub producer_floor: ProducerId,
     /// Nodes that the proposer recently could not reach. They get no replica.

@@ -26,6 +26,9 @@ pub struct Restores {
     origins: BTreeMap<TopicId, Origin>,
     running: BTreeMap<TopicId, Progress>,
     producer_floor: Option<ProducerId>,
+    /// The ids of the clusters whose settings are restored.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    with_settings: BTreeSet<String>,
 }
 
 /// What is left of a topic's restore.
@@ -38,6 +41,8 @@ pub struct Progress {
     pub sets_left: BTreeSet<PartitionId>,
     /// The shards that lack their groups' offsets.
     pub shards_left: BTreeSet<PartitionId>,
+    /// See [`RestoredTopic::offset_backups`]. A node that finds fewer does not see all of the source.
+    pub offset_backups: u32,
     /// The cause of the latest failure, until the next step succeeds.
     pub failure: Option<String>,
 }
@@ -63,6 +68,11 @@ impl Restores {
     /// Producer ids below this may be in restored batches. A node gives up those that it had taken before.
     pub fn producer_floor(&self) -> Option<ProducerId> {
         self.producer_floor
+    }
+
+    /// Whether the users, rules, configs and policies of this cluster have been restored.
+    pub fn has_settings_of(&self, cluster: &str) -> bool {
+        self.with_settings.contains(cluster)
     }
 
     pub(super) fn is_unused(&self) -> bool {
@@ -94,6 +104,7 @@ impl Catalog {
                 let finish = |topic| self.advance(topic, |progress| progress.shards_left.remove(&shard));
                 topics.into_iter().map(finish).filter(|is_changed| *is_changed).count() > 0
             }
+            RestoreCommand::FinishSettings { cluster } => self.restores.with_settings.insert(cluster),
             RestoreCommand::Fail { topic, mut cause } => {
                 cause.truncate(cause.floor_char_boundary(RESTORE_CAUSE_BYTES_MAX));
                 let progress = self.restores.running.get_mut(&topic);
@@ -104,7 +115,7 @@ impl Catalog {
     }
 
     fn start_restore(&mut self, wanted: RestoredTopic) -> Result<Applied, Refusal> {
-        let RestoredTopic { name, id, origin, config, properties, layout, unreachable, .. } = wanted;
+        let RestoredTopic { name, id, origin, config, properties, layout, offset_backups, unreachable, .. } = wanted;
         let is_same = |known: &&Topic| self.restores.origin(known.id).is_some_and(|known| known.is_same(&origin));
         if let Some(known) = self.topics.by_name(&name).filter(is_same) {
             return Ok(Unchanged(Outcome::TopicCreated { id: known.id }));
@@ -121,9 +132,11 @@ impl Catalog {
         }
         if config.remote.is_restoring {
             let sets_left = self.placement.sets_of(&topic).map(|set| set.partition).collect();
-            let shards = self.topics.groups_topic().filter(|_| wanted.has_offsets).map_or(0, Topic::partition_count);
+            let shards = self.topics.groups_topic().filter(|_| offset_backups > 0).map_or(0, Topic::partition_count);
             let shards_left = (0..shards).map(PartitionId::new).collect();
-            self.restores.running.insert(id, Progress { pins: BTreeMap::new(), sets_left, shards_left, failure: None });
+            self.restores
+                .running
+                .insert(id, Progress { pins: BTreeMap::new(), sets_left, shards_left, offset_backups, failure: None });
             self.restores.producer_floor = self.restores.producer_floor.max(Some(wanted.producer_floor));
             self.producers.skip_to(wanted.producer_floor);
         }

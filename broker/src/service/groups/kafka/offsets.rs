@@ -93,6 +93,24 @@ fn resolve(catalog: &Catalog, topic: &str, partition: i32) -> Result<PartitionKe
     Ok(PartitionKey { topic: topic.id, partition: PartitionId::new(number) })
 }
 
+/// A client that is told of no offset would reset its position, and its commit would win over the restored offset.
+fn require_restored<T>(led: &LedGroup<'_>, topics: &Results<T>) -> Result<(), Refusal> {
+    let is_pending = |catalog: &Catalog, name: &str| {
+        let progress = catalog.topics().by_name(name).and_then(|topic| catalog.restores().running().get(&topic.id));
+        progress.is_some_and(|progress| progress.shards_left.contains(&led.shard.partition()))
+    };
+    let mut allowed = topics.iter().filter(|(_, partitions)| partitions.iter().any(|(_, it)| it.is_ok()));
+    match led
+        .groups
+        .node
+        .catalog
+        .read(|it| !it.restores().running().is_empty() && allowed.any(|(name, _)| is_pending(it, name)))
+    {
+        true => Err(Refusal::new(Reason::Overloaded, "the group's offsets are being restored: retry")),
+        false => Ok(()),
+    }
+}
+
 /// Commits the valid entries, all or none.
 pub async fn commit(
     groups: &KafkaGroups,
@@ -136,6 +154,7 @@ async fn commit_to(
         allowed.all(|(topic, _)| catalog.topics().by_name(topic).is_some())
     };
     groups.node.catalog.wait_until(TOPIC_WAIT, is_known).await;
+    require_restored(&led, &allowed)?;
     let mut negative = BTreeMap::new();
     let entries = groups.node.catalog.read(|catalog| {
         map(allowed, |topic, partition, allowed| {
@@ -196,6 +215,7 @@ pub async fn fetch(
         None => None,
     };
     led.require_coordinator()?;
+    wanted.iter().try_for_each(|wanted| require_restored(&led, wanted))?;
     if require_stable {
         led.shard.read_barrier().await?;
     }
