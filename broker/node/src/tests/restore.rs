@@ -451,9 +451,9 @@ async fn a_kafka_client_is_not_told_of_no_offset_before_its_shard_is_restored() 
         node_replicas_max: 100,
     };
     site.submit(Command::Restore(RestoreCommand::Start(Box::new(wanted)))).await.unwrap();
-    let fetch = |topic: &str| {
+    let fetch = async |topic: &str| {
         let topics = Some(vec![(topic.to_owned(), vec![(0, ())])]);
-        offsets::fetch(&site.node.broker().kafka_groups, &CONTEXT, "reader", None, topics, false)
+        offsets::fetch(&site.node.broker().kafka_groups, &CONTEXT, "reader", None, topics, false).await
     };
     assert!(fetch("events").await.unwrap_err().to_string().contains("being restored"));
     assert!(fetch("other").await.is_ok());

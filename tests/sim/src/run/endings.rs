@@ -149,8 +149,9 @@ fn is_independent(machines: &[Machine]) -> bool {
     let sets = machines.iter().filter_map(Machine::node).flat_map(|node| replicas::sets(&node.broker().partitions()));
     let mut groups = BTreeMap::<_, bool>::new();
     for set in sets.filter(|set| set.config().remote.is_enabled) {
-        let (is_empty, status) = (set.bounds().iter().all(|(_, start, end)| start == end), set.remote().status.lock());
-        *groups.entry(set.group_id()).or_default() |= is_empty || (status.bytes > 0 && !status.reads_source);
+        let is_empty = set.bounds().iter().all(|(_, start, end)| start == end);
+        let is_copied = set.remote().status.lock().bytes > 0 && !set.remote().reads_source(&set.config());
+        *groups.entry(set.group_id()).or_default() |= is_empty || is_copied;
     }
     groups.into_values().all(|is_independent| is_independent)
 }
