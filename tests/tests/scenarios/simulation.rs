@@ -117,6 +117,17 @@ fn a_queue_finishes_every_job_and_repeats_exactly() {
 }
 
 #[test]
+fn the_bucket_always_restores_and_a_run_with_it_repeats_exactly() {
+    let run = |seed| simulate(&format!("--seed {seed} --seconds 20 --remote --json"));
+    let outputs = [3, 7, 30].map(run);
+    let summaries = outputs.each_ref().map(|output| serde_json::from_str::<Value>(output).expect("a summary is JSON"));
+    for count in ["indexes", "replacements", "swept", "purges", "read-on-leader", "disturbed-requests"] {
+        assert!(summaries.iter().any(|summary| summary["remote"][count].as_u64() > Some(0)), "{count}: {outputs:?}");
+    }
+    assert_eq!(run(3), outputs[0]);
+}
+
+#[test]
 fn soak_compaction_under_many_seeds() {
     assert_eq!(traces("--seeds 200 --compaction").len(), 200);
 }

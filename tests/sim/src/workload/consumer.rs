@@ -15,6 +15,10 @@ pub(super) async fn run(workload: Workload) {
             Ok(consumer) => live(&workload, &mut rng, consumer).await,
             Err(_) => tokio::time::sleep(rng.ms(50..500)).await,
         }
+        // Blocks in a node's cache take no simulated time to read, but much real time.
+        if workload.bucket.is_some() {
+            tokio::time::sleep(rng.ms(500..2_000)).await;
+        }
     }
 }
 
