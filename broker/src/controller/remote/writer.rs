@@ -10,6 +10,7 @@ use busbar_machine::{
     partition::{EntryHead, PartitionMachine},
     remote::{Manifest, ObjectId, OffsetRange, Part, RemoteChange},
 };
+use busbar_planted::{Bug, planted};
 use busbar_proto::{Offset, PartitionId, Reason, Refusal};
 use busbar_storage::{ReadError, ReadMode};
 
@@ -95,7 +96,8 @@ impl<'a> Writer<'a> {
         for (replica, local_start) in self.set.replicas().iter().zip(local_starts) {
             let (partition, before) = (replica.partition(), replica.remote_only().end);
             let OffsetRange { start, end } = tree.manifest().offsets_of(partition);
-            let (local_start, latest_time_ms) = leaving(tree, partition, before, end.min(*local_start)).await?;
+            let wanted = if planted(Bug::TrimBeforeUpload) { *local_start } else { end.min(*local_start) };
+            let (local_start, latest_time_ms) = leaving(tree, partition, before, wanted).await?;
             changes.push(RemoteChange::Commit { manifest, start, end, local_start, latest_time_ms });
         }
         propose(self.set, changes).await?;
