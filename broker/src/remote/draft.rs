@@ -144,9 +144,9 @@ impl Draft {
         if parts.is_empty() {
             return Ok(None);
         }
-        let list = encode_list(&parts);
+        let list = vec![encode_list(&parts)];
         let place = Place::of(self.next_id(), 0, &list);
-        self.tree.dir.put(&object_name(&place), vec![list]).await?;
+        self.tree.dir.put(&object_name(&place), list).await?;
         Ok(Some(Part::parent(place, PartKind::Index, rank, &parts)))
     }
 

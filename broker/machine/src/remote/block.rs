@@ -49,11 +49,15 @@ impl LoggedBatch {
 
     /// Appends its frame to a block.
     pub fn put_frame(&self, out: &mut BytesMut) {
+        self.put_frame_with(out, |out| self.put_restamped(self.epoch, out));
+    }
+
+    pub(super) fn put_frame_with(&self, out: &mut BytesMut, put_batch: impl FnOnce(&mut BytesMut)) {
         let head = EntryHead::Batches { epoch: self.epoch, stamped_ms: self.stamped_ms, batches: vec![self.summary] };
         put_unsigned(out, self.summary.next_offset().get());
         put_bytes(out, &head.encode());
         put_unsigned(out, self.body_bytes() as u64);
-        self.put_restamped(self.epoch, out);
+        put_batch(out);
         out.put_slice(&self.digest);
         out.put_slice(&self.keys);
     }

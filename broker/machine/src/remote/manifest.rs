@@ -100,9 +100,12 @@ pub struct Place {
 fields!(Place { source, object, position, length, crc });
 
 impl Place {
-    /// The place of `bytes`, at `position` in a new object.
-    pub fn of(object: ObjectId, position: u64, bytes: &[u8]) -> Self {
-        Self { source: 0, object, position, length: bytes.len() as u64, crc: crc32fast::hash(bytes) }
+    /// The place of these consecutive `chunks`, at `position` in a new object.
+    pub fn of(object: ObjectId, position: u64, chunks: &[Bytes]) -> Self {
+        let mut crc = crc32fast::Hasher::new();
+        chunks.iter().for_each(|chunk| crc.update(chunk));
+        let length = chunks.iter().map(|chunk| chunk.len() as u64).sum();
+        Self { source: 0, object, position, length, crc: crc.finalize() }
     }
 
     /// The position after it.

@@ -8,6 +8,8 @@ use super::{Extent, LoggedBatch, ObjectId, Part, PartKind, Place, encode_list};
 
 /// A block is what a reader downloads at once. Only one with a single batch is larger.
 const BLOCK_BYTES: usize = 2 << 20;
+/// A larger batch is not copied. A smaller one could keep many times its size in memory.
+const COPIED_BYTES_MAX: usize = 128 << 10;
 /// The most that a frame adds to its batch.
 const FRAME_BYTES_MAX: usize = 128;
 
@@ -26,20 +28,28 @@ pub struct ObjectWriter {
     id: ObjectId,
     blocks: Vec<Part>,
     chunks: Vec<Bytes>,
+    /// Where the open block begins.
     position: u64,
     open: Option<Extent>,
+    /// The open block has these, and then the buffer.
+    open_chunks: Vec<Bytes>,
     buffer: BytesMut,
 }
 
 impl ObjectWriter {
     /// An empty object.
     pub fn new(id: ObjectId) -> Self {
-        Self { id, blocks: Vec::new(), chunks: Vec::new(), position: 0, open: None, buffer: BytesMut::new() }
+        let (blocks, chunks, open_chunks, buffer) = Default::default();
+        Self { id, blocks, chunks, position: 0, open: None, open_chunks, buffer }
     }
 
     /// Its length so far.
     pub fn bytes(&self) -> u64 {
-        self.position + self.buffer.len() as u64
+        self.position + self.open_bytes() as u64
+    }
+
+    fn open_bytes(&self) -> usize {
+        self.open_chunks.iter().map(Bytes::len).sum::<usize>() + self.buffer.len()
     }
 
     /// Makes `offset` of `partition` the next one.
@@ -54,14 +64,18 @@ impl ObjectWriter {
     pub fn push(&mut self, batch: &LoggedBatch) {
         let Some(mut open) = self.open else { unreachable!("a batch follows a seek") };
         let (bytes, block_bytes) = (batch.body_bytes() + FRAME_BYTES_MAX, bound(BLOCK_BYTES, 1 << 10));
-        if !self.buffer.is_empty() && self.buffer.len() + bytes > block_bytes {
+        let is_copied = batch.batch.len() <= bound(COPIED_BYTES_MAX, 128);
+        if self.open_bytes() > 0 && self.open_bytes() + bytes > block_bytes {
+            let copied_bytes = self.buffer.len();
             self.close_block();
             open = Extent::empty(open.partition, open.end);
-            // After a full block, the next one is probably full too.
-            self.buffer.reserve(block_bytes);
+            // The next block is probably like this one.
+            self.buffer.reserve((copied_bytes + COPIED_BYTES_MAX).min(2 * copied_bytes).min(block_bytes));
         }
-        self.buffer.reserve(bytes);
-        batch.put_frame(&mut self.buffer);
+        batch.put_frame_with(&mut self.buffer, |out| match is_copied {
+            true => out.extend_from_slice(&batch.batch),
+            false => self.open_chunks.extend([out.split().freeze(), batch.batch.clone()]),
+        });
         open.extend(&Extent {
             end: batch.summary.next_offset(),
             first_append_ms: batch.stamped_ms,
@@ -79,12 +93,12 @@ impl ObjectWriter {
 
     fn close_block(&mut self) {
         let Some(open) = self.open.take().filter(|open| open.start < open.end) else { return };
-        let block = std::mem::take(&mut self.buffer).freeze();
-        let place = Place::of(self.id, self.position, &block);
+        self.open_chunks.push(std::mem::take(&mut self.buffer).freeze());
+        let place = Place::of(self.id, self.position, &self.open_chunks);
         let extents = vec![Extent { bytes: place.length, ..open }];
         self.blocks.push(Part { place, kind: PartKind::Block, rank: 0, has_foreign: false, extents });
         self.position = place.end();
-        self.chunks.push(block);
+        self.chunks.extend(self.open_chunks.drain(..).filter(|chunk| !chunk.is_empty()));
     }
 
     /// Adds the footer; `None` if the object covers no offset.
@@ -92,7 +106,12 @@ impl ObjectWriter {
         self.close_block();
         self.blocks.first()?;
         let footer = encode_list(&self.blocks);
-        let part = Part::parent(Place::of(self.id, self.position, &footer), PartKind::Footer, rank, &self.blocks);
+        let part = Part::parent(
+            Place::of(self.id, self.position, std::slice::from_ref(&footer)),
+            PartKind::Footer,
+            rank,
+            &self.blocks,
+        );
         self.chunks.push(footer);
         Some(NewObject { part, chunks: self.chunks })
     }

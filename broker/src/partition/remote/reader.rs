@@ -18,6 +18,8 @@ use crate::{
 /// A reader downloads ahead this many times what it has read, so that a single lookup downloads nothing in vain.
 const PREFETCH_FACTOR: u64 = 8;
 const PREFETCH_BYTES_MAX: u64 = 32 << 20;
+/// A read of at least this fraction (1/n) of its block shares the block's memory.
+const SHARED_FRACTION: usize = 3;
 
 /// What a reader keeps between its reads from the bucket. The blocks themselves stay in the node's cache.
 #[derive(Default)]
@@ -56,7 +58,7 @@ impl RemoteReader {
             return Err(refusal);
         }
         let (tree, block, bytes) = self.block_at(replica, offset).await?;
-        let (entries, is_last) = copy_entries(&tree, &block, &bytes, offset, selection.max_bytes)
+        let (entries, is_last) = entries_of(&tree, &block, &bytes, offset, selection.max_bytes)
             .map_err(|error| super::refusal(replica, &error))?;
         self.read_bytes += entries.iter().map(|entry| entry.body.len() as u64).sum::<u64>();
         // All is below the last stable offset, whatever a replica that is catching up takes that to be.
@@ -69,12 +71,12 @@ impl RemoteReader {
     }
 }
 
-/// About `max_bytes` of a block, and whether that is its end. They are copied, because a slow client would otherwise
-/// keep the whole block in memory.
-fn copy_entries(
+/// About `max_bytes` of a block, and whether that is its end. A small part is copied, because a slow client would
+/// otherwise keep the whole block in memory.
+fn entries_of(
     tree: &Tree,
     block: &Block,
-    bytes: &[u8],
+    bytes: &Bytes,
     from: Offset,
     max_bytes: usize,
 ) -> Result<(Vec<StoredEntry>, bool), BucketError> {
@@ -88,11 +90,10 @@ fn copy_entries(
         pieces.extend([head, body]);
         total += body.len();
     }
-    let mut copy = Bytes::from(pieces.concat());
-    let entry = |frame: &[&[u8]]| StoredEntry {
-        index: LogIndex::default(),
-        head: copy.split_to(frame[0].len()),
-        body: copy.split_to(frame[1].len()),
-    };
+    let mut copy = (total < bytes.len() / SHARED_FRACTION).then(|| Bytes::from(pieces.concat()));
+    let mut take =
+        |piece: &[u8]| copy.as_mut().map_or_else(|| bytes.slice_ref(piece), |copy| copy.split_to(piece.len()));
+    let entry =
+        |frame: &[&[u8]]| StoredEntry { index: LogIndex::default(), head: take(frame[0]), body: take(frame[1]) };
     Ok((pieces.chunks_exact(2).map(entry).collect(), is_last))
 }

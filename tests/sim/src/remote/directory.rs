@@ -129,7 +129,10 @@ impl Directory {
         }
         ensure!(place.end() <= object.bytes.len() as u64, "it is too short");
         let bytes = object.bytes.slice(place.position as usize..place.end() as usize);
-        ensure!(Place::of(place.object, place.position, &bytes) == place, "a checksum does not match");
+        ensure!(
+            Place::of(place.object, place.position, std::slice::from_ref(&bytes)) == place,
+            "a checksum does not match"
+        );
         let content = match part.kind {
             PartKind::Block => Content::Block(batches_of(&bytes)?),
             PartKind::Footer | PartKind::Index => Content::List(decode_list(&bytes)?),
