@@ -26,8 +26,9 @@ const FAILURE_TIME: Duration = Duration::from_millis(500);
 /// A failure that nobody has asked for by then is forgotten, so that no reader gets it long after an outage.
 const FAILURE_KEPT: Duration = Duration::from_secs(2);
 
-/// An object, and the start and end of a range in it. An empty block starts where the next one does.
-pub(super) type Key = (Arc<Source>, ObjectId, u64, u64);
+/// An object, the start and end of a range in it, and its directory, which takes longest to compare. An empty block
+/// starts where the next one does.
+pub(super) type Key = (ObjectId, u64, u64, Arc<Source>);
 
 type Loaded<T> = watch::Receiver<Option<Result<T, BucketError>>>;
 pub(super) type Load<T> = BoxFuture<'static, Result<T, BucketError>>;
@@ -181,7 +182,7 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     fn key(number: u64) -> Key {
-        (Arc::new(Source { url: String::new(), path: String::new() }), ObjectId { epoch: 1, number }, 0, 0)
+        (ObjectId { epoch: 1, number }, 0, 0, Arc::new(Source { url: String::new(), path: String::new() }))
     }
 
     fn cache() -> Cache<u64> {

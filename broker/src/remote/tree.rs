@@ -83,7 +83,7 @@ impl Tree {
     /// Like [`Self::open`], through the cache.
     pub(crate) async fn open_cached(dir: &Dir, id: ObjectId) -> Result<Self, BucketError> {
         let load = || load_manifest(dir.join(MANIFESTS), id).boxed();
-        let manifest = dir.store().manifests.get((dir.source().clone(), id, 0, 0), MANIFEST_CACHE_BYTES, load).await?;
+        let manifest = dir.store().manifests.get((id, 0, 0, dir.source().clone()), MANIFEST_CACHE_BYTES, load).await?;
         Ok(Self { dir: dir.clone(), manifest })
     }
 
@@ -247,7 +247,7 @@ impl Walk<'_> {
 }
 
 fn key(dir: &Dir, place: &Place) -> Key {
-    (dir.source().clone(), place.object, place.position, place.end())
+    (place.object, place.position, place.end(), dir.source().clone())
 }
 
 fn length(place: &Place) -> usize {

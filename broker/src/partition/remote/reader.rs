@@ -33,18 +33,8 @@ impl RemoteReader {
     /// Waits until a read from `offset` would not wait. Cancel safe: the download goes on.
     pub(in crate::partition) async fn download(&mut self, replica: &Replica, offset: Offset) {
         if self.failure.as_ref().is_none_or(|failure| failure.0 != offset) {
-            self.failure = self.block_at(replica, offset).await.err().map(|refusal| Box::new((offset, refusal)));
+            self.failure = block_at(replica, offset).await.err().map(|refusal| Box::new((offset, refusal)));
         }
-    }
-
-    async fn block_at(&self, replica: &Replica, offset: Offset) -> Result<(Tree, Block, Bytes), Refusal> {
-        let (partition, ahead) = (replica.partition(), self.read_bytes.saturating_mul(PREFETCH_FACTOR));
-        let read = |tree: Tree| async move {
-            let block = tree.block_at(partition, offset).await?;
-            tree.prefetch(partition, offset..replica.remote_only().end, ahead.min(PREFETCH_BYTES_MAX));
-            tree.load(&block).await.map(|bytes| (tree, block, bytes))
-        };
-        with_tree(replica, offset.advance(1), read).await
     }
 
     /// Reads from `offset`, at most to the end of its block. Cancel safe.
@@ -57,9 +47,11 @@ impl RemoteReader {
         if let Some((_, refusal)) = self.failure.take().map(|failure| *failure).filter(|(at, _)| *at == offset) {
             return Err(refusal);
         }
-        let (tree, block, bytes) = self.block_at(replica, offset).await?;
+        let (tree, block, bytes) = block_at(replica, offset).await?;
         let (entries, is_last) = entries_of(&tree, &block, &bytes, offset, selection.max_bytes)
             .map_err(|error| super::refusal(replica, &error))?;
+        let ahead = self.read_bytes.saturating_mul(PREFETCH_FACTOR).min(PREFETCH_BYTES_MAX);
+        tree.prefetch(replica.partition(), block.extent.end..replica.remote_only().end, ahead);
         self.read_bytes += entries.iter().map(|entry| entry.body.len() as u64).sum::<u64>();
         // All is below the last stable offset, whatever a replica that is catching up takes that to be.
         let mut read = collect_merged(&entries, offset, Selection { end: block.extent.end, ..selection })?;
@@ -69,6 +61,14 @@ impl RemoteReader {
         }
         Ok(read)
     }
+}
+
+async fn block_at(replica: &Replica, offset: Offset) -> Result<(Tree, Block, Bytes), Refusal> {
+    let read = |tree: Tree| async move {
+        let block = tree.block_at(replica.partition(), offset).await?;
+        tree.load(&block).await.map(|bytes| (tree, block, bytes))
+    };
+    with_tree(replica, offset.advance(1), read).await
 }
 
 /// About `max_bytes` of a block, and whether that is its end. A small part is copied, because a slow client would
