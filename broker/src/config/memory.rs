@@ -222,7 +222,7 @@ mod tests {
             Config::default().budgets().to_string(),
             "HTTP/2 windows 192MiB, journal queue 64MiB, waiting for rate limits 256MiB, \
              waiting for coordinators 64MiB, checked batches 96MiB, opened batches 256MiB, HTTP responses 64MiB, \
-             HTTP batches 256MiB, blocking threads 512"
+             HTTP batches 256MiB, uploads 96MiB, blocking threads 512"
         );
         for (cgroup_mib, flags) in [(512, &[(MEMORY_KEY, "0")][..]), (16 << 10, &[])] {
             let (config, _) = load(Some(cgroup_mib), flags).unwrap();

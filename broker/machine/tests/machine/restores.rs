@@ -175,7 +175,8 @@ fn a_group_keeps_its_kind_and_only_lacking_offsets_are_restored() {
 fn a_member_that_has_joined_early_gets_its_partition_again() {
     let (mut shard, name) = (GroupShard::new(), "a".parse().unwrap());
     let (group, topics, instance) = ("a".parse().unwrap(), ["t".parse().unwrap()].into(), Bytes::from_static(b"i"));
-    let join = Join { group, member: None, name: String::new(), instance, topics, session_timeout_ms: 9, seen: view() };
+    let join =
+        Join { group, member: None, name: String::new(), instance, topics, session_timeout_ms: 900, seen: view() };
     let _ = shard.apply(group::Command::Join(join)).into_result().unwrap();
     restore(&mut shard, saved("a", GroupKind::Queue, 4));
     let group = shard.group(&name).unwrap();

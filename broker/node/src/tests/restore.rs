@@ -313,7 +313,8 @@ async fn a_restore_has_the_same_records_and_outlives_its_source() {
     assert_eq!((&grown.earlier_counts, &grown.properties), (&was.earlier_counts, &was.properties));
     assert!(grown.id != was.id && grown.groups().count() == 3 && grown.config.remote.expires_from_ms.is_some());
     let id = second.node.broker().producers.allocate(&CONTEXT).await.unwrap();
-    assert!(early_id < theirs.producers().next_id() && id > theirs.producers().next_id());
+    let floor = second.catalog().restores().producer_floor().unwrap();
+    assert!(early_id < floor && theirs.producers().next_id() < floor && floor <= id, "{early_id}, {floor}, {id}");
 
     second.publish("plain", 2).await;
     let is_copied = |replica: &Arc<Replica>| {
