@@ -7,7 +7,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use busbar_broker::partition::Replica;
-use busbar_machine::partition::{EntryHead, Section, SetHead};
+use busbar_machine::{
+    partition::{EntryHead, Section, SetHead},
+    remote::RemoteState,
+};
 use busbar_proto::{
     LogIndex, Offset,
     batch::{self, BatchError},
@@ -26,6 +29,8 @@ const READ_BYTES: usize = 1 << 20;
 const SEEKS: u64 = 4;
 /// How long a read of a damaged replica may wait.
 const DAMAGED_READ_LIMIT: Duration = Duration::from_secs(1);
+/// How long a follower of a quiet group may take to learn of a commit.
+const COMMIT_NOTICE_LIMIT: Duration = Duration::from_secs(5);
 
 /// What a replica holds: the last offset of each batch, and a hash over its bytes.
 pub type Content = Vec<(u64, u64)>;
@@ -40,12 +45,16 @@ pub async fn read_own(node: u64, replicas: Vec<Arc<Replica>>) -> Result<Vec<(u32
         let partition = number_of(&replica);
         let content = loop {
             let (remote, end) = (replica.remote_only(), replica.bounds().1);
+            let known = replica.read_state(|state| state.remote());
             let content = async {
                 let mut content = read(&replica, remote.start, remote.end).await.context("a reader of the bucket")?;
                 content.extend(checked(&replica, remote.end, end).await?);
                 anyhow::Ok(content)
             };
             let content = content.await;
+            if content.is_err() && learns_of_a_manifest(&replica, known).await {
+                continue;
+            }
             // Otherwise retention has advanced a start meanwhile.
             if replica.remote_only() == remote {
                 break content;
@@ -57,6 +66,16 @@ pub async fn read_own(node: u64, replicas: Vec<Arc<Replica>>) -> Result<Vec<(u32
         ));
     }
     Ok(held)
+}
+
+/// Whether a follower was behind. What it `knew` may be swept before it learns of the next commit, because the simulated
+/// delay is so short.
+async fn learns_of_a_manifest(replica: &Replica, knew: Option<RemoteState>) -> bool {
+    let mut applied = replica.group().machine().watch();
+    let is_behind = || replica.read_state(|state| state.remote()) != knew;
+    let learns = async { while !is_behind() && applied.changed().await.is_ok() {} };
+    let _ = tokio::time::timeout(COMMIT_NOTICE_LIMIT, learns).await;
+    replica.require_leading().is_err() && is_behind()
 }
 
 /// Reads the replicas of a node whose disk was just damaged. Must run as a task of that node.

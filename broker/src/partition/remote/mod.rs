@@ -174,6 +174,7 @@ pub(super) async fn with_tree<T, F: Future<Output = Result<T, BucketError>>>(
 /// The retryable error for a reader. A follower may lag or have other credentials, so it sends the reader to its leader.
 fn refusal(replica: &Replica, error: &BucketError) -> Refusal {
     if let Err(not_leader) = replica.require_leading() {
+        tracing::debug!(group = %replica.group_id(), %error, "a follower can't read the bucket");
         return not_leader;
     }
     if let BucketError::Unavailable(cause) = error {
