@@ -1,10 +1,11 @@
 #!/bin/sh
 # Measures remote storage, on local clusters of three nodes and a MinIO on the same machine. It only prints figures.
-#   benches/remote.sh [--pairs N] [--seconds N] [--history MIB] [publish] [read] [memory]
+#   benches/remote.sh [--pairs N] [--seconds N] [--history MIB] [--apart] [publish] [read] [memory]
 #     publish  full load for --seconds (5): without uploads, to MinIO, and to a directory. Target: 80 % of the rate
 #     read     a reader of --history (512) in the bucket, against curl's sequential download of the same objects;
 #              also with 50 ms added to each request. Target: 70 %
 #     memory   the brokers' memory with --history in the bucket, and with ten times as much. Target: the same
+#     --apart  gives MinIO the last core and everything else the others, as if the store were on another machine
 # Runs all parts if none is named, `publish` and `read` in --pairs (3) rounds. Needs minio, curl 7.75, Python 3.10, and
 # free disk for 15 times the history and for 4 times what the load writes.
 set -eu
@@ -13,13 +14,15 @@ pairs=3
 seconds=5
 history=512
 parts=""
+pinned=""
 while [ $# -gt 0 ]; do
     case $1 in
         --pairs) pairs=$2; shift 2 ;;
         --seconds) seconds=$2; shift 2 ;;
         --history) history=$2; shift 2 ;;
+        --apart) last=$(($(nproc) - 1)); pinned="taskset -c $last"; taskset -pc "0-$((last - 1))" $$ >/dev/null; shift ;;
         publish | read | memory) parts="$parts $1"; shift ;;
-        *) sed -n '2,9s/^# //p' "$0" >&2; exit 2 ;;
+        *) sed -n '2,10s/^# //p' "$0" >&2; exit 2 ;;
     esac
 done
 for program in minio curl python3; do
@@ -63,7 +66,7 @@ start_minio() {
     printf '%s\n' "user = $AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY" 'aws-sigv4 = aws:amz:us-east-1:s3' \
         'header = "x-amz-content-sha256: UNSIGNED-PAYLOAD"' >"$dir/curlrc"
     MINIO_ROOT_USER=$AWS_ACCESS_KEY_ID MINIO_ROOT_PASSWORD=$AWS_SECRET_ACCESS_KEY MINIO_UPDATE=off MINIO_BROWSER=off \
-        minio server "$dir/bucket" --certs-dir "$dir/certs" --address "127.0.0.1:$direct" >"$dir/minio.log" 2>&1 &
+        $pinned minio server "$dir/bucket" --certs-dir "$dir/certs" --address "127.0.0.1:$direct" >"$dir/minio.log" 2>&1 &
     minio=$!
     wait_until "MinIO is ready" s3 --no-show-error --head --output /dev/null "http://127.0.0.1:$direct/bench"
 }
