@@ -13,12 +13,16 @@ use crate::{
     raft::{GroupError, network::rpc_client::RpcClient, recovery::rebuild::StoredGroup},
 };
 
-/// Moves the log start of a stopped replica to that of another replica. Returns whether the start advanced.
-pub(crate) async fn advance_log_start(local: &LocalNode, group: GroupId) -> bool {
+/// Moves the log start of a stopped replica to that of another replica, if `witnesses` have purged that far. Returns
+/// whether the start advanced.
+///
+/// A log that is acknowledged from memory needs a quorum of them: a replica purges only what it has synced, and what
+/// fewer have synced can still be lost.
+pub(crate) async fn advance_log_start(local: &LocalNode, group: GroupId, witnesses: usize) -> bool {
     let Some(log) = local.engine.find(busbar_storage::GroupId(group.get())) else { return false };
     let stored = StoredGroup { id: group, log, store: local.store.clone() };
     for peer in local.addresses.others(local.id()) {
-        match adopt_log_start(local, &stored, &peer).await {
+        match adopt_log_start(local, &stored, &peer, witnesses).await {
             Ok(false) => {}
             Ok(true) => {
                 tracing::warn!(%group, %peer, "part of the log is unreadable; adopted a peer's log start");
@@ -32,9 +36,14 @@ pub(crate) async fn advance_log_start(local: &LocalNode, group: GroupId) -> bool
 
 /// Whether any replica that responds has purged the entry.
 pub(crate) async fn is_purged_elsewhere(local: &LocalNode, group: GroupId, entry: LogIndex) -> bool {
+    count_purged(local, group, entry).await > 0
+}
+
+/// The replicas that respond and have purged the entry.
+async fn count_purged(local: &LocalNode, group: GroupId, entry: LogIndex) -> usize {
     let peers = local.addresses.others(local.id());
     let response = join_all(peers.iter().map(|peer| log_range(&local.rpc, group, peer))).await;
-    response.into_iter().any(|log| log.is_ok_and(|log| last_purged(&log) >= Some(entry)))
+    response.into_iter().flatten().filter(|log| last_purged(log) >= Some(entry)).count()
 }
 
 /// The indexes of the entries in a peer's log. An older node does not report the end.
@@ -49,8 +58,16 @@ fn last_purged(log: &Range<u64>) -> Option<LogIndex> {
     log.start.checked_sub(1).map(LogIndex::new)
 }
 
-async fn adopt_log_start(local: &LocalNode, stored: &StoredGroup, peer: &str) -> Result<bool, Refusal> {
+async fn adopt_log_start(
+    local: &LocalNode,
+    stored: &StoredGroup,
+    peer: &str,
+    witnesses: usize,
+) -> Result<bool, Refusal> {
     let Some(purged) = last_purged(&log_range(&local.rpc, stored.id, peer).await?) else { return Ok(false) };
+    if witnesses > 1 && count_purged(local, stored.id, purged).await < witnesses {
+        return Ok(false);
+    }
     let Some(checkpoint) = local.rpc.fetch_checkpoint(peer, stored.id, purged).await? else {
         return Ok(false);
     };

@@ -252,8 +252,8 @@ impl Reconciler {
             return;
         }
         let mut opened = self.open_replica(spec, permit).await;
-        let is_fsynced = spec.config.durability == Durability::Fsync;
-        if opened.is_err() && is_fsynced && rebuild::advance_log_start(&self.node, spec.group).await {
+        let witnesses = if spec.config.durability == Durability::Fsync { 1 } else { spec.replicas.len() / 2 + 1 };
+        if opened.is_err() && rebuild::advance_log_start(&self.node, spec.group, witnesses).await {
             opened = self.open_replica(spec, None).await;
         }
         self.log_open_result(spec, opened);

@@ -143,7 +143,7 @@ impl Supervisor {
         tracing::warn!(%group, "{name}: followers need entries that this node can't read; stepping down");
         replica.group().trigger_election(&self.node.links);
         stop_running(replica).await;
-        rebuild::advance_log_start(&self.node, group).await;
+        rebuild::advance_log_start(&self.node, group, 1).await;
         self.node.replicas.remove_if_stopped(group);
     }
 

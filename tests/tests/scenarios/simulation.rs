@@ -127,6 +127,13 @@ fn the_bucket_always_restores_and_a_run_with_it_repeats_exactly() {
     assert_eq!(run(3), outputs[0]);
 }
 
+/// It has lost its checkpoints, and local retention has purged the others' logs beyond its own.
+#[test]
+fn a_replica_that_acknowledges_from_memory_starts_where_a_quorum_has_purged() {
+    let output = simulate("--seed 316 --seconds 20 --replicated true --remote");
+    assert!(output.contains("lost state store"), "{output}");
+}
+
 #[test]
 fn soak_compaction_under_many_seeds() {
     assert_eq!(traces("--seeds 200 --compaction").len(), 200);
