@@ -188,7 +188,8 @@ impl StoredGroup {
     /// entry. Returns false if that is not possible. Every replica purges the earlier entries, so the damaged ones
     /// among them are not needed and have no copy.
     ///
-    /// Not for logs that are acknowledged from memory, where a quorum can lose entries that a peer has applied.
+    /// In a log that is acknowledged from memory, a quorum can lose entries that a peer has applied. There a quorum must
+    /// have purged `removed`.
     ///
     /// # Errors
     /// The message is malformed, or the state store can't be written.
