@@ -329,8 +329,8 @@ schema! {
         cache_bytes: ByteSize = ByteSize::mib(128), min ByteSize::mib(16);
         /// Time after which a request to the bucket counts as failed.
         request_timeout_ms: Millis = Millis::new(30_000), min Millis::new(100);
-        /// How long an object that is no longer needed stays for readers and restores that have just found it. At most
-        /// an eighth of `retention.erase_within_ms` is used.
+        /// How long an obsolete object stays for readers and restores that have just found it. At most an eighth
+        /// of `retention.erase_within_ms` is used.
         delete_delay_ms: Millis = Millis::new(600_000), min Millis::new(100);
     }
 

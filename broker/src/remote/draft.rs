@@ -132,7 +132,7 @@ impl Draft {
         let are_own_objects = parts.iter().all(|part| part.kind == PartKind::Footer && !part.has_foreign);
         if are_own_objects && parts.iter().map(Part::bytes).sum::<u64>() <= self.object_bytes() {
             match self.copy(&parts, rank).await {
-                // An index keeps the uploads going. Whoever reads the object will report it.
+                // Use an index instead, so that uploads continue. A read of the object reports the error.
                 Err(BucketError::Missing(_) | BucketError::Damaged(_)) => {}
                 merged => return merged,
             }
