@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs each fuzz target for SECONDS (60), or only those that are named: tests/fuzz/run.sh 600 log batch
+# Runs each fuzz target for SECONDS (60), or only those that are named: tests/fuzz/run.sh 600 recovery batch
 # Runs one target per core, or JOBS at once. Prints a line for each, and exits with 1 if any target fails.
 # Failing inputs go to artifacts/TARGET, beside TARGET.log. The corpus is in corpus/TARGET, seeded from seeds/TARGET.
 set -eu

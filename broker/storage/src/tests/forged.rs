@@ -1,5 +1,5 @@
 //! Tests with log directories whose checksums are valid but whose contents are not. libFuzzer runs the same test for
-//! longer (`tests/fuzz/fuzz_targets/log.rs`); its findings become tests here.
+//! longer (`tests/fuzz/fuzz_targets/recovery.rs`); its findings become tests here.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
