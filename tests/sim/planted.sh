@@ -37,6 +37,7 @@ if "$sim" --planted "${bugs%% *}" --seeds 0 2>&1 | grep 'no planted bugs' >&2; t
     exit 2
 fi
 middle=$(($(echo "$firsts" | wc -w) / 2 + 1))
+light_load='--pause-ms 1500 --policies false --kafka false --transactions=false --compaction=false'
 code=0
 
 printf '| bug | seeds until it was found | median |\n|---|---|---|\n'
@@ -47,7 +48,8 @@ for bug in $(echo "$bugs" | cut -d ' ' -f 1); do
     no-relay) option=--availability=cut ;;
     trap-kafka-clients) option=--availability=isolate ;;
     forget-old-aborts | complete-without-marker | accept-late-end | ignore-pending-offsets) option=--transactions ;;
-    stale-queue-commit | confirm-before-commit | lose-dead-letter | forget-leases) option=--queues ;;
+    lose-dead-letter | forget-leases) option=--queues ;;
+    stale-queue-commit | confirm-before-commit) option="--queues $light_load" ;;
     trim-before-upload | trust-failed-upload | sweep-new-objects) option=--remote ;;
     upload-aborted) option='--remote --transactions' ;;
     *) option= ;;
