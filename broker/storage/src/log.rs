@@ -282,13 +282,14 @@ impl GroupLog {
         }
     }
 
-    /// Bytes of the log on disk, journal and segments together.
+    /// Bytes of the log on disk, journal and segments together. A purged segment does not count, even while its file
+    /// exists: retention would delete as many live bytes in its place.
     pub fn size_bytes(&self) -> u64 {
-        let (journal, newest) = {
+        let (journal, first, newest) = {
             let inner = self.group.inner.lock();
-            (inner.slots.bytes(), inner.hard.segment)
+            (inner.slots.bytes(), inner.hard.first, inner.hard.segment)
         };
-        journal + directory::size_bytes(&self.core, &self.group, newest).unwrap_or(0)
+        journal + directory::size_bytes(&self.core, &self.group, first, newest).unwrap_or(0)
     }
 
     /// The number of logs in the engine, including this one.

@@ -159,8 +159,14 @@ fn remove_dir(core: &Core, group: &Group) -> io::Result<()> {
     core.vfs.remove_dir(&group.segments.dir)
 }
 
-/// The size of all segments on disk. This is called often and there may be thousands, so the list is not cloned.
-pub(crate) fn size_bytes(core: &Core, group: &Arc<Group>, newest: Option<SegmentEnd>) -> io::Result<u64> {
+/// The segments from the one with the entry `first` on. Those before it are purged, and wait for their deletion.
+pub(super) fn retained(segments: &VecDeque<Arc<Segment>>, first: u64) -> impl Iterator<Item = &Arc<Segment>> {
+    segments.range(segments.iter().skip(1).take_while(|next| next.first <= first).count()..)
+}
+
+/// The size of the segments that [`infos`] lists. This is called often and there may be thousands, so the list is not
+/// cloned.
+pub(crate) fn size_bytes(core: &Core, group: &Arc<Group>, first: u64, newest: Option<SegmentEnd>) -> io::Result<u64> {
     let size = |segment: &Arc<Segment>| match newest {
         Some(end) if end.first == segment.first && segment.origin.ends_at(&end) => Ok(segment.bytes_to(&end, false)),
         Some(end) if end.first >= segment.first => segment.sealed_bytes(&core.store),
@@ -168,7 +174,7 @@ pub(crate) fn size_bytes(core: &Core, group: &Arc<Group>, newest: Option<Segment
     };
     loop {
         if let Some(segments) = &*group.segments.list.lock() {
-            return segments.iter().map(size).sum();
+            return retained(segments, first).map(size).sum();
         }
         list(core, group)?; // loads the list
     }
@@ -180,9 +186,8 @@ pub(crate) fn infos(core: &Core, group: &Arc<Group>) -> Vec<SegmentInfo> {
         let inner = group.inner.lock();
         (inner.hard.segment, inner.hard.first)
     };
-    let purged = segments.iter().skip(1).take_while(|next| next.first <= first).count();
     let mut infos = Vec::with_capacity(segments.len());
-    for segment in segments.iter().skip(purged) {
+    for segment in retained(&segments, first) {
         let growing = newest.filter(|end| end.first == segment.first && segment.origin.ends_at(end));
         if growing.is_none() && newest.is_none_or(|end| end.first < segment.first) {
             break; // being written for the first time

@@ -44,8 +44,7 @@ pub(crate) fn segment_view(core: &Core, group: &Arc<Group>) -> Result<SegmentVie
     let inner = group.inner.lock();
     let newest = inner.hard.segment.map(|end| end.first);
     let first = inner.hard.first;
-    let purged = segments.iter().skip(1).take_while(|next| next.first <= first).count();
-    let known = segments.into_iter().skip(purged);
+    let known = directory::retained(&segments, first).cloned();
     let known = known.filter(|segment| newest.is_some_and(|newest| segment.first <= newest));
     Ok(SegmentView { segments: known.collect(), first, end })
 }

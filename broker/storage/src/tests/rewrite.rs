@@ -76,6 +76,15 @@ fn searches_agree(log: &GroupLog) {
 }
 
 #[test]
+fn a_purged_segment_does_not_count_while_it_waits_for_its_deletion() {
+    let vfs = SimVfs::new();
+    let (_engine, log) = filled(&vfs);
+    let (oldest, before, files) = (sealed(&log).remove(0), log.size_bytes(), vfs.paths().len());
+    log.purge(Position { term: 1, index: oldest.last_index });
+    assert_eq!((log.size_bytes(), vfs.paths().len()), (before - oldest.bytes, files));
+}
+
+#[test]
 fn entries_keep_everything_but_their_payload() {
     let vfs = SimVfs::new();
     let (engine, log) = filled(&vfs);
