@@ -167,8 +167,8 @@ impl GroupLog {
         }
     }
 
-    /// Fails if the whole disk is unreadable, by probing a journal file. For a one-block segment such an outage looks
-    /// like a lost block, and overwriting data that is only briefly unreachable could destroy the last copy. Journal
+    /// Fails if the whole disk is unreadable, by probing a journal file. For a small segment such an outage looks
+    /// like lost blocks, and overwriting data that is only briefly unreachable could destroy the last copy. Journal
     /// files are large enough to tell the two cases apart.
     async fn check_disk(&self) -> Result<(), RepairError> {
         let (core, group) = (Arc::clone(&self.core), self.id());

@@ -182,6 +182,8 @@ async fn fill(
     entries: &[Entry],
 ) -> Result<bool, RepairError> {
     let Some((pos, bytes)) = damage.fill(log.id(), &segment.salt, entries) else { return Ok(false) };
+    // An outage may have begun since the repair did.
+    log.check_disk().await?;
     let (done, written) = oneshot::channel();
     let (group, segment) = (Arc::clone(&log.group), Arc::clone(segment));
     let is_end = damage.is_footer();

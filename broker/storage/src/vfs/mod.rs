@@ -117,8 +117,8 @@ pub trait VfsFile: Send + Sync + std::fmt::Debug {
 }
 
 /// Reads `len` bytes at `pos`, or fewer at the end of the file. Bad blocks are returned as filler bytes, which fail
-/// their checksums and are repaired like any other damage. Fails if no part of the file is readable: then the disk is
-/// unavailable, perhaps only briefly.
+/// their checksums and are repaired like any other damage. Fails if no part of a large file is readable: then the disk
+/// is unavailable, perhaps only briefly.
 pub(crate) fn read_vec(file: &dyn VfsFile, pos: u64, len: usize) -> io::Result<Vec<u8>> {
     read_with_prefix(file, &[], pos, len)
 }
@@ -142,6 +142,8 @@ pub(crate) fn read_with_prefix(file: &dyn VfsFile, before: &[u8], pos: u64, len:
 const BLOCK: u64 = 4096;
 /// More bad blocks than this in one read indicate a failing disk. Each bad block can take seconds to read.
 const UNREADABLE_MAX: usize = 16;
+/// A file of up to this size, such as a compacted segment, may consist of bad blocks only.
+const SMALL_FILE_BYTES: u64 = 4 * BLOCK;
 /// The filler for unreadable bytes.
 const LOST: u8 = 0xDB;
 
@@ -169,9 +171,9 @@ fn read_by_block(file: &dyn VfsFile, pos: u64, buf: &mut [u8], error: io::Error)
         }
         done = next;
     }
-    // In a one-block file, a bad block cannot be distinguished from an unavailable disk.
+    // In a small file, bad blocks cannot be distinguished from an unavailable disk.
     let reads = |at: u64| file.read_at(&mut [0], at).is_ok();
-    let is_there = is_there || bytes <= BLOCK || [0, bytes / 2, bytes - 1].into_iter().any(reads);
+    let is_there = is_there || bytes <= SMALL_FILE_BYTES || [0, bytes / 2, bytes - 1].into_iter().any(reads);
     if is_there { Ok(len) } else { Err(error) }
 }
 
@@ -203,11 +205,11 @@ mod tests {
     use super::*;
     use crate::sim::SimVfs;
 
-    /// A file of 10,000 bytes whose second block, of three, is bad.
+    /// A file of 20,000 bytes whose second block, of five, is bad.
     fn file_with_a_bad_block() -> (SimVfs, Arc<dyn VfsFile>, Vec<u8>) {
         let (vfs, path) = (SimVfs::new(), Path::new("/file"));
         vfs.create_dir_all(Path::new("/")).unwrap();
-        let bytes: Vec<u8> = (0..10_000).map(|at: u32| (at % 100) as u8).collect();
+        let bytes: Vec<u8> = (0..20_000).map(|at: u32| (at % 100) as u8).collect();
         let file = vfs.open(path, Open::Fresh).unwrap();
         file.write_at(&[IoSlice::new(&bytes)], 0).unwrap();
         vfs.lose_block(path, 1);
@@ -218,12 +220,20 @@ mod tests {
     fn a_lost_block_is_damage_and_a_lost_disk_an_error() {
         let (vfs, file, mut bytes) = file_with_a_bad_block();
         bytes[4096..8192].fill(LOST);
-        for (pos, len) in [(0, 5), (4000, 200), (5000, 10), (8000, 500), (0, 20_000), (9_990, 50)] {
+        for (pos, len) in [(0, 5), (4000, 200), (5000, 10), (8000, 500), (0, 30_000), (19_990, 50)] {
             let want = &bytes[pos..(pos + len).min(bytes.len())];
             assert!(read_vec(&*file, pos as u64, len).unwrap() == want, "{len} at {pos}");
         }
         vfs.fail_reads(Some("file"));
         assert!(read_vec(&*file, 0, 9_000).is_err_and(|error| is_unreadable(&error)));
+    }
+
+    #[test]
+    fn a_small_file_without_a_good_block_is_damaged() {
+        let (vfs, file, _) = file_with_a_bad_block();
+        file.set_len(6_000).unwrap();
+        vfs.lose_block(Path::new("/file"), 0);
+        assert!(read_vec(&*file, 0, 9_000).unwrap() == [LOST; 6_000]);
     }
 
     #[test]
