@@ -15,7 +15,7 @@ use super::{
         conflict::{Conflicts, check::ConflictCheck},
         divergence::Divergence,
         replica_tombstone::VoteRestriction,
-        rollback::{Phase, Rollback, catch_up::CatchUp},
+        rollback::{Phase, Rollback, catch_up::CatchUp, missed_tombstones::MissedTombstones},
     },
     types::{RaftVote, Snapshot, SnapshotMeta},
     workarounds,
@@ -32,6 +32,7 @@ pub(crate) struct RaftControl {
     pub(crate) divergence: Divergence,
     pub(crate) catch_up: Arc<CatchUp>,
     pub(crate) conflict: ConflictCheck,
+    pub(crate) missed_tombstones: MissedTombstones,
     pub(crate) readers: ReaderCount,
 }
 
@@ -44,11 +45,13 @@ pub(crate) struct ControlParts {
     pub(crate) replica_tombstone: Option<Position>,
     pub(crate) rollback: Arc<Rollback>,
     pub(crate) conflicts: Arc<Conflicts>,
+    /// [`crate::Machine::is_tombstone_horizon`].
+    pub(crate) is_horizon: fn(&[u8]) -> bool,
 }
 
 impl RaftControl {
     pub(crate) fn new(parts: ControlParts) -> Self {
-        let ControlParts { core, log, lazy, replica_tombstone, rollback, conflicts } = parts;
+        let ControlParts { core, log, lazy, replica_tombstone, rollback, conflicts, is_horizon } = parts;
         let core = Arc::new(core);
         let catch_up = Arc::new(CatchUp::new(core.clone(), log.clone(), rollback.clone(), lazy));
         Self {
@@ -59,6 +62,7 @@ impl RaftControl {
             transfer: LeaderTransfer::new(core.clone()),
             divergence: Divergence::new(core.clone(), lazy.then(|| log.clone())),
             catch_up,
+            missed_tombstones: MissedTombstones::new(core.clone(), &log, rollback.clone(), is_horizon),
             conflict: ConflictCheck::new(core.clone(), log, conflicts, rollback, lazy),
             readers: ReaderCount::default(),
             core,

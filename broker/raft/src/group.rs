@@ -92,7 +92,7 @@ impl<M: Machine> Group<M> {
     /// Opens the group's log and state and starts its Raft core. Not cancel safe.
     pub async fn start(options: GroupOptions, machine: M) -> Result<Self, GroupError> {
         let machine = Arc::new(AppliedMachine::new(machine));
-        let handle = start_core(options, machine.clone()).await?;
+        let handle = start_core(options, machine.clone(), M::is_tombstone_horizon).await?;
         Ok(Self { handle, machine })
     }
 
@@ -150,7 +150,11 @@ impl<M: Machine> Group<M> {
 }
 
 /// Neither generic nor an `async fn`, or each crate that starts a group would compile openraft's core.
-fn start_core(options: GroupOptions, applier: Arc<dyn Applier>) -> BoxFuture<'static, Result<GroupHandle, GroupError>> {
+fn start_core(
+    options: GroupOptions,
+    applier: Arc<dyn Applier>,
+    is_horizon: fn(&[u8]) -> bool,
+) -> BoxFuture<'static, Result<GroupHandle, GroupError>> {
     Box::pin(async move {
         let GroupOptions { id, node, log, store, links, registry, timing, tasks, lazy } = options;
         let failed = |message: String| GroupError { group: id, message };
@@ -189,7 +193,7 @@ fn start_core(options: GroupOptions, applier: Arc<dyn Applier>) -> BoxFuture<'st
             }
         }
         let (core, conflicts) = (CoreHandle::new(raft.clone(), executor, exited), registry.conflicts().clone());
-        let parts = ControlParts { core, log: log.clone(), lazy, replica_tombstone, rollback, conflicts };
+        let parts = ControlParts { core, log: log.clone(), lazy, replica_tombstone, rollback, conflicts, is_horizon };
         let control = Arc::new(RaftControl::new(parts));
         registry.insert(id, control.clone());
         let leadership = LeadershipWatch::new(node, &control.core);

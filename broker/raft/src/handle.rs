@@ -353,10 +353,17 @@ impl GroupHandle {
         self.failure.wait(&self.control).await
     }
 
-    /// Whether the replica must be rebuilt. A restart does not help, because its divergent entries are in immutable
-    /// segments.
+    /// Whether the replica must be rebuilt. A restart does not help, because its divergent entries or deleted keys are
+    /// in immutable segments.
     pub fn needs_rebuild(&self) -> bool {
-        self.control.divergence.needs_rebuild()
+        self.control.divergence.needs_rebuild() || self.control.missed_tombstones.is_detected()
+    }
+
+    /// Whether this follower has recently told its leader that it is catching up after a restore.
+    pub fn is_follower_catching_up(&self, node: NodeId) -> bool {
+        self.followers
+            .find(|follower, status| follower == node && status == wire::append_reply::Status::CatchingUp)
+            .is_some()
     }
 
     /// Fails while a follower reports another history than this leader's. The group is not served then.

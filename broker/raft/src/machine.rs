@@ -38,6 +38,10 @@ pub trait Machine: Default + Send + Sync + 'static {
     fn restore(&mut self, encoded: &[u8], installed: bool) -> Result<(), MachineError>;
     /// Drops any state that only describes the entries below `index`, which were purged.
     fn forget_below(&mut self, index: LogIndex);
+    /// Whether the entry with this summary lets the replicas remove tombstones, because all have compacted their logs.
+    fn is_tombstone_horizon(_head: &[u8]) -> bool {
+        false
+    }
 }
 
 impl Applied {

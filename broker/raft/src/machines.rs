@@ -3,7 +3,7 @@
 use busbar_machine::{
     catalog::{self, Catalog},
     group::{self, GroupShard},
-    partition::SetMachine,
+    partition::{EntryHead, SetHead, SetMachine},
 };
 use busbar_proto::{LogIndex, LogPosition};
 use bytes::Bytes;
@@ -30,6 +30,14 @@ impl Machine for SetMachine {
 
     fn forget_below(&mut self, index: LogIndex) {
         SetMachine::forget_below(self, index);
+    }
+
+    fn is_tombstone_horizon(head: &[u8]) -> bool {
+        let is_horizon = |head: &EntryHead| matches!(head, EntryHead::TombstoneHorizon(_));
+        match SetHead::decode(head) {
+            Ok(shared) => shared.sections.iter().any(|section| is_horizon(&section.head)),
+            Err(_) => EntryHead::decode(head).is_ok_and(|head| is_horizon(&head)),
+        }
     }
 
     fn restore(&mut self, encoded: &[u8], installed: bool) -> Result<(), MachineError> {

@@ -57,11 +57,14 @@ struct TestDisk {
     files: SimVfs,
     state: Arc<dyn StateStore>,
     log: LogOptions,
+    /// Changes the configuration of a node that starts on this disk.
+    configure: fn(&mut Config),
 }
 
 impl TestDisk {
     fn new(state: Arc<dyn StateStore>) -> Self {
-        Self { files: SimVfs::new(), state, log: LogOptions { file_bytes: 1 << 20, ..LogOptions::default() } }
+        let log = LogOptions { file_bytes: 1 << 20, ..LogOptions::default() };
+        Self { files: SimVfs::new(), state, log, configure: |_| {} }
     }
 }
 
@@ -101,6 +104,7 @@ async fn start_on(net: Arc<dyn Net>, disk: &TestDisk, ports: Ports, other: Optio
     config.listen.peer_address = HostPort::new("127.0.0.1", ports.1);
     config.listen.kafka_address = Some(HostPort::new("127.0.0.1", 0));
     config.cluster.join = other.map(|other| HostPort::new("127.0.0.1", ports_of(other).1)).into_iter().collect();
+    (disk.configure)(&mut config);
     Node::start(config, Env { net, ..Env::system(disk.clone()) }).await.unwrap()
 }
 
@@ -127,8 +131,12 @@ async fn create_with(broker: &Broker, id: TopicId, config: TopicConfig) {
 
 /// Publishes a record as a client does: it tries the brokers in turn while the error is retryable.
 async fn publish(brokers: &[&Broker], topic: TopicId, value: &[u8]) -> Offset {
+    publish_keyed(brokers, topic, None, Some(value)).await
+}
+
+async fn publish_keyed(brokers: &[&Broker], topic: TopicId, key: Option<&[u8]>, value: Option<&[u8]>) -> Offset {
     let mut builder = BatchBuilder::new(BatchOptions::default());
-    builder.push(1_000, None, Some(value), NO_HEADERS).unwrap();
+    builder.push(1_000, key, value, NO_HEADERS).unwrap();
     let batch = builder.build(ProducerState::NONE);
     for broker in brokers.iter().cycle() {
         let (respond, response) = oneshot::channel::<PublishResult>();
@@ -184,25 +192,29 @@ struct TestCluster {
 impl TestCluster {
     /// Uses journal files and segments so small that a megabyte fills several.
     async fn start() -> Self {
+        Self::start_with(TopicConfig::default(), |_| {}).await
+    }
+
+    async fn start_with(topic: TopicConfig, configure: fn(&mut Config)) -> Self {
         let disks = [(); 3].map(|()| {
-            let mut disk = TestDisk::new(Arc::new(MemoryState::default()));
+            let mut disk = TestDisk { configure, ..TestDisk::new(Arc::new(MemoryState::default())) };
             (disk.log.file_bytes, disk.log.segment_bytes) = (256 << 10, 64 << 10);
             disk.log.tail_cache_bytes = 64 << 10;
             disk
         });
-        let network = TestNetwork::default();
+        let (network, key) = (TestNetwork::default(), topic.cleanup.compacts().then_some(&b"first"[..]));
         let first = start_on(network.of(0), &disks[0], ANY_PORTS, None).await;
         assert!(first.broker().catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().iter().count() == 1).await);
         let second = start_on(network.of(1), &disks[1], ANY_PORTS, Some(&first)).await;
         let third = start_on(network.of(2), &disks[2], ANY_PORTS, Some(&first)).await;
         assert!(first.broker().catalog().wait_until(TIMEOUT, |catalog| catalog.nodes().iter().count() == 3).await);
-        create(first.broker(), TOPIC).await;
+        create_with(first.broker(), TOPIC, topic).await;
         let nodes = [first, second, third];
         let cluster = Self { ports: nodes.each_ref().map(ports_of), nodes: nodes.map(Some), disks, network };
         for broker in cluster.brokers() {
             assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.topics().by_id(TOPIC).is_some()).await);
         }
-        cluster.publish(b"the first").await;
+        cluster.publish_keyed(key, Some(b"the first")).await;
         cluster.catch_up().await;
         cluster
     }
@@ -240,8 +252,12 @@ impl TestCluster {
     }
 
     async fn publish(&self, value: &[u8]) -> Offset {
+        self.publish_keyed(None, Some(value)).await
+    }
+
+    async fn publish_keyed(&self, key: Option<&[u8]>, value: Option<&[u8]>) -> Offset {
         let brokers: Vec<&Broker> = self.brokers().map(|broker| &**broker).collect();
-        let published = publish(&brokers, TOPIC, value);
+        let published = publish_keyed(&brokers, TOPIC, key, value);
         tokio::time::timeout(TIMEOUT, published).await.expect("the partition accepts records")
     }
 

@@ -131,7 +131,7 @@ async fn refusal(control: &RaftControl, request: &Request) -> Option<Body> {
     if !control.conflict.admits(request).await {
         return Some(refuse_with(Status::Conflict));
     }
-    if control.core.stopping().is_cancelled() {
+    if !control.missed_tombstones.admits(&request.append).await || control.core.stopping().is_cancelled() {
         return Some(failed(STOPPING));
     }
     // A heartbeat does not wake the group, because it may have been in flight when the group fell asleep.

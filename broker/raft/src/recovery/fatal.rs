@@ -10,7 +10,7 @@ use busbar_peer::frame::Body;
 use busbar_proto::{GroupId, NodeId};
 use openraft::{async_runtime::watch::WatchReceiver as _, errors::Fatal, vote::RaftLeaderId as _};
 
-use super::divergence;
+use super::{divergence, rollback::missed_tombstones};
 use crate::{
     control::RaftControl,
     core_handle::CoreHandle,
@@ -30,6 +30,9 @@ impl FailureReason {
     pub(crate) fn get(&self, control: &RaftControl) -> Option<&str> {
         if control.divergence.is_detected() {
             return Some(divergence::REASON);
+        }
+        if control.missed_tombstones.is_detected() {
+            return Some(missed_tombstones::REASON);
         }
         if !control.core.exited().is_cancelled() {
             return None;

@@ -25,10 +25,11 @@ pub(in crate::partition) fn limit_to_uploaded(horizon: &mut TombstoneHorizon, st
 }
 
 impl Compactor {
-    /// The leader and this replica's report for it. `None` on the leader itself, and while either is unknown.
+    /// The leader and this replica's report for it. `None` on the leader itself, while either is unknown, and after
+    /// a restore until the replica has caught up.
     pub fn tombstone_report(&self) -> Option<(NodeId, TombstoneReport)> {
         let leader = self.group.leadership();
-        let leader = leader.leader.filter(|_| !leader.is_self)?;
+        let leader = leader.leader.filter(|_| !leader.is_self && !self.group.is_catching_up())?;
         let report = self.current_state().report.clone();
         (!report.is_empty()).then_some((leader, report))
     }
@@ -55,7 +56,9 @@ impl Compactor {
             return Vec::new();
         }
         let (voters, learners) = self.group.members();
-        let state = self.current_state();
+        let mut state = self.current_state();
+        // A restored node has another copy than the one that it reported on.
+        state.peer_reports.retain(|node, _| !self.group.is_follower_catching_up(*node));
         let (own, members_at) = (self.group.node(), self.group.members_at());
         let peer_report =
             |node: &NodeId| state.peer_reports.get(node).filter(|(at, _)| *at == members_at).map(|(_, report)| report);

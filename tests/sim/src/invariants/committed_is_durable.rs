@@ -74,10 +74,14 @@ impl Invariant for CommittedIsDurable {
         }
         let kept = self.kept.entry((id, node)).or_default();
         let last = log.state().last.map_or(0, |last| last.index).max(at(seen.progress.purged));
-        if let Some(was_catching_up) = self.restored.get_mut(&(id, node)) {
+        if seen.group.is_catching_up() {
+            // Until it has caught up, the replica of a compacted topic may be discarded and copied again.
+            self.restored.insert((id, node), true);
+            return Ok(());
+        }
+        if let Some(was_catching_up) = self.restored.get(&(id, node)) {
             // Until a peer tells the node, it knows nothing of the restore.
-            let has_finished = std::mem::replace(was_catching_up, seen.group.is_catching_up()) && !*was_catching_up;
-            if !has_finished && last < *kept {
+            if !was_catching_up && last < *kept {
                 return Ok(());
             }
             self.restored.remove(&(id, node));

@@ -21,6 +21,11 @@ impl Invariant for MonotonicWatermarks {
             let (mut now, is_sure) =
                 (replica.bounds(), !replica.config().remote.is_enabled || replica.require_leading().is_ok());
             let before = self.0.entry((group, partition, node, seen.run)).or_default();
+            if replica.config().may_have_gaps() && replica.group().is_catching_up() {
+                // It serves no reader, and may be copied again.
+                *before = Default::default();
+                continue;
+            }
             now.0 = if is_sure { now.0 } else { before.0 };
             if now.0 < before.0 || now.1 < before.1 {
                 return Err(format!(

@@ -14,6 +14,7 @@
 
 pub(crate) mod catch_up;
 mod file;
+pub(crate) mod missed_tombstones;
 mod state;
 
 use std::{

@@ -1,0 +1,84 @@
+//! Detects a restored replica that would bring deleted keys back.
+//!
+//! The replicas remove a tombstone once all of them have reported that they hold no older record of its key. A restore
+//! undoes that: the replica has the old record again, and the leader sends it a log without the tombstone. So a
+//! restored replica does not accept a tombstone horizon that its copy lacks. It is removed and copied again, as a new
+//! replica is. Until that copy is complete, the group has one replica fewer.
+//!
+//! Nothing is stored. After a restart the replica is still in doubt, because its log ends before that horizon.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
+
+use busbar_proto::GroupId;
+use busbar_storage::GroupLog;
+use openraft::{EntryPayload, raft::AppendEntriesRequest};
+
+use super::{Phase, Rollback};
+use crate::{
+    core_handle::CoreHandle,
+    types::{LogId, TypeConfig},
+};
+
+/// The failure reason of such a replica.
+pub(crate) const REASON: &str =
+    "it was restored from an older copy, and may hold keys whose tombstones the other replicas have removed";
+
+pub(crate) struct MissedTombstones {
+    group: GroupId,
+    core: Arc<CoreHandle>,
+    rollback: Arc<Rollback>,
+    is_horizon: fn(&[u8]) -> bool,
+    /// The rollback epoch in which the replica started without records. It then has only what its leaders sent.
+    empty_in_epoch: Option<u64>,
+    is_detected: AtomicBool,
+}
+
+impl MissedTombstones {
+    pub(crate) fn new(
+        core: Arc<CoreHandle>,
+        log: &GroupLog,
+        rollback: Arc<Rollback>,
+        is_horizon: fn(&[u8]) -> bool,
+    ) -> Self {
+        // The entry at index 0 is the first membership.
+        let empty_in_epoch = log.state().last.is_none_or(|last| last.index == 0).then(|| rollback.epoch());
+        let group = GroupId::new(log.id().0);
+        Self { group, core, rollback, is_horizon, empty_in_epoch, is_detected: AtomicBool::new(false) }
+    }
+
+    /// Whether the replica must be copied again.
+    pub(crate) fn is_detected(&self) -> bool {
+        self.is_detected.load(Ordering::Acquire)
+    }
+
+    /// Returns whether the replica may handle `request`. Call it after the check for a conflict: the log of another
+    /// history must be kept.
+    pub(crate) async fn admits(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
+        if self.rollback.phase(self.group) != Phase::Current
+            && self.empty_in_epoch != Some(self.rollback.epoch())
+            && let Some(horizon) = self.last_horizon_in(request)
+        {
+            let (vote, previous) = (request.vote, request.prev_log_id);
+            let would_append = self.core.raft().with_raft_state(move |state| {
+                let is_purged = |id: LogId| state.log_ids.last().is_some_and(|last| id.index() <= last.index());
+                let has = |id: LogId| state.log_ids.get(id.index()).map_or(is_purged(id), |own| own == id);
+                vote >= *state.vote_ref() && previous.is_none_or(has) && !has(horizon)
+            });
+            let Ok(would_append) = would_append.await else { return false };
+            self.is_detected.fetch_or(would_append, Ordering::AcqRel);
+        }
+        !self.is_detected()
+    }
+
+    fn last_horizon_in(&self, request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
+        request.entries.iter().rev().find_map(|entry| match &entry.payload {
+            EntryPayload::Normal(proposal) => {
+                (self.is_horizon)(proposal.payload.get(..proposal.head_len as usize)?).then_some(entry.log_id)
+            }
+            EntryPayload::Blank | EntryPayload::Membership(_) => None,
+        })
+    }
+}
