@@ -95,17 +95,21 @@ impl Batches {
     /// Batches from the one with `from` on, and the offset up to which the log was searched.
     async fn read(&self, from: Offset, isolation: Isolation, records: usize) -> Result<(Vec<Batch>, Offset), Refusal> {
         let cached = self.cache.lock().by_offset.range(..=from).next_back().map(|(_, batch)| batch.clone());
-        if let Some(batch) = cached.filter(|batch| from < batch.header.next_offset() && from >= self.replica.bounds().0)
-        {
-            let next = batch.header.next_offset();
-            return Ok((vec![batch], next));
+        let cached = cached.filter(|batch| from < batch.header.next_offset() && from >= self.replica.bounds().0);
+        // It may have been read under the other isolation, so only the log knows whether its transaction has committed.
+        let is_visible =
+            |batch: &&Batch| isolation == Isolation::Uncommitted || !batch.header.attributes.is_transactional();
+        if let Some(batch) = cached.as_ref().filter(is_visible) {
+            return Ok((vec![batch.clone()], batch.header.next_offset()));
         }
         let mut reader = self.replica.reader(from)?.isolated(isolation);
         let runs = reader.next(records.saturating_mul(READ_BYTES_PER_RECORD).min(READ_BYTES_MAX)).await?;
         let mut batches = Vec::new();
         for found in runs.into_iter().flat_map(|run| batch::split(run.batches)) {
             let (header, bytes) = found.map_err(|error| Refusal::new(Reason::StorageCorrupt, error.to_string()))?;
-            batches.extend((!header.attributes.is_control()).then_some(Batch { header, bytes, open: None }));
+            let batch = cached.clone().filter(|batch| batch.header.base_offset == header.base_offset);
+            let batch = batch.unwrap_or(Batch { header, bytes, open: None });
+            batches.extend((!header.attributes.is_control()).then_some(batch));
         }
         Ok((batches, reader.next_offset()))
     }

@@ -6,10 +6,10 @@ use busbar_broker::service::{
     Broker,
     queues::{Action, Exchange, Leased, Settled, Settlement, Worker, WorkerKind, settings},
 };
-use busbar_machine::{catalog::FeatureLevel, group::PartitionKey};
+use busbar_machine::{catalog::FeatureLevel, group::PartitionKey, transaction::Outcome};
 use busbar_proto::{GroupName, Offset, PartitionId, Refusal, TopicId, batch};
 
-use super::{CONTEXT, TIMEOUT, TOPIC, TestCluster, create};
+use super::{CONTEXT, TIMEOUT, TOPIC, TestCluster, create, transactions::Writer};
 
 const DEAD_LETTERS: TopicId = TopicId::from_bytes([2; 16]);
 
@@ -110,5 +110,27 @@ async fn leases_and_a_dead_letter_that_waits_for_its_topic_outlast_the_leader() 
         batch::records(lease(&cluster, DEAD_LETTERS).await.batches.remove(0)).unwrap().next().unwrap().unwrap();
     assert_eq!(letter.value.as_deref(), Some(&b"bad"[..]));
     assert_eq!(letter.header("busbar-dlq-reason").unwrap(), "unreadable");
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_that_changes_to_read_committed_leases_no_later_aborted_record() {
+    let cluster = TestCluster::start_with_three_voters().await;
+    let brokers: Vec<&Broker> = cluster.brokers().map(|broker| &**broker).collect();
+    let mut writer = Writer::init(&brokers, "writer").await;
+    let isolate = async |level: &str| {
+        let changes = [(settings::ISOLATION.to_owned(), Some(level.to_owned()))];
+        brokers[0].queue_admin.set_settings(&CONTEXT, &group(), changes.into(), false).await.unwrap();
+        for broker in &brokers {
+            assert!(broker.catalog().catch_up().await);
+        }
+    };
+    isolate("read_uncommitted").await;
+    assert_eq!(lease(&cluster, TOPIC).await.records[0].offset, Offset::ZERO);
+    isolate("read_committed").await;
+    writer.send(&brokers, TOPIC, 0).await.unwrap();
+    writer.end(&brokers, Outcome::Abort).await;
+    let committed = cluster.publish(b"committed").await;
+    assert_eq!(lease(&cluster, TOPIC).await.records[0].offset, committed);
     cluster.shutdown().await;
 }
