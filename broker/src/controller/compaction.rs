@@ -1,11 +1,12 @@
 //! Periodic compaction of the partitions that are due.
 //!
 //! Invariant: one Raft group is compacted at a time, so memory and disk use stay as configured for any number of
-//! partitions. A failed compaction is retried only after a delay, so that a bad disk is not read continuously.
+//! partitions. A failed compaction is retried after a growing delay, so that a bad disk is not read continuously.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use busbar_machine::catalog::FeatureLevel;
+use busbar_proto::backoff::Backoff;
 use tokio::sync::Notify;
 
 use crate::{
@@ -14,8 +15,8 @@ use crate::{
     partition::{PartitionSet, compactor::CompactionOptions},
 };
 
-/// Delay before a failed compaction is retried.
-const RETRY_DELAY: Duration = Duration::from_secs(600);
+/// The longest delay before a failed compaction is retried. The first is the check interval.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
 
 /// Compacts the partitions on this node that are due, one at a time.
 pub(crate) struct CompactionController {
@@ -30,24 +31,29 @@ impl CompactionController {
     }
 
     pub(crate) async fn run(self) {
+        let interval = self.node.config.compaction.check_interval_ms.duration();
+        // For each group whose last run has failed: when it may be retried, and the later delays.
         let mut failed = BTreeMap::new();
         loop {
-            let interval = self.node.config.compaction.check_interval_ms.duration();
             let _ = tokio::time::timeout(interval, self.sealed.notified()).await;
             let now = self.node.clock.now();
-            failed.retain(|_, at| now.duration_since(*at) < RETRY_DELAY);
+            failed.retain(|_, (retry_at, _)| now < *retry_at + RETRY_DELAY_MAX);
             for replica in compacted_replicas(&self.node) {
                 let group = replica.group_id();
                 let options = compaction_options(&self.node, &replica);
                 let now_ms = tombstone_time_ms(&self.node, &options);
-                if failed.contains_key(&group) || !replica.compactor().needs_compaction(&options, now_ms).await {
+                let must_wait = failed.get(&group).is_some_and(|(retry_at, _)| now < *retry_at);
+                if must_wait || !replica.compactor().needs_compaction(&options, now_ms).await {
                     continue;
                 }
+                let earlier = failed.remove(&group).map(|(_, backoff)| backoff);
                 match replica.compact(&options, now_ms).await {
                     Ok(stats) => tracing::info!(%group, ?stats, "compacted"),
                     Err(error) => {
                         tracing::warn!(%group, %error, "compaction failed; retrying later");
-                        failed.insert(group, self.node.clock.now());
+                        let mut backoff = earlier.unwrap_or(Backoff::new(interval, RETRY_DELAY_MAX));
+                        failed.insert(group, (self.node.clock.now() + backoff.next_delay(), backoff));
+                        replica.compactor().request_run();
                     }
                 }
             }
