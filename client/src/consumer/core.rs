@@ -332,6 +332,10 @@ impl Core {
             Reason::OffsetOutOfRange => self.fetch_log_start(partition),
             _ => {}
         }
+        // The application gets no error for these, however long they last.
+        if refusal.reason == Reason::Overloaded && subscription.count_overload() {
+            tracing::warn!(topic = %self.topic.name, %partition, %node, %refusal, "can't read; retrying");
+        }
         let now = self.cluster.env.now();
         if let Some(refusal) = subscription.ended(refusal, now, self.cluster.env.random()) {
             self.report_error(subscription, self.refused(subscription, refusal));

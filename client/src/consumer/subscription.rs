@@ -101,6 +101,8 @@ pub(crate) struct Subscription {
     skipped: u64,
     backoff: Backoff,
     errors_in_a_row: u32,
+    /// The refusals with `OVERLOADED` since the position last advanced.
+    overloads: u32,
     /// The replica last read lags behind the position, so the leader is read next.
     lagged: bool,
 }
@@ -124,6 +126,7 @@ impl Subscription {
             skipped: 0,
             backoff: RETRY_BACKOFF,
             errors_in_a_row: 0,
+            overloads: 0,
             lagged: false,
         }
     }
@@ -292,8 +295,7 @@ impl Subscription {
         self.next = StartAt::Offset(next.get());
         self.observe_high_watermark(high_watermark);
         if !accepted.is_empty() {
-            self.backoff.reset();
-            self.errors_in_a_row = 0;
+            self.reset_failures();
         }
         Ok(accepted)
     }
@@ -313,9 +315,19 @@ impl Subscription {
         }
         self.held += limits::PASSED_CREDIT_BYTES as u64;
         self.next = StartAt::Offset(next.get());
-        self.backoff.reset();
-        self.errors_in_a_row = 0;
+        self.reset_failures();
         Ok(Some(next))
+    }
+
+    fn reset_failures(&mut self) {
+        self.backoff.reset();
+        (self.errors_in_a_row, self.overloads) = (0, 0);
+    }
+
+    /// Counts a refusal with `OVERLOADED`. Returns whether to log it: the 4th in a row, the 8th, the 16th and so on.
+    pub(crate) fn count_overload(&mut self) -> bool {
+        self.overloads = self.overloads.saturating_add(1);
+        self.overloads >= 4 && self.overloads.is_power_of_two()
     }
 
     /// Handles the broker's notice that it has sent all that can be read.

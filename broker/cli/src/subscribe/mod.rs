@@ -64,6 +64,7 @@ impl Args {
 
 pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let signals = ShutdownSignals::listen()?;
+    notices::report_retries();
     match args.group.group {
         Some(_) => group::run(args, signals).await,
         None => consumer::run(args, signals).await.map(|()| ExitCode::SUCCESS),

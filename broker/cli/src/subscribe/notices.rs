@@ -1,4 +1,4 @@
-//! Tells on stderr what policies do to the deliveries of `busbar sub --group`, and when `--rack` is left.
+//! Tells on stderr what policies do to the deliveries of `sub --group`, when `--rack` is left, and why reads fail.
 
 use std::{collections::HashSet, sync::Mutex};
 
@@ -63,4 +63,10 @@ pub(super) async fn report_racks(mut events: RackEvents, output: OutputArgs) {
         let (notice, action) = (event.to_string(), if event.is_in_rack { "entered_rack" } else { "left_rack" });
         NoticeView { notice, topic: &event.topic, action, policy: None, policy_version: None }.print(output);
     }
+}
+
+/// Prints the client's warnings about reads that it retries, such as those of a bucket that is unavailable.
+pub(super) fn report_retries() {
+    let log = tracing_subscriber::fmt().without_time().with_target(false).with_ansi(false).with_writer(std::io::stderr);
+    log.with_env_filter("busbar_client::consumer::core=warn").init();
 }

@@ -183,7 +183,10 @@ async fn read_through_an_outage(
             Ok(())
         })
         .await?;
-        minio.restart().await
+        let mut sub = Busbar::new(cluster.servers()).start(&["sub", TOPIC, "--from", "earliest", "--count", "1"])?;
+        sub.wait_for_stderr("these records are in the bucket, which is unavailable").await?;
+        minio.restart().await?;
+        sub.wait().await?.success().map(drop)
     };
     let native = read(&client, StartAt::Offset(0), None, (0..END).collect());
     tokio::try_join!(outage, native, read_kafka(&servers, "whole", "0", 0..END)).map(drop)
