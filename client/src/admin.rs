@@ -413,7 +413,15 @@ impl Admin {
     /// # Errors
     /// No node responds.
     pub async fn list_kafka_groups(&self) -> Result<Vec<busbar_proto::ops::KafkaGroup>, ClientError> {
-        crate::kafka_groups::describe(&self.cluster, None).await
+        Ok(crate::kafka_groups::describe(&self.cluster, None).await?.groups)
+    }
+
+    /// The names of the groups that are queues, on the nodes that respond.
+    ///
+    /// # Errors
+    /// No node responds.
+    pub async fn list_queues(&self) -> Result<Vec<String>, ClientError> {
+        Ok(crate::kafka_groups::describe(&self.cluster, None).await?.queues)
     }
 
     /// The protocol, state and members of a group that Kafka clients have used last; `None` for a native group.
@@ -424,7 +432,7 @@ impl Admin {
         &self,
         group: impl Into<String>,
     ) -> Result<Option<busbar_proto::ops::KafkaGroup>, ClientError> {
-        Ok(crate::kafka_groups::describe(&self.cluster, Some(group.into())).await?.pop())
+        Ok(crate::kafka_groups::describe(&self.cluster, Some(group.into())).await?.groups.pop())
     }
 
     /// Asks what has become of a record in each consumer group; see [`RecordQuery`].

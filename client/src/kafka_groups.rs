@@ -1,8 +1,10 @@
-//! What only their coordinators know about the groups of Kafka clients.
+//! What only their coordinators know about groups: the details of Kafka's, and which are queues.
 
 use std::time::Duration;
 
-use busbar_proto::ops::{DescribeKafkaGroupsRequest, KafkaGroup, kafka_groups_client::KafkaGroupsClient};
+use busbar_proto::ops::{
+    DescribeKafkaGroupsRequest, DescribeKafkaGroupsResponse, kafka_groups_client::KafkaGroupsClient,
+};
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use tonic::{Code, Response};
 
@@ -19,7 +21,7 @@ const RESPONSE_BYTES_MAX: usize = busbar_proto::limits::MESSAGE_BYTES_MAX;
 pub(crate) fn describe(
     cluster: &Cluster,
     group: Option<String>,
-) -> BoxFuture<'_, Result<Vec<KafkaGroup>, ClientError>> {
+) -> BoxFuture<'_, Result<DescribeKafkaGroupsResponse, ClientError>> {
     Box::pin(async move {
         let call =
             Call { what: "describe Kafka groups", repeat: Repeat::Safe, timeout: cluster.request_timeout.min(TIMEOUT) };
@@ -36,11 +38,15 @@ pub(crate) fn describe(
         };
         let ask = |address: Address| async move { cluster.call_at(call, &address, send).await };
         let mut calls: FuturesUnordered<_> = cluster.members().into_iter().map(ask).collect();
-        let (mut groups, mut failure) = (None::<Vec<KafkaGroup>>, None);
+        let (mut groups, mut failure) = (None::<DescribeKafkaGroupsResponse>, None);
         while let Some(outcome) = calls.next().await {
             match outcome {
-                Ok(response) if group.is_some() => return Ok(response.groups),
-                Ok(response) => groups.get_or_insert_default().extend(response.groups),
+                Ok(response) if group.is_some() => return Ok(response),
+                Ok(response) => {
+                    let all = groups.get_or_insert_default();
+                    all.groups.extend(response.groups);
+                    all.queues.extend(response.queues);
+                }
                 // The other nodes only say that they are not the coordinator.
                 Err(error) if error.reason().is_some_and(|reason| !reason.is_retryable()) => failure = Some(error),
                 Err(error) => failure = failure.or(Some(error)),

@@ -104,7 +104,8 @@ struct Groups {
 async fn list_groups(args: CommonArgs) -> anyhow::Result<()> {
     let admin = args.server.connect().await?.admin();
     let response = admin.list_groups().await?;
-    let groups = GroupSummary::list(response.groups, &or_warn(admin.list_kafka_groups().await));
+    let (kafka, queues) = or_warn(tokio::try_join!(admin.list_kafka_groups(), admin.list_queues()));
+    let groups = GroupSummary::list(response.groups, &kafka, queues);
     let groups = Groups { groups, unanswered_shards: response.unanswered_shards };
     args.output.print(&groups, |all| {
         let mut table = Table::new(["group", "members", "topics", "shard", "protocol"]);
@@ -114,7 +115,11 @@ async fn list_groups(args: CommonArgs) -> anyhow::Result<()> {
                 group.members.to_string(),
                 list(&group.topics),
                 group.shard.to_string(),
-                group.kafka.as_ref().map_or_else(|| "native".to_owned(), |kafka| format!("kafka {}", kafka.protocol)),
+                match &group.kafka {
+                    Some(kafka) => format!("kafka {}", kafka.protocol),
+                    None if group.queue => "queue".to_owned(),
+                    None => "native".to_owned(),
+                },
             ]);
         }
         table.to_string()
@@ -130,7 +135,7 @@ async fn list_groups(args: CommonArgs) -> anyhow::Result<()> {
 fn or_warn<T: Default>(details: Result<T, ClientError>) -> T {
     details.unwrap_or_else(|error| {
         if error.reason() != Some(busbar_proto::Reason::UnknownGroup) {
-            diagnose(format_args!("warning: a Kafka group may be shown as a native one: {error}"));
+            diagnose(format_args!("warning: a group's protocol may be shown as native: {error}"));
         }
         T::default()
     })

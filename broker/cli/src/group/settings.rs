@@ -4,10 +4,11 @@ use std::{collections::BTreeMap, time::Duration};
 
 use busbar_broker::service::queues::settings::{self as names, Key};
 use busbar_gateway::views::queues::QueueSettings;
+use busbar_proto::{Reason, TopicName};
 
 use super::NameArgs;
 use crate::{
-    output::Table,
+    output::{Table, diagnose},
     units::{self, duration_text},
 };
 
@@ -103,7 +104,16 @@ impl Args {
 pub(super) async fn run(args: Args) -> anyhow::Result<()> {
     let NameArgs { group, common } = &args.name;
     let client = common.server.connect().await?;
-    common.output.print(&QueueSettings::change(&client, group.as_str(), args.changes()).await?, text)?;
+    let settings = QueueSettings::change(&client, group.as_str(), args.changes()).await?;
+    common.output.print(&settings, text)?;
+    let dead_letter = settings.settings.get(names::DEAD_LETTER_TOPIC).and_then(Option::as_deref);
+    // A name with `{topic}` does not parse.
+    if let Some(topic) = dead_letter.and_then(|name| name.parse::<TopicName>().ok())
+        && let Err(error) = client.admin().describe_topic(topic.as_str()).await
+        && error.reason() == Some(Reason::UnknownTopic)
+    {
+        diagnose(format_args!("warning: the dead-letter topic '{topic}' does not exist; dead letters wait for it"));
+    }
     Ok(())
 }
 

@@ -1,7 +1,7 @@
 //! Consumer groups: their members, lag and canary, and the offsets of a reset.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fmt,
     time::{SystemTime, UNIX_EPOCH},
 };
@@ -30,14 +30,21 @@ pub struct GroupSummary {
     pub topics: Vec<String>,
     /// Null for a native group.
     pub kafka: Option<KafkaGroup>,
+    /// Whether the group is a queue.
+    pub queue: bool,
 }
 
 impl GroupSummary {
-    pub fn list(groups: Vec<v1::list_groups_response::Summary>, kafka: &[ops::KafkaGroup]) -> Vec<Self> {
+    pub fn list(
+        groups: Vec<v1::list_groups_response::Summary>,
+        kafka: &[ops::KafkaGroup],
+        queues: Vec<String>,
+    ) -> Vec<Self> {
+        let queues = BTreeSet::from_iter(queues);
         let by_name: BTreeMap<&str, _> = kafka.iter().map(|details| (details.group.as_str(), details)).collect();
         let summary = |v1::list_groups_response::Summary { group, shard, members, generation, topics }| {
             let kafka = by_name.get(group.as_str()).copied().map(KafkaGroup::new);
-            Self { group, shard, members, generation, topics, kafka }
+            Self { queue: queues.contains(&group), group, shard, members, generation, topics, kafka }
         };
         groups.into_iter().map(summary).collect()
     }

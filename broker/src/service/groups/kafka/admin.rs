@@ -199,6 +199,7 @@ pub async fn details(
     let Some(name) = name else {
         let add = |name: &GroupName, group: &Group| {
             response.groups.extend(group.kafka().map(|kafka| group_details(name, kafka, &[])));
+            response.queues.extend(group.queue().map(|_| name.to_string()));
         };
         visit_all(groups, context, add).await?;
         return Ok(response);
