@@ -57,6 +57,7 @@ async fn the_command_takes_human_units_and_refuses_what_cannot_grow() -> anyhow:
     assert_eq!((settings, &*again.stderr), ([3, 1500, 10_u64 << 30].map(|number| Some(json!(number))), ""));
     for (arguments, text) in [
         ("set orders --partitions 2 --retention 1h", "can't shrink"),
+        ("set orders --partitions 2 --remote", "can't shrink"),
         ("set orders --partitions 21 --raft-groups 18", "limits.replicas_max"),
         ("set order --partitions 4", "did you mean 'orders'"),
     ] {

@@ -286,7 +286,7 @@ async fn set(args: SetArgs) -> anyhow::Result<()> {
     let mut changes = TopicChanges { retention_bytes, retention_ms: retention.or(retention_ms), max_batch_bytes };
     let storage = match args.remote.changes().is_empty() {
         true => Storage::default(),
-        false => set_remote(&admin, name, &args.remote, &mut changes).await?,
+        false => set_remote(&admin, name, &args.remote, partitions, &mut changes).await?,
     };
     let changed = match set_others(&admin, name, partitions, args.raft_groups, changes).await {
         Err(error) if storage.remote.is_some() => {
@@ -332,10 +332,15 @@ async fn set_remote(
     admin: &Admin,
     name: &str,
     flags: &RemoteArgs,
+    partitions: Option<u32>,
     changes: &mut TopicChanges,
 ) -> anyhow::Result<Storage> {
     let (topic, mut configs) = (admin.describe_topic(name).await?, flags.changes());
     flags.check(storage_of(admin, &topic.id).await?.remote.is_some())?;
+    // The brokers refuse this. They must do so first, because remote storage can't be turned off again.
+    if let Some(fewer) = partitions.filter(|count| (*count as usize) < topic.partitions.len()) {
+        grow(admin, name, fewer, None).await?;
+    }
     // Otherwise they stay, and are refused: as configs they would be stored without an effect.
     if topic.config.is_some_and(|config| config.cleanup() != v1::Cleanup::Compact) {
         let limits =
