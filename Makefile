@@ -21,7 +21,7 @@ PACKAGES := $(if $(P),--package $(P) --package busbar-features,--workspace)
 NEXTEST = $(CARGO) nextest run --locked -E "not ($$(.ci/deps missing-filter))"
 
 .DEFAULT_GOAL := help
-.PHONY: help deps busbar build programs demo shop check test lint doc test-build test-run fix compat dist installcheck deny
+.PHONY: help deps busbar build programs demo shop check test lint doc doc-all test-build test-run fix compat dist installcheck deny
 .PHONY: kafka-conformance kafka-chaos kafka-bench queue-chaos queue-bench kubernetes bench soak fuzz image screenshot clean
 
 help: ## list the targets
@@ -75,11 +75,13 @@ lint: deps ## format and lints; never writes to the tree
 	$(ENV); ! .ci/deps has go || { ! gofmt -d $(GO_SOURCES) | grep . && $(GO_VET); }
 
 # The workspace turns on the client's optional features, so the client is also linted and documented without them.
-# The comments of crates that are not published may link to private items.
-doc: ## check the API documentation, and the client without its optional features
+doc: ## check the published crates' documentation, and the client without its optional features
 	$(CARGO) clippy --locked -p busbar-client -- -D warnings
 	$(CARGO) clippy --locked -p busbar-client --features tracing -- -D warnings
 	$(ENV); RUSTDOCFLAGS="-D warnings" cargo doc --locked -p busbar-client -p busbar-proto --no-deps
+
+# These comments may link to private items.
+doc-all: deps ## check the links in the comments of all crates
 	$(ENV); RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" \
 		cargo doc --locked --workspace --no-deps --keep-going
 
