@@ -30,8 +30,9 @@ note() {
 
 printf '# Soak: %s hours\n\n%s, %s, %s cores\n' "$hours" "$("$bin/busbar" --version)" "$(date -u +%F)" "$(nproc)" >"$out"
 half=$(awk "BEGIN { print $minutes / 2 }")
-note "Simulated clusters" "$bin/busbar-sim" --minutes "$half"
-note "Simulated clusters that live for hours" "$bin/busbar-sim" --hours 4 --minutes "$half"
+# Lower seeds have no remote storage.
+note "Simulated clusters" "$bin/busbar-sim" --minutes "$half" --from 2500
+note "Simulated clusters that live for hours" "$bin/busbar-sim" --hours 4 --minutes "$half" --from 2500
 note "200 short seeds" "$bin/busbar-sim" --seeds 200 --seconds 20 --from 2000
 note "Real processes, 30 kills" "$bin/busbar-chaos" --seed 1 --minutes 1 --kills 30 --faults kill-leader,kill,kill-all,pause,cut
 note "Real processes, shared groups" "$bin/busbar-chaos" --raft-groups 2 --minutes 2
