@@ -91,7 +91,7 @@ enum Command {
     Reply(reply::Args),
     /// Show the cluster's status, rebalance, move partitions, drain and remove nodes, recover from a lost quorum
     Cluster(cluster::Args),
-    /// List, describe, reset and delete consumer groups
+    /// List, describe, reset and delete consumer groups and queues; change a queue's settings
     Group(group::Args),
     /// List, describe and abort transactions
     Transaction(transaction::Args),

@@ -49,7 +49,7 @@ pub(crate) struct Args {
     /// The dead-letter topic [default: TOPIC.dlq, created if missing]
     #[arg(long, value_name = "TOPIC")]
     dead_letter: Option<TopicName>,
-    /// Serve /livez, /readyz and /metrics here, such as 127.0.0.1:7465
+    /// Serve /livez, /readyz and /metrics here, such as 127.0.0.1:7480
     #[arg(long, value_name = "ADDRESS")]
     listen: Option<SocketAddr>,
     /// How long a shutdown waits for the requests in flight

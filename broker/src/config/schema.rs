@@ -39,7 +39,7 @@ schema! {
         /// peers that have changed their address.
         join: Vec<HostPort> = Vec::new();
         /// Peer addresses of some nodes; use the same list on all nodes, in place of `cluster.initial_nodes`,
-        /// `cluster.join` and `node.id`. An empty node joins the cluster of any seed. The seeds found a cluster only if
+        /// `cluster.join` and `node.id`. An empty node joins the cluster of any seed. The seeds form a cluster only if
         /// all of them respond and are empty.
         seeds: Vec<HostPort> = Vec::new();
         /// Whether a node that joins at a dead node's peer address drains and removes that node. It does so only while
@@ -320,8 +320,9 @@ schema! {
         region: Option<String> = None;
         /// CAs to trust for the service. Defaults to those of the system.
         ca_file: Option<PathBuf> = None;
-        /// Time within which records, groups' offsets and changes of the catalog are in the bucket. A restore loses at
-        /// most this much. Each active Raft group makes two requests in this time. A topic can set its own.
+        /// Time within which records, groups' offsets and changes of the catalog are in the bucket. While uploads
+        /// keep up, a restore loses at most this much. Each active Raft group makes two requests in this time. A topic
+        /// can set its own.
         upload_within_ms: Millis = Millis::new(60_000), min Millis::new(100);
         /// Size at which a Raft group's new records are uploaded at once, as one object. At most 256 MiB.
         object_bytes: ByteSize = ByteSize::mib(16), min ByteSize::new(1 << 10);

@@ -13,7 +13,7 @@ use crate::types::GroupId;
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Another process, or another engine in this process, has locked the directory.
-    #[error("{} is in use by another process: stop it, or give this node its own data directory", .0.display())]
+    #[error("{} is in use by another process: stop it, or use another data directory", .0.display())]
     Locked(PathBuf),
     /// Data that was durable is damaged. Nothing on disk was changed.
     #[error(

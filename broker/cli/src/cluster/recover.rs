@@ -32,9 +32,9 @@ pub(super) fn run(args: &RecoverArgs) -> anyhow::Result<()> {
     let report = recovery.apply(|dir| Ok(Arc::new(RocksState::open(dir)?))).with_context(failed)?;
     args.output.print(&report, report_text)?;
     diagnose(format_args!(
-        "node {} is now a cluster of its own. Start it, restart the clients, and add new nodes with --join: partitions \
-         get their replicas back as nodes join. Never start the removed nodes again; `busbar log export` reads their \
-         data",
+        "node {} is now a cluster of its own. Start it, restart the clients, and add new nodes with cluster.seeds or \
+         --join: partitions get their replicas back as nodes join. Never start the removed nodes again; `busbar log \
+         export` reads their data",
         report.node
     ));
     Ok(())

@@ -155,7 +155,7 @@ fn add(args: AddArgs) -> anyhow::Result<()> {
     let credentials = credentials_to_save(credentials, from_env)?;
     let added = Contexts::update(|file| {
         if !force && file.contexts.contains_key(&name) {
-            bail!("the context {name:?} exists; --force changes its addresses");
+            bail!("the context {name:?} exists; --force changes it");
         }
         let context = file.contexts.entry(name.clone()).or_default();
         if !credentials.is_empty() {

@@ -71,8 +71,8 @@ struct DumpArgs {
     /// The first log index to print
     #[arg(long, value_name = "INDEX", default_value_t = 0)]
     from: u64,
-    /// The last log index to print
-    #[arg(long, value_name = "INDEX", default_value_t = u64::MAX)]
+    /// The last log index to print [default: the end]
+    #[arg(long, value_name = "INDEX", default_value_t = u64::MAX, hide_default_value = true)]
     to: u64,
     #[command(flatten)]
     output: OutputArgs,

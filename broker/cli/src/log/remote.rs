@@ -100,7 +100,8 @@ pub(super) async fn verify(
     if format == Format::Text {
         let found = if faults == 0 { "nothing is damaged".to_owned() } else { count(faults, "fault") };
         let (backups, manifests) = (count(backups as u64, "backup"), count(manifests as u64, "manifest"));
-        line(format_args!("{}: {backups}, {manifests}, {batches} intact batches: {found}", source.dir))?;
+        let noun = if batches == 1 { "batch" } else { "batches" };
+        line(format_args!("{}: {backups}, {manifests}, {batches} intact {noun}: {found}", source.dir))?;
     }
     Ok(if faults == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -402,7 +402,7 @@ async fn an_emptied_bucket_is_filled_again_unless_it_had_the_only_copy() {
 
     let world = world.restart(|bucket| bucket.objects.lock().clear()).await;
     world.publish(5..8).await;
-    let names_loss = |why: &String| why.contains("lacks offsets 0 to 5 of partition 0");
+    let names_loss = |why: &String| why.contains("lacks the offsets from 0 and below 5 of partition 0");
     until("the loss is named", || world.status().failures.values().any(names_loss)).await;
     let replica = world.replicas().remove(0);
     assert_eq!(replica.remote_only(), Offset::ZERO..Offset::new(5));

@@ -253,8 +253,9 @@ impl Identity {
 /// drained without it. No step deletes data: a drain waits for replicas that it can't copy.
 pub fn replacement_steps(node: NodeId) -> String {
     format!(
-        "replace the node: start a new one with cluster.join and a new node.data_dir, without node.id and \
-         cluster.initial_nodes; then run `busbar cluster drain {node} --wait` and `busbar cluster remove {node}`"
+        "replace the node: start a new one with a new node.data_dir and cluster.seeds or cluster.join, without \
+         node.id and cluster.initial_nodes; then run `busbar cluster drain {node} --wait` and `busbar cluster remove \
+         {node}`"
     )
 }
 

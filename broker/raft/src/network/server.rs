@@ -140,7 +140,7 @@ impl<H: PeerHooks> PeerServer<H> {
         if both_known && self.hooks.is_removed(NodeId::new(hello.node)) {
             let message = format!(
                 "node {} was removed from the cluster, and its id is not used again. Its machine can join as a new \
-                 node: set cluster.join and a new node.data_dir, and unset node.id",
+                 node: set a new node.data_dir and cluster.seeds or cluster.join, and unset node.id",
                 hello.node
             );
             return Err(wire::Failed { reason: NODE_REMOVED.to_owned(), message });

@@ -67,8 +67,8 @@ impl<'a> Writer<'a> {
             let (dir, end) = (self.draft.tree().dir(), self.draft.tree().manifest().offsets_of(partition).end);
             if end < local_start {
                 return Err(BucketError::Missing(format!(
-                    "{dir} lacks offsets {end} to {local_start} of partition {partition}: check that all nodes have the \
-                     same remote.url. If those records are lost, delete them from the topic"
+                    "{dir} lacks the offsets from {end} and below {local_start} of partition {partition}: check that \
+                     all nodes have the same remote.url. If those records are lost, delete them from the topic"
                 )));
             }
         }

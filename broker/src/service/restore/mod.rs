@@ -119,7 +119,7 @@ impl RestoreHandler {
         let mut adds_settings = request.topics.is_empty();
         // They may have been revoked here since.
         if adds_settings && target.restores().has_settings_of(&report.cluster_id) {
-            skip(&mut report, "settings", "users, ACLs, configs and policies", "an earlier restore has added them");
+            skip(&mut report, "settings", "(users, ACLs, configs and policies)", "an earlier restore has added them");
             adds_settings = false;
         }
         let finish = RestoreCommand::FinishSettings { cluster: report.cluster_id.clone() };
