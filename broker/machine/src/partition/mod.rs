@@ -17,6 +17,7 @@
 mod checkpoint;
 pub mod compaction;
 mod entry;
+mod expired;
 mod fences;
 mod horizon;
 mod keyed;

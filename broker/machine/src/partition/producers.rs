@@ -32,6 +32,7 @@ use busbar_proto::{Offset, ProducerEpoch, ProducerId, Reason, Refusal, Sequence}
 
 use super::{
     entry::BatchSummary,
+    expired::ExpiredProducers,
     fences::{Fence, Fences},
     transactions::{TransactionDraft, TransactionTable},
 };
@@ -273,13 +274,14 @@ pub(super) struct ProducerTable {
     /// The allocated ids and the derived ones, each by the offset of its last batch.
     by_age: [BTreeMap<Offset, ProducerId>; 2],
     fences: Fences,
+    expired: ExpiredProducers,
     pub(super) transactions: TransactionTable,
 }
 
 impl ProducerTable {
     pub(super) fn new(limits: ProducerLimits) -> Self {
-        let (producers, by_age, fences, transactions) = Default::default();
-        Self { limits, log_time_ms: i64::MIN, producers, by_age, fences, transactions }
+        let (producers, by_age, fences, expired, transactions) = Default::default();
+        Self { limits, log_time_ms: i64::MIN, producers, by_age, fences, expired, transactions }
     }
 
     pub(super) fn limits(&self) -> ProducerLimits {
@@ -344,7 +346,9 @@ impl ProducerTable {
 
     /// Adds the batches of one entry, stamped at `stamped_ms`, then evicts producers beyond the limits.
     pub(super) fn commit(&mut self, draft: Draft, stamped_ms: i64) {
-        self.log_time_ms = self.log_time_ms.max(stamped_ms);
+        let before_ms = self.log_time_ms;
+        self.log_time_ms = before_ms.max(stamped_ms);
+        self.expired.advance_to(self.log_time_ms);
         self.transactions.commit(draft.transactions, self.log_time_ms);
         for (id, mut producer) in draft.touched {
             producer.last_ms = self.log_time_ms;
@@ -356,7 +360,9 @@ impl ProducerTable {
         }
         while let Some((age, id)) = self.next_to_evict() {
             self.ages_of(id).remove(&age);
-            self.producers.remove(&id);
+            if let Some(producer) = self.producers.remove(&id) {
+                self.expired.add(id, producer, self.limits, before_ms, self.log_time_ms);
+            }
         }
         assert_eq!(
             self.by_age.iter().map(BTreeMap::len).sum::<usize>(),
@@ -406,6 +412,15 @@ pub(super) struct Draft {
 impl Draft {
     pub(super) fn knows(&self, table: &ProducerTable, id: ProducerId) -> bool {
         self.touched.contains_key(&id) || table.get(id).is_some()
+    }
+
+    /// The offset of a batch whose producer has just expired, if the batch is stored.
+    pub(super) fn find_expired(&self, table: &ProducerTable, batch: &BatchSummary) -> Option<Offset> {
+        let is_unknown = |_: &&Producer| !batch.is_marker() && !self.knows(table, batch.producer_id);
+        match table.expired.get(batch.producer_id).filter(is_unknown)?.check(batch) {
+            SequenceCheck::Duplicate { base_offset } => Some(base_offset),
+            SequenceCheck::Next | SequenceCheck::Error(_) => None,
+        }
     }
 
     /// Checks `batch` against the table and the draft's batches.

@@ -150,6 +150,9 @@ impl Sequencer {
                 format!("the partition has run out of offsets at {}: use another partition", self.next_offset);
             return Admission::Reject(Refusal::new(Reason::LimitReached, message));
         }
+        if let Some(base_offset) = self.draft.find_expired(&self.producers, &batch) {
+            return self.duplicate(base_offset);
+        }
         let result = match (self.draft.check(&self.producers, &batch), replaced_by) {
             (SequenceCheck::Next | SequenceCheck::Error(_), Some(current)) => {
                 SequenceCheck::Error(SequenceError::Replaced { current })

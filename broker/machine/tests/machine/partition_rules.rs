@@ -299,6 +299,25 @@ fn producers_with_derived_ids_and_the_others_each_keep_half_of_a_full_table() {
 }
 
 #[test]
+fn a_retry_is_recognised_for_an_hour_after_a_clock_step_has_evicted_its_producer() {
+    const HOUR: i64 = 3_600_000;
+    let (mut machine, mut sequencer, mut log) = led();
+    let retries = [Sent::new(7, 0, 0, 1), Sent::new(7, 0, 1, 1)];
+    store(&mut machine, &mut sequencer, &mut log, &retries);
+    for (sequence, now_ms, is_recognised) in [(0, 200 * HOUR, true), (1, 201 * HOUR - 1, true), (2, 201 * HOUR, false)]
+    {
+        let entry = batches(now_ms, &[(Sent::new(8, 0, sequence, 1), machine.next_offset().get())]);
+        assert!(matches!(machine.apply(log.next(TERM), &entry), Applied::Stored { .. }));
+        assert!(machine.producer(ProducerId::new(7)).is_none());
+        for (offset, retry) in (0..).zip(&retries) {
+            let mut new_leader = Sequencer::new(&machine, Term::new(TERM + 1));
+            let admission = new_leader.admit_unless(&retry.header(), EnvelopeLengths::default(), None, offset > 0);
+            assert_eq!(admission == Admission::DuplicateStored { base_offset: Offset::new(offset) }, is_recognised);
+        }
+    }
+}
+
+#[test]
 fn record_times_do_not_age_producers() {
     let (mut machine, _, mut log) = led();
     let _ = machine.apply(log.next(TERM), &batches(0, &[(Sent::new(7, 0, 0, 1), 0)]));
