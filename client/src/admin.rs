@@ -416,14 +416,6 @@ impl Admin {
         Ok(crate::kafka_groups::describe(&self.cluster, None).await?.groups)
     }
 
-    /// The names of the groups that are queues, on the nodes that respond.
-    ///
-    /// # Errors
-    /// No node responds.
-    pub async fn list_queues(&self) -> Result<Vec<String>, ClientError> {
-        Ok(crate::kafka_groups::describe(&self.cluster, None).await?.queues)
-    }
-
     /// The protocol, state and members of a group that Kafka clients have used last; `None` for a native group.
     ///
     /// # Errors

@@ -118,6 +118,14 @@ impl Client {
         Queue::new(self.cluster.clone(), group.into())
     }
 
+    /// The names of the groups that are queues, on the nodes that respond.
+    ///
+    /// # Errors
+    /// No node responds.
+    pub async fn list_queues(&self) -> Result<Vec<String>, ClientError> {
+        Ok(crate::kafka_groups::describe(&self.cluster, None).await?.queues)
+    }
+
     /// A requester: publishes to a topic and waits for replies.
     pub fn requester(&self, topic: impl Into<String>) -> RequesterBuilder {
         RequesterBuilder::new(self.cluster.clone(), topic.into())

@@ -102,9 +102,10 @@ struct Groups {
 }
 
 async fn list_groups(args: CommonArgs) -> anyhow::Result<()> {
-    let admin = args.server.connect().await?.admin();
+    let client = args.server.connect().await?;
+    let admin = client.admin();
     let response = admin.list_groups().await?;
-    let (kafka, queues) = or_warn(tokio::try_join!(admin.list_kafka_groups(), admin.list_queues()));
+    let (kafka, queues) = or_warn(tokio::try_join!(admin.list_kafka_groups(), client.list_queues()));
     let groups = GroupSummary::list(response.groups, &kafka, queues);
     let groups = Groups { groups, unanswered_shards: response.unanswered_shards };
     args.output.print(&groups, |all| {

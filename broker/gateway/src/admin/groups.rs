@@ -58,7 +58,7 @@ async fn list_groups(
     let mut listed = admin.list_groups().await?;
     listed.groups.retain(|summary| search.matches(&summary.group));
     let (groups, page) = page(&paging, listed.groups, |summary| summary.group.clone())?;
-    let (kafka, queues) = tokio::join!(admin.list_kafka_groups(), admin.list_queues());
+    let (kafka, queues) = tokio::join!(admin.list_kafka_groups(), caller.client().list_queues());
     let groups = GroupSummary::list(groups, &kafka.unwrap_or_default(), queues.unwrap_or_default());
     Ok(Json(GroupList { groups, unanswered_shards: listed.unanswered_shards, page }))
 }
