@@ -118,12 +118,12 @@ impl Client {
         Queue::new(self.cluster.clone(), group.into())
     }
 
-    /// The names of the groups that are queues, on the nodes that respond.
+    /// Which groups are queues, and the details of those that Kafka clients have used last, on the nodes that respond.
     ///
     /// # Errors
     /// No node responds.
-    pub async fn list_queues(&self) -> Result<Vec<String>, ClientError> {
-        Ok(crate::kafka_groups::describe(&self.cluster, None).await?.queues)
+    pub async fn list_group_types(&self) -> Result<busbar_proto::ops::DescribeKafkaGroupsResponse, ClientError> {
+        crate::kafka_groups::describe(&self.cluster, None).await
     }
 
     /// A requester: publishes to a topic and waits for replies.

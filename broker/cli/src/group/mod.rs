@@ -103,10 +103,8 @@ struct Groups {
 
 async fn list_groups(args: CommonArgs) -> anyhow::Result<()> {
     let client = args.server.connect().await?;
-    let admin = client.admin();
-    let response = admin.list_groups().await?;
-    let (kafka, queues) = or_warn(tokio::try_join!(admin.list_kafka_groups(), client.list_queues()));
-    let groups = GroupSummary::list(response.groups, &kafka, queues);
+    let response = client.admin().list_groups().await?;
+    let groups = GroupSummary::list(response.groups, or_warn(client.list_group_types().await));
     let groups = Groups { groups, unanswered_shards: response.unanswered_shards };
     args.output.print(&groups, |all| {
         let mut table = Table::new(["group", "members", "topics", "shard", "protocol"]);

@@ -54,12 +54,10 @@ async fn list_groups(
     Query(search): Query<Search>,
     Query(paging): Query<Paging>,
 ) -> Result<Json<GroupList>, Problem> {
-    let admin = caller.client().admin();
-    let mut listed = admin.list_groups().await?;
+    let mut listed = caller.client().admin().list_groups().await?;
     listed.groups.retain(|summary| search.matches(&summary.group));
     let (groups, page) = page(&paging, listed.groups, |summary| summary.group.clone())?;
-    let (kafka, queues) = tokio::join!(admin.list_kafka_groups(), caller.client().list_queues());
-    let groups = GroupSummary::list(groups, &kafka.unwrap_or_default(), queues.unwrap_or_default());
+    let groups = GroupSummary::list(groups, caller.client().list_group_types().await.unwrap_or_default());
     Ok(Json(GroupList { groups, unanswered_shards: listed.unanswered_shards, page }))
 }
 

@@ -35,13 +35,9 @@ pub struct GroupSummary {
 }
 
 impl GroupSummary {
-    pub fn list(
-        groups: Vec<v1::list_groups_response::Summary>,
-        kafka: &[ops::KafkaGroup],
-        queues: Vec<String>,
-    ) -> Vec<Self> {
-        let queues = BTreeSet::from_iter(queues);
-        let by_name: BTreeMap<&str, _> = kafka.iter().map(|details| (details.group.as_str(), details)).collect();
+    pub fn list(groups: Vec<v1::list_groups_response::Summary>, types: ops::DescribeKafkaGroupsResponse) -> Vec<Self> {
+        let queues = BTreeSet::from_iter(types.queues);
+        let by_name: BTreeMap<&str, _> = types.groups.iter().map(|details| (details.group.as_str(), details)).collect();
         let summary = |v1::list_groups_response::Summary { group, shard, members, generation, topics }| {
             let kafka = by_name.get(group.as_str()).copied().map(KafkaGroup::new);
             Self { queue: queues.contains(&group), group, shard, members, generation, topics, kafka }
