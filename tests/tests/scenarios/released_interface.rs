@@ -1,4 +1,4 @@
-//! Each command, flag, configuration key, HTTP route, parameter and JSON key of release 0.2.0 is still listed.
+//! Each command, flag, configuration key, HTTP route, parameter and JSON key of the releases is still listed.
 
 use std::collections::BTreeSet;
 
@@ -10,16 +10,23 @@ use busbar_tests::{
 };
 use serde_json::Value;
 
-const RELEASED: &str = include_str!("../../released/interface-0.2.0.txt");
+/// Each file has what its release added.
+const RELEASED: &str =
+    concat!(include_str!("../../released/interface-0.2.0.txt"), include_str!("../../released/interface-0.3.0.txt"));
 
 #[tokio::test]
-async fn everything_of_release_0_2_0_is_listed() -> anyhow::Result<()> {
+async fn everything_released_is_listed() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[HTTP_PORT]).await?;
     let (status, document) = get(cluster.node(1)?.http_address()?, "/openapi.json").await?;
     ensure!(status == 200, "{status}: {document}");
     let listed = &flags().await? | &routes_and_keys(&serde_json::from_str(&document)?);
     let gone: Vec<&str> = RELEASED.lines().filter(|line| !listed.contains(*line)).collect();
     ensure!(gone.is_empty(), "these are missing: {gone:#?}");
+    // The list for the next release, shown with `--no-capture`.
+    let released: BTreeSet<&str> = RELEASED.lines().collect();
+    for line in listed.iter().filter(|line| !released.contains(line.as_str())) {
+        println!("added: {line}");
+    }
     cluster.finish().await
 }
 
