@@ -32,5 +32,5 @@ done
 
 # This links the RocksDB that is compiled already; compiling it file by file takes half an hour on two cores.
 echo "== cargo install"
-cargo install --quiet --root installed --git "file://$checkout" busbar
+cargo install --quiet --locked --root installed --git "file://$checkout" busbar
 installed/bin/busbar demo
