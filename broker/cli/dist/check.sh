@@ -31,6 +31,8 @@ done
 "$checkout/tests/released/with-cluster.sh" tarball/busbar "$work/program"
 
 # This links the RocksDB that is compiled already; compiling it file by file takes half an hour on two cores.
+# In the checkout's target directory, cargo would take the checkout's crates for the clone's, and compile nothing.
 echo "== cargo install"
-cargo install --quiet --locked --root installed --git "file://$checkout" busbar
+CARGO_INCREMENTAL=0 cargo install --quiet --locked --debug --target-dir target --root installed \
+    --git "file://$checkout" busbar
 installed/bin/busbar demo
