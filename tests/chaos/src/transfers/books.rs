@@ -18,8 +18,9 @@ impl Books {
         self.0.entry(transfer).or_default()[topic] += 1;
     }
 
-    pub(super) fn is_complete(&self) -> bool {
-        self.0.values().all(|counts| !counts.contains(&0))
+    /// The number of transfers that a topic lacks.
+    pub(super) fn incomplete(&self) -> usize {
+        self.0.values().filter(|counts| counts.contains(&0)).count()
     }
 
     /// The count of transfers, and the sum of the amounts in each topic.

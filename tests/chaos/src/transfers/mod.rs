@@ -34,7 +34,7 @@ const TELLERS: usize = 2;
 const ORDER_INTERVAL: Duration = Duration::from_millis(25);
 /// The orders between two kills of a teller.
 const ORDERS_PER_KILL: std::ops::Range<u32> = 15..65;
-/// Timeout for booking the remaining transfers, and for reading the books.
+/// Timeout for booking one more of the remaining transfers, and for reading the books.
 const FINISH_LIMIT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -92,13 +92,28 @@ impl Bank {
     pub(crate) async fn close(self) -> anyhow::Result<Books> {
         // An order counts if it is in the topic, whatever its producer was told.
         drop(self.orders.close().await);
-        let (client, deadline) = (&self.client, Instant::now() + FINISH_LIMIT);
-        while !within(FINISH_LIMIT, "read the books", read(client)).await?.is_complete() && Instant::now() < deadline {
-            sleep(5 * POLL_INTERVAL).await;
-        }
+        let books = || within(FINISH_LIMIT, "read the books", read(&self.client));
+        wait_for_tellers(|| async { Ok(books().await?.incomplete()) }).await?;
         // The tellers may have booked a transfer again during that read.
-        within(FINISH_LIMIT, "read the books", read(client)).await
+        books().await
     }
+}
+
+/// Waits until no transfer is incomplete, or their number stops falling. The topics are read one after another, so a
+/// backlog that is still being booked would look like skipped transfers and torn transactions.
+async fn wait_for_tellers<F>(mut incomplete: impl FnMut() -> F) -> anyhow::Result<()>
+where
+    F: Future<Output = anyhow::Result<usize>>,
+{
+    let (mut fewest, mut progress_at) = (usize::MAX, Instant::now());
+    while fewest > 0 && progress_at.elapsed() < FINISH_LIMIT {
+        sleep(5 * POLL_INTERVAL).await;
+        let count = incomplete().await?;
+        if count < fewest {
+            (fewest, progress_at) = (count, Instant::now());
+        }
+    }
+    Ok(())
 }
 
 fn start_teller(number: usize, servers: &str) -> anyhow::Result<Child> {
@@ -122,4 +137,21 @@ async fn read(client: &Client) -> anyhow::Result<Books> {
         }
     }
     Ok(books)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn tellers_get_time_for_as_long_as_they_make_progress() -> anyhow::Result<()> {
+        // They book one transfer a second, and skip some.
+        for (skipped, seconds) in [(0, 1_000), (10, 990 + FINISH_LIMIT.as_secs())] {
+            let started = Instant::now();
+            let incomplete = || 1_000_usize.saturating_sub(started.elapsed().as_secs() as usize).max(skipped);
+            wait_for_tellers(|| async { Ok(incomplete()) }).await?;
+            assert_eq!(started.elapsed().as_secs(), seconds);
+        }
+        Ok(())
+    }
 }
