@@ -43,7 +43,8 @@ note "Long tests" sh -c 'cargo nextest run --locked --workspace --profile soak -
 seed=$(date +%s)
 note "Property tests, seed $seed" env PROPTEST_RNG_SEED="$seed" sh -ec '
     PROPTEST_CASES=20000 cargo test --quiet --release --locked -p busbar-client --lib
-    PROPTEST_CASES=3000 cargo test --quiet --release --locked -p busbar-proto -p busbar-machine -p busbar-checker
+    PROPTEST_CASES=3000 cargo test --quiet --release --locked -p busbar-proto -p busbar-machine -p busbar-checker \
+        -p busbar-delivery -p busbar-kafka
     PROPTEST_CASES=512 cargo test --quiet --release --locked -p busbar-storage -p busbar-raft -p busbar-broker \
         -p busbar-listener -p busbar-bench'
 note "Real processes" "$bin/busbar-chaos" --minutes "$each" --runs "$runs"
