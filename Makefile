@@ -16,7 +16,11 @@ GO_VET := CGO_ENABLED=0 GOCACHE="$$CARGO_TARGET_DIR/go" go vet -C $(GO_SOURCES) 
 KAFKA := busbar-python -B tests/kafka
 # A build selects all programs, and `--bin` picks one. Another selection would compile again, with other features.
 PROGRAMS := -p busbar -p busbar-bench -p busbar-sim -p busbar-chaos -p busbar-checker
-PACKAGES := $(if $(P),--package $(P) --package busbar-features,--workspace)
+# All builds of the `dev` profile have one feature set, so that each reuses the others. jemalloc is not in it.
+WORKSPACE := --workspace --no-default-features
+PACKAGES := $(if $(P),--package $(P) --package busbar-features --no-default-features,$(WORKSPACE))
+# Naming an example gives the dependencies the features of the tests.
+BUILD_DEMO := $(CARGO) build --locked $(WORKSPACE) --bin busbar --example shop
 # The tests that need a missing program are reported as skipped.
 NEXTEST = $(CARGO) nextest run --locked -E "not ($$(.ci/deps missing-filter))"
 
@@ -46,13 +50,13 @@ demo: ## start three brokers, kill the leader, check every acknowledged record
 	@echo "[1/3] checking for a C++ compiler, libclang and RocksDB"
 	@.ci/deps build
 	@echo "[2/3] compiling busbar (some minutes, the first time)"
-	@$(ENV); CARGO_INCREMENTAL=0 cargo build --locked -p busbar
+	@$(BUILD_DEMO)
 	@echo "[3/3] running the demo for 15 s; this build is not optimised, and \`make bench\` shows the speed"
 	@$(ENV); "$$CARGO_TARGET_DIR/debug/busbar" demo
 
 shop: ## an example: one policy acts on services in Rust, Python and Node.js (needs python3 and node)
 	@.ci/deps build
-	@$(ENV); CARGO_INCREMENTAL=0 cargo build --locked -p busbar --bin busbar --example shop
+	@$(BUILD_DEMO)
 	@$(ENV); broker/cli/examples/shop/run.sh "$$CARGO_TARGET_DIR/debug/busbar" "$$CARGO_TARGET_DIR/debug/examples/shop"
 
 check: lint ## format, lints and the quick tests (P=crate: that crate, with all its tests but the scenarios)
@@ -83,17 +87,17 @@ doc: ## check the published crates' documentation, and the client without its op
 # These comments may link to private items.
 doc-all: deps ## check the links in the comments of all crates
 	$(ENV); RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" \
-		cargo doc --locked --workspace --no-deps --keep-going
+		cargo doc --locked $(WORKSPACE) --no-deps --keep-going
 
 test-build:
-	$(CARGO) nextest run --locked --workspace --no-run
+	$(CARGO) nextest run --locked $(WORKSPACE) --no-run
 
 test-run:
-	$(NEXTEST) --workspace
-	$(CARGO) test --locked --workspace --doc
+	$(NEXTEST) $(WORKSPACE)
+	$(CARGO) test --locked $(WORKSPACE) --doc
 
 fix: deps ## format and apply clippy's suggestions
-	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
+	$(CARGO) clippy $(WORKSPACE) --all-targets --fix --allow-dirty --allow-staged
 	$(CARGO) fmt --all
 	$(ENV); $(RUFF) format --no-cache --quiet $(PYTHON_SOURCES)
 	tests/console/lint.sh --fix

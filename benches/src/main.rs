@@ -24,6 +24,7 @@ use crate::load::{
 };
 
 /// The tool shares the brokers' cores, and with many small batches the system allocator is its largest cost.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

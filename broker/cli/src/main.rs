@@ -56,6 +56,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 
 /// The allocations of thousands of partitions have very different lifetimes. With the system allocator, deleted topics
 /// leave gigabytes of fragmented memory behind: see docs/internals/decisions/0017.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
