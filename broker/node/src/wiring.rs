@@ -26,7 +26,7 @@ use busbar_raft::{
         election::{Failover, FailoverOptions},
         liveness::Liveness,
     },
-    hibernation::{Hibernation, HibernationOptions, tick_suppression::suppress_ticks},
+    hibernation::{Hibernation, HibernationOptions, switch_timers},
     network::{
         AddressBook, Identity, Links, Source, relay::Relay, router::route_peers, routes::Routes, rpc_client::RpcClient,
         server::PeerWatch,
@@ -287,7 +287,7 @@ pub(super) fn watch_peers(
     let (peers, outbound, time) = (liveness.clone(), links.clone(), clock.clone());
     // A peer that can't connect to this node sends no heartbeats, but may still respond on this node's link.
     let is_down = move |peer| peers.is_suspect(peer, time.now()) && !outbound.is_up(peer);
-    tasks.spawn("ticks", suppress_ticks(registry.clone(), is_down));
+    tasks.spawn("timers", switch_timers(registry.clone(), is_down));
     if raft.hibernate_after_ms.get() > 0 {
         let hibernation = Hibernation::new(HibernationOptions {
             registry: registry.clone(),

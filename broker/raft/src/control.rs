@@ -10,7 +10,7 @@ use super::{
     core_handle::CoreHandle,
     failover::{heartbeat_suppression::HeartbeatSuppression, lease::LeaderLease, transfer::LeaderTransfer},
     follower_reads::ReaderCount,
-    hibernation::ticks::Ticks,
+    hibernation::replica::ReplicaSleep,
     recovery::{
         conflict::{Conflicts, check::ConflictCheck},
         divergence::Divergence,
@@ -24,7 +24,7 @@ use super::{
 /// The view of one replica that failover, hibernation and the peer server work with.
 pub(crate) struct RaftControl {
     pub(crate) core: Arc<CoreHandle>,
-    pub(crate) ticks: Ticks,
+    pub(crate) sleep: ReplicaSleep,
     pub(crate) vote_restriction: VoteRestriction,
     pub(crate) lease: LeaderLease,
     pub(crate) heartbeats: HeartbeatSuppression,
@@ -55,7 +55,7 @@ impl RaftControl {
         let core = Arc::new(core);
         let catch_up = Arc::new(CatchUp::new(core.clone(), log.clone(), rollback.clone(), lazy));
         Self {
-            ticks: Ticks::new(core.clone()),
+            sleep: ReplicaSleep::new(core.clone()),
             vote_restriction: VoteRestriction::new(core.clone(), replica_tombstone, catch_up.clone()),
             lease: LeaderLease::new(core.clone()),
             heartbeats: HeartbeatSuppression::new(core.clone()),
@@ -94,7 +94,6 @@ impl RaftControl {
         if !self.divergence.check_checkpoint(&at) || !self.conflict.admits_checkpoint(&vote, &at) {
             return Err("the group is stopping on this node".to_owned());
         }
-        workarounds::commit_before_install(raft, vote, at).await?;
         let meta = SnapshotMeta { last_log_id: Some(at), last_membership: checkpoint.membership };
         let response = raft.call(raft.install_full_snapshot(vote, Snapshot { meta, snapshot: checkpoint.state })).await;
         response.flatten().map(|response| response.vote).map_err(|fatal| fatal.to_string())

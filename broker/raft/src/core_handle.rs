@@ -3,12 +3,14 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use busbar_proto::NodeId;
-use openraft::{Raft, async_runtime::watch::WatchReceiver as _, vote::RaftLeaderId as _};
+use openraft::{Instant as _, Raft, async_runtime::watch::WatchReceiver as _, vote::RaftLeaderId as _};
 use tokio_util::sync::CancellationToken;
 
 use super::{
     adapter::{executor::Executor, state_machine::StateMachine},
     guarded_raft::GuardedRaft,
+    leadership::LeadershipChanges,
+    timers::Timers,
     types::{LogId, RaftVote, TypeConfig},
 };
 
@@ -21,6 +23,8 @@ pub(crate) struct CoreHandle {
     lease: Duration,
     raft: GuardedRaft,
     executor: Executor,
+    timers: Timers,
+    leadership_changes: LeadershipChanges,
     exited: CancellationToken,
     stopping: CancellationToken,
 }
@@ -29,7 +33,16 @@ impl CoreHandle {
     pub(crate) fn new(raft: RaftHandle, executor: Executor, exited: CancellationToken) -> Self {
         let id = raft.server_metrics().borrow_watched().id;
         let lease = Duration::from_millis(raft.config().election_timeout_max);
-        Self { id, lease, raft: GuardedRaft::new(raft), executor, exited, stopping: CancellationToken::new() }
+        Self {
+            id,
+            lease,
+            timers: Timers::new(raft.clone()),
+            leadership_changes: LeadershipChanges::follow(&raft, &executor),
+            raft: GuardedRaft::new(raft),
+            executor,
+            exited,
+            stopping: CancellationToken::new(),
+        }
     }
 
     pub(crate) fn raft(&self) -> &GuardedRaft {
@@ -38,6 +51,14 @@ impl CoreHandle {
 
     pub(crate) fn executor(&self) -> &Executor {
         &self.executor
+    }
+
+    pub(crate) fn timers(&self) -> &Timers {
+        &self.timers
+    }
+
+    pub(crate) fn leadership_changes(&self) -> LeadershipChanges {
+        self.leadership_changes.clone()
     }
 
     /// Cancelled once the core has exited, for any reason. Its last metrics are stale from then on.
@@ -53,10 +74,7 @@ impl CoreHandle {
     /// Ends all calls. The core must be stopped next.
     pub(crate) fn begin_stop(&self) {
         self.stopping.cancel();
-        // A call to a failed core waits for the core's task, which is not cancel safe.
-        if !self.exited.is_cancelled() {
-            self.raft.close();
-        }
+        self.raft.close();
     }
 
     /// This node's id.
@@ -92,6 +110,12 @@ impl CoreHandle {
     /// Whether this replica knows of a current leader.
     pub(crate) fn has_leader(&self) -> bool {
         self.raft.server_metrics().borrow_watched().current_leader.is_some()
+    }
+
+    /// The time since the last request from the leader of this replica's vote. `None` if this core has had none.
+    pub(crate) fn since_leader_request(&self) -> Option<Duration> {
+        let contact = self.raft.server_metrics().borrow_watched().last_leader_contact;
+        contact.map(|at| at.into_inner().elapsed())
     }
 
     pub(crate) fn last_log_id(&self) -> Option<LogId> {

@@ -4,7 +4,7 @@
 use std::{
     io,
     ops::Deref,
-    sync::{Arc, OnceLock, atomic::AtomicU64},
+    sync::{Arc, atomic::AtomicU64},
     time::Duration,
 };
 
@@ -165,13 +165,8 @@ fn start_core(
         let config = timing.to_config(format!("group-{id}"), replica_tombstone.is_none() && !is_in_doubt);
         let config = config.map_err(|error| failed(error.to_string()))?;
         let mark_floor = Arc::new(AtomicU64::new(0));
-        let parts = StateMachineParts {
-            group: id,
-            store: store.clone(),
-            log: log.clone(),
-            tasks: tasks.clone(),
-            applier: applier.clone(),
-        };
+        let parts =
+            StateMachineParts { group: id, store: store.clone(), log: log.clone(), tasks, applier: applier.clone() };
         let machine = StateMachine::open(parts, mark_floor.clone()).await.map_err(|error| failed(error.to_string()))?;
         let read_retry = ReadRetry::disabled();
         let log_store = LogStore::new(log.clone(), mark_floor, lazy, read_retry.clone());
@@ -212,8 +207,6 @@ fn start_core(
             registry,
             read_retry,
             failure: FailureReason::default(),
-            tasks,
-            stopped: OnceLock::new(),
         })
     })
 }

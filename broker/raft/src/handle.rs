@@ -3,11 +3,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, OnceLock},
+    sync::Arc,
     time::Duration,
 };
 
-use busbar_env::{StateStore, Tasks};
+use busbar_env::StateStore;
 use busbar_peer as wire;
 use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Reason, Refusal, Term};
 use busbar_storage::GroupLog;
@@ -18,7 +18,6 @@ use openraft::{
     impls::{EmptyNode, OneshotResponder},
     metrics::WaitError,
 };
-use tokio_util::sync::CancellationToken;
 
 use super::{
     adapter::{
@@ -39,7 +38,6 @@ use super::{
     },
     registry::Registry,
     types::{GroupError, LogId, Proposal},
-    workarounds,
 };
 
 /// How long to wait for the apply task to finish its current work.
@@ -96,9 +94,6 @@ pub struct GroupHandle {
     pub(super) registry: Arc<Registry>,
     pub(super) read_retry: ReadRetry,
     pub(super) failure: FailureReason,
-    pub(super) tasks: Tasks,
-    /// Set by the first [`GroupHandle::stop`], and cancelled once the core has stopped.
-    pub(super) stopped: OnceLock<CancellationToken>,
 }
 
 impl GroupHandle {
@@ -166,7 +161,7 @@ impl GroupHandle {
     /// Queues a proposal that is refused unless this node still leads in `term`. Proposals are appended in the order
     /// of these calls. Not cancel safe: a cancelled call may have queued it.
     pub async fn propose_in(&self, proposal: Proposal, term: Term) -> Result<Proposed, ProposeError> {
-        self.control.ticks.wake_for_write().await;
+        self.control.sleep.wake_for_write().await;
         self.flush_gate.set_needs_followers(self.leadership.has_several_voters());
         self.control.core.executor().wake_delay().record_proposal();
         let (responder, result) = OneshotResponder::new_pair();
@@ -178,7 +173,7 @@ impl GroupHandle {
 
     /// Proposes in the current term and waits until the entry is applied.
     pub async fn propose(&self, proposal: Proposal) -> Result<Applied, ProposeError> {
-        self.control.ticks.wake_for_write().await;
+        self.control.sleep.wake_for_write().await;
         let (responder, result) = OneshotResponder::new_pair();
         let request = self.raft.write(proposal).responder(responder);
         let queued = self.control.core.raft().call(request.into_future()).await;
@@ -220,9 +215,9 @@ impl GroupHandle {
         }
     }
 
-    /// Whether the group is asleep: it is idle, has no ticks or heartbeats, and no member has restarted since.
+    /// Whether the group is asleep: it is idle, has no timers or heartbeats, and no member has restarted since.
     pub fn is_asleep(&self) -> bool {
-        self.control.ticks.sleeps_with(|_| true)
+        self.control.sleep.sleeps_with(|_| true)
     }
 
     /// How far each other replica is behind; empty unless this node leads.
@@ -233,7 +228,7 @@ impl GroupHandle {
         let since_response = |node: &u64| match acked.get(node).copied().flatten() {
             _ if self.followers.find(|follower, _| follower.get() == *node).is_some() => None,
             // The replica was caught up when the group fell asleep, and its node is still watched.
-            Some(_) if self.control.ticks.sleeps_with(|peer| peer.get() == *node) => Some(Duration::ZERO),
+            Some(_) if self.control.sleep.sleeps_with(|peer| peer.get() == *node) => Some(Duration::ZERO),
             acked => acked.map(|at| at.into_inner().elapsed()),
         };
         let others = metrics.replication.unwrap_or_default().into_iter().filter(|(node, _)| *node != self.node.get());
@@ -253,7 +248,7 @@ impl GroupHandle {
 
     /// Starts a leader transfer to `to` and does not wait for it. Call it only on the leader.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), GroupError> {
-        self.control.ticks.wake_and_heartbeat().await;
+        self.control.sleep.wake_and_heartbeat().await;
         self.control.transfer.start(to).await.map_err(|fatal| self.failed(&fatal))
     }
 
@@ -420,8 +415,8 @@ impl GroupHandle {
         self.registry.remove(self.id);
         self.read_retry.disable();
         self.control.core.begin_stop();
-        let shutdown = || workarounds::spawn_shutdown(self.raft.clone(), self.id, &self.tasks);
-        self.stopped.get_or_init(shutdown).cancelled().await;
+        // An error only repeats why the core had failed before.
+        let _ = self.raft.try_shutdown().await;
         // The apply task exits a little later. It must not overlap with a restart of the group.
         let _ = tokio::time::timeout(APPLY_TIMEOUT, self.control.core.exited().cancelled()).await;
         // The next core may have a lower commit index, and must be able to truncate the entries above it.

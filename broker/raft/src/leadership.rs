@@ -1,10 +1,22 @@
 //! The leader of a group as this node sees it, and a watch for changes.
 
 use busbar_proto::{NodeId, Term};
-use openraft::{async_runtime::watch::WatchReceiver as _, vote::RaftLeaderId as _};
+use openraft::{
+    alias::WatchReceiverOf,
+    async_runtime::watch::{WatchReceiver as _, WatchSender as _},
+    metrics::RaftServerMetrics,
+    type_config::TypeConfigExt as _,
+    vote::RaftLeaderId as _,
+};
 use tokio_util::sync::CancellationToken;
 
-use super::{core_handle::CoreHandle, types::TypeConfig};
+use super::{
+    adapter::executor::Executor,
+    core_handle::{CoreHandle, RaftHandle},
+    types::TypeConfig,
+};
+
+type ServerMetrics = RaftServerMetrics<TypeConfig>;
 
 /// The leadership of a group, as this node sees it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -17,16 +29,47 @@ pub struct Leadership {
     pub is_self: bool,
 }
 
+/// Signals that a core's vote, role or membership has changed.
+///
+/// A follower's server metrics also change with each request from its leader. Watching them directly would wake every
+/// subscription and controller of the group for each entry.
+#[derive(Clone)]
+pub(crate) struct LeadershipChanges(WatchReceiverOf<TypeConfig, ServerMetrics>);
+
+impl LeadershipChanges {
+    /// Starts the task that filters the metrics. It ends with the core.
+    pub(crate) fn follow(raft: &RaftHandle, executor: &Executor) -> Self {
+        let mut metrics = raft.server_metrics();
+        let (sender, changes) = TypeConfig::watch_channel(ServerMetrics::new_initial(*raft.node_id()));
+        executor.spawn(async move {
+            loop {
+                let latest = ServerMetrics { last_leader_contact: None, ..metrics.borrow_and_update().clone() };
+                sender.send_if_different(latest);
+                if metrics.changed().await.is_err() {
+                    return;
+                }
+            }
+        });
+        Self(changes)
+    }
+}
+
 /// Watches a group's leadership.
 pub struct LeadershipWatch {
     node: u64,
-    metrics: openraft::alias::WatchReceiverOf<TypeConfig, openraft::metrics::RaftServerMetrics<TypeConfig>>,
+    metrics: WatchReceiverOf<TypeConfig, ServerMetrics>,
+    changes: LeadershipChanges,
     exited: CancellationToken,
 }
 
 impl LeadershipWatch {
     pub(super) fn new(node: NodeId, core: &CoreHandle) -> Self {
-        Self { node: node.get(), metrics: core.raft().server_metrics(), exited: core.exited().clone() }
+        Self {
+            node: node.get(),
+            metrics: core.raft().server_metrics(),
+            changes: core.leadership_changes(),
+            exited: core.exited().clone(),
+        }
     }
 
     /// The current leadership.
@@ -65,7 +108,7 @@ impl LeadershipWatch {
 
     /// Waits for a change. Returns false if the group has stopped. Cancel safe.
     pub async fn changed(&mut self) -> bool {
-        self.metrics.changed().await.is_ok()
+        self.changes.0.changed().await.is_ok()
     }
 }
 
@@ -76,7 +119,7 @@ mod tests {
         sync::Arc,
     };
 
-    use openraft::{ServerState, impls::EmptyNode, metrics::RaftServerMetrics, type_config::TypeConfigExt as _};
+    use openraft::{ServerState, impls::EmptyNode};
 
     use super::*;
     use crate::types::{RaftMembership, RaftVote, StoredMembership};
@@ -86,15 +129,17 @@ mod tests {
         let nodes: BTreeMap<u64, EmptyNode> = [1, 2, 3].map(|id| (id, EmptyNode {})).into();
         let membership = RaftMembership::new(vec![BTreeSet::from([1, 2, 3])], nodes).unwrap();
         let membership = Arc::new(StoredMembership::new(None, membership));
-        let (_sender, metrics) = TypeConfig::watch_channel(RaftServerMetrics::<TypeConfig> {
+        let (_sender, metrics) = TypeConfig::watch_channel(ServerMetrics {
             id: 1,
             vote: RaftVote::new_committed(1, 1),
             state: ServerState::Leader,
             current_leader: Some(1),
+            last_leader_contact: None,
             membership_config: membership.clone(),
             committed_membership_config: membership,
         });
-        let watch = LeadershipWatch { node: 1, metrics, exited: CancellationToken::new() };
+        let changes = LeadershipChanges(metrics.clone());
+        let watch = LeadershipWatch { node: 1, metrics, changes, exited: CancellationToken::new() };
         let cases: [(&[u64], bool); 3] = [(&[2, 3], true), (&[3], true), (&[], false)];
         for (alive, want) in cases {
             let is_alive = |node: NodeId| alive.contains(&node.get());

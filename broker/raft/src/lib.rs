@@ -30,6 +30,7 @@ pub mod recovery;
 pub mod registry;
 #[cfg(test)]
 mod tests;
+mod timers;
 pub mod types;
 mod workarounds;
 

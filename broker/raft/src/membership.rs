@@ -1,14 +1,15 @@
 //! Reads and changes the membership of a group. The layers above decide what the membership should be.
 //!
-//! Invariant: a leader changes the membership only after an entry of its own term is committed. See
-//! [`workarounds::change_membership`] and docs/internals/decisions/0024.
+//! Invariant: a leader changes the membership only after an entry of its own term is committed. Until then an earlier
+//! leader may return with a change that no other node has seen, and the two changes could leave disjoint quorums.
+//! openraft enforces this.
 
 use std::collections::BTreeSet;
 
 use busbar_proto::{LogIndex, LogPosition, NodeId};
 use openraft::{ChangeMembers, async_runtime::watch::WatchReceiver as _, impls::EmptyNode};
 
-use super::{adapter::convert, handle::GroupHandle, types::GroupError, workarounds};
+use super::{adapter::convert, handle::GroupHandle, types::GroupError};
 
 impl GroupHandle {
     /// The voters and the learners in the latest membership entry on this node.
@@ -33,7 +34,9 @@ impl GroupHandle {
     /// Whether this node is the leader and its membership is final: the last membership change and an entry of this
     /// term are both committed.
     pub fn may_change_members(&self) -> bool {
-        if workarounds::committed_in_own_term(&self.raft, self.leadership()).is_none() {
+        let leadership = self.leadership();
+        let committed_term = self.progress().committed.map(|at| at.term);
+        if !leadership.is_self || committed_term != Some(leadership.term) {
             return false;
         }
         let metrics = self.raft.server_metrics();
@@ -66,11 +69,11 @@ impl GroupHandle {
     }
 
     async fn change(&self, change: ChangeMembers<u64, EmptyNode>) -> Result<(), GroupError> {
-        self.control.ticks.wake_for_write().await;
+        self.control.sleep.wake_for_write().await;
         // Any change completes an interrupted one. Adding a learner must not remove a member as a side effect.
         let retain_removed = matches!(change, ChangeMembers::AddNodes(_));
-        let changed = workarounds::change_membership(&self.raft, self.leadership(), change, retain_removed);
+        let changed = self.raft.change_membership(change, retain_removed);
         let changed = self.control.core.raft().call(changed).await.map_err(|fatal| self.failed(&fatal))?;
-        changed.map_err(|message| self.failed(&message))
+        changed.map(drop).map_err(|error| self.failed(&error))
     }
 }

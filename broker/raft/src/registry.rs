@@ -11,7 +11,7 @@ use super::{
     recovery::{conflict::Conflicts, rollback::Phase},
 };
 
-/// This many awake replicas use about a quarter of a CPU core for heartbeats and ticks. Above it, leaders send
+/// This many awake replicas use about a quarter of a CPU core for heartbeats. Above it, leaders send
 /// heartbeats later and idle groups sleep sooner. Otherwise the heartbeats of thousands of groups would leave no time
 /// to respond to them.
 pub(super) const AWAKE_REPLICAS_HIGH: usize = 1_200;
@@ -65,14 +65,14 @@ impl Registry {
 
     /// The groups that are awake.
     pub(super) fn awake(&self) -> Vec<(GroupId, Arc<RaftControl>)> {
-        self.filter(|_, control| !control.ticks.is_asleep())
+        self.filter(|_, control| !control.sleep.is_asleep())
     }
 
     /// The groups for the periodic scan number `scan`: all awake groups and a rotating share of the sleeping ones. Few
     /// events leave a group asleep, and scanning all groups would be most of the work of an idle node.
     pub(super) fn due_in_scan(&self, scan: u64) -> Vec<(GroupId, Arc<RaftControl>)> {
         self.filter(|group, control| {
-            group.get() % ASLEEP_SCAN_PERIOD == scan % ASLEEP_SCAN_PERIOD || !control.ticks.is_asleep()
+            group.get() % ASLEEP_SCAN_PERIOD == scan % ASLEEP_SCAN_PERIOD || !control.sleep.is_asleep()
         })
     }
 
@@ -85,6 +85,6 @@ impl Registry {
     /// The number of sleeping groups and the number of all groups.
     pub fn asleep(&self) -> (usize, usize) {
         let groups = self.groups.read();
-        (groups.values().filter(|control| control.ticks.is_asleep()).count(), groups.len())
+        (groups.values().filter(|control| control.sleep.is_asleep()).count(), groups.len())
     }
 }

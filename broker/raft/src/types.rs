@@ -50,33 +50,17 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// openraft's types as Busbar uses them. Leader ids are the standard kind, with at most one leader per term. So the
-/// term alone identifies the leader, and is written into batches as the leader epoch. This is written by hand because
-/// `declare_raft_types!` can't set `Responder`.
-#[derive(Debug, Clone, Copy, Default, Eq, PartialEq, Ord, PartialOrd)]
-pub struct TypeConfig {}
-
-impl openraft::RaftTypeConfig for TypeConfig {
-    type D = Proposal;
-    type R = Applied;
-    type NodeId = u64;
-    type Node = EmptyNode;
-    type Term = u64;
-    type LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>;
-    type Vote = openraft::impls::Vote<Self::LeaderId>;
-    type Payload = openraft::EntryPayload<Proposal, u64, EmptyNode>;
-    type Entry = openraft::Entry<<Self::LeaderId as openraft::vote::RaftLeaderId>::Committed, Self::Payload>;
-    type Responder<T>
-        = openraft::impls::OneshotResponder<Self, T>
-    where
-        T: Send + 'static;
-    type Batch<T>
-        = openraft::impls::InlineBatch<T>
-    where
-        T: Send + 'static;
-    type AsyncRuntime = super::adapter::runtime::Runtime;
-    type ErrorSource = openraft::impls::BoxedErrorSource;
-}
+openraft::declare_raft_types!(
+    /// openraft's types as Busbar uses them. Leader ids are the standard kind, with at most one leader per term. So the
+    /// term alone identifies the leader, and is written into batches as the leader epoch.
+    pub TypeConfig:
+        D = Proposal,
+        R = Applied,
+        Node = EmptyNode,
+        LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>,
+        Responder<T> = openraft::impls::OneshotResponder<Self, T>,
+        AsyncRuntime = super::adapter::runtime::Runtime,
+);
 
 pub(crate) type LogId = alias::LogIdOf<TypeConfig>;
 pub(crate) type RaftVote = alias::VoteOf<TypeConfig>;
@@ -138,8 +122,6 @@ impl RaftTiming {
             enable_leader_restore: Some(false),
             // It would suppress the first heartbeats of a leader that wakes. `HeartbeatSuppression` replaces it.
             quorum_loss_probe_interval: None,
-            // Nothing reads these per-entry stage timestamps, which take 24 bytes for each of six stages.
-            log_stage_capacity: Some(1),
             ..Config::default()
         };
         config.validate().map(Arc::new)

@@ -5,7 +5,7 @@
 //!   unopened ──▶ gets a permit, opens ──▶ the preferred leader initializes ──▶ has a leader: permit released
 //!                                         (the others, after a grace period)
 //! ```
-//! A group without a leader uses CPU for ticks and campaigns. With ten thousand at once no election finishes in time,
+//! A group without a leader uses CPU for campaigns. With ten thousand at once no election finishes in time,
 //! and then all members initialize and compete. So a node has few permits, and a replica that waits for one costs
 //! nothing.
 //!

@@ -79,8 +79,6 @@ impl Drop for ForkServer {
 /// The campaign has closed the pipe, or the fork fails.
 pub fn serve() -> io::Result<Option<Vec<String>>> {
     dup2_stderr(io::stdout())?;
-    // Initialize openraft's 27 MB of unused histogram tables once, instead of in every run.
-    drop(base2histogram::Histogram::<()>::new());
     let mut requests = io::stdin().lock();
     let mut request = String::new();
     while requests.read_line(&mut request)? > 0 {

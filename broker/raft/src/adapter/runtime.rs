@@ -1,6 +1,6 @@
 //! openraft's runtime: Tokio's timers, with an [executor](super::executor) for each replica, a cheaper
 //! [watch](super::watch), and a channel that does not preallocate its capacity ([`busbar_env::util::channel`]). A sleep
-//! below the resolution of tokio's timers returns at once.
+//! of a microsecond returns at once.
 //!
 //! openraft batches completed log writes for a microsecond before it notifies its core. Tokio's timers count whole
 //! milliseconds, so each such sleep would add one or two milliseconds to the acknowledgement of a write that completed
@@ -26,10 +26,7 @@ use super::{
     watch::Watches,
 };
 
-/// Half the resolution of tokio's timers.
-const SLEEP_MIN: Duration = Duration::from_micros(500);
-/// How long openraft batches completed writes. No other deadline may return early: the tick loop would compute the same
-/// deadline again and spin until it has passed.
+/// How long openraft batches completed writes. No other deadline may return early.
 const IO_BATCH_DELAY: Duration = Duration::from_micros(1);
 
 /// The [`AsyncRuntime`] on which openraft runs.
@@ -63,7 +60,7 @@ impl AsyncRuntime for Runtime {
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
-        if duration < SLEEP_MIN { Either::Left(ready(())) } else { Either::Right(TokioRuntime::sleep(duration)) }
+        Either::Right(TokioRuntime::sleep(duration))
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
@@ -156,28 +153,15 @@ impl<T: OptionalSend> MpscWeakSender<Channels, T> for channel::WeakSender<T> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
+    use futures::FutureExt as _;
 
     use super::*;
 
-    #[test]
-    fn only_sleeps_below_the_timer_resolution_return_at_once() {
-        let mut runtime = Runtime::new(1);
-        runtime.block_on(async {
-            let start = Instant::now();
-            for _ in 0..1_000 {
-                Runtime::sleep(Duration::from_micros(1)).await;
-            }
-            assert!(start.elapsed() < Duration::from_millis(500), "{:?}", start.elapsed());
-            for _ in 0..10 {
-                let now = <Runtime as AsyncRuntime>::Instant::now;
-                let deadline = now() + Duration::from_micros(400);
-                Runtime::sleep_until(deadline).await;
-                assert!(now() >= deadline, "a tick's deadline does not end early");
-            }
-            let start = Instant::now();
-            Runtime::sleep(Duration::from_millis(20)).await;
-            assert!(start.elapsed() >= Duration::from_millis(19), "{:?}", start.elapsed());
-        });
+    #[tokio::test(start_paused = true)]
+    async fn only_the_delay_for_completed_writes_ends_at_once() {
+        let start = <Runtime as AsyncRuntime>::Instant::now();
+        tokio::time::advance(Duration::from_nanos(10)).await;
+        assert!(Runtime::sleep_until(start + IO_BATCH_DELAY).now_or_never().is_some());
+        assert!(Runtime::sleep_until(start + Duration::from_micros(400)).now_or_never().is_none());
     }
 }

@@ -6,8 +6,8 @@
 //!          for each group that it led: revoke the lease here, wait for a delay that depends on
 //!          this node's rank, and campaign repeatedly until the group has a leader
 //! ```
-//! A leader transfer can fail too. openraft's leader accepts no proposals once it has named a target, and never cancels
-//! the transfer. If the target does not take over, another voter that was notified of the transfer does. If no voter
+//! A leader transfer can fail too. openraft's leader accepts no proposals once it has named a target, and waits for it
+//! for seconds. If the target does not take over, another voter that was notified of the transfer does. If no voter
 //! was notified, or none has the whole log, the leader steps down and campaigns again.
 //!
 //! The groups' own timers are only a fallback. They are slow because thousands of groups must be cheap. One node's
@@ -253,7 +253,7 @@ impl Failover {
     fn scan_groups(&mut self, groups: &[(GroupId, Arc<RaftControl>)], now: Instant) {
         let silence_counts = now >= self.scans.silence_counts_from;
         for (_, control) in groups {
-            control.heartbeats.update(&control.ticks, silence_counts);
+            control.heartbeats.update(&control.sleep, silence_counts);
             control.vote_restriction.update_elections();
         }
         for (group, control) in groups.iter().filter(|(_, control)| control.transfer.is_pending()) {
@@ -265,7 +265,7 @@ impl Failover {
             groups.iter().filter(|(_, control)| !control.core.has_leader()).map(|(group, _)| *group).collect();
         // Wake these groups, or the next scan would skip them.
         for (_, control) in groups.iter().filter(|(group, _)| leaderless.contains(group)) {
-            control.ticks.wake();
+            control.sleep.wake();
         }
         // A group must be leaderless in two consecutive scans, so that an election in progress is not disturbed.
         let still_leaderless: BTreeSet<GroupId> = &leaderless & &self.leaderless;
@@ -375,10 +375,10 @@ impl Failover {
                 election.campaign_at = now + RETRY_DELAY_MIN + jitter(RETRY_DELAY_MIN);
                 continue;
             }
-            // This restarts the group's own timers, which campaign without a slot. But a sleeping replica grants
-            // pre-votes only while it suspects its leader.
+            // The next timer scan then starts the group's own timers, which campaign without a slot. But a sleeping
+            // replica grants pre-votes only while it suspects its leader.
             if !must_wait || matches!(election.cause, Cause::Restarted(_)) {
-                control.ticks.resume();
+                control.sleep.resume();
             }
             if must_wait {
                 // Another voter may have a slot, and needs this one's vote.

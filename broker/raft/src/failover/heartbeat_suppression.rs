@@ -17,7 +17,7 @@ use openraft::{Instant as _, async_runtime::watch::WatchReceiver as _};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::{core_handle::CoreHandle, hibernation::ticks::Ticks, types::RaftVote};
+use crate::{core_handle::CoreHandle, hibernation::replica::ReplicaSleep, types::RaftVote};
 
 /// The length of each period without heartbeats, and of each period with them, in leases.
 const PERIOD_LEASES: u32 = 3;
@@ -42,16 +42,16 @@ impl HeartbeatSuppression {
 
     /// Turns heartbeats on or off. `silence_counts` is false after this node has stalled, when missing responses say
     /// nothing about the peers.
-    pub(crate) fn update(&self, ticks: &Ticks, silence_counts: bool) {
+    pub(crate) fn update(&self, sleep: &ReplicaSleep, silence_counts: bool) {
         let core = &self.core;
-        let is_exempt = !silence_counts || ticks.is_asleep() || !core.is_leader() || core.has_single_voter();
-        let enabled = is_exempt || !is_suppressed(self.time_without_quorum(ticks), core.lease());
-        core.raft().runtime_config().heartbeat(enabled);
+        let is_exempt = !silence_counts || sleep.is_asleep() || !core.is_leader() || core.has_single_voter();
+        let enabled = is_exempt || !is_suppressed(self.time_without_quorum(sleep), core.lease());
+        core.timers().allow_heartbeats(enabled);
         self.is_suppressing.store(!enabled, Ordering::Relaxed);
     }
 
     /// How long this leader has been awake without an acknowledgement from a quorum.
-    fn time_without_quorum(&self, ticks: &Ticks) -> Duration {
+    fn time_without_quorum(&self, sleep: &ReplicaSleep) -> Duration {
         let vote = self.core.vote();
         let in_term = {
             let mut term_start = self.term_start.lock();
@@ -61,7 +61,7 @@ impl HeartbeatSuppression {
         };
         let metrics = self.core.raft().data_metrics();
         let acked = metrics.borrow_watched().last_quorum_acked.map(|at| at.into_inner().elapsed());
-        let awake = ticks.woken_at().map(|at| at.elapsed());
+        let awake = sleep.woken_at().map(|at| at.elapsed());
         in_term.min(acked.unwrap_or(in_term)).min(awake.unwrap_or(in_term))
     }
 }

@@ -20,13 +20,16 @@ pub(crate) struct LeaderLease {
     core: Arc<CoreHandle>,
     /// The vote of a suspected leader, and the time at which its lease was revoked.
     suspected: Mutex<Option<(RaftVote, Instant)>>,
+    /// The vote with which the core started, until [`LeaderLease::revoke_if_inherited`] has looked at it.
+    inherited: Mutex<Option<RaftVote>>,
     /// When the leader was last probed.
     probed_at: Mutex<Option<Instant>>,
 }
 
 impl LeaderLease {
     pub(crate) fn new(core: Arc<CoreHandle>) -> Self {
-        Self { core, suspected: Mutex::default(), probed_at: Mutex::default() }
+        let inherited = Mutex::new(Some(core.vote()));
+        Self { core, suspected: Mutex::default(), inherited, probed_at: Mutex::default() }
     }
 
     /// Revokes the lease of the failed leader of `vote`, so that this replica grants votes. The core ignores this if
@@ -41,6 +44,18 @@ impl LeaderLease {
     pub(crate) async fn revoke_on_suspicion(&self, vote: RaftVote) {
         self.revoke(vote).await;
         *self.suspected.lock() = Some((vote, deadline_after(Duration::ZERO)));
+    }
+
+    /// Revokes the lease that a core gives its former leader at the start, unless that leader has sent a request since.
+    ///
+    /// That lease protects lease reads, which Busbar does not use. After a restart of the whole cluster, it would keep
+    /// every group without a leader for seconds. It is revoked only once a candidate asks, because the core does not
+    /// renew a revoked lease.
+    pub(crate) async fn revoke_if_inherited(&self) {
+        let Some(vote) = self.inherited.lock().take() else { return };
+        if vote.is_committed() && self.core.vote() == vote && self.core.since_leader_request().is_none() {
+            self.revoke_on_suspicion(vote).await;
+        }
     }
 
     /// Records that the leader has lost leadership, however recent its last request is.

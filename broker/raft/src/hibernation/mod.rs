@@ -1,10 +1,11 @@
-//! Saves the ticks and heartbeats of groups that do not need them. Idle groups sleep, and busy groups skip their ticks.
+//! Saves the heartbeats of groups that do not need them. Idle groups sleep, and busy groups stop their timers.
 
 mod contact;
 pub(crate) mod peer_restart;
+pub(crate) mod replica;
 mod scheduler;
 mod state;
-pub mod tick_suppression;
-pub(crate) mod ticks;
+mod timer_scan;
 
 pub use scheduler::{Hibernation, HibernationOptions};
+pub use timer_scan::switch_timers;

@@ -22,20 +22,20 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) async fn wake_leaders(registry: Arc<Registry>, peer: NodeId) {
     let (started, mut led) = (deadline_after(Duration::ZERO), registry.all());
     led.retain(|(_, control)| lacks_response(control, peer, None));
-    led.iter().for_each(|(_, control)| control.ticks.record_restart(peer));
+    led.iter().for_each(|(_, control)| control.sleep.record_restart(peer));
     for (number, batch) in led.chunks(BATCH_GROUPS).enumerate() {
         if let Some((_, last)) = batch.last().filter(|_| number > 0) {
             wait_for_response(last, peer, started).await;
         }
         for (_, control) in batch {
-            control.ticks.wake_if_leader(peer).await;
+            control.sleep.wake_if_leader(peer).await;
         }
     }
 }
 
 async fn wait_for_response(control: &RaftControl, peer: NodeId, since: Instant) {
     let mut metrics = control.core.raft().data_metrics();
-    control.ticks.wake();
+    control.sleep.wake();
     for _ in 0..PROBES_MAX {
         // An error means that the group has stopped, which also ends the wait.
         let _ = control.core.raft().trigger().heartbeat().await;

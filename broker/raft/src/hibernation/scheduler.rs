@@ -1,4 +1,4 @@
-//! Decides when idle groups go to sleep. [`super::ticks`] describes what sleeping means.
+//! Decides when idle groups go to sleep. [`super::replica`] describes what sleeping means.
 //!
 //! Once a group has been idle for long enough, its leader asks the followers to sleep. When all of them do, the leader
 //! sleeps too. A follower that lags or is unreachable keeps the group awake.
@@ -17,7 +17,7 @@ use busbar_peer::{self as wire, frame::Body};
 use busbar_proto::GroupId;
 use futures::{StreamExt as _, future, stream};
 
-use super::ticks::IdleState;
+use super::replica::IdleState;
 use crate::{
     adapter::convert,
     control::RaftControl,
@@ -76,12 +76,12 @@ impl Hibernation {
         let now = self.options.clock.now();
         let mut before = std::mem::take(&mut self.idle);
         let (mut due, groups) = (Vec::new(), self.options.registry.due_in_scan(scan));
-        let awake = groups.iter().filter(|(_, control)| !control.ticks.is_asleep()).count();
+        let awake = groups.iter().filter(|(_, control)| !control.sleep.is_asleep()).count();
         let after = required_idle_time(self.options.after, awake);
         for (group, control) in groups {
-            control.ticks.wake_if_log_grew();
+            control.sleep.wake_if_log_grew();
             // The catalog never sleeps: it is a single group, and every node depends on its updates.
-            let Some(idle) = control.ticks.idle_state().filter(|_| group != GroupId::CATALOG) else { continue };
+            let Some(idle) = control.sleep.idle_state().filter(|_| group != GroupId::CATALOG) else { continue };
             let since = match before.remove(&group) {
                 Some((known, since)) if known == idle => since,
                 _ => now,
@@ -117,7 +117,7 @@ async fn put_to_sleep(links: &Links, group: GroupId, control: Arc<RaftControl>, 
     let responses = future::join_all(idle.followers.iter().copied().map(ask)).await;
     let all_sleep = responses.iter().all(|response| matches!(response, Ok(Body::Done(_))));
     // The group may have become active in the meantime.
-    if all_sleep && control.ticks.idle_state().as_ref() == Some(&idle) {
-        control.ticks.sleep(&idle.last);
+    if all_sleep && control.sleep.idle_state().as_ref() == Some(&idle) {
+        control.sleep.fall_asleep(&idle.last);
     }
 }

@@ -19,9 +19,8 @@ use busbar_peer::{
 use busbar_proto::GroupId;
 use futures::future::{BoxFuture, MaybeDone, maybe_done};
 use openraft::{
-    entry::RaftEntry as _,
     errors::RaftError,
-    raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult},
+    raft::{AppendEntriesRequest, AppendError, AppendResult},
 };
 use tokio::task::coop::unconstrained;
 
@@ -31,7 +30,7 @@ use crate::{
     types::TypeConfig,
 };
 
-type Outcome = Result<StreamAppendResult<TypeConfig>, RaftError<TypeConfig>>;
+type Outcome = Result<AppendResult<TypeConfig>, RaftError<TypeConfig>>;
 
 const STOPPING: &str = "the group is stopping on this node";
 
@@ -50,14 +49,9 @@ struct Call<'a> {
 
 impl<'a> Call<'a> {
     async fn start(raft: &'a RaftHandle, sequence: u64, request: AppendEntriesRequest<TypeConfig>) -> Self {
-        let call = async move {
-            let previous = request.prev_log_id;
-            let last = request.entries.last().map(|entry| entry.log_id()).or(previous);
-            raft.append_entries(request).await.map(|response| response.into_stream_result(previous, last))
-        };
         // A task that has used up tokio's cooperative budget would yield before the request is queued, and the next
         // request could overtake it.
-        let call: BoxFuture<'a, Outcome> = Box::pin(unconstrained(call));
+        let call: BoxFuture<'a, Outcome> = Box::pin(unconstrained(raft.append_entries(request)));
         let mut outcome = maybe_done(call);
         // The core's queue is far larger than all windows together, so the first poll queues the request.
         let _ = futures::poll!(&mut outcome);
@@ -136,7 +130,7 @@ async fn refusal(control: &RaftControl, request: &Request) -> Option<Body> {
     }
     // A heartbeat does not wake the group, because it may have been in flight when the group fell asleep.
     if !request.append.entries.is_empty() {
-        control.ticks.wake();
+        control.sleep.wake();
     }
     None
 }
@@ -148,11 +142,10 @@ fn refuse_with(status: Status) -> Body {
 fn response(group: GroupId, control: &RaftControl, outcome: Outcome) -> Body {
     let result = match outcome {
         Ok(Ok(matched)) => {
-            control.ticks.contact().record_leader_request();
             append_reply::Result::Matched(wire::LogIdOrNone { log_id: matched.as_ref().map(convert::id_to_wire) })
         }
-        Ok(Err(StreamAppendError::Conflict(at))) => append_reply::Result::Conflict(convert::id_to_wire(&at)),
-        Ok(Err(StreamAppendError::HigherVote(vote))) => append_reply::Result::HigherVote(convert::vote_to_wire(&vote)),
+        Ok(Err(AppendError::Conflict { log_id, .. })) => append_reply::Result::Conflict(convert::id_to_wire(&log_id)),
+        Ok(Err(AppendError::HigherVote(vote))) => append_reply::Result::HigherVote(convert::vote_to_wire(&vote)),
         Err(fatal) => return failed(&fatal.to_string()),
     };
     // Every node reads the catalog.

@@ -25,8 +25,8 @@ use openraft::{
         Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption, RaftNetworkFactory,
     },
     raft::{
-        AppendEntriesRequest, SnapshotResponse, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
-        TransferLeaderResponse, VoteRequest, VoteResponse,
+        AppendEntriesRequest, AppendError, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+        VoteRequest, VoteResponse,
     },
 };
 use tokio::time::{Instant, Sleep};
@@ -55,7 +55,7 @@ use crate::{
 };
 
 type Request = AppendEntriesRequest<TypeConfig>;
-type AppendResult = StreamAppendResult<TypeConfig>;
+type AppendResult = openraft::raft::AppendResult<TypeConfig>;
 type Failure = RPCError<TypeConfig>;
 
 fn failure(error: &LinkError) -> Failure {
@@ -155,7 +155,8 @@ impl Network {
             vote: Some(convert::vote_to_wire(&request.vote)),
             last: request.last_log_id.as_ref().map(convert::id_to_wire),
             pre_vote,
-            transfer: request.leadership_transfer,
+            transfer: request.leadership_transfer_from.is_some(),
+            transfer_from: request.leadership_transfer_from.as_ref().map(convert::vote_to_wire),
         };
         let response = self.control.call(self.group, Body::Vote(message), limit).await;
         let Body::VoteReply(reply) = response.map_err(|error| failure(&error))? else { return Err(unexpected()) };
@@ -424,10 +425,10 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
             }
             Some(append_reply::Result::Conflict(at)) => {
                 self.view.set_acknowledged(None);
-                Ok(Err(StreamAppendError::Conflict(convert::id_from_wire(at))))
+                Ok(Err(AppendError::Conflict { log_id: convert::id_from_wire(at), hint: None }))
             }
             Some(append_reply::Result::HigherVote(vote)) => match convert::vote_from_wire(Some(vote)) {
-                Ok(vote) => Ok(Err(StreamAppendError::HigherVote(workarounds::deposing(vote, request.leader)))),
+                Ok(vote) => Ok(Err(AppendError::HigherVote(workarounds::deposing(vote, request.leader)))),
                 Err(error) => Err(malformed(&error)),
             },
             None if status == Status::Current => Err(unexpected()),

@@ -48,7 +48,6 @@ use crate::{
     hibernation::peer_restart::wake_leaders,
     registry::Registry,
     types::TypeConfig,
-    workarounds,
 };
 
 /// Append streams that one link may have open.
@@ -397,7 +396,7 @@ async fn handle_request(group: GroupId, control: &RaftControl, watch: &PeerWatch
         Body::Hibernate(message) => {
             let vote = convert::vote_from_wire(message.vote).map_err(|error| error.to_string())?;
             let last = message.last.map(convert::id_from_wire).ok_or("a position is missing")?;
-            let sleeps = control.ticks.sleep_as_follower(&vote, &last);
+            let sleeps = control.sleep.sleep_as_follower(&vote, &last);
             if sleeps { Ok(Body::Done(wire::Done {})) } else { Err("this replica is not ready to sleep".to_owned()) }
         }
         Body::Checkpoint(message) => {
@@ -410,15 +409,13 @@ async fn handle_request(group: GroupId, control: &RaftControl, watch: &PeerWatch
             Ok(Body::CheckpointReply(wire::CheckpointReply { vote: Some(convert::vote_to_wire(&vote)) }))
         }
         Body::TransferLeader(message) => {
-            control.ticks.resume();
+            control.sleep.resume();
             control.lease.make_revocation_final();
             let from = convert::vote_from_wire(message.from).map_err(|error| error.to_string())?;
             let last = message.last.map(convert::id_from_wire);
             let request = TransferLeaderRequest::new(from, message.to, last);
-            match control.core.is_node(NodeId::new(message.to)) {
-                // This node is the transfer target.
-                true => workarounds::catch_up_for_transfer(&control.core, last.as_ref()).await,
-                false => watch.events.transfer_started(group, from),
+            if !control.core.is_node(NodeId::new(message.to)) {
+                watch.events.transfer_started(group, from);
             }
             let response = raft.handle_transfer_leader(request).await.map_err(|fatal| fatal.to_string())?;
             response.map(|()| Body::Done(wire::Done {})).map_err(|error| error.to_string())
@@ -441,9 +438,10 @@ pub(crate) async fn vote(
         let vote = Some(convert::vote_to_wire(&control.core.vote()));
         return Ok(Body::VoteReply(wire::VoteReply { vote, granted: false, last }));
     }
+    control.lease.revoke_if_inherited().await;
     // In a group that slept, the lease has long expired although the leader may be alive. So the leader is probed and
     // gets a moment to respond. If it has failed after all, a later request finds the group awake.
-    let was_asleep = control.ticks.wake_and_heartbeat().await;
+    let was_asleep = control.sleep.wake_and_heartbeat().await;
     // A leader that requests votes has lost its leadership.
     let leader =
         control.core.last_known_leader().filter(|leader| message.vote.is_none_or(|vote| vote.node != leader.get()));
@@ -463,7 +461,12 @@ pub(crate) async fn vote(
             return Ok(Body::VoteReply(wire::VoteReply { vote, granted: false, last: None }));
         }
     }
-    let request = VoteRequest::<TypeConfig> { vote, last_log_id, leadership_transfer: message.transfer };
+    let leadership_transfer_from = match convert::vote_from_wire(message.transfer_from) {
+        Ok(from) => Some(from),
+        // A node before 0.4.0 does not name the leader, and expects to bypass any lease.
+        Err(_) => message.transfer.then(|| control.core.vote()),
+    };
+    let request = VoteRequest::<TypeConfig> { vote, last_log_id, leadership_transfer_from };
     let response = if message.pre_vote { raft.pre_vote(request).await } else { raft.vote(request).await };
     let response = response.map_err(|error| error.to_string())?;
     Ok(Body::VoteReply(wire::VoteReply {

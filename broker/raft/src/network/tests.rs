@@ -169,7 +169,7 @@ fn matched(index: u64) -> Body {
 async fn responses(
     links: Arc<Links>,
     requests: Vec<AppendEntriesRequest<TypeConfig>>,
-) -> Vec<Result<openraft::raft::StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>> {
+) -> Vec<Result<openraft::raft::AppendResult<TypeConfig>, RPCError<TypeConfig>>> {
     let mut factory = NetworkFactory::new(GroupId::new(7), links, None);
     let mut network = factory.new_client(PEER.get(), &openraft::impls::EmptyNode {}).await;
     // Like openraft's replication stream, it stays open after its last request.

@@ -42,8 +42,11 @@ impl FailureReason {
         }
         let running = control.core.raft().metrics().borrow_watched().running_state.clone();
         let reason = match running {
-            Ok(()) => "the Raft core panicked or could not apply an entry: see the preceding log lines".to_owned(),
-            Err(Fatal::Stopped) => return None,
+            Err(Fatal::Stopped) if control.core.stopping().is_cancelled() => return None,
+            // A core whose apply task has panicked reports a regular stop.
+            Ok(()) | Err(Fatal::Stopped) => {
+                "the Raft core panicked or could not apply an entry: see the preceding log lines".to_owned()
+            }
             Err(fatal) => fatal.to_string(),
         };
         Some(self.0.get_or_init(|| reason))

@@ -72,7 +72,7 @@ impl VoteRestriction {
     /// Lets the core campaign by itself only once the restriction has ended. openraft would campaign earlier,
     /// and at once if the entries received so far name no other voter.
     pub(crate) fn update_elections(&self) {
-        self.core.raft().runtime_config().elect(!self.is_active());
+        self.core.timers().allow_campaigns(!self.is_active());
     }
 }
 

@@ -14,22 +14,22 @@ async fn a_single_voter_wakes_for_a_write_without_waiting_for_a_quorum() {
     let group = fixture.start().await;
     group.initialize([NODE]).await.unwrap();
     wait_for_leadership(&group).await;
-    let ticks = &group.control.ticks;
+    let sleep = &group.control.sleep;
     let idle = loop {
-        match ticks.idle_state() {
+        match sleep.idle_state() {
             Some(idle) => break idle,
             None => tokio::task::yield_now().await,
         }
     };
-    ticks.sleep(&idle.last);
+    sleep.fall_asleep(&idle.last);
     // A more recent acknowledgement would confirm any leader.
     tokio::time::sleep(Duration::from_millis(100)).await;
 
     assert!(group.is_asleep());
-    ticks.record_restart(NodeId::new(9));
-    assert!(ticks.is_asleep() && !group.is_asleep(), "a report must not take a restarted peer for in sync");
-    assert_eq!(ticks.wake_for_write().now_or_never(), Some(()));
-    assert!(!ticks.is_asleep());
+    sleep.record_restart(NodeId::new(9));
+    assert!(sleep.is_asleep() && !group.is_asleep(), "a report must not take a restarted peer for in sync");
+    assert_eq!(sleep.wake_for_write().now_or_never(), Some(()));
+    assert!(!sleep.is_asleep());
     group.propose(proposal()).await.unwrap();
     fixture.shut_down(group).await;
 }

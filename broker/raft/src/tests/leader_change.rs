@@ -1,5 +1,5 @@
 //! Tests leader transfers, suspected leaders and replica tombstones on a real core. In openraft, a leader that has
-//! named a transfer target can neither write nor campaign, and a revoked lease is never renewed.
+//! named a transfer target does not write or campaign for seconds, and a revoked lease is never renewed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +11,8 @@ use busbar_env::{Clock, SystemClock, Tasks, Tcp, state::MemoryState};
 use busbar_machine::partition::SetMachine;
 use busbar_peer::{self as wire, frame::Body};
 use busbar_proto::{GroupId, NodeId, Term};
-use busbar_storage::{LogEngine, LogOptions, OpenError, Position, Vote, vfs::real::RealVfs};
+use busbar_storage::{GroupLog, LogEngine, LogOptions, OpenError, Position, Vote, vfs::real::RealVfs};
+use futures::FutureExt as _;
 use openraft::{EntryPayload, Membership, entry::RaftEntry as _, impls::EmptyNode, raft::AppendEntriesRequest};
 use tempfile::TempDir;
 
@@ -44,6 +45,22 @@ fn membership_entry<const COUNT: usize>(voters: [u64; COUNT]) -> RaftEntry {
     let nodes: BTreeMap<u64, EmptyNode> = voters.map(|id| (id, EmptyNode {})).into();
     let membership = Membership::new(vec![BTreeSet::from(voters)], nodes).unwrap();
     RaftEntry::new(convert::log_id(1, 0), EntryPayload::Membership(membership))
+}
+
+async fn start_group(log: GroupLog, links: Arc<Links>, registry: Arc<Registry>, tasks: &Tasks) -> Group<SetMachine> {
+    let options = GroupOptions {
+        id: GroupId::new(7),
+        node: NODE,
+        log,
+        store: Arc::new(MemoryState::default()),
+        links,
+        registry,
+        // The group's own timers never fire during a test.
+        timing: RaftTiming { heartbeat_ms: 10_000, election_min_ms: 60_000, election_max_ms: 90_000 },
+        tasks: tasks.child(),
+        lazy: false,
+    };
+    Group::start(options, SetMachine::new()).await.unwrap()
 }
 
 /// A node with one group.
@@ -96,19 +113,7 @@ impl Fixture {
             clock: clock.clone(),
             heartbeat_interval: HEARTBEAT_INTERVAL,
         });
-        let options = GroupOptions {
-            id: GroupId::new(7),
-            node: NODE,
-            log,
-            store: Arc::new(MemoryState::default()),
-            links: links.clone(),
-            registry,
-            // The group's own timers never fire during a test.
-            timing: RaftTiming { heartbeat_ms: 10_000, election_min_ms: 60_000, election_max_ms: 90_000 },
-            tasks: tasks.child(),
-            lazy: false,
-        };
-        let group = Group::start(options, SetMachine::new()).await.unwrap();
+        let group = start_group(log, links.clone(), registry, &tasks).await;
         (Self { _dir: dir, engine, tasks, watch: PeerWatch { liveness, events, links, clock }, group }, failover)
     }
 
@@ -118,7 +123,7 @@ impl Fixture {
         let prev_log_id = entries.is_empty().then(|| convert::log_id(1, 0));
         let request =
             AppendEntriesRequest::<TypeConfig> { vote: leader_vote(), prev_log_id, entries, leader_commit: None };
-        self.group.raft.append_entries(request).await.unwrap().is_success()
+        self.group.raft.append_entries(request).await.unwrap().is_ok()
     }
 
     fn record_leader_message(&self) {
@@ -143,11 +148,20 @@ impl Fixture {
     /// Whether this node grants a pre-vote to the third node if that node's log ends at `last`.
     async fn grants_pre_vote_for(&self, last: wire::LogId) -> bool {
         let wanted = Some(wire::RaftVote { term: 9, node: 3, committed: false });
-        let message = wire::Vote { vote: wanted, last: Some(last), pre_vote: true, transfer: false };
+        self.grants(wire::Vote { vote: wanted, last: Some(last), pre_vote: true, ..wire::Vote::default() }).await
+    }
+
+    async fn grants(&self, message: wire::Vote) -> bool {
         match vote(self.group.id(), &self.group.control, &self.watch, message).await {
             Ok(Body::VoteReply(reply)) => reply.granted,
             other => panic!("{other:?}"),
         }
+    }
+
+    async fn restart(&mut self) {
+        self.group.stop().await;
+        let log = self.engine.group(LOG).unwrap();
+        self.group = start_group(log, self.watch.links.clone(), Arc::default(), &self.tasks).await;
     }
 
     async fn shut_down(self) {
@@ -275,7 +289,7 @@ async fn the_leader_of_a_sleeping_group_is_probed_before_another_is_elected() {
     fixture.follow().await;
     fixture.group.control.lease.revoke(leader_vote()).await;
     assert!(fixture.grants_pre_vote().await);
-    fixture.group.control.ticks.sleep(&convert::log_id(1, 0));
+    fixture.group.control.sleep.fall_asleep(&convert::log_id(1, 0));
     for request in 0..3 {
         assert!(!fixture.grants_pre_vote().await, "request {request}");
     }
@@ -283,4 +297,82 @@ async fn the_leader_of_a_sleeping_group_is_probed_before_another_is_elected() {
     let elects = async { while !fixture.grants_pre_vote().await {} };
     tokio::time::timeout(Duration::from_secs(10), elects).await.expect("the probe times out");
     fixture.shut_down().await;
+}
+
+/// Otherwise no group would have a leader for seconds after a restart of the whole cluster.
+#[tokio::test]
+async fn a_restarted_follower_keeps_a_lease_only_for_a_leader_that_has_reached_it() {
+    let (mut fixture, _) = Fixture::new().await;
+    fixture.follow().await;
+    fixture.restart().await;
+    assert!(fixture.grants_pre_vote().await, "the leader has sent nothing since the restart");
+    fixture.receive_append(Vec::new()).await;
+    assert!(!fixture.grants_pre_vote().await, "the leader has returned");
+
+    fixture.restart().await;
+    fixture.receive_append(Vec::new()).await;
+    assert!(!fixture.grants_pre_vote().await, "the leader was first");
+    fixture.shut_down().await;
+}
+
+#[tokio::test]
+async fn a_transfer_bypasses_only_the_lease_of_the_leader_that_started_it() {
+    let earlier_leader = RaftVote::new_committed(0, LEADER.get());
+    let cases = [
+        ("no transfer", false, None, false),
+        ("a transfer by this leader", true, Some(leader_vote()), true),
+        ("a delayed transfer by an earlier leader", true, Some(earlier_leader), false),
+        ("a transfer to a node of an older release", true, None, true),
+    ];
+    for (case, transfer, from, want) in cases {
+        let (fixture, _) = Fixture::new().await;
+        fixture.follow().await;
+        let message = wire::Vote {
+            vote: Some(wire::RaftVote { term: 2, node: 3, committed: false }),
+            last: Some(wire::LogId { term: 1, index: 0 }),
+            pre_vote: false,
+            transfer,
+            transfer_from: from.as_ref().map(convert::vote_to_wire),
+        };
+        assert_eq!(fixture.grants(message).await, want, "{case}");
+        fixture.shut_down().await;
+    }
+}
+
+/// Hibernation and the vote restriction both stop the election timer, and neither may start it for the other.
+#[tokio::test]
+async fn the_election_timer_runs_only_if_nothing_stops_it() {
+    let fixture = Fixture::with_tombstone(Position { term: 1, index: 1 }, None).await;
+    fixture.follow().await;
+    let control = &fixture.group.control;
+    let has_timer = || fixture.group.raft.runtime_config().is_elect_enabled();
+    control.core.timers().set_needed(false);
+    control.core.timers().set_needed(true);
+    assert!(!has_timer(), "the log is behind the tombstone");
+
+    let next = RaftEntry::new(convert::log_id(1, 1), EntryPayload::Blank);
+    assert!(fixture.receive_append(vec![membership_entry([1, 2, 3]), next]).await);
+    control.sleep.fall_asleep(&convert::log_id(1, 1));
+    control.vote_restriction.update_elections();
+    assert!(!control.vote_restriction.is_active() && !has_timer(), "the replica sleeps");
+    assert!(control.sleep.wake() && !has_timer(), "an overdue timer would fire before the leader's next request");
+    control.core.timers().set_needed(true);
+    assert!(has_timer());
+    fixture.shut_down().await;
+}
+
+/// Otherwise each entry would wake all subscriptions and controllers of a follower.
+#[tokio::test]
+async fn a_request_from_the_same_leader_is_no_change_of_leadership() {
+    let (fixture, _) = Fixture::new().await;
+    fixture.follow().await;
+    fixture.receive_append(Vec::new()).await;
+    let mut leadership = fixture.group.watch_leadership();
+    assert_eq!(leadership.changed().now_or_never(), Some(true), "a new watch reports the current state");
+    for _ in 0..3 {
+        fixture.receive_append(Vec::new()).await;
+    }
+    assert_eq!(leadership.changed().now_or_never(), None);
+    fixture.shut_down().await;
+    while leadership.changed().await {}
 }

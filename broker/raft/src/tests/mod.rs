@@ -3,7 +3,7 @@
 pub(crate) mod fixture;
 mod hibernation;
 mod leader_change;
-mod openraft_faults;
+mod openraft_contract;
 mod restart;
 mod storage_suite;
 mod two_histories;

@@ -33,7 +33,7 @@ async fn a_failed_core_is_no_leader_and_its_group_continues_after_a_restart() {
     }
     let leadership = group.leadership();
     assert!(!leadership.is_self && leadership.leader.is_none(), "{leadership:?}");
-    assert!(group.control.ticks.idle_state().is_none(), "a failed leader must not put its followers to sleep");
+    assert!(group.control.sleep.idle_state().is_none(), "a failed leader must not put its followers to sleep");
     assert!(matches!(group.propose(proposal()).await, Err(ProposeError::Stopped(_))));
     group.stop().await;
     assert!(group.failure().is_some(), "a later stop keeps the failure");
@@ -170,5 +170,20 @@ async fn a_surviving_replica_discards_entries_that_a_quorum_has_lost() {
     };
     assert_eq!(send_append(&group, late).await, None);
     assert_eq!(group.failure(), None);
+    fixture.shut_down(group).await;
+}
+
+/// openraft reports this as a regular stop, after which nothing would restart the replica.
+#[tokio::test]
+async fn a_panic_of_the_apply_task_is_a_failure() {
+    let fixture = Fixture::new(Threading::Threads);
+    let group = fixture.start().await;
+    group.initialize([NODE]).await.unwrap();
+    wait_for_leadership(&group).await;
+    group.propose(proposal()).await.unwrap();
+    group.raft.external_state_machine_request(|_| panic!("as planned")).await.unwrap();
+    assert!(group.propose(proposal()).await.is_err());
+    let failure = tokio::time::timeout(Duration::from_secs(10), group.wait_failed()).await;
+    assert!(failure.is_ok_and(|reason| reason.contains("panicked")));
     fixture.shut_down(group).await;
 }

@@ -1,5 +1,5 @@
-//! Tests the workarounds for calls that openraft's core mishandles at certain moments (docs/internals/decisions/0024).
-//! The tests drive the disk manually, so they control how long each moment lasts.
+//! Tests what Busbar needs of openraft's core at delicate moments (docs/internals/decisions/0024). An upgrade must pass
+//! them. The tests drive the disk manually, so they control how long each moment lasts.
 
 use std::{collections::BTreeSet, pin::pin, time::Duration};
 
@@ -55,7 +55,7 @@ async fn follower() -> (Fixture, Group<SetMachine>, RaftVote) {
     driven(&fixture, follow(&group)).await;
     let entries = (6..=10).map(|index| blank(1, index)).collect();
     let more = group.raft.append_entries(AppendEntriesRequest { entries, ..heartbeat(vote, log_id(1, 5)) });
-    assert!(driven(&fixture, more).await.unwrap().is_success());
+    assert!(driven(&fixture, more).await.unwrap().is_ok());
     (fixture, group, vote)
 }
 

@@ -1,6 +1,5 @@
-//! Puts one replica to sleep and wakes it. An idle group sleeps: it has no ticks, heartbeats or elections, and
-//! [`crate::failover::liveness`] watches its members' nodes instead. An awake replica does not tick either while
-//! it is in contact with its peers, see [`super::tick_suppression`].
+//! Puts one replica to sleep and wakes it. An idle group sleeps: it has no timers, heartbeats or elections, and
+//! [`crate::failover::liveness`] watches its members' nodes instead.
 //!
 //! ```text
 //!  awake --- the leader is idle and all members are caught up --> it asks the followers to sleep --> all do --> asleep
@@ -8,6 +7,9 @@
 //!    '-------- a proposal, an entry, a vote, a membership change, a member's restart, a failed leader ------------'
 //! ```
 //! Invariant: a leader sleeps only when every member has its whole log, has applied it, and sleeps.
+//!
+//! Waking starts no timer. After a sleep the election timer is overdue, so the replica would campaign before its leader
+//! can reach it. [`super::timer_scan`] starts the timers if the replica still lacks contact with its peers.
 //!
 //! A needless wake-up is harmless: the replica's vote requests fail, and they wake its leader. A follower that sleeps
 //! while its leader is awake is harmless too: it still accepts entries and heartbeats, and the leader's node is
@@ -28,7 +30,7 @@ use openraft::{Instant as _, async_runtime::watch::WatchReceiver as _};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{contact::PeerContact, state::TickState};
+use super::{contact::PeerContact, state::SleepState};
 use crate::{
     core_handle::CoreHandle,
     types::{LogId, RaftVote},
@@ -45,10 +47,10 @@ pub(crate) struct IdleState {
     pub(crate) followers: Vec<NodeId>,
 }
 
-/// Turns the ticks of one replica's core on and off.
-pub(crate) struct Ticks {
+/// Whether one replica sleeps.
+pub(crate) struct ReplicaSleep {
     core: Arc<CoreHandle>,
-    state: TickState,
+    state: SleepState,
     /// The last log index when the replica fell asleep.
     slept_at: AtomicU64,
     contact: PeerContact,
@@ -57,21 +59,17 @@ pub(crate) struct Ticks {
     restarted: Mutex<BTreeSet<NodeId>>,
 }
 
-impl Ticks {
+impl ReplicaSleep {
     /// Starts awake.
     pub(crate) fn new(core: Arc<CoreHandle>) -> Self {
         Self {
             core,
-            state: TickState::new(),
+            state: SleepState::new(),
             slept_at: AtomicU64::new(0),
             contact: PeerContact::default(),
             peer_started_at: Mutex::default(),
             restarted: Mutex::default(),
         }
-    }
-
-    fn set_ticking(&self, on: bool) {
-        self.core.raft().runtime_config().tick(on);
     }
 
     pub(crate) fn is_asleep(&self) -> bool {
@@ -87,25 +85,24 @@ impl Ticks {
         &self.contact
     }
 
-    /// Suppresses ticks while the replica is in contact with its peers.
-    pub(super) fn set_in_contact(&self, is_in_contact: bool) {
-        self.state.set_in_contact(is_in_contact, |on| self.set_ticking(on));
+    /// Starts or stops the timers, unless the replica has fallen asleep.
+    pub(super) fn set_needs_timers(&self, needs_timers: bool) {
+        self.state.if_awake(|| self.core.timers().set_needed(needs_timers));
     }
 
-    /// Wakes the replica and makes it tick until it has new contact with its peers. For an election, or for a member
-    /// that knows no leader.
+    /// Wakes the replica, which then lacks contact with its peers until they send new messages. For an election, or for
+    /// a member that knows no leader.
     pub(crate) fn resume(&self) {
         self.contact.invalidate();
-        self.set_in_contact(false);
         self.wake();
     }
 
     /// Wakes the replica. Returns whether it was asleep.
     pub(crate) fn wake(&self) -> bool {
-        self.state.wake(|on| self.set_ticking(on))
+        self.state.wake()
     }
 
-    /// Like [`Ticks::wake`], and a leader that was asleep sends heartbeats at once.
+    /// Like [`ReplicaSleep::wake`], and a leader that was asleep sends heartbeats at once.
     pub(crate) async fn wake_and_heartbeat(&self) -> bool {
         let was_asleep = self.wake();
         if was_asleep && self.core.is_leader() {
@@ -115,7 +112,7 @@ impl Ticks {
         was_asleep
     }
 
-    /// Records a new process of `peer`. [`Ticks::wake_if_leader`] must follow.
+    /// Records a new process of `peer`. [`ReplicaSleep::wake_if_leader`] must follow.
     pub(crate) fn record_restart(&self, peer: NodeId) {
         self.restarted.lock().insert(peer);
     }
@@ -132,8 +129,8 @@ impl Ticks {
             *self.peer_started_at.lock() = Some(deadline_after(Duration::ZERO));
             // An error means that the group has stopped.
             let _ = self.core.raft().trigger().reset_backoff([peer.get()]).await;
-            self.wake_and_heartbeat().await;
             self.resume();
+            let _ = self.core.raft().trigger().heartbeat().await;
         }
         self.restarted.lock().remove(&peer);
     }
@@ -193,17 +190,17 @@ impl Ticks {
         let follows = metrics.vote == *vote && !metrics.state.is_leader() && metrics.current_leader.is_some();
         let sleeps = is_caught_up && follows && !self.core.exited().is_cancelled();
         if sleeps {
-            self.sleep(last);
+            self.fall_asleep(last);
         }
         sleeps
     }
 
     /// Puts the replica to sleep, unless the log has grown beyond `last`.
-    pub(crate) fn sleep(&self, last: &LogId) {
+    pub(crate) fn fall_asleep(&self, last: &LogId) {
         self.slept_at.store(last.index(), Ordering::Release);
+        self.state.fall_asleep(|| self.core.timers().set_needed(false));
         // The replica may wake before `HeartbeatSuppression::update` has seen it asleep and enabled heartbeats.
-        self.core.raft().runtime_config().heartbeat(true);
-        self.state.fall_asleep(|on| self.set_ticking(on));
+        self.core.timers().allow_heartbeats(true);
         self.wake_if_log_grew();
     }
 

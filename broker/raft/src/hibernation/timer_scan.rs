@@ -1,17 +1,15 @@
-//! Turns off the ticks of awake groups whose members are in contact. A tick only checks whether a heartbeat or an
-//! election is due, six times a second in each replica. Neither is due while the leader has recent responses from all
-//! members and each member has a recent request from the leader. With a thousand partitions that get a record every few
-//! seconds, these checks would use most of a CPU core.
+//! Runs the timers of an awake replica only while it lacks contact with its peers. A leader then sends about half as
+//! many heartbeats as its own timer would, which matters with a thousand groups that get a record every few seconds.
 //!
 //! ```text
-//!   leader:     all members responded ── contact timeout ──▶ ticks ─▶ heartbeat ─▶ all members responded
-//!   follower:   request from the leader ────── lease ──────▶ ticks, until the next request or an election
+//!   leader:     all members responded ── contact timeout ──▶ heartbeat timer ─▶ all members responded
+//!   follower:   request from the leader ────── lease ──────▶ election timer, until the next request
 //! ```
-//! The decision is made a few times a second, and `Ticks` applies it. A candidate gets its ticks back at once
-//! (`Ticks::resume`), and timers measure elapsed time, not ticks.
+//! The decision is made a few times a second. A timer measures the time since the last message, even while it is
+//! stopped, so this delays no election.
 //!
-//! When hundreds of replicas lack a leader, as after a restart, they tick in turns. Failover elects their leaders in
-//! batches. Their own timers would all campaign at once, and leave no CPU for any election to finish.
+//! When hundreds of replicas lack a leader, as after a restart, their timers run in turns. Failover elects their leaders
+//! in batches. Their own timers would all campaign at once, and leave no CPU for any election to finish.
 //!
 //! Invariant: a leader is in contact only while every other member, including learners, has responded recently. A
 //! member that gets no entries or can't respond needs heartbeats however busy the others are. There are two exceptions:
@@ -37,32 +35,35 @@ const CONTACT_TIMEOUT_MAX_HIGH_LOAD: Duration = Duration::from_secs(2);
 /// [`RETRY_SCAN_PERIOD`] scans.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(3);
 const RETRY_SCAN_PERIOD: u64 = 8;
-/// When more replicas than this lack a leader, only [`LEADERLESS_PER_TURN`] of them tick at a time.
+/// When more replicas than this lack a leader, only [`LEADERLESS_PER_TURN`] of them have timers at a time.
 const LEADERLESS_HIGH: usize = 128;
 const LEADERLESS_PER_TURN: usize = 16;
 
 /// Scans the awake groups until the node stops. `is_unreachable` returns whether a node is known to be unreachable.
 ///
-/// Runs as a separate task, so that other work never delays a core that needs its ticks back.
-pub async fn suppress_ticks(registry: Arc<Registry>, is_unreachable: impl Fn(NodeId) -> bool) {
+/// Runs as a separate task, so that other work never delays a core that needs its timers.
+pub async fn switch_timers(registry: Arc<Registry>, is_unreachable: impl Fn(NodeId) -> bool) {
     let mut interval = tokio::time::interval(SCAN_INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut turns = Turns(GroupId::CATALOG);
     for scan in 0.. {
         interval.tick().await;
-        let (awake, mut leaderless) = (registry.awake(), Vec::new());
+        let awake = registry.awake();
+        let mut leaderless = Vec::new();
         for (group, control) in &awake {
             let may_retry = group.get() % RETRY_SCAN_PERIOD == scan % RETRY_SCAN_PERIOD;
             let load = if awake.len() > AWAKE_REPLICAS_HIGH { Load::High { may_retry } } else { Load::Normal };
-            let (core, is_in_contact) = (&control.core, is_in_contact(control, load, &is_unreachable));
-            match is_in_contact || *group == GroupId::CATALOG || core.is_leader() || core.has_single_voter() {
-                true => control.ticks.set_in_contact(is_in_contact),
-                false => leaderless.push((*group, control)),
+            let is_in_contact = is_in_contact(control, load, &is_unreachable);
+            let core = &control.core;
+            if is_in_contact || *group == GroupId::CATALOG || core.is_leader() || core.has_single_voter() {
+                control.sleep.set_needs_timers(!is_in_contact);
+            } else {
+                leaderless.push((*group, control));
             }
         }
         let turn = turns.advance(&leaderless);
         for (position, (_, control)) in leaderless.iter().enumerate() {
-            control.ticks.set_in_contact(!turn.contains(&position));
+            control.sleep.set_needs_timers(turn.contains(&position));
         }
     }
 }
@@ -71,7 +72,7 @@ pub async fn suppress_ticks(registry: Arc<Registry>, is_unreachable: impl Fn(Nod
 struct Turns(GroupId);
 
 impl Turns {
-    /// The positions of the replicas that tick until the next scan. `leaderless` ascends.
+    /// The positions of the replicas whose timers run until the next scan. `leaderless` ascends.
     fn advance<T>(&mut self, leaderless: &[(GroupId, T)]) -> Range<usize> {
         if leaderless.len() <= LEADERLESS_HIGH {
             return 0..leaderless.len();
@@ -101,7 +102,7 @@ impl Load {
         }
     }
 
-    /// Whether a leader skips its ticks although a member's last response has this `age` (`None`: it never responded).
+    /// Whether a leader sends no heartbeat although a member's last response has this `age` (`None`: it never responded).
     /// A heartbeat that takes longer than its interval counts as lost. If all groups retried at once, no response would
     /// arrive in time.
     fn defers_retry(self, age: Option<Duration>) -> bool {
@@ -110,16 +111,19 @@ impl Load {
 }
 
 fn is_in_contact(control: &RaftControl, load: Load, is_unreachable: impl Fn(NodeId) -> bool) -> bool {
-    let (core, contact) = (&control.core, control.ticks.contact());
-    let (id, timeout) = (core.id(), load.contact_timeout(core.lease()));
+    let core = &control.core;
+    let contact = control.sleep.contact();
+    let timeout = load.contact_timeout(core.lease());
+    let since_leader_request = core.since_leader_request();
     let is_in_contact = match &core.raft().data_metrics().borrow_watched().heartbeat {
         // Only a leader has this metric.
         Some(members) => {
-            let others = members.iter().filter(|(member, _)| **member != id && !is_unreachable(NodeId::new(**member)));
+            let others =
+                members.iter().filter(|(member, _)| **member != core.id() && !is_unreachable(NodeId::new(**member)));
             let mut ages = others.map(|(_, acked)| acked.as_ref().map(|at| at.into_inner().elapsed()));
-            contact.has_all_members(ages.clone(), timeout) || ages.any(|age| load.defers_retry(age))
+            contact.has_all(ages.clone(), timeout) || ages.any(|age| load.defers_retry(age))
         }
-        None => contact.has_leader(core.lease()),
+        None => contact.has_all([since_leader_request], core.lease()),
     };
     // With a shorter timeout the next scan would notice a loss of contact too late.
     is_in_contact && timeout > SCAN_INTERVAL
