@@ -11,27 +11,36 @@ RUFF := busbar-python -m ruff
 PYTHON_SERVICES := tests/push broker/cli/examples benches/delay.py
 PYTHON_SOURCES := $(PYTHON_SERVICES) tests/python tests/kafka tests/chaos/queues tests/kubernetes benches/compare
 GO_SOURCES := benches/compare/kload
-# vet compiles the dependencies first. It does so without optimisation, and keeps them beside cargo's.
-GO_VET := CGO_ENABLED=0 GOCACHE="$$CARGO_TARGET_DIR/go" go vet -C $(GO_SOURCES) -gcflags='all=-N -l -dwarf=false'
+# vet compiles the dependencies first. It does so without optimisation.
+GO_VET := CGO_ENABLED=0 go vet -C $(GO_SOURCES) -gcflags='all=-N -l -dwarf=false'
+SHELL_SOURCES := .ci/deps .ci/deps-test .ci/postgres .ci/rocksdb docker/image.sh tests/released/compat.sh
+LINTERS := python node go shellcheck actionlint
 KAFKA := busbar-python -B tests/kafka
 # A build selects all programs, and `--bin` picks one. Another selection would compile again, with other features.
 PROGRAMS := -p busbar -p busbar-bench -p busbar-sim -p busbar-chaos -p busbar-checker
 # All builds of the `dev` profile have one feature set, so that each reuses the others. jemalloc is not in it.
 WORKSPACE := --workspace --no-default-features
 PACKAGES := $(if $(P),--package $(P) --package busbar-features --no-default-features,$(WORKSPACE))
+# Outside the scenarios, only the client's tests of the outbox need an outside program.
+CHECK_PROGRAMS := $(if $(filter busbar-client,$(P)),postgres)
 # Naming an example gives the dependencies the features of the tests.
 BUILD_DEMO := $(CARGO) build --locked $(WORKSPACE) --bin busbar --example shop
 # The tests that need a missing program are reported as skipped.
 NEXTEST = $(CARGO) nextest run --locked -E "not ($$(.ci/deps missing-filter))"
 
 .DEFAULT_GOAL := help
-.PHONY: help deps busbar build programs demo shop check test lint doc doc-all test-build test-run fix compat dist installcheck deny
+.PHONY: help deps tools busbar build programs demo shop unit check test lint doc doc-all test-build test-run fix compat
+.PHONY: dist installcheck deny
 .PHONY: kafka-conformance kafka-chaos kafka-bench queue-chaos queue-bench kubernetes bench soak fuzz image screenshot clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 19
 
-deps: ## install what the build and the tests need and this machine lacks
+deps: ## install what the build and the tests need and this machine lacks, also what failed before
+	@.ci/deps again
+	@.ci/deps missing
+
+tools:
 	@.ci/deps
 
 busbar: ## build busbar, fully optimised
@@ -59,13 +68,21 @@ shop: ## an example: one policy acts on services in Rust, Python and Node.js (ne
 	@$(BUILD_DEMO)
 	@$(ENV); broker/cli/examples/shop/run.sh "$$CARGO_TARGET_DIR/debug/busbar" "$$CARGO_TARGET_DIR/debug/examples/shop"
 
+# It leaves out the examples, benchmarks and slow test programs, so that they are not compiled either.
+unit: ## the quick tests alone: no lints, no outside programs, and it reuses the demo's build
+	@.ci/deps with nextest
+	$(CARGO) nextest run --locked $(WORKSPACE) --profile quick --lib --bins $(addprefix --test ,client machine proto)
+
 check: lint ## format, lints and the quick tests (P=crate: that crate, with all its tests but the scenarios)
+	@.ci/deps with nextest $(CHECK_PROGRAMS)
 	$(NEXTEST) $(PACKAGES) --profile $(if $(P),crate,quick) --no-tests=pass
+	@.ci/deps missing $(LINTERS) $(CHECK_PROGRAMS)
 
 test: ## lints, documentation, and every test but the long ones of `soak`
-	@.ci/timed "$(MAKE)" deps lint doc programs test-build test-run; code=$$?; .ci/deps missing && exit $$code
+	@.ci/timed "$(MAKE)" tools lint doc programs test-build test-run; code=$$?; .ci/deps missing && exit $$code
 
-lint: deps ## format and lints; never writes to the tree
+lint: ## format and lints; never writes to the tree
+	@.ci/deps with $(LINTERS)
 	$(CARGO) fmt $(if $(P),--package $(P),--all) --check
 	$(CARGO) clippy --locked $(PACKAGES) --all-targets -- -D warnings
 	$(ENV); ! .ci/deps has python || { \
@@ -77,6 +94,8 @@ lint: deps ## format and lints; never writes to the tree
 		(cd benches/compare && busbar-python -m mypy --cache-dir "$$CARGO_TARGET_DIR/mypy-compare" .); }
 	! .ci/deps has node || tests/console/lint.sh
 	$(ENV); ! .ci/deps has go || { ! gofmt -d $(GO_SOURCES) | grep . && $(GO_VET); }
+	$(ENV); ! .ci/deps has shellcheck || shellcheck --external-sources --check-sourced $(SHELL_SOURCES)
+	$(ENV); ! .ci/deps has actionlint || actionlint .github/workflows/*.yml
 
 # The workspace turns on the client's optional features, so the client is also linted and documented without them.
 doc: ## check the published crates' documentation, and the client without its optional features
@@ -85,7 +104,8 @@ doc: ## check the published crates' documentation, and the client without its op
 	$(ENV); RUSTDOCFLAGS="-D warnings" cargo doc --locked -p busbar-client -p busbar-proto --no-deps
 
 # These comments may link to private items.
-doc-all: deps ## check the links in the comments of all crates
+doc-all: ## check the links in the comments of all crates
+	@.ci/deps build
 	$(ENV); RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" \
 		cargo doc --locked $(WORKSPACE) --no-deps --keep-going
 
@@ -93,22 +113,29 @@ test-build:
 	$(CARGO) nextest run --locked $(WORKSPACE) --no-run
 
 test-run:
+	.ci/deps-test
 	$(NEXTEST) $(WORKSPACE)
 	$(CARGO) test --locked $(WORKSPACE) --doc
 
-fix: deps ## format and apply clippy's suggestions
+fix: ## format and apply clippy's suggestions
+	@.ci/deps with python node go
 	$(CARGO) clippy $(WORKSPACE) --all-targets --fix --allow-dirty --allow-staged
 	$(CARGO) fmt --all
-	$(ENV); $(RUFF) format --no-cache --quiet $(PYTHON_SOURCES)
-	tests/console/lint.sh --fix
+	$(ENV); ! .ci/deps has python || $(RUFF) format --no-cache --quiet $(PYTHON_SOURCES)
+	! .ci/deps has node || tests/console/lint.sh --fix
 	$(ENV); ! .ci/deps has go || gofmt -w $(GO_SOURCES)
 
-compat: programs ## against each release: public API, old and new clients and brokers, a rolling upgrade
+compat: programs ## against each release: public API, old and new clients and brokers, a rolling upgrade (RELEASE: only this version)
 	@.ci/deps compat
-	@$(ENV); tests/released/compat.sh
+	@$(ENV); tests/released/compat.sh $(RELEASE)
 
-# A package must not depend on a RocksDB that happens to be installed here.
-dist: export ROCKSDB_STATIC = 1
+# What ships must not depend on a RocksDB that happens to be installed here.
+dist image: export ROCKSDB_STATIC = 1
+# jemalloc aborts on pages larger than those it was built for, and Arm kernels use up to 64 KiB.
+ifeq ($(shell uname -m),aarch64)
+dist image installcheck: export JEMALLOC_SYS_WITH_LG_PAGE = 16
+endif
+
 dist: busbar ## a tarball and a Debian package, in dist/ of the target directory
 	@$(RELEASE_ENV); .ci/deps dist
 	@$(ENV); broker/cli/dist/build.sh
@@ -124,31 +151,31 @@ bench: build ## a local three-node cluster under full load for 10 s (ARGS: --sec
 
 kafka-conformance: busbar ## Kafka clients' test suites and Kafka's tools, against Busbar and Apache Kafka (ARGS: --help)
 	@.ci/deps kafka
-	@$(ENV); $(KAFKA)/conformance.py $(ARGS)
+	@$(ENV); use_kafka_libraries; $(KAFKA)/conformance.py $(ARGS)
 
 kafka-chaos: ## 30 kills, partial partitions and a fault policy under load from librdkafka, judged by the checker (ARGS: other options of busbar-chaos)
 	@$(RELEASE_ENV); .ci/deps kafka
-	@$(RELEASE_ENV); lib=$$($(KAFKA)/install.py librdkafka)/prefix/lib && export PKG_CONFIG_PATH="$$lib/pkgconfig:$$PKG_CONFIG_PATH" && \
+	@$(RELEASE_ENV); use_kafka_libraries; lib=$$($(KAFKA)/install.py librdkafka)/prefix/lib && export PKG_CONFIG_PATH="$$lib/pkgconfig:$$PKG_CONFIG_PATH" && \
 	cargo build --release --locked $(PROGRAMS) --features busbar-chaos/kafka && \
-	LD_LIBRARY_PATH="$$lib:$$LD_LIBRARY_PATH" "$$CARGO_TARGET_DIR/release/busbar-chaos" --target busbar-kafka \
+	LD_LIBRARY_PATH="$$lib$${LD_LIBRARY_PATH:+:$$LD_LIBRARY_PATH}" "$$CARGO_TARGET_DIR/release/busbar-chaos" --target busbar-kafka \
 		$(or $(ARGS),--kills 30 --minutes 3 --rate 2000 --fault-policy)
 
-kafka-bench: deps busbar ## Kafka's own performance tests, against Busbar and Apache Kafka (ARGS: --help)
+kafka-bench: tools busbar ## Kafka's own performance tests, against Busbar and Apache Kafka (ARGS: --help)
 	@$(ENV); $(KAFKA)/perf.py $(ARGS)
 
-queue-chaos: deps programs ## 30 kills under 100 workers of three protocols on one queue, with a judged history (ARGS: --help)
+queue-chaos: tools programs ## 30 kills under 100 workers of three protocols on one queue, with a judged history (ARGS: --help)
 	@$(ENV); busbar-python -B -m unittest discover -q -s tests/chaos/queues
 	@$(ENV); BUSBAR="$$CARGO_TARGET_DIR/quick/busbar" BUSBAR_BENCH="$$CARGO_TARGET_DIR/quick/busbar-bench" \
 		PYTHONPATH=tests/kafka:benches/compare busbar-python -Bu tests/chaos/queues/kills.py $(ARGS)
 
-queue-bench: deps build ## a queue with slow workers, against Kafka's share groups, and its memory (ARGS: --help)
+queue-bench: tools build ## a queue with slow workers, against Kafka's share groups, and its memory (ARGS: --help)
 	@$(ENV); PYTHONPATH=tests/kafka busbar-python -Bu benches/compare/queues.py $(ARGS)
 
 kubernetes: programs ## the Helm chart under load, on Kubernetes' control plane with real brokers (ARGS: --help)
 	@.ci/deps kubernetes
 	@$(ENV); PYTHONPATH=tests/kafka busbar-python -Bu tests/kubernetes/lane.py $(ARGS)
 
-soak: deps build programs ## HOURS=8 of simulated and real clusters under faults, then the other long tests; writes soak.md
+soak: tools build programs ## HOURS=8 of simulated and real clusters under faults, then the other long tests; writes soak.md
 	@$(ENV); tests/soak.sh $(or $(HOURS),8)
 
 fuzz: ## libFuzzer on decoders and the log's recovery, SECONDS=60 each (TARGETS: only these)
@@ -157,7 +184,7 @@ fuzz: ## libFuzzer on decoders and the log's recovery, SECONDS=60 each (TARGETS:
 image: busbar ## the container image busbar:dev, from the binary built here
 	@$(ENV); docker/image.sh
 
-screenshot: deps programs ## docs/console.png, from a local cluster with traffic
+screenshot: tools programs ## docs/console.png, from a local cluster with traffic
 	@$(ENV); BUSBAR_PROGRAM="$$CARGO_TARGET_DIR/quick/busbar" busbar-node tests/console/screenshot.js
 
 clean: ## remove what cargo built for Busbar; RocksDB and the other dependencies stay

@@ -12,7 +12,7 @@ cd tests/fuzz
 
 if ! cargo fuzz --version >/dev/null 2>&1; then
     echo "fuzz: building cargo-fuzz (a minute or two, once)"
-    env -u CARGO_TARGET_DIR cargo install --locked --quiet cargo-fuzz
+    env -u CARGO_TARGET_DIR cargo install --locked --quiet --root "$busbar_tools" cargo-fuzz
 fi
 
 # No sanitizer: there is no unsafe code, so the project's stable compiler is enough.

@@ -38,7 +38,7 @@ KAFKA_PYTHON_TEST_PACKAGES = [
     "zstandard==0.26.0",
 ]
 SENTRY_SCHEMAS_VERSION = "3.0.2"
-PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
+PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--no-cache-dir"]
 
 # Maven's jars come without the scripts of Kafka's distribution.
 MAIN_CLASSES = {
@@ -106,7 +106,8 @@ def flink() -> Path:
 
 def _download_jars(pom: Path, directory: Path) -> None:
     plugin = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies"
-    _run("mvn", "--batch-mode", "--quiet", "--file", pom, plugin, f"-DoutputDirectory={directory}")
+    repository = f"-Dmaven.repo.local={TARGET / 'tools' / 'cache' / 'maven'}"
+    _run("mvn", "--batch-mode", "--quiet", repository, "--file", pom, plugin, f"-DoutputDirectory={directory}")
 
 
 def sentry_topics() -> dict[str, Any]:

@@ -16,13 +16,15 @@ USER = "postgres"
 def server() -> Iterator[int]:
     """Yields the port."""
     port = free_port()
-    with tempfile.TemporaryDirectory() as data:
+    with tempfile.TemporaryDirectory() as scratch:
+        programs = _programs(scratch)
+        data = f"{scratch}/data"
         # PostgreSQL refuses to run as root.
         as_owner = ["runuser", "-u", "nobody", "--"] if os.geteuid() == 0 else []
         if as_owner:
-            shutil.chown(data, "nobody")
-        output_of([*as_owner, _program("initdb"), "--no-sync", "--auth=trust", f"--username={USER}", data])
-        control = [*as_owner, _program("pg_ctl"), f"--pgdata={data}", f"--log={data}/log"]
+            shutil.chown(scratch, "nobody")
+        output_of([*as_owner, programs / "initdb", "--no-sync", "--auth=trust", f"--username={USER}", data])
+        control = [*as_owner, programs / "pg_ctl", f"--pgdata={data}", f"--log={data}/log"]
         try:
             output_of([*control, "start", "-o", f"-h 127.0.0.1 -p {port} -k {data} -c wal_level=logical"])
             yield port
@@ -31,9 +33,10 @@ def server() -> Iterator[int]:
 
 
 def execute(port: int, statements: str) -> None:
-    output_of([_program("psql"), "--no-psqlrc", f"postgresql://{USER}@127.0.0.1:{port}", "--command", statements])
+    psql = _programs() / "psql"
+    output_of([psql, "--no-psqlrc", f"postgresql://{USER}@127.0.0.1:{port}", "--command", statements])
 
 
-def _program(name: str) -> str:
-    """Debian keeps the server's programs off the PATH."""
-    return shutil.which(name) or str(max(Path("/usr/lib/postgresql").glob(f"*/bin/{name}"), default=name))
+def _programs(*scratch: str) -> Path:
+    """Their directory. It is a copy in `scratch` if `nobody` may be unable to reach them."""
+    return Path(output_of([Path(__file__).resolve().parents[2] / ".ci/postgres", *scratch]).strip())

@@ -5,7 +5,7 @@ use std::{
     fs::{self, File},
     net::TcpListener,
     os::unix::{fs::chown, process::CommandExt},
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     time::Duration,
 };
@@ -30,8 +30,8 @@ pub(crate) struct Postgres {
 impl Postgres {
     /// Creates a cluster and starts it.
     pub(crate) async fn create() -> Self {
-        let programs = find_programs().expect("can't find PostgreSQL's initdb: run .ci/deps");
         let dir = tempfile::tempdir().expect("a directory");
+        let programs = find_programs(dir.path());
         if geteuid().is_root() {
             chown(dir.path(), Some(NOBODY), Some(NOBODY)).expect("root may give it away");
         }
@@ -106,10 +106,10 @@ impl Drop for Postgres {
     }
 }
 
-/// The directory of PostgreSQL's programs. Debian keeps it off the PATH.
-fn find_programs() -> Option<PathBuf> {
-    let debian = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut dirs = debian.map(|version| version.path().join("bin")).chain(std::env::split_paths(&path));
-    dirs.find(|dir| dir.join("initdb").is_file())
+/// The directory of PostgreSQL's programs. It is a copy in `scratch` if `nobody` may be unable to reach them.
+fn find_programs(scratch: &Path) -> PathBuf {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/postgres");
+    let output = Command::new(script).arg(scratch).output().expect("the script starts");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    PathBuf::from(String::from_utf8_lossy(&output.stdout).trim_end())
 }
