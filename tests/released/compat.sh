@@ -1,39 +1,60 @@
 #!/bin/sh
-# Checks this checkout against each release, which it builds from git. `make compat` calls it.
+# compat.sh [VERSION]: checks this checkout against each release, or against that one. It builds the releases from git.
+# `make compat` calls it.
 set -eu
 
+wanted=${1:-}
 here="$PWD/tests/released"
 new="$CARGO_TARGET_DIR/quick"
 work="$CARGO_TARGET_DIR/released"
+
+# Every release gets the features that 0.3.0's `busbar-features` names. So a dependency is compiled once for all of
+# them, and not at all if the checkout's `dev` build has it already.
+extract_features() {
+    rm -rf "$work/features"
+    mkdir -p "$work/features"
+    git archive 3b50ba1 Cargo.toml Cargo.lock tests/features | tar -C "$work/features" -x
+    sed -i -e 's/^name = .*/name = "common-features"/' -e 's/^\[dev-/[/' -e '/^tikv-jemallocator/d' -e '/^busbar-/d' \
+        "$work/features/tests/features/Cargo.toml"
+}
+
+# adapt SOURCES: changes how a release is built, and not what it does.
+adapt() {
+    # An earlier release's lock file lacks some of these dependencies, and cargo would take their newest versions.
+    [ -d "$1/tests/features" ] || cp "$work/features/Cargo.lock" "$1/"
+    # The RocksDB that .ci/rocksdb compiles needs LZ4.
+    sed -i '/^rocksdb = /s/"bindgen-runtime"\]/"bindgen-runtime", "lz4"]/' "$1/Cargo.toml"
+    # This script records where a shared RocksDB is.
+    [ -e "$1/broker/rocks/build.rs" ] || cp broker/rocks/build.rs "$1/broker/cli/"
+    # jemalloc takes minutes to compile.
+    sed -i '/^tikv-jemallocator.workspace/d' "$1/broker/cli/Cargo.toml" "$1/benches/Cargo.toml"
+    sed -i 's/tikv_jemallocator::Jemalloc/std::alloc::System/g' "$1/broker/cli/src/main.rs" "$1/benches/src/main.rs"
+    printf '\n[dependencies.common-features]\npath = "%s"\n' "$work/features/tests/features" >>"$1/broker/cli/Cargo.toml"
+}
 
 # build COMMIT DIRECTORY: leaves the release's sources and programs in the directory, once.
 build() {
     git cat-file -e "$1^{commit}"
     rm -rf "$2"
     mkdir -p "$2/src"
-    # The releases share a target directory, in which cargo takes their crates for the same. With the present as their
-    # time of modification, it compiles them again and keeps the dependencies.
+    # The first two releases have one version number, so cargo takes their crates for the same. With the present as
+    # their time of modification, it compiles them again.
     git archive "$1" | tar -C "$2/src" -xm
-    # The RocksDB that .ci/rocksdb compiles needs LZ4. That adds one edge to the release's lock file.
-    sed -i '/^rocksdb = /s/"bindgen-runtime"/&, "lz4"/' "$2/src/Cargo.toml"
-    # The same settings for all releases, whatever their manifests say. Only the hot loops are optimised.
+    extract_features
+    adapt "$2/src"
+    # The checkout's `dev` profile, whatever the release's manifest says. Only the hot loops are optimised.
     cat >"$work/profile.toml" <<END
+[build]
+build-dir = "$CARGO_TARGET_DIR"
+
 [profile.dev]
 debug = false
 incremental = false
 
-[profile.dev.package]
-busbar-storage.opt-level = 1
-bytes.opt-level = 2
-crc32c.opt-level = 2
-crc32fast.opt-level = 2
-lz4_flex.opt-level = 2
-ring.opt-level = 2
-twox-hash.opt-level = 2
-zstd-sys.opt-level = 1
+$(sed -n '/^\[profile.dev.package\]/,/^$/p' Cargo.toml)
 END
-    (cd "$2/src" &&
-        cargo build --config "$work/profile.toml" --target-dir "$work/target" -p busbar -p busbar-bench)
+    (cd "$2/src" && cargo build --config "$work/profile.toml" --target-dir "$work/target" \
+        -p busbar -p busbar-bench --no-default-features --bin busbar --bin busbar-bench)
     cp "$work/target/debug/busbar" "$work/target/debug/busbar-bench" "$2/"
     "$here/program.sh" "$2/src/client" "$2/src/proto" "$2/program"
     touch "$2/complete"
@@ -41,6 +62,7 @@ END
 
 # check VERSION COMMIT FEATURE-LEVEL
 check() {
+    [ "${wanted:-$1}" = "$1" ] || return 0
     old="$work/$1"
     if [ ! -e "$old/complete" ]; then
         echo "== $1: building the release"
@@ -74,7 +96,12 @@ check() {
     echo "compatible with release $1"
 }
 
+if [ -n "$wanted" ] && ! grep -qF "check $wanted " "$0"; then
+    echo "compat: no release '$wanted': the end of $0 lists them" >&2
+    exit 2
+fi
 mkdir -p "$work"
 "$here/program.sh" "$PWD/client" "$PWD/proto" "$work/program"
 check 0.1.0 31ea918 1
 check 0.2.0 e319f32 4
+check 0.3.0 3b50ba1 8

@@ -59,6 +59,11 @@ refused() {
     grep -qE 'feature level|upgrade all nodes' "$dir/said" || fail "busbar $* does not name the cause: $(cat "$dir/said")"
 }
 
+# highest KEY: the highest value of that key in the cluster's status.
+highest() { "$new" cluster status -o json | grep -o "\"$1\": *[0-9]*" | tr -cd '0-9\n' | sort -n | tail -n 1; }
+
+has_level() { [ "$(highest feature_level)" = "$1" ]; }
+
 for n in 1 2 3; do start "$old" $n; done
 eventually "$old" topic create t --partitions 2 --replicas 3
 "$old" pub t --partition 0 before
@@ -94,6 +99,10 @@ for n in 1 3; do
     done
 done
 
+[ "$old_level" -lt 6 ] || eventually "$old" pub t --atomic --partition 1 mixed --server "$(address 3)"
+level=$(highest feature_level)
+[ "${level:-0}" -le "$old_level" ] || fail "the feature level is $level, above the old node's"
+
 stop 3
 start "$new" 3 --node.rack rack3
 eventually "$new" topic set t --partitions 3
@@ -101,8 +110,10 @@ eventually "$new" topic config t --set message.timestamp.type=LogAppendTime
 eventually "$new" pub t --atomic --partition 0 after
 [ "$("$old" sub t --partition 0 -n 3 | xargs)" = "before during after" ] || fail "the records are not whole"
 
-level=$("$new" cluster status -o json | sed -n 's/.*"feature_level": *\([0-9]*\).*/\1/p')
-[ "$level" -ge "$old_level" ] || fail "the feature level is '$level'"
+# The commands above need no level beyond 6, so the last rise may be yet to come.
+level=$(highest supported_level)
+[ "$level" -ge "$old_level" ] || fail "the new nodes support the feature level '$level'"
+eventually has_level "$level"
 if [ "$level" -gt "$old_level" ]; then
     ! (serve "$old" 4 --join "$(peer 1)") >"$dir/said" 2>&1 || fail "an old node joined"
     grep -q 'feature level' "$dir/said" || fail "the old node is not told why it can't join: $(cat "$dir/said")"

@@ -37,6 +37,7 @@ const INITIAL_NODES: &str =
     "1=127.0.0.1:27601/127.0.0.1:27701,2=127.0.0.1:27602/127.0.0.1:27702,3=127.0.0.1:27603/127.0.0.1:27703";
 /// A test binds this while it uses those addresses.
 const GUARD: &str = "127.0.0.1:27600";
+const READ_COMMITTED: i8 = 1;
 /// The topics of format 1, and how many records each serves.
 const TOPICS: [(&str, u32); 5] =
     [("orders", 3000), ("bulk", 6000), ("small", 12000), ("prices", 200), ("orders.dlq", 1)];
@@ -58,6 +59,23 @@ async fn format_2_of_a_cluster_opens_whole_and_takes_new_records() -> anyhow::Re
     let nodes = ThreeNodes::start("format-2-cluster.tar.xz").await?;
     let found = eventually(LIMIT, "the cluster serves its data", format_2_contents).await?;
     assert_eq!(found, fs::read_to_string(fixture("format-2-cluster.txt"))?);
+    publish_as_relay("wide").await?;
+    nodes.kill().await
+}
+
+/// Release 0.3.0 wrote this, and one of its nodes was killed. It has committed and aborted transactions of both
+/// protocols, records that are only in the bucket, and a queue with finished, delayed and dead records.
+#[tokio::test]
+async fn level_8_of_a_cluster_opens_whole_and_takes_new_records() -> anyhow::Result<()> {
+    let nodes = ThreeNodes::start("level-8-cluster.tar.xz").await?;
+    let mut found = eventually(LIMIT, "the cluster serves its data", level_8_contents).await?;
+    // This finishes the jobs, so it can't be repeated with the rest.
+    let jobs =
+        Busbar::new(SERVERS.to_owned()).text(&["sub", "jobs", "--group", "resize", "--queue", "-n", "13"]).await?;
+    let mut jobs: Vec<&str> = jobs.lines().collect();
+    jobs.sort_by_key(|number| (number.len(), *number));
+    writeln!(found, "unfinished jobs {}", jobs.join(" "))?;
+    assert_eq!(found, fs::read_to_string(fixture("level-8-cluster.txt"))?);
     publish_as_relay("wide").await?;
     nodes.kill().await
 }
@@ -279,6 +297,9 @@ fn kafka_address(node: u64) -> String {
 /// Starts a node of a three-node fixture, configured with the released names of the keys.
 fn spawn_node(dir: &Path, id: u64) -> anyhow::Result<ServerNode> {
     let (address, peer_address) = (format!("127.0.0.1:2760{id}"), format!("127.0.0.1:2770{id}"));
+    let bucket = dir.join("bucket");
+    let url = format!("file://{}", bucket.display());
+    let remote = if bucket.exists() { format!("remote = {{ url = {url:?} }}") } else { String::new() };
     let configuration = format!(
         r#"
         node = {{ id = {id}, data_dir = {data:?} }}
@@ -288,6 +309,7 @@ fn spawn_node(dir: &Path, id: u64) -> anyhow::Result<ServerNode> {
         limits = {{ untaken_bytes = "64MiB" }}
         raft = {{ election_min_ms = 3000, election_max_ms = 3100 }}
         groups = {{ offsets_retention_ms = 0 }}
+        {remote}
         "#,
         data = dir.join(format!("node-{id}")),
         kafka = kafka_address(id),
@@ -352,17 +374,8 @@ fn spaced_json(value: &Value) -> String {
 
 /// The digests of each topic as both protocols serve it, the groups' offsets, and the user, policy and rules.
 async fn format_2_contents() -> anyhow::Result<String> {
-    let (busbar, mut text) = (Busbar::new(SERVERS.to_owned()), String::new());
-    for topic in ["wide", "table", "jobs"] {
-        let rows = rows(topic, &["--until", "end"]).await?;
-        writeln!(text, "{topic} {} {}  -", rows.len(), digest(rows.iter().map(|row| format!("{row}\n"))))?;
-        writeln!(text, "{topic} by Kafka {}  -", digest(kafka_rows(topic).await?))?;
-    }
-    for group in ["kafka readers", "workers"] {
-        let described = busbar.run(&["group", "describe", group, "-o", "json"]).await?.success()?.json()?;
-        let partitions = described["partitions"].as_array().context("the group has no partitions")?;
-        writeln!(text, "{group} {}", partitions.iter().map(|it| it["committed"].clone()).collect::<Value>())?;
-    }
+    let busbar = Busbar::new(SERVERS.to_owned());
+    let mut text = digests_and_offsets(&["wide", "table", "jobs"], &["kafka readers", "workers"]).await?;
     let users = busbar.text(&["user", "list"]).await?.matches("shop").count();
     let policies = busbar.text(&["policy", "get", "jobs"]).await?.matches("20s").count();
     writeln!(text, "users {users}; policy {policies}")?;
@@ -373,7 +386,33 @@ async fn format_2_contents() -> anyhow::Result<String> {
     Ok(text)
 }
 
-/// A line for each record that Kafka's `Fetch` returns.
+/// The digests of each topic, a group's offsets, and how many of the queue's two settings are as they were set.
+async fn level_8_contents() -> anyhow::Result<String> {
+    let mut text = digests_and_offsets(&["wide", "history", "table", "jobs", "jobs.dlq"], &["readers"]).await?;
+    let settings = Busbar::new(SERVERS.to_owned()).text(&["group", "set", "resize"]).await?;
+    let is_set = |(name, value): &(&str, &str)| settings.lines().any(|it| it.contains(*name) && it.contains(*value));
+    writeln!(text, "settings {}", [("order", "true"), ("limit", "7")].into_iter().filter(is_set).count())?;
+    Ok(text)
+}
+
+/// Two lines for each topic, with its digest by each protocol, and one for each group.
+async fn digests_and_offsets(topics: &[&str], groups: &[&str]) -> anyhow::Result<String> {
+    let busbar = Busbar::new(SERVERS.to_owned());
+    let mut text = String::new();
+    for &topic in topics {
+        let rows = rows(topic, &["--until", "end"]).await?;
+        writeln!(text, "{topic} {} {}  -", rows.len(), digest(rows.iter().map(|row| format!("{row}\n"))))?;
+        writeln!(text, "{topic} by Kafka {}  -", digest(kafka_rows(topic).await?))?;
+    }
+    for &group in groups {
+        let described = busbar.run(&["group", "describe", group, "-o", "json"]).await?.success()?.json()?;
+        let partitions = described["partitions"].as_array().context("the group has no partitions")?;
+        writeln!(text, "{group} {}", partitions.iter().map(|it| it["committed"].clone()).collect::<Value>())?;
+    }
+    Ok(text)
+}
+
+/// A line for each committed record that Kafka's `Fetch` returns.
 async fn kafka_rows(topic: &str) -> anyhow::Result<Vec<String>> {
     let mut rows = Vec::new();
     for state in topic::partitions(&Client::connect(SERVERS).await?, topic).await? {
@@ -382,12 +421,16 @@ async fn kafka_rows(topic: &str) -> anyhow::Result<Vec<String>> {
             let (partition, fetch_offset) = (state.partition.cast_signed(), next.cast_signed());
             let wanted = FetchPartition { partition, fetch_offset, partition_max_bytes: 1 << 20, ..Default::default() };
             let topics = vec![FetchTopic { topic: topic.to_owned(), partitions: vec![wanted], ..Default::default() }];
-            let mut response = kafka.call(12, FetchRequest { topics, ..Default::default() }).await?;
+            let request = FetchRequest { topics, isolation_level: READ_COMMITTED, ..Default::default() };
+            let mut response = kafka.call(12, request).await?;
             let part = response.responses.pop().and_then(|mut it| it.partitions.pop()).context("no partition")?;
             ensure!(part.error_code.is_ok(), "{part:?}");
             for found in batch::split(part.records.context("no records")?.into_bytes()) {
                 let (header, batch) = found?;
                 next = header.next_offset().get();
+                if header.attributes.is_control() {
+                    continue;
+                }
                 for record in batch::records(batch)? {
                     rows.push(kcat_line(partition, &record?));
                 }

@@ -64,11 +64,20 @@ fn routes_and_keys(document: &Value) -> BTreeSet<String> {
         }
     }
     for (name, schema) in fields(&document["components"]["schemas"]) {
-        for part in schema["allOf"].as_array().into_iter().flatten().chain([schema]) {
-            found.extend(fields(&part["properties"]).map(|(key, _)| format!("json {name} {key}")));
-        }
+        found.extend(keys(document, schema).iter().map(|key| format!("json {name} {key}")));
     }
     found
+}
+
+/// The keys of a schema, with those of the schemas that it includes.
+fn keys(document: &Value, schema: &Value) -> Vec<String> {
+    if let Some(reference) = schema["$ref"].as_str() {
+        let target = document.pointer(reference.trim_start_matches('#')).expect("the reference resolves");
+        return keys(document, target);
+    }
+    let own = fields(&schema["properties"]).map(|(key, _)| key.clone());
+    let parts = schema["allOf"].as_array().into_iter().flatten();
+    own.chain(parts.flat_map(|part| keys(document, part))).collect()
 }
 
 fn fields(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
