@@ -1,8 +1,10 @@
 #!/bin/sh
-# Builds the container image from the busbar binary built here (`make build`).
+# Builds the container image from the busbar binary built here. `make image` calls it.
 #   docker/image.sh [docker build options]
 # Variables: BASE (scratch), TAG (busbar:dev), BUSBAR_BINARY (release build of this checkout), CA_BUNDLE (the host's).
 set -eu
+# The image's user must be able to read what is staged.
+umask 022
 
 here=$(cd "$(dirname "$0")" && pwd)
 base=${BASE:-scratch}
@@ -10,7 +12,7 @@ tag=${TAG:-busbar:dev}
 binary=${BUSBAR_BINARY:-${CARGO_TARGET_DIR:-$here/../target}/release/busbar}
 
 [ -x "$binary" ] || {
-    echo "image: no binary at $binary: run \`make build\`, or name one with BUSBAR_BINARY" >&2
+    echo "image: no binary at $binary: run \`make image\`, or name one with BUSBAR_BINARY" >&2
     exit 1
 }
 
@@ -18,6 +20,7 @@ stage=$(mktemp -d)
 trap 'rm -rf "$stage"' EXIT
 mkdir -p "$stage/root/usr/bin" "$stage/data"
 cp "$binary" "$stage/root/usr/bin/busbar"
+install -D -m 644 -t "$stage/root/etc/busbar" "$here/laptop.toml"
 strip --strip-debug "$stage/root/usr/bin/busbar" 2>/dev/null || true
 
 if [ "$base" = scratch ]; then

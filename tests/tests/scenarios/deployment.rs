@@ -12,6 +12,7 @@ use busbar_tests::{
 const UNIT: &str = include_str!("../../../broker/cli/dist/busbar.service");
 const DOCKERFILE: &str = include_str!("../../../docker/Dockerfile");
 const COMPOSE: &str = include_str!("../../../docker/compose.yaml");
+const README: &str = include_str!("../../../README.md");
 const PROMETHEUS: &str = include_str!("../../../docker/prometheus.yml");
 
 /// The `BUSBAR_*` variables in a text that separates names from values with `separator`.
@@ -89,6 +90,24 @@ async fn an_upgraded_container_does_not_leave_its_data_behind() -> anyhow::Resul
     let refused = in_image(&["serve", "--config", text(&file)?], &default).await?;
     let advice = format!("set node.data_dir to {} to keep using it", used.display());
     ensure!(refused.code == Some(1) && refused.stderr.contains(&advice) && !configured.exists(), "{refused:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_readme_publishes_each_port_of_the_laptop_on_loopback() -> anyhow::Result<()> {
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../docker/laptop.toml");
+    let settings = in_image(&["check-config", "--config", file], &[]).await?.success()?.stdout;
+    let has = |line: String| settings.lines().any(|known| known == line);
+    let command = README.lines().find(|line| line.starts_with("$ docker run ")).context("no `docker run`")?;
+    for (key, port) in [("address", 7400), ("kafka_address", 9092), ("http_address", 7464)] {
+        ensure!(has(format!("{key} = \"0.0.0.0:{port}\"")), "{key} in {settings}");
+        ensure!(command.contains(&format!(" -p 127.0.0.1:{port}:{port} ")), "{port} in {command}");
+    }
+    assert_eq!(command.matches(" -p ").count(), 3);
+    for (key, port) in [("advertise", 7400), ("advertise_kafka", 9092)] {
+        ensure!(has(format!("{key} = \"127.0.0.1:{port}\"")), "{key} in {settings}");
+    }
+    ensure!(has(r#"data_dir = "/var/lib/busbar/data""#.to_owned()) && command.contains(":/var/lib/busbar "));
     Ok(())
 }
 

@@ -1,5 +1,5 @@
 //! The container image and the three nodes of `docker/compose.yaml`: a node is disconnected under load and reconnected.
-//! If the engine has no `compose`, the containers are started one by one.
+//! If the engine has no `compose`, the containers are started one by one. Before them runs the README's single node.
 
 use std::{path::PathBuf, process::Stdio, sync::Arc, time::Duration};
 
@@ -8,7 +8,11 @@ use busbar_client::{
     Client, TopicOptions,
     env::{Connection, Dialer, Dialing, Env},
 };
+use busbar_kafka::messages::metadata::MetadataRequest;
 use busbar_tests::{
+    cli::Busbar,
+    http::get,
+    kafka::KafkaClient,
     node::busbar,
     process::partition_state,
     verify::verify,
@@ -20,6 +24,9 @@ use tokio::{net::TcpStream, process::Command};
 const PROJECT: &str = "busbar-test";
 const IMAGE: &str = "busbar:test";
 const NETWORK: &str = "busbar-test_cluster";
+/// The name of the single node's container, and of its volume.
+const LAPTOP: &str = "busbar-test-laptop";
+const README: &str = include_str!("../../../README.md");
 const TOPIC: &str = "orders";
 const LIMIT: Duration = Duration::from_secs(60);
 /// Copying the image into the engine can be slow.
@@ -72,7 +79,7 @@ async fn docker(arguments: &[&str]) -> anyhow::Result<String> {
 struct Containers;
 
 impl Containers {
-    async fn up() -> anyhow::Result<Self> {
+    async fn build_image() -> anyhow::Result<Self> {
         remove_all();
         let image = run(Command::new("sh")
             .arg(docker_dir().join("image.sh"))
@@ -81,7 +88,10 @@ impl Containers {
             .env_remove("BASE"))
         .await?;
         eprintln!("{image}");
-        let containers = Self;
+        Ok(Self)
+    }
+
+    async fn up(&self) -> anyhow::Result<()> {
         let compose = docker_dir().join("compose.yaml");
         let compose = compose.to_str().context("the path is not UTF-8")?;
         match docker(&["compose", "version"]).await {
@@ -91,10 +101,10 @@ impl Containers {
             }
             Err(_) => {
                 eprintln!("this engine has no compose: starting the containers one by one");
-                containers.start_one_by_one().await?;
+                self.start_one_by_one().await?;
             }
         }
-        Ok(containers)
+        Ok(())
     }
 
     async fn start_one_by_one(&self) -> anyhow::Result<()> {
@@ -158,6 +168,8 @@ fn remove_all() {
         quietly(&["rm", "--force", "--volumes", &container(node)]);
         quietly(&["volume", "rm", &format!("{PROJECT}_data{node}")]);
     }
+    quietly(&["rm", "--force", LAPTOP]);
+    quietly(&["volume", "rm", LAPTOP]);
     quietly(&["network", "rm", NETWORK]);
     quietly(&["image", "rm", IMAGE]);
 }
@@ -214,10 +226,50 @@ async fn cut_and_heal(containers: &Containers) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Runs the README's `docker run` with this test's image and volume, and waits for the node.
+async fn start_laptop(busbar: &Busbar) -> anyhow::Result<()> {
+    let line = README.lines().find_map(|line| line.strip_prefix("$ docker run ")).context("no `docker run`")?;
+    let line = line.replace("busbar:dev", IMAGE).replace("busbar:/", &format!("{LAPTOP}:/"));
+    // With `--rm`, the engine would free the name only some time after the stop.
+    let words = line.split(' ').filter(|word| *word != "--rm");
+    docker(&["run", "--detach", "--name", LAPTOP].into_iter().chain(words).collect::<Vec<_>>()).await?;
+    eventually(LIMIT, "the node is ready", || async { busbar.text(&["health", "--ready"]).await }).await?;
+    Ok(())
+}
+
+async fn stop_laptop() -> anyhow::Result<()> {
+    docker(&["stop", LAPTOP]).await?;
+    docker(&["rm", LAPTOP]).await.map(drop)
+}
+
+/// A second container on the volume serves the first one's record to clients on the host.
+async fn serve_a_laptop() -> anyhow::Result<()> {
+    let busbar = Busbar::new("127.0.0.1:7400".to_owned());
+    start_laptop(&busbar).await?;
+    busbar.text(&["topic", "create", TOPIC, "--replicas", "1"]).await?;
+    busbar.text(&["pub", TOPIC, "kept"]).await?;
+    stop_laptop().await?;
+
+    start_laptop(&busbar).await?;
+    assert_eq!(busbar.text(&["sub", TOPIC, "--until", "end"]).await?, "kept\n");
+    let mut kafka = KafkaClient::connect("127.0.0.1:9092").await?;
+    let brokers = kafka.call(12, MetadataRequest::default()).await?.brokers;
+    let advertised: Vec<_> = brokers.iter().map(|broker| format!("{}:{}", broker.host, broker.port)).collect();
+    assert_eq!(advertised, ["127.0.0.1:9092"]);
+    for (path, expected) in [("/", "<html"), ("/v1/topics/orders/records", "kept")] {
+        let (status, body) = get("127.0.0.1:7464", path).await?;
+        ensure!(status == 200 && body.contains(expected), "{path}: {status} {body}");
+    }
+    stop_laptop().await
+}
+
+/// One test, because both parts publish port 7400.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_container_cut_off_the_network_comes_back() -> anyhow::Result<()> {
+async fn the_image_serves_a_laptop_and_a_container_cut_off_the_network_comes_back() -> anyhow::Result<()> {
     docker(&["info"]).await.context("no Docker engine responds")?;
-    let containers = Containers::up().await?;
+    let containers = Containers::build_image().await?;
+    serve_a_laptop().await?;
+    containers.up().await?;
     let outcome = cut_and_heal(&containers).await;
     if outcome.is_err() {
         containers.print_logs().await;
