@@ -71,7 +71,7 @@ shop: ## an example: one policy acts on services in Rust, Python and Node.js (ne
 # It leaves out the examples, benchmarks and slow test programs, so that they are not compiled either.
 unit: ## the quick tests alone: no lints, no outside programs, and it reuses the demo's build
 	@.ci/deps with nextest
-	$(CARGO) nextest run --locked $(WORKSPACE) --profile quick --lib --bins $(addprefix --test ,client machine proto)
+	$(CARGO) nextest run --locked $(WORKSPACE) --profile quick --lib --bin busbar $(addprefix --test ,client machine proto)
 
 check: lint ## format, lints and the quick tests (P=crate: that crate, with all its tests but the scenarios)
 	@.ci/deps with nextest $(CHECK_PROGRAMS)

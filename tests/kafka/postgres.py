@@ -24,7 +24,7 @@ def server() -> Iterator[int]:
         if as_owner:
             shutil.chown(scratch, "nobody")
         output_of([*as_owner, programs / "initdb", "--no-sync", "--auth=trust", f"--username={USER}", data])
-        control = [*as_owner, programs / "pg_ctl", f"--pgdata={data}", f"--log={data}/log"]
+        control = [*as_owner, str(programs / "pg_ctl"), f"--pgdata={data}", f"--log={data}/log"]
         try:
             output_of([*control, "start", "-o", f"-h 127.0.0.1 -p {port} -k {data} -c wal_level=logical"])
             yield port
