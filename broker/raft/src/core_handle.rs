@@ -131,7 +131,7 @@ impl CoreHandle {
     pub(crate) fn members(&self) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
         let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
         let voters = membership.voter_ids().map(NodeId::new).collect();
-        let learners = membership.membership().learner_ids().map(NodeId::new).collect();
+        let learners = membership.membership().non_write_voter_ids().map(NodeId::new).collect();
         (voters, learners)
     }
 

@@ -34,17 +34,17 @@ pub struct Leadership {
 /// A follower's server metrics also change with each request from its leader. Watching them directly would wake every
 /// subscription and controller of the group for each entry.
 #[derive(Clone)]
-pub(crate) struct LeadershipChanges(WatchReceiverOf<TypeConfig, ServerMetrics>);
+pub(crate) struct LeadershipChanges(WatchReceiverOf<TypeConfig, Option<ServerMetrics>>);
 
 impl LeadershipChanges {
     /// Starts the task that filters the metrics. It ends with the core.
     pub(crate) fn follow(raft: &RaftHandle, executor: &Executor) -> Self {
         let mut metrics = raft.server_metrics();
-        let (sender, changes) = TypeConfig::watch_channel(ServerMetrics::new_initial(*raft.node_id()));
+        let (sender, changes) = TypeConfig::watch_channel(None);
         executor.spawn(async move {
             loop {
                 let latest = ServerMetrics { last_leader_contact: None, ..metrics.borrow_and_update().clone() };
-                sender.send_if_different(latest);
+                sender.send_if_different(Some(latest));
                 if metrics.changed().await.is_err() {
                     return;
                 }
@@ -138,7 +138,7 @@ mod tests {
             membership_config: membership.clone(),
             committed_membership_config: membership,
         });
-        let changes = LeadershipChanges(metrics.clone());
+        let changes = LeadershipChanges(TypeConfig::watch_channel(None).1);
         let watch = LeadershipWatch { node: 1, metrics, changes, exited: CancellationToken::new() };
         let cases: [(&[u64], bool); 3] = [(&[2, 3], true), (&[3], true), (&[], false)];
         for (alive, want) in cases {

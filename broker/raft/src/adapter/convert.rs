@@ -136,7 +136,7 @@ pub(crate) fn membership_to_wire(membership: &RaftMembership) -> wire::Membershi
             .iter()
             .map(|voters| wire::membership::Config { voters: voters.iter().copied().collect() })
             .collect(),
-        learners: membership.learner_ids().collect(),
+        learners: membership.non_write_voter_ids().collect(),
     }
 }
 

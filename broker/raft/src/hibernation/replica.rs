@@ -176,7 +176,7 @@ impl ReplicaSleep {
         let progress = metrics.replication.unwrap_or_default();
         let all_replicated = progress.values().all(|matched| *matched == Some(last));
         let membership = metrics.membership_config.membership();
-        let members = membership.voter_ids().chain(membership.learner_ids());
+        let members = membership.voter_ids().chain(membership.non_write_voter_ids());
         let is_uniform = membership.get_joint_config().len() == 1;
         let followers = members.filter(|node| *node != metrics.id).map(NodeId::new).collect();
         (all_applied && all_replicated && is_uniform).then_some(IdleState { vote: metrics.vote, last, followers })

@@ -106,7 +106,7 @@ async fn a_follower_applies_its_entries_after_an_installed_checkpoint() {
     let (fixture, group, vote) = follower().await;
     assert_eq!(driven(&fixture, group.control.install_checkpoint(vote, checkpoint(log_id(1, 7)))).await, Ok(vote));
     let commit = AppendEntriesRequest { leader_commit: Some(log_id(1, 10)), ..heartbeat(vote, log_id(1, 10)) };
-    driven(&fixture, group.raft.append_entries(commit)).await.unwrap();
+    assert!(driven(&fixture, group.raft.append_entries(commit)).await.unwrap().is_ok());
     driven(&fixture, until(|| group.progress().applied == Some(LogPosition::new(1, 10)))).await;
     fixture.shut_down(group).await;
 }
