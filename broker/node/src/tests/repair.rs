@@ -27,10 +27,10 @@ pub(super) fn damage(cluster: &TestCluster, node: usize) {
     assert!(count > 60, "most entries are damaged: {count}");
 }
 
-/// openraft's leader finds where a follower's log diverges by sending old entries. If it can't read them and the
-/// followers have purged them, the partition accepts no records until the leader steps down.
+/// A new leader must find its followers' positions. If it sent old entries for that, the partition would accept no
+/// records until it steps down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_steps_down_if_it_cannot_read_entries_that_followers_purged() {
+async fn a_new_leader_serves_although_it_cannot_read_entries_that_followers_purged() {
     let cluster = TestCluster::start().await;
     let damaged = cluster.preferred();
     fill(&cluster).await;
@@ -46,10 +46,10 @@ async fn a_leader_steps_down_if_it_cannot_read_entries_that_followers_purged() {
     replica.group().transfer_leader(other).await.unwrap();
     wait_for_leadership(&replica, false).await;
     wait_for_leadership(&replica, true).await;
-    cluster.publish(b"the catalog still works").await;
+    let term = replica.group().leadership().term;
+    cluster.publish(b"after the election").await;
     cluster.catch_up().await;
-    let purged = cluster.replica(damaged).expect("it is open").group().log().state().purged;
-    assert!(purged.is_some(), "its log starts where the others' logs do");
+    assert_eq!(replica.group().leadership().term, term, "the leader had to step down");
     cluster.shutdown().await;
 }
 

@@ -193,7 +193,9 @@ impl Site {
     }
 
     fn newest_backup(&self, dir: &str) -> Option<Bytes> {
-        self.objects(dir).pop_last().map(|(_, bytes)| Backup::decode(&bytes).unwrap().content)
+        // Another site may share the bucket.
+        let own_dir = format!("{}{dir}", self.catalog().incarnation().unwrap());
+        self.objects(&own_dir).pop_last().map(|(_, bytes)| Backup::decode(&bytes).unwrap().content)
     }
 
     async fn wait_for_backup(&self) {

@@ -341,10 +341,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<CheckpointBuilder> {
         let checkpoints = self.checkpoints.clone();
         if force {
-            // Only openraft's start-up repair and its storage suite force; the row may lie beyond the log then. The
-            // suite also forces with nothing applied and a purged log, which `open` refuses.
-            let purged = checkpoints.log().state().purged.map(convert::from_position);
-            let at = self.applied.max(purged)?;
+            // Only openraft's start-up repair and its storage suite force; the row may lie beyond the log then.
+            let at = self.applied?;
             let beyond = checkpoints.log().durable_index() < Some(at.index());
             return Some(CheckpointBuilder { checkpoints, row: self.checkpoint_now(at, beyond), stored: false });
         }
