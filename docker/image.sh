@@ -23,19 +23,26 @@ cp "$binary" "$stage/root/usr/bin/busbar"
 install -D -m 644 -t "$stage/root/etc/busbar" "$here/laptop.toml"
 strip --strip-debug "$stage/root/usr/bin/busbar" 2>/dev/null || true
 
-if [ "$base" = scratch ]; then
-    # Copy each library to the path that the loader expects. For a static binary, ldd fails and prints no path.
-    { ldd "$binary" || true; } | grep -o '/[^ ]*' | while read -r library; do
-        mkdir -p "$stage/root$(dirname "$library")"
-        cp -L "$library" "$stage/root$library"
-        # Before 2.34, glibc loads these at run time to resolve host names.
-        case $library in */libc.so.6)
-            for name in libnss_dns.so.2 libnss_files.so.2 libresolv.so.2; do
-                [ ! -e "${library%/*}/$name" ] || cp -L "${library%/*}/$name" "$stage/root${library%/*}/"
-            done
-        esac
-    done
+# For a static binary, ldd fails and prints no path.
+libraries=$(ldd "$binary" || true)
+if printf '%s\n' "$libraries" | grep 'not found' >&2; then
+    echo "image: $binary lacks these libraries: run \`make image\`" >&2
+    exit 1
 fi
+
+# Copy each library to the path that the loader expects.
+printf '%s\n' "$libraries" | sed -n 's#^[^/]*\(/.*\) (0x.*#\1#p' | while read -r library; do
+    # Another base has the system's libraries, but not those of the target directory.
+    case $library in /lib* | /usr/lib*) [ "$base" = scratch ] || continue ;; esac
+    mkdir -p "$stage/root$(dirname "$library")"
+    cp -L "$library" "$stage/root$library"
+    # Before 2.34, glibc loads these at run time to resolve host names.
+    case $library in */libc.so.6)
+        for name in libnss_dns.so.2 libnss_files.so.2 libresolv.so.2; do
+            [ ! -e "${library%/*}/$name" ] || cp -L "${library%/*}/$name" "$stage/root${library%/*}/"
+        done
+    esac
+done
 
 # The CAs by which a node trusts its bucket and its identity providers. Slim base images have none either.
 cas=${CA_BUNDLE:-}
