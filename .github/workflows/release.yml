@@ -44,6 +44,7 @@ jobs:
       contents: write
       packages: write
     env:
+      GH_REPO: ${{ github.repository }}
       GH_TOKEN: ${{ github.token }}
     steps:
       - uses: actions/download-artifact@v5
@@ -62,5 +63,10 @@ jobs:
       - name: Publish the packages
         run: |
           sha256sum busbar*.tar.gz busbar*.deb >SHA256SUMS
-          gh release create "$GITHUB_REF_NAME" --repo "$GITHUB_REPOSITORY" --verify-tag \
-            --notes "CHANGELOG.md lists the changes." busbar*.tar.gz busbar*.deb SHA256SUMS
+          files=(busbar*.tar.gz busbar*.deb SHA256SUMS)
+          # The release exists if the tag was made on GitHub's release page, or if this job runs again.
+          if gh release view "$GITHUB_REF_NAME" >/dev/null; then
+            gh release upload "$GITHUB_REF_NAME" --clobber "${files[@]}"
+          else
+            gh release create "$GITHUB_REF_NAME" --verify-tag --notes "CHANGELOG.md lists the changes." "${files[@]}"
+          fi
