@@ -37,9 +37,10 @@ build() {
     git cat-file -e "$1^{commit}"
     rm -rf "$2"
     mkdir -p "$2/src"
-    # The first two releases have one version number, so cargo takes their crates for the same. With the present as
-    # their time of modification, it compiles them again.
     git archive "$1" | tar -C "$2/src" -xm
+    # The first two releases have one version number, so cargo takes their crates for the same, and looks for changes
+    # in the sources that it compiled last. With the present as their time of modification, it compiles them again.
+    find "$work"/[0-9]*/src -name '*.rs' -exec touch {} +
     extract_features
     adapt "$2/src"
     # The checkout's `dev` profile, whatever the release's manifest says. Only the hot loops are optimised.
