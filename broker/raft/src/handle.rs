@@ -256,7 +256,11 @@ impl GroupHandle {
     /// the log. Purging is local: every replica calls this once it has applied the replicated log start.
     pub async fn allow_purge_to(&self, index: LogIndex) -> Result<(), GroupError> {
         if self.checkpoints.allow_purge_to(index.get()) {
-            self.raft.trigger().snapshot().await.map_err(|fatal| self.failed(&fatal))?;
+            let triggered = match self.checkpoints.advance_start_within_snapshot() {
+                Some(start) => self.raft.trigger().purge_log(start.index()).await,
+                None => self.raft.trigger().snapshot().await,
+            };
+            triggered.map_err(|fatal| self.failed(&fatal))?;
         }
         // Until a purge is durable, a crash brings its entries back, and a checkpoint must list the rejected ones.
         if let start @ 1.. = self.log.durable_start() {

@@ -7,6 +7,7 @@ mod in_sync;
 mod listeners;
 mod metadata;
 mod network;
+mod purge;
 mod queues;
 mod read_barrier;
 mod rebuild;

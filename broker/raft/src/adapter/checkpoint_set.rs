@@ -41,6 +41,8 @@ pub(crate) struct Checkpoints {
     /// The index of the last row that openraft was given as the start of the log. openraft purges up to it once no
     /// replication stream reads there.
     start_index: AtomicU64,
+    /// The index of the row that openraft took for its snapshot when the group was opened.
+    opened_with: u64,
     /// Set when a follower needed the row at the start of the log and that row was lost.
     missed: AtomicBool,
 }
@@ -55,7 +57,9 @@ impl Checkpoints {
         rows: Vec<LogId>,
     ) -> Self {
         let (purge_limit, start_index, missed) = Default::default();
-        Self { group, store, log, tasks, rows: Mutex::new(rows), purge_limit, start_index, missed }
+        let purged = log.state().purged.map_or(0, |at| at.index);
+        let opened_with = rows.iter().map(LogId::index).find(|index| *index >= purged).unwrap_or(0);
+        Self { group, store, log, tasks, rows: Mutex::new(rows), purge_limit, start_index, opened_with, missed }
     }
 
     pub(super) fn tasks(&self) -> &Tasks {
@@ -92,6 +96,15 @@ impl Checkpoints {
         let rows = self.rows.lock();
         let at = self.candidate(&rows)?;
         // The lock is still held, so the row can't be thinned out.
+        self.raise_start(at.index());
+        Some(at)
+    }
+
+    /// Like [`Self::advance_start`], for a row that openraft would ignore because its snapshot is at least as new. The
+    /// caller must ask for the purge.
+    pub(crate) fn advance_start_within_snapshot(&self) -> Option<LogId> {
+        let rows = self.rows.lock();
+        let at = self.candidate(&rows).filter(|at| at.index() <= self.opened_with)?;
         self.raise_start(at.index());
         Some(at)
     }
