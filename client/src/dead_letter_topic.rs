@@ -1,4 +1,4 @@
-//! The default dead-letter topic of a group or a queue.
+//! The dead-letter topic of a group or a queue.
 
 use std::sync::Arc;
 
@@ -6,6 +6,7 @@ use busbar_delivery::dead_letter::METADATA_BYTES;
 use busbar_proto::{Reason, limits, v1};
 
 use crate::{
+    TopicConfigs,
     admin::{Admin, Cleanup, Durability, TopicOptions},
     cluster::{Call, Cluster, Repeat, rpc::Rpc as _},
     error::ClientError,
@@ -26,6 +27,23 @@ pub(crate) async fn create_if_missing(cluster: &Arc<Cluster>, origin: &str, name
         Ok(found) if found.topics.iter().any(|topic| topic.name == name) => Ok(()),
         Err(error) if error.reason() != Some(Reason::UnknownTopic) => Err(error),
         _ => create(cluster, origin, name).await,
+    }
+}
+
+/// Turns remote storage on for the topic `name`, if `origin` has it. The brokers do that only for the default name. A
+/// failure is logged, because dead letters that a restore lacks are better than a consumer that does not start.
+pub(crate) async fn back_up(cluster: &Arc<Cluster>, origin: &str, name: &str) {
+    let configs = TopicConfigs::new(cluster.clone());
+    let is_remote = async |topic: &str| {
+        let found = metadata(cluster, topic).await.ok()?.topics.into_iter().find(|found| found.name == topic)?;
+        Some(configs.remote_settings(&found.id).await.ok()?.enabled)
+    };
+    if is_remote(origin).await != Some(true) || is_remote(name).await == Some(true) {
+        return;
+    }
+    let change = ("remote.storage.enable".to_owned(), Some("true".to_owned()));
+    if let Err(error) = configs.alter(name, [change].into()).await {
+        tracing::warn!(%error, "a restore would lack the dead letters of {origin}: run `busbar topic set {name} --remote`");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Restores from the bucket of another cluster.
+//! Restores from a bucket, and the take-over of the cluster's own.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,8 +11,10 @@ use crate::{
     users::explain_old_broker,
 };
 
-/// The node reads a manifest for each Raft group of the source before it responds.
-const START_TIMEOUT: Duration = Duration::from_secs(600);
+/// The node lists the objects of each Raft group of the source before it responds.
+const START_TIMEOUT: Duration = Duration::from_secs(3600);
+/// It may have to read them all.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Starts and lists restores; see [`Admin::restores`](crate::Admin::restores). Cheap to clone.
 ///
@@ -52,10 +54,47 @@ impl Restores {
         topics: &[&str],
     ) -> Result<ops::StartRestoreResponse, ClientError> {
         let mut request = ops::StartRestoreRequest::default();
-        (request.url, request.cluster_id) = (url.to_owned(), cluster_id.unwrap_or_default().to_owned());
+        request.url = url.to_owned();
+        request.cluster_id = cluster_id.unwrap_or_default().to_owned();
         request.topics = topics.iter().map(|&topic| topic.to_owned()).collect();
         // A repeatable call would go to several nodes at once, and each would report only a part.
         self.call(Call { what: "start the restore", repeat: Repeat::Unsent, timeout: START_TIMEOUT }, &request).await
+    }
+
+    /// Like [`Self::start`], with the options in `request`. It needs brokers of release 0.4.0.
+    ///
+    /// # Errors
+    /// The same; an option needs feature level 9.
+    pub async fn start_with(&self, request: &ops::RestoreRequest) -> Result<ops::StartRestoreResponse, ClientError> {
+        let timeout = if request.verify { VERIFY_TIMEOUT } else { START_TIMEOUT };
+        self.call(Call { what: "start the restore", repeat: Repeat::Unsent, timeout }, request).await
+    }
+
+    /// An object that another history of this cluster has written to its bucket, if the cluster has met one: a copy of
+    /// it, or the past that old disks have lost. It then neither writes nor deletes there until [`Self::take_over`].
+    ///
+    /// # Errors
+    /// The catalog has no quorum.
+    pub async fn other_history(&self) -> Result<Option<String>, ClientError> {
+        self.ask_to_take_over(true).await
+    }
+
+    /// Lets this cluster write to its bucket again. What the other history has written is set aside, and stays
+    /// readable. Stop that one first, if it runs. Returns what [`Self::other_history`] did before.
+    ///
+    /// # Errors
+    /// The catalog has no quorum.
+    pub async fn take_over(&self) -> Result<Option<String>, ClientError> {
+        self.ask_to_take_over(false).await
+    }
+
+    async fn ask_to_take_over(&self, dry_run: bool) -> Result<Option<String>, ClientError> {
+        let mut request = ops::TakeOverBucketRequest::default();
+        request.dry_run = dry_run;
+        let repeat = if dry_run { Repeat::Safe } else { Repeat::Unsent };
+        let call = Call { what: "take over the bucket", repeat, timeout: self.cluster.request_timeout };
+        let evidence = self.call(call, &request).await?.other_history;
+        Ok((!evidence.is_empty()).then_some(evidence))
     }
 
     /// The topics that are being restored, by name.

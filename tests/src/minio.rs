@@ -121,6 +121,7 @@ impl Minio {
             region: Some(REGION.to_owned()),
             ca_file: self.ca_file.clone(),
             variables: self.variables(),
+            source: None,
         }
     }
 }

@@ -6,7 +6,7 @@ use busbar_env::bucket_url::Provider;
 use futures::{FutureExt as _, future::BoxFuture};
 use object_store::{
     BackoffConfig, Certificate, ClientOptions, CredentialProvider, ObjectStore, RetryConfig,
-    aws::{AmazonS3Builder, AmazonS3ConfigKey},
+    aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum},
     azure::MicrosoftAzureBuilder,
     gcp::GoogleCloudStorageBuilder,
 };
@@ -23,6 +23,9 @@ const RETRY: RetryConfig = RetryConfig {
     max_retries: 2,
     retry_timeout: Duration::from_secs(5),
 };
+
+/// The value of `AWS_CHECKSUM_ALGORITHM` for a service that refuses uploads with a checksum.
+const NO_CHECKSUM: &str = "none";
 
 type Login = Box<dyn Fn() -> BoxFuture<'static, object_store::Result<()>> + Send + Sync>;
 
@@ -83,10 +86,17 @@ impl SystemBuckets {
 }
 
 fn s3(settings: &SystemBuckets, bucket: &str, options: ClientOptions) -> object_store::Result<Client> {
-    // Hashing each upload costs more than all else, and protects nothing under TLS or on loopback.
+    // The body of another request needs no signature under TLS or on loopback.
     let is_exposed = settings.allow_http && settings.uses_http();
-    let builder = AmazonS3Builder::new().with_client_options(options).with_unsigned_payload(!is_exposed);
-    let mut builder = settings.keys("AWS_").fold(builder, |builder, (key, value)| builder.with_config(key, value));
+    let mut builder = AmazonS3Builder::new().with_client_options(options).with_unsigned_payload(!is_exposed);
+    // The service then refuses an upload that was damaged on its way. With Object Lock it refuses one without.
+    let is_chosen = |(key, _): &(AmazonS3ConfigKey, _)| *key == AmazonS3ConfigKey::Checksum;
+    if !settings.keys("AWS_").any(|pair| is_chosen(&pair)) {
+        builder = builder.with_checksum_algorithm(Checksum::SHA256);
+    }
+    for (key, value) in settings.keys("AWS_").filter(|pair| !(is_chosen(pair) && pair.1 == NO_CHECKSUM)) {
+        builder = builder.with_config(key, value);
+    }
     if let Some(endpoint) = &settings.endpoint {
         builder = builder.with_config(AmazonS3ConfigKey::S3Endpoint, endpoint);
     }

@@ -13,7 +13,11 @@ use std::{
     time::Duration,
 };
 
-use busbar_env::{Bucket, BucketError, bucket::Request, bucket_url::is_plain_path};
+use busbar_env::{
+    Bucket, BucketError,
+    bucket::{Listed, Request},
+    bucket_url::is_plain_path,
+};
 use bytes::Bytes;
 use futures::FutureExt as _;
 use tokio::sync::{Semaphore, oneshot};
@@ -93,9 +97,11 @@ impl Bucket for Directory {
         self.run(move |files| files.read(&path, select))
     }
 
-    fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Vec<String>> {
+    fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Vec<Listed>> {
         let (dir, after) = (dir.to_owned(), after.map(str::to_owned));
-        self.run(move |files| files.list(&dir, |dir| files.listings.page(dir, after.as_deref())))
+        self.run(move |files| {
+            files.list(&dir, |dir| listing::with_lengths(dir, files.listings.page(dir, after.as_deref())?))
+        })
     }
 
     fn list_dirs<'a>(&'a self, dir: &'a str) -> Request<'a, Vec<String>> {
@@ -161,7 +167,7 @@ impl Files {
         if bytes.len() as u64 == length { Ok(bytes.into()) } else { Err(ends_before(range.end)) }
     }
 
-    fn list(&self, dir: &str, list: impl FnOnce(&Path) -> io::Result<Vec<String>>) -> Result<Vec<String>, BucketError> {
+    fn list<T>(&self, dir: &str, list: impl FnOnce(&Path) -> io::Result<Vec<T>>) -> Result<Vec<T>, BucketError> {
         let dir = if dir.is_empty() { self.root.clone() } else { self.object(dir)? };
         let names = list(&dir).map_err(|error| self.unavailable(&error))?;
         self.check_root().map(|()| names)
@@ -262,7 +268,7 @@ mod tests {
         File::create(&old).unwrap().set_modified(SystemTime::now() - 2 * STAGED_AGE_MAX).unwrap();
         File::create(&new).unwrap();
         bucket.put("a", vec![]).await.unwrap();
-        assert_eq!(bucket.list("", None).await.unwrap(), ["a"]);
+        assert_eq!(bucket.list("", None).await.unwrap(), [Listed { name: "a".to_owned(), bytes: 0 }]);
         assert!(!old.exists() && new.exists());
     }
 

@@ -1,8 +1,8 @@
 //! Messages for failed requests.
 //!
 //! The library's own errors are never shown. They have the request's URL, which may be signed, and the response's body,
-//! in which S3 repeats the key's id and the session token. Only a status, an error code, a region and the cause of a
-//! failed connection are taken from them.
+//! in which S3 repeats the key's id and the session token. Only a status, an error code, a region, the service's
+//! message and the cause of a failed connection are taken from them.
 
 use std::{error::Error, iter::successors};
 
@@ -11,12 +11,17 @@ use object_store::client::{HttpError, HttpErrorKind};
 
 const WORD_BYTES_MAX: usize = 64;
 const CAUSE_CHARS_MAX: usize = 200;
+const MESSAGE_CHARS_MAX: usize = 400;
+/// A longer word in a message may be a token or a signature.
+const MESSAGE_WORD_BYTES_MAX: usize = 160;
 
 /// What may be shown of an error.
 #[derive(Debug, Default)]
 pub(crate) struct Failure {
     pub(crate) status: Option<u16>,
     code: Option<String>,
+    /// The service's own words. They may quote a credential.
+    message: Option<String>,
     /// The region that the service expects.
     region: Option<String>,
     is_redirect: bool,
@@ -35,6 +40,21 @@ fn word_between(text: &str, before: &str, after: &str) -> Option<String> {
     (is_word && (1..=WORD_BYTES_MAX).contains(&word.len())).then(|| word.to_owned())
 }
 
+/// The first line of the `Message` in a response, or of that of one failed deletion among several.
+fn message_in(text: &str) -> Option<String> {
+    let of_response = || Some(text.split_once("<Message>")?.1.split_once('<')?.0);
+    let of_deletion = || Some(text.split_once("failed for key ")?.1.split_once(": ")?.1.split_once(" (code: ")?.0);
+    let line = of_response().or_else(of_deletion)?.lines().next()?.trim();
+    (!line.is_empty()).then(|| line.replace(char::is_control, " "))
+}
+
+/// The values of the variables that may be credentials.
+pub(crate) fn secrets(variables: &[(String, String)]) -> Vec<String> {
+    let is_secret = |name: &str| ["KEY", "SECRET", "TOKEN", "SAS"].iter().any(|word| name.contains(word));
+    let found = variables.iter().filter(|(name, value)| is_secret(name) && value.len() >= 4);
+    found.map(|(_, value)| value.clone()).collect()
+}
+
 impl Failure {
     pub(crate) fn of(error: &(dyn Error + 'static)) -> Self {
         if let Some(http) = causes(error).find_map(|cause| cause.downcast_ref::<HttpError>()) {
@@ -49,6 +69,7 @@ impl Failure {
         Self {
             status,
             code: word_between(&text, "<Code>", "<").or_else(|| word_between(&text, "(code: ", ")")),
+            message: message_in(&text),
             region: word_between(&text, "<Region>", "<"),
             is_redirect: matches!(status, Some(301 | 307)) || text.contains("redirect without LOCATION"),
             transport: None,
@@ -95,6 +116,8 @@ pub(crate) struct Target {
     pub(crate) provider: Provider,
     pub(crate) bucket: String,
     pub(crate) endpoint: Option<String>,
+    /// Texts that no message may show.
+    pub(crate) secrets: Vec<String>,
 }
 
 impl Target {
@@ -103,8 +126,21 @@ impl Target {
         format!("found no credentials ({detail}): set {variables}, or give the machine or pod a role")
     }
 
+    /// The error code, and the service's message without credentials.
+    fn detail(&self, failure: &Failure) -> String {
+        let Some(message) = &failure.message else { return failure.detail() };
+        let message = self.secrets.iter().fold(message.clone(), |message, secret| message.replace(secret, "..."));
+        // A role's credentials are in no variable, and a URL's query may be signed.
+        let is_safe = |word: &&str| word.len() <= MESSAGE_WORD_BYTES_MAX && !word.contains('=');
+        let words: Vec<&str> = message.split_whitespace().filter(is_safe).collect();
+        let shown: String = words.join(" ").chars().take(MESSAGE_CHARS_MAX).collect();
+        format!("{}, \"{shown}\"", failure.detail())
+    }
+
     pub(crate) fn explain(&self, failure: &Failure) -> String {
-        let (bucket, detail, variables) = (&self.bucket, failure.detail(), variables(self.provider));
+        let bucket = &self.bucket;
+        let detail = self.detail(failure);
+        let variables = variables(self.provider);
         let service = self.endpoint.as_deref().unwrap_or("the service");
         match &failure.transport {
             Some((_, cause)) if cause.contains("certificate") => {
@@ -153,7 +189,7 @@ mod tests {
     use super::*;
 
     fn target() -> Target {
-        Target { provider: Provider::S3, bucket: "b".to_owned(), endpoint: None }
+        Target { provider: Provider::S3, bucket: "b".to_owned(), endpoint: None, secrets: vec!["SECRET".to_owned()] }
     }
 
     fn response(status: &str, body: &str) -> Failure {
@@ -172,6 +208,12 @@ mod tests {
             ("400 Bad Request", "<Code>AuthorizationHeaderMalformed</Code><Region>eu-1</Region>", "region to eu-1"),
             ("404 Not Found", "<Code>ContainerNotFound</Code>", "the bucket b does not exist"),
             ("404 Not Found", "<Code>not a code: SECRET</Code>", "like an object store (HTTP 404)"),
+            ("400 Bad Request", "<Code>InvalidRequest</Code><Message>Use KMS</Message>", "InvalidRequest, \"Use KMS\""),
+            (
+                "403 Forbidden",
+                "<Code>A</Code><Message>Key SECRET in ?sig=1 is old\nId:1</Message>",
+                "Key ... in is old\"",
+            ),
             ("503 Service Unavailable", "<Code>SlowDown</Code>", "overloaded or failing (SlowDown)"),
         ] {
             let failure = response(status, body);

@@ -33,6 +33,8 @@ pub struct SystemBuckets {
     pub ca_file: Option<PathBuf>,
     /// The environment variables. Those of the providers are used, and the fields above override them.
     pub variables: Vec<(String, String)>,
+    /// How to reach the directories of other clusters, if that differs.
+    pub source: Option<Box<Self>>,
 }
 
 impl Buckets for SystemBuckets {
@@ -41,10 +43,16 @@ impl Buckets for SystemBuckets {
             BucketUrl::Directory(root) => Ok(Arc::new(directory::Directory::new(root.into()))),
             BucketUrl::Service { provider, bucket, prefix } => {
                 let client = connect::connect(self, provider, bucket).map_err(BucketError::Unavailable)?;
-                let target = explain::Target { provider, bucket: bucket.to_owned(), endpoint: self.endpoint.clone() };
+                let secrets = explain::secrets(&self.variables);
+                let target =
+                    explain::Target { provider, bucket: bucket.to_owned(), endpoint: self.endpoint.clone(), secrets };
                 Ok(Arc::new(service::Service { client, target, prefix: prefix.to_owned() }))
             }
         }
+    }
+
+    fn open_source(&self, url: &str) -> Result<Arc<dyn Bucket>, BucketError> {
+        self.source.as_deref().unwrap_or(self).open(url)
     }
 }
 

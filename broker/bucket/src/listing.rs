@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use busbar_env::bucket::LIST_NAMES_MAX;
+use busbar_env::bucket::{LIST_NAMES_MAX, Listed};
 use parking_lot::Mutex;
 
 const READ_AHEAD_NAMES: usize = 64 * LIST_NAMES_MAX;
@@ -78,6 +78,16 @@ fn scan(dir: &Path, after: Option<&str>, count: usize) -> io::Result<VecDeque<St
         pending[start..].sort_unstable_by(|a, b| b.cmp(a));
     }
     Ok(found)
+}
+
+/// A file that is gone by now stays in the page as an empty one, because a short page ends the list.
+pub(crate) fn with_lengths(dir: &Path, names: Vec<String>) -> io::Result<Vec<Listed>> {
+    let listed = |name: String| match fs::metadata(dir.join(&name)) {
+        Ok(metadata) => Ok(Listed { name, bytes: metadata.len() }),
+        Err(error) if is_absent(&error) => Ok(Listed { name, bytes: 0 }),
+        Err(error) => Err(error),
+    };
+    names.into_iter().map(listed).collect()
 }
 
 pub(crate) fn dirs(dir: &Path) -> io::Result<Vec<String>> {

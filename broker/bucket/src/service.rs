@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use busbar_env::{
     Bucket, BucketError,
-    bucket::{LIST_NAMES_MAX, Request},
+    bucket::{LIST_NAMES_MAX, Listed, Request},
 };
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::ready, stream};
@@ -104,7 +104,7 @@ impl Bucket for Service {
         .boxed()
     }
 
-    fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Vec<String>> {
+    fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Vec<Listed>> {
         async move {
             let (store, dir) = (self.store().await?, self.path(dir)?);
             let objects = match after {
@@ -115,7 +115,8 @@ impl Bucket for Service {
                 }
             };
             let names = objects.try_filter_map(|object| {
-                ready(Ok(relative(&object.location, &dir).filter(|name| Some(name.as_str()) > after)))
+                let name = relative(&object.location, &dir).filter(|name| Some(name.as_str()) > after);
+                ready(Ok(name.map(|name| Listed { name, bytes: object.size })))
             });
             let names = names.take(LIST_NAMES_MAX).try_collect::<Vec<_>>().await;
             let mut names = names.map_err(|error| self.unavailable(&error))?;

@@ -6,17 +6,48 @@ use busbar_broker::config::{Config, Remote};
 use busbar_bucket::SystemBuckets;
 use busbar_env::{BucketUrl, Buckets};
 
+/// Before the name of a provider's variable, it makes that one for the source of a restore.
+const SOURCE_PREFIX: &str = "SOURCE_";
+const PROVIDER_PREFIXES: [&str; 3] = ["AWS_", "GOOGLE_", "AZURE_"];
+
 /// Opens buckets with these settings, and the credentials of this process.
-pub(crate) fn buckets(remote: &Remote) -> Arc<dyn Buckets> {
+pub(crate) fn own_buckets(remote: &Remote) -> SystemBuckets {
     let variables =
         std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-    Arc::new(SystemBuckets {
+    SystemBuckets {
         endpoint: remote.endpoint.clone(),
         allow_http: remote.allow_http,
         region: remote.region.clone(),
         ca_file: remote.ca_file.clone(),
         variables: variables.collect(),
-    })
+        source: None,
+    }
+}
+
+/// Like [`own_buckets`], with the settings for the sources of restores.
+pub(crate) fn buckets(remote: &Remote) -> Arc<dyn Buckets> {
+    let own = own_buckets(remote);
+    let source = Some(Box::new(for_source(own.clone(), remote)));
+    Arc::new(SystemBuckets { source, ..own })
+}
+
+fn for_source(mut settings: SystemBuckets, remote: &Remote) -> SystemBuckets {
+    let of_source = |(name, value): &(String, String)| {
+        let name = name.strip_prefix(SOURCE_PREFIX)?;
+        PROVIDER_PREFIXES.iter().any(|prefix| name.starts_with(prefix)).then(|| (name.to_owned(), value.clone()))
+    };
+    let variables: Vec<_> = settings.variables.iter().filter_map(of_source).collect();
+    // All or none: one account's session token with another's key fails.
+    if !variables.is_empty() {
+        settings.variables = variables;
+    }
+    if remote.source_endpoint.is_some() {
+        settings.endpoint.clone_from(&remote.source_endpoint);
+        settings.ca_file = None;
+    }
+    settings.ca_file = remote.source_ca_file.clone().or(settings.ca_file);
+    settings.region = remote.source_region.clone().or(settings.region);
+    settings
 }
 
 /// Lets a node that founds a cluster take an empty directory as its bucket. To any other node, an empty directory means

@@ -1,4 +1,4 @@
-//! `busbar restore`: starts a restore from another cluster's bucket, prints its report, and waits for it. The nodes do
+//! `busbar restore`: starts a restore from a bucket, prints its report, and waits for it. The nodes do
 //! the work, so interrupting the wait cancels nothing.
 
 use std::{collections::BTreeSet, process::ExitCode, time::Duration};
@@ -22,13 +22,26 @@ const SILENCE_MAX: Duration = Duration::from_secs(120);
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// The source cluster's remote.url, which the nodes read with their own credentials
-    url: String,
-    /// Restore only this topic and its groups' offsets; may be repeated
+    #[arg(required_unless_present = "deleted")]
+    url: Option<String>,
+    /// Restore only this topic, with its dead letters and its groups' offsets; may be repeated
     #[arg(long = "topic", value_name = "NAME")]
     topics: Vec<String>,
     /// The source cluster's id, if the URL has several
     #[arg(long, value_name = "ID")]
     cluster: Option<String>,
+    /// The topics are deleted ones, by name or id; without a URL, this cluster's own
+    #[arg(long, requires = "topics")]
+    deleted: bool,
+    /// First read every object and check its checksums, instead of only its size
+    #[arg(long)]
+    verify: bool,
+    /// Restore topics whose objects are missing or damaged, without those records
+    #[arg(long)]
+    accept_data_loss: bool,
+    /// Take the groups' newest offsets, even if the bucket lacks records from before them; work may be skipped
+    #[arg(long)]
+    newest_offsets: bool,
     /// Return once the restore has started; the cluster continues in the background
     #[arg(long)]
     no_wait: bool,
@@ -46,6 +59,7 @@ struct Report {
     complete: bool,
     topics: Vec<Topic>,
     groups: Vec<Group>,
+    lagging_partitions: Vec<String>,
     policies: u32,
     users: u32,
     acl_rules: u32,
@@ -78,6 +92,7 @@ struct Group {
     name: String,
     partitions: u32,
     clamped_partitions: u32,
+    rewound_partitions: u32,
 }
 
 #[derive(Serialize)]
@@ -88,8 +103,8 @@ struct Skipped {
 }
 
 pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
-    let (admin, topics) = (args.server.connect().await?.admin(), args.topics.iter().map(String::as_str));
-    let started = admin.restores().start(&args.url, args.cluster.as_deref(), &topics.collect::<Vec<_>>()).await?;
+    let admin = args.server.connect().await?.admin();
+    let started = start(&admin, &args).await?;
     let report = Report::of(&started);
     // Only the first call reports all that it has added, so the report must not wait.
     args.output.print(&report, Report::text)?;
@@ -102,10 +117,28 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
         output::line(match (args.no_wait && !running.is_empty(), report.complete) {
             (true, _) => "the restore continues in the background; run the command again to wait for it",
             (false, true) => "the restore is complete",
-            (false, false) => "the restore has ended, without what is skipped or missing",
+            (false, false) => "the restore is incomplete: see what is skipped, and the warnings",
         })?;
     }
     Ok(if report.complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+async fn start(admin: &Admin, args: &Args) -> Result<ops::StartRestoreResponse, ClientError> {
+    let url = args.url.as_deref().unwrap_or_default();
+    // Older brokers have only the call without options.
+    if !(args.deleted || args.verify || args.accept_data_loss || args.newest_offsets) {
+        let topics: Vec<&str> = args.topics.iter().map(String::as_str).collect();
+        return admin.restores().start(url, args.cluster.as_deref(), &topics).await;
+    }
+    let mut request = ops::RestoreRequest::default();
+    request.url = url.to_owned();
+    request.cluster_id = args.cluster.clone().unwrap_or_default();
+    request.topics = args.topics.clone();
+    request.deleted = args.deleted;
+    request.verify = args.verify;
+    request.accept_data_loss = args.accept_data_loss;
+    request.newest_offsets = args.newest_offsets;
+    admin.restores().start_with(&request).await
 }
 
 async fn wait(admin: &Admin, topics: &[&ops::RestoredTopic]) -> anyhow::Result<()> {
@@ -170,6 +203,7 @@ impl Report {
             name: it.name.clone(),
             partitions: it.partitions,
             clamped_partitions: it.clamped_partitions,
+            rewound_partitions: it.rewound_partitions,
         };
         let skipped =
             |it: &ops::SkippedItem| Skipped { kind: it.kind.clone(), name: it.name.clone(), reason: it.reason.clone() };
@@ -180,6 +214,7 @@ impl Report {
             complete: started.is_complete,
             topics: started.topics.iter().map(topic).collect(),
             groups: started.groups.iter().map(group).collect(),
+            lagging_partitions: started.lagging_partitions.clone(),
             policies: started.policies,
             users: started.users,
             acl_rules: started.acl_rules,
@@ -206,9 +241,10 @@ impl Report {
         let configs = count(self.configs, "quota or group config");
         lines
             .push(format!("added: the offsets of {}, {policies}, {users}, {rules}, {configs}", count(groups, "group")));
-        lines.extend(clamped.map(|Group { name, partitions, clamped_partitions }| {
+        lines.extend(clamped.map(|Group { name, partitions, clamped_partitions, .. }| {
             format!("group {name}: {clamped_partitions} of its {partitions} offsets are moved into the restored range")
         }));
+        lines.extend(self.rewound_lines());
         lines.extend(self.skipped.iter().map(|it| format!("skipped {} {}: {}", it.kind, it.name, it.reason)));
         lines.extend(self.warnings.iter().map(|warning| format!("warning: {warning}")));
         let mut note = |text: &str, applies: fn(&Topic) -> bool| {
@@ -220,6 +256,21 @@ impl Report {
         note("retention by age pauses for a day from the restore", |topic| topic.expires_from_ms.is_some());
         note("keep the source until `busbar topic describe` no longer says that it is read", |it| it.reads_source);
         lines.iter().map(|line| printable(line)).collect::<Vec<_>>().join("\n")
+    }
+
+    fn rewound_lines(&self) -> Vec<String> {
+        let line = |Group { name, partitions, rewound_partitions, .. }: &Group| {
+            format!("group {name}: {rewound_partitions} of its {partitions} offsets are older than its newest")
+        };
+        let mut lines: Vec<_> = self.groups.iter().filter(|group| group.rewound_partitions > 0).map(line).collect();
+        if !lines.is_empty() {
+            lines.push(format!(
+                "these groups repeat work, because its results may be among the records that {} had not uploaded; \
+                 --newest-offsets would skip it",
+                self.lagging_partitions.join(", ")
+            ));
+        }
+        lines
     }
 }
 

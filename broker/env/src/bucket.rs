@@ -26,6 +26,15 @@ pub enum BucketError {
     Unavailable(String),
 }
 
+/// An object in a listing.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Listed {
+    /// Its path, relative to the directory that was listed.
+    pub name: String,
+    /// Its length.
+    pub bytes: u64,
+}
+
 /// A request in flight. Dropping it cancels it.
 pub type Request<'a, T> = BoxFuture<'a, Result<T, BucketError>>;
 
@@ -39,7 +48,7 @@ pub trait Bucket: Send + Sync + 'static {
     fn get_range<'a>(&'a self, path: &'a str, range: Range<u64>) -> Request<'a, Bytes>;
     /// The first [`LIST_NAMES_MAX`] objects at any depth under `dir` that sort after `after`, ascending. Both `after`
     /// and the results are relative to `dir`.
-    fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Vec<String>>;
+    fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Vec<Listed>>;
     /// The names of the directories directly under `dir`, which may be empty for the root. Ascending.
     fn list_dirs<'a>(&'a self, dir: &'a str) -> Request<'a, Vec<String>>;
     /// Deletes objects. One that is missing is no error.
@@ -53,6 +62,14 @@ pub trait Buckets: Send + Sync + 'static {
     /// # Errors
     /// The URL or the settings are invalid.
     fn open(&self, url: &str) -> Result<Arc<dyn Bucket>, BucketError>;
+
+    /// Like [`Self::open`], for the directory of another cluster, which may need other settings and credentials.
+    ///
+    /// # Errors
+    /// The same.
+    fn open_source(&self, url: &str) -> Result<Arc<dyn Bucket>, BucketError> {
+        self.open(url)
+    }
 }
 
 /// Buckets in memory, for tests and simulation. Each URL is a bucket of its own.
@@ -111,10 +128,12 @@ impl MemoryBucket {
     }
 }
 
-/// The paths under `dir`, relative to it.
-fn under<'a>(objects: &'a BTreeMap<String, Bytes>, dir: &str) -> impl Iterator<Item = &'a str> {
+/// The objects under `dir`.
+fn under(objects: &BTreeMap<String, Bytes>, dir: &str) -> impl Iterator<Item = Listed> {
     let prefix = if dir.is_empty() { String::new() } else { format!("{dir}/") };
-    objects.range(prefix.clone()..).map_while(move |(path, _)| path.strip_prefix(&prefix))
+    objects.range(prefix.clone()..).map_while(move |(path, object)| {
+        Some(Listed { name: path.strip_prefix(&prefix)?.to_owned(), bytes: object.len() as u64 })
+    })
 }
 
 impl Bucket for MemoryBucket {
@@ -134,16 +153,16 @@ impl Bucket for MemoryBucket {
         self.read(path, |object| (range.end <= object.len() as u64).then(|| part(object)))
     }
 
-    fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Vec<String>> {
+    fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Vec<Listed>> {
         self.respond(|objects| {
-            Ok(under(objects, dir).filter(|name| Some(*name) > after).take(LIST_NAMES_MAX).map(Into::into).collect())
+            Ok(under(objects, dir).filter(|it| Some(it.name.as_str()) > after).take(LIST_NAMES_MAX).collect())
         })
     }
 
     fn list_dirs<'a>(&'a self, dir: &'a str) -> Request<'a, Vec<String>> {
         self.respond(|objects| {
             let mut names: Vec<String> =
-                under(objects, dir).filter_map(|it| Some(it.split_once('/')?.0.into())).collect();
+                under(objects, dir).filter_map(|it| Some(it.name.split_once('/')?.0.into())).collect();
             names.dedup();
             Ok(names)
         })

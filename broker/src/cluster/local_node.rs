@@ -25,7 +25,11 @@ use crate::{
     raft::{
         Registry,
         failover::liveness::Liveness,
-        network::{AddressBook, Identity, Links, routes::Routes, rpc_client::RpcClient},
+        network::{
+            AddressBook, Identity, Links,
+            routes::Routes,
+            rpc_client::{Callee, RpcClient},
+        },
     },
     remote::{Dir, RemoteStore},
     telemetry::Metrics,
@@ -137,7 +141,14 @@ impl LocalNode {
     /// The cluster's directory in its bucket. Requests to it fail if this node has no `remote.url`.
     pub(crate) fn remote_dir(&self) -> Dir {
         let cluster_id = self.catalog.read(|catalog| catalog.incarnation().map(str::to_owned));
-        self.remote.root(self.config.remote.url.as_deref().unwrap_or_default()).join(cluster_id.unwrap_or_default())
+        self.remote.own_dir(self.config.remote.url.as_deref().unwrap_or_default(), &cluster_id.unwrap_or_default())
+    }
+
+    /// The addresses of a registered node.
+    pub(crate) fn callee(&self, node: NodeId) -> Option<Callee> {
+        let registered = self.catalog.read(|catalog| catalog.nodes().get(node).cloned())?;
+        let peer_address = self.addresses.get(node).unwrap_or(registered.peer_address);
+        Some(Callee { node, peer_address, client_address: registered.address })
     }
 
     /// The nodes that have missed their reports.

@@ -17,6 +17,7 @@
 //! | `replicas` | the table of replicas on this node |
 //! | `serving` | whether this node serves clients |
 //! | `shard_topics` | the topic changes that a consumer group shard must apply |
+//! | `uploads` | how far all partitions with remote storage reach, and how far the bucket has them |
 
 mod catalog;
 pub mod in_sync;
@@ -33,6 +34,7 @@ pub mod replicas;
 pub mod serving;
 pub(crate) mod shard_topics;
 pub(crate) mod sharing;
+pub(crate) mod uploads;
 
 pub(crate) use catalog::COMMAND_BYTES_MAX;
 pub use catalog::ReplicatedCatalog;

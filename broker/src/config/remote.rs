@@ -11,12 +11,17 @@ pub(super) fn validate(remote: &Remote, errors: &mut Vec<ConfigError>) {
     if let Some(Err(rule)) = remote.url.as_deref().map(BucketUrl::parse) {
         errors.push(ConfigError::new("remote.url", rule));
     }
-    if let Some(Err(rule)) = remote.endpoint.as_deref().map(|url| check_endpoint(url, remote.allow_http)) {
-        errors.push(ConfigError::new("remote.endpoint", rule));
+    for (key, endpoint) in [("remote.endpoint", &remote.endpoint), ("remote.source_endpoint", &remote.source_endpoint)]
+    {
+        if let Some(Err(rule)) = endpoint.as_deref().map(|url| check_endpoint(url, remote.allow_http)) {
+            errors.push(ConfigError::new(key, rule));
+        }
     }
     let is_region = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
-    if remote.region.as_deref().is_some_and(|name| name.is_empty() || !is_region(name)) {
-        errors.push(ConfigError::new("remote.region", "is not the name of a region, such as eu-west-1"));
+    for (key, region) in [("remote.region", &remote.region), ("remote.source_region", &remote.source_region)] {
+        if region.as_deref().is_some_and(|name| name.is_empty() || !is_region(name)) {
+            errors.push(ConfigError::new(key, "is not the name of a region, such as eu-west-1"));
+        }
     }
     if remote.object_bytes > OBJECT_BYTES_MAX {
         let rule = format!("{} is too large: the maximum is {OBJECT_BYTES_MAX}", remote.object_bytes);
@@ -54,6 +59,7 @@ mod tests {
             ("endpoint", "https://host/?sig=SECRET", "a query"),
             ("endpoint", "host:9000", "must be a URL"),
             ("endpoint", "http://host:9000", "remote.allow_http"),
+            ("source_endpoint", "https://key:SECRET@host", "a password"),
             ("region", "a/b", "name of a region"),
             ("object_bytes", "257MiB", "the maximum is 256"),
         ] {

@@ -320,18 +320,25 @@ schema! {
         region: Option<String> = None;
         /// CAs to trust for the service. Defaults to those of the system.
         ca_file: Option<PathBuf> = None;
+        /// The service that restores read from, if it is not `remote.endpoint`.
+        source_endpoint: Option<String> = None;
+        /// The region that restores read from, if it is not `remote.region`.
+        source_region: Option<String> = None;
+        /// CAs to trust for `remote.source_endpoint`. Defaults to those of the system.
+        source_ca_file: Option<PathBuf> = None;
         /// Time within which records, groups' offsets and changes of the catalog are in the bucket. While uploads
-        /// keep up, a restore loses at most this much. Each active Raft group makes two requests in this time. A topic
+        /// keep up, a restore loses at most this much. Each active Raft group makes three requests in this time. A topic
         /// can set its own.
         upload_within_ms: Millis = Millis::new(60_000), min Millis::new(100);
         /// Size at which a Raft group's new records are uploaded at once, as one object. At most 256 MiB.
         object_bytes: ByteSize = ByteSize::mib(16), min ByteSize::new(1 << 10);
         /// Memory for records and indexes that were read from the bucket.
         cache_bytes: ByteSize = ByteSize::mib(128), min ByteSize::mib(16);
-        /// Time after which a request to the bucket counts as failed.
+        /// Time after which a request to the bucket counts as failed. A large transfer gets longer, while the bucket
+        /// responds to others.
         request_timeout_ms: Millis = Millis::new(30_000), min Millis::new(100);
         /// How long an obsolete object stays for readers and restores that have just found it. At most an eighth
-        /// of `retention.erase_within_ms` is used.
+        /// of `retention.erase_within_ms` is used. The cluster stores three heartbeats in this time.
         delete_delay_ms: Millis = Millis::new(600_000), min Millis::new(100);
     }
 

@@ -1,11 +1,14 @@
 //! The backups of the catalog and of the shards' offsets: their names, and how the newest readable one is found.
 //!
-//! Invariant: a name has the log position of the state that it copies. So neither a deposed leader nor a late PUT can
-//! make an older state the newest, and a recovery, which skips terms, comes after all that it has lost.
+//! Invariant: a name has its writer's epoch, and the log position of the state that it copies. So neither a deposed
+//! leader nor a late PUT can make an older state the newest.
 
-use std::{collections::BTreeSet, fmt, str::FromStr};
+use std::{fmt, str::FromStr};
 
-use busbar_machine::{codec::DecodeError, remote::Backup};
+use busbar_machine::{
+    codec::DecodeError,
+    remote::{Backup, ObjectId},
+};
 
 use super::Dir;
 use crate::env::BucketError;
@@ -20,12 +23,19 @@ const LISTINGS_MAX: usize = 5;
 /// The name of a backup. Later states have higher names.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BackupName {
-    /// Rises when the Raft log has gone back, because all data directories were restored from older copies.
+    /// The epoch of its writer. Below feature level 9, it rises only when the Raft log has gone back.
     pub generation: u64,
     /// The term and index of an entry that the state includes.
     pub applied: (u64, u64),
     /// A version of the catalog that the writer had.
     pub catalog_version: u64,
+}
+
+impl From<BackupName> for ObjectId {
+    /// What its writer has announced.
+    fn from(name: BackupName) -> Self {
+        Self { epoch: name.generation, number: name.applied.1 }
+    }
 }
 
 impl fmt::Display for BackupName {
@@ -67,26 +77,14 @@ impl Dir {
         self.join("groups")
     }
 
-    /// The highest names of one kind, ascending.
-    pub(crate) async fn highest<N: FromStr + Ord>(&self) -> Result<BTreeSet<N>, BucketError> {
-        let mut names = BTreeSet::new();
-        let add = |name: &str| {
-            names.extend(name.parse::<N>().ok());
-            if names.len() > CANDIDATES_MAX {
-                names.pop_first();
-            }
-        };
-        self.visit(add).await.map(|()| names)
-    }
-
     /// Tries to `load` the highest names in turn.
     pub(super) async fn newest<N: FromStr + Ord, T, F: Future<Output = Result<T, BucketError>>>(
         &self,
         load: impl Fn(N) -> F,
     ) -> Result<Newest<T>, BucketError> {
         'listing: for _ in 0..LISTINGS_MAX {
-            let (mut names, mut damage) = (self.highest::<N>().await?, Vec::new());
-            while let Some(name) = names.pop_last() {
+            let mut damage = Vec::new();
+            for name in self.names::<N>().await?.into_iter().rev().take(CANDIDATES_MAX) {
                 match load(name).await {
                     Ok(found) => return Ok(Newest { found: Some(found), damage }),
                     Err(BucketError::Missing(_)) => continue 'listing,
@@ -99,23 +97,27 @@ impl Dir {
         Err(BucketError::Unavailable(format!("the objects in {self} are deleted faster than they can be read")))
     }
 
-    /// One backup: its content, and when it was written.
+    /// One backup: its decoded content, and its envelope.
     pub(crate) async fn backup<T>(
         &self,
-        name: BackupName,
+        name: impl ToString,
         decode: fn(&[u8]) -> Result<T, DecodeError>,
-    ) -> Result<(T, i64), BucketError> {
+    ) -> Result<(T, Backup), BucketError> {
         let name = name.to_string();
         let backup = Backup::decode(&self.get(&name, BACKUP_BYTES_MAX).await?);
-        backup.and_then(|it| Ok((decode(&it.content)?, it.written_ms))).map_err(|error| self.damaged(&name, error))
+        backup.and_then(|it| Ok((decode(&it.content)?, it))).map_err(|error| self.damaged(&name, error))
     }
 
-    /// The newest readable backup, as [`Self::backup`] returns it.
+    /// The newest readable backup: its content, and when it was written.
     pub(crate) async fn newest_backup<T>(
         &self,
         decode: fn(&[u8]) -> Result<T, DecodeError>,
     ) -> Result<Newest<(T, i64)>, BucketError> {
-        self.newest(|name| self.backup(name, decode)).await
+        let load = |name: BackupName| async move {
+            let (content, backup) = self.backup(name, decode).await?;
+            Ok((content, backup.written_ms))
+        };
+        self.newest(load).await
     }
 }
 

@@ -3,6 +3,7 @@
 use std::{
     fmt,
     ops::Range,
+    str::FromStr,
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
@@ -10,8 +11,11 @@ use busbar_machine::remote::Source;
 use busbar_proto::{PartitionId, TopicId};
 use bytes::Bytes;
 
-use super::{Operation, RemoteStore};
-use crate::env::{BucketError, bucket::LIST_NAMES_MAX};
+use super::{Operation, RemoteStore, store::Call};
+use crate::env::{
+    BucketError,
+    bucket::{LIST_NAMES_MAX, Listed},
+};
 
 /// The directories of a Raft group.
 pub const MANIFESTS: &str = "manifests";
@@ -60,6 +64,12 @@ impl Dir {
         self.join("topics")
     }
 
+    /// In a cluster's directory, that of its heartbeats.
+    #[must_use]
+    pub fn heartbeats(&self) -> Self {
+        self.join("heartbeats")
+    }
+
     /// In a cluster's directory, that of one topic.
     #[must_use]
     pub fn topic(&self, id: TopicId) -> Self {
@@ -85,66 +95,91 @@ impl Dir {
         self.store.counts(operation).bytes.fetch_add(bytes as u64, Relaxed);
     }
 
+    fn call(&self, operation: Operation, name: &Self, bytes: Option<u64>) -> Call<'_> {
+        Call { operation, dir: &self.at, name: name.to_string(), bytes }
+    }
+
     /// Stores an object. After an error, it may still appear.
     pub async fn put(&self, name: &str, chunks: Vec<Bytes>) -> Result<(), BucketError> {
-        let (bytes, shown) = (chunks.iter().map(Bytes::len).sum(), self.join(name).to_string());
-        let what = (Operation::Put, &*self.at.url, &*shown);
-        self.store.request(what, &self.path_of(name), |bucket, path| bucket.put(path, chunks)).await?;
+        let bytes: usize = chunks.iter().map(Bytes::len).sum();
+        let call = self.call(Operation::Put, &self.join(name), Some(bytes as u64));
+        self.store.request(call, &self.path_of(name), |bucket, path| bucket.put(path, chunks.clone())).await?;
         self.count_bytes(Operation::Put, bytes);
         Ok(())
     }
 
     /// A whole object of at most `bytes_max`.
     pub async fn get(&self, name: &str, bytes_max: u64) -> Result<Bytes, BucketError> {
-        let what = (Operation::Get, &*self.at.url, &*self.join(name).to_string());
-        let got = self.store.request(what, &self.path_of(name), |bucket, path| bucket.get(path, bytes_max)).await;
+        let call = self.call(Operation::Get, &self.join(name), None);
+        let got = self.store.request(call, &self.path_of(name), |bucket, path| bucket.get(path, bytes_max)).await;
         got.inspect(|bytes| self.count_bytes(Operation::Get, bytes.len()))
     }
 
     /// A part of an object.
     pub async fn get_range(&self, name: &str, range: Range<u64>) -> Result<Bytes, BucketError> {
-        match range.end.saturating_sub(range.start) {
+        let length = range.end.saturating_sub(range.start);
+        match length {
             0 => return Ok(Bytes::new()),
             1..=DOWNLOAD_BYTES_MAX => {}
-            length => return Err(self.damaged(name, format_args!("it is said to have {length} bytes"))),
+            _ => return Err(self.damaged(name, format_args!("it is said to have {length} bytes"))),
         }
-        let what = (Operation::Get, &*self.at.url, &*self.join(name).to_string());
-        let got = self.store.request(what, &self.path_of(name), |bucket, path| bucket.get_range(path, range)).await;
+        let call = self.call(Operation::Get, &self.join(name), Some(length));
+        let path = self.path_of(name);
+        let got = self.store.request(call, &path, |bucket, path| bucket.get_range(path, range.clone())).await;
         got.inspect(|bytes| self.count_bytes(Operation::Get, bytes.len()))
+    }
+
+    /// Copies an object to the same name in another directory.
+    pub(crate) async fn copy_to(&self, name: &str, target: &Self) -> Result<(), BucketError> {
+        let bytes = self.get(name, DOWNLOAD_BYTES_MAX).await?;
+        target.put(name, vec![bytes]).await
     }
 
     /// The next objects at any depth, ascending. `after` is the last one so far. Fewer than [`LIST_NAMES_MAX`] end the
     /// list.
-    pub async fn list_after(&self, after: Option<String>) -> Result<Vec<String>, BucketError> {
-        let (what, from) = ((Operation::List, &*self.at.url, &*self.to_string()), (self.at.path.clone(), after));
-        self.store.request(what, &from, |bucket, (path, after)| bucket.list(path, after.as_deref())).await
+    pub async fn list_after(&self, after: Option<String>) -> Result<Vec<Listed>, BucketError> {
+        let call = self.call(Operation::List, self, Some(0));
+        let from = (self.at.path.clone(), after);
+        self.store.request(call, &from, |bucket, (path, after)| bucket.list(path, after.as_deref())).await
     }
 
-    /// Passes each object at any depth to `visit`, ascending.
-    pub async fn visit(&self, mut visit: impl FnMut(&str)) -> Result<(), BucketError> {
-        let mut after = None;
+    /// Passes each object at any depth that sorts after `after` to `visit`, ascending.
+    pub async fn visit(&self, mut after: Option<String>, mut visit: impl FnMut(&Listed)) -> Result<(), BucketError> {
         loop {
-            let mut names = self.list_after(after).await?;
-            names.iter().for_each(|name| visit(name));
-            if names.len() < LIST_NAMES_MAX {
+            let mut page = self.list_after(after).await?;
+            page.iter().for_each(&mut visit);
+            if page.len() < LIST_NAMES_MAX {
                 return Ok(());
             }
-            after = names.pop();
+            after = page.pop().map(|last| last.name);
         }
+    }
+
+    /// The objects whose names are of one kind, ascending.
+    pub async fn names<N: FromStr + Ord>(&self) -> Result<Vec<N>, BucketError> {
+        self.names_after(None).await
+    }
+
+    /// Those of [`Self::names`] whose text sorts after `after`.
+    pub(crate) async fn names_after<N: FromStr + Ord>(&self, after: Option<String>) -> Result<Vec<N>, BucketError> {
+        let mut names = Vec::new();
+        self.visit(after, |listed| names.extend(listed.name.parse::<N>().ok())).await?;
+        names.sort_unstable();
+        Ok(names)
     }
 
     /// The names of the directories in it.
     pub async fn list_dirs(&self) -> Result<Vec<String>, BucketError> {
-        let what = (Operation::List, &*self.at.url, &*self.to_string());
-        self.store.request(what, &self.at.path, |bucket, path| bucket.list_dirs(path)).await
+        let call = self.call(Operation::List, self, Some(0));
+        self.store.request(call, &self.at.path, |bucket, path| bucket.list_dirs(path)).await
     }
 
     /// Deletes objects. One that is missing is no error.
-    pub async fn delete(&self, names: &[String]) -> Result<(), BucketError> {
+    pub async fn delete(&self, names: &[impl fmt::Display + Sync]) -> Result<(), BucketError> {
         for some in names.chunks(LIST_NAMES_MAX) {
-            let paths = some.iter().map(|name| self.path_of(name)).collect();
-            let what = (Operation::Delete, &*self.at.url, &*self.to_string());
-            self.store.request(what, &(), |bucket, ()| bucket.delete(paths)).await?;
+            let paths: Vec<String> = some.iter().map(|name| self.path_of(&name.to_string())).collect();
+            let call = self.call(Operation::Delete, self, Some(0));
+            self.store.request(call, &(), |bucket, ()| bucket.delete(paths.clone())).await?;
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use std::sync::{
 };
 
 use busbar_machine::remote::{
-    Manifest, NewObject, ObjectId, ObjectWriter, Part, PartKind, Place, encode_list, logged_batches,
+    Extent, Manifest, NewObject, ObjectId, ObjectWriter, Part, PartKind, Place, encode_list, logged_batches,
 };
 use busbar_planted::{Bug, bound, planted};
 use busbar_proto::{Offset, PartitionId};
@@ -31,7 +31,8 @@ pub(crate) enum Roots {
     Staged,
 }
 
-/// A manifest that one writer changes and stores, again and again.
+/// A manifest that one writer changes and stores, again and again. A request that fails leaves it valid, with all that
+/// was stored before.
 pub(crate) struct Draft {
     tree: Tree,
     epoch: u64,
@@ -47,9 +48,9 @@ struct Rewrite<'a> {
 }
 
 impl Draft {
-    /// A draft that continues `base`. No other writer of the group may ever have `epoch`.
+    /// A draft that continues `base`. No other writer of the group may ever have `epoch`. Number 0 stands for its claim.
     pub(crate) fn new(base: Tree, epoch: u64) -> Self {
-        Self { tree: base, epoch, numbers: AtomicU64::new(0) }
+        Self { tree: base, epoch, numbers: AtomicU64::new(1) }
     }
 
     pub(crate) fn tree(&self) -> &Tree {
@@ -80,49 +81,41 @@ impl Draft {
         (ObjectWriter::new(self.next_id()), reservation)
     }
 
-    /// Stores an object, with up to this many attempts, and returns its footer.
-    pub(crate) async fn put(
-        &self,
-        object: NewObject,
-        mut memory: Reservation,
-        attempts: u32,
-    ) -> Result<Part, BucketError> {
+    /// Stores an object, and returns its footer.
+    pub(crate) async fn put(&self, object: NewObject, mut memory: Reservation) -> Result<Part, BucketError> {
         memory.shrink_to(object.part.place.end());
-        let (name, mut attempt) = (object_name(&object.part.place), 1);
-        while let Err(error) = self.tree.dir.put(&name, object.chunks.clone()).await {
-            if planted(Bug::TrustFailedUpload) {
-                break;
-            }
-            if attempt >= attempts {
-                return Err(error);
-            }
-            attempt += 1;
+        match self.tree.dir.put(&object_name(&object.part.place), object.chunks).await {
+            Err(error) if !planted(Bug::TrustFailedUpload) => Err(error),
+            _ => Ok(object.part),
         }
-        Ok(object.part)
     }
 
     /// Deletes a partition's records below `start`.
     pub(crate) fn trim(&mut self, partition: PartitionId, start: Offset) {
         let offsets = self.manifest_mut().offsets.entry(partition).or_default();
-        (offsets.start, offsets.end) = (offsets.start.max(start), offsets.end.max(start));
+        offsets.start = offsets.start.max(start);
+        offsets.end = offsets.end.max(start);
     }
 
     /// Adds a stored object after all others.
-    pub(crate) async fn push(&mut self, roots: Roots, part: Part) -> Result<(), BucketError> {
+    pub(crate) fn push(&mut self, roots: Roots, part: Part) {
         for extent in part.extents.iter().filter(|_| roots == Roots::Current) {
             let offsets = self.manifest_mut().offsets.entry(extent.partition).or_default();
             offsets.end = offsets.end.max(extent.end);
         }
         self.roots_mut(roots).push(part);
+    }
+
+    /// Joins each full run of roots of one rank, oldest first.
+    pub(crate) async fn join_roots(&mut self, roots: Roots) -> Result<(), BucketError> {
+        let fanout = bound(FANOUT, 3);
         loop {
             let list = self.roots_mut(roots);
-            let Some(at) = list.len().checked_sub(bound(FANOUT, 3)) else { return Ok(()) };
-            if list[at..].iter().any(|part| part.rank != list[at].rank) {
-                return Ok(());
-            }
-            let last = list.split_off(at);
-            let joined = self.join(&last, last[0].rank + 1).await?;
-            self.roots_mut(roots).extend(joined);
+            let is_run = |parts: &[Part]| parts.iter().all(|part| part.rank == parts[0].rank);
+            let Some(at) = list.windows(fanout).position(is_run) else { return Ok(()) };
+            let run = list[at..at + fanout].to_vec();
+            let joined = self.join(&run, run[0].rank + 1).await?;
+            self.roots_mut(roots).splice(at..at + fanout, joined);
         }
     }
 
@@ -156,7 +149,7 @@ impl Draft {
         let mut blocks = try_join_all(footers.iter().map(|footer| self.tree.download(footer))).await?.concat();
         blocks.sort_by_key(|(block, _)| block.extent.partition);
         for (block, bytes) in blocks {
-            let (partition, end) = (block.extent.partition, block.extent.end);
+            let Extent { partition, end, .. } = block.extent;
             let start = block.extent.start.max(self.tree.manifest.offsets_of(partition).start);
             if start < end {
                 writer.seek(partition, start);
@@ -167,12 +160,61 @@ impl Draft {
             }
         }
         let Some(object) = writer.finish(rank) else { return Ok(None) };
-        self.put(object, reservation, 1).await.map(Some)
+        self.put(object, reservation).await.map(Some)
     }
 
-    /// Replaces up to `objects_max` objects that are in another cluster's directory or have records that the
-    /// manifest `erases` has deleted. The newest go first, because a source that still runs merges those soonest. Returns whether it got to
-    /// the end, and an object that can't be read.
+    /// The staged roots as one part, which is to take the place of a part of this rank.
+    pub(crate) async fn join_staged(&self, rank: u32) -> Result<Option<Part>, BucketError> {
+        match &self.tree.manifest.staged[..] {
+            [only] => Ok(Some(Part { rank, ..only.clone() })),
+            staged => self.put_index(staged.to_vec(), rank).await,
+        }
+    }
+
+    /// Stores an object that covers the offsets of `lost` without any record.
+    pub(crate) async fn put_gap(&self, lost: &Part) -> Result<Option<Part>, BucketError> {
+        let (mut writer, reservation) = self.begin_object().await;
+        for extent in &lost.extents {
+            writer.seek(extent.partition, extent.start);
+            writer.skip_to(extent.end);
+        }
+        let Some(object) = writer.finish(lost.rank) else { return Ok(None) };
+        self.put(object, reservation).await.map(Some)
+    }
+
+    /// Puts parts with the same offsets in the place of `lost`, and stores the indexes above it anew.
+    pub(crate) async fn replace(&mut self, lost: &Part, with: &[Part]) -> Result<(), BucketError> {
+        let roots = self.replace_in(self.tree.manifest.roots.clone(), lost, with).await?;
+        self.manifest_mut().roots = roots;
+        Ok(())
+    }
+
+    fn replace_in<'a>(
+        &'a self,
+        parts: Vec<Part>,
+        lost: &'a Part,
+        with: &'a [Part],
+    ) -> BoxFuture<'a, Result<Vec<Part>, BucketError>> {
+        Box::pin(async move {
+            let mut result = Vec::new();
+            for part in parts {
+                if part.place == lost.place {
+                    result.extend_from_slice(with);
+                } else if self.tree.may_list(&part, lost) {
+                    let before = self.tree.children(&part).await?;
+                    let after = self.replace_in(before.clone(), lost, with).await?;
+                    result.extend(if after == before { Some(part) } else { self.put_index(after, part.rank).await? });
+                } else {
+                    result.push(part);
+                }
+            }
+            Ok(result)
+        })
+    }
+
+    /// Replaces up to `objects_max` objects that are in another cluster's directory, or have records that the manifest
+    /// `erases` has deleted. The newest go first, because a source that still runs merges those soonest. Returns whether
+    /// it got to the end, and an object that can't be read.
     pub(crate) async fn rewrite(
         &mut self,
         erases: Option<&Manifest>,
@@ -190,10 +232,10 @@ impl Draft {
         run: &'a mut Rewrite<'_>,
     ) -> BoxFuture<'a, Result<Vec<Part>, BucketError>> {
         Box::pin(async move {
-            let (manifest, mut result) = (self.tree.manifest(), Vec::new());
-            for part in parts.into_iter().rev().filter(|part| manifest.needs(part)) {
-                if run.objects_left == 0 || !(part.has_foreign || run.erases.is_some_and(|it| it.has_deleted_in(&part)))
-                {
+            let mut result = Vec::new();
+            for part in parts.into_iter().rev().filter(|part| self.tree.manifest.needs(part)) {
+                let is_due = part.has_foreign || run.erases.is_some_and(|it| it.has_deleted_in(&part));
+                if run.objects_left == 0 || !is_due {
                     result.push(part);
                     continue;
                 }
@@ -226,15 +268,24 @@ impl Draft {
         if after == before { Ok(Some(part.clone())) } else { self.put_index(after, part.rank).await }
     }
 
-    /// Stores the manifest under a new id.
-    pub(crate) async fn write(&mut self, applied: (u64, u64), now_ms: i64) -> Result<(), BucketError> {
-        let (id, before) = (self.next_id(), self.tree.manifest.clone());
+    /// Gives the manifest a new id, and returns that. It must not change again before it is stored.
+    pub(crate) fn seal(&mut self, applied: (u64, u64), now_ms: i64) -> ObjectId {
+        let id = self.next_id();
+        let before = self.tree.manifest.clone();
         let manifest = self.manifest_mut();
-        (manifest.id, manifest.applied, manifest.written_ms) = (id, applied, now_ms);
+        manifest.id = id;
+        manifest.applied = applied;
+        manifest.written_ms = now_ms;
         manifest.roots.retain(|root| before.needs(root));
         if manifest.roots.iter().all(|root| !root.has_foreign) {
             manifest.sources.clear();
         }
-        self.tree.dir.put(&format!("{MANIFESTS}/{id}"), vec![self.tree.manifest.encode()]).await
+        id
+    }
+
+    /// Stores the sealed manifest.
+    pub(crate) async fn store(&self) -> Result<(), BucketError> {
+        let manifest = &self.tree.manifest;
+        self.tree.dir.join(MANIFESTS).put(&manifest.id.to_string(), vec![manifest.encode()]).await
     }
 }

@@ -4,15 +4,18 @@
 //! ```text
 //!   URL/CLUSTER_ID/topics/TOPIC_ID/FIRST_PARTITION/manifests/EPOCH-NUMBER
 //!                                                  objects/EPOCH-NUMBER
-//!                                                  diverged/EPOCH-NUMBER    manifests of a history that was lost
+//!                                                  diverged/EPOCH-NUMBER    manifests that were set aside
 //!                  catalog/GENERATION-TERM-INDEX-VERSION                     backups
 //!                  groups/SHARD/GENERATION-TERM-INDEX-VERSION
+//!                  diverged/catalog/, diverged/groups/SHARD/                 backups of another history
+//!                  heartbeats/EPOCH-NUMBER
 //! ```
 
 mod backups;
 mod cache;
 mod dir;
 mod draft;
+mod losses;
 pub(crate) mod offsets;
 mod source_cluster;
 mod store;
@@ -22,8 +25,10 @@ mod tree;
 pub use backups::{BackupName, Newest};
 pub use dir::{DIVERGED, Dir, MANIFESTS, OBJECTS};
 pub(crate) use draft::{Draft, Roots};
+pub use losses::Loss;
+pub(crate) use losses::{Inventory, find_losses, lost_ranges, ranges_text, see_copies};
 pub use source_cluster::{ClusterChoice, SourceCluster};
-pub(crate) use source_cluster::{newest_tree, refusal, visit_groups};
+pub(crate) use source_cluster::{newest_tree, refusal};
 pub use store::{Operation, RemoteStore, RequestCounts};
 pub(crate) use sweep::sweep;
 pub use tree::{Block, Tree, Walk};

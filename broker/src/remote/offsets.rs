@@ -1,4 +1,4 @@
-//! Fits a group's saved offsets to the restored records. Pure.
+//! Reads the groups' saved offsets, and fits them to the restored records.
 //!
 //! Invariant: no offset and no delivery state covers an offset beyond the restored end, where new records will be.
 
@@ -6,13 +6,78 @@ use std::collections::BTreeMap;
 
 use busbar_delivery::{ranges::Ranges, state::State};
 use busbar_machine::{
-    group::{Committed, GroupKind, PartitionKey, SavedGroup},
+    catalog::OffsetPin,
+    group::{Committed, GroupKind, PartitionKey, SavedGroup, SavedGroups, SavedOffset},
     remote::OffsetRange,
 };
+use busbar_proto::Offset;
 use bytes::Bytes;
+
+use super::{BackupName, Dir};
+use crate::env::BucketError;
 
 /// Where each partition of the source is restored to, and with which offsets.
 pub(crate) type Targets = BTreeMap<PartitionKey, (PartitionKey, OffsetRange)>;
+
+/// A group as a pin restores it.
+pub(crate) struct PinnedGroup {
+    pub(crate) group: SavedGroup,
+    /// The partitions in which it is behind its newest backup.
+    pub(crate) rewound: Vec<PartitionKey>,
+}
+
+/// The groups of one of the shards in a `cluster`'s directory.
+pub(crate) async fn load(cluster: &Dir, pin: &OffsetPin) -> Result<Vec<PinnedGroup>, BucketError> {
+    let dir = cluster.groups().join(&pin.shard);
+    let (newest, _) = dir.backup(&pin.newest, SavedGroups::decode).await?;
+    let covered = match &pin.covered {
+        Some(name) if *name == pin.newest => newest.clone(),
+        Some(name) => dir.backup(name, SavedGroups::decode).await?.0,
+        None => SavedGroups::default(),
+    };
+    let covered: BTreeMap<_, _> = covered.0.iter().map(|group| (&group.name, group)).collect();
+    let pinned = |group: SavedGroup| {
+        let earlier = covered.get(&group.name).copied();
+        rewind(group, earlier)
+    };
+    Ok(newest.0.into_iter().map(pinned).collect())
+}
+
+/// Pins the newest readable backup of each shard that has one.
+pub(crate) async fn pin_newest(cluster: &Dir) -> Result<Vec<OffsetPin>, BucketError> {
+    let mut pins = Vec::new();
+    for shard in cluster.groups().list_dirs().await? {
+        let dir = &cluster.groups().join(&shard);
+        let load = |name: BackupName| async move { dir.backup(name, SavedGroups::decode).await.map(|_| name) };
+        if let Some(name) = dir.newest(load).await?.found {
+            pins.push(OffsetPin { shard, newest: name.to_string(), covered: Some(name.to_string()) });
+        }
+    }
+    Ok(pins)
+}
+
+/// Takes a group back to an `earlier` state. It keeps each partition, because a Kafka consumer without an offset may
+/// begin at the end.
+fn rewind(mut group: SavedGroup, earlier: Option<&SavedGroup>) -> PinnedGroup {
+    let mut rewound = Vec::new();
+    for (key, saved) in &mut group.offsets {
+        let bare = |offset| {
+            let committed = Committed { offset, state: Bytes::new(), record_time_ms: saved.committed.record_time_ms };
+            SavedOffset { committed, text: String::new() }
+        };
+        let safe = match earlier.and_then(|earlier| earlier.offsets.get(key)) {
+            Some(earlier) if earlier.committed.offset <= saved.committed.offset => earlier.clone(),
+            // An operator has moved it back since.
+            Some(_) => bare(saved.committed.offset),
+            None => bare(Offset::ZERO),
+        };
+        if safe.committed.offset < saved.committed.offset {
+            rewound.push(*key);
+        }
+        *saved = safe;
+    }
+    PinnedGroup { group, rewound }
+}
 
 /// Takes the leases out of a queue's state. Their records are then delivered again.
 pub(crate) fn drop_leases(group: &mut SavedGroup) {
@@ -43,7 +108,8 @@ fn clamp(committed: &Committed, OffsetRange { start, end }: OffsetRange) -> Comm
     let decoded = State::decode(committed.offset, &committed.state).ok().filter(|_| !committed.state.is_empty());
     // Without a state, the group goes on from the offset alone, and skips nothing.
     let Some(mut state) = decoded else { return Committed { offset, state: Bytes::new(), ..*committed } };
-    let (mut done, mut unread) = (Ranges::default(), Ranges::default());
+    let mut done = Ranges::default();
+    let mut unread = Ranges::default();
     state.done.iter().for_each(|(from, to)| done.insert(from.max(offset), to.min(end)));
     // It is not known which records of a cut range still wait, so all are read again.
     for cut in state.delayed.extract_if(.., |range| range.start < offset || range.end > end) {
@@ -64,9 +130,27 @@ mod tests {
     use std::time::Duration;
 
     use busbar_delivery::{delayed_ranges::DelayedRange, state::DeliveryHistory};
-    use busbar_proto::Offset;
+    use busbar_proto::{ClaimId, PartitionId, TopicId};
 
     use super::*;
+
+    fn group(offsets: &[(u32, u64)]) -> SavedGroup {
+        let saved = |&(partition, offset): &(u32, u64)| {
+            let key = PartitionKey { topic: TopicId::from_bytes([1; 16]), partition: PartitionId::new(partition) };
+            let committed = Committed { offset: Offset::new(offset), state: "done".into(), record_time_ms: 3 };
+            (key, SavedOffset { committed, text: String::new() })
+        };
+        let offsets = offsets.iter().map(saved).collect();
+        SavedGroup { name: "g".parse().unwrap(), kind: GroupKind::Kafka, last_claim: ClaimId::new(1), offsets }
+    }
+
+    #[test]
+    fn a_rewound_group_has_every_partition_and_nothing_that_only_the_newer_state_calls_done() {
+        let pinned = rewind(group(&[(0, 9), (1, 9), (2, 9), (3, 2)]), Some(&group(&[(0, 9), (1, 4), (3, 7)])));
+        let found = pinned.group.offsets.values().map(|it| (it.committed.offset.get(), it.committed.state.is_empty()));
+        assert_eq!(found.collect::<Vec<_>>(), [(9, false), (4, false), (0, true), (2, true)]);
+        assert_eq!(pinned.rewound.iter().map(|key| key.partition.get()).collect::<Vec<_>>(), [1, 2]);
+    }
 
     #[test]
     fn the_state_ends_with_the_restored_records() {

@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use busbar_machine::{
-    catalog::Catalog,
-    group::{SavedGroup, SavedGroups},
-};
+use busbar_machine::catalog::Catalog;
 use busbar_proto::{ErrorCode, Reason, Refusal, limits::TOPIC_NAME_BYTES_MAX};
 
 use super::{Dir, MANIFESTS, Tree, backups::Newest};
@@ -46,11 +43,18 @@ impl SourceCluster {
         let catalog = dir.catalog().newest_backup(Catalog::decode).await.map_err(|error| refusal(&error))?;
         let id = catalog.found.as_ref().and_then(|(catalog, _)| catalog.incarnation());
         let fault = match id {
-            Some(id) if Some(id) == choice.own => "this cluster's own directory: restore into another cluster".into(),
+            Some(id) if Some(id) == choice.own => {
+                "this cluster's own directory: restore into another cluster, or a deleted topic with --deleted".into()
+            }
             Some(id) if choice.wanted.is_some_and(|wanted| wanted != id) => format!("the directory of cluster {id}"),
             _ => return Ok(Self { dir, catalog }),
         };
         Err(Refusal::new(Reason::InvalidArgument, format!("{dir} is {fault}")))
+    }
+
+    /// A running cluster as its own source, for its deleted topics.
+    pub(crate) fn own(dir: Dir, catalog: Catalog, now_ms: i64) -> Self {
+        Self { dir, catalog: Newest { found: Some((catalog, now_ms)), damage: Vec::new() } }
     }
 
     /// The newest readable catalog, and when it was copied.
@@ -81,21 +85,6 @@ pub(crate) async fn newest_tree(dir: &Dir) -> Result<Newest<Tree>, BucketError> 
     dir.join(MANIFESTS).newest(|id| Tree::open(dir, MANIFESTS, id)).await
 }
 
-/// Passes each group in the newest readable backups of a cluster's shards to `visit`. Returns each shard's directory
-/// with the damage in it, and whether a backup was read.
-pub(crate) async fn visit_groups(
-    cluster: &Dir,
-    mut visit: impl FnMut(SavedGroup),
-) -> Result<Vec<(String, Newest<()>)>, BucketError> {
-    let mut shards = Vec::new();
-    for shard in cluster.groups().list_dirs().await? {
-        let Newest { found, damage } = cluster.groups().join(&shard).newest_backup(SavedGroups::decode).await?;
-        let found = found.map(|(SavedGroups(groups), _)| groups.into_iter().for_each(&mut visit));
-        shards.push((shard, Newest { found, damage }));
-    }
-    Ok(shards)
-}
-
 /// The error for an operator. Repeating the request at once would not help.
 pub(crate) fn refusal(error: &BucketError) -> Refusal {
     Refusal::new(Reason::FailedPrecondition, error.to_string())
@@ -110,7 +99,8 @@ async fn choose(root: &Dir, mut names: Vec<String>, choice: ClusterChoice<'_>) -
         return Ok(wanted.clone());
     }
     names.retain(|name| Some(name.as_str()) != choice.own);
-    let (mut clusters, more) = (Vec::new(), names.len().saturating_sub(LISTED_CLUSTERS_MAX));
+    let mut clusters = Vec::new();
+    let more = names.len().saturating_sub(LISTED_CLUSTERS_MAX);
     for name in names.into_iter().take(LISTED_CLUSTERS_MAX) {
         // Decoding a catalog is the costly part, and the age needs only the envelope.
         let newest = root.join(&name).catalog().newest_backup(|_| Ok(())).await.map_err(|error| refusal(&error))?;

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -18,6 +18,7 @@ use super::{Dir, cache::Cache};
 use crate::{
     config::Config,
     env::{Bucket, BucketError, Buckets, Clock, Tasks, bucket::Request},
+    telemetry::LogRateLimiter,
 };
 
 /// The most downloads in flight, and the most other requests. Neither kind can starve the other.
@@ -31,6 +32,14 @@ const REWRITES_MAX: usize = 2;
 const UPLOAD_KIB_MIN: usize = 256;
 /// How long a block that nobody has finished reading stays in the cache.
 const BLOCK_PROTECTION: Duration = Duration::from_secs(5);
+/// The time of a smaller transfer says nothing about the link's rate.
+const LARGE_BYTES: u64 = 64 << 10;
+/// A large transfer first gets this many times as long as the recent ones took.
+const TIME_MARGIN: u32 = 3;
+/// It gets at most this many times the timeout. With the defaults, that is an object in 4 h.
+const TIMEOUTS_MAX: u32 = 512;
+/// A directory that has no objects.
+const PROBED_DIR: &str = "probe";
 
 /// A kind of request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,11 +72,27 @@ pub struct RequestCounts {
     pub bytes: AtomicU64,
 }
 
+/// What a request is about.
+pub(super) struct Call<'a> {
+    pub(super) operation: Operation,
+    pub(super) dir: &'a Source,
+    /// The object or directory that an error names.
+    pub(super) name: String,
+    /// How many bytes it transfers; `None` if only the response tells.
+    pub(super) bytes: Option<u64>,
+}
+
 /// A node's access to buckets.
 pub struct RemoteStore {
     buckets: Arc<dyn Buckets>,
-    open: Mutex<BTreeMap<String, Arc<dyn Bucket>>>,
+    /// By URL, and whether it is opened for this cluster's own directory.
+    open: Mutex<BTreeMap<(String, bool), Arc<dyn Bucket>>>,
+    own_dir: OnceLock<Source>,
+    clock: Arc<dyn Clock>,
     timeout: Duration,
+    /// By operation: how long recent large transfers took for a KiB.
+    time_per_kib: Mutex<[Duration; 4]>,
+    slow_log: LogRateLimiter,
     downloads: Semaphore,
     other_requests: Semaphore,
     pub(crate) rewrites: Semaphore,
@@ -80,6 +105,10 @@ pub struct RemoteStore {
     counts: [RequestCounts; 4],
     /// How many downloads were missing or damaged.
     pub(crate) damaged: AtomicU64,
+    /// How many objects, manifests and backups this node has found lost, without a reader.
+    pub(crate) lost_objects: AtomicU64,
+    /// How many restores that this node has started leave something out.
+    pub(crate) incomplete_restores: AtomicU64,
     /// Since when each backup that is due has waited, in milliseconds since the Unix epoch.
     pending_backups: Mutex<Vec<i64>>,
 }
@@ -87,12 +116,17 @@ pub struct RemoteStore {
 impl RemoteStore {
     /// Uses the section `remote` of `config`, except for its URL. Downloads run in `tasks`.
     pub fn new(buckets: Arc<dyn Buckets>, config: &Config, clock: Arc<dyn Clock>, tasks: Tasks) -> Arc<Self> {
-        let (remote, eighth) = (&config.remote, config.remote.cache_bytes.as_usize() / 8);
+        let remote = &config.remote;
+        let eighth = remote.cache_bytes.as_usize() / 8;
         let upload_bytes = config.budgets().uploads;
         Arc::new(Self {
             buckets,
             open: Mutex::default(),
+            own_dir: OnceLock::new(),
+            clock: clock.clone(),
             timeout: remote.request_timeout_ms.duration(),
+            time_per_kib: Mutex::default(),
+            slow_log: LogRateLimiter::default(),
             downloads: Semaphore::new(REQUESTS_MAX),
             other_requests: Semaphore::new(REQUESTS_MAX),
             rewrites: Semaphore::new(REWRITES_MAX),
@@ -105,6 +139,8 @@ impl RemoteStore {
             manifests: Cache::new(eighth, Duration::ZERO, clock, tasks),
             counts: Default::default(),
             damaged: AtomicU64::new(0),
+            lost_objects: AtomicU64::new(0),
+            incomplete_restores: AtomicU64::new(0),
             pending_backups: Mutex::default(),
         })
     }
@@ -114,13 +150,22 @@ impl RemoteStore {
         Dir::new(self.clone(), Source { url: url.to_owned(), path: String::new() })
     }
 
+    /// This cluster's directory. Any other is opened as the source of a restore, even under the same URL.
+    pub(crate) fn own_dir(self: &Arc<Self>, url: &str, cluster_id: &str) -> Dir {
+        let dir = self.root(url).join(cluster_id);
+        if !cluster_id.is_empty() {
+            self.own_dir.get_or_init(|| Source::clone(dir.source()));
+        }
+        dir
+    }
+
     pub fn counts(&self, operation: Operation) -> &RequestCounts {
         &self.counts[operation as usize]
     }
 
     /// Checks a URL from outside. It sends no request, and the error does not repeat the URL.
     pub(crate) fn check(&self, url: &str) -> Result<(), BucketError> {
-        self.bucket(url).map(drop)
+        self.bucket(&Source { url: url.to_owned(), path: String::new() }).map(drop)
     }
 
     /// Records that a change waits for its backup, until the result is dropped.
@@ -139,46 +184,102 @@ impl RemoteStore {
         Reservation(self.upload_budget.clone().acquire_many_owned(kib).await.ok())
     }
 
-    fn bucket(&self, url: &str) -> Result<Arc<dyn Bucket>, BucketError> {
-        if url.is_empty() {
+    fn bucket(&self, dir: &Source) -> Result<Arc<dyn Bucket>, BucketError> {
+        if dir.url.is_empty() {
             return Err(BucketError::Unavailable("this node has no remote.url: set the same one on all nodes".into()));
         }
+        let is_own = self.own_dir.get().is_some_and(|own| own.url == dir.url && dir.path.starts_with(&own.path));
+        let key = (dir.url.clone(), is_own);
         let mut open = self.open.lock();
-        if let Some(bucket) = open.get(url) {
+        if let Some(bucket) = open.get(&key) {
             return Ok(bucket.clone());
         }
         if open.len() == OPEN_BUCKETS_MAX {
             open.clear();
         }
-        Ok(open.entry(url.to_owned()).insert_entry(self.buckets.open(url)?).get().clone())
+        let bucket = if is_own { self.buckets.open(&dir.url)? } else { self.buckets.open_source(&dir.url)? };
+        open.insert(key, bucket.clone());
+        Ok(bucket)
     }
 
-    /// Makes one request, within the limits. `name` is the object or directory that an error names.
+    /// Makes one request, within the limits.
+    ///
+    /// The progress of a transfer can't be seen, because the kernel buffers it. So one that times out while the bucket
+    /// still responds is taken for slow, and is repeated with twice the time.
     pub(super) async fn request<T, A: Sync>(
         &self,
-        (operation, url, name): (Operation, &str, &str),
+        call: Call<'_>,
         arguments: &A,
-        send: impl for<'a> FnOnce(&'a dyn Bucket, &'a A) -> Request<'a, T> + Send,
+        send: impl for<'a> Fn(&'a dyn Bucket, &'a A) -> Request<'a, T> + Send + Sync,
     ) -> Result<T, BucketError> {
-        let slots = if operation == Operation::Get { &self.downloads } else { &self.other_requests };
-        let sent = async {
-            let (bucket, _slot) = (self.bucket(url)?, slots.acquire().await);
-            send(&*bucket, arguments).await
-        };
-        let timed_out = |_| Err(BucketError::Unavailable(format!("no response within {:?}", self.timeout)));
-        let result = tokio::time::timeout(self.timeout, sent).await.unwrap_or_else(timed_out);
-        self.counts(operation).requests.fetch_add(1, Relaxed);
-        result.map_err(|error| {
-            self.counts(operation).failures.fetch_add(1, Relaxed);
-            match error {
-                BucketError::Missing(_) => BucketError::Missing(format!("{name} is missing")),
-                BucketError::Damaged(cause) => BucketError::Damaged(format!("{name} is damaged: {cause}")),
-                BucketError::Unavailable(cause) => {
-                    BucketError::Unavailable(format!("can't {} {name}: {cause}", operation.name()))
+        let Call { operation, name, .. } = &call;
+        let slots = if *operation == Operation::Get { &self.downloads } else { &self.other_requests };
+        let counts = self.counts(*operation);
+        let mut limit = self.first_limit(&call);
+        let error = loop {
+            let began = self.clock.now();
+            let sent = async {
+                let bucket = self.bucket(call.dir)?;
+                let _slot = slots.acquire().await;
+                send(&*bucket, arguments).await
+            };
+            let response = tokio::time::timeout(limit, sent).await;
+            counts.requests.fetch_add(1, Relaxed);
+            let failure = match response {
+                Ok(Ok(value)) => {
+                    self.note_time(&call, self.clock.now().saturating_duration_since(began));
+                    return Ok(value);
                 }
+                Ok(Err(error)) => Some(error),
+                Err(_) => None,
+            };
+            counts.failures.fetch_add(1, Relaxed);
+            if let Some(error) = failure {
+                break error;
+            }
+            if !self.may_be_slow(&call, limit).await {
+                break BucketError::Unavailable(format!("no response within {limit:?}"));
+            }
+            if let Some(count) = self.slow_log.note(self.clock.now()) {
+                tracing::warn!(object = name, ?limit, count, "the link to the bucket is slow; retrying with more time");
+            }
+            limit *= 2;
+        };
+        Err(match error {
+            BucketError::Missing(_) => BucketError::Missing(format!("{name} is missing")),
+            BucketError::Damaged(cause) => BucketError::Damaged(format!("{name} is damaged: {cause}")),
+            BucketError::Unavailable(cause) => {
+                BucketError::Unavailable(format!("can't {} {name}: {cause}", operation.name()))
             }
         })
     }
+
+    fn first_limit(&self, call: &Call<'_>) -> Duration {
+        let expected = self.time_per_kib.lock()[call.operation as usize].saturating_mul(large_kib(call).unwrap_or(0));
+        expected.saturating_mul(TIME_MARGIN).clamp(self.timeout, self.timeout.saturating_mul(TIMEOUTS_MAX))
+    }
+
+    /// The estimate rises at once and falls slowly, because the link is shared by a varying number of transfers.
+    fn note_time(&self, call: &Call<'_>, took: Duration) {
+        let Some(kib) = large_kib(call) else { return };
+        let estimate = &mut self.time_per_kib.lock()[call.operation as usize];
+        *estimate = (took / kib).max(*estimate - *estimate / 8);
+    }
+
+    /// Whether a request that has exceeded `limit` deserves more time.
+    async fn may_be_slow(&self, call: &Call<'_>, limit: Duration) -> bool {
+        let is_small = call.bytes.is_some_and(|bytes| bytes < LARGE_BYTES);
+        if is_small || limit > self.timeout.saturating_mul(TIMEOUTS_MAX / 2) {
+            return false;
+        }
+        let Ok(bucket) = self.bucket(call.dir) else { return false };
+        matches!(tokio::time::timeout(self.timeout, bucket.list(PROBED_DIR, None)).await, Ok(Ok(_)))
+    }
+}
+
+fn large_kib(call: &Call<'_>) -> Option<u32> {
+    let bytes = call.bytes.filter(|bytes| *bytes >= LARGE_BYTES)?;
+    Some(u32::try_from(bytes / 1024).unwrap_or(u32::MAX))
 }
 
 /// See [`RemoteStore::pending_backup`].

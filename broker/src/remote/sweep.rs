@@ -2,33 +2,38 @@
 //!
 //! Every manifest after a committed one has only that one's objects, and newer ones. So whatever is older than a
 //! committed manifest and not in it is garbage: replaced, expired, or left by a writer that failed. That holds on any
-//! node and at any later time, so a sweep needs no fencing.
+//! node and at any later time, so a sweep needs no fencing. But it holds only within one history: the caller has just
+//! looked for another.
 
 use std::collections::BTreeSet;
 
 use busbar_machine::remote::{ObjectId, PartKind};
 use busbar_planted::{Bug, planted};
 
-use super::{DIVERGED, Dir, MANIFESTS, OBJECTS, Tree};
-use crate::env::{BucketError, bucket::LIST_NAMES_MAX};
+use super::{DIVERGED, Inventory, MANIFESTS, OBJECTS, Tree};
+use crate::env::BucketError;
 
-/// Sweeps around a manifest that was committed. Returns the number of objects that it needs. Cancel safe.
-pub(crate) async fn sweep(committed: &Tree) -> Result<usize, BucketError> {
-    let (dir, id) = (committed.dir(), committed.manifest().id);
+/// Sweeps around a manifest that was committed. It deletes only what the caller has listed. Cancel safe.
+pub(crate) async fn sweep(committed: &Tree, manifests: &[ObjectId], objects: &Inventory) -> Result<(), BucketError> {
+    let dir = committed.dir();
+    let id = committed.manifest().id;
+    // A lost manifest may come back, after a restore of the bucket. The ones before it may be all that does.
+    let lost = committed.manifest().placeholder().map(|part| part.place.object);
+    let old: Vec<_> = manifests.iter().copied().filter(|other| *other < id && Some(*other) > lost).collect();
     // Manifests go first, so that none is left without its objects.
-    delete_if(&dir.join(MANIFESTS), |other| other < id).await?;
-    let (mut needed, mut diverged) = (Needed::default(), Vec::new());
+    dir.join(MANIFESTS).delete(&old).await?;
+    let mut needed = Needed::default();
     needed.add(committed).await?;
-    dir.join(DIVERGED).visit(|name| diverged.extend(name.parse::<ObjectId>())).await?;
-    for id in diverged {
+    for id in dir.join(DIVERGED).names::<ObjectId>().await? {
         match Tree::open(dir, DIVERGED, id).await {
             Ok(tree) => needed.add(&tree).await?,
             Err(error) => needed.add_unreadable(id, error)?,
         }
     }
-    let is_garbage = |object| (object < id || planted(Bug::SweepNewObjects)) && !needed.contains(object);
-    delete_if(&dir.join(OBJECTS), is_garbage).await?;
-    needed.unreadable.map_or(Ok(needed.objects.len()), |(_, error)| Err(error))
+    let is_garbage = |object: &ObjectId| (*object < id || planted(Bug::SweepNewObjects)) && !needed.contains(*object);
+    let garbage: Vec<_> = objects.ids().filter(is_garbage).collect();
+    dir.join(OBJECTS).delete(&garbage).await?;
+    needed.unreadable.map_or(Ok(()), |(_, error)| Err(error))
 }
 
 /// The objects that stay.
@@ -71,18 +76,5 @@ impl Needed {
             self.unreadable = Some((id, error));
         }
         Ok(())
-    }
-}
-
-async fn delete_if(dir: &Dir, is_garbage: impl Fn(ObjectId) -> bool) -> Result<(), BucketError> {
-    let mut after = None;
-    loop {
-        let mut names = dir.list_after(after).await?;
-        after = names.last().cloned().filter(|_| names.len() == LIST_NAMES_MAX);
-        names.retain(|name| name.parse().is_ok_and(&is_garbage));
-        dir.delete(&names).await?;
-        if after.is_none() {
-            return Ok(());
-        }
     }
 }

@@ -62,19 +62,6 @@ impl Tree {
         Self { dir, manifest: Arc::new(manifest) }
     }
 
-    /// The highest id among the manifests in a Raft group's `dir`.
-    pub async fn newest_id(dir: &Dir) -> Result<Option<ObjectId>, BucketError> {
-        let mut newest = None;
-        dir.join(MANIFESTS).visit(|name| newest = newest.max(name.parse().ok())).await?;
-        Ok(newest)
-    }
-
-    /// The tree of the newest manifest in a Raft group's `dir`; `None` if it has none.
-    pub async fn newest(dir: &Dir) -> Result<Option<Self>, BucketError> {
-        let Some(id) = Self::newest_id(dir).await? else { return Ok(None) };
-        Self::open(dir, MANIFESTS, id).await.map(Some)
-    }
-
     /// The tree of one manifest in `subdir`, which is [`MANIFESTS`] or [`super::DIVERGED`].
     pub async fn open(dir: &Dir, subdir: &str, id: ObjectId) -> Result<Self, BucketError> {
         Ok(Self { dir: dir.clone(), manifest: load_manifest(dir.join(subdir), id).await? })
@@ -96,7 +83,7 @@ impl Tree {
     }
 
     /// The directory of the Raft group that has the object of `place`.
-    fn dir_of(&self, place: &Place) -> Result<Dir, BucketError> {
+    pub(super) fn dir_of(&self, place: &Place) -> Result<Dir, BucketError> {
         let Some(at) = place.source.checked_sub(1) else { return Ok(self.dir.clone()) };
         match self.manifest.sources.get(at as usize) {
             Some(source) => Ok(Dir::new(self.dir.store().clone(), source.clone())),
@@ -121,9 +108,34 @@ impl Tree {
 
     /// What a footer or an index lists, as the manifest would list it.
     pub(crate) async fn children(&self, part: &Part) -> Result<Vec<Part>, BucketError> {
-        let end_of = |partition| part.extent(partition).map_or(Offset::ZERO, |extent| extent.end);
-        let child = |child: &Part| child.clone().seen_from(part.place.source).clipped(end_of);
+        let child = |child: &Part| child.clone().seen_from(part.place.source).clipped(|it| part.end_of(it));
         Ok(self.list(&part.place).await?.iter().filter_map(child).collect())
+    }
+
+    /// Reads a footer or an index past the cache. It ends its object, so that is there in its full length.
+    pub(super) async fn probe(&self, part: &Part) -> Result<(), BucketError> {
+        load_place(&self.dir_of(&part.place)?, &part.place).await.map(drop)
+    }
+
+    /// Whether `wanted` may be below `part`.
+    pub(super) fn may_list(&self, part: &Part, wanted: &Part) -> bool {
+        let overlaps =
+            |it: &Extent| part.extent(it.partition).is_some_and(|own| own.start < it.end && it.start < own.end);
+        part.kind == PartKind::Index && self.manifest.needs(part) && wanted.extents.iter().any(overlaps)
+    }
+
+    /// The part in the place of `wanted`, as far as this tree uses it.
+    pub(crate) async fn find_part(&self, wanted: &Part) -> Result<Option<Part>, BucketError> {
+        let mut stack = self.manifest.roots.clone();
+        while let Some(part) = stack.pop() {
+            if part.place == wanted.place {
+                return Ok(Some(part));
+            }
+            if self.may_list(&part, wanted) {
+                stack.extend(self.children(&part).await?);
+            }
+        }
+        Ok(None)
     }
 
     /// Visits a partition's parts in offset order, and descends into those that `enters`. Returns the first block that
@@ -292,7 +304,15 @@ async fn load_manifest(dir: Dir, id: ObjectId) -> Result<Arc<Manifest>, BucketEr
     }
 }
 
+/// The error for the records that a placeholder stands for.
+pub(super) fn lost_manifest(dir: &Dir, id: ObjectId) -> BucketError {
+    BucketError::Missing(format!("{} is missing", dir.join(MANIFESTS).join(id)))
+}
+
 async fn load_place(dir: &Dir, place: &Place) -> Result<Bytes, BucketError> {
+    if let Some(id) = place.lost_manifest() {
+        return Err(lost_manifest(dir, id));
+    }
     verified(dir, place, dir.get_range(&object_name(place), place.position..place.end()).await?)
 }
 

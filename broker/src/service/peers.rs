@@ -10,8 +10,8 @@ use busbar_machine::{
     transaction::{Call, Reply},
 };
 use busbar_peer::{
-    Checkpoint, Cleaned, DropFormerRequest, FetchEntriesRequest, FetchEntriesResponse, GetStopStateResponse,
-    JoinRequest, JoinResponse, Leaders as LeaderReport,
+    Checkpoint, Cleaned, DescribeUploadsResponse, DropFormerRequest, FetchEntriesRequest, FetchEntriesResponse,
+    GetStopStateResponse, JoinRequest, JoinResponse, Leaders as LeaderReport,
 };
 use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Offset, PartitionId, Reason, Refusal, TopicId, v1};
 use busbar_storage::LogEngine;
@@ -25,12 +25,9 @@ use super::{
     queues, replica_states, validate,
 };
 use crate::{
-    cluster::{LocalNode, read_barrier},
+    cluster::{LocalNode, read_barrier, uploads},
     controller::{quotas, stale_replica, tombstones, transactions},
-    raft::{
-        network::{PeerHooks, rpc_client::Callee},
-        recovery::repair,
-    },
+    raft::{network::PeerHooks, recovery::repair},
 };
 
 /// Handles requests from peers. The peer listener starts before the rest of the node, so until [`PeerHandler::attach`]
@@ -62,14 +59,6 @@ fn attached(cell: &OnceCell<Arc<LocalNode>>) -> Result<Arc<LocalNode>, Refusal> 
 fn serving(cell: &OnceCell<Arc<LocalNode>>) -> Result<Arc<LocalNode>, Refusal> {
     let local = attached(cell)?;
     local.refusal_to_serve().map_or(Ok(local), |reason| Err(Refusal::new(Reason::ShuttingDown, reason)))
-}
-
-/// The addresses of a registered node.
-pub(super) fn callee(local: &LocalNode, node: NodeId) -> Option<Callee> {
-    let (client_address, registered) = local
-        .catalog
-        .read(|catalog| catalog.nodes().get(node).map(|found| (found.address.clone(), found.peer_address.clone())))?;
-    Some(Callee { node, peer_address: local.addresses.get(node).unwrap_or(registered), client_address })
 }
 
 fn topic_id(bytes: &[u8]) -> Result<TopicId, Refusal> {
@@ -154,6 +143,10 @@ impl PeerHooks for PeerHandler {
     fn describe_replicas(&self, topic: &[u8]) -> Result<v1::DescribeReplicasResponse, Refusal> {
         let topic = (!topic.is_empty()).then(|| topic_id(topic)).transpose()?;
         Ok(v1::DescribeReplicasResponse { replicas: replica_states::local_states(&*serving(&self.local)?, topic) })
+    }
+
+    fn describe_uploads(&self) -> Result<DescribeUploadsResponse, Refusal> {
+        Ok(uploads::describe(&*serving(&self.local)?))
     }
 
     fn list_groups(&self) -> Result<v1::ListGroupsResponse, Refusal> {

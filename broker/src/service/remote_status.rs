@@ -33,8 +33,10 @@ pub(super) fn of_topic(node: &LocalNode, topic: TopicId, config: &TopicConfig) -
 }
 
 fn of_set(set: &Arc<PartitionSet>, now_ms: i64) -> ops::RemoteGroupStatus {
-    let (status, mut wire) = (set.remote().status.lock().clone(), ops::RemoteGroupStatus::default());
-    (wire.upload_lag_ms, wire.bytes) = (status.lag_ms(now_ms), status.bytes);
+    let status = set.remote().status.lock().clone();
+    let mut wire = ops::RemoteGroupStatus::default();
+    wire.upload_lag_ms = status.lag_ms(now_ms);
+    wire.bytes = status.bytes;
     wire.reads_source = set.remote().reads_source(&set.config());
     wire.partitions = set.replicas().iter().map(|replica| of_partition(replica)).collect();
     for (job, message) in status.failures {

@@ -12,7 +12,6 @@ use busbar_proto::{NodeId, PartitionId, TopicId, v1};
 use bytes::Bytes;
 use futures::future::join_all;
 
-use super::peers;
 use crate::cluster::{LocalNode, LocalReplica, in_sync, quorum};
 
 const GATHER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -71,7 +70,7 @@ pub(super) fn group_state(local: &LocalNode, replica: &LocalReplica) -> v1::Repl
 pub(super) async fn gather(local: &LocalNode, topic: Option<TopicId>) -> Gathered {
     let topic_id = topic.map(|id| Bytes::copy_from_slice(id.as_bytes())).unwrap_or_default();
     let nodes: Vec<NodeId> = local.catalog.read(|catalog| catalog.nodes().ids().collect());
-    let others = nodes.into_iter().filter(|node| *node != local.id()).filter_map(|node| peers::callee(local, node));
+    let others = nodes.into_iter().filter(|node| *node != local.id()).filter_map(|node| local.callee(node));
     let calls = others.map(|callee| {
         let topic_id = topic_id.clone();
         async move { (callee.node, local.rpc.describe_replicas(&callee, topic_id, GATHER_TIMEOUT).await) }

@@ -11,7 +11,6 @@ use std::{
 use busbar_proto::{GroupId, NodeId};
 use futures::future::join_all;
 
-use super::peers::callee;
 use crate::{
     cluster::{LocalNode, quorum::is_quorum},
     raft::GroupHandle,
@@ -79,7 +78,7 @@ async fn ask_peers(local: &LocalNode, last_contacts: &mut BTreeMap<NodeId, Insta
         if !local.is_in_contact(node) {
             return Some((node, Peer::Uncertain));
         }
-        let peer = match local.rpc.stop_state(&callee(local, node)?).await {
+        let peer = match local.rpc.stop_state(&local.callee(node)?).await {
             Ok(Some(state)) if state.is_leaving => Peer::Leaving,
             Ok(Some(state)) if !state.has_caught_up => Peer::Uncertain,
             Ok(_) => Peer::Serving,

@@ -97,6 +97,8 @@ rpcs! {
     RestoresClient::new {
         start_restore(ops::StartRestoreRequest) -> ops::StartRestoreResponse;
         list_restores(ops::ListRestoresRequest) -> ops::ListRestoresResponse;
+        restore(ops::RestoreRequest) -> ops::StartRestoreResponse;
+        take_over_bucket(ops::TakeOverBucketRequest) -> ops::TakeOverBucketResponse;
     }
     TopicsClient::new {
         create_topic(ops::CreateTopicRequest) -> v1::CreateTopicResponse;

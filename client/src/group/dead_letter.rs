@@ -44,10 +44,11 @@ pub enum Expired {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum DeadLetterPolicy {
     /// They go to the topic `<topic>.dlq`. If it is missing, it is created with the source topic's partition count,
-    /// replica count and durability.
+    /// replica count and durability. It has remote storage if the source has.
     #[default]
     Default,
-    /// They go to this topic, which must exist.
+    /// They go to this topic, which must exist. If the source has remote storage, the member turns it on for this topic
+    /// too, or logs a warning if it may not.
     Topic(String),
     /// They are dropped and counted.
     Off,
@@ -80,6 +81,9 @@ impl DlqProducers {
             };
             dead_letter_topic::check_unread(topics, &name)?;
             let created_if_missing = *policy == DeadLetterPolicy::Default;
+            if !created_if_missing {
+                Box::pin(dead_letter_topic::back_up(cluster, topic, &name)).await;
+            }
             let producer = match ProducerBuilder::new(cluster.clone(), name.clone()).addressed().build().await {
                 Err(error) if created_if_missing && error.reason() == Some(Reason::UnknownTopic) => {
                     dead_letter_topic::create(cluster, topic, &name).await?;

@@ -118,6 +118,21 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} can't serve records, because an object in the bucket is damaged or missing."
+      - alert: BusbarBucketLosesObjects
+        expr: sum by (job) (increase(busbar_remote_lost_objects_total[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The bucket has lost objects. Something other than Busbar deletes or changes them."
+      - alert: BusbarRecordsLostInBucket
+        expr: sum by (job) (busbar_remote_lost_offsets) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The bucket has lost {{ $value }} offsets that no node has."
+      - alert: BusbarOtherHistoryInBucket
+        expr: max by (job) (busbar_remote_other_history) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Another history of this cluster has written to its bucket. Nothing is uploaded, and the disks fill."
 
   - name: busbar-certificates
     rules:

@@ -98,6 +98,18 @@ bugs! {
     SweepNewObjects = "sweep-new-objects",
     /// Aborted batches are uploaded like committed ones.
     UploadAborted = "upload-aborted",
+    /// Records leave the replicas without a look at their object in the bucket.
+    TrimUnseenCopy = "trim-unseen-copy",
+    /// A cluster takes every name under its prefix for its own.
+    IgnoreOtherHistory = "ignore-other-history",
+    /// A sweep does not notice that objects are missing.
+    OverlookLostObjects = "overlook-lost-objects",
+    /// A restore does not check that the objects of its manifests are there.
+    RestoreUnchecked = "restore-unchecked",
+    /// A restore takes the newest offsets, whatever records the bucket has.
+    RestoreSkipsWork = "restore-skips-work",
+    /// A manifest is stored before the replicas of a topic that acknowledges from memory have synced its records.
+    UploadBeforeSync = "upload-before-sync",
 }
 
 static HAS_SMALL_BOUNDS: AtomicBool = AtomicBool::new(false);

@@ -7,6 +7,7 @@ mod nodes;
 mod rebalance;
 mod recover;
 mod status;
+mod take_over;
 mod wait;
 
 use std::process::ExitCode;
@@ -37,6 +38,8 @@ enum Command {
     Remove(nodes::NodeArgs),
     /// Make one stopped node a cluster of its own, after most nodes are lost for good; records may be lost
     Recover(recover::RecoverArgs),
+    /// Let this cluster write to its bucket again, after it has met another history there
+    TakeOverBucket(take_over::TakeOverArgs),
 }
 
 #[derive(clap::Args)]
@@ -56,6 +59,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
         Command::Undrain(args) => nodes::undrain(args).await?,
         Command::Remove(args) => nodes::remove(args).await?,
         Command::Recover(args) => recover::run(&args)?,
+        Command::TakeOverBucket(args) => take_over::run(args).await?,
     }
     Ok(ExitCode::SUCCESS)
 }

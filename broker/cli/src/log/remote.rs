@@ -45,7 +45,8 @@ impl RemoteArgs {
     ) -> anyhow::Result<(SourceCluster, Vec<RemoteGroup>)> {
         let url = self.remote.as_deref().unwrap_or_default();
         let config = self.config.load(url)?;
-        let store = RemoteStore::new(bucket::buckets(&config.remote), &config, Arc::new(SystemClock), Tasks::new());
+        let buckets = Arc::new(bucket::own_buckets(&config.remote));
+        let store = RemoteStore::new(buckets, &config, Arc::new(SystemClock), Tasks::new());
         let choice = ClusterChoice { wanted: self.cluster.as_deref(), own: None, now_ms: SystemClock.unix_ms() };
         let source = SourceCluster::find(&store.root(url), choice).await.map_err(|refusal| anyhow!(refusal.message))?;
         let mut groups = remote_groups(&source, topic).await.map_err(|cause| anyhow!(cause))?;

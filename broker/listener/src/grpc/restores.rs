@@ -6,7 +6,8 @@ use busbar_broker::service::Broker;
 use busbar_proto::{
     limits::MESSAGE_BYTES_MAX,
     ops::{
-        ListRestoresRequest, ListRestoresResponse, StartRestoreRequest, StartRestoreResponse,
+        ListRestoresRequest, ListRestoresResponse, RestoreRequest, StartRestoreRequest, StartRestoreResponse,
+        TakeOverBucketRequest, TakeOverBucketResponse,
         restores_server::{Restores, RestoresServer},
     },
 };
@@ -33,8 +34,25 @@ impl Restores for RestoresService {
         &self,
         request: Request<StartRestoreRequest>,
     ) -> Result<Response<StartRestoreResponse>, Status> {
+        let (context, plain) = convert::split(request);
+        let mut request = RestoreRequest::default();
+        request.url = plain.url;
+        request.cluster_id = plain.cluster_id;
+        request.topics = plain.topics;
+        Ok(Response::new(self.broker.restores.start(&context, request).await?))
+    }
+
+    async fn restore(&self, request: Request<RestoreRequest>) -> Result<Response<StartRestoreResponse>, Status> {
         let (context, request) = convert::split(request);
         Ok(Response::new(self.broker.restores.start(&context, request).await?))
+    }
+
+    async fn take_over_bucket(
+        &self,
+        request: Request<TakeOverBucketRequest>,
+    ) -> Result<Response<TakeOverBucketResponse>, Status> {
+        let (context, request) = convert::split(request);
+        Ok(Response::new(self.broker.restores.take_over(&context, request.dry_run).await?))
     }
 
     async fn list_restores(

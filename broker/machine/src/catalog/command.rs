@@ -227,6 +227,8 @@ pub enum Command {
     Restore(super::RestoreCommand),
     /// Records that a deleted topic has nothing left in the bucket.
     ForgetTopic(TopicId),
+    /// Changes the cluster's standing in its bucket.
+    Bucket(super::BucketCommand),
     /// Allocates a block of producer ids.
     AllocateProducerIds {
         /// The size of the block.
@@ -351,7 +353,7 @@ pub enum Outcome {
     },
     /// The entity's configs are as requested.
     EntityConfigured,
-    /// The step of a restore or a deletion is recorded, or is obsolete.
+    /// The step of a restore, a deletion or a take-over is recorded, or is obsolete.
     Recorded,
     /// A block of producer ids is allocated to the proposer.
     ProducerIds {
@@ -382,7 +384,9 @@ impl Command {
     /// so that each new command states its level.
     pub fn required_level(&self) -> FeatureLevel {
         match self {
-            Self::Restore(_) | Self::ForgetTopic(_) => FeatureLevel::V8,
+            Self::Bucket(_) => FeatureLevel::V9,
+            Self::Restore(command) => command.required_level(),
+            Self::ForgetTopic(_) => FeatureLevel::V8,
             Self::CreateTopic { config, .. } if config.needs_level_8() => FeatureLevel::V8,
             Self::ReconfigureTopic(wanted) if wanted.config.needs_level_8() => FeatureLevel::V8,
             Self::CreateTopic { name, .. } if super::topics::was_reserved(name) => FeatureLevel::V5,

@@ -8,41 +8,76 @@ use std::collections::BTreeMap;
 use busbar_proto::{Reason, Refusal, TopicId, limits};
 use serde::{Deserialize, Serialize};
 
-use super::{Topic, refusal};
+use super::{FeatureLevel, Topic, TopicDescription, refusal};
 
-/// Each with the first version of the catalog that lacks it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct DeletedTopics(BTreeMap<TopicId, u64>);
+/// The deleted topics that had remote storage.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DeletedTopics {
+    /// Each with the first version of the catalog that lacks it.
+    pub(super) versions: BTreeMap<TopicId, u64>,
+    /// Those that were deleted from feature level 9 on.
+    pub(super) restorable: BTreeMap<TopicId, RestorableTopic>,
+}
+
+/// What a restore needs of a deleted topic.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RestorableTopic {
+    /// The topic.
+    pub description: TopicDescription,
+    /// When the catalog's leader noticed the deletion, in milliseconds since the Unix epoch.
+    pub deleted_ms: Option<i64>,
+}
 
 impl DeletedTopics {
     /// The topics, each with the first version of the catalog that lacks it.
     pub fn iter(&self) -> impl Iterator<Item = (TopicId, u64)> {
-        self.0.iter().map(|(id, version)| (*id, *version))
+        self.versions.iter().map(|(id, version)| (*id, *version))
     }
 
-    pub(super) fn is_unused(&self) -> bool {
-        self.0.is_empty()
+    /// The first version of the catalog that lacks a topic.
+    pub fn version_of(&self, id: TopicId) -> Option<u64> {
+        self.versions.get(&id).copied()
+    }
+
+    /// Those that a restore can bring back.
+    pub fn restorable(&self) -> &BTreeMap<TopicId, RestorableTopic> {
+        &self.restorable
     }
 
     /// Remembers a topic that is about to be deleted, if it has remote storage.
-    pub(super) fn add(&mut self, topic: &Topic, version: u64) -> Result<(), Refusal> {
+    pub(super) fn add(&mut self, topic: &Topic, version: u64, level: FeatureLevel) -> Result<(), Refusal> {
         if !topic.config.remote.is_enabled {
             return Ok(());
         }
-        if self.0.len() >= limits::TOPICS_MAX {
+        if self.versions.len() >= limits::TOPICS_MAX {
             let message = format!(
                 "{} deleted topics are not yet deleted in the bucket: check that the nodes reach it, and retry later",
-                self.0.len()
+                self.versions.len()
             );
             return Err(refusal(Reason::LimitReached, message));
         }
-        self.0.insert(topic.id, version);
+        self.versions.insert(topic.id, version);
+        if level >= FeatureLevel::V9 && !topic.config.remote.is_restoring {
+            let description = TopicDescription::of(topic);
+            self.restorable.insert(topic.id, RestorableTopic { description, deleted_ms: None });
+        }
         Ok(())
+    }
+
+    /// Gives this time to the deletions that have none. Returns whether there were any.
+    pub(super) fn date(&mut self, now_ms: i64) -> bool {
+        let mut is_changed = false;
+        for topic in self.restorable.values_mut().filter(|topic| topic.deleted_ms.is_none()) {
+            topic.deleted_ms = Some(now_ms);
+            is_changed = true;
+        }
+        is_changed
     }
 
     /// Returns whether it was there.
     pub(super) fn forget(&mut self, id: TopicId) -> bool {
-        self.0.remove(&id).is_some()
+        self.restorable.remove(&id);
+        self.versions.remove(&id).is_some()
     }
 }

@@ -33,11 +33,13 @@ pub enum FeatureLevel {
     V7 = 7,
     /// Remote storage, and restores from it.
     V8 = 8,
+    /// Histories in the bucket, offsets that name the records they need, and restores of deleted topics.
+    V9 = 9,
 }
 
 impl FeatureLevel {
     /// The highest level of this build.
-    pub const LATEST: Self = Self::V8;
+    pub const LATEST: Self = Self::V9;
 
     /// The highest level that this build shares with a node that reports `number`. A node that reports none sends 0.
     pub fn shared_with(number: u32) -> Self {
@@ -95,6 +97,7 @@ impl TryFrom<u32> for FeatureLevel {
             6 => Ok(Self::V6),
             7 => Ok(Self::V7),
             8 => Ok(Self::V8),
+            9 => Ok(Self::V9),
             _ => Err(format!(
                 "the cluster is at feature level {number}, and this version supports 1 to {}: upgrade this node",
                 Self::LATEST

@@ -13,6 +13,7 @@
 //! | [`Producers`] | producer ids and names |
 //! | [`EntityConfigs`] | Kafka's client quotas, and its configs of groups and brokers |
 //! | [`Restores`], [`DeletedTopics`] | the topics that come from a bucket, and those that are yet to leave it |
+//! | [`BucketState`] | which history may write to the bucket |
 //! | [`Users`], [`Acls`], [`Policies`] | what their names say |
 //!
 //! `rules` has the commands that involve several parts. `load`, `drain`, `replica_counts` and `planner` read a catalog
@@ -26,6 +27,7 @@
 //! [`Command::FinishMove`].
 
 mod acls;
+mod bucket;
 mod command;
 mod deleted_topics;
 mod drain;
@@ -65,8 +67,9 @@ pub use acls::{
     PatternType, Permission, PrincipalTag, RULES_MAX, RULES_PER_COMMAND_MAX, Requester, ResourceType, Right, Rights,
     Rule, RuleId, is_replay_producer,
 };
+pub use bucket::{BucketCommand, BucketState};
 pub use command::{Command, Outcome};
-pub use deleted_topics::DeletedTopics;
+pub use deleted_topics::{DeletedTopics, RestorableTopic};
 pub use entity_configs::{Entity, EntityChange, EntityConfigs, EntityValues, QueueTexts};
 pub use feature_level::FeatureLevel;
 pub use nodes::{ADDRESS_BYTES_MAX, NODE_ID_MAX, NODES_MAX, Node, Nodes};
@@ -78,7 +81,10 @@ pub use policies::{
 };
 pub use producers::{NamedProducer, PRODUCER_IDS_PER_BLOCK_MAX, Producers};
 pub use racks::{RACK_BYTES_MAX, Racks, check_rack};
-pub use restores::{Origin, Pin, Progress, RESTORE_CAUSE_BYTES_MAX, RestoreCommand, RestoredTopic, Restores};
+pub use restores::{
+    ObjectCheck, OffsetPin, Origin, Pin, Progress, RESTORE_CAUSE_BYTES_MAX, RestoreCommand, RestoredTopic, Restores,
+    TopicDescription,
+};
 pub use topics::{
     Changes, Cleanup, ConfigChange, Durability, GROUPS_TOPIC, Growth, MAX_BATCH_BYTES_MIN, NewTopic, PARTITIONS_MAX,
     Properties, RESERVED_NAMES, Reconfiguration, RemoteConfig, TimeConfig, Topic, TopicConfig, TopicKind, Topics,
@@ -103,6 +109,7 @@ pub struct Catalog {
     entity_configs: Arc<EntityConfigs>,
     restores: Restores,
     deleted_topics: DeletedTopics,
+    bucket: BucketState,
 }
 
 /// Distinguishes this cluster from others.
@@ -148,6 +155,7 @@ impl Catalog {
             entity_configs: Arc::default(),
             restores: Restores::default(),
             deleted_topics: DeletedTopics::default(),
+            bucket: BucketState::default(),
         }
     }
 
@@ -233,6 +241,11 @@ impl Catalog {
         &self.deleted_topics
     }
 
+    /// The cluster's standing in its bucket.
+    pub fn bucket(&self) -> &BucketState {
+        &self.bucket
+    }
+
     /// The set that a partition belongs to.
     pub fn set_of(&self, topic: TopicId, partition: PartitionId) -> Option<&PartitionSet> {
         self.placement.set(self.topics.by_id(topic)?.group_of(partition).ok()?)
@@ -305,6 +318,7 @@ impl Catalog {
             Command::ChangeUser(command) => self.change_user(command),
             Command::ConfigureEntity(change) => self.configure_entity(change),
             Command::Restore(command) => self.apply_restore(command),
+            Command::Bucket(command) => Ok(self.apply_to_bucket(command)),
             Command::ForgetTopic(id) => Ok(Applied::changed_if(self.deleted_topics.forget(id), Outcome::Recorded)),
             Command::AllocateProducerIds { count } => producers.allocate_block(count),
             Command::ClaimProducer { name, instance, renews, now_ms } => {

@@ -153,7 +153,7 @@ impl Catalog {
         }
         let topic = self.topics.require_user(name, expected)?;
         self.policies.check_topic_deletion(name)?;
-        self.deleted_topics.add(topic, self.version + 1)?;
+        self.deleted_topics.add(topic, self.version + 1, self.feature_level)?;
         self.placement.remove_sets(topic);
         let id = topic.id;
         self.restores.remove(id);

@@ -5,15 +5,15 @@
 //! ```
 //! Invariant: a decoded catalog satisfies every catalog invariant and encodes to the same bytes.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use busbar_proto::{GroupId, NodeId, ProducerId, TopicId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{
-    Acls, Catalog, DeletedTopics, EntityConfigs, FeatureLevel, Identity, NamedProducer, Node, Nodes, Owners,
-    PartitionSet, Placement, Policies, Producers, Rebalance, Restores, Topic, Topics, Users,
+    Acls, BucketState, Catalog, DeletedTopics, EntityConfigs, FeatureLevel, Identity, NamedProducer, Node, Nodes,
+    Owners, PartitionSet, Placement, Policies, Producers, Rebalance, RestorableTopic, Restores, Topic, Topics, Users,
 };
 use crate::codec::DecodeError;
 
@@ -89,13 +89,26 @@ struct Snapshot {
     entity_configs: EntityConfigs,
     #[serde(default, skip_serializing_if = "Restores::is_unused")]
     restores: Restores,
-    #[serde(default, skip_serializing_if = "DeletedTopics::is_unused")]
-    deleted_remote_topics: DeletedTopics,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    deleted_remote_topics: BTreeMap<TopicId, u64>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    restorable_topics: BTreeMap<TopicId, RestorableTopic>,
+    #[serde(default, skip_serializing_if = "BucketState::is_unused")]
+    bucket: BucketState,
 }
 
 impl Catalog {
     /// Encodes the whole state as a snapshot.
     pub fn encode(&self) -> Bytes {
+        self.encode_with(self.bucket.clone())
+    }
+
+    /// Encodes the state for a backup. That lacks the [`BucketState`], which each backup changes.
+    pub fn encode_backup(&self) -> Bytes {
+        self.encode_with(BucketState::default())
+    }
+
+    fn encode_with(&self, bucket: BucketState) -> Bytes {
         let (next_node_id, nodes, removed_nodes) = self.nodes.stored();
         let (topics, deleted_topics) = self.topics.stored();
         let (next_group_id, partitions, rebalance) = self.placement.stored();
@@ -120,7 +133,9 @@ impl Catalog {
             policies: self.policies.clone(),
             entity_configs: EntityConfigs::clone(&self.entity_configs),
             restores: self.restores.clone(),
-            deleted_remote_topics: self.deleted_topics.clone(),
+            deleted_remote_topics: self.deleted_topics.versions.clone(),
+            restorable_topics: self.deleted_topics.restorable.clone(),
+            bucket,
         })
     }
 
@@ -138,7 +153,7 @@ impl Catalog {
         let placement = Placement::restore(stored.next_group_id, stored.partitions, stored.rebalance)?;
         topics.restore_partitions(placement.sets())?;
         ensure(stored.restores.is_valid(&topics), "restores", "they contradict the topics")?;
-        let are_gone = stored.deleted_remote_topics.iter().all(|(id, _)| topics.by_id(id).is_none());
+        let are_gone = stored.deleted_remote_topics.keys().all(|id| topics.by_id(*id).is_none());
         ensure(are_gone, "deleted topics", "one exists")?;
         Ok(Self {
             cluster: stored.cluster,
@@ -153,7 +168,11 @@ impl Catalog {
             policies: stored.policies,
             entity_configs: stored.entity_configs.into(),
             restores: stored.restores,
-            deleted_topics: stored.deleted_remote_topics,
+            deleted_topics: DeletedTopics {
+                versions: stored.deleted_remote_topics,
+                restorable: stored.restorable_topics,
+            },
+            bucket: stored.bucket,
         })
     }
 }

@@ -18,6 +18,7 @@ use super::{
 use crate::{
     codec::{DecodeError, Reader, put_bytes, put_signed, put_unsigned},
     field::Field,
+    remote::Announcement,
     transaction::TransactionCommand,
 };
 
@@ -196,6 +197,8 @@ pub enum Command {
     Queue(Box<QueueCommand>),
     /// A group gets offsets from another cluster's backup. Needs feature level 8.
     Restore(Box<RestoreGroup>),
+    /// The leader is about to store a backup. Needs feature level 9.
+    Announce(Announcement),
 }
 
 impl Command {
@@ -260,6 +263,7 @@ impl Command {
             Self::Pending(command) => begin(&mut out, 17, &**command),
             Self::Queue(command) => begin(&mut out, 18, &**command),
             Self::Restore(command) => begin(&mut out, 19, &**command),
+            Self::Announce(announcement) => begin(&mut out, 20, announcement),
         }
         out.freeze()
     }
@@ -315,6 +319,7 @@ impl Command {
             17 => Self::Pending(Box::new(Field::get(&mut reader, "pending offsets")?)),
             18 => Self::Queue(Box::new(Field::get(&mut reader, "queue command")?)),
             19 => Self::Restore(Box::new(Field::get(&mut reader, "restored group")?)),
+            20 => Self::Announce(Field::get(&mut reader, "announcement")?),
             other => return Err(reader.invalid("kind", other)),
         };
         reader.finish()?;

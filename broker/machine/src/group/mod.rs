@@ -40,7 +40,10 @@ use std::collections::BTreeMap;
 
 use busbar_proto::{ClaimId, GroupName, MemberId, Reason, Refusal, TopicId};
 
-use crate::transaction::{self, Coordinator};
+use crate::{
+    remote::Lineage,
+    transaction::{self, Coordinator},
+};
 use membership::Membership;
 
 pub use canary::{Canary, CanaryRollback, CanaryRule};
@@ -92,6 +95,8 @@ pub enum Outcome {
     PendingChanged,
     /// The result of a queue's command.
     Queue(queue::Reply),
+    /// The backup is announced.
+    Announced,
     /// The command was rejected and changed nothing.
     Refused(Refusal),
 }
@@ -129,6 +134,7 @@ pub struct GroupShard {
     groups: BTreeMap<GroupName, Group>,
     markers: Markers,
     transactions: Coordinator,
+    lineage: Lineage,
 }
 
 impl Default for GroupShard {
@@ -152,6 +158,7 @@ impl GroupShard {
             groups: BTreeMap::new(),
             markers: Markers::default(),
             transactions: Coordinator::default(),
+            lineage: Lineage::default(),
         }
     }
 
@@ -174,6 +181,10 @@ impl GroupShard {
             Command::Pending(command) => pending::apply(self, *command),
             Command::Queue(command) => queue::apply(self, *command).map(Outcome::Queue),
             Command::Restore(command) => self.restore(*command),
+            Command::Announce(announcement) => {
+                self.lineage.announce(announcement);
+                Ok(Outcome::Announced)
+            }
             Command::RaiseLimits => {
                 self.limits = ShardLimits::RAISED;
                 Ok(Outcome::LimitsRaised)
@@ -199,6 +210,11 @@ impl GroupShard {
     /// The transactions that the shard coordinates.
     pub fn transactions(&self) -> &Coordinator {
         &self.transactions
+    }
+
+    /// The backups that its leaders have announced.
+    pub fn lineage(&self) -> &Lineage {
+        &self.lineage
     }
 
     /// The markers that its groups have received, from any coordinator.

@@ -12,10 +12,11 @@
 //!   for each group: assignment-due?(1)
 //!   transactions: raised-limits?(1) coordinator markers, and for each group its pending offsets
 //!   queues: for each group queue?(1) [ queue ]
+//!   lineage
 //! ```
 //! Version 2 adds `number`, 3 `claim-floor`, 4 `canaries`, 5 `kafka` and free-text names, 6 `assignment-due` and the
-//! raised limits, 7 `transactions`, and 8 `queues`. The lowest version that holds the state is written, so versions 4
-//! and 5 appear only from feature level 3 on, version 6 from level 5, version 7 from level 6, and version 8 from level 7.
+//! raised limits, 7 `transactions`, 8 `queues`, and 9 `lineage`. The lowest version that holds the state is written, so
+//! versions 4 and 5 appear only from feature level 3 on, 6 from level 5, 7 from level 6, 8 from level 7, and 9 from 9.
 //!
 //! Invariant: a decoded shard satisfies every invariant that can be checked from the bytes, and encodes to the same
 //! bytes.
@@ -45,6 +46,7 @@ const VERSION_WITH_KAFKA: u8 = 5;
 const VERSION_WITH_RAISED_LIMITS: u8 = 6;
 const VERSION_WITH_TRANSACTIONS: u8 = 7;
 const VERSION_WITH_QUEUES: u8 = 8;
+const VERSION_WITH_LINEAGE: u8 = 9;
 
 impl GroupShard {
     /// Encodes the whole state.
@@ -91,11 +93,17 @@ impl GroupShard {
                 group.queue().iter().for_each(|queue| queue.put(&mut out));
             }
         }
+        if version >= VERSION_WITH_LINEAGE {
+            self.lineage.put(&mut out);
+        }
         out.freeze()
     }
 
     /// The lowest format version that can represent the state.
     fn version(&self) -> u8 {
+        if !self.lineage.is_empty() {
+            return VERSION_WITH_LINEAGE;
+        }
         if self.groups.values().any(|group| group.queue().is_some()) {
             return VERSION_WITH_QUEUES;
         }
@@ -123,8 +131,8 @@ impl GroupShard {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(WHAT, bytes);
         let version = reader.byte("version")?;
-        if !(VERSION..=VERSION_WITH_QUEUES).contains(&version) {
-            let (found, known) = (version.into(), VERSION_WITH_QUEUES.into());
+        if !(VERSION..=VERSION_WITH_LINEAGE).contains(&version) {
+            let (found, known) = (version.into(), VERSION_WITH_LINEAGE.into());
             return Err(DecodeError::UnknownVersion { what: WHAT, found, known });
         }
         let is_numbered = version >= VERSION_WITH_NUMBERS;
@@ -166,6 +174,9 @@ impl GroupShard {
         }
         if version >= VERSION_WITH_QUEUES {
             shard.read_queues(&mut reader)?;
+        }
+        if version >= VERSION_WITH_LINEAGE {
+            shard.lineage = Field::get(&mut reader, "lineage")?;
         }
         // Each state has exactly one encoding.
         if version != shard.version() {

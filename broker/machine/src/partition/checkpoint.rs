@@ -7,13 +7,14 @@
 //! producers_max, idle_ms_max | log_time_ms | producer count, count x producer
 //! from version 2: fence count, count x fence | from 3: tombstone horizon, as in an entry's head
 //! version 4: the fields of `TransactionTable` | version 5: has_transactions u8 [those], the fields of `RemoteState`
+//! version 6: as 5, then the fields of `Lineage`, has_time u8 [the last uploaded append time]
 //! crc32 of all before, u32 big-endian
 //! producer = id (distance), epoch, epoch_records, log_time_ms - last_ms, recent count u8, first base_sequence,
 //!            count x (record_count, base_offset as the distance from the end of the one before)
 //! fence    = id (distance), epoch, since_ms - log_time_ms (signed)
 //! ```
 //! The encoder writes the lowest version that can represent the state: 1 without fences, 2 with fences, 3 with a
-//! tombstone horizon, 4 with transactions, 5 with remote storage.
+//! tombstone horizon, 4 with transactions, 5 with remote storage, 6 with its announcements or append times.
 //!
 //! `(index, next_offset)` relates the log to the offsets: the entry after `index` begins at `next_offset`.
 //!
@@ -35,8 +36,8 @@ use super::{
 };
 use crate::{
     codec::{DecodeError, Reader, put_signed, put_unsigned},
-    field::Field as _,
-    remote::RemoteState,
+    field::Field,
+    remote::{Lineage, RemoteState},
 };
 
 const WHAT: &str = "a partition checkpoint";
@@ -45,6 +46,7 @@ const VERSION_WITH_FENCES: u8 = 2;
 const VERSION_WITH_SETTLED: u8 = 3;
 const VERSION_WITH_TRANSACTIONS: u8 = 4;
 const VERSION_WITH_REMOTE: u8 = 5;
+const VERSION_WITH_LINEAGE: u8 = 6;
 const CRC_BYTES: usize = 4;
 /// Five fields, the count and one batch of three fields.
 const PRODUCER_BYTES_MIN: usize = 8;
@@ -57,6 +59,7 @@ impl PartitionMachine {
         let mut out = BytesMut::with_capacity(64 + 32 * self.producers.iter().len());
         let has_transactions = self.producers.transactions != TransactionTable::default();
         let version = match self.producers.fences().len() {
+            _ if self.has_lineage() => VERSION_WITH_LINEAGE,
             _ if self.remote.is_some() => VERSION_WITH_REMOTE,
             _ if has_transactions => VERSION_WITH_TRANSACTIONS,
             _ if self.horizon != TombstoneHorizon::default() => VERSION_WITH_SETTLED,
@@ -94,6 +97,10 @@ impl PartitionMachine {
             self.producers.transactions.put(&mut out);
         }
         self.remote.iter().for_each(|remote| remote.put(&mut out));
+        if version >= VERSION_WITH_LINEAGE {
+            self.lineage.put(&mut out);
+            self.last_uploaded_ms.put(&mut out);
+        }
         let crc = crc32fast::hash(&out);
         out.put_u32(crc);
         out.freeze()
@@ -112,8 +119,8 @@ impl PartitionMachine {
         }
         let mut reader = Reader::new(WHAT, body);
         let version = reader.byte("version")?;
-        if !(VERSION..=VERSION_WITH_REMOTE).contains(&version) {
-            let (found, known) = (version.into(), VERSION_WITH_REMOTE.into());
+        if !(VERSION..=VERSION_WITH_LINEAGE).contains(&version) {
+            let (found, known) = (version.into(), VERSION_WITH_LINEAGE.into());
             return Err(DecodeError::UnknownVersion { what: WHAT, found, known });
         }
         let applied = read_applied(&mut reader)?;
@@ -134,14 +141,36 @@ impl PartitionMachine {
         if planted(Bug::ForgetProducers) {
             producers = ProducerTable::new(producers.limits());
         }
-        let has_remote = version == VERSION_WITH_REMOTE;
+        let has_remote = version >= VERSION_WITH_REMOTE;
         if version == VERSION_WITH_TRANSACTIONS || (has_remote && reader.flag("transactions")?) {
             producers.transactions = TransactionTable::read(&mut reader, next_offset)?;
         }
         let local_start = Offset::new(log_start);
         let remote = has_remote.then(|| read_remote(&mut reader, local_start, next_offset)).transpose()?;
+        let has_lineage = version >= VERSION_WITH_LINEAGE;
+        let lineage = if has_lineage { Lineage::get(&mut reader, "lineage")? } else { Lineage::default() };
+        let last_uploaded_ms = if has_lineage { Field::get(&mut reader, "last uploaded time")? } else { None };
+        let machine = Self {
+            applied,
+            local_start,
+            next_offset,
+            rejected_entries,
+            producers,
+            horizon,
+            remote,
+            lineage,
+            last_uploaded_ms,
+        };
+        // Each state has exactly one encoding.
+        if has_lineage && !machine.has_lineage() {
+            return Err(reader.invalid("version", version));
+        }
         reader.finish()?;
-        Ok(Self { applied, local_start, next_offset, rejected_entries, producers, horizon, remote })
+        Ok(machine)
+    }
+
+    fn has_lineage(&self) -> bool {
+        !self.lineage.is_empty() || self.last_uploaded_ms.is_some()
     }
 }
 

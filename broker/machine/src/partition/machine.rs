@@ -23,7 +23,7 @@ use super::{
     transactions::{BatchStatus, OpenTransaction, TransactionDraft, TransactionError, Verified},
 };
 use crate::{
-    remote::{RemoteChange, RemoteState},
+    remote::{Lineage, RemoteChange, RemoteState},
     transaction::TransactionSerial,
 };
 
@@ -122,6 +122,8 @@ pub struct PartitionMachine {
     pub(super) producers: ProducerTable,
     pub(super) horizon: TombstoneHorizon,
     pub(super) remote: Option<RemoteState>,
+    pub(super) lineage: Lineage,
+    pub(super) last_uploaded_ms: Option<i64>,
 }
 
 impl Default for PartitionMachine {
@@ -146,6 +148,8 @@ impl PartitionMachine {
             producers: ProducerTable::new(limits),
             horizon: TombstoneHorizon::default(),
             remote: None,
+            lineage: Lineage::default(),
+            last_uploaded_ms: None,
         }
     }
 
@@ -208,6 +212,17 @@ impl PartitionMachine {
     /// What is in the bucket; `None` until the group has had a writer.
     pub fn remote(&self) -> Option<RemoteState> {
         self.remote
+    }
+
+    /// The manifests that the Raft group has announced. Only its first partition has them.
+    pub fn lineage(&self) -> &Lineage {
+        &self.lineage
+    }
+
+    /// The append time of the last uploaded batch, from feature level 9. Another history that has this batch has all
+    /// earlier ones too.
+    pub fn last_uploaded_ms(&self) -> Option<i64> {
+        self.last_uploaded_ms
     }
 
     /// The first offset that is retained and not yet in the bucket.
@@ -362,7 +377,18 @@ impl PartitionMachine {
         let after = RemoteState::after(self.remote, change).filter(|after| after.end <= self.next_offset);
         let Some(after) = after else { return Applied::NoChange };
         self.remote = Some(after);
-        let RemoteChange::Commit { local_start, .. } = change else { return Applied::RemoteChanged };
+        let local_start = match change {
+            RemoteChange::Claim { .. } => return Applied::RemoteChanged,
+            RemoteChange::Announce(announcement) => {
+                self.lineage.announce(announcement);
+                return Applied::RemoteChanged;
+            }
+            RemoteChange::Commit(upload) => upload.local_start,
+            RemoteChange::CommitBatches { upload, last_append_ms } => {
+                self.last_uploaded_ms = Some(last_append_ms);
+                upload.local_start
+            }
+        };
         let uploaded = if planted(Bug::TrimBeforeUpload) { self.next_offset } else { after.end };
         self.trim_local(local_start.min(uploaded).max(after.start)).unwrap_or(Applied::RemoteChanged)
     }

@@ -1,29 +1,50 @@
 //! A backup: a copy of the catalog, or of one shard's offsets, in the bucket.
 //!
 //! ```text
-//! backup = version u8 | written_ms | length, content | crc32 of all before, u32 big-endian
+//! backup = version u8 | written_ms | length, content | from version 2: needs | crc32 of all before, u32 big-endian
 //! ```
 
-use bytes::Bytes;
+use std::collections::BTreeMap;
 
-use super::manifest::{decode_checksummed, encode_checksummed};
-use crate::codec::DecodeError;
+use busbar_proto::{Offset, PartitionId, TopicId};
+use bytes::{BufMut as _, Bytes, BytesMut};
+
+use super::manifest::{checked_body, with_checksum};
+use crate::{
+    codec::{DecodeError, Reader},
+    field::Field,
+    group::PartitionKey,
+};
+
+const WHAT: &str = "the backup";
+const VERSION: u8 = 1;
+/// Needs feature level 9.
+const VERSION_WITH_NEEDS: u8 = 2;
 
 /// The envelope of a backup.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Backup {
     /// When the copy was made, in milliseconds since the Unix epoch.
     pub written_ms: i64,
     /// An encoded [`Catalog`](crate::catalog::Catalog) or [`SavedGroups`](crate::group::SavedGroups).
     pub content: Bytes,
+    /// For offsets: the high watermarks just after the copy. The results and dead letters of the work that the offsets
+    /// call done are below them, so a restore without those records would skip that work.
+    pub needs: RecordEnds,
 }
 
-fields!(Backup { written_ms, content });
-
 impl Backup {
-    /// Encodes the backup.
+    /// Encodes the backup, in the lowest version that holds it.
     pub fn encode(&self) -> Bytes {
-        encode_checksummed(self)
+        let has_needs = !self.needs.0.is_empty();
+        let mut out = BytesMut::new();
+        out.put_u8(if has_needs { VERSION_WITH_NEEDS } else { VERSION });
+        self.written_ms.put(&mut out);
+        self.content.put(&mut out);
+        if has_needs {
+            self.needs.0.put(&mut out);
+        }
+        with_checksum(out)
     }
 
     /// Decodes a backup that fills all of `bytes`.
@@ -31,6 +52,57 @@ impl Backup {
     /// # Errors
     /// The bytes are corrupt, or have an unknown version.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        decode_checksummed("the backup", bytes)
+        let mut reader = Reader::new(WHAT, checked_body(WHAT, bytes)?);
+        let version = reader.byte("version")?;
+        if !(VERSION..=VERSION_WITH_NEEDS).contains(&version) {
+            return Err(DecodeError::UnknownVersion {
+                what: WHAT,
+                found: version.into(),
+                known: VERSION_WITH_NEEDS.into(),
+            });
+        }
+        let written_ms = Field::get(&mut reader, "written_ms")?;
+        let content = Field::get(&mut reader, "content")?;
+        let needs = if version == VERSION { BTreeMap::new() } else { Field::get(&mut reader, "needs")? };
+        reader.finish()?;
+        Ok(Self { written_ms, content, needs: RecordEnds(needs) })
+    }
+}
+
+/// An offset for each of some partitions. That of any other is 0.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RecordEnds(BTreeMap<TopicId, BTreeMap<PartitionId, Offset>>);
+
+impl RecordEnds {
+    /// The end of a partition whose leader did not respond. No upload reaches it.
+    pub const UNKNOWN: Offset = Offset::new(u64::MAX);
+
+    /// Raises a partition's offset to `end`.
+    pub fn raise(&mut self, key: PartitionKey, end: Offset) {
+        if end > self.get(key) {
+            self.0.entry(key.topic).or_default().insert(key.partition, end);
+        }
+    }
+
+    /// A partition's offset.
+    pub fn get(&self, key: PartitionKey) -> Offset {
+        self.0.get(&key.topic).and_then(|ends| ends.get(&key.partition)).copied().unwrap_or_default()
+    }
+
+    /// The partitions whose offsets are not 0.
+    pub fn iter(&self) -> impl Iterator<Item = (PartitionKey, Offset)> {
+        self.0.iter().flat_map(|(&topic, ends)| {
+            ends.iter().map(move |(&partition, &end)| (PartitionKey { topic, partition }, end))
+        })
+    }
+
+    /// Whether no end is [`Self::UNKNOWN`].
+    pub fn are_known(&self) -> bool {
+        self.iter().all(|(_, end)| end != Self::UNKNOWN)
+    }
+
+    /// The first partition in which `stored` falls short, among the topics that `count`.
+    pub fn first_beyond(&self, stored: &Self, counts: impl Fn(TopicId) -> bool) -> Option<PartitionKey> {
+        self.iter().find(|(key, end)| *end > stored.get(*key) && counts(key.topic)).map(|(key, _)| key)
     }
 }

@@ -112,6 +112,11 @@ impl Place {
     pub fn end(&self) -> u64 {
         self.position.saturating_add(self.length)
     }
+
+    /// The manifest that it stands for, if it is the place of a [`Part::placeholder`].
+    pub fn lost_manifest(&self) -> Option<ObjectId> {
+        (self.position == u64::MAX).then_some(self.object)
+    }
 }
 
 /// What a part's bytes are.
@@ -155,6 +160,13 @@ impl Part {
         Self { place, kind, rank, has_foreign, extents: extents.into_values().collect() }
     }
 
+    /// Stands for the records of a manifest that the bucket has lost, so that newer ones can follow. Nothing can be read
+    /// from it. It is the first root, and no other has its rank, so it is never joined.
+    pub fn placeholder(manifest: ObjectId, extents: Vec<Extent>) -> Self {
+        let place = Place { source: 0, object: manifest, position: u64::MAX, length: 0, crc: 0 };
+        Self { place, kind: PartKind::Index, rank: u32::MAX, has_foreign: false, extents }
+    }
+
     /// What it has of one partition.
     pub fn extent(&self, partition: PartitionId) -> Option<&Extent> {
         self.extents.get(self.extents.binary_search_by_key(&partition, |extent| extent.partition).ok()?)
@@ -163,6 +175,11 @@ impl Part {
     /// The length of its blocks.
     pub fn bytes(&self) -> u64 {
         self.extents.iter().fold(0, |bytes, extent| bytes.saturating_add(extent.bytes))
+    }
+
+    /// The offset after its last one in a partition; 0 if it has none.
+    pub fn end_of(&self, partition: PartitionId) -> Offset {
+        self.extent(partition).map_or(Offset::ZERO, |extent| extent.end)
     }
 
     /// The part without the offsets from each partition's `end_of` on; `None` if nothing is left.
@@ -250,6 +267,11 @@ impl Manifest {
         part.extents.iter().any(|extent| extent.end > self.offsets_of(extent.partition).start)
     }
 
+    /// Its [`Part::placeholder`], while that has a retained record.
+    pub fn placeholder(&self) -> Option<&Part> {
+        self.roots.first().filter(|root| root.place.lost_manifest().is_some() && self.needs(root))
+    }
+
     /// Whether any record of `part` is deleted.
     pub fn has_deleted_in(&self, part: &Part) -> bool {
         part.extents.iter().any(|extent| extent.start < self.offsets_of(extent.partition).start)
@@ -257,7 +279,7 @@ impl Manifest {
 
     /// Encodes the manifest.
     pub fn encode(&self) -> Bytes {
-        encode_checksummed(self)
+        with_checksum(versioned(self))
     }
 
     /// Decodes a manifest that fills all of `bytes`.
@@ -265,7 +287,7 @@ impl Manifest {
     /// # Errors
     /// The bytes are corrupt, or have an unknown version.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        decode_checksummed(MANIFEST, bytes)
+        decode_versioned(MANIFEST, checked_body(MANIFEST, bytes)?)
     }
 }
 
@@ -283,20 +305,21 @@ pub fn decode_list(bytes: &[u8]) -> Result<Vec<Part>, DecodeError> {
     decode_versioned("the list of parts", bytes)
 }
 
-pub(super) fn encode_checksummed(value: &impl Field) -> Bytes {
-    let mut out = versioned(value);
+pub(super) fn with_checksum(mut out: BytesMut) -> Bytes {
     let crc = crc32fast::hash(&out);
     out.put_u32(crc);
     out.freeze()
 }
 
-pub(super) fn decode_checksummed<T: Field>(what: &'static str, bytes: &[u8]) -> Result<T, DecodeError> {
+/// The bytes before the checksum, if it matches.
+pub(super) fn checked_body<'a>(what: &'static str, bytes: &'a [u8]) -> Result<&'a [u8], DecodeError> {
     let (body, crc) = bytes.split_last_chunk().ok_or(DecodeError::Truncated { what, field: "checksum" })?;
-    let (found, computed) = (u32::from_be_bytes(*crc), crc32fast::hash(body));
+    let found = u32::from_be_bytes(*crc);
+    let computed = crc32fast::hash(body);
     if found != computed {
         return Err(DecodeError::Checksum { what, found, computed });
     }
-    decode_versioned(what, body)
+    Ok(body)
 }
 
 fn versioned(value: &impl Field) -> BytesMut {

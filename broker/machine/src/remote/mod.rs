@@ -11,12 +11,14 @@
 
 mod backup;
 mod block;
+mod lineage;
 mod manifest;
 mod object;
 mod state;
 
-pub use backup::Backup;
+pub use backup::{Backup, RecordEnds};
 pub use block::{LoggedBatch, frames, logged_batches};
+pub use lineage::{Announcement, Lineage};
 pub use manifest::{Extent, Manifest, ObjectId, OffsetRange, Part, PartKind, Place, Source, decode_list, encode_list};
 pub use object::{NewObject, ObjectWriter};
-pub use state::{RemoteChange, RemoteState};
+pub use state::{RemoteChange, RemoteState, Upload};

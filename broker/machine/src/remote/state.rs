@@ -9,7 +9,7 @@
 
 use busbar_proto::Offset;
 
-use super::ObjectId;
+use super::{Announcement, ObjectId};
 
 /// The replicated state of a partition whose Raft group has had a writer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +28,23 @@ pub struct RemoteState {
 
 fields!(RemoteState { epoch, manifest, start, end, latest_time_ms });
 
+/// One partition's part in a manifest that its writer has stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Upload {
+    /// The manifest, whose epoch must be the current one.
+    pub manifest: ObjectId,
+    /// The partition's first offset in it.
+    pub start: Offset,
+    /// The offset after its last one.
+    pub end: Offset,
+    /// Replicas may delete their records below this offset, and below `end`.
+    pub local_start: Offset,
+    /// The latest timestamp of those records.
+    pub latest_time_ms: i64,
+}
+
+fields!(Upload { manifest, start, end, local_start, latest_time_ms });
+
 /// An entry that changes a [`RemoteState`]. It needs feature level 8.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RemoteChange {
@@ -37,23 +54,24 @@ pub enum RemoteChange {
         epoch: u64,
     },
     /// The writer has stored a manifest.
-    Commit {
-        /// The manifest, whose epoch must be the current one.
-        manifest: ObjectId,
-        /// The partition's first offset in it.
-        start: Offset,
-        /// The offset after its last one.
-        end: Offset,
-        /// Replicas may delete their records below this offset, and below `end`.
-        local_start: Offset,
-        /// The latest timestamp of those records.
-        latest_time_ms: i64,
+    Commit(Upload),
+    /// The writer is about to store a manifest. With a higher epoch, this is its claim too. Only a Raft group's first
+    /// partition gets it. It needs feature level 9, like the next one.
+    Announce(Announcement),
+    /// The writer has stored a manifest with new batches of the partition.
+    CommitBatches {
+        /// As in [`Self::Commit`].
+        upload: Upload,
+        /// The append time of the last batch.
+        last_append_ms: i64,
     },
 }
 
 variants!(RemoteChange {
     1 => Claim { epoch },
-    2 => Commit { manifest, start, end, local_start, latest_time_ms },
+    2 => Commit(upload),
+    3 => Announce(announcement),
+    4 => CommitBatches { upload, last_append_ms },
 });
 
 impl RemoteState {
@@ -63,17 +81,27 @@ impl RemoteState {
         let before = before.unwrap_or(Self { epoch: 0, manifest: None, start: zero, end: zero, latest_time_ms: -1 });
         match change {
             RemoteChange::Claim { epoch } => (epoch > before.epoch).then_some(Self { epoch, ..before }),
-            RemoteChange::Commit { manifest, start, end, latest_time_ms, .. } => {
+            RemoteChange::Announce(Announcement { epoch, .. }) => {
+                (epoch >= before.epoch).then_some(Self { epoch, ..before })
+            }
+            RemoteChange::Commit(upload) | RemoteChange::CommitBatches { upload, .. } => {
                 // Records may have been deleted while the manifest was written.
-                let (start, latest_time_ms) = (start.max(before.start), latest_time_ms.max(before.latest_time_ms));
-                let after = Self { manifest: Some(manifest), start, end: end.max(start), latest_time_ms, ..before };
-                (manifest.epoch == before.epoch && after.manifest > before.manifest).then_some(after)
+                let start = upload.start.max(before.start);
+                let after = Self {
+                    epoch: before.epoch,
+                    manifest: Some(upload.manifest),
+                    start,
+                    end: upload.end.max(start),
+                    latest_time_ms: upload.latest_time_ms.max(before.latest_time_ms),
+                };
+                (upload.manifest.epoch == before.epoch && after.manifest > before.manifest).then_some(after)
             }
         }
     }
 
     /// Deletes the records below `start`.
     pub(crate) fn trim(&mut self, start: Offset) {
-        (self.start, self.end) = (self.start.max(start), self.end.max(start));
+        self.start = self.start.max(start);
+        self.end = self.end.max(start);
     }
 }

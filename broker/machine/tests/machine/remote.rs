@@ -3,8 +3,8 @@
 use busbar_machine::{
     partition::{Applied, BatchSummary, EntryHead, PartitionMachine},
     remote::{
-        LoggedBatch, Manifest, ObjectId, ObjectWriter, OffsetRange, Part, RemoteChange, Source, decode_list,
-        logged_batches,
+        Announcement, Lineage, LoggedBatch, Manifest, ObjectId, ObjectWriter, OffsetRange, Part, RemoteChange, Source,
+        Upload, decode_list, logged_batches,
     },
 };
 use busbar_proto::{Offset, PartitionId, Term, batch};
@@ -20,7 +20,7 @@ fn claim(epoch: u64) -> EntryHead {
 fn commit((epoch, number): (u64, u64), start: u64, end: u64, local_start: u64) -> EntryHead {
     let [start, end, local_start] = [start, end, local_start].map(Offset::new);
     let manifest = ObjectId { epoch, number };
-    EntryHead::Remote(RemoteChange::Commit { manifest, start, end, local_start, latest_time_ms: 5 })
+    EntryHead::Remote(RemoteChange::Commit(Upload { manifest, start, end, local_start, latest_time_ms: 5 }))
 }
 
 fn trim(log_start: u64) -> EntryHead {
@@ -77,6 +77,49 @@ fn a_replica_that_begins_with_a_checkpoint_has_the_same_log_start_once_it_has_ca
         entries[installed_after..].iter().for_each(|head| drop(machine.apply(log.next(1), head)));
         assert_eq!(starts(&machine), [10, 100, 100], "after {installed_after} entries");
     }
+}
+
+fn announcement(epoch: u64, number: u64) -> Announcement {
+    Announcement { epoch, number, take_overs: 0 }
+}
+
+#[test]
+fn a_copy_of_the_state_owns_only_what_was_announced_before_it() {
+    let mut log = Log::default();
+    let mut machine = filled(&mut log);
+    assert_eq!(machine.lineage().owns(ObjectId { epoch: 1, number: 1 }), None);
+    let upload = Upload {
+        manifest: ObjectId { epoch: 50, number: 4 },
+        start: Offset::ZERO,
+        end: Offset::new(9),
+        local_start: Offset::ZERO,
+        latest_time_ms: 5,
+    };
+    for (change, has_effect) in [
+        (RemoteChange::Announce(announcement(50, 0)), true),
+        (RemoteChange::Announce(announcement(50, 4)), true),
+        (RemoteChange::CommitBatches { upload, last_append_ms: 77 }, true),
+        (RemoteChange::Announce(announcement(90, 0)), true),
+        (RemoteChange::Announce(announcement(50, 6)), false),
+    ] {
+        let head = EntryHead::decode(&EntryHead::Remote(change).encode()).unwrap();
+        assert_eq!(machine.apply(log.next(1), &head) != Applied::NoChange, has_effect, "{change:?}");
+        assert_eq!(PartitionMachine::decode(&machine.encode()).unwrap(), machine, "{change:?}");
+    }
+    let owns = |(epoch, number)| machine.lineage().owns(ObjectId { epoch, number }).unwrap();
+    assert_eq!([(3, 9), (50, 4)].map(owns), [true; 2], "before the first announcement, and announced");
+    assert_eq!([(50, 6), (70, 1), (90, 1), (91, 1)].map(owns), [false; 4]);
+    assert_eq!(machine.last_uploaded_ms(), Some(77));
+}
+
+#[test]
+fn a_lineage_stays_small_and_never_disowns_a_name() {
+    let mut lineage = Lineage::default();
+    for epoch in 1..=1_000 {
+        lineage.announce(announcement(epoch * 10, 3));
+        assert!((1..=epoch).all(|it| lineage.owns(ObjectId { epoch: it * 10, number: 3 }) == Some(true)));
+    }
+    assert!(format!("{lineage:?}").len() < 400);
 }
 
 fn logged(offset: u64, bytes: usize) -> LoggedBatch {

@@ -2,14 +2,14 @@
 
 use busbar_machine::{
     catalog::{
-        Catalog, Command, ConfigChange, FeatureLevel, Origin, Outcome, Pin, RemoteConfig, RestoreCommand,
-        RestoredTopic, TopicConfig,
+        BucketCommand, Catalog, Command, ConfigChange, FeatureLevel, Origin, Outcome, Pin, RemoteConfig,
+        RestoreCommand, RestoredTopic, TopicConfig, TopicDescription,
     },
     group::{
         self, Committed, GroupKind, GroupShard, Join, PartitionKey, RestoreGroup, SavedGroup, SavedGroups, SavedOffset,
         TopicInfo, TopicView,
     },
-    remote::{Backup, ObjectId, OffsetRange},
+    remote::{Announcement, Backup, ObjectId, OffsetRange},
 };
 use busbar_proto::{ClaimId, Offset, PartitionId, ProducerId, Reason, TopicId};
 use bytes::Bytes;
@@ -46,6 +46,7 @@ fn start(change: impl FnOnce(&mut RestoredTopic)) -> Command {
         properties: Default::default(),
         layout: vec![(3, 2), (5, 1)],
         offset_backups: 8,
+        offset_pins: Vec::new(),
         producer_floor: ProducerId::new(500),
         unreachable: Vec::new(),
         node_replicas_max: 100,
@@ -85,7 +86,7 @@ fn a_topic_is_restoring_until_its_last_step_and_no_late_copy_changes_it() {
     }
     let topic = catalog.topics().by_id(TOPIC).unwrap();
     assert!(!topic.config.remote.is_restoring && catalog.restores().running().is_empty());
-    assert_eq!((RestoredTopic::layout_of(topic), &topic.earlier_counts), (vec![(3, 2), (5, 1)], &vec![3]));
+    assert_eq!((TopicDescription::of(topic).layout, &topic.earlier_counts), (vec![(3, 2), (5, 1)], &vec![3]));
     assert_eq!(catalog.producers().next_id(), ProducerId::new(500));
     let again = start(|wanted| wanted.id = OTHER);
     assert_eq!(apply(&mut catalog, &again), Ok(Outcome::TopicCreated { id: TOPIC }));
@@ -140,6 +141,29 @@ fn deleting_cancels_a_restore_and_is_remembered_until_the_bucket_is_empty() {
     assert_eq!(catalog.deleted_topics().iter().count(), 0);
 }
 
+#[test]
+fn only_a_stopped_cluster_is_taken_over_and_no_late_command_undoes_that() {
+    let mut catalog = cluster();
+    let stop = |take_overs| BucketCommand::Stop { evidence: "s3://b/c".to_owned(), take_overs };
+    let take_over = |take_overs| BucketCommand::TakeOver { take_overs };
+    // (command, whether the cluster is stopped, its take-overs)
+    for (command, is_stopped, take_overs) in [
+        (take_over(0), false, 0),
+        (stop(0), true, 0),
+        (take_over(0), false, 1),
+        (stop(0), false, 1),
+        (stop(1), true, 1),
+        (take_over(0), true, 1),
+    ] {
+        let _ = apply(&mut catalog, &Command::Bucket(command)).unwrap();
+        assert_eq!((catalog.bucket().other_history.is_some(), catalog.bucket().take_overs), (is_stopped, take_overs));
+    }
+    let before = catalog.encode_backup();
+    let announce = BucketCommand::AnnounceBackup(Announcement { epoch: 5, number: 1, take_overs: 1 });
+    let _ = apply(&mut catalog, &Command::Bucket(announce)).unwrap();
+    assert_eq!((catalog.encode_backup(), catalog.bucket().backups.epoch()), (before, 5));
+}
+
 fn view() -> TopicView {
     let known = vec![TopicInfo { id: TOPIC, name: "t".parse().unwrap(), partitions: 1 }];
     TopicView { catalog_version: 1, known, gone: Vec::new() }
@@ -188,7 +212,11 @@ fn a_member_that_has_joined_early_gets_its_partition_again() {
 fn a_backup_has_stable_bytes_and_detects_any_damage() {
     let groups = SavedGroups(vec![saved("a", GroupKind::Kafka, 4)]);
     assert_eq!(hex(&groups.encode()), "010161010601010101010101010101010101010101010004017306016d");
-    let bytes = Backup { written_ms: 9, content: groups.encode() }.encode();
+    let mut backup = Backup { written_ms: 9, content: groups.encode(), ..Backup::default() };
+    assert_eq!(backup.encode()[0], 1, "release 0.3.0 reads it");
+    backup.needs.raise(PartitionKey { topic: OTHER, partition: PartitionId::new(3) }, Offset::new(7));
+    let bytes = backup.encode();
+    assert_eq!(Backup::decode(&bytes), Ok(backup));
     assert_eq!(SavedGroups::decode(&Backup::decode(&bytes).unwrap().content), Ok(groups));
     for at in 0..bytes.len() {
         let mut damaged = bytes.to_vec();

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use busbar_machine::{group::queue, transaction::Call};
 use busbar_peer::{
     CallQueueRequest, CallQueueResponse, Checkpoint, CheckpointChunk, DescribeReplicasCall, DescribeSeedRequest,
-    DescribeSeedResponse, DropFormerRequest, DropFormerResponse, FetchCheckpointRequest, FetchCheckpointResponse,
-    FetchEntriesRequest, FetchEntriesResponse, ForwardCommandRequest, ForwardCommandResponse, GetStopStateRequest,
-    GetStopStateResponse, GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall, LocateRequest, LocateResponse,
-    ReadIndexRequest, ReadIndexResponse, ResetGroupCall, TransactRequest, TransactResponse,
+    DescribeSeedResponse, DescribeUploadsRequest, DescribeUploadsResponse, DropFormerRequest, DropFormerResponse,
+    FetchCheckpointRequest, FetchCheckpointResponse, FetchEntriesRequest, FetchEntriesResponse, ForwardCommandRequest,
+    ForwardCommandResponse, GetStopStateRequest, GetStopStateResponse, GroupCall, Hello, JoinRequest, JoinResponse,
+    ListGroupsCall, LocateRequest, LocateResponse, ReadIndexRequest, ReadIndexResponse, ResetGroupCall,
+    TransactRequest, TransactResponse,
     peer_server::{Peer, PeerServer as GrpcServer},
     seed_server::{Seed, SeedServer},
 };
@@ -155,6 +156,14 @@ impl<H: PeerHooks> Peer for PeerService<H> {
         let DescribeReplicasCall { hello, topic_id } = request.into_inner();
         self.check(hello.as_ref())?;
         Ok(Response::new(self.hooks.describe_replicas(&topic_id)?))
+    }
+
+    async fn describe_uploads(
+        &self,
+        request: Request<DescribeUploadsRequest>,
+    ) -> Result<Response<DescribeUploadsResponse>, Status> {
+        self.check(request.get_ref().hello.as_ref())?;
+        Ok(Response::new(self.hooks.describe_uploads()?))
     }
 
     async fn list_groups(&self, request: Request<ListGroupsCall>) -> Result<Response<v1::ListGroupsResponse>, Status> {

@@ -5,8 +5,8 @@ use busbar_machine::{
     transaction::{Call, Reply},
 };
 use busbar_peer::{
-    Checkpoint, Cleaned, DropFormerRequest, FetchEntriesRequest, FetchEntriesResponse, GetStopStateResponse,
-    JoinRequest, JoinResponse, Leaders,
+    Checkpoint, Cleaned, DescribeUploadsResponse, DropFormerRequest, FetchEntriesRequest, FetchEntriesResponse,
+    GetStopStateResponse, JoinRequest, JoinResponse, Leaders,
 };
 use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Refusal, v1};
 use bytes::Bytes;
@@ -40,6 +40,8 @@ pub trait PeerHooks: Send + Sync + 'static {
     fn drop_stale_replica(&self, request: DropFormerRequest) -> BoxFuture<'static, Result<(), Refusal>>;
     /// Describes this node's replicas of one topic or, with an empty id, of all.
     fn describe_replicas(&self, topic_id: &[u8]) -> Result<v1::DescribeReplicasResponse, Refusal>;
+    /// Describes this node's replicas that have remote storage.
+    fn describe_uploads(&self) -> Result<DescribeUploadsResponse, Refusal>;
     /// Lists the consumer groups of the shards that this node leads.
     fn list_groups(&self) -> Result<v1::ListGroupsResponse, Refusal>;
     /// Describes a consumer group whose shard this node leads.

@@ -17,10 +17,11 @@ use busbar_machine::{
     transaction::{Call, Reply},
 };
 use busbar_peer::{
-    CallQueueRequest, Checkpoint, DescribeReplicasCall, DescribeSeedRequest, DescribeSeedResponse, DropFormerRequest,
-    FetchCheckpointRequest, FetchEntriesRequest, FetchEntriesResponse, ForwardCommandRequest, GetStopStateRequest,
-    GetStopStateResponse, GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall, LocateRequest, LocateResponse,
-    ReadIndexRequest, ResetGroupCall, TransactRequest, peer_client::PeerClient, seed_client::SeedClient,
+    CallQueueRequest, Checkpoint, DescribeReplicasCall, DescribeSeedRequest, DescribeSeedResponse,
+    DescribeUploadsRequest, DescribeUploadsResponse, DropFormerRequest, FetchCheckpointRequest, FetchEntriesRequest,
+    FetchEntriesResponse, ForwardCommandRequest, GetStopStateRequest, GetStopStateResponse, GroupCall, Hello,
+    JoinRequest, JoinResponse, ListGroupsCall, LocateRequest, LocateResponse, ReadIndexRequest, ResetGroupCall,
+    TransactRequest, peer_client::PeerClient, seed_client::SeedClient,
 };
 use busbar_proto::{
     GroupId, LogIndex, LogPosition, NodeId, Reason, Refusal, headers,
@@ -348,6 +349,16 @@ impl RpcClient {
             client.describe_replicas(self.request(DescribeReplicasRequest { topic_id }, callee)).await
         };
         callee.within(limit, callee.call(on_peer_port, on_client_port)).await
+    }
+
+    /// Describes the replicas with remote storage on `callee`. Needs feature level 9.
+    pub async fn describe_uploads(&self, callee: &Callee, limit: Duration) -> Result<DescribeUploadsResponse, Refusal> {
+        let mut client = self.peer(Purpose::Replicas, &callee.peer_address)?;
+        let call = async {
+            let response = client.describe_uploads(DescribeUploadsRequest { hello: self.hello_to(callee) }).await;
+            response.map(Response::into_inner).map_err(|status| refusal(&callee.peer_address, &status))
+        };
+        callee.within(limit, call).await
     }
 
     fn groups(&self, callee: &Callee) -> Result<GroupsClient<Channel>, Refusal> {

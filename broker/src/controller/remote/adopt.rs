@@ -6,21 +6,18 @@
 
 use std::sync::Arc;
 
-use busbar_machine::{
-    catalog::Pin,
-    remote::{OffsetRange, Source},
-};
-use busbar_proto::Offset;
+use busbar_machine::{catalog::Pin, remote::Source};
 
 use super::{RemoteError, committed_id, writer::Writer};
 use crate::{
     cluster::LocalNode,
+    env::BucketError,
     partition::{
         PartitionSet, Replica,
         remote::{import, skip_to},
         sequencer,
     },
-    remote::Tree,
+    remote::{Loss, Tree, find_losses},
 };
 
 /// How far an import downloads ahead.
@@ -40,36 +37,65 @@ pub(super) fn is_restored(set: &PartitionSet, pin: &Pin) -> bool {
 
 /// Only on the leader, while the topic is being restored. It continues what any earlier call with the same manifest has
 /// done, and changes nothing once one has succeeded. Cancel safe.
-pub(super) async fn restore_set(node: &LocalNode, set: &Arc<PartitionSet>, source: &Tree) -> Result<(), RemoteError> {
+pub(super) async fn restore_set(
+    node: &LocalNode,
+    set: &Arc<PartitionSet>,
+    source: &Tree,
+    pin: &Pin,
+) -> Result<(), RemoteError> {
     set.require_leading()?;
     let downloads = downloads(set);
+    let gaps = if downloads { accepted_losses(source, pin).await? } else { Vec::new() };
     let mut starts = Vec::new();
     for replica in set.replicas() {
         let offsets = source.manifest().offsets_of(replica.partition());
         if downloads {
-            download(&replica, source, offsets).await?;
+            download(&replica, source, &gaps).await?;
         }
         skip_to(&replica, offsets.end).await?;
-        starts.extend((offsets.start > replica.bounds().0).then_some((replica.partition(), offsets.start)));
+        if offsets.start > replica.bounds().0 {
+            starts.push((replica.partition(), offsets.start));
+        }
     }
     set.trim(&starts).await.map_err(|error| sequencer::refusal(&error, set.group().leadership()))?;
     if downloads || committed_id(set).is_some() {
         return Ok(());
     }
     let mut writer = Writer::claim(node, set).await?;
+    // An earlier writer may have committed just before it was fenced.
     if committed_id(set).is_some() {
         return Ok(());
     }
-    let (theirs, manifest) = (source.manifest(), writer.draft.manifest_mut());
+    let theirs = source.manifest();
+    let manifest = writer.draft.manifest_mut();
     manifest.offsets = set.partitions().iter().map(|&partition| (partition, theirs.offsets_of(partition))).collect();
     manifest.sources = [Source::clone(source.dir().source())].into_iter().chain(theirs.sources.clone()).collect();
     manifest.roots = theirs.roots.iter().map(|root| root.clone().seen_from(1)).collect();
-    writer.commit(&vec![Offset::new(u64::MAX); set.partitions().len()]).await
+    for Loss { part, .. } in accepted_losses(writer.draft.tree(), pin).await? {
+        let gap = writer.draft.put_gap(&part).await?;
+        writer.draft.replace(&part, gap.as_slice()).await?;
+    }
+    writer.commit_adopted().await
 }
 
-async fn download(replica: &Replica, source: &Tree, offsets: OffsetRange) -> Result<(), RemoteError> {
-    let (partition, mut from) = (replica.partition(), offsets.start.max(replica.bounds().1));
+/// The parts that become gaps. Without the operator's consent there are none, and a loss is an error.
+async fn accepted_losses(tree: &Tree, pin: &Pin) -> Result<Vec<Loss>, BucketError> {
+    match pin.gaps {
+        Some(check) => find_losses(tree, check).await,
+        None => Ok(Vec::new()),
+    }
+}
+
+async fn download(replica: &Replica, source: &Tree, gaps: &[Loss]) -> Result<(), RemoteError> {
+    let partition = replica.partition();
+    let offsets = source.manifest().offsets_of(partition);
+    let mut from = offsets.start.max(replica.bounds().1);
     while from < offsets.end {
+        let mut lost = gaps.iter().filter_map(|loss| loss.part.extent(partition));
+        if let Some(gap) = lost.find(|extent| (extent.start..extent.end).contains(&from)) {
+            from = gap.end;
+            continue;
+        }
         let block = source.block_at(partition, from).await?;
         source.prefetch(partition, from..offsets.end, PREFETCH_BYTES);
         import(replica, source.batches(&block, from).await?).await?;

@@ -1,13 +1,17 @@
-//! The leaders of the catalog and of each shard copy their state to the bucket, and delete the older copies.
+//! The leaders of the catalog and of each shard copy their state to the bucket.
 //!
-//! A leader stores one copy when its term begins, and then only a state that differs. So an idle cluster makes no
-//! request, and wakes no Raft group.
+//! A leader stores one copy when its term begins, and then only a state that differs, or one that the bucket has lost.
+//! So an idle shard only lists its directory now and then, and stays asleep.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use busbar_machine::{
     catalog::{Catalog, FeatureLevel, Topic},
-    remote::Backup,
+    remote::{Backup, RecordEnds},
 };
 use busbar_proto::{GroupId, Reason, Refusal, Term, TopicId};
 use bytes::Bytes;
@@ -16,21 +20,25 @@ use ring::digest::{SHA256, digest};
 use tokio::sync::watch;
 
 use super::{
-    CHECK_INTERVAL, RemoteError, deleted_topics,
+    CHECK_INTERVAL, RemoteError, dead_letters, delete_delay, deleted_topics, heartbeats,
+    history::{self, Claim, History, Owner},
     jobs::{Jobs, Retries},
-    maintenance::longest_wait,
+    old_backups, repair,
     uploader::upload_delay,
 };
 use crate::{
-    cluster::LocalNode,
+    cluster::{LocalNode, uploads},
+    env::{BucketError, bucket::Listed},
     groups::Shard,
-    remote::{BackupName, Dir, offsets::drop_leases},
+    remote::{BackupName, offsets::drop_leases},
 };
 
 /// The shortest time between two looks at the catalog's topics.
 const TICK: Duration = Duration::from_millis(50);
 /// Only `busbar cluster recover` skips this many terms.
 const RECOVERY_TERMS: u64 = 50_000;
+/// How often the partitions' ends are asked for while one has no leader. An election or a new topic takes less.
+const NEEDS_ATTEMPTS: u32 = 5;
 
 /// Keeps the backups of what this node leads.
 pub(in crate::controller) async fn run(node: Arc<LocalNode>) {
@@ -43,61 +51,88 @@ pub(in crate::controller) async fn run(node: Arc<LocalNode>) {
 
 /// The shards that this node leads, and `None` for the catalog.
 fn led(node: &LocalNode) -> BTreeMap<(GroupId, Term), Option<Arc<Shard>>> {
+    let mut led = BTreeMap::new();
     if node.catalog.read(Catalog::feature_level) < FeatureLevel::V8 {
-        return BTreeMap::new();
+        return led;
     }
-    let (group, shards) = (node.catalog.group(), node.replicas.shards().into_iter());
-    let leadership = group.leadership();
-    let leads = leadership.is_self && group.machine().applied().at.term == leadership.term;
-    let catalog = (leads && group.require_one_history().is_ok()).then_some(((GroupId::CATALOG, leadership.term), None));
-    shards
-        .filter_map(|shard| Some(((shard.group_id(), shard.require_leading().ok()?), Some(shard))))
-        .chain(catalog)
-        .collect()
+    let catalog = node.catalog.group();
+    let leadership = catalog.leadership();
+    let has_applied_all = catalog.machine().applied().at.term == leadership.term;
+    if leadership.is_self && has_applied_all && catalog.require_one_history().is_ok() {
+        led.insert((GroupId::CATALOG, leadership.term), None);
+    }
+    for shard in node.replicas.shards() {
+        if let Ok(term) = shard.require_leading() {
+            led.insert((shard.group_id(), term), Some(shard));
+        }
+    }
+    led
 }
 
 async fn keep(node: Arc<LocalNode>, shard: Option<Arc<Shard>>) {
-    let (dir, what) = match &shard {
-        Some(shard) => (node.remote_dir().groups().join(shard.partition()), format!("shard {}", shard.partition())),
-        None => (node.remote_dir().catalog(), "the catalog".to_owned()),
-    };
-    let keeper = Keeper { node: &node, shard, dir, what, stored: watch::Sender::new(None) };
+    let shard = shard.as_deref();
+    let history = History::new(&node, shard.map_or(Owner::Catalog, Owner::Shard));
+    let what = shard.map_or_else(|| "the catalog".to_owned(), |shard| format!("shard {}", shard.partition()));
+    let keeper = Keeper { node: &node, shard, history, what, newest: watch::Sender::new(None) };
+    let is_catalog = shard.is_none();
     tokio::select! {
         biased;
+        () = heartbeats::run(&node), if is_catalog => {}
         () = keeper.store_changes() => {}
-        () = keeper.sweep() => {}
-        () = deleted_topics::purge(&node, keeper.stored.subscribe()), if keeper.shard.is_none() => {}
+        () = old_backups::sweep(&keeper) => {}
+        () = dead_letters::run(&node), if is_catalog => {}
+        () = deleted_topics::purge(&node, keeper.newest.subscribe()), if is_catalog => {}
     }
 }
 
-struct Keeper<'a> {
-    node: &'a LocalNode,
+/// The backups of the catalog or of one shard, in one term.
+pub(super) struct Keeper<'a> {
+    pub(super) node: &'a LocalNode,
     /// `None` for the catalog.
-    shard: Option<Arc<Shard>>,
-    dir: Dir,
-    what: String,
+    pub(super) shard: Option<&'a Shard>,
+    pub(super) history: History<'a>,
+    pub(super) what: String,
     /// The last backup that this leader has stored.
-    stored: watch::Sender<Option<BackupName>>,
+    pub(super) newest: watch::Sender<Option<BackupName>>,
+}
+
+/// A backup that need not be stored again while the state stays the same.
+struct Stored {
+    hash: Vec<u8>,
+    object: Listed,
+}
+
+/// A time on both clocks: the metric needs the one, and the timer the other.
+#[derive(Clone, Copy)]
+struct Moment {
+    unix_ms: i64,
+    at: Instant,
 }
 
 impl Keeper<'_> {
     async fn store_changes(&self) {
-        let (mut retries, mut stored_hash) = (Retries::of(format!("the backup of {}", self.what)), Vec::new());
-        let (delay, clock) = (upload_delay(self.node.config.remote.upload_within_ms.duration()), &self.node.clock);
-        let mut pending = self.node.remote.pending_backup(clock.unix_ms());
+        let delay = upload_delay(self.node.config.remote.upload_within_ms.duration());
+        let mut retries = Retries::of(format!("the backup of {}", self.what));
+        let mut claim = None;
+        let mut stored = None;
+        let mut pending = self.node.remote.pending_backup(self.now().unix_ms);
         loop {
-            let (seen, topics, began) = (self.position(), self.remote_topics(), (clock.unix_ms(), clock.now()));
-            if let Err(error) = self.store(&mut stored_hash).await {
+            let began = self.now();
+            let seen = self.position();
+            let topics = self.remote_topics();
+            if let Err(error) = self.store(&mut claim, &mut stored).await {
+                claim = claim.filter(|_| error.is_outage());
                 tokio::time::sleep(retries.failed(&error).min(delay)).await;
                 continue;
             }
             retries.succeeded();
             drop(pending);
-            let (since_ms, since) = match self.has_changed(seen) {
-                true => began,
-                false => self.wait_for_change(seen).map(|()| (clock.unix_ms(), clock.now())).await,
-            };
-            pending = self.node.remote.pending_backup(since_ms);
+            let mut since = began;
+            if stored.is_some() && !self.has_changed(seen) {
+                self.wait_until_outdated(seen, &mut stored).await;
+                since = self.now();
+            }
+            pending = self.node.remote.pending_backup(since.unix_ms);
             // Without the catalog that names a topic, its records can't be restored.
             let topics_changed = async {
                 while self.remote_topics() == topics {
@@ -105,15 +140,20 @@ impl Keeper<'_> {
                     tokio::time::sleep(TICK).await;
                 }
             };
-            let _ = tokio::time::timeout((since + delay).saturating_duration_since(clock.now()), topics_changed).await;
+            let left = (since.at + delay).saturating_duration_since(self.node.clock.now());
+            let _ = tokio::time::timeout(left, topics_changed).await;
             tokio::time::sleep(TICK.min(delay / 4)).await;
         }
     }
 
-    /// The name that the state would get in generation 0. Read it before the state, which then is at least as new.
+    fn now(&self) -> Moment {
+        Moment { unix_ms: self.node.clock.unix_ms(), at: self.node.clock.now() }
+    }
+
+    /// The name that the state would get in generation 0.
     fn position(&self) -> BackupName {
         let catalog = self.node.catalog.group().machine();
-        let at = self.shard.as_ref().map_or(catalog.applied().at, |shard| shard.group().machine().applied().at);
+        let at = self.shard.map_or(catalog.applied().at, |shard| shard.group().machine().applied().at);
         let catalog_version = self.node.catalog.read(Catalog::version);
         BackupName { generation: 0, applied: (at.term.get(), at.index.get()), catalog_version }
     }
@@ -125,11 +165,34 @@ impl Keeper<'_> {
 
     async fn wait_for_change(&self, seen: BackupName) {
         let mut catalog = self.node.catalog.group().machine().watch();
-        let mut own = self.shard.as_ref().map_or_else(|| catalog.clone(), |shard| shard.group().machine().watch());
+        let mut own = self.shard.map_or_else(|| catalog.clone(), |shard| shard.group().machine().watch());
         while !self.has_changed(seen) {
             // A sender lives as long as its machine, which this holds.
             let _ = tokio::select! { biased; seen = catalog.changed() => seen, seen = own.changed() => seen };
         }
+    }
+
+    /// Waits until the state changes, or the bucket has lost its backup.
+    async fn wait_until_outdated(&self, seen: BackupName, stored: &mut Option<Stored>) {
+        while tokio::time::timeout(delete_delay(self.node), self.wait_for_change(seen)).await.is_err() {
+            if self.forget_if_lost(stored).await.is_ok() && stored.is_none() {
+                return;
+            }
+        }
+    }
+
+    async fn forget_if_lost(&self, stored: &mut Option<Stored>) -> Result<(), RemoteError> {
+        let Some(wanted) = stored.as_ref().map(|stored| stored.object.clone()) else { return Ok(()) };
+        let mut is_there = false;
+        self.history.dir.visit(None, |listed| is_there |= *listed == wanted).await?;
+        if !is_there {
+            // Another history may have replaced it.
+            history::require_own_bucket(self.node).await?;
+            let error = BucketError::Missing(format!("{} is missing or cut", self.history.dir.join(&wanted.name)));
+            repair::note_lost(self.node, &self.what, 1, &error);
+            *stored = None;
+        }
+        Ok(())
     }
 
     /// What the catalog's backup must follow at once.
@@ -141,86 +204,101 @@ impl Keeper<'_> {
         self.node.catalog.read(|it| it.topics().iter().filter(|it| it.config.remote.is_enabled).map(describe).collect())
     }
 
-    fn content(&self) -> Bytes {
-        let Some(shard) = &self.shard else { return self.node.catalog.read(Catalog::encode) };
-        let mut saved = self.node.catalog.read(|catalog| {
+    /// The state, and its name in generation 0. The state is at least as new as the position in the name, and is of
+    /// exactly that version of the catalog: a deleted topic is restored with the offsets from before its deletion.
+    fn copy(&self) -> (BackupName, Bytes) {
+        let position = self.position();
+        self.node.catalog.read(|catalog| {
+            let name = BackupName { catalog_version: catalog.version(), ..position };
+            let Some(shard) = self.shard else { return (name, catalog.encode_backup()) };
             // This node's catalog may lag behind the shard.
-            shard.read().save(|id| catalog.topics().by_id(id).is_none_or(|topic| topic.config.remote.is_enabled))
-        });
-        saved.0.iter_mut().for_each(drop_leases);
-        saved.encode()
+            let topics = catalog.topics();
+            let mut saved = shard.read().save(|id| topics.by_id(id).is_none_or(|topic| topics.should_be_remote(topic)));
+            saved.0.iter_mut().for_each(drop_leases);
+            (name, saved.encode())
+        })
     }
 
-    /// Stores the state, unless it has `stored_hash`.
-    async fn store(&self, stored_hash: &mut Vec<u8>) -> Result<(), RemoteError> {
-        let (mut name, mut content) = (self.position(), self.content());
-        let hash = |content: &Bytes| digest(&SHA256, content).as_ref().to_vec();
-        if hash(&content) == *stored_hash {
-            return Ok(());
+    /// Stores the state, unless it is that of `stored`.
+    async fn store(&self, claim: &mut Option<Claim>, stored: &mut Option<Stored>) -> Result<(), RemoteError> {
+        let (mut name, content) = self.copy();
+        let hash = digest(&SHA256, &content).as_ref().to_vec();
+        if self.history.is_take_over_due() {
+            *claim = None;
+        } else if stored.as_ref().is_some_and(|stored| stored.hash == hash) {
+            // A busy leader never waits, so it looks here. In an outage, no change is waiting.
+            let _ = self.forget_if_lost(stored).await;
+            if stored.is_some() {
+                return Ok(());
+            }
         }
-        let newest = self.dir.highest::<BackupName>().await?.pop_last().unwrap_or_default();
-        if newest.applied > name.applied {
-            self.catch_up().await?;
-            (name, content) = (self.position(), self.content());
-        }
-        if newest.applied.0 >= name.applied.0.saturating_add(RECOVERY_TERMS) {
-            let message = format!(
-                "{} was written after a `busbar cluster recover` that this node has no part in: stop this node, or \
-                 delete that directory",
-                self.dir.join(newest)
-            );
-            return Err(Refusal::new(Reason::FailedPrecondition, message).into());
-        }
-        // What is still ahead of all that is committed is from a history that was lost.
-        name.generation = newest.generation.saturating_add((newest.applied > name.applied).into());
         // A PUT that fails may take effect, so the last content is no longer known to be the newest.
-        stored_hash.clear();
-        let backup = Backup { written_ms: self.node.clock.unix_ms(), content };
-        self.dir.put(&name.to_string(), vec![backup.encode()]).await?;
-        *stored_hash = hash(&backup.content);
-        self.stored.send_replace(Some(name));
+        *stored = None;
+        let mut backup = Backup { written_ms: self.node.clock.unix_ms(), content, needs: RecordEnds::default() };
+        if self.history.announces() {
+            let claim = self.look(claim).await?;
+            backup.needs = self.needs().await?;
+            name.generation = claim.epoch;
+            self.history.announce(claim, name.applied.1).await?;
+        } else {
+            name.generation = self.unannounced_generation().await?;
+        }
+        let encoded = backup.encode();
+        let object = Listed { name: name.to_string(), bytes: encoded.len() as u64 };
+        self.history.dir.put(&object.name, vec![encoded]).await?;
+        // No restore takes offsets whose needs are unknown, so they are stored again.
+        *stored = backup.needs.are_known().then_some(Stored { hash, object });
+        self.newest.send_replace(Some(name));
         Ok(())
     }
 
-    async fn catch_up(&self) -> Result<(), Refusal> {
-        match &self.shard {
-            Some(shard) => shard.read_barrier().await,
-            None if self.node.catalog.catch_up().await => Ok(()),
-            None => Err(Refusal::new(Reason::NoLeader, "the catalog has no quorum")),
+    /// Looks for another history, and claims the directory unless this leader has done that.
+    async fn look(&self, claim: &mut Option<Claim>) -> Result<Claim, RemoteError> {
+        let names = self.history.dir.names::<BackupName>().await?;
+        // An earlier generation may be ahead, and has been dealt with.
+        let generation = names.last().map(|newest| newest.generation);
+        let is_ahead = |name: BackupName| Some(name.generation) == generation && name.applied > self.position().applied;
+        match *claim {
+            Some(claim) => self.history.require_own(&names, &is_ahead).await.map(|()| claim),
+            None => Ok(*claim.insert(self.history.claim(0, &is_ahead).await?)),
         }
     }
 
-    /// A copy is deleted a delay after a newer one was stored. The last but one stays longer, in case the last is
-    /// damaged, but not so long that a deleted user or group outlives `retention.erase_within_ms`.
-    async fn sweep(&self) {
-        let (longest, mut stored) = (longest_wait(self.node), self.stored.subscribe());
-        loop {
-            let Some(name) = *stored.borrow_and_update() else {
-                let _ = stored.changed().await;
-                continue;
-            };
-            tokio::time::sleep(self.node.config.remote.delete_delay_ms.duration().min(longest)).await;
-            self.delete_before(name, 2).await;
-            if tokio::time::timeout(2 * longest, stored.changed()).await.is_err() {
-                self.delete_before(name, 1).await;
-                let _ = stored.changed().await;
+    /// The records that the offsets, which are copied by now, may depend on.
+    async fn needs(&self) -> Result<RecordEnds, Refusal> {
+        if self.shard.is_none() {
+            return Ok(RecordEnds::default());
+        }
+        for _ in 1..NEEDS_ATTEMPTS {
+            let ends = uploads::gather(self.node).await?.high_watermarks;
+            if ends.are_known() {
+                return Ok(ends);
             }
+            tokio::time::sleep(CHECK_INTERVAL).await;
         }
+        Ok(uploads::gather(self.node).await?.high_watermarks)
     }
 
-    async fn delete_before(&self, name: BackupName, kept: usize) {
-        let mut retries = Retries::of(format!("deleting the old backups of {}", self.what));
-        let delete = || async {
-            let mut names: Vec<BackupName> = Vec::new();
-            self.dir.visit(|name| names.extend(name.parse::<BackupName>())).await?;
-            names.sort_unstable();
-            names.truncate(names.len().saturating_sub(kept));
-            let old: Vec<String> = names.iter().filter(|old| **old < name).map(ToString::to_string).collect();
-            self.dir.delete(&old).await
-        };
-        while let Err(error) = delete().await {
-            tokio::time::sleep(retries.failed(&error)).await;
+    /// The generation below feature level 9. It rises past the backups of a history that was lost.
+    async fn unannounced_generation(&self) -> Result<u64, RemoteError> {
+        history::require_own_bucket(self.node).await?;
+        let newest = self.history.dir.names::<BackupName>().await?.pop().unwrap_or_default();
+        if newest.applied <= self.position().applied {
+            return Ok(newest.generation);
         }
-        retries.succeeded();
+        self.history.catch_up().await?;
+        let applied = self.position().applied;
+        if newest.applied <= applied {
+            return Err(Refusal::new(Reason::NotLeader, "another leader has stored a newer backup").into());
+        }
+        if newest.applied.0 >= applied.0.saturating_add(RECOVERY_TERMS) {
+            let message = format!(
+                "{} was written after a `busbar cluster recover` that this node has no part in: stop this node, or \
+                 delete that directory",
+                self.history.dir.join(newest)
+            );
+            return Err(Refusal::new(Reason::FailedPrecondition, message).into());
+        }
+        Ok(newest.generation.saturating_add(1))
     }
 }

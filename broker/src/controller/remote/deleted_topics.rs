@@ -1,72 +1,152 @@
-//! The catalog's leader deletes the directories of deleted topics.
+//! The catalog's leader deletes the directories of deleted topics, once they can't be restored any more.
 //!
 //! ```text
-//!   a backup lacks the topic ── delay ──▶ manifests, then objects ── pause ──▶ nothing came late: the catalog forgets it
+//!   a backup lacks the topic, ── delay ──▶ manifests, then objects ── pause ──▶ nothing came late: the catalog forgets it
+//!   and its time is over
 //! ```
 
-use std::{collections::BTreeMap, sync::Arc, time::Instant};
-
-use busbar_machine::catalog::Command;
-use busbar_proto::TopicId;
-use tokio::sync::watch;
-
-use super::{RemoteError, jobs::Retries, maintenance::longest_wait};
-use crate::{
-    cluster::LocalNode,
-    env::{BucketError, bucket::LIST_NAMES_MAX},
-    remote::{BackupName, Dir, OBJECTS},
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
 };
 
+use busbar_machine::{
+    catalog::{BucketCommand, Catalog, Command, RestorableTopic},
+    remote::ObjectId,
+};
+use busbar_proto::{TopicId, limits::TOPICS_MAX};
+use tokio::sync::watch;
+
+use super::{RemoteError, base::if_intact, delete_delay, history, jobs::Retries, longest_wait};
+use crate::{
+    cluster::LocalNode,
+    env::{BucketError, bucket::LIST_NAMES_MAX, clock::Downtime},
+    remote::{BackupName, Dir, MANIFESTS, OBJECTS, Tree},
+};
+
+/// The most deleted topics that are kept for a restore. Older ones go early, because the catalog refuses deletions when
+/// twice as many wait.
+const KEPT_MAX: usize = TOPICS_MAX / 2;
+
+/// The next step for one topic.
+#[derive(Clone, Copy)]
+struct Due {
+    at: Instant,
+    /// Whether the last step has left the directory empty.
+    was_emptied: bool,
+}
+
+/// How long a deleted topic can be restored. That leaves half of the promised time for deleting it.
+pub(crate) fn restorable_time(node: &LocalNode) -> Duration {
+    node.config.retention.erase_within_ms.duration() / 2
+}
+
+pub(crate) fn is_restorable(node: &LocalNode, topic: &RestorableTopic) -> bool {
+    let oldest_ms = node.clock.older_than(restorable_time(node).as_millis() as u64, Downtime::Counts);
+    topic.deleted_ms.is_none_or(|deleted_ms| deleted_ms >= oldest_ms)
+}
+
 /// `stored` is the catalog's last backup.
-pub(super) async fn purge(node: &Arc<LocalNode>, mut stored: watch::Receiver<Option<BackupName>>) {
-    let (remote, longest) = (&node.config.remote, longest_wait(node));
-    let delay = remote.delete_delay_ms.duration().min(longest);
-    let pause = delay.max(2 * remote.request_timeout_ms.duration()).min(longest);
+pub(super) async fn purge(node: &LocalNode, mut stored: watch::Receiver<Option<BackupName>>) {
+    let delay = delete_delay(node);
+    let pause = delay.max(2 * node.config.remote.request_timeout_ms.duration()).min(longest_wait(node));
     let mut retries = Retries::of("deleting a deleted topic in the bucket".to_owned());
-    // When each topic is looked at next, and whether it has been emptied before.
-    let mut due = BTreeMap::<TopicId, (Instant, bool)>::new();
+    let mut schedule = BTreeMap::<TopicId, Due>::new();
     loop {
-        let (backed_up, now) = (stored.borrow_and_update().map_or(0, |name| name.catalog_version), node.clock.now());
-        due = node.catalog.read(|catalog| {
-            let topics = catalog.deleted_topics().iter().filter(|(_, version)| *version <= backed_up);
-            topics.map(|(id, _)| (id, due.get(&id).copied().unwrap_or((now + delay, false)))).collect()
-        });
-        for (id, (at, was_emptied)) in due.iter_mut().filter(|(_, (at, _))| *at <= now) {
-            let (wait, is_emptied) = match step(node, *id, *was_emptied).await {
-                Ok(()) => (pause, true),
-                Err(error) => (retries.failed(&error).min(pause), false),
+        let backed_up = stored.borrow_and_update().map_or(0, |name| name.catalog_version);
+        date_deletions(node).await;
+        let now = node.clock.now();
+        let first = Due { at: now + delay, was_emptied: false };
+        let expired = node.catalog.read(|catalog| expired(node, catalog, backed_up));
+        schedule = expired.into_iter().map(|id| (id, schedule.get(&id).copied().unwrap_or(first))).collect();
+        for (id, due) in schedule.iter_mut().filter(|(_, due)| due.at <= now) {
+            let result = step(node, *id, due.was_emptied).await;
+            let wait = match &result {
+                Ok(_) => {
+                    retries.succeeded();
+                    pause
+                }
+                Err(error) => retries.failed(error).min(pause),
             };
-            if is_emptied {
-                retries.succeeded();
-            }
-            (*at, *was_emptied) = (node.clock.now() + wait, is_emptied);
+            *due = Due { at: node.clock.now() + wait, was_emptied: result.unwrap_or(false) };
         }
-        match due.values().map(|(at, _)| at.saturating_duration_since(node.clock.now())).min() {
-            Some(wait) => drop(tokio::time::timeout(wait, stored.changed()).await),
-            None => drop(stored.changed().await),
-        }
+        let waits = schedule.values().map(|due| due.at.saturating_duration_since(node.clock.now()));
+        let _ = tokio::time::timeout(waits.fold(delay, Duration::min), stored.changed()).await;
     }
 }
 
-async fn step(node: &LocalNode, id: TopicId, was_emptied: bool) -> Result<(), RemoteError> {
+/// The time is in the catalog, because a new leader must not begin the wait again.
+async fn date_deletions(node: &LocalNode) {
+    let is_undated = |topic: &RestorableTopic| topic.deleted_ms.is_none();
+    if node.catalog.read(|catalog| catalog.deleted_topics().restorable().values().any(is_undated)) {
+        let command = BucketCommand::DateDeletions { now_ms: node.clock.unix_ms() };
+        // If this fails, the next pass tries again.
+        let _ = node.catalog.submit(Command::Bucket(command)).await;
+    }
+}
+
+/// The deleted topics that neither the catalog's backup nor a restore needs.
+fn expired(node: &LocalNode, catalog: &Catalog, backed_up: u64) -> Vec<TopicId> {
+    let deleted = catalog.deleted_topics();
+    let mut by_age: Vec<_> = deleted.iter().filter(|(_, version)| *version <= backed_up).collect();
+    by_age.sort_by_key(|(_, version)| *version);
+    let excess = by_age.len().saturating_sub(KEPT_MAX);
+    let is_kept = |id: &TopicId| deleted.restorable().get(id).is_some_and(|topic| is_restorable(node, topic));
+    let ranked = by_age.into_iter().map(|(id, _)| id).enumerate();
+    ranked.filter(|(rank, id)| *rank < excess || !is_kept(id)).map(|(_, id)| id).collect()
+}
+
+/// Returns whether it has emptied the directory.
+async fn step(node: &LocalNode, id: TopicId, was_emptied: bool) -> Result<bool, RemoteError> {
     let dir = node.remote_dir().topic(id);
+    if is_read_by_restore(node, &dir).await? {
+        return Ok(false);
+    }
     // Manifests go first, so that none is left without its objects.
-    if delete_if(&dir, |name| name.split('/').nth(1) != Some(OBJECTS)).await? {
-        delete_if(&dir, |_| true).await?;
+    if delete_if(node, &dir, |name| name.split('/').nth(1) != Some(OBJECTS)).await? {
+        delete_if(node, &dir, |_| true).await?;
     } else if was_emptied {
         node.catalog.submit(Command::ForgetTopic(id)).await.map(drop)?;
     }
-    Ok(())
+    Ok(true)
+}
+
+/// Whether a topic that was restored from this cluster's own deleted ones may still read objects in `dir`.
+async fn is_read_by_restore(node: &LocalNode, dir: &Dir) -> Result<bool, BucketError> {
+    let cluster = node.remote_dir();
+    let mut sets = Vec::new();
+    let is_restoring = node.catalog.read(|catalog| {
+        let is_own = |id| catalog.restores().origin(id).is_some_and(|it| Some(&*it.cluster) == catalog.incarnation());
+        let restored: Vec<_> = catalog.topics().iter().filter(|topic| is_own(topic.id)).collect();
+        let placed = restored.iter().flat_map(|topic| catalog.placement().sets_of(topic));
+        sets.extend(placed.map(|set| cluster.topic(set.topic).set(set.partition)));
+        restored.iter().any(|topic| topic.config.remote.is_restoring)
+    });
+    if is_restoring {
+        return Ok(true);
+    }
+    for set in sets {
+        // The oldest manifest is the one that reads its source longest.
+        let Some(&oldest) = set.join(MANIFESTS).names::<ObjectId>().await?.first() else { continue };
+        let Some(tree) = if_intact(Tree::open(&set, MANIFESTS, oldest).await)? else { return Ok(true) };
+        if tree.manifest().sources.iter().any(|source| source.path.starts_with(&dir.source().path)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Returns whether the directory had any object.
-async fn delete_if(dir: &Dir, is_due: fn(&str) -> bool) -> Result<bool, BucketError> {
-    let (mut after, mut had_any) = (None, false);
+async fn delete_if(node: &LocalNode, dir: &Dir, is_due: fn(&str) -> bool) -> Result<bool, RemoteError> {
+    let mut after = None;
+    let mut had_any = false;
     loop {
-        let mut names = dir.list_after(after).await?;
-        (after, had_any) =
-            (names.last().cloned().filter(|_| names.len() == LIST_NAMES_MAX), had_any || !names.is_empty());
-        names.retain(|name| is_due(name));
+        let page = dir.list_after(after).await?;
+        had_any |= !page.is_empty();
+        after = page.last().filter(|_| page.len() == LIST_NAMES_MAX).map(|last| last.name.clone());
+        let names: Vec<String> = page.into_iter().map(|listed| listed.name).filter(|name| is_due(name)).collect();
+        // Another history may still have the topic.
+        history::require_own_bucket(node).await?;
         dir.delete(&names).await?;
         if after.is_none() {
             return Ok(had_any);

@@ -22,10 +22,13 @@ impl Jobs {
         due: BTreeMap<(GroupId, Term), T>,
         start: impl Fn(T) -> BoxFuture<'static, ()>,
     ) {
-        self.0.extract_if(.., |key, _| !due.contains_key(key)).for_each(|(_, until)| until.cancel());
+        for (_, until) in self.0.extract_if(.., |key, _| !due.contains_key(key)) {
+            until.cancel();
+        }
         for (key, work) in due {
             self.0.entry(key).or_insert_with(|| {
-                let (until, job) = (node.tasks.child(), start(work));
+                let until = node.tasks.child();
+                let job = start(work);
                 let handle = until.clone();
                 node.tasks.spawn("remote storage", async move {
                     tokio::select! {

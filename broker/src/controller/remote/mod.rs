@@ -1,23 +1,43 @@
 //! Remote storage on a leader: for each Raft group of a topic that has it, one task uploads, expires and sweeps.
 //!
 //! ```text
-//!   objects ──▶ manifest ──▶ Raft entry ──▶ replicas may delete their copies
-//!                               └─ after a delay ──▶ older manifests and objects are swept
+//!   objects ──▶ announcement ──▶ manifest ──▶ commit ──▶ replicas may delete their copies
+//!                                               └─ after a delay ──▶ older manifests and objects are swept
 //! ```
+//! | files | job |
+//! |---|---|
+//! | `uploader`, `writer`, `base` | when a group's directory changes, how, and from which manifest |
+//! | `repair`, `replacement`, `rewriter` | the uploader's other work: lost objects, compacted logs, erasure |
+//! | `retention`, `sweeper` | which records expire, and which objects are garbage or lost |
+//! | `history`, `heartbeats` | whether the bucket is still this history's |
+//! | `backup`, `old_backups` | the copies of the catalog and of the groups' offsets |
+//! | `dead_letters`, `deleted_topics` | the work of the catalog's leader on whole topics |
+//! | `restore`, `adopt` | a leader's part in a restore |
+//!
 //! Invariant: nothing here holds what a publish or a read of local records needs.
 
 mod adopt;
 pub(super) mod backup;
-mod deleted_topics;
+mod base;
+pub(crate) mod dead_letters;
+pub(crate) mod deleted_topics;
+mod heartbeats;
+mod history;
 mod jobs;
-mod maintenance;
+mod old_backups;
+mod repair;
+mod replacement;
 pub(crate) mod restore;
+mod retention;
+mod rewriter;
+mod sweeper;
 mod uploader;
 mod writer;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use busbar_proto::Refusal;
+use busbar_machine::{catalog::Durability, partition::PartitionMachine, remote::ObjectId};
+use busbar_proto::{Refusal, Term};
 
 use crate::{
     cluster::LocalNode,
@@ -38,27 +58,44 @@ pub(crate) enum RemoteError {
     Bucket(#[from] BucketError),
     #[error(transparent)]
     Local(#[from] Refusal),
+    #[error(
+        "another history of this cluster has written {0}, so this one neither writes nor deletes in the bucket. Either \
+         it was started from old disks or recovered, or a copy of it runs. Stop the one that is not wanted. To continue \
+         with this one, run `busbar cluster take-over-bucket`"
+    )]
+    OtherHistory(String),
+}
+
+impl RemoteError {
+    /// Whether a writer can go on after it. After any other error, it must look at the bucket and the state anew.
+    fn is_outage(&self) -> bool {
+        matches!(self, Self::Bucket(BucketError::Unavailable(_)))
+    }
+}
+
+/// The jobs of one group in one term.
+struct Running {
+    set: Arc<PartitionSet>,
+    term: Term,
+    tasks: Tasks,
 }
 
 /// Runs the jobs of each group while this node leads it in one term.
 pub(super) async fn run(node: Arc<LocalNode>) {
-    let mut running = BTreeMap::new();
+    let mut all = BTreeMap::new();
     loop {
         let has_bucket = node.config.remote.url.is_some();
         tokio::time::sleep(if has_bucket { CHECK_INTERVAL } else { 8 * CHECK_INTERVAL }).await;
-        running.retain(|_, (set, term, tasks): &mut (Arc<PartitionSet>, _, Tasks)| {
-            let goes_on = is_due(set) && set.group().leadership().term == *term;
-            if !goes_on {
-                tasks.cancel();
-                *set.remote().status.lock() = RemoteStatus::default();
-            }
-            goes_on
-        });
+        let has_ended = |it: &Running| !is_due(&it.set) || it.set.group().leadership().term != it.term;
+        for (_, ended) in all.extract_if(.., |_, running| has_ended(running)) {
+            ended.tasks.cancel();
+            *ended.set.remote().status.lock() = RemoteStatus::default();
+        }
         for set in node.replicas.sets().into_iter().filter(|set| is_due(set)) {
-            running.entry(set.group_id()).or_insert_with(|| {
+            all.entry(set.group_id()).or_insert_with(|| {
                 let tasks = node.tasks.child();
                 node.tasks.spawn("remote storage", run_jobs(node.clone(), set.clone(), tasks.clone()));
-                (set.clone(), set.group().leadership().term, tasks)
+                Running { term: set.group().leadership().term, set, tasks }
             });
         }
     }
@@ -74,8 +111,8 @@ async fn run_jobs(node: Arc<LocalNode>, set: Arc<PartitionSet>, until: Tasks) {
         biased;
         () = until.cancelled() => {}
         () = uploader::Uploader::new(&node, &set).run() => {}
-        () = maintenance::expire(&node, &set) => {}
-        () = maintenance::sweep(&node, &set) => {}
+        () = retention::expire(&node, &set) => {}
+        () = sweeper::run(&node, &set) => {}
     }
 }
 
@@ -96,13 +133,40 @@ fn report(node: &LocalNode, set: &PartitionSet, job: RemoteJob, error: Option<&d
     }
 }
 
-/// Like [`report`], for a result. Returns whether it is a success.
-fn report_result<T>(node: &LocalNode, set: &PartitionSet, job: RemoteJob, result: &Result<T, RemoteError>) -> bool {
+/// Like [`report`], for a result.
+fn report_result<T>(node: &LocalNode, set: &PartitionSet, job: RemoteJob, result: &Result<T, RemoteError>) {
     report(node, set, job, result.as_ref().err().map(|error| error as _));
-    result.is_ok()
+}
+
+/// Reads the state of a group's first partition. All its partitions have the same writer and manifest.
+fn first_state<T: Default>(set: &PartitionSet, read: impl FnOnce(&PartitionMachine) -> T) -> T {
+    set.group().machine().read().partitions().next().map(|(_, state)| read(state)).unwrap_or_default()
 }
 
 /// The id of the manifest that the group has committed last.
-fn committed_id(set: &PartitionSet) -> Option<busbar_machine::remote::ObjectId> {
-    set.group().machine().read().partitions().next()?.1.remote()?.manifest
+fn committed_id(set: &PartitionSet) -> Option<ObjectId> {
+    first_state(set, |state| state.remote()?.manifest)
+}
+
+/// The epoch of the group's latest writer; 0 without one.
+fn claimed_epoch(set: &PartitionSet) -> u64 {
+    first_state(set, |state| state.remote().map_or(0, |remote| remote.epoch))
+}
+
+/// Waits until a power failure would leave what is committed now. A topic may commit entries that are only in memory.
+async fn wait_for_sync(node: &LocalNode, set: &PartitionSet) {
+    if set.config().durability == Durability::Replicated {
+        tokio::time::sleep(2 * node.config.log.flush_interval_ms.duration()).await;
+    }
+}
+
+/// No step of deleting waits longer. With the rewrite, which runs twice in `retention.erase_within_ms`, an expired record
+/// leaves the bucket within that time.
+fn longest_wait(node: &LocalNode) -> Duration {
+    node.config.retention.erase_within_ms.duration() / 8
+}
+
+/// How long an obsolete object stays.
+fn delete_delay(node: &LocalNode) -> Duration {
+    node.config.remote.delete_delay_ms.duration().min(longest_wait(node))
 }

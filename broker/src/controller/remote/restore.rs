@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use busbar_machine::{
-    catalog::{Catalog, Command, Durability, Origin, Pin, RESTORE_CAUSE_BYTES_MAX, RestoreCommand},
+    catalog::{Catalog, Command, OffsetPin, Origin, Pin, RESTORE_CAUSE_BYTES_MAX, RestoreCommand},
     group::{self, PartitionKey, RestoreGroup, SavedGroup},
 };
 use busbar_proto::{GroupId, PartitionId, Refusal, Term, TopicId};
@@ -15,6 +15,7 @@ use super::{
     RemoteError,
     adopt::{is_restored, restore_set},
     jobs::{Jobs, Retries},
+    wait_for_sync,
 };
 use crate::{
     cluster::{LocalNode, LocalReplica, shard_topics::topic_updates},
@@ -26,8 +27,7 @@ use crate::{
     partition::{PartitionSet, remote::RemoteJob},
     remote::{
         Dir, MANIFESTS, Tree,
-        offsets::{Targets, fit},
-        visit_groups,
+        offsets::{self, Targets, fit},
     },
 };
 
@@ -49,12 +49,13 @@ enum Work {
 }
 
 pub(in crate::controller) async fn run(node: Arc<LocalNode>) {
-    let (mut jobs, slots) = (Jobs::default(), Arc::new(Semaphore::new(SETS_MAX)));
+    let mut jobs = Jobs::default();
+    let slots = Arc::new(Semaphore::new(SETS_MAX));
     let mut applied = node.catalog.group().machine().watch();
     loop {
         applied.mark_unchanged();
-        let (due, is_idle) =
-            node.catalog.read(|catalog| (due(&node, catalog), catalog.restores().running().is_empty()));
+        let is_idle = node.catalog.read(|catalog| catalog.restores().running().is_empty());
+        let due = node.catalog.read(|catalog| due(&node, catalog));
         jobs.update(&node, due, |work| match work {
             Work::Set { set, topic, dir, pin } => {
                 restore_records(node.clone(), slots.clone(), set, topic, (dir, pin)).boxed()
@@ -76,10 +77,12 @@ pub(crate) fn source_dir(node: &LocalNode, origin: &Origin) -> Dir {
 }
 
 fn due(node: &LocalNode, catalog: &Catalog) -> BTreeMap<(GroupId, Term), Work> {
-    let (mut due, running) = (BTreeMap::new(), catalog.restores().running());
+    let mut due = BTreeMap::new();
+    let running = catalog.restores().running();
     for (&topic, progress) in running {
         let work = |first: &PartitionId| {
-            let (pin, origin) = (progress.pins.get(first)?, catalog.restores().origin(topic)?);
+            let pin = progress.pins.get(first)?;
+            let origin = catalog.restores().origin(topic)?;
             let set = node.replicas.get(catalog.set_of(topic, *first)?.group).and_then(LocalReplica::into_set)?;
             let key = (set.group_id(), set.group().leadership().term);
             let dir = source_dir(node, origin).topic(origin.topic).set(*first);
@@ -103,17 +106,16 @@ async fn restore_records(
     (dir, pin): (Dir, Pin),
 ) {
     let name = node.display_name(set.group_id());
-    let (mut retries, first) = (Retries::of(format!("the restore of {name}")), set.partitions()[0]);
+    let mut retries = Retries::of(format!("the restore of {name}"));
+    let first = set.partitions()[0];
     let attempt = || async {
         // A source that still runs may have deleted the manifest since an earlier leader has finished.
         if let Some(id) = pin.manifest().filter(|_| !is_restored(&set, &pin)) {
             let _slot = slots.acquire().await;
-            restore_set(&node, &set, &Tree::open(&dir, MANIFESTS, id).await?).await?;
+            let source = Tree::open(&dir, MANIFESTS, id).await?;
+            restore_set(&node, &set, &source, &pin).await?;
         }
-        if set.config().durability == Durability::Replicated {
-            // The replicas sync what they have acknowledged within this time.
-            tokio::time::sleep(2 * node.config.log.flush_interval_ms.duration()).await;
-        }
+        wait_for_sync(&node, &set).await;
         Ok::<_, RemoteError>(submit(&node, RestoreCommand::FinishSet { topic, first }).await?)
     };
     let _shown = ShownFailure(&set);
@@ -181,28 +183,62 @@ async fn write_offsets(node: &LocalNode, shard: &Shard, source: &Dir, topics: &[
     if !node.catalog.catch_up().await {
         return Err(no_leader().into());
     }
-    let (targets, mut parts) = (node.catalog.read(|catalog| targets(catalog, shard.partition(), topics)), Vec::new());
-    let add = |group: SavedGroup| {
-        let home = node.catalog.read(|catalog| shard_of_text(catalog, group.name.as_str()));
-        if home.is_some_and(|(home, _)| home == shard.partition()) {
-            let (mut group, _) = fit(group, &targets);
-            let offsets: Vec<_> = std::mem::take(&mut group.offsets).into_iter().collect();
-            let part = |some: &[_]| SavedGroup { offsets: some.iter().cloned().collect(), ..group.clone() };
-            parts.extend(offsets.chunks(OFFSETS_PER_PROPOSAL_MAX).map(part));
+    let mut parts = Vec::new();
+    for (pin, topics) in pins(node, source, topics).await? {
+        let targets = node.catalog.read(|catalog| targets(catalog, shard.partition(), &topics));
+        for pinned in offsets::load(source, &pin).await? {
+            let home = node.catalog.read(|catalog| shard_of_text(catalog, pinned.group.name.as_str()));
+            if home.is_some_and(|(home, _)| home == shard.partition()) {
+                parts.extend(split(fit(pinned.group, &targets).0));
+            }
         }
-    };
-    // The request that started the restore has reported what is damaged.
-    let found = visit_groups(source, add).await?.iter().filter(|(_, shard)| shard.found.is_some()).count();
-    let wanted = node.catalog.read(|catalog| {
-        topics.iter().filter_map(|id| Some(catalog.restores().running().get(id)?.offset_backups)).max().unwrap_or(0)
-    });
-    if found < wanted as usize {
-        let cause = format!("node {} can read {found} of the {wanted} backups in {}", node.id(), source.groups());
-        return Err(BucketError::Unavailable(cause).into());
     }
     let proposals = stream::iter(parts).map(|group| propose(node, shard, group));
     proposals.buffer_unordered(PROPOSALS_MAX).boxed().try_collect::<()>().await?;
     Ok(submit(node, RestoreCommand::FinishShard { shard: shard.partition(), topics: topics.to_vec() }).await?)
+}
+
+/// The backups that have the offsets of `topics`, each with the topics that it is for.
+async fn pins(
+    node: &LocalNode,
+    source: &Dir,
+    topics: &[TopicId],
+) -> Result<BTreeMap<OffsetPin, Vec<TopicId>>, BucketError> {
+    let mut pins = BTreeMap::<_, Vec<_>>::new();
+    let mut unpinned = Vec::new();
+    let mut wanted = 0;
+    node.catalog.read(|catalog| {
+        for (id, progress) in topics.iter().filter_map(|id| Some((*id, catalog.restores().running().get(id)?))) {
+            for pin in &progress.offset_pins {
+                pins.entry(pin.clone()).or_default().push(id);
+            }
+            if progress.offset_pins.is_empty() {
+                unpinned.push(id);
+                wanted = wanted.max(progress.offset_backups as usize);
+            }
+        }
+    });
+    if unpinned.is_empty() {
+        return Ok(pins);
+    }
+    // The request that started the restore has reported what is damaged.
+    let newest = offsets::pin_newest(source).await?;
+    if newest.len() < wanted {
+        let found = newest.len();
+        let cause = format!("node {} can read {found} of the {wanted} backups in {}", node.id(), source.groups());
+        return Err(BucketError::Unavailable(cause));
+    }
+    for pin in newest {
+        pins.entry(pin).or_default().extend(&unpinned);
+    }
+    Ok(pins)
+}
+
+/// The group in parts that each fit into a proposal.
+fn split(mut group: SavedGroup) -> Vec<SavedGroup> {
+    let offsets: Vec<_> = std::mem::take(&mut group.offsets).into_iter().collect();
+    let part = |some: &[_]| SavedGroup { offsets: some.iter().cloned().collect(), ..group.clone() };
+    offsets.chunks(OFFSETS_PER_PROPOSAL_MAX).map(part).collect()
 }
 
 async fn propose(node: &LocalNode, shard: &Shard, group: SavedGroup) -> Result<(), Refusal> {
@@ -230,7 +266,8 @@ fn cause(error: &RemoteError) -> String {
 /// Tells the catalog of a failure, and waits for the next attempt. Groups that fail for different causes must not
 /// overwrite each other forever, so a failure is replaced only by the first one of a step.
 async fn failed(node: &LocalNode, topics: &[TopicId], retries: &mut Retries, error: &RemoteError) {
-    let (wait, is_first) = (retries.failed(error), retries.failures == 1);
+    let wait = retries.failed(error);
+    let is_first = retries.failures == 1;
     let is_passing = matches!(error, RemoteError::Local(refusal) if refusal.reason.is_retryable());
     for &topic in topics.iter().filter(|_| !is_passing || retries.failures > QUIET_FAILURES_MAX) {
         let is_shown = node.catalog.read(|it| it.restores().running().get(&topic).map(|it| it.failure.is_some()));

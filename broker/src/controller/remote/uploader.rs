@@ -1,19 +1,24 @@
-//! Decides when a Raft group's directory in the bucket must change, and changes it: new records, new log starts, erasure,
-//! and the local retention that follows an upload. An idle group makes no request and no entry.
-//!
-//! A compacted log is uploaded like any other, and from time to time again in full. Invariant: its manifest has every
-//! record that has superseded one that it lacks.
+//! Decides when a Raft group's directory in the bucket must change, and changes it: new records, new log starts, repairs,
+//! erasure, and the local retention that follows an upload. An idle group makes no request and no entry.
 
 use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use busbar_machine::{catalog::Durability, remote::Manifest};
-use busbar_proto::Offset;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use busbar_machine::remote::{Manifest, Part};
 
-use super::{RemoteError, committed_id, report, report_result, writer::Writer};
+use super::{
+    RemoteError,
+    base::if_intact,
+    committed_id,
+    history::{self, History, Owner},
+    repair,
+    replacement::Replacement,
+    report_result,
+    rewriter::Rewriter,
+    writer::{Offsets, Writer},
+};
 use crate::{
     cluster::LocalNode,
     env::{BucketError, clock::Downtime},
@@ -32,32 +37,30 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(15);
 /// Searches by time start again when the local start moves.
 const LOCAL_TRIM_INTERVAL: Duration = Duration::from_millis(500);
-/// The most objects between two commits, and how many of them are in flight.
-const STEP_OBJECTS_MAX: usize = 16;
-const PUTS_MAX: usize = 4;
-/// A failure would discard all objects of a compacted log, because they are committed together.
-const COMPACTED_PUT_ATTEMPTS: u32 = 4;
-/// The most objects that are rewritten between two uploads.
-const REWRITES_MAX: usize = 4;
+
+/// What is done before the new records are uploaded. Each is a short step of a longer job.
+enum Chore {
+    Replace,
+    Repair(Part),
+    Rewrite,
+}
 
 pub(super) struct Uploader<'a> {
     node: &'a LocalNode,
     set: &'a Arc<PartitionSet>,
     replicas: Vec<Arc<Replica>>,
     writer: Option<Writer<'a>>,
+    replacement: Replacement<'a>,
+    rewriter: Rewriter<'a>,
+    /// The lost part whose objects the writer has staged.
+    repairing: Option<Part>,
     /// The set's applied bytes when the last complete upload began.
     uploaded_bytes: u64,
     committed_at: Instant,
     local_checked_at: Instant,
-    /// Rewrites pause until then, after an object that can't be read.
-    rewrite_at: Instant,
+    /// Whether a step has begun and not been committed.
+    is_unfinished: bool,
     waits_for_turn: bool,
-    /// For an erasure in progress: when it began, and the log starts then. Later deletions must not prolong it.
-    erasure: Option<(i64, Tree)>,
-    /// The entries that compaction had changed when the log was last uploaded in full; `None` if that is not known.
-    replaced_entries: Option<u64>,
-    /// For a full upload in progress: when it began, and that count.
-    replacement: Option<(i64, u64)>,
 }
 
 impl<'a> Uploader<'a> {
@@ -68,36 +71,39 @@ impl<'a> Uploader<'a> {
             set,
             replicas: set.replicas(),
             writer: None,
+            replacement: Replacement::new(node, set),
+            rewriter: Rewriter::new(node, set),
+            repairing: None,
             uploaded_bytes: set.group().machine().read().applied_bytes(),
             committed_at: now,
             local_checked_at: now,
-            rewrite_at: now,
+            is_unfinished: false,
             waits_for_turn: false,
-            erasure: None,
-            replaced_entries: None,
-            replacement: None,
         }
     }
 
     pub(super) async fn run(mut self) {
-        let (mut applied, mut retry_delay) = (self.set.group().machine().watch(), RETRY_DELAY_MIN);
+        let mut applied = self.set.group().machine().watch();
+        let mut retry_delay = RETRY_DELAY_MIN;
         self.find_oldest_pending().await;
         loop {
             applied.mark_unchanged();
             self.note_pending();
             let result = self.step().await;
-            if !report_result(self.node, self.set, RemoteJob::Upload, &result) {
-                (self.writer, self.replacement) = (None, None);
+            report_result(self.node, self.set, RemoteJob::Upload, &result);
+            repair::show_lost_records(self.node, self.set);
+            let Ok(has_worked) = result else {
                 tokio::time::sleep(retry_delay.min(self.delay())).await;
                 retry_delay = (retry_delay * 2).min(RETRY_DELAY_MAX);
                 continue;
-            }
+            };
             retry_delay = RETRY_DELAY_MIN;
-            if matches!(result, Ok(false)) {
-                let idle = self.node.config.retention.check_interval_ms.duration();
-                let idle = if self.waits_for_turn { idle.min(RETRY_DELAY_MIN) } else { idle };
-                let wait = self.time_until_due().map_or(idle, |wait| wait.min(idle));
-                let _ = tokio::time::timeout(wait, applied.changed()).await;
+            if !has_worked {
+                tokio::select! {
+                    biased;
+                    _ = tokio::time::timeout(self.idle_time(), applied.changed()) => {}
+                    () = self.set.remote().swept.notified() => {}
+                }
                 tokio::time::sleep(TICK).await;
             }
         }
@@ -107,6 +113,12 @@ impl<'a> Uploader<'a> {
     fn delay(&self) -> Duration {
         let own = self.set.config().remote.upload_within_ms.map(Duration::from_millis);
         upload_delay(own.unwrap_or(self.node.config.remote.upload_within_ms.duration()))
+    }
+
+    fn idle_time(&self) -> Duration {
+        let check = self.node.config.retention.check_interval_ms.duration();
+        let check = if self.waits_for_turn { check.min(RETRY_DELAY_MIN) } else { check };
+        self.time_until_due().map_or(check, |wait| wait.min(check))
     }
 
     fn time_until_due(&self) -> Option<Duration> {
@@ -131,55 +143,120 @@ impl<'a> Uploader<'a> {
         self.set.group().machine().read().partitions().any(|(_, it)| it.upload_start() < it.last_stable_offset())
     }
 
+    /// When the oldest open transaction stored its first record. No later record of its partition can be uploaded.
+    fn held_since_ms(&self) -> Option<i64> {
+        let machine = self.set.group().machine().read();
+        machine.partitions().filter_map(|(_, state)| Some(state.open_transactions().next()?.since_ms)).min()
+    }
+
     fn note_pending(&self) {
-        let (has_pending, mut status) = (self.has_pending(), self.set.remote().status.lock());
-        status.pending_since_ms = status.pending_since_ms.or(Some(self.node.clock.unix_ms())).filter(|_| has_pending);
-        status.is_replacing = self.replacement.is_some();
+        let has_pending = self.has_pending();
+        let held_since_ms = self.held_since_ms();
+        let mut status = self.set.remote().status.lock();
+        if has_pending {
+            status.pending_since_ms.get_or_insert(self.node.clock.unix_ms());
+            // The records of a transaction that has ended wait on until they are uploaded.
+            status.held_since_ms = status.held_since_ms.or(held_since_ms);
+        } else {
+            status.pending_since_ms = None;
+            status.held_since_ms = held_since_ms;
+        }
     }
 
     /// Does what is due. Returns whether there was anything.
     async fn step(&mut self) -> Result<bool, RemoteError> {
+        history::require_not_stopped(self.node)?;
+        if self.writer.as_ref().is_some_and(Writer::is_outdated) {
+            self.drop_writer();
+        }
         let committed = self.committed().await?;
         let manifest = committed.as_ref().map(Tree::manifest);
-        let new_bytes = self.set.group().machine().read().applied_bytes().wrapping_sub(self.uploaded_bytes);
-        let is_full = new_bytes >= self.node.config.remote.object_bytes.get();
-        let is_due = self.time_until_due().is_some_and(|wait| wait.is_zero() || is_full);
-        let (rewrites, replaces) = manifest.map_or((false, false), |it| (self.must_rewrite(it), self.must_replace(it)));
-        let turn = (rewrites && !replaces).then(|| self.node.remote.rewrites.try_acquire().ok()).flatten();
-        self.waits_for_turn = rewrites && turn.is_none();
-        if !(is_due || turn.is_some() || replaces || self.has_new_starts(manifest).await) {
+        let mut chore = manifest.and_then(|manifest| self.next_chore(manifest));
+        let is_rewrite = matches!(chore, Some(Chore::Rewrite));
+        let turn = if is_rewrite { self.node.remote.rewrites.try_acquire().ok() } else { None };
+        self.waits_for_turn = is_rewrite && turn.is_none();
+        if self.waits_for_turn {
+            chore = None;
+        }
+        if !(chore.is_some() || self.is_due() || self.has_new_starts(manifest).await) {
             return Ok(false);
         }
+        self.is_unfinished = true;
         let mut writer = match self.writer.take() {
             Some(writer) => writer,
             None => Writer::claim(self.node, self.set).await?,
         };
-        writer.take_log_starts();
-        if replaces {
-            self.replace(&mut writer).await?;
-        } else if turn.is_some() {
-            self.rewrite(&mut writer).await?;
-        }
+        let mut result = self.do_chore(&mut writer, chore).await;
         drop(turn);
-        self.upload(&mut writer).await?;
+        if result.is_ok() {
+            result = self.upload(&mut writer).await;
+        }
         self.writer = Some(writer);
+        if result.as_ref().is_err_and(|error| !error.is_outage()) {
+            self.drop_writer();
+        }
+        result?;
+        self.is_unfinished = false;
         Ok(true)
+    }
+
+    fn drop_writer(&mut self) {
+        self.writer = None;
+        self.repairing = None;
+        self.replacement.abandon();
     }
 
     /// The committed tree; `None` if a new manifest is needed in any case.
     async fn committed(&self) -> Result<Option<Tree>, BucketError> {
         let Some(id) = committed_id(self.set) else { return Ok(None) };
-        let tree = match self.set.remote().tree(id).await {
-            Err(BucketError::Missing(_) | BucketError::Damaged(_)) => return Ok(None),
-            loaded => loaded?,
-        };
+        let Some(tree) = if_intact(self.set.remote().tree(id).await)? else { return Ok(None) };
         self.set.remote().status.lock().bytes = tree.manifest().bytes();
         Ok(Some(tree))
     }
 
+    fn next_chore(&self, manifest: &Manifest) -> Option<Chore> {
+        if self.repairing.is_none() && self.replacement.is_due(manifest) {
+            return Some(Chore::Replace);
+        }
+        let lost = self.repairing.clone().or_else(|| repair::next_repairable(self.set));
+        lost.map(Chore::Repair).or_else(|| self.rewriter.is_due(manifest).then_some(Chore::Rewrite))
+    }
+
+    async fn do_chore(&mut self, writer: &mut Writer<'_>, chore: Option<Chore>) -> Result<(), RemoteError> {
+        writer.take_log_starts();
+        if self.set.remote().status.lock().needs_manifest {
+            repair::take_back_manifest(self.set, writer).await?;
+            self.set.remote().status.lock().needs_manifest = false;
+        }
+        match chore {
+            None => {}
+            Some(Chore::Replace) => self.replacement.step(writer).await?,
+            Some(Chore::Rewrite) => self.rewriter.step(writer, self.delay()).await?,
+            Some(Chore::Repair(lost)) => {
+                self.repairing = Some(lost.clone());
+                if repair::step(self.set, writer, &lost).await? {
+                    self.repairing = None;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a manifest is due, for new records or for the directory's sake.
+    fn is_due(&self) -> bool {
+        let new_bytes = self.set.group().machine().read().applied_bytes().wrapping_sub(self.uploaded_bytes);
+        let fills_object = new_bytes >= self.node.config.remote.object_bytes.get();
+        let needs_manifest = self.set.remote().status.lock().needs_manifest;
+        self.time_until_due().is_some_and(|wait| wait.is_zero() || fills_object)
+            || self.is_unfinished
+            || needs_manifest
+            || History::new(self.node, Owner::Set(self.set)).is_take_over_due()
+    }
+
     /// Whether a manifest is due without new records, because records were deleted or may leave the replicas.
     async fn has_new_starts(&mut self, manifest: Option<&Manifest>) -> bool {
-        let (Some(manifest), now) = (manifest, self.node.clock.now()) else { return true };
+        let Some(manifest) = manifest else { return true };
+        let now = self.node.clock.now();
         if now < self.committed_at + self.delay() || self.has_pending() {
             return false;
         }
@@ -189,11 +266,12 @@ impl<'a> Uploader<'a> {
         if now < self.local_checked_at + self.node.config.retention.check_interval_ms.duration() {
             return false;
         }
-        let starts = self.local_starts().await;
-        let moves = |(replica, start): (&Arc<Replica>, Offset)| {
+        let starts = self.local_starts(manifest).await;
+        let moves = |replica: &Arc<Replica>| {
+            let start = starts.get(&replica.partition()).copied().unwrap_or_default();
             replica.read_state(|it| start.min(it.upload_start()) > it.local_start())
         };
-        let has_moved = self.replicas.iter().zip(starts).any(moves);
+        let has_moved = self.replicas.iter().any(moves);
         if !has_moved {
             self.local_checked_at = now;
         }
@@ -201,18 +279,23 @@ impl<'a> Uploader<'a> {
     }
 
     /// For each partition, the offset below which the replicas need not keep uploaded records.
-    async fn local_starts(&self) -> Vec<Offset> {
-        let (limits, mut starts) = (self.set.config().local_retention(), Vec::new());
+    async fn local_starts(&self, manifest: &Manifest) -> Offsets {
+        let mut starts = Offsets::new();
+        // A bucket without the last manifest may be the wrong one.
+        if manifest.placeholder().is_some() {
+            return starts;
+        }
+        let limits = self.set.config().local_retention();
         for replica in &self.replicas {
             let mut start = None;
             if let Some(keep_bytes) = limits.bytes {
                 start = replica.log().start_by_size(keep_bytes).await;
             }
             if let Some(keep_ms) = limits.ms {
-                start =
-                    start.max(replica.log().start_by_age(self.node.clock.older_than(keep_ms, Downtime::Counts)).await);
+                let before_ms = self.node.clock.older_than(keep_ms, Downtime::Counts);
+                start = start.max(replica.log().start_by_age(before_ms).await);
             }
-            starts.push(start.unwrap_or_default());
+            starts.extend(start.map(|start| (replica.partition(), start)));
         }
         starts
     }
@@ -220,9 +303,10 @@ impl<'a> Uploader<'a> {
     async fn commit(&mut self, writer: &mut Writer<'_>) -> Result<(), RemoteError> {
         let now = self.node.clock.now();
         let interval = LOCAL_TRIM_INTERVAL.min(self.node.config.retention.check_interval_ms.duration());
-        let mut local_starts = vec![Offset::ZERO; self.replicas.len()];
+        let mut local_starts = Offsets::new();
         if now >= self.local_checked_at + interval {
-            (local_starts, self.local_checked_at) = (self.local_starts().await, now);
+            local_starts = self.local_starts(writer.draft.tree().manifest()).await;
+            self.local_checked_at = now;
         }
         writer.commit(&local_starts).await?;
         self.committed_at = self.node.clock.now();
@@ -231,129 +315,49 @@ impl<'a> Uploader<'a> {
 
     /// Uploads all that is stable now, and commits.
     async fn upload(&mut self, writer: &mut Writer<'_>) -> Result<(), RemoteError> {
-        let config = self.set.config();
-        let (began_ms, bytes) = (self.node.clock.unix_ms(), self.set.group().machine().read().applied_bytes());
+        let began_ms = self.node.clock.unix_ms();
+        let held_since_ms = self.held_since_ms();
+        let applied_bytes = self.set.group().machine().read().applied_bytes();
+        // A part of a compacted log may lack the records that have superseded its own.
+        let commits_parts = !self.set.config().cleanup.compacts();
+        if commits_parts && self.has_uncommitted(writer.draft.tree().manifest()) {
+            self.commit(writer).await?;
+        }
         loop {
-            let (runs, manifest) = (self.set.compactor().activity().runs, writer.draft.tree().manifest());
+            let compactions = self.set.compactor().activity().runs;
+            let manifest = writer.draft.tree().manifest();
             let source = |replica: &Arc<Replica>| {
                 let offsets = manifest.offsets_of(replica.partition()).end..replica.log().stable_bounds().1;
                 UploadSource::new(replica.clone(), offsets)
             };
             let mut sources: Vec<_> = self.replicas.iter().map(source).collect();
-            if config.durability == Durability::Replicated {
-                // The replicas sync what they have acknowledged within this time.
-                tokio::time::sleep(2 * self.node.config.log.flush_interval_ms.duration()).await;
-            }
-            while !put_objects(writer, &mut sources, Roots::Current).await? {
-                if !config.cleanup.compacts() {
+            while !writer.put_objects(&mut sources, Roots::Current).await? {
+                if commits_parts {
                     self.commit(writer).await?;
                 }
             }
-            // A run that has begun meanwhile may have removed records for newer ones.
-            if self.set.compactor().activity().runs == runs {
+            // A compaction that has begun meanwhile may have removed records for newer ones.
+            if self.set.compactor().activity().runs == compactions {
                 break;
             }
         }
         self.commit(writer).await?;
-        self.uploaded_bytes = bytes;
+        self.uploaded_bytes = applied_bytes;
         let has_pending = self.has_pending();
-        self.set.remote().status.lock().pending_since_ms = has_pending.then_some(began_ms);
+        let mut status = self.set.remote().status.lock();
+        status.pending_since_ms = has_pending.then_some(began_ms);
+        status.held_since_ms = held_since_ms;
         Ok(())
     }
 
-    fn is_erasure_due(&self, manifest: &Manifest) -> bool {
-        self.node.clock.unix_ms().abs_diff(manifest.erased_ms) >= self.node.config.retention.erase_within_ms.get() / 2
-    }
-
-    fn must_rewrite(&self, manifest: &Manifest) -> bool {
-        let erases = self.is_erasure_due(manifest) && manifest.roots.iter().any(|root| manifest.has_deleted_in(root));
-        (erases || self.erasure.is_some() || !manifest.sources.is_empty()) && self.node.clock.now() >= self.rewrite_at
-    }
-
-    async fn rewrite(&mut self, writer: &mut Writer<'_>) -> Result<(), RemoteError> {
-        if self.erasure.is_none() && self.is_erasure_due(writer.draft.tree().manifest()) {
-            self.erasure = Some((self.node.clock.unix_ms(), writer.draft.tree().clone()));
-        }
-        let erases = self.erasure.as_ref().map(|(_, tree)| tree.manifest());
-        let (is_complete, damage) = writer.draft.rewrite(erases, REWRITES_MAX).await?;
-        let ended = self.erasure.take_if(|_| is_complete);
-        report(self.node, self.set, RemoteJob::Rewrite, damage.as_ref().map(|error| error as _));
-        match (damage, ended) {
-            (Some(_), _) if is_complete => self.rewrite_at = self.node.clock.now() + self.delay().max(RETRY_DELAY_MAX),
-            (Some(BucketError::Unavailable(_)), _) => self.rewrite_at = self.node.clock.now() + RETRY_DELAY_MAX,
-            (None, Some((began_ms, _))) => writer.draft.manifest_mut().erased_ms = began_ms,
-            _ => {}
-        }
-        Ok(())
-    }
-
-    /// Whether the bucket should lose what compaction has removed from the log.
-    fn must_replace(&self, manifest: &Manifest) -> bool {
-        let (config, entries) = (self.set.config(), self.set.compactor().activity().entries);
-        if !config.cleanup.compacts() || self.replacement.is_some() {
-            return self.replacement.is_some();
-        }
-        // Before this replica was opened, compaction may have removed records until this long after the last one.
-        let delete_ms = config.delete_retention_ms.unwrap_or(self.node.config.compaction.delete_retention_ms.get());
-        let settle_ms = self.node.config.retention.erase_within_ms.get().saturating_add(delete_ms).saturating_mul(2);
-        let settle_ms = settle_ms.saturating_add(config.times.min_compaction_lag_ms.unwrap_or(0));
-        let newest_ms = self.set.partitions().iter().filter_map(|partition| manifest.last_append_ms(*partition)).max();
-        let is_unsettled = newest_ms.is_some_and(|ms| ms.saturating_add_unsigned(settle_ms) > manifest.erased_ms);
-        let is_stale = self.replaced_entries.map_or(entries > 0 || is_unsettled, |replaced| replaced != entries);
-        is_stale && (self.is_erasure_due(manifest) || manifest.bytes() / 2 > self.set.group().log().size_bytes())
-    }
-
-    /// Uploads the next part of a compacted log again. When all is there, it takes the place of the earlier objects.
-    async fn replace(&mut self, writer: &mut Writer<'_>) -> Result<(), RemoteError> {
-        let began = (self.node.clock.unix_ms(), self.set.compactor().activity().entries);
-        let (began_ms, entries) = *self.replacement.get_or_insert(began);
-        self.set.remote().status.lock().is_replacing = true;
-        let manifest = writer.draft.tree().manifest();
-        let source = |replica: &Arc<Replica>| {
-            let (partition, offsets) = (replica.partition(), manifest.offsets_of(replica.partition()));
-            let staged = manifest.staged.iter().rev().find_map(|root| root.extent(partition)).map(|extent| extent.end);
-            UploadSource::new(replica.clone(), offsets.start.max(staged.unwrap_or_default())..offsets.end)
-        };
-        let mut sources: Vec<_> = self.replicas.iter().map(source).collect();
-        if !self.set.config().cleanup.compacts() {
-            // Local retention may apply by now.
-            writer.draft.manifest_mut().staged.clear();
-            self.replacement = None;
-        } else if put_objects(writer, &mut sources, Roots::Staged).await? {
-            let manifest = writer.draft.manifest_mut();
-            (manifest.roots, manifest.erased_ms) = (std::mem::take(&mut manifest.staged), began_ms);
-            (self.replacement, self.replaced_entries) = (None, Some(entries));
-        }
-        Ok(())
+    /// Whether an attempt that failed has left records in the draft.
+    fn has_uncommitted(&self, draft: &Manifest) -> bool {
+        let is_ahead = |it: &Arc<Replica>| draft.offsets_of(it.partition()).end > it.read_state(|it| it.upload_start());
+        self.replicas.iter().any(is_ahead)
     }
 }
 
 /// How long a change may wait, if it must be in the bucket `within` this time.
 pub(super) fn upload_delay(within: Duration) -> Duration {
     within - (within / 2).min(UPLOAD_TIME)
-}
-
-/// Uploads the next objects of `sources`, and adds them to the draft. Returns whether those were the last.
-async fn put_objects(writer: &mut Writer<'_>, sources: &mut [UploadSource], roots: Roots) -> Result<bool, RemoteError> {
-    let (draft, attempts) =
-        (&writer.draft, if writer.set.config().cleanup.compacts() { COMPACTED_PUT_ATTEMPTS } else { 1 });
-    let objects = stream::try_unfold(&mut *sources, |sources| async move {
-        if sources.iter().all(UploadSource::is_done) {
-            return Ok::<_, RemoteError>(None);
-        }
-        let (mut object, reservation) = draft.begin_object().await;
-        for source in sources.iter_mut() {
-            source.fill(&mut object, draft.object_bytes()).await?;
-        }
-        let Some(object) = object.finish(0) else { return Ok(None) };
-        let put = async move { Ok(draft.put(object, reservation, attempts).await?) };
-        Ok(Some((put, sources)))
-    });
-    let parts: Vec<_> = objects.take(STEP_OBJECTS_MAX).try_buffered(PUTS_MAX).boxed().try_collect().await?;
-    // A source has skipped what was deleted, and a merge must know that.
-    writer.take_log_starts();
-    for part in parts {
-        writer.draft.push(roots, part).await?;
-    }
-    Ok(sources.iter().all(UploadSource::is_done))
 }

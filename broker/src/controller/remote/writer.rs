@@ -1,108 +1,235 @@
 //! The one writer of a Raft group's directory in the bucket. Raft fences it, so the bucket needs no conditional writes.
 //!
-//! A writer first commits a new epoch, and only then reads the newest manifest. So it continues from one that is at
-//! least the last committed, and all that it stores has higher ids than anything of earlier writers. After any failure
-//! it is dropped, because the outcome of its last write or proposal is not known.
+//! A writer first commits a new epoch, and only then chooses its manifest. So it continues from one that is at least the
+//! last committed, and all that it stores has higher ids than anything of earlier writers. It outlasts an outage, with
+//! the objects that it has stored.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
-use busbar_machine::{
-    partition::{EntryHead, PartitionMachine},
-    remote::{Manifest, ObjectId, OffsetRange, Part, RemoteChange},
-};
+use busbar_machine::remote::{ObjectId, OffsetRange, Part, RemoteChange, Upload};
 use busbar_planted::{Bug, planted};
-use busbar_proto::{Offset, PartitionId, Reason, Refusal};
-use busbar_storage::{ReadError, ReadMode};
+use busbar_proto::{Offset, PartitionId};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::{RemoteError, committed_id};
+use super::{
+    RemoteError, base, claimed_epoch, committed_id,
+    history::{self, Claim, History, Owner},
+    repair, wait_for_sync,
+};
 use crate::{
     cluster::LocalNode,
     env::BucketError,
-    partition::{PartitionSet, Replica, remote::latest_time_ms, sequencer},
-    remote::{DIVERGED, Draft, MANIFESTS, Tree},
+    partition::{
+        PartitionSet,
+        remote::{UploadSource, latest_time_ms},
+    },
+    remote::{DIVERGED, Draft, Roots, Tree, see_copies},
 };
 
-/// Epochs begin anew with each term. With `durability = replicated` a claim can be lost, but a term can't.
-const EPOCHS_PER_TERM: u64 = 1_000_000;
+/// The most objects between two commits, and how many of them are in flight.
+const STEP_OBJECTS_MAX: usize = 16;
+const PUTS_MAX: usize = 4;
+
+/// An offset for each of some partitions.
+pub(super) type Offsets = BTreeMap<PartitionId, Offset>;
 
 pub(super) struct Writer<'a> {
     node: &'a LocalNode,
-    pub(super) set: &'a Arc<PartitionSet>,
+    set: &'a Arc<PartitionSet>,
+    history: History<'a>,
+    /// `None` below feature level 9, where nothing is announced.
+    claim: Option<Claim>,
     pub(super) draft: Draft,
+    /// For each partition, the append time of the last batch that this writer has added.
+    last_append_ms: BTreeMap<PartitionId, i64>,
 }
 
 impl<'a> Writer<'a> {
     /// Fences all earlier writers. The draft continues what the group has committed.
     pub(super) async fn claim(node: &'a LocalNode, set: &'a Arc<PartitionSet>) -> Result<Self, RemoteError> {
-        let dir = set.remote().dir();
-        // This fails first in an outage, and so the log gets no entries in vain.
-        let listed = Tree::newest_id(dir).await?.map_or(0, |id| id.epoch);
-        let claimed = first_state(set, |state| state.remote().map_or(0, |remote| remote.epoch));
-        let of_term = set.group().leadership().term.get().saturating_mul(EPOCHS_PER_TERM);
-        let epoch = listed.max(claimed).max(of_term).saturating_add(1);
-        propose(set, vec![RemoteChange::Claim { epoch }; set.partitions().len()]).await?;
-        let newest = Tree::newest_id(dir).await?;
-        if newest.is_some_and(|id| id.epoch >= epoch) {
-            return Err(fenced().into());
-        }
-        let mut manifest = match base(node, set, newest).await? {
-            Some(found) => committed_part(set, found.manifest()),
-            None => {
-                let empty = |(partition, start, _)| (partition, OffsetRange { start, end: start });
-                let offsets = set.bounds().into_iter().map(empty).collect();
-                Manifest { offsets, erased_ms: node.clock.unix_ms(), ..Manifest::default() }
-            }
+        let history = History::new(node, Owner::Set(set));
+        let floor = claimed_epoch(set).max(history::first_epoch_of_term(set));
+        // Without announcements, only its content can show that a manifest is of a history that was lost.
+        let lost = if history.lineage().is_empty() { base::newest_if_lost(set).await? } else { None };
+        let is_ahead = |id: ObjectId| id.epoch > claimed_epoch(set) || Some(id) == lost;
+        let claim = if history.announces() { Some(history.claim(floor, &is_ahead).await?) } else { None };
+        let epoch = match claim {
+            Some(claim) => claim.epoch,
+            None => claim_unannounced(node, set, &history, floor, lost).await?,
         };
-        manifest.staged.clear();
-        let mut writer = Self { node, set, draft: Draft::new(Tree::new(dir.clone(), manifest), epoch) };
-        writer.require_no_gap()?;
-        Ok(writer)
+        let draft = Draft::new(Tree::new(set.remote().dir().clone(), base::choose(node, set).await?), epoch);
+        Ok(Self { node, set, history, claim, draft, last_append_ms: BTreeMap::new() })
     }
 
-    fn require_no_gap(&mut self) -> Result<(), BucketError> {
-        for replica in self.set.replicas() {
-            let (partition, local_start) = (replica.partition(), replica.remote_only().end);
-            // After the local start is read, because a deletion moves both.
-            self.take_log_start(&replica);
-            let (dir, end) = (self.draft.tree().dir(), self.draft.tree().manifest().offsets_of(partition).end);
-            if end < local_start {
-                return Err(BucketError::Missing(format!(
-                    "{dir} lacks the offsets from {end} and below {local_start} of partition {partition}: check that \
-                     all nodes have the same remote.url. If those records are lost, delete them from the topic"
-                )));
-            }
-        }
-        Ok(())
+    /// Whether the group needs a new writer, after a rise of the feature level or a take-over.
+    pub(super) fn is_outdated(&self) -> bool {
+        self.claim.is_some() != self.history.announces() || self.history.is_take_over_due()
     }
 
     /// Deletes from the draft what the group has deleted.
     pub(super) fn take_log_starts(&mut self) {
-        self.set.replicas().iter().for_each(|replica| self.take_log_start(replica));
-    }
-
-    /// Not the replica's log start: the survivor of a lost quorum may not know of any manifest.
-    fn take_log_start(&mut self, replica: &Replica) {
-        self.draft.trim(replica.partition(), replica.read_state(|it| it.remote()).map_or(Offset::ZERO, |it| it.start));
-    }
-
-    /// Stores and commits the draft. `local_starts` has an offset for each partition, below which the replicas may then
-    /// delete what is uploaded.
-    pub(super) async fn commit(&mut self, local_starts: &[Offset]) -> Result<(), RemoteError> {
-        self.take_log_starts();
-        let applied = self.set.group().machine().applied().at;
-        self.draft.write((applied.term.get(), applied.index.get()), self.node.clock.unix_ms()).await?;
-        let (tree, mut changes) = (self.draft.tree(), Vec::new());
-        let manifest = tree.manifest().id;
-        for (replica, local_start) in self.set.replicas().iter().zip(local_starts) {
-            let (partition, before) = (replica.partition(), replica.remote_only().end);
-            let OffsetRange { start, end } = tree.manifest().offsets_of(partition);
-            let wanted = if planted(Bug::TrimBeforeUpload) { *local_start } else { end.min(*local_start) };
-            let (local_start, latest_time_ms) = leaving(tree, partition, before, wanted).await?;
-            changes.push(RemoteChange::Commit { manifest, start, end, local_start, latest_time_ms });
+        for replica in self.set.replicas() {
+            // Not the replica's log start: the survivor of a lost quorum may not know of any manifest.
+            let start = replica.read_state(|state| state.remote()).map_or(Offset::ZERO, |remote| remote.start);
+            self.draft.trim(replica.partition(), start);
         }
-        propose(self.set, changes).await?;
+    }
+
+    /// Uploads the next objects of `sources`, and adds them to the draft. Returns whether those were the last. After an
+    /// error, the draft has the objects before the one that failed.
+    pub(super) async fn put_objects(
+        &mut self,
+        sources: &mut [UploadSource],
+        roots: Roots,
+    ) -> Result<bool, RemoteError> {
+        let (parts, result) = put_some(&self.draft, sources).await;
+        // A source has skipped what was deleted, and a merge must know that.
+        self.take_log_starts();
+        for part in parts {
+            let with_batches = part.extents.iter().filter(|it| roots == Roots::Current && it.last_append_ms > i64::MIN);
+            self.last_append_ms.extend(with_batches.map(|extent| (extent.partition, extent.last_append_ms)));
+            self.draft.push(roots, part);
+        }
+        result?;
+        self.draft.join_roots(roots).await?;
+        Ok(sources.iter().all(UploadSource::is_done))
+    }
+
+    /// Stores and commits the draft. The replicas may then delete what is uploaded below `local_starts`.
+    pub(super) async fn commit(&mut self, local_starts: &Offsets) -> Result<(), RemoteError> {
+        let manifest = self.store_manifest().await?;
+        let local_starts = self.seen_part(local_starts).await?;
+        self.propose_commit(manifest, &local_starts).await
+    }
+
+    /// Like [`Self::commit`], for the first manifest of a restored group. The replicas have none of its records, so
+    /// there is no copy to look for.
+    pub(super) async fn commit_adopted(&mut self) -> Result<(), RemoteError> {
+        let manifest = self.store_manifest().await?;
+        let offsets = &self.draft.tree().manifest().offsets;
+        let ends = offsets.iter().map(|(partition, range)| (*partition, range.end)).collect();
+        self.propose_commit(manifest, &ends).await
+    }
+
+    async fn propose_commit(&self, manifest: ObjectId, local_starts: &Offsets) -> Result<(), RemoteError> {
+        let tree = self.draft.tree();
+        let mut changes = Vec::new();
+        for replica in self.set.replicas() {
+            let partition = replica.partition();
+            let OffsetRange { start, end } = tree.manifest().offsets_of(partition);
+            let wanted = local_starts.get(&partition).copied().unwrap_or_default();
+            let (local_start, latest_time_ms) = leaving(tree, partition, replica.remote_only().end, wanted).await?;
+            let upload = Upload { manifest, start, end, local_start, latest_time_ms };
+            changes.push(match self.last_append_ms.get(&partition).filter(|_| self.claim.is_some()) {
+                Some(&last_append_ms) => RemoteChange::CommitBatches { upload, last_append_ms },
+                None => RemoteChange::Commit(upload),
+            });
+        }
+        history::propose(self.set, changes).await?;
         self.set.remote().remember(tree);
         Ok(())
+    }
+
+    async fn store_manifest(&mut self) -> Result<ObjectId, RemoteError> {
+        history::require_not_stopped(self.node)?;
+        self.take_log_starts();
+        let applied = self.set.group().machine().applied().at;
+        let id = self.draft.seal((applied.term.get(), applied.index.get()), self.node.clock.unix_ms());
+        if let Some(claim) = self.claim {
+            self.history.announce(claim, id.number).await?;
+        }
+        // Otherwise a power failure could take the records and the announcement, and leave the manifest.
+        if !planted(Bug::UploadBeforeSync) {
+            wait_for_sync(self.node, self.set).await;
+        }
+        self.draft.store().await?;
+        if self.claim.is_some() {
+            self.require_only_history(id).await?;
+        }
+        Ok(id)
+    }
+
+    /// Looks for another history after a manifest is stored. If two do that, at least one sees the other's manifest, so
+    /// only one commits.
+    async fn require_only_history(&self, stored: ObjectId) -> Result<(), RemoteError> {
+        let dir = &self.history.dir;
+        let mut names = dir.names_after::<ObjectId>(committed_id(self.set).map(|id| id.to_string())).await?;
+        // Texts sort otherwise than their numbers when an epoch gains a digit.
+        if !names.contains(&stored) {
+            names = dir.names().await?;
+        }
+        self.history.require_own(&names, &|_| true).await
+    }
+
+    /// Lowers `local_starts` to the records whose objects it has just seen.
+    async fn seen_part(&self, local_starts: &Offsets) -> Result<Offsets, BucketError> {
+        if planted(Bug::TrimBeforeUpload) {
+            return Ok(local_starts.clone());
+        }
+        let tree = self.draft.tree();
+        let mut wanted = BTreeMap::new();
+        for replica in self.set.replicas() {
+            let Some(local_start) = local_starts.get(&replica.partition()) else { continue };
+            let OffsetRange { start, end } = tree.manifest().offsets_of(replica.partition());
+            wanted.insert(replica.partition(), replica.remote_only().end.max(start)..end.min(*local_start));
+        }
+        if planted(Bug::TrimUnseenCopy) {
+            return Ok(wanted.into_iter().map(|(partition, range)| (partition, range.end)).collect());
+        }
+        let seen = see_copies(tree, &wanted).await?;
+        repair::add_losses(self.node, self.set, seen.losses);
+        Ok(seen.ends)
+    }
+}
+
+/// The claim below feature level 9, where no operator can be asked. A `lost` manifest is set aside at once.
+async fn claim_unannounced(
+    node: &LocalNode,
+    set: &PartitionSet,
+    history: &History<'_>,
+    floor: u64,
+    lost: Option<ObjectId>,
+) -> Result<u64, RemoteError> {
+    history::require_own_bucket(node).await?;
+    let listed_epoch = |names: Vec<ObjectId>| names.last().map_or(0, |id| id.epoch);
+    let epoch = listed_epoch(history.dir.names().await?).max(floor).saturating_add(1);
+    history::propose(set, vec![RemoteChange::Claim { epoch }; set.partitions().len()]).await?;
+    if listed_epoch(history.dir.names().await?) >= epoch {
+        return Err(history::fenced().into());
+    }
+    if let Some(id) = lost {
+        let diverged = set.remote().dir().join(DIVERGED);
+        history.dir.copy_to(&id.to_string(), &diverged).await?;
+        tracing::error!(
+            partition = node.display_name(set.group_id()),
+            manifest = %diverged.join(id),
+            "the bucket has records that this cluster has lost; they stay there until this manifest is deleted"
+        );
+    }
+    Ok(epoch)
+}
+
+/// Stores the next objects. Returns those before the first failure, and that.
+async fn put_some(draft: &Draft, sources: &mut [UploadSource]) -> (Vec<Part>, Result<(), RemoteError>) {
+    let objects = stream::try_unfold(sources, |sources| async move {
+        if sources.iter().all(UploadSource::is_done) {
+            return Ok::<_, RemoteError>(None);
+        }
+        let (mut object, reservation) = draft.begin_object().await;
+        for source in sources.iter_mut() {
+            source.fill(&mut object, draft.object_bytes()).await?;
+        }
+        let Some(object) = object.finish(0) else { return Ok(None) };
+        let put = async move { Ok(draft.put(object, reservation).await?) };
+        Ok(Some((put, sources)))
+    });
+    let mut stored = objects.take(STEP_OBJECTS_MAX).try_buffered(PUTS_MAX).boxed();
+    let mut parts = Vec::new();
+    loop {
+        match stored.try_next().await {
+            Ok(Some(part)) => parts.push(part),
+            ended => return (parts, ended.map(drop)),
+        }
     }
 }
 
@@ -119,93 +246,4 @@ async fn leaving(tree: &Tree, partition: PartitionId, from: Offset, to: Offset) 
             Ok((Offset::ZERO, i64::MIN))
         }
     }
-}
-
-/// The manifest to continue from; `None` if the bucket has none that is of use. That is the committed one, unless the
-/// group's state has gone back and that one may be swept.
-async fn base(node: &LocalNode, set: &PartitionSet, newest: Option<ObjectId>) -> Result<Option<Tree>, RemoteError> {
-    let (dir, committed) = (set.remote().dir(), committed_id(set));
-    let mut later = None;
-    if let Some(id) = newest.filter(|id| Some(*id) > committed) {
-        later = if_intact(Tree::open(dir, MANIFESTS, id).await)?;
-    }
-    if let Some(manifest) = later.as_ref().map(Tree::manifest)
-        && is_lost(set, manifest).await?
-    {
-        dir.put(&format!("{DIVERGED}/{}", manifest.id), vec![manifest.encode()]).await?;
-        tracing::error!(
-            partition = node.display_name(set.group_id()),
-            manifest = %dir.join(DIVERGED).join(manifest.id),
-            "the bucket has records that this cluster has lost; they stay there until this manifest is deleted"
-        );
-        return Ok(later);
-    }
-    let Some(id) = committed else { return Ok(later) };
-    Ok(match Tree::open(dir, MANIFESTS, id).await {
-        // This node may still have it in memory.
-        Err(BucketError::Damaged(_)) => if_intact(set.remote().tree(id).await)?.or(later),
-        opened => if_intact(opened)?.or(later),
-    })
-}
-
-fn if_intact(opened: Result<Tree, BucketError>) -> Result<Option<Tree>, BucketError> {
-    match opened {
-        Err(BucketError::Missing(_) | BucketError::Damaged(_)) => Ok(None),
-        opened => opened.map(Some),
-    }
-}
-
-/// A manifest without the records that the group has not committed as uploaded. They are uploaded again, from the log.
-fn committed_part(set: &Arc<PartitionSet>, found: &Manifest) -> Manifest {
-    let mut manifest = found.clone();
-    for replica in set.replicas() {
-        let OffsetRange { start, end } = found.offsets_of(replica.partition());
-        let (local_start, upload_start) = replica.read_state(|it| (it.local_start(), it.upload_start()));
-        let offsets = match start <= upload_start {
-            true => OffsetRange { start, end: end.min(upload_start) },
-            // A history that was lost has deleted records which this one still has.
-            false => OffsetRange { start: local_start, end: local_start },
-        };
-        manifest.offsets.insert(replica.partition(), offsets);
-    }
-    let end_of = |partition| manifest.offsets_of(partition).end;
-    // A part that is cut counts for nothing, or retention by size would count its records twice.
-    let clip = |root: &Part| {
-        let mut left = root.clone().clipped(end_of)?;
-        left.extents.iter_mut().filter(|it| root.extent(it.partition) != Some(it)).for_each(|it| it.bytes = 0);
-        Some(left)
-    };
-    Manifest { roots: found.roots.iter().filter_map(clip).collect(), ..manifest }
-}
-
-/// Whether the manifest has records of entries that the group's log has lost.
-async fn is_lost(set: &PartitionSet, manifest: &Manifest) -> Result<bool, Refusal> {
-    let (term, index) = manifest.applied;
-    if manifest.roots.is_empty() || set.config().remote.is_restoring {
-        return Ok(false);
-    }
-    let is_ahead = set.bounds().into_iter().any(|(partition, _, end)| manifest.offsets_of(partition).end > end);
-    if is_ahead || index > set.group().machine().applied().at.index.get() {
-        return Ok(true);
-    }
-    match set.group().log().read(index, index + 1, 0, ReadMode::HeadOnly).await {
-        Ok(entries) => Ok(entries.first().is_none_or(|entry| entry.term != term)),
-        Err(ReadError::Purged { .. }) => Ok(false),
-        Err(error) => Err(Refusal::new(Reason::StorageCorrupt, format!("the log can't be read: {error}"))),
-    }
-}
-
-fn first_state<T>(set: &Arc<PartitionSet>, read: impl FnOnce(&PartitionMachine) -> T) -> T {
-    set.replicas()[0].read_state(read)
-}
-
-/// Commits a change for each partition. They are accepted or ignored together.
-async fn propose(set: &PartitionSet, changes: Vec<RemoteChange>) -> Result<(), Refusal> {
-    let heads = set.partitions().iter().copied().zip(changes.into_iter().map(EntryHead::Remote)).collect();
-    let has_effect = set.propose(heads).await.map_err(|error| sequencer::refusal(&error, set.group().leadership()))?;
-    has_effect.then_some(()).ok_or_else(fenced)
-}
-
-fn fenced() -> Refusal {
-    Refusal::new(Reason::NotLeader, "another writer has taken over the group's directory in the bucket")
 }

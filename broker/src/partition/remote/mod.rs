@@ -7,14 +7,20 @@ mod reader;
 mod retention;
 mod source;
 
-use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration};
+use std::{
+    collections::BTreeMap,
+    ops::Range,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use busbar_machine::{
     catalog::TopicConfig,
     remote::{ObjectId, RemoteState},
 };
-use busbar_proto::{Offset, Reason, Refusal};
+use busbar_proto::{Offset, PartitionId, Reason, Refusal};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 pub(super) use self::reader::RemoteReader;
 pub(crate) use self::{
@@ -22,10 +28,10 @@ pub(crate) use self::{
     retention::{latest_time_ms, start_by_age, start_by_size},
     source::UploadSource,
 };
-use super::Replica;
+use super::{PartitionSet, Replica};
 use crate::{
     env::BucketError,
-    remote::{Dir, Tree},
+    remote::{Dir, Loss, Tree, lost_ranges},
 };
 
 /// How long a client should wait after the bucket has failed.
@@ -43,10 +49,12 @@ pub enum RemoteJob {
     Sweep,
     /// The restore of its records from another cluster's bucket.
     Restore,
+    /// Uploading again what the bucket has lost. It fails while there are records that no replica has.
+    Repair,
 }
 
 impl RemoteJob {
-    pub const ALL: [Self; 5] = [Self::Upload, Self::Rewrite, Self::Retention, Self::Sweep, Self::Restore];
+    pub const ALL: [Self; 6] = [Self::Upload, Self::Rewrite, Self::Retention, Self::Sweep, Self::Restore, Self::Repair];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -55,6 +63,7 @@ impl RemoteJob {
             Self::Retention => "retention",
             Self::Sweep => "sweep",
             Self::Restore => "restore",
+            Self::Repair => "repair",
         }
     }
 }
@@ -62,20 +71,27 @@ impl RemoteJob {
 /// How the leader's work goes. It is the default on a follower.
 #[derive(Clone, Debug, Default)]
 pub struct RemoteStatus {
-    /// Since when the oldest record that is not in the bucket has waited, in milliseconds since the Unix epoch.
+    /// Since when the oldest record that could be uploaded has waited, in milliseconds since the Unix epoch.
     pub pending_since_ms: Option<i64>,
+    /// The same for the records that an open transaction holds back, or did until the last upload began.
+    pub held_since_ms: Option<i64>,
     /// The length of the records in the bucket.
     pub bytes: u64,
     /// Why each job has failed, if its last attempt did.
     pub failures: BTreeMap<RemoteJob, String>,
     /// Whether a compacted log is being uploaded again. Tombstones stay meanwhile.
     pub is_replacing: bool,
+    /// What the bucket has lost, and is not repaired yet.
+    pub losses: Vec<Loss>,
+    /// Whether a manifest is due because the committed one is lost, or a lost one is back.
+    pub needs_manifest: bool,
 }
 
 impl RemoteStatus {
     /// How long the oldest record that is not in the bucket has waited; 0 without one.
     pub fn lag_ms(&self, now_ms: i64) -> u64 {
-        self.pending_since_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms).max(0).unsigned_abs())
+        let oldest_ms = self.pending_since_ms.into_iter().chain(self.held_since_ms).min();
+        oldest_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms).max(0).unsigned_abs())
     }
 }
 
@@ -85,11 +101,13 @@ pub struct RemoteLog {
     /// The newest committed manifest that this replica has loaded or written.
     known: Mutex<Option<Tree>>,
     pub status: Mutex<RemoteStatus>,
+    /// Wakes the uploader after a sweep has changed the status.
+    pub(crate) swept: Notify,
 }
 
 impl RemoteLog {
     pub(super) fn new(dir: Dir) -> Self {
-        Self { dir, known: Mutex::default(), status: Mutex::default() }
+        Self { dir, known: Mutex::default(), status: Mutex::default(), swept: Notify::new() }
     }
 
     pub(crate) fn dir(&self) -> &Dir {
@@ -120,6 +138,12 @@ impl RemoteLog {
         }
         Tree::open_cached(&self.dir, id).await.inspect(|tree| self.remember(tree))
     }
+}
+
+/// The retained records that the bucket has lost and the leader does not have.
+pub fn lost_records(set: &Arc<PartitionSet>) -> Vec<(PartitionId, Range<Offset>)> {
+    let losses = set.remote().status.lock().losses.clone();
+    lost_ranges(&losses, |partition| set.replica(partition).map(|replica| replica.remote_only()).unwrap_or_default())
 }
 
 /// Limits a read from the bucket whose request is also for other partitions. Its downloads go on, so a retry gets

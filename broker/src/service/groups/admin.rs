@@ -20,7 +20,7 @@ use crate::{
     cluster::{LocalNode, shard_topics::topic_updates},
     groups::{Shard, shard::no_leader},
     raft::network::rpc_client::Callee,
-    service::{RequestContext, peers, replica_states},
+    service::{RequestContext, replica_states},
 };
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -65,7 +65,7 @@ impl GroupAdminHandler {
         let shards = all_shards(&self.node);
         let leader = |number: &u32| Some(self.node.leaders.leader(*shards.get(*number as usize)?)?.0);
         let leaders: BTreeSet<NodeId> = listing.unanswered_shards.iter().filter_map(leader).collect();
-        let callees: Vec<Callee> = leaders.into_iter().filter_map(|node| peers::callee(&self.node, node)).collect();
+        let callees: Vec<Callee> = leaders.into_iter().filter_map(|node| self.node.callee(node)).collect();
         let requested = callees.iter().map(|callee| self.node.rpc.list_groups(callee, LIST_TIMEOUT));
         for (callee, response) in callees.iter().zip(join_all(requested).await) {
             match response {

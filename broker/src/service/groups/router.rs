@@ -13,7 +13,6 @@ use crate::{
         shard::{no_leader, shard_of_text},
     },
     raft::network::rpc_client::Callee,
-    service::peers,
 };
 
 /// How long a call is retried while the shard has no leader.
@@ -119,7 +118,7 @@ impl ShardRouter {
                 Err(refusal) => {
                     let leader = refusal.leader.or(self.node.leaders.leader(group).map(|(node, _)| node));
                     let leader = leader.filter(|node| *node != self.node.id());
-                    match leader.and_then(|node| peers::callee(&self.node, node)) {
+                    match leader.and_then(|node| self.node.callee(node)) {
                         Some(callee) => tokio::select! {
                             biased;
                             outcome = remote_call(callee) => outcome,

@@ -11,7 +11,7 @@ use busbar_proto::TopicId;
 use super::{group_metrics::SERIES_MAX, node_metrics::OTHER_TOPICS};
 use crate::{
     cluster::LocalNode,
-    partition::remote::RemoteJob,
+    partition::remote::{RemoteJob, lost_records},
     remote::{Operation, RequestCounts},
     service::remote_status,
     telemetry::exposition::Exposition,
@@ -38,6 +38,16 @@ pub(super) fn export(node: &LocalNode, out: &mut Exposition) {
     out.counters("busbar_remote_transferred_bytes_total", "The bytes of objects in them.", each(|it| &it.bytes));
     let help = "Reads that found an object in the bucket damaged or missing.";
     out.counter("busbar_remote_damaged_reads_total", help, node.remote.damaged.load(Relaxed));
+    let help = "Objects, manifests and backups that this node has found missing or damaged, without a reader.";
+    out.counter("busbar_remote_lost_objects_total", help, node.remote.lost_objects.load(Relaxed));
+    let lost = remote_status::led_sets(node).flat_map(|set| lost_records(&set));
+    let lost: u64 = lost.map(|(_, offsets)| offsets.end.distance_from(offsets.start)).sum();
+    out.gauge("busbar_remote_lost_offsets", "Retained offsets that neither the bucket nor their leader has.", lost);
+    let has_other = node.catalog.read(|catalog| catalog.bucket().other_history.is_some());
+    let help = "1 while the cluster leaves its bucket alone, because another history has written there.";
+    out.gauge("busbar_remote_other_history", help, u64::from(has_other));
+    let help = "Restores that this node has started, and that lack something or leave something out.";
+    out.counter("busbar_remote_incomplete_restores_total", help, node.remote.incomplete_restores.load(Relaxed));
 }
 
 fn export_groups(node: &LocalNode, out: &mut Exposition) {

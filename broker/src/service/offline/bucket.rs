@@ -30,6 +30,7 @@ pub struct RemoteGroup {
     /// Ascending. Empty if the catalog's backup lacks the topic.
     pub partitions: Vec<u32>,
     dir: Dir,
+    is_only_of_other_history: bool,
 }
 
 /// An object that is damaged or missing.
@@ -77,17 +78,31 @@ pub async fn remote_groups(source: &SourceCluster, only: Option<&str>) -> Result
                 topic: name.to_owned(),
                 partitions: set.members().map(PartitionId::get).collect(),
                 dir: source.dir.topic(topic.id).set(set.partition),
+                is_only_of_other_history: false,
             }));
         }
     }
-    let is_known =
-        |it: &Catalog, id| it.topics().by_id(id).is_some() || it.deleted_topics().iter().any(|it| it.0 == id);
-    for name in source.dir.topics().list_dirs().await.map_err(|error| error.to_string())? {
-        let Some(id) = name.parse::<TopicId>().ok().filter(|_| is_wanted(&name)) else { continue };
-        if !catalog.is_some_and(|catalog| is_known(catalog, id)) {
-            let (dir, sets) = (source.dir.topic(id), source.dir.topic(id).list_dirs().await);
-            let group = |set| RemoteGroup { topic: name.clone(), partitions: Vec::new(), dir: dir.join(set) };
-            groups.extend(sets.map_err(|error| error.to_string())?.into_iter().map(group));
+    // A topic that the catalog has hides one of the same name that only another history had. That one has its id.
+    let is_hidden = only.is_some() && !groups.is_empty();
+    let other =
+        source.dir.join(DIVERGED).catalog().newest_backup(Catalog::decode).await.map_err(|it| it.to_string())?;
+    let is_known = |it: &Catalog, id| it.topics().by_id(id).is_some() || it.deleted_topics().version_of(id).is_some();
+    for text in source.dir.topics().list_dirs().await.map_err(|error| error.to_string())? {
+        let Ok(id) = text.parse::<TopicId>() else { continue };
+        let name = other.found.as_ref().and_then(|(other, _)| Some(other.topics().by_id(id)?.name.to_string()));
+        let is_meant = is_wanted(&text) || (!is_hidden && name.as_deref().is_some_and(is_wanted));
+        if is_meant && !catalog.is_some_and(|catalog| is_known(catalog, id)) {
+            let dir = source.dir.topic(id);
+            let is_only_of_other_history = name.is_some();
+            let topic = name.unwrap_or(text);
+            let sets = dir.list_dirs().await.map_err(|error| error.to_string())?;
+            let group = |set| RemoteGroup {
+                topic: topic.clone(),
+                partitions: Vec::new(),
+                dir: dir.join(set),
+                is_only_of_other_history,
+            };
+            groups.extend(sets.into_iter().map(group));
         }
     }
     let Some(name) = only.filter(|_| groups.is_empty()) else { return Ok(groups) };
@@ -111,8 +126,7 @@ pub async fn verify_backups(source: &SourceCluster) -> Result<(usize, Vec<Remote
     }
     let (mut count, mut causes) = (0, Vec::new());
     for (dir, check) in dirs {
-        let mut names = Vec::new();
-        dir.visit(|name| names.extend(name.parse::<BackupName>())).await?;
+        let names = dir.names::<BackupName>().await?;
         causes.extend(names.is_empty().then(|| format!("{dir} has no backup")));
         count += names.len();
         for name in names {
@@ -138,10 +152,10 @@ impl RemoteGroup {
         mut each: impl FnMut(Scanned) -> Result<(), E>,
     ) -> Result<usize, E> {
         let (mut trees, mut damage) = (Vec::new(), Vec::new());
-        if selection.is_diverged {
-            let mut ids = Vec::new();
-            self.dir.join(DIVERGED).visit(|name| ids.extend(name.parse::<ObjectId>())).await?;
-            for id in ids {
+        // A topic that only another history had is all of that history, and nothing of it was set aside.
+        let is_diverged = selection.is_diverged && !self.is_only_of_other_history;
+        if is_diverged {
+            for id in self.dir.join(DIVERGED).names::<ObjectId>().await? {
                 match Tree::open(&self.dir, DIVERGED, id).await {
                     Ok(tree) => trees.push(tree),
                     Err(outage @ BucketError::Unavailable(_)) => return Err(outage.into()),
@@ -156,7 +170,7 @@ impl RemoteGroup {
             }
         }
         for error in damage {
-            let known = trees.first().filter(|_| !selection.is_diverged).map(Tree::manifest);
+            let known = trees.first().filter(|_| !is_diverged).map(Tree::manifest);
             let from = |partition| known.map(|it| it.offsets_of(PartitionId::new(partition)).end.get());
             let offsets = self.partitions.iter().map(|&partition| (Some(partition), Offsets(from(partition), None)));
             each(self.finding(offsets.collect(), &error))?;
@@ -166,7 +180,7 @@ impl RemoteGroup {
             let is_wanted = |partition: &PartitionId| selection.partition.is_none_or(|only| only == partition.get());
             let offsets = tree.manifest().offsets.iter().filter(|(partition, _)| is_wanted(partition));
             let left = offsets.map(|(partition, range)| (*partition, range.start..range.end)).collect();
-            Scan { group: self, tree, left, each: &mut each }.run(!selection.is_diverged).await?;
+            Scan { group: self, tree, left, each: &mut each }.run(!is_diverged).await?;
         }
         Ok(count)
     }

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use busbar_delivery::dead_letter::{HEADERS_MAX, Metadata, OMIT_ORDER, Part, TOPIC_HEADER, stored_name};
 use busbar_machine::{
-    catalog::{Access, TopicKind},
+    catalog::{Access, Operation, TopicKind},
     group::{PartitionKey, queue::Call},
 };
 use busbar_planted::{Bug, planted};
@@ -22,6 +22,7 @@ use futures::future::join_all;
 
 use super::{calls, clock, leader::Leader};
 use crate::{
+    controller::remote::dead_letters::make_remote,
     queue::{GivenUp, settings::DeadLetterTarget},
     service::authorization::Authorizer,
 };
@@ -95,7 +96,9 @@ async fn try_store(leader: &Leader, stored: &mut BTreeSet<Offset>, dropped: &mut
         return Ok(());
     };
     leader.handle.committed(version).await?;
+    let principal = target.principal.clone();
     let target = find_target(leader, target, settings.copies_record)?;
+    back_up_target(leader, &target, &principal).await?;
     let (mut letters, mut bytes, mut result) = (Vec::new(), 0, Ok(()));
     for record in &records {
         let Some(batch) = leader.handle.batches.load(&[record.offset]).await?.batches.pop() else {
@@ -138,6 +141,26 @@ fn find_target(leader: &Leader, target: DeadLetterTarget, copies_record: bool) -
         || Refusal::new(Reason::UnknownTopic, format!("the dead-letter topic '{name}' does not exist: create it"));
     let (id, partitions, batch_bytes) = found.ok_or_else(unknown)?;
     Ok(Target { name, id, partitions, batch_bytes, copies_record })
+}
+
+/// Turns remote storage on for the dead letters of a topic that has it, if `principal` could do that itself.
+async fn back_up_target(leader: &Leader, target: &Target, principal: &str) -> Result<(), Refusal> {
+    let node = &leader.shared.node;
+    let lacking = node.catalog.read(|catalog| {
+        let topics = catalog.topics();
+        let is_needed = topics.by_id(leader.handle.key.topic)?.config.remote.is_enabled;
+        topics.by_id(target.id).filter(|topic| is_needed && !topics.should_be_remote(topic)).cloned()
+    });
+    let Some(topic) = lacking else { return Ok(()) };
+    let access = Access::OnTopic(Operation::AlterConfigs, &target.name);
+    if leader.shared.authorizer.require_principal(principal, access).is_ok() {
+        return make_remote(node, topic).await;
+    }
+    if leader.shared.local_dead_letters_log.note(node.clock.now()).is_some() {
+        let topic = &target.name;
+        tracing::warn!(group = %leader.queue.name, "a restore would lack these dead letters: run `busbar topic set {topic} --remote`");
+    }
+    Ok(())
 }
 
 /// The record in a batch that has only one or, if it can't be decoded, a record with the batch as its value.

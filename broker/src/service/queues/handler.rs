@@ -118,7 +118,8 @@ pub struct QueueHandler {
 
 impl QueueHandler {
     pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
-        Self { shared: Arc::new(Shared { committer: Committer::new(node.clone()), node, authorizer }) }
+        let committer = Committer::new(node.clone());
+        Self { shared: Arc::new(Shared { committer, node, authorizer, local_dead_letters_log: Default::default() }) }
     }
 
     /// Settles and leases records. The caller limits the requests that wait. If it is cancelled, the settlements may have

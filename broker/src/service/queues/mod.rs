@@ -42,6 +42,8 @@ struct Shared {
     node: Arc<LocalNode>,
     authorizer: Arc<Authorizer>,
     committer: Arc<committer::Committer>,
+    /// Limits the warnings about dead letters that are not backed up.
+    local_dead_letters_log: crate::telemetry::LogRateLimiter,
 }
 
 fn clock(node: &LocalNode) -> Clock {

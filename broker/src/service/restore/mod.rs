@@ -1,38 +1,50 @@
-//! Restores from the bucket of another cluster. A request creates the topics and copies the rest of the catalog. The
-//! leaders then bring in records and offsets (`controller/remote/restore.rs`).
+//! Restores from a bucket, and the take-over of this cluster's own. A request creates the topics and copies the rest of
+//! the catalog. The leaders then bring in records and offsets (`controller/remote/restore.rs`).
 //!
 //! | file | contents |
 //! |---|---|
-//! | `topics` | reads the source's manifests and offsets, and plans the topics |
+//! | `source` | finds the source, and the topics that are asked for |
+//! | `topics` | plans the topics |
+//! | `records` | pins a Raft group's manifest, and checks its objects |
+//! | `offsets` | pins the backups of the groups' offsets |
 //! | `settings` | plans the users, rules, configs and policies |
 //!
 //! Invariant: every command is tried on a copy of the catalog before the first one is submitted. Each can be repeated.
 
+mod offsets;
+mod records;
 mod settings;
+mod source;
 mod topics;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
 
-use busbar_machine::catalog::{Access, Catalog, Command, FeatureLevel, Outcome, Pin, RestoreCommand};
+use busbar_machine::catalog::{Access, BucketCommand, Catalog, Command, FeatureLevel, Outcome, Pin, RestoreCommand};
 use busbar_proto::{PartitionId, Reason, Refusal, TopicId, ops};
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use tokio::sync::{Mutex, oneshot};
 
-use self::{settings::Settings, topics::PlannedTopic};
+use self::{settings::Settings, source::Source, topics::PlannedTopic};
 use super::{RequestContext, authorization::Authorizer, groups::router::ShardRouter};
 use crate::{
     cluster::{COMMAND_BYTES_MAX, LocalNode, placement::wait_for_racks},
     controller::remote::restore::source_dir,
-    remote::{ClusterChoice, SourceCluster},
 };
+
+type Report = ops::StartRestoreResponse;
 
 const URL_BYTES_MAX: usize = 512;
 /// The commands in flight.
 const COMMANDS_MAX: usize = 8;
 /// What a pin takes in a command at most, for itself and for each partition.
-const PIN_BYTES: usize = 96;
+const PIN_BYTES: usize = 128;
 const PIN_PARTITION_BYTES: usize = 44;
+/// The warnings in a report.
+const WARNINGS_MAX: usize = 100;
 
 /// Starts and lists restores.
 #[derive(Clone)]
@@ -52,22 +64,24 @@ impl RestoreHandler {
     pub fn start(
         &self,
         context: &RequestContext,
-        request: ops::StartRestoreRequest,
-    ) -> BoxFuture<'static, Result<ops::StartRestoreResponse, Refusal>> {
-        let (this, context) = (self.clone(), context.clone());
+        request: ops::RestoreRequest,
+    ) -> BoxFuture<'static, Result<Report, Refusal>> {
+        let this = self.clone();
+        let context = context.clone();
         Box::pin(async move {
             this.authorizer.require(&context, Access::Admin).await?;
             // An invalid URL is neither audited nor repeated, because it may have a secret.
-            check_url(&this.node, &request.url)?;
-            let (turn, (sender, result)) = (this.turn.clone().lock_owned().await, oneshot::channel());
+            if !(request.deleted && request.url.is_empty()) {
+                check_url(&this.node, &request.url)?;
+            }
+            let turn = this.turn.clone().lock_owned().await;
+            let (sender, result) = oneshot::channel();
             this.node.tasks.clone().spawn("restore", async move {
                 let resource = [&request.url, &request.cluster_id].into_iter().chain(&request.topics);
                 let resource = resource.filter(|part| !part.is_empty()).cloned().collect::<Vec<_>>().join(" ");
                 let restore = this.restore(&context, &request).boxed();
-                drop((
-                    sender.send(this.authorizer.audit().record(&context, "restore", &resource, restore).await),
-                    turn,
-                ));
+                let _ = sender.send(this.authorizer.audit().record(&context, "restore", &resource, restore).await);
+                drop(turn);
             });
             result.await.unwrap_or_else(|_| Err(Refusal::new(Reason::ShuttingDown, "the node is stopping")))
         })
@@ -83,10 +97,12 @@ impl RestoreHandler {
                     continue;
                 };
                 let mut entry = ops::RunningRestore::default();
-                (entry.topic, entry.topic_id) = (topic.name.to_string(), Bytes::copy_from_slice(id.as_bytes()));
-                (entry.source, entry.raft_groups) = (source_dir(&self.node, origin).to_string(), count(topic.groups()));
-                (entry.raft_groups_left, entry.shards_left) =
-                    (count(&progress.sets_left), count(&progress.shards_left));
+                entry.topic = topic.name.to_string();
+                entry.topic_id = Bytes::copy_from_slice(id.as_bytes());
+                entry.source = source_dir(&self.node, origin).to_string();
+                entry.raft_groups = count(topic.groups());
+                entry.raft_groups_left = count(&progress.sets_left);
+                entry.shards_left = count(&progress.shards_left);
                 entry.failure = progress.failure.clone().unwrap_or_default();
                 entry.is_interrupted = !progress.is_pinned();
                 response.restores.push(entry);
@@ -96,26 +112,41 @@ impl RestoreHandler {
         Ok(response)
     }
 
-    async fn restore(
+    /// Lets this history write to the bucket again, after it has met another. The writers set that one aside.
+    pub async fn take_over(
         &self,
         context: &RequestContext,
-        request: &ops::StartRestoreRequest,
-    ) -> Result<ops::StartRestoreResponse, Refusal> {
+        is_dry_run: bool,
+    ) -> Result<ops::TakeOverBucketResponse, Refusal> {
+        self.authorizer.require(context, Access::Admin).await?;
+        self.authorizer.catch_up().await?;
+        let standing = self.node.catalog.read(|catalog| catalog.bucket().clone());
+        let mut response = ops::TakeOverBucketResponse::default();
+        let Some(evidence) = standing.other_history else { return Ok(response) };
+        if !is_dry_run {
+            let command = Command::Bucket(BucketCommand::TakeOver { take_overs: standing.take_overs });
+            let submitted = self.node.catalog.submit(command);
+            let _: Outcome = self.authorizer.audit().record(context, "bucket.take_over", &evidence, submitted).await?;
+        }
+        response.other_history = evidence;
+        Ok(response)
+    }
+
+    async fn restore(&self, context: &RequestContext, request: &ops::RestoreRequest) -> Result<Report, Refusal> {
         let node = &self.node;
         node.catalog.require_level(FeatureLevel::V8).await?;
         wait_for_racks(node).await;
         self.authorizer.catch_up().await?;
-        let (target, now_ms) = (node.catalog.read(Catalog::clone), node.clock.unix_ms());
-        let wanted = Some(request.cluster_id.as_str()).filter(|id| !id.is_empty());
-        let choice = ClusterChoice { wanted, own: target.incarnation(), now_ms };
-        let source = SourceCluster::find(&node.remote.root(&request.url), choice).await?;
-        let (theirs, written_ms) = source.require_catalog()?;
-        let mut report = ops::StartRestoreResponse::default();
-        (report.source, report.cluster_id) = (source.dir.to_string(), theirs.incarnation().unwrap_or_default().into());
-        (report.catalog_written_at_ms, report.now_ms, report.is_complete) = (*written_ms, now_ms, true);
-        report.warnings.extend(source.catalog.damage.iter().map(|damage| format!("{damage}; an older backup is used")));
-        let mut topics = topics::plan(node, &source, &target, &request.topics, &mut report).await?;
+        let target = node.catalog.read(Catalog::clone);
+        let mut report = Report::default();
+        report.now_ms = node.clock.unix_ms();
+        report.is_complete = true;
+        let source = Source::find(node, request, &target, &mut report).await?;
+        let mut topics = topics::plan(node, &source, &target, request, &mut report).await?;
         let starts: Vec<Command> = topics.iter().filter_map(PlannedTopic::start).collect();
+        let pins = topics.iter().flat_map(|topic| pin_commands(topic.id, &topic.pins));
+        let level = starts.iter().cloned().chain(pins).map(|command| command.required_level()).max();
+        target.feature_level().require(level.unwrap_or_default())?;
         let mut adds_settings = request.topics.is_empty();
         // They may have been revoked here since.
         if adds_settings && target.restores().has_settings_of(&report.cluster_id) {
@@ -124,13 +155,14 @@ impl RestoreHandler {
         }
         let finish = RestoreCommand::FinishSettings { cluster: report.cluster_id.clone() };
         let finish = adds_settings.then_some(Command::Restore(finish));
-        let (whole, context) = (adds_settings.then(|| theirs.clone()), context.clone());
+        let theirs = adds_settings.then_some(source.catalog);
+        let context = context.clone();
         let is_admin = node.config.security.admins.iter().any(|admin| admin == context.caller.principal());
         let checked = node.tasks.spawn_blocking(move || {
             let mut trial = Trial { catalog: target, report };
             starts.iter().try_for_each(|start| trial.apply(start))?;
             let caller = (!is_admin).then(|| context.requester());
-            let settings = whole.map(|theirs| Settings::plan(&mut trial, &theirs, caller)).transpose()?;
+            let settings = theirs.map(|theirs| Settings::plan(&mut trial, &theirs, caller)).transpose()?;
             Ok::<_, Refusal>((settings.unwrap_or_default(), trial.report))
         });
         let (settings, mut report) = checked.await.map_err(|it| Refusal::new(Reason::Internal, it.to_string()))??;
@@ -140,7 +172,20 @@ impl RestoreHandler {
         })?;
         self.authorizer.catch_up().await?;
         report.topics = topics.into_iter().map(|topic| topic.report).collect();
+        self.finish_report(&mut report);
         Ok(report)
+    }
+
+    fn finish_report(&self, report: &mut Report) {
+        if report.warnings.len() > WARNINGS_MAX {
+            let more = report.warnings.drain(WARNINGS_MAX..).count();
+            report.warnings.push(format!("{more} more warnings: see `busbar log verify --remote`"));
+        }
+        if !report.is_complete {
+            self.node.remote.incomplete_restores.fetch_add(1, Relaxed);
+            let skipped = report.skipped.iter().filter(|item| item.kind == "topic").count();
+            tracing::warn!(source = report.source, skipped, warnings = ?report.warnings, "a restore is incomplete");
+        }
     }
 
     /// Nothing is restored without its pin. So the pins come last, and no topic serves before its rules and policies.
@@ -176,7 +221,7 @@ impl RestoreHandler {
 /// A copy of the catalog that gets the planned commands.
 struct Trial {
     catalog: Catalog,
-    report: ops::StartRestoreResponse,
+    report: Report,
 }
 
 impl Trial {
@@ -203,10 +248,18 @@ fn pin_commands(topic: TopicId, pins: &BTreeMap<PartitionId, Pin>) -> Vec<Comman
     pins.chunks((COMMAND_BYTES_MAX / 2 / largest.unwrap_or(PIN_BYTES)).max(1)).map(command).collect()
 }
 
-fn skip(report: &mut ops::StartRestoreResponse, kind: &str, name: impl ToString, reason: impl ToString) {
+fn skip(report: &mut Report, kind: &str, name: impl ToString, reason: impl ToString) {
     let mut item = ops::SkippedItem::default();
-    (item.kind, item.name, item.reason) = (kind.to_owned(), name.to_string(), reason.to_string());
+    item.kind = kind.to_owned();
+    item.name = name.to_string();
+    item.reason = reason.to_string();
     report.skipped.push(item);
+}
+
+/// Says what the restore lacks or leaves out.
+fn incomplete(report: &mut Report, warning: String) {
+    report.is_complete = false;
+    report.warnings.push(warning);
 }
 
 fn count(items: impl IntoIterator) -> u32 {

@@ -1,12 +1,13 @@
 //! Plans the rest of a full restore: ACL rules, users, quotas, the configs of groups, and policies.
 //!
-//! Invariants: nothing that this cluster has is replaced, and the caller can still administer it.
+//! Invariants: nothing that this cluster has is replaced, and the caller can still administer it. A user of this cluster
+//! gets no right that was meant for another of the same name.
 
 use std::collections::BTreeMap;
 
 use busbar_machine::catalog::{
     Access, AclCommand, AnyRule, Catalog, Command, Effect, Entity, EntityChange, EntityValues, PolicyAction,
-    PolicyCommand, QueueTexts, Requester, UserChange, UserCommand,
+    PolicyCommand, QueueTexts, Requester, User, UserChange, UserCommand,
 };
 use busbar_proto::{Reason, Refusal};
 
@@ -53,27 +54,40 @@ fn rules(
     effect: Effect,
     caller: Option<Requester<'_>>,
 ) -> Result<Vec<Command>, Refusal> {
-    let (mut native, mut kafka, own) = (BTreeMap::new(), Vec::new(), trial.catalog.acls().all());
+    let mut native = BTreeMap::new();
+    let mut kafka = Vec::new();
+    let own = trial.catalog.acls().all();
+    let strangers = strangers(&trial.catalog, theirs);
     for rule in theirs.acls().all() {
-        let (is_known, may_apply) = match &rule {
-            AnyRule::Native(it) if it.effect == effect => (
-                trial.catalog.acls().find(effect, &it.principal, &it.permission).is_some(),
-                caller.filter(|caller| it.applies_to(caller.principal)),
-            ),
-            AnyRule::Kafka(it) if it.acl.effect == effect => (
-                own.iter().any(|own| matches!(own, AnyRule::Kafka(own) if own.acl == it.acl)),
-                caller.filter(|caller| caller.is_named_by(&it.acl)),
-            ),
+        let is_known = match &rule {
+            AnyRule::Native(it) if it.effect == effect => {
+                trial.catalog.acls().find(effect, &it.principal, &it.permission).is_some()
+            }
+            AnyRule::Kafka(it) if it.acl.effect == effect => {
+                own.iter().any(|own| matches!(own, AnyRule::Kafka(own) if own.acl == it.acl))
+            }
             _ => continue,
         };
-        if may_apply.is_some_and(|caller| locks_out(&trial.catalog, &rule, caller)) {
+        if caller.is_some_and(|caller| applies_to(&rule, caller) && locks_out(&trial.catalog, &rule, caller)) {
             skip(&mut trial.report, "acl", &rule, "it would lock the caller out");
-        } else if !is_known {
-            trial.report.acl_rules += 1;
-            match rule {
-                AnyRule::Native(it) => native.entry(it.principal.to_string()).or_insert_with(Vec::new).push(it),
-                AnyRule::Kafka(it) => kafka.push(it.acl),
+            continue;
+        }
+        if is_known {
+            continue;
+        }
+        let gains = |name: &&String| effect == Effect::Allow && applies_to(&rule, Requester::from(name.as_str()));
+        if let Some(name) = strangers.iter().find(gains) {
+            if !is_for_many(&rule) {
+                skip(&mut trial.report, "acl", &rule, format!("user {name} of this cluster is not the source's"));
+                continue;
             }
+            // Without the rule, the source's other users would lose their rights.
+            trial.report.warnings.push(format!("the ACL rule {rule} also gives rights to user {name} of this cluster"));
+        }
+        trial.report.acl_rules += 1;
+        match rule {
+            AnyRule::Native(it) => native.entry(it.principal.to_string()).or_insert_with(Vec::new).push(it),
+            AnyRule::Kafka(it) => kafka.push(it.acl),
         }
     }
     let native = native.values().flat_map(|rules| rules.chunks(RULES_PER_COMMAND)).map(|rules| {
@@ -82,6 +96,31 @@ fn rules(
     });
     let kafka = kafka.chunks(RULES_PER_COMMAND).map(|acls| AclCommand::AddKafka { acls: acls.to_vec() });
     native.chain(kafka).map(Command::Acl).map(|command| trial.apply(&command).map(|()| command)).collect()
+}
+
+/// The users of this cluster whom the source does not know with the same credentials.
+fn strangers(own: &Catalog, theirs: &Catalog) -> Vec<String> {
+    let is_stranger = |(name, user): &(&str, &User)| theirs.users().get(name).is_none_or(|it| !is_same(it, user));
+    own.users().iter().filter(is_stranger).map(|(name, _)| name.to_owned()).collect()
+}
+
+fn is_same(one: &User, other: &User) -> bool {
+    one.token == other.token && one.passwords == other.passwords
+}
+
+fn applies_to(rule: &AnyRule, requester: Requester<'_>) -> bool {
+    match rule {
+        AnyRule::Native(it) => it.applies_to(requester.principal),
+        AnyRule::Kafka(it) => requester.is_named_by(&it.acl),
+    }
+}
+
+/// Whether a rule's principal is a pattern.
+fn is_for_many(rule: &AnyRule) -> bool {
+    match rule {
+        AnyRule::Native(it) => it.principal.prefix().is_some(),
+        AnyRule::Kafka(it) => it.acl.principal == "User:*",
+    }
 }
 
 fn locks_out(catalog: &Catalog, rule: &AnyRule, caller: Requester<'_>) -> bool {
@@ -96,13 +135,15 @@ fn locks_out(catalog: &Catalog, rule: &AnyRule, caller: Requester<'_>) -> bool {
 }
 
 fn users(trial: &mut Trial, theirs: &Catalog) -> Result<Vec<Command>, Refusal> {
-    let (mut commands, seen) = (Vec::new(), trial.catalog.users().revision());
+    let mut commands = Vec::new();
+    let seen = trial.catalog.users().revision();
     for (name, user) in theirs.users().iter() {
         match trial.catalog.users().get(name) {
-            Some(own) if (&own.token, &own.passwords) == (&user.token, &user.passwords) => {}
+            Some(own) if is_same(own, user) => {}
             Some(_) => skip(&mut trial.report, "user", name, EXISTS),
             None => {
-                let (change, now_ms) = (UserChange::Restore(Box::new(user.clone())), trial.report.now_ms);
+                let change = UserChange::Restore(Box::new(user.clone()));
+                let now_ms = trial.report.now_ms;
                 let command = Command::ChangeUser(UserCommand { name: name.to_owned(), seen, now_ms, change });
                 trial.apply(&command)?;
                 trial.report.users += 1;

@@ -1,13 +1,12 @@
 //! Plans the topics of a restore, from the source's catalog, manifests and offsets. It changes nothing.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use busbar_machine::{
     catalog::{
-        Catalog, Command, Origin, PartitionSet, Pin, RemoteConfig, RestoreCommand, RestoredTopic, Topic, TopicConfig,
-        TopicKind,
+        Catalog, Command, ObjectCheck, Origin, Pin, RemoteConfig, RestoreCommand, RestoredTopic, Topic, TopicConfig,
     },
-    group::{PartitionKey, SavedGroup},
+    group::PartitionKey,
 };
 use busbar_proto::{
     PartitionId, ProducerId, Reason, Refusal, TopicId,
@@ -16,34 +15,35 @@ use busbar_proto::{
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, stream};
 
-use super::{count, skip};
+use super::{
+    Report, count, incomplete, offsets,
+    records::{PinnedSet, SourceSet},
+    skip,
+    source::{Source, SourceTopic},
+};
 use crate::{
     cluster::{LocalNode, placement::avoided_nodes},
     env::BucketError,
-    remote::{
-        Dir, MANIFESTS, SourceCluster, Tree, newest_tree,
-        offsets::{Targets, fit},
-        refusal, visit_groups,
-    },
+    remote::{offsets::Targets, refusal},
 };
 
 /// Retention by age pauses this long, so that it does not delete an old backup at once.
 const RETENTION_PAUSE_MS: i64 = 24 * 3_600_000;
 /// The source may have given out producer ids after its last backup.
 const PRODUCER_ID_GAP: i64 = 1 << 30;
-/// The manifests that are read at once.
-const MANIFESTS_MAX: usize = 16;
-/// The warnings in a report.
-const WARNINGS_MAX: usize = 100;
+/// The Raft groups that are checked at once. To check its contents, each holds an object in memory.
+const SETS_MAX: usize = 16;
+const READ_SETS_MAX: usize = 4;
 
 pub(super) struct PlannedTopic {
     /// Its id here.
     pub(super) id: TopicId,
-    source_id: TopicId,
     /// `None` if an earlier restore has created it.
     pub(super) wanted: Option<RestoredTopic>,
     pub(super) pins: BTreeMap<PartitionId, Pin>,
     pub(super) report: ops::RestoredTopic,
+    /// Its partitions that get records.
+    targets: Targets,
 }
 
 impl PlannedTopic {
@@ -56,236 +56,206 @@ impl PlannedTopic {
     }
 
     pub(super) fn set_id(&mut self, id: TopicId) {
-        (self.id, self.report.topic_id) = (id, Bytes::copy_from_slice(id.as_bytes()));
+        self.id = id;
+        self.report.topic_id = Bytes::copy_from_slice(id.as_bytes());
     }
 
-    fn new(source: &Topic, id: TopicId, config: &TopicConfig, status: Status) -> Self {
+    fn new(name: &str, id: TopicId, config: &TopicConfig, status: Status) -> Self {
         let mut report = ops::RestoredTopic::default();
-        (report.name, report.status, report.replicas) = (source.name.to_string(), status.into(), config.replicas);
+        report.name = name.to_owned();
+        report.status = status.into();
+        report.replicas = config.replicas;
         report.reads_source = config.remote.is_restoring && config.remote.is_enabled && !config.cleanup.compacts();
         report.expires_from_ms = config.remote.expires_from_ms.unwrap_or_default();
-        let mut planned = Self { id, source_id: source.id, wanted: None, pins: BTreeMap::new(), report };
+        let mut planned = Self { id, wanted: None, pins: BTreeMap::new(), report, targets: Targets::new() };
         planned.set_id(id);
         planned
     }
+
+    fn add_set(&mut self, source: TopicId, members: &[PartitionId], pinned: PinnedSet) {
+        for (&partition, range) in members.iter().zip(pinned.pin.offsets()) {
+            let here = PartitionKey { topic: self.id, partition };
+            self.targets.insert(PartitionKey { topic: source, partition }, (here, range));
+        }
+        self.pins.insert(members[0], pinned.pin);
+        self.report.partitions.extend(pinned.partitions);
+    }
 }
 
-/// Plans the topics with these `names`, or all.
+/// A topic's plan, or why it is left out.
+type Plan = Result<PlannedTopic, String>;
+
+/// Plans the topics that the request asks for.
 pub(super) async fn plan(
     node: &LocalNode,
-    source: &SourceCluster,
+    source: &Source,
     target: &Catalog,
-    names: &[String],
-    report: &mut ops::StartRestoreResponse,
+    request: &ops::RestoreRequest,
+    report: &mut Report,
 ) -> Result<Vec<PlannedTopic>, Refusal> {
-    for name in names {
-        source.require_topic(name)?;
-    }
-    let (dir, (theirs, _)) = (&source.dir, source.require_catalog()?);
-    let (names, mut planned, mut left_out) =
-        (names.iter().map(String::as_str).collect::<BTreeSet<_>>(), Vec::new(), BTreeMap::new());
-    let is_wanted = |topic: &&Topic| names.is_empty() || names.contains(topic.name.as_str());
-    let wanted = || theirs.topics().iter().filter(|topic| topic.kind == TopicKind::Records).filter(is_wanted);
-    for topic in wanted() {
-        match plan_topic(node, (dir, theirs), target, topic) {
-            Ok(topic) => planned.push(topic),
-            Err(reason) => drop(left_out.insert(topic.id, reason)),
+    let mut plans: Vec<Plan> = source.topics.iter().map(|topic| plan_topic(node, source, target, topic)).collect();
+    pin_records(source, target, request, &mut plans, report).await.map_err(|outage| refusal(&outage))?;
+    let mut planned = Vec::new();
+    for (topic, plan) in source.topics.iter().zip(plans) {
+        let name = &topic.description.name;
+        match plan {
+            Ok(plan) => {
+                warn_of_gaps(source, target, topic, &plan, report);
+                planned.push(plan);
+            }
+            Err(reason) if topic.is_named => {
+                return Err(Refusal::new(
+                    Reason::FailedPrecondition,
+                    format!("topic '{name}' can't be restored: {reason}"),
+                ));
+            }
+            Err(reason) => {
+                report.is_complete &= !topic.description.config.remote.is_enabled;
+                skip(report, "topic", name, reason);
+            }
         }
     }
-    let mut targets = read_manifests((dir, theirs), target, &mut planned, &mut left_out, report).await?;
-    for (topic, reason) in wanted().filter_map(|topic| Some((topic, left_out.get(&topic.id)?))) {
-        if !names.is_empty() {
-            let message = format!("topic '{}' can't be restored: {reason}", topic.name);
-            return Err(Refusal::new(Reason::FailedPrecondition, message));
-        }
-        report.is_complete &= !topic.config.remote.is_enabled;
-        skip(report, "topic", &topic.name, reason);
+    let mut targets = Targets::new();
+    for topic in &mut planned {
+        topic.report.partitions.sort_by_key(|partition| partition.partition);
+        targets.append(&mut topic.targets);
     }
-    planned.retain(|topic| !left_out.contains_key(&topic.source_id));
-    targets.retain(|key, _| !left_out.contains_key(&key.topic));
     if !targets.is_empty() {
-        read_offsets((dir, theirs), &targets, &mut planned, report).await?;
-    }
-    if report.warnings.len() > WARNINGS_MAX {
-        let more = report.warnings.drain(WARNINGS_MAX..).count();
-        report.warnings.push(format!("{more} more warnings: see `busbar log verify --remote`"));
+        let mut wanted: Vec<_> = planned.iter_mut().filter_map(|topic| topic.wanted.as_mut()).collect();
+        let planner = offsets::Planner { source, request, targets: &targets, level: target.feature_level() };
+        planner.plan(&mut wanted, report).await.map_err(|outage| refusal(&outage))?;
     }
     Ok(planned)
 }
 
-/// The error is why the topic is left out.
-fn plan_topic(
-    node: &LocalNode,
-    (dir, theirs): (&Dir, &Catalog),
-    target: &Catalog,
-    topic: &Topic,
-) -> Result<PlannedTopic, String> {
-    let (url, path) = (dir.source().url.clone(), dir.source().path.clone());
-    let origin = Origin { url, path, cluster: theirs.incarnation().unwrap_or_default().to_owned(), topic: topic.id };
-    if let Some(known) = target.topics().by_name(topic.name.as_str()) {
-        if !target.restores().origin(known.id).is_some_and(|known| known.is_same(&origin)) {
-            return Err("this cluster has another topic of that name; delete that one to restore it".to_owned());
-        }
-        let begun = target.restores().origin(known.id).filter(|it| known.config.remote.is_restoring && **it != origin);
-        if let Some(Origin { url, .. }) = begun {
-            return Err(format!("it is being restored from {url}; delete it to restore it from here"));
-        }
-        let status = if known.config.remote.is_restoring { Status::Continued } else { Status::AlreadyRestored };
-        return Ok(PlannedTopic::new(topic, known.id, &known.config, status));
+fn warn_of_gaps(source: &Source, target: &Catalog, topic: &SourceTopic, plan: &PlannedTopic, report: &mut Report) {
+    let name = &topic.description.name;
+    if target.restores().has_gaps(plan.id) {
+        incomplete(
+            report,
+            format!("topic {name}: an earlier call has restored it without records that the source lacked"),
+        );
     }
-    if let Some(Origin { url, cluster, .. }) =
-        theirs.restores().origin(topic.id).filter(|_| topic.config.remote.is_restoring)
+    let topics = source.catalog.topics();
+    let is_dead_letters = topics.by_id(topic.id).is_some_and(|known| topics.should_be_remote(known));
+    if is_dead_letters && !topic.description.config.remote.is_enabled {
+        report.warnings.push(format!("topic {name} had no remote storage, so any dead letters in it are not restored"));
+    }
+}
+
+fn plan_topic(node: &LocalNode, source: &Source, target: &Catalog, topic: &SourceTopic) -> Plan {
+    let origin = source.origin_of(topic.id);
+    let name = topic.description.name.as_str();
+    if let Some(known) = target.topics().by_name(name) {
+        return plan_known(target, known, &origin);
+    }
+    let mut config = topic.description.config;
+    if let Some(Origin { url, cluster, .. }) = source.catalog.restores().origin(topic.id)
+        && config.remote.is_restoring
     {
         return Err(format!("the source was still restoring it; restore it from cluster {cluster} in {url}"));
     }
-    let (mut config, mut properties, has_records) =
-        (topic.config, topic.properties.clone(), topic.config.remote.is_enabled);
+    let mut properties = topic.description.properties.clone();
+    let has_records = config.remote.is_enabled;
     let nodes = count(target.nodes().iter().filter(|node| !node.draining));
     config.replicas = config.replicas.min(nodes.max(1));
     if node.config.remote.url.is_none() {
+        config.remote = RemoteConfig::default();
         // The log gets gaps where the bucket has no aborted records.
-        (config.remote, config.was_compacted) = (RemoteConfig::default(), config.was_compacted || has_records);
+        config.was_compacted |= has_records;
         properties.remove("remote.storage.enable");
     }
     config.remote.is_restoring = has_records;
     config.remote.expires_from_ms = has_records.then(|| node.clock.unix_ms().saturating_add(RETENTION_PAUSE_MS));
-    let (id, status) = (TopicId::from_bytes(rand::random()), if has_records { Status::Started } else { Status::Empty });
+    let id = TopicId::from_bytes(rand::random());
     let wanted = RestoredTopic {
-        name: topic.name.to_string(),
+        name: name.to_owned(),
         id,
         origin,
         config,
         properties,
-        layout: RestoredTopic::layout_of(topic),
+        layout: topic.description.layout.clone(),
         offset_backups: 0,
-        producer_floor: ProducerId::new(theirs.producers().next_id().get().saturating_add(PRODUCER_ID_GAP)),
+        offset_pins: Vec::new(),
+        producer_floor: ProducerId::new(source.catalog.producers().next_id().get().saturating_add(PRODUCER_ID_GAP)),
         unreachable: avoided_nodes(node, config.replicas),
         node_replicas_max: node.config.limits.replicas_max,
     };
-    Ok(PlannedTopic { wanted: Some(wanted), ..PlannedTopic::new(topic, id, &config, status) })
+    let status = if has_records { Status::Started } else { Status::Empty };
+    Ok(PlannedTopic { wanted: Some(wanted), ..PlannedTopic::new(name, id, &config, status) })
 }
 
-/// One Raft group of the source, as it will be restored.
-struct PinnedSet {
-    pin: Pin,
-    partitions: Vec<ops::RestoredPartition>,
-    warnings: Vec<String>,
+/// The plan for a topic whose name this cluster has.
+fn plan_known(target: &Catalog, known: &Topic, origin: &Origin) -> Plan {
+    let Some(begun) = target.restores().origin(known.id).filter(|begun| begun.is_same(origin)) else {
+        return Err("this cluster has another topic of that name; delete that one to restore it".to_owned());
+    };
+    let is_restoring = known.config.remote.is_restoring;
+    if is_restoring && begun != origin {
+        return Err(format!("it is being restored from {}; delete it to restore it from here", begun.url));
+    }
+    let status = if is_restoring { Status::Continued } else { Status::AlreadyRestored };
+    Ok(PlannedTopic::new(known.name.as_str(), known.id, &known.config, status))
 }
 
-/// Pins the Raft groups of the topics that get records. `left_out` gets the damage of those that can't.
-async fn read_manifests(
-    (dir, theirs): (&Dir, &Catalog),
+/// Pins the Raft groups of the topics that get records. Only an outage is an error.
+async fn pin_records(
+    source: &Source,
     target: &Catalog,
-    planned: &mut [PlannedTopic],
-    left_out: &mut BTreeMap<TopicId, String>,
-    report: &mut ops::StartRestoreResponse,
-) -> Result<Targets, Refusal> {
+    request: &ops::RestoreRequest,
+    plans: &mut [Plan],
+    report: &mut Report,
+) -> Result<(), BucketError> {
+    let check = if request.verify { ObjectCheck::Contents } else { ObjectCheck::Sizes };
     let mut reads = Vec::new();
-    for (at, topic) in planned.iter().enumerate() {
-        let gets_records = matches!(topic.report.status(), Status::Started | Status::Continued);
-        let Some(source) = theirs.topics().by_id(topic.source_id).filter(|_| gets_records) else { continue };
-        let progress = target.restores().running().get(&topic.id);
+    for (at, (topic, plan)) in source.topics.iter().zip(&*plans).enumerate() {
+        let Some(plan) = plan.as_ref().ok().filter(|plan| plan.report.status() != Status::Empty) else { continue };
+        let gets_records = plan.report.status() != Status::AlreadyRestored;
+        let progress = target.restores().running().get(&plan.id);
         // The source may have grown since the restore began.
-        let partitions = target.topics().by_id(topic.id).map_or(u32::MAX, Topic::partition_count);
-        for set in theirs.placement().sets_of(source).filter(|set| set.partition.get() < partitions) {
-            let pinned = progress.and_then(|progress| progress.pins.get(&set.partition));
-            reads.push(pin_set(dir, theirs, set, pinned).map(move |result| (at, set, result)).boxed());
+        let partitions = target.topics().by_id(plan.id).map_or(u32::MAX, Topic::partition_count);
+        for members in topic.description.sets.iter().filter(|members| members[0].get() < partitions) {
+            let dir = source.dir.topic(topic.id).set(members[0]);
+            let set = SourceSet { dir, topic: topic.description.name.as_str(), members };
+            let earlier = progress.and_then(|progress| progress.pins.get(&members[0]));
+            let read = async move {
+                let pinned = match earlier {
+                    _ if !gets_records => None,
+                    Some(pin) => Some(Ok(set.with_pin(pin).await)),
+                    None => Some(set.pin(check).await),
+                };
+                (at, members, pinned, set.diverged().await)
+            };
+            reads.push(read.boxed());
         }
     }
-    let (mut results, mut targets) = (stream::iter(reads).buffered(MANIFESTS_MAX), Targets::new());
-    while let Some((at, set, result)) = results.next().await {
-        let (topic, PinnedSet { pin, partitions, warnings }) = match result {
-            Ok(pinned) => (&mut planned[at], pinned),
-            Err(outage @ BucketError::Unavailable(_)) => return Err(refusal(&outage)),
+    let mut results = stream::iter(reads).buffered(if request.verify { READ_SETS_MAX } else { SETS_MAX });
+    while let Some((at, members, pinned, diverged)) = results.next().await {
+        if let Some(warning) = diverged? {
+            incomplete(report, warning);
+        }
+        let topic = &source.topics[at];
+        let (Some(pinned), Ok(plan)) = (pinned, &mut plans[at]) else { continue };
+        let mut pinned = match pinned {
+            Ok(pinned) => pinned,
+            Err(outage @ BucketError::Unavailable(_)) => return Err(outage),
             Err(damage) => {
-                left_out.entry(set.topic).or_insert(damage.to_string());
+                plans[at] = Err(damage.to_string());
                 continue;
             }
         };
-        targets.extend(set.members().zip(pin.offsets()).map(|(partition, range)| {
-            (PartitionKey { topic: set.topic, partition }, (PartitionKey { topic: topic.id, partition }, range))
-        }));
-        report.is_complete &= pin.manifest().is_some();
-        report.warnings.extend(warnings);
-        topic.pins.insert(set.partition, pin);
-        topic.report.partitions.extend(partitions);
-    }
-    planned.iter_mut().for_each(|topic| topic.report.partitions.sort_by_key(|partition| partition.partition));
-    Ok(targets)
-}
-
-async fn pin_set(
-    dir: &Dir,
-    theirs: &Catalog,
-    set: &PartitionSet,
-    pinned: Option<&Pin>,
-) -> Result<PinnedSet, BucketError> {
-    let (dir, name, mut warnings) = (dir.topic(set.topic).set(set.partition), set.name(theirs.topics()), Vec::new());
-    let tree = match pinned.map(Pin::manifest) {
-        // It is needed only for the times in the report.
-        Some(Some(id)) => Tree::open(&dir, MANIFESTS, id).await.ok(),
-        Some(None) => None,
-        None => newest_readable(&dir, &mut warnings).await?,
-    };
-    let manifest = tree.as_ref().map(Tree::manifest);
-    let offsets = set.members().map(|partition| manifest.map(|it| it.offsets_of(partition)).unwrap_or_default());
-    let pin = pinned.cloned().unwrap_or_else(|| Pin::new(manifest.map(|manifest| manifest.id), offsets));
-    if pin.manifest().is_none() {
-        warnings.push(format!("{name} has no manifest in {dir}, so it is restored empty"));
-    }
-    let mut partitions = Vec::new();
-    for (partition, range) in set.members().zip(pin.offsets()) {
-        let mut entry = ops::RestoredPartition::default();
-        (entry.partition, entry.start_offset, entry.end_offset) = (partition.get(), range.start.get(), range.end.get());
-        entry.newest_record_at_ms = manifest.and_then(|it| it.last_append_ms(partition)).unwrap_or_default();
-        entry.manifest_written_at_ms = manifest.map_or(0, |manifest| manifest.written_ms);
-        partitions.push(entry);
-    }
-    Ok(PinnedSet { pin, partitions, warnings })
-}
-
-async fn newest_readable(dir: &Dir, warnings: &mut Vec<String>) -> Result<Option<Tree>, BucketError> {
-    let newest = newest_tree(dir).await?;
-    let Some(tree) = newest.found else { return newest.damage.into_iter().next().map_or(Ok(None), Err) };
-    warnings.extend(newest.damage.iter().map(|damage| format!("{damage}; an older manifest is used")));
-    // A source that was itself restored may still need the bucket that it came from.
-    let manifest = tree.manifest();
-    if let Some(root) = manifest.roots.iter().find(|root| root.place.source > 0 && manifest.needs(root)) {
-        tree.children(root).await?;
-    }
-    Ok(Some(tree))
-}
-
-/// Finds the groups that have offsets in the planned topics.
-async fn read_offsets(
-    (dir, theirs): (&Dir, &Catalog),
-    targets: &Targets,
-    planned: &mut [PlannedTopic],
-    report: &mut ops::StartRestoreResponse,
-) -> Result<(), Refusal> {
-    let (mut topics, groups) = (BTreeSet::new(), &mut report.groups);
-    let add = |group: SavedGroup| {
-        let ((group, clamped), mut entry) = (fit(group, targets), ops::RestoredGroup::default());
-        topics.extend(group.offsets.keys().map(|key| key.topic));
-        (entry.name, entry.partitions, entry.clamped_partitions) =
-            (group.name.to_string(), count(&group.offsets), clamped);
-        groups.extend((entry.partitions > 0).then_some(entry));
-    };
-    let mut shards: BTreeMap<_, _> =
-        visit_groups(dir, add).await.map_err(|error| refusal(&error))?.into_iter().collect();
-    let readable = count(shards.values().filter(|shard| shard.found.is_some()));
-    report.groups.sort_by(|a, b| a.name.cmp(&b.name));
-    for shard in 0..theirs.topics().groups_topic().map_or(0, Topic::partition_count) {
-        let (found, damage) = shards.remove(&shard.to_string()).map(|it| (it.found, it.damage)).unwrap_or_default();
-        let outcome = if found.is_some() { "an older backup is used" } else { "its groups have no offsets" };
-        report.warnings.extend(damage.iter().map(|damage| format!("{damage}; {outcome}")));
-        if found.is_none() && damage.is_empty() {
-            report.warnings.push(format!("shard {shard} has no backup in {}; {outcome}", dir.groups()));
+        if let Some(lost) = pinned.lost.take() {
+            if !request.accept_data_loss {
+                plans[at] = Err(format!("{lost}. Put the objects back, or restore the rest with --accept-data-loss"));
+                continue;
+            }
+            pinned.pin.gaps = Some(check);
+            pinned.warnings.push(format!("topic {}: {lost}; it is restored without them", topic.description.name));
         }
-        report.is_complete &= found.is_some();
-    }
-    for wanted in planned.iter_mut().filter_map(|topic| topic.wanted.as_mut()) {
-        wanted.offset_backups = if topics.contains(&wanted.id) { readable } else { 0 };
+        for warning in pinned.warnings.drain(..) {
+            incomplete(report, warning);
+        }
+        plan.add_set(topic.id, members, pinned);
     }
     Ok(())
 }

@@ -1,12 +1,12 @@
-//! The commands of restores. They need feature level 8, and their serde names are stored data.
+//! The commands of restores. They need feature level 8 or 9, and their serde names are stored data.
 
 use std::collections::BTreeMap;
 
-use busbar_proto::{NodeId, Offset, PartitionId, ProducerId, TopicId};
+use busbar_proto::{NodeId, Offset, PartitionId, ProducerId, TopicId, TopicName};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    catalog::{Properties, Topic, TopicConfig, count},
+    catalog::{FeatureLevel, Properties, Topic, TopicConfig, count},
     remote::{ObjectId, OffsetRange},
 };
 
@@ -51,6 +51,16 @@ pub enum RestoreCommand {
     },
 }
 
+impl RestoreCommand {
+    pub(in crate::catalog) fn required_level(&self) -> FeatureLevel {
+        match self {
+            Self::Start(wanted) if !wanted.offset_pins.is_empty() => FeatureLevel::V9,
+            Self::Pin { pins, .. } if pins.values().any(|pin| pin.gaps.is_some()) => FeatureLevel::V9,
+            _ => FeatureLevel::V8,
+        }
+    }
+}
+
 /// A topic of another cluster, as this one is to have it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -69,6 +79,9 @@ pub struct RestoredTopic {
     pub layout: Vec<(u32, u32)>,
     /// The number of the source's shards with a readable backup; 0 if no consumer group has offsets in it.
     pub offset_backups: u32,
+    /// The backups with its offsets. Below feature level 9 there are none, and the newest ones are used.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub offset_pins: Vec<OffsetPin>,
     /// New producer ids are at least this, so that none is in a restored batch.
     pub producer_floor: ProducerId,
     /// Nodes that the proposer recently could not reach. They get no replica.
@@ -77,16 +90,62 @@ pub struct RestoredTopic {
     pub node_replicas_max: u32,
 }
 
-impl RestoredTopic {
-    /// The `layout` that puts the same partitions into one Raft group as `topic` does.
-    pub fn layout_of(topic: &Topic) -> Vec<(u32, u32)> {
+/// What a restore needs to know of a topic.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TopicDescription {
+    /// Its name.
+    pub name: TopicName,
+    /// Its settings.
+    pub config: TopicConfig,
+    /// Its properties.
+    pub properties: Properties,
+    /// See [`RestoredTopic::layout`].
+    pub layout: Vec<(u32, u32)>,
+    /// The partitions of each Raft group, ascending.
+    pub sets: Vec<Vec<PartitionId>>,
+}
+
+impl TopicDescription {
+    /// Describes a topic.
+    pub fn of(topic: &Topic) -> Self {
+        let mut by_group = BTreeMap::<_, Vec<PartitionId>>::new();
+        for (partition, group) in (0..).zip(&topic.partitions) {
+            by_group.entry(group).or_default().push(PartitionId::new(partition));
+        }
+        let sets: Vec<_> = by_group.into_values().collect();
+        let mut layout = Vec::new();
         let mut before = 0;
-        let step = |total: u32| {
-            let added = &topic.partitions[std::mem::replace(&mut before, total as usize)..total as usize];
-            (total, count(added.iter().collect::<std::collections::BTreeSet<_>>().len()))
-        };
-        topic.partition_counts().map(step).collect()
+        for total in topic.partition_counts() {
+            let added = sets.iter().filter(|members| (before..total).contains(&members[0].get()));
+            layout.push((total, count(added.count())));
+            before = total;
+        }
+        Self { name: topic.name.clone(), config: topic.config, properties: topic.properties.clone(), layout, sets }
     }
+}
+
+/// The backups of one of the source's shards that its groups are restored from.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct OffsetPin {
+    /// The shard's directory.
+    pub shard: String,
+    /// The backup that says which groups there are.
+    pub newest: String,
+    /// The backup with their offsets: the newest one whose records are all in the bucket. Without one, the groups begin
+    /// at the start.
+    pub covered: Option<String>,
+}
+
+/// How thoroughly a restore looks at the objects of a manifest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ObjectCheck {
+    /// Each is listed, with its size.
+    Sizes,
+    /// Each is read, and has its checksums.
+    Contents,
 }
 
 /// The topic that a restored one is a copy of.
@@ -118,13 +177,16 @@ pub struct Pin {
     manifest: Option<(u64, u64)>,
     /// The start and end of each of its partitions, ascending.
     offsets: Vec<(Offset, Offset)>,
+    /// Set if the operator has accepted that objects are lost. What this check finds becomes gaps in the offsets.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gaps: Option<ObjectCheck>,
 }
 
 impl Pin {
     /// A pin with the offsets of each of the group's partitions, ascending.
     pub fn new(manifest: Option<ObjectId>, offsets: impl Iterator<Item = OffsetRange>) -> Self {
         let offsets = offsets.map(|range| (range.start, range.end)).collect();
-        Self { manifest: manifest.map(|id| (id.epoch, id.number)), offsets }
+        Self { manifest: manifest.map(|id| (id.epoch, id.number)), offsets, gaps: None }
     }
 
     /// The manifest.

@@ -13,8 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use busbar_proto::{PartitionId, ProducerId, Reason, Refusal, TopicId, limits::PARTITIONS_PER_SET_MAX};
 use serde::{Deserialize, Serialize};
 
-pub use self::command::{Origin, Pin, RestoreCommand, RestoredTopic};
-use super::{Applied, Catalog, Changed, Growth, NewTopic, Outcome, Topic, Topics, Unchanged, refusal, topics};
+pub use self::command::{ObjectCheck, OffsetPin, Origin, Pin, RestoreCommand, RestoredTopic, TopicDescription};
+use super::{
+    Applied, Catalog, Changed, FeatureLevel, Growth, NewTopic, Outcome, Topic, Topics, Unchanged, refusal, topics,
+};
 
 /// The most that is kept of a failure's cause.
 pub const RESTORE_CAUSE_BYTES_MAX: usize = 1024;
@@ -29,6 +31,9 @@ pub struct Restores {
     /// The ids of the clusters whose settings are restored.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     with_settings: BTreeSet<String>,
+    /// The topics that lack records which their source had lost, from feature level 9.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    with_gaps: BTreeSet<TopicId>,
 }
 
 /// What is left of a topic's restore.
@@ -43,6 +48,9 @@ pub struct Progress {
     pub shards_left: BTreeSet<PartitionId>,
     /// See [`RestoredTopic::offset_backups`]. A node that finds fewer does not see all of the source.
     pub offset_backups: u32,
+    /// See [`RestoredTopic::offset_pins`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub offset_pins: Vec<OffsetPin>,
     /// The cause of the latest failure, until the next step succeeds.
     pub failure: Option<String>,
 }
@@ -75,6 +83,11 @@ impl Restores {
         self.with_settings.contains(cluster)
     }
 
+    /// Whether a topic was restored without some records, which its source had lost.
+    pub fn has_gaps(&self, topic: TopicId) -> bool {
+        self.with_gaps.contains(&topic)
+    }
+
     pub(super) fn is_unused(&self) -> bool {
         *self == Self::default()
     }
@@ -89,6 +102,7 @@ impl Restores {
     pub(super) fn remove(&mut self, topic: TopicId) {
         self.origins.remove(&topic);
         self.running.remove(&topic);
+        self.with_gaps.remove(&topic);
     }
 }
 
@@ -134,9 +148,10 @@ impl Catalog {
             let sets_left = self.placement.sets_of(&topic).map(|set| set.partition).collect();
             let shards = self.topics.groups_topic().filter(|_| offset_backups > 0).map_or(0, Topic::partition_count);
             let shards_left = (0..shards).map(PartitionId::new).collect();
-            self.restores
-                .running
-                .insert(id, Progress { pins: BTreeMap::new(), sets_left, shards_left, offset_backups, failure: None });
+            let offset_pins = wanted.offset_pins;
+            let progress =
+                Progress { pins: BTreeMap::new(), sets_left, shards_left, offset_backups, offset_pins, failure: None };
+            self.restores.running.insert(id, progress);
             self.restores.producer_floor = self.restores.producer_floor.max(Some(wanted.producer_floor));
             self.producers.skip_to(wanted.producer_floor);
         }
@@ -159,7 +174,12 @@ impl Catalog {
         for (first, pin) in pins {
             progress.pins.entry(first).or_insert(pin);
         }
-        Ok(progress.pins.len() > before)
+        let is_changed = progress.pins.len() > before;
+        let has_gaps = progress.pins.values().any(|pin| pin.gaps.is_some() || pin.manifest().is_none());
+        if is_changed && has_gaps && self.feature_level >= FeatureLevel::V9 {
+            self.restores.with_gaps.insert(topic);
+        }
+        Ok(is_changed)
     }
 
     /// Records a step, and ends the restore after its last one. `step` returns whether it is new.

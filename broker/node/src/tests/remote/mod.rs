@@ -1,5 +1,7 @@
 //! Tests of remote storage on one node, with a bucket in memory. The simulator has the failovers and moves.
 
+mod mishaps;
+
 use std::{ops::Range, path::PathBuf, sync::Arc, time::Duration};
 
 use busbar_broker::{
@@ -17,7 +19,7 @@ use busbar_env::{
 };
 use busbar_machine::{
     catalog::{Cleanup, Command, FeatureLevel, Reconfiguration, RemoteConfig, TopicConfig},
-    remote::{Manifest, ObjectId},
+    remote::ObjectId,
     transaction::Outcome,
 };
 use busbar_proto::{
@@ -53,8 +55,13 @@ struct World {
 
 impl World {
     async fn start(partitions: u32, topic: TopicConfig, object_bytes: u64) -> Self {
+        Self::start_at(FeatureLevel::LATEST, partitions, topic, object_bytes).await
+    }
+
+    async fn start_at(level: FeatureLevel, partitions: u32, topic: TopicConfig, object_bytes: u64) -> Self {
         let mut config = Config::default();
         config.node.data_dir = PathBuf::from("/data");
+        config.cluster.feature_level_max = Some(level.into());
         (config.listen.address, config.listen.peer_address) =
             (HostPort::new("127.0.0.1", 0), HostPort::new("127.0.0.1", 0));
         (config.remote.url, config.remote.object_bytes) = (Some(URL.to_owned()), ByteSize::new(object_bytes));
@@ -65,7 +72,7 @@ impl World {
         let (disk, buckets) = (TestDisk::new(Arc::new(MemoryState::default())), Arc::<MemoryBuckets>::default());
         let world = Self::open(disk, config, buckets).await;
         let catalog = world.node.broker().catalog();
-        assert!(catalog.wait_until(TIMEOUT, |catalog| catalog.feature_level() >= FeatureLevel::V8).await);
+        assert!(catalog.wait_until(TIMEOUT, |catalog| catalog.feature_level() >= level).await);
         let create = Command::CreateTopic {
             name: "events".to_owned(),
             id: TOPIC,
@@ -387,62 +394,5 @@ async fn a_compacted_topic_stays_local_and_its_copy_loses_what_compaction_remove
     until("they are erased", || !["old value", "secret", "deleted key"].iter().any(|it| world.bucket_has(it))).await;
     assert!(world.bucket_has("new value"));
     assert!(replica.remote_only().is_empty());
-    world.node.shutdown().await;
-}
-
-#[tokio::test]
-async fn an_emptied_bucket_is_filled_again_unless_it_had_the_only_copy() {
-    let world = World::start(1, TopicConfig { remote: BACKED_UP, ..TopicConfig::default() }, 1 << 10).await;
-    world.publish(0..5).await;
-    world.wait_until_uploaded().await;
-    let world = world.restart(|bucket| bucket.objects.lock().clear()).await;
-    world.reconfigure(|config| config.remote = TIERED).await.unwrap();
-    world.wait_until_only_remote().await;
-    assert_has(&world.replicas()[0], 0..5).await;
-
-    let world = world.restart(|bucket| bucket.objects.lock().clear()).await;
-    world.publish(5..8).await;
-    let names_loss = |why: &String| why.contains("lacks the offsets from 0 and below 5 of partition 0");
-    until("the loss is named", || world.status().failures.values().any(names_loss)).await;
-    let replica = world.replicas().remove(0);
-    assert_eq!(replica.remote_only(), Offset::ZERO..Offset::new(5));
-    replica.trim(Offset::new(5)).await.unwrap();
-    world.wait_until_only_remote().await;
-    assert_has(&replica, 5..8).await;
-    world.node.shutdown().await;
-}
-
-/// As after `busbar cluster recover` on a node that lacked the last entries.
-#[tokio::test]
-async fn records_that_only_the_bucket_has_are_kept_and_never_served() {
-    let (lost, world) = (World::tiered(1).await, World::tiered(1).await);
-    world.publish(0..4).await;
-    world.wait_until_only_remote().await;
-    lost.publish(0..4).await;
-    lost.wait_until_only_remote().await;
-    let lost = lost.restart(|_| {}).await.restart(|_| {}).await;
-    send(&lost.replicas()[0], 1, "", Some("lost record")).await.await.unwrap().unwrap();
-    lost.wait_until_only_remote().await;
-    let (cluster, newest) = (world.paths("/")[0].split_once('/').unwrap().0.to_owned(), lost.paths("/manifests/"));
-    let copied = lost.paths("/");
-    lost.node.shutdown().await;
-    let world = world
-        .restart(|bucket| {
-            let (theirs, mut ours) = (lost.bucket.objects.lock(), bucket.objects.lock());
-            assert!(Manifest::decode(&theirs[newest.last().unwrap()]).unwrap().id.epoch > 2_000_000);
-            ours.retain(|path, _| !path.contains("/topics/"));
-            let moved =
-                |path: &String| Some((format!("{cluster}/{}", path.split_once('/')?.1), theirs.get(path)?.clone()));
-            ours.extend(copied.iter().filter_map(moved));
-        })
-        .await;
-    world.publish(4..6).await;
-    world.wait_until_only_remote().await;
-    until("it is swept", || world.paths("/manifests/").len() == 1).await;
-    assert_has(&world.replicas()[0], 0..6).await;
-    let [diverged] = &world.paths("/diverged/")[..] else { panic!("{:?}", world.paths("/")) };
-    assert!(world.bucket_has("lost record"));
-    world.bucket.objects.lock().remove(diverged);
-    until("the lost record is swept", || !world.bucket_has("lost record")).await;
     world.node.shutdown().await;
 }

@@ -1,246 +1,35 @@
 //! Tests of backups and restores between clusters of one node, with buckets in memory.
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
+mod mishaps;
+mod site;
 
-use busbar_broker::{
-    config::{ByteSize, Config, HostPort, Millis},
-    partition::{Replica, reader::Isolation},
-    remote::BackupName,
-    service::groups::kafka::offsets,
-};
-use busbar_env::{Env, bucket::MemoryBuckets, state::MemoryState};
+use std::{collections::BTreeMap, sync::Arc};
+
+use busbar_broker::{config::Millis, partition::Replica, service::groups::kafka::offsets};
+use busbar_env::bucket::MemoryBuckets;
 use busbar_machine::{
     catalog::{
-        AclCommand, Catalog, Cleanup, Command, Effect, FeatureLevel, Footprint, Origin, Permission, PolicyAction,
-        PolicyCommand, PolicyDocument, RemoteConfig, RestoreCommand, RestoredTopic, Right, Topic, TopicConfig,
+        AclCommand, Catalog, Cleanup, Command, Effect, Footprint, Origin, Permission, PolicyAction, PolicyCommand,
+        PolicyDocument, RemoteConfig, RestoreCommand, RestoredTopic, Right, TopicConfig,
     },
-    group::{
-        self, PartitionKey, SavedGroups, TopicInfo, TopicView,
-        kafka::{Change, Committer, Identity, KafkaCommand, OffsetEntry, OffsetMetadata},
-    },
-    remote::Backup,
+    group::SavedGroups,
     transaction::Outcome,
 };
-use busbar_proto::{Offset, PartitionId, ProducerId, Reason, Refusal, TopicId, ops, ops::restored_topic::Status};
+use busbar_proto::{Offset, PartitionId, ProducerId, Reason, TopicId, ops::restored_topic::Status};
 use bytes::Bytes;
 
-use super::{
-    CONTEXT, Node, TIMEOUT, TestDisk,
-    remote::{read, send},
-    transactions::Writer,
-    until,
-};
+use self::site::{Site, objects, remote};
+use super::{CONTEXT, transactions::Writer, until};
 
 const FIRST: &str = "file:///first";
 const SECOND: &str = "file:///second";
 const THIRD: &str = "file:///third";
 
-/// A cluster of one node.
-struct Site {
-    node: Node,
-    disk: TestDisk,
-    config: Config,
-    buckets: Arc<MemoryBuckets>,
-}
-
-fn remote(cleanup: Cleanup) -> TopicConfig {
-    TopicConfig { cleanup, remote: RemoteConfig { is_enabled: true, ..Default::default() }, ..Default::default() }
-}
-
-impl Site {
-    async fn start(buckets: &Arc<MemoryBuckets>, url: Option<&str>, shards: u32) -> Self {
-        let mut config = Config::default();
-        (config.node.data_dir, config.groups.shards) = (PathBuf::from("/data"), shards);
-        (config.listen.address, config.listen.peer_address) =
-            (HostPort::new("127.0.0.1", 0), HostPort::new("127.0.0.1", 0));
-        (config.remote.url, config.remote.object_bytes) = (url.map(str::to_owned), ByteSize::new(1 << 10));
-        config.remote.upload_within_ms = Millis::new(100);
-        config.retention.check_interval_ms = Millis::new(100);
-        Self::open(TestDisk::new(Arc::new(MemoryState::default())), config, buckets.clone()).await
-    }
-
-    async fn open(disk: TestDisk, config: Config, buckets: Arc<MemoryBuckets>) -> Self {
-        let env = Env { buckets: buckets.clone(), ..Env::system(disk.clone()) };
-        let site = Self { node: Node::start(config.clone(), env).await.unwrap(), disk, config, buckets };
-        site.wait(|catalog| catalog.feature_level() >= FeatureLevel::V8 && catalog.nodes().iter().len() == 1).await;
-        site
-    }
-
-    async fn restart(self, change: impl FnOnce(&mut Config)) -> Self {
-        let Self { node, disk, mut config, buckets } = self;
-        node.shutdown().await;
-        change(&mut config);
-        Self::open(disk, config, buckets).await
-    }
-
-    async fn wait(&self, condition: impl FnMut(&Catalog) -> bool) {
-        assert!(self.node.broker().catalog().wait_until(TIMEOUT, condition).await);
-    }
-
-    async fn submit(&self, command: Command) -> Result<(), Refusal> {
-        self.node.broker().catalog().submit(command).await.map(drop)
-    }
-
-    fn catalog(&self) -> Catalog {
-        self.node.broker().catalog().read(Catalog::clone)
-    }
-
-    fn topic(&self, name: &str) -> Topic {
-        self.catalog().topics().by_name(name).unwrap().clone()
-    }
-
-    /// Its partitions share one Raft group.
-    async fn create(&self, name: &str, partitions: u32, config: TopicConfig) {
-        let create = Command::CreateTopic {
-            name: name.to_owned(),
-            id: TopicId::from_bytes(u128::from(self.catalog().version()).to_be_bytes()),
-            partitions,
-            config,
-            unreachable: Vec::new(),
-            node_replicas_max: None,
-            properties: [("segment.ms".to_owned(), "5".to_owned())].into(),
-            assignments: Vec::new(),
-            raft_groups: Some(1),
-        };
-        self.submit(create).await.unwrap();
-    }
-
-    async fn grow(&self, name: &str, partitions: u32) -> Result<(), Refusal> {
-        let (name, unreachable, assignments) = (name.to_owned(), Vec::new(), Vec::new());
-        let (id, raft_groups) = (None, None);
-        self.submit(Command::GrowTopic {
-            name,
-            id,
-            partitions,
-            unreachable,
-            node_replicas_max: 99,
-            assignments,
-            raft_groups,
-        })
-        .await
-    }
-
-    /// By partition, once they serve.
-    async fn replicas(&self, name: &str) -> Vec<Arc<Replica>> {
-        let topic = self.topic(name);
-        let serves = |replica: &Arc<Replica>| replica.set().topic() == topic.id && replica.require_leading().is_ok();
-        let find = || self.node.broker().partitions().into_iter().filter(serves).collect::<Vec<_>>();
-        until("the topic serves", || find().len() == topic.partitions.len()).await;
-        let mut replicas = find();
-        replicas.sort_by_key(|replica| replica.partition());
-        replicas
-    }
-
-    async fn publish(&self, name: &str, count: u32) {
-        for replica in self.replicas(name).await {
-            for number in 0..count {
-                let (key, value) =
-                    (format!("{number}"), format!("{}/{number} {}", replica.partition(), "x".repeat(200)));
-                send(&replica, 1_000, &key, Some(&value)).await.await.unwrap().unwrap();
-            }
-        }
-    }
-
-    /// Each partition's bounds and records.
-    async fn records(&self, name: &str) -> Vec<((Offset, Offset), Vec<(u64, String)>)> {
-        let mut all = Vec::new();
-        for replica in self.replicas(name).await {
-            all.push((replica.bounds(), read(&replica, replica.bounds().0.get(), Isolation::Committed).await.unwrap()));
-        }
-        all
-    }
-
-    /// Commits as a Kafka client does. The cluster must have one shard.
-    async fn commit(&self, group: &str, topic: &str, offset: u64) {
-        let create =
-            Command::CreateGroupShards { id: TopicId::from_bytes([9; 16]), shards: 1, unreachable: Vec::new() };
-        self.submit(create).await.unwrap();
-        until("it leads the shard", || self.node.broker().shards().iter().any(|it| it.require_leading().is_ok())).await;
-        let Topic { id, name, partitions, .. } = self.topic(topic);
-        let known = vec![TopicInfo { id, name, partitions: partitions.len() as u32 }];
-        let topics = Some(TopicView { catalog_version: self.catalog().version(), known, gone: Vec::new() });
-        let identity = Identity { member_id: String::new(), instance_id: None };
-        let entries = vec![OffsetEntry {
-            key: PartitionKey { topic: id, partition: PartitionId::new(0) },
-            offset: Some(Offset::new(offset)),
-            metadata: Some(OffsetMetadata { leader_epoch: 9, text: "note".to_owned() }),
-        }];
-        let change = Change::Commit { committer: Committer { identity, generation: -1, has_epoch: false }, entries };
-        let command = KafkaCommand { group: group.parse().unwrap(), now_ms: i64::MAX / 2, topics, change };
-        let outcome = self.node.broker().shards()[0].propose(&group::Command::Kafka(Box::new(command))).await;
-        assert!(matches!(outcome, Ok(group::Outcome::Kafka(Ok(_)))), "{outcome:?}");
-    }
-
-    /// `GROUP TOPIC OFFSET EPOCH TEXT`, sorted.
-    fn offsets(&self) -> Vec<String> {
-        let (catalog, mut all) = (self.catalog(), Vec::new());
-        for shard in self.node.broker().shards() {
-            for (name, group) in shard.read().groups() {
-                all.extend(group.partitions().iter().map(|(key, at)| {
-                    let topic = &catalog.topics().by_id(key.topic).unwrap().name;
-                    let OffsetMetadata { leader_epoch, text } = at.metadata.clone().unwrap_or_default();
-                    format!("{name} {topic} {} {leader_epoch} {text}", at.committed.as_ref().unwrap().offset)
-                }));
-            }
-        }
-        all.sort();
-        all
-    }
-
-    /// The objects whose paths contain `part`.
-    fn objects(&self, part: &str) -> BTreeMap<String, Bytes> {
-        objects(&self.buckets, self.config.remote.url.as_deref().unwrap(), part)
-    }
-
-    fn newest_backup(&self, dir: &str) -> Option<Bytes> {
-        // Another site may share the bucket.
-        let own_dir = format!("{}{dir}", self.catalog().incarnation().unwrap());
-        self.objects(&own_dir).pop_last().map(|(_, bytes)| Backup::decode(&bytes).unwrap().content)
-    }
-
-    async fn wait_for_backup(&self) {
-        let has_catalog = || self.newest_backup("/catalog/") == Some(self.catalog().encode());
-        let has_offsets = || {
-            let catalog = self.catalog();
-            self.node.broker().shards().iter().all(|shard| {
-                let saved =
-                    shard.read().save(|id| catalog.topics().by_id(id).is_some_and(|it| it.config.remote.is_enabled));
-                self.newest_backup(&format!("/groups/{}/", shard.partition())) == Some(saved.encode())
-            })
-        };
-        let is_uploaded = |replica: &Arc<Replica>| {
-            let is_whole = |it: &busbar_machine::partition::PartitionMachine| {
-                it.remote().is_some_and(|remote| remote.manifest.is_some()) && it.upload_start() == it.high_watermark()
-            };
-            !replica.set().config().remote.is_enabled || replica.read_state(is_whole)
-        };
-        let has_records = || self.node.broker().partitions().iter().all(is_uploaded);
-        until("the bucket has everything", || has_catalog() && has_offsets() && has_records()).await;
-    }
-
-    async fn start_restore(&self, url: &str, topics: &[&str]) -> Result<ops::StartRestoreResponse, Refusal> {
-        let mut request = ops::StartRestoreRequest::default();
-        (request.url, request.topics) = (url.to_owned(), topics.iter().map(|&name| name.to_owned()).collect());
-        self.node.broker().restores.start(&CONTEXT, request).await
-    }
-
-    async fn restore(&self, url: &str, topics: &[&str]) -> ops::StartRestoreResponse {
-        let report = self.start_restore(url, topics).await.unwrap();
-        self.wait(|catalog| catalog.restores().running().is_empty()).await;
-        report
-    }
-}
-
-fn objects(buckets: &MemoryBuckets, url: &str, part: &str) -> BTreeMap<String, Bytes> {
-    let mut objects = buckets.bucket(url).objects.lock().clone();
-    objects.retain(|path, _| path.contains(part));
-    objects
-}
-
-/// Takes the records out of a bucket, until the result is called.
+/// Overwrites the records in a bucket, until the result is called. Their sizes stay, so a restore begins.
 fn hide_records(buckets: &MemoryBuckets, url: &str) -> impl FnOnce() + use<> {
-    let (hidden, bucket) = (objects(buckets, url, "/objects/"), buckets.bucket(url));
-    bucket.objects.lock().retain(|path, _| !hidden.contains_key(path));
+    let hidden = objects(buckets, url, "/objects/");
+    let bucket = buckets.bucket(url);
+    bucket.objects.lock().extend(hidden.iter().map(|(path, bytes)| (path.clone(), vec![0; bytes.len()].into())));
     move || bucket.objects.lock().extend(hidden)
 }
 
@@ -377,6 +166,7 @@ async fn a_restore_that_still_reads_its_source_can_be_restored() {
     second.wait_for_backup().await;
     second.node.shutdown().await;
 
+    buckets.bucket(FIRST).objects.lock().retain(|path, _| !path.contains("/objects/"));
     let third = Site::start(&buckets, Some(THIRD), 1).await;
     let refusal = third.start_restore(SECOND, &["grown"]).await.unwrap_err();
     let report = third.restore(SECOND, &[]).await;
@@ -401,9 +191,13 @@ async fn a_full_restore_adds_users_rules_and_policies_and_replaces_nothing() {
     for (site, name) in [(&first, "both"), (&first, "shop"), (&second, "both")] {
         site.node.broker().users.create(&CONTEXT, name).await.unwrap();
     }
-    for (site, effect, principal) in
-        [(&first, Effect::Allow, "shop"), (&first, Effect::Deny, "an*"), (&second, Effect::Allow, "anonymous")]
-    {
+    for (site, effect, principal) in [
+        (&first, Effect::Allow, "shop"),
+        (&first, Effect::Allow, "both"),
+        (&first, Effect::Allow, "bo*"),
+        (&first, Effect::Deny, "an*"),
+        (&second, Effect::Allow, "anonymous"),
+    ] {
         site.submit(rule(effect, principal)).await.unwrap();
     }
     let footprint = Footprint { targets: vec!["local".to_owned()], ..Footprint::default() };
@@ -421,8 +215,10 @@ async fn a_full_restore_adds_users_rules_and_policies_and_replaces_nothing() {
     assert!(second.catalog().topics().by_name("state").is_none());
     let (report, catalog) = (second.restore(FIRST, &[]).await, second.catalog());
     let skipped: Vec<_> = report.skipped.iter().map(|it| it.kind.as_str()).collect();
-    assert_eq!((skipped, report.is_complete), (vec!["topic", "acl", "user"], false));
-    assert_eq!((report.users, report.acl_rules, report.policies), (1, 1, 1));
+    assert_eq!((skipped, report.is_complete), (vec!["topic", "acl", "acl", "user"], false));
+    assert_eq!(report.skipped[2].reason, "user both of this cluster is not the source's");
+    assert!(report.warnings[0].ends_with("also gives rights to user both of this cluster"), "{report:?}");
+    assert_eq!((report.users, report.acl_rules, report.policies), (1, 2, 1));
     assert_eq!(catalog.users().get("both"), own.users().get("both"));
     assert_eq!(catalog.users().get("shop").unwrap().token, first.catalog().users().get("shop").unwrap().token);
     assert_eq!(catalog.policies().in_force().map(|it| it.applied.at_ms).collect::<Vec<_>>(), [7]);
@@ -449,6 +245,7 @@ async fn a_kafka_client_is_not_told_of_no_offset_before_its_shard_is_restored() 
         properties: BTreeMap::new(),
         layout: vec![(1, 1)],
         offset_backups: 1,
+        offset_pins: Vec::new(),
         producer_floor: ProducerId::new(1),
         unreachable: Vec::new(),
         node_replicas_max: 100,
@@ -469,11 +266,7 @@ async fn a_deleted_topic_and_old_backups_leave_the_bucket_and_nothing_else_does(
     let site = source(&buckets).await.restart(|config| config.retention.erase_within_ms = Millis::new(1_000)).await;
     let (cluster, deleted) = (site.catalog().incarnation().unwrap().to_owned(), site.topic("grown").id);
     let unknown = format!("{cluster}/topics/{}/0/objects/1", TopicId::from_bytes([7; 16]));
-    // As after all data directories were restored from older copies.
-    let lost = BackupName { applied: (1_000, 1), ..BackupName::default() };
-    let lost = format!("{cluster}/catalog/{lost}");
-    let empty = Backup { written_ms: 0, content: Catalog::new().encode() }.encode();
-    buckets.bucket(FIRST).objects.lock().extend([(unknown.clone(), empty.clone()), (lost.clone(), empty)]);
+    buckets.bucket(FIRST).objects.lock().insert(unknown.clone(), Bytes::new());
     site.submit(Command::DeleteTopic { name: "grown".to_owned(), id: None }).await.unwrap();
     site.wait(|catalog| catalog.deleted_topics().iter().count() == 0).await;
     assert_eq!((site.objects(&deleted.to_string()).len(), site.objects(&unknown).len()), (0, 1));
@@ -481,6 +274,5 @@ async fn a_deleted_topic_and_old_backups_leave_the_bucket_and_nothing_else_does(
     until("one backup of each is left", || site.objects("/catalog/").len() + site.objects("/groups/").len() == 2).await;
     let saved = SavedGroups::decode(&site.newest_backup("/groups/").unwrap()).unwrap();
     assert_eq!(saved.0.iter().map(|group| group.name.as_str()).collect::<Vec<_>>(), ["behind", "reader"]);
-    assert!(site.objects(&lost).is_empty());
     site.node.shutdown().await;
 }

@@ -1,0 +1,48 @@
+//! `busbar cluster take-over-bucket`: lets a cluster that has met another history in its bucket write there again.
+
+use anyhow::bail;
+use serde::Serialize;
+
+use super::CommonArgs;
+use crate::output::printable;
+
+#[derive(clap::Args)]
+pub(super) struct TakeOverArgs {
+    /// Take over. Without this flag, the command only says whether there is another history
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+#[derive(Serialize)]
+struct Report {
+    other_history: Option<String>,
+    taken_over: bool,
+}
+
+pub(super) async fn run(args: TakeOverArgs) -> anyhow::Result<()> {
+    let restores = args.common.server.connect().await?.admin().restores();
+    let other_history = if args.yes { restores.take_over().await? } else { restores.other_history().await? };
+    let is_stopped = other_history.is_some() && !args.yes;
+    let report = Report { taken_over: other_history.is_some() && args.yes, other_history };
+    args.common.output.print(&report, text)?;
+    if is_stopped {
+        bail!(
+            "nothing was changed. If this cluster is only a copy, stop it. If it is the one to keep, stop any other, \
+             and repeat the command with --yes. To get the other history back instead, `busbar restore` it into a new \
+             cluster before that"
+        );
+    }
+    Ok(())
+}
+
+fn text(report: &Report) -> String {
+    match &report.other_history {
+        None => "this cluster has met no other history in its bucket".to_owned(),
+        Some(evidence) if !report.taken_over => printable(&format!("another history has written {evidence}")),
+        Some(_) => "this cluster writes to its bucket again. The other history is set aside under diverged/, and \
+                    `busbar log export --remote URL --topic NAME --diverged` prints its records"
+            .to_owned(),
+    }
+}

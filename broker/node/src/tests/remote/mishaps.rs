@@ -1,0 +1,299 @@
+//! A bucket that loses objects, has another history, or is behind a bad link.
+
+use std::{
+    collections::BTreeMap,
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use busbar_broker::{
+    config::{Config, Millis},
+    partition::{
+        reader::Isolation,
+        remote::{RemoteJob, lost_records},
+    },
+    remote::{Operation, RemoteStore},
+};
+use busbar_env::{
+    Bucket, BucketError, Buckets, Env, StateStore as _, SystemClock, Tasks,
+    bucket::{Listed, MemoryBucket, Request},
+    state::MemoryState,
+};
+use busbar_machine::catalog::{Cleanup, FeatureLevel, TopicConfig};
+use busbar_proto::{Offset, Reason};
+use bytes::Bytes;
+use futures::FutureExt as _;
+
+use super::{BACKED_UP, TIERED, URL, World, assert_has, read, send, value};
+use crate::tests::{CONTEXT, Node, TestDisk, until};
+
+async fn backed_up(partitions: u32, cleanup: Cleanup) -> World {
+    World::start(partitions, TopicConfig { remote: BACKED_UP, cleanup, ..TopicConfig::default() }, 1 << 10).await
+}
+
+fn lost(world: &World) -> Vec<Range<u64>> {
+    lost_records(world.replicas()[0].set()).into_iter().map(|(_, lost)| lost.start.get()..lost.end.get()).collect()
+}
+
+fn is_stopped(world: &World) -> bool {
+    world.node.broker().catalog().read(|catalog| catalog.bucket().other_history.is_some())
+}
+
+/// Stops the node, copies its disk, and starts it again.
+async fn back_up(world: World) -> (World, TestDisk) {
+    world.node.shutdown().await;
+    let state = MemoryState::default();
+    state.write(&world.disk.state.scan(Vec::new()..=vec![u8::MAX; 64]).unwrap(), &[]).unwrap();
+    let copy = TestDisk { files: world.disk.files.fork(), state: Arc::new(state), ..world.disk.clone() };
+    (World::open(world.disk, world.config, world.buckets).await.leading().await, copy)
+}
+
+#[tokio::test]
+async fn what_the_bucket_loses_is_uploaded_again_without_a_reader() {
+    let world = backed_up(2, Cleanup::Delete).await;
+    world.publish(0..60).await;
+    world.wait_until_uploaded().await;
+    let has_all = || (0..60).all(|number| world.bucket_has(&value(number)));
+    // Every third object, among them indexes; then all, with the manifests and the backups.
+    for step in [3, 1] {
+        let mut numbers = 0..;
+        world.bucket.objects.lock().retain(|_, _| numbers.next().unwrap_or_default() % step != 0);
+        let has_catalog = || world.bucket.objects.lock().keys().any(|path| path.contains("/catalog/"));
+        until("the bucket is whole again", || has_all() && has_catalog() && world.status().losses.is_empty()).await;
+    }
+    world.reconfigure(|config| config.remote = TIERED).await.unwrap();
+    world.wait_until_only_remote().await;
+    let world = world.restart(|_| {}).await;
+    for replica in world.replicas() {
+        assert_has(&replica, 0..60).await;
+    }
+    world.node.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_compacted_log_that_loses_an_object_is_uploaded_in_full() {
+    let world = backed_up(1, Cleanup::Compact).await;
+    for (key, text) in [("a", "first value"), ("b", "second value")] {
+        send(&world.replicas()[0], 1, key, Some(text)).await.await.unwrap().unwrap();
+        world.wait_until_uploaded().await;
+    }
+    world.bucket.objects.lock().retain(|path, _| !path.contains("/objects/"));
+    until("both are back", || world.bucket_has("first value") && world.bucket_has("second value")).await;
+    world.node.shutdown().await;
+}
+
+#[tokio::test]
+async fn records_stay_on_the_replica_until_their_object_is_seen() {
+    let mut world = backed_up(1, Cleanup::Delete).await;
+    // No sweep comes in time.
+    world.config.retention.erase_within_ms = Millis::new(86_400_000);
+    let world = world.restart(|_| {}).await;
+    world.publish(0..10).await;
+    world.wait_until_uploaded().await;
+    world.bucket.objects.lock().retain(|path, _| !path.contains("/objects/"));
+    world.reconfigure(|config| config.remote = TIERED).await.unwrap();
+    world.wait_until_only_remote().await;
+    let world = world.restart(|_| {}).await;
+    assert_has(&world.replicas()[0], 0..10).await;
+    world.node.shutdown().await;
+}
+
+#[tokio::test]
+async fn records_that_only_the_bucket_had_are_named_until_they_are_back_or_deleted() {
+    let world = World::tiered(1).await;
+    world.publish(0..5).await;
+    world.wait_until_only_remote().await;
+    let mut taken = BTreeMap::new();
+    let world = world.restart(|bucket| taken = std::mem::take(&mut *bucket.objects.lock())).await;
+    world.publish(5..8).await;
+    world.wait_until_uploaded().await;
+    let names_loss = |why: &String| why.contains("the offsets 0 to 4 of partition 0");
+    until("the loss is named", || world.status().failures.get(&RemoteJob::Repair).is_some_and(names_loss)).await;
+    let replica = world.replicas().remove(0);
+    assert_eq!(read(&replica, 0, Isolation::Committed).await.unwrap_err().reason, Reason::StorageCorrupt);
+    assert_eq!(replica.remote_only().end.get(), 5, "the bucket may be the wrong one");
+
+    world.bucket.objects.lock().extend(taken);
+    world.wait_until_only_remote().await;
+    assert_has(&replica, 0..8).await;
+    until("all is well", || world.status().failures.is_empty()).await;
+
+    world.bucket.objects.lock().retain(|path, _| !path.contains("/objects/"));
+    until("the loss is found", || lost(&world).first() == Some(&(0..8))).await;
+    replica.trim(Offset::new(8)).await.unwrap();
+    until("all is well", || lost(&world).is_empty() && world.status().failures.is_empty()).await;
+    world.node.shutdown().await;
+}
+
+#[tokio::test]
+async fn old_disks_leave_the_bucket_alone_and_keep_the_other_history_after_a_take_over() {
+    let world = World::tiered(1).await;
+    world.publish(0..4).await;
+    world.wait_until_only_remote().await;
+    let (world, old) = back_up(world).await;
+    send(&world.replicas()[0], 1, "", Some("lost record")).await.await.unwrap().unwrap();
+    world.wait_until_only_remote().await;
+    until("the manifest of the old disks is swept", || world.paths("/manifests/").len() == 1).await;
+    world.node.shutdown().await;
+    let before = world.bucket.objects.lock().clone();
+
+    let world = World::open(old, world.config, world.buckets).await.leading().await;
+    world.publish(4..9).await;
+    let advises = |why: &String| why.contains("take-over-bucket");
+    until("it has stopped", || is_stopped(&world) && world.status().failures.values().any(advises)).await;
+    assert!(*world.bucket.objects.lock() == before && world.replicas()[0].remote_only().end.get() == 4);
+
+    assert!(!world.node.broker().restores.take_over(&CONTEXT, false).await.unwrap().other_history.is_empty());
+    world.wait_until_only_remote().await;
+    until("it is swept", || world.paths("/manifests/").len() == 1).await;
+    assert_has(&world.replicas()[0], 0..9).await;
+    let [diverged] = &world.paths("/diverged/")[..] else { panic!("{:?}", world.paths("/")) };
+    assert!(world.bucket_has("lost record") && !is_stopped(&world));
+    world.bucket.objects.lock().remove(diverged);
+    until("the lost record is swept", || !world.bucket_has("lost record")).await;
+    world.node.shutdown().await;
+}
+
+/// Each of two histories takes over in turn. The older disks of the first must then not continue from the second's
+/// manifest, although that has all the offsets.
+#[tokio::test]
+async fn a_take_over_never_serves_the_records_of_another_history() {
+    let (world, oldest) = back_up(World::tiered(1).await).await;
+    world.publish(0..3).await;
+    world.wait_until_only_remote().await;
+    let (mut world, older) = back_up(world).await;
+    for (disk, others) in [(oldest, 5), (older, 0)] {
+        world.node.shutdown().await;
+        world = World::open(disk, world.config, world.buckets).await.leading().await;
+        until("it has stopped", || is_stopped(&world)).await;
+        let newest = world.paths("/manifests/").pop().unwrap();
+        world.node.broker().restores.take_over(&CONTEXT, false).await.unwrap();
+        for _ in 0..others {
+            send(&world.replicas()[0], 1, "", Some("another history")).await.await.unwrap().unwrap();
+        }
+        until("the other is set aside", || world.paths(&newest).is_empty() && !world.paths("/manifests/").is_empty())
+            .await;
+        world.wait_until_only_remote().await;
+    }
+    assert_has(&world.replicas()[0], 0..3).await;
+    world.node.shutdown().await;
+}
+
+#[tokio::test]
+async fn below_level_9_a_lost_history_is_set_aside_at_once_and_the_upgrade_needs_no_operator() {
+    let topic = TopicConfig { remote: TIERED, ..TopicConfig::default() };
+    let world = World::start_at(FeatureLevel::V8, 1, topic, 1 << 10).await;
+    world.publish(0..4).await;
+    world.wait_until_only_remote().await;
+    let (world, old) = back_up(world).await;
+    for _ in 0..9 {
+        send(&world.replicas()[0], 1, "", Some("lost record")).await.await.unwrap().unwrap();
+    }
+    world.wait_until_only_remote().await;
+    world.node.shutdown().await;
+    let mut world = World::open(old, world.config, world.buckets).await.leading().await;
+    world.publish(4..6).await;
+    world.wait_until_only_remote().await;
+    assert_eq!(world.paths("/diverged/").len(), 1);
+    let has_heartbeat = |world: &World| world.bucket.objects.lock().keys().any(|path| path.contains("/heartbeats/"));
+    assert!(!has_heartbeat(&world) && world.replicas()[0].read_state(|state| state.lineage().is_empty()));
+
+    world.config.cluster.feature_level_max = None;
+    let world = world.restart(|_| {}).await;
+    until("it has a heartbeat", || has_heartbeat(&world)).await;
+    world.publish(6..8).await;
+    world.wait_until_only_remote().await;
+    assert_has(&world.replicas()[0], 0..8).await;
+    assert!(!is_stopped(&world) && !world.replicas()[0].read_state(|state| state.lineage().is_empty()));
+    world.node.shutdown().await;
+}
+
+/// A link on which a KiB takes a time, and only some uploads of records arrive.
+#[derive(Clone)]
+struct BadLink {
+    bucket: Arc<MemoryBucket>,
+    time_per_kib: Duration,
+    /// Every such upload fails; 0 = none.
+    fails_every: u32,
+    uploads: Arc<AtomicU32>,
+}
+
+impl Buckets for BadLink {
+    fn open(&self, _url: &str) -> Result<Arc<dyn Bucket>, BucketError> {
+        Ok(Arc::new(self.clone()))
+    }
+}
+
+impl Bucket for BadLink {
+    fn put<'a>(&'a self, path: &'a str, chunks: Vec<Bytes>) -> Request<'a, ()> {
+        async move {
+            tokio::time::sleep(self.time_per_kib * (chunks.iter().map(Bytes::len).sum::<usize>() / 1024) as u32).await;
+            if path.contains("/objects/") && (self.uploads.fetch_add(1, Relaxed) + 1).is_multiple_of(self.fails_every) {
+                return Err(BucketError::Unavailable("the connection was reset".to_owned()));
+            }
+            self.bucket.put(path, chunks).await
+        }
+        .boxed()
+    }
+
+    fn get<'a>(&'a self, path: &'a str, bytes_max: u64) -> Request<'a, Bytes> {
+        self.bucket.get(path, bytes_max)
+    }
+
+    fn get_range<'a>(&'a self, path: &'a str, range: Range<u64>) -> Request<'a, Bytes> {
+        self.bucket.get_range(path, range)
+    }
+
+    fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Vec<Listed>> {
+        self.bucket.list(dir, after)
+    }
+
+    fn list_dirs<'a>(&'a self, dir: &'a str) -> Request<'a, Vec<String>> {
+        self.bucket.list_dirs(dir)
+    }
+
+    fn delete(&self, paths: Vec<String>) -> Request<'_, ()> {
+        self.bucket.delete(paths)
+    }
+}
+
+#[tokio::test]
+async fn finished_objects_are_kept_when_others_fail() {
+    for cleanup in [Cleanup::Delete, Cleanup::Compact] {
+        let world = World::start(1, TopicConfig { cleanup, ..TopicConfig::default() }, 1 << 10).await;
+        for number in 0..60 {
+            send(&world.replicas()[0], 1, &number.to_string(), Some(&value(number))).await.await.unwrap().unwrap();
+        }
+        world.node.shutdown().await;
+        let bucket = world.buckets.bucket(URL);
+        let link = BadLink { bucket, time_per_kib: Duration::ZERO, fails_every: 6, uploads: Arc::default() };
+        let env = Env { buckets: Arc::new(link), ..Env::system(world.disk.clone()) };
+        let world = World { node: Node::start(world.config.clone(), env).await.unwrap(), ..world }.leading().await;
+        world.reconfigure(|config| config.remote = BACKED_UP).await.unwrap();
+        world.wait_until_uploaded().await;
+        world.node.shutdown().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_transfer_gets_more_time_while_the_bucket_responds() {
+    let bucket = Arc::<MemoryBucket>::default();
+    let link = BadLink {
+        bucket: bucket.clone(),
+        time_per_kib: Duration::from_secs(1),
+        fails_every: 0,
+        uploads: Arc::default(),
+    };
+    let store = RemoteStore::new(Arc::new(link), &Config::default(), Arc::new(SystemClock), Tasks::new());
+    let put = async || store.root(URL).put("object", vec![vec![0; 200 << 10].into()]).await;
+    *bucket.is_down.lock() = true;
+    assert!(put().await.unwrap_err().to_string().ends_with("no response within 30s"));
+    *bucket.is_down.lock() = false;
+    assert_eq!(put().await, Ok(()));
+    // One in the outage, and then those of 30, 60 and 120 s.
+    assert_eq!(store.counts(Operation::Put).failures.load(Relaxed), 4);
+}

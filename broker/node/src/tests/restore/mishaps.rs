@@ -1,0 +1,120 @@
+//! Deleted topics, dead letters, and offsets that are ahead of the bucket. The simulator's drills have the forks.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_broker::config::Millis;
+use busbar_machine::{
+    catalog::{Cleanup, Command, TopicConfig},
+    transaction::Outcome,
+};
+use busbar_proto::{Refusal, ops};
+
+use super::{FIRST, SECOND, Site, remote, source};
+use crate::tests::{CONTEXT, transactions::Writer, until};
+
+async fn restore_with(
+    site: &Site,
+    change: impl FnOnce(&mut ops::RestoreRequest),
+) -> Result<ops::StartRestoreResponse, Refusal> {
+    let mut request = ops::RestoreRequest::default();
+    change(&mut request);
+    let report = site.node.broker().restores.start(&CONTEXT, request).await?;
+    site.wait(|catalog| catalog.restores().running().is_empty()).await;
+    Ok(report)
+}
+
+async fn undelete(site: &Site, name: &str) -> Result<ops::StartRestoreResponse, Refusal> {
+    restore_with(site, |request| {
+        request.deleted = true;
+        request.topics = vec![name.to_owned()];
+    })
+    .await
+}
+
+async fn delete(site: &Site, name: &str) {
+    site.submit(Command::DeleteTopic { name: name.to_owned(), id: None }).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deleted_topic_is_restored_with_its_offsets_until_its_time_is_over() {
+    let buckets = Arc::default();
+    let site = source(&buckets).await.restart(|config| config.remote.delete_delay_ms = Millis::new(100)).await;
+    let records = site.records("plain").await;
+    let first_id = site.topic("plain").id.to_string();
+    delete(&site, "plain").await;
+    // An application creates it again, and the backups with its offsets become old.
+    site.create("plain", 1, remote(Cleanup::Delete)).await;
+    for offset in 1..4 {
+        site.commit("reader", "state", offset).await;
+        site.wait_for_backup().await;
+    }
+    assert!(undelete(&site, "plain").await.unwrap_err().message.contains("another topic of that name"));
+    delete(&site, "plain").await;
+    assert!(undelete(&site, "plain").await.unwrap_err().message.contains(&first_id));
+    assert!(undelete(&site, &first_id).await.unwrap().is_complete);
+    assert_eq!(site.records("plain").await, records);
+    until("the old offsets are dropped", || site.offsets().contains(&"reader plain 5 -1 note".to_owned())).await;
+
+    let site = site.restart(|config| config.retention.erase_within_ms = Millis::new(1_000)).await;
+    site.wait(|catalog| catalog.deleted_topics().iter().count() == 0).await;
+    assert!(site.objects(&first_id).is_empty());
+    assert!(undelete(&site, "plain").await.unwrap_err().message.contains("no deleted topic 'plain'"));
+    let site = site.restart(|_| {}).await;
+    assert_eq!(site.records("plain").await, records);
+    site.node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_letters_are_uploaded_and_restored_with_their_topic() {
+    let buckets = Arc::default();
+    let first = Site::start(&buckets, Some(FIRST), 1).await;
+    for name in ["local.dlq", "local", "orders.dlq"] {
+        first.create(name, 1, TopicConfig::default()).await;
+    }
+    first.publish("orders.dlq", 2).await;
+    first.create("orders", 1, remote(Cleanup::Delete)).await;
+    first.create("orders.dlq.replays", 1, TopicConfig::default()).await;
+    let is_remote = |name| first.topic(name).config.remote.is_enabled;
+    until("they have remote storage", || is_remote("orders.dlq") && is_remote("orders.dlq.replays")).await;
+    assert!(!is_remote("local.dlq"));
+    until("they are uploaded", || first.objects("/manifests/").len() >= 3).await;
+    first.wait_for_backup().await;
+
+    let second = Site::start(&buckets, None, 1).await;
+    assert_eq!(second.restore(FIRST, &["orders"]).await.topics.len(), 3);
+    assert_eq!(second.records("orders.dlq").await, first.records("orders.dlq").await);
+    first.node.shutdown().await;
+    second.node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_offset_is_not_restored_before_the_records_that_wait_behind_a_transaction() {
+    let buckets = Arc::default();
+    let first = source(&buckets).await.restart(|config| config.remote.delete_delay_ms = Millis::new(100)).await;
+    let brokers = [&**first.node.broker()];
+    let results = first.replicas("transactions").await.remove(0);
+    let mut open = Writer::init(&brokers, "open").await;
+    open.send(&brokers, results.topic(), 0).await.unwrap();
+    first.publish("transactions", 1).await;
+    for offset in 6..9 {
+        first.commit("reader", "plain", offset).await;
+        until("the offset is in the bucket", || first.has_offsets_backed_up()).await;
+        // The sweep has time to delete what no restore would use.
+        tokio::time::sleep(Duration::from_millis(250)).await;
+    }
+    assert!(results.set().remote().status.lock().held_since_ms.is_some());
+
+    for (newest_offsets, offset, lagging) in [(false, 5, vec!["transactions/0"]), (true, 8, vec![])] {
+        let second = Site::start(&buckets, Some(SECOND), 1).await;
+        let report = restore_with(&second, |request| {
+            request.url = FIRST.to_owned();
+            request.newest_offsets = newest_offsets;
+        });
+        assert_eq!(report.await.unwrap().lagging_partitions, lagging);
+        assert!(second.offsets().contains(&format!("reader plain {offset} -1 note")), "{:?}", second.offsets());
+        second.node.shutdown().await;
+    }
+    open.end(&brokers, Outcome::Commit).await;
+    until("nothing waits", || results.set().remote().status.lock().held_since_ms.is_none()).await;
+    first.node.shutdown().await;
+}

@@ -1,0 +1,94 @@
+//! How far all partitions with remote storage reach, and how far the bucket has them. It asks every node, and wakes no
+//! Raft group.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use busbar_machine::{catalog::PartitionSet as Placed, group::PartitionKey, remote::RecordEnds};
+use busbar_peer::{DescribeUploadsResponse, GroupUploads};
+use busbar_proto::{NodeId, Offset, Reason, Refusal};
+use futures::future::join_all;
+
+use super::{LocalNode, quorum};
+use crate::partition::PartitionSet;
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The ends of the partitions that have remote storage, or are about to get it.
+#[derive(Default)]
+pub(crate) struct Uploads {
+    /// Each record that was acknowledged before the call is below these.
+    pub(crate) high_watermarks: RecordEnds,
+    /// The bucket has all records below these.
+    pub(crate) uploaded: RecordEnds,
+}
+
+/// This node's replicas.
+pub(crate) fn describe(node: &LocalNode) -> DescribeUploadsResponse {
+    let sets = node.replicas.sets();
+    let groups = sets.iter().filter(|set| set.config().remote.is_enabled).map(describe_set).collect();
+    DescribeUploadsResponse { groups }
+}
+
+fn describe_set(set: &Arc<PartitionSet>) -> GroupUploads {
+    let term = set.group().leadership().term.get();
+    let is_leading = set.require_leading().is_ok();
+    let mut described = GroupUploads { group: set.group_id().get(), term, is_leading, ..GroupUploads::default() };
+    // The offsets are read last, so that they are not from before it led.
+    if is_leading {
+        for (_, state) in set.group().machine().read().partitions() {
+            described.high_watermarks.push(state.high_watermark().get());
+            described.uploaded_ends.push(state.upload_start().get());
+        }
+    }
+    described
+}
+
+/// Needs feature level 9.
+pub(crate) async fn gather(node: &LocalNode) -> Result<Uploads, Refusal> {
+    // A topic that was just created may have records.
+    if !node.catalog.catch_up().await {
+        return Err(Refusal::new(Reason::NoLeader, "the catalog has no quorum"));
+    }
+    let nodes: Vec<NodeId> = node.catalog.read(|catalog| catalog.nodes().ids().collect());
+    let mut by_group = BTreeMap::<u64, BTreeMap<NodeId, GroupUploads>>::new();
+    let responses = join_all(nodes.iter().map(|id| ask(node, *id))).await;
+    for (id, response) in nodes.iter().zip(responses) {
+        for group in response.into_iter().flat_map(|response| response.groups) {
+            by_group.entry(group.group).or_default().insert(*id, group);
+        }
+    }
+    let mut uploads = Uploads::default();
+    node.catalog.read(|catalog| {
+        let topics = catalog.topics();
+        let remote = topics.iter().filter(|topic| topics.should_be_remote(topic) && !topic.config.remote.is_restoring);
+        for set in remote.flat_map(|topic| catalog.placement().sets_of(topic)) {
+            let leader = by_group.get(&set.group.get()).and_then(|replicas| confirmed_leader(set, replicas));
+            for (at, partition) in set.members().enumerate() {
+                let key = PartitionKey { topic: set.topic, partition };
+                let end = leader.and_then(|leader| leader.high_watermarks.get(at).copied());
+                uploads.high_watermarks.raise(key, end.map_or(RecordEnds::UNKNOWN, Offset::new));
+                let uploaded = leader.and_then(|leader| leader.uploaded_ends.get(at).copied());
+                uploads.uploaded.raise(key, Offset::new(uploaded.unwrap_or(0)));
+            }
+        }
+    });
+    Ok(uploads)
+}
+
+async fn ask(node: &LocalNode, id: NodeId) -> Option<DescribeUploadsResponse> {
+    if id == node.id() {
+        return Some(describe(node));
+    }
+    let callee = node.callee(id)?;
+    let response = node.rpc.describe_uploads(&callee, CALL_TIMEOUT).await;
+    response.inspect_err(|refusal| tracing::debug!(node = %id, %refusal, "a node did not describe its uploads")).ok()
+}
+
+/// The leader's response, if a quorum knows of no later term. A deposed leader lacks records that were acknowledged.
+fn confirmed_leader<'a>(set: &Placed, replicas: &'a BTreeMap<NodeId, GroupUploads>) -> Option<&'a GroupUploads> {
+    let leader = replicas.values().filter(|replica| replica.is_leading).max_by_key(|replica| replica.term)?;
+    let follows = |id: NodeId| replicas.get(&id).is_some_and(|replica| replica.term <= leader.term);
+    // During a move, only the leader knows which of the two lists votes.
+    let mut lists = std::iter::once(&set.replicas).chain(&set.moving_to);
+    lists.any(|nodes| quorum::is_quorum(&nodes.iter().copied().collect(), follows)).then_some(leader)
+}

@@ -1,0 +1,53 @@
+//! Turns remote storage on for the dead letters of topics that have it. A restored group is past their records, so they
+//! would be lost otherwise.
+
+use std::time::Duration;
+
+use busbar_machine::catalog::{Catalog, Command, Outcome, Reconfiguration, Topic};
+use busbar_proto::{Reason, Refusal};
+
+use super::{CHECK_INTERVAL, jobs::Retries};
+use crate::cluster::LocalNode;
+
+const WAIT_MAX: Duration = Duration::from_secs(3600);
+
+/// On the catalog's leader, for the topics whose names say whose dead letters they have.
+pub(super) async fn run(node: &LocalNode) {
+    let mut retries = Retries::of("turning remote storage on for dead letters".to_owned());
+    loop {
+        let Some(topic) = node.catalog.read(next) else {
+            // The wait is short on a node that is cut off.
+            if !node.catalog.wait_until(WAIT_MAX, |catalog| next(catalog).is_some()).await {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
+            continue;
+        };
+        match make_remote(node, topic).await {
+            Ok(()) => retries.succeeded(),
+            Err(refusal) => tokio::time::sleep(retries.failed(&refusal)).await,
+        }
+    }
+}
+
+fn next(catalog: &Catalog) -> Option<Topic> {
+    let topics = catalog.topics();
+    let is_local = |topic: &&Topic| !topic.config.remote.is_enabled && !topic.config.remote.is_restoring;
+    topics.iter().filter(is_local).find(|topic| topics.should_be_remote(topic)).cloned()
+}
+
+/// Turns remote storage on for a dead-letter topic, and waits until this node knows it.
+pub(crate) async fn make_remote(node: &LocalNode, topic: Topic) -> Result<(), Refusal> {
+    let Topic { id, name, mut config, mut properties, changes, .. } = topic;
+    config.remote.is_enabled = true;
+    // The setting shows as this config, and one that was stored as false must not hide it.
+    properties.remove("remote.storage.enable");
+    let number = rand::random();
+    let wanted =
+        Reconfiguration { name: name.to_string(), id, number, after_changes: changes.count(), config, properties };
+    let outcome = node.catalog.submit(Command::ReconfigureTopic(wanted)).await?;
+    if !matches!(outcome, Outcome::TopicAltered { .. }) || !node.catalog.catch_up().await {
+        return Err(Refusal::new(Reason::Overloaded, format!("topic '{name}' is being changed")));
+    }
+    tracing::info!(topic = %name, "remote storage is turned on, because the topic has dead letters of one that has it");
+    Ok(())
+}

@@ -1,0 +1,253 @@
+//! Tells this history's objects from those of another: a copy of the cluster, or the past that old disks have lost.
+//!
+//! Each directory has one Raft group that announces its names ([`Lineage`]). A writer looks for unannounced ones before
+//! it begins, before it relies on a manifest, and before it deletes. Whoever finds one stops the whole cluster through
+//! the catalog. See decision 0057.
+
+use std::{fmt::Display, str::FromStr, time::Duration};
+
+use busbar_machine::{
+    catalog::{BucketCommand, Catalog, Command, FeatureLevel},
+    group,
+    partition::EntryHead,
+    remote::{Announcement, Lineage, ObjectId, RemoteChange},
+};
+use busbar_planted::{Bug, planted};
+use busbar_proto::{Reason, Refusal};
+
+use super::{RemoteError, first_state};
+use crate::{
+    cluster::LocalNode,
+    groups::Shard,
+    partition::{PartitionSet, sequencer},
+    remote::{DIVERGED, Dir, MANIFESTS},
+};
+
+/// Epochs begin anew with each term. With `durability = replicated` a claim can be lost, but a term can't.
+const EPOCHS_PER_TERM: u64 = 1_000_000;
+/// A writer skips a random number of epochs below this, so that a copy of it gets another epoch.
+const EPOCH_GAP_MAX: u64 = 1_000_000;
+/// How long each step of a read barrier may take.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The name of a heartbeat, a backup or a manifest.
+pub(super) trait Name: Copy + Ord + Display + FromStr + Into<ObjectId> + Send + Sync {}
+
+impl<N: Copy + Ord + Display + FromStr + Into<ObjectId> + Send + Sync> Name for N {}
+
+/// Whether a name is of another history, for a directory in which nothing was announced yet.
+pub(super) type IsAhead<'a, N> = &'a (dyn Fn(N) -> bool + Sync);
+
+/// Who announces the names in a directory.
+#[derive(Clone, Copy)]
+pub(super) enum Owner<'a> {
+    Heartbeats,
+    Catalog,
+    Shard(&'a Shard),
+    Set(&'a PartitionSet),
+}
+
+/// The right to write in one directory.
+#[derive(Clone, Copy)]
+pub(super) struct Claim {
+    pub(super) epoch: u64,
+    take_overs: u64,
+}
+
+/// One directory, as its Raft group's leader sees it.
+pub(super) struct History<'a> {
+    node: &'a LocalNode,
+    owner: Owner<'a>,
+    pub(super) dir: Dir,
+}
+
+impl<'a> History<'a> {
+    pub(super) fn new(node: &'a LocalNode, owner: Owner<'a>) -> Self {
+        let dir = match owner {
+            Owner::Heartbeats => node.remote_dir().heartbeats(),
+            Owner::Catalog => node.remote_dir().catalog(),
+            Owner::Shard(shard) => node.remote_dir().groups().join(shard.partition()),
+            Owner::Set(set) => set.remote().dir().join(MANIFESTS),
+        };
+        Self { node, owner, dir }
+    }
+
+    pub(super) fn lineage(&self) -> Lineage {
+        match self.owner {
+            Owner::Heartbeats => self.node.catalog.read(|catalog| catalog.bucket().heartbeats.clone()),
+            Owner::Catalog => self.node.catalog.read(|catalog| catalog.bucket().backups.clone()),
+            Owner::Shard(shard) => shard.read().lineage().clone(),
+            Owner::Set(set) => first_state(set, |state| state.lineage().clone()),
+        }
+    }
+
+    /// Whether names are announced. This node's catalog may lag behind that of an earlier leader.
+    pub(super) fn announces(&self) -> bool {
+        self.node.catalog.read(Catalog::feature_level) >= FeatureLevel::V9 || !self.lineage().is_empty()
+    }
+
+    /// Whether the operator has taken over, and no writer has carried that out here.
+    pub(super) fn is_take_over_due(&self) -> bool {
+        let ordered = self.node.catalog.read(|catalog| catalog.bucket().take_overs);
+        self.lineage().take_overs() < ordered
+    }
+
+    /// Begins a writer, with an epoch above `floor` and all others. After a take-over, it first sets aside what another
+    /// history has written here.
+    pub(super) async fn claim<N: Name>(&self, floor: u64, is_ahead: IsAhead<'_, N>) -> Result<Claim, RemoteError> {
+        let take_overs = require_not_stopped(self.node)?;
+        if !matches!(self.owner, Owner::Heartbeats) {
+            require_own_bucket(self.node).await?;
+        }
+        // This fails first in an outage, and so the log gets no entries in vain.
+        let names = self.dir.names::<N>().await?;
+        let foreign = self.foreign(&names, is_ahead).await?;
+        if let Some(newest) = foreign.last() {
+            if self.lineage().take_overs() >= take_overs {
+                return Err(self.stop_for(*newest, take_overs).await);
+            }
+            self.set_aside(&foreign).await?;
+        }
+        let listed = names.last().map_or(0, |name| (*name).into().epoch);
+        let highest = listed.max(floor).max(self.lineage().epoch());
+        let claim = Claim { epoch: highest.saturating_add(1 + rand::random::<u64>() % EPOCH_GAP_MAX), take_overs };
+        self.announce(claim, 0).await?;
+        Ok(claim)
+    }
+
+    /// Commits that the name with this number is about to be written. Call it once the content is fixed: a copy of the
+    /// disks that has the announcement then has all that the content tells of.
+    pub(super) async fn announce(&self, claim: Claim, number: u64) -> Result<(), Refusal> {
+        let announcement = Announcement { epoch: claim.epoch, number, take_overs: claim.take_overs };
+        let command = match self.owner {
+            Owner::Heartbeats => BucketCommand::AnnounceHeartbeat(announcement),
+            Owner::Catalog => BucketCommand::AnnounceBackup(announcement),
+            Owner::Shard(shard) => return shard.propose(&group::Command::Announce(announcement)).await.map(drop),
+            Owner::Set(set) => {
+                let mut changes = vec![RemoteChange::Announce(announcement)];
+                if number == 0 {
+                    changes.resize(set.partitions().len(), RemoteChange::Claim { epoch: claim.epoch });
+                }
+                return propose(set, changes).await;
+            }
+        };
+        // Never forwarded: a deposed leader must not get the highest epoch for its old state.
+        self.node.catalog.propose(Command::Bucket(command).encode()).await?.into_result().map(drop)
+    }
+
+    /// Checks names that were just listed in this directory.
+    pub(super) async fn require_own<N: Name>(&self, names: &[N], is_ahead: IsAhead<'_, N>) -> Result<(), RemoteError> {
+        let take_overs = require_not_stopped(self.node)?;
+        if self.is_take_over_due() {
+            return Err(Refusal::new(Reason::NoLeader, format!("the take-over of {} is not finished", self.dir)).into());
+        }
+        match self.foreign(names, is_ahead).await?.last() {
+            Some(newest) => Err(self.stop_for(*newest, take_overs).await),
+            None => Ok(()),
+        }
+    }
+
+    /// Stops the cluster if a `foreign` name is still there. Its listing may have begun before a take-over removed it.
+    async fn stop_for<N: Name>(&self, foreign: N, take_overs: u64) -> RemoteError {
+        match self.dir.names::<N>().await {
+            Ok(names) if names.contains(&foreign) => stop(self.node, self.dir.join(foreign), take_overs).await,
+            Ok(_) => Refusal::new(Reason::NoLeader, format!("{} has changed while it was checked", self.dir)).into(),
+            Err(error) => error.into(),
+        }
+    }
+
+    async fn foreign<N: Name>(&self, names: &[N], is_ahead: IsAhead<'_, N>) -> Result<Vec<N>, Refusal> {
+        let unknown = || {
+            let lineage = self.lineage();
+            let is_unknown = |name: &N| lineage.owns((*name).into()).map_or_else(|| is_ahead(*name), |owns| !owns);
+            names.iter().copied().filter(is_unknown).collect::<Vec<_>>()
+        };
+        if unknown().is_empty() || planted(Bug::IgnoreOtherHistory) {
+            return Ok(Vec::new());
+        }
+        // This replica may lag, or may have been deposed by the one that has written them.
+        self.catch_up().await?;
+        Ok(unknown())
+    }
+
+    /// Waits until this replica has applied all that was committed before the call.
+    pub(super) async fn catch_up(&self) -> Result<(), Refusal> {
+        let is_current = match self.owner {
+            Owner::Heartbeats | Owner::Catalog => self.node.catalog.catch_up().await,
+            Owner::Shard(shard) => return shard.read_barrier().await,
+            Owner::Set(set) => {
+                let wanted = set.group().read_index(BARRIER_TIMEOUT).await;
+                let wanted = wanted.map_err(|error| sequencer::refusal(&error, set.group().leadership()))?;
+                let mut applied = set.group().machine().watch();
+                let reached = async { applied.wait_for(|applied| applied.at >= wanted).await.is_ok() };
+                tokio::time::timeout(BARRIER_TIMEOUT, reached).await.unwrap_or(false)
+            }
+        };
+        is_current.then_some(()).ok_or_else(|| Refusal::new(Reason::NoLeader, "this node can't confirm its state"))
+    }
+
+    /// Keeps the newest of another history's names, and removes all, so that no restore mixes the two histories.
+    async fn set_aside<N: Name>(&self, foreign: &[N]) -> Result<(), RemoteError> {
+        let Some((newest, older)) = foreign.split_last() else { return Ok(()) };
+        let cluster = self.node.remote_dir().join(DIVERGED);
+        let kept_in = match self.owner {
+            Owner::Heartbeats => None,
+            Owner::Catalog => Some(cluster.catalog()),
+            Owner::Shard(shard) => Some(cluster.groups().join(shard.partition())),
+            Owner::Set(set) => Some(set.remote().dir().join(DIVERGED)),
+        };
+        if let Some(kept_in) = kept_in {
+            self.dir.copy_to(&newest.to_string(), &kept_in).await?;
+            tracing::warn!(kept = %kept_in.join(newest), "the other history is set aside; it stays until this is deleted");
+        }
+        // The newest goes last, so that a second attempt keeps the same one.
+        self.dir.delete(older).await?;
+        Ok(self.dir.delete(&[*newest]).await?)
+    }
+}
+
+/// The lowest epoch of a group's writers in its current term.
+pub(super) fn first_epoch_of_term(set: &PartitionSet) -> u64 {
+    set.group().leadership().term.get().saturating_mul(EPOCHS_PER_TERM)
+}
+
+/// Fails if any node has met another history. Returns the number of take-overs.
+pub(super) fn require_not_stopped(node: &LocalNode) -> Result<u64, RemoteError> {
+    node.catalog.read(|catalog| match &catalog.bucket().other_history {
+        Some(evidence) => Err(RemoteError::OtherHistory(evidence.clone())),
+        None => Ok(catalog.bucket().take_overs),
+    })
+}
+
+/// Looks for the heartbeats of another history. Its idle Raft groups leave no other trace, and share their objects with
+/// this one's.
+pub(super) async fn require_own_bucket(node: &LocalNode) -> Result<(), RemoteError> {
+    require_not_stopped(node)?;
+    let history = History::new(node, Owner::Heartbeats);
+    let names = history.dir.names::<ObjectId>().await?;
+    history.require_own(&names, &|_| true).await
+}
+
+/// Stops all nodes' writes and deletions, because another history has written `evidence`.
+async fn stop(node: &LocalNode, evidence: Dir, take_overs: u64) -> RemoteError {
+    let error = RemoteError::OtherHistory(evidence.to_string());
+    let can_record = node.catalog.read(Catalog::feature_level) >= FeatureLevel::V9;
+    if can_record && require_not_stopped(node).is_ok() {
+        tracing::error!("{error}");
+        let command = BucketCommand::Stop { evidence: evidence.to_string(), take_overs };
+        // If this fails, the next look finds the same, and tries again.
+        let _ = node.catalog.submit(Command::Bucket(command)).await;
+    }
+    error
+}
+
+/// Commits a change for each of a group's first partitions. They are accepted or ignored together.
+pub(super) async fn propose(set: &PartitionSet, changes: Vec<RemoteChange>) -> Result<(), Refusal> {
+    let heads = set.partitions().iter().copied().zip(changes.into_iter().map(EntryHead::Remote)).collect();
+    let has_effect = set.propose(heads).await.map_err(|error| sequencer::refusal(&error, set.group().leadership()))?;
+    has_effect.then_some(()).ok_or_else(fenced)
+}
+
+pub(super) fn fenced() -> Refusal {
+    Refusal::new(Reason::NotLeader, "another writer has taken over the group's directory in the bucket")
+}

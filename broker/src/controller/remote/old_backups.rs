@@ -1,0 +1,87 @@
+//! Deletes the backups that no restore would use.
+
+use std::collections::BTreeSet;
+
+use busbar_machine::catalog::Catalog;
+use busbar_proto::TopicId;
+
+use super::{RemoteError, backup::Keeper, base::if_intact, delete_delay, history, jobs::Retries, longest_wait};
+use crate::{cluster::uploads, remote::BackupName};
+
+/// A copy is deleted a delay after a newer one was stored. The last but one stays longer, in case the last is damaged,
+/// but not so long that a deleted user or group outlives `retention.erase_within_ms`.
+pub(super) async fn sweep(keeper: &Keeper<'_>) {
+    let mut newest = keeper.newest.subscribe();
+    loop {
+        let stored = *newest.borrow_and_update();
+        let Some(name) = stored else {
+            let _ = newest.changed().await;
+            continue;
+        };
+        tokio::time::sleep(delete_delay(keeper.node)).await;
+        let mut left = delete_with_retries(keeper, name, 2).await;
+        while tokio::time::timeout(2 * longest_wait(keeper.node), newest.changed()).await.is_err() {
+            if left > 1 {
+                left = delete_with_retries(keeper, name, 1).await;
+            }
+        }
+    }
+}
+
+async fn delete_with_retries(keeper: &Keeper<'_>, before: BackupName, kept: usize) -> usize {
+    let mut retries = Retries::of(format!("deleting the old backups of {}", keeper.what));
+    loop {
+        match delete(keeper, before, kept).await {
+            Ok(left) => {
+                retries.succeeded();
+                return left;
+            }
+            Err(error) => tokio::time::sleep(retries.failed(&error)).await,
+        }
+    }
+}
+
+/// Deletes the backups `before` a name, except the `kept` newest ones. Returns how many are left.
+async fn delete(keeper: &Keeper<'_>, before: BackupName, kept: usize) -> Result<usize, RemoteError> {
+    let history = &keeper.history;
+    let names = history.dir.names::<BackupName>().await?;
+    let mut old: Vec<_> = names[..names.len().saturating_sub(kept)].iter().copied().filter(|it| *it < before).collect();
+    if old.is_empty() {
+        return Ok(names.len());
+    }
+    if keeper.shard.is_some() && history.announces() {
+        let mut needed = keeper.node.catalog.read(|catalog| of_deleted_topics(catalog, &names));
+        needed.extend(fallbacks(keeper, &names).await?);
+        old.retain(|name| !needed.contains(name));
+    }
+    history::require_own_bucket(keeper.node).await?;
+    // This leader has announced a backup, unless the cluster is below feature level 9.
+    history.require_own(&names, &|_| false).await?;
+    history.dir.delete(&old).await?;
+    Ok(names.len() - old.len())
+}
+
+/// The last backup with the offsets of each deleted topic that can be restored.
+fn of_deleted_topics(catalog: &Catalog, names: &[BackupName]) -> BTreeSet<BackupName> {
+    let deleted = catalog.deleted_topics();
+    let versions = deleted.restorable().keys().filter_map(|id| deleted.version_of(*id));
+    versions.filter_map(|version| names.iter().rfind(|name| name.catalog_version < version).copied()).collect()
+}
+
+/// The newest backup whose records are all in the bucket, and the next one that will be so. Without the second, the
+/// first would never be replaced while uploads lag by more than the delay.
+async fn fallbacks(keeper: &Keeper<'_>, names: &[BackupName]) -> Result<Vec<BackupName>, RemoteError> {
+    let uploaded = uploads::gather(keeper.node).await?.uploaded;
+    let exists = |id: TopicId| keeper.node.catalog.read(|catalog| catalog.topics().by_id(id).is_some());
+    let mut next = None;
+    for &name in names.iter().rev() {
+        let Some(((), backup)) = if_intact(keeper.history.dir.backup(name, |_| Ok(())).await)? else { continue };
+        if backup.needs.first_beyond(&uploaded, exists).is_none() {
+            return Ok(next.into_iter().chain([name]).collect());
+        }
+        if backup.needs.are_known() {
+            next = Some(name);
+        }
+    }
+    Ok(next.into_iter().collect())
+}

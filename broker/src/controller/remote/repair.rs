@@ -1,0 +1,115 @@
+//! Uploads again what the bucket has lost and the leader still has, and names the rest.
+//!
+//! One lost part is repaired at a time. Its new objects are staged, and then take its place, so the manifest's ends
+//! never go back and new records are uploaded meanwhile.
+
+use std::sync::{Arc, atomic::Ordering::Relaxed};
+
+use busbar_machine::remote::{Extent, Part};
+use busbar_proto::Offset;
+
+use super::{
+    RemoteError,
+    base::{cut, if_intact},
+    report,
+    writer::Writer,
+};
+use crate::{
+    cluster::LocalNode,
+    env::BucketError,
+    partition::{
+        PartitionSet, Replica,
+        remote::{RemoteJob, UploadSource, lost_records},
+    },
+    remote::{Loss, MANIFESTS, Roots, Tree, ranges_text},
+};
+
+/// Records losses, and reports those that are new.
+pub(super) fn add_losses(node: &LocalNode, set: &PartitionSet, mut found: Vec<Loss>) {
+    let known: Vec<_> = set.remote().status.lock().losses.iter().map(|loss| loss.part.place).collect();
+    found.retain(|loss| !known.contains(&loss.part.place));
+    let Some(first) = found.first() else { return };
+    note_lost(node, &node.display_name(set.group_id()), found.len(), &first.error);
+    set.remote().status.lock().losses.extend(found);
+}
+
+/// Logs and counts objects that the bucket has lost.
+pub(super) fn note_lost(node: &LocalNode, of: &str, objects: usize, first: &BucketError) {
+    node.remote.lost_objects.fetch_add(objects as u64, Relaxed);
+    tracing::error!(of, objects, %first, "the bucket has lost objects; what this node still has is uploaded again");
+}
+
+/// Shows the records that are lost for good as a failure, until they are back or deleted.
+pub(super) fn show_lost_records(node: &LocalNode, set: &Arc<PartitionSet>) {
+    let cause = set.remote().status.lock().losses.first().map(|loss| loss.error.clone());
+    let ranges = if cause.is_some() { lost_records(set) } else { Vec::new() };
+    let error = cause.filter(|_| !ranges.is_empty()).map(|cause| {
+        BucketError::Missing(format!(
+            "the bucket has lost the {}, which this node does not have: {cause}. Check that all nodes have the same \
+             remote.url. Put the objects back, or delete these records from the topic",
+            ranges_text(&ranges)
+        ))
+    });
+    report(node, set, RemoteJob::Repair, error.as_ref().map(|error| error as _));
+}
+
+/// A lost part of which the leader has some records.
+pub(super) fn next_repairable(set: &Arc<PartitionSet>) -> Option<Part> {
+    let parts: Vec<Part> = set.remote().status.lock().losses.iter().map(|loss| loss.part.clone()).collect();
+    let is_local = |it: &Extent| set.replica(it.partition).is_some_and(|replica| it.end > replica.remote_only().end);
+    parts.into_iter().find(|part| part.extents.iter().any(is_local))
+}
+
+/// Uploads the next objects for a `lost` part. The draft's staged roots are those for it so far. Returns whether it is
+/// done.
+pub(super) async fn step(set: &Arc<PartitionSet>, writer: &mut Writer<'_>, lost: &Part) -> Result<bool, RemoteError> {
+    // Since it was found, the part may have been repaired, or an index above it lost. The next sweep tells.
+    let Some(part) = if_intact(writer.draft.tree().find_part(lost).await)?.flatten() else {
+        finish(set, writer, lost, None);
+        return Ok(true);
+    };
+    let staged = &writer.draft.tree().manifest().staged;
+    let source = |replica: Arc<Replica>| {
+        let extent = part.extent(replica.partition())?;
+        let staged_end = staged.iter().map(|root| root.end_of(extent.partition)).max().unwrap_or_default();
+        let start = extent.start.max(replica.remote_only().end).max(staged_end);
+        Some(UploadSource::new(replica, start..extent.end))
+    };
+    let mut sources: Vec<_> = set.replicas().into_iter().filter_map(source).collect();
+    if !writer.put_objects(&mut sources, Roots::Staged).await? {
+        return Ok(false);
+    }
+    let repaired = writer.draft.join_staged(part.rank).await?;
+    let repaired_from = |partition| repaired.as_ref().and_then(|it| it.extent(partition)).map(|extent| extent.start);
+    // What only the bucket had stays in the manifest: its readers get an error, and the object may come back.
+    let rest = cut(&part, |partition| repaired_from(partition).unwrap_or(Offset::new(u64::MAX)));
+    let rest = rest.filter(|rest| writer.draft.tree().manifest().needs(rest));
+    let replacement: Vec<Part> = rest.iter().chain(&repaired).cloned().collect();
+    writer.draft.replace(&part, &replacement).await?;
+    finish(set, writer, lost, rest);
+    Ok(true)
+}
+
+fn finish(set: &PartitionSet, writer: &mut Writer<'_>, lost: &Part, rest: Option<Part>) {
+    writer.draft.manifest_mut().staged.clear();
+    let mut status = set.remote().status.lock();
+    let Some(at) = status.losses.iter().position(|loss| loss.part.place == lost.place) else { return };
+    match rest {
+        Some(rest) => status.losses[at].part = rest,
+        None => drop(status.losses.remove(at)),
+    }
+}
+
+/// Puts the records of a lost manifest in the place of its placeholder, if it is back.
+pub(super) async fn take_back_manifest(set: &PartitionSet, writer: &mut Writer<'_>) -> Result<(), BucketError> {
+    let Some(placeholder) = writer.draft.tree().manifest().placeholder().cloned() else { return Ok(()) };
+    let opened = Tree::open(set.remote().dir(), MANIFESTS, placeholder.place.object).await;
+    let Some(tree) = if_intact(opened)? else { return Ok(()) };
+    let found = tree.manifest();
+    let roots: Vec<_> = found.roots.iter().filter_map(|root| cut(root, |it| placeholder.end_of(it))).collect();
+    let manifest = writer.draft.manifest_mut();
+    manifest.roots.splice(..1, roots);
+    manifest.sources.clone_from(&found.sources);
+    set.remote().status.lock().losses.retain(|loss| loss.part.place != placeholder.place);
+    Ok(())
+}

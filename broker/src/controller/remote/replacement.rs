@@ -1,0 +1,107 @@
+//! Uploads a compacted log again in full, so that the bucket loses what compaction has removed.
+//!
+//! Invariant: the manifest has every record that has superseded one that it lacks. So no part of it is replaced alone.
+
+use std::sync::Arc;
+
+use busbar_machine::remote::Manifest;
+
+use super::{RemoteError, rewriter::is_erasure_due, writer::Writer};
+use crate::{
+    cluster::LocalNode,
+    partition::{PartitionSet, Replica, remote::UploadSource},
+    remote::Roots,
+};
+
+/// A full upload in progress.
+#[derive(Clone, Copy)]
+struct Run {
+    began_ms: i64,
+    /// The entries that compaction had changed by then.
+    changed_entries: u64,
+}
+
+pub(super) struct Replacement<'a> {
+    node: &'a LocalNode,
+    set: &'a Arc<PartitionSet>,
+    run: Option<Run>,
+    /// The last run that was complete; `None` if that was before this leader's time.
+    last: Option<Run>,
+}
+
+impl<'a> Replacement<'a> {
+    pub(super) fn new(node: &'a LocalNode, set: &'a Arc<PartitionSet>) -> Self {
+        Self { node, set, run: None, last: None }
+    }
+
+    /// Forgets the run in progress, whose objects were in the draft of a writer that is gone.
+    pub(super) fn abandon(&mut self) {
+        self.set_run(None);
+    }
+
+    fn set_run(&mut self, run: Option<Run>) {
+        self.run = run;
+        self.set.remote().status.lock().is_replacing = run.is_some();
+    }
+
+    pub(super) fn is_due(&self, manifest: &Manifest) -> bool {
+        if self.run.is_some() {
+            return true;
+        }
+        if !self.set.config().cleanup.compacts() {
+            return false;
+        }
+        let has_losses = !self.set.remote().status.lock().losses.is_empty();
+        // A full upload is costly, so it waits until erasure demands it, or most of the copy is obsolete.
+        let is_worth =
+            is_erasure_due(self.node, manifest) || manifest.bytes() / 2 > self.set.group().log().size_bytes();
+        has_losses || (is_worth && self.is_stale(manifest))
+    }
+
+    /// Whether compaction may have removed records since the last full upload.
+    fn is_stale(&self, manifest: &Manifest) -> bool {
+        let changed_entries = self.set.compactor().activity().entries;
+        if let Some(last) = self.last {
+            return last.changed_entries != changed_entries;
+        }
+        // The count begins when the replica is opened. Before that, compaction may have removed records until this long
+        // after the last one was appended.
+        let config = self.set.config();
+        let defaults = &self.node.config;
+        let tombstone_ms = config.delete_retention_ms.unwrap_or(defaults.compaction.delete_retention_ms.get());
+        let erasure_ms = defaults.retention.erase_within_ms.get().saturating_add(tombstone_ms).saturating_mul(2);
+        let settle_ms = erasure_ms.saturating_add(config.times.min_compaction_lag_ms.unwrap_or(0));
+        let newest_ms = self.set.partitions().iter().filter_map(|partition| manifest.last_append_ms(*partition)).max();
+        changed_entries > 0 || newest_ms.is_some_and(|ms| ms.saturating_add_unsigned(settle_ms) > manifest.erased_ms)
+    }
+
+    /// Uploads the next part. When all is there, it takes the place of the earlier objects.
+    pub(super) async fn step(&mut self, writer: &mut Writer<'_>) -> Result<(), RemoteError> {
+        if !self.set.config().cleanup.compacts() {
+            // The topic is no longer compacted, so local retention may have removed the rest.
+            writer.draft.manifest_mut().staged.clear();
+            self.abandon();
+            return Ok(());
+        }
+        let changed_entries = self.set.compactor().activity().entries;
+        let run = self.run.unwrap_or(Run { began_ms: self.node.clock.unix_ms(), changed_entries });
+        self.set_run(Some(run));
+        let manifest = writer.draft.tree().manifest();
+        let source = |replica: Arc<Replica>| {
+            let offsets = manifest.offsets_of(replica.partition());
+            let staged_end = manifest.staged.iter().map(|root| root.end_of(replica.partition())).max();
+            UploadSource::new(replica, offsets.start.max(staged_end.unwrap_or_default())..offsets.end)
+        };
+        let mut sources: Vec<_> = self.set.replicas().into_iter().map(source).collect();
+        if !writer.put_objects(&mut sources, Roots::Staged).await? {
+            return Ok(());
+        }
+        let manifest = writer.draft.manifest_mut();
+        manifest.roots = std::mem::take(&mut manifest.staged);
+        manifest.erased_ms = run.began_ms;
+        self.set.remote().status.lock().losses.clear();
+        self.last = Some(run);
+        self.set_run(None);
+        Ok(())
+    }
+}

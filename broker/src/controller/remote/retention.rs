@@ -1,0 +1,95 @@
+//! Retention of the records that are only in the bucket. It advances log starts, and the uploader follows.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use busbar_machine::{remote::ObjectId, retention::Limits};
+use busbar_proto::Offset;
+
+use super::{RemoteError, committed_id, longest_wait, report_result};
+use crate::{
+    cluster::LocalNode,
+    env::clock::Downtime,
+    partition::{
+        PartitionSet, Replica, expiry,
+        remote::{RemoteJob, start_by_age, start_by_size},
+        sequencer,
+    },
+    remote::Tree,
+};
+
+/// Ages are checked this many times within a topic's retention time, and at least once an hour.
+const AGE_CHECKS: u64 = 20;
+const AGE_INTERVAL_MAX: Duration = Duration::from_secs(3600);
+/// How long one group's records are read for retention by record time. The next check goes on from there.
+const READ_TIME: Duration = Duration::from_secs(30);
+
+/// Advances the log starts that are below the local starts. The retention controller does the rest.
+///
+/// Each check costs requests. So sizes are checked only after a change, and ages at an interval.
+pub(super) async fn expire(node: &LocalNode, set: &Arc<PartitionSet>) {
+    let mut checked: Option<(ObjectId, Limits)> = None;
+    let mut ages_checked_at: Option<Instant> = None;
+    loop {
+        tokio::time::sleep(node.config.retention.check_interval_ms.duration()).await;
+        let Some(id) = committed_id(set) else { continue };
+        let limits = set.config().retention_at(node.clock.unix_ms());
+        let now = node.clock.now();
+        let has_new_limits = checked.is_none_or(|(_, before)| before != limits);
+        let is_age_due =
+            |ms: &u64| has_new_limits || ages_checked_at.is_none_or(|at| now >= at + age_interval(node, *ms));
+        let due =
+            Limits { bytes: limits.bytes.filter(|_| checked != Some((id, limits))), ms: limits.ms.filter(is_age_due) };
+        let result = trim(node, set, id, due).await;
+        report_result(node, set, RemoteJob::Retention, &result);
+        if result.is_ok() {
+            checked = Some((id, limits));
+            ages_checked_at = due.ms.map(|_| now).or(ages_checked_at);
+        }
+    }
+}
+
+fn age_interval(node: &LocalNode, keep_ms: u64) -> Duration {
+    Duration::from_millis(keep_ms / AGE_CHECKS).min(AGE_INTERVAL_MAX).min(longest_wait(node))
+}
+
+async fn trim(
+    node: &LocalNode,
+    set: &Arc<PartitionSet>,
+    manifest: ObjectId,
+    limits: Limits,
+) -> Result<(), RemoteError> {
+    if limits == Limits::default() {
+        return Ok(());
+    }
+    let mut starts = Vec::new();
+    for replica in set.replicas().iter().filter(|replica| !replica.remote_only().is_empty()) {
+        let tree = set.remote().tree(manifest).await?;
+        let mut start = Offset::ZERO;
+        if let Some(keep_bytes) = limits.bytes {
+            start = start_by_size(&tree, replica.partition(), keep_bytes).await?;
+        }
+        if let Some(keep_ms) = limits.ms {
+            start = start.max(by_age(node, replica, &tree, keep_ms).await?);
+        }
+        if start > replica.bounds().0 {
+            starts.push((replica.partition(), start));
+        }
+    }
+    Ok(set.trim(&starts).await.map_err(|error| sequencer::refusal(&error, set.group().leadership()))?)
+}
+
+async fn by_age(node: &LocalNode, replica: &Arc<Replica>, tree: &Tree, keep_ms: u64) -> Result<Offset, RemoteError> {
+    let before_ms = node.clock.older_than(keep_ms, Downtime::Counts);
+    let slack_ms = age_interval(node, keep_ms).as_millis() as u64;
+    let start = start_by_age(tree, replica.partition(), before_ms, slack_ms).await?;
+    if !replica.config().times.retains_by_record_time {
+        return Ok(start);
+    }
+    let until = node.clock.now() + READ_TIME;
+    let by_append_time = Some(start).filter(|start| *start > replica.bounds().0);
+    let found = expiry::start_by_record_time(replica, before_ms, by_append_time, || node.clock.now() < until).await?;
+    Ok(found.unwrap_or_default())
+}

@@ -1,0 +1,205 @@
+//! Finds the objects that a manifest needs and the bucket has lost, without a reader.
+
+use std::{
+    collections::{BTreeMap, btree_map::Entry},
+    ops::Range,
+};
+
+use busbar_machine::{
+    catalog::ObjectCheck,
+    remote::{Extent, ObjectId, Part, PartKind},
+};
+use busbar_proto::{Offset, PartitionId};
+use futures::{FutureExt as _, StreamExt as _, stream};
+
+use super::{
+    Dir, OBJECTS, Tree,
+    tree::{lost_manifest, object_name},
+};
+use crate::env::BucketError;
+
+/// The most objects that [`see_copies`] looks at in one call, and at once.
+const PROBES_MAX: usize = 256;
+const PROBES_IN_FLIGHT: usize = 16;
+/// The most ranges that a message names.
+const NAMED_RANGES_MAX: usize = 8;
+
+/// A footer or an index whose object is missing or damaged. No record below it can be read.
+#[derive(Clone, Debug)]
+pub struct Loss {
+    pub part: Part,
+    pub error: BucketError,
+}
+
+/// The objects of one Raft group's directory, with their lengths.
+pub(crate) struct Inventory {
+    dir: Dir,
+    lengths: BTreeMap<ObjectId, u64>,
+}
+
+impl Inventory {
+    /// It has each object that was stored before this call, unless that is deleted meanwhile.
+    pub(crate) async fn of(dir: &Dir) -> Result<Self, BucketError> {
+        let mut lengths = BTreeMap::new();
+        dir.join(OBJECTS)
+            .visit(None, |it| lengths.extend(it.name.parse::<ObjectId>().map(|id| (id, it.bytes))))
+            .await?;
+        Ok(Self { dir: dir.clone(), lengths })
+    }
+
+    pub(crate) fn ids(&self) -> impl ExactSizeIterator<Item = ObjectId> {
+        self.lengths.keys().copied()
+    }
+
+    /// The losses of a tree in this directory. It leaves out what is still in the source of a restore.
+    pub(crate) async fn losses(&self, tree: &Tree) -> Result<Vec<Loss>, BucketError> {
+        let mut search = Search::new(tree);
+        while let Some(part) = search.next() {
+            if part.place.source == 0 {
+                let checked = self.check(&part);
+                search.enter(part, checked).await?;
+            }
+        }
+        Ok(search.losses)
+    }
+
+    /// A footer or an index ends its object.
+    fn check(&self, part: &Part) -> Result<(), BucketError> {
+        if let Some(id) = part.place.lost_manifest() {
+            return Err(lost_manifest(&self.dir, id));
+        }
+        let name = object_name(&part.place);
+        let wanted = part.place.end();
+        match self.lengths.get(&part.place.object) {
+            Some(length) if *length == wanted => Ok(()),
+            Some(length) => Err(self.dir.damaged(&name, format_args!("it has {length} bytes instead of {wanted}"))),
+            None => Err(BucketError::Missing(format!("{} is missing", self.dir.join(name)))),
+        }
+    }
+}
+
+/// All losses of a tree, also in the sources that it still reads. Each partition's offsets ascend.
+pub(crate) async fn find_losses(tree: &Tree, check: ObjectCheck) -> Result<Vec<Loss>, BucketError> {
+    let mut inventories = BTreeMap::new();
+    let mut search = Search::new(tree);
+    while let Some(part) = search.next() {
+        let inventory = match inventories.entry(part.place.source) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => new.insert(Inventory::of(&tree.dir_of(&part.place)?).await?),
+        };
+        let mut checked = inventory.check(&part);
+        if checked.is_ok() && check == ObjectCheck::Contents && part.kind == PartKind::Footer {
+            checked = tree.download(&part).await.map(drop);
+        }
+        search.enter(part, checked).await?;
+    }
+    Ok(search.losses)
+}
+
+/// A walk over the retained footers and indexes, in offset order, that does not descend into a lost one.
+struct Search<'a> {
+    tree: &'a Tree,
+    stack: Vec<Part>,
+    losses: Vec<Loss>,
+}
+
+impl<'a> Search<'a> {
+    fn new(tree: &'a Tree) -> Self {
+        Self { tree, stack: tree.manifest().roots.iter().rev().cloned().collect(), losses: Vec::new() }
+    }
+
+    fn next(&mut self) -> Option<Part> {
+        std::iter::from_fn(|| self.stack.pop()).find(|part| self.tree.manifest().needs(part))
+    }
+
+    /// Goes on below a part if its object is there. Only an outage is an error.
+    async fn enter(&mut self, part: Part, checked: Result<(), BucketError>) -> Result<(), BucketError> {
+        let children = match checked {
+            Ok(()) if part.kind == PartKind::Index => self.tree.children(&part).await,
+            checked => checked.map(|()| Vec::new()),
+        };
+        match children {
+            Ok(children) => self.stack.extend(children.into_iter().rev()),
+            Err(outage @ BucketError::Unavailable(_)) => return Err(outage),
+            Err(error) => self.losses.push(Loss { part, error }),
+        }
+        Ok(())
+    }
+}
+
+/// The result of [`see_copies`].
+pub(crate) struct Seen {
+    /// For each partition, the offset up to which all its wanted records were seen.
+    pub(crate) ends: BTreeMap<PartitionId, Offset>,
+    pub(crate) losses: Vec<Loss>,
+}
+
+/// Looks at the objects with the `wanted` records, and at the indexes above them, past the caches.
+pub(crate) async fn see_copies(
+    tree: &Tree,
+    wanted: &BTreeMap<PartitionId, Range<Offset>>,
+) -> Result<Seen, BucketError> {
+    let is_wanted = |it: &Extent| {
+        wanted.get(&it.partition).is_some_and(|range| !range.is_empty() && it.start < range.end && range.start < it.end)
+    };
+    let mut search = Search::new(tree);
+    let mut footers = Vec::new();
+    while let Some(part) = search.next().filter(|_| footers.len() < PROBES_MAX) {
+        match part.kind {
+            _ if !part.extents.iter().any(is_wanted) => {}
+            PartKind::Index => {
+                let probed = tree.probe(&part).await;
+                search.enter(part, probed).await?;
+            }
+            PartKind::Footer | PartKind::Block => footers.push(part),
+        }
+    }
+    let probe = |part: Part| async move { (tree.probe(&part).await, part) }.boxed();
+    let probes: Vec<_> = footers.into_iter().map(probe).collect();
+    let mut probed = stream::iter(probes).buffered(PROBES_IN_FLIGHT);
+    let mut ends: BTreeMap<_, _> = wanted.iter().map(|(partition, range)| (*partition, range.start)).collect();
+    while let Some((result, part)) = probed.next().await {
+        for extent in part.extents.iter().filter(|it| result.is_ok() && is_wanted(it)) {
+            // After a lost object, a partition's end stays where it is.
+            if let Some(end) = ends.get_mut(&extent.partition).filter(|end| extent.start <= **end) {
+                *end = extent.end.min(wanted[&extent.partition].end);
+            }
+        }
+        search.enter(part, result).await?;
+    }
+    Ok(Seen { ends, losses: search.losses })
+}
+
+/// The lost offsets within each partition's `bounds`, ascending. Adjacent ranges are joined.
+pub(crate) fn lost_ranges(
+    losses: &[Loss],
+    bounds: impl Fn(PartitionId) -> Range<Offset>,
+) -> Vec<(PartitionId, Range<Offset>)> {
+    let mut extents: Vec<&Extent> = losses.iter().flat_map(|loss| &loss.part.extents).collect();
+    extents.sort_by_key(|extent| (extent.partition, extent.start));
+    let mut ranges: Vec<(PartitionId, Range<Offset>)> = Vec::new();
+    for extent in extents {
+        let bounds = bounds(extent.partition);
+        let lost = extent.start.max(bounds.start)..extent.end.min(bounds.end);
+        match ranges.last_mut() {
+            _ if lost.is_empty() => {}
+            Some((partition, last)) if *partition == extent.partition && last.end >= lost.start => {
+                last.end = last.end.max(lost.end);
+            }
+            _ => ranges.push((extent.partition, lost)),
+        }
+    }
+    ranges
+}
+
+/// `offsets 0 to 99 of partition 2`, for a message.
+pub(crate) fn ranges_text(ranges: &[(PartitionId, Range<Offset>)]) -> String {
+    let text = |(partition, range): &(PartitionId, Range<Offset>)| {
+        format!("offsets {} to {} of partition {partition}", range.start, range.end.get() - 1)
+    };
+    let mut texts: Vec<String> = ranges.iter().take(NAMED_RANGES_MAX).map(text).collect();
+    if ranges.len() > NAMED_RANGES_MAX {
+        texts.push(format!("and {} more ranges", ranges.len() - NAMED_RANGES_MAX));
+    }
+    texts.join(", ")
+}
