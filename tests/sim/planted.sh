@@ -51,6 +51,11 @@ for bug in $(echo "$bugs" | cut -d ' ' -f 1); do
     lose-dead-letter | forget-leases) option=--queues ;;
     stale-queue-commit | confirm-before-commit) option="--queues $light_load" ;;
     trim-before-upload | trust-failed-upload | sweep-new-objects) option=--remote ;;
+    trim-unseen-copy | overlook-lost-objects) option=--drill=loss ;;
+    ignore-other-history) option=--drill=fork ;;
+    restore-unchecked) option=--drill=damaged-source ;;
+    restore-skips-work) option=--drill=disaster ;;
+    upload-before-sync) option=--drill=power ;;
     upload-aborted) option='--remote --transactions' ;;
     *) option= ;;
     esac

@@ -172,6 +172,19 @@ impl NodeDisk {
         state.copy = Some((state.files.fork(), pairs));
     }
 
+    /// Another disk with what this one has now.
+    pub fn duplicate(&self) -> Arc<Self> {
+        self.take_copy();
+        let other = {
+            let state = &mut *self.0.lock();
+            let other = Self::new(state.rng.split(), state.trace.clone(), state.segment_bytes == LONG_SEGMENT_BYTES);
+            other.0.lock().copy = state.copy.take();
+            other
+        };
+        other.restore_copy();
+        other
+    }
+
     /// The files of the last copy.
     pub fn copied_files(&self) -> Option<SimVfs> {
         self.0.lock().copy.as_ref().map(|(files, _)| files.clone())

@@ -12,6 +12,7 @@
 pub mod campaign;
 pub mod content;
 pub mod disk;
+pub mod drills;
 pub mod faults;
 pub mod fork_server;
 pub mod history;

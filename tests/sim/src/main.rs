@@ -13,6 +13,7 @@ use busbar_client::Durability;
 use busbar_planted::Bug;
 use busbar_sim::{
     campaign::{Campaign, only, shrink},
+    drills::{self, Drill},
     faults::LastingFault,
     fork_server,
     remote::RemoteLoad,
@@ -157,6 +158,9 @@ struct RunArgs {
     /// Also write a compacted topic, and check each of its replicas [default: by seed]
     #[arg(long, num_args = 0..=1, default_missing_value = "true")]
     compaction: Option<bool>,
+    /// Instead, rehearse a mishap with the bucket and then a restore; no other option but --planted applies
+    #[arg(long, value_enum, value_name = "MISHAP", num_args = 0..=1, default_missing_value = "any")]
+    drill: Option<Drill>,
     /// Run with this bug planted; with --seeds, stop when it is found
     #[arg(long, value_parser = bug_named)]
     planted: Option<Bug>,
@@ -271,6 +275,8 @@ impl RunArgs {
         let fault = self.availability.and_then(|fault| fault.to_possible_value());
         arguments.extend(fault.map(|fault| format!("--availability={}", fault.get_name())));
         arguments.extend(self.compaction.map(|compaction| format!("--compaction={compaction}")));
+        let drill = self.drill.and_then(|drill| drill.to_possible_value());
+        arguments.extend(drill.map(|drill| format!("--drill={}", drill.get_name())));
         arguments.extend(self.only.iter().map(|Only(numbers)| only(numbers)));
         arguments.extend(self.planted.map(|bug| format!("--planted={}", bug.name())));
         arguments
@@ -345,13 +351,18 @@ fn print_scale(args: &Args) -> anyhow::Result<()> {
 }
 
 fn one(args: &Args, seed: u64) -> anyhow::Result<u8> {
-    let options = args.run.options(seed);
-    let outcome = run(&options);
-    let summary = Summary::new(&options, &outcome);
+    let (summary, story) = match args.run.drill {
+        Some(drill) => drills::run(seed, drill),
+        None => {
+            let options = args.run.options(seed);
+            let outcome = run(&options);
+            (Summary::new(&options, &outcome), format!("{}{}", outcome.timeline, outcome.report))
+        }
+    };
     if args.json {
         println!("{}", serde_json::to_string(&summary)?);
     } else {
-        println!("{}{}\n", outcome.timeline, outcome.report);
+        println!("{story}\n");
         println!("seed         {seed}  trace {}\n{summary}", summary.trace);
     }
     Ok(summary.exit_code)

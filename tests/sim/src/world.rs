@@ -8,7 +8,7 @@
 //!
 //! Invariant: the run depends only on the seed.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use crate::{
     disk::NodeDisk,
@@ -44,15 +44,21 @@ impl World {
     /// Creates `nodes` machines, switched off, and makes this thread simulated.
     pub fn new(seed: u64, nodes: u8, job_intervals: JobIntervals) -> Self {
         os::begin(seed);
-        let (mut rng, trace) = (SimRng::new(seed), Trace::default());
+        let mut rng = SimRng::new(seed);
+        let trace = Trace::default();
         let network = Network::new(rng.split(), trace.clone());
-        let machine_ids: Vec<MachineId> = (1..=nodes).map(MachineId).collect();
-        let machine = |machine_id: &MachineId| {
-            let disk = NodeDisk::new(rng.split(), trace.clone(), machine_id.0.is_multiple_of(2));
-            Machine::new(*machine_id, &machine_ids, job_intervals, disk, network.clone())
-        };
-        let machines = machine_ids.iter().map(machine).collect();
+        let disks = (1..=nodes).map(|id| NodeDisk::new(rng.split(), trace.clone(), id.is_multiple_of(2))).collect();
         let shortest = Duration::from_millis(*rng.pick(&SHORTEST_MS));
+        Self { shortest, ..Self::on_disks(disks, job_intervals, network, trace) }
+    }
+
+    /// Creates a machine for each disk, switched off. This thread must be simulated already.
+    pub fn on_disks(disks: Vec<Arc<NodeDisk>>, job_intervals: JobIntervals, network: Network, trace: Trace) -> Self {
+        let machine_ids: Vec<MachineId> = (1..).map(MachineId).take(disks.len()).collect();
+        let machine =
+            |(id, disk): (&MachineId, _)| Machine::new(*id, &machine_ids, job_intervals, disk, network.clone());
+        let machines = machine_ids.iter().zip(disks).map(machine).collect();
+        let shortest = Duration::from_millis(SHORTEST_MS[0]);
         Self { network, machines, clients: Tasks::default(), trace, shortest, stepped_at: Duration::ZERO }
     }
 
@@ -74,6 +80,11 @@ impl World {
 
     /// Runs all work that is due, then advances time to the next event, or to `latest` if that is earlier.
     pub fn step(&mut self, latest: Duration) {
+        os::set_elapsed(self.work(latest));
+    }
+
+    /// Runs all work that is due, and returns the time of the next step. Worlds that share the time each do this.
+    pub fn work(&mut self, latest: Duration) -> Duration {
         let now = os::elapsed();
         self.machines.iter_mut().for_each(Machine::step);
         let Self { clients, network, .. } = self;
@@ -83,7 +94,7 @@ impl World {
         let due = clients_due(&self.clients, &self.network);
         let next = self.machines.iter().map(Machine::due).fold(earliest(due, Some(latest)), earliest);
         self.stepped_at = now;
-        os::set_elapsed(next.unwrap_or(latest).max(now + self.shortest));
+        next.unwrap_or(latest).max(now + self.shortest)
     }
 }
 

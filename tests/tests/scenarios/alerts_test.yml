@@ -45,7 +45,27 @@ tests:
       - {series: 'busbar_remote_failing_groups{job="b", instance="n1", task="sweep"}', values: 0x13 1 1 0x5}
       - {series: 'busbar_remote_damaged_reads_total{job="b", instance="n1"}', values: 0x10 1x10}
       - {series: 'busbar_remote_damaged_reads_total{job="b", instance="n2"}', values: 4x20}
+      - {series: 'busbar_remote_lost_objects_total{job="b", instance="n1"}', values: 0x10 3x10}
+      - {series: 'busbar_remote_lost_offsets{job="b", instance="n1"}', values: 0x10 70x10}
+      - {series: 'busbar_remote_other_history{job="b", instance="n1"}', values: 0x10 1x10}
+      - {series: 'busbar_remote_other_history{job="b", instance="n2"}', values: 0x10 1x10}
     alert_rule_test:
+      - eval_time: 15m
+        alertname: BusbarBucketLosesObjects
+        exp_alerts:
+          - exp_labels: {severity: warning, job: b}
+            exp_annotations: {summary: "The bucket has lost objects. Something other than Busbar deletes or changes them."}
+      - eval_time: 15m
+        alertname: BusbarRecordsLostInBucket
+        exp_alerts:
+          - exp_labels: {severity: critical, job: b}
+            exp_annotations: {summary: "The bucket has lost 70 offsets that no node has."}
+      - eval_time: 15m
+        alertname: BusbarOtherHistoryInBucket
+        exp_alerts:
+          - exp_labels: {severity: critical, job: b}
+            exp_annotations:
+              summary: "Another history of this cluster has written to its bucket. Nothing is uploaded, and the disks fill."
       - eval_time: 15m
         alertname: BusbarUploadsLagging
         exp_alerts:

@@ -127,6 +127,18 @@ fn the_bucket_always_restores_and_a_run_with_it_repeats_exactly() {
     assert_eq!(run(3), outputs[0]);
 }
 
+#[test]
+fn no_mishap_with_the_bucket_costs_a_record_or_skips_work() {
+    let traces_of_drills = traces("--drill --seeds 18");
+    assert_eq!(traces_of_drills.len(), 18);
+    assert_eq!(traces("--drill --seed 1"), traces_of_drills[..1]);
+}
+
+#[test]
+fn soak_drills_under_many_seeds() {
+    assert_eq!(traces("--drill --seeds 300").len(), 300);
+}
+
 /// It has lost its checkpoints, and local retention has purged the others' logs beyond its own.
 #[test]
 fn a_replica_that_acknowledges_from_memory_starts_where_a_quorum_has_purged() {

@@ -3,7 +3,7 @@
 //! - A Raft group's newest manifest is complete, and restores a prefix of each partition. A record counts as read when it
 //!   first appears, so the history's checker finds one that is wrong, missing or aborted. Later copies must be equal.
 //! - Each retained record that a replica lacks, or takes for uploaded, is in that manifest.
-//! - No fault of a run loses committed history, so no manifest is set aside as diverged.
+//! - No fault of a run loses committed history, so no node meets another history, and no manifest is set aside.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -236,6 +236,9 @@ impl Audit {
     pub fn check(&mut self, machines: &[Machine]) -> Result<(), String> {
         self.take_violation()?;
         for node in machines.iter().filter_map(Machine::node) {
+            if let Some(evidence) = node.broker().catalog().read(|catalog| catalog.bucket().other_history.clone()) {
+                return Err(format!("{evidence} is taken for another history's"));
+            }
             for set in replicas::sets(&node.broker().partitions()) {
                 let Some(subject) = self.subjects.get(&set.topic().to_string()).copied() else { continue };
                 let check = |replica: &Arc<Replica>| self.check_replica(subject, node.id(), replica);

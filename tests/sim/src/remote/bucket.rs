@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use busbar_env::{
     Bucket, BucketError, Buckets,
-    bucket::{MemoryBucket, Request},
+    bucket::{Listed, MemoryBucket, Request},
 };
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -116,6 +116,11 @@ impl SimBucket {
         state.writes.last_key_value().is_some_and(|(at, _)| *at > healthy)
     }
 
+    /// The objects, for a mishap that no audit watches.
+    pub fn objects(&self) -> MutexGuard<'_, BTreeMap<String, Bytes>> {
+        self.objects.objects.lock()
+    }
+
     /// Whether it has an object of any topic.
     pub fn has_topics(&self) -> bool {
         self.objects.objects.lock().keys().any(|path| path.contains("/topics/"))
@@ -222,7 +227,7 @@ impl Bucket for Access {
         self.request(Vec::new(), move |objects| objects.get_range(path, range))
     }
 
-    fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Vec<String>> {
+    fn list<'a>(&'a self, dir: &'a str, after: Option<&'a str>) -> Request<'a, Vec<Listed>> {
         self.request(Vec::new(), move |objects| objects.list(dir, after))
     }
 

@@ -31,7 +31,7 @@ const UPLOAD_WITHIN_MS: [u64; 3] = [200, 1_000, 4_000];
 const DELETE_DELAY_MS: [u64; 3] = [100, 500, 2_000];
 const REQUEST_TIMEOUT_MS: [u64; 2] = [1_000, 3_000];
 const ERASE_WITHIN_MS: [u64; 3] = [4_000, 8_000, 16_000];
-/// Long runs erase this many times less often, because their idle phases would otherwise not be idle.
+/// Long runs erase, sweep and store heartbeats this many times less often, because their idle phases would otherwise not be idle.
 const LONG_ERASE_FACTOR: u64 = 10;
 /// The longest delay of a request, and of its response.
 const LATENCY_MS: [u64; 3] = [3, 10, 40];
@@ -70,7 +70,7 @@ impl RemoteLoad {
         Self {
             object_kib: *rng.pick(&OBJECT_KIB),
             upload_within_ms: *rng.pick(&UPLOAD_WITHIN_MS),
-            delete_delay_ms: *rng.pick(&DELETE_DELAY_MS),
+            delete_delay_ms: rng.pick(&DELETE_DELAY_MS) * erase_factor,
             request_timeout_ms: *rng.pick(&REQUEST_TIMEOUT_MS),
             latency_ms: *rng.pick(&LATENCY_MS),
             local_bytes,

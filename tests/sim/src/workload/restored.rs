@@ -8,7 +8,7 @@ use busbar_client::{Client, StartAt};
 use busbar_proto::{Reason, batch::RecordView};
 use tokio::time::sleep;
 
-use super::{Target, Workload};
+use super::{Target, Workload, topics::DEAD_LETTERS};
 use crate::remote::{SimBucket, URL};
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -24,7 +24,8 @@ impl Workload {
 /// Repeats each deletion until the topic is gone.
 pub async fn delete_remote_topics(workload: Workload) {
     let admin = workload.client().await.admin();
-    for target in workload.load.remote_topics() {
+    // The dead letters of a topic with remote storage have it too.
+    for target in workload.load.remote_topics().chain(workload.load.queue.map(|_| DEAD_LETTERS)) {
         while admin.delete_topic(target.name).await.is_err_and(|error| error.reason() != Some(Reason::UnknownTopic)) {
             sleep(RETRY_DELAY).await;
         }

@@ -205,6 +205,8 @@ fn security_and_policies() -> Vec<Row> {
         "Users/ListUsers", "admin", ListUsersRequest {};
         "Restores/StartRestore", "admin", StartRestoreRequest {};
         "Restores/ListRestores", "admin", ListRestoresRequest {};
+        "Restores/Restore", "admin", RestoreRequest {};
+        "Restores/TakeOverBucket", "admin", TakeOverBucketRequest {};
         "Users/WhoAmI", "", WhoAmIRequest {};
         "Policies/ApplyPolicies", "admin", ApplyPoliciesRequest {};
         "Policies/RollbackPolicy", "admin", RollbackPolicyRequest { name: "x".into() };

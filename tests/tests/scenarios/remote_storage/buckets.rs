@@ -2,7 +2,10 @@
 
 use anyhow::{Context as _, ensure};
 use busbar_bucket::{SystemBuckets, mark_directory};
-use busbar_env::{Bucket, BucketError, Buckets as _, bucket::LIST_NAMES_MAX};
+use busbar_env::{
+    Bucket, BucketError, Buckets as _,
+    bucket::{LIST_NAMES_MAX, Listed},
+};
 use busbar_tests::{
     cli::Busbar,
     minio::{BUCKET_URL, KEY_ID, Minio, REGION},
@@ -20,6 +23,7 @@ async fn check_reads(bucket: &dyn Bucket) -> anyhow::Result<()> {
     bucket.put("a/object", vec!["replaced".into()]).await?;
     bucket.put("a/object", vec!["0123".into(), Bytes::new(), "456789".into()]).await?;
     ensure!(bucket.get("a/object", 10).await? == "0123456789");
+    ensure!(bucket.list("a", None).await? == [Listed { name: "object".to_owned(), bytes: 10 }]);
     ensure!(bucket.get_range("a/object", 3..10).await? == "3456789");
     for result in [
         bucket.get("a/object", 9).await,
@@ -43,9 +47,11 @@ async fn check_lists(bucket: &dyn Bucket) -> anyhow::Result<()> {
     let paths: Vec<_> = names.iter().map(|name| format!("d/{name}")).chain(["d2/beside".into()]).collect();
     stream::iter(&paths).map(|path| bucket.put(path, vec![])).buffer_unordered(16).try_collect::<()>().await?;
     let (first, second) = names.split_at(LIST_NAMES_MAX);
-    ensure!(bucket.list("d", None).await? == first);
-    ensure!(bucket.list("d", first.last().map(String::as_str)).await? == second);
-    ensure!(bucket.list("", Some("d/x/a")).await? == ["d/x0", "d2/beside"]);
+    let list =
+        async |dir, after| anyhow::Ok(bucket.list(dir, after).await?.into_iter().map(|it| it.name).collect::<Vec<_>>());
+    ensure!(list("d", None).await? == first);
+    ensure!(list("d", first.last().map(String::as_str)).await? == second);
+    ensure!(list("", Some("d/x/a")).await? == ["d/x0", "d2/beside"]);
     ensure!(bucket.list_dirs("d").await? == ["x", "x-y"] && bucket.list_dirs("").await? == ["d", "d2"]);
     bucket.delete(paths).await?;
     ensure!(bucket.list("d", None).await?.is_empty() && bucket.list_dirs("").await?.is_empty());

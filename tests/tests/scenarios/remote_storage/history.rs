@@ -197,7 +197,7 @@ async fn fingerprint(minio: &Minio, url: &str) -> anyhow::Result<BTreeMap<String
     let (bucket, mut objects) = (minio.buckets().open(url)?, BTreeMap::<String, _>::new());
     loop {
         let names = bucket.list("", objects.keys().next_back().map(String::as_str)).await?;
-        for name in &names {
+        for name in names.iter().map(|listed| &listed.name) {
             let bytes: Bytes = bucket.get(name, u64::MAX).await?;
             objects.insert(name.clone(), (bytes.len(), crc32c::crc32c(&bytes)));
         }

@@ -2,6 +2,7 @@
 
 mod buckets;
 mod history;
+mod mishaps;
 
 use std::time::Duration;
 
