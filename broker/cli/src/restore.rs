@@ -265,7 +265,7 @@ impl Report {
         let mut lines: Vec<_> = self.groups.iter().filter(|group| group.rewound_partitions > 0).map(line).collect();
         if !lines.is_empty() {
             lines.push(format!(
-                "these groups repeat work, because its results may be among the records that {} had not uploaded; \
+                "these groups repeat work, because its results may be in {}, which had records to upload or no leader; \
                  --newest-offsets would skip it",
                 self.lagging_partitions.join(", ")
             ));

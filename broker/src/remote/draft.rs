@@ -235,7 +235,8 @@ impl Draft {
             let mut result = Vec::new();
             for part in parts.into_iter().rev().filter(|part| self.tree.manifest.needs(part)) {
                 let is_due = part.has_foreign || run.erases.is_some_and(|it| it.has_deleted_in(&part));
-                if run.objects_left == 0 || !is_due {
+                // One that is left clipped would be hidden by a new index above it.
+                if !part.is_clipped() && (run.objects_left == 0 || !is_due) {
                     result.push(part);
                     continue;
                 }
@@ -260,12 +261,16 @@ impl Draft {
     async fn rewrite_one(&self, part: &Part, run: &mut Rewrite<'_>) -> Result<Option<Part>, BucketError> {
         if part.kind != PartKind::Index {
             let copied = self.copy(std::slice::from_ref(part), part.rank).await?;
-            run.objects_left -= 1;
+            run.objects_left = run.objects_left.saturating_sub(1);
             return Ok(copied);
         }
         let before = self.tree.children(part).await?;
         let after = self.rewrite_all(before.clone(), run).await?;
-        if after == before { Ok(Some(part.clone())) } else { self.put_index(after, part.rank).await }
+        if after == before && !part.is_clipped() {
+            Ok(Some(part.clone()))
+        } else {
+            self.put_index(after, part.rank).await
+        }
     }
 
     /// Gives the manifest a new id, and returns that. It must not change again before it is stored.

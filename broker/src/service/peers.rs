@@ -145,8 +145,8 @@ impl PeerHooks for PeerHandler {
         Ok(v1::DescribeReplicasResponse { replicas: replica_states::local_states(&*serving(&self.local)?, topic) })
     }
 
-    fn describe_uploads(&self) -> Result<DescribeUploadsResponse, Refusal> {
-        Ok(uploads::describe(&*serving(&self.local)?))
+    fn describe_uploads(&self, flushed: Option<TopicId>) -> Result<DescribeUploadsResponse, Refusal> {
+        Ok(uploads::describe(&*serving(&self.local)?, flushed))
     }
 
     fn list_groups(&self) -> Result<v1::ListGroupsResponse, Refusal> {

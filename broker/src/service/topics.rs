@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_machine::catalog::{
-    Access, Catalog, Command, ConfigChange, FeatureLevel, Growth, NewTopic, Operation, Outcome, Properties,
-    Reconfiguration, Topic, TopicConfig, TopicKind,
+    Access, BucketCommand, Catalog, Command, ConfigChange, FeatureLevel, Growth, NewTopic, Operation, Outcome,
+    Properties, Reconfiguration, Topic, TopicConfig, TopicKind,
 };
 use busbar_proto::{Reason, Refusal, TopicId, TopicName, limits, v1};
 
@@ -21,6 +21,7 @@ use crate::cluster::{
     local_node::unknown_topic_id,
     placement::{avoided_nodes, reaches_level, wait_for_racks},
     sharing::{Choice, Sharing},
+    uploads,
 };
 
 /// How long this node waits to apply a change that the catalog's leader has committed.
@@ -372,8 +373,7 @@ impl TopicHandler {
     pub async fn delete_exactly(&self, context: &RequestContext, topic: &Topic) -> Result<(), Refusal> {
         let name = topic.name.as_str();
         self.authorizer.require(context, Access::DeleteTopic(name)).await?;
-        let command = Command::DeleteTopic { name: name.to_owned(), id: Some(topic.id) };
-        let _: Outcome = self.submit(context, "topic.delete", name, command).await?;
+        self.delete_uploaded(context, name, Some(topic.id)).await?;
         self.node.catalog.wait_until(APPLIED_WAIT, |catalog| catalog.topics().by_id(topic.id).is_none()).await;
         Ok(())
     }
@@ -382,7 +382,32 @@ impl TopicHandler {
     pub async fn delete(&self, context: &RequestContext, name: String) -> Result<(), Refusal> {
         self.authorizer.require(context, Access::DeleteTopic(&name)).await?;
         let id = self.node.catalog.read(|catalog| catalog.topics().by_name(&name).map(|topic| topic.id));
-        self.submit(context, "topic.delete", &name, Command::DeleteTopic { name: name.clone(), id }).await.map(drop)
+        self.delete_uploaded(context, &name, id).await
+    }
+
+    /// Deletes a topic. One with remote storage is uploaded first, because the deletion may be a mistake.
+    async fn delete_uploaded(&self, context: &RequestContext, name: &str, id: Option<TopicId>) -> Result<(), Refusal> {
+        let node = &self.node;
+        let restorable = id.filter(|id| {
+            let is_remote = |topic: &Topic| topic.config.remote.is_enabled && !topic.config.remote.is_restoring;
+            node.catalog
+                .read(|it| it.feature_level() >= FeatureLevel::V9 && it.topics().by_id(*id).is_some_and(is_remote))
+        });
+        let is_uploaded = match restorable {
+            Some(id) => Box::pin(uploads::flush(node, id)).await,
+            None => false,
+        };
+        let command = Command::DeleteTopic { name: name.to_owned(), id };
+        let _: Outcome = self.submit(context, "topic.delete", name, command).await?;
+        match restorable {
+            // If this fails, a restore is only called incomplete.
+            Some(id) if is_uploaded => {
+                drop(node.catalog.submit(Command::Bucket(BucketCommand::NoteUploaded(id))).await)
+            }
+            Some(_) => tracing::warn!(topic = name, "a topic is deleted with records that are not in the bucket"),
+            None => {}
+        }
+        Ok(())
     }
 }
 

@@ -4,6 +4,7 @@
 //!   its own ── a node meets another history ──▶ stopped ── the operator takes over ──▶ its own
 //! ```
 
+use busbar_proto::TopicId;
 use serde::{Deserialize, Serialize};
 
 use super::{Applied, Catalog, Outcome};
@@ -37,6 +38,8 @@ pub enum BucketCommand {
         /// The proposer's clock, in milliseconds since the Unix epoch.
         now_ms: i64,
     },
+    /// This topic's records were all uploaded before its deletion.
+    NoteUploaded(TopicId),
 }
 
 /// The cluster's standing in its bucket.
@@ -88,6 +91,7 @@ impl Catalog {
             }
             BucketCommand::Stop { .. } | BucketCommand::TakeOver { .. } => false,
             BucketCommand::DateDeletions { now_ms } => self.deleted_topics.date(now_ms),
+            BucketCommand::NoteUploaded(topic) => self.deleted_topics.note_uploaded(topic),
         };
         Applied::changed_if(is_new_version, Outcome::Recorded)
     }

@@ -27,6 +27,8 @@ pub struct RestorableTopic {
     pub description: TopicDescription,
     /// When the catalog's leader noticed the deletion, in milliseconds since the Unix epoch.
     pub deleted_ms: Option<i64>,
+    /// Whether the bucket is known to have all records from before the deletion was asked for.
+    pub is_uploaded: bool,
 }
 
 impl DeletedTopics {
@@ -60,7 +62,7 @@ impl DeletedTopics {
         self.versions.insert(topic.id, version);
         if level >= FeatureLevel::V9 && !topic.config.remote.is_restoring {
             let description = TopicDescription::of(topic);
-            self.restorable.insert(topic.id, RestorableTopic { description, deleted_ms: None });
+            self.restorable.insert(topic.id, RestorableTopic { description, deleted_ms: None, is_uploaded: false });
         }
         Ok(())
     }
@@ -73,6 +75,11 @@ impl DeletedTopics {
             is_changed = true;
         }
         is_changed
+    }
+
+    /// Returns whether that is news.
+    pub(super) fn note_uploaded(&mut self, id: TopicId) -> bool {
+        self.restorable.get_mut(&id).is_some_and(|topic| !std::mem::replace(&mut topic.is_uploaded, true))
     }
 
     /// Returns whether it was there.

@@ -185,10 +185,21 @@ impl Part {
     /// The part without the offsets from each partition's `end_of` on; `None` if nothing is left.
     pub fn clipped(mut self, end_of: impl Fn(PartitionId) -> Offset) -> Option<Self> {
         self.extents.retain_mut(|extent| {
-            extent.end = extent.end.min(end_of(extent.partition));
+            let end = end_of(extent.partition);
+            if end < extent.end {
+                // Its length is not known, and retention by size must not count the records beyond it.
+                extent.bytes = 0;
+                extent.end = end;
+            }
             extent.start < extent.end
         });
         (!self.extents.is_empty()).then_some(self)
+    }
+
+    /// Whether its object has batches beyond its offsets, as after another history has merged it.
+    pub fn is_clipped(&self) -> bool {
+        let is_clipped = |extent: &Extent| extent.bytes == 0 && extent.last_append_ms > i64::MIN;
+        self.place.lost_manifest().is_none() && self.extents.iter().any(is_clipped)
     }
 
     /// The part as it is seen from `sources` directories before its own.

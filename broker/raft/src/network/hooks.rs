@@ -8,7 +8,7 @@ use busbar_peer::{
     Checkpoint, Cleaned, DescribeUploadsResponse, DropFormerRequest, FetchEntriesRequest, FetchEntriesResponse,
     GetStopStateResponse, JoinRequest, JoinResponse, Leaders,
 };
-use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Refusal, v1};
+use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Refusal, TopicId, v1};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
@@ -41,7 +41,7 @@ pub trait PeerHooks: Send + Sync + 'static {
     /// Describes this node's replicas of one topic or, with an empty id, of all.
     fn describe_replicas(&self, topic_id: &[u8]) -> Result<v1::DescribeReplicasResponse, Refusal>;
     /// Describes this node's replicas that have remote storage.
-    fn describe_uploads(&self) -> Result<DescribeUploadsResponse, Refusal>;
+    fn describe_uploads(&self, flushed: Option<TopicId>) -> Result<DescribeUploadsResponse, Refusal>;
     /// Lists the consumer groups of the shards that this node leads.
     fn list_groups(&self) -> Result<v1::ListGroupsResponse, Refusal>;
     /// Describes a consumer group whose shard this node leads.

@@ -24,7 +24,7 @@ use busbar_peer::{
     TransactRequest, peer_client::PeerClient, seed_client::SeedClient,
 };
 use busbar_proto::{
-    GroupId, LogIndex, LogPosition, NodeId, Reason, Refusal, headers,
+    GroupId, LogIndex, LogPosition, NodeId, Reason, Refusal, TopicId, headers,
     limits::{BATCH_MESSAGE_BYTES_MAX, MESSAGE_BYTES_MAX},
     v1::{
         DeleteGroupRequest, DescribeGroupRequest, DescribeGroupResponse, DescribeReplicasRequest,
@@ -352,10 +352,17 @@ impl RpcClient {
     }
 
     /// Describes the replicas with remote storage on `callee`. Needs feature level 9.
-    pub async fn describe_uploads(&self, callee: &Callee, limit: Duration) -> Result<DescribeUploadsResponse, Refusal> {
+    pub async fn describe_uploads(
+        &self,
+        callee: &Callee,
+        flushed: Option<TopicId>,
+        limit: Duration,
+    ) -> Result<DescribeUploadsResponse, Refusal> {
         let mut client = self.peer(Purpose::Replicas, &callee.peer_address)?;
         let call = async {
-            let response = client.describe_uploads(DescribeUploadsRequest { hello: self.hello_to(callee) }).await;
+            let flushed_topic = flushed.map(|id| id.as_bytes().to_vec().into()).unwrap_or_default();
+            let response =
+                client.describe_uploads(DescribeUploadsRequest { hello: self.hello_to(callee), flushed_topic }).await;
             response.map(Response::into_inner).map_err(|status| refusal(&callee.peer_address, &status))
         };
         callee.within(limit, call).await

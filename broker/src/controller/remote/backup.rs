@@ -276,7 +276,14 @@ impl Keeper<'_> {
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
-        Ok(uploads::gather(self.node).await?.high_watermarks)
+        let ends = uploads::gather(self.node).await?.high_watermarks;
+        if !ends.are_known() {
+            tracing::warn!(
+                "a restore would not use this backup of {}: a partition with remote storage has no leader",
+                self.what
+            );
+        }
+        Ok(ends)
     }
 
     /// The generation below feature level 9. It rises past the backups of a history that was lost.

@@ -152,21 +152,12 @@ fn committed_part(set: &Arc<PartitionSet>, found: &Manifest) -> Manifest {
         };
         manifest.offsets.insert(replica.partition(), offsets);
     }
-    let roots =
-        found.roots.iter().filter_map(|root| cut(root, |partition| manifest.offsets_of(partition).end)).collect();
+    let roots = found
+        .roots
+        .iter()
+        .filter_map(|root| root.clone().clipped(|partition| manifest.offsets_of(partition).end))
+        .collect();
     Manifest { roots, ..manifest }
-}
-
-/// The part up to each partition's `end_of`. What is cut counts for no bytes, or retention by size would count its
-/// records twice.
-pub(super) fn cut(part: &Part, end_of: impl Fn(PartitionId) -> Offset) -> Option<Part> {
-    let mut left = part.clone().clipped(end_of)?;
-    for extent in &mut left.extents {
-        if part.extent(extent.partition) != Some(extent) {
-            extent.bytes = 0;
-        }
-    }
-    Some(left)
 }
 
 /// The newest manifest, if it shows that the group has lost entries. Ends, indexes and terms repeat after a restore, so

@@ -47,11 +47,14 @@ impl Jobs {
 pub(super) struct Retries {
     what: String,
     pub(super) failures: u32,
+    /// The last failure's text, and whether it differs from the one before.
+    cause: String,
+    pub(super) has_new_cause: bool,
 }
 
 impl Retries {
     pub(super) fn of(what: String) -> Self {
-        Self { what, failures: 0 }
+        Self { what, failures: 0, cause: String::new(), has_new_cause: false }
     }
 
     /// Returns how long to wait before the next attempt.
@@ -59,6 +62,8 @@ impl Retries {
         if self.failures == 0 {
             tracing::warn!(%error, "{} has failed; retrying", self.what);
         }
+        let earlier = std::mem::replace(&mut self.cause, error.to_string());
+        self.has_new_cause = self.failures == 0 || earlier != self.cause;
         self.failures = self.failures.saturating_add(1);
         RETRY_DELAY_MIN.saturating_mul(1 << (self.failures - 1).min(10)).min(RETRY_DELAY_MAX)
     }

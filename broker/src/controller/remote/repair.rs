@@ -8,12 +8,7 @@ use std::sync::{Arc, atomic::Ordering::Relaxed};
 use busbar_machine::remote::{Extent, Part};
 use busbar_proto::Offset;
 
-use super::{
-    RemoteError,
-    base::{cut, if_intact},
-    report,
-    writer::Writer,
-};
+use super::{RemoteError, base::if_intact, report, writer::Writer};
 use crate::{
     cluster::LocalNode,
     env::BucketError,
@@ -82,7 +77,7 @@ pub(super) async fn step(set: &Arc<PartitionSet>, writer: &mut Writer<'_>, lost:
     let repaired = writer.draft.join_staged(part.rank).await?;
     let repaired_from = |partition| repaired.as_ref().and_then(|it| it.extent(partition)).map(|extent| extent.start);
     // What only the bucket had stays in the manifest: its readers get an error, and the object may come back.
-    let rest = cut(&part, |partition| repaired_from(partition).unwrap_or(Offset::new(u64::MAX)));
+    let rest = part.clone().clipped(|partition| repaired_from(partition).unwrap_or(Offset::new(u64::MAX)));
     let rest = rest.filter(|rest| writer.draft.tree().manifest().needs(rest));
     let replacement: Vec<Part> = rest.iter().chain(&repaired).cloned().collect();
     writer.draft.replace(&part, &replacement).await?;
@@ -106,7 +101,8 @@ pub(super) async fn take_back_manifest(set: &PartitionSet, writer: &mut Writer<'
     let opened = Tree::open(set.remote().dir(), MANIFESTS, placeholder.place.object).await;
     let Some(tree) = if_intact(opened)? else { return Ok(()) };
     let found = tree.manifest();
-    let roots: Vec<_> = found.roots.iter().filter_map(|root| cut(root, |it| placeholder.end_of(it))).collect();
+    let roots: Vec<_> =
+        found.roots.iter().filter_map(|root| root.clone().clipped(|it| placeholder.end_of(it))).collect();
     let manifest = writer.draft.manifest_mut();
     manifest.roots.splice(..1, roots);
     manifest.sources.clone_from(&found.sources);

@@ -264,14 +264,13 @@ fn cause(error: &RemoteError) -> String {
 }
 
 /// Tells the catalog of a failure, and waits for the next attempt. Groups that fail for different causes must not
-/// overwrite each other forever, so a failure is replaced only by the first one of a step.
+/// overwrite each other forever, so a failure is replaced only by a step's first one, or by one with a new cause.
 async fn failed(node: &LocalNode, topics: &[TopicId], retries: &mut Retries, error: &RemoteError) {
     let wait = retries.failed(error);
-    let is_first = retries.failures == 1;
     let is_passing = matches!(error, RemoteError::Local(refusal) if refusal.reason.is_retryable());
     for &topic in topics.iter().filter(|_| !is_passing || retries.failures > QUIET_FAILURES_MAX) {
         let is_shown = node.catalog.read(|it| it.restores().running().get(&topic).map(|it| it.failure.is_some()));
-        if is_shown.is_some_and(|is_shown| is_first || !is_shown) {
+        if is_shown.is_some_and(|is_shown| retries.has_new_cause || !is_shown) {
             // If this fails, the next attempt tries again.
             let _ = submit(node, RestoreCommand::Fail { topic, cause: cause(error) }).await;
         }

@@ -1,8 +1,8 @@
-//! Copies the objects that have deleted records, or are still in the source of a restore, a few at a time.
+//! Copies the objects that have deleted records or another history's, or are still in the source of a restore, a few at a time.
 
 use std::time::{Duration, Instant};
 
-use busbar_machine::remote::Manifest;
+use busbar_machine::remote::{Manifest, Part};
 
 use super::{RemoteError, report, writer::Writer};
 use crate::{
@@ -39,7 +39,10 @@ impl<'a> Rewriter<'a> {
     pub(super) fn is_due(&self, manifest: &Manifest) -> bool {
         let has_deleted = || manifest.roots.iter().any(|root| manifest.has_deleted_in(root));
         let erases = self.erasure.is_some() || (is_erasure_due(self.node, manifest) && has_deleted());
-        (erases || !manifest.sources.is_empty()) && self.node.clock.now() >= self.paused_until
+        // What is left of a lost object is clipped too, and can't be copied.
+        let has_clipped =
+            manifest.roots.iter().any(Part::is_clipped) && self.set.remote().status.lock().losses.is_empty();
+        (erases || has_clipped || !manifest.sources.is_empty()) && self.node.clock.now() >= self.paused_until
     }
 
     /// `upload_delay` is how long a change may wait. Each pass ends in a manifest, so futile ones come no oftener.

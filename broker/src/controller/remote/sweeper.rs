@@ -94,7 +94,7 @@ fn record(node: &LocalNode, set: &PartitionSet, losses: Vec<Loss>, needs_manifes
         status.needs_manifest |= needs_manifest;
     }
     repair::add_losses(node, set, losses);
-    set.remote().swept.notify_one();
+    set.remote().changed.notify_one();
 }
 
 /// A lost object may be a merge or a rewrite of others, which then are the last copy of its records. The manifest before

@@ -91,6 +91,7 @@ impl<'a> Uploader<'a> {
             self.note_pending();
             let result = self.step().await;
             report_result(self.node, self.set, RemoteJob::Upload, &result);
+            self.set.remote().status.lock().awaits_take_over = matches!(result, Err(RemoteError::OtherHistory(_)));
             repair::show_lost_records(self.node, self.set);
             let Ok(has_worked) = result else {
                 tokio::time::sleep(retry_delay.min(self.delay())).await;
@@ -102,7 +103,7 @@ impl<'a> Uploader<'a> {
                 tokio::select! {
                     biased;
                     _ = tokio::time::timeout(self.idle_time(), applied.changed()) => {}
-                    () = self.set.remote().swept.notified() => {}
+                    () = self.set.remote().changed.notified() => {}
                 }
                 tokio::time::sleep(TICK).await;
             }
@@ -247,7 +248,8 @@ impl<'a> Uploader<'a> {
         let new_bytes = self.set.group().machine().read().applied_bytes().wrapping_sub(self.uploaded_bytes);
         let fills_object = new_bytes >= self.node.config.remote.object_bytes.get();
         let needs_manifest = self.set.remote().status.lock().needs_manifest;
-        self.time_until_due().is_some_and(|wait| wait.is_zero() || fills_object)
+        let is_hurried = std::mem::take(&mut self.set.remote().status.lock().is_hurried);
+        self.time_until_due().is_some_and(|wait| wait.is_zero() || fills_object || is_hurried)
             || self.is_unfinished
             || needs_manifest
             || History::new(self.node, Owner::Set(self.set)).is_take_over_due()

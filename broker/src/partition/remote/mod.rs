@@ -85,6 +85,10 @@ pub struct RemoteStatus {
     pub losses: Vec<Loss>,
     /// Whether a manifest is due because the committed one is lost, or a lost one is back.
     pub needs_manifest: bool,
+    /// Whether the next upload is due at once, because the topic is about to be deleted.
+    pub is_hurried: bool,
+    /// Whether the cluster has met another history, which may have replaced this one's manifest.
+    pub awaits_take_over: bool,
 }
 
 impl RemoteStatus {
@@ -101,13 +105,19 @@ pub struct RemoteLog {
     /// The newest committed manifest that this replica has loaded or written.
     known: Mutex<Option<Tree>>,
     pub status: Mutex<RemoteStatus>,
-    /// Wakes the uploader after a sweep has changed the status.
-    pub(crate) swept: Notify,
+    /// Wakes the uploader after another task has changed the status.
+    pub(crate) changed: Notify,
 }
 
 impl RemoteLog {
     pub(super) fn new(dir: Dir) -> Self {
-        Self { dir, known: Mutex::default(), status: Mutex::default(), swept: Notify::new() }
+        Self { dir, known: Mutex::default(), status: Mutex::default(), changed: Notify::new() }
+    }
+
+    /// Makes the next upload due at once.
+    pub(crate) fn hurry(&self) {
+        self.status.lock().is_hurried = true;
+        self.changed.notify_one();
     }
 
     pub(crate) fn dir(&self) -> &Dir {
@@ -203,6 +213,11 @@ fn refusal(replica: &Replica, error: &BucketError) -> Refusal {
     }
     if let BucketError::Unavailable(cause) = error {
         let message = format!("these records are in the bucket, which is unavailable: {cause}");
+        return Refusal::new(Reason::Overloaded, message).retry_after(RETRY_AFTER);
+    }
+    if replica.set().remote().status.lock().awaits_take_over {
+        let message =
+            "these records are in the bucket, which has another history: see `busbar cluster take-over-bucket`";
         return Refusal::new(Reason::Overloaded, message).retry_after(RETRY_AFTER);
     }
     let count = replica.set().remote().dir.store().damaged.fetch_add(1, Relaxed) + 1;

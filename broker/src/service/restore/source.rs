@@ -1,9 +1,14 @@
 //! Finds the source of a restore, and the topics that a request means.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use busbar_machine::catalog::{Catalog, DerivedTopic, Origin, TopicDescription, TopicKind};
+use busbar_machine::catalog::{Catalog, DerivedTopic, Origin, RestorableTopic, TopicDescription, TopicKind};
 use busbar_proto::{ErrorCode, Reason, Refusal, TopicId, limits::TOPIC_NAME_BYTES_MAX, ops};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 
 use super::{Report, incomplete};
 use crate::{
@@ -12,6 +17,9 @@ use crate::{
     env::BucketError,
     remote::{BackupName, ClusterChoice, DIVERGED, Dir, SourceCluster, refusal},
 };
+
+/// The directories that are listed at once.
+const LISTINGS_MAX: usize = 16;
 
 /// The cluster that a restore reads.
 pub(super) struct Source {
@@ -44,7 +52,7 @@ impl Source {
             incomplete(report, format!("{damage}; an older backup is used"));
         }
         let topics = if request.deleted {
-            deleted_topics(node, &catalog, &request.topics)?
+            deleted_topics(node, &catalog, &request.topics, report)?
         } else {
             request.topics.iter().try_for_each(|name| cluster.require_topic(name))?;
             existing_topics(&catalog, &request.topics)
@@ -53,6 +61,7 @@ impl Source {
         if request.topics.is_empty() {
             source.report_left_out(report).await.map_err(|error| refusal(&error))?;
         }
+        source.report_newer_records(report).await.map_err(|error| refusal(&error))?;
         Ok(source)
     }
 
@@ -60,6 +69,27 @@ impl Source {
         let at = self.dir.source();
         let cluster = self.catalog.incarnation().unwrap_or_default().to_owned();
         Origin { url: at.url.clone(), path: at.path.clone(), cluster, topic }
+    }
+
+    /// Names the Raft groups that the catalog's backup does not know in the bucket. Their topic has grown or got remote
+    /// storage since that backup.
+    async fn report_newer_records(&self, report: &mut Report) -> Result<(), BucketError> {
+        let stored: BTreeSet<String> = self.dir.topics().list_dirs().await?.into_iter().collect();
+        let mut listings = Vec::new();
+        for topic in self.topics.iter().filter(|topic| stored.contains(&topic.id.to_string())) {
+            let dir = self.dir.topic(topic.id);
+            listings.push(async move { dir.list_dirs().await.map(|names| (topic, dir, names)) }.boxed());
+        }
+        let mut listings = stream::iter(listings).buffered(LISTINGS_MAX);
+        while let Some((SourceTopic { description, .. }, dir, names)) = listings.try_next().await? {
+            let sets = description.sets.iter().filter(|_| description.config.remote.is_enabled);
+            let known: BTreeSet<String> = sets.map(|members| members[0].to_string()).collect();
+            if let Some(first) = names.iter().find(|name| !known.contains(*name)) {
+                let (name, dir) = (&description.name, dir.join(first));
+                incomplete(report, format!("topic {name}: {dir} is newer than the catalog's backup, and is left out"));
+            }
+        }
+        Ok(())
     }
 
     /// Names what the bucket has beside the history of its newest catalog.
@@ -125,32 +155,63 @@ fn has_dead_letters_of(name: &str, origins: &BTreeSet<&str>) -> bool {
     }
 }
 
-/// The deleted topics with these names or ids.
-fn deleted_topics(node: &LocalNode, catalog: &Catalog, names: &[String]) -> Result<Vec<SourceTopic>, Refusal> {
+/// The deleted topics with these names or ids, and their deleted dead letters.
+fn deleted_topics(
+    node: &LocalNode,
+    catalog: &Catalog,
+    names: &[String],
+    report: &mut Report,
+) -> Result<Vec<SourceTopic>, Refusal> {
     if names.is_empty() {
         return Err(Refusal::new(Reason::InvalidArgument, "name the deleted topics that are to be restored"));
     }
-    let mut topics: Vec<SourceTopic> = Vec::new();
-    for name in names {
-        let id = find_deleted(node, catalog, name)?;
-        let description = catalog.deleted_topics().restorable()[&id].description.clone();
-        if topics.iter().all(|known| known.id != id) {
-            topics.push(SourceTopic { id, description, is_named: true });
+    let named: BTreeSet<TopicId> =
+        names.iter().map(|name| find_deleted(node, catalog, name)).collect::<Result<_, _>>()?;
+    let mut by_name = BTreeMap::new();
+    for &origin in &named {
+        by_name.extend(deleted_dead_letters(node, catalog, origin));
+    }
+    let restorable = catalog.deleted_topics().restorable();
+    by_name.retain(|name, _| named.iter().all(|id| restorable[id].description.name.as_str() != *name));
+    let mut topics = Vec::new();
+    for id in named.iter().copied().chain(by_name.into_values()) {
+        let RestorableTopic { description, is_uploaded, .. } = &restorable[&id];
+        if !is_uploaded {
+            let name = &description.name;
+            incomplete(report, format!("topic {name} was deleted before its last records were known to be uploaded"));
         }
+        topics.push(SourceTopic { id, description: description.clone(), is_named: named.contains(&id) });
     }
     Ok(topics)
 }
 
+/// The deleted topics with the dead letters of a deleted one. Of several with one name, the one that was deleted closest
+/// to it counts.
+fn deleted_dead_letters<'a>(node: &LocalNode, catalog: &'a Catalog, origin: TopicId) -> BTreeMap<&'a str, TopicId> {
+    let deleted = catalog.deleted_topics();
+    let version_of = |id| deleted.version_of(id).unwrap_or_default();
+    let origins = BTreeSet::from([deleted.restorable()[&origin].description.name.as_str()]);
+    let mut found: Vec<_> = available(node, catalog).map(|(id, topic)| (topic.description.name.as_str(), id)).collect();
+    // One that was deleted earlier and has a successor is of an earlier topic.
+    let is_replaced = |name, id| version_of(id) < version_of(origin) && catalog.topics().by_name(name).is_some();
+    found.retain(|&(name, id)| has_dead_letters_of(name, &origins) && !is_replaced(name, id));
+    found.sort_by_key(|(_, id)| Reverse(version_of(*id).abs_diff(version_of(origin))));
+    found.into_iter().collect()
+}
+
+/// The deleted topics whose time is not over. Another cluster's directory has whatever that one has not deleted yet.
+fn available<'a>(node: &LocalNode, catalog: &'a Catalog) -> impl Iterator<Item = (TopicId, &'a RestorableTopic)> {
+    let is_own = node.catalog.read(|own| own.incarnation() == catalog.incarnation());
+    let all = catalog.deleted_topics().restorable().iter();
+    all.filter(move |(_, topic)| !is_own || is_restorable(node, topic)).map(|(id, topic)| (*id, topic))
+}
+
 fn find_deleted(node: &LocalNode, catalog: &Catalog, name: &str) -> Result<TopicId, Refusal> {
-    let mut found: Vec<_> = catalog.deleted_topics().restorable().iter().collect();
+    let mut found: Vec<_> = available(node, catalog).collect();
     found.retain(|(id, topic)| topic.description.name.as_str() == name || id.to_string() == name);
-    // Another cluster's directory has whatever that one has not deleted yet.
-    if node.catalog.read(|own| own.incarnation() == catalog.incarnation()) {
-        found.retain(|(_, topic)| is_restorable(node, topic));
-    }
     let shown = &name[..name.floor_char_boundary(TOPIC_NAME_BYTES_MAX)];
     match found[..] {
-        [(id, _)] => Ok(*id),
+        [(id, _)] => Ok(id),
         [] => Err(ErrorCode::NotFound.refusal(format!(
             "no deleted topic '{shown}' can be restored: that needs remote storage and feature level 9, and ends {} \
              after the deletion",

@@ -146,6 +146,7 @@ async fn old_disks_leave_the_bucket_alone_and_keep_the_other_history_after_a_tak
     let advises = |why: &String| why.contains("take-over-bucket");
     until("it has stopped", || is_stopped(&world) && world.status().failures.values().any(advises)).await;
     assert!(*world.bucket.objects.lock() == before && world.replicas()[0].remote_only().end.get() == 4);
+    assert!(world.status().awaits_take_over);
 
     assert!(!world.node.broker().restores.take_over(&CONTEXT, false).await.unwrap().other_history.is_empty());
     world.wait_until_only_remote().await;
@@ -155,6 +156,33 @@ async fn old_disks_leave_the_bucket_alone_and_keep_the_other_history_after_a_tak
     assert!(world.bucket_has("lost record") && !is_stopped(&world));
     world.bucket.objects.lock().remove(diverged);
     until("the lost record is swept", || !world.bucket_has("lost record")).await;
+    world.node.shutdown().await;
+}
+
+#[tokio::test]
+async fn records_that_another_history_has_merged_with_its_own_are_copied_out() {
+    let world = World::tiered(1).await;
+    world.publish(0..1).await;
+    world.wait_until_only_remote().await;
+    let bytes = || world.status().bytes;
+    until("its length is known", || bytes() > 0).await;
+    let bytes = bytes();
+    let [object] = &world.paths("/objects/")[..] else { panic!("{:?}", world.paths("/")) };
+    let object = object.clone();
+    let (world, old) = back_up(world).await;
+    while !world.paths(&object).is_empty() {
+        send(&world.replicas()[0], 1, "", Some("lost")).await.await.unwrap().unwrap();
+        world.wait_until_only_remote().await;
+    }
+    world.node.shutdown().await;
+
+    let world = World::open(old, world.config, world.buckets).await.leading().await;
+    until("it has stopped", || is_stopped(&world)).await;
+    world.node.broker().restores.take_over(&CONTEXT, false).await.unwrap();
+    until("its records count again", || !world.paths("/diverged/").is_empty() && world.status().bytes == bytes).await;
+    world.bucket.objects.lock().retain(|path, _| !path.contains("/diverged/"));
+    until("the other history is erased", || !world.bucket_has("lost")).await;
+    assert_has(&world.replicas()[0], 0..1).await;
     world.node.shutdown().await;
 }
 

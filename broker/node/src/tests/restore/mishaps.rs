@@ -32,7 +32,53 @@ async fn undelete(site: &Site, name: &str) -> Result<ops::StartRestoreResponse, 
 }
 
 async fn delete(site: &Site, name: &str) {
-    site.submit(Command::DeleteTopic { name: name.to_owned(), id: None }).await.unwrap();
+    site.node.broker().topics.delete(&CONTEXT, name.to_owned()).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deletion_uploads_the_last_records_and_a_restore_tells_if_it_has_not() {
+    let site = Site::start(&Arc::default(), Some(FIRST), 1).await;
+    let site = site.restart(|config| config.remote.upload_within_ms = Millis::new(3_600_000)).await;
+    let mut records = Vec::new();
+    for name in ["orders", "orders.dlq"] {
+        site.create(name, 1, remote(Cleanup::Delete)).await;
+        until("it has a manifest", || site.objects("/manifests/").len() > records.len()).await;
+        site.publish(name, 3).await;
+        records.push(site.records(name).await);
+    }
+    delete(&site, "orders.dlq").await;
+    delete(&site, "orders").await;
+    assert!(undelete(&site, "orders").await.unwrap().is_complete);
+    assert_eq!([site.records("orders").await, site.records("orders.dlq").await], records[..]);
+
+    site.submit(Command::DeleteTopic { name: "orders".to_owned(), id: None }).await.unwrap();
+    let catalog = site.catalog();
+    let (id, _) = catalog.deleted_topics().iter().max_by_key(|(_, version)| *version).unwrap();
+    let report = undelete(&site, &id.to_string()).await.unwrap();
+    assert!(!report.is_complete && report.warnings[0].contains("deleted before its last records"), "{report:?}");
+    site.node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn records_that_are_newer_than_the_catalogs_backup_make_a_restore_incomplete() {
+    let buckets = Arc::default();
+    let first = Site::start(&buckets, Some(FIRST), 1).await;
+    first.create("orders", 1, remote(Cleanup::Delete)).await;
+    first.wait_for_backup().await;
+    let older = first.objects("/catalog/");
+    first.grow("orders", 2).await.unwrap();
+    let id = first.topic("orders").id;
+    until("the new partition has a manifest", || !first.objects(&format!("{id}/1/manifests/")).is_empty()).await;
+    first.node.shutdown().await;
+    buckets.bucket(FIRST).objects.lock().retain(|path, _| !path.contains("/catalog/") || older.contains_key(path));
+
+    let second = Site::start(&buckets, None, 1).await;
+    let report = second.restore(FIRST, &[]).await;
+    assert!(
+        !report.is_complete && report.warnings.iter().any(|it| it.contains("newer than the catalog")),
+        "{report:?}"
+    );
+    second.node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
