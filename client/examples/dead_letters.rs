@@ -5,8 +5,8 @@
 //! ```text
 //! busbar dev up &
 //! busbar topic create orders --partitions 4
-//! busbar pub orders -k customer-7 12.50 nonsense
-//! cargo run --release -p busbar-client --example orders           # Ctrl-C once "nonsense" is rejected
+//! busbar pub orders -k ada nonsense
+//! cargo run --release -p busbar-client --features serde --example orders  # Ctrl-C once "nonsense" is rejected
 //! cargo run --release -p busbar-client --example dead_letters
 //! ```
 //! `busbar dlq list | show | replay` does the same on the command line.

@@ -1,64 +1,112 @@
-//! Order processing: members of the group `billing` share the topic `orders`. Each order is charged once, provided that
-//! the payment service is idempotent. Failed orders are retried with backoff, and malformed ones become dead letters.
+//! An order service: orders -> billing (a group) -> payments -> ledger (transactions) -> mails (a queue).
 //!
 //! ```text
-//! busbar dev up &
-//! busbar topic create orders --partitions 4
-//! busbar pub orders -k customer-7 12.50 9.99 nonsense 3.00
-//! cargo run --release -p busbar-client --example orders
-//! busbar sub orders.dlq -o json -n 1
+//! busbar dev up --detach
+//! cargo run -p busbar-client --features serde --example orders -- 127.0.0.1:7400 first
+//! busbar pub orders -k ada '{"id":1,"customer":"ada","cents":1250}' nonsense
+//! busbar dlq list
 //! ```
-//! Start it twice to see partitions move. Stop it with Ctrl-C.
+//! Start a second instance under another name to see partitions move. SIGTERM and Ctrl-C stop it gracefully.
 
 use std::time::Duration;
 
-use busbar_client::{Client, GroupStats, Received, SettleError};
+use busbar_client::{
+    Client, GroupConsumer, GroupError, HandlerError, Json, Producer, Received, Record, TopicOptions, TransactionError,
+    TransactionalProducer,
+};
+use serde::{Deserialize, Serialize};
+use tokio::signal::unix::{SignalKind, signal};
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Order {
+    id: u64,
+    customer: String,
+    cents: u64,
+}
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let mut terminate = signal(SignalKind::terminate())?;
     let servers = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7400".to_owned());
-    let client = Client::connect(servers).await?;
-    let mut consumer = client
-        .group("billing")
-        .topics(["orders"])
-        .lease(Duration::from_secs(10))
-        .backoff(Duration::from_millis(500), Duration::from_secs(30))
-        .build()
-        .await?;
-    tokio::select! {
-        ended = consumer.for_each_concurrent(16, charge) => ended?,
-        ended = tokio::signal::ctrl_c() => ended?,
+    let instance = std::env::args().nth(2).unwrap_or_else(|| "first".to_owned());
+    let client = Client::builder().servers(servers).wait_for_cluster(Duration::from_secs(60)).build().await?;
+    for topic in ["orders", "payments", "ledger", "mails"] {
+        client.ensure_topic(topic, TopicOptions { partitions: 4, ..TopicOptions::default() }).await?;
     }
-    consumer.close().await?;
-    let GroupStats { acked, redelivered, dead_lettered, .. } = consumer.stats();
-    println!("{acked} orders charged, {redelivered} redeliveries, {dead_lettered} dead letters");
-    Ok(())
-}
 
-/// Orders of one customer (the key) are handled in order, and different customers concurrently.
-async fn charge(order: Received) {
-    let settled = match std::str::from_utf8(order.value()).ok().and_then(|text| text.parse::<f64>().ok()) {
-        None => reject(order),
-        Some(amount) => match pay(&order, amount).await {
-            Ok(()) => order.ack(),
-            Err(error) => order.nack_because(None, error.to_string()),
-        },
+    let payments = client.producer("payments").build().await?;
+    let billing = client.group("billing").topics(["orders"]).worker().concurrency(16).build().await?;
+    let mailer = client.group("mailer").topics(["mails"]).queue().worker().concurrency(4).build().await?;
+    let ledger = client.group("ledger").topics(["payments"]).build().await?;
+    let booker = client.transactional_producer().id(format!("ledger-{instance}")).build().await?;
+    let others = [mailer.handle(), ledger.handle()];
+    let stop = async {
+        tokio::select! { _ = terminate.recv() => {}, _ = tokio::signal::ctrl_c() => {} }
+        others.iter().for_each(|handle| handle.stop());
     };
-    if let Err(late) = settled {
-        // The order is redelivered. The payment service recognizes its partition and offset, and pays once.
-        eprintln!("{late}");
-    }
-}
-
-fn reject(order: Received) -> Result<(), SettleError> {
-    eprintln!("{}/{} is not an amount", order.partition(), order.offset());
-    order.reject("not an amount")
-}
-
-/// Stands for a call to a service that uses (partition, offset) as an idempotency key.
-async fn pay(order: &Received, amount: f64) -> Result<(), std::io::Error> {
-    tokio::time::sleep(Duration::from_millis(20)).await;
-    let customer = order.key().map_or("unknown".into(), |key| String::from_utf8_lossy(key));
-    println!("{customer} pays {amount:.2} for {}/{}", order.partition(), order.offset());
+    tokio::try_join!(
+        billing.run(move |Json(order)| bill(payments.clone(), order), stop),
+        mailer.run(mail, std::future::pending::<()>()),
+        keep_ledger(ledger, booker),
+    )?;
     Ok(())
+}
+
+/// One customer's orders are billed in order, because the customer is their key.
+async fn bill(payments: Producer, order: Order) -> Result<(), HandlerError> {
+    charge(&order).await?;
+    payments.send(Record::json(&order)?.key_from(&order.customer)).await?.await?;
+    Ok(())
+}
+
+/// Stands for a bank that takes the order's id as an idempotency key, since a crash repeats the call.
+async fn charge(order: &Order) -> Result<(), HandlerError> {
+    if order.cents == 0 {
+        return Err(HandlerError::reject("there is nothing to pay"));
+    }
+    println!("charging {} {}", order.customer, order.id);
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    println!("charged {} {}", order.customer, order.id);
+    Ok(())
+}
+
+async fn mail(Json(order): Json<Order>) -> Result<(), HandlerError> {
+    println!("mailed {} {}", order.customer, order.id);
+    Ok(())
+}
+
+async fn keep_ledger(mut payments: GroupConsumer, mut producer: TransactionalProducer) -> Result<(), GroupError> {
+    while let Some(payment) = payments.next().await? {
+        if let Err(error) = book(&mut producer, payment).await {
+            tracing::warn!(%error, "a payment is delivered again, unless it is booked");
+        }
+    }
+    producer.close().await;
+    payments.close().await
+}
+
+/// Books a payment and orders its mail, exactly once.
+async fn book(producer: &mut TransactionalProducer, payment: Received) -> Result<(), TransactionError> {
+    let mut transaction = producer.begin().await?;
+    for topic in ["ledger", "mails"] {
+        drop(transaction.send(topic, Record::new(payment.value().clone())).await?);
+    }
+    transaction.ack(payment)?;
+    transaction.try_commit().await
+}
+
+#[cfg(test)]
+mod tests {
+    use busbar_client::testing::TestRecord;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_empty_order_and_a_malformed_one_are_rejected() {
+        for value in [r#"{"id":1,"customer":"ada","cents":0}"#, "nonsense"] {
+            let result = TestRecord::new(value).handle(async |Json(order)| charge(&order).await).await;
+            assert!(result.is_err_and(|error| error.is_reject()), "{value}");
+        }
+    }
 }

@@ -8,7 +8,7 @@
 
 use std::{error::Error, time::Duration};
 
-use busbar_client::{Client, Received};
+use busbar_client::{Client, HandlerError, Job};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -17,17 +17,16 @@ async fn main() -> Result<(), Box<dyn Error>> {
     // No worker gets a record before the previous one with its key is done.
     client.queue("resize").configure(vec![("busbar.key.order".to_owned(), Some("true".to_owned()))]).await?;
 
-    let mut worker = client.group("resize").topics(["jobs"]).queue().build().await?;
-    worker.for_each_concurrent(4, resize).await?;
-    Ok(worker.close().await?)
+    let worker = client.group("resize").topics(["jobs"]).queue().worker().concurrency(4).build().await?;
+    Ok(worker.run(resize, tokio::signal::ctrl_c()).await?)
 }
 
-async fn resize(job: Received) {
+async fn resize(job: Job) -> Result<(), HandlerError> {
+    if job.value().is_empty() {
+        // It goes to jobs.dlq, with the reason.
+        return Err(HandlerError::reject("no file name"));
+    }
     println!("resizing {:?}, attempt {}", job.value(), job.attempt());
     tokio::time::sleep(Duration::from_millis(50)).await;
-    // A rejected job goes to jobs.dlq, with the reason.
-    let settled = if job.value().is_empty() { job.reject("no file name") } else { job.ack() };
-    if let Err(late) = settled {
-        eprintln!("{late}");
-    }
+    Ok(())
 }

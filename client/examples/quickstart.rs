@@ -2,7 +2,7 @@
 //! `busbar dev up`, make the topic with `busbar topic create orders`, then
 //! `cargo run --release -p busbar-client --example quickstart`.
 
-use busbar_client::{Client, Record};
+use busbar_client::{Client, Job, Record};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -13,11 +13,11 @@ async fn main() -> anyhow::Result<()> {
     println!("stored at offset {}", delivery.await?.offset); // fsynced on a quorum by now
     producer.close().await?;
 
-    let mut consumer = client.group("billing").topics(["orders"]).build().await?;
-    if let Some(record) = consumer.next().await? {
-        println!("read {}", String::from_utf8_lossy(record.value()));
-        record.ack()?; // an unacknowledged record is delivered again, also after a crash
-    }
-    consumer.close().await?;
+    let charge = async |order: Job| {
+        println!("read {}", String::from_utf8_lossy(order.value()));
+        Ok(()) // after an error, a panic or a crash, the record is delivered again
+    };
+    let worker = client.group("billing").topics(["orders"]).worker().concurrency(16).build().await?;
+    worker.run(charge, tokio::signal::ctrl_c()).await?; // Ctrl-C finishes the running handlers, and commits
     Ok(())
 }

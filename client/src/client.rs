@@ -6,12 +6,13 @@ use busbar_proto::ops;
 use futures::future::BoxFuture;
 
 use crate::{
-    admin::Admin,
+    admin::{Admin, TopicOptions},
     cluster::{
         Cluster, address, connect,
         name::ClientName,
         pool::Pool,
         rack::{self, Rack, RackEvents},
+        reachability::ConnectionWatch,
         tls::{Pem, TlsOptions},
         token_source::TokenSource,
         tokens::Tokens,
@@ -19,6 +20,7 @@ use crate::{
     consumer::ConsumerBuilder,
     error::ClientError,
     group::GroupBuilder,
+    missing_topic,
     monitoring::Monitoring,
     patterns::{
         dead_letters::DeadLetters,
@@ -35,6 +37,8 @@ use crate::{
     transactional::TransactionalProducerBuilder,
     users::Users,
 };
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A connection to a cluster, through the given nodes and all others that it discovers.
 ///
@@ -73,6 +77,11 @@ impl Client {
         self.cluster.pool.pin.id()
     }
 
+    /// Tells whether any broker responds, and when that changes. Outages are also logged.
+    pub fn connection(&self) -> ConnectionWatch {
+        self.cluster.pool.reachability.watch()
+    }
+
     /// The denial that a publish of this client's `producer` would get, as far as a broker tells.
     #[doc(hidden)]
     pub fn publish_denial<'a>(&'a self, producer: &'a crate::Producer) -> BoxFuture<'a, Option<crate::Refusal>> {
@@ -85,6 +94,15 @@ impl Client {
     /// The credentials are refused, no broker responds, or the broker is too old.
     pub async fn whoami(&self) -> Result<ops::WhoAmIResponse, ClientError> {
         Users::new(self.cluster.clone()).whoami().await
+    }
+
+    /// Creates a topic unless it exists, and returns whether it has. An existing one keeps its settings. In a cluster of
+    /// one node it gets one replica, so that the same program runs on a laptop.
+    ///
+    /// # Errors
+    /// As [`Admin::create_topic`].
+    pub async fn ensure_topic(&self, name: impl Into<String>, options: TopicOptions) -> Result<bool, ClientError> {
+        missing_topic::ensure(&self.cluster, name.into(), options).await
     }
 
     /// A producer for a topic.
@@ -194,7 +212,8 @@ pub struct ClientBuilder {
     cluster_id: Option<String>,
     name: Option<String>,
     rack: String,
-    connect_timeout: Duration,
+    connect_timeout: Option<Duration>,
+    wait_for_cluster: Option<Duration>,
     request_timeout: Duration,
     env: Env,
     token: Option<TokenSource>,
@@ -209,7 +228,8 @@ impl Default for ClientBuilder {
             cluster_id: None,
             name: None,
             rack: String::new(),
-            connect_timeout: Duration::from_secs(5),
+            connect_timeout: None,
+            wait_for_cluster: None,
             request_timeout: Duration::from_secs(15),
             env: Env::system(),
             token: None,
@@ -254,7 +274,14 @@ impl ClientBuilder {
 
     /// The timeout for establishing a connection. Default 5 s.
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
-        self.connect_timeout = timeout;
+        self.connect_timeout = Some(timeout);
+        self
+    }
+
+    /// How long `build` keeps trying while no broker responds, as for a service that starts before its cluster. Wrong
+    /// credentials or TLS options fail at once. Default: [`Self::connect_timeout`] if that is set, and otherwise one try.
+    pub fn wait_for_cluster(mut self, timeout: Duration) -> Self {
+        self.wait_for_cluster = Some(timeout);
         self
     }
 
@@ -364,14 +391,15 @@ impl ClientBuilder {
             let env = tls.or_variables(variable)?.apply(env, address::has_https(&servers))?;
             let request_timeout = request_timeout.min(FAR);
             let bootstrap = address::parse_list(&servers)?;
-            let mut pool = Pool::new(connect_timeout, &env);
+            let mut pool = Pool::new(connect_timeout.unwrap_or(CONNECT_TIMEOUT), &env);
             pool.name = ClientName::new(self.name, uses_environment);
             if let Some(source) = token.or_else(|| uses_environment.then(TokenSource::from_environment)?) {
                 pool.tokens = Some(Tokens::new(source, env.clone()).await?);
             }
             let rack = Rack::new(self.rack, env.now())?;
             let cluster = Cluster::new(env, Tasks::new(), bootstrap, pool, request_timeout, rack);
-            connect::connect(&cluster, cluster_id.as_deref()).await?;
+            let wait = self.wait_for_cluster.or(connect_timeout).unwrap_or_default().min(FAR);
+            connect::connect(&cluster, cluster_id.as_deref(), wait).await?;
             rack::load(&cluster).await;
             Ok(Client { cluster })
         })

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use busbar_delivery::dead_letter::METADATA_BYTES;
-use busbar_proto::{Reason, limits, v1};
+use busbar_proto::limits;
 
 use crate::{
     TopicConfigs,
-    admin::{Admin, Cleanup, Durability, TopicOptions},
-    cluster::{Call, Cluster, Repeat, rpc::Rpc as _},
+    admin::{Cleanup, Durability, TopicOptions},
+    cluster::Cluster,
     error::ClientError,
+    missing_topic::{self, metadata},
 };
 
 /// Refuses a dead-letter topic that is among the topics that are read.
@@ -23,11 +24,7 @@ pub(crate) fn check_unread(topics: &[impl AsRef<str>], name: &str) -> Result<(),
 
 /// Like [`create`], and needs no right to create a topic that exists.
 pub(crate) async fn create_if_missing(cluster: &Arc<Cluster>, origin: &str, name: &str) -> Result<(), ClientError> {
-    match metadata(cluster, name).await {
-        Ok(found) if found.topics.iter().any(|topic| topic.name == name) => Ok(()),
-        Err(error) if error.reason() != Some(Reason::UnknownTopic) => Err(error),
-        _ => create(cluster, origin, name).await,
-    }
+    if missing_topic::exists(cluster, name).await? { Ok(()) } else { create(cluster, origin, name).await }
 }
 
 /// Turns remote storage on for the topic `name`, if `origin` has it. The brokers do that only for the default name. A
@@ -45,12 +42,6 @@ pub(crate) async fn back_up(cluster: &Arc<Cluster>, origin: &str, name: &str) {
     if let Err(error) = configs.alter(name, [change].into()).await {
         tracing::warn!(%error, "a restore would lack the dead letters of {origin}: run `busbar topic set {name} --remote`");
     }
-}
-
-async fn metadata(cluster: &Cluster, topic: &str) -> Result<v1::MetadataResponse, ClientError> {
-    let call = Call { what: "read the topic's metadata", repeat: Repeat::Safe, timeout: cluster.request_timeout };
-    let request = v1::MetadataRequest { topics: vec![topic.to_owned()] };
-    cluster.call(call, |channel| request.send(channel)).await
 }
 
 /// Creates the dead-letter topic for `origin` with the same layout and unlimited retention.
@@ -75,8 +66,5 @@ pub(crate) async fn create(cluster: &Arc<Cluster>, origin: &str, name: &str) -> 
         cleanup: Cleanup::Delete,
         max_batch_bytes: Some((batch_bytes + METADATA_BYTES as u32).min(allowed)),
     };
-    match Admin::new(cluster.clone()).create_topic(name, options).await {
-        Err(error) if error.reason() == Some(Reason::TopicExists) => Ok(()),
-        created => created.map(drop),
-    }
+    missing_topic::create(cluster, name, options).await.map(drop)
 }

@@ -3,7 +3,7 @@
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! use busbar_client::{Client, Record};
+//! use busbar_client::{Client, Job, Record};
 //!
 //! let client = Client::connect("127.0.0.1:7400").await?; // any node will do; the rest are discovered
 //!
@@ -12,11 +12,12 @@
 //! println!("stored at offset {}", delivery.await?.offset); // now on the disks of a quorum
 //! producer.close().await?;
 //!
-//! let mut consumer = client.group("billing").topics(["orders"]).build().await?;
-//! while let Some(record) = consumer.next().await? {
-//!     println!("{:?} pays {:?}", record.key(), record.value());
-//!     record.ack()?; // unacknowledged records are redelivered, also after a crash
-//! }
+//! let charge = async |order: Job| {
+//!     println!("{:?} pays {:?}", order.key(), order.value());
+//!     Ok(()) // an error or a crash has the record delivered again
+//! };
+//! let worker = client.group("billing").topics(["orders"]).worker().build().await?;
+//! worker.run(charge, tokio::signal::ctrl_c()).await?; // finishes the running handlers, and commits
 //! # Ok(()) }
 //! ```
 //! `busbar dev up` starts a cluster to try this on, `busbar topic create orders` creates the topic.
@@ -25,7 +26,7 @@
 //! | to | use |
 //! |---|---|
 //! | publish | [`Client::producer`] |
-//! | process records, each acknowledged on its own, the work shared by several processes | [`Client::group`] |
+//! | process records, each acknowledged on its own, the work shared by several processes | [`Client::group`], [`Worker`] |
 //! | share slow work among more workers than partitions | [`GroupBuilder::queue`], [`Client::queue`] |
 //! | read without a group: from the start, the end, or a position that you store | [`Client::consumer`] |
 //! | publish to several topics and acknowledge records, atomically | [`Client::transactional_producer`] |
@@ -61,7 +62,9 @@
 //! | flow control | 8 MiB ahead | [`ConsumerBuilder::credit_bytes`] |
 //! | redelivery with backoff, leases | 5 deliveries, 30 s | [`GroupBuilder::max_deliveries`], [`GroupBuilder::lease`] |
 //! | dead letters | to `<topic>.dlq` | [`GroupBuilder::dead_letter`] |
-//! | many records at once, those of a key in order | opt-in | [`GroupConsumer::for_each_concurrent`] |
+//! | many records at once, those of a key in order | opt-in | [`WorkerBuilder::concurrency`] |
+//! | leases renewed while a handler runs | for 5 min | [`WorkerBuilder::handler_timeout`] |
+//! | running handlers finished at a stop | for 20 s | [`WorkerBuilder::drain_timeout`] |
 //! | duplicates dropped, also after a crash | off | [`GroupBuilder::dedup`] |
 //! | only records whose headers match | off | [`GroupBuilder::filter`] |
 //! | **everywhere** | | |
@@ -74,6 +77,8 @@
 //! # Features
 //! | feature | adds |
 //! |---|---|
+//! | `serde` | typed events: `Record::json`, and `Json<T>` as a handler's argument |
+//! | `testing` | records for a handler's unit test |
 //! | `tracing` | spans of sending, receiving, processing and settling |
 //! | `opentelemetry` | automatic trace context on records, and metrics |
 //! | `cloudevents` | CloudEvents in and out |
@@ -113,7 +118,10 @@ mod error;
 #[cfg(feature = "cloudevents")]
 mod events;
 mod group;
+#[cfg(feature = "serde")]
+mod json;
 mod kafka_groups;
+mod missing_topic;
 mod monitoring;
 mod partition_table;
 mod partitioner;
@@ -133,6 +141,8 @@ mod runtime;
 mod schedule;
 #[cfg(test)]
 mod test_support;
+#[cfg(feature = "testing")]
+pub mod testing;
 mod topic_configs;
 mod traffic;
 mod transactional;
@@ -158,14 +168,16 @@ pub use self::{
     client::{Client, ClientBuilder},
     cluster::address::{Address, DEFAULT_PORT, InvalidAddress},
     cluster::rack::{RackEvent, RackEvents},
+    cluster::reachability::{ConnectionState, ConnectionWatch},
     cluster::staleness::Staleness,
     cluster::tls::{TlsError, TlsErrorKind},
     consumer::{ConsumedRecord, Consumer, ConsumerBuilder, OnLoss, ReadFrom, StartAt},
     context::{MalformedTraceParent, TraceParent, malformed_contexts},
     error::{ClientError, ConsumeError, DeliveryError, SendError, TransportError, TrySendError},
     group::{
-        DeadLetterPolicy, Dedup, DeliveryAction, DeliveryEvent, DeliverySettings, Expired, GroupBreaker, GroupBuilder,
-        GroupConsumer, GroupError, GroupProgress, GroupStats, Received, RemovedRecords, SettleError,
+        AssignmentChange, AssignmentEvent, DeadLetterPolicy, Dedup, DeliveryAction, DeliveryEvent, DeliverySettings,
+        Expired, FromJob, GroupBreaker, GroupBuilder, GroupConsumer, GroupError, GroupHandle, GroupProgress,
+        GroupStats, HandlerError, Job, LeaseEnd, Received, RemovedRecords, SettleError, Worker, WorkerBuilder,
     },
     monitoring::Monitoring,
     patterns::{
@@ -210,6 +222,8 @@ pub use self::{
 
 #[cfg(feature = "cloudevents")]
 pub use self::events::EventError;
+#[cfg(feature = "serde")]
+pub use self::json::Json;
 pub use self::runtime::env;
 
 // The first release's names for these types. Programs that use them keep compiling.

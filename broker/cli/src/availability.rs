@@ -8,7 +8,7 @@ use busbar_proto::TopicName;
 use crate::output::list;
 
 /// The client's advice when no broker responds. It suits only a command that has never reached its cluster.
-const START_ADVICE: &str = "; start one with `busbar dev up` or give the right --server";
+const START_ADVICE: &str = "; check the addresses, or start one with `busbar dev up`";
 
 /// The text of an error in the middle of a run. The advice can also be in an error that this one quotes.
 pub(crate) fn outage_text(error: &impl Display) -> String {
@@ -29,7 +29,7 @@ pub(crate) fn leaderless(states: &[v1::PartitionState]) -> Option<String> {
     let (noun, verb) = if partitions.len() == 1 { ("partition", "has") } else { ("partitions", "have") };
     (!partitions.is_empty()).then(|| {
         let partitions = list(&partitions);
-        format!("{noun} {partitions} {verb} no leader because too few replicas are up; see `busbar cluster status`")
+        format!("{noun} {partitions} {verb} no leader because too few replicas are up, or a restore is running; see `busbar cluster status`")
     })
 }
 

@@ -15,11 +15,16 @@ pub(crate) async fn connect(servers: &str, credentials: &Credentials) -> anyhow:
 
 /// The options of [`connect`].
 pub(crate) fn builder(servers: &str, credentials: &Credentials) -> anyhow::Result<ClientBuilder> {
-    Ok(credentials.apply(Client::builder().servers(servers).connect_timeout(CONNECT_TIMEOUT))?)
+    Ok(credentials.apply(failing_fast(servers, CONNECT_TIMEOUT))?)
 }
 
 /// Connects in order to check that one of `servers` responds. The connection and each request are limited to `timeout`.
 pub(crate) async fn probe(servers: &str, credentials: &Credentials, timeout: Duration) -> anyhow::Result<Client> {
-    let builder = Client::builder().servers(servers).connect_timeout(timeout).request_timeout(timeout);
+    let builder = failing_fast(servers, timeout).request_timeout(timeout);
     Ok(credentials.apply(builder)?.build().await?)
+}
+
+/// A person at a terminal wants to know at once that no broker runs.
+fn failing_fast(servers: &str, connect_timeout: Duration) -> ClientBuilder {
+    Client::builder().servers(servers).connect_timeout(connect_timeout).wait_for_cluster(Duration::ZERO)
 }

@@ -141,6 +141,9 @@ impl Cluster {
                 return Err(unknown);
             }
             let last = last.unwrap_or(ClientError::Closed);
+            if !any_reachable && self.tasks.has_runtime_ended() {
+                return Err(ClientError::RuntimeEnded);
+            }
             if !(any_reachable || broken && std::mem::take(&mut may_retry_broken)) {
                 return Err(match last {
                     ClientError::Unreachable { source, .. } => ClientError::Unreachable { addresses, source },

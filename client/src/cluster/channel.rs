@@ -24,7 +24,7 @@ use tonic::{
     transport,
 };
 
-use super::{address::Address, staleness, tokens::Tokens};
+use super::{address::Address, reachability::Reachability, staleness, tokens::Tokens};
 
 /// The id of a client's cluster. Invariant: once set, it never changes.
 #[derive(Debug, Default)]
@@ -62,13 +62,19 @@ pub(crate) struct Channel {
     connection: transport::Channel,
     pin: Arc<ClusterPin>,
     node: Option<NodeId>,
+    reachability: Option<Arc<(Arc<Reachability>, Address)>>,
     /// An error if the client has a token that this connection must not carry.
     tokens: Option<Result<Arc<Tokens>, Arc<Refusal>>>,
 }
 
 impl Channel {
     pub(super) fn new(connection: transport::Channel, pin: Arc<ClusterPin>) -> Self {
-        Self { connection, pin, node: None, tokens: None }
+        Self { connection, pin, node: None, reachability: None, tokens: None }
+    }
+
+    /// Tells `reachability` whether the node at `address` responds.
+    pub(super) fn reporting_to(self, reachability: Arc<Reachability>, address: &Address) -> Self {
+        Self { reachability: Some(Arc::new((reachability, address.clone()))), ..self }
     }
 
     /// Sends a token with each call. If it would leave this host in plaintext, each call fails unsent.
@@ -116,6 +122,7 @@ impl Service<Request<Body>> for Channel {
         // The clone is not ready for a call, so it stays here.
         let clone = self.connection.clone();
         let (mut connection, tokens) = (std::mem::replace(&mut self.connection, clone), self.tokens.clone());
+        let reachability = self.reachability.clone();
         Box::pin(async move {
             let token = match tokens {
                 Some(Ok(tokens)) => Some(tokens.for_call().await.map_err(|refusal| refusal.to_status())?),
@@ -123,10 +130,20 @@ impl Service<Request<Body>> for Channel {
                 None => None,
             };
             request.headers_mut().extend(token.as_ref().map(|token| (AUTHORIZATION, token.header.clone())));
-            let response = connection.call(request).await.map_err(explain_refused_stream)?;
-            if let Some(found) = mismatch(response.headers(), cluster_id.as_ref(), node) {
-                return Err(ConnectError(found.into()).into());
+            let response = connection.call(request).await.map_err(explain_refused_stream).and_then(|response| {
+                match mismatch(response.headers(), cluster_id.as_ref(), node) {
+                    Some(found) => Err(ConnectError(found.into()).into()),
+                    None => Ok(response),
+                }
+            });
+            if let Some((reachability, address)) = reachability.as_deref() {
+                match &response {
+                    // A status is a node's refusal.
+                    Err(error) if !error.is::<tonic::Status>() => reachability.failed(address, || root_cause(&**error)),
+                    _ => reachability.responded(),
+                }
             }
+            let response = response?;
             pin.observe(response.headers());
             staleness::observe(response.headers());
             Ok(match token {
@@ -147,6 +164,10 @@ fn explain_refused_stream(error: transport::Error) -> StdError {
         true => Refusal::new(Reason::Overloaded, "the connection has too many calls in flight").to_status().into(),
         false => error.into(),
     }
+}
+
+fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
+    std::iter::successors(Some(error), |&cause| cause.source()).last().unwrap_or(error).to_string()
 }
 
 fn is_loopback(address: &Address) -> bool {

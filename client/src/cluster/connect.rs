@@ -11,6 +11,7 @@ use futures::{StreamExt as _, stream::FuturesUnordered};
 use tonic::{Response, Status};
 
 use super::{Call, Cluster, Repeat, channel::Channel, error::ClientError, pool};
+use crate::resilience::RETRY_BACKOFF;
 
 /// How long the other servers have to contradict the first one.
 const SECOND_RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -33,8 +34,25 @@ impl View {
     }
 }
 
-/// Connects to the cluster with the `expected` id, or to the one that the servers belong to.
-pub(crate) async fn connect(cluster: &Cluster, expected: Option<&str>) -> Result<(), ClientError> {
+/// Connects to the cluster with the `expected` id, or to the one that the servers belong to. It tries again for `wait`,
+/// unless the error is permanent.
+pub(crate) async fn connect(cluster: &Cluster, expected: Option<&str>, wait: Duration) -> Result<(), ClientError> {
+    let deadline = cluster.env.now() + wait;
+    let mut backoff = RETRY_BACKOFF;
+    loop {
+        let error = match try_to_connect(cluster, expected).await {
+            Err(error) if error.is_retryable() && cluster.env.now() < deadline => error,
+            result => return result,
+        };
+        if backoff.failures() == 0 {
+            tracing::warn!(%error, "waiting for the cluster");
+        }
+        let resume = cluster.env.now() + backoff.next_jittered(cluster.env.random(), None);
+        tokio::time::sleep_until(resume.min(deadline)).await;
+    }
+}
+
+async fn try_to_connect(cluster: &Cluster, expected: Option<&str>) -> Result<(), ClientError> {
     let call = Call { what: "connect", repeat: Repeat::Safe, timeout: cluster.request_timeout };
     let send = |channel| read_view(cluster, channel);
     let servers = cluster.candidates();

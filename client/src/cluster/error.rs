@@ -13,6 +13,7 @@ use super::{
     address::{Address, InvalidAddress},
     tls::{TlsError, TlsErrorKind},
 };
+use crate::runtime::task::RUNTIME_ENDED;
 
 /// A call to the cluster failed: connecting, metadata, administration.
 ///
@@ -90,6 +91,9 @@ pub enum ClientError {
     /// The client, or the part of it that was used, is closed.
     #[error("the client is closed")]
     Closed,
+    /// The tokio runtime that created the client has ended, and its connections with it.
+    #[error("{RUNTIME_ENDED}")]
+    RuntimeEnded,
 }
 
 impl ClientError {
@@ -99,7 +103,7 @@ impl ClientError {
             Self::Refused(refusal) => refusal.reason.is_retryable(),
             Self::Unreachable { .. } | Self::Interrupted { .. } | Self::Timeout { .. } => true,
             Self::Address(_) | Self::InvalidOption { .. } | Self::Digest(_) | Self::Filter(_) => false,
-            Self::Protocol(_) | Self::Tls(_) | Self::Closed => false,
+            Self::Protocol(_) | Self::Tls(_) | Self::Closed | Self::RuntimeEnded => false,
         }
     }
 
@@ -110,7 +114,7 @@ impl ClientError {
             // A call without a response may still have been received.
             Self::Unreachable { source, .. } => !source.was_connected(),
             Self::Interrupted { .. } | Self::Timeout { .. } | Self::Protocol(_) => false,
-            Self::Address(_) | Self::Tls(_) | Self::Closed => true,
+            Self::Address(_) | Self::Tls(_) | Self::Closed | Self::RuntimeEnded => true,
             Self::InvalidOption { .. } | Self::Digest(_) | Self::Filter(_) => true,
         }
     }
@@ -225,7 +229,7 @@ impl TransportError {
 
     /// The text of a TLS failure has advice of its own.
     fn advice(&self) -> &'static str {
-        if self.tls.is_some() { "" } else { "; start one with `busbar dev up` or give the right --server" }
+        if self.tls.is_some() { "" } else { "; check the addresses, or start one with `busbar dev up`" }
     }
 }
 
@@ -243,7 +247,7 @@ mod tests {
         let source = TransportError { text: "connection refused".into(), connected: false, tls: None };
         assert_eq!(
             ClientError::Unreachable { addresses: vec![address], source }.to_string(),
-            "no broker responded at 127.0.0.1:7400: connection refused; start one with `busbar dev up` or give the right --server"
+            "no broker responded at 127.0.0.1:7400: connection refused; check the addresses, or start one with `busbar dev up`"
         );
     }
 

@@ -13,6 +13,7 @@ pub(crate) mod policies;
 pub(crate) mod pool;
 mod probe;
 pub(crate) mod rack;
+pub(crate) mod reachability;
 pub(crate) mod rpc;
 pub(crate) mod staleness;
 pub(crate) mod tls;
@@ -145,6 +146,7 @@ impl Cluster {
         let silent = nodes.iter().filter(|node| !node.alive).map(|node| NodeId::new(node.id));
         let mut known = self.nodes.lock();
         known.by_id = listed.collect();
+        self.pool.reachability.set_members(known.by_id.values().cloned().collect());
         let has_changed = std::mem::replace(&mut known.silent, silent.collect()) != known.silent;
         known.refreshed_at = Some(self.env.now());
         drop(known);

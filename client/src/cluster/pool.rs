@@ -25,6 +25,7 @@ use crate::{
         channel::{Channel, ClusterPin},
         error::ClientError,
         name::ClientName,
+        reachability::Reachability,
         tokens::Tokens,
     },
     runtime::env::{Dialer, Env},
@@ -91,6 +92,7 @@ pub(crate) struct Pool {
     pub(crate) pin: Arc<ClusterPin>,
     pub(crate) tokens: Option<Arc<Tokens>>,
     pub(crate) name: ClientName,
+    pub(crate) reachability: Arc<Reachability>,
     connect_timeout: Duration,
     dialer: Option<Arc<dyn Dialer>>,
     uses_tls: bool,
@@ -102,7 +104,8 @@ impl Pool {
     pub(crate) fn new(connect_timeout: Duration, env: &Env) -> Self {
         let (dialer, uses_tls) = (env.dialer(), env.uses_tls());
         let (pin, name, connections) = Default::default();
-        Self { pin, tokens: None, name, connect_timeout, dialer, uses_tls, connections }
+        let reachability = Reachability::new(env.clone());
+        Self { pin, tokens: None, name, reachability, connect_timeout, dialer, uses_tls, connections }
     }
 
     /// The channel to a broker for short calls. It connects on first use. Must be called inside the runtime.
@@ -176,7 +179,8 @@ impl Pool {
                 }))
             }
         };
-        Ok(Channel::new(connection, self.pin.clone()).with_tokens(self.tokens.as_ref(), address, self.uses_tls))
+        let channel = Channel::new(connection, self.pin.clone()).reporting_to(self.reachability.clone(), address);
+        Ok(channel.with_tokens(self.tokens.as_ref(), address, self.uses_tls))
     }
 }
 

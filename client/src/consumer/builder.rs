@@ -9,11 +9,12 @@ use busbar_proto::PartitionId;
 use futures::future::BoxFuture;
 
 use super::{
-    Consumer, Core, OnLoss, ReadFrom, StartAt, growth::AllPartitions, selection::Selection, subscription::Subscription,
+    Consumer, Core, Item, OnLoss, ReadFrom, StartAt, growth::AllPartitions, selection::Selection,
+    subscription::Subscription,
 };
 use crate::{
     cluster::{Cluster, watch::TopicWatch},
-    error::ClientError,
+    error::{ClientError, ConsumeError},
     runtime::task::Kind,
 };
 
@@ -163,10 +164,15 @@ impl ConsumerBuilder {
             if let Some(all) = all {
                 core.tasks.spawn(Kind::ConsumerMaintenance, all.follow(core.clone()));
             }
+            let ending = core.clone();
+            core.tasks.on_runtime_end(move || {
+                ending.inbox.put([Item::Error(PartitionId::new(0), Default::default(), ConsumeError::RuntimeEnded)]);
+            });
             let consumer = Consumer {
                 core,
                 items: VecDeque::new(),
                 reading: None,
+                unread: VecDeque::new(),
                 filtered: 0,
                 since_ms,
                 opener: Default::default(),

@@ -34,6 +34,10 @@ use std::{
 };
 
 use busbar_proto::{Offset, PartitionId, ProducerId, batch::BatchError};
+use futures::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
 
 pub use self::{
     builder::ConsumerBuilder,
@@ -52,6 +56,7 @@ use crate::{
     decompression::BatchOpener,
     error::{ClientError, ConsumeError},
     record::BatchRecords,
+    runtime::env::FAR,
 };
 
 /// The delay before a batch that cannot be decoded is read, and reported, again.
@@ -79,6 +84,8 @@ pub struct Consumer {
     /// Items taken from the inbox in one swap.
     items: VecDeque<Item>,
     reading: Option<Reading>,
+    /// The records of a call of `next_batch` that did not return them.
+    unread: VecDeque<ConsumedRecord>,
     /// Records received that the filter does not match.
     filtered: u64,
     /// Partitions that start at a timestamp, until a record that new arrives. The first batch may hold older records.
@@ -95,6 +102,18 @@ struct Reading {
     bytes: usize,
     /// The offset after the last record returned, or skipped.
     next: Offset,
+}
+
+/// The records of a batch so far. They go back to the consumer unless they are taken.
+struct Collected<'a> {
+    records: Vec<ConsumedRecord>,
+    consumer: &'a mut Consumer,
+}
+
+impl Drop for Collected<'_> {
+    fn drop(&mut self) {
+        self.records.drain(..).rev().for_each(|record| self.consumer.unread.push_front(record));
+    }
 }
 
 impl Drop for Consumer {
@@ -125,10 +144,7 @@ impl Consumer {
                         tokio::time::sleep(self.opener.retry_after()).await;
                     }
                 }
-                Some(Item::Error(partition, _, fault)) => {
-                    self.core.resume(partition);
-                    return Err(fault);
-                }
+                Some(Item::Error(partition, _, fault)) => return Err(self.resume_after(partition, fault)),
                 None if self.core.tasks.is_stopped() => return Ok(None),
                 None => poll_fn(|cx| self.core.inbox.poll_take(&mut self.items, cx)).await,
             }
@@ -154,13 +170,62 @@ impl Consumer {
                         return Ok(None);
                     }
                 }
-                Some(Item::Error(partition, _, fault)) => {
-                    self.core.resume(partition);
-                    return Err(fault);
-                }
+                Some(Item::Error(partition, _, fault)) => return Err(self.resume_after(partition, fault)),
                 None => {}
             }
         }
+    }
+
+    /// Waits for a record, and then at most `wait` for more, up to `records_max` in all. The batch is empty after
+    /// [`Self::close`].
+    ///
+    /// Cancel safe: the records so far are returned by the next call.
+    ///
+    /// # Errors
+    /// As [`Self::next`]. The records so far are then returned by the next call, too.
+    pub async fn next_batch(
+        &mut self,
+        records_max: usize,
+        wait: Duration,
+    ) -> Result<Vec<ConsumedRecord>, ConsumeError> {
+        let mut batch = Collected { records: Vec::new(), consumer: self };
+        batch.records.extend(batch.consumer.next().await?);
+        let deadline = batch.consumer.core.cluster.env.now() + wait.min(FAR);
+        while (1..records_max).contains(&batch.records.len()) {
+            let next = match batch.consumer.try_next()? {
+                None => tokio::time::timeout_at(deadline, batch.consumer.next()).await.unwrap_or(Ok(None))?,
+                ready => ready,
+            };
+            let Some(record) = next else { break };
+            batch.records.push(record);
+        }
+        Ok(std::mem::take(&mut batch.records))
+    }
+
+    /// The records as a stream. An error does not end it.
+    pub fn into_stream(self) -> BoxStream<'static, Result<ConsumedRecord, ConsumeError>> {
+        let step = async |mut consumer: Self| Some((consumer.next().await.transpose()?, consumer));
+        stream::unfold(self, step).fuse().boxed()
+    }
+
+    /// Continues a partition at this offset, before or after its position. Records that were received from it and not
+    /// returned yet are dropped.
+    ///
+    /// # Errors
+    /// The consumer does not read this partition.
+    pub fn seek(&mut self, partition: u32, offset: u64) -> Result<(), ClientError> {
+        let id = PartitionId::new(partition);
+        if self.core.one(id).is_none() {
+            let rule = "a partition that the consumer reads";
+            return Err(ClientError::InvalidOption { option: "partition", found: partition.to_string(), rule });
+        }
+        if self.reading.as_ref().is_some_and(|reading| reading.partition == id) {
+            self.close_batch();
+        }
+        self.unread.retain(|record| record.partition() != partition);
+        self.since_ms.remove(&id);
+        self.restart_at(id, Offset::new(offset), Duration::ZERO);
+        Ok(())
     }
 
     /// For each partition, the next offset that [`Self::next`] will return. Partitions whose start is not known yet are
@@ -183,6 +248,7 @@ impl Consumer {
         for (partition, next) in waiting.chain(reading) {
             positions.insert(partition.get(), next.get());
         }
+        positions.extend(self.unread.iter().rev().map(|record| (record.partition(), record.offset())));
         positions
     }
 
@@ -274,6 +340,9 @@ impl Consumer {
 
     /// The next record of the open batch. Closes the batch at its end.
     fn next_of_batch(&mut self) -> Option<Result<ConsumedRecord, ConsumeError>> {
+        if let Some(record) = self.unread.pop_front() {
+            return Some(Ok(record));
+        }
         let reading = self.reading.as_mut()?;
         loop {
             match reading.records.next() {
@@ -339,9 +408,22 @@ impl Consumer {
 
     /// Keeps a partition at the `offsets` of a batch that cannot be decoded, and returns the error.
     fn stop_at(&mut self, partition: PartitionId, offsets: Range<Offset>, fault: &BatchError) -> ConsumeError {
-        self.core.seek(partition, offsets.start, UNDECODABLE_RETRY);
+        self.restart_at(partition, offsets.start, UNDECODABLE_RETRY);
+        ConsumeError::undecodable(self.topic(), partition, offsets, fault)
+    }
+
+    fn restart_at(&mut self, partition: PartitionId, offset: Offset, delay: Duration) {
+        self.core.seek(partition, offset, delay);
         let unread = inbox::discard(&mut self.items, partition, AssignmentEpoch::default());
         self.core.consumed(partition, AssignmentEpoch::default(), unread);
-        ConsumeError::undecodable(self.topic(), partition, offsets, fault)
+    }
+
+    /// Reads a partition again, because the application gets its `error` now. Without a runtime, the consumer ends.
+    fn resume_after(&self, partition: PartitionId, error: ConsumeError) -> ConsumeError {
+        match error {
+            ConsumeError::RuntimeEnded => self.core.tasks.stop(),
+            _ => self.core.resume(partition),
+        }
+        error
     }
 }

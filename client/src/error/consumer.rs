@@ -4,6 +4,8 @@ use std::ops::Range;
 
 use busbar_proto::{Offset, PartitionId, Refusal, batch::BatchError};
 
+use crate::runtime::task::RUNTIME_ENDED;
+
 /// A consumer cannot read a partition. Calling `next()` again retries.
 ///
 /// ```no_run
@@ -64,6 +66,9 @@ pub enum ConsumeError {
         /// What is wrong.
         fault: String,
     },
+    /// The tokio runtime that created the client has ended, and the consumer's tasks with it.
+    #[error("{RUNTIME_ENDED}")]
+    RuntimeEnded,
 }
 
 impl ConsumeError {
@@ -77,7 +82,7 @@ impl ConsumeError {
         match self {
             Self::Refused { refusal, .. } => refusal.reason.is_retryable(),
             Self::Corrupt { .. } => true,
-            Self::Undecodable { .. } => false,
+            Self::Undecodable { .. } | Self::RuntimeEnded => false,
         }
     }
 

@@ -2,7 +2,7 @@
 
 use busbar_proto::{ErrorCode, Reason, Refusal, policy::PolicyRef};
 
-use crate::{record::Record, report::DeliveryReport};
+use crate::{record::Record, report::DeliveryReport, runtime::task::RUNTIME_ENDED};
 
 /// The producer did not accept a record. It will never be stored.
 ///
@@ -23,6 +23,9 @@ pub enum SendError {
     /// The producer is closed.
     #[error("the producer is closed")]
     Closed,
+    /// The tokio runtime that created the client has ended, and the producer's tasks with it.
+    #[error("{RUNTIME_ENDED}")]
+    RuntimeEnded,
     /// Another instance has taken this producer's name, so this instance has stopped.
     #[error("this producer is fenced: {}", .refusal.message)]
     Fenced {
@@ -171,7 +174,7 @@ impl SendError {
     /// A short name for the error, for metric labels.
     pub fn kind(&self) -> &'static str {
         match self {
-            Self::Closed => "closed",
+            Self::Closed | Self::RuntimeEnded => "closed",
             Self::Fenced { refusal } | Self::SplitTarget { refusal, .. } => refusal.label(),
             Self::TooLarge { .. } => Reason::BatchTooLarge.as_str(),
             Self::UnknownPartition { .. } => Reason::UnknownPartition.as_str(),

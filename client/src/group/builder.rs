@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 
 use super::{
     assigned_partition::RevokeTimeouts,
+    assignment_event::AssignmentEvent,
     callback::Callback,
     canary::Reporter,
     committer::Committer,
@@ -19,9 +20,10 @@ use super::{
     failures,
     inspector::Inspector,
     member::{Member, Options},
+    queue_worker,
     removed::RemovedRecords,
     session::Session,
-    worker,
+    worker::WorkerBuilder,
 };
 use crate::{
     cluster::{Cluster, watch::TopicWatch},
@@ -31,7 +33,7 @@ use crate::{
     runtime::{env::FAR, task::Kind},
 };
 
-const RECORDS_MAX: usize = 10_000;
+pub(super) const RECORDS_MAX: usize = 10_000;
 const COMMIT_INTERVAL_MIN: Duration = Duration::from_millis(1);
 
 /// Configures and creates a [`GroupConsumer`]. While a policy of the cluster sets the lease, the deliveries, the
@@ -81,6 +83,7 @@ impl GroupBuilder {
             is_push: false,
             is_queue: false,
             on_event: None,
+            on_assignment: None,
             dedup: None,
             commit_interval: Duration::from_millis(100),
             revoke_timeouts: RevokeTimeouts { settle: Duration::from_secs(10), renewed: Duration::from_secs(300) },
@@ -115,7 +118,7 @@ impl GroupBuilder {
     /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
     /// let mut worker = client.group("resize").topics(["jobs"]).queue().build().await?;
     /// while let Some(job) = worker.next().await? {
-    ///     job.ack()?;
+    ///     job.done();
     /// }
     /// # Ok(()) }
     /// ```
@@ -338,6 +341,24 @@ impl GroupBuilder {
         self.for_groups("on_removed")
     }
 
+    /// Calls `handle` for each partition that the member gets, gives up or loses. The call comes from one of the member's
+    /// tasks, and must return quickly. Default: the changes are only counted.
+    pub fn on_assignment(mut self, handle: impl Fn(&AssignmentEvent) + Send + Sync + 'static) -> Self {
+        self.options.on_assignment = Some(Callback::new(handle));
+        self.for_groups("on_assignment")
+    }
+
+    /// Continues with the options of a [`Worker`](crate::Worker), which runs a handler for each record.
+    pub fn worker(self) -> WorkerBuilder {
+        WorkerBuilder::new(self)
+    }
+
+    /// Lets a rebalance wait at least this long for a record whose lease is renewed.
+    pub(super) fn waiting_for_handlers(mut self, time: Duration) -> Self {
+        self.options.revoke_timeouts.renewed = self.options.revoke_timeouts.renewed.max(time);
+        self
+    }
+
     /// Joins the group. Returns once the coordinator has accepted the member; partitions are assigned afterwards.
     ///
     /// # Errors
@@ -356,8 +377,8 @@ impl GroupBuilder {
                 *time = (*time).min(FAR);
             }
             if options.is_queue {
-                worker::options::check(&options, &dead_letter, &for_groups)?;
-                return worker::session::join(cluster, options, &dead_letter).await;
+                queue_worker::options::check(&options, &dead_letter, &for_groups)?;
+                return queue_worker::session::join(cluster, options, &dead_letter).await;
             }
             options.selection = options.selection.complete(filter.as_deref())?;
             // Held until the member has joined, so that the topics' metadata is not looked up again.

@@ -24,6 +24,15 @@ impl<A, R> Callback<A, R> {
     }
 }
 
+impl<A> Callback<A, ()> {
+    /// For a call from one of the member's tasks, which must outlive a panic.
+    pub(super) fn call_contained(&self, argument: &A) {
+        if std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| self.call(argument))).is_err() {
+            tracing::error!("a callback of the application has panicked");
+        }
+    }
+}
+
 impl<A, R> fmt::Debug for Callback<A, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Callback")

@@ -10,20 +10,26 @@ use std::{
 };
 
 use busbar_proto::ops::PushStatus;
-use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use futures::{
+    StreamExt as _,
+    future::BoxFuture,
+    stream::{self, BoxStream},
+};
 use tokio::time::{Instant, Sleep};
 
 use super::{
     assigned_partition::{AssignedPartition, Next},
+    batches,
     control::{DeliverySettings, Turn},
     error::GroupError,
+    handle::GroupHandle,
     member::Member,
     partition_reader::BufferedRecord,
     probe,
+    queue_worker::QueueWorker,
     received::Received,
-    session,
+    running, session,
     stats::GroupStats,
-    worker::Worker,
 };
 use crate::{consumer::Item, context, error::ClientError, resilience::breaker::BreakerState};
 
@@ -44,7 +50,7 @@ const RELEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// let mut consumer = client.group("billing").topics(["orders"]).build().await?;
 /// while let Some(record) = consumer.next().await? {
 ///     println!("{}/{}: {:?}", record.partition(), record.offset(), record.value());
-///     record.ack()?;
+///     record.done();
 /// }
 /// # Ok(()) }
 /// ```
@@ -52,7 +58,7 @@ const RELEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub struct GroupConsumer {
     member: Arc<Member>,
     /// Set in a queue. The member then has no partitions.
-    worker: Option<Arc<Worker>>,
+    worker: Option<Arc<QueueWorker>>,
     items: VecDeque<Item>,
     /// A copy of the member's partitions as of `partitions_version`.
     partitions: Vec<Arc<AssignedPartition>>,
@@ -79,13 +85,15 @@ impl Drop for GroupConsumer {
 }
 
 impl GroupConsumer {
-    pub(super) fn new(member: Arc<Member>, worker: Option<Arc<Worker>>) -> Self {
+    pub(super) fn new(member: Arc<Member>, worker: Option<Arc<QueueWorker>>) -> Self {
         let timer = Box::pin(tokio::time::sleep_until(member.cluster.env.now()));
         let (items, partitions) = (VecDeque::new(), Vec::new());
+        let ending = member.clone();
+        member.tasks.on_runtime_end(move || ending.fail(GroupError::RuntimeEnded));
         Self { member, worker, items, partitions, partitions_version: 0, current: 0, quota: RECORDS_PER_ROUND, timer }
     }
 
-    /// Waits for the next record. Returns `None` after [`Self::close`].
+    /// Waits for the next record. Returns `None` after [`Self::close`] or [`GroupHandle::stop`].
     ///
     /// Cancel safe: dropping the future loses no record.
     ///
@@ -126,32 +134,45 @@ impl GroupConsumer {
         }
     }
 
-    /// Runs `handle` on up to `limit` records concurrently, until the consumer is closed or fails.
+    /// Waits for a record, and then at most `wait` for more, up to `records_max` in all. Each then has a whole lease. The
+    /// batch is empty when [`Self::next`] would return `None`.
+    ///
+    /// The windows grow to hold a batch, up to 10,000 records. The wait is at most half of the lease, and half of the
+    /// revoke timeout. With key order, a batch has one record of each key.
+    ///
+    /// Cancel safe: the records so far are delivered again, and have used up no delivery.
+    ///
+    /// # Errors
+    /// As [`Self::next`].
+    pub async fn next_batch(&mut self, records_max: usize, wait: Duration) -> Result<Vec<Received>, GroupError> {
+        batches::collect(self, records_max, wait).await
+    }
+
+    /// The records as a stream. It ends after [`GroupHandle::stop`] or a permanent error, and closes the consumer then.
+    /// Dropping it before that is like dropping the consumer.
+    pub fn into_stream(self) -> BoxStream<'static, Result<Received, GroupError>> {
+        let step = async |consumer: Option<Self>| {
+            let mut consumer = consumer?;
+            match consumer.next().await.transpose() {
+                Some(next @ (Ok(_) | Err(GroupError::Consume(_)))) => Some((next, Some(consumer))),
+                // A permanent error comes again here.
+                _ => Some((Err(consumer.close().await.err()?), None)),
+            }
+        };
+        stream::unfold(Some(self), step).fuse().boxed()
+    }
+
+    /// Runs `handle` on up to `limit` records concurrently, until the consumer is stopped or fails. Most programs want a
+    /// [`Worker`](crate::Worker) instead.
     ///
     /// Records with the same key in the same partition are handled in order: the next one is delivered once the
     /// previous one is done. Records with other keys or no key continue meanwhile, so a key that keeps failing blocks
     /// only itself. A delayed record joins its key's queue when it is due. `handle` settles its record; a record that
     /// it drops is redelivered. In a queue, keys are in order only with its setting `busbar.key.order`.
     ///
-    /// All handlers run on the caller's task; spawn in `handle` to use more than one core. Dropping the future nacks
-    /// the unsettled records.
-    ///
-    /// ```no_run
-    /// # async fn charge(_: &busbar_client::ConsumedRecord) -> Result<(), std::io::Error> { Ok(()) }
-    /// # async fn example(mut consumer: busbar_client::GroupConsumer) -> Result<(), Box<dyn std::error::Error>> {
-    /// consumer
-    ///     .for_each_concurrent(32, |record| async move {
-    ///         let settled = match charge(&record).await {
-    ///             Ok(()) => record.ack(),
-    ///             Err(error) => record.nack_because(None, error.to_string()),
-    ///         };
-    ///         if let Err(late) = settled {
-    ///             eprintln!("{late}");
-    ///         }
-    ///     })
-    ///     .await?;
-    /// # Ok(()) }
-    /// ```
+    /// All handlers run on the caller's task. Their leases are renewed for the
+    /// [rebalance timeout](crate::GroupBuilder::rebalance_timeout), unless a policy sets the lease. Dropping the future
+    /// gives the unsettled records back, which uses up no delivery.
     ///
     /// # Errors
     /// As [`Self::next`], after the running handlers have finished. Calling it again resumes.
@@ -160,27 +181,21 @@ impl GroupConsumer {
         F: Fn(Received) -> Fut,
         Fut: Future<Output = ()>,
     {
-        self.enable_key_order();
-        let limit = limit.max(1);
-        let mut running = FuturesUnordered::new();
-        let ended = loop {
-            let next = tokio::select! {
-                biased;
-                Some(()) = running.next() => continue,
-                next = self.next(), if running.len() < limit => next,
-            };
-            match next {
-                Ok(Some(record)) => running.push(handle(record)),
-                Ok(None) => break Ok(()),
-                Err(error) => break Err(error),
-            }
-        };
-        while running.next().await.is_some() {}
-        ended
+        running::for_each(self, limit.max(1), handle).await
+    }
+
+    /// A handle for other tasks: counters, lag, the assignment, pause, resume and stop.
+    pub fn handle(&self) -> GroupHandle {
+        GroupHandle { member: self.member.clone() }
+    }
+
+    /// Lets a queue's other workers have what this one has leased ahead.
+    pub(super) fn begin_closing(&self) {
+        self.worker.iter().for_each(|worker| worker.begin_closing());
     }
 
     /// Turns on per-key ordering for all current and future partitions.
-    fn enable_key_order(&self) {
+    pub(super) fn enable_key_order(&self) {
         self.member.by_key.store(true, Ordering::Release);
         for owned in self.member.partitions() {
             owned.with_window(|window| window.enable_key_order(BufferedRecord::key));
@@ -271,10 +286,7 @@ impl GroupConsumer {
 
     /// The currently assigned partitions, as topic and partition number. A worker of a queue has none.
     pub fn assignment(&self) -> Vec<(String, u32)> {
-        let describe = |owned: &Arc<AssignedPartition>| (owned.topic.to_string(), owned.claim.partition.get());
-        let mut partitions: Vec<_> = self.member.partitions().iter().map(describe).collect();
-        partitions.sort();
-        partitions
+        self.handle().assignment()
     }
 
     /// The claim under which the member currently owns a partition; see [`Received::claim`].
@@ -379,8 +391,11 @@ impl GroupConsumer {
         if let Some(error) = self.member.fatal_error() {
             return Polled::Found(Err(error));
         }
-        if self.member.tasks.is_stopped() {
+        if self.member.tasks.is_stopped() || self.member.stopping.is_cancelled() {
             return Polled::Found(Ok(None));
+        }
+        if self.member.is_paused.load(Ordering::Acquire) {
+            return Polled::Nothing(None);
         }
         if let Some(worker) = &self.worker {
             return worker.poll().map_or_else(Polled::Nothing, |record| Polled::Found(Ok(Some(record))));

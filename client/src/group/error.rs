@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use busbar_proto::{Reason, Refusal};
 
-use crate::error::{ClientError, ConsumeError};
+use crate::{
+    error::{ClientError, ConsumeError},
+    runtime::task::RUNTIME_ENDED,
+};
 
 /// An error of a [`GroupConsumer`](crate::GroupConsumer).
 ///
@@ -53,13 +56,16 @@ pub enum GroupError {
         /// The error of the last attempt.
         last: String,
     },
+    /// The tokio runtime that created the client has ended, and the member's tasks with it.
+    #[error("{RUNTIME_ENDED}")]
+    RuntimeEnded,
 }
 
 impl GroupError {
     /// Whether a retry may succeed without intervention.
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::Fenced { .. } => false,
+            Self::Fenced { .. } | Self::RuntimeEnded => false,
             Self::Refused { refusal, .. } => refusal.reason.is_retryable(),
             Self::Consume(error) => error.is_retryable(),
             Self::Uncommitted { .. } => true,
@@ -86,7 +92,7 @@ impl GroupError {
             Self::Fenced { .. } => Some(Reason::FencedMember),
             Self::Refused { refusal, .. } => Some(refusal.reason),
             Self::Consume(ConsumeError::Refused { refusal, .. }) => Some(refusal.reason),
-            Self::Consume(_) | Self::Uncommitted { .. } => None,
+            Self::Consume(_) | Self::Uncommitted { .. } | Self::RuntimeEnded => None,
         }
     }
 }
@@ -96,6 +102,7 @@ impl From<GroupError> for ClientError {
     fn from(error: GroupError) -> Self {
         match error {
             GroupError::Refused { refusal, .. } => Self::Refused(refusal),
+            GroupError::RuntimeEnded => Self::RuntimeEnded,
             GroupError::Consume(ConsumeError::Refused { refusal, .. }) if refusal.denies_access() => {
                 Self::Refused(refusal)
             }

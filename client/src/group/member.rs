@@ -13,7 +13,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -23,11 +23,13 @@ use busbar_proto::{Refusal, TopicId, ops::PushStatus};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
+use tokio_util::sync::CancellationToken;
 
 use super::{
     activity::Activity,
     assigned_partition::{AssignedPartition, IsolationSlot, PartitionEvents, RevokeTimeouts},
     assignment_diff::{Assigned, Changes, Claim, compare},
+    assignment_event::{AssignmentChange, AssignmentEvent},
     callback::{Callback, RemovedHandler, StopCondition},
     control::{Controls, DeliveryEvent, DeliverySettings, EventLog, GroupBreaker, Settlement},
     dead_letter::DlqProducers,
@@ -61,6 +63,7 @@ pub(super) struct Options {
     pub(super) is_push: bool,
     pub(super) is_queue: bool,
     pub(super) on_event: Option<Callback<DeliveryEvent, ()>>,
+    pub(super) on_assignment: Option<Callback<AssignmentEvent, ()>>,
     pub(super) dedup: Option<Dedup>,
     pub(super) commit_interval: Duration,
     pub(super) revoke_timeouts: RevokeTimeouts,
@@ -108,6 +111,13 @@ pub(crate) struct Member {
     /// The member id that the coordinator last rejected as unknown in a commit.
     pub(super) unknown_member_id: AtomicU64,
     pub(super) by_key: AtomicBool,
+    /// The largest batch that the application has asked for. Each window holds at least that many records.
+    pub(super) batch_records: AtomicUsize,
+    pub(super) is_paused: AtomicBool,
+    /// The application wants no more records.
+    pub(super) stopping: CancellationToken,
+    /// Running handlers are being dropped.
+    pub(super) is_cancelling: AtomicBool,
     pub(super) push_status: Mutex<Option<PushStatus>>,
     /// Why the last stream to the coordinator failed.
     pub(super) last_error: Mutex<String>,
@@ -150,6 +160,10 @@ impl Member {
             closing: AtomicBool::new(false),
             has_left: AtomicBool::new(false),
             unknown_member_id: AtomicU64::new(0),
+            batch_records: AtomicUsize::new(0),
+            is_paused: AtomicBool::new(false),
+            stopping: CancellationToken::new(),
+            is_cancelling: AtomicBool::new(false),
             push_status: Mutex::default(),
             last_error: Mutex::default(),
             fatal_error: Mutex::default(),
@@ -291,7 +305,21 @@ impl Member {
         let (topic, control) = (assigned.topic.as_str().into(), self.controls.get_or_add(&assigned.topic));
         let owned = Arc::new(AssignedPartition::new(assignment_epoch, assigned.claim, topic, control));
         self.partitions.lock().insert(assignment_epoch, owned.clone());
+        self.announce(AssignmentChange::Assigned, &owned);
         (owned, assigned)
+    }
+
+    /// Tells the application. No lock may be held.
+    fn announce(&self, change: AssignmentChange, owned: &AssignedPartition) {
+        if let Some(handler) = &self.options.on_assignment {
+            let Claim { partition, number: claim, .. } = owned.claim;
+            handler.call_contained(&AssignmentEvent {
+                change,
+                topic: owned.topic.to_string(),
+                partition: partition.get(),
+                claim,
+            });
+        }
     }
 
     /// Drops a partition that already belongs to another member.
@@ -301,6 +329,7 @@ impl Member {
             self.counters.revoked.add(1);
             self.counters.lost.add(1);
             tracing::debug!(topic = %owned.topic, partition = %owned.claim.partition, "partition lost");
+            self.announce(AssignmentChange::Lost, &owned);
         }
         // Close before removing: once the entry is gone the partition may be opened again, and the old subscription
         // must be gone by then.
@@ -323,6 +352,7 @@ impl Member {
     /// Releases a partition after its last commit, if it is still being revoked.
     pub(super) fn release(&self, owned: &AssignedPartition) {
         let Some(since) = owned.close_sealed(&self.isolation) else { return };
+        self.announce(AssignmentChange::Revoked, owned);
         // Record the release before removing: an assignment that arrives now may still contain the claim.
         if !self.closing.load(Ordering::Acquire) {
             self.membership.lock().add_released(owned.claim);
@@ -339,7 +369,6 @@ impl Member {
         let PartitionEvents { dirty, urgent, pending_dlq, leases, filtered, malformed, duplicates, expired } = events;
         let counters = &self.counters;
         for (counter, count) in [
-            (&counters.expired, leases),
             (&counters.filtered, filtered),
             (&counters.malformed, malformed),
             (&counters.duplicates, duplicates),
@@ -349,6 +378,9 @@ impl Member {
                 counter.add(count);
             }
         }
+        if leases > 0 {
+            self.count_expired(leases);
+        }
         let wake_committer =
             (dirty && !self.dirty.swap(true, Ordering::AcqRel)) | (urgent && !self.urgent.swap(true, Ordering::AcqRel));
         if wake_committer {
@@ -356,6 +388,17 @@ impl Member {
         }
         if pending_dlq {
             self.wake_dlq_task.notify_one();
+        }
+    }
+
+    pub(super) fn count_expired(&self, leases: u64) {
+        if let Some(total) = self.counters.expired.add_noting(leases) {
+            let advice = "settle them sooner, or use a worker or next_batch";
+            tracing::warn!(
+                group = self.options.group,
+                total,
+                "leases expire, and their records are delivered again: {advice}"
+            );
         }
     }
 
@@ -396,7 +439,10 @@ impl Member {
     /// Stops the member permanently. It leaves the group now, so that other members need not wait until the application
     /// drops the consumer.
     pub(super) fn fail(&self, error: GroupError) {
-        tracing::warn!(%error, "the group consumer failed");
+        // Every program's runtime ends.
+        if !matches!(error, GroupError::RuntimeEnded) {
+            tracing::warn!(%error, "the group consumer failed");
+        }
         self.fatal_error.lock().get_or_insert(error);
         self.has_failed.store(true, Ordering::Release);
         self.closing.store(true, Ordering::Release);

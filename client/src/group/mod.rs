@@ -4,6 +4,8 @@
 //! | module | job |
 //! |---|---|
 //! | `builder`, `consumer`, `received`, `stats`, `progress`, `removed`, `error` | the public API |
+//! | `worker`, `handler`, `handle`, `assignment_event` | the same: running handlers; their types; steering from outside |
+//! | `running`, `renewal`, `batches` | the handlers that run at one time; their leases; collecting a batch |
 //! | `callback` | functions of the application that a member calls |
 //! | `member`, `membership` | state shared by the member's tasks; its registration with the coordinator |
 //! | `session` | task: the stream to the coordinator |
@@ -17,7 +19,7 @@
 //! | `control/`, `probe` | policies, the breaker and injected faults; the choice of the breaker's probe |
 //! | `assignment_diff` | compares an assignment with the owned partitions (pure) |
 //! | `assigned_partition`, `partition_reader` | one partition from assignment to release; its fetched batches |
-//! | `worker/` | a consumer that is a worker of a queue, in place of the tasks above |
+//! | `queue_worker/` | a consumer that is a worker of a queue, in place of the tasks above |
 //! | `dedup` | record identities (pure) |
 //!
 //! The delivery state of a partition's records is in `busbar-delivery`.
@@ -25,6 +27,8 @@
 mod activity;
 mod assigned_partition;
 mod assignment_diff;
+mod assignment_event;
+mod batches;
 mod builder;
 mod callback;
 mod canary;
@@ -36,6 +40,8 @@ mod dedup;
 mod dlq_task;
 mod error;
 mod failures;
+mod handle;
+mod handler;
 mod inspector;
 mod member;
 mod membership;
@@ -44,22 +50,30 @@ mod partition_reader;
 mod pending_acks;
 mod probe;
 mod progress;
+mod queue_worker;
 mod received;
 mod removed;
+mod renewal;
+mod running;
 mod session;
 mod stats;
 mod worker;
 
 pub(crate) use self::pending_acks::PendingAcks;
 pub use self::{
+    assignment_event::{AssignmentChange, AssignmentEvent},
     builder::GroupBuilder,
     consumer::GroupConsumer,
     control::{DeliveryAction, DeliveryEvent, DeliverySettings, GroupBreaker},
     dead_letter::{DeadLetterPolicy, Expired},
     dedup::Dedup,
     error::{GroupError, SettleError},
+    handle::GroupHandle,
+    handler::{FromJob, HandlerError, Job},
     progress::GroupProgress,
     received::Received,
     removed::RemovedRecords,
+    renewal::LeaseEnd,
     stats::GroupStats,
+    worker::{Worker, WorkerBuilder},
 };

@@ -119,6 +119,7 @@ impl PartitionOpener {
                 // Per-key ordering may have been turned on after the window was created and before it was installed.
                 owned.with_window(|window| window.enable_key_order(BufferedRecord::key));
             }
+            owned.with_window(|window| window.widen(self.member.batch_records.load(Ordering::Acquire)));
             let events = owned.with_window(|window| (window.is_dirty(), window.is_urgent()));
             let (dirty, urgent) = events.unwrap_or_default();
             self.member.handle_events(PartitionEvents { dirty, urgent, ..Default::default() });

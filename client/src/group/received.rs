@@ -17,31 +17,30 @@ use super::{
     assigned_partition::AssignedPartition,
     control::{DeliveryEvent, DeliverySettings, Settlement, describe},
     error::SettleError,
+    handler::{HandlerError, Job, Remedy},
     member::Member,
+    queue_worker::Lease,
+    renewal::{LeaseEnd, Renewal},
     stats::Counter,
-    worker::Lease,
 };
 use crate::{
     consumer::ConsumedRecord,
     context::{metrics, spans},
 };
 
-/// A record delivered by a group consumer. Settle it with [`ack`](Self::ack), [`nack`](Self::nack) or
-/// [`reject`](Self::reject).
+/// A record delivered by a group consumer. Settle it with [`done`](Self::done) or [`finish`](Self::finish), or with
+/// [`ack`](Self::ack), [`nack`](Self::nack) or [`reject`](Self::reject) to learn whether that was in time.
 ///
 /// Settling is local and does not block; the result is committed in the background. The record's lease runs while the
 /// application holds it: 30 s by default, renewed by [`Received::extend`]. Dropping an unsettled record acts like
 /// [`Received::nack`], so after an early return or a panic the record is redelivered without waiting for its lease.
 ///
 /// ```no_run
-/// # async fn charge(_: &busbar_client::ConsumedRecord) -> Result<(), std::io::Error> { Ok(()) }
+/// # async fn charge(_: &busbar_client::ConsumedRecord) -> Result<(), busbar_client::HandlerError> { Ok(()) }
 /// # async fn example(mut consumer: busbar_client::GroupConsumer) -> Result<(), Box<dyn std::error::Error>> {
 /// while let Some(record) = consumer.next().await? {
-///     match charge(&record).await {
-///         Ok(()) => record.ack()?,
-///         Err(error) if record.value().is_empty() => record.reject(format!("no value: {error}"))?,
-///         Err(error) => record.nack_because(None, error.to_string())?,
-///     }
+///     let result = charge(&record).await;
+///     record.finish(result);
 /// }
 /// # Ok(()) }
 /// ```
@@ -57,9 +56,30 @@ pub struct Received {
 }
 
 /// What holds the record's lease.
-enum Source {
+#[derive(Clone)]
+pub(super) enum Source {
     Window(Arc<AssignedPartition>, DeliveryId),
     Queue(Lease),
+}
+
+impl Source {
+    pub(super) fn settings(&self, member: &Member, record: &ConsumedRecord) -> Arc<DeliverySettings> {
+        match self {
+            Self::Window(owned, _) => owned.control.settings(),
+            Self::Queue(_) => member.controls.get_or_add(record.topic()).settings(),
+        }
+    }
+
+    pub(super) fn extend(&self, member: &Member, record: &ConsumedRecord, by: Duration) -> Result<(), SettleError> {
+        match self {
+            Self::Window(owned, delivery_id) => {
+                let (result, events) = owned.extend(*delivery_id, by, &member.clock());
+                member.handle_events(events);
+                result
+            }
+            Self::Queue(lease) => lease.extend(record, by),
+        }
+    }
 }
 
 impl Received {
@@ -146,10 +166,7 @@ impl Received {
     /// The current settings for the record's topic, and the policies that set them. A queue's own settings are those
     /// from when the worker joined.
     pub fn settings(&self) -> Arc<DeliverySettings> {
-        match &self.source {
-            Source::Window(owned, _) => owned.control.settings(),
-            Source::Queue(_) => self.member.controls.get_or_add(self.topic()).settings(),
-        }
+        self.source.settings(&self.member, &self.record)
     }
 
     /// The claim under which the member owns the record's partition. The number grows each time the partition changes
@@ -174,6 +191,28 @@ impl Received {
         spans::process_span(&self.record, Some(&self.member.options.group), describe(&self.events))
     }
 
+    /// Like [`Self::ack`], but it does not fail. If it is too late, as after a rebalance, the record is delivered again.
+    /// That is logged, and counted in [`GroupStats::stale`](crate::GroupStats::stale).
+    pub fn done(self) {
+        self.finish(Ok(()));
+    }
+
+    /// Settles the record by the result of its handling, and logs a failure. Like [`Self::done`], it does not fail.
+    pub fn finish(self, result: Result<(), HandlerError>) {
+        if let Err(error) = &result {
+            let group = &self.member.options.group;
+            tracing::warn!(group, record = self.position(), attempt = self.attempt(), %error, "a delivery has failed");
+        }
+        let settled = match result {
+            Ok(()) => self.ack(),
+            Err(HandlerError { remedy: Remedy::Retry(after), reason }) => self.nack_because(after, reason),
+            Err(HandlerError { remedy: Remedy::Reject, reason }) => self.reject(reason),
+        };
+        if let Err(late) = settled {
+            tracing::info!(%late, "a record was settled too late, and is delivered again");
+        }
+    }
+
     /// Acknowledges the record. Once that is committed, the record is not delivered again. Settling twice does not
     /// compile:
     ///
@@ -185,8 +224,8 @@ impl Received {
     /// ```
     ///
     /// # Errors
-    /// [`SettleError`]: the acknowledgement came too late and has no effect. The record is redelivered. In a queue only
-    /// the partition's leader can tell, so [`GroupConsumer::commit`](crate::GroupConsumer::commit) reports that.
+    /// [`SettleError`]: the acknowledgement came too late and has no effect. The record is redelivered. A rebalance can
+    /// cause that at any time, so don't end a service with it. In a queue only the partition's leader can tell, so [`GroupConsumer::commit`](crate::GroupConsumer::commit) reports that.
     pub fn ack(mut self) -> Result<(), SettleError> {
         self.settled = true;
         self.settle("ack", Settlement::Ack, &self.member.counters.acked)
@@ -253,14 +292,42 @@ impl Received {
     /// # Errors
     /// As [`Self::ack`]. The application should then stop working on the record.
     pub fn extend(&self, by: Duration) -> Result<(), SettleError> {
-        match &self.source {
-            Source::Window(owned, delivery_id) => {
-                let (result, events) = owned.extend(*delivery_id, by, &self.member.clock());
-                self.member.handle_events(events);
-                result
-            }
-            Source::Queue(lease) => lease.extend(&self.record, by),
-        }
+        self.source.extend(&self.member, &self.record, by)
+    }
+
+    /// Awaits `work` for at most `limit`, and renews the lease meanwhile. A policy's lease replaces that limit, because
+    /// an operator has set it as a timeout.
+    ///
+    /// # Errors
+    /// The limit is reached, or the lease is lost. Pass `work` by reference to go on with it then.
+    pub async fn keep_leased<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Result<T, LeaseEnd> {
+        self.renewal().during(limit, work).await
+    }
+
+    pub(super) fn renewal(&self) -> Renewal {
+        Renewal { record: self.record.clone(), member: self.member.clone(), source: self.source.clone() }
+    }
+
+    pub(super) fn job(&self) -> Job {
+        let last_failure = if self.deliveries() > 1 { self.last_failure() } else { None };
+        Job::new(self.record.clone(), self.attempt(), self.claim(), last_failure)
+    }
+
+    /// For logs.
+    pub(super) fn position(&self) -> String {
+        format!("{}/{}/{}", self.topic(), self.partition(), self.offset())
+    }
+
+    /// Gives the record back because its handling was cancelled.
+    pub(super) fn give_back(mut self) {
+        self.settled = true;
+        self.cancel();
+    }
+
+    fn cancel(&self) {
+        self.member.counters.cancelled.add(1);
+        // If it is too late, the record is delivered again too.
+        let _ = self.release_inner(Duration::ZERO, "its handling was cancelled".into());
     }
 
     /// The underlying record. Clone the `Arc` to keep it after settling.
@@ -315,7 +382,9 @@ impl Drop for Received {
         if let Some((activity, delivered_at)) = self.member.activity.as_ref().zip(self.delivered_at) {
             activity.lock().settled(delivered_at);
         }
-        if !self.settled {
+        if !self.settled && self.member.is_cancelling.load(Ordering::Acquire) {
+            self.cancel();
+        } else if !self.settled {
             let reason = "dropped without being settled".into();
             // An error can be ignored: the record is redelivered either way.
             let _ = match self.member.options.is_push {

@@ -7,7 +7,10 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -50,6 +53,8 @@ const HEARTBEAT_MIN: Duration = Duration::from_millis(50);
 const MISSED_HEARTBEATS_MAX: u32 = 3;
 /// The limit on consecutive `UnknownTopic` refusals. They are retried because a node may lag behind a new topic.
 const UNKNOWN_TOPIC_ERRORS_MAX: u32 = 20;
+/// A shorter time without a coordinator is not logged.
+const OUTAGE_MIN: Duration = Duration::from_secs(5);
 
 /// Why a stream ended.
 enum StreamEnd {
@@ -81,17 +86,32 @@ struct Stream {
 /// Maintains a member's stream to its coordinator.
 pub(super) struct Session {
     member: Arc<Member>,
+    /// Whether the log has told that the coordinator does not respond.
+    has_warned: AtomicBool,
 }
 
 impl Session {
     pub(super) fn new(member: Arc<Member>) -> Self {
-        Self { member }
+        Self { member, has_warned: AtomicBool::new(false) }
+    }
+
+    /// Warns once if the member has had no coordinator for longer than an election takes.
+    fn note_outage(&self, since: Instant, cause: &str) {
+        let is_long = self.member.cluster.env.now() >= since + OUTAGE_MIN;
+        if is_long && !self.has_warned.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                group = self.member.options.group,
+                cause,
+                "the group's coordinator does not respond; retrying"
+            );
+        }
     }
 
     /// Keeps the member in its group until it leaves or fails.
     pub(super) async fn run(self) {
         let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
         let (mut hint, mut unknown_topic_errors) = (None, 0);
+        let mut lost_at = self.member.cluster.env.now();
         loop {
             let (end_reason, joined) = match self.find_coordinator(hint.take()).await {
                 Ok(address) => self.stream(&address).await,
@@ -102,6 +122,7 @@ impl Session {
             if joined {
                 backoff.reset();
                 unknown_topic_errors = 0;
+                lost_at = self.member.cluster.env.now();
             }
             let retry_after = match end_reason {
                 StreamEnd::Left => {
@@ -126,6 +147,7 @@ impl Session {
                 }
                 StreamEnd::Lost { cause, retry_after, unknown_topic } => {
                     tracing::debug!(group = self.member.options.group, cause, "member stream ended");
+                    self.note_outage(lost_at, &cause);
                     self.member.last_error.lock().clone_from(&cause);
                     unknown_topic_errors += u32::from(unknown_topic);
                     if unknown_topic_errors > UNKNOWN_TOPIC_ERRORS_MAX {
@@ -273,6 +295,9 @@ impl Session {
             Event::Joined(joined) => {
                 let sent_at = self.record_response(stream, joined.time_ms);
                 self.on_joined(stream, address, &joined);
+                if self.has_warned.swap(false, Ordering::Relaxed) {
+                    tracing::info!(group = self.member.options.group, "the group's coordinator responds again");
+                }
                 self.renew(sent_at);
             }
             Event::Alive(alive) => {

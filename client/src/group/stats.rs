@@ -31,6 +31,12 @@ pub struct GroupStats {
     pub rejected: u64,
     /// Deliveries whose lease expired.
     pub expired: u64,
+    /// Deliveries that were cancelled, as by a stop. They use up no delivery.
+    pub cancelled: u64,
+    /// A worker's handlers that panicked. They also count in `nacked`.
+    pub panicked: u64,
+    /// A worker's handlers that ran out of time. They also count in `nacked`.
+    pub timed_out: u64,
     /// Records stored as dead letters.
     pub dead_lettered: u64,
     /// Records dropped without a dead letter, because dead letters are off.
@@ -107,6 +113,9 @@ counters!(
     nacked,
     rejected,
     expired,
+    cancelled,
+    panicked,
+    timed_out,
     dead_lettered,
     dropped,
     filtered,
@@ -142,6 +151,12 @@ pub(super) struct Counter(AtomicU64);
 impl Counter {
     pub(super) fn add(&self, count: u64) {
         self.0.fetch_add(count, Ordering::Relaxed);
+    }
+
+    /// Adds, and returns the total if it has reached another power of two. A log can follow that without flooding.
+    pub(super) fn add_noting(&self, count: u64) -> Option<u64> {
+        let before = self.0.fetch_add(count, Ordering::Relaxed);
+        Some(before + count).filter(|total| total.checked_ilog2() != before.checked_ilog2())
     }
 
     fn get(&self) -> u64 {

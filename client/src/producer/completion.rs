@@ -6,7 +6,10 @@
 use std::{
     future::Future,
     pin::Pin,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicU32, Ordering},
+    },
     task::{Context, Poll, Waker},
 };
 
@@ -62,11 +65,13 @@ pub struct Delivery {
     index: u32,
     /// This future's index among the completion's wakers, once it has been polled.
     slot: Option<usize>,
+    /// Whether its failure is counted as read.
+    is_read: AtomicBool,
 }
 
 impl Delivery {
     pub(crate) fn new(completion: Arc<Completion>, index: u32) -> Self {
-        Self { completion, index, slot: None }
+        Self { completion, index, slot: None, is_read: AtomicBool::new(false) }
     }
 
     /// The span ends with the record's outcome, which may be known already.
@@ -91,6 +96,9 @@ impl Delivery {
     }
 
     fn for_record(&self, outcome: &Outcome) -> Result<Delivered, DeliveryError> {
+        if outcome.is_err() && !self.is_read.swap(true, Ordering::Relaxed) {
+            self.completion.reads.fetch_add(1, Ordering::Relaxed);
+        }
         let stored = outcome.as_ref().map_err(Clone::clone)?;
         Ok(Delivered {
             partition: stored.partition.get(),
@@ -136,9 +144,24 @@ pub(crate) struct Completion {
     waiting: Mutex<Vec<Waker>>,
     /// The spans that end with the outcome.
     spans: SendSpans,
+    /// How many deliveries have returned its failure.
+    reads: AtomicU32,
 }
 
 impl Completion {
+    pub(super) fn error(&self) -> Option<&DeliveryError> {
+        self.outcome.get()?.as_ref().err()
+    }
+
+    pub(super) fn reads(&self) -> u32 {
+        self.reads.load(Ordering::Relaxed)
+    }
+
+    /// Whether all its deliveries were dropped unread.
+    pub(super) fn is_abandoned(self: &Arc<Self>) -> bool {
+        Arc::strong_count(self) == 1 && self.reads() == 0
+    }
+
     /// Sets the outcome and wakes all waiters. A second outcome is ignored.
     pub(crate) fn resolve(&self, outcome: Outcome) {
         if self.outcome.set(outcome).is_ok() {

@@ -44,6 +44,7 @@ use crate::{
         sealed::SealedBatch,
         send_slots::{SendSlots, SlotState},
         stats::Counters,
+        unseen::UnseenFailures,
         window::Identity,
     },
     resilience::broker_health::{Blocked, HealthPolicy},
@@ -86,6 +87,7 @@ pub(crate) struct Core {
     pub(super) pacer: Pacer,
     pub(crate) counters: Arc<Counters>,
     pub(super) effects: Arc<EffectTotals>,
+    pub(super) unseen: Arc<UnseenFailures>,
     pub(super) options: CoreOptions,
     /// Grows last of all tables, so a partition with a queue is in each of them.
     pub(super) queues: PartitionTable<Mutex<PartitionQueue>>,
@@ -127,6 +129,7 @@ impl Core {
             pacer: Pacer::new(&queue_options),
             counters,
             effects: parent.map(|parent| parent.effects.clone()).unwrap_or_default(),
+            unseen: parent.map(|parent| parent.unseen.clone()).unwrap_or_default(),
             queues: PartitionTable::new(partitions, queue),
             queue_options: Mutex::new(queue_options),
             key_routing: KeyRouting::new(partitions),
@@ -409,10 +412,10 @@ impl Core {
     }
 
     /// Stops the producer at once and fails all unfinished records.
-    pub(crate) fn abandon(&self) {
+    pub(crate) fn abandon(&self, reason: &AbortReason) {
         self.refuse_records();
         self.tasks.stop();
-        self.abort_all(&AbortReason::Dropped);
+        self.abort_all(reason);
     }
 
     pub(super) fn abort_all(&self, reason: &AbortReason) {
@@ -455,7 +458,13 @@ impl Core {
             }
             self.buffer.space.add_permits(finished.held_bytes);
             self.pacer.finished(finished.held_bytes);
+            // A transaction reports its own failures, and those of copies are counted.
+            let must_be_seen =
+                finished.outcome.is_err() && !matches!(self.options.role, Role::Shadow | Role::Transactional);
             finished.completion.resolve(finished.outcome);
+            if must_be_seen {
+                self.unseen.add(finished.completion, finished.records, self.cluster.env.now());
+            }
         }
     }
 }

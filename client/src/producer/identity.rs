@@ -80,11 +80,18 @@ pub(super) struct IdentityState {
     allocating: AtomicBool,
     /// The refusal that reported that another instance has taken the name.
     pub(super) fenced: OnceLock<Refusal>,
+    /// The other cause of a close that the application has not asked for.
+    pub(super) has_runtime_ended: AtomicBool,
 }
 
 impl IdentityState {
     pub(super) fn new(named: Option<Named>) -> Self {
-        Self { named, allocating: AtomicBool::new(false), fenced: OnceLock::new() }
+        Self {
+            named,
+            allocating: AtomicBool::new(false),
+            fenced: OnceLock::new(),
+            has_runtime_ended: AtomicBool::new(false),
+        }
     }
 
     pub(super) fn name(&self) -> Option<&str> {
@@ -99,6 +106,7 @@ impl IdentityState {
     pub(super) fn closed_error(&self) -> SendError {
         match self.fenced.get() {
             Some(refusal) => SendError::Fenced { refusal: refusal.clone() },
+            None if self.has_runtime_ended.load(Ordering::Acquire) => SendError::RuntimeEnded,
             None => SendError::Closed,
         }
     }

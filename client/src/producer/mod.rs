@@ -21,6 +21,7 @@
 //! | `sealed`, `attempt_log` | a batch's bytes; its attempts |
 //! | `outcome`, `failure` | a batch's result; the error of one that failed |
 //! | `completion`, `stats` | the futures that wait for a result; the counters |
+//! | `unseen` | the failures that nobody has read |
 
 pub(crate) mod attempt_log;
 mod batcher;
@@ -49,6 +50,7 @@ mod send_slots;
 mod send_state;
 mod slot_waiters;
 mod stats;
+mod unseen;
 mod window;
 
 use std::{collections::BTreeMap, future::IntoFuture, sync::Arc};
@@ -63,7 +65,7 @@ pub use self::{
     once::StoredOnce,
     stats::ProducerStats,
 };
-use self::{core::Core, outcome::AbortReason, routing::Router};
+use self::{core::Core, outcome::AbortReason, routing::Router, unseen::Unseen};
 pub(crate) use self::{policy::Role, routing::REPLY_HEADERS, window::Identity};
 use crate::{
     context::spans::SendSpan,
@@ -87,7 +89,7 @@ use crate::{
 /// The cluster's policies apply to a running producer. They may change its timeouts and retries, send some records to
 /// another topic ([`Delivered::topic`]), copy them, or inject faults. [`Producer::policy_effects`] tells what they did.
 ///
-/// Dropping the last clone discards the queued records; [`Producer::close`] delivers them first.
+/// Dropping the last clone discards the queued records, with a warning; [`Producer::close`] delivers them first.
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -113,7 +115,11 @@ struct Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        self.router.abandon();
+        self.router.abandon(&AbortReason::Dropped);
+        if let Some(Unseen { records, first }) = self.core.unseen.take() {
+            let topic = &*self.core.topic.name;
+            tracing::warn!(topic, records, %first, "a producer is dropped with records that are not acknowledged");
+        }
     }
 }
 
@@ -230,7 +236,8 @@ impl Producer {
     /// batches still wait for send slots. Shadow copies are not awaited. Cancel safe.
     ///
     /// # Errors
-    /// The first failure among those records. The other failures are reported by their own deliveries.
+    /// The first failure among those records, or among earlier ones whose [`Delivery`] nobody has read. A later call does
+    /// not report them again.
     pub async fn flush(&self) -> Result<(), DeliveryError> {
         let mut flushed = Ok(());
         let deliveries: Vec<_> = self.handle.router.cores().iter().flat_map(Core::expedite).collect();
@@ -238,7 +245,7 @@ impl Producer {
             let outcome = delivery.into_future().await;
             flushed = flushed.and(outcome.map(drop));
         }
-        flushed
+        self.handle.core.unseen.take().map_or(flushed, |unseen| Err(unseen.first))
     }
 
     /// Stops accepting records, delivers the queued ones, and stops the producer for all clones. If the call is
@@ -257,7 +264,7 @@ impl Producer {
             router.cores().iter().for_each(|core| core.refuse_records());
             let flushed = self.flush().await;
             self.flush_shadows().await;
-            for core in router.abandon() {
+            for core in router.abandon(&AbortReason::Dropped) {
                 core.tasks.ended().await;
             }
             flushed

@@ -81,6 +81,18 @@ impl Record {
         self
     }
 
+    /// Sets the key to a copy of borrowed text or bytes.
+    #[must_use]
+    pub fn key_from(self, key: impl AsRef<[u8]>) -> Self {
+        self.key(Bytes::copy_from_slice(key.as_ref()))
+    }
+
+    /// Appends a header with a copy of borrowed text or bytes.
+    #[must_use]
+    pub fn header_from(self, name: impl Into<String>, value: impl AsRef<[u8]>) -> Self {
+        self.header(name, Bytes::copy_from_slice(value.as_ref()))
+    }
+
     /// Appends a header.
     #[must_use]
     pub fn header(mut self, name: impl Into<String>, value: impl Into<Bytes>) -> Self {

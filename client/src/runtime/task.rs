@@ -4,7 +4,10 @@
 use std::future::Future;
 
 use tokio::runtime::Handle;
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::{
+    sync::CancellationToken,
+    task::{AbortOnDropHandle, TaskTracker},
+};
 
 /// What a task is for. Every kind may be cancelled at an await, because none holds state that must be saved.
 #[derive(Clone, Copy, Debug)]
@@ -55,6 +58,33 @@ pub(crate) enum Kind {
     SettleRequest,
     /// Delivers the last replies of a producer that is evicted for another.
     ReplyProducerClose,
+    /// Does nothing, and is dropped when the runtime ends.
+    RuntimeWatch,
+}
+
+/// What an error says about a client whose tasks are gone.
+pub(crate) const RUNTIME_ENDED: &str =
+    "the tokio runtime that created this client has ended; create a client in each runtime, such as in each test";
+
+/// Starts a handler of the application, on the caller's runtime.
+pub(crate) fn spawn_handler<T: Send + 'static>(
+    handler: impl Future<Output = T> + Send + 'static,
+) -> AbortOnDropHandle<T> {
+    AbortOnDropHandle::new(Handle::current().spawn(handler))
+}
+
+/// Calls a function if it is dropped before its tasks are stopped.
+struct RuntimeGuard<F: FnMut()> {
+    stop: CancellationToken,
+    on_end: F,
+}
+
+impl<F: FnMut()> Drop for RuntimeGuard<F> {
+    fn drop(&mut self) {
+        if !self.stop.is_cancelled() {
+            (self.on_end)();
+        }
+    }
 }
 
 /// The tasks of one owner. Clones share them.
@@ -88,6 +118,20 @@ impl Tasks {
             }
         };
         self.tracker.spawn_on(until_stopped, &self.runtime);
+    }
+
+    /// Calls `on_end` if the runtime ends before these tasks are stopped. Their owner would wait for them forever.
+    pub(crate) fn on_runtime_end(&self, on_end: impl FnMut() + Send + 'static) {
+        let guard = RuntimeGuard { stop: self.stop.clone(), on_end };
+        self.spawn(Kind::RuntimeWatch, async move {
+            let _guard = guard;
+            std::future::pending().await
+        });
+    }
+
+    /// Whether the runtime has ended. It then cancels a new task at once.
+    pub(crate) fn has_runtime_ended(&self) -> bool {
+        AbortOnDropHandle::new(self.runtime.spawn(std::future::pending::<()>())).is_finished()
     }
 
     /// Signals every task to stop.

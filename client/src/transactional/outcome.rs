@@ -31,6 +31,18 @@ impl TransactionOutcome {
     pub fn is_committed(&self) -> bool {
         matches!(self, Self::Committed)
     }
+
+    /// The outcome for `?`.
+    ///
+    /// # Errors
+    /// Why it was aborted, or [`TransactionError::OutcomeUnknown`].
+    pub fn into_result(self) -> Result<(), TransactionError> {
+        match self {
+            Self::Committed => Ok(()),
+            Self::Aborted(error) => Err(error),
+            Self::Unknown { token, cause } => Err(TransactionError::OutcomeUnknown { token, cause }),
+        }
+    }
 }
 
 /// Why a transaction can't commit.
@@ -55,6 +67,15 @@ pub enum TransactionError {
     /// The application has aborted or dropped the transaction.
     #[error("the application aborted the transaction")]
     Abandoned,
+    /// [`TransactionOutcome::Unknown`] as an error. Unlike after the others, the transaction may have committed.
+    #[error("transaction {token} may or may not have committed: {cause}")]
+    #[non_exhaustive]
+    OutcomeUnknown {
+        /// For [`TransactionalProducer::resolve`](crate::TransactionalProducer::resolve).
+        token: TransactionToken,
+        /// Why the coordinator's decision is not known.
+        cause: ClientError,
+    },
 }
 
 impl TransactionError {
@@ -67,6 +88,7 @@ impl TransactionError {
                 matches!(refusal.reason, Reason::InvalidArgument | Reason::BatchTooLarge)
             }
             Self::Client(_) | Self::Delivery(_) | Self::Settle(_) | Self::InjectedDuplicate => false,
+            Self::OutcomeUnknown { .. } => false,
         }
     }
 }

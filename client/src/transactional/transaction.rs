@@ -77,6 +77,14 @@ impl<'a> Transaction<'a> {
         }
     }
 
+    /// [`Self::commit`] for `?`.
+    ///
+    /// # Errors
+    /// See [`TransactionOutcome::into_result`].
+    pub async fn try_commit(self) -> Result<(), TransactionError> {
+        self.commit().await.into_result()
+    }
+
     /// Aborts, and nacks the received records. Unlike dropping, it waits for one attempt to tell the coordinator.
     pub async fn abort(mut self) {
         self.fail(TransactionError::Abandoned);

@@ -12,6 +12,7 @@ mod credentials;
 mod dead_letters;
 mod deadlines;
 mod delivery;
+mod everyday;
 mod fake;
 mod group_chaos;
 mod group_policies;
@@ -39,6 +40,7 @@ mod send_slots;
 #[cfg(feature = "opentelemetry")]
 mod telemetry;
 mod transactions;
+mod workers;
 
 use std::{future::Future, time::Duration};
 

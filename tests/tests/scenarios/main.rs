@@ -61,6 +61,7 @@ mod named_listeners;
 mod named_producers;
 mod native_transactions;
 mod no_space;
+mod order_service;
 mod placement;
 mod policies;
 mod policies_access;

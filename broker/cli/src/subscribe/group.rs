@@ -4,7 +4,7 @@
 use std::{pin::pin, process::ExitCode, time::Duration};
 
 use anyhow::Context;
-use busbar_client::{DeadLetterPolicy, GroupBuilder, GroupConsumer, Received, RemovedRecords};
+use busbar_client::{DeadLetterPolicy, GroupBuilder, GroupConsumer, LeaseEnd, Received, RemovedRecords};
 use busbar_gateway::views::groups::Removed;
 use busbar_proto::TopicName;
 use serde::Serialize;
@@ -20,9 +20,6 @@ use crate::{
 
 /// The lease of a delivered record, renewed while its command runs. A policy's lease is not renewed.
 const LEASE: Duration = Duration::from_secs(30);
-/// A queue may have a much shorter lease.
-const RENEWAL_MIN: Duration = Duration::from_secs(1);
-const SETTLE_MARGIN: Duration = Duration::from_secs(1);
 /// How long a rebalance waits for a record that is only being printed.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -209,33 +206,17 @@ async fn execute(exec: &Exec, record: Received) -> anyhow::Result<bool> {
 /// Runs the command while the record's lease lasts. Returns why it failed, if it did.
 async fn run_command(exec: &Exec, record: &Received) -> anyhow::Result<Option<String>> {
     let mut run = pin!(exec.run(record, Some(record.attempt())));
-    let settings = record.settings();
-    let exited = match &settings.lease_policy {
-        Some(policy) => {
-            // The margin lets the command's own result or the reason below settle the record.
-            let _ = record.extend(settings.lease + SETTLE_MARGIN);
-            let Ok(exited) = tokio::time::timeout(settings.lease, run).await else {
-                let lease = humantime::format_duration(settings.lease);
-                let reason = format!("its command was killed when its lease of {lease} ran out ({policy})");
-                diagnose(format_args!(
-                    "notice: {}/{}/{}: {reason}",
-                    record.topic(),
-                    record.partition(),
-                    record.offset()
-                ));
-                return Ok(Some(reason));
-            };
-            exited
+    let policy = record.settings().lease_policy.clone();
+    let exited = match (record.keep_leased(Duration::MAX, &mut run).await, policy) {
+        (Ok(exited), _) => exited,
+        (Err(LeaseEnd::Limit(lease)), Some(policy)) => {
+            let lease = humantime::format_duration(lease);
+            let reason = format!("its command was killed when its lease of {lease} ran out ({policy})");
+            diagnose(format_args!("notice: {}/{}/{}: {reason}", record.topic(), record.partition(), record.offset()));
+            return Ok(Some(reason));
         }
-        None => loop {
-            // Also at the start, because a rebalance waits only for leases that were renewed. If the renewal fails,
-            // another member has the record. Still wait for the command.
-            let lease = settings.lease.max(RENEWAL_MIN);
-            let _ = record.extend(lease);
-            if let Ok(exited) = tokio::time::timeout(lease / 3, &mut run).await {
-                break exited;
-            }
-        },
+        // Another member has the record. Killing the command could leave its work half done.
+        (Err(_), _) => run.await,
     };
     let status = exited?.status;
     Ok((!status.success()).then(|| format!("its command ended with {status}")))

@@ -237,6 +237,11 @@ impl<R> Window<R> {
         }
     }
 
+    /// Raises [`super::Policy::records_max`] to at least `records`.
+    pub fn widen(&mut self, records: usize) {
+        self.policy.records_max = self.policy.records_max.max(records);
+    }
+
     /// Turns on [`super::Policy::by_key`], also for records already in the window. `key_of` hashes a record's key.
     pub fn enable_key_order(&mut self, key_of: impl Fn(&R) -> Option<u64>) {
         if std::mem::replace(&mut self.policy.by_key, true) {

@@ -26,10 +26,13 @@ use super::{
     target::Target,
 };
 use crate::{
+    Reason, Refusal,
     cluster::policies::ClientPolicies,
+    producer::outcome::AbortReason,
     producer::{ProducerBuilder, core::Core},
     record::Record,
     runtime::task::Kind,
+    runtime::task::RUNTIME_ENDED,
 };
 
 /// How long `close` waits for shadow copies after the application's records have their outcomes.
@@ -69,6 +72,11 @@ impl Router {
         let current = policies.borrow_and_update().clone();
         router.apply(&current);
         router.own.tasks.spawn(Kind::ProducerMaintenance, router.clone().follow(policies));
+        let ending = router.clone();
+        router.own.tasks.on_runtime_end(move || {
+            ending.own.identity.has_runtime_ended.store(true, Ordering::Release);
+            ending.abandon(&AbortReason::Denied(Refusal::new(Reason::FailedPrecondition, RUNTIME_ENDED)));
+        });
         router
     }
 
@@ -104,10 +112,10 @@ impl Router {
     }
 
     /// Stops all cores at once and fails their unfinished records. Returns the cores.
-    pub(in crate::producer) fn abandon(&self) -> Vec<Arc<Core>> {
+    pub(in crate::producer) fn abandon(&self, reason: &AbortReason) -> Vec<Arc<Core>> {
         let mut cores = self.cores();
         cores.extend(self.targets.lock().shadows.values().filter_map(|queue| queue.target.opener.core()));
-        cores.iter().for_each(|core| core.abandon());
+        cores.iter().for_each(|core| core.abandon(reason));
         cores
     }
 

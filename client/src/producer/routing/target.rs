@@ -15,6 +15,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
     error::ClientError,
+    producer::outcome::AbortReason,
     producer::{ProducerBuilder, core::Core},
     resilience::RETRY_BACKOFF,
     runtime::task::Kind,
@@ -121,7 +122,7 @@ impl Opener {
     async fn run(self: Arc<Self>, builder: ProducerBuilder, parent: Arc<Core>, stop: CancellationToken) {
         stop.run_until_cancelled(self.keep_open(&builder, &parent)).await;
         if let Some(core) = self.core.swap(None) {
-            core.abandon();
+            core.abandon(&AbortReason::Dropped);
         }
     }
 

@@ -8,7 +8,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::{Worker, driver::Driver, options};
+use super::{QueueWorker, driver::Driver, options};
 use crate::{
     cluster::Cluster,
     error::ClientError,
@@ -54,7 +54,7 @@ pub(in crate::group) async fn join(
     let first_topic = member.options.topics.first();
     let breaker = first_topic.filter(|_| member.options.is_push).map(|topic| member.controls.get_or_add(topic));
     let (topics, state, wake_driver) = (Mutex::new(topics), Mutex::default(), Notify::new());
-    let worker = Arc::new(Worker { member: member.clone(), queue, id, topics, breaker, state, wake_driver });
+    let worker = Arc::new(QueueWorker { member: member.clone(), queue, id, topics, breaker, state, wake_driver });
     let request = worker.queue.request(&worker.pull_options())?;
     // It fails for a group that has other members, whose settings must stay as they are.
     let interval = worker.heartbeat().await?;
@@ -72,7 +72,7 @@ pub(in crate::group) async fn join(
     Ok(GroupConsumer::new(member, Some(worker)))
 }
 
-impl Worker {
+impl QueueWorker {
     fn pull_options(&self) -> PullOptions {
         let options = &self.member.options;
         // Up to half of the last response may still be there when the next arrives.

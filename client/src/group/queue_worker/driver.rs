@@ -16,7 +16,7 @@ use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::Futures
 use tokio::time::Instant;
 
 use super::{
-    Worker,
+    QueueWorker,
     state::{Pending, Renewal},
 };
 use crate::{
@@ -64,7 +64,7 @@ struct Call {
 }
 
 pub(super) struct Driver {
-    worker: Arc<Worker>,
+    worker: Arc<QueueWorker>,
     request: ops::LeaseRequest,
     leaders: BTreeMap<NodeId, Leader>,
     routes_until: Instant,
@@ -77,7 +77,7 @@ pub(super) struct Driver {
 }
 
 impl Driver {
-    pub(super) fn new(worker: Arc<Worker>, request: ops::LeaseRequest) -> Self {
+    pub(super) fn new(worker: Arc<QueueWorker>, request: ops::LeaseRequest) -> Self {
         let (now, leaders) = (worker.now(), exchange::by_leader(&worker.topics.lock()));
         // Workers that start together begin with different leaders.
         let first = leaders.keys().nth(worker.member.cluster.env.random() as usize % leaders.len().max(1));

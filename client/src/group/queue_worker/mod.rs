@@ -44,7 +44,7 @@ const CALLS_TIMEOUT: Duration = Duration::from_secs(2);
 const PROBES_MAX: usize = 1_000;
 
 #[derive(Debug)]
-pub(super) struct Worker {
+pub(super) struct QueueWorker {
     /// It has the options, settings, counters and wakeups, and never a partition.
     member: Arc<Member>,
     queue: Queue,
@@ -57,9 +57,9 @@ pub(super) struct Worker {
 }
 
 /// The lease of a [`Received`].
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Lease {
-    worker: Arc<Worker>,
+    worker: Arc<QueueWorker>,
     id: u64,
     pub(super) receipt: Receipt,
     pub(super) attempt: u32,
@@ -67,7 +67,7 @@ pub(super) struct Lease {
     pub(super) last_failure: Option<Arc<str>>,
 }
 
-impl Worker {
+impl QueueWorker {
     fn now(&self) -> Instant {
         self.member.cluster.env.now()
     }
@@ -145,15 +145,20 @@ impl Worker {
         GroupError::Uncommitted { group: self.queue.name().to_owned(), waited, last }
     }
 
+    /// Leases no more, and releases the records that the application has not taken.
+    pub(super) fn begin_closing(&self) {
+        self.member.closing.store(true, Ordering::Release);
+        self.wake_driver.notify_one();
+    }
+
     /// Releases the records that the application has not taken, waits for it to settle the others, and leaves.
     pub(super) async fn close(&self) -> Result<(), GroupError> {
         let (member, started) = (&self.member, self.now());
         if member.tasks.is_stopped() {
             return member.fatal_error().map_or(Ok(()), Err);
         }
-        member.closing.store(true, Ordering::Release);
         self.with_state(|state| state.reported = state.failures);
-        self.wake_driver.notify_one();
+        self.begin_closing();
         let (timeouts, holds_nothing) = (member.options.revoke_timeouts, || self.state.lock().holds_nothing());
         let mut until = started + timeouts.settle;
         while tokio::time::timeout_at(until, member.wait_until(holds_nothing)).await.is_err() {
@@ -219,7 +224,7 @@ impl Lease {
         if may_apply {
             return Ok(());
         }
-        worker.member.counters.expired.add(1);
+        worker.member.count_expired(1);
         worker.member.counters.stale.add(1);
         Err(self.expired(record))
     }

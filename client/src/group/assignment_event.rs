@@ -1,0 +1,27 @@
+//! Tells the application of the partitions that come and go.
+
+/// A change of a member's partitions; see [`GroupBuilder::on_assignment`](crate::GroupBuilder::on_assignment).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct AssignmentEvent {
+    /// What has happened.
+    pub change: AssignmentChange,
+    /// The topic.
+    pub topic: String,
+    /// The partition.
+    pub partition: u32,
+    /// See [`Received::claim`](crate::Received::claim).
+    pub claim: u64,
+}
+
+/// What has happened to a partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum AssignmentChange {
+    /// The member has got it. None of its records is delivered before this.
+    Assigned,
+    /// The member has made its last commit there. The next owner gets the partition after this.
+    Revoked,
+    /// The member has lost it without a last commit. Another one may have it already.
+    Lost,
+}

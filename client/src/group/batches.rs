@@ -1,0 +1,57 @@
+//! Collects a group's records into a batch.
+
+use std::{sync::atomic::Ordering, time::Duration};
+
+use super::{builder::RECORDS_MAX, consumer::GroupConsumer, error::GroupError, member::Member, received::Received};
+
+/// The records so far. If the call is cancelled, they are given back without using up a delivery.
+struct Collected(Vec<Received>);
+
+impl Drop for Collected {
+    fn drop(&mut self) {
+        self.0.drain(..).for_each(Received::give_back);
+    }
+}
+
+/// See [`GroupConsumer::next_batch`].
+pub(super) async fn collect(
+    consumer: &mut GroupConsumer,
+    records_max: usize,
+    wait: Duration,
+) -> Result<Vec<Received>, GroupError> {
+    let member = consumer.handle().member;
+    widen_windows(&member, records_max.min(RECORDS_MAX));
+    let Some(first) = consumer.next().await? else { return Ok(Vec::new()) };
+    // Otherwise a lease would expire, or a rebalance take a record, before the application has seen it.
+    let wait = wait.min(first.settings().lease / 2).min(member.options.revoke_timeouts.settle / 2);
+    let deadline = member.cluster.env.now() + wait;
+    let mut batch = Collected(vec![first]);
+    while batch.0.len() < records_max {
+        let next = match consumer.try_next() {
+            Ok(None) => tokio::time::timeout_at(deadline, consumer.next()).await.unwrap_or(Ok(None)),
+            ready => ready,
+        };
+        match next {
+            Ok(Some(record)) => batch.0.push(record),
+            Ok(None) => break,
+            Err(error) => {
+                // It comes again, unless it has passed.
+                tracing::warn!(%error, "a batch ends early");
+                break;
+            }
+        }
+    }
+    for record in &batch.0 {
+        // If it is lost, settling it says so.
+        let _ = record.extend(record.settings().lease);
+    }
+    Ok(std::mem::take(&mut batch.0))
+}
+
+fn widen_windows(member: &Member, records: usize) {
+    if member.batch_records.fetch_max(records, Ordering::AcqRel) < records {
+        for owned in member.partitions() {
+            owned.with_window(|window| window.widen(records));
+        }
+    }
+}

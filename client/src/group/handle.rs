@@ -1,0 +1,88 @@
+//! Watches and steers a group consumer from other tasks.
+
+use std::sync::{Arc, atomic::Ordering};
+
+use busbar_proto::ops;
+use futures::future::BoxFuture;
+
+use super::{member::Member, progress::GroupProgress, stats::GroupStats};
+use crate::{admin::Admin, error::ClientError, queue::Queue};
+
+/// A handle to a [`Worker`](crate::Worker) or a [`GroupConsumer`](crate::GroupConsumer), as for a health endpoint. Cheap
+/// to clone.
+///
+/// ```no_run
+/// # async fn example(billing: busbar_client::GroupHandle) -> Result<(), busbar_client::ClientError> {
+/// println!("{} done, {:?} to do", billing.stats().acked, billing.lag().await?);
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct GroupHandle {
+    pub(super) member: Arc<Member>,
+}
+
+impl GroupHandle {
+    /// This member's counters.
+    pub fn stats(&self) -> GroupStats {
+        self.member.counters.read()
+    }
+
+    /// This member's partitions, as topic and partition number. A worker of a queue has none.
+    pub fn assignment(&self) -> Vec<(String, u32)> {
+        let owned = self.member.partitions();
+        let mut partitions: Vec<_> = owned.iter().map(|it| (it.topic.to_string(), it.claim.partition.get())).collect();
+        partitions.sort();
+        partitions
+    }
+
+    /// Asks the brokers how many records the whole group has not done, as of its last commits. `None` if a partition's
+    /// leader does not respond.
+    ///
+    /// # Errors
+    /// No broker responds, or the principal may not describe the group.
+    pub async fn lag(&self) -> Result<Option<u64>, ClientError> {
+        self.ask_for_lag().await
+    }
+
+    fn ask_for_lag(&self) -> BoxFuture<'_, Result<Option<u64>, ClientError>> {
+        Box::pin(async move {
+            let cluster = self.member.cluster.clone();
+            let group = self.member.options.group.clone();
+            if self.member.options.is_queue {
+                let total = |it: &ops::QueueBacklog| it.waiting + it.leased + it.delayed + it.given_up;
+                let partitions = Queue::new(cluster, group).describe().await?.partitions;
+                return Ok(partitions.iter().map(|partition| partition.backlog.as_ref().map(total)).sum());
+            }
+            let partitions = Admin::new(cluster).describe_group(group).await?.partitions;
+            Ok(partitions.iter().map(|partition| GroupProgress::of(partition).lag).sum())
+        })
+    }
+
+    /// Delivers no further record until [`Self::resume`]. The member keeps its partitions, and running handlers go on.
+    pub fn pause(&self) {
+        self.member.is_paused.store(true, Ordering::Release);
+    }
+
+    /// Ends a pause.
+    pub fn resume(&self) {
+        self.member.is_paused.store(false, Ordering::Release);
+        self.member.inbox.wake();
+    }
+
+    /// Whether deliveries are paused.
+    pub fn is_paused(&self) -> bool {
+        self.member.is_paused.load(Ordering::Acquire)
+    }
+
+    /// Ends the deliveries for good. A worker then drains and returns. A consumer's `next` returns `None`, and it must
+    /// still be closed.
+    pub fn stop(&self) {
+        self.member.stopping.cancel();
+        self.member.inbox.wake();
+    }
+
+    /// Whether the member has neither been stopped nor failed.
+    pub fn is_running(&self) -> bool {
+        !(self.member.stopping.is_cancelled() || self.member.tasks.is_stopped() || self.member.fatal_error().is_some())
+    }
+}

@@ -1,0 +1,136 @@
+//! What a worker's handler takes and returns.
+
+use std::{error::Error, fmt, ops::Deref, sync::Arc, time::Duration};
+
+use crate::consumer::ConsumedRecord;
+
+/// One delivery of a record to a handler. The handler's result settles it. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Job {
+    record: Arc<ConsumedRecord>,
+    attempt: u32,
+    claim: u64,
+    last_failure: Option<Arc<str>>,
+}
+
+impl Job {
+    pub(crate) fn new(record: Arc<ConsumedRecord>, attempt: u32, claim: u64, last_failure: Option<Arc<str>>) -> Self {
+        Self { record, attempt, claim, last_failure }
+    }
+
+    /// See [`Received::attempt`](crate::Received::attempt).
+    pub fn attempt(&self) -> u32 {
+        self.attempt
+    }
+
+    /// See [`Received::claim`](crate::Received::claim).
+    pub fn claim(&self) -> u64 {
+        self.claim
+    }
+
+    /// See [`Received::last_failure`](crate::Received::last_failure).
+    pub fn last_failure(&self) -> Option<&str> {
+        self.last_failure.as_deref()
+    }
+}
+
+impl Deref for Job {
+    type Target = ConsumedRecord;
+
+    fn deref(&self) -> &ConsumedRecord {
+        &self.record
+    }
+}
+
+/// A handler's argument: a [`Job`], `Json<T>` with the feature `serde`, a pair of those, or a type of your own.
+pub trait FromJob: Sized {
+    /// Makes the argument.
+    ///
+    /// # Errors
+    /// The error settles the record, and the handler is not called.
+    fn from_job(job: &Job) -> Result<Self, HandlerError>;
+}
+
+impl FromJob for Job {
+    fn from_job(job: &Job) -> Result<Self, HandlerError> {
+        Ok(job.clone())
+    }
+}
+
+impl<A: FromJob, B: FromJob> FromJob for (A, B) {
+    fn from_job(job: &Job) -> Result<Self, HandlerError> {
+        Ok((A::from_job(job)?, B::from_job(job)?))
+    }
+}
+
+/// Why a handler has failed, and whether its record is tried again. `?` turns any other error into a retry.
+///
+/// ```
+/// use busbar_client::{HandlerError, Job};
+///
+/// async fn save(job: Job) -> Result<(), HandlerError> {
+///     let name = std::str::from_utf8(job.value()).map_err(HandlerError::reject)?; // a dead letter
+///     std::fs::metadata(name)?; // a retry
+///     Ok(())
+/// }
+/// ```
+// It is no `Error` itself, because that would conflict with the conversion from all errors.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HandlerError {
+    pub(super) remedy: Remedy,
+    pub(super) reason: Arc<str>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Remedy {
+    /// `None` stands for the backoff.
+    Retry(Option<Duration>),
+    Reject,
+}
+
+impl HandlerError {
+    /// The record is delivered again after a backoff. After its last delivery it becomes a dead letter.
+    pub fn retry(reason: impl fmt::Display) -> Self {
+        Self { remedy: Remedy::Retry(None), reason: reason.to_string().into() }
+    }
+
+    /// Like [`Self::retry`], with this delay in place of the backoff.
+    pub fn retry_after(delay: Duration, reason: impl fmt::Display) -> Self {
+        Self { remedy: Remedy::Retry(Some(delay)), reason: reason.to_string().into() }
+    }
+
+    /// The record can never be handled, and becomes a dead letter now.
+    pub fn reject(reason: impl fmt::Display) -> Self {
+        Self { remedy: Remedy::Reject, reason: reason.to_string().into() }
+    }
+
+    /// Whether it is from [`Self::reject`].
+    pub fn is_reject(&self) -> bool {
+        self.remedy == Remedy::Reject
+    }
+
+    /// The text that a dead letter would have.
+    pub fn reason(&self) -> &str {
+        &self.reason
+    }
+}
+
+impl fmt::Display for HandlerError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.reason)
+    }
+}
+
+impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for HandlerError {
+    fn from(error: E) -> Self {
+        let error: Box<dyn Error + Send + Sync> = error.into();
+        let mut reason = error.to_string();
+        for cause in std::iter::successors(error.source(), |&cause| cause.source()).map(ToString::to_string) {
+            // Some errors quote their source.
+            if !reason.contains(&cause) {
+                reason = format!("{reason}: {cause}");
+            }
+        }
+        Self::retry(reason)
+    }
+}

@@ -1,0 +1,72 @@
+//! The handlers that run at one time, for a worker and for `for_each_concurrent`.
+
+use std::sync::{Arc, atomic::Ordering};
+
+use futures::{StreamExt as _, stream::FuturesUnordered};
+
+use super::{consumer::GroupConsumer, error::GroupError, member::Member, received::Received};
+
+/// Dropping it cancels the handlers. That is not their records' fault, so it uses up no delivery.
+pub(super) struct Running<F> {
+    member: Arc<Member>,
+    handlers: FuturesUnordered<F>,
+}
+
+impl<F: Future<Output = ()>> Running<F> {
+    pub(super) fn new(member: Arc<Member>) -> Self {
+        Self { member, handlers: FuturesUnordered::new() }
+    }
+
+    pub(super) fn push(&mut self, handler: F) {
+        self.handlers.push(handler);
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.handlers.len()
+    }
+
+    /// Waits until a handler ends. `None` if there is none. Cancel safe.
+    pub(super) async fn next(&mut self) -> Option<()> {
+        self.handlers.next().await
+    }
+
+    /// Waits until all have ended. Cancel safe.
+    pub(super) async fn finish(&mut self) {
+        while self.next().await.is_some() {}
+    }
+}
+
+impl<F> Drop for Running<F> {
+    fn drop(&mut self) {
+        self.member.is_cancelling.store(true, Ordering::Release);
+        self.handlers.clear();
+        self.member.is_cancelling.store(false, Ordering::Release);
+    }
+}
+
+/// See [`GroupConsumer::for_each_concurrent`].
+pub(super) async fn for_each<F: Future<Output = ()>>(
+    consumer: &mut GroupConsumer,
+    limit: usize,
+    handle: impl Fn(Received) -> F,
+) -> Result<(), GroupError> {
+    consumer.enable_key_order();
+    let member = consumer.handle().member;
+    let renewal_time = member.options.revoke_timeouts.renewed;
+    let mut running = Running::new(member);
+    let ended = loop {
+        let has_room = running.count() < limit;
+        let next = tokio::select! {
+            biased;
+            Some(()) = running.next() => continue,
+            next = consumer.next(), if has_room => next,
+        };
+        match next {
+            Ok(Some(record)) => running.push(record.renewal().beside(renewal_time, handle(record))),
+            Ok(None) => break Ok(()),
+            Err(error) => break Err(error),
+        }
+    };
+    running.finish().await;
+    ended
+}

@@ -1,0 +1,272 @@
+//! Runs a handler for each record of a group or a queue, and settles the record by its result.
+//!
+//! Invariant: a record is settled only after its handler has ended, so no two handlers run for one key. The exception is
+//! a handler that blocks its thread, and so can't be cancelled.
+
+use std::{any::Any, pin::pin, sync::Arc, time::Duration};
+
+use futures::{FutureExt as _, future::BoxFuture};
+use tokio::task::JoinError;
+use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
+
+use super::{
+    builder::GroupBuilder,
+    consumer::GroupConsumer,
+    error::GroupError,
+    handle::GroupHandle,
+    handler::{FromJob, HandlerError, Job},
+    received::Received,
+    renewal::LeaseEnd,
+    running::Running,
+};
+use crate::{
+    error::{ClientError, ConsumeError},
+    runtime::{env::FAR, task::spawn_handler},
+};
+
+/// How long a cancelled handler gets to reach its next await.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause after a partition could not be read.
+const READ_ERROR_PAUSE: Duration = Duration::from_millis(200);
+
+type Handler = dyn Fn(Job) -> BoxFuture<'static, Result<(), HandlerError>> + Send + Sync;
+
+#[derive(Clone, Copy, Debug)]
+struct Options {
+    concurrency: usize,
+    handler_timeout: Duration,
+    drain_timeout: Duration,
+}
+
+/// Configures and creates a [`Worker`]; see [`GroupBuilder::worker`].
+#[derive(Clone, Debug)]
+#[must_use = "a builder does nothing until build() is called"]
+pub struct WorkerBuilder {
+    group: GroupBuilder,
+    options: Options,
+}
+
+impl WorkerBuilder {
+    pub(super) fn new(group: GroupBuilder) -> Self {
+        let handler_timeout = Duration::from_secs(300);
+        Self { group, options: Options { concurrency: 1, handler_timeout, drain_timeout: Duration::from_secs(20) } }
+    }
+
+    /// Sets how many handlers run at once. Records with the same key are handled in order all the same; in a queue, that
+    /// takes its setting `busbar.key.order`. Default 1.
+    pub fn concurrency(mut self, handlers: usize) -> Self {
+        self.options.concurrency = handlers;
+        self
+    }
+
+    /// Sets how long a record's lease is renewed. Its handler is then cancelled, and the delivery has failed. A policy's
+    /// lease replaces this. Default 5 min.
+    pub fn handler_timeout(mut self, timeout: Duration) -> Self {
+        self.options.handler_timeout = timeout.min(FAR);
+        self
+    }
+
+    /// Sets how long a stop waits for the running handlers. The rest are cancelled, which uses up no delivery. Default
+    /// 20 s, which leaves time to commit within the 30 s that Kubernetes gives a pod.
+    pub fn drain_timeout(mut self, timeout: Duration) -> Self {
+        self.options.drain_timeout = timeout.min(FAR);
+        self
+    }
+
+    /// Joins the group.
+    ///
+    /// # Errors
+    /// As [`GroupBuilder::build`].
+    pub async fn build(self) -> Result<Worker, ClientError> {
+        let Self { group, options } = self;
+        let zero = |option, rule| Err(ClientError::InvalidOption { option, found: "0".to_owned(), rule });
+        if options.concurrency == 0 {
+            return zero("concurrency", "at least 1");
+        }
+        if options.handler_timeout.is_zero() {
+            return zero("handler_timeout", "above 0");
+        }
+        // A rebalance must not give a record away while its handler runs.
+        let consumer = group.waiting_for_handlers(options.handler_timeout + 2 * CANCEL_TIMEOUT).build().await?;
+        Ok(Worker { consumer, options })
+    }
+}
+
+/// Runs a handler for the records of a group or a queue.
+///
+/// It renews the leases, keeps each key in order, turns a panic into a failed delivery, and drains when it is stopped.
+/// Outages and rebalances do not end it.
+///
+/// ```no_run
+/// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// use busbar_client::{HandlerError, Job};
+///
+/// async fn charge(order: Job) -> Result<(), HandlerError> {
+///     println!("{:?} pays {:?}", order.key(), order.value());
+///     Ok(())
+/// }
+///
+/// let worker = client.group("billing").topics(["orders"]).worker().concurrency(16).build().await?;
+/// worker.run(charge, tokio::signal::ctrl_c()).await?;
+/// # Ok(()) }
+/// ```
+#[derive(Debug)]
+#[must_use = "a worker does nothing until run() is called"]
+pub struct Worker {
+    consumer: GroupConsumer,
+    options: Options,
+}
+
+impl Worker {
+    /// A handle for other tasks: counters, lag, the assignment, pause, resume and stop.
+    pub fn handle(&self) -> GroupHandle {
+        self.consumer.handle()
+    }
+
+    /// Handles records until `stop` completes or [`GroupHandle::stop`] is called. It then waits for the running
+    /// handlers, commits, and leaves the group. Each handler is a task of its own.
+    ///
+    /// Dropping the future is like a crash, so don't put it into a `select!` with the signal.
+    ///
+    /// # Errors
+    /// The member was fenced or refused, or its last acknowledgements could not be committed.
+    pub async fn run<A, F>(
+        self,
+        handler: impl Fn(A) -> F + Send + Sync + 'static,
+        stop: impl Future + Send,
+    ) -> Result<(), GroupError>
+    where
+        A: FromJob,
+        F: Future<Output = Result<(), HandlerError>> + Send + 'static,
+    {
+        let decoding = move |job: Job| match A::from_job(&job) {
+            Ok(argument) => handler(argument).boxed(),
+            Err(error) => std::future::ready(Err(error)).boxed(),
+        };
+        self.run_boxed(Arc::new(decoding), stop.map(drop).boxed()).await
+    }
+
+    fn run_boxed(mut self, handler: Arc<Handler>, stop: BoxFuture<'_, ()>) -> BoxFuture<'_, Result<(), GroupError>> {
+        Box::pin(async move {
+            let worked = self.work(&handler, stop).await;
+            worked.and(self.consumer.close().await)
+        })
+    }
+
+    async fn work(&mut self, handler: &Arc<Handler>, mut stop: BoxFuture<'_, ()>) -> Result<(), GroupError> {
+        let Options { concurrency, handler_timeout, drain_timeout } = self.options;
+        let member = self.handle().member;
+        let give_up = CancellationToken::new();
+        let mut running = Running::new(member.clone());
+        let mut stopping = pin!(member.stopping.cancelled());
+        let mut resume_at = None;
+        self.consumer.enable_key_order();
+        let ended = loop {
+            let has_room = running.count() < concurrency;
+            let next = async {
+                if let Some(at) = resume_at {
+                    tokio::time::sleep_until(at).await;
+                }
+                self.consumer.next().await
+            };
+            let next = tokio::select! {
+                biased;
+                () = &mut stop => break Ok(()),
+                () = &mut stopping => break Ok(()),
+                Some(()) = running.next() => continue,
+                next = next, if has_room => next,
+            };
+            resume_at = None;
+            match next {
+                Ok(Some(record)) => running.push(supervise(record, handler.clone(), handler_timeout, &give_up)),
+                Ok(None) => break Ok(()),
+                // The other partitions are still read.
+                Err(GroupError::Consume(error)) if !is_denial(&error) => {
+                    tracing::warn!(group = member.options.group, %error, "a partition can't be read; retrying");
+                    resume_at = Some(member.cluster.env.now() + READ_ERROR_PAUSE);
+                }
+                Err(error) => break Err(error),
+            }
+        };
+        member.stopping.cancel();
+        self.consumer.begin_closing();
+        if tokio::time::timeout(drain_timeout, running.finish()).await.is_err() {
+            let handlers = running.count();
+            tracing::warn!(group = member.options.group, handlers, ?drain_timeout, "the stop cancels handlers");
+            give_up.cancel();
+            running.finish().await;
+        }
+        ended
+    }
+}
+
+fn is_denial(error: &ConsumeError) -> bool {
+    matches!(error, ConsumeError::Refused { refusal, .. } if refusal.denies_access())
+}
+
+/// Runs the handler for one record, and settles that.
+async fn supervise(record: Received, handler: Arc<Handler>, timeout: Duration, give_up: &CancellationToken) {
+    let outcome = record.process(run_handler(&record, handler, timeout, give_up)).await;
+    match outcome {
+        Ok(Ending::Handled) => record.done(),
+        Ok(Ending::Cancelled) => record.give_back(),
+        Err(error) => record.finish(Err(error)),
+    }
+}
+
+enum Ending {
+    Handled,
+    Cancelled,
+}
+
+async fn run_handler(
+    record: &Received,
+    handler: Arc<Handler>,
+    timeout: Duration,
+    give_up: &CancellationToken,
+) -> Result<Ending, HandlerError> {
+    let job = record.job();
+    // The call is inside the task, because decoding and a closure's own code can panic too.
+    let mut task = spawn_handler(async move { handler(job).await }.in_current_span());
+    let cause = match give_up.run_until_cancelled(record.keep_leased(timeout, &mut task)).await {
+        Some(Ok(ended)) => return result_of(record, ended),
+        Some(Err(lease_end)) => Some(lease_end),
+        None => None,
+    };
+    task.abort();
+    match tokio::time::timeout(CANCEL_TIMEOUT, task).await {
+        // It has finished just in time.
+        Ok(Ok(result)) => return result.map(|()| Ending::Handled),
+        Ok(Err(_)) => {}
+        Err(_) => tracing::error!(record = record.position(), "a handler blocks its thread, and can't be cancelled"),
+    }
+    match cause {
+        Some(LeaseEnd::Limit(limit)) => {
+            record.member.counters.timed_out.add(1);
+            Err(HandlerError::retry(format!("its handler was cancelled after {limit:?}")))
+        }
+        Some(LeaseEnd::Lost(error)) => {
+            tracing::warn!(%error, "a handler is cancelled, because its record is delivered again");
+            Ok(Ending::Cancelled)
+        }
+        None => Ok(Ending::Cancelled),
+    }
+}
+
+fn result_of(record: &Received, ended: Result<Result<(), HandlerError>, JoinError>) -> Result<Ending, HandlerError> {
+    match ended.map_err(JoinError::try_into_panic) {
+        Ok(result) => result.map(|()| Ending::Handled),
+        Err(Ok(panic)) => {
+            record.member.counters.panicked.add(1);
+            Err(HandlerError::retry(format!("its handler panicked: {}", text_of(&*panic))))
+        }
+        // The runtime is ending.
+        Err(Err(_)) => Ok(Ending::Cancelled),
+    }
+}
+
+fn text_of(panic: &(dyn Any + Send)) -> &str {
+    let formatted = panic.downcast_ref::<String>().map(String::as_str);
+    formatted.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("without a message")
+}

@@ -1,0 +1,102 @@
+//! Records for a handler's unit test, without a cluster.
+//!
+//! ```
+//! use busbar_client::{HandlerError, Job, Record, testing::TestRecord};
+//!
+//! async fn charge(order: Job) -> Result<(), HandlerError> {
+//!     if order.value().is_empty() { Err(HandlerError::reject("no amount")) } else { Ok(()) }
+//! }
+//!
+//! # #[tokio::main] async fn main() {
+//! let order = TestRecord::new(Record::new("").key("customer-7")).attempt(2);
+//! assert!(order.handle(charge).await.is_err_and(|error| error.is_reject()));
+//! # }
+//! ```
+
+use std::sync::Arc;
+
+use busbar_proto::{
+    Offset, PartitionId,
+    batch::{self, BatchBuilder, BatchOptions, ProducerState},
+    filter::{DigestBuilder, DigestNames},
+};
+
+use crate::{ConsumedRecord, FromJob, HandlerError, Job, Record, record::push_record};
+
+/// A record as if it had been stored and delivered: by default for the first time, from offset 0 of the topic `test`.
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct TestRecord {
+    record: Record,
+    topic: String,
+    offset: u64,
+    attempt: u32,
+}
+
+impl TestRecord {
+    /// Takes the key, value, headers, partition and timestamp from `record`.
+    pub fn new(record: impl Into<Record>) -> Self {
+        Self { record: record.into(), topic: "test".to_owned(), offset: 0, attempt: 1 }
+    }
+
+    /// Sets the topic.
+    pub fn topic(self, topic: impl Into<String>) -> Self {
+        Self { topic: topic.into(), ..self }
+    }
+
+    /// Sets the offset.
+    pub fn offset(self, offset: u64) -> Self {
+        Self { offset, ..self }
+    }
+
+    /// Sets the number of the delivery.
+    pub fn attempt(self, attempt: u32) -> Self {
+        Self { attempt, ..self }
+    }
+
+    /// The record as a consumer returns it.
+    ///
+    /// # Panics
+    /// It is too large for any batch.
+    pub fn consumed(self) -> ConsumedRecord {
+        let Self { mut record, topic, offset, .. } = self;
+        let timestamp_ms = record.timestamp_ms.unwrap_or_default();
+        record.write_schedule_headers(|| timestamp_ms);
+        let mut builder = BatchBuilder::new(BatchOptions::default());
+        push_record(&record, timestamp_ms, &mut builder, &mut DigestBuilder::new(DigestNames::default()))
+            .expect("the record fits into a batch");
+        let view = batch::records(builder.build(ProducerState::NONE)).ok().and_then(|mut all| all.next()?.ok());
+        let mut view = view.expect("a batch that was just built is valid");
+        view.offset = Offset::new(offset);
+        ConsumedRecord::new(topic.into(), PartitionId::new(record.partition.unwrap_or(0)), view)
+    }
+
+    /// The record as a worker gives it to a handler.
+    pub fn job(self) -> Job {
+        let attempt = self.attempt;
+        Job::new(Arc::new(self.consumed()), attempt, 0, None)
+    }
+
+    /// Calls a handler as a worker does, with the decoding of its argument.
+    ///
+    /// # Errors
+    /// Those of the decoding and the handler.
+    pub async fn handle<A: FromJob, F>(self, handler: impl FnOnce(A) -> F) -> Result<(), HandlerError>
+    where
+        F: Future<Output = Result<(), HandlerError>>,
+    {
+        handler(A::from_job(&self.job())?).await
+    }
+}
+
+impl From<Record> for ConsumedRecord {
+    fn from(record: Record) -> Self {
+        TestRecord::new(record).consumed()
+    }
+}
+
+impl From<Record> for Job {
+    fn from(record: Record) -> Self {
+        TestRecord::new(record).job()
+    }
+}

@@ -1,0 +1,139 @@
+//! Tests of what the client tells a program that uses it the obvious way, and of its small conveniences.
+
+use std::time::Duration;
+
+use busbar_client::{ClientError, ConnectionState, ConsumeError, GroupError, Reason, SendError, StartAt, TopicOptions};
+use futures::StreamExt as _;
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    fake::Cluster,
+    groups::{joined, member},
+    in_real_time, soon, until,
+};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+#[tokio::test(start_paused = true)]
+async fn flush_and_close_report_a_failure_that_nobody_has_read_once() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    let producer = client.producer("t").build().await.unwrap();
+    cluster.edit_all(|state| state.refuse_with = Some(Reason::InvalidArgument));
+    producer.send("read").await.unwrap().await.expect_err("it is refused");
+    producer.flush().await.expect("its failure was read");
+
+    let [read, unread] = ["a", "b"].map(|value| producer.try_send(value).unwrap());
+    drop(unread);
+    read.await.expect_err("it is refused");
+    until("both have failed", || producer.stats().failed == 3).await;
+    assert_eq!(producer.flush().await.map_err(|error| error.kind()), Err("INVALID_ARGUMENT"));
+    producer.flush().await.expect("the failure was reported");
+
+    drop(producer.send("unread").await.unwrap());
+    until("it has failed", || producer.stats().failed == 4).await;
+    producer.close().await.expect_err("a record is lost");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_waits_for_its_cluster_if_it_is_told_to() {
+    let cluster = Cluster::start(1);
+    cluster.kill(1);
+    cluster.builder().build().await.expect_err("it tries once");
+    let late = cluster.builder().wait_for_cluster(SECOND).build().await;
+    assert!(matches!(late, Err(ClientError::Unreachable { .. })), "{late:?}");
+    let start = async {
+        sleep(10 * SECOND).await;
+        cluster.restart(1);
+    };
+    let waiting = cluster.builder().wait_for_cluster(15 * SECOND).build();
+    let (connected, with_timeout, ()) =
+        tokio::join!(waiting, cluster.builder().connect_timeout(15 * SECOND).build(), start);
+    connected.and(with_timeout).expect("the broker has started in time");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_and_its_end_can_be_watched() {
+    let (cluster, client) = Cluster::with_topic(2).await;
+    let _consumer = joined(member(&client)).await;
+    let mut connection = client.connection();
+    cluster.kill(1);
+    timeout(10 * SECOND, connection.changed()).await.expect_err("one node responds");
+    cluster.kill(2);
+    let state = soon("the outage", connection.changed()).await;
+    assert!(
+        matches!(&state, Some(ConnectionState::Unreachable { cause, .. }) if cause.contains("127.0.0.1")),
+        "{state:?}"
+    );
+    cluster.restart(2);
+    assert_eq!(soon("its end", connection.changed()).await, Some(ConnectionState::Connected));
+}
+
+#[test]
+fn each_call_names_a_runtime_that_has_ended() {
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let (client, producer, delivery, mut consumer, mut group) = runtime().block_on(async {
+        let cluster = Cluster::on_tcp().await;
+        cluster.create("t", 1);
+        let client =
+            busbar_client::Client::builder().servers(cluster.servers()).without_environment().build().await.unwrap();
+        let producer = client.producer("t").build().await.unwrap();
+        let consumer = client.consumer("t").build().await.unwrap();
+        let group = member(&client).build().await.unwrap();
+        let delivery = producer.try_send("queued").unwrap();
+        (client, producer, delivery, consumer, group)
+    });
+    runtime().block_on(in_real_time("the calls", async {
+        assert!(delivery.await.unwrap_err().to_string().contains("runtime"));
+        assert_eq!(producer.send("later").await.err(), Some(SendError::RuntimeEnded));
+        assert!(matches!(consumer.next().await, Err(ConsumeError::RuntimeEnded)));
+        assert!(matches!(consumer.next().await, Ok(None)));
+        assert!(matches!(group.next().await, Err(GroupError::RuntimeEnded)));
+        assert!(matches!(group.close().await, Err(GroupError::RuntimeEnded)));
+        let listed = client.admin().list_topics().await;
+        assert!(matches!(listed, Err(ClientError::RuntimeEnded)), "{listed:?}");
+    }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_consumer_seeks_and_takes_batches_without_a_gap() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    cluster.fill(0, 4, 5);
+    let mut consumer = client.consumer("t").from(StartAt::Earliest).build().await.unwrap();
+    for start in [12, 3, 17] {
+        consumer.seek(0, start).unwrap();
+        let batch = soon("a batch", consumer.next_batch(2, SECOND)).await.unwrap();
+        assert!(batch.iter().map(|record| record.offset()).eq(start..start + 2));
+    }
+    timeout(SECOND, consumer.next_batch(10, 2 * SECOND)).await.expect_err("it waits for more");
+    assert_eq!(consumer.positions()[&0], 19);
+    assert!(consumer.seek(1, 0).is_err());
+    assert_eq!(soon("the stream", consumer.into_stream().next()).await.unwrap().unwrap().offset(), 19);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_topic_is_created_only_if_it_is_missing() {
+    let (_cluster, client) = Cluster::with_topic(1).await;
+    for (name, is_new) in [("t", false), ("new", true), ("new", false)] {
+        assert_eq!(client.ensure_topic(name, TopicOptions::default()).await.unwrap(), is_new, "{name}");
+    }
+}
+
+#[cfg(all(feature = "serde", feature = "testing"))]
+#[tokio::test]
+async fn a_test_record_is_decoded_as_a_delivered_one() {
+    use busbar_client::{Job, Json, Record, testing::TestRecord};
+
+    let key = String::from("k");
+    let record = Record::json(&[1, 2]).unwrap().key_from(&key).header_from("h", &key).partition(3);
+    let check = async |(job, Json(numbers)): (Job, Json<Vec<u8>>)| {
+        assert_eq!((numbers, job.partition(), job.offset(), job.attempt()), (vec![1, 2], 3, 7, 2));
+        assert!(job.key().is_some() && job.key() == job.header("h"));
+        Ok(())
+    };
+    TestRecord::new(record).offset(7).attempt(2).handle(check).await.unwrap();
+    let accept = async |_: Json<Option<u8>>| Ok(());
+    TestRecord::new(Record::tombstone("k")).handle(accept).await.unwrap();
+    TestRecord::new("\u{feff}1\r\n").handle(accept).await.unwrap();
+    let error = TestRecord::new("300").handle(accept).await.unwrap_err();
+    assert!(error.is_reject() && error.reason().contains("300"), "{error}");
+}
