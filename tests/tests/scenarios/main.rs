@@ -78,6 +78,7 @@ mod read_your_writes;
 mod readiness;
 mod reclaim;
 mod released;
+mod released_buckets;
 mod released_interface;
 mod remote_storage;
 mod remote_topics;

@@ -5,16 +5,19 @@
 
 use std::sync::Arc;
 
-use busbar_machine::remote::{Extent, Manifest, ObjectId, OffsetRange, Part};
+use busbar_machine::{
+    catalog::ObjectCheck,
+    remote::{Extent, Manifest, ObjectId, OffsetRange, Part},
+};
 use busbar_proto::{Offset, PartitionId, Reason, Refusal};
 use busbar_storage::{ReadError, ReadMode};
 
-use super::{RemoteError, committed_id};
+use super::{RemoteError, committed_id, first_state};
 use crate::{
     cluster::LocalNode,
     env::BucketError,
     partition::{PartitionSet, Replica},
-    remote::{DIVERGED, MANIFESTS, Tree},
+    remote::{DIVERGED, MANIFESTS, Tree, find_losses},
 };
 
 /// How many of the newest manifests in a directory are tried.
@@ -26,8 +29,8 @@ pub(super) async fn choose(node: &LocalNode, set: &Arc<PartitionSet>) -> Result<
     let Some(id) = committed_id(set) else { return Ok(empty(set, now_ms)) };
     let mut found = if_intact(Tree::open(set.remote().dir(), MANIFESTS, id).await)?;
     // The bucket's copy of a compacted log is right only together with the log's tombstone horizon.
-    if found.is_none() && !set.config().cleanup.compacts() {
-        found = substitute(set).await?;
+    if !set.config().cleanup.compacts() && (found.is_none() || has_diverged(set).await?) {
+        found = substitute(set, found).await?;
     }
     if found.is_none() {
         // This node may still have it in memory.
@@ -45,19 +48,39 @@ pub(super) async fn choose(node: &LocalNode, set: &Arc<PartitionSet>) -> Result<
     Ok(manifest)
 }
 
-/// Another manifest that has all records which are only in the bucket.
-async fn substitute(set: &Arc<PartitionSet>) -> Result<Option<Tree>, BucketError> {
+async fn has_diverged(set: &PartitionSet) -> Result<bool, BucketError> {
+    let was_taken_over = first_state(set, |state| state.lineage().take_overs() > 0);
+    Ok(was_taken_over && !set.remote().dir().join(DIVERGED).names::<ObjectId>().await?.is_empty())
+}
+
+/// The first manifest that has all records which are only in the bucket, and all its objects; failing that, the first
+/// with the records. A manifest whose PUT arrived late outlives the objects that another history has swept.
+async fn substitute(set: &Arc<PartitionSet>, committed: Option<Tree>) -> Result<Option<Tree>, BucketError> {
+    if let Some(tree) = &committed
+        && is_whole(tree).await?
+    {
+        return Ok(committed);
+    }
     let dir = set.remote().dir();
+    let mut damaged = committed;
     for subdir in [MANIFESTS, DIVERGED] {
         for id in dir.join(subdir).names::<ObjectId>().await?.into_iter().rev().take(CANDIDATES_MAX) {
             let Some(tree) = if_intact(Tree::open(dir, subdir, id).await)? else { continue };
             let is_own = subdir == MANIFESTS;
-            if has_remote_only(set, tree.manifest()) && (is_own || shares_history(set, &tree).await?) {
+            if !(has_remote_only(set, tree.manifest()) && (is_own || shares_history(set, &tree).await?)) {
+                continue;
+            }
+            if is_whole(&tree).await? {
                 return Ok(Some(tree));
             }
+            damaged.get_or_insert(tree);
         }
     }
-    Ok(None)
+    Ok(damaged)
+}
+
+async fn is_whole(tree: &Tree) -> Result<bool, BucketError> {
+    Ok(find_losses(tree, ObjectCheck::Sizes).await?.is_empty())
 }
 
 fn has_remote_only(set: &Arc<PartitionSet>, manifest: &Manifest) -> bool {

@@ -146,7 +146,7 @@ async fn old_disks_leave_the_bucket_alone_and_keep_the_other_history_after_a_tak
     let advises = |why: &String| why.contains("take-over-bucket");
     until("it has stopped", || is_stopped(&world) && world.status().failures.values().any(advises)).await;
     assert!(*world.bucket.objects.lock() == before && world.replicas()[0].remote_only().end.get() == 4);
-    assert!(world.status().awaits_take_over);
+    until("readers are told", || world.status().awaits_take_over).await;
 
     assert!(!world.node.broker().restores.take_over(&CONTEXT, false).await.unwrap().other_history.is_empty());
     world.wait_until_only_remote().await;
@@ -161,7 +161,7 @@ async fn old_disks_leave_the_bucket_alone_and_keep_the_other_history_after_a_tak
 
 #[tokio::test]
 async fn records_that_another_history_has_merged_with_its_own_are_copied_out() {
-    let world = World::tiered(1).await;
+    let world = World::start(1, TopicConfig { remote: TIERED, ..TopicConfig::default() }, 64 << 10).await;
     world.publish(0..1).await;
     world.wait_until_only_remote().await;
     let bytes = || world.status().bytes;
@@ -169,19 +169,25 @@ async fn records_that_another_history_has_merged_with_its_own_are_copied_out() {
     let bytes = bytes();
     let [object] = &world.paths("/objects/")[..] else { panic!("{:?}", world.paths("/")) };
     let object = object.clone();
+    let manifest = world.paths("/manifests/").pop().unwrap();
+    let manifest = world.bucket.objects.lock().get_key_value(&manifest).map(|(path, it)| (path.clone(), it.clone()));
     let (world, old) = back_up(world).await;
-    while !world.paths(&object).is_empty() {
-        send(&world.replicas()[0], 1, "", Some("lost")).await.await.unwrap().unwrap();
+    // Sixteen objects are merged.
+    for _ in 0..15 {
+        send(&world.replicas()[0], 1, "", Some("lost record")).await.await.unwrap().unwrap();
         world.wait_until_only_remote().await;
     }
+    until("the first object is swept", || world.paths(&object).is_empty()).await;
     world.node.shutdown().await;
+    // A repeated PUT arrives late, when its object is swept.
+    world.bucket.objects.lock().extend(manifest);
 
     let world = World::open(old, world.config, world.buckets).await.leading().await;
     until("it has stopped", || is_stopped(&world)).await;
     world.node.broker().restores.take_over(&CONTEXT, false).await.unwrap();
     until("its records count again", || !world.paths("/diverged/").is_empty() && world.status().bytes == bytes).await;
     world.bucket.objects.lock().retain(|path, _| !path.contains("/diverged/"));
-    until("the other history is erased", || !world.bucket_has("lost")).await;
+    until("the other history is erased", || !world.bucket_has("lost record")).await;
     assert_has(&world.replicas()[0], 0..1).await;
     world.node.shutdown().await;
 }
