@@ -23,9 +23,6 @@ pub enum SendError {
     /// The producer is closed.
     #[error("the producer is closed")]
     Closed,
-    /// The tokio runtime that created the client has ended, and the producer's tasks with it.
-    #[error("{RUNTIME_ENDED}")]
-    RuntimeEnded,
     /// Another instance has taken this producer's name, so this instance has stopped.
     #[error("this producer is fenced: {}", .refusal.message)]
     Fenced {
@@ -77,6 +74,9 @@ pub enum SendError {
         /// The cause.
         refusal: Refusal,
     },
+    /// The tokio runtime that created the client has ended, and the producer's tasks with it.
+    #[error("{RUNTIME_ENDED}")]
+    RuntimeEnded,
 }
 
 /// `try_send` did not accept the record.
