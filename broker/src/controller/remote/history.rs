@@ -1,8 +1,8 @@
 //! Tells this history's objects from those of another: a copy of the cluster, or the past that old disks have lost.
 //!
 //! Each directory has one Raft group that announces its names ([`Lineage`]). A writer looks for unannounced ones before
-//! it begins, before it relies on a manifest, and before it deletes. Whoever finds one stops the whole cluster through
-//! the catalog. See decision 0057.
+//! it begins, before it relies on a manifest, and before it deletes. A node that finds one stops the whole cluster
+//! through the catalog. See decision 0057.
 
 use std::{fmt::Display, str::FromStr, time::Duration};
 

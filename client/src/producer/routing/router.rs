@@ -28,11 +28,9 @@ use super::{
 use crate::{
     Reason, Refusal,
     cluster::policies::ClientPolicies,
-    producer::outcome::AbortReason,
-    producer::{ProducerBuilder, core::Core},
+    producer::{ProducerBuilder, core::Core, outcome::AbortReason},
     record::Record,
-    runtime::task::Kind,
-    runtime::task::RUNTIME_ENDED,
+    runtime::task::{Kind, RUNTIME_ENDED},
 };
 
 /// How long `close` waits for shadow copies after the application's records have their outcomes.

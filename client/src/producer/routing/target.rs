@@ -15,8 +15,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
     error::ClientError,
-    producer::outcome::AbortReason,
-    producer::{ProducerBuilder, core::Core},
+    producer::{ProducerBuilder, core::Core, outcome::AbortReason},
     resilience::RETRY_BACKOFF,
     runtime::task::Kind,
 };
