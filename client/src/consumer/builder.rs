@@ -172,6 +172,7 @@ impl ConsumerBuilder {
                 core,
                 items: VecDeque::new(),
                 reading: None,
+                deferred: None,
                 unread: VecDeque::new(),
                 filtered: 0,
                 since_ms,

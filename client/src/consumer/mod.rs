@@ -86,6 +86,8 @@ pub struct Consumer {
     reading: Option<Reading>,
     /// The records of a call of `next_batch` that did not return them.
     unread: VecDeque<ConsumedRecord>,
+    /// The error that has ended the last call of `next_batch` early.
+    deferred: Option<ConsumeError>,
     /// Records received that the filter does not match.
     filtered: u64,
     /// Partitions that start at a timestamp, until a record that new arrives. The first batch may hold older records.
@@ -182,7 +184,7 @@ impl Consumer {
     /// Cancel safe: the records so far are returned by the next call.
     ///
     /// # Errors
-    /// As [`Self::next`]. The records so far are then returned by the next call, too.
+    /// As [`Self::next`]. An error after the first record ends the batch, and the next call returns it.
     pub async fn next_batch(
         &mut self,
         records_max: usize,
@@ -192,12 +194,19 @@ impl Consumer {
         batch.records.extend(batch.consumer.next().await?);
         let deadline = batch.consumer.core.cluster.env.now() + wait.min(FAR);
         while (1..records_max).contains(&batch.records.len()) {
-            let next = match batch.consumer.try_next()? {
-                None => tokio::time::timeout_at(deadline, batch.consumer.next()).await.unwrap_or(Ok(None))?,
+            let next = match batch.consumer.try_next() {
+                Ok(None) => tokio::time::timeout_at(deadline, batch.consumer.next()).await.unwrap_or(Ok(None)),
                 ready => ready,
             };
-            let Some(record) = next else { break };
-            batch.records.push(record);
+            match next {
+                Ok(Some(record)) => batch.records.push(record),
+                Ok(None) => break,
+                // If the records went back instead, a partition that keeps failing would hold up the others.
+                Err(error) => {
+                    batch.consumer.deferred = Some(error);
+                    break;
+                }
+            }
         }
         Ok(std::mem::take(&mut batch.records))
     }
@@ -223,6 +232,7 @@ impl Consumer {
             self.close_batch();
         }
         self.unread.retain(|record| record.partition() != partition);
+        self.deferred.take_if(|error| error.partition() == Some(partition));
         self.since_ms.remove(&id);
         self.restart_at(id, Offset::new(offset), Duration::ZERO);
         Ok(())
@@ -340,6 +350,9 @@ impl Consumer {
 
     /// The next record of the open batch. Closes the batch at its end.
     fn next_of_batch(&mut self) -> Option<Result<ConsumedRecord, ConsumeError>> {
+        if let Some(error) = self.deferred.take() {
+            return Some(Err(error));
+        }
         if let Some(record) = self.unread.pop_front() {
             return Some(Ok(record));
         }

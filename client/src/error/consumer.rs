@@ -72,6 +72,15 @@ pub enum ConsumeError {
 }
 
 impl ConsumeError {
+    pub(crate) fn partition(&self) -> Option<u32> {
+        match self {
+            Self::Refused { partition, .. } | Self::Corrupt { partition, .. } | Self::Undecodable { partition, .. } => {
+                Some(*partition)
+            }
+            Self::RuntimeEnded => None,
+        }
+    }
+
     pub(crate) fn undecodable(topic: &str, partition: PartitionId, offsets: Range<Offset>, fault: &BatchError) -> Self {
         let (offset, next_offset, fault) = (offsets.start.get(), offsets.end.get(), fault.to_string());
         Self::Undecodable { topic: topic.to_owned(), partition: partition.get(), offset, next_offset, fault }

@@ -149,17 +149,13 @@ pub(crate) struct Completion {
 }
 
 impl Completion {
-    pub(super) fn error(&self) -> Option<&DeliveryError> {
-        self.outcome.get()?.as_ref().err()
-    }
-
     pub(super) fn reads(&self) -> u32 {
         self.reads.load(Ordering::Relaxed)
     }
 
-    /// Whether all its deliveries were dropped unread.
+    /// Whether all its deliveries were dropped. Call it before the outcome is set.
     pub(super) fn is_abandoned(self: &Arc<Self>) -> bool {
-        Arc::strong_count(self) == 1 && self.reads() == 0
+        Arc::strong_count(self) == 1
     }
 
     /// Sets the outcome and wakes all waiters. A second outcome is ignored.

@@ -116,7 +116,8 @@ impl Core {
         queue_options: QueueOptions,
         parent: Option<&Self>,
     ) -> Arc<Self> {
-        let queue = |partition| Mutex::new(PartitionQueue::new(topic.name.clone(), partition, queue_options.clone()));
+        let unseen = parent.map(|parent| parent.unseen.clone()).unwrap_or_default();
+        let queue = |partition| Mutex::new(new_queue(&topic, partition, queue_options.clone(), options.role, &unseen));
         let partitions = topic.view().partitions();
         let first = PartitionId::new((cluster.env.random() % u64::from(partitions)) as u32);
         let (buffer, counters) = match parent.filter(|_| options.role != Role::Shadow) {
@@ -129,8 +130,8 @@ impl Core {
             pacer: Pacer::new(&queue_options),
             counters,
             effects: parent.map(|parent| parent.effects.clone()).unwrap_or_default(),
-            unseen: parent.map(|parent| parent.unseen.clone()).unwrap_or_default(),
             queues: PartitionTable::new(partitions, queue),
+            unseen,
             queue_options: Mutex::new(queue_options),
             key_routing: KeyRouting::new(partitions),
             batch_bytes_max: AtomicUsize::new(options.batch_bytes_max),
@@ -163,7 +164,7 @@ impl Core {
             self.scheduler.grow(partitions);
             self.queues.grow(partitions, |partition| {
                 let options = QueueOptions { now, ..options.clone() };
-                let mut queue = PartitionQueue::new(self.topic.name.clone(), partition, options);
+                let mut queue = new_queue(&self.topic, partition, options, self.options.role, &self.unseen);
                 queue.limit(self.options.batch_bytes.min(limit), limit, now);
                 Mutex::new(queue)
             });
@@ -458,13 +459,20 @@ impl Core {
             }
             self.buffer.space.add_permits(finished.held_bytes);
             self.pacer.finished(finished.held_bytes);
-            // A transaction reports its own failures, and those of copies are counted.
-            let must_be_seen =
-                finished.outcome.is_err() && !matches!(self.options.role, Role::Shadow | Role::Transactional);
             finished.completion.resolve(finished.outcome);
-            if must_be_seen {
-                self.unseen.add(finished.completion, finished.records, self.cluster.env.now());
-            }
         }
     }
+}
+
+fn new_queue(
+    topic: &TopicWatch,
+    partition: PartitionId,
+    options: QueueOptions,
+    role: Role,
+    unseen: &Arc<UnseenFailures>,
+) -> PartitionQueue {
+    let mut queue = PartitionQueue::new(topic.name.clone(), partition, options);
+    // A transaction reports its own failures, and those of copies are counted.
+    queue.unseen = (!matches!(role, Role::Shadow | Role::Transactional)).then(|| unseen.clone());
+    queue
 }

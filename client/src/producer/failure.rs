@@ -110,7 +110,11 @@ impl Failures<'_> {
         if let Some((refusal, named)) = error.refusal_mut().zip(named) {
             refusal.message += &named;
         }
-        let (partition, outcome) = (queue.partition, Err(error));
+        if let Some(unseen) = &queue.unseen {
+            unseen.add(&completion, records, &error, clock.now);
+        }
+        let partition = queue.partition;
+        let outcome = Err(error);
         FinishedBatch { partition, latency: None, retried: false, completion, outcome, held_bytes, records }
     }
 
@@ -128,7 +132,10 @@ impl Failures<'_> {
             (Some(last), None, _) => format!("last: {last}"),
             (None, _, None) => "no leader is known; `busbar cluster status` shows why".to_owned(),
             (None, _, Some(_)) if !self.queue.held_by.is_empty() => HELD_BY_POLICY.to_owned(),
-            (None, _, Some(node)) => format!("its leader, node {node}, is slow; raise {advice} or send less"),
+            (None, _, Some(node)) => format!(
+                "its leader, node {node}, has not responded; if `busbar cluster status` shows that it has a quorum, \
+                 raise {advice} or send less"
+            ),
         };
         self.late(&format!("not {done} within the delivery timeout"), why)
     }

@@ -22,6 +22,7 @@ use crate::{
         sealed::SealedBatch,
         send_slots::SlotState,
         send_state::SendState,
+        unseen::UnseenFailures,
         window::{AttemptId, Deadlines, Entry, Identity, RefusalAction, StreamId, Window},
     },
     resilience::{
@@ -70,6 +71,8 @@ pub(crate) struct PartitionQueue {
     pub(crate) next_identity: Option<Identity>,
     /// The request that fences them is in progress.
     pub(crate) is_fencing: bool,
+    /// Where failed batches are noted; `None` if they are reported in another way.
+    pub(crate) unseen: Option<Arc<UnseenFailures>>,
 }
 
 /// The time and a random number: all the outside input that a queue operation needs.
@@ -126,6 +129,7 @@ impl PartitionQueue {
             last: None,
             next_identity: None,
             is_fencing: false,
+            unseen: None,
         }
     }
 

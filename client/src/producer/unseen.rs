@@ -1,4 +1,7 @@
 //! The failed records whose deliveries nobody has read. `flush` and `close` report them, and a drop logs them.
+//!
+//! Invariant: a failed batch is noted under the lock of the queue that it leaves, before its deliveries resolve. So a
+//! flush finds it either in that queue or here.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -20,21 +23,28 @@ pub(super) struct Unseen {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct UnseenFailures(Mutex<State>);
+pub(crate) struct UnseenFailures(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// Each with its number of records.
-    batches: VecDeque<(Arc<Completion>, u32)>,
+    batches: VecDeque<FailedBatch>,
     older: Option<Unseen>,
     warned_at: Option<Instant>,
 }
 
+#[derive(Debug)]
+struct FailedBatch {
+    completion: Arc<Completion>,
+    records: u32,
+    /// The completion may not have it yet.
+    error: DeliveryError,
+}
+
 impl State {
-    fn fold(&mut self, (completion, records): (Arc<Completion>, u32)) {
+    fn fold(&mut self, FailedBatch { completion, records, error }: FailedBatch) {
         let unread = u64::from(records.saturating_sub(completion.reads()));
-        if let Some(error) = completion.error().filter(|_| unread > 0) {
-            self.older.get_or_insert_with(|| Unseen { records: 0, first: error.clone() }).records += unread;
+        if unread > 0 {
+            self.older.get_or_insert(Unseen { records: 0, first: error }).records += unread;
         }
     }
 }
@@ -42,15 +52,15 @@ impl State {
 impl UnseenFailures {
     /// Notes a batch that has failed. If no delivery is left to tell of that, it also warns, because a service may never
     /// flush.
-    pub(super) fn add(&self, completion: Arc<Completion>, records: u32, now: Instant) {
+    pub(super) fn add(&self, completion: &Arc<Completion>, records: u32, error: &DeliveryError, now: Instant) {
         let mut state = self.0.lock();
         let may_warn = state.warned_at.is_none_or(|at| at + WARNING_INTERVAL <= now);
-        if let Some(error) = completion.error().filter(|_| may_warn && completion.is_abandoned()) {
+        if may_warn && completion.is_abandoned() {
             state.warned_at = Some(now);
             let topic = error.report().topic();
             tracing::warn!(topic, records, %error, "records have failed, and their deliveries were dropped");
         }
-        state.batches.push_back((completion, records));
+        state.batches.push_back(FailedBatch { completion: completion.clone(), records, error: error.clone() });
         if state.batches.len() > BATCHES_MAX
             && let Some(oldest) = state.batches.pop_front()
         {

@@ -1,9 +1,16 @@
 //! Tests of what the client tells a program that uses it the obvious way, and of its small conveniences.
 
-use std::time::Duration;
+use std::{
+    pin::pin,
+    sync::{Arc, OnceLock},
+    task::{Context, Wake, Waker},
+    time::Duration,
+};
 
-use busbar_client::{ClientError, ConnectionState, ConsumeError, GroupError, Reason, SendError, StartAt, TopicOptions};
-use futures::StreamExt as _;
+use busbar_client::{
+    ClientError, ConnectionState, ConsumeError, GroupError, OnLoss, Producer, Reason, SendError, StartAt, TopicOptions,
+};
+use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -32,6 +39,40 @@ async fn flush_and_close_report_a_failure_that_nobody_has_read_once() {
     drop(producer.send("unread").await.unwrap());
     until("it has failed", || producer.stats().failed == 4).await;
     producer.close().await.expect_err("a record is lost");
+}
+
+/// Flushes in the moment when a delivery resolves, as another thread could.
+struct FlushOnWake {
+    producer: Producer,
+    has_failed: OnceLock<Option<bool>>,
+}
+
+impl Wake for FlushOnWake {
+    fn wake(self: Arc<Self>) {
+        self.has_failed.get_or_init(|| self.producer.flush().now_or_never().map(|flushed| flushed.is_err()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_flush_reports_a_batch_that_is_just_failing_and_the_next_one_does_not() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    let producer = client.producer("t").build().await.unwrap();
+    cluster.edit_all(|state| state.refuse_with = Some(Reason::InvalidArgument));
+    let flusher = Arc::new(FlushOnWake { producer: producer.clone(), has_failed: OnceLock::new() });
+    let mut unread = pin!(producer.try_send("unread").unwrap());
+    assert!(unread.as_mut().poll(&mut Context::from_waker(&Waker::from(flusher.clone()))).is_pending());
+    until("it has failed", || flusher.has_failed.get().is_some()).await;
+    assert_eq!(flusher.has_failed.get(), Some(&Some(true)));
+    producer.flush().await.expect("the failure was reported");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_timeout_at_a_silent_leader_names_the_quorum() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    let producer = client.producer("t").delivery_timeout(SECOND).build().await.unwrap();
+    cluster.edit_all(|state| state.held = true);
+    let error = producer.send("held").await.unwrap().await.unwrap_err().to_string();
+    assert!(error.contains("node 1, has not responded") && error.contains("quorum"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -108,6 +149,32 @@ async fn a_consumer_seeks_and_takes_batches_without_a_gap() {
     assert_eq!(consumer.positions()[&0], 19);
     assert!(consumer.seek(1, 0).is_err());
     assert_eq!(soon("the stream", consumer.into_stream().next()).await.unwrap().unwrap().offset(), 19);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_partition_that_keeps_failing_holds_up_no_batch_of_another() {
+    let (cluster, client) = Cluster::with_topic(2).await;
+    cluster.fill(0, 1, 5);
+    cluster.fill(1, 1, 5);
+    cluster.edit(1, |partition| partition.log.start = 3);
+    let mut consumer = client.consumer("t").from(StartAt::Offset(0)).on_loss(OnLoss::Fail).build().await.unwrap();
+    let long = 3600 * SECOND;
+    let mut errors = 0;
+    let batch = loop {
+        match soon("a batch", consumer.next_batch(100, long)).await {
+            Ok(batch) => break batch,
+            Err(error) => assert!(errors < 10, "no batch comes, but: {error}"),
+        }
+        errors += 1;
+    };
+    assert!(batch.iter().map(|record| (record.partition(), record.offset())).eq((0..5).map(|offset| (0, offset))));
+    consumer.try_next().expect_err("the error that has ended the batch is not lost");
+
+    cluster.fill(0, 1, 1);
+    soon("another batch", async { while consumer.next_batch(100, long).await.is_err() {} }).await;
+    consumer.seek(1, 3).unwrap();
+    let next = soon("a record", consumer.next()).await.expect("the seek has dropped the error").unwrap();
+    assert_eq!((next.partition(), next.offset()), (1, 3));
 }
 
 #[tokio::test(start_paused = true)]
