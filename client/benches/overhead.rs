@@ -15,8 +15,8 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::{Builder, Runtime};
 
 // The tests' fake cluster, of which only a part is used here.
-#[allow(dead_code, unreachable_pub)]
-#[path = "../tests/client/fake/mod.rs"]
+#[allow(dead_code, unused_imports)]
+#[path = "../tests/client/fake.rs"]
 mod fake;
 
 const RECORD_BYTES: usize = 100;

@@ -31,6 +31,13 @@ async fn main() -> anyhow::Result<()> {
     let servers = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7400".to_owned());
     let instance = std::env::args().nth(2).unwrap_or_else(|| "first".to_owned());
     let client = Client::builder().servers(servers).wait_for_cluster(Duration::from_secs(60)).build().await?;
+    let stop = async {
+        tokio::select! { _ = terminate.recv() => {}, _ = tokio::signal::ctrl_c() => {} }
+    };
+    serve(&client, &instance, stop).await
+}
+
+async fn serve(client: &Client, instance: &str, stop: impl Future + Send) -> anyhow::Result<()> {
     for topic in ["orders", "payments", "ledger", "mails"] {
         client.ensure_topic(topic, TopicOptions { partitions: 4, ..TopicOptions::default() }).await?;
     }
@@ -42,7 +49,7 @@ async fn main() -> anyhow::Result<()> {
     let booker = client.transactional_producer().id(format!("ledger-{instance}")).build().await?;
     let others = [mailer.handle(), ledger.handle()];
     let stop = async {
-        tokio::select! { _ = terminate.recv() => {}, _ = tokio::signal::ctrl_c() => {} }
+        stop.await;
         others.iter().for_each(|handle| handle.stop());
     };
     tokio::try_join!(
@@ -98,7 +105,10 @@ async fn book(producer: &mut TransactionalProducer, payment: Received) -> Result
 
 #[cfg(test)]
 mod tests {
-    use busbar_client::testing::TestRecord;
+    use busbar_client::{
+        DeadLetterFilter,
+        testing::{TestBroker, TestRecord},
+    };
 
     use super::*;
 
@@ -108,5 +118,30 @@ mod tests {
             let result = TestRecord::new(value).handle(async |Json(order)| charge(&order).await).await;
             assert!(result.is_err_and(|error| error.is_reject()), "{value}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_order_is_booked_and_mailed_and_nonsense_is_a_dead_letter() -> anyhow::Result<()> {
+        let client = TestBroker::start().client().await;
+        client.ensure_topic("orders", TopicOptions::default()).await?;
+        let order = r#"{"id":1,"customer":"ada","cents":1250}"#;
+        let orders = client.producer("orders").build().await?;
+        for value in [order, "nonsense"] {
+            orders.send(Record::new(value).key("ada")).await?.await?;
+        }
+
+        // Paused time passes only while the service has nothing to do.
+        serve(&client, "test", tokio::time::sleep(Duration::from_secs(5))).await?;
+
+        let mut ledger = client.consumer("ledger").build().await?;
+        let booked = ledger.next_batch(10, Duration::from_secs(1)).await?;
+        assert_eq!(Vec::from_iter(booked.iter().map(|entry| entry.value())), [order]);
+        // The mail, and the marker of its transaction.
+        let mails = client.queue("mailer").describe().await?.partitions;
+        assert_eq!(mails.iter().map(|it| it.offset - it.dead_letters).sum::<u64>(), 2);
+        let mut letters = client.dead_letters("orders.dlq").read(DeadLetterFilter::all()).await?;
+        assert!(letters.next().await?.is_some_and(|letter| letter.value() == "nonsense"));
+        assert!(letters.next().await?.is_none());
+        Ok(())
     }
 }

@@ -78,7 +78,7 @@
 //! | feature | adds |
 //! |---|---|
 //! | `serde` | typed events: `Record::json`, and `Json<T>` as a handler's argument |
-//! | `testing` | records for a handler's unit test |
+//! | `testing` | records for a handler's unit test, and an in-memory broker for a whole flow |
 //! | `tracing` | spans of sending, receiving, processing and settling |
 //! | `opentelemetry` | automatic trace context on records, and metrics |
 //! | `cloudevents` | CloudEvents in and out |

@@ -50,8 +50,8 @@ const COMMIT_INTERVAL_MIN: Duration = Duration::from_millis(1);
 #[derive(Clone, Debug)]
 #[must_use = "a builder does nothing until build() is called"]
 pub struct GroupBuilder {
-    cluster: Arc<Cluster>,
-    options: Options,
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) options: Options,
     dead_letter: DeadLetterPolicy,
     filter: Option<String>,
     /// The options that were set, and that a worker of a queue can't have.

@@ -57,6 +57,8 @@ mod renewal;
 mod running;
 mod session;
 mod stats;
+#[cfg(feature = "testing")]
+pub(crate) mod test_delivery;
 mod worker;
 
 pub(crate) use self::pending_acks::PendingAcks;

@@ -13,6 +13,8 @@ use busbar_delivery::window::DeliveryId;
 use busbar_proto::TopicId;
 use tokio::time::Instant;
 
+#[cfg(feature = "testing")]
+use super::test_delivery::TestDelivery;
 use super::{
     assigned_partition::AssignedPartition,
     control::{DeliveryEvent, DeliverySettings, Settlement, describe},
@@ -60,13 +62,16 @@ pub struct Received {
 pub(super) enum Source {
     Window(Arc<AssignedPartition>, DeliveryId),
     Queue(Lease),
+    /// Nothing does. The test learns how the record is settled.
+    #[cfg(feature = "testing")]
+    Test(TestDelivery),
 }
 
 impl Source {
     pub(super) fn settings(&self, member: &Member, record: &ConsumedRecord) -> Arc<DeliverySettings> {
         match self {
             Self::Window(owned, _) => owned.control.settings(),
-            Self::Queue(_) => member.controls.get_or_add(record.topic()).settings(),
+            _ => member.controls.get_or_add(record.topic()).settings(),
         }
     }
 
@@ -78,6 +83,8 @@ impl Source {
                 result
             }
             Self::Queue(lease) => lease.extend(record, by),
+            #[cfg(feature = "testing")]
+            Self::Test(_) => Ok(()),
         }
     }
 }
@@ -109,11 +116,16 @@ impl Received {
         Self { record, member, source: Source::Queue(lease), events, settled: false, delivered_at: None }
     }
 
+    #[cfg(feature = "testing")]
+    pub(super) fn for_test(record: Arc<ConsumedRecord>, member: Arc<Member>, delivery: TestDelivery) -> Self {
+        Self { record, member, source: Source::Test(delivery), events: Vec::new(), settled: false, delivered_at: None }
+    }
+
     /// Its partition and delivery, unless it is from a queue.
     pub(super) fn in_window(&self) -> Option<(&Arc<AssignedPartition>, DeliveryId)> {
         match &self.source {
             Source::Window(owned, delivery_id) => Some((owned, *delivery_id)),
-            Source::Queue(_) => None,
+            _ => None,
         }
     }
 
@@ -127,6 +139,8 @@ impl Received {
         match &self.source {
             Source::Window(_, delivery_id) => delivery_id.attempt,
             Source::Queue(lease) => lease.attempt,
+            #[cfg(feature = "testing")]
+            Source::Test(delivery) => delivery.attempt,
         }
     }
 
@@ -135,6 +149,8 @@ impl Received {
         match &self.source {
             Source::Window(_, delivery_id) => delivery_id.delivery,
             Source::Queue(lease) => lease.deliveries,
+            #[cfg(feature = "testing")]
+            Source::Test(delivery) => delivery.attempt,
         }
     }
 
@@ -145,6 +161,8 @@ impl Received {
                 owned.with_window(|window| window.last_failure(delivery_id.offset))?
             }
             Source::Queue(lease) => lease.last_failure.clone(),
+            #[cfg(feature = "testing")]
+            Source::Test(_) => None,
         }
     }
 
@@ -154,6 +172,8 @@ impl Received {
         match &self.source {
             Source::Window(owned, _) => owned.claim.topic,
             Source::Queue(lease) => lease.receipt.topic,
+            #[cfg(feature = "testing")]
+            Source::Test(_) => TopicId::from_bytes([0; 16]),
         }
     }
 
@@ -361,6 +381,11 @@ impl Received {
         match &self.source {
             Source::Window(owned, delivery_id) => self.member.settle(owned, *delivery_id, settlement),
             Source::Queue(lease) => lease.settle(&self.record, settlement),
+            #[cfg(feature = "testing")]
+            Source::Test(delivery) => {
+                delivery.settled.get_or_init(|| settlement.into());
+                Ok(())
+            }
         }
     }
 

@@ -53,8 +53,8 @@ const HEARTBEAT_MIN: Duration = Duration::from_millis(50);
 const MISSED_HEARTBEATS_MAX: u32 = 3;
 /// The limit on consecutive `UnknownTopic` refusals. They are retried because a node may lag behind a new topic.
 const UNKNOWN_TOPIC_ERRORS_MAX: u32 = 20;
-/// A shorter time without a coordinator is not logged.
-const OUTAGE_MIN: Duration = Duration::from_secs(5);
+/// A shorter time without a coordinator or a leader is not logged.
+pub(super) const OUTAGE_MIN: Duration = Duration::from_secs(5);
 
 /// Why a stream ended.
 enum StreamEnd {

@@ -107,7 +107,7 @@ async fn an_unknown_topic_is_refused_with_the_brokers_advice() {
         client.consumer("tt").build().await.expect_err("no such topic"),
     ] {
         assert_eq!(error.reason(), Some(Reason::UnknownTopic));
-        assert!(error.to_string().contains("did you mean Some(\"t\")"), "{error}");
+        assert!(error.to_string().contains("there is no topic"), "{error}");
     }
 }
 
@@ -137,8 +137,10 @@ async fn topics_are_created_listed_and_deleted() {
     assert_eq!(names, ["new", "t"]);
     admin.delete_topic("new").await.expect("deleted");
     assert_eq!(admin.delete_topic("new").await.expect_err("gone").reason(), Some(Reason::UnknownTopic));
-    assert_eq!(admin.describe_cluster().await.expect("described").cluster, "fake");
-    assert_eq!(admin.describe_replicas(2).await.expect("described")[0].leader, 2);
+    assert_eq!(admin.describe_cluster().await.expect("described").cluster, "in-memory");
+    for node in [1, 2] {
+        assert_eq!(admin.describe_replicas(node).await.expect("described")[0].is_leader, node == 1);
+    }
     drop(cluster);
 }
 

@@ -204,3 +204,23 @@ async fn a_test_record_is_decoded_as_a_delivered_one() {
     let error = TestRecord::new("300").handle(accept).await.unwrap_err();
     assert!(error.is_reject() && error.reason().contains("300"), "{error}");
 }
+
+#[cfg(feature = "testing")]
+#[tokio::test(start_paused = true)]
+async fn a_unit_test_sees_how_its_record_is_settled() {
+    use busbar_client::{HandlerError, Received, Settle, testing::TestRecord};
+
+    let record = || TestRecord::new("12.50").offset(7).attempt(2);
+    let slow = async |record: Received| {
+        assert_eq!((&record.value()[..], record.offset(), record.attempt()), (&b"12.50"[..], 7, 2));
+        record.keep_leased(600 * SECOND, sleep(100 * SECOND)).await.expect("the lease is renewed");
+        record.ack()
+    };
+    assert_eq!(record().receive(slow).await, (Ok(()), Some(Settle::Ack)));
+    let ((), rejected) = record().receive(async |record| record.finish(Err(HandlerError::reject("no")))).await;
+    assert_eq!(rejected, Some(Settle::Reject { reason: "no".to_owned() }));
+    let ((), dropped) = record().receive(async |record| drop(record)).await;
+    assert!(matches!(dropped, Some(Settle::Nack { after: None, .. })), "{dropped:?}");
+    let (_kept, unsettled) = record().receive(async |record| record).await;
+    assert_eq!(unsettled, None);
+}

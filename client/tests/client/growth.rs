@@ -90,7 +90,8 @@ async fn a_busy_named_producer_and_a_consumer_from_latest_take_up_new_partitions
 
 #[tokio::test(start_paused = true)]
 async fn a_broker_that_cannot_grow_topics_says_so() {
-    let (_cluster, client) = Cluster::with_topic(1).await;
+    let (cluster, client) = Cluster::with_topic(1).await;
+    cluster.edit_all(|state| state.access.too_new = Some("GrowTopic"));
     let error = client.admin().grow_topic("t", 2).await.expect_err("it lacks the call");
     assert!(error.reason() == Some(Reason::FailedPrecondition) && error.to_string().contains("upgrade"), "{error}");
 }
@@ -259,7 +260,8 @@ async fn a_replay_resumes_the_first_releases_entry_whichever_count_it_was_publis
         publish_dead_letters(&cluster, &client).await;
         cluster.create("t.dlq.replays", 1);
         cluster.grow("t", 4);
-        let entry = format!("{} 0 0-{} t", "02".repeat(16), LETTERS - 1);
+        let id = cluster.edit_all(|state| state.topics["t.dlq"].id.clone());
+        let entry = format!("{id:x} 0 0-{} t", LETTERS - 1);
         store_as(&client, "t.dlq.replays", "journal", [Record::new(entry)]).await;
         let stored: Vec<usize> = (0..LETTERS).filter(|&number| partition_of(number, sent_with) == 1).collect();
         let record = |&number: &usize| {

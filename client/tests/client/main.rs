@@ -5,6 +5,8 @@
 //! A loop that never sleeps stops the clock. Only tests of real sockets and of real databases run on real time.
 
 mod broker_outage;
+#[cfg(feature = "testing")]
+mod broker_suite;
 mod chaos;
 mod connecting;
 mod consumer;
@@ -31,6 +33,7 @@ mod policies;
 mod postgres;
 mod producer;
 mod producer_policies;
+mod queue_outage;
 mod racks;
 mod readme;
 mod requests;
@@ -39,6 +42,8 @@ mod responders;
 mod send_slots;
 #[cfg(feature = "opentelemetry")]
 mod telemetry;
+#[cfg(feature = "testing")]
+mod test_broker;
 mod transactions;
 mod workers;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use busbar_client::{
     Client, Reason, Received, SettleError, Transaction, TransactionError, TransactionOutcome, TransactionalProducer,
 };
-use busbar_proto::batch::BatchHeader;
+use busbar_proto::{ProducerEpoch, ProducerId};
 use tokio::time::sleep;
 
 use crate::{
@@ -31,7 +31,13 @@ async fn acking(producer: &mut TransactionalProducer, record: Received) -> Trans
 }
 
 fn outcomes(cluster: &Cluster) -> Vec<bool> {
-    cluster.edit_all(|state| state.transactions.outcomes.clone())
+    cluster.edit_all(|state| state.transactions.outcomes.values().copied().collect())
+}
+
+/// Decides a transaction of the first producer, as its timeout or an earlier request would.
+fn decide(cluster: &Cluster, epoch: i16, commits: bool) {
+    let key = (ProducerId::new((1 << 61) + 1), ProducerEpoch::new(epoch));
+    assert_eq!(cluster.edit_all(|state| state.decide(key, commits)), Some(commits));
 }
 
 fn stall(cluster: &Cluster, is_stalled: bool) {
@@ -57,8 +63,8 @@ async fn a_failed_batch_aborts_although_nobody_awaits_it_and_the_next_transactio
         }
         assert_eq!(outcomes(&cluster), [false, true, true]);
         assert_eq!(cluster.values(0), ["1", "2"]);
-        let (_, batch) = cluster.edit(0, |partition| partition.log.batch_at(1)).expect("stored");
-        let header = BatchHeader::parse(&batch).expect("a header");
+        // The first transaction's marker is at offset 1.
+        let (header, _) = cluster.edit(0, |partition| partition.log.batch_at(2)).expect("stored");
         assert!(header.attributes.is_transactional());
         assert_eq!((header.producer_epoch.get(), header.base_sequence.get()), (2, 0));
     }
@@ -74,7 +80,7 @@ async fn dropping_aborts_and_uses_up_a_delivery_but_a_refused_commit_uses_up_non
     assert!(soon("the delivery", unsent).await.is_err());
 
     let transaction = acking(&mut producer, next(&mut consumer).await).await;
-    cluster.edit_all(|state| state.decide(1, false));
+    decide(&cluster, 1, false);
     assert!(matches!(soon("commit", transaction.commit()).await, TransactionOutcome::Aborted(_)));
     let again = next(&mut consumer).await;
     assert_eq!((again.offset(), again.deliveries(), again.attempt()), (0, 3, 2));
@@ -106,11 +112,11 @@ async fn after_an_unknown_outcome_the_record_is_delivered_again_only_if_it_was_a
         let mut consumer = joined(member(&client)).await;
         let transaction = acking(&mut producer, next(&mut consumer).await).await;
         stall(&cluster, true);
-        let decide = async {
+        let deciding = async {
             sleep(SECOND).await;
-            cluster.edit_all(|state| state.decide(0, commits));
+            decide(&cluster, 0, commits);
         };
-        let (outcome, ()) = tokio::join!(soon("commit", transaction.commit()), decide);
+        let (outcome, ()) = tokio::join!(soon("commit", transaction.commit()), deciding);
         let TransactionOutcome::Unknown { token, .. } = outcome else { panic!("{outcome:?}") };
         let record = next(&mut consumer).await;
         assert_eq!(record.offset(), u64::from(commits));

@@ -11,12 +11,13 @@ use std::{
 };
 
 use busbar_delivery::breaker::Admission;
-use busbar_proto::{NodeId, Reason, backoff::Backoff, ops};
+use busbar_proto::{NodeId, PartitionId, Reason, backoff::Backoff, ops};
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use tokio::time::Instant;
 
 use super::{
     QueueWorker,
+    outage::Outage,
     state::{Pending, Renewal},
 };
 use crate::{
@@ -53,6 +54,8 @@ struct Leader {
     empty_until: Instant,
     retry_at: Instant,
     backoff: Backoff,
+    /// Its last call has failed.
+    is_failing: bool,
 }
 
 /// A call that leases.
@@ -74,6 +77,7 @@ pub(super) struct Driver {
     settling: BTreeSet<Option<NodeId>>,
     calls: FuturesUnordered<BoxFuture<'static, Event>>,
     wake_at: Instant,
+    outage: Outage,
 }
 
 impl Driver {
@@ -82,7 +86,17 @@ impl Driver {
         // Workers that start together begin with different leaders.
         let first = leaders.keys().nth(worker.member.cluster.env.random() as usize % leaders.len().max(1));
         let (turn, (leaders, settling, calls)) = ((first.copied().unwrap_or(NodeId::new(0)), now), Default::default());
-        Self { worker, request, leaders, routes_until: now, turn, settling, calls, wake_at: now }
+        Self {
+            worker,
+            request,
+            leaders,
+            routes_until: now,
+            turn,
+            settling,
+            calls,
+            wake_at: now,
+            outage: Outage::default(),
+        }
     }
 
     pub(super) async fn run(mut self) {
@@ -164,9 +178,26 @@ impl Driver {
                 empty_until: now,
                 retry_at: now,
                 backoff: RETRY_BACKOFF,
+                is_failing: false,
             };
             self.leaders.entry(node).or_insert_with(new).partitions = partitions;
         }
+        let queue = self.worker.queue.name();
+        if let Some(cause) = self.leaderless() {
+            self.outage.note(queue, cause, now);
+        } else if !self.leaders.values().any(|leader| leader.is_failing) {
+            self.outage.end(queue);
+        }
+    }
+
+    /// Names a partition that no call asks for, because it has no leader.
+    fn leaderless(&self) -> Option<String> {
+        self.worker.topics.lock().iter().find_map(|topic| {
+            let view = topic.view();
+            let mut partitions = (0..view.partitions()).map(PartitionId::new);
+            let partition = partitions.find(|&partition| !view.gone && view.leader(partition).is_none())?;
+            Some(format!("partition {partition} of {:?} has no leader", topic.name))
+        })
     }
 
     fn lease(
@@ -293,6 +324,7 @@ impl Driver {
             self.worker.state.lock().demand.measured(now.saturating_duration_since(call.started));
         }
         self.routes_until = if error.is_some() { now } else { self.routes_until };
+        leader.is_failing = is_empty && error.is_some();
         match error {
             // The node's limits on waiting calls and open partitions are met only for a while.
             Some(error) if !exchange::is_transient(&error) && error.reason() != Some(Reason::LimitReached) => {
@@ -300,6 +332,7 @@ impl Driver {
             }
             Some(error) if is_empty => {
                 tracing::debug!(%node, %error, "no records were leased");
+                self.outage.note(self.worker.queue.name(), format_args!("node {node}: {error}"), now);
                 leader.retry_at = now + leader.backoff.next_jittered(self.worker.member.cluster.env.random(), None);
             }
             _ => leader.backoff.reset(),

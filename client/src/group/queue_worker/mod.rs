@@ -5,11 +5,13 @@
 //! | `options` | which options of the builder a queue can honour |
 //! | `session` | joins, sends heartbeats and leaves |
 //! | `driver` | task: the calls that settle and lease |
+//! | `outage` | logs that leaders do not respond |
 //! | `state`, `demand` | the leases; how many to ask for (pure) |
 
 mod demand;
 mod driver;
 pub(super) mod options;
+mod outage;
 pub(super) mod session;
 mod state;
 
@@ -194,13 +196,7 @@ impl Lease {
     pub(super) fn settle(&self, record: &ConsumedRecord, settlement: Settlement) -> Result<(), SettleError> {
         let (worker, now) = (&self.worker, self.worker.now());
         self.require_open(record)?;
-        let settle = match settlement {
-            Settlement::Ack => Settle::Ack,
-            Settlement::Nack { after, reason } => Settle::Nack { after, reason: reason.to_string() },
-            Settlement::NackUncounted { after, reason } => Settle::NackUncounted { after, reason: reason.to_string() },
-            Settlement::Release { after, .. } => Settle::Release { after },
-            Settlement::Reject { reason } => Settle::Reject { reason: reason.to_string() },
-        };
+        let settle = Settle::from(settlement);
         if let Some(breaker) = &worker.breaker {
             let record = (self.receipt.partition, Offset::new(self.receipt.offset));
             match settle {
@@ -248,5 +244,17 @@ impl Lease {
     fn expired(&self, record: &ConsumedRecord) -> SettleError {
         let (topic, partition, offset) = (record.topic().to_owned(), record.partition(), record.offset());
         SettleError::Expired { topic, partition, offset, delivery: self.deliveries }
+    }
+}
+
+impl From<Settlement> for Settle {
+    fn from(settlement: Settlement) -> Self {
+        match settlement {
+            Settlement::Ack => Self::Ack,
+            Settlement::Nack { after, reason } => Self::Nack { after, reason: reason.to_string() },
+            Settlement::NackUncounted { after, reason } => Self::NackUncounted { after, reason: reason.to_string() },
+            Settlement::Release { after, .. } => Self::Release { after },
+            Settlement::Reject { reason } => Self::Reject { reason: reason.to_string() },
+        }
     }
 }

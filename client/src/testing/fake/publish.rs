@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use busbar_client::{ErrorCode, Reason, Refusal};
 use busbar_proto::{
-    NodeId,
+    ErrorCode, NodeId, Reason, Refusal,
     batch::verify_transactional,
     limits,
     v1::{PublishRequest, PublishResponse, publish_response::Acknowledged, publish_response::Outcome},
@@ -38,7 +37,8 @@ pub(crate) async fn serve(
             tokio::time::sleep(time).await;
         }
         if let PublishFault::Late(time) = fault {
-            let (shared, responses) = (shared.clone(), responses.clone());
+            let shared = shared.clone();
+            let responses = responses.clone();
             tokio::spawn(async move {
                 tokio::time::sleep(time).await;
                 let outcome = Some(store(node, &mut shared.state.lock(), &request));
@@ -82,10 +82,10 @@ fn next_fault(shared: &Shared, request: &PublishRequest) -> PublishFault {
 fn handle(node: u64, shared: &Shared, request: &PublishRequest, fault: PublishFault) -> Next {
     let mut state = shared.state.lock();
     let other = state.other_node(node);
-    let store = |state: &mut State, wanted: bool| wanted.then(|| store(node, state, request));
+    let store_if = |state: &mut State, wanted: bool| wanted.then(|| store(node, state, request));
     match fault {
         PublishFault::None | PublishFault::Slow(_) | PublishFault::Late(_) => {
-            Next::Respond(store(&mut state, true).expect("an outcome"))
+            Next::Respond(store(node, &mut state, request))
         }
         PublishFault::Refuse(reason) => Next::Respond(error(&Refusal::new(reason, "scripted"))),
         PublishFault::Deny => Next::Respond(error(&ErrorCode::PermissionDenied.refusal("scripted"))),
@@ -97,22 +97,22 @@ fn handle(node: u64, shared: &Shared, request: &PublishRequest, fault: PublishFa
             }
             Next::Respond(error(&Refusal::new(Reason::NotLeader, "scripted").led_by(hint)))
         }
-        PublishFault::Unknown { stored } => match store(&mut state, stored) {
+        PublishFault::Unknown { stored } => match store_if(&mut state, stored) {
             // A batch that cannot be stored is refused before it is proposed.
             Some(refused @ Outcome::Error(_)) => Next::Respond(refused),
             _ => Next::Respond(error(&Refusal::new(Reason::OutcomeUnknown, "scripted"))),
         },
         PublishFault::HalfClose => Next::HalfCloseStream,
         PublishFault::Drop { stored } => {
-            store(&mut state, stored);
+            store_if(&mut state, stored);
             Next::Break
         }
         PublishFault::Disconnect { stored } => {
-            store(&mut state, stored);
+            store_if(&mut state, stored);
             Next::Disconnect
         }
         PublishFault::Hang { stored } => {
-            store(&mut state, stored);
+            store_if(&mut state, stored);
             Next::Hang
         }
     }
@@ -136,6 +136,9 @@ fn try_store(node: u64, state: &mut State, request: &PublishRequest) -> Result<(
     }
     if request.deadline_unix_ms > 0 && request.deadline_unix_ms < now {
         return Err(Refusal::new(Reason::DeadlineExceeded, "too late"));
+    }
+    if header.attributes.is_transactional() {
+        state.transactions.join((header.producer_id, header.producer_epoch))?;
     }
     let replaced = state.is_replaced(header.producer_id.get(), header.producer_epoch.get());
     let log = &mut state.by_id(&request.topic_id, request.partition)?.log;

@@ -11,7 +11,8 @@ impl Placement for Service {
         let mut response = ListRacksResponse::default();
         for (node, rack) in (1..).zip(&self.shared.state.lock().racks) {
             let mut listed = NodeRack::default();
-            (listed.node, listed.rack) = (node, (*rack).to_owned());
+            listed.node = node;
+            listed.rack = (*rack).to_owned();
             response.racks.push(listed);
         }
         if response.racks.is_empty() {

@@ -1,22 +1,20 @@
-//! The fake's policies: tests set them, and clients watch them. Nothing is validated.
+//! The fake's policies: the client's own tests set them, and clients watch them. Nothing is validated.
 
 use std::collections::BTreeMap;
 
-use busbar_client::{Reason, Refusal};
-use busbar_proto::{ANONYMOUS, ops};
-use serde_json::Value;
+use busbar_proto::{ANONYMOUS, Reason, Refusal, ops};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
 
-use super::{Cluster, State, service::Service};
+use super::{State, service::Service};
 
 #[derive(Default)]
 pub(crate) struct Policies {
     pub(crate) revision: u64,
     pub(crate) in_force: Vec<ops::PolicyVersion>,
     /// The last version of each name.
-    versions: BTreeMap<String, u64>,
+    pub(crate) versions: BTreeMap<String, u64>,
     /// The principal that clients are told; `None` = anonymous.
     pub(crate) principal: Option<String>,
     /// While set, new streams are refused with this status.
@@ -32,38 +30,10 @@ pub(crate) struct Policies {
 impl Policies {
     fn update(&self) -> ops::PolicyUpdate {
         let mut update = ops::PolicyUpdate::default();
-        (update.revision, update.policies) = (self.revision, self.in_force.clone());
+        update.revision = self.revision;
+        update.policies.clone_from(&self.in_force);
         update.principal = self.principal.as_deref().unwrap_or(ANONYMOUS).to_owned();
         update
-    }
-}
-
-impl Cluster {
-    /// Replaces all policies with these JSON documents, and waits until each client that watches them has them. A
-    /// document that differs from the one in force gets the next version of its name.
-    pub(crate) async fn set_policies(&self, documents: impl IntoIterator<Item = Value>) {
-        let revision = self.edit_all(|state| {
-            let (now_ms, policies) = (state.time_ms(), &mut state.policies);
-            let before = std::mem::take(&mut policies.in_force);
-            for document in documents {
-                let mut version = ops::PolicyVersion::default();
-                version.name = document["name"].as_str().expect("a policy has a name").to_owned();
-                (version.document, version.applied_at_ms) = (document.to_string(), now_ms);
-                let same = before.iter().find(|known| known.document == version.document).cloned();
-                policies.in_force.push(same.unwrap_or_else(|| {
-                    version.version =
-                        *policies.versions.entry(version.name.clone()).and_modify(|last| *last += 1).or_insert(1);
-                    version
-                }));
-            }
-            policies.revision += 1;
-            policies.revision
-        });
-        let have_it = |state: &mut State| {
-            state.policies.streams.values().all(|(_, report)| report.revision >= revision).then_some(())
-        };
-        let waited = tokio::time::timeout(std::time::Duration::from_secs(20), self.shared.until(have_it)).await;
-        waited.expect("the clients have the policies");
     }
 }
 

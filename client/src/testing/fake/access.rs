@@ -1,11 +1,13 @@
 //! The check of each call's token and rights, before its body is read. A stream ends when its token is replaced.
+//! A call that the fake lacks is refused with its name.
 
 use std::{convert::Infallible, sync::Arc};
 
-use busbar_client::{ErrorCode, Refusal};
+use busbar_proto::{ErrorCode, Reason, Refusal};
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use tonic::{
+    Code, Status,
     body::Body,
     codegen::http::{HeaderMap, Request, Response},
     service::Routes,
@@ -15,6 +17,17 @@ use tower::ServiceExt as _;
 use super::Shared;
 
 const STREAMS: [&str; 4] = ["Publish", "Subscribe", "Member", "WatchMetadata"];
+/// The calls that a client makes unasked, and does without if they are `UNIMPLEMENTED`.
+const OPTIONAL: [&str; 8] = [
+    "GetAccessProfile",
+    "ListPartitionSets",
+    "ListRacks",
+    "PollInspections",
+    "ReportFailures",
+    "ReportOutcomes",
+    "ReportProgress",
+    "WatchPolicies",
+];
 
 /// What the nodes require of a call. By default, nothing.
 #[derive(Default)]
@@ -23,6 +36,8 @@ pub(crate) struct Access {
     pub(crate) token: Option<String>,
     /// The RPC that nobody may call.
     pub(crate) denied: Option<&'static str>,
+    /// The RPC that the nodes lack, as those of an old release do.
+    pub(crate) too_new: Option<&'static str>,
 }
 
 impl Access {
@@ -32,6 +47,11 @@ impl Access {
         }
         (self.denied == Some(rpc)).then(|| ErrorCode::PermissionDenied.refusal("scripted"))
     }
+}
+
+pub(super) fn unsupported(what: &str) -> Refusal {
+    let message = format!("the in-memory broker does not support {what}; test it on a real one, from `busbar dev up`");
+    Refusal::new(Reason::FailedPrecondition, message)
 }
 
 pub(super) fn check(
@@ -47,7 +67,15 @@ pub(super) fn check(
         if let Some(refusal) = refusal {
             return Ok(refusal.to_status().into_http());
         }
+        if shared.state.lock().access.too_new == Some(&rpc) {
+            return Ok(Status::unimplemented("scripted").into_http());
+        }
         let response = routes.oneshot(request).await?;
+        // The client would take `UNIMPLEMENTED` for an old broker, and advise an upgrade or return an empty result.
+        let is_missing = Status::from_header_map(response.headers()).is_some_and(|it| it.code() == Code::Unimplemented);
+        if is_missing && !OPTIONAL.contains(&rpc.as_str()) {
+            return Ok(unsupported(&format!("the call {rpc}")).to_status().into_http());
+        }
         if token.is_none() || !STREAMS.contains(&rpc.as_str()) || response.headers().contains_key("grpc-status") {
             return Ok(response);
         }

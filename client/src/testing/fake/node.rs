@@ -7,12 +7,11 @@
 
 use std::{convert::Infallible, future::ready, io, sync::Arc, time::Duration};
 
-use busbar_client::env::{Connection, Dialer, Dialing};
 use busbar_proto::{
     limits,
     ops::{
-        placement_server::PlacementServer, policies_server::PoliciesServer, topics_server::TopicsServer,
-        transactions_server::TransactionsServer,
+        placement_server::PlacementServer, policies_server::PoliciesServer, queues_server::QueuesServer,
+        topics_server::TopicsServer, transactions_server::TransactionsServer,
     },
     v1::{admin_server::AdminServer, broker_server::BrokerServer, groups_server::GroupsServer},
 };
@@ -21,19 +20,23 @@ use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, duplex, split},
     sync::{mpsc, watch},
 };
-use tokio_stream::wrappers::UnboundedReceiverStream;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Server;
 
-use super::{Shared, service::Service};
+use super::{
+    Shared,
+    env::{Connection, Dialer, Dialing},
+    service::Service,
+};
 
-/// The one-way delay of an in-memory connection. Without one, paused time would stand still while messages flow, so no
-/// timer would fire between them.
-const LATENCY: Duration = Duration::from_millis(1);
 const BUFFER_BYTES: usize = 256 << 10;
+/// The connections that wait for a server.
+const BACKLOG: usize = 4096;
 
 pub(crate) struct Network {
     /// Indexed by node id - 1.
     pub(crate) nodes: Vec<Node>,
+    pub(super) latency: Duration,
 }
 
 impl Dialer for Network {
@@ -41,7 +44,7 @@ impl Dialer for Network {
         let running = self.nodes.iter().find(|node| node.address == address && !*node.down.borrow());
         let connection = running.map(|node| {
             let (client, link) = duplex(BUFFER_BYTES);
-            node.accept(link, LATENCY);
+            node.accept(link, self.latency);
             Box::new(client) as Box<dyn Connection>
         });
         Box::pin(ready(connection.ok_or_else(|| io::ErrorKind::ConnectionRefused.into())))
@@ -51,17 +54,17 @@ impl Dialer for Network {
 pub(crate) struct Node {
     pub(crate) address: String,
     shared: Arc<Shared>,
-    server: mpsc::UnboundedSender<DuplexStream>,
-    down: watch::Sender<bool>,
-    frozen: watch::Sender<bool>,
+    server: mpsc::Sender<DuplexStream>,
+    /// A change breaks all connections. While it is set, new ones are refused.
+    pub(crate) down: watch::Sender<bool>,
+    /// Like SIGSTOP: connections stay open and new ones are accepted, but no bytes move.
+    pub(crate) frozen: watch::Sender<bool>,
 }
 
 impl Node {
     pub(crate) fn start(id: u64, address: String, shared: Arc<Shared>) -> Self {
         let service = Service { node: id, shared: shared.clone() };
-        let broker = BrokerServer::new(service.clone())
-            .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(limits::MESSAGE_BYTES_MAX);
+        let broker = BrokerServer::new(service.clone()).max_decoding_message_size(limits::BATCH_MESSAGE_BYTES_MAX);
         // Use the broker's window sizes. A batch larger than the window would need many round trips.
         let windows = Server::builder().initial_stream_window_size(8 << 20).initial_connection_window_size(16 << 20);
         let checked = shared.clone();
@@ -74,12 +77,13 @@ impl Node {
             .add_service(TopicsServer::new(service.clone()))
             .add_service(TransactionsServer::new(service.clone()))
             .add_service(PoliciesServer::new(service.clone()))
+            .add_service(QueuesServer::new(service.clone()))
             .add_service(PlacementServer::new(service.clone()))
             .add_service(AdminServer::new(service.clone()))
             .add_service(GroupsServer::new(service).max_decoding_message_size(limits::MESSAGE_BYTES_MAX));
-        let (server, accepted) = mpsc::unbounded_channel();
-        let incoming = UnboundedReceiverStream::new(accepted).map(Ok::<_, Infallible>);
-        tokio::spawn(async move { serve.serve_with_incoming(incoming).await.expect("the server runs") });
+        let (server, accepted) = mpsc::channel(BACKLOG);
+        let incoming = ReceiverStream::new(accepted).map(Ok::<_, Infallible>);
+        tokio::spawn(serve.serve_with_incoming(incoming));
         Self { address, shared, server, down: watch::Sender::new(false), frozen: watch::Sender::new(false) }
     }
 
@@ -87,11 +91,14 @@ impl Node {
     /// scripted.
     pub(crate) fn accept(&self, client: impl Connection + 'static, latency: Duration) {
         let (link, server) = duplex(BUFFER_BYTES);
-        self.server.send(server).expect("the server runs");
-        let (mut down, mut disconnect) = (self.down.subscribe(), self.shared.disconnect.subscribe());
+        // If the server is gone or busy, the client finds its connection closed.
+        self.server.try_send(server).ok();
+        let mut down = self.down.subscribe();
+        let mut disconnect = self.shared.disconnect.subscribe();
         let frozen = self.frozen.subscribe();
         tokio::spawn(async move {
-            let ((from_client, to_client), (from_server, to_server)) = (split(client), split(link));
+            let (from_client, to_client) = split(client);
+            let (from_server, to_server) = split(link);
             tokio::select! {
                 biased;
                 _ = down.changed() => {}
@@ -100,19 +107,6 @@ impl Node {
                 () = copy(from_server, to_client, latency, frozen) => {}
             }
         });
-    }
-
-    pub(crate) fn kill(&self) {
-        self.down.send_replace(true);
-    }
-
-    pub(crate) fn restart(&self) {
-        assert!(self.down.send_replace(false), "the node is running");
-    }
-
-    /// Acts like SIGSTOP: connections stay open and new ones are accepted, but no bytes move.
-    pub(crate) fn freeze(&self, frozen: bool) {
-        self.frozen.send_replace(frozen);
     }
 }
 

@@ -1,17 +1,4 @@
-//! Records for a handler's unit test, without a cluster.
-//!
-//! ```
-//! use busbar_client::{HandlerError, Job, Record, testing::TestRecord};
-//!
-//! async fn charge(order: Job) -> Result<(), HandlerError> {
-//!     if order.value().is_empty() { Err(HandlerError::reject("no amount")) } else { Ok(()) }
-//! }
-//!
-//! # #[tokio::main] async fn main() {
-//! let order = TestRecord::new(Record::new("").key("customer-7")).attempt(2);
-//! assert!(order.handle(charge).await.is_err_and(|error| error.is_reject()));
-//! # }
-//! ```
+//! A record for a handler's unit test.
 
 use std::sync::Arc;
 
@@ -21,9 +8,26 @@ use busbar_proto::{
     filter::{DigestBuilder, DigestNames},
 };
 
-use crate::{ConsumedRecord, FromJob, HandlerError, Job, Record, record::push_record};
+use super::TestBroker;
+use crate::{
+    ConsumedRecord, FromJob, HandlerError, Job, Received, Record, Settle, group::test_delivery::TestDelivery,
+    record::push_record,
+};
 
 /// A record as if it had been stored and delivered: by default for the first time, from offset 0 of the topic `test`.
+///
+/// ```
+/// use busbar_client::{HandlerError, Job, Record, testing::TestRecord};
+///
+/// async fn charge(order: Job) -> Result<(), HandlerError> {
+///     if order.value().is_empty() { Err(HandlerError::reject("no amount")) } else { Ok(()) }
+/// }
+///
+/// # #[tokio::main] async fn main() {
+/// let order = TestRecord::new(Record::new("").key("customer-7")).attempt(2);
+/// assert!(order.handle(charge).await.is_err_and(|error| error.is_reject()));
+/// # }
+/// ```
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct TestRecord {
@@ -86,6 +90,24 @@ impl TestRecord {
         F: Future<Output = Result<(), HandlerError>>,
     {
         handler(A::from_job(&self.job())?).await
+    }
+
+    /// Calls a function that settles its record itself. Returns its output, and how it has settled the record; `None` if
+    /// the record is still held. The lease never ends. To acknowledge in a transaction, use a [`TestBroker`].
+    ///
+    /// ```
+    /// use busbar_client::{Received, Settle, testing::TestRecord};
+    ///
+    /// # #[tokio::main] async fn main() {
+    /// let ((), settled) = TestRecord::new("12.50").receive(async |record: Received| record.done()).await;
+    /// assert_eq!(settled, Some(Settle::Ack));
+    /// # }
+    /// ```
+    pub async fn receive<F: Future>(self, handler: impl FnOnce(Received) -> F) -> (F::Output, Option<Settle>) {
+        let delivery = TestDelivery { attempt: self.attempt, settled: Arc::default() };
+        let group = TestBroker::start().client().await.group("test");
+        let output = handler(delivery.clone().of(self.consumed(), group)).await;
+        (output, delivery.settled.get().cloned())
     }
 }
 

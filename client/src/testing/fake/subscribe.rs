@@ -2,13 +2,12 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use busbar_client::{Reason, Refusal};
 use busbar_proto::{
-    NodeId,
+    NodeId, Reason, Refusal, limits,
     v1::{
         SubscribeRequest, SubscribeResponse,
         subscribe_request::{Action, Open, open::From},
-        subscribe_response::{Batches, CaughtUp, Event, Opened},
+        subscribe_response::{Batches, CaughtUp, Event, Opened, Passed},
     },
 };
 use bytes::{Bytes, BytesMut};
@@ -32,6 +31,7 @@ struct Subscription {
 /// A subscription's next action.
 enum Next {
     Send { batch: Bytes, end: u64, fault: SubscribeFault, high_watermark: u64 },
+    Pass(Passed),
     CaughtUp { high_watermark: u64 },
     End(Refusal),
 }
@@ -40,10 +40,12 @@ pub(crate) async fn serve(node: u64, shared: Arc<Shared>, mut requests: Streamin
     let mut open: HashMap<u32, (Arc<Mutex<i64>>, AbortHandle)> = HashMap::new();
     while let Ok(Some(request)) = requests.message().await {
         let id = request.subscription;
-        match request.action.expect("an action") {
+        let Some(action) = request.action else { continue };
+        match action {
             Action::Open(wanted) => {
                 let credit = Arc::new(Mutex::new(wanted.credit as i64));
-                let (shared, events) = (shared.clone(), events.clone());
+                let shared = shared.clone();
+                let events = events.clone();
                 let subscription = Subscription { node, id, open: wanted, credit: credit.clone(), shared, events };
                 open.insert(id, (credit, tokio::spawn(subscription.run()).abort_handle()));
             }
@@ -83,6 +85,11 @@ impl Subscription {
                     last_sent = Some(high_watermark);
                     self.send(Event::CaughtUp(CaughtUp { high_watermark })).await;
                 }
+                Next::Pass(passed) => {
+                    next = passed.next_offset;
+                    *self.credit.lock() -= limits::PASSED_CREDIT_BYTES as i64;
+                    self.send(Event::Passed(passed)).await;
+                }
                 Next::End(refusal) => return self.send(Event::Ended(refusal.to_wire())).await,
                 Next::Send { batch, end, fault, high_watermark } => {
                     if !self.deliver(batch, fault, high_watermark).await {
@@ -97,10 +104,13 @@ impl Subscription {
     fn begin(&self) -> Result<(u64, Opened), Refusal> {
         let mut state = self.shared.state.lock();
         let partition = state.by_id(&self.open.topic_id, self.open.partition)?;
-        let (log_start, high_watermark) = (partition.log.start, self.end(partition)?);
+        let log_start = partition.log.start;
+        let high_watermark = self.end(partition)?;
+        // An offset in an open transaction is valid, and its reader waits.
+        let last = if partition.leader == self.node { partition.log.end() } else { high_watermark };
         let start_offset = match self.open.from {
-            Some(From::Offset(offset)) if offset < log_start || offset > high_watermark => {
-                let text = format!("offset {offset} is not within {log_start} to {high_watermark}");
+            Some(From::Offset(offset)) if offset < log_start || offset > last => {
+                let text = format!("offset {offset} is not within {log_start} to {last}");
                 return Err(Refusal::new(Reason::OffsetOutOfRange, text));
             }
             Some(From::Offset(offset)) => offset,
@@ -114,7 +124,7 @@ impl Subscription {
     /// Returns the offset up to which this node may serve the partition.
     fn end(&self, partition: &Partition) -> Result<u64, Refusal> {
         let reached = match partition.leader == self.node {
-            true => Some(partition.log.end()),
+            true => Some(partition.log.stable_end()),
             false => partition.followers_end.filter(|_| self.open.any_replica),
         };
         reached.ok_or_else(|| {
@@ -135,11 +145,15 @@ impl Subscription {
         if next < partition.log.start {
             return Some(Next::End(Refusal::new(Reason::OffsetOutOfRange, "retention moved the log start")));
         }
-        let Some((end, batch)) = partition.log.batch_at(next).filter(|_| next < high_watermark) else {
+        let Some((header, batch)) = partition.log.batch_at(next).filter(|_| next < high_watermark) else {
             return (last_sent != Some(high_watermark)).then_some(Next::CaughtUp { high_watermark });
         };
         if *self.credit.lock() <= 0 {
             return None;
+        }
+        let end = header.next_offset().get();
+        if partition.log.is_aborted(&header) {
+            return Some(Next::Pass(Passed { next_offset: end, high_watermark }));
         }
         let mut fault = partition.subscribe_faults.pop_front().unwrap_or(SubscribeFault::None);
         if fault == SubscribeFault::Gap && end == high_watermark {

@@ -1,0 +1,319 @@
+//! Consumer groups: one coordinator for all of them, with the broker's rules for claims.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use busbar_proto::{
+    NodeId, Reason, Refusal, limits,
+    v1::{
+        self, Claim, Committed, describe_group_response,
+        member_request::Join,
+        member_response::{Assigned, Assignment},
+    },
+};
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::{State, access::unsupported, log::TransactionKey, state::Topic};
+
+pub(super) type TopicPartition = (String, u32);
+
+pub(crate) struct Coordinator {
+    pub(crate) node: u64,
+    pub(crate) groups: BTreeMap<String, Group>,
+    pub(crate) next_member: u64,
+    /// While set, every commit is refused with this reason.
+    pub(crate) refuse_with: Option<Reason>,
+    /// Commits of these partitions are refused with LIMIT_REACHED.
+    pub(crate) full: BTreeSet<u32>,
+    /// Counts commits refused because of `full`, and refused joins.
+    pub(crate) refusals: usize,
+    /// While set, releases of this partition are ignored.
+    pub(crate) ignored_release: Option<u32>,
+    /// While set, responses to heartbeats are withheld. They are sent after the first heartbeat once it is cleared.
+    pub(crate) withhold_heartbeats: bool,
+    /// While set, joins are refused with this reason.
+    pub(crate) closed: Option<Reason>,
+    pub(crate) commits: usize,
+    /// For members that ask for none.
+    pub(crate) session_timeout_ms: u64,
+}
+
+impl Default for Coordinator {
+    fn default() -> Self {
+        let groups = BTreeMap::new();
+        Self {
+            node: 1,
+            groups,
+            next_member: 0,
+            refuse_with: None,
+            full: BTreeSet::new(),
+            refusals: 0,
+            ignored_release: None,
+            withhold_heartbeats: false,
+            closed: None,
+            commits: 0,
+            session_timeout_ms: 10_000,
+        }
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Group {
+    pub(crate) generation: u64,
+    pub(crate) claims: u64,
+    pub(crate) members: BTreeMap<u64, Member>,
+    /// Each partition's owner and claim.
+    pub(crate) held: BTreeMap<TopicPartition, (u64, u64)>,
+    pub(crate) targets: BTreeMap<TopicPartition, u64>,
+    pub(crate) committed: BTreeMap<TopicPartition, Committed>,
+    /// The claim and the commit number of each partition's last commit.
+    numbers: BTreeMap<TopicPartition, (u64, u64)>,
+    /// The commits that wait for their transaction. Their partitions get no new owner meanwhile.
+    pub(super) pending: BTreeMap<TopicPartition, (TransactionKey, Committed)>,
+}
+
+pub(crate) struct Member {
+    name: String,
+    pub(crate) instance: Bytes,
+    pub(super) topics: Vec<String>,
+    fenced: BTreeSet<Bytes>,
+    pub(super) session_timeout: Duration,
+    pub(super) heard_at: Instant,
+}
+
+impl Coordinator {
+    pub(super) fn require_node(&self, node: u64) -> Result<(), Refusal> {
+        let leader = Some(NodeId::new(self.node)).filter(|leader| leader.get() > 0);
+        if self.node == node { Ok(()) } else { Err(Refusal::new(Reason::NotLeader, "not here").led_by(leader)) }
+    }
+}
+
+impl Group {
+    /// Balances the partition counts to within one if the members read the same topics, and moves few partitions.
+    fn rebalance(&mut self, partition_keys: &BTreeSet<TopicPartition>) {
+        self.generation += 1;
+        self.held.retain(|partition_key, (member, _)| {
+            partition_keys.contains(partition_key) && self.members.contains_key(member)
+        });
+        let reads =
+            |id: u64, (topic, _): &TopicPartition| self.members.get(&id).is_some_and(|it| it.topics.contains(topic));
+        let quota = partition_keys.len() / self.members.len().max(1);
+        let mut load: BTreeMap<u64, usize> = self.members.keys().map(|&member| (member, 0)).collect();
+        let mut targets = BTreeMap::new();
+        for (partition_key, &(member, _)) in &self.held {
+            let count = load.entry(member).or_default();
+            if *count < quota && reads(member, partition_key) {
+                *count += 1;
+                targets.insert(partition_key.clone(), member);
+            }
+        }
+        for partition_key in partition_keys {
+            let owner = self.held.get(partition_key).map(|(member, _)| member);
+            let readers = load.iter_mut().filter(|(member, _)| reads(**member, partition_key));
+            if !targets.contains_key(partition_key)
+                && let Some((&member, count)) = readers.min_by_key(|(member, count)| (**count, owner != Some(member)))
+            {
+                *count += 1;
+                targets.insert(partition_key.clone(), member);
+            }
+        }
+        self.targets = targets;
+        self.grant();
+    }
+
+    /// Gives the partitions without an owner to their targets.
+    pub(super) fn grant(&mut self) {
+        for (partition_key, &member) in &self.targets {
+            if !self.held.contains_key(partition_key) && !self.pending.contains_key(partition_key) {
+                self.claims += 1;
+                self.held.insert(partition_key.clone(), (member, self.claims));
+            }
+        }
+    }
+
+    pub(super) fn assignment(&self, member: u64, topics: &BTreeMap<String, Topic>) -> Assignment {
+        let topic_id = |name: &str| topics.get(name).map(|topic| topic.id.clone()).unwrap_or_default();
+        let of_member = self.held.iter().filter(|(partition_key, (holder, _))| {
+            *holder == member && self.targets.get(*partition_key) == Some(&member)
+        });
+        let assigned = |(partition_key, (_, claim)): (&TopicPartition, &(u64, u64))| Assigned {
+            claim: Some(Claim { topic_id: topic_id(&partition_key.0), partition: partition_key.1, claim: *claim }),
+            topic: partition_key.0.clone(),
+            committed: self.committed.get(partition_key).cloned(),
+        };
+        let owed = self.held.iter().filter(|(partition_key, (holder, _))| {
+            *holder == member && self.targets.get(*partition_key).is_some_and(|target| *target != member)
+        });
+        let claim = |(partition_key, (_, claim)): (&TopicPartition, &(u64, u64))| Claim {
+            topic_id: topic_id(&partition_key.0),
+            partition: partition_key.1,
+            claim: *claim,
+        };
+        let to_release = owed.map(claim).collect();
+        Assignment { generation: self.generation, partitions: of_member.map(assigned).collect(), to_release }
+    }
+}
+
+impl State {
+    fn partition_keys(&self, group: &str) -> BTreeSet<TopicPartition> {
+        let members = self.coordinator.groups.get(group).into_iter().flat_map(|group| group.members.values());
+        let topics: BTreeSet<_> = members.flat_map(|member| member.topics.clone()).collect();
+        let partitions = |topic: String| {
+            let count = self.topics.get(&topic).map_or(0, |topic| topic.partitions.len() as u32);
+            (0..count).map(move |partition| (topic.clone(), partition))
+        };
+        topics.into_iter().flat_map(partitions).collect()
+    }
+
+    pub(crate) fn rebalance(&mut self, group: &str) {
+        let partition_keys = self.partition_keys(group);
+        self.group(group).rebalance(&partition_keys);
+    }
+
+    pub(crate) fn group(&mut self, group: &str) -> &mut Group {
+        self.coordinator.groups.entry(group.to_owned()).or_default()
+    }
+
+    /// Removes members from a group, as if their sessions had expired.
+    pub(crate) fn expel(&mut self, group: &str, members: &[u64]) {
+        self.group(group).members.retain(|id, _| !members.contains(id));
+        self.rebalance(group);
+    }
+
+    /// Returns the partition of a claim, if the claim is valid.
+    pub(super) fn claimed_partition(&self, group: &str, member: u64, claim: &Claim) -> Option<TopicPartition> {
+        let partition_key = (self.name_of(&claim.topic_id)?.clone(), claim.partition);
+        let held = self.coordinator.groups.get(group)?.held.get(&partition_key)?;
+        (*held == (member, claim.claim)).then_some(partition_key)
+    }
+
+    /// Returns the member's id.
+    pub(super) fn join(&mut self, join: &Join) -> Result<u64, Refusal> {
+        if let Some(reason) = self.coordinator.closed {
+            self.coordinator.refusals += 1;
+            return Err(Refusal::new(reason, "scripted"));
+        }
+        if self.queues.get(&join.group).is_some_and(|queue| queue.is_used()) {
+            return Err(unsupported("a group with the name of a queue"));
+        }
+        let session_timeout = self.session_timeout(join);
+        let named = !join.member_name.is_empty();
+        let group = self.group(&join.group);
+        let known = group
+            .members
+            .iter_mut()
+            .find(|(id, member)| **id == join.member_id || (named && member.name == join.member_name));
+        if let Some((&id, member)) = known {
+            let replaced = join.member_id > 0 && id != join.member_id;
+            if replaced || member.fenced.contains(&join.instance) {
+                return Err(Refusal::new(Reason::FencedMember, "another instance took over"));
+            }
+            member.heard_at = Instant::now();
+            member.session_timeout = session_timeout;
+            if member.instance != join.instance {
+                member.topics.clone_from(&join.topics);
+                let former = std::mem::replace(&mut member.instance, join.instance.clone());
+                member.fenced.insert(former);
+                group.held.retain(|_, (holder, _)| *holder != id);
+                self.rebalance(&join.group);
+            }
+            return Ok(id);
+        }
+        if join.member_id > 0 {
+            return Err(Refusal::new(Reason::UnknownMember, "join again"));
+        }
+        self.coordinator.next_member += 1;
+        let id = self.coordinator.next_member;
+        let member = Member {
+            name: join.member_name.clone(),
+            instance: join.instance.clone(),
+            topics: join.topics.clone(),
+            fenced: BTreeSet::new(),
+            session_timeout,
+            heard_at: Instant::now(),
+        };
+        self.group(&join.group).members.insert(id, member);
+        self.rebalance(&join.group);
+        Ok(id)
+    }
+
+    pub(super) fn session_timeout(&self, join: &Join) -> Duration {
+        Duration::from_millis(match join.session_timeout_ms {
+            0 => self.coordinator.session_timeout_ms,
+            asked => asked.clamp(limits::SESSION_TIMEOUT_MS_MIN, limits::SESSION_TIMEOUT_MS_MAX),
+        })
+    }
+
+    pub(super) fn describe_group(&self, name: &str) -> Result<v1::DescribeGroupResponse, Refusal> {
+        let unknown = || Refusal::new(Reason::UnknownGroup, format!("there is no group {name:?}"));
+        if self.queues.get(name).is_some_and(|queue| queue.is_used()) {
+            return Err(unsupported("describing a queue as a group"));
+        }
+        let group = self.coordinator.groups.get(name).ok_or_else(unknown)?;
+        let members = group.members.iter().map(|(&member_id, member)| describe_group_response::Member {
+            member_id,
+            member_name: member.name.clone(),
+            topics: member.topics.clone(),
+            session_timeout_ms: member.session_timeout.as_millis() as u64,
+            silent_ms: member.heard_at.elapsed().as_millis() as u64,
+        });
+        let partition_keys: BTreeSet<_> = group.targets.keys().chain(group.committed.keys()).collect();
+        let partitions = partition_keys.into_iter().filter_map(|partition_key| {
+            let topic = self.topics.get(&partition_key.0)?;
+            let log = &topic.partitions.get(partition_key.1 as usize)?.log;
+            let (member_id, claim) = group.held.get(partition_key).copied().unwrap_or_default();
+            Some(describe_group_response::Partition {
+                topic_id: topic.id.clone(),
+                topic: partition_key.0.clone(),
+                partition: partition_key.1,
+                member_id,
+                claim,
+                committed: group.committed.get(partition_key).cloned(),
+                log_start: Some(log.start),
+                high_watermark: Some(log.end()),
+            })
+        });
+        Ok(v1::DescribeGroupResponse {
+            group: name.to_owned(),
+            shard: 0,
+            leader: self.coordinator.node,
+            generation: group.generation,
+            members: members.collect(),
+            partitions: partitions.collect(),
+        })
+    }
+
+    /// Only the client can connect, so the assertions are about its own rules.
+    pub(super) fn commit(
+        &mut self,
+        group: &str,
+        member: u64,
+        number: u64,
+        entry: v1::commit_request::Entry,
+    ) -> Option<Refusal> {
+        assert!(number > 0, "a member numbers its commits");
+        let claim = entry.claim?;
+        let committed = entry.committed?;
+        let Some(partition_key) = self.claimed_partition(group, member, &claim) else {
+            return Some(Refusal::new(Reason::StaleClaim, "another member owns the partition"));
+        };
+        if self.coordinator.full.contains(&partition_key.1) {
+            self.coordinator.refusals += 1;
+            return Some(Refusal::new(Reason::LimitReached, "the shard is full"));
+        }
+        let group = self.group(group);
+        let by = (claim.claim, number);
+        if group.numbers.get(&partition_key).is_some_and(|last| last.0 == by.0 && last.1 >= by.1) {
+            return None;
+        }
+        group.numbers.insert(partition_key.clone(), by);
+        let former = group.committed.insert(partition_key, committed.clone());
+        let back = former.is_some_and(|former| former.offset > committed.offset);
+        assert!(!back, "a commit goes back");
+        assert!(committed.state.len() <= limits::COMMIT_STATE_BYTES_MAX);
+        None
+    }
+}

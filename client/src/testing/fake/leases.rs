@@ -1,0 +1,292 @@
+//! One partition of a queue, without a breaker, canaries or isolated deliveries. It holds every job that is not done.
+//!
+//! Invariant: with key order, a job gets its first lease only while no other job of its key has had one.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use busbar_delivery::{
+    dead_letter::{Metadata, stored_name},
+    state::WAIT_MAX,
+    times::Times,
+    window::{Clock, LEASE_EXPIRED},
+};
+use busbar_proto::{
+    backoff::jitter,
+    batch::{self, BatchBuilder, BatchOptions, Compression, ProducerState, RecordView},
+    limits,
+    ops::{self, SettlementKind, SettlementResult},
+};
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use super::{Log, groups::TopicPartition, queue_settings::Rules};
+
+/// Later than any test ends, and safe to add to an instant.
+const DELAY_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+
+pub(super) struct Leases {
+    pub(super) rules: Rules,
+    /// The offset to read next.
+    next: u64,
+    jobs: BTreeMap<u64, Job>,
+    pub(super) dead_letters: u64,
+    pub(super) dropped: u64,
+}
+
+struct Job {
+    record: RecordView,
+    /// The whole batch, of which the client takes the leased records.
+    batch: Bytes,
+    times: Times,
+    phase: Phase,
+    /// The id of its latest lease.
+    lease_id: Option<u64>,
+    /// The deliveries that count towards the limit.
+    attempts: u32,
+    deliveries: u32,
+    last_failure: String,
+    first_ms: i64,
+    last_ms: i64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// It is not due, or in a backoff.
+    Delayed {
+        until: Instant,
+    },
+    Ready,
+    Leased {
+        until: Instant,
+    },
+    GivenUp,
+}
+
+/// What one request may still lease.
+pub(super) struct Room {
+    pub(super) records: usize,
+    pub(super) bytes: usize,
+}
+
+pub(super) struct DeadLetter {
+    pub(super) key: Option<Bytes>,
+    pub(super) batch: Bytes,
+}
+
+impl Leases {
+    pub(super) fn new(rules: Rules, start: u64) -> Self {
+        Self { rules, next: start, jobs: BTreeMap::new(), dead_letters: 0, dropped: 0 }
+    }
+
+    /// Reads the new records, and ends the leases, delays and lifetimes that are over.
+    pub(super) fn advance(&mut self, log: &Log, clock: &Clock) {
+        let end = log.stable_end();
+        while let Some((header, batch)) = log.batch_at(self.next).filter(|_| self.next < end) {
+            if !header.attributes.is_control() && !log.is_aborted(&header) {
+                let records = batch::records(batch.clone()).into_iter().flatten().map_while(Result::ok);
+                let unread = records.filter(|record| record.offset.get() >= self.next);
+                self.jobs.extend(unread.map(|record| (record.offset.get(), Job::new(record, batch.clone(), clock))));
+            }
+            self.next = header.next_offset().get();
+        }
+        self.jobs.retain(|_, job| {
+            match job.phase {
+                Phase::Leased { until } if until <= clock.now => job.fail(None, LEASE_EXPIRED, &self.rules, clock),
+                Phase::Delayed { until } if until <= clock.now => job.phase = Phase::Ready,
+                _ => {}
+            }
+            let is_waiting = matches!(job.phase, Phase::Ready | Phase::Delayed { .. });
+            if !is_waiting || !job.times.is_expired(clock.shared_ms) {
+                return true;
+            }
+            let reason = match job.last_failure.as_str() {
+                "" => "it has expired".to_owned(),
+                last => format!("it has expired; its last delivery failed: {last}"),
+            };
+            job.give_up(&reason, clock);
+            self.dropped += u64::from(!self.rules.keeps_expired);
+            self.rules.keeps_expired
+        });
+    }
+
+    /// When a lease or a delay ends.
+    pub(super) fn wake_at(&self) -> Option<Instant> {
+        let until = |job: &Job| match job.phase {
+            Phase::Delayed { until } | Phase::Leased { until } => Some(until),
+            Phase::Ready | Phase::GivenUp => None,
+        };
+        self.jobs.values().filter_map(until).min()
+    }
+
+    /// The response lacks its partition. The last record may exceed the room for bytes.
+    pub(super) fn lease(&mut self, room: &mut Room, clock: &Clock) -> ops::LeasedPartition {
+        let rules = self.rules;
+        let mut leased = ops::LeasedPartition::default();
+        leased.lease_id = clock.random;
+        leased.lease_ms = rules.lease.as_millis() as u64;
+        leased.max_deliveries = rules.deliveries_max;
+        let free = rules.leases_max.saturating_sub(self.count(|phase| matches!(phase, Phase::Leased { .. })));
+        let started = self.jobs.values().filter(|job| job.deliveries > 0);
+        let mut busy_keys: BTreeSet<Bytes> = started.filter_map(|job| job.record.key.clone()).collect();
+        for (&offset, job) in self.jobs.iter_mut().filter(|(_, job)| job.phase == Phase::Ready) {
+            if room.records == 0 || room.bytes == 0 || leased.records.len() as u64 == free {
+                break;
+            }
+            if rules.by_key && job.deliveries == 0 && job.record.key.clone().is_some_and(|key| !busy_keys.insert(key)) {
+                continue;
+            }
+            room.records -= 1;
+            room.bytes = room.bytes.saturating_sub(job.bytes());
+            if job.deliveries == 0 {
+                job.first_ms = clock.shared_ms;
+            }
+            job.phase = Phase::Leased { until: clock.now + rules.lease };
+            job.lease_id = Some(leased.lease_id);
+            job.attempts += 1;
+            job.deliveries += 1;
+            let mut record = ops::LeasedRecord::default();
+            record.offset = offset;
+            record.attempt = job.attempts;
+            record.deliveries = job.deliveries;
+            record.last_failure.clone_from(&job.last_failure);
+            leased.records.push(record);
+            leased.batches.push(job.batch.clone());
+        }
+        leased.batches.dedup_by_key(|batch| batch.as_ptr());
+        leased
+    }
+
+    pub(super) fn settle(&mut self, settlement: &ops::Settlement, clock: &Clock) -> SettlementResult {
+        let Some(job) = self.jobs.get_mut(&settlement.offset) else {
+            return if settlement.offset < self.next {
+                SettlementResult::AlreadyDone
+            } else {
+                SettlementResult::NotHeld
+            };
+        };
+        if job.lease_id != Some(settlement.lease_id) || job.phase == Phase::GivenUp {
+            return SettlementResult::NotHeld;
+        }
+        let duration = settlement.duration_ms.map(|ms| Duration::from_millis(ms).min(WAIT_MAX));
+        let reason = &settlement.reason;
+        match (settlement.kind(), job.phase) {
+            // These two apply after the lease has ended, until the next one.
+            (SettlementKind::Ack, _) => _ = self.jobs.remove(&settlement.offset),
+            (SettlementKind::Reject, _) => job.give_up(reason, clock),
+            (SettlementKind::Nack, Phase::Leased { .. }) => job.fail(duration, reason, &self.rules, clock),
+            (kind @ (SettlementKind::NackUncounted | SettlementKind::Release), Phase::Leased { .. }) => {
+                if kind == SettlementKind::NackUncounted {
+                    job.last_failure.clone_from(reason);
+                }
+                job.attempts -= 1;
+                job.retry(duration, &self.rules, clock);
+            }
+            (SettlementKind::Extend, Phase::Leased { until }) => {
+                job.phase = Phase::Leased { until: until.max(clock.now + duration.unwrap_or(self.rules.lease)) };
+            }
+            _ => return SettlementResult::NotHeld,
+        }
+        SettlementResult::Applied
+    }
+
+    fn count(&self, is_wanted: impl Fn(Phase) -> bool) -> u64 {
+        self.jobs.values().filter(|job| is_wanted(job.phase)).count() as u64
+    }
+
+    pub(super) fn has_given_up(&self) -> bool {
+        self.jobs.values().any(|job| job.phase == Phase::GivenUp)
+    }
+
+    /// Finishes the jobs that are given up, and returns their dead letters.
+    pub(super) fn take_given_up(&mut self, group: &str, source: &TopicPartition, clock: &Clock) -> Vec<DeadLetter> {
+        let given_up = self.jobs.extract_if(.., |_, job| job.phase == Phase::GivenUp);
+        given_up.filter_map(|(_, job)| job.into_dead_letter(group, source, clock)).collect()
+    }
+
+    /// The status lacks its partition.
+    pub(super) fn status(&self, log: &Log) -> ops::QueuePartitionStatus {
+        let mut status = ops::QueuePartitionStatus::default();
+        status.offset = self.jobs.keys().next().copied().unwrap_or(self.next);
+        status.dead_letters = self.dead_letters;
+        status.dropped = self.dropped;
+        let backlog = status.backlog.get_or_insert_default();
+        backlog.waiting = self.count(|phase| phase == Phase::Ready) + log.end().saturating_sub(self.next);
+        backlog.leased = self.count(|phase| matches!(phase, Phase::Leased { .. }));
+        backlog.delayed = self.count(|phase| matches!(phase, Phase::Delayed { .. }));
+        backlog.given_up = self.count(|phase| phase == Phase::GivenUp);
+        backlog.oldest_ms = self.jobs.values().map(|job| job.record.timestamp_ms).min();
+        status
+    }
+}
+
+impl Job {
+    fn new(record: RecordView, batch: Bytes, clock: &Clock) -> Self {
+        let (times, _) = Times::read(|name| record.header(name).map(|value| &value[..]));
+        let wait_ms = times.due_ms.map_or(0, |due_ms| due_ms.saturating_sub(clock.shared_ms)).max(0);
+        let wait = Duration::from_millis(wait_ms.unsigned_abs()).min(DELAY_MAX);
+        Self {
+            record,
+            batch,
+            times,
+            phase: Phase::Delayed { until: clock.now + wait },
+            lease_id: None,
+            attempts: 0,
+            deliveries: 0,
+            last_failure: String::new(),
+            first_ms: 0,
+            last_ms: 0,
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        [&self.record.key, &self.record.value].into_iter().flatten().map(Bytes::len).sum()
+    }
+
+    fn fail(&mut self, after: Option<Duration>, reason: &str, rules: &Rules, clock: &Clock) {
+        self.give_up(reason, clock);
+        if rules.deliveries_max == 0 || self.attempts < rules.deliveries_max {
+            self.retry(after, rules, clock);
+        }
+    }
+
+    fn give_up(&mut self, reason: &str, clock: &Clock) {
+        self.phase = Phase::GivenUp;
+        self.last_ms = clock.shared_ms;
+        reason.clone_into(&mut self.last_failure);
+    }
+
+    fn retry(&mut self, after: Option<Duration>, rules: &Rules, clock: &Clock) {
+        let half = rules.backoff.after(self.deliveries - 1).delay() / 2;
+        let delay = after.unwrap_or(half + jitter(half, clock.random));
+        self.phase = if delay.is_zero() { Phase::Ready } else { Phase::Delayed { until: clock.now + delay } };
+    }
+
+    fn into_dead_letter(self, group: &str, (topic, partition): &TopicPartition, clock: &Clock) -> Option<DeadLetter> {
+        let own =
+            self.record.shared_headers().map(|(name, value)| (stored_name(name), value.cloned().unwrap_or_default()));
+        let mut headers: Vec<_> = own.collect();
+        let metadata = Metadata {
+            group,
+            topic,
+            partition: *partition,
+            offset: self.record.offset.get(),
+            timestamp_ms: self.record.timestamp_ms,
+            attempts: self.attempts,
+            reason: &self.last_failure,
+            omitted_header_bytes: None,
+            policy: None,
+            batch_records: None,
+            first_ms: self.first_ms,
+            last_ms: self.last_ms,
+        };
+        metadata.append_to(&mut headers);
+        let options =
+            BatchOptions { compression: Compression::None, max_bytes: limits::LARGE_BATCH_BYTES_MAX as usize };
+        let mut builder = BatchBuilder::large(options, self.bytes());
+        builder.push(clock.shared_ms, self.record.key.as_deref(), self.record.value.as_deref(), &headers).ok()?;
+        Some(DeadLetter { key: self.record.key, batch: builder.build(ProducerState::NONE) })
+    }
+}

@@ -1,0 +1,136 @@
+//! One partition's log, with the broker's rules for producer sequences and transactions.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use busbar_proto::{
+    Offset, ProducerEpoch, ProducerId, Reason, Refusal, Sequence,
+    batch::{BatchHeader, marker, stamp},
+};
+use bytes::{Bytes, BytesMut};
+
+/// Each transaction has its own epoch.
+pub(super) type TransactionKey = (ProducerId, ProducerEpoch);
+
+#[derive(Default)]
+pub(crate) struct Log {
+    pub(crate) start: u64,
+    pub(crate) batches: Vec<(BatchHeader, Bytes)>,
+    /// By producer id: the next sequence, and the offset of each stored (sequence, count).
+    pub(crate) producers: BTreeMap<i64, Producer>,
+    /// How often older epochs of a producer were fenced.
+    pub(crate) fences: usize,
+    /// The first offset of each open transaction.
+    open: BTreeMap<TransactionKey, u64>,
+    aborted: BTreeSet<TransactionKey>,
+}
+
+#[derive(Default)]
+pub(crate) struct Producer {
+    epoch: i16,
+    fence: i16,
+    next: Sequence,
+    stored: BTreeMap<(i32, u32), u64>,
+    last: Option<(i16, i32, u64)>,
+}
+
+impl Log {
+    pub(crate) fn end(&self) -> u64 {
+        self.batches.last().map_or(0, |(header, _)| header.next_offset().get())
+    }
+
+    /// The offset up to which readers may read: the first one of an open transaction, or else the end.
+    pub(super) fn stable_end(&self) -> u64 {
+        self.open.values().copied().min().unwrap_or_else(|| self.end())
+    }
+
+    /// Whether readers must not get this stored batch.
+    pub(super) fn is_aborted(&self, header: &BatchHeader) -> bool {
+        self.aborted.contains(&(header.producer_id, header.producer_epoch))
+    }
+
+    /// Stores the marker of a transaction, if it has written here.
+    pub(super) fn end_transaction(&mut self, key: TransactionKey, commits: bool, time_ms: i64) {
+        if self.open.remove(&key).is_none() {
+            return;
+        }
+        if !commits {
+            self.aborted.insert(key);
+        }
+        self.push_built(&marker(key.0, key.1, commits, time_ms));
+    }
+
+    /// Stores a batch that the broker has built itself.
+    pub(crate) fn push_built(&mut self, batch: &[u8]) {
+        let header = BatchHeader::parse(batch).expect("a batch that was just built is valid");
+        self.push(&header, batch);
+    }
+
+    fn push(&mut self, header: &BatchHeader, batch: &[u8]) {
+        let base_offset = Offset::new(self.end());
+        let mut stored = BytesMut::from(batch);
+        stamp(&mut stored, base_offset, 1);
+        self.batches.push((BatchHeader { base_offset, ..*header }, stored.freeze()));
+    }
+
+    /// Returns the offset of the first batch with a record at or after this time.
+    pub(crate) fn at_time(&self, time_ms: i64) -> Option<u64> {
+        let found = self.batches.iter().find(|(header, _)| header.max_timestamp_ms >= time_ms);
+        found.map(|(header, _)| header.base_offset.get().max(self.start))
+    }
+
+    /// Fences a producer's older epochs. Returns the epoch, sequence and offset of its last record.
+    pub(crate) fn fence(&mut self, id: i64, epoch: i16) -> Result<Option<(i16, i32, u64)>, Refusal> {
+        let producer = self.producers.entry(id).or_default();
+        if producer.fence.max(producer.epoch) > epoch {
+            return Err(Refusal::new(Reason::ProducerFenced, "a newer epoch was here first"));
+        }
+        producer.fence = epoch;
+        self.fences += 1;
+        Ok(producer.last)
+    }
+
+    /// Whether the batch is stored.
+    pub(crate) fn holds(&self, header: &BatchHeader) -> bool {
+        let key = (header.base_sequence.get(), header.record_count);
+        let producer = self.producers.get(&header.producer_id.get());
+        producer.is_some_and(|known| known.epoch == header.producer_epoch.get() && known.stored.contains_key(&key))
+    }
+
+    /// Stores a verified batch. Returns its base offset and whether it was a duplicate.
+    pub(crate) fn append(&mut self, header: &BatchHeader, batch: &[u8]) -> Result<(u64, bool), Refusal> {
+        let base = self.end();
+        if header.is_idempotent() {
+            let producer = self.producers.entry(header.producer_id.get()).or_default();
+            let epoch = header.producer_epoch.get();
+            if epoch < producer.epoch.max(producer.fence) {
+                return Err(Refusal::new(Reason::ProducerFenced, format!("epoch {} has started", producer.epoch)));
+            }
+            if epoch > producer.epoch {
+                let Producer { fence, last, .. } = std::mem::take(producer);
+                *producer = Producer { epoch, fence, last, ..Producer::default() };
+            }
+            let key = (header.base_sequence.get(), header.record_count);
+            if let Some(&offset) = producer.stored.get(&key) {
+                return Ok((offset, true));
+            }
+            if header.base_sequence != producer.next {
+                let text = format!("sequence {} does not follow {}", header.base_sequence, producer.next);
+                return Err(Refusal::new(Reason::SequenceGap, text));
+            }
+            producer.next = producer.next.advance(header.record_count);
+            producer.stored.insert(key, base);
+            let behind = header.record_count - 1;
+            producer.last = Some((epoch, header.base_sequence.advance(behind).get(), base + u64::from(behind)));
+        }
+        if header.is_idempotent() && header.attributes.is_transactional() {
+            self.open.entry((header.producer_id, header.producer_epoch)).or_insert(base);
+        }
+        self.push(header, batch);
+        Ok((base, false))
+    }
+
+    /// Returns the first batch that contains `offset` or a later one.
+    pub(crate) fn batch_at(&self, offset: u64) -> Option<(BatchHeader, Bytes)> {
+        self.batches.get(self.batches.partition_point(|(header, _)| header.next_offset().get() <= offset)).cloned()
+    }
+}

@@ -1,0 +1,317 @@
+//! A node's service `Queues`. A queue has no task: each call first does what is due in the partitions that it names.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use busbar_delivery::window::Clock;
+use busbar_proto::{
+    NodeId, Reason, Refusal,
+    ops::{self, QueueStart, queues_server::Queues},
+    partition_of_key,
+};
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+use super::{
+    Log, State,
+    access::unsupported,
+    env::{Entropy as _, SeededEntropy},
+    groups::TopicPartition,
+    leases::{Leases, Room},
+    queue_settings::QueueSettings,
+    service::Service,
+    state::unknown_topic,
+};
+
+const HEARTBEAT_INTERVAL_MS: u64 = 5_000;
+const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
+const RECORDS_MAX: u32 = 5_000;
+const BYTES_MAX: u32 = 8 << 20;
+
+pub(super) struct Queue {
+    settings: QueueSettings,
+    pub(super) workers: BTreeMap<String, Worker>,
+    pub(super) partitions: BTreeMap<TopicPartition, Leases>,
+    /// For lease ids and backoffs.
+    entropy: SeededEntropy,
+}
+
+pub(super) struct Worker {
+    described: ops::QueueWorker,
+    pub(super) listed_until: Instant,
+}
+
+impl Default for Queue {
+    fn default() -> Self {
+        let entropy = SeededEntropy::new(0);
+        Self { settings: QueueSettings::default(), workers: BTreeMap::new(), partitions: BTreeMap::new(), entropy }
+    }
+}
+
+impl Queue {
+    /// Whether it has more than settings.
+    pub(super) fn is_used(&self) -> bool {
+        !self.workers.is_empty() || !self.partitions.is_empty()
+    }
+}
+
+/// The result of one attempt to lease.
+#[derive(Default)]
+struct Round {
+    leased: Vec<ops::LeasedPartition>,
+    /// When a lease or a delay ends.
+    wake_at: Option<Instant>,
+}
+
+impl State {
+    fn queue(&mut self, name: &str) -> &mut Queue {
+        self.queues.entry(name.to_owned()).or_default()
+    }
+
+    fn queue_clock(&mut self, name: &str) -> Clock {
+        let time_ms = self.time_ms();
+        Clock { now: Instant::now(), unix_ms: time_ms, shared_ms: time_ms, random: self.queue(name).entropy.next_u64() }
+    }
+
+    fn refuse_group(&self, name: &str) -> Result<(), Refusal> {
+        match self.coordinator.groups.contains_key(name) {
+            true => Err(unsupported("a queue with the name of a group")),
+            false => Ok(()),
+        }
+    }
+
+    fn leases(&mut self, group: &str, key: &TopicPartition) -> Option<(&mut Leases, &Log)> {
+        let log = &self.topics.get(&key.0)?.partitions.get(key.1 as usize)?.log;
+        Some((self.queues.get_mut(group)?.partitions.get_mut(key)?, log))
+    }
+
+    /// Starts the queue in a partition, unless it has started there.
+    fn open(
+        &mut self,
+        node: u64,
+        request: &ops::LeaseRequest,
+        wire: &ops::QueuePartition,
+    ) -> Result<TopicPartition, Refusal> {
+        let settings = self.queue(&request.group).settings.clone();
+        let partition = self.by_id(&wire.topic_id, wire.partition)?;
+        if partition.leader != node {
+            return Err(Refusal::new(Reason::NotLeader, "not here").led_by(Some(NodeId::new(partition.leader))));
+        }
+        let log = &partition.log;
+        let start = match settings.start().unwrap_or(request.start()) {
+            QueueStart::Latest => log.stable_end(),
+            QueueStart::Time => log.at_time(request.start_time_ms).unwrap_or(u64::MAX).min(log.stable_end()),
+            _ => log.start,
+        };
+        let key = (self.name_of(&wire.topic_id).cloned().unwrap_or_default(), wire.partition);
+        let new = || Leases::new(settings.rules(), start);
+        self.queue(&request.group).partitions.entry(key.clone()).or_insert_with(new);
+        Ok(key)
+    }
+
+    /// Does what is due in a partition. Fails if its dead letters can't be stored; they then wait.
+    fn advance(&mut self, group: &str, key: &TopicPartition) -> Result<(), Refusal> {
+        let clock = self.queue_clock(group);
+        let Some((leases, log)) = self.leases(group, key) else { return Ok(()) };
+        leases.advance(log, &clock);
+        if leases.has_given_up() { self.store_dead_letters(group, key, &clock) } else { Ok(()) }
+    }
+
+    fn store_dead_letters(&mut self, group: &str, key: &TopicPartition, clock: &Clock) -> Result<(), Refusal> {
+        let target = self.queue(group).settings.dead_letter_topic(&key.0);
+        if let Some(missing) = target.as_ref().filter(|target| !self.topics.contains_key(*target)) {
+            let source = self.topics.get(&key.0).filter(|_| *missing == format!("{}.dlq", key.0));
+            let partitions = source.ok_or_else(|| unknown_topic(missing))?.partitions.len();
+            self.create(missing, partitions as u32, Default::default());
+        }
+        let Some(leases) = self.queues.get_mut(group).and_then(|queue| queue.partitions.get_mut(key)) else {
+            return Ok(());
+        };
+        let letters = leases.take_given_up(group, key, clock);
+        let Some(target) = target.and_then(|name| self.topics.get_mut(&name)) else {
+            leases.dropped += letters.len() as u64;
+            return Ok(());
+        };
+        leases.dead_letters += letters.len() as u64;
+        let count = target.partitions.len() as u32;
+        for letter in letters {
+            let partition = letter.key.map_or(key.1 % count, |key| partition_of_key(&key, count).get());
+            target.partitions[partition as usize].log.push_built(&letter.batch);
+        }
+        Ok(())
+    }
+
+    fn settle(
+        &mut self,
+        node: u64,
+        request: &ops::LeaseRequest,
+        all: &ops::PartitionSettlements,
+    ) -> ops::SettledPartition {
+        let mut settled = ops::SettledPartition::default();
+        let key = match self.open(node, request, &all.partition.clone().unwrap_or_default()) {
+            Ok(key) => key,
+            Err(refusal) => {
+                settled.error = Some(partition_error(refusal));
+                return settled;
+            }
+        };
+        // `DescribeQueue` reports why dead letters wait.
+        self.advance(&request.group, &key).ok();
+        let clock = self.queue_clock(&request.group);
+        if let Some((leases, _)) = self.leases(&request.group, &key) {
+            settled.results = all.settlements.iter().map(|it| leases.settle(it, &clock).into()).collect();
+        }
+        self.advance(&request.group, &key).ok();
+        settled
+    }
+
+    fn lease(&mut self, node: u64, request: &ops::LeaseRequest) -> Round {
+        let bytes = if request.max_bytes == 0 { BYTES_MAX } else { request.max_bytes.min(BYTES_MAX) };
+        let mut room = Room { records: request.max_records.min(RECORDS_MAX) as usize, bytes: bytes as usize };
+        let mut round = Round::default();
+        let mut partitions = request.partitions.clone();
+        // Otherwise a backlog in the first partition would hold up the others.
+        let first = self.queue_clock(&request.group).random as usize % partitions.len().max(1);
+        partitions.rotate_left(first);
+        for wire in partitions {
+            let mut leased = ops::LeasedPartition::default();
+            match self.open(node, request, &wire) {
+                Ok(key) => {
+                    self.advance(&request.group, &key).ok();
+                    let clock = self.queue_clock(&request.group);
+                    let Some((leases, _)) = self.leases(&request.group, &key) else { continue };
+                    leased = leases.lease(&mut room, &clock);
+                    round.wake_at = round.wake_at.into_iter().chain(leases.wake_at()).min();
+                }
+                Err(refusal) => leased.error = Some(partition_error(refusal)),
+            }
+            if leased.error.is_some() || !leased.records.is_empty() {
+                leased.partition = Some(wire);
+                round.leased.push(leased);
+            }
+        }
+        round
+    }
+
+    /// Grows with each record that is stored.
+    fn stored(&self) -> u64 {
+        self.topics.values().flat_map(|topic| &topic.partitions).map(|partition| partition.log.end()).sum()
+    }
+
+    fn heartbeat(&mut self, request: ops::WorkerHeartbeatRequest) -> Result<(), Refusal> {
+        self.refuse_group(&request.group)?;
+        let workers = &mut self.queue(&request.group).workers;
+        if request.leave {
+            workers.remove(&request.worker);
+            return Ok(());
+        }
+        let mut described = ops::QueueWorker::default();
+        described.id.clone_from(&request.worker);
+        described.name = request.name;
+        described.topics = request.topics;
+        workers.insert(request.worker, Worker { described, listed_until: Instant::now() + SESSION_TIMEOUT });
+        Ok(())
+    }
+
+    fn describe_queue(&mut self, name: &str) -> Result<ops::DescribeQueueResponse, Refusal> {
+        let queue = self.queues.get(name).filter(|queue| queue.is_used());
+        let queue = queue.ok_or_else(|| Refusal::new(Reason::UnknownGroup, format!("there is no queue {name:?}")))?;
+        let mut response = ops::DescribeQueueResponse::default();
+        response.workers = queue.workers.values().map(|worker| worker.described.clone()).collect();
+        for key in Vec::from_iter(queue.partitions.keys().cloned()) {
+            let advanced = self.advance(name, &key);
+            let Some((leases, log)) = self.leases(name, &key) else { continue };
+            let mut status = leases.status(log);
+            status.topic = key.0;
+            status.partition = key.1;
+            if let Err(refusal) = advanced {
+                status.backlog.get_or_insert_default().dead_letter_error = refusal.message;
+            }
+            response.partitions.push(status);
+        }
+        Ok(response)
+    }
+}
+
+fn partition_error(refusal: Refusal) -> ops::PartitionError {
+    let mut error = ops::PartitionError::default();
+    refusal.reason.as_str().clone_into(&mut error.reason);
+    error.leader = refusal.leader.map_or(0, NodeId::get);
+    error.message = refusal.message;
+    error
+}
+
+#[tonic::async_trait]
+impl Queues for Service {
+    async fn lease(&self, request: Request<ops::LeaseRequest>) -> Result<Response<ops::LeaseResponse>, Status> {
+        let request = request.into_inner();
+        self.shared.state.lock().refuse_group(&request.group)?;
+        let deadline = Instant::now() + Duration::from_millis(request.wait_ms.into());
+        let mut response = ops::LeaseResponse::default();
+        for all in &request.settlements {
+            response.settled.push(self.shared.edit(|state| state.settle(self.node, &request, all)));
+        }
+        let mut changes = self.shared.changes.subscribe();
+        loop {
+            changes.mark_unchanged();
+            let (round, has_dead_letters) = {
+                let mut state = self.shared.state.lock();
+                let stored = state.stored();
+                let round = state.lease(self.node, &request);
+                (round, state.stored() > stored)
+            };
+            // Calls that found nothing must not wake each other for ever.
+            if has_dead_letters || !round.leased.is_empty() {
+                self.shared.changed();
+            }
+            if !round.leased.is_empty() || Instant::now() >= deadline {
+                response.leased = round.leased;
+                return Ok(Response::new(response));
+            }
+            let wake_at = round.wake_at.map_or(deadline, |at| at.min(deadline));
+            tokio::time::timeout_at(wake_at, changes.changed()).await.ok();
+        }
+    }
+
+    async fn worker_heartbeat(
+        &self,
+        request: Request<ops::WorkerHeartbeatRequest>,
+    ) -> Result<Response<ops::WorkerHeartbeatResponse>, Status> {
+        self.shared.edit(|state| state.heartbeat(request.into_inner()))?;
+        let mut response = ops::WorkerHeartbeatResponse::default();
+        response.interval_ms = HEARTBEAT_INTERVAL_MS;
+        Ok(Response::new(response))
+    }
+
+    async fn describe_queue(
+        &self,
+        request: Request<ops::DescribeQueueRequest>,
+    ) -> Result<Response<ops::DescribeQueueResponse>, Status> {
+        Ok(Response::new(self.shared.edit(|state| state.describe_queue(&request.get_ref().group))?))
+    }
+
+    async fn get_queue_settings(
+        &self,
+        request: Request<ops::GetQueueSettingsRequest>,
+    ) -> Result<Response<ops::GetQueueSettingsResponse>, Status> {
+        let mut response = ops::GetQueueSettingsResponse::default();
+        response.settings = self.shared.state.lock().queue(&request.get_ref().group).settings.list();
+        Ok(Response::new(response))
+    }
+
+    async fn set_queue_settings(
+        &self,
+        request: Request<ops::SetQueueSettingsRequest>,
+    ) -> Result<Response<ops::SetQueueSettingsResponse>, Status> {
+        let request = request.into_inner();
+        self.shared.edit(|state| {
+            let queue = state.queue(&request.group);
+            match request.default_dead_letters_for.is_empty() {
+                true => queue.settings.change(request.settings)?,
+                false => queue.settings.use_default_dead_letters(),
+            }
+            let rules = queue.settings.rules();
+            queue.partitions.values_mut().for_each(|leases| leases.rules = rules);
+            Ok(Response::new(ops::SetQueueSettingsResponse::default()))
+        })
+    }
+}

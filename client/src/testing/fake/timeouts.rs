@@ -1,0 +1,49 @@
+//! The task that expels silent members and workers, and aborts transactions that are open for too long.
+
+use std::sync::Weak;
+
+use futures::future::OptionFuture;
+use tokio::{sync::watch, time::Instant};
+
+use super::{Shared, State};
+
+/// Runs until the cluster is dropped.
+pub(super) async fn run(shared: Weak<Shared>, mut changes: watch::Receiver<u64>) {
+    while let Some(next) = shared.upgrade().map(|shared| shared.state.lock().next_timeout()) {
+        tokio::select! {
+            Some(()) = OptionFuture::from(next.map(tokio::time::sleep_until)) => {
+                if let Some(shared) = shared.upgrade() {
+                    shared.edit(|state| state.time_out(Instant::now()));
+                }
+            }
+            // It also returns when the cluster is dropped.
+            _ = changes.changed() => {}
+        }
+    }
+}
+
+impl State {
+    fn next_timeout(&self) -> Option<Instant> {
+        let members = self.coordinator.groups.values().flat_map(|group| group.members.values());
+        let workers = self.queues.values().flat_map(|queue| queue.workers.values());
+        let members = members.map(|member| member.heard_at + member.session_timeout);
+        let workers = workers.map(|worker| worker.listed_until);
+        members.chain(workers).chain(self.transactions.open.values().copied()).min()
+    }
+
+    fn time_out(&mut self, now: Instant) {
+        for name in Vec::from_iter(self.coordinator.groups.keys().cloned()) {
+            let members = self.group(&name).members.iter();
+            let silent = members.filter(|(_, member)| member.heard_at + member.session_timeout <= now);
+            let silent: Vec<u64> = silent.map(|(id, _)| *id).collect();
+            if !silent.is_empty() {
+                self.expel(&name, &silent);
+            }
+        }
+        self.queues.values_mut().for_each(|queue| queue.workers.retain(|_, worker| worker.listed_until > now));
+        let late = self.transactions.open.iter().filter(|(_, deadline)| **deadline <= now);
+        for key in late.map(|(key, _)| *key).collect::<Vec<_>>() {
+            self.decide(key, false);
+        }
+    }
+}

@@ -1,0 +1,239 @@
+//! The coordinator of all transactional ids. A decision takes effect in all logs and groups at once.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use busbar_proto::{
+    ErrorCode, ProducerEpoch, ProducerId, Reason, Refusal,
+    ops::{self, transactions_server::Transactions},
+    v1,
+};
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+use super::{State, access::unsupported, log::TransactionKey, service::Service};
+
+/// Above the ids of other producers.
+const FIRST_PRODUCER_ID: i64 = 1 << 61;
+const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
+
+#[derive(Default)]
+pub(crate) struct Coordinator {
+    ids: BTreeMap<String, Session>,
+    /// Counts the producer ids that were given out.
+    producers: i64,
+    /// Whether each transaction has committed.
+    pub(crate) outcomes: BTreeMap<TransactionKey, bool>,
+    /// When each transaction times out that has a batch or a commit.
+    pub(super) open: BTreeMap<TransactionKey, Instant>,
+    /// While set, requests to end a transaction fail with `OUTCOME_UNKNOWN`.
+    pub(crate) is_stalled: bool,
+}
+
+/// The instance that has a transactional id.
+#[derive(Clone, Copy)]
+struct Session {
+    instance: u64,
+    timeout: Duration,
+    /// Earlier transactions are those of other instances.
+    first: TransactionKey,
+    /// Its only transaction without an outcome.
+    current: TransactionKey,
+}
+
+impl Coordinator {
+    fn new_producer(&mut self) -> TransactionKey {
+        self.producers += 1;
+        (ProducerId::new(FIRST_PRODUCER_ID + self.producers), ProducerEpoch::new(0))
+    }
+
+    /// Checks that a transaction may still get batches and commits, and starts its timeout.
+    pub(super) fn join(&mut self, key: TransactionKey) -> Result<(), Refusal> {
+        let session = self.ids.values().find(|session| session.current == key);
+        let session = session.ok_or_else(|| ErrorCode::TransactionAborted.refusal("the transaction has ended"))?;
+        self.open.entry(key).or_insert_with(|| Instant::now() + session.timeout);
+        Ok(())
+    }
+
+    /// Refuses a transaction of an instance that was replaced.
+    fn require_instance(&self, name: &ops::TransactionName) -> Result<TransactionKey, Refusal> {
+        let key = key_of(name)?;
+        match self.ids.get(&name.transactional_id) {
+            Some(session) if key >= session.first => Ok(key),
+            _ => Err(fenced()),
+        }
+    }
+
+    fn next_transaction(&self, id: &str) -> ops::NextTransaction {
+        let mut next = ops::NextTransaction::default();
+        if let Some(Session { current: (producer, epoch), .. }) = self.ids.get(id) {
+            let name = next.transaction.get_or_insert_default();
+            id.clone_into(&mut name.transactional_id);
+            name.producer_id = producer.get();
+            name.producer_epoch = epoch.get().into();
+        }
+        next
+    }
+}
+
+fn key_of(name: &ops::TransactionName) -> Result<TransactionKey, Refusal> {
+    let epoch =
+        i16::try_from(name.producer_epoch).map_err(|_| Refusal::new(Reason::InvalidArgument, "no such epoch"))?;
+    Ok((ProducerId::new(name.producer_id), ProducerEpoch::new(epoch)))
+}
+
+fn fenced() -> Refusal {
+    Refusal::new(Reason::ProducerFenced, "another instance has taken over the transactional id")
+}
+
+impl State {
+    /// Decides a transaction unless it is decided, and returns whether it has committed; `None` if it is unknown.
+    pub(crate) fn decide(&mut self, key: TransactionKey, commits: bool) -> Option<bool> {
+        let coordinator = &mut self.transactions;
+        let Some(id) = coordinator.ids.iter().find_map(|(id, session)| (session.current == key).then(|| id.clone()))
+        else {
+            return coordinator.outcomes.get(&key).copied();
+        };
+        let next = match key.1.get().checked_add(1) {
+            Some(epoch) => (key.0, ProducerEpoch::new(epoch)),
+            None => coordinator.new_producer(),
+        };
+        coordinator.ids.entry(id).and_modify(|session| session.current = next);
+        coordinator.outcomes.insert(key, commits);
+        coordinator.open.remove(&key);
+        let time_ms = self.time_ms();
+        for partition in self.topics.values_mut().flat_map(|topic| &mut topic.partitions) {
+            partition.log.end_transaction(key, commits, time_ms);
+        }
+        for group in self.coordinator.groups.values_mut() {
+            let decided = group.pending.extract_if(.., |_, (pending, _)| *pending == key);
+            let offsets = decided.map(|(partition_key, (_, committed))| (partition_key, committed));
+            group.committed.extend(offsets.filter(|_| commits));
+            group.grant();
+        }
+        Some(commits)
+    }
+
+    fn init_transactions(&mut self, request: ops::InitTransactionsRequest) -> Result<ops::NextTransaction, Refusal> {
+        let ops::InitTransactionsRequest { instance, timeout_ms, current, transactional_id: mut id, .. } = request;
+        if id.is_empty() {
+            id = format!("temporary-{instance:016x}");
+        }
+        let known = self.transactions.ids.get(&id).copied();
+        match (known.filter(|session| session.instance == instance), current) {
+            (Some(_), Some(current)) => _ = self.decide(key_of(&current)?, false),
+            // The request is a retry.
+            (Some(_), None) => {}
+            (None, Some(_)) => return Err(fenced()),
+            (None, None) => {
+                if let Some(replaced) = known {
+                    self.decide(replaced.current, false);
+                }
+                let first = self.transactions.new_producer();
+                let timeout = Duration::from_millis(timeout_ms).min(TIMEOUT_MAX);
+                self.transactions.ids.insert(id.clone(), Session { instance, timeout, first, current: first });
+            }
+        }
+        Ok(self.transactions.next_transaction(&id))
+    }
+
+    fn commit_in_transaction(&mut self, name: &ops::TransactionName, commit: v1::CommitRequest) -> Result<(), Refusal> {
+        let key = self.transactions.require_instance(name)?;
+        let mut pending = Vec::new();
+        for entry in commit.entries {
+            let claimed = entry.claim.and_then(|claim| self.claimed_partition(&commit.group, commit.member_id, &claim));
+            let stale = || Refusal::new(Reason::StaleClaim, "another member owns the partition");
+            pending.push((claimed.ok_or_else(stale)?, (key, entry.committed.unwrap_or_default())));
+        }
+        self.transactions.join(key)?;
+        self.group(&commit.group).pending.extend(pending);
+        Ok(())
+    }
+
+    fn end_transaction(&mut self, name: &ops::TransactionName, commits: bool) -> Result<ops::NextTransaction, Refusal> {
+        if self.transactions.is_stalled {
+            return Err(Refusal::new(Reason::OutcomeUnknown, "scripted"));
+        }
+        let key = self.transactions.require_instance(name)?;
+        match (self.decide(key, commits) == Some(true), commits) {
+            (false, true) => Err(ErrorCode::TransactionAborted.refusal("it timed out")),
+            (true, false) => Err(ErrorCode::InvalidTransactionState.refusal("it has committed")),
+            _ => Ok(self.transactions.next_transaction(&name.transactional_id)),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Transactions for Service {
+    async fn init_transactions(
+        &self,
+        request: Request<ops::InitTransactionsRequest>,
+    ) -> Result<Response<ops::NextTransaction>, Status> {
+        Ok(Response::new(self.shared.edit(|state| state.init_transactions(request.into_inner()))?))
+    }
+
+    async fn commit_in_transaction(
+        &self,
+        request: Request<ops::CommitInTransactionRequest>,
+    ) -> Result<Response<ops::CommitInTransactionResponse>, Status> {
+        let request = request.into_inner();
+        let name = request.transaction.unwrap_or_default();
+        self.shared.edit(|state| state.commit_in_transaction(&name, request.commit.unwrap_or_default()))?;
+        Ok(Response::new(ops::CommitInTransactionResponse::default()))
+    }
+
+    async fn end_transaction(
+        &self,
+        request: Request<ops::EndTransactionRequest>,
+    ) -> Result<Response<ops::NextTransaction>, Status> {
+        let request = request.into_inner();
+        let name = request.transaction.unwrap_or_default();
+        Ok(Response::new(self.shared.edit(|state| state.end_transaction(&name, request.commit))?))
+    }
+
+    async fn resolve_transaction(
+        &self,
+        request: Request<ops::TransactionName>,
+    ) -> Result<Response<ops::ResolveTransactionResponse>, Status> {
+        let key = key_of(request.get_ref())?;
+        let mut response = ops::ResolveTransactionResponse::default();
+        response.committed = self.shared.edit(|state| state.decide(key, false));
+        Ok(Response::new(response))
+    }
+
+    async fn get_stable_offsets(
+        &self,
+        request: Request<ops::GetStableOffsetsRequest>,
+    ) -> Result<Response<ops::GetStableOffsetsResponse>, Status> {
+        let request = request.into_inner();
+        if request.offset.is_some() {
+            return Err(unsupported("questions about one offset").into());
+        }
+        let mut state = self.shared.state.lock();
+        let partition = state.by_id(&request.topic_id, request.partition)?;
+        if partition.leader != self.node {
+            return Err(Refusal::new(Reason::NotLeader, "ask the leader").into());
+        }
+        let mut response = ops::GetStableOffsetsResponse::default();
+        response.log_start = partition.log.start;
+        response.high_watermark = partition.log.end();
+        response.last_stable_offset = partition.log.stable_end();
+        Ok(Response::new(response))
+    }
+
+    async fn list_stable_offsets(
+        &self,
+        request: Request<ops::ListStableOffsetsRequest>,
+    ) -> Result<Response<ops::ListStableOffsetsResponse>, Status> {
+        let request = request.into_inner();
+        let mut state = self.shared.state.lock();
+        let mut response = ops::ListStableOffsetsResponse::default();
+        for number in request.partitions {
+            let partition = state.by_id(&request.topic_id, number)?;
+            let mut stable = ops::StableOffset::default();
+            stable.partition = number;
+            stable.last_stable_offset = partition.log.stable_end();
+            response.offsets.extend((partition.leader == self.node).then_some(stable));
+        }
+        Ok(Response::new(response))
+    }
+}

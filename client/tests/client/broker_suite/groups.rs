@@ -1,0 +1,78 @@
+//! Consumer groups and their dead letters.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use busbar_client::{Client, DeadLetterFilter, DeadLetterPolicy, Reason};
+
+use super::{SHORT, dead_letters, next, options, summaries, text, topic_with, until};
+
+pub(super) async fn a_group_resumes_at_its_commit(client: &Client, name: &str) -> anyhow::Result<()> {
+    topic_with(client, name, ["a", "b", "c"]).await?;
+    let unknown = client.admin().describe_group(name).await.err();
+    ensure!(unknown.as_ref().and_then(|error| error.reason()) == Some(Reason::UnknownGroup), "{unknown:?}");
+    for (value, lag) in [("a", 2), ("b", 1), ("c", 0)] {
+        let mut member = client.group(name).topics([name]).build().await?;
+        let record = next(&mut member).await?;
+        ensure!((text(&record), record.attempt()) == (value.to_owned(), 1), "{record:?}");
+        record.ack()?;
+        member.commit().await?;
+        ensure!(member.handle().lag().await? == Some(lag));
+        member.close().await?;
+    }
+    let group = client.admin().describe_group(name).await?;
+    let offsets = group.partitions.iter().map(|it| (it.member_id, it.committed.as_ref().map(|at| at.offset)));
+    ensure!(group.members.is_empty() && offsets.eq([(0, Some(3))]), "{group:?}");
+    let groups = client.admin().list_groups().await?.groups;
+    ensure!(groups.iter().any(|group| group.group == name && group.topics == [name]), "{groups:?}");
+    Ok(())
+}
+
+pub(super) async fn members_share_the_topics_that_they_read(client: &Client, name: &str) -> anyhow::Result<()> {
+    let other = format!("{name}.other");
+    client.admin().create_topic(name, options(4)).await?;
+    client.admin().create_topic(&other, options(1)).await?;
+    let join = async |topic: &str| client.group(name).topics([topic]).dead_letter(DeadLetterPolicy::Off).build().await;
+    let members = [join(name).await?, join(name).await?, join(name).await?];
+    let is_balanced = || {
+        let mut counts = members.each_ref().map(|member| member.assignment().len());
+        counts.sort_unstable();
+        counts == [1, 1, 2]
+    };
+    until(async || Ok(is_balanced())).await?;
+    let outsider = join(&other).await?;
+    until(async || Ok(outsider.assignment() == [(other.clone(), 0)] && is_balanced())).await?;
+    ensure!(client.admin().describe_group(name).await?.members.len() == 4);
+    Ok(())
+}
+
+pub(super) async fn a_silent_member_is_replaced(client: &Client, name: &str) -> anyhow::Result<()> {
+    topic_with(client, name, ["unfinished"]).await?;
+    let builder = client.group(name).topics([name]);
+    // A named member that is dropped keeps its partitions until its session ends.
+    let mut crashing = builder.clone().member_name("crashing").session_timeout(Duration::from_secs(1)).build().await?;
+    let held = next(&mut crashing).await?;
+    drop(crashing);
+    drop(held);
+    let mut successor = builder.build().await?;
+    ensure!(text(&*next(&mut successor).await?) == "unfinished");
+    until(async || Ok(client.admin().describe_group(name).await?.members.len() == 1)).await
+}
+
+pub(super) async fn dead_letters_are_stored_and_replayed(client: &Client, name: &str) -> anyhow::Result<()> {
+    topic_with(client, name, ["bad", "flaky"]).await?;
+    let mut member = client.group(name).topics([name]).max_deliveries(2).backoff(SHORT, SHORT).build().await?;
+    next(&mut member).await?.reject("malformed")?;
+    for _ in 0..2 {
+        next(&mut member).await?.nack_because(None, "timeout")?;
+    }
+    let letters = summaries(&dead_letters(client, name, 2).await?);
+    ensure!(letters == ["bad malformed Some(1)", "flaky timeout Some(2)"], "{letters:?}");
+    for replayed in [2, 0] {
+        let report = client.dead_letters(format!("{name}.dlq")).replay(DeadLetterFilter::pending(), None).await?;
+        ensure!(report.replayed() == replayed, "{report:?}");
+    }
+    let again = next(&mut member).await?;
+    ensure!((again.offset(), again.attempt()) == (2, 1), "{again:?}");
+    Ok(())
+}

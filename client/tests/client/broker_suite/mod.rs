@@ -1,0 +1,102 @@
+//! What an application may expect of a broker. The in-memory broker runs it here, and a real one in the scenario
+//! `in_memory_broker`, so that they can't drift apart.
+//!
+//! Each case has a name for its topics and groups, so that all run at once on one broker.
+
+mod groups;
+mod queues;
+mod topics;
+mod transactions;
+
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use busbar_client::{
+    Client, ConsumedRecord, DeadLetterFilter, DeadLetterRecord, GroupConsumer, Received, Record, TopicOptions,
+};
+use futures::future::{LocalBoxFuture, join_all};
+
+/// It leaves room for a machine that stalls.
+const LIMIT: Duration = Duration::from_secs(120);
+const SHORT: Duration = Duration::from_millis(20);
+
+macro_rules! cases {
+    ($client:expr; $($module:ident: $($case:ident),+;)+) => {
+        [$($((stringify!($case), Box::pin($module::$case($client, stringify!($case))) as LocalBoxFuture<'_, _>)),+),+]
+    };
+}
+
+pub(crate) async fn run(client: &Client) -> anyhow::Result<()> {
+    let cases = cases! { client;
+        topics: topics_are_checked_and_described, a_new_topic_inherits_nothing, records_keep_their_parts,
+            a_named_producer_fences_the_last, a_request_gets_its_reply;
+        groups: a_group_resumes_at_its_commit, members_share_the_topics_that_they_read, a_silent_member_is_replaced,
+            dead_letters_are_stored_and_replayed;
+        queues: a_job_is_leased_to_one_worker, a_job_is_retried_after_its_delay, an_expired_lease_is_lost,
+            jobs_that_fail_become_dead_letters, keys_stay_in_order, settings_change_together;
+        transactions: readers_get_only_committed_records, an_acknowledgement_follows_its_transaction,
+            a_new_instance_aborts_the_last, an_open_transaction_times_out;
+    };
+    let runs = cases.map(async |(name, case)| {
+        let result = tokio::time::timeout(LIMIT, case).await.context("it hangs").flatten();
+        result.err().map(|error| format!("{name}: {error:#}"))
+    });
+    let failures: Vec<_> = join_all(runs).await.into_iter().flatten().collect();
+    ensure!(failures.is_empty(), "{}", failures.join("\n"));
+    Ok(())
+}
+
+fn options(partitions: u32) -> TopicOptions {
+    TopicOptions { partitions, replicas: 1, ..TopicOptions::default() }
+}
+
+/// Creates a topic with one partition and these records.
+async fn topic_with(
+    client: &Client,
+    topic: &str,
+    records: impl IntoIterator<Item: Into<Record>>,
+) -> anyhow::Result<()> {
+    client.admin().create_topic(topic, options(1)).await?;
+    let producer = client.producer(topic).build().await?;
+    for record in records {
+        drop(producer.send(record).await?);
+    }
+    Ok(producer.close().await?)
+}
+
+async fn next(consumer: &mut GroupConsumer) -> anyhow::Result<Received> {
+    consumer.next().await?.context("the consumer has ended")
+}
+
+fn text(record: &ConsumedRecord) -> String {
+    String::from_utf8_lossy(record.value()).into_owned()
+}
+
+async fn until(mut holds: impl AsyncFnMut() -> anyhow::Result<bool>) -> anyhow::Result<()> {
+    while !holds().await? {
+        tokio::time::sleep(SHORT).await;
+    }
+    Ok(())
+}
+
+/// Waits until a topic has this many dead letters, and returns them in the order of the originals.
+async fn dead_letters(client: &Client, topic: &str, count: usize) -> anyhow::Result<Vec<DeadLetterRecord>> {
+    let mut letters = Vec::new();
+    until(async || {
+        letters.clear();
+        let mut reader = client.dead_letters(format!("{topic}.dlq")).read(DeadLetterFilter::all()).await?;
+        while let Some(letter) = reader.next().await? {
+            letters.push(letter);
+        }
+        Ok(letters.len() >= count)
+    })
+    .await?;
+    letters.sort_by_key(|letter| letter.metadata().offset);
+    Ok(letters)
+}
+
+/// The value, the reason and the attempts of each dead letter.
+fn summaries(letters: &[DeadLetterRecord]) -> Vec<String> {
+    let summary = |it: &DeadLetterRecord| format!("{} {} {:?}", text(it), it.metadata().reason, it.metadata().attempts);
+    letters.iter().map(summary).collect()
+}

@@ -1,0 +1,86 @@
+//! Topics, producers and plain consumers.
+
+use anyhow::{Context as _, ensure};
+use busbar_client::{Client, DeliveryError, Reason, Record, StartAt, TopicOptions, partition_of_key};
+
+use super::{LIMIT, next, options, text, topic_with};
+
+pub(super) async fn topics_are_checked_and_described(client: &Client, name: &str) -> anyhow::Result<()> {
+    let admin = client.admin();
+    let limited = TopicOptions { max_batch_bytes: Some(4096), retention_ms: Some(3_600_000), ..options(3) };
+    let created = admin.create_topic(name, limited).await?;
+    for (topic, partitions, reason) in [(name, 1, Reason::TopicExists), ("no spaces", 1, Reason::InvalidName)] {
+        let refused = admin.create_topic(topic, options(partitions)).await.err();
+        ensure!(refused.as_ref().and_then(|error| error.reason()) == Some(reason), "{refused:?}");
+    }
+    let described = admin.describe_topic(name).await?;
+    let config = described.config.context("no configuration")?;
+    ensure!((described.id, described.partitions.len()) == (created.id, 3));
+    ensure!((config.max_batch_bytes, config.retention_ms, config.replicas) == (4096, 3_600_000, 1), "{config:?}");
+    let cluster = admin.describe_cluster().await?;
+    ensure!(matches!(&cluster.nodes[..], [node] if node.answered && node.replicas >= 3), "{:?}", cluster.nodes);
+    ensure!(cluster.partitions.iter().filter(|partition| partition.topic == name).count() == 3);
+    ensure!(client.producer(name).build().await?.send(vec![0; 5000]).await.is_err(), "it exceeds the batch limit");
+    let missing = client.producer("missing").build().await.err();
+    ensure!(missing.and_then(|error| error.reason()) == Some(Reason::UnknownTopic));
+    Ok(())
+}
+
+pub(super) async fn a_new_topic_inherits_nothing(client: &Client, name: &str) -> anyhow::Result<()> {
+    let mut ids = Vec::new();
+    for value in ["old", "new"] {
+        topic_with(client, name, [value]).await?;
+        ids.push(client.admin().describe_topic(name).await?.id);
+        let mut member = client.group(name).topics([name]).build().await?;
+        let record = next(&mut member).await?;
+        ensure!((record.offset(), text(&record)) == (0, value.to_owned()), "{record:?}");
+        record.ack()?;
+        member.close().await?;
+        client.admin().delete_topic(name).await?;
+    }
+    ensure!(ids[0] != ids[1]);
+    Ok(())
+}
+
+pub(super) async fn records_keep_their_parts(client: &Client, name: &str) -> anyhow::Result<()> {
+    client.admin().create_topic(name, options(4)).await?;
+    let producer = client.producer(name).build().await?;
+    let record = |value: &'static str| Record::new(value).key("ada").header("currency", "EUR");
+    let first = producer.send(record("first")).await?.await?;
+    ensure!((first.partition, first.offset) == (partition_of_key(b"ada", 4).get(), 0), "{first:?}");
+    let from_start = client.consumer(name).from(StartAt::Earliest).build().await?;
+    let from_end = client.consumer(name).from(StartAt::Latest).build().await?;
+    producer.send(record("second")).await?.await?;
+    for (mut consumer, values) in [(from_start, &["first", "second"][..]), (from_end, &["second"])] {
+        for value in values {
+            let found = consumer.next().await?.context("the consumer has ended")?;
+            ensure!(text(&found) == *value && found.key().is_some_and(|key| key == "ada"), "{found:?}");
+            ensure!(found.header("currency").is_some_and(|currency| currency == "EUR"), "{found:?}");
+        }
+    }
+    Ok(())
+}
+
+pub(super) async fn a_named_producer_fences_the_last(client: &Client, name: &str) -> anyhow::Result<()> {
+    topic_with(client, name, ["by another"]).await?;
+    let old = client.producer(name).name(name).build().await?;
+    old.send("in time").await?.await?;
+    let new = client.producer(name).name(name).build().await?;
+    ensure!(new.last_stored(0).await?.map(|last| last.offset) == Some(1));
+    let late = old.send("too late").await?.await;
+    ensure!(matches!(late, Err(DeliveryError::Fenced { .. })), "{late:?}");
+    Ok(())
+}
+
+pub(super) async fn a_request_gets_its_reply(client: &Client, name: &str) -> anyhow::Result<()> {
+    client.admin().create_topic(name, options(1)).await?;
+    let mut responder = client.responder(name).build().await?;
+    let requester = client.requester(name).build().await?;
+    let respond = async {
+        let request = responder.next().await?.context("the responder has ended")?;
+        anyhow::Ok(request.reply("pong").await?.await?)
+    };
+    let (reply, _) = tokio::try_join!(async { Ok(requester.request("ping", LIMIT).await?) }, respond)?;
+    ensure!(text(&reply) == "pong");
+    Ok(())
+}

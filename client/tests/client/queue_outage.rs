@@ -1,0 +1,59 @@
+//! A queue's worker logs that a leader is missing, also while another node responds.
+
+use std::{io, sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
+
+use crate::{fake::Cluster, groups::next};
+
+const SECOND: Duration = Duration::from_secs(1);
+const WARNING: &str = "has no leader that responds";
+
+#[derive(Clone, Default)]
+struct Logged(Arc<Mutex<Vec<u8>>>);
+
+impl Logged {
+    fn count(&self, words: &str) -> usize {
+        String::from_utf8_lossy(&self.0.lock()).matches(words).count()
+    }
+}
+
+impl io::Write for Logged {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.lock().write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_long_outage_of_a_partition_is_logged_once_and_so_is_its_end() {
+    let logged = Logged::default();
+    let writer = logged.clone();
+    let _guard =
+        tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(move || writer.clone()).finish());
+    let (cluster, client) = Cluster::with_topic(2).await;
+    let mut worker = client.group("q").topics(["t"]).queue().build().await.expect("a worker");
+
+    cluster.lead(1, 0);
+    timeout(2 * SECOND, worker.next()).await.expect_err("there is no record");
+    cluster.lead(1, 2);
+    timeout(20 * SECOND, worker.next()).await.expect_err("there is no record");
+    assert_eq!(logged.count(WARNING), 0, "an election is no outage");
+
+    let outages: [fn(&Cluster); 2] = [|cluster| cluster.lead(1, 0), |cluster| cluster.kill(2)];
+    for (count, begin) in (1..).zip(outages) {
+        cluster.lead(1, 2);
+        begin(&cluster);
+        timeout(30 * SECOND, worker.next()).await.expect_err("there is no record");
+        assert_eq!((logged.count(WARNING), logged.count("respond again")), (count, count - 1));
+        cluster.lead(1, 1);
+        cluster.fill(1, 1, 1);
+        next(&mut worker).await.done();
+        sleep(2 * SECOND).await;
+        assert_eq!(logged.count("respond again"), count);
+    }
+}
