@@ -1,8 +1,11 @@
 //! Explains why a topic can't be read or written, for commands that wait for it.
 
-use std::{collections::BTreeMap, fmt::Display};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+};
 
-use busbar_client::{Client, Staleness, v1};
+use busbar_client::{Client, ClientError, Staleness, v1};
 use busbar_proto::TopicName;
 
 use crate::output::list;
@@ -15,12 +18,30 @@ pub(crate) fn outage_text(error: &impl Display) -> String {
     error.to_string().replace(START_ADVICE, "")
 }
 
-/// What keeps the topic from being used; `None` if all its partitions have a leader.
+/// What keeps the topic from being used; `None` if all its partitions have a leader within reach.
 pub(crate) async fn problem(client: &Client, topic: &TopicName) -> Option<String> {
     match Staleness::allow(client.admin().describe_topic(topic.as_str())).await {
-        Ok(topic) => leaderless(&topic.partitions),
+        Ok(topic) => match leaderless(&topic.partitions) {
+            None => unreachable_leader(client, &topic.partitions).await,
+            problem => problem,
+        },
         Err(error) => Some(outage_text(&error)),
     }
+}
+
+/// Names a leader that the cluster reaches, and this client does not.
+async fn unreachable_leader(client: &Client, states: &[v1::PartitionState]) -> Option<String> {
+    let leaders: BTreeSet<u64> = states.iter().map(|state| state.leader).collect();
+    for node in leaders {
+        if let Err(ClientError::Unreachable { addresses, source }) = client.admin().describe_replicas(node).await {
+            return Some(format!(
+                "node {node} leads a partition, but does not respond at its advertised address {} ({source}); if it is \
+                 running, check the network and its `listen.advertise`",
+                list(&addresses)
+            ));
+        }
+    }
+    None
 }
 
 /// Names the partitions without a leader, if there are any.

@@ -13,7 +13,7 @@ use busbar_client::{
 };
 use busbar_tests::{
     cli,
-    node::free_addresses,
+    node::{free_address, free_addresses},
     process::{FAST_FAILOVER, ProcessCluster},
     relocate::{addresses_of, relocate, replace_in_place},
     verify::verify,
@@ -201,4 +201,20 @@ async fn a_dead_node_is_replaced_at_its_address() -> anyhow::Result<()> {
     })
     .await?;
     finish(cluster, &client, load).await
+}
+
+#[tokio::test]
+async fn pub_names_an_advertised_address_at_which_nothing_listens() -> anyhow::Result<()> {
+    let wrong = free_address()?;
+    let cluster = ProcessCluster::start_custom(1, &[], |node| {
+        node.advertised[0].clone_from(&wrong);
+        Ok(())
+    })
+    .await?;
+    let busbar = cli::Busbar::new(cluster.node(1)?.address.clone());
+    busbar.text(&["topic", "create", TOPIC, "--replicas", "1"]).await?;
+    let mut publisher = busbar.start(&["pub", TOPIC, "paid"])?;
+    publisher.wait_for_stderr(&format!("does not respond at its advertised address {wrong}")).await?;
+    drop(publisher);
+    cluster.finish().await
 }
