@@ -1,27 +1,26 @@
 //! A node's process: starting it, finding it by its pid, signalling it and waiting for it.
 //!
-//! Pids are reused, so a process is held by a pidfd, which always refers to the same process. It counts as a node only
-//! if its command line names that node's configuration file.
+//! Pids are reused, so a process counts as a node only if its command line names that node's configuration file.
+
+#[cfg_attr(target_os = "linux", path = "pidfd.rs")]
+#[cfg_attr(not(target_os = "linux"), path = "ps.rs")]
+mod handle;
 
 use std::{
     fs::{self, File},
-    os::{fd::OwnedFd, unix::process::CommandExt},
+    os::unix::process::CommandExt,
     process::{Command, Stdio},
     time::Duration,
 };
 
 use anyhow::{Context, bail};
-use rustix::{
-    event::{PollFd, PollFlags, Timespec, poll},
-    process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal},
-};
+use rustix::process::{Pid, Signal};
 
+use self::handle::Handle;
 use super::layout::Layout;
 
 /// How long a node may take to shut down gracefully.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(30);
-/// The poll timeout, which bounds how long a thread keeps watching after its caller is cancelled.
-const POLL_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
 /// Lines of a node's log that are shown when it does not start.
 const LOG_LINES_SHOWN: usize = 12;
 
@@ -29,17 +28,13 @@ const LOG_LINES_SHOWN: usize = 12;
 #[derive(Debug)]
 pub(super) struct Process {
     pub(super) pid: u32,
-    fd: OwnedFd,
+    handle: Handle,
 }
 
 impl Process {
     /// The process `pid`, if it runs and has `argument` on its command line.
     pub(super) fn find(pid: u32, argument: &str) -> Option<Self> {
-        let found = Self::open(pid)?;
-        // Read this after opening the pidfd: then it describes that process, or that process has exited.
-        let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-        let named = line.split(|&byte| byte == 0).any(|part| part == argument.as_bytes());
-        named.then_some(found)
+        Self::open(pid).filter(|found| found.handle.has_argument(argument))
     }
 
     /// The process that runs node `id`, if it runs.
@@ -49,21 +44,18 @@ impl Process {
 
     /// The `busbar` process `pid`, if it runs.
     pub(super) fn of_busbar(pid: u32) -> Option<Self> {
-        let found = Self::open(pid)?;
-        let name = |pid: &str| fs::read(format!("/proc/{pid}/comm")).ok();
-        (name(&pid.to_string())? == name("self")?).then_some(found)
+        Self::open(pid).filter(|found| found.handle.runs_this_program())
     }
 
     /// The process `pid`, whatever it runs. The caller must know that the pid was not reused.
     pub(super) fn open(pid: u32) -> Option<Self> {
         let raw = Pid::from_raw(i32::try_from(pid).ok()?)?;
-        let fd = pidfd_open(raw, PidfdFlags::empty()).ok()?;
-        Some(Self { pid, fd })
+        Some(Self { pid, handle: Handle::open(raw)? })
     }
 
     /// Sends a signal. It is not an error if the process has already exited.
     pub(super) fn signal(&self, signal: Signal) -> anyhow::Result<()> {
-        match pidfd_send_signal(&self.fd, signal) {
+        match self.handle.signal(signal) {
             Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
             Err(error) => Err(error).with_context(|| format!("can't signal process {}", self.pid)),
         }
@@ -71,23 +63,7 @@ impl Process {
 
     /// Waits for the process to exit. Cancel safe.
     pub(super) async fn wait_for_exit(&self) -> anyhow::Result<()> {
-        let fd = self.fd.try_clone().context("can't watch a process")?;
-        let (sender, exited) = tokio::sync::oneshot::channel();
-        // A pidfd becomes readable when its process exits. Registering it with Tokio needs `unsafe`, so a thread polls
-        // it instead, and notices a cancelled caller within one poll timeout.
-        tokio::task::spawn_blocking(move || {
-            while !sender.is_closed() {
-                match poll(&mut [PollFd::new(&fd, PollFlags::IN)], Some(&POLL_TIMEOUT)) {
-                    Ok(0) | Err(rustix::io::Errno::INTR) => {}
-                    outcome => {
-                        let _ = sender.send(outcome);
-                        return;
-                    }
-                }
-            }
-        });
-        exited.await.context("the thread that watches the process has stopped")?.context("can't watch a process")?;
-        Ok(())
+        self.handle.wait_for_exit().await.context("can't watch a process")
     }
 
     /// Sends a signal and waits for the process to exit. Escalates to SIGKILL after a timeout.
@@ -169,7 +145,7 @@ mod tests {
         let mut child = tokio::process::Command::new("sleep").arg("1000").spawn().unwrap();
         let pid = child.id().unwrap();
         // Until exec, the child still has the parent's command line.
-        while !fs::read(format!("/proc/{pid}/cmdline")).unwrap().starts_with(b"sleep") {
+        while Process::find(pid, "1000").is_none() {
             tokio::task::yield_now().await;
         }
         assert!(Process::find(pid, "another.toml").is_none(), "a reused pid does not match");
