@@ -164,8 +164,8 @@ kafka-bench: tools busbar ## Kafka's own performance tests, against Busbar and A
 	@$(ENV); $(KAFKA)/perf.py $(ARGS)
 
 queue-chaos: tools programs ## 30 kills under 100 workers of three protocols on one queue, with a judged history (ARGS: --help)
-	@$(ENV); busbar-python -B -m unittest discover -q -s tests/chaos/queues
 	@$(ENV); BUSBAR="$$CARGO_TARGET_DIR/quick/busbar" BUSBAR_BENCH="$$CARGO_TARGET_DIR/quick/busbar-bench" \
+		BUSBAR_CHECKER="$$CARGO_TARGET_DIR/quick/busbar-checker" \
 		PYTHONPATH=tests/kafka:benches/compare busbar-python -Bu tests/chaos/queues/kills.py $(ARGS)
 
 queue-bench: tools build ## a queue with slow workers, against Kafka's share groups, and its memory (ARGS: --help)

@@ -87,6 +87,8 @@ pub const SESSION_TIMEOUT_MS_MIN: u64 = 500;
 pub const SESSION_TIMEOUT_MS_MAX: u64 = 3_600_000;
 /// Bytes of client state stored beside a committed offset.
 pub const COMMIT_STATE_BYTES_MAX: usize = 64 << 10;
+/// The same for a partition of a queue, from feature level 10.
+pub const QUEUE_STATE_BYTES_MAX: usize = 8 << 20;
 /// Bytes of one commit of a consumer group, all partitions together.
 pub const COMMIT_BYTES_MAX: usize = 8 << 20;
 /// Bytes of a consumer group shard's whole state, from feature level 5.

@@ -16,6 +16,7 @@
 //! | `move_rate` | the rate of moves, if it is set in the catalog |
 //! | `replicas` | the table of replicas on this node |
 //! | `serving` | whether this node serves clients |
+//! | `shards` | the route to the leader of a group's shard |
 //! | `shard_topics` | the topic changes that a consumer group shard must apply |
 //! | `uploads` | how far all partitions with remote storage reach, and how far the bucket has them |
 
@@ -33,6 +34,7 @@ pub(crate) mod refresh;
 pub mod replicas;
 pub mod serving;
 pub(crate) mod shard_topics;
+pub(crate) mod shards;
 pub(crate) mod sharing;
 pub(crate) mod uploads;
 

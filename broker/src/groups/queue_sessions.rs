@@ -10,9 +10,16 @@ use busbar_proto::GroupName;
 
 /// Beyond this many, a worker gets its record without a promise to the other nodes.
 const ISOLATIONS_MAX: usize = 10_000;
+/// A queue counts as in use for this long after a request of any worker.
+const USE_TIME: Duration = Duration::from_secs(10);
+/// The partitions' leaders report a worker's last requests for up to this long after it has left.
+const REPORT_DELAY: Duration = Duration::from_secs(4);
 
 #[derive(Debug, Default)]
 pub(crate) struct QueueSessions {
+    /// When a partition's leader last reported a request, and when a listed worker last left.
+    asked_at: BTreeMap<GroupName, Instant>,
+    left_at: BTreeMap<GroupName, Instant>,
     last_seen: BTreeMap<(GroupName, String), Instant>,
     /// For each worker that has a record alone: the node that leased it, its token, and the end of the lease.
     isolations: BTreeMap<(GroupName, u64), ((u64, u64), Instant)>,
@@ -27,10 +34,29 @@ impl QueueSessions {
         self.last_seen.get(&(group.clone(), id.to_owned())).copied()
     }
 
+    pub(crate) fn note_request(&mut self, group: &GroupName, now: Instant) {
+        if self.left_at.get(group).is_none_or(|at| *at + REPORT_DELAY <= now) {
+            self.asked_at.insert(group.clone(), now);
+        }
+    }
+
+    /// A queue whose workers have left in order is free at once.
+    pub(crate) fn note_leave(&mut self, group: GroupName, now: Instant) {
+        self.asked_at.remove(&group);
+        self.left_at.insert(group, now);
+    }
+
+    pub(crate) fn was_asked(&self, group: &GroupName, now: Instant) -> bool {
+        self.asked_at.get(group).is_some_and(|at| now < *at + USE_TIME)
+    }
+
     /// Returns the changes that remove the silent workers.
     pub(crate) fn expire(&mut self, shard: &GroupShard, now: Instant) -> Vec<Change> {
         self.isolations.retain(|_, (_, until)| *until > now);
-        let (before, mut changes) = (std::mem::take(&mut self.last_seen), Vec::new());
+        self.asked_at.retain(|_, at| now < *at + USE_TIME);
+        self.left_at.retain(|_, at| now < *at + REPORT_DELAY);
+        let before = std::mem::take(&mut self.last_seen);
+        let mut changes = Vec::new();
         for (name, queue) in shard.groups().filter_map(|(name, group)| Some((name, group.queue()?))) {
             let mut workers = Vec::new();
             for (id, (epoch, worker)) in queue.workers() {

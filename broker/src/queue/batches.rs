@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_delivery::{times::Times, window::NewRecord};
+use busbar_delivery::times::Times;
 use busbar_machine::partition::records::{OpenBatch, OpenError, RawRecord, is_thinned};
 use busbar_proto::{
     Offset, Reason, Refusal,
@@ -23,7 +23,10 @@ use tokio::{
 };
 use twox_hash::XxHash64;
 
-use super::partition::{Chunk, Record};
+use super::{
+    intake::{Chunk, Scanned},
+    job::{Record, Undecodable},
+};
 use crate::{
     env::clock::deadline_after,
     partition::{Replica, reader::Isolation},
@@ -153,20 +156,17 @@ impl Batches {
     /// Reads the keys and times of at most `limit` records. Cancel safe.
     pub(crate) async fn scan(&self, from: Offset, limit: usize, isolation: Isolation) -> Result<Chunk, Refusal> {
         let (batches, next) = self.read(from, isolation, limit).await?;
-        let mut records = Vec::new();
+        let mut records: Vec<Scanned> = Vec::new();
         for batch in &batches {
             let (header, left) = (batch.header, limit - records.len());
-            let read = move |open: &OpenBatch| open.records_from(from).take(left).map(new_record).collect::<Vec<_>>();
+            let read = move |open: &OpenBatch| open.records_from(from).take(left).map(scanned).collect::<Vec<_>>();
             match self.open(batch, read).await? {
-                Ok(found) => records.extend(found.into_iter().map(|record| (record, None))),
+                Ok(found) => records.extend(found),
                 // One dead letter has the whole batch.
-                Err(error) if from <= header.base_offset => {
-                    let reason = format!("its batch cannot be decoded: {error}");
-                    records.push((undecodable(&header), Some(reason.into())));
-                }
+                Err(error) if from <= header.base_offset => records.push(undecodable(&header, &error)),
                 Err(_) => {}
             }
-            if let Some((last, _)) = records.last().filter(|_| records.len() >= limit) {
+            if let Some(last) = records.last().filter(|_| records.len() >= limit) {
                 return Ok(Chunk { offsets: from..last.offset.advance(1), records });
             }
         }
@@ -175,7 +175,7 @@ impl Batches {
 
     /// The timestamp of the first record from an offset on, if one read finds it.
     pub(crate) async fn first_timestamp(&self, from: Offset, isolation: Isolation) -> Option<i64> {
-        Some(self.scan(from, 1, isolation).await.ok()?.records.first()?.0.timestamp_ms)
+        Some(self.scan(from, 1, isolation).await.ok()?.records.first()?.record.timestamp_ms)
     }
 
     /// Batches with exactly the records at these offsets, which are sorted. One that can't be decoded is returned whole.
@@ -225,20 +225,22 @@ fn select(open: &OpenBatch, offsets: &[Offset]) -> Result<(Option<Bytes>, Vec<Of
     Ok(((!found.is_empty()).then(|| open.thinned_to(found).ok_or_else(failed)).transpose()?, missing))
 }
 
-fn new_record(record: RawRecord<'_>) -> NewRecord<Record> {
-    NewRecord {
-        offset: record.offset,
-        timestamp_ms: record.timestamp_ms,
-        bytes: record.bytes(),
-        key: record.key.map(|key| XxHash64::oneshot(0, key)),
-        id: None,
-        times: Times::read(|name| record.header(name)).0,
-        record: Record::default(),
-    }
+fn scanned(raw: RawRecord<'_>) -> Scanned {
+    let (times, _) = Times::read(|name| raw.header(name));
+    let is_never_due = times.is_expired(i64::MIN);
+    let record = Record {
+        bytes: raw.bytes().try_into().unwrap_or(u32::MAX),
+        timestamp_ms: raw.timestamp_ms,
+        key: raw.key.map(|key| XxHash64::oneshot(0, key)),
+        expires_ms: if is_never_due { Some(i64::MIN) } else { times.expires_ms },
+        undecodable: None,
+    };
+    Scanned { offset: raw.offset, due_ms: times.waits_until(), record }
 }
 
-fn undecodable(header: &BatchHeader) -> NewRecord<Record> {
-    let (offset, timestamp_ms, mut record) = (header.base_offset, header.max_timestamp_ms, Record::default());
-    record.batch_records = Some(header.record_count);
-    NewRecord { offset, timestamp_ms, bytes: 0, key: None, id: None, times: Times::default(), record }
+fn undecodable(header: &BatchHeader, error: &OpenError) -> Scanned {
+    let reason = format!("its batch cannot be decoded: {error}").into();
+    let undecodable = Some(Box::new(Undecodable { records: header.record_count, reason }));
+    let record = Record { timestamp_ms: header.max_timestamp_ms, undecodable, ..Record::default() };
+    Scanned { offset: header.base_offset, due_ms: None, record }
 }

@@ -1,18 +1,34 @@
-//! The queues that this node serves as the leader of their partitions. The handlers are in `service::queues`.
+//! The queues that this node serves as the leader of their partitions. The handlers are in `service::queues`, and
+//! decisions 0054 and 0059 have the reasons. A *job* is a record that a queue has read and not finished.
 //!
 //! | file | contents |
 //! |---|---|
 //! | `settings` | a queue's settings, and the rules of a lease under the policies (pure) |
 //! | `request` | what workers ask for, and get |
-//! | `partition` | the leases of one partition, its breaker and its canary's share (pure) |
+//! | `job`, `jobs` | one job; a partition's jobs, by what they wait for (pure) |
+//! | `intake` | which records to read next, and the delayed ones that wait in the log (pure) |
+//! | `saver` | turns the jobs into commits, and back (pure) |
+//! | `backlog` | those three together: all that outlasts a leader (pure) |
+//! | `gate` | which kind of job may be leased now: breaker, retry budget, canary and injected faults (pure) |
+//! | `outage` | which failures count while nothing succeeds (pure) |
+//! | `partition` | leases and settlements (pure) |
+//! | `inspection` | what `busbar why` says about a record (pure) |
 //! | `workers` | what each worker holds on this node (pure) |
 //! | `state` | a queue's partitions on this node, and the requests that wait for records |
 //! | `table` | the node's queues, and their memory budget |
 //! | `batches` | reads the keys and times of records, and the records of a lease |
 
+mod backlog;
 mod batches;
+mod gate;
+mod inspection;
+mod intake;
+mod job;
+mod jobs;
+mod outage;
 mod partition;
 mod request;
+mod saver;
 pub mod settings;
 mod state;
 mod table;
@@ -21,11 +37,14 @@ mod tests;
 mod workers;
 
 pub(crate) use self::{
+    backlog::GivenUp,
     batches::Batches,
-    partition::{GivenUp, QueuePartition},
-    request::{Grant, Want},
-    state::{Handle, QueueState, Stage},
-    table::LocalQueue,
+    inspection::inspect,
+    partition::QueuePartition,
+    request::{Grant, Payer, Want},
+    saver::{Snapshot, Version},
+    state::{Handle, QueueState, Slot, Stage},
+    table::{LocalQueue, Memory},
 };
 pub use self::{
     request::{Action, LeasedRecord, Settled, Settlement, WorkerKind},

@@ -1,13 +1,17 @@
 //! What a worker asks of a queue, and what it gets.
 
-use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    sync::Arc,
+    time::Duration,
+};
 
-use busbar_delivery::window::Version;
 use busbar_machine::group::PartitionKey;
-use busbar_proto::Offset;
+use busbar_proto::{Offset, TopicId};
 use tokio::time::Instant;
 
-use super::{Handle, settings::Rules};
+use super::{Handle, Version, settings::Rules};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WorkerKind {
@@ -69,6 +73,8 @@ pub(crate) struct Want {
     pub(crate) lease_id: u64,
     pub(crate) version: Arc<str>,
     pub(crate) partitions: BTreeMap<PartitionKey, Arc<Rules>>,
+    /// The topics in which a rate limit applies.
+    pub(crate) metered: BTreeSet<TopicId>,
     pub(crate) records_max: usize,
     pub(crate) bytes_max: usize,
 }
@@ -83,14 +89,34 @@ pub struct LeasedRecord {
     pub last_failure: Option<Arc<str>>,
 }
 
-/// The records of one partition that a request has leased. They may be handed out once `version` is committed.
-pub(crate) struct Grant<H = Arc<Handle>> {
-    pub(crate) handle: H,
+/// What is left of a request's limits.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Room {
+    pub(super) records: usize,
+    pub(super) bytes: usize,
+    /// The first record of a response is leased whatever its size.
+    pub(super) is_empty_response: bool,
+}
+
+/// The records of one partition that a request has leased.
+#[derive(Debug, Default)]
+pub(crate) struct Leases {
     /// In offset order.
     pub(crate) records: Vec<LeasedRecord>,
-    pub(crate) bytes: usize,
-    pub(crate) version: Version,
-    pub(crate) until: Instant,
+    pub(super) bytes: usize,
     /// Set if its one record is delivered alone: what tells this delivery from others.
     pub(crate) isolation: Option<u64>,
+}
+
+/// A principal that reads a topic under a rate limit.
+pub(crate) type Payer = (TopicId, Arc<str>);
+
+/// Leases that may be handed out once `version` is committed.
+pub(crate) struct Grant {
+    pub(crate) handle: Arc<Handle>,
+    pub(crate) leases: Leases,
+    pub(crate) version: Version,
+    pub(crate) until: Instant,
+    /// Set until the request has begun to pay for them.
+    pub(crate) debtor: Option<Payer>,
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: no policy makes a queue drop a record that its settings would have delivered again.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use busbar_delivery::{
     breaker::BreakerSettings,
@@ -12,7 +12,7 @@ use busbar_delivery::{
 use busbar_machine::catalog::{EntityConfigs, QueueTexts};
 use busbar_proto::{
     GroupName, Reason, Refusal, TopicName, limits,
-    policy::{Period, PolicyRef, PolicySet, Scope},
+    policy::{ActivePolicy, FaultTarget, Percent, Period, PolicyRef, PolicySet, Scope},
 };
 
 use super::WorkerKind;
@@ -32,16 +32,20 @@ pub const SESSION_TIMEOUT: &str = "share.session.timeout.ms";
 pub const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
 pub const DEAD_LETTER_COPY: &str = "errors.deadletterqueue.copy.record.enable";
 pub const DEAD_LETTER_EXPIRED: &str = "busbar.dead.letter.expired";
-/// Who has set [`DEAD_LETTER_TOPIC`]. It is no setting of its own.
+/// Who has last widened what dead letters copy. It is no setting of its own, and neither is the next.
 pub(crate) const DEAD_LETTER_PRINCIPAL: &str = "busbar.dead.letter.principal";
+/// With a topic's name after it: the dead-letter topic to which that principal was allowed to copy its records.
+pub(crate) const DEAD_LETTER_APPROVAL: &str = "busbar.dead.letter.approved.";
 /// In [`DEAD_LETTER_TOPIC`], this stands for the record's topic.
 const TOPIC_PLACEHOLDER: &str = "{topic}";
 pub(crate) const DEFAULT_DEAD_LETTER_TOPIC: &str = "{topic}.dlq";
 
 const WINDOW_MAX: u64 = 10_000;
+/// The records of a partition that are leased at once, without a window and key order.
+const LEASES_MAX: usize = 2_000;
 const TIME_MS_MAX: u64 = WAIT_MAX.as_millis() as u64;
 /// As in a consumer group. Kafka's clients expect none.
-const DEFAULT_BACKOFF: Duration = Duration::from_millis(200);
+pub(super) const DEFAULT_BACKOFF: Duration = Duration::from_millis(200);
 
 /// The values that a setting takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,7 +81,12 @@ pub const KEYS: &[Key] = &[
     key(DELIVERIES, number(0, 1_000_000), "5", "The deliveries after which a record is given up; 0 means no limit."),
     key(BACKOFF, number(0, TIME_MS_MAX), "0", "The delay before the first redelivery. It doubles with each one."),
     key(BACKOFF_MAX, number(1, TIME_MS_MAX), "60000", "The longest delay before a redelivery."),
-    key(WINDOW, number(1, WINDOW_MAX), "2000", "The records of a partition that are read and not done."),
+    key(
+        WINDOW,
+        number(1, WINDOW_MAX),
+        "2000",
+        "The records of a partition that are leased. If set, those in a backoff count.",
+    ),
     key(START, Kind::Start, "latest", "Where the queue starts in a partition without an offset."),
     key(ISOLATION, Kind::Isolation, "read_committed", "Whether workers get records of open and aborted transactions."),
     key(RENEWAL, Kind::Flag, "true", "Whether workers may extend their leases."),
@@ -88,7 +97,12 @@ pub const KEYS: &[Key] = &[
         "45000",
         "How long a silent worker stays listed.",
     ),
-    key(DEAD_LETTER_TOPIC, Kind::Topic, "", "Where records go that are given up. Without it they are dropped."),
+    key(
+        DEAD_LETTER_TOPIC,
+        Kind::Topic,
+        DEFAULT_DEAD_LETTER_TOPIC,
+        "Where records go that are given up. Empty drops them.",
+    ),
     key(DEAD_LETTER_COPY, Kind::Flag, "true", "Whether a dead letter has the record's key, value and headers."),
     key(DEAD_LETTER_EXPIRED, Kind::Flag, "false", "Whether a record that expires becomes a dead letter."),
 ];
@@ -168,11 +182,14 @@ fn iso_duration(text: &str) -> Option<Duration> {
     Duration::try_from_secs_f64(seconds.filter(|_| parts == ["", ""] && !text.ends_with('t'))?).ok()
 }
 
-/// Where dead letters go, and with whose rights.
+/// Where dead letters go.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DeadLetterTarget {
     pub(crate) topic: String,
-    pub(crate) principal: String,
+    /// Who has chosen it, or what it copies. `None` if nobody has.
+    pub(crate) principal: Option<String>,
+    /// That principal's rights for this source and target have been confirmed.
+    pub(crate) is_approved: bool,
 }
 
 /// The settings of one queue.
@@ -189,7 +206,7 @@ impl<'a> Settings<'a> {
         self.0?.get(name).map(String::as_str)
     }
 
-    fn text(self, name: &str) -> &'a str {
+    pub(crate) fn text(self, name: &str) -> &'a str {
         self.get(name).or_else(|| Some(Key::find(name)?.default)).unwrap_or_default()
     }
 
@@ -218,18 +235,22 @@ impl<'a> Settings<'a> {
     }
 
     pub(crate) fn dead_letters(self, topic: &str) -> Option<DeadLetterTarget> {
-        let topic = dead_letter_topic(self.get(DEAD_LETTER_TOPIC)?, topic)?;
-        Some(DeadLetterTarget { topic, principal: self.text(DEAD_LETTER_PRINCIPAL).to_owned() })
+        let approved = self.get(&format!("{DEAD_LETTER_APPROVAL}{topic}"));
+        let topic = dead_letter_topic(self.text(DEAD_LETTER_TOPIC), topic)?;
+        let principal = self.get(DEAD_LETTER_PRINCIPAL).map(str::to_owned);
+        Some(DeadLetterTarget { is_approved: approved == Some(&topic), topic, principal })
+    }
+
+    /// The names of the stored approvals.
+    pub(crate) fn approvals(self) -> impl Iterator<Item = &'a String> {
+        self.0.into_iter().flat_map(QueueTexts::keys).filter(|name| name.starts_with(DEAD_LETTER_APPROVAL))
     }
 
     /// What holds for all workers in a partition of `topic`.
     pub(crate) fn of_partition(self, topic: &str) -> PartitionSettings {
-        let by_key = self.flag(KEY_ORDER);
-        // The records behind a busy key take up room.
-        let records_max = if by_key && self.get(WINDOW).is_none() { WINDOW_MAX } else { self.number(WINDOW) };
         PartitionSettings {
-            by_key,
-            records_max: records_max as usize,
+            by_key: self.flag(KEY_ORDER),
+            window: self.get(WINDOW).map(|_| self.number(WINDOW) as usize),
             isolation: match self.text(ISOLATION) {
                 "read_uncommitted" => Isolation::Uncommitted,
                 _ => Isolation::Committed,
@@ -243,7 +264,8 @@ impl<'a> Settings<'a> {
     /// The rules for the leases of one worker.
     pub(crate) fn rules(self, policies: &PolicySet, scope: Scope<'_>, kind: WorkerKind) -> Rules {
         let is_default = self.get(BACKOFF).is_none() && kind == WorkerKind::Native;
-        let (base, cap) = (if is_default { DEFAULT_BACKOFF } else { self.time(BACKOFF) }, self.time(BACKOFF_MAX));
+        let base = if is_default { DEFAULT_BACKOFF } else { self.time(BACKOFF) };
+        let cap = self.time(BACKOFF_MAX);
         let cap = if self.get(BACKOFF_MAX).is_some() { cap } else { cap.max(base) };
         let mut rules = Rules {
             lease: self.time(LEASE),
@@ -251,6 +273,10 @@ impl<'a> Settings<'a> {
             deliveries_policy: None,
             backoff: BackoffPolicy { base: base.min(cap), cap },
             breaker: None,
+            retry_budget: None,
+            fault: None,
+            principal: scope.principal.into(),
+            kind,
         };
         let bounded = |period: Period| period.get().min(WAIT_MAX);
         if let Some((section, active)) = policies.find(scope, |policy| policy.redelivery.as_ref()) {
@@ -262,11 +288,15 @@ impl<'a> Settings<'a> {
             let base = section.backoff.map_or(base, bounded);
             let cap = section.backoff_max.map_or(cap.max(base), bounded);
             rules.backoff = BackoffPolicy { base: base.min(cap), cap };
+            rules.retry_budget = section.budget_percent.map(|percent| (percent, active.id.clone()));
         }
+        let fault =
+            policies.find(scope, |it| it.fault.as_ref().filter(|fault| fault.acts_on(it, FaultTarget::Delivery)));
+        rules.fault = fault.map(|(_, active)| active.clone());
         rules.breaker = policies.find(scope, |policy| policy.breaker.as_ref()).map(|(section, active)| {
             let BreakerSettings { failures, open_for } = BreakerSettings::default();
-            let (failures, open_for) =
-                (section.failures.unwrap_or(failures), section.open_for.map_or(open_for, bounded));
+            let failures = section.failures.unwrap_or(failures);
+            let open_for = section.open_for.map_or(open_for, bounded);
             (BreakerSettings { failures, open_for }, active.id.clone())
         });
         rules
@@ -278,6 +308,10 @@ pub(crate) fn dead_letter_topic(setting: &str, topic: &str) -> Option<String> {
     (!setting.is_empty()).then(|| setting.replace(TOPIC_PLACEHOLDER, topic))
 }
 
+pub(crate) fn default_dead_letter_topic(topic: &str) -> String {
+    DEFAULT_DEAD_LETTER_TOPIC.replace(TOPIC_PLACEHOLDER, topic)
+}
+
 fn limit(deliveries: u32) -> u32 {
     if deliveries == 0 { u32::MAX } else { deliveries }
 }
@@ -285,11 +319,18 @@ fn limit(deliveries: u32) -> u32 {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PartitionSettings {
     pub(crate) by_key: bool,
-    pub(crate) records_max: usize,
+    /// If a user has set it: the most jobs, apart from postponed ones.
+    pub(crate) window: Option<usize>,
     pub(crate) isolation: Isolation,
     pub(crate) expired: Expired,
     pub(crate) dead_letters: Option<DeadLetterTarget>,
     pub(crate) copies_record: bool,
+}
+
+impl PartitionSettings {
+    pub(super) fn leases_max(&self) -> usize {
+        self.window.unwrap_or(if self.by_key { WINDOW_MAX as usize } else { LEASES_MAX })
+    }
 }
 
 /// How records are leased and redelivered. Policies select by principal, so workers may have different rules.
@@ -301,4 +342,10 @@ pub(crate) struct Rules {
     /// A base of zero means no delay.
     pub(crate) backoff: BackoffPolicy,
     pub(crate) breaker: Option<(BreakerSettings, PolicyRef)>,
+    pub(crate) retry_budget: Option<(Percent, PolicyRef)>,
+    /// A policy whose faults act on deliveries until they expire.
+    pub(crate) fault: Option<Arc<ActivePolicy>>,
+    /// Whose rules these are.
+    pub(crate) principal: Arc<str>,
+    pub(crate) kind: WorkerKind,
 }

@@ -7,22 +7,25 @@ use std::{
     time::Duration,
 };
 
-use busbar_delivery::window::{Clock, Pick, Version};
+use busbar_delivery::window::Clock;
 use busbar_machine::group::PartitionKey;
-use busbar_proto::{ClaimId, Offset, Reason, Refusal};
+use busbar_proto::{ClaimId, CommitNumber, Offset, Reason, Refusal};
 use tokio::{
     sync::{Notify, oneshot, watch},
     time::Instant,
 };
 
-use super::{Batches, Grant, QueuePartition, Settled, Settlement, Want, WorkerKind, settings::Rules, workers::Workers};
+use super::{
+    Batches, Grant, Payer, QueuePartition, Settled, Settlement, Version, Want, WorkerKind, request::Room,
+    settings::Rules, workers::Workers,
+};
 
 /// A worker counts as present for this long after its last request has ended.
 const PRESENCE: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug)]
 pub(crate) enum Stage {
-    /// It has no claim yet, or has not read the records of the running leases.
+    /// It has no claim yet.
     Opening,
     /// With the version that is committed.
     Open(Version),
@@ -65,15 +68,21 @@ pub(crate) struct Slot {
     pub(crate) claim: ClaimId,
     /// The number of its last commit.
     pub(crate) commits: u64,
-    /// The version that is committed.
-    pub(crate) durable: Version,
+    /// That of the last one with a state.
+    pub(crate) last_state: CommitNumber,
     /// When the shard last confirmed the claim, and whether it is to be asked again.
     pub(crate) confirmed_at: Instant,
     pub(crate) needs_check: bool,
     /// Whether it is reading records that the log has already.
     pub(crate) is_behind: bool,
-    /// When the last request for it ends.
-    pub(crate) used_until: Instant,
+    /// When a worker last asked for it or waited for it, if one has.
+    pub(crate) asked_at: Option<Instant>,
+}
+
+impl Slot {
+    pub(crate) fn was_asked_within(&self, time: Duration, now: Instant) -> bool {
+        self.asked_at.is_some_and(|at| now < at + time)
+    }
 }
 
 struct Waiter {
@@ -86,6 +95,9 @@ pub(crate) struct QueueState {
     slots: BTreeMap<PartitionKey, Slot>,
     pub(crate) workers: Workers,
     waiters: VecDeque<Waiter>,
+    /// The payments that are not complete. A lease is handed out at once and paid afterwards, and its payer gets no
+    /// other until then. So the wait for a rate limit comes before a lease, and takes none of its time.
+    debts: BTreeMap<Payer, usize>,
 }
 
 impl QueueState {
@@ -103,17 +115,16 @@ impl QueueState {
     }
 
     pub(crate) fn add(&mut self, handle: Arc<Handle>, now: Instant) {
-        let (partition, claim, commits, durable, needs_check) = (None, ClaimId::new(0), 0, Version::default(), false);
         let slot = Slot {
             handle,
-            partition,
-            claim,
-            commits,
-            durable,
+            partition: None,
+            claim: ClaimId::new(0),
+            commits: 0,
+            last_state: CommitNumber::new(0),
             confirmed_at: now,
-            needs_check,
+            needs_check: false,
             is_behind: true,
-            used_until: now,
+            asked_at: None,
         };
         self.slots.insert(slot.handle.key, slot);
     }
@@ -156,7 +167,7 @@ impl QueueState {
             partition.tick(workers, clock);
             let results = partition.settle(settlements, worker, workers, clock);
             partition.tick(workers, clock);
-            (results, partition.window.version())
+            (results, partition.backlog.version())
         })
     }
 
@@ -171,9 +182,29 @@ impl QueueState {
     }
 
     pub(crate) fn remove_missing(&mut self, key: PartitionKey, offsets: &[Offset], clock: &Clock) {
+        let Some(log_start) = self.slots.get(&key).map(|slot| slot.handle.batches.replica.bounds().0) else { return };
         self.change(key, |partition, workers| {
-            offsets.iter().for_each(|offset| partition.remove_missing(*offset, workers, clock));
+            offsets.iter().for_each(|offset| partition.remove_missing(*offset, log_start, workers, clock));
         });
+    }
+
+    pub(crate) fn has_waiter_for(&self, key: PartitionKey) -> bool {
+        self.waiters.iter().any(|waiter| waiter.want.partitions.contains_key(&key))
+    }
+
+    pub(crate) fn add_debt(&mut self, payer: Payer) {
+        *self.debts.entry(payer).or_default() += 1;
+    }
+
+    pub(crate) fn remove_debt(&mut self, payer: &Payer) {
+        match self.debts.get_mut(payer) {
+            Some(debts) if *debts > 1 => *debts -= 1,
+            _ => {
+                self.debts.remove(payer);
+                let of_topic = self.slots.values().filter(|slot| slot.handle.key.topic == payer.0);
+                of_topic.for_each(|slot| slot.handle.wake.notify_one());
+            }
+        }
     }
 
     /// Leases what there is. If there is nothing, the request waits until the receiver is closed. The sender is dropped
@@ -184,12 +215,14 @@ impl QueueState {
         self.workers.note_version(&want.version, clock.now, until + lease.max(PRESENCE));
         for (key, rules) in &want.partitions {
             let Some(slot) = self.slots.get_mut(key) else { return receiver };
-            slot.used_until = slot.used_until.max(until);
             slot.partition.iter_mut().for_each(|partition| partition.follow(rules));
         }
-        match serve(&mut self.slots, &mut self.workers, &want, clock) {
-            grants if grants.is_empty() => self.waiters.push_back(Waiter { want, grants: sender }),
-            grants => drop(sender.send(grants)),
+        let grants = serve(&mut self.slots, &mut self.workers, &mut self.debts, &want, clock);
+        if grants.is_empty() {
+            self.waiters.push_back(Waiter { want, grants: sender });
+        } else {
+            // It can't fail, because the receiver is here.
+            let _ = sender.send(grants);
         }
         receiver
     }
@@ -206,7 +239,8 @@ impl QueueState {
         if let Some(partition) = self.slots.get_mut(&key).and_then(|slot| slot.partition.as_mut()) {
             partition.tick(&mut self.workers, clock);
         }
-        let (freed, mut at) = (std::mem::take(&mut self.workers.freed), 0);
+        let freed = std::mem::take(&mut self.workers.freed);
+        let mut at = 0;
         while let Some(Waiter { want, .. }) = self.waiters.get(at) {
             let partition = self.slots.get(&key).and_then(|slot| slot.partition.as_ref());
             let has_records = partition.is_some_and(|partition| partition.has_records(clock.now));
@@ -214,7 +248,11 @@ impl QueueState {
                 return;
             }
             let may_get = (has_records && want.partitions.contains_key(&key)) || freed.contains(&want.worker);
-            let grants = if may_get { serve(&mut self.slots, &mut self.workers, want, clock) } else { Vec::new() };
+            let grants = if may_get {
+                serve(&mut self.slots, &mut self.workers, &mut self.debts, want, clock)
+            } else {
+                Vec::new()
+            };
             if grants.is_empty() {
                 at += 1;
             } else if let Some(waiter) = self.waiters.remove(at) {
@@ -224,37 +262,65 @@ impl QueueState {
     }
 }
 
-fn serve(slots: &mut BTreeMap<PartitionKey, Slot>, workers: &mut Workers, want: &Want, clock: &Clock) -> Vec<Grant> {
-    let has_suspect = |key: &PartitionKey| {
-        let partition = slots.get(key).and_then(|slot| slot.partition.as_ref());
-        partition.is_some_and(|partition| partition.pick(want, true, workers, clock.now) == Some(Pick::Suspect))
-    };
-    let suspect = want.partitions.iter().enumerate().find(|(_, (key, _))| has_suspect(key));
-    let is_busy = !workers.is_idle(want.worker);
-    if workers.is_isolated(want.worker)
-        || suspect
-            .is_some_and(|(_, (_, rules))| is_busy && workers.drain(want.worker, clock.now, clock.now + rules.lease))
-    {
-        return Vec::new();
-    }
-    // A random first partition, so that none is starved.
-    let first = suspect.map_or(clock.random as usize % want.partitions.len().max(1), |(first, _)| first);
-    let (mut grants, mut room) = (Vec::new(), (want.records_max, want.bytes_max));
+/// Leases records from the partitions of a request.
+fn serve(
+    slots: &mut BTreeMap<PartitionKey, Slot>,
+    workers: &mut Workers,
+    debts: &mut BTreeMap<Payer, usize>,
+    want: &Want,
+    clock: &Clock,
+) -> Vec<Grant> {
+    let Some(first) = first_partition(slots, workers, want, clock) else { return Vec::new() };
+    let mut grants = Vec::new();
+    let mut room = Room { records: want.records_max, bytes: want.bytes_max, is_empty_response: true };
     for (key, rules) in want.partitions.iter().skip(first).chain(want.partitions.iter().take(first)) {
         let Some(Slot { partition: Some(partition), handle, .. }) = slots.get_mut(key) else { continue };
+        let debtor = want.metered.contains(&key.topic).then(|| (key.topic, rules.principal.clone()));
+        if debtor.as_ref().is_some_and(|payer| debts.contains_key(payer)) {
+            continue;
+        }
         partition.follow(rules);
-        let before = partition.window.version();
-        let leased = partition.lease(want, room, grants.is_empty(), workers, clock);
-        // Records may have expired, even if none is leased.
-        if partition.window.version() != before {
+        let before = (partition.backlog.is_dirty(), partition.gate.injected.len());
+        let leases = partition.lease(want, room, workers, clock);
+        // Records may have expired or met a fault, even if none is leased.
+        if leases.is_some() || (partition.backlog.is_dirty(), partition.gate.injected.len()) != before {
             handle.wake.notify_one();
         }
-        let Some(Grant { records, bytes, version, until, isolation, .. }) = leased else { continue };
-        room = (room.0 - records.len(), room.1.saturating_sub(bytes));
-        grants.push(Grant { handle: handle.clone(), records, bytes, version, until, isolation });
-        if room.0 == 0 || room.1 == 0 || isolation.is_some() {
+        let Some(leases) = leases else { continue };
+        room.records -= leases.records.len();
+        room.bytes = room.bytes.saturating_sub(leases.bytes);
+        room.is_empty_response = false;
+        let is_last = room.records == 0 || room.bytes == 0 || leases.isolation.is_some();
+        let version = partition.backlog.version();
+        grants.push(Grant { handle: handle.clone(), leases, version, until: clock.now + rules.lease, debtor });
+        if is_last {
             break;
         }
     }
+    for payer in grants.iter().filter_map(|grant| grant.debtor.clone()) {
+        *debts.entry(payer).or_default() += 1;
+    }
     grants
+}
+
+/// Which of its partitions a request tries first. `None` if its worker gets nothing now, because of a suspect.
+fn first_partition(
+    slots: &BTreeMap<PartitionKey, Slot>,
+    workers: &mut Workers,
+    want: &Want,
+    clock: &Clock,
+) -> Option<usize> {
+    if workers.is_isolated(want.worker) {
+        return None;
+    }
+    let has_suspect = |key: &PartitionKey| {
+        let partition = slots.get(key).and_then(|slot| slot.partition.as_ref());
+        partition.is_some_and(|partition| partition.has_suspect_for(want, workers, clock.now))
+    };
+    let Some((index, (_, rules))) = want.partitions.iter().enumerate().find(|(_, (key, _))| has_suspect(key)) else {
+        // A random one, so that none is starved.
+        return Some(clock.random as usize % want.partitions.len().max(1));
+    };
+    let is_drained = !workers.is_idle(want.worker) && workers.drain(want.worker, clock.now, clock.now + rules.lease);
+    (!is_drained).then_some(index)
 }

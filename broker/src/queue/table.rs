@@ -1,38 +1,88 @@
-//! The queues that have partitions open on this node, and their memory budget. Half of it is for windows, which get
-//! equal shares, and half for the batches that were read last.
+//! The queues that have partitions open on this node, and their memory budget.
+//!
+//! A quarter of the budget is for the batches that were read last, and the rest for jobs. Each partition has an equal
+//! share of a quarter of the jobs, and borrows from a common pool beyond that. So one can have a large backlog in memory,
+//! and none can starve the others.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
+use busbar_machine::group::PartitionKey;
 use busbar_proto::{GroupName, Reason, Refusal};
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, Semaphore};
 
 use super::QueueState;
 
-/// About what a record in a window takes.
-const RECORD_BYTES: usize = 512;
-/// The smallest share of a window.
-const WINDOW_RECORDS_MIN: usize = 16;
+/// About what a job takes, with its entries in the index.
+const JOB_BYTES: usize = 384;
+/// The smallest share of a partition.
+const SHARE_MIN: usize = 8;
 
 pub(crate) struct LocalQueue {
     pub(crate) name: GroupName,
     pub(crate) state: Mutex<QueueState>,
 }
 
+/// The memory for jobs.
+struct Pool {
+    /// What the partitions share equally.
+    shared: usize,
+    lendable: usize,
+    lent: usize,
+    partitions: usize,
+}
+
+/// One partition's part of the pool.
+pub(crate) struct Memory {
+    pool: Arc<Mutex<Pool>>,
+    borrowed: usize,
+}
+
+impl Memory {
+    /// Notes how many jobs the partition has, and returns how many it may have.
+    pub(crate) fn update(&mut self, jobs: usize) -> usize {
+        let mut pool = self.pool.lock();
+        let share = pool.shared / pool.partitions.max(1);
+        let by_others = pool.lent - self.borrowed;
+        self.borrowed = jobs.saturating_sub(share);
+        pool.lent = by_others + self.borrowed;
+        share + pool.lendable.saturating_sub(by_others)
+    }
+}
+
+impl Drop for Memory {
+    fn drop(&mut self) {
+        let mut pool = self.pool.lock();
+        pool.lent -= self.borrowed;
+        pool.partitions -= 1;
+    }
+}
+
 pub struct QueueTable {
     queues: Mutex<BTreeMap<GroupName, Arc<LocalQueue>>>,
-    records_max: usize,
-    windows: Arc<Semaphore>,
+    pool: Arc<Mutex<Pool>>,
     /// In bytes.
     pub(crate) cache_budget: Arc<Semaphore>,
+    /// The closed partitions that have unfinished records.
+    to_resume: Mutex<BTreeSet<(GroupName, PartitionKey)>>,
+    has_more_to_resume: Notify,
 }
 
 impl QueueTable {
     pub fn new(memory_bytes: u64) -> Self {
-        let half = usize::try_from(memory_bytes / 2).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
-        let (records_max, cache_budget) = (half / RECORD_BYTES, Arc::new(Semaphore::new(half)));
-        let windows = Arc::new(Semaphore::new(records_max / WINDOW_RECORDS_MIN));
-        Self { queues: Mutex::default(), records_max, windows, cache_budget }
+        let quarter = usize::try_from(memory_bytes / 4).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
+        let jobs = quarter * 3 / JOB_BYTES;
+        let pool = Pool { shared: jobs / 4, lendable: jobs - jobs / 4, lent: 0, partitions: 0 };
+        Self {
+            queues: Mutex::default(),
+            pool: Arc::new(Mutex::new(pool)),
+            cache_budget: Arc::new(Semaphore::new(quarter)),
+            to_resume: Mutex::default(),
+            has_more_to_resume: Notify::new(),
+        }
     }
 
     pub(crate) fn get(&self, name: &GroupName) -> Option<Arc<LocalQueue>> {
@@ -54,17 +104,51 @@ impl QueueTable {
         queue
     }
 
-    /// Admits one more window.
-    pub(crate) fn admit(&self) -> Result<OwnedSemaphorePermit, Refusal> {
-        self.windows.clone().try_acquire_owned().map_err(|_| {
-            let most = self.records_max / WINDOW_RECORDS_MIN;
+    /// Admits one more partition.
+    pub(crate) fn admit(&self) -> Result<Memory, Refusal> {
+        let mut pool = self.pool.lock();
+        let most = pool.shared / SHARE_MIN;
+        if pool.partitions >= most {
             let message = format!("this node serves {most} partitions of queues: raise groups.queue_memory_bytes");
-            Refusal::new(Reason::Overloaded, message)
-        })
+            return Err(Refusal::new(Reason::Overloaded, message));
+        }
+        pool.partitions += 1;
+        Ok(Memory { pool: self.pool.clone(), borrowed: 0 })
     }
 
-    /// The records that each window may hold now.
-    pub(crate) fn window_share(&self) -> usize {
-        self.records_max / (self.records_max / WINDOW_RECORDS_MIN - self.windows.available_permits()).max(1)
+    /// Whether partitions without workers should stay closed, to leave room for those with workers.
+    pub(crate) fn is_crowded(&self) -> bool {
+        let pool = self.pool.lock();
+        pool.partitions > pool.shared / SHARE_MIN / 2
+    }
+
+    /// Asks for a partition to be opened without a worker.
+    pub(crate) fn request_resume(&self, group: &GroupName, key: PartitionKey) {
+        self.to_resume.lock().insert((group.clone(), key));
+        self.has_more_to_resume.notify_one();
+    }
+
+    /// Waits for such requests. Cancel safe.
+    pub(crate) async fn next_to_resume(&self) -> BTreeSet<(GroupName, PartitionKey)> {
+        self.has_more_to_resume.notified().await;
+        std::mem::take(&mut self.to_resume.lock())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_partition_borrows_what_is_free_and_the_others_keep_their_shares() {
+        let table = QueueTable::new(128 << 20);
+        let mut large = table.admit().unwrap();
+        let mut small = table.admit().unwrap();
+        let most = large.update(0);
+        assert!(most > 200_000);
+        assert_eq!(large.update(most), most);
+        assert_eq!(small.update(0), 32_768);
+        drop(large);
+        assert_eq!(small.update(0), 262_144);
     }
 }

@@ -4,7 +4,11 @@
 
 use std::collections::BTreeMap;
 
-use busbar_delivery::{ranges::Ranges, state::State};
+use busbar_delivery::{
+    queue_state::{SavedQueue, SavedStage},
+    ranges::Ranges,
+    state::State,
+};
 use busbar_machine::{
     catalog::OffsetPin,
     group::{Committed, GroupKind, PartitionKey, SavedGroup, SavedGroups, SavedOffset},
@@ -82,7 +86,9 @@ fn rewind(mut group: SavedGroup, earlier: Option<&SavedGroup>) -> PinnedGroup {
 /// Takes the leases out of a queue's state. Their records are then delivered again.
 pub(crate) fn drop_leases(group: &mut SavedGroup) {
     for Committed { offset, state, .. } in group.offsets.values_mut().map(|saved| &mut saved.committed) {
-        if group.kind == GroupKind::Queue
+        if SavedQueue::is_version_5(state) {
+            *state = fit_queue_state(*offset, state, OffsetRange { start: *offset, end: Offset::new(u64::MAX) });
+        } else if group.kind == GroupKind::Queue
             && let Ok(decoded) = State::decode(*offset, state)
             && !decoded.leases.is_empty()
         {
@@ -105,6 +111,10 @@ pub(crate) fn fit(mut group: SavedGroup, targets: &Targets) -> (SavedGroup, u32)
 
 fn clamp(committed: &Committed, OffsetRange { start, end }: OffsetRange) -> Committed {
     let offset = committed.offset.max(start).min(end);
+    if SavedQueue::is_version_5(&committed.state) {
+        let state = fit_queue_state(committed.offset, &committed.state, OffsetRange { start: offset, end });
+        return Committed { offset, state, ..*committed };
+    }
     let decoded = State::decode(committed.offset, &committed.state).ok().filter(|_| !committed.state.is_empty());
     // Without a state, the group goes on from the offset alone, and skips nothing.
     let Some(mut state) = decoded else { return Committed { offset, state: Bytes::new(), ..*committed } };
@@ -123,6 +133,20 @@ fn clamp(committed: &Committed, OffsetRange { start, end }: OffsetRange) -> Comm
     state.given_up.retain(|(at, _)| (offset..end).contains(at));
     state.leases.clear();
     Committed { offset, state: state.encode(offset), ..*committed }
+}
+
+/// A queue's state within `range`, without its leases.
+fn fit_queue_state(offset: Offset, state: &[u8], range: OffsetRange) -> Bytes {
+    let Ok(mut saved) = SavedQueue::decode(offset, state, 0) else { return Bytes::new() };
+    saved.retain(range.start, range.end);
+    for job in saved.jobs.values_mut() {
+        job.holder = None;
+        if matches!(job.stage, SavedStage::Leased { .. }) {
+            job.attempts = job.attempts.saturating_sub(1);
+            job.stage = SavedStage::Due;
+        }
+    }
+    saved.encode()
 }
 
 #[cfg(test)]
@@ -150,6 +174,20 @@ mod tests {
         let found = pinned.group.offsets.values().map(|it| (it.committed.offset.get(), it.committed.state.is_empty()));
         assert_eq!(found.collect::<Vec<_>>(), [(9, false), (4, false), (0, true), (2, true)]);
         assert_eq!(pinned.rewound.iter().map(|key| key.partition.get()).collect::<Vec<_>>(), [1, 2]);
+    }
+
+    #[test]
+    fn a_queues_state_ends_with_the_restored_records_and_has_no_leases() {
+        let at = Offset::new;
+        let stage = SavedStage::Leased { until_ms: 9, is_alone: false, deliveries_max: 5 };
+        let job = busbar_delivery::queue_state::SavedJob { attempts: 2, holder: Some(7), stage, ..Default::default() };
+        let mut saved = SavedQueue { jobs: [(at(10), job.clone()), (at(70), job)].into(), ..SavedQueue::default() };
+        saved.done.insert(at(30), at(60));
+        let committed = Committed { offset: at(10), state: saved.encode(), record_time_ms: 3 };
+        let clamped = clamp(&committed, OffsetRange { start: at(0), end: at(50) });
+        let SavedQueue { done, jobs, .. } = SavedQueue::decode(clamped.offset, &clamped.state, 0).unwrap();
+        let jobs: Vec<_> = jobs.into_iter().map(|(offset, job)| (offset, job.attempts, job.stage)).collect();
+        assert_eq!((done.end(), jobs), (at(50), vec![(at(10), 1, SavedStage::Due)]));
     }
 
     #[test]

@@ -31,7 +31,7 @@ pub struct Metrics {
     pub(crate) publish_duration: Histogram,
     /// From the proposal of an entry until it is applied.
     pub(crate) replication_duration: Histogram,
-    /// The faults that were injected for Kafka clients, by policy and kind.
+    /// The faults that were injected for Kafka clients and in queues, by policy and kind.
     pub(crate) injected_faults: Mutex<BTreeMap<(busbar_proto::policy::PolicyRef, &'static str), u64>>,
 }
 

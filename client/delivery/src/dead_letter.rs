@@ -1,6 +1,6 @@
 //! The format of a dead letter: the original record, and headers that say where it is from and why it was given up.
 
-use busbar_proto::{limits, policy::PolicyRef};
+use busbar_proto::{Offset, PartitionId, limits, policy::PolicyRef};
 use bytes::Bytes;
 
 use crate::times::{DELIVER_AT, EXPIRES_AT};
@@ -44,6 +44,18 @@ impl Part {
         };
         headers.push((format!("busbar-dlq-{name}-bytes"), bytes.to_string().into()));
     }
+}
+
+/// Gives a dead letter the key that a compacted topic needs. It is unique, so that it replaces no other dead letter.
+pub fn add_key(
+    topic: &str,
+    partition: PartitionId,
+    offset: Offset,
+    key: &mut Option<Bytes>,
+    headers: &mut Vec<(String, Bytes)>,
+) {
+    *key = Some(format!("{topic}/{partition}/{offset}").into());
+    headers.push(("busbar-dlq-keyless".to_owned(), "true".into()));
 }
 
 /// The name that a header of the original record has in its dead letter. The time headers would otherwise make a group

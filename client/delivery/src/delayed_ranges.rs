@@ -16,7 +16,7 @@ pub(super) const RANGES_TARGET: usize = 256;
 /// A range that spans this many offsets is not extended, so that reading it again is cheap.
 const SPAN_TARGET: u64 = 256;
 /// The due time of a range in which no record waits.
-pub(super) const NEVER: i64 = i64::MAX;
+pub const NEVER: i64 = i64::MAX;
 
 /// The offsets `start..end`. Times are milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub struct DelayedRange {
 
 impl DelayedRange {
     /// The range of one record. The other records near it that do not wait were due before `released_before_ms`.
-    pub(super) fn of_record(offset: Offset, due_ms: i64, waits: bool, released_before_ms: i64) -> Self {
+    pub fn of_record(offset: Offset, due_ms: i64, waits: bool, released_before_ms: i64) -> Self {
         let (start, end) = (offset, offset.advance(1));
         match waits {
             true => Self { start, end, released_before_ms, due_ms, waiting: 1 },
@@ -45,7 +45,7 @@ impl DelayedRange {
     }
 
     /// The most records that wait within `start..end`.
-    pub(super) fn waiting_within(&self, start: Offset, end: Offset) -> u64 {
+    pub fn waiting_within(&self, start: Offset, end: Offset) -> u64 {
         self.waiting.min(self.end.min(end).distance_from(self.start.max(start)))
     }
 
@@ -66,7 +66,7 @@ impl DelayedRange {
 
 /// A partition's delayed ranges.
 #[derive(Debug)]
-pub(super) struct DelayedRanges {
+pub struct DelayedRanges {
     ranges: Vec<DelayedRange>,
     /// The index of the range that is being read again. Its start moves forward as it is read.
     cursor: Option<usize>,
@@ -75,39 +75,39 @@ pub(super) struct DelayedRanges {
 }
 
 impl DelayedRanges {
-    pub(super) fn new(ranges: Vec<DelayedRange>) -> Self {
+    pub fn new(ranges: Vec<DelayedRange>) -> Self {
         let mut new = Self { ranges, cursor: None, earliest_ms: NEVER };
         new.ranges_removed();
         new
     }
 
-    pub(super) fn as_slice(&self) -> &[DelayedRange] {
+    pub fn as_slice(&self) -> &[DelayedRange] {
         &self.ranges
     }
 
     /// The lowest due time; [`NEVER`] without ranges.
-    pub(super) fn earliest_ms(&self) -> i64 {
+    pub fn earliest_ms(&self) -> i64 {
         self.earliest_ms
     }
 
     /// The offset after the last range; 0 without ranges.
-    pub(super) fn end(&self) -> Offset {
+    pub fn end(&self) -> Offset {
         self.ranges.last().map_or(Offset::ZERO, |last| last.end)
     }
 
     /// Adds the range of a record that comes after all ranges.
-    pub(super) fn push(&mut self, record: DelayedRange) {
+    pub fn push(&mut self, record: DelayedRange) {
         self.cursor = None;
         self.add(record);
     }
 
     /// Makes the next rescan start at the first range that is due.
-    pub(super) fn rewind(&mut self) {
+    pub fn rewind(&mut self) {
         self.cursor = None;
     }
 
     /// The offset at which a rescan for the records due by `cutoff_ms` continues; `None` if it is complete.
-    pub(super) fn rescan_position(&mut self, cutoff_ms: i64) -> Option<Offset> {
+    pub fn rescan_position(&mut self, cutoff_ms: i64) -> Option<Offset> {
         if self.cursor.is_none_or(|cursor| self.ranges[cursor].due_ms > cutoff_ms) {
             self.cursor = self.ranges.iter().position(|range| range.due_ms <= cutoff_ms);
         }
@@ -115,7 +115,7 @@ impl DelayedRanges {
     }
 
     /// Moves the rescan to `offset`, because no waiting record comes before it.
-    pub(super) fn rescan_skip_to(&mut self, offset: Offset, cutoff_ms: i64) {
+    pub fn rescan_skip_to(&mut self, offset: Offset, cutoff_ms: i64) {
         while self.rescan_position(cutoff_ms).is_some_and(|position| position < offset) {
             let Some(cursor) = self.cursor else { return };
             if offset < self.ranges[cursor].end {
@@ -129,7 +129,7 @@ impl DelayedRanges {
 
     /// Moves the rescan past a record. Returns whether the record was waiting and is due by `cutoff_ms`; it then no
     /// longer waits.
-    pub(super) fn rescan(&mut self, offset: Offset, due_ms: Option<i64>, cutoff_ms: i64) -> bool {
+    pub fn rescan(&mut self, offset: Offset, due_ms: Option<i64>, cutoff_ms: i64) -> bool {
         self.rescan_skip_to(offset, cutoff_ms);
         let Some(cursor) = self.cursor.filter(|&cursor| self.ranges[cursor].start == offset) else { return false };
         let range = &mut self.ranges[cursor];
@@ -151,7 +151,7 @@ impl DelayedRanges {
     }
 
     /// Drops the offsets below `log_start`. Returns the most records that waited there.
-    pub(super) fn truncate(&mut self, log_start: Offset) -> u64 {
+    pub fn truncate(&mut self, log_start: Offset) -> u64 {
         let lost = self.ranges.iter().map(|range| range.waiting_within(Offset::ZERO, log_start)).sum();
         self.ranges.retain(|range| range.end > log_start);
         if let Some(first) = self.ranges.first_mut() {

@@ -1,11 +1,11 @@
 //! The delivery state of a partition's records: leases, redelivery, key order, delays and dead letters. A member of a
-//! consumer group runs it in the client, and a partition's leader runs it for a queue. Applications use `busbar-client`;
-//! this crate's API may change in any release.
+//! consumer group runs the window, and a partition's leader builds a queue from the other parts. Applications use
+//! `busbar-client`; this crate's API may change in any release.
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`window`] | the records of one partition that are read and not done |
-//! | [`state`], [`ranges`], [`delayed_ranges`] | what is committed beside the offset |
+//! | [`window`] | a member's records of one partition that are read and not done |
+//! | [`state`], [`queue_state`], [`ranges`], [`delayed_ranges`] | what is committed beside the offset |
 //! | [`times`] | the headers that delay and expire a record |
 //! | [`breaker`] | pauses deliveries that keep failing |
 //! | [`dead_letter`] | the format of a dead letter |
@@ -17,6 +17,7 @@
 pub mod breaker;
 pub mod dead_letter;
 pub mod delayed_ranges;
+pub mod queue_state;
 pub mod ranges;
 pub mod state;
 #[cfg(test)]

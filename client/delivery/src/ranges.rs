@@ -49,11 +49,22 @@ impl Ranges {
         self.0.range(..=from).next_back().map_or(from, |(_, &end)| end.max(from))
     }
 
+    /// The offsets of `start..end` that are not in the set.
+    pub fn missing(&self, start: Offset, end: Offset) -> impl Iterator<Item = Offset> {
+        let next = move |offset: &Offset| (*offset < end).then(|| self.first_missing(offset.advance(1)));
+        std::iter::successors(Some(self.first_missing(start)), next).take_while(move |offset| *offset < end)
+    }
+
+    /// The parts of the ranges within `start..end`.
+    pub fn within(&self, start: Offset, end: Offset) -> impl Iterator<Item = (Offset, Offset)> {
+        let first = self.0.range(..=start).next_back().map_or(start, |(&from, _)| from);
+        let overlapping = self.0.range(first..).take_while(move |(from, _)| **from < end);
+        overlapping.map(move |(&from, &to)| (from.max(start), to.min(end))).filter(|(from, to)| from < to)
+    }
+
     /// Counts the offsets of `start..end` that are not in the set.
     pub fn missing_within(&self, start: Offset, end: Offset) -> u64 {
-        let first = self.0.range(..=start).next_back().map_or(start, |(&from, _)| from);
-        let overlapping = self.0.range(first..).take_while(|(from, _)| **from < end);
-        let within = overlapping.map(|(&from, &to)| to.min(end).distance_from(from.max(start)));
+        let within = self.within(start, end).map(|(from, to)| to.distance_from(from));
         end.distance_from(start) - within.sum::<u64>()
     }
 
@@ -79,6 +90,11 @@ impl Ranges {
             left.insert(from, end);
         }
         left
+    }
+
+    /// The offset after the last range; 0 without ranges.
+    pub fn end(&self) -> Offset {
+        self.0.values().next_back().copied().unwrap_or_default()
     }
 
     /// The number of ranges.

@@ -14,7 +14,7 @@
 //!  seen:       count, (u64, little-endian)*, oldest first
 //! ```
 //! The lowest sufficient version is written. A member that does not know the version resumes from the committed offset
-//! alone, so it skips nothing.
+//! alone, so it skips nothing. Only queues write [version 5](crate::queue_state).
 //!
 //! Numbers are LEB128. `delivered_up_to` and the gaps are relative to the committed offset or to the end of the
 //! previous entry. Any unfinished record below `delivered_up_to` may have been delivered when the state was written.
@@ -37,7 +37,12 @@ use busbar_proto::{
 };
 use bytes::Bytes;
 
-use super::{dead_letter::REASON_BYTES_MAX, delayed_ranges::DelayedRange, ranges::Ranges};
+use super::{
+    dead_letter::REASON_BYTES_MAX,
+    delayed_ranges::DelayedRange,
+    queue_state::{self, SavedQueue},
+    ranges::Ranges,
+};
 
 const VERSION: u8 = 1;
 const VERSION_WITH_SEEN: u8 = 2;
@@ -158,13 +163,7 @@ impl State {
         };
         let mut out = vec![version];
         put_unsigned(&mut out, delivered_up_to.distance_from(offset));
-        put_unsigned(&mut out, done.count() as u64);
-        let mut at = offset;
-        for (start, end) in done.iter() {
-            put_unsigned(&mut out, start.distance_from(at));
-            put_unsigned(&mut out, end.distance_from(start));
-            at = end;
-        }
+        put_ranges(&mut out, offset, done);
         put_unsigned(&mut out, (history.len() + runs.len()) as u64);
         let mut at = offset;
         for (&offset, history) in history {
@@ -199,21 +198,15 @@ impl State {
     /// Decodes the state that was committed with `offset`. Empty bytes give a fresh state.
     pub fn decode(offset: Offset, bytes: &[u8]) -> Result<Self, StateError> {
         let Some((&version, mut rest)) = bytes.split_first() else { return Ok(Self::fresh(offset)) };
+        if version == queue_state::VERSION {
+            return Ok(SavedQueue::decode(offset, bytes, 0)?.to_state(offset));
+        }
         if !(VERSION..=VERSION_WITH_LEASES).contains(&version) {
             return Err(StateError::Version(version));
         }
         let from = &mut rest;
         let mut state = Self { delivered_up_to: checked_advance(offset, get(from)?)?, ..Self::default() };
-        let mut at = offset;
-        for _ in 0..get(from)? {
-            let start = checked_advance(at, get(from)?)?;
-            let end = checked_advance(start, get(from)?)?;
-            if start == end {
-                return Err(StateError::Range);
-            }
-            state.done.insert(start, end);
-            at = end;
-        }
+        state.done = get_ranges(from, offset)?;
         let mut at = offset;
         for _ in 0..get(from)? {
             let offset = checked_advance(at, get(from)?)?;
@@ -245,7 +238,29 @@ impl State {
     }
 }
 
-fn put_delayed(out: &mut Vec<u8>, offset: Offset, delayed: &[DelayedRange]) {
+pub(crate) fn put_ranges(out: &mut Vec<u8>, mut at: Offset, ranges: &Ranges) {
+    put_unsigned(out, ranges.count() as u64);
+    for (start, end) in ranges.iter() {
+        put_unsigned(out, start.distance_from(at));
+        put_unsigned(out, end.distance_from(start));
+        at = end;
+    }
+}
+
+pub(crate) fn get_ranges(from: &mut &[u8], mut at: Offset) -> Result<Ranges, StateError> {
+    let mut ranges = Ranges::default();
+    for _ in 0..get(from)? {
+        let start = checked_advance(at, get(from)?)?;
+        at = checked_advance(start, get(from)?)?;
+        if start == at {
+            return Err(StateError::Range);
+        }
+        ranges.insert(start, at);
+    }
+    Ok(ranges)
+}
+
+pub(crate) fn put_delayed(out: &mut Vec<u8>, offset: Offset, delayed: &[DelayedRange]) {
     put_unsigned(out, delayed.len() as u64);
     let mut at = offset;
     for &DelayedRange { start, end, released_before_ms, due_ms, waiting } in delayed {
@@ -257,7 +272,7 @@ fn put_delayed(out: &mut Vec<u8>, offset: Offset, delayed: &[DelayedRange]) {
     }
 }
 
-fn get_delayed(from: &mut &[u8], offset: Offset) -> Result<Vec<DelayedRange>, StateError> {
+pub(crate) fn get_delayed(from: &mut &[u8], offset: Offset) -> Result<Vec<DelayedRange>, StateError> {
     let later = |time_ms: i64, by_ms: u64| time_ms.checked_add_unsigned(by_ms).ok_or(StateError::Range);
     let (mut delayed, mut at) = (Vec::new(), offset);
     for _ in 0..get(from)? {
@@ -319,19 +334,19 @@ fn get_given_up(from: &mut &[u8], mut at: Offset) -> Result<Vec<(Offset, Arc<str
     (0..count).map(record).collect()
 }
 
-fn get_id(from: &mut &[u8]) -> Result<u64, StateError> {
+pub(crate) fn get_id(from: &mut &[u8]) -> Result<u64, StateError> {
     let (id, left) = from.split_first_chunk::<ID_BYTES>().ok_or(StateError::Length)?;
     *from = left;
     Ok(u64::from_le_bytes(*id))
 }
 
-fn checked_advance(offset: Offset, distance: u64) -> Result<Offset, StateError> {
+pub(crate) fn checked_advance(offset: Offset, distance: u64) -> Result<Offset, StateError> {
     // Excludes `u64::MAX`, so that every offset has a successor.
     let raw = offset.get().checked_add(distance).filter(|&raw| raw < u64::MAX);
     raw.map(Offset::new).ok_or(StateError::Range)
 }
 
-fn get(from: &mut &[u8]) -> Result<u64, StateError> {
+pub(crate) fn get(from: &mut &[u8]) -> Result<u64, StateError> {
     let (number, taken) = varint::get_unsigned_lenient::<NUMBER_BYTES_MAX>(from).map_err(|error| match error {
         VarintError::Truncated => StateError::Length,
         VarintError::Overflow | VarintError::Overlong => StateError::Range,

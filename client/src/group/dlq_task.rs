@@ -6,7 +6,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_delivery::{dead_letter::OMIT_ORDER, window::DlqEntry};
+use busbar_delivery::{
+    dead_letter::{OMIT_ORDER, add_key},
+    window::DlqEntry,
+};
 use busbar_proto::{Offset, Reason, Refusal, backoff::Backoff};
 use futures::{StreamExt, stream::FuturesUnordered};
 
@@ -93,10 +96,7 @@ impl DlqTask {
                     None => error.to_string(),
                 },
                 Err(SendError::KeyRequired { .. }) => {
-                    // A unique key keeps compaction from replacing another dead letter.
-                    let location = format!("{}/{}/{offset}", owned.topic, owned.claim.partition);
-                    letter.key = Some(location.into());
-                    letter.headers.push(("busbar-dlq-keyless".to_owned(), "true".into()));
+                    add_key(&owned.topic, owned.claim.partition, offset, &mut letter.key, &mut letter.headers);
                     continue;
                 }
                 Err(error @ SendError::TopicGone { .. }) => return self.member.fail(self.topic_gone_error(&error)),

@@ -24,7 +24,7 @@ use crate::{
     cluster::{Cluster, growth},
     consumer::{ConsumedRecord, Consumer, ConsumerBuilder, OnLoss, StartAt},
     error::{ClientError, ConsumeError, DeliveryError, SendError},
-    producer::{Producer, ProducerBuilder, Role},
+    producer::{Producer, ProducerBuilder, Role, fits_compressed},
     record::Record,
     transactions::Transactions,
 };
@@ -42,6 +42,7 @@ const LINGER: Duration = Duration::from_secs(3600);
 pub(crate) struct ResumableProducer {
     cluster: Arc<Cluster>,
     producer: Producer,
+    role: Role,
 }
 
 /// The last record that a producer of this name stored in a partition.
@@ -103,7 +104,7 @@ impl ResumableProducer {
     ) -> Result<Self, ClientError> {
         let builder = ProducerBuilder::new(cluster.clone(), topic.to_owned()).name(name).role(role);
         let builder = builder.batch_bytes(BATCH_BYTES).steady().linger(LINGER).delivery_timeout(timeout);
-        Ok(Self { cluster: cluster.clone(), producer: builder.build().await? })
+        Ok(Self { cluster: cluster.clone(), producer: builder.build().await?, role })
     }
 
     pub(crate) fn topic(&self) -> &str {
@@ -169,6 +170,7 @@ impl ResumableProducer {
         let is_small = || {
             let mut batch = BatchBuilder::large(BatchOptions { compression: Compression::None, max_bytes }, 0);
             batch.push(0, key.as_deref(), (!tombstone).then_some(&value[..]), headers).is_ok()
+                || (self.role.compresses_to_fit() && fits_compressed(record, max_bytes))
         };
         (key.is_some() || !self.is_compacted()) && (HEADER_BYTES + record.bytes_max() <= max_bytes || is_small())
     }

@@ -11,7 +11,7 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use busbar_proto::{
-    batch::{BatchBuilder, BatchOptions, Compression, HEADER_BYTES},
+    batch::{BatchBuilder, BatchOptions, Compression, HEADER_BYTES, ProducerState},
     compaction::KeyDigestBuilder,
     filter::{DigestBuilder, DigestNames},
     limits,
@@ -32,6 +32,8 @@ pub(crate) struct BatcherOptions {
     /// The topic's limit; only a single record may make a batch larger than `batch_bytes`.
     pub(crate) batch_bytes_max: usize,
     pub(crate) compression: Compression,
+    /// A record above the topic's limit is sent if it fits once it is compressed.
+    pub(crate) compresses_to_fit: bool,
     /// How long a batch waits for more records even when nothing is in flight.
     pub(crate) linger: Duration,
     /// A batch that is not full is sent while fewer than this many are in flight.
@@ -68,6 +70,16 @@ const DEADLINE_TOLERANCE: Duration = Duration::from_millis(10);
 
 /// A batch that begins this soon after the previous one is allocated for that one's size.
 const STEADY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// For a batch of one record that exceeds its topic's limit before compression.
+const OVERSIZED: BatchOptions = BatchOptions { compression: Compression::Zstd, max_bytes: limits::RECORDS_BYTES_MAX };
+
+/// Whether a batch of only this record stays within `limit` if it is compressed.
+pub(crate) fn fits_compressed(record: &Record, limit: usize) -> bool {
+    let mut builder = BatchBuilder::large(OVERSIZED, 0);
+    let is_pushed = builder.push(0, record.key.as_deref(), Some(&record.value), &record.headers).is_ok();
+    is_pushed && builder.build(ProducerState::NONE).len() <= limit
+}
 
 /// A record's timestamp and deadline.
 #[derive(Clone, Copy, Debug)]
@@ -206,7 +218,12 @@ impl Batcher {
         fresh.effects.deadline_by.clone_from(&self.timeout_by);
         let limit = self.options.batch_bytes_max;
         let too_large = TooLarge { bytes: HEADER_BYTES + record.bytes_max(), limit };
-        let appended = fresh.push(record, timestamp_ms, held_bytes).ok_or(too_large)?;
+        let mut appended = fresh.push(record, timestamp_ms, held_bytes);
+        if appended.is_none() && self.options.compresses_to_fit && fits_compressed(record, limit) {
+            fresh.builder = BatchBuilder::large(OVERSIZED, 0);
+            appended = fresh.push(record, timestamp_ms, held_bytes);
+        }
+        let appended = appended.ok_or(too_large)?;
         self.open = Some(fresh);
         self.held_bytes += held_bytes;
         Ok(appended)
@@ -342,6 +359,7 @@ mod tests {
             batch_bytes: 1000,
             batch_bytes_max: 2000,
             compression: Compression::None,
+            compresses_to_fit: false,
             linger,
             eager_batches: 1,
             delivery_timeout: Duration::from_secs(30),

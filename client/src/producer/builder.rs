@@ -292,6 +292,7 @@ impl ProducerBuilder {
             batch_bytes: batch_bytes.min(batch_bytes_max),
             batch_bytes_max,
             compression,
+            compresses_to_fit: role.compresses_to_fit(),
             linger,
             eager_batches,
             delivery_timeout,

@@ -107,7 +107,7 @@ impl Enqueue<'_> {
     fn held_bytes(&self) -> Result<u32, SendError> {
         let limit = self.core.batch_bytes_max();
         let payload = self.record.value.len() + self.record.key.as_ref().map_or(0, bytes::Bytes::len);
-        if payload > limit {
+        if payload > limit && !self.core.options.role.compresses_to_fit() {
             return Err(SendError::TooLarge { topic: self.core.topic.name.to_string(), bytes: payload, limit });
         }
         Ok(self.record.bytes_max().min(self.core.options.buffer_bytes) as u32)

@@ -58,6 +58,7 @@ use std::{collections::BTreeMap, future::IntoFuture, sync::Arc};
 use busbar_proto::{PartitionId, ProducerId, TopicId};
 use futures::future::BoxFuture;
 
+pub(crate) use self::{batcher::fits_compressed, policy::Role, routing::REPLY_HEADERS, window::Identity};
 pub use self::{
     builder::ProducerBuilder,
     completion::{Delivered, Delivery},
@@ -66,7 +67,6 @@ pub use self::{
     stats::ProducerStats,
 };
 use self::{core::Core, outcome::AbortReason, routing::Router, unseen::Unseen};
-pub(crate) use self::{policy::Role, routing::REPLY_HEADERS, window::Identity};
 use crate::{
     context::spans::SendSpan,
     error::{ClientError, DeliveryError, SendError, TrySendError},

@@ -16,10 +16,14 @@ mod types;
 use std::{
     collections::BTreeMap,
     sync::{Arc, atomic::AtomicUsize},
+    time::Duration,
 };
 
 use busbar_proto::{Reason, Refusal, TopicId, limits, ops};
-use futures::{FutureExt as _, future::BoxFuture};
+use futures::{
+    FutureExt as _,
+    future::{BoxFuture, join_all},
+};
 use parking_lot::Mutex;
 
 pub use self::{
@@ -28,12 +32,14 @@ pub use self::{
 };
 use crate::{
     cluster::{Call, Cluster, Repeat, growth::if_implemented, rpc::Rpc, watch::TopicWatch},
+    consumer::StartAt,
     dead_letter_topic,
     error::ClientError,
+    resilience::RETRY_BACKOFF,
 };
 
 pub(crate) const DEAD_LETTER_SETTING: &str = "errors.deadletterqueue.topic.name";
-const DEFAULT_DEAD_LETTERS: &str = "{topic}.dlq";
+pub(crate) const DEFAULT_DEAD_LETTERS: &str = "{topic}.dlq";
 
 /// A queue: a group whose records the partitions' leaders lease to any number of workers. This handle holds no session,
 /// so a record may be settled by another process than the one that pulled it. For a long-running worker, use
@@ -89,6 +95,63 @@ impl Queue {
         pull::pull(self, topics, options).await
     }
 
+    /// Makes the queue read `topics`, and leases nothing. Its backlog is then counted before any worker has run, so that an
+    /// autoscaler can start the first. `start` applies to the partitions without an offset, unless a setting does.
+    ///
+    /// # Errors
+    /// A topic does not exist, the group has members and is no queue, or a partition's leader does not respond.
+    pub async fn start(&self, topics: &[&str], start: StartAt) -> Result<(), ClientError> {
+        check_topics(topics)?;
+        let request = self.request(&PullOptions { start, ..PullOptions::default() })?;
+        let mut watches = Vec::new();
+        for topic in topics {
+            watches.push(self.watch(topic).await?);
+        }
+        let env = &self.cluster.env;
+        let deadline = env.now() + self.cluster.request_timeout;
+        let mut backoff = RETRY_BACKOFF;
+        loop {
+            match self.open_partitions(&watches, &request, settle::FIRST_TIMEOUT).await {
+                Err(error) if exchange::is_transient(&error) && env.now() < deadline => {
+                    watches.iter().for_each(|topic| topic.request_refresh());
+                    tokio::time::sleep(backoff.next_jittered(env.random(), None)).await;
+                }
+                done => return done,
+            }
+        }
+    }
+
+    /// Has each leader open its partitions. That fixes where a new queue starts, so that it gets what is published from
+    /// now on.
+    pub(crate) async fn open_partitions(
+        &self,
+        topics: &[Arc<TopicWatch>],
+        request: &ops::LeaseRequest,
+        timeout: Duration,
+    ) -> Result<(), ClientError> {
+        let by_leader = exchange::by_leader(topics);
+        let led: usize = by_leader.values().map(Vec::len).sum();
+        let calls = by_leader.into_iter().map(|(node, partitions)| {
+            let mut request = request.clone();
+            for partition in partitions {
+                let mut nothing = ops::PartitionSettlements::default();
+                nothing.partition = Some(partition);
+                request.settlements.push(nothing);
+            }
+            self.exchange(node, request, timeout)
+        });
+        for response in join_all(calls).await {
+            if let Some(error) = response?.settled.into_iter().find_map(|partition| partition.error) {
+                let reason = Reason::from_text(&error.reason).unwrap_or(Reason::Internal);
+                return Err(Refusal::new(reason, error.message).into());
+            }
+        }
+        if led < topics.iter().map(|topic| topic.view().partitions() as usize).sum() {
+            return Err(Refusal::new(Reason::NoLeader, "a partition of the queue has no leader").into());
+        }
+        Ok(())
+    }
+
     /// Settles records, and returns a result for each, in order, once it is durable. It retries through elections, for
     /// up to the request timeout. After an error that [is retryable](ClientError::is_retryable), the settlement may have
     /// taken effect, and may be sent again.
@@ -96,8 +159,8 @@ impl Queue {
         settle::settle(self, settlements).await
     }
 
-    /// Sends the dead letters of each topic `T` to `T.dlq`, which is created if it is missing. Does nothing if the queue
-    /// has another setting for dead letters.
+    /// Creates `T.dlq` for each topic `T` if it is missing. Below feature level 10, it also sends the queue's dead letters
+    /// there, which is the default from that level on. Does nothing if the queue has another setting for dead letters.
     ///
     /// # Errors
     /// A topic does not exist, the caller lacks a right, or no broker responds.
@@ -200,6 +263,10 @@ impl Queue {
         }
         topics.insert(topic.to_owned(), watch.clone());
         Ok(watch)
+    }
+
+    fn is_watched(&self, topic: &str) -> bool {
+        self.shared.topics.lock().contains_key(topic)
     }
 
     pub(crate) fn known_watch(&self, id: TopicId) -> Option<Arc<TopicWatch>> {

@@ -63,13 +63,19 @@ pub(super) fn pull<'a>(
         if options.max_records == 0 {
             return Err(ClientError::InvalidOption { option: "max_records", found: "0".into(), rule: "at least 1" });
         }
-        let (request, mut topics) = (queue.request(&options)?, Vec::new());
+        let request = queue.request(&options)?;
         let deadline = queue.cluster.env.now() + options.wait.min(FAR);
+        let is_first = !names.iter().all(|name| queue.is_watched(name));
+        let mut topics = Vec::new();
         for name in names {
             topics.push(queue.watch(name).await?);
         }
-        let (rotation, (outcomes, received)) =
-            (queue.shared.rotation.fetch_add(1, Ordering::Relaxed), mpsc::channel(1));
+        // A pull may reach only one leader, and the queue would not count the records of the others.
+        if is_first && exchange::by_leader(&topics).len() > 1 {
+            let _ = queue.open_partitions(&topics, &request, HEDGE_DELAY).await;
+        }
+        let rotation = queue.shared.rotation.fetch_add(1, Ordering::Relaxed);
+        let (outcomes, received) = mpsc::channel(1);
         let leaders = BTreeMap::new();
         Pull { queue, topics, request, deadline, rotation, leaders, outcomes, last_error: None }.run(received).await
     })

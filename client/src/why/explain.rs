@@ -52,6 +52,9 @@ pub(super) fn explain(delivery: &mut GroupDelivery, inspection: RecordInspection
         _ if record.is_removed() && !is_in_memory && stage != RecordStage::Unspecified => {
             (DeliveryState::Removed, "it was removed before the group finished it")
         }
+        RecordStage::Unspecified if delivery.is_queue && record.is_removed() => {
+            (DeliveryState::Unknown, "retention removed unfinished records around it, and it may be one of them")
+        }
         _ if !is_in_memory && record.due_in().is_some() => {
             delivery.wait = record.due_in();
             describe(RecordStage::NotDue)
@@ -141,6 +144,7 @@ fn describe_in_queue(stage: RecordStage, obstacle: Obstacle, is_live: bool) -> &
         (Unread | Queued, _) if !is_live => "it was not done at the queue's last commit",
         (Unread | Queued, Obstacle::WindowFull) => "the queue's window is full of unfinished records",
         (Unread | Queued, Obstacle::Isolation) => "it may have crashed a worker, and waits for one that holds no other",
+        (Queued, Obstacle::RetryBudget) => "the queue's retry budget is used up",
         (Unread, _) => "the queue has not reached it yet",
         (Queued, _) => "it waits for a worker",
         (BreakerOpen, _) => "the queue's breaker is open",

@@ -22,7 +22,7 @@ use crate::{
     cluster::{Call, Cluster, Repeat},
     consumer::{ConsumedRecord, ConsumerBuilder, StartAt},
     error::ClientError,
-    queue::{DEAD_LETTER_SETTING, Queue},
+    queue::{DEAD_LETTER_SETTING, DEFAULT_DEAD_LETTERS, Queue},
 };
 
 const GROUPS_MAX: usize = 256;
@@ -230,7 +230,8 @@ impl RecordQuery {
         if delivery.is_queue {
             self.explain_commit(&mut delivery, &described, &partition, record);
             let setting = Queue::new(self.cluster.clone(), described.group).setting(DEAD_LETTER_SETTING).await;
-            return Ok((delivery, setting.ok().map(|name| name.unwrap_or_default().replace("{topic}", &self.topic))));
+            let setting = setting.ok().map(|name| name.unwrap_or_else(|| DEFAULT_DEAD_LETTERS.to_owned()));
+            return Ok((delivery, setting.map(|name| name.replace("{topic}", &self.topic))));
         }
         match self.admin().describe_kafka_group(&described.group).await {
             Ok(Some(kafka)) => explain_kafka(&mut delivery, (&kafka, &partition), self.offset, record),

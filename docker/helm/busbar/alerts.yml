@@ -177,6 +177,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Queue {{ $labels.group }} can't store the dead letters of {{ $labels.topic }}."
+      - alert: BusbarQueueDropsRecords
+        # The counter moves with the queue's coordinator, and continues there.
+        expr: increase((max by (job, group, topic) (busbar_queue_dropped_records_total))[10m:1m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Queue {{ $labels.group }} drops records of {{ $labels.topic }}."
       - alert: BusbarSlowTransaction
         expr: max by (job, transactional_id) (busbar_transaction_age_seconds) > 120
         labels: {severity: warning}

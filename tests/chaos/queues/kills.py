@@ -4,8 +4,10 @@ import argparse
 import collections
 import contextlib
 import json
+import os
 import random
 import shutil
+import subprocess
 import sys
 import tempfile
 import threading
@@ -31,6 +33,7 @@ LEASE_SECONDS = 6
 KEYS = 1000
 # Each value with its weight. The slow records are held across elections.
 VALUES = {"20 ack": 94, "20 retry": 3, "20 reject": 1, "2500 ack": 2}
+CHECKER = os.environ.get("BUSBAR_CHECKER", "busbar-checker")
 ANOMALIES_SHOWN = 20
 
 
@@ -205,8 +208,12 @@ def main() -> int:
     print(
         f"{protocols.total()} deliveries: {', '.join(f'{count} {name}' for name, count in sorted(protocols.items()))}"
     )
-    anomalies, missing = recorded.anomalies(key_order=arguments.key_order, lease=LEASE_SECONDS), gaps(recorded, killed)
-    verdict = f"{len(anomalies)} anomalies" if anomalies else "void" if missing else "clean"
+    file = arguments.out / "history.json"
+    file.write_text(recorded.to_json(key_order=arguments.key_order, lease=LEASE_SECONDS))
+    checked = subprocess.run([CHECKER, "--queue", file], stdout=subprocess.PIPE, text=True, check=False)
+    *anomalies, verdict = checked.stdout.splitlines() or ["void"]
+    missing = gaps(recorded, killed)
+    verdict = "void" if missing and verdict == "clean" else verdict
     print(*anomalies[:ANOMALIES_SHOWN], *missing, f"{verdict}; the logs are in {arguments.out}", sep="\n")
     return int(verdict != "clean")
 

@@ -14,6 +14,7 @@
 //! | `positions`, `groups`, `outages` | reader positions; assignments and commits; periods of unavailability |
 //! | `transactions` | the rules that span partitions |
 //! | `anomalies/` | one rule per file |
+//! | [`queue`] | the history and the rules of a queue, which need none of the above |
 //! | `report` | the verdict: clean, anomalies, or void |
 //!
 //! Invariants: the same history gives the same report. Time is O(n log n) and memory is O(n) in the number of
@@ -30,6 +31,7 @@ mod log;
 mod outages;
 mod partition;
 mod positions;
+pub mod queue;
 mod ranges;
 mod report;
 mod transactions;

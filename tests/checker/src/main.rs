@@ -7,7 +7,7 @@ use std::{
     process::ExitCode,
 };
 
-use busbar_checker::{HashedReport, Verdict, check_lines};
+use busbar_checker::{HashedReport, Verdict, check_lines, queue};
 use clap::Parser;
 
 /// Bytes read at a time.
@@ -28,11 +28,15 @@ struct Cli {
     /// Print the report as JSON
     #[arg(long)]
     json: bool,
+    /// Each file is the history of a queue, as one JSON object
+    #[arg(long, conflicts_with = "json")]
+    queue: bool,
 }
 
 fn main() -> ExitCode {
-    let Cli { files, json } = Cli::parse();
-    match check_files(&files, json) {
+    let Cli { files, json, queue } = Cli::parse();
+    let checked = if queue { check_queues(&files) } else { check_files(&files, json) };
+    match checked {
         Ok((text, verdict)) => {
             println!("{}", text.trim_end());
             ExitCode::from(verdict.exit_code())
@@ -58,7 +62,26 @@ fn check_files(files: &[PathBuf], json: bool) -> io::Result<(String, Verdict)> {
     Ok((text, checked.report.verdict))
 }
 
+fn check_queues(files: &[PathBuf]) -> io::Result<(String, Verdict)> {
+    let mut lines = Vec::new();
+    let mut has_deliveries = true;
+    for file in files {
+        let history: queue::History = serde_json::from_reader(open(file)?)?;
+        has_deliveries &= !history.deliveries.is_empty();
+        lines.extend(queue::check(&history).iter().map(ToString::to_string));
+    }
+    Ok(match lines.len() {
+        0 if has_deliveries => ("clean".to_owned(), Verdict::Clean),
+        0 => ("void: there is no delivery".to_owned(), Verdict::Void),
+        count => (format!("{}\n{count} anomalies", lines.join("\n")), Verdict::Anomalies),
+    })
+}
+
 fn read(file: &Path) -> io::Result<HashedReport> {
+    check_lines(open(file)?)
+}
+
+fn open(file: &Path) -> io::Result<BufReader<Box<dyn Read>>> {
     let input: Box<dyn Read> = if file == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(file)?) };
-    check_lines(BufReader::with_capacity(BUFFER_BYTES, input))
+    Ok(BufReader::with_capacity(BUFFER_BYTES, input))
 }

@@ -90,6 +90,10 @@ bugs! {
     LoseDeadLetter = "lose-dead-letter",
     /// A queue's new leader ignores the leases that are running.
     ForgetLeases = "forget-leases",
+    /// After an election, a queue's partition stays closed until a worker asks for it.
+    IdleQueueStaysClosed = "idle-queue-stays-closed",
+    /// A queue reads no further while one of its records is in a backoff.
+    BackoffBlocksQueue = "backoff-blocks-queue",
     /// A partition's local start passes the end of what is uploaded.
     TrimBeforeUpload = "trim-before-upload",
     /// An upload that has failed counts as stored.

@@ -35,7 +35,8 @@ const BEGIN_LIMIT: Duration = Duration::from_secs(60);
 /// Time limit for recovery after the last fault.
 const HEAL_LIMIT: Duration = Duration::from_secs(60);
 /// Time limit for the queue's backlog, in which each job that crashes its workers holds up its key for several leases.
-const QUEUE_LIMIT: Duration = Duration::from_secs(120);
+/// It includes an idle period.
+const QUEUE_LIMIT: Duration = Duration::from_secs(240);
 /// The delay between the last response and the verification.
 const QUIET: Duration = Duration::from_secs(2);
 /// The same with policies, whose rate limits make brokers hold abandoned requests for longer.

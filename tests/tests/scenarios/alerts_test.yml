@@ -7,6 +7,10 @@ tests:
       - {series: 'busbar_queue_oldest_record_age_seconds{job="b", group="stuck", topic="t"}', values: 600x20}
       - {series: 'busbar_queue_waiting_records{job="b", group="stuck", topic="t"}', values: 7x20}
       - {series: 'busbar_group_lag_seconds{job="b", group="stuck", topic="t"}', values: 600x20}
+      - {series: 'busbar_queue_dropped_records_total{job="b", group="stuck", topic="t"}', values: 0x12 5x8}
+      # It dropped records long ago, and its coordinator has moved since.
+      - {series: 'busbar_queue_dropped_records_total{job="b", instance="1", group="old", topic="t"}', values: 9x10 stale}
+      - {series: 'busbar_queue_dropped_records_total{job="b", instance="2", group="old", topic="t"}', values: _x11 9x9}
       # Its old records are not due yet, and its dead letters failed only briefly.
       - {series: 'busbar_queue_dead_letters_failing{job="b", group="scheduled", topic="t"}', values: 0x13 1 1 0x5}
       - {series: 'busbar_queue_oldest_record_age_seconds{job="b", group="scheduled", topic="t"}', values: 600x20}
@@ -19,6 +23,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: b, group: stuck, topic: t}
             exp_annotations: {summary: "Queue stuck can't store the dead letters of t."}
+      - eval_time: 15m
+        alertname: BusbarQueueDropsRecords
+        exp_alerts:
+          - exp_labels: {severity: warning, job: b, group: stuck, topic: t}
+            exp_annotations: {summary: "Queue stuck drops records of t."}
       - eval_time: 15m
         alertname: BusbarQueueBacklogOld
         exp_alerts:

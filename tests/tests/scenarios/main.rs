@@ -72,6 +72,8 @@ mod prometheus;
 mod publish_command;
 mod publish_subscribe;
 mod push;
+mod queue_dead_letters;
+mod queue_limits;
 mod queue_workers;
 mod rate_limits;
 mod read_your_writes;

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use busbar_broker::service::queues::settings::{self as names, Key};
+use busbar_client::StartAt;
 use busbar_gateway::views::queues::QueueSettings;
 use busbar_proto::{Reason, TopicName};
 
@@ -19,15 +20,18 @@ const FLAGS: [(&str, &str, &str); 8] = [
     ("max-deliveries", names::DELIVERIES, "5"),
     ("backoff", names::BACKOFF, "200ms; none for Kafka clients"),
     ("backoff-max", names::BACKOFF_MAX, "1m"),
-    ("dead-letter", names::DEAD_LETTER_TOPIC, "off; a native or HTTP worker sets {topic}.dlq"),
+    ("dead-letter", names::DEAD_LETTER_TOPIC, "{topic}.dlq"),
     ("from", names::START, "the worker's; latest for Kafka clients"),
-    ("window", names::WINDOW, "2000; 10000 with key order"),
+    ("window", names::WINDOW, "2000 leases, 10000 with key order; waiting records take no place"),
 ];
 /// An empty dead-letter topic.
 const OFF: &str = "off";
 
 #[derive(clap::Args)]
 pub(super) struct Args {
+    /// Start reading this topic, so that its backlog is counted before the first worker; may be repeated
+    #[arg(long, value_name = "TOPIC")]
+    topic: Vec<TopicName>,
     /// Lease a record only once the previous one with its key is done
     #[arg(long, value_name = "BOOL")]
     key_order: Option<bool>,
@@ -49,7 +53,7 @@ pub(super) struct Args {
     /// Where the queue starts in a partition without an offset: earliest, latest, or an age such as 15m
     #[arg(long, value_name = "POSITION", value_parser = start)]
     from: Option<String>,
-    /// The most records of a partition that are read and not done
+    /// The most records of a partition that are read and not done, with those in a backoff or behind their key
     #[arg(long, value_name = "N")]
     window: Option<u32>,
     /// Any setting, by the name that this command prints; may be repeated
@@ -105,6 +109,10 @@ pub(super) async fn run(args: Args) -> anyhow::Result<()> {
     let NameArgs { group, common } = &args.name;
     let client = common.server.connect().await?;
     let settings = QueueSettings::change(&client, group.as_str(), args.changes()).await?;
+    if !args.topic.is_empty() {
+        let topics: Vec<&str> = args.topic.iter().map(TopicName::as_str).collect();
+        client.queue(group.as_str()).start(&topics, StartAt::Earliest).await?;
+    }
     common.output.print(&settings, text)?;
     let dead_letter = settings.settings.get(names::DEAD_LETTER_TOPIC).and_then(Option::as_deref);
     // A name with `{topic}` does not parse.

@@ -35,11 +35,13 @@ pub enum FeatureLevel {
     V8 = 8,
     /// Histories in the bucket, offsets that name the records they need, and restores of deleted topics.
     V9 = 9,
+    /// Large states of queues, commits that append to them, and queues that run without a worker.
+    V10 = 10,
 }
 
 impl FeatureLevel {
     /// The highest level of this build.
-    pub const LATEST: Self = Self::V9;
+    pub const LATEST: Self = Self::V10;
 
     /// The highest level that this build shares with a node that reports `number`. A node that reports none sends 0.
     pub fn shared_with(number: u32) -> Self {
@@ -98,6 +100,7 @@ impl TryFrom<u32> for FeatureLevel {
             7 => Ok(Self::V7),
             8 => Ok(Self::V8),
             9 => Ok(Self::V9),
+            10 => Ok(Self::V10),
             _ => Err(format!(
                 "the cluster is at feature level {number}, and this version supports 1 to {}: upgrade this node",
                 Self::LATEST

@@ -482,7 +482,7 @@ pub(super) fn put_committed(out: &mut BytesMut, committed: &Committed) {
 pub(super) fn committed(reader: &mut Reader<'_>) -> Result<Committed, DecodeError> {
     Ok(Committed {
         offset: Offset::new(reader.unsigned("offset")?),
-        state: Bytes::copy_from_slice(reader.bytes("state", limits::COMMIT_STATE_BYTES_MAX)?),
+        state: Bytes::copy_from_slice(reader.bytes("state", limits::QUEUE_STATE_BYTES_MAX)?),
         record_time_ms: reader.signed("record time")?,
     })
 }

@@ -63,7 +63,7 @@ impl GroupShard {
         if number.get() > 0 && position.committed_claim == held.claim && position.committed_number >= number {
             return Ok(None);
         }
-        check_committed(committed)?;
+        check_committed(committed, limits::COMMIT_STATE_BYTES_MAX)?;
         let before = position.committed.as_ref();
         if let Some(before) = before.filter(|_| position.committed_claim == held.claim)
             && committed.offset < before.offset
@@ -192,9 +192,9 @@ impl Group {
 ///
 /// # Errors
 /// [`Reason::OffsetOutOfRange`], [`Reason::InvalidArgument`].
-pub(super) fn check_committed(committed: &Committed) -> Result<(), Refusal> {
+pub(super) fn check_committed(committed: &Committed, most: usize) -> Result<(), Refusal> {
     check_offset(committed.offset)?;
-    let (found, most) = (committed.state.len(), limits::COMMIT_STATE_BYTES_MAX);
+    let found = committed.state.len();
     if found > most {
         let message = format!("the state beside an offset has {found} bytes, at most {most} are allowed");
         return Err(refusal(Reason::InvalidArgument, message));

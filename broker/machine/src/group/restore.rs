@@ -127,7 +127,7 @@ impl GroupShard {
             GroupKind::Kafka => Some(Membership::Kafka(KafkaGroup::Classic(ClassicGroup::default()))),
             GroupKind::Queue => Some(Membership::Queue(Queue::default())),
         };
-        self.check_restore(&name, &offsets, &topics, membership.as_ref().map_or(0, Membership::bytes))?;
+        self.check_restore(&name, &offsets, &topics, membership.as_ref())?;
         self.apply_view(&topics);
         self.ensure_group(&name);
         self.change(&name, |group, _| {
@@ -151,11 +151,16 @@ impl GroupShard {
         name: &GroupName,
         offsets: &[(PartitionKey, Position)],
         seen: &TopicView,
-        membership_bytes: usize,
+        new_membership: Option<&Membership>,
     ) -> Result<(), Refusal> {
+        let membership = new_membership.or(self.groups.get(name).map(|group| &group.membership));
+        let state_bytes_max = match membership {
+            Some(Membership::Queue(_)) => limits::QUEUE_STATE_BYTES_MAX,
+            _ => limits::COMMIT_STATE_BYTES_MAX,
+        };
         for (key, committed) in offsets.iter().filter_map(|(key, at)| Some((*key, at.committed.as_ref()?))) {
             self.check_target(&ResetEntry { key, offset: committed.offset }, seen)?;
-            check_committed(committed)?;
+            check_committed(committed, state_bytes_max)?;
         }
         let (group, bytes) = (self.groups.get(name), offsets.iter().map(|(_, at)| at.bytes()).sum::<usize>());
         let is_new = |key: &PartitionKey| group.is_none_or(|group| !group.partitions.contains_key(key));
@@ -168,6 +173,7 @@ impl GroupShard {
             return Err(refusal(Reason::LimitReached, message));
         }
         let topics: usize = seen.known.iter().map(|topic| topic.name.as_str().len() + 32).sum();
+        let membership_bytes = new_membership.map_or(0, Membership::bytes);
         self.check_capacity(GROUP_BYTES + name.as_str().len() + membership_bytes + bytes + topics)
     }
 }

@@ -272,6 +272,12 @@ impl Group {
     }
 
     pub(super) fn set_membership(&mut self, membership: Membership) {
+        // Only a queue's state can be larger. A member goes on from the offset alone then, and skips nothing.
+        for committed in self.partitions.values_mut().filter_map(|position| position.committed.as_mut()) {
+            if committed.state.len() > busbar_proto::limits::COMMIT_STATE_BYTES_MAX {
+                self.bytes -= std::mem::take(&mut committed.state).len();
+            }
+        }
         self.bytes += membership.bytes();
         self.bytes -= std::mem::replace(&mut self.membership, membership).bytes();
         self.bump_generation();

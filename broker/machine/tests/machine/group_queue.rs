@@ -2,7 +2,7 @@
 
 use busbar_machine::group::{
     Command, Committed, GroupShard, HeldClaim, Join, Outcome, PartitionKey, ResetEntry, TopicInfo, TopicView,
-    queue::{Change, Claimed, CommitResult, QueueCommand, QueueCommit, Reply, Totals, Worker},
+    queue::{Change, Claimed, CommitResult, QueueCommand, QueueCommit, QueueUpdate, Reply, Totals, Worker},
 };
 use busbar_proto::{ClaimId, CommitNumber, GroupName, Offset, PartitionId, Reason, TopicId};
 use bytes::Bytes;
@@ -43,7 +43,11 @@ impl World {
     }
 
     fn change(&mut self, change: Change) -> Result<Reply, Reason> {
-        let command = QueueCommand { now_ms: 5, topics: Some(topics()), change };
+        self.change_at(5, change)
+    }
+
+    fn change_at(&mut self, now_ms: i64, change: Change) -> Result<Reply, Reason> {
+        let command = QueueCommand { now_ms, topics: Some(topics()), change };
         let Outcome::Queue(reply) = self.apply(&Command::Queue(Box::new(command)))? else { panic!("another outcome") };
         Ok(reply)
     }
@@ -64,6 +68,23 @@ impl World {
 
     fn commit(&mut self, claim: ClaimId, number: u64, offset: u64) -> bool {
         self.commit_with(HeldClaim { key: key(0), claim }, number, offset, Bytes::new()) != CommitResult::Stale
+    }
+
+    fn update(&mut self, claim: ClaimId, number: u64, appends_to: Option<u64>, state: &[u8]) -> bool {
+        let committed = Committed { offset: Offset::new(8), state: Bytes::copy_from_slice(state), record_time_ms: 0 };
+        let commit = QueueCommit {
+            group: group(),
+            held: HeldClaim { key: key(0), claim },
+            number: CommitNumber::new(number),
+            committed: Some(committed),
+            totals: Totals::default(),
+        };
+        let update = QueueUpdate { commit, appends_to: appends_to.map(CommitNumber::new), is_used: false };
+        self.change_at(9, Change::Update(vec![update])) != Ok(Reply::Committed(vec![CommitResult::Stale]))
+    }
+
+    fn state(&self) -> Bytes {
+        self.shard.group(&group()).unwrap().partitions()[&key(0)].committed.clone().unwrap().state
     }
 
     fn join(&mut self, id: &str) -> Result<Reply, Reason> {
@@ -159,4 +180,36 @@ fn the_stored_bytes_stay_the_same() {
         "log" => world.log.iter().map(|command| hex(command) + "\n").collect(),
         _ => hex(&world.shard.encode()),
     });
+}
+
+#[test]
+fn a_commit_appends_only_to_the_state_that_its_leader_knows() {
+    let mut world = World::default();
+    let claim = world.claim(0).unwrap().claim;
+    assert!(world.update(claim, 1, None, b"a") && world.update(claim, 3, Some(1), b"b"));
+    assert!(world.update(claim, 3, Some(1), b"b"), "a copy is ignored");
+    assert!(!world.update(claim, 5, Some(4), b"c"));
+    assert_eq!(world.state(), "ab");
+
+    assert!(world.update(claim, 6, Some(3), &[0; 100_000]));
+    assert_eq!(world.state().len(), 100_002);
+    let _ = world.join_as_member().unwrap();
+    assert_eq!(world.state(), "", "no member could commit that much");
+}
+
+#[test]
+fn a_leader_without_workers_neither_creates_a_queue_nor_keeps_it_from_expiring() {
+    let mut world = World::default();
+    let resume = || Change::Resume { group: group(), key: key(0) };
+    assert_eq!(world.change_at(9, resume()), Err(Reason::UnknownGroup));
+    world.claim(0).unwrap();
+    let Ok(Reply::Claimed(claimed)) = world.change_at(9, resume()) else { panic!("no claim") };
+    assert!(world.update(claimed.claim, 1, None, b"a") && world.update(claimed.claim, 2, Some(1), b"b"));
+    assert_eq!(world.shard.group(&group()).unwrap().idle_since_ms(), 5);
+    golden::replay("group_queue_updates.txt", |what| match what {
+        "log" => world.log.iter().map(|command| hex(command) + "\n").collect(),
+        _ => hex(&world.shard.encode()),
+    });
+    let _ = world.join_as_member().unwrap();
+    assert_eq!(world.change_at(9, resume()), Err(Reason::UnknownGroup));
 }

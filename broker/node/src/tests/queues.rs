@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use busbar_broker::service::{
     Broker,
+    groups::JoinGroup,
     queues::{Action, Exchange, Leased, Settled, Settlement, Worker, WorkerKind, settings},
 };
-use busbar_machine::{catalog::FeatureLevel, group::PartitionKey, transaction::Outcome};
-use busbar_proto::{GroupName, Offset, PartitionId, Refusal, TopicId, batch};
+use busbar_machine::{catalog::{AclCommand, Command, Effect, FeatureLevel, KafkaAcl, Operation, PatternType, ResourceType, TopicConfig}, group::{PartitionKey, queue::PartitionStatus}, transaction::Outcome};
+use busbar_proto::{GroupName, Offset, PartitionId, Reason, Refusal, TopicId, batch};
 
 use super::{CONTEXT, TIMEOUT, TOPIC, TestCluster, create, transactions::Writer};
 
@@ -48,7 +49,12 @@ fn request(topic: TopicId, settlement: Option<Settlement>) -> (Worker, Exchange)
 }
 
 async fn lease(cluster: &TestCluster, topic: TopicId) -> Leased {
+    lease_as(cluster, topic, WorkerKind::Native).await
+}
+
+async fn lease_as(cluster: &TestCluster, topic: TopicId, kind: WorkerKind) -> Leased {
     let (worker, exchange) = request(topic, None);
+    let worker = Worker { kind, ..worker };
     let call = async |broker: &Broker| {
         broker.queues.exchange(&CONTEXT, &worker, exchange.clone()).await?.leased.pop().map(|(_, it)| it).transpose()
     };
@@ -56,9 +62,14 @@ async fn lease(cluster: &TestCluster, topic: TopicId) -> Leased {
 }
 
 async fn settle(cluster: &TestCluster, leased: &Leased, action: Action) -> Settled {
+    settle_as(cluster, leased, action, WorkerKind::Native).await
+}
+
+async fn settle_as(cluster: &TestCluster, leased: &Leased, action: Action, kind: WorkerKind) -> Settled {
     let offset = leased.records[0].offset;
     let settlement = Settlement { offsets: offset..offset.advance(1), lease_id: Some(leased.lease_id), action };
     let (worker, exchange) = request(TOPIC, Some(settlement));
+    let worker = Worker { kind, ..worker };
     let call = async |broker: &Broker| {
         broker.queues.exchange(&CONTEXT, &worker, exchange.clone()).await?.settled.pop().transpose()
     };
@@ -98,10 +109,6 @@ async fn leases_and_a_dead_letter_that_waits_for_its_topic_outlast_the_leader() 
         assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.topics().by_id(DEAD_LETTERS).is_some()).await);
     }
     let finished = async |broker: &Broker| {
-        // Only a request opens the partition after a further change of leader.
-        let gap = Settlement { offsets: Offset::ZERO..Offset::ZERO, lease_id: None, action: Action::Gap };
-        let (worker, exchange) = request(TOPIC, Some(gap));
-        broker.queues.exchange(&CONTEXT, &worker, exchange).await?;
         let partition = broker.queue_admin.describe(&CONTEXT, &group()).await?.partitions.remove(0);
         Ok((partition.offset.get() == 2).then_some(partition.totals.dead_letters))
     };
@@ -132,5 +139,76 @@ async fn a_queue_that_changes_to_read_committed_leases_no_later_aborted_record()
     writer.end(&brokers, Outcome::Abort).await;
     let committed = cluster.publish(b"committed").await;
     assert_eq!(lease(&cluster, TOPIC).await.records[0].offset, committed);
+    cluster.shutdown().await;
+}
+
+/// Waits until the queue's only partition is as wanted.
+async fn status(cluster: &TestCluster, is_wanted: impl Fn(&PartitionStatus) -> bool) -> PartitionStatus {
+    let call = async |broker: &Broker| {
+        Ok(broker.queue_admin.describe(&CONTEXT, &group()).await?.partitions.pop().filter(&is_wanted))
+    };
+    retry(cluster, call).await
+}
+
+async fn at_latest_level(cluster: TestCluster) -> TestCluster {
+    for broker in cluster.brokers() {
+        assert!(broker.catalog().wait_until(TIMEOUT, |catalog| catalog.feature_level() == FeatureLevel::LATEST).await);
+    }
+    cluster
+}
+
+/// Lets only the caller of these tests use a topic.
+async fn protect(cluster: &TestCluster, topic: String) {
+    let acl = KafkaAcl {
+        effect: Effect::Allow,
+        principal: "User:ANONYMOUS".into(),
+        host: "*".into(),
+        operation: Operation::All,
+        resource: ResourceType::Topic,
+        pattern: PatternType::Literal,
+        name: topic,
+    };
+    let _ = cluster.broker(0).catalog().submit(Command::Acl(AclCommand::AddKafka { acls: vec![acl] })).await.unwrap();
+    for broker in cluster.brokers() {
+        assert!(broker.catalog().catch_up().await);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_kafka_workers_dead_letter_is_kept_by_default_and_shown_only_to_readers_of_its_topic() {
+    let cluster = TestCluster::start_with(TopicConfig::default(), |config| config.kafka.enforce_acls = true).await;
+    let cluster = at_latest_level(cluster).await;
+    protect(&cluster, TOPIC.to_string()).await;
+    let leased = lease_as(&cluster, TOPIC, WorkerKind::Kafka).await;
+    settle_as(&cluster, &leased, Action::Reject { reason: "bad".into() }, WorkerKind::Kafka).await;
+    let waiting = status(&cluster, |it| it.leader.as_ref().is_some_and(|it| it.dead_letter_error.is_some())).await;
+    assert!(waiting.leader.unwrap().dead_letter_error.unwrap().contains("may not read"));
+
+    protect(&cluster, format!("{TOPIC}.dlq")).await;
+    let done = status(&cluster, |it| it.offset.get() == 1).await;
+    assert_eq!((done.totals.dead_letters, done.totals.dropped), (1, 0));
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_does_not_take_over_a_queue_that_has_a_lease() {
+    let cluster = at_latest_level(TestCluster::start_with_three_voters().await).await;
+    lease(&cluster, TOPIC).await;
+    let join = async |broker: &Broker| {
+        let request = JoinGroup {
+            group: group(),
+            topics: [TOPIC.to_string().parse().unwrap()].into(),
+            member: None,
+            member_name: String::new(),
+            instance: "i".into(),
+            session_timeout_ms: None,
+            version: String::new(),
+        };
+        match broker.groups.join(&CONTEXT, request).await {
+            Err(refusal) if refusal.reason.is_retryable() => Err(refusal),
+            joined => Ok(Some(joined.err().map(|refusal| refusal.reason))),
+        }
+    };
+    assert_eq!(retry(&cluster, join).await, Some(Reason::GroupActive));
     cluster.shutdown().await;
 }

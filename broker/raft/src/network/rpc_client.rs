@@ -282,9 +282,11 @@ impl RpcClient {
 
     /// Makes a call about a queue to the node at `peer_address`. Needs feature level 7.
     pub async fn call_queue(&self, peer_address: &str, call: &queue::Call) -> Result<queue::Reply, Refusal> {
-        use queue::Call::{Change, Claim, Commit, Describe, Heartbeat, Inspect, Isolate, Publish, Status};
+        use queue::Call::{
+            Change, Claim, Commit, Describe, Heartbeat, Inspect, Isolate, Publish, Resume, Status, Update,
+        };
         let purpose = match call {
-            Claim { .. } | Commit { .. } | Isolate { .. } => Purpose::Queues,
+            Claim { .. } | Resume { .. } | Commit { .. } | Update { .. } | Isolate { .. } => Purpose::Queues,
             Change(_) | Heartbeat { .. } | Describe(_) => Purpose::QueueWorkers,
             Status { .. } | Inspect { .. } | Publish { .. } => Purpose::QueuePartitions,
         };

@@ -6,41 +6,33 @@ use busbar_machine::{
     catalog::FeatureLevel,
     transaction::{Call, Change, Description, Enlist, Query, Reply, TransactionRef, TransactionSerial},
 };
-use busbar_proto::{GroupId, NodeId, PartitionId, Reason, Refusal};
+use busbar_proto::{NodeId, PartitionId, Reason, Refusal};
 use futures::future::BoxFuture;
 
 use super::leader;
 use crate::{
-    cluster::LocalNode,
-    groups::shard::{no_leader, shard_of_text},
+    cluster::{
+        LocalNode,
+        shards::{self, group_of, leader_of, locate},
+    },
+    groups::shard::no_leader,
 };
 
-/// A leader that is cut off never responds.
-pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a participant retries while the coordinator has no leader.
 const ELECTION_WAIT: Duration = Duration::from_secs(3);
-const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Adds or verifies participants, and returns their transaction. No error names the coordinator as a leader or leaves
-/// an outcome open, because clients would take that for the participant's.
+/// Adds or verifies participants, and returns their transaction.
 pub(crate) async fn enlist(node: &Arc<LocalNode>, enlist: Enlist) -> Result<TransactionRef, Refusal> {
-    let deadline = node.clock.now() + ELECTION_WAIT;
-    loop {
-        let attempt = async {
-            let (shard, _) = locate(node, enlist.id.as_str())?;
-            change(node, shard, Change::Enlist(enlist.clone())).await
-        };
-        let refusal = match attempt.await {
-            Ok(Reply::Enlisted(transaction)) => return Ok(transaction),
-            Ok(other) => return Err(unexpected(&other)),
-            Err(refusal) if refusal.reason.is_retryable() && refusal.error_code().is_none() => refusal,
-            Err(refusal) => return Err(refusal),
-        };
-        if node.clock.now() >= deadline {
-            let message = format!("the transaction's coordinator is not available: {refusal}");
-            return Err(Refusal::new(Reason::NoLeader, message).retry_after(RETRY_DELAY));
-        }
-        tokio::time::sleep(RETRY_DELAY).await;
+    let is_transient = |refusal: &Refusal| refusal.reason.is_retryable() && refusal.error_code().is_none();
+    let attempt = || async {
+        let (shard, _) = locate(node, enlist.id.as_str())?;
+        change(node, shard, Change::Enlist(enlist.clone())).await
+    };
+    match shards::retry(node, ELECTION_WAIT, is_transient, attempt).await {
+        Ok(Reply::Enlisted(transaction)) => Ok(transaction),
+        Ok(other) => Err(unexpected(&other)),
+        Err(refusal) if is_transient(&refusal) => Err(shards::unavailable("the transaction's coordinator", &refusal)),
+        Err(refusal) => Err(refusal),
     }
 }
 
@@ -84,33 +76,7 @@ pub(super) async fn call(node: &LocalNode, to: NodeId, request: Call) -> Result<
         let address = node.addresses.get(to).ok_or_else(no_leader)?;
         node.rpc.transact(&address, &request).await
     };
-    let late = |_| Refusal::new(Reason::OutcomeUnknown, format!("node {to} did not respond in time"));
-    tokio::time::timeout(CALL_TIMEOUT, served).await.map_err(late)?
-}
-
-/// The newest leader that the local replica or a report names.
-pub(crate) fn leader_of(node: &LocalNode, group: GroupId) -> Option<NodeId> {
-    let local = node.replicas.get(group).map(|replica| replica.group().leadership());
-    let local = local.and_then(|leadership| Some((leadership.leader?, leadership.term)));
-    local.into_iter().chain(node.leaders.leader(group)).max_by_key(|(_, term)| *term).map(|(leader, _)| leader)
-}
-
-/// The shard of a transactional id or a consumer group.
-pub(crate) fn locate(node: &LocalNode, name: &str) -> Result<(PartitionId, GroupId), Refusal> {
-    node.catalog.read(|catalog| shard_of_text(catalog, name)).ok_or_else(no_leader)
-}
-
-/// All shards, each with its Raft group.
-pub(crate) fn shard_groups(node: &LocalNode) -> Vec<(PartitionId, GroupId)> {
-    node.catalog.read(|catalog| {
-        let groups = catalog.topics().groups_topic().into_iter().flat_map(|topic| topic.partitions.iter().copied());
-        (0..).map(PartitionId::new).zip(groups).collect()
-    })
-}
-
-pub(super) fn group_of(node: &LocalNode, shard: PartitionId) -> Result<GroupId, Refusal> {
-    let found = node.catalog.read(|it| it.topics().groups_topic()?.partitions.get(shard.get() as usize).copied());
-    found.ok_or_else(no_leader)
+    shards::within_call_time(to, served).await
 }
 
 pub(crate) fn unexpected(reply: &impl Debug) -> Refusal {

@@ -2,26 +2,22 @@
 //!
 //! Invariant: every decision and every refusal comes from the shard's log, never from a leader's memory.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use busbar_machine::{
     group::{Command, Outcome},
     transaction::{Call, Change, Description, EPOCH_MAX, Query, Reply, TransactionCommand, TransactionRef},
 };
 use busbar_planted::bound;
-use busbar_proto::{ErrorCode, GroupId, PartitionId, ProducerEpoch, Refusal};
+use busbar_proto::{ErrorCode, PartitionId, ProducerEpoch, Refusal};
 
-use super::{
-    calls::{group_of, leader_of, unexpected},
-    markers,
-};
+use super::{calls::unexpected, markers};
 use crate::{
-    cluster::LocalNode,
-    groups::{
-        Shard,
-        shard::{no_leader, not_leader},
+    cluster::{
+        LocalNode,
+        shards::{group_of, led_shard},
     },
-    raft::Leadership,
+    groups::{Shard, shard::no_leader},
 };
 
 /// How long a request waits for the markers of its id's last transaction.
@@ -37,16 +33,6 @@ pub(crate) async fn serve(node: &LocalNode, call: Call) -> Result<Reply, Refusal
         Call::Describe { shard, query } => describe_led(node, shard, &query).map(Reply::Described),
         Call::Mark { marker, participants } => Ok(Reply::Unmarked(markers::store(node, marker, participants).await)),
     }
-}
-
-/// The shard with this Raft group, if this node leads it.
-pub(crate) fn led_shard(node: &LocalNode, group: GroupId) -> Result<Arc<Shard>, Refusal> {
-    let Some(shard) = node.replicas.shard(group) else {
-        let leader = leader_of(node, group).filter(|leader| *leader != node.id());
-        return Err(not_leader(Leadership { leader, ..Leadership::default() }));
-    };
-    shard.require_leading()?;
-    Ok(shard)
 }
 
 pub(crate) fn describe_led(node: &LocalNode, number: PartitionId, query: &Query) -> Result<Vec<Description>, Refusal> {

@@ -12,11 +12,12 @@ use busbar_planted::{Bug, planted};
 use busbar_proto::{GroupId, NodeId, Refusal};
 use futures::future::{join_all, try_join_all};
 
-use super::{
-    calls::{CALL_TIMEOUT, call, leader_of, locate},
-    leader::led_shard,
+use super::calls::call;
+use crate::{
+    cluster::LocalNode,
+    cluster::shards::{CALL_TIMEOUT, leader_of, led_shard, locate},
+    groups::shard::no_leader,
 };
-use crate::{cluster::LocalNode, groups::shard::no_leader};
 
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);

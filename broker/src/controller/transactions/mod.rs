@@ -12,6 +12,6 @@ mod coordinator;
 mod leader;
 mod markers;
 
-pub(crate) use calls::{change, describe, enlist, finished, leader_of, locate, shard_groups, unexpected};
+pub(crate) use calls::{change, describe, enlist, finished, unexpected};
 pub(super) use coordinator::coordinate;
-pub(crate) use leader::{describe_led, led_shard, serve};
+pub(crate) use leader::{describe_led, serve};

@@ -162,12 +162,30 @@ impl Authorizer {
 
     /// Checks a right of a principal on whose behalf the node acts by itself. Only rules for its name and all hosts apply.
     pub(crate) fn require_principal(&self, principal: &str, access: Access<'_>) -> Result<(), Refusal> {
-        let requester = Requester::from(principal);
-        let by_default = || !self.is_enforcing() && self.rules.current().rights_of(requester).allows_by_default(access);
-        if !self.can_deny() || self.decide(requester, access, |it| it.is_allowed()) || by_default() {
+        if self.allows_requester(Requester::from(principal), access) {
             return Ok(());
         }
         Err(busbar_proto::ErrorCode::PermissionDenied.refusal(format!("'{principal}' is not allowed to {access}")))
+    }
+
+    fn allows_requester(&self, requester: Requester<'_>, access: Access<'_>) -> bool {
+        let by_default = || !self.is_enforcing() && self.rules.current().rights_of(requester).allows_by_default(access);
+        !self.can_deny() || self.decide(requester, access, |it| it.is_allowed()) || by_default()
+    }
+
+    /// Whether a principal is no user, and no rule allows anything to it by name.
+    pub(crate) fn is_gone(&self, principal: &str) -> bool {
+        !self.rules.current().grants_to(principal) && self.node.catalog.read(|it| it.users().get(principal).is_none())
+    }
+
+    /// Whether any caller may read `topic` and not `other`.
+    pub(crate) fn has_reader_of_only(&self, topic: &str, other: &str) -> bool {
+        self.can_deny()
+            && self.rules.current().sample_callers().iter().any(|(principal, address)| {
+                let caller = Requester { principal, alias: None, address: address.as_deref() };
+                self.allows_requester(caller, Access::Subscribe(topic))
+                    && !self.allows_requester(caller, Access::Subscribe(other))
+            })
     }
 
     /// Signals each change that may affect [`Self::allows`].

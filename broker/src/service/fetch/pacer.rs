@@ -92,6 +92,10 @@ impl FetchPacer {
         (((records as f64 * share(by_records)) as usize).max(1), (bytes as f64 * share(by_bytes)) as usize)
     }
 
+    pub(crate) fn has_rates(&self) -> bool {
+        self.meter.has_rates()
+    }
+
     /// Waits until the records of a lease are paid.
     pub(crate) async fn pay(&mut self, records: usize, bytes: usize) {
         if self.meter.has_rates() {

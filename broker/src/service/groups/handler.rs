@@ -18,6 +18,7 @@ use super::{
 use crate::{
     cluster::{LocalNode, shard_topics::topic_updates},
     groups::shard::no_leader,
+    service::queues::coordinator,
     service::{
         RequestContext,
         authorization::{
@@ -129,6 +130,7 @@ impl GroupHandler {
         require_native_name(&group)?;
         self.router.ensure_shards().await?;
         let shard = self.router.led_shard(&group)?;
+        coordinator::require_no_workers(&self.node, &shard, &group)?;
         match member {
             None => self.require_topics(context, &topics).await?,
             // The join fails without a quorum, but it counts as a heartbeat, so that the member is not expired later.

@@ -1,13 +1,15 @@
 //! Finds the shard of a consumer group and routes calls to the shard's leader.
 
-use std::{future::Future, pin::pin, sync::Arc, time::Duration};
+use std::{future::Future, sync::Arc, time::Duration};
 
 use busbar_machine::catalog::{Catalog, Command as CatalogCommand};
 use busbar_proto::{GroupId, GroupName, NodeId, PartitionId, Reason, Refusal, TopicId};
 
 use crate::{
-    cluster::LocalNode,
-    controller::transactions::led_shard,
+    cluster::{
+        LocalNode,
+        shards::{self, led_shard},
+    },
     groups::{
         Shard,
         shard::{no_leader, shard_of_text},
@@ -17,8 +19,6 @@ use crate::{
 
 /// How long a call is retried while the shard has no leader.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-
-const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Maps groups to shards and shards to their leaders. Cheap to clone.
 #[derive(Clone)]
@@ -108,36 +108,13 @@ impl ShardRouter {
         }
         let (_, group) =
             self.node.catalog.read(|catalog| shard_of(catalog, name)).ok_or_else(|| unknown_group(name))?;
-        let deadline = self.node.clock.now() + CALL_TIMEOUT;
-        let mut isolated = pin!(self.node.catalog.isolation.wait_isolated());
-        let outcome_unknown = |refusal: Refusal| Refusal::new(Reason::OutcomeUnknown, refusal.message);
-        let mut maybe_applied = false;
-        loop {
-            let outcome = match self.led_shard(name) {
-                Ok(_) => local_call().await,
-                Err(refusal) => {
-                    let leader = refusal.leader.or(self.node.leaders.leader(group).map(|(node, _)| node));
-                    let leader = leader.filter(|node| *node != self.node.id());
-                    match leader.and_then(|node| self.node.callee(node)) {
-                        Some(callee) => tokio::select! {
-                            biased;
-                            outcome = remote_call(callee) => outcome,
-                            refusal = &mut isolated => return Err(outcome_unknown(refusal)),
-                        },
-                        None => Err(refusal),
-                    }
-                }
-            };
-            match outcome {
-                Err(refusal) if refusal.reason.is_retryable() && self.node.clock.now() + RETRY_DELAY < deadline => {
-                    maybe_applied |= !refusal.reason.has_no_side_effects();
-                }
-                done => return done,
-            }
-            if let Ok(refusal) = tokio::time::timeout(RETRY_DELAY, &mut isolated).await {
-                return Err(if maybe_applied { outcome_unknown(refusal) } else { refusal });
-            }
-        }
+        let attempt = || async {
+            let Err(refusal) = self.led_shard(name) else { return local_call().await };
+            let leader = refusal.leader.or(self.node.leaders.leader(group).map(|(node, _)| node));
+            let callee = leader.filter(|node| *node != self.node.id()).and_then(|node| self.node.callee(node));
+            remote_call(callee.ok_or(refusal)?).await
+        };
+        shards::retry(&self.node, CALL_TIMEOUT, |refusal| refusal.reason.is_retryable(), attempt).await
     }
 }
 

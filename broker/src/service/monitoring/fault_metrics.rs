@@ -8,5 +8,9 @@ pub(super) fn export(node: &LocalNode, out: &mut Exposition) {
         let (name, version) = (policy.name.to_string(), policy.version.to_string());
         counts.push((vec![("policy", name), ("version", version), ("fault", kind.to_owned())], count));
     }
-    out.counters("busbar_injected_faults_total", "Faults that a policy has injected for Kafka clients.", counts);
+    out.counters(
+        "busbar_injected_faults_total",
+        "Faults that a policy has injected for Kafka clients and in queues.",
+        counts,
+    );
 }

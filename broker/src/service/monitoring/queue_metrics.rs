@@ -1,5 +1,6 @@
 //! The backlogs of the queues that this node coordinates, for each queue and topic. The partitions' leaders know them,
-//! so a task asks those in the background, and a scrape reads its last result.
+//! so a task asks those in the background, and a scrape reads its last result. Its requests also make the leaders
+//! open the partitions that have unfinished records and no worker.
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -81,7 +82,7 @@ impl Sample {
         out.gauges("busbar_queue_given_up_records", help, self.each(|it| it.given_up));
         let help = "Records that became dead letters.";
         out.counters("busbar_queue_dead_letters_total", help, self.each(|it| it.dead_letters));
-        let help = "Records that expired, or were given up without a dead-letter topic.";
+        let help = "Records that expired, that retention removed, or that were given up without a dead-letter topic.";
         out.counters("busbar_queue_dropped_records_total", help, self.each(|it| it.dropped));
         let age = |it: &Backlog| it.oldest_ms.map_or(0, |ms| self.time_ms.saturating_sub(ms).max(0)) as f64 / 1e3;
         let help = "The age of the oldest record that is not done; 0 without one.";

@@ -133,12 +133,18 @@ impl<'a> ActiveFault<'a> {
     }
 
     fn count(&self, kind: &'static str) {
-        let (mut counts, key) = (self.node.metrics.injected_faults.lock(), (self.policy.clone(), kind));
-        if !counts.contains_key(&key) {
-            counts.retain(|(policy, _), _| is_in_force(self.node, policy));
-        }
-        *counts.entry(key).or_default() += 1;
+        count(self.node, self.policy.clone(), kind);
     }
+}
+
+/// Counts a fault that this node has injected.
+pub(crate) fn count(node: &LocalNode, policy: PolicyRef, kind: &'static str) {
+    let key = (policy, kind);
+    let mut counts = node.metrics.injected_faults.lock();
+    if !counts.contains_key(&key) {
+        counts.retain(|(policy, _), _| is_in_force(node, policy));
+    }
+    *counts.entry(key).or_default() += 1;
 }
 
 /// How many faults of each kind this node has injected under the policies in force.

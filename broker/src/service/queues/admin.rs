@@ -7,7 +7,7 @@ use std::{
 };
 
 use busbar_machine::{
-    catalog::{Access, Command, Entity, EntityChange, FeatureLevel, Operation, TopicKind},
+    catalog::{Access, FeatureLevel, Operation, TopicKind},
     group::{
         kafka::Client,
         queue::{Call, Change, Description, Reply, Worker},
@@ -15,11 +15,15 @@ use busbar_machine::{
 };
 use busbar_proto::{GroupName, Reason, Refusal, TopicId, TopicName, limits};
 
-use super::{calls, dead_letters::check_rights};
+use super::{
+    calls, has_level_10,
+    letter_target::{check_rights, configure},
+};
 use crate::{
-    cluster::LocalNode,
-    controller::transactions::locate,
-    queue::settings::{self, DEAD_LETTER_PRINCIPAL, DEAD_LETTER_TOPIC, DEFAULT_DEAD_LETTER_TOPIC, Key, Settings},
+    cluster::{LocalNode, shards::locate},
+    queue::settings::{
+        self, DEAD_LETTER_APPROVAL, DEAD_LETTER_PRINCIPAL, DEAD_LETTER_TOPIC, DEFAULT_DEAD_LETTER_TOPIC, Key, Settings,
+    },
     service::{
         RequestContext,
         authorization::{Authorizer, topics},
@@ -184,7 +188,7 @@ impl QueueAdmin {
         }))
     }
 
-    /// Makes all changes or none. Dead letters are stored with the rights of the caller that sets their topic.
+    /// Makes all changes or none. One that widens what dead letters copy needs the rights to make those copies.
     pub async fn set_settings(
         &self,
         context: &RequestContext,
@@ -201,14 +205,15 @@ impl QueueAdmin {
             })?;
             texts.insert(name, text.map(|text| key.check(&text)).transpose()?);
         }
-        let topics = match texts.get(DEAD_LETTER_TOPIC) {
-            Some(Some(_)) => self.topics_of(group).await?,
-            _ => BTreeSet::new(),
-        };
-        self.store(context, group, texts, &topics, validate_only).await
+        if widens_dead_letters(&texts) {
+            let topics = self.topics_of(group).await?;
+            self.authorize_dead_letters(context, group, &topics, &mut texts).await?;
+        }
+        self.store(context, group, texts, validate_only).await
     }
 
-    /// Gives a queue the default dead-letter topics for a worker of `topics`, unless it has a setting for them.
+    /// Gives a queue the default dead-letter topics for a worker of `topics`, unless it has a setting for them. From
+    /// feature level 10 every leader uses those without a setting.
     pub async fn default_dead_letters(
         &self,
         context: &RequestContext,
@@ -217,11 +222,12 @@ impl QueueAdmin {
     ) -> Result<(), Refusal> {
         self.authorizer.require(context, Access::Group(group.as_str())).await?;
         let is_set = || self.settings(group, |settings| settings.get(DEAD_LETTER_TOPIC).is_some());
-        if is_set() || self.authorizer.catch_up().await.map(|()| is_set())? {
+        if has_level_10(&self.node) || is_set() || self.authorizer.catch_up().await.map(|()| is_set())? {
             return Ok(());
         }
-        let texts = [(DEAD_LETTER_TOPIC.to_owned(), Some(DEFAULT_DEAD_LETTER_TOPIC.to_owned()))];
-        self.store(context, group, texts.into(), topics, false).await
+        let mut texts = [(DEAD_LETTER_TOPIC.to_owned(), Some(DEFAULT_DEAD_LETTER_TOPIC.to_owned()))].into();
+        self.authorize_dead_letters(context, group, topics, &mut texts).await?;
+        self.store(context, group, texts, false).await
     }
 
     /// The topics that a queue reads, if it exists.
@@ -236,37 +242,61 @@ impl QueueAdmin {
         }
     }
 
+    /// Checks that the caller may copy `topics` to the dead-letter topic as of `texts`, and adds to those that it has.
+    async fn authorize_dead_letters(
+        &self,
+        context: &RequestContext,
+        group: &GroupName,
+        topics: &BTreeSet<TopicName>,
+        texts: &mut SettingChanges,
+    ) -> Result<(), Refusal> {
+        self.authorizer.catch_up().await?;
+        let current = self.settings(group, |settings| settings.get(DEAD_LETTER_TOPIC).map(str::to_owned));
+        // The default topic needs no right: the leaders check who could read it.
+        let setting = texts.get(DEAD_LETTER_TOPIC).cloned().unwrap_or(current).unwrap_or_default();
+        let principal = context.caller.principal();
+        texts.extend(
+            self.settings(group, |settings| Vec::from_iter(settings.approvals().map(|name| (name.clone(), None)))),
+        );
+        texts.insert(DEAD_LETTER_PRINCIPAL.to_owned(), (!setting.is_empty()).then(|| principal.to_owned()));
+        // A name without a placeholder can be checked before the queue has topics.
+        let without_source = setting.parse::<TopicName>().ok().map(|_| None);
+        for source in topics.iter().map(|topic| Some(topic.as_str())).chain(without_source) {
+            let Some(target) = settings::dead_letter_topic(&setting, source.unwrap_or_default()) else { continue };
+            self.authorizer.require(context, Access::Publish(&target)).await?;
+            check_rights(&self.authorizer, principal, source, &target)?;
+            if let Some(source) = source.filter(|source| target != settings::default_dead_letter_topic(source)) {
+                texts.insert(format!("{DEAD_LETTER_APPROVAL}{source}"), Some(target));
+            }
+        }
+        Ok(())
+    }
+
     async fn store(
         &self,
         context: &RequestContext,
         group: &GroupName,
-        mut texts: SettingChanges,
-        topics: &BTreeSet<TopicName>,
+        texts: SettingChanges,
         validate_only: bool,
     ) -> Result<(), Refusal> {
-        if let Some(setting) = texts.get(DEAD_LETTER_TOPIC).cloned() {
-            let (principal, setting) = (context.caller.principal(), setting.unwrap_or_default());
-            // A name without a placeholder can be checked before the queue has topics.
-            let sources =
-                topics.iter().map(|topic| Some(topic.as_str())).chain(setting.parse::<TopicName>().ok().map(|_| None));
-            for source in sources {
-                let Some(target) = settings::dead_letter_topic(&setting, source.unwrap_or_default()) else { continue };
-                self.authorizer.require(context, Access::Publish(&target)).await?;
-                check_rights(&self.authorizer, principal, source, &target)?;
-            }
-            texts.insert(DEAD_LETTER_PRINCIPAL.to_owned(), (!setting.is_empty()).then(|| principal.to_owned()));
-        }
         self.node.catalog.require_level(FeatureLevel::V7).await?;
         if validate_only || texts.is_empty() {
             return Ok(());
         }
-        let entity = Entity::Group(group.as_str().to_owned());
-        let command =
-            Command::ConfigureEntity(EntityChange { entity, number: rand::random(), values: BTreeMap::new(), texts });
-        self.authorizer
-            .audit()
-            .record(context, "group.configure", group.as_str(), self.node.catalog.submit(command))
-            .await
-            .map(drop)
+        let submit = self.node.catalog.submit(configure(group, texts));
+        self.authorizer.audit().record(context, "group.configure", group.as_str(), submit).await.map(drop)
     }
+}
+
+/// Whether changes could send dead letters elsewhere, or make them show more. It does not matter what is set now,
+/// because another caller may change that meanwhile.
+fn widens_dead_letters(texts: &SettingChanges) -> bool {
+    let becomes = |name: &str, value: &str| {
+        let default = Key::find(name).map(|key| key.default);
+        texts.get(name).is_some_and(|text| text.as_deref().or(default) == Some(value))
+    };
+    texts.contains_key(DEAD_LETTER_TOPIC)
+        || becomes(settings::DEAD_LETTER_COPY, "true")
+        || becomes(settings::DEAD_LETTER_EXPIRED, "true")
+        || becomes(settings::ISOLATION, "read_uncommitted")
 }

@@ -10,20 +10,21 @@ use busbar_machine::{
     },
 };
 use busbar_proto::{GroupId, GroupName, NodeId, Reason, Refusal};
+use bytes::Bytes;
 use futures::future::BoxFuture;
 
 use super::coordinator;
 use crate::{
-    cluster::LocalNode,
-    controller::transactions::{leader_of, locate},
+    cluster::{
+        LocalNode,
+        local_node::unknown_topic_id,
+        shards::{self, leader_of, locate},
+    },
     groups::shard::no_leader,
 };
 
-/// A leader that is cut off never responds.
-const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a call is retried while the shard has no leader.
+/// How long a call is retried while its Raft group has no leader.
 const ELECTION_WAIT: Duration = Duration::from_secs(4);
-pub(super) const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Has node `to`, which may be this one, serve a call. Cancel safe.
 pub(super) fn to_node(node: &LocalNode, to: NodeId, call: Call) -> BoxFuture<'_, Result<Reply, Refusal>> {
@@ -34,8 +35,7 @@ pub(super) fn to_node(node: &LocalNode, to: NodeId, call: Call) -> BoxFuture<'_,
             }
             node.rpc.call_queue(&node.addresses.get(to).ok_or_else(no_leader)?, &call).await
         };
-        let late = |_| Refusal::new(Reason::OutcomeUnknown, format!("node {to} did not respond in time"));
-        tokio::time::timeout(CALL_TIMEOUT, served).await.map_err(late)?
+        shards::within_call_time(to, served).await
     })
 }
 
@@ -44,21 +44,16 @@ pub(super) async fn to_leader(node: &LocalNode, group: GroupId, call: Call) -> R
     to_node(node, leader_of(node, group).ok_or_else(no_leader)?, call).await
 }
 
-/// Calls the leader of the queue's shard, and waits for an election. No error names that leader, because a worker would
-/// take it for a partition's.
+/// Calls the leader of the queue's shard, and waits for an election.
 pub(crate) async fn to_shard(node: &LocalNode, queue: &GroupName, call: Call) -> Result<Reply, Refusal> {
     node.catalog.require_level(FeatureLevel::V7).await?;
-    let deadline = node.clock.now() + ELECTION_WAIT;
-    loop {
-        let attempt = async { to_leader(node, locate(node, queue.as_str())?.1, call.clone()).await };
-        match attempt.await {
-            Err(refusal) if refusal.reason.is_retryable() && node.clock.now() >= deadline => {
-                let message = format!("the coordinator of queue '{queue}' is not available: {refusal}");
-                return Err(Refusal::new(Reason::NoLeader, message).retry_after(RETRY_DELAY));
-            }
-            Err(refusal) if refusal.reason.is_retryable() => tokio::time::sleep(RETRY_DELAY).await,
-            done => return done,
+    let is_transient = |refusal: &Refusal| refusal.reason.is_retryable();
+    let attempt = || async { to_leader(node, locate(node, queue.as_str())?.1, call.clone()).await };
+    match shards::retry(node, ELECTION_WAIT, is_transient, attempt).await {
+        Err(cause) if is_transient(&cause) => {
+            Err(shards::unavailable(&format!("the coordinator of queue '{queue}'"), &cause))
         }
+        done => done,
     }
 }
 
@@ -68,8 +63,15 @@ pub(crate) fn group_of(node: &LocalNode, key: PartitionKey) -> Option<GroupId> {
 }
 
 pub(crate) async fn to_partition(node: &LocalNode, key: PartitionKey, call: Call) -> Result<Reply, Refusal> {
-    let unknown = || crate::cluster::local_node::unknown_topic_id(key.topic);
+    let unknown = || unknown_topic_id(key.topic);
     to_leader(node, group_of(node, key).ok_or_else(unknown)?, call).await
+}
+
+/// Stores a dead letter. It waits for the leader of a new topic, and repeats nothing that may have been stored.
+pub(super) async fn publish(node: &LocalNode, key: PartitionKey, batch: Bytes) -> Result<(), Refusal> {
+    let is_transient = |it: &Refusal| matches!(it.reason, Reason::NoLeader | Reason::NotLeader | Reason::UnknownTopic);
+    let attempt = || to_partition(node, key, Call::Publish { key, batch: batch.clone() });
+    shards::retry(node, ELECTION_WAIT, is_transient, attempt).await.map(drop)
 }
 
 pub(super) fn unexpected(reply: &Reply) -> Refusal {

@@ -1,33 +1,32 @@
-//! Commits the windows of this node. One call for each shard is in flight, and the next has all windows that have changed
-//! meanwhile. So many workers share an entry.
+//! Commits the queues' partitions of this node. One call for each shard is in flight, and the next has all that have
+//! changed meanwhile. So many workers share an entry.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
-use busbar_delivery::{state::STATE_BYTES_MAX, window::Snapshot};
+use busbar_delivery::window::Clock;
 use busbar_machine::group::{
-    Committed, HeldClaim, PartitionKey,
-    queue::{Call, CommitResult, QueueCommit, Reply},
+    HeldClaim, PartitionKey,
+    queue::{Call, CommitResult, QueueCommit, QueueUpdate, Reply},
 };
 use busbar_proto::{CommitNumber, GroupId, GroupName, Refusal};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{calls, reopen};
+use super::{calls, clock, has_level_10, leader::USE_TIME, reopen};
 use crate::{
-    cluster::LocalNode,
-    env::clock::deadline_after,
-    queue::{Handle, LocalQueue, Stage},
+    cluster::{LocalNode, shards::RETRY_DELAY},
+    queue::{Handle, LocalQueue, Snapshot, Stage, Version},
 };
 
 /// A call takes no further commit once it has about this size.
 const CALL_BYTES: usize = 1 << 20;
 const COMMIT_OVERHEAD_BYTES: usize = 512;
 
-type Window = (Arc<LocalQueue>, Arc<Handle>);
+type Partition = (Arc<LocalQueue>, Arc<Handle>);
 
 #[derive(Default)]
 struct Pending {
-    windows: BTreeMap<(GroupName, PartitionKey), Window>,
+    partitions: BTreeMap<(GroupName, PartitionKey), Partition>,
     /// Where the next call starts, if the last one was full.
     next: Option<(GroupName, PartitionKey)>,
 }
@@ -43,122 +42,163 @@ impl Committer {
         Arc::new(Self { node, shards: Mutex::default() })
     }
 
-    /// Has a window committed, or its claim checked. Its task is woken afterwards, and must ask again if that failed.
+    /// Has a partition committed, or its claim checked. Its task is woken afterwards, and must ask again if that failed.
     pub(super) fn request(self: &Arc<Self>, shard: GroupId, queue: &Arc<LocalQueue>, handle: &Arc<Handle>) {
         let mut shards = self.shards.lock();
         let is_running = shards.contains_key(&shard);
-        let windows = &mut shards.entry(shard).or_default().windows;
-        windows.insert((queue.name.clone(), handle.key), (queue.clone(), handle.clone()));
+        let partitions = &mut shards.entry(shard).or_default().partitions;
+        partitions.insert((queue.name.clone(), handle.key), (queue.clone(), handle.clone()));
         drop(shards);
         if !is_running {
             self.node.tasks.spawn("commit queues", self.clone().run(shard));
         }
     }
 
-    /// Takes the windows in turn.
-    fn take(&self, shard: GroupId, is_first: bool) -> Option<Window> {
+    /// Takes the partitions in turn.
+    fn take(&self, shard: GroupId) -> Option<Partition> {
         let mut shards = self.shards.lock();
         let pending = shards.get_mut(&shard)?;
-        let after = pending.next.as_ref().and_then(|next| pending.windows.range(next..).next());
-        let Some(key) = after.or(pending.windows.first_key_value()).map(|(key, _)| key.clone()) else {
-            is_first.then(|| shards.remove(&shard));
-            return None;
-        };
-        let window = pending.windows.remove(&key);
+        let after = pending.next.as_ref().and_then(|next| pending.partitions.range(next..).next());
+        let key = after.or(pending.partitions.first_key_value())?.0.clone();
+        let partition = pending.partitions.remove(&key);
         pending.next = Some(key);
-        window
+        partition
+    }
+
+    /// Ends the shard's task, unless a partition has asked meanwhile.
+    fn try_stop(&self, shard: GroupId) -> bool {
+        let mut shards = self.shards.lock();
+        let is_idle = shards.get(&shard).is_none_or(|pending| pending.partitions.is_empty());
+        if is_idle {
+            shards.remove(&shard);
+        }
+        is_idle
     }
 
     async fn run(self: Arc<Self>, shard: GroupId) {
-        while let Some(first) = self.take(shard, true) {
-            let (mut batch, mut next) = (Batch::default(), Some(first));
-            let now = deadline_after(Duration::ZERO);
-            while let Some(window) = next {
-                batch.add(window, now);
-                next = (batch.bytes < CALL_BYTES).then(|| self.take(shard, false)).flatten();
+        while !self.try_stop(shard) {
+            let clock = clock(&self.node);
+            let mut batch = Batch::default();
+            while batch.bytes < CALL_BYTES
+                && let Some(partition) = self.take(shard)
+            {
+                batch.add(partition, &clock);
             }
-            let Batch { windows, commits, outcomes, .. } = batch;
-            if windows.is_empty() {
-                continue;
+            if !batch.sent.is_empty() {
+                self.send(shard, batch, clock.now).await;
             }
-            let call = Call::Commit { commits, outcomes: outcomes.into_iter().collect() };
-            match calls::to_leader(&self.node, shard, call).await {
-                Ok(Reply::Committed(results)) if results.len() == windows.len() => {
-                    windows
-                        .iter()
-                        .zip(results)
-                        .for_each(|((window, snapshot), result)| finish(window, snapshot, result, now));
-                }
-                other => {
-                    let refusal: Refusal = other.map_or_else(|refusal| refusal, |reply| calls::unexpected(&reply));
-                    tracing::debug!(%shard, %refusal, "queues could not commit; retrying");
-                    tokio::time::sleep(calls::RETRY_DELAY).await;
-                }
-            }
-            windows.iter().for_each(|((_, handle), _)| handle.wake.notify_one());
         }
+    }
+
+    async fn send(&self, shard: GroupId, batch: Batch, now: Instant) {
+        let Batch { sent, updates, outcomes, .. } = batch;
+        let outcomes = outcomes.into_iter().collect();
+        // The level never falls, so it is no lower than the one that the snapshots were taken for.
+        let call = if has_level_10(&self.node) {
+            Call::Update { updates, outcomes }
+        } else {
+            Call::Commit { commits: updates.into_iter().map(|update| update.commit).collect(), outcomes }
+        };
+        match calls::to_leader(&self.node, shard, call).await {
+            Ok(Reply::Committed(results)) if results.len() == sent.len() => {
+                for (sent, result) in sent.iter().zip(results) {
+                    sent.finish(result, now);
+                }
+            }
+            other => {
+                let refusal: Refusal = other.map_or_else(|refusal| refusal, |reply| calls::unexpected(&reply));
+                tracing::debug!(%shard, %refusal, "queues could not commit; retrying");
+                sent.iter().for_each(Sent::fail);
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+        sent.iter().for_each(|sent| sent.handle.wake.notify_one());
     }
 }
 
 /// The content of one call.
 #[derive(Default)]
 struct Batch {
-    windows: Vec<(Window, Option<Snapshot>)>,
-    commits: Vec<QueueCommit>,
+    sent: Vec<Sent>,
+    updates: Vec<QueueUpdate>,
     outcomes: BTreeMap<GroupName, (u64, u64)>,
     bytes: usize,
 }
 
 impl Batch {
-    fn add(&mut self, (queue, handle): Window, now: Instant) {
+    fn add(&mut self, (queue, handle): Partition, clock: &Clock) {
         let mut state = queue.state.lock();
         let Some(slot) = state.slot(&handle) else { return };
-        let Some(partition) = slot.partition.as_mut().filter(|it| it.window.is_dirty() || slot.needs_check) else {
+        let is_used = slot.was_asked_within(USE_TIME, clock.now);
+        let Some(partition) = slot.partition.as_mut().filter(|it| it.backlog.is_dirty() || slot.needs_check) else {
             return;
         };
-        let snapshot = partition.window.is_dirty().then(|| partition.window.snapshot(now));
-        let bytes = snapshot.as_ref().map_or(0, |snapshot| snapshot.state.len());
-        if bytes > STATE_BYTES_MAX {
-            // The shard would refuse the other commits of the call too.
+        let snapshot = partition.backlog.is_dirty().then(|| partition.backlog.snapshot(clock));
+        let bytes = snapshot.as_ref().map_or(0, |snapshot| snapshot.committed.state.len());
+        let bytes_max = partition.backlog.state_bytes_max();
+        if bytes > bytes_max {
+            // The shard could not decode the other commits of the call either.
             tracing::error!(group = %queue.name, partition = %handle.key.partition, bytes, "a queue's state is too large");
             return state.close(&handle, reopen("its state was too large"));
         }
-        let outcomes = std::mem::take(&mut partition.outcomes);
+        let outcomes = std::mem::take(&mut partition.gate.outcomes);
         if outcomes.deliveries > 0 {
-            let sum = self.outcomes.entry(queue.name.clone()).or_default();
-            *sum = (sum.0 + outcomes.deliveries, sum.1 + outcomes.failures);
+            let (deliveries, failures) = self.outcomes.entry(queue.name.clone()).or_default();
+            *deliveries += outcomes.deliveries;
+            *failures += outcomes.failures;
         }
         slot.commits += 1;
-        let committed =
-            |it: &Snapshot| Committed { offset: it.offset, state: it.state.clone(), record_time_ms: it.record_time_ms };
-        self.commits.push(QueueCommit {
+        let mut commit = QueueCommit {
             group: queue.name.clone(),
             held: HeldClaim { key: handle.key, claim: slot.claim },
             number: CommitNumber::new(slot.commits),
-            committed: snapshot.as_ref().map(committed),
-            totals: partition.totals,
-        });
+            committed: None,
+            totals: partition.backlog.totals,
+        };
+        let version = snapshot.as_ref().map(|snapshot| snapshot.version);
+        let mut appends_to = None;
+        if let Some(Snapshot { committed, is_appended, .. }) = snapshot {
+            commit.committed = Some(committed);
+            appends_to = is_appended.then_some(slot.last_state);
+            slot.last_state = commit.number;
+        }
         drop(state);
         self.bytes += bytes + COMMIT_OVERHEAD_BYTES;
-        self.windows.push(((queue, handle), snapshot));
+        self.updates.push(QueueUpdate { commit, appends_to, is_used });
+        self.sent.push(Sent { queue, handle, version });
     }
 }
 
-fn finish((queue, handle): &Window, snapshot: &Option<Snapshot>, result: CommitResult, sent_at: Instant) {
-    let mut state = queue.state.lock();
-    let CommitResult::Accepted { is_full, canary } = result else {
-        return state.close(handle, reopen("the queue was reset or deleted, or the partition has another leader"));
-    };
-    let Some(slot) = state.slot(handle) else { return };
-    (slot.confirmed_at, slot.needs_check) = (sent_at, false);
-    let Some(partition) = &mut slot.partition else { return };
-    (partition.is_shard_full, partition.canary) = (is_full, canary);
-    if let Some(snapshot) = snapshot {
-        partition.window.committed(snapshot);
-        slot.durable = snapshot.version;
-        let is_open = matches!(*handle.stage.borrow(), Stage::Open(_));
-        if is_open {
-            handle.stage.send_replace(Stage::Open(snapshot.version));
+/// A commit in flight.
+struct Sent {
+    queue: Arc<LocalQueue>,
+    handle: Arc<Handle>,
+    /// `None` if it only checks the claim.
+    version: Option<Version>,
+}
+
+impl Sent {
+    fn finish(&self, result: CommitResult, sent_at: Instant) {
+        let mut state = self.queue.state.lock();
+        let CommitResult::Accepted { is_full, canary } = result else {
+            let why = reopen("the queue was reset or deleted, or the partition has another leader");
+            return state.close(&self.handle, why);
+        };
+        let Some(slot) = state.slot(&self.handle) else { return };
+        slot.confirmed_at = sent_at;
+        slot.needs_check = false;
+        let Some(partition) = &mut slot.partition else { return };
+        partition.is_shard_full = is_full;
+        partition.gate.canary = canary;
+        if let Some(version) = self.version {
+            partition.backlog.committed(version);
+            self.handle.stage.send_replace(Stage::Open(version));
+        }
+    }
+
+    fn fail(&self) {
+        if let Some(partition) = self.queue.state.lock().partition(&self.handle).filter(|_| self.version.is_some()) {
+            partition.backlog.commit_failed();
         }
     }
 }

@@ -3,23 +3,29 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use busbar_delivery::state::State;
+use busbar_delivery::{
+    queue_state::{SavedQueue, SavedStage},
+    state::State,
+};
 use busbar_machine::group::{
     Command, Committed, Group, Outcome, PartitionKey,
-    queue::{Call, Change, Description, LeaderStatus, PartitionStatus, QueueCommand, QueueCommit, Reply, Worker},
+    queue::{Call, Change, Description, LeaderStatus, PartitionStatus, QueueCommand, QueueUpdate, Reply, Worker},
 };
 use busbar_proto::{GroupName, NodeId, Offset, Reason, Refusal};
 use bytes::Bytes;
 use futures::{StreamExt as _, future::join_all};
 use prost::Message as _;
 
-use super::{calls, clock};
+use super::{calls, clock, has_level_10};
 use crate::{
-    cluster::{LocalNode, shard_topics::topic_updates},
-    controller::transactions::{leader_of, led_shard, locate},
+    cluster::{
+        LocalNode,
+        shard_topics::topic_updates,
+        shards::{leader_of, led_shard, locate},
+    },
     groups::{Shard, failure_rate::Outcomes, shard::no_leader},
     partition::{PublishBatch, reader::Isolation},
-    queue::Batches,
+    queue::{Batches, inspect},
     service::topic_lookup::require_undisputed,
 };
 
@@ -38,19 +44,35 @@ pub(crate) async fn serve(node: &LocalNode, call: Call) -> Result<Reply, Refusal
             else {
                 return Err(Refusal::new(Reason::InvalidArgument, "this change of a queue has a call of its own"));
             };
-            propose(node, &*shard_of(node, group)?, change).await
+            let shard = shard_of(node, group)?;
+            if matches!(change, Change::Leave { .. }) {
+                shard.queue_sessions().lock().note_leave(group.clone(), node.clock.now());
+            }
+            propose(node, &shard, change).await
         }
         Call::Heartbeat { group, id, worker } => heartbeat(node, group, id, worker).await,
         Call::Claim { group, key, start, term } => {
-            let newest = calls::group_of(node, key).and_then(|group| node.leaders.leader(group));
-            if newest.is_some_and(|(_, newest)| newest.get() > term) {
-                return Err(Refusal::new(Reason::StaleClaim, "the partition has a newer leader"));
-            }
+            require_newest(node, key, term)?;
             propose(node, &*shard_of(node, &group)?, Change::Claim { group, key, start }).await
         }
-        Call::Commit { commits, outcomes } => commit(node, commits, outcomes).await,
+        Call::Resume { group, key, term } => {
+            require_newest(node, key, term)?;
+            propose(node, &*shard_of(node, &group)?, Change::Resume { group, key }).await
+        }
+        Call::Commit { commits, outcomes } => {
+            let as_commits =
+                |updates: Vec<QueueUpdate>| Change::Commit(updates.into_iter().map(|it| it.commit).collect());
+            commit(node, commits.into_iter().map(QueueUpdate::from).collect(), outcomes, as_commits).await
+        }
+        Call::Update { updates, outcomes } => {
+            for QueueUpdate { commit, .. } in updates.iter().filter(|update| update.is_used) {
+                shard_of(node, &commit.group)?.queue_sessions().lock().note_request(&commit.group, node.clock.now());
+            }
+            commit(node, updates, outcomes, Change::Update).await
+        }
         Call::Isolate { group, worker, node: caller, token, duration_ms } => {
-            let (shard, now) = (shard_of(node, &group)?, node.clock.now());
+            let shard = shard_of(node, &group)?;
+            let now = node.clock.now();
             let until = now + Duration::from_millis(duration_ms).min(busbar_delivery::state::WAIT_MAX);
             Ok(Reply::Isolated(shard.queue_sessions().lock().isolate((group, worker), (caller, token), now, until)))
         }
@@ -60,14 +82,58 @@ pub(crate) async fn serve(node: &LocalNode, call: Call) -> Result<Reply, Refusal
             Ok(Reply::Status(statuses.buffered(STATUS_READS_MAX).collect().await))
         }
         Call::Inspect { group, key, offset } => {
-            let inspection = node
-                .queues
-                .get(&group)
-                .and_then(|queue| Some(queue.state.lock().get(key)?.partition.as_ref()?.inspect(offset, &clock(node))));
+            let inspection = node.queues.get(&group).and_then(|queue| {
+                let mut state = queue.state.lock();
+                Some(inspect(state.get(key)?.partition.as_ref()?, offset, &clock(node)))
+            });
             Ok(Reply::Inspected(inspection.map(|inspection| inspection.encode_to_vec().into())))
         }
         Call::Publish { key, batch } => publish(node, key, batch).await.map(|()| Reply::Done),
     }
+}
+
+fn require_newest(node: &LocalNode, key: PartitionKey, term: u64) -> Result<(), Refusal> {
+    let newest = calls::group_of(node, key).and_then(|group| node.leaders.leader(group));
+    if newest.is_some_and(|(_, newest)| newest.get() > term) {
+        return Err(Refusal::new(Reason::StaleClaim, "the partition has a newer leader"));
+    }
+    Ok(())
+}
+
+/// Refuses a member for a queue whose workers are not listed, as those of HTTP are not. The shard checks the others.
+pub(crate) fn require_no_workers(node: &LocalNode, shard: &Shard, name: &GroupName) -> Result<(), Refusal> {
+    let now_ms = node.clock.unix_ms();
+    let commits: Vec<(Committed, i64)> = match shard.read().group(name).filter(|group| group.queue().is_some()) {
+        Some(group) => {
+            let commits = group.partitions().values().filter_map(|position| position.committed.clone());
+            commits.map(|committed| (committed, group.idle_since_ms())).collect()
+        }
+        None => return Ok(()),
+    };
+    let has_leases =
+        || commits.iter().any(|(committed, used_ms)| saved_status(committed, *used_ms, now_ms).1.leased > 0);
+    let was_asked = shard.queue_sessions().lock().was_asked(name, node.clock.now());
+    if was_asked || has_leases() {
+        let message = format!("group '{name}' is a queue in use: join it as a worker, or stop its workers first");
+        return Err(Refusal::new(Reason::GroupActive, message));
+    }
+    Ok(())
+}
+
+/// What is done as of a commit, and the counts of the other records. An old state has no time, and counts from `used_ms`.
+fn saved_status(committed: &Committed, used_ms: i64, now_ms: i64) -> (State, LeaderStatus) {
+    let saved = SavedQueue::decode(committed.offset, &committed.state, used_ms).unwrap_or_default();
+    let not_due = saved.delayed.iter().filter(|range| range.due_ms > now_ms);
+    let mut counts = LeaderStatus { delayed: not_due.map(|range| range.waiting).sum(), ..LeaderStatus::default() };
+    for job in saved.jobs.values() {
+        match job.stage {
+            SavedStage::Leased { until_ms, .. } if until_ms > now_ms => counts.leased += 1,
+            SavedStage::Backoff { until_ms, .. } if until_ms > now_ms => counts.delayed += 1,
+            SavedStage::GivenUp { .. } => counts.given_up += 1,
+            _ => {}
+        }
+    }
+    (State { done: saved.done, delayed: saved.delayed, ..State::default() }, counts)
 }
 
 fn shard_of(node: &LocalNode, group: &GroupName) -> Result<Arc<Shard>, Refusal> {
@@ -108,11 +174,12 @@ async fn heartbeat(node: &LocalNode, group: GroupName, id: String, worker: Optio
 
 async fn commit(
     node: &LocalNode,
-    commits: Vec<QueueCommit>,
+    updates: Vec<QueueUpdate>,
     outcomes: Vec<(GroupName, (u64, u64))>,
+    change: fn(Vec<QueueUpdate>) -> Change,
 ) -> Result<Reply, Refusal> {
-    let Some(first) = commits.first() else { return Ok(Reply::Committed(Vec::new())) };
-    let shard = shard_of(node, &first.group)?;
+    let Some(first) = updates.first() else { return Ok(Reply::Committed(Vec::new())) };
+    let shard = shard_of(node, &first.commit.group)?;
     let interval = match node.config.groups.offsets_retention_ms.get() {
         0 => TOUCH_INTERVAL_MS,
         retention_ms => TOUCH_INTERVAL_MS.min(retention_ms / 4),
@@ -128,17 +195,19 @@ async fn commit(
         }
         // Nothing depends on a check being current, so it needs no entry.
         let is_recent = |group: &Group| group.member_count() > 0 || group.idle_since_ms() >= touched_ms;
-        if commits.iter().all(|commit| commit.committed.is_none() && machine.group(&commit.group).is_none_or(is_recent))
-        {
-            return Ok(Reply::Committed(commits.iter().map(|commit| commit.check(&machine)).collect()));
+        let needs_no_entry = |QueueUpdate { commit, is_used, .. }: &QueueUpdate| {
+            commit.committed.is_none() && (!is_used || machine.group(&commit.group).is_none_or(is_recent))
+        };
+        if updates.iter().all(needs_no_entry) {
+            return Ok(Reply::Committed(updates.iter().map(|update| update.commit.check(&machine)).collect()));
         }
     }
-    propose(node, &shard, Change::Commit(commits)).await
+    propose(node, &shard, change(updates)).await
 }
 
 /// Describes a queue whose shard this node leads. Cancel safe.
 pub(crate) async fn describe(node: &LocalNode, name: &GroupName) -> Result<Description, Refusal> {
-    let (mut description, commits) = describe_applied(&*shard_of(node, name)?, name)?;
+    let (mut description, commits, used_ms) = describe_applied(&*shard_of(node, name)?, name)?;
     let mut by_leader: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
     for (index, partition) in description.partitions.iter().enumerate() {
         if let Some(leader) = calls::group_of(node, partition.key).and_then(|group| leader_of(node, group)) {
@@ -153,14 +222,13 @@ pub(crate) async fn describe(node: &LocalNode, name: &GroupName) -> Result<Descr
     for (indexes, reply) in by_leader.values().zip(join_all(requests).await) {
         let Ok(Ok(Reply::Status(statuses))) = reply else { continue };
         for (&index, mut status) in indexes.iter().zip(statuses).filter_map(|(index, status)| Some((index, status?))) {
-            let Committed { offset, state, .. } = &commits[index];
-            let state = State::decode(*offset, state).unwrap_or(State::fresh(*offset));
+            let (state, saved) = saved_status(&commits[index], used_ms, node.clock.unix_ms());
             if !status.is_open {
-                status.delayed = state.delayed.iter().map(|range| range.waiting).sum();
-                status.given_up = state.given_up.len() as u64;
+                status =
+                    LeaderStatus { leased: saved.leased, delayed: saved.delayed, given_up: saved.given_up, ..status };
             }
             let partition = &mut description.partitions[index];
-            let first = status.log_start.max(*offset);
+            let first = status.log_start.max(partition.offset);
             partition.unfinished = state.unfinished_within(first, status.end.max(first));
             partition.leader = Some(status);
         }
@@ -168,36 +236,49 @@ pub(crate) async fn describe(node: &LocalNode, name: &GroupName) -> Result<Descr
     Ok(description)
 }
 
-fn describe_applied(shard: &Shard, name: &GroupName) -> Result<(Description, Vec<Committed>), Refusal> {
+/// Also returns each partition's commit, and when the queue was last used.
+fn describe_applied(shard: &Shard, name: &GroupName) -> Result<(Description, Vec<Committed>, i64), Refusal> {
     let machine = shard.read();
     let found = machine.group(name).and_then(|group| Some((group, group.queue()?)));
     let (group, queue) =
         found.ok_or_else(|| Refusal::new(Reason::UnknownGroup, format!("there is no queue '{name}'")))?;
     let partitions = group.partitions().iter().filter_map(|(&key, position)| {
-        let (committed, topic) = (position.committed.clone()?, machine.topics().get(&key.topic)?.name.clone());
-        let (offset, totals) = (committed.offset, queue.totals(key));
+        let committed = position.committed.clone()?;
+        let topic = machine.topics().get(&key.topic)?.name.clone();
+        let offset = committed.offset;
+        let totals = queue.totals(key);
         Some((PartitionStatus { key, topic, offset, totals, unfinished: 0, leader: None }, committed))
     });
     let (partitions, commits) = partitions.unzip();
-    Ok((Description { queue: queue.clone(), partitions }, commits))
+    Ok((Description { queue: queue.clone(), partitions }, commits, group.idle_since_ms()))
 }
 
+/// Reports on a partition that this node leads, and has it opened if it has unfinished records.
 async fn status(node: &LocalNode, group: &GroupName, key: PartitionKey, offset: Offset) -> Option<LeaderStatus> {
     let replica = node.replica(key.topic, key.partition).ok()?;
     require_undisputed(node, &replica).ok()?;
-    let ((log_start, end), mut handle) = (replica.bounds(), None);
+    let (log_start, end) = replica.bounds();
+    let mut handle = None;
     let mut status = LeaderStatus { log_start, end, ..LeaderStatus::default() };
     if let Some(queue) = node.queues.get(group)
         && let Some(slot) = queue.state.lock().get(key)
         && let Some(partition) = &slot.partition
     {
-        let counts = partition.window.counts();
-        (status.leased, status.delayed, status.given_up) = (counts.leased, counts.delayed, counts.given_up);
-        (status.is_open, status.is_paused) = (true, partition.is_paused(clock(node).now));
+        let clock = clock(node);
+        let counts = partition.backlog.counts(&clock);
+        status.is_open = true;
+        status.leased = counts.leased;
+        status.delayed = counts.delayed;
+        status.given_up = counts.given_up;
+        status.is_paused = partition.gate.is_paused(clock.now);
         status.dead_letter_error = partition.dead_letter_error.clone();
         handle = Some(slot.handle.clone());
     }
-    let (first, unopened) = (offset.max(log_start), Batches::new(replica, node.queues.cache_budget.clone()));
+    if !status.is_open && offset < end && has_level_10(node) {
+        node.queues.request_resume(group, key);
+    }
+    let first = offset.max(log_start);
+    let unopened = Batches::new(replica, node.queues.cache_budget.clone());
     if first < end {
         let batches = handle.as_ref().map_or(&unopened, |handle| &handle.batches);
         status.oldest_ms = batches.first_timestamp(first, Isolation::Committed).await;

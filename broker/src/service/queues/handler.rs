@@ -1,8 +1,11 @@
 //! Settles and leases records for a worker, in the partitions that this node leads.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
-use busbar_delivery::window::Version;
 use busbar_machine::{
     catalog::{Access, FeatureLevel},
     group::{
@@ -11,19 +14,24 @@ use busbar_machine::{
     },
 };
 use busbar_planted::{Bug, planted};
-use busbar_proto::{GroupName, Offset, Reason, Refusal, TopicId, TopicName, policy::Scope};
+use busbar_proto::{GroupName, Offset, Reason, Refusal, TopicId, TopicName};
 use bytes::Bytes;
 use futures::future::join_all;
-use tokio::{sync::oneshot, time::Instant};
+use tokio::time::Instant;
 use twox_hash::XxHash64;
 
-use super::{Shared, calls, clock, committer::Committer, leader::Leader};
+use super::{
+    Shared, calls, clock,
+    committer::Committer,
+    leader::{self, Leader, Opener},
+    unsent::Unsent,
+};
 use crate::{
-    cluster::{LocalNode, local_node::unknown_topic_id},
+    cluster::{LocalNode, local_node::unknown_topic_id, shards::RETRY_DELAY},
     env::clock::deadline_after,
     partition::remote::within_download_time,
     queue::{
-        Action, Batches, Grant, Handle, LeasedRecord, LocalQueue, Settled, Settlement, Want, WorkerKind,
+        Action, Grant, Handle, LeasedRecord, LocalQueue, Settled, Settlement, Version, Want, WorkerKind,
         settings::{self, Rules, Settings, Start},
     },
     service::{
@@ -42,8 +50,8 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Even a request that does not wait gets this long for the records that the log has already.
 const READ_WAIT: Duration = Duration::from_millis(250);
-/// When a record is leased again that its worker could not get alone.
-const ISOLATION_RETRY: Duration = Duration::from_millis(100);
+/// A lease that has lost more than this fraction of its time before it is sent starts anew.
+const LEASE_LOSS_DIVISOR: u32 = 10;
 
 #[derive(Clone, Debug)]
 pub struct Worker {
@@ -118,8 +126,16 @@ pub struct QueueHandler {
 
 impl QueueHandler {
     pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
-        let committer = Committer::new(node.clone());
-        Self { shared: Arc::new(Shared { committer, node, authorizer, local_dead_letters_log: Default::default() }) }
+        let shared = Arc::new(Shared {
+            committer: Committer::new(node.clone()),
+            node,
+            authorizer,
+            local_letters_log: Default::default(),
+            redirected_letters_log: Default::default(),
+            dropped_log: Default::default(),
+        });
+        shared.node.tasks.spawn("resume queues", leader::resume_partitions(shared.clone()));
+        Self { shared }
     }
 
     /// Settles and leases records. The caller limits the requests that wait. If it is cancelled, the settlements may have
@@ -145,7 +161,8 @@ impl QueueHandler {
             lookup: TopicLookup::new(node, authorizer, context, |topic| Access::Subscribe(topic)),
             rules: BTreeMap::new(),
         };
-        let (mut applied, deadline) = (Vec::new(), deadline_after(COMMIT_TIMEOUT));
+        let mut applied = Vec::new();
+        let deadline = deadline_after(COMMIT_TIMEOUT);
         for (key, settlements) in &exchange.settlements {
             applied.push(within(deadline, self.settle(&mut request, *key, settlements)).await);
         }
@@ -175,10 +192,7 @@ impl QueueHandler {
     }
 
     fn rules(&self, context: &RequestContext, worker: &Worker, topic: &str) -> Rules {
-        let scope = Scope::new(topic, context.caller.principal(), Some(worker.group.as_str()));
-        self.shared.node.catalog.read(|catalog| {
-            Settings::of(catalog.entity_configs(), &worker.group).rules(catalog.policies().active(), scope, worker.kind)
-        })
+        self.shared.rules(&worker.group, topic, context.caller.principal(), worker.kind)
     }
 
     /// Authorizes a partition, and starts its task unless that is running.
@@ -192,25 +206,9 @@ impl QueueHandler {
             let rules = Arc::new(self.rules(request.context, request.worker, name.as_str()));
             request.rules.insert(key.topic, (name, rules));
         }
-        let ((topic, rules), now) = (request.rules[&key.topic].clone(), deadline_after(Duration::ZERO));
-        let mut state = request.queue.state.lock();
-        if let Some(slot) = state.get(key) {
-            slot.used_until = slot.used_until.max(now);
-            return Ok((slot.handle.clone(), rules));
-        }
-        let (_permit, term) = (node.queues.admit()?, replica.group().leadership().term);
-        let handle = Handle::new(key, Batches::new(replica, node.queues.cache_budget.clone()));
-        state.add(handle.clone(), now);
-        drop(state);
-        let leader = Leader {
-            shared: self.shared.clone(),
-            queue: request.queue.clone(),
-            handle: handle.clone(),
-            topic,
-            term,
-            _permit,
-        };
-        node.tasks.spawn("lead a queue's partition", leader.run(request.start, rules.clone()));
+        let (topic, rules) = request.rules[&key.topic].clone();
+        let opener = Opener { start: Some(request.start), rules: rules.clone() };
+        let handle = Leader::open(&self.shared, &request.queue, replica, key, topic, opener)?;
         Ok((handle, rules))
     }
 
@@ -231,7 +229,8 @@ impl QueueHandler {
         loop {
             let (handle, rules) = self.open(request, key).await?;
             handle.committed(Version::default()).await?;
-            let (mut state, worker) = (request.queue.state.lock(), (request.number, request.worker.kind));
+            let worker = (request.number, request.worker.kind);
+            let mut state = request.queue.state.lock();
             if state.slot(&handle).is_some()
                 && let Some((results, version)) = state.settle(key, settlements, worker, Some(&rules), &clock(node))
             {
@@ -245,32 +244,37 @@ impl QueueHandler {
         request: &mut Request<'_>,
         exchange: &Exchange,
     ) -> Vec<(PartitionKey, Result<Leased, Refusal>)> {
-        let (mut results, wait) = (Vec::new(), exchange.wait.min(WAIT_MAX));
-        let (deadline, last_deadline) = (deadline_after(wait), deadline_after(wait.max(READ_WAIT)));
+        let node = &self.shared.node;
+        let wait = exchange.wait.min(WAIT_MAX);
+        let deadline = deadline_after(wait);
+        let last_deadline = deadline_after(wait.max(READ_WAIT));
+        let mut results = Vec::new();
         while exchange.records_max > 0 && !exchange.partitions.is_empty() {
-            let (want, mut pacers) = self.prepare(request, exchange, &mut results).await;
+            let want = self.prepare(request, exchange, &mut results).await;
             let is_behind =
                 |key: &PartitionKey| request.queue.state.lock().get(*key).is_some_and(|slot| slot.is_behind);
             let until = match results.is_empty() {
-                true if want.partitions.keys().any(is_behind) => last_deadline,
+                true if want.partitions.keys().any(is_behind) || !want.metered.is_empty() => last_deadline,
                 true => deadline,
-                false => deadline_after(Duration::ZERO),
+                false => clock(node).now,
             };
-            let mut unsent = Unsent::new(&self.shared.node, &request.queue, &want, until);
-            unsent.wait(until).await;
-            let delivered = join_all(unsent.grants.iter().map(|grant| self.deliver(request, &want, grant))).await;
-            for (key, leased) in unsent.grants.iter().map(|grant| grant.handle.key).zip(delivered) {
-                if let (Ok(Some(leased)), Some(pacer)) = (&leased, pacers.get_mut(&key.topic)) {
-                    let (records, bytes) = (leased.records.len(), leased.batches.iter().map(Bytes::len).sum());
-                    pacer.pay(records, bytes).await;
-                    self.shared.node.metrics.topic(key.topic).read.add(records as u64, bytes);
+            let mut unsent = Unsent::new(node, &request.queue, &want, until);
+            unsent.wait(request.context, until).await;
+            let deliveries = unsent.grants.iter().map(|grant| self.deliver(request, &want, &unsent, grant));
+            let delivered = join_all(deliveries).await;
+            let now = clock(node).now;
+            for (grant, delivered) in std::mem::take(&mut unsent.grants).into_iter().zip(delivered) {
+                let key = grant.handle.key;
+                match delivered {
+                    Ok(Some((leased, ends_at))) => {
+                        results.push((key, Ok(Leased { left: ends_at.saturating_duration_since(now), ..leased })));
+                    }
+                    Ok(None) => unsent.grants.push(grant),
+                    Err(refusal) => {
+                        results.push((key, Err(refusal)));
+                        unsent.grants.push(grant);
+                    }
                 }
-                results.extend(leased.transpose().map(|leased| (key, leased)));
-            }
-            let now = deadline_after(Duration::ZERO);
-            for (key, leased) in results.iter_mut().filter_map(|(key, leased)| Some((*key, leased.as_mut().ok()?))) {
-                let sent = unsent.grants.extract_if(.., |grant| grant.handle.key == key).next();
-                leased.left = sent.map_or(Duration::ZERO, |grant| grant.until.saturating_duration_since(now));
             }
             if !results.is_empty() || now >= until {
                 break;
@@ -285,7 +289,7 @@ impl QueueHandler {
         request: &mut Request<'_>,
         exchange: &Exchange,
         results: &mut Vec<(PartitionKey, Result<Leased, Refusal>)>,
-    ) -> (Want, BTreeMap<TopicId, FetchPacer>) {
+    ) -> Want {
         let Worker { version, kind, .. } = request.worker;
         let mut want = Want {
             worker: request.number,
@@ -293,38 +297,51 @@ impl QueueHandler {
             lease_id: if *kind == WorkerKind::Kafka { request.number } else { rand::random() },
             version: version.clone(),
             partitions: BTreeMap::new(),
+            metered: BTreeSet::new(),
             records_max: exchange.records_max.min(RECORDS_MAX),
             bytes_max: exchange.bytes_max.min(BYTES_MAX),
         };
-        let (mut opened, mut pacers, deadline) = (Vec::new(), BTreeMap::new(), deadline_after(COMMIT_TIMEOUT));
+        let deadline = deadline_after(COMMIT_TIMEOUT);
+        let mut opened = Vec::new();
         for key in &exchange.partitions {
             opened.push(self.open(request, *key).await);
         }
+        let mut topics = BTreeSet::new();
         for (&key, opened) in exchange.partitions.iter().zip(opened) {
             let ready = async {
                 let (handle, rules) = opened?;
                 within(deadline, handle.committed(Version::default())).await?;
-                if let std::collections::btree_map::Entry::Vacant(vacant) = pacers.entry(key.topic) {
+                if !topics.contains(&key.topic) {
                     let pacer = FetchPacer::new(self.shared.node.clone(), request.context, &handle.batches.replica)?;
                     (want.records_max, want.bytes_max) =
                         pacer.within(rules.lease / 10, want.records_max, want.bytes_max);
-                    vacant.insert(pacer);
+                    want.metered.extend(pacer.has_rates().then_some(key.topic));
+                    topics.insert(key.topic);
                 }
-                Ok(rules)
+                want.partitions.insert(key, rules);
+                Ok(())
             };
-            match ready.await {
-                Ok(rules) => drop(want.partitions.insert(key, rules)),
-                Err(refusal) => results.push((key, Err(refusal))),
+            if let Err(refusal) = ready.await {
+                results.push((key, Err(refusal)));
             }
         }
-        (want, pacers)
+        want
     }
 
-    /// Waits for a lease's commit, and reads its records. `None` if there are none to send after all.
-    async fn deliver(&self, request: &Request<'_>, want: &Want, grant: &Grant) -> Result<Option<Leased>, Refusal> {
-        let (node, group, handle) = (&self.shared.node, &request.worker.group, &grant.handle);
+    /// Waits for a lease's commit, and reads its records. Returns them with the lease's end, or `None` if there are none
+    /// to send after all.
+    async fn deliver(
+        &self,
+        request: &Request<'_>,
+        want: &Want,
+        unsent: &Unsent<'_>,
+        grant: &Grant,
+    ) -> Result<Option<(Leased, Instant)>, Refusal> {
+        let Shared { node, authorizer, .. } = &*self.shared;
+        let group = &request.worker.group;
+        let handle = &grant.handle;
         let rules = &want.partitions[&handle.key];
-        if let Some(token) = grant.isolation {
+        if let Some(token) = grant.leases.isolation {
             let duration_ms = u64::try_from(rules.lease.as_millis()).unwrap_or(u64::MAX);
             let call =
                 Call::Isolate { group: group.clone(), worker: want.worker, node: node.id().get(), token, duration_ms };
@@ -332,7 +349,44 @@ impl QueueHandler {
                 return Ok(None);
             }
         }
-        let offsets: Vec<Offset> = grant.records.iter().map(|record| record.offset).collect();
+        let (records, batches) = self.load(&request.queue, grant).await?;
+        if records.is_empty() {
+            return Ok(None);
+        }
+        let now = clock(node).now;
+        let mut ends_at = grant.until;
+        // A read from the bucket, or an election of the shard, must not shorten the worker's time.
+        if ends_at + rules.lease / LEASE_LOSS_DIVISOR < now + rules.lease
+            && let Some(version) = unsent.renew(grant, records.iter().map(|record| record.offset), rules.lease)
+        {
+            within(deadline_after(COMMIT_TIMEOUT), handle.committed(version)).await?;
+            ends_at = now + rules.lease;
+        }
+        // The wait may have been long.
+        authorizer.authorize(request.context, Access::Group(group.as_str()))?;
+        authorizer.authorize(request.context, Access::Subscribe(request.rules[&handle.key.topic].0.as_str()))?;
+        let bytes = batches.iter().map(Bytes::len).sum();
+        if want.metered.contains(&handle.key.topic) {
+            unsent.pay_bytes(request.context, grant, bytes);
+        }
+        node.metrics.topic(handle.key.topic).read.add(records.len() as u64, bytes);
+        let leased = Leased {
+            lease_id: want.lease_id,
+            lease: rules.lease,
+            left: Duration::ZERO,
+            deliveries_max: Some(rules.deliveries_max).filter(|max| *max < u32::MAX),
+            is_isolated: grant.leases.isolation.is_some(),
+            records,
+            batches,
+        };
+        Ok(Some((leased, ends_at)))
+    }
+
+    /// The records of a grant that the log still has, and their batches, once the grant is committed.
+    async fn load(&self, queue: &LocalQueue, grant: &Grant) -> Result<(Vec<LeasedRecord>, Vec<Bytes>), Refusal> {
+        let handle = &grant.handle;
+        let mut records = grant.leases.records.clone();
+        let offsets: Vec<Offset> = records.iter().map(|record| record.offset).collect();
         let committed = within(deadline_after(COMMIT_TIMEOUT), handle.committed(grant.version));
         let is_remote = offsets.first().is_some_and(|first| handle.batches.replica.is_remote(*first));
         let loaded = async {
@@ -340,25 +394,14 @@ impl QueueHandler {
             if is_remote { within_download_time(load).await } else { load.await }
         };
         let (loaded, ()) = tokio::try_join!(loaded, committed)?;
-        let mut records = grant.records.clone();
         if !loaded.missing.is_empty() {
-            request.queue.state.lock().remove_missing(handle.key, &loaded.missing, &clock(node));
+            let mut state = queue.state.lock();
+            if state.slot(handle).is_some() {
+                state.remove_missing(handle.key, &loaded.missing, &clock(&self.shared.node));
+            }
             records.retain(|record| loaded.missing.binary_search(&record.offset).is_err());
         }
-        // The wait may have been long.
-        self.shared.authorizer.authorize(request.context, Access::Group(group.as_str()))?;
-        self.shared
-            .authorizer
-            .authorize(request.context, Access::Subscribe(request.rules[&handle.key.topic].0.as_str()))?;
-        Ok((!records.is_empty()).then(|| Leased {
-            lease_id: want.lease_id,
-            lease: rules.lease,
-            left: Duration::ZERO,
-            deliveries_max: Some(rules.deliveries_max).filter(|max| *max < u32::MAX),
-            is_isolated: grant.isolation.is_some(),
-            records,
-            batches: loaded.batches,
-        }))
+        Ok((records, loaded.batches))
     }
 }
 
@@ -369,52 +412,5 @@ async fn within<T>(deadline: Instant, wait: impl Future<Output = Result<T, Refus
         Ok(done) => return done,
         Err(_) => "the queue's coordinator has not responded in time".to_owned(),
     };
-    Err(Refusal::new(Reason::OutcomeUnknown, message).retry_after(calls::RETRY_DELAY))
-}
-
-/// A request for records, and its leases until they are in a response. Those that are left are released on drop.
-struct Unsent<'a> {
-    node: &'a LocalNode,
-    queue: &'a LocalQueue,
-    lease_id: u64,
-    receiver: Option<oneshot::Receiver<Vec<Grant>>>,
-    grants: Vec<Grant>,
-}
-
-impl<'a> Unsent<'a> {
-    fn new(node: &'a LocalNode, queue: &'a LocalQueue, want: &Want, until: Instant) -> Self {
-        let receiver = Some(queue.state.lock().request(want.clone(), until, &clock(node)));
-        Self { node, queue, lease_id: want.lease_id, receiver, grants: Vec::new() }
-    }
-
-    async fn wait(&mut self, until: Instant) {
-        let Some(receiver) = &mut self.receiver else { return };
-        self.grants = match tokio::time::timeout_at(until, &mut *receiver).await {
-            Ok(grants) => grants.unwrap_or_default(),
-            Err(_) => self.queue.state.lock().cancel(receiver),
-        };
-        self.receiver = None;
-    }
-}
-
-impl Drop for Unsent<'_> {
-    fn drop(&mut self) {
-        if self.receiver.is_none() && self.grants.is_empty() {
-            return;
-        }
-        let mut state = self.queue.state.lock();
-        self.grants.extend(self.receiver.as_mut().map(|receiver| state.cancel(receiver)).unwrap_or_default());
-        for grant in &self.grants {
-            let after = if grant.isolation.is_some() { ISOLATION_RETRY } else { Duration::ZERO };
-            let release = |record: &LeasedRecord| Settlement {
-                offsets: record.offset..record.offset.advance(1),
-                lease_id: Some(self.lease_id),
-                action: Action::Release { after, reason: None },
-            };
-            let releases: Vec<_> = grant.records.iter().map(release).collect();
-            if state.slot(&grant.handle).is_some() {
-                state.settle(grant.handle.key, &releases, (0, WorkerKind::Native), None, &clock(self.node));
-            }
-        }
-    }
+    Err(Refusal::new(Reason::OutcomeUnknown, message).retry_after(RETRY_DELAY))
 }

@@ -1,30 +1,40 @@
-//! The task of one open partition of a queue. It takes the claim, reads records into the window, fires its timers and has
-//! it committed. It ends when this node stops leading, the claim ends, or no worker has asked for a while.
+//! The task of one open partition of a queue. It takes the claim, reads records, fires the timers and has the backlog
+//! committed. It ends when this node stops leading, the claim ends, or all is done and no worker has asked for a while.
+//!
+//! A partition with unfinished records is open whether or not it has workers, so its timers and counts don't depend on
+//! them. After an election, the coordinator's next request for its status opens it again.
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_machine::group::queue::{Call, Reply};
-use busbar_proto::{GroupId, Offset, Reason, Refusal, Term, TopicName};
+use busbar_machine::group::{
+    PartitionKey,
+    queue::{Call, Claimed, Reply},
+};
+use busbar_planted::{Bug, planted};
+use busbar_proto::{GroupId, GroupName, Offset, Reason, Refusal, Term, TopicName};
 use futures::future::{BoxFuture, OptionFuture};
-use tokio::{sync::OwnedSemaphorePermit, time::Instant};
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
-use super::{Shared, calls, clock, dead_letters, reopen};
+use super::{Shared, WorkerKind, calls, clock, dead_letters, has_level_10, letter_target, reopen};
 use crate::{
-    controller::transactions::locate,
-    partition::reader::Isolation,
+    cluster::shards::locate,
+    partition::{Replica, reader::Isolation},
     queue::{
-        Handle, LocalQueue, QueuePartition, Stage,
+        Batches, Handle, LocalQueue, Memory, QueuePartition, Slot, Stage,
         settings::{PartitionSettings, Rules, Settings, Start},
     },
-    service::{groups::router::ShardRouter, topic_lookup::require_undisputed},
+    service::{groups::router::ShardRouter, policies::faults, topic_lookup::require_undisputed},
 };
 
 /// How often the task checks its leadership and its settings and, while workers ask, its claim.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a partition stays open after the last request for it.
+/// How often it checks its claim while none asks.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// A partition counts as in use for this long after a request.
+pub(super) const USE_TIME: Duration = Duration::from_secs(2);
+/// How long a partition without unfinished records stays open after the last request for it.
 const IDLE_TIME: Duration = Duration::from_secs(60);
-/// A read starts when fewer records than this wait for their first lease, and takes at most as many.
-const READ_RECORDS: usize = 500;
 
 /// What the task has to do next.
 struct Plan {
@@ -32,7 +42,14 @@ struct Plan {
     /// The offset to read from, and the number of records.
     read: Option<(Offset, usize)>,
     isolation: Isolation,
-    has_given_up: bool,
+    has_letters: bool,
+}
+
+/// What the request that opens a partition contributes.
+pub(super) struct Opener {
+    /// `None` if there is no request, so that the queue must exist already.
+    pub(super) start: Option<Start>,
+    pub(super) rules: Arc<Rules>,
 }
 
 pub(super) struct Leader {
@@ -40,8 +57,8 @@ pub(super) struct Leader {
     pub(super) queue: Arc<LocalQueue>,
     pub(super) handle: Arc<Handle>,
     pub(super) topic: TopicName,
-    pub(super) term: Term,
-    pub(super) _permit: OwnedSemaphorePermit,
+    term: Term,
+    memory: Mutex<Memory>,
 }
 
 impl Drop for Leader {
@@ -50,10 +67,66 @@ impl Drop for Leader {
     }
 }
 
+/// Opens the partitions that have unfinished records and no worker. Runs until the node stops.
+pub(super) async fn resume_partitions(shared: Arc<Shared>) {
+    loop {
+        for (group, key) in shared.node.queues.next_to_resume().await {
+            if let Err(refusal) = resume(&shared, &group, key) {
+                tracing::debug!(%group, partition = %key.partition, %refusal, "a queue's partition stays closed");
+            }
+        }
+    }
+}
+
+fn resume(shared: &Arc<Shared>, group: &GroupName, key: PartitionKey) -> Result<(), Refusal> {
+    let node = &shared.node;
+    let replica = node.replica(key.topic, key.partition)?;
+    let topic = node.catalog.read(|catalog| {
+        let topic = catalog.topics().by_id(key.topic).filter(|topic| !topic.config.remote.is_restoring)?;
+        Some(topic.name.clone())
+    });
+    let Some(topic) = topic.filter(|_| !node.queues.is_crowded() && !planted(Bug::IdleQueueStaysClosed)) else {
+        return Ok(());
+    };
+    let rules = Arc::new(shared.rules(group, topic.as_str(), "", WorkerKind::Native));
+    Leader::open(shared, &node.queues.open(group), replica, key, topic, Opener { start: None, rules }).map(drop)
+}
+
 impl Leader {
-    /// `start` and `rules` are those of the request that opens the partition.
-    pub(super) async fn run(self, start: Start, rules: Arc<Rules>) {
-        let why = match self.claim(start, rules).await {
+    /// Starts the task of a partition, unless that is running.
+    pub(super) fn open(
+        shared: &Arc<Shared>,
+        queue: &Arc<LocalQueue>,
+        replica: Arc<Replica>,
+        key: PartitionKey,
+        topic: TopicName,
+        opener: Opener,
+    ) -> Result<Arc<Handle>, Refusal> {
+        let node = &shared.node;
+        let now = clock(node).now;
+        let mut state = queue.state.lock();
+        let mut leader = None;
+        if state.get(key).is_none() {
+            let memory = Mutex::new(node.queues.admit()?);
+            let term = replica.group().leadership().term;
+            let handle = Handle::new(key, Batches::new(replica, node.queues.cache_budget.clone()));
+            state.add(handle.clone(), now);
+            leader = Some(Self { shared: shared.clone(), queue: queue.clone(), handle, topic, term, memory });
+        }
+        let handle = state.get(key).map(|slot| {
+            slot.asked_at = if opener.start.is_some() { Some(now) } else { slot.asked_at };
+            slot.handle.clone()
+        });
+        // A leader takes the lock when it is dropped.
+        drop(state);
+        if let Some(leader) = leader {
+            node.tasks.spawn("lead a queue's partition", leader.run(opener));
+        }
+        handle.ok_or_else(|| reopen("the partition was closed"))
+    }
+
+    async fn run(self, opener: Opener) {
+        let why = match self.take_over(opener).await {
             Ok(shard) => self.serve(shard).await,
             Err(refusal) => refusal,
         };
@@ -61,52 +134,72 @@ impl Leader {
         self.queue.state.lock().close(&self.handle, why);
     }
 
-    pub(super) fn settings(&self) -> (PartitionSettings, Option<Start>) {
-        self.shared.node.catalog.read(|catalog| {
-            let settings = Settings::of(catalog.entity_configs(), &self.queue.name);
-            (settings.of_partition(self.topic.as_str()), settings.start())
-        })
+    fn read_settings<T>(&self, read: impl FnOnce(Settings<'_>) -> T) -> T {
+        self.shared.node.catalog.read(|catalog| read(Settings::of(catalog.entity_configs(), &self.queue.name)))
     }
 
-    /// Takes over from the last commit, and returns the shard's Raft group.
-    async fn claim(&self, start: Start, rules: Arc<Rules>) -> Result<GroupId, Refusal> {
-        let (node, group, replica) = (&self.shared.node, &self.queue.name, &self.handle.batches.replica);
+    pub(super) fn settings(&self) -> PartitionSettings {
+        self.read_settings(|settings| settings.of_partition(self.topic.as_str()))
+    }
+
+    /// Goes on from the last commit, and returns the shard's Raft group.
+    async fn take_over(&self, Opener { start, rules }: Opener) -> Result<GroupId, Refusal> {
+        let node = &self.shared.node;
         // So that settings apply which were changed just before. Without a quorum, the known ones do.
-        drop(tokio::time::timeout(CHECK_INTERVAL, self.shared.authorizer.catch_up()).await);
-        let ((settings, configured), (log_start, last_stable, _)) = (self.settings(), replica.log().stable_bounds());
-        let start = match configured.unwrap_or(start) {
-            Start::Earliest => log_start,
-            Start::Latest => last_stable,
-            Start::Time(time_ms) => self.offset_at(time_ms).await?.min(last_stable),
+        let _ = tokio::time::timeout(CHECK_INTERVAL, self.shared.authorizer.catch_up()).await;
+        let claimed = self.claim(start).await?;
+        let clock = clock(node);
+        let settings = self.settings();
+        letter_target::approve(self, &settings);
+        let mut partition = QueuePartition::new(&claimed.committed, settings.clone(), rules, &clock);
+        partition.backlog.configure(settings, has_level_10(node));
+        partition.backlog.totals = claimed.totals;
+        partition.gate.canary = claimed.canary;
+        if let Some(slot) = self.queue.state.lock().slot(&self.handle) {
+            self.handle.stage.send_replace(Stage::Open(partition.backlog.durable()));
+            slot.partition = Some(partition);
+            slot.claim = claimed.claim;
+            slot.confirmed_at = clock.now;
+        }
+        Ok(locate(node, self.queue.name.as_str())?.1)
+    }
+
+    async fn claim(&self, start: Option<Start>) -> Result<Claimed, Refusal> {
+        let node = &self.shared.node;
+        let group = self.queue.name.clone();
+        let key = self.handle.key;
+        let term = self.term.get();
+        let call = match start {
+            Some(start) => {
+                let start = self.first_offset(self.read_settings(|it| it.start()).unwrap_or(start)).await?;
+                ShardRouter::new(node.clone()).ensure_shards().await?;
+                Call::Claim { group, key, start, term }
+            }
+            None => Call::Resume { group, key, term },
+        };
+        match calls::to_shard(node, &self.queue.name, call).await {
+            Ok(Reply::Claimed(claimed)) => Ok(claimed),
+            Ok(other) => Err(calls::unexpected(&other)),
+            Err(stale) if stale.reason == Reason::StaleClaim => Err(Refusal::new(Reason::NotLeader, stale.message)),
+            // A worker may have come meanwhile, whose request would create the queue again.
+            Err(gone) if gone.reason == Reason::UnknownGroup => Err(reopen("the queue was deleted")),
+            Err(refusal) => Err(refusal),
+        }
+    }
+
+    async fn first_offset(&self, start: Start) -> Result<Offset, Refusal> {
+        let replica = &self.handle.batches.replica;
+        let (log_start, last_stable, _) = replica.log().stable_bounds();
+        let time_ms = match start {
+            Start::Earliest => return Ok(log_start),
+            Start::Latest => return Ok(last_stable),
+            Start::Time(time_ms) => time_ms,
             Start::Ago(age) => {
                 let age_ms = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
-                self.offset_at(node.clock.unix_ms().saturating_sub(age_ms)).await?.min(last_stable)
+                self.shared.node.clock.unix_ms().saturating_sub(age_ms)
             }
         };
-        ShardRouter::new(node.clone()).ensure_shards().await?;
-        let call = Call::Claim { group: group.clone(), key: self.handle.key, start, term: self.term.get() };
-        let claimed = match calls::to_shard(node, group, call).await {
-            Ok(Reply::Claimed(claimed)) => claimed,
-            Ok(other) => return Err(calls::unexpected(&other)),
-            Err(stale) if stale.reason == Reason::StaleClaim => {
-                return Err(Refusal::new(Reason::NotLeader, stale.message));
-            }
-            Err(refusal) => return Err(refusal),
-        };
-        let (now, share) = (clock(node).now, node.queues.window_share());
-        let mut partition = QueuePartition::new(&claimed.committed, settings.clone(), rules, now);
-        partition.configure(settings, share);
-        (partition.totals, partition.canary) = (claimed.totals, claimed.canary);
-        if let Some(slot) = self.queue.state.lock().slot(&self.handle) {
-            (slot.partition, slot.claim, slot.confirmed_at) = (Some(partition), claimed.claim, now);
-        }
-        Ok(locate(node, group.as_str())?.1)
-    }
-
-    async fn offset_at(&self, time_ms: i64) -> Result<Offset, Refusal> {
-        let replica = &self.handle.batches.replica;
-        let end = replica.bounds().1;
-        Ok(replica.first_record_at(time_ms).await?.map_or(end, |found| found.offset))
+        Ok(replica.first_record_at(time_ms).await?.map_or(last_stable, |found| found.offset.min(last_stable)))
     }
 
     /// Returns why the partition is closed.
@@ -121,7 +214,7 @@ impl Leader {
             if let Some((from, limit)) = plan.read.filter(|(from, _)| running != Some((*from, plan.isolation))) {
                 reading = Some(((from, plan.isolation), Box::pin(self.read(from, limit, plan.isolation))));
             }
-            if plan.has_given_up && storing.is_none() {
+            if plan.has_letters && storing.is_none() {
                 storing = Some(Box::pin(dead_letters::store(self)));
             }
             let mut must_check = false;
@@ -140,6 +233,7 @@ impl Leader {
             let now = clock(&self.shared.node).now;
             if must_check || now >= check_at {
                 check_at = now + CHECK_INTERVAL;
+                self.truncate();
                 if let Err(refusal) = self.check(now) {
                     return refusal;
                 }
@@ -149,64 +243,94 @@ impl Leader {
 
     /// Serves the requests that wait, and asks for a commit. `None` if the partition is closed.
     fn step(&self, shard: GroupId) -> Option<Plan> {
-        let (clock, mut state) = (clock(&self.shared.node), self.queue.state.lock());
+        let node = &self.shared.node;
+        let clock = clock(node);
+        let mut state = self.queue.state.lock();
         state.slot(&self.handle)?;
         state.dispatch(self.handle.key, &clock);
         let ended_isolations = std::mem::take(&mut state.workers.ended_isolations);
         let slot = state.slot(&self.handle)?;
         let partition = slot.partition.as_mut()?;
-        let (isolation, has_leases) = (partition.settings.isolation, partition.window.has_unread_leases());
+        let backlog = &mut partition.backlog;
+        backlog.set_jobs_max(self.memory.lock().update(backlog.job_count()));
+        let isolation = backlog.settings.isolation;
         let end = self.handle.batches.end(isolation);
-        let needs_records = partition.window.new_records() < READ_RECORDS || has_leases;
-        let from = needs_records.then(|| partition.next_read(end, &clock)).flatten();
-        let limit = if has_leases { READ_RECORDS } else { partition.window.room().clamp(1, READ_RECORDS) };
+        let from = backlog.next_read(end, &clock);
         slot.is_behind = from.is_some_and(|from| from < end);
-        let is_opening = matches!(*self.handle.stage.borrow(), Stage::Opening);
-        if is_opening && !(has_leases && slot.is_behind) {
-            self.handle.stage.send_replace(Stage::Open(slot.durable));
-        }
-        let needs_commit = partition.window.is_dirty() || slot.needs_check;
-        let (read, has_given_up) = (from.map(|from| (from, limit)), !partition.window.given_up().is_empty());
-        let plan = Plan { wake_at: partition.wake_at(&clock), read, isolation, has_given_up };
+        let needs_commit = backlog.is_dirty() || slot.needs_check;
+        let read = from.map(|from| (from, backlog.read_limit()));
+        let has_letters = backlog.has_letters();
+        let plan = Plan { wake_at: partition.wake_at(&clock), read, isolation, has_letters };
+        let injected = std::mem::take(&mut partition.gate.injected);
         drop(state);
         if needs_commit {
             self.shared.committer.request(shard, &self.queue, &self.handle);
         }
+        for (policy, kind) in injected {
+            faults::count(node, policy, kind);
+        }
         for (worker, token) in ended_isolations {
-            let (node, group) = (self.shared.node.clone(), self.queue.name.clone());
+            let group = self.queue.name.clone();
             let call = Call::Isolate { group, worker, node: node.id().get(), token, duration_ms: 0 };
+            let caller = node.clone();
             // If this fails, the isolation ends with its lease.
-            self.shared
-                .node
-                .tasks
-                .spawn("end an isolation", async move { drop(calls::to_leader(&node, shard, call).await) });
+            node.tasks.spawn("end an isolation", async move { _ = calls::to_leader(&caller, shard, call).await });
         }
         Some(plan)
     }
 
     /// Checks that the partition should stay open, and adopts its settings.
     fn check(&self, now: Instant) -> Result<(), Refusal> {
-        let (node, replica) = (&self.shared.node, &self.handle.batches.replica);
+        let node = &self.shared.node;
+        let replica = &self.handle.batches.replica;
         require_undisputed(node, replica)?;
         if replica.group().leadership().term != self.term {
             return Err(reopen("the partition has had an election"));
         }
         self.handle.batches.remove_old(now);
-        let ((settings, _), mut state) = (self.settings(), self.queue.state.lock());
+        let settings = self.settings();
+        let allows_large_state = has_level_10(node);
+        let mut state = self.queue.state.lock();
+        let has_waiter = state.has_waiter_for(self.handle.key);
         let Some(slot) = state.slot(&self.handle) else { return Ok(()) };
-        slot.needs_check |= slot.confirmed_at + CHECK_INTERVAL / 2 <= now && now < slot.used_until + CHECK_INTERVAL;
+        if has_waiter {
+            slot.asked_at = Some(now);
+        }
+        let interval = if slot.was_asked_within(USE_TIME, now) { CHECK_INTERVAL / 2 } else { IDLE_CHECK_INTERVAL };
+        slot.needs_check |= slot.confirmed_at + interval <= now;
+        if self.is_needless(slot, now) {
+            return Err(reopen("no worker has asked for records"));
+        }
         let Some(partition) = &mut slot.partition else { return Ok(()) };
-        if settings.by_key != partition.settings.by_key {
+        if settings.by_key != partition.backlog.settings.by_key {
             return Err(reopen("the queue's key order has changed"));
         }
-        partition.configure(settings, node.queues.window_share());
-        if now >= slot.used_until + IDLE_TIME && !partition.window.is_dirty() {
-            let counts = partition.window.counts();
-            if counts.leased + counts.given_up == 0 {
-                return Err(reopen("no worker has asked for records"));
-            }
-        }
+        partition.backlog.configure(settings, allows_large_state);
+        partition.age(now);
         Ok(())
+    }
+
+    fn is_needless(&self, slot: &Slot, now: Instant) -> bool {
+        let Some(QueuePartition { backlog, .. }) = &slot.partition else { return false };
+        if slot.was_asked_within(IDLE_TIME, now) || backlog.version() > backlog.durable() {
+            return false;
+        }
+        let (_, end) = self.handle.batches.replica.bounds();
+        backlog.offset() >= end || self.shared.node.queues.is_crowded()
+    }
+
+    /// Finishes the records that retention has removed.
+    fn truncate(&self) {
+        let (log_start, _) = self.handle.batches.replica.bounds();
+        let records = self.queue.state.lock().partition(&self.handle).map(|it| it.backlog.truncate(log_start));
+        self.report_dropped(records.unwrap_or(0), "retention removed records that a queue had not finished");
+    }
+
+    pub(super) fn report_dropped(&self, records: u64, what: &str) {
+        if records > 0 && self.shared.dropped_log.note(self.shared.node.clock.now()).is_some() {
+            let partition = self.handle.key.partition;
+            tracing::warn!(group = %self.queue.name, topic = %self.topic, %partition, records, "{what}");
+        }
     }
 
     /// Waits for records from an offset on, and inserts them. Cancel safe.
@@ -214,13 +338,7 @@ impl Leader {
         let batches = &self.handle.batches;
         let (log_start, end) = batches.replica.bounds();
         if from < log_start {
-            let truncated =
-                self.queue.state.lock().partition(&self.handle).and_then(|it| it.window.truncate(log_start));
-            if let Some(records) = truncated.map(|truncated| truncated.records) {
-                let (group, topic, partition) = (&self.queue.name, &self.topic, self.handle.key.partition);
-                tracing::warn!(%group, %topic, %partition, records, "retention removed records that a queue had not finished");
-            }
-            return;
+            return self.truncate();
         }
         if from > end {
             // An operator has set the offset beyond the end.
@@ -232,12 +350,12 @@ impl Leader {
         };
         match scanned.await {
             Ok(chunk) => {
-                let (clock, end) = (clock(&self.shared.node), batches.end(isolation));
+                let clock = clock(&self.shared.node);
                 // Records that follow a change of the isolation must not be judged by the old one.
-                let current = self.settings().0.isolation;
+                let current = self.settings().isolation;
                 match self.queue.state.lock().partition(&self.handle) {
-                    Some(partition) if current == isolation => partition.insert(chunk, end, &clock),
-                    Some(partition) => partition.settings.isolation = current,
+                    Some(partition) if current == isolation => partition.backlog.insert(&chunk, &clock),
+                    Some(partition) => partition.backlog.settings.isolation = current,
                     None => {}
                 }
             }

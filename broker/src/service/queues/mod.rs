@@ -7,10 +7,12 @@
 //! | file | contents |
 //! |---|---|
 //! | `handler` | settles and leases for a worker |
+//! | `unsent` | a request's leases until they are in its response, and their payment under a rate limit |
 //! | `admin` | workers' sessions, descriptions, settings and offsets |
 //! | `leader` | the task of an open partition: its claim, its reads and its timers |
 //! | `committer` | combines the commits of a node for each shard |
 //! | `dead_letters` | copies the records that are given up |
+//! | `letter_target` | where they may go, and who has allowed that |
 //! | `calls`, `coordinator` | reach the leader of a shard or a partition; serve those calls |
 //!
 //! Invariant: neither a lease nor the result of a settlement leaves the node before the shard has committed it under the
@@ -23,11 +25,14 @@ pub(crate) mod coordinator;
 mod dead_letters;
 mod handler;
 mod leader;
+mod letter_target;
+mod unsent;
 
 use std::{sync::Arc, time::Duration};
 
 use busbar_delivery::window::Clock;
-use busbar_proto::{Reason, Refusal};
+use busbar_machine::catalog::{Catalog, FeatureLevel};
+use busbar_proto::{GroupName, Reason, Refusal, policy::Scope};
 
 pub use self::{
     admin::{Heartbeat, Membership, QueueAdmin, SettingChanges},
@@ -35,15 +40,36 @@ pub use self::{
 };
 use super::authorization::Authorizer;
 pub use crate::queue::{Action, LeasedRecord, Settled, Settlement, WorkerKind, settings};
-use crate::{cluster::LocalNode, env::clock::deadline_after};
+use crate::{
+    cluster::LocalNode,
+    env::clock::deadline_after,
+    queue::settings::{Rules, Settings},
+    telemetry::LogRateLimiter,
+};
 
 /// What the handler and the tasks of its partitions share.
 struct Shared {
     node: Arc<LocalNode>,
     authorizer: Arc<Authorizer>,
     committer: Arc<committer::Committer>,
-    /// Limits the warnings about dead letters that are not backed up.
-    local_dead_letters_log: crate::telemetry::LogRateLimiter,
+    /// Limit the warnings about dead letters that are not backed up or not in the chosen topic, and about lost records.
+    local_letters_log: LogRateLimiter,
+    redirected_letters_log: LogRateLimiter,
+    dropped_log: LogRateLimiter,
+}
+
+impl Shared {
+    fn rules(&self, group: &GroupName, topic: &str, principal: &str, kind: WorkerKind) -> Rules {
+        let scope = Scope::new(topic, principal, Some(group.as_str()));
+        self.node
+            .catalog
+            .read(|all| Settings::of(all.entity_configs(), group).rules(all.policies().active(), scope, kind))
+    }
+}
+
+/// Whether the cluster has the commits of feature level 10.
+fn has_level_10(node: &LocalNode) -> bool {
+    node.catalog.read(Catalog::feature_level) >= FeatureLevel::V10
 }
 
 fn clock(node: &LocalNode) -> Clock {

@@ -16,7 +16,8 @@ use futures::future::try_join_all;
 use super::SerialsSeen;
 use crate::{
     cluster::LocalNode,
-    controller::transactions::{self, leader_of, led_shard, locate, shard_groups, unexpected},
+    cluster::shards::{leader_of, led_shard, locate, shard_groups},
+    controller::transactions::{self, unexpected},
     groups::shard::no_leader,
     service::{RequestContext, authorization::Authorizer, groups::router::ShardRouter},
 };

@@ -58,9 +58,8 @@ impl<R> Window<R> {
     }
 
     fn needs_more_lookahead(&self) -> bool {
-        self.queue.is_none()
-            && (self.last_delivered_end.advance(self.lookahead / 2) > self.delivered_up_to
-                || self.next_queued() >= Some(self.delivered_up_to))
+        self.last_delivered_end.advance(self.lookahead / 2) > self.delivered_up_to
+            || self.next_queued() >= Some(self.delivered_up_to)
     }
 
     /// The higher of the offsets at the front of the two delivery queues. It may still wait for a commit.
@@ -75,9 +74,6 @@ impl<R> Window<R> {
 
     /// Takes a snapshot in which these leased records are done. In the window they stay leased.
     pub fn snapshot_as_if_acked(&mut self, acked: &[Offset], now: Instant) -> Snapshot {
-        if self.queue.is_some() {
-            return self.snapshot_with(self.last_delivered_end.max(self.delivered_up_to), acked, now);
-        }
         self.lookahead = (self.recent_deliveries * 4).clamp(LOOKAHEAD_MIN, LOOKAHEAD_MAX);
         self.recent_deliveries = 0;
         let next = self.next_queued().map_or(self.last_delivered_end, |offset| self.last_delivered_end.max(offset));
@@ -125,7 +121,6 @@ impl<R> Window<R> {
         done.insert(offset, done_up_to);
         let delayed = self.ranges.as_slice().to_vec();
         let mut state = State { done, delivered_up_to: up_to, history, seen, delayed, ..State::default() };
-        self.add_leases(&mut state, now);
         self.postponed.add_to(&mut state, self.next_offset.max(offset), now);
         let state = state.encode(offset);
         Snapshot { offset, state, record_time_ms, version: self.version, delivered_up_to: up_to }

@@ -63,9 +63,7 @@ impl<R> Window<R> {
         if !entry.key.is_none_or(|key| self.key_queues.is_first(key, offset)) {
             return;
         }
-        if let Some(queue) = self.queue.as_mut().filter(|_| entry.is_suspect) {
-            queue.suspects.insert(offset);
-        } else if entry.poison_candidate {
+        if entry.poison_candidate {
             self.poison_candidates.insert(offset);
         } else if entry.deliveries.total > 0 || entry.since > Version::default() {
             self.redeliveries.insert((entry.since, offset));
@@ -76,7 +74,7 @@ impl<R> Window<R> {
 
     /// Fires the timers that are due. Returns the records whose lease expired.
     pub fn tick(&mut self, clock: &Clock) -> Vec<Offset> {
-        self.advance_pass(clock.now);
+        self.postponed.runs.advance(self.stop, clock.now);
         let mut expired = Vec::new();
         while let Some(&(at, offset)) = self.timers.first().filter(|(at, _)| *at <= clock.now) {
             self.timers.remove(&(at, offset));
@@ -127,7 +125,7 @@ impl<R> Window<R> {
     }
 
     /// Leases a record that is in no queue, and whose delivery is counted.
-    pub(super) fn start_lease(&mut self, offset: Offset, isolated: bool, clock: &Clock) -> Option<DeliveryId> {
+    fn start_lease(&mut self, offset: Offset, isolated: bool, clock: &Clock) -> Option<DeliveryId> {
         let until = clock.now + self.policy.lease;
         let entry = self.entries.get_mut(&offset)?;
         entry.phase = Phase::Leased { until };
@@ -221,8 +219,7 @@ impl<R> Window<R> {
 
     /// The number of records that are leased, or that wait for nothing but a backoff, a commit or their turn.
     pub fn deliverable(&self) -> usize {
-        let suspects = self.queue.as_ref().map_or(0, |queue| queue.suspects.len());
-        self.ready.len() + self.redeliveries.len() + self.poison_candidates.len() + suspects + self.timers.len()
+        self.ready.len() + self.redeliveries.len() + self.poison_candidates.len() + self.timers.len()
     }
 
     /// Under key order, keeps the later records with a leased record's key waiting even after it is done. Returns the
@@ -269,9 +266,6 @@ impl<R> Window<R> {
 
     /// Whether records in the window wait for a commit or an isolated delivery, so that reading more would not help.
     pub fn is_blocked(&self) -> bool {
-        if self.queue.is_some() {
-            return self.has_read_ahead();
-        }
         self.isolated_offset.is_some() || !self.poison_candidates.is_empty() || !self.ready.is_empty()
     }
 
@@ -299,7 +293,7 @@ impl<R> Window<R> {
     pub fn wake_at(&self, clock: &Clock) -> Option<Instant> {
         let due = self.delayed.first().map(|&(due_ms, _)| clock.at_shared_ms(due_ms));
         let held = self.redeliveries_held.filter(|at| *at > clock.now);
-        let pass = self.postponed.runs.wake_at().filter(|_| !self.has_unread_leases());
+        let pass = self.postponed.runs.wake_at();
         [self.timers.first().map(|&(at, _)| at), due, held, pass].into_iter().flatten().min()
     }
 

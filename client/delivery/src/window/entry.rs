@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use super::{Clock, DeliveryHistory, Holder, Times, Version, WAIT_MAX};
+use super::{Clock, DeliveryHistory, Times, Version, WAIT_MAX};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
@@ -69,10 +69,6 @@ pub(super) struct Entry<R> {
     pub(super) renewed: bool,
     /// An earlier owner may have delivered the record and then crashed. Cleared when its isolated delivery ends.
     pub(super) poison_candidate: bool,
-    /// In a queue: who holds, or held, the latest lease.
-    pub(super) holder: Option<Holder>,
-    /// In a queue: it may have crashed a worker.
-    pub(super) is_suspect: bool,
     pub(super) phase: Phase,
 }
 
@@ -114,7 +110,7 @@ impl<R> Entry<R> {
 
 impl DeliveryHistory {
     /// The history of a record that was never delivered.
-    pub(super) const NONE: Self = Self { deliveries: 0, in_flight: false, first_ms: 0, wait: Duration::ZERO };
+    pub(crate) const NONE: Self = Self { deliveries: 0, in_flight: false, first_ms: 0, wait: Duration::ZERO };
 
     /// The dead-letter reason for a record whose inherited deliveries have reached the limit.
     pub(super) fn exhausted_reason(in_flight: bool) -> &'static str {

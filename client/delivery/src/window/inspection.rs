@@ -9,7 +9,10 @@ use busbar_proto::{
 };
 
 use super::{Clock, DeliveryHistory, Phase, State, Window, runs::Run};
-use crate::delayed_ranges::DelayedRange;
+use crate::{
+    delayed_ranges::DelayedRange,
+    queue_state::{Removed, SavedQueue},
+};
 
 /// The longest reason that is reported.
 const REASON_BYTES_MAX: usize = 1 << 10;
@@ -42,11 +45,6 @@ impl<R> Window<R> {
             || entry.is_some_and(|entry| entry.since > self.durable);
         let leased = self.entries.iter().find(|(_, entry)| matches!(entry.phase, Phase::Leased { .. }));
         match entry {
-            None if self.queue.is_some() && !self.has_capacity() => {
-                (Obstacle::WindowFull, self.entries.keys().next().copied())
-            }
-            Some(entry) if entry.is_suspect => (Obstacle::Isolation, None),
-            _ if self.queue.is_some() => (Obstacle::Unspecified, None),
             None if self.stops_before(offset) => (Obstacle::StopCondition, Some(self.stop)),
             _ if candidate.is_some() => (Obstacle::Isolation, candidate),
             _ if needs_commit => (Obstacle::Coordinator, None),
@@ -88,7 +86,9 @@ impl<R> Window<R> {
 /// `is_owned` by a member that may have delivered the record since.
 pub fn inspect_commit(committed: &v1::Committed, offset: Offset, is_owned: bool) -> Option<RecordInspection> {
     if offset.get() < committed.offset {
-        return Some(done(&[], offset));
+        let is_queue = SavedQueue::is_version_5(&committed.state);
+        let saved = is_queue.then(|| SavedQueue::decode(Offset::new(committed.offset), &committed.state, 0));
+        return Some(inspect_done(&[], &saved.transpose().ok()?.unwrap_or_default().removed, offset));
     }
     let state = State::decode(Offset::new(committed.offset), &committed.state).ok()?;
     if state.done.contains(offset) {
@@ -110,6 +110,14 @@ pub fn inspect_commit(committed: &v1::Committed, offset: Offset, is_owned: bool)
         None => RecordStage::Unread,
     };
     Some(of_history(stage, history))
+}
+
+/// The state of a record that a queue counts as done. One that retention has removed first is reported as unread.
+pub fn inspect_done(delayed: &[DelayedRange], removed: &Removed, offset: Offset) -> RecordInspection {
+    if removed.exact.contains(offset) {
+        return of_history(RecordStage::Unread, None);
+    }
+    if offset < removed.inexact_end { of_history(RecordStage::Unspecified, None) } else { done(delayed, offset) }
 }
 
 fn done(delayed: &[DelayedRange], offset: Offset) -> RecordInspection {

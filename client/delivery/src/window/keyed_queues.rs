@@ -18,13 +18,6 @@ impl KeyedQueues {
         queue.len() == 1
     }
 
-    /// Makes a record the first of its queue. Returns the one that was.
-    pub(super) fn push_front(&mut self, key: u64, offset: Offset) -> Option<Offset> {
-        let queue = self.0.entry(key).or_default();
-        queue.push_front(offset);
-        queue.get(1).copied()
-    }
-
     /// Gives the first record of a queue a second place, so that it must be removed twice. Returns false if `offset` is
     /// not the first.
     pub(super) fn reserve(&mut self, key: u64, offset: Offset) -> bool {

@@ -1,4 +1,4 @@
-//! The delivery state of one partition in a group member or a queue: which records are leased to the application, which wait for
+//! The delivery state of one partition in a group member: which records are leased to the application, which wait for
 //! redelivery, which are done, and what must be committed before the next delivery. Pure: the caller supplies time and
 //! randomness, and the record type is generic.
 //!
@@ -23,8 +23,6 @@
 //! Delayed records that would fill the window are spilled to delayed ranges and read again; see `reading`. So are
 //! records that were nacked with a long delay; see `postponed`.
 //!
-//! A queue leases records in another way; see `queue`.
-//!
 //! Invariants:
 //! - every record below `done_up_to` is done or spilled, and every record from there to `next_offset` is done, is
 //!   spilled or has an entry;
@@ -42,7 +40,6 @@ mod entry;
 mod inspection;
 mod keyed_queues;
 mod postponed;
-mod queue;
 mod reading;
 mod runs;
 mod seen;
@@ -56,14 +53,14 @@ use std::{
     time::Duration,
 };
 
-use busbar_proto::Offset;
+use busbar_proto::{Offset, backoff::Backoff};
 use tokio::time::Instant;
 
 pub use self::{
     commit::{Snapshot, Version},
     delivery::Upcoming,
-    inspection::inspect_commit,
-    queue::{Counts, Holder, Lease, Pick},
+    inspection::{inspect_commit, inspect_done},
+    postponed::DELAY_MIN as POSTPONEMENT_MIN,
     reading::Truncated,
     settlement::{DlqEntry, FailureOutcome, LEASE_EXPIRED, Stale},
 };
@@ -71,7 +68,6 @@ use self::{
     entry::{Deliveries, Entry, Phase},
     keyed_queues::KeyedQueues,
     postponed::Postponed,
-    queue::{Inherited, QueueState},
     seen::Seen,
     turns::Turns,
 };
@@ -110,6 +106,14 @@ pub struct BackoffPolicy {
     pub cap: Duration,
 }
 
+impl BackoffPolicy {
+    /// A random delay in the upper half of a ceiling that doubles with each delivery.
+    pub fn delay(self, deliveries: u32, random: u64) -> Duration {
+        let half = Backoff::new(self.base, self.cap).after(deliveries.saturating_sub(1)).delay() / 2;
+        half + half.mul_f64(random as f64 / u64::MAX as f64)
+    }
+}
+
 /// The rules for delivery and redelivery.
 #[derive(Clone, Copy, Debug)]
 pub struct Policy {
@@ -139,7 +143,7 @@ pub struct Clock {
 
 impl Clock {
     /// Converts a time on the brokers' clock to a local instant.
-    fn at_shared_ms(&self, shared_ms: i64) -> Instant {
+    pub fn at_shared_ms(&self, shared_ms: i64) -> Instant {
         let left = u64::try_from(shared_ms.saturating_sub(self.shared_ms)).unwrap_or(0);
         self.now.checked_add(Duration::from_millis(left)).unwrap_or(self.now + FAR)
     }
@@ -244,8 +248,6 @@ pub struct Window<R> {
     durable: Version,
     /// The committed bound below which records may have been delivered.
     delivered_up_to: Offset,
-    /// Set if the window serves a queue.
-    queue: Option<QueueState>,
 }
 
 impl<R> Window<R> {
@@ -291,7 +293,6 @@ impl<R> Window<R> {
             version: Version::default(),
             durable: Version::default(),
             delivered_up_to: inherited_up_to,
-            queue: None,
         }
     }
 
@@ -313,6 +314,10 @@ impl<R> Window<R> {
     /// Every record below this offset is done.
     pub fn done_up_to(&self) -> Offset {
         self.done_up_to
+    }
+
+    fn is_done(&self, offset: Offset) -> bool {
+        offset < self.done_up_to || self.done.contains(offset)
     }
 
     /// Whether another record may be inserted. Always true for an empty window, which could not free any space.
@@ -338,9 +343,6 @@ impl<R> Window<R> {
 
     /// Upper bound on the size of the state with that many entries, after one more record is read.
     fn state_bytes(&self, entries: usize) -> usize {
-        if self.queue.is_some() {
-            return self.queue_state_bytes(entries);
-        }
         let (histories, span) = (entries + self.inherited.len() + 1, self.span() + LOOKAHEAD_MAX + 1);
         State::bytes_max(self.done.count() + 1, histories, span, self.policy.ids_max)
             + State::delayed_bytes_max(self.ranges.as_slice().len() + 1, span)
@@ -368,7 +370,7 @@ impl<R> Window<R> {
             return self.reread(position, new_record);
         }
         if self.is_rescanning() {
-            return self.take_back(&new_record) && self.add_entry(new_record, None, None, true, clock);
+            return self.take_back(&new_record) && self.add_entry(new_record, None, true, clock);
         }
         if offset < self.next_offset {
             return false;
@@ -377,21 +379,17 @@ impl<R> Window<R> {
         self.next_offset = offset.advance(1);
         let of_run = self.postponed.inherit(offset, clock.now);
         let history = self.inherited.remove(&offset).or(of_run);
-        let inherited = self.queue.as_mut().and_then(|queue| queue.inherit(offset));
         if self.is_done(offset) {
             return false;
         }
-        if self.spill(&new_record, history.is_some() || inherited.is_some(), clock) {
+        if self.spill(&new_record, history.is_some(), clock) {
             self.finish_range(offset, offset.advance(1));
             return false;
         }
         if of_run.is_some() {
             self.note_taken_back(offset);
         }
-        if let Some(history) = of_run.filter(|_| self.has_unread_leases()) {
-            return self.keep_spilled(new_record, history, clock);
-        }
-        self.add_entry(new_record, history, inherited, of_run.is_some(), clock)
+        self.add_entry(new_record, history, of_run.is_some(), clock)
     }
 
     /// Adds the entry of a record that is not done. Returns false if it is a duplicate of an acknowledged record.
@@ -399,7 +397,6 @@ impl<R> Window<R> {
         &mut self,
         new_record: NewRecord<R>,
         history: Option<DeliveryHistory>,
-        inherited: Option<Inherited>,
         was_spilled: bool,
         clock: &Clock,
     ) -> bool {
@@ -429,16 +426,12 @@ impl<R> Window<R> {
             since: if was_spilled { self.taken_back } else { Version::default() },
             renewed: false,
             poison_candidate: !was_spilled && offset < self.candidates_end && may_be_due,
-            holder: None,
-            is_suspect: false,
             phase: if exhausted { Phase::PendingDlq } else { Phase::Duplicate },
         };
         self.bytes += bytes;
         self.entries.insert(offset, entry);
         let first_copy = id.is_none_or(|id| self.id_queues.push(id, offset));
-        if let Some(inherited) = inherited {
-            self.restore(offset, inherited, clock);
-        } else if exhausted {
+        if exhausted {
             self.pending_dlq.push(offset);
             // Later records with its key wait until its dead letter is stored.
             if let Some(key) = key {

@@ -21,7 +21,7 @@ use super::{
 
 /// The shortest delay that postpones a record. Shorter ones and backoffs fill the window, which keeps a failing consumer
 /// from using up the deliveries of the whole backlog.
-pub(super) const DELAY_MIN: Duration = Duration::from_secs(10);
+pub const DELAY_MIN: Duration = Duration::from_secs(10);
 /// The part of the state that spilling leaves to the records in the window.
 const STATE_RESERVE_BYTES: usize = 4 << 10;
 /// The most spilled records that keep a key or an identity in memory.
@@ -102,24 +102,8 @@ impl<R> Window<R> {
                 self.spill_postponed(offset, clock.now);
             }
         }
-        self.advance_pass(clock.now);
+        self.postponed.runs.advance(self.stop, clock.now);
         !self.is_blocked() && (self.has_capacity() || self.may_exceed_capacity())
-    }
-
-    /// Starts or continues a pass. A queue reads its inherited leases first, because that ignores the capacity.
-    pub(super) fn advance_pass(&mut self, now: Instant) {
-        if !self.has_unread_leases() {
-            self.postponed.runs.advance(self.stop, now);
-        }
-    }
-
-    /// Spills an inherited record again, even if it is due. Any number of them may precede a queue's inherited leases.
-    pub(super) fn keep_spilled(&mut self, record: NewRecord<R>, history: DeliveryHistory, clock: &Clock) -> bool {
-        let (offset, wait) = (record.offset, history.wait.max(Duration::from_millis(1)));
-        self.add_entry(record, Some(DeliveryHistory { wait, ..history }), None, true, clock);
-        self.postponed.in_window.remove(&offset);
-        self.spill_postponed(offset, clock.now);
-        self.entries.contains_key(&offset)
     }
 
     /// Whether a full window takes a spilled record that is due, because its own records are postponed or may wait for
@@ -180,8 +164,6 @@ impl<R> Window<R> {
             since: self.note_taken_back(offset),
             renewed: false,
             poison_candidate: false,
-            holder: None,
-            is_suspect: false,
             phase: Phase::Queued,
         };
         self.bytes += bytes;

@@ -44,7 +44,7 @@ impl<R> Window<R> {
         // An earlier owner may have finished what comes next.
         self.next_offset = self.done.first_missing(self.next_offset.max(self.done_up_to));
         // The unfinished records that an earlier owner took back from the ranges come first.
-        let has_inherited = self.next_offset < self.ranges.end().min(self.stop) || self.has_unread_leases();
+        let has_inherited = self.next_offset < self.ranges.end().min(self.stop);
         if self.ranges.earliest_ms() > clock.shared_ms || has_inherited {
             return self.next_offset;
         }

@@ -5,10 +5,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_proto::{Offset, backoff::Backoff};
+use busbar_proto::Offset;
 use tokio::time::Instant;
 
-use super::{BackoffPolicy, Clock, DeliveryId, Entry, Expired, NewRecord, Phase, WAIT_MAX, Window, postponed};
+use super::{Clock, DeliveryId, Entry, Expired, NewRecord, Phase, WAIT_MAX, Window, postponed};
 
 /// The reason of a delivery that was not settled in time.
 pub const LEASE_EXPIRED: &str = "its lease ran out";
@@ -138,9 +138,6 @@ impl<R> Window<R> {
             entry.phase = Phase::Leased { until: longer };
             entry.renewed = true;
         }
-        if self.queue.is_some() {
-            self.change();
-        }
         Ok(())
     }
 
@@ -176,7 +173,7 @@ impl<R> Window<R> {
     fn back_off(&mut self, offset: Offset, after: Option<Duration>, reason: Arc<str>, clock: &Clock) -> Instant {
         let since = self.change();
         let deliveries = self.entries.get(&offset).map_or(1, Entry::attempts);
-        let wait = after.unwrap_or_else(|| self.redelivery_delay(deliveries, clock.random)).min(WAIT_MAX);
+        let wait = after.unwrap_or_else(|| self.policy.backoff.delay(deliveries, clock.random)).min(WAIT_MAX);
         let until = clock.now + wait;
         if let Some(entry) = self.entries.get_mut(&offset) {
             entry.poison_candidate = false;
@@ -189,13 +186,6 @@ impl<R> Window<R> {
             }
         }
         until
-    }
-
-    /// Returns a random delay in the upper half of a ceiling that doubles with each delivery.
-    fn redelivery_delay(&self, deliveries: u32, random: u64) -> Duration {
-        let BackoffPolicy { base, cap } = self.policy.backoff;
-        let half = Backoff::new(base, cap).after(deliveries.saturating_sub(1)).delay() / 2;
-        half + half.mul_f64(random as f64 / u64::MAX as f64)
     }
 
     fn route_to_dlq(&mut self, offset: Offset, reason: Arc<str>, clock: &Clock) {
@@ -227,9 +217,6 @@ impl<R> Window<R> {
                 self.ready.remove(&offset);
                 self.redeliveries.remove(&(entry.since, offset));
                 self.poison_candidates.remove(&offset);
-                if let Some(queue) = &mut self.queue {
-                    queue.suspects.remove(&offset);
-                }
             }
             Phase::Duplicate | Phase::Announced { .. } | Phase::PendingDlq => {}
         }

@@ -3,8 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_proto::{PartitionId, ops};
-use futures::future::join_all;
+use busbar_proto::ops;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -18,10 +17,7 @@ use crate::{
         dead_letter::DlqProducers,
         member::{Member, Options},
     },
-    queue::{
-        DEAD_LETTER_SETTING, PullOptions, Queue, exchange,
-        settle::{FIRST_TIMEOUT, of_partition},
-    },
+    queue::{DEAD_LETTER_SETTING, PullOptions, Queue, exchange, settle::FIRST_TIMEOUT},
     runtime::task::Kind,
 };
 
@@ -47,7 +43,14 @@ pub(in crate::group) async fn join(
     options::adopt(&mut options, &settings);
     let setting = settings.iter().find_map(|(name, value)| value.as_ref().filter(|_| name == DEAD_LETTER_SETTING));
     let wants_dead_letters = *dead_letter != DeadLetterPolicy::Off;
-    let dlq = DlqProducers::of_queue(&options.group, setting.map_or(wants_dead_letters, |topic| !topic.is_empty()));
+    let keeps_dead_letters = setting.is_none_or(|topic| !topic.is_empty());
+    if keeps_dead_letters && !wants_dead_letters {
+        let group = &options.group;
+        tracing::warn!(
+            "one worker can't turn a queue's dead letters off: run `busbar group set {group} --dead-letter off`"
+        );
+    }
+    let dlq = DlqProducers::of_queue(&options.group, keeps_dead_letters);
     let id = format!("{:016x}{:016x}", cluster.env.random(), cluster.env.random());
     let member = Member::new(cluster, options, dlq);
     Controls::update(&member);
@@ -63,7 +66,9 @@ pub(in crate::group) async fn join(
         worker.leave().await;
         return Err(error);
     }
-    worker.open_partitions(&request).await;
+    // A partition whose leader does not respond starts with the first lease.
+    let topics = worker.topics.lock().clone();
+    let _ = worker.queue.open_partitions(&topics, &request, FIRST_TIMEOUT).await;
     member.counters.joins.add(1);
     member.tasks.spawn(Kind::GroupPolicies, Controls::follow(member.clone()));
     member.tasks.spawn(Kind::GroupPolicies, member.controls.events.clone().run());
@@ -79,20 +84,6 @@ impl QueueWorker {
         let max_bytes = u32::try_from(options.credit_bytes / 2).unwrap_or(u32::MAX).max(1);
         let (version, worker) = (options.version.clone(), Some(self.id.clone()));
         PullOptions { max_bytes, start: options.from, version, worker, ..PullOptions::default() }
-    }
-
-    /// Fixes where a new queue starts, so that it gets what is published from now on. A partition whose leader does not
-    /// respond starts with the first lease.
-    async fn open_partitions(&self, request: &ops::LeaseRequest) {
-        let (topics, mut requests) = (self.topics.lock().clone(), std::collections::BTreeMap::new());
-        for view in topics.iter().map(|topic| topic.view().clone()) {
-            for partition in (0..view.partitions()).map(PartitionId::new) {
-                let Some(leader) = view.leader(partition) else { continue };
-                let request = requests.entry(leader).or_insert_with(|| request.clone());
-                request.settlements.push(of_partition((view.id, partition), Vec::new()));
-            }
-        }
-        join_all(requests.into_iter().map(|(node, request)| self.queue.exchange(node, request, FIRST_TIMEOUT))).await;
     }
 
     fn heartbeat_request(&self) -> ops::WorkerHeartbeatRequest {

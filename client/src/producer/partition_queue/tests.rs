@@ -19,6 +19,7 @@ fn queue(now: Instant) -> PartitionQueue {
         batch_bytes: 1000,
         batch_bytes_max: 2000,
         compression: Compression::None,
+        compresses_to_fit: false,
         linger: Duration::ZERO,
         eager_batches: 1,
         delivery_timeout: Duration::from_secs(30),

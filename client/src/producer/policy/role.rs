@@ -20,6 +20,11 @@ pub(crate) enum Role {
 }
 
 impl Role {
+    /// These copy records, which may have fitted their own topic only because they were compressed.
+    pub(crate) fn compresses_to_fit(self) -> bool {
+        matches!(self, Self::Replay | Self::Addressed)
+    }
+
     pub(crate) fn allows_split(self) -> bool {
         self == Self::Application
     }

@@ -3,9 +3,12 @@
 //! Invariants: no two rules are equal apart from their ids; the rules stay within [`RULES_MAX`] and [`NAME_BYTES_MAX`],
 //! because the catalog's snapshot travels in one message.
 
-use std::{collections::BTreeMap, fmt};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
-use busbar_proto::{NamePattern, Reason, Refusal};
+use busbar_proto::{ANONYMOUS, NamePattern, Reason, Refusal};
 use serde::{Deserialize, Serialize};
 
 use super::{Effect, KafkaAcl, KafkaRule, Permission, Requester, Rights, Rule, RuleId};
@@ -155,6 +158,31 @@ impl Acls {
         let ids: Vec<RuleId> = own.map(|rule| rule.id).chain(kafka.map(|rule| rule.id)).collect();
         self.remove(&ids);
         ids.len()
+    }
+
+    /// Whether a rule or an ACL allows something to this very principal.
+    pub fn grants_to(&self, principal: &str) -> bool {
+        let native = self.by_principal.get(principal).into_iter().flatten().map(|rule| rule.effect);
+        let kafka = self.kafka.get(principal).into_iter().flatten().map(|rule| rule.acl.effect);
+        native.chain(kafka).any(|effect| effect == Effect::Allow)
+    }
+
+    /// A principal and an address for each kind of caller that the rules tell apart.
+    pub fn sample_callers(&self) -> Vec<(String, Option<String>)> {
+        // No rule names a principal that ends like this.
+        let unnamed = |prefix: &str| format!("{prefix}\0");
+        let prefixes = self.by_prefix.iter().filter_map(|rule| rule.principal.prefix());
+        let mut principals: BTreeSet<String> = prefixes.map(unnamed).collect();
+        principals.extend(self.by_principal.keys().chain(self.kafka.keys()).cloned());
+        principals.extend([unnamed(""), ANONYMOUS.to_owned()]);
+        let mut callers = Vec::new();
+        for principal in principals {
+            let acls = Requester::from(principal.as_str()).users().filter_map(|(user, _)| self.kafka.get(user));
+            let hosts: BTreeSet<&str> = acls.flatten().map(|rule| rule.acl.host.as_str()).collect();
+            callers.extend(hosts.into_iter().map(|host| (principal.clone(), Some(format!("{host}:0")))));
+            callers.push((principal, None));
+        }
+        callers
     }
 
     pub(super) fn kafka_rules(&self) -> impl Iterator<Item = &KafkaRule> {

@@ -2,9 +2,11 @@
 
 use busbar_planted::{Bug, planted};
 use busbar_proto::{CommitNumber, GroupName, Offset, Reason, Refusal, TopicId, limits};
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
-use super::{Change, Claimed, CommitResult, QUEUE_BYTES, Queue, QueueCommand, QueueCommit, Reply, Totals, Worker};
+use super::{
+    Change, Claimed, CommitResult, QUEUE_BYTES, Queue, QueueCommand, QueueCommit, QueueUpdate, Reply, Totals, Worker,
+};
 use crate::group::{
     Committed, Group, GroupShard, Membership, PartitionKey, refusal,
     state::{GROUP_BYTES, POSITION_BYTES},
@@ -35,8 +37,12 @@ pub(in crate::group) fn apply(shard: &mut GroupShard, command: QueueCommand) -> 
             Ok(Reply::Done)
         }
         Change::Commit(commits) => {
-            Ok(Reply::Committed(commits.into_iter().map(|it| commit(shard, it, now_ms)).collect()))
+            Ok(Reply::Committed(commits.into_iter().map(|it| commit(shard, it.into(), now_ms)).collect()))
         }
+        Change::Update(updates) => {
+            Ok(Reply::Committed(updates.into_iter().map(|it| commit(shard, it, now_ms)).collect()))
+        }
+        Change::Resume { group, key } => resume(shard, &group, key),
         Change::DeleteOffsets { group, topics } => delete_offsets(shard, &group, &topics),
     }
 }
@@ -73,9 +79,11 @@ fn change_queue<T>(
 ) -> Option<T> {
     let changed = shard.change(name, |group, _| {
         let Membership::Queue(queue) = &mut group.membership else { return None };
-        let (bytes, epoch) = (queue.bytes(), queue.epoch);
+        let bytes = queue.bytes();
+        let epoch = queue.epoch;
         let result = change(queue);
-        (group.bytes, group.idle_since_ms) = (group.bytes - bytes + queue.bytes(), now_ms);
+        group.bytes = group.bytes - bytes + queue.bytes();
+        group.idle_since_ms = now_ms;
         if queue.epoch != epoch {
             group.bump_generation();
         }
@@ -132,23 +140,54 @@ fn claim(
     Ok(claimed.unwrap_or(Reply::Done))
 }
 
-fn commit(shard: &mut GroupShard, commit: QueueCommit, now_ms: i64) -> CommitResult {
+fn resume(shard: &mut GroupShard, name: &GroupName, key: PartitionKey) -> Result<Reply, Refusal> {
+    let queue = shard.group(name).filter(|group| group.queue().is_some());
+    let found = queue.and_then(|group| Some((group.partitions.get(&key)?.committed.as_ref()?, group.idle_since_ms)));
+    let Some((committed, idle_since_ms)) = found else {
+        return Err(refusal(Reason::UnknownGroup, format!("queue '{name}' no longer reads this partition")));
+    };
+    claim(shard, name, key, committed.offset, idle_since_ms)
+}
+
+fn commit(shard: &mut GroupShard, update: QueueUpdate, now_ms: i64) -> CommitResult {
+    let QueueUpdate { commit, appends_to, is_used } = update;
     let result = commit.check(shard);
-    if result == CommitResult::Stale {
-        return result;
-    }
+    let Some(group) = shard.group(&commit.group).filter(|_| result != CommitResult::Stale) else { return result };
     let QueueCommit { group: name, held, number, committed, totals } = commit;
-    let is_stored = shard.change(&name, |group, _| {
-        let is_newer = group.partitions.get(&held.key).is_some_and(|position| position.committed_number < number);
-        let committed = committed.filter(|_| is_newer || planted(Bug::StaleQueueCommit));
-        committed.map(|committed| group.set_committed(held.key, committed, (held.claim, number))).is_some()
-    });
-    change_queue(shard, &name, now_ms, |queue| {
-        if is_stored == Some(true) && totals != Totals::default() {
+    let used_ms = if is_used { now_ms } else { group.idle_since_ms };
+    let position = group.partitions.get(&held.key);
+    let is_newer = position.is_some_and(|position| position.committed_number < number);
+    let committed = committed.filter(|_| is_newer || planted(Bug::StaleQueueCommit));
+    if let Some((base, tail)) = appends_to.zip(committed.as_ref()) {
+        let head = position.filter(|position| position.committed_number == base).and_then(|it| it.committed.as_ref());
+        if head.is_none_or(|head| head.state.len() + tail.state.len() > limits::QUEUE_STATE_BYTES_MAX) {
+            return CommitResult::Stale;
+        }
+    }
+    let is_stored = committed.is_some();
+    if let Some(mut committed) = committed {
+        shard.change(&name, |group, _| {
+            if appends_to.is_some() {
+                committed.state = appended(group, held.key, &committed.state);
+            }
+            group.set_committed(held.key, committed, (held.claim, number));
+        });
+    }
+    change_queue(shard, &name, used_ms, |queue| {
+        if is_stored && totals != Totals::default() {
             queue.totals.insert(held.key, totals);
         }
     });
     result
+}
+
+/// Takes a partition's state out of its group, so that it can grow in place.
+fn appended(group: &mut Group, key: PartitionKey, tail: &[u8]) -> Bytes {
+    let committed = group.position(key).committed.as_mut();
+    let mut state = BytesMut::from(committed.map(|it| std::mem::take(&mut it.state)).unwrap_or_default());
+    group.bytes -= state.len();
+    state.extend_from_slice(tail);
+    state.freeze()
 }
 
 impl QueueCommit {

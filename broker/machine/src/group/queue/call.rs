@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use busbar_proto::{GroupName, Offset, TopicName};
 use bytes::Bytes;
 
-use super::{Change, Claimed, CommitResult, Queue, QueueCommit, Totals, Worker};
+use super::{Change, Claimed, CommitResult, Queue, QueueCommit, QueueUpdate, Totals, Worker};
 use crate::{codec::DecodeError, field, group::PartitionKey};
 
 /// A request to the leader of a queue's shard or, from [`Self::Status`] on, of a partition.
@@ -38,6 +38,22 @@ pub enum Call {
         /// The commits.
         commits: Vec<QueueCommit>,
         /// The deliveries to canaries that have ended since the last call, and the failed ones among them.
+        outcomes: Vec<(GroupName, (u64, u64))>,
+    },
+    /// Like [`Self::Claim`], for a [`Change::Resume`].
+    Resume {
+        /// The queue.
+        group: GroupName,
+        /// The partition.
+        key: PartitionKey,
+        /// The caller's term in the partition.
+        term: u64,
+    },
+    /// Like [`Self::Commit`], for a [`Change::Update`].
+    Update {
+        /// The commits.
+        updates: Vec<QueueUpdate>,
+        /// As in [`Self::Commit`].
         outcomes: Vec<(GroupName, (u64, u64))>,
     },
     /// Asks that no other node gives a worker a record alone while this one does.
@@ -202,6 +218,8 @@ variants!(Call {
     7 => Status { group, partitions },
     8 => Inspect { group, key, offset },
     9 => Publish { key, batch },
+    10 => Resume { group, key, term },
+    11 => Update { updates, outcomes },
 });
 variants!(Reply {
     1 => Done,

@@ -55,6 +55,16 @@ pub enum Change {
         /// The topics.
         topics: Vec<TopicId>,
     },
+    /// A partition's leader takes over although no worker has asked. It creates nothing, and does not keep the queue
+    /// from expiring. Needs feature level 10.
+    Resume {
+        /// The queue.
+        group: GroupName,
+        /// The partition.
+        key: PartitionKey,
+    },
+    /// Replaces [`Self::Commit`] from feature level 10.
+    Update(Vec<QueueUpdate>),
 }
 
 /// What a queue has given up in one partition so far.
@@ -79,6 +89,23 @@ pub struct QueueCommit {
     pub committed: Option<Committed>,
     /// The counters as of the commit.
     pub totals: Totals,
+}
+
+/// A commit that may append to the state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QueueUpdate {
+    /// The commit.
+    pub commit: QueueCommit,
+    /// If set, the commit has only the bytes that follow the state of the commit with this number.
+    pub appends_to: Option<CommitNumber>,
+    /// Whether a worker has asked lately. Otherwise the queue stays idle.
+    pub is_used: bool,
+}
+
+impl From<QueueCommit> for QueueUpdate {
+    fn from(commit: QueueCommit) -> Self {
+        Self { commit, appends_to: None, is_used: true }
+    }
 }
 
 /// What a leader goes on from.
@@ -116,9 +143,12 @@ variants!(Change {
     4 => Leave { group, workers },
     5 => Commit(commits),
     6 => DeleteOffsets { group, topics },
+    7 => Resume { group, key },
+    8 => Update(updates),
 });
 fields!(Totals { dead_letters, dropped });
 fields!(QueueCommit { group, held, number, committed, totals });
+fields!(QueueUpdate { commit, appends_to, is_used });
 fields!(Claimed { claim, committed, totals, canary });
 variants!(CommitResult {
     1 => Accepted { is_full, canary },

@@ -103,35 +103,3 @@ fn spilled_records_that_the_log_has_lost_free_their_keys() {
     assert_eq!(work(&mut fixture, &log, |_| None), [(2, 2), (4, 1)]);
     assert_eq!(fixture.commit().offset, Offset::new(5));
 }
-
-#[test]
-fn a_queue_reads_an_inherited_lease_behind_many_due_records_within_its_limits() {
-    const RECORDS: u64 = 20_000;
-    let (mut fixture, last) = (Fixture::fresh(policy()), Offset::new(RECORDS));
-    let mut state = State::fresh(Offset::ZERO);
-    state.history.insert(Offset::ZERO, DeliveryHistory { deliveries: 1, first_ms: 1, ..DeliveryHistory::NONE });
-    state.runs.insert(Offset::ZERO, last);
-    state.leases.push(crate::state::LeaseRun { start: last, end: last.advance(1), holder: 7, wait: LEASE });
-    fixture.window = Window::for_queue(policy(), Offset::ZERO, state, 0, fixture.clock.now);
-    let read = |fixture: &mut Fixture| {
-        fixture.advance(Duration::from_micros(10));
-        fixture.window.tick(&fixture.clock);
-        let may_read = fixture.window.prepare_read(&fixture.clock) || fixture.window.has_unread_leases();
-        let position = may_read.then(|| fixture.window.position(&fixture.clock, |offset| offset <= last));
-        position.map(|offset| fixture.take_of_key(offset.get(), None)).is_some()
-    };
-    while fixture.window.has_unread_leases() {
-        read(&mut fixture);
-    }
-    assert!(fixture.commit().state.len() <= STATE_BYTES_MAX);
-    assert_eq!(fixture.window.counts(), Counts { leased: 1, delayed: RECORDS, given_up: 0 });
-
-    fixture.advance(Duration::from_secs(2));
-    let (holder, mut done) = (Holder { id: 8, is_committed: true }, 0);
-    while done < RECORDS {
-        assert!(read(&mut fixture));
-        let id = fixture.window.lease(Pick::Next, usize::MAX, holder, &fixture.clock).expect("a record is due");
-        assert_eq!((id.offset.get(), id.attempt, fixture.ack(done, id.delivery)), (done, 2, Ok(())));
-        done += 1;
-    }
-}

@@ -24,8 +24,14 @@ const EXTEND_PERCENT: u64 = 6;
 const SLOW_PERCENT: u64 = 4;
 /// How long a worker is cut off or slow, and by how much it extends.
 const LONG_MS: Range<u64> = 200..5_000;
-/// From ten seconds on, a full window drops a nacked record from memory.
+/// From ten seconds on, a nacked record takes no place in the window.
 const POSTPONE_MS: Range<u64> = 10_000..11_000;
+/// The backoff of [`Poison::BacksOff`], which is no postponement.
+const BACKOFF: Duration = Duration::from_secs(9);
+/// The share of the restarts that are slow, and their pause.
+const SLOW_RESTART_PERCENT: u64 = 15;
+const RESTART_MS: Range<u64> = 2_000..20_000;
+const IDLE_POLL: Duration = Duration::from_millis(500);
 
 struct Worker {
     workload: Workload,
@@ -44,6 +50,9 @@ pub(super) async fn run(workload: Workload) {
         worker.name = worker.rng.percent(70).then(|| format!("worker-{}", worker.workload.next_process()));
         while worker.work().await {}
         worker.workload.queue.lock().count("vanished");
+        if worker.misbehaves(SLOW_RESTART_PERCENT) {
+            sleep(worker.rng.ms(RESTART_MS)).await;
+        }
     }
 }
 
@@ -53,10 +62,15 @@ impl Worker {
         *self.workload.open.borrow() && self.rng.percent(percent)
     }
 
+    fn has_no_work(&self) -> bool {
+        let ledger = self.workload.queue.lock();
+        ledger.is_idle || ledger.is_drained
+    }
+
     /// Pulls once, and settles the jobs. Returns false if the worker vanishes instead.
     async fn work(&mut self) -> bool {
-        if self.workload.queue.lock().is_drained {
-            drop(self.workload.open.subscribe().wait_for(|is_open| *is_open).await);
+        while self.has_no_work() {
+            sleep(IDLE_POLL).await;
         }
         let leases = self.pull().await;
         if leases.is_empty() {
@@ -77,7 +91,7 @@ impl Worker {
         sleep(self.rng.ms(work_ms)).await;
         let at_once = if self.rng.percent(50) { 1 } else { leases.len() };
         for leases in leases.chunks(at_once) {
-            let outcomes = leases.iter().map(|(held, _)| self.outcome(held.poison)).collect();
+            let outcomes = leases.iter().map(|(held, _)| self.outcome(*held)).collect();
             self.settle(leases, outcomes).await;
         }
         true
@@ -92,6 +106,9 @@ impl Worker {
         match timeout(limit, self.queue.pull(&[JOBS.name], options)).await {
             Ok(Ok(records)) => {
                 let mut ledger = self.workload.queue.lock();
+                if records.is_empty() {
+                    ledger.waited(asked);
+                }
                 return records.into_iter().filter_map(|it| Some((ledger.leased(&it, asked)?, it.receipt))).collect();
             }
             Ok(Err(error)) => {
@@ -112,10 +129,12 @@ impl Worker {
         });
     }
 
-    fn outcome(&mut self, poison: Option<Poison>) -> Settle {
+    fn outcome(&mut self, held: Held) -> Settle {
         let (reason, pause) = (String::from("failed"), self.rng.ms(0..500));
         let after = self.rng.percent(50).then_some(pause);
-        match poison {
+        match held.poison {
+            Some(Poison::BacksOff) if held.attempt == 1 => Settle::Nack { after: Some(BACKOFF), reason },
+            Some(Poison::BacksOff) => Settle::Ack,
             Some(Poison::Rejected) => Settle::Reject { reason },
             Some(_) => Settle::Nack { after, reason },
             None if self.misbehaves(5) => Settle::Nack { after, reason },

@@ -1,0 +1,325 @@
+//! What a queue has not finished in one partition: its jobs, the records that are still in the log, and the commits
+//! that let the next leader go on. It knows nothing about workers. Pure.
+//!
+//! Invariant: no record is finished in silence. One that expires or that retention removes is counted in `totals`.
+
+use std::{collections::BTreeSet, ops::Bound, sync::Arc};
+
+use busbar_delivery::{
+    queue_state::{Removed, SavedQueue},
+    window::{Clock, Expired},
+};
+use busbar_machine::group::{Committed, queue::Totals};
+use busbar_planted::{Bug, planted};
+use busbar_proto::{Offset, limits};
+use tokio::time::Instant;
+
+use super::{
+    intake::{Chunk, Intake},
+    job::{Job, Phase},
+    jobs::{Jobs, Pick},
+    saver::{Saver, Snapshot, Source, Version},
+    settings::PartitionSettings,
+};
+
+const READ_RECORDS: usize = 500;
+
+/// The records that are not done, by what they wait for. The others wait for a worker or for their key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Counts {
+    pub(crate) leased: u64,
+    /// Those that are not due, or in a backoff.
+    pub(crate) delayed: u64,
+    pub(crate) given_up: u64,
+}
+
+/// A record that waits for its dead letter.
+#[derive(Debug)]
+pub(crate) struct GivenUp {
+    pub(crate) offset: Offset,
+    pub(crate) attempts: u32,
+    pub(crate) reason: Arc<str>,
+    /// It has reached the limit on deliveries.
+    pub(crate) is_exhausted: bool,
+    /// If it stands for a batch that can't be decoded: the number of its records.
+    pub(crate) batch_records: Option<u32>,
+    pub(crate) first_ms: i64,
+    pub(crate) last_ms: i64,
+}
+
+#[derive(Debug)]
+pub(crate) struct Backlog {
+    pub(crate) settings: PartitionSettings,
+    pub(crate) totals: Totals,
+    pub(super) jobs: Jobs,
+    intake: Intake,
+    saver: Saver,
+    removed: Removed,
+    /// The jobs that the node's memory allows.
+    jobs_max: usize,
+    /// The last record whose dead letter was tried.
+    last_letter: Option<Offset>,
+}
+
+impl Backlog {
+    pub(super) fn new(committed: &Committed, settings: PartitionSettings, clock: &Clock) -> Self {
+        // An unknown state repeats records, and skips none.
+        let saved = SavedQueue::decode(committed.offset, &committed.state, clock.unix_ms).unwrap_or_default();
+        let SavedQueue { saved_ms, mut done, jobs, delayed, removed } = saved;
+        done.insert(Offset::ZERO, committed.offset);
+        let inherited = jobs.into_iter().map(|(offset, job)| (offset, Job::inherit(job, saved_ms, clock)));
+        let inherited = inherited.filter(|(_, job)| job.lease().is_none() || !planted(Bug::ForgetLeases));
+        let mut jobs = Jobs::new(done, inherited, settings.by_key);
+        jobs.newest_ms = committed.record_time_ms;
+        Self {
+            settings,
+            totals: Totals::default(),
+            intake: Intake::new(delayed, &jobs, clock.now),
+            jobs,
+            saver: Saver::new(committed.state.len()),
+            removed,
+            jobs_max: usize::MAX,
+            last_letter: None,
+        }
+    }
+
+    /// Adopts new settings, except for key order.
+    pub(crate) fn configure(&mut self, settings: PartitionSettings, allows_large_state: bool) {
+        self.settings = PartitionSettings { by_key: self.settings.by_key, ..settings };
+        self.saver.allows_large_state = allows_large_state;
+    }
+
+    pub(crate) fn set_jobs_max(&mut self, jobs_max: usize) {
+        self.jobs_max = jobs_max;
+    }
+
+    pub(crate) fn job_count(&self) -> usize {
+        self.jobs.len()
+    }
+
+    pub(super) fn source(&self) -> Source<'_> {
+        Source { jobs: &self.jobs, delayed: self.intake.delayed(), removed: &self.removed }
+    }
+
+    /// Every record below it is done.
+    pub(crate) fn offset(&self) -> Offset {
+        self.source().offset()
+    }
+
+    /// How many jobs may be added.
+    pub(crate) fn room(&self) -> usize {
+        let in_window = self.jobs.len() - self.jobs.index().parked;
+        let window = self.settings.window.unwrap_or(usize::MAX).saturating_sub(in_window);
+        let memory = self.jobs_max.saturating_sub(self.jobs.len());
+        // Without jobs, nothing could free any room.
+        self.saver.room(self.source()).min(window).min(memory).max(usize::from(self.jobs.len() == 0))
+    }
+
+    /// The offset to read next, if any. `end` is how far the log can be read.
+    pub(crate) fn next_read(&mut self, end: Offset, clock: &Clock) -> Option<Offset> {
+        let room = self.room();
+        self.intake.next_read(&self.jobs, room, end, clock)
+    }
+
+    /// How many records the next read should take.
+    pub(crate) fn read_limit(&self) -> usize {
+        if self.jobs.index().unread.is_empty() { self.room().clamp(1, READ_RECORDS) } else { READ_RECORDS }
+    }
+
+    pub(crate) fn insert(&mut self, chunk: &Chunk, clock: &Clock) {
+        // A delayed job that is due takes its place before the records that come now.
+        self.jobs.wake(clock);
+        let room = self.room();
+        for offset in self.intake.insert(chunk, &mut self.jobs, room, clock) {
+            let Some(job) = self.jobs.get(offset).filter(|job| matches!(job.phase, Phase::Due { .. })) else {
+                continue;
+            };
+            match job.record.as_ref().and_then(|record| record.undecodable.as_ref()) {
+                Some(batch) => self.give_up(offset, batch.reason.clone(), false, clock),
+                None => _ = self.expire(offset, clock),
+            }
+        }
+    }
+
+    /// Ends the backoffs and delays that are over.
+    pub(super) fn tick(&mut self, clock: &Clock) {
+        self.jobs.wake(clock);
+        while self.jobs.first(Pick::New).is_some_and(|offset| self.expire(offset, clock)) {}
+    }
+
+    /// When [`Self::tick`] or [`Self::next_read`] has something to do, or a lease ends.
+    pub(super) fn wake_at(&self, clock: &Clock) -> Option<Instant> {
+        let index = self.jobs.index();
+        let timers = [&index.leases, &index.backoffs].map(|timers| timers.first().map(|(at, _)| *at));
+        let due_at = index.not_due.first().map(|(due_ms, _)| clock.at_shared_ms(*due_ms));
+        let rescan_at = self.intake.rescan_at(clock).filter(|at| *at > clock.now);
+        timers.into_iter().chain([due_at, rescan_at]).flatten().min()
+    }
+
+    /// The job of that kind which is leased next, if the window and the state have room for its lease.
+    pub(super) fn first(&self, pick: Pick) -> Option<Offset> {
+        let has_place = self.jobs.index().leases.len() < self.settings.leases_max();
+        self.jobs.first(pick).filter(|_| has_place && self.saver.has_room_for_lease(self.source(), pick == Pick::New))
+    }
+
+    /// Drops a job or gives it up, if it has expired. Returns whether it has.
+    pub(super) fn expire(&mut self, offset: Offset, clock: &Clock) -> bool {
+        let Some(job) = self.jobs.get(offset).filter(|job| job.is_expired(clock)) else { return false };
+        if job.is_duplicate || self.settings.expired == Expired::Drop {
+            self.totals.dropped += u64::from(!job.is_duplicate);
+            self.jobs.finish(offset);
+            return true;
+        }
+        let reason = match job.last_failure() {
+            Some(last) => format!("it has expired; its last delivery failed: {last}").into(),
+            None => "it has expired".into(),
+        };
+        self.give_up(offset, reason, false, clock);
+        true
+    }
+
+    pub(super) fn give_up(&mut self, offset: Offset, reason: Arc<str>, is_exhausted: bool, clock: &Clock) {
+        self.jobs.change(offset, |job| {
+            job.phase = Phase::GivenUp { is_exhausted, is_set_aside: false };
+            job.failure = Some((reason, clock.unix_ms));
+        });
+    }
+
+    pub(crate) fn has_letters(&self) -> bool {
+        !self.jobs.index().letters.is_empty()
+    }
+
+    /// Some records that wait for their dead letters. They take turns, so that one which fails holds up no other.
+    pub(crate) fn next_letters(&mut self, limit: usize) -> Vec<GivenUp> {
+        let letters = &self.jobs.index().letters;
+        let after = self.last_letter.map_or(Bound::Unbounded, Bound::Excluded);
+        let in_turn = letters.range((after, Bound::Unbounded)).chain(letters).take(limit.min(letters.len()));
+        let next: Vec<GivenUp> = in_turn.filter_map(|&offset| letter(offset, self.jobs.get(offset)?)).collect();
+        self.last_letter = next.last().map(|letter| letter.offset);
+        next
+    }
+
+    /// Marks records as done whose dead letters are stored.
+    pub(crate) fn finish_letters(&mut self, stored: &BTreeSet<Offset>) {
+        for &offset in stored {
+            self.totals.dead_letters += u64::from(self.jobs.get(offset).is_some());
+            self.jobs.finish(offset);
+        }
+    }
+
+    /// Marks records as done that get no dead letter.
+    pub(crate) fn drop_letters(&mut self, offsets: &[Offset]) {
+        for &offset in offsets {
+            self.totals.dropped += u64::from(self.jobs.get(offset).is_some());
+            self.jobs.finish(offset);
+        }
+    }
+
+    /// Lets all other jobs go on as if the waiting dead letters were stored.
+    pub(crate) fn set_letters_aside(&mut self) {
+        for offset in self.jobs.index().letters.clone() {
+            self.jobs.leave_key(offset);
+            self.jobs.update(offset, |job| {
+                if let Phase::GivenUp { is_set_aside, .. } = &mut job.phase {
+                    *is_set_aside = true;
+                }
+            });
+        }
+    }
+
+    /// Finishes the records that retention has removed, and returns their number. A worker may still settle a leased one.
+    pub(crate) fn truncate(&mut self, log_start: Offset) -> u64 {
+        let offset = self.offset();
+        if log_start <= offset {
+            return 0;
+        }
+        // An inherited lease whose record is unread could hold up all keys.
+        let is_gone = |job: &Job| !job.is_duplicate && (job.lease().is_none() || job.record.is_none());
+        let unleased = self.jobs.within(offset..log_start).filter(|(_, job)| is_gone(job));
+        let unleased: Vec<Offset> = unleased.map(|(offset, _)| offset).collect();
+        let mut records = 0;
+        for range in self.intake.delayed().iter().filter(|range| range.start < log_start && range.waiting > 0) {
+            let end = range.end.min(log_start);
+            if range.waiting == range.end.distance_from(range.start) {
+                self.removed.insert(range.start, end);
+            } else {
+                self.removed.inexact_end = self.removed.inexact_end.max(end);
+            }
+        }
+        if self.intake.delayed().first().is_some_and(|range| range.start < log_start) {
+            records += self.intake.truncate(log_start);
+        }
+        for (start, end) in self.jobs.skip(offset..log_start).iter() {
+            self.removed.insert(start, end);
+            records += end.distance_from(start);
+        }
+        for offset in unleased {
+            self.jobs.finish(offset);
+            self.removed.insert(offset, offset.advance(1));
+            records += 1;
+        }
+        // `removed` is saved with the delayed ranges.
+        self.intake.has_changed |= records > 0;
+        self.totals.dropped += records;
+        records
+    }
+
+    pub(crate) fn counts(&self, clock: &Clock) -> Counts {
+        let index = self.jobs.index();
+        // It is not known how many records of a range are due. While rescans keep up, next to none are.
+        let can_rescan = self.room() > 0 && self.intake.can_rescan();
+        let in_log = self.intake.delayed().iter().filter(|range| can_rescan || range.due_ms > clock.shared_ms);
+        let in_memory = (index.backoffs.len() + index.not_due.len()) as u64;
+        let delayed = in_memory + in_log.map(|range| range.waiting).sum::<u64>();
+        Counts { leased: index.leases.len() as u64, delayed, given_up: index.given_up as u64 }
+    }
+
+    pub(crate) fn is_dirty(&self) -> bool {
+        self.jobs.has_changed() || self.intake.has_changed || self.saver.has_failed()
+    }
+
+    /// The snapshot that has all changes so far.
+    pub(crate) fn version(&self) -> Version {
+        self.saver.version(self.is_dirty())
+    }
+
+    pub(crate) fn durable(&self) -> Version {
+        self.saver.durable()
+    }
+
+    /// The largest state that all nodes can decode.
+    pub(crate) fn state_bytes_max(&self) -> usize {
+        if self.saver.allows_large_state { limits::QUEUE_STATE_BYTES_MAX } else { limits::COMMIT_STATE_BYTES_MAX }
+    }
+
+    /// Takes a snapshot. Call [`Self::committed`] or [`Self::commit_failed`] before the next.
+    pub(crate) fn snapshot(&mut self, clock: &Clock) -> Snapshot {
+        let changed = self.jobs.take_changed();
+        let has_tables = std::mem::take(&mut self.intake.has_changed);
+        let source = Source { jobs: &self.jobs, delayed: self.intake.delayed(), removed: &self.removed };
+        self.saver.snapshot(source, &changed, has_tables, clock)
+    }
+
+    pub(crate) fn committed(&mut self, version: Version) {
+        self.saver.committed(version);
+    }
+
+    pub(crate) fn commit_failed(&mut self) {
+        self.saver.failed();
+    }
+}
+
+fn letter(offset: Offset, job: &Job) -> Option<GivenUp> {
+    let Phase::GivenUp { is_exhausted, .. } = job.phase else { return None };
+    let (reason, last_ms) = job.failure.clone()?;
+    let batch_records = job.record.as_ref()?.undecodable.as_ref().map(|batch| batch.records);
+    Some(GivenUp {
+        offset,
+        attempts: job.attempts,
+        reason,
+        is_exhausted,
+        batch_records,
+        first_ms: job.first_ms,
+        last_ms,
+    })
+}

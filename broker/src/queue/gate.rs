@@ -1,0 +1,295 @@
+//! Which kind of job a partition may lease now, under its breaker, its retry budget, its canary's share and injected
+//! faults. Pure.
+//!
+//! Invariant: beside a stable worker, a canary gets only new records, and its failures don't count.
+
+use std::{collections::VecDeque, sync::Arc, time::Duration};
+
+use busbar_delivery::{
+    breaker::{Admission, Breaker, RecordId},
+    window::Clock,
+};
+use busbar_machine::group::Canary;
+use busbar_proto::{
+    Offset, PartitionId,
+    backoff::Backoff,
+    policy::{Fault, Percent, PolicyRef},
+};
+use tokio::time::Instant;
+use twox_hash::XxHash64;
+
+use super::{Want, job::Job, jobs::Pick, settings::Rules, workers::Workers};
+use crate::groups::failure_rate::Outcomes;
+
+/// Shares count in millionths.
+const ONE_RECORD: u64 = 1_000_000;
+/// A canary that was idle may catch up by this many records.
+const CANARY_BURST: u64 = 100;
+/// After this many redeliveries in a row they take turns with new records, which they could otherwise starve.
+const REDELIVERIES_IN_A_ROW: u32 = 32;
+/// As in a consumer group: a retry budget covers ten seconds, and always allows ten redeliveries a second.
+const BUDGET_SECONDS: u32 = 10;
+const BUDGET_MIN: i64 = 10 * BUDGET_SECONDS as i64;
+const SECOND: Duration = Duration::from_secs(1);
+/// The pause after injected aborts in a row. It is short at first, because the whole partition waits.
+const ABORT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), SECOND);
+/// No fault holds a record back until closer than this to its expiry.
+const EXPIRY_MARGIN_MS: i64 = 1000;
+
+/// Which kinds of jobs a partition has for a worker.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Offer {
+    pub(super) new: bool,
+    pub(super) redelivery: bool,
+    pub(super) suspect: bool,
+}
+
+/// What a fault policy does to the next delivery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Injected {
+    Delay(Duration),
+    Abort,
+}
+
+/// The deliveries of one second.
+#[derive(Clone, Copy, Debug)]
+struct Second {
+    start: Instant,
+    first: u64,
+    /// Without those that have succeeded.
+    repeated: i64,
+}
+
+#[derive(Debug)]
+pub(crate) struct Gate {
+    /// Those of the last request.
+    pub(crate) rules: Arc<Rules>,
+    pub(crate) canary: Option<Canary>,
+    /// The canary's deliveries since the last commit.
+    pub(crate) outcomes: Outcomes,
+    /// The faults that were injected since the last report.
+    pub(crate) injected: Vec<(PolicyRef, &'static str)>,
+    /// The records that the canary may lease, in millionths.
+    canary_credit: u64,
+    breaker: Breaker,
+    seconds: VecDeque<Second>,
+    redeliveries_in_a_row: u32,
+    aborts_in_a_row: u32,
+    aborted_until: Option<Instant>,
+}
+
+impl Gate {
+    pub(super) fn new(rules: Arc<Rules>) -> Self {
+        Self {
+            rules,
+            canary: None,
+            outcomes: Outcomes::default(),
+            injected: Vec::new(),
+            canary_credit: 0,
+            breaker: Breaker::default(),
+            seconds: VecDeque::new(),
+            redeliveries_in_a_row: 0,
+            aborts_in_a_row: 0,
+            aborted_until: None,
+        }
+    }
+
+    pub(super) fn follow(&mut self, rules: &Arc<Rules>) {
+        if rules.breaker.is_none() && self.rules.breaker.is_some() {
+            self.breaker.reset();
+        }
+        self.rules = rules.clone();
+    }
+
+    pub(super) fn admission(&self, now: Instant) -> Admission {
+        self.rules.breaker.as_ref().map_or(Admission::All, |(settings, _)| self.breaker.admission(*settings, now))
+    }
+
+    pub(crate) fn is_paused(&self, now: Instant) -> bool {
+        self.admission(now) != Admission::All
+    }
+
+    pub(super) fn is_aborted(&self, now: Instant) -> bool {
+        self.aborted_until.is_some_and(|until| now < until)
+    }
+
+    /// Whether no worker gets a record now.
+    pub(super) fn is_closed(&self, now: Instant) -> bool {
+        matches!(self.admission(now), Admission::Nothing(_)) || self.is_aborted(now)
+    }
+
+    /// When it may allow more than now.
+    pub(super) fn wake_at(&self, now: Instant) -> Option<Instant> {
+        let probe_at = if let Admission::Nothing(until) = self.admission(now) { until } else { None };
+        let oldest = self.recent(now).next().filter(|_| !self.has_budget(now));
+        let budget_at = oldest.map(|second| second.start + SECOND * BUDGET_SECONDS);
+        [probe_at, budget_at, self.aborted_until.filter(|until| now < *until)].into_iter().flatten().min()
+    }
+
+    pub(super) fn pick(&self, offer: Offer, want: &Want, workers: &Workers, now: Instant) -> Option<Pick> {
+        let is_canary = self.is_canary(want);
+        if self.is_closed(now) || (is_canary && self.canary_share() == 0) {
+            return None;
+        }
+        let new = offer.new.then_some(Pick::New);
+        if is_canary && self.has_stable_worker(workers, now) {
+            let has_credit = self.canary_credit + self.canary_share() >= ONE_RECORD;
+            return new.filter(|_| has_credit && !self.is_paused(now));
+        }
+        let suspect = offer.suspect.then_some(Pick::Suspect);
+        let redelivery = (offer.redelivery && self.has_budget(now)).then_some(Pick::Redelivery);
+        // A record that has failed may be bad, so a new one says more about the workers.
+        if self.is_paused(now) {
+            return new.or(suspect).or(redelivery);
+        }
+        if self.redeliveries_in_a_row >= REDELIVERIES_IN_A_ROW {
+            return suspect.or(new).or(redelivery);
+        }
+        suspect.or(redelivery).or(new)
+    }
+
+    /// Notes a lease. `is_lone` says that the partition has no other job to deliver.
+    pub(super) fn leased(
+        &mut self,
+        offset: Offset,
+        offer: Offer,
+        pick: Pick,
+        want: &Want,
+        is_lone: bool,
+        now: Instant,
+    ) {
+        if self.admission(now) == Admission::Probe {
+            self.breaker.start_probe(record_id(offset), is_lone);
+        }
+        let credit = self.canary_credit + self.canary_share();
+        let cost = if self.is_canary(want) { ONE_RECORD } else { 0 };
+        self.canary_credit = credit.saturating_sub(cost).min(CANARY_BURST * ONE_RECORD);
+        self.aborts_in_a_row = 0;
+        if pick == Pick::New {
+            self.second(now).first += 1;
+            // While redeliveries wait, the next turn is theirs.
+            self.redeliveries_in_a_row = if offer.redelivery { REDELIVERIES_IN_A_ROW - 1 } else { 0 };
+        } else {
+            self.second(now).repeated += 1;
+            self.redeliveries_in_a_row = if offer.new { self.redeliveries_in_a_row + 1 } else { 0 };
+        }
+    }
+
+    pub(super) fn succeeded(&mut self, offset: Offset, job: &Job, now: Instant) {
+        self.outcomes.deliveries += u64::from(job.lease().is_some_and(|lease| lease.is_canary));
+        self.breaker.succeeded(record_id(offset));
+        self.refund(job, now);
+    }
+
+    /// Only redeliveries that fail use up the retry budget.
+    pub(super) fn refund(&mut self, job: &Job, now: Instant) {
+        self.second(now).repeated -= i64::from(job.deliveries > 1);
+    }
+
+    /// Notes a delivery that says nothing about the workers.
+    pub(super) fn cancel_probe(&mut self, offset: Offset) {
+        self.breaker.cancel_probe(|probe| probe == record_id(offset));
+    }
+
+    /// Notes a failure or a rejection by a canary. Returns whether a stable worker should try the record.
+    pub(super) fn is_canary_failure(&mut self, job: &Job, workers: &Workers, now: Instant) -> bool {
+        let is_canary = job.lease().is_some_and(|lease| lease.is_canary);
+        self.outcomes.deliveries += u64::from(is_canary);
+        self.outcomes.failures += u64::from(is_canary);
+        is_canary && self.has_stable_worker(workers, now)
+    }
+
+    /// Notes a failure, and returns whether it counts against the record.
+    pub(super) fn failed(&mut self, offset: Offset, job: &Job, workers: &Workers, now: Instant) -> bool {
+        let is_excused = self.is_canary_failure(job, workers, now);
+        match self.rules.breaker.as_ref().filter(|_| !is_excused) {
+            Some((settings, _)) => self.breaker.failed(record_id(offset), *settings, now).counts,
+            None => {
+                self.cancel_probe(offset);
+                !is_excused
+            }
+        }
+    }
+
+    pub(super) fn is_canary(&self, want: &Want) -> bool {
+        self.canary.as_ref().is_some_and(|canary| canary.rule.version == *want.version)
+    }
+
+    fn has_stable_worker(&self, workers: &Workers, now: Instant) -> bool {
+        self.canary.as_ref().is_some_and(|canary| workers.has_other_version(&canary.rule.version, now))
+    }
+
+    fn canary_share(&self) -> u64 {
+        let active = self.canary.as_ref().filter(|canary| canary.rollback.is_none());
+        active.map_or(Percent::default(), |canary| canary.rule.percent).per_million().into()
+    }
+
+    fn recent(&self, now: Instant) -> impl Iterator<Item = &Second> {
+        self.seconds.iter().filter(move |second| now < second.start + SECOND * BUDGET_SECONDS)
+    }
+
+    fn second(&mut self, now: Instant) -> &mut Second {
+        if self.seconds.back().is_none_or(|last| last.start + SECOND <= now) {
+            self.seconds.retain(|second| now < second.start + SECOND * BUDGET_SECONDS);
+            self.seconds.push_back(Second { start: now, first: 0, repeated: 0 });
+        }
+        let last = self.seconds.len() - 1;
+        &mut self.seconds[last]
+    }
+
+    pub(super) fn has_budget(&self, now: Instant) -> bool {
+        let Some((percent, _)) = &self.rules.retry_budget else { return true };
+        let first: u64 = self.recent(now).map(|second| second.first).sum();
+        let repeated: i64 = self.recent(now).map(|second| second.repeated).sum();
+        repeated < BUDGET_MIN + (first * u64::from(percent.per_million()) / ONE_RECORD).cast_signed()
+    }
+
+    fn fault(&self, clock: &Clock) -> Option<(&Fault, &PolicyRef, Duration)> {
+        let active = self.rules.fault.as_ref()?;
+        let fault = active.policy.fault.as_ref()?;
+        Some((fault, &active.id, fault.remaining(active.applied_at_ms, clock.shared_ms)?))
+    }
+
+    /// Draws the fault for a job that is about to be leased. An abort closes the gate for a moment.
+    pub(super) fn inject(&mut self, offset: Offset, job: &Job, clock: &Clock) -> Option<Injected> {
+        let (fault, policy, left) = self.fault(clock).filter(|_| !job.is_duplicate)?;
+        let policy = policy.clone();
+        let expires_in_ms = job.expires_ms().map_or(i64::MAX, |at_ms| at_ms.saturating_sub(clock.shared_ms));
+        let time_max = Duration::from_millis(expires_in_ms.saturating_sub(EXPIRY_MARGIN_MS).try_into().ok()?).min(left);
+        if let Some(delay) = fault.draw_delay(draw(clock, offset, "delay")).filter(|_| !job.is_delay_drawn) {
+            self.injected.push((policy, "delay"));
+            return Some(Injected::Delay(delay.min(time_max)));
+        }
+        if !fault.draw_abort(draw(clock, offset, "abort")) {
+            return None;
+        }
+        self.injected.push((policy, "abort"));
+        self.aborted_until = Some(clock.now + ABORT_BACKOFF.after(self.aborts_in_a_row).delay());
+        self.aborts_in_a_row = self.aborts_in_a_row.saturating_add(1);
+        if let Some((settings, _)) = &self.rules.breaker {
+            if self.breaker.admission(*settings, clock.now) == Admission::Probe {
+                self.breaker.start_probe(record_id(offset), false);
+            }
+            self.breaker.failed(record_id(offset), *settings, clock.now);
+        }
+        Some(Injected::Abort)
+    }
+
+    /// Draws whether a job that was just acknowledged is delivered once more.
+    pub(super) fn injects_duplicate(&mut self, offset: Offset, clock: &Clock) -> bool {
+        let drawn = self.fault(clock).filter(|(fault, ..)| fault.draw_duplicate(draw(clock, offset, "duplicate")));
+        let Some(policy) = drawn.map(|(_, policy, _)| policy.clone()) else { return false };
+        self.injected.push((policy, "duplicate"));
+        true
+    }
+}
+
+/// A random number for each record and purpose, from the one that a request has.
+fn draw(clock: &Clock, offset: Offset, purpose: &str) -> u64 {
+    XxHash64::oneshot(clock.random ^ offset.get(), purpose.as_bytes())
+}
+
+/// Each partition has its own breaker.
+fn record_id(offset: Offset) -> RecordId {
+    (PartitionId::new(0), offset)
+}

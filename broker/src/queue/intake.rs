@@ -1,0 +1,226 @@
+//! Reads records into a partition's jobs. Pure: it says where to read, and is given what was read.
+//!
+//! A record that is not due stays in the log, in a [delayed range](busbar_delivery::delayed_ranges). A *rescan* reads
+//! the ranges that are due.
+//!
+//! Invariants:
+//! - the committed offset never passes a delayed range;
+//! - a delayed record does not become a job before an earlier one that is due no later.
+
+use std::{ops::Range, time::Duration};
+
+use busbar_delivery::{
+    delayed_ranges::{DelayedRange, DelayedRanges, NEVER},
+    window::Clock,
+};
+use busbar_planted::{Bug, planted};
+use busbar_proto::Offset;
+use tokio::time::Instant;
+
+use super::{
+    job::{Phase, Record},
+    jobs::Jobs,
+};
+
+/// New records are read while fewer than this wait for their first lease.
+const READ_AHEAD: usize = 500;
+/// The pause after a rescan grows with the records that it has read in vain, so that rescans take little CPU time.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_PER_RECORD: Duration = Duration::from_micros(10);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// A record as it is read.
+#[derive(Debug)]
+pub(super) struct Scanned {
+    pub(super) offset: Offset,
+    /// Its delivery time, unless it expires by then.
+    pub(super) due_ms: Option<i64>,
+    pub(super) record: Record,
+}
+
+/// All records within `offsets`, in order.
+#[derive(Debug)]
+pub(crate) struct Chunk {
+    pub(super) offsets: Range<Offset>,
+    pub(super) records: Vec<Scanned>,
+}
+
+impl Chunk {
+    fn from(&self, offset: Offset) -> &[Scanned] {
+        &self.records[self.records.partition_point(|record| record.offset < offset)..]
+    }
+}
+
+#[derive(Debug)]
+struct Rescan {
+    /// It takes the records that are due by this time.
+    cutoff_ms: i64,
+    read_in_vain: u32,
+}
+
+#[derive(Debug)]
+pub(super) struct Intake {
+    /// Each offset below it is done, is delayed or is a job.
+    next: Offset,
+    /// An earlier leader has read up to here.
+    inherited_end: Offset,
+    ranges: DelayedRanges,
+    /// Whether the ranges differ from the last snapshot.
+    pub(super) has_changed: bool,
+    rescan: Option<Rescan>,
+    paused_until: Instant,
+    /// New records and a rescan take turns.
+    has_rescanned_last: bool,
+}
+
+impl Intake {
+    pub(super) fn new(delayed: Vec<DelayedRange>, jobs: &Jobs, now: Instant) -> Self {
+        let jobs_end = jobs.all().next_back().map_or(Offset::ZERO, |(offset, _)| offset.advance(1));
+        let ranges = DelayedRanges::new(delayed);
+        Self {
+            next: jobs.first_unknown(Offset::ZERO),
+            inherited_end: jobs.done().end().max(jobs_end).max(ranges.end()),
+            ranges,
+            has_changed: false,
+            rescan: None,
+            paused_until: now,
+            has_rescanned_last: false,
+        }
+    }
+
+    pub(super) fn delayed(&self) -> &[DelayedRange] {
+        self.ranges.as_slice()
+    }
+
+    /// The offset to read next, if any. `room` is how many jobs may be added, and `end` how far the log can be read.
+    pub(super) fn next_read(&mut self, jobs: &Jobs, room: usize, end: Offset, clock: &Clock) -> Option<Offset> {
+        if let Some(&unread) = jobs.index().unread.first().filter(|offset| **offset < end) {
+            return Some(unread);
+        }
+        if room == 0 || (planted(Bug::BackoffBlocksQueue) && !jobs.index().backoffs.is_empty()) {
+            return None;
+        }
+        self.next = jobs.first_unknown(self.next);
+        let new = (jobs.index().new.len() < READ_AHEAD).then_some(self.next);
+        let rescan = self.rescan_position(clock);
+        let is_turn_of_new = self.has_rescanned_last && self.next < end;
+        if is_turn_of_new { new.or(rescan) } else { rescan.or(new) }
+    }
+
+    /// Starts, continues or ends a rescan.
+    fn rescan_position(&mut self, clock: &Clock) -> Option<Offset> {
+        if self.rescan.is_none() && self.rescan_at(clock).is_some_and(|at| at <= clock.now) {
+            self.ranges.rewind();
+            self.rescan = Some(Rescan { cutoff_ms: clock.shared_ms, read_in_vain: 0 });
+        }
+        let rescan = self.rescan.as_ref()?;
+        let position = self.ranges.rescan_position(rescan.cutoff_ms);
+        if position.is_none() {
+            self.paused_until = clock.now + (PAUSE_PER_RECORD * rescan.read_in_vain).clamp(PAUSE_MIN, PAUSE_MAX);
+            self.rescan = None;
+        }
+        position
+    }
+
+    /// When the next rescan starts, unless one is running.
+    pub(super) fn rescan_at(&self, clock: &Clock) -> Option<Instant> {
+        let due_ms = self.ranges.earliest_ms();
+        let is_possible = due_ms != NEVER && self.rescan.is_none() && self.can_rescan();
+        is_possible.then(|| clock.at_shared_ms(due_ms).max(self.paused_until))
+    }
+
+    /// The records that an earlier leader has taken out of the ranges come first.
+    pub(super) fn can_rescan(&self) -> bool {
+        self.next >= self.ranges.end()
+    }
+
+    /// Takes from a chunk what is wanted, but at most `room` new jobs. Returns the jobs that have got their records.
+    pub(super) fn insert(&mut self, chunk: &Chunk, jobs: &mut Jobs, room: usize, clock: &Clock) -> Vec<Offset> {
+        let mut read = complete_inherited(chunk, jobs);
+        let jobs_max = jobs.len().saturating_add(room);
+        self.has_rescanned_last = false;
+        self.insert_due(chunk, jobs, jobs_max, &mut read);
+        self.next = jobs.first_unknown(self.next);
+        if !chunk.offsets.contains(&self.next) {
+            return read;
+        }
+        for scanned in chunk.from(self.next) {
+            if jobs.len() >= jobs_max {
+                return read;
+            }
+            self.skip_to(scanned.offset, jobs);
+            self.next = scanned.offset.advance(1);
+            if !jobs.done().contains(scanned.offset) && jobs.get(scanned.offset).is_none() {
+                self.insert_new(scanned, jobs, clock);
+                read.push(scanned.offset);
+            }
+        }
+        self.skip_to(chunk.offsets.end, jobs);
+        read
+    }
+
+    fn insert_due(&mut self, chunk: &Chunk, jobs: &mut Jobs, jobs_max: usize, read: &mut Vec<Offset>) {
+        let Some(Rescan { cutoff_ms, read_in_vain }) = &mut self.rescan else { return };
+        while jobs.len() < jobs_max
+            && let Some(position) = self.ranges.rescan_position(*cutoff_ms).filter(|at| chunk.offsets.contains(at))
+        {
+            self.has_changed = true;
+            self.has_rescanned_last = true;
+            let Some(Scanned { offset, due_ms, record }) = chunk.from(position).first() else {
+                return self.ranges.rescan_skip_to(chunk.offsets.end, *cutoff_ms);
+            };
+            if self.ranges.rescan(*offset, *due_ms, *cutoff_ms) && jobs.get(*offset).is_none() {
+                jobs.add(*offset, record.clone(), Phase::Due { turn: 0 });
+                read.push(*offset);
+            } else {
+                *read_in_vain = read_in_vain.saturating_add(1);
+            }
+        }
+    }
+
+    fn insert_new(&mut self, scanned: &Scanned, jobs: &mut Jobs, clock: &Clock) {
+        let Scanned { offset, due_ms, ref record } = *scanned;
+        let Some(due_ms) = due_ms else { return jobs.add(offset, record.clone(), Phase::Due { turn: 0 }) };
+        let is_early = due_ms > clock.shared_ms;
+        // A range would span the finished records around an inherited one, and could take them for waiting ones.
+        let may_stay_in_log = offset >= self.inherited_end;
+        // Waiting behind a range that is due keeps the order of delayed records.
+        let stays_in_log = may_stay_in_log && (is_early || due_ms >= self.ranges.earliest_ms());
+        if offset >= self.ranges.end() {
+            self.ranges.push(DelayedRange::of_record(offset, due_ms, stays_in_log, 0));
+            self.has_changed |= !self.delayed().is_empty();
+        }
+        if stays_in_log {
+            jobs.skip(offset..offset.advance(1));
+        } else {
+            jobs.add(offset, record.clone(), if is_early { Phase::NotDue { due_ms } } else { Phase::Due { turn: 0 } });
+        }
+    }
+
+    /// Passes offsets that have no record.
+    fn skip_to(&mut self, offset: Offset, jobs: &mut Jobs) {
+        if self.next < offset {
+            jobs.skip(self.next..offset);
+            self.next = offset;
+        }
+    }
+
+    /// Gives up the delayed records below the log start. Returns how many there were, at most.
+    pub(super) fn truncate(&mut self, log_start: Offset) -> u64 {
+        self.has_changed = true;
+        self.ranges.truncate(log_start)
+    }
+}
+
+/// Gives the inherited jobs in a chunk their records, and finishes those that the log no longer has.
+fn complete_inherited(chunk: &Chunk, jobs: &mut Jobs) -> Vec<Offset> {
+    let unread = jobs.within(chunk.offsets.clone()).filter(|(_, job)| job.record.is_none());
+    let unread: Vec<Offset> = unread.map(|(offset, _)| offset).collect();
+    for &offset in &unread {
+        match chunk.from(offset).first().filter(|scanned| scanned.offset == offset) {
+            Some(scanned) => jobs.complete(offset, scanned.record.clone()),
+            None => jobs.finish(offset),
+        }
+    }
+    unread
+}

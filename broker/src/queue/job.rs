@@ -1,0 +1,219 @@
+//! A record that a queue has not finished: what it waits for, and how its deliveries went. Pure.
+//!
+//! ```text
+//!  [ not due ] ──▶ [ due ] ──lease──▶ [ leased ] ──ack──▶ done
+//!                     ▲                  ├─ nack, loss ──▶ [ backoff ] ─┐
+//!                     └──────────────────┼──────────────────────────────┘
+//!                                        └─ reject, last failure ──▶ [ given up ] ──dead letter──▶ done
+//! ```
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_delivery::{
+    queue_state::{SavedJob, SavedStage, wait},
+    window::{BackoffPolicy, Clock},
+};
+use tokio::time::Instant;
+
+/// The nodes' clocks agree within a second. An inherited lease gets this much more, so that it never ends early.
+const CLOCK_MARGIN: Duration = Duration::from_secs(2);
+
+/// What a queue needs to know about a record. The rest stays in the log.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Record {
+    pub(super) bytes: u32,
+    pub(super) timestamp_ms: i64,
+    /// A hash of its key.
+    pub(super) key: Option<u64>,
+    pub(super) expires_ms: Option<i64>,
+    /// Set if it stands for a whole batch that can't be decoded.
+    pub(super) undecodable: Option<Box<Undecodable>>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Undecodable {
+    pub(super) records: u32,
+    pub(super) reason: Arc<str>,
+}
+
+#[derive(Debug)]
+pub(super) enum Phase {
+    NotDue {
+        due_ms: i64,
+    },
+    /// It waits for a worker or for its key. Redeliveries go in the order of their turns.
+    Due {
+        turn: u64,
+    },
+    Leased(Box<Lease>),
+    Backoff {
+        until: Instant,
+        cause: Pause,
+    },
+    GivenUp {
+        /// It has reached the limit on deliveries.
+        is_exhausted: bool,
+        /// It holds neither its key nor a place in the window.
+        is_set_aside: bool,
+    },
+}
+
+/// Why a job is in a backoff.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Pause {
+    Retry,
+    /// Its worker has asked for a long delay. It takes no place in the window.
+    Postponed,
+    InjectedDelay,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Lease {
+    pub(super) until: Instant,
+    /// The partition's next leader honours it. Otherwise that one leases the record again at once.
+    pub(super) is_committed: bool,
+    pub(super) is_alone: bool,
+    pub(super) is_canary: bool,
+    /// The worker's limit and backoff, for the case that the lease is lost.
+    pub(super) deliveries_max: Option<u32>,
+    pub(super) backoff: Option<BackoffPolicy>,
+    /// `None` if an earlier leader has granted it.
+    pub(super) worker: Option<u64>,
+}
+
+#[derive(Debug)]
+pub(super) struct Job {
+    /// `None` from a change of leader until the record is read again.
+    pub(super) record: Option<Record>,
+    pub(super) phase: Phase,
+    /// The deliveries that count towards the limit, with a running one.
+    pub(super) attempts: u32,
+    /// All that this leader knows of.
+    pub(super) deliveries: u32,
+    /// Those that ended without their worker's word.
+    pub(super) losses: u8,
+    /// When it was first delivered; 0 if that is not known.
+    pub(super) first_ms: i64,
+    /// Why the last delivery failed, and when.
+    pub(super) failure: Option<(Arc<str>, i64)>,
+    /// The id of its latest lease.
+    pub(super) holder: Option<u64>,
+    /// It has been leased, by any leader.
+    pub(super) is_tried: bool,
+    /// It may have crashed a worker, and is leased only alone.
+    pub(super) is_suspect: bool,
+    /// It is done, and a fault policy has it delivered once more.
+    pub(super) is_duplicate: bool,
+    /// A fault policy has had its chance to delay the next delivery.
+    pub(super) is_delay_drawn: bool,
+    /// Under key order: its position among the jobs with its key, and whether another comes first.
+    pub(super) rank: Option<i64>,
+    pub(super) is_behind_key: bool,
+}
+
+impl Job {
+    pub(super) fn new(record: Option<Record>, phase: Phase) -> Self {
+        Self {
+            record,
+            phase,
+            attempts: 0,
+            deliveries: 0,
+            losses: 0,
+            first_ms: 0,
+            failure: None,
+            holder: None,
+            is_tried: false,
+            is_suspect: false,
+            is_duplicate: false,
+            is_delay_drawn: false,
+            rank: None,
+            is_behind_key: false,
+        }
+    }
+
+    /// A job as an earlier leader has saved it. The time since `saved_ms` counts, whoever has led meanwhile.
+    pub(super) fn inherit(saved: SavedJob, saved_ms: i64, clock: &Clock) -> Self {
+        // A clock that is behind makes no wait longer than it was.
+        let end = |until_ms, margin: Duration| {
+            let now_ms = clock.unix_ms.saturating_sub(margin.as_millis() as i64);
+            clock.now + wait(now_ms.max(saved_ms), until_ms)
+        };
+        let mut failure = None;
+        let phase = match saved.stage {
+            SavedStage::Due => Phase::Due { turn: 0 },
+            SavedStage::Backoff { until_ms, is_postponed } => {
+                let cause = if is_postponed { Pause::Postponed } else { Pause::Retry };
+                Phase::Backoff { until: end(until_ms, Duration::ZERO), cause }
+            }
+            SavedStage::Leased { until_ms, is_alone, deliveries_max } => Phase::Leased(Box::new(Lease {
+                until: end(until_ms, CLOCK_MARGIN),
+                is_committed: true,
+                is_alone,
+                is_canary: false,
+                deliveries_max: Some(deliveries_max).filter(|max| *max > 0),
+                backoff: None,
+                worker: None,
+            })),
+            SavedStage::GivenUp { reason } => {
+                failure = Some((reason, 0));
+                Phase::GivenUp { is_exhausted: false, is_set_aside: false }
+            }
+        };
+        let SavedJob { attempts, losses, is_suspect, first_ms, holder, .. } = saved;
+        let unread = Self::new(None, phase);
+        Self { attempts, deliveries: attempts, losses, first_ms, failure, holder, is_tried: true, is_suspect, ..unread }
+    }
+
+    /// What the next leader needs. The default if reading the record tells all.
+    pub(super) fn save(&self, clock: &Clock) -> SavedJob {
+        if !self.is_tried && !matches!(self.phase, Phase::GivenUp { .. }) {
+            return SavedJob::default();
+        }
+        // Rounded up, so that no lease ends early.
+        let unix_ms = |until: Instant| {
+            let left = until.saturating_duration_since(clock.now);
+            clock.unix_ms.saturating_add(left.as_millis() as i64 + 1)
+        };
+        let mut attempts = self.attempts;
+        // A slow worker may still acknowledge after a loss. One that has nacked has no more to say.
+        let mut holder = self.holder.filter(|_| self.losses > 0);
+        let stage = match &self.phase {
+            Phase::NotDue { .. } | Phase::Due { .. } => SavedStage::Due,
+            Phase::Backoff { until, cause } => {
+                SavedStage::Backoff { until_ms: unix_ms(*until), is_postponed: *cause == Pause::Postponed }
+            }
+            Phase::Leased(lease) if lease.is_committed => {
+                holder = self.holder;
+                let deliveries_max = lease.deliveries_max.unwrap_or(0);
+                SavedStage::Leased { until_ms: unix_ms(lease.until), is_alone: lease.is_alone, deliveries_max }
+            }
+            // An election ends this lease, which is not the record's fault.
+            Phase::Leased(_) => {
+                attempts = attempts.saturating_sub(1);
+                SavedStage::Due
+            }
+            Phase::GivenUp { .. } => SavedStage::GivenUp { reason: self.last_failure().unwrap_or_default() },
+        };
+        SavedJob { attempts, losses: self.losses, is_suspect: self.is_suspect, first_ms: self.first_ms, holder, stage }
+    }
+
+    pub(super) fn lease(&self) -> Option<&Lease> {
+        if let Phase::Leased(lease) = &self.phase { Some(lease) } else { None }
+    }
+
+    pub(super) fn is_given_up(&self) -> bool {
+        matches!(self.phase, Phase::GivenUp { .. })
+    }
+
+    pub(super) fn last_failure(&self) -> Option<Arc<str>> {
+        self.failure.as_ref().map(|(reason, _)| reason.clone())
+    }
+
+    pub(super) fn expires_ms(&self) -> Option<i64> {
+        self.record.as_ref()?.expires_ms
+    }
+
+    pub(super) fn is_expired(&self, clock: &Clock) -> bool {
+        self.expires_ms().is_some_and(|expires_ms| expires_ms <= clock.shared_ms)
+    }
+}

@@ -1,0 +1,321 @@
+//! The jobs of one partition, indexed by what they wait for, and the offsets that are done. Pure.
+//!
+//! Invariants:
+//! - a job changes only through [`Jobs::update`], so the index always follows from the jobs;
+//! - an offset is done, is a job, or has not been read. Only an injected duplicate is both done and a job;
+//! - under key order, all jobs of a key but the first are behind it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
+
+use busbar_delivery::{ranges::Ranges, window::Clock};
+use busbar_proto::Offset;
+use tokio::time::Instant;
+
+use super::job::{Job, Pause, Phase, Record};
+
+/// Where an inherited job stands among those with its key. It was the first, even if an earlier one is due by now.
+const RANK_LEASED: i64 = -2;
+const RANK_TRIED: i64 = -1;
+
+/// A kind of job that can be leased.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Pick {
+    New,
+    Redelivery,
+    /// One that goes alone to a worker.
+    Suspect,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Index {
+    pub(super) new: BTreeSet<Offset>,
+    redeliveries: BTreeSet<(u64, Offset)>,
+    suspects: BTreeSet<Offset>,
+    pub(super) leases: BTreeSet<(Instant, Offset)>,
+    pub(super) backoffs: BTreeSet<(Instant, Offset)>,
+    pub(super) not_due: BTreeSet<(i64, Offset)>,
+    /// Those whose dead letters can be made.
+    pub(super) letters: BTreeSet<Offset>,
+    /// The inherited jobs that can't go on until their records are read.
+    pub(super) unread: BTreeSet<Offset>,
+    pub(super) given_up: usize,
+    pub(super) tried: usize,
+    /// Those that take no place in the window.
+    pub(super) parked: usize,
+}
+
+impl Index {
+    /// Adds a job's entries, or removes them.
+    fn set(&mut self, offset: Offset, job: &Job, by_key: bool, is_present: bool) {
+        let is_read = job.record.is_some();
+        match &job.phase {
+            Phase::NotDue { due_ms } => set(&mut self.not_due, (*due_ms, offset), is_present),
+            Phase::Backoff { until, .. } => set(&mut self.backoffs, (*until, offset), is_present),
+            Phase::Leased(lease) => set(&mut self.leases, (lease.until, offset), is_present),
+            Phase::GivenUp { .. } | Phase::Due { .. } if !is_read => set(&mut self.unread, offset, is_present),
+            Phase::GivenUp { .. } => set(&mut self.letters, offset, is_present),
+            Phase::Due { .. } if job.is_behind_key => {}
+            Phase::Due { .. } if job.is_suspect => set(&mut self.suspects, offset, is_present),
+            Phase::Due { turn } if job.is_tried => set(&mut self.redeliveries, (*turn, offset), is_present),
+            Phase::Due { .. } => set(&mut self.new, offset, is_present),
+        }
+        // Its key may hold others back, whatever it waits for itself.
+        if by_key && !is_read {
+            set(&mut self.unread, offset, is_present);
+        }
+        let is_parked = matches!(
+            job.phase,
+            Phase::NotDue { .. }
+                | Phase::Backoff { cause: Pause::Postponed, .. }
+                | Phase::GivenUp { is_set_aside: true, .. }
+        );
+        let counts =
+            [(&mut self.given_up, job.is_given_up()), (&mut self.tried, job.is_tried), (&mut self.parked, is_parked)];
+        for (count, _) in counts.into_iter().filter(|(_, applies)| *applies) {
+            *count = if is_present { *count + 1 } else { *count - 1 };
+        }
+    }
+}
+
+fn set<T: Ord>(set: &mut BTreeSet<T>, item: T, is_present: bool) {
+    if is_present {
+        set.insert(item);
+    } else {
+        set.remove(&item);
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Jobs {
+    by_offset: BTreeMap<Offset, Job>,
+    index: Index,
+    /// From offset 0 on. Delayed records count as done while they wait in the log.
+    done: Ranges,
+    /// The offsets whose saved form differs from the last snapshot.
+    changed: Ranges,
+    by_key: bool,
+    /// Each key's jobs, by rank.
+    keys: BTreeSet<(u64, i64, Offset)>,
+    /// Gives out turns and ranks.
+    counter: u64,
+    /// The timestamp of the newest record that is done.
+    pub(super) newest_ms: i64,
+}
+
+impl Jobs {
+    pub(super) fn new(done: Ranges, inherited: impl Iterator<Item = (Offset, Job)>, by_key: bool) -> Self {
+        let by_offset: BTreeMap<Offset, Job> = inherited.collect();
+        let mut index = Index::default();
+        for (&offset, job) in &by_offset {
+            index.set(offset, job, by_key, true);
+        }
+        Self {
+            by_offset,
+            index,
+            done,
+            changed: Ranges::default(),
+            by_key,
+            keys: BTreeSet::new(),
+            counter: 0,
+            newest_ms: 0,
+        }
+    }
+
+    pub(super) fn index(&self) -> &Index {
+        &self.index
+    }
+
+    pub(super) fn done(&self) -> &Ranges {
+        &self.done
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.by_offset.len()
+    }
+
+    pub(super) fn get(&self, offset: Offset) -> Option<&Job> {
+        self.by_offset.get(&offset)
+    }
+
+    pub(super) fn within(&self, offsets: Range<Offset>) -> impl DoubleEndedIterator<Item = (Offset, &Job)> {
+        self.by_offset.range(offsets.start..offsets.end.max(offsets.start)).map(|(offset, job)| (*offset, job))
+    }
+
+    pub(super) fn all(&self) -> impl DoubleEndedIterator<Item = (Offset, &Job)> {
+        self.by_offset.iter().map(|(offset, job)| (*offset, job))
+    }
+
+    /// The job of that kind which is leased next.
+    pub(super) fn first(&self, pick: Pick) -> Option<Offset> {
+        // An unread job may be the first of any key.
+        if self.by_key && !self.index.unread.is_empty() {
+            return None;
+        }
+        match pick {
+            Pick::New => self.index.new.first().copied(),
+            Pick::Redelivery => self.index.redeliveries.first().map(|(_, offset)| *offset),
+            Pick::Suspect => self.index.suspects.first().copied(),
+        }
+    }
+
+    /// The number of jobs that are leased, or that wait for nothing but a backoff or a worker.
+    pub(super) fn deliverable(&self) -> usize {
+        let Index { new, redeliveries, suspects, leases, backoffs, .. } = &self.index;
+        new.len() + redeliveries.len() + suspects.len() + leases.len() + backoffs.len()
+    }
+
+    /// The first offset from `from` on that is neither done nor a job.
+    pub(super) fn first_unknown(&self, from: Offset) -> Offset {
+        let mut offset = self.done.first_missing(from);
+        while self.by_offset.contains_key(&offset) {
+            offset = self.done.first_missing(offset.advance(1));
+        }
+        offset
+    }
+
+    /// Changes what a job's next leader need not know.
+    pub(super) fn update<T>(&mut self, offset: Offset, change: impl FnOnce(&mut Job) -> T) -> Option<T> {
+        let job = self.by_offset.get_mut(&offset)?;
+        self.index.set(offset, job, self.by_key, false);
+        let result = change(job);
+        self.index.set(offset, job, self.by_key, true);
+        Some(result)
+    }
+
+    /// Changes a job, and has that committed.
+    pub(super) fn change<T>(&mut self, offset: Offset, change: impl FnOnce(&mut Job) -> T) -> Option<T> {
+        let result = self.update(offset, change)?;
+        self.changed.insert(offset, offset.advance(1));
+        Some(result)
+    }
+
+    /// Adds a record that was just read. If it counted as done, it was delayed and is due now.
+    pub(super) fn add(&mut self, offset: Offset, record: Record, phase: Phase) {
+        if self.done.contains(offset) {
+            self.done.remove(offset);
+            self.changed.insert(offset, offset.advance(1));
+        }
+        let is_due = matches!(phase, Phase::Due { .. });
+        let job = Job::new(Some(record), phase);
+        self.index.set(offset, &job, self.by_key, true);
+        self.by_offset.insert(offset, job);
+        if is_due {
+            self.join_key(offset, None);
+        }
+    }
+
+    /// Gives an inherited job its record.
+    pub(super) fn complete(&mut self, offset: Offset, record: Record) {
+        let rank = self.update(offset, |job| {
+            job.record = Some(record);
+            if job.lease().is_some() { RANK_LEASED } else { RANK_TRIED }
+        });
+        self.join_key(offset, rank);
+    }
+
+    /// Ends the backoffs and delays that are over.
+    pub(super) fn wake(&mut self, clock: &Clock) {
+        while let Some(&(_, offset)) = self.index.backoffs.first().filter(|(until, _)| *until <= clock.now) {
+            self.make_due(offset);
+        }
+        while let Some(&(_, offset)) = self.index.not_due.first().filter(|(due_ms, _)| *due_ms <= clock.shared_ms) {
+            self.make_due(offset);
+            self.join_key(offset, None);
+        }
+    }
+
+    fn make_due(&mut self, offset: Offset) {
+        self.counter += 1;
+        let turn = self.counter;
+        self.update(offset, |job| job.phase = Phase::Due { turn });
+    }
+
+    /// Marks a job as done.
+    pub(super) fn finish(&mut self, offset: Offset) {
+        self.leave_key(offset);
+        let Some(job) = self.by_offset.remove(&offset) else { return };
+        self.index.set(offset, &job, self.by_key, false);
+        self.newest_ms = self.newest_ms.max(job.record.map_or(0, |record| record.timestamp_ms));
+        self.mark_done(offset, offset.advance(1));
+    }
+
+    /// Marks a job as done, and keeps it for one more delivery.
+    pub(super) fn duplicate(&mut self, offset: Offset) {
+        self.make_due(offset);
+        self.update(offset, |job| {
+            job.is_duplicate = true;
+            job.holder = None;
+        });
+        self.mark_done(offset, offset.advance(1));
+    }
+
+    /// Marks the unread offsets of a range as done, and returns those.
+    pub(super) fn skip(&mut self, offsets: Range<Offset>) -> Ranges {
+        let mut skipped = Ranges::default();
+        let mut start = offsets.start;
+        for end in self.within(offsets.clone()).map(|(offset, _)| offset).chain([offsets.end]) {
+            skipped.insert(start, end);
+            start = end.advance(1);
+        }
+        let skipped = skipped.without(&self.done);
+        for (start, end) in skipped.iter() {
+            self.mark_done(start, end);
+        }
+        skipped
+    }
+
+    fn mark_done(&mut self, start: Offset, end: Offset) {
+        self.done.insert(start, end);
+        self.changed.insert(start, end);
+    }
+
+    pub(super) fn has_changed(&self) -> bool {
+        self.changed.count() > 0
+    }
+
+    pub(super) fn take_changed(&mut self) -> Ranges {
+        std::mem::take(&mut self.changed)
+    }
+
+    /// The job that holds a job's key.
+    pub(super) fn first_of_key(&self, job: &Job) -> Option<Offset> {
+        self.of_key(job.record.as_ref()?.key?).next()
+    }
+
+    fn of_key(&self, key: u64) -> impl Iterator<Item = Offset> {
+        let from = self.keys.range((key, i64::MIN, Offset::ZERO)..);
+        from.take_while(move |(other, ..)| *other == key).map(|(.., offset)| *offset)
+    }
+
+    fn key_of(&self, offset: Offset) -> Option<u64> {
+        self.get(offset)?.record.as_ref()?.key.filter(|_| self.by_key)
+    }
+
+    /// Without a `rank`, the job comes last.
+    fn join_key(&mut self, offset: Offset, rank: Option<i64>) {
+        let Some(key) = self.key_of(offset) else { return };
+        self.counter += 1;
+        let rank = rank.unwrap_or(self.counter.cast_signed());
+        let former_first = self.of_key(key).next();
+        self.keys.insert((key, rank, offset));
+        self.update(offset, |job| job.rank = Some(rank));
+        let is_first = self.of_key(key).next() == Some(offset);
+        if let Some(behind) = if is_first { former_first } else { Some(offset) } {
+            self.update(behind, |job| job.is_behind_key = true);
+        }
+    }
+
+    /// Lets the next job with its key go on.
+    pub(super) fn leave_key(&mut self, offset: Offset) {
+        let Some(key) = self.key_of(offset) else { return };
+        let Some(rank) = self.update(offset, |job| job.rank.take()).flatten() else { return };
+        self.keys.remove(&(key, rank, offset));
+        let first = self.of_key(key).next();
+        if let Some(first) = first {
+            self.update(first, |job| job.is_behind_key = false);
+        }
+    }
+}

@@ -1,0 +1,218 @@
+//! Turns a partition's jobs into commits, and says how many jobs the committed state has room for. Pure.
+//!
+//! From feature level 10, a commit usually appends its changes to the last one. Below that level it rewrites a state of
+//! at most 64 KiB, which older nodes can read.
+//!
+//! Invariants: at most one snapshot is in flight. A snapshot appends only to one that is known to be committed.
+
+use busbar_delivery::{
+    delayed_ranges::DelayedRange,
+    queue_state::{JOBS_MAX, Removed, SavedJob, SavedQueue},
+    ranges::Ranges,
+    state::{STATE_BYTES_MAX, State},
+    window::Clock,
+};
+use busbar_machine::group::Committed;
+use busbar_proto::{Offset, limits::QUEUE_STATE_BYTES_MAX};
+use tokio::time::Instant;
+
+use super::jobs::Jobs;
+
+/// From this size on no job is added, so that the state has room for every outcome of those that it has.
+const GROWTH_BYTES_MAX: usize = QUEUE_STATE_BYTES_MAX / 2;
+/// The state is rewritten once a quarter of its size, and at least this much, is appended.
+const APPENDED_BYTES_MIN: usize = 4 << 10;
+/// Or once the wall clock has stepped by this much, because the saved times count by it.
+const CLOCK_STEP_MS: u64 = 500;
+/// Below level 10: the jobs whose gaps fit into the state, and the leases for which reading leaves room.
+const SMALL_STATE_JOBS_MAX: usize = 10_000;
+const SMALL_STATE_LEASES_MIN: usize = 500;
+
+/// Counts the snapshots.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Version(u64);
+
+/// The content of one commit.
+#[derive(Debug)]
+pub(crate) struct Snapshot {
+    pub(crate) committed: Committed,
+    /// The state follows that of the last snapshot.
+    pub(crate) is_appended: bool,
+    pub(crate) version: Version,
+}
+
+/// All that is saved.
+#[derive(Clone, Copy)]
+pub(super) struct Source<'a> {
+    pub(super) jobs: &'a Jobs,
+    pub(super) delayed: &'a [DelayedRange],
+    pub(super) removed: &'a Removed,
+}
+
+impl Source<'_> {
+    /// Every record below it is done.
+    pub(super) fn offset(self) -> Offset {
+        let first = self.jobs.done().first_missing(Offset::ZERO);
+        self.delayed.first().map_or(first, |range| range.start.min(first))
+    }
+
+    /// The state of these offsets.
+    fn part(self, offsets: &Ranges, clock: &Clock) -> SavedQueue {
+        let delayed = self.delayed.to_vec();
+        let removed = self.removed.clone();
+        let mut saved = SavedQueue { saved_ms: clock.unix_ms, delayed, removed, ..SavedQueue::default() };
+        for (start, end) in offsets.iter() {
+            for (from, to) in self.jobs.done().within(start.max(self.offset()), end) {
+                saved.done.insert(from, to);
+            }
+            let jobs = self.jobs.within(start..end).filter(|(_, job)| !job.is_duplicate);
+            saved.jobs.extend(jobs.map(|(offset, job)| (offset, job.save(clock))));
+        }
+        saved
+    }
+
+    fn whole(self, clock: &Clock) -> SavedQueue {
+        let mut all = Ranges::default();
+        all.insert(Offset::ZERO, Offset::new(u64::MAX));
+        let mut saved = self.part(&all, clock);
+        saved.jobs.retain(|_, job| *job != SavedJob::default());
+        saved
+    }
+
+    /// An upper bound on what a state below level 10 can't leave out, with that many more leases and gaps.
+    fn small_state_bytes(self, leases: usize, gaps: usize) -> usize {
+        let index = self.jobs.index();
+        let held = index.leases.len() + index.given_up + leases;
+        let last = self.jobs.all().next_back().map_or(Offset::ZERO, |(offset, _)| offset);
+        let span = last.max(self.jobs.done().end()).distance_from(self.offset()) + SMALL_STATE_JOBS_MAX as u64;
+        State::bytes_max(self.jobs.done().count() + held + gaps, held, span, 0)
+            + State::leases_bytes_max(held, span)
+            + State::delayed_bytes_max(self.delayed.len() + 1, span)
+    }
+}
+
+/// The last whole state, to which commits append.
+#[derive(Debug)]
+struct Base {
+    bytes: usize,
+    jobs: usize,
+    at: Instant,
+    unix_ms: i64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Saver {
+    /// The cluster is at feature level 10.
+    pub(super) allows_large_state: bool,
+    sent: Version,
+    durable: Version,
+    /// `None` if the next snapshot must be whole.
+    base: Option<Base>,
+    /// The size of the state as of the last snapshot.
+    bytes: usize,
+    /// The last snapshot may not be committed, and no other is in flight.
+    has_failed: bool,
+}
+
+impl Saver {
+    pub(super) fn new(bytes: usize) -> Self {
+        Self { bytes, ..Self::default() }
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        self.has_failed
+    }
+
+    pub(super) fn durable(&self) -> Version {
+        self.durable
+    }
+
+    /// The snapshot that has all changes so far.
+    pub(super) fn version(&self, is_dirty: bool) -> Version {
+        Version(self.sent.0 + u64::from(is_dirty))
+    }
+
+    /// How many jobs may be added.
+    pub(super) fn room(&self, source: Source<'_>) -> usize {
+        let jobs = source.jobs;
+        let room = JOBS_MAX.saturating_sub(jobs.len());
+        if self.allows_large_state {
+            return if self.bytes < GROWTH_BYTES_MAX { room } else { 0 };
+        }
+        let active = jobs.len() - jobs.index().parked;
+        let leases = SMALL_STATE_LEASES_MIN.saturating_sub(jobs.index().leases.len());
+        let free_bytes = STATE_BYTES_MAX.saturating_sub(source.small_state_bytes(leases, active / 2));
+        // A gap between finished records takes up to 8 bytes.
+        room.min(SMALL_STATE_JOBS_MAX.saturating_sub(active)).min(free_bytes / 8)
+    }
+
+    /// Whether the state has room for one more lease, of a job that `is_new` to it or not.
+    pub(super) fn has_room_for_lease(&self, source: Source<'_>, is_new: bool) -> bool {
+        let index = source.jobs.index();
+        if self.allows_large_state {
+            return !is_new || self.bytes < GROWTH_BYTES_MAX || index.tried == 0;
+        }
+        index.leases.len() + index.given_up == 0 || source.small_state_bytes(1, 0) <= STATE_BYTES_MAX
+    }
+
+    /// `changed` has the offsets that differ from the last snapshot, and `has_tables` says that the delayed or removed
+    /// ranges do.
+    pub(super) fn snapshot(
+        &mut self,
+        source: Source<'_>,
+        changed: &Ranges,
+        has_tables: bool,
+        clock: &Clock,
+    ) -> Snapshot {
+        let offset = source.offset();
+        let is_appended = self.may_append(source.jobs, clock);
+        let state = if is_appended {
+            source.part(changed, clock).encode_changes(has_tables)
+        } else {
+            self.rewrite(source, clock)
+        };
+        self.bytes = state.len() + if is_appended { self.bytes } else { 0 };
+        self.sent = self.version(true);
+        self.has_failed = false;
+        let committed = Committed { offset, state, record_time_ms: source.jobs.newest_ms };
+        Snapshot { committed, is_appended, version: self.sent }
+    }
+
+    fn may_append(&self, jobs: &Jobs, clock: &Clock) -> bool {
+        let Some(base) = &self.base else { return false };
+        let elapsed_ms = clock.now.saturating_duration_since(base.at).as_millis() as i64;
+        let has_stepped = clock.unix_ms.abs_diff(base.unix_ms.saturating_add(elapsed_ms)) >= CLOCK_STEP_MS;
+        let is_long = self.bytes - base.bytes > (base.bytes / 4).max(APPENDED_BYTES_MIN);
+        let has_shrunk = jobs.len() <= base.jobs / 2;
+        !has_stepped && !is_long && !has_shrunk
+    }
+
+    fn rewrite(&mut self, source: Source<'_>, clock: &Clock) -> bytes::Bytes {
+        let offset = source.offset();
+        let saved = source.whole(clock);
+        self.base = None;
+        if !self.allows_large_state {
+            return saved.to_state(offset).encode(offset);
+        }
+        // Released clients can read this one, for the lag or to go on as a consumer group.
+        if saved.jobs.is_empty() && saved.removed == Removed::default() {
+            let state = saved.to_state(offset).encode(offset);
+            if state.len() <= APPENDED_BYTES_MIN {
+                return state;
+            }
+        }
+        let state = saved.encode();
+        self.base = Some(Base { bytes: state.len(), jobs: source.jobs.len(), at: clock.now, unix_ms: clock.unix_ms });
+        state
+    }
+
+    pub(super) fn committed(&mut self, version: Version) {
+        self.durable = self.durable.max(version);
+    }
+
+    /// Notes that the last snapshot may be committed or not.
+    pub(super) fn failed(&mut self) {
+        self.base = None;
+        self.has_failed = true;
+    }
+}

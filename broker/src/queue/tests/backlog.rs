@@ -1,0 +1,214 @@
+//! Large backlogs, outages, retention, and what outlasts a leader.
+
+use busbar_proto::ops::{Obstacle, RecordStage};
+
+use super::*;
+use crate::queue::backlog::Counts;
+
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_secs(60);
+
+impl Fixture {
+    /// Leases until there is nothing left. The records that `fails` selects are nacked, and the others acknowledged.
+    /// Returns how many of each there were.
+    fn work(&mut self, fails: impl Fn(u64) -> bool) -> (usize, usize) {
+        let mut counts = (0, 0);
+        while let leased @ [_, ..] = &self.lease(1, 1000)[..] {
+            let (failed, done): (Vec<u64>, Vec<u64>) = leased.iter().partition(|offset| fails(**offset));
+            counts.0 += self.settle_all(1, &failed, &nack()).len();
+            counts.1 += self.settle_all(1, &done, &Action::Ack).len();
+        }
+        counts
+    }
+
+    fn counts(&mut self) -> Counts {
+        self.read();
+        self.partition.backlog.counts(&self.clock)
+    }
+}
+
+#[test]
+fn a_hundred_thousand_records_in_a_backoff_block_no_other_and_make_no_commit_larger() {
+    let mut queue = Fixture::plain(150_000);
+    queue.rules.backoff = BackoffPolicy { base: 10 * MINUTE, cap: 10 * MINUTE };
+    assert_eq!(queue.work(|offset| offset % 3 > 0), (100_000, 50_000));
+
+    queue.elect();
+    assert_eq!(queue.counts(), Counts { delayed: 100_000, ..Counts::default() });
+    queue.log.push(Logged::default());
+    assert_eq!(queue.work(|_| false), (0, 1));
+    let sent_bytes = queue.sent_bytes;
+    queue.log.push(Logged::default());
+    assert_eq!(queue.work(|_| false), (0, 1));
+    assert!(queue.sent_bytes - sent_bytes < 100);
+
+    queue.advance(10 * MINUTE);
+    assert_eq!(queue.inspect(1).attempts, 1);
+    assert_eq!(queue.work(|_| false), (0, 100_000));
+    assert_eq!((queue.committed.offset.get(), queue.committed.state[0]), (150_002, 1));
+}
+
+#[test]
+fn a_hundred_thousand_records_of_one_key_block_no_other() {
+    let mut queue = Fixture::new((0..110_000).map(|at| Some(if at % 11 > 0 { 0 } else { at + 1 })), true);
+    assert_eq!(queue.lease(7, 2), [0, 1]);
+    assert_eq!(queue.work(|_| false), (0, 9_999));
+    queue.elect();
+    queue.log.push(Logged { key: Some(u64::MAX), due_ms: None });
+    assert_eq!(queue.lease(2, 10), [110_000]);
+    assert_eq!(queue.inspect(109_999).blocking_offset, Some(1));
+    queue.settle(7, 1, &Action::Ack);
+    assert_eq!(queue.lease(2, 10), [2]);
+}
+
+#[test]
+fn below_level_10_the_state_stays_small_and_older_nodes_can_read_it() {
+    let mut queue = Fixture::new((0..30_000).map(|at| Some(if at % 2 == 0 { 0 } else { at })), true);
+    queue.has_level_10 = false;
+    queue.rules.backoff = BackoffPolicy { base: MINUTE, cap: MINUTE };
+    assert_eq!(queue.lease(7, 1), [0]);
+    let (failed, done) = queue.work(|offset| offset % 8 == 1);
+    assert!(failed + done > 5_000, "{failed} + {done}");
+    assert_eq!(queue.committed.state[0], 4);
+    assert_eq!(queue.inspect(29_999).obstacle(), Obstacle::WindowFull);
+
+    queue.has_level_10 = true;
+    queue.elect();
+    assert_eq!(queue.work(|_| false), (0, 15_000 - failed - done));
+}
+
+#[test]
+fn a_window_that_is_set_counts_backoffs_and_not_postponed_records() {
+    let mut queue = Fixture::plain(100);
+    queue.settings.window = Some(10);
+    queue.rules.backoff = BackoffPolicy { base: MINUTE, cap: MINUTE };
+    let postponed = queue.lease(1, 100);
+    queue.settle_all(1, &postponed, &nack_after(MINUTE));
+    assert_eq!((postponed.len(), queue.work(|_| true)), (10, (10, 0)));
+    queue.advance(2 * MINUTE);
+    assert_eq!(queue.lease(1, 100).len(), 10);
+}
+
+#[test]
+fn the_memory_of_the_node_bounds_the_jobs() {
+    let mut queue = Fixture::new(vec![Some(1); 5_000], true);
+    queue.partition.backlog.set_jobs_max(1_234);
+    queue.read();
+    assert_eq!(queue.partition.backlog.job_count(), 1_234);
+}
+
+#[test]
+fn an_outage_uses_up_the_deliveries_of_only_a_part_of_the_backlog() {
+    let mut queue = Fixture::plain(6_000).with_kafka_workers();
+    for _ in 0..10 {
+        queue.work(|_| true);
+        queue.advance(5 * SECOND);
+    }
+    assert_eq!(queue.store_letters().len(), 2_000);
+    queue.advance(LEASE);
+    assert_eq!(queue.work(|_| false), (0, 4_000));
+}
+
+#[test]
+fn a_backlog_of_nothing_but_bad_records_still_drains() {
+    let mut queue = Fixture::plain(3_000);
+    for _ in 0..4 {
+        queue.work(|_| true);
+        queue.advance(MINUTE);
+    }
+    assert_eq!(queue.store_letters().len(), 3_000);
+}
+
+#[test]
+fn many_redeliveries_take_turns_with_new_records() {
+    let mut queue = Fixture::plain(400);
+    let failed = queue.lease(1, 400);
+    queue.settle_all(1, &failed, &nack());
+    queue.log.push(Logged::default());
+    assert!(queue.lease(1, 40).contains(&400));
+}
+
+#[test]
+fn backoffs_and_leases_end_on_time_however_often_the_leader_changes() {
+    let mut queue = Fixture::plain(2);
+    assert_eq!(queue.lease(1, 2), [0, 1]);
+    queue.settle(1, 0, &nack_after(70 * SECOND));
+    queue.settle(1, 1, &Action::Extend { by: Some(100 * SECOND) });
+    let mut comes_after = |seconds| {
+        queue.advance(seconds * SECOND);
+        queue.elect();
+        queue.lease(2, 10)
+    };
+    assert_eq!([comes_after(60), comes_after(9), comes_after(2)], [vec![], vec![], vec![0]]);
+    assert!(!comes_after(28).contains(&1));
+    assert!(comes_after(4).contains(&1));
+}
+
+#[test]
+fn a_late_acknowledgement_applies_at_the_next_leader() {
+    let mut queue = Fixture::plain(1);
+    assert_eq!(queue.lease(1, 1), [0]);
+    queue.advance(2 * LEASE);
+    queue.read();
+    queue.commit();
+    queue.elect();
+    assert_eq!(queue.settle(1, 0, &Action::Ack), Settled::Applied);
+    assert!(queue.lease(2, 1).is_empty());
+}
+
+#[test]
+fn a_record_that_crashes_its_workers_is_found_across_elections() {
+    let mut queue = Fixture::plain(10);
+    let mut crashes = 0;
+    for worker in 1..30 {
+        let leased = queue.lease(worker, 10);
+        if leased.contains(&4) {
+            crashes += 1;
+            queue.advance(2 * LEASE);
+        } else {
+            queue.settle_all(worker, &leased, &Action::Ack);
+        }
+        queue.elect();
+    }
+    assert_eq!((crashes, queue.given_up()), (5, vec![(4, "its lease ran out".to_owned())]));
+}
+
+#[test]
+fn delayed_records_take_no_memory_and_count_as_waiting_once_they_are_due() {
+    let mut queue = Fixture::plain(10_000);
+    for (at, logged) in queue.log.iter_mut().enumerate() {
+        logged.due_ms = Some(START_MS + 1000 * (1 + at as i64 % 10));
+    }
+    assert_eq!((queue.counts().delayed, queue.partition.backlog.job_count()), (10_000, 0));
+    queue.advance(3 * SECOND);
+    assert_eq!(queue.counts().delayed, 7_000);
+    queue.commit();
+    queue.elect();
+    assert_eq!(queue.work(|offset| offset % 10 >= 3), (0, 3_000));
+}
+
+#[test]
+fn records_that_retention_removes_are_counted_and_told_from_those_that_are_done() {
+    let mut queue = Fixture::plain(2_000);
+    assert_eq!(queue.lease(1, 3), [0, 1, 2]);
+    queue.settle(1, 0, &Action::Ack);
+    queue.settle(1, 1, &nack_after(MINUTE));
+    queue.log_start = Offset::new(1_500);
+    assert_eq!(queue.settle(1, 2, &Action::Ack), Settled::Applied);
+    assert_eq!(queue.partition.backlog.totals.dropped, 1_498);
+    queue.elect();
+    let stages = [0, 1, 2, 1_499].map(|offset| queue.inspect(offset).stage());
+    assert_eq!(stages, [RecordStage::Done, RecordStage::Unread, RecordStage::Done, RecordStage::Unread]);
+    assert_eq!(queue.lease(1, 1), [1_500]);
+}
+
+#[test]
+fn letters_that_are_set_aside_hold_neither_their_key_nor_the_window() {
+    let mut queue = Fixture::new([1, 1].map(Some), true);
+    queue.settings.window = Some(1);
+    assert_eq!(queue.lease(1, 10), [0]);
+    queue.settle(1, 0, &Action::Reject { reason: "bad".into() });
+    assert!(queue.lease(1, 10).is_empty());
+    queue.partition.backlog.set_letters_aside();
+    assert_eq!((queue.lease(1, 10), queue.given_up().len()), (vec![1], 1));
+}

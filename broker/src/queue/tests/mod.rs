@@ -1,0 +1,208 @@
+//! Tests of one partition of a queue, without a node.
+
+mod backlog;
+mod leases;
+mod model;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use busbar_delivery::window::{BackoffPolicy, Clock, Expired};
+use busbar_machine::group::Committed;
+use busbar_proto::{Offset, ops::RecordInspection};
+use bytes::Bytes;
+
+use super::{
+    Action, QueuePartition, Settled, Settlement, Want, WorkerKind,
+    intake::{Chunk, Scanned},
+    job::Record,
+    request::Room,
+    settings::{DeadLetterTarget, PartitionSettings, Rules},
+    workers::Workers,
+};
+use crate::{env::clock::deadline_after, partition::reader::Isolation};
+
+const LEASE: Duration = Duration::from_secs(30);
+const START_MS: i64 = 1_000_000;
+
+#[derive(Clone, Copy, Default)]
+struct Logged {
+    key: Option<u64>,
+    due_ms: Option<i64>,
+}
+
+/// A partition's log, its leader and its last commit. A worker's number is also the id of its leases.
+struct Fixture {
+    log: Vec<Logged>,
+    log_start: Offset,
+    settings: PartitionSettings,
+    rules: Rules,
+    has_level_10: bool,
+    committed: Committed,
+    /// The bytes of all commits so far.
+    sent_bytes: usize,
+    partition: QueuePartition,
+    workers: Workers,
+    clock: Clock,
+}
+
+impl Fixture {
+    fn new(keys: impl IntoIterator<Item = Option<u64>>, by_key: bool) -> Self {
+        let settings = PartitionSettings {
+            by_key,
+            window: None,
+            isolation: Isolation::Committed,
+            expired: Expired::Drop,
+            dead_letters: Some(DeadLetterTarget { topic: "t.dlq".into(), principal: None, is_approved: false }),
+            copies_record: true,
+        };
+        let rules = Rules {
+            lease: LEASE,
+            deliveries_max: 5,
+            deliveries_policy: None,
+            backoff: BackoffPolicy { base: Duration::ZERO, cap: LEASE },
+            breaker: None,
+            retry_budget: None,
+            fault: None,
+            principal: "p".into(),
+            kind: WorkerKind::Native,
+        };
+        let committed = Committed { offset: Offset::ZERO, state: Bytes::new(), record_time_ms: 0 };
+        let clock = Clock { now: deadline_after(Duration::ZERO), unix_ms: START_MS, shared_ms: START_MS, random: 0 };
+        Self {
+            log: keys.into_iter().map(|key| Logged { key, due_ms: None }).collect(),
+            log_start: Offset::ZERO,
+            partition: QueuePartition::new(&committed, settings.clone(), Arc::new(rules.clone()), &clock),
+            settings,
+            rules,
+            has_level_10: true,
+            committed,
+            sent_bytes: 0,
+            workers: Workers::default(),
+            clock,
+        }
+    }
+
+    fn plain(records: usize) -> Self {
+        Self::new(vec![None; records], false)
+    }
+
+    fn with_kafka_workers(mut self) -> Self {
+        self.rules.kind = WorkerKind::Kafka;
+        self
+    }
+
+    /// Does what the leader's task does, until there is nothing to read.
+    fn read(&mut self) {
+        let end = Offset::new(self.log.len() as u64);
+        self.partition.backlog.configure(self.settings.clone(), self.has_level_10);
+        self.partition.follow(&Arc::new(self.rules.clone()));
+        self.partition.tick(&mut self.workers, &self.clock);
+        let backlog = &mut self.partition.backlog;
+        backlog.truncate(self.log_start);
+        while let Some(from) = backlog.next_read(end, &self.clock).filter(|from| *from < end) {
+            let offsets = from..end.min(from.advance(backlog.read_limit() as u64));
+            let records = (offsets.start.get()..offsets.end.get()).map(|at| {
+                let Logged { key, due_ms } = self.log[at as usize];
+                Scanned { offset: Offset::new(at), due_ms, record: Record { bytes: 10, key, ..Record::default() } }
+            });
+            backlog.insert(&Chunk { offsets, records: records.collect() }, &self.clock);
+        }
+    }
+
+    /// Does what the committer and the shard do.
+    fn commit(&mut self) {
+        let backlog = &mut self.partition.backlog;
+        if !backlog.is_dirty() {
+            return;
+        }
+        let snapshot = backlog.snapshot(&self.clock);
+        backlog.committed(snapshot.version);
+        self.sent_bytes += snapshot.committed.state.len();
+        let head = if snapshot.is_appended { &self.committed.state[..] } else { &[] };
+        self.committed = Committed { state: [head, &snapshot.committed.state].concat().into(), ..snapshot.committed };
+        assert!(self.committed.state.len() <= backlog.state_bytes_max());
+    }
+
+    fn elect(&mut self) {
+        let rules = Arc::new(self.rules.clone());
+        self.partition = QueuePartition::new(&self.committed, self.settings.clone(), rules, &self.clock);
+        self.workers = Workers::default();
+    }
+
+    fn advance(&mut self, time: Duration) {
+        self.clock.now += time;
+        self.clock.unix_ms += time.as_millis() as i64;
+        self.clock.shared_ms = self.clock.unix_ms;
+        self.partition.age(self.clock.now);
+    }
+
+    fn lease_as(&mut self, worker: u64, version: &str, records_max: usize) -> Vec<u64> {
+        self.read();
+        let want = Want {
+            worker,
+            kind: self.rules.kind,
+            lease_id: worker,
+            version: version.into(),
+            partitions: BTreeMap::new(),
+            metered: BTreeSet::new(),
+            records_max,
+            bytes_max: usize::MAX,
+        };
+        self.workers.note_version(&want.version, self.clock.now, self.clock.now + LEASE);
+        let room = Room { records: records_max, bytes: usize::MAX, is_empty_response: true };
+        let leases = self.partition.lease(&want, room, &mut self.workers, &self.clock);
+        self.commit();
+        leases.iter().flat_map(|leases| &leases.records).map(|record| record.offset.get()).collect()
+    }
+
+    fn lease(&mut self, worker: u64, records_max: usize) -> Vec<u64> {
+        self.lease_as(worker, "", records_max)
+    }
+
+    fn settle_all(&mut self, worker: u64, offsets: &[u64], action: &Action) -> Vec<Settled> {
+        self.read();
+        let settlement = |&at: &u64| Settlement {
+            offsets: Offset::new(at)..Offset::new(at + 1),
+            lease_id: None,
+            action: action.clone(),
+        };
+        let settlements: Vec<_> = offsets.iter().map(settlement).collect();
+        let results = self.partition.settle(&settlements, (worker, self.rules.kind), &mut self.workers, &self.clock);
+        self.commit();
+        results
+    }
+
+    fn settle(&mut self, worker: u64, offset: u64, action: &Action) -> Settled {
+        self.settle_all(worker, &[offset], action)[0]
+    }
+
+    fn given_up(&mut self) -> Vec<(u64, String)> {
+        self.read();
+        let letters = self.partition.backlog.next_letters(usize::MAX);
+        letters.iter().map(|letter| (letter.offset.get(), letter.reason.to_string())).collect()
+    }
+
+    fn store_letters(&mut self) -> BTreeSet<Offset> {
+        let offsets = self.given_up().into_iter().map(|(offset, _)| Offset::new(offset)).collect();
+        self.partition.backlog.finish_letters(&offsets);
+        self.commit();
+        offsets
+    }
+
+    fn inspect(&mut self, offset: u64) -> RecordInspection {
+        self.read();
+        super::inspect(&self.partition, Offset::new(offset), &self.clock)
+    }
+}
+
+fn nack() -> Action {
+    Action::Nack { after: None, reason: "failed".into(), counts: true }
+}
+
+fn nack_after(delay: Duration) -> Action {
+    Action::Nack { after: Some(delay), reason: "failed".into(), counts: true }
+}

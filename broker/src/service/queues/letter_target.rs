@@ -1,0 +1,205 @@
+//! Where a queue's dead letters go, and who has allowed that.
+//!
+//! The broker copies records by itself, so each copy needs one of these:
+//! - the principal that chose the topic may read the source and publish there;
+//! - it was once confirmed that it may, and it has since been deleted;
+//! - the topic is `T.dlq`, and a worker that is no Kafka client may publish there, as a group's member would;
+//! - the topic is `T.dlq`, and all who may read that may read `T`.
+//!
+//! Without the first two, dead letters go to `T.dlq` instead of the chosen topic.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use busbar_delivery::dead_letter::METADATA_BYTES;
+use busbar_machine::catalog::{
+    Access, Command, Entity, EntityChange, Growth, Operation, Topic, TopicConfig, TopicKind,
+};
+use busbar_proto::{GroupName, Reason, Refusal, TopicId, TopicName, limits};
+
+use super::{SettingChanges, leader::Leader};
+use crate::{
+    cluster::{LocalNode, placement::avoided_nodes, sharing::Sharing},
+    controller::remote::dead_letters::make_remote,
+    queue::settings::{DEAD_LETTER_APPROVAL, DeadLetterTarget, PartitionSettings, default_dead_letter_topic},
+    service::authorization::Authorizer,
+};
+
+const CREATION_WAIT: Duration = Duration::from_secs(5);
+
+/// A dead-letter topic that exists, and may be used.
+pub(super) struct Target {
+    pub(super) name: String,
+    pub(super) id: TopicId,
+    pub(super) partitions: u32,
+    pub(super) batch_bytes: usize,
+    pub(super) needs_keys: bool,
+}
+
+/// Checks that `principal` may copy the records of one topic to another. Without `source`, only the target is checked.
+pub(super) fn check_rights(
+    authorizer: &Authorizer,
+    principal: &str,
+    source: Option<&str>,
+    target: &str,
+) -> Result<(), Refusal> {
+    if source == Some(target) {
+        let message = format!("topic '{target}' can't be its own dead-letter topic");
+        return Err(Refusal::new(Reason::InvalidArgument, message));
+    }
+    let mut needed = source.map(Access::Subscribe).into_iter().chain([Access::Publish(target)]);
+    needed.try_for_each(|access| authorizer.require_principal(principal, access))
+}
+
+pub(super) fn configure(group: &GroupName, texts: SettingChanges) -> Command {
+    let entity = Entity::Group(group.as_str().to_owned());
+    Command::ConfigureEntity(EntityChange { entity, number: rand::random(), values: BTreeMap::new(), texts })
+}
+
+/// Records in the background that the principal which chose a topic may copy this partition's records there, if it may.
+/// The queue then outlasts that principal. The topics that a queue had at the time of the choice are recorded with it.
+pub(super) fn approve(leader: &Leader, settings: &PartitionSettings) {
+    let source = leader.topic.as_str();
+    let Some(DeadLetterTarget { topic, principal: Some(principal), is_approved: false }) = &settings.dead_letters
+    else {
+        return;
+    };
+    let is_allowed = || check_rights(&leader.shared.authorizer, principal, Some(source), topic).is_ok();
+    if *topic == default_dead_letter_topic(source) || !is_allowed() {
+        return;
+    }
+    let command =
+        configure(&leader.queue.name, [(format!("{DEAD_LETTER_APPROVAL}{source}"), Some(topic.clone()))].into());
+    let node = leader.shared.node.clone();
+    leader.shared.node.tasks.spawn("approve dead letters", async move {
+        if let Err(refusal) = node.catalog.submit(command).await {
+            tracing::debug!(%refusal, "the rights for a queue's dead letters are not recorded yet");
+        }
+    });
+}
+
+/// The topic that a partition's dead letters go to, and the principal whose choice that is.
+pub(super) fn choose<'a>(leader: &Leader, chosen: &'a DeadLetterTarget) -> (String, Option<&'a str>) {
+    let authorizer = &leader.shared.authorizer;
+    let source = leader.topic.as_str();
+    let default = default_dead_letter_topic(source);
+    let Some(principal) = chosen.principal.as_deref() else { return (default, None) };
+    let Err(refusal) = check_rights(authorizer, principal, Some(source), &chosen.topic) else {
+        return (chosen.topic.clone(), Some(principal));
+    };
+    if chosen.is_approved && authorizer.is_gone(principal) {
+        return (chosen.topic.clone(), Some(principal));
+    }
+    if chosen.topic != default && leader.shared.redirected_letters_log.note(leader.shared.node.clock.now()).is_some() {
+        let group = &leader.queue.name;
+        tracing::warn!(%group, %refusal, "dead letters go to '{default}', not to '{}': set their topic again", chosen.topic);
+    }
+    (default, None)
+}
+
+/// Checks that values may be copied to `name`, creates the default topic if it is missing, and returns it. `worker` is
+/// the last one that is no Kafka client.
+pub(super) async fn prepare(
+    leader: &Leader,
+    (name, chooser): (String, Option<&str>),
+    worker: Option<&str>,
+    copies_record: bool,
+) -> Result<Target, Refusal> {
+    let node = &leader.shared.node;
+    let authorizer = &leader.shared.authorizer;
+    let source = leader.topic.as_str();
+    let is_allowed =
+        chooser.is_some() || worker.is_some_and(|it| check_rights(authorizer, it, Some(source), &name).is_ok());
+    if copies_record && !is_allowed && authorizer.has_reader_of_only(&name, source) {
+        let message = format!(
+            "some who may read '{name}' may not read '{source}': change their rules, or choose the dead-letter topic \
+             with `busbar group set --dead-letter`"
+        );
+        return Err(Refusal::new(Reason::FailedPrecondition, message));
+    }
+    if find(node, &name).is_none() && name == default_dead_letter_topic(source) {
+        create(leader, &name).await?;
+    }
+    let unknown =
+        || Refusal::new(Reason::UnknownTopic, format!("the dead-letter topic '{name}' does not exist: create it"));
+    let topic = find(node, &name).ok_or_else(unknown)?;
+    let target = Target {
+        id: topic.id,
+        partitions: topic.partition_count(),
+        batch_bytes: topic.config.max_batch_bytes as usize,
+        needs_keys: topic.config.cleanup.compacts(),
+        name,
+    };
+    back_up(leader, topic, chooser).await?;
+    Ok(target)
+}
+
+fn find(node: &LocalNode, name: &str) -> Option<Topic> {
+    node.catalog
+        .read(|catalog| catalog.topics().by_name(name).filter(|topic| topic.kind == TopicKind::Records).cloned())
+}
+
+/// Creates the topic as a client would: with the layout of its origin, and without retention.
+async fn create(leader: &Leader, name: &str) -> Result<(), Refusal> {
+    let node = &leader.shared.node;
+    let failed = |reason, cause: &dyn std::fmt::Display| {
+        Refusal::new(reason, format!("the dead-letter topic '{name}' can't be created: {cause}"))
+    };
+    name.parse::<TopicName>().map_err(|error| failed(Reason::InvalidName, &error))?;
+    let origin =
+        find(node, leader.topic.as_str()).ok_or_else(|| failed(Reason::UnknownTopic, &"its origin is gone"))?;
+    let TopicConfig { replicas, durability, max_batch_bytes, .. } = origin.config;
+    let is_large = max_batch_bytes > limits::BATCH_BYTES_MAX;
+    let allowed = if is_large { limits::LARGE_BATCH_BYTES_MAX } else { limits::BATCH_BYTES_MAX };
+    let config = TopicConfig {
+        replicas,
+        durability,
+        max_batch_bytes: (max_batch_bytes + METADATA_BYTES as u32).min(allowed),
+        retention_ms: None,
+        retention_bytes: None,
+        ..TopicConfig::default()
+    };
+    let partitions = origin.partition_count();
+    let growth = Growth { partitions, ..Growth::default() };
+    let raft_groups = Sharing::default().choose(node, &config, &growth, partitions).await.raft_groups;
+    let command = Command::CreateTopic {
+        name: name.to_owned(),
+        id: TopicId::from_bytes(rand::random()),
+        partitions,
+        config,
+        unreachable: avoided_nodes(node, replicas),
+        node_replicas_max: Some(node.config.limits.replicas_max),
+        properties: Default::default(),
+        assignments: Default::default(),
+        raft_groups,
+    };
+    match node.catalog.submit(command).await {
+        Ok(_) => tracing::info!(group = %leader.queue.name, topic = name, "created a dead-letter topic"),
+        // The leader of another partition was first.
+        Err(refusal) if refusal.reason == Reason::TopicExists => {}
+        Err(refusal) => return Err(failed(refusal.reason, &refusal.message)),
+    }
+    node.catalog.wait_until(CREATION_WAIT, |catalog| catalog.topics().by_name(name).is_some()).await;
+    Ok(())
+}
+
+/// Turns remote storage on for the dead letters of a topic that has it, if `chooser` could do that itself.
+async fn back_up(leader: &Leader, target: Topic, chooser: Option<&str>) -> Result<(), Refusal> {
+    let node = &leader.shared.node;
+    let is_lacking = node.catalog.read(|catalog| {
+        let topics = catalog.topics();
+        let is_needed = topics.by_id(leader.handle.key.topic).is_some_and(|origin| origin.config.remote.is_enabled);
+        is_needed && !topics.should_be_remote(&target)
+    });
+    if !is_lacking {
+        return Ok(());
+    }
+    let access = Access::OnTopic(Operation::AlterConfigs, target.name.as_str());
+    if chooser.is_some_and(|principal| leader.shared.authorizer.require_principal(principal, access).is_ok()) {
+        return make_remote(node, target).await;
+    }
+    if leader.shared.local_letters_log.note(node.clock.now()).is_some() {
+        let topic = &target.name;
+        tracing::warn!(group = %leader.queue.name, "a restore would lack these dead letters: run `busbar topic set {topic} --remote`");
+    }
+    Ok(())
+}

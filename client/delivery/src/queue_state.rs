@@ -1,0 +1,372 @@
+//! What a queue stores for a partition beside its committed offset: version 5 of [`State`], from feature level 10.
+//!
+//! ```text
+//!  version 5:  u8 = 5 | frame+
+//!  frame:      saved_ms | done | jobs | has_tables(1) [ delayed | removed | inexact_end ]
+//!  done, removed: count, (gap, length)*
+//!  jobs:       count, (gap, flags, attempts, losses, age of the first delivery + 1 or 0, holder?, stage)*
+//!  stage:      due: nothing | backoff: wait_ms | leased: wait_ms, deliveries_max | given up: length, reason
+//! ```
+//! The first frame has the whole state. Each further one has what a commit has changed, so a commit costs no more with
+//! 100,000 records in a backoff than with ten. Numbers are LEB128, gaps count from offset 0 or from the end of the
+//! previous item, and times count from `saved_ms`.
+//!
+//! Invariants: decoding never panics and never allocates by a declared length. No offset is both done and a job.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use busbar_proto::{Offset, varint::put_unsigned};
+use bytes::Bytes;
+
+use crate::{
+    dead_letter::REASON_BYTES_MAX,
+    delayed_ranges::DelayedRange,
+    ranges::Ranges,
+    state::{
+        DeliveryHistory, LeaseRun, STATE_BYTES_MAX, State, StateError, WAIT_MAX, checked_advance, get, get_delayed,
+        get_id, put_delayed,
+    },
+};
+
+pub(crate) const VERSION: u8 = 5;
+/// The most records of a partition that a queue has read and not finished, apart from delayed ones.
+pub const JOBS_MAX: usize = 250_000;
+/// The reasons of one frame share this much.
+const REASONS_BYTES_MAX: usize = 64 << 10;
+const REMOVED_RANGES_MAX: usize = 256;
+
+const STAGE_MASK: u64 = 0b11;
+const IS_SUSPECT: u64 = 1 << 2;
+const HAS_HOLDER: u64 = 1 << 3;
+/// A backoff is a postponement, or a lease is the worker's only one.
+const IS_SPECIAL: u64 = 1 << 4;
+
+/// What a record waits for. Times are milliseconds since the Unix epoch.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum SavedStage {
+    /// A worker.
+    #[default]
+    Due,
+    Backoff {
+        until_ms: i64,
+        is_postponed: bool,
+    },
+    Leased {
+        until_ms: i64,
+        is_alone: bool,
+        /// The limit under the worker's policies, which a leader without workers can't know. 0 if it was not saved.
+        deliveries_max: u32,
+    },
+    /// Its dead letter.
+    GivenUp {
+        reason: Arc<str>,
+    },
+}
+
+/// A record that is not done. The default has no history, and stands for any such record that a state does not list.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SavedJob {
+    /// The deliveries that count towards the limit, with a running one.
+    pub attempts: u32,
+    /// The deliveries that ended without their worker's word.
+    pub losses: u8,
+    pub is_suspect: bool,
+    /// When it was first delivered; 0 if that is not known.
+    pub first_ms: i64,
+    /// The id of its last lease, if that may still be settled.
+    pub holder: Option<u64>,
+    pub stage: SavedStage,
+}
+
+/// The records that retention has removed before the queue finished them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Removed {
+    pub exact: Ranges,
+    /// There are more below this offset.
+    pub inexact_end: Offset,
+}
+
+impl Removed {
+    pub fn insert(&mut self, start: Offset, end: Offset) {
+        self.exact.insert(start, end);
+        if self.exact.count() > REMOVED_RANGES_MAX {
+            let oldest = self.exact.iter().map(|(start, _)| start).next().unwrap_or_default();
+            self.inexact_end = self.inexact_end.max(self.exact.absorb(oldest));
+        }
+    }
+}
+
+/// A partition's state in a queue, or the part of it that has changed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SavedQueue {
+    /// The leader's time, in milliseconds since the Unix epoch.
+    pub saved_ms: i64,
+    /// With the records that wait in `delayed`.
+    pub done: Ranges,
+    pub jobs: BTreeMap<Offset, SavedJob>,
+    pub delayed: Vec<DelayedRange>,
+    pub removed: Removed,
+}
+
+impl SavedQueue {
+    pub fn is_version_5(bytes: &[u8]) -> bool {
+        bytes.first() == Some(&VERSION)
+    }
+
+    /// The whole state, in version 5.
+    pub fn encode(&self) -> Bytes {
+        let mut out = vec![VERSION];
+        self.put_frame(&mut out, true);
+        out.into()
+    }
+
+    /// A frame to append. Without `has_tables`, `delayed` and `removed` stay as they are.
+    pub fn encode_changes(&self, has_tables: bool) -> Bytes {
+        let mut out = Vec::new();
+        self.put_frame(&mut out, has_tables);
+        out.into()
+    }
+
+    /// Decodes a state of any version. Those below 5 have no time, so their waits count from `assumed_ms`.
+    pub fn decode(offset: Offset, bytes: &[u8], assumed_ms: i64) -> Result<Self, StateError> {
+        let Some((&VERSION, mut frames)) = bytes.split_first() else {
+            return Ok(Self::from_state(State::decode(offset, bytes)?, assumed_ms));
+        };
+        let mut saved = Self::default();
+        saved.apply_frame(&mut frames)?;
+        while !frames.is_empty() {
+            saved.apply_frame(&mut frames)?;
+        }
+        saved.retain(offset, Offset::new(u64::MAX));
+        Ok(saved)
+    }
+
+    /// Forgets all about the offsets outside `start..end`, except that retention removed them.
+    pub fn retain(&mut self, start: Offset, end: Offset) {
+        // It is not known which records of a cut range still wait, so all are read again.
+        let mut unknown = Ranges::default();
+        for cut in self.delayed.extract_if(.., |range| range.start < start || range.end > end) {
+            unknown.insert(cut.start, cut.end);
+        }
+        unknown.insert(Offset::ZERO, start);
+        unknown.insert(end, Offset::new(u64::MAX));
+        self.done = self.done.without(&unknown);
+        self.jobs.retain(|offset, _| (start..end).contains(offset));
+    }
+
+    fn put_frame(&self, out: &mut Vec<u8>, has_tables: bool) {
+        let saved_ms = self.saved_ms.max(0);
+        put_unsigned(out, saved_ms as u64);
+        put_ranges(out, &self.done);
+        put_unsigned(out, self.jobs.len() as u64);
+        let given_up = self.jobs.values().filter(|job| matches!(job.stage, SavedStage::GivenUp { .. })).count();
+        let reason_bytes = (REASONS_BYTES_MAX / given_up.max(1)).min(REASON_BYTES_MAX);
+        let mut at = Offset::ZERO;
+        for (&offset, job) in &self.jobs {
+            put_unsigned(out, offset.distance_from(at));
+            put_job(out, job, saved_ms, reason_bytes);
+            at = offset;
+        }
+        out.push(has_tables.into());
+        if has_tables {
+            put_delayed(out, Offset::ZERO, &self.delayed);
+            put_ranges(out, &self.removed.exact);
+            put_unsigned(out, self.removed.inexact_end.get());
+        }
+    }
+
+    fn apply_frame(&mut self, from: &mut &[u8]) -> Result<(), StateError> {
+        self.saved_ms = get_as(from)?;
+        for (start, end) in get_ranges(from)?.iter() {
+            self.done.insert(start, end);
+            while let Some((&offset, _)) = self.jobs.range(start..end).next() {
+                self.jobs.remove(&offset);
+            }
+        }
+        let mut offset = Offset::ZERO;
+        for _ in 0..get(from)? {
+            offset = checked_advance(offset, get(from)?)?;
+            let job = get_job(from, self.saved_ms)?;
+            // A delayed record counts as done until it is due.
+            self.done.remove(offset);
+            if job == SavedJob::default() {
+                self.jobs.remove(&offset);
+            } else {
+                self.jobs.insert(offset, job);
+            }
+        }
+        if get(from)? != 0 {
+            self.delayed = get_delayed(from, Offset::ZERO)?;
+            self.removed.exact = get_ranges(from)?;
+            self.removed.inexact_end = checked_advance(Offset::ZERO, get(from)?)?;
+        }
+        Ok(())
+    }
+
+    fn from_state(state: State, saved_ms: i64) -> Self {
+        let State { done, history, runs, delayed, leases, given_up, .. } = state;
+        let until_ms = |wait: Duration| saved_ms.saturating_add(wait.as_millis() as i64);
+        let mut jobs = BTreeMap::new();
+        for (start, DeliveryHistory { deliveries, first_ms, wait, .. }) in history {
+            let run_end = runs.get(&start).copied();
+            let stage = SavedStage::Backoff { until_ms: until_ms(wait), is_postponed: run_end.is_some() };
+            let job = SavedJob { attempts: deliveries, first_ms, stage, ..SavedJob::default() };
+            // A run may be longer than memory allows. The rest of it is then delivered early.
+            let room = JOBS_MAX.saturating_sub(jobs.len());
+            let offsets = done.missing(start, run_end.unwrap_or(start.advance(1))).take(room);
+            jobs.extend(offsets.map(|offset| (offset, job.clone())));
+        }
+        let leased = leases.iter().flat_map(|run| done.missing(run.start, run.end).map(move |offset| (offset, run)));
+        for (offset, run) in leased.take(JOBS_MAX) {
+            let job: &mut SavedJob = jobs.entry(offset).or_default();
+            job.attempts = job.attempts.saturating_add(1);
+            job.holder = Some(run.holder);
+            job.stage = SavedStage::Leased { until_ms: until_ms(run.wait), is_alone: false, deliveries_max: 0 };
+        }
+        for (offset, reason) in given_up.into_iter().filter(|(offset, _)| !done.contains(*offset)) {
+            jobs.entry(offset).or_default().stage = SavedStage::GivenUp { reason };
+        }
+        Self { saved_ms, done, jobs, delayed, removed: Removed::default() }
+    }
+
+    /// What a version below 5 can say about it. If that is too large, the histories of the waiting records are left
+    /// out, so that those are delivered earlier and more often.
+    pub fn to_state(&self, offset: Offset) -> State {
+        let mut state = State { done: self.done.clone(), delayed: self.delayed.clone(), ..State::fresh(offset) };
+        let last = self.jobs.keys().next_back();
+        state.delivered_up_to = last.map_or(offset, |last| last.advance(1));
+        let mut waiting = Vec::new();
+        for (&at, job) in &self.jobs {
+            let mut history =
+                DeliveryHistory { deliveries: job.attempts, first_ms: job.first_ms, ..DeliveryHistory::NONE };
+            match &job.stage {
+                SavedStage::Due => waiting.push((at, history)),
+                SavedStage::Backoff { until_ms, .. } => {
+                    history.wait = wait(self.saved_ms, *until_ms);
+                    waiting.push((at, history));
+                }
+                SavedStage::Leased { until_ms, .. } => {
+                    // The reader counts the running delivery.
+                    history.deliveries = job.attempts.saturating_sub(1);
+                    state.history.extend((history.deliveries > 0).then_some((at, history)));
+                    add_lease(&mut state.leases, at, job.holder.unwrap_or_default(), wait(self.saved_ms, *until_ms));
+                }
+                SavedStage::GivenUp { reason } => {
+                    state.history.insert(at, history);
+                    state.given_up.push((at, reason.clone()));
+                }
+            }
+        }
+        let mut whole = state.clone();
+        add_runs(&mut whole, waiting);
+        if whole.encode(offset).len() <= STATE_BYTES_MAX { whole } else { state }
+    }
+}
+
+fn add_lease(leases: &mut Vec<LeaseRun>, start: Offset, holder: u64, wait: Duration) {
+    let end = start.advance(1);
+    match leases.last_mut() {
+        Some(run) if run.end == start && run.holder == holder && run.wait == wait => run.end = end,
+        _ => leases.push(LeaseRun { start, end, holder, wait }),
+    }
+}
+
+/// Adds the histories of waiting records. Neighbours share one if that makes none late by more than a second, or by more
+/// than a 32nd of its wait.
+fn add_runs(state: &mut State, waiting: Vec<(Offset, DeliveryHistory)>) {
+    let mut waiting = waiting.into_iter().peekable();
+    while let Some((start, mut run)) = waiting.next() {
+        let mut end = start.advance(1);
+        let mut shortest = run.wait;
+        while let Some((offset, next)) = waiting.next_if(|(offset, next)| {
+            let earliest = shortest.min(next.wait);
+            let lateness = run.wait.max(next.wait) - earliest;
+            let is_alike = next.deliveries == run.deliveries && lateness <= (earliest / 32).max(Duration::from_secs(1));
+            is_alike && state.done.first_missing(end) == *offset
+        }) {
+            end = offset.advance(1);
+            shortest = shortest.min(next.wait);
+            run.wait = run.wait.max(next.wait);
+        }
+        state.history.insert(start, run);
+        if end > start.advance(1) {
+            state.runs.insert(start, end);
+        }
+    }
+}
+
+/// The time from one moment to another, or zero.
+pub fn wait(from_ms: i64, until_ms: i64) -> Duration {
+    Duration::from_millis(until_ms.saturating_sub(from_ms).try_into().unwrap_or(0)).min(WAIT_MAX)
+}
+
+fn put_job(out: &mut Vec<u8>, job: &SavedJob, saved_ms: i64, reason_bytes: usize) {
+    let flag = |flag: u64, is_set: bool| if is_set { flag } else { 0 };
+    let stage = match job.stage {
+        SavedStage::Due => 0,
+        SavedStage::Backoff { is_postponed, .. } => 1 | flag(IS_SPECIAL, is_postponed),
+        SavedStage::Leased { is_alone, .. } => 2 | flag(IS_SPECIAL, is_alone),
+        SavedStage::GivenUp { .. } => 3,
+    };
+    put_unsigned(out, stage | flag(IS_SUSPECT, job.is_suspect) | flag(HAS_HOLDER, job.holder.is_some()));
+    put_unsigned(out, job.attempts.into());
+    put_unsigned(out, job.losses.into());
+    put_unsigned(out, if job.first_ms > 0 { (saved_ms - job.first_ms).max(0) as u64 + 1 } else { 0 });
+    if let Some(holder) = job.holder {
+        out.extend_from_slice(&holder.to_le_bytes());
+    }
+    match &job.stage {
+        SavedStage::Due => {}
+        SavedStage::Backoff { until_ms, .. } => put_unsigned(out, wait(saved_ms, *until_ms).as_millis() as u64),
+        SavedStage::Leased { until_ms, deliveries_max, .. } => {
+            put_unsigned(out, wait(saved_ms, *until_ms).as_millis() as u64);
+            put_unsigned(out, (*deliveries_max).into());
+        }
+        SavedStage::GivenUp { reason } => {
+            let reason = &reason[..reason.floor_char_boundary(reason_bytes)];
+            put_unsigned(out, reason.len() as u64);
+            out.extend_from_slice(reason.as_bytes());
+        }
+    }
+}
+
+fn get_job(from: &mut &[u8], saved_ms: i64) -> Result<SavedJob, StateError> {
+    let flags = get(from)?;
+    let attempts = get_as(from)?;
+    let losses = get_as(from)?;
+    let first_ms = match get_as::<i64>(from)? {
+        0 => 0,
+        age_ms => (saved_ms - (age_ms - 1)).max(0),
+    };
+    let holder = if flags & HAS_HOLDER == 0 { None } else { Some(get_id(from)?) };
+    let is_special = flags & IS_SPECIAL != 0;
+    let stage = match flags & STAGE_MASK {
+        0 => SavedStage::Due,
+        1 => SavedStage::Backoff { until_ms: saved_ms.saturating_add(get_as(from)?), is_postponed: is_special },
+        2 => {
+            let until_ms = saved_ms.saturating_add(get_as(from)?);
+            SavedStage::Leased { until_ms, is_alone: is_special, deliveries_max: get_as(from)? }
+        }
+        _ => {
+            let bytes: usize = get_as(from)?;
+            let reason = from.split_off(..bytes).ok_or(StateError::Length)?;
+            SavedStage::GivenUp { reason: String::from_utf8_lossy(reason).into() }
+        }
+    };
+    Ok(SavedJob { attempts, losses, is_suspect: flags & IS_SUSPECT != 0, first_ms, holder, stage })
+}
+
+fn put_ranges(out: &mut Vec<u8>, ranges: &Ranges) {
+    crate::state::put_ranges(out, Offset::ZERO, ranges);
+}
+
+fn get_ranges(from: &mut &[u8]) -> Result<Ranges, StateError> {
+    crate::state::get_ranges(from, Offset::ZERO)
+}
+
+fn get_as<T: TryFrom<u64>>(from: &mut &[u8]) -> Result<T, StateError> {
+    T::try_from(get(from)?).map_err(|_| StateError::Range)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,90 @@
+//! The stored bytes of a queue's state, and what the older versions keep of it.
+
+use proptest::prelude::*;
+
+use super::*;
+
+const NOW_MS: i64 = 1_000_000;
+
+fn job(attempts: u32, stage: SavedStage) -> SavedJob {
+    SavedJob { attempts, first_ms: NOW_MS - 5, stage, ..SavedJob::default() }
+}
+
+fn example() -> SavedQueue {
+    let at = Offset::new;
+    let leased = SavedStage::Leased { until_ms: NOW_MS + 30, is_alone: true, deliveries_max: 5 };
+    let mut saved = SavedQueue { saved_ms: NOW_MS, ..SavedQueue::default() };
+    saved.done.insert(at(14), at(20));
+    saved.jobs.extend([
+        (at(10), job(1, SavedStage::Due)),
+        (at(11), job(2, SavedStage::Backoff { until_ms: NOW_MS + 70_000, is_postponed: true })),
+        (at(12), SavedJob { losses: 2, is_suspect: true, holder: Some(7), ..job(3, leased) }),
+        (at(13), job(5, SavedStage::GivenUp { reason: "bad".into() })),
+    ]);
+    saved.delayed = vec![DelayedRange { start: at(15), end: at(17), released_before_ms: 1, due_ms: 9, waiting: 2 }];
+    saved.removed.insert(at(3), at(5));
+    saved
+}
+
+#[test]
+fn the_stored_bytes_stay_the_same() {
+    let mut changes = SavedQueue { saved_ms: NOW_MS + 1, ..SavedQueue::default() };
+    changes.done.insert(Offset::new(10), Offset::new(12));
+    changes.jobs.insert(Offset::new(15), SavedJob::default());
+    let bytes = [example().encode(), changes.encode_changes(false)].concat();
+    let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    let whole = "05c0843d010e06040a000100060111020006f0a204011e03020607000000000000001e050103050006036261640101\
+                 0f0201080201030200";
+    assert_eq!(hex, format!("{whole}c1843d010a02010f0000000000"));
+
+    let decoded = SavedQueue::decode(Offset::new(12), &bytes, 0).unwrap();
+    let mut wanted = SavedQueue { saved_ms: NOW_MS + 1, ..example() };
+    wanted.jobs.retain(|offset, _| offset.get() >= 12);
+    wanted.done.remove(Offset::new(15));
+    assert_eq!(decoded, wanted);
+}
+
+#[test]
+fn version_4_keeps_attempts_waits_leases_and_reasons() {
+    let offset = Offset::new(10);
+    let bytes = example().to_state(offset).encode(offset);
+    assert_eq!(bytes[0], 4);
+    let decoded = SavedQueue::decode(offset, &bytes, NOW_MS).unwrap();
+    let jobs: Vec<_> = decoded.jobs.into_values().map(|job| (job.attempts, job.holder, job.stage)).collect();
+    let wanted = [
+        (1, None, SavedStage::Backoff { until_ms: NOW_MS, is_postponed: false }),
+        (2, None, SavedStage::Backoff { until_ms: NOW_MS + 70_000, is_postponed: false }),
+        (3, Some(7), SavedStage::Leased { until_ms: NOW_MS + 30, is_alone: false, deliveries_max: 0 }),
+        (5, None, SavedStage::GivenUp { reason: "bad".into() }),
+    ];
+    assert_eq!(jobs, wanted);
+    assert_eq!(State::decode(offset, &example().encode()), State::decode(offset, &bytes));
+}
+
+#[test]
+fn version_4_joins_like_records_and_drops_histories_before_it_overflows() {
+    let waiting = |attempts: fn(u64) -> u32| {
+        let stage = |at: u64| SavedStage::Backoff { until_ms: NOW_MS + 600_000 + at as i64, is_postponed: true };
+        let jobs = (0..100_000).map(|at| (Offset::new(at), job(attempts(at), stage(at)))).collect();
+        SavedQueue { saved_ms: NOW_MS, jobs, ..SavedQueue::default() }.to_state(Offset::ZERO)
+    };
+    let alike = waiting(|_| 1);
+    assert!(alike.runs.len() < 10);
+    assert_eq!(SavedQueue::decode(Offset::ZERO, &alike.encode(Offset::ZERO), NOW_MS).unwrap().jobs.len(), 100_000);
+    assert!(waiting(|at| at as u32 % 2).history.is_empty());
+}
+
+proptest! {
+    #![proptest_config(crate::test_support::cases(512))]
+
+    #[test]
+    fn damaged_bytes_never_panic(at in 1_usize..56, byte: u8, length in 1_usize..80) {
+        let mut bytes = example().encode().to_vec();
+        bytes[at] = byte;
+        bytes.truncate(length);
+        if let Ok(saved) = SavedQueue::decode(Offset::new(10), &bytes, 0) {
+            prop_assert!(saved.jobs.keys().all(|offset| !saved.done.contains(*offset)));
+            prop_assert!(State::decode(Offset::new(10), &bytes).is_ok());
+        }
+    }
+}

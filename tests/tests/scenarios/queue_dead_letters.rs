@@ -1,0 +1,97 @@
+//! Who may choose what a queue's dead letters copy, and that each dead letter can be stored and replayed.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use busbar_client::{
+    Cleanup, Client, ErrorCode, LeasedRecord, Permission, PullOptions, Record, Settle, StartAt, TopicOptions,
+};
+use busbar_tests::{cli::Busbar, process::ProcessCluster, secure::create_user, wait::{eventually, within}};
+
+const LIMIT: Duration = Duration::from_secs(30);
+const TOPIC: &str = "errors.deadletterqueue.topic.name";
+const COPY: &str = "errors.deadletterqueue.copy.record.enable";
+
+async fn user(cluster: &ProcessCluster, name: &str, rights: &[Permission]) -> anyhow::Result<Client> {
+    let token = create_user(&cluster.client().await?, name, rights).await?;
+    cluster.certificates()?.token(&token).connect(&cluster.servers()).await
+}
+
+async fn pull(worker: &Client, topic: &str) -> anyhow::Result<LeasedRecord> {
+    let queue = worker.queue("q");
+    eventually(LIMIT, "a job", || async { queue.pull(&[topic], PullOptions::default()).await?.pop().context("none") })
+        .await
+}
+
+async fn reject(worker: &Client, topic: &str) -> anyhow::Result<()> {
+    let receipt = pull(worker, topic).await?.receipt;
+    worker.queue("q").settle(vec![(receipt, Settle::Reject { reason: "bad".into() })]).await.remove(0)?;
+    Ok(())
+}
+
+async fn first_value(client: &Client, topic: &str) -> anyhow::Result<Vec<u8>> {
+    let open = || async { Ok(client.consumer(topic).from(StartAt::Earliest).build().await?) };
+    let mut consumer = eventually(LIMIT, "the topic exists", open).await?;
+    within(LIMIT, "a dead letter", async { Ok(consumer.next().await?.context("closed")?.value().to_vec()) }).await
+}
+
+fn one_replica() -> TopicOptions {
+    TopicOptions { replicas: 1, ..TopicOptions::default() }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_choice_needs_the_rights_to_copy_and_outlasts_its_user() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_secure(1, &[]).await?;
+    let admin = cluster.client().await?;
+    for topic in ["pay", "hr", "alerts"] {
+        admin.admin().create_topic(topic, one_replica()).await?;
+    }
+    for topic in ["pay", "hr"] {
+        admin.producer(topic).build().await?.send(Record::new(topic)).await?.await?;
+    }
+    let read = |topic: &str| Permission::Subscribe(topic.into());
+    let group = Permission::Group("q".into());
+    let publish = Permission::Publish("alerts".into());
+    let worker = user(&cluster, "worker", &[read("pay"), read("hr"), group.clone()]).await?;
+    let owner = user(&cluster, "owner", &[read("pay"), publish.clone(), group.clone()]).await?;
+    let oncall = user(&cluster, "oncall", &[read("alerts"), publish, group]).await?;
+    let set = |name: &str, value: Option<&str>| (name.to_owned(), value.map(str::to_owned));
+    eventually(LIMIT, "the queue starts", || async { Ok(owner.queue("q").start(&["pay"], StartAt::Earliest).await?) })
+        .await?;
+    owner.queue("q").configure(vec![set(TOPIC, Some("alerts")), set(COPY, Some("false"))]).await?;
+
+    for widening in [set(COPY, Some("true")), set(COPY, None), set("busbar.dead.letter.expired", Some("true"))] {
+        let refused = oncall.queue("q").configure(vec![widening]).await.err();
+        assert_eq!(refused.and_then(|error| error.error_code()), Some(ErrorCode::PermissionDenied));
+    }
+    owner.queue("q").configure(vec![set(COPY, None)]).await?;
+    let busbar = Busbar::new(cluster.servers()).with(cluster.certificates()?.admin());
+    busbar.text(&["user", "delete", "owner"]).await?;
+    reject(&worker, "pay").await?;
+    assert_eq!(first_value(&admin, "alerts").await?, b"pay");
+
+    // The owner never had the right to this topic.
+    reject(&worker, "hr").await?;
+    assert_eq!(first_value(&admin, "hr.dlq").await?, b"hr");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_keyless_job_that_fits_only_compressed_reaches_a_compacted_topic_and_is_replayed() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, &[]).await?;
+    let client = cluster.client().await?;
+    let small = TopicOptions { max_batch_bytes: Some(100_000), ..one_replica() };
+    client.admin().create_topic("t", one_replica()).await?;
+    client.admin().create_topic("t.dlq", TopicOptions { cleanup: Cleanup::Compact, ..small }).await?;
+    let value = vec![b'x'; 500_000];
+    client.producer("t").build().await?.send(Record::new(value.clone())).await?.await?;
+    reject(&client, "t").await?;
+    ensure!(first_value(&client, "t.dlq").await? == value);
+
+    let busbar = Busbar::new(cluster.servers());
+    client.admin().create_topic("small", small).await?;
+    busbar.text(&["dlq", "replay", "t.dlq", "--to", "small"]).await?;
+    let replayed = pull(&client, "small").await?.record;
+    ensure!(replayed.key().is_none() && *replayed.value() == value);
+    cluster.finish().await
+}
