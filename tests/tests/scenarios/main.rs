@@ -40,6 +40,7 @@ mod hibernation;
 mod hostile;
 mod http;
 mod http_admin;
+mod in_memory_broker;
 mod independent_clients;
 mod jwt;
 mod kafka_access;
