@@ -13,7 +13,7 @@ PYTHON_SOURCES := $(PYTHON_SERVICES) tests/python tests/kafka tests/chaos/queues
 GO_SOURCES := benches/compare/kload
 # vet compiles the dependencies first. It does so without optimisation.
 GO_VET := CGO_ENABLED=0 go vet -C $(GO_SOURCES) -gcflags='all=-N -l -dwarf=false'
-SHELL_SOURCES := .ci/deps .ci/deps-test .ci/postgres .ci/rocksdb docker/image.sh tests/released/compat.sh
+SHELL_SOURCES := .ci/cross .ci/deps .ci/deps-test .ci/postgres .ci/rocksdb docker/image.sh tests/released/compat.sh
 LINTERS := python node go shellcheck actionlint
 KAFKA := busbar-python -B tests/kafka
 # A build selects all programs, and `--bin` picks one. Another selection would compile again, with other features.
@@ -30,7 +30,7 @@ NEXTEST = $(CARGO) nextest run --locked -E "not ($$(.ci/deps missing-filter))"
 
 .DEFAULT_GOAL := help
 .PHONY: help deps tools busbar build programs demo shop unit check test lint doc doc-all test-build test-run fix compat
-.PHONY: dist installcheck deny
+.PHONY: cross dist installcheck deny
 .PHONY: kafka-conformance kafka-chaos kafka-bench queue-chaos queue-bench kubernetes bench soak fuzz image screenshot clean
 
 help: ## list the targets
@@ -128,6 +128,10 @@ fix: ## format and apply clippy's suggestions
 compat: programs ## against each release: public API, old and new clients and brokers, a rolling upgrade (RELEASE: only this version)
 	@.ci/deps compat
 	@$(ENV); tests/released/compat.sh $(RELEASE)
+
+cross: ## type-check the client for macOS and Windows, and the command for macOS
+	@.ci/deps cross
+	@.ci/cross
 
 # What ships must not depend on a RocksDB that happens to be installed here.
 dist image: export ROCKSDB_STATIC = 1
