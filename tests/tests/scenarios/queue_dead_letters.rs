@@ -6,7 +6,12 @@ use anyhow::{Context as _, ensure};
 use busbar_client::{
     Cleanup, Client, ErrorCode, LeasedRecord, Permission, PullOptions, Record, Settle, StartAt, TopicOptions,
 };
-use busbar_tests::{cli::Busbar, process::ProcessCluster, secure::create_user, wait::{eventually, within}};
+use busbar_tests::{
+    cli::Busbar,
+    process::ProcessCluster,
+    secure::create_user,
+    wait::{eventually, within},
+};
 
 const LIMIT: Duration = Duration::from_secs(30);
 const TOPIC: &str = "errors.deadletterqueue.topic.name";

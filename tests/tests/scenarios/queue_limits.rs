@@ -4,7 +4,11 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use busbar_client::{Client, PullOptions, Queue, Record, Settle, TopicOptions};
-use busbar_tests::{cli::Busbar, process::ProcessCluster, wait::{eventually, within}};
+use busbar_tests::{
+    cli::Busbar,
+    process::ProcessCluster,
+    wait::{eventually, within},
+};
 use futures::future::try_join_all;
 
 use crate::released::{LIMIT, start_single_node_with, unpack};

@@ -4,10 +4,14 @@ use std::time::Duration;
 
 use busbar_broker::service::{
     Broker,
-    groups::JoinGroup,
+    groups::handler::JoinGroup,
     queues::{Action, Exchange, Leased, Settled, Settlement, Worker, WorkerKind, settings},
 };
-use busbar_machine::{catalog::{AclCommand, Command, Effect, FeatureLevel, KafkaAcl, Operation, PatternType, ResourceType, TopicConfig}, group::{PartitionKey, queue::PartitionStatus}, transaction::Outcome};
+use busbar_machine::{
+    catalog::{AclCommand, Command, Effect, FeatureLevel, KafkaAcl, Operation, PatternType, ResourceType, TopicConfig},
+    group::{PartitionKey, queue::PartitionStatus},
+    transaction::Outcome,
+};
 use busbar_proto::{GroupName, Offset, PartitionId, Reason, Refusal, TopicId, batch};
 
 use super::{CONTEXT, TIMEOUT, TOPIC, TestCluster, create, transactions::Writer};
