@@ -79,7 +79,7 @@ impl Node {
         let listeners = wiring::listen(&config, &*net, &*clock)?;
         let engine = wiring::open_log(&config, &*disk, &dir, segments_max)?;
         let (failed, fatal) = wiring::watch_fatal(&engine);
-        let rpc = Arc::new(RpcClient::new(routes.clone()));
+        let rpc = Arc::new(RpcClient::new(routes.clone()).with_reply_timeout(wiring::reply_timeout(&config)));
         wiring::watch_security(&config, &tls, &tasks);
         let port = (&listeners.advertised, listeners.peers);
         let (membership, port) = join::find_membership(&config, &dir, port, &rpc, (&tls, &clock, &tasks)).await?;

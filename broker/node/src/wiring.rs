@@ -138,6 +138,11 @@ pub(super) fn peer_network(net: &Arc<dyn Net>, tls: &Arc<Tls>) -> (Arc<Routes>, 
     (Arc::new(routes), Relay::new(net.clone(), tunnels))
 }
 
+/// How long a request between nodes may take.
+pub(super) fn reply_timeout(config: &Config) -> Duration {
+    Duration::from_millis(config.raft.election_max_ms.get() * REPLY_DEADLINE_ELECTIONS)
+}
+
 /// Creates the set of links, and starts the task that chooses their routes.
 pub(super) fn start_links(
     config: &Config,
@@ -146,8 +151,7 @@ pub(super) fn start_links(
     routes: &Arc<Routes>,
     tasks: &Tasks,
 ) -> Arc<Links> {
-    let reply_deadline = Duration::from_millis(config.raft.election_max_ms.get() * REPLY_DEADLINE_ELECTIONS);
-    let links = Links::new(identity.clone(), addresses.clone(), routes.clone(), tasks.child(), reply_deadline);
+    let links = Links::new(identity.clone(), addresses.clone(), routes.clone(), tasks.child(), reply_timeout(config));
     let links = Arc::new(links.with_window(config.budgets().peer_window));
     tasks.spawn("peer routes", route_peers(routes.clone(), links.clone(), tasks.clone()));
     links

@@ -19,6 +19,7 @@
 //! | `shards` | the route to the leader of a group's shard |
 //! | `shard_topics` | the topic changes that a consumer group shard must apply |
 //! | `uploads` | how far all partitions with remote storage reach, and how far the bucket has them |
+//! | `voters` | which nodes should vote on the catalog |
 
 mod catalog;
 pub mod in_sync;
@@ -37,6 +38,7 @@ pub(crate) mod shard_topics;
 pub(crate) mod shards;
 pub(crate) mod sharing;
 pub(crate) mod uploads;
+pub(crate) mod voters;
 
 pub(crate) use catalog::COMMAND_BYTES_MAX;
 pub use catalog::ReplicatedCatalog;

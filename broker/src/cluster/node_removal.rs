@@ -1,11 +1,11 @@
 //! The two steps that take a node out of the cluster, for an operator and for the node that replaces it.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use busbar_machine::catalog::{Command, Outcome};
 use busbar_proto::{NodeId, Reason, Refusal};
 
-use super::{LocalNode, placement::wait_for_racks};
+use super::{LocalNode, placement::wait_for_racks, voters::voter_count};
 
 /// How long a removal waits for the node to leave the catalog's voters.
 const CATALOG_LEAVE_WAIT: Duration = Duration::from_secs(10);
@@ -13,7 +13,10 @@ const CATALOG_LEAVE_WAIT: Duration = Duration::from_secs(10);
 /// Starts to move all replicas off a node. Returns the number of moves.
 pub(crate) async fn drain(local: &LocalNode, node: NodeId) -> Result<u32, Refusal> {
     wait_for_racks(local).await;
-    let (catalog, unreachable) = (&local.catalog, local.unreachable_nodes());
+    register_if_absent(local, node).await?;
+    let catalog = &local.catalog;
+    let unreachable = local.unreachable_nodes();
+    require_quorum_without(local, node, &unreachable)?;
     let mut redirected = 0;
     for redirect in catalog.read(|catalog| catalog.redirects_before_drain(node, &unreachable)) {
         let _: Outcome = catalog.submit(redirect).await?;
@@ -23,6 +26,38 @@ pub(crate) async fn drain(local: &LocalNode, node: NodeId) -> Result<u32, Refusa
         Outcome::DrainStarted { moves } => Ok(moves + redirected),
         other => Err(Refusal::new(Reason::Internal, format!("unexpected response from the catalog: {other:?}"))),
     }
+}
+
+/// Only a registered node can be drained and removed, so an initial node that has never started is registered first.
+async fn register_if_absent(local: &LocalNode, node: NodeId) -> Result<(), Refusal> {
+    let catalog = &local.catalog;
+    let is_absent = || catalog.read(|catalog| catalog.nodes().get(node).is_none() && !catalog.nodes().is_removed(node));
+    let (voters, _) = catalog.group().members();
+    let is_initial = voters.contains(&node) || local.config.cluster.initial_nodes.iter().any(|it| it.id == node.get());
+    if !is_initial || !is_absent() || !catalog.catch_up().await || !is_absent() {
+        return Ok(());
+    }
+    // A node that has joined later may not know the address. Nobody will connect to it.
+    let address = local.addresses.get(node).unwrap_or_else(|| "never-started.invalid:1".to_owned());
+    catalog.submit(Command::RegisterNode { node: Some(node), peer_address: address.clone(), address }).await.map(drop)
+}
+
+/// Refuses to drain a running node that the catalog needs for its quorum, because others are down.
+fn require_quorum_without(local: &LocalNode, node: NodeId, unreachable: &[NodeId]) -> Result<(), Refusal> {
+    let (rest, racks) = local.catalog.read(|catalog| {
+        let serving = catalog.nodes().iter().filter(|other| !other.draining && other.id != node);
+        (serving.map(|other| other.id).collect::<BTreeSet<NodeId>>(), catalog.nodes().racks())
+    });
+    let down: Vec<String> = rest.iter().filter(|it| unreachable.contains(it)).map(ToString::to_string).collect();
+    let running = rest.len() - down.len();
+    if down.is_empty() || unreachable.contains(&node) || running * 2 > voter_count(&rest, &racks) {
+        return Ok(());
+    }
+    let message = format!(
+        "without node {node}, the catalog would have no quorum, because node {} is down: start or drain that first",
+        down.join(" and ")
+    );
+    Err(Refusal::new(Reason::FailedPrecondition, message))
 }
 
 /// Removes a node that has no replicas. Peers reject it from then on, so it must first leave the catalog's voters, or the

@@ -166,7 +166,7 @@ schema! {
         /// that it leads. Eight times this value is the minimum of a partition's own election timeout.
         election_min_ms: Millis = Millis::new(400), min Millis::new(40);
         /// A partition's own election timeout lies between 8 times `raft.election_min_ms` and 8 times this value, which
-        /// is also the leader lease. Requests between nodes time out after 4 times this value.
+        /// is also the leader lease. Connections and requests between nodes time out after 4 times this value.
         election_max_ms: Millis = Millis::new(650), min Millis::new(50);
         /// Idle time after which a partition hibernates: its heartbeats and timers stop until it is used again. A node
         /// with thousands of awake replicas waits 1 s at most. 0 disables hibernation.

@@ -1,52 +1,54 @@
-//! The Raft membership of the catalog: every registered node replicates it, and a few of them vote.
+//! The Raft membership of the catalog: every registered node replicates it, and up to seven vote.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use busbar_proto::NodeId;
 
-use super::{lag::can_lead, racks::spread_voters};
+use super::lag::can_lead;
 use crate::{
-    cluster::LocalNode,
+    cluster::{LocalNode, voters::View},
     raft::{GroupError, network::link::Lane},
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The number of catalog voters, if the cluster has enough nodes.
-const CATALOG_VOTERS: usize = 3;
+/// A voter that is down for this long is replaced. Most restarts are quicker.
+const DEAD_AFTER: Duration = Duration::from_secs(10);
 
 /// Adjusts the catalog's voters and learners while this node leads the catalog.
 pub(crate) struct CatalogVoters {
     node: Arc<LocalNode>,
     /// The voters that this node last logged.
     logged: BTreeSet<NodeId>,
+    /// The voters that are down, and since when this leader has seen that.
+    down_since: BTreeMap<NodeId, Instant>,
 }
 
 impl CatalogVoters {
     pub(crate) fn new(node: Arc<LocalNode>) -> Self {
-        Self { node, logged: BTreeSet::new() }
+        Self { node, logged: BTreeSet::new(), down_since: BTreeMap::new() }
     }
 
     /// Checks the membership periodically while this node leads the catalog.
     pub(crate) async fn run(mut self) {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            if self.node.catalog.group().leadership().is_self
-                && let Err(error) = self.adjust().await
-            {
+            if !self.node.catalog.group().leadership().is_self {
+                self.down_since.clear();
+            } else if let Err(error) = self.adjust().await {
                 tracing::warn!(%error, "the catalog's membership could not be adjusted; retrying");
             }
         }
     }
 
     async fn adjust(&mut self) -> Result<(), GroupError> {
-        let group = self.node.catalog.group();
-        let nodes: BTreeMap<NodeId, bool> =
-            self.node.catalog.read(|catalog| catalog.nodes().iter().map(|node| (node.id, node.draining)).collect());
+        let node = self.node.clone();
+        let group = node.catalog.group();
+        let nodes: BTreeSet<NodeId> = node.catalog.read(|catalog| catalog.nodes().ids().collect());
         if nodes.is_empty() || !group.may_change_members() {
             return Ok(()); // no node has registered yet, or a change is in progress
         }
@@ -56,38 +58,13 @@ impl CatalogVoters {
             self.logged.clone_from(&voters);
         }
         let mut replicating = self.running_initial_nodes();
-        replicating.extend(nodes.keys());
+        replicating.extend(nodes);
         for node in replicating.iter().filter(|node| !voters.contains(node) && !learners.contains(node)) {
             tracing::info!(%node, "adding a node to the catalog as a learner");
             group.add_learner(*node).await?;
         }
-        // Keep initial voters that have not registered: they still may.
-        let mut wanted: BTreeSet<NodeId> =
-            voters.iter().copied().filter(|node| nodes.get(node).is_none_or(|draining| !draining)).collect();
-        let removed: BTreeSet<NodeId> = self.node.catalog.read(|catalog| {
-            voters.iter().chain(&learners).copied().filter(|node| catalog.nodes().is_removed(*node)).collect()
-        });
-        wanted.retain(|node| !removed.contains(node));
-        let (now, lags) = (self.node.clock.now(), group.lags());
-        // A dead or empty voter could cost the catalog its quorum, for example when a single-node cluster grows.
-        let is_caught_up = |node: &NodeId| lags.iter().any(|lag| lag.node == *node && can_lead(lag));
-        let spare =
-            nodes.iter().filter(|(node, draining)| !**draining && learners.contains(node) && is_caught_up(node));
-        let spare: Vec<NodeId> = spare.map(|(node, _)| *node).collect();
-        for node in &spare {
-            if wanted.len() < CATALOG_VOTERS {
-                wanted.insert(*node);
-            }
-        }
-        let is_alive = |node| self.node.leaders.is_alive(node, now);
-        spread_voters(
-            &mut wanted,
-            &spare,
-            &self.node.catalog.read(|catalog| catalog.nodes().racks()),
-            self.node.id(),
-            is_alive,
-        );
-        match Step::next(self.node.id(), &voters, wanted, is_alive) {
+        let view = self.view(voters.clone(), &learners);
+        match Step::next(node.id(), &voters, view.wanted(), |voter| view.up.contains(&voter)) {
             Step::Transfer(target) => return group.transfer_leader(target).await,
             Step::Change(wanted) => {
                 tracing::info!(?voters, ?wanted, "changing the catalog's voters");
@@ -97,12 +74,31 @@ impl CatalogVoters {
             Step::Keep if group.is_joint_consensus() => return group.set_voters(voters).await,
             Step::Keep => {}
         }
-        let gone: BTreeSet<NodeId> =
-            learners.into_iter().filter(|node| removed.contains(node) || !replicating.contains(node)).collect();
+        let gone = &learners - &replicating;
         if !gone.is_empty() {
             group.remove_learners(gone).await?;
         }
         Ok(())
+    }
+
+    fn view(&mut self, voters: BTreeSet<NodeId>, learners: &BTreeSet<NodeId>) -> View {
+        let node = &self.node;
+        let now = node.clock.now();
+        let is_up = |other: &NodeId| *other == node.id() || node.leaders.is_alive(*other, now);
+        let up: BTreeSet<NodeId> = voters.union(learners).copied().filter(is_up).collect();
+        let down = voters.difference(&up).map(|voter| (*voter, self.down_since.get(voter).copied().unwrap_or(now)));
+        self.down_since = down.collect();
+        let dead = self.down_since.iter().filter(|(_, since)| **since + DEAD_AFTER <= now).map(|(voter, _)| *voter);
+        let lags = node.catalog.group().lags();
+        let caught_up = lags.iter().filter(|lag| can_lead(lag) && learners.contains(&lag.node)).map(|lag| lag.node);
+        node.catalog.read(|catalog| {
+            let nodes = catalog.nodes();
+            let mut serving: BTreeSet<NodeId> = nodes.iter().filter(|it| !it.draining).map(|it| it.id).collect();
+            let spare = caught_up.filter(|learner| serving.contains(learner)).collect();
+            // An initial voter that has not registered still may.
+            serving.extend(voters.iter().filter(|voter| nodes.get(**voter).is_none() && !nodes.is_removed(**voter)));
+            View { leader: node.id(), voters, serving, spare, up, dead: dead.collect(), racks: nodes.racks() }
+        })
     }
 
     /// Initial nodes beyond the first voters can register only once they replicate the catalog. One that does not run

@@ -28,8 +28,17 @@ impl ClusterAdminHandler {
         to: Vec<NodeId>,
     ) -> Result<(), Refusal> {
         let resource = format!("{topic}/{partition}");
+        let before = self
+            .node
+            .catalog
+            .read(|catalog| Some(catalog.set_of(catalog.topics().by_name(&topic)?.id, partition)?.replicas.len()));
+        let after = to.len();
         let start = self.node.catalog.submit(Command::MovePartition { topic, partition, to });
-        self.authorizer.change(context, Access::Admin, ("partition.move", &resource), start).await.map(drop)
+        let _ = self.authorizer.change(context, Access::Admin, ("partition.move", &resource), start).await?;
+        if let Some(before) = before.filter(|before| after < *before) {
+            tracing::warn!(partition = resource, before, after, "a move deletes replicas of a partition");
+        }
+        Ok(())
     }
 
     /// Starts to move all replicas off a node. Returns the number of moves.

@@ -35,6 +35,7 @@ impl PlacementHandler {
             response.nodes = node_placements(catalog).into_values().collect();
             response.rebalance = rebalance_progress(catalog);
         });
+        response.catalog_voters = self.node.catalog.group().members().0.into_iter().map(NodeId::get).collect();
         Ok(response)
     }
 

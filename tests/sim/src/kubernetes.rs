@@ -138,7 +138,7 @@ pub fn check_quorums(machines: &[Machine]) -> Result<(), String> {
     }
 }
 
-/// Whether all nodes are ready, and each lists exactly them, with three as the catalog's voters.
+/// Whether all nodes are ready, and each lists exactly them, with the largest odd number of them as the voters.
 pub fn is_complete(machines: &[Machine]) -> bool {
     let ids = ids(machines);
     let lists_all = |machine: &Machine| {
@@ -146,7 +146,7 @@ pub fn is_complete(machines: &[Machine]) -> bool {
             let (catalog, (voters, _)) = (node.broker().catalog(), node.broker().catalog().group().members());
             catalog.read(|catalog| catalog.nodes().ids().eq(ids.iter().copied()))
                 && catalog.read(|catalog| catalog.placement().sets().all(|set| set.moving_to.is_none()))
-                && voters.iter().filter(|voter| ids.contains(voter)).count() == SEEDS
+                && voters.iter().filter(|voter| ids.contains(voter)).count() == ((ids.len() - 1) | 1)
         })
     };
     machines.iter().all(|machine| machine.is_ready() && !machine.is_stopping() && lists_all(machine))

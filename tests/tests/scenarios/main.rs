@@ -105,4 +105,5 @@ mod tls_support;
 mod transaction_commands;
 mod tutorial;
 mod users;
+mod voters;
 mod why;

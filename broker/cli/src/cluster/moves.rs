@@ -1,5 +1,7 @@
 //! `busbar cluster move`: starts, redirects or cancels the move of one partition and those in its Raft group.
 
+use std::io::{self, IsTerminal as _};
+
 use busbar_client::{Admin, Reason};
 use busbar_proto::{TopicName, v1};
 use serde::Serialize;
@@ -24,6 +26,9 @@ pub(super) struct MoveArgs {
     /// Cancel the move in progress: the partition returns to the replicas that it had before
     #[arg(long, conflicts_with = "to")]
     cancel: bool,
+    /// Don't ask on a terminal before a move to fewer nodes deletes replicas
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     wait: WaitArgs,
     #[command(flatten)]
@@ -46,6 +51,9 @@ struct Moved {
 pub(super) async fn run(args: MoveArgs) -> anyhow::Result<()> {
     let (topic, partition) = args.partition;
     let admin = args.common.server.connect().await?.admin();
+    if !args.cancel {
+        confirm_fewer_replicas(&admin, &topic, partition, &args.to, args.yes).await?;
+    }
     let to = match args.cancel {
         true => admin.placement().cancel_move(topic.as_str(), partition).await?.replicas,
         false => admin.move_partition(topic.as_str(), partition, args.to.clone()).await.map(|()| args.to)?,
@@ -66,6 +74,37 @@ pub(super) async fn run(args: MoveArgs) -> anyhow::Result<()> {
     let (done, cancelled) = (args.wait.wait, args.cancel);
     let moved = Moved { topic: topic.to_string(), partition, moves_along, to, done, cancelled };
     Ok(args.common.output.print(&moved, moved_text)?)
+}
+
+/// `--to 2` reads like a choice of the leader, but deletes all other replicas. Scripts only get the warning.
+async fn confirm_fewer_replicas(
+    admin: &Admin,
+    topic: &TopicName,
+    partition: u32,
+    to: &[u64],
+    yes: bool,
+) -> anyhow::Result<()> {
+    // The move itself reports a wrong name.
+    let Ok(described) = admin.describe_topic(topic.as_str()).await else { return Ok(()) };
+    let state = described.partitions.into_iter().find(|state| state.partition == partition).unwrap_or_default();
+    if to.len() >= state.replicas.len() {
+        return Ok(());
+    }
+    let all: Vec<u64> = to.iter().chain(state.replicas.iter().filter(|node| !to.contains(node))).copied().collect();
+    eprintln!(
+        "warning: this leaves {topic}/{partition} {} of {} replicas. To keep as many, write --to {}",
+        to.len(),
+        state.replicas.len(),
+        list(&all[..state.replicas.len()])
+    );
+    if yes || !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+        return Ok(());
+    }
+    eprint!("delete the other replicas? [y/N] ");
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    anyhow::ensure!(matches!(answer.trim(), "y" | "yes"), "nothing was moved");
+    Ok(())
 }
 
 /// The move is already recorded, so a failure here is only a warning.

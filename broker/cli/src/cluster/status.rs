@@ -1,5 +1,7 @@
 //! `busbar cluster status`: nodes, leader counts, unhealthy partitions and replica lag.
 
+use std::collections::BTreeMap;
+
 use busbar_gateway::views::{some_unless_zero, topics::Partition};
 use busbar_proto::{ops, v1};
 use serde::Serialize;
@@ -24,8 +26,24 @@ struct Status {
     partitions: Vec<TopicPartition>,
     under_replicated: Vec<String>,
     leaderless: Vec<String>,
+    /// Those that have fewer replicas than their topic's setting.
+    reduced: Vec<String>,
+    catalog_voters: Vec<u64>,
+    tolerated_failures: ToleratedFailures,
     #[serde(skip_serializing_if = "Option::is_none")]
     rebalance: Option<RunningRebalance>,
+}
+
+/// How many more nodes may fail, whichever they are. `None` without a quorum, or if there is nothing to tell.
+#[derive(Serialize)]
+struct ToleratedFailures {
+    catalog: Option<usize>,
+    /// By the weakest one.
+    partitions: Option<usize>,
+}
+
+fn tolerated(up: usize, voters: usize) -> Option<usize> {
+    up.checked_sub(voters / 2 + 1)
 }
 
 #[derive(Serialize)]
@@ -79,7 +97,11 @@ impl From<v1::DescribeClusterResponse> for Status {
         let named = |wanted: fn(&Partition) -> bool| -> Vec<String> {
             partitions.iter().filter(|partition| wanted(&partition.state)).map(TopicPartition::name).collect()
         };
+        let weakest = partitions.iter().map(|it| tolerated(it.state.in_sync.len(), it.state.replicas.len())).min();
         Self {
+            reduced: Vec::new(),
+            catalog_voters: Vec::new(),
+            tolerated_failures: ToleratedFailures { catalog: None, partitions: weakest.flatten() },
             under_replicated: named(Partition::is_under_replicated),
             leaderless: named(|state| state.leader.is_none()),
             cluster: response.cluster,
@@ -100,12 +122,48 @@ impl Status {
             let known = placement.nodes.iter().find(|known| known.node == node.id && !known.rack.is_empty());
             node.rack = known.map(|known| known.rack.clone());
         }
+        self.catalog_voters = placement.catalog_voters;
+        let up = self.nodes.iter().filter(|node| node.alive && self.catalog_voters.contains(&node.id)).count();
+        self.tolerated_failures.catalog = tolerated(up, self.catalog_voters.len());
         let running = placement.rebalance.filter(|latest| latest.state() == ops::RebalanceState::Running);
         self.rebalance = running.map(|ops::RebalanceProgress { done, moving, waiting, .. }| RunningRebalance {
             done,
             moving,
             waiting,
         });
+    }
+
+    fn add_topics(&mut self, topics: Vec<v1::Topic>) {
+        let wanted: BTreeMap<String, u32> =
+            topics.into_iter().filter_map(|topic| Some((topic.name, topic.config?.replicas))).collect();
+        let is_reduced =
+            |it: &&TopicPartition| wanted.get(&it.topic).is_some_and(|n| it.state.replicas.len() < *n as usize);
+        self.reduced = self.partitions.iter().filter(is_reduced).map(TopicPartition::name).collect();
+    }
+
+    /// What the cluster can take now, and what weakens it.
+    fn safety_text(&self) -> String {
+        let failures = |tolerated: Option<usize>| match tolerated {
+            None => "has no quorum".to_owned(),
+            Some(0) => "survives no further failure".to_owned(),
+            Some(nodes) => format!("survives the loss of {}", count(nodes as u64, "node")),
+        };
+        let ToleratedFailures { catalog, partitions } = self.tolerated_failures;
+        let mut text = String::new();
+        if !self.catalog_voters.is_empty() {
+            text += &format!("\nthe catalog {} (voters {})", failures(catalog), list(&self.catalog_voters));
+        }
+        if !self.partitions.is_empty() {
+            text += &format!("\nthe weakest partition {}", failures(partitions));
+        }
+        if let Some(first) = self.reduced.first() {
+            let reduced = count(self.reduced.len() as u64, "partition");
+            text += &format!("\nfewer replicas than their topic's setting: {reduced}, such as {first}");
+        }
+        for voter in self.catalog_voters.iter().filter(|voter| !self.nodes.iter().any(|node| node.id == **voter)) {
+            text += &format!("\ninitial node {voter} has never started: start it, or drain and remove it");
+        }
+        text
     }
 
     fn add_versions(&mut self, versions: ops::GetVersionsResponse) {
@@ -146,6 +204,9 @@ pub(super) async fn run(args: CommonArgs) -> anyhow::Result<()> {
     // An older broker has neither racks nor rebalances.
     if let Ok(placement) = client.admin().placement().describe().await {
         status.add_placement(placement);
+    }
+    if let Ok(topics) = client.admin().list_topics().await {
+        status.add_topics(topics);
     }
     args.output.print(&status, status_text)?;
     Ok(())
@@ -200,6 +261,7 @@ fn status_text(status: &Status) -> String {
         list(status.cluster_id.as_slice()),
         list(status.feature_level.as_slice())
     );
+    text.push_str(&status.safety_text());
     if let Some(RunningRebalance { done, moving, waiting }) = status.rebalance {
         text.push_str(&format!("\nrebalancing: {} done, {moving} in progress, {waiting} waiting", count(done, "move")));
     }
@@ -239,5 +301,6 @@ mod tests {
         let text = status_text(&status);
         assert!(text.contains("3 partitions, 2 under-replicated, 1 leaderless"), "{text}");
         assert!(text.contains("1,2,3(-17)"), "{text}");
+        assert!(text.contains("the weakest partition has no quorum"), "{text}");
     }
 }

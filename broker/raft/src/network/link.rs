@@ -40,7 +40,8 @@ use super::{
 
 /// Frames queued towards the peer; each append stream has its own byte window above this.
 const QUEUE_FRAMES: usize = 1024;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A connection and its handshake get as long as a reply, and at least this long.
+pub(super) const CONNECT_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_millis(1000);
 /// The longest backoff of the control lane while nothing listens at the peer's address. A node that starts there with
@@ -48,7 +49,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(1000);
 pub const REDIAL_INTERVAL: Duration = Duration::from_millis(130);
 /// A peer that is silent for this long is pinged.
 const PING_AFTER: Duration = Duration::from_secs(1);
-/// The connection is closed when the peer is silent for this long.
+/// The connection is closed when the peer is silent for this long, and for as long as a reply may take.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Which of the two connections to a peer.
@@ -125,6 +126,8 @@ enum ConnectError {
     NoAddress,
     /// No node responded.
     Unreachable(String),
+    /// The connection and its handshake took longer than this.
+    TimedOut(Duration),
     /// Another node listens at the peer's address.
     OtherNode { address: String, found: u64 },
     /// One of the two nodes refuses the other.
@@ -331,7 +334,9 @@ impl Link {
             self.0.pending.lock().clear();
             self.0.closed_streams.lock().clear();
             let delay = match (lane, &last_error) {
-                (Lane::Control, Some(ConnectError::Unreachable(_))) => backoff.next_delay().min(REDIAL_INTERVAL),
+                (Lane::Control, Some(ConnectError::Unreachable(_) | ConnectError::TimedOut(_))) => {
+                    backoff.next_delay().min(REDIAL_INTERVAL)
+                }
                 _ => backoff.next_delay(),
             };
             if tokio::time::timeout(delay, self.0.redial.notified()).await.is_ok() {
@@ -344,7 +349,10 @@ impl Link {
         let (peer, lane) = (self.peer(), self.0.options.lane);
         match error {
             ConnectError::NoAddress => tracing::debug!(%peer, ?lane, "no address of the peer is known"),
-            ConnectError::Unreachable(reason) => tracing::debug!(%peer, ?lane, reason, "peer link can't connect"),
+            ConnectError::Unreachable(reason) => tracing::info!(%peer, ?lane, reason, "peer link can't connect"),
+            ConnectError::TimedOut(after) => {
+                tracing::warn!(%peer, ?lane, ?after, "a peer does not complete the handshake: it is down or cut off, or needs a higher raft.election_max_ms");
+            }
             ConnectError::OtherNode { address, found } => {
                 tracing::warn!(%peer, ?lane, address, found, "another node listens at a peer's address");
             }
@@ -357,8 +365,9 @@ impl Link {
     async fn connect(&self) -> Result<(Connection, Hello), ConnectError> {
         let LinkOptions { peer, identity, addresses, net, .. } = &self.0.options;
         let address = addresses.get(*peer).ok_or(ConnectError::NoAddress)?;
-        let outcome = tokio::time::timeout(CONNECT_TIMEOUT, handshake(&**net, identity, *peer, &address)).await;
-        let outcome = outcome.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        let limit = self.reply_timeout().max(CONNECT_TIMEOUT_MIN);
+        let outcome = tokio::time::timeout(limit, handshake(&**net, identity, *peer, &address)).await;
+        let outcome = outcome.map_err(|_| ConnectError::TimedOut(limit))?;
         let (connection, response) = outcome.map_err(|error| ConnectError::Unreachable(error.to_string()))?;
         match response.and_then(|frame| frame.body) {
             // A new node may have taken a failed node's address. Its acknowledgements must not count for both.
@@ -413,14 +422,14 @@ impl Link {
         tokio::select! {
             reason = send => reason,
             reason = receive => reason,
-            () = self.keep_alive(&received) => format!("nothing was received for {IDLE_TIMEOUT:?}"),
+            idle = self.keep_alive(&received) => format!("nothing was received for {idle:?}"),
         }
     }
 
-    /// Pings a silent peer, and returns once it has been silent for too long.
-    async fn keep_alive(&self, received: &AtomicBool) {
+    /// Pings a silent peer. Returns the time of its silence once that is too long.
+    async fn keep_alive(&self, received: &AtomicBool) -> Duration {
         let mut idle = Duration::ZERO;
-        while idle < IDLE_TIMEOUT {
+        while idle < IDLE_TIMEOUT.max(self.reply_timeout()) {
             tokio::time::sleep(PING_AFTER).await;
             if received.swap(false, Ordering::Relaxed) {
                 idle = Duration::ZERO;
@@ -435,6 +444,7 @@ impl Link {
                 ..Frame::default()
             }));
         }
+        idle
     }
 }
 

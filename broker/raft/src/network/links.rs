@@ -59,6 +59,10 @@ impl Links {
         Self { window_bytes, ..self }
     }
 
+    pub(super) fn connect_timeout(&self) -> Duration {
+        self.reply_timeout.max(super::link::CONNECT_TIMEOUT_MIN)
+    }
+
     /// What this node knows about rollbacks of its data. The links' handshakes and heartbeats feed it.
     pub fn rollback(&self) -> &Arc<Rollback> {
         &self.identity.rollback

@@ -31,7 +31,6 @@ use super::{
 const CONNECTIONS_MAX: usize = 512;
 /// The buffer of a relayed connection, in each direction.
 const BUFFER_BYTES: usize = 32 << 10;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const LINK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A network whose connections go through one relay.
@@ -94,7 +93,7 @@ impl Relay {
     ) -> io::Result<()> {
         let peer = links.connected_at(address).ok_or_else(|| io::Error::other("no connected peer has the address"))?;
         let _slot = self.slots.try_acquire().map_err(|_| io::Error::other("too many connections are relayed"))?;
-        let stream = tokio::time::timeout(CONNECT_TIMEOUT, self.net.dial(address)).await??;
+        let stream = tokio::time::timeout(links.connect_timeout(), self.net.dial(address)).await??;
         write_frame(&mut write, Frame { body: Some(Body::Hello(ours)), ..Frame::default() }).await?;
         let (from_peer, to_peer) = tokio::io::split(stream);
         // A machine that loses power closes no connection.

@@ -41,9 +41,8 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use super::{checkpoint_chunks::Assembly, identity::Identity};
+use super::{checkpoint_chunks::Assembly, identity::Identity, link::CONNECT_TIMEOUT_MIN};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A search for peers waits for its slowest call, and a new cluster's bootstrap waits for a search.
 const LOCATE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -54,6 +53,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(4);
 /// Makes calls to other nodes.
 #[derive(Debug)]
 pub struct RpcClient {
+    connect_timeout: Duration,
     net: Arc<dyn Net>,
     /// This node's identity. It is not known yet when the node joins.
     identity: OnceLock<Arc<Identity>>,
@@ -135,9 +135,10 @@ fn was_reached(status: &Status) -> bool {
 /// Awaits a quick call that older releases lack.
 async fn optional_call<T>(
     address: &str,
+    limit: Duration,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<Option<T>, Refusal> {
-    let response = tokio::time::timeout(CONNECT_TIMEOUT, call).await;
+    let response = tokio::time::timeout(limit, call).await;
     match response.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out"))) {
         Ok(response) => Ok(Some(response.into_inner())),
         Err(status) if status.code() == Code::Unimplemented => Ok(None),
@@ -176,7 +177,12 @@ pub(crate) fn connector(
 impl RpcClient {
     /// Creates a client without connections.
     pub fn new(net: Arc<dyn Net>) -> Self {
-        Self { net, identity: OnceLock::new(), channels: Mutex::default() }
+        Self { net, identity: OnceLock::new(), channels: Mutex::default(), connect_timeout: CONNECT_TIMEOUT_MIN }
+    }
+
+    /// Gives a connection as long as a link's reply may take.
+    pub fn with_reply_timeout(self, reply_timeout: Duration) -> Self {
+        Self { connect_timeout: reply_timeout.max(CONNECT_TIMEOUT_MIN), ..self }
     }
 
     /// Sets the identity that later calls send to the peers.
@@ -223,7 +229,7 @@ impl RpcClient {
             .map_err(|error| {
                 Refusal::new(Reason::InvalidArgument, format!("{address:?} is not a host:port address: {error}"))
             })?
-            .connect_timeout(CONNECT_TIMEOUT)
+            .connect_timeout(self.connect_timeout)
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
             .timeout(CALL_TIMEOUT);
@@ -243,14 +249,14 @@ impl RpcClient {
     /// [`Self::locate`], it uses a new connection.
     pub async fn describe_seed(&self, peer_address: &str) -> Result<Option<DescribeSeedResponse>, Refusal> {
         let mut client = SeedClient::new(self.new_channel(peer_address)?);
-        optional_call(peer_address, client.describe_seed(DescribeSeedRequest {})).await
+        optional_call(peer_address, self.connect_timeout, client.describe_seed(DescribeSeedRequest {})).await
     }
 
     /// Asks whether `callee` is leaving. `None` if its release lacks the call.
     pub async fn stop_state(&self, callee: &Callee) -> Result<Option<GetStopStateResponse>, Refusal> {
         let mut client = self.peer(Purpose::Cluster, &callee.peer_address)?;
         let request = GetStopStateRequest { hello: self.hello_to(callee) };
-        optional_call(&callee.peer_address, client.get_stop_state(request)).await
+        optional_call(&callee.peer_address, self.connect_timeout, client.get_stop_state(request)).await
     }
 
     /// Forwards a catalog command to the node at `peer_address`, which must lead the catalog. Returns the encoded

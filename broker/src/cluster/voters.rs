@@ -1,0 +1,170 @@
+//! Which nodes should vote on the catalog. Pure; `controller::catalog_voters` carries it out.
+//!
+//! Invariants: a quorum of the chosen voters is up. A voter that is down leaves only for a node that is up, or if there
+//! are too many, so a partition of the network does not shrink the voters to one side.
+
+use std::collections::BTreeSet;
+
+use busbar_machine::catalog::Racks;
+use busbar_proto::NodeId;
+
+use super::quorum::is_quorum;
+
+/// The numbers of voters, largest first. An even number would survive no more failures than the next lower one.
+const COUNTS: [usize; 3] = [7, 5, 3];
+
+/// How many of `nodes` should vote: as many as survive the most failures, unless fewer also survive the loss of a rack.
+pub(crate) fn voter_count(nodes: &BTreeSet<NodeId>, racks: &Racks) -> usize {
+    let survives_rack = |count: &usize| {
+        // A rack may have a minority of the voters, so only that many of its nodes count.
+        let is_within_minority = |node: &&NodeId| racks.count_in_rack_of(**node, nodes.range(..=**node)) <= count / 2;
+        nodes.iter().filter(is_within_minority).count() >= *count
+    };
+    let mut possible = COUNTS.into_iter().filter(|count| *count <= nodes.len());
+    possible.clone().find(survives_rack).or_else(|| possible.next()).unwrap_or(nodes.len())
+}
+
+/// The cluster as the catalog's leader sees it.
+#[derive(Debug)]
+pub(crate) struct View {
+    pub(crate) leader: NodeId,
+    pub(crate) voters: BTreeSet<NodeId>,
+    /// The nodes that are neither draining nor removed, with the voters that have not registered yet.
+    pub(crate) serving: BTreeSet<NodeId>,
+    /// The serving learners that respond and have caught up. An empty voter could cost the catalog its quorum.
+    pub(crate) spare: BTreeSet<NodeId>,
+    pub(crate) up: BTreeSet<NodeId>,
+    /// Those that have been down for longer than a restart takes.
+    pub(crate) dead: BTreeSet<NodeId>,
+    pub(crate) racks: Racks,
+}
+
+impl View {
+    /// The voters to change to next.
+    pub(crate) fn wanted(&self) -> BTreeSet<NodeId> {
+        let count = voter_count(&self.serving, &self.racks);
+        let mut wanted = &self.voters & &self.serving;
+        while wanted.len() < count && self.add_one(&mut wanted) {}
+        for dead in &self.dead & &wanted {
+            let mut without = wanted.clone();
+            without.remove(&dead);
+            if wanted.len() > count || self.add_one(&mut without) {
+                wanted = without;
+            }
+        }
+        // While one is down, the others are all needed.
+        if wanted.is_subset(&self.up) {
+            while wanted.len() > count
+                && let Some(leaving) = self.most_crowded(&wanted)
+            {
+                wanted.remove(&leaving);
+            }
+            self.spread(&mut wanted);
+        }
+        if is_quorum(&wanted, |node| self.up.contains(&node)) { wanted } else { self.voters.clone() }
+    }
+
+    /// Adds a spare node from the rack with the fewest voters, if there is one.
+    fn add_one(&self, wanted: &mut BTreeSet<NodeId>) -> bool {
+        self.least_crowded(wanted).is_some_and(|joining| wanted.insert(joining))
+    }
+
+    fn least_crowded(&self, wanted: &BTreeSet<NodeId>) -> Option<NodeId> {
+        let free = self.spare.difference(wanted).filter(|node| self.up.contains(node));
+        free.copied().min_by_key(|node| self.racks.count_in_rack_of(*node, wanted))
+    }
+
+    /// Never the leader, which would have to hand over first.
+    fn most_crowded(&self, wanted: &BTreeSet<NodeId>) -> Option<NodeId> {
+        let others = wanted.iter().copied().filter(|node| *node != self.leader);
+        others.max_by_key(|node| self.racks.count_in_rack_of(*node, wanted))
+    }
+
+    /// Replaces one voter, if that spreads them over more racks.
+    fn spread(&self, wanted: &mut BTreeSet<NodeId>) {
+        let Some((leaving, joining)) = self.most_crowded(wanted).zip(self.least_crowded(wanted)) else { return };
+        if self.racks.count_in_rack_of(joining, &*wanted) + 2 <= self.racks.count_in_rack_of(leaving, &*wanted) {
+            wanted.remove(&leaving);
+            wanted.insert(joining);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// One letter for each node, from 1 on. A voter is up (`V`), down (`D`), dead (`X`) or draining (`L`). In lower case
+    /// it is a learner, and `b` is one that is behind. The leader is node 1. `racks` has a letter for each node, or none.
+    fn view(states: &str, racks: &str) -> View {
+        let ids = || (1..).map(NodeId::new);
+        let with =
+            |letters: &str| ids().zip(states.chars()).filter(|it| letters.contains(it.1)).map(|it| it.0).collect();
+        View {
+            leader: NodeId::new(1),
+            voters: with("VDXL"),
+            serving: with("VDXvdxb"),
+            spare: with("v"),
+            up: with("VLvlb"),
+            dead: with("Xx"),
+            racks: Racks::new(ids().zip(racks.split_inclusive(|_| true))),
+        }
+    }
+
+    fn wanted(states: &str, racks: &str) -> String {
+        view(states, racks).wanted().iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn the_voters_follow_the_size_of_the_cluster() {
+        let cases = [
+            ("Vv", "12"),
+            ("Vvb", "12"),
+            ("VVVv", "123"),
+            ("VVVV", "123"),
+            ("VVVvv", "12345"),
+            ("VVVvvv", "12345"),
+            ("VVVvvvvvv", "1234567"),
+            ("VVVVL", "123"),
+            ("VVL", "12"),
+        ];
+        for (states, voters) in cases {
+            assert_eq!(wanted(states, ""), voters, "{states}");
+        }
+    }
+
+    #[test]
+    fn a_dead_voter_is_replaced_and_no_change_costs_the_quorum() {
+        let cases = [
+            ("VVDv", "123", "it may be restarting"),
+            ("VVXv", "124", "a spare node takes its place"),
+            ("VVXb", "123", "the only other node is behind"),
+            ("VVVXX", "12345", "the others may be on the far side of a partition"),
+            ("VVXV", "124", "there is one too many"),
+            ("VVDV", "1234", "the others are needed while it is down"),
+            ("VLX", "123", "the node that is drained is needed"),
+            ("VLXv", "134", "the spare node fills the gap first"),
+            ("VLDv", "134", "a spare node replaces the one that is drained"),
+        ];
+        for (states, voters, why) in cases {
+            assert_eq!(wanted(states, ""), voters, "{states}: {why}");
+        }
+    }
+
+    #[test]
+    fn the_voters_survive_the_loss_of_a_rack_if_they_can() {
+        let cases = [
+            ("VVVvvv", "aabbcc", "12345"),
+            ("VVVvv", "aaabc", "124"),
+            ("VVvVv", "aaabc", "145"),
+            ("VvvVV", "aaabc", "145"),
+            ("VVVVV", "aaabc", "145"),
+            ("VVDvv", "aaabc", "123"),
+            ("VVVvv", "aaabb", "12345"),
+            ("VVVVVvv", "abcaaaa", "123"),
+        ];
+        for (states, racks, voters) in cases {
+            assert_eq!(wanted(states, racks), voters, "{states} in {racks}");
+        }
+    }
+}
