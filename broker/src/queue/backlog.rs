@@ -59,6 +59,8 @@ pub(crate) struct Backlog {
     jobs_max: usize,
     /// The last record whose dead letter was tried.
     last_letter: Option<Offset>,
+    /// Compaction has removed this job's record, and probably those of the next jobs.
+    recheck_from: Option<Offset>,
 }
 
 impl Backlog {
@@ -80,6 +82,7 @@ impl Backlog {
             removed,
             jobs_max: usize::MAX,
             last_letter: None,
+            recheck_from: None,
         }
     }
 
@@ -118,15 +121,35 @@ impl Backlog {
     /// The offset to read next, if any. `end` is how far the log can be read.
     pub(crate) fn next_read(&mut self, end: Offset, clock: &Clock) -> Option<Offset> {
         let room = self.room();
-        self.intake.next_read(&self.jobs, room, end, clock)
+        self.recheck_from.filter(|from| *from < end).or_else(|| self.intake.next_read(&self.jobs, room, end, clock))
     }
 
     /// How many records the next read should take.
     pub(crate) fn read_limit(&self) -> usize {
-        if self.jobs.index().unread.is_empty() { self.room().clamp(1, READ_RECORDS) } else { READ_RECORDS }
+        let adds_jobs = self.jobs.index().unread.is_empty() && self.recheck_from.is_none();
+        if adds_jobs { self.room().clamp(1, READ_RECORDS) } else { READ_RECORDS }
+    }
+
+    /// Has the log read again from a record that is gone. Otherwise a key's jobs would be found missing one by one.
+    pub(super) fn recheck_from(&mut self, offset: Offset) {
+        self.recheck_from.get_or_insert(offset);
+    }
+
+    fn finish_compacted(&mut self, chunk: &Chunk) {
+        let waiting = self.jobs.within(chunk.offsets.clone()).filter(|(_, job)| {
+            let is_decoded = job.record.as_ref().is_some_and(|record| record.undecodable.is_none());
+            is_decoded && matches!(job.phase, Phase::Due { .. } | Phase::Backoff { .. })
+        });
+        let gone: Vec<Offset> = waiting.map(|(offset, _)| offset).filter(|offset| !chunk.has(*offset)).collect();
+        for offset in gone {
+            self.jobs.finish(offset);
+        }
     }
 
     pub(crate) fn insert(&mut self, chunk: &Chunk, clock: &Clock) {
+        if self.recheck_from.take_if(|from| chunk.offsets.start == *from).is_some() {
+            self.finish_compacted(chunk);
+        }
         // A delayed job that is due takes its place before the records that come now.
         self.jobs.wake(clock);
         let room = self.room();
@@ -229,6 +252,7 @@ impl Backlog {
 
     /// Finishes the records that retention has removed, and returns their number. A worker may still settle a leased one.
     pub(crate) fn truncate(&mut self, log_start: Offset) -> u64 {
+        self.recheck_from.take_if(|from| *from < log_start);
         let offset = self.offset();
         if log_start <= offset {
             return 0;

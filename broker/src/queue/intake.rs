@@ -46,6 +46,10 @@ pub(crate) struct Chunk {
 }
 
 impl Chunk {
+    pub(super) fn has(&self, offset: Offset) -> bool {
+        self.from(offset).first().is_some_and(|record| record.offset == offset)
+    }
+
     fn from(&self, offset: Offset) -> &[Scanned] {
         &self.records[self.records.partition_point(|record| record.offset < offset)..]
     }

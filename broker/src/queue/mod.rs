@@ -40,6 +40,7 @@ pub(crate) use self::{
     backlog::GivenUp,
     batches::Batches,
     inspection::inspect,
+    outage::Outage,
     partition::QueuePartition,
     request::{Grant, Payer, Want},
     saver::{Snapshot, Version},

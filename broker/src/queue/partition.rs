@@ -44,7 +44,7 @@ pub(crate) struct QueuePartition {
     pub(crate) dead_letter_error: Option<String>,
     /// The principal of the last worker that is no Kafka client.
     pub(crate) native_principal: Option<Arc<str>>,
-    outage: Outage,
+    pub(crate) outage: Outage,
 }
 
 impl QueuePartition {
@@ -55,7 +55,7 @@ impl QueuePartition {
             is_shard_full: false,
             dead_letter_error: None,
             native_principal: None,
-            outage: Outage::default(),
+            outage: Outage::new(1, clock.now),
         }
     }
 
@@ -65,11 +65,6 @@ impl QueuePartition {
         if rules.kind == WorkerKind::Native {
             self.native_principal = Some(rules.principal.clone());
         }
-    }
-
-    /// Call it about once a second.
-    pub(crate) fn age(&mut self, now: Instant) {
-        self.outage.age(|offset| self.backlog.jobs.get(offset).is_some_and(|job| !job.is_given_up()), now);
     }
 
     /// Ends the leases and delays that are over.
@@ -300,7 +295,7 @@ impl QueuePartition {
         let cause = after.map_or(Pause::Retry, pause_of);
         // A window that is set bounds an outage by itself, and a postponement is the worker's plan.
         let is_guarded = counts && self.backlog.settings.window.is_none() && cause == Pause::Retry;
-        let is_spared = is_guarded && !self.outage.failed(offset, self.backlog.settings.leases_max());
+        let is_spared = is_guarded && attempts <= 1 && !self.outage.take_token(clock.now);
         let counts = counts && !is_spared;
         if counts && attempts >= deliveries_max {
             return self.backlog.give_up(offset, reason, true, clock);
@@ -369,6 +364,7 @@ impl QueuePartition {
         }
         free_worker(job, workers);
         self.remove(offset);
+        self.backlog.recheck_from(offset);
     }
 
     pub(super) fn close(self, workers: &mut Workers) {

@@ -54,7 +54,7 @@ fn a_hundred_thousand_records_of_one_key_block_no_other() {
     assert_eq!(queue.lease(7, 2), [0, 1]);
     assert_eq!(queue.work(|_| false), (0, 9_999));
     queue.elect();
-    queue.log.push(Logged { key: Some(u64::MAX), due_ms: None });
+    queue.log.push(Logged { key: Some(u64::MAX), ..Logged::default() });
     assert_eq!(queue.lease(2, 10), [110_000]);
     assert_eq!(queue.inspect(109_999).blocking_offset, Some(1));
     queue.settle(7, 1, &Action::Ack);
@@ -104,9 +104,31 @@ fn an_outage_uses_up_the_deliveries_of_only_a_part_of_the_backlog() {
         queue.work(|_| true);
         queue.advance(5 * SECOND);
     }
-    assert_eq!(queue.store_letters().len(), 2_000);
+    assert_eq!(queue.store_letters().len(), 2_045, "and one for each second");
     queue.advance(LEASE);
-    assert_eq!(queue.work(|_| false), (0, 4_000));
+    assert_eq!(queue.work(|_| false), (0, 3_955));
+}
+
+#[test]
+fn most_of_a_backlog_with_key_order_outlasts_an_outage_in_which_a_few_records_succeed() {
+    let mut queue = Fixture::new((0..10_000).map(|at| Some(at % 1_000)), true);
+    let mut given_up = 0;
+    for _ in 0..12 {
+        queue.log.push(Logged::default());
+        queue.work(|offset| offset < 10_000);
+        given_up += queue.store_letters().len();
+        queue.advance(10 * SECOND);
+    }
+    assert!((2_000..=2_240).contains(&given_up), "{given_up}");
+}
+
+#[test]
+fn the_records_of_a_key_that_compaction_has_removed_are_passed_at_once() {
+    let mut queue = Fixture::new(vec![Some(1); 5_000], true);
+    assert_eq!(queue.lease(1, 10), [0]);
+    queue.log[..4_999].iter_mut().for_each(|record| record.is_compacted = true);
+    queue.partition.remove_missing(Offset::ZERO, Offset::ZERO, &mut queue.workers, &queue.clock);
+    assert_eq!(queue.lease(1, 10), [4_999]);
 }
 
 #[test]
@@ -114,7 +136,7 @@ fn a_backlog_of_nothing_but_bad_records_still_drains() {
     let mut queue = Fixture::plain(3_000);
     for _ in 0..4 {
         queue.work(|_| true);
-        queue.advance(MINUTE);
+        queue.advance(10 * MINUTE);
     }
     assert_eq!(queue.store_letters().len(), 3_000);
 }

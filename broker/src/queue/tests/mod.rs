@@ -32,6 +32,7 @@ const START_MS: i64 = 1_000_000;
 struct Logged {
     key: Option<u64>,
     due_ms: Option<i64>,
+    is_compacted: bool,
 }
 
 /// A partition's log, its leader and its last commit. A worker's number is also the id of its leases.
@@ -73,7 +74,7 @@ impl Fixture {
         let committed = Committed { offset: Offset::ZERO, state: Bytes::new(), record_time_ms: 0 };
         let clock = Clock { now: deadline_after(Duration::ZERO), unix_ms: START_MS, shared_ms: START_MS, random: 0 };
         Self {
-            log: keys.into_iter().map(|key| Logged { key, due_ms: None }).collect(),
+            log: keys.into_iter().map(|key| Logged { key, ..Logged::default() }).collect(),
             log_start: Offset::ZERO,
             partition: QueuePartition::new(&committed, settings.clone(), Arc::new(rules.clone()), &clock),
             settings,
@@ -104,9 +105,10 @@ impl Fixture {
         let backlog = &mut self.partition.backlog;
         backlog.truncate(self.log_start);
         while let Some(from) = backlog.next_read(end, &self.clock).filter(|from| *from < end) {
-            let offsets = from..end.min(from.advance(backlog.read_limit() as u64));
-            let records = (offsets.start.get()..offsets.end.get()).map(|at| {
-                let Logged { key, due_ms } = self.log[at as usize];
+            let present = (from.get()..end.get()).filter(|at| !self.log[*at as usize].is_compacted);
+            let offsets = from..present.clone().nth(backlog.read_limit()).map_or(end, Offset::new);
+            let records = present.take(backlog.read_limit()).map(|at| {
+                let Logged { key, due_ms, .. } = self.log[at as usize];
                 Scanned { offset: Offset::new(at), due_ms, record: Record { bytes: 10, key, ..Record::default() } }
             });
             backlog.insert(&Chunk { offsets, records: records.collect() }, &self.clock);
@@ -137,7 +139,6 @@ impl Fixture {
         self.clock.now += time;
         self.clock.unix_ms += time.as_millis() as i64;
         self.clock.shared_ms = self.clock.unix_ms;
-        self.partition.age(self.clock.now);
     }
 
     fn lease_as(&mut self, worker: u64, version: &str, records_max: usize) -> Vec<u64> {

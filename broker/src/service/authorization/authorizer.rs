@@ -178,13 +178,22 @@ impl Authorizer {
         !self.rules.current().grants_to(principal) && self.node.catalog.read(|it| it.users().get(principal).is_none())
     }
 
-    /// Whether any caller may read `topic` and not `other`.
-    pub(crate) fn has_reader_of_only(&self, topic: &str, other: &str) -> bool {
+    /// Whether any caller may read a dead-letter topic and not its `source`. `excepts_named` leaves out those whose
+    /// rule names the dead-letter topic.
+    pub(crate) fn has_reader_of_only(&self, dead_letters: &str, source: &str, excepts_named: bool) -> bool {
+        let rules = self.rules.current();
+        let is_named = |caller: Requester<'_>| match rules.rights_of(caller).decide(Access::Subscribe(dead_letters)) {
+            // No other native rule allows a dead-letter topic without its source.
+            Decision::Allowed(_) => true,
+            Decision::Kafka(rule) => rule.acl.name == dead_letters,
+            _ => false,
+        };
         self.can_deny()
-            && self.rules.current().sample_callers().iter().any(|(principal, address)| {
+            && rules.sample_callers().iter().any(|(principal, address)| {
                 let caller = Requester { principal, alias: None, address: address.as_deref() };
-                self.allows_requester(caller, Access::Subscribe(topic))
-                    && !self.allows_requester(caller, Access::Subscribe(other))
+                self.allows_requester(caller, Access::Subscribe(dead_letters))
+                    && !self.allows_requester(caller, Access::Subscribe(source))
+                    && !(excepts_named && is_named(caller))
             })
     }
 

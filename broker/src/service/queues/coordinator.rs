@@ -11,7 +11,7 @@ use busbar_machine::group::{
     Command, Committed, Group, Outcome, PartitionKey,
     queue::{Call, Change, Description, LeaderStatus, PartitionStatus, QueueCommand, QueueUpdate, Reply, Worker},
 };
-use busbar_proto::{GroupName, NodeId, Offset, Reason, Refusal};
+use busbar_proto::{GroupName, NodeId, Offset, Reason, Refusal, limits};
 use bytes::Bytes;
 use futures::{StreamExt as _, future::join_all};
 use prost::Message as _;
@@ -115,6 +115,13 @@ pub(crate) fn require_no_workers(node: &LocalNode, shard: &Shard, name: &GroupNa
     let was_asked = shard.queue_sessions().lock().was_asked(name, node.clock.now());
     if was_asked || has_leases() {
         let message = format!("group '{name}' is a queue in use: join it as a worker, or stop its workers first");
+        return Err(Refusal::new(Reason::GroupActive, message));
+    }
+    // A member would start from the offset alone, and repeat the records that are done beyond it.
+    if commits.iter().any(|(committed, _)| committed.state.len() > limits::COMMIT_STATE_BYTES_MAX) {
+        let message = format!(
+            "group '{name}' is a queue with many unfinished records: join it as a worker, or reset its offsets first"
+        );
         return Err(Refusal::new(Reason::GroupActive, message));
     }
     Ok(())

@@ -6,9 +6,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_machine::group::{
-    PartitionKey,
-    queue::{Call, Claimed, Reply},
+use busbar_machine::{
+    catalog::Topic,
+    group::{
+        PartitionKey,
+        queue::{Call, Claimed, Reply},
+    },
 };
 use busbar_planted::{Bug, planted};
 use busbar_proto::{GroupId, GroupName, Offset, Reason, Refusal, Term, TopicName};
@@ -21,7 +24,7 @@ use crate::{
     cluster::shards::locate,
     partition::{Replica, reader::Isolation},
     queue::{
-        Batches, Handle, LocalQueue, Memory, QueuePartition, Slot, Stage,
+        Batches, Handle, LocalQueue, Memory, Outage, QueuePartition, Slot, Stage,
         settings::{PartitionSettings, Rules, Settings, Start},
     },
     service::{groups::router::ShardRouter, policies::faults, topic_lookup::require_undisputed},
@@ -155,6 +158,8 @@ impl Leader {
         partition.backlog.configure(settings, has_level_10(node));
         partition.backlog.totals = claimed.totals;
         partition.gate.canary = claimed.canary;
+        let partitions = node.catalog.read(|all| all.topics().by_id(self.handle.key.topic).map(Topic::partition_count));
+        partition.outage = Outage::new(partitions.unwrap_or(1), clock.now);
         if let Some(slot) = self.queue.state.lock().slot(&self.handle) {
             self.handle.stage.send_replace(Stage::Open(partition.backlog.durable()));
             slot.partition = Some(partition);
@@ -306,7 +311,6 @@ impl Leader {
             return Err(reopen("the queue's key order has changed"));
         }
         partition.backlog.configure(settings, allows_large_state);
-        partition.age(now);
         Ok(())
     }
 

@@ -3,8 +3,8 @@
 //! The broker copies records by itself, so each copy needs one of these:
 //! - the principal that chose the topic may read the source and publish there;
 //! - it was once confirmed that it may, and it has since been deleted;
-//! - the topic is `T.dlq`, and a worker that is no Kafka client may publish there, as a group's member would;
-//! - the topic is `T.dlq`, and all who may read that may read `T`.
+//! - the topic is `T.dlq`, and all who may read that may read `T`. If a worker that is no Kafka client could publish
+//!   there itself, as a group's member does, a rule that names `T.dlq` is enough for a reader.
 //!
 //! Without the first two, dead letters go to `T.dlq` instead of the chosen topic.
 
@@ -107,9 +107,8 @@ pub(super) async fn prepare(
     let node = &leader.shared.node;
     let authorizer = &leader.shared.authorizer;
     let source = leader.topic.as_str();
-    let is_allowed =
-        chooser.is_some() || worker.is_some_and(|it| check_rights(authorizer, it, Some(source), &name).is_ok());
-    if copies_record && !is_allowed && authorizer.has_reader_of_only(&name, source) {
+    let worker_may_copy = worker.is_some_and(|it| check_rights(authorizer, it, Some(source), &name).is_ok());
+    if copies_record && chooser.is_none() && authorizer.has_reader_of_only(&name, source, worker_may_copy) {
         let message = format!(
             "some who may read '{name}' may not read '{source}': change their rules, or choose the dead-letter topic \
              with `busbar group set --dead-letter`"
