@@ -177,7 +177,7 @@ pub use self::{
     group::{
         AssignmentChange, AssignmentEvent, DeadLetterPolicy, Dedup, DeliveryAction, DeliveryEvent, DeliverySettings,
         Expired, FromJob, GroupBreaker, GroupBuilder, GroupConsumer, GroupError, GroupHandle, GroupProgress,
-        GroupStats, HandlerError, Job, LeaseEnd, Received, RemovedRecords, SettleError, Worker, WorkerBuilder,
+        GroupStats, HandlerError, Job, LeaseEnd, Received, RemovedRecords, Runner, SettleError, Worker, WorkerBuilder,
     },
     monitoring::Monitoring,
     patterns::{

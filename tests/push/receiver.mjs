@@ -1,7 +1,8 @@
 // A service in plain Node.js that logs each record as a JSON line. Usage: receiver.mjs PORT LOG
 //
 // It responds with the status in the record's header `status`, or 204. After `GET /set/STATUS` it responds to
-// everything with that status, until `GET /set/0`. The record's header `hold` delays the response until `GET /release`.
+// everything with that status, until `GET /set/0`. The record's header `hold` delays the response until `GET /release`,
+// and `crash` ends the process.
 
 import { appendFileSync } from "node:fs";
 import { createServer } from "node:http";
@@ -22,6 +23,7 @@ createServer((request, response) => {
   let body = "";
   request.on("data", (chunk) => (body += chunk));
   request.on("end", () => {
+    if (headers["busbar-header-crash"]) process.exit(1);
     const status = outage || Number(headers["busbar-header-status"] ?? 204);
     appendFileSync(log, `${JSON.stringify({ status, url, body, ...headers })}\n`);
     const respond = () =>

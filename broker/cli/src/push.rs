@@ -5,7 +5,7 @@ use std::{net::SocketAddr, path::PathBuf, process::ExitCode, sync::Arc, time::Du
 use anyhow::Context;
 use busbar_client::{DeadLetterPolicy, Filter, GroupBuilder, StartAt};
 use busbar_proto::TopicName;
-use busbar_push::{Endpoint, InvalidSetting, Metrics, Options, Secrets, Sidecar};
+use busbar_push::{ContentMode, Endpoint, InvalidSetting, Metrics, Options, Secrets, Sidecar};
 use tokio::net::TcpListener;
 
 use crate::{
@@ -46,6 +46,10 @@ pub(crate) struct Args {
     /// policy sets the number; 0 means never [default: 5]
     #[arg(long, value_name = "N")]
     max_deliveries: Option<u32>,
+    /// After this many records in a row are refused, as with 400, the service is taken to be at fault, and further ones
+    /// wait; 0 means never
+    #[arg(long, default_value_t = 20, value_name = "N", value_parser = clap::value_parser!(u32).range(..=1_000_000))]
+    max_refusals: u32,
     /// The dead-letter topic [default: TOPIC.dlq, created if missing]
     #[arg(long, value_name = "TOPIC")]
     dead_letter: Option<TopicName>,
@@ -63,6 +67,9 @@ pub(crate) struct Args {
     /// The URL that each record is posted to, as a CloudEvent
     #[arg(long, value_name = "URL", env = "BUSBAR_PUSH_TO", hide_env_values = true, help_heading = SERVICE)]
     to: String,
+    /// How a request holds its event: binary (attributes in headers) or structured (all in a JSON body)
+    #[arg(long, default_value = "binary", value_name = "MODE", value_parser = content_mode, help_heading = SERVICE)]
+    content_mode: ContentMode,
     /// Trust the CAs in this PEM file for an https URL [default: the system's]
     #[arg(long, value_name = "FILE", help_heading = SERVICE)]
     to_ca: Option<PathBuf>,
@@ -92,7 +99,10 @@ impl Args {
             topic: self.topic.to_string(),
             endpoint: Endpoint::new(&self.to, self.to_ca.as_deref(), self.health_path.as_deref())?,
             secrets: Secrets::load(self.to_token_file.clone(), self.to_secret_file.clone())?,
+            is_queue: self.queue,
+            content_mode: self.content_mode,
             concurrency_max: self.max_concurrency,
+            refusals_max: self.max_refusals,
             drain_timeout: self.drain_timeout,
             metrics: Arc::new(Metrics::new(self.topic.as_str(), self.group.as_str())),
         })
@@ -100,13 +110,22 @@ impl Args {
 
     async fn join(&self, options: Options) -> anyhow::Result<Sidecar> {
         let dead_letter = self.dead_letter.as_ref().map(|topic| DeadLetterPolicy::Topic(topic.to_string()));
-        let group =
-            self.rack.connect(&self.server).await?.group(self.group.as_str()).from(self.from).lease(self.timeout);
+        let client = self.rack.connect(&self.server).await?;
+        let group = client.group(self.group.as_str()).from(self.from).lease(self.timeout);
         let group = if self.queue { group.queue() } else { group }.dead_letter(dead_letter.unwrap_or_default());
         let group = self.max_deliveries.into_iter().fold(group, GroupBuilder::max_deliveries);
         let group = self.filter.iter().map(Filter::as_str).fold(group, GroupBuilder::filter);
         let group = self.member.iter().map(TopicName::as_str).fold(group, GroupBuilder::member_name);
-        Ok(Sidecar::join(self.version.iter().fold(group, GroupBuilder::version), options).await?)
+        let group = self.version.iter().fold(group, GroupBuilder::version);
+        Ok(Sidecar::join(client.admin(), group, options).await?)
+    }
+}
+
+fn content_mode(text: &str) -> Result<ContentMode, String> {
+    match text {
+        "binary" => Ok(ContentMode::Binary),
+        "structured" => Ok(ContentMode::Structured),
+        _ => Err("write binary or structured".to_owned()),
     }
 }
 

@@ -46,7 +46,7 @@ use utoipa_axum::{router::OpenApiRouter, routes};
 
 pub use self::{
     backend::{Backend, Credentials, Identity, IdentityKey},
-    events::BinaryEvent,
+    events::{BinaryEvent, StructuredEvent},
     state::Options,
 };
 use self::{problem::Problem, state::Gateway};

@@ -26,6 +26,7 @@ use parking_lot::Mutex;
 use rustls::{ClientConfig, RootCertStore, pki_types::ServerName};
 use tokio::{
     net::TcpStream,
+    task::AbortHandle,
     time::{Instant, timeout_at},
 };
 use tokio_rustls::TlsConnector;
@@ -33,6 +34,7 @@ use tokio_rustls::TlsConnector;
 use crate::{
     InvalidSetting,
     outcome::{self, Outcome},
+    socket::Socket,
 };
 
 /// For the head, and again for the body.
@@ -43,8 +45,8 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Below the time after which common servers close a connection, which would fail a request that is on its way.
 const IDLE_MAX: Duration = Duration::from_millis(1500);
-
-type Sender = SendRequest<Full<Bytes>>;
+/// A longer request may still be on its way when its response arrives.
+const QUICK_BODY_BYTES_MAX: u64 = 64 << 10;
 
 /// The service.
 pub struct Endpoint {
@@ -55,7 +57,20 @@ pub struct Endpoint {
     health_path: Option<Uri>,
     tls: Option<(TlsConnector, ServerName<'static>)>,
     /// With the time of their last use, oldest first.
-    idle: Mutex<Vec<(Sender, Instant)>>,
+    idle: Mutex<Vec<(Link, Instant)>>,
+    /// The last health check. It is locked while one runs.
+    checked: tokio::sync::Mutex<Option<Check>>,
+}
+
+/// An open connection.
+struct Link {
+    sender: SendRequest<Full<Bytes>>,
+    task: AbortHandle,
+}
+
+struct Check {
+    started: Instant,
+    result: Result<(), String>,
 }
 
 /// How a request ended.
@@ -64,6 +79,8 @@ pub(crate) struct Reply {
     /// Empty if it was accepted.
     pub(crate) reason: String,
     pub(crate) retry_after: Option<Duration>,
+    /// The connection ended without a response.
+    is_broken: bool,
 }
 
 impl Endpoint {
@@ -99,6 +116,7 @@ impl Endpoint {
             health_path: health_path.transpose()?,
             tls,
             idle: Mutex::default(),
+            checked: tokio::sync::Mutex::default(),
         })
     }
 
@@ -106,19 +124,55 @@ impl Endpoint {
         &self.address
     }
 
-    /// Posts a record. After a failure, also returns the result of the health check, if there is one.
-    pub(crate) async fn post(&self, headers: HeaderMap, body: Bytes, timeout: Duration) -> (Reply, Option<bool>) {
-        let authorization = headers.get(AUTHORIZATION).cloned();
-        let reply = self.send(self.request(Method::POST, &self.path, headers, body), timeout).await;
-        let (Some(path), Outcome::Failed | Outcome::TimedOut) = (&self.health_path, reply.outcome) else {
-            return (reply, None);
-        };
-        let headers = authorization.into_iter().map(|value| (AUTHORIZATION, value)).collect();
-        let health = self.send(self.request(Method::GET, path, headers, Bytes::new()), HEALTH_TIMEOUT).await;
-        match health.outcome {
-            Outcome::Accepted => (reply, Some(true)),
-            _ => (Reply { reason: format!("{}; health check: {}", reply.reason, health.reason), ..reply }, Some(false)),
+    pub(crate) async fn post(&self, headers: HeaderMap, body: Bytes, timeout: Duration) -> Reply {
+        self.send(self.request(Method::POST, &self.path, headers, body), timeout).await
+    }
+
+    /// The result of a health check that starts after this call, or `None` without a path for it. Calls that wait at the
+    /// same time share one, so a burst of failures does not double the load.
+    pub(crate) async fn check_health(&self, authorization: Option<HeaderValue>) -> Option<Result<(), String>> {
+        let path = self.health_path.as_ref()?;
+        let called = Instant::now();
+        let mut checked = self.checked.lock().await;
+        if let Some(check) = checked.as_ref().filter(|check| check.started > called) {
+            return Some(check.result.clone());
         }
+        let started = Instant::now();
+        let headers = authorization.into_iter().map(|value| (AUTHORIZATION, value)).collect();
+        let reply = self.send(self.request(Method::GET, path, headers, Bytes::new()), HEALTH_TIMEOUT).await;
+        let result = match reply.outcome {
+            Outcome::Accepted => Ok(()),
+            _ => Err(format!("health check: {}", reply.reason)),
+        };
+        *checked = Some(Check { started, result: result.clone() });
+        Some(result)
+    }
+
+    /// Like [`Self::check_health`]. Without a path, a connection that fails still shows that the service is down.
+    pub(crate) async fn check(&self, authorization: Option<HeaderValue>) -> Option<Result<(), String>> {
+        if self.health_path.is_some() {
+            return self.check_health(authorization).await;
+        }
+        match tokio::time::timeout(HEALTH_TIMEOUT, TcpStream::connect(self.address.as_str())).await {
+            Ok(Ok(_)) => None,
+            Ok(Err(error)) => Some(Err(format!("no connection: {error}"))),
+            Err(_) => Some(Err("no connection: timed out".to_owned())),
+        }
+    }
+
+    /// Whether the service works after this reply, as far as a check tells. Adds a failed check to the reason.
+    pub(crate) async fn check_after(&self, reply: &mut Reply, authorization: Option<HeaderValue>) -> Option<bool> {
+        let result = if reply.is_broken {
+            self.check(authorization).await?
+        } else if reply.outcome.is_in_doubt() {
+            self.check_health(authorization).await?
+        } else {
+            return None;
+        };
+        if let Err(failure) = &result {
+            reply.reason = format!("{}; {failure}", reply.reason);
+        }
+        Some(result.is_ok())
     }
 
     pub(crate) fn close_idle(&self) {
@@ -141,45 +195,57 @@ impl Endpoint {
 
     async fn send(&self, request: Request<Full<Bytes>>, timeout: Duration) -> Reply {
         let started = Instant::now();
-        let failure = |outcome, reason| Reply { outcome, reason, retry_after: None };
-        let mut sender = match timeout_at(started + timeout.min(CONNECT_TIMEOUT), self.connection(started)).await {
-            Ok(Ok(sender)) => sender,
-            Ok(Err(error)) => return failure(Outcome::Unavailable, format!("no connection: {}", describe(&error))),
-            Err(_) => return failure(Outcome::Unavailable, "no connection: timed out".to_owned()),
+        let failure = |outcome, reason| Reply { outcome, reason, retry_after: None, is_broken: false };
+        let mut link = match timeout_at(started + timeout.min(CONNECT_TIMEOUT), self.connection(started)).await {
+            Ok(Ok(link)) => link,
+            Ok(Err(error)) => return failure(Outcome::Unreachable, format!("no connection: {}", describe(&error))),
+            Err(_) => return failure(Outcome::Unreachable, "no connection: timed out".to_owned()),
         };
-        let response = match timeout_at(started + timeout, sender.send_request(request)).await {
+        let is_long = request.body().size_hint().lower() > QUICK_BODY_BYTES_MAX;
+        let response = match timeout_at(started + timeout, link.sender.send_request(request)).await {
             Ok(Ok(response)) => response,
             Ok(Err(error)) => {
+                let reason = format!("no response: {}", error.source().unwrap_or(&error));
                 // A request that is cancelled was never written.
-                let outcome = if error.is_canceled() { Outcome::Unavailable } else { Outcome::Failed };
-                return failure(outcome, format!("no response: {}", error.source().unwrap_or(&error)));
+                return match error.is_canceled() {
+                    true => failure(Outcome::Unreachable, reason),
+                    false => Reply { is_broken: true, ..failure(Outcome::Failed, reason) },
+                };
             }
             Err(_) => return failure(Outcome::TimedOut, format!("no response within {}", Period::from(timeout))),
         };
-        let (reply, body, now) = (Reply::of(&response), response.into_body(), Instant::now());
+        let reply = Reply::of(&response);
+        if is_long && reply.outcome != Outcome::Accepted {
+            // The service may never read the rest, and the next request would wait behind it.
+            link.task.abort();
+            return reply;
+        }
+        let body = response.into_body();
+        let now = Instant::now();
         let deadline = (started + timeout).min(now + BODY_TIMEOUT);
         if body.is_end_stream()
             || matches!(timeout_at(deadline, Limited::new(body, RESPONSE_BYTES_MAX).collect()).await, Ok(Ok(_)))
         {
-            self.idle.lock().push((sender, now));
+            self.idle.lock().push((link, now));
         }
         reply
     }
 
-    async fn connection(&self, now: Instant) -> io::Result<Sender> {
+    async fn connection(&self, now: Instant) -> io::Result<Link> {
         loop {
             let idle = self.idle.lock().pop();
             // Boxed, because the handshakes would make the future of every request large.
-            let Some((mut sender, since)) = idle else { return Box::pin(self.connect()).await };
-            if now < since + IDLE_MAX && sender.ready().await.is_ok() {
-                return Ok(sender);
+            let Some((mut link, since)) = idle else { return Box::pin(self.connect()).await };
+            if now < since + IDLE_MAX && link.sender.ready().await.is_ok() {
+                return Ok(link);
             }
         }
     }
 
-    async fn connect(&self) -> io::Result<Sender> {
+    async fn connect(&self) -> io::Result<Link> {
         let socket = TcpStream::connect(self.address.as_str()).await?;
         socket.set_nodelay(true)?;
+        let socket = Socket(socket);
         let stream: Box<dyn Connection> = match &self.tls {
             Some((connector, name)) => Box::new(connector.connect(name.clone(), socket).await?),
             None => Box::new(socket),
@@ -188,8 +254,7 @@ impl Endpoint {
         let handshake = builder.max_buf_size(RESPONSE_BYTES_MAX).handshake::<_, Full<Bytes>>(TokioIo::new(stream));
         let (sender, connection) = handshake.await.map_err(io::Error::other)?;
         // It ends with its sender, which also gets its errors.
-        tokio::spawn(connection);
-        Ok(sender)
+        Ok(Link { sender, task: tokio::spawn(connection).abort_handle() })
     }
 }
 
@@ -202,7 +267,8 @@ impl Reply {
             None => format!("HTTP {}", status.as_u16()),
         };
         let header = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
-        Self { outcome, reason, retry_after: header.and_then(|text| outcome::retry_after(text, SystemTime::now())) }
+        let retry_after = header.and_then(|text| outcome::retry_after(text, SystemTime::now()));
+        Self { outcome, reason, retry_after, is_broken: false }
     }
 }
 
@@ -235,7 +301,63 @@ fn connector(ca_file: Option<&Path>) -> Result<TlsConnector, InvalidSetting> {
 
 #[cfg(test)]
 mod tests {
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::TcpListener,
+    };
+
     use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(60);
+
+    async fn listen() -> (TcpListener, Endpoint) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}/", listener.local_addr().unwrap());
+        (listener, Endpoint::new(&url, None, None).unwrap())
+    }
+
+    /// Accepts a connection, and reads the start of its request.
+    async fn accept(listener: &TcpListener) -> TcpStream {
+        let (mut socket, _) = listener.accept().await.unwrap();
+        socket.read_exact(&mut [0; 16]).await.unwrap();
+        socket
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_response_counts_although_the_service_does_not_read_the_body() {
+        for closes in [true, false] {
+            let (listener, endpoint) = listen().await;
+            tokio::spawn(async move {
+                let mut open = Vec::new();
+                loop {
+                    let mut socket = accept(&listener).await;
+                    socket.write_all(b"HTTP/1.1 413 Too Large\r\ncontent-length: 0\r\n\r\n").await.unwrap();
+                    if !closes {
+                        open.push(socket);
+                    }
+                }
+            });
+            let body = Bytes::from(vec![b'x'; 16 << 20]);
+            for _ in 0..20 {
+                let reply = endpoint.post(HeaderMap::new(), body.clone(), TIMEOUT).await;
+                assert_eq!(reply.outcome, Outcome::Refused, "closes: {closes}; {}", reply.reason);
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn after_a_broken_connection_the_service_is_down_only_if_it_takes_no_other() {
+        for (crashes, want) in [(false, None), (true, Some(false))] {
+            let (listener, endpoint) = listen().await;
+            let service = async {
+                let _socket = accept(&listener).await;
+                Some(listener).filter(|_| !crashes)
+            };
+            let (mut reply, _listener) = tokio::join!(endpoint.post(HeaderMap::new(), Bytes::new(), TIMEOUT), service);
+            assert_eq!(reply.outcome, Outcome::Failed);
+            assert_eq!(endpoint.check_after(&mut reply, None).await, want, "{}", reply.reason);
+        }
+    }
 
     #[test]
     fn a_url_is_checked_and_never_quoted() {

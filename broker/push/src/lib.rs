@@ -5,25 +5,29 @@
 //! |---|---|
 //! | `outcome` | what a status means (pure) |
 //! | `limiter` | how many requests may be in flight (pure) |
-//! | `outage` | whether a failure is the record's or the service's (pure) |
+//! | `judge` | whether a failure is the record's or the service's (pure) |
 //! | `message` | the headers and the body for a record |
 //! | `secrets` | the bearer token and the signatures |
-//! | `endpoint` | the URL, and the connections to it |
-//! | `sidecar` | the loop that takes, posts and settles records |
+//! | `endpoint`, `socket` | the URL, and the connections to it; reading a response that comes early |
+//! | `poster` | what the client's worker does with a record: posts it, and settles it by the verdict |
+//! | `sidecar` | the membership: joins, reports a pause, and stands by while the service is down |
 //! | `metrics`, `monitor` | the metrics; the port for them and for probes |
 
 mod endpoint;
+mod judge;
 mod limiter;
 mod message;
 mod metrics;
 mod monitor;
-mod outage;
 mod outcome;
+mod poster;
 mod secrets;
 mod sidecar;
+mod socket;
 
 pub use self::{
     endpoint::Endpoint,
+    message::ContentMode,
     metrics::Metrics,
     monitor::serve,
     secrets::Secrets,

@@ -3,7 +3,7 @@
 //!
 //! Invariants: `1 <= limit <= max`. Requests that were sent before a decrease cause no further one.
 
-use std::time::Duration;
+use std::{collections::VecDeque, time::Duration};
 
 use busbar_proto::backoff::Backoff;
 use tokio::time::Instant;
@@ -17,6 +17,10 @@ const ROUND_MIN: f64 = 8.0;
 const DECREASE: f64 = 0.95;
 const DECREASE_MIN: f64 = 0.5;
 const TIMEOUT_DECREASE: f64 = 0.5;
+/// The share of `work_max` that is forgotten in each round of requests.
+const WORK_DECAY: f64 = 0.02;
+/// How many accepted requests are remembered for the time of a timeout.
+const SAMPLES: u32 = 64;
 const PAUSE: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(250));
 /// A service that has accepted nothing through this many pauses, about a second, is down.
 const PAUSES_MAX: u32 = 11;
@@ -40,6 +44,17 @@ pub(crate) struct Limiter {
     pauses: u32,
     paused_until: Option<Instant>,
     latency_min: Duration,
+    /// The longest recent time that a request is known to have worked, and not waited in the service's queue.
+    work_max: Duration,
+    /// Invariant: both of their times ascend.
+    samples: VecDeque<Sample>,
+}
+
+/// An accepted request.
+#[derive(Clone, Copy, Debug)]
+struct Sample {
+    sent_at: Instant,
+    ended_at: Instant,
 }
 
 impl Limiter {
@@ -54,6 +69,8 @@ impl Limiter {
             pauses: 0,
             paused_until: None,
             latency_min: Duration::MAX,
+            work_max: Duration::ZERO,
+            samples: VecDeque::new(),
         }
     }
 
@@ -70,8 +87,9 @@ impl Limiter {
         self.paused_until.unwrap_or(now).saturating_duration_since(now)
     }
 
-    pub(crate) fn may_start(&self, now: Instant) -> bool {
-        self.in_flight < self.limit() && self.pause_left(now).is_zero()
+    /// How long no request may start beside `running` ones; `None` for until one of them ends.
+    pub(crate) fn wait(&self, running: usize, now: Instant) -> Option<Duration> {
+        (running < self.limit() as usize).then(|| self.pause_left(now))
     }
 
     /// Whether sending less has not helped.
@@ -85,7 +103,9 @@ impl Limiter {
 
     /// Starts slowly again after an outage.
     pub(crate) fn restart(&mut self) {
-        (self.limit, self.is_slow_start, self.latency_min) = (1.0, true, Duration::MAX);
+        self.limit = 1.0;
+        self.is_slow_start = true;
+        self.latency_min = Duration::MAX;
     }
 
     pub(crate) fn start(&mut self, timeout: Duration, now: Instant) -> Permit {
@@ -104,21 +124,43 @@ impl Limiter {
                 self.decrease(permit, DECREASE);
             }
             Outcome::TimedOut => self.decrease(permit, TIMEOUT_DECREASE),
-            Outcome::Refused | Outcome::Failed | Outcome::Unavailable => {}
+            Outcome::Refused | Outcome::Failed | Outcome::Unavailable | Outcome::Unreachable => {}
         }
         self.in_flight -= 1;
     }
 
     fn accepted(&mut self, permit: Permit, latency: Duration) {
-        (self.pauses, self.latency_min) = (0, self.latency_min.min(latency));
+        self.pauses = 0;
+        self.latency_min = self.latency_min.min(latency);
+        self.measure_work(permit, latency);
         // A service that queues refuses nothing, and its queue must not grow until requests time out.
-        if latency > permit.timeout / 4 && latency / 2 > self.latency_min {
+        if latency > permit.timeout / 4 && latency / 2 > self.latency_min.max(self.work_max) {
             self.decrease(permit, DECREASE);
             // The service may have become slower for good.
             self.latency_min += latency / (100 * self.limit());
         } else if self.in_flight * 2 >= self.limit() {
             self.limit =
                 (self.limit + if self.is_slow_start { 1.0 } else { 1.0 / self.limit.max(ROUND_MIN) }).min(self.max);
+        }
+    }
+
+    /// Tells slow jobs from a queue, which delays all requests alike.
+    fn measure_work(&mut self, permit: Permit, latency: Duration) {
+        let now = permit.sent_at + latency;
+        let overtaking = self.samples.get(self.samples.partition_point(|sample| sample.sent_at <= permit.sent_at));
+        let work = match overtaking {
+            // It left the queue before the request that has overtaken it, and has worked since.
+            Some(overtaking) => now - overtaking.ended_at,
+            // Not in a slow start, where the first request may find the service cold.
+            None if self.limit() == 1 && self.in_flight == 1 && !self.is_slow_start => latency,
+            None => Duration::ZERO,
+        };
+        self.work_max = self.work_max.mul_f64(1.0 - WORK_DECAY / self.limit).max(work);
+        if self.samples.back().is_none_or(|last| last.sent_at + permit.timeout / SAMPLES <= permit.sent_at) {
+            self.samples.push_back(Sample { sent_at: permit.sent_at, ended_at: now });
+        }
+        if self.samples.len() > SAMPLES as usize {
+            self.samples.pop_front();
         }
     }
 
@@ -133,6 +175,8 @@ impl Limiter {
 
 #[cfg(test)]
 mod tests {
+    use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
+
     use super::*;
 
     const MS: Duration = Duration::from_millis(1);
@@ -148,7 +192,7 @@ mod tests {
                 accepted += usize::from(outcome == Outcome::Accepted && *now <= end);
                 longest = longest.max(*now - permit.sent_at);
             }
-            while *now < end && limiter.may_start(*now) {
+            while *now < end && limiter.wait(running.len(), *now) == Some(Duration::ZERO) {
                 let (permit, worker) = (limiter.start(MS * 1000, *now), free_at.iter_mut().min().unwrap());
                 if sheds && *worker > *now {
                     running.push((*now + MS, permit, Outcome::Overloaded));
@@ -172,13 +216,56 @@ mod tests {
         }
     }
 
+    /// Two minutes of jobs, of which a share takes 1.2 s and the others 5 ms, with a timeout of 4 s. Returns the last
+    /// limit, and the longest latency of the second minute. In the first, the slow start overshoots.
+    fn run_uneven(workers: usize, slow_share: f64, seed: u64) -> (u32, Duration) {
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut limiter = Limiter::new(128);
+        let start = Instant::now();
+        let mut free_at = vec![start; workers];
+        let mut running = Vec::<(Instant, Permit)>::new();
+        let mut now = start;
+        let mut longest = Duration::ZERO;
+        while now < start + MS * 120_000 {
+            while limiter.wait(running.len(), now).is_some() {
+                // No two requests are sent at the same time.
+                now += Duration::from_micros(1);
+                let worker = free_at.iter_mut().min().unwrap();
+                *worker = (*worker).max(now) + MS * if random.random_bool(slow_share) { 1200 } else { 5 };
+                running.push((*worker, limiter.start(MS * 4000, now)));
+            }
+            let first = (0..running.len()).min_by_key(|&index| running[index].0).unwrap();
+            let (ends_at, permit) = running.swap_remove(first);
+            now = now.max(ends_at);
+            let latency = now - permit.sent_at;
+            limiter.finish(permit, if latency < permit.timeout { Outcome::Accepted } else { Outcome::TimedOut }, now);
+            if now > start + MS * 60_000 {
+                longest = longest.max(latency);
+            }
+        }
+        (limiter.limit(), longest)
+    }
+
+    #[test]
+    fn slow_jobs_are_not_taken_for_a_queue_and_do_not_hide_one() {
+        for slow_share in [0.1, 0.5, 0.9] {
+            for seed in 0..5 {
+                let (limit, _) = run_uneven(128, slow_share, seed);
+                assert!(limit >= 16, "a limit of {limit} with {slow_share} slow, seed {seed}");
+                let (limit, longest) = run_uneven(16, slow_share, seed);
+                assert!(limit >= 16, "a limit of {limit} for 16 workers with {slow_share} slow, seed {seed}");
+                assert!(longest < MS * 4000, "{longest:?} with {slow_share} slow, seed {seed}");
+            }
+        }
+    }
+
     #[test]
     fn pauses_start_short_and_end_in_an_outage() {
         let (mut limiter, mut now, mut pauses) = (Limiter::new(1), Instant::now(), Vec::new());
         while !limiter.is_exhausted() {
             let permit = limiter.start(MS, now);
             limiter.finish(permit, Outcome::Overloaded, now);
-            assert!(!limiter.may_start(now));
+            assert_ne!(limiter.wait(0, now), Some(Duration::ZERO));
             pauses.push(limiter.pause_left(now).as_millis());
             now += limiter.pause_left(now);
         }

@@ -1,11 +1,11 @@
-//! The request for a delivery: a CloudEvent in binary mode, and what has happened to the record.
+//! The request for a delivery: a CloudEvent, and what has happened to the record.
 //!
 //! Invariant: a record chooses header names only behind `ce-` and `busbar-header-`, and its values are printable ASCII.
 
 use std::{borrow::Cow, time::Duration};
 
 use busbar_client::{Received, TraceParent};
-use busbar_gateway::{BinaryEvent, views::record::RecordView};
+use busbar_gateway::{BinaryEvent, StructuredEvent, views::record::RecordView};
 use bytes::Bytes;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use percent_encoding::{AsciiSet, CONTROLS, NON_ALPHANUMERIC, percent_encode};
@@ -19,21 +19,48 @@ const NAME_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remo
 const OPTIONAL_HEADERS_MAX: usize = 64;
 const OPTIONAL_BYTES_MAX: usize = 6 << 10;
 
-/// `now` is the time since the Unix epoch.
-pub(crate) fn build(record: &Received, group: &str, secrets: &Secrets, now: Duration) -> (HeaderMap, Bytes) {
+/// How a request holds its event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ContentMode {
+    /// The attributes are headers, and the data is the body.
+    Binary,
+    /// The body is the whole event, in JSON.
+    Structured,
+}
+
+/// What a request holds beside its record.
+pub(crate) struct Envelope<'a> {
+    pub(crate) group: &'a str,
+    pub(crate) mode: ContentMode,
+    /// The number of this request for the record.
+    pub(crate) attempt: u32,
+    /// The time since the Unix epoch.
+    pub(crate) now: Duration,
+}
+
+pub(crate) fn build(record: &Received, envelope: Envelope<'_>, secrets: &Secrets) -> (HeaderMap, Bytes) {
+    let Envelope { group, mode, attempt, now } = envelope;
     // With the topic's id, so that it is not repeated when a topic is created again.
     let topic_id = u128::from_be_bytes(*record.topic_id().as_bytes());
     let id = format!("{topic_id:032x}-{}-{}", record.partition(), record.offset());
-    let event = BinaryEvent::new(&RecordView::of(record), &id);
+    let view = RecordView::of(record);
+    let event = BinaryEvent::new(&view, &id);
     let mut headers = Headers { map: HeaderMap::with_capacity(24), ..Headers::default() };
     headers.set("busbar-group", group);
+    headers.set_number("busbar-attempt", attempt.into());
     headers.add_delivery(record, now);
     headers.add_trace(record, &event);
-    headers.add_event(&event);
-    headers.add_record(record);
-    let body = match event.data {
-        Cow::Borrowed(_) => record.value().clone(),
-        Cow::Owned(data) => Bytes::from(data),
+    match mode {
+        ContentMode::Binary => headers.add_event(&event),
+        ContentMode::Structured => headers.set("content-type", StructuredEvent::CONTENT_TYPE),
+    }
+    headers.add_record(record, &event, mode);
+    let body = match (mode, event.data) {
+        (ContentMode::Binary, Cow::Borrowed(_)) => record.value().clone(),
+        (ContentMode::Binary, Cow::Owned(data)) => Bytes::from(data),
+        (ContentMode::Structured, _) => {
+            serde_json::to_vec(&StructuredEvent::new(&view, &id)).expect("an event's names are text").into()
+        }
     };
     if let Some(signature) = secrets.sign(&id, now.as_secs(), &body) {
         headers.set("webhook-id", &id);
@@ -60,7 +87,6 @@ impl Headers {
         self.set("busbar-topic", record.topic());
         self.set_number("busbar-partition", record.partition().into());
         self.set_number("busbar-offset", record.offset());
-        self.set_number("busbar-attempt", record.deliveries().into());
         let own = record.deadline().and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok());
         self.set_number("busbar-deadline", (now + settings.lease).min(own.unwrap_or(Duration::MAX)).as_millis() as u64);
         if let Some(reason) = record.last_failure() {
@@ -103,7 +129,7 @@ impl Headers {
         }
     }
 
-    fn add_record(&mut self, record: &Received) {
+    fn add_record(&mut self, record: &Received, event: &BinaryEvent<'_>, mode: ContentMode) {
         if let Some(key) = record.key() {
             self.offer("", "busbar-key", key, VALUE_ESCAPES);
         }
@@ -112,6 +138,9 @@ impl Headers {
         }
         for (name, value) in record.header_slices() {
             let is_sent = match name.strip_prefix("ce_") {
+                Some(attribute) if mode == ContentMode::Structured => {
+                    event.attributes.iter().any(|(name, sent)| name == attribute && Some(sent.as_bytes()) == value)
+                }
                 Some(attribute) => self.map.get(format!("ce-{attribute}")).is_some_and(|sent| {
                     percent_encoding::percent_decode(sent.as_bytes()).eq(value.unwrap_or_default().iter().copied())
                 }),

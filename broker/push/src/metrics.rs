@@ -30,6 +30,7 @@ pub struct Metrics {
     pub(crate) in_flight: Gauge,
     pub(crate) limit: Gauge,
     pub(crate) paused: Gauge,
+    pub(crate) standby: Gauge,
     pub(crate) ready: Gauge,
 }
 
@@ -57,6 +58,7 @@ impl Metrics {
             in_flight: add(&mut registry, "in_flight", "Requests in flight"),
             limit: add(&mut registry, "concurrency_limit", "How many may be in flight"),
             paused: add(&mut registry, "paused", "1 while deliveries wait for the service"),
+            standby: add(&mut registry, "standby", "1 while it has left its partitions to other members"),
             ready: add(&mut registry, "ready", "1 from joining the group until the drain"),
             registry,
         }

@@ -8,7 +8,7 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Accepted,
-    /// The service will never take this record.
+    /// The service says that it will never take this record.
     Refused,
     /// The record or the service is at fault.
     Failed,
@@ -16,14 +16,29 @@ pub(crate) enum Outcome {
     TimedOut,
     /// The service asks for less.
     Overloaded,
-    /// The service, or the way to it, is at fault.
+    /// A status that is usually about the route or the credentials, which a health check does not test.
     Unavailable,
+    /// The request was never sent.
+    Unreachable,
 }
 
 impl Outcome {
-    /// The labels in metrics, in the order of the variants.
+    /// The labels in metrics.
     pub(crate) const NAMES: [&'static str; 6] =
         ["accepted", "refused", "failed", "timed_out", "overloaded", "unavailable"];
+
+    /// The place of its label in [`Self::NAMES`].
+    pub(crate) fn index(self) -> usize {
+        match self {
+            Self::Unreachable => Self::Unavailable as usize,
+            _ => self as usize,
+        }
+    }
+
+    /// Whether either the record or the service may be at fault.
+    pub(crate) fn is_in_doubt(self) -> bool {
+        matches!(self, Self::Refused | Self::Failed | Self::TimedOut | Self::Unavailable)
+    }
 
     pub(crate) fn of_status(status: u16) -> Self {
         match status {

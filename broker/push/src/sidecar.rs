@@ -1,38 +1,24 @@
-//! The loop that takes records from the group, posts them and settles them.
+//! The sidecar's membership: it joins its group, runs the client's worker, and reports whether it waits.
 //!
-//! Invariants: a record is taken only when its request can start. A delivery is one request, so every retry passes the
-//! group's backoff, budget and breaker. A record is acknowledged only after a 2xx.
+//! ```text
+//!              paused for a while, the service is down, and the topic has another member
+//!   [ member ] ------------------------------------------------------------------------> [ standby ]
+//!        ^------------------ the service is up, or the topic has no member ------------------'
+//! ```
+//! The last member stays, so that the console and `busbar why` show what the group waits for.
 
-use std::{
-    pin::pin,
-    sync::Arc,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
 
-use busbar_client::{
-    BreakerState, ClientError, DeliveryAction, GroupBuilder, GroupConsumer, GroupError, Received, SettleError,
-    ops::PushStatus,
-};
-use busbar_proto::backoff::Backoff;
-use futures::{StreamExt as _, stream::FuturesUnordered};
-use tokio::time::{Instant, MissedTickBehavior};
+use busbar_client::{Admin, ClientError, GroupBuilder, GroupConsumer, GroupError, GroupHandle, Worker};
+use tokio::time::{Instant, sleep};
 
-use crate::{
-    Endpoint, Metrics, Secrets,
-    endpoint::{HEALTH_TIMEOUT, Reply},
-    limiter::{Limiter, Permit},
-    message,
-    outage::{OutageDetector, Sequence},
-    outcome::Outcome,
-};
+use crate::{ContentMode, Endpoint, Metrics, Secrets, poster::Poster};
 
 const TICK: Duration = Duration::from_millis(500);
-/// How much longer than its requests a lease lasts, so that their result settles the record.
-const LEASE_MARGIN: Duration = Duration::from_secs(5);
-/// The wait of a record that met an overload. It grows, so that one that always does leaves room for others.
-const OVERLOAD_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_secs(1));
-const FAILURE_CHARS_MAX: usize = 200;
-const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// Longer than most restarts of a service, for which two rebalances would not pay.
+const STANDBY_AFTER: Duration = Duration::from_secs(10);
+/// How often the service and the group are checked from then on.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What a [`Sidecar`] needs beside its group.
 pub struct Options {
@@ -42,9 +28,15 @@ pub struct Options {
     pub endpoint: Endpoint,
     /// What authenticates the requests.
     pub secrets: Secrets,
+    /// Whether the group is a queue, whose workers own no partitions.
+    pub is_queue: bool,
+    /// How a request holds its event.
+    pub content_mode: ContentMode,
     /// The most requests in flight.
     pub concurrency_max: u32,
-    /// How long a shutdown waits for them.
+    /// The most dead letters that refusals make in a row; 0 for no limit.
+    pub refusals_max: u32,
+    /// How long a shutdown waits for the requests in flight.
     pub drain_timeout: Duration,
     /// Where it counts.
     pub metrics: Arc<Metrics>,
@@ -53,187 +45,148 @@ pub struct Options {
 /// A member of a consumer group whose handler is an HTTP service.
 pub struct Sidecar {
     consumer: GroupConsumer,
-    topic: String,
-    endpoint: Arc<Endpoint>,
-    secrets: Secrets,
-    drain_timeout: Duration,
-    metrics: Arc<Metrics>,
-    limiter: Limiter,
-    outages: OutageDetector,
-    last_failure: String,
-    /// When a failure was last logged, by outcome.
-    warned_at: [Option<Instant>; 6],
+    membership: Membership,
 }
 
-/// A request that has ended.
-struct Posted {
-    record: Received,
-    permit: Permit,
-    started: Sequence,
-    reply: Reply,
-    is_healthy: Option<bool>,
+/// What lasts while the sidecar leaves and joins.
+struct Membership {
+    admin: Admin,
+    group: GroupBuilder,
+    is_queue: bool,
+    drain_timeout: Duration,
+    poster: Poster,
 }
 
 impl Sidecar {
     /// Joins the group. Its lease is the timeout of a request.
-    pub async fn join(group: GroupBuilder, options: Options) -> Result<Self, ClientError> {
-        let Options { topic, endpoint, secrets, concurrency_max, drain_timeout, metrics } = options;
-        let counted = metrics.clone();
-        let group = group.topics([topic.as_str()]).for_push().on_event(move |event| counted.count(event));
+    pub async fn join(admin: Admin, group: GroupBuilder, options: Options) -> Result<Self, ClientError> {
+        let Options { is_queue, drain_timeout, .. } = options;
+        let metrics = options.metrics.clone();
+        let group = group.topics([options.topic.as_str()]).for_push().on_event(move |event| metrics.count(event));
         // Every request has a timeout, and until then no other member may post its key.
-        let consumer = group.rebalance_timeout(Duration::MAX).build().await?;
-        tracing::info!("pushing topic {topic} to {} for group {}", endpoint.address(), consumer.group());
-        let (endpoint, limiter) = (Arc::new(endpoint), Limiter::new(concurrency_max));
-        let (outages, last_failure, warned_at) = Default::default();
-        Ok(Self {
-            consumer,
-            topic,
-            endpoint,
-            secrets,
-            drain_timeout,
-            metrics,
-            limiter,
-            outages,
-            last_failure,
-            warned_at,
-        })
+        let group = group.rebalance_timeout(Duration::MAX);
+        let consumer = group.clone().build().await?;
+        let poster = Poster::new(consumer.group(), options);
+        tracing::info!("pushing topic {} to {} for group {}", poster.topic, poster.endpoint.address(), poster.group);
+        Ok(Self { consumer, membership: Membership { admin, group, is_queue, drain_timeout, poster } })
     }
 
     /// Pushes until `stop` completes. Then waits for the requests in flight, commits, and leaves the group.
-    pub async fn run(mut self, stop: impl Future<Output = ()>) -> Result<(), GroupError> {
-        let (mut stop, mut requests, mut ticks) = (pin!(stop), FuturesUnordered::new(), tokio::time::interval(TICK));
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        self.metrics.ready.set(1);
-        let ended = loop {
-            let now = Instant::now();
-            let (may_start, pause) = (self.limiter.may_start(now), self.limiter.pause_left(now));
-            tokio::select! {
-                biased;
-                () = &mut stop => break Ok(()),
-                _ = ticks.tick() => self.on_tick(),
-                Some(posted) = requests.next() => self.on_posted(posted),
-                next = self.consumer.next(), if may_start => match next {
-                    Ok(Some(record)) => requests.extend(self.post(record)),
-                    Ok(None) => break Ok(()),
-                    // The other partitions are still read.
-                    Err(error @ GroupError::Consume(_)) => {
-                        tracing::warn!("{error}");
-                        self.limiter.pause(Instant::now() + TICK / 5);
+    pub async fn run(self, stop: impl Future<Output = ()>) -> Result<(), GroupError> {
+        let Self { mut consumer, membership } = self;
+        let Membership { poster, drain_timeout, .. } = &membership;
+        let mut stop = pin!(stop);
+        poster.metrics.ready.set(1);
+        loop {
+            let worker = consumer.handle();
+            let mut stands_by = false;
+            let leave = async {
+                tokio::select! {
+                    biased;
+                    () = &mut stop => {
+                        poster.metrics.ready.set(0);
+                        tracing::info!(in_flight = poster.in_flight(), "draining");
                     }
-                    Err(error) => break Err(error),
-                },
-                () = tokio::time::sleep_until(now + pause), if !pause.is_zero() => {}
+                    never = membership.report(&worker) => match never {},
+                    () = membership.until_replaceable(&worker), if !membership.is_queue => stands_by = true,
+                }
+            };
+            match Worker::run_with(consumer, poster, *drain_timeout, leave).await {
+                worked if !stands_by => return worked,
+                Ok(()) => {}
+                Err(error @ GroupError::Uncommitted { .. }) => tracing::warn!("{error}"),
+                Err(error) => return Err(error),
             }
-        };
-        self.metrics.ready.set(0);
-        tracing::info!(in_flight = requests.len(), "draining");
-        let deadline = Instant::now() + self.drain_timeout;
-        while let Ok(Some(posted)) = tokio::time::timeout_at(deadline, requests.next()).await {
-            self.on_posted(posted);
+            consumer = tokio::select! {
+                () = &mut stop => return Ok(()),
+                joined = membership.stand_by() => joined?,
+            };
         }
-        // Releases the records that have no response yet.
-        drop(requests);
-        ended.and(self.consumer.close().await)
     }
+}
 
-    /// `None` if the record has just gone to another member.
-    fn post(&mut self, record: Received) -> Option<impl Future<Output = Posted> + use<>> {
-        let timeout = record.settings().lease;
-        // A rebalance also waits for an extended lease, so no other member posts this key meanwhile.
-        record.extend(timeout + HEALTH_TIMEOUT + LEASE_MARGIN).ok()?;
-        if is_probe(&record) {
-            self.limiter.restart();
-        }
-        self.metrics.retries.inc_by((record.deliveries() > 1).into());
-        let unix_time = UNIX_EPOCH.elapsed().unwrap_or_default();
-        let (headers, body) = message::build(&record, self.consumer.group(), &self.secrets, unix_time);
-        let (permit, started) = (self.limiter.start(timeout, Instant::now()), self.outages.advance());
-        let endpoint = self.endpoint.clone();
-        Some(async move {
-            let (reply, is_healthy) = endpoint.post(headers, body, timeout).await;
-            Posted { record, permit, started, reply, is_healthy }
-        })
-    }
-
-    fn on_posted(&mut self, posted: Posted) {
-        let (now, Posted { record, permit, reply, is_healthy, .. }) = (Instant::now(), &posted);
-        self.limiter.finish(*permit, reply.outcome, now);
-        self.metrics.requests[reply.outcome as usize].inc();
-        self.metrics.durations.observe((now - permit.sent_at).as_secs_f64());
-        if reply.outcome != Outcome::Accepted {
-            self.last_failure.clone_from(&reply.reason);
-            let warned_at = &mut self.warned_at[reply.outcome as usize];
-            if warned_at.is_none_or(|at| at + WARNING_INTERVAL <= now) {
-                *warned_at = Some(now);
-                let is_undecided = reply.outcome == Outcome::Failed && is_healthy.is_none() && is_probe(record);
-                let advice = if is_undecided {
-                    "; taken for an outage until another record or --health-path succeeds"
-                } else {
-                    ""
-                };
-                tracing::warn!("{}/{}/{}: {}{advice}", self.topic, record.partition(), record.offset(), reply.reason);
-            }
-        }
-        if let Err(late) = self.settle(posted, now) {
-            tracing::info!("{late}");
+impl Membership {
+    /// Keeps the status, the metrics, the secrets and the connections current.
+    async fn report(&self, worker: &GroupHandle) -> Infallible {
+        let metrics = &self.poster.metrics;
+        let earlier_dead_letters = metrics.dead_letters.get();
+        loop {
+            self.poster.reload_secrets();
+            self.poster.endpoint.close_idle();
+            let status = self.poster.status(worker);
+            metrics.paused.set(status.paused.into());
+            metrics.limit.set(status.concurrency.into());
+            metrics.in_flight.set(self.poster.in_flight().into());
+            let dead_letters = earlier_dead_letters + worker.stats().dead_lettered;
+            metrics.dead_letters.inc_by(dead_letters.saturating_sub(metrics.dead_letters.get()));
+            worker.set_push_status(status);
+            sleep(TICK).await;
         }
     }
 
-    fn settle(&mut self, posted: Posted, now: Instant) -> Result<(), SettleError> {
-        let Posted { record, started, reply: Reply { outcome, reason, retry_after }, is_healthy, .. } = posted;
-        let position = (record.partition(), record.offset());
-        match outcome {
-            Outcome::Accepted => {
-                self.outages.accepted(position, started);
-                record.ack()
+    /// Returns when another member should get the partitions.
+    async fn until_replaceable(&self, worker: &GroupHandle) {
+        let mut moved_at = Instant::now();
+        let mut acked = 0;
+        let mut has_warned = false;
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let acked_before = std::mem::replace(&mut acked, worker.stats().acked);
+            if acked > acked_before || self.poster.status(worker).paused == 0 {
+                moved_at = Instant::now();
             }
-            Outcome::Refused => {
-                self.outages.forget(position);
-                record.reject(reason)
+            if moved_at.elapsed() < STANDBY_AFTER {
+                continue;
             }
-            Outcome::Failed | Outcome::TimedOut => match self.outages.failed(position, started, is_healthy) {
-                true => record.nack_because(retry_after, reason),
-                false => record.nack_uncounted(retry_after, reason),
-            },
-            Outcome::Unavailable => {
-                // The group's backoff grows only with deliveries that count.
-                let (repeats, settings) = (self.outages.unavailable(position, started), record.settings());
-                let backoff = Backoff::new(settings.backoff, settings.backoff_max).after(repeats).delay();
-                record.nack_uncounted(retry_after.or((repeats > 0).then_some(backoff)), reason)
-            }
-            Outcome::Overloaded => {
-                self.limiter.pause(now + retry_after.unwrap_or_default());
-                let wait = self.limiter.pause_left(now) + OVERLOAD_BACKOFF.after(record.deliveries() - 1).delay();
-                if self.limiter.is_exhausted() {
-                    record.nack_uncounted(wait, reason)
-                } else {
-                    record.release(wait, reason)
+            let Some(failure) = self.why_down().await else { continue };
+            match self.count_members().await {
+                Ok(0 | 1) => {}
+                Ok(_) => return tracing::warn!("leaving the partitions to the group's other members: {failure}"),
+                Err(_) if has_warned => {}
+                Err(error) => {
+                    tracing::warn!("keeping the partitions, because the group's members are not known: {error}");
+                    has_warned = true;
                 }
             }
         }
     }
 
-    fn on_tick(&mut self) {
-        self.secrets.reload();
-        self.endpoint.close_idle();
-        let is_held = self.consumer.breaker_state(&self.topic) != Some(BreakerState::Closed)
-            || self.limiter.is_exhausted()
-            || self.limiter.pause_left(Instant::now()) > TICK;
-        // The breaker stays open after its last record has become a dead letter.
-        let is_paused = is_held && self.consumer.has_pending_records();
-        let mut status = PushStatus::default();
-        (status.members, status.paused, status.concurrency) = (1, is_paused.into(), self.limiter.limit());
-        status.failure =
-            if is_paused { self.last_failure.chars().take(FAILURE_CHARS_MAX).collect() } else { String::new() };
-        self.consumer.set_push_status(status);
-        let metrics = &self.metrics;
-        metrics.paused.set(is_paused.into());
-        metrics.limit.set(self.limiter.limit().into());
-        metrics.in_flight.set(self.limiter.in_flight().into());
-        metrics.dead_letters.inc_by(self.consumer.stats().dead_lettered.saturating_sub(metrics.dead_letters.get()));
+    /// Waits outside the group, and joins it again.
+    async fn stand_by(&self) -> Result<GroupConsumer, GroupError> {
+        let metrics = &self.poster.metrics;
+        metrics.standby.set(1);
+        metrics.paused.set(1);
+        metrics.in_flight.set(0);
+        self.poster.reset();
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            self.poster.reload_secrets();
+            let reason = match self.why_down().await {
+                None => "the service is up",
+                Some(_) if matches!(self.count_members().await, Ok(0)) => "it has no other member",
+                Some(_) => continue,
+            };
+            match self.group.clone().build().await {
+                Ok(consumer) => {
+                    tracing::info!("joined the group again, because {reason}");
+                    metrics.standby.set(0);
+                    return Ok(consumer);
+                }
+                Err(ClientError::Refused(refusal)) if !refusal.reason.is_retryable() => {
+                    return Err(GroupError::Refused { group: self.poster.group.clone(), refusal });
+                }
+                Err(error) => tracing::warn!("can't join the group yet: {error}"),
+            }
+        }
     }
-}
 
-fn is_probe(record: &Received) -> bool {
-    record.events().iter().any(|event| event.action == DeliveryAction::Probe)
+    async fn why_down(&self) -> Option<String> {
+        self.poster.endpoint.check(self.poster.authorization()).await?.err()
+    }
+
+    /// Those of the group that read the topic.
+    async fn count_members(&self) -> Result<usize, ClientError> {
+        let members = self.admin.describe_group(&self.poster.group).await?.members;
+        Ok(members.iter().filter(|member| member.topics.contains(&self.poster.topic)).count())
+    }
 }

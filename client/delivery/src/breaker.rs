@@ -114,6 +114,13 @@ impl Breaker {
         }
     }
 
+    /// Makes the next probe due at once, if the breaker is open.
+    pub fn skip_pause(&mut self) {
+        if let State::Open { since } = &mut self.state {
+            *since = None;
+        }
+    }
+
     /// Records an acknowledgement, and returns whether it closed the breaker. One of a delivery that began before the
     /// breaker opened does not; that of the last probe does, even after its lease.
     pub fn succeeded(&mut self, record: RecordId) -> bool {

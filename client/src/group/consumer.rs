@@ -9,7 +9,6 @@ use std::{
     time::Duration,
 };
 
-use busbar_proto::ops::PushStatus;
 use futures::{
     StreamExt as _,
     future::BoxFuture,
@@ -186,7 +185,7 @@ impl GroupConsumer {
 
     /// A handle for other tasks: counters, lag, the assignment, pause, resume and stop.
     pub fn handle(&self) -> GroupHandle {
-        GroupHandle { member: self.member.clone() }
+        GroupHandle { member: self.member.clone(), worker: self.worker.clone() }
     }
 
     /// Lets a queue's other workers have what this one has leased ahead.
@@ -248,7 +247,7 @@ impl GroupConsumer {
     /// The state of a topic's breaker; `None` if it has none. A queue's breakers are in
     /// [`Queue::describe`](crate::Queue::describe).
     pub fn breaker_state(&self, topic: &str) -> Option<BreakerState> {
-        let control = self.member.controls.get(topic).filter(|_| self.worker.is_none() || self.member.options.is_push);
+        let control = self.member.controls.get(topic).filter(|_| self.worker.is_none());
         control?.breaker_state(self.member.cluster.env.now())
     }
 
@@ -256,27 +255,6 @@ impl GroupConsumer {
     /// half a second. Delays and expiry follow the brokers' clock when the two differ.
     pub fn clock_ahead_ms(&self) -> i64 {
         self.member.cluster.clock_ahead_ms()
-    }
-
-    /// Sets what the console and `busbar why` show about `busbar push`. The call also shows that it has not stalled
-    /// while it asks for no records, as after a `Retry-After`.
-    #[doc(hidden)]
-    pub fn set_push_status(&self, status: PushStatus) {
-        *self.member.push_status.lock() = Some(status);
-        if let Some(activity) = &self.member.activity {
-            activity.lock().polled();
-        }
-    }
-
-    /// Whether a record that has been read is in flight, or waits for a delivery.
-    #[doc(hidden)]
-    pub fn has_pending_records(&self) -> bool {
-        self.worker.as_ref().is_some_and(|worker| worker.has_pending_records())
-            || self
-                .member
-                .partitions()
-                .iter()
-                .any(|owned| owned.with_window(|window| window.deliverable() > 0) == Some(true))
     }
 
     /// The group's name.

@@ -5,8 +5,8 @@ use std::sync::{Arc, atomic::Ordering};
 use busbar_proto::ops;
 use futures::future::BoxFuture;
 
-use super::{member::Member, progress::GroupProgress, stats::GroupStats};
-use crate::{admin::Admin, error::ClientError, queue::Queue};
+use super::{member::Member, progress::GroupProgress, queue_worker::QueueWorker, stats::GroupStats};
+use crate::{admin::Admin, error::ClientError, queue::Queue, resilience::breaker::BreakerState};
 
 /// A handle to a [`Worker`](crate::Worker) or a [`GroupConsumer`](crate::GroupConsumer), as for a health endpoint. Cheap
 /// to clone.
@@ -19,6 +19,8 @@ use crate::{admin::Admin, error::ClientError, queue::Queue};
 #[derive(Clone, Debug)]
 pub struct GroupHandle {
     pub(super) member: Arc<Member>,
+    /// Set in a queue.
+    pub(super) worker: Option<Arc<QueueWorker>>,
 }
 
 impl GroupHandle {
@@ -84,5 +86,32 @@ impl GroupHandle {
     /// Whether the member has neither been stopped nor failed.
     pub fn is_running(&self) -> bool {
         !(self.member.stopping.is_cancelled() || self.member.tasks.is_stopped() || self.member.fatal_error().is_some())
+    }
+
+    /// Sets what the console and `busbar why` show about `busbar push`. The call also shows that it has not stalled
+    /// while it asks for no records, as after a `Retry-After`.
+    #[doc(hidden)]
+    pub fn set_push_status(&self, status: ops::PushStatus) {
+        *self.member.push_status.lock() = Some(status);
+        if let Some(activity) = &self.member.activity {
+            activity.lock().polled();
+        }
+    }
+
+    /// Whether the member's own breaker holds back a topic's records.
+    #[doc(hidden)]
+    pub fn is_breaker_open(&self, topic: &str) -> bool {
+        let now = self.member.cluster.env.now();
+        let state = self.member.controls.get(topic).and_then(|control| control.breaker_state(now));
+        state.is_some_and(|state| state != BreakerState::Closed)
+    }
+
+    /// Whether a record that has been read is in flight, or waits for a delivery.
+    #[doc(hidden)]
+    pub fn has_pending_records(&self) -> bool {
+        if let Some(worker) = &self.worker {
+            return worker.has_pending_records();
+        }
+        self.member.partitions().iter().any(|owned| owned.with_window(|window| window.deliverable() > 0) == Some(true))
     }
 }

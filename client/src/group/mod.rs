@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `builder`, `consumer`, `received`, `stats`, `progress`, `removed`, `error` | the public API |
 //! | `worker`, `handler`, `handle`, `assignment_event` | the same: running handlers; their types; steering from outside |
-//! | `running`, `renewal`, `batches` | the handlers that run at one time; their leases; collecting a batch |
+//! | `runner`, `running`, `renewal`, `batches` | a worker's loop; the handlers that run at one time; their leases; collecting a batch |
 //! | `callback` | functions of the application that a member calls |
 //! | `member`, `membership` | state shared by the member's tasks; its registration with the coordinator |
 //! | `session` | task: the stream to the coordinator |
@@ -54,6 +54,7 @@ mod queue_worker;
 mod received;
 mod removed;
 mod renewal;
+mod runner;
 mod running;
 mod session;
 mod stats;
@@ -76,6 +77,7 @@ pub use self::{
     received::Received,
     removed::RemovedRecords,
     renewal::LeaseEnd,
+    runner::Runner,
     stats::GroupStats,
     worker::{Worker, WorkerBuilder},
 };

@@ -287,6 +287,20 @@ impl Received {
         self.settle("nack", settlement, &self.member.counters.nacked)
     }
 
+    /// For `busbar push`: a failure that is no sign of an outage, so the breaker ignores it. If it was a probe, the next
+    /// one is due at once. `counts` says whether it uses up a delivery.
+    #[doc(hidden)]
+    pub fn nack_past_breaker(
+        mut self,
+        after: Option<Duration>,
+        reason: impl Into<Arc<str>>,
+        counts: bool,
+    ) -> Result<(), SettleError> {
+        self.settled = true;
+        let settlement = Settlement::NackPastBreaker { after, reason: reason.into(), counts };
+        self.settle("nack", settlement, &self.member.counters.nacked)
+    }
+
     /// Gives the record back unprocessed, to be delivered again after `after`. That is no failure, and uses up no
     /// delivery.
     ///

@@ -3,7 +3,7 @@
 //! Invariant: a record is settled only after its handler has ended, so no two handlers run for one key. The exception is
 //! a handler that blocks its thread, and so can't be cancelled.
 
-use std::{any::Any, pin::pin, sync::Arc, time::Duration};
+use std::{any::Any, sync::Arc, time::Duration};
 
 use futures::{FutureExt as _, future::BoxFuture};
 use tokio::task::JoinError;
@@ -18,7 +18,7 @@ use super::{
     handler::{FromJob, HandlerError, Job},
     received::Received,
     renewal::LeaseEnd,
-    running::Running,
+    runner::{self, Runner},
 };
 use crate::{
     error::{ClientError, ConsumeError},
@@ -27,8 +27,6 @@ use crate::{
 
 /// How long a cancelled handler gets to reach its next await.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause after a partition could not be read.
-const READ_ERROR_PAUSE: Duration = Duration::from_millis(200);
 
 type Handler = dyn Fn(Job) -> BoxFuture<'static, Result<(), HandlerError>> + Send + Sync;
 
@@ -147,62 +145,52 @@ impl Worker {
         self.run_boxed(Arc::new(decoding), stop.map(drop).boxed()).await
     }
 
-    fn run_boxed(mut self, handler: Arc<Handler>, stop: BoxFuture<'_, ()>) -> BoxFuture<'_, Result<(), GroupError>> {
+    fn run_boxed(self, handler: Arc<Handler>, stop: BoxFuture<'_, ()>) -> BoxFuture<'_, Result<(), GroupError>> {
         Box::pin(async move {
-            let worked = self.work(&handler, stop).await;
-            worked.and(self.consumer.close().await)
+            let Self { consumer, options } = self;
+            consumer.enable_key_order();
+            let tasks = HandlerTasks { handler, options, give_up: CancellationToken::new() };
+            Self::run_with(consumer, &tasks, options.drain_timeout, stop).await
         })
     }
 
-    async fn work(&mut self, handler: &Arc<Handler>, mut stop: BoxFuture<'_, ()>) -> Result<(), GroupError> {
-        let Options { concurrency, handler_timeout, drain_timeout } = self.options;
-        let member = self.handle().member;
-        let give_up = CancellationToken::new();
-        let mut running = Running::new(member.clone());
-        let mut stopping = pin!(member.stopping.cancelled());
-        let mut resume_at = None;
-        self.consumer.enable_key_order();
-        let ended = loop {
-            let has_room = running.count() < concurrency;
-            let next = async {
-                if let Some(at) = resume_at {
-                    tokio::time::sleep_until(at).await;
-                }
-                self.consumer.next().await
-            };
-            let next = tokio::select! {
-                biased;
-                () = &mut stop => break Ok(()),
-                () = &mut stopping => break Ok(()),
-                Some(()) = running.next() => continue,
-                next = next, if has_room => next,
-            };
-            resume_at = None;
-            match next {
-                Ok(Some(record)) => running.push(supervise(record, handler.clone(), handler_timeout, &give_up)),
-                Ok(None) => break Ok(()),
-                // The other partitions are still read.
-                Err(GroupError::Consume(error)) if !is_denial(&error) => {
-                    tracing::warn!(group = member.options.group, %error, "a partition can't be read; retrying");
-                    resume_at = Some(member.cluster.env.now() + READ_ERROR_PAUSE);
-                }
-                Err(error) => break Err(error),
-            }
-        };
-        member.stopping.cancel();
-        self.consumer.begin_closing();
-        if tokio::time::timeout(drain_timeout, running.finish()).await.is_err() {
-            let handlers = running.count();
-            tracing::warn!(group = member.options.group, handlers, ?drain_timeout, "the stop cancels handlers");
-            give_up.cancel();
-            running.finish().await;
-        }
-        ended
+    /// Like [`Self::run`], for the commands of `busbar`, whose handlers are other processes. Not part of the stable API.
+    #[doc(hidden)]
+    pub async fn run_with(
+        mut consumer: GroupConsumer,
+        runner: &impl Runner,
+        drain_timeout: Duration,
+        stop: impl Future<Output = ()>,
+    ) -> Result<(), GroupError> {
+        let worked = runner::work(&mut consumer, runner, drain_timeout, stop).await;
+        worked.and(consumer.close().await)
     }
 }
 
-fn is_denial(error: &ConsumeError) -> bool {
-    matches!(error, ConsumeError::Refused { refusal, .. } if refusal.denies_access())
+/// Runs each call of a handler as a task.
+struct HandlerTasks {
+    handler: Arc<Handler>,
+    options: Options,
+    give_up: CancellationToken,
+}
+
+impl Runner for HandlerTasks {
+    fn wait(&self, running: usize) -> Option<Duration> {
+        (running < self.options.concurrency).then_some(Duration::ZERO)
+    }
+
+    fn handle(&self, record: Received) -> impl Future<Output = ()> + Send {
+        supervise(record, self.handler.clone(), self.options.handler_timeout, &self.give_up)
+    }
+
+    fn is_fatal(&self, error: &ConsumeError) -> bool {
+        matches!(error, ConsumeError::Refused { refusal, .. } if refusal.denies_access())
+    }
+
+    fn cancel(&self) -> bool {
+        self.give_up.cancel();
+        true
+    }
 }
 
 /// Runs the handler for one record, and settles that.

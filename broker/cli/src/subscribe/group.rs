@@ -1,19 +1,17 @@
 //! `busbar sub --group`: consumes as a member of a consumer group. A record is acknowledged once it is printed or its
 //! command has succeeded. On a signal the member finishes the current record, commits and leaves the group.
 
-use std::{pin::pin, process::ExitCode, time::Duration};
+use std::{process::ExitCode, time::Duration};
 
 use anyhow::Context;
-use busbar_client::{DeadLetterPolicy, GroupBuilder, GroupConsumer, LeaseEnd, Received, RemovedRecords};
+use busbar_client::{DeadLetterPolicy, GroupBuilder, RemovedRecords, Worker};
 use busbar_gateway::views::groups::Removed;
 use busbar_proto::TopicName;
 use serde::Serialize;
 
-use super::{Args, idle::IdleCheck, notices::Notices, until::Limit};
+use super::{Args, handler::Handler, idle::IdleCheck, notices::Notices, until::Limit};
 use crate::{
-    exec::Exec,
     output::{Format, OutputArgs, diagnose},
-    record,
     signals::ShutdownSignals,
     units,
 };
@@ -49,7 +47,7 @@ pub(super) struct GroupArgs {
     /// Run this shell command for each record instead of printing it, with the value on stdin and the rest in BUSBAR_*
     /// variables. Exit code 0 acknowledges the record; any other causes a redelivery
     #[arg(long, value_name = "COMMAND", requires = "group")]
-    exec: Option<String>,
+    pub(super) exec: Option<String>,
     /// How long a rebalance waits for a running command before another member gets its record too [default: 5m]
     #[arg(long, value_name = "DURATION", requires = "group", value_parser = units::duration)]
     rebalance_timeout: Option<Duration>,
@@ -102,60 +100,31 @@ pub(super) async fn run(args: Args, mut signals: ShutdownSignals) -> anyhow::Res
         let limit = Limit::new(&client, &args).await?;
         anyhow::Ok((limit.apply(args.group.apply(builder)).build().await?, limit))
     };
-    let (mut consumer, limit) = tokio::select! {
+    let (consumer, limit) = tokio::select! {
         biased;
         () = signals.next() => return args.interrupted().map(|()| ExitCode::SUCCESS),
         joined = joining => joined?,
     };
-    let worked = work(&args, &mut consumer, &mut signals, IdleCheck::new(&client, &args.topic), &limit).await;
-    let closed = consumer.close().await;
-    worked?;
-    closed?;
-    Ok(ExitCode::SUCCESS)
-}
-
-async fn work(
-    args: &Args,
-    consumer: &mut GroupConsumer,
-    signals: &mut ShutdownSignals,
-    mut idle: IdleCheck<'_>,
-    limit: &Limit<'_>,
-) -> anyhow::Result<()> {
-    let exec = args.group.exec.clone().map(Exec::new);
-    let group = consumer.group().to_owned();
-    let mut done = 0;
-    while args.count.is_none_or(|count| done < count) {
-        let record = tokio::select! {
-            biased;
-            () = signals.next() => return args.interrupted(),
-            record = consumer.next() => record?,
-            reached = limit.reached_by_group(&group) => return reached,
-            () = idle.check() => continue,
+    let handler = Handler::new(&args, consumer.handle());
+    let mut idle = IdleCheck::new(&client, &args.topic);
+    let stop = async {
+        let stopped = loop {
+            tokio::select! {
+                biased;
+                () = signals.next() => break args.interrupted(),
+                // The other two make requests only while no records arrive.
+                () = handler.next_record() => {}
+                reached = limit.reached_by_group(group.as_str()) => break reached,
+                () = idle.check() => {}
+            }
         };
-        let Some(record) = record else { return Ok(()) };
-        match &exec {
-            Some(exec) => {
-                let mut is_stopping = false;
-                let settling = execute(exec, record);
-                tokio::pin!(settling);
-                let acknowledged = loop {
-                    tokio::select! {
-                        acknowledged = &mut settling => break acknowledged?,
-                        () = signals.next(), if !is_stopping => is_stopping = true,
-                    }
-                };
-                done += u64::from(acknowledged);
-                if is_stopping {
-                    return args.interrupted();
-                }
-            }
-            None => {
-                acknowledge(record, args.output)?;
-                done += 1;
-            }
-        }
-    }
-    Ok(())
+        handler.stop(stopped);
+    };
+    // A signal waits for the running command, however long it takes.
+    let worked = Worker::run_with(consumer, &handler, Duration::MAX, stop).await;
+    handler.into_result()?;
+    worked?;
+    Ok(ExitCode::SUCCESS)
 }
 
 /// The JSON form of the warning about removed records.
@@ -175,49 +144,4 @@ fn report_removed(removed: &RemovedRecords, output: OutputArgs) {
         Ok(json) if output.format == Format::Json => diagnose(json),
         _ => diagnose(format_args!("warning: {removed}")),
     }
-}
-
-/// Prints a record, then acknowledges it. A late acknowledgement is not an error: the record is redelivered to this or
-/// another member.
-fn acknowledge(record: Received, output: OutputArgs) -> anyhow::Result<()> {
-    record::print(&record, output)?;
-    if let Err(late) = record.ack() {
-        diagnose(format_args!("{late}"));
-    }
-    Ok(())
-}
-
-/// Runs the command for a record, settles the delivery, and returns whether it was acknowledged. A command that can't
-/// be started is fatal, because it would fail for every record.
-async fn execute(exec: &Exec, record: Received) -> anyhow::Result<bool> {
-    let failure = run_command(exec, &record).await?;
-    let succeeded = failure.is_none();
-    let settled = match failure {
-        None => record.ack(),
-        Some(reason) => record.nack_because(None, reason),
-    };
-    if let Err(late) = settled {
-        diagnose(format_args!("{late}"));
-        return Ok(false);
-    }
-    Ok(succeeded)
-}
-
-/// Runs the command while the record's lease lasts. Returns why it failed, if it did.
-async fn run_command(exec: &Exec, record: &Received) -> anyhow::Result<Option<String>> {
-    let mut run = pin!(exec.run(record, Some(record.attempt())));
-    let policy = record.settings().lease_policy.clone();
-    let exited = match (record.keep_leased(Duration::MAX, &mut run).await, policy) {
-        (Ok(exited), _) => exited,
-        (Err(LeaseEnd::Limit(lease)), Some(policy)) => {
-            let lease = humantime::format_duration(lease);
-            let reason = format!("its command was killed when its lease of {lease} ran out ({policy})");
-            diagnose(format_args!("notice: {}/{}/{}: {reason}", record.topic(), record.partition(), record.offset()));
-            return Ok(Some(reason));
-        }
-        // Another member has the record. Killing the command could leave its work half done.
-        (Err(_), _) => run.await,
-    };
-    let status = exited?.status;
-    Ok((!status.success()).then(|| format!("its command ended with {status}")))
 }

@@ -3,6 +3,7 @@
 
 mod consumer;
 mod group;
+mod handler;
 mod idle;
 mod notices;
 mod until;

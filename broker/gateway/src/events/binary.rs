@@ -37,11 +37,7 @@ impl<'a> BinaryEvent<'a> {
         {
             return event;
         }
-        let attributes = of_headers(record).unwrap_or_else(|| {
-            let mut attributes = wrapper(record);
-            attributes.insert("id", id.into());
-            attributes
-        });
+        let attributes = of_headers(record).unwrap_or_else(|| wrapper(record, Some(id)));
         let content_type = match content_type {
             // With such a type, a receiver would ignore the attributes.
             Some(content_type) if !media_type.starts_with("application/cloudevents") => content_type,

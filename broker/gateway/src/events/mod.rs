@@ -18,7 +18,7 @@ mod output;
 
 use utoipa::ToSchema;
 
-pub use self::binary::BinaryEvent;
+pub use self::{binary::BinaryEvent, output::StructuredEvent};
 pub(crate) use self::{
     input::{from_binary, from_structured},
     output::{EventJson, EventView},

@@ -33,6 +33,12 @@ pub(crate) struct EventView<'a>(pub(crate) RecordView<'a>);
 /// An owned one.
 pub(crate) struct EventJson(pub(crate) RecordJson);
 
+/// A CloudEvent in structured mode. It serializes to the JSON format.
+pub struct StructuredEvent<'a> {
+    record: &'a RecordView<'a>,
+    id: Option<&'a str>,
+}
+
 #[derive(Serialize)]
 #[serde(untagged)]
 enum Member<'a> {
@@ -52,7 +58,23 @@ impl Serialize for EventJson {
 
 impl Serialize for EventView<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let record = &self.0;
+        StructuredEvent { record: &self.0, id: None }.serialize(serializer)
+    }
+}
+
+impl<'a> StructuredEvent<'a> {
+    /// The content type of a request whose body is such an event.
+    pub const CONTENT_TYPE: &'static str = STRUCTURED;
+
+    /// A record that is no event is wrapped in one, with `id`.
+    pub fn new(record: &'a RecordView<'a>, id: &'a str) -> Self {
+        Self { record, id: Some(id) }
+    }
+}
+
+impl Serialize for StructuredEvent<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let record = self.record;
         let content_type = header(record, CONTENT_TYPE);
         let media_type = content_type.map(media_type_of);
         if let Some(value) = record.value.filter(|_| media_type.as_deref() == Some(STRUCTURED))
@@ -66,7 +88,7 @@ impl Serialize for EventView<'_> {
             event.extend(trace.into_iter().map(|(name, value)| (name, Member::Text(value))));
             return if is_changed { event.serialize(serializer) } else { stored.serialize(serializer) };
         }
-        let attributes = of_headers(record).unwrap_or_else(|| wrapper(record));
+        let attributes = of_headers(record).unwrap_or_else(|| wrapper(record, self.id));
         let mut event: Event<'_> = attributes.iter().map(|(name, value)| (*name, Member::Text(value))).collect();
         repair(&mut event, &attributes);
         event.extend(missing_trace(record, &attributes).into_iter().map(|(name, value)| (name, Member::Text(value))));
@@ -113,8 +135,10 @@ pub(super) fn of_headers<'a>(record: &RecordView<'a>) -> Option<Attributes<'a>> 
     attributes::check(&attributes).is_ok().then_some(attributes)
 }
 
-pub(super) fn wrapper<'a>(record: &RecordView<'a>) -> Attributes<'a> {
-    let (id, source) = (format!("{}-{}", record.partition, record.offset), format!("/topics/{}", record.topic));
+/// Without `id`, the record's partition and offset make one.
+pub(super) fn wrapper<'a>(record: &RecordView<'a>, id: Option<&str>) -> Attributes<'a> {
+    let id = id.map_or_else(|| format!("{}-{}", record.partition, record.offset), str::to_owned);
+    let source = format!("/topics/{}", record.topic);
     let event = CloudEvent { specversion: "1.0", id, source, r#type: "busbar.record" };
     let mut attributes = Attributes::from([
         ("specversion", event.specversion.into()),

@@ -59,6 +59,7 @@ pub(in crate::group) enum Settlement {
     Ack,
     Nack { after: Option<Duration>, reason: Arc<str> },
     NackUncounted { after: Option<Duration>, reason: Arc<str> },
+    NackPastBreaker { after: Option<Duration>, reason: Arc<str>, counts: bool },
     Release { after: Duration, reason: Arc<str> },
     Reject { reason: Arc<str> },
 }
@@ -262,6 +263,11 @@ impl<C> Dispatcher<C> {
     ) -> Result<(), Stale> {
         let DeliveryId { offset, delivery, .. } = id;
         let is_failure = !id.is_duplicate && !matches!(settlement, Settlement::Ack | Settlement::Release { .. });
+        // The limit on deliveries bounds these. If push's default budget did too, bad records would fill the window.
+        let is_exempt =
+            matches!(settlement, Settlement::Nack { .. } | Settlement::NackPastBreaker { counts: true, .. })
+                && self.settings.is_push
+                && self.settings.retry_budget_policy.is_none();
         match settlement {
             _ if id.is_duplicate => self.faults.end_leases(window, |leased, _| leased == offset),
             Settlement::Ack => {
@@ -280,6 +286,13 @@ impl<C> Dispatcher<C> {
                 self.tell_breaker(window, offset, delivery, clock);
                 window.nack_uncounted(offset, delivery, after, reason, clock)?;
             }
+            Settlement::NackPastBreaker { after, reason, counts } => {
+                match counts {
+                    true => window.nack(offset, delivery, after, reason, clock).map(drop)?,
+                    false => window.nack_uncounted(offset, delivery, after, reason, clock)?,
+                }
+                self.control.cancel_probe(|probe| probe == (self.partition, offset));
+            }
             Settlement::Release { after, reason } => {
                 window.release(id, after, reason, clock)?;
                 self.control.cancel_probe(|probe| probe == (self.partition, offset));
@@ -290,7 +303,7 @@ impl<C> Dispatcher<C> {
                 self.control.cancel_probe(|probe| probe == (self.partition, offset));
             }
         }
-        if delivery > 1 && !is_failure {
+        if delivery > 1 && (!is_failure || is_exempt) {
             self.with_budget(clock, Budget::refund);
         }
         self.control.unreported.add_failed(is_failure.into());

@@ -20,8 +20,10 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::{
-    group::control::{DeliveryAction, DeliverySettings, Dispatcher, EventLog, Gate, Settlement, TopicControl, Turn},
-    resilience::breaker::BreakerState,
+    group::control::{
+        DeliveryAction, DeliverySettings, Dispatcher, EventLog, Gate, GroupBreaker, Settlement, TopicControl, Turn,
+    },
+    resilience::{breaker::BreakerState, budget::RetryBudget},
 };
 
 const RECORDS: u64 = 30;
@@ -320,6 +322,36 @@ fn faults_alone_make_no_dead_letter_and_end_by_the_brokers_clock() {
         assert!(model.run(100, |_| true));
         assert_eq!(model.dead_letters(), [0_usize; 0]);
     }
+}
+
+/// Fails one record past the breaker, under a budget of one retry. Returns how often it is delivered.
+fn deliveries_past_the_breaker(counts: bool) -> u32 {
+    let mut fixture = Fixture::fresh(policy());
+    let mut settings = DeliverySettings::of_code(&policy(), Some(GroupBreaker::new(1, LEASE)));
+    settings.retry_budget = Some(RetryBudget::new(0, 100));
+    settings.is_push = true;
+    let events = Arc::new(EventLog::new("g".to_owned(), Arc::default(), None));
+    let control = Arc::new(TopicControl::new("t".into(), settings, events));
+    let mut dispatcher = Dispatcher::new(PartitionId::new(0), control, &mut fixture.window);
+    assert!(fixture.take_of_key(0, None));
+    let mut deliveries = 0;
+    for _ in 0..10 {
+        fixture.commit();
+        let Fixture { window, clock } = &mut fixture;
+        dispatcher.tick(window, clock);
+        assert!(matches!(dispatcher.gate(window, Turn::Regular, clock), Gate::Pass), "the breaker stays closed");
+        let Some(id) = window.deliver(clock, false) else { continue };
+        deliveries += 1;
+        dispatcher.delivered(window, (id, &0_u64), Turn::Regular, clock, || 0);
+        let settlement = Settlement::NackPastBreaker { after: Some(Duration::ZERO), reason: "bad".into(), counts };
+        dispatcher.settle(window, id, settlement, clock).expect("in time");
+    }
+    deliveries
+}
+
+#[test]
+fn past_the_breaker_a_failure_uses_up_either_a_delivery_or_the_budget() {
+    assert_eq!([true, false].map(deliveries_past_the_breaker), [DELIVERIES_MAX, 2]);
 }
 
 proptest! {

@@ -119,6 +119,10 @@ impl TopicControl {
         let mut inner = self.inner.lock();
         let Some(breaker) = inner.settings.breaker else { return true };
         let failure = inner.breaker.failed(record, breaker.settings(), now);
+        // Retries of bad records may have kept all others away, and a probe takes another.
+        if failure.opened && inner.settings.is_push && inner.settings.breaker_policy.is_none() {
+            inner.breaker.skip_pause();
+        }
         drop(inner);
         if failure.opened {
             self.report(None, DeliveryAction::BreakerOpened, self.settings().breaker_policy.as_ref());

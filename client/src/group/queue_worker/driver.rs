@@ -126,7 +126,7 @@ impl Driver {
         let (renewals, renew_at) = state.renewals(now);
         let (wanted, is_waiting) = (if is_paused { 0 } else { state.wanted(now) }, state.demand.is_waiting);
         let wanted = if admission == Admission::Probe {
-            usize::from(is_waiting && wanted > 0) * (state.probes + 1)
+            usize::from(is_waiting && wanted > 0) * state.probe_choice()
         } else {
             wanted
         };

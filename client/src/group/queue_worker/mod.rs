@@ -42,9 +42,6 @@ use crate::{
 /// How long a closing worker waits for the calls that may still lease records, so that it can release those.
 const CALLS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How many records the probes of a breaker try in turn.
-const PROBES_MAX: usize = 1_000;
-
 #[derive(Debug)]
 pub(super) struct QueueWorker {
     /// It has the options, settings, counters and wakeups, and never a partition.
@@ -103,7 +100,7 @@ impl QueueWorker {
             self.wake_driver.notify_one();
         }
         let (id, leased) = taken.ok_or(None)?;
-        state.probes = if admission == Admission::Probe { (state.probes + 1) % PROBES_MAX } else { 0 };
+        state.note_delivery(admission == Admission::Probe);
         drop(state);
         let mut events = Vec::new();
         if let Some(breaker) = self.breaker.as_ref().filter(|_| admission == Admission::Probe) {
@@ -196,15 +193,15 @@ impl Lease {
     pub(super) fn settle(&self, record: &ConsumedRecord, settlement: Settlement) -> Result<(), SettleError> {
         let (worker, now) = (&self.worker, self.worker.now());
         self.require_open(record)?;
-        let settle = Settle::from(settlement);
         if let Some(breaker) = &worker.breaker {
             let record = (self.receipt.partition, Offset::new(self.receipt.offset));
-            match settle {
-                Settle::Ack => breaker.succeeded(record),
-                Settle::Nack { .. } | Settle::NackUncounted { .. } => _ = breaker.failed(record, now),
+            match settlement {
+                Settlement::Ack => breaker.succeeded(record),
+                Settlement::Nack { .. } | Settlement::NackUncounted { .. } => _ = breaker.failed(record, now),
                 _ => breaker.cancel_probe(|probe| probe == record),
             }
         }
+        let settle = Settle::from(settlement);
         let (may_apply, is_first, holds_nothing) = worker.with_state(|state| {
             let is_first = state.unsent.is_empty();
             (state.settle(self.id, settle, now), is_first, state.holds_nothing())
@@ -251,8 +248,13 @@ impl From<Settlement> for Settle {
     fn from(settlement: Settlement) -> Self {
         match settlement {
             Settlement::Ack => Self::Ack,
-            Settlement::Nack { after, reason } => Self::Nack { after, reason: reason.to_string() },
-            Settlement::NackUncounted { after, reason } => Self::NackUncounted { after, reason: reason.to_string() },
+            Settlement::Nack { after, reason } | Settlement::NackPastBreaker { after, reason, counts: true } => {
+                Self::Nack { after, reason: reason.to_string() }
+            }
+            Settlement::NackUncounted { after, reason }
+            | Settlement::NackPastBreaker { after, reason, counts: false } => {
+                Self::NackUncounted { after, reason: reason.to_string() }
+            }
             Settlement::Release { after, .. } => Self::Release { after },
             Settlement::Reject { reason } => Self::Reject { reason: reason.to_string() },
         }

@@ -15,6 +15,9 @@ use crate::queue::{LeasedRecord, Receipt, Settle, Settled};
 
 /// A record that was leased ahead is released if the application has not taken it by then.
 const AHEAD_TIMEOUT: Duration = Duration::from_millis(500);
+/// Bounds on how many records are leased to choose a probe from.
+const PROBE_CHOICE_MIN: usize = 32;
+const PROBE_CHOICE_MAX: usize = 1_000;
 
 #[derive(Debug)]
 struct Buffered {
@@ -73,7 +76,9 @@ pub(super) struct State {
     /// The calls in flight that may lease.
     pub(super) calls: usize,
     /// The probes since the breaker opened.
-    pub(super) probes: usize,
+    probes: usize,
+    /// The most failed records that one of them had to pass over.
+    failed_ahead: usize,
     /// Whether the last settlement of the application leaves a record to be delivered again.
     pub(super) awaits_redelivery: bool,
 }
@@ -104,9 +109,26 @@ impl State {
         }
     }
 
-    /// A leader leases the oldest records first, and those may be poison. So each probe takes a later one than the last.
+    /// How many records to lease for a probe. A leader leases failed records first, and those may be poison.
+    pub(super) fn probe_choice(&self) -> usize {
+        (PROBE_CHOICE_MIN + 2 * self.failed_ahead).min(PROBE_CHOICE_MAX)
+    }
+
+    /// Puts a record first that has not failed. If all have, they take turns.
     pub(super) fn choose_probe(&mut self) {
-        self.buffered.rotate_left(self.probes % self.buffered.len().max(1));
+        let has_failed = |buffered: &Buffered| buffered.leased.last_failure.is_some();
+        self.failed_ahead = self.failed_ahead.max(self.buffered.iter().filter(|it| has_failed(it)).count());
+        let untried = self.buffered.iter().position(|it| !has_failed(it));
+        self.buffered.rotate_left(untried.unwrap_or(self.probes % self.buffered.len().max(1)));
+    }
+
+    pub(super) fn note_delivery(&mut self, is_probe: bool) {
+        if is_probe {
+            self.probes += 1;
+        } else {
+            self.probes = 0;
+            self.failed_ahead = 0;
+        }
     }
 
     /// Hands the next record to the application, with the id under which it is held.
@@ -297,6 +319,23 @@ mod tests {
         assert_eq!(state.release_buffered(|at| at <= later, later), Some(now + LEASE / 2));
         assert!(state.take(now + LEASE).is_none());
         assert_eq!(released(&state), [1, 0]);
+    }
+
+    #[test]
+    fn a_probe_takes_a_record_that_has_not_failed_and_leases_further_ahead_to_find_one() {
+        let failed = |offset| LeasedRecord { last_failure: Some("HTTP 500".to_owned()), ..leased(offset, false) };
+        let now = Instant::now();
+        let mut state = State::default();
+        let mut probe = |records| {
+            state.release_buffered(|_| true, now);
+            state.arrive(records, now);
+            state.choose_probe();
+            state.note_delivery(true);
+            (state.take(now).unwrap().1.receipt.offset, state.probe_choice())
+        };
+        assert_eq!(probe(vec![failed(0), failed(1), leased(2, false)]), (2, 36));
+        assert_eq!(probe((0..36).map(failed).collect()), (1, 104));
+        assert_eq!(probe((0..36).map(failed).collect()), (2, 104));
     }
 
     #[test]

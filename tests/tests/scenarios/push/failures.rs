@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use busbar_client::Record;
 use busbar_tests::{http, wait::eventually};
 
@@ -86,6 +86,53 @@ async fn a_health_check_decides_about_a_record_with_only_its_own_key_behind_it()
     setup.publish([Record::new("poison").header("status", "500")]).await?;
     shows(&setup.monitor, "/metrics", r#"busbar_push_dead_letters_total{topic="orders",group="billing"} 2"#).await?;
     shows(&setup.monitor, "/metrics", r#"busbar_push_paused{topic="orders",group="billing"} 0"#).await?;
+    setup.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_record_that_crashes_the_service_makes_a_dead_letter_and_a_refusal_in_an_outage_none() -> anyhow::Result<()> {
+    let setup = Setup::start().await?;
+    setup.apply(QUICK).await?;
+    let mut service = setup.serve().await?;
+    let _sidecar = setup.push(&["--health-path", "/health"]).await?;
+    http::get(&setup.service, "/set/400").await?;
+    setup.publish([Record::new("good")]).await?;
+    setup.responded(400, 4).await?;
+    http::get(&setup.service, "/set/0").await?;
+    setup.responded(204, 1).await?;
+
+    setup.publish([Record::new("poison").key("k").header("crash", "1"), Record::new("next").key("k")]).await?;
+    let supervise = async {
+        loop {
+            service.wait().await?;
+            service = setup.start_service("busbar-node", "receiver.mjs", &[])?;
+        }
+    };
+    tokio::select! {
+        failed = supervise => return failed,
+        accepted = setup.responded(204, 2) => assert_eq!(accepted?[1]["body"], "next"),
+    }
+    let letters = setup.dead_letters().await?;
+    assert!(matches!(&letters[..], [letter] if letter.starts_with("1: no response")), "{letters:?}");
+    setup.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sidecar_leaves_its_partitions_to_another_member_until_its_service_is_back() -> anyhow::Result<()> {
+    let setup = Setup::start().await?;
+    let _sidecar = setup.push(&[]).await?;
+    setup.publish([Record::new("first")]).await?;
+    shows(&setup.monitor, "/metrics", r#"busbar_push_paused{topic="orders",group="billing"} 1"#).await?;
+    let mut other = setup.client.group("billing").topics(["orders"]).build().await?;
+    tokio::time::timeout(LIMIT, other.next()).await??.context("a record")?.ack()?;
+    shows(&setup.monitor, "/metrics", r#"busbar_push_standby{topic="orders",group="billing"} 1"#).await?;
+    assert_eq!(http::get(&setup.monitor, "/readyz").await?.0, 200);
+
+    let _service = setup.serve().await?;
+    shows(&setup.monitor, "/metrics", r#"busbar_push_standby{topic="orders",group="billing"} 0"#).await?;
+    other.close().await?;
+    setup.publish([Record::new("second")]).await?;
+    assert_eq!(setup.responded(204, 1).await?[0]["body"], "second");
     setup.cluster.finish().await
 }
 

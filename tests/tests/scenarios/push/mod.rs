@@ -62,10 +62,14 @@ impl Setup {
         self.dir.path().join(name).display().to_string()
     }
 
-    async fn serve_with(&self, program: &str, script: &str, arguments: &[&str]) -> anyhow::Result<Child> {
+    fn start_service(&self, program: &str, script: &str, arguments: &[&str]) -> anyhow::Result<Child> {
         let mut command = Command::new(program);
         command.arg(format!("{}/push/{script}", env!("CARGO_MANIFEST_DIR"))).args(self.service.rsplit(':').next());
-        let child = command.arg(self.file("log")).args(arguments).kill_on_drop(true).spawn()?;
+        Ok(command.arg(self.file("log")).args(arguments).kill_on_drop(true).spawn()?)
+    }
+
+    async fn serve_with(&self, program: &str, script: &str, arguments: &[&str]) -> anyhow::Result<Child> {
+        let child = self.start_service(program, script, arguments)?;
         eventually(LIMIT, script, || async { Ok(TcpStream::connect(&self.service).await?) }).await?;
         Ok(child)
     }

@@ -1,5 +1,7 @@
 //! `busbar push --queue`.
 
+use std::collections::BTreeMap;
+
 use anyhow::ensure;
 use busbar_client::Record;
 use busbar_tests::wait::eventually;
@@ -25,5 +27,22 @@ async fn in_a_queue_an_outage_makes_no_dead_letter_and_a_refusal_makes_one() -> 
         Ok(())
     })
     .await?;
+    setup.cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn probes_find_the_job_behind_a_bad_batch_and_only_requests_are_attempts() -> anyhow::Result<()> {
+    let setup = Setup::start().await?;
+    let bad = (0..45).map(|_| Record::new("bad").header("status", "500"));
+    setup.publish(bad.chain([Record::new("good")])).await?;
+    let _running = (setup.serve().await?, setup.push(&["--queue"]).await?);
+    // The probes have leased it ahead, and given it back.
+    assert_eq!(setup.responded(204, 1).await?[0]["busbar-attempt"], "1");
+    let mut requests = BTreeMap::new();
+    for request in setup.log() {
+        let count = requests.entry(request["busbar-offset"].to_string()).or_insert(0);
+        *count += 1;
+        assert_eq!(request["busbar-attempt"], count.to_string(), "{request}");
+    }
     setup.cluster.finish().await
 }

@@ -30,7 +30,8 @@ async fn python_sdks_verify_and_read_the_events_and_kafka_headers_reach_every_co
     let host = setup.service.replace("127.0.0.1", "localhost");
     let flags =
         ["--to-ca", &ca, "--to-token-file", &token_file, "--to-secret-file", &secret_file, "--filter", "region = 'eu'"];
-    let _sidecar = setup.push_to(&format!("https://{host}/"), &flags).await?;
+    let url = format!("https://{host}/");
+    let sidecar = setup.push_to(&url, &flags).await?;
     setup.responded(401, 1).await?;
     std::fs::write(&token_file, "\u{feff}current\r\n")?;
     let accepted = json!(setup.responded(200, 2).await?);
@@ -52,6 +53,15 @@ async fn python_sdks_verify_and_read_the_events_and_kafka_headers_reach_every_co
     ] {
         assert_eq!(accepted.pointer(path), Some(&want), "{path} of {accepted}");
     }
+
+    sidecar.signal(Signal::TERM)?;
+    sidecar.wait().await?.success()?;
+    let _sidecar = setup.push_to(&url, &[&flags[..], &["--content-mode", "structured"]].concat()).await?;
+    setup.publish([Record::new(r#"{"b":2}"#).key("Zoë").header("region", "eu")]).await?;
+    let structured = setup.responded(200, 3).await?.remove(2);
+    assert_eq!(structured["content-type"], "application/cloudevents+json");
+    assert_eq!((&structured["data"], &structured["event"]["partitionkey"]), (&json!({"b": 2}), &json!("Zoë")));
+    assert!(structured["event"]["id"] == structured["webhook-id"] && structured["ce-id"].is_null(), "{structured}");
 
     let (gateway, header) = (setup.cluster.http_addresses().remove(0), format!(r#""traceparent","value":"{PARENT}""#));
     shows(&gateway, "/v1/topics/orders/records?format=cloudevents", &format!(r#""traceparent":"{PARENT}""#)).await?;

@@ -1,0 +1,119 @@
+//! What the worker of `sub --group` does with a record: prints it or runs its command, one at a time, and settles it.
+
+use std::{
+    pin::pin,
+    sync::{
+        OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use busbar_client::{ConsumeError, GroupHandle, LeaseEnd, Received, Runner};
+use tokio::sync::Notify;
+
+use super::Args;
+use crate::{exec::Exec, output::diagnose, record};
+
+pub(super) struct Handler<'a> {
+    args: &'a Args,
+    exec: Option<Exec>,
+    worker: GroupHandle,
+    /// The records that count for `--count`.
+    done: AtomicU64,
+    started: Notify,
+    /// The first error that has stopped the worker.
+    failure: OnceLock<anyhow::Error>,
+}
+
+impl<'a> Handler<'a> {
+    pub(super) fn new(args: &'a Args, worker: GroupHandle) -> Self {
+        if args.count == Some(0) {
+            worker.stop();
+        }
+        let exec = args.group.exec.clone().map(Exec::new);
+        Self { args, exec, worker, done: AtomicU64::new(0), started: Notify::new(), failure: OnceLock::new() }
+    }
+
+    /// Waits until a record is taken. Cancel safe.
+    pub(super) async fn next_record(&self) {
+        self.started.notified().await;
+    }
+
+    pub(super) fn stop(&self, result: anyhow::Result<()>) {
+        if let Err(error) = result {
+            self.failure.get_or_init(|| error);
+        }
+        self.worker.stop();
+    }
+
+    pub(super) fn into_result(self) -> anyhow::Result<()> {
+        self.failure.into_inner().map_or(Ok(()), Err)
+    }
+
+    /// Returns whether the record counts for `--count`. A late settlement is not an error: the record is redelivered to
+    /// this or another member. A command that can't be started is one, because it would fail for every record.
+    async fn process(&self, record: Received) -> anyhow::Result<bool> {
+        let failure = match &self.exec {
+            Some(exec) => run_command(exec, &record).await?,
+            None => {
+                record::print(&record, self.args.output)?;
+                None
+            }
+        };
+        let has_succeeded = failure.is_none();
+        let settled = match failure {
+            None => record.ack(),
+            Some(reason) => record.nack_because(None, reason),
+        };
+        if let Err(late) = &settled {
+            diagnose(format_args!("{late}"));
+        }
+        // Without a command, `--count` is the number of printed records.
+        Ok(has_succeeded && (settled.is_ok() || self.exec.is_none()))
+    }
+}
+
+impl Runner for Handler<'_> {
+    fn wait(&self, running: usize) -> Option<Duration> {
+        (running == 0).then_some(Duration::ZERO)
+    }
+
+    async fn handle(&self, record: Received) {
+        self.started.notify_one();
+        match self.process(record).await {
+            Ok(true) => {
+                let done = self.done.fetch_add(1, Ordering::Relaxed) + 1;
+                if self.args.count == Some(done) {
+                    self.stop(Ok(()));
+                }
+            }
+            Ok(false) => {}
+            Err(error) => self.stop(Err(error)),
+        }
+    }
+
+    /// A script must not wait for a partition that needs an operator.
+    fn is_fatal(&self, _: &ConsumeError) -> bool {
+        true
+    }
+}
+
+/// Runs the command while the record's lease lasts. Returns why it failed, if it did.
+async fn run_command(exec: &Exec, record: &Received) -> anyhow::Result<Option<String>> {
+    let mut run = pin!(exec.run(record, Some(record.attempt())));
+    let policy = record.settings().lease_policy.clone();
+    let exited = match (record.keep_leased(Duration::MAX, &mut run).await, policy) {
+        (Ok(exited), _) => exited,
+        (Err(LeaseEnd::Limit(lease)), Some(policy)) => {
+            let lease = humantime::format_duration(lease);
+            let reason = format!("its command was killed when its lease of {lease} ran out ({policy})");
+            diagnose(format_args!("notice: {}/{}/{}: {reason}", record.topic(), record.partition(), record.offset()));
+            return Ok(Some(reason));
+        }
+        // Another member has the record. Killing the command could leave its work half done.
+        (Err(_), _) => run.await,
+    };
+    let status = exited?.status;
+    Ok((!status.success()).then(|| format!("its command ended with {status}")))
+}
