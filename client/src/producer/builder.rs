@@ -267,7 +267,7 @@ impl ProducerBuilder {
             let core = self.clone().open(None).await?;
             let router = Router::start(core.clone(), self);
             // The handle exists before the wait, so that a cancelled call stops the tasks.
-            let producer = Producer { handle: Arc::new(Handle { core, router }) };
+            let producer = Producer { handle: Arc::new(Handle { core, router }), cursor: super::Cursor::new() };
             producer.handle.router.ready().await;
             Ok(producer)
         })

@@ -74,6 +74,11 @@ impl Delivery {
         Self { completion, index, slot: None, is_read: AtomicBool::new(false) }
     }
 
+    /// A future for a whole batch. A failure that it returns stays unread, because the records' senders have not seen it.
+    pub(super) fn observer(completion: Arc<Completion>) -> Self {
+        Self { completion, index: 0, slot: None, is_read: AtomicBool::new(true) }
+    }
+
     /// The span ends with the record's outcome, which may be known already.
     pub(crate) fn traced(self, span: SendSpan) -> Self {
         self.completion.spans.add(self.index, span);

@@ -401,7 +401,7 @@ impl Core {
         let mut queue = self.queue(partition).lock();
         queue.batcher.expedite();
         self.dispatch(&mut queue, self.cluster.env.now());
-        queue.completions().map(|completion| Delivery::new(completion.clone(), 0)).collect()
+        queue.completions().map(|completion| Delivery::observer(completion.clone())).collect()
     }
 
     /// Fails all unfinished records because the topic was deleted.

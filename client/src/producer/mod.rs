@@ -66,7 +66,12 @@ pub use self::{
     once::StoredOnce,
     stats::ProducerStats,
 };
-use self::{core::Core, outcome::AbortReason, routing::Router, unseen::Unseen};
+use self::{
+    core::Core,
+    outcome::AbortReason,
+    routing::Router,
+    unseen::{Cursor, Unseen},
+};
 use crate::{
     context::spans::SendSpan,
     error::{ClientError, DeliveryError, SendError, TrySendError},
@@ -101,9 +106,16 @@ use crate::{
 /// producer.close().await?;
 /// # Ok(()) }
 /// ```
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct Producer {
     handle: Arc<Handle>,
+    cursor: Cursor,
+}
+
+impl Clone for Producer {
+    fn clone(&self) -> Self {
+        Self { handle: self.handle.clone(), cursor: Cursor::new() }
+    }
 }
 
 /// Stops the producer when its last clone is dropped. Separate from [`Core`], which the tasks hold too.
@@ -138,6 +150,7 @@ impl Producer {
         let mut record = record.into();
         record.write_schedule_headers(|| self.handle.core.cluster.time_ms_unless_wrong());
         let begun = record.send_before_ms.map(|_| self.handle.core.cluster.env.now());
+        self.handle.core.unseen.follow(&self.cursor);
         let mut route = self.handle.router.route(&record);
         if route.is_opening() {
             route.wait_for_target(&record).await;
@@ -167,6 +180,7 @@ impl Producer {
 
     /// As [`Self::send`], but returns `None` if the record's deadline passed while it waited for buffer space.
     pub(crate) async fn send_before_deadline(&self, mut record: Record) -> Result<Option<Delivery>, SendError> {
+        self.handle.core.unseen.follow(&self.cursor);
         let mut route = self.handle.router.route(&record);
         if route.is_opening() {
             route.wait_for_target(&record).await;
@@ -212,6 +226,7 @@ impl Producer {
         let mut record = record.into();
         let as_given = (record.headers.len(), record.deliver_at, record.expires_at);
         record.write_schedule_headers(|| self.handle.core.cluster.time_ms_unless_wrong());
+        self.handle.core.unseen.follow(&self.cursor);
         let route = self.handle.router.route(&record);
         let span = SendSpan::begin(route.topic(), &mut record);
         match route.try_accept(&record) {
@@ -235,17 +250,25 @@ impl Producer {
     /// Sends all accepted records without lingering, and waits for their outcomes. In a topic with many partitions,
     /// batches still wait for send slots. Shadow copies are not awaited. Cancel safe.
     ///
+    /// `Ok` means that each record sent through this clone since its last flush is stored, or that its failure was read
+    /// from its [`Delivery`]. The flushes of other clones do not change that. So give each task its own clone, and send
+    /// and flush through the same one. Tasks that share one clone, by reference or in an `Arc`, count as one caller: once
+    /// a flush has reported a failure to one of them, a later flush by another returns `Ok`. To learn the outcome of one
+    /// record, await its delivery.
+    ///
     /// # Errors
-    /// The first failure among those records, or among earlier ones whose [`Delivery`] nobody has read. A later call does
-    /// not report them again.
+    /// One of those records has failed, or an earlier one whose delivery nobody has read. It may be another clone's. An
+    /// earlier failure is reported by the first flush of any clone, and once by each clone that had sent a record before
+    /// it.
     pub async fn flush(&self) -> Result<(), DeliveryError> {
+        let began_at = self.cursor.position();
         let mut flushed = Ok(());
         let deliveries: Vec<_> = self.handle.router.cores().iter().flat_map(Core::expedite).collect();
         for delivery in deliveries {
             let outcome = delivery.into_future().await;
             flushed = flushed.and(outcome.map(drop));
         }
-        self.handle.core.unseen.take().map_or(flushed, |unseen| Err(unseen.first))
+        self.handle.core.unseen.report(&self.cursor, began_at).map_or(flushed, Err)
     }
 
     /// Stops accepting records, delivers the queued ones, and stops the producer for all clones. If the call is
@@ -407,6 +430,7 @@ impl Producer {
     /// As [`Self::send`], but without a span, so the record is not modified. Only for producers that are never split.
     pub(crate) async fn send_untraced(&self, record: &Record) -> Result<Delivery, SendError> {
         let begun = record.send_before_ms.map(|_| self.handle.core.cluster.env.now());
+        self.handle.core.unseen.follow(&self.cursor);
         let route = self.handle.router.route(record);
         let accepted = match route.accept_now(record)? {
             None => route.accept(record).await?,

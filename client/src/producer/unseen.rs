@@ -1,9 +1,19 @@
 //! The failed records whose deliveries nobody has read. `flush` and `close` report them, and a drop logs them.
 //!
+//! The first flush of any clone reports a failure. A batch does not know which clones its records came from, so each
+//! clone that has sent a record reports it too, once.
+//!
 //! Invariant: a failed batch is noted under the lock of the queue that it leaves, before its deliveries resolve. So a
 //! flush finds it either in that queue or here.
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{
+    collections::VecDeque,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -22,18 +32,42 @@ pub(super) struct Unseen {
     pub(super) first: DeliveryError,
 }
 
+/// The number of the first failed batch that one clone of a producer has yet to be told of.
+#[derive(Debug)]
+pub(super) struct Cursor(AtomicU64);
+
+impl Cursor {
+    /// Past every failure, because the clone has no record that could have failed.
+    const NOTHING_SENT: u64 = u64::MAX;
+
+    pub(super) fn new() -> Self {
+        Self(AtomicU64::new(Self::NOTHING_SENT))
+    }
+
+    pub(super) fn position(&self) -> u64 {
+        self.0.load(Relaxed)
+    }
+}
+
 #[derive(Debug, Default)]
-pub(crate) struct UnseenFailures(Mutex<State>);
+pub(crate) struct UnseenFailures {
+    state: Mutex<State>,
+    /// The number of the next batch that fails. It changes only under the lock.
+    next_number: AtomicU64,
+}
 
 #[derive(Debug, Default)]
 struct State {
     batches: VecDeque<FailedBatch>,
     older: Option<Unseen>,
+    /// The number and error of the newest batch that left `batches` with an unread failure.
+    newest: Option<(u64, DeliveryError)>,
     warned_at: Option<Instant>,
 }
 
 #[derive(Debug)]
 struct FailedBatch {
+    number: u64,
     completion: Arc<Completion>,
     records: u32,
     /// The completion may not have it yet.
@@ -41,11 +75,19 @@ struct FailedBatch {
 }
 
 impl State {
-    fn fold(&mut self, FailedBatch { completion, records, error }: FailedBatch) {
+    fn fold(&mut self, FailedBatch { number, completion, records, error }: FailedBatch) {
         let unread = u64::from(records.saturating_sub(completion.reads()));
         if unread > 0 {
+            self.newest = Some((number, error.clone()));
             self.older.get_or_insert(Unseen { records: 0, first: error }).records += unread;
         }
+    }
+
+    fn take(&mut self) -> Option<Unseen> {
+        while let Some(batch) = self.batches.pop_front() {
+            self.fold(batch);
+        }
+        self.older.take()
     }
 }
 
@@ -53,14 +95,15 @@ impl UnseenFailures {
     /// Notes a batch that has failed. If no delivery is left to tell of that, it also warns, because a service may never
     /// flush.
     pub(super) fn add(&self, completion: &Arc<Completion>, records: u32, error: &DeliveryError, now: Instant) {
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         let may_warn = state.warned_at.is_none_or(|at| at + WARNING_INTERVAL <= now);
         if may_warn && completion.is_abandoned() {
             state.warned_at = Some(now);
             let topic = error.report().topic();
             tracing::warn!(topic, records, %error, "records have failed, and their deliveries were dropped");
         }
-        state.batches.push_back(FailedBatch { completion: completion.clone(), records, error: error.clone() });
+        let number = self.next_number.fetch_add(1, Relaxed);
+        state.batches.push_back(FailedBatch { number, completion: completion.clone(), records, error: error.clone() });
         if state.batches.len() > BATCHES_MAX
             && let Some(oldest) = state.batches.pop_front()
         {
@@ -68,12 +111,28 @@ impl UnseenFailures {
         }
     }
 
-    /// The failures since the last call that are still unread.
-    pub(super) fn take(&self) -> Option<Unseen> {
-        let mut state = self.0.lock();
-        while let Some(batch) = state.batches.pop_front() {
-            state.fold(batch);
+    /// Call it before a clone's record is accepted.
+    pub(super) fn follow(&self, cursor: &Cursor) {
+        if cursor.position() == Cursor::NOTHING_SENT {
+            cursor.0.fetch_min(self.next_number.load(Relaxed), Relaxed);
         }
-        state.older.take()
+    }
+
+    /// The error for a clone's flush, which began with the cursor at `began_at`. Flushes that overlap on one clone
+    /// therefore all fail.
+    pub(super) fn report(&self, cursor: &Cursor, began_at: u64) -> Option<DeliveryError> {
+        let mut state = self.state.lock();
+        let unreported = state.take();
+        let position = cursor.position();
+        if position != Cursor::NOTHING_SENT {
+            cursor.0.store(self.next_number.load(Relaxed), Relaxed);
+        }
+        let untold = state.newest.as_ref().filter(|(number, _)| *number >= began_at.min(position));
+        unreported.map(|unseen| unseen.first).or_else(|| untold.map(|(_, error)| error.clone()))
+    }
+
+    /// The unread failures that no flush has reported.
+    pub(super) fn take(&self) -> Option<Unseen> {
+        self.state.lock().take()
     }
 }

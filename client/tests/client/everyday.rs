@@ -63,7 +63,33 @@ async fn a_flush_reports_a_batch_that_is_just_failing_and_the_next_one_does_not(
     assert!(unread.as_mut().poll(&mut Context::from_waker(&Waker::from(flusher.clone()))).is_pending());
     until("it has failed", || flusher.has_failed.get().is_some()).await;
     assert_eq!(flusher.has_failed.get(), Some(&Some(true)));
-    producer.flush().await.expect("the failure was reported");
+    flusher.producer.flush().await.expect("the failure was reported");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_flush_of_one_clone_hides_no_failure_from_another() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    let producer = client.producer("t").build().await.unwrap();
+    cluster.edit_all(|state| state.refuse_with = Some(Reason::InvalidArgument));
+    let senders = [producer.clone(), producer.clone()];
+    for sender in &senders {
+        drop(sender.send("lost").await.unwrap());
+    }
+    until("both have failed", || producer.stats().failed == 2).await;
+    for sender in &senders {
+        sender.flush().await.expect_err("its record is lost");
+        sender.flush().await.expect("the failure was reported to this clone");
+    }
+
+    drop(senders[0].try_send("in flight").unwrap());
+    senders[1].flush().await.expect_err("it waits for all records");
+    senders[0].flush().await.expect_err("its record is lost");
+
+    cluster.edit_all(|state| state.refuse_with = None);
+    let later = producer.clone();
+    drop(later.send("stored").await.unwrap());
+    later.flush().await.expect("the failures came before its record");
+    producer.close().await.expect("it has sent nothing, and every failure was reported");
 }
 
 #[tokio::test(start_paused = true)]
