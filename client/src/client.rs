@@ -353,7 +353,8 @@ impl ClientBuilder {
     }
 
     /// A [token source](Self::token_source) that reads a file which something else keeps current, such as a projected
-    /// token of a Kubernetes service account.
+    /// token of a Kubernetes service account. The file is also read every second. When it has another token, calls use
+    /// that one and streams reopen, so the old token's user can then be deleted.
     pub fn token_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.token = Some(TokenSource::file(path.into()));
         self
@@ -398,6 +399,9 @@ impl ClientBuilder {
             }
             let rack = Rack::new(self.rack, env.now())?;
             let cluster = Cluster::new(env, Tasks::new(), bootstrap, pool, request_timeout, rack);
+            if let Some(tokens) = &cluster.pool.tokens {
+                tokens.follow_file(&cluster.tasks);
+            }
             let wait = self.wait_for_cluster.or(connect_timeout).unwrap_or_default().min(FAR);
             connect::connect(&cluster, cluster_id.as_deref(), wait).await?;
             rack::load(&cluster).await;

@@ -125,7 +125,10 @@ impl Service<Request<Body>> for Channel {
         let reachability = self.reachability.clone();
         Box::pin(async move {
             let token = match tokens {
-                Some(Ok(tokens)) => Some(tokens.for_call().await.map_err(|refusal| refusal.to_status())?),
+                Some(Ok(tokens)) => {
+                    let uri = request.uri().clone();
+                    Some(tokens.for_call(uri.path()).await.map_err(|refusal| refusal.to_status())?)
+                }
                 Some(Err(refusal)) => return Err(refusal.to_status().into()),
                 None => None,
             };

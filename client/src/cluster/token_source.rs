@@ -1,6 +1,13 @@
 //! Where a client's token comes from: a constant, a file, or a function of the application.
 
-use std::{fmt, fs::File, io::Read as _, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    fs::File,
+    io::Read as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use futures::{FutureExt as _, future::BoxFuture};
 use tonic::codegen::http::HeaderValue;
@@ -17,6 +24,7 @@ type Fetch = dyn Fn() -> BoxFuture<'static, Result<String, String>> + Send + Syn
 #[derive(Clone)]
 pub(crate) enum TokenSource {
     Constant(String),
+    File(Arc<Path>),
     Refreshing(Arc<Fetch>),
 }
 
@@ -35,27 +43,31 @@ impl TokenSource {
     }
 
     pub(crate) fn file(path: PathBuf) -> Self {
-        // The file is small and rarely read, so the read may block.
-        Self::function(move || {
-            let mut token = String::new();
-            let read =
-                File::open(&path).and_then(|file| file.take(2 * TOKEN_BYTES_MAX as u64).read_to_string(&mut token));
-            std::future::ready(read.map(|_| token).map_err(|error| format!("can't read {}: {error}", path.display())))
-        })
+        Self::File(path.into())
     }
 
     pub(crate) fn is_refreshing(&self) -> bool {
-        matches!(self, Self::Refreshing(_))
+        !matches!(self, Self::Constant(_))
+    }
+
+    /// The token that the source's file has now. Only a regular file is read, because a pipe could block.
+    pub(crate) fn peek(&self) -> Option<HeaderValue> {
+        match self {
+            Self::File(path) if path.is_file() => header(&read(path).ok()?).ok(),
+            _ => None,
+        }
     }
 
     /// Gets a token, as the value of the header `authorization`.
     pub(crate) async fn fetch(self) -> Result<HeaderValue, String> {
-        let fetch = match self {
+        let token = match self {
             Self::Constant(token) => return header(&token),
-            Self::Refreshing(fetch) => fetch,
+            Self::File(path) => read(&path),
+            Self::Refreshing(fetch) => {
+                let fetched = tokio::time::timeout(FETCH_TIMEOUT, fetch()).await;
+                fetched.unwrap_or_else(|_| Err(format!("no result within {FETCH_TIMEOUT:?}")))
+            }
         };
-        let fetched = tokio::time::timeout(FETCH_TIMEOUT, fetch()).await;
-        let token = fetched.unwrap_or_else(|_| Err(format!("no result within {FETCH_TIMEOUT:?}")));
         token.and_then(|token| header(&token)).map_err(|error| format!("the token source failed: {error}"))
     }
 }
@@ -64,6 +76,13 @@ impl fmt::Debug for TokenSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("TokenSource")
     }
+}
+
+/// The file is small, so the read may block.
+fn read(path: &Path) -> Result<String, String> {
+    let mut token = String::new();
+    let read = File::open(path).and_then(|file| file.take(2 * TOKEN_BYTES_MAX as u64).read_to_string(&mut token));
+    read.map(|_| token).map_err(|error| format!("can't read {}: {error}", path.display()))
 }
 
 fn header(token: &str) -> Result<HeaderValue, String> {

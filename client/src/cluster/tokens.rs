@@ -3,6 +3,9 @@
 //! If a new token may help, the broker's refusal is turned into one that the caller retries, as after a change of
 //! leader. So producers, consumers, members and watches need no code for expiry. If the new token is refused too, the
 //! caller sees the broker's refusal, and does not retry.
+//!
+//! A file is also watched, and streams reopen when it has another token. Waiting for a refusal would be too late: a
+//! deleted user loses its rights too, and those denials come inside a stream's messages.
 
 use std::{
     fmt,
@@ -15,12 +18,12 @@ use std::{
 
 use busbar_proto::{ErrorCode, Reason, Refusal};
 use futures::{
-    FutureExt as _,
+    FutureExt as _, StreamExt as _,
     future::{BoxFuture, Shared},
 };
-use http_body_util::BodyExt as _;
+use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::{sync::watch, time::Instant};
 use tonic::{
     Code, Status,
     body::Body,
@@ -28,18 +31,26 @@ use tonic::{
 };
 
 use super::token_source::TokenSource;
-use crate::runtime::env::Env;
+use crate::runtime::{
+    env::Env,
+    task::{Kind, Tasks},
+};
 
 /// A replacement that is refused within this time was not good to begin with. Later, it may just have expired unused.
 const NEW_FOR: Duration = Duration::from_secs(2);
 /// The time between two calls of a source that fails.
 const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
+const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The calls that last, and that their callers reopen. Ending another call early would leave its outcome unknown.
+const STREAMS: [&str; 5] = ["Publish", "Subscribe", "Member", "WatchMetadata", "WatchPolicies"];
 
 /// The tokens of one client.
 pub(crate) struct Tokens {
     source: TokenSource,
     env: Env,
     current: Mutex<Arc<Token>>,
+    /// The token that the last check has found in the file. For other sources it never changes.
+    in_file: watch::Sender<HeaderValue>,
 }
 
 /// One call of the source. It starts when the token is first needed.
@@ -56,6 +67,8 @@ pub(crate) struct SentToken {
     tokens: Arc<Tokens>,
     token: Arc<Token>,
     is_new: bool,
+    /// The changes of the file since the call began, if the call is a stream.
+    file_changes: Option<watch::Receiver<HeaderValue>>,
 }
 
 impl Tokens {
@@ -65,21 +78,57 @@ impl Tokens {
     /// `NO_CREDENTIALS` if the source fails or the token is malformed.
     pub(crate) async fn new(source: TokenSource, env: Env) -> Result<Arc<Self>, Refusal> {
         let first = Token::new(&source, &env, false);
-        first.fetched.clone().await.0.map_err(|error| ErrorCode::NoCredentials.refusal(error))?;
-        Ok(Arc::new(Self { source, env, current: Mutex::new(first) }))
+        let header = first.fetched.clone().await.0.map_err(|error| ErrorCode::NoCredentials.refusal(error))?;
+        Ok(Arc::new(Self { source, env, current: Mutex::new(first), in_file: watch::Sender::new(header) }))
     }
 
-    /// The token for a call. Cancel safe.
+    /// Checks the source's file, if it has one, for as long as the client lives.
+    pub(crate) fn follow_file(self: &Arc<Self>, tasks: &Tasks) {
+        if !self.has_file() {
+            return;
+        }
+        let tokens = Arc::downgrade(self);
+        tasks.spawn(Kind::TokenFile, async move {
+            loop {
+                tokio::time::sleep(FILE_CHECK_INTERVAL).await;
+                let Some(tokens) = tokens.upgrade() else { return };
+                tokens.check_file();
+            }
+        });
+    }
+
+    fn has_file(&self) -> bool {
+        matches!(self.source, TokenSource::File(_))
+    }
+
+    /// Adopts a new token in the file, and returns what the file has. One that is missing or empty may be in the middle
+    /// of its replacement, so that changes nothing.
+    fn check_file(&self) -> Option<HeaderValue> {
+        let found = self.source.peek()?;
+        let mut current = self.current.lock();
+        if *self.in_file.borrow() != found {
+            *current = Token::new(&self.source, &self.env, true);
+            self.in_file.send_replace(found.clone());
+        }
+        Some(found)
+    }
+
+    /// The token for a call of the RPC at `path`. Cancel safe.
     ///
     /// # Errors
     /// A retryable refusal if the source fails, because an identity provider may be away for a moment.
-    pub(crate) async fn for_call(self: Arc<Self>) -> Result<SentToken, Refusal> {
+    pub(crate) async fn for_call(self: Arc<Self>, path: &str) -> Result<SentToken, Refusal> {
+        let is_stream = || path.rsplit('/').next().is_some_and(|rpc| STREAMS.contains(&rpc));
+        // Subscribe before the token is taken, so that no change is missed.
+        let file_changes = (self.has_file() && is_stream()).then(|| self.in_file.subscribe());
         loop {
             let token = self.current.lock().clone();
             let (header, fetched_at) = token.fetched.clone().await;
             let age = self.env.now().saturating_duration_since(fetched_at);
             match header {
-                Ok(header) => return Ok(SentToken { header, tokens: self, token, is_new: age < NEW_FOR }),
+                Ok(header) => {
+                    return Ok(SentToken { header, tokens: self, token, is_new: age < NEW_FOR, file_changes });
+                }
                 Err(_) if age >= FETCH_RETRY_DELAY => self.replace(&token),
                 Err(error) => return Err(Refusal::new(Reason::Overloaded, error).retry_after(FETCH_RETRY_DELAY - age)),
             }
@@ -111,38 +160,81 @@ impl Token {
 
 impl SentToken {
     /// Watches the call's response for a refusal of the token: in the headers, or in the trailers of a stream.
-    pub(crate) fn watch(self, mut response: Response<Body>) -> Response<Body> {
+    pub(crate) fn watch(mut self, mut response: Response<Body>) -> Response<Body> {
         if !self.tokens.source.is_refreshing() {
             return response;
         }
-        if let Some(refusal) = refusal_of_credentials(response.headers()) {
+        if let Some(refusal) = refusal_with(Code::Unauthenticated, response.headers()) {
             if !(self.is_new && self.token.is_unproven.load(Relaxed)) {
-                self.retry_with_new_token(&refusal, response.headers_mut());
+                self.tokens.replace(&self.token);
+                retry_after_refusal(&refusal, response.headers_mut());
             }
             return response;
         }
         self.token.is_unproven.store(false, Relaxed);
+        self.retry_outdated_denial(response.headers_mut());
+        if let Some(changes) = self.file_changes.take().filter(|_| !has_status(response.headers())) {
+            response = response.map(|body| until_replaced(body, self.header.clone(), changes));
+        }
         response.map(|body| {
             Body::new(body.map_frame(move |mut frame| {
-                if let Some(trailers) = frame.trailers_mut()
-                    && let Some(refusal) = refusal_of_credentials(trailers)
-                {
-                    self.retry_with_new_token(&refusal, trailers);
+                if let Some(trailers) = frame.trailers_mut() {
+                    if let Some(refusal) = refusal_with(Code::Unauthenticated, trailers) {
+                        self.tokens.replace(&self.token);
+                        retry_after_refusal(&refusal, trailers);
+                    }
+                    self.retry_outdated_denial(trailers);
                 }
                 frame
             }))
         })
     }
 
-    fn retry_with_new_token(&self, refusal: &Refusal, status: &mut HeaderMap) {
-        self.tokens.replace(&self.token);
-        let retry = Refusal::new(Reason::NotLeader, format!("retrying with a new token after {refusal}"));
-        // This fails only for a message that is no header value, and messages are escaped.
-        drop(retry.to_status().add_header(status));
+    /// A denial says nothing about the principal of a token that has since been put into the file.
+    fn retry_outdated_denial(&self, status: &mut HeaderMap) {
+        if let Some(refusal) = refusal_with(Code::PermissionDenied, status)
+            && self.tokens.check_file().is_some_and(|found| found != self.header)
+        {
+            retry_after_refusal(&refusal, status);
+        }
     }
 }
 
-fn refusal_of_credentials(headers: &HeaderMap) -> Option<Refusal> {
-    let status = Status::from_header_map(headers).filter(|status| status.code() == Code::Unauthenticated)?;
+/// Ends a stream with a retryable status once the file has another token than `sent`.
+fn until_replaced(body: Body, sent: HeaderValue, mut changes: watch::Receiver<HeaderValue>) -> Body {
+    let replaced = async move {
+        while changes.changed().await.is_ok() {
+            if *changes.borrow_and_update() != sent {
+                return;
+            }
+        }
+        std::future::pending().await
+    };
+    let replaced = replaced.boxed().shared();
+    let frames = StreamBody::new(BodyStream::new(body).take_until(replaced.clone()));
+    Body::new(frames.with_trailers(async move {
+        replaced.peek()?;
+        let mut trailers = HeaderMap::new();
+        ask_for_retry("the token file has changed".to_owned(), &mut trailers);
+        Some(Ok(trailers))
+    }))
+}
+
+fn retry_after_refusal(refusal: &Refusal, status: &mut HeaderMap) {
+    ask_for_retry(format!("retrying with a new token after {refusal}"), status);
+}
+
+fn ask_for_retry(why: String, status: &mut HeaderMap) {
+    // This fails only for a message that is no header value, and messages are escaped.
+    drop(Refusal::new(Reason::NotLeader, why).to_status().add_header(status));
+}
+
+/// Whether the headers end the call, as those of a refusal do.
+fn has_status(headers: &HeaderMap) -> bool {
+    headers.contains_key(Status::GRPC_STATUS)
+}
+
+fn refusal_with(code: Code, headers: &HeaderMap) -> Option<Refusal> {
+    let status = Status::from_header_map(headers).filter(|status| status.code() == code)?;
     Refusal::from_status(&status)
 }

@@ -16,6 +16,8 @@ pub(crate) enum Kind {
     TopicWatch,
     /// Watches the policies.
     PolicyWatch,
+    /// Watches the token file.
+    TokenFile,
     /// Refreshes the list of nodes, or their racks.
     NodeRefresh,
     /// One Publish stream to one node.

@@ -14,6 +14,7 @@ use busbar_client::{
     Client, ClientBuilder, DeliveryError, ErrorCode, Producer, Reason, StartAt,
     env::{Dialer, Dialing, Env},
 };
+use tokio::time::sleep;
 
 use crate::{
     fake::{Cluster, PublishFault, numbers, record},
@@ -145,6 +146,45 @@ async fn a_token_file_is_read_again() {
     std::fs::write(&file, "1\n").expect("written");
     accept(&cluster, 1);
     assert_eq!(client.admin().list_topics().await.expect("the new token is used").len(), 1);
+}
+
+/// A client whose token file has "0".
+async fn with_file(builder: ClientBuilder) -> (Client, tempfile::NamedTempFile) {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&file, "0").expect("written");
+    (builder.token_file(file.path()).build().await.expect("a client"), file)
+}
+
+#[tokio::test(start_paused = true)]
+async fn streams_move_to_a_new_token_in_the_file_before_the_old_one_is_refused() {
+    let (cluster, _) = Cluster::with_topic(1).await;
+    let (client, file) = with_file(cluster.builder()).await;
+    let producer = patient(&client).await;
+    let mut group = joined(member(&client)).await;
+    // Only the end of its stream lets this record be sent again soon.
+    cluster.edit(0, |partition| partition.publish_faults.push_back(PublishFault::Hang { stored: true }));
+    let in_flight = producer.send(record(0)).await.expect("accepted");
+    let held = next(&mut group).await;
+    std::fs::write(&file, "1").expect("written");
+    sleep(Duration::from_secs(3)).await;
+    assert!(in_flight.outcome().is_some_and(|outcome| outcome.is_ok()));
+
+    cluster.edit_all(|state| state.access.without_rights = Some("0"));
+    held.ack().expect("the member keeps its partition");
+    publish(&producer, 1).await.expect("stored");
+    next(&mut group).await.ack().expect("the member keeps its partition");
+    soon("close", group.close()).await.expect("committed");
+    assert_eq!(cluster.values(0), numbers(2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_denial_is_retried_only_if_the_file_has_another_token() {
+    let (cluster, _) = Cluster::with_topic(1).await;
+    let (client, file) = with_file(cluster.builder()).await;
+    cluster.edit_all(|state| state.access.without_rights = Some("0"));
+    assert_eq!(client.admin().list_topics().await.expect_err("it has no rights").error_code(), DENIED);
+    std::fs::write(&file, "1").expect("written");
+    client.admin().list_topics().await.expect("the new token is used");
 }
 
 #[tokio::test(start_paused = true)]

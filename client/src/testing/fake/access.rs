@@ -34,6 +34,8 @@ const OPTIONAL: [&str; 8] = [
 pub(crate) struct Access {
     /// The only valid token. All others have expired.
     pub(crate) token: Option<String>,
+    /// The token of a user that has lost all its rights.
+    pub(crate) without_rights: Option<&'static str>,
     /// The RPC that nobody may call.
     pub(crate) denied: Option<&'static str>,
     /// The RPC that the nodes lack, as those of an old release do.
@@ -45,7 +47,8 @@ impl Access {
         if self.token.is_some() && self.token.as_deref() != token {
             return Some(ErrorCode::ExpiredCredentials.refusal("scripted"));
         }
-        (self.denied == Some(rpc)).then(|| ErrorCode::PermissionDenied.refusal("scripted"))
+        let has_no_rights = token.is_some() && token == self.without_rights;
+        (has_no_rights || self.denied == Some(rpc)).then(|| ErrorCode::PermissionDenied.refusal("scripted"))
     }
 }
 
