@@ -332,7 +332,8 @@ impl ClientBuilder {
 
     /// Gets the token from `fetch`: when the client connects, and whenever a broker refuses the last one as expired or
     /// revoked. Streams then reopen with the new token, and nothing is lost or doubled. If the new token is refused too,
-    /// the application gets the error, so `fetch` should not return a token from a cache.
+    /// `fetch` is called twice a second for 10 s, and then the application gets the error, so `fetch` should not return a
+    /// token from a cache. If no broker has ever accepted a token of this client, the error comes at once.
     ///
     /// If `fetch` fails or takes more than 10 s while the client connects, `build` fails. Later, it is called again every
     /// second, and calls wait as they do for a broker that is down.

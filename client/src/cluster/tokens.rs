@@ -2,7 +2,8 @@
 //!
 //! If a new token may help, the broker's refusal is turned into one that the caller retries, as after a change of
 //! leader. So producers, consumers, members and watches need no code for expiry. If the new token is refused too, the
-//! caller sees the broker's refusal, and does not retry.
+//! caller sees the broker's refusal, and does not retry. A source that has worked before first gets some time, because a
+//! rotation ends the old token before anyone can store the new one.
 //!
 //! A file is also watched, and streams reopen when it has another token. Waiting for a refusal would be too late: a
 //! deleted user loses its rights too, and those denials come inside a stream's messages.
@@ -40,6 +41,11 @@ use crate::runtime::{
 const NEW_FOR: Duration = Duration::from_secs(2);
 /// The time between two calls of a source that fails.
 const FETCH_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long refusals are retried if the source has worked before. It is below the default request timeout, so that a
+/// call ends with the broker's refusal.
+const ROTATION_GRACE: Duration = Duration::from_secs(10);
+/// The time between two calls of the source meanwhile.
+const ROTATION_PAUSE: Duration = Duration::from_millis(500);
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The calls that last, and that their callers reopen. Ending another call early would leave its outcome unknown.
 const STREAMS: [&str; 5] = ["Publish", "Subscribe", "Member", "WatchMetadata", "WatchPolicies"];
@@ -51,6 +57,15 @@ pub(crate) struct Tokens {
     current: Mutex<Arc<Token>>,
     /// The token that the last check has found in the file. For other sources it never changes.
     in_file: watch::Sender<HeaderValue>,
+    standing: Mutex<Standing>,
+}
+
+/// What the brokers have made of the source's tokens.
+#[derive(Clone, Copy)]
+enum Standing {
+    NeverAccepted,
+    Accepted,
+    RefusedSince(Instant),
 }
 
 /// One call of the source. It starts when the token is first needed.
@@ -77,9 +92,10 @@ impl Tokens {
     /// # Errors
     /// `NO_CREDENTIALS` if the source fails or the token is malformed.
     pub(crate) async fn new(source: TokenSource, env: Env) -> Result<Arc<Self>, Refusal> {
-        let first = Token::new(&source, &env, false);
+        let first = Token::new(&source, &env, false, Duration::ZERO);
         let header = first.fetched.clone().await.0.map_err(|error| ErrorCode::NoCredentials.refusal(error))?;
-        Ok(Arc::new(Self { source, env, current: Mutex::new(first), in_file: watch::Sender::new(header) }))
+        let standing = Mutex::new(Standing::NeverAccepted);
+        Ok(Arc::new(Self { source, env, current: Mutex::new(first), in_file: watch::Sender::new(header), standing }))
     }
 
     /// Checks the source's file, if it has one, for as long as the client lives.
@@ -107,7 +123,7 @@ impl Tokens {
         let found = self.source.peek()?;
         let mut current = self.current.lock();
         if *self.in_file.borrow() != found {
-            *current = Token::new(&self.source, &self.env, true);
+            *current = Token::new(&self.source, &self.env, true, Duration::ZERO);
             self.in_file.send_replace(found.clone());
         }
         Some(found)
@@ -129,17 +145,31 @@ impl Tokens {
                 Ok(header) => {
                     return Ok(SentToken { header, tokens: self, token, is_new: age < NEW_FOR, file_changes });
                 }
-                Err(_) if age >= FETCH_RETRY_DELAY => self.replace(&token),
+                Err(_) if age >= FETCH_RETRY_DELAY => self.replace(&token, Duration::ZERO),
                 Err(error) => return Err(Refusal::new(Reason::Overloaded, error).retry_after(FETCH_RETRY_DELAY - age)),
             }
         }
     }
 
     /// Many calls see the same token fail, and only the first replaces it.
-    fn replace(&self, old: &Arc<Token>) {
+    fn replace(&self, old: &Arc<Token>, pause: Duration) {
         let mut current = self.current.lock();
         if Arc::ptr_eq(&current, old) {
-            *current = Token::new(&self.source, &self.env, true);
+            *current = Token::new(&self.source, &self.env, true, pause);
+        }
+    }
+
+    /// Notes that a new token was refused, and returns whether the source may still come up with a better one.
+    fn awaits_rotation(&self) -> bool {
+        let now = self.env.now();
+        let mut standing = self.standing.lock();
+        match *standing {
+            Standing::NeverAccepted => false,
+            Standing::Accepted => {
+                *standing = Standing::RefusedSince(now);
+                true
+            }
+            Standing::RefusedSince(since) => now < since + ROTATION_GRACE,
         }
     }
 }
@@ -151,9 +181,17 @@ impl fmt::Debug for Tokens {
 }
 
 impl Token {
-    fn new(source: &TokenSource, env: &Env, is_replacement: bool) -> Arc<Self> {
+    fn new(source: &TokenSource, env: &Env, is_replacement: bool, pause: Duration) -> Arc<Self> {
+        let source = source.clone();
         let env = env.clone();
-        let fetched = source.clone().fetch().map(move |header| (header, env.now())).boxed().shared();
+        let fetch_at = env.now() + pause;
+        let fetched = async move {
+            if env.now() < fetch_at {
+                tokio::time::sleep_until(fetch_at).await;
+            }
+            (source.fetch().await, env.now())
+        };
+        let fetched = fetched.boxed().shared();
         Arc::new(Self { fetched, is_unproven: AtomicBool::new(is_replacement) })
     }
 }
@@ -165,13 +203,18 @@ impl SentToken {
             return response;
         }
         if let Some(refusal) = refusal_with(Code::Unauthenticated, response.headers()) {
-            if !(self.is_new && self.token.is_unproven.load(Relaxed)) {
-                self.tokens.replace(&self.token);
+            let is_bad = self.is_new && self.token.is_unproven.load(Relaxed);
+            if !is_bad || self.tokens.awaits_rotation() {
+                self.tokens.replace(&self.token, if is_bad { ROTATION_PAUSE } else { Duration::ZERO });
                 retry_after_refusal(&refusal, response.headers_mut());
             }
             return response;
         }
         self.token.is_unproven.store(false, Relaxed);
+        // A node that is starting refuses a call without a look at its token.
+        if !has_status(response.headers()) {
+            *self.tokens.standing.lock() = Standing::Accepted;
+        }
         self.retry_outdated_denial(response.headers_mut());
         if let Some(changes) = self.file_changes.take().filter(|_| !has_status(response.headers())) {
             response = response.map(|body| until_replaced(body, self.header.clone(), changes));
@@ -180,7 +223,7 @@ impl SentToken {
             Body::new(body.map_frame(move |mut frame| {
                 if let Some(trailers) = frame.trailers_mut() {
                     if let Some(refusal) = refusal_with(Code::Unauthenticated, trailers) {
-                        self.tokens.replace(&self.token);
+                        self.tokens.replace(&self.token, Duration::ZERO);
                         retry_after_refusal(&refusal, trailers);
                     }
                     self.retry_outdated_denial(trailers);

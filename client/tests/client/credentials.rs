@@ -178,6 +178,27 @@ async fn streams_move_to_a_new_token_in_the_file_before_the_old_one_is_refused()
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_rotated_token_may_reach_its_file_late_but_not_never() {
+    let (cluster, builder) = start().await;
+    let (client, file) = with_file(builder).await;
+    let producer = patient(&client).await;
+    let mut group = joined(member(&client)).await;
+    for token in 1..=2 {
+        accept(&cluster, token);
+        let replace = async {
+            sleep(Duration::from_secs(3)).await;
+            std::fs::write(&file, token.to_string()).expect("written");
+        };
+        let (stored, received, ()) = tokio::join!(publish(&producer, token), next(&mut group), replace);
+        stored.expect("stored with the new token");
+        received.done();
+        sleep(Duration::from_secs(20)).await;
+    }
+    accept(&cluster, 3);
+    assert_eq!(soon("an error", group.next()).await.expect_err("the file stays as it is").error_code(), EXPIRED);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_denial_is_retried_only_if_the_file_has_another_token() {
     let (cluster, _) = Cluster::with_topic(1).await;
     let (client, file) = with_file(cluster.builder()).await;
