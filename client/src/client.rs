@@ -102,7 +102,8 @@ impl Client {
     /// # Errors
     /// As [`Admin::create_topic`].
     pub async fn ensure_topic(&self, name: impl Into<String>, options: TopicOptions) -> Result<bool, ClientError> {
-        missing_topic::ensure(&self.cluster, name.into(), options).await
+        let name = name.into();
+        connect::while_waiting(&self.cluster, || missing_topic::ensure(&self.cluster, name.clone(), options)).await
     }
 
     /// A producer for a topic.
@@ -280,6 +281,11 @@ impl ClientBuilder {
 
     /// How long `build` keeps trying while no broker responds, as for a service that starts before its cluster. Wrong
     /// credentials or TLS options fail at once. Default: [`Self::connect_timeout`] if that is set, and otherwise one try.
+    ///
+    /// One node is enough to connect, and the others may come later. So until this time has passed since `build` began,
+    /// [`Client::ensure_topic`] and the `build` of producers, consumers, groups and workers also try again after a
+    /// [retryable](ClientError::is_retryable) error, or if nodes for a new topic's replicas are down. The last try may
+    /// end later, by its request timeout.
     pub fn wait_for_cluster(mut self, timeout: Duration) -> Self {
         self.wait_for_cluster = Some(timeout);
         self
@@ -399,7 +405,8 @@ impl ClientBuilder {
                 pool.tokens = Some(Tokens::new(source, env.clone()).await?);
             }
             let rack = Rack::new(self.rack, env.now())?;
-            let cluster = Cluster::new(env, Tasks::new(), bootstrap, pool, request_timeout, rack);
+            let wait_for_steps = self.wait_for_cluster.unwrap_or_default().min(FAR);
+            let cluster = Cluster::new(env, Tasks::new(), bootstrap, pool, request_timeout, wait_for_steps, rack);
             if let Some(tokens) = &cluster.pool.tokens {
                 tokens.follow_file(&cluster.tasks);
             }

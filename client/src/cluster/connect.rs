@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use busbar_proto::{Reason, Refusal, headers, v1};
 use futures::{StreamExt as _, stream::FuturesUnordered};
+use tokio::time::Instant;
 use tonic::{Response, Status};
 
 use super::{Call, Cluster, Repeat, channel::Channel, error::ClientError, pool};
@@ -37,11 +38,26 @@ impl View {
 /// Connects to the cluster with the `expected` id, or to the one that the servers belong to. It tries again for `wait`,
 /// unless the error is permanent.
 pub(crate) async fn connect(cluster: &Cluster, expected: Option<&str>, wait: Duration) -> Result<(), ClientError> {
-    let deadline = cluster.env.now() + wait;
+    retry_until(cluster, cluster.env.now() + wait, || try_to_connect(cluster, expected)).await
+}
+
+/// Repeats a step of an application's start while the client waits for its cluster. One node is enough to connect, but
+/// most steps need a quorum.
+pub(crate) async fn while_waiting<T, F>(cluster: &Cluster, step: impl FnMut() -> F) -> Result<T, ClientError>
+where
+    F: Future<Output = Result<T, ClientError>>,
+{
+    retry_until(cluster, cluster.waits_until, step).await
+}
+
+async fn retry_until<T, F>(cluster: &Cluster, deadline: Instant, mut step: impl FnMut() -> F) -> Result<T, ClientError>
+where
+    F: Future<Output = Result<T, ClientError>>,
+{
     let mut backoff = RETRY_BACKOFF;
     loop {
-        let error = match try_to_connect(cluster, expected).await {
-            Err(error) if error.is_retryable() && cluster.env.now() < deadline => error,
+        let error = match step().await {
+            Err(error) if (error.is_retryable() || lacks_nodes(&error)) && cluster.env.now() < deadline => error,
             result => return result,
         };
         if backoff.failures() == 0 {
@@ -50,6 +66,12 @@ pub(crate) async fn connect(cluster: &Cluster, expected: Option<&str>, wait: Dur
         let resume = cluster.env.now() + backoff.next_jittered(cluster.env.random(), None);
         tokio::time::sleep_until(resume.min(deadline)).await;
     }
+}
+
+/// Whether a topic was refused because nodes for its replicas are down. That refusal has no code of its own.
+fn lacks_nodes(error: &ClientError) -> bool {
+    let ClientError::Refused(Refusal { reason: Reason::FailedPrecondition, message, .. }) = error else { return false };
+    message.contains("nodes for its replicas") && message.contains(" unreachable)")
 }
 
 async fn try_to_connect(cluster: &Cluster, expected: Option<&str>) -> Result<(), ClientError> {

@@ -175,6 +175,7 @@ impl From<Refusal> for ClientError {
 pub struct TransportError {
     text: String,
     connected: bool,
+    is_timeout: bool,
     tls: Option<TlsErrorKind>,
 }
 
@@ -201,15 +202,15 @@ impl TransportError {
             };
             next = cause.source();
         }
-        Self { text, connected, tls: None }
+        Self { text, connected, is_timeout: false, tls: None }
     }
 
     fn of_tls(error: &TlsError) -> Self {
-        Self { text: error.to_string(), connected: false, tls: Some(error.kind()) }
+        Self { text: error.to_string(), connected: false, is_timeout: false, tls: Some(error.kind()) }
     }
 
     pub(crate) fn timed_out(waited: Duration) -> Self {
-        Self { text: format!("no response within {waited:?}"), connected: true, tls: None }
+        Self { text: format!("no response within {waited:?}"), connected: true, is_timeout: true, tls: None }
     }
 
     /// The same error, for a call that was not sent because of it.
@@ -229,7 +230,12 @@ impl TransportError {
 
     /// The text of a TLS failure has advice of its own.
     fn advice(&self) -> &'static str {
-        if self.tls.is_some() { "" } else { "; check the addresses, or start one with `busbar dev up`" }
+        match self.tls {
+            Some(_) => "",
+            // A node without a quorum accepts a call, and may never answer it.
+            None if self.is_timeout => "; the cluster may have no quorum, or its nodes may be frozen or out of reach",
+            None => "; check the addresses, or start one with `busbar dev up`",
+        }
     }
 }
 
@@ -244,7 +250,8 @@ mod tests {
     #[test]
     fn unreachable_says_what_where_and_what_to_do() {
         let address: Address = "127.0.0.1:7400".parse().expect("an address");
-        let source = TransportError { text: "connection refused".into(), connected: false, tls: None };
+        let source =
+            TransportError { text: "connection refused".into(), connected: false, is_timeout: false, tls: None };
         assert_eq!(
             ClientError::Unreachable { addresses: vec![address], source }.to_string(),
             "no broker responded at 127.0.0.1:7400: connection refused; check the addresses, or start one with `busbar dev up`"
@@ -253,7 +260,8 @@ mod tests {
 
     #[test]
     fn a_call_that_connected_may_have_had_effects() {
-        let refused = TransportError { text: "connection refused".into(), connected: false, tls: None };
+        let refused =
+            TransportError { text: "connection refused".into(), connected: false, is_timeout: false, tls: None };
         for (source, certain) in [(refused, true), (TransportError::timed_out(Duration::from_secs(1)), false)] {
             let error = ClientError::Unreachable { addresses: Vec::new(), source };
             assert_eq!((error.is_retryable(), error.has_no_side_effects()), (true, certain), "{error}");

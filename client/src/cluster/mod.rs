@@ -58,6 +58,8 @@ pub(crate) struct Cluster {
     pub(crate) tasks: Tasks,
     pub(crate) policies: PolicyStore,
     pub(crate) request_timeout: Duration,
+    /// The end of [`ClientBuilder::wait_for_cluster`](crate::ClientBuilder::wait_for_cluster).
+    pub(crate) waits_until: Instant,
     pub(crate) rack: Option<Rack>,
     bootstrap: Vec<Address>,
     nodes: Arc<Mutex<Nodes>>,
@@ -93,9 +95,11 @@ impl Cluster {
         bootstrap: Vec<Address>,
         pool: Pool,
         request_timeout: Duration,
+        wait: Duration,
         rack: Option<Rack>,
     ) -> Arc<Self> {
         Arc::new(Self {
+            waits_until: env.now() + wait,
             pool,
             env,
             tasks,

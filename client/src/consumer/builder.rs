@@ -13,7 +13,7 @@ use super::{
     subscription::Subscription,
 };
 use crate::{
-    cluster::{Cluster, watch::TopicWatch},
+    cluster::{Cluster, connect, watch::TopicWatch},
     error::{ClientError, ConsumeError},
     runtime::task::Kind,
 };
@@ -118,7 +118,7 @@ impl ConsumerBuilder {
     /// The topic (the broker suggests the closest name) or a partition does not exist; the filter does not parse; no
     /// broker responds; with `Latest` or `Time`, a partition has no leader.
     pub async fn build(self) -> Result<Consumer, ClientError> {
-        self.start().await
+        connect::while_waiting(&self.cluster, || self.clone().start()).await
     }
 
     fn start(self) -> BoxFuture<'static, Result<Consumer, ClientError>> {

@@ -26,7 +26,7 @@ use super::{
     worker::WorkerBuilder,
 };
 use crate::{
-    cluster::{Cluster, watch::TopicWatch},
+    cluster::{Cluster, connect, watch::TopicWatch},
     consumer::{ConsumedRecord, ReadFrom, StartAt, selection::Selection},
     error::ClientError,
     resilience::budget::RetryBudget,
@@ -365,7 +365,7 @@ impl GroupBuilder {
     /// An option is out of range, the filter does not parse, a topic does not exist (the broker suggests the closest
     /// name), the dead-letter topic does not exist, the group refuses the member, or no broker responds.
     pub async fn build(self) -> Result<GroupConsumer, ClientError> {
-        self.start().await
+        connect::while_waiting(&self.cluster, || self.clone().start()).await
     }
 
     fn start(self) -> BoxFuture<'static, Result<GroupConsumer, ClientError>> {
@@ -387,7 +387,8 @@ impl GroupBuilder {
                 watches.push(TopicWatch::open(&cluster, topic).await?);
             }
             let dlq = DlqProducers::open(&cluster, &options.group, &options.topics, &dead_letter).await?;
-            let timeout = cluster.request_timeout;
+            // A second try would be another member, and the first may still be accepted.
+            let timeout = cluster.request_timeout.max(cluster.waits_until.saturating_duration_since(cluster.env.now()));
             let member = Member::new(cluster, options, dlq);
             let consumer = GroupConsumer::new(member.clone(), None);
             Controls::update(&member);

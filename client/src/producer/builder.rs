@@ -16,7 +16,7 @@ use super::{
     routing::Router,
 };
 use crate::{
-    cluster::{Cluster, watch::TopicWatch},
+    cluster::{Cluster, connect, watch::TopicWatch},
     error::ClientError,
     resilience::{breaker::CircuitBreaker, broker_health::HealthPolicy, budget::RetryBudget},
     runtime::{env::FAR, task::Kind},
@@ -258,7 +258,7 @@ impl ProducerBuilder {
     /// An option is out of range; the topic does not exist (the broker suggests the closest name); the producer name is
     /// invalid or exceeds the limit on names; no broker responds.
     pub async fn build(self) -> Result<Producer, ClientError> {
-        self.start().await
+        connect::while_waiting(&self.cluster, || self.clone().start()).await
     }
 
     fn start(self) -> BoxFuture<'static, Result<Producer, ClientError>> {

@@ -5,7 +5,12 @@ use std::{fmt, sync::Arc, time::Duration};
 use futures::future::BoxFuture;
 
 use super::{producer::TransactionalProducer, session::Session};
-use crate::{cluster::Cluster, error::ClientError, producer::ProducerBuilder, runtime::env::FAR};
+use crate::{
+    cluster::{Cluster, connect},
+    error::ClientError,
+    producer::ProducerBuilder,
+    runtime::env::FAR,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -52,7 +57,7 @@ impl TransactionalProducerBuilder {
     /// # Errors
     /// The id or the timeout is refused, the cluster is below feature level 6, or no broker responds.
     pub async fn build(self) -> Result<TransactionalProducer, ClientError> {
-        self.start().await
+        connect::while_waiting(&self.cluster, || self.clone().start()).await
     }
 
     fn start(self) -> BoxFuture<'static, Result<TransactionalProducer, ClientError>> {

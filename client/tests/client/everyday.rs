@@ -119,6 +119,63 @@ async fn a_client_waits_for_its_cluster_if_it_is_told_to() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_wait_for_a_cluster_covers_what_is_built_after_connecting() {
+    let (cluster, impatient) = Cluster::with_topic(1).await;
+    let client = cluster.builder().wait_for_cluster(120 * SECOND).build().await.unwrap();
+    let freeze = |frozen| (1..=2).for_each(|node| cluster.freeze(node, frozen));
+    freeze(true);
+    let recover = async {
+        impatient.producer("t").build().await.expect_err("it does not wait");
+        sleep(60 * SECOND).await;
+        freeze(false);
+    };
+    let (topic, producer, consumer, member, worker, ()) = tokio::join!(
+        client.ensure_topic("new", TopicOptions::default()),
+        client.producer("t").build(),
+        client.consumer("t").build(),
+        client.group("g").topics(["t"]).build(),
+        client.group("q").topics(["t"]).queue().worker().build(),
+        recover,
+    );
+    let errors = [topic.err(), producer.err(), consumer.err(), member.err(), worker.err()];
+    assert!(errors.iter().all(Option::is_none), "{errors:?}");
+    soon("an error", client.producer("missing").build()).await.expect_err("no wait creates it");
+
+    sleep(120 * SECOND).await;
+    (1..=2).for_each(|node| cluster.kill(node));
+    soon("an error", client.producer("t").build()).await.expect_err("the wait is over");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_topic_waits_for_nodes_that_are_down_and_not_for_nodes_that_do_not_exist() {
+    let cluster = Cluster::start(1);
+    let client = cluster.builder().wait_for_cluster(120 * SECOND).build().await.unwrap();
+    let refuse = |nodes: &str| {
+        let message = format!("topic 't' needs 3 nodes for its replicas, but there are {nodes}: add nodes");
+        let refusal = busbar_client::Refusal::new(Reason::FailedPrecondition, message);
+        cluster.edit_all(|state| state.creation_refusal = Some(refusal));
+    };
+    refuse("2");
+    soon("an error", client.ensure_topic("t", TopicOptions::default())).await.expect_err("the cluster is too small");
+    refuse("2 (of 3, 1 unreachable)");
+    let recover = async {
+        sleep(30 * SECOND).await;
+        cluster.edit_all(|state| state.creation_refusal = None);
+    };
+    let (created, ()) = tokio::join!(client.ensure_topic("t", TopicOptions::default()), recover);
+    assert!(created.expect("the third node is back"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_runs_and_does_not_answer_is_not_said_to_need_a_start() {
+    let cluster = Cluster::start(1);
+    let client = cluster.builder().request_timeout(SECOND).build().await.unwrap();
+    cluster.freeze(1, true);
+    let error = client.admin().list_topics().await.unwrap_err().to_string();
+    assert!(error.contains("quorum") && !error.contains("dev up"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_outage_and_its_end_can_be_watched() {
     let (cluster, client) = Cluster::with_topic(2).await;
     let _consumer = joined(member(&client)).await;

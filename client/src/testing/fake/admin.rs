@@ -24,6 +24,9 @@ impl State {
         if self.topics.contains_key(name) {
             return Err(Refusal::new(Reason::TopicExists, format!("topic {name:?} exists")));
         }
+        if let Some(refusal) = &self.creation_refusal {
+            return Err(refusal.clone());
+        }
         self.create(name, *partitions, config.unwrap_or_default());
         Ok(())
     }

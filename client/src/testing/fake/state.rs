@@ -72,6 +72,8 @@ pub(crate) struct Partition {
 
 #[derive(Default)]
 pub(crate) struct State {
+    /// The response to every request for a new topic.
+    pub(crate) creation_refusal: Option<Refusal>,
     pub(crate) topics: BTreeMap<String, Topic>,
     /// Numbers the topics, so that no id is used twice.
     topics_created: u128,
