@@ -41,7 +41,7 @@ use super::{
     stats::Counters,
 };
 use crate::{
-    cluster::{Cluster, address::Address},
+    cluster::{Cluster, address::Address, watch::TopicWatch},
     consumer::{Core, Inbox, StartAt, opening::AssignmentEpoch, selection::Selection},
     resilience::budget::RetryBudget,
     runtime::task::{Kind, Tasks},
@@ -400,6 +400,18 @@ impl Member {
                 "leases expire, and their records are delivered again: {advice}"
             );
         }
+    }
+
+    /// Logs the deletion of a topic, after which the member would otherwise idle without a sign.
+    pub(super) fn warn_when_deleted(&self, watch: &TopicWatch) {
+        let group = self.options.group.clone();
+        let topic = watch.name.clone();
+        let mut changes = watch.subscribe();
+        self.tasks.spawn(Kind::TopicWatch, async move {
+            if changes.wait_for(|view| view.gone).await.is_ok() {
+                tracing::warn!(group, topic = &*topic, "the topic was deleted; waiting for a new one with its name");
+            }
+        });
     }
 
     /// Counts and logs records that retention removed, and tells the application. No lock may be held.

@@ -144,6 +144,7 @@ impl PartitionOpener {
             );
             return Err(ClientError::Refused(Refusal::new(Reason::UnknownTopic, text)));
         }
+        self.member.warn_when_deleted(&topic);
         let (tasks, inbox) = (self.member.tasks.clone(), self.member.inbox.clone());
         let core =
             Core::new(self.member.cluster.clone(), topic, tasks, inbox, self.member.options.selection.clone(), []);

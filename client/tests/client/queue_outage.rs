@@ -1,4 +1,4 @@
-//! A queue's worker logs that a leader is missing, also while another node responds.
+//! A queue's worker logs that a leader is missing, also while another node responds. Any worker logs a deleted topic.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -56,4 +56,19 @@ async fn each_long_outage_of_a_partition_is_logged_once_and_so_is_its_end() {
         sleep(2 * SECOND).await;
         assert_eq!(logged.count("respond again"), count);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_deletion_of_a_topic_is_logged_by_a_member_and_by_a_worker_of_a_queue() {
+    let logged = Logged::default();
+    let writer = logged.clone();
+    let _guard =
+        tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(move || writer.clone()).finish());
+    let (_cluster, client) = Cluster::with_topic(2).await;
+    let _member = client.group("g").topics(["t"]).build().await.expect("a member");
+    let _worker = client.group("q").topics(["t"]).queue().build().await.expect("a worker");
+    sleep(SECOND).await;
+    client.admin().delete_topic("t").await.expect("deleted");
+    sleep(30 * SECOND).await;
+    assert_eq!(logged.count("the topic was deleted; waiting"), 2);
 }

@@ -69,6 +69,7 @@ pub(in crate::group) async fn join(
     // A partition whose leader does not respond starts with the first lease.
     let topics = worker.topics.lock().clone();
     let _ = worker.queue.open_partitions(&topics, &request, FIRST_TIMEOUT).await;
+    topics.iter().for_each(|topic| member.warn_when_deleted(topic));
     member.counters.joins.add(1);
     member.tasks.spawn(Kind::GroupPolicies, Controls::follow(member.clone()));
     member.tasks.spawn(Kind::GroupPolicies, member.controls.events.clone().run());
@@ -116,6 +117,7 @@ impl QueueWorker {
             for (index, topic) in topics.iter().enumerate() {
                 let is_gone = topic.view().gone;
                 if is_gone && let Ok(created) = self.queue.watch(&topic.name).await {
+                    self.member.warn_when_deleted(&created);
                     self.topics.lock()[index] = created;
                 }
             }
