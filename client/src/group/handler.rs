@@ -1,6 +1,6 @@
 //! What a worker's handler takes and returns.
 
-use std::{error::Error, fmt, ops::Deref, sync::Arc, time::Duration};
+use std::{any::Any, error::Error, fmt, ops::Deref, sync::Arc, time::Duration};
 
 use crate::consumer::ConsumedRecord;
 
@@ -102,6 +102,12 @@ impl HandlerError {
     /// The record can never be handled, and becomes a dead letter now.
     pub fn reject(reason: impl fmt::Display) -> Self {
         Self { remedy: Remedy::Reject, reason: reason.to_string().into() }
+    }
+
+    pub(crate) fn of_panic(panic: &(dyn Any + Send)) -> Self {
+        let formatted = panic.downcast_ref::<String>().map(String::as_str);
+        let text = formatted.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("without a message");
+        Self::retry(format!("its handler panicked: {text}"))
     }
 
     /// Whether it is from [`Self::reject`].

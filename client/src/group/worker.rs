@@ -3,7 +3,7 @@
 //! Invariant: a record is settled only after its handler has ended, so no two handlers run for one key. The exception is
 //! a handler that blocks its thread, and so can't be cancelled.
 
-use std::{any::Any, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures::{FutureExt as _, future::BoxFuture};
 use tokio::task::JoinError;
@@ -247,14 +247,9 @@ fn result_of(record: &Received, ended: Result<Result<(), HandlerError>, JoinErro
         Ok(result) => result.map(|()| Ending::Handled),
         Err(Ok(panic)) => {
             record.member.counters.panicked.add(1);
-            Err(HandlerError::retry(format!("its handler panicked: {}", text_of(&*panic))))
+            Err(HandlerError::of_panic(&*panic))
         }
         // The runtime is ending.
         Err(Err(_)) => Ok(Ending::Cancelled),
     }
-}
-
-fn text_of(panic: &(dyn Any + Send)) -> &str {
-    let formatted = panic.downcast_ref::<String>().map(String::as_str);
-    formatted.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("without a message")
 }

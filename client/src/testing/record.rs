@@ -1,12 +1,13 @@
 //! A record for a handler's unit test.
 
-use std::sync::Arc;
+use std::{panic::AssertUnwindSafe, sync::Arc};
 
 use busbar_proto::{
     Offset, PartitionId,
     batch::{self, BatchBuilder, BatchOptions, ProducerState},
     filter::{DigestBuilder, DigestNames},
 };
+use futures::FutureExt as _;
 
 use super::TestBroker;
 use crate::{
@@ -84,12 +85,14 @@ impl TestRecord {
     /// Calls a handler as a worker does, with the decoding of its argument.
     ///
     /// # Errors
-    /// Those of the decoding and the handler.
+    /// Those of the decoding and the handler. A panic in either, also a failed assertion, becomes a retry.
     pub async fn handle<A: FromJob, F>(self, handler: impl FnOnce(A) -> F) -> Result<(), HandlerError>
     where
         F: Future<Output = Result<(), HandlerError>>,
     {
-        handler(A::from_job(&self.job())?).await
+        let job = self.job();
+        let handled = async move { handler(A::from_job(&job)?).await };
+        AssertUnwindSafe(handled).catch_unwind().await.unwrap_or_else(|panic| Err(HandlerError::of_panic(&*panic)))
     }
 
     /// Calls a function that settles its record itself. Returns its output, and how it has settled the record; `None` if

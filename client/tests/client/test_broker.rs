@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use busbar_client::{Client, PullOptions, Reason, Record, Settle, TopicOptions, testing::TestBroker};
+use busbar_client::{
+    Client, HandlerError, Job, PullOptions, Reason, Record, Settle, TopicOptions,
+    testing::{TestBroker, TestRecord},
+};
 
 use crate::broker_suite;
 
@@ -77,4 +80,24 @@ async fn its_tasks_end_with_it_and_its_clients() {
     member.close().await.unwrap();
     drop((member, client));
     crate::until("no task is left", || tokio::runtime::Handle::current().metrics().num_alive_tasks() == 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_and_a_worker_of_a_queue_read_a_topic_that_is_created_again() {
+    let client = with_topic().await;
+    let mut member = client.group("g").topics(["t"]).build().await.unwrap();
+    let mut worker = client.group("q").topics(["t"]).queue().build().await.unwrap();
+    client.admin().delete_topic("t").await.unwrap();
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    client.ensure_topic("t", TopicOptions::default()).await.unwrap();
+    client.producer("t").build().await.unwrap().send("new").await.unwrap().await.unwrap();
+    for consumer in [&mut member, &mut worker] {
+        assert_eq!(crate::groups::next(consumer).await.value(), "new");
+    }
+}
+
+#[tokio::test]
+async fn a_test_record_turns_a_panic_into_a_retry() {
+    let handled = TestRecord::new("12.50").handle(async |_: Job| panic!("no bank")).await;
+    assert_eq!(handled, Err(HandlerError::retry("its handler panicked: no bank")));
 }

@@ -28,6 +28,12 @@ impl State {
             return Err(refusal.clone());
         }
         self.create(name, *partitions, config.unwrap_or_default());
+        // Members outlive the deletion of their topic, and read the next one with its name.
+        for group in Vec::from_iter(self.coordinator.groups.keys().cloned()) {
+            if self.group(&group).members.values().any(|member| member.topics.contains(name)) {
+                self.rebalance(&group);
+            }
+        }
         Ok(())
     }
 
