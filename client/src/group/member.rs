@@ -393,7 +393,7 @@ impl Member {
 
     pub(super) fn count_expired(&self, leases: u64) {
         if let Some(total) = self.counters.expired.add_noting(leases) {
-            let advice = "settle them sooner, or use a worker or next_batch";
+            let advice = "settle them sooner, or use a worker or next_batch; a worker's handler must not block";
             tracing::warn!(
                 group = self.options.group,
                 total,

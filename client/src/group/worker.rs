@@ -93,8 +93,8 @@ impl WorkerBuilder {
 
 /// Runs a handler for the records of a group or a queue.
 ///
-/// It renews the leases, keeps each key in order, turns a panic into a failed delivery, and drains when it is stopped.
-/// Outages and rebalances do not end it.
+/// It renews the leases, turns a panic into a failed delivery, and drains when it is stopped. It keeps each key in order;
+/// in a queue, only if the queue has key order. Outages and rebalances do not end it.
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
