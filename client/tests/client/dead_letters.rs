@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use busbar_client::{Client, DeadLetterError, DeadLetterFilter, DeadLetterPolicy, Reason, Record};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::{
     fake::{Cluster, PublishFault, numbers},
@@ -68,7 +69,10 @@ async fn an_oversized_dead_letter_is_stored_with_parts_omitted() {
     cluster.create("t.dlq", 1);
     cluster.edit_all(|state| state.topics.get_mut("t.dlq").expect("the topic").max_batch_bytes = 4096);
     let producer = client.producer("t").build().await.expect("a producer");
-    let record = Record::new("").key(vec![b'k'; 5000]).header("h", vec![b'h'; 5000]);
+    // A dead letter that fits once it is compressed is stored whole.
+    let mut random = rand::rngs::StdRng::seed_from_u64(1);
+    let mut noise = || Vec::from_iter((0..5000).map(|_| random.random::<u8>()));
+    let record = Record::new("").key(noise()).header("h", noise());
     soon("delivery", producer.send(record).await.expect("accepted")).await.expect("stored");
     let mut consumer = joined(member(&client).dead_letter(DeadLetterPolicy::Default)).await;
     next(&mut consumer).await.reject("no use").expect("the delivery is current");
