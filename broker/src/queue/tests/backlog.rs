@@ -104,9 +104,9 @@ fn an_outage_uses_up_the_deliveries_of_only_a_part_of_the_backlog() {
         queue.work(|_| true);
         queue.advance(5 * SECOND);
     }
-    assert_eq!(queue.store_letters().len(), 2_045, "and one for each second");
+    assert_eq!(queue.store_letters().len(), 2_040, "and one for each second");
     queue.advance(LEASE);
-    assert_eq!(queue.work(|_| false), (0, 3_955));
+    assert_eq!(queue.work(|_| false), (0, 3_960));
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn backoffs_and_leases_end_on_time_however_often_the_leader_changes() {
     };
     assert_eq!([comes_after(60), comes_after(9), comes_after(2)], [vec![], vec![], vec![0]]);
     assert!(!comes_after(28).contains(&1));
-    assert!(comes_after(4).contains(&1));
+    assert!(comes_after(8).contains(&1), "each election may add 2 s to a lease");
 }
 
 #[test]

@@ -60,7 +60,7 @@ fn encoding_is_stable() {
     state.delayed.push(DelayedRange { start, end, released_before_ms: 20, due_ms: 50, waiting: 2 });
     state.seen.clear();
     assert_eq!(state.encode(offset)[..], [3, 0xac, 2, 1, 1, 2, 1, 0, 7, 1, 5, 1, 1, 2, 20, 30, 2, 0]);
-    assert_eq!(State::decode(offset, &[5]), Err(StateError::Version(5)));
+    assert_eq!(State::decode(offset, &[6]), Err(StateError::Version(6)));
     assert_eq!(State::decode(offset, &[1, 0, 0, 0, 0]), Err(StateError::Length));
     assert_eq!(State::decode(offset, &with_seen[..19]), Err(StateError::Length));
 }

@@ -184,7 +184,10 @@ async fn records_that_another_history_has_merged_with_its_own_are_copied_out() {
 
     let world = World::open(old, world.config, world.buckets).await.leading().await;
     until("it has stopped", || is_stopped(&world)).await;
+    let newest = world.paths("/manifests/").pop();
     world.node.broker().restores.take_over(&CONTEXT, false).await.unwrap();
+    // The size is also right before the writer has found its records in the other history.
+    until("it has written a manifest", || world.paths("/manifests/").pop() > newest).await;
     until("its records count again", || !world.paths("/diverged/").is_empty() && world.status().bytes == bytes).await;
     world.bucket.objects.lock().retain(|path, _| !path.contains("/diverged/"));
     until("the other history is erased", || !world.bucket_has("lost record")).await;
