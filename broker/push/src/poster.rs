@@ -28,6 +28,8 @@ use crate::{
 const LEASE_MARGIN: Duration = HEALTH_TIMEOUT.saturating_mul(4).saturating_add(Duration::from_secs(2));
 /// The wait of a record that met an overload. It grows, so that one that always does leaves room for others.
 const OVERLOAD_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_secs(1));
+/// After a `Retry-After`, other records come first for this long. A few that always get 429 could renew the pause for ever.
+const HEAD_START: Duration = Duration::from_millis(100);
 /// A shorter pause is not reported.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 const FAILURE_CHARS_MAX: usize = 200;
@@ -50,6 +52,7 @@ struct State {
     limiter: Limiter,
     judge: Judge,
     has_lone_request: bool,
+    head_start_until: Option<Instant>,
     last_failure: String,
     /// When a failure was last logged, by outcome.
     warned_at: [Option<Instant>; Outcome::NAMES.len()],
@@ -63,6 +66,7 @@ impl Poster {
             limiter: Limiter::new(concurrency_max),
             judge: Judge::new(refusals_max),
             has_lone_request: false,
+            head_start_until: None,
             last_failure: String::new(),
             warned_at: Default::default(),
         });
@@ -106,6 +110,10 @@ impl Poster {
     }
 
     async fn post_in_turn(&self, record: Received, plan: Plan) -> Result<(), SettleError> {
+        let must_yield = self.state.lock().head_start_until.is_some_and(|until| Instant::now() < until);
+        if plan.was_overloaded && must_yield {
+            return record.release(HEAD_START, "other records come first after a pause");
+        }
         // A rebalance also waits for an extended lease, so no other member posts this key meanwhile.
         let lease = record.settings().lease + LEASE_MARGIN;
         if !plan.is_alone {
@@ -198,13 +206,18 @@ impl State {
 
     fn settle(&mut self, record: Received, attempt: u32, reply: Reply, verdict: Verdict) -> Result<(), SettleError> {
         let Reply { reason, retry_after, .. } = reply;
+        let backoff = OVERLOAD_BACKOFF.after(attempt.saturating_sub(1)).delay();
         match verdict {
             Verdict::Done => record.ack(),
+            Verdict::Throttled => record.release(retry_after.unwrap_or_default() + backoff, reason),
             Verdict::DeadLetter => record.reject(reason),
             Verdict::Overload => {
                 let now = Instant::now();
-                self.limiter.pause(now + retry_after.unwrap_or_default());
-                let wait = self.limiter.pause_left(now) + OVERLOAD_BACKOFF.after(attempt.saturating_sub(1)).delay();
+                if let Some(retry_after) = retry_after.filter(|pause| !pause.is_zero()) {
+                    self.limiter.pause(now + retry_after);
+                    self.head_start_until = Some(now + self.limiter.pause_left(now) + HEAD_START);
+                }
+                let wait = self.limiter.pause_left(now) + backoff;
                 match self.limiter.is_exhausted() {
                     true => record.nack_uncounted(wait, reason),
                     false => record.release(wait, reason),

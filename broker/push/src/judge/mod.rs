@@ -60,6 +60,8 @@ struct History {
     uncounted: u32,
     /// The end of the last one that reached the service and failed.
     failed_at: Option<Sequence>,
+    /// The end of the last one that met an overload.
+    overloaded_at: Option<Sequence>,
     /// One has failed while the service was not known to be down.
     is_accused: bool,
     /// How often the service has worked before one, and was down after it.
@@ -71,6 +73,8 @@ struct History {
 pub(crate) struct Plan {
     /// The record's earlier requests that used up no delivery.
     pub(crate) uncounted: u32,
+    /// It has met an overload, perhaps one that only it causes.
+    pub(crate) was_overloaded: bool,
     /// Run the health check first.
     pub(crate) checks_first: bool,
     /// No other request may be in flight.
@@ -95,6 +99,8 @@ pub(crate) enum Verdict {
     DeadLetter,
     /// The service has asked for less, which is the limiter's matter.
     Overload,
+    /// It has met an overload again, and others have passed meanwhile: the service limits this kind of record.
+    Throttled,
     Retry {
         /// The failure uses up a delivery.
         counts: bool,
@@ -107,7 +113,7 @@ impl Verdict {
     /// What an outcome says about the service's load. A record that times out while others pass says nothing.
     pub(crate) fn as_load(self, outcome: Outcome) -> Outcome {
         match self {
-            Self::Retry { suggests_outage: false, .. } => Outcome::Failed,
+            Self::Retry { suggests_outage: false, .. } | Self::Throttled => Outcome::Failed,
             _ => outcome,
         }
     }
@@ -128,8 +134,14 @@ impl Judge {
     }
 
     pub(crate) fn plan(&self, record: Position) -> Plan {
-        let History { uncounted, crashes, .. } = self.histories.get(&record).copied().unwrap_or_default();
-        Plan { uncounted, checks_first: crashes > 0, is_alone: crashes >= CRASHES_SHARED }
+        let History { uncounted, crashes, overloaded_at, .. } =
+            self.histories.get(&record).copied().unwrap_or_default();
+        Plan {
+            uncounted,
+            was_overloaded: overloaded_at.is_some(),
+            checks_first: crashes > 0,
+            is_alone: crashes >= CRASHES_SHARED,
+        }
     }
 
     /// Call it when a request starts. `was_healthy` is the result of the check that its plan asked for.
@@ -146,7 +158,10 @@ impl Judge {
         let mut history = self.histories.remove(&request.record).unwrap_or_default();
         let verdict = match outcome {
             Outcome::Accepted => self.accepted(request),
-            Outcome::Overloaded => Verdict::Overload,
+            Outcome::Overloaded => match history.overloaded_at.replace(self.advance()) {
+                Some(before) if before < self.last_accepted => Verdict::Throttled,
+                _ => Verdict::Overload,
+            },
             Outcome::Unreachable => Verdict::Retry { counts: false, suggests_outage: true },
             Outcome::Refused | Outcome::Failed | Outcome::TimedOut | Outcome::Unavailable => {
                 self.is_down = is_healthy == Some(false);
@@ -159,7 +174,7 @@ impl Judge {
                 verdict
             }
         };
-        if let Verdict::Overload | Verdict::Retry { .. } = verdict {
+        if let Verdict::Overload | Verdict::Throttled | Verdict::Retry { .. } = verdict {
             let counts = matches!(verdict, Verdict::Retry { counts: true, .. });
             history.uncounted = history.uncounted.saturating_add((!counts).into());
             if self.histories.len() >= RECORDS_MAX {

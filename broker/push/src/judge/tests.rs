@@ -3,7 +3,7 @@
 use super::*;
 
 /// Makes one request after another, and returns a letter for each verdict: `.` done, `D` a dead letter, `o` an overload,
-/// `c` a failure that counts and `u` one that does not, in upper case if it suggests an outage.
+/// `t` throttled, `c` a failure that counts and `u` one that does not, in upper case if it suggests an outage.
 ///
 /// A step is `.` for another record that is accepted, or a record's name and its status; 0 stands for no connection. A
 /// last `+` or `!` is a check after it that passes or fails, and a first one is that for a check before it.
@@ -23,6 +23,7 @@ fn verdicts(refusals_max: u32, trace: &str) -> String {
             Verdict::Done => '.',
             Verdict::DeadLetter => 'D',
             Verdict::Overload => 'o',
+            Verdict::Throttled => 't',
             Verdict::Retry { counts: true, suggests_outage: true } => 'C',
             Verdict::Retry { counts: true, suggests_outage: false } => 'c',
             Verdict::Retry { counts: false, suggests_outage: true } => 'U',
@@ -39,7 +40,8 @@ fn a_record_is_at_fault_while_others_succeed_and_the_service_while_none_does() {
         ("a deleted customer", "a404 . a404 . a404", "u.c.c"),
         ("little other traffic", "a500 a500 . a500 a500", "uU.cU"),
         ("an outage", ". a500 b500 a500 b500 a500 .", ".uuUUU."),
-        ("overloads", "a429 . a503 . a429", "o.o.o"),
+        ("overloads", "a429 . b503 b429 . c429", "o.oo.o"),
+        ("a tenant's own limit", "a429 . a503 . a429 a429", "o.t.to"),
         ("no connection", "a0 . a0 . a500", "U.U.u"),
         ("a lone record and a healthy service", "a500+ a500+ a500+", "uCC"),
         ("a missing route and a healthy service", "a404+ a404+ a404+", "uUU"),

@@ -186,7 +186,7 @@ impl Model {
         let verdict = self.judge.finish(request, outcome, is_healthy);
         self.limiter.finish(permit, verdict.as_load(outcome), now);
         let (counts, tells_breaker) = match verdict {
-            Verdict::Done | Verdict::DeadLetter => (false, false),
+            Verdict::Done | Verdict::DeadLetter | Verdict::Throttled => (false, false),
             Verdict::Overload => (false, self.limiter.is_exhausted()),
             Verdict::Retry { counts, suggests_outage } => (counts, suggests_outage),
         };
