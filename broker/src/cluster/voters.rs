@@ -44,7 +44,8 @@ impl View {
     pub(crate) fn wanted(&self) -> BTreeSet<NodeId> {
         let count = voter_count(&self.serving, &self.racks);
         let mut wanted = &self.voters & &self.serving;
-        while wanted.len() < count && self.add_one(&mut wanted) {}
+        let fill_to = count.min(self.size_max(&wanted));
+        while wanted.len() < fill_to && self.add_one(&mut wanted) {}
         for dead in &self.dead & &wanted {
             let mut without = wanted.clone();
             without.remove(&dead);
@@ -62,6 +63,14 @@ impl View {
             self.spread(&mut wanted);
         }
         if is_quorum(&wanted, |node| self.up.contains(&node)) { wanted } else { self.voters.clone() }
+    }
+
+    /// The voters grow only while all are up, and straight to an odd number. Any other growth would raise the quorum,
+    /// and survive no more failures.
+    fn size_max(&self, staying: &BTreeSet<NodeId>) -> usize {
+        let available = staying.len() + self.spare.intersection(&self.up).count();
+        let grown = COUNTS.into_iter().find(|count| *count <= available && staying.is_subset(&self.up));
+        grown.unwrap_or(0).max(self.voters.len()).max(3)
     }
 
     /// Adds a spare node from the rack with the fewest voters, if there is one.
@@ -123,6 +132,8 @@ mod tests {
             ("VVVv", "123"),
             ("VVVV", "123"),
             ("VVVvv", "12345"),
+            ("VVVvb", "123"),
+            ("VVDvv", "123"),
             ("VVVvvv", "12345"),
             ("VVVvvvvvv", "1234567"),
             ("VVVVL", "123"),
