@@ -179,7 +179,7 @@ groups:
           summary: "Queue {{ $labels.group }} can't store the dead letters of {{ $labels.topic }}."
       - alert: BusbarQueueDropsRecords
         # The counter moves with the queue's coordinator, and continues there.
-        expr: increase((max by (job, group, topic) (busbar_queue_dropped_records_total))[10m:1m]) > 0
+        expr: max by (job, group, topic) (increase(busbar_queue_dropped_records_total[10m])) > 0
         labels: {severity: warning}
         annotations:
           summary: "Queue {{ $labels.group }} drops records of {{ $labels.topic }}."
