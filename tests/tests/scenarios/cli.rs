@@ -172,7 +172,10 @@ async fn latest_reads_only_new_records(busbar: &Busbar) -> anyhow::Result<()> {
 async fn cluster_commands(busbar: &Busbar) -> anyhow::Result<()> {
     let status = busbar.json(&["cluster", "status"]).await?;
     let top = ["cluster", "version", "catalog_leader", "nodes", "partitions", "under_replicated", "leaderless"];
-    assert_keys(&status, &[&top[..], &["cluster_id", "feature_level"]].concat());
+    assert_keys(
+        &status,
+        &[&top[..], &["cluster_id", "feature_level", "catalog_voters", "tolerated_failures", "reduced"]].concat(),
+    );
     let nodes = status["nodes"].as_array().context("no nodes")?;
     assert_eq!(nodes.iter().map(|node| node["id"].as_u64()).collect::<Vec<_>>(), [Some(1), Some(2), Some(3)]);
     for node in nodes {

@@ -47,10 +47,14 @@ async fn librdkafka_accepts_releases_and_rejects_records() -> anyhow::Result<()>
     expected.sort();
     assert_eq!(delivered, expected);
 
-    let groups = vec![RequestGroup { group_id: group.name.clone(), topics: None }];
-    let described = group.call(1, DescribeShareGroupOffsetsRequest { groups }).await?;
-    let offsets: Vec<_> = described.groups[0].topics[0].partitions.iter().map(|it| (it.start_offset, it.lag)).collect();
-    assert_eq!(offsets, [(10, 0); 4]);
+    eventually(LIMIT, "the rejected records are dead letters", || async {
+        let groups = vec![RequestGroup { group_id: group.name.clone(), topics: None }];
+        let described = group.call(1, DescribeShareGroupOffsetsRequest { groups }).await?;
+        let partitions = &described.groups[0].topics[0].partitions;
+        ensure!(partitions.iter().map(|it| (it.start_offset, it.lag)).eq([(10, 0); 4]), "{partitions:?}");
+        Ok(())
+    })
+    .await?;
     assert_eq!(group.call(5, ListGroupsRequest::default()).await?.groups[0].group_type, "share");
     assert_eq!(group.commit(("", -1), 0).await?, ErrorCode::GROUP_ID_NOT_FOUND);
     cluster.finish().await
