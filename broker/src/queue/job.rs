@@ -131,7 +131,7 @@ impl Job {
         }
     }
 
-    /// A job as an earlier leader has saved it. The time since `saved_ms` counts, whoever has led meanwhile.
+    /// A job as an earlier leader has saved it. Its timers have kept running since `saved_ms`.
     pub(super) fn inherit(saved: SavedJob, saved_ms: i64, clock: &Clock) -> Self {
         // A clock that is behind makes no wait longer than it was.
         let end = |until_ms, margin: Duration| {
