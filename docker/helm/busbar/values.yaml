@@ -13,7 +13,7 @@ replicas: 3
 
 # The cluster rises to this feature level and no further, so an upgrade can be rolled back. Keep it in your own values:
 # a newer chart may have a higher default. With null, the level rises with the last upgraded pod.
-featureLevel: 10
+featureLevel: 11
 
 # How long a pod that is told to stop goes on serving while a quorum needs it. The grace period is 30 s longer.
 stopWaitSeconds: 120

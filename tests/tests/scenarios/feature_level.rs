@@ -26,6 +26,6 @@ async fn a_new_feature_waits_for_the_last_node() -> anyhow::Result<()> {
         .await?;
 
     let refused = cluster.add_node().await.expect_err("the new node is held at level 1");
-    ensure!(format!("{refused:#}").contains("feature level 10"), "{refused:#}");
+    ensure!(format!("{refused:#}").contains("feature level 11"), "{refused:#}");
     cluster.finish().await
 }

@@ -37,11 +37,13 @@ pub enum FeatureLevel {
     V9 = 9,
     /// Large states of queues, commits that append to them, and queues that run without a worker.
     V10 = 10,
+    /// Healing, defaults for new topics, tables that free their room, and long transactional ids.
+    V11 = 11,
 }
 
 impl FeatureLevel {
     /// The highest level of this build.
-    pub const LATEST: Self = Self::V10;
+    pub const LATEST: Self = Self::V11;
 
     /// The highest level that this build shares with a node that reports `number`. A node that reports none sends 0.
     pub fn shared_with(number: u32) -> Self {
@@ -101,6 +103,7 @@ impl TryFrom<u32> for FeatureLevel {
             8 => Ok(Self::V8),
             9 => Ok(Self::V9),
             10 => Ok(Self::V10),
+            11 => Ok(Self::V11),
             _ => Err(format!(
                 "the cluster is at feature level {number}, and this version supports 1 to {}: upgrade this node",
                 Self::LATEST
