@@ -18,6 +18,7 @@ const EXTENSIBLE: &[&str] = &[
     "busbar/ops/v1/policies.proto",
     "busbar/ops/v1/queues.proto",
     "busbar/ops/v1/restores.proto",
+    "busbar/ops/v1/settings.proto",
     "busbar/ops/v1/status.proto",
     "busbar/ops/v1/topics.proto",
     "busbar/ops/v1/traffic.proto",

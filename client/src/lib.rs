@@ -139,6 +139,7 @@ mod resilience;
 mod restores;
 mod runtime;
 mod schedule;
+mod settings_file;
 #[cfg(test)]
 mod test_support;
 #[cfg(feature = "testing")]

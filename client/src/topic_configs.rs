@@ -3,11 +3,11 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use busbar_proto::{ops, v1};
-use futures::TryFutureExt as _;
+use futures::{FutureExt as _, TryFutureExt as _};
 
 use crate::{
-    TopicOptions,
-    cluster::{Call, Cluster, Repeat, rpc::Rpc},
+    Admin, TopicOptions,
+    cluster::{Call, Cluster, Repeat, growth::if_implemented, rpc::Rpc},
     error::ClientError,
     placement::{change, explain_old_broker},
 };
@@ -46,8 +46,46 @@ impl TopicConfigs {
         let create = request.create.get_or_insert_default();
         (create.topic, create.raft_groups) = (Some(options.to_request(name.into())), raft_groups);
         request.configs = configs.into_iter().map(|(name, value)| to_wire((name, Some(value)))).collect();
-        let lacking = || ClientError::Protocol("the topic was created, but the response lacks it".to_owned());
         self.call(change("create a topic with configs"), &request).await?.topic.ok_or_else(lacking)
+    }
+
+    /// Like [`Self::create_topic`], with the cluster's defaults for what is unset: an option that is `None`, and 0
+    /// replicas. A retention of `Some(0)` is forever. Where the cluster has no default, [`TopicOptions::default`] holds.
+    ///
+    /// # Errors
+    /// As [`Self::create_topic`].
+    pub async fn create_topic_with_defaults(
+        &self,
+        name: impl Into<String>,
+        mut options: TopicOptions,
+        raft_groups: u32,
+        configs: BTreeMap<String, String>,
+    ) -> Result<v1::Topic, ClientError> {
+        let name: String = name.into();
+        let stated = [
+            ("replicas", options.replicas > 0),
+            ("retention.ms", options.retention_ms.is_some()),
+            ("retention.bytes", options.retention_bytes.is_some()),
+            ("max.message.bytes", options.max_batch_bytes.is_some()),
+        ];
+        if options.replicas == 0 {
+            options.replicas = TopicOptions::default().replicas;
+        }
+        let mut request = ops::CreateTopicWithDefaultsRequest::default();
+        let create = request.create.get_or_insert_default();
+        create.topic = Some(options.to_request(name.clone()));
+        create.raft_groups = raft_groups;
+        request.configs = configs.iter().map(|(name, value)| to_wire((name.clone(), Some(value.clone())))).collect();
+        request.stated = stated.iter().filter(|it| it.1).map(|it| it.0.to_owned()).collect();
+        let send = |channel| request.send(channel).map(if_implemented);
+        let admin = Admin::new(self.cluster.clone());
+        match self.cluster.call(change("create the topic"), send).await? {
+            Some(created) => created.topic.ok_or_else(lacking),
+            // A cluster with such an old node has no defaults. The oldest call that says it all is used.
+            None if !configs.is_empty() => self.create_topic(name, options, raft_groups, configs).await,
+            None if raft_groups > 0 => admin.placement().create_topic(name, options, raft_groups).await,
+            None => admin.create_topic(name, options).await,
+        }
     }
 
     /// The configs of a topic, including the defaults, by name.
@@ -81,6 +119,10 @@ impl TopicConfigs {
             .call(call, |channel| request.send(channel).map_err(|status| explain_old_broker(call, status)))
             .await
     }
+}
+
+fn lacking() -> ClientError {
+    ClientError::Protocol("the topic was created, but the response lacks it".to_owned())
 }
 
 fn to_wire((name, value): (String, Option<String>)) -> ops::TopicConfigChange {

@@ -37,6 +37,7 @@ mod request;
 mod restore;
 mod serve;
 mod server;
+mod settings;
 mod shadow;
 mod signals;
 mod staleness;
@@ -80,6 +81,10 @@ enum Command {
     Dev(dev::Args),
     /// Create, change, list, describe and delete topics
     Topic(topic::Args),
+    /// Make topics, rules, queues' settings and policies match a YAML file, and show what changes
+    Apply(settings::ApplyArgs),
+    /// Print the cluster's settings as a file for `apply`
+    Export(settings::ExportArgs),
     /// Publish records from arguments, a file or stdin
     Pub(publish::Args),
     /// Print the records of a topic
@@ -139,6 +144,8 @@ fn main() -> ExitCode {
         Command::CheckConfig(args) => config_flags::check(&args),
         Command::Dev(args) => block_on(dev::run(args)),
         Command::Topic(args) => administer(topic::run(args)),
+        Command::Apply(args) => administer(settings::apply(args)),
+        Command::Export(args) => administer(settings::export(args)),
         Command::Pub(args) => block_on(publish::run(args)),
         Command::Sub(args) => block_on(subscribe::run(args)),
         Command::Push(args) => push::run(args),

@@ -308,6 +308,16 @@ pub(crate) fn dead_letter_topic(setting: &str, topic: &str) -> Option<String> {
     (!setting.is_empty()).then(|| setting.replace(TOPIC_PLACEHOLDER, topic))
 }
 
+/// Whether the settings of some queue name this topic for its dead letters.
+pub(crate) fn is_chosen_for_dead_letters(configs: &EntityConfigs, topic: &str) -> bool {
+    configs.queues().values().filter_map(|texts| texts.get(DEAD_LETTER_TOPIC)).any(|setting| {
+        match setting.split_once(TOPIC_PLACEHOLDER).zip(setting.rsplit_once(TOPIC_PLACEHOLDER)) {
+            Some(((prefix, _), (_, suffix))) => topic.starts_with(prefix) && topic.ends_with(suffix),
+            None => setting == topic,
+        }
+    })
+}
+
 pub(crate) fn default_dead_letter_topic(topic: &str) -> String {
     DEFAULT_DEAD_LETTER_TOPIC.replace(TOPIC_PLACEHOLDER, topic)
 }

@@ -144,12 +144,12 @@ impl Broker {
         &self.node.tasks
     }
 
-    /// The state that the handlers share, for tests.
+    /// The state that the handlers share.
     pub fn node(&self) -> &LocalNode {
         &self.node
     }
 
-    /// This node's replica of the catalog, for tests and simulations.
+    /// This node's replica of the catalog.
     pub fn catalog(&self) -> &ReplicatedCatalog {
         &self.node.catalog
     }

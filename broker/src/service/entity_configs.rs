@@ -5,7 +5,11 @@ use std::{collections::BTreeMap, sync::Arc};
 use busbar_machine::catalog::{Access, Command, Entity, EntityChange, EntityConfigs, FeatureLevel, Operation};
 use busbar_proto::Refusal;
 
-use super::{RequestContext, authorization::Authorizer};
+use super::{
+    RequestContext,
+    authorization::Authorizer,
+    topic_configs::defaults::{self, DefaultKey},
+};
 use crate::cluster::LocalNode;
 
 /// New values by name. `None` removes one.
@@ -46,6 +50,9 @@ impl EntityConfigHandler {
         };
         self.authorizer.require(context, access).await?;
         let values = changes?;
+        if values.iter().any(|(name, value)| value.is_some() && DefaultKey::find(name).is_some()) {
+            self.node.catalog.require_level(defaults::LEVEL).await?;
+        }
         if validate_only {
             return self.node.catalog.require_level(FeatureLevel::V5).await;
         }

@@ -21,6 +21,8 @@
 //! | `placement` | rebalance; cancel moves and drains |
 //! | `views`, `replica_states` | the `v1` structs in those responses |
 //! | [`policies`] | policy documents, their administration and their distribution to clients |
+//! | [`topic_configs`] | a topic's settings by name; the defaults for new topics |
+//! | [`settings`], `yaml` | applies and exports a file of settings; reads such files and policies |
 //! | `users` | administration of users; the caller's identity |
 //! | `restore` | restores from the bucket of another cluster |
 //! | `append_times` | the append time of a duplicate batch |
@@ -58,12 +60,15 @@ mod remote_status;
 mod replica_states;
 mod restore;
 pub mod safe_stop;
+pub mod settings;
+pub mod topic_configs;
 pub mod topic_lookup;
 mod topics;
 pub mod transactions;
 mod users;
 pub mod validate;
 pub mod views;
+mod yaml;
 
 pub use broker::{Broker, Handlers};
 pub use context::{ClientProtocol, RequestContext};

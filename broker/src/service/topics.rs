@@ -14,6 +14,7 @@ use super::{
         topics::{filter_hint, is_visible, require_creation},
     },
     context::{ClientProtocol, RequestContext},
+    topic_configs::defaults::TopicDefaults,
     views,
 };
 use crate::cluster::{
@@ -114,7 +115,7 @@ impl TopicHandler {
         self.node.catalog.read(|catalog| catalog.check_creation(name, id, wanted, &unreachable, max).map(drop))
     }
 
-    async fn choose_groups(&self, wanted: &NewTopic) -> Choice<'_> {
+    pub(super) async fn choose_groups(&self, wanted: &NewTopic) -> Choice<'_> {
         self.sharing.choose(&self.node, &wanted.config, &wanted.growth(), wanted.partitions).await
     }
 
@@ -146,7 +147,28 @@ impl TopicHandler {
         self.node.catalog.read(Catalog::feature_level)
     }
 
-    /// The number of replicas of a new topic that asks for none.
+    /// The defaults for a new topic, with each change that was complete before this call: an outdated retention would
+    /// cost records.
+    pub async fn defaults(&self, context: &RequestContext, name: &TopicName) -> Result<TopicDefaults, Refusal> {
+        let access = Access::CreateTopic(name.as_str());
+        if self.authorizer.is_enforcing() && !self.authorizer.allows(context, access) {
+            self.authorizer.require(context, access).await?;
+        }
+        self.confirm_catalog().await?;
+        Ok(self.node.catalog.read(TopicDefaults::of))
+    }
+
+    /// Waits until this node has each change of the catalog that was complete before this call.
+    pub(super) async fn confirm_catalog(&self) -> Result<(), Refusal> {
+        self.node.catalog.isolation.require_quorum().await?;
+        if self.node.catalog.catch_up().await {
+            return Ok(());
+        }
+        let message = "this node finds no leader of the catalog: is a quorum of the cluster's nodes running?";
+        Err(Refusal::new(Reason::NoLeader, message))
+    }
+
+    /// The number of replicas of a new topic that asks for none, in a cluster without a default.
     pub fn default_replicas(&self) -> u32 {
         let unreachable = avoided_nodes(&self.node, 0);
         self.node.catalog.read(|catalog| catalog.nodes().default_replicas(&unreachable))

@@ -93,3 +93,8 @@ pub fn reset_size(entries: usize) -> Result<(), Refusal> {
 fn invalid(message: String) -> Refusal {
     Refusal::new(Reason::InvalidArgument, message)
 }
+
+/// A client's text for a message: quoted, escaped and short.
+pub fn quoted(text: &str) -> String {
+    format!("'{}'", text[..text.floor_char_boundary(64)].escape_debug())
+}

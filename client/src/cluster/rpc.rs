@@ -6,7 +6,8 @@ use busbar_proto::{
     ops::{
         self, acls_client::AclsClient, monitoring_client::MonitoringClient, placement_client::PlacementClient,
         policies_client::PoliciesClient, queues_client::QueuesClient, restores_client::RestoresClient,
-        topics_client::TopicsClient, transactions_client::TransactionsClient, users_client::UsersClient,
+        settings_client::SettingsClient, topics_client::TopicsClient, transactions_client::TransactionsClient,
+        users_client::UsersClient,
     },
     v1,
 };
@@ -100,7 +101,12 @@ rpcs! {
         restore(ops::RestoreRequest) -> ops::StartRestoreResponse;
         take_over_bucket(ops::TakeOverBucketRequest) -> ops::TakeOverBucketResponse;
     }
+    SettingsClient::new {
+        apply_settings(ops::ApplySettingsRequest) -> ops::ApplySettingsResponse;
+        export_settings(ops::ExportSettingsRequest) -> ops::ExportSettingsResponse;
+    }
     TopicsClient::new {
+        create_topic_with_defaults(ops::CreateTopicWithDefaultsRequest) -> v1::CreateTopicResponse;
         create_topic(ops::CreateTopicRequest) -> v1::CreateTopicResponse;
         create_configured_topic(ops::CreateConfiguredTopicRequest) -> v1::CreateTopicResponse;
         describe_topic_configs(ops::DescribeTopicConfigsRequest) -> ops::TopicConfigList;

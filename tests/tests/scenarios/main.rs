@@ -92,6 +92,7 @@ mod retention;
 mod secure_commands;
 mod securing;
 mod seeds;
+mod settings;
 mod shadow;
 mod shared_groups;
 mod shared_groups_admin;

@@ -67,9 +67,9 @@ struct CreateArgs {
     /// Number of partitions; records are ordered within a partition
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     partitions: u32,
-    /// Number of replicas of each partition, on different nodes
-    #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    replicas: u32,
+    /// Number of replicas of each partition, on different nodes [default: the cluster's, or 3]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    replicas: Option<u32>,
     /// Number of Raft groups that the partitions share, with at most 256 in each. Fewer make small publishes cheaper;
     /// the partitions of a group move together [default: see the settings raft.share_*]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
@@ -77,16 +77,17 @@ struct CreateArgs {
     /// When a record is acknowledged: once a quorum has it on stable storage (fsync) or in memory (replicated)
     #[arg(long, value_enum, default_value_t)]
     durability: DurabilityArg,
-    /// How long to retain records, such as 7d or 12h [default: forever]
+    /// How long to retain records, such as 7d or 12h; 0 = forever [default: the cluster's, or forever]
     #[arg(long, value_name = "TIME", value_parser = retention_ms)]
     retention: Option<u64>,
     /// The same as --retention, but a plain number is milliseconds
     #[arg(long, value_name = "MS", value_parser = units::millis, conflicts_with = "retention")]
     retention_ms: Option<u64>,
-    /// How much to retain per partition, such as 10GiB, plus up to one segment [default: unlimited]
+    /// How much to retain per partition, such as 10GiB, plus up to one segment; 0 = unlimited [default: the
+    /// cluster's, or unlimited]
     #[arg(long, value_name = "SIZE", value_parser = units::size::<u64>)]
     retention_bytes: Option<u64>,
-    /// Largest batch that a producer may send [default: 1MiB]
+    /// Largest batch that a producer may send [default: the cluster's, or 1MiB]
     #[arg(long, value_name = "SIZE", value_parser = units::size::<u32>)]
     max_batch_bytes: Option<u32>,
     /// Which old records are removed: those past retention (delete), those with a newer record of the same key
@@ -242,27 +243,23 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
 
 async fn create(args: CreateArgs) -> anyhow::Result<()> {
     args.remote.check(false)?;
-    let flags = args.remote.changes().into_iter().filter_map(|(name, value)| Some((name, value?)));
+    let flags = args.remote.of_new_topic();
     let configs: BTreeMap<_, _> = flags.chain(args.configs).collect();
     let admin = args.common.server.connect().await?.admin();
     let options = TopicOptions {
         partitions: args.partitions,
-        replicas: args.replicas,
+        replicas: args.replicas.unwrap_or(0),
         durability: args.durability.into(),
         retention_bytes: args.retention_bytes,
         retention_ms: args.retention.or(args.retention_ms),
         max_batch_bytes: args.max_batch_bytes,
         cleanup: args.cleanup.into(),
     };
-    let has_configs = !configs.is_empty();
-    let created = match args.raft_groups {
-        groups if has_configs => {
-            admin.topic_configs().create_topic(args.topic.as_str(), options, groups.unwrap_or(0), configs).await?
-        }
-        Some(raft_groups) => admin.placement().create_topic(args.topic.as_str(), options, raft_groups).await?,
-        None => admin.create_topic(args.topic.as_str(), options).await?,
-    };
-    let storage = if has_configs { storage_of(&admin, &created.id).await? } else { Storage::default() };
+    let groups = args.raft_groups.unwrap_or(0);
+    let created =
+        admin.topic_configs().create_topic_with_defaults(args.topic.as_str(), options, groups, configs).await?;
+    // The topic exists, also for a caller that may create it and not describe it.
+    let storage = storage_of(&admin, &created.id).await.unwrap_or_default();
     args.common.output.print(&TopicDetails { topic: created.into(), storage }, |TopicDetails { topic, storage }| {
         let remote = settings_line(storage.remote.as_ref());
         let partitions = count(topic.partitions as u64, "partition");

@@ -50,6 +50,14 @@ impl RemoteArgs {
         numbers.chain(enabled).map(|(name, value)| (name.to_owned(), value)).collect()
     }
 
+    /// The flags as configs of a new topic. A local retention of 0 is stated, so that no default replaces it.
+    pub(super) fn of_new_topic(&self) -> impl Iterator<Item = (String, String)> + use<> {
+        self.changes().into_iter().filter_map(|(name, value)| {
+            let as_retention = name.starts_with("local.").then(|| "-2".to_owned());
+            Some((name, value.or(as_retention)?))
+        })
+    }
+
     /// Refuses flags that the brokers would store and ignore, as Kafka does.
     pub(super) fn check(&self, has_remote_storage: bool) -> anyhow::Result<()> {
         anyhow::ensure!(

@@ -67,22 +67,33 @@ struct NewTopic {
     name: String,
     #[schema(minimum = 1, maximum = 10_000, default = 1)]
     partitions: Option<u32>,
-    #[schema(minimum = 1, maximum = 7, default = 3)]
+    /// Absent = the cluster's default, or else 3.
+    #[schema(minimum = 1, maximum = 7)]
     replicas: Option<u32>,
     /// The number of Raft groups that the partitions share, with at most 256 in each; null = the node chooses.
     #[schema(minimum = 1, maximum = 10_000)]
     raft_groups: Option<u32>,
     durability: Option<DurabilityName>,
     cleanup: Option<CleanupName>,
-    /// For each partition; null or 0 = no limit.
+    /// For each partition; null or 0 = no limit. Absent = the cluster's default, or else no limit.
+    #[serde(default, deserialize_with = "null_as_zero")]
     retention_bytes: Option<u64>,
-    /// Null or 0 = forever.
+    /// Null or 0 = forever. Absent = the cluster's default, or else forever.
+    #[serde(default, deserialize_with = "null_as_zero")]
     retention_ms: Option<u64>,
-    /// From 1 KiB; null or 0 = 1 MiB.
+    /// From 1 KiB; null or 0 = 1 MiB. Absent = the cluster's default, or else 1 MiB.
+    #[serde(default, deserialize_with = "null_as_zero")]
     #[schema(maximum = 67_108_864)]
     max_batch_bytes: Option<u32>,
     /// Values by the names of Kafka's topic configs, such as `remote.storage.enable`. They override the settings above.
     configs: Option<BTreeMap<String, String>>,
+}
+
+/// Null is a choice, as in a topic's description. Only an absent key takes the cluster's default.
+fn null_as_zero<'de, D: serde::Deserializer<'de>, T: Deserialize<'de> + Default>(
+    from: D,
+) -> Result<Option<T>, D::Error> {
+    Option::<T>::deserialize(from).map(|number| Some(number.unwrap_or_default()))
 }
 
 /// When a record is acknowledged: once a quorum has it on stable storage (the default), or in memory.
@@ -111,7 +122,7 @@ async fn create_topic(caller: Caller, Json(new): Json<NewTopic>) -> Result<(Stat
     let default = TopicOptions::default();
     let options = TopicOptions {
         partitions: within("partitions", new.partitions.unwrap_or(default.partitions), 1, PARTITIONS_PER_TOPIC_MAX)?,
-        replicas: within("replicas", new.replicas.unwrap_or(default.replicas), 1, REPLICAS_MAX)?,
+        replicas: new.replicas.map_or(Ok(0), |replicas| within("replicas", replicas, 1, REPLICAS_MAX))?,
         durability: match new.durability {
             None | Some(DurabilityName::Fsync) => Durability::Fsync,
             Some(DurabilityName::Replicated) => Durability::Replicated,
@@ -127,13 +138,9 @@ async fn create_topic(caller: Caller, Json(new): Json<NewTopic>) -> Result<(Stat
     };
     let admin = caller.client().admin();
     let groups = new.raft_groups.map(|groups| within("raft_groups", groups, 1, options.partitions)).transpose()?;
-    let created = match (new.configs, groups) {
-        (Some(configs), _) => {
-            admin.topic_configs().create_topic(new.name, options, groups.unwrap_or(0), configs).await?
-        }
-        (None, Some(groups)) => admin.placement().create_topic(new.name, options, groups).await?,
-        (None, None) => admin.create_topic(new.name, options).await?,
-    };
+    let configs = new.configs.unwrap_or_default();
+    let created =
+        admin.topic_configs().create_topic_with_defaults(new.name, options, groups.unwrap_or(0), configs).await?;
     Ok((StatusCode::CREATED, Json(created.into())))
 }
 

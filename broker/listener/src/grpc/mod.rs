@@ -18,6 +18,7 @@ mod queues;
 mod reflection;
 mod restores;
 pub mod seed;
+mod settings;
 mod subscribe;
 mod target;
 mod topics;
@@ -90,6 +91,7 @@ pub fn serve_clients(
         .add_service(topics)
         .add_service(users::server(broker.clone()))
         .add_service(restores::server(broker.clone()))
+        .add_service(settings::server(broker.clone()))
         .add_service(monitoring)
         .add_service(traffic::server(broker.clone()))
         .add_service(transactions::server(broker.clone()))

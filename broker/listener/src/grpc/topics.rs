@@ -7,9 +7,10 @@ use busbar_machine::catalog::{Growth, NewTopic};
 use busbar_proto::{
     Refusal, TopicName,
     ops::{
-        AlterTopicConfigsRequest, CreateConfiguredTopicRequest, CreateTopicRequest, DescribeTopicConfigsRequest,
-        GetPartitionCountsRequest, GetPartitionCountsResponse, GetRemoteStatusRequest, GetRemoteStatusResponse,
-        GrowTopicRequest, GrowTopicResponse, ListPartitionSetsRequest, ListPartitionSetsResponse, TopicConfigList,
+        AlterTopicConfigsRequest, CreateConfiguredTopicRequest, CreateTopicRequest, CreateTopicWithDefaultsRequest,
+        DescribeTopicConfigsRequest, GetPartitionCountsRequest, GetPartitionCountsResponse, GetRemoteStatusRequest,
+        GetRemoteStatusResponse, GrowTopicRequest, GrowTopicResponse, ListPartitionSetsRequest,
+        ListPartitionSetsResponse, TopicConfigList,
         topics_server::{Topics, TopicsServer},
     },
     v1::CreateTopicResponse,
@@ -49,6 +50,18 @@ impl Topics for TopicsService {
         let (context, request) = convert::split(request);
         let (name, wanted) = new_topic(request.create.unwrap_or_default())?;
         let wanted = topic_configs::configure(&self.broker, wanted, &request.configs)?;
+        let created = self.broker.topics.create_with(&context, name, wanted).await?;
+        Ok(Response::new(CreateTopicResponse { topic: Some(created) }))
+    }
+
+    async fn create_topic_with_defaults(
+        &self,
+        request: Request<CreateTopicWithDefaultsRequest>,
+    ) -> Result<Response<CreateTopicResponse>, Status> {
+        let (context, CreateTopicWithDefaultsRequest { create, configs, stated, .. }) = convert::split(request);
+        let (name, wanted) = new_topic(create.unwrap_or_default())?;
+        let wanted =
+            topic_configs::configure_with_defaults(&self.broker, &context, (&name, wanted), &configs, &stated).await?;
         let created = self.broker.topics.create_with(&context, name, wanted).await?;
         Ok(Response::new(CreateTopicResponse { topic: Some(created) }))
     }

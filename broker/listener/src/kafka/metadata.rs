@@ -11,10 +11,10 @@ use busbar_broker::{
     },
 };
 use busbar_kafka::{ErrorCode, Uuid, messages::metadata::*};
-use busbar_machine::catalog::{Access, RESERVED_NAMES, TopicConfig};
+use busbar_machine::catalog::{Access, NewTopic, RESERVED_NAMES};
 use busbar_proto::{NodeId, PartitionId, Reason, Refusal, Term, TopicId, TopicName, v1};
 
-use super::{Call, authorized, topics};
+use super::{Call, authorized, topic_configs, topics};
 
 /// The most topics that one request creates. A client asks again for the others.
 const CREATIONS_MAX: usize = 32;
@@ -134,8 +134,11 @@ async fn create(call: &Call, missing: &mut Described) {
 
 /// Succeeds also if another client was first.
 async fn auto_create(call: &Call, name: &str) -> Result<(), Refusal> {
-    let (name, partitions) = (validate::topic_name(name)?, call.broker.config().kafka.default_partitions);
-    match call.broker.topics.create(&call.context, name, partitions, TopicConfig::default()).await {
+    let Call { broker, context, .. } = call;
+    let name = validate::topic_name(name)?;
+    let wanted = NewTopic { partitions: broker.config().kafka.default_partitions, ..NewTopic::default() };
+    let wanted = topic_configs::configure_with_defaults(broker, context, (&name, wanted), &[], &[]).await?;
+    match broker.topics.create_with(context, name, wanted).await {
         Err(refusal) if refusal.reason != Reason::TopicExists => Err(refusal),
         _ => Ok(()),
     }

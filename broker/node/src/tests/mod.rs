@@ -16,6 +16,7 @@ mod removal;
 mod repair;
 mod restore;
 mod rollback;
+mod settings;
 mod small_topics;
 mod stale_leader;
 mod supervisor;

@@ -277,7 +277,7 @@ impl Authorizer {
         self.mode() == SecurityMode::Open && !self.can_deny()
     }
 
-    fn is_configured_admin(&self, principal: &str) -> bool {
+    pub(crate) fn is_configured_admin(&self, principal: &str) -> bool {
         self.node.config.security.admins.iter().any(|admin| admin == principal)
     }
 

@@ -99,7 +99,7 @@ impl PolicyHandler {
         Ok(self.node.catalog.read(|catalog| describe(catalog.policies(), &outcome)))
     }
 
-    fn command(
+    pub(crate) fn command(
         &self,
         context: &RequestContext,
         action: PolicyAction,

@@ -50,7 +50,7 @@ pub(super) fn check_rights(
     needed.try_for_each(|access| authorizer.require_principal(principal, access))
 }
 
-pub(super) fn configure(group: &GroupName, texts: SettingChanges) -> Command {
+pub(crate) fn configure(group: &GroupName, texts: SettingChanges) -> Command {
     let entity = Entity::Group(group.as_str().to_owned());
     Command::ConfigureEntity(EntityChange { entity, number: rand::random(), values: BTreeMap::new(), texts })
 }

@@ -34,6 +34,7 @@ use busbar_delivery::window::Clock;
 use busbar_machine::catalog::{Catalog, FeatureLevel};
 use busbar_proto::{GroupName, Reason, Refusal, policy::Scope};
 
+pub(super) use self::letter_target::configure;
 pub use self::{
     admin::{Heartbeat, Membership, QueueAdmin, SettingChanges},
     handler::{Exchange, Exchanged, Leased, QueueHandler, Worker},

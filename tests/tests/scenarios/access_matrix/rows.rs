@@ -160,6 +160,8 @@ fn administration(fixture: &Fixture) -> Vec<Row> {
         "Admin/DeleteTopic", "manage u", v1::DeleteTopicRequest { name: "u".into() };
         "Topics/CreateTopic", "manage v", CreateTopicRequest { topic: Some(shared), raft_groups: 1 };
         "Admin/DeleteTopic", "manage v", v1::DeleteTopicRequest { name: "v".into() };
+        "Topics/CreateTopicWithDefaults", "manage v", CreateTopicWithDefaultsRequest { create: Some(create.clone()) };
+        "Admin/DeleteTopic", "manage v", v1::DeleteTopicRequest { name: "v".into() };
         "Topics/CreateConfiguredTopic", "manage v", CreateConfiguredTopicRequest { create: Some(create) };
         "Topics/AlterTopicConfigs", "manage v", AlterTopicConfigsRequest { name: "v".into() };
         "Admin/DeleteTopic", "manage v", v1::DeleteTopicRequest { name: "v".into() };
@@ -207,6 +209,8 @@ fn security_and_policies() -> Vec<Row> {
         "Restores/ListRestores", "admin", ListRestoresRequest {};
         "Restores/Restore", "admin", RestoreRequest {};
         "Restores/TakeOverBucket", "admin", TakeOverBucketRequest {};
+        "Settings/ApplySettings", "admin", ApplySettingsRequest {};
+        "Settings/ExportSettings", "admin", ExportSettingsRequest {};
         "Users/WhoAmI", "", WhoAmIRequest {};
         "Policies/ApplyPolicies", "admin", ApplyPoliciesRequest {};
         "Policies/RollbackPolicy", "admin", RollbackPolicyRequest { name: "x".into() };

@@ -24,11 +24,11 @@ export function remoteValues(remote) {
  * @param {string} cleanup
  * @param {boolean} wasOn It can't be turned off.
  */
-export function remoteFields(values, cleanup, wasOn) {
+export function remoteFields(values, cleanup, wasOn, offLabel = "Off") {
   const isOn = values.remote === "on";
   /** @type {[string, string][]} */
   const choices = [
-    ["off", "Off"],
+    ["off", offLabel],
     ["on", "On"],
   ];
   const placeholder = "All that is retained";

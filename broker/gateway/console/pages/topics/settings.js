@@ -25,7 +25,7 @@ export function openCreateTopic() {
   const values = {
     name: "",
     partitions: "1",
-    replicas: "3",
+    replicas: "",
     durability: "fsync",
     cleanup: "delete",
     retention: "",
@@ -37,7 +37,7 @@ export function openCreateTopic() {
     h(
       "div.fields",
       labelled("Partitions", input(values, "partitions", { type: "number", min: 1, required: true })),
-      labelled("Replicas", input(values, "replicas", { type: "number", min: 1, required: true })),
+      labelled("Replicas", input(values, "replicas", { type: "number", min: 1, placeholder: "Default" })),
     ),
     h(
       "div.fields",
@@ -57,8 +57,8 @@ export function openCreateTopic() {
         ]),
       ),
     ),
-    values.cleanup !== "compact" && limitFields(values),
-    remoteFields(values, values.cleanup, false),
+    values.cleanup !== "compact" && limitFields(values, "Default; 0 for no limit"),
+    remoteFields(values, values.cleanup, false, "Default"),
   ];
   const run = async () => {
     const { ms, size } = values.cleanup === "compact" ? { ms: 0n, size: 0n } : parseLimits(values);
@@ -66,11 +66,12 @@ export function openCreateTopic() {
     const { name } = await api.createTopic({
       name: values.name.trim(),
       partitions: Number(values.partitions),
-      replicas: Number(values.replicas),
+      replicas: Number(values.replicas) || undefined,
       durability: values.durability,
       cleanup: values.cleanup,
-      retention_ms: ms || undefined,
-      retention_bytes: size || undefined,
+      // An empty field takes the cluster's default, and 0 is no limit.
+      retention_ms: values.retention.trim() ? ms : undefined,
+      retention_bytes: values.retentionBytes.trim() ? size : undefined,
       configs: values.remote === "on" ? set : undefined,
     });
     toast(`Created the topic ${name}.`);
@@ -162,13 +163,13 @@ export function openDeleteTopic({ name, partitions }) {
 }
 
 /** @param {Limits} values */
-function limitFields(values) {
+function limitFields(values, placeholder = "No limit") {
   return h(
     "div.fields",
-    labelled("Retention time", input(values, "retention", { placeholder: "No limit" }), "Such as 7d or 1h30m."),
+    labelled("Retention time", input(values, "retention", { placeholder }), "Such as 7d or 1h30m."),
     labelled(
       "Retention size",
-      input(values, "retentionBytes", { placeholder: "No limit" }),
+      input(values, "retentionBytes", { placeholder }),
       "For each partition, such as 10GiB.",
     ),
   );

@@ -27,6 +27,7 @@ pub(super) mod topics;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use busbar_broker::service::validate::quoted;
 use busbar_kafka::ErrorCode;
 use busbar_proto::{NodeId, Reason, Refusal, limits::TOPICS_MAX};
 use futures::{StreamExt as _, stream};
@@ -137,9 +138,4 @@ impl<'a> Selection<'a> {
     fn contains(&self, topic: &str, partition: i32) -> bool {
         self.0.as_ref().is_none_or(|named| named.get(topic).is_some_and(|partitions| partitions.contains(&partition)))
     }
-}
-
-/// A client's text for a message: quoted, escaped and short.
-fn quoted(text: &str) -> String {
-    format!("'{}'", text[..text.floor_char_boundary(64)].escape_debug())
 }

@@ -1,6 +1,6 @@
 //! Creating, growing and deleting topics.
 
-use busbar_broker::service::validate;
+use busbar_broker::service::{topic_configs::TopicConfigs, validate};
 use busbar_kafka::{
     ErrorCode, Uuid,
     messages::{
@@ -16,11 +16,7 @@ use busbar_kafka::{
 use busbar_machine::catalog::{Access, FeatureLevel, Growth, NewTopic, Operation, Topic, TopicConfig};
 use busbar_proto::{Reason, Refusal, TopicId, limits};
 
-use super::{
-    Failure, check_described,
-    configs::{self, topic::TopicConfigs},
-    distinct, error_fields, for_each, nodes,
-};
+use super::{Failure, check_described, configs, distinct, error_fields, for_each, nodes};
 use crate::kafka::Call;
 
 pub(in crate::kafka) async fn create(call: &Call, request: CreateTopicsRequest) -> CreateTopicsResponse {
@@ -49,14 +45,20 @@ async fn create_one(call: &Call, topic: &CreatableTopic, validate_only: bool) ->
     }
     let name = validate::topic_name(&topic.name).map_err(Failure::of_topic)?;
     let mut wanted = layout(topic, call.broker.config().kafka.default_partitions)?;
+    let defaults = topics.defaults(&call.context, &name).await.map_err(Failure::of_topic)?;
+    if wanted.config.replicas == 0 {
+        wanted.config.replicas = defaults.replicas().unwrap_or(0);
+    }
     let replicas = Some(wanted.config.replicas).filter(|&count| count > 0).unwrap_or_else(|| topics.default_replicas());
     let base = TopicConfig { replicas, ..TopicConfig::default() };
     let mut configs = TopicConfigs::new(call.broker.config(), topics.feature_level(), base);
     let entries = topic.configs.iter().map(|entry| (entry.name.as_str(), entry.value.as_deref()));
-    let config = configs.replace(entries).and_then(|()| configs.checked_settings());
-    let config = config.map_err(|refusal| Failure::of_topic_or(ErrorCode::INVALID_CONFIG, refusal))?;
-    wanted.config = TopicConfig { replicas: wanted.config.replicas, ..config };
+    let invalid_config = |refusal| Failure::of_topic_or(ErrorCode::INVALID_CONFIG, refusal);
+    configs.replace(entries).map_err(invalid_config)?;
     wanted.properties = configs.overrides().clone();
+    defaults.fill(name.as_str(), &mut configs, &[]).map_err(invalid_config)?;
+    let config = configs.checked_settings().map_err(invalid_config)?;
+    wanted.config = TopicConfig { replicas: wanted.config.replicas, ..config };
 
     // All else that could be invalid was checked above.
     let invalid = match wanted.assignments.is_empty() {
@@ -70,7 +72,7 @@ async fn create_one(call: &Call, topic: &CreatableTopic, validate_only: bool) ->
     };
     let created = created.map_err(|refusal| Failure::of_topic_or(invalid, refusal))?;
     let id = created.and_then(|created| TopicId::from_slice(&created.id));
-    let shown = configs.entries().map(|entry| CreatableTopicConfigs {
+    let shown = configs::topic_entries(&configs).into_iter().map(|entry| CreatableTopicConfigs {
         name: entry.name.to_owned(),
         config_source: entry.source as i8,
         read_only: entry.is_read_only,

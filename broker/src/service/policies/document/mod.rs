@@ -1,73 +1,23 @@
 //! Reads and validates a file of policy documents. The checks that depend on the cluster's state are the catalog's.
-//!
-//! ```text
-//!   bytes ──text──▶ UTF-8 ──tree──▶ nodes with lines ──decode──▶ Policy ──rules──▶ PolicyDocument
-//! ```
 
-mod decode;
 mod rules;
-mod schema;
 #[cfg(test)]
 mod tests;
-mod text;
-mod tree;
-
-use std::fmt;
 
 use busbar_machine::catalog::{Footprint, PolicyDocument};
 use busbar_proto::{
     Reason, Refusal,
-    policy::{LimitKey, Policy},
+    policy::{LimitKey, Policy, limits},
 };
 use serde::Deserialize;
 
 pub(super) use rules::is_policy_name;
-pub use schema::schema;
-use tree::{Tree, Value};
 
-/// What is wrong with a file, and where.
-#[derive(Debug)]
-struct Problem {
-    line: Option<usize>,
-    /// The keys that lead to the value, outermost first.
-    path: Vec<String>,
-    message: String,
-}
+use crate::service::yaml::{self, Problem, Tree, Value, quoted};
 
-impl Problem {
-    fn new(message: impl Into<String>) -> Self {
-        Self { line: None, path: Vec::new(), message: message.into() }
-    }
-
-    /// Sets the line, unless a more exact one is set.
-    fn at(self, line: usize) -> Self {
-        Self { line: self.line.or(Some(line)), ..self }
-    }
-
-    fn within(mut self, key: &str) -> Self {
-        self.path.insert(0, key.to_owned());
-        self
-    }
-}
-
-impl fmt::Display for Problem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(line) = self.line {
-            write!(f, "line {line}: ")?;
-        }
-        if !self.path.is_empty() {
-            write!(f, "{}: ", self.path.join("."))?;
-        }
-        // A status travels in HTTP/2 headers, and the message may quote a long value.
-        write!(f, "{:.600}", self.message)
-    }
-}
-
-impl std::error::Error for Problem {}
-
-/// The start of a text from the file, for a message.
-fn quoted(text: &str) -> String {
-    format!("`{:.64}`", text.escape_debug().to_string())
+/// The JSON Schema of a policy document.
+pub fn schema() -> serde_json::Value {
+    yaml::schema::<Policy>("Busbar policy")
 }
 
 /// The documents of a file.
@@ -80,7 +30,7 @@ pub fn read(file: &[u8]) -> Result<Vec<PolicyDocument>, Refusal> {
 
 fn read_all(file: &[u8]) -> Result<Vec<PolicyDocument>, Problem> {
     let mut documents: Vec<PolicyDocument> = Vec::new();
-    for tree in tree::parse(&text::decode(file)?)? {
+    for tree in yaml::parse(file, limits::TEXT_BYTES_MAX)? {
         let line = tree.root.line_of("name");
         let document = read_one(tree)?;
         if documents.iter().any(|earlier| earlier.name == document.name) {
@@ -94,7 +44,7 @@ fn read_all(file: &[u8]) -> Result<Vec<PolicyDocument>, Problem> {
     }
 }
 
-fn read_one(Tree { root, text }: Tree) -> Result<PolicyDocument, Problem> {
+pub(crate) fn read_one(Tree { root, text }: Tree) -> Result<PolicyDocument, Problem> {
     if matches!(*root.value, Value::List(_)) {
         return Err(
             Problem::new("expected one policy, found a list: separate policies with a line `---`").at(root.line)

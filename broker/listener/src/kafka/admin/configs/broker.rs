@@ -1,5 +1,6 @@
-//! This node's configuration under the names of Kafka's broker configs. All are read-only.
+//! This node's configuration under the names of Kafka's broker configs. Only the defaults for new topics can be set.
 
+use busbar_broker::service::topic_configs::defaults::DefaultKey;
 use busbar_machine::catalog::TopicConfig;
 use busbar_proto::NodeId;
 
@@ -45,5 +46,6 @@ pub(super) fn entries(Call { broker, context, .. }: &Call, id: NodeId) -> Vec<En
         note: key.note,
         ..Entry::read_only(key.broker_name, key.kind, Some(key.default(config, &topic)))
     });
-    own.into_iter().map(|(name, kind, value)| Entry::read_only(name, kind, value)).chain(topic_defaults).collect()
+    let entries = own.into_iter().map(|(name, kind, value)| Entry::read_only(name, kind, value)).chain(topic_defaults);
+    entries.map(|entry| Entry { is_read_only: DefaultKey::find(entry.name).is_none(), ..entry }).collect()
 }

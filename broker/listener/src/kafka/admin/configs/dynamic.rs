@@ -4,13 +4,22 @@ use busbar_broker::{
     cluster::move_rate::MOVE_RATE,
     config::Config,
     groups::consumer_times::{HEARTBEAT_INTERVAL, SESSION_TIMEOUT},
-    service::{Broker, entity_configs::ValueChanges, validate},
+    service::{
+        Broker,
+        entity_configs::ValueChanges,
+        topic_configs::defaults::{ALL_BROKERS, DEFAULT_KEYS, DefaultKey, TopicDefaults},
+        validate,
+    },
 };
 use busbar_kafka::ErrorCode;
 use busbar_machine::catalog::Entity;
 use busbar_proto::{Reason, Refusal};
 
-use super::{BROKER, DELETE, Entry, GROUP, SET, Source, keys::Kind, no_configs, queue};
+use super::{
+    BROKER, DELETE, Entry, GROUP, SET, Source,
+    keys::{KEYS, Kind},
+    no_configs, queue,
+};
 use crate::kafka::{
     Call,
     admin::{Failure, quoted},
@@ -80,7 +89,16 @@ pub(super) fn broker_entries(broker: &Broker, id: &str) -> Vec<Entry> {
             ..Entry::read_only(name, kind, Some(value.to_string()))
         })
     });
-    entries.collect()
+    let defaults = broker.catalog().read(TopicDefaults::of);
+    let for_topics = DEFAULT_KEYS.iter().filter_map(|key| {
+        Some(Entry {
+            source: Source::AllBrokers,
+            is_read_only: false,
+            note: "the default for new topics; it changes no existing one",
+            ..Entry::read_only(key.name, key.kind, Some(defaults.get(key)?))
+        })
+    });
+    entries.chain(for_topics).collect()
 }
 
 /// Makes all of the changes or none. Returns the notice about the configs that are ignored.
@@ -90,13 +108,9 @@ pub(super) async fn alter(
     name: &str,
     edit: Edit<'_>,
 ) -> Result<Option<String>, Failure> {
-    let Call { broker, context, .. } = call;
     let altered = match resource_type {
         GROUP => alter_group(call, name, &edit).await,
-        BROKER => {
-            let (entity, changes) = (Entity::Broker(name.to_owned()), broker_changes(call, name, &edit));
-            broker.entity_configs.alter(context, entity, changes, edit.validate_only).await
-        }
+        BROKER => alter_broker(call, name, &edit).await,
         other => return Err(no_configs(other)),
     };
     altered.map_err(|refusal| match (resource_type, refusal.reason) {
@@ -104,8 +118,9 @@ pub(super) async fn alter(
         (GROUP, Reason::InvalidArgument) => Failure::new(ErrorCode::INVALID_CONFIG, refusal.message),
         _ => Failure::of_cluster(refusal),
     })?;
+    let has_effect = |name: &str| name == MOVE_RATE || DefaultKey::find(name).is_some();
     let set: Vec<&str> =
-        edit.configs.iter().filter(|config| config.0 == SET && config.1 != MOVE_RATE).map(|config| config.1).collect();
+        edit.configs.iter().filter(|config| config.0 == SET && !has_effect(config.1)).map(|config| config.1).collect();
     let ignored = (resource_type == BROKER && !set.is_empty()).then(|| set.join(","));
     if let Some(configs) = ignored.as_ref().filter(|_| !edit.validate_only) {
         tracing::info!(broker = name, %configs, "these Kafka configs are stored, and have no effect");
@@ -129,7 +144,7 @@ async fn alter_group(call: &Call, name: &str, edit: &Edit<'_>) -> Result<(), Ref
 
 fn group_changes(broker: &Broker, name: &str, edit: &Edit<'_>) -> Result<ValueChanges, Refusal> {
     validate::group_name(name)?;
-    let changes = edit.changes(GROUP_KEYS, "describe a group's configs to see those that it has")?;
+    let changes = edit.changes(GROUP_KEYS, |_| "describe a group's configs to see those that it has".to_owned())?;
     let (kafka, group) = (&broker.config().kafka, Entity::Group(name.to_owned()));
     let (min, max) = (kafka.session_timeout_min_ms.get(), kafka.session_timeout_max_ms.get());
     if changes.get(SESSION_TIMEOUT).copied().flatten().is_some_and(|timeout| !(min..=max).contains(&timeout)) {
@@ -144,21 +159,63 @@ fn group_changes(broker: &Broker, name: &str, edit: &Edit<'_>) -> Result<ValueCh
     Ok(changes)
 }
 
+/// A default for new topics holds for the whole cluster, also if it is set for one broker: some clients can't name all.
+async fn alter_broker(call: &Call, id: &str, edit: &Edit<'_>) -> Result<(), Refusal> {
+    let Call { broker, context, .. } = call;
+    let (defaults, others): (Vec<_>, Vec<_>) =
+        edit.configs.iter().copied().partition(|it| DefaultKey::find(it.1).is_some());
+    let defaults = Edit { configs: defaults, resets_others: edit.resets_others && id.is_empty(), ..*edit };
+    let defaults = default_changes(broker.config(), &defaults);
+    let others = broker_changes(call, id, &Edit { configs: others, ..*edit });
+    if others.is_ok() && !defaults.as_ref().is_ok_and(ValueChanges::is_empty) {
+        broker.entity_configs.alter(context, ALL_BROKERS, defaults, edit.validate_only).await?;
+        if others.as_ref().is_ok_and(ValueChanges::is_empty) {
+            return Ok(());
+        }
+    }
+    broker.entity_configs.alter(context, Entity::Broker(id.to_owned()), others, edit.validate_only).await
+}
+
+fn default_changes(node: &Config, edit: &Edit<'_>) -> Result<ValueChanges, Refusal> {
+    let mut changes = ValueChanges::new();
+    for key in DEFAULT_KEYS {
+        let value = match edit.configs.iter().find(|it| it.1 == key.name) {
+            None if !edit.resets_others => continue,
+            None | Some((DELETE, ..)) => None,
+            Some((SET, _, value)) => Some(key.encode(node, value.unwrap_or_default())?),
+            Some(_) => return Err(invalid(format!("{} is not a list", key.name))),
+        };
+        changes.insert(key.name.to_owned(), value);
+    }
+    Ok(changes)
+}
+
+/// What to do instead of setting this config of a broker.
+fn broker_advice(name: &str) -> String {
+    match (name, KEYS.iter().find(|key| key.broker_name == name && !name.is_empty())) {
+        ("log.retention.hours" | "log.retention.minutes", _) => "set log.retention.ms".to_owned(),
+        ("num.partitions", _) => "set kafka.default_partitions in the nodes' configuration".to_owned(),
+        ("auto.create.topics.enable", _) => "set kafka.auto_create_topics in the nodes' configuration".to_owned(),
+        (_, Some(key)) => format!("set {} on each topic", key.name),
+        (_, None) => "`busbar check-config` lists what the nodes' configuration has instead".to_owned(),
+    }
+}
+
 fn broker_changes(call: &Call, id: &str, edit: &Edit<'_>) -> Result<ValueChanges, Refusal> {
     if !id.is_empty() && !call.broker.metadata.kafka_nodes(&call.context).iter().any(|node| node.id.to_string() == id) {
         return Err(invalid(format!("no running node has the id {}", quoted(id))));
     }
-    edit.changes(BROKER_KEYS, "change the nodes' configuration, and restart them")
+    edit.changes(BROKER_KEYS, broker_advice)
 }
 
 impl Edit<'_> {
     /// `advice` is for a config that is not among `keys`.
-    fn changes(&self, keys: &[(&str, Kind)], advice: &str) -> Result<ValueChanges, Refusal> {
+    fn changes(&self, keys: &[(&str, Kind)], advice: fn(&str) -> String) -> Result<ValueChanges, Refusal> {
         let reset = keys.iter().filter(|_| self.resets_others);
         let mut changes: ValueChanges = reset.map(|&(name, _)| (name.to_owned(), None)).collect();
         for &(operation, name, value) in &self.configs {
             let Some(&(_, kind)) = keys.iter().find(|(key, _)| *key == name) else {
-                return Err(invalid(format!("{} can't be set: {advice}", quoted(name))));
+                return Err(invalid(format!("{} can't be set: {}", quoted(name), advice(name))));
             };
             let value = match (operation, kind.normalize(value.unwrap_or_default())) {
                 (DELETE, _) => None,

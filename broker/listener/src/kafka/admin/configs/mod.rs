@@ -2,10 +2,7 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `keys` | the table of Kafka's topic configs |
-//! | `topic` | one topic's configs, and the settings that they amount to |
-//! | `remote` | those of remote storage |
-//! | `native` | the same configs for the native API |
+//! | `native` | a topic's configs for the native API |
 //! | `broker` | this node's configuration under Kafka's names |
 //! | `dynamic` | the configs of groups, and those of brokers that can be set |
 //! | `queue` | the configs of a group that are the settings of its queue |
@@ -14,16 +11,21 @@
 
 mod broker;
 mod dynamic;
-mod keys;
 pub(crate) mod native;
 mod queue;
-mod remote;
-pub(super) mod topic;
 
 use std::collections::BTreeSet;
 
-use self::{dynamic::Edit, keys::Kind, topic::TopicConfigs};
-use busbar_broker::service::{Broker, validate};
+use self::dynamic::Edit;
+use busbar_broker::service::{
+    Broker,
+    topic_configs::{
+        IGNORED_CONFIGS, TopicConfigs,
+        defaults::DefaultKey,
+        keys::{self, KEYS, Kind},
+    },
+    validate,
+};
 use busbar_kafka::{
     ErrorCode,
     messages::{
@@ -91,7 +93,7 @@ impl Entry {
             |name: &str, value, source| DescribeConfigsSynonym { name: name.into(), value, source: source as i8 };
         let mut synonyms = Vec::new();
         if has_synonyms {
-            if self.source != Source::Default || self.is_read_only {
+            if self.source != Source::Default || self.is_read_only || DefaultKey::find(self.name).is_some() {
                 synonyms.push(synonym(self.name, self.value.clone(), self.source));
             }
             synonyms.extend(self.inherited.map(|(name, value)| synonym(name, Some(value), Source::Default)));
@@ -134,7 +136,7 @@ async fn entries(call: &Call, resource: &DescribeConfigsResource) -> Result<Vec<
         validate::topic_name(name).map_err(Failure::of_topic)?;
         let topic =
             broker.topics.get(&call.context, name, |name| Access::OnTopic(Operation::DescribeConfigs, name)).await;
-        return Ok(configs_of(broker, &topic.map_err(Failure::of_topic)?).entries().collect());
+        return Ok(topic_entries(&configs_of(broker, &topic.map_err(Failure::of_topic)?)));
     }
     if resource.resource_type == GROUP {
         let allowed = broker.authorizer.require(&call.context, Access::OnGroup(Operation::DescribeConfigs, name)).await;
@@ -151,11 +153,41 @@ async fn entries(call: &Call, resource: &DescribeConfigsResource) -> Result<Vec<
         // The dynamic defaults of all brokers.
         BROKER if name.is_empty() => Ok(dynamic::broker_entries(broker, name)),
         BROKER if name == id.to_string() => {
-            Ok(broker::entries(call, id).into_iter().chain(dynamic::broker_entries(broker, name)).collect())
+            let set = dynamic::broker_entries(broker, name);
+            let mut entries = broker::entries(call, id);
+            entries.retain(|entry| set.iter().all(|it| it.name != entry.name));
+            entries.extend(set);
+            Ok(entries)
         }
         BROKER => Err(Failure::invalid_request(format!("this is node {id}: ask each node for its own configs"))),
         other => Err(no_configs(other)),
     }
+}
+
+/// Every topic config of Kafka, and Busbar's own if it is set.
+pub(super) fn topic_entries(configs: &TopicConfigs<'_>) -> Vec<Entry> {
+    // Marked as a default, so that tools which copy or compare a topic's configs leave it out.
+    let ignored = configs.ignored().map(|names| Entry {
+        source: Source::Default,
+        note: "the configs of this topic whose values are not in force",
+        ..Entry::read_only(IGNORED_CONFIGS, Kind::List, Some(names))
+    });
+    let keys = KEYS.iter().filter(|key| !key.name.starts_with("busbar.") || configs.overrides().contains_key(key.name));
+    let entries = keys.map(|key| {
+        let set = configs.overrides().get(key.name);
+        let default = configs.default_of(key);
+        Entry {
+            name: key.name,
+            kind: key.kind,
+            source: if set.is_some() { Source::Topic } else { Source::Default },
+            value: Some(set.unwrap_or(&default).clone()),
+            inherited: Some((key.broker_name, default)).filter(|(name, _)| !name.is_empty()),
+            is_read_only: false,
+            is_ignored: configs.has_no_effect(key),
+            note: key.note,
+        }
+    });
+    ignored.into_iter().chain(entries).collect()
 }
 
 fn configs_of<'a>(broker: &'a Broker, topic: &Topic) -> TopicConfigs<'a> {

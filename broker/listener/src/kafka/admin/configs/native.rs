@@ -1,23 +1,60 @@
 //! Topic configs for the native API, with the names and the rules that they have in Kafka's protocol.
 
-use busbar_broker::service::{Broker, RequestContext};
+use busbar_broker::service::{
+    Broker, RequestContext,
+    topic_configs::{TopicConfigs, defaults::REPLICAS},
+};
 use busbar_machine::catalog::{Access, NewTopic, Operation, TopicConfig};
 use busbar_proto::{
-    Refusal,
+    Refusal, TopicName,
     ops::{TopicConfigChange, TopicConfigEntry, TopicConfigList},
 };
 
-use super::{Entry, Source, configs_of, keys::items, report_ignored, topic::TopicConfigs};
+use super::{Entry, Source, configs_of, keys::items, report_ignored, topic_entries};
 
 /// `wanted` with these configs, which override its settings.
 pub(crate) fn configure(broker: &Broker, wanted: NewTopic, changes: &[TopicConfigChange]) -> Result<NewTopic, Refusal> {
+    complete(broker, wanted, changes, |_| Ok(()))
+}
+
+/// Like [`configure`], with the cluster's defaults for what the request has not `stated`.
+pub(crate) async fn configure_with_defaults(
+    broker: &Broker,
+    context: &RequestContext,
+    (name, mut wanted): (&TopicName, NewTopic),
+    changes: &[TopicConfigChange],
+    stated: &[String],
+) -> Result<NewTopic, Refusal> {
+    let defaults = broker.topics.defaults(context, name).await?;
+    if !stated.iter().any(|it| it == REPLICAS) {
+        wanted.config.replicas = defaults.replicas().unwrap_or(wanted.config.replicas);
+    }
+    if changes.is_empty() && defaults.is_empty() {
+        return Ok(wanted);
+    }
+    let mut wanted = complete(broker, wanted, changes, |configs| defaults.fill(name.as_str(), configs, stated))?;
+    // The settings say it all, and a topic with properties needs the right to manage it.
+    if changes.is_empty() {
+        wanted.properties.clear();
+    }
+    Ok(wanted)
+}
+
+fn complete(
+    broker: &Broker,
+    wanted: NewTopic,
+    changes: &[TopicConfigChange],
+    fill: impl FnOnce(&mut TopicConfigs<'_>) -> Result<(), Refusal>,
+) -> Result<NewTopic, Refusal> {
     let asked = wanted.config.replicas;
     let replicas = if asked > 0 { asked } else { broker.topics.default_replicas() };
     let base = TopicConfig { replicas, ..wanted.config };
     let mut configs = TopicConfigs::new(broker.config(), broker.topics.feature_level(), base);
     apply(changes, &mut configs)?;
+    let properties = configs.overrides().clone();
+    fill(&mut configs)?;
     let config = TopicConfig { replicas: asked, ..configs.checked_settings()? };
-    Ok(NewTopic { config, properties: configs.overrides().clone(), ..wanted })
+    Ok(NewTopic { config, properties, ..wanted })
 }
 
 pub(crate) async fn describe(
@@ -63,6 +100,6 @@ fn list(configs: &TopicConfigs<'_>) -> TopicConfigList {
         wire
     };
     let mut list = TopicConfigList::default();
-    list.configs = configs.entries().filter(|entry| !entry.is_read_only).map(convert).collect();
+    list.configs = topic_entries(configs).into_iter().filter(|entry| !entry.is_read_only).map(convert).collect();
     list
 }

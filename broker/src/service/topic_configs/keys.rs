@@ -1,32 +1,33 @@
 //! Kafka's topic configs: the type and the default of each, and what Busbar does with it.
 
-use busbar_broker::{config::Config, partition::KAFKA_BATCH_BYTES_DEFAULT};
 use busbar_machine::catalog::{Durability, TopicConfig, UPLOAD_WITHIN_MS_MIN};
 
-pub(super) const CLEANUP_POLICY: &str = "cleanup.policy";
-pub(super) const DELETE_RETENTION_MS: &str = "delete.retention.ms";
-pub(super) const KEEP_LAST_RECORD: &str = "busbar.keep.last.record";
-pub(super) const LOCAL_RETENTION_BYTES: &str = "local.retention.bytes";
-pub(super) const LOCAL_RETENTION_MS: &str = "local.retention.ms";
-pub(super) const MAX_COMPACTION_LAG_MS: &str = "max.compaction.lag.ms";
-pub(super) const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
-pub(super) const MIN_COMPACTION_LAG_MS: &str = "min.compaction.lag.ms";
-pub(super) const REMOTE_STORAGE: &str = "remote.storage.enable";
-pub(super) const RETENTION_BY: &str = "busbar.retention.by";
-pub(super) const RETENTION_BYTES: &str = "retention.bytes";
-pub(super) const RETENTION_MS: &str = "retention.ms";
-pub(super) const TIMESTAMP_AFTER_MAX_MS: &str = "message.timestamp.after.max.ms";
-pub(super) const TIMESTAMP_BEFORE_MAX_MS: &str = "message.timestamp.before.max.ms";
-pub(super) const TIMESTAMP_TYPE: &str = "message.timestamp.type";
-pub(super) const UPLOAD_WITHIN_MS: &str = "busbar.upload.within.ms";
+use crate::{config::Config, partition::KAFKA_BATCH_BYTES_DEFAULT};
+
+pub const CLEANUP_POLICY: &str = "cleanup.policy";
+pub const DELETE_RETENTION_MS: &str = "delete.retention.ms";
+pub const KEEP_LAST_RECORD: &str = "busbar.keep.last.record";
+pub const LOCAL_RETENTION_BYTES: &str = "local.retention.bytes";
+pub const LOCAL_RETENTION_MS: &str = "local.retention.ms";
+pub const MAX_COMPACTION_LAG_MS: &str = "max.compaction.lag.ms";
+pub const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
+pub const MIN_COMPACTION_LAG_MS: &str = "min.compaction.lag.ms";
+pub const REMOTE_STORAGE: &str = "remote.storage.enable";
+pub const RETENTION_BY: &str = "busbar.retention.by";
+pub const RETENTION_BYTES: &str = "retention.bytes";
+pub const RETENTION_MS: &str = "retention.ms";
+pub const TIMESTAMP_AFTER_MAX_MS: &str = "message.timestamp.after.max.ms";
+pub const TIMESTAMP_BEFORE_MAX_MS: &str = "message.timestamp.before.max.ms";
+pub const TIMESTAMP_TYPE: &str = "message.timestamp.type";
+pub const UPLOAD_WITHIN_MS: &str = "busbar.upload.within.ms";
 
 // Values.
-pub(super) const LOG_APPEND_TIME: &str = "LogAppendTime";
-pub(super) const RECORD_TIME: &str = "record_time";
+pub const LOG_APPEND_TIME: &str = "LogAppendTime";
+pub const RECORD_TIME: &str = "record_time";
 
 /// The values that a config may have.
 #[derive(Clone, Copy)]
-pub(super) enum Kind {
+pub enum Kind {
     Boolean,
     /// One of these words; any text if there are none.
     Text(&'static [&'static str]),
@@ -42,7 +43,7 @@ pub(super) enum Kind {
 
 impl Kind {
     /// Kafka's `config_type`.
-    pub(super) fn code(self) -> i8 {
+    pub fn code(self) -> i8 {
         match self {
             Self::Boolean => 1,
             Self::Text(_) => 2,
@@ -54,7 +55,7 @@ impl Kind {
     }
 
     /// The value as it is stored and compared, or what it should have been.
-    pub(super) fn normalize(self, value: &str) -> Result<String, String> {
+    pub fn normalize(self, value: &str) -> Result<String, String> {
         let value = value.trim();
         let integer = |min: i64, max: i64| match value.parse::<i64>() {
             Ok(number) if (min..=max).contains(&number) => Ok(number.to_string()),
@@ -74,13 +75,13 @@ impl Kind {
 }
 
 /// The items of a list.
-pub(super) fn items(list: &str) -> impl Iterator<Item = &str> {
+pub fn items(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim).filter(|item| !item.is_empty())
 }
 
 /// What Busbar does with a config.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Support {
+pub enum Support {
     /// It sets a field of the topic's [`TopicConfig`].
     Applied,
     /// Accepted if a majority of the replicas satisfies it.
@@ -92,25 +93,25 @@ pub(super) enum Support {
 }
 
 /// One config.
-pub(super) struct Key {
-    pub(super) name: &'static str,
+pub struct Key {
+    pub name: &'static str,
     /// The broker config that has its default, or "".
-    pub(super) broker_name: &'static str,
-    pub(super) kind: Kind,
+    pub broker_name: &'static str,
+    pub kind: Kind,
     /// Unless [`Key::default`] computes it.
     constant_default: &'static str,
-    pub(super) support: Support,
+    pub support: Support,
     /// What Busbar does instead, or how it applies the value.
-    pub(super) note: &'static str,
+    pub note: &'static str,
 }
 
 impl Key {
-    pub(super) fn find(name: &str) -> Option<&'static Self> {
+    pub fn find(name: &str) -> Option<&'static Self> {
         KEYS.iter().find(|key| key.name == name)
     }
 
     /// The value in force for a topic that does not set this config.
-    pub(super) fn default(&self, node: &Config, topic: &TopicConfig) -> String {
+    pub fn default(&self, node: &Config, topic: &TopicConfig) -> String {
         match self.name {
             DELETE_RETENTION_MS => node.compaction.delete_retention_ms.get().to_string(),
             MAX_MESSAGE_BYTES => KAFKA_BATCH_BYTES_DEFAULT.to_string(),
@@ -137,7 +138,7 @@ const SYNCED: &str = "with durability fsync, a majority of the replicas syncs ea
 macro_rules! keys {
     ($($name:expr, $broker_name:literal, $kind:expr, $default:expr, $support:ident, $note:expr;)*) => {
         /// Every topic config of Kafka 4 and Busbar's own, by name.
-        pub(super) const KEYS: &[Key] = {
+        pub const KEYS: &[Key] = {
             use Kind::{Boolean, Int, List, Long, Ratio, Text};
             &[$(Key {
                 name: $name,

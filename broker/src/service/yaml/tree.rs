@@ -2,33 +2,37 @@
 //!
 //! Depth and size are checked before a node is built. An alias counts as a copy of what it refers to.
 
-use std::{collections::BTreeMap, rc::Rc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+    slice,
+};
 
-use busbar_proto::policy::limits::{DOCUMENTS_PER_FILE_MAX, TEXT_BYTES_MAX};
+use busbar_proto::policy::limits::DOCUMENTS_PER_FILE_MAX;
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, ScanError, Span, StrInput};
 
 use super::{Problem, quoted};
 
-/// Levels of lists and mappings. A valid document has three.
+/// Levels of lists and mappings. A valid document has five.
 const DEPTH_MAX: usize = 8;
-/// The size of a file with its aliases expanded: one for each node, plus the bytes of its scalars.
-const EXPANDED_SIZE_MAX: usize = 2 * TEXT_BYTES_MAX;
+/// The key whose mappings supply the keys that its own mapping lacks.
+const MERGE_KEY: &str = "<<";
 
 /// One document of a file.
-pub(super) struct Tree {
-    pub(super) root: Node,
+pub(crate) struct Tree {
+    pub(crate) root: Node,
     /// Its part of the file, with the comments around it.
-    pub(super) text: String,
+    pub(crate) text: String,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Node {
-    pub(super) line: usize,
-    pub(super) value: Rc<Value>,
+pub(crate) struct Node {
+    pub(crate) line: usize,
+    pub(crate) value: Rc<Value>,
 }
 
 #[derive(Debug)]
-pub(super) enum Value {
+pub(crate) enum Value {
     /// Nothing is written where a value belongs.
     Blank,
     Null,
@@ -37,17 +41,23 @@ pub(super) enum Value {
     Mapping(Vec<Entry>),
 }
 
-#[derive(Debug)]
-pub(super) struct Entry {
-    pub(super) key: String,
+#[derive(Clone, Debug)]
+pub(crate) struct Entry {
+    pub(crate) key: String,
     /// The line of the key.
-    pub(super) line: usize,
-    pub(super) value: Node,
+    pub(crate) line: usize,
+    pub(crate) value: Node,
 }
 
 impl Node {
+    /// The value of a mapping's key.
+    pub(crate) fn get(&self, key: &str) -> Option<&Value> {
+        let Value::Mapping(entries) = &*self.value else { return None };
+        entries.iter().find(|entry| entry.key == key).map(|entry| &*entry.value.value)
+    }
+
     /// The line of a path such as `split.0.topic`, or of as much of it as exists.
-    pub(super) fn line_of(&self, path: &str) -> usize {
+    pub(crate) fn line_of(&self, path: &str) -> usize {
         let (step, rest) = path.split_once('.').unwrap_or((path, ""));
         let found = match &*self.value {
             Value::Mapping(entries) => entries.iter().find(|entry| entry.key == step).map(|e| (e.line, &e.value)),
@@ -58,9 +68,10 @@ impl Node {
     }
 }
 
-/// The documents of `text`, except empty ones.
-pub(super) fn parse(text: &str) -> Result<Vec<Tree>, Problem> {
-    let mut reader = Reader { parser: Parser::new_from_str(text), text, anchors: BTreeMap::new(), size: 0 };
+/// The documents of `text`, except empty ones. `size_max` limits the file with its aliases expanded: one for each node,
+/// plus the bytes of its scalars.
+pub(super) fn parse(text: &str, size_max: usize) -> Result<Vec<Tree>, Problem> {
+    let mut reader = Reader { parser: Parser::new_from_str(text), text, anchors: BTreeMap::new(), size: 0, size_max };
     // Each document's root, and the line at which its text starts.
     let mut roots = Vec::new();
     loop {
@@ -114,6 +125,7 @@ struct Reader<'a> {
     /// The value and the expanded size of each anchor.
     anchors: BTreeMap<usize, (Rc<Value>, usize)>,
     size: usize,
+    size_max: usize,
 }
 
 impl<'a> Reader<'a> {
@@ -163,9 +175,9 @@ impl<'a> Reader<'a> {
 
     fn grow(&mut self, size: usize, line: usize) -> Result<(), Problem> {
         self.size += size;
-        match self.size <= EXPANDED_SIZE_MAX {
+        match self.size <= self.size_max {
             true => Ok(()),
-            false => Err(Problem::new(format!("aliases expand the file beyond {EXPANDED_SIZE_MAX} bytes")).at(line)),
+            false => Err(Problem::new(format!("aliases expand the file beyond {} bytes", self.size_max)).at(line)),
         }
     }
 
@@ -184,7 +196,7 @@ impl<'a> Reader<'a> {
         let mut lines = BTreeMap::new();
         loop {
             let Node { line, value: key } = match self.next()? {
-                (Event::MappingEnd { .. }, _) => return Ok(Value::Mapping(entries)),
+                (Event::MappingEnd { .. }, _) => return merged(entries).map(Value::Mapping),
                 event => self.node(event, depth)?,
             };
             let Value::Scalar(key) = &*key else { return Err(Problem::new("a key must be a word").at(line)) };
@@ -195,6 +207,24 @@ impl<'a> Reader<'a> {
             entries.push(Entry { key: key.clone(), line, value: self.node(event, depth)? });
         }
     }
+}
+
+/// Replaces [`MERGE_KEY`] with the entries that it refers to. The first value of a key wins.
+fn merged(mut entries: Vec<Entry>) -> Result<Vec<Entry>, Problem> {
+    let Some(at) = entries.iter().position(|entry| entry.key == MERGE_KEY) else { return Ok(entries) };
+    let merge = entries.remove(at);
+    let sources = match &*merge.value.value {
+        Value::List(items) => items.as_slice(),
+        _ => slice::from_ref(&merge.value),
+    };
+    let mut keys: BTreeSet<String> = entries.iter().map(|entry| entry.key.clone()).collect();
+    for source in sources {
+        let Value::Mapping(inherited) = &*source.value else {
+            return Err(Problem::new("`<<` takes keys and values, such as an alias of them").at(merge.line));
+        };
+        entries.extend(inherited.iter().filter(|entry| keys.insert(entry.key.clone())).cloned());
+    }
+    Ok(entries)
 }
 
 /// The type of a field decides what a scalar means, so `version: 2` is a text and `topics: [no]` a name.

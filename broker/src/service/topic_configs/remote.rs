@@ -2,13 +2,13 @@
 //!
 //! Invariant: without remote storage they are only stored, as in Kafka and in release 0.2.0, and need no feature level.
 
-use busbar_broker::config::Config;
 use busbar_machine::catalog::{FeatureLevel, Properties, RemoteConfig, TopicConfig};
 use busbar_proto::{Reason, Refusal};
 
 use super::keys::{
     LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS, REMOTE_STORAGE, RETENTION_BYTES, RETENTION_MS, UPLOAD_WITHIN_MS,
 };
+use crate::config::Config;
 
 /// The local retention that is the topic's retention.
 const AS_RETENTION: &str = "-2";
@@ -72,7 +72,7 @@ pub(super) fn check(
     Ok(())
 }
 
-fn check_available(node: &Config, level: FeatureLevel) -> Result<(), Refusal> {
+pub(super) fn check_available(node: &Config, level: FeatureLevel) -> Result<(), Refusal> {
     let cause = match level.require(FeatureLevel::V8) {
         // Below level 3 the proposal waits for a higher one, which in a new cluster is the newest.
         Err(refusal) if level >= FeatureLevel::V3 => refusal.message,

@@ -114,6 +114,13 @@ impl<'de> de::Deserializer<'de> for &Node {
         }
     }
 
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+        match &*self.value {
+            Value::Mapping(entries) => visitor.visit_map(Entries(entries)),
+            _ => Err(self.mismatch("names, each with a colon and its value, or {} for none")),
+        }
+    }
+
     fn deserialize_struct<V: Visitor<'de>>(
         self,
         _name: &'static str,
@@ -143,7 +150,7 @@ impl<'de> de::Deserializer<'de> for &Node {
     }
 
     serde::forward_to_deserialize_any! {
-        u8 u16 i8 i16 i32 i64 f32 char bytes byte_buf unit unit_struct tuple tuple_struct map identifier ignored_any
+        u8 u16 i8 i16 i32 i64 f32 char bytes byte_buf unit unit_struct tuple tuple_struct identifier ignored_any
     }
 }
 
@@ -178,7 +185,9 @@ impl<'de> MapAccess<'de> for Entries<'_> {
     type Error = Problem;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Problem> {
-        self.0.first().map(|entry| seed.deserialize(entry.key.as_str().into_deserializer())).transpose()
+        let Some(entry) = self.0.first() else { return Ok(None) };
+        let key = seed.deserialize(entry.key.as_str().into_deserializer());
+        key.map(Some).map_err(|problem: Problem| problem.at(entry.line))
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Problem> {

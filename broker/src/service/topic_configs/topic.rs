@@ -3,12 +3,10 @@
 //! Invariant: the settings are the truth. A stored property is shown only while it agrees with them, so a change
 //! through the native API shows here too.
 
-use busbar_broker::config::Config;
 use busbar_machine::catalog::{Cleanup, Durability, FeatureLevel, Properties, TimeConfig, Topic, TopicConfig};
 use busbar_proto::{Reason, Refusal, limits};
 
 use super::{
-    Entry, Source,
     keys::{
         CLEANUP_POLICY, DELETE_RETENTION_MS, KEEP_LAST_RECORD, KEYS, Key, Kind, LOCAL_RETENTION_BYTES,
         LOCAL_RETENTION_MS, LOG_APPEND_TIME, MAX_COMPACTION_LAG_MS, MAX_MESSAGE_BYTES, MIN_COMPACTION_LAG_MS,
@@ -17,15 +15,15 @@ use super::{
     },
     remote,
 };
-use crate::kafka::admin::quoted;
+use crate::{config::Config, service::validate::quoted};
 
 /// A read-only config that lists those which are set and have no effect.
-const IGNORED_CONFIGS: &str = "busbar.ignored.configs";
+pub const IGNORED_CONFIGS: &str = "busbar.ignored.configs";
 /// The longest value. Lists of throttled replicas are the only long ones.
 const VALUE_BYTES_MAX: usize = 1 << 10;
 
 /// The configs that are set for one topic.
-pub(in crate::kafka::admin) struct TopicConfigs<'a> {
+pub struct TopicConfigs<'a> {
     node: &'a Config,
     level: FeatureLevel,
     /// Supplies the replica count and the durability, which no config changes.
@@ -37,11 +35,11 @@ pub(in crate::kafka::admin) struct TopicConfigs<'a> {
 
 impl<'a> TopicConfigs<'a> {
     /// Those of a new topic.
-    pub(in crate::kafka::admin) fn new(node: &'a Config, level: FeatureLevel, config: TopicConfig) -> Self {
+    pub fn new(node: &'a Config, level: FeatureLevel, config: TopicConfig) -> Self {
         Self::agreeing(node, level, config, Properties::new())
     }
 
-    pub(super) fn of(node: &'a Config, level: FeatureLevel, topic: &Topic) -> Self {
+    pub fn of(node: &'a Config, level: FeatureLevel, topic: &Topic) -> Self {
         Self::agreeing(node, level, topic.config, topic.properties.clone())
     }
 
@@ -63,12 +61,12 @@ impl<'a> TopicConfigs<'a> {
         configs
     }
 
-    pub(in crate::kafka::admin) fn overrides(&self) -> &Properties {
+    pub fn overrides(&self) -> &Properties {
         &self.overrides
     }
 
     /// Sets these configs, and resets all others.
-    pub(in crate::kafka::admin) fn replace<'e>(
+    pub fn replace<'e>(
         &mut self,
         mut entries: impl Iterator<Item = (&'e str, Option<&'e str>)>,
     ) -> Result<(), Refusal> {
@@ -79,7 +77,7 @@ impl<'a> TopicConfigs<'a> {
     }
 
     /// Sets one config, unless Busbar could not keep what it promises.
-    pub(super) fn set(&mut self, name: &str, value: &str) -> Result<(), Refusal> {
+    pub fn set(&mut self, name: &str, value: &str) -> Result<(), Refusal> {
         // Tools send back all that they have read.
         if name == IGNORED_CONFIGS {
             return Ok(());
@@ -114,12 +112,12 @@ impl<'a> TopicConfigs<'a> {
         Ok(())
     }
 
-    pub(super) fn reset(&mut self, name: &str) -> Result<(), Refusal> {
+    pub fn reset(&mut self, name: &str) -> Result<(), Refusal> {
         if self.overrides.remove(name).is_some() || name == IGNORED_CONFIGS { Ok(()) } else { find(name).map(drop) }
     }
 
     /// Adds `changed` to a list, or removes it.
-    pub(super) fn edit_list(&mut self, name: &str, changed: &str, is_added: bool) -> Result<(), Refusal> {
+    pub fn edit_list(&mut self, name: &str, changed: &str, is_added: bool) -> Result<(), Refusal> {
         let key = find(name)?;
         if !matches!(key.kind, Kind::List) || changed.len() > VALUE_BYTES_MAX {
             return Err(invalid(format!("{name} is not a list, or the change has more than {VALUE_BYTES_MAX} bytes")));
@@ -137,15 +135,16 @@ impl<'a> TopicConfigs<'a> {
     }
 
     /// The settings that the configs amount to, if the changes are allowed.
-    pub(in crate::kafka::admin) fn checked_settings(&self) -> Result<TopicConfig, Refusal> {
+    pub fn checked_settings(&self) -> Result<TopicConfig, Refusal> {
         let settings = self.settings()?;
         remote::check((self.node, self.level), (&self.unchanged, &self.overrides), &settings)?;
         Ok(settings)
     }
 
-    fn settings(&self) -> Result<TopicConfig, Refusal> {
+    pub(super) fn settings(&self) -> Result<TopicConfig, Refusal> {
         let policy = self.overrides.get(CLEANUP_POLICY).map_or("delete", String::as_str);
-        let (cleanup, deletes) = (cleanup(policy)?, items(policy).any(|item| item == "delete"));
+        let cleanup = cleanup(policy)?;
+        let deletes = self.deletes();
         // A negative number is no limit.
         let number = |name| self.overrides.get(name).and_then(|value| value.parse::<u64>().ok());
         // As in Kafka, retention may be set on a topic that does not delete, and has no effect there.
@@ -190,12 +189,12 @@ impl<'a> TopicConfigs<'a> {
         if self.defers() { limits::BATCH_BYTES_MAX } else { limits::LARGE_BATCH_BYTES_MAX }
     }
 
-    fn has_no_effect(&self, key: &Key) -> bool {
+    pub fn has_no_effect(&self, key: &Key) -> bool {
         key.support == Support::Ignored || (remote::is_dependent(key.name) && !remote::is_enabled(&self.overrides))
     }
 
     /// The names of the configs whose values are not in force, as a list.
-    pub(super) fn ignored(&self) -> Option<String> {
+    pub fn ignored(&self) -> Option<String> {
         let is_ignored = |key: &Key, value: &str| match key.name {
             MAX_MESSAGE_BYTES => value.parse().is_ok_and(|bytes: u32| bytes > self.batch_bytes_max()),
             MAX_COMPACTION_LAG_MS => self.defers() && value != key.default(self.node, &self.base),
@@ -205,28 +204,14 @@ impl<'a> TopicConfigs<'a> {
         Some(ignored.map(|key| key.name).collect::<Vec<_>>().join(",")).filter(|names| !names.is_empty())
     }
 
-    /// Every config of Kafka, and Busbar's own if it is set.
-    pub(in crate::kafka::admin) fn entries(&self) -> impl Iterator<Item = Entry> {
-        // Marked as a default, so that tools which copy or compare a topic's configs leave it out.
-        let ignored = self.ignored().map(|names| Entry {
-            source: Source::Default,
-            note: "the configs of this topic whose values are not in force",
-            ..Entry::read_only(IGNORED_CONFIGS, Kind::List, Some(names))
-        });
-        let keys = KEYS.iter().filter(|key| !key.name.starts_with("busbar.") || self.overrides.contains_key(key.name));
-        ignored.into_iter().chain(keys.map(|key| {
-            let (set, default) = (self.overrides.get(key.name), key.default(self.node, &self.base));
-            Entry {
-                name: key.name,
-                kind: key.kind,
-                source: if set.is_some() { Source::Topic } else { Source::Default },
-                value: Some(set.unwrap_or(&default).clone()),
-                inherited: Some((key.broker_name, default)).filter(|(name, _)| !name.is_empty()),
-                is_read_only: false,
-                is_ignored: self.has_no_effect(key),
-                note: key.note,
-            }
-        }))
+    /// The value in force if the topic does not set this config.
+    pub fn default_of(&self, key: &Key) -> String {
+        key.default(self.node, &self.base)
+    }
+
+    /// Whether retention applies.
+    pub(crate) fn deletes(&self) -> bool {
+        self.overrides.get(CLEANUP_POLICY).is_none_or(|policy| items(policy).any(|item| item == "delete"))
     }
 }
 

@@ -1,0 +1,140 @@
+//! `busbar apply` and `busbar export`: a cluster's settings as one file.
+
+use std::{
+    fs::File,
+    io::{self, Read},
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
+
+use anyhow::{Context, ensure};
+use busbar_broker::service::settings::{FILE_BYTES_MAX, schema};
+use busbar_client::Admin;
+use busbar_proto::ops::{ApplySettingsRequest, SettingsChange};
+use serde_json::json;
+
+use crate::{
+    output::{self, Format, OutputArgs, count, printable},
+    server::ServerArgs,
+};
+
+#[derive(clap::Args)]
+pub(crate) struct ApplyArgs {
+    /// The file, in YAML or JSON; - = stdin
+    #[arg(short, long, value_name = "FILE")]
+    file: PathBuf,
+    /// Run all checks and show the changes, but make none
+    #[arg(long)]
+    dry_run: bool,
+    /// Remove what the file's sections do not list; a topic also needs --allow-data-loss
+    #[arg(long)]
+    prune: bool,
+    /// Allow changes that can cost records, such as a shorter retention
+    #[arg(long)]
+    allow_data_loss: bool,
+    #[command(flatten)]
+    server: ServerArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(clap::Args)]
+pub(crate) struct ExportArgs {
+    /// Print the file's JSON Schema instead, for editors; it needs no cluster
+    #[arg(long)]
+    schema: bool,
+    #[command(flatten)]
+    server: ServerArgs,
+}
+
+pub(crate) async fn export(args: ExportArgs) -> anyhow::Result<ExitCode> {
+    if args.schema {
+        output::line(format_args!("{:#}", schema()))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let exported = args.server.connect().await?.admin().export_settings().await?;
+    output::line(exported.file.trim_end())?;
+    exported.notes.iter().for_each(|note| output::diagnose(format_args!("note: {note}")));
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) async fn apply(args: ApplyArgs) -> anyhow::Result<ExitCode> {
+    let name = if args.file == Path::new("-") { "stdin".to_owned() } else { args.file.display().to_string() };
+    let mut request = ApplySettingsRequest::default();
+    request.file = read(&args.file).with_context(|| format!("can't read {name}"))?.into();
+    request.dry_run = args.dry_run;
+    request.prune = args.prune;
+    request.allow_data_loss = args.allow_data_loss;
+    let admin = args.server.connect().await?.admin();
+    converge(&admin, &request, args.output.format).await.with_context(|| format!("can't apply {name}"))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// One byte more than a broker takes, so that it refuses a longer file.
+fn read(path: &Path) -> io::Result<Vec<u8>> {
+    let source: Box<dyn Read> = if path == "-" { Box::new(io::stdin()) } else { Box::new(File::open(path)?) };
+    let mut file = Vec::new();
+    source.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut file)?;
+    Ok(file)
+}
+
+/// Repeats the request until no change is left, and prints each change once.
+async fn converge(admin: &Admin, request: &ApplySettingsRequest, format: Format) -> anyhow::Result<()> {
+    let mut shown = 0_u64;
+    let mut left_before = usize::MAX;
+    let unlisted = loop {
+        let response = admin.apply_settings(request).await?;
+        let left = response.changes.iter().filter(|change| !change.done).count();
+        let is_last = left == 0 || request.dry_run || !response.failure.is_empty();
+        for change in response.changes.iter().filter(|change| change.done || is_last) {
+            print(&if format == Format::Json { change_json(change) } else { change_text(change) })?;
+            shown += 1;
+        }
+        ensure!(response.failure.is_empty(), "{}", response.failure);
+        if is_last {
+            break response.unlisted;
+        }
+        ensure!(left < left_before, "others keep changing the same settings");
+        left_before = left;
+    };
+    if format == Format::Json {
+        return Ok(print(&json!({"changes": shown, "dry_run": request.dry_run, "unlisted": unlisted}).to_string())?);
+    }
+    for subject in unlisted {
+        print(&format!("not in the file: {}", printable(&subject)))?;
+    }
+    let summary = if shown == 0 { "no changes".to_owned() } else { count(shown, "change") };
+    Ok(print(&format!("{summary}{}", if request.dry_run { " (dry run)" } else { "" }))?)
+}
+
+/// A closed pipe must not end the command halfway, or hide its failure.
+fn print(text: &str) -> io::Result<()> {
+    output::line(text).or_else(|error| if error.kind() == io::ErrorKind::BrokenPipe { Ok(()) } else { Err(error) })
+}
+
+fn change_text(change: &SettingsChange) -> String {
+    let SettingsChange { action, subject, loss, .. } = change;
+    let head = if change.done { format!("{action}d {subject}") } else { format!("would {action} {subject}") };
+    let mut lines = vec![head];
+    for difference in &change.differences {
+        for (sign, value) in [('-', &difference.before), ('+', &difference.after)] {
+            lines.extend(value.as_ref().map(|value| format!("{sign} {}: {value}", difference.key)));
+        }
+    }
+    lines.extend((!loss.is_empty()).then(|| format!("! data loss: {loss}")));
+    lines.extend(change.notes.iter().map(|note| format!("  note: {note}")));
+    lines.iter().map(|line| printable(line)).collect::<Vec<_>>().join("\n")
+}
+
+fn change_json(change: &SettingsChange) -> String {
+    let diff = change.differences.iter().map(|it| json!({"key": it.key, "before": it.before, "after": it.after}));
+    let view = json!({
+        "action": change.action,
+        "subject": change.subject,
+        "done": change.done,
+        "diff": diff.collect::<Vec<_>>(),
+        "loss": Some(&change.loss).filter(|loss| !loss.is_empty()),
+        "notes": change.notes,
+    });
+    view.to_string()
+}

@@ -1,0 +1,156 @@
+//! Files of settings, and the defaults for new topics.
+
+use busbar_broker::service::settings;
+use busbar_machine::catalog::{Catalog, FeatureLevel};
+use busbar_proto::ops::{ApplySettingsRequest, ApplySettingsResponse};
+
+use super::*;
+
+const DAY_MS: u64 = 86_400_000;
+const FILE: &str = "
+defaults: {retention: 7d, retention_bytes: 1GiB, max_batch_bytes: 64KiB}
+topics:
+  orders: &wide {partitions: 2, retention: forever, max_batch_bytes: 1MiB}
+  copy: {<<: *wide, partitions: 1, durability: replicated}
+  'null': {cleanup: compact, configs: {min.compaction.lag.ms: 5, segment.ms: 1000}}
+  plain: {}
+  plain.dlq: {}
+  failed-plain: {}
+queues:
+  billing: {lease: 2m, from: 90s, dead_letter: 'failed-{topic}', configs: {share.isolation.level: READ_COMMITTED}}
+rules:
+  '*': {deny: {publish: [copy]}}
+  shop: {allow: {publish: [orders, 'a*', orders], monitor: true}}
+kafka_acls:
+  - {effect: allow, principal: 'User:bank', operation: read, resource: topic, name: or, prefixed: true}
+policies:
+  - {name: mirror, topics: [orders], shadow: {topic: copy, percent: 0.5}}
+";
+
+async fn single_node() -> Node {
+    let node = start(&TestDisk::new(Arc::new(MemoryState::default())), ANY_PORTS, None).await;
+    assert!(node.broker().catalog().wait_until(TIMEOUT, |it| it.feature_level() == FeatureLevel::LATEST).await);
+    node
+}
+
+/// Repeats the request as the command does, and returns the first response or any failure.
+async fn apply(node: &Node, file: &str, flags: &str) -> Result<ApplySettingsResponse, String> {
+    let mut request = ApplySettingsRequest::default();
+    request.file = file.to_owned().into();
+    request.dry_run = flags.contains("dry");
+    request.prune = flags.contains("prune");
+    request.allow_data_loss = flags.contains("loss");
+    let mut first = None;
+    loop {
+        let response = settings::apply(node.broker(), &CONTEXT, request.clone()).await.map_err(|it| it.message)?;
+        if !response.failure.is_empty() {
+            return Err(response.failure);
+        }
+        if request.dry_run || response.changes.iter().all(|change| change.done) {
+            return Ok(first.unwrap_or(response));
+        }
+        first.get_or_insert(response);
+    }
+}
+
+async fn subjects(node: &Node, file: &str, flags: &str) -> Vec<String> {
+    apply(node, file, flags).await.unwrap().changes.into_iter().map(|change| change.subject).collect()
+}
+
+async fn export(node: &Node) -> String {
+    settings::export(node.broker(), &CONTEXT).await.unwrap().file
+}
+
+fn limits(node: &Node, topic: &str) -> (Option<u64>, Option<u64>, u32) {
+    let config = node.broker().catalog().read(|catalog: &Catalog| catalog.topics().by_name(topic).unwrap().config);
+    (config.retention_ms, config.retention_bytes, config.max_batch_bytes)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_applies_once_and_its_export_makes_the_same_cluster() {
+    let node = single_node().await;
+    let empty = export(&node).await;
+    let planned = subjects(&node, FILE, "dry").await;
+    assert_eq!(planned.len(), 14, "{planned:?}");
+    assert_eq!(export(&node).await, empty);
+    assert_eq!(subjects(&node, FILE, "").await, planned);
+    let exported = export(&node).await;
+    for file in [FILE, &exported] {
+        assert_eq!(apply(&node, file, "prune").await, Ok(ApplySettingsResponse::default()), "{file}");
+    }
+    let other = single_node().await;
+    assert_eq!(subjects(&other, &exported, "").await, planned);
+    assert_eq!(export(&other).await, exported);
+    apply(&other, &empty, "prune loss").await.unwrap();
+    assert_eq!(export(&other).await, empty);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_default_shortens_only_a_new_topic_that_leaves_it_unset() {
+    let node = single_node().await;
+    apply(&node, "topics: {old: {}}", "").await.unwrap();
+    apply(&node, FILE, "").await.unwrap();
+    node.broker().topics.create(&CONTEXT, "released".parse().unwrap(), 1, TopicConfig::default()).await.unwrap();
+    apply(&node, "{defaults: {retention: 1d}, topics: {old: {}, plain: {}, late: {}}}", "").await.unwrap();
+    for topic in ["old", "released", "plain.dlq", "failed-plain"] {
+        assert_eq!(limits(&node, topic), (None, None, 1 << 20), "{topic}");
+    }
+    assert_eq!(limits(&node, "plain"), (Some(7 * DAY_MS), Some(1 << 30), 64 << 10));
+    assert_eq!(limits(&node, "late"), (Some(DAY_MS), Some(1 << 30), 64 << 10));
+    assert_eq!(limits(&node, "copy"), (None, Some(1 << 30), 1 << 20));
+    assert_eq!(limits(&node, "null"), (None, None, 64 << 10));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_is_deleted_or_lost_without_its_flag() {
+    let node = single_node().await;
+    apply(&node, FILE, "").await.unwrap();
+    let before = export(&node).await;
+    let fewer = "topics: {plain: {}, copy: {}}";
+    for (file, flags) in [
+        ("topics: {a-new: {}, orders: {retention: 400d}}", ""),
+        ("topics: {plain: {configs: {retention.ms: 5}}}", ""),
+        ("topics: {plain: {retention_bytes: 1GB}}", ""),
+        ("topics: {plain: {cleanup: both}}", ""),
+        ("topics: {plain: {configs: {busbar.retention.by: record_time}}}", ""),
+        ("topics: {'null': {configs: {delete.retention.ms: 1}}}", ""),
+        (&FILE.replace("min.compaction.lag.ms: 5,", ""), "prune"),
+        ("queues: {billing: {dead_letter: off}}", ""),
+        (fewer, "prune"),
+    ] {
+        assert!(apply(&node, file, flags).await.unwrap_err().contains("--allow-data-loss"), "{file}");
+    }
+    assert_eq!(apply(&node, fewer, "loss").await.unwrap().unlisted, ["topic null", "topic orders"]);
+    assert_eq!(export(&node).await, before);
+    assert_eq!(subjects(&node, fewer, "prune loss").await, ["topic null", "topic orders"]);
+    assert_eq!(subjects(&node, "topics: {plain: {retention: 8d, partitions: 2}}", "").await.len(), 2);
+    assert_eq!(limits(&node, "plain").0, Some(8 * DAY_MS));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_with_a_mistake_changes_nothing() {
+    let node = single_node().await;
+    apply(&node, "topics: {t: {partitions: 2}}", "").await.unwrap();
+    let before = export(&node).await;
+    for (mistake, message) in [
+        ("topics: {t: {partitons: 3}}", "line 2: topics.t: unknown key `partitons`: did you mean `partitions`?"),
+        ("topics:", "found no value"),
+        ("topics: {t: {retention: 7}}", "not a time"),
+        ("topics: {t: {retention: 0}}", "ambiguous"),
+        ("topics: {t: {partitions: 1}}", "never shrinks"),
+        ("topics: {t: {replicas: 3}}", "`replicas: 1`"),
+        ("topics: {u: {replicas: 3}}", "topic u: "),
+        ("topics: {u: {cleanup: compact, retention: 1d}}", "cleanup: both"),
+        ("topics: {u: {local_retention: 1d}}", "remote: true"),
+        ("topics: {u: {retention: 1d, configs: {retention.ms: 5}}}", "remove one"),
+        ("defaults: {remote: true}", "remote.url"),
+        ("queues: {q: {window: 0}}", "queue q: "),
+        ("policies: [{name: p, topics: [t], shadow: {topic: u, percent: 1}}]", "policy 'p'"),
+        ("---\ntopics: {}", "second document"),
+    ] {
+        let file = format!("rules: {{shop: {{allow: {{monitor: true}}}}}}\n{mistake}");
+        let found = apply(&node, &file, "").await.unwrap_err();
+        assert!(found.contains(message), "{mistake}: {found}");
+    }
+    assert_eq!(export(&node).await, before);
+}

@@ -1,0 +1,124 @@
+//! The file of settings as a whole: its sections, its limits and its schema.
+
+use std::collections::BTreeMap;
+
+use busbar_proto::{NamePattern, Refusal, policy::Policy};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    defaults::DefaultsSpec,
+    internal, invalid,
+    queues::QueueSpec,
+    rules::{KafkaAclSpec, RulesSpec},
+    topics::TopicSpec,
+};
+use crate::service::{
+    policies::document,
+    yaml::{self, Problem, Tree, Value},
+};
+
+/// Bytes of a file, as UTF-8.
+const TEXT_BYTES_MAX: usize = 4 << 20;
+/// Bytes of a file in any encoding: UTF-16 with a byte order mark.
+pub const FILE_BYTES_MAX: usize = 2 * TEXT_BYTES_MAX + 2;
+
+/// Values by the names of Kafka's configs.
+pub(super) type Configs = BTreeMap<String, String>;
+
+/// Declares a mapping of the file whose keys may all be left out.
+macro_rules! mapping {
+    ($(#[$meta:meta])* $name:ident { $($(#[$key_meta:meta])* $key:ident: $kind:ty,)* }) => {
+        #[derive(Clone, Default, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
+        $(#[$meta])*
+        pub(super) struct $name {$(
+            $(#[$key_meta])*
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            pub(super) $key: Option<$kind>,
+        )*}
+    };
+}
+pub(super) use mapping;
+
+mapping! {
+    /// The settings of a cluster. A section that is left out is not touched.
+    SettingsFile {
+        /// What a new topic gets unless it says otherwise.
+        defaults: DefaultsSpec,
+        /// Topics, by name.
+        topics: BTreeMap<String, TopicSpec>,
+        /// The settings of queues, by group.
+        queues: BTreeMap<String, QueueSpec>,
+        /// Access rules, by principal or by a prefix followed by *.
+        rules: BTreeMap<NamePattern, RulesSpec>,
+        /// Access rules as Kafka defines them.
+        kafka_acls: Vec<KafkaAclSpec>,
+        /// Policies, as in their own files.
+        policies: Vec<Policy>,
+    }
+}
+
+/// Other settings, by the names of Kafka's configs.
+#[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("additionalProperties" = {"type": ["string", "number", "boolean"]}))]
+pub(super) struct OtherConfigs(pub(super) Configs);
+
+impl OtherConfigs {
+    pub(super) fn unless_empty(configs: Configs) -> Option<Self> {
+        (!configs.is_empty()).then_some(Self(configs))
+    }
+}
+
+/// The configs that a mapping's own keys and its `configs` amount to.
+pub(super) fn joined(own: &[(&str, Option<String>)], others: Option<&OtherConfigs>) -> Result<Configs, Refusal> {
+    let mut configs = others.cloned().unwrap_or_default().0;
+    for (name, value) in own {
+        if let Some(value) = value
+            && configs.insert((*name).to_owned(), value.clone()).is_some()
+        {
+            return Err(invalid(format!("{name} is in `configs`, and is also set by its own key: remove one")));
+        }
+    }
+    Ok(configs)
+}
+
+impl SettingsFile {
+    pub(super) fn read(file: &[u8]) -> Result<Self, Refusal> {
+        Self::parse(file).map_err(|problem| invalid(problem.to_string()))
+    }
+
+    fn parse(file: &[u8]) -> Result<Self, Problem> {
+        let trees = yaml::parse(file, TEXT_BYTES_MAX)?;
+        let root = match trees.as_slice() {
+            [only] => &only.root,
+            [] => return Err(Problem::new("the file has no settings: `busbar export` writes one that has")),
+            [_, second, ..] => {
+                return Err(Problem::new("a second document starts here: join the two").at(second.root.line));
+            }
+        };
+        if root.get("name").is_some() {
+            let message = "this looks like a policy: list it under `policies`, or use `busbar policy apply`";
+            return Err(Problem::new(message).at(root.line_of("name")));
+        }
+        let settings = Self::deserialize(root).map_err(|problem| problem.at(root.line))?;
+        if let Some(Value::List(policies)) = root.get("policies") {
+            let mut lines = BTreeMap::new();
+            for policy in policies {
+                let name = document::read_one(Tree { root: policy.clone(), text: String::new() })?.name;
+                if let Some(first) = lines.insert(name, policy.line) {
+                    return Err(Problem::new(format!("the policy in line {first} has the same name")).at(policy.line));
+                }
+            }
+        }
+        Ok(settings)
+    }
+}
+
+pub(super) fn to_yaml(value: &impl Serialize) -> Result<String, Refusal> {
+    serde_saphyr::to_string(value).map_err(internal)
+}
+
+/// The JSON Schema of the file.
+pub fn schema() -> serde_json::Value {
+    yaml::schema::<SettingsFile>("Busbar settings")
+}

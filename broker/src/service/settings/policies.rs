@@ -1,0 +1,69 @@
+//! The section `policies`.
+
+use std::collections::BTreeMap;
+
+use busbar_machine::catalog::{Catalog, Command, PolicyAction};
+use busbar_proto::{
+    Refusal,
+    ops::SettingsChange,
+    policy::{
+        Policy,
+        limits::{DOCUMENTS_PER_FILE_MAX, TEXT_BYTES_MAX},
+    },
+};
+
+use super::{
+    file::to_yaml,
+    internal,
+    plan::{Action, Plan, Step, describe, within},
+};
+use crate::service::policies::document;
+
+pub(super) fn export(catalog: &Catalog) -> Result<Vec<Policy>, Refusal> {
+    catalog.policies().in_force().map(|version| Policy::from_json(&version.document.json).map_err(internal)).collect()
+}
+
+pub(super) async fn plan(plan: &mut Plan<'_>, wanted: &[Policy]) -> Result<(), Refusal> {
+    let current: BTreeMap<String, Policy> =
+        export(&plan.catalog)?.into_iter().map(|it| (it.name.clone(), it)).collect();
+    // Deletions are first, because a renamed policy would overlap its old self.
+    for (name, policy) in &current {
+        if wanted.iter().all(|it| it.name != *name) && plan.prunes(&format!("policy {name}")) {
+            rehearse(plan, PolicyAction::Delete { name: name.clone() }).await?;
+            plan.push(Action::DeletePolicy(name.clone()), change(name, Some(policy), None));
+        }
+    }
+    // As many as fit change in one step, so that a topic can pass from one policy to another. An unchanged one is left
+    // out: applying it would start its expired fault again.
+    let mut batches: Vec<(String, Vec<SettingsChange>)> = Vec::new();
+    for policy in wanted.iter().filter(|policy| current.get(&policy.name) != Some(*policy)) {
+        let text = format!("---\n{}", to_yaml(policy)?);
+        let change = change(&policy.name, current.get(&policy.name), Some(policy));
+        match batches.last_mut() {
+            Some((file, changes))
+                if file.len() + text.len() <= TEXT_BYTES_MAX && changes.len() < DOCUMENTS_PER_FILE_MAX =>
+            {
+                file.push_str(&text);
+                changes.push(change);
+            }
+            _ => batches.push((text, vec![change])),
+        }
+    }
+    for (file, changes) in batches {
+        let documents = document::read(file.as_bytes()).map_err(within(&changes[0].subject))?;
+        rehearse(plan, PolicyAction::Apply(documents)).await?;
+        plan.steps.push(Step { action: Action::ApplyPolicies(file), changes });
+    }
+    Ok(())
+}
+
+fn change(name: &str, before: Option<&Policy>, after: Option<&Policy>) -> SettingsChange {
+    let mut change = describe(&format!("policy {name}"), before, after);
+    change.differences.retain(|difference| difference.key != "name");
+    change
+}
+
+async fn rehearse(plan: &mut Plan<'_>, action: PolicyAction) -> Result<(), Refusal> {
+    let command = plan.broker.policies.command(plan.context, action, None)?;
+    plan.rehearse(Command::Policies(command)).await
+}

@@ -1,0 +1,162 @@
+//! The section `queues`. It has only settings: no step touches a queue's offsets or leases.
+
+use std::collections::BTreeMap;
+
+use busbar_machine::catalog::Catalog;
+use busbar_proto::Refusal;
+
+use super::{
+    file::{Configs, OtherConfigs, joined, mapping},
+    invalid,
+    plan::{Action, Plan, describe, within},
+    units::{Time, parse_time, time_text},
+};
+use crate::{
+    queue::settings::{self as names, Key},
+    service::{queues::configure, validate},
+};
+
+/// The words for no dead-letter topic. Helm and other tools of YAML 1.1 turn the first into the second.
+const OFF: [&str; 2] = ["off", "false"];
+
+mapping! {
+    /// The settings of a queue.
+    QueueSpec {
+        /// Whether a record is leased only once the previous one with its key is done.
+        key_order: bool,
+        /// How long a worker may hold a record.
+        lease: Time,
+        /// The deliveries after which a record is given up; 0 is no limit.
+        max_deliveries: u32,
+        /// The delay before the first redelivery. It doubles with each one.
+        backoff: Time,
+        /// The longest delay before a redelivery.
+        backoff_max: Time,
+        /// The topic for records that are given up, where {topic} stands for their own; off drops them.
+        #[schemars(extend("type" = ["string", "boolean"]))]
+        dead_letter: String,
+        /// Where the queue starts in a partition without an offset: earliest, latest, or an age such as 15m.
+        from: String,
+        /// The most records of a partition that are read and not done.
+        window: u32,
+        configs: OtherConfigs,
+    }
+}
+
+impl QueueSpec {
+    fn of(mut texts: Configs) -> Self {
+        // A topic that is named like a word for none stays among the other configs.
+        let is_word = texts.get(names::DEAD_LETTER_TOPIC).is_some_and(|topic| is_off(topic));
+        let dead_letter = if is_word { None } else { texts.remove(names::DEAD_LETTER_TOPIC) };
+        Self {
+            key_order: texts.remove(names::KEY_ORDER).map(|text| text == "true"),
+            lease: texts.remove(names::LEASE).map(Time::from_config),
+            max_deliveries: texts.remove(names::DELIVERIES).and_then(|text| text.parse().ok()),
+            backoff: texts.remove(names::BACKOFF).map(Time::from_config),
+            backoff_max: texts.remove(names::BACKOFF_MAX).map(Time::from_config),
+            dead_letter: dead_letter.map(|topic| if topic.is_empty() { OFF[0].to_owned() } else { topic }),
+            from: texts.remove(names::START).map(|start| age_text(&start).unwrap_or(start)),
+            window: texts.remove(names::WINDOW).and_then(|text| text.parse().ok()),
+            configs: OtherConfigs::unless_empty(texts),
+        }
+    }
+
+    /// In the form in which they are stored.
+    fn to_texts(&self) -> Result<Configs, Refusal> {
+        let dead_letter = self.dead_letter.clone().map(|topic| if is_off(&topic) { String::new() } else { topic });
+        let own = [
+            (names::KEY_ORDER, self.key_order.map(|is_on| is_on.to_string())),
+            (names::LEASE, self.lease.map(Time::to_config)),
+            (names::DELIVERIES, self.max_deliveries.map(|count| count.to_string())),
+            (names::BACKOFF, self.backoff.map(Time::to_config)),
+            (names::BACKOFF_MAX, self.backoff_max.map(Time::to_config)),
+            (names::DEAD_LETTER_TOPIC, dead_letter),
+            (names::START, self.from.clone().map(|from| parse_time(&from).map_or(from, start_at_age))),
+            (names::WINDOW, self.window.map(|count| count.to_string())),
+        ];
+        let mut texts = joined(&own, self.configs.as_ref())?;
+        for (name, text) in &mut texts {
+            let unknown = || invalid(format!("a queue has no setting {}", validate::quoted(name)));
+            *text = Key::find(name).ok_or_else(unknown)?.check(text)?;
+        }
+        Ok(texts)
+    }
+}
+
+fn is_off(text: &str) -> bool {
+    OFF.iter().any(|word| word.eq_ignore_ascii_case(text))
+}
+
+fn start_at_age(ms: u64) -> String {
+    format!("by_duration:PT{}S", ms as f64 / 1000.0)
+}
+
+/// The age from which [`start_at_age`] makes exactly this text.
+fn age_text(start: &str) -> Option<String> {
+    let ms = parse_time(&start.strip_prefix("by_duration:PT")?.to_ascii_lowercase()).ok()?;
+    (start_at_age(ms) == start).then(|| time_text(ms))
+}
+
+/// A queue's settings, without what the brokers note beside them.
+fn stored(catalog: &Catalog, group: &str) -> Configs {
+    let mut texts = catalog.entity_configs().queues().get(group).cloned().unwrap_or_default();
+    texts.retain(|name, _| Key::find(name).is_some());
+    texts
+}
+
+pub(super) fn export(catalog: &Catalog) -> BTreeMap<String, QueueSpec> {
+    let all = catalog.entity_configs().queues().keys().map(|group| (group.clone(), stored(catalog, group)));
+    all.filter(|(_, texts)| !texts.is_empty()).map(|(group, texts)| (group, QueueSpec::of(texts))).collect()
+}
+
+pub(super) async fn plan(plan: &mut Plan<'_>, wanted: &BTreeMap<String, QueueSpec>) -> Result<(), Refusal> {
+    let mut wanted = wanted.clone();
+    for group in export(&plan.catalog).into_keys() {
+        if !wanted.contains_key(&group) && plan.prunes(&format!("queue {group}")) {
+            wanted.insert(group, QueueSpec::default());
+        }
+    }
+    for (group, spec) in &wanted {
+        let subject = format!("queue {group}");
+        plan_one(plan, &subject, group, spec).await.map_err(within(&subject))?;
+    }
+    Ok(())
+}
+
+async fn plan_one(plan: &mut Plan<'_>, subject: &str, name: &str, spec: &QueueSpec) -> Result<(), Refusal> {
+    let group = validate::group_name(name)?;
+    let before = stored(&plan.catalog, name);
+    let edits = plan.edits(subject, &before, &spec.to_texts()?);
+    if edits.is_empty() {
+        return Ok(());
+    }
+    plan.broker.queue_admin.set_settings(plan.context, &group, edits.clone(), true).await?;
+    plan.rehearse(configure(&group, edits.clone())).await?;
+    let after = stored(&plan.catalog, name);
+    let loss = loss(&before, &after);
+    let mut change = describe(subject, Some(&QueueSpec::of(before)), Some(&QueueSpec::of(after)));
+    change.loss = loss.to_owned();
+    plan.push(Action::SetQueue(group, edits), change);
+    Ok(())
+}
+
+/// How a change makes a queue drop records that it would have delivered or kept; empty if it does not.
+fn loss(before: &Configs, after: &Configs) -> &'static str {
+    fn value<'a>(texts: &'a Configs, name: &str) -> &'a str {
+        texts.get(name).map(String::as_str).or(Key::find(name).map(|key| key.default)).unwrap_or_default()
+    }
+    let keeps = |texts: &Configs| {
+        !value(texts, names::DEAD_LETTER_TOPIC).is_empty() && value(texts, names::DEAD_LETTER_COPY) == "true"
+    };
+    let keeps_expired = |texts: &Configs| keeps(texts) && value(texts, names::DEAD_LETTER_EXPIRED) == "true";
+    let deliveries = |texts: &Configs| {
+        value(texts, names::DELIVERIES).parse::<u32>().ok().filter(|count| *count > 0).unwrap_or(u32::MAX)
+    };
+    if !keeps(after) && (keeps(before) || deliveries(after) < deliveries(before)) {
+        "records that are given up are not copied to a dead-letter topic"
+    } else if keeps_expired(before) && !keeps_expired(after) {
+        "records that expire are dropped"
+    } else {
+        ""
+    }
+}

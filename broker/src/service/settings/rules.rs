@@ -1,0 +1,214 @@
+//! The sections `rules` and `kafka_acls`.
+//!
+//! Invariant: no step takes away the caller's right to administer the cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use busbar_machine::catalog::{
+    Access, AclCommand, AnyRule, Catalog, Command, Effect, KafkaAcl, Operation, PatternType, Permission,
+    RULES_PER_COMMAND_MAX, ResourceType, Right,
+};
+use busbar_proto::{NamePattern, Refusal};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    file::{SettingsFile, mapping},
+    invalid,
+    plan::{Action, Plan, Step, describe, within},
+};
+
+mapping! {
+    /// The rules of one principal.
+    RulesSpec {
+        /// What it may do.
+        allow: Permissions,
+        /// What it may not do, whatever other rules allow.
+        deny: Permissions,
+    }
+}
+
+mapping! {
+    /// Rights. A name that ends with * is a prefix.
+    Permissions {
+        /// Topics to publish to.
+        publish: Vec<NamePattern>,
+        /// Topics to read.
+        subscribe: Vec<NamePattern>,
+        /// Topics to create, change and delete.
+        manage: Vec<NamePattern>,
+        /// Consumer groups and queues.
+        group: Vec<NamePattern>,
+        /// Producer names and transactional ids.
+        producer: Vec<NamePattern>,
+        /// Seeing the cluster's state and metrics.
+        monitor: bool,
+        /// Everything.
+        admin: bool,
+    }
+}
+
+impl RulesSpec {
+    fn permissions(&self, effect: Effect) -> Vec<Permission> {
+        let Some(it) = (if effect == Effect::Allow { &self.allow } else { &self.deny }) else { return Vec::new() };
+        let mut permissions = Vec::new();
+        for (right, names) in [
+            (Right::Publish, &it.publish),
+            (Right::Subscribe, &it.subscribe),
+            (Right::Manage, &it.manage),
+            (Right::Group, &it.group),
+            (Right::Producer, &it.producer),
+        ] {
+            let names: BTreeSet<NamePattern> = names.iter().flatten().cloned().collect();
+            permissions.extend(names.into_iter().map(|name| Permission { right, name: Some(name) }));
+        }
+        for (right, is_given) in [(Right::Monitor, it.monitor), (Right::Admin, it.admin)] {
+            permissions.extend((is_given == Some(true)).then_some(Permission { right, name: None }));
+        }
+        permissions
+    }
+
+    fn insert(&mut self, effect: Effect, Permission { right, name }: Permission) {
+        let it = if effect == Effect::Allow { &mut self.allow } else { &mut self.deny }.get_or_insert_default();
+        let add = |names: &mut Option<Vec<NamePattern>>| {
+            let names = names.get_or_insert_default();
+            names.extend(name);
+            names.sort();
+        };
+        match right {
+            Right::Publish => add(&mut it.publish),
+            Right::Subscribe => add(&mut it.subscribe),
+            Right::Manage => add(&mut it.manage),
+            Right::Group => add(&mut it.group),
+            Right::Producer => add(&mut it.producer),
+            Right::Monitor => it.monitor = Some(true),
+            Right::Admin => it.admin = Some(true),
+        }
+    }
+}
+
+/// An ACL as Kafka defines it.
+#[derive(Clone, Serialize, Deserialize, JsonSchema)]
+pub(super) struct KafkaAclSpec {
+    #[schemars(with = "String", extend("enum" = ["allow", "deny"]))]
+    effect: Effect,
+    /// Such as User:shop.
+    principal: String,
+    /// Such as read, write, describe_configs or all.
+    #[schemars(with = "String")]
+    operation: Operation,
+    /// Such as topic, group, cluster or transactional_id.
+    #[schemars(with = "String")]
+    resource: ResourceType,
+    /// The resource's name, or * for all.
+    name: String,
+    /// Whether the name is a prefix.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    prefixed: bool,
+    /// The client's IP address; any if it is left out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    host: Option<String>,
+}
+
+impl From<KafkaAclSpec> for KafkaAcl {
+    fn from(KafkaAclSpec { effect, principal, operation, resource, name, prefixed, host }: KafkaAclSpec) -> Self {
+        let pattern = if prefixed { PatternType::Prefixed } else { PatternType::Literal };
+        Self { effect, principal, host: host.unwrap_or_else(|| "*".to_owned()), operation, resource, pattern, name }
+    }
+}
+
+impl From<KafkaAcl> for KafkaAclSpec {
+    fn from(KafkaAcl { effect, principal, host, operation, resource, pattern, name }: KafkaAcl) -> Self {
+        let host = Some(host).filter(|host| host != "*");
+        Self { effect, principal, operation, resource, name, prefixed: pattern == PatternType::Prefixed, host }
+    }
+}
+
+pub(super) fn export(catalog: &Catalog) -> BTreeMap<NamePattern, RulesSpec> {
+    let mut rules: BTreeMap<NamePattern, RulesSpec> = BTreeMap::new();
+    for rule in catalog.acls().all() {
+        if let AnyRule::Native(rule) = rule {
+            rules.entry(rule.principal).or_default().insert(rule.effect, rule.permission);
+        }
+    }
+    rules
+}
+
+pub(super) fn export_kafka(catalog: &Catalog) -> Vec<KafkaAclSpec> {
+    let acls = by_subject(catalog).into_values().filter_map(|rule| match rule {
+        AnyRule::Kafka(rule) => Some(rule.acl.into()),
+        AnyRule::Native(_) => None,
+    });
+    acls.collect()
+}
+
+fn native_subject(effect: Effect, principal: &NamePattern, permission: &Permission) -> String {
+    format!("rule {} '{principal}' {permission}", effect.as_str())
+}
+
+fn kafka_subject(acl: &KafkaAcl) -> String {
+    format!("Kafka ACL {acl}")
+}
+
+/// A subject says all about its rule but the id, so it identifies it in a file too.
+fn by_subject(catalog: &Catalog) -> BTreeMap<String, AnyRule> {
+    let subject = |rule: &AnyRule| match rule {
+        AnyRule::Native(rule) => native_subject(rule.effect, &rule.principal, &rule.permission),
+        AnyRule::Kafka(rule) => kafka_subject(&rule.acl),
+    };
+    catalog.acls().all().into_iter().map(|rule| (subject(&rule), rule)).collect()
+}
+
+/// Denials come first and go last, and additions precede removals. So no step allows what both the old and the new
+/// rules forbid, or forbids what both allow.
+pub(super) async fn plan(plan: &mut Plan<'_>, file: &SettingsFile) -> Result<(), Refusal> {
+    let current = by_subject(&plan.catalog);
+    let native = file.rules.clone().unwrap_or_default();
+    let mut listed = BTreeSet::new();
+    let mut is_new = |subject: String| listed.insert(subject.clone()) && !current.contains_key(&subject);
+    for effect in [Effect::Deny, Effect::Allow] {
+        for (principal, spec) in &native {
+            let mut missing = spec.permissions(effect);
+            missing.retain(|permission| is_new(native_subject(effect, principal, permission)));
+            for some in missing.chunks(RULES_PER_COMMAND_MAX) {
+                let command = AclCommand::Add { effect, principal: principal.clone(), permissions: some.to_vec() };
+                rehearse(plan, command).await.map_err(within(&format!("rules of {principal}")))?;
+                let changes = some.iter().map(|it| describe(&native_subject(effect, principal, it), None, Some(&())));
+                let action = Action::AddRules(effect, principal.clone(), some.to_vec());
+                plan.steps.push(Step { action, changes: changes.collect() });
+            }
+        }
+        for spec in file.kafka_acls.as_deref().unwrap_or_default() {
+            let acl = KafkaAcl::from(spec.clone());
+            let subject = kafka_subject(&acl);
+            if acl.effect == effect && is_new(subject.clone()) {
+                rehearse(plan, AclCommand::AddKafka { acls: vec![acl.clone()] }).await.map_err(within(&subject))?;
+                plan.push(Action::AddKafkaAcl(acl), describe(&subject, None, Some(&())));
+            }
+        }
+    }
+    for effect in [Effect::Allow, Effect::Deny] {
+        for (subject, rule) in &current {
+            let is_due = match rule {
+                AnyRule::Native(rule) => file.rules.is_some() && rule.effect == effect,
+                AnyRule::Kafka(rule) => file.kafka_acls.is_some() && rule.acl.effect == effect,
+            };
+            if is_due && !listed.contains(subject) && plan.prunes(subject) {
+                rehearse(plan, AclCommand::Remove { ids: vec![rule.id()] }).await.map_err(within(subject))?;
+                plan.push(Action::RemoveRule(rule.clone()), describe(subject, Some(&()), None));
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn rehearse(plan: &mut Plan<'_>, command: AclCommand) -> Result<(), Refusal> {
+    plan.rehearse(Command::Acl(command)).await?;
+    let authorizer = &plan.broker.authorizer;
+    let caller = plan.context.caller.principal();
+    let needs_rule = authorizer.is_enforcing() && !authorizer.is_configured_admin(caller);
+    if needs_rule && !plan.catalog.decide(plan.context.requester(), Access::Admin).is_allowed() {
+        return Err(invalid(format!("the file would lock out '{caller}', who applies it: allow it `admin: true`")));
+    }
+    Ok(())
+}

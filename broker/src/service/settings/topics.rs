@@ -1,0 +1,308 @@
+//! The section `topics`.
+//!
+//! Invariant: a key that a topic's entry leaves out keeps its value, which may have come from an earlier default.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use busbar_machine::catalog::{
+    Catalog, Cleanup, Command, DerivedTopic, Durability, Growth, NewTopic, Topic, TopicConfig, TopicKind,
+};
+use busbar_proto::{Reason, Refusal, TopicId, limits};
+
+use super::{
+    file::{Configs, OtherConfigs, joined, mapping},
+    invalid,
+    plan::{Action, Plan, describe, within},
+    units::{Size, SizeLimit, TimeLimit},
+};
+use crate::{
+    cluster::placement::avoided_nodes,
+    config::Config,
+    queue::settings::is_chosen_for_dead_letters,
+    service::{
+        Broker, RequestContext,
+        topic_configs::{TopicConfigs, defaults::TopicDefaults, keys},
+        validate,
+    },
+};
+
+mapping! {
+    /// A topic. What is left out has its default in a new topic, and stays as it is in an existing one.
+    TopicSpec {
+        /// The number of partitions. It can only grow.
+        partitions: u32,
+        /// Replicas of each partition. It can't be changed.
+        replicas: u32,
+        /// When a record is acknowledged. It can't be changed.
+        #[schemars(with = "Option<String>", extend("enum" = ["fsync", "replicated"]))]
+        durability: Durability,
+        /// Whether retention, compaction or both remove old records.
+        #[schemars(with = "Option<String>", extend("enum" = ["delete", "compact", "both"]))]
+        cleanup: Cleanup,
+        /// How long a record is kept.
+        retention: TimeLimit,
+        /// How much a partition keeps.
+        retention_bytes: SizeLimit,
+        /// The largest batch, and so the largest record.
+        max_batch_bytes: Size,
+        /// Whether the records are also stored in the nodes' bucket. It can't be turned off.
+        remote: bool,
+        /// How long the nodes keep a record that is in the bucket.
+        local_retention: TimeLimit,
+        /// How much the nodes keep of a partition that is in the bucket.
+        local_retention_bytes: SizeLimit,
+        configs: OtherConfigs,
+    }
+}
+
+impl TopicSpec {
+    /// All of a topic's settings.
+    fn of(node: &Config, catalog: &Catalog, topic: &Topic) -> Self {
+        let config = &topic.config;
+        let mut others = other_configs(&TopicConfigs::of(node, catalog.feature_level(), topic));
+        others.extend(config.keeps_last_record.map(|keeps| (keys::KEEP_LAST_RECORD.to_owned(), keeps.to_string())));
+        Self {
+            partitions: Some(topic.partition_count()),
+            replicas: Some(config.replicas),
+            durability: Some(config.durability),
+            cleanup: Some(config.cleanup),
+            retention: Some(TimeLimit(config.retention_ms)),
+            retention_bytes: Some(SizeLimit(config.retention_bytes)),
+            max_batch_bytes: Some(Size(Some(config.max_batch_bytes.into()))),
+            remote: Some(config.remote.is_enabled),
+            local_retention: Some(TimeLimit(config.remote.local_retention_ms)),
+            local_retention_bytes: Some(SizeLimit(config.remote.local_retention_bytes)),
+            configs: OtherConfigs::unless_empty(others),
+        }
+    }
+
+    /// Without the keys that go without saying under the cluster's defaults. The retention never does.
+    fn brief(node: &Config, catalog: &Catalog, topic: &Topic) -> Self {
+        let all = Self::of(node, catalog, topic);
+        let defaults = super::defaults::export(catalog);
+        let is_remote = topic.config.remote.is_enabled;
+        let has_own_size = topic.config.max_batch_bytes != limits::BATCH_BYTES_DEFAULT;
+        Self {
+            durability: all.durability.filter(|it| *it != Durability::Fsync),
+            cleanup: all.cleanup.filter(|it| *it != Cleanup::Delete),
+            retention_bytes: all.retention_bytes.filter(|it| it.0.is_some() || defaults.retention_bytes.is_some()),
+            max_batch_bytes: all.max_batch_bytes.filter(|_| has_own_size || defaults.max_batch_bytes.is_some()),
+            remote: all.remote.filter(|_| is_remote || defaults.remote.is_some()),
+            local_retention: all.local_retention.filter(|_| is_remote),
+            local_retention_bytes: all.local_retention_bytes.filter(|_| is_remote),
+            ..all
+        }
+    }
+
+    /// The configs that have a key of their own.
+    fn own_configs(&self) -> [(&'static str, Option<String>); 7] {
+        let policy = self.cleanup.map(|cleanup| match cleanup {
+            Cleanup::Delete => "delete",
+            Cleanup::Compact => "compact",
+            Cleanup::Both => "compact,delete",
+        });
+        // -2 is all that the topic retains.
+        let local = |limit: Option<u64>| limit.map_or_else(|| "-2".to_owned(), |limit| limit.to_string());
+        [
+            (keys::CLEANUP_POLICY, policy.map(str::to_owned)),
+            (keys::RETENTION_MS, self.retention.map(TimeLimit::to_config)),
+            (keys::RETENTION_BYTES, self.retention_bytes.map(SizeLimit::to_config)),
+            (keys::MAX_MESSAGE_BYTES, self.max_batch_bytes.map(Size::to_config)),
+            (keys::REMOTE_STORAGE, self.remote.map(|is_on| is_on.to_string())),
+            (keys::LOCAL_RETENTION_MS, self.local_retention.map(|limit| local(limit.0))),
+            (keys::LOCAL_RETENTION_BYTES, self.local_retention_bytes.map(|limit| local(limit.0))),
+        ]
+    }
+
+    pub(super) fn to_configs(&self) -> Result<Configs, Refusal> {
+        joined(&self.own_configs(), self.configs.as_ref())
+    }
+
+    /// The settings that `configs` amount to. Refuses the keys that they would store and ignore, as Kafka does.
+    fn settings(&self, configs: &TopicConfigs<'_>) -> Result<TopicConfig, Refusal> {
+        let settings = configs.checked_settings()?;
+        let is_limited = |time: Option<TimeLimit>, size: Option<SizeLimit>| {
+            time.is_some_and(|it| it.0.is_some()) || size.is_some_and(|it| it.0.is_some())
+        };
+        if is_limited(self.retention, self.retention_bytes) && !configs.deletes() {
+            return Err(invalid("a retention needs `cleanup: delete` or `cleanup: both`"));
+        }
+        if is_limited(self.local_retention, self.local_retention_bytes) && !settings.remote.is_enabled {
+            return Err(invalid("a local retention needs `remote: true`"));
+        }
+        Ok(settings)
+    }
+}
+
+/// The configs that are set, and have no key of their own.
+fn other_configs(configs: &TopicConfigs<'_>) -> Configs {
+    let own = TopicSpec::default().own_configs();
+    let mut others = configs.overrides().clone();
+    others.retain(|name, _| own.iter().all(|it| it.0 != name.as_str()));
+    others
+}
+
+fn ignored_note(configs: &TopicConfigs<'_>) -> Option<String> {
+    configs.ignored().map(|names| format!("Busbar ignores {names}"))
+}
+
+fn with_records(catalog: &Catalog) -> impl Iterator<Item = &Topic> {
+    catalog.topics().iter().filter(|topic| topic.kind == TopicKind::Records)
+}
+
+pub(super) fn export(node: &Config, catalog: &Catalog) -> BTreeMap<String, TopicSpec> {
+    with_records(catalog).map(|topic| (topic.name.to_string(), TopicSpec::brief(node, catalog, topic))).collect()
+}
+
+pub(super) async fn plan(plan: &mut Plan<'_>, wanted: &BTreeMap<String, TopicSpec>) -> Result<(), Refusal> {
+    for (name, spec) in wanted {
+        tokio::task::yield_now().await;
+        let subject = format!("topic {name}");
+        let existing = plan.catalog.topics().by_name(name).filter(|topic| topic.kind == TopicKind::Records).cloned();
+        let planned = match existing {
+            Some(topic) => plan_change(plan, &subject, &topic, spec).await,
+            None => plan_creation(plan, &subject, name, spec).await,
+        };
+        planned.map_err(within(&subject))?;
+    }
+    Ok(())
+}
+
+async fn plan_creation(plan: &mut Plan<'_>, subject: &str, name: &str, spec: &TopicSpec) -> Result<(), Refusal> {
+    let broker = plan.broker;
+    let name = validate::topic_name(name)?;
+    let defaults = TopicDefaults::of(&plan.catalog);
+    let replicas = spec.replicas.or(defaults.replicas()).unwrap_or_else(|| plan.catalog.nodes().default_replicas(&[]));
+    if replicas == 0 {
+        return Err(invalid("replicas is 0: write at least 1, or leave it out"));
+    }
+    let base = TopicConfig { replicas, durability: spec.durability.unwrap_or_default(), ..TopicConfig::default() };
+    let mut configs = TopicConfigs::new(broker.config(), plan.catalog.feature_level(), base);
+    spec.to_configs()?.iter().try_for_each(|(name, value)| configs.set(name, value))?;
+    defaults.fill(name.as_str(), &mut configs, &[])?;
+    let wanted = NewTopic {
+        partitions: spec.partitions.unwrap_or(1),
+        config: spec.settings(&configs)?,
+        properties: other_configs(&configs),
+        ..NewTopic::default()
+    };
+    broker.topics.check_creation(plan.context, &name, &wanted).await?;
+    let raft_groups = broker.topics.choose_groups(&wanted).await.raft_groups;
+    let command = Command::CreateTopic {
+        name: name.to_string(),
+        id: TopicId::from_bytes(rand::random()),
+        partitions: wanted.partitions,
+        config: wanted.config,
+        unreachable: avoided_nodes(broker.node(), replicas),
+        // Topics share more Raft groups as the nodes fill, which a rehearsal can't foresee.
+        node_replicas_max: None,
+        properties: wanted.properties.clone(),
+        assignments: Vec::new(),
+        raft_groups,
+    };
+    plan.rehearse(command).await?;
+    let created = plan.catalog.topics().by_name(name.as_str());
+    let created = created.map(|topic| TopicSpec::brief(broker.config(), &plan.catalog, topic));
+    let mut change = describe(subject, None, created.as_ref());
+    change.notes.extend(ignored_note(&configs));
+    plan.push(Action::CreateTopic(name, Box::new(wanted)), change);
+    Ok(())
+}
+
+async fn plan_change(plan: &mut Plan<'_>, subject: &str, topic: &Topic, spec: &TopicSpec) -> Result<(), Refusal> {
+    check_fixed(topic, spec)?;
+    let node = plan.broker.config();
+    let level = plan.catalog.feature_level();
+    let mut configs = TopicConfigs::of(node, level, topic);
+    for (name, edit) in plan.edits(subject, &other_configs(&configs), &spec.to_configs()?) {
+        match edit {
+            Some(value) => configs.set(&name, &value)?,
+            None => configs.reset(&name)?,
+        }
+    }
+    let changed = Topic { config: spec.settings(&configs)?, properties: configs.overrides().clone(), ..topic.clone() };
+    let before = TopicSpec::of(node, &plan.catalog, topic);
+    let mut change = describe(subject, Some(&before), Some(&TopicSpec::of(node, &plan.catalog, &changed)));
+    if !change.differences.is_empty() {
+        plan.catalog.topics().check_reconfiguration(topic, &changed.config, &changed.properties, level)?;
+        change.loss = loss(node, &topic.config, &changed.config);
+        change.notes.extend(ignored_note(&configs));
+        plan.push(Action::ConfigureTopic(Box::new(changed)), change);
+    }
+    if let Some(partitions) = spec.partitions.filter(|count| *count > topic.partition_count()) {
+        plan.broker.topics.check_growth(topic, Growth { partitions, ..Growth::default() }).await?;
+        let grown = TopicSpec { partitions: Some(partitions), ..before.clone() };
+        let mut change = describe(subject, Some(&before), Some(&grown));
+        change.notes.push("a key's new records may go to another partition than its earlier ones".to_owned());
+        plan.push(Action::GrowTopic(topic.name.to_string(), partitions), change);
+    }
+    Ok(())
+}
+
+/// Refuses what only a new topic could have.
+fn check_fixed(topic: &Topic, spec: &TopicSpec) -> Result<(), Refusal> {
+    let fault = if spec.partitions.is_some_and(|count| count < topic.partition_count()) {
+        format!("it has {} partitions, and a topic never shrinks", topic.partition_count())
+    } else if spec.replicas.is_some_and(|count| count != topic.config.replicas) {
+        let replicas = topic.config.replicas;
+        format!("it has `replicas: {replicas}`, and only `busbar cluster move` changes a partition's replicas")
+    } else if spec.durability.is_some_and(|durability| durability != topic.config.durability) {
+        "it keeps the durability that it was created with".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(invalid(format!("{fault}: correct the key, or leave it out")))
+}
+
+/// How a change of settings can remove records that would have stayed; empty if it can't.
+fn loss(node: &Config, before: &TopicConfig, after: &TopicConfig) -> String {
+    let is_lower = |limit: fn(&TopicConfig) -> Option<u64>| {
+        limit(after).is_some_and(|after| limit(before).is_none_or(|before| after < before))
+    };
+    let tombstone_ms = |it: &TopicConfig| it.delete_retention_ms.unwrap_or(node.compaction.delete_retention_ms.get());
+    let age_basis = |it: &TopicConfig| it.times.retains_by_record_time;
+    let compacts_sooner = tombstone_ms(after) < tombstone_ms(before)
+        || after.times.min_compaction_lag_ms < before.times.min_compaction_lag_ms
+        || (before.keeps_last_record == Some(true) && after.keeps_last_record != Some(true));
+    let causes = [
+        (is_lower(|it| it.retention_ms), "older records are deleted"),
+        (is_lower(|it| it.retention_bytes), "records beyond the size are deleted"),
+        (after.retention_ms.is_some() && age_basis(before) != age_basis(after), "records age by another time"),
+        (after.cleanup.compacts() && !before.cleanup.compacts(), "only the newest record of each key stays"),
+        (after.cleanup.compacts() && before.cleanup.compacts() && compacts_sooner, "compaction removes records sooner"),
+    ];
+    causes.iter().filter(|cause| cause.0).map(|cause| cause.1).collect::<Vec<_>>().join("; ")
+}
+
+/// Stores planned settings, unless the topic has changed since: they were judged against the old ones.
+pub(super) async fn configure(broker: &Broker, context: &RequestContext, wanted: &Topic) -> Result<(), Refusal> {
+    let change = |topic: &Topic| match topic.id == wanted.id && topic.changes.count() == wanted.changes.count() {
+        true => Ok((wanted.config, wanted.properties.clone())),
+        false => Err(Refusal::new(Reason::FailedPrecondition, "someone else has changed it meanwhile")),
+    };
+    broker.topics.reconfigure(context, wanted.name.as_str(), false, change).await.map(drop)
+}
+
+pub(super) async fn plan_deletions(plan: &mut Plan<'_>, wanted: &BTreeMap<String, TopicSpec>) -> Result<(), Refusal> {
+    let names: BTreeSet<String> = with_records(&plan.catalog).map(|topic| topic.name.to_string()).collect();
+    for name in names {
+        let subject = format!("topic {name}");
+        if is_wanted(&plan.catalog, wanted, &name) || !plan.prunes(&subject) {
+            continue;
+        }
+        let Some(topic) = plan.catalog.topics().by_name(&name).cloned() else { continue };
+        let mut change = describe(&subject, Some(&TopicSpec::brief(plan.broker.config(), &plan.catalog, &topic)), None);
+        change.loss = "all its records are deleted".to_owned();
+        plan.rehearse(Command::DeleteTopic { name, id: Some(topic.id) }).await?;
+        plan.push(Action::DeleteTopic(Box::new(topic)), change);
+    }
+    Ok(())
+}
+
+/// Dead letters, replay journals and replies appear by themselves, and stay with the topic or queue that they serve.
+fn is_wanted(catalog: &Catalog, wanted: &BTreeMap<String, TopicSpec>, name: &str) -> bool {
+    let origin = DerivedTopic::of(name).map(DerivedTopic::origin).or_else(|| name.strip_suffix(".replies"));
+    wanted.contains_key(name)
+        || is_chosen_for_dead_letters(catalog.entity_configs(), name)
+        || origin.is_some_and(|origin| is_wanted(catalog, wanted, origin))
+}

@@ -1,0 +1,89 @@
+//! Times, sizes and limits as the file writes them, and as the numbers of configs.
+
+use std::borrow::Cow;
+
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
+
+use crate::{config::ByteSize, service::yaml::quoted};
+
+/// Milliseconds.
+pub(super) fn parse_time(text: &str) -> Result<u64, String> {
+    // The parser reads a capital M as months, and most who write it mean minutes.
+    let time = busbar_proto::duration::parse(text.trim()).ok().filter(|_| !text.contains('M'));
+    let ms = time.and_then(|time| u64::try_from(time.as_nanos().div_ceil(1_000_000)).ok());
+    ms.ok_or_else(|| format!("{} is not a time: write a number with ms, s, m, h or d, such as 7d", quoted(text)))
+}
+
+/// In the largest unit that is exact.
+pub(super) fn time_text(ms: u64) -> String {
+    let units = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)];
+    let (name, unit) = units.into_iter().find(|(_, unit)| ms > 0 && ms.is_multiple_of(*unit)).unwrap_or(("ms", 1));
+    format!("{}{name}", ms / unit)
+}
+
+fn size_text(bytes: u64) -> String {
+    ByteSize::new(bytes).to_string()
+}
+
+/// Declares a quantity. `$endless` is its word for no limit, if it may have none; the number is then `None`.
+macro_rules! quantity {
+    ($name:ident, $parse:path, $text:path, $endless:expr, $description:literal) => {
+        #[doc = $description]
+        #[derive(Clone, Copy)]
+        pub(super) struct $name(pub(super) Option<u64>);
+
+        impl $name {
+            const ENDLESS: Option<&str> = $endless;
+
+            /// To a config, a negative number is no limit.
+            pub(super) fn from_config(value: String) -> Self {
+                Self(value.parse().ok())
+            }
+
+            pub(super) fn to_config(self) -> String {
+                self.0.map_or_else(|| "-1".to_owned(), |number| number.min(i64::MAX as u64).to_string())
+            }
+        }
+
+        impl Serialize for $name {
+            fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+                to.serialize_str(&self.0.map_or_else(|| Self::ENDLESS.unwrap_or_default().to_owned(), $text))
+            }
+        }
+
+        impl<'de> Deserialize<'de> for $name {
+            fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+                read(&String::deserialize(from)?, $parse, Self::ENDLESS).map(Self).map_err(D::Error::custom)
+            }
+        }
+
+        impl JsonSchema for $name {
+            fn schema_name() -> Cow<'static, str> {
+                stringify!($name).into()
+            }
+
+            fn json_schema(_: &mut SchemaGenerator) -> Schema {
+                json_schema!({"description": $description, "type": ["string", "integer"]})
+            }
+        }
+    };
+}
+
+quantity!(Time, parse_time, time_text, None, "A time with a unit, such as 30s.");
+quantity!(Size, busbar_proto::size::parse, size_text, None, "A size, such as 4MiB.");
+quantity!(TimeLimit, parse_time, time_text, Some("forever"), "A time with a unit, such as 7d, or forever.");
+quantity!(SizeLimit, busbar_proto::size::parse, size_text, Some("unlimited"), "A size, such as 10GiB, or unlimited.");
+
+fn read(text: &str, parse: fn(&str) -> Result<u64, String>, endless: Option<&str>) -> Result<Option<u64>, String> {
+    let Some(word) = endless else { return parse(text).map(Some) };
+    if matches!(&*text.trim().to_ascii_lowercase(), "forever" | "unlimited" | "-1") {
+        return Ok(None);
+    }
+    match parse(text) {
+        // To Busbar's flags it is no limit, and to Kafka it keeps nothing.
+        Ok(0) => Err(format!("a limit of 0 is ambiguous: write `{word}`, or more than 0")),
+        Ok(number) => Ok(Some(number)),
+        Err(problem) => Err(format!("{problem}, or `{word}`")),
+    }
+}

@@ -1,0 +1,131 @@
+//! The cluster's defaults for new topics. They are stored as configs of all brokers. Pure.
+//!
+//! Invariant: a default is copied into a topic at its creation, so a later change touches no existing topic.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use busbar_machine::catalog::{Catalog, DerivedTopic, Entity, EntityConfigs, FeatureLevel, MAX_BATCH_BYTES_MIN};
+use busbar_proto::{Reason, Refusal, limits};
+
+use super::{
+    TopicConfigs,
+    keys::{
+        Kind, LOCAL_RETENTION_BYTES, LOCAL_RETENTION_MS, MAX_MESSAGE_BYTES, REMOTE_STORAGE, RETENTION_BYTES,
+        RETENTION_MS,
+    },
+    remote,
+};
+use crate::{config::Config, queue::settings::is_chosen_for_dead_letters, service::validate::quoted};
+
+/// Stands for the number of replicas, which is no config of a topic.
+pub const REPLICAS: &str = "replicas";
+/// Where the defaults are stored.
+pub const ALL_BROKERS: Entity = Entity::Broker(String::new());
+/// A node of a lower level would create topics without them.
+pub(crate) const LEVEL: FeatureLevel = FeatureLevel::V11;
+
+/// One default.
+pub struct DefaultKey {
+    /// The broker config that sets it.
+    pub name: &'static str,
+    /// The topic config that it supplies.
+    pub config: &'static str,
+    pub kind: Kind,
+}
+
+/// Local retention is last, because it depends on the others.
+pub const DEFAULT_KEYS: &[DefaultKey] = &[
+    DefaultKey { name: "default.replication.factor", config: REPLICAS, kind: Kind::Int(1) },
+    DefaultKey { name: "log.retention.ms", config: RETENTION_MS, kind: Kind::Long(-1) },
+    DefaultKey { name: "log.retention.bytes", config: RETENTION_BYTES, kind: Kind::Long(-1) },
+    DefaultKey { name: "message.max.bytes", config: MAX_MESSAGE_BYTES, kind: Kind::Int(MAX_BATCH_BYTES_MIN as i32) },
+    DefaultKey { name: "busbar.remote.storage.enable", config: REMOTE_STORAGE, kind: Kind::Boolean },
+    DefaultKey { name: "log.local.retention.ms", config: LOCAL_RETENTION_MS, kind: Kind::Long(-2) },
+    DefaultKey { name: "log.local.retention.bytes", config: LOCAL_RETENTION_BYTES, kind: Kind::Long(-2) },
+];
+
+impl DefaultKey {
+    pub fn find(name: &str) -> Option<&'static Self> {
+        DEFAULT_KEYS.iter().find(|key| key.name == name)
+    }
+
+    /// The stored form of a value: 0 or 1 for a flag, and two's complement for a negative number.
+    ///
+    /// # Errors
+    /// No topic could be created with it.
+    pub fn encode(&self, node: &Config, text: &str) -> Result<u64, Refusal> {
+        let invalid = |wanted: String| {
+            Refusal::new(Reason::InvalidArgument, format!("{} is {}: it must be {wanted}", self.name, quoted(text)))
+        };
+        let value = self.kind.normalize(text).map_err(invalid)?;
+        let number: i64 = value.parse().unwrap_or(i64::from(value == "true"));
+        let max: i64 = match self.config {
+            REPLICAS => limits::REPLICAS_MAX.into(),
+            MAX_MESSAGE_BYTES => limits::LARGE_BATCH_BYTES_MAX.into(),
+            _ => i64::MAX,
+        };
+        match (self.config, number) {
+            (REMOTE_STORAGE, 1) => remote::check_available(node, LEVEL).map(|()| 1),
+            // To Busbar's flags 0 is forever, and to Kafka no time at all.
+            (RETENTION_MS | RETENTION_BYTES, 0) => Err(invalid("above 0, or -1 for no limit".to_owned())),
+            _ if number > max => Err(invalid(format!("at most {max}"))),
+            _ => Ok(number as u64),
+        }
+    }
+}
+
+/// The defaults as one version of the catalog has them.
+pub struct TopicDefaults(Arc<EntityConfigs>);
+
+impl TopicDefaults {
+    pub fn of(catalog: &Catalog) -> Self {
+        Self(catalog.entity_configs().clone())
+    }
+
+    /// A default, if it is set.
+    pub fn get(&self, key: &DefaultKey) -> Option<String> {
+        let stored = self.0.get(&ALL_BROKERS, key.name)?;
+        Some(if matches!(key.kind, Kind::Boolean) { (stored != 0).to_string() } else { (stored as i64).to_string() })
+    }
+
+    /// Those that are set, by the name of the topic's config.
+    pub(crate) fn by_config(&self) -> BTreeMap<String, String> {
+        DEFAULT_KEYS.iter().filter_map(|key| Some((key.config.to_owned(), self.get(key)?))).collect()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.by_config().is_empty()
+    }
+
+    pub fn replicas(&self) -> Option<u32> {
+        self.by_config().get(REPLICAS)?.parse().ok()
+    }
+
+    /// Adds to the configs of a new topic the defaults that suit it, for what it neither has nor is `stated`.
+    pub fn fill(&self, topic: &str, configs: &mut TopicConfigs<'_>, stated: &[String]) -> Result<(), Refusal> {
+        // A dead letter is often the last copy of its record, and must fit whatever its size.
+        let keeps_all = || {
+            matches!(DerivedTopic::of(topic), Some(DerivedTopic::DeadLetters { .. } | DerivedTopic::Journal { .. }))
+                || is_chosen_for_dead_letters(&self.0, topic)
+        };
+        for key in DEFAULT_KEYS {
+            let is_unset = !configs.overrides().contains_key(key.config) && !stated.iter().any(|it| it == key.config);
+            let Some(value) = self.get(key).filter(|value| is_unset && !value.starts_with('-')) else { continue };
+            let number: u64 = value.parse().unwrap_or_default();
+            let settings = configs.settings()?;
+            let is_tiered = settings.remote.is_enabled && !settings.cleanup.compacts();
+            let suits = match key.config {
+                RETENTION_MS | RETENTION_BYTES => configs.deletes() && !keeps_all(),
+                MAX_MESSAGE_BYTES => number > u64::from(settings.max_batch_bytes) || !keeps_all(),
+                REMOTE_STORAGE => value == "true",
+                LOCAL_RETENTION_MS => is_tiered && settings.retention_ms.is_none_or(|total| number <= total),
+                LOCAL_RETENTION_BYTES => is_tiered && settings.retention_bytes.is_none_or(|total| number <= total),
+                _ => false,
+            };
+            if suits {
+                configs.set(key.config, &value)?;
+            }
+        }
+        Ok(())
+    }
+}

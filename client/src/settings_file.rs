@@ -1,0 +1,45 @@
+//! A cluster's settings as one file.
+
+use std::time::Duration;
+
+use busbar_proto::ops;
+use futures::TryFutureExt as _;
+
+use crate::{
+    Admin,
+    cluster::{Call, Repeat, rpc::Rpc},
+    error::ClientError,
+    placement::explain_old_broker,
+};
+
+/// A broker checks the whole file and starts changes for 10 s. The last one may upload a topic before it deletes it.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+impl Admin {
+    /// Makes topics, rules, queues' settings and policies match a file, as `busbar apply` does. Check the response's
+    /// `failure`. Without one, repeat the call while a change is not `done`.
+    ///
+    /// # Errors
+    /// The file is invalid, or asks for something impossible. Nothing is changed then.
+    pub async fn apply_settings(
+        &self,
+        request: &ops::ApplySettingsRequest,
+    ) -> Result<ops::ApplySettingsResponse, ClientError> {
+        self.call_settings("apply settings", request).await
+    }
+
+    /// The file with which [`Self::apply_settings`] would change nothing.
+    ///
+    /// # Errors
+    /// The caller does not administer the cluster.
+    pub async fn export_settings(&self) -> Result<ops::ExportSettingsResponse, ClientError> {
+        self.call_settings("export settings", &ops::ExportSettingsRequest::default()).await
+    }
+
+    async fn call_settings<R: Rpc>(&self, what: &'static str, request: &R) -> Result<R::Response, ClientError> {
+        // These take a while, and should not run on several nodes at once.
+        let call = Call { what, repeat: Repeat::Unsent, timeout: TIMEOUT };
+        let send = |channel| request.send(channel).map_err(|status| explain_old_broker(call, status));
+        self.cluster.call(call, send).await
+    }
+}

@@ -1,0 +1,97 @@
+//! `busbar apply` and `export`, and the defaults for new topics in each protocol.
+
+use std::fs;
+
+use anyhow::{Context, ensure};
+use busbar_client::{Permission, TopicOptions};
+use busbar_kafka::messages::{
+    CreateTopicsRequest, IncrementalAlterConfigsRequest,
+    create_topics::CreatableTopic,
+    incremental_alter_configs::{AlterConfigsResource, AlterableConfig},
+    metadata::{MetadataRequest, MetadataRequestTopic},
+};
+use busbar_tests::{
+    cli::{self, Busbar},
+    kafka::KafkaClient,
+    process::ProcessCluster,
+    secure::create_user,
+};
+
+use crate::manual;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_manual_and_the_schema_are_current() -> anyhow::Result<()> {
+    let schema = cli::run(&["export", "--schema"]).await?.success()?.stdout;
+    let committed = fs::read_to_string("../docs/settings.schema.json")?;
+    ensure!(schema == committed, "run `busbar export --schema > docs/settings.schema.json`");
+    let cluster = ProcessCluster::start(3).await?;
+    let dir = tempfile::tempdir()?;
+    manual::run_examples(&fs::read_to_string("../docs/operating/SETTINGS.md")?, dir.path(), cluster.servers()).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_brokers_configs_reach_the_requests_that_leave_them_unset() -> anyhow::Result<()> {
+    let bucket = tempfile::tempdir()?;
+    let url = format!("file://{}", bucket.path().display());
+    let cluster = ProcessCluster::start_kafka(1, &[("kafka.auto_create_topics", "true"), ("remote.url", &url)]).await?;
+    let mut kafka = KafkaClient::connect(cluster.node(1)?.kafka_address()?).await?;
+    let configs = [
+        ("log.retention.ms", "60000"),
+        ("default.replication.factor", "1"),
+        ("busbar.remote.storage.enable", "true"),
+        ("log.local.retention.ms", "5000"),
+    ];
+    let configs = configs.map(|(name, value)| AlterableConfig {
+        name: name.into(),
+        config_operation: 0,
+        value: Some(value.into()),
+    });
+    let resources = vec![AlterConfigsResource { resource_type: 4, resource_name: "1".into(), configs: configs.into() }];
+    let altered = kafka.call(1, IncrementalAlterConfigsRequest { resources, validate_only: false }).await?;
+    ensure!(altered.responses[0].error_code.is_ok(), "{altered:?}");
+
+    let topics = Some(vec![MetadataRequestTopic { name: Some("automatic".into()), ..Default::default() }]);
+    kafka.call(12, MetadataRequest { topics, allow_auto_topic_creation: true, ..Default::default() }).await?;
+    let topic =
+        CreatableTopic { name: "kafka".into(), num_partitions: -1, replication_factor: -1, ..Default::default() };
+    kafka.call(7, CreateTopicsRequest { topics: vec![topic], ..Default::default() }).await?;
+    let busbar = Busbar::new(cluster.servers());
+    busbar.text(&["topic", "create", "command"]).await?;
+    busbar.text(&["topic", "create", "command.dlq"]).await?;
+    busbar.text(&["topic", "create", "forever", "--retention=0", "--local-retention=0"]).await?;
+    busbar.text(&["topic", "create", "short", "--retention=1s"]).await?;
+    let admin = cluster.client().await?.admin();
+    admin.create_topic("released", TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
+
+    for (name, wanted) in [
+        ("automatic", (60_000, true, Some(5_000))),
+        ("kafka", (60_000, true, Some(5_000))),
+        ("command", (60_000, true, Some(5_000))),
+        ("command.dlq", (0, true, Some(5_000))),
+        ("forever", (0, true, None)),
+        ("short", (1_000, true, None)),
+        ("released", (0, false, None)),
+    ] {
+        let topic = admin.describe_topic(name).await?;
+        let remote = admin.topic_configs().remote_settings(&topic.id).await?;
+        let retention_ms = topic.config.context("no settings")?.retention_ms;
+        assert_eq!((retention_ms, remote.enabled, remote.local_retention_ms), wanted, "{name}");
+    }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_does_not_lock_out_its_caller() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_secure(1, &[]).await?;
+    let token = create_user(&cluster.client().await?, "deploy", &[Permission::Admin]).await?;
+    let busbar = Busbar::new(cluster.servers()).with(cluster.certificates()?.token(&token));
+    let before = busbar.text(&["export"]).await?;
+    ensure!(before.contains("deploy") && !before.contains(&token), "{before}");
+    for file in ["rules: {}", "rules: {'*': {deny: {admin: true}}, deploy: {allow: {admin: true}}}"] {
+        let refused = busbar.run_with_input(&["apply", "-f", "-", "--prune"], file.as_bytes()).await?;
+        ensure!(refused.code == Some(1) && refused.stderr.contains("lock out 'deploy'"), "{refused:?}");
+    }
+    assert_eq!(busbar.text(&["export"]).await?, before);
+    cluster.finish().await
+}
