@@ -33,7 +33,7 @@ test("a user sees and does only what the rules allow, until the token is revoked
   await click(page, "Publish record");
   await shows(page.getByRole("dialog").getByRole("alert"), "reader");
   assert.deepEqual(await cluster.read("mine"), []);
-  for (const path of ["cluster", "policies"]) {
+  for (const path of ["cluster", "policies", "access"]) {
     await open(path);
     await page.getByRole("heading", { name: path, level: 1 }).waitFor();
     await shows(page, "You may not see this");

@@ -43,6 +43,11 @@ async fn a_topic_gets_remote_storage() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+async fn operators_find_transactions_settings_and_rules() -> anyhow::Result<()> {
+    run("operations.test.js", LIMIT).await
+}
+
+#[tokio::test]
 async fn killed_nodes_show() -> anyhow::Result<()> {
     run("failures.test.js", LIMIT).await
 }

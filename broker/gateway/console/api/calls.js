@@ -123,3 +123,26 @@ export const rollBackPolicy = (name, json) => request("POST", ["policies", name,
 /** @type {(name: string, version: number) => Promise<unknown>} */
 export const deletePolicy = (name, version) =>
   request("DELETE", ["policies", name], { query: { expected_version: version } });
+
+/** @type {(name: string, signal: AbortSignal) => Promise<Api.QueueSettings>} */
+export const queueSettings = async (name, signal) =>
+  (await request("GET", ["groups", name, "settings"], { signal })).settings;
+
+/** @type {(name: string, json: { set?: Record<string, string>, reset?: string[] }) => Promise<unknown>} */
+export const changeQueueSettings = (name, json) => request("PATCH", ["groups", name, "settings"], { json });
+
+/** Those in progress. @type {(signal: AbortSignal) => Promise<Api.TransactionSummary[]>} */
+export const transactions = async (signal) => (await list("transactions", ["transactions"], { signal })).transactions;
+
+/** @type {(id: string, signal: AbortSignal) => Promise<Api.Transaction>} */
+export const transaction = (id, signal) => request("GET", ["transactions", id], { signal });
+
+/** @type {(id: string) => Promise<{ aborted: boolean }>} */
+export const abortTransaction = (id) => request("POST", ["transactions", id, "abort"]);
+
+/** @type {(signal: AbortSignal) => Promise<Api.User[]>} */
+export const users = async (signal) => (await list("users", ["users"], { signal })).users;
+
+/** All, or those that apply to a principal. @type {(principal: string | null, signal: AbortSignal) => Promise<Api.Rule[]>} */
+export const rules = async (principal, signal) =>
+  (await list("rules", ["acls"], { query: { principal }, signal })).rules;

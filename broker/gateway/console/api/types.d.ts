@@ -27,6 +27,10 @@ export interface FlowTopic {
   failures_per_second: number;
   read_records_per_second: number;
   read_bytes_per_second: number;
+  // Behind a load balancer, an older node may respond during an upgrade.
+  size?: { partitions: number; local_bytes: Int; replica_bytes: Int; remote_bytes: Int };
+  held_back_partitions?: number;
+  held_back_ms?: number;
 }
 
 export interface FlowProducer {
@@ -74,7 +78,7 @@ export interface Cluster {
   leaderless: number;
   under_replicated: number;
   nodes: ClusterNode[];
-  moves: { topic: string; partition: number; from: number[]; to: number[] }[];
+  moves: { topic: string; partition: number; from: number[]; to: number[]; reason?: string | null }[];
   moving: number;
   rebalance: { done: number; moving: number; waiting: number } | null;
   problems: {
@@ -314,4 +318,36 @@ export interface PolicyChange extends Reach {
   version: number;
   previous_version: number | null;
   diff: { key: string; before: unknown; after: unknown }[];
+}
+
+/** By name. Null is the default. */
+export type QueueSettings = Record<string, string | null>;
+
+export interface TransactionSummary {
+  id: string;
+  state: string;
+  producer_id: string;
+  producer_epoch: number;
+  timeout_ms: number;
+  age_ms: number | null;
+}
+
+export interface Transaction extends TransactionSummary {
+  topics: { topic: string; partitions: number[] }[];
+  groups: string[];
+}
+
+export interface User {
+  name: string;
+  created_at_ms: number;
+  token_issued_at_ms: number;
+}
+
+export interface Rule {
+  id: Int;
+  effect: string;
+  principal: string;
+  right: string;
+  name: string | null;
+  kafka?: { resource_type: string; pattern_type: string; operation: string; host: string };
 }

@@ -3,6 +3,7 @@
 import { h } from "../lib/dom.js";
 import { href } from "../lib/route.js";
 import { empty } from "../ui/states.js";
+import { accessPage, principalPage } from "./access.js";
 import { clusterPage } from "./cluster/page.js";
 import { deadLettersPage } from "./dead-letters/letters.js";
 import { deadLetterTopicsPage } from "./dead-letters/list.js";
@@ -13,6 +14,8 @@ import { policiesPage } from "./policies/list.js";
 import { policyPage } from "./policies/policy.js";
 import { topicsPage } from "./topics/list.js";
 import { topicPage } from "./topics/topic.js";
+import { transactionsPage } from "./transactions/list.js";
+import { transactionPage } from "./transactions/transaction.js";
 
 /**
  * @import { ClusterWatch } from "../api/cluster-watch.js"
@@ -34,8 +37,10 @@ export const SECTIONS = [
   { path: "cluster", title: "Cluster", shortcut: "c", page: clusterPage },
   { path: "topics", title: "Topics", shortcut: "t", page: topicsPage, item: topicPage },
   { path: "groups", title: "Groups", shortcut: "g", page: groupsPage, item: groupPage },
+  { path: "transactions", title: "Transactions", shortcut: "x", page: transactionsPage, item: transactionPage },
   { path: "dead-letters", title: "Dead letters", shortcut: "d", page: deadLetterTopicsPage, item: deadLettersPage },
   { path: "policies", title: "Policies", shortcut: "p", page: policiesPage, item: policyPage },
+  { path: "access", title: "Access", shortcut: "a", page: accessPage, item: principalPage },
 ];
 
 /** @type {PageFactory} */

@@ -6,13 +6,15 @@ import { count, rate, UNKNOWN } from "../lib/format.js";
 import { href } from "../lib/route.js";
 
 /**
- * @import { FlowGroup, FlowPolicy, FlowProducer } from "../api/types.js"
+ * @import { FlowGroup, FlowPolicy, FlowProducer, FlowTopic } from "../api/types.js"
  * @import { Tone } from "../ui/parts.js"
  */
 
 /** Fewer failures than this share of all attempts are shown, and are no trouble. */
 const FAILING_SHARE = 0.05;
 const BEHIND_SECONDS = 30;
+/** From then on, the nodes also report it as a problem of the cluster. */
+export const SLOW_TRANSACTION_MS = 5000;
 const PROTOCOLS = new Map([
   ["grpc", "gRPC"],
   ["http", "HTTP"],
@@ -38,6 +40,11 @@ export function isFailing({ failures_per_second: failures, records_per_second: r
 /** @param {FlowGroup} group */
 export function isBehind({ lag, lag_seconds: seconds, members }) {
   return Number(lag) > 0 && (members === 0 || Number(seconds) >= BEHIND_SECONDS);
+}
+
+/** @param {FlowTopic | undefined} topic */
+export function isHeldBack(topic) {
+  return Number(topic?.held_back_ms) >= SLOW_TRANSACTION_MS;
 }
 
 /** @type {(edge: FlowProducer) => Tone} */

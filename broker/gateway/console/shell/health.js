@@ -24,6 +24,7 @@ function summarize({ isCutOff, poll: { value: cluster, error } }) {
   const down = cluster.nodes.filter(({ alive }) => !alive);
   if (down.length > 0) return status("bad", down.length > 1 ? `${down.length} nodes down` : `Node ${down[0].id} down`);
   if (cluster.problems.length === 0) return status("good", "Healthy");
+  if (cluster.problems.every(({ kind }) => kind === "held_back")) return status("warning", "Readers wait");
   const isCritical = cluster.problems.some(({ severity }) => severity === "critical");
   return status(isCritical ? "bad" : "warning", plural(cluster.problems.length, "problem"));
 }

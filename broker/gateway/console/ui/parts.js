@@ -72,8 +72,8 @@ export function status(tone, label) {
 }
 
 /**
- * A link to the page of a topic, group or policy.
- * @param {"topics" | "groups" | "dead-letters" | "policies"} section
+ * A link to the page of a topic, group, policy, transaction or principal.
+ * @param {"topics" | "groups" | "dead-letters" | "policies" | "transactions" | "access"} section
  * @param {string} name
  * @param {import("../lib/route.js").Query} [query]
  */

@@ -110,7 +110,7 @@ pub struct Rebalance {
 pub struct ClusterProblem {
     /// `critical` or `warning`.
     pub severity: &'static str,
-    /// `node_down`, `not_reporting`, `not_ready`, `disk_low`, `leaderless` or `under_replicated`.
+    /// `node_down`, `not_reporting`, `not_ready`, `disk_low`, `leaderless`, `under_replicated` or `held_back`.
     pub kind: &'static str,
     #[schema(required)]
     pub node: Option<u64>,
@@ -128,15 +128,15 @@ impl Cluster {
         let best = traffic.nodes.iter().rev().max_by_key(contacts)?;
         let summary = best.cluster.clone()?;
         let nodes: Vec<Node> = summary.nodes.into_iter().map(|node| Node::new(node, best, traffic)).collect();
-        let (leaderless, mut behind) = (summary.leaderless.unwrap_or_default(), ops::PartitionList::default());
-        for led in traffic.nodes.iter().filter_map(|node| node.status.as_ref()?.under_replicated.as_ref()) {
-            behind.count = behind.count.saturating_add(led.count);
-            behind.first.extend_from_slice(&led.first);
-        }
+        let leaderless = summary.leaderless.unwrap_or_default();
+        let behind = of_all_leaders(traffic, |status| status.under_replicated.as_ref());
+        let held_back = of_all_leaders(traffic, |status| status.held_back.as_ref());
         let counts = (leaderless.count, behind.count);
         let mut problems: Vec<_> = nodes.iter().flat_map(Node::problems).collect();
         problems.extend(ClusterProblem::of_partitions("critical", "leaderless", "no leader", leaderless));
         problems.extend(ClusterProblem::of_partitions("warning", "under_replicated", "a replica out of sync", behind));
+        let waiting = "records that an open transaction holds back";
+        problems.extend(ClusterProblem::of_partitions("warning", "held_back", waiting, held_back));
         problems.sort_by_key(|problem| problem.severity != "critical");
         let moved = |ops::MoveSummary { topic, partition, from, to, .. }| Move { topic, partition, from, to };
         let rebalance = |ops::RebalanceSummary { done, moving, waiting, .. }| Rebalance { done, moving, waiting };
@@ -157,6 +157,19 @@ impl Cluster {
             problems,
         })
     }
+}
+
+/// Joins the lists that each node has of the partitions that it leads.
+fn of_all_leaders(
+    traffic: &ClusterTraffic,
+    list: fn(&ops::NodeStatus) -> Option<&ops::PartitionList>,
+) -> ops::PartitionList {
+    let mut all = ops::PartitionList::default();
+    for led in traffic.nodes.iter().filter_map(|node| list(node.status.as_ref()?)) {
+        all.count = all.count.saturating_add(led.count);
+        all.first.extend_from_slice(&led.first);
+    }
+    all
 }
 
 impl Node {

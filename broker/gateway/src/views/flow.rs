@@ -33,6 +33,24 @@ pub struct TopicFlow {
     /// What consumers have fetched, with or without a group.
     pub read_records_per_second: f64,
     pub read_bytes_per_second: f64,
+    pub size: TopicSize,
+    /// The partitions whose readers wait for an open transaction.
+    pub held_back_partitions: u32,
+    /// The longest of those waits.
+    pub held_back_ms: u64,
+}
+
+/// The length of a topic's logs, which includes deleted records until their segment is removed.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct TopicSize {
+    /// The partitions whose leaders have reported. With fewer than the topic has, the sizes are too small.
+    pub partitions: u32,
+    /// On the leaders' disks.
+    pub local_bytes: u64,
+    /// On the disks of all nodes that have reported.
+    pub replica_bytes: u64,
+    /// In the bucket.
+    pub remote_bytes: u64,
 }
 
 /// What the clients of one principal, name and protocol have published to one topic in the last minute.
@@ -168,6 +186,12 @@ impl TopicFlow {
         self.failures_per_second += other.failures_per_second;
         self.read_records_per_second += other.read_records_per_second;
         self.read_bytes_per_second += other.read_bytes_per_second;
+        self.size.partitions += other.size.partitions;
+        self.size.local_bytes += other.size.local_bytes;
+        self.size.replica_bytes += other.size.replica_bytes;
+        self.size.remote_bytes += other.size.remote_bytes;
+        self.held_back_partitions += other.held_back_partitions;
+        self.held_back_ms = self.held_back_ms.max(other.held_back_ms);
     }
 }
 
@@ -183,6 +207,7 @@ impl ProducerFlow {
 
 impl From<&ops::TopicTraffic> for TopicFlow {
     fn from(wire: &ops::TopicTraffic) -> Self {
+        let usage = wire.usage.unwrap_or_default();
         Self {
             name: wire.name.clone(),
             partitions: wire.partitions,
@@ -192,6 +217,14 @@ impl From<&ops::TopicTraffic> for TopicFlow {
             failures_per_second: wire.failures_per_second,
             read_records_per_second: wire.read_records_per_second,
             read_bytes_per_second: wire.read_bytes_per_second,
+            size: TopicSize {
+                partitions: usage.led_partitions,
+                local_bytes: usage.led_bytes,
+                replica_bytes: usage.replica_bytes,
+                remote_bytes: usage.remote_bytes,
+            },
+            held_back_partitions: usage.held_back_partitions,
+            held_back_ms: usage.held_back_ms,
         }
     }
 }

@@ -5,9 +5,9 @@ import { h } from "../../lib/dom.js";
 import { count, plural } from "../../lib/format.js";
 import { href } from "../../lib/route.js";
 import { select } from "../../ui/form.js";
-import { card, link, meter, muted, pageHeader, series, stats, status } from "../../ui/parts.js";
+import { card, muted, pageHeader, series, stats, status } from "../../ui/parts.js";
 import { failure, loaded, loading, sentence } from "../../ui/states.js";
-import { createTable, rowLink } from "../../ui/table.js";
+import { createMoves } from "./moves.js";
 import { createNodesTable } from "./nodes.js";
 import { createPlots } from "./plots.js";
 
@@ -21,6 +21,7 @@ const ADVICE = new Map([
   ["disk_low", "The node refuses publishes. Enlarge its disk, or move partitions to other nodes."],
   ["leaderless", "They can't be written or read until most of their replicas are up."],
   ["under_replicated", "One more failure may stop them. Look for a node that is down, slow or full."],
+  ["held_back", "Readers wait until it ends. The Transactions page lists it."],
 ]);
 
 /** @type {import("../index.js").PageFactory} */
@@ -28,7 +29,7 @@ export function clusterPage(_route, _signal, watch) {
   const state = { node: "" };
   const plots = createPlots();
   const nodesTable = createNodesTable();
-  const movesTable = createMovesTable();
+  const moves = createMoves();
 
   /** @param {Cluster} cluster */
   function content(cluster) {
@@ -38,8 +39,7 @@ export function clusterPage(_route, _signal, watch) {
       cluster.problems.length > 0 && card({ title: "In trouble" }, h("ul.rows", cluster.problems.map(problemView))),
       plots(plotted, watch.history, cluster.time_ms),
       card({ title: "Nodes" }, nodesTable(cluster)),
-      (cluster.moving > 0 || cluster.rebalance) &&
-        card({ title: "Moves", actions: progress(cluster) }, movesTable(cluster.moves)),
+      moves(cluster),
     ];
   }
 
@@ -87,29 +87,4 @@ function problemView({ severity, kind, node, message, partitions }) {
     ),
     links.length > 0 && h("small", "Among them: ", series(links.slice(0, 8), 8)),
   );
-}
-
-/** @param {Cluster} cluster */
-function progress({ rebalance, moving }) {
-  if (!rebalance) return muted(`${plural(moving, "partition")} moving`);
-  const total = rebalance.done + rebalance.moving + rebalance.waiting;
-  return muted([
-    meter(rebalance.done / Math.max(total, 1)),
-    `Rebalance: ${count(rebalance.done)} of ${plural(total, "move")} done`,
-  ]);
-}
-
-/** @returns {(moves: Cluster["moves"]) => import("../../lib/dom.js").Child} */
-function createMovesTable() {
-  return createTable({
-    label: "Moves",
-    none: "The next move has not started yet.",
-    key: ({ topic, partition }) => `${topic}/${partition}`,
-    columns: [
-      { title: "Topic", cell: ({ topic }) => rowLink(link("topics", topic, { tab: "partitions" })) },
-      { title: "Partition", kind: "number", cell: ({ partition }) => partition },
-      { title: "From nodes", cell: ({ from }) => from.join(", ") },
-      { title: "To nodes", kind: "fill", cell: ({ to }) => to.join(", ") },
-    ],
-  });
 }

@@ -2,7 +2,7 @@
 // derive from it: the targets of its splits and shadows, and its dead letters.
 
 import { compareNames, groupBy, matches, sum } from "../../lib/collections.js";
-import { groupTone, producerName, producerTone } from "../traffic.js";
+import { groupTone, isHeldBack, producerName, producerTone } from "../traffic.js";
 
 /**
  * @import { Flow, FlowGroup, FlowProducer, FlowTopic } from "../../api/types.js"
@@ -107,6 +107,7 @@ export function isInTrouble({ vertices }) {
   return vertices.some(
     ({ topic, producers, groups }) =>
       topic.leaderless > 0 ||
+      isHeldBack(topic) ||
       [...producers.map(producerTone), ...groups.map(groupTone)].some((tone) => tone !== "neutral"),
   );
 }

@@ -4,7 +4,7 @@ import { h } from "../../lib/dom.js";
 import { plural, rate } from "../../lib/format.js";
 import { href } from "../../lib/route.js";
 import { icon } from "../../ui/icons.js";
-import { groupTone, producerName, producerNote, producerTone } from "../traffic.js";
+import { groupTone, isHeldBack, producerName, producerNote, producerTone } from "../traffic.js";
 import { edgeView, groupFigures, groupTitle, producerFigures } from "./edge.js";
 import { fit, NAME_FONT, NOTE_FONT } from "./text.js";
 
@@ -153,9 +153,14 @@ function topicView({ vertex: { topic, origin }, row }, { x, width }, highlight) 
     id: name,
     name,
     icon: isDeadLetters ? "letter" : "topic",
-    note: leaderless > 0 ? `${leaderless} of ${partitions} without a leader` : note,
+    note:
+      leaderless > 0
+        ? `${leaderless} of ${partitions} without a leader`
+        : isHeldBack(topic)
+          ? "waits for a transaction"
+          : note,
     href: href([isDeadLetters && name.endsWith(".dlq") ? "dead-letters" : "topics", name]),
-    class: leaderless > 0 ? "bad" : origin ? "derived" : "topic",
+    class: leaderless > 0 ? "bad" : isHeldBack(topic) ? "warning" : origin ? "derived" : "topic",
   });
 }
 

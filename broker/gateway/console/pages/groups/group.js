@@ -14,6 +14,7 @@ import { createRemoteTable, createTable } from "../../ui/table.js";
 import { failuresView, isBehind, policyBadges } from "../traffic.js";
 import { openDeleteGroup, openReset } from "./actions.js";
 import { QUEUE_PARTITION_COLUMNS, queueTotals, queueWarnings, WORKER_COLUMNS } from "./queue.js";
+import { createQueueSettings } from "./settings.js";
 
 /**
  * @import { FlowGroup, Group, GroupPartition, Member } from "../../api/types.js"
@@ -64,6 +65,8 @@ export function groupPage({ path: [, name] }, signal) {
     partitionsTable(columns, reload),
   );
   let table = groupTable;
+  /** @type {ReturnType<typeof createQueueSettings> | undefined} */
+  let settings;
   const poll = new Poll(signal, 2000, () => api.group(name, table.query(), signal));
 
   function reload() {
@@ -86,6 +89,7 @@ export function groupPage({ path: [, name] }, signal) {
         ? card({ title: "Workers", actions }, workersTable(queue.workers))
         : card({ title: "Members", actions }, membersTable(group.members)),
       card({ title: "Partitions" }, table.view(partitions, group.total)),
+      queue && (settings ??= createQueueSettings(name, signal))(),
     ];
   }
 

@@ -14,7 +14,7 @@ import { openRecord, preview } from "./record.js";
 import { PARTITIONS_MAX, readQuery, selectionOf, STARTS, tailQuery } from "./selection.js";
 
 /**
- * @import { StoredRecord, Topic } from "../../api/types.js"
+ * @import { FlowTopic, StoredRecord, Topic } from "../../api/types.js"
  * @import { Selection } from "./selection.js"
  */
 
@@ -35,6 +35,7 @@ export function createBrowser(topic, query, signal) {
   let mistake;
   /** @type {StoredRecord[]} */
   let rows = [];
+  let wasHeldBack = false;
 
   /** @param {() => import("../../lib/route.js").Query} toQuery */
   function start(toQuery) {
@@ -57,11 +58,19 @@ export function createBrowser(topic, query, signal) {
     else read();
   }
 
-  /** @param {Reading} current */
-  function results(current) {
+  /**
+   * @param {Reading} current
+   * @param {FlowTopic | undefined} traffic
+   */
+  function results(current, traffic) {
     const isHeld = isTailing() && isUserInTable();
     if (!isHeld) rows = inOrder(current);
-    if (rows.length === 0) return !current.error && nothingView(current);
+    const isHeldBack = Boolean(traffic?.held_back_partitions);
+    const isReleased = wasHeldBack && !isHeldBack;
+    wasHeldBack = isHeldBack;
+    // The records that the transaction has kept from an empty read can be read now.
+    if (rows.length === 0 && isReleased && !current.isTail) start(() => current.query);
+    if (rows.length === 0) return !current.error && (isHeldBack ? heldBackView() : nothingView(reading ?? current));
     const limit = Number(current.query.limit);
     const more = () => start(() => ({ ...current.query, limit: limit * 2 }));
     return [
@@ -77,7 +86,7 @@ export function createBrowser(topic, query, signal) {
   read();
   return {
     refresh: () => isTailing() || read(),
-    view: (/** @type {Topic} */ latest) =>
+    view: (/** @type {Topic} */ latest, /** @type {FlowTopic | undefined} */ traffic) =>
       h(
         "section.card",
         { key: "records", "aria-label": "Records" },
@@ -95,7 +104,7 @@ export function createBrowser(topic, query, signal) {
         ),
         errorNotice(mistake ?? reading?.error),
         reading && omissionsView(reading, topic),
-        reading && results(reading),
+        reading && results(reading, traffic),
       ),
   };
 }
@@ -167,12 +176,19 @@ function omissionsView({ query, skipped }, { partitions }) {
   ];
 }
 
+function heldBackView() {
+  const advice = "Its records, and all later ones in their partitions, can't be read until it ends.";
+  return empty("pause", "A transaction is open", advice);
+}
+
 /** @param {Reading} reading */
 function nothingView({ isTail, isRunning, query }) {
   if (isTail && isRunning) return empty("play", "Waiting for records", "They appear here as they are published.");
   if (isRunning) return loading();
-  if (!query.filter)
-    return empty("topic", "No records", query.limit ? "None is stored from there on." : "Publish one to see it here.");
+  if (!query.filter) {
+    const newest = "Publish one to see it here. Those of aborted transactions are not shown.";
+    return empty("topic", "No records", query.limit ? "None is stored from there on." : newest);
+  }
   return empty(
     "search",
     "No record matches",

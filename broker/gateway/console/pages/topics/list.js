@@ -10,8 +10,9 @@ import { icon } from "../../ui/icons.js";
 import { badge, button, link, muted, pageHeader } from "../../ui/parts.js";
 import { empty, loaded } from "../../ui/states.js";
 import { createTable, rowLink } from "../../ui/table.js";
-import { lagView } from "../traffic.js";
+import { isHeldBack, lagView } from "../traffic.js";
 import { openCreateTopic, retention } from "./settings.js";
+import { sizeText } from "./stored.js";
 
 /**
  * @import { FlowGroup, FlowTopic, Topic } from "../../api/types.js"
@@ -23,6 +24,12 @@ const COLUMNS = [
   { title: "Topic", kind: "fill", cell: nameView, sortBy: ({ name }) => name },
   { title: "Partitions", kind: "number", cell: (row) => count(row.partitions), sortBy: (row) => row.partitions },
   { title: "Replicas", kind: "number", cell: (row) => row.replicas },
+  {
+    title: "Size",
+    kind: "number",
+    cell: (row) => sizeText(row.traffic),
+    sortBy: (row) => Number(row.traffic?.size?.local_bytes ?? 0),
+  },
   { title: "Retention", cell: (row) => muted(retention(row)) },
   rateColumn("Published", "records_per_second"),
   rateColumn("Read", "read_records_per_second"),
@@ -73,7 +80,12 @@ export function topicsPage({ query }, signal) {
 /** @param {Row} row */
 function nameView({ name, traffic }) {
   const leaderless = traffic?.leaderless ?? 0;
-  return [rowLink(link("topics", name)), " ", leaderless > 0 && badge("bad", `${count(leaderless)} without a leader`)];
+  return [
+    rowLink(link("topics", name)),
+    " ",
+    leaderless > 0 && badge("bad", `${count(leaderless)} without a leader`),
+    isHeldBack(traffic) && badge("warning", "held back"),
+  ];
 }
 
 /**

@@ -15,8 +15,9 @@ import { createClients } from "./clients.js";
 import { createPartitions } from "./partitions.js";
 import { remoteSummary } from "./remote.js";
 import { openChangeTopic, openDeleteTopic, retention } from "./settings.js";
+import { heldBackNotice, sizeFigure } from "./stored.js";
 
-/** @import { Flow, Topic } from "../../api/types.js" */
+/** @import { Flow, FlowTopic, Topic } from "../../api/types.js" */
 
 const TABS = new Map([
   ["records", "Records"],
@@ -28,6 +29,7 @@ const TABS = new Map([
 export function topicPage({ path: [, name], query }, signal) {
   const poll = new Poll(signal, 5000, () => api.topic(name, signal));
   const flow = new Poll(signal, 1000, () => api.flow({ topic: name }, signal));
+  const traffic = () => flow.value?.topics.find((found) => found.name === name);
   const clients = createClients(flow);
   let tab = [...TABS.keys()].find((key) => key === query.get("tab")) ?? "records";
   // A tab starts its requests when it is first shown.
@@ -38,7 +40,8 @@ export function topicPage({ path: [, name], query }, signal) {
 
   /** @param {Topic} topic */
   const content = (topic) => [
-    totals(name, flow.value),
+    heldBackNotice(traffic()),
+    totals(traffic(), flow.value),
     h(
       "div.tabs",
       { role: "group", "aria-label": "Views" },
@@ -46,7 +49,7 @@ export function topicPage({ path: [, name], query }, signal) {
         h("button", { "aria-current": key === tab, onclick: () => remember({ tab: (tab = key) }) }, label),
       ),
     ),
-    tab === "records" && (browser ??= createBrowser(topic, query, signal)).view(topic),
+    tab === "records" && (browser ??= createBrowser(topic, query, signal)).view(topic, traffic()),
     tab === "partitions" && (partitions ??= createPartitions(name, signal))(),
     tab === "clients" && clients(),
   ];
@@ -76,13 +79,13 @@ function describe(topic) {
 }
 
 /**
- * @param {string} name
+ * @param {FlowTopic | undefined} topic
  * @param {Flow | undefined} flow
  */
-function totals(name, flow) {
-  const topic = flow?.topics.find((found) => found.name === name);
+function totals(topic, flow) {
   const groups = flow?.groups ?? [];
   return stats([
+    sizeFigure(topic),
     { label: "Published", value: rate(topic?.records_per_second), note: topic && `${bytes(topic.bytes_per_second)}/s` },
     {
       label: "Read",

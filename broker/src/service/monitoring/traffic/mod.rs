@@ -9,6 +9,7 @@
 //! | `groups` | the rates and the history of the groups that this node coordinates |
 //! | `push` | the state of a group's `busbar push` members |
 //! | `policies` | the policies that act on a producer or a group |
+//! | `stored` | the sizes of topics, and their open transactions |
 //! | `status` | the summary of the cluster and of this node |
 
 mod groups;
@@ -16,6 +17,7 @@ mod policies;
 mod producers;
 mod push;
 mod status;
+mod stored;
 mod throughput;
 mod window;
 
@@ -150,11 +152,13 @@ impl TrafficHandler {
             policies: Policies { set: &set, now_ms: response.time_ms, acts_on_kafka, may_see_topic: &may_see_topic },
             history_from_ms,
         };
+        let mut usage = stored::by_topic(&self.node, |id| topics.contains_key(&id));
         let (published, throughput) = (self.producers.by_topic(), self.throughput.lock());
         for (id, (name, partitions)) in topics {
             let mut topic = throughput.of_topic(id, published.get(&id));
             let leaderless = partitions.iter().filter(|group| self.node.leaders.leader(**group).is_none()).count();
             (topic.name, topic.partitions, topic.leaderless) = (name, count(partitions.len()), count(leaderless));
+            topic.usage = usage.remove(&id);
             response.topics.push(topic);
         }
         drop(throughput);

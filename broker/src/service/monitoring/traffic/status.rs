@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use busbar_machine::catalog::{Catalog, PartitionSet, TopicKind};
 use busbar_proto::{GroupId, NodeId, ops, v1};
 
-use super::count;
+use super::{count, stored};
 use crate::{
     cluster::{LocalNode, quorum},
     config::{HostPort, Setting as _},
@@ -14,6 +14,8 @@ use crate::{
 
 const PARTITIONS_NAMED_MAX: usize = 20;
 const MOVES_LISTED_MAX: usize = 100;
+/// A busy transactional producer always has a younger transaction open.
+const HELD_BACK_MS_MIN: u64 = 5_000;
 
 pub(super) fn peers(node: &LocalNode, listener: Option<&str>) -> Vec<ops::TrafficPeer> {
     let nodes = node.catalog.read(|catalog| views::nodes(node, catalog, listener));
@@ -55,7 +57,24 @@ pub(super) fn of_node(node: &LocalNode, readiness: &Readiness) -> ops::NodeStatu
         });
         partition_list(catalog, behind)
     }));
+    status.held_back = Some(held_back(node));
     status
+}
+
+fn held_back(node: &LocalNode) -> ops::PartitionList {
+    let now_ms = node.clock.unix_ms();
+    let mut list = ops::PartitionList::default();
+    for set in node.replicas.sets().iter().filter(|set| stored::is_led(node, set)) {
+        let slow = stored::held_back(set, now_ms).into_iter().filter(|(_, age_ms)| *age_ms >= HELD_BACK_MS_MIN);
+        for (partition, _) in slow {
+            list.count += 1;
+            if list.first.len() < PARTITIONS_NAMED_MAX {
+                let topic = node.catalog.read(|catalog| Some(catalog.topics().by_id(set.topic())?.name.clone()));
+                list.first.extend(topic.map(|topic| format!("{topic}/{partition}")));
+            }
+        }
+    }
+    list
 }
 
 pub(super) fn of_cluster(node: &LocalNode) -> ops::ClusterSummary {

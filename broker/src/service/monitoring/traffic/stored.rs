@@ -1,0 +1,46 @@
+//! What this node stores of each topic, and the partitions whose readers wait for an open transaction.
+
+use std::collections::BTreeMap;
+
+use busbar_proto::{PartitionId, TopicId, ops};
+
+use super::count;
+use crate::{cluster::LocalNode, partition::PartitionSet};
+
+/// The topics for which `is_wanted` holds, as far as this node has replicas of them.
+pub(super) fn by_topic(node: &LocalNode, is_wanted: impl Fn(TopicId) -> bool) -> BTreeMap<TopicId, ops::TopicUsage> {
+    let now_ms = node.clock.unix_ms();
+    let mut topics = BTreeMap::<TopicId, ops::TopicUsage>::new();
+    for set in node.replicas.sets().iter().filter(|set| is_wanted(set.topic())) {
+        let usage = topics.entry(set.topic()).or_default();
+        let bytes = set.group().log().size_bytes();
+        usage.replica_bytes += bytes;
+        if !is_led(node, set) {
+            continue;
+        }
+        usage.led_partitions += count(set.partitions().len());
+        usage.led_bytes += bytes;
+        usage.remote_bytes += set.remote().status.lock().bytes;
+        for (_, age_ms) in held_back(set, now_ms) {
+            usage.held_back_partitions += 1;
+            usage.held_back_ms = usage.held_back_ms.max(age_ms);
+        }
+    }
+    topics
+}
+
+/// A leader that is cut off does not count, because its successor reports the same partitions.
+pub(super) fn is_led(node: &LocalNode, set: &PartitionSet) -> bool {
+    node.leaders.leads_with_quorum(set.group(), node.clock.now())
+}
+
+/// The partitions with an open transaction, each with the time since its oldest one first wrote there.
+pub(super) fn held_back(set: &PartitionSet, now_ms: i64) -> Vec<(PartitionId, u64)> {
+    let machine = set.group().machine().read();
+    let ages = machine.partitions().filter_map(|(slot, state)| {
+        let since_ms = state.open_transactions().next()?.since_ms;
+        let partition = slot.or_else(|| set.partitions().first().copied())?;
+        Some((partition, u64::try_from(now_ms.saturating_sub(since_ms)).unwrap_or(0)))
+    });
+    ages.collect()
+}
