@@ -22,10 +22,12 @@ use busbar_storage::vfs::{Open, Vfs};
 use serde::{Deserialize, Serialize};
 
 const FORMAT: u32 = 1;
-const IDENTITY: &str = "node.json";
+pub(crate) const IDENTITY: &str = "node.json";
 const TICKET: &str = "joining";
 const RECOVERING: &str = "recovering";
-const REFUSED: &str = "refused";
+pub(crate) const REFUSED: &str = "refused";
+/// The file with which an operator ends the wait for a node that will not return.
+pub(crate) const ACCEPT_DATA_LOSS: &str = "accept-data-loss";
 
 /// The content of `node.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -205,7 +207,8 @@ impl DataDir {
             Err(error) => Err(io::Error::new(error.kind(), format!("can't read {}: {error}", path.display()))),
             Ok(reason) => Err(io::Error::other(format!(
                 "this node was stopped at an earlier start: {}. If the directory has been restored since, or if that \
-                 cluster is obsolete and its nodes are stopped, delete the file {} and start the node again",
+                 cluster is obsolete and its nodes are stopped, delete the file {} (`busbar data-dir clear-refusal`) \
+                 and start the node again",
                 String::from_utf8_lossy(&reason),
                 path.display()
             ))),

@@ -61,6 +61,9 @@ impl BucketConfigArgs {
 
 #[derive(clap::Args)]
 pub(crate) struct CheckArgs {
+    /// Don't read the certificates and keys that it names, as on another machine than the node's
+    #[arg(long)]
+    skip_files: bool,
     #[command(flatten)]
     config: ConfigArgs,
 }
@@ -68,7 +71,9 @@ pub(crate) struct CheckArgs {
 /// `busbar check-config`: prints the effective configuration as TOML, or all of its errors.
 pub(crate) fn check(args: &CheckArgs) -> anyhow::Result<ExitCode> {
     let (config, source) = args.config.load()?;
-    busbar_broker::service::authentication::check_files(&config)?;
+    if !args.skip_files {
+        busbar_broker::service::authentication::check_files(&config)?;
+    }
     output::line(config.to_toml())?;
     output::line(format_args!("# Memory: {} ({source})", memory_text(&config)))?;
     output::line(format_args!("# Budgets without a key: {}", config.budgets()))?;

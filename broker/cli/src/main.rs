@@ -16,6 +16,7 @@ mod config_flags;
 mod connection;
 mod context;
 mod credentials;
+mod data_dir;
 mod demo;
 mod dev;
 mod dlq;
@@ -126,6 +127,8 @@ enum Command {
     Restore(restore::Args),
     /// Verify, dump or export the logs of a stopped node; verify or export a bucket
     Log(log::Args),
+    /// Copy, move and delete a node's data directory, and give a node the decisions of a recovery
+    DataDir(data_dir::Args),
     /// Exit with 0 if a node responds
     Health(health::Args),
     /// Start a local cluster, kill its leader under load, and check every acknowledged record
@@ -165,6 +168,7 @@ fn main() -> ExitCode {
         Command::Top(args) => block_on(top::run(args)),
         Command::Restore(args) => administer(restore::run(args)),
         Command::Log(args) => log::run(args),
+        Command::DataDir(args) => data_dir::run(&args),
         Command::Health(args) => block_on(health::run(args)),
         Command::Demo(args) => block_on(demo::run(args)),
         Command::Context(args) => context::run(args),

@@ -54,7 +54,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "TOPIC")]
     dead_letter: Option<TopicName>,
     /// Serve /livez, /readyz and /metrics here, such as 127.0.0.1:7480
-    #[arg(long, value_name = "ADDRESS")]
+    #[arg(long, value_name = "ADDRESS", value_parser = listen_address)]
     listen: Option<SocketAddr>,
     /// How long a shutdown waits for the requests in flight
     #[arg(long, default_value = "20s", value_name = "DURATION", value_parser = timeout)]
@@ -132,6 +132,15 @@ fn content_mode(text: &str) -> Result<ContentMode, String> {
 fn timeout(text: &str) -> Result<Duration, String> {
     let (time, range) = (units::duration(text)?, Duration::from_millis(10)..=Duration::from_secs(24 * 3600));
     if range.contains(&time) { Ok(time) } else { Err("write 10ms to 24h".to_owned()) }
+}
+
+/// An IPv6 address needs no brackets, so that `$(POD_IP):PORT` fits a pod of either family.
+fn listen_address(text: &str) -> Result<SocketAddr, &'static str> {
+    let without_brackets = || {
+        let (ip, port) = text.rsplit_once(':')?;
+        Some(SocketAddr::new(ip.parse().ok()?, port.parse().ok()?))
+    };
+    text.parse().ok().or_else(without_brackets).ok_or("write IP:PORT, such as 127.0.0.1:7480 or [::1]:7480")
 }
 
 pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {

@@ -2,7 +2,13 @@
 //! topic can be created, or as soon as it is clear that there is no quorum yet. The first signal stops it gracefully,
 //! the second at once. It exits with 1 if the node reports a fatal error.
 
-use std::{io::IsTerminal, path::Path, process::ExitCode, sync::Arc, time::Duration};
+use std::{
+    io::IsTerminal,
+    path::{Path, PathBuf},
+    process::ExitCode,
+    sync::Arc,
+    time::Duration,
+};
 
 use anyhow::{Context, bail};
 use busbar_broker::{config::Config, service::audit, tls::Tls};
@@ -43,6 +49,9 @@ pub(crate) struct Args {
     /// Format of the log on stderr; BUSBAR_LOG sets the filter, such as `debug` or `info,busbar_raft=debug`
     #[arg(long, value_enum, default_value_t, value_name = "FORMAT")]
     log_format: LogFormat,
+    /// If this file exists at the start, only respond to probes, and leave the data directory to other commands
+    #[arg(long, env = "BUSBAR_MAINTENANCE_FILE", value_name = "FILE")]
+    maintenance_file: Option<PathBuf>,
 }
 
 #[derive(Clone, Copy, Debug, Default, clap::ValueEnum)]
@@ -69,6 +78,11 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
     config_flags::log_memory(&config, memory);
     let runtime = crate::runtime_builder().max_blocking_threads(config.budgets().blocking_threads).build();
     let runtime = runtime.context("can't start the runtime: out of threads or memory")?;
+    if let Some(file) = &args.maintenance_file
+        && file.try_exists().with_context(|| format!("can't look for {}", file.display()))?
+    {
+        return runtime.block_on(wait_in_maintenance(&config, file));
+    }
     let code = match runtime.block_on(serve(config))? {
         Stop::Graceful => {
             runtime.shutdown_timeout(TASK_EXIT_TIMEOUT);
@@ -117,6 +131,18 @@ async fn serve(config: Config) -> anyhow::Result<Stop> {
         Err(error) = announce(&node, http.as_ref()) => return Err(error.into()),
     }
     Ok(stop(node, &mut signals).await)
+}
+
+/// Keeps a container alive and not ready until a signal, so that commands can run in it while its node is stopped.
+async fn wait_in_maintenance(config: &Config, file: &Path) -> anyhow::Result<ExitCode> {
+    let mut signals = ShutdownSignals::listen().context("can't listen for signals")?;
+    let env = Env::system(DISK);
+    let tls = Tls::load(config, &env)?;
+    let http_address = config.listen.http_address.as_ref();
+    let _probes = http_address.map(|address| HttpServer::start(address, &env, tls, None)).transpose()?;
+    tracing::warn!("in maintenance: the node stays stopped until it is restarted without {}", file.display());
+    signals.next().await;
+    Ok(ExitCode::SUCCESS)
 }
 
 async fn stop(node: Node, signals: &mut ShutdownSignals) -> Stop {

@@ -1,9 +1,14 @@
 //! The injected network, for listening and for connecting to other nodes. A connection is a bidirectional byte stream.
 //! Protocols and deadlines are up to the callers.
 
-use std::{fmt, io, net::SocketAddr, time::Duration};
+use std::{
+    fmt, io,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    time::Duration,
+};
 
 use futures::future::BoxFuture;
+use rustix::io::Errno;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt as _},
@@ -108,8 +113,18 @@ impl Net for Tcp {
     }
 }
 
+/// `[::]` takes connections of both families, and stands for `0.0.0.0` in a kernel without IPv6.
 fn bind(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+    let is_dual_stack = address.ip() == Ipv6Addr::UNSPECIFIED;
+    let socket = match Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP)) {
+        Err(error) if is_dual_stack && Errno::from_io_error(&error) == Some(Errno::AFNOSUPPORT) => {
+            return bind((Ipv4Addr::UNSPECIFIED, address.port()).into());
+        }
+        created => created?,
+    };
+    if is_dual_stack {
+        socket.set_only_v6(false)?;
+    }
     socket.set_reuse_address(true)?; // a restarted node must not wait for its old connections to time out
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
@@ -124,7 +139,9 @@ impl Listener for TcpListener {
 
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(Stream, String)>> {
         Box::pin(async {
-            let (stream, peer) = Self::accept(self).await?;
+            let (stream, mut peer) = Self::accept(self).await?;
+            // An IPv4 client has the same address in logs and rules, whichever family the socket has.
+            peer.set_ip(peer.ip().to_canonical());
             if let Err(error) = stream.set_nodelay(true) {
                 tracing::debug!(%peer, %error, "can't set TCP_NODELAY");
             }

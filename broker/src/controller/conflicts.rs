@@ -279,7 +279,7 @@ fn log_partition(archive: &Archive, partition: u32, own: &str) {
         group,
         "topic {topic}, partition {partition} has two histories: {own} on this node are not those of its leader, node \
          {leader}. {stopped} served. This node's history is kept in {}, where `busbar log export` reads it. To \
-         continue with the leader's history, create the file {}",
+         continue with the leader's history, run `busbar data-dir resolve` on it, or create the file {}",
         archive.dir.display(),
         archive.resolve_file().display()
     );

@@ -8,6 +8,7 @@ use futures::{StreamExt as _, stream};
 
 use crate::{
     cluster::LocalNode,
+    data_dir::ACCEPT_DATA_LOSS,
     raft::{
         GroupHandle,
         recovery::rollback::{Phase, Rollback},
@@ -19,8 +20,6 @@ const ROUND_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration:
 const CONCURRENT_STEPS: usize = 256;
 /// How often the node logs which replicas still wait.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
-/// The file in the data directory with which an operator ends the wait for a node that will not return.
-const ACCEPT_DATA_LOSS: &str = "accept-data-loss";
 
 /// Advances the replicas that are in doubt.
 pub(crate) struct RollbackController {

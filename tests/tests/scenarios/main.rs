@@ -19,6 +19,7 @@ mod console;
 mod consumer_access;
 mod contexts;
 mod damage;
+mod data_dir;
 mod dead_letters;
 mod demo_policies;
 mod deployment;

@@ -300,7 +300,7 @@ async fn a_partition_with_two_histories_stops_until_the_operator_resolves_it() -
     cluster.restart_together(&[1]).await?;
     logged(&cluster, 1, "topic orders, partition 0 has two histories", 2).await?;
     eventually(LIMIT, "the partition is still not served", is_stopped).await?;
-    fs::write(archive.join("resolve"), "")?;
+    cli::run(&["data-dir", "resolve", &archive.to_string_lossy()]).await?.success()?;
     cluster.caught_up(&client, TOPIC).await?;
     let leader = cluster.leader_of(&client, TOPIC, 0).await?;
     cluster.kill(if leader == 1 { 2 } else { leader }).await?;
@@ -367,7 +367,7 @@ async fn a_node_with_another_catalog_names_its_records_and_exits_with_its_data()
 
     // Node 1 has told node 3 of its restore. In the groups that node 3 led, it now waits for node 1.
     logged(&cluster, 3, DETECTED, 1).await?;
-    fs::write(cluster.node(3)?.data().join("accept-data-loss"), "")?;
+    cli::run(&["data-dir", "accept-data-loss", &cluster.node(3)?.data().to_string_lossy()]).await?.success()?;
     expect_records(&client, TOPIC, &["old", "shared", "new"]).await?;
     cluster.finish().await
 }

@@ -3,6 +3,7 @@
 
 mod bucket;
 mod export;
+pub mod files;
 mod findings;
 mod parts;
 mod recover;
