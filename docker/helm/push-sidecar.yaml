@@ -15,8 +15,8 @@ spec:
       terminationGracePeriodSeconds: 40
       enableServiceLinks: false
       securityContext:
+        # Without runAsUser, each image's own user applies, or the one that OpenShift assigns.
         runAsNonRoot: true
-        runAsUser: 65532
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: billing

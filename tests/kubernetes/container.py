@@ -17,12 +17,15 @@ import pods
 from pods import Object
 from processes import output_of
 
+# For a Pod that names no user, as on OpenShift.
+ASSIGNED_UID = 1_000_680_000
 
-def sandbox(pod: Object, ip: str, program: Path, volumes: Mapping[str, Path]) -> list[str]:
+
+def sandbox(pod: Object, variables: Mapping[str, str], program: Path, volumes: Mapping[str, Path]) -> list[str]:
     """The command that runs its further arguments with the container's files and variables."""
     security = pod["spec"]["securityContext"]
     command = ["bwrap", "--die-with-parent", "--unshare-user", "--unshare-pid", "--as-pid-1", "--clearenv"]
-    command += ["--uid", str(security["runAsUser"]), "--gid", str(security.get("runAsGroup", 0))]
+    command += ["--uid", str(security.get("runAsUser", ASSIGNED_UID)), "--gid", str(security.get("runAsGroup", 0))]
     command += ["--ro-bind", str(program), "/usr/bin/busbar", "--dev", "/dev"]
     for path in ("/etc/hosts", "/proc", *re.findall(r"/\S+", output_of(["ldd", program]))):
         command += ["--ro-bind", path, path]
@@ -30,7 +33,7 @@ def sandbox(pod: Object, ip: str, program: Path, volumes: Mapping[str, Path]) ->
         if mount["name"] in volumes:
             bind = "--ro-bind" if mount.get("readOnly") else "--bind"
             command += [bind, str(volumes[mount["name"]]), mount["mountPath"]]
-    for name, value in pods.variables(pod, ip).items():
+    for name, value in variables.items():
         command += ["--setenv", name, value]
     return [*command, "--remount-ro", "/"]
 

@@ -20,7 +20,7 @@ PORT = 6443
 ETCD = "http://127.0.0.1:2379"
 ZONES, MACHINES_PER_ZONE = ("a", "b", "c"), 2
 CONTROLLERS = (
-    "statefulset,deployment,replicaset,disruption,serviceaccount,garbagecollector,"
+    "statefulset,deployment,replicaset,job,disruption,serviceaccount,garbagecollector,"
     "persistentvolume-binder,pvc-protection,pv-protection"
 )
 

@@ -25,6 +25,7 @@ from pods import Object
 TICK_SECONDS = 0.2
 # The kubelet restarts a container at once the first time, and later after at least this long.
 BACKOFF_SECONDS = 10
+JOB_SECONDS_MAX = 120
 PODS_MAX = 16
 HOSTS_BYTES = 8192
 
@@ -61,7 +62,7 @@ class Kubelet:
     pods: dict[str, Pod] = field(default_factory=dict)
     # The names of pods whose containers don't start.
     held: set[str] = field(default_factory=set)
-    # The name and the exit code of each container that did not end with 0 after SIGTERM.
+    # The name and the exit code of each node or sidecar that did not end with 0 after SIGTERM.
     failures: list[tuple[str, int]] = field(default_factory=list)
     _seen: set[str] = field(default_factory=set)
     _tasks: list[Future[None]] = field(default_factory=list)
@@ -100,7 +101,8 @@ class Kubelet:
             for name, found in self.api.all("pods").items():
                 if "nodeName" in found["spec"] and self._is_new(found):
                     self.pods[name] = Pod(found, str(ipaddress.IPv4Address("127.1.0.0") + len(self._seen)))
-                    self._tasks.append(threads.submit(self._run_pod, self.pods[name]))
+                    run = self._run_job if found["spec"]["restartPolicy"] == "Never" else self._run_pod
+                    self._tasks.append(threads.submit(run, self.pods[name]))
                 elif (pod := self.pods.get(name)) and pod.object["metadata"]["uid"] == found["metadata"]["uid"]:
                     pod.object = found
             services, names = self._hosts()
@@ -156,8 +158,31 @@ class Kubelet:
         del self.pods[pod.name]
         self.api.call("DELETE", path, {"gracePeriodSeconds": 0, "preconditions": {"uid": uid}})
 
+    def _run_job(self, pod: Pod) -> None:
+        """Runs the containers in turn, until one fails."""
+        spec = pod.object["spec"]
+        status: Object = {"phase": "Succeeded"}
+        containers = [(kind, each) for kind in ("initContainer", "container") for each in spec.get(f"{kind}s", [])]
+        for kind, container in containers:
+            alone = Pod({**pod.object, "spec": {**spec, "containers": [container]}}, pod.ip)
+            running = Container(self._sandbox(alone), pods.arguments(alone.object, pod.ip), self.logs / "jobs.log")
+            code = running.process.wait(JOB_SECONDS_MAX)
+            ended = {"name": container["name"], "state": {"terminated": {"exitCode": code}}}
+            status.setdefault(f"{kind}Statuses", []).append(ended)
+            if code != 0:
+                status["phase"] = "Failed"
+                break
+        # The API server deletes a finished pod without its kubelet.
+        del self.pods[pod.name]
+        self.api.call("PATCH", f"{NAMESPACE}/pods/{pod.name}/status", {"status": status})
+
+    def _sandbox(self, pod: Pod) -> list[str]:
+        config_maps = self.api.all("configmaps")
+        variables = pods.variables(pod.object, pod.ip, config_maps)
+        return sandbox(pod.object, variables, self.program, dict(self._volumes(pod, config_maps)))
+
     def _run_container(self, pod: Pod) -> None:
-        command = sandbox(pod.object, pod.ip, self.program, dict(self._volumes(pod)))
+        command = self._sandbox(pod)
         (self.state / "exec" / pod.name).write_text(f'exec {shlex.join(command)} "$@"\n')
         pod.container = Container(command, pods.arguments(pod.object, pod.ip), self.logs / f"{pod.name}.log")
         pod.starts += 1
@@ -188,20 +213,22 @@ class Kubelet:
             if readiness.passes != pod.is_ready:
                 self._report(pod, is_ready=readiness.passes)
 
-    def _volumes(self, pod: Pod) -> Iterator[tuple[str, Path]]:
+    def _volumes(self, pod: Pod, config_maps: dict[str, Object]) -> Iterator[tuple[str, Path]]:
         for volume in pod.object["spec"].get("volumes", []):
             if claim := volume.get("persistentVolumeClaim"):
                 bound = self.api.call("GET", f"{NAMESPACE}/persistentvolumeclaims/{claim['claimName']}")
                 yield volume["name"], self.state / bound["spec"]["volumeName"]
                 continue
             if source := volume.get("configMap"):
-                data = self.api.call("GET", f"{NAMESPACE}/configmaps/{source['name']}")["data"]
+                data = pods.config_data(source, config_maps)
+            elif source := volume.get("downwardAPI"):
+                data = pods.downward_files(pod.object, source)
             elif source := volume.get("secret"):
                 encoded = self.api.call("GET", f"{NAMESPACE}/secrets/{source['secretName']}")["data"]
                 data = {key: base64.b64decode(value).decode() for key, value in encoded.items()}
             else:
                 continue
-            directory = self.state / pod.object["metadata"]["uid"] / volume["name"]
+            directory = self.state / pod.object["metadata"]["uid"] / str(pod.starts) / volume["name"]
             directory.mkdir(parents=True, exist_ok=True)
             for key, text in data.items():
                 (directory / key).write_text(text)

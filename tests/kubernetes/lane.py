@@ -17,25 +17,31 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
+import yaml
 from confluent_kafka.admin import AdminClient
 
 import load
 from control_plane import NAMESPACE, ZONES, control_plane
 from install import TARGET
 from kubelet import Kubelet
-from pods import ROOT, Object
+from pods import CHART, ROOT, Object
 from processes import eventually, output_of
 
 MANUAL = ROOT / "docs/operating/KUBERNETES.md"
 PROGRAMS = TARGET / "tools/kubernetes/bin"
 DOMAIN = "busbar.test"
+FIRST_LEVEL = 8
+LAST_LEVEL = yaml.safe_load((CHART / "values.yaml").read_text())["featureLevel"]
 # What differs from the chart's defaults. The feature level is lower, so that raising it is a real step.
 VALUES: Object = {
     "listenHost": "$(POD_IP)",
-    "featureLevel": 6,
+    "featureLevel": FIRST_LEVEL,
+    "openShift": True,
     "stopWaitSeconds": 45,
     "external": {"enabled": True, "type": "ClusterIP", "domain": DOMAIN},
     "config": {"log": {"journal_file_bytes": "16MiB"}},
+    "healing": {"after": "30s"},
+    "settings": {"file": {"topics": {"audit": {"partitions": 3}}}},
 }
 # `kubectl exec POD -- COMMAND` needs a real kubelet. The stand-in has a script for each pod.
 PRELUDE = """kubectl() {
@@ -44,6 +50,8 @@ PRELUDE = """kubectl() {
 """
 # How long a pod stays down during an upgrade, and how long the load runs on after each step.
 DOWN_SECONDS, REST_SECONDS = 8, 2
+HEALING_SECONDS = 300
+UPGRADE = "helm upgrade busbar docker/helm/busbar --reuse-values"
 KILLED = 128 + signal.SIGKILL
 
 
@@ -69,10 +77,10 @@ class Lane:
             raise RuntimeError(f"exit code {done.returncode}, see {log}:\n{script}")
         return done.stdout
 
-    def follow(self, heading: str) -> None:
-        """Runs the first block of commands under a heading of the manual."""
+    def follow(self, heading: str, block: int = 1) -> None:
+        """Runs a block of commands under a heading of the manual."""
         section = re.split(rf"(?m)^#+ {heading}\n", MANUAL.read_text())[1]
-        self.shell(section.split("```sh\n")[1].split("```")[0])
+        self.shell(section.split("```sh\n")[block].split("```")[0])
 
     def status(self) -> Object:
         return dict(json.loads(self.shell("kubectl exec busbar-0 -- busbar cluster status --output json")))
@@ -80,7 +88,7 @@ class Lane:
     def brokers(self) -> dict[str, str]:
         """The unique id of each broker's pod."""
         pods = self.kubelet.api.all("pods").items()
-        return {name: pod["metadata"]["uid"] for name, pod in pods if name.startswith("busbar-")}
+        return {name: pod["metadata"]["uid"] for name, pod in pods if re.fullmatch(r"busbar-\d+", name)}
 
     def wait_until_healthy(self, count: int) -> Object:
         def healthy() -> Object | None:
@@ -123,6 +131,7 @@ class Lane:
         self.follow("Install")
         racks = sorted(node.get("rack") for node in self.wait_until_healthy(3)["nodes"])
         expect(racks, list(ZONES), "the racks")
+        self.expect_partitions("audit", 3)
         self.check_listener("busbar", "busbar-nodes.default.svc.cluster.local", 9092)
         self.check_listener(f"busbar.{DOMAIN}", DOMAIN, 9094)
 
@@ -150,7 +159,7 @@ class Lane:
         expect(self.kubelet.api.request("POST", f"{NAMESPACE}/pods/busbar-0/eviction", eviction)[0], 429, "an eviction")
         last = self.kubelet.pods["busbar-2"]
         with ThreadPoolExecutor() as threads:
-            upgrade = threads.submit(self.roll, "Upgrade", 6)
+            upgrade = threads.submit(self.roll, "Upgrade", FIRST_LEVEL)
             try:
                 eventually("the controller deletes a second pod", lambda: last.is_deleted or upgrade.done())
                 time.sleep(DOWN_SECONDS)
@@ -159,6 +168,67 @@ class Lane:
                 self.kubelet.held.clear()
             upgrade.result()
         self.expect_failures(("busbar-1", KILLED))
+
+    def expect_partitions(self, topic: str, count: int) -> None:
+        found = [each for each in self.status()["partitions"] if each["topic"] == topic]
+        expect(len(found), count, f"the partitions of {topic}")
+
+    def expect_refusal(self, flags: str, job: str) -> None:
+        """An upgrade fails in a Job, and replaces no pod."""
+        with self.replacing():
+            self.shell(f"! {UPGRADE} --wait {flags}")
+        self.shell(f"kubectl wait job/{job} --for=condition=Failed")
+
+    def apply_settings(self) -> None:
+        self.expect_refusal("--set settings.file.topics.audit.partitons=4", "busbar-settings")
+        Path("settings.yaml").write_text("topics: {audit: {partitions: 4}}")
+        with self.replacing():
+            self.follow("Settings from Git")
+        self.expect_partitions("audit", 4)
+
+    def upgrade_with_a_bad_key(self) -> None:
+        bad_key = "--set config.log.segment_size=256MiB"
+        self.expect_refusal(bad_key, "busbar-check-config")
+        # Without the check it reaches the last pod, and an older one must still be able to restart.
+        good = json.loads(self.shell("helm history busbar --output json"))[-2]["revision"]
+        with self.replacing(2):
+            self.shell(f"{UPGRADE} --no-hooks {bad_key}")
+            eventually("the last pod refuses the key", lambda: ("busbar-2", 2) in self.kubelet.failures)
+            older = self.kubelet.pods["busbar-1"]
+            starts = older.starts
+            self.kubelet.crash("busbar-1")
+            self.kubelet.held.clear()
+            eventually("the older pod is back", lambda: older.starts > starts and older.is_ready)
+            self.shell(f"helm rollback busbar {good} --wait")
+        self.wait_until_healthy(3)
+        self.kubelet.failures[:] = set(self.kubelet.failures) - {("busbar-2", 2)}
+        self.expect_failures(("busbar-1", KILLED))
+
+    def stop_one_node(self) -> None:
+        with self.replacing(1):
+            self.follow("Stopping a node in its pod")
+        self.wait_until_healthy(3)
+
+    def heal(self) -> None:
+        def replicas() -> int:
+            return int(next(node for node in self.status()["nodes"] if "busbar-4." in node["address"])["replicas"])
+
+        self.kubelet.crash("busbar-4")
+        eventually("the others have rebuilt the dead node's replicas", lambda: replicas() == 0, HEALING_SECONDS)
+        self.kubelet.held.clear()
+        self.wait_until_healthy(5)
+        self.expect_failures(("busbar-4", KILLED))
+
+    def recover_from_a_lost_quorum(self) -> None:
+        """This may lose records, so it runs after the load."""
+        self.shell("kubectl exec busbar-0 -- busbar pub audit --partition 0 kept")
+        self.wait_until_healthy(3)
+        self.follow("A lost quorum")
+        self.follow("A lost quorum", block=2)
+        eventually("the partitions have three replicas", lambda: not self.status()["reduced"], HEALING_SECONDS)
+        self.wait_until_healthy(3)
+        expect(self.shell("kubectl exec busbar-0 -- busbar sub audit --until end"), "kept\n", "the records")
+        self.expect_failures()
 
     def wipe_a_volume(self) -> None:
         before = {node["id"] for node in self.status()["nodes"]}
@@ -176,8 +246,11 @@ class Lane:
     def scale_up(self) -> None:
         with self.replacing():
             self.follow("Scaling up")
-        nodes = self.wait_until_healthy(5)["nodes"]
-        expect([node["id"] for node in nodes if not node["replicas"]], [], "the nodes without replicas")
+        self.wait_until_healthy(5)
+        eventually(
+            "each node has replicas", lambda: all(node["replicas"] for node in self.status()["nodes"]), HEALING_SECONDS
+        )
+        self.wait_until_healthy(5)
 
     def scale_down(self) -> None:
         with self.replacing():
@@ -208,12 +281,16 @@ class Lane:
     def steps(self) -> dict[str, Callable[[], None]]:
         return {
             "no change": lambda: time.sleep(10),
-            "upgrade": lambda: self.roll("Upgrade", 6),
-            "rollback": lambda: self.roll("Rollback", 6),
+            "upgrade": lambda: self.roll("Upgrade", FIRST_LEVEL),
+            "rollback": lambda: self.roll("Rollback", FIRST_LEVEL),
             "upgrade with a pod down": self.upgrade_with_a_pod_down,
-            "raise the feature level": lambda: self.roll("Raising the feature level", 8),
+            "raise the feature level": lambda: self.roll("Raising the feature level", LAST_LEVEL),
+            "settings": self.apply_settings,
+            "bad configuration": self.upgrade_with_a_bad_key,
+            "maintenance": self.stop_one_node,
             "wiped volume": self.wipe_a_volume,
             "3 to 5 nodes": self.scale_up,
+            "healing": self.heal,
             "5 to 3 nodes": self.scale_down,
             "grow the volumes": self.grow_the_volumes,
             # The example has no credentials.
@@ -244,6 +321,8 @@ def run(lane: Lane, arguments: argparse.Namespace) -> int:
             counts = f"{each.acknowledged:>14}{each.unacknowledged:>7}"
             print(f"{each.name:<26}{following.start - each.start:>8.0f}{counts}{each.pause:>13.2f} s")
     print(f"\n{report}", end="")
+    print("\nlost quorum")
+    lane.recover_from_a_lost_quorum()
     return code
 
 

@@ -1,4 +1,4 @@
-"""What a kubelet derives from a Pod for its container: the variables and the arguments."""
+"""What a kubelet derives from a Pod for its container: the variables, the arguments and files."""
 
 import re
 from collections.abc import Mapping
@@ -19,7 +19,7 @@ def busbar_container(pod: Object) -> Object:
     return dict(container)
 
 
-def variables(pod: Object, ip: str) -> dict[str, str]:
+def variables(pod: Object, ip: str, config_maps: Mapping[str, Object]) -> dict[str, str]:
     """The image's variables, and then the container's."""
     found = dict(re.findall(r"\b(PATH|BUSBAR_\w+)=(\S+)", (ROOT / "docker/Dockerfile").read_text()))
     fields = {
@@ -28,14 +28,31 @@ def variables(pod: Object, ip: str) -> dict[str, str]:
         "status.podIP": ip,
     }
     for each in busbar_container(pod).get("env", []):
-        source = each.get("valueFrom")
-        found[each["name"]] = fields[source["fieldRef"]["fieldPath"]] if source else _expand(each["value"], found)
+        source = each.get("valueFrom", {})
+        if reference := source.get("configMapKeyRef"):
+            if (value := config_data(reference, config_maps).get(reference["key"])) is not None:
+                found[each["name"]] = value
+        else:
+            found[each["name"]] = fields[source["fieldRef"]["fieldPath"]] if source else _expand(each["value"], found)
     return found
 
 
 def arguments(pod: Object, ip: str) -> list[str]:
-    known = variables(pod, ip)
+    known = variables(pod, ip, {})
     return [_expand(argument, known) for argument in busbar_container(pod)["args"]]
+
+
+def downward_files(pod: Object, source: Object) -> dict[str, str]:
+    """The files of a volume of the downward API."""
+    fields = {f"metadata.annotations['{name}']": text for name, text in pod["metadata"]["annotations"].items()}
+    return {item["path"]: fields[item["fieldRef"]["fieldPath"]] for item in source["items"]}
+
+
+def config_data(reference: Object, config_maps: Mapping[str, Object]) -> dict[str, str]:
+    """The keys of a ConfigMap. Only an optional one may be missing."""
+    if reference.get("optional") and reference["name"] not in config_maps:
+        return {}
+    return dict(config_maps[reference["name"]]["data"])
 
 
 def _expand(text: str, known: Mapping[str, str]) -> str:

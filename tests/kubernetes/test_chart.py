@@ -18,7 +18,12 @@ from processes import output_of
 
 BUSBAR = os.environ["BUSBAR"]
 IP = "127.1.0.1"
+IPV6 = "fd00:10:244::27"
+NODES = "StatefulSet/shop-busbar"
+CHECK = "Job/shop-busbar-check-config"
+SETTINGS = {"topics": {"orders": {"partitions": 3}}}
 EVERYTHING: Object = {
+    "settings": {"file": SETTINGS},
     "security": {"mode": "enforced"},
     "tls": {"enabled": True, "certManager": True},
     "external": {"enabled": True, "domain": "bus.example.com"},
@@ -33,19 +38,28 @@ SECRETS = {
 }
 
 
-def render(values: Object) -> dict[str, Object]:
+def render(values: Object, *flags: str) -> dict[str, Object]:
     """The objects of the release `shop`, by KIND/NAME."""
-    text = output_of(["helm", "template", "shop", CHART, "--namespace=prod", "--values=-"], json.dumps(values))
+    text = output_of(["helm", "template", "shop", CHART, "--namespace=prod", "--values=-", *flags], json.dumps(values))
     return {f"{each['kind']}/{each['metadata']['name']}": each for each in yaml.safe_load_all(text) if each}
 
 
 def first_pod(owner: Object, labels: Object) -> Object:
-    return {**owner["spec"]["template"], "metadata": {"name": f"{owner['metadata']['name']}-0", "labels": labels}}
+    template = owner["spec"]["template"]
+    return {
+        **template,
+        "metadata": {**template["metadata"], "name": f"{owner['metadata']['name']}-0", "labels": labels},
+    }
 
 
-def check_config(objects: dict[str, Object], labels: Object, hosts: list[str]) -> str:
+def node_toml(pod: Object) -> str:
+    [source] = (volume["downwardAPI"] for volume in pod["spec"]["volumes"] if volume["name"] == "config")
+    return pods.downward_files(pod, source)["node.toml"]
+
+
+def check_config(objects: dict[str, Object], labels: Object, hosts: list[str], owner: str = NODES, ip: str = IP) -> str:
     """The effective configuration of the first pod, whose certificate has `hosts`. /etc/busbar is moved elsewhere."""
-    pod = first_pod(objects["StatefulSet/shop-busbar"], labels)
+    pod = first_pod(objects[owner], labels)
     with tempfile.TemporaryDirectory() as root:
 
         def moved(text: str) -> str:
@@ -59,13 +73,13 @@ def check_config(objects: dict[str, Object], labels: Object, hosts: list[str]) -
             directory = Path(moved(mount["mountPath"]))
             if mount["name"] == "config":
                 directory.mkdir()
-                (directory / "node.toml").write_text(moved(objects["ConfigMap/shop-busbar"]["data"]["node.toml"]))
+                (directory / "node.toml").write_text(moved(node_toml(pod)))
             elif mount["name"] in SECRETS:
                 directory.mkdir()
                 for file, key in zip(SECRETS[mount["name"]], ("tls.crt", "tls.key", "ca.crt"), strict=True):
                     shutil.copy(f"{root}/certs/{file}", directory / key)
-        env = {name: moved(value) for name, value in pods.variables(pod, IP).items()}
-        return output_of([BUSBAR, "check-config", *map(moved, pods.arguments(pod, IP)[1:])], env=env)
+        env = {name: moved(value) for name, value in pods.variables(pod, ip, {}).items()}
+        return output_of([BUSBAR, "check-config", *map(moved, pods.arguments(pod, ip)[1:])], env=env)
 
 
 class Chart(unittest.TestCase):
@@ -87,7 +101,14 @@ class Chart(unittest.TestCase):
         objects = render({})
         host = "shop-busbar-0.shop-busbar-nodes.prod.svc.cluster.local"
         config = check_config(objects, {ZONE: "west-1"}, [])
-        self.assert_has(config, 'rack = "west-1"', f'advertise_peer = "{host}:7500"', "feature_level_max = ")
+        self.assert_has(
+            config,
+            'rack = "west-1"',
+            f'advertise_peer = "{host}:7500"',
+            "feature_level_max = ",
+            'heal_after_ms = "10m"',
+            '"[::]:7400"',
+        )
         self.assertEqual(config.count(f'"{host}:7500"'), 2, "the first pod is a seed")
         self.assertNotIn("rack = ", check_config(objects, {}, []))
 
@@ -139,6 +160,68 @@ class Chart(unittest.TestCase):
         self.assertEqual(pods.busbar_container(pod)["envFrom"], [{"secretRef": {"name": "keys"}}])
         self.assertIn({"name": "remote", "secret": {"secretName": "ca"}}, pod["spec"]["volumes"])
 
+    def test_every_object_has_the_namespace(self) -> None:
+        self.assertEqual({each["metadata"].get("namespace") for each in render(EVERYTHING).values()}, {"prod"})
+
+    def test_ports_declare_their_protocols(self) -> None:
+        mixed = {"tls": {"enabled": True}, "security": {"mode": "permissive"}}
+        for values, expected in (({}, {"grpc", "http", "tcp"}), (mixed, {"tcp"}), (EVERYTHING, {"tls", "https"})):
+            services = [each["spec"] for each in render(values).values() if each["kind"] == "Service"]
+            self.assertEqual({port["appProtocol"] for each in services for port in each["ports"]}, expected)
+
+    def test_openshift_assigns_the_ids_that_the_user_has_not_chosen(self) -> None:
+        def ids(values: Object, *flags: str) -> set[int]:
+            owners = [each for each in render(values, *flags).values() if each["kind"] in ("Job", "StatefulSet")]
+            contexts = [each["spec"]["template"]["spec"]["securityContext"] for each in owners]
+            return {each[key] for each in contexts for key in ("runAsUser", "runAsGroup", "fsGroup") if key in each}
+
+        openshift = "--api-versions=security.openshift.io/v1"
+        self.assertEqual(ids({}), {65532})
+        self.assertEqual(ids(EVERYTHING, openshift), set())
+        self.assertEqual(ids({"openShift": False}, openshift), {65532})
+        self.assertEqual(ids({"openShift": True, "podSecurityContext": {"fsGroup": 7}}), {7})
+
+    def test_the_check_before_an_upgrade_needs_no_certificates(self) -> None:
+        objects = render({**EVERYTHING, "listenHost": "[$(POD_IP)]"})
+        self.assert_has(check_config(objects, {}, [], CHECK, IPV6), 'mode = "enforced"', f"[{IPV6}]:9094")
+        with self.assertRaisesRegex(RuntimeError, "segment_size"):
+            check_config(render({"config": {"log": {"segment_size": "256MiB"}}}), {}, [], CHECK)
+
+    def test_an_older_image_gets_nothing_that_it_refuses(self) -> None:
+        # Whether the nodes heal, and whether an upgrade is checked.
+        cases: list[tuple[Object, bool, bool]] = [
+            ({"image": {"tag": "v0.3.0-arm64"}}, False, False),
+            ({"image": {"tag": "build-7"}, "featureLevel": 8}, False, False),
+            ({"image": {"tag": "build-9"}}, True, True),
+            ({"image": {"tag": "0.10.0"}, "featureLevel": None}, True, True),
+            ({"featureLevel": 8}, False, True),
+            ({"healing": {"enabled": False}, "jobs": {"checkConfig": False}}, False, False),
+        ]
+        for values, heals, is_checked in cases:
+            objects = render(values)
+            self.assertEqual("heal_after" in node_toml(first_pod(objects[NODES], {})), heals, values)
+            self.assertEqual(CHECK in objects, is_checked, values)
+
+    def test_reused_values_of_an_older_chart_get_the_defaults(self) -> None:
+        missing = dict.fromkeys(("healing", "settings", "jobs", "openShift", "ipFamilyPolicy"))
+        self.assertEqual(render(missing), render({}))
+
+    def test_settings_are_applied_and_restart_no_pod(self) -> None:
+        plain = render({})
+        self.assertNotIn("Job/shop-busbar-settings", plain)
+        forced = {"file": json.dumps(SETTINGS), "prune": True, "allowDataLoss": True}
+        for settings, flags in (({"file": SETTINGS}, []), (forced, ["--prune", "--allow-data-loss"])):
+            objects = render({"settings": settings})
+            self.assertEqual(objects[NODES], plain[NODES])
+            job = objects["Job/shop-busbar-settings"]
+            pod = first_pod(job, job["spec"]["template"]["metadata"]["labels"])
+            mounted = objects["ConfigMap/" + pod["spec"]["volumes"][0]["configMap"]["name"]]
+            self.assertEqual(yaml.safe_load(mounted["data"]["settings.yaml"]), SETTINGS)
+            self.assertEqual(pods.arguments(pod, IP)[3:], flags)
+            self.assertIn("--dry-run", output_of([BUSBAR, *pods.arguments(pod, IP), "--help"]))
+            selector = objects["Service/shop-busbar"]["spec"]["selector"]
+            self.assertFalse(selector.items() <= pod["metadata"]["labels"].items())
+
     def test_bad_values_are_refused(self) -> None:
         cases: list[tuple[Object, str]] = [
             ({"replica": 5}, "replica"),
@@ -149,6 +232,8 @@ class Chart(unittest.TestCase):
             ({"config": {"cluster": {"initial_nodes": []}}}, "config.cluster"),
             ({"remote": {"region": "eu-west-1"}}, "set remote.url"),
             ({"remote": {"url": "s3://key:secret@b"}}, "use remote.credentialsSecret"),
+            ({"healing": {"after": "soon"}}, "after"),
+            ({"settings": {"file": SETTINGS}, "image": {"tag": "0.3.0"}}, "0.4.0 or later"),
             ({"fullnameOverride": "a" * 49}, "at most 48"),
             ({"security": {"mode": "enforced"}}, "set tls.enabled"),
             ({"external": {"enabled": True}}, "set external.domain"),
@@ -164,7 +249,8 @@ class Chart(unittest.TestCase):
     def test_the_sidecar_has_valid_flags(self) -> None:
         # The flags before --help are parsed. `make kubernetes` runs the sidecar.
         pod = first_pod(yaml.safe_load(SIDECAR.read_text()), {})
-        self.assertIn("--drain-timeout", output_of([BUSBAR, *pods.arguments(pod, IP), "--help"]))
+        for ip in (IP, IPV6):
+            self.assertIn("--drain-timeout", output_of([BUSBAR, *pods.arguments(pod, ip), "--help"]))
 
 
 class Pauses(unittest.TestCase):

@@ -21,6 +21,27 @@ stopWaitSeconds: 120
 # Other keys of node.toml, by section, such as `log: {segment_bytes: 256MiB}`. A change restarts the pods.
 config: {}
 
+# Rebuilds the replicas of a dead node on the others, and balances the nodes. It needs feature level 11.
+healing:
+  enabled: true
+  # How long a node must have been dead.
+  after: 10m
+
+# A Job runs `busbar apply` after each installation and upgrade: see docs/operating/SETTINGS.md.
+settings:
+  # Such as `topics: {orders: {partitions: 3}}`, or a file's text from `--set-file settings.file=FILE`.
+  file: null
+  # The command's --prune and --allow-data-loss.
+  prune: false
+  allowDataLoss: false
+
+jobs:
+  # Before an upgrade, a Job checks that the new image accepts the new configuration.
+  checkConfig: true
+  # For the pods of both Jobs.
+  podAnnotations: {}
+  podLabels: {}
+
 storage:
   size: 20Gi
   # Defaults to the cluster's default class.
@@ -92,8 +113,11 @@ monitoring:
 # The NAME of the StatefulSet and its Service. Defaults to the release's name, with `-busbar` unless it has that word.
 fullnameOverride: ""
 clusterDomain: cluster.local
-# "[::]" for IPv6. With "$(POD_IP)", `kubectl port-forward` does not work.
-listenHost: 0.0.0.0
+# Defaults to "[::]", which is all addresses of IPv4 and IPv6, and for an image before 0.4.0 to 0.0.0.0.
+# With "$(POD_IP)", or "[$(POD_IP)]" for IPv6, `kubectl port-forward` does not work.
+listenHost: ""
+# That of the Services, such as PreferDualStack.
+ipFamilyPolicy: ""
 
 # DoNotSchedule insists on an even spread over zones, and on machines that have a zone.
 zoneSpread: ScheduleAnyway
@@ -104,6 +128,8 @@ tolerations: []
 priorityClassName: ""
 podAnnotations: {}
 podLabels: {}
+# On OpenShift the ids 65532 below are left out, so that it assigns its own. `auto` asks the cluster.
+openShift: auto
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 65532

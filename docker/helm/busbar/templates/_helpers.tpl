@@ -37,6 +37,42 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
 {{- end }}
 
+{{/* Takes the root and a port. The addresses of the first three pods, as a JSON list. */}}
+{{- define "busbar.seeds" -}}
+{{- $root := first . }}
+{{- $seeds := list }}
+{{- range until (min 3 $root.Values.replicas | int) }}
+{{- $seeds = append $seeds (printf "%s-%d.%s:%d" (include "busbar.name" $root) . (include "busbar.domain" $root) (last $)) }}
+{{- end }}
+{{- toJson $seeds }}
+{{- end }}
+
+{{/* Not empty if the image is of 0.4.0 or later. Older ones refuse the keys and flags that they don't know. With a tag
+that is none of Busbar's versions, only a feature level beyond that of 0.3.0 shows it. */}}
+{{- define "busbar.isAtLeast04" -}}
+{{- $version := .Values.image.tag | default .Chart.AppVersion | regexFind "^v?0\\.[0-9]+" }}
+{{- if $version }}
+{{- if ge (splitList "." $version | last | atoi) 4 }}true{{ end }}
+{{- else if gt (.Values.featureLevel | default 11 | int) 8 }}true{{ end }}
+{{- end }}
+
+{{/* Before 0.4.0, "[::]" fails in a kernel without IPv6. */}}
+{{- define "busbar.listenHost" -}}
+{{ .Values.listenHost | default (include "busbar.isAtLeast04" . | empty | ternary "0.0.0.0" "[::]") }}
+{{- end }}
+
+{{/* Takes the root, and a port's name and number. A mesh would parse a port named grpc or http as plaintext. Until a
+cluster is enforced, a port takes connections with and without TLS. */}}
+{{- define "busbar.port" -}}
+{{- $values := (first .).Values }}
+{{- $name := index . 1 }}
+{{- $protocol := "tcp" }}
+{{- if eq $values.security.mode "enforced" }}{{ $protocol = eq $name "http" | ternary "https" "tls" }}
+{{- else if and (not $values.tls.enabled) (has $name (list "grpc" "http")) }}{{ $protocol = $name }}
+{{- end -}}
+{name: {{ $name }}, port: {{ last . }}, appProtocol: {{ $protocol }}}
+{{- end }}
+
 {{/* A value in TOML. `toToml` would write whole numbers as floats. */}}
 {{- define "busbar.toml" -}}
 {{- if kindIs "map" . -}}
@@ -51,10 +87,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
 {{/* The node.toml of all pods. From three replicas on it does not depend on their number, so scaling restarts none. */}}
 {{- define "busbar.config" -}}
 {{- $name := include "busbar.name" . }}
-{{- $seeds := list }}
-{{- range until (min 3 .Values.replicas | int) }}
-{{- $seeds = append $seeds (printf "%s-%d.%s:7500" $name . (include "busbar.domain" $)) }}
-{{- end }}
+{{- $seeds := include "busbar.seeds" (list . 7500) | fromJsonArray }}
 {{- /* With the namespace in its name, a cluster rejects another's pod that has got the address of one of its own. */}}
 {{- $cluster := print $name "." .Release.Namespace | trunc 64 }}
 {{- $config := dict
@@ -62,6 +95,11 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
   "cluster" (dict "name" $cluster "seeds" $seeds "replace_dead_node" true "feature_level_max" .Values.featureLevel)
   "listen" (dict "http_hosts" (include "busbar.serviceHosts" . | fromJsonArray))
   "security" (deepCopy .Values.security) }}
+{{- /* After `--reuse-values`, the values that are newer than the release are missing. So templates repeat their defaults. */}}
+{{- $healing := .Values.healing | default dict }}
+{{- if and (dig "enabled" true $healing) (include "busbar.isAtLeast04" .) (ge (.Values.featureLevel | default 11 | int) 11) }}
+{{- $_ := set $config.cluster "heal_after" ($healing.after | default "10m") }}
+{{- end }}
 {{- if .Values.tls.enabled }}
 {{- $_ := set $config "tls" (dict
   "cert_file" "/etc/busbar/server/tls.crt"
@@ -92,9 +130,10 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
 {{/* The value of `listen.named`. */}}
 {{- define "busbar.externalListener" -}}
 {{- $host := print "$(POD_NAME)." .Values.external.domain }}
-{{- $listener := dict "name" "external" "address" (print .Values.listenHost ":7401") "advertise" (print $host ":7401") }}
+{{- $bound := include "busbar.listenHost" . }}
+{{- $listener := dict "name" "external" "address" (print $bound ":7401") "advertise" (print $host ":7401") }}
 {{- if .Values.kafka.enabled }}
-{{- $_ := merge $listener (dict "kafka_address" (print .Values.listenHost ":9094") "advertise_kafka" (print $host ":9094")) }}
+{{- $_ := merge $listener (dict "kafka_address" (print $bound ":9094") "advertise_kafka" (print $host ":9094")) }}
 {{- end }}
 {{- if .Values.external.tlsSecret }}
 {{- $_ := merge $listener (dict "cert_file" "/etc/busbar/external/tls.crt" "key_file" "/etc/busbar/external/tls.key") }}

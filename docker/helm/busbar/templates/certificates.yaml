@@ -13,6 +13,7 @@ apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
   name: {{ $name }}-self-signed
+  namespace: {{ $.Release.Namespace | quote }}
   labels: {{- include "busbar.labels" . | nindent 4 }}
 spec:
   selfSigned: {}
@@ -23,6 +24,7 @@ apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
   name: {{ $name }}-{{ . }}
+  namespace: {{ $.Release.Namespace | quote }}
   labels: {{- include "busbar.labels" $ | nindent 4 }}
 spec:
   isCA: true
@@ -37,6 +39,7 @@ apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
   name: {{ $name }}-{{ . }}
+  namespace: {{ $.Release.Namespace | quote }}
   labels: {{- include "busbar.labels" $ | nindent 4 }}
 spec:
   ca: {secretName: {{ $name }}-{{ . }}}
@@ -47,6 +50,7 @@ apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
   name: {{ $name }}-{{ $role }}
+  namespace: {{ $.Release.Namespace | quote }}
   labels: {{- include "busbar.labels" $ | nindent 4 }}
 spec:
   secretName: {{ include "busbar.secret" (list $ $role) | quote }}

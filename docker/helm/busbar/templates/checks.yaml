@@ -15,6 +15,9 @@
 {{- if or (regexMatch "[@?]" .remote.endpoint) (regexMatch "^[^f].*@|[?]" .remote.url) }}
 {{- fail "a URL in remote can't have credentials or a query: use remote.credentialsSecret" }}
 {{- end }}
+{{- if and (.settings | default dict).file (not (include "busbar.isAtLeast04" $)) }}
+{{- fail "settings.file needs an image of 0.4.0 or later: check image.tag and featureLevel" }}
+{{- end }}
 {{- if and .monitoring.serviceMonitor (eq .security.mode "enforced") (not .monitoring.tokenSecret) }}
 {{- fail "set monitoring.tokenSecret: an enforced node serves its metrics only with credentials" }}
 {{- end }}

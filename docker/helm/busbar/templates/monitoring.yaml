@@ -5,6 +5,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
   name: {{ $name }}
+  namespace: {{ $.Release.Namespace | quote }}
   labels: {{- merge (include "busbar.labels" . | fromYaml) .Values.monitoring.labels | toYaml | nindent 4 }}
 spec:
   selector:
@@ -34,6 +35,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   name: {{ $name }}
+  namespace: {{ $.Release.Namespace | quote }}
   labels: {{- merge (include "busbar.labels" . | fromYaml) .Values.monitoring.labels | toYaml | nindent 4 }}
 spec: {{- .Files.Get "alerts.yml" | nindent 2 }}
 {{- end }}

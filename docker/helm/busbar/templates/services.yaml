@@ -4,14 +4,18 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}
+  namespace: {{ $.Release.Namespace | quote }}
   labels: {{- include "busbar.labels" . | nindent 4 }}
 spec:
+  {{- with $.Values.ipFamilyPolicy }}
+  ipFamilyPolicy: {{ . }}
+  {{- end }}
   selector: {{- include "busbar.selector" . | nindent 4 }}
   ports:
-    - {name: grpc, port: 7400}
-    - {name: http, port: 7600}
+    - {{ include "busbar.port" (list $ "grpc" 7400) }}
+    - {{ include "busbar.port" (list $ "http" 7600) }}
     {{- if .Values.kafka.enabled }}
-    - {name: kafka, port: 9092}
+    - {{ include "busbar.port" (list $ "kafka" 9092) }}
     {{- end }}
 ---
 # Gives each pod its name, also while it starts or waits to stop.
@@ -19,19 +23,23 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $name }}-nodes
+  namespace: {{ $.Release.Namespace | quote }}
   labels:
     {{- include "busbar.labels" . | nindent 4 }}
     app.kubernetes.io/component: nodes
 spec:
+  {{- with $.Values.ipFamilyPolicy }}
+  ipFamilyPolicy: {{ . }}
+  {{- end }}
   clusterIP: None
   publishNotReadyAddresses: true
   selector: {{- include "busbar.selector" . | nindent 4 }}
   ports:
-    - {name: grpc, port: 7400}
-    - {name: peer, port: 7500}
-    - {name: http, port: 7600}
+    - {{ include "busbar.port" (list $ "grpc" 7400) }}
+    - {{ include "busbar.port" (list $ "peer" 7500) }}
+    - {{ include "busbar.port" (list $ "http" 7600) }}
     {{- if .Values.kafka.enabled }}
-    - {name: kafka, port: 9092}
+    - {{ include "busbar.port" (list $ "kafka" 9092) }}
     {{- end }}
 {{- if .Values.external.enabled }}
 {{- $hosts := list $name }}
@@ -42,11 +50,15 @@ apiVersion: v1
 kind: Service
 metadata:
   name: {{ $host }}-external
+  namespace: {{ $.Release.Namespace | quote }}
   labels: {{- include "busbar.labels" $ | nindent 4 }}
   annotations:
     {{- $dns := dict "external-dns.alpha.kubernetes.io/hostname" (print $host "." $.Values.external.domain) }}
     {{- merge $dns $.Values.external.annotations | toYaml | nindent 4 }}
 spec:
+  {{- with $.Values.ipFamilyPolicy }}
+  ipFamilyPolicy: {{ . }}
+  {{- end }}
   type: {{ $.Values.external.type }}
   {{- if and (eq $.Values.external.type "LoadBalancer") $.Values.external.loadBalancerSourceRanges }}
   loadBalancerSourceRanges: {{- toYaml $.Values.external.loadBalancerSourceRanges | nindent 4 }}
@@ -58,9 +70,9 @@ spec:
     statefulset.kubernetes.io/pod-name: {{ $host }}
     {{- end }}
   ports:
-    - {name: grpc, port: 7401}
+    - {{ include "busbar.port" (list $ "grpc" 7401) }}
     {{- if $.Values.kafka.enabled }}
-    - {name: kafka, port: 9094}
+    - {{ include "busbar.port" (list $ "kafka" 9094) }}
     {{- end }}
 {{- end }}
 {{- end }}

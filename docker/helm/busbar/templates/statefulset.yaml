@@ -17,6 +17,7 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
+  namespace: {{ $.Release.Namespace | quote }}
   labels: {{- include "busbar.labels" . | nindent 4 }}
 spec:
   serviceName: {{ $name }}-nodes
@@ -31,22 +32,13 @@ spec:
         {{- include "busbar.selector" . | nindent 8 }}
         {{- with .Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
       annotations:
-        checksum/config: {{ include "busbar.config" . | sha256sum | quote }}
+        busbar/node.toml: | {{- include "busbar.config" . | trim | nindent 10 }}
         {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
     spec:
       # The shutdown's timeouts add up to 22 s.
       terminationGracePeriodSeconds: {{ add .Values.stopWaitSeconds 30 }}
-      # They would add variables that start with BUSBAR_.
-      enableServiceLinks: false
-      {{- with .Values.serviceAccountName }}
-      serviceAccountName: {{ . | quote }}
-      {{- end }}
       automountServiceAccountToken: {{ .Values.automountServiceAccountToken }}
-      securityContext: {{- toYaml .Values.podSecurityContext | nindent 8 }}
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with pick .Values "nodeSelector" "tolerations" "priorityClassName" }}{{ toYaml . | nindent 6 }}{{ end }}
+      {{- include "busbar.pod" . | nindent 6 }}
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
@@ -65,23 +57,10 @@ spec:
         {{- end }}
       containers:
         - name: busbar
-          image: {{ print .Values.image.repository ":" (.Values.image.tag | default .Chart.AppVersion) | quote }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- include "busbar.container" . | nindent 10 }}
           args:
             - serve
-            - --config=/etc/busbar/config/node.toml
-            - --listen.address={{ .Values.listenHost }}:7400
-            - --listen.advertise={{ $host }}:7400
-            - --listen.peer_address={{ .Values.listenHost }}:7500
-            - --listen.advertise_peer={{ $host }}:7500
-            - --listen.http_address={{ .Values.listenHost }}:7600
-            {{- if .Values.kafka.enabled }}
-            - --listen.kafka_address={{ .Values.listenHost }}:9092
-            - --listen.advertise_kafka={{ $host }}:9092
-            {{- end }}
-            {{- if .Values.external.enabled }}
-            - {{ print "--listen.named=" (include "busbar.externalListener" .) | squote }}
-            {{- end }}
+            {{- include "busbar.flags" . | nindent 12 }}
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
@@ -93,11 +72,11 @@ spec:
             - {name: TOKIO_WORKER_THREADS, value: {{ .Values.workerThreads | quote }}}
             # For `kubectl exec POD -- busbar ..`.
             - {name: BUSBAR_SERVER, value: "{{ $host }}:7400"}
-            {{- if .Values.tls.enabled }}
-            - {name: BUSBAR_TLS_CA, value: /etc/busbar/server/ca.crt}
-            - {name: BUSBAR_TLS_CERT, value: /etc/busbar/admin/tls.crt}
-            - {name: BUSBAR_TLS_KEY, value: /etc/busbar/admin/tls.key}
-            {{- end }}
+            {{- if .Values.tls.enabled }}{{ include "busbar.adminEnv" . | nindent 12 }}{{ end }}
+            # An operator creates this ConfigMap for a recovery. A value would need a rollout, and that needs a quorum.
+            - {name: BUSBAR_MAINTENANCE_FILE, value: /etc/busbar/maintenance/$(POD_NAME)}
+            - name: BUSBAR_CLUSTER__SEEDS
+              valueFrom: {configMapKeyRef: {name: {{ $name }}-maintenance, key: seeds, optional: true}}
             {{- with .Values.extraEnv }}{{ toYaml . | nindent 12 }}{{ end }}
           {{- with .Values.remote.credentialsSecret }}
           envFrom:
@@ -123,22 +102,19 @@ spec:
             timeoutSeconds: 2
             failureThreshold: 2
           resources: {{- toYaml .Values.resources | nindent 12 }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
-          terminationMessagePolicy: FallbackToLogsOnError
           # Without subPath, so that renewed certificates reach the node.
           volumeMounts:
             - {name: data, mountPath: /var/lib/busbar}
             - {name: config, mountPath: /etc/busbar/config, readOnly: true}
+            - {name: maintenance, mountPath: /etc/busbar/maintenance, readOnly: true}
             {{- range $role, $_ := $secrets }}
             - {name: {{ $role }}, mountPath: /etc/busbar/{{ $role }}, readOnly: true}
             {{- end }}
             {{- with .Values.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
       volumes:
-        - name: config
-          configMap: {name: {{ $name }}}
+        {{- include "busbar.configVolume" . | nindent 8 }}
+        - name: maintenance
+          configMap: {name: {{ $name }}-maintenance, optional: true}
         {{- range $role, $secret := $secrets }}
         - name: {{ $role }}
           secret: {secretName: {{ $secret | quote }}}
@@ -162,6 +138,7 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ $name }}
+  namespace: {{ $.Release.Namespace | quote }}
   labels: {{- include "busbar.labels" . | nindent 4 }}
 spec:
   maxUnavailable: 1
