@@ -48,6 +48,7 @@ for bug in $(echo "$bugs" | cut -d ' ' -f 1); do
     no-relay) option=--availability=cut ;;
     trap-kafka-clients) option=--availability=isolate ;;
     forget-old-aborts | complete-without-marker | accept-late-end | ignore-pending-offsets) option=--transactions ;;
+    stage-after-marker | trim-open-transaction | trim-at-outcome) option=--transactions ;;
     lose-dead-letter | forget-leases | idle-queue-stays-closed | backoff-blocks-queue) option=--queues ;;
     stale-queue-commit | confirm-before-commit) option="--queues $light_load" ;;
     trim-before-upload | trust-failed-upload | sweep-new-objects) option=--remote ;;

@@ -154,14 +154,6 @@ impl LocalReplica {
         }
     }
 
-    /// The log start and high watermark of one partition; `None` if it is in another group.
-    pub(crate) fn bounds_of(&self, partition: PartitionId) -> Option<(Offset, Offset)> {
-        match self {
-            Self::Set(set) => set.replica(partition).map(|replica| replica.bounds()),
-            Self::Shard(shard) => (shard.partition() == partition).then_some((Offset::ZERO, Offset::ZERO)),
-        }
-    }
-
     /// Succeeds if this replica leads and has applied everything that was committed before its term.
     pub(crate) fn require_leading(&self) -> Result<(), Refusal> {
         match self {

@@ -299,6 +299,8 @@ schema! {
     retention: Retention {
         /// Interval between checks of each partition against its topic's retention limits.
         check_interval_ms: Millis = Millis::new(10_000), min Millis::new(100);
+        /// How long records stay after a transaction has stopped holding them back. A shorter retention time applies.
+        after_transaction_ms: Millis = Millis::new(60_000), min Millis::new(100);
         /// Time within which expired and superseded records, and those of deleted topics, leave the disk. Twice in this
         /// time the node empties its journal and rewrites the files that still hold such records.
         erase_within_ms: Millis = Millis::new(24 * 3_600_000), min Millis::new(200);

@@ -1,18 +1,20 @@
 //! Retention: advances the log start of partitions and purges the logs of partitions, shards and the catalog.
 
 use std::{
-    sync::Arc,
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
+use busbar_machine::transaction::{Change, Reply, TransactionRef};
 use busbar_proto::{LogIndex, Offset};
 use futures::StreamExt as _;
 
-use super::future_times::FutureTimes;
+use super::{future_times::FutureTimes, transactions};
 use crate::{
     cluster::{LocalNode, LocalReplica},
     env::clock::Downtime,
-    partition::{PartitionSet, Replica, expiry},
+    partition::{PartitionSet, Replica, expiry, retention_hold},
 };
 
 /// Catalog entries that are kept for lagging nodes. A checkpoint replaces older ones.
@@ -70,17 +72,49 @@ impl RetentionController {
 
     /// The leader advances the log starts, all in one entry. Every replica then purges what no partition needs.
     async fn trim(&self, set: &Arc<PartitionSet>) -> Result<(), String> {
+        let grace = self.node.config.retention.after_transaction_ms.duration();
+        let replicas = set.replicas();
+        for replica in &replicas {
+            retention_hold::note(replica, self.node.clock.now(), grace);
+        }
+        let mut blocking = BTreeSet::new();
         if set.group().leadership().is_self {
-            let (mut starts, read_until) = (Vec::new(), self.node.clock.now() + READ_TIME);
-            for replica in set.replicas() {
-                starts.extend(self.new_log_start(&replica, read_until).await.map(|start| (replica.partition(), start)));
+            let read_until = self.node.clock.now() + READ_TIME;
+            let mut starts = Vec::new();
+            for replica in &replicas {
+                let Some(wanted) = self.new_log_start(replica, read_until).await else { continue };
+                let start = wanted.min(retention_hold::log_start_max(replica, self.node.clock.now(), grace));
+                if start > replica.bounds().0 {
+                    starts.push((replica.partition(), start));
+                }
+                blocking.extend(open_below(replica, wanted));
             }
             set.trim(&starts).await.map_err(|error| error.to_string())?;
         }
         if let Some(covered) = set.purgeable().await.map_err(|error| error.to_string())? {
             set.group().allow_purge_to(covered).await.map_err(|error| error.to_string())?;
         }
+        if !blocking.is_empty() && set.check_disk().is_err() {
+            futures::stream::iter(blocking).for_each_concurrent(CONCURRENT_TRIMS, |it| self.abort(set, it)).await;
+        }
         Ok(())
+    }
+
+    /// Aborts a transaction that keeps retention from freeing a full disk. Only its coordinator may decide that, because
+    /// it may have committed. The next pass retries a failure.
+    async fn abort(&self, set: &PartitionSet, transaction: TransactionRef) {
+        let abort = Change::Abort { serial: transaction.serial, is_overdue: false };
+        let partition = self.node.display_name(set.group_id());
+        match transactions::change(&self.node, transaction.shard, abort).await {
+            Ok(Reply::Changed(true)) => {
+                self.node.metrics.retention_aborts.fetch_add(1, Relaxed);
+                tracing::warn!(partition, %transaction, "aborted a transaction that blocks retention on a full disk");
+            }
+            Ok(_) => {}
+            Err(refusal) => {
+                tracing::warn!(partition, %transaction, %refusal, "can't abort a transaction that blocks retention");
+            }
+        }
     }
 
     async fn new_log_start(&self, replica: &Arc<Replica>, read_until: Instant) -> Option<Offset> {
@@ -108,4 +142,11 @@ impl RetentionController {
         }
         start
     }
+}
+
+/// The open transactions with a record below `offset`.
+fn open_below(replica: &Replica, offset: Offset) -> Vec<TransactionRef> {
+    replica.read_state(|state| {
+        state.open_transactions().take_while(|open| open.first_offset < offset).map(|open| open.transaction).collect()
+    })
 }

@@ -165,6 +165,11 @@ impl PartitionSet {
         self.partitions.len() > 1
     }
 
+    /// The tasks that end with the replica.
+    pub(super) fn tasks(&self) -> &Tasks {
+        &self.tasks
+    }
+
     /// The number of its partitions.
     pub(super) fn size(&self) -> u32 {
         set_size(&self.partitions)
@@ -381,7 +386,7 @@ impl PartitionSet {
         Ok([group, node])
     }
 
-    pub(super) fn check_disk(&self) -> Result<(), Refusal> {
+    pub(crate) fn check_disk(&self) -> Result<(), Refusal> {
         if self.disk.is_low() {
             let message = "the disk is nearly full: publishes are refused until space is freed; reads continue";
             return Err(Refusal::new(Reason::DiskFull, message).retry_after(Duration::from_secs(1)));

@@ -31,6 +31,8 @@ pub struct Metrics {
     pub(crate) publish_duration: Histogram,
     /// From the proposal of an entry until it is applied.
     pub(crate) replication_duration: Histogram,
+    /// The transactions that were aborted so that retention could free a full disk.
+    pub(crate) retention_aborts: AtomicU64,
     /// The faults that were injected for Kafka clients and in queues, by policy and kind.
     pub(crate) injected_faults: Mutex<BTreeMap<(busbar_proto::policy::PolicyRef, &'static str), u64>>,
 }
@@ -92,7 +94,15 @@ impl Metrics {
     /// Counters at zero.
     pub fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
         let (topics, other_topics, publish_duration, replication_duration, injected_faults) = Default::default();
-        Arc::new(Self { clock, topics, other_topics, publish_duration, replication_duration, injected_faults })
+        Arc::new(Self {
+            clock,
+            topics,
+            other_topics,
+            publish_duration,
+            replication_duration,
+            retention_aborts: AtomicU64::new(0),
+            injected_faults,
+        })
     }
 
     /// The handle for a replica of `topic`. The topic's series exist from now on.

@@ -28,7 +28,8 @@ use crate::{
     },
 };
 
-pub(crate) const VERSION: u8 = 5;
+/// The first byte of a queue's state.
+pub const VERSION: u8 = 5;
 /// The most records of a partition that a queue has read and not finished, apart from delayed ones.
 pub const JOBS_MAX: usize = 250_000;
 /// The reasons of one frame share this much.

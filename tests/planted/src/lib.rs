@@ -4,11 +4,13 @@
 //! Only the simulator enables the feature `armed`. Without it, [`planted`] is the constant `false`. With it, nothing
 //! changes until [`choose`] is called.
 //!
-//! In any build, the simulator can also shrink the limits that its short runs would never reach ([`bound`]).
+//! In any build, the simulator can also shrink the limits that its short runs would never reach ([`bound`]), and
+//! widen a race that its network can't ([`stall`]).
 
-#[cfg(feature = "armed")]
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::{
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering},
+    time::Duration,
+};
 
 macro_rules! bugs {
     ($($(#[doc = $doc:literal])* $Bug:ident = $name:literal,)*) => {
@@ -82,6 +84,12 @@ bugs! {
     AcceptLateEnd = "accept-late-end",
     /// A consumer that asks for stable offsets gets the old ones while a transaction has newer ones.
     IgnorePendingOffsets = "ignore-pending-offsets",
+    /// A group accepts a transaction's offsets after its marker.
+    StageAfterMarker = "stage-after-marker",
+    /// Retention removes the records of an open transaction.
+    TrimOpenTransaction = "trim-open-transaction",
+    /// Retention removes what a transaction has held back as soon as that ends.
+    TrimAtOutcome = "trim-at-outcome",
     /// A shard accepts a queue's commit from a leader that has been replaced.
     StaleQueueCommit = "stale-queue-commit",
     /// A worker's acknowledgement is confirmed before it is committed.
@@ -127,6 +135,14 @@ pub fn shrink_bounds() {
 #[inline]
 pub fn bound<T>(normal: T, small: T) -> T {
     if HAS_SMALL_BOUNDS.load(Ordering::Relaxed) { small } else { normal }
+}
+
+/// How long a task pauses here, as on a busy machine. Always `None`, except in simulated runs with small bounds.
+#[inline]
+pub fn stall() -> Option<Duration> {
+    static CALLS: AtomicUsize = AtomicUsize::new(0);
+    let stalls = HAS_SMALL_BOUNDS.load(Ordering::Relaxed) && CALLS.fetch_add(1, Ordering::Relaxed).is_multiple_of(4);
+    stalls.then_some(Duration::from_millis(400))
 }
 
 /// The chosen bug's index plus one, or 0 for none.

@@ -370,7 +370,8 @@ impl Run {
             // Only the last round goes into the history, because the partition may move between rounds.
             // Nothing waits for shadow copies, so their topic may still grow before the final read.
             let is_final = |(number, _): &&(u32, _)| is_last && *number != SHADOW.number && !is_of_queue(*number);
-            for (partition, records) in read.iter().filter(is_final).cloned() {
+            // Retention may have emptied a partition, which the checker would take for an incomplete read.
+            for (partition, records) in read.iter().filter(is_final).filter(|it| !it.1.is_empty()).cloned() {
                 let op = Op::Replica { key: Workload::key(partition), replica, records };
                 self.workload.history.note(0, End::Ok, op);
             }

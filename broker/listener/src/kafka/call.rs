@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use busbar_broker::service::{Broker, RequestContext, transactions::SerialsSeen};
+use busbar_broker::service::{Broker, RequestContext, transactions::ConnectionHistory};
 use busbar_machine::catalog::Access;
 use parking_lot::Mutex;
 
@@ -17,8 +17,8 @@ pub(super) struct Call {
     pub(super) client_id: String,
     /// Whether the connection has had a Produce, Fetch or ShareFetch request.
     pub(super) carries_records: bool,
-    /// The transactions that had certainly begun when the client sent this request.
-    pub(super) serials_seen: Mutex<SerialsSeen>,
+    /// What the connection has done in transactions.
+    pub(super) transactions: Mutex<ConnectionHistory>,
 }
 
 impl Call {

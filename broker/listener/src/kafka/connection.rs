@@ -139,9 +139,9 @@ impl Server {
             (Inbox::new(reading, tracked.clone()), Outbox::new(writing, broker.clone(), tracked.clone()));
         let context = login.context().clone();
         // Before the handshake's response, so before the client sends anything else.
-        let serials_seen = broker.transactions.serials_seen().into();
+        let transactions = broker.transactions.open_connection().into();
         let shares = ConnectionSessions::new(shares, broker.clone());
-        let call = Call { broker, context, version: 0, client_id: String::new(), carries_records: false, serials_seen };
+        let call = Call { broker, context, version: 0, client_id: String::new(), carries_records: false, transactions };
         Self {
             inbox,
             outbox,
@@ -248,7 +248,7 @@ impl Server {
                 Request::ShareAcknowledge(it) => Ok(Box::pin(share::acknowledge(call, it, shares)).await.into()),
                 Request::EndTxn(request) => {
                     let response = Box::pin(transactions::end(call, request)).await;
-                    response.map(Response::from).ok_or(Closed::Expected("an EndTxn may be for an earlier transaction"))
+                    response.map(Response::from).ok_or(Closed::Expected("an EndTxn is for an earlier transaction"))
                 }
                 other => {
                     dispatch::handle(call, login, other).await.ok_or(DecodeError::UnsupportedApi(api.code()).into())

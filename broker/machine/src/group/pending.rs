@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use busbar_planted::bound;
+use busbar_planted::{Bug, bound, planted};
 use busbar_proto::{ClaimId, CommitNumber, ErrorCode, GroupName, MemberId, Refusal};
 
 use super::{
@@ -76,6 +76,11 @@ pub struct Markers {
 }
 
 impl Markers {
+    /// Whether one of the newest markers is this transaction's.
+    pub fn has_recent(&self, transaction: TransactionRef) -> bool {
+        self.newest.contains(&transaction)
+    }
+
     fn push(&mut self, transaction: TransactionRef) {
         (self.count, self.serial_max) = (self.count + 1, self.serial_max.max(transaction.serial));
         self.newest.push_front(transaction);
@@ -85,7 +90,8 @@ impl Markers {
     /// Fails if the transaction may have ended since it was confirmed. A retry learns from the coordinator how.
     fn check(&self, staging: Staging) -> Result<TransactionRef, Refusal> {
         let since = usize::try_from(self.count.saturating_sub(staging.asked_at)).unwrap_or(usize::MAX);
-        if since > self.newest.len() || self.newest.iter().take(since).any(|ended| *ended == staging.transaction) {
+        let has_ended = self.newest.iter().take(since).any(|ended| *ended == staging.transaction);
+        if (has_ended || since > self.newest.len()) && !planted(Bug::StageAfterMarker) {
             return Err(ErrorCode::ConcurrentTransactions.refusal("the transaction may have ended meanwhile"));
         }
         Ok(staging.transaction)

@@ -292,6 +292,11 @@ impl PartitionMachine {
         self.producers.transactions.open_of(producer)
     }
 
+    /// The offset of the newest marker, even if it has been removed.
+    pub fn last_marker(&self) -> Option<Offset> {
+        self.producers.transactions.last_marker()
+    }
+
     /// An upper bound on the serials of the producer's markers.
     pub fn ended_serial(&self, producer: ProducerId) -> TransactionSerial {
         self.producers.transactions.ended_serial(producer)

@@ -39,7 +39,7 @@ pub struct OpenTransaction {
     pub producer: ProducerId,
     /// The epoch of its first batch.
     pub epoch: ProducerEpoch,
-    /// The offset of its first record. Retention may have deleted that.
+    /// The offset of its first record. A request may have deleted that.
     pub first_offset: Offset,
     /// The append time of that record, in milliseconds since the Unix epoch.
     pub since_ms: i64,
@@ -150,6 +150,10 @@ impl TransactionTable {
 
     pub(super) fn open_of(&self, producer: ProducerId) -> Option<&OpenTransaction> {
         self.open.find(producer)
+    }
+
+    pub(super) fn last_marker(&self) -> Option<Offset> {
+        self.ended.by_offset.keys().next_back().copied()
     }
 
     pub(super) fn ended_serial(&self, producer: ProducerId) -> TransactionSerial {

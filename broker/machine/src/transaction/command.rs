@@ -41,8 +41,8 @@ pub enum Change {
         producer: Producer,
         /// The outcome that it wants.
         outcome: Outcome,
-        /// `None` if the epoch ends with the transaction, and so identifies it. Otherwise a serial that was allocated
-        /// before the request was sent: the request may be older than a transaction with a higher one.
+        /// `None` if the epoch ends with the transaction, and so identifies it. Otherwise the highest serial that the
+        /// request may end: it is older than a transaction with a higher one.
         serial_max: Option<TransactionSerial>,
     },
     /// Asks for the outcome of an epoch's transaction, and aborts it if it has none.

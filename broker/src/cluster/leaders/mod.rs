@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, futures::Notified, watch};
 
 use self::{addresses::Addresses, table::LeaderTable};
-use crate::{config::HostPort, raft::GroupHandle};
+use crate::{config::HostPort, partition::readable_end::LagBounds, raft::GroupHandle};
 
 /// A node counts as dead when it has not reported for this long.
 pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -126,16 +126,22 @@ impl Leaders {
         self.state.lock().builds.get(&node).cloned()
     }
 
-    /// A partition's log start and high watermark, as its leader last reported them. `None` if it has never had a
+    /// A partition's bounds, as its leader last reported them. `None` if it has never had a
     /// record. Only a node with a replica of a consumer group shard is kept up to date.
-    pub(crate) fn bounds(&self, group: GroupId, partition: PartitionId) -> Option<(Offset, Offset)> {
+    pub(crate) fn bounds(&self, group: GroupId, partition: PartitionId) -> Option<LagBounds> {
         let state = self.state.lock();
         let led = state.table.reported(group)?;
-        let (start, end) = match led.partitions.iter().find(|it| it.partition == partition.get()) {
-            Some(shared) => (shared.log_start, shared.high_watermark),
-            None => (led.log_start, led.high_watermark),
+        let (start, end, unreadable, unstable) = match led.partitions.iter().find(|it| it.partition == partition.get())
+        {
+            Some(shared) => (shared.log_start, shared.high_watermark, shared.unreadable, shared.unstable),
+            None => (led.log_start, led.high_watermark, led.unreadable, led.unstable),
         };
-        (end > 0).then(|| (Offset::new(start), Offset::new(end)))
+        (end > 0).then(|| LagBounds {
+            log_start: Offset::new(start),
+            readable_end: Offset::new(end.saturating_sub(unreadable)),
+            last_stable: Offset::new(end.saturating_sub(unstable)),
+            high_watermark: Offset::new(end),
+        })
     }
 
     /// Whether a replica is in sync, as its leader last reported. `None` without a leader. Under a leader that is too
@@ -325,7 +331,7 @@ mod tests {
     #[test]
     fn each_partition_of_a_shared_group_has_its_own_bounds() {
         let (leaders, one) = (Leaders::default(), NodeId::new(1));
-        let partitions = vec![Bounds { partition: 3, log_start: 4, high_watermark: 5 }];
+        let partitions = vec![Bounds { partition: 3, log_start: 4, high_watermark: 7, unreadable: 2, unstable: 0 }];
         let led = vec![
             Led { group: 7, term: 1, log_start: 1, high_watermark: 2, ..Led::default() },
             Led { group: 8, term: 1, partitions, ..Led::default() },
@@ -334,7 +340,7 @@ mod tests {
         let bounds = |group, partition| {
             leaders
                 .bounds(GroupId::new(group), PartitionId::new(partition))
-                .map(|(start, end)| (start.get(), end.get()))
+                .map(|it| (it.log_start.get(), it.readable_end.get()))
         };
         assert_eq!([bounds(7, 9), bounds(8, 3), bounds(8, 0)], [Some((1, 2)), Some((4, 5)), None]);
     }

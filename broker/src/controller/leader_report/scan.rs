@@ -4,7 +4,7 @@
 //! A hibernating group is examined again only when its log, its term or the state of a node has changed. Between
 //! the periodic reports, only groups with a new leader, new members or a joining follower are.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use busbar_peer::leaders::{Bounds, Led};
 use busbar_proto::{GroupId, NodeId, Term};
@@ -12,6 +12,7 @@ use busbar_proto::{GroupId, NodeId, Term};
 use super::outbox::{Outbox, Recipient, Round};
 use crate::{
     cluster::{LocalNode, LocalReplica, in_sync},
+    partition::{PartitionSet, readable_end},
     raft::{GroupHandle, Progress},
 };
 
@@ -100,7 +101,7 @@ impl Scanner {
         has_quorum && group.leadership().is_self
     }
 
-    /// Also returns whether exactly the reachable followers are in sync.
+    /// Also returns whether exactly the reachable followers are in sync, and the bounds are exact.
     fn examine(&self, node: &LocalNode, replica: &LocalReplica, term: Term) -> (Led, bool) {
         let lags = replica.group().lags();
         let in_sync = in_sync::replicas(node, replica.group(), &lags);
@@ -109,23 +110,34 @@ impl Scanner {
             true => in_sync.contains(&lag.node.get()) && lag.entries == 0,
             false => !in_sync.contains(&lag.node.get()),
         });
-        let led = Led { group: replica.group_id().get(), term: term.get(), in_sync, ..Led::default() };
-        (if self.inputs.has_consumer_groups { with_bounds(led, replica) } else { led }, is_settled)
+        let mut led = Led { group: replica.group_id().get(), term: term.get(), in_sync, ..Led::default() };
+        let is_exact = match replica {
+            LocalReplica::Set(set) if self.inputs.has_consumer_groups => add_bounds(&mut led, set),
+            _ => true,
+        };
+        (led, is_settled && is_exact)
     }
 }
 
-/// Adds the offsets from which other nodes compute the lag of consumer groups.
-fn with_bounds(led: Led, replica: &LocalReplica) -> Led {
-    match replica.bounds()[..] {
-        [(_, start, end)] => Led { log_start: start.get(), high_watermark: end.get(), ..led },
-        ref shared => {
-            let with_records = shared.iter().filter(|(_, _, end)| end.get() > 0);
-            let partitions = with_records.map(|(partition, start, end)| Bounds {
-                partition: partition.get(),
-                log_start: start.get(),
-                high_watermark: end.get(),
-            });
-            Led { partitions: partitions.collect(), ..led }
+/// Adds the offsets from which other nodes compute the lag of consumer groups. Returns whether they are exact.
+fn add_bounds(led: &mut Led, set: &Arc<PartitionSet>) -> bool {
+    let mut are_exact = true;
+    for replica in set.replicas() {
+        let (bounds, is_exact) = readable_end::bounds(&replica);
+        are_exact &= is_exact;
+        let log_start = bounds.log_start.get();
+        let high_watermark = bounds.high_watermark.get();
+        let unreadable = bounds.high_watermark.distance_from(bounds.readable_end);
+        let unstable = bounds.high_watermark.distance_from(bounds.last_stable);
+        if !set.is_shared() {
+            led.log_start = log_start;
+            led.high_watermark = high_watermark;
+            led.unreadable = unreadable;
+            led.unstable = unstable;
+        } else if high_watermark > 0 {
+            let partition = replica.partition().get();
+            led.partitions.push(Bounds { partition, log_start, high_watermark, unreadable, unstable });
         }
     }
+    are_exact
 }

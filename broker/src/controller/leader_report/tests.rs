@@ -72,7 +72,10 @@ fn only_changes_are_sent_and_bounds_only_to_coordinators() {
     for end in [7, 8] {
         one.lead(&[2, 3, 4], end);
         assert_eq!(one.send(&two, false), Some(3));
-        assert_eq!(two.leaders.bounds(GroupId::new(2), PartitionId::new(0)).map(|it| it.1.get()), Some(end));
+        assert_eq!(
+            two.leaders.bounds(GroupId::new(2), PartitionId::new(0)).map(|it| it.high_watermark.get()),
+            Some(end)
+        );
         two.send(&one, true);
     }
 }

@@ -15,7 +15,7 @@ use crate::{
     partition::{
         PartitionSet, Replica, expiry,
         remote::{RemoteJob, start_by_age, start_by_size},
-        sequencer,
+        retention_hold, sequencer,
     },
     remote::Tree,
 };
@@ -43,8 +43,9 @@ pub(super) async fn expire(node: &LocalNode, set: &Arc<PartitionSet>) {
         let due =
             Limits { bytes: limits.bytes.filter(|_| checked != Some((id, limits))), ms: limits.ms.filter(is_age_due) };
         let result = trim(node, set, id, due).await;
-        report_result(node, set, RemoteJob::Retention, &result);
-        if result.is_ok() {
+        let is_complete = matches!(result, Ok(true));
+        report_result(node, set, RemoteJob::Retention, &result.map(drop));
+        if is_complete {
             checked = Some((id, limits));
             ages_checked_at = due.ms.map(|_| now).or(ages_checked_at);
         }
@@ -55,15 +56,18 @@ fn age_interval(node: &LocalNode, keep_ms: u64) -> Duration {
     Duration::from_millis(keep_ms / AGE_CHECKS).min(AGE_INTERVAL_MAX).min(longest_wait(node))
 }
 
+/// Returns false if expired records have to stay, because a transaction has only just released them.
 async fn trim(
     node: &LocalNode,
     set: &Arc<PartitionSet>,
     manifest: ObjectId,
     limits: Limits,
-) -> Result<(), RemoteError> {
+) -> Result<bool, RemoteError> {
     if limits == Limits::default() {
-        return Ok(());
+        return Ok(true);
     }
+    let grace = node.config.retention.after_transaction_ms.duration();
+    let mut is_complete = true;
     let mut starts = Vec::new();
     for replica in set.replicas().iter().filter(|replica| !replica.remote_only().is_empty()) {
         let tree = set.remote().tree(manifest).await?;
@@ -74,11 +78,15 @@ async fn trim(
         if let Some(keep_ms) = limits.ms {
             start = start.max(by_age(node, replica, &tree, keep_ms).await?);
         }
+        let start_max = retention_hold::log_start_max(replica, node.clock.now(), grace);
+        is_complete &= start <= start_max;
+        start = start.min(start_max);
         if start > replica.bounds().0 {
             starts.push((replica.partition(), start));
         }
     }
-    Ok(set.trim(&starts).await.map_err(|error| sequencer::refusal(&error, set.group().leadership()))?)
+    set.trim(&starts).await.map_err(|error| sequencer::refusal(&error, set.group().leadership()))?;
+    Ok(is_complete)
 }
 
 async fn by_age(node: &LocalNode, replica: &Arc<Replica>, tree: &Tree, keep_ms: u64) -> Result<Offset, RemoteError> {

@@ -12,6 +12,7 @@
 
 pub(crate) mod entry;
 mod marker_scan;
+mod marker_searches;
 mod outcomes;
 mod own;
 mod purge;
@@ -36,15 +37,17 @@ pub(crate) use self::{
     marker_scan::MarkerScan,
     shared::reclaim::{Reclaimer, Retained},
 };
+use self::{
+    marker_searches::MarkerSearches,
+    own::OwnLog,
+    shared::{Following, SharedLog},
+};
 pub(super) use self::{
     outcomes::Outcomes,
     purge::purgeable,
     runs::{collect_merged, without},
 };
-use self::{
-    own::OwnLog,
-    shared::{Following, SharedLog},
-};
+use super::{readable_end::ReadableEnd, retention_hold::StableHistory};
 use crate::{
     env::{StateStore, Tasks},
     raft::{AppliedState, Group, group::StoredEntry},
@@ -55,6 +58,9 @@ pub struct PartitionLog {
     group: Arc<Group<SetMachine>>,
     slot: Slot,
     layout: Layout,
+    marker_searches: MarkerSearches,
+    pub(super) stable_history: StableHistory,
+    pub(super) readable_end: ReadableEnd,
 }
 
 enum Layout {
@@ -70,11 +76,19 @@ impl PartitionLog {
         store: Arc<dyn StateStore>,
         tasks: &Tasks,
     ) -> Vec<Self> {
+        let new = |slot, layout| Self {
+            group: group.clone(),
+            slot,
+            layout,
+            marker_searches: MarkerSearches::default(),
+            stable_history: StableHistory::default(),
+            readable_end: ReadableEnd::default(),
+        };
         if partitions.len() == 1 {
-            return vec![Self { group: group.clone(), slot: None, layout: Layout::Own(OwnLog::new(group.clone())) }];
+            return vec![new(None, Layout::Own(OwnLog::new(group.clone())))];
         }
         let logs = partitions.iter().zip(SharedLog::open_all(group, partitions, store, tasks));
-        logs.map(|(&id, log)| Self { group: group.clone(), slot: Some(id), layout: Layout::Shared(log) }).collect()
+        logs.map(|(&id, log)| new(Some(id), Layout::Shared(log))).collect()
     }
 
     /// The partition's place in its group's state.

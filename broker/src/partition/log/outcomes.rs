@@ -1,5 +1,5 @@
 //! Finds out whether a transactional batch below the last stable offset was aborted. The state machine knows that for
-//! recent batches. For an older one, the log is read ahead to its marker.
+//! recent batches. For an older one, the log is read ahead to its marker, once for all readers.
 //!
 //! Invariant: an outcome is never guessed. If an entry before the marker can't be read, the lookup fails.
 
@@ -10,7 +10,7 @@ use busbar_machine::{
 use busbar_planted::{Bug, bound, planted};
 use busbar_proto::{Reason, Refusal};
 
-use super::{Cursor, Listing, MarkerScan, PartitionLog, Selection};
+use super::{Cursor, Listing, MarkerScan, PartitionLog, Selection, marker_searches::Search};
 
 /// After this many aborts, a scan only finishes its open transactions, and later batches start another.
 const ABORTS_MAX: usize = 1024;
@@ -50,21 +50,26 @@ impl Outcomes {
                 self.scan = None;
                 return Ok(known);
             }
-            self.scan.take_if(|current| {
-                let (scan, at) = (&current.0, current.1.offset);
-                !scan.follows(batch) || at < log_start || at.advance(GAP_MAX) < batch.base_offset
-            });
-            let (scan, cursor) = &mut **self.scan.get_or_insert_with(|| {
-                let scan = MarkerScan::new(batch.base_offset, bound(ABORTS_MAX, 2));
-                Box::new((scan, Cursor::at(batch.base_offset.max(log_start))))
-            });
-            if let Some(outcome) = scan.outcome(batch) {
+            if let Some(outcome) = self.scan.as_ref().and_then(|current| current.0.outcome(batch)) {
                 return Ok(Some(outcome));
             }
+            let searched_to = match log.marker_searches.find(batch) {
+                Some(Search { outcome: Some(outcome), .. }) => return Ok(Some(outcome)),
+                unfinished => unfinished.map(|search| search.offsets.end),
+            };
+            self.scan.take_if(|current| {
+                let at = current.1.offset;
+                let is_behind = at.advance(GAP_MAX) < batch.base_offset || Some(at) < searched_to;
+                !current.0.follows(batch) || at < log_start || is_behind
+            });
+            let (scan, cursor) = &mut **self.scan.get_or_insert_with(|| {
+                let from = searched_to.unwrap_or(batch.base_offset);
+                Box::new((MarkerScan::new(from, bound(ABORTS_MAX, 2)), Cursor::at(from.max(log_start))))
+            });
             if cursor.offset >= high_watermark {
                 return Err(no_marker(batch));
             }
-            let stepped = Box::pin(step(log, scan, cursor)).await;
+            let stepped = Box::pin(step(log, batch, scan, cursor)).await;
             if cursor.offset >= log.bounds().0 {
                 stepped?;
             }
@@ -72,17 +77,23 @@ impl Outcomes {
     }
 }
 
-/// Extends the scan by one read. Cancel safe.
-async fn step(log: &PartitionLog, scan: &mut MarkerScan, cursor: &mut Cursor) -> Result<(), Refusal> {
+/// Extends the scan by one read, in search of the marker of `batch`. Cancel safe.
+async fn step(
+    log: &PartitionLog,
+    batch: &BatchSummary,
+    scan: &mut MarkerScan,
+    cursor: &mut Cursor,
+) -> Result<(), Refusal> {
     // Reads from memory never yield, and a long transaction can take many.
     tokio::task::coop::consume_budget().await;
-    let length = cursor.offset.distance_from(scan.start()).max(STEP_OFFSETS_MIN);
+    let length = cursor.offset.distance_from(scan.start().min(batch.base_offset)).max(STEP_OFFSETS_MIN);
     let max_bytes = length.saturating_mul(STEP_BYTES_PER_OFFSET).min(STEP_BYTES_MAX) as usize;
     let end = cursor.offset.advance(length);
     let read = log
         .read(cursor, Selection { filter: None, end, max_bytes, has_gaps: true, listing: Listing::RunsAndRemoved })
         .await?;
     read.transactional.iter().for_each(|batch| scan.add(batch));
+    log.marker_searches.record(Search::after(batch, &read.transactional, read.next.offset));
     *cursor = read.next;
     Ok(())
 }

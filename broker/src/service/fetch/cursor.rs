@@ -7,7 +7,6 @@
 //! ```
 
 use std::{
-    ops::Range,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -90,8 +89,6 @@ impl Read {
 pub struct Taken {
     /// Whole batches, as they are stored.
     pub batches: Vec<Bytes>,
-    /// If there are no batches: offsets whose batches are aborted, or removed by compaction.
-    pub gap: Option<Range<Offset>>,
     /// Whether the next batch did not fit.
     pub is_full: bool,
 }
@@ -226,8 +223,7 @@ impl Cursor {
     /// With `at_least_one`, the first batch always fits.
     pub fn take(&mut self, Read { from, mut runs, .. }: Read, bytes: usize, at_least_one: bool) -> Taken {
         if runs.is_empty() {
-            let gap = Some(from..self.position()).filter(|gap| !gap.is_empty());
-            return Taken { batches: Vec::new(), gap, is_full: false };
+            return Taken { batches: Vec::new(), is_full: false };
         }
         let unfit = truncate(&mut runs, bytes, at_least_one);
         if let Some(next) = self.pacer.admit(&mut runs).or(unfit) {
@@ -240,7 +236,7 @@ impl Cursor {
             let records = run.next_offset.distance_from(run.first_offset.max(from));
             self.counters.add_read(records, run.batches.len(), self.is_follower);
         }
-        Taken { batches: runs.into_iter().map(|run| run.batches).collect(), gap: None, is_full: unfit.is_some() }
+        Taken { batches: runs.into_iter().map(|run| run.batches).collect(), is_full: unfit.is_some() }
     }
 
     /// Waits until a read may return records, or the leadership has changed. Cancel safe.

@@ -14,6 +14,7 @@ use futures::future::join_all;
 
 use super::{
     kafka_members::{self, Owners},
+    lag,
     router::{ShardRouter, unknown_group},
 };
 use crate::{
@@ -161,6 +162,11 @@ impl LedGroups {
                 partition.log_start = Some(state.log_start);
                 partition.high_watermark = Some(state.high_watermark);
             }
+        }
+        // Near the limit, an empty state means that it was left out, and must stay empty.
+        let states = response.partitions.iter().filter_map(|partition| partition.committed.as_ref());
+        if states.map(|committed| committed.state.len()).sum::<usize>() < DESCRIBED_STATE_BYTES_MAX / 2 {
+            lag::exclude_unreadable(&self.node, &mut response.partitions).await;
         }
         Ok(response)
     }

@@ -8,6 +8,7 @@
 //! | `canaries` | requests about canary versions: reports, their state, lifting a rollback |
 //! | `canary_rollback` | rolls a canary back, and notices when one of its members crashes |
 //! | `admin` | list, describe, reset and delete groups, from any node |
+//! | `lag` | the offsets up to which lag counts |
 //! | `authorized_admin` | the rights that those calls need |
 //! | `inspection` | passes questions about single records to the members that own them |
 //! | `kafka` | the requests of Kafka clients |
@@ -23,6 +24,7 @@ pub mod handler;
 pub mod inspection;
 pub mod kafka;
 mod kafka_members;
+pub(crate) mod lag;
 pub mod membership;
 mod queue_workers;
 pub(super) mod router;

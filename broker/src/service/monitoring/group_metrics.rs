@@ -3,12 +3,12 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Instant};
 
-use busbar_machine::group::PartitionKey;
 use busbar_proto::{GroupName, Offset, TopicId};
 use parking_lot::Mutex;
 
 use crate::{
     cluster::LocalNode,
+    service::groups::lag::bounds,
     telemetry::exposition::{Exposition, Labels},
 };
 
@@ -36,10 +36,10 @@ pub(super) struct Lag {
 }
 
 impl Lag {
-    fn add(&mut self, progress: Progress, (log_start, high_watermark): (Offset, Offset), now_ms: i64) {
+    fn add(&mut self, progress: Progress, (log_start, readable_end): (Offset, Offset), now_ms: i64) {
         // Records that retention has removed are no longer to be read.
         let next = progress.committed.unwrap_or_default().max(log_start);
-        let records = high_watermark.get().saturating_sub(next.get());
+        let records = readable_end.get().saturating_sub(next.get());
         self.records = self.records.saturating_add(records);
         match progress.record_time_ms {
             _ if records == 0 => {}
@@ -116,20 +116,12 @@ fn lags(node: &LocalNode) -> BTreeMap<Key, Lag> {
             let mut topics: BTreeMap<TopicId, Lag> = BTreeMap::new();
             for (key, progress) in partitions {
                 let Some(bounds) = *known_bounds.entry(key).or_insert_with(|| bounds(node, key)) else { continue };
-                topics.entry(key.topic).or_default().add(progress, bounds, now_ms);
+                topics.entry(key.topic).or_default().add(progress, (bounds.log_start, bounds.readable_end), now_ms);
             }
             lags.extend(topics.into_iter().map(|(topic, lag)| ((name.clone(), topic), lag)));
         }
     }
     lags
-}
-
-/// The newest known log start and high watermark of a partition.
-fn bounds(node: &LocalNode, key: PartitionKey) -> Option<(Offset, Offset)> {
-    let group = node.catalog.read(|catalog| Some(catalog.set_of(key.topic, key.partition)?.group))?;
-    let local = node.replicas.get(group).and_then(|replica| replica.bounds_of(key.partition));
-    let known = local.into_iter().chain(node.leaders.bounds(group, key.partition));
-    known.reduce(|local, reported| (local.0.max(reported.0), local.1.max(reported.1)))
 }
 
 #[cfg(test)]

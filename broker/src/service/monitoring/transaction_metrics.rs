@@ -1,7 +1,7 @@
 //! The metrics of transactions. A coordinator names the slow ones, and a partition's leader the topics whose readers
 //! they hold back.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed};
 
 use busbar_proto::TopicId;
 
@@ -35,6 +35,8 @@ pub(super) fn export(node: &LocalNode, out: &mut Exposition) {
     out.gauge("busbar_transactional_ids", "Transactional ids that this node coordinates.", ids);
     out.gauge("busbar_open_transactions", "Their transactions that are open or ending.", open);
     out.counters("busbar_transactions_total", "Transactions that a shard has decided.", ended);
+    let help = "Transactions that this node had aborted, because they blocked retention on a full disk.";
+    out.counter("busbar_retention_aborted_transactions_total", help, node.metrics.retention_aborts.load(Relaxed));
     let help = "The age of a slow transaction that this node coordinates.";
     out.gauges("busbar_transaction_age_seconds", help, oldest("transactional_id", starts, now_ms));
     let help = "How long a slow transaction has held back the readers of a partition that this node leads.";

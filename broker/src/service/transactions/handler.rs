@@ -12,8 +12,9 @@ use busbar_machine::{
 };
 use busbar_proto::{ErrorCode, NodeId, Refusal};
 use futures::future::try_join_all;
+use parking_lot::Mutex;
 
-use super::SerialsSeen;
+use super::late_ends::{ConnectionHistory, LateEnds};
 use crate::{
     cluster::LocalNode,
     cluster::shards::{leader_of, led_shard, locate, shard_groups},
@@ -27,11 +28,12 @@ pub struct TransactionHandler {
     node: Arc<LocalNode>,
     authorizer: Arc<Authorizer>,
     router: ShardRouter,
+    late_ends: Mutex<LateEnds>,
 }
 
 impl TransactionHandler {
     pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
-        Self { router: ShardRouter::new(node.clone()), node, authorizer }
+        Self { router: ShardRouter::new(node.clone()), node, authorizer, late_ends: Mutex::default() }
     }
 
     /// The node that coordinates an id, even an invalid one. Creates the shards if there are none.
@@ -48,8 +50,7 @@ impl TransactionHandler {
 
     /// Fails unless this node coordinates the id.
     pub fn require_coordinator(&self, id: &TransactionalId) -> Result<(), Refusal> {
-        let shard = led_shard(&self.node, locate(&self.node, id.as_str())?.1)?;
-        self.router.require_quorum(&shard)
+        self.last_serial(id).map(drop)
     }
 
     /// A new id that the caller may use without a rule.
@@ -57,13 +58,14 @@ impl TransactionHandler {
         TransactionalId::temporary(PrincipalTag::of(context.caller.principal()).as_str(), rand::random())
     }
 
-    /// The transactions that have begun, as far as this node has applied them. For a new connection.
-    pub fn serials_seen(&self) -> SerialsSeen {
-        let mut seen = SerialsSeen::default();
-        for shard in shard_groups(&self.node).into_iter().filter_map(|(_, group)| self.node.replicas.shard(group)) {
-            seen.note(TransactionRef { shard: shard.partition(), serial: shard.read().transactions().last_serial() });
-        }
-        seen
+    /// The history of a new connection, for [`Self::end_in_epoch`].
+    pub fn open_connection(&self) -> ConnectionHistory {
+        self.late_ends.lock().open()
+    }
+
+    /// Records that a connection has added participants.
+    pub fn note_add(&self, connection: &Mutex<ConnectionHistory>) {
+        self.late_ends.lock().note_add(&mut connection.lock());
     }
 
     /// Gives an instance its epoch, once the id's last transaction is complete.
@@ -126,18 +128,22 @@ impl TransactionHandler {
         }
     }
 
-    /// Like [`Self::end`], for a client that keeps its epoch. Returns false, and ends nothing, if the request may be
-    /// older than the open transaction. The client must then repeat it on a new connection.
+    /// Like [`Self::end`], for a client that keeps its epoch. Only on the coordinator. Returns false, and ends
+    /// nothing, if the request is older than the open transaction.
     pub async fn end_in_epoch(
         &self,
         context: &RequestContext,
         id: &TransactionalId,
         producer: Producer,
         outcome: Outcome,
-        seen: &SerialsSeen,
+        connection: &Mutex<ConnectionHistory>,
     ) -> Result<bool, Refusal> {
         self.authorizer.require(context, Access::Transaction(id.as_str())).await?;
-        let serial_max = Some(seen.of(locate(&self.node, id.as_str())?.0));
+        // Read first: a retry may overtake this request from here on, and the next transaction then has a higher serial.
+        let begun = self.last_serial(id);
+        // Also on another node, which may be the coordinator by the time that the first attempt arrives.
+        let is_late = self.late_ends.lock().note_end(&mut connection.lock(), id, producer, outcome);
+        let serial_max = Some(if is_late { TransactionSerial::default() } else { begun? });
         match self.change(id, Change::End { id: id.clone(), producer, outcome, serial_max }).await? {
             Reply::Ended(_) => Ok(true),
             Reply::Late => Ok(false),
@@ -212,6 +218,13 @@ impl TransactionHandler {
     pub async fn abort_by_ref(&self, context: &RequestContext, transaction: TransactionRef) -> Result<bool, Refusal> {
         let (access, name) = (Access::OnCluster(Operation::Alter), transaction.to_string());
         self.authorizer.change(context, access, ("transaction.abort", &name), self.abort_if_open(transaction)).await
+    }
+
+    /// The newest transaction of the id's shard. Fails unless this node coordinates the id.
+    fn last_serial(&self, id: &TransactionalId) -> Result<TransactionSerial, Refusal> {
+        let shard = led_shard(&self.node, locate(&self.node, id.as_str())?.1)?;
+        self.router.require_quorum(&shard)?;
+        Ok(shard.read().transactions().last_serial())
     }
 
     async fn abort_if_open(&self, transaction: TransactionRef) -> Result<bool, Refusal> {

@@ -2,10 +2,10 @@
 //! `controller/transactions` reaches the coordinator and sends the markers.
 
 mod handler;
+mod late_ends;
 mod offsets;
-mod serials_seen;
 
 pub use busbar_machine::transaction::InitProducer;
 pub use handler::TransactionHandler;
+pub use late_ends::ConnectionHistory;
 pub use offsets::InTransaction;
-pub use serials_seen::SerialsSeen;

@@ -34,6 +34,10 @@ impl InTransaction {
         };
         let participants = [Participant::Group(group.clone())].into();
         let transaction = transactions::enlist(node, Enlist { id, producer, participants, adds, ended }).await?;
+        // The transaction's marker can overtake the offsets here.
+        if let Some(time) = busbar_planted::stall() {
+            tokio::time::sleep(time).await;
+        }
         Ok(Staging { transaction, asked_at })
     }
 }

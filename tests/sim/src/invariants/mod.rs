@@ -12,9 +12,11 @@ mod monotonic_terms;
 mod monotonic_watermarks;
 mod no_false_rollback;
 mod no_hanging_transaction;
+mod no_offsets_after_marker;
 mod no_spontaneous_damage;
 mod order_of_positions;
 mod producers_as_replayed;
+mod retention_waits;
 mod state_machine_safety;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -121,6 +123,8 @@ impl Invariants {
             Box::new(no_spontaneous_damage::NoSpontaneousDamage(may_rot)),
             Box::new(no_false_rollback::NoFalseRollback::new(may_rot)),
             Box::new(monotonic_watermarks::MonotonicWatermarks::default()),
+            Box::new(retention_waits::RetentionWaits::default()),
+            Box::new(no_offsets_after_marker::NoOffsetsAfterMarker),
             Box::new(monotonic_commits::MonotonicCommits::default()),
         ];
         Self { all, runs: BTreeMap::new(), restores: BTreeMap::new(), seen: BTreeMap::new() }

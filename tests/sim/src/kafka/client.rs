@@ -5,11 +5,11 @@
 //! - The bootstrap addresses are used again only after every listed broker has failed.
 //! - Leaders and coordinators are cached until a request fails.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use busbar_kafka::{
-    ApiRequest, ErrorCode, Request,
+    ApiKey, ApiRequest, ErrorCode, Request,
     messages::{
         find_coordinator::FindCoordinatorRequest,
         metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse},
@@ -54,13 +54,24 @@ pub struct KafkaClient {
     connections: BTreeMap<String, Connection>,
     /// Chooses the requests that arrive late.
     late: Option<SimRng>,
+    /// The brokers that may still receive an EndTxn, and have not seen its retry.
+    unanswered_ends: BTreeSet<String>,
 }
 
 impl KafkaClient {
     /// Creates a client, which connects at its first request.
     pub fn new(interface: Interface, bootstrap: Bootstrap) -> Self {
         let (brokers, coordinators, connections) = Default::default();
-        Self { interface, bootstrap, brokers, metadata: None, coordinators, connections, late: None }
+        Self {
+            interface,
+            bootstrap,
+            brokers,
+            metadata: None,
+            coordinators,
+            connections,
+            late: None,
+            unanswered_ends: BTreeSet::new(),
+        }
     }
 
     /// Makes some requests of transactions fail at once, and reach the broker later on the abandoned connection.
@@ -87,6 +98,11 @@ impl KafkaClient {
         }
         self.invalidate();
         Err(anyhow::Error::msg(code))
+    }
+
+    /// Whether an EndTxn since the last call may still reach a broker that can't know it to be late.
+    pub fn take_unanswered_ends(&mut self) -> bool {
+        !std::mem::take(&mut self.unanswered_ends).is_empty()
     }
 
     fn invalidate(&mut self) {
@@ -168,6 +184,11 @@ impl KafkaClient {
             connection.call(R::KEY, version, request).await.map(|response| (connection, response))
         };
         let result = exchange.await.with_context(|| format!("{:?} to {address}", R::KEY));
+        match (R::KEY, &result) {
+            (ApiKey::EndTxn, Ok(_)) => _ = self.unanswered_ends.remove(address),
+            (ApiKey::EndTxn, Err(_)) => _ = self.unanswered_ends.insert(address.to_owned()),
+            _ => {}
+        }
         let (connection, response) = result.inspect_err(|_| self.forget(address))?;
         self.connections.insert(address.to_owned(), connection);
         R::Response::try_from(response).map_err(|api| anyhow!("the response is one to {api:?}"))

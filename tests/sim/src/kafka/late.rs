@@ -12,7 +12,7 @@ pub(super) fn draw_delay(rng: &mut SimRng, request: &Request, version: i16) -> O
         Request::EndTxn(_) => 25,
         Request::Produce(_) | Request::AddPartitionsToTxn(_) | Request::AddOffsetsToTxn(_) => 5,
         // No broker can tell the others from those of the next transaction, or of the next instance.
-        Request::TxnOffsetCommit(_) if version >= 5 => 10,
+        Request::TxnOffsetCommit(_) if version >= 5 => 30,
         Request::InitProducerId(init) if init.producer_id >= 0 => 25,
         _ => 0,
     };

@@ -261,7 +261,9 @@ impl Workload {
         let options = TopicOptions { partitions, retention_bytes, retention_ms, replicas, ..TopicOptions::default() };
         topics::main_created(&create(&client, TOPIC, TopicOptions { durability, ..options }, raft_groups).await.id);
         for target in self.load.targets() {
-            target.created(&create(&client, target.name, TopicOptions { partitions: 1, ..options }, 1).await.id);
+            let retention_ms = transactions::draw_retention_ms(&self, target.name);
+            let options = TopicOptions { partitions: 1, retention_ms, ..options };
+            target.created(&create(&client, target.name, options, 1).await.id);
         }
         if self.load.has_compaction {
             let partitions = self.load.compacted_partitions();

@@ -14,13 +14,16 @@ use busbar_broker::service::{
     fetch::{Allowance, CONTACT_CHECK_INTERVAL, FOLLOWER_LAG_WAIT, Isolation, Read, guarded, may_be_large},
     topic_lookup::{AllowedTopic, Confirmations, TopicKey},
 };
-use busbar_kafka::{ErrorCode, Records, messages::FetchRequest};
+use busbar_kafka::{
+    ErrorCode, Records,
+    messages::{FetchRequest, fetch::AbortedTransaction},
+};
 use busbar_machine::catalog::Access;
-use busbar_proto::{Offset, Reason, Refusal};
+use busbar_proto::{Offset, Reason, Refusal, batch::HEADER_BYTES};
 use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 
 use super::{
-    READ_COMMITTED, empty_batch,
+    READ_COMMITTED, hidden,
     racks::{self, ClientRack, Redirects},
     session::Slot,
 };
@@ -57,6 +60,7 @@ pub(super) struct Part<'a> {
     /// The log start, the last stable offset and the high watermark.
     pub(super) bounds: Option<(Offset, Offset, Offset)>,
     pub(super) records: Records,
+    pub(super) aborted: Vec<AbortedTransaction>,
     /// The offset after the records. A negative offset of the client's becomes one that is out of range.
     position: Offset,
     /// The bytes that are worth reading now.
@@ -80,6 +84,30 @@ impl Part<'_> {
 
     fn fail(&mut self, code: ErrorCode) {
         (self.error, self.readable, self.records) = (Some(code), None, Records::new());
+        self.aborted.clear();
+    }
+
+    /// Whether the reads have passed only offsets whose batches are aborted or removed.
+    fn has_gap(&self) -> bool {
+        let has_advanced = self.position.get() > self.slot.wanted.fetch_offset.cast_unsigned();
+        has_advanced && self.records.is_empty() && !self.is_final()
+    }
+
+    /// Whether a gap is worth a response. A client that ignores an empty batch would poll in a busy loop.
+    fn has_new_gap(&self) -> bool {
+        self.has_gap() && self.slot.empty_at != Some(self.slot.wanted.fetch_offset)
+    }
+
+    fn fill_gap(&mut self) {
+        let Some(cursor) = self.slot.cursor.as_ref().filter(|_| self.has_gap()) else { return };
+        // Only where there are markers anyway: a client that knows no transactions takes one for a record.
+        if cursor.replica().read_state(|state| state.last_marker().is_some()) {
+            self.records.extend([hidden::marker_before(self.position)]);
+        } else {
+            let from = self.slot.wanted.fetch_offset;
+            self.records.extend([hidden::empty_batch(Offset::new(from.cast_unsigned())..self.position)]);
+            self.slot.empty_at = Some(from);
+        }
     }
 }
 
@@ -128,6 +156,7 @@ impl<'a> Gather<'a> {
                 read_replica: None,
                 bounds: None,
                 records,
+                aborted: Vec::new(),
                 position,
                 readable: None,
                 is_full: false,
@@ -174,11 +203,13 @@ impl<'a> Gather<'a> {
                 continue;
             }
             let now = clock.now();
-            let is_enough = self.bytes >= self.min_bytes || self.is_full || self.parts.iter().all(|part| part.is_full);
+            let bytes = self.bytes + HEADER_BYTES * self.parts.iter().filter(|part| part.has_new_gap()).count();
+            let is_enough = bytes >= self.min_bytes || self.is_full || self.parts.iter().all(|part| part.is_full);
             if is_enough || now >= deadline || self.parts.iter().any(Part::is_final) {
                 if self.rack == ClientRack::Same {
                     self.name_leaders().await;
                 }
+                self.parts.iter_mut().for_each(Part::fill_gap);
                 return (self.parts, self.throttled);
             }
             let may_end_early = is_wide && contended_deadline < deadline;
@@ -295,7 +326,10 @@ impl<'a> Gather<'a> {
         let (before, held_bytes) = (part.records.len(), read.held_bytes);
         let cursor = part.slot.cursor.as_mut().expect("a partition that was read has a cursor");
         let taken = cursor.take(read, own_room.min(room), self.bytes == 0);
-        part.records.extend(taken.batches.into_iter().chain(taken.gap.map(empty_batch)));
+        if self.isolation != Isolation::Uncommitted {
+            part.aborted.extend(hidden::aborted_transactions(&taken.batches));
+        }
+        part.records.extend(taken.batches);
         part.bounds = Some(cursor.replica().log().stable_bounds());
         (part.position, part.is_full) = (cursor.position(), taken.is_full);
         part.is_full |= !part.records.is_empty() && part.room() == 0;

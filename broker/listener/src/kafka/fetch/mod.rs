@@ -1,17 +1,19 @@
 //! Fetch: sends stored batches as they are, without a copy. With `read_committed` the broker leaves out aborted
-//! batches, so the list of aborted transactions is always empty.
+//! batches.
 //!
 //! | file | contents |
 //! |---|---|
 //! | `session` | the partitions that a connection fetches, and their cursors |
 //! | `gather` | one request's reads, until it has enough or has waited long enough |
+//! | `hidden` | what stands for the records that are left out |
 //! | `racks` | sending a client to a follower in its rack, and back |
 
 mod gather;
+mod hidden;
 mod racks;
 mod session;
 
-use std::{ops::Range, sync::Arc};
+use std::sync::Arc;
 
 use self::gather::{Gather, Part};
 pub(super) use self::{
@@ -20,11 +22,7 @@ pub(super) use self::{
 };
 use busbar_broker::service::topic_lookup::TopicKey;
 use busbar_kafka::{ErrorCode, Uuid, messages::fetch::*};
-use busbar_proto::{
-    Offset, ProducerEpoch, ProducerId, Sequence,
-    batch::{Attributes, BatchHeader, HEADER_BYTES},
-};
-use bytes::Bytes;
+use busbar_proto::Offset;
 
 use super::{Call, topics};
 use crate::connection::tracker::TrackedConnection;
@@ -48,7 +46,7 @@ pub(super) async fn fetch(
     let Fetcher { slots, redirects, .. } = fetcher;
     let (parts, throttled) = Gather::new(call, tracked, &request, slots, redirects, first).run(is_wide).await;
     let (mut responses, mut last_topic) = (Vec::<FetchableTopicResponse>::new(), None);
-    for Part { at, slot, error, read_replica, bounds, records, .. } in parts {
+    for Part { at, slot, error, read_replica, bounds, records, aborted, .. } in parts {
         let bounds =
             bounds.filter(|_| error.is_none()).map_or([-1; 3], |it| <[Offset; 3]>::from(it).map(topics::offset));
         let [log_start_offset, last_stable_offset, high_watermark] = bounds;
@@ -71,7 +69,7 @@ pub(super) async fn fetch(
             high_watermark,
             last_stable_offset,
             log_start_offset,
-            aborted_transactions: (request.isolation_level == READ_COMMITTED).then(Vec::new),
+            aborted_transactions: (request.isolation_level == READ_COMMITTED).then_some(aborted),
             preferred_read_replica: read_replica.unwrap_or(-1),
             records: Some(records),
             ..Default::default()
@@ -86,29 +84,4 @@ fn topic_response(topic: &TopicKey) -> FetchableTopicResponse {
         TopicKey::Name(name) => FetchableTopicResponse { topic: name.as_ref().to_owned(), ..Default::default() },
         TopicKey::Id(id) => FetchableTopicResponse { topic_id: Uuid(*id.as_bytes()), ..Default::default() },
     }
-}
-
-/// A batch without records that spans `offsets`, or as many as it can. A client moves on only by the batches that it
-/// receives, and would otherwise fetch the same offset forever.
-fn empty_batch(offsets: Range<Offset>) -> Bytes {
-    /// The length counts the bytes after its own field, and the checksum those from the attributes on.
-    const LENGTH_END: u32 = 12;
-    const CHECKSUM_START: usize = 21;
-    let last_offset_delta = i32::try_from(offsets.end.distance_from(offsets.start) - 1).unwrap_or(i32::MAX);
-    let mut header = BatchHeader {
-        base_offset: offsets.start,
-        batch_length: HEADER_BYTES as u32 - LENGTH_END,
-        leader_epoch: -1,
-        crc: 0,
-        attributes: Attributes::default(),
-        last_offset_delta: last_offset_delta.cast_unsigned(),
-        base_timestamp_ms: -1,
-        max_timestamp_ms: -1,
-        producer_id: ProducerId::NONE,
-        producer_epoch: ProducerEpoch::new(-1),
-        base_sequence: Sequence::new(-1),
-        record_count: 0,
-    };
-    header.crc = crc32c::crc32c(&header.encode()[CHECKSUM_START..]);
-    Bytes::copy_from_slice(&header.encode())
 }

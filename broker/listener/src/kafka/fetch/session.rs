@@ -27,6 +27,8 @@ pub(super) struct Slot {
     pub(super) cursor: Option<Box<Cursor>>,
     /// The log start, last stable offset and high watermark that the client was last told.
     pub(super) reported: Option<[i64; 3]>,
+    /// The fetch offset that last got an empty batch.
+    pub(super) empty_at: Option<i64>,
 }
 
 #[derive(Clone, Copy)]
@@ -105,9 +107,10 @@ impl Fetcher {
         self.positions.clear();
         self.first = 0;
         self.update(request, uses_ids);
-        for Slot { topic, wanted, cursor, .. } in earlier {
+        for Slot { topic, wanted, cursor, empty_at, .. } in earlier {
             if let Some(at) = self.positions.get(&(topic, wanted.partition)) {
                 self.slots[*at].cursor = cursor;
+                self.slots[*at].empty_at = empty_at;
             }
         }
     }
@@ -119,7 +122,13 @@ impl Fetcher {
                 let at = *self.positions.entry((topic.clone(), wanted.partition)).or_insert(self.slots.len());
                 match self.slots.get_mut(at) {
                     Some(slot) => slot.wanted = wanted,
-                    None => self.slots.push(Slot { topic: topic.clone(), wanted, cursor: None, reported: None }),
+                    None => self.slots.push(Slot {
+                        topic: topic.clone(),
+                        wanted,
+                        cursor: None,
+                        reported: None,
+                        empty_at: None,
+                    }),
                 }
             }
         }

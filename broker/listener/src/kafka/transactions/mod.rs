@@ -102,24 +102,23 @@ async fn add(
     let failed = |refusal| code(&refusal, call.version >= FENCED_VERSION);
     let handler = &call.broker.transactions;
     handler.require_coordinator(id).map_err(failed)?;
-    let transaction = handler.add(&call.context, id, producer, participants).await.map_err(failed)?;
-    call.serials_seen.lock().note(transaction);
+    handler.add(&call.context, id, producer, participants).await.map_err(failed)?;
+    handler.note_add(&call.transactions);
     Ok(())
 }
 
-/// `None` if the request may have been sent for an earlier transaction of the same epoch. The connection must then be
-/// closed: a client that still waits sends it again on a new one.
+/// `None` if the request was sent for an earlier transaction of the same epoch. Its client has abandoned the connection,
+/// which must be closed.
 pub(super) async fn end(call: &Call, request: EndTxnRequest) -> Option<EndTxnResponse> {
     let (handler, producer) = (&call.broker.transactions, producer(request.producer_id, request.producer_epoch));
     let outcome = if request.committed { Outcome::Commit } else { Outcome::Abort };
     let ended = async {
         let id = authorize(call, &request.transactional_id).await?;
-        handler.require_coordinator(&id)?;
         if call.version >= NEXT_EPOCH_VERSION {
+            handler.require_coordinator(&id)?;
             return handler.end(&call.context, &id, producer, outcome).await.map(|ended| Some(ended.next));
         }
-        let seen = call.serials_seen.lock().clone();
-        Ok(handler.end_in_epoch(&call.context, &id, producer, outcome, &seen).await?.then_some(producer))
+        Ok(handler.end_in_epoch(&call.context, &id, producer, outcome, &call.transactions).await?.then_some(producer))
     };
     Some(match ended.await.transpose()? {
         Ok(next) => {

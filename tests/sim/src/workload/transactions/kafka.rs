@@ -64,7 +64,9 @@ pub(super) async fn run(workload: Workload, protocol: &'static str, input: Input
             Err(error) => (Err(error), Kind::Fail),
         };
         recorded.end(kind);
-        needs_epoch = result.is_err();
+        // In version 1, only a new epoch keeps such a request from ending the next transaction.
+        let is_exposed = processor.client.take_unanswered_ends() && protocol != KAFKA_V2;
+        needs_epoch = result.is_err() || is_exposed;
         // Safe, and expected after a clock jump. But real applications stop at most of these.
         if let Some(code) = result.as_ref().err().and_then(|error| error.downcast_ref::<ErrorCode>())
             && !recorded.is_fenced

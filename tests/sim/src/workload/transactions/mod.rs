@@ -9,7 +9,7 @@ mod plan;
 use busbar_checker::{Kind, Op};
 
 pub use self::log::TransactionLog;
-use super::Workload;
+use super::{Workload, topics::RESULTS};
 use crate::machine::Machine;
 
 /// The kinds of clients, as reports name them.
@@ -17,6 +17,16 @@ const PROTOCOLS: [&str; 3] = [NATIVE, KAFKA_V1, KAFKA_V2];
 const NATIVE: &str = "native";
 const KAFKA_V1: &str = "kafka_v1";
 const KAFKA_V2: &str = "kafka_v2";
+
+/// The share of runs in which many transactions outlast the retention of the second topic.
+const SHORT_RETENTION_PERCENT: u64 = 50;
+const SHORT_RETENTION_MS: u64 = 1_000;
+
+/// The retention time of a topic beside the main one.
+pub(super) fn draw_retention_ms(workload: &Workload, topic: &str) -> Option<u64> {
+    let is_short = topic == RESULTS.name && workload.rng().percent(SHORT_RETENTION_PERCENT);
+    if is_short && workload.bucket.is_none() { Some(SHORT_RETENTION_MS) } else { workload.load.retention_ms }
+}
 
 pub(super) fn start(workload: &Workload) {
     let input = kafka::Input::default();

@@ -1,0 +1,112 @@
+//! Finds the offset after the last record that a reader of committed records gets. Only markers, aborted records and
+//! open transactions follow it, so a group that has reached it has no lag.
+//!
+//! The state machine does not know that offset. The log is searched backwards, and no part of it twice.
+
+use std::{ops::Range, sync::Arc, time::Duration};
+
+use busbar_proto::{Offset, Refusal};
+use parking_lot::Mutex;
+
+use super::{Replica, reader::Isolation};
+
+/// Usually a record and its marker end the log. Each further step is twice as long.
+const STEP_OFFSETS_MIN: u64 = 2;
+const READ_BYTES: usize = 64 << 10;
+const RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// The result of a partition's last search.
+#[derive(Default)]
+pub(super) struct ReadableEnd {
+    /// From the readable end to the last stable offset of that time.
+    hidden: Mutex<Range<Offset>>,
+    /// Held during a search.
+    turn: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// The offsets of a partition from which lag is computed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LagBounds {
+    pub(crate) log_start: Offset,
+    /// No record from here to the high watermark can be read.
+    pub(crate) readable_end: Offset,
+    pub(crate) last_stable: Offset,
+    pub(crate) high_watermark: Offset,
+}
+
+/// The bounds, and whether they are exact. Otherwise the readable end may be too high, and a search has begun.
+pub(crate) fn bounds(replica: &Arc<Replica>) -> (LagBounds, bool) {
+    let (bounds, is_exact) = known(replica);
+    if !is_exact && let Ok(turn) = replica.log().readable_end.turn.clone().try_lock_owned() {
+        let searched = replica.clone();
+        replica.set().tasks().spawn("readable end", async move {
+            if let Err(refusal) = search(&searched).await {
+                tracing::debug!(group = %searched.group_id(), %refusal, "can't find the last readable record");
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            drop(turn);
+        });
+    }
+    (bounds, is_exact)
+}
+
+/// Waits for the search, if one is needed. Cancel safe.
+pub(crate) async fn refresh(replica: &Arc<Replica>) {
+    if !bounds(replica).1 {
+        drop(replica.log().readable_end.turn.lock().await);
+    }
+}
+
+fn known(replica: &Replica) -> (LagBounds, bool) {
+    let hidden = replica.log().readable_end.hidden.lock().clone();
+    replica.read_state(|state| {
+        let last_stable = state.last_stable_offset();
+        let exact = match state.last_marker() {
+            Some(marker) if marker.advance(1) >= last_stable => (hidden.end == last_stable).then_some(hidden.start),
+            // A stable record that no marker follows is in no transaction.
+            _ => Some(last_stable),
+        };
+        let readable_end = exact.unwrap_or(last_stable);
+        let bounds = LagBounds {
+            log_start: state.log_start(),
+            readable_end,
+            last_stable,
+            high_watermark: state.high_watermark(),
+        };
+        (bounds, exact.is_some())
+    })
+}
+
+async fn search(replica: &Arc<Replica>) -> Result<(), Refusal> {
+    let before = replica.log().readable_end.hidden.lock().clone();
+    let (_, last_stable, _) = replica.log().stable_bounds();
+    let mut to = last_stable;
+    let end = loop {
+        let length = last_stable.distance_from(to).max(STEP_OFFSETS_MIN);
+        let from = Offset::new(to.get().saturating_sub(length)).max(before.end).max(replica.bounds().0);
+        if from >= to {
+            break before.start;
+        }
+        if let Some(end) = end_within(replica, from..to).await? {
+            break end;
+        }
+        to = from;
+    };
+    *replica.log().readable_end.hidden.lock() = end..last_stable;
+    Ok(())
+}
+
+/// The offset after the last readable record among stable `offsets`.
+async fn end_within(replica: &Arc<Replica>, offsets: Range<Offset>) -> Result<Option<Offset>, Refusal> {
+    let mut reader = replica.reader(offsets.start)?.isolated(Isolation::Committed);
+    let mut end = None;
+    while reader.next_offset() < offsets.end {
+        // A read from memory does not yield.
+        tokio::task::yield_now().await;
+        reader.readable().await?;
+        let runs = reader.next(READ_BYTES).await?;
+        let last = runs.iter().rfind(|run| run.first_offset < offsets.end);
+        end = last.map(|run| run.next_offset.min(offsets.end)).or(end);
+    }
+    Ok(end)
+}

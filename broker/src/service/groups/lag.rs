@@ -1,0 +1,52 @@
+//! The offsets up to which a group's lag counts.
+
+use std::{cmp::Reverse, time::Duration};
+
+use busbar_delivery::{queue_state, state::State};
+use busbar_machine::group::PartitionKey;
+use busbar_proto::{Offset, PartitionId, TopicId, v1::describe_group_response::Partition};
+use futures::future::join_all;
+
+use crate::{
+    cluster::LocalNode,
+    partition::readable_end::{self, LagBounds},
+};
+
+/// How long a description waits for the searches of local replicas. Without them, its lag may be too high.
+const SEARCH_WAIT: Duration = Duration::from_millis(200);
+
+/// The newest known bounds of a partition, from the local replica or the leader's report.
+pub(crate) fn bounds(node: &LocalNode, key: PartitionKey) -> Option<LagBounds> {
+    let group = node.catalog.read(|catalog| Some(catalog.set_of(key.topic, key.partition)?.group))?;
+    let local = node.replica(key.topic, key.partition).ok().map(|replica| readable_end::bounds(&replica).0);
+    let known = local.into_iter().chain(node.leaders.bounds(group, key.partition));
+    known.max_by_key(|it| (it.high_watermark, it.log_start, Reverse(it.readable_end)))
+}
+
+/// Describes the markers and aborted records after each partition's last readable record as done. Clients compute the lag
+/// from that, and the message can't gain a field. What the group has stored does not change.
+pub(super) async fn exclude_unreadable(node: &LocalNode, partitions: &mut [Partition]) {
+    let keys = partitions.iter().filter_map(key_of);
+    let local: Vec<_> = keys.filter_map(|key| node.replica(key.topic, key.partition).ok()).collect();
+    let searches: Vec<_> = local.iter().map(readable_end::refresh).collect();
+    let _ = tokio::time::timeout(SEARCH_WAIT, join_all(searches)).await;
+    for partition in partitions {
+        let Some(known) = key_of(partition).and_then(|key| bounds(node, key)) else { continue };
+        let Some(committed) = &mut partition.committed else { continue };
+        let offset = Offset::new(committed.offset);
+        let start = known.readable_end.max(known.log_start).max(offset);
+        // A queue passes markers by itself.
+        if start < known.last_stable
+            && committed.state.first() != Some(&queue_state::VERSION)
+            && let Ok(mut state) = State::decode(offset, &committed.state)
+        {
+            state.done.insert(start, known.last_stable);
+            committed.state = state.encode(offset);
+        }
+    }
+}
+
+fn key_of(partition: &Partition) -> Option<PartitionKey> {
+    let topic = TopicId::from_slice(&partition.topic_id)?;
+    Some(PartitionKey { topic, partition: PartitionId::new(partition.partition) })
+}
