@@ -93,7 +93,7 @@ lint: ## format and lints; never writes to the tree
 		(cd tests/kubernetes && busbar-python -m mypy --cache-dir "$$CARGO_TARGET_DIR/mypy-kubernetes" .) && \
 		(cd benches/compare && busbar-python -m mypy --cache-dir "$$CARGO_TARGET_DIR/mypy-compare" .); }
 	! .ci/deps has node || tests/console/lint.sh
-	$(ENV); ! .ci/deps has go || { ! gofmt -d $(GO_SOURCES) | grep . && $(GO_VET); }
+	$(ENV); ! .ci/deps has go || { ! gofmt -d $(GO_SOURCES) tests/kafka/clients | grep . && $(GO_VET); }
 	$(ENV); ! .ci/deps has shellcheck || shellcheck --external-sources --check-sourced $(SHELL_SOURCES)
 	$(ENV); ! .ci/deps has actionlint || actionlint .github/workflows/*.yml
 
@@ -123,7 +123,7 @@ fix: ## format and apply clippy's suggestions
 	$(CARGO) fmt --all
 	$(ENV); ! .ci/deps has python || $(RUFF) format --no-cache --quiet $(PYTHON_SOURCES)
 	! .ci/deps has node || tests/console/lint.sh --fix
-	$(ENV); ! .ci/deps has go || gofmt -w $(GO_SOURCES)
+	$(ENV); ! .ci/deps has go || gofmt -w $(GO_SOURCES) tests/kafka/clients
 
 compat: programs ## against each release: public API, old and new clients and brokers, a rolling upgrade (RELEASE: only this version)
 	@.ci/deps compat

@@ -37,6 +37,9 @@ KAFKA_PYTHON_TEST_PACKAGES = [
     "python-snappy==0.7.3",
     "zstandard==0.26.0",
 ]
+KAFKAJS_VERSION = "2.2.4"
+SARAMA_VERSION = "1.62.0"
+AIOKAFKA_VERSION = "0.14.0"
 SENTRY_SCHEMAS_VERSION = "3.0.2"
 PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--no-cache-dir"]
 
@@ -165,6 +168,37 @@ def franz_go() -> Path:
             shutil.copyfile(source, home / source.name)
 
     return _once(f"franz-go-{FRANZ_GO_VERSION}", build)
+
+
+def kafkajs() -> Path:
+    """A directory for `NODE_PATH`."""
+
+    def build(home: Path) -> None:
+        _run("npm", "install", "--prefix", home, "--no-audit", "--ignore-scripts", f"kafkajs@{KAFKAJS_VERSION}")
+
+    return _once(f"kafkajs-{KAFKAJS_VERSION}", build) / "node_modules"
+
+
+def sarama() -> Path:
+    """The program of `clients/sarama.go`."""
+    source = HERE / "clients" / "sarama.go"
+
+    def build(home: Path) -> None:
+        shutil.copy(source, home)
+        _run("go", "mod", "init", "client", cwd=home)
+        _run("go", "get", f"github.com/IBM/sarama@v{SARAMA_VERSION}", cwd=home)
+        _run("go", "build", "-buildvcs=false", cwd=home)
+
+    return _once(f"sarama-{SARAMA_VERSION}", build, source.read_text()) / "client"
+
+
+def aiokafka() -> Path:
+    """A directory for `PYTHONPATH`."""
+
+    def build(home: Path) -> None:
+        _run(*PIP, "install", "--target", home, f"aiokafka=={AIOKAFKA_VERSION}")
+
+    return _once(f"aiokafka-{AIOKAFKA_VERSION}", build)
 
 
 def kafka_python() -> Path:
