@@ -150,6 +150,16 @@ impl Placement {
         self.call(change("undrain the node"), &request).await
     }
 
+    /// Lets healing balance the partitions that were placed by hand: those of `topic`, or of all topics.
+    ///
+    /// # Errors
+    /// The topic does not exist, or the cluster is below feature level 11.
+    pub async fn unpin(&self, topic: Option<&str>) -> Result<ops::UnpinResponse, ClientError> {
+        let mut request = ops::UnpinRequest::default();
+        request.topic = topic.map(str::to_owned);
+        self.call(change("unpin the partitions"), &request).await
+    }
+
     async fn call<R: Rpc>(&self, call: Call, request: &R) -> Result<R::Response, ClientError> {
         self.cluster
             .call(call, |channel| request.send(channel).map_err(|status| explain_old_broker(call, status)))

@@ -57,6 +57,7 @@ for bug in $(echo "$bugs" | cut -d ' ' -f 1); do
     restore-unchecked) option=--drill=damaged-source ;;
     restore-skips-work) option=--drill=disaster ;;
     upload-before-sync) option=--drill=power ;;
+    healing-*) option=--healing ;;
     upload-aborted) option='--remote --transactions' ;;
     *) option= ;;
     esac

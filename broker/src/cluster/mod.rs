@@ -11,6 +11,8 @@
 //! | `quorum` | whether a leader has a quorum |
 //! | `isolation` | whether this node is cut off from a quorum |
 //! | `placement` | the nodes that can take replicas, and the wait for their racks |
+//! | `usage` | the sizes and traffic of Raft groups, and the space on the disks |
+//! | `healing` | which nodes count as dead, and which of their replicas are not rebuilt |
 //! | `node_removal` | the drain and the removal of a node |
 //! | `sharing` | how many Raft groups new partitions get |
 //! | `move_rate` | the rate of moves, if it is set in the catalog |
@@ -22,6 +24,7 @@
 //! | `voters` | which nodes should vote on the catalog |
 
 mod catalog;
+pub(crate) mod healing;
 pub mod in_sync;
 mod isolation;
 pub mod leaders;
@@ -38,6 +41,7 @@ pub(crate) mod shard_topics;
 pub(crate) mod shards;
 pub(crate) mod sharing;
 pub(crate) mod uploads;
+pub(crate) mod usage;
 pub(crate) mod voters;
 
 pub(crate) use catalog::COMMAND_BYTES_MAX;

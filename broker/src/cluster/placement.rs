@@ -1,11 +1,11 @@
 //! The input of a placement decision: which nodes can take replicas, and whether their racks are known.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use busbar_machine::catalog::{FeatureLevel, Layout, PlannedMove};
 use busbar_proto::{NodeId, Reason, Refusal};
 
-use super::LocalNode;
+use super::{LocalNode, usage};
 
 /// How long a placement waits for the racks of nodes that have just started.
 const RACKS_WAIT: Duration = Duration::from_secs(5);
@@ -52,10 +52,23 @@ pub(crate) fn avoided_nodes(local: &LocalNode, replicas: u32) -> Vec<NodeId> {
     avoided
 }
 
+/// What a rebalance evens out.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Goal {
+    Counts,
+    CountsAndWeights,
+}
+
 /// Plans a rebalance of the local catalog, on a blocking thread.
-pub(crate) async fn plan_rebalance(local: &LocalNode, excluded: &Excluded) -> Result<Vec<PlannedMove>, Refusal> {
+pub(crate) async fn plan_rebalance(
+    local: &Arc<LocalNode>,
+    excluded: &Excluded,
+    goal: Goal,
+) -> Result<Vec<PlannedMove>, Refusal> {
+    let (usage, _) = usage::gather(local, &excluded.unreachable).await;
     let layout = local.catalog.read(|catalog| Layout::new(catalog, &excluded.unreachable, &excluded.full));
-    let planned = local.tasks.spawn_blocking(move || layout.plan()).await;
+    let layout = if goal == Goal::Counts { layout.by_counts_only() } else { layout };
+    let planned = local.tasks.spawn_blocking(move || layout.with_usage(&usage).plan()).await;
     planned.map_err(|error| Refusal::new(Reason::Internal, format!("the rebalance could not be planned: {error}")))
 }
 

@@ -45,6 +45,9 @@ schema! {
         /// Whether a node that joins at a dead node's peer address drains and removes that node. It does so only while
         /// all Raft groups of that node have a quorum.
         replace_dead_node: bool = false;
+        /// Turns healing on: the replicas of a node that is down for this long are rebuilt on the others, new nodes get
+        /// their share, and replicas leave a disk that fills. 0 = off. Use the same value on all nodes.
+        heal_after_ms: Millis = Millis::new(0);
         /// The highest feature level that this node agrees to. Set it to the cluster's level during an upgrade to keep
         /// a downgrade possible. If not set, the level rises as soon as all nodes support a higher one.
         feature_level_max: Option<u32> = None;

@@ -6,11 +6,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use busbar_planted::{Bug, planted};
 use busbar_proto::NodeId;
 
 use super::lag::can_lead;
 use crate::{
-    cluster::{LocalNode, voters::View},
+    cluster::{LocalNode, healing, voters::View},
     raft::{GroupError, network::link::Lane},
 };
 
@@ -18,6 +19,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A voter that is down for this long is replaced. Most restarts are quicker.
 const DEAD_AFTER: Duration = Duration::from_secs(10);
+
+/// Healing leaves at least this many voters. Fewer would survive no failure, even after the others return.
+const VOTERS_MIN: usize = 3;
 
 /// Adjusts the catalog's voters and learners while this node leads the catalog.
 pub(crate) struct CatalogVoters {
@@ -91,12 +95,18 @@ impl CatalogVoters {
         let dead = self.down_since.iter().filter(|(_, since)| **since + DEAD_AFTER <= now).map(|(voter, _)| *voter);
         let lags = node.catalog.group().lags();
         let caught_up = lags.iter().filter(|lag| can_lead(lag) && learners.contains(&lag.node)).map(|lag| lag.node);
+        let given_up = BTreeSet::from_iter(healing::dead_nodes(node));
         node.catalog.read(|catalog| {
             let nodes = catalog.nodes();
             let mut serving: BTreeSet<NodeId> = nodes.iter().filter(|it| !it.draining).map(|it| it.id).collect();
             let spare = caught_up.filter(|learner| serving.contains(learner)).collect();
             // An initial voter that has not registered still may.
             serving.extend(voters.iter().filter(|voter| nodes.get(**voter).is_none() && !nodes.is_removed(**voter)));
+            // The voters follow the nodes that are left, so that the next loss costs no quorum.
+            let left = &serving - &given_up;
+            if left.intersection(&up).count() >= VOTERS_MIN && !planted(Bug::HealingKeepsDeadVoters) {
+                serving = left;
+            }
             View { leader: node.id(), voters, serving, spare, up, dead: dead.collect(), racks: nodes.racks() }
         })
     }

@@ -15,6 +15,7 @@
 //! | `quotas` | shares rate limits with the other nodes, and pays waiting requests | |
 //! | `moves` | moves partitions and leaderships | `copy_slots`, `stale_replica`, `disk_pressure`, `leadership`, `lag` |
 //! | `rebalance` | plans a rebalance and starts its moves | |
+//! | `healing` | rebuilds dead replicas, relieves disks and balances, without an operator | |
 //! | `racks` | reports this node's rack | |
 //! | `retention` | advances log starts and purges logs | `future_times` |
 //! | `remote` | uploads records and backups to the bucket, deletes them there, and restores from another | |
@@ -44,6 +45,7 @@ mod feature_level;
 mod future_times;
 mod group_coordinator;
 pub mod group_init;
+mod healing;
 mod isolation;
 mod lag;
 mod leader_report;
@@ -83,6 +85,7 @@ use disk_pressure::DiskPressure;
 use erasure::ErasureController;
 use feature_level::FeatureLevelController;
 use group_init::InitPermits;
+use healing::Healer;
 use leader_report::LeaderReporter;
 use leadership::transfer_all_leaderships;
 use merge::MergeController;
@@ -132,6 +135,9 @@ impl Controllers {
         tasks.spawn("quotas", QuotaController::new(node.clone()).run());
         tasks.spawn("moves", Arc::new(MoveController::new(node.clone(), disk_pressure)).run());
         tasks.spawn("rebalance", Rebalancer::new(node.clone()).run());
+        if node.config.cluster.heal_after_ms.get() > 0 {
+            tasks.spawn("healing", Healer::new(node.clone()).run());
+        }
         tasks.spawn("rack", RackReporter::new(node.clone()).run());
         tasks.spawn("replica growth", ReplicaGrowth::new(node.clone()).run());
         tasks.spawn("retention", RetentionController::new(node.clone()).run());

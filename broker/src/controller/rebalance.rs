@@ -14,7 +14,7 @@ use busbar_proto::Refusal;
 
 use crate::cluster::{
     LocalNode,
-    placement::{Excluded, plan_rebalance},
+    placement::{Excluded, Goal, plan_rebalance},
 };
 
 const TICK: Duration = Duration::from_millis(200);
@@ -82,7 +82,7 @@ impl Rebalancer {
     }
 
     async fn advance(&mut self, number: u64) -> Result<(), Refusal> {
-        let local = &*self.node;
+        let local = &self.node;
         let (excluded, now) = (Excluded::of(local), local.clock.now());
         if self.plan.as_mut().is_some_and(|plan| plan.is_paused(&excluded, now)) {
             return Ok(());
@@ -100,7 +100,8 @@ impl Rebalancer {
             if in_flight > 0 || plan.is_settling(count_unsettled(local, &excluded), now) {
                 return Ok(());
             }
-            let moves = plan_rebalance(local, &excluded).await?;
+            // Sizes and traffic keep changing, so a rebalance that followed them might never end.
+            let moves = plan_rebalance(local, &excluded, Goal::Counts).await?;
             if moves.is_empty() {
                 tracing::info!(number, "the rebalance is complete");
                 return propose(local, Command::FinishRebalance { number }).await;
@@ -110,7 +111,7 @@ impl Rebalancer {
         let plan = match &mut self.plan {
             Some(plan) => plan,
             empty => {
-                let moves = plan_rebalance(local, &excluded).await?.into();
+                let moves = plan_rebalance(local, &excluded, Goal::CountsAndWeights).await?.into();
                 empty.insert(Plan { number, nodes, excluded, moves, paused_at: None, unsettled: None })
             }
         };

@@ -7,7 +7,7 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -111,6 +111,8 @@ pub struct PartitionSet {
     disk: Arc<DiskSpace>,
     /// Whether too few replicas have free disk space.
     is_quorum_disk_low: AtomicBool,
+    /// The bytes that clients have published and read since the planner last asked.
+    traffic_bytes: AtomicU64,
     clock: Arc<dyn Clock>,
     tasks: Tasks,
     node_budget: Arc<Semaphore>,
@@ -141,6 +143,7 @@ impl PartitionSet {
             opener,
             disk,
             is_quorum_disk_low: AtomicBool::new(false),
+            traffic_bytes: AtomicU64::new(0),
             budget: ByteBudget::new(budget_bytes, clock.clone()),
             clock,
             tasks,
@@ -267,6 +270,14 @@ impl PartitionSet {
         self.partitions.iter().map(bounds).collect()
     }
 
+    pub(crate) fn add_traffic(&self, bytes: usize) {
+        self.traffic_bytes.fetch_add(bytes as u64, Relaxed);
+    }
+
+    pub(crate) fn take_traffic(&self) -> u64 {
+        self.traffic_bytes.swap(0, Relaxed)
+    }
+
     /// See [`Replica::publish`].
     pub(super) async fn publish(
         &self,
@@ -290,6 +301,7 @@ impl PartitionSet {
             Ok(header) => header,
             Err(refusal) => return respond(Err(refusal)),
         };
+        self.add_traffic(header.batch_length as usize);
         let (needs_keys, needs_times) = (compacts && keys.is_empty(), time_config.bounds_timestamps());
         if scan.is_none() && (needs_keys || needs_times || inspect::lacks_max_timestamp(&header)) {
             // Boxed, so that the future of every other publish stays small.

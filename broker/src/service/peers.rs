@@ -10,8 +10,8 @@ use busbar_machine::{
     transaction::{Call, Reply},
 };
 use busbar_peer::{
-    Checkpoint, Cleaned, DescribeUploadsResponse, DropFormerRequest, FetchEntriesRequest, FetchEntriesResponse,
-    GetStopStateResponse, JoinRequest, JoinResponse, Leaders as LeaderReport,
+    Checkpoint, Cleaned, DescribeUploadsResponse, DescribeUsageResponse, DropFormerRequest, FetchEntriesRequest,
+    FetchEntriesResponse, GetStopStateResponse, JoinRequest, JoinResponse, Leaders as LeaderReport,
 };
 use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Offset, PartitionId, Reason, Refusal, TopicId, v1};
 use busbar_storage::LogEngine;
@@ -25,7 +25,7 @@ use super::{
     queues, replica_states, validate,
 };
 use crate::{
-    cluster::{LocalNode, read_barrier, uploads},
+    cluster::{LocalNode, read_barrier, uploads, usage},
     controller::{quotas, stale_replica, tombstones, transactions},
     raft::{network::PeerHooks, recovery::repair},
 };
@@ -147,6 +147,11 @@ impl PeerHooks for PeerHandler {
 
     fn describe_uploads(&self, flushed: Option<TopicId>) -> Result<DescribeUploadsResponse, Refusal> {
         Ok(uploads::describe(&*serving(&self.local)?, flushed))
+    }
+
+    fn describe_usage(&self) -> BoxFuture<'static, Result<DescribeUsageResponse, Refusal>> {
+        let cell = self.local.clone();
+        Box::pin(async move { usage::describe(&serving(&cell)?).await })
     }
 
     fn list_groups(&self) -> Result<v1::ListGroupsResponse, Refusal> {

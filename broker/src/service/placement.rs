@@ -1,18 +1,22 @@
 //! Rebalances, cancelled moves and ended drains, and the description of where replicas are.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Access, Catalog, Command, FeatureLevel, Outcome, PlannedMove, RebalanceState};
+use busbar_machine::catalog::{
+    Access, Catalog, Command, FeatureLevel, HealingCommand, Outcome, PlannedMove, RebalanceState,
+};
 use busbar_proto::{NodeId, PartitionId, Reason, Refusal, ops};
 
 use super::{authorization::Authorizer, context::RequestContext};
 use crate::cluster::{
-    LocalNode,
-    placement::{Excluded, plan_rebalance, wait_for_racks},
+    LocalNode, healing,
+    placement::{Excluded, Goal, plan_rebalance, wait_for_racks},
 };
 
 /// The moves that a response lists. With the longest topic names they take a quarter of a message.
 const MOVES_LISTED_MAX: usize = 10_000;
+/// The entries of each list in the status of healing.
+const HEALING_LISTED_MAX: usize = 100;
 /// How long this node waits to apply a change, so that the caller's next request sees it.
 const APPLIED_WAIT: Duration = Duration::from_secs(5);
 
@@ -35,6 +39,7 @@ impl PlacementHandler {
             response.nodes = node_placements(catalog).into_values().collect();
             response.rebalance = rebalance_progress(catalog);
         });
+        response.healing = healing_status(&self.node);
         response.catalog_voters = self.node.catalog.group().members().0.into_iter().map(NodeId::get).collect();
         Ok(response)
     }
@@ -69,7 +74,7 @@ impl PlacementHandler {
         }
         wait_for_racks(&self.node).await;
         let excluded = Excluded::of(&self.node);
-        let moves = plan_rebalance(&self.node, &excluded).await?;
+        let moves = plan_rebalance(&self.node, &excluded, Goal::CountsAndWeights).await?;
         let (mut response, last) = catalog.read(|catalog| {
             (describe_plan(catalog, &excluded, &moves), catalog.placement().rebalance().map_or(0, |last| last.number))
         });
@@ -142,6 +147,16 @@ impl PlacementHandler {
         Ok(cancelled)
     }
 
+    /// Lets healing balance the pinned groups of a topic, or of all. Returns their number.
+    pub async fn unpin(&self, context: &RequestContext, topic: Option<String>) -> Result<u32, Refusal> {
+        let resource = topic.clone().unwrap_or_else(|| "cluster".to_owned());
+        let unpin = self.node.catalog.submit(Command::Healing(HealingCommand::Unpin { topic }));
+        match self.authorizer.change(context, Access::Admin, ("partition.unpin", &resource), unpin).await? {
+            Outcome::SetsChanged { sets } => Ok(sets),
+            other => Err(unexpected(&other)),
+        }
+    }
+
     /// These changes are computed from the local catalog, so it must be current.
     async fn catch_up(&self) -> Result<(), Refusal> {
         if !self.node.catalog.catch_up().await {
@@ -196,6 +211,38 @@ pub(super) fn rebalance_progress(catalog: &Catalog) -> Option<ops::RebalanceProg
     progress.done = rebalance.started.saturating_sub(progress.moving);
     progress.waiting = rebalance.waiting;
     Some(progress)
+}
+
+fn healing_status(node: &LocalNode) -> Option<ops::HealingStatus> {
+    let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.get()).collect();
+    let mut status = ops::HealingStatus::default();
+    status.after_ms = Some(node.config.cluster.heal_after_ms.get()).filter(|after| *after > 0)?;
+    status.active = healing::dead_after(node).is_some();
+    status.dead_nodes = ids(&healing::dead_nodes(node));
+    let unhealed = healing::unhealed(node);
+    status.unhealed = count(unhealed.len());
+    for healing::Unhealed { name, node, obstacle } in unhealed.into_iter().take(HEALING_LISTED_MAX) {
+        status.first_unhealed.push(format!("{name} on node {node}: {obstacle}"));
+    }
+    node.catalog.read(|catalog| {
+        let pinned = || catalog.placement().sets().filter(|set| set.pinned);
+        status.pinned = count(pinned().count());
+        status.first_pinned = pinned().take(HEALING_LISTED_MAX).map(|set| set.name(catalog.topics())).collect();
+        let mut moved: Vec<_> =
+            catalog.placement().sets().filter_map(|set| Some((set, set.healed.as_ref()?))).collect();
+        moved.sort_by_key(|(set, healed)| (set.moving_to.is_none(), Reverse(healed.at_ms)));
+        for (set, healed) in moved.into_iter().take(HEALING_LISTED_MAX) {
+            let mut listed = ops::HealingMove::default();
+            listed.partitions = set.name(catalog.topics());
+            listed.from = ids(&healed.from);
+            listed.to = ids(set.target());
+            listed.reason = healed.cause.to_string();
+            listed.time_ms = healed.at_ms;
+            listed.done = set.moving_to.is_none();
+            status.moves.push(listed);
+        }
+    });
+    Some(status)
 }
 
 fn describe_plan(catalog: &Catalog, excluded: &Excluded, moves: &[PlannedMove]) -> ops::RebalanceResponse {

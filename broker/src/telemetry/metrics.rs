@@ -15,7 +15,7 @@ use std::{
 use busbar_proto::{Reason, TopicId};
 use parking_lot::Mutex;
 
-use super::histogram::Histogram;
+use super::{group_rates::GroupRates, histogram::Histogram};
 use crate::env::Clock;
 
 /// The most topics with their own counters on one node.
@@ -27,6 +27,9 @@ pub struct Metrics {
     topics: Mutex<BTreeMap<TopicId, Arc<TopicCounters>>>,
     /// For the topics beyond the limit, and for errors of topics that this node does not have.
     pub(crate) other_topics: Arc<TopicCounters>,
+    pub(crate) group_rates: Mutex<GroupRates>,
+    /// The moves of healing that this node has started, by cause.
+    pub(crate) healing_moves: Mutex<BTreeMap<&'static str, u64>>,
     /// From the admission of a batch to its acknowledgement.
     pub(crate) publish_duration: Histogram,
     /// From the proposal of an entry until it is applied.
@@ -93,15 +96,16 @@ pub struct ConnectionStats {
 impl Metrics {
     /// Counters at zero.
     pub fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
-        let (topics, other_topics, publish_duration, replication_duration, injected_faults) = Default::default();
         Arc::new(Self {
-            clock,
-            topics,
-            other_topics,
-            publish_duration,
-            replication_duration,
+            topics: Mutex::default(),
+            other_topics: Arc::default(),
+            group_rates: Mutex::new(GroupRates::new(clock.now())),
+            healing_moves: Mutex::default(),
+            publish_duration: Histogram::default(),
+            replication_duration: Histogram::default(),
             retention_aborts: AtomicU64::new(0),
-            injected_faults,
+            injected_faults: Mutex::default(),
+            clock,
         })
     }
 

@@ -8,6 +8,7 @@
 //! | `process` | the CPU time, memory and files of the process |
 
 pub mod exposition;
+mod group_rates;
 pub(crate) mod histogram;
 pub mod metrics;
 pub mod process;

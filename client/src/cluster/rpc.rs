@@ -79,6 +79,7 @@ rpcs! {
         cancel_rebalance(ops::CancelRebalanceRequest) -> ops::CancelRebalanceResponse;
         cancel_move(ops::CancelMoveRequest) -> ops::CancelMoveResponse;
         undrain_node(ops::UndrainNodeRequest) -> ops::UndrainNodeResponse;
+        unpin(ops::UnpinRequest) -> ops::UnpinResponse;
     }
     PoliciesClient::new {
         apply_policies(ops::ApplyPoliciesRequest) -> ops::PolicyChanges;

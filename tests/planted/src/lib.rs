@@ -102,6 +102,10 @@ bugs! {
     IdleQueueStaysClosed = "idle-queue-stays-closed",
     /// A queue reads no further while one of its records is in a backoff.
     BackoffBlocksQueue = "backoff-blocks-queue",
+    /// Healing removes the replica of a dead node without adding another.
+    HealingDropsReplica = "healing-drops-replica",
+    /// With healing, dead nodes stay among the catalog's voters unless another node can take their place.
+    HealingKeepsDeadVoters = "healing-keeps-dead-voters",
     /// A partition's local start passes the end of what is uploaded.
     TrimBeforeUpload = "trim-before-upload",
     /// An upload that has failed counts as stored.

@@ -48,6 +48,8 @@ pub struct Machine {
     has_lost_data: bool,
     /// The node has changed its addresses.
     pub has_moved: bool,
+    /// The machine stays off, and the cluster must do without it.
+    pub is_gone: bool,
 }
 
 struct Process {
@@ -142,6 +144,7 @@ impl Machine {
             predecessors: 0,
             has_lost_data: false,
             has_moved: false,
+            is_gone: false,
         }
     }
 

@@ -155,6 +155,9 @@ struct RunArgs {
     /// First check that the cluster keeps serving while this fault lasts [default: by seed]
     #[arg(long, value_enum, value_name = "FAULT", conflicts_with_all = ["policies", "replicated"])]
     availability: Option<LastingFault>,
+    /// Turn healing on, and first lose five to seven nodes one after another until three are left
+    #[arg(long, conflicts_with_all = ["availability", "replicated"])]
+    healing: bool,
     /// Also write a compacted topic, and check each of its replicas [default: by seed]
     #[arg(long, num_args = 0..=1, default_missing_value = "true")]
     compaction: Option<bool>,
@@ -228,12 +231,22 @@ impl RunArgs {
         };
         let is_drawn = SimRng::new(seed ^ 0x8e7e5).percent(KUBERNETES_PERCENT);
         let is_on_kubernetes = self.kubernetes.unwrap_or(is_drawn && !load.is_lazy() && lasting_fault.is_none());
-        Options { seed, nodes: self.nodes.unwrap_or(nodes), length, only, lasting_fault, is_on_kubernetes, load }
+        let nodes = if self.healing { 5 + (seed % 3) as u8 } else { nodes };
+        Options {
+            seed,
+            nodes: self.nodes.unwrap_or(nodes),
+            length,
+            only,
+            lasting_fault,
+            is_on_kubernetes,
+            has_healing: self.healing,
+            load,
+        }
     }
 
     /// Chooses the partitions and the durability of the topic.
     fn draw_layout(&self, load: &mut Load, mut rng: SimRng) {
-        let needs_fsync = load.has_transactions || self.kubernetes == Some(true);
+        let needs_fsync = load.has_transactions || self.kubernetes == Some(true) || self.healing;
         if self.replicated.unwrap_or(rng.percent(REPLICATED_PERCENT)) && !needs_fsync {
             load.durability = Durability::Replicated;
         }
@@ -254,7 +267,7 @@ impl RunArgs {
         }
         let is_checked =
             !load.has_transactions && !load.has_policies && !load.is_lazy() && rng.percent(AVAILABILITY_PERCENT);
-        (is_checked && ![self.queues, self.kubernetes, self.remote].contains(&Some(true)))
+        (is_checked && !self.healing && ![self.queues, self.kubernetes, self.remote].contains(&Some(true)))
             .then(|| *rng.pick(LastingFault::value_variants()))
     }
 
@@ -275,6 +288,7 @@ impl RunArgs {
         let fault = self.availability.and_then(|fault| fault.to_possible_value());
         arguments.extend(fault.map(|fault| format!("--availability={}", fault.get_name())));
         arguments.extend(self.compaction.map(|compaction| format!("--compaction={compaction}")));
+        arguments.extend(self.healing.then(|| "--healing".to_owned()));
         let drill = self.drill.and_then(|drill| drill.to_possible_value());
         arguments.extend(drill.map(|drill| format!("--drill={}", drill.get_name())));
         arguments.extend(self.only.iter().map(|Only(numbers)| only(numbers)));

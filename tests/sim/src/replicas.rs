@@ -20,7 +20,7 @@ type Replicas = Vec<(u64, Arc<Replica>)>;
 /// The replicas of each partition, by its number. `None` while a node does not run.
 fn all(machines: &[Machine]) -> Option<BTreeMap<u32, Replicas>> {
     let mut found: BTreeMap<u32, Replicas> = BTreeMap::new();
-    for machine in machines {
+    for machine in machines.iter().filter(|machine| !machine.is_gone) {
         let node = machine.node().filter(|_| !machine.has_lost_data() && !machine.is_stopping())?;
         for replica in node.broker().partitions().into_iter().filter(|replica| !is_of_probe(replica)) {
             found.entry(number_of(&replica)).or_default().push((node.id().get(), replica));
@@ -42,8 +42,8 @@ pub fn are_healthy(machines: &[Machine], partitions: u32) -> bool {
     let nodes: Vec<_> = machines.iter().filter_map(Machine::node).collect();
     let has_exact_nodes = nodes.iter().all(|node| {
         node.broker().catalog().read(|catalog| {
-            let is_ours = |id| nodes.iter().any(|node| node.id() == id);
-            catalog.nodes().iter().all(|known| is_ours(known.id)) && catalog.nodes().iter().len() == nodes.len()
+            let are_listed = nodes.iter().all(|node| catalog.nodes().get(node.id()).is_some());
+            are_listed && catalog.nodes().iter().len() == machines.len()
         })
     });
     let has_leader = |replicas: &Replicas| {

@@ -1,6 +1,7 @@
 //! One run of one seed: faults, healing, then verification of all remaining data. A long run repeats this, with idle
 //! phases in between.
 
+mod attrition;
 mod endings;
 mod remote;
 
@@ -67,6 +68,8 @@ pub struct Options {
     pub lasting_fault: Option<LastingFault>,
     /// Whether the nodes run as the Helm chart runs them.
     pub is_on_kubernetes: bool,
+    /// Whether the nodes have `cluster.heal_after_ms`.
+    pub has_healing: bool,
     /// What the clients do.
     pub load: Load,
 }
@@ -168,6 +171,9 @@ impl Run {
                 busbar_planted::shrink_bounds();
             }
         }
+        if options.has_healing {
+            self.turn_healing_on();
+        }
         if options.is_on_kubernetes {
             kubernetes::configure(&mut self.world.machines);
             kubernetes::found(&mut self.world, &mut self.rng, &mut self.timeline)?;
@@ -186,12 +192,18 @@ impl Run {
         if options.is_on_kubernetes {
             self.stop_all()?;
         }
+        if options.has_healing {
+            self.attrition_phase()?;
+        }
         let last = rounds.len() - 1;
         for (number, round) in rounds.into_iter().enumerate() {
             self.idle(&round)?;
             self.workload.open(round.is_busy);
             self.fault_phase(round)?;
             self.heal()?;
+            if options.has_healing {
+                self.settle()?;
+            }
             self.verify(number == last)?;
         }
         if may_rot && !options.load.is_lazy() {

@@ -37,6 +37,7 @@ mod groups_consumers;
 mod groups_reading;
 mod groups_records;
 mod growth;
+mod healing;
 mod hibernation;
 mod hostile;
 mod http;

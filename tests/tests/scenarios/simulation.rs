@@ -81,6 +81,17 @@ fn soak_availability_under_many_seeds() {
 }
 
 #[test]
+fn healing_survives_the_loss_of_four_of_seven_nodes() {
+    let timeline = simulate("--seed 2 --nodes 7 --seconds 5 --pause-ms 1500 --healing");
+    assert!(timeline.contains("three nodes have every record"), "{timeline}");
+}
+
+#[test]
+fn soak_healing_under_many_seeds() {
+    assert_eq!(traces("--seeds 100 --seconds 10 --healing").len(), 100);
+}
+
+#[test]
 fn compaction_loses_no_newest_record_and_restores_no_deleted_key() {
     for (seeds, shared, least) in [([1, 2, 3], false, 9), ([4, 5, 7], true, 27)] {
         let run = |seed| simulate(&format!("--seed {seed} --seconds 20 --compaction --shared={shared}"));

@@ -1,6 +1,7 @@
 //! `busbar cluster`: the cluster's status, and changes to where replicas are placed. The cluster carries out a change
 //! once it is recorded, also if the command exits.
 
+mod healing;
 mod moves;
 mod node_name;
 mod nodes;
@@ -30,6 +31,8 @@ enum Command {
     Rebalance(rebalance::RebalanceArgs),
     /// Move a partition's replicas to other nodes, or cancel its move
     Move(moves::MoveArgs),
+    /// Let healing balance partitions that were placed by hand
+    Unpin(healing::UnpinArgs),
     /// Move all replicas off a node and place no new ones on it
     Drain(nodes::DrainArgs),
     /// Put a drained or draining node back in service
@@ -55,6 +58,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
         Command::Status(args) => status::run(args).await?,
         Command::Rebalance(args) => rebalance::run(args).await?,
         Command::Move(args) => moves::run(args).await?,
+        Command::Unpin(args) => healing::unpin(args).await?,
         Command::Drain(args) => nodes::drain(args).await?,
         Command::Undrain(args) => nodes::undrain(args).await?,
         Command::Remove(args) => nodes::remove(args).await?,

@@ -6,7 +6,7 @@ use busbar_gateway::views::{some_unless_zero, topics::Partition};
 use busbar_proto::{ops, v1};
 use serde::Serialize;
 
-use super::CommonArgs;
+use super::{CommonArgs, healing::Healing};
 use crate::{
     output::{Table, count, list},
     view::{leader_text, replicas_with_lag},
@@ -32,6 +32,8 @@ struct Status {
     tolerated_failures: ToleratedFailures,
     #[serde(skip_serializing_if = "Option::is_none")]
     rebalance: Option<RunningRebalance>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    healing: Option<Healing>,
 }
 
 /// How many more nodes may fail, whichever they are. `None` without a quorum, or if there is nothing to tell.
@@ -112,6 +114,7 @@ impl From<v1::DescribeClusterResponse> for Status {
             nodes: response.nodes.into_iter().map(NodeView::from).collect(),
             partitions,
             rebalance: None,
+            healing: None,
         }
     }
 }
@@ -125,6 +128,7 @@ impl Status {
         self.catalog_voters = placement.catalog_voters;
         let up = self.nodes.iter().filter(|node| node.alive && self.catalog_voters.contains(&node.id)).count();
         self.tolerated_failures.catalog = tolerated(up, self.catalog_voters.len());
+        self.healing = placement.healing.map(Healing::from);
         let running = placement.rebalance.filter(|latest| latest.state() == ops::RebalanceState::Running);
         self.rebalance = running.map(|ops::RebalanceProgress { done, moving, waiting, .. }| RunningRebalance {
             done,
@@ -264,6 +268,9 @@ fn status_text(status: &Status) -> String {
     text.push_str(&status.safety_text());
     if let Some(RunningRebalance { done, moving, waiting }) = status.rebalance {
         text.push_str(&format!("\nrebalancing: {} done, {moving} in progress, {waiting} waiting", count(done, "move")));
+    }
+    if let Some(healing) = &status.healing {
+        text.push_str(&format!("\n{}", healing.text()));
     }
     if !shown.is_empty() {
         text.push_str(&format!("\n\n{partitions}"));

@@ -96,6 +96,9 @@ pub struct Move {
     pub partition: u32,
     pub from: Vec<u64>,
     pub to: Vec<u64>,
+    /// Why healing has started it. Null for any other move.
+    #[schema(required)]
+    pub reason: Option<String>,
 }
 
 /// The moves of a rebalance.
@@ -138,7 +141,13 @@ impl Cluster {
         let waiting = "records that an open transaction holds back";
         problems.extend(ClusterProblem::of_partitions("warning", "held_back", waiting, held_back));
         problems.sort_by_key(|problem| problem.severity != "critical");
-        let moved = |ops::MoveSummary { topic, partition, from, to, .. }| Move { topic, partition, from, to };
+        let moved = |ops::MoveSummary { topic, partition, from, to, reason, .. }| Move {
+            topic,
+            partition,
+            from,
+            to,
+            reason: some_unless_empty(reason),
+        };
         let rebalance = |ops::RebalanceSummary { done, moving, waiting, .. }| Rebalance { done, moving, waiting };
         Some(Self {
             cluster: summary.name,

@@ -9,7 +9,7 @@ use busbar_proto::{
     ops::{
         CancelMoveRequest, CancelMoveResponse, CancelRebalanceRequest, CancelRebalanceResponse,
         DescribePlacementRequest, DescribePlacementResponse, ListRacksRequest, ListRacksResponse, RebalanceRequest,
-        RebalanceResponse, UndrainNodeRequest, UndrainNodeResponse,
+        RebalanceResponse, UndrainNodeRequest, UndrainNodeResponse, UnpinRequest, UnpinResponse,
         placement_server::{Placement, PlacementServer},
     },
 };
@@ -69,6 +69,13 @@ impl Placement for PlacementService {
         let replicas = self.broker.placement.cancel_move(&context, &request.topic, partition).await?;
         let mut response = CancelMoveResponse::default();
         response.replicas = replicas.into_iter().map(NodeId::get).collect();
+        Ok(Response::new(response))
+    }
+
+    async fn unpin(&self, request: Request<UnpinRequest>) -> Result<Response<UnpinResponse>, Status> {
+        let (context, request) = convert::split(request);
+        let mut response = UnpinResponse::default();
+        response.unpinned = self.broker.placement.unpin(&context, request.topic).await?;
         Ok(Response::new(response))
     }
 

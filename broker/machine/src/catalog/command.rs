@@ -210,6 +210,8 @@ pub enum Command {
         /// The rebalance.
         number: u64,
     },
+    /// Starts moves of healing, or unpins partition sets.
+    Healing(super::HealingCommand),
     /// Changes policies.
     Policies(super::PolicyCommand),
     /// Changes the access control rules, or claims a producer name for a principal.
@@ -334,6 +336,11 @@ pub enum Outcome {
         /// The number of moves that this command cancelled.
         cancelled: u32,
     },
+    /// Partition sets are moving, or are unpinned.
+    SetsChanged {
+        /// How many this command has changed.
+        sets: u32,
+    },
     /// The policies are as requested.
     Policies(super::PolicyOutcome),
     /// The access control rules are as requested.
@@ -425,6 +432,7 @@ impl Command {
             | Self::ContinueRebalance { .. }
             | Self::FinishRebalance { .. }
             | Self::CancelRebalance { .. } => FeatureLevel::V2,
+            Self::Healing(_) => FeatureLevel::V11,
             Self::Policies(_) => FeatureLevel::V3,
             Self::ChangeUser(command) => command.change.required_level(),
             Self::ConfigureEntity(change) if !change.texts.is_empty() => FeatureLevel::V7,

@@ -73,8 +73,11 @@ pub use deleted_topics::{DeletedTopics, RestorableTopic};
 pub use entity_configs::{Entity, EntityChange, EntityConfigs, EntityValues, QueueTexts};
 pub use feature_level::FeatureLevel;
 pub use nodes::{ADDRESS_BYTES_MAX, NODE_ID_MAX, NODES_MAX, Node, Nodes};
-pub use placement::{MOVES_PER_COMMAND_MAX, PartitionSet, Placement, PlannedMove, Rebalance, RebalanceState, Sharing};
-pub use planner::Layout;
+pub use placement::{
+    HEALING_MOVES_PER_COMMAND_MAX, Healed, HealingCommand, HealingMove, MOVES_PER_COMMAND_MAX, MoveCause, PartitionSet,
+    Placement, PlannedMove, Rebalance, RebalanceState, Sharing,
+};
+pub use planner::{DiskUsage, GroupUsage, HealingPlanner, Health, Layout, Usage};
 pub use policies::{
     Authorship, Footprint, Policies, PolicyAction, PolicyChange, PolicyCommand, PolicyDocument, PolicyOutcome,
     PolicyVersion,
@@ -295,7 +298,7 @@ impl Catalog {
             }
             Command::ReconfigureTopic(wanted) => topics.reconfigure(wanted, self.feature_level),
             Command::MovePartition { topic, partition, to } => {
-                placement.move_set(topics.require(&topic)?.group_of(partition)?, to, nodes, topics)
+                placement.move_set(topics.require(&topic)?.group_of(partition)?, to, nodes, topics, self.feature_level)
             }
             Command::FinishMove { group, move_id, replicas } => placement.finish_move(group, move_id, &replicas),
             Command::DrainNode { node, unreachable } => self.drain_node(node, &unreachable),
@@ -312,6 +315,7 @@ impl Catalog {
             Command::CancelRebalance { number } => {
                 Ok(placement.end_rebalance(number, RebalanceState::Cancelled, nodes))
             }
+            Command::Healing(command) => placement.apply_healing(command, nodes, topics),
             Command::Policies(command) => self.policies.apply(command, topics),
             Command::Acl(command) => self.apply_acl(command),
             Command::RemoveNode { node } => self.remove_node(node),

@@ -84,6 +84,9 @@ impl Catalog {
         if self.feature_level < FeatureLevel::V5 && level >= FeatureLevel::V5 {
             self.topics.apply_deferred_properties();
         }
+        if self.feature_level < FeatureLevel::V11 && level >= FeatureLevel::V11 {
+            self.placement.pin_moved_sets(&self.topics);
+        }
         self.feature_level = level;
         Ok(Changed(Outcome::FeatureLevelRaised { level }))
     }
@@ -252,7 +255,7 @@ impl Catalog {
     /// Places the partitions that `topic` lacks, and stores it.
     pub(super) fn place_topic(&mut self, mut topic: Topic, growth: Growth, unreachable: &[NodeId]) {
         let load = Load::for_topic(self, self.nodes.eligible(unreachable), topic.id);
-        self.placement.add_sets(&mut topic, growth, load);
+        self.placement.add_sets(&mut topic, growth, load, self.feature_level);
         self.topics.store(topic);
     }
 

@@ -6,9 +6,14 @@ use crate::golden;
 
 #[test]
 fn stored_bytes_do_not_change() {
+    replay("catalog_stored.txt");
+    replay("catalog_healing.txt");
+}
+
+fn replay(file: &str) {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     let mut catalog = Catalog::new();
-    golden::replay("catalog_stored.txt", |line| {
+    golden::replay(file, |line| {
         if line == "snapshot" {
             return text(&catalog.encode());
         }

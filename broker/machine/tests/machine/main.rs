@@ -4,6 +4,7 @@
 
 mod catalog_acls;
 mod catalog_entities;
+mod catalog_healing;
 mod catalog_kafka_acls;
 mod catalog_model;
 mod catalog_placement;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use busbar_machine::{group::queue, transaction::Call};
 use busbar_peer::{
     CallQueueRequest, CallQueueResponse, Checkpoint, CheckpointChunk, DescribeReplicasCall, DescribeSeedRequest,
-    DescribeSeedResponse, DescribeUploadsRequest, DescribeUploadsResponse, DropFormerRequest, DropFormerResponse,
-    FetchCheckpointRequest, FetchCheckpointResponse, FetchEntriesRequest, FetchEntriesResponse, ForwardCommandRequest,
-    ForwardCommandResponse, GetStopStateRequest, GetStopStateResponse, GroupCall, Hello, JoinRequest, JoinResponse,
-    ListGroupsCall, LocateRequest, LocateResponse, ReadIndexRequest, ReadIndexResponse, ResetGroupCall,
-    TransactRequest, TransactResponse,
+    DescribeSeedResponse, DescribeUploadsRequest, DescribeUploadsResponse, DescribeUsageRequest, DescribeUsageResponse,
+    DropFormerRequest, DropFormerResponse, FetchCheckpointRequest, FetchCheckpointResponse, FetchEntriesRequest,
+    FetchEntriesResponse, ForwardCommandRequest, ForwardCommandResponse, GetStopStateRequest, GetStopStateResponse,
+    GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall, LocateRequest, LocateResponse, ReadIndexRequest,
+    ReadIndexResponse, ResetGroupCall, TransactRequest, TransactResponse,
     peer_server::{Peer, PeerServer as GrpcServer},
     seed_server::{Seed, SeedServer},
 };
@@ -164,6 +164,14 @@ impl<H: PeerHooks> Peer for PeerService<H> {
     ) -> Result<Response<DescribeUploadsResponse>, Status> {
         self.check(request.get_ref().hello.as_ref())?;
         Ok(Response::new(self.hooks.describe_uploads(TopicId::from_slice(&request.get_ref().flushed_topic))?))
+    }
+
+    async fn describe_usage(
+        &self,
+        request: Request<DescribeUsageRequest>,
+    ) -> Result<Response<DescribeUsageResponse>, Status> {
+        self.check(request.get_ref().hello.as_ref())?;
+        Ok(Response::new(self.hooks.describe_usage().await?))
     }
 
     async fn list_groups(&self, request: Request<ListGroupsCall>) -> Result<Response<v1::ListGroupsResponse>, Status> {

@@ -5,8 +5,8 @@ use busbar_machine::{
     transaction::{Call, Reply},
 };
 use busbar_peer::{
-    Checkpoint, Cleaned, DescribeUploadsResponse, DropFormerRequest, FetchEntriesRequest, FetchEntriesResponse,
-    GetStopStateResponse, JoinRequest, JoinResponse, Leaders,
+    Checkpoint, Cleaned, DescribeUploadsResponse, DescribeUsageResponse, DropFormerRequest, FetchEntriesRequest,
+    FetchEntriesResponse, GetStopStateResponse, JoinRequest, JoinResponse, Leaders,
 };
 use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Refusal, TopicId, v1};
 use bytes::Bytes;
@@ -42,6 +42,8 @@ pub trait PeerHooks: Send + Sync + 'static {
     fn describe_replicas(&self, topic_id: &[u8]) -> Result<v1::DescribeReplicasResponse, Refusal>;
     /// Describes this node's replicas that have remote storage.
     fn describe_uploads(&self, flushed: Option<TopicId>) -> Result<DescribeUploadsResponse, Refusal>;
+    /// Measures this node's disk and replicas.
+    fn describe_usage(&self) -> BoxFuture<'static, Result<DescribeUsageResponse, Refusal>>;
     /// Lists the consumer groups of the shards that this node leads.
     fn list_groups(&self) -> Result<v1::ListGroupsResponse, Refusal>;
     /// Describes a consumer group whose shard this node leads.

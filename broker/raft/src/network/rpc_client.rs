@@ -18,10 +18,10 @@ use busbar_machine::{
 };
 use busbar_peer::{
     CallQueueRequest, Checkpoint, DescribeReplicasCall, DescribeSeedRequest, DescribeSeedResponse,
-    DescribeUploadsRequest, DescribeUploadsResponse, DropFormerRequest, FetchCheckpointRequest, FetchEntriesRequest,
-    FetchEntriesResponse, ForwardCommandRequest, GetStopStateRequest, GetStopStateResponse, GroupCall, Hello,
-    JoinRequest, JoinResponse, ListGroupsCall, LocateRequest, LocateResponse, ReadIndexRequest, ResetGroupCall,
-    TransactRequest, peer_client::PeerClient, seed_client::SeedClient,
+    DescribeUploadsRequest, DescribeUploadsResponse, DescribeUsageRequest, DescribeUsageResponse, DropFormerRequest,
+    FetchCheckpointRequest, FetchEntriesRequest, FetchEntriesResponse, ForwardCommandRequest, GetStopStateRequest,
+    GetStopStateResponse, GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall, LocateRequest, LocateResponse,
+    ReadIndexRequest, ResetGroupCall, TransactRequest, peer_client::PeerClient, seed_client::SeedClient,
 };
 use busbar_proto::{
     GroupId, LogIndex, LogPosition, NodeId, Reason, Refusal, TopicId, headers,
@@ -374,6 +374,17 @@ impl RpcClient {
             response.map(Response::into_inner).map_err(|status| refusal(&callee.peer_address, &status))
         };
         callee.within(limit, call).await
+    }
+
+    /// Measures the disk and the replicas of `callee`. `None` if its release lacks the call.
+    pub async fn describe_usage(
+        &self,
+        callee: &Callee,
+        limit: Duration,
+    ) -> Result<Option<DescribeUsageResponse>, Refusal> {
+        let mut client = self.peer(Purpose::Replicas, &callee.peer_address)?;
+        let request = DescribeUsageRequest { hello: self.hello_to(callee) };
+        optional_call(&callee.peer_address, limit, client.describe_usage(request)).await
     }
 
     fn groups(&self, callee: &Callee) -> Result<GroupsClient<Channel>, Refusal> {

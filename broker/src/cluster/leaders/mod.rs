@@ -152,6 +152,11 @@ impl Leaders {
         Some(reported.is_empty() || reported.contains(&replica.get()))
     }
 
+    /// The replicas that a group's leader last reported as in sync. `None` without a leader.
+    pub(crate) fn in_sync(&self, group: GroupId) -> Option<Vec<NodeId>> {
+        Some(self.state.lock().table.reported(group)?.in_sync.iter().copied().map(NodeId::new).collect())
+    }
+
     /// Whether this node leads a group in which a quorum of the voters is not silent.
     pub(crate) fn leads_with_quorum(&self, group: &GroupHandle, now: Instant) -> bool {
         group.leadership().is_self && group.watch_leadership().receives_records(|node| !self.is_silent(node, now))
@@ -249,9 +254,14 @@ impl Leaders {
 
     /// Whether a node's report is overdue. A node that this one has only just learned of is neither alive nor silent.
     pub(crate) fn is_silent(&self, node: NodeId, now: Instant) -> bool {
+        self.silence(node, now) > REPORT_TIMEOUT
+    }
+
+    /// The time since a node's last report, or since this node began to expect one.
+    pub(crate) fn silence(&self, node: NodeId, now: Instant) -> Duration {
         let state = self.state.lock();
         let since = state.last_report.get(&node).or_else(|| state.expected.get(&node));
-        since.is_some_and(|since| now.duration_since(*since) > REPORT_TIMEOUT)
+        since.map_or(Duration::ZERO, |since| now.duration_since(*since))
     }
 
     /// Notifies watchers that the client metadata has changed.

@@ -235,6 +235,7 @@ impl Cursor {
         for run in &runs {
             let records = run.next_offset.distance_from(run.first_offset.max(from));
             self.counters.add_read(records, run.batches.len(), self.is_follower);
+            self.reader.replica().set().add_traffic(run.batches.len());
         }
         Taken { batches: runs.into_iter().map(|run| run.batches).collect(), is_full: unfit.is_some() }
     }

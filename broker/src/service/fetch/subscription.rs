@@ -171,6 +171,7 @@ impl<S: FetchSink> Subscription<'_, S> {
             self.credit.spend(bytes);
             if records > 0 {
                 self.counters.add_read(records, bytes, is_follower);
+                reader.replica().set().add_traffic(bytes);
             }
             let caught_up = (is_at_end && steps.as_slice().is_empty()).then_some(high_watermark);
             if !self.sink.put(slot, event, caught_up, bytes, &reservation) {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use busbar_proto::{GroupId, NodeId};
 
 use crate::{
-    cluster::{LocalNode, quorum},
+    cluster::{LocalNode, healing, quorum},
     service::replica_states,
     telemetry::exposition::Exposition,
 };
@@ -15,6 +15,15 @@ use crate::{
 pub(super) fn export(node: &LocalNode, out: &mut Exposition) {
     export_cluster(node, out);
     export_partitions(node, out);
+    export_healing(node, out);
+}
+
+fn export_healing(node: &LocalNode, out: &mut Exposition) {
+    let help = "Raft groups with a replica on a dead node that healing is not rebuilding.";
+    out.gauge("busbar_unhealed_groups", help, healing::unhealed(node).len());
+    let moves = node.metrics.healing_moves.lock().clone();
+    let by_cause = moves.into_iter().map(|(cause, count)| (vec![("cause", cause.to_owned())], count));
+    out.counters("busbar_healing_moves_total", "Moves that healing has started on this node.", by_cause);
 }
 
 fn export_cluster(node: &LocalNode, out: &mut Exposition) {

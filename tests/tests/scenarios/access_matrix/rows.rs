@@ -188,6 +188,7 @@ fn administration(fixture: &Fixture) -> Vec<Row> {
         "Placement/CancelRebalance", "admin", CancelRebalanceRequest {};
         "Placement/CancelMove", "admin", CancelMoveRequest { topic: "t".into() };
         "Placement/UndrainNode", "admin", UndrainNodeRequest { node: 9 };
+        "Placement/Unpin", "admin", UnpinRequest {};
     }
 }
 

@@ -7,6 +7,7 @@
 //! and only a move changes them back safely.
 
 mod counts;
+mod healing;
 mod rebalance;
 mod set;
 
@@ -16,12 +17,13 @@ use busbar_proto::{GroupId, NodeId, PartitionId, Reason, Refusal};
 
 use self::counts::{Counts, NodeCounts};
 pub use self::{
+    healing::{HEALING_MOVES_PER_COMMAND_MAX, Healed, HealingCommand, HealingMove, MoveCause},
     rebalance::{MOVES_PER_COMMAND_MAX, PlannedMove, Rebalance, RebalanceState},
     set::{PartitionSet, Sharing},
 };
 use super::{
-    Applied, Changed, Growth, Load, Nodes, Outcome, PARTITIONS_MAX, Topic, Topics, Unchanged, count, ensure, list,
-    refusal,
+    Applied, Changed, FeatureLevel, Growth, Load, Nodes, Outcome, PARTITIONS_MAX, Topic, Topics, Unchanged, count,
+    ensure, list, refusal,
 };
 use crate::codec::DecodeError;
 
@@ -101,7 +103,8 @@ impl Placement {
     }
 
     /// Places the partitions that `topic` lacks, and adds their groups to it.
-    pub(super) fn add_sets(&mut self, topic: &mut Topic, growth: Growth, mut load: Load) {
+    pub(super) fn add_sets(&mut self, topic: &mut Topic, growth: Growth, mut load: Load, level: FeatureLevel) {
+        let pinned = level >= FeatureLevel::V11 && !growth.assignments.is_empty();
         let mut assignments = growth.assignments.into_iter();
         let before = topic.partition_count();
         let added = growth.partitions - before;
@@ -122,6 +125,8 @@ impl Placement {
                 abandoned: Vec::new(),
                 first_move_turned: false,
                 replicas_wanted: None,
+                pinned,
+                healed: None,
             };
             self.counts.add(placed.target());
             let replaced = self.sets.insert(group, placed);
@@ -145,13 +150,17 @@ impl Placement {
         to: Vec<NodeId>,
         nodes: &Nodes,
         topics: &Topics,
+        level: FeatureLevel,
     ) -> Result<Applied, Refusal> {
         let set = self.sets.get_mut(&group).ok_or_else(|| unknown_group(group))?;
+        let pinned = level >= FeatureLevel::V11;
         if set.target() == to {
-            return Ok(Unchanged(Outcome::MoveStarted { group, move_id: set.move_id }));
+            let was_pinned = std::mem::replace(&mut set.pinned, pinned);
+            return Ok(Applied::changed_if(pinned != was_pinned, Outcome::MoveStarted { group, move_id: set.move_id }));
         }
         set.check_target(&to, nodes, &set.name(topics))?;
         set.replicas_wanted = None;
+        set.pinned = pinned;
         Ok(Changed(Outcome::MoveStarted { group, move_id: set.start_move(to, &mut self.counts) }))
     }
 
@@ -169,6 +178,8 @@ impl Placement {
             };
             return Err(refusal(Reason::FailedPrecondition, message));
         }
+        // Otherwise healing would start the same move again.
+        set.pinned |= set.healed.as_ref().is_some_and(|healed| !healed.cause.is_repair());
         Ok(Changed(Outcome::MoveStarted { group, move_id: set.start_move(replicas, &mut self.counts) }))
     }
 
@@ -228,6 +239,8 @@ impl Placement {
             set.moving_to = None;
             set.abandoned.clear();
             set.first_move_turned = false;
+            set.pinned = false;
+            set.healed = None;
             set.move_id += 1;
             self.counts.add(set.target());
         }

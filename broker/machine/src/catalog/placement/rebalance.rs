@@ -99,6 +99,7 @@ impl Placement {
             if let Some(set) = unmoved.filter(|set| set.replicas != to && set.check_target(&to, nodes, "").is_ok()) {
                 rebalance.moves.push((group, set.start_move(to, &mut self.counts)));
                 rebalance.started = rebalance.started.saturating_add(1);
+                set.pinned = false;
             }
         }
         rebalance.waiting = waiting;

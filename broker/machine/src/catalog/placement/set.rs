@@ -13,7 +13,7 @@ use busbar_proto::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::counts::Counts;
+use super::{Healed, counts::Counts};
 use crate::{
     catalog::{FeatureLevel, Nodes, TopicKind, Topics, ensure, list, refusal},
     codec::DecodeError,
@@ -48,6 +48,12 @@ pub struct PartitionSet {
     /// The number of replicas that it had before a recovery, until it has as many again or an operator moves it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replicas_wanted: Option<u32>,
+    /// An operator has chosen its nodes, so healing does not balance it. From feature level 11.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub pinned: bool,
+    /// Its last move, if healing has started that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub healed: Option<Healed>,
 }
 
 impl PartitionSet {
@@ -125,6 +131,7 @@ impl PartitionSet {
         assert!(!to.is_empty(), "group {} can't move to no node", self.group);
         counts.remove(self.target());
         counts.add(&to);
+        self.healed = None;
         self.first_move_turned = self.moving_to.is_some() && self.has_initial_replicas();
         let Self { replicas, moving_to, move_id, abandoned, .. } = self;
         abandoned.extend(moving_to.take().into_iter().flatten());

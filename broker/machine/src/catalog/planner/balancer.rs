@@ -17,11 +17,13 @@ pub(super) struct Item {
     holders: Vec<Slot>,
     /// The nodes that can hold it at no cost, because they do today.
     original: Vec<Slot>,
+    /// The room that it takes on any other node.
+    bytes: u64,
 }
 
 impl Item {
-    pub(super) fn new(topic: usize, holders: &[Slot], original: &[Slot]) -> Self {
-        Self { topic, holders: holders.to_vec(), original: original.to_vec() }
+    pub(super) fn new(topic: usize, holders: &[Slot], original: &[Slot], bytes: u64) -> Self {
+        Self { topic, holders: holders.to_vec(), original: original.to_vec(), bytes }
     }
 }
 
@@ -61,6 +63,8 @@ pub(super) struct Balancer<P> {
     totals: Vec<usize>,
     /// The same for each topic.
     by_topic: Vec<Vec<usize>>,
+    /// The bytes that each node can still take. What leaves it does not count, because that may happen last.
+    room: Vec<u64>,
     /// Each topic's count per node if it were even, rounded down and up.
     shares: Vec<(usize, usize)>,
     /// The topic and index of each node's items.
@@ -70,7 +74,8 @@ pub(super) struct Balancer<P> {
 }
 
 impl<P: Fn(usize, &[Slot], Slot, Slot) -> bool> Balancer<P> {
-    pub(super) fn new(nodes: usize, items: Vec<Item>, permits: P) -> Self {
+    pub(super) fn new(room: Vec<u64>, items: Vec<Item>, permits: P) -> Self {
+        let nodes = room.len();
         let topics = items.iter().map(|item| item.topic + 1).max().unwrap_or(0);
         let (mut by_topic, mut held) = (vec![vec![0; nodes]; topics], vec![BTreeSet::new(); nodes]);
         for (index, item) in items.iter().enumerate() {
@@ -82,7 +87,7 @@ impl<P: Fn(usize, &[Slot], Slot, Slot) -> bool> Balancer<P> {
         let sums = by_topic.iter().map(|counts| counts.iter().sum::<usize>());
         let shares = sums.map(|sum| (sum / nodes.max(1), sum.div_ceil(nodes.max(1)))).collect();
         let totals = held.iter().map(BTreeSet::len).collect();
-        Self { items, permits, totals, by_topic, shares, held, candidates: BTreeMap::new() }
+        Self { items, permits, totals, by_topic, room, shares, held, candidates: BTreeMap::new() }
     }
 
     /// Spreads an item's holders over the racks. `in_rack_of(node, holders)` counts the holders in a node's rack.
@@ -91,7 +96,7 @@ impl<P: Fn(usize, &[Slot], Slot, Slot) -> bool> Balancer<P> {
             let Item { topic, holders, .. } = &self.items[item];
             let key = |node: &Slot| (in_rack_of(*node, holders), self.totals[*node], self.by_topic[*topic][*node]);
             let Some(from) = self.nodes().filter(|node| holders.contains(node)).max_by_key(key) else { return };
-            let free = self.nodes().filter(|to| !holders.contains(to) && (self.permits)(item, holders, from, *to));
+            let free = self.nodes().filter(|to| self.can_shift(item, from, *to));
             match free.min_by_key(key) {
                 Some(to) if in_rack_of(to, holders) + 2 <= in_rack_of(from, holders) => self.shift(item, from, to),
                 _ => return,
@@ -99,8 +104,8 @@ impl<P: Fn(usize, &[Slot], Slot, Slot) -> bool> Balancer<P> {
         }
     }
 
-    /// Runs the search and returns the holders of each item.
-    pub(super) fn balance(mut self) -> Vec<Vec<Slot>> {
+    /// Runs the search.
+    pub(super) fn balance(&mut self) {
         while self.even_out(None) || self.follow_chain() {}
         let mut has_changed = true;
         while has_changed {
@@ -109,10 +114,34 @@ impl<P: Fn(usize, &[Slot], Slot, Slot) -> bool> Balancer<P> {
                 has_changed |= self.even_out(Some(topic));
             }
         }
-        self.items.into_iter().map(|item| item.holders).collect()
     }
 
-    fn nodes(&self) -> std::ops::Range<Slot> {
+    /// The holders of each item.
+    pub(super) fn into_holders(self) -> impl Iterator<Item = Vec<Slot>> {
+        self.items.into_iter().map(|item| item.holders)
+    }
+
+    pub(super) fn held_by(&self, node: Slot) -> impl Iterator<Item = usize> {
+        self.held[node].iter().map(|(_, item)| *item)
+    }
+
+    pub(super) fn can_shift(&self, item: usize, from: Slot, to: Slot) -> bool {
+        let Item { holders, original, bytes, .. } = &self.items[item];
+        let fits = *bytes <= self.room[to] || original.contains(&to);
+        fits && holders.contains(&from) && !holders.contains(&to) && (self.permits)(item, holders, from, to)
+    }
+
+    /// Whether all counts stay as even as they are if `item` goes to the other node, and `back` comes in return.
+    pub(super) fn keeps_counts(&self, item: usize, back: Option<usize>, from: Slot, to: Slot) -> bool {
+        let topic = |item: usize| self.items[item].topic;
+        let is_surplus = |item, from: Slot, to: Slot| self.by_topic[topic(item)][from] > self.by_topic[topic(item)][to];
+        match back {
+            None => self.totals[from] > self.totals[to] && is_surplus(item, from, to),
+            Some(back) => topic(back) == topic(item) || (is_surplus(item, from, to) && is_surplus(back, to, from)),
+        }
+    }
+
+    pub(super) fn nodes(&self) -> std::ops::Range<Slot> {
         0..self.totals.len()
     }
 
@@ -224,10 +253,9 @@ impl<P: Fn(usize, &[Slot], Slot, Slot) -> bool> Balancer<P> {
 
     /// `None` if the item does not allow the transfer.
     fn rank(&self, item: usize, Transfer { from, to, topics }: Transfer) -> Option<Rank> {
-        let Item { topic, holders, original } = &self.items[item];
+        let Item { topic, original, .. } = &self.items[item];
         let (giver, receiver) = (self.by_topic[*topic][from], self.by_topic[*topic][to]);
-        let is_excluded = (topics == Topics::Surplus && giver <= receiver) || holders.contains(&to);
-        if is_excluded || !holders.contains(&from) || !(self.permits)(item, holders, from, to) {
+        if (topics == Topics::Surplus && giver <= receiver) || !self.can_shift(item, from, to) {
             return None;
         }
         let (low, high) = self.shares[*topic];
@@ -238,8 +266,11 @@ impl<P: Fn(usize, &[Slot], Slot, Slot) -> bool> Balancer<P> {
         })
     }
 
-    fn shift(&mut self, item: usize, from: Slot, to: Slot) {
-        let Item { topic, holders, .. } = &mut self.items[item];
+    pub(super) fn shift(&mut self, item: usize, from: Slot, to: Slot) {
+        let Item { topic, holders, original, bytes } = &mut self.items[item];
+        let room_on = |node: Slot| if original.contains(&node) { 0 } else { *bytes };
+        self.room[from] += room_on(from);
+        self.room[to] -= room_on(to);
         holders.iter_mut().filter(|node| **node == from).for_each(|node| *node = to);
         self.totals[from] -= 1;
         self.totals[to] += 1;

@@ -2,23 +2,38 @@
 //!
 //! It pursues these goals in order, and a later one never undoes an earlier one:
 //! 1. each partition's replicas are spread over the racks as evenly as the nodes allow;
-//! 2. the nodes have equally many replicas, overall and then in each topic;
-//! 3. the nodes have equally many preferred leaders, overall and then in each topic.
+//! 2. the nodes have equally many replicas, overall and then in each topic, as far as their disks have room;
+//! 3. their replicas have about the same bytes and traffic;
+//! 4. the nodes have equally many preferred leaders, overall and then in each topic;
+//! 5. their leaders have about the same traffic.
 //!
 //! A partition set counts as one partition, whatever its size. A node's cost grows with Raft entries and so with
 //! groups, and a topic's traffic doesn't depend on how finely it is partitioned. Each topic is evened out on its own
 //! too, and the sets that were created together differ by at most one partition.
 //!
-//! Invariant: once a plan is carried out, the next plan for the same nodes is empty.
+//! Invariant: plans for the same nodes and measurements end in an empty one. Without measurements, the second is empty.
 
 mod balancer;
+mod healing;
+mod usage;
+mod weights;
 
 use std::collections::BTreeMap;
 
-use busbar_proto::{GroupId, NodeId};
+use busbar_proto::NodeId;
 
-use super::{Catalog, PartitionSet, PlannedMove};
-use balancer::{Balancer, Item};
+use self::{
+    balancer::{Balancer, Item},
+    weights::{BYTES, Gap, Weight},
+};
+pub use self::{
+    healing::{HealingPlanner, Health},
+    usage::{DiskUsage, GroupUsage, Usage},
+};
+use super::{Catalog, HealingMove, MoveCause, PartitionSet, PlannedMove};
+
+/// A node's mean counts as at least these bytes and bytes per second, so that nothing moves for a small difference.
+const MEAN_MIN: Weight = [(1_u64 << 30) as f64, (1_u64 << 20) as f64];
 
 /// A node's index in a [`Layout`].
 type Slot = usize;
@@ -38,27 +53,57 @@ struct LayoutNode {
     id: NodeId,
     rack: NodeId,
     has_space: bool,
+    /// As it will be after the moves in progress.
+    disk: Option<DiskUsage>,
 }
 
 #[derive(Clone, Debug)]
 struct LayoutPartition {
-    group: GroupId,
-    move_id: u64,
+    set: PartitionSet,
     /// The topic's index.
     topic: usize,
     /// The replicas after the move in progress.
     replicas: Vec<Slot>,
     /// False if it is moving already, or has no quorum.
     can_move: bool,
+    /// It does not move for its bytes or traffic.
+    is_resting: bool,
+    bytes: u64,
+    bytes_per_second: u64,
+}
+
+/// The result of a search for one partition: its replicas or its leader, and the gap in weight that it has moved for.
+struct Placed {
+    holders: Vec<Slot>,
+    gap: Option<Gap>,
+}
+
+impl LayoutNode {
+    fn room_below(&self, fill: f64) -> u64 {
+        self.disk.map_or(u64::MAX, |disk| disk.room_below(fill))
+    }
+
+    fn occupy(&mut self, bytes: u64) {
+        if let Some(disk) = &mut self.disk {
+            disk.used_bytes = disk.used_bytes.saturating_add(bytes);
+        }
+    }
+
+    fn free(&mut self, bytes: u64) {
+        if let Some(disk) = &mut self.disk {
+            disk.used_bytes = disk.used_bytes.saturating_sub(bytes);
+        }
+    }
 }
 
 impl Layout {
     /// The catalog's placement. Draining and `unreachable` nodes are left out: they neither get nor lose anything.
     /// Nodes with a `full` disk only lose replicas and leaders.
     pub fn new(catalog: &Catalog, unreachable: &[NodeId], full: &[NodeId]) -> Self {
-        let (eligible, racks) = (catalog.nodes().eligible(unreachable), catalog.nodes().racks());
+        let eligible = catalog.nodes().eligible(unreachable);
+        let racks = catalog.nodes().racks();
         let others = catalog.nodes().ids().filter(|node| !eligible.contains(node));
-        let describe = |id| LayoutNode { id, rack: racks.key(id), has_space: !full.contains(&id) };
+        let describe = |id| LayoutNode { id, rack: racks.key(id), has_space: !full.contains(&id), disk: None };
         let nodes: Vec<LayoutNode> = eligible.iter().copied().chain(others).map(describe).collect();
         let slots: BTreeMap<NodeId, Slot> = nodes.iter().enumerate().map(|(slot, node)| (node.id, slot)).collect();
         let has_quorum = |known: &PartitionSet| {
@@ -67,60 +112,144 @@ impl Layout {
         let mut partitions = Vec::with_capacity(catalog.placement().sets().len());
         for (topic, known) in catalog.topics().iter().enumerate() {
             partitions.extend(catalog.placement().sets_of(known).map(|known| LayoutPartition {
-                group: known.group,
-                move_id: known.move_id,
+                set: known.clone(),
                 topic,
                 replicas: known.target().iter().filter_map(|node| slots.get(node).copied()).collect(),
                 can_move: known.moving_to.is_none() && has_quorum(known),
+                is_resting: false,
+                bytes: 0,
+                bytes_per_second: 0,
             }));
         }
         Self { nodes, taking_part: eligible.len(), partitions }
     }
 
+    /// Adds what the nodes have measured.
+    #[must_use]
+    pub fn with_usage(mut self, usage: &Usage) -> Self {
+        for node in &mut self.nodes {
+            node.disk = usage.disks.get(&node.id).copied();
+        }
+        for partition in &mut self.partitions {
+            let Some(group) = usage.groups.get(&partition.set.group) else { continue };
+            partition.bytes = group.bytes();
+            partition.bytes_per_second = group.bytes_per_second;
+            for node in &mut self.nodes {
+                let stored = group.bytes_on.get(&node.id).copied().unwrap_or(0);
+                if !partition.set.target().contains(&node.id) {
+                    node.free(stored);
+                } else if !partition.set.replicas.contains(&node.id) {
+                    node.occupy(partition.bytes - stored);
+                }
+            }
+        }
+        self
+    }
+
+    /// Lets nothing move for its bytes or traffic. Replicas must still fit on their disks.
+    #[must_use]
+    pub fn by_counts_only(mut self) -> Self {
+        self.partitions.iter_mut().for_each(|partition| partition.is_resting = true);
+        self
+    }
+
     /// The moves that even out the cluster, at most one for each partition.
     pub fn plan(&self) -> Vec<PlannedMove> {
-        let replicas = self.balance_replicas();
+        self.explained_plan(true).into_iter().map(|explained| explained.planned).collect()
+    }
+
+    /// Without `may_copy`, only preferred leaders change.
+    fn explained_plan(&self, may_copy: bool) -> Vec<HealingMove> {
+        let unchanged = |partition: &LayoutPartition| Placed { holders: partition.replicas.clone(), gap: None };
+        let replicas = if may_copy { self.balance_replicas() } else { self.partitions.iter().map(unchanged).collect() };
         let leaders = self.balance_leaders(&replicas);
         let mut moves = Vec::new();
-        for ((partition, mut to), leader) in self.partitions.iter().zip(replicas).zip(leaders) {
-            // The order of the followers means nothing, so it is no reason to move.
-            if leader != partition.replicas[0] || to.iter().any(|slot| !partition.replicas.contains(slot)) {
-                to.sort_by_key(|slot| *slot != leader);
-                let to = to.into_iter().map(|slot| self.nodes[slot].id).collect();
-                moves.push(PlannedMove { group: partition.group, after: partition.move_id, to });
+        for ((partition, mut replicas), leader) in self.partitions.iter().zip(replicas).zip(leaders) {
+            if let Some(cause) = self.cause(&partition.replicas, &replicas, &leader) {
+                replicas.holders.sort_by_key(|slot| *slot != leader.holders[0]);
+                moves.push(self.planned(partition, &replicas.holders, cause));
             }
         }
         moves
     }
 
+    /// Why a partition moves, if it does. The order of the followers means nothing, so it is no reason.
+    fn cause(&self, before: &[Slot], replicas: &Placed, leader: &Placed) -> Option<MoveCause> {
+        let id = |slot: Slot| self.nodes[slot].id;
+        let weighed = |gap: Gap| match gap.dimension {
+            BYTES => MoveCause::Bytes(id(gap.from)),
+            _ => MoveCause::Traffic(id(gap.from)),
+        };
+        let crowding = |slots: &[Slot]| slots.iter().map(|slot| self.in_rack_of(*slot, slots)).sum::<usize>();
+        match replicas.holders.iter().find(|slot| !before.contains(slot)) {
+            Some(_) if crowding(&replicas.holders) < crowding(before) => Some(MoveCause::Racks),
+            Some(joining) => Some(replicas.gap.map_or(MoveCause::Replicas(id(*joining)), weighed)),
+            None if leader.holders[0] == before[0] => None,
+            None => Some(leader.gap.map_or(MoveCause::Leaders(id(leader.holders[0])), weighed)),
+        }
+    }
+
+    fn planned(&self, partition: &LayoutPartition, to: &[Slot], cause: MoveCause) -> HealingMove {
+        let to = to.iter().map(|slot| self.nodes[*slot].id).collect();
+        HealingMove { planned: PlannedMove { group: partition.set.group, after: partition.set.move_id, to }, cause }
+    }
+
     /// The new replicas of each partition.
-    fn balance_replicas(&self) -> Vec<Vec<Slot>> {
-        let in_rack_of = |slot: Slot, replicas: &[Slot]| {
-            replicas.iter().filter(|other| self.nodes[**other].rack == self.nodes[slot].rack).count()
+    fn balance_replicas(&self) -> Vec<Placed> {
+        let permits = |item: usize, replicas: &[Slot], from: Slot, to: Slot| {
+            self.may_get(item, to) && self.keeps_spread(replicas, from, to)
         };
-        let keeps_spread = |item: usize, replicas: &[Slot], from: Slot, to: Slot| {
-            let is_same_rack = self.nodes[from].rack == self.nodes[to].rack;
-            self.may_get(item, to) && (is_same_rack || in_rack_of(to, replicas) < in_rack_of(from, replicas))
-        };
-        let items = self.partitions.iter().map(|known| Item::new(known.topic, &known.replicas, &known.replicas));
-        let mut balancer = Balancer::new(self.taking_part, items.collect(), keeps_spread);
+        let items = self.partitions.iter().map(|it| Item::new(it.topic, &it.replicas, &it.replicas, it.bytes));
+        let limit = self.fill_limit();
+        let room = self.nodes[..self.taking_part].iter().map(|node| node.room_below(limit)).collect();
+        let mut balancer = Balancer::new(room, items.collect(), permits);
         for (item, partition) in self.partitions.iter().enumerate() {
-            if partition.replicas.iter().any(|slot| in_rack_of(*slot, &partition.replicas) > 1) {
-                balancer.spread(item, in_rack_of);
+            if partition.replicas.iter().any(|slot| self.in_rack_of(*slot, &partition.replicas) > 1) {
+                balancer.spread(item, |slot, replicas| self.in_rack_of(slot, replicas));
             }
         }
-        balancer.balance()
+        self.search(balancer, |partition| [partition.bytes, partition.bytes_per_second])
     }
 
     /// The new preferred leader of each partition, among its new `replicas`.
-    fn balance_leaders(&self, replicas: &[Vec<Slot>]) -> Vec<Slot> {
-        let items = self.partitions.iter().zip(replicas).map(|(known, replicas)| {
+    fn balance_leaders(&self, replicas: &[Placed]) -> Vec<Placed> {
+        let items = self.partitions.iter().zip(replicas).map(|(known, Placed { holders, .. })| {
             let leader = &known.replicas[..1];
-            Item::new(known.topic, if replicas.contains(&leader[0]) { leader } else { &replicas[..1] }, leader)
+            Item::new(known.topic, if holders.contains(&leader[0]) { leader } else { &holders[..1] }, leader, 0)
         });
-        let has_replica = |item: usize, _: &[Slot], _, to| self.may_get(item, to) && replicas[item].contains(&to);
-        let leaders = Balancer::new(self.taking_part, items.collect(), has_replica).balance();
-        leaders.into_iter().map(|holders| holders[0]).collect()
+        let permits = |item: usize, _: &[Slot], _, to| self.may_get(item, to) && replicas[item].holders.contains(&to);
+        let balancer = Balancer::new(vec![0; self.taking_part], items.collect(), permits);
+        self.search(balancer, |partition| [0, partition.bytes_per_second])
+    }
+
+    /// Evens out the counts, and then the bytes and traffic that `measure` gives.
+    fn search(
+        &self,
+        mut balancer: Balancer<impl Fn(usize, &[Slot], Slot, Slot) -> bool>,
+        measure: impl Fn(&LayoutPartition) -> [u64; 2],
+    ) -> Vec<Placed> {
+        balancer.balance();
+        let mean = [0, 1].map(|dimension| {
+            let held = balancer.nodes().flat_map(|node| balancer.held_by(node));
+            let total: f64 = held.map(|item| measure(&self.partitions[item])[dimension] as f64).sum();
+            (total / self.taking_part.max(1) as f64).max(MEAN_MIN[dimension])
+        });
+        let weigh = |partition| [0, 1].map(|dimension| measure(partition)[dimension] as f64 / mean[dimension]);
+        let weights: Vec<Weight> = self.partitions.iter().map(weigh).collect();
+        let gaps = weights::even_out(&mut balancer, &weights, &|item| !self.partitions[item].is_resting);
+        balancer.into_holders().zip(gaps).map(|(holders, gap)| Placed { holders, gap }).collect()
+    }
+
+    fn fill_limit(&self) -> f64 {
+        usage::fill_limit(self.nodes[..self.taking_part].iter().filter_map(|node| node.disk))
+    }
+
+    fn in_rack_of(&self, slot: Slot, replicas: &[Slot]) -> usize {
+        replicas.iter().filter(|other| self.nodes[**other].rack == self.nodes[slot].rack).count()
+    }
+
+    fn keeps_spread(&self, replicas: &[Slot], from: Slot, to: Slot) -> bool {
+        self.nodes[from].rack == self.nodes[to].rack || self.in_rack_of(to, replicas) < self.in_rack_of(from, replicas)
     }
 
     fn may_get(&self, partition: usize, node: Slot) -> bool {

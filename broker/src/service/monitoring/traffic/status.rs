@@ -127,6 +127,7 @@ fn describe_catalog(catalog: &Catalog, summary: &mut ops::ClusterSummary) {
         (listed.topic, listed.partition) = (topic_name(catalog, partition).to_owned(), number.get());
         [listed.from, listed.to] =
             [&partition.replicas[..], partition.target()].map(|nodes| nodes.iter().map(|node| node.get()).collect());
+        listed.reason = partition.healed.as_ref().map(|healed| healed.cause.to_string()).unwrap_or_default();
         summary.moves.push(listed);
     }
     let running = rebalance_progress(catalog).filter(|latest| latest.state() == ops::RebalanceState::Running);

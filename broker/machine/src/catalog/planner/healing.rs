@@ -1,0 +1,200 @@
+//! Plans the moves that a cluster makes without an operator. The urgent ones replace dead replicas and relieve disks.
+//! The others are those of a rebalance, if it is worth its copies.
+//!
+//! Invariants: no move lowers the number of a set's replicas. A set with a replica out of sync, or a pinned one, moves
+//! only off a node that is lost.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use busbar_planted::{Bug, planted};
+use busbar_proto::{GroupId, NodeId};
+
+use super::{
+    Layout, Slot,
+    usage::{FILL_MAX, RELIEF_MARGIN, Usage},
+};
+use crate::catalog::{Catalog, HealingMove, MoveCause, PartitionSet};
+
+/// A set moves for its bytes or traffic at most once in this time, so that daily peaks don't move it back and forth.
+const WEIGHT_REST_MS: i64 = 24 * 3_600_000;
+/// Uneven counts are left alone unless a node would gain or lose two sets, and one in this many. Otherwise each new or
+/// deleted topic would move others.
+const TOLERANCE: usize = 10;
+
+/// The state of nodes and Raft groups, as the catalog's leader sees it.
+#[derive(Clone, Debug, Default)]
+pub struct Health {
+    /// The nodes that don't respond now.
+    pub unreachable: Vec<NodeId>,
+    /// Those of them that have been down for longer than a restart takes.
+    pub down: Vec<NodeId>,
+    /// Those of them whose replicas are to be rebuilt.
+    pub dead: Vec<NodeId>,
+    /// The nodes whose disk is nearly full.
+    pub full: Vec<NodeId>,
+    /// The replicas that are in sync, for each group that has a leader with a quorum.
+    pub in_sync: BTreeMap<GroupId, Vec<NodeId>>,
+    /// The time, in milliseconds since the Unix epoch.
+    pub now_ms: i64,
+}
+
+/// What healing needs of the catalog. It is a copy, so that planning holds no lock.
+#[derive(Clone, Debug)]
+pub struct HealingPlanner {
+    layout: Layout,
+    health: Health,
+    /// The number of replicas on each node, with the moves that are planned so far.
+    counts: Vec<usize>,
+}
+
+impl HealingPlanner {
+    /// The catalog's placement.
+    pub fn new(catalog: &Catalog, health: Health, usage: &Usage) -> Self {
+        let mut layout = Layout::new(catalog, &health.unreachable, &health.full).with_usage(usage);
+        for partition in &mut layout.partitions {
+            let set = &partition.set;
+            let in_sync = health.in_sync.get(&set.group);
+            let is_whole = in_sync.is_some_and(|in_sync| set.replicas.iter().all(|node| in_sync.contains(node)));
+            partition.can_move &= is_whole && !set.pinned;
+            let weighed = set.healed.as_ref().filter(|last| last.cause.is_weight());
+            partition.is_resting =
+                weighed.is_some_and(|last| health.now_ms < last.at_ms.saturating_add(WEIGHT_REST_MS));
+        }
+        let counts = layout.nodes.iter().map(|node| catalog.placement().counts_of(node.id).replicas as usize).collect();
+        Self { layout, health, counts }
+    }
+
+    /// The moves off lost nodes, then those off disks that fill.
+    pub fn urgent_moves(mut self) -> Vec<HealingMove> {
+        let mut order: Vec<usize> = (0..self.layout.partitions.len()).collect();
+        // The largest are placed first, while there is most room.
+        order.sort_by_key(|index| Reverse(self.layout.partitions[*index].bytes));
+        let mut moves = Vec::new();
+        for &index in &order {
+            moves.extend(self.replace_lost(index));
+        }
+        // The smallest are copied first, so that most sets are safe soonest.
+        moves.reverse();
+        let limit = self.layout.fill_limit();
+        for node in 0..self.layout.taking_part {
+            let disk = self.layout.nodes[node].disk;
+            if disk.is_some_and(|disk| disk.is_above(limit + RELIEF_MARGIN)) {
+                self.relieve(node, limit, &order, &mut moves);
+            }
+        }
+        moves
+    }
+
+    /// The moves of a rebalance, or only those of leaders, or none.
+    pub fn balancing_moves(&self) -> Vec<HealingMove> {
+        let moves = self.layout.explained_plan(true);
+        if self.is_worthwhile(&moves, usize::MAX) {
+            return moves;
+        }
+        let moves = self.layout.explained_plan(false);
+        if self.is_worthwhile(&moves, 1) { moves } else { Vec::new() }
+    }
+
+    /// Whether `moves` improve enough on the first `ranks` replicas of the sets.
+    fn is_worthwhile(&self, moves: &[HealingMove], ranks: usize) -> bool {
+        let moves: BTreeMap<GroupId, &HealingMove> = moves.iter().map(|it| (it.planned.group, it)).collect();
+        let mut counts = BTreeMap::<NodeId, [usize; 2]>::new();
+        for set in self.layout.partitions.iter().map(|partition| &partition.set) {
+            let wanted = moves.get(&set.group);
+            let lists = [set.target(), wanted.map_or(set.target(), |it| &it.planned.to)];
+            let [before, after] = lists.map(|nodes| nodes.iter().copied().take(ranks).collect::<BTreeSet<_>>());
+            if before != after && wanted.is_some_and(|it| it.cause.is_weight() || it.cause == MoveCause::Racks) {
+                return true;
+            }
+            before.into_iter().for_each(|node| counts.entry(node).or_default()[0] += 1);
+            after.into_iter().for_each(|node| counts.entry(node).or_default()[1] += 1);
+        }
+        counts.into_values().any(|[before, after]| before == 0 || before.abs_diff(after) >= (after / TOLERANCE).max(2))
+    }
+
+    fn replace_lost(&mut self, index: usize) -> Option<HealingMove> {
+        let mut cause = None;
+        for from in self.layout.partitions[index].replicas.clone() {
+            let Some(loss) = self.loss(&self.layout.partitions[index].set, self.layout.nodes[from].id) else {
+                continue;
+            };
+            let Some(to) = self.best_target(index, from, FILL_MAX) else { break };
+            self.replace(index, from, to);
+            if planted(Bug::HealingDropsReplica) {
+                self.layout.partitions[index].replicas.pop();
+            }
+            cause = Some(loss);
+        }
+        cause.map(|cause| self.planned(index, cause))
+    }
+
+    /// Why one of a set's target nodes is to be replaced.
+    fn loss(&self, set: &PartitionSet, node: NodeId) -> Option<MoveCause> {
+        let Health { down, dead, full, in_sync, .. } = &self.health;
+        // Without a quorum nothing can be copied, and the dead node may have the only copy of some records.
+        let in_sync = in_sync.get(&set.group)?;
+        // The group's leader may reach a node that the catalog's leader does not.
+        if in_sync.contains(&node) {
+            return None;
+        }
+        // An operator's move waits for its target until that is dead.
+        let is_own_target = set.healed.is_some() && !set.replicas.contains(&node);
+        if is_own_target && (down.contains(&node) || full.contains(&node)) {
+            return Some(MoveCause::LostTarget(node));
+        }
+        dead.contains(&node).then_some(MoveCause::DeadNode(node))
+    }
+
+    /// Moves replicas off a node, in this `order`, until its disk is down to the limit.
+    fn relieve(&mut self, from: Slot, limit: f64, order: &[usize], moves: &mut Vec<HealingMove>) {
+        for &index in order {
+            if !self.layout.nodes[from].disk.is_some_and(|disk| disk.is_above(limit)) {
+                return;
+            }
+            let partition = &self.layout.partitions[index];
+            if !partition.can_move || partition.bytes == 0 || !partition.replicas.contains(&from) {
+                continue;
+            }
+            let target = self.best_target(index, from, limit);
+            if let Some(to) = target.filter(|to| self.layout.keeps_spread(&partition.replicas, from, *to)) {
+                self.replace(index, from, to);
+                moves.push(self.planned(index, MoveCause::Disk(self.layout.nodes[from].id)));
+            }
+        }
+    }
+
+    /// The best node for the replica on `from`, of those whose disk stays below `fill`.
+    fn best_target(&self, index: usize, from: Slot, fill: f64) -> Option<Slot> {
+        let Layout { nodes, partitions, taking_part } = &self.layout;
+        let partition = &partitions[index];
+        let staying: Vec<Slot> = partition.replicas.iter().copied().filter(|slot| *slot != from).collect();
+        let fits = |slot: Slot, fill| nodes[slot].has_space && nodes[slot].room_below(fill) >= partition.bytes.max(1);
+        let limit = self.layout.fill_limit();
+        // A node that the set is moving away from still has the log.
+        let has_log = |slot: Slot| partition.set.replicas.contains(&nodes[slot].id);
+        let free = (0..*taking_part).filter(|slot| !partition.replicas.contains(slot));
+        let free = free.filter(|slot| has_log(*slot) || fits(*slot, fill));
+        free.min_by_key(|&slot| {
+            (self.layout.in_rack_of(slot, &staying), !has_log(slot), !fits(slot, limit), self.counts[slot])
+        })
+    }
+
+    /// The new replica comes last, so that it is not the preferred leader.
+    fn replace(&mut self, index: usize, from: Slot, to: Slot) {
+        let partition = &mut self.layout.partitions[index];
+        partition.replicas.retain(|slot| *slot != from);
+        partition.replicas.push(to);
+        partition.can_move = false;
+        self.counts[to] += 1;
+        self.layout.nodes[from].free(partition.bytes);
+        self.layout.nodes[to].occupy(partition.bytes);
+    }
+
+    fn planned(&self, index: usize, cause: MoveCause) -> HealingMove {
+        let partition = &self.layout.partitions[index];
+        self.layout.planned(partition, &partition.replicas, cause)
+    }
+}

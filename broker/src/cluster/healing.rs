@@ -1,0 +1,58 @@
+//! Whether healing is on, which nodes count as dead, and which of their replicas are not being rebuilt. Every node can
+//! tell this; `controller::healing` acts on it.
+
+use std::time::Duration;
+
+use busbar_machine::catalog::{Catalog, FeatureLevel, PartitionSet};
+use busbar_proto::NodeId;
+
+use super::LocalNode;
+
+/// A Raft group with a replica on a dead node, which no move replaces.
+pub(crate) struct Unhealed {
+    pub(crate) name: String,
+    pub(crate) node: NodeId,
+    pub(crate) obstacle: &'static str,
+}
+
+/// How long a node must be down to count as dead. `None` while healing is off, or waits for its feature level.
+pub(crate) fn dead_after(local: &LocalNode) -> Option<Duration> {
+    let after = local.config.cluster.heal_after_ms.duration();
+    (!after.is_zero() && local.catalog.read(Catalog::feature_level) >= FeatureLevel::V11).then_some(after)
+}
+
+/// The nodes that have not reported for at least this long. The time runs on every node, so it outlasts an election.
+pub(crate) fn silent_for(local: &LocalNode, time: Duration) -> Vec<NodeId> {
+    let now = local.clock.now();
+    let mut nodes = local.unreachable_nodes();
+    nodes.retain(|node| local.leaders.silence(*node, now) >= time);
+    nodes
+}
+
+/// Empty without healing.
+pub(crate) fn dead_nodes(local: &LocalNode) -> Vec<NodeId> {
+    dead_after(local).map(|after| silent_for(local, after)).unwrap_or_default()
+}
+
+pub(crate) fn unhealed(local: &LocalNode) -> Vec<Unhealed> {
+    let dead = dead_nodes(local);
+    if dead.is_empty() {
+        return Vec::new();
+    }
+    let unreachable = local.unreachable_nodes();
+    local.catalog.read(|catalog| {
+        let describe = |set: &PartitionSet| {
+            let node = *set.target().iter().find(|node| dead.contains(node))?;
+            let mut others = catalog.nodes().iter().filter(|other| !set.target().contains(&other.id));
+            let obstacle = if local.leaders.leader(set.group).is_none() {
+                "it has no quorum without that node"
+            } else if others.all(|other| other.draining || unreachable.contains(&other.id)) {
+                "every running node has a replica of it: add a node"
+            } else {
+                "it waits for other copies, or for a disk with room"
+            };
+            Some(Unhealed { name: set.name(catalog.topics()), node, obstacle })
+        };
+        catalog.placement().sets().filter_map(describe).collect()
+    })
+}
