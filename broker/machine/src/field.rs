@@ -33,15 +33,19 @@ pub(crate) fn decode<T: Field>(what: &'static str, bytes: &[u8]) -> Result<T, De
     reader.finish().map(|()| value)
 }
 
+/// The fields after `without` are stored elsewhere, and are read as their defaults.
 macro_rules! fields {
-    ($type:ident { $($field:ident),* }) => {
+    ($type:ident { $($field:ident),* } $(without $($other:ident),+)?) => {
         impl $crate::field::Field for $type {
             fn put(&self, out: &mut bytes::BytesMut) {
                 $($crate::field::Field::put(&self.$field, out);)*
             }
 
             fn get(reader: &mut $crate::codec::Reader<'_>, _: &'static str) -> Result<Self, $crate::codec::DecodeError> {
-                Ok(Self { $($field: $crate::field::Field::get(reader, stringify!($field))?),* })
+                Ok(Self {
+                    $($field: $crate::field::Field::get(reader, stringify!($field))?,)*
+                    $($($other: Default::default(),)+)?
+                })
             }
         }
     };

@@ -17,7 +17,8 @@ use busbar_machine::group::{PartitionKey, kafka::Slot};
 use super::{Call, code, consumer::by_topic, distinct};
 use crate::kafka::authorized;
 
-/// The `member_type` of a member that uses the consumer protocol.
+/// The values of `member_type`.
+const CLASSIC_MEMBER: i8 = 0;
 const CONSUMER_MEMBER: i8 = 1;
 
 pub(in crate::kafka) async fn list_groups(call: &Call, request: ListGroupsRequest) -> ListGroupsResponse {
@@ -132,7 +133,7 @@ fn consumer_group(DescribedConsumers { state, group, topics }: &DescribedConsume
         subscribed_topic_regex: Some(member.regex.clone()),
         assignment: assignment(*number, &|slot| slot.owner == Some(*number) && !slot.is_revoking),
         target_assignment: assignment(*number, &|slot| slot.target == Some(*number)),
-        member_type: CONSUMER_MEMBER,
+        member_type: if member.classic.is_some() { CLASSIC_MEMBER } else { CONSUMER_MEMBER },
     });
     consumers::DescribedGroup {
         group_state: state.name().to_owned(),

@@ -119,7 +119,9 @@ fn protocol_code(error: KafkaError) -> ErrorCode {
         KafkaError::FencedMemberEpoch => ErrorCode::FENCED_MEMBER_EPOCH,
         KafkaError::StaleMemberEpoch => ErrorCode::STALE_MEMBER_EPOCH,
         KafkaError::UnsupportedVersion => ErrorCode::UNSUPPORTED_VERSION,
-        KafkaError::GroupIdNotFound | KafkaError::OtherProtocol => ErrorCode::GROUP_ID_NOT_FOUND,
+        KafkaError::GroupIdNotFound | KafkaError::OtherProtocol | KafkaError::CustomProtocol => {
+            ErrorCode::GROUP_ID_NOT_FOUND
+        }
         KafkaError::NonEmptyGroup => ErrorCode::NON_EMPTY_GROUP,
         KafkaError::GroupSubscribedToTopic => ErrorCode::GROUP_SUBSCRIBED_TO_TOPIC,
         KafkaError::GroupMaxSizeReached(_) | KafkaError::LimitReached(_) => ErrorCode::GROUP_MAX_SIZE_REACHED,

@@ -28,6 +28,9 @@ pub(in crate::group) fn apply(
         record_topics(shard, seen)?;
     }
     let group = shard.groups.get(&name);
+    let change = without_needless_migration(change, group);
+    let canary = group.and_then(Group::canary);
+    let bounds = Bounds { topics: &shard.topics, canary, free_bytes: shard.free_bytes(), limits: shard.limits };
     // The membership that the change starts, if the group has none of its protocol.
     let new = match change {
         Change::Commit { committer, entries } => {
@@ -43,7 +46,9 @@ pub(in crate::group) fn apply(
             }
             return Ok(Reply::Done);
         }
-        Change::Join { ref join, .. } if join.bytes() > MEMBER_BYTES_MAX => return Err(MEMBER_TOO_LARGE),
+        Change::Join { ref join, .. } | Change::MixedJoin { ref join, .. } if join.bytes() > MEMBER_BYTES_MAX => {
+            return Err(MEMBER_TOO_LARGE);
+        }
         Change::Join { is_new: false, .. } if group.is_none() => return Err(KafkaError::UnknownMemberId),
         Change::Join { .. } => {
             Group::classic_to_join(group)?.is_none().then(|| KafkaGroup::Classic(ClassicGroup::default()))
@@ -54,16 +59,32 @@ pub(in crate::group) fn apply(
             Some(KafkaGroup::Consumer(ConsumerGroup::default()))
         }
         Change::Heartbeat(_) | Change::FollowCanary => Group::consumer(group).map(|_| None)?,
-        Change::EndJoin { .. } | Change::Sync { .. } | Change::Leave(_) => None,
+        Change::Upgrade(_) => Some(KafkaGroup::Consumer(Group::classic(group)?.upgraded(bounds)?)),
+        Change::MixedJoin { .. } | Change::EndJoin { .. } | Change::Sync { .. } | Change::Leave(_) => None,
     };
     let Some(mut new) = new else { return change_existing(shard, &name, change, now_ms) };
-    let (canary, before) = (group.and_then(Group::canary), group.and_then(Group::kafka).map_or(0, KafkaGroup::bytes));
-    let bounds = Bounds { topics: &shard.topics, canary, free_bytes: shard.free_bytes(), limits: shard.limits };
+    let before = group.and_then(Group::kafka).map_or(0, KafkaGroup::bytes);
     let reply = change_members(&mut new, change, shard.next_member, bounds)?;
     check_growth(before, new.bytes(), bounds)?;
     check_room(shard, &name, new.bytes().saturating_sub(before))?;
     store(shard, &name, new, now_ms);
     Ok(reply)
+}
+
+/// The members that the proposer has seen may have left since.
+fn without_needless_migration(change: Change, group: Option<&Group>) -> Change {
+    let active = group.and_then(Group::kafka).filter(|kafka| kafka.member_count() > 0);
+    match change {
+        Change::Upgrade(heartbeat)
+            if heartbeat.epoch != Heartbeat::JOIN || !matches!(active, Some(KafkaGroup::Classic(_))) =>
+        {
+            Change::Heartbeat(heartbeat)
+        }
+        Change::MixedJoin { protocol_type, join, is_new } if !matches!(active, Some(KafkaGroup::Consumer(_))) => {
+            Change::Join { protocol_type, join, is_new, gathers: false }
+        }
+        other => other,
+    }
 }
 
 fn change_existing(shard: &mut GroupShard, name: &GroupName, change: Change, now_ms: i64) -> Result<Reply, KafkaError> {
@@ -82,6 +103,11 @@ fn change_existing(shard: &mut GroupShard, name: &GroupName, change: Change, now
         })?;
         let next_member = next_member(kafka, unused);
         if differs {
+            if let KafkaGroup::Consumer(consumer) = kafka
+                && let Some(classic) = consumer.downgraded(topics)
+            {
+                *kafka = KafkaGroup::Classic(classic);
+            }
             (group.bytes, group.idle_since_ms) = (group.bytes - before + kafka.bytes(), now_ms);
             group.bump_generation();
         }
@@ -118,7 +144,14 @@ fn change_members(
             consumer.follow_topics(bounds);
             Ok(Reply::Done)
         }
-        (KafkaGroup::Consumer(consumer), Change::Heartbeat(heartbeat)) => {
+        (KafkaGroup::Consumer(consumer), Change::MixedJoin { protocol_type, join, is_new }) => {
+            consumer.join_classic(&protocol_type, join, is_new.then_some(unused), bounds).map(Reply::Heartbeat)
+        }
+        // An upgrade has overtaken the leader's assignments.
+        (KafkaGroup::Consumer(consumer), Change::Sync { identity, generation, .. }) => {
+            consumer.classic_member(&identity, generation).and(Err(KafkaError::RebalanceInProgress))
+        }
+        (KafkaGroup::Consumer(consumer), Change::Heartbeat(heartbeat) | Change::Upgrade(heartbeat)) => {
             let reply = consumer.heartbeat(&heartbeat, unused, bounds)?;
             if consumer.member(&heartbeat.identity).is_ok_and(|member| member.bytes() > MEMBER_BYTES_MAX) {
                 return Err(MEMBER_TOO_LARGE);

@@ -75,7 +75,14 @@ impl ClassicJoin {
         MEMBER_BYTES + self.identity.bytes() + self.client.bytes() + protocols.sum::<usize>()
     }
 
-    fn protocol_names(&self) -> BTreeSet<&str> {
+    pub(super) fn check_protocol_names(&self) -> Result<(), KafkaError> {
+        match self.protocols.iter().all(|protocol| protocol.name.len() <= PROTOCOL_NAME_BYTES_MAX) {
+            true => Ok(()),
+            false => Err(KafkaError::LimitReached("the name of a protocol has at most 255 bytes")),
+        }
+    }
+
+    pub(super) fn protocol_names(&self) -> BTreeSet<&str> {
         self.protocols.iter().map(|protocol| protocol.name.as_str()).collect()
     }
 }
@@ -212,12 +219,9 @@ impl ClassicGroup {
         limits: ShardLimits,
     ) -> Result<Option<String>, KafkaError> {
         self.check_protocols(&protocol_type, &join)?;
-        if join.protocols.iter().any(|protocol| protocol.name.len() > PROTOCOL_NAME_BYTES_MAX) {
-            return Err(KafkaError::LimitReached("the name of a protocol has at most 255 bytes"));
-        }
-        let same_id = Identity { instance_id: None, ..join.identity.clone() };
+        join.check_protocol_names()?;
         let known = match unused {
-            Some(_) => join.identity.find_instance(self.identities()).or(same_id.find(self.identities()).ok()),
+            Some(_) => join.identity.find_any(self.identities()),
             None => Some(join.identity.find(self.identities())?),
         };
         if known.is_none() && self.members.len() >= limits.members {
@@ -336,7 +340,7 @@ impl ClassicGroup {
     }
 
     /// Each member votes for the first of its protocols that all support. The oldest member's order breaks a tie.
-    fn select_protocol(&self) -> &str {
+    pub(super) fn select_protocol(&self) -> &str {
         let Some(oldest) = self.members.values().next() else { return "" };
         let mut votes: BTreeMap<&str, usize> = BTreeMap::new();
         for member in self.members.values() {

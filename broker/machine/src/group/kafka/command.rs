@@ -76,6 +76,19 @@ pub enum Change {
     /// A group of the consumer protocol follows its canary from now on. Needs feature level 5: older nodes stored the
     /// canary and ignored it, and their logs must replay alike.
     FollowCanary,
+    /// Like [`Self::Heartbeat`], but a classic group with members becomes one of the consumer protocol. Needs feature
+    /// level 11.
+    Upgrade(Heartbeat),
+    /// Like [`Self::Join`], but a group of the consumer protocol takes the member too, and replies as to a heartbeat.
+    /// Needs feature level 11.
+    MixedJoin {
+        /// What the members share.
+        protocol_type: String,
+        /// The member.
+        join: ClassicJoin,
+        /// Whether the coordinator has just given it its id.
+        is_new: bool,
+    },
 }
 
 /// The result of an accepted [`KafkaCommand`].
@@ -106,4 +119,6 @@ variants!(Change {
     8 => DeleteIfUnused,
     9 => CommitWithNegative { committer, entries, negative },
     10 => FollowCanary,
+    11 => Upgrade(heartbeat),
+    12 => MixedJoin { protocol_type, join, is_new },
 });

@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 use busbar_proto::{MemberId, TopicId, TopicName};
 
 use super::{
-    Assignor, Committer, ConsumerIndex, ConsumerMember, Heartbeat, HeartbeatReply, Identity, KafkaError, assignors,
-    identity::Identities, successor,
+    Assignor, ClassicJoin, Committer, ConsumerIndex, ConsumerMember, Heartbeat, HeartbeatReply, Identity, KafkaError,
+    assignors, identity::Identities, successor,
 };
 use crate::group::{Canary, Index, Indexed, PartitionKey, PartitionsByMember, ShardLimits, Topic};
 
@@ -149,16 +149,19 @@ impl ConsumerGroup {
         let member = &self.members[&number];
         let is_idle = match self.is_revoking(number) {
             true => !heartbeat.disowns(self.revoking(number)),
-            false => {
-                let is_due = |slot: &Slot| match slot.owner {
-                    None => slot.target == Some(number),
-                    Some(owner) => owner == number && slot.target != Some(number),
-                };
-                member.epoch == self.epoch && !self.slots_of(number).any(|(_, slot)| is_due(slot))
-            }
+            false => !self.has_step_due(number),
         };
         let is_same = is_idle && member.has_details_of(heartbeat) && !member.resubscribes(heartbeat);
         Ok(is_same.then(|| self.reply(number)))
+    }
+
+    /// Whether a member has an epoch to reach, a free target to take, or a partition that is no longer its target.
+    pub(super) fn has_step_due(&self, number: MemberId) -> bool {
+        let is_due = |slot: &Slot| match slot.owner {
+            None => slot.target == Some(number),
+            Some(owner) => owner == number && slot.target != Some(number),
+        };
+        self.members[&number].epoch != self.epoch || self.slots_of(number).any(|(_, slot)| is_due(slot))
     }
 
     /// Applies a heartbeat. `unused` is the number for a new member.
@@ -173,12 +176,24 @@ impl ConsumerGroup {
             epoch if epoch < 0 => return self.depart(heartbeat, bounds),
             _ => self.check_epoch(heartbeat)?,
         };
+        Ok(self.advance(number, heartbeat, None, bounds))
+    }
+
+    /// Adds or updates an accepted member. `classic` is the join that the heartbeat stands for, if any.
+    pub(super) fn advance(
+        &mut self,
+        number: MemberId,
+        heartbeat: &Heartbeat,
+        classic: Option<ClassicJoin>,
+        bounds: Bounds<'_>,
+    ) -> HeartbeatReply {
         self.share_new_matches(number, heartbeat);
         let new = || ConsumerMember { identity: heartbeat.identity.clone(), ..ConsumerMember::default() };
         let mut member = self.members.get(&number).cloned().unwrap_or_else(new);
         let changes_version = self.follows_canary && member.client.version() != heartbeat.client.version();
-        let starts_epoch = number == unused || changes_version || member.resubscribes(heartbeat);
+        let starts_epoch = !self.members.contains_key(&number) || changes_version || member.resubscribes(heartbeat);
         member.update(heartbeat);
+        member.classic = classic;
         if heartbeat.epoch == Heartbeat::JOIN {
             member.epoch = Heartbeat::JOIN;
         }
@@ -190,7 +205,7 @@ impl ConsumerGroup {
             self.drop_stale_targets(number, changes_version && bounds.canary.is_some(), bounds);
         }
         self.reconcile(number, heartbeat);
-        Ok(self.reply(number))
+        self.reply(number)
     }
 
     /// Adds the topics that newly match a member's regular expression to the others that have it, so that one epoch
@@ -216,6 +231,8 @@ impl ConsumerGroup {
         let same_id = Identity { instance_id: None, ..heartbeat.identity.clone() }.find(self.identities()).ok();
         match (heartbeat.identity.find_instance(self.identities()), same_id) {
             (Some(known), None) if self.members[&known].epoch == Heartbeat::PAUSE => Ok(known),
+            // A static classic member stops without a word.
+            (Some(known), None) if self.members[&known].classic.is_some() => Ok(known),
             (Some(known), _) if same_id != Some(known) => Err(KafkaError::UnreleasedInstanceId),
             (_, Some(known)) if self.members[&known].identity == heartbeat.identity => Ok(known),
             (_, Some(_)) => Err(KafkaError::FencedInstanceId),
@@ -233,7 +250,7 @@ impl ConsumerGroup {
                 && member.epoch != Heartbeat::PAUSE
                 && heartbeat.owned.as_ref().is_some_and(|owned| owned.iter().all(is_assigned))
         };
-        match heartbeat.epoch == member.epoch || has_missed_a_response() {
+        match member.classic.is_none() && (heartbeat.epoch == member.epoch || has_missed_a_response()) {
             true => Ok(number),
             false => Err(KafkaError::FencedMemberEpoch),
         }
@@ -241,7 +258,7 @@ impl ConsumerGroup {
 
     fn depart(&mut self, heartbeat: &Heartbeat, bounds: Bounds<'_>) -> Result<HeartbeatReply, KafkaError> {
         let number = heartbeat.identity.find(self.identities())?;
-        if heartbeat.epoch == Heartbeat::PAUSE {
+        if heartbeat.epoch == Heartbeat::PAUSE && self.members[&number].classic.is_none() {
             self.members.update(number, |member| member.epoch = Heartbeat::PAUSE);
             self.release_revoked(number);
         } else {
@@ -313,7 +330,7 @@ impl ConsumerGroup {
         }
     }
 
-    fn start_epoch(&mut self, bounds: Bounds<'_>) {
+    pub(super) fn start_epoch(&mut self, bounds: Bounds<'_>) {
         self.has_stale_targets = true;
         if self.members.len() <= bounds.limits.members_assigned_at_once {
             self.set_targets(bounds);
@@ -368,13 +385,15 @@ impl ConsumerGroup {
         mut keys: impl Iterator<Item = PartitionKey>,
     ) -> Result<(), KafkaError> {
         let number = Identity { instance_id: None, ..committer.identity.clone() }.find(self.identities())?;
-        if !committer.has_epoch {
+        let is_classic = self.members[&number].classic.is_some();
+        if !committer.has_epoch && !is_classic {
             return Err(KafkaError::UnsupportedVersion);
         }
         let (sent, epoch) = (committer.generation, self.members[&number].epoch);
         let has_kept = |key| self.slots.get(&key).is_some_and(|it| it.owner == Some(number) && it.since_epoch <= sent);
         match sent > 0 && (sent == epoch || (sent < epoch && keys.all(has_kept))) {
             true => Ok(()),
+            false if is_classic => Err(KafkaError::IllegalGeneration),
             false => Err(KafkaError::StaleMemberEpoch),
         }
     }
@@ -385,11 +404,11 @@ impl ConsumerGroup {
             .map(|(key, _)| key)
     }
 
-    fn is_revoking(&self, number: MemberId) -> bool {
+    pub(super) fn is_revoking(&self, number: MemberId) -> bool {
         self.revoking(number).next().is_some()
     }
 
-    fn identities(&self) -> &Identities {
+    pub(super) fn identities(&self) -> &Identities {
         &self.members.index().identities
     }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_proto::{MemberId, TopicName};
 
-use super::{Assignor, Client, Identity, identity::Identities};
+use super::{Assignor, ClassicJoin, Client, Identity, identity::Identities};
 use crate::group::{Index, PartitionKey, indexed};
 
 /// Upper bound on the encoded size of a member, without its texts.
@@ -82,6 +82,8 @@ pub struct ConsumerMember {
     pub epoch: i32,
     /// The epoch before that, in which a member that has missed a response still is.
     pub previous_epoch: i32,
+    /// Its last join, if it uses the classic protocol.
+    pub classic: Option<ClassicJoin>,
 }
 
 impl ConsumerMember {
@@ -125,7 +127,7 @@ impl ConsumerMember {
     pub(super) fn bytes(&self) -> usize {
         let topics: usize = self.topics.iter().chain(&self.matched).map(|topic| topic.as_str().len() + 2).sum();
         let texts = self.identity.bytes() + self.client.bytes() + self.rack.as_ref().map_or(0, String::len);
-        MEMBER_BYTES + texts + self.regex.len() + topics
+        MEMBER_BYTES + texts + self.regex.len() + topics + self.classic.as_ref().map_or(0, ClassicJoin::bytes)
     }
 }
 
@@ -135,6 +137,9 @@ pub struct ConsumerIndex {
     pub(super) identities: Identities,
     /// How many members subscribe to each topic.
     pub(in crate::group) topics: BTreeMap<TopicName, usize>,
+    pub(super) classic_members: usize,
+    /// How many classic members support each protocol.
+    pub(super) protocols: BTreeMap<String, usize>,
     pub(super) bytes: usize,
 }
 
@@ -142,12 +147,16 @@ impl Index<MemberId, ConsumerMember> for ConsumerIndex {
     fn add(&mut self, number: MemberId, member: &ConsumerMember) {
         self.identities.add(number, &member.identity);
         indexed::count(&mut self.topics, member.subscription());
+        indexed::count(&mut self.protocols, member.classic.iter().flat_map(ClassicJoin::protocol_names));
+        self.classic_members += usize::from(member.classic.is_some());
         self.bytes += member.bytes();
     }
 
     fn remove(&mut self, number: MemberId, member: &ConsumerMember) {
         self.identities.remove(number, &member.identity);
         indexed::uncount(&mut self.topics, member.subscription());
+        indexed::uncount(&mut self.protocols, member.classic.iter().flat_map(ClassicJoin::protocol_names));
+        self.classic_members -= usize::from(member.classic.is_some());
         self.bytes -= member.bytes();
     }
 }
@@ -164,4 +173,4 @@ fields!(ConsumerMember {
     assignor,
     epoch,
     previous_epoch
-});
+} without classic);

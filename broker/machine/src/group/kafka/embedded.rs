@@ -1,9 +1,12 @@
 //! The start of what consumers put into a classic group's opaque bytes: the topics of a subscription, and the
-//! partitions of an assignment. It serves descriptions and the deletion of offsets, never a rebalance.
+//! partitions of an assignment. Apply reads them when a group changes its protocol, so a change here needs a feature
+//! level.
 //!
 //! ```text
-//!   subscription   version(2) count(4) [ length(2) topic ] ...
-//!   assignment     version(2) count(4) [ length(2) topic count(4) [ partition(4) ] ] ...
+//!   subscription   version(2) count(4) [ length(2) topic ] user-data, from version 1: partitions ...
+//!   assignment     version(2) partitions user-data
+//!   partitions     count(4) [ length(2) topic count(4) [ partition(4) ] ]
+//!   user-data      length(4) bytes
 //! ```
 
 use bytes::{Buf as _, BufMut as _, Bytes};
@@ -20,7 +23,22 @@ pub fn topics(mut metadata: &[u8]) -> Option<Vec<String>> {
 /// The partitions of an assignment, by topic; `None` if the bytes are none.
 pub fn partitions(mut assignment: &[u8]) -> Option<Vec<(String, Vec<u32>)>> {
     assignment.try_get_i16().ok()?;
-    array(&mut assignment, |rest| Some((text(rest)?, array(rest, |rest| rest.try_get_u32().ok())?)))
+    partition_list(&mut assignment)
+}
+
+/// The partitions that a subscription's member reads; `None` if it does not say.
+pub(super) fn owned(mut metadata: &[u8]) -> Option<Vec<(String, Vec<u32>)>> {
+    metadata.try_get_i16().ok().filter(|version| *version >= 1)?;
+    array(&mut metadata, text)?;
+    user_data(&mut metadata)?;
+    partition_list(&mut metadata)
+}
+
+/// Whether an assignment has data of its assignor.
+pub(super) fn has_user_data(mut assignment: &[u8]) -> bool {
+    assignment.try_get_i16().is_ok()
+        && partition_list(&mut assignment).is_some()
+        && user_data(&mut assignment).is_some_and(|data| !data.is_empty())
 }
 
 /// A subscription of version 0, without user data.
@@ -53,6 +71,16 @@ fn put_text(out: &mut Vec<u8>, text: &str) {
 /// Each element takes bytes, so the input bounds the result whatever count it declares.
 fn array<T>(rest: &mut &[u8], element: impl Fn(&mut &[u8]) -> Option<T>) -> Option<Vec<T>> {
     (0..rest.try_get_u32().ok()?).map(|_| element(rest)).collect()
+}
+
+fn partition_list(rest: &mut &[u8]) -> Option<Vec<(String, Vec<u32>)>> {
+    array(rest, |rest| Some((text(rest)?, array(rest, |rest| rest.try_get_u32().ok())?)))
+}
+
+/// A negative length stands for none.
+fn user_data<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = usize::try_from(rest.try_get_i32().ok()?).unwrap_or(0);
+    rest.split_off(..length)
 }
 
 fn text(rest: &mut &[u8]) -> Option<String> {

@@ -32,6 +32,11 @@ impl Identity {
         indexed::find(&members.instance_ids, self.instance_id.clone()?)
     }
 
+    /// The member with this instance id or, failing that, with this member id.
+    pub(super) fn find_any(&self, members: &Identities) -> Option<MemberId> {
+        self.find_instance(members).or_else(|| indexed::find(&members.member_ids, self.member_id.clone()))
+    }
+
     /// Like [`Self::find`], but an instance id alone is enough.
     pub(super) fn find_leaving(&self, members: &Identities) -> Result<MemberId, KafkaError> {
         match self.member_id.is_empty() {

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `classic` | JoinGroup and SyncGroup: the members agree on a generation, and one of them assigns |
 //! | `consumer`, `consumer_member`, `assignors` | KIP-848: the coordinator assigns, and each member follows at its own pace |
+//! | `migration` | a group that changes between the two, with members of both |
 //! | `identity` | the members' ids |
 //! | `offsets` | commits, and the check of the member that sends them |
 //! | `command`, `apply` | the commands, and their effect on a shard |
@@ -22,6 +23,7 @@ mod consumer;
 mod consumer_member;
 pub mod embedded;
 mod identity;
+mod migration;
 mod offsets;
 mod snapshot;
 mod timers;
@@ -92,6 +94,9 @@ pub enum KafkaError {
     /// The group is not of the consumer protocol, and can't change now.
     #[error("the group has members of another protocol: stop them first")]
     OtherProtocol,
+    /// The coordinator can't assign in place of a classic group's leader.
+    #[error("the group's classic members are no consumers, or their assignor sends its own data: stop them first")]
+    CustomProtocol,
     /// The group has members.
     #[error("the group has members")]
     NonEmptyGroup,

@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use busbar_proto::MemberId;
 use bytes::{BufMut as _, BytesMut};
 
-use super::{ConsumerGroup, KafkaGroup, OffsetMetadata};
+use super::{ClassicJoin, ConsumerGroup, KafkaGroup, OffsetMetadata};
 use crate::{
     codec::{DecodeError, Reader},
     field::Field,
@@ -16,6 +17,8 @@ const CLASSIC: u8 = 0;
 const CONSUMER: u8 = 1;
 /// From feature level 5 on.
 const CONSUMER_WITH_CANARY: u8 = 2;
+/// From feature level 11 on: the joins of the classic members, and then one of the two kinds above.
+const MIXED: u8 = 3;
 
 impl Field for KafkaGroup {
     fn put(&self, out: &mut BytesMut) {
@@ -25,6 +28,12 @@ impl Field for KafkaGroup {
                 classic.put(out);
             }
             Self::Consumer(ConsumerGroup { epoch, members, slots, follows_canary, has_stale_targets: _ }) => {
+                let joins: BTreeMap<MemberId, ClassicJoin> =
+                    members.iter().filter_map(|(number, member)| Some((*number, member.classic.clone()?))).collect();
+                if !joins.is_empty() {
+                    out.put_u8(MIXED);
+                    joins.put(out);
+                }
                 out.put_u8(if *follows_canary { CONSUMER_WITH_CANARY } else { CONSUMER });
                 epoch.put(out);
                 members.put(out);
@@ -36,16 +45,39 @@ impl Field for KafkaGroup {
     fn get(reader: &mut Reader<'_>, name: &'static str) -> Result<Self, DecodeError> {
         match reader.byte(name)? {
             CLASSIC => Ok(Self::Classic(Field::get(reader, "classic")?)),
-            kind @ (CONSUMER | CONSUMER_WITH_CANARY) => Ok(Self::Consumer(ConsumerGroup {
-                epoch: Field::get(reader, "epoch")?,
-                members: Field::get(reader, "members")?,
-                slots: Field::get(reader, "slots")?,
-                follows_canary: kind == CONSUMER_WITH_CANARY,
-                has_stale_targets: false,
-            })),
-            kind => Err(reader.invalid(name, kind)),
+            MIXED => read_mixed(reader, name).map(Self::Consumer),
+            kind => read_consumer(reader, name, kind).map(Self::Consumer),
         }
     }
+}
+
+fn read_consumer(reader: &mut Reader<'_>, name: &'static str, kind: u8) -> Result<ConsumerGroup, DecodeError> {
+    if !matches!(kind, CONSUMER | CONSUMER_WITH_CANARY) {
+        return Err(reader.invalid(name, kind));
+    }
+    Ok(ConsumerGroup {
+        epoch: Field::get(reader, "epoch")?,
+        members: Field::get(reader, "members")?,
+        slots: Field::get(reader, "slots")?,
+        follows_canary: kind == CONSUMER_WITH_CANARY,
+        has_stale_targets: false,
+    })
+}
+
+fn read_mixed(reader: &mut Reader<'_>, name: &'static str) -> Result<ConsumerGroup, DecodeError> {
+    let joins: BTreeMap<MemberId, ClassicJoin> = Field::get(reader, "classic members")?;
+    let kind = reader.byte(name)?;
+    let mut group = read_consumer(reader, name, kind)?;
+    let is_member = |(number, join): (&MemberId, &ClassicJoin)| {
+        group.members.get(number).is_some_and(|member| member.identity == join.identity)
+    };
+    if joins.is_empty() || !joins.iter().all(is_member) {
+        return Err(reader.invalid("classic members", "there are none, or they are not in the group"));
+    }
+    for (number, join) in joins {
+        group.members.update(number, |member| member.classic = Some(join));
+    }
+    Ok(group)
 }
 
 /// Whether a checkpoint needs [`put_state`].

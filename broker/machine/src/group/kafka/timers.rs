@@ -7,7 +7,7 @@
 //! | gathering | from the last new member of a group that was empty | the first generation starts |
 //! | rebalance | while a classic group waits for joins | those that have not joined are removed |
 //! | rebalance | while a classic group waits for its assignments | the leader is removed |
-//! | revocation | while a member must give up partitions | the member is removed |
+//! | revocation | while a member must give up partitions, or a classic one must join a consumer group again | the member is removed |
 //!
 //! Invariant: no deadline is due before its time has passed.
 
@@ -18,7 +18,7 @@ use std::{
 
 use busbar_proto::{GroupName, limits};
 
-use super::{Change, ClassicGroup, ConsumerGroup, Heartbeat, Identity, KafkaGroup, Phase};
+use super::{Change, ClassicGroup, ClassicJoin, ConsumerGroup, Heartbeat, Identity, KafkaGroup, Phase};
 use crate::group::GroupShard;
 
 /// The member ids of a shard that have been given out and not used yet. Beyond this, the oldest is forgotten.
@@ -116,6 +116,14 @@ impl Timers {
     pub fn touch(&mut self, group: &GroupName, member_id: &str, now: Instant) {
         if let Some(member) = self.groups.get_mut(group).and_then(|timers| timers.members.get_mut(member_id)) {
             member.last_seen = member.last_seen.max(now);
+        }
+    }
+
+    /// Records a classic member's join of a consumer group. An epoch may take several, and each has the whole timeout.
+    pub fn rejoined(&mut self, group: &GroupName, join: &ClassicJoin, now: Instant) {
+        let member = self.groups.get_mut(group).and_then(|timers| timers.members.get_mut(&join.identity.member_id));
+        if let Some((_, deadline)) = member.and_then(|member| member.revocation.as_mut()) {
+            *deadline = (now + millis(join.rebalance_timeout_ms)).max(*deadline);
         }
     }
 
@@ -231,11 +239,13 @@ impl GroupTimers {
             let known = before.remove(&member.identity.member_id);
             let running = known.as_ref().and_then(|known| known.revocation).filter(|(epoch, _)| *epoch == member.epoch);
             let revocation = running.unwrap_or((member.epoch, now + millis(member.rebalance_timeout_ms)));
+            let session = member.classic.as_ref().map_or(session, |join| millis(join.session_timeout_ms));
+            let must_act = revoking.contains(number) || (member.classic.is_some() && group.must_rejoin(*number));
             let timers = MemberTimers {
                 // A member has yet to learn the heartbeat interval that goes with a new timeout.
                 last_seen: known.as_ref().filter(|it| it.session == Some(session)).map_or(now, |it| it.last_seen),
                 session: Some(session),
-                revocation: revoking.contains(number).then_some(revocation),
+                revocation: must_act.then_some(revocation),
                 connection: known.map(|known| known.connection).unwrap_or_default(),
             };
             self.members.insert(member.identity.member_id.clone(), timers);

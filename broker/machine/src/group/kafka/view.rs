@@ -140,7 +140,7 @@ fn consumer_members<'a>(group: &'a ConsumerGroup, topics: &BTreeMap<TopicId, Top
         number: *number,
         identity: &member.identity,
         client: &member.client,
-        session_timeout_ms: None,
+        session_timeout_ms: member.classic.as_ref().map(|join| join.session_timeout_ms),
         topics: member.subscription().cloned().collect(),
         partitions: owned.remove(number).unwrap_or_default(),
     });

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use super::{
     GroupError, KafkaGroups,
     led_group::{LedGroup, unexpected},
-    new_member_id,
+    migration, new_member_id,
 };
 use crate::service::RequestContext;
 
@@ -59,15 +59,18 @@ pub async fn join(
         return Err(GroupError::InvalidSessionTimeout);
     }
     let mut is_new = identify(&led, &protocol_type, &mut join, can_reserve_id)?;
-    let (identity, gathers) = (join.identity.clone(), config.initial_rebalance_delay_ms.get() > 0);
+    let identity = join.identity.clone();
     loop {
         led.touch(&identity.member_id);
-        let change = Change::Join { protocol_type: protocol_type.clone(), join: join.clone(), is_new, gathers };
-        let replaced = match led.propose(change).await? {
+        let replaced = match propose_join(&led, &protocol_type, &join, is_new).await? {
             Reply::Joined { replaced } => replaced,
+            Reply::Heartbeat(reply) => return Ok(joined_without_leader(protocol_type, join, reply.epoch)),
             other => return Err(unexpected(&other)),
         };
         let ended = led.wait(&identity.member_id, |group| {
+            if Group::consumer(group).is_ok() {
+                return Ok(Some(None));
+            }
             let classic = Group::classic(group)?;
             Ok(match classic.join_progress(&identity)? {
                 JoinProgress::Waiting => None,
@@ -83,6 +86,38 @@ pub async fn join(
     }
 }
 
+async fn propose_join(
+    led: &LedGroup<'_>,
+    protocol_type: &str,
+    join: &ClassicJoin,
+    is_new: bool,
+) -> Result<Reply, GroupError> {
+    if !migration::is_mixed(led) {
+        let gathers = led.groups.node.config.kafka.initial_rebalance_delay_ms.get() > 0;
+        let change = Change::Join { protocol_type: protocol_type.to_owned(), join: join.clone(), is_new, gathers };
+        match led.propose(change).await {
+            // An upgrade has overtaken the join, and clients give up at this error.
+            Err(GroupError::Protocol(KafkaError::InconsistentGroupProtocol)) if migration::is_mixed(led) => {}
+            result => return result,
+        }
+    }
+    migration::join(led, protocol_type, join, is_new).await
+}
+
+/// In a consumer group the coordinator assigns.
+fn joined_without_leader(protocol_type: String, join: ClassicJoin, generation: i32) -> Joined {
+    Joined {
+        member_id: join.identity.member_id,
+        generation,
+        protocol_type,
+        protocol: join.protocols.into_iter().next().map(|preferred| preferred.name).unwrap_or_default(),
+        leader_id: String::new(),
+        members: Vec::new(),
+        is_assigned: true,
+        replaced: None,
+    }
+}
+
 /// Gives a new member its id, and returns whether the member is new.
 fn identify(
     led: &LedGroup<'_>,
@@ -93,8 +128,10 @@ fn identify(
     if !join.identity.member_id.is_empty() {
         return Ok(led.shard.kafka_timers().lock().take_reserved_id(&led.name, &join.identity.member_id));
     }
-    led.read(|group, _| {
-        Group::classic_to_join(group)?.unwrap_or(&ClassicGroup::default()).check_protocols(protocol_type, join)
+    let may_mix = migration::is_available(led);
+    led.read(|group, _| match Group::consumer(group) {
+        Ok(consumer) if may_mix && !consumer.members.is_empty() => consumer.check_protocols(protocol_type, join),
+        _ => Group::classic_to_join(group)?.unwrap_or(&ClassicGroup::default()).check_protocols(protocol_type, join),
     })?;
     let member_id = new_member_id(join.identity.instance_id.as_ref().unwrap_or(&join.client.id));
     if can_reserve_id && join.identity.instance_id.is_none() {
@@ -132,6 +169,15 @@ pub struct SyncRequest {
     pub assignments: BTreeMap<String, Bytes>,
 }
 
+impl SyncRequest {
+    /// The member's protocol that the request names, or else its preferred one.
+    pub(super) fn check_protocol(&self, protocol_type: &str, join: &ClassicJoin) -> Result<String, KafkaError> {
+        let has_type = self.protocol_type.as_ref().is_none_or(|named| named == protocol_type);
+        let found = join.protocols.iter().find(|it| self.protocol.as_ref().is_none_or(|named| *named == it.name));
+        found.filter(|_| has_type).map(|it| it.name.clone()).ok_or(KafkaError::InconsistentGroupProtocol)
+    }
+}
+
 pub struct Synced {
     pub protocol_type: String,
     pub protocol: String,
@@ -144,29 +190,50 @@ pub async fn sync(
     name: &str,
     request: SyncRequest,
 ) -> Result<Synced, GroupError> {
-    let SyncRequest { identity, generation, protocol_type, protocol, assignments } = request;
     let led = groups.open(context, name, |name| Access::Group(name)).await?;
-    led.touch(&identity.member_id);
-    let (assigns, protocol_type, protocol) = led.read(|group, _| {
-        let classic = Group::classic(group)?;
-        let number = classic.check_member(&identity, generation)?;
-        if protocol_type.is_some_and(|it| it != classic.protocol_type)
-            || protocol.is_some_and(|it| it != classic.protocol)
-        {
-            return Err(KafkaError::InconsistentGroupProtocol);
-        }
-        if classic.is_joining() {
-            return Err(KafkaError::RebalanceInProgress);
-        }
-        let assigns = classic.phase == Phase::Syncing && classic.leader == Some(number);
-        Ok((assigns, classic.protocol_type.clone(), classic.protocol.clone()))
+    led.touch(&request.identity.member_id);
+    let step = led.read(|group, shard| match Group::consumer(group) {
+        Ok(consumer) => migration::sync(&led, consumer, shard, &request).map(SyncStep::Done),
+        Err(_) => start_sync(Group::classic(group)?, &request),
     })?;
+    let (assigns, protocol_type, protocol) = match step {
+        SyncStep::Done(synced) => return Ok(synced),
+        SyncStep::Wait { assigns, protocol_type, protocol } => (assigns, protocol_type, protocol),
+    };
+    let SyncRequest { identity, generation, assignments, .. } = request;
     if assigns {
         led.propose(Change::Sync { identity: identity.clone(), generation, assignments }).await?;
     }
-    let assigned = |group: Option<&Group>| Ok(Group::classic(group)?.assignment(&identity, generation)?.cloned());
+    let assigned = |group: Option<&Group>| match Group::consumer(group) {
+        Ok(_) => Err(KafkaError::RebalanceInProgress),
+        Err(_) => Ok(Group::classic(group)?.assignment(&identity, generation)?.cloned()),
+    };
     let assignment = led.wait(&identity.member_id, assigned).await?;
     Ok(Synced { protocol_type, protocol, assignment })
+}
+
+enum SyncStep {
+    Done(Synced),
+    /// For the leader's assignments, which this request has if it `assigns`.
+    Wait {
+        assigns: bool,
+        protocol_type: String,
+        protocol: String,
+    },
+}
+
+fn start_sync(group: &ClassicGroup, request: &SyncRequest) -> Result<SyncStep, KafkaError> {
+    let number = group.check_member(&request.identity, request.generation)?;
+    request.check_protocol(&group.protocol_type, &group.members[&number].join)?;
+    // In a group that has just become classic, each member was told its own protocol.
+    if group.is_joining() {
+        return Err(KafkaError::RebalanceInProgress);
+    }
+    if request.protocol.as_ref().is_some_and(|named| *named != group.protocol) {
+        return Err(KafkaError::InconsistentGroupProtocol);
+    }
+    let assigns = group.phase == Phase::Syncing && group.leader == Some(number);
+    Ok(SyncStep::Wait { assigns, protocol_type: group.protocol_type.clone(), protocol: group.protocol.clone() })
 }
 
 pub async fn heartbeat(
@@ -178,9 +245,14 @@ pub async fn heartbeat(
     let led = groups.open(context, name, |name| Access::Group(name)).await?;
     led.touch(&identity.member_id);
     led.read(|group, _| {
-        let classic = Group::classic(group)?;
-        classic.check_member(identity, generation)?;
-        if classic.is_joining() { Err(KafkaError::RebalanceInProgress) } else { Ok(()) }
+        let must_rejoin = if let Ok(consumer) = Group::consumer(group) {
+            consumer.must_rejoin(consumer.classic_member(identity, generation)?.0)
+        } else {
+            let classic = Group::classic(group)?;
+            classic.check_member(identity, generation)?;
+            classic.is_joining()
+        };
+        if must_rejoin { Err(KafkaError::RebalanceInProgress) } else { Ok(()) }
     })
 }
 

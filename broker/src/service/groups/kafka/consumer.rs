@@ -6,7 +6,7 @@ use busbar_machine::{
     catalog::Access,
     group::{
         Group,
-        kafka::{Change, ConsumerGroup, Heartbeat, HeartbeatReply, Identity, Reply},
+        kafka::{Change, ConsumerGroup, Heartbeat, HeartbeatReply, Identity, KafkaError, Reply},
     },
 };
 use busbar_proto::{Reason, Refusal};
@@ -14,11 +14,10 @@ use busbar_proto::{Reason, Refusal};
 use super::{
     GroupError, KafkaGroups,
     led_group::{LedGroup, unexpected},
-    new_member_id,
+    migration, new_member_id,
 };
 use crate::{
-    cluster::shard_topics::topic_updates,
-    groups::{consumer_times::ConsumerTimes, shard::no_leader},
+    groups::consumer_times::ConsumerTimes,
     service::{RequestContext, authorization::topics::is_visible},
 };
 
@@ -62,7 +61,7 @@ pub async fn heartbeat(
     let answer = led.read(|group, _| match heartbeat.epoch {
         Heartbeat::JOIN => Ok(None),
         _ => {
-            let group = Group::consumer(group)?;
+            let group = Group::consumer(group).map_err(|error| unless_expired(error, &heartbeat))?;
             heartbeat.epoch = group.epoch_of(&heartbeat);
             group.answer(&heartbeat)
         }
@@ -104,13 +103,12 @@ async fn subscribe(led: &LedGroup<'_>, heartbeat: &mut Heartbeat) -> Result<(), 
         let known = Group::consumer(group).and_then(|group| group.member(&heartbeat.identity)).ok();
         let topics = heartbeat.topics.as_ref().or(known.map(|member| &member.topics));
         let hidden = topics.into_iter().flatten().filter(|it| !is_visible(&groups.authorizer, context, it.as_str()));
-        Ok((hidden.cloned().collect::<Vec<_>>(), heartbeat.regex.clone().or(known.map(|member| member.regex.clone()))))
+        Ok((
+            hidden.cloned().collect::<BTreeSet<_>>(),
+            heartbeat.regex.clone().or(known.map(|member| member.regex.clone())),
+        ))
     })?;
-    for topic in &topics {
-        groups.authorizer.require(context, Access::DescribeTopic(topic.as_str())).await.map_err(|refusal| {
-            if refusal.denies_access() { GroupError::TopicDenied } else { GroupError::Group(refusal) }
-        })?;
-    }
+    led.require_visible(&topics).await?;
     heartbeat.matched = match regex {
         None => None,
         Some(regex) if regex.is_empty() => Some(BTreeSet::new()),
@@ -127,13 +125,26 @@ async fn subscribe(led: &LedGroup<'_>, heartbeat: &mut Heartbeat) -> Result<(), 
 }
 
 async fn propose(led: &LedGroup<'_>, heartbeat: &Heartbeat) -> Result<HeartbeatReply, GroupError> {
-    let prepare = || {
-        let names = heartbeat.topics.iter().chain(&heartbeat.matched).flatten();
-        let seen = led.groups.node.catalog.read(|catalog| topic_updates(catalog, &led.shard.read(), names, []));
-        Ok((Change::Heartbeat(heartbeat.clone()), Some(seen.ok_or_else(no_leader)?)))
+    let names = heartbeat.topics.iter().chain(&heartbeat.matched).flatten().cloned().collect();
+    let reply = match led.propose_with_topics(Change::Heartbeat(heartbeat.clone()), &names).await {
+        Err(GroupError::Protocol(KafkaError::OtherProtocol))
+            if heartbeat.epoch == Heartbeat::JOIN && migration::is_available(led) =>
+        {
+            migration::upgrade(led, heartbeat).await
+        }
+        Err(GroupError::Protocol(error)) => Err(unless_expired(error, heartbeat).into()),
+        other => other,
     };
-    match led.propose_with(prepare).await? {
+    match reply? {
         Reply::Heartbeat(reply) => Ok(reply),
         other => Err(unexpected(&other)),
+    }
+}
+
+/// A member whose session has expired may find that its group has become classic. It must join again, not give up.
+fn unless_expired(error: KafkaError, heartbeat: &Heartbeat) -> KafkaError {
+    match error {
+        KafkaError::OtherProtocol if heartbeat.epoch != Heartbeat::JOIN => KafkaError::UnknownMemberId,
+        other => other,
     }
 }

@@ -1,6 +1,6 @@
 //! One authorized request's access to a group that this node coordinates.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
 
 use busbar_machine::{
     catalog::Access,
@@ -9,10 +9,14 @@ use busbar_machine::{
         kafka::{Change, KafkaCommand, KafkaError, Reply},
     },
 };
-use busbar_proto::{GroupName, Reason, Refusal};
+use busbar_proto::{GroupName, Reason, Refusal, TopicName};
 
 use super::{GroupError, KafkaGroups};
-use crate::{groups::Shard, service::RequestContext};
+use crate::{
+    cluster::shard_topics::topic_updates,
+    groups::{Shard, shard::no_leader},
+    service::RequestContext,
+};
 
 /// How often a waiting request checks that this node still coordinates its group.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -54,6 +58,28 @@ impl LedGroup<'_> {
         self.propose_with(|| Ok((change.clone(), None))).await
     }
 
+    /// Checks that the caller may see the topics that it subscribes to.
+    pub(super) async fn require_visible(&self, topics: &BTreeSet<TopicName>) -> Result<(), GroupError> {
+        for topic in topics {
+            let allowed = self.groups.authorizer.require(self.context, Access::DescribeTopic(topic.as_str())).await;
+            allowed.map_err(|it| if it.denies_access() { GroupError::TopicDenied } else { GroupError::Group(it) })?;
+        }
+        Ok(())
+    }
+
+    /// Proposes a change after which the shard assigns these topics.
+    pub(super) async fn propose_with_topics(
+        &self,
+        change: Change,
+        names: &BTreeSet<TopicName>,
+    ) -> Result<Reply, GroupError> {
+        let prepare = || {
+            let seen = self.groups.node.catalog.read(|catalog| topic_updates(catalog, &self.shard.read(), names, []));
+            Ok((change.clone(), Some(seen.ok_or_else(no_leader)?)))
+        };
+        self.propose_with(prepare).await
+    }
+
     /// Proposes a change together with the topics that it needs.
     pub(super) async fn propose_with(
         &self,
@@ -84,7 +110,7 @@ impl LedGroup<'_> {
     fn refuse_queue(&self, change: &Change) -> Result<(), KafkaError> {
         match change {
             _ if self.shard.read().group(&self.name).and_then(Group::queue).is_none() => Ok(()),
-            Change::Join { .. } => Err(KafkaError::InconsistentGroupProtocol),
+            Change::Join { .. } | Change::MixedJoin { .. } => Err(KafkaError::InconsistentGroupProtocol),
             Change::Sync { .. } | Change::Leave(_) => Err(KafkaError::UnknownMemberId),
             _ => Err(KafkaError::GroupIdNotFound),
         }

@@ -6,6 +6,7 @@
 //! | `led_group` | one request's access to a group that this node coordinates |
 //! | `classic` | join, sync, heartbeat and leave |
 //! | `consumer`, `regex` | the heartbeat of KIP-848, and its regular expressions |
+//! | `migration` | members of both protocols in one group |
 //! | `offsets` | commit, fetch and delete offsets |
 //! | `admin` | list, describe and delete groups |
 
@@ -13,6 +14,7 @@ pub mod admin;
 pub mod classic;
 pub mod consumer;
 mod led_group;
+mod migration;
 pub mod offsets;
 pub mod regex;
 
