@@ -154,7 +154,8 @@ async fn kafka_reassigns_a_set_as_a_whole() -> anyhow::Result<()> {
     let (done, invalid) = (ErrorCode::NONE, ErrorCode::INVALID_REPLICA_ASSIGNMENT);
     let codes = reassign(&mut kafka, &[(0, Some(2)), (1, Some(1)), (2, Some(3)), (3, Some(1)), (4, Some(1))]).await?;
     assert_eq!(codes, [invalid, done, invalid, done, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION]);
-    assert_eq!(reassign(&mut kafka, &[(2, Some(1))]).await?, [done]);
+    assert_eq!(reassign(&mut kafka, &[(1, Some(2))]).await?, [invalid], "it would undo the move of partition 3");
+    assert_eq!(reassign(&mut kafka, &[(0, Some(1)), (2, Some(1))]).await?, [done, done]);
     eventually(LIMIT, "the moves end", || described(&cluster, "replicas", json!([[1], [1], [1], [1]]))).await?;
     fill(&cluster.client().await?, 4).await?;
     eventually(LIMIT, "each partition has its own size", || async {
@@ -169,7 +170,7 @@ async fn kafka_reassigns_a_set_as_a_whole() -> anyhow::Result<()> {
 
     // A move to a dead node stays in progress.
     cluster.kill(3).await?;
-    assert_eq!(reassign(&mut kafka, &[(3, Some(3))]).await?, [done]);
+    assert_eq!(reassign(&mut kafka, &[(1, Some(3)), (3, Some(3))]).await?, [done, done]);
     let listed = kafka.call(0, ListPartitionReassignmentsRequest::default()).await?;
     let moving = listed.topics.iter().flat_map(|topic| &topic.partitions).map(|partition| partition.partition_index);
     ensure!(moving.eq([1, 3]), "{listed:?}");

@@ -19,8 +19,10 @@ use crate::{config::Config, service::validate::quoted};
 
 /// A read-only config that lists those which are set and have no effect.
 pub const IGNORED_CONFIGS: &str = "busbar.ignored.configs";
-/// The longest value. Lists of throttled replicas are the only long ones.
+/// The longest stored value.
 const VALUE_BYTES_MAX: usize = 1 << 10;
+/// Stands for a list of throttled replicas that is too long to store. The move rate applies to all of them anyway.
+const ALL_REPLICAS: &str = "*";
 
 /// The configs that are set for one topic.
 pub struct TopicConfigs<'a> {
@@ -83,6 +85,7 @@ impl<'a> TopicConfigs<'a> {
             return Ok(());
         }
         let key = find(name)?;
+        let value = if is_replica_list(name) && value.len() > VALUE_BYTES_MAX { ALL_REPLICAS } else { value };
         if value.len() > VALUE_BYTES_MAX {
             return Err(invalid(format!("the value of {name} has more than {VALUE_BYTES_MAX} bytes")));
         }
@@ -109,6 +112,10 @@ impl<'a> TopicConfigs<'a> {
             )));
         }
         self.overrides.insert(name.to_owned(), value);
+        if !Topic::has_room_for(&self.overrides) {
+            let lists = self.overrides.iter_mut().filter(|(name, list)| is_replica_list(name) && !list.is_empty());
+            lists.for_each(|(_, list)| ALL_REPLICAS.clone_into(list));
+        }
         Ok(())
     }
 
@@ -119,10 +126,13 @@ impl<'a> TopicConfigs<'a> {
     /// Adds `changed` to a list, or removes it.
     pub fn edit_list(&mut self, name: &str, changed: &str, is_added: bool) -> Result<(), Refusal> {
         let key = find(name)?;
-        if !matches!(key.kind, Kind::List) || changed.len() > VALUE_BYTES_MAX {
+        if !matches!(key.kind, Kind::List) || (changed.len() > VALUE_BYTES_MAX && !is_replica_list(name)) {
             return Err(invalid(format!("{name} is not a list, or the change has more than {VALUE_BYTES_MAX} bytes")));
         }
         let before = self.overrides.get(name).cloned().unwrap_or_else(|| key.default(self.node, &self.base));
+        if is_replica_list(name) && is_added && (before == ALL_REPLICAS || changed.len() > VALUE_BYTES_MAX) {
+            return self.set(name, ALL_REPLICAS);
+        }
         let mut list: Vec<&str> = items(&before).collect();
         for item in items(changed) {
             match is_added {
@@ -254,6 +264,10 @@ fn cleanup(policy: &str) -> Result<Cleanup, Refusal> {
     }
 }
 
+fn is_replica_list(name: &str) -> bool {
+    name.ends_with(".replication.throttled.replicas")
+}
+
 fn find(name: &str) -> Result<&'static Key, Refusal> {
     Key::find(name).ok_or_else(|| invalid(format!("there is no topic config {}", quoted(name))))
 }
@@ -313,6 +327,23 @@ mod tests {
         let (config, ignored) = set(FeatureLevel::V4, text).unwrap();
         assert!(!config.needs_level_5());
         assert_eq!(ignored.as_deref(), Some("max.compaction.lag.ms,max.message.bytes"));
+    }
+
+    #[test]
+    fn lists_of_throttled_replicas_always_fit() {
+        let names = ["leader", "follower"].map(|side| format!("{side}.replication.throttled.replicas"));
+        let node = Config::default();
+        // With 185 partitions each list fits, but not both.
+        for (partitions, is_kept) in [(20, true), (185, false), (3000, false)] {
+            let list = (0..partitions).map(|partition| format!("{partition}:1")).collect::<Vec<_>>().join(",");
+            let mut configs = TopicConfigs::new(&node, FeatureLevel::V5, TopicConfig::default());
+            configs.set(&names[0], &list).unwrap();
+            configs.edit_list(&names[1], &list, true).unwrap();
+            configs.edit_list(&names[1], "0:1", true).unwrap();
+            for name in &names {
+                assert_eq!(configs.overrides[name], if is_kept { &list } else { ALL_REPLICAS });
+            }
+        }
     }
 
     #[test]

@@ -8,6 +8,7 @@
 //! | `cluster` | DescribeCluster, DescribeQuorum |
 //! | `log_dirs` | DescribeLogDirs, AlterReplicaLogDirs |
 //! | `placement` | AlterPartitionReassignments, ListPartitionReassignments, ElectLeaders |
+//! | `reassignment_plan` | what a plan for partitions means for their Raft groups |
 //! | `acls` | DescribeAcls, CreateAcls, DeleteAcls |
 //! | `quotas` | DescribeClientQuotas, AlterClientQuotas |
 //! | `passwords` | DescribeUserScramCredentials, AlterUserScramCredentials |
@@ -22,6 +23,7 @@ pub(super) mod passwords;
 pub(super) mod placement;
 pub(super) mod producers;
 pub(super) mod quotas;
+mod reassignment_plan;
 pub(super) mod topic_partitions;
 pub(super) mod topics;
 

@@ -16,11 +16,14 @@ use busbar_kafka::{
         },
     },
 };
-use busbar_machine::catalog::{Access, PartitionSet, TopicKind};
+use busbar_machine::catalog::{Access, Catalog, PartitionSet, TopicKind};
 use busbar_proto::{GroupId, NodeId, PartitionId, Refusal, v1};
 use futures::StreamExt as _;
 
-use super::{Failure, Selection, error_fields, for_each, nodes};
+use super::{
+    Failure, Selection, error_fields, for_each, nodes,
+    reassignment_plan::{Plan, Step, Wanted},
+};
 use crate::kafka::Call;
 
 /// The election type that asks for the preferred replica. The other one asks for any.
@@ -85,8 +88,16 @@ async fn reassign_topic(
         let Some(group) = group_of(partition) else { continue };
         sets.entry(group).or_default().push(partition.clone());
     }
-    let results = for_each(sets.into_iter().collect(), |(group, members)| async move {
-        (group, reassign_set(call, name, group, &members, may_resize).await)
+    let mut plan = Plan::default();
+    let decide = |(group, members): (GroupId, Vec<_>)| {
+        (group, call.broker.catalog().read(|catalog| decide(catalog, &mut plan, group, &members, may_resize)))
+    };
+    let steps: Vec<_> = sets.into_iter().map(decide).collect();
+    let results = for_each(steps, |(group, decided)| async move {
+        match decided {
+            Ok((set, step)) => (group, take_step(call, name, &set, step).await),
+            Err(failure) => (group, Err(failure)),
+        }
     });
     let results: BTreeMap<GroupId, Result<(), Failure>> = results.await.into_iter().collect();
     wanted
@@ -99,38 +110,46 @@ fn unknown_partition() -> Failure {
     Failure::new(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, "the topic has no such partition")
 }
 
-/// `members` are the entries of a request that name partitions of `group`. They must all ask for the same.
-async fn reassign_set(
-    call: &Call,
-    name: &str,
+/// `members` are the entries of a request that name partitions of `group`.
+fn decide(
+    catalog: &Catalog,
+    plan: &mut Plan,
     group: GroupId,
     members: &[ReassignablePartition],
     may_resize: bool,
-) -> Result<(), Failure> {
-    let (broker, context) = (&call.broker, &call.context);
-    let set = broker.catalog().read(|catalog| catalog.placement().set(group).cloned());
-    let (set, wanted) = set.zip(members.first()).ok_or_else(unknown_partition)?;
-    if members.iter().any(|other| other.replicas != wanted.replicas) {
-        let numbers = set.members_text();
-        let message = match set.is_shared() {
-            true => format!("partitions {numbers} share a Raft group and move together: give them the same replicas"),
-            false => format!("the request gives partition {numbers} different replicas"),
-        };
-        return Err(Failure::new(ErrorCode::INVALID_REPLICA_ASSIGNMENT, message));
-    }
-    let (partition, replicas) = (PartitionId::new(wanted.partition_index.cast_unsigned()), set.target().len());
-    let (changed, invalid) = match &wanted.replicas {
-        None => {
-            let cancelled = broker.placement.cancel_move(context, name, partition).await;
-            (cancelled.map(drop), ErrorCode::NO_REASSIGNMENT_IN_PROGRESS)
+) -> Result<(PartitionSet, Step), Failure> {
+    let invalid = |message: String| Failure::new(ErrorCode::INVALID_REPLICA_ASSIGNMENT, message);
+    let set = catalog.placement().set(group).ok_or_else(unknown_partition)?;
+    let mut wanted = Wanted::new();
+    for ReassignablePartition { partition_index, replicas } in members {
+        let to = replicas.as_deref().map(nodes);
+        if *wanted.entry(*partition_index).or_insert_with(|| to.clone()) != to {
+            return Err(invalid(format!("the request gives partition {partition_index} different replicas")));
         }
-        Some(to) if to.len() != replicas && !may_resize => {
+    }
+    let replicas = set.target().len();
+    let what = set.name(catalog.topics());
+    for to in wanted.values().flatten() {
+        if to.len() != replicas && !may_resize {
             let message = format!("the partition has {replicas} replicas, and the request forbids a change of that");
             return Err(Failure::new(ErrorCode::INVALID_REPLICATION_FACTOR, message));
         }
-        Some(to) => {
-            let started = broker.cluster_admin.move_partition(context, name.to_owned(), partition, nodes(to)).await;
-            (started, ErrorCode::INVALID_REPLICA_ASSIGNMENT)
+        // The catalog will see only the chosen list.
+        set.check_target(to, catalog.nodes(), &what).map_err(|refusal| invalid(refusal.message))?;
+    }
+    Ok((set.clone(), plan.step(set, &wanted).map_err(invalid)?))
+}
+
+async fn take_step(call: &Call, name: &str, set: &PartitionSet, step: Step) -> Result<(), Failure> {
+    let Call { broker, context, .. } = call;
+    let (changed, invalid) = match &step {
+        Step::Cancel => {
+            let cancelled = broker.placement.cancel_move(context, name, set.partition).await;
+            (cancelled.map(drop), ErrorCode::NO_REASSIGNMENT_IN_PROGRESS)
+        }
+        Step::Move(to) | Step::MoveToChosen(to) => {
+            let started = broker.cluster_admin.move_partition(context, name.to_owned(), set.partition, to.clone());
+            (started.await, ErrorCode::INVALID_REPLICA_ASSIGNMENT)
         }
     };
     changed.map_err(|refusal| match Failure::of_cluster(refusal) {
@@ -138,7 +157,17 @@ async fn reassign_set(
             Failure::new(invalid, message)
         }
         other => other,
-    })
+    })?;
+    if let Step::MoveToChosen(to) = step {
+        let replicas: Vec<u64> = to.iter().map(|node| node.get()).collect();
+        tracing::warn!(
+            topic = name,
+            partitions = set.members_text(),
+            ?replicas,
+            "a reassignment names different nodes for partitions of one Raft group; all get these replicas"
+        );
+    }
+    Ok(())
 }
 
 /// ListPartitionReassignments. A move that is not listed counts as finished, so the node catches up first.

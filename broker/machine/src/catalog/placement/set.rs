@@ -107,7 +107,10 @@ impl PartitionSet {
     }
 
     /// Checks the target of a new move. `what` names the set in the refusal.
-    pub(super) fn check_target(&self, to: &[NodeId], nodes: &Nodes, what: &str) -> Result<(), Refusal> {
+    ///
+    /// # Errors
+    /// The list is empty or too long, or has a node that is repeated, unknown or draining.
+    pub fn check_target(&self, to: &[NodeId], nodes: &Nodes, what: &str) -> Result<(), Refusal> {
         let count = to.len();
         if count == 0 || count > REPLICAS_MAX as usize {
             let message = format!("can't move {what} to {count} nodes: list 1 to {REPLICAS_MAX}");

@@ -38,6 +38,13 @@ pub struct Reconfiguration {
     pub properties: Properties,
 }
 
+impl Topic {
+    /// Whether one topic may have so many bytes of properties.
+    pub fn has_room_for(properties: &Properties) -> bool {
+        bytes(properties) <= TOPIC_BYTES_MAX
+    }
+}
+
 /// Checks that `new` may take the place of `old`.
 pub(super) fn check(topics: &Topics, new: &Properties, old: &Properties) -> Result<(), Refusal> {
     if !are_valid(new) {
@@ -77,7 +84,7 @@ pub(super) fn apply_deferred(topic: &mut Topic) {
 /// Only characters that JSON does not escape are allowed, so that `bytes` is the stored size.
 pub(super) fn are_valid(properties: &Properties) -> bool {
     let is_plain = |text: &str| text.bytes().all(|byte| matches!(byte, b' '..=b'~') && !b"\"\\".contains(&byte));
-    bytes(properties) <= TOPIC_BYTES_MAX && properties.iter().all(|(name, value)| is_plain(name) && is_plain(value))
+    Topic::has_room_for(properties) && properties.iter().all(|(name, value)| is_plain(name) && is_plain(value))
 }
 
 pub(super) fn bytes(properties: &Properties) -> usize {
