@@ -17,7 +17,7 @@ use super::{
 use crate::{
     cluster::LocalNode,
     config::SecurityMode,
-    service::{RequestContext, audit::Audit},
+    service::{ClientProtocol, RequestContext, audit::Audit},
     tls::ClientCertificate,
 };
 
@@ -81,15 +81,58 @@ impl Authenticator {
         token: &str,
         user: Option<&str>,
     ) -> Result<RequestContext, Refusal> {
-        let verified = match user_token::user_of(token).zip(user) {
+        let verified = self.verify_token_of(&context, token, user).await;
+        self.end_login(context, verified).await
+    }
+
+    /// Like [`Self::authenticate_token`], for SASL/PLAIN, whose secret may also be a password that was set for SCRAM.
+    pub async fn authenticate_plain(
+        &self,
+        context: RequestContext,
+        user: &str,
+        secret: &str,
+    ) -> Result<RequestContext, Refusal> {
+        let verified = if secret.len() > TOKEN_BYTES_MAX || user_token::user_of(secret).is_some() {
+            self.verify_token_of(&context, secret, Some(user)).await
+        } else if self.jwts.is_some() && secret.split('.').count() == 3 {
+            match self.verify_token(&context, secret).await {
+                // A password may have two dots too. Unless it is certainly wrong, the client must retry.
+                Err(of_jwt) => {
+                    let verified = self.users.verify_password(user, secret).await;
+                    verified.map_err(|refusal| if refusal.denies_access() { of_jwt } else { refusal })
+                }
+                verified => verified,
+            }
+        } else {
+            self.users.verify_password(user, secret).await
+        };
+        self.end_login(context, verified).await
+    }
+
+    async fn verify_token_of(
+        &self,
+        context: &RequestContext,
+        token: &str,
+        user: Option<&str>,
+    ) -> Result<Caller, Refusal> {
+        match user_token::user_of(token).zip(user) {
             _ if token.len() > TOKEN_BYTES_MAX => Err(ErrorCode::BadCredentials.refusal("the token is too long")),
             Some((owner, user)) if owner != user => {
                 Err(ErrorCode::BadCredentials.refusal("the user name is not the one in the token"))
             }
-            _ => self.verify_token(&context, token).await,
-        };
+            _ => self.verify_token(context, token).await,
+        }
+    }
+
+    /// Where ACLs apply, a failed SASL login is refused: as `anonymous`, the client would get denials that hide the cause.
+    async fn end_login(
+        &self,
+        context: RequestContext,
+        verified: Result<Caller, Refusal>,
+    ) -> Result<RequestContext, Refusal> {
         match verified.and_then(|caller| self.revalidate(&caller).map(|()| caller)) {
             Ok(caller) => Ok(RequestContext { caller, ..context }),
+            Err(refusal) if self.node.config.kafka.enforce_acls => Err(self.refuse(&context, refusal).await),
             Err(refusal) => {
                 self.fail(RequestContext { caller: Caller::refused(refusal.clone()), ..context }, refusal).await
             }
@@ -117,27 +160,34 @@ impl Authenticator {
         };
         match verified {
             Ok((caller, signature)) => Ok((RequestContext { caller, ..context }, signature)),
-            Err(refusal) => Err(self.record_failure(&context, refusal).await),
+            Err(refusal) => Err(self.refuse(&context, refusal).await),
         }
     }
 
     /// Audits and delays a login that breaks its protocol's rules, like one with wrong credentials.
     pub async fn refuse_login(&self, context: &RequestContext, message: &str) -> Refusal {
-        self.record_failure(context, ErrorCode::BadCredentials.refusal(message)).await
+        self.refuse(context, ErrorCode::BadCredentials.refusal(message)).await
     }
 
-    /// Refuses a login if the mode is enforced. Otherwise the caller goes on with `context`.
+    /// Refuses a login if the mode is enforced. Otherwise the caller goes on with `context`, and the audit log says so.
     async fn fail(&self, context: RequestContext, refusal: Refusal) -> Result<RequestContext, Refusal> {
-        let refusal = self.record_failure(&context, refusal).await;
-        if self.mode() == SecurityMode::Enforced { Err(refusal) } else { Ok(context) }
+        if self.mode() == SecurityMode::Enforced {
+            return Err(self.refuse(&context, refusal).await);
+        }
+        // A Kafka client logs in once, so it stays anonymous even if the node could not check it for only a moment.
+        let is_sasl = context.protocol == ClientProtocol::Kafka;
+        if is_sasl || (self.mode() != SecurityMode::Open && refusal.error_code().is_some()) {
+            self.audit.denial(&context, &refusal);
+        }
+        Ok(context)
     }
 
-    /// Audits a failed login, and on an enforcing node delays the response to wrong credentials.
-    async fn record_failure(&self, context: &RequestContext, refusal: Refusal) -> Refusal {
-        if self.mode() != SecurityMode::Open && refusal.error_code().is_some() {
-            self.audit.denial(context, &refusal);
+    /// Audits a refused login, and delays the response to wrong credentials.
+    async fn refuse(&self, context: &RequestContext, refusal: Refusal) -> Refusal {
+        if refusal.error_code().is_some() {
+            self.audit.record_denial(context, &refusal, true);
         }
-        if self.mode() == SecurityMode::Enforced && refusal.error_code() == Some(ErrorCode::BadCredentials) {
+        if refusal.error_code() == Some(ErrorCode::BadCredentials) {
             let source = Source::of(context.remote_address.as_deref());
             let delay = self.failures.lock().record(source, self.node.clock.now());
             tokio::time::sleep(delay).await;

@@ -3,11 +3,11 @@
 //! A user that does not exist gets a challenge too, with a salt that is the same each time and on each node. So the
 //! exchange does not tell which users exist, unless a password has another length of salt or more iterations.
 
-use std::ops::RangeInclusive;
+use std::{num::NonZeroU32, ops::RangeInclusive};
 
 use busbar_machine::catalog::{OctetString, Octets, Password, ScramHash};
 use busbar_proto::{Reason, Refusal};
-use ring::{digest, hmac};
+use ring::{digest, hmac, pbkdf2};
 use subtle::ConstantTimeEq as _;
 
 use super::user_token::SCRAM_ITERATIONS;
@@ -17,6 +17,7 @@ const ITERATIONS: RangeInclusive<u32> = SCRAM_ITERATIONS.get()..=16_384;
 const SALT_BYTES: RangeInclusive<usize> = 1..=128;
 
 /// What a client must prove that it knows.
+#[derive(Clone)]
 pub struct ScramChallenge {
     pub(super) user: String,
     hash: ScramHash,
@@ -48,6 +49,21 @@ impl ScramChallenge {
     /// Whether both are for the same password, or for none.
     pub(super) fn has_same_password(&self, other: &Self) -> bool {
         self.password == other.password
+    }
+
+    /// The password's id, if it is `text`. Takes milliseconds, also if there is no such user.
+    pub(super) fn verify_text(&self, text: &str) -> Option<Octets<16>> {
+        let derivation = match self.hash {
+            ScramHash::Sha256 => pbkdf2::PBKDF2_HMAC_SHA256,
+            ScramHash::Sha512 => pbkdf2::PBKDF2_HMAC_SHA512,
+        };
+        let algorithm = algorithm(self.hash);
+        let mut salted = vec![0; algorithm.digest_algorithm().output_len()];
+        // Kafka's tools salt the UTF-8 as it is, without SASLprep.
+        pbkdf2::derive(derivation, NonZeroU32::new(self.iterations())?, self.salt(), text.as_bytes(), &mut salted);
+        let [stored_key, _] = keys(algorithm, &salted);
+        let password = self.password.as_ref()?;
+        bool::from(stored_key.as_slice().ct_eq(&password.stored_key.0)).then_some(password.id)
     }
 
     /// The password's id and the server's signature of `message`, if `proof` is the client's. The work is the same if

@@ -1,4 +1,4 @@
-//! Checks users' tokens against this node's replica of the catalog, which may lag.
+//! Checks users' tokens and passwords against this node's replica of the catalog, which may lag.
 
 use std::{
     sync::{
@@ -10,6 +10,7 @@ use std::{
 
 use busbar_machine::catalog::{Catalog, Octets, ScramHash, User};
 use busbar_proto::{ErrorCode, Reason, Refusal};
+use tokio::sync::Semaphore;
 
 use super::{
     caller::{Caller, Proof},
@@ -22,6 +23,8 @@ use crate::cluster::{LocalNode, refresh::Refresh};
 const CATCH_UP_PAUSE: Duration = Duration::from_secs(1);
 /// Shorter than the time for which a client waits for one node.
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(3);
+/// Anyone can send passwords, and each takes milliseconds of a core.
+const CONCURRENT_HASHES_MAX: usize = 2;
 
 /// Checks the tokens of users.
 pub(super) struct UserVerifier {
@@ -29,11 +32,17 @@ pub(super) struct UserVerifier {
     /// Whether the catalog has caught up since the node started. Until then it may have tokens that were long revoked.
     has_recovered: AtomicBool,
     catch_up: Refresh,
+    hashing: Arc<Semaphore>,
 }
 
 impl UserVerifier {
     pub(super) fn start(node: Arc<LocalNode>) -> Arc<Self> {
-        let verifier = Arc::new(Self { node, has_recovered: AtomicBool::new(false), catch_up: Refresh::default() });
+        let verifier = Arc::new(Self {
+            node,
+            has_recovered: AtomicBool::new(false),
+            catch_up: Refresh::default(),
+            hashing: Arc::new(Semaphore::new(CONCURRENT_HASHES_MAX)),
+        });
         verifier.node.tasks.spawn("catch up for tokens", verifier.clone().run());
         verifier
     }
@@ -82,13 +91,45 @@ impl UserVerifier {
         })
     }
 
+    /// Checks a password in clear text against the user's verifiers for both SCRAM mechanisms.
+    pub(super) async fn verify_password(&self, name: &str, password: &str) -> Result<Caller, Refusal> {
+        let challenges = || [ScramHash::Sha256, ScramHash::Sha512].map(|hash| self.challenge(hash, name));
+        let known = challenges();
+        let mut id = self.matching_id(known.clone(), password).await?;
+        if id.is_none() {
+            if !self.catch_up.wait(CATCH_UP_LIMIT).await {
+                return Err(not_caught_up());
+            }
+            let current = challenges();
+            if current.iter().zip(&known).any(|(current, known)| !current.has_same_password(known)) {
+                id = self.matching_id(current, password).await?;
+            }
+        }
+        Caller::new(name, Proof::UserToken { id: id.ok_or_else(wrong_password)? })
+    }
+
+    async fn matching_id(
+        &self,
+        challenges: [ScramChallenge; 2],
+        password: &str,
+    ) -> Result<Option<Octets<16>>, Refusal> {
+        let turn = self.hashing.clone().acquire_owned().await;
+        let password = password.to_owned();
+        let hashed = self.node.tasks.spawn_blocking(move || {
+            // The work goes on if the caller has gone, so it holds the turn.
+            let _turn = turn;
+            challenges.iter().find_map(|challenge| challenge.verify_text(&password))
+        });
+        hashed.await.map_err(|_| Refusal::new(Reason::NoLeader, "this node is stopping: connect again"))
+    }
+
     /// Why a proof did not match. If the node was behind when it made the challenge, the client must try again.
     pub(super) async fn explain_mismatch(&self, challenge: &ScramChallenge) -> Refusal {
         if !self.catch_up.wait(CATCH_UP_LIMIT).await {
             return not_caught_up();
         }
         match self.challenge(challenge.hash(), &challenge.user).has_same_password(challenge) {
-            true => ErrorCode::BadCredentials.refusal("the password or the token is wrong, or its user was deleted"),
+            true => wrong_password(),
             false => Refusal::new(Reason::NoLeader, "this node was behind when the login began: connect again"),
         }
     }
@@ -117,6 +158,10 @@ fn secret_of(user: &User) -> Option<&[u8]> {
 /// One message for all cases, so that it does not tell which users exist.
 fn wrong_token() -> Refusal {
     ErrorCode::BadCredentials.refusal("the token is wrong, was rotated, or its user was deleted")
+}
+
+fn wrong_password() -> Refusal {
+    ErrorCode::BadCredentials.refusal("the password or the token is wrong, or its user was deleted")
 }
 
 fn not_caught_up() -> Refusal {

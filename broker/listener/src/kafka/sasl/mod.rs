@@ -145,19 +145,24 @@ async fn step(broker: &Broker, login: &mut Login, message: &[u8]) -> Result<Stri
             }
             None => (mechanism, None),
         },
-        Exchange::Started(mechanism) => {
-            let parse = if mechanism == Mechanism::Plain { messages::plain } else { messages::oauth_bearer };
-            match parse(message) {
-                Some(it) => match authenticator.authenticate_token(anonymous.clone(), it.token, it.principal).await {
-                    Err(refusal) if mechanism == Mechanism::OauthBearer && refusal.denies_access() => {
-                        login.reject(refusal);
-                        return Ok(INVALID_TOKEN.to_owned());
-                    }
-                    context => (mechanism, Some((context?, String::new()))),
-                },
-                None => (mechanism, None),
+        Exchange::Started(mechanism @ Mechanism::Plain) => match messages::plain(message) {
+            Some(it) => {
+                let user = it.principal.unwrap_or_default();
+                let context = authenticator.authenticate_plain(anonymous.clone(), user, it.token).await?;
+                (mechanism, Some((context, String::new())))
             }
-        }
+            None => (mechanism, None),
+        },
+        Exchange::Started(mechanism @ Mechanism::OauthBearer) => match messages::oauth_bearer(message) {
+            Some(it) => match authenticator.authenticate_token(anonymous.clone(), it.token, it.principal).await {
+                Err(refusal) if refusal.denies_access() => {
+                    login.reject(refusal);
+                    return Ok(INVALID_TOKEN.to_owned());
+                }
+                context => (mechanism, Some((context?, String::new()))),
+            },
+            None => (mechanism, None),
+        },
         Exchange::Challenged(scram) => {
             (Mechanism::Scram(scram.challenge.hash()), verify(broker, anonymous.clone(), &scram, message).await?)
         }
