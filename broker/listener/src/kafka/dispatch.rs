@@ -1,5 +1,7 @@
 //! The table of the APIs that this listener serves. ApiVersions is derived from it, so only those are advertised.
 
+use std::ops::RangeInclusive;
+
 use busbar_broker::cluster::read_barrier::ReadWait;
 use busbar_kafka::{ApiKey, ErrorCode, Request, Response, messages::api_versions::*};
 use busbar_machine::catalog::{Catalog, FeatureLevel};
@@ -9,9 +11,17 @@ use super::{Call, admin, groups, login::Login, sasl, share, transactions};
 /// The APIs with state on the connection, which calls their handlers itself. They need a login.
 const STATEFUL: &[ApiKey] =
     &[ApiKey::Produce, ApiKey::Fetch, ApiKey::EndTxn, ApiKey::ShareFetch, ApiKey::ShareAcknowledge];
-/// The features by which clients choose their protocols, each with the level that it needs and its newest version.
-const FEATURES: [(&str, FeatureLevel, i16); 2] =
-    [("transaction.version", FeatureLevel::V6, 2), ("share.version", FeatureLevel::V7, 1)];
+/// The features by which clients choose their protocols, each with the level that it needs and its versions.
+const FEATURES: [(&str, FeatureLevel, RangeInclusive<i16>); 4] = [
+    ("transaction.version", FeatureLevel::V6, 1..=2),
+    ("share.version", FeatureLevel::V7, 1..=1),
+    ("group.version", FeatureLevel::V3, 1..=1),
+    ("metadata.version", FeatureLevel::V1, METADATA_VERSION..=METADATA_VERSION),
+];
+/// The version of Kafka that tools are told, and its name. It is not the newest, because they look it up in a table and
+/// turn functions off if theirs lacks it.
+const METADATA_VERSION: i16 = 25;
+pub(super) const METADATA_VERSION_NAME: &str = "4.0-IV3";
 
 macro_rules! table {
     (
@@ -118,12 +128,9 @@ async fn api_versions(call: &Call, request: ApiVersionsRequest, _: &mut Login) -
     let api_keys = ApiKey::ALL.iter().filter(is_served).map(|api| api.advertised()).collect();
     let mut response = ApiVersionsResponse { api_keys, ..Default::default() };
     let level = call.broker.catalog().read(Catalog::feature_level);
-    for (name, _, version) in FEATURES.into_iter().filter(|(_, needed, _)| level >= *needed) {
-        response.supported_features.push(SupportedFeatureKey {
-            name: name.into(),
-            min_version: 1,
-            max_version: version,
-        });
+    for (name, _, versions) in FEATURES.into_iter().filter(|(_, needed, _)| level >= *needed) {
+        let (min_version, version) = versions.into_inner();
+        response.supported_features.push(SupportedFeatureKey { name: name.into(), min_version, max_version: version });
         let finalized =
             FinalizedFeatureKey { name: name.into(), max_version_level: version, min_version_level: version };
         response.finalized_features.push(finalized);

@@ -167,7 +167,9 @@ async fn version_2_ends_each_epoch_and_a_new_instance_fences_the_old() -> anyhow
     let (cluster, mut kafka) = single_node(&[], partitions(1)).await?;
     let mut old = Producer::start(&cluster, true).await?;
     let hello = ApiVersionsRequest { client_software_name: "test".into(), client_software_version: "1".into() };
-    let feature = kafka.call(4, hello).await?.finalized_features.remove(0);
+    let mut features = kafka.call(4, hello).await?.finalized_features;
+    assert!(features.iter().any(|feature| feature.name == "metadata.version" && feature.max_version_level == 25));
+    let feature = features.remove(0);
     assert_eq!((feature.name.as_str(), feature.max_version_level), ("transaction.version", 2));
 
     assert_eq!((old.send(0, 0, "first").await?, old.send_offset(5).await?), (OK, OK));

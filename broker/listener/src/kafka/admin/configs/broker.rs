@@ -8,7 +8,7 @@ use super::{
     Entry, Source,
     keys::{KEYS, Kind},
 };
-use crate::kafka::{Call, sasl::Mechanism};
+use crate::kafka::{Call, dispatch::METADATA_VERSION_NAME, sasl::Mechanism};
 
 /// The listeners are only the caller's.
 pub(super) fn entries(Call { broker, context, .. }: &Call, id: NodeId) -> Vec<Entry> {
@@ -31,6 +31,7 @@ pub(super) fn entries(Call { broker, context, .. }: &Call, id: NodeId) -> Vec<En
         ("group.initial.rebalance.delay.ms", Int(0), text(&kafka.initial_rebalance_delay_ms.get())),
         ("group.max.session.timeout.ms", Int(0), text(&kafka.session_timeout_max_ms.get())),
         ("group.min.session.timeout.ms", Int(0), text(&kafka.session_timeout_min_ms.get())),
+        ("inter.broker.protocol.version", Text(&[]), text(&METADATA_VERSION_NAME)),
         ("listeners", List, bound.as_ref().map(|address| format!("{protocol}://{address}"))),
         ("log.dirs", List, text(&config.node.data_dir.display())),
         ("node.id", Int(0), text(&id)),
