@@ -134,6 +134,7 @@ async fn a_file_with_a_mistake_changes_nothing() {
     let before = export(&node).await;
     for (mistake, message) in [
         ("topics: {t: {partitons: 3}}", "line 2: topics.t: unknown key `partitons`: did you mean `partitions`?"),
+        ("defaults:\n  retention:\u{a0}7d", "no-break space"),
         ("topics:", "found no value"),
         ("topics: {t: {retention: 7}}", "not a time"),
         ("topics: {t: {retention: 0}}", "ambiguous"),

@@ -35,6 +35,9 @@ impl Node {
     fn mismatch(&self, expected: &str) -> Problem {
         let found = match &*self.value {
             Value::Blank | Value::Null => "no value".to_owned(),
+            Value::Scalar(text) if text.contains('\u{a0}') => {
+                format!("{}: replace the no-break space (U+00A0) with a space", quoted(text))
+            }
             Value::Scalar(text) => quoted(text),
             Value::List(_) => "a list".to_owned(),
             Value::Mapping(_) => "keys and values".to_owned(),

@@ -167,11 +167,7 @@ function limitFields(values, placeholder = "No limit") {
   return h(
     "div.fields",
     labelled("Retention time", input(values, "retention", { placeholder }), "Such as 7d or 1h30m."),
-    labelled(
-      "Retention size",
-      input(values, "retentionBytes", { placeholder }),
-      "For each partition, such as 10GiB.",
-    ),
+    labelled("Retention size", input(values, "retentionBytes", { placeholder }), "For each partition, such as 10GiB."),
   );
 }
 
