@@ -65,7 +65,7 @@ export function createBrowser(topic, query, signal) {
   function results(current, traffic) {
     const isHeld = isTailing() && isUserInTable();
     if (!isHeld) rows = inOrder(current);
-    const isHeldBack = Boolean(traffic?.held_back_partitions);
+    const isHeldBack = Boolean(traffic?.held_back_partitions) && !current.query.filter;
     const isReleased = wasHeldBack && !isHeldBack;
     wasHeldBack = isHeldBack;
     // The records that the transaction has kept from an empty read can be read now.
