@@ -1,6 +1,6 @@
 //! Logins on the Kafka port of a secure cluster: each mechanism with real clients, and the rules of the exchange.
 
-use std::{fs, process::Stdio};
+use std::{fs, process::Stdio, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use busbar_client::{Permission, TopicOptions};
@@ -16,6 +16,7 @@ use busbar_tests::{
     kafka::KafkaClient,
     process::{KAFKA, ProcessCluster},
     secure::{Certificates, create_user},
+    wait::eventually,
 };
 use serde_json::{Value, json};
 use tokio::{io::AsyncWriteExt as _, process::Command};
@@ -195,10 +196,35 @@ async fn real_clients_log_in_with_a_password_that_kafkas_api_has_set() -> anyhow
         let users = kafka.call(0, DescribeUserScramCredentialsRequest::default()).await?.results;
         ensure!(users.iter().map(|user| user.credential_infos[0].iterations).eq(listed), "{users:?}");
     }
-    let logins = [("SCRAM-SHA-256", "pencil"), ("SCRAM-SHA-256", "pen"), ("SCRAM-SHA-512", "pencil")];
+    let logins = [
+        ("SCRAM-SHA-256", "pencil"),
+        ("SCRAM-SHA-256", "pen"),
+        ("SCRAM-SHA-512", "pencil"),
+        ("PLAIN", "pencil"),
+        ("PLAIN", "pen"),
+    ];
     let logins = logins.map(|(mechanism, it)| json!({"mechanism": mechanism, "user": "bank", "password": it}));
     let results = python("kafka_login.py", [address, &cluster.certificates()?.file("ca.pem")], &json!(logins)).await?;
     let is_refused = |case: usize| results[case].to_string().contains("the password or the token is wrong");
     ensure!(results[0] == "ok" && is_refused(1) && is_refused(2), "{results}");
+    ensure!(results[3] == "ok" && is_refused(4), "{results}");
     cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_open_node_audits_a_failed_login_and_refuses_it_if_acls_apply() -> anyhow::Result<()> {
+    for (enforces, result) in [("false", "would_deny"), ("true", "denied")] {
+        let cluster = ProcessCluster::start_kafka(1, &[("kafka.enforce_acls", enforces)]).await?;
+        let mut kafka = KafkaClient::connect(cluster.node(1)?.kafka_address()?).await?;
+        let goes_on = log_in(&mut kafka, "PLAIN", "\0shop\0pencil").await?.error_code.is_ok();
+        ensure!(goes_on == (enforces == "false") && is_served(&mut kafka).await == goes_on);
+        eventually(Duration::from_secs(60), "the login is audited", || async {
+            let log = cluster.node(1)?.log();
+            ensure!(log.contains(result) && !log.contains("pencil"), "{log}");
+            Ok(())
+        })
+        .await?;
+        cluster.finish().await?;
+    }
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! librdkafka's consumers in both protocols, while their coordinator is killed.
+//! librdkafka's consumers in both protocols, while their coordinator is killed and while they change protocols.
 
 use std::{collections::BTreeSet, process::Stdio};
 
@@ -72,4 +72,31 @@ async fn cooperative_members_outlive_their_coordinator() -> anyhow::Result<()> {
 #[tokio::test]
 async fn members_of_the_consumer_protocol_outlive_their_coordinator() -> anyhow::Result<()> {
     members_outlive_their_coordinator(&["group.protocol=consumer"]).await
+}
+
+#[tokio::test]
+async fn a_rolling_restart_changes_the_protocol_and_back() -> anyhow::Result<()> {
+    let cooperative: &[&str] = &["partition.assignment.strategy=cooperative-sticky", "heartbeat.interval.ms=200"];
+    let eager: &[&str] = &["heartbeat.interval.ms=200"];
+    let (cluster, client) = start(1).await?;
+    let mut running = member(&cluster, cooperative)?;
+    let mut members = settled(&client, 1, None).await?;
+    let mut offset = None;
+    let mut stored = Vec::new();
+    let mut read = Vec::new();
+    for (round, (settings, protocol)) in (0..).zip([(&["group.protocol=consumer"][..], "consumer"), (eager, "classic")])
+    {
+        let next = member(&cluster, settings)?;
+        ensure!(settled(&client, 2, offset).await?.is_superset(&members), "the running member had to join anew");
+        stored.extend(fill(&cluster, &client, round).await?);
+        offset = Some(offset.unwrap_or(0) + 10);
+        settled(&client, 2, offset).await?;
+        read.extend(stop(std::mem::replace(&mut running, next)).await?);
+        members = settled(&client, 1, offset).await?;
+        ensure!(client.admin().describe_kafka_group(GROUP).await?.is_some_and(|group| group.protocol == protocol));
+    }
+    read.extend(stop(running).await?);
+    read.sort();
+    ensure!(read == stored, "each record is read once: {read:?}");
+    cluster.finish().await
 }

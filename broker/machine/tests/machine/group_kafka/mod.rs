@@ -6,6 +6,7 @@ mod classic_model;
 mod consumer;
 mod consumer_model;
 mod large;
+mod migration;
 mod offsets;
 mod pending;
 mod protocols;
@@ -62,8 +63,14 @@ impl World {
     }
 
     fn apply(&mut self, change: Change) -> Result<Reply, KafkaError> {
-        let needs_topics =
-            matches!(change, Change::Heartbeat(_) | Change::Commit { .. } | Change::CommitWithNegative { .. });
+        let needs_topics = matches!(
+            change,
+            Change::Heartbeat(_)
+                | Change::Upgrade(_)
+                | Change::MixedJoin { .. }
+                | Change::Commit { .. }
+                | Change::CommitWithNegative { .. }
+        );
         let (before, topics) = (self.group().cloned(), needs_topics.then(|| self.topics.clone()));
         let is_view_new = topics.as_ref().is_some_and(|view| view.catalog_version != self.shard.catalog_version());
         let command = KafkaCommand { group: self.name.clone(), now_ms: NOW_MS, topics, change };

@@ -4,7 +4,13 @@ use std::time::{Duration, Instant};
 
 use busbar_machine::group::kafka::{Change, Timeouts, Timers};
 
-use super::{World, beat, classic::stable, id, join, subscribe};
+use super::{
+    World, beat,
+    classic::stable,
+    id, join,
+    migration::{mixed_join, upgraded},
+    subscribe,
+};
 
 /// Timers on a clock that counts seconds.
 struct Leader {
@@ -87,4 +93,17 @@ fn reserved_member_ids_are_bounded_and_used_once() {
     let (name, mut timers) = ("g".parse().unwrap(), Timers::default());
     (0..=10_000).for_each(|number| timers.reserve_id(&name, &number.to_string()));
     assert_eq!(["0", "1", "1"].map(|member| timers.take_reserved_id(&name, member)), [false, true, false]);
+}
+
+#[test]
+fn a_classic_member_of_a_consumer_group_keeps_its_own_timeouts() {
+    let world = upgraded();
+    let Change::MixedJoin { join, .. } = mixed_join("a", &[0, 1], false) else { unreachable!() };
+    for (alive, rejoined, removed) in [(&["b"][..], 0, 10), (&["a", "b"], 0, 60), (&["a", "b"], 40, 100)] {
+        let mut leader = Leader::new();
+        leader.update(&world, 0);
+        let now = leader.at(rejoined);
+        leader.timers.rejoined(&world.name, &join, now);
+        assert_eq!(leader.first_due(&world, 0, alive), (removed, vec![Change::Leave(vec![id("a")])]));
+    }
 }
