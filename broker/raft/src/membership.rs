@@ -52,6 +52,13 @@ impl GroupHandle {
         metrics.membership_config.membership().get_joint_config().len() > 1
     }
 
+    /// Whether the nodes that are up are a quorum. During a change of voters, they must be one of both sets.
+    pub fn is_quorum(&self, is_up: impl Fn(NodeId) -> bool) -> bool {
+        let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
+        let sets = membership.membership().get_joint_config();
+        sets.iter().all(|voters| voters.iter().filter(|voter| is_up(NodeId::new(**voter))).count() * 2 > voters.len())
+    }
+
     /// Adds a learner, and does not wait until it has caught up. Fails unless [`GroupHandle::may_change_members`].
     pub async fn add_learner(&self, node: NodeId) -> Result<(), GroupError> {
         self.change(ChangeMembers::AddNodes([(node.get(), EmptyNode {})].into())).await

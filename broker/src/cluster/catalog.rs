@@ -12,7 +12,7 @@ use busbar_machine::catalog::{Catalog, Command, FeatureLevel, Outcome};
 use busbar_proto::{NodeId, Reason, Refusal};
 use bytes::Bytes;
 
-use super::{isolation::Isolation, refresh::Refresh};
+use super::{catalog_trust::CatalogTrust, isolation::Isolation, refresh::Refresh};
 use crate::{
     env::Clock,
     raft::{
@@ -42,6 +42,7 @@ pub struct ReplicatedCatalog {
     /// Served by [`super::read_barrier::serve`].
     barrier_rounds: Refresh,
     pub(crate) isolation: Isolation,
+    pub(crate) trust: CatalogTrust,
 }
 
 impl ReplicatedCatalog {
@@ -62,6 +63,7 @@ impl ReplicatedCatalog {
             admitting: tokio::sync::Mutex::default(),
             barrier_rounds: Refresh::default(),
             isolation: Isolation::default(),
+            trust: CatalogTrust::default(),
         }
     }
 

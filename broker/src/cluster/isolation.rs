@@ -1,6 +1,8 @@
 //! Whether this node is cut off from a quorum of the catalog's voters, by the network or by a stalled disk. The others
 //! may serve without it, so it refuses changes, and makes its clients ask another node for metadata.
-//! `controller::isolation` decides.
+//!
+//! The others may also be down, which looks the same from here. So a node goes on serving while it and its peers have
+//! the quorum of a partition. `controller::isolation` decides.
 
 use std::time::Duration;
 
@@ -13,19 +15,35 @@ const CLIENT_GRACE: Duration = Duration::from_secs(2);
 /// How long a change waits for the isolation to end.
 const QUORUM_WAIT: Duration = Duration::from_secs(1);
 
-/// Whether this node is isolated.
+/// What a node reaches.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Reach {
+    /// A quorum of the catalog's voters.
+    #[default]
+    Catalog,
+    /// Only the quorums of some partitions.
+    Partitions,
+    /// Nothing that it could serve.
+    Nothing,
+}
+
+/// Whether this node is isolated from the catalog's quorum.
 #[derive(Debug, Default)]
-pub(crate) struct Isolation(watch::Sender<bool>);
+pub(crate) struct Isolation(watch::Sender<Reach>);
 
 impl Isolation {
     /// Returns whether that is a change.
-    pub(crate) fn set(&self, is_isolated: bool) -> bool {
-        self.0.send_if_modified(|known| std::mem::replace(known, is_isolated) != is_isolated)
+    pub(crate) fn set(&self, reach: Reach) -> bool {
+        self.0.send_if_modified(|known| std::mem::replace(known, reach) != reach)
+    }
+
+    pub(crate) fn reach(&self) -> Reach {
+        *self.0.borrow()
     }
 
     /// Fails if this node is isolated, and still is after a short wait. Cancel safe.
     pub(crate) async fn require_quorum(&self) -> Result<(), Refusal> {
-        tokio::time::timeout(QUORUM_WAIT, self.wait_for(false)).await.map_err(|_| refusal())
+        tokio::time::timeout(QUORUM_WAIT, self.wait_for(|reach| reach == Reach::Catalog)).await.map_err(|_| refusal())
     }
 
     /// Waits at most `limit` for something that needs the other nodes. An isolated node gives up early, so that its
@@ -33,7 +51,7 @@ impl Isolation {
     pub(crate) async fn timeout<T>(&self, limit: Duration, wanted: impl Future<Output = T>) -> Option<T> {
         let isolated = async {
             tokio::time::sleep(QUORUM_WAIT).await;
-            self.wait_for(true).await;
+            self.wait_for(|reach| reach != Reach::Catalog).await;
         };
         tokio::select! {
             biased;
@@ -42,19 +60,27 @@ impl Isolation {
         }
     }
 
-    /// Resolves when a client that connects now should go to another node. Cancel safe.
+    /// Resolves when a call that starts now should be repeated on another node. Cancel safe.
     pub(crate) async fn wait_isolated(&self) -> Refusal {
         tokio::time::sleep(CLIENT_GRACE).await;
-        self.wait_for(true).await;
+        self.wait_for(|reach| reach != Reach::Catalog).await;
         refusal()
     }
 
-    async fn wait_for(&self, wanted: bool) {
+    /// Resolves when a client that connects now has no use for this node. Cancel safe.
+    pub(crate) async fn wait_cut_off(&self) -> Refusal {
+        tokio::time::sleep(CLIENT_GRACE).await;
+        self.wait_for(|reach| reach == Reach::Nothing).await;
+        refusal()
+    }
+
+    async fn wait_for(&self, is_wanted: impl Fn(Reach) -> bool) {
         // This can't fail, because `self` owns the sender.
-        let _ = self.0.subscribe().wait_for(|is_isolated| *is_isolated == wanted).await;
+        let _ = self.0.subscribe().wait_for(|reach| is_wanted(*reach)).await;
     }
 }
 
 fn refusal() -> Refusal {
-    Refusal::new(Reason::NoLeader, "this node can't reach a quorum, or its disk hangs: are most nodes running?")
+    let message = "this node can't reach a quorum of the catalog's voters, or its disk hangs: are most nodes running?";
+    Refusal::new(Reason::NoLeader, message)
 }

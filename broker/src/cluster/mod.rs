@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `local_node` | the handles to everything below, and to the log, the links and the clock |
 //! | `catalog` | the catalog's Raft group: reads, and commands from any node |
+//! | `catalog_trust` | whether this node may act on its catalog after a start |
 //! | `read_barrier` | the wait until this node's catalog is current |
 //! | `refresh` | work that waiting callers share |
 //! | `leaders` | the leader of each group and the disk state of each node, from node reports |
@@ -24,9 +25,10 @@
 //! | `voters` | which nodes should vote on the catalog |
 
 mod catalog;
+mod catalog_trust;
 pub(crate) mod healing;
 pub mod in_sync;
-mod isolation;
+pub(crate) mod isolation;
 pub mod leaders;
 pub mod local_node;
 pub mod move_rate;

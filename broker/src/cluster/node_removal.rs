@@ -23,7 +23,14 @@ pub(crate) async fn drain(local: &LocalNode, node: NodeId) -> Result<u32, Refusa
         redirected += 1;
     }
     match catalog.submit(Command::DrainNode { node, unreachable }).await? {
-        Outcome::DrainStarted { moves } => Ok(moves + redirected),
+        Outcome::DrainStarted { moves } => {
+            let staying =
+                catalog.read(|it| it.nodes().iter().filter(|other| !other.draining && other.id != node).count());
+            if staying < 3 {
+                tracing::warn!(%node, staying, "after this drain, the catalog and the groups' offsets survive no failure");
+            }
+            Ok(moves + redirected)
+        }
         other => Err(Refusal::new(Reason::Internal, format!("unexpected response from the catalog: {other:?}"))),
     }
 }

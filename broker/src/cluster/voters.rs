@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use busbar_machine::catalog::Racks;
+use busbar_planted::{Bug, planted};
 use busbar_proto::NodeId;
 
 use super::quorum::is_quorum;
@@ -15,6 +16,9 @@ const COUNTS: [usize; 3] = [7, 5, 3];
 
 /// How many of `nodes` should vote: as many as survive the most failures, unless fewer also survive the loss of a rack.
 pub(crate) fn voter_count(nodes: &BTreeSet<NodeId>, racks: &Racks) -> usize {
+    if planted(Bug::ThreeVoters) {
+        return nodes.len().min(3);
+    }
     let survives_rack = |count: &usize| {
         // A rack may have a minority of the voters, so only that many of its nodes count.
         let is_within_minority = |node: &&NodeId| racks.count_in_rack_of(**node, nodes.range(..=**node)) <= count / 2;

@@ -23,6 +23,10 @@ const DEAD_AFTER: Duration = Duration::from_secs(10);
 /// Healing leaves at least this many voters. Fewer would survive no failure, even after the others return.
 const VOTERS_MIN: usize = 3;
 
+/// How long a change waits for the next reports of the nodes that it counts on. They report every second.
+const REPORTS_WAIT: Duration = Duration::from_millis(1500);
+const REPORTS_POLL: Duration = Duration::from_millis(50);
+
 /// Adjusts the catalog's voters and learners while this node leads the catalog.
 pub(crate) struct CatalogVoters {
     node: Arc<LocalNode>,
@@ -71,6 +75,10 @@ impl CatalogVoters {
         match Step::next(node.id(), &voters, view.wanted(), |voter| view.up.contains(&voter)) {
             Step::Transfer(target) => return group.transfer_leader(target).await,
             Step::Change(wanted) => {
+                let loses_running_voter = voters.difference(&wanted).any(|voter| view.up.contains(voter));
+                if loses_running_voter && !self.are_still_up(&wanted & &view.up).await {
+                    return Ok(());
+                }
                 tracing::info!(?voters, ?wanted, "changing the catalog's voters");
                 return group.set_voters(wanted).await;
             }
@@ -83,6 +91,21 @@ impl CatalogVoters {
             group.remove_learners(gone).await?;
         }
         Ok(())
+    }
+
+    /// A node counts as up for seconds after it has failed. If such nodes were most of the new voters, the catalog would
+    /// have no quorum, not even to undo the change.
+    async fn are_still_up(&self, nodes: BTreeSet<NodeId>) -> bool {
+        let node = &self.node;
+        let since = node.clock.now();
+        let leadership = node.catalog.group().leadership();
+        let has_reported = |other: &NodeId| *other == node.id() || node.leaders.has_reported_since(*other, since);
+        let reported = async {
+            while !nodes.iter().all(has_reported) && !planted(Bug::CountOnFailedVoters) {
+                tokio::time::sleep(REPORTS_POLL).await;
+            }
+        };
+        tokio::time::timeout(REPORTS_WAIT, reported).await.is_ok() && node.catalog.group().leadership() == leadership
     }
 
     fn view(&mut self, voters: BTreeSet<NodeId>, learners: &BTreeSet<NodeId>) -> View {

@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | `reconcile` | opens and deletes replicas | `supervisor`, `group_init`, `rebuild`, `removal` |
 //! | `discovery` | finds peers that have changed their address | |
-//! | `isolation` | detects that this node is cut off from a quorum | |
+//! | `isolation` | detects that this node is cut off from a quorum, and when it may use its catalog | |
 //! | `disk_stall` | detects that syncs hang | `leadership` |
 //! | `registration` | registers this node in the catalog | |
 //! | `replacement` | drains and removes the dead node that this one replaces | |
@@ -126,6 +126,7 @@ impl Controllers {
         tasks.spawn("rollback", RollbackController::new(node.clone()).run());
         tasks.spawn("reconcile", reconciler.clone().run());
         tasks.spawn("discovery", Discovery::new(node.clone()).run());
+        tasks.spawn("catalog recovery", isolation::follow_recovery(node.clone()));
         tasks.spawn("isolation", isolation::detect_isolation(node.clone()));
         tasks.spawn("disk stalls", disk_stall::detect_disk_stalls(node.clone()));
         tasks.spawn("register", Registration::new(node.clone()).run());

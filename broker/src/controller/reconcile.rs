@@ -43,9 +43,6 @@ use crate::{
 /// How long an unassigned replica is kept if its own membership does not confirm the removal.
 const ORPHAN_AFTER: Duration = Duration::from_secs(30);
 
-/// How often a node logs that it is waiting for the catalog.
-const RECOVERY_LOG_INTERVAL: Duration = Duration::from_secs(5);
-
 /// How many replicas are opened, and how many deleted, concurrently.
 const CONCURRENT_OPENS: usize = 64;
 
@@ -133,13 +130,7 @@ impl Reconciler {
         let mut applied = self.node.catalog.group().machine().watch();
         let mut orphans = BTreeMap::new();
         // Do not act on old state that is replayed after a restart.
-        loop {
-            match self.node.catalog.group().wait_recovered(RECOVERY_LOG_INTERVAL).await {
-                Ok(true) => break,
-                Ok(false) => tracing::info!("waiting for the catalog: is a quorum of the cluster's nodes running?"),
-                Err(_) => return, // the node is stopping
-            }
-        }
+        self.node.catalog.trust.wait_usable().await;
         let (mut version, mut wanted) = (None, Wanted::new());
         loop {
             self.supervisor.check().await;
@@ -211,11 +202,18 @@ impl Reconciler {
         for (&group, config) in wanted.range((Bound::Excluded(after), Bound::Unbounded)) {
             match self.node.replicas.get(group) {
                 Some(replica) => replica.reconfigure(*config),
-                None if reserved.insert(group) => missing.push(group),
+                None if self.may_open(group) && reserved.insert(group) => missing.push(group),
                 None => {}
             }
         }
         missing
+    }
+
+    /// Without a leader, the catalog may lack the last change that this node acted on before its restart. That change may
+    /// have deleted a log, which must not come back empty.
+    fn may_open(&self, group: GroupId) -> bool {
+        self.node.catalog.trust.evidence().is_recovered
+            || self.node.engine.find(busbar_storage::GroupId(group.get())).is_some()
     }
 
     /// Opens replicas in the background, because a failing open can take seconds.

@@ -1,19 +1,29 @@
 //! Producer identity: ids for unnamed producers, epochs for named ones, and a producer's last stored batch in a
 //! partition.
 //!
-//! The catalog hands out each id, and each epoch of a name, once. An unnamed producer chooses its own epochs.
+//! The catalog hands out each id, and each epoch of a name, once. An unnamed producer chooses its own epochs. Its id is
+//! random if the catalog is not available.
 
-use std::{sync::Arc, time::Duration};
+use std::{ops::Range, sync::Arc, time::Duration};
 
 use busbar_machine::catalog::{Access, AclCommand, Catalog, Command, FeatureLevel, Outcome, PrincipalTag};
 use busbar_proto::{ANONYMOUS, ErrorCode, PartitionId, ProducerEpoch, ProducerId, Reason, Refusal, TopicId};
 use parking_lot::Mutex;
 
 use super::{authorization::Authorizer, context::RequestContext};
-use crate::{cluster::LocalNode, partition::claims::LastStored};
+use crate::{
+    cluster::{LocalNode, isolation::Reach},
+    partition::claims::LastStored,
+};
 
 /// Producer ids taken from the catalog at a time.
 const PRODUCER_IDS_BLOCK: u32 = 1_000;
+
+/// The random ids, above the catalog's and below those of transactions. Two would have to be equal in one partition to
+/// do harm. A reserve of the catalog's ids would be lost with a restart or, if stored, used again after a restore.
+const RANDOM_IDS: Range<i64> = 1 << 60..1 << 61;
+/// How long a producer waits for the catalog before it gets one of those.
+const BLOCK_WAIT: Duration = Duration::from_secs(2);
 
 /// How long this node waits to apply a claim that another node has acknowledged.
 const CLAIM_APPLY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,7 +44,7 @@ pub struct ProducerHandler {
     node: Arc<LocalNode>,
     authorizer: Arc<Authorizer>,
     /// The unused ids of the block that this node took last.
-    producer_ids: Mutex<std::ops::Range<i64>>,
+    producer_ids: Mutex<Range<i64>>,
 }
 
 impl ProducerHandler {
@@ -48,6 +58,20 @@ impl ProducerHandler {
             super::ClientProtocol::Kafka => self.authorizer.require(context, Access::ProducerId).await?,
             _ => self.authorizer.admit(context).await?,
         }
+        // An older node would refuse to fence a random id.
+        if self.node.catalog.read(Catalog::feature_level) < FeatureLevel::V11 {
+            return self.next_of_block().await;
+        }
+        if self.node.catalog.isolation.reach() == Reach::Catalog
+            && let Ok(Ok(id)) = tokio::time::timeout(BLOCK_WAIT, self.next_of_block()).await
+        {
+            return Ok(id);
+        }
+        Ok(ProducerId::new(rand::random_range(RANDOM_IDS)))
+    }
+
+    /// The next of the ids that this node has from the catalog. Cancel safe.
+    async fn next_of_block(&self) -> Result<ProducerId, Refusal> {
         loop {
             // Restored batches may have the ids of a block that is older than their restore.
             let floor = self.node.catalog.read(|catalog| catalog.restores().producer_floor());
@@ -114,6 +138,7 @@ impl ProducerHandler {
         // its other batches are retried.
         let is_known = |catalog: &Catalog| match catalog.producers().by_id(producer) {
             Some(named) => named.id != producer || named.epoch >= epoch,
+            None if RANDOM_IDS.contains(&producer.get()) => true,
             None => producer > ProducerId::new(0) && producer < catalog.producers().next_id(),
         };
         if !self.node.catalog.wait_until(CLAIM_APPLY_TIMEOUT, is_known).await {

@@ -64,6 +64,25 @@ pub async fn wait(local: &LocalNode) {
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
     local.serving.set_leaving(true);
+    warn_of_lost_quorums(local);
+}
+
+/// Covers what no wait protects: groups of one or two replicas, and any group if the wait is off or has passed.
+fn warn_of_lost_quorums(local: &LocalNode) {
+    let stays = |node: NodeId| node != local.id() && local.is_in_contact(node);
+    let nodes: Vec<NodeId> = local.catalog.read(|catalog| catalog.nodes().ids().collect());
+    if !nodes.into_iter().any(stays) {
+        return; // the last node leaves nobody waiting
+    }
+    let replicas = local.replicas.all();
+    let catalog: &GroupHandle = local.catalog.group();
+    let groups = [catalog].into_iter().chain(replicas.iter().map(|replica| replica.group()));
+    let mut lost = groups.filter(|group| group.is_quorum(|node| local.is_in_contact(node)) && !group.is_quorum(stays));
+    if let Some(first) = lost.next() {
+        let first = local.display_name(first.id());
+        let groups = 1 + lost.count();
+        tracing::warn!(groups, first, "this stop leaves Raft groups without a quorum");
+    }
 }
 
 async fn ask_peers(local: &LocalNode, last_contacts: &mut BTreeMap<NodeId, Instant>) -> BTreeMap<NodeId, Peer> {

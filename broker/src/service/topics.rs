@@ -6,7 +6,7 @@ use busbar_machine::catalog::{
     Access, BucketCommand, Catalog, Command, ConfigChange, FeatureLevel, Growth, NewTopic, Operation, Outcome,
     Properties, Reconfiguration, Topic, TopicConfig, TopicKind,
 };
-use busbar_proto::{Reason, Refusal, TopicId, TopicName, limits, v1};
+use busbar_proto::{NodeId, Reason, Refusal, TopicId, TopicName, limits, v1};
 
 use super::{
     authorization::{
@@ -279,7 +279,7 @@ impl TopicHandler {
 
     async fn wait_for_replicas(&self, context: &RequestContext, topic: TopicId) {
         let mut watch = self.node.leaders.watch();
-        let all_led = watch.wait_for(|_| self.has_leaders(topic));
+        let all_led = watch.wait_for(|_| self.has_elected(topic));
         self.node.catalog.isolation.timeout(LEADERS_WAIT, async { all_led.await.is_ok() }).await;
         // In Kafka a new partition starts with all its live replicas in sync, and tools expect that.
         let followed = async {
@@ -299,10 +299,14 @@ impl TopicHandler {
         })
     }
 
-    fn has_leaders(&self, topic: TopicId) -> bool {
+    /// Whether each partition has a leader, or can't get one because most of its nodes have just failed.
+    fn has_elected(&self, topic: TopicId) -> bool {
+        let down = self.node.unreachable_nodes();
+        let is_down =
+            |replicas: &[NodeId]| replicas.iter().filter(|it| down.contains(it)).count() * 2 >= replicas.len();
         self.node.catalog.read(|catalog| {
-            let found = catalog.topics().by_id(topic);
-            found.is_none_or(|topic| topic.groups().all(|group| self.node.leaders.leader(group).is_some()))
+            let mut sets = catalog.topics().by_id(topic).into_iter().flat_map(|it| catalog.placement().sets_of(it));
+            sets.all(|set| self.node.leaders.leader(set.group).is_some() || is_down(&set.replicas))
         })
     }
 

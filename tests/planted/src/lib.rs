@@ -76,6 +76,12 @@ bugs! {
     NoRelay = "no-relay",
     /// A node that is cut off from its peers keeps its Kafka clients, and lists only itself.
     TrapKafkaClients = "trap-kafka-clients",
+    /// The catalog has three voters, however many nodes there are.
+    ThreeVoters = "three-voters",
+    /// A drain leaves the catalog to voters that have just failed.
+    CountOnFailedVoters = "count-on-failed-voters",
+    /// Nodes without a quorum of the catalog send their clients away, although partitions have theirs.
+    StopWithCatalog = "stop-with-catalog",
     /// A reader takes a transaction for committed if its abort has left the list of recent ones.
     ForgetOldAborts = "forget-old-aborts",
     /// A coordinator completes a transaction although a marker was not stored.

@@ -3,10 +3,15 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use busbar_client::{Record, TopicOptions};
+use busbar_client::{Permission, Record, TopicOptions};
+use busbar_kafka::messages::{InitProducerIdRequest, MetadataRequest};
 use busbar_tests::{
     cli::Busbar,
-    process::{FAST_FAILOVER, ProcessCluster},
+    curl::Curl,
+    http::HTTP_PORT,
+    kafka::KafkaClient,
+    process::{FAST_FAILOVER, KAFKA, ProcessCluster},
+    secure::create_user,
     wait::eventually,
 };
 use serde_json::Value;
@@ -44,10 +49,65 @@ async fn five_nodes_survive_the_loss_of_two_and_keep_the_nodes_that_they_need() 
     status(&busbar, "no failure is left", |it| it["tolerated_failures"]["catalog"] == 0).await?;
 
     // Four nodes have three voters, and two of those can still be running ones.
-    busbar.text(&["cluster", "drain", "5", "--wait"]).await?;
+    let drained = busbar.run(&["cluster", "drain", "5", "--wait"]).await?.success()?;
+    ensure!(drained.stderr.contains("the catalog has fewer voters"), "{drained:?}");
     let refused = busbar.run(&["cluster", "drain", "4"]).await?;
     ensure!(refused.code == Some(1) && refused.stderr.contains("no quorum"), "{refused:?}");
     cluster.restart_together(&[1, 2]).await?;
     status(&busbar, "three vote", |it| it["catalog_voters"].as_array().is_some_and(|all| all.len() == 3)).await?;
+    cluster.finish().await
+}
+
+/// Node 3 misses the deletion of a user, and most nodes fail. Nodes 4 and 5 have the quorum of the partition.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partition_serves_without_the_catalog_and_no_restart_brings_back_a_token() -> anyhow::Result<()> {
+    const RECORDS: &str = "/v1/topics/t/records";
+    let mut cluster = ProcessCluster::start_secure(5, &[FAST_FAILOVER, KAFKA, &[HTTP_PORT]].concat()).await?;
+    let client = cluster.client().await?;
+    let admin = Busbar::new(cluster.servers()).with(cluster.admin());
+    client.admin().create_topic("t", TopicOptions::default()).await?;
+    admin.text(&["cluster", "move", "t/0", "--to", "1,4,5", "--wait"]).await?;
+    let rights = [Permission::Publish("t".into()), Permission::Subscribe("t".into())];
+    let app = cluster.certificates()?.token(&create_user(&client, "app", &rights).await?);
+    let revoked = cluster.certificates()?.token(&create_user(&client, "revoked", &rights).await?);
+    eventually(LIMIT, "node 3 has the user", || async {
+        Curl::new(cluster.node(3)?, &revoked)?.get(RECORDS, &[]).await?.lines()
+    })
+    .await?;
+    cluster.stop(3).await?;
+    client.admin().users().delete("revoked").await?;
+    for node in [4, 5] {
+        eventually(LIMIT, "the node has the deletion", || async {
+            Curl::new(cluster.node(node)?, &revoked)?.get(RECORDS, &[]).await?.problem(401, "BAD_CREDENTIALS")
+        })
+        .await?;
+    }
+    cluster.kill_together(&[1, 2]).await?;
+    cluster.stop(5).await?;
+    ensure!(cluster.node(5)?.log().contains("this stop leaves Raft groups without a quorum"));
+    cluster.restart(5).await?;
+
+    let node = cluster.node(5)?;
+    let busbar = Busbar::new(node.address.clone()).with(app.clone());
+    eventually(LIMIT, "the node is ready", || busbar.text(&["health", "--ready"])).await?;
+    busbar.text(&["pub", "t", "native"]).await?;
+    let http = Curl::new(node, &app)?;
+    http.post(RECORDS, &[], "http").await?.json()?;
+    assert_eq!(http.get(&format!("{RECORDS}?from=earliest"), &[]).await?.lines()?.len(), 2);
+    let mut kafka = KafkaClient::connect_with(node.kafka_address()?, &cluster.admin()).await?;
+    assert_eq!(kafka.call(12, MetadataRequest::default()).await?.controller_id, 5);
+    let idempotent = InitProducerIdRequest { transactional_id: None, ..Default::default() };
+    ensure!(kafka.call(4, idempotent).await?.error_code.is_ok());
+
+    cluster.kill(5).await?;
+    cluster.restart(3).await?;
+    let node = cluster.node(3)?;
+    eventually(LIMIT, "the node finds no quorum", || async {
+        ensure!(node.log().contains("this node is part of no quorum"));
+        Ok(())
+    })
+    .await?;
+    assert_eq!(Curl::new(node, &revoked)?.get("/v1/whoami", &[]).await?.status, 503);
+    cluster.restart_together(&[1, 2, 5]).await?;
     cluster.finish().await
 }

@@ -37,7 +37,11 @@ pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
     let NodeArgs { node, common } = args.node;
     let admin = common.server.connect().await?.admin();
     let node = node.id(&admin).await?;
+    let warning = fewer_copies(&admin, node).await;
     let moves = admin.drain_node(node).await?;
+    if let Some(warning) = warning {
+        eprintln!("warning: {warning}");
+    }
     let mut total = u64::from(moves);
     let poll = async || drain_state(&admin, node, &mut total).await;
     args.wait.until_done(format!("draining node {node}"), poll).await?;
@@ -49,6 +53,18 @@ pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
         }
     })?;
     Ok(())
+}
+
+/// Topics keep their replicas in a drain, but the catalog and the consumer groups' shards shrink with the cluster.
+async fn fewer_copies(admin: &Admin, node: u64) -> Option<String> {
+    let placement = admin.placement().describe().await.ok()?;
+    let staying = placement.nodes.iter().filter(|other| !other.draining && other.node != node).count();
+    let effect = match staying {
+        ..3 => "the catalog and the consumer groups' offsets survive no failure",
+        _ if staying < placement.catalog_voters.len() => "the catalog has fewer voters, and survives fewer failures",
+        _ => return None,
+    };
+    Some(format!("with {} in service, {effect}", count(staying as u64, "node")))
 }
 
 /// The state of a drain. `total` grows to the most replicas that were seen on the node.

@@ -20,6 +20,7 @@ use super::{
     fetch::{self, Fetcher},
     inbox::{FrameError, Inbox},
     login::Login,
+    minority::Unanswered,
     outbox::Outbox,
     produce::Producer,
     sasl,
@@ -81,6 +82,7 @@ struct Server {
     shares: ConnectionSessions,
     /// Created by the first request of a group member.
     membership: Option<KafkaRegistration>,
+    unanswered: Unanswered,
 }
 
 /// Serves a connection until it closes or is evicted, or the node stops or is isolated.
@@ -152,6 +154,7 @@ impl Server {
             fetcher: Fetcher::default(),
             shares,
             membership: None,
+            unanswered: Unanswered::default(),
         }
     }
 
@@ -261,7 +264,13 @@ impl Server {
             refusal = call.broker.authorizer.revoked(&call.context, &[]), if needs_login => return Err(refusal.into()),
             () = abandoned(inbox, api) => return Err(Closed::Expected("the client has gone")),
         };
-        Ok(Some(response.encode(header.api_version, header.correlation_id)))
+        let is_last = self.unanswered.note(&self.call, api, &response);
+        let response = response.encode(header.api_version, header.correlation_id);
+        if is_last {
+            self.outbox.push(response);
+            return Err(Closed::Expected("another node may have what the client asks for"));
+        }
+        Ok(Some(response))
     }
 
     /// Lists the group member that sends a request among the node's clients.

@@ -31,6 +31,8 @@ macro_rules! table {
     ) => {
         /// The APIs that a client may use before it has logged in.
         pub(super) const BEFORE_LOGIN: &[ApiKey] = &[$(ApiKey::$open),*];
+        /// The APIs of admin clients.
+        pub(super) const ADMINISTRATIVE: &[ApiKey] = &[$(ApiKey::$admin),*];
         const AFTER_LOGIN: &[ApiKey] = &[$(ApiKey::$api,)* $(ApiKey::$admin),*];
 
         /// Runs the request's handler; `None` if the table has none. The futures are boxed, so that an idle connection

@@ -57,7 +57,7 @@ pub(super) async fn from_this_node(call: &Call, request: MetadataRequest) -> Met
     let nodes = handler.kafka_nodes(&call.context);
     let mut response = MetadataResponse {
         cluster_id: handler.identify().await.1,
-        controller_id: nodes.first().map_or(-1, |node| node.id),
+        controller_id: handler.kafka_controller(&nodes),
         topics: described.into_iter().map(|described| topic(call, described, &nodes)).collect(),
         brokers: nodes.into_iter().map(broker).collect(),
         ..Default::default()

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `connection` | the loop of one connection |
 //! | `inbox`, `outbox` | frames in, and responses out in the order of their requests |
+//! | `minority` | when a node without the catalog's quorum closes a connection |
 //! | `request_memory` | what handling a request takes |
 //! | `login` | who the connection belongs to |
 //! | `sasl` | PLAIN, SCRAM and OAUTHBEARER |
@@ -30,6 +31,7 @@ mod groups;
 mod inbox;
 mod login;
 mod metadata;
+mod minority;
 mod offsets;
 mod outbox;
 mod produce;

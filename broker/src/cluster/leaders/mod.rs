@@ -55,6 +55,8 @@ struct State {
     last_full: BTreeMap<NodeId, Instant>,
     /// Each node's version and supported level as it reported them, which may be newer than this node knows.
     builds: BTreeMap<NodeId, (String, u32)>,
+    /// The version of the catalog that each node has vouched for in its last report.
+    vouched: BTreeMap<NodeId, Option<u64>>,
     /// Where each node last said that it serves clients.
     addresses: BTreeMap<NodeId, Addresses>,
 }
@@ -77,6 +79,7 @@ impl Leaders {
         let addresses = Addresses::of(&report);
         let mut state = self.state.lock();
         state.builds.insert(node, (version, report.feature_level.max(1)));
+        state.vouched.insert(node, report.vouched_catalog_version);
         let has_moved = state.addresses.get(&node) != Some(&addresses);
         state.addresses.insert(node, addresses);
         let lacks_our_list = state.confirmed.remove(&node) && !report.has_list;
@@ -197,6 +200,17 @@ impl Leaders {
     /// Whether a node has reported recently.
     pub(crate) fn is_alive(&self, node: NodeId, now: Instant) -> bool {
         self.state.lock().last_report.get(&node).is_some_and(|last| now.duration_since(*last) <= REPORT_TIMEOUT)
+    }
+
+    /// Whether a node has reported after `time`.
+    pub(crate) fn has_reported_since(&self, node: NodeId, time: Instant) -> bool {
+        self.state.lock().last_report.get(&node).is_some_and(|last| *last > time)
+    }
+
+    /// The newest version of the catalog that a live node vouches for.
+    pub(crate) fn vouched_catalog_version(&self, now: Instant) -> Option<u64> {
+        let vouched = self.state.lock().vouched.clone();
+        vouched.into_iter().filter(|(node, _)| self.is_alive(*node, now)).filter_map(|(_, version)| version).max()
     }
 
     /// Whether `peer` has gone on reporting after `node` has stopped.

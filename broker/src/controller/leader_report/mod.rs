@@ -26,7 +26,7 @@ use self::{
 };
 use super::disk_stall::is_left_behind;
 use crate::{
-    cluster::LocalNode,
+    cluster::{LocalNode, isolation::Reach},
     raft::network::link::{Lane, Link},
     telemetry::VERSION,
 };
@@ -125,6 +125,10 @@ impl LeaderReporter {
             listeners: self.node.advertised.named.clone(),
             ..LeaderReport::default()
         };
+        let catalog = &self.node.catalog;
+        if catalog.isolation.reach() != Reach::Catalog && catalog.trust.evidence().may_vouch() {
+            header.vouched_catalog_version = Some(catalog.read(Catalog::version));
+        }
         if is_left_behind(&self.node) {
             // Without an address, no node lists this one as a broker or as the controller.
             header.kafka_address.clear();

@@ -49,13 +49,7 @@ impl UserVerifier {
 
     async fn run(self: Arc<Self>) {
         let catalog = &self.node.catalog;
-        loop {
-            match catalog.group().wait_recovered(CATCH_UP_LIMIT).await {
-                Ok(true) => break,
-                Ok(false) => {}
-                Err(_) => return, // the node is stopping
-            }
-        }
+        catalog.trust.wait_usable().await;
         self.has_recovered.store(true, Ordering::Release);
         self.catch_up.serve(CATCH_UP_PAUSE, None, || catalog.catch_up()).await;
     }

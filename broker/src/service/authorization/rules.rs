@@ -68,9 +68,12 @@ impl LocalRules {
         freshness
     }
 
-    /// Tries to catch up until that has succeeded once.
+    /// Tries to catch up until that has succeeded once, or a peer has vouched for the catalog.
     pub(super) async fn confirm_after_start(&self) {
         while self.confirm().await.is_err() {
+            if self.node.catalog.trust.evidence().is_vouched_for && self.record_caught_up() {
+                return;
+            }
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }

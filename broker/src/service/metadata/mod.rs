@@ -21,7 +21,7 @@ use super::{
     views,
 };
 use crate::{
-    cluster::{LocalNode, quorum, serving::Target},
+    cluster::{LocalNode, isolation::Reach, quorum, serving::Target},
     config::HostPort,
 };
 
@@ -64,20 +64,33 @@ impl MetadataHandler {
         }
     }
 
-    /// Resolves when a client that connects now should go to another node, because this one can't reach a quorum.
+    /// Resolves when a client that connects now should go to another node, because this one is part of no quorum.
     /// Cancel safe.
     pub async fn wait_isolated(&self) -> Refusal {
         if planted(Bug::TrapKafkaClients) {
             return std::future::pending().await;
         }
-        self.node.catalog.isolation.wait_isolated().await
+        self.node.catalog.isolation.wait_cut_off().await
+    }
+
+    /// Whether this node serves some partitions without a quorum of the catalog. Other nodes may serve the rest.
+    pub fn is_in_minority(&self) -> bool {
+        self.node.catalog.isolation.reach() == Reach::Partitions
+    }
+
+    /// The one of `nodes` to which Kafka's admin clients go. In a minority, the first may be down, and this one can say
+    /// why a change fails.
+    pub fn kafka_controller(&self, nodes: &[KafkaNode]) -> i32 {
+        let own = nodes.iter().find(|node| u64::try_from(node.id) == Ok(self.node.id().get()));
+        own.filter(|_| self.is_in_minority()).or(nodes.first()).map_or(-1, |node| node.id)
     }
 
     /// Waits until a quorum has reported since the start. Before that, this node lacks their addresses for Kafka
-    /// clients and those of their named listeners. Cancel safe.
+    /// clients and those of their named listeners. In a minority, it makes do with those that it has. Cancel safe.
     pub async fn wait_for_addresses(&self) {
         let mut versions = self.node.leaders.watch();
-        while !self.is_quorum(|id| self.node.leaders.build_of(id).is_some()) && versions.changed().await.is_ok() {}
+        let has_all = || self.is_in_minority() || self.is_quorum(|id| self.node.leaders.build_of(id).is_some());
+        while !has_all() && versions.changed().await.is_ok() {}
     }
 
     /// The nodes that serve Kafka clients on the caller's listener, by id: the live ones or, if they are no quorum,

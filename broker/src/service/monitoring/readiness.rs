@@ -10,7 +10,7 @@ use busbar_proto::{Reason, Refusal, ops};
 
 use super::{cluster_metrics::catching_up_replicas, startup::Recovery};
 use crate::{
-    cluster::{LocalNode, quorum},
+    cluster::{LocalNode, isolation::Reach, quorum},
     config::SecurityMode,
     controller::registration::is_registered,
     telemetry::exposition::Exposition,
@@ -122,7 +122,9 @@ fn require(holds: bool, otherwise: &str) -> Outcome {
 
 fn quorum(&NodeState { node, .. }: &NodeState<'_>) -> Outcome {
     let catalog = node.catalog.group();
-    if quorum::confirmed_leader(catalog, |peer| node.is_in_contact(peer)).is_some() {
+    // If most nodes are down, a load balancer must keep the ones that can still serve.
+    let serves_partitions = node.catalog.isolation.reach() == Reach::Partitions;
+    if serves_partitions || quorum::confirmed_leader(catalog, |peer| node.is_in_contact(peer)).is_some() {
         return Ok(());
     }
     let (voters, _) = catalog.members();

@@ -56,13 +56,7 @@ impl Recovery {
 
     /// Follows the start until it is complete.
     pub(super) async fn track(self: Arc<Self>, node: Arc<LocalNode>) {
-        loop {
-            match node.catalog.group().wait_recovered(CLUSTER_WAIT).await {
-                Ok(true) => break,
-                Ok(false) => {}
-                Err(_) => return, // the node is stopping
-            }
-        }
+        node.catalog.trust.wait_usable().await;
         self.has_catalog.store(true, Relaxed);
         let (mut fewest, mut since) = (unavailable_replicas(&node), node.clock.now());
         while fewest > 0 && node.clock.now().saturating_duration_since(since) < OPEN_STALL {

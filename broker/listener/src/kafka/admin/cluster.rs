@@ -25,7 +25,7 @@ pub(in crate::kafka) async fn describe(call: &Call, request: DescribeClusterRequ
     }
     let cluster_id = call.broker.metadata.identify().await.1.unwrap_or_default();
     let nodes = call.broker.metadata.kafka_nodes(&call.context);
-    let controller_id = nodes.first().map_or(-1, |node| node.id);
+    let controller_id = call.broker.metadata.kafka_controller(&nodes);
     let brokers = nodes.into_iter().map(|node| DescribeClusterBroker {
         broker_id: node.id,
         host: node.address.host().to_owned(),
