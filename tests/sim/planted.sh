@@ -47,6 +47,7 @@ for bug in $(echo "$bugs" | cut -d ' ' -f 1); do
     case $bug in
     no-relay) option=--availability=cut ;;
     trap-kafka-clients) option=--availability=isolate ;;
+    three-voters | count-on-failed-voters | stop-with-catalog) option=--availability=overlap ;;
     forget-old-aborts | complete-without-marker | accept-late-end | ignore-pending-offsets) option=--transactions ;;
     stage-after-marker | trim-open-transaction | trim-at-outcome) option=--transactions ;;
     lose-dead-letter | forget-leases | idle-queue-stays-closed | backoff-blocks-queue) option=--queues ;;

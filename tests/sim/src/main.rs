@@ -30,6 +30,8 @@ use twox_hash::XxHash3_128;
 
 /// Cluster sizes to draw from. Larger clusters cost more and find less.
 const NODES: [u8; 6] = [3, 3, 3, 3, 4, 5];
+/// The same for faults that overlap.
+const OVERLAP_NODES: [u8; 3] = [5, 5, 7];
 /// Choices for the longest delay between a producer's records. Most runs are not busy, because records cost time.
 const PAUSE_MS: [u64; 4] = [100, 300, 300, 1_500];
 /// The share of seeds whose topic has a retention limit.
@@ -186,7 +188,8 @@ fn bug_named(name: &str) -> Result<Bug, String> {
 impl RunArgs {
     fn options(&self, seed: u64) -> Options {
         let mut rng = SimRng::new(seed ^ 0xc0f);
-        let nodes = *rng.pick(&NODES);
+        let nodes =
+            *rng.pick(if self.availability == Some(LastingFault::Overlap) { &OVERLAP_NODES[..] } else { &NODES });
         let mut load = Load {
             partitions: RAFT_GROUPS,
             raft_groups: RAFT_GROUPS,
@@ -268,7 +271,7 @@ impl RunArgs {
         let is_checked =
             !load.has_transactions && !load.has_policies && !load.is_lazy() && rng.percent(AVAILABILITY_PERCENT);
         (is_checked && !self.healing && ![self.queues, self.kubernetes, self.remote].contains(&Some(true)))
-            .then(|| *rng.pick(LastingFault::value_variants()))
+            .then(|| *rng.pick(&LastingFault::SINGLE))
     }
 
     /// These options as command-line arguments.
@@ -312,6 +315,8 @@ fn main() -> anyhow::Result<ExitCode> {
         Bug::ALL.iter().for_each(|bug| println!("{:24}{}", bug.name(), bug.story()));
         return Ok(ExitCode::SUCCESS);
     }
+    let is_too_small = args.run.availability == Some(LastingFault::Overlap) && args.run.nodes.is_some_and(|it| it < 5);
+    anyhow::ensure!(!is_too_small, "--availability overlap needs at least five nodes");
     if args.run.planted.is_some_and(|bug| !busbar_planted::choose(bug)) {
         // Not 1, which would say that the bug was found.
         eprintln!("this build has no planted bugs: build it with `--features planted`");

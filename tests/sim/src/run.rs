@@ -2,6 +2,7 @@
 //! phases in between.
 
 mod attrition;
+mod availability;
 mod endings;
 mod remote;
 
@@ -238,19 +239,6 @@ impl Run {
         }
         self.until(HEAL_LIMIT, "the damaged replicas are read", |_| readings.iter().all(JoinHandle::is_finished))?;
         readings.into_iter().try_for_each(|reading| result_of(reading)?.map_err(Failure::Invariant))
-    }
-
-    /// Checks that a healthy cluster keeps serving during one fault.
-    fn availability_phase(&mut self, fault: LastingFault) -> Result<(), Failure> {
-        self.heal()?;
-        self.until(HEAL_LIMIT, "all nodes are ready", |run| run.world.machines.iter().all(Machine::is_ready))?;
-        let (availability, round) = Availability::plan(fault, &self.world, &self.workload, &mut self.rng);
-        self.availability = Some(availability);
-        self.fault_phase(round)?;
-        if let Some(availability) = self.availability.take() {
-            self.timeline.note(availability.finish().map_err(Failure::Unfinished)?);
-        }
-        self.heal()
     }
 
     /// The idle phase: no records are sent.

@@ -54,6 +54,11 @@ fn a_quorum_serves_both_protocols_while_a_fault_lasts() {
 }
 
 #[test]
+fn what_has_a_quorum_serves_under_overlapping_faults_and_commands() {
+    assert_eq!(traces("--seeds 6 --seconds 0 --pause-ms 1500 --availability overlap").len(), 6);
+}
+
+#[test]
 fn idle_groups_add_no_traffic() {
     let [few, many] = [1, 4].map(|groups| {
         let table = simulate(&format!("--scale 3 --groups-per-node {groups}"));
@@ -75,7 +80,7 @@ fn seeds_found_one_cluster_and_nodes_stop_in_turn() {
 
 #[test]
 fn soak_availability_under_many_seeds() {
-    for fault in LASTING_FAULTS {
+    for fault in LASTING_FAULTS.into_iter().chain(["overlap"]) {
         assert_eq!(traces(&format!("--seeds 30 --seconds 10 --kafka true --availability {fault}")).len(), 30);
     }
 }

@@ -1,6 +1,6 @@
 //! The faults under which availability is checked.
 //!
-//! Invariant: every Raft group keeps a connected quorum, which the clients can reach.
+//! Invariant: under a single one, every Raft group keeps a connected quorum, which the clients can reach.
 
 use std::{ops::Range, time::Duration};
 
@@ -25,10 +25,16 @@ pub enum LastingFault {
     Isolate,
     /// A node is killed
     Kill,
+    /// Several nodes of five or seven fail, while an operator gives commands
+    Overlap,
 }
 
 impl LastingFault {
-    /// Draws the victims, and returns the plan for the time `during`.
+    /// Those that are one fault.
+    pub const SINGLE: [Self; 6] =
+        [Self::Cut, Self::OneWayCut, Self::FlappingLink, Self::SlowNode, Self::Isolate, Self::Kill];
+
+    /// Draws the victims of a single fault, and returns the plan for the time `during`.
     pub fn plan(self, rng: &mut SimRng, nodes: u8, during: Range<Duration>) -> Vec<Fault> {
         let (first, distance) = (rng.within(0..nodes.into()) as u8, rng.within(1..nodes.into()) as u8);
         let (one, other) = (MachineId(first + 1), MachineId((first + distance) % nodes + 1));
@@ -38,6 +44,7 @@ impl LastingFault {
             Self::SlowNode => Kind::SlowNode(one),
             Self::Isolate => Kind::Isolate(one),
             Self::Kill => Kind::Kill(Victim::Node(one)),
+            Self::Overlap => unreachable!("its victims depend on the placement"),
         };
         let (mut at, mut plan) = (during.start, Vec::new());
         while at < during.end {

@@ -9,9 +9,10 @@
 //! ```
 //! The fault outlasts the last operation's time limit, so its end helps no operation.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use futures::FutureExt as _;
+use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
 use crate::{
@@ -20,7 +21,7 @@ use crate::{
     net::MachineId,
     rng::SimRng,
     rounds::Round,
-    workload::{Probes, Workload},
+    workload::{Probes, Promise, Workload},
     world::World,
 };
 
@@ -81,7 +82,8 @@ impl Availability {
         for (_, machine_id) in self.starts.extract_if(.., |(at, _)| *at <= now) {
             if world.machine(machine_id).is_ready() {
                 let server = world.machine(machine_id).address().to_string();
-                let probes = Probes { workload: self.workload.clone(), server, until: self.until, limit: LIMIT };
+                let promise = Arc::new(Mutex::new(Promise { until: self.until, limit: LIMIT, ..Promise::default() }));
+                let probes = Probes { workload: self.workload.clone(), server, promise };
                 self.running.push(world.clients.spawn(probes.run()));
             }
         }

@@ -39,7 +39,8 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::{
     final_read::read_all,
-    probes::Probes,
+    operator::Command,
+    probes::{Probes, Promise, Subject},
     progress::Progress,
     queues::{Ledger, QueueLoad, check_queue},
     restored::{check_restored, delete_remote_topics, restore},

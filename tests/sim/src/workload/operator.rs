@@ -1,4 +1,4 @@
-//! Operator actions on the running cluster: moving partitions and removing lost nodes.
+//! Operator actions on the running cluster: moving partitions, draining nodes and removing them.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -10,7 +10,45 @@ use crate::rng::SimRng;
 /// The interval between checks for lost nodes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
+/// What an operator does while nodes fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Command {
+    /// Moves this partition to random nodes.
+    Move(u32),
+    /// Starts a rebalance.
+    Rebalance,
+    /// Drains this node, unless that is refused.
+    Drain(u64),
+    /// Puts this node back in service, however long that takes.
+    Undrain(u64),
+    /// Drains and removes this node, however long that takes.
+    Remove(u64),
+}
+
 impl Workload {
+    /// Gives a command.
+    pub async fn command(self, command: Command) {
+        let admin = self.client().await.admin();
+        loop {
+            let done = match command {
+                Command::Move(partition) => return self.clone().move_partition(partition, self.rng()).await,
+                Command::Rebalance => admin.placement().rebalance().await.map(drop),
+                Command::Drain(node) => admin.drain_node(node).await.map(drop),
+                Command::Undrain(node) => admin.placement().undrain_node(node).await.map(drop),
+                Command::Remove(node) => {
+                    // The removal fails too, unless an earlier attempt has succeeded.
+                    let _drained = admin.drain_node(node).await;
+                    admin.remove_node(node).await
+                }
+            };
+            tracing::debug!(?command, ?done, "the operator has a response");
+            if done.is_ok() || matches!(command, Command::Rebalance | Command::Drain(_)) {
+                return;
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
     /// Moves a partition to random nodes, which may be its current ones in another order.
     pub async fn move_partition(self, partition: u32, mut rng: SimRng) {
         let client = self.client().await;

@@ -4,9 +4,10 @@
 mod kafka;
 mod native;
 
-use std::{ops::Range, time::Duration};
+use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
 
-use tokio::time::{sleep, timeout};
+use parking_lot::Mutex;
+use tokio::time::sleep;
 
 use self::{kafka::KafkaProbe, native::NativeProbe};
 use super::{Workload, kafka::BACKOFF};
@@ -27,6 +28,46 @@ enum Operation {
     DeleteTopic,
 }
 
+impl Operation {
+    fn subject(self) -> Subject {
+        match self {
+            Self::Publish(partition) | Self::Read(partition) => Subject::Partition(partition),
+            Self::Commit => Subject::Groups,
+            Self::CreateTopic | Self::DeleteTopic => Subject::Catalog,
+        }
+    }
+}
+
+/// The quorum that an operation needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Subject {
+    /// That of the catalog.
+    Catalog,
+    /// That of the consumer groups' shard.
+    Groups,
+    /// That of a partition of the main topic.
+    Partition(u32),
+}
+
+/// What the probes may expect. A further fault changes it while they run.
+#[derive(Debug, Default)]
+pub struct Promise {
+    /// No operation starts after this time.
+    pub until: Duration,
+    /// The time limit of an operation, with its retries.
+    pub limit: Duration,
+    /// The limit counts from this time at the earliest.
+    pub last_fault: Duration,
+    /// What has lost its quorum, and need not work.
+    pub lost: BTreeSet<Subject>,
+}
+
+impl Promise {
+    fn time_left(&self, start: Duration) -> Duration {
+        (start.max(self.last_fault) + self.limit).saturating_sub(os::elapsed())
+    }
+}
+
 /// A client of one protocol.
 trait Protocol: Send {
     const NAME: &'static str;
@@ -41,10 +82,8 @@ pub struct Probes {
     pub workload: Workload,
     /// The node's client address.
     pub server: String,
-    /// No operation starts after this time.
-    pub until: Duration,
-    /// The time limit of an operation, with its retries.
-    pub limit: Duration,
+    /// What must work, and how soon.
+    pub promise: Arc<Mutex<Promise>>,
 }
 
 impl Probes {
@@ -66,13 +105,28 @@ impl Probes {
         Ok(futures::future::try_join_all(probes).await?.concat())
     }
 
+    fn is_excused(&self, operation: Operation) -> bool {
+        self.promise.lock().lost.contains(&operation.subject())
+    }
+
+    async fn until_late_or_excused(&self, start: Duration, operation: Operation) {
+        loop {
+            let left = self.promise.lock().time_left(start);
+            if left.is_zero() || self.is_excused(operation) {
+                return;
+            }
+            sleep(left.min(Duration::from_secs(1))).await;
+        }
+    }
+
     async fn repeat<P: Protocol>(&self, mut client: P, script: [Operation; 2]) -> Result<Vec<Duration>, String> {
         let (mut rng, mut times) = (self.workload.rng(), Vec::new());
         loop {
             let name = format!("probe-{:x}", rng.draw());
             for operation in script {
                 let (start, mut last_error) = (os::elapsed(), "none".to_owned());
-                if start > self.until {
+                let is_over = start > self.promise.lock().until;
+                if is_over || self.is_excused(operation) {
                     return Ok(times);
                 }
                 let attempts = async {
@@ -82,8 +136,18 @@ impl Probes {
                         sleep(BACKOFF).await;
                     }
                 };
-                if timeout(self.limit, attempts).await.is_err() {
-                    let (protocol, Self { server, limit, .. }) = (P::NAME, self);
+                let is_done = tokio::select! {
+                    biased;
+                    () = attempts => true,
+                    () = self.until_late_or_excused(start, operation) => false,
+                };
+                if self.is_excused(operation) {
+                    return Ok(times);
+                }
+                if !is_done {
+                    let protocol = P::NAME;
+                    let server = &self.server;
+                    let limit = self.promise.lock().limit;
                     return Err(format!(
                         "{protocol} {operation:?} through {server}: not within {limit:?}; last error: {last_error}"
                     ));
