@@ -96,7 +96,15 @@ impl LedGroup<'_> {
                 Some(staging) => Command::Pending(Box::new(PendingCommand::StageKafka { staging, command })),
                 None => Command::Kafka(Box::new(command)),
             };
-            match self.shard.propose(&command).await? {
+            let outcome = tokio::select! {
+                biased;
+                outcome = self.shard.propose(&command) => outcome?,
+                // A proposal without a quorum waits for ever, and a node in a minority keeps the connection open.
+                refusal = self.groups.node.catalog.isolation.wait_isolated() => {
+                    return Err(Refusal::new(Reason::OutcomeUnknown, refusal.message).into());
+                }
+            };
+            match outcome {
                 Outcome::Kafka(Err(KafkaError::StaleTopics)) => {}
                 Outcome::Kafka(result) => return Ok(result.inspect_err(|error| self.log_limit(*error))?),
                 other => return Err(unexpected(&other)),
