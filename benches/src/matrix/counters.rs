@@ -8,7 +8,7 @@ const SECTOR_BYTES: u64 = 512;
 /// ```text
 ///   1 (name, may hold spaces and brackets) S 3 ... 14: utime 15: stime
 /// ```
-pub(super) fn cpu_ticks(stat: &str) -> Option<u64> {
+pub(crate) fn cpu_ticks(stat: &str) -> Option<u64> {
     // Use the last bracket, because the process name may contain any character.
     let (_, behind_name) = stat.rsplit_once(')')?;
     let mut fields = behind_name.split_ascii_whitespace().skip(11);
@@ -18,7 +18,7 @@ pub(super) fn cpu_ticks(stat: &str) -> Option<u64> {
 }
 
 /// Bytes that a process has caused to be written to a disk, from `/proc/PID/io`.
-pub(super) fn write_bytes(io: &str) -> Option<u64> {
+pub(crate) fn write_bytes(io: &str) -> Option<u64> {
     value_of(io, "write_bytes:")?.parse().ok()
 }
 
@@ -36,6 +36,12 @@ pub(super) fn peak_bytes(status: &str) -> Option<u64> {
         return None;
     }
     kibibytes.parse::<u64>().ok()?.checked_mul(1_024)
+}
+
+/// The ticks of all cores from `/proc/stat`: user, nice, system, idle, I/O wait, interrupts, soft interrupts and steal.
+pub(crate) fn machine_ticks(stat: &str) -> Option<[u64; 8]> {
+    let fields = value_of(stat, "cpu ")?.split_ascii_whitespace().take(8);
+    fields.map(|field| field.parse().ok()).collect::<Option<Vec<u64>>>()?.try_into().ok()
 }
 
 /// The value on the line that begins with `key`.
@@ -109,6 +115,7 @@ mod tests {
         assert_eq!(cpu_ticks(STAT), Some(1_801));
         assert_eq!(cpu_ticks(&STAT.replace("busbar", "a) b (c) d")), Some(1_801), "a name may look like fields");
         assert_eq!(write_bytes(IO), Some(81_920), "not the cancelled ones");
+        assert_eq!(machine_ticks("cpu  1 2 3 4 5 6 7 8 0 0\ncpu0 9\n"), Some([1, 2, 3, 4, 5, 6, 7, 8]));
         assert_eq!(context_switches(STATUS), Some(77));
         assert_eq!(peak_bytes(STATUS), Some(1_684 << 10));
         let disk = DiskCounters { writes: 11_568, written_bytes: 7_081_096 * 512, flushes: Some(1_099) };

@@ -10,7 +10,7 @@
 //! whatever the outcome. The results so far are written after each cell.
 
 mod brokers;
-mod counters;
+pub(crate) mod counters;
 mod figures;
 mod gauge;
 mod grid;

@@ -9,7 +9,7 @@ use tokio::{process::Command, time::timeout};
 use crate::load::credentials;
 
 /// Time to connect and warm up the disks before measuring.
-const WARM_UP: Duration = Duration::from_secs(2);
+pub(super) const WARM_UP: Duration = Duration::from_secs(2);
 /// Time after measuring to read all acknowledged records.
 const DRAIN: Duration = Duration::from_secs(30);
 /// Extra time to create the topic and to exit.
@@ -36,6 +36,7 @@ pub(super) struct LoadReport {
     pub(super) publish: Publish,
     pub(super) ack_ms: Option<Percentiles>,
     pub(super) end_to_end_ms: Option<Percentiles>,
+    pub(super) client_cpu_seconds: f64,
     pub(super) errors: u64,
     pub(super) error_messages: BTreeMap<String, u64>,
     pub(super) unresolved: u64,

@@ -1,6 +1,6 @@
 //! A local cluster of `busbar dev up --detach`. It stops at the latest when this process exits.
 
-use std::{process::Stdio, time::Duration};
+use std::{path::PathBuf, process::Stdio, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use busbar_tests::node::resident_bytes;
@@ -47,12 +47,20 @@ impl LocalCluster {
         self.nodes.iter().map(|node| node.http_address.as_str())
     }
 
+    pub(super) fn dir(&self) -> PathBuf {
+        PathBuf::from(&self.dir)
+    }
+
+    pub(super) fn pids(&self) -> impl Iterator<Item = u32> {
+        self.nodes.iter().filter_map(|node| node.pid)
+    }
+
     /// The resident memory of each node in bytes.
     ///
     /// # Errors
     /// A node's original process is not running.
     pub(super) fn resident_bytes(&self) -> anyhow::Result<Vec<u64>> {
-        self.nodes.iter().filter_map(|node| node.pid).map(resident_bytes).collect()
+        self.pids().map(resident_bytes).collect()
     }
 
     /// Stops the nodes and removes the directory.

@@ -15,6 +15,7 @@
 
 mod clients;
 pub(crate) mod cluster;
+mod costs;
 mod hostile;
 mod options;
 mod report;
@@ -29,6 +30,7 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use self::{
     clients::Run,
     cluster::LocalCluster,
+    costs::{Costs, Rates},
     hostile::{HostileClients, HostileCounts},
     report::Phase,
 };
@@ -37,6 +39,8 @@ pub(crate) use self::{options::Options, report::Report};
 /// The number of producers in each process.
 const PRODUCERS: u16 = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The distance between the first ports of the two clusters of `--steady`.
+const CLUSTER_PORTS: u16 = 500;
 
 /// Runs all phases on a new local cluster. `print` receives a line after each phase.
 ///
@@ -49,7 +53,10 @@ pub(crate) async fn run(options: &Options, print: &mut (dyn FnMut(&str) + Send))
     limit.current = limit.maximum;
     setrlimit(Resource::Nofile, limit).context("raise the limit of open files")?;
     let cluster = LocalCluster::start(options.nodes, options.base_port).await?;
-    let report = run_phases(&cluster, options, print).await;
+    let report = match options.steady {
+        true => run_steady(&cluster, options, print).await,
+        false => run_phases(&cluster, options, print).await,
+    };
     cluster.stop().await?;
     report
 }
@@ -78,7 +85,7 @@ async fn run_phases(
             true => Some(HostileClients::start(counts, &client, &nodes, "load-0", options).await?),
             false => None,
         };
-        let phase = phase(cluster, options, name, processes).await?;
+        let phase = phase(cluster, options, name, "load", processes).await?;
         drop(hostile);
         print(&phase.line(report.peak()));
         report.phases.push(phase);
@@ -86,7 +93,43 @@ async fn run_phases(
     Ok(report)
 }
 
-async fn phase(cluster: &LocalCluster, options: &Options, name: String, processes: u16) -> anyhow::Result<Phase> {
+/// Repeats the peak load, and then takes away one possible cause of a slowdown after another. The first cluster keeps its
+/// files to the end, because a disk may write faster to blocks that were just freed.
+async fn run_steady(
+    cluster: &LocalCluster,
+    options: &Options,
+    print: &mut (dyn FnMut(&str) + Send),
+) -> anyhow::Result<Report> {
+    let port =
+        options.base_port.checked_add(CLUSTER_PORTS).context("--base-port leaves no room for a second cluster")?;
+    let fresh = LocalCluster::start(options.nodes, port).await?;
+    print(&report::heading(options));
+    let mut report = Report::default();
+    for (name, cluster, topic, rests) in [
+        ("peak", cluster, "load", 0),
+        ("peak 2", cluster, "load", 0),
+        ("peak 3", cluster, "load", 0),
+        ("peak 4", cluster, "load", 0),
+        ("a new topic", cluster, "new", 0),
+        ("a new cluster", &fresh, "load", 0),
+        ("the first again, after a rest", cluster, "load", 5),
+    ] {
+        tokio::time::sleep(options.duration * rests).await;
+        let phase = phase(cluster, options, name.to_owned(), topic, 1).await?;
+        print(&phase.line(report.peak()));
+        report.phases.push(phase);
+    }
+    fresh.stop().await?;
+    Ok(report)
+}
+
+async fn phase(
+    cluster: &LocalCluster,
+    options: &Options,
+    name: String,
+    topic: &str,
+    processes: u16,
+) -> anyhow::Result<Phase> {
     let servers = cluster.servers();
     let run = |topic: String, producers, rate| Run {
         servers: &servers,
@@ -97,12 +140,13 @@ async fn phase(cluster: &LocalCluster, options: &Options, name: String, processe
         rate,
         duration: options.duration,
     };
-    let loads = (0..processes).map(|number| run(format!("load-{number}"), PRODUCERS, None).execute());
+    let loads = (0..processes).map(|number| run(format!("{topic}-{number}"), PRODUCERS, None).execute());
     let healthy = run("healthy".to_owned(), 1, Some(options.rate)).execute();
     let mut memory = vec![0; usize::from(options.nodes)];
-    let report = async { tokio::try_join!(try_join_all(loads), healthy) };
+    let rates = async { Ok(Rates::watch(cluster, options.duration).await) };
+    let report = async { tokio::try_join!(try_join_all(loads), healthy, rates) };
     tokio::pin!(report);
-    let (loads, healthy) = loop {
+    let (loads, healthy, rates) = loop {
         tokio::select! {
             report = &mut report => break report?,
             () = tokio::time::sleep(POLL_INTERVAL) => {
@@ -111,5 +155,7 @@ async fn phase(cluster: &LocalCluster, options: &Options, name: String, processe
             }
         }
     };
-    Ok(Phase::new(name, &loads, &healthy, memory))
+    let clients: Vec<_> = loads.iter().chain([&healthy]).collect();
+    let costs = Costs::measure(cluster, rates, &clients).await?;
+    Ok(Phase::new(name, &loads, &healthy, memory, costs))
 }

@@ -13,6 +13,9 @@ pub(crate) struct Options {
     /// Measured time of each phase, in seconds or as 500ms, 2m, ...
     #[arg(long, default_value = "6s", value_name = "TIME", value_parser = humantime::parse_duration)]
     pub(crate) duration: Duration,
+    /// Run the peak load in every phase, to see whether the cluster or the machine slows down with time
+    #[arg(long)]
+    pub(crate) steady: bool,
     /// Number of producer processes; each alone can saturate the cluster
     #[arg(long, default_value_t = 5, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=32))]
     pub(crate) times: u16,

@@ -6,6 +6,7 @@ use serde::Serialize;
 
 use super::{
     clients::{LoadReport, Percentiles},
+    costs::Costs,
     options::Options,
 };
 use crate::load::report::{grouped, mebibytes};
@@ -21,6 +22,7 @@ pub(super) struct Phase {
     end_to_end_ms: Option<Percentiles>,
     /// The peak resident memory of each broker.
     brokers_bytes: Vec<u64>,
+    costs: Costs,
     acknowledged: u64,
     lost: u64,
     duplicates: u64,
@@ -33,7 +35,13 @@ pub(super) struct Phase {
 }
 
 impl Phase {
-    pub(super) fn new(name: String, loads: &[LoadReport], healthy: &LoadReport, brokers_bytes: Vec<u64>) -> Self {
+    pub(super) fn new(
+        name: String,
+        loads: &[LoadReport],
+        healthy: &LoadReport,
+        brokers_bytes: Vec<u64>,
+        costs: Costs,
+    ) -> Self {
         let all = || loads.iter().chain([healthy]);
         let mut error_messages = BTreeMap::new();
         for (message, times) in all().flat_map(|report| &report.error_messages) {
@@ -45,6 +53,7 @@ impl Phase {
             ack_ms: healthy.ack_ms,
             end_to_end_ms: healthy.end_to_end_ms,
             brokers_bytes,
+            costs,
             acknowledged: all().map(|report| report.publish.records).sum(),
             lost: all().map(|report| report.lost).sum(),
             duplicates: all().map(|report| report.duplicates).sum(),
@@ -76,6 +85,7 @@ impl Phase {
             memory.join(" "),
             self.wrong(),
         );
+        line += &format!("\n    {}", self.costs.line());
         for (message, times) in &self.error_messages {
             line += &format!("\n    {} x {message}", grouped(*times));
         }
