@@ -15,7 +15,7 @@ use crate::{
 
 /// A node that hangs delays a listing by this much.
 const TIMEOUT: Duration = Duration::from_secs(3);
-const RESPONSE_BYTES_MAX: usize = busbar_proto::limits::MESSAGE_BYTES_MAX;
+const RESPONSE_BYTES_MAX: usize = busbar_proto::limits::BATCH_MESSAGE_BYTES_MAX;
 
 /// Asks all nodes at once: for the groups that they coordinate, or for one group until its coordinator responds.
 pub(crate) fn describe(

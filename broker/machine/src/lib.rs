@@ -8,6 +8,7 @@
 //! | [`transaction`] | transactional ids: their epochs, participants and decisions |
 //! | [`remote`] | what a partition has in the bucket, and the formats there |
 //! | [`retention`] | the new log start that a topic's retention limits allow |
+//! | [`capacity`] | how applications share a bounded table |
 //! | [`codec`] | encoding primitives for entries and checkpoints |
 //! | `field` | binary formats that are declared as lists of fields |
 //!
@@ -18,6 +19,7 @@
 #[macro_use]
 mod field;
 
+pub mod capacity;
 pub mod catalog;
 pub mod codec;
 pub mod group;

@@ -42,6 +42,7 @@ pub mod serving;
 pub(crate) mod shard_topics;
 pub(crate) mod shards;
 pub(crate) mod sharing;
+pub(crate) mod table_usage;
 pub(crate) mod uploads;
 pub(crate) mod usage;
 pub(crate) mod voters;

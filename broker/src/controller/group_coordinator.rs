@@ -12,7 +12,7 @@ use std::{
 use busbar_machine::catalog::{EntityConfigs, FeatureLevel};
 use busbar_machine::group::{
     Command, Group, ShardLimits, TopicView,
-    kafka::{Change, KafkaCommand, Timeouts, Timers},
+    kafka::{Change, Committer, Identity, KafkaCommand, Timeouts, Timers},
     queue::QueueCommand,
 };
 use busbar_proto::{GroupName, MemberId, Refusal, Term, TopicName, policy::PolicySet};
@@ -30,7 +30,7 @@ const TICK: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long a Kafka group with neither members nor offsets is kept. Tools make one at each start.
 const UNUSED_KEPT_MS: u64 = 10 * 60_000;
-/// A round visits every group and member of the shard. The next one waits this long for each, so that a large shard
+/// A round visits every active group and its members. The next one waits this long for each, so that a large shard
 /// handles many changes in one round.
 const PAUSE_PER_MEMBER: Duration = Duration::from_micros(20);
 /// A shorter pause is skipped.
@@ -103,7 +103,8 @@ impl GroupCoordinator {
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
-            let next_assignment = shard.read().groups().any(|(_, it)| it.is_assignment_due()).then_some(assign_at);
+            let next_assignment =
+                shard.read().active_groups().any(|(_, it)| it.is_assignment_due()).then_some(assign_at);
             if pause >= PAUSE_MIN {
                 tokio::time::sleep(pause).await;
             }
@@ -141,7 +142,7 @@ impl GroupCoordinator {
         let now = self.node.clock.now();
         let mut commands = Vec::new();
         if now >= *not_before {
-            for (name, _) in shard.read().groups().filter(|(_, group)| group.is_assignment_due()) {
+            for (name, _) in shard.read().active_groups().filter(|(_, group)| group.is_assignment_due()) {
                 commands.push(Command::Assign { group: name.clone() });
                 *not_before = now + pause * PAUSES_PER_ASSIGNMENT;
             }
@@ -171,7 +172,7 @@ impl GroupCoordinator {
         let mut due = shard.kafka_timers().lock().due(self.node.clock.now());
         let before_ms = self.node.clock.older_than(UNUSED_KEPT_MS, Downtime::Ignored);
         let has_canaries = self.node.catalog.read(|catalog| catalog.feature_level() >= FeatureLevel::V5);
-        for (name, group) in shard.read().groups() {
+        for (name, group) in shard.read().active_groups() {
             let ignores_canary = Group::consumer(Some(group)).is_ok_and(|consumer| !consumer.follows_canary);
             if has_canaries && ignores_canary && group.canary().is_some() {
                 due.push((name.clone(), Change::FollowCanary));
@@ -179,6 +180,11 @@ impl GroupCoordinator {
             if group.idle_since_ms() < before_ms && group.is_unused_by_kafka() {
                 due.push((name.clone(), Change::DeleteIfUnused));
             }
+        }
+        // A forced reset leaves a group without a time, so it would never expire. An empty commit gives it one.
+        for (name, _) in shard.read().idle_groups().take_while(|(_, group)| group.idle_since_ms() == i64::MAX) {
+            let committer = Committer { identity: Identity::default(), generation: -1, has_epoch: false };
+            due.push((name.clone(), Change::Commit { committer, entries: Vec::new() }));
         }
         let mut commands = Vec::new();
         for (group, change) in due {
@@ -203,13 +209,16 @@ impl GroupCoordinator {
     ) -> Result<(), Refusal> {
         let (version, level) = self.node.catalog.read(|catalog| (catalog.version(), catalog.feature_level()));
         let limits = shard.read().limits();
-        if level >= FeatureLevel::V5 && limits == ShardLimits::INITIAL {
+        if level >= FeatureLevel::V11 && !limits.has_reserves {
+            shard.propose(&Command::AddReserves).await.map(drop)?;
+        } else if level >= FeatureLevel::V5 && limits == ShardLimits::INITIAL {
             shard.propose(&Command::RaiseLimits).await.map(drop)?;
         }
         if *synced_version != Some(version) {
             let seen = self.node.catalog.read(|catalog| {
                 let machine = shard.read();
-                let names: BTreeSet<&TopicName> = machine.groups().flat_map(|(_, it)| it.subscriptions()).collect();
+                let names: BTreeSet<&TopicName> =
+                    machine.active_groups().flat_map(|(_, it)| it.subscriptions()).collect();
                 topic_updates(catalog, &machine, names, [])
             });
             if let Some(seen) = seen.filter(|seen| !seen.known.is_empty() || !seen.gone.is_empty()) {
@@ -254,14 +263,15 @@ async fn propose_all(shard: &Shard, commands: Vec<Command>) -> Result<(), Refusa
 
 /// The least time between two rounds.
 fn pause(shard: &Shard) -> Duration {
-    let visited: usize = shard.read().groups().map(|(_, group)| 1 + group.member_count()).sum();
+    let visited: usize = shard.read().active_groups().map(|(_, group)| 1 + group.member_count()).sum();
     PAUSE_PER_MEMBER.saturating_mul(visited.try_into().unwrap_or(u32::MAX)).min(PAUSE_MAX)
 }
 
 fn canary_members(shard: &Shard) -> Joins {
     let machine = shard.read();
-    let members =
-        machine.groups().flat_map(|(_, group)| group.members().iter().filter(move |(id, _)| group.is_canary(**id)));
+    let members = machine
+        .active_groups()
+        .flat_map(|(_, group)| group.members().iter().filter(move |(id, _)| group.is_canary(**id)));
     members.map(|(id, member)| (*id, member.joins)).collect()
 }
 
@@ -285,7 +295,10 @@ fn canary_changes(policies: &PolicySet, shard: &Shard, now: Instant) -> Vec<Comm
     }
     let (mut states, mut changes) = (shard.canaries().lock(), Vec::new());
     states.retain(|name, _| machine.group(name).is_some_and(|group| group.canary().is_some()));
-    for (name, group) in machine.groups() {
+    let ruled = rules.keys().filter_map(|name| GroupName::from_free_text(name).ok());
+    let running = machine.active_groups().filter(|(_, group)| group.canary().is_some()).map(|(name, _)| name.clone());
+    let names: BTreeSet<GroupName> = ruled.chain(running).collect();
+    for (name, group) in names.iter().filter_map(|name| Some((name, machine.group(name)?))) {
         let holds = || group.partitions().values().filter_map(|position| position.holder).any(|id| group.is_canary(id));
         let is_paused = states.get_mut(name).is_some_and(|state| {
             let has_stable = || group.members().keys().any(|id| !group.is_canary(*id));

@@ -28,6 +28,7 @@
 //! | `rollback` | lets replicas catch up after a restore | |
 //! | `conflicts` | stops, archives and replaces replicas with another history | `removal` |
 //! | `scrub` | searches segments for damage | |
+//! | `tables` | frees room in the catalog's tables, and warns of full ones | |
 //! | `tombstones` | advances tombstone horizons | |
 //! | `catalog_voters` | maintains the catalog's Raft membership | |
 //! | `group_coordinator` | expires members and groups; one loop for each shard | `transactions` |
@@ -71,6 +72,7 @@ mod rollback;
 mod scrub;
 pub(crate) mod stale_replica;
 mod supervisor;
+mod tables;
 pub(crate) mod tombstones;
 pub(crate) mod transactions;
 
@@ -152,6 +154,7 @@ impl Controllers {
         tasks.spawn("compaction", CompactionController::new(node.clone(), sealed).run());
         tasks.spawn("repair", RepairController::new(node.clone(), supervisor).run());
         tasks.spawn("scrub", Scrubber::new(node.clone()).run());
+        tasks.spawn("tables", tables::sweep(node.clone()));
         tasks.spawn("tombstones", TombstoneController::new(node.clone()).run());
         tasks.spawn("overdue transactions", overdue_transactions::abort_overdue(node.clone()));
         tasks.spawn("catalog voters", CatalogVoters::new(node.clone()).run());

@@ -57,7 +57,7 @@ impl QueueSessions {
         self.left_at.retain(|_, at| now < *at + REPORT_DELAY);
         let before = std::mem::take(&mut self.last_seen);
         let mut changes = Vec::new();
-        for (name, queue) in shard.groups().filter_map(|(name, group)| Some((name, group.queue()?))) {
+        for (name, queue) in shard.active_groups().filter_map(|(name, group)| Some((name, group.queue()?))) {
             let mut workers = Vec::new();
             for (id, (epoch, worker)) in queue.workers() {
                 let key = (name.clone(), id.clone());

@@ -206,7 +206,7 @@ impl Shard {
     /// Updates the sessions to match the current members.
     pub fn watch_members(&self, now: Instant) {
         let shard = self.read();
-        let members = shard.groups().flat_map(|(name, group)| {
+        let members = shard.active_groups().flat_map(|(name, group)| {
             let members = group.members().iter();
             members
                 .map(|(id, member)| (name.clone(), *id, member.joins, Duration::from_millis(member.session_timeout_ms)))

@@ -36,6 +36,8 @@ pub const DEAD_LETTER_EXPIRED: &str = "busbar.dead.letter.expired";
 pub(crate) const DEAD_LETTER_PRINCIPAL: &str = "busbar.dead.letter.principal";
 /// With a topic's name after it: the dead-letter topic to which that principal was allowed to copy its records.
 pub(crate) const DEAD_LETTER_APPROVAL: &str = "busbar.dead.letter.approved.";
+/// Present if a user has set the default dead-letter topic. Below feature level 10 workers stored the same value.
+pub(crate) const DEAD_LETTER_CHOSEN: &str = "busbar.dead.letter.chosen";
 /// In [`DEAD_LETTER_TOPIC`], this stands for the record's topic.
 const TOPIC_PLACEHOLDER: &str = "{topic}";
 pub(crate) const DEFAULT_DEAD_LETTER_TOPIC: &str = "{topic}.dlq";
@@ -46,6 +48,15 @@ const LEASES_MAX: usize = 2_000;
 const TIME_MS_MAX: u64 = WAIT_MAX.as_millis() as u64;
 /// As in a consumer group. Kafka's clients expect none.
 pub(super) const DEFAULT_BACKOFF: Duration = Duration::from_millis(200);
+
+/// Whether a queue has only what brokers store by themselves. That goes with the queue.
+pub(crate) fn are_implicit(texts: &QueueTexts) -> bool {
+    texts.iter().all(|(name, text)| match name.as_str() {
+        DEAD_LETTER_TOPIC => text == DEFAULT_DEAD_LETTER_TOPIC,
+        DEAD_LETTER_PRINCIPAL => true,
+        other => other.starts_with(DEAD_LETTER_APPROVAL),
+    })
+}
 
 /// The values that a setting takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -53,6 +53,11 @@ impl EntityConfigHandler {
         if values.iter().any(|(name, value)| value.is_some() && DefaultKey::find(name).is_some()) {
             self.node.catalog.require_level(defaults::LEVEL).await?;
         }
+        if let Entity::Group(name) = &entity
+            && values.values().any(Option::is_some)
+        {
+            self.all().check_room_for(name)?;
+        }
         if validate_only {
             return self.node.catalog.require_level(FeatureLevel::V5).await;
         }

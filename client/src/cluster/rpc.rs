@@ -30,7 +30,8 @@ macro_rules! rpcs {
             type Response = $response;
 
             fn send(&self, channel: Channel) -> BoxFuture<'static, Result<Response<$response>, Status>> {
-                let mut stub = $stub(channel).max_decoding_message_size(limits::MESSAGE_BYTES_MAX);
+                // The lists of all groups and of all transactional ids can be this long.
+                let mut stub = $stub(channel).max_decoding_message_size(limits::BATCH_MESSAGE_BYTES_MAX);
                 let request = self.clone();
                 Box::pin(async move { stub.$method(request).await })
             }

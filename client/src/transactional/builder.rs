@@ -29,7 +29,7 @@ impl TransactionalProducerBuilder {
         Self { cluster, id: None, timeout: TIMEOUT, configure: Arc::new(std::convert::identity::<ProducerBuilder>) }
     }
 
-    /// The transactional id, of at most 512 bytes. Only one instance at a time has it: `build` fences the previous one
+    /// The transactional id, of at most 4 KiB. Only one instance at a time has it: `build` fences the previous one
     /// and aborts its open transaction.
     ///
     /// Without an id, the producer gets a temporary one, which needs no right. Its transactions are as safe, but one
@@ -63,7 +63,7 @@ impl TransactionalProducerBuilder {
     fn start(self) -> BoxFuture<'static, Result<TransactionalProducer, ClientError>> {
         Box::pin(async move {
             if self.id.as_deref() == Some("") {
-                let rule = "a transactional id has 1 to 512 bytes";
+                let rule = "a transactional id has 1 to 4096 bytes";
                 return Err(ClientError::InvalidOption { option: "id", found: "empty".to_owned(), rule });
             }
             let session =

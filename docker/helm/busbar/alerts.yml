@@ -188,6 +188,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Transaction {{ $labels.transactional_id }} has held readers back for {{ $value | humanizeDuration }}."
+      - alert: BusbarTableNearLimit
+        expr: max by (job, table) (busbar_table_used / busbar_table_limit) > 0.75
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The table {{ $labels.table }} is at {{ $value | humanizePercentage }} of its limit."
       - alert: BusbarConnectionsNearLimit
         expr: busbar_connections / busbar_connections_limit > 0.9
         for: 5m

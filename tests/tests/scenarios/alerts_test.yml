@@ -1,6 +1,20 @@
-# For `promtool test rules`: the alerts about queues and remote storage.
+# For `promtool test rules`: the alerts about tables, queues and remote storage.
 rule_files: [alerts.yml]
 tests:
+  - interval: 1m
+    input_series:
+      - {series: 'busbar_table_used{job="b", table="groups", shard="0"}', values: 40000x20}
+      - {series: 'busbar_table_limit{job="b", table="groups", shard="0"}', values: 50000x20}
+      - {series: 'busbar_table_used{job="b", table="groups", shard="1"}', values: 10x20}
+      - {series: 'busbar_table_limit{job="b", table="groups", shard="1"}', values: 50000x20}
+      - {series: 'busbar_table_used{job="b", table="topics", shard="catalog"}', values: 7000x20}
+      - {series: 'busbar_table_limit{job="b", table="topics", shard="catalog"}', values: 10000x20}
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: BusbarTableNearLimit
+        exp_alerts:
+          - exp_labels: {severity: warning, job: b, table: groups}
+            exp_annotations: {summary: "The table groups is at 80% of its limit."}
   - interval: 1m
     input_series:
       - {series: 'busbar_queue_dead_letters_failing{job="b", group="stuck", topic="t"}', values: 1x20}

@@ -25,7 +25,7 @@ pub(super) fn router() -> OpenApiRouter<Gateway> {
 #[into_params(parameter_in = Path)]
 struct TransactionPath {
     /// The transactional id, percent-encoded.
-    #[param(min_length = 1, max_length = 512, example = "payments-1")]
+    #[param(min_length = 1, max_length = 4096, example = "payments-1")]
     id: String,
 }
 

@@ -73,7 +73,7 @@ pub fn serve_clients(
         .max_encoding_message_size(BATCH_MESSAGE_BYTES_MAX);
     let groups = GroupsServer::new(groups::GroupsService::new(broker.clone()))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        .max_encoding_message_size(BATCH_MESSAGE_BYTES_MAX);
     let topics = topics::server(broker.clone());
     let monitoring = monitoring::server(broker.clone(), tracker.clone());
     let placement = placement::server(broker.clone());

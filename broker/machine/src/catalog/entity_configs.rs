@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, VecDeque};
 use busbar_proto::{Reason, Refusal};
 use serde::{Deserialize, Serialize};
 
-use super::refusal;
+use super::{FeatureLevel, refusal};
+use crate::capacity::{self, Usage, family, with_reserve};
 
 /// The bytes of all entities and their configs.
 const TOTAL_BYTES_MAX: usize = 1 << 20;
@@ -83,6 +84,36 @@ impl EntityConfigs {
         self.entities.iter()
     }
 
+    /// How full the table is.
+    pub fn usage(&self) -> Usage {
+        let used = self.iter().map(bytes).chain(self.queues.iter().map(queue_bytes)).sum();
+        Usage { table: "config_bytes", used, limit: TOTAL_BYTES_MAX }
+    }
+
+    /// Checks that a group has configs, or may get its first. The proposer does that, because a restore must be able to
+    /// fill the reserve in any order.
+    ///
+    /// # Errors
+    /// [`Reason::LimitReached`].
+    pub fn check_room_for(&self, group: &str) -> Result<(), Refusal> {
+        if self.queues.contains_key(group) || self.position(&Entity::Group(group.to_owned())).is_ok() {
+            return Ok(());
+        }
+        let wanted = family(group);
+        let numbers = self.iter().filter(|(entity, _)| matches!(entity, Entity::Group(name) if family(name) == wanted));
+        let texts = self.queues.iter().filter(|(name, _)| family(name) == wanted);
+        let own = numbers.map(bytes).chain(texts.map(queue_bytes)).sum();
+        if capacity::admits(TOTAL_BYTES_MAX, self.usage().used, own) {
+            return Ok(());
+        }
+        Err(capacity::no_room("the settings of groups", group, "they outlast their groups, so reset unused ones"))
+    }
+
+    /// Returns whether the queue had exactly these settings.
+    pub(super) fn forget_queue(&mut self, group: &str, expected: &QueueTexts) -> bool {
+        self.queues.get(group) == Some(expected) && self.queues.remove(group).is_some()
+    }
+
     fn position(&self, entity: &Entity) -> Result<usize, usize> {
         self.entities.binary_search_by(|(known, _)| known.cmp(entity))
     }
@@ -97,7 +128,7 @@ impl EntityConfigs {
     }
 
     /// Returns whether the command is new.
-    pub(super) fn apply(&mut self, change: EntityChange) -> Result<bool, Refusal> {
+    pub(super) fn apply(&mut self, change: EntityChange, level: FeatureLevel) -> Result<bool, Refusal> {
         let EntityChange { entity, number, values, texts } = change;
         if self.recent_commands.contains(&number) {
             return Ok(false);
@@ -114,7 +145,8 @@ impl EntityConfigs {
         let other_queues = self.queues.iter().filter(|(name, _)| Some(*name) != group.as_ref());
         let others = others + other_queues.chain(group.iter().zip([&queue])).map(queue_bytes).sum::<usize>();
         let entry = (!next.is_empty()).then_some((entity, next));
-        if others + entry.as_ref().map_or(0, bytes) > TOTAL_BYTES_MAX {
+        let limit = if level >= FeatureLevel::V11 { with_reserve(TOTAL_BYTES_MAX) } else { TOTAL_BYTES_MAX };
+        if others + entry.as_ref().map_or(0, bytes) > limit {
             let message = "the quotas and the configs of groups and brokers would exceed 1 MiB: remove some";
             return Err(refusal(Reason::LimitReached, message));
         }

@@ -42,6 +42,7 @@ mod producers;
 mod racks;
 mod replica_counts;
 mod restores;
+mod room;
 mod rules;
 mod snapshot;
 mod topics;
@@ -88,6 +89,7 @@ pub use restores::{
     ObjectCheck, OffsetPin, Origin, Pin, Progress, RESTORE_CAUSE_BYTES_MAX, RestoreCommand, RestoredTopic, Restores,
     TopicDescription,
 };
+pub use room::SweepCommand;
 pub use topics::{
     Changes, Cleanup, ConfigChange, Durability, GROUPS_TOPIC, Growth, MAX_BATCH_BYTES_MIN, NewTopic, PARTITIONS_MAX,
     Properties, RESERVED_NAMES, Reconfiguration, RemoteConfig, TimeConfig, Topic, TopicConfig, TopicKind, Topics,
@@ -324,15 +326,17 @@ impl Catalog {
             Command::Restore(command) => self.apply_restore(command),
             Command::Bucket(command) => Ok(self.apply_to_bucket(command)),
             Command::ForgetTopic(id) => Ok(Applied::changed_if(self.deleted_topics.forget(id), Outcome::Recorded)),
+            Command::Sweep(command) => Ok(self.sweep(command)),
             Command::AllocateProducerIds { count } => producers.allocate_block(count),
             Command::ClaimProducer { name, instance, renews, now_ms } => {
-                producers.claim(name, Claim { instance, renews, now_ms })
+                producers.claim(name, Claim { instance, renews, now_ms, level: self.feature_level })
             }
         }
     }
 
     fn configure_entity(&mut self, change: EntityChange) -> Result<Applied, Refusal> {
-        Ok(Applied::changed_if(Arc::make_mut(&mut self.entity_configs).apply(change)?, Outcome::EntityConfigured))
+        let is_new = Arc::make_mut(&mut self.entity_configs).apply(change, self.feature_level)?;
+        Ok(Applied::changed_if(is_new, Outcome::EntityConfigured))
     }
 
     fn init_cluster(&mut self, name: String, incarnation: String) -> Result<Applied, Refusal> {

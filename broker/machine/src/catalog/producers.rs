@@ -11,7 +11,7 @@
 //! A duplicate claim (a retry or a delayed copy) changes nothing: each instance sends a random instance id, and the
 //! catalog remembers the last few replaced instances.
 //!
-//! The table is bounded. When it is full, a name that has not been claimed for a long time is evicted. A later claim of
+//! The table is bounded. When it is full, a name that has not been used for a long time is evicted. A later claim of
 //! that name gets a new id, so it does not fence an instance that still writes under the old one.
 //!
 //! The owner of a name is the principal that last claimed it. An outbox relay needs no ACL rule for its names. But a
@@ -23,8 +23,11 @@ use std::collections::BTreeMap;
 use busbar_proto::{ErrorCode, ProducerEpoch, ProducerId, Reason, Refusal, TopicName, limits};
 use serde::{Deserialize, Serialize};
 
-use super::{Applied, Changed, Outcome, PrincipalTag, ensure, refusal};
-use crate::codec::DecodeError;
+use super::{Applied, Changed, FeatureLevel, Outcome, PrincipalTag, ensure, refusal};
+use crate::{
+    capacity::{self, Occupancy, Size, Tenancy, Usage, with_reserve},
+    codec::DecodeError,
+};
 
 /// Producer ids that one command may allocate.
 pub const PRODUCER_IDS_PER_BLOCK_MAX: u32 = 1_000_000;
@@ -32,6 +35,7 @@ pub const PRODUCER_IDS_PER_BLOCK_MAX: u32 = 1_000_000;
 const FORMER_INSTANCES_MAX: usize = 4;
 /// The names that one principal may have without a rule. Without a limit it could fill the table of names.
 const NAMES_PER_OWNER_MAX: usize = 1_000;
+const NAMES_LIMIT: Size = Size { entries: limits::NAMED_PRODUCERS_MAX, bytes: usize::MAX };
 
 /// The owners by producer id. An id is never reused, so an evicted name does not keep its owner.
 pub(super) type Owners = BTreeMap<ProducerId, PrincipalTag>;
@@ -44,6 +48,7 @@ pub struct Producers {
     /// Includes retired ids.
     names: BTreeMap<ProducerId, String>,
     owners: Owners,
+    occupancy: Occupancy<String>,
 }
 
 impl Producers {
@@ -62,8 +67,61 @@ impl Producers {
         self.by_name.get(self.names.get(&id)?)
     }
 
+    /// The producers whose last recorded use was before a time, oldest first.
+    pub fn unused_before(&self, before_ms: i64) -> impl Iterator<Item = &NamedProducer> {
+        self.occupancy.idle_before(before_ms).filter_map(|name| self.by_name.get(name))
+    }
+
+    /// The oldest of those, as far as their owners have over half of the names that a principal gets without a rule.
+    /// A claim beyond that limit is denied before it could evict one.
+    pub fn surplus(&self, before_ms: i64) -> Vec<String> {
+        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+        for owner in self.named().filter_map(|producer| self.owners.get(&producer.id)) {
+            *counts.entry(owner.as_str()).or_default() += 1;
+        }
+        let mut surplus = Vec::new();
+        for producer in self.unused_before(before_ms) {
+            let count = self.owners.get(&producer.id).and_then(|owner| counts.get_mut(owner.as_str()));
+            if let Some(count) = count.filter(|count| **count > NAMES_PER_OWNER_MAX / 2) {
+                *count -= 1;
+                surplus.push(producer.name.clone());
+            }
+        }
+        surplus
+    }
+
+    /// Returns whether there was any.
+    pub(super) fn forget_surplus(&mut self, before_ms: i64) -> bool {
+        let surplus = self.surplus(before_ms);
+        surplus.iter().for_each(|name| self.forget(name));
+        !surplus.is_empty()
+    }
+
+    /// Records a use of these producers. Returns whether that is news.
+    pub(super) fn keep(&mut self, ids: &[ProducerId], now_ms: i64) -> bool {
+        let mut is_changed = false;
+        for id in ids {
+            if let Some(known) = self.names.get(id).and_then(|name| self.by_name.get_mut(name)) {
+                is_changed |= known.claimed_ms < now_ms;
+                known.note_use(now_ms, &mut self.occupancy);
+            }
+        }
+        is_changed
+    }
+
+    pub(super) fn usage(&self, now_ms: i64) -> Usage {
+        let expired = self.occupancy.idle_before(now_ms.saturating_sub(limits::PRODUCER_NAME_KEPT_MS)).count();
+        Usage { table: "producer_names", used: self.by_name.len() - expired, limit: NAMES_LIMIT.entries }
+    }
+
     pub(super) fn new() -> Self {
-        Self { next_id: ProducerId::new(1), by_name: BTreeMap::new(), names: BTreeMap::new(), owners: Owners::new() }
+        Self {
+            next_id: ProducerId::new(1),
+            by_name: BTreeMap::new(),
+            names: BTreeMap::new(),
+            owners: Owners::new(),
+            occupancy: Occupancy::default(),
+        }
     }
 
     /// The producers of a snapshot.
@@ -112,11 +170,11 @@ impl Producers {
 
     pub(super) fn claim(&mut self, name: String, claim: Claim) -> Result<Applied, Refusal> {
         check(&name)?;
-        let Claim { instance, renews, now_ms } = claim;
+        let Claim { instance, renews, now_ms, level } = claim;
         let Some(known) = self.by_name.get_mut(&name) else {
             return match renews {
                 Some(_) => Err(evicted(&name)),
-                None => self.insert(name, instance, now_ms),
+                None => self.make_room(&name, now_ms, level).and_then(|()| self.insert(name, instance, now_ms)),
             };
         };
         if instance != 0 && instance == known.instance {
@@ -137,7 +195,7 @@ impl Producers {
         }
         known.replace(instance);
         (known.id, known.epoch, known.oldest_epoch) = (id, epoch, epoch);
-        known.claimed_ms = known.claimed_ms.max(now_ms);
+        known.note_use(now_ms, &mut self.occupancy);
         Ok(Changed(known.outcome()))
     }
 
@@ -166,7 +224,6 @@ impl Producers {
     }
 
     fn insert(&mut self, name: String, instance: u64, now_ms: i64) -> Result<Applied, Refusal> {
-        self.evict_if_full(now_ms)?;
         let id = allocate_ids(&mut self.next_id, 1)?;
         let epoch = ProducerEpoch::new(0);
         let (former, retired) = (Vec::new(), None);
@@ -182,6 +239,7 @@ impl Producers {
             retired,
         };
         let outcome = named.outcome();
+        self.occupancy.add(&name, named.tenancy());
         self.by_name.insert(name, named);
         Ok(Changed(outcome))
     }
@@ -190,7 +248,8 @@ impl Producers {
     fn restore_one(&mut self, producer: NamedProducer) -> bool {
         let NamedProducer { name, id, epoch, oldest_epoch, former, retired, .. } = &producer;
         let epochs = oldest_epoch.get() >= 0 && oldest_epoch <= epoch;
-        let bounded = former.len() <= FORMER_INSTANCES_MAX && self.by_name.len() < limits::NAMED_PRODUCERS_MAX;
+        let bounded = former.len() <= FORMER_INSTANCES_MAX && self.by_name.len() < with_reserve(NAMES_LIMIT.entries);
+        self.occupancy.add(name, producer.tenancy());
         let are_new = [Some(*id), *retired].into_iter().flatten().all(|id| {
             let is_known = id > ProducerId::new(0) && id < self.next_id;
             is_known && self.names.insert(id, name.clone()).is_none()
@@ -198,26 +257,31 @@ impl Producers {
         epochs && bounded && are_new && check(name).is_ok() && self.by_name.insert(name.clone(), producer).is_none()
     }
 
-    /// Evicts the oldest name if the table is full.
-    fn evict_if_full(&mut self, now_ms: i64) -> Result<(), Refusal> {
-        if self.by_name.len() < limits::NAMED_PRODUCERS_MAX {
+    /// Evicts expired names while the table is full, and checks that a new one may be added.
+    fn make_room(&mut self, name: &str, now_ms: i64, level: FeatureLevel) -> Result<(), Refusal> {
+        let has_reserve = level >= FeatureLevel::V11;
+        let before_ms = now_ms.saturating_sub(limits::PRODUCER_NAME_KEPT_MS);
+        let mut has_room = self.by_name.len() < NAMES_LIMIT.entries;
+        while self.by_name.len() >= NAMES_LIMIT.entries {
+            let preferred = self.occupancy.oldest_of_large_families(before_ms).filter(|_| has_reserve);
+            let oldest = preferred.or_else(|| self.occupancy.idle_before(before_ms).next());
+            let Some(oldest) = oldest.cloned() else { break };
+            self.forget(&oldest);
+            has_room = true;
+        }
+        if has_room || (has_reserve && self.occupancy.admits(name, NAMES_LIMIT)) {
             return Ok(());
         }
-        let oldest = self.by_name.values().min_by_key(|producer| producer.claimed_ms);
-        let oldest = oldest.filter(|oldest| now_ms.saturating_sub(oldest.claimed_ms) > limits::PRODUCER_NAME_KEPT_MS);
-        let Some(NamedProducer { name, id, retired, .. }) = oldest.cloned() else {
-            let most = limits::NAMED_PRODUCERS_MAX;
-            let message = format!(
-                "the cluster has {most} producer names, all claimed within the last week: reuse existing names"
-            );
-            return Err(refusal(Reason::LimitReached, message));
-        };
-        self.by_name.remove(&name);
-        self.names.remove(&id);
-        if let Some(retired) = retired {
+        Err(capacity::no_room("the cluster's producers", name, "all were used within a week, so reuse names"))
+    }
+
+    fn forget(&mut self, name: &str) {
+        let Some(gone) = self.by_name.remove(name) else { return };
+        self.occupancy.remove(&gone.name, gone.tenancy());
+        self.names.remove(&gone.id);
+        if let Some(retired) = gone.retired {
             self.names.remove(&retired);
         }
-        Ok(())
     }
 }
 
@@ -238,7 +302,7 @@ pub struct NamedProducer {
     /// The ids of the replaced instances, newest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     former: Vec<u64>,
-    /// When the name was last claimed, in milliseconds since the Unix epoch.
+    /// When the name was last claimed or known to write, in milliseconds since the Unix epoch.
     claimed_ms: i64,
     /// The previous producer id, whose epochs are exhausted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -249,6 +313,21 @@ impl NamedProducer {
     /// If this id and epoch belong to a replaced instance, returns the oldest valid epoch.
     pub fn replaces(&self, id: ProducerId, epoch: ProducerEpoch) -> Option<ProducerEpoch> {
         (id != self.id || epoch < self.oldest_epoch).then_some(self.oldest_epoch)
+    }
+
+    /// Its last recorded use, in milliseconds since the Unix epoch.
+    pub fn used_ms(&self) -> i64 {
+        self.claimed_ms
+    }
+
+    fn tenancy(&self) -> Tenancy {
+        Tenancy { bytes: 0, idle_since_ms: Some(self.claimed_ms) }
+    }
+
+    fn note_use(&mut self, now_ms: i64, occupancy: &mut Occupancy<String>) {
+        occupancy.remove(&self.name, self.tenancy());
+        self.claimed_ms = self.claimed_ms.max(now_ms);
+        occupancy.add(&self.name, self.tenancy());
     }
 
     fn outcome(&self) -> Outcome {
@@ -294,6 +373,7 @@ pub(super) struct Claim {
     /// Set if the instance holds the name and needs an epoch after this one.
     pub(super) renews: Option<ProducerEpoch>,
     pub(super) now_ms: i64,
+    pub(super) level: FeatureLevel,
 }
 
 /// Allocates `count` producer ids and returns the first. Ids are never reused.
@@ -324,6 +404,6 @@ fn check(name: &str) -> Result<(), Refusal> {
 
 fn evicted(name: &str) -> Refusal {
     let message =
-        format!("the name of producer {name:?} expired because it was not claimed for a long time: create it again");
+        format!("the name of producer {name:?} expired because it was not used for a long time: create it again");
     refusal(Reason::ProducerFenced, message)
 }

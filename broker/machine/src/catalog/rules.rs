@@ -231,7 +231,8 @@ impl Catalog {
             AclCommand::Remove { ids } => Arc::make_mut(&mut self.acls).remove(&ids),
             AclCommand::Barrier => {}
             AclCommand::ClaimProducer { name, instance, renews, now_ms, owner, may_take_over } => {
-                return self.producers.claim_for(owner, may_take_over, name, Claim { instance, renews, now_ms });
+                let claim = Claim { instance, renews, now_ms, level: self.feature_level };
+                return self.producers.claim_for(owner, may_take_over, name, claim);
             }
         }
         let is_changed = self.acls.version() != before;

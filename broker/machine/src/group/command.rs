@@ -199,6 +199,8 @@ pub enum Command {
     Restore(Box<RestoreGroup>),
     /// The leader is about to store a backup. Needs feature level 9.
     Announce(Announcement),
+    /// The shard takes [`ShardLimits::WITH_RESERVES`](super::ShardLimits::WITH_RESERVES). Needs feature level 11.
+    AddReserves,
 }
 
 impl Command {
@@ -264,6 +266,7 @@ impl Command {
             Self::Queue(command) => begin(&mut out, 18, &**command),
             Self::Restore(command) => begin(&mut out, 19, &**command),
             Self::Announce(announcement) => begin(&mut out, 20, announcement),
+            Self::AddReserves => out.put_u8(21),
         }
         out.freeze()
     }
@@ -320,6 +323,7 @@ impl Command {
             18 => Self::Queue(Box::new(Field::get(&mut reader, "queue command")?)),
             19 => Self::Restore(Box::new(Field::get(&mut reader, "restored group")?)),
             20 => Self::Announce(Field::get(&mut reader, "announcement")?),
+            21 => Self::AddReserves,
             other => return Err(reader.invalid("kind", other)),
         };
         reader.finish()?;

@@ -177,10 +177,7 @@ impl GroupShard {
 
     fn check_join_fits(&self, join: &Join, version: &str, known: Option<MemberId>) -> Result<(), Refusal> {
         let group = self.groups.get(&join.group);
-        if group.is_none() && self.groups.len() >= limits::GROUPS_PER_SHARD_MAX {
-            let message = format!("this shard has the maximum of {} consumer groups", self.groups.len());
-            return Err(refusal(Reason::LimitReached, message));
-        }
+        self.check_room_for(&join.group)?;
         if known.is_none() && group.is_some_and(|group| group.members().len() >= self.limits.members) {
             let message = format!("group '{}' has the maximum of {} members", join.group, self.limits.members);
             return Err(refusal(Reason::LimitReached, message));

@@ -31,6 +31,7 @@ mod offsets;
 mod pending;
 pub mod queue;
 mod restore;
+mod room;
 mod shard_limits;
 mod snapshot;
 mod state;
@@ -45,6 +46,7 @@ use crate::{
     transaction::{self, Coordinator},
 };
 use membership::Membership;
+use room::{GroupIndex, IndexEntry};
 
 pub use canary::{Canary, CanaryRollback, CanaryRule};
 pub use command::{Command, CommitEntry, HeldClaim, Join, ResetEntry, TopicInfo, TopicView};
@@ -85,7 +87,7 @@ pub enum Outcome {
     CanaryChanged(bool),
     /// The result of a Kafka group's command.
     Kafka(Result<kafka::Reply, kafka::KafkaError>),
-    /// The shard has the limits of feature level 5.
+    /// The shard has the requested limits, or higher ones.
     LimitsRaised,
     /// The group's targets follow its members, or there is no such group.
     Assigned,
@@ -132,6 +134,7 @@ pub struct GroupShard {
     bytes: usize,
     topics: BTreeMap<TopicId, Topic>,
     groups: BTreeMap<GroupName, Group>,
+    index: GroupIndex,
     markers: Markers,
     transactions: Coordinator,
     lineage: Lineage,
@@ -156,6 +159,7 @@ impl GroupShard {
             bytes: 0,
             topics: BTreeMap::new(),
             groups: BTreeMap::new(),
+            index: GroupIndex::default(),
             markers: Markers::default(),
             transactions: Coordinator::default(),
             lineage: Lineage::default(),
@@ -177,7 +181,9 @@ impl GroupShard {
             Command::SetCanary { group, revision, rule } => self.set_canary(&group, revision, rule),
             Command::RollBackCanary { group, rule, why } => Ok(self.roll_back_canary(&group, &rule, why)),
             Command::Kafka(command) => Ok(Outcome::Kafka(kafka::apply(self, *command, None))),
-            Command::Transaction(command) => self.transactions.apply(*command).map(Outcome::Transaction),
+            Command::Transaction(command) => {
+                self.transactions.apply(*command, self.limits.has_reserves).map(Outcome::Transaction)
+            }
             Command::Pending(command) => pending::apply(self, *command),
             Command::Queue(command) => queue::apply(self, *command).map(Outcome::Queue),
             Command::Restore(command) => self.restore(*command),
@@ -185,6 +191,11 @@ impl GroupShard {
                 self.lineage.announce(announcement);
                 Ok(Outcome::Announced)
             }
+            Command::AddReserves => {
+                self.limits = ShardLimits::WITH_RESERVES;
+                Ok(Outcome::LimitsRaised)
+            }
+            Command::RaiseLimits if self.limits.has_reserves => Ok(Outcome::LimitsRaised),
             Command::RaiseLimits => {
                 self.limits = ShardLimits::RAISED;
                 Ok(Outcome::LimitsRaised)
@@ -262,11 +273,12 @@ impl GroupShard {
             let mut group = Group::new(name.as_str().len());
             group.last_claim = self.claim_floor;
             self.bytes += group.bytes();
+            self.index.add(name, IndexEntry::of(&group));
             self.groups.insert(name.clone(), group);
         }
     }
 
-    /// Runs `change` on a group and the shard's topics, then updates the size and change counters.
+    /// Runs `change` on a group and the shard's topics, then updates the index and the counters.
     fn change<T>(
         &mut self,
         name: &GroupName,
@@ -274,7 +286,9 @@ impl GroupShard {
     ) -> Option<T> {
         let group = self.groups.get_mut(name)?;
         let (bytes, generation) = (group.bytes(), group.generation());
+        let before = IndexEntry::of(group);
         let done = change(group, &self.topics);
+        self.index.replace(name, before, IndexEntry::of(group));
         self.bytes = self.bytes - bytes + group.bytes();
         self.changes += u64::from(group.generation() != generation);
         Some(done)

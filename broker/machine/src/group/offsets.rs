@@ -4,8 +4,8 @@ use busbar_planted::{Bug, planted};
 use busbar_proto::{ClaimId, CommitNumber, GroupName, MemberId, Offset, Reason, Refusal, limits};
 
 use super::{
-    Command, CommitEntry, Committed, Group, GroupShard, Membership, Outcome, PartitionKey, ResetEntry, TopicView,
-    refusal,
+    Command, CommitEntry, Committed, Group, GroupShard, IndexEntry, Membership, Outcome, PartitionKey, ResetEntry,
+    TopicView, refusal,
     state::{OFFSETS_BYTES_MAX, POSITION_BYTES},
 };
 
@@ -150,8 +150,7 @@ impl GroupShard {
 
     /// Deletes the groups that have had no member since before `before_ms`.
     pub(super) fn remove_idle(&mut self, before_ms: i64) -> Outcome {
-        let idle = self.groups.iter().filter(|(_, group)| group.is_idle_before(before_ms));
-        let idle: Vec<GroupName> = idle.map(|(name, _)| name.clone()).collect();
+        let idle: Vec<GroupName> = self.index.occupancy.idle_before(before_ms).cloned().collect();
         for name in &idle {
             self.remove_group(name);
         }
@@ -160,11 +159,12 @@ impl GroupShard {
 
     /// The command that deletes idle groups, if there are any.
     pub fn idle_before(&self, before_ms: i64) -> Option<Command> {
-        self.groups.values().any(|group| group.is_idle_before(before_ms)).then_some(Command::RemoveIdle { before_ms })
+        self.index.occupancy.idle_before(before_ms).next().map(|_| Command::RemoveIdle { before_ms })
     }
 
     pub(super) fn remove_group(&mut self, name: &GroupName) {
         if let Some(gone) = self.groups.remove(name) {
+            self.index.remove(name, IndexEntry::of(&gone));
             self.bytes -= gone.bytes();
             self.changes += 1;
             self.claim_floor = self.claim_floor.max(gone.last_claim);
@@ -182,7 +182,7 @@ impl Group {
         if let Some(mut kafka) = self.kafka().filter(|kafka| kafka.member_count() > 0).cloned() {
             kafka.clear();
             self.set_membership(Membership::Kafka(kafka));
-            // A reset has no time. The group is idle from its next change.
+            // A reset has no time. The coordinator gives the group one.
             self.idle_since_ms = i64::MAX;
         }
     }

@@ -167,7 +167,7 @@ impl GroupShard {
         let new = offsets.iter().filter(|(key, _)| is_new(key)).count();
         if group.map_or(0, |group| group.partitions.len()) + new > limits::GROUP_PARTITIONS_MAX
             || bytes > group.map_or(OFFSETS_BYTES_MAX, Group::room_for_offsets)
-            || (group.is_none() && self.groups.len() >= limits::GROUPS_PER_SHARD_MAX)
+            || (group.is_none() && self.groups.len() >= self.limits.groups_with_reserve())
         {
             let message = format!("group '{name}' has no room for more offsets, or its shard for more groups");
             return Err(refusal(Reason::LimitReached, message));

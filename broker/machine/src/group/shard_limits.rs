@@ -3,9 +3,15 @@
 
 use busbar_proto::limits;
 
+use crate::capacity::with_reserve;
+
 /// The limits in force in a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShardLimits {
+    /// Groups, without the reserve.
+    pub groups: usize,
+    /// Whether groups and transactional ids follow the rules of [`crate::capacity`].
+    pub has_reserves: bool,
     /// Members of a group.
     pub members: usize,
     /// Bytes of a group's members, with their assignments if they are Kafka clients.
@@ -20,6 +26,8 @@ pub struct ShardLimits {
 impl ShardLimits {
     /// Below feature level 5. Only the shard's size bounds the bytes of native members then.
     pub const INITIAL: Self = Self {
+        groups: limits::GROUPS_PER_SHARD_MAX,
+        has_reserves: false,
         members: limits::GROUP_MEMBERS_MAX,
         membership_bytes: 6 << 20,
         bytes: limits::SHARD_BYTES_MAX,
@@ -32,7 +40,16 @@ impl ShardLimits {
         membership_bytes: 12 << 20,
         bytes: limits::LARGE_SHARD_BYTES_MAX,
         members_assigned_at_once: 32,
+        ..Self::INITIAL
     };
+
+    /// After [`Command::AddReserves`](super::Command::AddReserves).
+    pub const WITH_RESERVES: Self =
+        Self { groups: 50_000, has_reserves: true, bytes: with_reserve(Self::RAISED.bytes), ..Self::RAISED };
+
+    pub(super) fn groups_with_reserve(self) -> usize {
+        if self.has_reserves { with_reserve(self.groups) } else { self.groups }
+    }
 }
 
 // One entry may name all members, and one message describes them.

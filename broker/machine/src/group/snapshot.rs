@@ -13,10 +13,12 @@
 //!   transactions: raised-limits?(1) coordinator markers, and for each group its pending offsets
 //!   queues: for each group queue?(1) [ queue ]
 //!   lineage
+//!   evicted-ids
 //! ```
 //! Version 2 adds `number`, 3 `claim-floor`, 4 `canaries`, 5 `kafka` and free-text names, 6 `assignment-due` and the
 //! raised limits, 7 `transactions`, 8 `queues`, and 9 `lineage`. The lowest version that holds the state is written, so
 //! versions 4 and 5 appear only from feature level 3 on, 6 from level 5, 7 from level 6, 8 from level 7, and 9 from 9.
+//! Version 10, from level 11, stands for the limits with reserves and adds `evicted-ids`.
 //!
 //! Invariant: a decoded shard satisfies every invariant that can be checked from the bytes, and encodes to the same
 //! bytes.
@@ -25,7 +27,7 @@ use busbar_proto::{ClaimId, CommitNumber, Generation, GroupName, MemberId, Topic
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 use super::{
-    Group, GroupShard, Markers, Member, Membership, Position, ShardLimits, Topic, canary,
+    Group, GroupShard, IndexEntry, Markers, Member, Membership, Position, ShardLimits, Topic, canary,
     command::{NAME_BYTES_MAX, any_group, committed, key, names, put_committed, put_key, put_names},
     kafka::{self, KafkaGroup},
     pending::PendingOffsets,
@@ -47,6 +49,7 @@ const VERSION_WITH_RAISED_LIMITS: u8 = 6;
 const VERSION_WITH_TRANSACTIONS: u8 = 7;
 const VERSION_WITH_QUEUES: u8 = 8;
 const VERSION_WITH_LINEAGE: u8 = 9;
+const VERSION_WITH_RESERVES: u8 = 10;
 
 impl GroupShard {
     /// Encodes the whole state.
@@ -82,7 +85,7 @@ impl GroupShard {
             self.groups.values().for_each(|group| group.is_assignment_due().put(&mut out));
         }
         if version >= VERSION_WITH_TRANSACTIONS {
-            (self.limits == ShardLimits::RAISED).put(&mut out);
+            (self.limits != ShardLimits::INITIAL).put(&mut out);
             self.transactions.put(&mut out);
             self.markers.put(&mut out);
             self.groups.values().for_each(|group| group.pending.put(&mut out));
@@ -96,11 +99,17 @@ impl GroupShard {
         if version >= VERSION_WITH_LINEAGE {
             self.lineage.put(&mut out);
         }
+        if version >= VERSION_WITH_RESERVES {
+            self.transactions.evicted.put(&mut out);
+        }
         out.freeze()
     }
 
     /// The lowest format version that can represent the state.
     fn version(&self) -> u8 {
+        if self.limits.has_reserves {
+            return VERSION_WITH_RESERVES;
+        }
         if !self.lineage.is_empty() {
             return VERSION_WITH_LINEAGE;
         }
@@ -131,8 +140,8 @@ impl GroupShard {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(WHAT, bytes);
         let version = reader.byte("version")?;
-        if !(VERSION..=VERSION_WITH_LINEAGE).contains(&version) {
-            let (found, known) = (version.into(), VERSION_WITH_LINEAGE.into());
+        if !(VERSION..=VERSION_WITH_RESERVES).contains(&version) {
+            let (found, known) = (version.into(), VERSION_WITH_RESERVES.into());
             return Err(DecodeError::UnknownVersion { what: WHAT, found, known });
         }
         let is_numbered = version >= VERSION_WITH_NUMBERS;
@@ -178,6 +187,11 @@ impl GroupShard {
         if version >= VERSION_WITH_LINEAGE {
             shard.lineage = Field::get(&mut reader, "lineage")?;
         }
+        if version >= VERSION_WITH_RESERVES && shard.limits == ShardLimits::RAISED {
+            shard.limits = ShardLimits::WITH_RESERVES;
+            shard.transactions.evicted = reader.unsigned("evicted ids")?;
+        }
+        shard.groups.iter().for_each(|(name, group)| shard.index.add(name, IndexEntry::of(group)));
         // Each state has exactly one encoding.
         if version != shard.version() {
             return Err(reader.invalid("version", version));

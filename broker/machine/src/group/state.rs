@@ -189,8 +189,9 @@ impl Group {
         self.idle_since_ms
     }
 
-    pub(super) fn is_idle_before(&self, before_ms: i64) -> bool {
-        self.member_count() == 0 && self.pending.is_empty() && self.idle_since_ms < before_ms
+    /// Whether it has neither members nor pending offsets.
+    pub fn is_idle(&self) -> bool {
+        self.member_count() == 0 && self.pending.is_empty()
     }
 
     /// The offsets that wait for a marker: the partition and the transaction of each.

@@ -62,7 +62,10 @@ impl GroupShard {
         for id in seen.gone.iter().chain(&same_name) {
             if let Some(topic) = self.topics.remove(id) {
                 self.bytes -= topic.bytes();
-                let groups: Vec<GroupName> = self.groups.keys().cloned().collect();
+                // A queue may have totals without an offset.
+                let readers =
+                    self.groups.iter().filter(|(_, it)| it.queue().is_some() || it.refers_to(*id, &topic.name));
+                let groups: Vec<GroupName> = readers.map(|(name, _)| name.clone()).collect();
                 for group in &groups {
                     self.change(group, |group, _| group.remove_topic(*id));
                 }

@@ -35,6 +35,15 @@ pub enum Call {
 }
 
 impl Call {
+    /// The id that it names.
+    pub fn id(&self) -> Option<&TransactionalId> {
+        match self {
+            Self::Change { change, .. } => change.id(),
+            Self::Describe { query: Query::Id(id), .. } => Some(id),
+            Self::Describe { .. } | Self::Mark { .. } => None,
+        }
+    }
+
     /// Encodes the call.
     pub fn encode(&self) -> Bytes {
         field::encode(self)

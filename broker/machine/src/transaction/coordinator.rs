@@ -6,18 +6,23 @@ use busbar_proto::{ErrorCode, PartitionId, Reason, Refusal};
 use bytes::BytesMut;
 
 use super::{
-    Change, Description, EVICTABLE_AFTER_MS, Enlist, IDS_MAX, InitProducer, Outcome, PARTICIPANT_BYTES_MAX,
-    PARTICIPANTS_MAX, Participant, Producer, Query, Reply, State, TEMPORARY_IDS_MAX, Transaction, TransactionCommand,
-    TransactionRef, TransactionSerial, TransactionalId, UNFINISHED_MAX,
+    ALL_ID_BYTES_MAX, Change, Description, EVICTABLE_AFTER_MS, Enlist, IDS_MAX, InitProducer, Outcome,
+    PARTICIPANT_BYTES_MAX, PARTICIPANTS_MAX, Participant, Producer, Query, Reply, State, TEMPORARY_IDS_MAX,
+    Transaction, TransactionCommand, TransactionRef, TransactionSerial, TransactionalId, UNFINISHED_MAX,
     id_state::{Context, IdState, unknown_id},
 };
 use crate::{
+    capacity::{self, Occupancy, Size, Tenancy, Usage},
     codec::{DecodeError, Reader},
     field::Field,
 };
 
 /// The year 2248. A clock beyond it must not exhaust the serials and producer ids.
 const TIME_MS_MAX: i64 = 1 << 43;
+/// An id that was used this recently probably has a running producer.
+const RECENT_MS: u64 = 5 * 60_000;
+/// Ids in a transaction can't be evicted, so they must leave bytes for others, also with their reserve.
+const UNFINISHED_LIMIT: Size = Size { entries: UNFINISHED_MAX, bytes: ALL_ID_BYTES_MAX / 8 * 7 };
 
 /// The coordinator's state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -28,6 +33,8 @@ pub struct Coordinator {
     ids: BTreeMap<TransactionalId, IdState>,
     index: Index,
     participant_bytes: usize,
+    /// The shard's checkpoint stores it, from feature level 11.
+    pub(crate) evicted: u64,
 }
 
 /// The transactions that a shard has decided.
@@ -42,15 +49,15 @@ pub struct Totals {
 }
 
 impl Coordinator {
-    /// Applies a command.
+    /// Applies a command. `has_reserves` selects the limits of feature level 11.
     ///
     /// # Errors
     /// The change is refused.
-    pub fn apply(&mut self, command: TransactionCommand) -> Result<Reply, Refusal> {
+    pub fn apply(&mut self, command: TransactionCommand, has_reserves: bool) -> Result<Reply, Refusal> {
         let TransactionCommand { shard, now_ms, epoch_max, completed, change } = command;
         let now_ms = now_ms.clamp(0, TIME_MS_MAX);
         let unused = Producer::first(shard, self.next_producer(now_ms));
-        let context = Context { shard, now_ms, epoch_max, unused };
+        let context = Context { shard, now_ms, epoch_max, unused, has_reserves };
         completed.into_iter().for_each(|serial| self.complete(serial));
         match change {
             Change::Init { id, init } if !self.ids.contains_key(&id) => self.create(id, init, context),
@@ -91,6 +98,26 @@ impl Coordinator {
         self.ids.len()
     }
 
+    /// The named ids that were forgotten early to make room, since feature level 11.
+    pub fn evicted(&self) -> u64 {
+        self.evicted
+    }
+
+    pub(crate) fn usage(&self, now_ms: i64) -> [Usage; 4] {
+        let [named, _] = &self.index.kinds;
+        let mut used = named.size();
+        for id in named.idle_before(now_ms.saturating_sub_unsigned(EVICTABLE_AFTER_MS)) {
+            used.entries -= 1;
+            used.bytes -= id.as_str().len();
+        }
+        [
+            Usage { table: "transactional_ids", used: used.entries, limit: IDS_MAX },
+            Usage { table: "transactional_id_bytes", used: used.bytes, limit: ALL_ID_BYTES_MAX },
+            Usage { table: "open_transactions", used: self.index.unfinished.len(), limit: UNFINISHED_MAX },
+            Usage { table: "participant_bytes", used: self.participant_bytes, limit: PARTICIPANT_BYTES_MAX },
+        ]
+    }
+
     /// The serial of the transaction that began last.
     pub fn last_serial(&self) -> TransactionSerial {
         self.last_serial
@@ -129,8 +156,7 @@ impl Coordinator {
 
     /// The id of its kind that has been idle for longest, if that is since before `before_ms`.
     pub fn oldest_idle(&self, is_temporary: bool, before_ms: i64) -> Option<&TransactionalId> {
-        let (since_ms, id) = self.index.idle[usize::from(is_temporary)].first()?;
-        (*since_ms < before_ms).then_some(id)
+        self.index.kinds[usize::from(is_temporary)].idle_before(before_ms).next()
     }
 
     /// Describes ids of shard number `shard`, as they will be once the `completed` transactions are recorded.
@@ -182,7 +208,10 @@ impl Coordinator {
                 "transactional ids, all used within the last hour: reuse ids",
             ),
         };
-        if self.index.counts[usize::from(is_temporary)] >= most && !self.remove_oldest(is_temporary, before_ms) {
+        let is_full = self.index.kinds[usize::from(is_temporary)].size().entries >= most;
+        if context.has_reserves && !is_temporary {
+            self.make_room(&id, context.now_ms)?;
+        } else if is_full && !self.remove_oldest(is_temporary, before_ms) {
             return Err(Refusal::new(Reason::LimitReached, format!("the coordinator has {most} {which}")));
         }
         let state = IdState::new(init, context);
@@ -192,10 +221,40 @@ impl Coordinator {
         Ok(Reply::Initialized(context.unused))
     }
 
+    /// Evicts idle ids until a new named one fits.
+    fn make_room(&mut self, id: &TransactionalId, now_ms: i64) -> Result<(), Refusal> {
+        loop {
+            let [named, _] = &self.index.kinds;
+            let used = named.size();
+            if used.entries < IDS_MAX && used.bytes + id.as_str().len() <= ALL_ID_BYTES_MAX {
+                return Ok(());
+            }
+            // A large family pays for its own churn, unless all its ids are in use while others are long idle.
+            let oldest = named
+                .oldest_of_large_families(now_ms.saturating_sub_unsigned(RECENT_MS))
+                .or_else(|| self.oldest_idle(false, now_ms.saturating_sub_unsigned(EVICTABLE_AFTER_MS)))
+                .or_else(|| named.oldest_of_large_families(i64::MAX))
+                .or_else(|| self.oldest_idle(false, i64::MAX));
+            let Some(oldest) = oldest.cloned() else {
+                return Err(Refusal::new(
+                    Reason::LimitReached,
+                    "the coordinator is full of ids that are in a transaction",
+                ));
+            };
+            self.remove(&oldest);
+            self.evicted += 1;
+        }
+    }
+
     fn remove_oldest(&mut self, is_temporary: bool, before_ms: i64) -> bool {
         let oldest = self.oldest_idle(is_temporary, before_ms).cloned();
-        let removed = oldest.and_then(|id| self.ids.remove_entry(&id));
-        removed.inspect(|(id, state)| self.index.remove(id, state)).is_some()
+        oldest.inspect(|id| self.remove(id)).is_some()
+    }
+
+    fn remove(&mut self, id: &TransactionalId) {
+        if let Some(state) = self.ids.remove(id) {
+            self.index.remove(id, &state);
+        }
     }
 
     fn enlist(&mut self, enlist: Enlist, context: Context) -> Result<TransactionSerial, Refusal> {
@@ -215,6 +274,9 @@ impl Coordinator {
         }
         participants.retain(|new| open.is_none_or(|open| !open.participants.contains(new)));
         let bytes = bytes_of(&participants);
+        if open.is_none() {
+            self.check_begin(&id, context)?;
+        }
         self.check_room(open, participants.len(), bytes)?;
         let unused = self.last_serial.get().saturating_add(1).max(context.now_ms.cast_unsigned() * 1000);
         let serial = open.map_or(TransactionSerial::new(unused), |open| open.serial);
@@ -228,11 +290,20 @@ impl Coordinator {
         })
     }
 
+    fn check_begin(&self, id: &TransactionalId, context: Context) -> Result<(), Refusal> {
+        let has_room = match context.has_reserves {
+            true => self.index.in_transaction.admits(id.as_str(), UNFINISHED_LIMIT),
+            false => self.index.unfinished.len() < UNFINISHED_MAX,
+        };
+        if has_room {
+            return Ok(());
+        }
+        Err(capacity::no_room("the coordinator's open transactions", id.as_str(), "end some first"))
+    }
+
     fn check_room(&self, open: Option<&Transaction>, added: usize, bytes: usize) -> Result<(), Refusal> {
         let message = if open.map_or(0, |open| open.participants.len()) + added > PARTICIPANTS_MAX {
             format!("a transaction writes to at most {PARTICIPANTS_MAX} partitions and groups")
-        } else if open.is_none() && self.index.unfinished.len() >= UNFINISHED_MAX {
-            format!("the coordinator has the maximum of {UNFINISHED_MAX} open transactions")
         } else if self.participant_bytes + bytes > PARTICIPANT_BYTES_MAX {
             format!("the partitions and groups of the coordinator's transactions exceed {PARTICIPANT_BYTES_MAX} bytes")
         } else {
@@ -278,7 +349,7 @@ impl Coordinator {
 
 impl Field for Coordinator {
     fn put(&self, out: &mut BytesMut) {
-        let Self { last_serial, last_producer, totals, ids, index: _, participant_bytes: _ } = self;
+        let Self { last_serial, last_producer, totals, ids, index: _, participant_bytes: _, evicted: _ } = self;
         last_serial.put(out);
         last_producer.put(out);
         totals.put(out);
@@ -308,38 +379,38 @@ impl Field for Coordinator {
 
 fields!(Totals { committed, aborted, timed_out });
 
-/// Finds ids by their state. The arrays have the named ids first, and then the temporary ones.
+/// Finds ids by their state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Index {
     unfinished: BTreeMap<TransactionSerial, TransactionalId>,
     ending: BTreeSet<TransactionSerial>,
-    /// The ids without a transaction, by their last use.
-    idle: [BTreeSet<(i64, TransactionalId)>; 2],
-    counts: [usize; 2],
+    /// The named ids, and the temporary ones.
+    kinds: [Occupancy<TransactionalId>; 2],
+    in_transaction: Occupancy<TransactionalId>,
 }
 
 impl Index {
     fn add(&mut self, id: &TransactionalId, state: &IdState) {
-        let kind = usize::from(id.is_temporary());
-        self.counts[kind] += 1;
+        self.kinds[usize::from(id.is_temporary())].add(id, tenancy(id, state));
         if let Some(Transaction { serial, marker, .. }) = &state.transaction {
             self.unfinished.insert(*serial, id.clone());
             self.ending.extend(marker.map(|_| *serial));
-        } else {
-            self.idle[kind].insert((state.updated_ms, id.clone()));
+            self.in_transaction.add(id, tenancy(id, state));
         }
     }
 
     fn remove(&mut self, id: &TransactionalId, state: &IdState) {
-        let kind = usize::from(id.is_temporary());
-        self.counts[kind] -= 1;
+        self.kinds[usize::from(id.is_temporary())].remove(id, tenancy(id, state));
         if let Some(Transaction { serial, .. }) = &state.transaction {
             self.unfinished.remove(serial);
             self.ending.remove(serial);
-        } else {
-            self.idle[kind].remove(&(state.updated_ms, id.clone()));
+            self.in_transaction.remove(id, tenancy(id, state));
         }
     }
+}
+
+fn tenancy(id: &TransactionalId, state: &IdState) -> Tenancy {
+    Tenancy { bytes: id.as_str().len(), idle_since_ms: state.transaction.is_none().then_some(state.updated_ms) }
 }
 
 fn bytes_of(participants: &BTreeSet<Participant>) -> usize {

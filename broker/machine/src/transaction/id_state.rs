@@ -56,6 +56,7 @@ pub(super) struct Context {
     pub(super) epoch_max: ProducerEpoch,
     /// A producer id that no other command may allocate.
     pub(super) unused: Producer,
+    pub(super) has_reserves: bool,
 }
 
 impl IdState {

@@ -4,7 +4,8 @@ use std::{fmt, str::FromStr, sync::Arc};
 
 use busbar_proto::{GroupName, PartitionId, ProducerEpoch, ProducerId, Reason, Refusal, limits};
 
-use crate::{codec::put_bytes, field::Field, group::PartitionKey};
+use super::ID_BYTES_MAX;
+use crate::{capacity::Name, catalog::FeatureLevel, codec::put_bytes, field::Field, group::PartitionKey};
 
 /// Coordinators allocate the producer ids from here to twice this. The catalog's are below, and HTTP's are above.
 const PRODUCER_ID_MIN: i64 = 1 << 61;
@@ -12,7 +13,7 @@ const PRODUCER_ID_MIN: i64 = 1 << 61;
 const COUNTER_BITS: u32 = 45;
 const TEMPORARY_PREFIX: &str = "__atomic.";
 
-/// The name under which a producer runs one transaction at a time. Any text that could name a Kafka group.
+/// The name under which a producer runs one transaction at a time. It has the characters of a Kafka group's name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TransactionalId(Arc<str>);
 
@@ -32,6 +33,11 @@ impl TransactionalId {
         Self::temporary_owner(&self.0).is_some()
     }
 
+    /// The level from which every node can decode it.
+    pub fn required_level(&self) -> FeatureLevel {
+        if self.0.len() > limits::GROUP_NAME_BYTES_MAX { FeatureLevel::V11 } else { FeatureLevel::V6 }
+    }
+
     /// The id as text.
     pub fn as_str(&self) -> &str {
         &self.0
@@ -42,11 +48,25 @@ impl FromStr for TransactionalId {
     type Err = Refusal;
 
     fn from_str(text: &str) -> Result<Self, Refusal> {
-        GroupName::from_free_text(text).map(|_| Self(text.into())).map_err(|_| {
-            let most = limits::GROUP_NAME_BYTES_MAX;
-            let message = format!("a transactional id has 1 to {most} bytes, and no control characters");
-            Refusal::new(Reason::InvalidName, message)
-        })
+        // Only their number bounds the bytes of temporary ids.
+        let most = if Self::temporary_owner(text).is_some() { limits::GROUP_NAME_BYTES_MAX } else { ID_BYTES_MAX };
+        if (1..=most).contains(&text.len()) && is_printable(text) {
+            return Ok(Self(text.into()));
+        }
+        let message = format!("a transactional id has 1 to {most} bytes, and no control characters");
+        Err(Refusal::new(Reason::InvalidName, message))
+    }
+}
+
+/// Whether each piece of the text could name a group.
+fn is_printable(text: &str) -> bool {
+    let (piece, rest) = text.split_at(text.floor_char_boundary(limits::GROUP_NAME_BYTES_MAX));
+    GroupName::from_free_text(piece).is_ok() && (rest.is_empty() || is_printable(rest))
+}
+
+impl Name for TransactionalId {
+    fn text(&self) -> &str {
+        &self.0
     }
 }
 
@@ -163,7 +183,7 @@ impl Participant {
 
 primitives! {
     TransactionalId: |value, out| put_bytes(out, value.0.as_bytes()),
-        |reader, name| reader.text(name, limits::GROUP_NAME_BYTES_MAX);
+        |reader, name| reader.text(name, ID_BYTES_MAX);
     TransactionSerial: |value, out| Field::put(&value.0, out), |reader, name| reader.unsigned(name).map(Self);
 }
 fields!(TransactionRef { shard, serial });

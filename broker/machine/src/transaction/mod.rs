@@ -24,7 +24,12 @@ pub use ids::{Marker, Outcome, Participant, Producer, TransactionRef, Transactio
 
 /// Ids in a shard, without the temporary ones.
 pub const IDS_MAX: usize = 20_000;
-/// At that limit, a new id replaces one that has been idle for this long. Flink takes a new one for each checkpoint.
+/// Bytes of those ids. One message lists them, and one checkpoint holds them beside the groups.
+pub const ALL_ID_BYTES_MAX: usize = 12 << 20;
+/// Bytes of an id, from feature level 11. Flink's have up to 1,000 characters and a suffix.
+pub const ID_BYTES_MAX: usize = 4096;
+/// Below feature level 11, a new id in a full shard replaces only one that has been idle for this long. From that level,
+/// younger ones go too if they must: Flink takes a new id for each checkpoint.
 pub const EVICTABLE_AFTER_MS: u64 = 3_600_000;
 /// Temporary ids in a shard. At this limit, a new one replaces any that is idle.
 pub const TEMPORARY_IDS_MAX: usize = 2_000;

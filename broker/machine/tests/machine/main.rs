@@ -35,6 +35,7 @@ mod remote;
 mod restores;
 mod shared_group;
 mod support;
+mod tables;
 mod topic_growth;
 mod topic_properties;
 mod transaction;

@@ -20,6 +20,7 @@ mod settings;
 mod small_topics;
 mod stale_leader;
 mod supervisor;
+mod tables;
 mod throttle;
 mod transactions;
 mod wide_fetch;

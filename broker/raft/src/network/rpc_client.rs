@@ -395,7 +395,10 @@ impl RpcClient {
     /// Lists the consumer groups of the shards that `callee` leads.
     pub async fn list_groups(&self, callee: &Callee, limit: Duration) -> Result<ListGroupsResponse, Refusal> {
         let call = ListGroupsCall { hello: self.hello_to(callee) };
-        let on_peer_port = async { self.peer(Purpose::Groups, &callee.peer_address)?.list_groups(call).await };
+        let on_peer_port = async {
+            let client = self.peer(Purpose::Groups, &callee.peer_address)?;
+            client.max_decoding_message_size(BATCH_MESSAGE_BYTES_MAX).list_groups(call).await
+        };
         let request = ListGroupsRequest { direct: true };
         let on_client_port = async { self.groups(callee)?.list_groups(self.request(request, callee)).await };
         callee.within(limit, callee.call(on_peer_port, on_client_port)).await

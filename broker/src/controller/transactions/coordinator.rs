@@ -124,5 +124,5 @@ async fn abort_unknown(node: &Arc<LocalNode>, shard: &Shard) {
 
 fn pending(shard: &Shard) -> BTreeSet<(TransactionRef, GroupName)> {
     let machine = shard.read();
-    machine.groups().flat_map(|(name, group)| group.pending().map(move |(_, of)| (of, name.clone()))).collect()
+    machine.active_groups().flat_map(|(name, group)| group.pending().map(move |(_, of)| (of, name.clone()))).collect()
 }

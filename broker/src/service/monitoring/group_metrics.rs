@@ -1,7 +1,11 @@
 //! The lag of the consumer groups that this node coordinates, for each group and topic, by the rules of `busbar group
 //! describe`. The ends of partitions that other nodes lead come from their reports, and are up to a second old.
 
-use std::{cmp::Reverse, collections::BTreeMap, time::Instant};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    time::Instant,
+};
 
 use busbar_proto::{GroupName, Offset, TopicId};
 use parking_lot::Mutex;
@@ -12,8 +16,11 @@ use crate::{
     telemetry::exposition::{Exposition, Labels},
 };
 
-/// The most pairs of a group and a topic that one node exports. Those with the least lag are left out.
+/// The most pairs of a group and a topic that one node exports. Abandoned groups are left out first, and then those
+/// with the least lag.
 pub(super) const SERIES_MAX: usize = 1_000;
+/// The lag of an abandoned group only grows, and must not displace that of running ones.
+const ABANDONED_AFTER_MS: i64 = 3_600_000;
 
 type Key = (GroupName, TopicId);
 
@@ -57,16 +64,19 @@ pub(super) struct GroupMetrics {
 }
 
 impl GroupMetrics {
-    pub(super) fn lags(&self, node: &LocalNode) -> BTreeMap<Key, Lag> {
-        let (now, mut lags) = (node.clock.now(), lags(node));
+    /// Includes at most `idle_max` idle groups of each shard.
+    pub(super) fn lags(&self, node: &LocalNode, idle_max: usize) -> BTreeMap<Key, Lag> {
+        let now = node.clock.now();
+        let mut lags = lags(node, idle_max);
         self.bound_unknown_ages(&mut lags, now);
         lags
     }
 
     pub(super) fn export(&self, node: &LocalNode, out: &mut Exposition) {
-        let mut lags: Vec<(Key, Lag)> = self.lags(node).into_iter().collect();
+        let mut lags: Vec<(Key, Lag)> = self.lags(node, usize::MAX).into_iter().collect();
         let omitted = lags.len().saturating_sub(SERIES_MAX);
-        lags.sort_by_key(|(_, lag)| Reverse(lag.records));
+        let in_use = groups_in_use(node);
+        lags.sort_by_cached_key(|((group, _), lag)| Reverse((in_use.contains(group), lag.records)));
         lags.truncate(SERIES_MAX);
         let series: Vec<(Labels, Lag)> = node.catalog.read(|catalog| {
             let labelled = |((group, topic), lag): (Key, Lag)| {
@@ -93,7 +103,18 @@ impl GroupMetrics {
     }
 }
 
-fn lags(node: &LocalNode) -> BTreeMap<Key, Lag> {
+fn groups_in_use(node: &LocalNode) -> BTreeSet<GroupName> {
+    let since_ms = node.clock.unix_ms().saturating_sub(ABANDONED_AFTER_MS);
+    let mut names = BTreeSet::new();
+    for shard in node.replicas.shards() {
+        let machine = shard.read();
+        let recent = machine.recent_groups(SERIES_MAX).filter(|(_, it)| !it.is_idle() || it.idle_since_ms() > since_ms);
+        names.extend(recent.map(|(name, _)| name.clone()));
+    }
+    names
+}
+
+fn lags(node: &LocalNode, idle_max: usize) -> BTreeMap<Key, Lag> {
     let (now, now_ms) = (node.clock.now(), node.clock.unix_ms());
     let mut lags: BTreeMap<Key, Lag> = BTreeMap::new();
     // Many groups read the same partitions.
@@ -104,7 +125,7 @@ fn lags(node: &LocalNode) -> BTreeMap<Key, Lag> {
         }
         // Copied out, because the shard can't apply while it is locked.
         let mut positions = Vec::new();
-        for (name, group) in shard.read().groups() {
+        for (name, group) in shard.read().recent_groups(idle_max) {
             let partitions = group.partitions().iter().map(|(key, position)| {
                 let committed = position.committed.as_ref();
                 let record_time_ms = committed.map(|committed| committed.record_time_ms).filter(|time| *time > 0);

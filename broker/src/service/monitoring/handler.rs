@@ -17,6 +17,7 @@ use super::{
     readiness::{NodeState, Readiness},
     remote_metrics,
     startup::{self, Recovery},
+    table_metrics,
     traffic::TrafficHandler,
     transaction_metrics,
 };
@@ -82,6 +83,7 @@ impl MonitoringHandler {
         self.groups.export(&self.node, out);
         self.queues.export(out);
         transaction_metrics::export(&self.node, out);
+        table_metrics::export(&self.node, out);
         remote_metrics::export(&self.node, out);
         self.authorizer.audit().export(out);
         self.node.tls.export(out);

@@ -11,6 +11,7 @@
 //! | `group_metrics` | the lag of consumer groups |
 //! | `queue_metrics` | the backlogs of queues, which a task collects from the partitions' leaders |
 //! | `transaction_metrics` | the counts and ages of transactions |
+//! | `table_metrics` | how full the bounded tables are |
 //! | `remote_metrics` | the lag of uploads, and the requests to buckets |
 //! | `quota_metrics`, `fault_metrics` | the metrics of rate limits, and of injected faults |
 //! | `backup_metrics` | the lag of the backups in the bucket |
@@ -27,6 +28,7 @@ mod quota_metrics;
 mod readiness;
 mod remote_metrics;
 mod startup;
+mod table_metrics;
 pub mod traffic;
 mod transaction_metrics;
 

@@ -74,7 +74,7 @@ impl KafkaClients {
         }
         for shard in node.replicas.shards() {
             let machine = shard.read();
-            for (name, group) in machine.groups().filter_map(|(name, group)| Some((name, group.kafka()?))) {
+            for (name, group) in machine.active_groups().filter_map(|(name, group)| Some((name, group.kafka()?))) {
                 for member in group.members(machine.topics()) {
                     let key = member_key(name.as_str(), &member.identity.member_id);
                     let Some(mut client) = by_member.get(&key).map(|it| it.lock().client.clone()) else { continue };

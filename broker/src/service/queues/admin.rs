@@ -209,6 +209,10 @@ impl QueueAdmin {
             let topics = self.topics_of(group).await?;
             self.authorize_dead_letters(context, group, &topics, &mut texts).await?;
         }
+        if let Some(topic) = texts.get(DEAD_LETTER_TOPIC) {
+            let is_default = topic.as_deref() == Some(DEFAULT_DEAD_LETTER_TOPIC);
+            texts.insert(settings::DEAD_LETTER_CHOSEN.to_owned(), is_default.then(|| "true".to_owned()));
+        }
         self.store(context, group, texts, validate_only).await
     }
 
@@ -280,6 +284,9 @@ impl QueueAdmin {
         validate_only: bool,
     ) -> Result<(), Refusal> {
         self.node.catalog.require_level(FeatureLevel::V7).await?;
+        if texts.values().any(Option::is_some) {
+            self.node.catalog.read(|catalog| catalog.entity_configs().check_room_for(group.as_str()))?;
+        }
         if validate_only || texts.is_empty() {
             return Ok(());
         }

@@ -12,6 +12,7 @@ use busbar_proto::{ANONYMOUS, NamePattern, Reason, Refusal};
 use serde::{Deserialize, Serialize};
 
 use super::{Effect, KafkaAcl, KafkaRule, Permission, Requester, Rights, Rule, RuleId};
+use crate::capacity::Usage;
 
 /// The number of rules in a cluster.
 pub const RULES_MAX: usize = 10_000;
@@ -57,6 +58,14 @@ impl Acls {
     /// The number of changes so far.
     pub fn version(&self) -> u64 {
         self.version
+    }
+
+    pub(in crate::catalog) fn usage(&self) -> [Usage; 2] {
+        let (count, bytes) = size(self.unordered(), self.kafka_rules());
+        [
+            Usage { table: "acl_rules", used: count, limit: RULES_MAX },
+            Usage { table: "acl_bytes", used: bytes, limit: NAME_BYTES_MAX },
+        ]
     }
 
     /// Whether there has never been a rule.
@@ -240,11 +249,10 @@ fn check_added(count: usize) -> Result<(), Refusal> {
     Err(Refusal::new(Reason::InvalidArgument, format!("add 1 to {RULES_PER_COMMAND_MAX} rules at once, not {count}")))
 }
 
-fn check_limits<'a>(
-    rules: impl Iterator<Item = &'a Rule>,
-    kafka: impl Iterator<Item = &'a KafkaRule>,
-) -> Result<(), Refusal> {
-    let (mut count, mut bytes) = (0, 0);
+/// The number of rules, and the bytes of their names.
+fn size<'a>(rules: impl Iterator<Item = &'a Rule>, kafka: impl Iterator<Item = &'a KafkaRule>) -> (usize, usize) {
+    let mut count = 0;
+    let mut bytes = 0;
     for KafkaRule { acl, .. } in kafka {
         count += 1;
         bytes += acl.text_bytes();
@@ -253,6 +261,14 @@ fn check_limits<'a>(
         count += 1;
         bytes += principal.as_str().len() + permission.name.as_ref().map_or(0, |name| name.as_str().len());
     }
+    (count, bytes)
+}
+
+fn check_limits<'a>(
+    rules: impl Iterator<Item = &'a Rule>,
+    kafka: impl Iterator<Item = &'a KafkaRule>,
+) -> Result<(), Refusal> {
+    let (count, bytes) = size(rules, kafka);
     if count <= RULES_MAX && bytes <= NAME_BYTES_MAX {
         return Ok(());
     }

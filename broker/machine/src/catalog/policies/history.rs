@@ -12,7 +12,7 @@ use busbar_proto::{
 use serde::{Deserialize, Serialize};
 
 use super::PolicyDocument;
-use crate::catalog::snapshot;
+use crate::{capacity::Usage, catalog::snapshot};
 
 /// One version of a policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,6 +97,14 @@ impl History {
         let versions = self.by_name.entry(version.document.name.clone()).or_default();
         versions.pop_if(|last| last.version.version == version.version);
         versions.push(Stored { bytes: snapshot::to_json(&version).len(), version: Arc::new(version) });
+    }
+
+    pub(super) fn usage(&self) -> [Usage; 2] {
+        let bytes = self.stored_in_force().map(|stored| stored.bytes).sum();
+        [
+            Usage { table: "policies", used: self.in_force().count(), limit: POLICIES_MAX },
+            Usage { table: "policy_bytes", used: bytes, limit: IN_FORCE_BYTES_MAX },
+        ]
     }
 
     /// Checks the limits on the versions in force.

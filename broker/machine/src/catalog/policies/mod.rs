@@ -56,6 +56,10 @@ impl Policies {
         self.history.in_force()
     }
 
+    pub(super) fn usage(&self) -> [crate::capacity::Usage; 2] {
+        self.history.usage()
+    }
+
     /// The versions that are kept of a policy, oldest first. It may be deleted.
     pub fn versions(&self, name: &str) -> impl DoubleEndedIterator<Item = &Arc<PolicyVersion>> + use<'_> {
         self.history.of(name)

@@ -9,6 +9,7 @@ use busbar_proto::{Reason, Refusal, TopicId, limits};
 use serde::{Deserialize, Serialize};
 
 use super::{Topic, TopicConfig, Topics, refusal};
+use crate::capacity::Usage;
 
 /// The bytes of one topic's properties.
 const TOPIC_BYTES_MAX: usize = 2 << 10;
@@ -42,6 +43,12 @@ impl Topic {
     /// Whether one topic may have so many bytes of properties.
     pub fn has_room_for(properties: &Properties) -> bool {
         bytes(properties) <= TOPIC_BYTES_MAX
+    }
+}
+
+impl Topics {
+    pub(in crate::catalog) fn property_usage(&self) -> Usage {
+        Usage { table: "topic_config_bytes", used: self.property_bytes, limit: TOTAL_BYTES_MAX }
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use busbar_proto::{GroupName, MemberId, limits};
+use busbar_proto::{GroupName, MemberId};
 
 use super::{
     Change, ClassicGroup, ConsumerGroup, Heartbeat, KafkaCommand, KafkaError, KafkaGroup, MEMBER_BYTES_MAX, Reply,
@@ -190,9 +190,7 @@ fn record_topics(shard: &mut GroupShard, seen: &TopicView) -> Result<(), KafkaEr
 /// Checks that the shard can take `bytes` more for a group, and the group itself if it is new.
 pub(super) fn check_room(shard: &GroupShard, name: &GroupName, bytes: usize) -> Result<(), KafkaError> {
     let is_new = !shard.groups.contains_key(name);
-    if is_new && shard.groups.len() >= limits::GROUPS_PER_SHARD_MAX {
-        return Err(SHARD_FULL);
-    }
+    shard.check_room_for(name).map_err(|_| SHARD_FULL)?;
     match bytes + if is_new { GROUP_BYTES + name.as_str().len() } else { 0 } {
         0 => Ok(()),
         needed => shard.check_capacity(needed).map_err(|_| SHARD_FULL),

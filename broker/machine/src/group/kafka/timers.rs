@@ -94,7 +94,7 @@ impl Timers {
     /// Follows the shard's state. Deadlines that are new start at `now`.
     pub fn update(&mut self, shard: &GroupShard, timeouts: impl Fn(&GroupName) -> Timeouts, now: Instant) {
         let mut before = std::mem::take(&mut self.groups);
-        for (name, group) in shard.groups() {
+        for (name, group) in shard.active_groups() {
             let Some(kafka) = group.kafka().filter(|kafka| kafka.member_count() > 0) else { continue };
             let mut timers = before.remove(name).unwrap_or_default();
             let Timeouts { gathering, consumer_session } = timeouts(name);

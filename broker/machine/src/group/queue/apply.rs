@@ -58,10 +58,7 @@ fn open(shard: &mut GroupShard, name: &GroupName, bytes: usize, now_ms: i64) -> 
         let message = format!("group '{name}' is in use as a consumer group, so it can't be a queue: stop its members");
         return Err(refusal(Reason::GroupActive, message));
     }
-    if group.is_none() && shard.groups.len() >= limits::GROUPS_PER_SHARD_MAX {
-        let message = format!("this shard has {} groups: delete unused ones", limits::GROUPS_PER_SHARD_MAX);
-        return Err(refusal(Reason::LimitReached, message));
-    }
+    shard.check_room_for(name)?;
     shard.check_capacity(GROUP_BYTES + name.as_str().len() + QUEUE_BYTES + bytes)?;
     shard.ensure_group(name);
     shard.change(name, |group, _| {

@@ -12,6 +12,8 @@ use crate::{cluster::LocalNode, service::monitoring::group_metrics::GroupMetrics
 const HISTORY_INTERVAL_MS: i64 = 5_000;
 /// The most pairs of a group and a topic that have rates and a history. Further ones have only their lag.
 const TRACKED_MAX: usize = 10_000;
+/// The idle groups of a shard that are tracked. Abandoned ones would otherwise take all places.
+const IDLE_TRACKED_MAX: usize = 250;
 
 /// One group in one topic.
 #[derive(Default)]
@@ -50,7 +52,7 @@ impl GroupRates {
     /// Ends an interval.
     pub(super) fn sample(&mut self, node: &LocalNode, time_ms: i64, seconds: f64) {
         for shard in node.replicas.shards().iter().filter(|shard| shard.require_leading().is_ok()) {
-            shard.read().groups().for_each(|(name, group)| self.observe(name, group));
+            shard.read().recent_groups(IDLE_TRACKED_MAX).for_each(|(name, group)| self.observe(name, group));
         }
         self.groups.retain(|_, topics| {
             topics.retain(|_, edge| {
@@ -87,7 +89,7 @@ impl GroupRates {
 
     fn extend_histories(&mut self, node: &LocalNode, time_ms: i64) {
         let oldest_ms = time_ms - i64::from(HISTORY_SECONDS) * 1_000;
-        for ((group, topic), lag) in self.lags.lags(node) {
+        for ((group, topic), lag) in self.lags.lags(node, IDLE_TRACKED_MAX) {
             let Some(edge) = self.groups.get_mut(&group).and_then(|topics| topics.get_mut(&topic)) else { continue };
             let mut sample = ops::GroupSample::default();
             (sample.time_ms, sample.lag, sample.records_per_second) = (time_ms, lag.records, edge.window.rates()[0]);
@@ -129,7 +131,7 @@ impl GroupRates {
         is_selected: impl Fn(&str) -> bool,
     ) -> (Vec<ops::GroupTraffic>, u32) {
         let edge = |group: &GroupName, topic: &TopicId| self.groups.get(group)?.get(topic);
-        let mut lags: Vec<_> = self.lags.lags(node).into_iter().collect();
+        let mut lags: Vec<_> = self.lags.lags(node, usize::MAX).into_iter().collect();
         lags.retain(|((group, topic), _)| selection.topics.contains_key(topic) && is_selected(group.as_str()));
         let omitted = keep_busiest(&mut lags, |((group, topic), lag)| {
             lag.records as f64 + edge(group, topic).map_or(0.0, |edge| edge.window.rates()[0])

@@ -1,0 +1,184 @@
+//! How applications share a bounded table, from feature level 11.
+//!
+//! Clients may all be anonymous, so an application is known by the [`family`] of its names. Anyone may fill a table to
+//! its limit. Beyond that is a reserve of a tenth, for the families that have less than is left of it. So the one that
+//! filled the table gets none of it, and the next at most half.
+//!
+//! Apply depends on all of this, so a change needs a feature level.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use busbar_proto::{Reason, Refusal};
+
+const FAMILY_BYTES_MAX: usize = 128;
+
+/// The start of a name, up to the first word that looks generated: `job-` for `job-17-3`, and nothing for a UUID.
+pub fn family(name: &str) -> &str {
+    let name = &name[..name.floor_char_boundary(FAMILY_BYTES_MAX)];
+    let mut start = 0;
+    for word in name.as_bytes().split(|byte| !byte.is_ascii_alphanumeric()) {
+        let digits = word.iter().filter(|byte| byte.is_ascii_digit()).count();
+        // People write short words with one digit, such as `s3` and `b2b`.
+        let is_numbered = digits > 1 || (digits == 1 && !(2..=4).contains(&word.len()));
+        if is_numbered || (word.len() >= 8 && word.iter().all(u8::is_ascii_hexdigit)) {
+            return &name[..start];
+        }
+        start += word.len() + 1;
+    }
+    name
+}
+
+/// A limit with its reserve.
+pub const fn with_reserve(limit: usize) -> usize {
+    limit.saturating_add(limit / 10)
+}
+
+/// Whether a family that has `own` of what is `used` may add an entry.
+pub(crate) fn admits(limit: usize, used: usize, own: usize) -> bool {
+    used < limit || own < with_reserve(limit).saturating_sub(used)
+}
+
+/// The error for a name that is not admitted.
+pub(crate) fn no_room(table: &str, name: &str, advice: &str) -> Refusal {
+    let family = family(name);
+    Refusal::new(Reason::LimitReached, format!("{table} have no room for more names like '{family}*': {advice}"))
+}
+
+/// How full a table is, for monitoring. Entries that a new one would replace without harm do not count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Usage {
+    /// The table's label in metrics.
+    pub table: &'static str,
+    /// Its entries, or bytes if the label ends in `_bytes`.
+    pub used: usize,
+    /// Its limit, without the reserve.
+    pub limit: usize,
+}
+
+impl Usage {
+    /// Whether the operator should hear of it. The alert has the same threshold.
+    pub fn is_near_limit(&self) -> bool {
+        self.used > self.limit - self.limit / 4
+    }
+}
+
+/// An amount of a table's room.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Size {
+    pub(crate) entries: usize,
+    pub(crate) bytes: usize,
+}
+
+/// What one name takes of a table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Tenancy {
+    pub(crate) bytes: usize,
+    /// `None` while it is in use.
+    pub(crate) idle_since_ms: Option<i64>,
+}
+
+/// A key of a table.
+pub(crate) trait Name: Clone + Ord {
+    fn text(&self) -> &str;
+}
+
+/// A table's names by family and by age. It depends only on the entries, so it is not stored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Occupancy<N> {
+    all: Share<N>,
+    families: BTreeMap<String, Share<N>>,
+}
+
+impl<N> Default for Occupancy<N> {
+    fn default() -> Self {
+        Self { all: Share::default(), families: BTreeMap::new() }
+    }
+}
+
+impl<N: Name> Occupancy<N> {
+    pub(crate) fn add(&mut self, name: &N, tenancy: Tenancy) {
+        self.all.add(name, tenancy);
+        self.families.entry(family(name.text()).to_owned()).or_default().add(name, tenancy);
+    }
+
+    /// Undoes [`Self::add`].
+    pub(crate) fn remove(&mut self, name: &N, tenancy: Tenancy) {
+        self.all.remove(name, tenancy);
+        let family = family(name.text());
+        let Some(share) = self.families.get_mut(family) else { return };
+        share.remove(name, tenancy);
+        if share.size.entries == 0 {
+            self.families.remove(family);
+        }
+    }
+
+    pub(crate) fn size(&self) -> Size {
+        self.all.size
+    }
+
+    /// Whether the name's family may add an entry.
+    pub(crate) fn admits(&self, name: &str, limit: Size) -> bool {
+        let used = self.size();
+        let own = self.families.get(family(name)).map(|share| share.size).unwrap_or_default();
+        admits(limit.entries, used.entries, own.entries) && admits(limit.bytes, used.bytes, own.bytes)
+    }
+
+    /// The idle names with their times, oldest first.
+    pub(crate) fn idle(&self) -> impl DoubleEndedIterator<Item = &(i64, N)> {
+        self.all.idle.iter()
+    }
+
+    /// The names that have been idle since before a time, oldest first.
+    pub(crate) fn idle_before(&self, before_ms: i64) -> impl Iterator<Item = &N> {
+        self.idle().take_while(move |(since_ms, _)| *since_ms < before_ms).map(|(_, name)| name)
+    }
+
+    /// The oldest of those in the families that have over a tenth of the table. They go first, so that an application
+    /// which churns through names displaces only its own.
+    pub(crate) fn oldest_of_large_families(&self, before_ms: i64) -> Option<&N> {
+        let used = self.size();
+        let is_large = |share: &&Share<N>| share.size.entries > used.entries / 10 || share.size.bytes > used.bytes / 10;
+        let (since_ms, name) = self.families.values().filter(is_large).filter_map(|share| share.idle.first()).min()?;
+        (*since_ms < before_ms).then_some(name)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Share<N> {
+    size: Size,
+    idle: BTreeSet<(i64, N)>,
+}
+
+impl<N> Default for Share<N> {
+    fn default() -> Self {
+        Self { size: Size::default(), idle: BTreeSet::new() }
+    }
+}
+
+impl<N: Name> Share<N> {
+    fn add(&mut self, name: &N, tenancy: Tenancy) {
+        self.size.entries += 1;
+        self.size.bytes += tenancy.bytes;
+        self.idle.extend(tenancy.idle_since_ms.map(|since_ms| (since_ms, name.clone())));
+    }
+
+    fn remove(&mut self, name: &N, tenancy: Tenancy) {
+        self.size.entries -= 1;
+        self.size.bytes -= tenancy.bytes;
+        if let Some(since_ms) = tenancy.idle_since_ms {
+            self.idle.remove(&(since_ms, name.clone()));
+        }
+    }
+}
+
+impl Name for String {
+    fn text(&self) -> &str {
+        self
+    }
+}
+
+impl Name for busbar_proto::GroupName {
+    fn text(&self) -> &str {
+        self.as_str()
+    }
+}

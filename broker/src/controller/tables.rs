@@ -1,0 +1,159 @@
+//! Keeps the catalog's tables from filling with age, and warns of tables that fill anyway. The catalog can't see which
+//! queues exist and which producers write, so the leaders of shards and partitions tell it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use busbar_machine::{
+    catalog::{Catalog, Command, Entity, EntityChange, FeatureLevel, SweepCommand},
+    partition::PartitionMachine,
+};
+use busbar_proto::{GroupName, PartitionId, ProducerId, limits};
+
+use crate::{
+    cluster::{
+        LocalNode,
+        shards::{led_shard, locate},
+        table_usage,
+    },
+    env::clock::Downtime,
+    queue::settings::{self, DEAD_LETTER_APPROVAL},
+};
+
+const TICK: Duration = Duration::from_secs(5);
+/// Warnings, and the work that visits whole tables, happen every five minutes.
+const TICKS_PER_REVIEW: usize = 60;
+/// A name's use is recorded once in this time, which is well within the week that it is kept.
+const USE_INTERVAL_MS: i64 = 6 * 3_600_000;
+/// The Raft groups that one tick searches for named producers.
+const SETS_PER_TICK: usize = 16;
+/// These keep a command within the catalog's limit.
+const IDS_PER_COMMAND: usize = 2_000;
+const APPROVALS_PER_COMMAND: usize = 100;
+
+/// Runs until the node stops. What fails is found again later.
+pub(super) async fn sweep(node: Arc<LocalNode>) {
+    let mut evicted = BTreeMap::new();
+    for tick in 0_usize.. {
+        tokio::time::sleep(TICK).await;
+        let is_review = tick.is_multiple_of(TICKS_PER_REVIEW);
+        if is_review {
+            warn(&node, &mut evicted);
+        }
+        if node.catalog.read(Catalog::feature_level) < FeatureLevel::V11 {
+            continue;
+        }
+        let mut commands = names_in_use(&node, tick);
+        commands.extend(orphaned_settings(&node));
+        if is_review && node.catalog.group().leadership().is_self {
+            // The first ticks have not searched all partitions yet.
+            commands.extend(surplus_names(&node).filter(|_| tick > 0));
+            commands.extend(node.catalog.read(outdated_approvals));
+        }
+        for command in commands {
+            if let Err(refusal) = node.catalog.submit(command).await {
+                tracing::debug!(%refusal, "the catalog's tables are swept later");
+                break;
+            }
+        }
+    }
+}
+
+/// `evicted` has the shards' counts at the last call.
+fn warn(node: &LocalNode, evicted: &mut BTreeMap<PartitionId, u64>) {
+    for (shard, usage) in table_usage::all(node).into_iter().filter(|(_, usage)| usage.is_near_limit()) {
+        let shard = shard.map(PartitionId::get);
+        tracing::warn!(table = usage.table, shard, used = usage.used, limit = usage.limit, "a table is near its limit");
+    }
+    for (shard, total) in table_usage::evicted_ids(node) {
+        if total > evicted.insert(shard, total).unwrap_or(0) {
+            tracing::info!(%shard, total, "a full shard has forgotten idle transactional ids early");
+        }
+    }
+}
+
+/// Reports the named producers that have written since their last recorded use, in this tick's part of the partitions.
+fn names_in_use(node: &LocalNode, tick: usize) -> Vec<Command> {
+    let now_ms = node.clock.unix_ms();
+    let due: BTreeMap<ProducerId, i64> = node.catalog.read(|catalog| {
+        let unused = catalog.producers().unused_before(now_ms.saturating_sub(USE_INTERVAL_MS));
+        unused.map(|producer| (producer.id, producer.used_ms())).collect()
+    });
+    if due.is_empty() {
+        return Vec::new();
+    }
+    let mut sets = node.replicas.sets();
+    sets.retain(|set| set.group().leadership().is_self);
+    let parts = sets.len().div_ceil(SETS_PER_TICK).max(1);
+    let mut used = BTreeSet::new();
+    for set in sets.iter().skip(tick % parts).step_by(parts) {
+        let machine = set.group().machine().read();
+        used.extend(machine.partitions().flat_map(|(_, partition)| writers(partition, &due)));
+    }
+    let keep = |ids: &[ProducerId]| Command::Sweep(SweepCommand::KeepNames { ids: ids.to_vec(), now_ms });
+    Vec::from_iter(used).chunks(IDS_PER_COMMAND).map(keep).collect()
+}
+
+/// The producers that have written to a partition after their time in `due`.
+fn writers(partition: &PartitionMachine, due: &BTreeMap<ProducerId, i64>) -> Vec<ProducerId> {
+    let has_written =
+        |id: &ProducerId| partition.producer(*id).zip(due.get(id)).is_some_and(|(it, used_ms)| it.last_ms() > *used_ms);
+    // The partition can't apply meanwhile, so walk the smaller table.
+    match partition.producers().len() < due.len() {
+        true => partition.producers().map(|(id, _)| id).filter(has_written).collect(),
+        false => due.keys().copied().filter(has_written).collect(),
+    }
+}
+
+fn surplus_names(node: &LocalNode) -> Option<Command> {
+    let before_ms = node.clock.older_than(limits::PRODUCER_NAME_KEPT_MS.unsigned_abs(), Downtime::Ignored);
+    let count = node.catalog.read(|catalog| catalog.producers().surplus(before_ms).len());
+    if count == 0 {
+        return None;
+    }
+    tracing::info!(count, "forgetting expired producer names of principals that have many");
+    Some(Command::Sweep(SweepCommand::ForgetNames { before_ms }))
+}
+
+/// Removes the settings that no user has set, of the queues that are gone from the shards that this node leads.
+fn orphaned_settings(node: &LocalNode) -> Vec<Command> {
+    let configs = node.catalog.read(|catalog| catalog.entity_configs().clone());
+    let is_gone = |name: &str| {
+        let shard = locate(node, name).and_then(|(_, group)| led_shard(node, group)).ok();
+        shard.zip(GroupName::from_free_text(name).ok()).is_some_and(|(shard, name)| shard.read().group(&name).is_none())
+    };
+    let orphaned = configs.queues().iter().filter(|(name, texts)| settings::are_implicit(texts) && is_gone(name));
+    let commands: Vec<Command> = orphaned
+        .map(|(name, texts)| {
+            Command::Sweep(SweepCommand::ForgetSettings { group: name.clone(), expected: texts.clone() })
+        })
+        .collect();
+    // A restore brings settings before their queues.
+    let is_restoring = |catalog: &Catalog| catalog.topics().iter().any(|topic| topic.config.remote.is_restoring);
+    if commands.is_empty() || node.catalog.read(is_restoring) { Vec::new() } else { commands }
+}
+
+/// Removes the approvals for dead letters of deleted topics. They stay while there is room, as a topic may come back.
+fn outdated_approvals(catalog: &Catalog) -> Vec<Command> {
+    let usage = catalog.entity_configs().usage();
+    if usage.used < usage.limit / 2 {
+        return Vec::new();
+    }
+    let is_outdated = |name: &&String| {
+        name.strip_prefix(DEAD_LETTER_APPROVAL).is_some_and(|topic| catalog.topics().by_name(topic).is_none())
+    };
+    let mut commands = Vec::new();
+    for (group, texts) in catalog.entity_configs().queues() {
+        let outdated = texts.keys().filter(is_outdated).take(APPROVALS_PER_COMMAND);
+        let texts: BTreeMap<_, _> = outdated.map(|name| (name.clone(), None)).collect();
+        if !texts.is_empty() {
+            let entity = Entity::Group(group.clone());
+            let change = EntityChange { entity, number: rand::random(), values: BTreeMap::new(), texts };
+            commands.push(Command::ConfigureEntity(change));
+        }
+    }
+    commands
+}
