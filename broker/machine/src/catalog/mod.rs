@@ -35,6 +35,7 @@ mod entity_configs;
 mod feature_level;
 mod load;
 mod nodes;
+mod outcome;
 mod placement;
 mod planner;
 mod policies;
@@ -69,11 +70,12 @@ pub use acls::{
     Rule, RuleId, is_replay_producer,
 };
 pub use bucket::{BucketCommand, BucketState};
-pub use command::{Command, Outcome};
+pub use command::Command;
 pub use deleted_topics::{DeletedTopics, RestorableTopic};
 pub use entity_configs::{Entity, EntityChange, EntityConfigs, EntityValues, QueueTexts};
 pub use feature_level::FeatureLevel;
 pub use nodes::{ADDRESS_BYTES_MAX, NODE_ID_MAX, NODES_MAX, Node, Nodes};
+pub use outcome::Outcome;
 pub use placement::{
     HEALING_MOVES_PER_COMMAND_MAX, Healed, HealingCommand, HealingMove, MOVES_PER_COMMAND_MAX, MoveCause, PartitionSet,
     Placement, PlannedMove, Rebalance, RebalanceState, Sharing,
