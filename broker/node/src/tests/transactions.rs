@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_broker::{
+    config::Millis,
     partition::{PublishBatch, PublishResult, Replica, Respond, TransactionalWrite, reader::Isolation},
     service::{Broker, transactions::InitProducer},
 };
@@ -229,6 +230,33 @@ async fn a_partition_aborts_only_the_transaction_that_its_coordinator_has_lost()
     until("it is aborted", || replica.read_state(|state| state.open_transaction(lost.producer.id).is_none())).await;
     slow.end(&brokers, Outcome::Commit).await;
     assert_eq!(committed(&replica).await, [0, 1]);
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn retention_stops_at_an_open_transaction_and_aborts_it_for_a_full_disk() {
+    let mut disk = TestDisk::new(Arc::new(MemoryState::default()));
+    disk.configure = |config| config.retention.check_interval_ms = Millis::new(100);
+    let node = start(&disk, ANY_PORTS, None).await;
+    let brokers = [&**node.broker()];
+    for topic in [TOPIC, OTHER_TOPIC] {
+        create_with(brokers[0], topic, TopicConfig { retention_ms: Some(1), ..TopicConfig::default() }).await;
+        publish(&brokers, topic, b"plain").await;
+    }
+    let replica_of = |topic| brokers[0].partitions().into_iter().find(|replica| replica.topic() == topic).unwrap();
+    let writer = Writer::init(&brokers, "a").await;
+    writer.send(&brokers, TOPIC, 0).await.unwrap();
+    for _ in 0..2 {
+        let newer = publish(&brokers, OTHER_TOPIC, b"plain").await;
+        until("retention has made a pass", || replica_of(OTHER_TOPIC).bounds().0 > newer).await;
+    }
+    let replica = replica_of(TOPIC);
+    assert_eq!(replica.bounds().0.get(), 1);
+
+    replica.set().set_quorum_disk_low(true);
+    until("the record and its marker are removed", || replica.bounds().0.get() == 3).await;
+    let commit = brokers[0].transactions.end(&CONTEXT, &writer.id, writer.producer, Outcome::Commit).await;
+    assert_eq!(commit.unwrap_err().error_code(), Some(ErrorCode::TransactionAborted));
     node.shutdown().await;
 }
 

@@ -1,7 +1,8 @@
 //! Tests what readers and compaction make of open, committed and aborted transactions, in both layouts.
 
-use std::ops::Range;
+use std::{ops::Range, time::Duration};
 
+use busbar_env::{Clock as _, SystemClock};
 use busbar_machine::{
     partition::{ABORTS_MAX, BatchKind, BatchStatus, BatchSummary, Verified},
     transaction::{
@@ -26,10 +27,12 @@ use super::{
 use crate::partition::{
     PublishBatch, Visibility, expiry,
     log::MarkerScan,
+    readable_end,
     reader::{
         Isolation::{self, Committed, CommittedWithMarkers, Uncommitted},
         Reader,
     },
+    retention_hold,
 };
 
 test_both_layouts!(
@@ -38,7 +41,10 @@ test_both_layouts!(
     old_outcomes_come_from_markers_also_after_compaction,
     an_unreadable_marker_is_an_error_and_no_commit,
     only_committed_records_supersede_others,
-    retention_may_cut_into_an_open_transaction,
+    a_marker_is_searched_once_for_all_readers,
+    retention_waits_for_the_outcome_and_then_for_readers,
+    the_readable_end_follows_the_last_committed_record,
+    a_deletion_may_cut_into_an_open_transaction,
     markers_have_no_record_time,
 );
 
@@ -200,21 +206,42 @@ async fn old_outcomes_come_from_markers_also_after_compaction(partitions: u32) {
     world.stop().await;
 }
 
+async fn damage_entry(world: &World, index: u64) {
+    seal(world).await;
+    world.fill_segments(1, 2).await;
+    for path in world.files.paths() {
+        if path.starts_with("/log/groups") && path.extension().is_some_and(|kind| kind == "log") {
+            for entry in entries(&path, &world.files.content(&path).unwrap()).iter().filter(|it| it.index == index) {
+                world.files.damage(&path, entry.payload.end - 40, vec![0x55; 40]);
+            }
+        }
+    }
+}
+
+async fn a_marker_is_searched_once_for_all_readers(partitions: u32) {
+    for (outcome, runs) in [(Commit, 1), (Abort, 0)] {
+        let world = World::among(partitions).await;
+        begin(&world, 1..2, "a").await;
+        begin(&world, 10..60, "B").await;
+        end(&world, 10..60, Commit).await;
+        end(&world, 1..2, outcome).await;
+        let marker = world.replica.group().machine().applied().at.index.get();
+        forget_aborts(&world).await;
+        assert_eq!(world.driven(reader(&world, 0, Committed).next(1)).await.unwrap().len(), runs);
+        // A second search would fail.
+        damage_entry(&world, marker).await;
+        assert_eq!(world.driven(reader(&world, 0, Committed).next(1)).await.unwrap().len(), runs);
+        world.stop().await;
+    }
+}
+
 async fn an_unreadable_marker_is_an_error_and_no_commit(partitions: u32) {
     let world = World::among(partitions).await;
     begin(&world, 1..2, "a").await;
     end(&world, 1..2, Abort).await;
     let marker = world.replica.group().machine().applied().at.index.get();
     forget_aborts(&world).await;
-    seal(&world).await;
-    world.fill_segments(1, 2).await;
-    for path in world.files.paths() {
-        if path.starts_with("/log/groups") && path.extension().is_some_and(|kind| kind == "log") {
-            for entry in entries(&path, &world.files.content(&path).unwrap()).iter().filter(|it| it.index == marker) {
-                world.files.damage(&path, entry.payload.end - 40, vec![0x55; 40]);
-            }
-        }
-    }
+    damage_entry(&world, marker).await;
     let refusal = world.driven(reader(&world, 0, Committed).next(1)).await.unwrap_err();
     assert_eq!(refusal.reason, Reason::StorageCorrupt, "{refusal}");
     assert_eq!(world.driven(reader(&world, 0, Uncommitted).next(1)).await.unwrap().len(), 1);
@@ -245,7 +272,58 @@ async fn only_committed_records_supersede_others(partitions: u32) {
     }
 }
 
-async fn retention_may_cut_into_an_open_transaction(partitions: u32) {
+async fn retention_waits_for_the_outcome_and_then_for_readers(partitions: u32) {
+    let mut world = start(partitions).await;
+    let zero = SystemClock.now();
+    let start_max = |world: &World, seconds| {
+        let now = zero + Duration::from_secs(seconds);
+        retention_hold::note(&world.replica, now, Duration::from_secs(60));
+        retention_hold::log_start_max(&world.replica, now, Duration::from_secs(60)).get()
+    };
+    store(&world, &["a"]).await;
+    begin(&world, 1..2, "b").await;
+    store(&world, &["c"]).await;
+    assert_eq!([0, 500].map(|at| start_max(&world, at)), [1, 1]);
+    world.driven(world.replica.trim(Offset::new(1))).await.unwrap();
+    end(&world, 1..2, Commit).await;
+    assert_eq!([510, 569, 570].map(|at| start_max(&world, at)), [1, 1, 4]);
+    store(&world, &["d"]).await;
+    assert_eq!(start_max(&world, 580), 5, "this record was never held back");
+    begin(&world, 2..3, "e").await;
+    end(&world, 2..3, Commit).await;
+    assert_eq!([640, 700].map(|at| start_max(&world, at)), [5, 7], "no check has seen it open");
+    world.restart().await;
+    assert_eq!([710, 770].map(|at| start_max(&world, at)), [1, 7]);
+    world.stop().await;
+}
+
+async fn readable_end_of(world: &World) -> u64 {
+    world.driven(readable_end::refresh(&world.replica)).await;
+    let (bounds, is_exact) = readable_end::bounds(&world.replica);
+    assert!(is_exact);
+    bounds.readable_end.get()
+}
+
+async fn the_readable_end_follows_the_last_committed_record(partitions: u32) {
+    let mut world = start(partitions).await;
+    begin(&world, 1..3, "ab").await;
+    assert_eq!(readable_end_of(&world).await, 0);
+    end(&world, 1..2, Commit).await;
+    assert_eq!(readable_end_of(&world).await, 2);
+    end(&world, 2..3, Abort).await;
+    forget_aborts(&world).await;
+    assert_eq!(readable_end_of(&world).await, 2);
+    world.restart().await;
+    begin(&world, 3..4, "c").await;
+    store(&world, &["d"]).await;
+    assert_eq!(readable_end_of(&world).await, 2);
+    let after_plain = world.replica.bounds().1.get();
+    end(&world, 3..4, Abort).await;
+    assert_eq!(readable_end_of(&world).await, after_plain);
+    world.stop().await;
+}
+
+async fn a_deletion_may_cut_into_an_open_transaction(partitions: u32) {
     for (outcome, wanted) in [(Commit, &[0, 2][..]), (Abort, &[2])] {
         let world = start(partitions).await;
         begin(&world, 1..2, "ab").await;

@@ -163,6 +163,36 @@ async fn version_1_adds_first_and_a_late_end_does_not_end_the_next_transaction()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn hidden_records_stop_no_client_and_are_no_lag() -> anyhow::Result<()> {
+    let (cluster, mut kafka) = single_node(&[], partitions(1)).await?;
+    let client = cluster.client().await?;
+    let mut producer = Producer::start(&cluster, true).await?;
+    assert_eq!([producer.send(0, 0, "kept").await?, producer.send_offset(1).await?], [OK; 2]);
+    assert_eq!([producer.end(true).await?, producer.send(0, 0, "aborted").await?], [OK; 2]);
+    let mut other = client.transactional_producer().build().await?;
+    let mut open = other.begin().await?;
+    open.send(TOPIC, busbar_client::Record::new("open")).await?.await?;
+    let abort = kafka.call(4, producer.end_request(false)).await?;
+    assert_eq!(abort.error_code, OK, "on an old connection, as after a coordinator's move");
+    until_complete(&mut kafka).await?;
+
+    let from = |offset| FetchRequest { isolation_level: 1, ..fetch_request([(0, offset)]) };
+    let (header, _) = batches(&fetch(&mut kafka, from(2)).await?)?.remove(0);
+    assert_eq!((header.attributes.is_control(), header.record_count, header.next_offset().get()), (true, 1, 3));
+
+    drop(open);
+    eventually(LIMIT, "the group has no lag", || async {
+        let partition = client.admin().describe_group(GROUP).await?.partitions.remove(0);
+        ensure!(busbar_client::GroupProgress::of(&partition).lag == Some(0), "{partition:?}");
+        Ok(())
+    })
+    .await?;
+    let listed = fetch(&mut kafka, from(0)).await?.aborted_transactions.unwrap_or_default();
+    assert_eq!(listed.first().map(|it| (it.producer_id, it.first_offset)), Some((producer.id, 4)));
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn version_2_ends_each_epoch_and_a_new_instance_fences_the_old() -> anyhow::Result<()> {
     let (cluster, mut kafka) = single_node(&[], partitions(1)).await?;
     let mut old = Producer::start(&cluster, true).await?;
