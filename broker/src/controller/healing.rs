@@ -13,7 +13,8 @@ use std::{
 };
 
 use busbar_machine::catalog::{
-    Command, HEALING_MOVES_PER_COMMAND_MAX, HealingCommand, HealingMove, HealingPlanner, Health, Node, PartitionSet,
+    Command, HEALING_MOVES_PER_COMMAND_MAX, HealingCommand, HealingMove, HealingPlanner, Health, MoveCause, Node,
+    PartitionSet,
 };
 use busbar_proto::{NodeId, Reason, Refusal};
 
@@ -197,9 +198,11 @@ impl Healer {
     }
 }
 
+/// The replica that leaves a disk does not count: it falls behind when that is full.
 fn is_whole(local: &LocalNode, wanted: &HealingMove) -> bool {
     let in_sync = local.leaders.in_sync(wanted.planned.group).unwrap_or_default();
-    let are_in_sync = |set: &PartitionSet| set.replicas.iter().all(|node| in_sync.contains(node));
+    let is_fit = |node: &NodeId| in_sync.contains(node) || wanted.cause == MoveCause::Disk(*node);
+    let are_in_sync = |set: &PartitionSet| set.replicas.iter().all(is_fit);
     local.catalog.read(|catalog| catalog.placement().set(wanted.planned.group).is_some_and(are_in_sync))
 }
 

@@ -203,6 +203,21 @@ fn replicas_leave_a_disk_that_fills_and_do_not_return() {
 }
 
 #[test]
+fn replicas_that_a_full_disk_has_left_behind_move_off_it() {
+    let mut site = Site::new("---", &[(10, 3)]);
+    site.cluster.join("-");
+    site.weigh(|_| [10 * GIB, 0]);
+    site.capacities = (1..=4).map(|id| (node(id), 1_000 * GIB)).collect();
+    site.capacities.insert(node(1), 100 * GIB);
+    site.health.full.push(node(1));
+    site.health.in_sync = site.sets().iter().map(|set| (set.group, vec![node(1), node(2)])).collect();
+    assert_eq!(site.plan(), [], "a replica that stays is behind");
+    site.health.in_sync = site.sets().iter().map(|set| (set.group, vec![node(2), node(3)])).collect();
+    assert_eq!(site.start(), [MoveCause::Disk(node(1)); 3]);
+    assert_eq!(site.plan(), []);
+}
+
+#[test]
 fn a_rebuild_fills_no_disk() {
     let mut site = Site::new("---", &[(12, 3)]);
     site.cluster.join("-");

@@ -1,8 +1,8 @@
 //! Plans the moves that a cluster makes without an operator. The urgent ones replace dead replicas and relieve disks.
 //! The others are those of a rebalance, if it is worth its copies.
 //!
-//! Invariants: no move lowers the number of a set's replicas. A set with a replica out of sync, or a pinned one, moves
-//! only off a node that is lost.
+//! Invariants: no move lowers the number of a set's replicas. A pinned set moves only off a node that is lost. So does
+//! one with a replica out of sync, unless that replica leaves a full disk.
 
 use std::{
     cmp::Reverse,
@@ -155,7 +155,8 @@ impl HealingPlanner {
                 return;
             }
             let partition = &self.layout.partitions[index];
-            if !partition.can_move || partition.bytes == 0 || !partition.replicas.contains(&from) {
+            let may_leave = partition.can_move || self.lags_only_on_full_disk(index, from);
+            if !may_leave || partition.bytes == 0 || !partition.replicas.contains(&from) {
                 continue;
             }
             let target = self.best_target(index, from, limit);
@@ -164,6 +165,20 @@ impl HealingPlanner {
                 moves.push(self.planned(index, MoveCause::Disk(self.layout.nodes[from].id)));
             }
         }
+    }
+
+    /// A replica on a full disk takes no records, so its set would wait for ever to be in sync.
+    fn lags_only_on_full_disk(&self, index: usize, from: Slot) -> bool {
+        let partition = &self.layout.partitions[index];
+        let set = &partition.set;
+        let source = &self.layout.nodes[from];
+        let Some(in_sync) = self.health.in_sync.get(&set.group) else { return false };
+        let planned = partition.replicas.iter().map(|slot| self.layout.nodes[*slot].id);
+        let is_free = !set.pinned && set.moving_to.is_none() && planned.eq(set.replicas.iter().copied());
+        // Of two replicas, the other one is no quorum.
+        let others_suffice =
+            set.replicas.len() > 2 && set.replicas.iter().all(|node| *node == source.id || in_sync.contains(node));
+        !source.has_space && is_free && others_suffice
     }
 
     /// The best node for the replica on `from`, of those whose disk stays below `fill`.
