@@ -95,3 +95,21 @@ async fn a_file_does_not_lock_out_its_caller() -> anyhow::Result<()> {
     assert_eq!(busbar.text(&["export"]).await?, before);
     cluster.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_renews_the_dead_letter_topic_of_a_deleted_user_once() -> anyhow::Result<()> {
+    const FILE: &[u8] = b"{topics: {failed: {}}, queues: {q: {dead_letter: failed}}}";
+    const APPLY: &[&str] = &["apply", "-f", "-"];
+    let cluster = ProcessCluster::start_secure(1, &[]).await?;
+    let client = cluster.client().await?;
+    let token = create_user(&client, "deploy", &[Permission::Admin]).await?;
+    let deploy = Busbar::new(cluster.servers()).with(cluster.certificates()?.token(&token));
+    deploy.run_with_input(APPLY, FILE).await?.success()?;
+    client.admin().users().delete("deploy").await?;
+    let admin = Busbar::new(cluster.servers()).with(cluster.admin());
+    for expected in ["'deploy' has none", "no changes"] {
+        let applied = admin.run_with_input(APPLY, FILE).await?.success()?;
+        ensure!(applied.stdout.contains(expected), "{applied:?}");
+    }
+    cluster.finish().await
+}

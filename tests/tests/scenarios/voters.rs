@@ -91,6 +91,9 @@ async fn a_partition_serves_without_the_catalog_and_no_restart_brings_back_a_tok
     let busbar = Busbar::new(node.address.clone()).with(app.clone());
     eventually(LIMIT, "the node is ready", || busbar.text(&["health", "--ready"])).await?;
     busbar.text(&["pub", "t", "native"]).await?;
+    let operator = Busbar::new(node.address.clone()).with(cluster.admin());
+    let exported = operator.run(&["export"]).await?.success()?;
+    ensure!(exported.stderr.contains("possibly stale"), "{exported:?}");
     let http = Curl::new(node, &app)?;
     http.post(RECORDS, &[], "http").await?.json()?;
     assert_eq!(http.get(&format!("{RECORDS}?from=earliest"), &[]).await?.lines()?.len(), 2);

@@ -1,7 +1,7 @@
 //! Files of settings, and the defaults for new topics.
 
-use busbar_broker::service::settings;
-use busbar_machine::catalog::{Catalog, FeatureLevel};
+use busbar_broker::service::{queues::settings::DEAD_LETTER_TOPIC, settings};
+use busbar_machine::catalog::{Catalog, Entity, EntityChange, FeatureLevel};
 use busbar_proto::ops::{ApplySettingsRequest, ApplySettingsResponse};
 
 use super::*;
@@ -154,4 +154,15 @@ async fn a_file_with_a_mistake_changes_nothing() {
         assert!(found.contains(message), "{mistake}: {found}");
     }
     assert_eq!(export(&node).await, before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_export_lacks_what_older_workers_have_stored() {
+    let node = single_node().await;
+    let texts = [(DEAD_LETTER_TOPIC.to_owned(), Some("{topic}.dlq".to_owned()))].into();
+    let change = EntityChange { entity: Entity::Group("job-17".to_owned()), number: 1, values: [].into(), texts };
+    node.broker().catalog().submit(Command::ConfigureEntity(change)).await.unwrap();
+    apply(&node, "queues: {billing: {dead_letter: '{topic}.dlq'}}", "").await.unwrap();
+    let exported = export(&node).await;
+    assert!(exported.contains("billing") && !exported.contains("job-17"), "{exported}");
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use busbar_machine::catalog::Catalog;
+use busbar_machine::catalog::{Access, Catalog};
 use busbar_proto::Refusal;
 
 use super::{
@@ -105,7 +105,9 @@ fn stored(catalog: &Catalog, group: &str) -> Configs {
 }
 
 pub(super) fn export(catalog: &Catalog) -> BTreeMap<String, QueueSpec> {
-    let all = catalog.entity_configs().queues().keys().map(|group| (group.clone(), stored(catalog, group)));
+    // What workers have stored goes with its queue. From a file it would come back, and stay for good.
+    let chosen = catalog.entity_configs().queues().iter().filter(|(_, texts)| !names::are_implicit(texts));
+    let all = chosen.map(|(group, _)| (group.clone(), stored(catalog, group)));
     all.filter(|(_, texts)| !texts.is_empty()).map(|(group, texts)| (group, QueueSpec::of(texts))).collect()
 }
 
@@ -126,7 +128,15 @@ pub(super) async fn plan(plan: &mut Plan<'_>, wanted: &BTreeMap<String, QueueSpe
 async fn plan_one(plan: &mut Plan<'_>, subject: &str, name: &str, spec: &QueueSpec) -> Result<(), Refusal> {
     let group = validate::group_name(name)?;
     let before = stored(&plan.catalog, name);
-    let edits = plan.edits(subject, &before, &spec.to_texts()?);
+    let wanted = spec.to_texts()?;
+    let mut edits = plan.edits(subject, &before, &wanted);
+    let mut note = None;
+    if let Some(topic) = wanted.get(names::DEAD_LETTER_TOPIC).filter(|topic| !topic.is_empty())
+        && let Some(chooser) = lost_chooser(plan, name)
+    {
+        edits.insert(names::DEAD_LETTER_TOPIC.to_owned(), Some(topic.clone()));
+        note = Some(format!("dead letters are stored with your rights, because '{chooser}' has none any more"));
+    }
     if edits.is_empty() {
         return Ok(());
     }
@@ -136,8 +146,19 @@ async fn plan_one(plan: &mut Plan<'_>, subject: &str, name: &str, spec: &QueueSp
     let loss = loss(&before, &after);
     let mut change = describe(subject, Some(&QueueSpec::of(before)), Some(&QueueSpec::of(after)));
     change.loss = loss.to_owned();
+    change.notes.extend(note);
     plan.push(Action::SetQueue(group, edits), change);
     Ok(())
+}
+
+/// Who chose a queue's dead-letter topic, if that principal is gone. Dead letters may then go to the default topic,
+/// although the setting matches the file.
+fn lost_chooser(plan: &Plan<'_>, group: &str) -> Option<String> {
+    let chooser = plan.catalog.entity_configs().queues().get(group)?.get(names::DEAD_LETTER_PRINCIPAL)?;
+    let authorizer = &plan.broker.authorizer;
+    // One of `security.admins` needs neither a user nor a rule.
+    let is_lost = authorizer.is_gone(chooser) && authorizer.require_principal(chooser, Access::Admin).is_err();
+    (is_lost && chooser.as_str() != plan.context.caller.principal()).then(|| chooser.clone())
 }
 
 /// How a change makes a queue drop records that it would have delivered or kept; empty if it does not.
