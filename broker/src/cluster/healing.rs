@@ -21,17 +21,19 @@ pub(crate) fn dead_after(local: &LocalNode) -> Option<Duration> {
     (!after.is_zero() && local.catalog.read(Catalog::feature_level) >= FeatureLevel::V11).then_some(after)
 }
 
-/// The nodes that have not reported for at least this long. The time runs on every node, so it outlasts an election.
-pub(crate) fn silent_for(local: &LocalNode, time: Duration) -> Vec<NodeId> {
+/// The nodes that have not reported, or whose syncs have hung, for at least this long. The time runs on every node, so
+/// it outlasts an election.
+pub(crate) fn down_for(local: &LocalNode, time: Duration) -> Vec<NodeId> {
     let now = local.clock.now();
-    let mut nodes = local.unreachable_nodes();
-    nodes.retain(|node| local.leaders.silence(*node, now) >= time);
-    nodes
+    let mut down = local.unreachable_nodes();
+    down.retain(|node| local.leaders.silence(*node, now) >= time);
+    down.extend(local.leaders.stalled_for(time, now));
+    local.catalog.read(|catalog| catalog.nodes().ids().filter(|node| down.contains(node)).collect())
 }
 
 /// Empty without healing.
 pub(crate) fn dead_nodes(local: &LocalNode) -> Vec<NodeId> {
-    dead_after(local).map(|after| silent_for(local, after)).unwrap_or_default()
+    dead_after(local).map(|after| down_for(local, after)).unwrap_or_default()
 }
 
 pub(crate) fn unhealed(local: &LocalNode) -> Vec<Unhealed> {
@@ -39,7 +41,7 @@ pub(crate) fn unhealed(local: &LocalNode) -> Vec<Unhealed> {
     if dead.is_empty() {
         return Vec::new();
     }
-    let unreachable = local.unreachable_nodes();
+    let unreachable = down_for(local, Duration::ZERO);
     local.catalog.read(|catalog| {
         let describe = |set: &PartitionSet| {
             let node = *set.target().iter().find(|node| dead.contains(node))?;

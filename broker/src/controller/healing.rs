@@ -79,9 +79,11 @@ impl Healer {
 
     /// Drops the plan if the nodes have changed.
     fn observe(&mut self, dead_after: Duration) -> NodeStates {
+        let mut excluded = Excluded::of(&self.node);
+        excluded.unreachable.extend(self.node.leaders.stalled_for(Duration::ZERO, self.node.clock.now()));
         let states = NodeStates {
             nodes: self.node.catalog.read(|catalog| catalog.nodes().iter().cloned().collect()),
-            excluded: Excluded::of(&self.node),
+            excluded,
             dead: healing::dead_nodes(&self.node),
         };
         if self.seen.as_ref() != Some(&states) {
@@ -122,7 +124,7 @@ impl Healer {
         let (usage, unmeasured) = usage::gather(&local, &states.excluded.unreachable).await;
         let mut health = Health {
             unreachable: [&states.excluded.unreachable[..], &unmeasured].concat(),
-            down: healing::silent_for(&local, dead_after.min(SETTLE_MAX)),
+            down: healing::down_for(&local, dead_after.min(SETTLE_MAX)),
             dead: states.dead.clone(),
             full: states.excluded.full.clone(),
             now_ms: local.clock.unix_ms(),
@@ -136,7 +138,7 @@ impl Healer {
         let may_balance = is_steady && self.plan.is_empty() && !self.is_rebalancing() && self.in_flight(states) == 0;
         let planner = local.catalog.read(|catalog| {
             let sets = catalog.placement().sets();
-            health.in_sync = sets.filter_map(|set| Some((set.group, local.leaders.in_sync(set.group)?))).collect();
+            health.in_sync = sets.filter_map(|set| Some((set.group, working_replicas(&local, set)?))).collect();
             HealingPlanner::new(catalog, health, &usage)
         });
         let planned = local.tasks.spawn_blocking(move || match planner.clone().urgent_moves() {
@@ -196,6 +198,15 @@ impl Healer {
         }
         self.logged = obstacles;
     }
+}
+
+/// The replicas that are in sync, if the group has a quorum. An idle group does not notice a disk that hangs.
+fn working_replicas(local: &LocalNode, set: &PartitionSet) -> Option<Vec<NodeId>> {
+    let stalled = local.leaders.stalled_for(Duration::ZERO, local.clock.now());
+    let mut in_sync = local.leaders.in_sync(set.group)?;
+    in_sync.retain(|node| !stalled.contains(node));
+    let working = set.replicas.iter().filter(|node| !stalled.contains(node)).count();
+    (working * 2 > set.replicas.len()).then_some(in_sync)
 }
 
 /// The replica that leaves a disk does not count: it falls behind when that is full.

@@ -53,6 +53,8 @@ struct State {
     full: BTreeSet<NodeId>,
     /// When each node's disk was last nearly full.
     last_full: BTreeMap<NodeId, Instant>,
+    /// Since when each node has reported that its syncs hang.
+    stalled: BTreeMap<NodeId, Instant>,
     /// Each node's version and supported level as it reported them, which may be newer than this node knows.
     builds: BTreeMap<NodeId, (String, u32)>,
     /// The version of the catalog that each node has vouched for in its last report.
@@ -80,6 +82,11 @@ impl Leaders {
         let mut state = self.state.lock();
         state.builds.insert(node, (version, report.feature_level.max(1)));
         state.vouched.insert(node, report.vouched_catalog_version);
+        if report.disk_stalled {
+            state.stalled.entry(node).or_insert(now);
+        } else {
+            state.stalled.remove(&node);
+        }
         let has_moved = state.addresses.get(&node) != Some(&addresses);
         state.addresses.insert(node, addresses);
         let lacks_our_list = state.confirmed.remove(&node) && !report.has_list;
@@ -278,6 +285,12 @@ impl Leaders {
         since.map_or(Duration::ZERO, |since| now.duration_since(*since))
     }
 
+    /// The nodes whose syncs have hung for at least this long.
+    pub(crate) fn stalled_for(&self, time: Duration, now: Instant) -> Vec<NodeId> {
+        let state = self.state.lock();
+        state.stalled.iter().filter(|(_, since)| now.duration_since(**since) >= time).map(|(node, _)| *node).collect()
+    }
+
     /// Notifies watchers that the client metadata has changed.
     pub(crate) fn notify_watchers(&self) {
         self.version.send_modify(|version| *version += 1);
@@ -338,6 +351,18 @@ mod tests {
             *leaders.watch().borrow()
         });
         assert_eq!((versions, leaders.grpc_address(node, "n")), ([2, 2, 3], Some(HostPort::new("b", 1))));
+    }
+
+    #[test]
+    fn a_stall_counts_from_its_first_report_until_a_sync_completes() {
+        let leaders = Leaders::default();
+        let start = SystemClock.now();
+        let counts = [(0, true), (10, true), (11, false), (12, true)].map(|(seconds, disk_stalled)| {
+            let now = start + Duration::from_secs(seconds);
+            leaders.receive(NodeId::new(1), now, LeaderReport { disk_stalled, ..report(&[]) });
+            leaders.stalled_for(Duration::from_secs(10), now).len()
+        });
+        assert_eq!(counts, [0, 1, 0, 0]);
     }
 
     #[test]

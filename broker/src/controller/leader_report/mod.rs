@@ -130,6 +130,7 @@ impl LeaderReporter {
             header.vouched_catalog_version = Some(catalog.read(Catalog::version));
         }
         if is_left_behind(&self.node) {
+            header.disk_stalled = true;
             // Without an address, no node lists this one as a broker or as the controller.
             header.kafka_address.clear();
             header.listeners.iter_mut().for_each(|listener| listener.kafka_address.clear());
