@@ -7,7 +7,7 @@ use busbar_broker::config::Millis;
 use busbar_storage::sim::Loss;
 
 use super::{HEAL_LIMIT, Run};
-use crate::{machine::Machine, net::MachineId, outcome::Failure, workload::REPLICAS};
+use crate::{machine::Machine, net::MachineId, outcome::Failure, replicas, workload::REPLICAS};
 
 /// Shorter than many of the planned faults, so that those start moves too.
 const HEAL_AFTER: Millis = Millis::new(3_500);
@@ -36,8 +36,11 @@ impl Run {
                 self.restarts.push((at + self.rng.ms(100..6_000), second));
             }
             self.until(HEAL_LIMIT, "no Raft group counts on a lost node", |run| is_rebuilt(&run.world.machines))?;
-            self.heal()?;
+            let partitions = self.workload.load.all_partitions();
+            let is_whole = |run: &Self| replicas::are_healthy(&run.world.machines, partitions);
+            self.until(HEAL_LIMIT, "every partition has its replicas", is_whole)?;
         }
+        self.heal()?;
         self.settle()?;
         self.verify(false)?;
         self.timeline.note("three nodes have every record; the others return");
@@ -46,8 +49,7 @@ impl Run {
             machine.start();
         }
         self.workload.open(true);
-        self.until(HEAL_LIMIT, "every node has a replica again", |run| has_shares(&run.world.machines))?;
-        self.heal()
+        self.until(HEAL_LIMIT, "every node has a replica again", |run| has_shares(&run.world.machines))
     }
 
     /// Checks that the moves come to an end.
