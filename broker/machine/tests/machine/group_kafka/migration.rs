@@ -253,6 +253,8 @@ impl Model {
 }
 
 proptest! {
+    #![proptest_config(crate::support::seeded(24))]
+
     #[test]
     fn no_partition_has_two_readers_while_members_change_their_protocol(steps in vec((0..3_usize, 0..24_usize), 0..150)) {
         let mut model = Model { world: World::new([PARTITIONS, 1]), clients: Default::default(), starts: 0 };
