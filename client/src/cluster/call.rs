@@ -132,6 +132,7 @@ impl Cluster {
         let mut may_retry_broken = true;
         loop {
             let addresses = self.candidates();
+            let started = self.env.now();
             let Round { last, wait, any_reachable, broken, unknown, known } =
                 match self.try_all_nodes(call, &addresses, deadline, send).await {
                     Ok(outcome) => return outcome,
@@ -151,7 +152,14 @@ impl Cluster {
                 });
             }
             let resume = self.env.now() + backoff.next_jittered(self.env.random(), wait);
-            if resume >= deadline {
+            // A change that the deadline cuts short has an unknown outcome, which would hide why the nodes refuse it.
+            let needed = match call.repeat {
+                Repeat::Unsent if known => {
+                    (self.env.now().saturating_duration_since(started) * 2).min(RESPONSE_TIMEOUT)
+                }
+                _ => Duration::ZERO,
+            };
+            if resume + needed >= deadline {
                 return Err(timeout(call, &last));
             }
             tokio::time::sleep_until(resume).await;
