@@ -98,7 +98,7 @@ cluster is enforced, a port takes connections with and without TLS. */}}
 {{- /* After `--reuse-values`, the values that are newer than the release are missing. So templates repeat their defaults. */}}
 {{- $healing := .Values.healing | default dict }}
 {{- if and (dig "enabled" true $healing) (include "busbar.isAtLeast04" .) (ge (.Values.featureLevel | default 11 | int) 11) }}
-{{- $_ := set $config.cluster "heal_after" ($healing.after | default "10m") }}
+{{- $_ := set $config.cluster "heal_after_ms" ($healing.after | default "10m") }}
 {{- end }}
 {{- if .Values.tls.enabled }}
 {{- $_ := set $config "tls" (dict
