@@ -161,7 +161,7 @@ async fn an_export_lacks_what_older_workers_have_stored() {
     let node = single_node().await;
     let texts = [(DEAD_LETTER_TOPIC.to_owned(), Some("{topic}.dlq".to_owned()))].into();
     let change = EntityChange { entity: Entity::Group("job-17".to_owned()), number: 1, values: [].into(), texts };
-    node.broker().catalog().submit(Command::ConfigureEntity(change)).await.unwrap();
+    node.broker().catalog().submit(Command::ConfigureEntity(change)).await.map(drop).unwrap();
     apply(&node, "queues: {billing: {dead_letter: '{topic}.dlq'}}", "").await.unwrap();
     let exported = export(&node).await;
     assert!(exported.contains("billing") && !exported.contains("job-17"), "{exported}");
