@@ -88,7 +88,8 @@ async fn reassign_topic(
         let Some(group) = group_of(partition) else { continue };
         sets.entry(group).or_default().push(partition.clone());
     }
-    let mut plan = Plan::default();
+    let running: Vec<i32> = call.broker.metadata.kafka_nodes(&call.context).iter().map(|node| node.id).collect();
+    let mut plan = Plan::new(nodes(&running));
     let decide = |(group, members): (GroupId, Vec<_>)| {
         (group, call.broker.catalog().read(|catalog| decide(catalog, &mut plan, group, &members, may_resize)))
     };

@@ -28,9 +28,14 @@ pub(super) enum Step {
 pub(super) struct Plan {
     /// The replicas that the choices so far give each node.
     load: BTreeMap<NodeId, usize>,
+    running: Vec<NodeId>,
 }
 
 impl Plan {
+    pub(super) fn new(running: Vec<NodeId>) -> Self {
+        Self { running, ..Self::default() }
+    }
+
     /// `wanted` has partitions of `set`, at least one. An error says what would work.
     pub(super) fn step(&mut self, set: &PartitionSet, wanted: &Wanted) -> Result<Step, String> {
         let refuse = |advice: &str| {
@@ -68,11 +73,13 @@ impl Plan {
         Ok(Step::MoveToChosen(chosen.clone()))
     }
 
-    /// A retry keeps the move in progress. Otherwise the best list copies least, then spreads best, then keeps the leader.
+    /// A retry keeps the move in progress. Otherwise the best list has the fewest nodes that are down, because the move
+    /// would wait for them. Then it copies least, then spreads best, then keeps the leader.
     fn cost(&self, set: &PartitionSet, list: &[NodeId]) -> impl Ord + use<> {
+        let down = list.iter().filter(|node| !self.running.contains(node)).count();
         let kept = list.iter().filter(|node| set.replicas.contains(node)).count();
         let load: usize = list.iter().filter_map(|node| self.load.get(node)).sum();
-        (list != set.target(), Reverse(kept), load, list.first() != set.replicas.first())
+        (list != set.target(), down, Reverse(kept), load, list.first() != set.replicas.first())
     }
 }
 
@@ -108,6 +115,14 @@ mod tests {
         choose(set(&[3], None), &[&[3, 1], &[3, 2]], &[3, 1]);
         choose(set(&[3], None), &[&[4, 5], &[3, 2]], &[3, 2]);
         choose(set(&[1], Some(&[1, 3])), &[&[1, 4], &[1, 3]], &[1, 3]);
+    }
+
+    #[test]
+    fn a_list_of_running_nodes_is_preferred() {
+        for replicas in [&[1][..], &[1, 2, 3]] {
+            let step = Plan::new(nodes(&[1, 3])).step(&set(replicas, None), &wanted(&[&[1, 2], &[1, 3]]));
+            assert_eq!(step, Ok(Step::MoveToChosen(nodes(&[1, 3]))));
+        }
     }
 
     #[test]
