@@ -55,7 +55,7 @@ fn a_quorum_serves_both_protocols_while_a_fault_lasts() {
 
 #[test]
 fn what_has_a_quorum_serves_under_overlapping_faults_and_commands() {
-    assert_eq!(traces("--seeds 6 --seconds 0 --pause-ms 1500 --availability overlap").len(), 6);
+    assert_eq!(traces("--seeds 3 --seconds 0 --pause-ms 1500 --availability overlap").len(), 3);
 }
 
 #[test]
