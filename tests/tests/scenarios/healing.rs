@@ -1,9 +1,12 @@
-//! Healing with real processes. The simulator and the catalog's tests have its rules.
+//! Healing with real processes, and the stored state of its feature level. The simulator and the catalog's tests have its
+//! rules.
 
 use std::time::Duration;
 
 use anyhow::ensure;
 use busbar_tests::{cli::Busbar, process::ProcessCluster, wait::eventually};
+
+use crate::released::{start_single_node_with, unpack};
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -29,4 +32,23 @@ async fn a_dead_nodes_replicas_wait_for_a_new_node_and_the_status_says_why() -> 
     status_has(&busbar, &["node 3 is dead", "done", "1,2,4", " 0 under-replicated", "such as t/0"]).await?;
     ensure!(busbar.text(&["cluster", "unpin", "t"]).await?.contains("unpinned 1 Raft group"));
     cluster.finish().await
+}
+
+/// `level-11.sh` says what this fixture holds.
+#[tokio::test(flavor = "multi_thread")]
+async fn level_11_opens_whole() -> anyhow::Result<()> {
+    let dir = unpack("level-11.tar.xz").await?;
+    let _node = start_single_node_with(dir.path(), 27631, r#"transactions = { id_retention_ms = "36500d" }"#).await?;
+    let busbar = Busbar::new("127.0.0.1:27631".to_owned());
+    for name in ["checkpoint", "journal"] {
+        assert_eq!(busbar.text(&["sub", name, "--count", "1"]).await?.trim(), name);
+        let group = busbar.run(&["group", "describe", name, "-o", "json"]).await?.json()?;
+        assert_eq!(group["members"].as_array().map(Vec::len), Some(3), "{group}");
+        let ids = busbar.text(&["transaction", "list", "--all", "-o", "json"]).await?;
+        ensure!(ids.contains(&format!("{name}{}", "0".repeat(1100))), "{ids}");
+    }
+    ensure!(busbar.text(&["cluster", "unpin", "--all"]).await?.contains("unpinned 2 Raft groups"));
+    let exported = busbar.text(&["export"]).await?;
+    ensure!(exported.contains("defaults:\n  retention: 36500d"), "{exported}");
+    Ok(())
 }
