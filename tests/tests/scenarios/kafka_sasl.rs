@@ -228,3 +228,17 @@ async fn an_open_node_audits_a_failed_login_and_refuses_it_if_acls_apply() -> an
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_open_node_without_users_checks_no_password() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_kafka(1, &[]).await?;
+    eventually(Duration::from_secs(60), "a login needs no catch-up", || async {
+        let mut kafka = KafkaClient::connect(cluster.node(1)?.kafka_address()?).await?;
+        ensure!(log_in(&mut kafka, "PLAIN", "\0shop\0pencil").await?.error_code.is_ok());
+        let log = cluster.node(1)?.log();
+        ensure!(log.contains("knows no users"), "{log}");
+        Ok(())
+    })
+    .await?;
+    cluster.finish().await
+}

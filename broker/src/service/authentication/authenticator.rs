@@ -103,6 +103,9 @@ impl Authenticator {
                 }
                 verified => verified,
             }
+        } else if self.mode() == SecurityMode::Open && !self.node.config.kafka.enforce_acls && self.users.has_none() {
+            // The client goes on with all rights anyway, and a catch-up would delay each of its connections by a second.
+            Err(ErrorCode::BadCredentials.refusal("this node knows no users"))
         } else {
             self.users.verify_password(user, secret).await
         };

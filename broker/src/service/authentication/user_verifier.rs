@@ -85,6 +85,12 @@ impl UserVerifier {
         })
     }
 
+    /// Whether the catalog, as this node has it now, has no users. False until it has caught up after the start.
+    pub(super) fn has_none(&self) -> bool {
+        self.has_recovered.load(Ordering::Acquire)
+            && self.node.catalog.read(|catalog| catalog.users().iter().next().is_none())
+    }
+
     /// Checks a password in clear text against the user's verifiers for both SCRAM mechanisms.
     pub(super) async fn verify_password(&self, name: &str, password: &str) -> Result<Caller, Refusal> {
         let challenges = || [ScramHash::Sha256, ScramHash::Sha512].map(|hash| self.challenge(hash, name));
