@@ -108,8 +108,6 @@ async fn run(broker: &Broker, context: &RequestContext, action: Action) -> Resul
 /// The settings as a file, all from one version of the catalog.
 pub async fn export(broker: &Broker, context: &RequestContext) -> Result<ExportSettingsResponse, Refusal> {
     broker.authorizer.require(context, Access::Admin).await?;
-    // An old file would undo the newer changes when it is applied.
-    let confirmed = broker.topics.confirm_catalog().await;
     let catalog = broker.catalog().read(Catalog::clone);
     let file = SettingsFile {
         defaults: Some(defaults::export(&catalog)),
@@ -120,9 +118,6 @@ pub async fn export(broker: &Broker, context: &RequestContext) -> Result<ExportS
         policies: Some(policies::export(&catalog)?),
     };
     let mut response = ExportSettingsResponse::default();
-    if let Err(refusal) = confirmed {
-        response.notes.push(format!("the file is possibly stale: {}", refusal.message));
-    }
     for policy in file.policies.iter().flatten().filter(|policy| policy.fault.is_some()) {
         response.notes.push(format!("policy {} has a fault, which starts in a cluster that lacks it", policy.name));
     }
