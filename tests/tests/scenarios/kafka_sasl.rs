@@ -230,6 +230,19 @@ async fn an_open_node_audits_a_failed_login_and_refuses_it_if_acls_apply() -> an
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_open_node_with_acls_ends_the_login_of_a_deleted_user() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_kafka(1, &[("kafka.enforce_acls", "true")]).await?;
+    let client = cluster.client().await?;
+    let token = create_user(&client, "shop", &[Permission::Publish("orders".into())]).await?;
+    let mut kafka = KafkaClient::connect(cluster.node(1)?.kafka_address()?).await?;
+    ensure!(log_in(&mut kafka, "PLAIN", &format!("\0shop\0{token}")).await?.error_code.is_ok());
+    ensure!(is_served(&mut kafka).await);
+    client.admin().users().delete("shop").await?;
+    ensure!(!is_served(&mut kafka).await, "a deleted user was served");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_open_node_without_users_checks_no_password() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_kafka(1, &[]).await?;
     eventually(Duration::from_secs(60), "a login needs no catch-up", || async {

@@ -53,7 +53,7 @@ impl Authorizer {
         if !self.may_decide(context) {
             self.rules.wait_confirmed().await?;
         }
-        if !self.is_enforcing() {
+        if !self.needs_valid_login(context) {
             return Ok(());
         }
         if context.caller.principal() == ANONYMOUS {
@@ -61,7 +61,20 @@ impl Authorizer {
             return self.refuse(context, refusal);
         }
         // The caller may have authenticated before the node caught up.
-        self.authenticator.revalidate(&context.caller).or_else(|refusal| self.refuse(context, refusal))
+        self.authenticator.revalidate(&context.caller).or_else(|refusal| self.refuse_login(context, refusal))
+    }
+
+    /// Kafka's ACLs go by the principal, so under them a login ends with its credentials, in any mode.
+    fn needs_valid_login(&self, context: &RequestContext) -> bool {
+        let has_kafka_login = context.protocol == ClientProtocol::Kafka && context.caller.principal() != ANONYMOUS;
+        self.is_enforcing() || (self.can_deny() && has_kafka_login)
+    }
+
+    /// Audits credentials that are no longer valid, and refuses them if they must be.
+    fn refuse_login(&self, context: &RequestContext, denial: Refusal) -> Result<(), Refusal> {
+        let is_refused = self.needs_valid_login(context);
+        self.audit.record_denial(context, &denial, is_refused);
+        if is_refused { Err(denial) } else { Ok(()) }
     }
 
     /// Checks a request. A denial is audited. Cancel safe.
@@ -233,9 +246,10 @@ impl Authorizer {
     }
 
     async fn credentials_revoked(&self, context: &RequestContext) -> Refusal {
-        while self.mode() != SecurityMode::Open && context.caller.principal() != ANONYMOUS {
+        let is_checked = self.mode() != SecurityMode::Open || self.needs_valid_login(context);
+        while is_checked && context.caller.principal() != ANONYMOUS {
             if let Err(refusal) = self.authenticator.revalidate(&context.caller) {
-                match self.refuse(context, refusal) {
+                match self.refuse_login(context, refusal) {
                     Ok(()) => break,
                     Err(refusal) => return refusal,
                 }
