@@ -12,7 +12,7 @@ use std::{
 
 use busbar_broker::{
     cluster::LocalNode,
-    controller::{discovery::Discovery, registration::is_registered},
+    controller::cluster::{discovery::Discovery, registration::is_registered},
     data_dir::DataDir,
 };
 use busbar_machine::catalog::Catalog;

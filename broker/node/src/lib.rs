@@ -24,7 +24,7 @@ use busbar_broker::{
         serving::Serving,
     },
     config::Config,
-    controller::{Controllers, discovery},
+    controller::{Controllers, cluster::discovery},
     data_dir::DataDir,
     queue::QueueTable,
     remote::RemoteStore,

@@ -9,7 +9,7 @@ use std::{
 use busbar_broker::{
     cluster::local_node::AdvertisedAddresses,
     config::{Config, HostPort, SecurityMode},
-    controller::rebuild,
+    controller::replicas::rebuild,
     data_dir::DataDir,
     tls::{PeerNet, Tls},
 };

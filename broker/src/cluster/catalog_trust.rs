@@ -6,7 +6,7 @@
 
 use tokio::sync::watch;
 
-/// What this node has learned about its catalog since it started. `controller::isolation` records it.
+/// What this node has learned about its catalog since it started. `controller::cluster::isolation` records it.
 #[derive(Debug, Default)]
 pub(crate) struct CatalogTrust(watch::Sender<Evidence>);
 

@@ -1,5 +1,5 @@
 //! Whether healing is on, which nodes count as dead, and which of their replicas are not being rebuilt. Every node can
-//! tell this; `controller::healing` acts on it.
+//! tell this; `controller::placement::healing` acts on it.
 
 use std::time::Duration;
 

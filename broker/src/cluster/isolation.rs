@@ -2,7 +2,7 @@
 //! may serve without it, so it refuses changes, and makes its clients ask another node for metadata.
 //!
 //! The others may also be down, which looks the same from here. So a node goes on serving while it and its peers have
-//! the quorum of a partition. `controller::isolation` decides.
+//! the quorum of a partition. `controller::cluster::isolation` decides.
 
 use std::time::Duration;
 

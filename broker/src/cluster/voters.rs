@@ -1,4 +1,4 @@
-//! Which nodes should vote on the catalog. Pure; `controller::catalog_voters` carries it out.
+//! Which nodes should vote on the catalog. Pure; `controller::cluster::catalog_voters` carries it out.
 //!
 //! Invariants: a quorum of the chosen voters is up. A voter that is down leaves only for a node that is up, or if there
 //! are too many, so a partition of the network does not shrink the voters to one side.

@@ -2,109 +2,46 @@
 //!
 //! Each loop is a struct with `run()` that owns its state. Shared state is in [`crate::cluster`].
 //!
-//! | loop | job | helpers |
-//! |---|---|---|
-//! | `reconcile` | opens and deletes replicas | `supervisor`, `group_init`, `rebuild`, `removal` |
-//! | `discovery` | finds peers that have changed their address | |
-//! | `isolation` | detects that this node is cut off from a quorum, and when it may use its catalog | |
-//! | `disk_stall` | detects that syncs hang | `leadership` |
-//! | `registration` | registers this node in the catalog | |
-//! | `replacement` | drains and removes the dead node that this one replaces | |
-//! | `feature_level` | raises the cluster's feature level | |
-//! | `leader_report` | reports this node's leaderships and disk state | |
-//! | `quotas` | shares rate limits with the other nodes, and pays waiting requests | |
-//! | `moves` | moves partitions and leaderships | `copy_slots`, `stale_replica`, `disk_pressure`, `leadership`, `lag` |
-//! | `rebalance` | plans a rebalance and starts its moves | |
-//! | `healing` | rebuilds dead replicas, relieves disks and balances, without an operator | |
-//! | `racks` | reports this node's rack | |
-//! | `retention` | advances log starts and purges logs | `future_times` |
-//! | `remote` | uploads records and backups to the bucket, deletes them there, and restores from another | |
-//! | `reclaim` | frees the space of deleted records in shared groups | |
-//! | `merge` | merges small segments | |
-//! | `erasure` | removes deleted records from the disk | |
-//! | `replica_growth` | adds the replicas that shards and recovered partitions lack | |
-//! | `compaction` | compacts partitions | |
-//! | `repair` | repairs known damage from other replicas | `supervisor`, `offset_range` |
-//! | `rollback` | lets replicas catch up after a restore | |
-//! | `conflicts` | stops, archives and replaces replicas with another history | `removal` |
-//! | `scrub` | searches segments for damage | |
-//! | `tables` | frees room in the catalog's tables, and warns of full ones | |
-//! | `tombstones` | advances tombstone horizons | |
-//! | `catalog_voters` | maintains the catalog's Raft membership | |
-//! | `group_coordinator` | expires members and groups; one loop for each shard | `transactions` |
-//! | `overdue_transactions` | aborts the transactions of partitions that no coordinator knows | `transactions` |
+//! | module | job |
+//! |---|---|
+//! | `cluster` | registers this node, reports its state, and maintains the catalog |
+//! | `replicas` | opens, restarts, repairs and removes this node's replicas |
+//! | `placement` | moves replicas and leaderships between nodes |
+//! | `retention` | deletes and compacts records, and frees their space |
+//! | `remote` | uploads records and backups to the bucket, deletes them there, and restores from another |
+//! | `group_coordinator` | expires members and groups; one loop for each shard |
+//! | `transactions` | coordinates transactions, and sends their markers |
+//! | `overdue_transactions` | aborts the transactions of partitions that no coordinator knows |
 
-mod catalog_voters;
-mod compaction;
-mod conflicts;
-mod copy_slots;
-pub mod discovery;
-mod disk_pressure;
-mod disk_stall;
-mod erasure;
-mod feature_level;
-mod future_times;
+pub mod cluster;
 mod group_coordinator;
-pub mod group_init;
-mod healing;
-mod isolation;
-mod lag;
-mod leader_report;
-mod leadership;
-mod merge;
-mod moves;
-pub(crate) mod offset_range;
 mod overdue_transactions;
-pub(crate) mod quotas;
-mod racks;
-mod rebalance;
-pub mod rebuild;
-mod reclaim;
-mod reconcile;
-pub mod registration;
+mod placement;
 pub(crate) mod remote;
-pub mod removal;
-mod repair;
-mod replacement;
-mod replica_growth;
-mod retention;
-mod rollback;
-mod scrub;
-pub(crate) mod stale_replica;
-mod supervisor;
-mod tables;
-pub(crate) mod tombstones;
+pub mod replicas;
+pub(crate) mod retention;
 pub(crate) mod transactions;
 
 use std::{sync::Arc, time::Duration};
 
 use crate::cluster::LocalNode;
-use catalog_voters::CatalogVoters;
-use compaction::CompactionController;
-use conflicts::ConflictController;
-use discovery::Discovery;
-use disk_pressure::DiskPressure;
-use erasure::ErasureController;
-use feature_level::FeatureLevelController;
-use group_init::InitPermits;
-use healing::Healer;
-use leader_report::LeaderReporter;
-use leadership::transfer_all_leaderships;
-use merge::MergeController;
-use moves::MoveController;
-use quotas::QuotaController;
-use racks::RackReporter;
-use rebalance::Rebalancer;
-use reclaim::ReclaimController;
-use reconcile::Reconciler;
-use registration::Registration;
-use repair::RepairController;
-use replica_growth::ReplicaGrowth;
-use retention::RetentionController;
-use rollback::RollbackController;
-use scrub::Scrubber;
-use supervisor::Supervisor;
-use tombstones::TombstoneController;
+use cluster::{
+    catalog_voters::CatalogVoters, discovery::Discovery, disk_stall, feature_level::FeatureLevelController, isolation,
+    leader_report::LeaderReporter, quotas::QuotaController, racks::RackReporter, registration::Registration,
+    replacement, tables,
+};
+use placement::{
+    disk_pressure::DiskPressure, healing::Healer, leadership::transfer_all_leaderships, moves::MoveController,
+    rebalance::Rebalancer, replica_growth::ReplicaGrowth,
+};
+use replicas::{
+    conflicts::ConflictController, group_init::InitPermits, reconcile::Reconciler, repair::RepairController,
+    rollback::RollbackController, scrub::Scrubber, supervisor::Supervisor,
+};
+use retention::{
+    compaction::CompactionController, erasure::ErasureController, log_start::RetentionController,
+    merge::MergeController, reclaim::ReclaimController, tombstones::TombstoneController,
+};
 
 /// How long a shutdown waits for the replicas that are opening.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(3);

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     cluster::{LocalNode, read_barrier, uploads, usage},
-    controller::{quotas, stale_replica, tombstones, transactions},
+    controller::{cluster::quotas, replicas::stale_replica, retention::tombstones, transactions},
     raft::{network::PeerHooks, recovery::repair},
 };
 

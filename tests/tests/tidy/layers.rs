@@ -256,7 +256,7 @@ mod tests {
             ("broker/src/admission/mod.rs", "fn f(a: crate::service::Broker) {}", 1),
             ("broker/src/partition/replica.rs", "use crate::raft::Group;", 0),
             ("broker/src/partition/replica.rs", "use crate::cluster::LocalNode;", 1),
-            ("broker/src/controller/moves.rs", "use crate::service::Broker;", 1),
+            ("broker/src/controller/placement/moves.rs", "use crate::service::Broker;", 1),
             ("broker/src/service.rs", "use crate::{env, raft, controller::*, tls::Tls};", 0),
             ("broker/src/lib.rs", "pub use crate::service::Broker;", 0),
             ("broker/src/attic/dust.rs", "", 1),

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use busbar_broker::controller::group_init::PERMITS;
+use busbar_broker::controller::replicas::group_init::PERMITS;
 use busbar_env::state::MemoryState;
 use busbar_proto::TopicId;
 use futures::future::join_all;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use busbar_broker::controller::{rebuild::adopt_checkpoint, removal};
+use busbar_broker::controller::replicas::{rebuild::adopt_checkpoint, removal};
 use busbar_env::state::MemoryState;
 use busbar_machine::{
     catalog::{Catalog, Command},

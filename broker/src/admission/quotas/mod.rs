@@ -3,7 +3,7 @@
 //! ```text
 //!   policies ──▶ Quotas ──meter──▶ Meter ──pay──▶ Payment ──▶ spent, or returned as credit
 //!                  ▲ │
-//!     other nodes' │ ▼ this node's demand and usage, ten times a second (`controller/quotas.rs`)
+//!     other nodes' │ ▼ this node's demand and usage, ten times a second (`controller/cluster/quotas.rs`)
 //! ```
 //!
 //! | file | contents |

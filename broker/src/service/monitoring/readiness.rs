@@ -12,7 +12,7 @@ use super::{cluster_metrics::catching_up_replicas, startup::Recovery};
 use crate::{
     cluster::{LocalNode, isolation::Reach, quorum},
     config::SecurityMode,
-    controller::registration::is_registered,
+    controller::cluster::registration::is_registered,
     telemetry::exposition::Exposition,
 };
 

@@ -8,7 +8,7 @@ use busbar_storage::{Corruption, Entry, InspectedLog};
 
 use super::Owner;
 use crate::{
-    controller::offset_range::{NEIGHBOURS_MAX, Offsets, SharedOffsets},
+    controller::replicas::offset_range::{NEIGHBOURS_MAX, Offsets, SharedOffsets},
     raft::recovery::sections::offsets_in,
 };
 

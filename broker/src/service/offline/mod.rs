@@ -15,7 +15,7 @@ use busbar_machine::catalog::{Catalog, TopicKind};
 use busbar_proto::GroupId;
 use busbar_storage::{InspectedLog, Inspection, OpenError, vfs::real::RealVfs};
 
-pub use crate::controller::offset_range::Offsets;
+pub use crate::controller::replicas::offset_range::Offsets;
 use crate::{
     data_dir::DataDir,
     env::{OpenState, StateStore},

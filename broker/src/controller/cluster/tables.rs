@@ -35,7 +35,7 @@ const IDS_PER_COMMAND: usize = 2_000;
 const APPROVALS_PER_COMMAND: usize = 100;
 
 /// Runs until the node stops. What fails is found again later.
-pub(super) async fn sweep(node: Arc<LocalNode>) {
+pub(in crate::controller) async fn sweep(node: Arc<LocalNode>) {
     let mut evicted = BTreeMap::new();
     for tick in 0_usize.. {
         tokio::time::sleep(TICK).await;

@@ -8,9 +8,9 @@ use std::{
 
 use busbar_storage::LogEngine;
 
-use super::leadership::transfer_leaderships;
 use crate::{
     cluster::{LocalNode, quorum::is_quorum},
+    controller::placement::leadership::transfer_leaderships,
     raft::GroupHandle,
 };
 
@@ -19,7 +19,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const STALL_AFTER: Duration = Duration::from_secs(5);
 
 /// Runs until the node stops.
-pub(super) async fn detect_disk_stalls(node: Arc<LocalNode>) {
+pub(in crate::controller) async fn detect_disk_stalls(node: Arc<LocalNode>) {
     let limit = STALL_AFTER + node.config.log.flush_interval_ms.duration();
     let mut journal = JournalWatch::default();
     loop {

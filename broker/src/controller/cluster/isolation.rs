@@ -16,7 +16,7 @@ const FAILED_CHECKS_MIN: u32 = 4;
 const RECOVERY_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs until the catalog has caught up with a quorum for the first time.
-pub(super) async fn follow_recovery(node: Arc<LocalNode>) {
+pub(in crate::controller) async fn follow_recovery(node: Arc<LocalNode>) {
     let catalog = &node.catalog;
     loop {
         match catalog.group().wait_recovered(RECOVERY_LOG_INTERVAL).await {
@@ -31,7 +31,7 @@ pub(super) async fn follow_recovery(node: Arc<LocalNode>) {
 }
 
 /// Runs until the node stops.
-pub(super) async fn detect_isolation(node: Arc<LocalNode>) {
+pub(in crate::controller) async fn detect_isolation(node: Arc<LocalNode>) {
     let mut failed = 0_u32;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;

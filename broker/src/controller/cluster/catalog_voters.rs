@@ -9,9 +9,9 @@ use std::{
 use busbar_planted::{Bug, planted};
 use busbar_proto::NodeId;
 
-use super::lag::can_lead;
 use crate::{
     cluster::{LocalNode, healing, voters::View},
+    controller::placement::lag::can_lead,
     raft::{GroupError, network::link::Lane},
 };
 

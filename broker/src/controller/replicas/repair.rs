@@ -9,12 +9,11 @@ use busbar_proto::{GroupId, LogIndex, NodeId, PartitionId};
 use busbar_storage::GroupLog;
 
 use super::{
-    lag::is_responsive,
     offset_range::{NEIGHBOURS_MAX, Offsets, SharedOffsets},
     rebuild,
     supervisor::Supervisor,
 };
-use crate::{cluster::LocalNode, raft::recovery::sections::offsets_in};
+use crate::{cluster::LocalNode, controller::placement::lag::is_responsive, raft::recovery::sections::offsets_in};
 
 /// Time between two repair rounds.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(5);

@@ -10,9 +10,10 @@ use busbar_machine::transaction::{Change, Reply, TransactionRef};
 use busbar_proto::{LogIndex, Offset};
 use futures::StreamExt as _;
 
-use super::{future_times::FutureTimes, transactions};
+use super::future_times::FutureTimes;
 use crate::{
     cluster::{LocalNode, LocalReplica},
+    controller::transactions,
     env::clock::Downtime,
     partition::{PartitionSet, Replica, expiry, retention_hold},
 };

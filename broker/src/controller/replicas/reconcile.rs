@@ -22,9 +22,6 @@ use futures::{StreamExt as _, stream};
 use tokio::sync::{RwLock, oneshot};
 
 use super::{
-    discovery::learn_from_catalog,
-    disk_pressure::DiskPressure,
-    group_coordinator::GroupCoordinator,
     group_init::{self, InitPermit, InitPermits},
     rebuild,
     removal::{remove_log, remove_replica},
@@ -32,6 +29,10 @@ use super::{
 };
 use crate::{
     cluster::{LocalNode, LocalReplica, ReplicatedCatalog},
+    controller::{
+        cluster::discovery::learn_from_catalog, group_coordinator::GroupCoordinator,
+        placement::disk_pressure::DiskPressure,
+    },
     groups::{Shard, ShardOptions},
     partition::{BatchOpener, Claims, PartitionSet, SetOptions},
     raft::{

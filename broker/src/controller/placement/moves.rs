@@ -23,10 +23,10 @@ use super::{
     disk_pressure::DiskPressure,
     lag::{can_vote, is_responsive},
     leadership::LeaderBalancer,
-    stale_replica::prepare_learner,
 };
 use crate::{
     cluster::{LocalNode, LocalReplica, move_rate},
+    controller::replicas::stale_replica::prepare_learner,
     raft::{GroupError, GroupHandle},
 };
 

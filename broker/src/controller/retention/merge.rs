@@ -5,8 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use super::repair::open_logs;
-use crate::cluster::LocalNode;
+use crate::{cluster::LocalNode, controller::replicas::repair::open_logs};
 
 /// Delay before a failed merge is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(600);

@@ -1,0 +1,17 @@
+//! Which nodes hold and lead each Raft group.
+//!
+//! | loop | job | helpers |
+//! |---|---|---|
+//! | `moves` | moves partitions and leaderships | `copy_slots`, `stale_replica`, `disk_pressure`, `leadership`, `lag` |
+//! | `rebalance` | plans a rebalance and starts its moves | |
+//! | `healing` | rebuilds dead replicas, relieves disks and balances, without an operator | |
+//! | `replica_growth` | adds the replicas that shards and recovered partitions lack | |
+
+mod copy_slots;
+pub(super) mod disk_pressure;
+pub(super) mod healing;
+pub(super) mod lag;
+pub(super) mod leadership;
+pub(super) mod moves;
+pub(super) mod rebalance;
+pub(super) mod replica_growth;

@@ -1,0 +1,18 @@
+//! Deletion of records, and of the space that they take on the local disk.
+//!
+//! | loop | job | helpers |
+//! |---|---|---|
+//! | `log_start` | advances log starts and purges logs | `future_times` |
+//! | `reclaim` | frees the space of deleted records in shared groups | |
+//! | `merge` | merges small segments | |
+//! | `erasure` | removes deleted records from the disk | |
+//! | `compaction` | compacts partitions | |
+//! | `tombstones` | advances tombstone horizons | |
+
+pub(super) mod compaction;
+pub(super) mod erasure;
+mod future_times;
+pub(super) mod log_start;
+pub(super) mod merge;
+pub(super) mod reclaim;
+pub(crate) mod tombstones;
