@@ -6,8 +6,8 @@ use busbar_client::{
     Permission,
     ops::{AclEffect, AclRule},
 };
-use busbar_gateway::views::access::{Decision, KafkaAcl, Rule, Rules};
 use busbar_proto::NamePattern;
+use busbar_views::access::{Decision, KafkaAcl, Rule, Rules};
 use clap::Subcommand;
 
 use crate::{

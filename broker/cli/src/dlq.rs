@@ -8,11 +8,11 @@ use std::{
 
 use anyhow::ensure;
 use busbar_client::{DeadLetterFilter, DeadLetterRecord};
-use busbar_gateway::views::{
+use busbar_proto::{GroupName, TopicName};
+use busbar_views::{
     dead_letters::{self, DeadLetterTopic, Metadata, Replay, ReplayTarget},
     record::RecordView,
 };
-use busbar_proto::{GroupName, TopicName};
 use clap::Subcommand;
 use serde::Serialize;
 

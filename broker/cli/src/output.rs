@@ -6,7 +6,7 @@ use std::{
     io::{self, Write},
 };
 
-use busbar_gateway::views::marked_as_stale;
+use busbar_views::marked_as_stale;
 use serde::Serialize;
 
 use crate::{progress, staleness};

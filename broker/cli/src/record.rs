@@ -3,7 +3,7 @@
 use std::{fmt::Write, io};
 
 use busbar_client::ConsumedRecord;
-use busbar_gateway::views::record::RecordView;
+use busbar_views::record::RecordView;
 
 use crate::output::{self, Format, OutputArgs};
 

@@ -3,7 +3,7 @@
 use std::{process::ExitCode, time::Duration};
 
 use busbar_client::Transactions;
-use busbar_gateway::views::transactions::{AbortedTransaction, Transaction, TransactionSummary};
+use busbar_views::transactions::{AbortedTransaction, Transaction, TransactionSummary};
 use clap::Subcommand;
 use serde::Serialize;
 

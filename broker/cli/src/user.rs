@@ -6,7 +6,7 @@ use std::{
 };
 
 use busbar_client::{IssuedToken, Users};
-use busbar_gateway::views::access::{DeletedUser, User, UserToken};
+use busbar_views::access::{DeletedUser, User, UserToken};
 use clap::Subcommand;
 use serde::Serialize;
 

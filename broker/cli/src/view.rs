@@ -1,6 +1,6 @@
-//! Topics and partitions as text. Their JSON is in [`busbar_gateway::views`].
+//! Topics and partitions as text. Their JSON is in [`busbar_views`].
 
-use busbar_gateway::views::topics::{Partition, TopicSettings};
+use busbar_views::topics::{Partition, TopicSettings};
 
 use crate::{output::count, units};
 

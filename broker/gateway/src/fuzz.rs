@@ -3,6 +3,7 @@
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use busbar_client::Record;
 use busbar_proto::batch::{self, BatchBuilder, BatchOptions, ProducerState};
+use busbar_views::record::{NewRecord, RecordView};
 use bytes::Bytes;
 
 use crate::{
@@ -11,7 +12,6 @@ use crate::{
     json,
     publish::input,
     read::Point,
-    views::record::{NewRecord, RecordView},
 };
 
 /// Publishes lines of `name:value`, an empty line and a body, and reads the records. Returns their number.

@@ -13,7 +13,6 @@
 //! | `events` | a record as a CloudEvent |
 //! | `publish`, `read`, `groups` | the paths for records |
 //! | `admin`, `console` | administration; the pages at `/` |
-//! | [`views`] | the JSON documents that administration shares with the `busbar` command |
 //!
 //! A panic stops the node, so no input may cause one.
 
@@ -39,7 +38,6 @@ mod read;
 mod response_budget;
 mod staleness;
 mod state;
-pub mod views;
 
 use axum::{Router, http::Uri, middleware::from_fn_with_state};
 use utoipa_axum::{router::OpenApiRouter, routes};

@@ -11,10 +11,7 @@ use axum::{
 use busbar_client::Reason;
 use busbar_proto::headers;
 
-use crate::{
-    problem::{MEDIA_TYPE, Problem},
-    views,
-};
+use crate::problem::{MEDIA_TYPE, Problem};
 
 /// Sets a header and, in a complete JSON document, a key.
 pub(crate) async fn mark(mut response: Response) -> Result<Response, Problem> {
@@ -27,5 +24,5 @@ pub(crate) async fn mark(mut response: Response) -> Result<Response, Problem> {
     let (mut head, body) = response.into_parts();
     let bytes = to_bytes(body, usize::MAX).await.map_err(|error| Problem::new(Reason::Internal, error))?;
     head.headers.remove(CONTENT_LENGTH);
-    Ok(Response::from_parts(head, views::marked_as_stale(&String::from_utf8_lossy(&bytes)).into()))
+    Ok(Response::from_parts(head, busbar_views::marked_as_stale(&String::from_utf8_lossy(&bytes)).into()))
 }

@@ -5,7 +5,8 @@
 use std::{borrow::Cow, time::Duration};
 
 use busbar_client::{Received, TraceParent};
-use busbar_gateway::{BinaryEvent, StructuredEvent, views::record::RecordView};
+use busbar_gateway::{BinaryEvent, StructuredEvent};
+use busbar_views::record::RecordView;
 use bytes::Bytes;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use percent_encoding::{AsciiSet, CONTROLS, NON_ALPHANUMERIC, percent_encode};

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use busbar_gateway::views::{some_unless_zero, topics::Partition};
 use busbar_proto::{ops, v1};
+use busbar_views::{some_unless_zero, topics::Partition};
 use serde::Serialize;
 
 use super::{CommonArgs, healing::Healing};

@@ -6,12 +6,12 @@ mod settings;
 use std::{process::ExitCode, time::Duration};
 
 use busbar_client::{ClientError, GroupProgress, StartAt};
-use busbar_gateway::views::{
+use busbar_proto::{GroupName, TopicName};
+use busbar_views::{
     groups::{Group, GroupSummary, KafkaGroup, Reset},
     queues,
     topics::Deleted,
 };
-use busbar_proto::{GroupName, TopicName};
 use clap::Subcommand;
 use serde::Serialize;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use busbar_gateway::views::{
+use busbar_views::{
     groups::Group,
     queues::{Queue, QueueCounts},
 };

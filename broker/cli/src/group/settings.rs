@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use busbar_broker::service::queues::settings::{self as names, Key};
 use busbar_client::StartAt;
-use busbar_gateway::views::queues::QueueSettings;
 use busbar_proto::{Reason, TopicName};
+use busbar_views::queues::QueueSettings;
 
 use super::NameArgs;
 use crate::{

@@ -8,8 +8,8 @@ use std::{
 
 use anyhow::bail;
 use busbar_broker::service::offline::{Exported, Offline, export};
-use busbar_gateway::views::record::RecordView;
 use busbar_proto::batch::{self, BatchError};
+use busbar_views::record::RecordView;
 
 use crate::output::{Format, diagnose, list};
 

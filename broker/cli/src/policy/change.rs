@@ -4,8 +4,8 @@ use std::{fs::File, io::Read, path::Path};
 
 use anyhow::Context;
 use busbar_client::Policies;
-use busbar_gateway::views::policies::{Difference, PolicyChange, parse_document};
 use busbar_proto::{ops, policy::limits::FILE_BYTES_MAX};
+use busbar_views::policies::{Difference, PolicyChange, parse_document};
 use serde::Deserialize;
 use serde_json::Value;
 

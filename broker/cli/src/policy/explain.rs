@@ -1,8 +1,8 @@
 //! `busbar policy explain`: each effective value for a scope, and the policy or default that it comes from.
 
 use anyhow::Context;
-use busbar_gateway::views::policies::{EffectiveValue, Explanation};
 use busbar_proto::{GroupName, TopicName, policy::Scope};
+use busbar_views::policies::{EffectiveValue, Explanation};
 
 use super::{CommonArgs, value_text};
 use crate::output::{self, Table};

@@ -1,7 +1,7 @@
 //! `busbar policy list | get | history`.
 
 use anyhow::Context;
-use busbar_gateway::views::policies::{PolicyVersion, time_text};
+use busbar_views::policies::{PolicyVersion, time_text};
 
 use super::{CommonArgs, value_text};
 use crate::output::{self, Table};

@@ -1,7 +1,7 @@
 //! `busbar policy status`: which clients run which versions, from all nodes.
 
 use anyhow::Context;
-use busbar_gateway::views::{
+use busbar_views::{
     groups::Canary,
     policies::{PolicyId, PolicyStatus, PolicyUse, UnreachableNode, canary_groups},
 };

@@ -1,10 +1,10 @@
-//! Reads a line of `pub --input json`: a record in the JSON form of [`busbar_gateway::views::record`].
+//! Reads a line of `pub --input json`: a record in the JSON form of [`busbar_views::record`].
 
 use std::collections::BTreeMap;
 
 use anyhow::{anyhow, ensure};
 use busbar_client::Record;
-use busbar_gateway::views::record::NewRecord;
+use busbar_views::record::NewRecord;
 use serde::{Deserialize, de::IgnoredAny};
 
 const RECORD_KEYS: [&str; 7] = ["partition", "timestamp", "key", "key_base64", "headers", "value", "value_base64"];
@@ -50,7 +50,7 @@ fn syntax_error(error: &serde_json::Error) -> anyhow::Error {
 
 #[cfg(test)]
 mod tests {
-    use busbar_gateway::views::record::RecordView;
+    use busbar_views::record::RecordView;
 
     use super::*;
 

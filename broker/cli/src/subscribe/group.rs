@@ -5,8 +5,8 @@ use std::{process::ExitCode, time::Duration};
 
 use anyhow::Context;
 use busbar_client::{DeadLetterPolicy, GroupBuilder, RemovedRecords, Worker};
-use busbar_gateway::views::groups::Removed;
 use busbar_proto::TopicName;
+use busbar_views::groups::Removed;
 use serde::Serialize;
 
 use super::{Args, handler::Handler, idle::IdleCheck, notices::Notices, until::Limit};

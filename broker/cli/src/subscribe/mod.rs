@@ -11,8 +11,8 @@ mod until;
 use std::process::ExitCode;
 
 use busbar_client::{Client, Filter, FilterError, ReadFrom, StartAt};
-pub(crate) use busbar_gateway::views::position::parse as start_at;
 use busbar_proto::TopicName;
+pub(crate) use busbar_views::position::parse as start_at;
 
 use crate::{output::OutputArgs, rack::RackArgs, server::ServerArgs, signals::ShutdownSignals};
 

@@ -13,8 +13,8 @@ use std::{
 
 use anyhow::Context as _;
 use busbar_client::{ClientError, ErrorCode, Monitoring, ops::GetTrafficRequest};
-use busbar_gateway::views::{cluster::Cluster, flow::Flow};
 use busbar_proto::TopicName;
+use busbar_views::{cluster::Cluster, flow::Flow};
 use futures::{StreamExt as _, stream};
 use serde::Serialize;
 

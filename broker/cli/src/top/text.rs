@@ -1,6 +1,6 @@
 //! A sample as lines of text. Names come from clients, so none reaches the terminal unescaped.
 
-use busbar_gateway::views::{
+use busbar_views::{
     cluster::{Cluster, Node},
     flow::{AppliedPolicy, Flow, ProducerFlow, TopicFlow},
 };

@@ -6,10 +6,10 @@ use std::{collections::BTreeMap, convert::Infallible, process::ExitCode};
 
 use anyhow::Context;
 use busbar_client::{Admin, Cleanup, Durability, TopicChanges, TopicOptions};
-use busbar_gateway::views::topics::{
+use busbar_proto::{TopicName, v1};
+use busbar_views::topics::{
     Deleted, Partition, Storage, Topic, TopicConfigs, TopicDetails, TopicSettings, topic_id_text,
 };
-use busbar_proto::{TopicName, v1};
 use clap::Subcommand;
 use serde::Serialize;
 

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use busbar_gateway::views::{
+use busbar_views::{
     remote::{RemoteFailure, RemoteSettings},
     topics::Partition,
 };
@@ -121,8 +121,8 @@ fn time_text(ms: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use busbar_gateway::views::remote::RemotePartition;
     use busbar_proto::v1;
+    use busbar_views::remote::RemotePartition;
 
     use super::*;
 

@@ -2,6 +2,7 @@
 
 use axum::http::{HeaderName, StatusCode, header::CACHE_CONTROL};
 use busbar_client::Permission;
+use busbar_views::access::{Decision, DeletedUser, Rule, Rules, User, UserToken};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::{router::OpenApiRouter, routes};
@@ -13,7 +14,6 @@ use crate::{
     paging::Paging,
     problem::Problem,
     state::Gateway,
-    views::access::{Decision, DeletedUser, Rule, Rules, User, UserToken},
 };
 
 type Headers = [(HeaderName, &'static str); 1];

@@ -5,10 +5,11 @@ use axum::{
     extract::State,
     http::{HeaderMap, header::HOST},
 };
+use busbar_views::topics::Topic;
 use serde_json::{Map, Value, json};
 use utoipa_axum::{router::OpenApiRouter, routes};
 
-use crate::{caller::Caller, extract::Json, problem::Problem, state::Gateway, views::topics::Topic};
+use crate::{caller::Caller, extract::Json, problem::Problem, state::Gateway};
 
 pub(super) fn router() -> OpenApiRouter<Gateway> {
     OpenApiRouter::new().routes(routes!(get_asyncapi))

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use axum::{extract::State, response::Response};
 use busbar_client::{DeadLetterFilter, DeadLetterRecord, Reason};
+use busbar_views::dead_letters::{self, DeadLetterTopic, Metadata, Replay};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use utoipa::{IntoParams, ToSchema};
@@ -13,15 +14,11 @@ use super::{PageInfo, page, topics::TopicPath, within};
 use crate::{
     caller::Caller,
     extract::{Json, Path, Query},
-    json,
+    json::{self, RecordJson},
     paging::Paging,
     problem::Problem,
     response_budget::SMALL_BYTES,
     state::Gateway,
-    views::{
-        dead_letters::{self, DeadLetterTopic, Metadata, Replay},
-        record::RecordJson,
-    },
 };
 
 /// How many records of each partition a listing counts.

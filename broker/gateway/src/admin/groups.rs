@@ -2,6 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use busbar_views::{
+    groups::{Group, GroupPartition, GroupSummary, Reset},
+    position,
+    queues::{self, QueueSettings},
+    topics::Deleted,
+};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::{router::OpenApiRouter, routes};
@@ -13,12 +19,6 @@ use crate::{
     paging::Paging,
     problem::Problem,
     state::Gateway,
-    views::{
-        groups::{Group, GroupPartition, GroupSummary, Reset},
-        position,
-        queues::{self, QueueSettings},
-        topics::Deleted,
-    },
 };
 
 pub(super) fn router() -> OpenApiRouter<Gateway> {

@@ -2,6 +2,10 @@
 
 use axum::extract::State;
 use busbar_client::{Policies, ops, policy::Scope};
+use busbar_views::{
+    groups::Canary,
+    policies::{Explanation, PolicyChange, PolicyStatus, PolicyVersion, canary_groups},
+};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::{IntoParams, ToSchema};
@@ -14,10 +18,6 @@ use crate::{
     paging::Paging,
     problem::Problem,
     state::Gateway,
-    views::{
-        groups::Canary,
-        policies::{Explanation, PolicyChange, PolicyStatus, PolicyVersion, canary_groups},
-    },
 };
 
 pub(super) fn router() -> OpenApiRouter<Gateway> {

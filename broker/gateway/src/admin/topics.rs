@@ -5,6 +5,10 @@ use std::collections::BTreeMap;
 use axum::{extract::State, http::StatusCode};
 use busbar_client::{Cleanup, Durability, Reason, TopicChanges, TopicOptions};
 use busbar_proto::limits::{LARGE_BATCH_BYTES_MAX, PARTITIONS_PER_TOPIC_MAX, REPLICAS_MAX};
+use busbar_views::{
+    topics::{Deleted, Partition, Topic, TopicConfigs, TopicDetails},
+    why::RecordState,
+};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::{router::OpenApiRouter, routes};
@@ -16,10 +20,6 @@ use crate::{
     paging::Paging,
     problem::Problem,
     state::Gateway,
-    views::{
-        topics::{Deleted, Partition, Topic, TopicConfigs, TopicDetails},
-        why::RecordState,
-    },
 };
 
 pub(super) fn router() -> OpenApiRouter<Gateway> {

@@ -1,6 +1,7 @@
 //! The cluster's state and the flow of records. Both are cheap enough to poll each second.
 
 use busbar_client::{Reason, ops::GetTrafficRequest};
+use busbar_views::{cluster::Cluster, flow::Flow};
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::{router::OpenApiRouter, routes};
@@ -11,7 +12,6 @@ use crate::{
     extract::{Json, Query},
     problem::Problem,
     state::Gateway,
-    views::{cluster::Cluster, flow::Flow},
 };
 
 pub(super) fn router() -> OpenApiRouter<Gateway> {

@@ -1,5 +1,6 @@
 //! Transactions.
 
+use busbar_views::transactions::{AbortedTransaction, Transaction, TransactionSummary};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::{router::OpenApiRouter, routes};
@@ -11,7 +12,6 @@ use crate::{
     paging::Paging,
     problem::Problem,
     state::Gateway,
-    views::transactions::{AbortedTransaction, Transaction, TransactionSummary},
 };
 
 pub(super) fn router() -> OpenApiRouter<Gateway> {

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use busbar_views::record::RecordView;
 use percent_encoding::utf8_percent_encode;
 use serde_json::value::RawValue;
 
@@ -12,7 +13,6 @@ use super::{
     input,
     output::{URI_ESCAPES, header, is_json, media_type_of, missing_trace, of_headers, wrapper},
 };
-use crate::views::record::RecordView;
 
 const JSON: &str = "application/json";
 

@@ -10,6 +10,7 @@ use std::{
 };
 
 use busbar_client::TraceParent;
+use busbar_views::{bounded::Base64, record::RecordView};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Serialize, Serializer};
 use serde_json::value::RawValue;
@@ -19,10 +20,7 @@ use super::{
     attributes::{self, ATTRIBUTES_MAX, Attributes},
     input,
 };
-use crate::{
-    json::Base64,
-    views::record::{RecordJson, RecordView},
-};
+use crate::json::RecordJson;
 
 pub(super) const URI_ESCAPES: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'/').remove(b':').remove(b'.').remove(b'-').remove(b'_');

@@ -13,10 +13,10 @@ use crate::{
     caller::Caller,
     events::{CloudEvent, EventJson},
     extract::{Json, Path},
+    json::RecordJson,
     problem::Problem,
     read::{Format, Point},
     state::Gateway,
-    views::record::RecordJson,
 };
 
 #[derive(Serialize, Deserialize, ToSchema)]

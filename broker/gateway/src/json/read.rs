@@ -8,39 +8,12 @@ use std::{
 
 use serde::{
     Deserialize, Deserializer,
-    de::{Error, IgnoredAny, MapAccess, SeqAccess, Visitor},
+    de::{Error, MapAccess, Visitor},
 };
 use serde_json::value::RawValue;
 
 /// How much of a message is kept. It may quote a whole value.
 const MESSAGE_BYTES_MAX: usize = 300;
-
-/// An array's first `MAX + 1` items, which shows whether it has too many.
-#[derive(Debug)]
-pub(crate) struct Items<T, const MAX: usize>(pub(crate) Vec<T>);
-
-impl<'de, T: Deserialize<'de>, const MAX: usize> Deserialize<'de> for Items<T, MAX> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_seq(Self(Vec::new()))
-    }
-}
-
-impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for Items<T, MAX> {
-    type Value = Self;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an array")
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(mut self, mut items: A) -> Result<Self, A::Error> {
-        while self.0.len() <= MAX {
-            let Some(item) = items.next_element()? else { return Ok(self) };
-            self.0.push(item);
-        }
-        while items.next_element::<IgnoredAny>()?.is_some() {}
-        Ok(self)
-    }
-}
 
 /// An object of at most `MAX` members, whose values stay text.
 pub(crate) struct Members<'a, const MAX: usize>(pub(crate) BTreeMap<String, &'a RawValue>);
@@ -98,7 +71,6 @@ mod tests {
 
     #[test]
     fn items_are_counted_and_text_is_not() {
-        assert_eq!(serde_json::from_str::<Items<u8, 1>>("[1,2,{},4]").unwrap().0, [1, 2]);
         let text = br#"{"a":[1,"\",,,"],"b":0}"#;
         assert!(serde_json::from_slice::<Members<'_, 1>>(text).is_err());
         assert!(serde_json::from_slice::<Members<'_, 2>>(text).is_ok());

@@ -2,25 +2,15 @@
 
 use std::io::{self, BufWriter, Write};
 
-use base64::{display::Base64Display, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use futures::{Stream, stream::poll_fn};
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 use serde_json::ser::Formatter;
 use tokio::sync::mpsc;
 
 /// Longer JSON is streamed, and counts as this much in a budget. That also bounds the threads that write it.
 pub(crate) const WHOLE_BYTES_MAX: usize = 8 << 20;
 const PIECE_BYTES: usize = 64 << 10;
-
-/// Bytes that serialize as base64, without a copy.
-pub(crate) struct Base64<'a>(pub(crate) &'a [u8]);
-
-impl Serialize for Base64<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(&Base64Display::new(self.0, &STANDARD))
-    }
-}
 
 /// `None` if the JSON has more than `limit` bytes.
 pub(crate) fn encode(value: &impl Serialize, limit: usize) -> Option<Vec<u8>> {
@@ -89,6 +79,7 @@ impl Write for Pieces {
 
 #[cfg(test)]
 mod tests {
+    use busbar_views::bounded::Base64;
     use futures::StreamExt as _;
 
     use super::*;

@@ -3,15 +3,17 @@
 use axum::http::{HeaderMap, StatusCode};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use busbar_client::Record;
+use busbar_views::{
+    bounded::Items,
+    record::{HEADERS_MAX, NewRecord},
+};
 use bytes::Bytes;
 use serde_json::value::RawValue;
 
 use crate::{
     body::{self, Reservation},
-    events,
-    json::{self, Items},
+    events, json,
     problem::Problem,
-    views::record::{HEADERS_MAX, NewRecord},
 };
 
 const RECORDS_MAX: usize = 10_000;

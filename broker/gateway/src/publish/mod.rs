@@ -11,6 +11,7 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use busbar_client::{Delivered, Reason, Record};
+use busbar_views::record::NewRecord;
 use ring::digest::{self, Digest, SHA256};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -22,7 +23,6 @@ use crate::{
     extract::{Json, Path, Query},
     problem::Problem,
     state::Gateway,
-    views::record::NewRecord,
 };
 
 /// Unless the topic allows larger batches.

@@ -2,6 +2,7 @@
 
 use axum::http::{HeaderMap, header::ACCEPT};
 use busbar_client::ConsumedRecord;
+use busbar_views::record::RecordView;
 use bytes::Bytes;
 use futures::{
     StreamExt as _,
@@ -12,10 +13,9 @@ use serde::Serialize;
 use super::params::{self, Format, Offsets};
 use crate::{
     events::{self, EventJson, EventView},
-    json,
+    json::{self, RecordJson},
     problem::Problem,
     response_budget::{Charge, SMALL_BYTES},
-    views::record::{RecordJson, RecordView},
 };
 
 /// So a large record fills its chunk.

@@ -7,10 +7,11 @@ use std::{
 
 use busbar_client::StartAt;
 use busbar_proto::limits::PARTITIONS_PER_TOPIC_MAX;
+use busbar_views::position;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use crate::{problem::Problem, views::position};
+use crate::problem::Problem;
 
 /// An offset for each partition.
 pub(super) type Offsets = BTreeMap<u32, u64>;

@@ -4,6 +4,7 @@
 #![expect(missing_docs, reason = "fields are JSON keys, described where the name does not say enough")]
 
 pub mod access;
+pub mod bounded;
 pub mod cluster;
 pub mod dead_letters;
 pub mod flow;

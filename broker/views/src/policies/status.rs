@@ -8,7 +8,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::{ClientFilter, Reach};
-use crate::views::groups::Canary;
+use crate::groups::Canary;
 
 #[derive(Debug, Default, Serialize, ToSchema)]
 pub struct PolicyStatus {

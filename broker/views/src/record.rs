@@ -3,22 +3,17 @@
 //! Invariant: parsing a record's JSON gives its timestamp, key, headers and value exactly, or fails for too many
 //! headers. Writing it copies nothing.
 
-use std::borrow::Cow;
-
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use busbar_client::{ConsumedRecord, Record};
 use busbar_proto::batch::{self, HeaderSlices};
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use utoipa::{
-    PartialSchema, ToSchema,
-    openapi::{RefOr, schema::Schema},
-};
+use utoipa::ToSchema;
 
-use crate::json::{Base64, Items, WHOLE_BYTES_MAX};
+use crate::bounded::{Base64, Items};
 
 /// The most headers of a record to publish, and of all records in a request.
-pub(crate) const HEADERS_MAX: usize = 300_000;
+pub const HEADERS_MAX: usize = 300_000;
 
 /// A stored record, borrowed. It serializes to the JSON form.
 #[derive(Debug)]
@@ -63,7 +58,8 @@ impl<'a> RecordView<'a> {
 impl Serialize for RecordView<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Self { topic, partition, offset, timestamp_ms: timestamp, ref headers, .. } = *self;
-        let ((key, key_base64), (value, value_base64)) = (text_or_base64(self.key), text_or_base64(self.value));
+        let (key, key_base64) = text_or_base64(self.key);
+        let (value, value_base64) = text_or_base64(self.value);
         Form { topic, partition, offset, timestamp, key, key_base64, headers, value, value_base64 }
             .serialize(serializer)
     }
@@ -102,7 +98,7 @@ impl Serialize for Headers<'_> {
 /// A stored record. Bytes that are not UTF-8 are in `key_base64` or `value_base64` instead of `key` or `value`.
 #[derive(Serialize, ToSchema)]
 #[schema(as = Record)]
-struct Form<'a> {
+pub struct Form<'a> {
     topic: &'a str,
     partition: u32,
     offset: u64,
@@ -142,53 +138,6 @@ struct HeaderJson {
     name: String,
     value: Option<String>,
     value_base64: Option<String>,
-}
-
-/// A stored record, owned. It serializes to the JSON form.
-#[derive(Clone, Debug)]
-pub(crate) struct RecordJson {
-    record: ConsumedRecord,
-    header_filter: Option<fn(&str) -> bool>,
-}
-
-impl RecordJson {
-    pub(crate) fn of(record: &ConsumedRecord) -> Self {
-        // A small record must not keep its batch in memory, and a large one must not be copied.
-        let record = if record.payload_bytes() <= WHOLE_BYTES_MAX { record.detached() } else { record.clone() };
-        Self { record, header_filter: None }
-    }
-
-    pub(crate) fn retain_headers(&mut self, keep: fn(&str) -> bool) {
-        self.header_filter = Some(keep);
-    }
-
-    pub(crate) fn view(&self) -> RecordView<'_> {
-        let mut view = RecordView::of(&self.record);
-        view.headers.filter = self.header_filter;
-        view
-    }
-}
-
-impl Serialize for RecordJson {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.view().serialize(serializer)
-    }
-}
-
-impl PartialSchema for RecordJson {
-    fn schema() -> RefOr<Schema> {
-        Form::schema()
-    }
-}
-
-impl ToSchema for RecordJson {
-    fn name() -> Cow<'static, str> {
-        Form::name()
-    }
-
-    fn schemas(schemas: &mut Vec<(String, RefOr<Schema>)>) {
-        Form::schemas(schemas);
-    }
 }
 
 fn text_or_base64(bytes: Option<&[u8]>) -> (Option<Option<&str>>, Option<Base64<'_>>) {
@@ -278,7 +227,10 @@ mod tests {
     type Nullable = Option<&'static [u8]>;
 
     fn view(key: Nullable, headers: &[(&'static str, Nullable)], value: Nullable) -> batch::RecordView {
-        crate::fuzz::stored(key, headers, value)
+        let mut builder = batch::BatchBuilder::new(batch::BatchOptions::default());
+        builder.push_nullable(0, key, value, headers.iter().copied()).unwrap();
+        let records = batch::records(builder.build(batch::ProducerState::NONE)).unwrap();
+        records.packed().flatten().next().unwrap()
     }
 
     fn line(record: &batch::RecordView) -> String {
