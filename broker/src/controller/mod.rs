@@ -60,7 +60,8 @@ impl Controllers {
         let disk_pressure = Arc::new(DiskPressure::new(node.clone()));
         let init_permits = InitPermits::new();
         let reconciler = Reconciler::new(node.clone(), supervisor.clone(), disk_pressure.clone(), init_permits.clone());
-        let (reconciler, tasks) = (Arc::new(reconciler), &node.tasks);
+        let reconciler = Arc::new(reconciler);
+        let tasks = &node.tasks;
         ConflictController::start(node.clone());
         tasks.spawn("rollback", RollbackController::new(node.clone()).run());
         tasks.spawn("reconcile", reconciler.clone().run());

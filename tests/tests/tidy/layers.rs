@@ -102,6 +102,12 @@ const RULES: &[Rule] = &[
         why: "clients share the contracts with the broker and nothing else",
     },
     Rule {
+        names: &["axum", "clap", "busbar_broker", "busbar_storage", "busbar_machine"],
+        within: &["broker/views/"],
+        except: &[],
+        why: "the command and the gateway share these documents, which come from the client's results alone",
+    },
+    Rule {
         names: &["tokio::spawn", "task::spawn", "tokio::task::spawn"],
         within: NODE,
         except: &["broker/env/src/task.rs"],

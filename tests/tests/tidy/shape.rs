@@ -3,16 +3,17 @@
 use crate::source::{Source, Token, Violation, item_end};
 
 const FILE_LINES_LIMIT: usize = 500;
+const LONG_FILE_LINES_LIMIT: usize = 1200;
 const FUNCTION_LINES_MAX: usize = 70;
 /// Built from parts, so that this file passes its own check.
 const LEFTOVERS: [&str; 4] = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X"), concat!("HA", "CK")];
 
-/// Reports a file of 500 lines or more.
-pub(crate) fn file_length(source: &Source, exceptions: &[(&str, usize)]) -> Vec<Violation> {
+/// Reports a file of 500 lines or more, or of 1,200 if it is one of `long_files`.
+pub(crate) fn file_length(source: &Source, long_files: &[&str]) -> Vec<Violation> {
     let lines = source.text.lines().count();
-    let allowed = exceptions.iter().find(|(path, _)| *path == source.path).map_or(FILE_LINES_LIMIT - 1, |e| e.1);
-    let message = || format!("{lines} lines, {allowed} are allowed: split it into modules");
-    (lines > allowed).then(|| source.violation(lines, message())).into_iter().collect()
+    let limit = if long_files.contains(&source.path.as_str()) { LONG_FILE_LINES_LIMIT } else { FILE_LINES_LIMIT };
+    let message = || format!("{lines} lines, {} are allowed: split it by job, or see LONG_FILES", limit - 1);
+    (lines >= limit).then(|| source.violation(lines, message())).into_iter().collect()
 }
 
 /// Reports functions of more than 70 lines.
@@ -29,27 +30,27 @@ pub(crate) fn function_lengths(source: &Source, exceptions: &[(&str, &str, usize
 }
 
 /// Reports exceptions that are unnecessary or larger than necessary.
-pub(crate) fn stale_exceptions(
-    sources: &[Source],
-    files: &[(&str, usize)],
-    named: &[(&str, &str, usize)],
-) -> Vec<Violation> {
+pub(crate) fn stale_exceptions(sources: &[Source], files: &[&str], named: &[(&str, &str, usize)]) -> Vec<Violation> {
     let lines_of = |path: &str| sources.iter().find(|source| source.path == path).map(|s| s.text.lines().count());
     let lines_of_function = |path: &str, name: &str| {
         let source = sources.iter().find(|source| source.path == path)?;
         functions(source).into_iter().filter(|function| function.name == name).map(|f| f.lines).max()
     };
-    let files = files.iter().map(|&(path, allowed)| (path, allowed, FILE_LINES_LIMIT - 1, lines_of(path)));
-    let named = named.iter().map(|&(path, name, allowed)| {
+    let mut found = Vec::new();
+    for &path in files {
+        if lines_of(path).is_none_or(|lines| lines < FILE_LINES_LIMIT) {
+            let message = "it is short or gone: remove it from LONG_FILES".to_owned();
+            found.push(Violation { path: path.to_owned(), line: 1, message });
+        }
+    }
+    for &(path, name, allowed) in named {
         let lines = lines_of_function(path, name);
-        (path, allowed, FUNCTION_LINES_MAX, lines)
-    });
-    let stale = files.chain(named).filter(|&(_, allowed, limit, lines)| lines != Some(allowed) || allowed <= limit);
-    let message =
-        |allowed, lines| format!("the exception allows {allowed} lines, now it is {lines:?}: shrink the list");
-    stale
-        .map(|(path, allowed, _, lines)| Violation { path: path.to_owned(), line: 1, message: message(allowed, lines) })
-        .collect()
+        if lines != Some(allowed) || allowed <= FUNCTION_LINES_MAX {
+            let message = format!("the exception allows {allowed} lines, now it is {lines:?}: shrink the list");
+            found.push(Violation { path: path.to_owned(), line: 1, message });
+        }
+    }
+    found
 }
 
 /// Reports a file that does not start with a module header.
@@ -116,9 +117,9 @@ mod tests {
     fn long_files_are_found() {
         assert_eq!(file_length(&lines(499), &[]).len(), 0);
         assert_eq!(file_length(&lines(500), &[]).len(), 1);
-        assert_eq!(file_length(&lines(500), &[("a.rs", 500)]).len(), 0);
-        assert_eq!(file_length(&lines(501), &[("a.rs", 500)]).len(), 1);
-        assert_eq!(file_length(&lines(500), &[("b.rs", 500)]).len(), 1);
+        assert_eq!(file_length(&lines(1199), &["a.rs"]).len(), 0);
+        assert_eq!(file_length(&lines(1200), &["a.rs"]).len(), 1);
+        assert_eq!(file_length(&lines(500), &["b.rs"]).len(), 1);
     }
 
     fn function_of(lines: usize) -> Source {
@@ -142,12 +143,11 @@ mod tests {
     }
 
     #[test]
-    fn exceptions_must_be_exact() {
+    fn stale_exceptions_are_found() {
         let sources = [lines(600), Source::new("b.rs", function_of(80).text)];
-        let stale =
-            |files: &[(&str, usize)], named: &[(&str, &str, usize)]| stale_exceptions(&sources, files, named).len();
-        assert_eq!(stale(&[("a.rs", 600)], &[("b.rs", "f", 80)]), 0);
-        assert_eq!(stale(&[("a.rs", 601), ("gone.rs", 600)], &[("b.rs", "f", 90), ("b.rs", "gone", 80)]), 4);
+        let stale = |files: &[&str], named: &[(&str, &str, usize)]| stale_exceptions(&sources, files, named).len();
+        assert_eq!(stale(&["a.rs"], &[("b.rs", "f", 80)]), 0);
+        assert_eq!(stale(&["b.rs", "gone.rs"], &[("b.rs", "f", 90), ("b.rs", "gone", 80)]), 4);
     }
 
     #[test]

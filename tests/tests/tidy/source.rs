@@ -95,7 +95,7 @@ pub(crate) struct Token {
     /// The line number, from 1.
     pub(crate) line: usize,
     /// For an opening delimiter, the distance to the closing one. Otherwise 0.
-    to_close: usize,
+    pub(crate) to_close: usize,
 }
 
 fn push_tokens(stream: TokenStream, tokens: &mut Vec<Token>) {

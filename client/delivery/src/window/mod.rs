@@ -35,7 +35,6 @@
 //! - the entries, their bytes and the encoded state stay within the policy and [`STATE_BYTES_MAX`].
 
 mod commit;
-mod delivery;
 mod entry;
 mod inspection;
 mod keyed_queues;
@@ -43,26 +42,29 @@ mod postponed;
 mod reading;
 mod runs;
 mod seen;
-mod settlement;
 #[cfg(test)]
 mod tests;
 mod turns;
+mod types;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
-use busbar_proto::{Offset, backoff::Backoff};
+use busbar_proto::Offset;
 use tokio::time::Instant;
 
 pub use self::{
     commit::{Snapshot, Version},
-    delivery::Upcoming,
     inspection::{inspect_commit, inspect_done},
     postponed::DELAY_MIN as POSTPONEMENT_MIN,
     reading::Truncated,
-    settlement::{DlqEntry, FailureOutcome, LEASE_EXPIRED, Stale},
+    types::{
+        BackoffPolicy, Clock, DeliveryId, DlqEntry, DropCounts, Expired, FailureOutcome, NewRecord, Policy, Stale,
+        Upcoming,
+    },
 };
 use self::{
     entry::{Deliveries, Entry, Phase},
@@ -86,102 +88,14 @@ const LOOKAHEAD_MAX: u64 = 4096;
 const CLOCK_SKEW_MAX_MS: i64 = 60_000;
 /// The shortest lease.
 pub const LEASE_MIN: Duration = Duration::from_millis(10);
-/// Later than any timeout.
-const FAR: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+/// The reason of a delivery that was not settled in time.
+pub const LEASE_EXPIRED: &str = "its lease ran out";
 
-/// What happens to records that expire before they are acknowledged.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Expired {
-    /// They are dropped and counted.
-    #[default]
-    Drop,
-    /// They become dead letters.
-    DeadLetter,
-}
-
-/// Bounds of the delay before a redelivery.
-#[derive(Clone, Copy, Debug)]
-pub struct BackoffPolicy {
-    pub base: Duration,
-    pub cap: Duration,
-}
-
-impl BackoffPolicy {
-    /// A random delay in the upper half of a ceiling that doubles with each delivery.
-    pub fn delay(self, deliveries: u32, random: u64) -> Duration {
-        let half = Backoff::new(self.base, self.cap).after(deliveries.saturating_sub(1)).delay() / 2;
-        half + half.mul_f64(random as f64 / u64::MAX as f64)
-    }
-}
-
-/// The rules for delivery and redelivery.
-#[derive(Clone, Copy, Debug)]
-pub struct Policy {
-    pub lease: Duration,
-    pub backoff: BackoffPolicy,
-    pub deliveries_max: u32,
-    /// The limit on records that have been read and are not done.
-    pub records_max: usize,
-    pub bytes_max: usize,
-    /// A record waits until the previous record with its key is done.
-    pub by_key: bool,
-    /// How many identities of acknowledged records are remembered.
-    pub ids_max: usize,
-    pub expired: Expired,
-}
-
-/// The current time and a random number.
-#[derive(Clone, Copy, Debug)]
-pub struct Clock {
-    pub now: Instant,
-    /// The time by this machine's clock.
-    pub unix_ms: i64,
-    /// The time by the brokers' clock, which decides when records are due and expire.
-    pub shared_ms: i64,
-    pub random: u64,
-}
-
-impl Clock {
-    /// Converts a time on the brokers' clock to a local instant.
-    pub fn at_shared_ms(&self, shared_ms: i64) -> Instant {
-        let left = u64::try_from(shared_ms.saturating_sub(self.shared_ms)).unwrap_or(0);
-        self.now.checked_add(Duration::from_millis(left)).unwrap_or(self.now + FAR)
-    }
-}
-
-/// A record to insert into the window.
-#[derive(Debug)]
-pub struct NewRecord<R> {
-    pub offset: Offset,
-    pub timestamp_ms: i64,
-    pub bytes: usize,
-    /// A hash of the record's key.
-    pub key: Option<u64>,
-    /// The record's identity. Records with equal identities are duplicates.
-    pub id: Option<u64>,
-    pub times: Times,
-    pub record: R,
-}
-
-/// Counts of records that were dropped instead of delivered.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DropCounts {
-    /// Records already acknowledged under another offset.
-    pub duplicates: u64,
-    pub expired: u64,
-}
-
-/// Identifies one delivery of a record.
+/// How a record became done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DeliveryId {
-    pub offset: Offset,
-    /// The delivery's number, from 1.
-    pub delivery: u32,
-    /// Its number among the deliveries that count towards the limit.
-    pub attempt: u32,
-    pub isolated: bool,
-    /// An injected copy of that delivery, which the window does not track.
-    pub is_duplicate: bool,
+enum Completion {
+    Acked,
+    Discarded,
 }
 
 #[derive(Debug)]
@@ -250,6 +164,7 @@ pub struct Window<R> {
     delivered_up_to: Offset,
 }
 
+/// Capacity, and the insertion of records.
 impl<R> Window<R> {
     /// Resumes from a commit.
     pub fn new(policy: Policy, offset: Offset, state: State, record_time_ms: i64) -> Self {
@@ -343,7 +258,8 @@ impl<R> Window<R> {
 
     /// Upper bound on the size of the state with that many entries, after one more record is read.
     fn state_bytes(&self, entries: usize) -> usize {
-        let (histories, span) = (entries + self.inherited.len() + 1, self.span() + LOOKAHEAD_MAX + 1);
+        let histories = entries + self.inherited.len() + 1;
+        let span = self.span() + LOOKAHEAD_MAX + 1;
         State::bytes_max(self.done.count() + 1, histories, span, self.policy.ids_max)
             + State::delayed_bytes_max(self.ranges.as_slice().len() + 1, span)
             + State::runs_bytes(self.postponed.run_count() + 1, span)
@@ -467,5 +383,595 @@ impl<R> Window<R> {
     /// Returns the counts of dropped records since the last call.
     pub fn take_drop_counts(&mut self) -> DropCounts {
         std::mem::take(&mut self.drop_counts)
+    }
+}
+
+/// Delivery order: the stages that a record waits in, and the choice of the next record.
+///
+/// ```text
+///  insert --> [ duplicate ] --> [ delayed ] --> [ backoff ] -> key queue --> ready | redeliveries | poison_candidates
+/// ```
+/// Invariant: a record passes these stages in order and holds no position in a queue while it waits in an earlier one,
+/// so two records never wait for each other.
+impl<R> Window<R> {
+    /// Admits a record that has no earlier duplicate. It then waits for its due time, for `wait` after a failure, or
+    /// for its delivery.
+    fn admit(&mut self, offset: Offset, wait: Duration, clock: &Clock) {
+        let mut next = Some((offset, wait));
+        while let Some((offset, wait)) = next.take() {
+            let Some(entry) = self.entries.get_mut(&offset) else { return };
+            if entry.times.is_expired(clock.shared_ms) {
+                next = self.expire(offset, clock).map(|copy| (copy, Duration::ZERO));
+                continue;
+            }
+            if let Some(due_ms) = entry.times.due_ms.filter(|due_ms| *due_ms > clock.shared_ms) {
+                entry.phase = Phase::Delayed;
+                self.delayed.insert((due_ms, offset));
+                return;
+            }
+            if let Some(due_ms) = entry.times.waits_until() {
+                self.released_before_ms = self.released_before_ms.max(due_ms + 1);
+            }
+            entry.phase = Phase::Queued;
+            if wait > Duration::ZERO {
+                let until = clock.now + wait;
+                entry.phase = Phase::Backoff { until };
+                self.timers.insert((until, offset));
+            }
+            if wait >= postponed::DELAY_MIN {
+                self.postponed.in_window.insert(offset);
+            }
+            if let Some(key) = entry.key {
+                self.key_queues.push(key, offset);
+            }
+            self.queue(offset);
+        }
+    }
+
+    /// Adds a queued entry to its delivery queue, unless an earlier record with its key blocks it.
+    fn queue(&mut self, offset: Offset) {
+        let Some(entry) = self.entries.get(&offset).filter(|entry| entry.phase == Phase::Queued) else { return };
+        if !entry.key.is_none_or(|key| self.key_queues.is_first(key, offset)) {
+            return;
+        }
+        if entry.poison_candidate {
+            self.poison_candidates.insert(offset);
+        } else if entry.deliveries.total > 0 || entry.since > Version::default() {
+            self.redeliveries.insert((entry.since, offset));
+        } else {
+            self.ready.insert(offset);
+        }
+    }
+
+    /// Fires the timers that are due. Returns the records whose lease expired.
+    pub fn tick(&mut self, clock: &Clock) -> Vec<Offset> {
+        self.postponed.runs.advance(self.stop, clock.now);
+        let mut expired = Vec::new();
+        while let Some(&(at, offset)) = self.timers.first().filter(|(at, _)| *at <= clock.now) {
+            self.timers.remove(&(at, offset));
+            let Some(entry) = self.entries.get_mut(&offset) else { continue };
+            match entry.phase {
+                Phase::Leased { .. } => {
+                    expired.push(offset);
+                    self.fail(offset, None, LEASE_EXPIRED.into(), clock);
+                }
+                Phase::Backoff { .. } => {
+                    self.postponed.in_window.remove(&offset);
+                    entry.phase = Phase::Queued;
+                    self.queue(offset);
+                }
+                Phase::Duplicate | Phase::Delayed | Phase::Queued | Phase::Announced { .. } | Phase::PendingDlq => {}
+            }
+        }
+        while let Some(&(due_ms, offset)) = self.delayed.first().filter(|(due_ms, _)| *due_ms <= clock.shared_ms) {
+            self.delayed.remove(&(due_ms, offset));
+            self.admit(offset, Duration::ZERO, clock);
+        }
+        expired
+    }
+
+    /// The deliveries whose leases [`Self::tick`] would end, by offset and number.
+    pub fn expired_leases(&self, now: Instant) -> Vec<(Offset, u32)> {
+        let due = self.timers.iter().take_while(|(at, _)| *at <= now);
+        let entries = due.filter_map(|&(_, offset)| Some((offset, self.entries.get(&offset)?)));
+        let leased = entries.filter(|(_, entry)| matches!(entry.phase, Phase::Leased { .. }));
+        leased.map(|(offset, entry)| (offset, entry.deliveries.total)).collect()
+    }
+
+    /// Leases the next deliverable record. `may_isolate` says that no other partition of the member has an isolated
+    /// delivery.
+    pub fn deliver(&mut self, clock: &Clock, may_isolate: bool) -> Option<DeliveryId> {
+        loop {
+            let isolated = self.next_isolated(clock, may_isolate);
+            let offset = isolated.or_else(|| self.next_regular())?;
+            if self.is_expired(offset, clock) {
+                self.discard_expired(offset, clock);
+                continue;
+            }
+            if isolated.is_none() {
+                self.entries.get_mut(&offset)?.count(self.is_canary, clock);
+            }
+            return self.start_lease(offset, isolated.is_some(), clock);
+        }
+    }
+
+    /// Leases a record that is in no queue, and whose delivery is counted.
+    fn start_lease(&mut self, offset: Offset, isolated: bool, clock: &Clock) -> Option<DeliveryId> {
+        let until = clock.now + self.policy.lease;
+        let entry = self.entries.get_mut(&offset)?;
+        entry.phase = Phase::Leased { until };
+        entry.renewed = false;
+        let delivery = entry.deliveries.total;
+        let attempt = entry.attempts();
+        self.timers.insert((until, offset));
+        self.last_delivered_end = self.last_delivered_end.max(offset.advance(1));
+        self.recent_deliveries += 1;
+        Some(DeliveryId { offset, delivery, attempt, isolated, is_duplicate: false })
+    }
+
+    fn is_expired(&self, offset: Offset, clock: &Clock) -> bool {
+        self.entries.get(&offset).is_some_and(|entry| entry.times.is_expired(clock.shared_ms))
+    }
+
+    /// Expires a record and admits its next duplicate.
+    fn discard_expired(&mut self, offset: Offset, clock: &Clock) {
+        if let Some(copy) = self.expire(offset, clock) {
+            self.admit(copy, Duration::ZERO, clock);
+        }
+    }
+
+    fn next_isolated(&mut self, clock: &Clock, may_isolate: bool) -> Option<Offset> {
+        if let Some(offset) = self.isolated_offset {
+            let phase = self.entries.get(&offset)?.phase;
+            return matches!(phase, Phase::Announced { at } if at <= self.durable).then_some(offset);
+        }
+        let offset = loop {
+            let offset = if may_isolate { self.poison_candidates.pop_first()? } else { return None };
+            match self.is_expired(offset, clock) {
+                true => self.discard_expired(offset, clock),
+                false => break offset,
+            }
+        };
+        let at = self.change();
+        let entry = self.entries.get_mut(&offset)?;
+        entry.count(self.is_canary, clock);
+        entry.phase = Phase::Announced { at };
+        self.isolated_offset = Some(offset);
+        None
+    }
+
+    fn next_regular(&mut self) -> Option<Offset> {
+        match self.peek_regular()? {
+            (_, true) => self.ready.pop_first(),
+            (_, false) => self.redeliveries.pop_first().map(|(_, offset)| offset),
+        }
+    }
+
+    /// The record that a regular delivery gets now, and whether it is from `ready`.
+    fn peek_regular(&self) -> Option<(Offset, bool)> {
+        // A new owner starts with the inherited `delivered_up_to`, which may be below a record that failed earlier.
+        let is_allowed =
+            |(since, offset): &&(Version, Offset)| *since <= self.durable && *offset < self.delivered_up_to;
+        let redelivery = self.redeliveries.first().filter(is_allowed).map(|&(_, offset)| (offset, false));
+        let redelivery = redelivery.filter(|_| self.redeliveries_held.is_none());
+        if redelivery.is_some() && !self.prefers_first_deliveries {
+            return redelivery;
+        }
+        let isolating = self.isolated_offset.is_some() || !self.poison_candidates.is_empty();
+        // Records that a rescan took back come first.
+        let is_allowed =
+            |offset: &&Offset| **offset < self.delivered_up_to && !isolating && self.taken_back <= self.durable;
+        self.ready.first().filter(is_allowed).map(|&offset| (offset, true)).or(redelivery)
+    }
+
+    /// The record that [`Self::deliver`] would lease now, unless that is an isolated delivery.
+    pub fn upcoming(&self, clock: &Clock) -> Option<Upcoming> {
+        let isolated = self.isolated_offset.and_then(|offset| self.entries.get(&offset));
+        if isolated.is_some_and(|entry| matches!(entry.phase, Phase::Announced { at } if at <= self.durable)) {
+            return None;
+        }
+        let (offset, is_first) = self.peek_regular()?;
+        let expires_at = self.entries.get(&offset)?.times.expires_ms.map(|expires_ms| clock.at_shared_ms(expires_ms));
+        Some(Upcoming { offset, is_first, expires_in: expires_at.map(|at| at - clock.now) })
+    }
+
+    /// Sets whether a record that was never delivered goes before one that has failed. Usually it does not.
+    pub fn prefer_first_deliveries(&mut self, prefers: bool) {
+        self.prefers_first_deliveries = prefers;
+    }
+
+    pub fn has_redeliveries(&self) -> bool {
+        !self.redeliveries.is_empty()
+    }
+
+    /// Holds back the redeliveries until it is called with `None`. The window asks to be woken at `check_at`.
+    pub fn hold_redeliveries(&mut self, check_at: Option<Instant>) {
+        self.redeliveries_held = check_at;
+    }
+
+    /// The number of records that are leased, or that wait for nothing but a backoff, a commit or their turn.
+    pub fn deliverable(&self) -> usize {
+        self.ready.len() + self.redeliveries.len() + self.poison_candidates.len() + self.timers.len()
+    }
+
+    /// Under key order, keeps the later records with a leased record's key waiting even after it is done. Returns the
+    /// key for [`Self::release_key`].
+    pub fn reserve_key(&mut self, offset: Offset) -> Option<u64> {
+        self.entries.get(&offset)?.key.filter(|&key| self.key_queues.reserve(key, offset))
+    }
+
+    pub fn release_key(&mut self, key: Option<u64>, offset: Offset) {
+        if let Some(next) = key.and_then(|key| self.key_queues.remove(key, offset)) {
+            self.queue(next);
+        }
+    }
+
+    /// Raises [`Policy::records_max`] to at least `records`.
+    pub fn widen(&mut self, records: usize) {
+        self.policy.records_max = self.policy.records_max.max(records);
+    }
+
+    /// Turns on [`Policy::by_key`], also for records already in the window. `key_of` hashes a record's key.
+    pub fn enable_key_order(&mut self, key_of: impl Fn(&R) -> Option<u64>) {
+        if std::mem::replace(&mut self.policy.by_key, true) {
+            return;
+        }
+        for (&offset, entry) in &mut self.entries {
+            entry.key = key_of(&entry.record);
+            let Some(key) = entry.key else { continue };
+            // These join their key's queue when they are admitted.
+            if matches!(entry.phase, Phase::Duplicate | Phase::Delayed) {
+                continue;
+            }
+            if !self.key_queues.push(key, offset) && entry.phase == Phase::Queued {
+                self.ready.remove(&offset);
+                self.redeliveries.remove(&(entry.since, offset));
+                self.poison_candidates.remove(&offset);
+            }
+        }
+    }
+
+    /// Whether a poison candidate waits only for the member's isolation slot.
+    pub fn wants_isolation(&self) -> bool {
+        self.isolated_offset.is_none() && !self.poison_candidates.is_empty()
+    }
+
+    /// Whether records in the window wait for a commit or an isolated delivery, so that reading more would not help.
+    pub fn is_blocked(&self) -> bool {
+        self.isolated_offset.is_some() || !self.poison_candidates.is_empty() || !self.ready.is_empty()
+    }
+
+    /// Whether [`Self::take_pending_dlq`] would return records.
+    pub fn has_pending_dlq(&self) -> bool {
+        !self.pending_dlq.is_empty()
+    }
+
+    /// Whether an isolated delivery is in progress.
+    pub fn has_isolated(&self) -> bool {
+        self.isolated_offset.is_some()
+    }
+
+    /// Whether the record will not be delivered soon: it is a duplicate, delayed, in backoff, behind a postponed
+    /// record or waiting to be dead-lettered.
+    pub fn is_deferred(&self, offset: Offset) -> bool {
+        let deferred =
+            |phase| matches!(phase, Phase::Duplicate | Phase::Delayed | Phase::Backoff { .. } | Phase::PendingDlq);
+        self.entries
+            .get(&offset)
+            .is_some_and(|entry| deferred(entry.phase) || entry.key.is_some_and(|key| self.is_key_postponed(key)))
+    }
+
+    /// The time of the next timer or due record.
+    pub fn wake_at(&self, clock: &Clock) -> Option<Instant> {
+        let due = self.delayed.first().map(|&(due_ms, _)| clock.at_shared_ms(due_ms));
+        let held = self.redeliveries_held.filter(|at| *at > clock.now);
+        let pass = self.postponed.runs.wake_at();
+        [self.timers.first().map(|&(at, _)| at), due, held, pass].into_iter().flatten().min()
+    }
+
+    /// The end of the longest lease that the application has extended.
+    pub fn renewed_until(&self) -> Option<Instant> {
+        let renewed = self.entries.values().filter(|entry| entry.renewed);
+        renewed.filter_map(|entry| if let Phase::Leased { until } = entry.phase { Some(until) } else { None }).max()
+    }
+
+    /// The number of records that are leased, or whose dead letter this member will store.
+    pub fn unsettled(&self) -> usize {
+        let unsettled = |phase| matches!(phase, Phase::Leased { .. } | Phase::PendingDlq);
+        self.entries.values().filter(|entry| unsettled(entry.phase)).count() - self.withheld.len()
+    }
+}
+
+/// Settlement of deliveries: ack, nack, reject, expiry and dead-lettering.
+///
+/// Invariant: a delivery is settled once. Only a record's latest delivery counts; settling an earlier one is stale and
+/// changes nothing.
+impl<R> Window<R> {
+    /// Marks the record as done. This also works after the lease expired, until the record is redelivered.
+    pub fn ack(&mut self, offset: Offset, delivery: u32) -> Result<(), Stale> {
+        self.latest(offset, delivery)?;
+        self.finish(offset, Completion::Acked);
+        Ok(())
+    }
+
+    /// Fails the delivery. The record is redelivered after `after`, or after a backoff.
+    pub fn nack(
+        &mut self,
+        offset: Offset,
+        delivery: u32,
+        after: Option<Duration>,
+        reason: Arc<str>,
+        clock: &Clock,
+    ) -> Result<FailureOutcome, Stale> {
+        let Phase::Leased { .. } = self.latest(offset, delivery)? else { return Err(Stale) };
+        Ok(self.fail(offset, after, reason, clock))
+    }
+
+    /// Like [`Self::nack`], but the delivery does not count towards the limit, so the record is always redelivered.
+    pub fn nack_uncounted(
+        &mut self,
+        offset: Offset,
+        delivery: u32,
+        after: Option<Duration>,
+        reason: Arc<str>,
+        clock: &Clock,
+    ) -> Result<(), Stale> {
+        let Phase::Leased { .. } = self.latest(offset, delivery)? else { return Err(Stale) };
+        self.unschedule(offset);
+        self.entries.entry(offset).and_modify(|entry| entry.deliveries.uncounted += 1);
+        self.back_off(offset, after, reason, clock);
+        Ok(())
+    }
+
+    /// Like [`Self::nack_uncounted`], but the redelivery waits for no commit, unless this delivery was committed.
+    pub fn release(&mut self, id: DeliveryId, after: Duration, reason: Arc<str>, clock: &Clock) -> Result<(), Stale> {
+        self.nack_uncounted(id.offset, id.delivery, Some(after), reason, clock)?;
+        if let Some(entry) = self.entries.get_mut(&id.offset).filter(|_| !id.isolated) {
+            entry.since = self.durable;
+        }
+        Ok(())
+    }
+
+    pub fn last_failure(&self, offset: Offset) -> Option<Arc<str>> {
+        self.entries.get(&offset)?.failure.as_ref().map(|(reason, _)| reason.clone())
+    }
+
+    /// Whether the delivery is the record's latest, and its lease is running.
+    pub fn is_leased(&self, offset: Offset, delivery: u32) -> bool {
+        matches!(self.latest(offset, delivery), Ok(Phase::Leased { .. }))
+    }
+
+    /// Makes the record a dead letter without another delivery.
+    pub fn reject(&mut self, offset: Offset, delivery: u32, reason: Arc<str>, clock: &Clock) -> Result<(), Stale> {
+        self.latest(offset, delivery)?;
+        self.unschedule(offset);
+        if self.is_from_former_canary(offset) {
+            self.back_off(offset, None, reason, clock);
+        } else {
+            self.route_to_dlq(offset, reason, clock);
+        }
+        Ok(())
+    }
+
+    /// Whether the member made the record's last delivery as a canary, and is none now.
+    fn is_from_former_canary(&self, offset: Offset) -> bool {
+        !self.is_canary && self.entries.get(&offset).is_some_and(|entry| entry.deliveries.before_canary.is_some())
+    }
+
+    /// Inserts a record that becomes a dead letter without any delivery.
+    pub fn insert_failed(&mut self, new_record: NewRecord<R>, reason: Arc<str>, clock: &Clock) {
+        let offset = new_record.offset;
+        if self.insert(new_record, clock) && self.dlq_entry(offset).is_none() {
+            self.unschedule(offset);
+            self.route_to_dlq(offset, reason, clock);
+        }
+    }
+
+    /// Extends the lease to at least `by` from now.
+    pub fn extend(&mut self, offset: Offset, delivery: u32, by: Duration, now: Instant) -> Result<(), Stale> {
+        let Phase::Leased { until } = self.latest(offset, delivery)? else { return Err(Stale) };
+        let longer = until.max(now + by.min(WAIT_MAX));
+        self.timers.remove(&(until, offset));
+        self.timers.insert((longer, offset));
+        if let Some(entry) = self.entries.get_mut(&offset) {
+            entry.phase = Phase::Leased { until: longer };
+            entry.renewed = true;
+        }
+        Ok(())
+    }
+
+    /// Returns the record's phase if `delivery` is its latest delivery.
+    fn latest(&self, offset: Offset, delivery: u32) -> Result<Phase, Stale> {
+        let entry = self.entries.get(&offset).filter(|entry| entry.deliveries.total == delivery).ok_or(Stale)?;
+        match entry.phase {
+            Phase::PendingDlq | Phase::Announced { .. } => Err(Stale),
+            phase => Ok(phase),
+        }
+    }
+
+    fn fail(&mut self, offset: Offset, after: Option<Duration>, reason: Arc<str>, clock: &Clock) -> FailureOutcome {
+        self.unschedule(offset);
+        let deliveries_max = self.policy.deliveries_max;
+        if !self.is_from_former_canary(offset)
+            && let Some(entry) = self.entries.get_mut(&offset).filter(|entry| entry.attempts() >= deliveries_max)
+        {
+            entry.exhausted = true;
+            self.route_to_dlq(offset, reason, clock);
+            return FailureOutcome::PendingDlq;
+        }
+        FailureOutcome::Redeliver { until: self.back_off(offset, after, reason, clock) }
+    }
+
+    /// Schedules the redelivery of a failed record, and returns its time.
+    fn back_off(&mut self, offset: Offset, after: Option<Duration>, reason: Arc<str>, clock: &Clock) -> Instant {
+        let since = self.change();
+        let deliveries = self.entries.get(&offset).map_or(1, Entry::attempts);
+        let wait = after.unwrap_or_else(|| self.policy.backoff.delay(deliveries, clock.random)).min(WAIT_MAX);
+        let until = clock.now + wait;
+        if let Some(entry) = self.entries.get_mut(&offset) {
+            entry.poison_candidate = false;
+            entry.since = since;
+            entry.failure = Some((reason, clock.unix_ms));
+            entry.phase = Phase::Backoff { until };
+            self.timers.insert((until, offset));
+            if after >= Some(postponed::DELAY_MIN) {
+                self.postponed.in_window.insert(offset);
+            }
+        }
+        until
+    }
+
+    fn route_to_dlq(&mut self, offset: Offset, reason: Arc<str>, clock: &Clock) {
+        self.change();
+        if let Some(entry) = self.entries.get_mut(&offset) {
+            entry.poison_candidate = false;
+            entry.failure = Some((reason, clock.unix_ms));
+            entry.phase = Phase::PendingDlq;
+            match self.is_canary && entry.deliveries.total > 0 {
+                true => self.withheld.push(offset),
+                false => self.pending_dlq.push(offset),
+            }
+        }
+    }
+
+    /// Removes the record from the timer or delivery queue that it waits in.
+    fn unschedule(&mut self, offset: Offset) {
+        self.isolated_offset.take_if(|isolated| *isolated == offset);
+        let Some(entry) = self.entries.get(&offset) else { return };
+        match entry.phase {
+            Phase::Leased { until } | Phase::Backoff { until } => {
+                self.postponed.in_window.remove(&offset);
+                self.timers.remove(&(until, offset));
+            }
+            Phase::Delayed => {
+                self.delayed.remove(&(entry.times.due_ms.unwrap_or_default(), offset));
+            }
+            Phase::Queued => {
+                self.ready.remove(&offset);
+                self.redeliveries.remove(&(entry.since, offset));
+                self.poison_candidates.remove(&offset);
+            }
+            Phase::Duplicate | Phase::Announced { .. } | Phase::PendingDlq => {}
+        }
+    }
+
+    /// Drops or dead-letters an expired record. Returns the duplicate that must be admitted in its place.
+    fn expire(&mut self, offset: Offset, clock: &Clock) -> Option<Offset> {
+        self.drop_counts.expired += 1;
+        self.unschedule(offset);
+        if self.policy.expired == Expired::Drop {
+            return self.finish(offset, Completion::Discarded);
+        }
+        let entry = self.entries.get_mut(&offset)?;
+        // An announced delivery that never happened does not count.
+        entry.deliveries.total -= u32::from(matches!(entry.phase, Phase::Announced { .. }));
+        let reason = match &entry.failure {
+            Some((last, _)) => format!("it has expired; its last delivery failed: {last}").into(),
+            None => "it has expired".into(),
+        };
+        self.route_to_dlq(offset, reason, clock);
+        None
+    }
+
+    /// Marks the record as done. Returns the duplicate that must be admitted in its place.
+    fn finish(&mut self, offset: Offset, end: Completion) -> Option<Offset> {
+        let id = self.remove(offset)?.id?;
+        let next = self.id_queues.remove(id, offset);
+        let is_copy = |window: &Self, offset| window.entries.get(&offset).is_some_and(|e| e.phase == Phase::Duplicate);
+        if end == Completion::Discarded {
+            return next.filter(|&next| is_copy(self, next));
+        }
+        self.seen.insert(id);
+        for copy in self.id_queues.offsets(id).into_iter().filter(|&copy| is_copy(self, copy)).collect::<Vec<_>>() {
+            self.drop_counts.duplicates += 1;
+            self.remove(copy);
+            self.id_queues.remove(id, copy);
+        }
+        None
+    }
+
+    /// Removes an entry and marks its offset as done.
+    fn remove(&mut self, offset: Offset) -> Option<Entry<R>> {
+        self.unschedule(offset);
+        let entry = self.entries.remove(&offset)?;
+        self.bytes -= entry.bytes;
+        self.newest_ms = self.newest_ms.max(entry.timestamp_ms);
+        self.finish_range(offset, offset.advance(1));
+        self.release_key(entry.key, offset);
+        Some(entry)
+    }
+
+    /// Sets whether the member is a canary. Once it is none, the records that it has given up are delivered again.
+    pub fn set_canary(&mut self, is_canary: bool) {
+        self.is_canary = is_canary;
+        if is_canary {
+            return;
+        }
+        for offset in std::mem::take(&mut self.withheld) {
+            match self.entries.get_mut(&offset).filter(|entry| entry.deliveries.before_canary.is_some()) {
+                Some(entry) => {
+                    entry.phase = Phase::Queued;
+                    entry.exhausted = false;
+                    self.queue(offset);
+                }
+                // The canary never delivered it: it has expired, for example.
+                None => self.pending_dlq.push(offset),
+            }
+        }
+    }
+
+    /// Whether records that the canary has given up wait for a stable member.
+    pub fn has_withheld(&self) -> bool {
+        !self.withheld.is_empty()
+    }
+
+    /// Takes up to `limit` records that must be dead-lettered. Each is returned once.
+    pub fn take_pending_dlq(&mut self, limit: usize) -> Vec<Offset> {
+        self.pending_dlq.drain(..limit.min(self.pending_dlq.len())).collect()
+    }
+
+    /// Returns the data for a record's dead letter.
+    pub fn dlq_entry(&self, offset: Offset) -> Option<DlqEntry<'_, R>> {
+        let entry = self.entries.get(&offset).filter(|entry| entry.phase == Phase::PendingDlq)?;
+        let (reason, last_ms) = entry.failure.clone()?;
+        Some(DlqEntry {
+            record: &entry.record,
+            deliveries: entry.attempts(),
+            exhausted: entry.exhausted,
+            reason,
+            first_ms: entry.first_ms,
+            last_ms,
+        })
+    }
+
+    /// Marks a record as done after its dead letter was stored or dropped by policy.
+    pub fn dead_lettered(&mut self, offset: Offset, clock: &Clock) {
+        if self.entries.get(&offset).is_some_and(|entry| entry.phase == Phase::PendingDlq) {
+            self.discard(offset, clock);
+        }
+    }
+
+    /// Removes a record that is not acknowledged, and admits its next duplicate.
+    fn discard(&mut self, offset: Offset, clock: &Clock) {
+        if let Some(copy) = self.finish(offset, Completion::Discarded) {
+            self.admit(copy, Duration::ZERO, clock);
+        }
+    }
+
+    /// Modifies a stored record in place.
+    pub fn replace(&mut self, offset: Offset, change: impl FnOnce(&mut R)) {
+        if let Some(entry) = self.entries.get_mut(&offset) {
+            change(&mut entry.record);
+        }
+    }
+
+    /// Modifies all stored records in place.
+    pub fn replace_all(&mut self, change: impl Fn(&mut R)) {
+        self.entries.values_mut().for_each(|entry| change(&mut entry.record));
+    }
+
+    /// Returns a stored record.
+    pub fn record(&self, offset: Offset) -> Option<&R> {
+        self.entries.get(&offset).map(|entry| &entry.record)
     }
 }

@@ -28,7 +28,7 @@ struct Partition {
 
 impl Partition {
     fn new(records_max: usize, log: Vec<Option<i64>>) -> Self {
-        let policy = Policy { records_max, deliveries_max: u32::MAX, lease: FAR, ..policy() };
+        let policy = Policy { records_max, deliveries_max: u32::MAX, lease: types::FAR, ..policy() };
         let mut fixture = Fixture::fresh(policy);
         let (last_commit, acked) = (fixture.commit(), vec![false; log.len()]);
         Self { fixture, policy, log, last_commit, acked, uncommitted: vec![], leased: vec![], reads: 0 }
