@@ -19,7 +19,7 @@
 //! | [`topic`] | the offsets of a topic, from its leaders |
 //! | [`wire`] | raw `busbar.v1` calls, for requests that the client library would never send |
 //! | [`workload`] | publishers that record each outcome, and a reader of whole topics |
-//! | [`verify`] | a pure comparison of the records read with the records acknowledged |
+//! | [`verify`] | the records published and read, as a history for `busbar-checker` |
 //! | [`wait`] | deadlines and polling |
 //!
 //! Invariants: tests assert behaviour, never timing. Every wait has a deadline that only a broken broker reaches. The

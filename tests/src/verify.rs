@@ -1,20 +1,21 @@
-//! Compares the records read with the records published. It is a pure function of two lists.
+//! Turns the records that a scenario has published and read into a history for the strict `busbar-checker`.
 //!
-//! ```text
-//!   acknowledged at offset o  =>  read exactly once, at o
-//!   rejected                  =>  never read
-//!   unknown                   =>  read once or never
-//!   read                      =>  was published; offsets have no gap; each producer's records are in order
-//! ```
 //! The reader must have read to the end: an acknowledged record after the last one read counts as lost.
-//!
-//! This is stricter than `busbar-checker`, which allows gaps in offsets and checks the order of acknowledged records
-//! only.
 
 use std::{
     collections::{BTreeMap, HashMap},
     fmt,
 };
+
+use anyhow::ensure;
+use busbar_checker::{Checker, Event, Key, Kind, Op, Report, Totals, Verdict};
+
+/// The checker's values are numbers. With this factor, its reports show `p2-17` as 2000000017.
+const RECORDS_PER_PRODUCER: u64 = 1_000_000_000;
+/// The value of a record that is not in the test's format. No producer sends it.
+const FOREIGN: u64 = u64::MAX;
+/// The checker follows sends and polls separately, so a producer may have this number too.
+const READER: u32 = 0;
 
 /// Identifies the `number`-th record of `producer`. Its value on the wire is `p<producer>-<number>`, unique in a
 /// history.
@@ -33,6 +34,11 @@ impl RecordId {
         let word = std::str::from_utf8(word).ok()?;
         let (producer, number) = word.strip_prefix('p')?.split_once('-')?;
         Some(Self { producer: producer.parse().ok()?, number: number.parse().ok()? })
+    }
+
+    fn value(self) -> u64 {
+        assert!(self.number < RECORDS_PER_PRODUCER, "{self} would count as another producer's record");
+        u64::from(self.producer) * RECORDS_PER_PRODUCER + self.number
     }
 }
 
@@ -86,161 +92,78 @@ pub struct ReadRecord {
     pub id: Option<RecordId>,
 }
 
-/// A violated guarantee.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Anomaly {
-    /// Acknowledged and not read.
-    Lost(RecordId, Position),
-    /// Acknowledged at one position and read only at others.
-    Misplaced(RecordId, Position, Vec<Position>),
-    /// Read more than once.
-    Duplicated(RecordId, Vec<Position>),
-    /// Rejected, but read.
-    RejectedButRead(RecordId, Position),
-    /// Read, but never published.
-    Foreign(Position),
-    /// Two records were acknowledged at one position.
-    Shared(Position, RecordId, RecordId),
-    /// Within a partition, a record was read after a later record of the same producer.
-    Reordered(Position, RecordId, RecordId),
-    /// Within a partition, an offset does not follow the previous one.
-    OffsetJump(Position, u64),
-}
-
-impl fmt::Display for Anomaly {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let list = |positions: &[Position]| positions.iter().map(Position::to_string).collect::<Vec<_>>().join(", ");
-        match self {
-            Self::Lost(id, position) => write!(f, "{id} was acknowledged at {position} but never read"),
-            Self::Misplaced(id, at, found) => write!(f, "{id} was acknowledged at {at} but read at {}", list(found)),
-            Self::Duplicated(id, found) => write!(f, "{id} was read more than once: at {}", list(found)),
-            Self::RejectedButRead(id, position) => write!(f, "{id} was rejected but read at {position}"),
-            Self::Foreign(position) => write!(f, "the record at {position} was never published"),
-            Self::Shared(position, first, second) => {
-                write!(f, "{first} and {second} were both acknowledged at {position}")
-            }
-            Self::Reordered(position, earlier, later) => write!(f, "{earlier} was read at {position}, after {later}"),
-            Self::OffsetJump(position, expected) => write!(f, "offset {expected} was expected, {position} was read"),
-        }
-    }
-}
-
-/// The counts of a valid history.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
-    /// Records acknowledged, all of them read.
-    pub acknowledged: usize,
-    /// Records rejected, none of them read.
-    pub rejected: usize,
-    /// Records with an unknown outcome.
-    pub unknown: usize,
-    /// Records with an unknown outcome that were read.
-    pub unknown_read: usize,
-}
-
-/// Checks a history that was read from offset 0.
+/// Checks a topic that was read from offset 0.
 ///
 /// # Errors
-/// All anomalies found.
-pub fn verify(published: &[Published], read: &[ReadRecord]) -> Result<Tally, Vec<Anomaly>> {
+/// The checker's report, unless it is clean.
+pub fn verify(published: &[Published], read: &[ReadRecord]) -> anyhow::Result<Totals> {
     verify_from(&BTreeMap::new(), published, read)
 }
 
-/// Checks a history that was read from these log start offsets (by partition, 0 by default). Records acknowledged below
+/// Checks a topic that was read from these log start offsets (by partition, 0 by default). Records acknowledged below
 /// a log start are not expected.
 ///
 /// # Errors
-/// All anomalies found.
+/// As [`verify`].
 pub fn verify_from(
     starts: &BTreeMap<u32, u64>,
     published: &[Published],
     read: &[ReadRecord],
-) -> Result<Tally, Vec<Anomaly>> {
-    let mut anomalies = Vec::new();
-    let mut positions: HashMap<RecordId, Vec<Position>> = HashMap::new();
-    for record in read {
-        if let Some(id) = record.id {
-            positions.entry(id).or_default().push(record.position);
-        }
-    }
-    let start = |partition| starts.get(&partition).copied().unwrap_or(0);
-    let tally = check_outcomes(published, &positions, start, &mut anomalies);
-    check_reading(published, read, start, &mut anomalies);
-    for (id, found) in positions.into_iter().filter(|(_, found)| found.len() > 1) {
-        anomalies.push(Anomaly::Duplicated(id, found));
-    }
-    if anomalies.is_empty() { Ok(tally) } else { Err(anomalies) }
+) -> anyhow::Result<Totals> {
+    let report = check(starts, published, read);
+    ensure!(report.verdict == Verdict::Clean, "the history is not clean:\n{report}");
+    Ok(report.totals)
 }
 
-/// Checks each outcome against the positions at which the record was read.
-fn check_outcomes(
-    published: &[Published],
-    positions: &HashMap<RecordId, Vec<Position>>,
-    start: impl Fn(u32) -> u64,
-    anomalies: &mut Vec<Anomaly>,
-) -> Tally {
-    let mut tally = Tally::default();
-    let mut acknowledged: HashMap<Position, RecordId> = HashMap::new();
-    for Published { id, outcome } in published {
-        let found = positions.get(id).map(Vec::as_slice).unwrap_or_default();
-        match outcome {
-            Outcome::Acknowledged(at) => {
-                tally.acknowledged += 1;
-                if let Some(other) = acknowledged.insert(*at, *id) {
-                    anomalies.push(Anomaly::Shared(*at, other, *id));
-                }
-                if at.offset < start(at.partition) {
-                    continue;
-                }
-                match found {
-                    [] => anomalies.push(Anomaly::Lost(*id, *at)),
-                    found if !found.contains(at) => anomalies.push(Anomaly::Misplaced(*id, *at, found.to_vec())),
-                    _ => {}
-                }
-            }
-            Outcome::Rejected(_) => {
-                tally.rejected += 1;
-                anomalies.extend(found.first().map(|position| Anomaly::RejectedButRead(*id, *position)));
-            }
-            Outcome::Unknown(_) => {
-                tally.unknown += 1;
-                tally.unknown_read += usize::from(!found.is_empty());
-            }
-        }
-    }
-    tally
-}
-
-/// Checks the reads of each partition: known records, consecutive offsets, and each producer's order.
-fn check_reading(
-    published: &[Published],
-    read: &[ReadRecord],
-    start: impl Fn(u32) -> u64,
-    anomalies: &mut Vec<Anomaly>,
-) {
-    let known: std::collections::HashSet<RecordId> = published.iter().map(|published| published.id).collect();
-    let mut next: BTreeMap<u32, u64> = BTreeMap::new();
-    let mut last: HashMap<(u32, u32), RecordId> = HashMap::new();
+fn check(starts: &BTreeMap<u32, u64>, published: &[Published], read: &[ReadRecord]) -> Report {
+    let mut checker = Checker::strict();
+    let mut observe = |process: u32, kind: Kind, op: Op| checker.observe(&Event { time: 0, process, kind, op });
+    let key = |partition: u32| Key::new("partition", partition);
+    let mut polls: BTreeMap<u32, Vec<(u64, u64)>> = BTreeMap::new();
+    let mut read_in: HashMap<u64, u32> = HashMap::new();
     for ReadRecord { position, id } in read {
-        let expected = next.entry(position.partition).or_insert_with(|| start(position.partition));
-        if position.offset != *expected {
-            anomalies.push(Anomaly::OffsetJump(*position, *expected));
-        }
-        *expected = position.offset + 1;
-        let Some(id) = id.filter(|id| known.contains(id)) else {
-            anomalies.push(Anomaly::Foreign(*position));
-            continue;
-        };
-        let before = last.insert((position.partition, id.producer), id);
-        // Equal numbers are a duplicate, which the caller reports.
-        if let Some(before) = before.filter(|before| before.number > id.number) {
-            anomalies.push(Anomaly::Reordered(*position, id, before));
-        }
+        let value = id.map_or(FOREIGN, RecordId::value);
+        polls.entry(position.partition).or_default().push((position.offset, value));
+        read_in.insert(value, position.partition);
     }
+
+    let mut sends: Vec<&Published> = published.iter().collect();
+    sends.sort_by_key(|send| send.id);
+    let mut outcomes = Vec::new();
+    for Published { id, outcome } in sends {
+        let value = id.value();
+        let (kind, position) = match outcome {
+            Outcome::Acknowledged(position) => (Kind::Ok, Some(*position)),
+            Outcome::Rejected(_) => (Kind::Fail, None),
+            Outcome::Unknown(_) => (Kind::Info, None),
+        };
+        // Only an acknowledgement names the partition. A copy in a second partition is a foreign read there.
+        let partition = position.map(|at| at.partition).or_else(|| read_in.get(&value).copied()).unwrap_or(0);
+        // A partition from which nothing was read needs a final read too, to show its losses.
+        polls.entry(partition).or_default();
+        let send = |offset| Op::Send { key: key(partition), value, offset };
+        observe(id.producer, Kind::Invoke, send(None));
+        outcomes.push((id.producer, kind, send(position.map(|at| at.offset))));
+    }
+    // The lists have no times, so all sends count as concurrent.
+    for (producer, kind, op) in outcomes {
+        observe(producer, kind, op);
+    }
+
+    for (partition, records) in polls {
+        let start = starts.get(&partition).copied().unwrap_or(0);
+        let end = records.last().map_or(start, |(offset, _)| offset + 1);
+        observe(READER, Kind::Ok, Op::Trimmed { key: key(partition), offset: start });
+        observe(READER, Kind::Ok, Op::Poll { key: key(partition), records, watermark: None });
+        observe(READER, Kind::Ok, Op::Final { key: key(partition), offset: end });
+    }
+    checker.finish()
 }
 
 #[cfg(test)]
 mod tests {
+    use busbar_checker::Class;
+
     use super::*;
 
     const fn id(number: u64) -> RecordId {
@@ -263,59 +186,43 @@ mod tests {
         vec![acknowledged(0, 0), acknowledged(1, 1), acknowledged(2, 2)]
     }
 
+    fn rejected(number: u64) -> Published {
+        Published { id: id(number), outcome: Outcome::Rejected("no".into()) }
+    }
+
+    fn unknown(number: u64) -> Published {
+        Published { id: id(number), outcome: Outcome::Unknown("timeout".into()) }
+    }
+
     #[test]
-    fn valid_histories_pass() {
-        let rejected = |number| Published { id: id(number), outcome: Outcome::Rejected("x".into()) };
-        let unknown = |number| Published { id: id(number), outcome: Outcome::Unknown("x".into()) };
-        let tally = Tally { acknowledged: 2, rejected: 1, unknown: 2, unknown_read: 1 };
+    fn a_valid_history_is_counted() {
         let published = [acknowledged(0, 0), unknown(1), rejected(2), acknowledged(3, 2), unknown(4)];
-        assert_eq!(verify(&published, &[read(0, 0), read(1, 1), read(2, 3)]), Ok(tally));
-        assert_eq!(verify(&[], &[]), Ok(Tally::default()));
+        let totals = Totals { acknowledged: 2, failed: 1, unknown: 2, unknown_read: 1, polled: 3, ..Totals::default() };
+        assert_eq!(verify(&published, &[read(0, 0), read(1, 1), read(2, 3)]).unwrap(), totals);
     }
 
     #[test]
-    fn each_anomaly_is_found_by_name() {
-        let misplaced =
-            vec![Anomaly::Misplaced(id(1), at(1), vec![at(2)]), Anomaly::Misplaced(id(2), at(2), vec![at(1)])];
-        for (name, read, want) in [
-            ("the last is lost", vec![read(0, 0), read(1, 1)], vec![Anomaly::Lost(id(2), at(2))]),
-            (
-                "the middle is lost",
-                vec![read(0, 0), read(2, 2)],
-                vec![Anomaly::Lost(id(1), at(1)), Anomaly::OffsetJump(at(2), 1)],
-            ),
-            (
-                "stored twice",
-                vec![read(0, 0), read(1, 1), read(2, 2), read(3, 2)],
-                vec![Anomaly::Duplicated(id(2), vec![at(2), at(3)])],
-            ),
-            (
-                "read twice",
-                vec![read(0, 0), read(1, 1), read(1, 1), read(2, 2)],
-                vec![Anomaly::OffsetJump(at(1), 2), Anomaly::Duplicated(id(1), vec![at(1), at(1)])],
-            ),
-            (
-                "swapped",
-                vec![read(0, 0), read(1, 2), read(2, 1)],
-                [misplaced, vec![Anomaly::Reordered(at(2), id(1), id(2))]].concat(),
-            ),
-            (
-                "an unpublished value",
-                vec![read(0, 0), read(1, 1), read(2, 2), read(3, 9), ReadRecord { position: at(4), id: None }],
-                vec![Anomaly::Foreign(at(3)), Anomaly::Foreign(at(4))],
-            ),
+    fn each_anomaly_reaches_the_checker() {
+        let elsewhere = ReadRecord { position: Position { partition: 1, offset: 0 }, id: Some(id(0)) };
+        for (class, published, records) in [
+            (Class::Unseen, three(), vec![]),
+            (Class::Unseen, three(), vec![read(0, 0), read(1, 1)]),
+            (Class::LostWrite, three(), vec![read(0, 0), read(2, 2)]),
+            (Class::Duplicate, three(), vec![read(0, 0), read(1, 1), read(2, 2), read(3, 2)]),
+            (Class::InternalNonMonotonicPoll, three(), vec![read(0, 0), read(1, 1), read(1, 1), read(2, 2)]),
+            (Class::InconsistentOffsets, three(), vec![read(0, 0), read(1, 2), read(2, 1)]),
+            (Class::InconsistentOffsets, vec![acknowledged(0, 0), acknowledged(1, 0)], vec![read(0, 0)]),
+            (Class::ForeignRead, vec![], vec![read(0, 9)]),
+            (Class::ForeignRead, vec![], vec![ReadRecord { position: at(0), id: None }]),
+            (Class::ForeignRead, vec![unknown(0)], vec![read(0, 0), elsewhere]),
+            (Class::AbortedRead, vec![rejected(0)], vec![read(0, 0)]),
+            (Class::NonMonotonicSend, vec![unknown(0), acknowledged(1, 0)], vec![read(0, 1), read(1, 0)]),
+            (Class::OffsetGap, vec![acknowledged(0, 1)], vec![read(1, 0)]),
+            (Class::OffsetGap, vec![acknowledged(0, 0), acknowledged(1, 2)], vec![read(0, 0), read(2, 1)]),
         ] {
-            assert_eq!(verify(&three(), &read), Err(want), "{name}");
+            let report = check(&BTreeMap::new(), &published, &records);
+            assert!(report.findings.counts.contains_key(&class), "no {class} in {records:?}:\n{report}");
         }
-    }
-
-    #[test]
-    fn rejected_reads_and_shared_offsets_are_found() {
-        let rejected = Published { id: id(1), outcome: Outcome::Rejected("no".into()) };
-        let rejected_read = verify(&[acknowledged(0, 0), rejected], &[read(0, 0), read(1, 1)]);
-        assert_eq!(rejected_read, Err(vec![Anomaly::RejectedButRead(id(1), at(1))]));
-        let shared = verify(&[acknowledged(0, 0), acknowledged(1, 0)], &[read(0, 0)]);
-        assert_eq!(shared, Err(vec![Anomaly::Shared(at(0), id(0), id(1)), Anomaly::Lost(id(1), at(0))]));
     }
 
     #[test]
@@ -333,16 +240,15 @@ mod tests {
         ]
         .into_iter()
         .unzip();
-        assert_eq!(verify(&published, &read), Ok(Tally { acknowledged: 4, ..Tally::default() }));
+        assert_eq!(verify(&published, &read).unwrap().acknowledged, 4);
     }
 
     #[test]
     fn records_below_the_log_start_are_not_expected() {
         let starts = BTreeMap::from([(0, 1)]);
-        let tally = Tally { acknowledged: 3, ..Tally::default() };
-        assert_eq!(verify_from(&starts, &three(), &[read(1, 1), read(2, 2)]), Ok(tally));
-        let lost = vec![Anomaly::Lost(id(1), at(1)), Anomaly::OffsetJump(at(2), 1)];
-        assert_eq!(verify_from(&starts, &three(), &[read(2, 2)]), Err(lost));
+        assert_eq!(verify_from(&starts, &three(), &[read(1, 1), read(2, 2)]).unwrap().acknowledged, 3);
+        let error = verify_from(&starts, &three(), &[read(2, 2)]).unwrap_err().to_string();
+        assert!(error.contains("1000000001 was acknowledged at offset 1 and never read"), "{error}");
     }
 
     #[test]

@@ -28,6 +28,7 @@ pub fn check<'a>(history: impl IntoIterator<Item = &'a Event>) -> Report {
 /// Checks a history event by event, without storing the events.
 #[derive(Debug, Default)]
 pub struct Checker {
+    is_strict: bool,
     numbers: HashMap<Key, usize>,
     partitions: Vec<Partition>,
     /// Sends without an outcome yet, by (partition, value): their index in the partition's sends and their start time.
@@ -46,6 +47,12 @@ pub struct Checker {
 }
 
 impl Checker {
+    /// A checker that also requires consecutive offsets, and order among the sends with an unknown outcome. That holds
+    /// for idempotent producers, on a log without transactions or compaction that is read from its last log start.
+    pub fn strict() -> Self {
+        Self { is_strict: true, ..Self::default() }
+    }
+
     /// Processes the next event.
     pub fn observe(&mut self, event: &Event) {
         let &Event { time, process, kind, ref op } = event;
@@ -106,7 +113,7 @@ impl Checker {
             self.partitions[number].groups.push(progress);
         }
         for partition in self.partitions {
-            anomalies::check_partition(partition, &mut totals, &mut self.findings, &mut self.voids);
+            anomalies::check_partition(partition, self.is_strict, &mut totals, &mut self.findings, &mut self.voids);
         }
         if totals.acknowledged == 0 {
             self.voids.add(|| "nothing was acknowledged".to_owned());

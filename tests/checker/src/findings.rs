@@ -51,6 +51,8 @@ pub enum Class {
     LostCommit,
     /// Two committed transactions consumed the same record for one group.
     ProcessedTwice,
+    /// The offsets that were read are not consecutive. Only a strict checker reports this.
+    OffsetGap,
 }
 
 impl Class {
@@ -76,6 +78,7 @@ impl Class {
             Self::TornTransaction => "torn-transaction",
             Self::LostCommit => "lost-commit",
             Self::ProcessedTwice => "processed-twice",
+            Self::OffsetGap => "offset-gap",
         }
     }
 }

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{anyhow, ensure};
+use anyhow::ensure;
 use busbar_client::{
     Client, TopicOptions,
     env::{Connection, Dialer, Dialing, Env},
@@ -60,7 +60,7 @@ async fn start_load(client: &Client) -> anyhow::Result<Load> {
 async fn finish(cluster: ProcessCluster, client: &Client, load: Load) -> anyhow::Result<()> {
     let mut published = load.stop().await?;
     let read = read_everything(client, TOPIC, &mut published).await?;
-    verify(&published, &read).map_err(|found| anyhow!("{} anomalies: {:#?}", found.len(), found.first()))?;
+    verify(&published, &read)?;
     cluster.finish().await
 }
 

@@ -345,7 +345,7 @@ async fn a_stalled_consumer_does_not_block_others() -> anyhow::Result<()> {
     load.acknowledged(8_000, Duration::from_secs(90)).await?;
     let mut published = load.stop().await?;
     let read = read_everything(&client, TOPIC, &mut published).await?;
-    verify(&published, &read).map_err(|found| anyhow::anyhow!("{} anomalies: {:#?}", found.len(), found.first()))?;
+    verify(&published, &read)?;
     let grown = cluster.node(leader)?.resident_bytes()?.saturating_sub(before);
     eprintln!("20 stalled consumers of {} records: the leader grew by {} KiB", published.len(), grown >> 10);
     ensure!(grown < 256 << 20, "the leader grew by {grown} bytes");

@@ -42,8 +42,8 @@ async fn filled(settings: &[(&str, &str)]) -> anyhow::Result<(ProcessCluster, Cl
 /// Checks that all acknowledged records are readable, and that all replicas hold the same bytes.
 async fn check_intact(cluster: &ProcessCluster, client: &Client, mut published: Vec<Published>) -> anyhow::Result<()> {
     let read = read_everything(client, TOPIC, &mut published).await?;
-    let tally = verify(&published, &read).map_err(|anomalies| anyhow::anyhow!("{anomalies:?}"))?;
-    ensure!(tally.acknowledged as u64 > RECORDS, "{tally:?}");
+    let totals = verify(&published, &read)?;
+    ensure!(totals.acknowledged > RECORDS, "{totals:?}");
     cluster.caught_up(client, TOPIC).await?;
     let (topic_id, end) = (wire::topic_id(client, TOPIC).await?, topic::end(client, TOPIC, 0).await?);
     let mut first = None;

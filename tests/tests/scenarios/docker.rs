@@ -219,10 +219,9 @@ async fn cut_and_heal(containers: &Containers) -> anyhow::Result<()> {
     load.acknowledged(STEADY, LIMIT).await?;
     let mut published = load.stop().await?;
     let read = read_everything(&client, TOPIC, &mut published).await?;
-    let tally = verify(&published, &read);
-    let tally = tally.map_err(|found| anyhow::anyhow!("{} anomalies: {:#?}", found.len(), found.first()))?;
-    eprintln!("{tally:?}");
-    ensure!(tally.acknowledged > 0 && tally.rejected == 0, "{tally:?}");
+    let totals = verify(&published, &read)?;
+    eprintln!("{totals:?}");
+    ensure!(totals.acknowledged > 0 && totals.failed == 0, "{totals:?}");
     Ok(())
 }
 

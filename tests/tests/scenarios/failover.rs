@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use busbar_checker::Totals;
 use busbar_client::{Client, TopicOptions};
 use busbar_proto::v1::{
     subscribe_request::{Open, open::From},
@@ -12,7 +13,7 @@ use busbar_proto::v1::{
 use busbar_tests::{
     process::{FAST_FAILOVER, ProcessCluster},
     topic,
-    verify::{Published, Tally, verify},
+    verify::{Published, verify},
     wait::eventually,
     wire,
     workload::{Load, LoadOptions, read_everything},
@@ -32,17 +33,14 @@ async fn three_nodes(partitions: u32) -> anyhow::Result<(ProcessCluster, Client)
 }
 
 /// Ends a scenario: reads and verifies all records, and compares the replicas.
-async fn check(cluster: ProcessCluster, client: &Client, mut published: Vec<Published>) -> anyhow::Result<Tally> {
+async fn check(cluster: ProcessCluster, client: &Client, mut published: Vec<Published>) -> anyhow::Result<Totals> {
     let read = read_everything(client, TOPIC, &mut published).await?;
-    let tally = verify(&published, &read).map_err(|anomalies| {
-        let shown: Vec<String> = anomalies.iter().take(20).map(ToString::to_string).collect();
-        anyhow::anyhow!("{} anomalies in {} records:\n{}", anomalies.len(), read.len(), shown.join("\n"))
-    })?;
-    eprintln!("{tally:?}");
-    ensure!(tally.acknowledged > 0 && tally.rejected == 0, "{tally:?}");
+    let totals = verify(&published, &read)?;
+    eprintln!("{totals:?}");
+    ensure!(totals.acknowledged > 0 && totals.failed == 0, "{totals:?}");
     same_bytes_everywhere(&cluster, client).await?;
     cluster.finish().await?;
-    Ok(tally)
+    Ok(totals)
 }
 
 async fn same_bytes_everywhere(cluster: &ProcessCluster, client: &Client) -> anyhow::Result<()> {
@@ -137,8 +135,8 @@ async fn a_rolling_restart_fails_no_publish() -> anyhow::Result<()> {
         cluster.in_sync(&client, TOPIC).await?;
     }
     let published = load.stop().await?;
-    let tally = check(cluster, &client, published).await?;
-    ensure!(tally.unknown == 0, "a rolling restart left unknown outcomes: {tally:?}");
+    let totals = check(cluster, &client, published).await?;
+    ensure!(totals.unknown == 0, "a rolling restart left unknown outcomes: {totals:?}");
     Ok(())
 }
 

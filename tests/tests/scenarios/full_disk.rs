@@ -79,8 +79,7 @@ async fn publishes_are_refused_before_the_disk_is_full_and_reads_go_on() -> anyh
     cluster.leader_of(&client, TOPIC, 0).await?;
     let ends = [(0, acknowledged as u64)].into();
     let read = eventually(LIMIT, "everything is read", || read_until(&client, TOPIC, StartAt::Earliest, &ends)).await?;
-    verify_from(&[(0, 0)].into(), &published, &read)
-        .map_err(|found| anyhow::anyhow!("{} anomalies: {:#?}", found.len(), found.first()))?;
+    verify_from(&[(0, 0)].into(), &published, &read)?;
 
     // The catalog is still writable, so a topic can be deleted to free space.
     client.admin().delete_topic(TOPIC).await?;

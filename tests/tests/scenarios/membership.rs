@@ -86,10 +86,9 @@ async fn nodes_join_take_over_and_leave_under_load() -> anyhow::Result<()> {
 
     let mut published = load.stop().await?;
     let read = read_everything(&client, TOPIC, &mut published).await?;
-    let tally = verify(&published, &read)
-        .map_err(|found| anyhow::anyhow!("{} anomalies: {:#?}", found.len(), found.first()))?;
-    eprintln!("{tally:?}");
-    ensure!(tally.rejected == 0, "{tally:?}");
+    let totals = verify(&published, &read)?;
+    eprintln!("{totals:?}");
+    ensure!(totals.failed == 0, "{totals:?}");
     cluster.finish().await
 }
 
@@ -118,7 +117,7 @@ async fn a_node_that_has_lost_its_data_is_refused_under_its_old_id() -> anyhow::
     }
     let mut published = load.stop().await?;
     let read = read_everything(&client, TOPIC, &mut published).await?;
-    verify(&published, &read).map_err(|found| anyhow::anyhow!("{} anomalies: {:#?}", found.len(), found.first()))?;
+    verify(&published, &read)?;
     cluster.finish().await
 }
 
@@ -165,8 +164,7 @@ async fn a_single_node_cluster_grows_and_the_initial_node_leaves() -> anyhow::Re
     ensure!(!status.success() && log.contains("node 1 was removed from the cluster"), "{status}: {log}");
     let mut published = load.stop().await?;
     let read = read_everything(&client, TOPIC, &mut published).await?;
-    let tally = verify(&published, &read)
-        .map_err(|found| anyhow::anyhow!("{} anomalies: {:#?}", found.len(), found.first()))?;
-    ensure!(tally.rejected == 0, "{tally:?}");
+    let totals = verify(&published, &read)?;
+    ensure!(totals.failed == 0, "{totals:?}");
     cluster.finish().await
 }

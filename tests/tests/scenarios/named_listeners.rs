@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use anyhow::{anyhow, ensure};
+use anyhow::ensure;
 use busbar_client::{Client, TopicOptions};
 use busbar_kafka::messages::{DescribeClusterRequest, MetadataRequest};
 use busbar_tests::{
@@ -56,7 +56,7 @@ async fn a_client_waits_for_the_nodes_that_lack_its_listener() -> anyhow::Result
     assert_eq!(addresses(&inside).await?.join(","), cluster.servers());
     let mut published = load.stop().await?;
     let read = read_everything(&client, TOPIC, &mut published).await?;
-    verify(&published, &read).map_err(|found| anyhow!("{} anomalies: {:#?}", found.len(), found.first()))?;
+    verify(&published, &read)?;
     cluster.finish().await
 }
 

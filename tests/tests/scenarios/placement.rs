@@ -48,9 +48,8 @@ async fn create(client: &Client, partitions: u32, replicas: u32) -> anyhow::Resu
 async fn check_records(client: &Client, load: Load) -> anyhow::Result<()> {
     let mut published = load.stop().await?;
     let read = read_everything(client, TOPIC, &mut published).await?;
-    let tally = verify(&published, &read)
-        .map_err(|found| anyhow::anyhow!("{} anomalies: {:#?}", found.len(), found.first()))?;
-    ensure!(tally.rejected == 0, "{tally:?}");
+    let totals = verify(&published, &read)?;
+    ensure!(totals.failed == 0, "{totals:?}");
     Ok(())
 }
 

@@ -49,8 +49,8 @@ async fn every_compression_round_trips(client: &Client) -> anyhow::Result<()> {
         producer.close().await?;
     }
     let read = read_everything(client, "compressed", &mut published).await?;
-    let tally = verify(&published, &read).map_err(|found| anyhow::anyhow!("{found:#?}"))?;
-    assert_eq!((tally.acknowledged, tally.rejected, tally.unknown), (152, 0, 0));
+    let totals = verify(&published, &read)?;
+    assert_eq!((totals.acknowledged, totals.failed, totals.unknown), (152, 0, 0));
     Ok(())
 }
 
@@ -215,7 +215,7 @@ async fn two_topics_stay_apart(client: &Client) -> anyhow::Result<()> {
     let (of_left, of_right) = tokio::try_join!(publish_each(&left, 1, records()), publish_each(&right, 2, records()))?;
     for (topic, mut published) in [("left", of_left), ("right", of_right)] {
         let read = read_everything(client, topic, &mut published).await?;
-        verify(&published, &read).map_err(|found| anyhow::anyhow!("{topic}: {found:#?}"))?;
+        verify(&published, &read).map_err(|error| error.context(topic.to_owned()))?;
         assert!(published.iter().all(|published| matches!(published.outcome, Outcome::Acknowledged(_))), "{topic}");
     }
     Ok(())
@@ -248,8 +248,8 @@ async fn a_single_node_keeps_its_records_across_a_restart() -> anyhow::Result<()
     assert!(cluster.stop(1).await?.success());
     cluster.restart(1).await?;
     let read = read_everything(&client, "solo", &mut published).await?;
-    let tally = verify(&published, &read).map_err(|found| anyhow::anyhow!("{found:#?}"))?;
-    assert_eq!(tally.acknowledged, 103);
+    let totals = verify(&published, &read)?;
+    assert_eq!(totals.acknowledged, 103);
     assert_eq!(partition_state(&client, "solo", 0).await?.leader, 1);
     cluster.finish().await
 }

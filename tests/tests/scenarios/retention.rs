@@ -66,8 +66,7 @@ async fn check(client: &Client, published: &mut Vec<Published>) -> anyhow::Resul
     .await?;
     let start = read.first().context("nothing is left")?.position.offset;
     let starts = BTreeMap::from([(0, start)]);
-    verify_from(&starts, published, &read)
-        .map_err(|found| anyhow::anyhow!("{} anomalies: {:#?}", found.len(), found.first()))?;
+    verify_from(&starts, published, &read)?;
     let log_start = partition_state(client, TOPIC, 0).await?.log_start;
     ensure!(start <= log_start, "record {start} is the first, though the log starts at {log_start}");
     Ok(start)

@@ -42,8 +42,8 @@ async fn roll(
 
 async fn nothing_is_lost(admin: &Client, topic: &str, mut published: Vec<Published>) -> anyhow::Result<()> {
     let read = read_everything(admin, topic, &mut published).await?;
-    let tally = verify(&published, &read).map_err(|anomalies| anyhow::anyhow!("{topic}: {}", anomalies[0]))?;
-    ensure!(tally.acknowledged == published.len(), "{topic}: not every publish succeeded: {tally:?}");
+    let totals = verify(&published, &read).map_err(|error| error.context(topic.to_owned()))?;
+    ensure!(totals.acknowledged == published.len() as u64, "{topic}: not every publish succeeded: {totals:?}");
     Ok(())
 }
 

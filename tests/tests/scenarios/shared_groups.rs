@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
-use anyhow::{Context, anyhow, ensure};
+use anyhow::{Context, ensure};
 use busbar_client::{Client, Compression, Consumer, Record, StartAt, TopicChanges, TopicOptions};
 use busbar_kafka::{
     ErrorCode,
@@ -106,7 +106,7 @@ async fn records_stay_in_order_and_single_across_a_kill_and_a_lost_state_directo
     let mut published = load.stop().await?;
 
     let read = read_everything(&client, TOPIC, &mut published).await?;
-    verify(&published, &read).map_err(|anomalies| anyhow!("{} anomalies: {:?}", anomalies.len(), anomalies.first()))?;
+    verify(&published, &read)?;
     cluster.caught_up(&client, TOPIC).await?;
     let topic = wire::topic_id(&client, TOPIC).await?;
     for partition in 0..PARTITIONS {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use anyhow::{anyhow, bail, ensure};
+use anyhow::{bail, ensure};
 use busbar_client::{Client, ClientBuilder, ClientError, TlsErrorKind, TopicOptions};
 use busbar_proto::v1::{MetadataRequest, broker_client::BrokerClient};
 use busbar_tests::{
@@ -170,8 +170,8 @@ async fn a_client_that_has_renewed_its_certificate_does_not_notice_the_expiry() 
     }
     let mut published = load.stop().await?;
     let read = read_everything(&client, "orders", &mut published).await?;
-    let tally = verify(&published, &read).map_err(|anomalies| anyhow!("{anomalies:?}"))?;
-    ensure!(tally.rejected + tally.unknown == 0, "{tally:?}");
+    let totals = verify(&published, &read)?;
+    ensure!(totals.failed + totals.unknown == 0, "{totals:?}");
     Ok(())
 }
 

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use anyhow::{anyhow, ensure};
+use anyhow::ensure;
 use busbar_client::{Client, TopicOptions};
 use busbar_tests::{
     process::ProcessCluster,
@@ -72,8 +72,8 @@ async fn two_rolling_restarts_secure_an_open_cluster_under_load() -> anyhow::Res
         // Between the two restarts, the clients change to TLS.
         client = pki.admin(&cluster.servers()).await?;
         let read = read_everything(&client, mode, &mut published).await?;
-        let tally = verify(&published, &read).map_err(|anomalies| anyhow!("{anomalies:?}"))?;
-        ensure!(tally.rejected + tally.unknown == 0, "{mode}: {tally:?}");
+        let totals = verify(&published, &read)?;
+        ensure!(totals.failed + totals.unknown == 0, "{mode}: {totals:?}");
     }
     ensure!(cluster.node(1)?.log().contains("using plaintext with a peer"), "node 1 was next to open nodes");
 

@@ -13,6 +13,7 @@ mod order_of_polls;
 mod order_of_sends;
 mod real_time_order;
 mod replica_divergence;
+mod strict;
 mod unseen;
 
 use crate::{
@@ -69,13 +70,18 @@ const RULES: [fn(&Facts, &mut Findings); 9] = [
 /// Applies all rules to one partition.
 pub(crate) fn check_partition(
     mut partition: Partition,
+    is_strict: bool,
     totals: &mut Totals,
     findings: &mut Findings,
     voids: &mut Voids,
 ) {
     totals.count(&partition.sends);
     // This rule needs the sends in invocation order. The other rules look them up by value.
-    order_of_sends::check(&partition, findings);
+    if is_strict {
+        strict::check_order(&partition, findings);
+    } else {
+        order_of_sends::check(&partition, |send| send.offset, findings);
+    }
     partition.sends.sort_by_key(|send| send.value);
     if let Some(twice) = partition.sends.windows(2).find(|pair| pair[0].value == pair[1].value) {
         voids.add(|| format!("{} was sent to {} more than once: values must be unique", twice[0].value, partition.key));
@@ -86,6 +92,9 @@ pub(crate) fn check_partition(
     let facts = Facts { partition, log };
     totals.unknown_read += facts.unknown_read();
     RULES.iter().for_each(|rule| rule(&facts, findings));
+    if is_strict {
+        strict::check_offsets(&facts, findings);
+    }
 }
 
 impl Facts {

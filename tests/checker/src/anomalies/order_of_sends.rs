@@ -4,14 +4,14 @@ use std::collections::HashMap;
 
 use crate::{
     findings::{Class, Findings},
-    partition::Partition,
+    partition::{Partition, Send},
 };
 
-/// Requires the sends in invocation order.
-pub(super) fn check(partition: &Partition, findings: &mut Findings) {
+/// Requires the sends in invocation order. It ignores those for which `offset_of` has no offset.
+pub(super) fn check(partition: &Partition, offset_of: impl Fn(&Send) -> Option<u64>, findings: &mut Findings) {
     let mut last: HashMap<u32, (u64, u64)> = HashMap::new();
     for send in &partition.sends {
-        let Some(offset) = send.offset else { continue };
+        let Some(offset) = offset_of(send) else { continue };
         let before = last.insert(send.process, (offset, send.value));
         // `inconsistent_offsets` reports equal offsets.
         if let Some((earlier, value)) = before.filter(|(earlier, _)| *earlier > offset) {
