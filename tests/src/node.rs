@@ -16,7 +16,7 @@ use tokio::{
     process::{Child, Command},
 };
 
-pub use crate::ports::{free_address, free_addresses, free_base_port};
+pub use crate::ports::{free_address, free_addresses, free_base_port, prefer_ports};
 use crate::wait::within;
 
 /// Timeout for a process to print its `ready` line. It allows for a full journal and a busy machine.
@@ -125,9 +125,14 @@ impl ServerNode {
         self.dir.join("data")
     }
 
+    /// The file that has [`Self::log`].
+    pub fn log_file(&self) -> PathBuf {
+        self.dir.join("log.txt")
+    }
+
     /// The node's log output over all its runs.
     pub fn log(&self) -> String {
-        String::from_utf8_lossy(&fs::read(self.dir.join("log.txt")).unwrap_or_default()).into_owned()
+        String::from_utf8_lossy(&fs::read(self.log_file()).unwrap_or_default()).into_owned()
     }
 
     /// The last lines of [`Self::log`].
@@ -164,7 +169,7 @@ impl ServerNode {
     /// The node is already running, or the binary can't be run.
     pub fn spawn(&mut self) -> anyhow::Result<()> {
         ensure!(self.child.is_none(), "node {} is already running", self.id);
-        let log = File::options().create(true).append(true).open(self.dir.join("log.txt"))?;
+        let log = File::options().create(true).append(true).open(self.log_file())?;
         let mut command = Command::new(self.binary.clone().unwrap_or_else(busbar));
         command.arg("serve").arg("--config").arg(self.config_file());
         for (name, _) in std::env::vars_os().filter(|(name, _)| name != "BUSBAR_LOG") {

@@ -64,6 +64,11 @@ fn allocator() -> MutexGuard<'static, Allocator> {
     ALLOCATOR.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Hands out these ports before any others. The caller keeps other tests away from them.
+pub fn prefer_ports(ports: Range<u16>) {
+    allocator().unused = ports;
+}
+
 /// A free address on 127.0.0.1 that is reserved for this process and has not been returned before.
 ///
 /// # Errors

@@ -18,6 +18,7 @@
 //! | `transfers` | an application with transactions, whose processes are killed too |
 //! | `upgrade` | a rolling upgrade, run instead of the fault schedule |
 //! | `attached` | the load on a cluster that another program runs |
+//! | `paced` | faults when and where another program asks for them |
 //! | [`benchmark`] | consumer group pauses and latency under disruption, for `busbar-bench chaos` |
 //! | `net` | the TCP proxies in front of the nodes, and their link faults |
 //! | `load` | producers and consumers that record their operations |
@@ -37,6 +38,7 @@ mod load;
 mod monitor;
 mod net;
 mod options;
+mod paced;
 mod plan;
 mod recorder;
 mod report;

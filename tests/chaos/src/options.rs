@@ -64,7 +64,16 @@ pub struct Options {
         "target", "runs", "minutes", "kills", "faults", "upgrade_from", "secure", "transfers", "nodes", "raft_groups",
     ])]
     pub attach: Option<String>,
+    /// Let another program load the cluster too, and pace the faults. The nodes' addresses are printed as a line of
+    /// JSON. Each line of standard input names a node for one fault, and is answered once that is healed
+    #[arg(long, conflicts_with_all = [
+        "target", "runs", "minutes", "kills", "upgrade_from", "secure", "transfers", "attach",
+    ])]
+    pub paced: bool,
 
+    /// The first of 200 ports to use [default: free ones]
+    #[arg(long, value_name = "PORT")]
+    pub base_port: Option<u16>,
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=7))]
     pub nodes: u64,

@@ -159,6 +159,25 @@ impl Plan {
         let (hold, recovery) = (rng.random_range(HOLD_MS), rng.random_range(RECOVERY_MS));
         Step { faults, hold: Duration::from_millis(hold), recovery: Duration::from_millis(recovery) }
     }
+
+    /// The next step that has a fault, reduced to that one, with the node at this index as its victim.
+    pub(crate) fn next_at(&mut self, index: usize) -> Step {
+        let mut step = self.next();
+        while step.faults.is_empty() && !self.weighted.is_empty() {
+            step = self.next();
+        }
+        step.faults.truncate(1);
+        for (fault, draw) in &mut step.faults {
+            *draw = index;
+            if matches!(fault, Fault::Kill | Fault::KillLeader) {
+                // `KillLeader` would choose its own victim.
+                *fault = Fault::Kill;
+                // Some nodes return before the cluster has noticed.
+                step.hold = step.hold.saturating_sub(Duration::from_millis(HOLD_MS.start));
+            }
+        }
+        step
+    }
 }
 
 #[cfg(test)]
@@ -177,6 +196,14 @@ mod tests {
         assert!((30..70).contains(&quiet), "{quiet} of 200 steps are quiet");
         for fault in Fault::ALL {
             assert!(steps(1).iter().any(|step| step.faults.iter().any(|(drawn, _)| *drawn == fault)), "{fault}");
+        }
+    }
+
+    #[test]
+    fn a_paced_step_has_one_fault_at_the_given_node() {
+        let mut plan = Plan::new(1, &[Fault::Kill, Fault::KillLeader]);
+        for index in 0..50 {
+            assert_eq!(plan.next_at(index).faults, [(Fault::Kill, index)]);
         }
     }
 

@@ -10,12 +10,14 @@ use std::{
 
 use anyhow::Context as _;
 use busbar_checker::{HashedReport, Verdict, check_lines};
+use busbar_tests::node::prefer_ports;
 use tokio::time::sleep;
 
 use crate::{
     attached, fault_policy, faults, final_read,
     load::Load,
     options::{Options, Target},
+    paced,
     plan::Plan,
     recorder::Recorder,
     report::Outcome,
@@ -28,6 +30,8 @@ use crate::{
 const WARM_UP: Duration = Duration::from_secs(2);
 /// How often progress is printed.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
+/// The ports from `--base-port` on.
+const PORTS: u16 = 200;
 
 /// Receives progress lines.
 type Print<'a> = &'a mut (dyn FnMut(&str) + Send);
@@ -59,6 +63,9 @@ pub async fn run(options: &Options, print: &mut (dyn FnMut(&str) + Send)) -> any
 }
 
 async fn run_once(options: &Options, seed: u64, print: Print<'_>) -> anyhow::Result<Outcome> {
+    if let Some(first) = options.base_port {
+        prefer_ports(first..first.saturating_add(PORTS));
+    }
     if let Some(servers) = &options.attach {
         let mut history = History::new(options.history.as_deref())?;
         let recorder = Arc::new(Recorder::create(&history.file)?);
@@ -76,6 +83,13 @@ async fn run_once(options: &Options, seed: u64, print: Print<'_>) -> anyhow::Res
     }
     match options.target {
         Target::Busbar if options.transfers => run_transfers(options, seed, print).await,
+        Target::Busbar if options.paced => {
+            let (nodes, clients) = BusbarNodes::start(options).await?;
+            let disrupt = async |nodes: &mut BusbarNodes, recorder: &Recorder, _: Print<'_>| {
+                paced::inject_faults(nodes, recorder, options, seed).await
+            };
+            run_on(nodes, &clients, options, seed, print, disrupt).await
+        }
         Target::Busbar => {
             let (nodes, clients) = BusbarNodes::start(options).await?;
             run_faults(nodes, &clients, options, seed, print).await

@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, hash::Hasher as _, time::Duration};
 use anyhow::{Context as _, ensure};
 use busbar_client::{Client, Permission, TopicOptions};
 use busbar_tests::{
-    node::free_addresses,
+    node::{free_address, free_addresses},
     process::{ProcessCluster, SMALL_LOG},
     rot::flip_bits,
     secure::{self, Certificates, Credentials},
@@ -63,7 +63,11 @@ impl BusbarNodes {
         let cluster = ProcessCluster::start_with_certificates(options.nodes, certificates, &settings, |node| {
             node.binary.clone_from(&options.upgrade_from);
             node.advertised = free_addresses()?;
-            if options.target.uses_kafka_port() {
+            if options.paced {
+                // By default, the HTTP port changes with each start.
+                node.variables.push(("BUSBAR_LISTEN__HTTP_ADDRESS".to_owned(), free_address()?));
+            }
+            if options.paced || options.target.uses_kafka_port() {
                 let [public, inner] = free_addresses()?;
                 net.open(node.id, PortKind::Clients, &public, &inner)?;
                 (node.advertised_kafka, node.kafka_address) = (Some(public), Some(inner));
