@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use busbar_machine::catalog::{Access, Command};
+use busbar_machine::catalog::{Access, Command, FeatureLevel, Reassignment};
 use busbar_proto::{NodeId, PartitionId, Refusal};
 
 use super::{authorization::Authorizer, context::RequestContext};
@@ -27,13 +27,43 @@ impl ClusterAdminHandler {
         partition: PartitionId,
         to: Vec<NodeId>,
     ) -> Result<(), Refusal> {
+        let after = to.len();
+        let command = Command::MovePartition { topic: topic.clone(), partition, to };
+        self.start_move(context, &topic, partition, after, command).await
+    }
+
+    /// Starts to move the Raft group of `partition`, unless that would undo the move of a partition that is not named.
+    pub async fn reassign(
+        &self,
+        context: &RequestContext,
+        topic: &str,
+        partition: PartitionId,
+        wanted: Reassignment,
+    ) -> Result<(), Refusal> {
+        let after = wanted.to.len();
+        // Below level 11 the catalog does not record for which partitions a group has moved.
+        let command = match self.node.catalog.read(|catalog| catalog.feature_level() >= FeatureLevel::V11) {
+            true => Command::Reassign(wanted),
+            false => Command::MovePartition { topic: topic.to_owned(), partition, to: wanted.to },
+        };
+        self.start_move(context, topic, partition, after, command).await
+    }
+
+    /// `after` is the number of replicas that `command` asks for.
+    async fn start_move(
+        &self,
+        context: &RequestContext,
+        topic: &str,
+        partition: PartitionId,
+        after: usize,
+        command: Command,
+    ) -> Result<(), Refusal> {
         let resource = format!("{topic}/{partition}");
         let before = self
             .node
             .catalog
-            .read(|catalog| Some(catalog.set_of(catalog.topics().by_name(&topic)?.id, partition)?.replicas.len()));
-        let after = to.len();
-        let start = self.node.catalog.submit(Command::MovePartition { topic, partition, to });
+            .read(|catalog| Some(catalog.set_of(catalog.topics().by_name(topic)?.id, partition)?.replicas.len()));
+        let start = self.node.catalog.submit(command);
         let _ = self.authorizer.change(context, Access::Admin, ("partition.move", &resource), start).await?;
         if let Some(before) = before.filter(|before| after < *before) {
             tracing::warn!(partition = resource, before, after, "a move deletes replicas of a partition");

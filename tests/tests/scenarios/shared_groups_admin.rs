@@ -151,9 +151,12 @@ async fn kafka_reassigns_a_set_as_a_whole() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_kafka(3, &[]).await?;
     create(&cluster, "--partitions 4 --raft-groups 2 --replicas 1").await?;
     let mut kafka = KafkaClient::connect(cluster.node(1)?.kafka_address()?).await?;
-    let (done, invalid) = (ErrorCode::NONE, ErrorCode::INVALID_REPLICA_ASSIGNMENT);
+    let done = ErrorCode::NONE;
+    let invalid = ErrorCode::INVALID_REPLICA_ASSIGNMENT;
+    assert_eq!(reassign(&mut kafka, &[(1, Some(1))]).await?, [done]);
+    assert_eq!(reassign(&mut kafka, &[(1, Some(2))]).await?, [done], "it undoes only its own move");
     let codes = reassign(&mut kafka, &[(0, Some(2)), (1, Some(1)), (2, Some(3)), (3, Some(1)), (4, Some(1))]).await?;
-    assert_eq!(codes, [invalid, done, invalid, done, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION]);
+    assert_eq!(codes, [done, done, done, done, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION]);
     assert_eq!(reassign(&mut kafka, &[(1, Some(2))]).await?, [invalid], "it would undo the move of partition 3");
     assert_eq!(reassign(&mut kafka, &[(0, Some(1)), (2, Some(1))]).await?, [done, done]);
     eventually(LIMIT, "the moves end", || described(&cluster, "replicas", json!([[1], [1], [1], [1]]))).await?;
@@ -174,6 +177,7 @@ async fn kafka_reassigns_a_set_as_a_whole() -> anyhow::Result<()> {
     let listed = kafka.call(0, ListPartitionReassignmentsRequest::default()).await?;
     let moving = listed.topics.iter().flat_map(|topic| &topic.partitions).map(|partition| partition.partition_index);
     ensure!(moving.eq([1, 3]), "{listed:?}");
+    assert_eq!(reassign(&mut kafka, &[(1, None)]).await?, [invalid], "it would cancel the move of partition 3");
     assert_eq!(reassign(&mut kafka, &[(1, None), (3, None)]).await?, [done, done]);
     eventually(LIMIT, "the move ends", || described(&cluster, "moving_to", json!([[], [], [], []]))).await?;
     cluster.finish().await

@@ -7,7 +7,10 @@ use busbar_proto::{GroupId, NodeId, PartitionId, ProducerEpoch, TopicId};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{AclCommand, ConfigChange, FeatureLevel, PlannedMove, Properties, Reconfiguration, TopicConfig, snapshot};
+use super::{
+    AclCommand, ConfigChange, FeatureLevel, PlannedMove, Properties, Reassignment, Reconfiguration, TopicConfig,
+    snapshot,
+};
 use crate::codec::DecodeError;
 
 /// A change of the catalog.
@@ -159,6 +162,8 @@ pub enum Command {
         /// The node.
         node: NodeId,
     },
+    /// Moves a partition set, unless that would undo the move of a partition that is not named.
+    Reassign(Reassignment),
     /// Redirects a move to the replicas that the partition had before it.
     CancelMove {
         /// The partition's raft group.
@@ -299,7 +304,7 @@ impl Command {
             | Self::ContinueRebalance { .. }
             | Self::FinishRebalance { .. }
             | Self::CancelRebalance { .. } => FeatureLevel::V2,
-            Self::Healing(_) => FeatureLevel::V11,
+            Self::Healing(_) | Self::Reassign(_) => FeatureLevel::V11,
             Self::Policies(_) => FeatureLevel::V3,
             Self::ChangeUser(command) => command.change.required_level(),
             Self::ConfigureEntity(change) if !change.texts.is_empty() => FeatureLevel::V7,

@@ -78,7 +78,7 @@ pub use nodes::{ADDRESS_BYTES_MAX, NODE_ID_MAX, NODES_MAX, Node, Nodes};
 pub use outcome::Outcome;
 pub use placement::{
     HEALING_MOVES_PER_COMMAND_MAX, Healed, HealingCommand, HealingMove, MOVES_PER_COMMAND_MAX, MoveCause, PartitionSet,
-    Placement, PlannedMove, Rebalance, RebalanceState, Sharing,
+    Placement, PlannedMove, Reassignment, Rebalance, RebalanceState, Sharing,
 };
 pub use planner::{DiskUsage, GroupUsage, HealingPlanner, Health, Layout, Usage};
 pub use policies::{
@@ -93,9 +93,9 @@ pub use restores::{
 };
 pub use room::SweepCommand;
 pub use topics::{
-    Changes, Cleanup, ConfigChange, Durability, GROUPS_TOPIC, Growth, MAX_BATCH_BYTES_MIN, NewTopic, PARTITIONS_MAX,
-    Properties, RESERVED_NAMES, Reconfiguration, RemoteConfig, TimeConfig, Topic, TopicConfig, TopicKind, Topics,
-    UPLOAD_WITHIN_MS_MIN,
+    ALL_REPLICAS, Changes, Cleanup, ConfigChange, Durability, GROUPS_TOPIC, Growth, MAX_BATCH_BYTES_MIN, NewTopic,
+    PARTITIONS_MAX, Properties, RESERVED_NAMES, Reconfiguration, RemoteConfig, TimeConfig, Topic, TopicConfig,
+    TopicKind, Topics, UPLOAD_WITHIN_MS_MIN, is_replica_list, shorten_replica_lists,
 };
 pub use users::{USERS_MAX, User, UserChange, UserCommand, Users, check_user_name};
 pub use verifiers::{OctetString, Octets, Password, ScramHash, ScramKeys, TokenVerifiers};
@@ -302,8 +302,11 @@ impl Catalog {
             }
             Command::ReconfigureTopic(wanted) => topics.reconfigure(wanted, self.feature_level),
             Command::MovePartition { topic, partition, to } => {
-                placement.move_set(topics.require(&topic)?.group_of(partition)?, to, nodes, topics, self.feature_level)
+                let group = topics.require(&topic)?.group_of(partition)?;
+                let wanted = Reassignment { group, partitions: [partition].into(), to };
+                placement.move_set(wanted, nodes, topics, self.feature_level)
             }
+            Command::Reassign(wanted) => placement.reassign(wanted, nodes, topics, self.feature_level),
             Command::FinishMove { group, move_id, replicas } => placement.finish_move(group, move_id, &replicas),
             Command::DrainNode { node, unreachable } => self.drain_node(node, &unreachable),
             Command::UndrainNode { node } => self.undrain_node(node),

@@ -9,6 +9,7 @@ mod catalog_kafka_acls;
 mod catalog_model;
 mod catalog_placement;
 mod catalog_planner;
+mod catalog_reassignment;
 mod catalog_recovery;
 mod catalog_rules;
 mod catalog_sets;

@@ -16,13 +16,13 @@ use busbar_kafka::{
         },
     },
 };
-use busbar_machine::catalog::{Access, Catalog, PartitionSet, TopicKind};
+use busbar_machine::catalog::{Access, Catalog, PartitionSet, Reassignment, TopicKind};
 use busbar_proto::{GroupId, NodeId, PartitionId, Refusal, v1};
 use futures::StreamExt as _;
 
 use super::{
     Failure, Selection, error_fields, for_each, nodes,
-    reassignment_plan::{Plan, Step, Wanted},
+    reassignment_plan::{GroupPlan, Wanted, balance},
 };
 use crate::kafka::Call;
 
@@ -38,14 +38,16 @@ pub(in crate::kafka) async fn reassign(
 ) -> AlterPartitionReassignmentsResponse {
     let allow_replication_factor_change = request.allow_replication_factor_change;
     let allowed = call.broker.authorizer.require(&call.context, Access::Admin).await.map_err(Failure::of_cluster);
-    let mut responses = Vec::new();
+    let running: Vec<i32> = call.broker.metadata.kafka_nodes(&call.context).iter().map(|node| node.id).collect();
+    let running = nodes(&running);
+    let mut topics = Vec::new();
     for (name, wanted) in by_name(request.topics).into_iter().filter(|_| allowed.is_ok()) {
-        let results = reassign_topic(call, &name, &wanted, allow_replication_factor_change).await;
-        let partitions = wanted.iter().zip(results).map(|(wanted, result)| {
-            let (error_code, error_message) = error_fields(result);
-            ReassignablePartitionResponse { partition_index: wanted.partition_index, error_code, error_message }
-        });
-        responses.push(ReassignableTopicResponse { name, partitions: partitions.collect() });
+        topics.push(plan_topic(call, name, wanted, &running, allow_replication_factor_change).await);
+    }
+    balance(topics.iter_mut().flat_map(|topic| topic.groups.values_mut().flatten()).collect());
+    let mut responses = Vec::new();
+    for topic in topics {
+        responses.push(reassign_topic(call, topic).await);
     }
     let (error_code, error_message) = error_fields(allowed);
     AlterPartitionReassignmentsResponse {
@@ -59,7 +61,8 @@ pub(in crate::kafka) async fn reassign(
 
 /// The partitions of each topic, in the request's order. A request may name a topic more than once.
 fn by_name(topics: Vec<ReassignableTopic>) -> Vec<(String, Vec<ReassignablePartition>)> {
-    let (mut positions, mut merged) = (BTreeMap::new(), Vec::<(String, Vec<_>)>::new());
+    let mut positions = BTreeMap::new();
+    let mut merged = Vec::<(String, Vec<_>)>::new();
     for topic in topics {
         let position = *positions.entry(topic.name.clone()).or_insert(merged.len());
         match merged.get_mut(position) {
@@ -70,41 +73,59 @@ fn by_name(topics: Vec<ReassignableTopic>) -> Vec<(String, Vec<ReassignableParti
     merged
 }
 
-/// Moves each Raft group once. Returns a result for each of `wanted`.
-async fn reassign_topic(
+/// The part of a plan that concerns one topic.
+struct TopicPlan {
+    name: String,
+    /// The request's partitions in order, each with its Raft group.
+    partitions: Vec<(i32, Result<GroupId, Failure>)>,
+    groups: BTreeMap<GroupId, Result<GroupPlan, Failure>>,
+}
+
+async fn plan_topic(
     call: &Call,
-    name: &str,
-    wanted: &[ReassignablePartition],
+    name: String,
+    wanted: Vec<ReassignablePartition>,
+    running: &[NodeId],
     may_resize: bool,
-) -> Vec<Result<(), Failure>> {
-    let topic = match call.broker.topics.get(&call.context, name, |_| Access::Admin).await {
-        Ok(topic) => topic,
-        Err(refusal) => return vec![Err(Failure::of_cluster(refusal)); wanted.len()],
-    };
-    let group_of =
-        |it: &ReassignablePartition| topic.partitions.get(usize::try_from(it.partition_index).ok()?).copied();
+) -> TopicPlan {
+    let topic = call.broker.topics.get(&call.context, &name, |_| Access::Admin).await.map_err(Failure::of_cluster);
+    let mut partitions = Vec::new();
     let mut sets: BTreeMap<GroupId, Vec<ReassignablePartition>> = BTreeMap::new();
     for partition in wanted {
-        let Some(group) = group_of(partition) else { continue };
-        sets.entry(group).or_default().push(partition.clone());
+        let index = partition.partition_index;
+        let group = topic.as_ref().map_err(Failure::clone).and_then(|topic| {
+            usize::try_from(index).ok().and_then(|at| topic.partitions.get(at)).copied().ok_or_else(unknown_partition)
+        });
+        if let Ok(group) = &group {
+            sets.entry(*group).or_default().push(partition);
+        }
+        partitions.push((index, group));
     }
-    let running: Vec<i32> = call.broker.metadata.kafka_nodes(&call.context).iter().map(|node| node.id).collect();
-    let mut plan = Plan::new(nodes(&running));
-    let decide = |(group, members): (GroupId, Vec<_>)| {
-        (group, call.broker.catalog().read(|catalog| decide(catalog, &mut plan, group, &members, may_resize)))
-    };
-    let steps: Vec<_> = sets.into_iter().map(decide).collect();
-    let results = for_each(steps, |(group, decided)| async move {
-        match decided {
-            Ok((set, step)) => (group, take_step(call, name, &set, step).await),
+    let mut groups = BTreeMap::new();
+    for (group, members) in sets {
+        let plan = call.broker.catalog().read(|catalog| plan_group(catalog, group, &members, running, may_resize));
+        groups.insert(group, plan);
+    }
+    TopicPlan { name, partitions, groups }
+}
+
+/// Moves each Raft group once.
+async fn reassign_topic(call: &Call, TopicPlan { name, partitions, groups }: TopicPlan) -> ReassignableTopicResponse {
+    let topic = name.as_str();
+    let groups: Vec<_> = groups.into_iter().collect();
+    let results = for_each(groups, |(group, plan)| async move {
+        match plan {
+            Ok(plan) => (group, reassign_group(call, topic, &plan).await),
             Err(failure) => (group, Err(failure)),
         }
     });
     let results: BTreeMap<GroupId, Result<(), Failure>> = results.await.into_iter().collect();
-    wanted
-        .iter()
-        .map(|it| group_of(it).and_then(|group| results.get(&group)).ok_or_else(unknown_partition)?.clone())
-        .collect()
+    let partitions = partitions.into_iter().map(|(partition_index, group)| {
+        let result = group.and_then(|group| results.get(&group).ok_or_else(unknown_partition)?.clone());
+        let (error_code, error_message) = error_fields(result);
+        ReassignablePartitionResponse { partition_index, error_code, error_message }
+    });
+    ReassignableTopicResponse { name, partitions: partitions.collect() }
 }
 
 fn unknown_partition() -> Failure {
@@ -112,19 +133,19 @@ fn unknown_partition() -> Failure {
 }
 
 /// `members` are the entries of a request that name partitions of `group`.
-fn decide(
+fn plan_group(
     catalog: &Catalog,
-    plan: &mut Plan,
     group: GroupId,
     members: &[ReassignablePartition],
+    running: &[NodeId],
     may_resize: bool,
-) -> Result<(PartitionSet, Step), Failure> {
+) -> Result<GroupPlan, Failure> {
     let invalid = |message: String| Failure::new(ErrorCode::INVALID_REPLICA_ASSIGNMENT, message);
     let set = catalog.placement().set(group).ok_or_else(unknown_partition)?;
     let mut wanted = Wanted::new();
     for ReassignablePartition { partition_index, replicas } in members {
         let to = replicas.as_deref().map(nodes);
-        if *wanted.entry(*partition_index).or_insert_with(|| to.clone()) != to {
+        if *wanted.entry(PartitionId::new(partition_index.cast_unsigned())).or_insert_with(|| to.clone()) != to {
             return Err(invalid(format!("the request gives partition {partition_index} different replicas")));
         }
     }
@@ -138,19 +159,26 @@ fn decide(
         // The catalog will see only the chosen list.
         set.check_target(to, catalog.nodes(), &what).map_err(|refusal| invalid(refusal.message))?;
     }
-    Ok((set.clone(), plan.step(set, &wanted).map_err(invalid)?))
+    let plan = GroupPlan::new(set.clone(), wanted, running).map_err(invalid)?;
+    // The catalog checks this for a move, but a cancellation does not tell it the partitions.
+    if plan.target().is_none() && set.moving_to.is_some() {
+        set.check_undoes_no_move(&plan.partitions()).map_err(|refusal| invalid(refusal.message))?;
+    }
+    Ok(plan)
 }
 
-async fn take_step(call: &Call, name: &str, set: &PartitionSet, step: Step) -> Result<(), Failure> {
+async fn reassign_group(call: &Call, name: &str, plan: &GroupPlan) -> Result<(), Failure> {
     let Call { broker, context, .. } = call;
-    let (changed, invalid) = match &step {
-        Step::Cancel => {
+    let set = &plan.set;
+    let (changed, invalid) = match plan.target() {
+        None => {
             let cancelled = broker.placement.cancel_move(context, name, set.partition).await;
             (cancelled.map(drop), ErrorCode::NO_REASSIGNMENT_IN_PROGRESS)
         }
-        Step::Move(to) | Step::MoveToChosen(to) => {
-            let started = broker.cluster_admin.move_partition(context, name.to_owned(), set.partition, to.clone());
-            (started.await, ErrorCode::INVALID_REPLICA_ASSIGNMENT)
+        Some(to) => {
+            let wanted = Reassignment { group: set.group, partitions: plan.partitions(), to: to.to_vec() };
+            let started = broker.cluster_admin.reassign(context, name, set.partition, wanted).await;
+            (started, ErrorCode::INVALID_REPLICA_ASSIGNMENT)
         }
     };
     changed.map_err(|refusal| match Failure::of_cluster(refusal) {
@@ -159,13 +187,14 @@ async fn take_step(call: &Call, name: &str, set: &PartitionSet, step: Step) -> R
         }
         other => other,
     })?;
-    if let Step::MoveToChosen(to) = step {
+    if let Some(deviation) = plan.deviation() {
+        let to = plan.target().unwrap_or(&set.replicas);
         let replicas: Vec<u64> = to.iter().map(|node| node.get()).collect();
         tracing::warn!(
             topic = name,
             partitions = set.members_text(),
             ?replicas,
-            "a reassignment names different nodes for partitions of one Raft group; all get these replicas"
+            "a reassignment {deviation}; all get these replicas"
         );
     }
     Ok(())

@@ -1,85 +1,137 @@
-//! Turns a plan for partitions into one step for each of their Raft groups. Pure.
+//! Turns a plan for partitions into one target for each of their Raft groups. Pure.
 //!
-//! Invariants: no partition moves unless the plan names it, so a plan never undoes the move of another partition. A
-//! partition gets other nodes than it asked for only if the plan changes its number of replicas.
+//! Invariants: a group gets a list that the plan has for one of its partitions. The choice starts from the current
+//! targets and takes only strict improvements, so a repeated plan moves nothing.
 
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BTreeSet},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_machine::catalog::PartitionSet;
-use busbar_proto::NodeId;
+use busbar_proto::{NodeId, PartitionId};
+
+/// Bounds the work for one request. Generated plans settle in about four rounds.
+const ROUNDS_MAX: usize = 32;
+/// A misplaced replica counts as this many misplaced leaders. Without a trade between them, leaders stay uneven.
+const REPLICA_WEIGHT: i64 = 2;
 
 /// The replicas that a plan asks for, by partition. `None` cancels a move.
-pub(super) type Wanted = BTreeMap<i32, Option<Vec<NodeId>>>;
+pub(super) type Wanted = BTreeMap<PartitionId, Option<Vec<NodeId>>>;
 
-/// What to do with a Raft group.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Step {
-    Cancel,
-    Move(Vec<NodeId>),
-    /// A move to one of several lists.
-    MoveToChosen(Vec<NodeId>),
+/// The part of a plan that concerns one Raft group.
+#[derive(Debug)]
+pub(super) struct GroupPlan {
+    pub(super) set: PartitionSet,
+    wanted: Wanted,
+    /// The lists that it may get, those that change least first. A cancellation has none.
+    candidates: Vec<Vec<NodeId>>,
+    chosen: usize,
 }
 
-/// Decides on the groups of one topic.
-#[derive(Default)]
-pub(super) struct Plan {
-    /// The replicas that the choices so far give each node.
-    load: BTreeMap<NodeId, usize>,
-    running: Vec<NodeId>,
-}
-
-impl Plan {
-    pub(super) fn new(running: Vec<NodeId>) -> Self {
-        Self { running, ..Self::default() }
-    }
-
+impl GroupPlan {
     /// `wanted` has partitions of `set`, at least one. An error says what would work.
-    pub(super) fn step(&mut self, set: &PartitionSet, wanted: &Wanted) -> Result<Step, String> {
+    pub(super) fn new(set: PartitionSet, wanted: Wanted, running: &[NodeId]) -> Result<Self, String> {
         let refuse = |advice: &str| {
             Err(format!("partitions {} share a Raft group and move together: {advice}", set.members_text()))
         };
-        let changes_nothing = |to: &Option<Vec<NodeId>>| match to {
-            Some(to) => to == set.target(),
-            None => set.moving_to.is_none(),
-        };
-        if wanted.len() < set.members().len() && !wanted.values().all(changes_nothing) {
-            return refuse("name them all in one request, with the same replicas");
-        }
         let lists: BTreeSet<&Vec<NodeId>> = wanted.values().flatten().collect();
-        let Some(&first) = lists.first() else { return Ok(Step::Cancel) };
-        if wanted.values().any(Option::is_none) {
+        let lengths: BTreeSet<usize> = lists.iter().map(|list| list.len()).collect();
+        if !lists.is_empty() && wanted.values().any(Option::is_none) {
             return refuse("cancel the move for all of them, or for none");
         }
-        if lists.len() == 1 {
-            return Ok(Step::Move(first.clone()));
-        }
-        if lists.iter().any(|list| list.len() != first.len()) {
+        if lengths.len() > 1 {
             return refuse("give them the same number of replicas");
         }
-        if first.len() == set.replicas.len() {
-            let example: Vec<u64> = first.iter().map(|node| node.get()).collect();
-            return refuse(&format!(
-                "give them the same replicas, such as {example:?}, or let `busbar cluster rebalance` or `busbar \
-                 cluster drain` plan the moves"
-            ));
+        if lists.len() > 1 && wanted.len() < set.members().len() {
+            return refuse("give them the same replicas, or name them all in one request");
         }
-        let chosen = lists.iter().copied().min_by_key(|list| self.cost(set, list)).unwrap_or(first);
-        for node in chosen {
-            *self.load.entry(*node).or_default() += 1;
-        }
-        Ok(Step::MoveToChosen(chosen.clone()))
+        let candidates = candidates(&set, lists.into_iter().cloned().collect(), running);
+        Ok(Self { set, wanted, candidates, chosen: 0 })
     }
 
-    /// A retry keeps the move in progress. Otherwise the best list has the fewest nodes that are down, because the move
-    /// would wait for them. Then it copies least, then spreads best, then keeps the leader.
-    fn cost(&self, set: &PartitionSet, list: &[NodeId]) -> impl Ord + use<> {
-        let down = list.iter().filter(|node| !self.running.contains(node)).count();
-        let kept = list.iter().filter(|node| set.replicas.contains(node)).count();
-        let load: usize = list.iter().filter_map(|node| self.load.get(node)).sum();
-        (list != set.target(), down, Reverse(kept), load, list.first() != set.replicas.first())
+    /// The group's new replicas. `None` cancels its move.
+    pub(super) fn target(&self) -> Option<&[NodeId]> {
+        self.candidates.get(self.chosen).map(Vec::as_slice)
+    }
+
+    /// The partitions that the plan names.
+    pub(super) fn partitions(&self) -> BTreeSet<PartitionId> {
+        self.wanted.keys().copied().collect()
+    }
+
+    /// How the result differs from what Kafka would do.
+    pub(super) fn deviation(&self) -> Option<&'static str> {
+        if self.wanted.values().any(|list| list.as_deref() != self.target()) {
+            return Some("names different nodes for the partitions of a Raft group");
+        }
+        let is_partial = self.wanted.len() < self.set.members().len();
+        (is_partial && self.target() != Some(self.set.target())).then_some("names only some partitions of a Raft group")
+    }
+
+    /// Changes to the list whose nodes lack most of their share. Returns whether that is another one.
+    fn improve(&mut self, surplus: &mut Surplus) -> bool {
+        let before = self.chosen;
+        let Some(current) = self.candidates.get(before) else { return false };
+        let partitions = self.wanted.len() as i64;
+        surplus.add(current, -partitions);
+        let rank = |&index: &usize| (surplus.of(&self.candidates[index]), index != before);
+        self.chosen = (0..self.candidates.len()).min_by_key(rank).unwrap_or(before);
+        surplus.add(&self.candidates[self.chosen], partitions);
+        self.chosen != before
+    }
+}
+
+fn candidates(set: &PartitionSet, mut lists: Vec<Vec<NodeId>>, running: &[NodeId]) -> Vec<Vec<NodeId>> {
+    let outside = |list: &[NodeId], nodes: &[NodeId]| list.iter().filter(|node| !nodes.contains(node)).count();
+    // A move would wait for a node that is down. The current target stays, or a retry during a restart would move data.
+    let fewest_down = lists.iter().map(|list| outside(list, running)).min();
+    lists.retain(|list| list == set.target() || Some(outside(list, running)) == fewest_down);
+    lists
+        .sort_by_key(|list| (list != set.target(), outside(list, &set.replicas), list.first() != set.replicas.first()));
+    lists
+}
+
+/// Chooses the targets so that each node gets about as many partitions and leaders as the plan gives it. The groups of
+/// all topics are balanced together, because a small topic has only one.
+pub(super) fn balance(mut groups: Vec<&mut GroupPlan>) {
+    let mut surplus = Surplus::default();
+    for group in &groups {
+        for list in group.wanted.values().flatten() {
+            surplus.add(list, -1);
+            surplus.add(group.target().unwrap_or_default(), 1);
+        }
+    }
+    // Each change lowers the weighted sum of the squared surpluses, so none is ever reversed in a cycle.
+    for _ in 0..ROUNDS_MAX {
+        let mut has_changed = false;
+        for group in &mut groups {
+            has_changed |= group.improve(&mut surplus);
+        }
+        if !has_changed {
+            break;
+        }
+    }
+}
+
+/// How many more partitions the chosen lists give each node than the plan does.
+#[derive(Default)]
+struct Surplus {
+    replicas: BTreeMap<NodeId, i64>,
+    leaders: BTreeMap<NodeId, i64>,
+}
+
+impl Surplus {
+    fn add(&mut self, list: &[NodeId], partitions: i64) {
+        for &node in list {
+            *self.replicas.entry(node).or_default() += partitions;
+        }
+        if let Some(&leader) = list.first() {
+            *self.leaders.entry(leader).or_default() += partitions;
+        }
+    }
+
+    fn of(&self, list: &[NodeId]) -> i64 {
+        let replicas: i64 = list.iter().filter_map(|node| self.replicas.get(node)).sum();
+        let leaders = list.first().and_then(|node| self.leaders.get(node)).copied().unwrap_or(0);
+        REPLICA_WEIGHT * replicas + leaders
     }
 }
 
@@ -90,56 +142,75 @@ mod tests {
     use super::*;
     use crate::kafka::admin::nodes;
 
-    /// Partitions 0 and 1.
-    fn set(replicas: &[u64], moving_to: Option<&[u64]>) -> PartitionSet {
+    fn set(partitions: usize, replicas: &[NodeId]) -> PartitionSet {
         let set = json!({
             "group": 1, "topic": busbar_proto::TopicId::from_bytes([1; 16]), "partition": 0, "move_id": 1,
-            "shared": {"partitions": 2, "step": 1}, "replicas": replicas, "moving_to": moving_to,
+            "shared": {"partitions": partitions, "step": 1}, "replicas": replicas,
         });
         serde_json::from_str(&set.to_string()).unwrap()
     }
 
     /// An empty list cancels.
     fn wanted(lists: &[&[i32]]) -> Wanted {
-        (0..).zip(lists.iter().map(|list| (!list.is_empty()).then(|| nodes(list)))).collect()
+        (0..).map(PartitionId::new).zip(lists.iter().map(|list| (!list.is_empty()).then(|| nodes(list)))).collect()
+    }
+
+    /// Twelve lists that go round the nodes, as Kafka's tool makes them.
+    fn striped(node_count: i32, replicas: i32) -> Vec<Vec<NodeId>> {
+        let list = |first: i32| (first..first + replicas).map(|at| at % node_count + 1).collect::<Vec<_>>();
+        (0..12).map(|first| nodes(&list(first))).collect()
+    }
+
+    /// The targets of groups whose partitions each ask for one of `lists`.
+    fn choose(current: &[Vec<NodeId>], lists: &[Vec<NodeId>], running: &[i32]) -> Vec<Vec<NodeId>> {
+        let wanted: Wanted = (0..).map(PartitionId::new).zip(lists.iter().cloned().map(Some)).collect();
+        let mut groups = Vec::new();
+        for replicas in current {
+            groups.push(GroupPlan::new(set(lists.len(), replicas), wanted.clone(), &nodes(running)).unwrap());
+        }
+        balance(groups.iter_mut().collect());
+        groups.iter().map(|group| group.target().unwrap().to_vec()).collect()
     }
 
     #[test]
-    fn new_replicas_are_spread_over_the_named_nodes() {
-        let mut plan = Plan::default();
-        let mut choose = |set, lists: &[&[i32]], expected: &[i32]| {
-            assert_eq!(plan.step(&set, &wanted(lists)), Ok(Step::MoveToChosen(nodes(expected))));
-        };
-        choose(set(&[1], None), &[&[1, 2], &[1, 3]], &[1, 2]);
-        choose(set(&[2], None), &[&[2, 1], &[2, 3]], &[2, 3]);
-        choose(set(&[3], None), &[&[3, 1], &[3, 2]], &[3, 1]);
-        choose(set(&[3], None), &[&[4, 5], &[3, 2]], &[3, 2]);
-        choose(set(&[1], Some(&[1, 3])), &[&[1, 4], &[1, 3]], &[1, 3]);
-    }
-
-    #[test]
-    fn a_list_of_running_nodes_is_preferred() {
-        for replicas in [&[1][..], &[1, 2, 3]] {
-            let step = Plan::new(nodes(&[1, 3])).step(&set(replicas, None), &wanted(&[&[1, 2], &[1, 3]]));
-            assert_eq!(step, Ok(Step::MoveToChosen(nodes(&[1, 3]))));
+    fn generated_plans_are_balanced_and_stable() {
+        let mut current = striped(3, 1);
+        // More replicas, a new node, an emptied node, fewer replicas, and twice the nodes.
+        for (node_count, replicas) in [(3, 3), (4, 3), (3, 3), (3, 2), (6, 2)] {
+            let lists = striped(node_count, replicas);
+            let running: Vec<i32> = (1..=node_count).collect();
+            current = choose(&current, &lists, &running);
+            assert!(current.iter().all(|list| lists.contains(list)));
+            for node in nodes(&running) {
+                let held = current.iter().filter(|list| list.contains(&node)).count();
+                let led = current.iter().filter(|list| list[0] == node).count();
+                assert!(held.abs_diff(12 * lists[0].len() / running.len()) <= 1, "{current:?}");
+                assert!(led.abs_diff(12 / running.len()) <= 1, "{current:?}");
+            }
+            assert_eq!(choose(&current, &lists, &running), current);
+            assert_eq!(choose(&current, &lists, &running[1..]), current, "while a node restarts");
         }
     }
 
     #[test]
-    fn a_plan_that_cannot_be_kept_is_refused_with_advice() {
-        let step = |lists: &[&[i32]]| Plan::default().step(&set(&[1], Some(&[2])), &wanted(lists));
-        let refused: [(&[&[i32]], &str); 5] = [
-            (&[&[3]], "name them all"),
-            (&[&[]], "name them all"),
-            (&[&[], &[3]], "or for none"),
-            (&[&[1, 2], &[3]], "the same number"),
-            (&[&[2], &[3]], "such as [2]"),
-        ];
-        for (lists, advice) in refused {
-            assert!(step(lists).is_err_and(|message| message.contains(advice)), "{lists:?}");
-        }
-        assert_eq!(step(&[&[2]]), Ok(Step::Move(nodes(&[2]))));
-        assert_eq!(step(&[&[3], &[3]]), Ok(Step::Move(nodes(&[3]))));
-        assert_eq!(step(&[&[], &[]]), Ok(Step::Cancel));
+    fn the_choice_avoids_stopped_nodes_then_follows_the_plan_then_copies_least() {
+        let current = [nodes(&[3])];
+        let lists = [nodes(&[1, 2]), nodes(&[1, 2]), nodes(&[3, 4])];
+        assert_eq!(choose(&current, &lists, &[1, 3, 4]), [nodes(&[3, 4])]);
+        assert_eq!(choose(&current, &lists, &[1, 2, 3, 4]), [nodes(&[1, 2])]);
+        assert_eq!(choose(&current, &lists[1..], &[1, 2, 3, 4]), [nodes(&[3, 4])]);
+    }
+
+    #[test]
+    fn a_plan_is_kept_or_reported_or_refused_with_advice() {
+        let plan = |lists: &[&[i32]]| GroupPlan::new(set(3, &nodes(&[1])), wanted(lists), &[]);
+        assert!(plan(&[&[], &[3]]).unwrap_err().contains("or for none"));
+        assert!(plan(&[&[1, 2], &[3], &[3]]).unwrap_err().contains("the same number"));
+        assert!(plan(&[&[2], &[3]]).unwrap_err().contains("name them all"));
+        assert!(plan(&[&[2]]).unwrap().deviation().unwrap().contains("only some"));
+        assert!(plan(&[&[1], &[2], &[3]]).unwrap().deviation().unwrap().contains("different nodes"));
+        assert_eq!(plan(&[&[1]]).unwrap().deviation(), None);
+        assert_eq!(plan(&[&[2], &[2], &[2]]).unwrap().deviation(), None);
+        assert_eq!(plan(&[&[]]).unwrap().target(), None);
     }
 }

@@ -136,6 +136,7 @@ impl Placement {
                 for set in self.sets.values_mut().filter(|set| topic.is_none_or(|topic| topic.id == set.topic)) {
                     sets += usize::from(set.pinned);
                     set.pinned = false;
+                    set.requested_for.clear();
                 }
             }
         }

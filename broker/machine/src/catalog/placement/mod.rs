@@ -8,16 +8,18 @@
 
 mod counts;
 mod healing;
+mod reassignment;
 mod rebalance;
 mod set;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_proto::{GroupId, NodeId, PartitionId, Reason, Refusal};
 
 use self::counts::{Counts, NodeCounts};
 pub use self::{
     healing::{HEALING_MOVES_PER_COMMAND_MAX, Healed, HealingCommand, HealingMove, MoveCause},
+    reassignment::Reassignment,
     rebalance::{MOVES_PER_COMMAND_MAX, PlannedMove, Rebalance, RebalanceState},
     set::{PartitionSet, Sharing},
 };
@@ -126,6 +128,7 @@ impl Placement {
                 first_move_turned: false,
                 replicas_wanted: None,
                 pinned,
+                requested_for: BTreeSet::new(),
                 healed: None,
             };
             self.counts.add(placed.target());
@@ -142,26 +145,6 @@ impl Placement {
                 self.counts.remove(set.target());
             }
         }
-    }
-
-    pub(super) fn move_set(
-        &mut self,
-        group: GroupId,
-        to: Vec<NodeId>,
-        nodes: &Nodes,
-        topics: &Topics,
-        level: FeatureLevel,
-    ) -> Result<Applied, Refusal> {
-        let set = self.sets.get_mut(&group).ok_or_else(|| unknown_group(group))?;
-        let pinned = level >= FeatureLevel::V11;
-        if set.target() == to {
-            let was_pinned = std::mem::replace(&mut set.pinned, pinned);
-            return Ok(Applied::changed_if(pinned != was_pinned, Outcome::MoveStarted { group, move_id: set.move_id }));
-        }
-        set.check_target(&to, nodes, &set.name(topics))?;
-        set.replicas_wanted = None;
-        set.pinned = pinned;
-        Ok(Changed(Outcome::MoveStarted { group, move_id: set.start_move(to, &mut self.counts) }))
     }
 
     pub(super) fn cancel_move(&mut self, group: GroupId, move_id: u64, topics: &Topics) -> Result<Applied, Refusal> {
@@ -240,6 +223,7 @@ impl Placement {
             set.abandoned.clear();
             set.first_move_turned = false;
             set.pinned = false;
+            set.requested_for.clear();
             set.healed = None;
             set.move_id += 1;
             self.counts.add(set.target());

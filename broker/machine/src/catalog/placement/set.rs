@@ -1,7 +1,7 @@
 //! Partition sets: which partitions share a Raft group.
 //!
 //! The partitions that one command adds are dealt to its sets in turn, so neighbouring partitions have different
-//! leaders. A set never changes, and its record has the same size for any number of partitions.
+//! leaders. A set's partitions never change.
 //!
 //! Invariant: the group ids of a topic's sets ascend with their first partitions.
 
@@ -51,6 +51,9 @@ pub struct PartitionSet {
     /// An operator has chosen its nodes, so healing does not balance it. From feature level 11.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pinned: bool,
+    /// The partitions of a shared, pinned set for which an operator has requested its target. From feature level 11.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub requested_for: BTreeSet<PartitionId>,
     /// Its last move, if healing has started that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub healed: Option<Healed>,
@@ -135,6 +138,7 @@ impl PartitionSet {
         counts.remove(self.target());
         counts.add(&to);
         self.healed = None;
+        self.requested_for.clear();
         self.first_move_turned = self.moving_to.is_some() && self.has_initial_replicas();
         let Self { replicas, moving_to, move_id, abandoned, .. } = self;
         abandoned.extend(moving_to.take().into_iter().flatten());
