@@ -301,11 +301,7 @@ impl Catalog {
                 topics.alter(&name, id, number, change, self.feature_level)
             }
             Command::ReconfigureTopic(wanted) => topics.reconfigure(wanted, self.feature_level),
-            Command::MovePartition { topic, partition, to } => {
-                let group = topics.require(&topic)?.group_of(partition)?;
-                let wanted = Reassignment { group, partitions: [partition].into(), to };
-                placement.move_set(wanted, nodes, topics, self.feature_level)
-            }
+            Command::MovePartition { topic, partition, to } => self.move_partition(&topic, partition, to),
             Command::Reassign(wanted) => placement.reassign(wanted, nodes, topics, self.feature_level),
             Command::FinishMove { group, move_id, replicas } => placement.finish_move(group, move_id, &replicas),
             Command::DrainNode { node, unreachable } => self.drain_node(node, &unreachable),

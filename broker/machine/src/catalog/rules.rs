@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use busbar_proto::{GroupId, NodeId, Refusal, TopicId, TopicName};
+use busbar_proto::{GroupId, NodeId, PartitionId, Refusal, TopicId, TopicName};
 
 use super::{
     Access, AclCommand, Applied, Catalog, Changed, Claim, Command, Decision, FeatureLevel, Growth, Load, NewTopic,
-    Outcome, REPLICAS_DEFAULT, Requester, Targets, Topic, TopicConfig, TopicKind, Unchanged, UserChange, UserCommand,
-    count, drain, replica_counts, topics,
+    Outcome, REPLICAS_DEFAULT, Reassignment, Requester, Targets, Topic, TopicConfig, TopicKind, Unchanged, UserChange,
+    UserCommand, count, drain, replica_counts, topics,
 };
 
 /// After a lost quorum the survivor's catalog may lack the last changes. Its counters skip this many values, so that no
@@ -28,7 +28,7 @@ impl Catalog {
         node_replicas_max: Option<u32>,
     ) -> Result<Topic, Refusal> {
         topics::check_not_reserved(name, self.feature_level)?;
-        self.topics.check_creation(name, id, wanted)?;
+        self.topics.check_creation(name, id, wanted, self.feature_level)?;
         let replicas = self.nodes.replicas_for(name, wanted.config.replicas, unreachable)?;
         let config = TopicConfig { replicas, ..wanted.config };
         let topic = Topic::without_partitions(id, name.clone(), TopicKind::Records, config);
@@ -147,6 +147,17 @@ impl Catalog {
         topic.earlier_counts.push(before);
         self.place_topic(topic, growth, unreachable);
         Ok(Changed(Outcome::TopicGrown { id }))
+    }
+
+    pub(super) fn move_partition(
+        &mut self,
+        topic: &str,
+        partition: PartitionId,
+        to: Vec<NodeId>,
+    ) -> Result<Applied, Refusal> {
+        let group = self.topics.require(topic)?.group_of(partition)?;
+        let wanted = Reassignment { group, partitions: [partition].into(), to };
+        self.placement.move_set(wanted, &self.nodes, &self.topics, self.feature_level)
     }
 
     pub(super) fn delete_topic(&mut self, name: &str, expected: Option<TopicId>) -> Result<Applied, Refusal> {

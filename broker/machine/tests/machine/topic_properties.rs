@@ -2,7 +2,7 @@
 
 use busbar_machine::catalog::{
     Catalog, Cleanup, Command, ConfigChange, FeatureLevel, Outcome, Properties, Reconfiguration, TimeConfig,
-    TopicConfig,
+    TopicConfig, TopicDescription,
 };
 use busbar_proto::{NodeId, Reason, TopicId};
 
@@ -124,6 +124,27 @@ fn properties_are_bounded_for_each_topic_and_in_total() {
     assert_refused(&mut catalog, create(0, default, property("1"), &[]), Reason::LimitReached);
     assert!(catalog.apply(create(0, default, Properties::new(), &[])).into_result().is_ok());
     assert!(catalog.apply(reconfigure(1, 0, default, property("1"))).into_result().is_ok());
+}
+
+#[test]
+fn long_lists_of_throttled_replicas_need_level_11_and_leave_room() {
+    let mut catalog = catalog();
+    let create = |topic, properties| create(topic, TopicConfig::default(), properties, &[]);
+    let name = "leader.replication.throttled.replicas";
+    let list = |kibibytes: usize| Properties::from([(name.to_owned(), "0:1,".repeat(kibibytes * 256))]);
+    assert_refused(&mut catalog, create(1, list(2)), Reason::InvalidArgument);
+    let nodes = (1..=3).map(NodeId::new).collect();
+    assert!(catalog.apply(Command::RaiseFeatureLevel { level: FeatureLevel::V11, nodes }).into_result().is_ok());
+    assert_refused(&mut catalog, create(1, list(48)), Reason::InvalidArgument);
+    assert_refused(&mut catalog, create(1, property(&"a".repeat(2_048))), Reason::InvalidArgument);
+    for topic in 1..=31 {
+        assert_eq!(catalog.apply(create(topic, list(32))), Outcome::TopicCreated { id: id(topic) });
+    }
+    assert_refused(&mut catalog, create(32, list(32)), Reason::LimitReached);
+    assert_eq!(Catalog::decode(&catalog.encode()).unwrap(), catalog);
+    let topic = catalog.topics().by_id(id(1)).unwrap();
+    assert_eq!(topic.properties, list(32));
+    assert_eq!(TopicDescription::of(topic).properties[name], "*");
 }
 
 #[test]

@@ -3,7 +3,12 @@
 //! Invariant: the settings are the truth. A stored property is shown only while it agrees with them, so a change
 //! through the native API shows here too.
 
-use busbar_machine::catalog::{Cleanup, Durability, FeatureLevel, Properties, TimeConfig, Topic, TopicConfig};
+use std::collections::BTreeSet;
+
+use busbar_machine::catalog::{
+    ALL_REPLICAS, Cleanup, Durability, FeatureLevel, Properties, TimeConfig, Topic, TopicConfig, is_replica_list,
+    shorten_replica_lists,
+};
 use busbar_proto::{Reason, Refusal, limits};
 
 use super::{
@@ -19,10 +24,10 @@ use crate::{config::Config, service::validate::quoted};
 
 /// A read-only config that lists those which are set and have no effect.
 pub const IGNORED_CONFIGS: &str = "busbar.ignored.configs";
-/// The longest stored value.
+/// The longest stored value, apart from lists of throttled replicas.
 const VALUE_BYTES_MAX: usize = 1 << 10;
-/// Stands for a list of throttled replicas that is too long to store. The move rate applies to all of them anyway.
-const ALL_REPLICAS: &str = "*";
+/// A longer list of throttled replicas can't be stored, so it is not parsed.
+const LIST_BYTES_MAX: usize = 64 << 10;
 
 /// The configs that are set for one topic.
 pub struct TopicConfigs<'a> {
@@ -85,8 +90,8 @@ impl<'a> TopicConfigs<'a> {
             return Ok(());
         }
         let key = find(name)?;
-        let value = if is_replica_list(name) && value.len() > VALUE_BYTES_MAX { ALL_REPLICAS } else { value };
-        if value.len() > VALUE_BYTES_MAX {
+        let value = if is_replica_list(name) && value.len() > LIST_BYTES_MAX { ALL_REPLICAS } else { value };
+        if value.len() > VALUE_BYTES_MAX && !is_replica_list(name) {
             return Err(invalid(format!("the value of {name} has more than {VALUE_BYTES_MAX} bytes")));
         }
         let normalized = key.kind.normalize(value);
@@ -112,9 +117,8 @@ impl<'a> TopicConfigs<'a> {
             )));
         }
         self.overrides.insert(name.to_owned(), value);
-        if !Topic::has_room_for(&self.overrides) {
-            let lists = self.overrides.iter_mut().filter(|(name, list)| is_replica_list(name) && !list.is_empty());
-            lists.for_each(|(_, list)| ALL_REPLICAS.clone_into(list));
+        if !Topic::has_room_for(&self.overrides, self.level) {
+            shorten_replica_lists(&mut self.overrides);
         }
         Ok(())
     }
@@ -130,17 +134,19 @@ impl<'a> TopicConfigs<'a> {
             return Err(invalid(format!("{name} is not a list, or the change has more than {VALUE_BYTES_MAX} bytes")));
         }
         let before = self.overrides.get(name).cloned().unwrap_or_else(|| key.default(self.node, &self.base));
-        if is_replica_list(name) && is_added && (before == ALL_REPLICAS || changed.len() > VALUE_BYTES_MAX) {
+        if is_replica_list(name) && is_added && (before == ALL_REPLICAS || changed.len() > LIST_BYTES_MAX) {
             return self.set(name, ALL_REPLICAS);
         }
         let mut list: Vec<&str> = items(&before).collect();
+        let mut members: BTreeSet<&str> = list.iter().copied().collect();
         for item in items(changed) {
-            match is_added {
-                true if list.contains(&item) => {}
-                true => list.push(item),
-                false => list.retain(|known| *known != item),
+            if !is_added {
+                members.remove(item);
+            } else if members.insert(item) {
+                list.push(item);
             }
         }
+        list.retain(|item| members.contains(item));
         self.set(name, &list.join(","))
     }
 
@@ -264,10 +270,6 @@ fn cleanup(policy: &str) -> Result<Cleanup, Refusal> {
     }
 }
 
-fn is_replica_list(name: &str) -> bool {
-    name.ends_with(".replication.throttled.replicas")
-}
-
 fn find(name: &str) -> Result<&'static Key, Refusal> {
     Key::find(name).ok_or_else(|| invalid(format!("there is no topic config {}", quoted(name))))
 }
@@ -333,10 +335,16 @@ mod tests {
     fn lists_of_throttled_replicas_always_fit() {
         let names = ["leader", "follower"].map(|side| format!("{side}.replication.throttled.replicas"));
         let node = Config::default();
-        // With 185 partitions each list fits, but not both.
-        for (partitions, is_kept) in [(20, true), (185, false), (3000, false)] {
+        // With 185 and with 5,000 partitions each list fits, but not both.
+        for (level, partitions, is_kept) in [
+            (FeatureLevel::V10, 20, true),
+            (FeatureLevel::V10, 185, false),
+            (FeatureLevel::V11, 3000, true),
+            (FeatureLevel::V11, 5000, false),
+            (FeatureLevel::V11, 10_000, false),
+        ] {
             let list = (0..partitions).map(|partition| format!("{partition}:1")).collect::<Vec<_>>().join(",");
-            let mut configs = TopicConfigs::new(&node, FeatureLevel::V5, TopicConfig::default());
+            let mut configs = TopicConfigs::new(&node, level, TopicConfig::default());
             configs.set(&names[0], &list).unwrap();
             configs.edit_list(&names[1], &list, true).unwrap();
             configs.edit_list(&names[1], "0:1", true).unwrap();

@@ -24,8 +24,8 @@ pub use self::{
     set::{PartitionSet, Sharing},
 };
 use super::{
-    Applied, Changed, FeatureLevel, Growth, Load, Nodes, Outcome, PARTITIONS_MAX, Topic, Topics, Unchanged, count,
-    ensure, list, refusal,
+    Applied, Changed, FeatureLevel, Growth, Load, Outcome, PARTITIONS_MAX, Topic, Topics, Unchanged, count, ensure,
+    list, refusal,
 };
 use crate::codec::DecodeError;
 

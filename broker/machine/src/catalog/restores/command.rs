@@ -121,7 +121,7 @@ impl TopicDescription {
             layout.push((total, count(added.count())));
             before = total;
         }
-        Self { name: topic.name.clone(), config: topic.config, properties: topic.properties.clone(), layout, sets }
+        Self { name: topic.name.clone(), config: topic.config, properties: topic.lasting_properties(), layout, sets }
     }
 }
 

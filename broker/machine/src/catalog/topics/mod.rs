@@ -17,7 +17,7 @@ use busbar_proto::{GroupId, PartitionId, Reason, Refusal, TopicId, TopicName, li
 pub use self::{
     changes::{Changes, ConfigChange},
     config::{Cleanup, Durability, MAX_BATCH_BYTES_MIN, TopicConfig},
-    properties::{Properties, Reconfiguration},
+    properties::{ALL_REPLICAS, Properties, Reconfiguration, is_replica_list, shorten_replica_lists},
     remote::{RemoteConfig, UPLOAD_WITHIN_MS_MIN},
     times::TimeConfig,
     topic::{Growth, NewTopic, Topic, TopicKind},
@@ -141,7 +141,7 @@ impl Topics {
             );
         }
         config.validate()?;
-        properties::check(self, properties, &topic.properties)
+        properties::check(self, properties, &topic.properties, level)
     }
 
     /// The topics of a snapshot. They have no partitions until [`Self::restore_partitions`].
@@ -151,7 +151,7 @@ impl Topics {
             let (id, name) = (topic.id, &topic.name);
             ensure(ids.insert(name.clone(), id).is_none(), "topic name", name)?;
             ensure(topic.config.replicas > 0 && topic.config.validate().is_ok(), "configuration of topic", name)?;
-            ensure(properties::are_valid(&topic.properties), "properties of topic", name)?;
+            ensure(properties::are_valid(&topic.properties, FeatureLevel::LATEST), "properties of topic", name)?;
             ensure(topic.changes.is_valid(), "changes of topic", name)?;
             ensure(by_id.insert(id, topic).is_none(), "topic id", id)?;
         }
@@ -212,13 +212,19 @@ impl Topics {
     }
 
     /// Checks what does not depend on the nodes.
-    pub(super) fn check_creation(&self, name: &TopicName, id: TopicId, wanted: &NewTopic) -> Result<(), Refusal> {
+    pub(super) fn check_creation(
+        &self,
+        name: &TopicName,
+        id: TopicId,
+        wanted: &NewTopic,
+        level: FeatureLevel,
+    ) -> Result<(), Refusal> {
         if self.ids.contains_key(name) {
             return Err(refusal(Reason::TopicExists, format!("topic '{name}' exists: choose another name")));
         }
         self.check_new(name, id, wanted.partitions)?;
         wanted.config.validate()?;
-        properties::check(self, &wanted.properties, &Properties::new())
+        properties::check(self, &wanted.properties, &Properties::new(), level)
     }
 
     /// Like [`Self::check_creation`], for the topic of the shards. Returns its name.

@@ -9,14 +9,19 @@ use busbar_proto::{Reason, Refusal, TopicId, limits};
 use serde::{Deserialize, Serialize};
 
 use super::{Topic, TopicConfig, Topics, refusal};
-use crate::capacity::Usage;
+use crate::{capacity::Usage, catalog::FeatureLevel};
 
 /// The bytes of one topic's properties.
 const TOPIC_BYTES_MAX: usize = 2 << 10;
+/// The same with its lists of throttled replicas, from feature level 11. They must fit in one command.
+const WITH_LISTS_BYTES_MAX: usize = 48 << 10;
 /// The bytes of all topics' properties.
 const TOTAL_BYTES_MAX: usize = 2 << 20;
 /// What JSON adds to each property.
 const PUNCTUATION_BYTES: usize = 6;
+
+/// Stands for a list of throttled replicas that is too long to store. The move rate applies to all of them anyway.
+pub const ALL_REPLICAS: &str = "*";
 
 /// Values by name.
 pub type Properties = BTreeMap<String, String>;
@@ -41,8 +46,37 @@ pub struct Reconfiguration {
 
 impl Topic {
     /// Whether one topic may have so many bytes of properties.
-    pub fn has_room_for(properties: &Properties) -> bool {
-        bytes(properties) <= TOPIC_BYTES_MAX
+    pub fn has_room_for(properties: &Properties, level: FeatureLevel) -> bool {
+        let size = bytes(properties);
+        if level < FeatureLevel::V11 {
+            return size <= TOPIC_BYTES_MAX;
+        }
+        let lists = properties.iter().filter(|(name, _)| is_replica_list(name));
+        let saved_by_shortening: usize = lists.map(|(_, list)| list.len().saturating_sub(ALL_REPLICAS.len())).sum();
+        size <= WITH_LISTS_BYTES_MAX && size - saved_by_shortening <= TOPIC_BYTES_MAX
+    }
+
+    /// Its properties without long lists of throttled replicas, which matter only during a move.
+    pub(in crate::catalog) fn lasting_properties(&self) -> Properties {
+        let mut properties = self.properties.clone();
+        if bytes(&properties) > TOPIC_BYTES_MAX {
+            shorten_replica_lists(&mut properties);
+        }
+        properties
+    }
+}
+
+/// Whether a property lists throttled replicas. It has no effect, but Cruise Control waits until it reads it back.
+pub fn is_replica_list(name: &str) -> bool {
+    name.ends_with(".replication.throttled.replicas")
+}
+
+/// Replaces the lists of throttled replicas with [`ALL_REPLICAS`].
+pub fn shorten_replica_lists(properties: &mut Properties) {
+    for (name, list) in properties {
+        if is_replica_list(name) && !list.is_empty() {
+            ALL_REPLICAS.clone_into(list);
+        }
     }
 }
 
@@ -53,16 +87,18 @@ impl Topics {
 }
 
 /// Checks that `new` may take the place of `old`.
-pub(super) fn check(topics: &Topics, new: &Properties, old: &Properties) -> Result<(), Refusal> {
-    if !are_valid(new) {
+pub(super) fn check(topics: &Topics, new: &Properties, old: &Properties, level: FeatureLevel) -> Result<(), Refusal> {
+    if !are_valid(new, level) {
         let message = format!(
             "a topic's configs may have {TOPIC_BYTES_MAX} bytes of printable ASCII, without quotes and backslashes"
         );
         return Err(refusal(Reason::InvalidArgument, message));
     }
     let added = bytes(new).saturating_sub(bytes(old));
-    if added > 0 && topics.property_bytes + added > TOTAL_BYTES_MAX {
-        let message = format!("the configs of all topics would exceed {TOTAL_BYTES_MAX} bytes: set fewer");
+    // Long lists leave half of the room to the configs that have an effect.
+    let limit = if bytes(new) > TOPIC_BYTES_MAX { TOTAL_BYTES_MAX / 2 } else { TOTAL_BYTES_MAX };
+    if added > 0 && topics.property_bytes + added > limit {
+        let message = format!("the configs of all topics would exceed {limit} bytes: set fewer");
         return Err(refusal(Reason::LimitReached, message));
     }
     Ok(())
@@ -89,9 +125,9 @@ pub(super) fn apply_deferred(topic: &mut Topic) {
 }
 
 /// Only characters that JSON does not escape are allowed, so that `bytes` is the stored size.
-pub(super) fn are_valid(properties: &Properties) -> bool {
+pub(super) fn are_valid(properties: &Properties, level: FeatureLevel) -> bool {
     let is_plain = |text: &str| text.bytes().all(|byte| matches!(byte, b' '..=b'~') && !b"\"\\".contains(&byte));
-    Topic::has_room_for(properties) && properties.iter().all(|(name, value)| is_plain(name) && is_plain(value))
+    Topic::has_room_for(properties, level) && properties.iter().all(|(name, value)| is_plain(name) && is_plain(value))
 }
 
 pub(super) fn bytes(properties: &Properties) -> usize {

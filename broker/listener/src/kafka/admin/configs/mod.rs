@@ -38,8 +38,8 @@ use busbar_kafka::{
         list_config_resources::{ConfigResource, ListConfigResourcesRequest, ListConfigResourcesResponse},
     },
 };
-use busbar_machine::catalog::{Access, Entity, Operation, Topic};
-use busbar_proto::Refusal;
+use busbar_machine::catalog::{Access, Entity, Operation, Topic, shorten_replica_lists};
+use busbar_proto::{Reason, Refusal};
 
 use super::{Failure, check_described, distinct, error_fields, for_each};
 use crate::kafka::{
@@ -309,12 +309,24 @@ async fn alter(
     edit: impl Fn(&mut TopicConfigs<'_>) -> Result<(), Refusal>,
 ) -> Result<Option<String>, Failure> {
     let broker = &call.broker;
-    let altered = broker.topics.reconfigure(&call.context, name, validate_only, |topic| {
-        let mut configs = configs_of(broker, topic);
-        edit(&mut configs)?;
-        Ok((configs.checked_settings()?, configs.overrides().clone()))
-    });
-    let topic = altered.await.map_err(|refusal| Failure::of_topic_or(ErrorCode::INVALID_CONFIG, refusal))?;
+    let mut is_table_full = false;
+    let topic = loop {
+        let altered = broker.topics.reconfigure(&call.context, name, validate_only, |topic| {
+            let mut configs = configs_of(broker, topic);
+            edit(&mut configs)?;
+            let mut properties = configs.overrides().clone();
+            if is_table_full {
+                shorten_replica_lists(&mut properties);
+            }
+            Ok((configs.checked_settings()?, properties))
+        });
+        let altered = altered.await;
+        match altered {
+            // A throttled reassignment of many topics must not fail for lists that have no effect.
+            Err(refusal) if refusal.reason == Reason::LimitReached && !is_table_full => is_table_full = true,
+            other => break other.map_err(|refusal| Failure::of_topic_or(ErrorCode::INVALID_CONFIG, refusal))?,
+        }
+    };
     Ok(report_ignored(name, &configs_of(broker, &topic), validate_only))
 }
 
