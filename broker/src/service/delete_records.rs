@@ -11,10 +11,11 @@ use crate::partition::{Replica, reader::out_of_range, sequencer};
 /// How long a deletion waits for a quorum.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Deletes the records below `offset`, or all for `None`, and returns the new log start. Only on the leader.
+/// Deletes the records below `offset`, or all stable ones for `None`, and returns the new log start. Only on the leader.
 ///
 /// # Errors
-/// `OFFSET_OUT_OF_RANGE` beyond the high watermark; `FAILED_PRECONDITION` if the topic is only compacted.
+/// `OFFSET_OUT_OF_RANGE` beyond the high watermark; `FAILED_PRECONDITION` if the topic is only compacted, or
+/// beyond the last stable offset.
 pub async fn delete_records(
     broker: &Broker,
     context: &RequestContext,
@@ -23,18 +24,27 @@ pub async fn delete_records(
 ) -> Result<Offset, Refusal> {
     let mut lookup = broker.metadata.lookup(context, |name| Access::OnTopic(Operation::Delete, name));
     let replica = lookup.find(&TopicKey::Name(topic.into())).await?.leader(partition)?;
-    broker.audit.record(context, "topic.delete_records", topic, trim(&replica, offset)).await
+    broker.audit.record(context, "topic.delete_records", topic, trim(topic, &replica, offset)).await
 }
 
-async fn trim(replica: &Replica, offset: Option<Offset>) -> Result<Offset, Refusal> {
+async fn trim(topic: &str, replica: &Replica, offset: Option<Offset>) -> Result<Offset, Refusal> {
     if replica.config().cleanup == Cleanup::Compact {
         let message = "the topic is compacted and keeps a record for each key: publish tombstones instead";
         return Err(Refusal::new(Reason::FailedPrecondition, message));
     }
-    let (log_start, high_watermark) = replica.bounds();
-    let offset = offset.unwrap_or(high_watermark);
+    let (log_start, last_stable, high_watermark) = replica.log().stable_bounds();
+    if last_stable < offset.unwrap_or(high_watermark).min(high_watermark) {
+        // Kafka's response has no field for a message.
+        tracing::warn!(topic, partition = %replica.partition(), %last_stable, "an open transaction limits a deletion");
+    }
+    let offset = offset.unwrap_or(last_stable);
     if offset > high_watermark {
         return Err(out_of_range(offset, log_start, high_watermark));
+    }
+    // The transaction could commit without its first records. One that begins later lies above this offset.
+    if offset > last_stable {
+        let message = format!("a transaction is open from offset {last_stable}: retry when it has ended, or abort it");
+        return Err(Refusal::new(Reason::FailedPrecondition, message));
     }
     if offset > log_start {
         let unknown = |_| Refusal::new(Reason::OutcomeUnknown, "no quorum has confirmed the deletion in time: retry");

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use busbar_broker::{
     config::Millis,
     partition::{PublishBatch, PublishResult, Replica, Respond, TransactionalWrite, reader::Isolation},
-    service::{Broker, transactions::InitProducer},
+    service::{Broker, delete_records, transactions::InitProducer},
 };
 use busbar_env::state::MemoryState;
 use busbar_machine::{
@@ -14,7 +14,7 @@ use busbar_machine::{
     transaction::{Outcome, Producer, TransactionRef, TransactionSerial, TransactionalId},
 };
 use busbar_proto::{
-    ErrorCode, PartitionId, Reason, Refusal, Sequence, TopicId,
+    ErrorCode, Offset, PartitionId, Reason, Refusal, Sequence, TopicId,
     batch::{self, BatchBuilder, BatchOptions, NO_HEADERS, ProducerState},
 };
 use bytes::Bytes;
@@ -28,7 +28,10 @@ const OTHER_TOPIC: TopicId = TopicId::from_bytes([2; 16]);
 const PARTITION: PartitionId = PartitionId::new(0);
 
 /// Tries the brokers in turn while the error is retryable.
-async fn retry<T>(brokers: &[&Broker], call: impl AsyncFn(&Broker) -> Result<T, Refusal>) -> Result<T, Refusal> {
+pub(super) async fn retry<T>(
+    brokers: &[&Broker],
+    call: impl AsyncFn(&Broker) -> Result<T, Refusal>,
+) -> Result<T, Refusal> {
     let attempts = async {
         for &broker in brokers.iter().cycle() {
             match call(broker).await {
@@ -49,8 +52,8 @@ fn response() -> (Respond, oneshot::Receiver<PublishResult>) {
 /// A transactional producer.
 #[derive(Clone)]
 pub(super) struct Writer {
-    id: TransactionalId,
-    producer: Producer,
+    pub(super) id: TransactionalId,
+    pub(super) producer: Producer,
     adds_partition: bool,
 }
 
@@ -129,7 +132,7 @@ async fn single_node() -> (Node, Arc<Replica>) {
     (node, replica)
 }
 
-fn running(cluster: &TestCluster) -> Vec<&Broker> {
+pub(super) fn running(cluster: &TestCluster) -> Vec<&Broker> {
     cluster.brokers().map(|broker| &**broker).collect()
 }
 
@@ -257,6 +260,26 @@ async fn retention_stops_at_an_open_transaction_and_aborts_it_for_a_full_disk() 
     until("the record and its marker are removed", || replica.bounds().0.get() == 3).await;
     let commit = brokers[0].transactions.end(&CONTEXT, &writer.id, writer.producer, Outcome::Commit).await;
     assert_eq!(commit.unwrap_err().error_code(), Some(ErrorCode::TransactionAborted));
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_deletion_of_records_stops_at_an_open_transaction() {
+    let (node, replica) = single_node().await;
+    let brokers = [&**node.broker()];
+    let name = TOPIC.to_string();
+    let delete = async |below: Option<u64>| {
+        let deleted = delete_records(brokers[0], &CONTEXT, (name.as_str(), 0), below.map(Offset::new)).await;
+        deleted.map(|start| start.get()).map_err(|refusal| refusal.reason)
+    };
+    let mut writer = Writer::init(&brokers, "a").await;
+    writer.send(&brokers, TOPIC, 0).await.unwrap();
+    assert_eq!(delete(Some(2)).await, Err(Reason::FailedPrecondition));
+    assert_eq!(delete(None).await, Ok(1));
+    writer.send(&brokers, TOPIC, 1).await.unwrap();
+    writer.end(&brokers, Outcome::Commit).await;
+    assert_eq!(committed(&replica).await, [1, 2]);
+    assert_eq!(delete(None).await, Ok(4));
     node.shutdown().await;
 }
 
