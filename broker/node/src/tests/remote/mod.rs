@@ -1,6 +1,7 @@
 //! Tests of remote storage on one node, with a bucket in memory. The simulator has the failovers and moves.
 
 mod mishaps;
+mod retention_hold;
 
 use std::{ops::Range, path::PathBuf, sync::Arc, time::Duration};
 
