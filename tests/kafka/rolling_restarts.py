@@ -1,7 +1,7 @@
 """Runs transactions of kafkajs, sarama and aiokafka on one topic, while Busbar's nodes restart in turn.
 
 Each library has a producer whose transaction is open while a node stops, and which must then commit. A second one is
-always busy, and is replaced when it fails. Its consumer must get each commit once, in order, and nothing of an abort.
+always busy. No command may fail. Its consumer must get each commit once, in order, and nothing of an abort.
 
 The programs in `clients` take `produce|consume BOOTSTRAP TOPIC NAME`. A producer reads the commands `begin VALUE...`,
 with a value for each partition, `commit` and `abort`. It prints `ok` after each, or exits. A consumer prints
@@ -30,7 +30,7 @@ from processes import Command, eventually, running
 
 PARTITIONS = 3
 COMMAND_SECONDS_MAX = 60
-# How each transaction has ended, by its producer and number: "commit", "abort" or "unknown".
+# How each transaction has ended, by its producer and number: "commit" or "abort".
 Outcomes = dict[tuple[str, int], str]
 
 
@@ -44,51 +44,41 @@ def programs() -> dict[str, Command]:
 
 
 class Producer:
-    """One transactional id. After a failure, the next command starts a new instance."""
+    """One instance of a transactional id."""
 
     def __init__(self, command: Command, name: str, outcomes: Outcomes) -> None:
-        self.name = name
-        self._command = [*command, name]
+        self._name = name
         self._outcomes = outcomes
         self._number = 0
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process = subprocess.Popen([*command, name], bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
 
-    def begin(self) -> bool:
+    def begin(self) -> None:
         self._number += 1
-        self._outcomes[self.name, self._number] = "abort"
-        return self._call("begin", *(f"{self.name}/{self._number}/{partition}" for partition in range(PARTITIONS)))
+        self._call("begin", *(f"{self._name}/{self._number}/{partition}" for partition in range(PARTITIONS)))
 
-    def end(self, outcome: str) -> bool:
-        is_done = self._call(outcome)
-        self._outcomes[self.name, self._number] = outcome if is_done or outcome == "abort" else "unknown"
-        return is_done
+    def end(self, outcome: str) -> None:
+        self._call(outcome)
+        self._outcomes[self._name, self._number] = outcome
 
     def run_until(self, stop: threading.Event) -> None:
         for outcome in itertools.cycle(["commit", "commit", "abort"]):
-            if stop.wait(0.1):
+            if stop.wait(0.02):
                 break
-            if self.begin():
-                self.end(outcome)
-        eventually(f"{self.name} commits again", lambda: self.begin() and self.end("commit"))
+            self.begin()
+            self.end(outcome)
 
     def close(self) -> None:
-        if self._process:
-            with self._process:
-                self._process.kill()
-        self._process = None
+        with self._process:
+            self._process.kill()
 
-    def _call(self, *words: str) -> bool:
-        if not self._process:
-            self._process = subprocess.Popen(self._command, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    def _call(self, *words: str) -> None:
         replies = self._process.stdout
         assert self._process.stdin and replies
         with contextlib.suppress(BrokenPipeError):
             self._process.stdin.write(f"{' '.join(words)}\n".encode())
             if select.select([replies], [], [], COMMAND_SECONDS_MAX)[0] and replies.readline() == b"ok\n":
-                return True
-        print(f"{self.name}: {words[0]} failed in transaction {self._number}")
-        self.close()
-        return False
+                return
+        raise AssertionError(f"{self._name}: {words[0]} failed in transaction {self._number}")
 
 
 @contextlib.contextmanager
@@ -106,12 +96,13 @@ def kept_busy(producers: list[Producer]) -> Iterator[None]:
 
 def restart(cluster: DevCluster, node: int, producers: list[Producer]) -> None:
     for producer in producers:
-        eventually(f"{producer.name} begins", producer.begin)
+        producer.begin()
     print(f"node {node} restarts")
     cluster.dev("stop", str(node))
     others = [other["kafka_address"] for number, other in enumerate(cluster.nodes(), 1) if number != node]
     eventually("the others miss it", lambda: all(f"broker {node} at" not in kcat(other, "-L") for other in others))
-    expect([producer.name for producer in producers if not producer.end("commit")], [])
+    for producer in producers:
+        producer.end("commit")
     cluster.dev("start", str(node))
 
 
@@ -126,7 +117,7 @@ def has_all_commits(log: Path, outcomes: Outcomes) -> bool:
         expect((source, found), (source, sorted(set(found))))
     counts = collections.Counter((name, int(number)) for _, name, number, _ in records)
     expect([transaction for transaction in counts if outcomes[transaction] == "abort"], [])
-    return all(counts[of] == PARTITIONS for of, outcome in outcomes.items() if outcome == "commit" or of in counts)
+    return all(counts[of] == PARTITIONS for of, outcome in outcomes.items() if outcome == "commit")
 
 
 def run(cluster: DevCluster, libraries: dict[str, Command], rounds: int, scratch: Path) -> None:

@@ -111,6 +111,16 @@ primitives! {
     TopicName: |value, out| put_bytes(out, value.as_str().as_bytes()), |reader, name| reader.text(name, usize::MAX);
 }
 
+impl<T: Field> Field for Box<T> {
+    fn put(&self, out: &mut BytesMut) {
+        T::put(self, out);
+    }
+
+    fn get(reader: &mut Reader<'_>, name: &'static str) -> Result<Self, DecodeError> {
+        T::get(reader, name).map(Self::new)
+    }
+}
+
 impl<T: Field> Field for Option<T> {
     fn put(&self, out: &mut BytesMut) {
         self.is_some().put(out);

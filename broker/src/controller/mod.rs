@@ -101,9 +101,14 @@ impl Controllers {
 
     /// Transfers this node's leaderships, then stops every replica and the catalog. Not cancel safe.
     pub async fn stop_replicas(&self) {
+        self.node.serving.set_leaving(true);
         let replicas = self.node.replicas.all();
         let opened = tokio::time::timeout(OPENING_TIMEOUT, self.reconciler.stop_opening());
         let _ = tokio::join!(opened, transfer_all_leaderships(&self.node, &replicas));
+        if transactions::handover::drain(&self.node).await {
+            // An older node may have given some back meanwhile.
+            transfer_all_leaderships(&self.node, &replicas).await;
+        }
         let replicas = self.node.replicas.all();
         let stops = replicas.iter().map(|replica| replica.stop(true));
         futures::future::join_all(stops).await;

@@ -10,6 +10,7 @@ use std::{
 use busbar_machine::{
     catalog::Catalog,
     group::{Command, GroupShard, Outcome, kafka::Timers},
+    transaction::TransactionSerial,
 };
 use busbar_proto::{
     GroupId, GroupName, LogIndex, MemberId, PartitionId, Reason, Refusal, Term, TopicId, limits, partition_of_key,
@@ -18,8 +19,8 @@ use parking_lot::{Mutex, RwLockReadGuard};
 use tokio::sync::watch;
 
 use super::{
-    MemberWatch, Sessions, canary::CanaryState, deliveries::Deliveries, queue_sessions::QueueSessions,
-    watchers::Watchers,
+    MemberWatch, Sessions, canary::CanaryState, deliveries::Deliveries, handover::Handover,
+    queue_sessions::QueueSessions, watchers::Watchers,
 };
 use crate::{
     env::{Clock, Tasks},
@@ -62,6 +63,7 @@ pub struct Shard {
     limit_log: LogRateLimiter,
     watchers: Mutex<Watchers>,
     deliveries: Mutex<Deliveries>,
+    handover: Mutex<Handover>,
 }
 
 impl Shard {
@@ -82,6 +84,7 @@ impl Shard {
             limit_log,
             watchers,
             deliveries: Mutex::default(),
+            handover: Mutex::default(),
             queue_sessions: Mutex::default(),
         })
     }
@@ -166,6 +169,20 @@ impl Shard {
     /// The progress of its transactions' markers. Lock it after [`Self::read`], not before.
     pub(crate) fn deliveries(&self) -> &Mutex<Deliveries> {
         &self.deliveries
+    }
+
+    /// Its recent requests about transactions. It outlasts the leadership.
+    pub(crate) fn handover(&self) -> &Mutex<Handover> {
+        &self.handover
+    }
+
+    /// Notes that this node responds as the leader, and returns the newest transaction. Fails unless it leads.
+    pub(crate) fn confirm_leading(&self) -> Result<TransactionSerial, Refusal> {
+        // Read first, or it could be a transaction of the next leader.
+        let newest = self.read().transactions().last_serial();
+        self.require_leading()?;
+        self.handover.lock().note_leading(self.clock.now(), newest);
+        Ok(newest)
     }
 
     /// The members' sessions. Only meaningful on the leader.

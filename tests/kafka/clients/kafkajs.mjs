@@ -20,6 +20,8 @@ async function produce() {
       for (const [partition, value] of values.entries()) {
         await transaction.send({ topic, messages: [{ value, partition }] });
       }
+      const topics = [{ topic, partitions: [{ partition: 0, offset: "0" }] }];
+      await transaction.sendOffsets({ consumerGroupId: `${name}-input`, topics });
     } else if (command === "commit") {
       await transaction.commit();
     } else {

@@ -54,6 +54,15 @@ pub enum PendingCommand {
         /// Its outcome.
         outcome: transaction::Outcome,
     },
+    /// Like [`Self::Mark`] for a commit, from which the group's expiry then counts. Needs feature level 11.
+    Commit {
+        /// The group.
+        group: GroupName,
+        /// The transaction.
+        transaction: TransactionRef,
+        /// The proposer's time.
+        now_ms: i64,
+    },
 }
 
 /// A transaction that its coordinator has confirmed as open.
@@ -151,6 +160,15 @@ pub(super) fn apply(shard: &mut GroupShard, command: PendingCommand) -> Result<O
             shard.markers.push(transaction);
             shard.change(&group, |group, _| mark(group, transaction, outcome));
         }
+        PendingCommand::Commit { group, transaction, now_ms } => {
+            shard.markers.push(transaction);
+            shard.change(&group, |group, _| {
+                if group.pending().any(|(_, of)| of == transaction) {
+                    group.idle_since_ms = now_ms;
+                }
+                mark(group, transaction, transaction::Outcome::Commit);
+            });
+        }
     }
     Ok(Outcome::PendingChanged)
 }
@@ -207,6 +225,7 @@ variants!(PendingCommand {
     1 => Stage { staging, group, member, number, entries },
     2 => StageKafka { staging, command },
     3 => Mark { group, transaction, outcome },
+    4 => Commit { group, transaction, now_ms },
 });
 variants!(Pending {
     1 => Native { claim, number, committed },

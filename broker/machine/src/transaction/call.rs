@@ -6,7 +6,7 @@ use bytes::Bytes;
 use super::{
     Change, Ended, Marker, Outcome, Participant, Producer, TransactionRef, TransactionSerial, TransactionalId,
 };
-use crate::{codec::DecodeError, field};
+use crate::{codec::DecodeError, field, group::PendingCommand};
 
 /// A request to the leader of a shard or of participants.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,6 +32,13 @@ pub enum Call {
         /// Where.
         participants: Vec<Participant>,
     },
+    /// Stages a Kafka client's offsets, for the shard's former leader. Needs feature level 11.
+    Stage {
+        /// The group's shard.
+        shard: PartitionId,
+        /// The offsets.
+        command: Box<PendingCommand>,
+    },
 }
 
 impl Call {
@@ -40,7 +47,7 @@ impl Call {
         match self {
             Self::Change { change, .. } => change.id(),
             Self::Describe { query: Query::Id(id), .. } => Some(id),
-            Self::Describe { .. } | Self::Mark { .. } => None,
+            Self::Describe { .. } | Self::Mark { .. } | Self::Stage { .. } => None,
         }
     }
 
@@ -71,7 +78,7 @@ pub enum Reply {
     Late,
     /// The outcome; `None` if it is forgotten.
     Resolved(Option<Outcome>),
-    /// Whether anything was aborted or removed.
+    /// Whether anything was aborted, removed or staged.
     Changed(bool),
     /// The transactions that are complete or unknown.
     Finished(Vec<TransactionSerial>),
@@ -148,6 +155,7 @@ variants!(Call {
     1 => Change { shard, change },
     2 => Describe { shard, query },
     3 => Mark { marker, participants },
+    4 => Stage { shard, command },
 });
 variants!(Reply {
     1 => Initialized(producer),

@@ -3,6 +3,7 @@
 mod availability;
 mod canary;
 mod group_init;
+mod handover;
 mod in_sync;
 mod listeners;
 mod metadata;

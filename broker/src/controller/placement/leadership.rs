@@ -1,6 +1,6 @@
 //! Leadership transfers: back to the preferred replica, away from a leader without a checkpoint, and at shutdown.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use busbar_proto::{GroupId, NodeId};
 
@@ -24,6 +24,8 @@ const RECOVERY_TICKS: usize = 10;
 const SHUTDOWN_BATCH: usize = 128;
 /// It starts no batch after this time, and leaves the rest to failover.
 const SHUTDOWN_TRANSFER_TIME: Duration = Duration::from_secs(4);
+/// A slow node must not hold up the moves.
+const STOP_STATE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Transfers leaderships on each tick of the move controller.
 pub(crate) struct LeaderBalancer {
@@ -69,6 +71,13 @@ impl LeaderBalancer {
         recovering.nth(RECOVERING_HIGH).is_some()
     }
 
+    /// Whether a node says that it is stopping. Its replicas still run for a moment, and look ready to lead.
+    async fn is_leaving(&self, node: NodeId) -> bool {
+        let Some(callee) = self.node.callee(node) else { return false };
+        let state = tokio::time::timeout(STOP_STATE_TIMEOUT, self.node.rpc.stop_state(&callee)).await;
+        matches!(state, Ok(Ok(Some(state))) if state.is_leaving)
+    }
+
     /// Transfers leaderships back to their preferred replicas once those have caught up.
     pub(crate) async fn restore_preferred_leaders(&self, tick: usize) {
         // Use this node's last report instead of asking each group. That is safe: a former leader reports no lags.
@@ -89,11 +98,17 @@ impl LeaderBalancer {
             return;
         }
         let mut transferred = 0;
+        let mut leaving = BTreeMap::new();
         for (group, preferred) in misplaced {
             if transferred == TRANSFERS_PER_TICK.max(led.len() / LED_PER_TRANSFER) {
                 return;
             }
-            let Some(replica) = self.node.replicas.get(group) else { continue };
+            let is_leaving = match leaving.get(&preferred).copied() {
+                Some(known) => known,
+                None => self.is_leaving(preferred).await,
+            };
+            leaving.insert(preferred, is_leaving);
+            let Some(replica) = self.node.replicas.get(group).filter(|_| !is_leaving) else { continue };
             let lags = replica.group().lags();
             // A replica without a log may need a checkpoint that the preferred replica has lost.
             let all_have_logs = lags.iter().filter(|lag| is_responsive(lag)).all(|lag| lag.matched.is_some());

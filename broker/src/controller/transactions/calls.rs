@@ -23,9 +23,13 @@ use crate::{
 /// How long a participant retries while the coordinator has no leader.
 const ELECTION_WAIT: Duration = Duration::from_secs(3);
 
+/// Whether the coordinator was not reached, as opposed to having refused.
+pub(crate) fn is_transient(refusal: &Refusal) -> bool {
+    refusal.reason.is_retryable() && refusal.error_code().is_none()
+}
+
 /// Adds or verifies participants, and returns their transaction.
 pub(crate) async fn enlist(node: &Arc<LocalNode>, enlist: Enlist) -> Result<TransactionRef, Refusal> {
-    let is_transient = |refusal: &Refusal| refusal.reason.is_retryable() && refusal.error_code().is_none();
     let attempt = || async {
         let (shard, _) = locate(node, enlist.id.as_str())?;
         change(node, shard, Change::Enlist(enlist.clone())).await
@@ -61,7 +65,7 @@ pub(crate) async fn describe(node: &LocalNode, shard: PartitionId, query: Query)
     }
 }
 
-fn call_shard(node: &LocalNode, shard: PartitionId, request: Call) -> BoxFuture<'_, Result<Reply, Refusal>> {
+pub(super) fn call_shard(node: &LocalNode, shard: PartitionId, request: Call) -> BoxFuture<'_, Result<Reply, Refusal>> {
     Box::pin(async move {
         node.catalog.require_level(FeatureLevel::V6).await?;
         if let Some(level) = request.id().map(TransactionalId::required_level).filter(|it| *it > FeatureLevel::V6) {

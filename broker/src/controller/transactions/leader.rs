@@ -11,7 +11,7 @@ use busbar_machine::{
 use busbar_planted::bound;
 use busbar_proto::{ErrorCode, PartitionId, ProducerEpoch, Refusal};
 
-use super::{calls::unexpected, markers};
+use super::{calls::unexpected, handover::CONFIRMATION, markers};
 use crate::{
     cluster::{
         LocalNode,
@@ -31,6 +31,11 @@ pub(crate) async fn serve(node: &LocalNode, call: Call) -> Result<Reply, Refusal
             serve_change(node, &shard, change).await
         }
         Call::Describe { shard, query } => describe_led(node, shard, &query).map(Reply::Described),
+        Call::Stage { shard, command } => {
+            let shard = led_shard(node, group_of(node, shard)?)?;
+            let outcome = shard.propose(&Command::Pending(command)).await?;
+            Ok(Reply::Changed(matches!(outcome, Outcome::Kafka(Ok(_)))))
+        }
         Call::Mark { marker, participants } => Ok(Reply::Unmarked(markers::store(node, marker, participants).await)),
     }
 }
@@ -39,6 +44,9 @@ pub(crate) fn describe_led(node: &LocalNode, number: PartitionId, query: &Query)
     let shard = led_shard(node, group_of(node, number)?)?;
     if !node.leaders.leads_with_quorum(shard.group(), node.clock.now()) {
         return Err(no_leader());
+    }
+    if *query == CONFIRMATION {
+        shard.confirm_leading()?;
     }
     let completed = shard.deliveries().lock().finished();
     Ok(shard.read().transactions().describe(number, query, &completed))

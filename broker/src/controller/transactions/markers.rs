@@ -5,8 +5,9 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use busbar_machine::{
+    catalog::{Catalog, FeatureLevel},
     group::{Command, PendingCommand},
-    transaction::{Call, Marker, Participant, Reply},
+    transaction::{Call, Marker, Outcome, Participant, Reply},
 };
 use busbar_planted::{Bug, planted};
 use busbar_proto::{GroupId, NodeId, Refusal};
@@ -81,7 +82,13 @@ async fn store_in(
         match participant {
             Participant::Partition(key) => markers.push((key.partition, marker)),
             Participant::Group(group) => proposals.push(async move {
-                let mark = PendingCommand::Mark { group: group.clone(), transaction, outcome };
+                let group = group.clone();
+                let mark =
+                    if outcome == Outcome::Commit && node.catalog.read(Catalog::feature_level) >= FeatureLevel::V11 {
+                        PendingCommand::Commit { group, transaction, now_ms: node.clock.unix_ms() }
+                    } else {
+                        PendingCommand::Mark { group, transaction, outcome }
+                    };
                 led_shard(node, raft_group)?.propose(&Command::Pending(Box::new(mark))).await
             }),
         }

@@ -1,16 +1,17 @@
 //! The requests of transactional producers and of operators. Any node authorizes one and passes it to the coordinator,
-//! once. The client may repeat each.
+//! once, unless `handover` repeats it. The client may repeat each.
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use busbar_machine::{
     catalog::{Access, Catalog, FeatureLevel, Operation, PrincipalTag},
+    group::PartitionKey,
     transaction::{
         Change, Description, Ended, Enlist, InitProducer, Outcome, Participant, Producer, Query, Reply, TransactionRef,
         TransactionSerial, TransactionalId, unknown_id,
     },
 };
-use busbar_proto::{ErrorCode, NodeId, Refusal};
+use busbar_proto::{ErrorCode, GroupName, NodeId, Refusal};
 use futures::future::try_join_all;
 use parking_lot::Mutex;
 
@@ -18,8 +19,8 @@ use super::late_ends::{ConnectionHistory, LateEnds};
 use crate::{
     cluster::LocalNode,
     cluster::shards::{leader_of, led_shard, locate, shard_groups},
-    controller::transactions::{self, unexpected},
-    groups::shard::no_leader,
+    controller::transactions::{self, handover, unexpected},
+    groups::{Shard, shard::no_leader},
     service::{RequestContext, authorization::Authorizer, groups::router::ShardRouter},
 };
 
@@ -43,6 +44,12 @@ impl TransactionHandler {
         self.router.find_leader(id).await
     }
 
+    /// Has the coordinator of an id or a group confirm that it is, after which it serves transactions for a moment even
+    /// if it moves. `None` without a response. The caller has authorized the lookup.
+    pub async fn confirm_coordinator(&self, name: &str) -> Result<Option<NodeId>, Refusal> {
+        handover::confirm(&self.node, name).await
+    }
+
     /// The node that probably coordinates an id.
     pub fn coordinator(&self, id: &TransactionalId) -> Option<NodeId> {
         leader_of(&self.node, locate(&self.node, id.as_str()).ok()?.1)
@@ -50,7 +57,7 @@ impl TransactionHandler {
 
     /// Fails unless this node coordinates the id.
     pub fn require_coordinator(&self, id: &TransactionalId) -> Result<(), Refusal> {
-        self.last_serial(id).map(drop)
+        self.led(id).map(drop)
     }
 
     /// A new id that the caller may use without a rule.
@@ -90,27 +97,33 @@ impl TransactionHandler {
         }
     }
 
-    /// Adds participants. The caller has resolved and authorized the partitions' topics.
-    pub async fn add(
+    /// Adds partitions, whose topics the caller has resolved and authorized. Only on the coordinator: every client
+    /// repeats this request, and so learns of a move.
+    pub async fn add_partitions(
         &self,
         context: &RequestContext,
         id: &TransactionalId,
         producer: Producer,
-        participants: BTreeSet<Participant>,
-    ) -> Result<TransactionRef, Refusal> {
+        partitions: BTreeSet<PartitionKey>,
+    ) -> Result<(), Refusal> {
         self.authorizer.require(context, Access::Transaction(id.as_str())).await?;
-        for participant in &participants {
-            if let Participant::Group(group) = participant {
-                self.authorizer.require(context, Access::Group(group.as_str())).await?;
-            }
-        }
-        // Nothing is known about the participants here, so only the log can answer.
-        let ended = TransactionSerial::new(u64::MAX);
-        let enlist = Enlist { id: id.clone(), producer, participants, adds: true, ended };
-        match self.change(id, Change::Enlist(enlist)).await? {
-            Reply::Enlisted(transaction) => Ok(transaction),
-            other => Err(unexpected(&other)),
-        }
+        self.require_coordinator(id)?;
+        let participants = partitions.into_iter().map(Participant::Partition).collect();
+        self.change(id, addition(id, producer, participants)).await.map(drop)
+    }
+
+    /// Adds a group. Only on the coordinator, or on a node that just was.
+    pub async fn add_group(
+        &self,
+        context: &RequestContext,
+        id: &TransactionalId,
+        producer: Producer,
+        group: GroupName,
+    ) -> Result<(), Refusal> {
+        self.authorizer.require(context, Access::Transaction(id.as_str())).await?;
+        self.authorizer.require(context, Access::Group(group.as_str())).await?;
+        let (shard, _) = self.recently_led(id)?;
+        handover::change(&self.node, &shard, addition(id, producer, [Participant::Group(group)].into())).await.map(drop)
     }
 
     /// Ends a transaction and its epoch. Returns when its markers are applied, or a second after the decision.
@@ -128,8 +141,8 @@ impl TransactionHandler {
         }
     }
 
-    /// Like [`Self::end`], for a client that keeps its epoch. Only on the coordinator. Returns false, and ends
-    /// nothing, if the request is older than the open transaction.
+    /// Like [`Self::end`], for a client that keeps its epoch. Only on the coordinator, or on a node that just was.
+    /// Returns false, and ends nothing, if the request is older than the open transaction.
     pub async fn end_in_epoch(
         &self,
         context: &RequestContext,
@@ -140,13 +153,18 @@ impl TransactionHandler {
     ) -> Result<bool, Refusal> {
         self.authorizer.require(context, Access::Transaction(id.as_str())).await?;
         // Read first: a retry may overtake this request from here on, and the next transaction then has a higher serial.
-        let begun = self.last_serial(id);
+        let led = self.recently_led(id);
         // Also on another node, which may be the coordinator by the time that the first attempt arrives.
         let is_late = self.late_ends.lock().note_end(&mut connection.lock(), id, producer, outcome);
-        let serial_max = Some(if is_late { TransactionSerial::default() } else { begun? });
-        match self.change(id, Change::End { id: id.clone(), producer, outcome, serial_max }).await? {
+        let (shard, begun) = led?;
+        let serial_max = Some(if is_late { TransactionSerial::default() } else { begun });
+        match handover::change(&self.node, &shard, Change::End { id: id.clone(), producer, outcome, serial_max })
+            .await?
+        {
             Reply::Ended(_) => Ok(true),
-            Reply::Late => Ok(false),
+            Reply::Late if is_late => Ok(false),
+            // The open transaction may have begun on the next coordinator. A client that still waits asks that node.
+            Reply::Late => Err(no_leader()),
             other => Err(unexpected(&other)),
         }
     }
@@ -220,11 +238,20 @@ impl TransactionHandler {
         self.authorizer.change(context, access, ("transaction.abort", &name), self.abort_if_open(transaction)).await
     }
 
-    /// The newest transaction of the id's shard. Fails unless this node coordinates the id.
-    fn last_serial(&self, id: &TransactionalId) -> Result<TransactionSerial, Refusal> {
-        let shard = led_shard(&self.node, locate(&self.node, id.as_str())?.1)?;
+    /// The id's shard and its newest transaction. Fails unless this node coordinates the id.
+    fn led(&self, id: &TransactionalId) -> Result<(Arc<Shard>, TransactionSerial), Refusal> {
+        let (_, group) = locate(&self.node, id.as_str())?;
+        if let Some(shard) = self.node.replicas.shard(group) {
+            shard.handover().lock().note_request(self.node.clock.now());
+        }
+        let shard = led_shard(&self.node, group)?;
         self.router.require_quorum(&shard)?;
-        Ok(shard.read().transactions().last_serial())
+        let newest = shard.confirm_leading()?;
+        Ok((shard, newest))
+    }
+
+    fn recently_led(&self, id: &TransactionalId) -> Result<(Arc<Shard>, TransactionSerial), Refusal> {
+        self.led(id).or_else(|refusal| handover::recently_led(&self.node, id.as_str()).ok_or(refusal))
     }
 
     async fn abort_if_open(&self, transaction: TransactionRef) -> Result<bool, Refusal> {
@@ -253,4 +280,10 @@ impl TransactionHandler {
         });
         self.authorizer.allows(context, Access::DescribeTransaction(found.id.as_str())).then_some(found)
     }
+}
+
+fn addition(id: &TransactionalId, producer: Producer, participants: BTreeSet<Participant>) -> Change {
+    // Nothing is known about the participants here, so only the log can answer.
+    let ended = TransactionSerial::new(u64::MAX);
+    Change::Enlist(Enlist { id: id.clone(), producer, participants, adds: true, ended })
 }

@@ -34,9 +34,11 @@ use super::{
 
 const KEY_TYPE_GROUP: i8 = 0;
 const KEY_TYPE_TRANSACTION: i8 = 1;
+/// The first version of FindCoordinator with many keys.
+const BATCH_VERSION: i16 = 4;
 
 pub(super) async fn find_coordinator(call: &Call, request: FindCoordinatorRequest) -> FindCoordinatorResponse {
-    if call.version < 4 {
+    if call.version < BATCH_VERSION {
         let Coordinator { node_id, host, port, error_code, error_message, .. } =
             coordinator(call, request.key_type, request.key).await;
         return FindCoordinatorResponse { error_code, error_message, node_id, host, port, ..Default::default() };
@@ -70,6 +72,14 @@ async fn coordinator(call: &Call, key_type: i8, key: String) -> Coordinator {
             ErrorCode::INVALID_REQUEST,
             "only groups, which include share groups, and transactions have coordinators".to_owned(),
         )),
+    };
+    let node = match node {
+        // A batch would cost a call for each key, and the clients that send one repeat their requests.
+        Ok(reported) if call.version < BATCH_VERSION => match broker.transactions.confirm_coordinator(&key).await {
+            Ok(confirmed) => Ok(confirmed.unwrap_or(reported)),
+            Err(refusal) => Err((ErrorCode::COORDINATOR_NOT_AVAILABLE, refusal.message)),
+        },
+        other => other,
     };
     let found = node.and_then(|node| {
         broker.metadata.kafka_node(context, node).ok_or_else(|| {

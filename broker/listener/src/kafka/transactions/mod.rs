@@ -16,7 +16,7 @@ use busbar_kafka::{
 use busbar_machine::{
     catalog::Access,
     group::PartitionKey,
-    transaction::{Outcome, Participant, Producer, TransactionalId},
+    transaction::{Outcome, Producer, TransactionalId},
 };
 use busbar_proto::{ProducerEpoch, ProducerId, Reason, Refusal};
 
@@ -64,7 +64,7 @@ pub(super) async fn add_partitions(call: &Call, request: AddPartitionsToTxnReque
                 Ok(PartitionKey { topic: topic.id(), partition })
             });
             is_valid &= found.is_ok();
-            participants.extend(found.map(Participant::Partition));
+            participants.extend(found);
             AddPartitionsToTxnPartitionResult { partition_index, partition_error_code: found.err().unwrap_or_default() }
         };
         let results_by_partition = partitions.into_iter().map(check).collect();
@@ -72,7 +72,9 @@ pub(super) async fn add_partitions(call: &Call, request: AddPartitionsToTxnReque
     }
     let producer = producer(request.v3_and_below_producer_id, request.v3_and_below_producer_epoch);
     let added = match id {
-        Ok(id) if is_valid && !participants.is_empty() => add(call, &id, producer, participants).await,
+        Ok(id) if is_valid && !participants.is_empty() => {
+            note_added(call, call.broker.transactions.add_partitions(&call.context, &id, producer, participants).await)
+        }
         _ => Err(ErrorCode::OPERATION_NOT_ATTEMPTED),
     };
     let results = topics.iter_mut().flat_map(|topic| &mut topic.results_by_partition);
@@ -87,23 +89,16 @@ pub(super) async fn add_offsets(call: &Call, request: AddOffsetsToTxnRequest) ->
         let id = authorize(call, &request.transactional_id).await.map_err(|refusal| code(&refusal, true))?;
         let allowed = call.broker.authorizer.require(&call.context, Access::Group(&request.group_id)).await;
         let group = allowed.and_then(|()| validate::group_name(&request.group_id));
-        let group = Participant::Group(group.map_err(|refusal| errors::code(&refusal, Resource::Group))?);
-        add(call, &id, producer(request.producer_id, request.producer_epoch), [group].into()).await
+        let group = group.map_err(|refusal| errors::code(&refusal, Resource::Group))?;
+        let producer = producer(request.producer_id, request.producer_epoch);
+        note_added(call, call.broker.transactions.add_group(&call.context, &id, producer, group).await)
     };
     AddOffsetsToTxnResponse { throttle_time_ms: 0, error_code: added.await.err().unwrap_or_default() }
 }
 
-async fn add(
-    call: &Call,
-    id: &TransactionalId,
-    producer: Producer,
-    participants: BTreeSet<Participant>,
-) -> Result<(), ErrorCode> {
-    let failed = |refusal| code(&refusal, call.version >= FENCED_VERSION);
-    let handler = &call.broker.transactions;
-    handler.require_coordinator(id).map_err(failed)?;
-    handler.add(&call.context, id, producer, participants).await.map_err(failed)?;
-    handler.note_add(&call.transactions);
+fn note_added(call: &Call, added: Result<(), Refusal>) -> Result<(), ErrorCode> {
+    added.map_err(|refusal| code(&refusal, call.version >= FENCED_VERSION))?;
+    call.broker.transactions.note_add(&call.transactions);
     Ok(())
 }
 

@@ -120,6 +120,22 @@ fn pending_offsets_outlast_expiry_but_not_a_reset_or_their_topic() {
 }
 
 #[test]
+fn expiry_counts_from_the_commit() {
+    let mut world = World::new([1, 1]);
+    stage(&mut world, 1, 10);
+    let now_ms = NOW_MS + 1_000;
+    let commit = PendingCommand::Commit { group: world.name.clone(), transaction: staging(1).transaction, now_ms };
+    let call = transaction::Call::Stage { shard: PartitionId::new(2), command: Box::new(commit.clone()) };
+    assert!(hex(&call.encode()).ends_with("0402040762696c6c696e670201a01f"));
+    assert_eq!(transaction::Call::decode(&call.encode()), Ok(call));
+    assert_eq!(world.run(Command::Pending(Box::new(commit))), Outcome::PendingChanged);
+    assert_eq!(world.log.last().unwrap(), "0111040762696c6c696e670201a01f");
+    assert_eq!(world.run(Command::RemoveIdle { before_ms: now_ms - 1 }), Outcome::IdleRemoved(0));
+    assert_eq!(mark(&mut world, 1, Abort), Some(10));
+    assert_eq!(world.run(Command::RemoveIdle { before_ms: now_ms + 1 }), Outcome::IdleRemoved(1));
+}
+
+#[test]
 fn a_new_holder_waits_for_the_transaction_of_the_last() {
     for (outcome, offset) in [(Commit, Some(5)), (Abort, None)] {
         let mut world = World::new([1, 1]);

@@ -14,6 +14,7 @@ use busbar_proto::{GroupName, Reason, Refusal, TopicName};
 use super::{GroupError, KafkaGroups};
 use crate::{
     cluster::shard_topics::topic_updates,
+    controller::transactions::{handover, is_transient},
     groups::{Shard, shard::no_leader},
     service::RequestContext,
 };
@@ -98,13 +99,19 @@ impl LedGroup<'_> {
             };
             let outcome = tokio::select! {
                 biased;
-                outcome = self.shard.propose(&command) => outcome?,
+                outcome = self.shard.propose(&command) => outcome,
                 // A proposal without a quorum waits for ever, and a node in a minority keeps the connection open.
                 refusal = self.groups.node.catalog.isolation.wait_isolated() => {
                     return Err(Refusal::new(Reason::OutcomeUnknown, refusal.message).into());
                 }
             };
-            match outcome {
+            if outcome.as_ref().is_err_and(is_transient)
+                && let Command::Pending(command) = command
+                && Box::pin(handover::stage(&self.groups.node, &self.shard, command)).await
+            {
+                return Ok(Reply::Done);
+            }
+            match outcome? {
                 Outcome::Kafka(Err(KafkaError::StaleTopics)) => {}
                 Outcome::Kafka(result) => return Ok(result.inspect_err(|error| self.log_limit(*error))?),
                 other => return Err(unexpected(&other)),

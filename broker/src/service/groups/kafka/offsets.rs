@@ -23,8 +23,9 @@ use super::{
 };
 use crate::{
     cluster::shard_topics::topic_updates,
+    controller::transactions::handover,
     groups::shard::no_leader,
-    service::{RequestContext, authorization::topics::is_visible, transactions::InTransaction},
+    service::{RequestContext, authorization::topics::is_visible, transactions::InTransaction, validate},
 };
 
 /// How long a commit waits for its topics to appear in the local catalog. They may have just been created.
@@ -123,7 +124,8 @@ pub async fn commit(
     commit_to(led, committer, topics, None).await
 }
 
-/// Like [`commit`], but the offsets take effect only if the transaction commits.
+/// Like [`commit`], but the offsets take effect only if the transaction commits. A node that just was the group's
+/// coordinator forwards them.
 pub async fn commit_in_transaction(
     groups: &KafkaGroups,
     context: &RequestContext,
@@ -136,8 +138,14 @@ pub async fn commit_in_transaction(
         Err(refusal) if refusal.denies_access() => return Err(GroupError::TransactionDenied),
         checked => checked?,
     }
-    let led = groups.open(context, name, |name| Access::Group(name)).await?;
-    commit_to(led, committer, topics, Some(transaction)).await
+    groups.authorizer.require(context, Access::Group(name)).await?;
+    let name = validate::group_name(name)?;
+    let shard = match handover::recently_led(&groups.node, name.as_str()) {
+        Some((shard, _)) => shard,
+        None => groups.router.led_shard(&name)?,
+    };
+    let _running = shard.handover().lock().start_request();
+    commit_to(LedGroup { groups, context, shard, name, staging: None }, committer, topics, Some(transaction)).await
 }
 
 async fn commit_to(
