@@ -9,7 +9,7 @@ CARGO := $(ENV); cargo
 RELEASE_ENV := export BUSBAR_ROCKSDB_OPT_LEVEL=2; $(ENV)
 RUFF := busbar-python -m ruff
 PYTHON_SERVICES := tests/push broker/cli/examples benches/delay.py
-PYTHON_SOURCES := $(PYTHON_SERVICES) tests/python tests/kafka tests/chaos/queues tests/kubernetes benches/compare
+PYTHON_SOURCES := $(PYTHON_SERVICES) .ci/site tests/python tests/kafka tests/chaos/queues tests/kubernetes benches/compare
 GO_SOURCES := benches/compare/kload
 # vet compiles the dependencies first. It does so without optimisation.
 GO_VET := CGO_ENABLED=0 go vet -C $(GO_SOURCES) -gcflags='all=-N -l -dwarf=false'
@@ -30,7 +30,7 @@ NEXTEST = $(CARGO) nextest run --locked -E "not ($$(.ci/deps missing-filter))"
 
 .DEFAULT_GOAL := help
 .PHONY: help deps tools busbar build programs demo shop unit check test lint doc doc-all test-build test-run fix compat
-.PHONY: cross dist installcheck deny
+.PHONY: docs cross dist installcheck deny
 .PHONY: kafka-conformance kafka-chaos kafka-bench queue-chaos queue-bench kubernetes bench soak fuzz image screenshot clean
 
 help: ## list the targets
@@ -88,7 +88,7 @@ lint: ## format and lints; never writes to the tree
 	$(ENV); ! .ci/deps has python || { \
 		$(RUFF) format --no-cache --quiet --check $(PYTHON_SOURCES) && $(RUFF) check --no-cache --quiet $(PYTHON_SOURCES) && \
 		(cd tests/kafka && busbar-python -m mypy --cache-dir "$$CARGO_TARGET_DIR/mypy" .) && \
-		busbar-python -m mypy --strict --cache-dir "$$CARGO_TARGET_DIR/mypy-services" $(PYTHON_SERVICES) && \
+		busbar-python -m mypy --strict --cache-dir "$$CARGO_TARGET_DIR/mypy-services" $(PYTHON_SERVICES) .ci/site && \
 		(cd tests/chaos/queues && busbar-python -m mypy --cache-dir "$$CARGO_TARGET_DIR/mypy-queues" .) && \
 		(cd tests/kubernetes && busbar-python -m mypy --cache-dir "$$CARGO_TARGET_DIR/mypy-kubernetes" .) && \
 		(cd benches/compare && busbar-python -m mypy --cache-dir "$$CARGO_TARGET_DIR/mypy-compare" .); }
@@ -108,6 +108,10 @@ doc-all: ## check the links in the comments of all crates
 	@.ci/deps build
 	$(ENV); RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" \
 		cargo doc --locked $(WORKSPACE) --no-deps --keep-going
+
+docs: ## the manual as a searchable site, in site/book of the target directory (needs python3, and mdbook or micromamba)
+	@.ci/deps docs
+	@$(ENV); python3 -B .ci/site/build.py "$$CARGO_TARGET_DIR/site"
 
 test-build:
 	$(CARGO) nextest run --locked $(WORKSPACE) --no-run

@@ -1,4 +1,5 @@
-//! Checks that the relative links of Markdown pages lead to files that exist, and to headings that those have.
+//! Checks that the relative links of Markdown pages lead to files that exist, and to headings that those have, and
+//! that the manual's index lists every page.
 
 use std::path::Path;
 
@@ -47,6 +48,24 @@ impl Page {
     }
 }
 
+fn targets(text: &str) -> impl Iterator<Item = &str> {
+    text.split("](").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0))
+}
+
+/// The pages in `docs` that no `README.md` there has in the first cell of a row. `make docs` renders only those rows.
+pub(crate) fn unlisted(pages: &[Page]) -> Vec<Violation> {
+    let manual = || pages.iter().filter(|page| page.path.starts_with("docs/"));
+    let mut listed = vec!["docs/README.md".to_owned()];
+    for index in manual().filter(|page| page.path.ends_with("/README.md")) {
+        let first_cells = index.prose().filter_map(|(_, row)| row.strip_prefix('|')?.split('|').next());
+        listed.extend(first_cells.flat_map(targets).filter_map(|target| index.resolve(target)));
+    }
+    manual()
+        .filter(|page| !listed.contains(&page.path))
+        .map(|page| Violation { path: page.path.clone(), line: 1, message: "no index has a row for it".to_owned() })
+        .collect()
+}
+
 pub(crate) fn broken(pages: &[Page], exists: impl Fn(&Path) -> bool) -> Vec<Violation> {
     let resolves = |page: &Page, target: &str| {
         let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
@@ -58,8 +77,7 @@ pub(crate) fn broken(pages: &[Page], exists: impl Fn(&Path) -> bool) -> Vec<Viol
     let mut found = Vec::new();
     for page in pages {
         for (line, text) in page.prose() {
-            let targets = text.split("](").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0));
-            for target in targets.filter(|target| !target.contains("://") && !resolves(page, target)) {
+            for target in targets(text).filter(|target| !target.contains("://") && !resolves(page, target)) {
                 found.push(Violation { path: page.path.clone(), line, message: format!("broken link to {target}") });
             }
         }
@@ -82,4 +100,19 @@ fn missing_files_and_headings_are_found() {
         "  docs/guide.md:4: broken link to ../../src",
     ];
     assert_eq!(found, expected);
+}
+
+#[test]
+fn a_page_needs_a_row_in_an_index() {
+    let pages = [
+        ("CHANGELOG.md", ""),
+        ("docs/README.md", "[b](b.md)\n| [a](a.md), [more](more/README.md) | see [b](b.md) |"),
+        ("docs/a.md", "| [b](b.md) | |"),
+        ("docs/b.md", ""),
+        ("docs/more/README.md", "| [c](c.md) | |"),
+        ("docs/more/c.md", ""),
+    ];
+    let pages = pages.map(|(path, text)| Page { path: path.to_owned(), text: text.to_owned() });
+    let found: Vec<_> = unlisted(&pages).into_iter().map(|violation| violation.path).collect();
+    assert_eq!(found, ["docs/b.md"]);
 }

@@ -97,4 +97,5 @@ fn check_links(root: &Path) {
     let pages: Vec<_> = files.into_iter().map(|(path, text)| links::Page { path, text }).collect();
     assert!(pages.len() > 20, "only {} pages found in {}", pages.len(), root.display());
     fail_on(links::broken(&pages, |path| root.join(path).exists()));
+    fail_on(links::unlisted(&pages));
 }
