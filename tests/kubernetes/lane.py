@@ -1,4 +1,10 @@
-"""Runs the commands of docs/operating/KUBERNETES.md under load, against Kubernetes' control plane and real brokers."""
+"""Runs the commands of docs/operating/KUBERNETES.md under load, against Kubernetes' control plane and real brokers.
+
+etcd, the API server, the controller manager and the scheduler are real, with six machines in three zones. kubelet.py
+runs each pod with its rendered arguments, variables, volumes, probes and grace period, and a read-only root. Meanwhile
+busbar-chaos publishes, reads and runs a consumer group. At the end it reads every replica, and checks the history. A
+step's pause is the longest time between two acknowledgements of one partition. It needs micromamba and user namespaces.
+"""
 
 import argparse
 import contextlib

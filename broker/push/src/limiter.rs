@@ -2,6 +2,9 @@
 //! request at a time, pauses take over. Pure: the caller supplies the time.
 //!
 //! Invariants: `1 <= limit <= max`. Requests that were sent before a decrease cause no further one.
+//!
+//! A response shows queueing if it takes a quarter of the timeout, and twice as long as the service's own work. That is
+//! the time of its quickest response, or of recent slow jobs that later requests have overtaken.
 
 use std::{collections::VecDeque, time::Duration};
 

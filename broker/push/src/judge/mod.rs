@@ -10,6 +10,15 @@
 //! ```
 //! Invariant: a failure uses up a delivery only if the service has worked since the record's previous failure. So an
 //! outage, however long, uses up at most one, and none of a record that had not failed before.
+//!
+//! Unless a policy sets the breaker, it hears only of failures that suggest an outage:
+//!
+//! | failure | suggests an outage | probes a second |
+//! |---|---|---|
+//! | no connection, a failed health check, a record's first timeout | always | 1 |
+//! | 429, 503 | if none was accepted for about a second | 1 |
+//! | a record's first other failure | from the 20th record in a row | up to 20 |
+//! | a later one | if no record was accepted since its last | 1; up to 20 while over 20 that failed in a row wait |
 
 #[cfg(test)]
 mod model;

@@ -1,4 +1,13 @@
 //! The script of each drill.
+//!
+//! | drill | what must hold |
+//! |---|---|
+//! | `fork` | The copy stops, and the cluster loses nothing. An old copy does not stop it. |
+//! | `old-disks` | It changes nothing there before the take-over. Both histories stay readable. |
+//! | `loss` | What the replicas had is uploaded again, and the rest is named. |
+//! | `damaged-source` | The restore is not called complete. |
+//! | `disaster` | No work is skipped. |
+//! | `power` | The bucket has nothing that the replicas have lost. |
 
 use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration};
 

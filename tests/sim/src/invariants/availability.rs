@@ -8,6 +8,10 @@
 //!                 WARM_UP       PROBING                LIMIT
 //! ```
 //! The fault outlasts the last operation's time limit, so its end helps no operation.
+//!
+//! A probe is a native or Kafka client that is configured with one node's address. Each node gets some before the fault,
+//! and new ones during it if it says it is ready. Most nodes must be ready, and an isolated one must not be. Such a run
+//! has no policies, and its topic acknowledges from disk.
 
 use std::{sync::Arc, time::Duration};
 

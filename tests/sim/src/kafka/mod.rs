@@ -2,6 +2,9 @@
 //!
 //! `client` finds brokers, and the other files each have one role's requests. A method makes one attempt and keeps the
 //! state that a retry needs, so the caller decides how long to try.
+//!
+//! Like real clients, it replaces its broker list with each Metadata response, returns to its bootstrap addresses only
+//! when all listed brokers have failed, and waits 30 s for a response. It reads committed records only.
 
 mod admin;
 mod client;

@@ -5,6 +5,13 @@
 //!                                                        ▲
 //!                             the replicas' positions ───┘
 //! ```
+//!
+//! A reader starts again and again at a record in the bucket, by offset or time, with either protocol and on any replica.
+//! It must get that record, unless retention has deleted it. A compacted topic's manifest must have each key's latest
+//! value. After healing, one manifest is left, and no orphan, deleted record or superseded value.
+//!
+//! A restore must change nothing of its source. If the new cluster has a bucket, it must still serve the records once it
+//! has copied the objects and the source is deleted. Most other runs end by deleting the topics, and no object may stay.
 
 mod audit;
 mod bucket;

@@ -2,6 +2,9 @@
 //!
 //! Overlapping faults can take a quorum, so what must work is decided at each fault: the catalog while most nodes are
 //! connected, whichever of them vote, and a Raft group while it has lost one node at most. No command may reduce that.
+//!
+//! The time limit counts from the last fault. Every node that is neither hit nor drained must be ready. Some seeds kill
+//! most nodes, but not the quorum of the first partition. In others, two nodes reach only each other and the clients.
 
 use std::{collections::BTreeSet, ops::Range, sync::Arc, time::Duration};
 

@@ -1,6 +1,9 @@
 //! An operator who applies, changes and deletes a policy for as long as records are sent, whatever else fails.
 //!
 //! Every policy allows progress, except for faults, which expire. So the cluster must also heal under any of them.
+//!
+//! The targets of splits and shadows have the same invariants and final read. No record is on the other side of a split,
+//! or stored after a certain failure. An injected duplicate directly follows its record. A shadow has at most one copy.
 
 use serde_json::{Map, Value, json};
 

@@ -2,6 +2,9 @@
 //! order, so they have their own oracle, the [`Ledger`].
 //!
 //! Both topics acknowledge from disk, so no fault may lose a job. Only retention may, and the queue must report that.
+//!
+//! The queue must finish within four minutes of the last job. While all workers are stopped, leases must end and dead
+//! letters be stored. A dead letter must have been rejected, or nacked or lost alone at its last attempt.
 
 mod final_check;
 mod job;

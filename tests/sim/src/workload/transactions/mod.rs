@@ -1,5 +1,13 @@
 //! Transactional clients. Each transaction may consume records of the main topic for a group, and writes to that topic
 //! and to a second one. So all other clients meet open and aborted transactions too.
+//!
+//! Some offsets stall on the way to their group's log, so that the marker overtakes them. In most seeds the maximum epoch
+//! is low and partitions remember very few ended transactions, so readers must search for markers. After healing, each
+//! protocol must commit within a minute.
+//!
+//! The Kafka clients commit offsets without a group membership. Version 1's `TxnOffsetCommit` and an instance's first
+//! `InitProducerId` are not made late, because brokers can't tell them from new requests. For the same reason, the client
+//! of version 1 takes a new epoch if it has retried an `EndTxn` only at another node.
 
 mod kafka;
 mod log;
