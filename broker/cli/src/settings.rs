@@ -4,19 +4,25 @@ use std::{
     fs::File,
     io::{self, Read},
     path::{Path, PathBuf},
+    pin::pin,
     process::ExitCode,
+    time::Duration,
 };
 
 use anyhow::{Context, ensure};
 use busbar_broker::service::settings::{FILE_BYTES_MAX, schema};
-use busbar_client::Admin;
+use busbar_client::{Admin, Staleness};
 use busbar_proto::ops::{ApplySettingsRequest, SettingsChange};
 use serde_json::json;
 
 use crate::{
+    availability::outage_text,
     output::{self, Format, OutputArgs, count, printable},
     server::ServerArgs,
 };
+
+/// How often a request that has not ended is checked for an obstacle.
+const EXPLAIN_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(clap::Args)]
 pub(crate) struct ApplyArgs {
@@ -66,8 +72,44 @@ pub(crate) async fn apply(args: ApplyArgs) -> anyhow::Result<ExitCode> {
     request.prune = args.prune;
     request.allow_data_loss = args.allow_data_loss;
     let admin = args.server.connect().await?.admin();
-    converge(&admin, &request, args.output.format).await.with_context(|| format!("can't apply {name}"))?;
+    let work = converge(&admin, &request, args.output.format);
+    let say = |text: &str| output::diagnose(format_args!("{text}"));
+    explaining(work, || obstacle(&admin), say).await.with_context(|| format!("can't apply {name}"))?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Runs `work`, and meanwhile says each new obstacle.
+async fn explaining<T, F: Future<Output = Option<String>>>(
+    work: impl Future<Output = T>,
+    mut obstacle: impl FnMut() -> F,
+    mut say: impl FnMut(&str),
+) -> T {
+    let mut work = pin!(work);
+    let mut last = None;
+    loop {
+        let found = tokio::select! {
+            biased;
+            result = &mut work => return result,
+            found = obstacle() => found,
+        };
+        if let Some(text) = found.filter(|text| last.as_ref() != Some(text)) {
+            say(&text);
+            last = Some(text);
+        }
+    }
+}
+
+/// Pauses, and then finds what keeps the cluster from making changes.
+async fn obstacle(admin: &Admin) -> Option<String> {
+    tokio::time::sleep(EXPLAIN_AFTER).await;
+    let staleness = Staleness::default();
+    match staleness.track(admin.placement().describe()).await {
+        Ok(placement) => staleness.is_possibly_stale().then(|| {
+            let voters = output::list(&placement.catalog_voters);
+            format!("waiting for a quorum of the catalog's voters (nodes {voters}); see `busbar cluster status`")
+        }),
+        Err(error) => Some(format!("waiting for the cluster: {}", outage_text(&error))),
+    }
 }
 
 /// One byte more than a broker takes, so that it refuses a longer file.
@@ -137,4 +179,25 @@ fn change_json(change: &SettingsChange) -> String {
         "notes": change.notes,
     });
     view.to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_wait_is_explained_once_for_each_obstacle_and_goes_on() {
+        let ended = tokio::sync::Notify::new();
+        let mut obstacles = [None, Some("quorum"), Some("quorum"), Some("down")].into_iter();
+        let obstacle = || {
+            let next = obstacles.next();
+            if next.is_none() {
+                ended.notify_one();
+            }
+            std::future::ready(next.flatten().map(str::to_owned))
+        };
+        let mut said = Vec::new();
+        explaining(ended.notified(), obstacle, |text| said.push(text.to_owned())).await;
+        assert_eq!(said, ["quorum", "down"]);
+    }
 }

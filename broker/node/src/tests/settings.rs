@@ -168,3 +168,27 @@ async fn an_export_lacks_what_older_workers_have_stored() {
     let exported = export(&node).await;
     assert!(exported.contains("billing") && !exported.contains("job-17"), "{exported}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_applies_of_one_file_all_converge() {
+    let node = single_node().await;
+    let empty = export(&node).await;
+    let changed = FILE.replace("plain: {}", "plain: {partitions: 2, retention: 9d}").replace("mirror", "renamed");
+    for file in [FILE, &changed, &empty] {
+        for result in futures::future::join_all([(); 3].map(|()| apply(&node, file, "prune loss"))).await {
+            assert!(result.is_ok(), "{file}: {result:?}");
+        }
+        assert_eq!(apply(&node, file, "prune").await, Ok(ApplySettingsResponse::default()), "{file}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_apply_that_is_overtaken_loses_nothing_without_the_flag() {
+    let node = single_node().await;
+    // Each file lowers a limit of the other.
+    let files =
+        ["topics: {t: {retention: 1d, retention_bytes: 2GB}}", "topics: {t: {retention: 2d, retention_bytes: 1GB}}"];
+    let results = futures::future::join_all(files.map(|file| apply(&node, file, ""))).await;
+    let failures: Vec<String> = results.into_iter().filter_map(Result::err).collect();
+    assert!(matches!(&failures[..], [only] if only.contains("--allow-data-loss")), "{failures:?}");
+}

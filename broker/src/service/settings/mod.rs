@@ -11,7 +11,7 @@
 //! | `defaults`, `topics`, `queues`, `rules`, `policies` | one section each: its keys, its export and its steps |
 //!
 //! Invariants: nothing is changed unless the whole plan is valid and allowed. Nothing is remembered of an earlier file,
-//! so a request can always be repeated.
+//! so a request can always be repeated, also while it runs elsewhere.
 
 mod defaults;
 mod file;
@@ -22,19 +22,19 @@ mod rules;
 mod topics;
 mod units;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use busbar_machine::catalog::{Access, Catalog, Growth};
 use busbar_proto::{
     Reason, Refusal,
-    ops::{ApplySettingsRequest, ApplySettingsResponse, ExportSettingsResponse, PolicyChangeOptions},
+    ops::{ApplySettingsRequest, ApplySettingsResponse, ExportSettingsResponse, PolicyChangeOptions, SettingsChange},
 };
 use futures::future::BoxFuture;
 
 pub use self::file::{FILE_BYTES_MAX, schema};
 use self::{
     file::SettingsFile,
-    plan::{Action, Plan, Step},
+    plan::{Action, Plan},
 };
 use super::{Broker, RequestContext, topic_configs::defaults::ALL_BROKERS};
 
@@ -51,36 +51,56 @@ pub fn apply<'a>(
         broker.authorizer.require(context, Access::Admin).await?;
         let ApplySettingsRequest { file, dry_run, prune, allow_data_loss, .. } = request;
         let file = broker.tasks().spawn_blocking(move || SettingsFile::read(&file)).await.map_err(internal)??;
-        let Plan { mut steps, unlisted, .. } = Plan::make(broker, context, &file, prune).await?;
+        let mut plan = Plan::make(broker, context, &file, prune).await?;
+        let end = broker.clock().now() + STEPS_TIME_MAX;
         let mut response = ApplySettingsResponse::default();
-        let lossy = steps.iter().flat_map(|step| &step.changes).find(|change| !change.loss.is_empty());
-        if let Some(change) = lossy.filter(|_| !allow_data_loss) {
-            response.failure =
-                format!("nothing was changed, because {} can lose records: add --allow-data-loss", change.subject);
-        } else if !dry_run {
-            response.failure = run_steps(broker, context, &mut steps).await.err().unwrap_or_default();
+        loop {
+            if let Some(subject) = plan.first_loss().filter(|_| !allow_data_loss) {
+                let what = if response.changes.is_empty() { "nothing" } else { "nothing more" };
+                response.failure =
+                    format!("{what} was changed, because {subject} can lose records: add --allow-data-loss");
+                break;
+            }
+            if dry_run {
+                break;
+            }
+            let Err(refusal) = run_steps(&mut plan, end, &mut response.changes).await else { break };
+            let Some(next) = plan_if_overtaken(&plan, &file, &refusal).await else {
+                let subject = plan.changes().next().map_or("", |change| &change.subject);
+                tracing::warn!(subject, %refusal, "a file of settings is applied only in part");
+                response.failure = format!("stopped at {subject}: {refusal}. Apply the file again for the rest");
+                break;
+            };
+            plan = next;
         }
-        response.changes = steps.into_iter().flat_map(|step| step.changes).collect();
-        response.unlisted = unlisted;
+        response.changes.extend(plan.changes().cloned());
+        response.unlisted = plan.unlisted;
         Ok(response)
     })
 }
 
-/// Runs steps until one fails or the time is over, and marks them as done.
-async fn run_steps(broker: &Broker, context: &RequestContext, steps: &mut [Step]) -> Result<(), String> {
-    let end = broker.clock().now() + STEPS_TIME_MAX;
-    for step in steps {
-        if let Err(refusal) = run(broker, context, step.action.clone()).await {
-            let subject = step.changes.first().map_or("", |change| &change.subject);
-            tracing::warn!(subject, %refusal, "a file of settings is applied only in part");
-            return Err(format!("stopped at {subject}: {refusal}. Apply the file again for the rest"));
-        }
+/// Runs steps until one fails or the time is over. Each that succeeds passes from the plan to `done`.
+async fn run_steps(plan: &mut Plan<'_>, end: Instant, done: &mut Vec<SettingsChange>) -> Result<(), Refusal> {
+    while plan.broker.clock().now() < end {
+        let Some(step) = plan.steps.front_mut() else { break };
+        run(plan.broker, plan.context, step.action.clone()).await?;
         step.changes.iter_mut().for_each(|change| change.done = true);
-        if broker.clock().now() >= end {
-            break;
-        }
+        done.append(&mut step.changes);
+        plan.steps.pop_front();
     }
     Ok(())
+}
+
+/// A new plan, if the first step of this one has failed because someone else was faster, as with the same file.
+async fn plan_if_overtaken<'a>(plan: &Plan<'a>, file: &SettingsFile, refusal: &Refusal) -> Option<Plan<'a>> {
+    // The step itself may have made the change, which must not go unreported.
+    if refusal.reason == Reason::OutcomeUnknown {
+        return None;
+    }
+    let failed = plan.steps.front()?;
+    let next = Box::pin(Plan::make(plan.broker, plan.context, file, plan.prunes)).await.ok()?;
+    let is_obsolete = next.steps.iter().all(|step| step.changes != failed.changes);
+    is_obsolete.then_some(next)
 }
 
 /// The handlers authorize and audit each change, as if it had been asked for alone.

@@ -1,6 +1,6 @@
 //! The steps from a cluster's settings to those of a file.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use busbar_machine::catalog::{AnyRule, Catalog, Command, Effect, KafkaAcl, NewTopic, Permission, Topic};
 use busbar_proto::{
@@ -47,9 +47,9 @@ pub(super) struct Plan<'a> {
     pub(super) context: &'a RequestContext,
     /// A copy, with those of the steps so far on which later ones depend.
     pub(super) catalog: Catalog,
-    pub(super) steps: Vec<Step>,
+    pub(super) steps: VecDeque<Step>,
     pub(super) unlisted: Vec<String>,
-    prunes: bool,
+    pub(super) prunes: bool,
 }
 
 impl<'a> Plan<'a> {
@@ -63,7 +63,7 @@ impl<'a> Plan<'a> {
         reaches_level(broker.node(), topic_configs::defaults::LEVEL).await;
         broker.topics.confirm_catalog().await?;
         let catalog = broker.catalog().read(Catalog::clone);
-        let mut plan = Self { broker, context, catalog, steps: Vec::new(), unlisted: Vec::new(), prunes };
+        let mut plan = Self { broker, context, catalog, steps: VecDeque::new(), unlisted: Vec::new(), prunes };
         // Rules are first, so that no new topic is readable before its denials. New topics depend on the defaults and
         // on the queues' dead-letter topics, and policies on topics. What can't be undone is last.
         rules::plan(&mut plan, file).await?;
@@ -85,6 +85,15 @@ impl<'a> Plan<'a> {
         Ok(plan)
     }
 
+    pub(super) fn changes(&self) -> impl Iterator<Item = &SettingsChange> {
+        self.steps.iter().flat_map(|step| &step.changes)
+    }
+
+    /// The subject of the first change that can lose records.
+    pub(super) fn first_loss(&self) -> Option<&str> {
+        self.changes().find(|change| !change.loss.is_empty()).map(|change| change.subject.as_str())
+    }
+
     /// Applies a command to the copy of the catalog.
     pub(super) async fn rehearse(&mut self, command: Command) -> Result<(), Refusal> {
         // A long file must not hold up the node's other tasks.
@@ -94,7 +103,7 @@ impl<'a> Plan<'a> {
     }
 
     pub(super) fn push(&mut self, action: Action, change: SettingsChange) {
-        self.steps.push(Step { action, changes: vec![change] });
+        self.steps.push_back(Step { action, changes: vec![change] });
     }
 
     /// Whether something that the file does not list is to be removed. If not, it is reported.

@@ -52,7 +52,7 @@ pub(super) async fn plan(plan: &mut Plan<'_>, wanted: &[Policy]) -> Result<(), R
     for (file, changes) in batches {
         let documents = document::read(file.as_bytes()).map_err(within(&changes[0].subject))?;
         rehearse(plan, PolicyAction::Apply(documents)).await?;
-        plan.steps.push(Step { action: Action::ApplyPolicies(file), changes });
+        plan.steps.push_back(Step { action: Action::ApplyPolicies(file), changes });
     }
     Ok(())
 }

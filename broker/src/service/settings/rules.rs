@@ -175,7 +175,7 @@ pub(super) async fn plan(plan: &mut Plan<'_>, file: &SettingsFile) -> Result<(),
                 rehearse(plan, command).await.map_err(within(&format!("rules of {principal}")))?;
                 let changes = some.iter().map(|it| describe(&native_subject(effect, principal, it), None, Some(&())));
                 let action = Action::AddRules(effect, principal.clone(), some.to_vec());
-                plan.steps.push(Step { action, changes: changes.collect() });
+                plan.steps.push_back(Step { action, changes: changes.collect() });
             }
         }
         for spec in file.kafka_acls.as_deref().unwrap_or_default() {

@@ -186,7 +186,9 @@ async fn plan_creation(plan: &mut Plan<'_>, subject: &str, name: &str, spec: &To
         properties: other_configs(&configs),
         ..NewTopic::default()
     };
-    broker.topics.check_creation(plan.context, &name, &wanted).await?;
+    // This reads the live catalog. If that has the topic by now, the step fails and is planned again.
+    let checked = broker.topics.check_creation(plan.context, &name, &wanted).await;
+    checked.or_else(|refusal| if refusal.reason == Reason::TopicExists { Ok(()) } else { Err(refusal) })?;
     let raft_groups = broker.topics.choose_groups(&wanted).await.raft_groups;
     let command = Command::CreateTopic {
         name: name.to_string(),
