@@ -209,7 +209,7 @@ schema! {
         /// Maximum number of open subscriptions on one stream.
         subscriptions_per_stream_max: u32 = 10_000, min 1;
         /// Maximum number of replicas per node, averaged over the nodes. Partitions that share a Raft group count as
-        /// one. A topic that would exceed it is rejected.
+        /// one. Beyond it, only applications with few replicas get topics, up to a further tenth.
         replicas_max: u32 = 6000, min 1;
     }
 

@@ -15,7 +15,7 @@ use std::{
 
 use busbar_proto::{NodeId, Reason, Refusal, TopicId, TopicName};
 
-use super::{Catalog, Racks, refusal};
+use super::{Catalog, Racks, Room, refusal};
 
 /// The leader and replica counts of one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -59,10 +59,10 @@ impl Load {
     }
 
     /// Each replica of a Raft group costs memory on its node, so their average number per node is limited.
-    pub(super) fn check_room(&self, name: &TopicName, more: u64, max: u32) -> Result<(), Refusal> {
+    pub(super) fn check_room(&self, name: &TopicName, more: u64, max: u32, room: Room) -> Result<(), Refusal> {
         let capacity = u64::from(max) * self.counts_by_node.len() as u64;
         let taken: u64 = self.counts_by_node.values().map(|counts| u64::from(counts.replicas)).sum();
-        if taken + more <= capacity {
+        if taken + more <= room.of(capacity as usize) as u64 {
             return Ok(());
         }
         let message = format!(

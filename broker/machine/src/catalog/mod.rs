@@ -46,6 +46,7 @@ mod restores;
 mod room;
 mod rules;
 mod snapshot;
+mod topic_reserve;
 mod topics;
 mod users;
 mod verifiers;
@@ -62,6 +63,7 @@ use self::{
     placement::Targets,
     producers::{Claim, Owners},
     snapshot::ensure,
+    topic_reserve::{Demand, Room},
 };
 
 pub use acls::{

@@ -38,7 +38,7 @@ impl Catalog {
     pub fn usage(&self, now_ms: i64) -> Vec<Usage> {
         let mut all = vec![
             Usage { table: "nodes", used: self.nodes.iter().len(), limit: NODES_MAX },
-            Usage { table: "topics", used: self.topics.iter().count(), limit: limits::TOPICS_MAX },
+            Usage { table: "topics", used: self.topics.count(), limit: limits::TOPICS_MAX },
             Usage { table: "partitions", used: self.topics.partition_count(), limit: PARTITIONS_MAX },
             Usage { table: "deleted_topics", used: self.deleted_topics.versions.len(), limit: limits::TOPICS_MAX },
             Usage { table: "users", used: self.users.iter().count(), limit: USERS_MAX },

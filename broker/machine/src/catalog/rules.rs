@@ -5,9 +5,9 @@ use std::sync::Arc;
 use busbar_proto::{GroupId, NodeId, PartitionId, Refusal, TopicId, TopicName};
 
 use super::{
-    Access, AclCommand, Applied, Catalog, Changed, Claim, Command, Decision, FeatureLevel, Growth, Load, NewTopic,
-    Outcome, REPLICAS_DEFAULT, Reassignment, Requester, Targets, Topic, TopicConfig, TopicKind, Unchanged, UserChange,
-    UserCommand, count, drain, replica_counts, topics,
+    Access, AclCommand, Applied, Catalog, Changed, Claim, Command, Decision, Demand, FeatureLevel, Growth, Load,
+    NewTopic, Outcome, REPLICAS_DEFAULT, Reassignment, Requester, Room, Targets, Topic, TopicConfig, TopicKind,
+    Unchanged, UserChange, UserCommand, count, drain, replica_counts, topics,
 };
 
 /// After a lost quorum the survivor's catalog may lack the last changes. Its counters skip this many values, so that no
@@ -27,12 +27,31 @@ impl Catalog {
         unreachable: &[NodeId],
         node_replicas_max: Option<u32>,
     ) -> Result<Topic, Refusal> {
+        let replicas = match wanted.config.replicas {
+            0 => self.nodes.default_replicas(unreachable),
+            stated => stated,
+        };
+        let config_bytes = topics::property_bytes(&wanted.properties);
+        let demand = Demand { topics: 1, config_bytes, ..Demand::of_growth(0, replicas, &wanted.growth()) };
+        let room = self.room_for(name.as_str(), &demand, unreachable, node_replicas_max);
+        self.check_creation_in(room, name, id, wanted, unreachable, node_replicas_max)
+    }
+
+    pub(super) fn check_creation_in(
+        &self,
+        room: Room,
+        name: &TopicName,
+        id: TopicId,
+        wanted: &NewTopic,
+        unreachable: &[NodeId],
+        node_replicas_max: Option<u32>,
+    ) -> Result<Topic, Refusal> {
         topics::check_not_reserved(name, self.feature_level)?;
-        self.topics.check_creation(name, id, wanted, self.feature_level)?;
+        self.topics.check_creation(name, id, wanted, self.feature_level, room)?;
         let replicas = self.nodes.replicas_for(name, wanted.config.replicas, unreachable)?;
         let config = TopicConfig { replicas, ..wanted.config };
         let topic = Topic::without_partitions(id, name.clone(), TopicKind::Records, config);
-        self.check_new_sets(&topic, &wanted.growth(), unreachable, node_replicas_max).map(|()| topic)
+        self.check_new_sets(&topic, &wanted.growth(), unreachable, node_replicas_max, room).map(|()| topic)
     }
 
     /// Checks the growth of a topic without applying it.
@@ -46,9 +65,11 @@ impl Catalog {
         unreachable: &[NodeId],
         node_replicas_max: u32,
     ) -> Result<(), Refusal> {
-        self.topics.check_growth(topic, growth.partitions, self.feature_level)?;
+        let demand = Demand::of_growth(topic.partition_count(), topic.config.replicas, growth);
+        let room = self.room_for(topic.name.as_str(), &demand, unreachable, Some(node_replicas_max));
+        self.topics.check_growth(topic, growth.partitions, self.feature_level, room)?;
         self.nodes.replicas_for(&topic.name, topic.config.replicas, unreachable)?;
-        self.check_new_sets(topic, growth, unreachable, Some(node_replicas_max))
+        self.check_new_sets(topic, growth, unreachable, Some(node_replicas_max), room)
     }
 
     /// The commands that redirect the moves which hold up a drain of `node`. Empty from feature level 2, where the
@@ -120,7 +141,7 @@ impl Catalog {
         if let Some(known) = self.topics.groups_topic() {
             return Ok(Unchanged(Outcome::TopicCreated { id: known.id }));
         }
-        let name = self.topics.check_shards(id, shards)?;
+        let name = self.topics.check_shards(id, shards, Room::widest(self.feature_level))?;
         // The shards are permanent, so a replica on a node that is briefly down is better than one replica fewer.
         let excluded = if self.nodes.eligible(unreachable).len() < REPLICAS_DEFAULT { &[] } else { unreachable };
         let config = TopicConfig { replicas: self.nodes.replicas_for(&name, 0, excluded)?, ..Default::default() };
@@ -257,11 +278,12 @@ impl Catalog {
         growth: &Growth,
         unreachable: &[NodeId],
         node_replicas_max: Option<u32>,
+        room: Room,
     ) -> Result<(), Refusal> {
         let eligible = self.nodes.eligible(unreachable);
         topic.check_assignments(growth, &eligible)?;
         let more = u64::from(topic.check_raft_groups(growth, self.feature_level)?) * u64::from(topic.config.replicas);
-        node_replicas_max.map_or(Ok(()), |max| Load::new(self, eligible).check_room(&topic.name, more, max))
+        node_replicas_max.map_or(Ok(()), |max| Load::new(self, eligible).check_room(&topic.name, more, max, room))
     }
 
     /// Places the partitions that `topic` lacks, and stores it.

@@ -14,18 +14,22 @@
 use std::collections::BTreeSet;
 
 use busbar_planted::{Bug, planted};
-use busbar_proto::{LogIndex, LogPosition, Offset, ProducerEpoch, ProducerId, Term};
+use busbar_proto::{LogIndex, LogPosition, Offset, ProducerEpoch, ProducerId, Term, limits::FENCES_PER_PARTITION_MAX};
 
 use super::{
     entry::{BatchKind, BatchSummary, EntryHead},
     horizon::TombstoneHorizon,
     producers::{Draft, Producer, ProducerLimits, ProducerTable, SequenceCheck, SequenceError},
-    transactions::{BatchStatus, OpenTransaction, TransactionDraft, TransactionError, Verified},
+    transactions::{BatchStatus, OPEN_TRANSACTIONS_MAX, OpenTransaction, TransactionDraft, TransactionError, Verified},
 };
 use crate::{
+    capacity::Usage,
     remote::{Lineage, RemoteChange, RemoteState},
     transaction::TransactionSerial,
 };
+
+/// A producer that has been idle for this long sends no more retries, so its eviction does no harm.
+const PRODUCER_IN_USE_MS: i64 = 3_600_000;
 
 /// The result of applying one entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -280,6 +284,26 @@ impl PartitionMachine {
     /// The producer and oldest valid epoch of each fence, by producer. A fence ends when the new epoch writes.
     pub fn fences(&self) -> impl ExactSizeIterator<Item = (ProducerId, ProducerEpoch)> {
         self.producers.fences().map(|(id, fence)| (id, fence.epoch))
+    }
+
+    /// How full its tables are.
+    pub fn usage(&self, now_ms: i64) -> [Usage; 3] {
+        let limit = self.producers.limits().producers_max as usize;
+        let since_ms = now_ms.saturating_sub(PRODUCER_IN_USE_MS);
+        // Only a table that may be near its limit is worth a walk.
+        let used = match self.producers().len() {
+            all if all <= limit / 2 => all,
+            _ => self.producers().filter(|(_, producer)| producer.last_ms() >= since_ms).count(),
+        };
+        [
+            Usage { table: "partition_producers", used, limit },
+            Usage { table: "partition_fences", used: self.fences().len(), limit: FENCES_PER_PARTITION_MAX },
+            Usage {
+                table: "partition_transactions",
+                used: self.open_transactions().len(),
+                limit: OPEN_TRANSACTIONS_MAX,
+            },
+        ]
     }
 
     /// The open transactions, oldest first.

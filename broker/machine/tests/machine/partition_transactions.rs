@@ -217,3 +217,13 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_partition_is_near_its_limit_only_with_recent_producers() {
+    let mut partition = Partition::new(ProducerLimits { producers_max: 8, ..ProducerLimits::default() });
+    (1..=7).for_each(|id| assert_eq!(partition.send(id, 1), None));
+    partition.apply(0);
+    let usage = |now_ms| partition.machine.usage(now_ms).map(|it| (it.used, it.is_near_limit()));
+    assert_eq!(usage(1_000), [(7, true), (0, false), (7, false)]);
+    assert_eq!(usage(7_200_000), [(0, false), (0, false), (7, false)]);
+}

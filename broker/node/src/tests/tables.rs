@@ -135,6 +135,8 @@ async fn level_11_frees_what_is_gone_keeps_what_is_used_and_takes_long_ids() {
         r#"busbar_table_used{table="producer_names",shard="catalog"} 1"#,
         r#"busbar_table_used{table="groups",shard="0"} 2"#,
         r#"busbar_table_limit{table="groups",shard="0"} 50000"#,
+        r#"busbar_table_used{table="partition_producers",shard="partitions"} 2"#,
+        r#"busbar_table_limit{table="partition_transactions",shard="partitions"} 2048"#,
     ] {
         assert!(text.lines().any(|found| found == line), "{line} in {text}");
     }

@@ -8,6 +8,7 @@ use std::{
 };
 
 use busbar_machine::{
+    capacity::Usage,
     catalog::{Catalog, Command, Entity, EntityChange, FeatureLevel, SweepCommand},
     partition::PartitionMachine,
 };
@@ -64,9 +65,11 @@ pub(in crate::controller) async fn sweep(node: Arc<LocalNode>) {
 
 /// `evicted` has the shards' counts at the last call.
 fn warn(node: &LocalNode, evicted: &mut BTreeMap<PartitionId, u64>) {
-    for (shard, usage) in table_usage::all(node).into_iter().filter(|(_, usage)| usage.is_near_limit()) {
-        let shard = shard.map(PartitionId::get);
-        tracing::warn!(table = usage.table, shard, used = usage.used, limit = usage.limit, "a table is near its limit");
+    for (holder, usage) in table_usage::all(node).into_iter().filter(|(_, usage)| usage.is_near_limit()) {
+        let shard = holder.label();
+        let partitions = holder.partitions(node);
+        let Usage { table, used, limit } = usage;
+        tracing::warn!(table, shard, partitions, used, limit, "a table is near its limit");
     }
     for (shard, total) in table_usage::evicted_ids(node) {
         if total > evicted.insert(shard, total).unwrap_or(0) {

@@ -27,7 +27,7 @@ use super::{
     Applied, Changed, FeatureLevel, Growth, Load, Outcome, PARTITIONS_MAX, Topic, Topics, Unchanged, count, ensure,
     list, refusal,
 };
-use crate::codec::DecodeError;
+use crate::{capacity::with_reserve, codec::DecodeError};
 
 /// The new target of each set that has to move.
 pub(super) type Targets = Vec<(GroupId, Vec<NodeId>)>;
@@ -92,7 +92,7 @@ impl Placement {
             let group = set.group;
             ensure(group > GroupId::CATALOG && group < next_group_id, "group id", group)?;
             total += set.members().len();
-            ensure(total <= PARTITIONS_MAX, "number of partitions", total)?;
+            ensure(total <= with_reserve(PARTITIONS_MAX), "number of partitions", total)?;
             restored.counts.add(set.target());
             ensure(restored.sets.insert(group, set).is_none(), "group id", group)?;
         }

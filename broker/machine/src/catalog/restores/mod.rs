@@ -136,7 +136,8 @@ impl Catalog {
         }
         let (name, (partitions, raft_groups)) = (topics::parse_name(&name)?, check_layout(&layout)?);
         let whole = NewTopic { partitions, config, properties, raft_groups: Some(raft_groups), ..NewTopic::default() };
-        let topic = self.check_creation(&name, id, &whole, &unreachable, Some(wanted.node_replicas_max))?;
+        let room = super::Room::widest(self.feature_level);
+        let topic = self.check_creation_in(room, &name, id, &whole, &unreachable, Some(wanted.node_replicas_max))?;
         let mut topic = Topic { properties: whole.properties, ..topic };
         for (partitions, raft_groups) in layout {
             topic.earlier_counts.extend(Some(topic.partition_count()).filter(|before| *before > 0));

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use busbar_proto::{GroupId, PartitionId, Reason, Refusal, TopicId, TopicName, limits};
 
+pub(super) use self::properties::bytes as property_bytes;
 pub use self::{
     changes::{Changes, ConfigChange},
     config::{Cleanup, Durability, MAX_BATCH_BYTES_MIN, TopicConfig},
@@ -22,7 +23,7 @@ pub use self::{
     times::TimeConfig,
     topic::{Growth, NewTopic, Topic, TopicKind},
 };
-use super::{Applied, Changed, FeatureLevel, Outcome, PartitionSet, Unchanged, ensure, refusal};
+use super::{Applied, Changed, FeatureLevel, Outcome, PartitionSet, Room, Unchanged, ensure, refusal};
 use crate::codec::DecodeError;
 
 /// Partitions of all topics together.
@@ -70,6 +71,10 @@ impl Topics {
     /// The topic whose partitions are the shards of consumer groups, once there is one.
     pub fn groups_topic(&self) -> Option<&Topic> {
         self.by_name(GROUPS_TOPIC).filter(|topic| topic.kind == TopicKind::Groups)
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.by_id.len()
     }
 
     /// The number of partitions of all topics.
@@ -141,7 +146,7 @@ impl Topics {
             );
         }
         config.validate()?;
-        properties::check(self, properties, &topic.properties, level)
+        properties::check(self, properties, &topic.properties, level, Room::Limit)
     }
 
     /// The topics of a snapshot. They have no partitions until [`Self::restore_partitions`].
@@ -218,17 +223,18 @@ impl Topics {
         id: TopicId,
         wanted: &NewTopic,
         level: FeatureLevel,
+        room: Room,
     ) -> Result<(), Refusal> {
         if self.ids.contains_key(name) {
             return Err(refusal(Reason::TopicExists, format!("topic '{name}' exists: choose another name")));
         }
-        self.check_new(name, id, wanted.partitions)?;
+        self.check_new(name, id, wanted.partitions, room)?;
         wanted.config.validate()?;
-        properties::check(self, &wanted.properties, &Properties::new(), level)
+        properties::check(self, &wanted.properties, &Properties::new(), level, room)
     }
 
     /// Like [`Self::check_creation`], for the topic of the shards. Returns its name.
-    pub(super) fn check_shards(&self, id: TopicId, shards: u32) -> Result<TopicName, Refusal> {
+    pub(super) fn check_shards(&self, id: TopicId, shards: u32, room: Room) -> Result<TopicName, Refusal> {
         let name = parse_name(GROUPS_TOPIC)?;
         if self.ids.contains_key(&name) {
             let message = format!(
@@ -236,15 +242,21 @@ impl Topics {
             );
             return Err(refusal(Reason::TopicExists, message));
         }
-        self.check_new(&name, id, shards).map(|()| name)
+        self.check_new(&name, id, shards, room).map(|()| name)
     }
 
     /// Like [`Self::check_creation`], for growth to `partitions`.
-    pub(super) fn check_growth(&self, topic: &Topic, partitions: u32, level: FeatureLevel) -> Result<(), Refusal> {
+    pub(super) fn check_growth(
+        &self,
+        topic: &Topic,
+        partitions: u32,
+        level: FeatureLevel,
+        room: Room,
+    ) -> Result<(), Refusal> {
         topic.require_restored()?;
         topic.check_may_grow(partitions, level)?;
         check_partition_count(&topic.name, partitions)?;
-        self.check_partitions_left(&topic.name, partitions - topic.partition_count())
+        self.check_partitions_left(&topic.name, partitions - topic.partition_count(), room)
     }
 
     /// Stores a new or grown topic that has passed its check.
@@ -350,7 +362,7 @@ impl Topics {
             .map(|(_, known)| known)
     }
 
-    fn check_new(&self, name: &TopicName, id: TopicId, partitions: u32) -> Result<(), Refusal> {
+    fn check_new(&self, name: &TopicName, id: TopicId, partitions: u32, room: Room) -> Result<(), Refusal> {
         // A delayed duplicate of the command must not recreate a deleted topic.
         if self.deleted.contains(&id) {
             let message = format!("topic '{name}' was already created and then deleted: create it again");
@@ -361,18 +373,18 @@ impl Topics {
             return Err(refusal(Reason::InvalidArgument, message));
         }
         check_partition_count(name, partitions)?;
-        if self.by_id.len() >= limits::TOPICS_MAX {
+        if self.by_id.len() >= room.of(limits::TOPICS_MAX) {
             let message = format!(
                 "the cluster has the maximum of {} topics: delete one that is no longer needed",
-                self.by_id.len()
+                limits::TOPICS_MAX
             );
             return Err(refusal(Reason::LimitReached, message));
         }
-        self.check_partitions_left(name, partitions)
+        self.check_partitions_left(name, partitions, room)
     }
 
-    fn check_partitions_left(&self, name: &TopicName, partitions: u32) -> Result<(), Refusal> {
-        let left = PARTITIONS_MAX.saturating_sub(self.partition_count());
+    fn check_partitions_left(&self, name: &TopicName, partitions: u32, room: Room) -> Result<(), Refusal> {
+        let left = room.of(PARTITIONS_MAX).saturating_sub(self.partition_count());
         if partitions as usize > left {
             let message = format!(
                 "topic '{name}' needs {partitions} partitions, but only {left} of the cluster's {PARTITIONS_MAX} are \

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use busbar_proto::{Reason, Refusal, TopicId, limits};
 use serde::{Deserialize, Serialize};
 
-use super::{Topic, TopicConfig, Topics, refusal};
+use super::{Room, Topic, TopicConfig, Topics, refusal};
 use crate::{capacity::Usage, catalog::FeatureLevel};
 
 /// The bytes of one topic's properties.
@@ -87,7 +87,13 @@ impl Topics {
 }
 
 /// Checks that `new` may take the place of `old`.
-pub(super) fn check(topics: &Topics, new: &Properties, old: &Properties, level: FeatureLevel) -> Result<(), Refusal> {
+pub(super) fn check(
+    topics: &Topics,
+    new: &Properties,
+    old: &Properties,
+    level: FeatureLevel,
+    room: Room,
+) -> Result<(), Refusal> {
     if !are_valid(new, level) {
         let message = format!(
             "a topic's configs may have {TOPIC_BYTES_MAX} bytes of printable ASCII, without quotes and backslashes"
@@ -96,7 +102,7 @@ pub(super) fn check(topics: &Topics, new: &Properties, old: &Properties, level: 
     }
     let added = bytes(new).saturating_sub(bytes(old));
     // Long lists leave half of the room to the configs that have an effect.
-    let limit = if bytes(new) > TOPIC_BYTES_MAX { TOTAL_BYTES_MAX / 2 } else { TOTAL_BYTES_MAX };
+    let limit = if bytes(new) > TOPIC_BYTES_MAX { TOTAL_BYTES_MAX / 2 } else { room.of(TOTAL_BYTES_MAX) };
     if added > 0 && topics.property_bytes + added > limit {
         let message = format!("the configs of all topics would exceed {limit} bytes: set fewer");
         return Err(refusal(Reason::LimitReached, message));
@@ -130,6 +136,6 @@ pub(super) fn are_valid(properties: &Properties, level: FeatureLevel) -> bool {
     Topic::has_room_for(properties, level) && properties.iter().all(|(name, value)| is_plain(name) && is_plain(value))
 }
 
-pub(super) fn bytes(properties: &Properties) -> usize {
+pub(in crate::catalog) fn bytes(properties: &Properties) -> usize {
     properties.iter().map(|(name, value)| name.len() + value.len() + PUNCTUATION_BYTES).sum()
 }

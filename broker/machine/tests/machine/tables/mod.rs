@@ -1,6 +1,7 @@
 //! The bounded tables of the catalog and of a shard: floods by one application, and a year of churn.
 
 mod floods;
+mod topics;
 mod year;
 
 use busbar_machine::{
