@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use busbar_machine::catalog::{
     Access, BucketCommand, Catalog, Command, ConfigChange, FeatureLevel, Growth, NewTopic, Operation, Outcome,
-    Properties, Reconfiguration, Topic, TopicConfig, TopicKind,
+    Properties, Reconfiguration, ReplicaChange, Topic, TopicConfig, TopicKind,
 };
 use busbar_proto::{NodeId, Reason, Refusal, TopicId, TopicName, limits, v1};
 
@@ -393,6 +393,17 @@ impl TopicHandler {
             }
         }
         Err(Refusal::new(Reason::Overloaded, format!("others keep changing topic '{name}': try again")))
+    }
+
+    /// Starts the moves to another number of replicas, and waits until this node has the new setting.
+    pub(super) async fn change_replicas(&self, context: &RequestContext, change: ReplicaChange) -> Result<(), Refusal> {
+        self.authorizer.require(context, Access::Admin).await?;
+        let name = change.name.clone();
+        let outcome = self.submit(context, "topic.alter", &name, Command::ChangeReplicas(change)).await?;
+        let Outcome::TopicAltered { id, changes } = outcome else { return Err(unexpected(&outcome)) };
+        let is_applied = |catalog: &Catalog| catalog.topics().by_id(id).is_none_or(|it| it.changes.count() >= changes);
+        self.node.catalog.wait_until(APPLIED_WAIT, is_applied).await;
+        Ok(())
     }
 
     /// Deletes a topic from [`Self::get`], and waits until this node has applied that.

@@ -230,6 +230,8 @@ pub enum Command {
     ChangeUser(super::UserCommand),
     /// Changes a client quota, or configs of a group or a broker.
     ConfigureEntity(super::EntityChange),
+    /// Changes a topic's number of replicas.
+    ChangeReplicas(super::ReplicaChange),
     /// Frees room in a table.
     Sweep(super::SweepCommand),
     /// Starts or advances the restore of a topic.
@@ -264,7 +266,7 @@ impl Command {
         match self {
             Self::Bucket(_) => FeatureLevel::V9,
             Self::Restore(command) => command.required_level(),
-            Self::Sweep(_) => FeatureLevel::V11,
+            Self::Sweep(_) | Self::ChangeReplicas(_) => FeatureLevel::V11,
             Self::ForgetTopic(_) => FeatureLevel::V8,
             Self::CreateTopic { config, .. } if config.needs_level_8() => FeatureLevel::V8,
             Self::ReconfigureTopic(wanted) if wanted.config.needs_level_8() => FeatureLevel::V8,

@@ -15,7 +15,7 @@ use std::{
 
 use busbar_proto::{NodeId, Reason, Refusal, TopicId, TopicName};
 
-use super::{Catalog, Racks, Room, refusal};
+use super::{Catalog, PartitionSet, Racks, Room, refusal};
 
 /// The leader and replica counts of one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -113,6 +113,27 @@ impl Load {
             replicas.push(node);
         }
         replicas
+    }
+
+    /// At most `count` of a set's target nodes. The first to go are the ineligible ones, those without the log, and
+    /// those that share a rack. Otherwise the preferred leader stays.
+    pub(super) fn reduce(&mut self, set: &PartitionSet, count: usize) -> Vec<NodeId> {
+        let mut staying = set.target().to_vec();
+        while staying.len() > count {
+            let leaving = (0..staying.len()).max_by_key(|&rank| {
+                let node = staying[rank];
+                let load = self.counts_by_node.get(&node).map(|counts| (counts.topic_replicas, counts.replicas));
+                let in_rack = self.racks.count_in_rack_of(node, &staying);
+                (load.is_none(), !set.replicas.contains(&node), in_rack, rank > 0, load)
+            });
+            let Some(rank) = leaving else { break };
+            let node = staying.remove(rank);
+            if let Some(counts) = self.counts_by_node.get_mut(&node) {
+                counts.topic_replicas = counts.topic_replicas.saturating_sub(1);
+                counts.replicas = counts.replicas.saturating_sub(1);
+            }
+        }
+        staying
     }
 
     /// Replaces `leaving` in `replicas` with the least loaded node and counts the result; `None` if there is no such

@@ -89,6 +89,7 @@ pub use policies::{
 };
 pub use producers::{NamedProducer, PRODUCER_IDS_PER_BLOCK_MAX, Producers};
 pub use racks::{RACK_BYTES_MAX, Racks, check_rack};
+pub use replica_counts::ReplicaChange;
 pub use restores::{
     ObjectCheck, OffsetPin, Origin, Pin, Progress, RESTORE_CAUSE_BYTES_MAX, RestoreCommand, RestoredTopic, Restores,
     TopicDescription,
@@ -312,6 +313,7 @@ impl Catalog {
             Command::SetRack { node, rack } => nodes.set_rack(node, rack),
             Command::Recover { survivor } => self.recover(survivor),
             Command::AddReplicas { unreachable } => Ok(self.add_replicas(&unreachable)),
+            Command::ChangeReplicas(change) => self.change_replicas(&change),
             Command::StartRebalance { number, planned } => Ok(placement.start_rebalance(number, planned)),
             Command::ContinueRebalance { number, moves, waiting } => {
                 Ok(placement.continue_rebalance(number, moves, waiting, nodes))

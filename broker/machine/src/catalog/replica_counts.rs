@@ -1,9 +1,10 @@
 //! Replica counts that follow the size of the cluster, from feature level 2: consumer group shards get up to three
-//! replicas, and a recovered partition gets back those that it had.
+//! replicas, and a recovered partition gets back those that it had. From level 11, a topic's count can be changed.
 
-use busbar_proto::NodeId;
+use busbar_proto::{NodeId, Reason, Refusal, TopicId, limits::REPLICAS_MAX};
+use serde::{Deserialize, Serialize};
 
-use super::{Catalog, Load, PartitionSet, Targets};
+use super::{Applied, Catalog, Changed, Load, Outcome, PartitionSet, Room, Targets, Topic, Unchanged, refusal};
 
 /// The replicas of a shard in a cluster with enough nodes.
 const SHARD_REPLICAS: usize = 3;
@@ -26,4 +27,67 @@ pub(super) fn lacking<'a>(
         let has_candidate = || eligible.iter().any(|node| !set.replicas.contains(node));
         (set.moving_to.is_none() && set.replicas.len() < wanted && has_candidate()).then_some((set, wanted))
     })
+}
+
+/// Changes a topic's number of replicas, and starts the moves to it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ReplicaChange {
+    /// The topic's name.
+    pub name: String,
+    /// The topic's id.
+    pub id: TopicId,
+    /// A random number from the proposer. A command with the same number is a retry.
+    pub number: u64,
+    /// The setting that the proposer has seen. From another one, an increase might be a reduction.
+    pub from: u32,
+    /// The new setting.
+    pub to: u32,
+    /// Nodes that get no replica, and are the first to lose theirs.
+    pub unreachable: Vec<NodeId>,
+    /// The proposer's `limits.replicas_max`.
+    pub node_replicas_max: u32,
+}
+
+impl Catalog {
+    pub(super) fn change_replicas(&mut self, change: &ReplicaChange) -> Result<Applied, Refusal> {
+        let id = change.id;
+        let topic = self.topics.require_user(&change.name, Some(id))?;
+        let changes = topic.changes.count();
+        if topic.changes.includes(change.number) {
+            return Ok(Unchanged(Outcome::TopicAltered { id, changes }));
+        }
+        let targets = self.plan_replicas(topic, change)?;
+        self.placement.forget_wanted_replicas(topic);
+        self.placement.start_moves(targets);
+        self.topics.set_replicas(id, change.to);
+        self.topics.record_change(id, change.number);
+        Ok(Changed(Outcome::TopicAltered { id, changes: changes + 1 }))
+    }
+
+    fn plan_replicas(&self, topic: &Topic, change: &ReplicaChange) -> Result<Targets, Refusal> {
+        let ReplicaChange { name, from, to, unreachable, .. } = change;
+        topic.require_restored()?;
+        if !(1..=REPLICAS_MAX).contains(to) {
+            let message = format!("topic '{name}' can't have {to} replicas: it may have 1 to {REPLICAS_MAX}");
+            return Err(refusal(Reason::InvalidArgument, message));
+        }
+        if topic.config.replicas != *from {
+            let message = format!("someone else has changed the replicas of topic '{name}' meanwhile");
+            return Err(refusal(Reason::FailedPrecondition, message));
+        }
+        let count = *to as usize;
+        let mut load = Load::for_topic(self, self.nodes.eligible(unreachable), topic.id);
+        let added: usize = self.placement.sets_of(topic).map(|set| count.saturating_sub(set.target().len())).sum();
+        if added > 0 {
+            self.nodes.replicas_for(&topic.name, *to, unreachable)?;
+            load.check_room(&topic.name, added as u64, change.node_replicas_max, Room::Limit)?;
+        }
+        let mut targets = Targets::new();
+        for set in self.placement.sets_of(topic).filter(|set| set.target().len() != count) {
+            let staying = load.reduce(set, count);
+            targets.push((set.group, load.extend(staying, count)));
+        }
+        Ok(targets)
+    }
 }

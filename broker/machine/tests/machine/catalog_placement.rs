@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use busbar_machine::catalog::{
     Catalog, Command, FeatureLevel, Layout, MOVES_PER_COMMAND_MAX, NODE_ID_MAX, Outcome, PartitionSet, PlannedMove,
-    RebalanceState, TopicConfig,
+    RebalanceState, ReplicaChange, TopicConfig,
 };
 use busbar_proto::{GroupId, NodeId, PartitionId, Reason, TopicId, limits};
 
@@ -286,4 +286,40 @@ fn racks_and_rebalances_keep_their_stored_form() {
     assert!(snapshot.contains(r#""draining":false,"rack":"a","rack_reported":true}"#), "{snapshot}");
     let rebalance = r#""rebalance":{"number":1,"state":"finished","started":1,"waiting":0,"moves":[[1,1]]}"#;
     assert!(snapshot.contains(rebalance), "{snapshot}");
+}
+
+#[test]
+fn a_new_replica_count_follows_racks_drops_dead_nodes_and_is_not_undone_by_a_retry() {
+    let mut cluster = Cluster::new("aabbcc");
+    cluster.create(12, 1);
+    let id = cluster.0.topics().by_name("t0").unwrap().id;
+    let change = |number, from, to, down: &[u64]| {
+        let name = "t0".to_owned();
+        Command::ChangeReplicas(ReplicaChange {
+            name,
+            id,
+            number,
+            from,
+            to,
+            unreachable: ids(down),
+            node_replicas_max: 9,
+        })
+    };
+    for (number, from, to, racks) in [(1, 1, 4, 3), (2, 4, 3, 3), (3, 3, 1, 1)] {
+        cluster.ok(change(number, from, to, if to == 1 { &[1] } else { &[] }));
+        cluster.finish_moves();
+        assert!(cluster.0.placement().sets().all(|set| set.replicas.len() == to as usize && !set.pinned));
+        assert_eq!(cluster.racks_used(), BTreeSet::from([racks]));
+    }
+    assert_eq!(cluster.0.placement().sets_on(NodeId::new(1)).count(), 0);
+    let before = cluster.0.clone();
+    cluster.ok(change(1, 1, 4, &[]));
+    for (from, to, reason) in [(3, 2, Reason::FailedPrecondition), (1, 5, Reason::LimitReached)] {
+        assert_eq!(cluster.0.apply(change(4, from, to, &[])).into_result().unwrap_err().reason, reason);
+    }
+    assert_eq!(cluster.0, before);
+    // A replica that is still being copied does not displace the one with the records.
+    cluster.ok(change(5, 1, 3, &[]));
+    cluster.ok(change(6, 3, 1, &[]));
+    assert!(cluster.0.placement().sets().all(|set| set.target() == set.replicas));
 }

@@ -36,7 +36,7 @@ async fn single_node() -> Node {
 }
 
 /// Repeats the request as the command does, and returns the first response or any failure.
-async fn apply(node: &Node, file: &str, flags: &str) -> Result<ApplySettingsResponse, String> {
+pub(super) async fn apply(node: &Node, file: &str, flags: &str) -> Result<ApplySettingsResponse, String> {
     let mut request = ApplySettingsRequest::default();
     request.file = file.to_owned().into();
     request.dry_run = flags.contains("dry");
@@ -59,7 +59,7 @@ async fn subjects(node: &Node, file: &str, flags: &str) -> Vec<String> {
     apply(node, file, flags).await.unwrap().changes.into_iter().map(|change| change.subject).collect()
 }
 
-async fn export(node: &Node) -> String {
+pub(super) async fn export(node: &Node) -> String {
     settings::export(node.broker(), &CONTEXT).await.unwrap().file
 }
 
@@ -141,7 +141,8 @@ async fn a_file_with_a_mistake_changes_nothing() {
         ("topics: {t: {retention: 7}}", "not a time"),
         ("topics: {t: {retention: 0}}", "ambiguous"),
         ("topics: {t: {partitions: 1}}", "never shrinks"),
-        ("topics: {t: {replicas: 3}}", "`replicas: 1`"),
+        ("topics: {t: {replicas: 3}}", "needs 3 nodes"),
+        ("topics: {t: {replicas: 0}}", "1 to 7"),
         ("topics: {u: {replicas: 3}}", "topic u: "),
         ("topics: {u: {cleanup: compact, retention: 1d}}", "cleanup: both"),
         ("topics: {u: {local_retention: 1d}}", "remote: true"),
@@ -191,4 +192,26 @@ async fn an_apply_that_is_overtaken_loses_nothing_without_the_flag() {
     let results = futures::future::join_all(files.map(|file| apply(&node, file, ""))).await;
     let failures: Vec<String> = results.into_iter().filter_map(Result::err).collect();
     assert!(matches!(&failures[..], [only] if only.contains("--allow-data-loss")), "{failures:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_file_raises_replicas_and_lowers_them_only_with_the_flag() {
+    let cluster = TestCluster::start_with_three_voters().await;
+    let node = cluster.nodes[0].as_ref().unwrap();
+    let catalog = node.broker().catalog();
+    assert!(catalog.wait_until(TIMEOUT, |it| it.feature_level() == FeatureLevel::LATEST).await);
+    let file = |replicas: usize| format!("topics: {{'{TOPIC}': {{replicas: {replicas}}}}}");
+    assert!(apply(node, &file(1), "").await.unwrap_err().contains("--allow-data-loss"));
+    for (replicas, flags) in [(1, "loss"), (3, "")] {
+        until("all nodes are up", || cluster.brokers().all(|it| node.broker().node().is_in_contact(it.node().id())))
+            .await;
+        assert_eq!(subjects(node, &file(replicas), flags).await.len(), 1);
+        assert!(subjects(node, &file(replicas), "").await.is_empty());
+        let has_moved = |it: &Catalog| it.placement().sets().all(|set| set.replicas.len() == replicas);
+        assert!(catalog.wait_until(TIMEOUT, has_moved).await);
+        cluster.publish(b"more").await;
+    }
+    cluster.catch_up().await;
+    assert!(cluster.replica(2).unwrap().bounds().1 >= Offset::new(3));
+    cluster.shutdown().await;
 }

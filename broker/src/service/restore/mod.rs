@@ -158,11 +158,13 @@ impl RestoreHandler {
         let theirs = adds_settings.then_some(source.catalog);
         let context = context.clone();
         let is_admin = node.config.security.admins.iter().any(|admin| admin == context.caller.principal());
+        let local = node.clone();
         let checked = node.tasks.spawn_blocking(move || {
             let mut trial = Trial { catalog: target, report };
             starts.iter().try_for_each(|start| trial.apply(start))?;
             let caller = (!is_admin).then(|| context.requester());
-            let settings = theirs.map(|theirs| Settings::plan(&mut trial, &theirs, caller)).transpose()?;
+            let settings =
+                theirs.map(|theirs| Settings::plan(&local.config, &mut trial, &theirs, caller)).transpose()?;
             Ok::<_, Refusal>((settings.unwrap_or_default(), trial.report))
         });
         let (settings, mut report) = checked.await.map_err(|it| Refusal::new(Reason::Internal, it.to_string()))??;

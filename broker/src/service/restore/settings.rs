@@ -1,4 +1,4 @@
-//! Plans the rest of a full restore: ACL rules, users, quotas, the configs of groups, and policies.
+//! Plans the rest of a full restore: ACL rules, users, quotas, the configs of groups, topics' defaults, and policies.
 //!
 //! Invariants: nothing that this cluster has is replaced, and the caller can still administer it. A user of this cluster
 //! gets no right that was meant for another of the same name.
@@ -12,6 +12,10 @@ use busbar_machine::catalog::{
 use busbar_proto::{Reason, Refusal};
 
 use super::{Trial, skip};
+use crate::{
+    config::Config,
+    service::topic_configs::defaults::{ALL_BROKERS, DEFAULT_KEYS, DefaultKey, LEVEL, REPLICAS, TopicDefaults},
+};
 
 /// The rules in one command. They fit with the longest names.
 const RULES_PER_COMMAND: usize = 16;
@@ -29,7 +33,12 @@ pub(super) struct Settings {
 
 impl Settings {
     /// `caller` is `None` if no rule can take its rights.
-    pub(super) fn plan(trial: &mut Trial, theirs: &Catalog, caller: Option<Requester<'_>>) -> Result<Self, Refusal> {
+    pub(super) fn plan(
+        node: &Config,
+        trial: &mut Trial,
+        theirs: &Catalog,
+        caller: Option<Requester<'_>>,
+    ) -> Result<Self, Refusal> {
         let caller = caller.filter(|caller| is_admin(&trial.catalog, *caller));
         let denials = rules(trial, theirs, Effect::Deny, caller)?;
         let mut others = rules(trial, theirs, Effect::Allow, None)?;
@@ -39,6 +48,7 @@ impl Settings {
         }
         others.extend(users(trial, theirs)?);
         others.extend(configs(trial, theirs)?);
+        others.extend(defaults(node, trial, theirs)?);
         Ok(Self { denials, others, policies: policies(trial, theirs) })
     }
 }
@@ -154,7 +164,7 @@ fn users(trial: &mut Trial, theirs: &Catalog) -> Result<Vec<Command>, Refusal> {
     Ok(commands)
 }
 
-/// The quotas and the configs of groups. Those of brokers are about the source's nodes.
+/// The quotas and the configs of groups. Apart from the defaults, those of brokers are about the source's nodes.
 fn entities(catalog: &Catalog) -> BTreeMap<Entity, (EntityValues, QueueTexts)> {
     let (configs, mut all) = (catalog.entity_configs(), BTreeMap::<_, (EntityValues, QueueTexts)>::new());
     for (entity, values) in configs.iter().filter(|(entity, _)| !matches!(entity, Entity::Broker(_))) {
@@ -183,6 +193,41 @@ fn configs(trial: &mut Trial, theirs: &Catalog) -> Result<Vec<Command>, Refusal>
         }
     }
     Ok(commands)
+}
+
+/// The defaults for new topics, each on its own.
+fn defaults(node: &Config, trial: &mut Trial, theirs: &Catalog) -> Result<Option<Command>, Refusal> {
+    let mut values = BTreeMap::new();
+    for key in DEFAULT_KEYS {
+        let Some(wanted) = TopicDefaults::of(theirs).get(key) else { continue };
+        let checked = match TopicDefaults::of(&trial.catalog).get(key) {
+            Some(own) if own == wanted => continue,
+            Some(_) => Err(EXISTS.to_owned()),
+            None => usable_default(node, &trial.catalog, key, &wanted).map_err(|refusal| refusal.message),
+        };
+        match checked {
+            Ok(value) => values.extend([(key.name.to_owned(), Some(value))]),
+            Err(reason) => skip(&mut trial.report, "config", key.name, reason),
+        }
+    }
+    if values.is_empty() {
+        return Ok(None);
+    }
+    let change = EntityChange { entity: ALL_BROKERS, number: rand::random(), values, texts: BTreeMap::new() };
+    let command = Command::ConfigureEntity(change);
+    trial.apply(&command)?;
+    trial.report.configs += 1;
+    Ok(Some(command))
+}
+
+/// The stored form of a default, unless this cluster could create no topic with it.
+fn usable_default(node: &Config, catalog: &Catalog, key: &DefaultKey, text: &str) -> Result<u64, Refusal> {
+    catalog.feature_level().require(LEVEL)?;
+    let value = key.encode(node, text)?;
+    if key.config == REPLICAS && value > catalog.nodes().iter().filter(|node| !node.draining).count() as u64 {
+        return Err(Refusal::new(Reason::FailedPrecondition, format!("this cluster has fewer than {value} nodes")));
+    }
+    Ok(value)
 }
 
 fn entity_text(entity: &Entity) -> String {

@@ -113,6 +113,7 @@ async fn run(broker: &Broker, context: &RequestContext, action: Action) -> Resul
         Action::GrowTopic(name, partitions) => {
             broker.topics.grow(context, name, Growth { partitions, ..Growth::default() }).await
         }
+        Action::ChangeReplicas(change) => broker.topics.change_replicas(context, change).await,
         Action::ConfigureTopic(wanted) => topics::configure(broker, context, &wanted).await,
         Action::DeleteTopic(topic) => broker.topics.delete_exactly(context, &topic).await,
         Action::AddRules(effect, principal, permissions) => {

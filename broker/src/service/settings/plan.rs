@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use busbar_machine::catalog::{AnyRule, Catalog, Command, Effect, KafkaAcl, NewTopic, Permission, Topic};
+use busbar_machine::catalog::{
+    AnyRule, Catalog, Command, Effect, KafkaAcl, NewTopic, Permission, ReplicaChange, Topic,
+};
 use busbar_proto::{
     GroupName, NamePattern, Refusal, TopicName,
     ops::{SettingsChange, SettingsDifference},
@@ -27,6 +29,7 @@ pub(super) enum Action {
     SetQueue(GroupName, SettingChanges),
     CreateTopic(TopicName, Box<NewTopic>),
     GrowTopic(String, u32),
+    ChangeReplicas(ReplicaChange),
     /// The topic as it was read, with its new settings and properties.
     ConfigureTopic(Box<Topic>),
     DeleteTopic(Box<Topic>),

@@ -2,10 +2,13 @@
 //!
 //! Invariant: a key that a topic's entry leaves out keeps its value, which may have come from an earlier default.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use busbar_machine::catalog::{
-    Catalog, Cleanup, Command, DerivedTopic, Durability, Growth, NewTopic, Topic, TopicConfig, TopicKind,
+    Catalog, Cleanup, Command, DerivedTopic, Durability, Growth, NewTopic, ReplicaChange, Topic, TopicConfig, TopicKind,
 };
 use busbar_proto::{Reason, Refusal, TopicId, limits};
 
@@ -16,7 +19,7 @@ use super::{
     units::{Size, SizeLimit, TimeLimit},
 };
 use crate::{
-    cluster::placement::avoided_nodes,
+    cluster::placement::{Excluded, avoided_nodes, wait_for_racks},
     config::Config,
     queue::settings::is_chosen_for_dead_letters,
     service::{
@@ -31,7 +34,7 @@ mapping! {
     TopicSpec {
         /// The number of partitions. It can only grow.
         partitions: u32,
-        /// Replicas of each partition. It can't be changed.
+        /// Replicas of each partition. A change starts moves.
         replicas: u32,
         /// When a record is acknowledged. It can't be changed.
         #[schemars(with = "Option<String>", extend("enum" = ["fsync", "replicated"]))]
@@ -231,8 +234,13 @@ async fn plan_change(plan: &mut Plan<'_>, subject: &str, topic: &Topic, spec: &T
         change.notes.extend(ignored_note(&configs));
         plan.push(Action::ConfigureTopic(Box::new(changed)), change);
     }
+    let replicas = spec.replicas.unwrap_or(topic.config.replicas);
+    if replicas != topic.config.replicas {
+        plan_replicas(plan, subject, topic, replicas).await?;
+    }
     if let Some(partitions) = spec.partitions.filter(|count| *count > topic.partition_count()) {
-        plan.broker.topics.check_growth(topic, Growth { partitions, ..Growth::default() }).await?;
+        let topic = Topic { config: TopicConfig { replicas, ..topic.config }, ..topic.clone() };
+        plan.broker.topics.check_growth(&topic, Growth { partitions, ..Growth::default() }).await?;
         let grown = TopicSpec { partitions: Some(partitions), ..before.clone() };
         let mut change = describe(subject, Some(&before), Some(&grown));
         change.notes.push("a key's new records may go to another partition than its earlier ones".to_owned());
@@ -241,13 +249,37 @@ async fn plan_change(plan: &mut Plan<'_>, subject: &str, topic: &Topic, spec: &T
     Ok(())
 }
 
+async fn plan_replicas(plan: &mut Plan<'_>, subject: &str, topic: &Topic, to: u32) -> Result<(), Refusal> {
+    let node = plan.broker.node();
+    wait_for_racks(node).await;
+    let Excluded { unreachable, full } = Excluded::of(node);
+    let stalled = node.leaders.stalled_for(Duration::ZERO, node.clock.now());
+    let from = topic.config.replicas;
+    let wanted = ReplicaChange {
+        name: topic.name.to_string(),
+        id: topic.id,
+        number: rand::random(),
+        from,
+        to,
+        unreachable: [unreachable, full, stalled].concat(),
+        node_replicas_max: node.config.limits.replicas_max,
+    };
+    let spec = |replicas| TopicSpec { replicas: Some(replicas), ..TopicSpec::default() };
+    let mut change = describe(subject, Some(&spec(from)), Some(&spec(to)));
+    // A partition that was moved by hand may have more than the setting.
+    if to < from || plan.catalog.placement().sets_of(topic).any(|set| set.target().len() > to as usize) {
+        change.loss = "replicas are deleted, so the records survive fewer failures".to_owned();
+    }
+    change.notes.push("the replicas move in the background; `busbar cluster status` shows the progress".to_owned());
+    plan.rehearse(Command::ChangeReplicas(wanted.clone())).await?;
+    plan.push(Action::ChangeReplicas(wanted), change);
+    Ok(())
+}
+
 /// Refuses what only a new topic could have.
 fn check_fixed(topic: &Topic, spec: &TopicSpec) -> Result<(), Refusal> {
     let fault = if spec.partitions.is_some_and(|count| count < topic.partition_count()) {
         format!("it has {} partitions, and a topic never shrinks", topic.partition_count())
-    } else if spec.replicas.is_some_and(|count| count != topic.config.replicas) {
-        let replicas = topic.config.replicas;
-        format!("it has `replicas: {replicas}`, and only `busbar cluster move` changes a partition's replicas")
     } else if spec.durability.is_some_and(|durability| durability != topic.config.durability) {
         "it keeps the durability that it was created with".to_owned()
     } else {

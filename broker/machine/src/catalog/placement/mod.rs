@@ -196,6 +196,13 @@ impl Placement {
         }
     }
 
+    /// Keeps a topic's recovered sets from growing back to their earlier size.
+    pub(super) fn forget_wanted_replicas(&mut self, topic: &Topic) {
+        for group in topic.groups() {
+            self.sets.entry(group).and_modify(|set| set.replicas_wanted = None);
+        }
+    }
+
     /// Records validated moves.
     pub(super) fn start_moves(&mut self, targets: Targets) {
         for (group, to) in targets {

@@ -91,7 +91,7 @@ impl Changes {
     }
 
     /// Whether one of the latest changes had this number.
-    pub(super) fn includes(&self, number: u64) -> bool {
+    pub(in crate::catalog) fn includes(&self, number: u64) -> bool {
         self.last.contains(&number)
     }
 

@@ -339,6 +339,10 @@ impl Topics {
         self.by_id.entry(id).and_modify(|topic| topic.config.replicas = replicas);
     }
 
+    pub(super) fn record_change(&mut self, id: TopicId, number: u64) {
+        self.by_id.entry(id).and_modify(|topic| topic.changes.record(number));
+    }
+
     fn subtract(&mut self, topic: &Topic) {
         self.partition_count -= topic.partitions.len();
         self.property_bytes -= properties::bytes(&topic.properties);

@@ -19,7 +19,7 @@ use busbar_proto::{Offset, PartitionId, ProducerId, Reason, TopicId, ops::restor
 use bytes::Bytes;
 
 use self::site::{Site, objects, remote};
-use super::{CONTEXT, transactions::Writer, until};
+use super::{CONTEXT, settings, transactions::Writer, until};
 
 const FIRST: &str = "file:///first";
 const SECOND: &str = "file:///second";
@@ -275,4 +275,27 @@ async fn a_deleted_topic_and_old_backups_leave_the_bucket_and_nothing_else_does(
     let saved = SavedGroups::decode(&site.newest_backup("/groups/").unwrap()).unwrap();
     assert_eq!(saved.0.iter().map(|group| group.name.as_str()).collect::<Vec<_>>(), ["behind", "reader"]);
     site.node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_adds_the_defaults_that_the_cluster_lacks_and_can_use() {
+    let buckets = Arc::default();
+    let first = Site::start(&buckets, Some(FIRST), 1).await;
+    first.create("plain", 1, remote(Cleanup::Delete)).await;
+    first.publish("plain", 1).await;
+    first.commit("reader", "plain", 1).await;
+    let file = "defaults: {replicas: 3, retention: 1d, retention_bytes: 1GiB, remote: true}";
+    settings::apply(&first.node, file, "").await.unwrap();
+    first.wait_for_backup().await;
+    first.node.shutdown().await;
+
+    let second = Site::start(&buckets, None, 1).await;
+    settings::apply(&second.node, "defaults: {retention_bytes: 2GiB}", "").await.unwrap();
+    let report = second.restore(FIRST, &[]).await;
+    let skipped: Vec<&str> = report.skipped.iter().map(|item| item.name.as_str()).collect();
+    assert_eq!(skipped, ["default.replication.factor", "log.retention.bytes", "busbar.remote.storage.enable"]);
+    let exported = settings::export(&second.node).await;
+    assert!(exported.starts_with("defaults:\n  retention: 1d\n  retention_bytes: 2GiB\ntopics:"), "{exported}");
+    assert_eq!(second.topic("plain").config.retention_ms, None);
+    second.node.shutdown().await;
 }
