@@ -36,6 +36,11 @@ pub(crate) fn dead_nodes(local: &LocalNode) -> Vec<NodeId> {
     dead_after(local).map(|after| down_for(local, after)).unwrap_or_default()
 }
 
+/// A line for each disk that stays too full. Only the catalog's leader measures them, and it tells the others.
+pub(crate) fn unrelieved_disks(local: &LocalNode) -> Vec<String> {
+    local.catalog.group().leadership().leader.map(|leader| local.leaders.unrelieved_disks(leader)).unwrap_or_default()
+}
+
 pub(crate) fn unhealed(local: &LocalNode) -> Vec<Unhealed> {
     let dead = dead_nodes(local);
     if dead.is_empty() {

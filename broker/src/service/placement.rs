@@ -40,6 +40,8 @@ impl PlacementHandler {
             response.rebalance = rebalance_progress(catalog);
         });
         response.healing = healing_status(&self.node);
+        let stalled = self.node.leaders.stalled_for(Duration::ZERO, self.node.clock.now());
+        response.stalled_nodes = stalled.into_iter().map(NodeId::get).collect();
         response.catalog_voters = self.node.catalog.group().members().0.into_iter().map(NodeId::get).collect();
         Ok(response)
     }
@@ -219,6 +221,7 @@ fn healing_status(node: &LocalNode) -> Option<ops::HealingStatus> {
     status.after_ms = Some(node.config.cluster.heal_after_ms.get()).filter(|after| *after > 0)?;
     status.active = healing::dead_after(node).is_some();
     status.dead_nodes = ids(&healing::dead_nodes(node));
+    status.unrelieved_disks = healing::unrelieved_disks(node);
     let unhealed = healing::unhealed(node);
     status.unhealed = count(unhealed.len());
     for healing::Unhealed { name, node, obstacle } in unhealed.into_iter().take(HEALING_LISTED_MAX) {

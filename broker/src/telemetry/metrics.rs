@@ -30,6 +30,8 @@ pub struct Metrics {
     pub(crate) group_rates: Mutex<GroupRates>,
     /// The moves of healing that this node has started, by cause.
     pub(crate) healing_moves: Mutex<BTreeMap<&'static str, u64>>,
+    /// A line for each disk that healing can't relieve, while this node leads the catalog.
+    pub(crate) unrelieved_disks: Mutex<Vec<String>>,
     /// From the admission of a batch to its acknowledgement.
     pub(crate) publish_duration: Histogram,
     /// From the proposal of an entry until it is applied.
@@ -101,6 +103,7 @@ impl Metrics {
             other_topics: Arc::default(),
             group_rates: Mutex::new(GroupRates::new(clock.now())),
             healing_moves: Mutex::default(),
+            unrelieved_disks: Mutex::default(),
             publish_duration: Histogram::default(),
             replication_duration: Histogram::default(),
             retention_aborts: AtomicU64::new(0),

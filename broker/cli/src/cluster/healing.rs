@@ -46,6 +46,7 @@ pub(super) struct Healing {
     first_pinned: Vec<String>,
     unhealed: u32,
     first_unhealed: Vec<String>,
+    unrelieved_disks: Vec<String>,
     moves: Vec<Move>,
 }
 
@@ -77,6 +78,7 @@ impl From<ops::HealingStatus> for Healing {
             first_pinned: status.first_pinned,
             unhealed: status.unhealed,
             first_unhealed: status.first_unhealed,
+            unrelieved_disks: status.unrelieved_disks,
             moves: status.moves.into_iter().map(view).collect(),
         }
     }
@@ -100,6 +102,7 @@ impl Healing {
             text += &format!("\nnot rebuilt: {}", count(self.unhealed, "Raft group"));
             text.extend(self.first_unhealed.iter().take(SHOWN_MAX).map(|line| format!("\n  {line}")));
         }
+        text.extend(self.unrelieved_disks.iter().map(|line| format!("\n{line}")));
         if self.moves.is_empty() {
             return text;
         }

@@ -48,6 +48,12 @@ fn tolerated(up: usize, voters: usize) -> Option<usize> {
     up.checked_sub(voters / 2 + 1)
 }
 
+/// An idle partition does not notice a disk that hangs, and lists its replica as in sync.
+fn weakest(partitions: &[TopicPartition], stalled: &[u64]) -> Option<usize> {
+    let working = |state: &Partition| state.in_sync.iter().filter(|node| !stalled.contains(node)).count();
+    partitions.iter().map(|it| tolerated(working(&it.state), it.state.replicas.len())).min().flatten()
+}
+
 #[derive(Serialize)]
 struct RunningRebalance {
     done: u32,
@@ -60,6 +66,8 @@ struct NodeView {
     id: u64,
     address: String,
     alive: bool,
+    /// It responds, but its syncs hang.
+    stalled: bool,
     draining: bool,
     leaders: u32,
     replicas: u32,
@@ -99,11 +107,10 @@ impl From<v1::DescribeClusterResponse> for Status {
         let named = |wanted: fn(&Partition) -> bool| -> Vec<String> {
             partitions.iter().filter(|partition| wanted(&partition.state)).map(TopicPartition::name).collect()
         };
-        let weakest = partitions.iter().map(|it| tolerated(it.state.in_sync.len(), it.state.replicas.len())).min();
         Self {
             reduced: Vec::new(),
             catalog_voters: Vec::new(),
-            tolerated_failures: ToleratedFailures { catalog: None, partitions: weakest.flatten() },
+            tolerated_failures: ToleratedFailures { catalog: None, partitions: weakest(&partitions, &[]) },
             under_replicated: named(Partition::is_under_replicated),
             leaderless: named(|state| state.leader.is_none()),
             cluster: response.cluster,
@@ -124,9 +131,15 @@ impl Status {
         for node in &mut self.nodes {
             let known = placement.nodes.iter().find(|known| known.node == node.id && !known.rack.is_empty());
             node.rack = known.map(|known| known.rack.clone());
+            node.stalled = node.alive && placement.stalled_nodes.contains(&node.id);
         }
+        self.tolerated_failures.partitions = weakest(&self.partitions, &placement.stalled_nodes);
         self.catalog_voters = placement.catalog_voters;
-        let up = self.nodes.iter().filter(|node| node.alive && self.catalog_voters.contains(&node.id)).count();
+        let up = self
+            .nodes
+            .iter()
+            .filter(|node| node.alive && !node.stalled && self.catalog_voters.contains(&node.id))
+            .count();
         self.tolerated_failures.catalog = tolerated(up, self.catalog_voters.len());
         self.healing = placement.healing.map(Healing::from);
         let running = placement.rebalance.filter(|latest| latest.state() == ops::RebalanceState::Running);
@@ -164,6 +177,9 @@ impl Status {
             let reduced = count(self.reduced.len() as u64, "partition");
             text += &format!("\nfewer replicas than their topic's setting: {reduced}, such as {first}");
         }
+        for node in self.nodes.iter().filter(|node| node.stalled) {
+            text += &format!("\nnode {} responds, but its disk completes no syncs: it counts as down", node.id);
+        }
         for voter in self.catalog_voters.iter().filter(|voter| !self.nodes.iter().any(|node| node.id == **voter)) {
             text += &format!("\ninitial node {voter} has never started: start it, or drain and remove it");
         }
@@ -188,6 +204,7 @@ impl From<v1::NodeState> for NodeView {
             id: node.id,
             address: node.address,
             alive: state.answered,
+            stalled: false,
             draining: node.draining,
             leaders: state.leaders,
             replicas: state.replicas,
@@ -223,6 +240,7 @@ fn status_text(status: &Status) -> String {
     for node in &status.nodes {
         let state = match (node.alive, node.draining) {
             (false, _) => "down",
+            _ if node.stalled => "stalled",
             (true, true) => "draining",
             (true, false) => "up",
         };
@@ -284,6 +302,29 @@ fn status_text(status: &Status) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_node_whose_syncs_hang_is_not_up() {
+        let node = |id| v1::NodeState {
+            node: Some(v1::Node { id, ..Default::default() }),
+            answered: true,
+            ..Default::default()
+        };
+        let state =
+            v1::PartitionState { leader: 2, replicas: vec![1, 2, 3], in_sync: vec![1, 2, 3], ..Default::default() };
+        let mut status = Status::from(v1::DescribeClusterResponse {
+            nodes: [1, 2, 3].map(node).into(),
+            partitions: vec![v1::TopicPartitionState { topic: "t".into(), state: Some(state) }],
+            ..Default::default()
+        });
+        let mut placement = ops::DescribePlacementResponse::default();
+        placement.catalog_voters = vec![1, 2, 3];
+        placement.stalled_nodes = vec![1];
+        status.add_placement(placement);
+        let text = status_text(&status);
+        let counts = [" stalled ", " up ", "survives no further failure"].map(|part| text.matches(part).count());
+        assert_eq!(counts, [1, 2, 2], "{text}");
+    }
 
     #[test]
     fn unhealthy_partitions_are_counted_and_shown() {

@@ -82,7 +82,7 @@ pub use placement::{
     HEALING_MOVES_PER_COMMAND_MAX, Healed, HealingCommand, HealingMove, MOVES_PER_COMMAND_MAX, MoveCause, PartitionSet,
     Placement, PlannedMove, Reassignment, Rebalance, RebalanceState, Sharing,
 };
-pub use planner::{DiskUsage, GroupUsage, HealingPlanner, Health, Layout, Usage};
+pub use planner::{DiskUsage, GroupUsage, HealingPlanner, Health, Layout, UnrelievedDisk, Usage};
 pub use policies::{
     Authorship, Footprint, Policies, PolicyAction, PolicyChange, PolicyCommand, PolicyDocument, PolicyOutcome,
     PolicyVersion,

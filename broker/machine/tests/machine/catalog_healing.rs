@@ -61,7 +61,7 @@ impl Site {
         self.cluster.0.placement().sets_on(id).filter_map(|set| self.weights.get(&set.group)).map(|it| it[0]).sum()
     }
 
-    fn plan(&self) -> Vec<HealingMove> {
+    fn planner(&self) -> HealingPlanner {
         let mut health = self.health.clone();
         let mut usage = Usage::default();
         for set in self.sets() {
@@ -76,7 +76,18 @@ impl Site {
         for (&id, &capacity_bytes) in &self.capacities {
             usage.disks.insert(id, DiskUsage { capacity_bytes, used_bytes: self.bytes_on(id) });
         }
-        let planner = HealingPlanner::new(&self.cluster.0, health, &usage);
+        HealingPlanner::new(&self.cluster.0, health, &usage)
+    }
+
+    fn unrelieved(&self) -> String {
+        let mut planner = self.planner();
+        planner.urgent_moves();
+        let disks = planner.unrelieved_disks().into_iter();
+        disks.map(|it| format!("{} at {}: {}", it.node, it.percent, it.obstacle)).collect::<Vec<_>>().join("; ")
+    }
+
+    fn plan(&self) -> Vec<HealingMove> {
+        let planner = self.planner();
         Some(planner.clone().urgent_moves()).filter(|it| !it.is_empty()).unwrap_or_else(|| planner.balancing_moves())
     }
 
@@ -215,6 +226,27 @@ fn replicas_that_a_full_disk_has_left_behind_move_off_it() {
     site.health.in_sync = site.sets().iter().map(|set| (set.group, vec![node(2), node(3)])).collect();
     assert_eq!(site.start(), [MoveCause::Disk(node(1)); 3]);
     assert_eq!(site.plan(), []);
+}
+
+#[test]
+fn a_disk_that_cannot_be_relieved_is_named_with_its_obstacle() {
+    let mut site = Site::new("---", &[(9, 3)]);
+    site.weigh(|_| [10 * GIB, 0]);
+    site.capacities = (1..=3).map(|id| (node(id), 100 * GIB)).collect();
+    assert_eq!(site.unrelieved().matches("about as full").count(), 3);
+    site.capacities.extend((2..=4).map(|id| (node(id), 1_000 * GIB)));
+    assert!(site.unrelieved().starts_with("1 at 90: no other node"));
+    site.cluster.join("-");
+    assert_eq!(site.unrelieved(), "");
+    (0..9).for_each(|partition| site.move_by_hand(partition, &[1, 2, 3]));
+    site.cluster.finish_moves();
+    assert!(site.unrelieved().contains("pinned"));
+    site.cluster.ok(Command::Healing(HealingCommand::Unpin { topic: None }));
+    site.health.unreachable.push(node(3));
+    assert!(site.unrelieved().contains("out of sync"));
+    site.health.unreachable.clear();
+    site.start();
+    assert_eq!(site.unrelieved(), "", "the moves in progress suffice");
 }
 
 #[test]

@@ -4,6 +4,7 @@ mod availability;
 mod canary;
 mod group_init;
 mod handover;
+mod healing;
 mod in_sync;
 mod listeners;
 mod metadata;

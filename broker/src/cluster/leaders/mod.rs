@@ -55,6 +55,8 @@ struct State {
     last_full: BTreeMap<NodeId, Instant>,
     /// Since when each node has reported that its syncs hang.
     stalled: BTreeMap<NodeId, Instant>,
+    /// The disks that healing can't relieve, by the node that has reported them.
+    unrelieved_disks: BTreeMap<NodeId, Vec<String>>,
     /// Each node's version and supported level as it reported them, which may be newer than this node knows.
     builds: BTreeMap<NodeId, (String, u32)>,
     /// The version of the catalog that each node has vouched for in its last report.
@@ -82,6 +84,7 @@ impl Leaders {
         let mut state = self.state.lock();
         state.builds.insert(node, (version, report.feature_level.max(1)));
         state.vouched.insert(node, report.vouched_catalog_version);
+        state.unrelieved_disks.insert(node, report.unrelieved_disks.clone());
         if report.disk_stalled {
             state.stalled.entry(node).or_insert(now);
         } else {
@@ -283,6 +286,10 @@ impl Leaders {
         let state = self.state.lock();
         let since = state.last_report.get(&node).or_else(|| state.expected.get(&node));
         since.map_or(Duration::ZERO, |since| now.duration_since(*since))
+    }
+
+    pub(crate) fn unrelieved_disks(&self, reporter: NodeId) -> Vec<String> {
+        self.state.lock().unrelieved_disks.get(&reporter).cloned().unwrap_or_default()
     }
 
     /// The nodes whose syncs have hung for at least this long.

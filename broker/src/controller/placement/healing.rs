@@ -7,7 +7,7 @@
 //! A balancing plan is carried out to its end, because half of an exchange would look like uneven counts.
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::VecDeque,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -18,6 +18,7 @@ use busbar_machine::catalog::{
 };
 use busbar_proto::{NodeId, Reason, Refusal};
 
+use super::obstacles::Obstacles;
 use crate::cluster::{LocalNode, healing, placement::Excluded, usage};
 
 const TICK: Duration = Duration::from_millis(250);
@@ -26,6 +27,8 @@ const ROUNDS_UNTIL_DEAD: u32 = 10;
 const ROUND_MAX: Duration = Duration::from_secs(30);
 /// Longer than a restart, and than the time between two nodes of a deployment or of a scale-up.
 const SETTLE_MAX: Duration = Duration::from_secs(60);
+/// How long an obstacle lasts before it is reported. Less than [`ROUND_MAX`], so that the second round does that.
+const GRACE_MAX: Duration = Duration::from_secs(20);
 
 /// Acts on the catalog's leader only.
 pub(crate) struct Healer {
@@ -38,8 +41,7 @@ pub(crate) struct Healer {
     seen: Option<NodeStates>,
     /// Nothing is balanced before this time.
     steady_at: Instant,
-    /// The obstacles to healing that were last logged.
-    logged: BTreeSet<(NodeId, &'static str)>,
+    obstacles: Obstacles,
 }
 
 #[derive(Clone, PartialEq, Eq)]
@@ -59,7 +61,7 @@ impl Healer {
             next_round: now,
             seen: None,
             steady_at: now,
-            logged: BTreeSet::new(),
+            obstacles: Obstacles::default(),
         }
     }
 
@@ -70,6 +72,7 @@ impl Healer {
             let states = self.observe(dead_after);
             if !self.node.leaders.leads_with_quorum(self.node.catalog.group(), self.node.clock.now()) {
                 self.plan.clear();
+                self.obstacles.clear(&self.node);
             } else if let Err(refusal) = self.advance(states, dead_after).await {
                 tracing::warn!(%refusal, "a step of healing failed; planning again");
                 self.plan.clear();
@@ -105,9 +108,6 @@ impl Healer {
         if now >= self.next_round {
             self.next_round = now + (dead_after / ROUNDS_UNTIL_DEAD).min(ROUND_MAX);
             self.plan_round(&states, dead_after).await?;
-            if self.plan.is_empty() {
-                self.log_unhealed();
-            }
         }
         // An operator's rebalance takes the place of this one.
         if !self.is_urgent && self.is_rebalancing() {
@@ -136,16 +136,24 @@ impl Healer {
         let is_restarting = |node: &Node| health.unreachable.contains(&node.id) && !health.dead.contains(&node.id);
         let is_steady = local.clock.now() >= self.steady_at && !states.nodes.iter().any(is_restarting);
         let may_balance = is_steady && self.plan.is_empty() && !self.is_rebalancing() && self.in_flight(states) == 0;
-        let planner = local.catalog.read(|catalog| {
+        let mut planner = local.catalog.read(|catalog| {
             let sets = catalog.placement().sets();
             health.in_sync = sets.filter_map(|set| Some((set.group, working_replicas(&local, set)?))).collect();
             HealingPlanner::new(catalog, health, &usage)
         });
-        let planned = local.tasks.spawn_blocking(move || match planner.clone().urgent_moves() {
-            urgent if urgent.is_empty() && may_balance => (planner.balancing_moves(), false),
-            urgent => (urgent, true),
+        let planned = local.tasks.spawn_blocking(move || {
+            let urgent = planner.urgent_moves();
+            let is_urgent = !urgent.is_empty() || !may_balance;
+            let moves = if is_urgent { urgent } else { planner.balancing_moves() };
+            (moves, is_urgent, planner.unrelieved_disks())
         });
-        let (moves, is_urgent) = planned.await.map_err(|error| Refusal::new(Reason::Internal, error.to_string()))?;
+        let (moves, is_urgent, disks) =
+            planned.await.map_err(|error| Refusal::new(Reason::Internal, error.to_string()))?;
+        let grace = dead_after.min(GRACE_MAX);
+        let is_rebuilding = moves.iter().any(|wanted| wanted.cause.is_repair());
+        let unhealed = if is_rebuilding { Vec::new() } else { healing::unhealed(&local) };
+        self.obstacles.report_dead(&local, unhealed, grace);
+        self.obstacles.report_disks(&local, disks, grace);
         if !moves.is_empty() {
             self.plan = moves.into();
             self.is_urgent = is_urgent;
@@ -185,18 +193,6 @@ impl Healer {
                 && !set.joining().any(|node| states.excluded.contains(node))
         };
         self.node.catalog.read(|catalog| catalog.placement().sets().filter(is_running).count())
-    }
-
-    /// Logs one example of each obstacle, when it appears.
-    fn log_unhealed(&mut self) {
-        let mut obstacles = BTreeSet::new();
-        for healing::Unhealed { name, node, obstacle } in healing::unhealed(&self.node) {
-            let is_first = obstacles.insert((node, obstacle));
-            if is_first && !self.logged.contains(&(node, obstacle)) {
-                tracing::warn!(%node, example = name, obstacle, "replicas of a dead node can't be rebuilt");
-            }
-        }
-        self.logged = obstacles;
     }
 }
 

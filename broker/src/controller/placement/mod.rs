@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | `moves` | moves partitions and leaderships | `copy_slots`, `stale_replica`, `disk_pressure`, `leadership`, `lag` |
 //! | `rebalance` | plans a rebalance and starts its moves | |
-//! | `healing` | rebuilds dead replicas, relieves disks and balances, without an operator | |
+//! | `healing` | rebuilds dead replicas, relieves disks and balances, without an operator | `obstacles` |
 //! | `replica_growth` | adds the replicas that shards and recovered partitions lack | |
 
 mod copy_slots;
@@ -13,5 +13,6 @@ pub(super) mod healing;
 pub(super) mod lag;
 pub(super) mod leadership;
 pub(super) mod moves;
+mod obstacles;
 pub(super) mod rebalance;
 pub(super) mod replica_growth;

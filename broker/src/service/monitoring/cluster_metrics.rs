@@ -21,6 +21,8 @@ pub(super) fn export(node: &LocalNode, out: &mut Exposition) {
 fn export_healing(node: &LocalNode, out: &mut Exposition) {
     let help = "Raft groups with a replica on a dead node that healing is not rebuilding.";
     out.gauge("busbar_unhealed_groups", help, healing::unhealed(node).len());
+    let help = "Disks over 80 % that healing can't relieve.";
+    out.gauge("busbar_unrelieved_disks", help, healing::unrelieved_disks(node).len());
     let moves = node.metrics.healing_moves.lock().clone();
     let by_cause = moves.into_iter().map(|(cause, count)| (vec![("cause", cause.to_owned())], count));
     out.counters("busbar_healing_moves_total", "Moves that healing has started on this node.", by_cause);

@@ -128,6 +128,11 @@ impl SimVfs {
         self.state.lock().capacity = bytes;
     }
 
+    /// Gives the file system a size. What exceeds its capacity belongs to other programs.
+    pub fn set_total_bytes(&self, bytes: u64) {
+        self.state.lock().total_bytes = Some(bytes);
+    }
+
     /// Makes `dir` a file system of its own, which reports `free_bytes` and is not synced with the other.
     pub fn mount(&self, dir: &Path, free_bytes: u64) {
         self.state.lock().mount = Some((dir.to_owned(), free_bytes));

@@ -146,6 +146,10 @@ impl Vfs for SimVfs {
         Ok(state.capacity.map_or(u64::MAX, |capacity| capacity.saturating_sub(state.disk.used())))
     }
 
+    fn total_bytes(&self, _: &Path) -> io::Result<u64> {
+        self.state.lock().total_bytes.ok_or_else(|| io::ErrorKind::Unsupported.into())
+    }
+
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn VfsLock>>> {
         let fresh = self.state.lock().locks.insert(path.to_owned());
         Ok(fresh

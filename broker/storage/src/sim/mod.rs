@@ -54,6 +54,7 @@ struct State {
     open: BTreeMap<Inode, Arc<()>>,
     locks: BTreeSet<PathBuf>,
     capacity: Option<u64>,
+    total_bytes: Option<u64>,
     sync_fails: Option<String>,
     write_fails: Option<String>,
     read_fails: Option<String>,

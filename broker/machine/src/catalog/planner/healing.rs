@@ -14,7 +14,7 @@ use busbar_proto::{GroupId, NodeId};
 
 use super::{
     Layout, Slot,
-    usage::{FILL_MAX, RELIEF_MARGIN, Usage},
+    usage::{FILL_LIMIT, FILL_MAX, RELIEF_MARGIN, Usage},
 };
 use crate::catalog::{Catalog, HealingMove, MoveCause, PartitionSet};
 
@@ -39,6 +39,17 @@ pub struct Health {
     pub in_sync: BTreeMap<GroupId, Vec<NodeId>>,
     /// The time, in milliseconds since the Unix epoch.
     pub now_ms: i64,
+}
+
+/// A disk that stays too full after all planned moves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct UnrelievedDisk {
+    /// Its node.
+    pub node: NodeId,
+    /// How full it stays.
+    pub percent: u64,
+    /// Why, for people.
+    pub obstacle: &'static str,
 }
 
 /// What healing needs of the catalog. It is a copy, so that planning holds no lock.
@@ -67,8 +78,8 @@ impl HealingPlanner {
         Self { layout, health, counts }
     }
 
-    /// The moves off lost nodes, then those off disks that fill.
-    pub fn urgent_moves(mut self) -> Vec<HealingMove> {
+    /// The moves off lost nodes, then those off disks that fill. The planner then counts them as made.
+    pub fn urgent_moves(&mut self) -> Vec<HealingMove> {
         let mut order: Vec<usize> = (0..self.layout.partitions.len()).collect();
         // The largest are placed first, while there is most room.
         order.sort_by_key(|index| Reverse(self.layout.partitions[*index].bytes));
@@ -86,6 +97,44 @@ impl HealingPlanner {
             }
         }
         moves
+    }
+
+    /// The disks that [`Self::urgent_moves`] has left too full.
+    pub fn unrelieved_disks(&self) -> Vec<UnrelievedDisk> {
+        let limit = self.layout.fill_limit();
+        let describe = |slot: Slot| {
+            let node = &self.layout.nodes[slot];
+            let disk = node.disk.filter(|disk| disk.is_above(FILL_LIMIT + RELIEF_MARGIN))?;
+            let percent = (disk.used_bytes.saturating_mul(100) / disk.capacity_bytes.max(1)).min(100);
+            let obstacle = match disk.is_above(limit + RELIEF_MARGIN) {
+                true => self.obstacle_to_relief(slot, limit),
+                false => "the cluster's disks are about as full on average: add a node, or lower a retention",
+            };
+            Some(UnrelievedDisk { node: node.id, percent, obstacle })
+        };
+        (0..self.layout.taking_part).filter_map(describe).collect()
+    }
+
+    fn obstacle_to_relief(&self, from: Slot, limit: f64) -> &'static str {
+        let partitions = &self.layout.partitions;
+        let is_held = |index: &usize| partitions[*index].bytes > 0 && partitions[*index].replicas.contains(&from);
+        let mut held: Vec<usize> = (0..partitions.len()).filter(is_held).collect();
+        if held.is_empty() {
+            return "no replica is left to move: other files fill it";
+        }
+        held.retain(|index| self.relief_target(*index, from, limit).is_some());
+        if held.is_empty() {
+            "no other node can take its replicas: add a node or disk space, or lower a retention"
+        } else if held.iter().all(|index| partitions[*index].set.pinned) {
+            "its replicas are pinned: see `busbar cluster unpin`"
+        } else {
+            "its Raft groups are moving, or have replicas out of sync"
+        }
+    }
+
+    fn relief_target(&self, index: usize, from: Slot, limit: f64) -> Option<Slot> {
+        let replicas = &self.layout.partitions[index].replicas;
+        self.best_target(index, from, limit).filter(|to| self.layout.keeps_spread(replicas, from, *to))
     }
 
     /// The moves of a rebalance, or only those of leaders, or none.
@@ -159,8 +208,7 @@ impl HealingPlanner {
             if !may_leave || partition.bytes == 0 || !partition.replicas.contains(&from) {
                 continue;
             }
-            let target = self.best_target(index, from, limit);
-            if let Some(to) = target.filter(|to| self.layout.keeps_spread(&partition.replicas, from, *to)) {
+            if let Some(to) = self.relief_target(index, from, limit) {
                 self.replace(index, from, to);
                 moves.push(self.planned(index, MoveCause::Disk(self.layout.nodes[from].id)));
             }

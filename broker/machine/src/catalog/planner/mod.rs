@@ -27,7 +27,7 @@ use self::{
     weights::{BYTES, Gap, Weight},
 };
 pub use self::{
-    healing::{HealingPlanner, Health},
+    healing::{HealingPlanner, Health, UnrelievedDisk},
     usage::{DiskUsage, GroupUsage, Usage},
 };
 use super::{Catalog, HealingMove, MoveCause, PartitionSet, PlannedMove};

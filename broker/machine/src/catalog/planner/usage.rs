@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use busbar_proto::{GroupId, NodeId};
 
 /// A balancing move may fill a disk up to this share, or up to [`ABOVE_MEAN`] more than the mean if that is higher.
-const FILL_LIMIT: f64 = 0.75;
+pub(super) const FILL_LIMIT: f64 = 0.75;
 const ABOVE_MEAN: f64 = 0.02;
 /// A disk that is this far above the limit loses replicas. The distance keeps them from moving back.
 pub(super) const RELIEF_MARGIN: f64 = 0.05;

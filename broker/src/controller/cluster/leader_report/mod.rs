@@ -123,6 +123,7 @@ impl LeaderReporter {
             version: VERSION.to_owned(),
             kafka_address: self.node.advertised.kafka.clone().unwrap_or_default(),
             listeners: self.node.advertised.named.clone(),
+            unrelieved_disks: self.node.metrics.unrelieved_disks.lock().clone(),
             ..LeaderReport::default()
         };
         let catalog = &self.node.catalog;
