@@ -67,6 +67,7 @@ struct NodeView {
     address: String,
     alive: bool,
     /// It responds, but its syncs hang.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     stalled: bool,
     draining: bool,
     leaders: u32,

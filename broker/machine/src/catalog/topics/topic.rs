@@ -119,7 +119,7 @@ impl Topic {
         Err(refusal(Reason::InvalidArgument, message))
     }
 
-    pub(super) fn require_restored(&self) -> Result<(), Refusal> {
+    pub(in crate::catalog) fn require_restored(&self) -> Result<(), Refusal> {
         if !self.config.remote.is_restoring {
             return Ok(());
         }
