@@ -26,6 +26,13 @@ const DOUBLINGS_MAX: u32 = 16;
 
 /// When a producer stops sending to a broker or a partition that fails, and for how long.
 ///
+/// These errors count as failures:
+///
+/// - For a broker: a broken stream, `DISK_FULL`, `SHUTTING_DOWN`, `INTERNAL` and `FAULT_INJECTED`. Only towards its
+///   failure rate: `OVERLOADED`, `NO_LEADER`, `OUTCOME_UNKNOWN` and `STORAGE_CORRUPT`.
+/// - For a partition: `NOT_LEADER`, `NO_LEADER`, `OUTCOME_UNKNOWN`, `STORAGE_CORRUPT`, `INTERNAL` and `FAULT_INJECTED`.
+///   Only towards its failure rate: `OVERLOADED`.
+///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
 /// use std::time::Duration;
