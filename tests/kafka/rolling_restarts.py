@@ -29,6 +29,8 @@ from dev_cluster import DevCluster
 from processes import Command, eventually, running
 
 PARTITIONS = 3
+# kafkajs repeats the fewest requests, and one producer rarely has a request in flight while its coordinator moves.
+MORE_KAFKAJS_PRODUCERS = 5
 COMMAND_SECONDS_MAX = 60
 # How each transaction has ended, by its producer and number: "commit" or "abort".
 Outcomes = dict[tuple[str, int], str]
@@ -133,7 +135,9 @@ def run(cluster: DevCluster, libraries: dict[str, Command], rounds: int, scratch
         for library, program in libraries.items():
             stack.enter_context(running([*program, "consume", bootstrap, topic, library], scratch / library))
         slow = [producer(library, "slow") for library in libraries]
-        with kept_busy([producer(library, "busy") for library in libraries]):
+        busy = [producer(library, "busy") for library in libraries]
+        busy += [producer("kafkajs", f"busy-{number}") for number in range(MORE_KAFKAJS_PRODUCERS)]
+        with kept_busy(busy):
             eventually("all consumers read", lambda: all("-busy/" in (scratch / it).read_text() for it in libraries))
             for turn in range(rounds * cluster.node_count):
                 restart(cluster, turn % cluster.node_count + 1, slow)
