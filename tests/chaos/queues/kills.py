@@ -1,4 +1,4 @@
-"""Kills nodes while 100 workers of three protocols share one partition of a queue, and judges their history."""
+"""100 workers of three protocols share one partition of a queue. busbar-chaos kills, and busbar-checker judges."""
 
 import argparse
 import collections
@@ -6,10 +6,8 @@ import contextlib
 import json
 import os
 import random
-import shutil
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections.abc import Iterator, Sequence
@@ -21,8 +19,8 @@ from confluent_kafka import KafkaError, Message, Producer
 
 import history
 import install
+import paced
 import programs
-from dev_cluster import DevCluster
 from history import Delivery, History, Record
 from processes import Command, Process, eventually, output_of, running
 from queues import configure
@@ -33,20 +31,21 @@ LEASE_SECONDS = 6
 KEYS = 1000
 # Each value with its weight. The slow records are held across elections.
 VALUES = {"20 ack": 94, "20 retry": 3, "20 reject": 1, "2500 ack": 2}
+BUSBAR = programs.BROKERS["busbar"]
 CHECKER = os.environ.get("BUSBAR_CHECKER", "busbar-checker")
 ANOMALIES_SHOWN = 20
 
 
 @dataclass(frozen=True)
 class Run:
-    cluster: DevCluster
+    cluster: paced.Chaos
     out: Path
 
     def addresses(self, kind: str) -> str:
-        return ",".join(node[kind] for node in self.cluster.nodes())
+        return ",".join(node[kind] for node in self.cluster.nodes)
 
     def lines(self, *command: str) -> list[dict[str, Any]]:
-        output = output_of([self.cluster.program, *command, f"--server={self.addresses('address')}", "--output=json"])
+        output = output_of([BUSBAR, *command, f"--server={self.addresses('address')}", "--output=json"])
         return [json.loads(line) for line in output.splitlines()]
 
     def partition(self) -> dict[str, Any]:
@@ -83,7 +82,7 @@ class Run:
 
     def wait_for_work(self, workers: Sequence[Process]) -> None:
         """Waits until the cluster is whole, and each protocol has had another record."""
-        eventually("all replicas are in sync", lambda: len(self.partition()["in_sync"]) == self.cluster.node_count)
+        eventually("all replicas are in sync", lambda: len(self.partition()["in_sync"]) == len(self.cluster.nodes))
         sizes = {protocol: self.log(protocol).stat().st_size for protocol in WORKERS}
 
         def has_worked(protocol: str) -> bool:
@@ -101,13 +100,11 @@ class Run:
     def kill(self, number: int) -> list[str]:
         """Kills a node and starts it again. Returns what it led."""
         leaders = {"partition": self.partition()["leader"], "shard": self.group()["leader"]}
-        anyone = random.randint(1, self.cluster.node_count)
+        anyone = random.randint(1, len(self.cluster.nodes))
         node = [leaders["partition"], leaders["shard"]][number % 2] if number % 5 else anyone
         roles = [role for role, leader in leaders.items() if leader == node]
         print(f"{time.time():.3f} kill {number}: node {node}, which leads: {', '.join(roles) or 'neither'}")
-        self.cluster.dev("stop", str(node), "--kill")
-        time.sleep(random.uniform(0, 2.5))
-        self.cluster.dev("start", str(node))
+        self.cluster.kill(node)
         return roles
 
     def dead_letters(self) -> list[tuple[int, Record]]:
@@ -158,7 +155,8 @@ def record_history(run: Run, arguments: argparse.Namespace) -> tuple[History, co
         with publishing(run.addresses("kafka_address"), arguments.rate) as records:
             for number in range(1, arguments.kills + 1):
                 run.wait_for_work(workers)
-                time.sleep(random.uniform(0.5, 2.5))
+                # The workers hold slow records again.
+                time.sleep(0.5)
                 killed.update(run.kill(number))
             run.wait_for_work(workers)
         eventually("the queue is done", lambda: run.group()["partitions"][0]["committed"] == len(records))
@@ -190,18 +188,11 @@ def main() -> int:
     arguments = parser.parse_args()
     arguments.out.mkdir(parents=True, exist_ok=True)
     programs.kload()
-    with (
-        tempfile.TemporaryDirectory() as scratch,
-        DevCluster(Path(programs.BROKERS["busbar"]), Path(scratch), arguments.base_port) as cluster,
-    ):
+    with paced.cluster(BUSBAR, arguments.base_port, arguments.out) as cluster:
         run = Run(cluster, arguments.out)
         for protocol in WORKERS:
             run.log(protocol).write_text("")
-        try:
-            recorded, killed = record_history(run, arguments)
-        finally:
-            for log in cluster.directory.glob("node-*/log.txt"):
-                shutil.copy(log, arguments.out / f"{log.parent.name}.log")
+        recorded, killed = record_history(run, arguments)
     protocols = collections.Counter(each.protocol for each in recorded.deliveries)
     print(f"{arguments.kills} kills: {killed['partition']} of the partition's leader, {killed['shard']} of the shard's")
     print(f"{len(recorded.records)} records, {len(recorded.dead_letters)} dead letters")
