@@ -15,14 +15,27 @@ while [ $# -gt 0 ]; do
         *) break ;;
     esac
 done
-. "$(dirname "$0")/cluster.sh"
+bin="${CARGO_TARGET_DIR:-target}/release"
+busbar="${BUSBAR:-$bin/busbar}"
+bench="${BUSBAR_BENCH:-$bin/busbar-bench}"
+port=${BASE_PORT:-17700}
+server=127.0.0.1:$port
+dir=$(mktemp -d)
 load=""
-trap '[ -z "$load" ] || kill "$load" 2>/dev/null || true; finish' EXIT
+finish() {
+    [ -z "$load" ] || kill "$load" 2>/dev/null || true
+    "$busbar" dev down --dir "$dir/cluster" >/dev/null 2>&1 || true
+    rm -rf "$dir"
+}
+trap finish EXIT
+trap 'exit 1' INT TERM
+# The process id of a node.
+node() { sed -n "s/^$1 .* \([0-9][0-9]*\) *\/.*$/\1/p" "$dir/up.out"; }
 for tool in perf inferno-collapse-perf inferno-flamegraph; do
     command -v "$tool" >/dev/null || { echo "flames: no $tool on PATH" >&2; exit 2; }
 done
 
-cluster_up
+"$busbar" dev up --detach --owner $$ --dir "$dir/cluster" --base-port "$port" >"$dir/up.out"
 "$busbar" topic create flames --partitions 1 --replicas 3 --server "$server" >"$dir/create.out"
 "$bench" --server "$server" --topic flames --partitions 1 --replicas 3 --warmup 1s --duration "$((seconds + 14))s" \
     "$@" >"$dir/load.out" 2>&1 &

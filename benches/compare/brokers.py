@@ -5,7 +5,7 @@ import os
 import shutil
 import signal
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -92,11 +92,17 @@ def _awaiting_deletion(directory: Path | None) -> Iterator[None]:
 
 @contextlib.contextmanager
 def busbar(program: Path, port: int, logs: Path) -> Iterator[Cluster]:
-    with tempfile.TemporaryDirectory() as directory, DevCluster(program, Path(directory), port) as cluster:
+    with dev_cluster(program, port, logs, {}) as cluster:
         nodes = cluster.nodes()
         kafka_servers = ",".join(node.get("kafka_address") or "" for node in nodes)
+        yield Cluster(_addresses(port), kafka_servers, [node["pid"] for node in nodes])
+
+
+@contextlib.contextmanager
+def dev_cluster(program: Path, port: int, logs: Path, env: Mapping[str, str]) -> Iterator[DevCluster]:
+    with tempfile.TemporaryDirectory() as directory, DevCluster(program, Path(directory), port, env=env) as cluster:
         try:
-            yield Cluster(_addresses(port), kafka_servers, [node["pid"] for node in nodes])
+            yield cluster
         finally:
             for log in cluster.directory.glob("node-*/log.txt"):
                 shutil.copy(log, logs / f"{log.parent.name}.log")

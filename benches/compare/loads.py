@@ -16,7 +16,7 @@ from processes import Command, Process, output_of, running
 
 # kload's JSON object. A run that failed has "failed" with the reason, and the figures of the phases before.
 Report = dict[str, Any]
-FAILURES = (OSError, RuntimeError, ValueError, subprocess.TimeoutExpired)
+FAILURES = (OSError, RuntimeError, ValueError, ZeroDivisionError, subprocess.TimeoutExpired)
 KLOAD_BUFFER_BYTES = 16 << 20
 BENCH_BUFFER_BYTES = 32 << 20
 NATS_UNACKNOWLEDGED_DEFAULT = 5_000
@@ -27,6 +27,16 @@ DELETE_SECONDS = 15
 
 def failure(error: Exception) -> Report:
     return {"failed": (str(error).strip() or repr(error)).splitlines()[-1]}
+
+
+def report_of(process: Process, log: Path, seconds: float) -> Report:
+    """Waits for a load program, and finds its JSON object in its output."""
+    code = process.wait(seconds)
+    lines = log.read_text().strip().splitlines()
+    report: Report = next((json.loads(line) for line in lines if line.startswith("{")), {})
+    if code or not report:
+        report["failed"] = lines[-1] if lines else f"exit code {code}"
+    return report
 
 
 @dataclass(frozen=True)
@@ -74,6 +84,7 @@ class Load:
             # One reader always counts the records.
             "readers": max(row.readers, 1),
             "trickle": row.trickle,
+            "backfill": row.backfill,
             "transaction": row.transaction,
             "linger": f"{row.linger_ms}ms",
             "warmup": f"{self.warmup}s",
@@ -148,9 +159,4 @@ class Load:
         }
 
     def _report_of(self, process: Process) -> Report:
-        code = process.wait(self._timeout + DELETE_SECONDS)
-        lines = self.log.read_text().strip().splitlines()
-        report: Report = next((json.loads(line) for line in lines if line.startswith("{")), {})
-        if code or not report:
-            report["failed"] = lines[-1] if lines else f"exit code {code}"
-        return report
+        return report_of(process, self.log, self._timeout + DELETE_SECONDS)

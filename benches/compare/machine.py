@@ -2,9 +2,10 @@
 
 import contextlib
 import os
+import re
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -24,14 +25,29 @@ def usage(pids: Sequence[int]) -> Usage:
     return Usage(ticks * 1e6 / os.sysconf("SC_CLK_TCK"), pages * os.sysconf("SC_PAGE_SIZE") / (1 << 20))
 
 
+def counters(file: Path) -> dict[str, int]:
+    """The lines of a kernel's file that have a name and a number."""
+    return {name: int(number) for name, number in re.findall(r"^(\w+):?[ \t]+(\d+)", file.read_text(), re.MULTILINE)}
+
+
+def peak_mib(pid: int) -> float:
+    """The most resident memory since the process started."""
+    return counters(Path(f"/proc/{pid}/status"))["VmHWM"] / 1024
+
+
+def resident_mib(pid: int) -> float:
+    return usage([pid]).mib
+
+
 @contextlib.contextmanager
-def peak_memory(pids: Sequence[int]) -> Iterator[list[float]]:
-    """The most resident MiB of each process during the block, sampled ten times a second."""
-    peaks, stop = [0.0] * len(pids), threading.Event()
+def peak_memory(ids: Sequence[int], mib: Callable[[int], float] = resident_mib) -> Iterator[list[float]]:
+    """The most MiB of each process or node during the block, sampled ten times a second."""
+    peaks = [0.0] * len(ids)
+    stop = threading.Event()
 
     def sample() -> None:
         while not stop.wait(0.1):
-            peaks[:] = [max(peak, usage([pid]).mib) for peak, pid in zip(peaks, pids, strict=True)]
+            peaks[:] = [max(peak, mib(each)) for peak, each in zip(peaks, ids, strict=True)]
 
     thread = threading.Thread(target=sample)
     thread.start()

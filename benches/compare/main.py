@@ -1,4 +1,4 @@
-"""Compares Busbar with Apache Kafka and NATS JetStream on this machine; docs/reference/BENCH.md has the method."""
+"""Measures Busbar, alone and against Apache Kafka and NATS JetStream; docs/reference/BENCH.md has the method."""
 
 import argparse
 import contextlib
@@ -10,14 +10,16 @@ import tempfile
 from collections.abc import Callable, Collection
 from pathlib import Path
 
+import aliases
 import brokers
 import install
 import programs
+from experiments import EXPERIMENTS, add_options
 from loads import FAILURES
 from plan import DEFAULT_ROWS, ROWS, SYSTEMS
 from processes import output_of
 from results import Results
-from session import Plan, Session
+from session import SECONDS, Plan, Session
 
 
 def names_of(known: Collection[str]) -> Callable[[str], list[str]]:
@@ -30,7 +32,9 @@ def names_of(known: Collection[str]) -> Callable[[str], list[str]]:
 
 
 def parse_arguments() -> argparse.Namespace:
-    rows = "\n".join(f"  {name:12} {'; '.join(row.phases)}" for name, row in ROWS.items())
+    titles = {name: "; ".join(row.phases) for name, row in ROWS.items()}
+    titles |= {name: experiment.title for name, experiment in EXPERIMENTS.items()}
+    rows = "\n".join(f"  {name:19} {title}" for name, title in titles.items())
     parser = argparse.ArgumentParser(
         "benches/compare.sh",
         description=__doc__,
@@ -38,19 +42,39 @@ def parse_arguments() -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
-    add("--rows", type=names_of(ROWS), default=DEFAULT_ROWS, help="comma-separated (default: those for Kafka)")
+    add("--rows", type=names_of(titles), default=DEFAULT_ROWS, help="comma-separated (default: those for Kafka)")
     add("--systems", type=names_of(SYSTEMS), help=f"run these on each row, instead of its own: {', '.join(SYSTEMS)}")
-    add("--rounds", type=int, default=3, help="default: %(default)s")
-    add("--seconds", type=float, default=4, help="the measured time of a run (default: %(default)s)")
+    add("--rounds", "--pairs", type=int, default=3, help="default: %(default)s")
+    add("--seconds", type=float, help=f"the measured time of a run (default: {SECONDS}, or the row's own)")
     add("--warmup", type=float, default=1.5, help="seconds under load before that (default: %(default)s)")
     add("--jvm-warmup", type=float, default=600, help="the most seconds to warm Kafka up (default: %(default)s)")
+    add("--jvm-passes", "--warm-up", type=int, metavar="N", help="the most passes over the rows in that time")
     add("--linger", "--kafka-linger", type=int, metavar="MS", help="the producers' linger, instead of each row's own")
     add("--shared-client", action="store_true", help="let the Rust client's producers share connections")
     add("--time-limit", type=int, default=0, metavar="SECONDS", help="stop then, and print what has been measured")
     add("--kafka", default=os.environ.get("KAFKA"), metavar="HOST:PORT,...", help="use this running cluster")
-    add("--base-port", type=int, default=18000, help="the first of 300 ports to use (default: %(default)s)")
+    add("--base-port", type=int, default=18000, help="the first of 200 ports to use (default: %(default)s)")
     add("--out", type=Path, default=install.TARGET / "compare", help="for results and logs (default: %(default)s)")
-    return parser.parse_args()
+    add("--programs", type=Path, metavar="DIR", help="has busbar and busbar-bench, instead of the variables below")
+    add("--busbar", type=Path, help="the broker, instead of that")
+    add("--records", type=int, help="of kafka-tools (default: 500000) and push-* (600000)")
+    add("--size", type=int, default=1024, help="kafka-tools: bytes in a record (default: %(default)s)")
+    add("--pause", type=float, default=5, help="kafka-tools: seconds before each run (default: %(default)s)")
+    add("--property", action="append", default=[], metavar="KEY=VALUE", help="kafka-tools: a setting of the producer")
+    add_options(parser)
+    _, script, *words = sys.argv
+    return parser.parse_args(aliases.translate(script, words, EXPERIMENTS))
+
+
+def choose_programs(arguments: argparse.Namespace) -> None:
+    if arguments.programs:
+        programs.BROKERS["busbar"] = str(arguments.programs.resolve() / "busbar")
+        programs.BUSBAR_BENCH = str(arguments.programs.resolve() / "busbar-bench")
+    if arguments.busbar:
+        programs.BROKERS["busbar"] = str(arguments.busbar.resolve())
+    # The clusters are open, so the credentials of another would only get in the way.
+    for name in ("BUSBAR_TOKEN", "BUSBAR_TLS_CA", "BUSBAR_TLS_CERT", "BUSBAR_TLS_KEY"):
+        os.environ.pop(name, None)
 
 
 def plan_of(arguments: argparse.Namespace) -> Plan:
@@ -59,8 +83,15 @@ def plan_of(arguments: argparse.Namespace) -> Plan:
         sys.exit(f"no program for {', '.join(missing)}: see --help")
     plan = {}
     for row in arguments.rows:
-        wanted = arguments.systems or ROWS[row].default_systems
-        plan[row] = [name for name in wanted if name not in absent and ROWS[row].runs_on(SYSTEMS[name])]
+        if row in EXPERIMENTS:
+            wanted = [name for name in ("busbar", "baseline") if name in (arguments.systems or SYSTEMS)]
+        else:
+            wanted = [
+                name for name in arguments.systems or ROWS[row].default_systems if ROWS[row].runs_on(SYSTEMS[name])
+            ]
+        plan[row] = [name for name in wanted if name not in absent]
+        if not plan[row]:
+            print(f"none of these systems runs the row {row}", file=sys.stderr)
     return plan
 
 
@@ -69,13 +100,22 @@ def describe(used: set[str], arguments: argparse.Namespace) -> list[str]:
     versions = [output_of([path, "--version"]).strip() for name, path in programs.BROKERS.items() if name in used]
     if "kafka" in used:
         versions.append(f"Kafka at {arguments.kafka}" if arguments.kafka else f"Apache Kafka {install.KAFKA_VERSION}")
-    disk = output_of([programs.BUSBAR_BENCH, "disk", tempfile.gettempdir(), "--new", "--duration=2"]).strip()
-    return [
-        f"- Three nodes and three replicas each, on {os.cpu_count()} cores: {'; '.join(versions)}.",
-        f"- Rounds: {arguments.rounds}, of {arguments.seconds:g} s after {arguments.warmup:g} s of warm-up.",
-        "- CPU and memory are those of the three brokers together. A ratio above 1 favours Busbar.",
-        f"- {disk}",
-    ]
+    lines = [f"- Three nodes and three replicas each, on {os.cpu_count()} cores: {'; '.join(versions)}."]
+    lines.append(f"- Rounds: {arguments.rounds}. A ratio above 1 favours Busbar.")
+    if any(map(is_timed_load, arguments.rows)):
+        lines.append(
+            f"- A compared load runs for {arguments.seconds or SECONDS:g} s after {arguments.warmup:g} s of warm-up."
+        )
+        lines.append("- Its CPU and memory are those of the three brokers together.")
+    # `make kafka-bench` builds only the broker.
+    if shutil.which(programs.BUSBAR_BENCH):
+        disk = output_of([programs.BUSBAR_BENCH, "disk", tempfile.gettempdir(), "--new", "--duration=2"])
+        lines.append(f"- {disk.strip()}")
+    return lines
+
+
+def is_timed_load(row: str) -> bool:
+    return row in ROWS and not ROWS[row].kafka_tools
 
 
 def compare(plan: Plan, arguments: argparse.Namespace, results: Results) -> None:
@@ -83,14 +123,14 @@ def compare(plan: Plan, arguments: argparse.Namespace, results: Results) -> None
     shutil.rmtree(logs, ignore_errors=True)
     logs.mkdir(parents=True)
     systems = [SYSTEMS[name] for names in plan.values() for name in names]
-    if not all(system.target for system in systems):
+    if any(is_timed_load(row) and not SYSTEMS[name].target for row, names in plan.items() for name in names):
         programs.kload()
     used = {system.broker for system in systems}
     results.setup += describe(used, arguments)
     with contextlib.ExitStack() as stack:
         kafka = brokers.Cluster(kafka_servers=arguments.kafka or "")
         if "kafka" in used and not arguments.kafka:
-            kafka = stack.enter_context(brokers.kafka(arguments.base_port + 200, logs))
+            kafka = stack.enter_context(brokers.kafka(arguments.base_port, logs))
         session = Session(plan, arguments, brokers.Brokers(kafka, arguments.base_port), results)
         session.warm_kafka()
         session.measure()
@@ -99,6 +139,7 @@ def compare(plan: Plan, arguments: argparse.Namespace, results: Results) -> None
 
 def main() -> int:
     arguments = parse_arguments()
+    choose_programs(arguments)
     signals = (signal.SIGINT, signal.SIGTERM, signal.SIGALRM)
 
     def stop(*_: object) -> None:

@@ -50,6 +50,16 @@ _REPLAY = (
     Figure("trickle beside the replay, ack p99, ms", "trickle_p99_beside"),
     Figure("trickle's p99, beside / alone", "trickle_p99_beside", per="trickle_p99_alone"),
 )
+_KAFKA_TOOLS = (
+    Figure("producer, records/s", "rate", more_is_better=True),
+    Figure("consumer, records/s", "read_rate", more_is_better=True),
+    Figure("producer at full load, p50, ms", "p50"),
+    Figure("producer at full load, p99, ms", "p99"),
+)
+
+
+def _trickle(phase: str) -> tuple[Figure, ...]:
+    return Figure("ack p50, ms", f"trickle_p50_{phase}"), Figure("ack p99, ms", f"trickle_p99_{phase}")
 
 
 @dataclass(frozen=True)
@@ -67,13 +77,21 @@ class Row:
     readers: int = 0
     # Records per second to another topic during a replay after that.
     trickle: int = 0
+    # Whether the writes are only a backfill beside that trickle.
+    backfill: bool = False
     # Records in each transaction. 0 is none.
     transaction: int = 0
     # Whether each broker gets its own client, with a consumer beside the producers.
     own_clients: bool = False
+    # Whether Kafka's own performance tests make the load.
+    kafka_tools: bool = False
 
     @property
     def title(self) -> str:
+        if self.kafka_tools:
+            return f"Kafka's performance tests, {self.partitions} partitions"
+        if self.backfill:
+            return f"a trickle of {self.trickle} records/s"
         topics = f"{self.topics} topics of " if self.topics > 1 else ""
         size = f"{self.size >> 10} KiB" if self.size >= 1024 else f"{self.size} B"
         parts = [
@@ -94,6 +112,16 @@ class Row:
     @property
     def phases(self) -> dict[str, tuple[Figure, ...]]:
         """The figures of each part of a run, by its title."""
+        if self.kafka_tools:
+            return {self.title: _KAFKA_TOOLS}
+        if self.backfill:
+            backfill = Figure("backfill, records/s", "rate", more_is_better=True)
+            replay = Figure("replay, records/s", "replay_beside", more_is_better=True)
+            return {
+                f"{self.title}, alone": _trickle("alone"),
+                "beside a backfill of another topic": (*_trickle("backfill"), backfill),
+                "beside a replay of that topic": (*_trickle("beside"), replay),
+            }
         phases: dict[str, tuple[Figure, ...]] = {self.title: _PACED if self.rate else _FULL}
         if self.readers:
             phases[f"read that {self.readers} times"] = _READ
@@ -107,6 +135,8 @@ class Row:
 
     def runs_on(self, system: System) -> bool:
         """busbar-bench writes random bytes to one topic that is not compacted, without transactions."""
+        if self.backfill or self.kafka_tools:
+            return system.target is None
         return system.target is None or not (self.lz4 or self.compact or self.transaction or self.topics > 1)
 
 
@@ -116,12 +146,14 @@ def _own_clients(partitions: int = 1, producers: int = 1, size: int = 1024, rate
 
 ROWS = {
     "write-read": Row(readers=3, trickle=200),
+    "trickle": Row(trickle=200, backfill=True),
     "lz4": Row(size=300, lz4=True),
     "compacted": Row(size=300, compact=True),
     "light": Row(size=300, rate=500),
     "producers": Row(size=300, producers=8, rate=2_000),
     "topics": Row(size=300, topics=100, partitions=3, rate=5_000),
     "transactions": Row(size=300, partitions=3, transaction=10),
+    "kafka-tools": Row(kafka_tools=True),
     "paced": _own_clients(rate=1_000),
     "16x16": _own_clients(partitions=16, producers=16, rate=5_000),
     "16x200": _own_clients(partitions=16, producers=200, rate=5_000),
@@ -130,4 +162,4 @@ ROWS = {
     "16KiB": _own_clients(size=16 << 10),
     "256KiB": _own_clients(size=256 << 10),
 }
-DEFAULT_ROWS = [name for name, row in ROWS.items() if not row.own_clients]
+DEFAULT_ROWS = [name for name, row in ROWS.items() if not (row.own_clients or row.kafka_tools)]

@@ -23,7 +23,7 @@ from brokers import Cluster
 from dev_cluster import DevCluster
 from loads import Report
 from processes import Command, output_of
-from results import shown
+from results import shown, with_range
 from session import is_level
 
 TOPIC = "backlog"
@@ -51,10 +51,6 @@ def fill(cluster: Cluster, records: int, batch_bytes: int) -> None:
     admin.create_topics([NewTopic(TOPIC, 1, 3)])[TOPIC].result(SECONDS_MAX)
     options = [f"-b={cluster.kafka_servers}", f"-topic={TOPIC}", f"-records={records}", f"-batch-bytes={batch_bytes}"]
     output_of([programs.kload(), "backlog", *options], seconds=SECONDS_MAX)
-
-
-def figure(values: list[float]) -> str:
-    return f"{shown(statistics.median(values))} ({shown(min(values))} to {shown(max(values))})"
 
 
 @dataclass(frozen=True)
@@ -88,7 +84,7 @@ class Bench:
             fill(cluster, 100_000 + int(2000 * self.arguments.seconds), SMALL_BATCH_BYTES)
             reports = [self._rust_workers(cluster) for _ in range(self.arguments.rounds)]
         rates, shares = [it["rate"] for it in reports], [100 * it["rate"] / it["ideal_rate"] for it in reports]
-        yield f"100 Rust workers take 50 ms: {figure(rates)} records/s, {figure(shares)} % of the ideal rate."
+        yield f"100 Rust workers take 50 ms: {with_range(rates)} records/s, {with_range(shares)} % of the ideal rate."
 
     def _warm(self, kafka: Cluster) -> str:
         start = time.monotonic()
@@ -119,7 +115,7 @@ class Bench:
                 ours, theirs = ([report[key] for report in reports[name, load]] for name in ("Busbar", "Kafka"))
                 ratios = [(one / other) ** power for one, other in zip(ours, theirs, strict=True)]
                 medians = " | ".join(shown(statistics.median(each)) for each in (ours, theirs))
-                yield f"| {load} | {title} | {medians} | {figure(ratios)} |"
+                yield f"| {load} | {title} | {medians} | {with_range(ratios)} |"
 
     def memory(self) -> Iterator[str]:
         yield "| backlog | records/s | MiB of each broker, idle | at work |\n|---:|---:|---:|---:|"

@@ -5,6 +5,7 @@ import statistics
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
+from experiments import EXPERIMENTS
 from loads import Report
 from plan import ROWS, SYSTEMS, Figure, Row
 
@@ -14,18 +15,23 @@ UNSUSTAINED = "†"
 
 def value(report: Report, figure: Figure) -> float | None:
     number, divisor = report.get(figure.key), report.get(figure.per) if figure.per else 1
-    return number / divisor if number and divisor else None
+    return number / divisor if number is not None and divisor else None
 
 
-def misses_rate(row: Row, report: Report) -> bool:
+def misses_rate(row: Row | None, report: Report) -> bool:
     """A broker above the rate is working off a queue, so it has not kept up either."""
-    return bool(row.rate and "rate" in report and abs(report["rate"] / row.rate - 1) > RATE_TOLERANCE)
+    return bool(row and row.rate and "rate" in report and abs(report["rate"] / row.rate - 1) > RATE_TOLERANCE)
 
 
 def shown(number: float) -> str:
     """Three significant digits."""
     number = float(f"{number:.3g}")
     return f"{number:,.{0 if number >= 100 else 1 if number >= 10 else 2}f}"
+
+
+def with_range(values: list[float]) -> str:
+    spread = f" ({shown(min(values))} to {shown(max(values))})" if len(values) > 1 else ""
+    return shown(statistics.median(values)) + spread
 
 
 @dataclass
@@ -36,6 +42,8 @@ class Results:
     runs: dict[str, dict[str, list[Report]]] = field(default_factory=dict)
     # Kafka's report for each row, in each pass of its warm-up.
     warm_up: list[dict[str, Report]] = field(default_factory=list)
+    # The figures that each experiment has recorded, by title.
+    figures: dict[str, dict[str, Figure]] = field(default_factory=dict)
 
     def add(self, row: str, system: str, report: Report) -> None:
         self.runs.setdefault(row, {}).setdefault(system, []).append(report)
@@ -62,7 +70,7 @@ class Results:
             ["---", "---", *["---:"] * len(columns)],
         ]
         for row in self.runs:
-            for title, figures in ROWS[row].phases.items():
+            for title, figures in self._phases(row).items():
                 for index, figure in enumerate(figures):
                     cells = [
                         self._ratio(row, figure, ours, name) if ours else self._median(row, figure, name)
@@ -71,12 +79,20 @@ class Results:
                     lines.append(["" if index else title, figure.title, *cells])
         return [f"| {' | '.join(cells)} |" for cells in lines]
 
+    def _phases(self, row: str) -> dict[str, tuple[Figure, ...]]:
+        return ROWS[row].phases if row in ROWS else {EXPERIMENTS[row].title: tuple(self.figures[row].values())}
+
     def _values(self, row: str, figure: Figure, system: str) -> list[float | None]:
         return [value(report, figure) for report in self.runs[row].get(system, [])]
 
     def _median(self, row: str, figure: Figure, system: str) -> str:
-        values = [each for each in self._values(row, figure, system) if each]
-        return shown(statistics.median(values)) + self._mark(row, system) if values else ""
+        values = [each for each in self._values(row, figure, system) if each is not None]
+        if not values:
+            return ""
+        # An experiment often has no ratio beside it to show the noise.
+        return (with_range(values) if row in EXPERIMENTS else shown(statistics.median(values))) + self._mark(
+            row, system
+        )
 
     def _ratio(self, row: str, figure: Figure, ours: str, theirs: str) -> str:
         """Compares within each round, because the machine's speed drifts. Above 1 favours Busbar."""
@@ -84,11 +100,10 @@ class Results:
         ratios = [a / b if figure.more_is_better else b / a for a, b in pairs if a and b]
         if not ratios:
             return ""
-        spread = f" ({shown(min(ratios))} to {shown(max(ratios))})" if len(ratios) > 1 else ""
-        return shown(statistics.median(ratios)) + spread + self._mark(row, ours, theirs)
+        return with_range(ratios) + self._mark(row, ours, theirs)
 
     def _mark(self, row: str, *systems: str) -> str:
-        missed = any(misses_rate(ROWS[row], report) for system in systems for report in self.runs[row][system])
+        missed = any(misses_rate(ROWS.get(row), report) for system in systems for report in self.runs[row][system])
         return f" {UNSUSTAINED}" if missed else ""
 
     def _notes(self) -> list[str]:
@@ -96,9 +111,9 @@ class Results:
         for row, systems in self.runs.items():
             for system, rounds in systems.items():
                 for number, report in enumerate(rounds, 1):
-                    run = f"{ROWS[row].title}; {SYSTEMS[system].title}; round {number}"
+                    run = f"{(ROWS.get(row) or EXPERIMENTS[row]).title}; {SYSTEMS[system].title}; round {number}"
                     if "failed" in report:
                         notes.append(f"- {run}: failed: {report['failed']}")
-                    if misses_rate(ROWS[row], report):
+                    if misses_rate(ROWS.get(row), report):
                         notes.append(f"- {UNSUSTAINED} {run}: not sustained, at {shown(report['rate'])} records/s.")
         return notes

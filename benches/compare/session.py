@@ -5,9 +5,14 @@ import dataclasses
 import statistics
 import sys
 import time
+from pathlib import Path
 
+import kafka_tools
 import machine
-from brokers import Brokers
+import programs
+from brokers import Brokers, suspended
+from experiments import EXPERIMENTS
+from experiments.lab import Lab
 from loads import FAILURES, Load, Report, failure
 from plan import ROWS, SYSTEMS, Row
 from results import Results, misses_rate, shown
@@ -18,6 +23,8 @@ Plan = dict[str, list[str]]
 # Kafka is warm once this many passes in a row are no more than this much faster than the best before them.
 LEVEL_PASSES = 2
 LEVEL_GAIN = 1.03
+# The measured time of a run, unless its row has another.
+SECONDS = 4
 
 
 def speeds(passes: list[dict[str, Report]]) -> list[float]:
@@ -34,6 +41,13 @@ def is_level(series: list[float]) -> bool:
     return len(series) > LEVEL_PASSES and max(series[-LEVEL_PASSES:]) <= LEVEL_GAIN * max(series[:-LEVEL_PASSES])
 
 
+def show_progress(label: str, row: Row | None, report: Report) -> None:
+    outcome = [f"{key} {shown(number)}" for key, number in report.items() if isinstance(number, int | float)]
+    outcome += ["NOT SUSTAINED"] if misses_rate(row, report) else []
+    outcome += [f"FAILED: {report['failed']}"] if "failed" in report else []
+    print(f"{time.strftime('%T')} {label}: {'; '.join(outcome)}", file=sys.stderr)
+
+
 @dataclasses.dataclass(frozen=True)
 class Session:
     plan: Plan
@@ -48,12 +62,13 @@ class Session:
             return
         start, passes = time.monotonic(), self.results.warm_up
         deadline = start + self.arguments.jvm_warmup
-        while time.monotonic() < deadline and not is_level(speeds(passes)):
+        while time.monotonic() < deadline and len(passes) != self.arguments.jvm_passes and not is_level(speeds(passes)):
             reports = {}
             for name, system in runs.items():
                 if time.monotonic() >= deadline:
                     break
-                row = dataclasses.replace(ROWS[name], trickle=0)
+                # A row that is all about the trickle must warm the path of small requests too.
+                row = ROWS[name] if ROWS[name].backfill else dataclasses.replace(ROWS[name], trickle=0)
                 reports[name] = self._run(f"warm-up-{len(passes) + 1}.{name}", row, system)
             else:
                 passes.append(reports)
@@ -72,27 +87,55 @@ class Session:
         """Each round has all rows, so an early end leaves figures for each."""
         for number in range(1, self.arguments.rounds + 1):
             for name, systems in self.plan.items():
+                if number > 1 and name in EXPERIMENTS and not EXPERIMENTS[name].repeats:
+                    continue
+                label = f"round-{number}.{name}"
                 for system in systems if number % 2 else systems[::-1]:
-                    self.results.add(name, system, self._run(f"round-{number}.{name}", ROWS[name], system))
+                    if name in EXPERIMENTS:
+                        report = self._experiment(label, name, system)
+                    else:
+                        report = self._run(label, ROWS[name], system)
+                    self.results.add(name, system, report)
                     self.results.write(self.arguments.out)
 
-    def _run(self, label: str, row: Row, system: str) -> Report:
-        arguments, label = self.arguments, f"{label}.{system}"
-        logs = arguments.out / "logs" / label
+    def _logs(self, label: str, system: str) -> Path:
+        logs: Path = self.arguments.out / "logs" / f"{label}.{system}"
         logs.mkdir()
+        return logs
+
+    def _experiment(self, label: str, name: str, system: str) -> Report:
+        experiment = EXPERIMENTS[name]
+        seconds = self.arguments.seconds or experiment.seconds
+        lab = Lab(Path(programs.BROKERS[system]), self.arguments, seconds, self._logs(label, system))
+        report: Report = {}
+        try:
+            with suspended(self.brokers.kafka.pids):
+                experiment.run(lab)
+        except FAILURES as error:
+            (lab.logs / "failure.log").write_text(f"{error}\n")
+            report = failure(error)
+        self.results.figures.setdefault(name, {}).update({figure.key: figure for figure in lab.figures})
+        report |= {figure.key: number for figure, number in lab.figures.items()}
+        show_progress(lab.logs.name, None, report)
+        return report
+
+    def _run(self, label: str, row: Row, system: str) -> Report:
+        arguments = self.arguments
+        logs = self._logs(label, system)
         if arguments.linger is not None:
             row = dataclasses.replace(row, linger_ms=arguments.linger)
         warmup = arguments.warmup + row.connect_seconds
-        load = Load(row, SYSTEMS[system], warmup, arguments.seconds, logs / "load.log", arguments.shared_client)
+        seconds = arguments.seconds or SECONDS
+        load = Load(row, SYSTEMS[system], warmup, seconds, logs / "load.log", arguments.shared_client)
         report: Report = {}
         try:
             with self.brokers.alone(load.system, logs) as cluster:
                 report["busy_cores_before"] = machine.settle()
-                report |= load.run(cluster)
+                if row.kafka_tools:
+                    report |= kafka_tools.run(load, cluster.kafka_servers, arguments)
+                else:
+                    report |= load.run(cluster)
         except FAILURES as error:
             report = failure(error) | report
-        outcome = [f"{key} {shown(number)}" for key, number in report.items() if isinstance(number, int | float)]
-        outcome += ["NOT SUSTAINED"] if misses_rate(row, report) else []
-        outcome += [f"FAILED: {report['failed']}"] if "failed" in report else []
-        print(f"{time.strftime('%T')} {label}: {'; '.join(outcome)}", file=sys.stderr)
+        show_progress(logs.name, row, report)
         return report

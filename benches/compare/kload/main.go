@@ -21,24 +21,28 @@ type options struct {
 	brokers, pids, prefix                     string
 	topics, partitions, producers, rate, size int
 	readers, trickle, transaction             int
-	lz4, compact, sync                        bool
+	lz4, compact, sync, backfill              bool
 	linger, warmup, duration, timeout         time.Duration
 }
 
 // A report leaves out what was not measured. Rates are records per second, and latencies are milliseconds.
 type report struct {
-	Rate             float64 `json:"rate,omitzero"`
-	P50              float64 `json:"p50,omitzero"`
-	P99              float64 `json:"p99,omitzero"`
-	CPU              float64 `json:"cpu_us,omitzero"`
-	MiB              float64 `json:"mib,omitzero"`
-	ReadRate         float64 `json:"read_rate,omitzero"`
-	ReadCPU          float64 `json:"read_cpu_us,omitzero"`
-	ReadMiB          float64 `json:"read_mib,omitzero"`
-	ReplayAlone      float64 `json:"replay_alone,omitzero"`
-	ReplayBeside     float64 `json:"replay_beside,omitzero"`
-	TrickleP99Alone  float64 `json:"trickle_p99_alone,omitzero"`
-	TrickleP99Beside float64 `json:"trickle_p99_beside,omitzero"`
+	Rate               float64 `json:"rate,omitzero"`
+	P50                float64 `json:"p50,omitzero"`
+	P99                float64 `json:"p99,omitzero"`
+	CPU                float64 `json:"cpu_us,omitzero"`
+	MiB                float64 `json:"mib,omitzero"`
+	ReadRate           float64 `json:"read_rate,omitzero"`
+	ReadCPU            float64 `json:"read_cpu_us,omitzero"`
+	ReadMiB            float64 `json:"read_mib,omitzero"`
+	ReplayAlone        float64 `json:"replay_alone,omitzero"`
+	ReplayBeside       float64 `json:"replay_beside,omitzero"`
+	TrickleP99Alone    float64 `json:"trickle_p99_alone,omitzero"`
+	TrickleP99Beside   float64 `json:"trickle_p99_beside,omitzero"`
+	TrickleP99Backfill float64 `json:"trickle_p99_backfill,omitzero"`
+	TrickleP50Alone    float64 `json:"trickle_p50_alone,omitzero"`
+	TrickleP50Beside   float64 `json:"trickle_p50_beside,omitzero"`
+	TrickleP50Backfill float64 `json:"trickle_p50_backfill,omitzero"`
 	// When the measured period of the writes began.
 	From time.Time `json:"from"`
 }
@@ -73,6 +77,7 @@ func parseOptions() (o options) {
 	flag.IntVar(&o.readers, "readers", 1, "consumers that afterwards read everything, one after another")
 	flag.IntVar(&o.trickle, "trickle", 0, "then replay the topics beside this many records per second to another")
 	flag.IntVar(&o.transaction, "transaction", 0, "commit transactions of this many records, one after another")
+	flag.BoolVar(&o.backfill, "backfill", false, "also run the writes beside the trickle, for as long as that takes")
 	flag.BoolVar(&o.lz4, "lz4", false, "JSON values, compressed")
 	flag.BoolVar(&o.compact, "compact", false, "compacted topics")
 	flag.BoolVar(&o.sync, "sync", false, "topics with flush.messages=1")
@@ -94,6 +99,8 @@ func (o options) validate() error {
 		return errors.New("-rate, -readers, -trickle, -transaction and -warmup must not be negative")
 	case o.transaction > 0 && o.rate > 0:
 		return errors.New("-transaction runs at full load: leave out -rate")
+	case o.backfill && (o.trickle == 0 || o.rate > 0 || o.transaction > 0 || o.producers > 1):
+		return errors.New("-backfill needs -trickle, and has one producer at full load without transactions")
 	case o.size < 1 || o.size > valueBytesMax:
 		return fmt.Errorf("-size must be from 1 to %d", valueBytesMax)
 	}
@@ -108,7 +115,11 @@ func run(o options) error {
 	defer cancel()
 	var r report
 	err := withTopics(ctx, o, func(l *load) error {
-		if err := l.write(ctx, &r); err != nil {
+		write := l.write
+		if o.backfill {
+			write = l.backfillBesideTrickle
+		}
+		if err := write(ctx, &r); err != nil {
 			return fmt.Errorf("write: %w", err)
 		}
 		if err := l.read(ctx, &r); err != nil {

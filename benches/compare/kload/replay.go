@@ -27,16 +27,25 @@ func (l *load) replayBesideTrickle(ctx context.Context, r *report) (err error) {
 	if err != nil {
 		return err
 	}
-	alone, err := l.runTrickle(ctx, "alone")
-	if err != nil {
-		return err
+	// A backfill has measured that before its writes.
+	if !l.backfill {
+		if err := l.trickleAlone(ctx, r); err != nil {
+			return err
+		}
 	}
-	r.TrickleP99Alone = alone.P99
 	r.ReplayBeside, err = l.replayDuring(ctx, func() (time.Time, error) {
 		beside, err := l.runTrickle(ctx, "beside")
+		r.TrickleP50Beside = beside.P50
 		r.TrickleP99Beside = beside.P99
 		return beside.From, err
 	})
+	return err
+}
+
+func (l *load) trickleAlone(ctx context.Context, r *report) error {
+	alone, err := l.runTrickle(ctx, "alone")
+	r.TrickleP50Alone = alone.P50
+	r.TrickleP99Alone = alone.P99
 	return err
 }
 
@@ -58,14 +67,19 @@ func (l *load) replayDuring(ctx context.Context, work func() (time.Time, error))
 	if err != nil || !errors.Is(errRead, context.Canceled) {
 		return 0, fmt.Errorf("replay: %w", cmp.Or(err, errRead))
 	}
+	return l.rateFrom(from, polls, "replay")
+}
+
+// rateFrom is the rate of the records that were counted in the measured period.
+func (l *load) rateFrom(from time.Time, counts map[time.Time]int, what string) (float64, error) {
 	count := 0
-	for at, records := range polls {
+	for at, records := range counts {
 		if at.After(from) && at.Before(from.Add(l.duration)) {
 			count += records
 		}
 	}
 	if count == 0 {
-		return 0, errors.New("replay: no record was read in the measured period")
+		return 0, fmt.Errorf("%s: no record in the measured period", what)
 	}
 	return float64(count) / l.duration.Seconds(), nil
 }

@@ -28,29 +28,34 @@ type producer struct {
 	latencies []float64
 }
 
+func (l *load) newProducer(id int, values [][]byte, fail context.CancelCauseFunc) (*producer, error) {
+	codec := kgo.NoCompression()
+	if l.lz4 {
+		codec = kgo.Lz4Compression()
+	}
+	settings := []kgo.Opt{kgo.ProducerBatchCompression(codec), kgo.ProducerLinger(l.linger),
+		kgo.UnknownTopicRetries(-1), kgo.RecordPartitioner(kgo.ManualPartitioner()),
+		kgo.MaxBufferedRecords(bufferBytes / l.size)}
+	if l.transaction > 0 {
+		settings = append(settings, kgo.TransactionalID(fmt.Sprintf("%s-%d", l.prefix, id)))
+	}
+	client, err := l.client(settings...)
+	return &producer{load: l, client: client, values: values, fail: fail}, err
+}
+
 // write sends records with random keys to random partitions, and waits until all are acknowledged.
 func (l *load) write(ctx context.Context, r *report) error {
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
-	codec, values := kgo.NoCompression(), l.randomValues()
-	if l.lz4 {
-		codec = kgo.Lz4Compression()
-	}
+	values := l.randomValues()
 	var producers []*producer
 	var group sync.WaitGroup
 	for id := range l.producers {
-		settings := []kgo.Opt{kgo.ProducerBatchCompression(codec), kgo.ProducerLinger(l.linger),
-			kgo.UnknownTopicRetries(-1), kgo.RecordPartitioner(kgo.ManualPartitioner()),
-			kgo.MaxBufferedRecords(bufferBytes / l.size)}
-		if l.transaction > 0 {
-			settings = append(settings, kgo.TransactionalID(fmt.Sprintf("%s-%d", l.prefix, id)))
-		}
-		client, err := l.client(settings...)
+		p, err := l.newProducer(id, values, fail)
 		if err != nil {
 			return err
 		}
-		defer client.Close()
-		p := &producer{load: l, client: client, values: values, fail: fail}
+		defer p.client.Close()
 		producers = append(producers, p)
 		group.Go(func() { p.reachLeaders(ctx) })
 	}

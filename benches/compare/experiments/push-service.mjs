@@ -1,4 +1,4 @@
-// The service of `push.sh`. Usage: push-service.mjs PORT
+// The service of `push.py`. Usage: push-service.mjs PORT
 //
 // `GET /set?mode=shed|queue|instant&workers=N` changes it. `GET /rate?seconds=N` returns the accepted requests a
 // second, over that long from the next one.
