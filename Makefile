@@ -8,7 +8,7 @@ CARGO := $(ENV); cargo
 # The release profile links an optimised RocksDB.
 RELEASE_ENV := export BUSBAR_ROCKSDB_OPT_LEVEL=2; $(ENV)
 RUFF := busbar-python -m ruff
-PYTHON_SERVICES := tests/push broker/cli/examples benches/delay.py
+PYTHON_SERVICES := tests/push broker/cli/examples
 PYTHON_SOURCES := $(PYTHON_SERVICES) .ci/site tests/python tests/kafka tests/chaos/queues tests/kubernetes benches/compare
 GO_SOURCES := benches/compare/kload
 # vet compiles the dependencies first. It does so without optimisation.
@@ -169,11 +169,12 @@ kafka-chaos: ## 30 kills, partial partitions and a fault policy under load from 
 		$(or $(ARGS),--kills 30 --minutes 3 --rate 2000 --fault-policy)
 
 kafka-bench: tools busbar ## Kafka's own performance tests, against Busbar and Apache Kafka (ARGS: --help)
-	@$(ENV); $(KAFKA)/perf.py $(ARGS)
+	@$(ENV); benches/compare.sh --rows kafka-tools --rounds 5 --jvm-passes 2 --base-port 19400 \
+		--out "$$CARGO_TARGET_DIR/kafka-bench" $(ARGS)
 
 queue-chaos: tools programs ## 30 kills under 100 workers of three protocols on one queue, with a judged history (ARGS: --help)
 	@$(ENV); BUSBAR="$$CARGO_TARGET_DIR/quick/busbar" BUSBAR_BENCH="$$CARGO_TARGET_DIR/quick/busbar-bench" \
-		BUSBAR_CHECKER="$$CARGO_TARGET_DIR/quick/busbar-checker" \
+		BUSBAR_CHECKER="$$CARGO_TARGET_DIR/quick/busbar-checker" BUSBAR_CHAOS="$$CARGO_TARGET_DIR/quick/busbar-chaos" \
 		PYTHONPATH=tests/kafka:benches/compare busbar-python -Bu tests/chaos/queues/kills.py $(ARGS)
 
 queue-bench: tools build ## a queue with slow workers, against Kafka's share groups, and its memory (ARGS: --help)
