@@ -42,7 +42,7 @@ fn describe(nodes: &BusbarNodes) -> anyhow::Result<Value> {
         described.push(json!({
             "id": id,
             "address": node.advertised[0],
-            "kafka_address": node.advertised_kafka,
+            "kafka_address": node.advertised_kafka.as_ref().or(node.kafka_address.as_ref()),
             "http_address": node.http_address()?,
             "log": node.log_file(),
         }));

@@ -80,6 +80,12 @@ impl Fault {
         all
     };
 
+    /// Whether the fault acts on links.
+    pub(crate) fn needs_proxies(self) -> bool {
+        self.is_partial_partition()
+            || matches!(self, Self::Cut | Self::OneWay | Self::HalfOpen | Self::Slow | Self::Drip)
+    }
+
     /// Whether the fault cuts only links between nodes, and leaves a quorum that all clients reach.
     pub(crate) fn is_partial_partition(self) -> bool {
         matches!(self, Self::OneLink | Self::Isolate)

@@ -62,11 +62,17 @@ impl BusbarNodes {
         let certificates = if options.secure { Some(Certificates::new().await?) } else { None };
         let cluster = ProcessCluster::start_with_certificates(options.nodes, certificates, &settings, |node| {
             node.binary.clone_from(&options.upgrade_from);
-            node.advertised = free_addresses()?;
             if options.paced {
                 // By default, the HTTP port changes with each start.
                 node.variables.push(("BUSBAR_LISTEN__HTTP_ADDRESS".to_owned(), free_address()?));
+                // A peer's proxy searches all sockets of the machine for each connection. Beside hundreds of clients,
+                // that can take longer than a handshake may.
+                if !options.faults().iter().any(|fault| fault.needs_proxies()) {
+                    node.kafka_address = Some(free_address()?);
+                    return Ok(());
+                }
             }
+            node.advertised = free_addresses()?;
             if options.paced || options.target.uses_kafka_port() {
                 let [public, inner] = free_addresses()?;
                 net.open(node.id, PortKind::Clients, &public, &inner)?;
