@@ -32,6 +32,8 @@ PARTITIONS = 3
 # kafkajs repeats the fewest requests, and one producer rarely has a request in flight while its coordinator moves.
 MORE_KAFKAJS_PRODUCERS = 5
 COMMAND_SECONDS_MAX = 60
+# A node stops only when the previous one has caught up.
+SETTINGS = {"BUSBAR_NODE__STOP_WAIT_MS": "20000"}
 # How each transaction has ended, by its producer and number: "commit" or "abort".
 Outcomes = dict[tuple[str, int], str]
 
@@ -155,7 +157,7 @@ def main() -> None:
     libraries = programs()
     with (
         tempfile.TemporaryDirectory() as scratch,
-        DevCluster(arguments.busbar, Path(scratch) / "cluster", arguments.base_port) as cluster,
+        DevCluster(arguments.busbar, Path(scratch) / "cluster", arguments.base_port, env=SETTINGS) as cluster,
     ):
         try:
             run(cluster, libraries, arguments.rounds, Path(scratch))
