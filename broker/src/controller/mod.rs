@@ -101,11 +101,12 @@ impl Controllers {
 
     /// Transfers this node's leaderships, then stops every replica and the catalog. Not cancel safe.
     pub async fn stop_replicas(&self) {
+        let began_at = self.node.clock.now();
         self.node.serving.set_leaving(true);
         let replicas = self.node.replicas.all();
         let opened = tokio::time::timeout(OPENING_TIMEOUT, self.reconciler.stop_opening());
         let _ = tokio::join!(opened, transfer_all_leaderships(&self.node, &replicas));
-        if transactions::handover::drain(&self.node).await {
+        if transactions::handover::drain(&self.node, began_at).await {
             // An older node may have given some back meanwhile.
             transfer_all_leaderships(&self.node, &replicas).await;
         }

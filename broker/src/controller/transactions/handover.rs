@@ -4,7 +4,10 @@
 //!   lookup ─▶ the leader confirms ── leadership moves ── request ─▶ former leader ─▶ new leader
 //! ```
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use busbar_machine::{
     catalog::{Catalog, FeatureLevel},
@@ -28,8 +31,8 @@ pub(super) const CONFIRMATION: Query = Query::Serial(TransactionSerial::new(0));
 const LOOKUP_WAIT: Duration = Duration::from_millis(250);
 /// Longer than a failover, and shorter than the clients' request timeouts.
 const ELECTION_WAIT: Duration = Duration::from_secs(10);
-/// The longest delay of a node's stop.
-const DRAIN_TIME_MAX: Duration = Duration::from_secs(2);
+/// From the beginning of a node's stop, which also needs time for its replicas.
+const DRAIN_TIME_MAX: Duration = Duration::from_secs(6);
 
 /// The coordinator of a group or an id, by its own word. `None` if it is too slow or too old to say.
 pub(crate) async fn confirm(node: &LocalNode, name: &str) -> Result<Option<NodeId>, Refusal> {
@@ -73,10 +76,10 @@ pub(crate) async fn stage(node: &LocalNode, shard: &Shard, command: Box<PendingC
 }
 
 /// Keeps a stopping node serving until the clients of its former shards have left. Returns whether it has waited.
-pub(crate) async fn drain(node: &LocalNode) -> bool {
+pub(crate) async fn drain(node: &LocalNode, stop_began_at: Instant) -> bool {
     let moved_at = node.clock.now();
     let mut has_waited = false;
-    while node.clock.now() < moved_at + DRAIN_TIME_MAX {
+    while node.clock.now() < stop_began_at + DRAIN_TIME_MAX {
         let mut moved = node.replicas.shards();
         moved.retain(|shard| !shard.group().leadership().is_self);
         if !moved.iter().any(|shard| shard.handover().lock().is_busy(moved_at, node.clock.now())) {
