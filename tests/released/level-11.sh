@@ -1,7 +1,7 @@
 #!/bin/sh
 # level-11.sh BUSBAR: writes level-11.tar.xz, the data directory of one node that was killed. The checkpoints and the
-# journal each have a pinned topic, a long transactional id, and a Kafka group with members of both protocols. New topics
-# have a default retention. Needs kcat and `busbar-python`.
+# journal each have a pinned topic, a long transactional id, a transaction's offsets, a long list of throttled replicas,
+# and a Kafka group with members of both protocols. New topics have a default retention. Needs kcat and `busbar-python`.
 # Don't run it again: the fixture stands for what the first version with feature level 11 wrote.
 set -eu
 
@@ -34,6 +34,7 @@ fill() {
     echo "{defaults: {retention: 36500d}, topics: {$1: {partitions: 2}}}" | "$busbar" apply -f -
     "$busbar" cluster move "$1/0" --to 1
     echo "$1" | kcat -P -b $kafka -t "$1" -p 0 -X "transactional.id=$1$(printf %01100d 0)"
+    busbar-python "$here/../python/level_11.py" $kafka "$1"
     member "$1" classic
     member "$1" consumer
     member "$1" classic

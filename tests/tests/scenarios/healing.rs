@@ -44,6 +44,8 @@ async fn level_11_opens_whole() -> anyhow::Result<()> {
         assert_eq!(busbar.text(&["sub", name, "--count", "1"]).await?.trim(), name);
         let group = busbar.run(&["group", "describe", name, "-o", "json"]).await?.json()?;
         assert_eq!(group["members"].as_array().map(Vec::len), Some(3), "{group}");
+        let offsets = busbar.run(&["group", "describe", &format!("{name}-offsets"), "-o", "json"]).await?.json()?;
+        assert_eq!(offsets["partitions"][0]["committed"], 1, "{offsets}");
         let ids = busbar.text(&["transaction", "list", "--all", "-o", "json"]).await?;
         ensure!(ids.contains(&format!("{name}{}", "0".repeat(1100))), "{ids}");
     }
