@@ -48,10 +48,16 @@ fn tolerated(up: usize, voters: usize) -> Option<usize> {
     up.checked_sub(voters / 2 + 1)
 }
 
-/// An idle partition does not notice a disk that hangs, and lists its replica as in sync.
 fn weakest(partitions: &[TopicPartition], stalled: &[u64]) -> Option<usize> {
-    let working = |state: &Partition| state.in_sync.iter().filter(|node| !stalled.contains(node)).count();
-    partitions.iter().map(|it| tolerated(working(&it.state), it.state.replicas.len())).min().flatten()
+    partitions.iter().map(|it| tolerated_by(&it.state, stalled)).min().flatten()
+}
+
+fn tolerated_by(partition: &Partition, stalled: &[u64]) -> Option<usize> {
+    // An idle partition does not notice a disk that hangs, and lists its replica as in sync.
+    let works = |node: &&u64| partition.in_sync.contains(node) && !stalled.contains(node);
+    let margin = |voters: &Vec<u64>| tolerated(voters.iter().filter(works).count(), voters.len());
+    // A move's target may already vote once it has a quorum, and the report does not say whether it does.
+    [&partition.replicas, &partition.moving_to].into_iter().filter_map(margin).min()
 }
 
 #[derive(Serialize)]
@@ -303,6 +309,23 @@ fn status_text(status: &Status) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_new_replicas_of_a_move_add_no_margin_yet() {
+        let margin = |moving_to: &[u64], in_sync: &[u64]| {
+            let state = Partition {
+                replicas: vec![1, 2, 3],
+                moving_to: moving_to.to_vec(),
+                in_sync: in_sync.to_vec(),
+                ..v1::PartitionState::default().into()
+            };
+            tolerated_by(&state, &[])
+        };
+        assert_eq!(margin(&[1, 2, 3, 4, 5], &[1, 2, 3, 4]), Some(1));
+        assert_eq!(margin(&[1, 2, 3, 4, 5], &[1, 2, 4, 5]), Some(0));
+        assert_eq!(margin(&[4, 5, 6], &[1, 2, 3]), Some(1));
+        assert_eq!(margin(&[], &[1]), None);
+    }
 
     #[test]
     fn a_node_whose_syncs_hang_is_not_up() {
