@@ -19,6 +19,7 @@
 //! | `engine`, `log`, `read`, `parts`, `search` | the public API: the engine, and each group's writes, reads and searches |
 //! | `shared`, `group`, `cache`, `page_cache`, `jobs` | in-memory state of the engine and of each group |
 //! | `journal` | the write path: queue, writer, ring, superblock and recovery |
+//! | `overtaking` | light groups pass a backlog |
 //! | `segment` | each group's older entries |
 //! | `maintenance` | the background thread: retiring journal files, rewriting and deleting segments |
 //! | `repair` | finding damaged entries and replacing them with other replicas' copies |
@@ -46,6 +47,7 @@ mod log;
 mod maintenance;
 mod merge;
 mod options;
+pub mod overtaking;
 mod page_cache;
 mod parts;
 mod read;

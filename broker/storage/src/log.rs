@@ -16,6 +16,7 @@ use crate::group::Group;
 use crate::jobs::RewriteRequest;
 use crate::journal::queue::{Op, Pending};
 use crate::options::PAYLOAD_BYTES_MAX;
+use crate::overtaking;
 use crate::segment::directory;
 use crate::shared::Core;
 use crate::types::{Entry, FlushCallback, GroupId, LogState, Position, RewriteFn, RewriteReport, SegmentInfo, Vote};
@@ -65,9 +66,14 @@ impl GroupLog {
         self.enqueue_entries(entries, Some(done), true)
     }
 
-    /// Waits asynchronously until fewer than `queue_bytes` are queued, or the engine closes. Cancel safe.
-    pub async fn wait_for_capacity(&self) {
-        self.core.queue.wait_for_capacity().await;
+    /// Waits asynchronously until fewer than `queue_bytes` are queued, or the engine closes. Small appends have a
+    /// sixteenth more, so that they can overtake a full queue. Cancel safe.
+    pub async fn wait_for_capacity(&self, entries: &[Entry]) {
+        let options = &self.core.options;
+        let is_small = overtaking::is_small(entries.iter().map(Entry::cost).sum(), options.turn_bytes());
+        if !is_small || self.core.queue.bytes().saturating_sub(options.queue_bytes) >= options.queue_bytes / 16 {
+            self.core.queue.wait_for_capacity().await;
+        }
     }
 
     /// Like [`GroupLog::append`] (or [`GroupLog::append_lazy`] if `lazy`), but never waits. Call it right after

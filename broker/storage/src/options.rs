@@ -123,6 +123,11 @@ impl LogOptions {
         (self.files_max / 4).max(2)
     }
 
+    /// A longer queue is a backlog, which light groups [overtake](crate::overtaking). No batch is limited to less.
+    pub(crate) fn turn_bytes(&self) -> usize {
+        self.batch_bytes.min(256 << 10).min((self.file_bytes / 8) as usize)
+    }
+
     /// Largest payload that is sure to fit into a journal file of the usual size.
     pub fn max_payload_bytes(&self) -> usize {
         usize::try_from(self.file_bytes / 4 * 3).unwrap_or(usize::MAX)

@@ -223,18 +223,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = RaftEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
+        let mut entries: Vec<_> = entries.into_iter().map(|entry| convert::entry_to_log(entry, 0)).collect();
         // Wait if the disk is slow or full. An error here would stop the group's core permanently.
-        self.log.wait_for_capacity().await;
+        self.log.wait_for_capacity(&entries).await;
         // Only openraft's core task appends: nothing races between this load and the store below.
         let mut mark = self.mark.load(Ordering::Acquire);
-        let entries: Vec<_> = entries
-            .into_iter()
-            .map(|entry| {
-                let stored = convert::entry_to_log(entry, mark);
-                mark = stored.mark;
-                stored
-            })
-            .collect();
+        for entry in &mut entries {
+            mark = mark.max(entry.mark);
+            entry.mark = mark;
+        }
         if entries.iter().any(|entry| !convert::is_normal(entry.kind)) {
             // The voters may change.
             self.flush_gate.set_needs_followers(false);

@@ -18,6 +18,7 @@ use std::{collections::VecDeque, io, io::IoSlice};
 use busbar_env::util::{channel::Receiver, coalesce::WriteCoalescer};
 use busbar_peer::{Frame, frame::Body};
 use busbar_proto::limits;
+use busbar_storage::overtaking::{Queued, overtake};
 use bytes::{Buf, BufMut as _, Bytes, BytesMut};
 use prost::Message as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -36,6 +37,8 @@ const READ_BYTES: usize = 16 << 10;
 const INLINE_BYTES: usize = 2 << 10;
 /// Queued frames are batched up to this many bytes per write.
 const GATHER_BYTES: usize = 256 << 10;
+/// A light group's append can overtake this many frames.
+const BACKLOG_FRAMES: usize = 1024;
 
 const _: () = assert!(FRAME_BYTES_MAX <= busbar_storage::PAYLOAD_BYTES_MAX);
 const _: () = assert!(limits::ENTRY_BYTES_MAX <= FRAME_BYTES_MAX && HELLO_BYTES_MAX < FRAME_BYTES_MAX);
@@ -154,6 +157,29 @@ pub async fn write_frame(socket: &mut (impl AsyncWrite + Unpin), frame: Frame) -
     outgoing.write_to(socket, || {}).await
 }
 
+/// A frame that has left the queue, and can still be overtaken.
+struct Waiting(Frame);
+
+impl Queued for Waiting {
+    fn group(&self) -> u64 {
+        self.0.group
+    }
+
+    fn bytes(&self) -> usize {
+        /// About the header of a frame, and of an entry.
+        const HEADER: usize = 64;
+        match &self.0.body {
+            Some(Body::Append(append)) => append.entries.iter().fold(HEADER, |sum, it| sum + HEADER + it.payload.len()),
+            Some(Body::Checkpoint(_) | Body::CheckpointChunk(_)) => self.0.encoded_len(),
+            _ => HEADER,
+        }
+    }
+
+    fn is_append(&self) -> bool {
+        matches!(self.0.body, Some(Body::Append(_)))
+    }
+}
+
 /// Writes queued frames until the queue closes, and batches the frames that are queued together. Not cancel safe: a
 /// frame may be partly written. `on_progress` is called for each part of a large batch that the socket has taken.
 pub(crate) async fn write_queued(
@@ -161,18 +187,27 @@ pub(crate) async fn write_queued(
     socket: &mut (impl AsyncWrite + Unpin),
     on_progress: impl Fn(),
 ) -> io::Result<()> {
-    let (mut outgoing, mut coalescer) = (Outgoing::default(), WriteCoalescer::default());
-    while let Some(frame) = queue.recv().await {
-        outgoing.push(frame);
+    let mut outgoing = Outgoing::default();
+    let mut coalescer = WriteCoalescer::default();
+    let mut backlog = VecDeque::new();
+    loop {
+        if backlog.is_empty() {
+            let Some(frame) = queue.recv().await else { return Ok(()) };
+            backlog.push_back(Waiting(frame));
+        }
         coalescer.yield_under_load().await;
-        while outgoing.bytes < GATHER_BYTES {
+        while backlog.len() < BACKLOG_FRAMES {
             let Ok(frame) = queue.try_recv() else { break };
+            backlog.push_back(Waiting(frame));
+        }
+        overtake(&mut backlog, GATHER_BYTES);
+        while outgoing.bytes < GATHER_BYTES {
+            let Some(Waiting(frame)) = backlog.pop_front() else { break };
             outgoing.push(frame);
         }
         outgoing.write_to(socket, &on_progress).await?;
         coalescer.record_drained();
     }
-    Ok(())
 }
 
 /// Reads frames.
@@ -315,6 +350,15 @@ mod tests {
             write_queued(&mut queue, &mut bytes, || {}).await.expect("a write to memory succeeds");
             bytes
         })
+    }
+
+    #[test]
+    fn a_light_group_overtakes_a_backlog() {
+        let heavy = append(&[vec![1; GATHER_BYTES]]);
+        let small = append(&[vec![2; 100]]);
+        let light = Frame { group: 8, ..small.clone() };
+        let bytes = written(vec![heavy.clone(), heavy.clone(), small.clone(), light.clone()]);
+        assert!(read(bytes, 64 << 10) == [light, heavy.clone(), heavy, small].map(Ok));
     }
 
     proptest! {

@@ -3,7 +3,7 @@
 //! | module | job |
 //! |---|---|
 //! | `queue` | operations that wait for the writer |
-//! | `writer`, `batch`, `active` | turning operations into frames of the active file |
+//! | `writer`, `batch`, `batch_limit`, `active` | turning operations into frames of the active file |
 //! | `output`, `direct` | writing and syncing a batch; direct I/O for small ones |
 //! | `ring`, `file`, `file_size` | which files exist, which one is next, and how large they are |
 //! | `header`, `superblock` | the hard state at the start of each file, and at the newest file's durable end |
@@ -12,6 +12,7 @@
 
 pub(crate) mod active;
 pub(crate) mod batch;
+mod batch_limit;
 pub(crate) mod direct;
 pub(crate) mod file;
 pub(crate) mod file_size;

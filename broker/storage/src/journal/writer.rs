@@ -1,5 +1,5 @@
 //! The journal writer does group commit: one write and one sync for all queued operations, then their callbacks in
-//! order.
+//! order. Only each group's order is kept: light groups overtake a backlog.
 //!
 //! The hot path has no timer: the next batch accumulates in the queue during each sync. Each frame records how far the
 //! file was durable, so later frames confirm earlier batches. When the journal goes idle, the writer confirms the last
@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 
 use super::active::Active;
 use super::batch::{Effect, Finished, Moved, Placed};
+use super::batch_limit::BatchLimit;
 use super::file::JournalFile;
 use super::header::FileHeader;
 use super::output::JournalOutput;
@@ -32,6 +33,7 @@ use crate::group::Group;
 use crate::group::slots::Slot;
 use crate::hard_state::Snapshot;
 use crate::maintenance::spares::enlarge;
+use crate::overtaking::overtake;
 use crate::shared::Core;
 use crate::types::{GroupId, Position};
 
@@ -55,6 +57,7 @@ pub(crate) enum Step {
 pub(crate) struct Writer {
     core: Arc<Core>,
     out: JournalOutput,
+    limit: BatchLimit,
     generation: u64,
     opened: u64,
     written: Snapshot,
@@ -82,6 +85,7 @@ impl Writer {
     ) -> Writer {
         Writer {
             out: JournalOutput::new(Arc::clone(&core), active),
+            limit: BatchLimit::new(core.options.batch_bytes),
             core,
             generation,
             opened,
@@ -169,6 +173,10 @@ impl Writer {
         if self.core.ring.should_roll_early() {
             self.roll(false, 0)?;
         }
+        // A stalled ring counts on a partly written append to stay first.
+        if !self.stalled && overtake(&mut self.normal, self.core.options.turn_bytes()) {
+            self.limit.note_light_append();
+        }
         let before = self.out.batch.frames;
         let mut has_space = self.fill(true)?;
         // Drain the urgent lane first: a relocated entry must never be written after a later truncation.
@@ -177,13 +185,18 @@ impl Writer {
         }
         let reordered = !has_space && self.prioritize_space_freeing();
         let progressed = reordered || self.out.batch.frames != before || !self.out.batch.finished.is_empty();
-        let (began, bytes) = (Instant::now(), self.out.batch.bytes as u64);
+        let began = Instant::now();
+        let bytes = self.out.batch.bytes;
         let due = self.out.deadline.is_some_and(|at| began >= at);
-        self.flush(self.out.batch.sync || due)?;
+        let sync = self.out.batch.sync || due;
+        self.flush(sync)?;
+        if wait && sync && bytes > 0 {
+            self.limit.record(bytes, began.elapsed());
+        }
         self.confirm_at = (wait || self.honors_deadlines).then(|| Instant::now() + CONFIRM_AFTER);
         self.note_stall(!has_space);
         if wait && has_space {
-            let hold = self.core.ring.throttle_time(bytes).saturating_sub(began.elapsed());
+            let hold = self.core.ring.throttle_time(bytes as u64).saturating_sub(began.elapsed());
             if !hold.is_zero() {
                 self.core.ring.note_throttled();
                 std::thread::park_timeout(hold);
@@ -263,7 +276,7 @@ impl Writer {
     /// Encodes one lane's operations into the batch. Returns false if the ring has no space for the rest.
     fn fill(&mut self, urgent: bool) -> io::Result<bool> {
         loop {
-            if self.out.batch.bytes >= self.core.options.batch_bytes {
+            if self.out.batch.bytes >= self.limit.bytes() {
                 return Ok(true);
             }
             let lane = if urgent { &mut self.urgent } else { &mut self.normal };

@@ -1,6 +1,6 @@
 //! Compares the engine with a naive model, under random calls and a power loss at any point.
 //!
-//! The journal is one ordered stream, so the state after a crash must equal the model's state after some number of
+//! The journal keeps each group's order, so its state after a crash must equal the model's state after some number of
 //! steps: at least the acknowledged ones, at most the requested ones. An append of n entries is n steps.
 
 use std::collections::BTreeMap;
@@ -302,21 +302,19 @@ impl World {
         let least = least_of(None);
         let most = self.steps.iter().rposition(|step| step.1 <= changes).unwrap_or(0);
         let steps = |least: usize| self.steps[least..=most].iter().map(|step| normal(&step.0));
-        // In a full ring, a removal or purge may pass other groups' operations. A purge may also pass its own group's
-        // votes and later entries.
+        // In a full ring, a purge may pass its own group's votes and later entries.
         let is_legal_of = |id: &u64| {
             let found = found.get(id);
             let purged = found.and_then(|found| found.purged);
-            let is_asked = steps(0).any(|step| step.get(id).is_some_and(|group| group.purged == purged));
+            let is_asked =
+                self.has_been_stuck() && steps(0).any(|step| step.get(id).is_some_and(|group| group.purged == purged));
             steps(least_of(Some(*id))).any(|step| {
                 let early = step.get(id).filter(|group| is_asked && group.last() >= purged);
                 step.get(id) == found || early.is_some_and(|group| Some(&group.purged_up_to(purged)) == found)
             })
         };
-        let legal = match self.has_been_stuck() {
-            false => steps(least).any(|step| step == found),
-            true => self.steps[most].0.keys().chain(found.keys()).all(is_legal_of),
-        };
+        let legal =
+            steps(least).any(|step| step == found) || self.steps[most].0.keys().chain(found.keys()).all(is_legal_of);
         assert!(
             legal,
             "{what}: no state from step {least} to {most}\nfound {found:?}\nleast {:?}",

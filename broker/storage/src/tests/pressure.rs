@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::task::{Context, Waker};
 
 use super::basic::{CallbackLog, DIR, entry, open, options, read_all};
 use crate::sim::SimVfs;
@@ -291,7 +292,7 @@ fn waiters_are_admitted_when_the_queue_has_capacity() {
     runtime.block_on(async {
         let logs: Vec<_> = (1..=3).map(|id| engine.group(GroupId(id)).unwrap()).collect();
         for index in 1..=6u64 {
-            logs[0].wait_for_capacity().await;
+            logs[0].wait_for_capacity(&[entry(1, 1, 12_000)]).await;
             logs[0].append_admitted(vec![entry(index, 1, 12_000)], false, calls.expect(index)).unwrap();
         }
         let waiting: Vec<_> = logs[1..]
@@ -299,7 +300,7 @@ fn waiters_are_admitted_when_the_queue_has_capacity() {
             .map(|log| {
                 let (log, done) = (log.clone(), calls.expect(log.id().0 * 10));
                 tokio::spawn(async move {
-                    log.wait_for_capacity().await;
+                    log.wait_for_capacity(&[entry(1, 1, 12_000)]).await;
                     log.append_admitted(vec![entry(1, 1, 12_000)], false, done)
                 })
             })
@@ -322,7 +323,7 @@ fn waiters_are_admitted_when_the_queue_has_capacity() {
             logs[0].append_admitted(vec![entry(index, 1, 12_000)], false, calls.expect(index)).unwrap();
         }
         let log = logs[1].clone();
-        let late = tokio::spawn(async move { log.wait_for_capacity().await });
+        let late = tokio::spawn(async move { log.wait_for_capacity(&[entry(1, 1, 12_000)]).await });
         tokio::task::yield_now().await;
         engine.close();
         late.await.unwrap();
@@ -396,4 +397,25 @@ fn purging_is_enough_on_a_full_disk() {
         let (engine, _) = open(&vfs);
         assert_eq!(read_all(&engine.group(GroupId(1)).unwrap()).len() as u64, stuck + 50 - 150, "{free_bytes}");
     }
+}
+
+#[test]
+fn a_light_group_overtakes_a_full_queue() {
+    let (engine, _) = open_with(&SimVfs::new(), &LogOptions { queue_bytes: 64 << 10, ..options() }).unwrap();
+    let calls = CallbackLog::default();
+    let [heavy, light] = [1, 2].map(|id| engine.group(GroupId(id)).unwrap());
+    let is_admitted = |len| {
+        let entries = [entry(1, 1, len)];
+        let wait = std::pin::pin!(light.wait_for_capacity(&entries));
+        wait.poll(&mut Context::from_waker(Waker::noop())).is_ready()
+    };
+    for index in 1..=4 {
+        heavy.append_admitted(vec![entry(index, 1, 16 << 10)], false, calls.expect(index)).unwrap();
+    }
+    assert!(is_admitted(100) && !is_admitted(12_000));
+    light.append_admitted(vec![entry(1, 1, 100)], false, calls.expect(0)).unwrap();
+    heavy.append_admitted(vec![entry(5, 1, 4 << 10)], false, calls.expect(5)).unwrap();
+    assert!(!is_admitted(100), "the room for small appends is bounded too");
+    (0..10).for_each(|_| engine.drive());
+    assert_eq!(calls.seen(), [0, 1, 2, 3, 4, 5].map(|call| (call, true)));
 }

@@ -1,0 +1,84 @@
+//! Keeps batches short while light groups write beside a backlog: their appends wait for the batch in progress, and
+//! then for their own.
+
+use std::time::Duration;
+
+/// How long a short batch should take.
+const SHORT_TIME: Duration = Duration::from_millis(8);
+/// On a disk with slow syncs it takes this many of them instead, so that syncs cost little throughput.
+const SYNCS_PER_BATCH: u32 = 10;
+const SHORT_BYTES_MIN: usize = 512 << 10;
+/// Batches stay short for this many after a light append.
+const SHORT_BATCHES: u32 = 64;
+/// The time of a batch up to this size is that of a sync.
+const SYNC_SAMPLE_BYTES: usize = 64 << 10;
+
+/// The size at which the writer ends a batch.
+pub(super) struct BatchLimit {
+    full_bytes: usize,
+    short_bytes: usize,
+    short_batches_left: u32,
+    /// The time of a sync on an idle disk.
+    sync_time: Option<Duration>,
+}
+
+impl BatchLimit {
+    pub(super) fn new(full_bytes: usize) -> Self {
+        Self { full_bytes, short_bytes: full_bytes, short_batches_left: 0, sync_time: None }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        if self.short_batches_left > 0 { self.short_bytes } else { self.full_bytes }
+    }
+
+    pub(super) fn note_light_append(&mut self) {
+        self.short_batches_left = SHORT_BATCHES;
+    }
+
+    /// Learns from a batch that was written and synced.
+    pub(super) fn record(&mut self, bytes: usize, took: Duration) {
+        self.short_batches_left = self.short_batches_left.saturating_sub(1);
+        if bytes <= SYNC_SAMPLE_BYTES {
+            // It rises only slowly, because most slow samples come from other writes to the disk.
+            self.sync_time = Some(self.sync_time.map_or(took, |known| took.min(known + known / 256)));
+        } else if bytes >= SHORT_BYTES_MIN {
+            let wanted = SHORT_TIME.max(self.sync_time.unwrap_or_default() * SYNCS_PER_BATCH);
+            let fitting = (bytes as f64 * wanted.div_duration_f64(took)) as usize;
+            let fitting = fitting.max(SHORT_BYTES_MIN).min(self.full_bytes);
+            self.short_bytes = self.short_bytes.midpoint(fitting);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FULL: usize = 8 << 20;
+
+    /// The limit after a light append, on a disk that writes 250 MB/s.
+    fn settled(sync_time: Duration) -> BatchLimit {
+        let mut limit = BatchLimit::new(FULL);
+        limit.record(4096, sync_time);
+        for _ in 0..30 {
+            limit.note_light_append();
+            limit.record(limit.bytes(), sync_time + Duration::from_nanos(4 * limit.bytes() as u64));
+        }
+        limit
+    }
+
+    #[test]
+    fn batches_are_short_only_while_light_groups_write() {
+        let sync_time = Duration::from_micros(200);
+        let mut limit = settled(sync_time);
+        let fitting = (SHORT_TIME - sync_time).as_nanos() as usize / 4;
+        assert!(limit.bytes().abs_diff(fitting) < 1000, "{}", limit.bytes());
+        (0..SHORT_BATCHES).for_each(|_| limit.record(fitting, SHORT_TIME));
+        assert_eq!(limit.bytes(), FULL);
+    }
+
+    #[test]
+    fn a_disk_with_slow_syncs_keeps_full_batches() {
+        assert_eq!(settled(Duration::from_millis(8)).bytes(), FULL);
+    }
+}
