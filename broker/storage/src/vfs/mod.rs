@@ -104,7 +104,7 @@ pub trait VfsFile: Send + Sync + std::fmt::Debug {
         let _ = len;
         Err(io::ErrorKind::Unsupported.into())
     }
-    /// Starts to load these bytes into the page cache, and no others. Does not wait.
+    /// Starts to load these bytes into the page cache, and no others, unless they seem to be there. Does not wait.
     fn prefetch(&self, _pos: u64, _len: u64) {}
     /// Hints that these bytes can be dropped from the page cache.
     fn drop_page_cache(&self, _bytes: Range<u64>) {}

@@ -223,6 +223,12 @@ impl VfsFile for RealFile {
 
     #[cfg(target_os = "linux")]
     fn prefetch(&self, pos: u64, len: u64) {
+        // One byte stands for a long range; a short one takes one call either way. It is the middle one, because the
+        // ends share pages with their neighbours, and a miss right behind a cached page makes the kernel read ahead.
+        let middle = pos + len / 2;
+        if len > PREFETCH_BYTES && self.read_cached(middle..middle + 1).is_some() {
+            return;
+        }
         for at in (pos..pos + len).step_by(PREFETCH_BYTES as usize) {
             let len = std::num::NonZeroU64::new(PREFETCH_BYTES.min(pos + len - at));
             let _ = rustix::fs::fadvise(&self.0, at, len, rustix::fs::Advice::WillNeed);
