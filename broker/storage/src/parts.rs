@@ -82,7 +82,7 @@ impl GroupLog {
         mut next: Vec<Part>,
         open: impl FnOnce(Vec<Bytes>) -> T + Send + 'static,
     ) -> Result<T, ReadError> {
-        let mut wanted = plan(&self.group, parts)?;
+        let mut wanted = plan(&self.core, &self.group, parts)?;
         if read_inline(&self.core, &mut wanted) {
             return Ok(open(found_bytes(wanted)));
         }
@@ -95,7 +95,7 @@ impl GroupLog {
             next.retain(|part| part.index < cache_base);
             let reader = PartReader { only_prefetches: true, ..reader };
             // The read of these parts will report a failure.
-            let _ = plan(&reader.group, next).and_then(|mut next| reader.read_files(&mut next));
+            let _ = plan(&reader.core, &reader.group, next).and_then(|mut next| reader.read_files(&mut next));
             Ok(opened)
         })
         .await
@@ -131,7 +131,7 @@ fn journal_range(part: &Part, slot: &Slot) -> Range<u64> {
 }
 
 /// Finds each part's source, and takes the cached ones.
-fn plan(group: &Group, parts: Vec<Part>) -> Result<Vec<Wanted>, ReadError> {
+fn plan(core: &Core, group: &Group, parts: Vec<Part>) -> Result<Vec<Wanted>, ReadError> {
     let mut wanted = Vec::with_capacity(parts.len());
     let inner = group.inner.lock();
     for part in parts {
@@ -147,7 +147,7 @@ fn plan(group: &Group, parts: Vec<Part>) -> Result<Vec<Wanted>, ReadError> {
     drop(inner);
     for (part, source) in &mut wanted {
         if let Source::Found(payload) = source {
-            *payload = cut(payload, part);
+            *payload = cut(core, payload, part);
         }
     }
     Ok(wanted)
@@ -160,10 +160,10 @@ fn range_at(part: &Part, start: u64, len: u64) -> Range<u64> {
 }
 
 /// The part of a payload. A small part is copied, so that it does not keep the whole entry in memory.
-fn cut(payload: &Bytes, part: &Part) -> Bytes {
+fn cut(core: &Core, payload: &Bytes, part: &Part) -> Bytes {
     let range = range_at(part, 0, payload.len() as u64);
     let range = range.start as usize..range.end as usize;
-    if range.len() < payload.len() / 2 { Bytes::copy_from_slice(&payload[range]) } else { payload.slice(range) }
+    if range.len() < payload.len() / 2 { core.buffers.copy(&payload[range]) } else { payload.slice(range) }
 }
 
 /// Reads the parts that are not cached. Its methods block.
@@ -180,7 +180,7 @@ impl PartReader {
         for run in wanted.chunk_by_mut(|(a, _), (b, _)| a.index == b.index) {
             if run.iter().any(|(_, source)| !matches!(source, Source::Found(_))) {
                 let payload = self.read_entry(run[0].0.index)?;
-                run.iter_mut().for_each(|(part, source)| *source = Source::Found(cut(&payload, part)));
+                run.iter_mut().for_each(|(part, source)| *source = Source::Found(cut(&self.core, &payload, part)));
             }
         }
         Ok(())
@@ -225,7 +225,7 @@ impl PartReader {
     fn read_segment(&self, segment: &Arc<Segment>, wanted: &mut [Wanted]) -> Result<(), ReadError> {
         let store = &self.core.store;
         let (Ok(opened), Ok(end)) = (segment.opened(store), segment.end(store)) else { return Ok(()) };
-        let frames = positions::read(&*self.core.vfs, segment, wanted.iter().map(|(part, _)| part.index));
+        let frames = positions::read(&self.core, segment, wanted.iter().map(|(part, _)| part.index));
         let place = |((part, _), frame): (&Wanted, Option<u64>)| {
             let start = frame.filter(|_| part.index <= end.last.index)? + HEADER as u64;
             let len = end.bytes.checked_sub(start)?.min(PAYLOAD_BYTES_MAX as u64);
@@ -249,7 +249,7 @@ impl PartReader {
             return Ok(());
         }
         let failed = |source: io::Error| ReadError::Io { group: self.group.id, source };
-        let found = read_ranges(file, &ranges).map_err(failed)?;
+        let found = read_ranges(&self.core.buffers, file, &ranges).map_err(failed)?;
         sources.into_iter().zip(found).for_each(|(source, bytes)| *source = Source::Found(bytes));
         Ok(())
     }

@@ -30,11 +30,14 @@ use crate::segment::shared_files::SharedFiles;
 use crate::segment::store::SegmentStore;
 use crate::types::{EngineStats, GroupId, RepairSource};
 use crate::vfs::Vfs;
+use crate::vfs::buffers::BufferPool;
 
 /// Longest delay between two maintenance steps.
 const DELAY_MAX: Duration = Duration::from_millis(500);
 /// Minimum rate of paced maintenance writes.
 const QUIET_BYTES_PER_SECOND: u64 = 8 << 20;
+/// The most memory in idle read buffers: enough for the largest response. A node with a small tail cache keeps less.
+const IDLE_BUFFER_BYTES_MAX: usize = 16 << 20;
 
 /// Receives a fatal error. Called once, from an engine thread.
 pub type FatalHook = Box<dyn Fn(&str) + Send + Sync>;
@@ -78,6 +81,7 @@ pub(crate) struct Core {
     pub(crate) ring: Ring,
     pub(crate) cache: TailCache,
     pub(crate) page_cache: PageCache,
+    pub(crate) buffers: BufferPool,
     pub(crate) store: SegmentStore,
     pub(crate) shared_files: SharedFiles,
     pub(crate) stats: Stats,
@@ -115,6 +119,7 @@ impl Core {
             ring,
             cache: TailCache::new(options.tail_cache_bytes),
             page_cache: PageCache::new(options.page_cache_bytes),
+            buffers: BufferPool::new(IDLE_BUFFER_BYTES_MAX.min(options.tail_cache_bytes / 4)),
             store: SegmentStore::new(Arc::clone(&vfs), options.clone()),
             shared_files: SharedFiles::new(options.file_bytes),
             file_systems: FileSystems::default(),

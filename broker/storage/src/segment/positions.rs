@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use super::file::Segment;
 use crate::frame::{ALIGN, u32_at};
+use crate::shared::Core;
 use crate::vfs::ranges::read_ranges;
 use crate::vfs::{Open, Vfs, VfsFile, overwrite};
 
@@ -50,9 +51,10 @@ fn place(segment: &Segment, index: u64) -> Range<u64> {
 }
 
 /// The frame offset of each of these entries of the segment, where it is known.
-pub(crate) fn read(vfs: &dyn Vfs, segment: &Segment, indexes: impl Iterator<Item = u64>) -> Vec<Option<u64>> {
+pub(crate) fn read(core: &Core, segment: &Segment, indexes: impl Iterator<Item = u64>) -> Vec<Option<u64>> {
     let places: Vec<Range<u64>> = indexes.map(|index| place(segment, index)).collect();
-    let found = vfs.open(&segment.positions_path(), Open::Existing).and_then(|file| read_ranges(&*file, &places));
+    let file = core.vfs.open(&segment.positions_path(), Open::Existing);
+    let found = file.and_then(|file| read_ranges(&core.buffers, &*file, &places));
     let Ok(found) = found else { return vec![None; places.len()] };
     let decode = |bytes: &[u8]| (bytes.len() as u64 == WIDTH).then(|| u64::from(u32_at(bytes, 0)) * ALIGN as u64);
     found.iter().map(|bytes| decode(bytes).filter(|pos| *pos > 0)).collect()

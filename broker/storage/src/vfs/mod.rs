@@ -12,6 +12,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
+pub(crate) mod buffers;
 pub(crate) mod ranges;
 pub(crate) mod read_only;
 pub mod real;

@@ -8,7 +8,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::{BLOCK, VfsFile, read_vec};
+use super::buffers::BufferPool;
+use super::{BLOCK, VfsFile};
 
 /// Ranges are merged into one read up to this size.
 const MERGED_BYTES_MAX: u64 = 1 << 20;
@@ -32,18 +33,18 @@ impl Span {
 }
 
 /// The bytes of each range, or fewer at the end of the file. No range may end before its start. Bad blocks are handled
-/// as by [`read_vec`].
-pub(crate) fn read_ranges(file: &dyn VfsFile, ranges: &[Range<u64>]) -> io::Result<Vec<Bytes>> {
+/// as by [`super::read_vec`].
+pub(crate) fn read_ranges(buffers: &BufferPool, file: &dyn VfsFile, ranges: &[Range<u64>]) -> io::Result<Vec<Bytes>> {
     prefetch_ranges(file, ranges);
     let mut found = Vec::with_capacity(ranges.len());
     for span in spans(ranges) {
-        let bytes = Bytes::from(read_vec(file, span.bytes.start, span.len() as usize)?);
+        let bytes = buffers.read(file, span.bytes.start, span.len() as usize)?;
         let at = |pos: u64| bytes.len().min((pos - span.bytes.start) as usize);
         let ranges = &ranges[found.len()..found.len() + span.count];
         // Slices would keep the gaps in memory.
         let has_gaps = ranges.iter().map(|range| range.end - range.start).sum::<u64>() < span.len() / 8 * 7;
         let parts = ranges.iter().map(|range| at(range.start)..at(range.end));
-        found.extend(parts.map(|part| if has_gaps { Bytes::copy_from_slice(&bytes[part]) } else { bytes.slice(part) }));
+        found.extend(parts.map(|part| if has_gaps { buffers.copy(&bytes[part]) } else { bytes.slice(part) }));
     }
     Ok(found)
 }
