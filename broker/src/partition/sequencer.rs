@@ -13,7 +13,6 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    pin::Pin,
     sync::Arc,
     time::Duration,
 };
@@ -33,7 +32,7 @@ use crate::{
     env::{Clock, Tasks, clock::deadline_after},
     raft::{Applied, Group, Leadership, LeadershipWatch, ProposeError, Proposed},
     telemetry::metrics::{PartitionMetrics, ProposedEntry},
-    util::channel::Receiver,
+    util::{channel::Receiver, when_woken::WhenWoken},
 };
 
 /// A partition without progress is declared stalled after one to two of these intervals.
@@ -123,21 +122,21 @@ impl Role {
 /// Detects a lack of progress. The timer is reset only when it fires: resetting it for each entry would cost more than
 /// all other work on the entry here.
 struct StallDetector {
-    timer: Pin<Box<Sleep>>,
+    timer: WhenWoken<Sleep>,
     /// Whether the partition made progress or was idle since the timer was set.
     has_progress: bool,
 }
 
 impl StallDetector {
     fn new() -> Self {
-        Self { timer: Box::pin(tokio::time::sleep(STALL_TIMEOUT)), has_progress: true }
+        Self { timer: WhenWoken::new(tokio::time::sleep(STALL_TIMEOUT)), has_progress: true }
     }
 
     /// Resolves after a whole interval without progress. Cancel safe.
     async fn stalled(&mut self) {
         loop {
-            self.timer.as_mut().await;
-            self.timer.as_mut().reset(deadline_after(STALL_TIMEOUT));
+            (&mut self.timer).await;
+            self.timer.modify().reset(deadline_after(STALL_TIMEOUT));
             if !std::mem::replace(&mut self.has_progress, false) {
                 return;
             }
@@ -160,8 +159,7 @@ impl SequencerTask {
     /// Runs until the publish queue is closed, the group stops or `tasks` is cancelled, and then responds to all
     /// remaining publishes. The future must therefore not be dropped early.
     pub(crate) async fn run(mut self, tasks: Tasks) {
-        let cancelled = tasks.cancelled();
-        tokio::pin!(cancelled);
+        let mut cancelled = WhenWoken::new(tasks.cancelled());
         let mut leadership = self.group.watch_leadership();
         let mut applied = self.group.machine().watch();
         let mut in_flight: VecDeque<InFlight> = VecDeque::new();

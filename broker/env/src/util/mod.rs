@@ -4,3 +4,4 @@ pub mod channel;
 pub mod coalesce;
 pub mod erased;
 pub mod log_limit;
+pub mod when_woken;

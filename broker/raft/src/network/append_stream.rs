@@ -10,7 +10,10 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use busbar_env::util::channel::{Receiver, Sender};
+use busbar_env::util::{
+    channel::{Receiver, Sender},
+    when_woken::WhenWoken,
+};
 use busbar_peer::{
     self as wire, Frame,
     append_reply::{self, Status},
@@ -74,8 +77,7 @@ pub(crate) async fn append_stream(
     mut requests: Receiver<(u64, Request)>,
     output: Sender<Frame>,
 ) {
-    let stopping = control.core.stopping().cancelled();
-    tokio::pin!(stopping);
+    let mut stopping = WhenWoken::new(control.core.stopping().cancelled());
     let mut calls: VecDeque<Call<'_>> = VecDeque::new();
     let (mut is_open, mut refused) = (true, None);
     while is_open || !calls.is_empty() {

@@ -4,9 +4,9 @@
 //! fails if its oldest request gets no response within the reply timeout. openraft then backs off, and a peer that
 //! never responds does not block retention on this leader.
 
-use std::{collections::VecDeque, future::Future, pin::Pin, sync::Arc, time::Duration};
+use std::{collections::VecDeque, future::Future, sync::Arc, time::Duration};
 
-use busbar_env::clock::deadline_after;
+use busbar_env::{clock::deadline_after, util::when_woken::WhenWoken};
 use busbar_peer::{
     self as wire,
     append_reply::{self, Status},
@@ -276,7 +276,7 @@ struct AppendStream<'a, S> {
     commit: CommitDelay,
     /// Fires no later than the next deadline, and is reset only when necessary. A reset for each request would cost
     /// more than all other work on that request here.
-    timer: Pin<Box<Sleep>>,
+    timer: WhenWoken<Sleep>,
     bytes: usize,
     failed: bool,
 }
@@ -326,7 +326,7 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
                 biased;
                 response = oldest(&mut self.in_flight), if has_in_flight => return Some(self.on_response(response)),
                 request = self.input.next(), if has_capacity => self.on_request(request).await,
-                () = self.timer.as_mut(), if is_armed => self.on_timer().await,
+                () = &mut self.timer, if is_armed => self.on_timer().await,
             };
             if let Err(error) = done {
                 return Some(Err(failure(&error)));
@@ -338,8 +338,8 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
     fn arm_timer(&mut self) -> bool {
         let response = self.in_flight.front().map(|oldest| oldest.deadline);
         let Some(due) = response.into_iter().chain(self.commit.due()).min() else { return false };
-        if self.timer.is_elapsed() || due < self.timer.deadline() {
-            self.timer.as_mut().reset(due);
+        if self.timer.get().is_elapsed() || due < self.timer.get().deadline() {
+            self.timer.modify().reset(due);
         }
         true
     }
@@ -451,7 +451,7 @@ impl NetStreamAppend<TypeConfig> for Network {
         }
         let link = self.link.clone();
         let input = self.copy_throttle.limit(self.group, link.peer(), input);
-        let timer = Box::pin(tokio::time::sleep(link.reply_timeout()));
+        let timer = WhenWoken::new(tokio::time::sleep(link.reply_timeout()));
         let append = AppendStream {
             group: self.group,
             number: link.next_number(),

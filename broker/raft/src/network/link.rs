@@ -21,7 +21,10 @@ use std::{
 use busbar_env::{
     Net, Tasks,
     net::Stream,
-    util::channel::{Receiver, Sender, TrySendError, channel},
+    util::{
+        channel::{Receiver, Sender, TrySendError, channel},
+        when_woken::WhenWoken,
+    },
 };
 use busbar_peer::{Beat, CloseStream, Frame, Hello, frame::Body};
 use busbar_proto::{GroupId, NodeId, backoff::Backoff};
@@ -422,7 +425,7 @@ impl Link {
         tokio::select! {
             reason = send => reason,
             reason = receive => reason,
-            idle = self.keep_alive(&received) => format!("nothing was received for {idle:?}"),
+            idle = WhenWoken::new(self.keep_alive(&received)) => format!("nothing was received for {idle:?}"),
         }
     }
 

@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_env::util::log_limit::LogRateLimiter;
+use busbar_env::util::{log_limit::LogRateLimiter, when_woken::WhenWoken};
 use busbar_env::{
     Clock, Tasks,
     clock::TimeReport,
@@ -197,9 +197,10 @@ impl<H: PeerHooks> PeerServer<H> {
         input.trust();
         let (output, mut responses) = channel(RESPONSE_QUEUE_CAPACITY);
         let received = AtomicBool::new(true);
+        let idle = WhenWoken::new(wait_idle(&received, IDLE_TIMEOUT));
         tokio::select! {
             () = self.dispatch_frames(&hello, input, output, &received) => {}
-            () = wait_idle(&received, IDLE_TIMEOUT) => tracing::debug!(peer = hello.node, "closing an idle peer connection"),
+            () = idle => tracing::debug!(peer = hello.node, "closing an idle peer connection"),
             written = write_queued(&mut responses, &mut write, || {}) => if let Err(error) = written {
                 tracing::debug!(peer = hello.node, %error, "could not send responses to a peer");
             },
