@@ -24,7 +24,7 @@ use std::{
 use busbar_planted::{Bug, planted};
 use busbar_proto::limits;
 use busbar_storage::{GroupLog, ReadError, ReadMode};
-use futures::{Stream, StreamExt as _, stream};
+use futures::{Stream, stream};
 use openraft::{
     OptionalSend,
     storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage},
@@ -121,35 +121,36 @@ impl RaftLogReader<TypeConfig> for LogStore {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<RaftEntry>, io::Error> {
         let read = self.read(start, end, limits::APPEND_BYTES_TARGET, ReadMode::Full).await;
+        if read.is_ok() {
+            return read;
+        }
         // A replication task learns of a leader change a little late, and an error would stop the whole group. openraft
         // treats an empty result as a reason to wait, and then checks who leads.
         let (from, to) = self.clamp(start..end);
         let is_removed = from != start || from >= to;
-        if read.is_err() && is_removed && self.current_vote() != self.reader_vote { Ok(Vec::new()) } else { read }
+        if is_removed && self.current_vote() != self.reader_vote { Ok(Vec::new()) } else { read }
     }
 
     async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
     ) -> impl Stream<Item = Result<RaftEntry, io::Error>> + OptionalSend {
-        let (from, to) = self.clamp(range);
-        let store = self.clone();
-        stream::unfold(from, move |from| {
-            let store = store.clone();
-            async move {
-                if from >= to {
-                    return None;
+        // openraft collects the whole stream anyway, and a lazy one would be a large value that it copies often.
+        let (mut from, to) = self.clamp(range);
+        let mut results = Vec::new();
+        while from < to {
+            match self.read(from, to, APPLY_READ_BYTES, ReadMode::HeadOnly).await {
+                Ok(entries) => {
+                    from = entries.last().map_or(to, |last| last.log_id.index() + 1);
+                    results.extend(entries.into_iter().map(Ok));
                 }
-                match store.read(from, to, APPLY_READ_BYTES, ReadMode::HeadOnly).await {
-                    Ok(entries) => {
-                        let next = entries.last().map_or(to, |last| last.log_id.index() + 1);
-                        Some((stream::iter(entries.into_iter().map(Ok).collect::<Vec<_>>()), next))
-                    }
-                    Err(error) => Some((stream::iter(vec![Err(error)]), to)),
+                Err(error) => {
+                    results.push(Err(error));
+                    break;
                 }
             }
-        })
-        .flatten()
+        }
+        stream::iter(results)
     }
 
     /// Finds the last entry of each term from entry headers alone, so that a group with damaged payloads can start.
