@@ -138,9 +138,13 @@ impl ReplicaSleep {
     /// Wakes the replica for a proposal. Returns once a quorum has confirmed the leader, or after a timeout. Until a
     /// quorum has responded, openraft refuses writes because the leader's lease has expired.
     pub(crate) async fn wake_for_write(&self) {
-        if self.state.is_confirmed() {
-            return;
+        if !self.state.is_confirmed() {
+            // Boxed, because each proposal would copy this large future.
+            Box::pin(self.wake_and_confirm()).await;
         }
+    }
+
+    async fn wake_and_confirm(&self) {
         self.wake_and_heartbeat().await;
         let Some(woken_at) = self.state.woken_at() else { return };
         if self.core.has_single_voter() {

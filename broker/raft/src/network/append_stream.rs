@@ -117,6 +117,8 @@ pub(crate) async fn append_stream(
 }
 
 /// The response to a request that the group does not accept. Otherwise wakes the group if the request has entries.
+///
+/// The checks box what they rarely await, because this future is built and copied for each request.
 async fn refusal(control: &RaftControl, request: &Request) -> Option<Body> {
     if !control.catch_up.admits(request).await {
         return Some(refuse_with(Status::CatchingUp));

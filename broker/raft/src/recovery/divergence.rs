@@ -66,7 +66,7 @@ impl Divergence {
     pub(crate) async fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
         let (Some(entry), Some(log)) = (self.last_committed_in(request), &self.log) else { return true };
         // An entry that is purged or unreadable is so old that no replica has lost it.
-        let own_term = log.term_of(entry.id.index()).await;
+        let own_term = Box::pin(log.term_of(entry.id.index())).await;
         let matches = own_term.map_or(true, |term| term == convert::position(&entry.id).term);
         if !matches {
             self.record(&entry);

@@ -67,7 +67,7 @@ impl ConflictCheck {
     pub(crate) async fn admits(&self, request: &Request) -> bool {
         if !self.is_detected()
             && self.needs_comparison(request)
-            && let Some((index, is_certain)) = self.compare(request).await
+            && let Some((index, is_certain)) = Box::pin(self.compare(request)).await
         {
             self.report(&request.append.vote, index, is_certain);
         }

@@ -66,7 +66,7 @@ impl CatchUp {
         let acknowledged = request.start.and_then(|start| start.acknowledged).map(position);
         if acknowledged.is_some()
             && self.phase() == Phase::Current
-            && self.has_lost(acknowledged, leader.term).await
+            && Box::pin(self.has_lost(acknowledged, leader.term)).await
             && self.rollback.update(|state| state.phase(self.group) == Phase::Current && state.record_rollback(0))
         {
             self.rollback.announce(NodeId::new(leader.node), "has an acknowledgement for entries that are not here");

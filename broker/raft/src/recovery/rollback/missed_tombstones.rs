@@ -62,11 +62,11 @@ impl MissedTombstones {
             && let Some(horizon) = self.last_horizon_in(request)
         {
             let (vote, previous) = (request.vote, request.prev_log_id);
-            let would_append = self.core.raft().with_raft_state(move |state| {
+            let would_append = Box::pin(self.core.raft().with_raft_state(move |state| {
                 let is_purged = |id: LogId| state.log_ids.last().is_some_and(|last| id.index() <= last.index());
                 let has = |id: LogId| state.log_ids.get(id.index()).map_or(is_purged(id), |own| own == id);
                 vote >= *state.vote_ref() && previous.is_none_or(has) && !has(horizon)
-            });
+            }));
             let Ok(would_append) = would_append.await else { return false };
             self.is_detected.fetch_or(would_append, Ordering::AcqRel);
         }
