@@ -9,7 +9,7 @@ use busbar_proto::{LogIndex, LogPosition, Offset, PartitionId};
 use busbar_storage::{Entry, ReadError, ReadMode};
 
 use super::{Progress, SectionIndex, applied_end, refresh::Refresh};
-use crate::raft::adapter::convert;
+use crate::{raft::adapter::convert, util::when_woken::WhenWoken};
 
 /// The tail is stored when it has this many locations, which bounds its memory.
 pub(super) const TAIL_LOCATIONS: usize = 16 << 10;
@@ -75,7 +75,7 @@ impl Builder {
             }
             tokio::select! {
                 biased;
-                () = self.store_until_damaged() => {}
+                () = WhenWoken::new(self.store_until_damaged()) => {}
                 never = self.follow() => match never {},
             }
             self.index.progress.send_replace(Progress::default());
