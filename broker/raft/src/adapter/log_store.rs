@@ -23,7 +23,7 @@ use std::{
 
 use busbar_planted::{Bug, planted};
 use busbar_proto::limits;
-use busbar_storage::{GroupLog, ReadError, ReadMode};
+use busbar_storage::{Entry, GroupLog, ReadError, ReadMode};
 use futures::{Stream, stream};
 use openraft::{
     OptionalSend,
@@ -65,13 +65,21 @@ impl LogStore {
     }
 
     async fn read(&self, from: u64, to: u64, max_bytes: usize, mode: ReadMode) -> io::Result<Vec<RaftEntry>> {
-        let entries = loop {
-            match self.log.read(from, to, max_bytes, mode).await {
-                Err(ReadError::Corrupt { .. }) if self.read_retry.wait().await => {}
-                read => break read.map_err(read_failed)?,
-            }
+        let entries = match self.log.try_read_cached(from, to, max_bytes, mode) {
+            Some(entries) => entries,
+            // Boxed, because openraft would copy this large future many times for each entry.
+            None => Box::pin(self.read_stored(from, to, max_bytes, mode)).await?,
         };
         entries.into_iter().map(|entry| convert::entry_from_log(entry).map_err(io::Error::other)).collect()
+    }
+
+    async fn read_stored(&self, from: u64, to: u64, max_bytes: usize, mode: ReadMode) -> io::Result<Vec<Entry>> {
+        loop {
+            match self.log.read(from, to, max_bytes, mode).await {
+                Err(ReadError::Corrupt { .. }) if self.read_retry.wait().await => {}
+                read => return read.map_err(read_failed),
+            }
+        }
     }
 
     /// Clamps `range` to the entries in the log, and returns it as `[from, to)`.
@@ -263,7 +271,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 mod tests {
     use std::path::Path;
 
-    use busbar_storage::{Entry, LogEngine, LogOptions, Position, Threading, Vote, sim::SimVfs};
+    use busbar_storage::{LogEngine, LogOptions, Position, Threading, Vote, sim::SimVfs};
     use bytes::Bytes;
 
     use super::*;
