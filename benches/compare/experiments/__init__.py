@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from . import memory, neighbours, partitions, push, reads, remote, topics
+from . import entry, memory, neighbours, partitions, push, reads, remote, topics
 from .lab import Lab
 
 
@@ -20,6 +20,7 @@ class Experiment:
 
 
 EXPERIMENTS = {
+    "entry-cost": Experiment("the work for one Raft entry, under callgrind", entry.cost, seconds=10, repeats=False),
     "partitions-full": Experiment("even writes of 1 KiB at full load", partitions.full),
     "partitions-memory": Experiment("minutes of even writes of 100 B", partitions.memory, repeats=False),
     "partitions-restart": Experiment("create many partitions, kill a node and restart it", partitions.restart),
@@ -49,6 +50,7 @@ def counts(text: str) -> list[int]:
 def add_options(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument_group("options of the rows for Busbar alone").add_argument
     add("--partitions", type=counts, metavar="N,...", help="partitions-* (default: 1024,10000), topics-many (3)")
+    add("--groups", type=counts, default=[1, 100], metavar="N,...", help="entry-cost: Raft groups (default: 1,100)")
     add("--idle", type=float, metavar="SECONDS", help="the rest in partitions-idle (default: 25), topics-many (45)")
     add("--apart", action="store_true", help="remote-*: give MinIO the last core, and everything else the others")
     add("--cgroup", type=Path, metavar="DIR", help="memory-limit: a memory cgroup in which you may create others")
