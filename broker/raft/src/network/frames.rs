@@ -18,7 +18,7 @@ use std::{collections::VecDeque, io, io::IoSlice};
 use busbar_env::util::{channel::Receiver, coalesce::WriteCoalescer};
 use busbar_peer::{Frame, frame::Body};
 use busbar_proto::limits;
-use busbar_storage::overtaking::{Queued, overtake};
+use busbar_storage::overtaking::{Overtaking, Queued};
 use bytes::{Buf, BufMut as _, Bytes, BytesMut};
 use prost::Message as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -190,6 +190,7 @@ pub(crate) async fn write_queued(
     let mut outgoing = Outgoing::default();
     let mut coalescer = WriteCoalescer::default();
     let mut backlog = VecDeque::new();
+    let mut overtaking = Overtaking::new(GATHER_BYTES);
     loop {
         if backlog.is_empty() {
             let Some(frame) = queue.recv().await else { return Ok(()) };
@@ -200,7 +201,7 @@ pub(crate) async fn write_queued(
             let Ok(frame) = queue.try_recv() else { break };
             backlog.push_back(Waiting(frame));
         }
-        overtake(&mut backlog, GATHER_BYTES);
+        overtaking.reorder(&mut backlog);
         while outgoing.bytes < GATHER_BYTES {
             let Some(Waiting(frame)) = backlog.pop_front() else { break };
             outgoing.push(frame);

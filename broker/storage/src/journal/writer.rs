@@ -33,7 +33,7 @@ use crate::group::Group;
 use crate::group::slots::Slot;
 use crate::hard_state::Snapshot;
 use crate::maintenance::spares::enlarge;
-use crate::overtaking::overtake;
+use crate::overtaking::Overtaking;
 use crate::shared::Core;
 use crate::types::{GroupId, Position};
 
@@ -58,6 +58,7 @@ pub(crate) struct Writer {
     core: Arc<Core>,
     out: JournalOutput,
     limit: BatchLimit,
+    overtaking: Overtaking,
     generation: u64,
     opened: u64,
     written: Snapshot,
@@ -86,6 +87,7 @@ impl Writer {
         Writer {
             out: JournalOutput::new(Arc::clone(&core), active),
             limit: BatchLimit::new(core.options.batch_bytes),
+            overtaking: Overtaking::new(core.options.turn_bytes()),
             core,
             generation,
             opened,
@@ -174,7 +176,7 @@ impl Writer {
             self.roll(false, 0)?;
         }
         // A stalled ring counts on a partly written append to stay first.
-        if !self.stalled && overtake(&mut self.normal, self.core.options.turn_bytes()) {
+        if !self.stalled && self.overtaking.reorder(&mut self.normal) {
             self.limit.note_light_append();
         }
         let before = self.out.batch.frames;
