@@ -1,6 +1,6 @@
 //! Fair admission of publishes between a node's streams.
 //!
-//! Admitted bytes queue for the journal and the peer links, and every publish waits behind them. Once those are
+//! Admitted bytes queue for the journal and the peer links, where only light groups overtake them. Once those are
 //! saturated, admitting more only adds latency. So streams with many bytes in flight wait for each other here, and
 //! light streams bypass the gate.
 //!

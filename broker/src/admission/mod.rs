@@ -25,7 +25,7 @@
 //! | 6 | the rest of gate 5's 5 s | `OVERLOADED` |
 //! | 7 | unbounded | the stream is not read |
 //! | 8 | until an entry completes | publishes merge into larger entries |
-//! | 9 | unbounded | the Raft append waits |
+//! | 9 | unbounded | the Raft append waits; small ones have a sixteenth more room |
 //!
 //! A batch that is larger than a budget takes all of it. At gate 2, messages above 16 MiB take turns.
 //! Before gate 4, a publish waits for the rate limits of policies (`quotas`, `service/publish_throttle.rs`).

@@ -1,6 +1,6 @@
 //! The journal writer's queue: two lanes of operations, bounded in bytes.
 //!
-//! The normal lane carries callers' operations, in the order in which they took effect in memory. The urgent lane
+//! The normal lane carries callers' operations, each group's in the order in which they took effect. The urgent lane
 //! carries the operations that free space in the ring: relocated entries, segment ends and freed files. It is served
 //! first, because the normal lane may be waiting for that space.
 //!
