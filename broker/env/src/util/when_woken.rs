@@ -89,7 +89,7 @@ mod tests {
         assert_eq!(polls(&mut future, &task), 1);
         wakers.borrow()[0].wake_by_ref();
         assert_eq!(polls(&mut future, &task), 2);
-        let _ = future.modify();
+        let _changed = future.modify();
         assert_eq!(polls(&mut future, &task), 3);
 
         let other = Arc::new(Relay { is_woken: AtomicBool::new(false), task });
