@@ -2,14 +2,17 @@
 //!
 //! Produce requests are pipelined. Any other request starts when all earlier responses are sent, as it does in Kafka.
 //! So a client that does not read holds the memory of one large response at most.
+//!
+//! Futures are pinned before they are passed on: an `async fn` that takes one by value copies it, and holds it twice.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{io, pin::pin, sync::Arc, time::Duration};
 
 use busbar_broker::{
     cluster::serving::Target,
     service::{Broker, policies::kafka_clients::KafkaRegistration},
     telemetry::LogRateLimiter,
 };
+use busbar_env::util::when_woken::WhenWoken;
 use busbar_kafka::{ApiKey, Chunks, DecodeError, Limits, Request, RequestHeader, Response};
 use busbar_proto::Refusal;
 use bytes::Bytes;
@@ -18,6 +21,7 @@ use tokio::io::{ReadHalf, WriteHalf};
 use super::{
     Call, dispatch,
     fetch::{self, Fetcher},
+    idle::{Idle, IdleTimer},
     inbox::{FrameError, Inbox},
     login::Login,
     minority::Unanswered,
@@ -33,8 +37,6 @@ use crate::connection::{preface::Connection, tracker::TrackedConnection};
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// The largest request before that.
 const LOGIN_REQUEST_BYTES_MAX: usize = 64 << 10;
-/// A connection is closed when it has sent nothing, or taken no response, for this long. Clients expect Kafka's value.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a request runs on after its client has gone. Clients close without waiting for a last commit or leave.
 const ABANDONED_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a closing connection may take to deliver the responses that it owes. Their batches have results by then.
@@ -49,6 +51,8 @@ enum Closed {
     Write(#[from] io::Error),
     #[error(transparent)]
     Read(io::Error),
+    #[error(transparent)]
+    Idle(#[from] Idle),
     #[error("{0}")]
     Expected(&'static str),
     #[error(transparent)]
@@ -74,6 +78,9 @@ struct Server {
     inbox: Inbox<ReadHalf<Connection>>,
     outbox: Outbox<WriteHalf<Connection>>,
     tracked: Arc<TrackedConnection>,
+    idle: IdleTimer,
+    /// The largest request after the login.
+    request_bytes_max: usize,
     login: Login,
     call: Call,
     /// Created by the first Produce request, for the principal that has logged in.
@@ -96,12 +103,10 @@ pub(super) async fn serve(
     let mut server = Server::new(connection, broker.clone(), shares);
     let closed = tokio::select! {
         biased;
-        () = tracked.evicted() => return,
-        () = broker.tasks().cancelled() => Closed::Expected("the node is stopping"),
-        () = login_missed(&tracked) => Closed::Expected("the client did not log in in time"),
-        refusal = broker.metadata.wait_isolated() => Closed::Isolated(refusal),
-        closed = server.run() => closed,
+        closed = WhenWoken::new(interrupted(&broker, &tracked)) => closed,
+        closed = server.run() => Some(closed),
     };
+    let Some(closed) = closed else { return };
     server.shares.abandon();
     let (peer, client_id) = (tracked.peer(), &server.call.client_id);
     match closed {
@@ -123,6 +128,17 @@ pub(super) async fn serve(
         () = tracked.evicted() => {}
         () = stopped => {}
         _closed = tokio::time::timeout(owed_timeout, server.close()) => {}
+    }
+}
+
+/// Resolves when the connection must end whatever it is doing; with `None` if it is evicted.
+async fn interrupted(broker: &Broker, tracked: &TrackedConnection) -> Option<Closed> {
+    tokio::select! {
+        biased;
+        () = tracked.evicted() => None,
+        () = broker.tasks().cancelled() => Some(Closed::Expected("the node is stopping")),
+        () = login_missed(tracked) => Some(Closed::Expected("the client did not log in in time")),
+        refusal = broker.metadata.wait_isolated() => Some(Closed::Isolated(refusal)),
     }
 }
 
@@ -148,6 +164,8 @@ impl Server {
             inbox,
             outbox,
             tracked,
+            idle: IdleTimer::new(),
+            request_bytes_max: call.broker.config().budgets().kafka_request,
             login,
             call,
             producer: None,
@@ -174,19 +192,25 @@ impl Server {
         }
     }
 
-    /// Handles one frame.
-    async fn step(&mut self) -> Result<(), Closed> {
-        let config = self.call.broker.config();
+    /// Sends responses until the next frame has arrived.
+    async fn next_frame(&mut self) -> Result<Bytes, Closed> {
         let limit = match self.tracked.is_authenticated() {
-            true => config.budgets().kafka_request,
+            true => self.request_bytes_max,
             false => LOGIN_REQUEST_BYTES_MAX,
         };
-        let reading = unless_idle(self.outbox.send_until(self.inbox.next(limit)));
+        let reading = pin!(self.inbox.next(limit));
+        let reading = pin!(self.outbox.send_until(reading));
+        let reading = pin!(self.idle.limit(reading));
         let frame = match &mut self.producer {
             Some(producer) => producer.throttled.publish_during(&self.call, reading).await??,
             None => reading.await??,
         };
-        let frame = frame.ok_or(Closed::Expected("a batch was refused, and the client must start again"))??;
+        Ok(frame.ok_or(Closed::Expected("a batch was refused, and the client must start again"))??)
+    }
+
+    /// Handles one frame.
+    async fn step(&mut self) -> Result<(), Closed> {
+        let frame = self.next_frame().await?;
         self.tracked.record_request();
         let _permit = self.tracked.try_start_request();
         self.call.broker.metadata.admit(&Target::default(), None)?;
@@ -196,7 +220,7 @@ impl Server {
         };
         let Some(response) = response else { return Ok(()) };
         self.outbox.push(response);
-        unless_idle(self.outbox.flush()).await??;
+        self.idle.limit(pin!(self.outbox.flush())).await??;
         if self.login.is_closing() { Err(Closed::Expected("the login failed")) } else { Ok(()) }
     }
 
@@ -216,7 +240,7 @@ impl Server {
         let mut header = RequestHeader::decode(&mut frame)?;
         if header.api_key != ApiKey::Produce.code() {
             self.drain_throttled().await?;
-            unless_idle(self.outbox.flush()).await??;
+            self.idle.limit(pin!(self.outbox.flush())).await??;
         }
         (self.call.version, self.call.client_id) = (header.api_version, header.client_id.take().unwrap_or_default());
         let api = match header.api() {
@@ -235,7 +259,8 @@ impl Server {
         call.carries_records |= matches!(api, ApiKey::Produce | ApiKey::Fetch | ApiKey::ShareFetch);
         if let Request::Produce(request) = request {
             let producer = producer.get_or_insert_with(|| Box::new(Producer::new(call)));
-            let pending = outbox.send_during(producer.submit(call, header.correlation_id, request)).await?;
+            let submitting = pin!(producer.submit(call, header.correlation_id, request));
+            let pending = outbox.send_during(submitting).await?;
             outbox.push_pending(pending);
             return Ok(None);
         }
@@ -316,8 +341,4 @@ async fn abandoned(inbox: &mut Inbox<ReadHalf<Connection>>, api: ApiKey) {
     if api != ApiKey::ShareFetch {
         tokio::time::sleep(ABANDONED_TIMEOUT).await;
     }
-}
-
-async fn unless_idle<T>(work: impl Future<Output = T>) -> Result<T, Closed> {
-    tokio::time::timeout(IDLE_TIMEOUT, work).await.or(Err(Closed::Expected("the client is idle")))
 }

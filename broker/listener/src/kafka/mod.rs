@@ -28,6 +28,7 @@ mod dispatch;
 mod errors;
 mod fetch;
 mod groups;
+mod idle;
 mod inbox;
 mod login;
 mod metadata;
