@@ -5,6 +5,7 @@ Usage: fuzz_openapi.py ORIGIN [OPTIONS OF `schemathesis run`]
 
 import json
 import sys
+from pathlib import Path
 
 import schemathesis
 from schemathesis.cli import schemathesis as command
@@ -45,7 +46,9 @@ def map_case(_: object, case: schemathesis.Case) -> schemathesis.Case:
 
 def main(origin: str, *options: str) -> None:
     fixed = ["--checks", ",".join(CHECKS), "--generation-database=none", "--suppress-health-check=all", "--no-color"]
-    command(["run", f"{origin}/openapi.json", "--request-timeout=60", "--no-shrink", *fixed, *options])
+    seeded = any(option.startswith("--seed") for option in options)
+    config = [f"--config-file={Path(__file__).with_name('seeded.toml')}"] if seeded else []
+    command([*config, "run", f"{origin}/openapi.json", "--request-timeout=60", "--no-shrink", *fixed, *options])
 
 
 if __name__ == "__main__":

@@ -42,6 +42,8 @@ fn complete(document: &utoipa::openapi::OpenApi) -> Value {
     let content = json!({ problem::MEDIA_TYPE: { "schema": { "$ref": "#/components/schemas/Problem" } } });
     document["components"]["responses"] = json!({
         "Refused": { "description": "The request is refused: `reason` and `code` say why.", "content": content },
+        // The HTTP server sends this before any handler has seen the request.
+        "HeadTooLarge": { "description": "The request line and the headers are too long. There is no body." },
         "Failed": {
             "description": "The cluster can't serve the request now: see `retryable` and `side_effects`.",
             "content": content,
@@ -58,6 +60,7 @@ fn complete(document: &utoipa::openapi::OpenApi) -> Value {
     let paths = document["paths"].as_object_mut().into_iter().flat_map(|paths| paths.values_mut());
     let operations = paths.filter_map(Value::as_object_mut).flat_map(|path| path.values_mut());
     for responses in operations.filter_map(|operation| operation.get_mut("responses")) {
+        responses["431"] = json!({ "$ref": "#/components/responses/HeadTooLarge" });
         responses["4XX"] = json!({ "$ref": "#/components/responses/Refused" });
         responses["5XX"] = json!({ "$ref": "#/components/responses/Failed" });
     }
@@ -83,6 +86,7 @@ mod tests {
         {
             assert!(ids.insert(operation["operationId"].as_str().unwrap()), "{}", operation["operationId"]);
             assert!(operation["responses"]["4XX"].is_object() && operation["summary"].is_string(), "{operation}");
+            assert!(operation["responses"]["431"].is_object(), "{operation}");
         }
     }
 }

@@ -15,6 +15,8 @@ async fn run(script: &str, arguments: &[&str], minutes: u32) -> anyhow::Result<(
     let scratch = tempfile::tempdir()?;
     let mut command = Command::new("busbar-python");
     command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default()).current_dir(&scratch);
+    // Otherwise the order of Python's sets, and so a seed's requests, differ from run to run.
+    command.env("PYTHONHASHSEED", "0");
     command.arg(format!("{}/python/{script}", env!("CARGO_MANIFEST_DIR"))).arg(&nodes[0].origin).args(arguments);
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output();
     let output =
