@@ -6,6 +6,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::journal::queue::{Op, Pending};
 
+/// A group that had a backlog counts as part of the bulk load for this many turns.
+const BULK_TURNS: u64 = 64;
+
 /// An item of a queue that all groups share.
 pub trait Queued {
     /// The id of its group.
@@ -41,23 +44,29 @@ pub struct Overtaking {
     turn_bytes: usize,
     /// Light groups took all of the last turn.
     is_backlog_due: bool,
+    turn: u64,
+    /// The groups of the bulk load, with the last turn in which each had too much queued to be light.
+    bulk: BTreeMap<u64, u64>,
 }
 
 impl Overtaking {
     /// Each turn takes items until it has at least `turn_bytes`.
     pub fn new(turn_bytes: usize) -> Self {
-        Self { turn_bytes, is_backlog_due: false }
+        Self { turn_bytes, is_backlog_due: false, turn: 0, bulk: BTreeMap::new() }
     }
 
     /// Prepares a turn. Returns whether it has a few small appends beside a backlog. If there are more than fit, they
-    /// are the load themselves.
+    /// are the load themselves. So are those of a group that has just had a backlog.
     pub fn reorder<T: Queued>(&mut self, queue: &mut VecDeque<T>) -> bool {
+        self.turn += 1;
         let is_backlog_due = std::mem::take(&mut self.is_backlog_due);
         if is_backlog_due || queue.iter().map(T::bytes).sum::<usize>() <= self.turn_bytes {
             return false;
         }
         let items = queue.make_contiguous();
-        let mut light = self.light_groups(items);
+        let queued = bytes_by_group(items);
+        self.note_bulk(&queued);
+        let mut light = self.light_groups(queued);
         let mut ahead = 0;
         let mut bytes = 0;
         for at in 0..items.len() {
@@ -73,20 +82,39 @@ impl Overtaking {
                 return false;
             }
         }
-        items[..ahead].iter().any(|item| is_small(item.bytes(), self.turn_bytes))
+        items[..ahead]
+            .iter()
+            .any(|item| is_small(item.bytes(), self.turn_bytes) && !self.bulk.contains_key(&item.group()))
+    }
+
+    fn light_bytes_max(&self) -> usize {
+        2 * self.turn_bytes
+    }
+
+    fn note_bulk(&mut self, queued: &BTreeMap<u64, usize>) {
+        self.bulk.retain(|_, turn| self.turn - *turn <= BULK_TURNS);
+        for (&group, &bytes) in queued {
+            if bytes > self.light_bytes_max() {
+                self.bulk.insert(group, self.turn);
+            }
+        }
     }
 
     /// The limit is relative: a light group's batches grow while it waits, and beyond a fixed one it would wait for good.
-    fn light_groups<T: Queued>(&self, items: &[T]) -> BTreeMap<u64, usize> {
-        let mut queued = BTreeMap::<u64, usize>::new();
-        for item in items {
-            *queued.entry(item.group()).or_default() += item.bytes();
-        }
+    fn light_groups(&self, mut queued: BTreeMap<u64, usize>) -> BTreeMap<u64, usize> {
         let heaviest = queued.values().copied().max().unwrap_or(0);
-        let limit = (heaviest / 4).min(2 * self.turn_bytes);
+        let limit = (heaviest / 4).min(self.light_bytes_max());
         queued.retain(|_, bytes| *bytes <= limit || is_small(*bytes, self.turn_bytes));
         queued
     }
+}
+
+fn bytes_by_group<T: Queued>(items: &[T]) -> BTreeMap<u64, usize> {
+    let mut queued = BTreeMap::<u64, usize>::new();
+    for item in items {
+        *queued.entry(item.group()).or_default() += item.bytes();
+    }
+    queued
 }
 
 #[cfg(test)]
@@ -121,6 +149,16 @@ mod tests {
         let mut queue: VecDeque<Item> = waiting.into_iter().chain(light).collect();
         assert!(Overtaking::new(TURN).reorder(&mut queue));
         assert_eq!(queue, [&light[..], &waiting].concat());
+    }
+
+    #[test]
+    fn a_small_append_of_the_bulk_load_is_not_reported() {
+        let mut overtaking = Overtaking::new(TURN);
+        let mut beside_backlog = |item: Item| overtaking.reorder(&mut VecDeque::from([(1, 9000, true), item]));
+        assert!(!beside_backlog((2, 9000, true)));
+        assert!(beside_backlog((3, 10, true)));
+        assert!((1..BULK_TURNS).all(|_| !beside_backlog((2, 10, true))));
+        assert!(beside_backlog((2, 10, true)), "its part of the load has ended");
     }
 
     proptest! {

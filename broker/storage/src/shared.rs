@@ -58,6 +58,7 @@ pub(crate) struct Stats {
     pub(crate) sync_us_total: AtomicU64,
     pub(crate) syncs_by_duration: [AtomicU64; 32],
     pub(crate) stalls: AtomicU64,
+    pub(crate) short_batches: AtomicU64,
     pub(crate) repaired: AtomicU64,
 }
 
@@ -189,6 +190,7 @@ impl Core {
             sync_us_total: stats.sync_us_total.load(Relaxed),
             syncs_by_duration: stats.syncs_by_duration.each_ref().map(|count| count.load(Relaxed)),
             stalls: stats.stalls.load(Relaxed),
+            short_batches: stats.short_batches.load(Relaxed),
             repaired: stats.repaired.load(Relaxed),
         }
     }

@@ -195,6 +195,8 @@ pub struct EngineStats {
     pub syncs_by_duration: [u64; 32],
     /// Times the writer had to wait for a free journal file.
     pub stalls: u64,
+    /// Batches that ended early, so that light groups wait less.
+    pub short_batches: u64,
     /// Damaged entries that were repaired.
     pub repaired: u64,
 }

@@ -95,6 +95,7 @@ fn export_storage(node: &LocalNode, out: &mut Exposition) {
     out.gauge("busbar_journal_files", "Journal files, including spare ones.", stats.files);
     out.gauge("busbar_journal_queue_bytes", "Bytes that wait to be written to the journal.", stats.queue_bytes);
     out.counter("busbar_journal_stalls_total", "Times that the journal waited for a free file.", stats.stalls);
+    out.counter("busbar_journal_short_batches_total", "Writes that ended early for light groups.", stats.short_batches);
     out.gauge("busbar_tail_cache_bytes", "Bytes of recent entries in memory.", stats.cache_bytes);
 }
 

@@ -8,8 +8,11 @@ const SHORT_TIME: Duration = Duration::from_millis(8);
 /// On a disk with slow syncs it takes this many of them instead, so that syncs cost little throughput.
 const SYNCS_PER_BATCH: u32 = 10;
 const SHORT_BYTES_MIN: usize = 512 << 10;
-/// Batches stay short for this many after a light append.
+/// Batches stay short for at most this many after a light append.
 const SHORT_BATCHES: u32 = 64;
+/// A lone light append, such as an entry of the catalog, shortens only its own batch, because no other would gain. Each
+/// that follows within [`SHORT_BATCHES`] shortens this many times as many.
+const GROWTH: u32 = 4;
 /// The time of a batch up to this size is that of a sync.
 const SYNC_SAMPLE_BYTES: usize = 64 << 10;
 
@@ -17,27 +20,36 @@ const SYNC_SAMPLE_BYTES: usize = 64 << 10;
 pub(super) struct BatchLimit {
     full_bytes: usize,
     short_bytes: usize,
-    short_batches_left: u32,
+    /// How many batches the last light append shortens, and how many were written since.
+    short_batches: u32,
+    batches_since: u32,
     /// The time of a sync on an idle disk.
     sync_time: Option<Duration>,
 }
 
 impl BatchLimit {
     pub(super) fn new(full_bytes: usize) -> Self {
-        Self { full_bytes, short_bytes: full_bytes, short_batches_left: 0, sync_time: None }
+        Self { full_bytes, short_bytes: full_bytes, short_batches: 0, batches_since: 0, sync_time: None }
     }
 
     pub(super) fn bytes(&self) -> usize {
-        if self.short_batches_left > 0 { self.short_bytes } else { self.full_bytes }
+        if self.batches_since < self.short_batches { self.short_bytes } else { self.full_bytes }
+    }
+
+    /// Whether a batch of this size has ended early for light appends.
+    pub(super) fn has_cut(&self, bytes: usize) -> bool {
+        (self.bytes()..self.full_bytes).contains(&bytes)
     }
 
     pub(super) fn note_light_append(&mut self) {
-        self.short_batches_left = SHORT_BATCHES;
+        let earned = if self.batches_since <= SHORT_BATCHES { self.short_batches * GROWTH } else { 0 };
+        self.short_batches = earned.clamp(1, SHORT_BATCHES);
+        self.batches_since = 0;
     }
 
     /// Learns from a batch that was written and synced.
     pub(super) fn record(&mut self, bytes: usize, took: Duration) {
-        self.short_batches_left = self.short_batches_left.saturating_sub(1);
+        self.batches_since = self.batches_since.saturating_add(1);
         if bytes <= SYNC_SAMPLE_BYTES {
             // It rises only slowly, because most slow samples come from other writes to the disk.
             self.sync_time = Some(self.sync_time.map_or(took, |known| took.min(known + known / 256)));
@@ -75,6 +87,22 @@ mod tests {
         assert!(limit.bytes().abs_diff(fitting) < 1000, "{}", limit.bytes());
         (0..SHORT_BATCHES).for_each(|_| limit.record(fitting, SHORT_TIME));
         assert_eq!(limit.bytes(), FULL);
+    }
+
+    #[test]
+    fn only_light_appends_that_repeat_shorten_later_batches() {
+        let mut limit = BatchLimit::new(FULL);
+        limit.record(FULL, 4 * SHORT_TIME);
+        let short_among = |batches: u32| {
+            limit.note_light_append();
+            let mut short = 0;
+            for _ in 0..batches {
+                short += u32::from(limit.has_cut(limit.bytes()));
+                limit.record(FULL, 4 * SHORT_TIME);
+            }
+            short
+        };
+        assert_eq!([100, 100, 20, 20, 20, 20, 100, 100].map(short_among), [1, 1, 1, 4, 16, 20, 64, 1]);
     }
 
     #[test]

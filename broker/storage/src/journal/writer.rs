@@ -192,6 +192,9 @@ impl Writer {
         let due = self.out.deadline.is_some_and(|at| began >= at);
         let sync = self.out.batch.sync || due;
         self.flush(sync)?;
+        if !self.normal.is_empty() && self.limit.has_cut(bytes) {
+            self.core.stats.short_batches.fetch_add(1, Relaxed);
+        }
         if wait && sync && bytes > 0 {
             self.limit.record(bytes, began.elapsed());
         }
