@@ -1,7 +1,6 @@
 //! One vectored journal write. Frame headers and small payloads are copied into an arena; large payloads are
 //! referenced.
 
-use std::io::IoSlice;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -106,23 +105,23 @@ impl Batch {
         }
     }
 
-    pub(crate) fn slices(&self) -> Vec<IoSlice<'_>> {
-        self.pieces
-            .iter()
-            .map(|piece| match piece {
-                Piece::Gathered(from, to) => IoSlice::new(&self.arena[*from..*to]),
-                Piece::Payload(bytes) => IoSlice::new(bytes),
-            })
-            .collect()
+    pub(crate) fn slices(&self) -> impl Iterator<Item = &[u8]> {
+        self.pieces.iter().map(|piece| match piece {
+            Piece::Gathered(from, to) => &self.arena[*from..*to],
+            Piece::Payload(bytes) => &bytes[..],
+        })
     }
 
-    /// Clears the batch. Keeps the arena's memory unless it grew unusually large.
+    /// Clears the batch. Keeps its memory, unless the arena grew unusually large.
     pub(crate) fn restart(&mut self, start: u64) {
-        let mut arena = std::mem::take(&mut self.arena);
+        let Batch { mut pieces, mut arena, mut placed, mut finished, .. } = std::mem::take(self);
+        pieces.clear();
+        placed.clear();
+        finished.clear();
         arena.clear();
         if arena.capacity() > 4 << 20 {
             arena.shrink_to(1 << 20);
         }
-        *self = Batch { start, arena, ..Batch::default() };
+        *self = Batch { start, pieces, arena, placed, finished, ..Batch::default() };
     }
 }

@@ -6,11 +6,12 @@
 //! acknowledged data.
 
 use std::io::{self, IoSlice};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 
-use crate::frame::{FrameHeader, HEADER, Kind};
+use super::batch::Batch;
+use crate::frame::{ALIGN, FrameHeader, HEADER, Kind};
 use crate::types::GroupId;
 use crate::vfs::VfsFile;
 
@@ -19,10 +20,17 @@ pub(crate) const BLOCK: u64 = 4096;
 /// Larger batches go through the page cache, because their cost depends on bytes and not on the number of operations.
 const DIRECT_MAX: usize = 64 << 10;
 
-/// A Pad frame of `size` bytes. `size` is at most one block plus a header.
+static ZEROS: [u8; BLOCK as usize] = [0; BLOCK as usize];
+/// The checksum of each multiple of [`ALIGN`] zeros. A small batch is mostly padding.
+static ZERO_CRCS: LazyLock<Vec<u32>> =
+    LazyLock::new(|| (0..=ZEROS.len()).step_by(ALIGN).map(|len| crc32fast::hash(&ZEROS[..len])).collect());
+
+/// A Pad frame of `size` bytes. `size` is aligned like every frame, and at most one block plus a header.
 pub(crate) fn pad_of(size: u64) -> (FrameHeader, Bytes) {
-    let zeros = Bytes::from_static(&[0; BLOCK as usize]).slice(..size as usize - HEADER);
-    let (len, payload_crc) = (zeros.len() as u32, crc32fast::hash(&zeros));
+    let zeros = Bytes::from_static(&ZEROS[..size as usize - HEADER]);
+    assert!(zeros.len().is_multiple_of(ALIGN), "a Pad frame of {size} bytes would get a wrong checksum");
+    let len = zeros.len() as u32;
+    let payload_crc = ZERO_CRCS[zeros.len() / ALIGN];
     (FrameHeader { len, payload_crc, ..FrameHeader::bare(Kind::Pad, GroupId::default()) }, zeros)
 }
 
@@ -52,14 +60,27 @@ impl Direct {
         matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported)
     }
 
-    /// Writes `slices` durably at `pos`. The caller has checked [`Direct::takes`].
-    pub(crate) fn write(&mut self, slices: &[IoSlice<'_>], pos: u64) -> io::Result<()> {
+    /// Writes `batch` durably at `pos`. The caller has checked [`Direct::takes`].
+    pub(crate) fn write(&mut self, batch: &Batch, pos: u64) -> io::Result<()> {
         let buf = &mut self.memory[self.base..];
         let mut at = 0;
-        for slice in slices {
+        for slice in batch.slices() {
             buf[at..at + slice.len()].copy_from_slice(slice);
             at += slice.len();
         }
         self.file.write_at(&[IoSlice::new(&buf[..at])], pos)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pad_of_any_size_has_the_checksum_of_its_payload() {
+        for size in (HEADER as u64..=BLOCK + HEADER as u64).step_by(ALIGN) {
+            let (head, payload) = pad_of(size);
+            assert_eq!((head.size(), head.payload_crc), (size, crc32fast::hash(&payload)));
+        }
     }
 }

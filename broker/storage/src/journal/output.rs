@@ -3,7 +3,7 @@
 //! Invariants: callbacks run in operation order, after the sync that covers them. A direct write happens only when
 //! everything before it is durable, so the frame chain never has a gap.
 
-use std::io;
+use std::io::{self, IoSlice};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
@@ -53,12 +53,11 @@ impl JournalOutput {
     pub(super) fn write_out(&mut self, sync: bool) -> io::Result<()> {
         let Some(active) = &mut self.active else { return Ok(()) };
         if self.batch.bytes > 0 {
-            let slices = self.batch.slices();
             let (start, len) = (self.batch.start, self.batch.bytes);
             // A direct write must follow durable data, or the frame chain could get a gap.
             let direct_allowed = sync && active.synced == start && Direct::takes(start, len);
             let began = Instant::now();
-            match active.direct.as_mut().filter(|_| direct_allowed).map(|direct| direct.write(&slices, start)) {
+            match active.direct.as_mut().filter(|_| direct_allowed).map(|direct| direct.write(&self.batch, start)) {
                 Some(Ok(())) => {
                     active.synced = active.pos;
                     self.core.stats.note_sync(began.elapsed());
@@ -70,6 +69,7 @@ impl JournalOutput {
                         tracing::warn!(%error, "the disk rejects direct writes: the journal will use the page cache");
                         (active.direct, self.refuses_direct) = (None, true);
                     }
+                    let slices: Vec<_> = self.batch.slices().map(IoSlice::new).collect();
                     overwrite(&*active.file.file, &slices, start, true)?;
                 }
             }
@@ -101,7 +101,7 @@ impl JournalOutput {
             self.core.stats.note_sync(began.elapsed());
         }
         self.deadline = None;
-        for finished in std::mem::take(&mut self.unsynced) {
+        for finished in self.unsynced.drain(..) {
             on_durable(&self.core, &finished.group, finished.epoch, &finished.effect);
             if let Some(done) = finished.done {
                 done(Ok(()));

@@ -168,13 +168,12 @@ struct Lanes {
     writer: Option<ThreadId>,
 }
 
-/// The result of one [`Queue::take`].
+/// What the writer has taken and not written yet.
 #[derive(Default)]
 pub(crate) struct Taken {
     pub(crate) urgent: VecDeque<Pending>,
     pub(crate) normal: VecDeque<Pending>,
     pub(crate) dirty: Vec<Arc<Group>>,
-    pub(crate) closed: bool,
 }
 
 /// The bounded queue between all groups and the journal writer.
@@ -259,8 +258,9 @@ impl Queue {
         self.lanes.lock().dirty.push(group);
     }
 
-    /// Takes everything queued. If `wait` is set, first waits for work until `until`, or indefinitely for `None`.
-    pub(crate) fn take(&self, wait: bool, until: Option<Instant>) -> Taken {
+    /// Moves everything queued to `taken`, and returns whether the queue is closed. If `wait` is set, first waits for
+    /// work until `until`, or indefinitely for `None`. The lanes keep their memory, so that a push rarely allocates.
+    pub(crate) fn take(&self, taken: &mut Taken, wait: bool, until: Option<Instant>) -> bool {
         let mut lanes = self.lanes.lock();
         while wait && lanes.urgent.is_empty() && lanes.normal.is_empty() && !lanes.closed {
             match until {
@@ -270,12 +270,12 @@ impl Queue {
             }
         }
         let idle = lanes.urgent.is_empty() && lanes.normal.is_empty() && !lanes.closed;
-        Taken {
-            urgent: std::mem::take(&mut lanes.urgent),
-            normal: std::mem::take(&mut lanes.normal),
-            dirty: if idle { Vec::new() } else { std::mem::take(&mut lanes.dirty) },
-            closed: lanes.closed,
+        if !idle {
+            taken.urgent.append(&mut lanes.urgent);
+            taken.normal.append(&mut lanes.normal);
+            taken.dirty.append(&mut lanes.dirty);
         }
+        lanes.closed
     }
 
     /// Takes the groups with an unwritten committed position, even if no operation is queued.

@@ -10,7 +10,7 @@
 //! - `written` equals the state that a replay up to the last encoded frame would give.
 //! - Nothing is written after a failed write or sync, because the pages may be lost and marked clean.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::HashSet;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -26,10 +26,9 @@ use super::batch_limit::BatchLimit;
 use super::file::JournalFile;
 use super::header::FileHeader;
 use super::output::JournalOutput;
-use super::queue::{Op, Pending, clone_error, take_space_freeing};
+use super::queue::{Op, Pending, Taken, clone_error, take_space_freeing};
 use super::superblock::SuperblockWriter;
 use crate::frame::{FrameHeader, Kind, size_of};
-use crate::group::Group;
 use crate::group::slots::Slot;
 use crate::hard_state::Snapshot;
 use crate::maintenance::spares::enlarge;
@@ -63,9 +62,7 @@ pub(crate) struct Writer {
     opened: u64,
     written: Snapshot,
     superblock: SuperblockWriter,
-    urgent: VecDeque<Pending>,
-    normal: VecDeque<Pending>,
-    dirty: Vec<Arc<Group>>,
+    taken: Taken,
     /// When to confirm the last batch if no other write follows.
     confirm_at: Option<Instant>,
     stalled: bool,
@@ -93,9 +90,7 @@ impl Writer {
             opened,
             written,
             superblock: SuperblockWriter::new(next_superblock),
-            urgent: VecDeque::new(),
-            normal: VecDeque::new(),
-            dirty: Vec::new(),
+            taken: Taken::default(),
             confirm_at: None,
             stalled: false,
             closed: false,
@@ -123,17 +118,20 @@ impl Writer {
         self.core.queue.set_writer(std::thread::current().id());
         let mut stuck: Option<Instant> = None;
         loop {
-            let step = self.step(true);
-            let since = *stuck.get_or_insert_with(Instant::now);
-            match step {
+            match self.step(true) {
                 Ok(Step::Closed) => {
                     return self.shut_down(&io::Error::new(io::ErrorKind::BrokenPipe, "the log engine is closed"));
                 }
-                Ok(Step::NoSpace) if self.core.queue.is_closed() && since.elapsed() > self.core.options.append_wait => {
-                    return self
-                        .shut_down(&io::Error::new(io::ErrorKind::StorageFull, "closed while the journal was full"));
+                Ok(Step::NoSpace) => {
+                    let since = *stuck.get_or_insert_with(Instant::now);
+                    if self.core.queue.is_closed() && since.elapsed() > self.core.options.append_wait {
+                        return self.shut_down(&io::Error::new(
+                            io::ErrorKind::StorageFull,
+                            "closed while the journal was full",
+                        ));
+                    }
+                    self.core.queue.wait_for_work(Duration::from_millis(10));
                 }
-                Ok(Step::NoSpace) => self.core.queue.wait_for_work(Duration::from_millis(10)),
                 Ok(Step::Busy | Step::Idle) => stuck = None,
                 Err(error) => return self.fail(&error),
             }
@@ -154,7 +152,7 @@ impl Writer {
             done(Err(clone_error(error)));
         }
         let mut released = std::mem::take(&mut self.out.batch.released);
-        for pending in self.urgent.drain(..).chain(self.normal.drain(..)).chain(left) {
+        for pending in self.taken.urgent.drain(..).chain(self.taken.normal.drain(..)).chain(left) {
             released += pending.bytes;
             pending.fail(error);
         }
@@ -163,26 +161,23 @@ impl Writer {
 
     /// Writes one batch of queued operations.
     pub(crate) fn step(&mut self, wait: bool) -> io::Result<Step> {
-        let empty = self.urgent.is_empty() && self.normal.is_empty();
+        let empty = self.taken.urgent.is_empty() && self.taken.normal.is_empty();
         let until = [self.out.deadline, self.confirm_at].into_iter().flatten().min();
-        let taken = self.core.queue.take(wait && empty, until);
-        self.urgent.extend(taken.urgent);
-        self.normal.extend(taken.normal);
-        self.dirty.extend(taken.dirty);
-        if self.urgent.is_empty() && self.normal.is_empty() {
-            return self.idle(taken.closed, wait && empty);
+        let is_closed = self.core.queue.take(&mut self.taken, wait && empty, until);
+        if self.taken.urgent.is_empty() && self.taken.normal.is_empty() {
+            return self.idle(is_closed, wait && empty);
         }
         if self.core.ring.should_roll_early() {
             self.roll(false, 0)?;
         }
         // A stalled ring counts on a partly written append to stay first.
-        if !self.stalled && self.overtaking.reorder(&mut self.normal) {
+        if !self.stalled && self.overtaking.reorder(&mut self.taken.normal) {
             self.limit.note_light_append();
         }
         let before = self.out.batch.frames;
         let mut has_space = self.fill(true)?;
         // Drain the urgent lane first: a relocated entry must never be written after a later truncation.
-        if self.urgent.is_empty() && !self.normal.is_empty() {
+        if self.taken.urgent.is_empty() && !self.taken.normal.is_empty() {
             has_space &= self.core.ring.is_open() && self.fill_committed()? && self.fill(false)?;
         }
         let reordered = !has_space && self.prioritize_space_freeing();
@@ -192,16 +187,17 @@ impl Writer {
         let due = self.out.deadline.is_some_and(|at| began >= at);
         let sync = self.out.batch.sync || due;
         self.flush(sync)?;
-        if !self.normal.is_empty() && self.limit.has_cut(bytes) {
+        let took = began.elapsed();
+        if !self.taken.normal.is_empty() && self.limit.has_cut(bytes) {
             self.core.stats.short_batches.fetch_add(1, Relaxed);
         }
         if wait && sync && bytes > 0 {
-            self.limit.record(bytes, began.elapsed());
+            self.limit.record(bytes, took);
         }
-        self.confirm_at = (wait || self.honors_deadlines).then(|| Instant::now() + CONFIRM_AFTER);
+        self.confirm_at = (wait || self.honors_deadlines).then(|| began + took + CONFIRM_AFTER);
         self.note_stall(!has_space);
         if wait && has_space {
-            let hold = self.core.ring.throttle_time(bytes as u64).saturating_sub(began.elapsed());
+            let hold = self.core.ring.throttle_time(bytes as u64).saturating_sub(took);
             if !hold.is_zero() {
                 self.core.ring.note_throttled();
                 std::thread::park_timeout(hold);
@@ -239,7 +235,7 @@ impl Writer {
     /// Confirms the last batch with a frame and a superblock, and writes pending committed positions.
     fn confirm_last_batch(&mut self) -> io::Result<()> {
         self.confirm_at = None;
-        self.dirty.extend(self.core.queue.take_dirty());
+        self.taken.dirty.extend(self.core.queue.take_dirty());
         let has_space = self.core.ring.is_open() && self.fill_committed()?;
         if has_space && self.out.active.as_ref().is_some_and(|active| !active.is_full()) {
             self.frame(&FrameHeader::bare(Kind::Pad, GroupId::default()), &Bytes::new(), false)?;
@@ -250,13 +246,13 @@ impl Writer {
 
     /// Moves removals and purges to the urgent lane when the ring is full, since a full disk needs them to free space.
     fn prioritize_space_freeing(&mut self) -> bool {
-        let freeing = take_space_freeing(&mut self.normal);
+        let freeing = take_space_freeing(&mut self.taken.normal);
         let is_any = !freeing.is_empty();
         let mut first = 0;
         for pending in freeing {
             // Urgent operations may be waiting for that space, so go first, but keep each group's order.
-            let own = self.urgent.iter().rposition(|urgent| Arc::ptr_eq(&urgent.group, &pending.group));
-            self.urgent.insert(own.map_or(first, |own| own + 1), pending);
+            let own = self.taken.urgent.iter().rposition(|urgent| Arc::ptr_eq(&urgent.group, &pending.group));
+            self.taken.urgent.insert(own.map_or(first, |own| own + 1), pending);
             first += usize::from(own.is_none());
         }
         is_any
@@ -272,7 +268,7 @@ impl Writer {
             );
         }
         if stalled || self.stalled {
-            let has_partial_append = self.normal.front().is_some_and(|first| first.written > 0);
+            let has_partial_append = self.taken.normal.front().is_some_and(|first| first.written > 0);
             self.core.ring.set_partial_append(stalled && has_partial_append);
         }
         self.stalled = stalled;
@@ -284,7 +280,7 @@ impl Writer {
             if self.out.batch.bytes >= self.limit.bytes() {
                 return Ok(true);
             }
-            let lane = if urgent { &mut self.urgent } else { &mut self.normal };
+            let lane = if urgent { &mut self.taken.urgent } else { &mut self.taken.normal };
             let Some(mut pending) = lane.pop_front() else { return Ok(true) };
             let placed = match self.encode_op(&mut pending, urgent) {
                 Ok(placed) => placed,
@@ -294,7 +290,7 @@ impl Writer {
                 }
             };
             if !placed {
-                let lane = if urgent { &mut self.urgent } else { &mut self.normal };
+                let lane = if urgent { &mut self.taken.urgent } else { &mut self.taken.normal };
                 lane.push_front(pending);
                 return Ok(false);
             }
@@ -319,7 +315,7 @@ impl Writer {
     /// a position could cover old entries that were about to be replaced. A later write records the remainder.
     fn fill_committed(&mut self) -> io::Result<bool> {
         let mut early = Vec::new();
-        while let Some(group) = self.dirty.pop() {
+        while let Some(group) = self.taken.dirty.pop() {
             let (at, is_all) = {
                 let mut inner = group.inner.lock();
                 let at = inner.committed().filter(|_| !inner.removed);
@@ -333,15 +329,15 @@ impl Writer {
             if let Some(at) = at.filter(|at| Some(*at) != noted)
                 && self.frame(&positioned(Kind::Committed, group.id, at), &Bytes::new(), false)?.is_none()
             {
-                self.dirty.push(group);
-                self.dirty.append(&mut early);
+                self.taken.dirty.push(group);
+                self.taken.dirty.append(&mut early);
                 return Ok(false);
             }
             if !is_all {
                 early.push(group);
             }
         }
-        self.dirty = early;
+        self.taken.dirty.append(&mut early);
         Ok(true)
     }
 
