@@ -113,6 +113,16 @@ impl ByteBudget {
             Err(TryAcquireError::Closed) => return Err(stopping()),
             Err(TryAcquireError::NoPermits) => {}
         }
+        // Boxed, so that the future of every other publish stays small.
+        Box::pin(self.wait_in_turn(bytes, blocks_other_partitions, applied)).await
+    }
+
+    async fn wait_in_turn(
+        &self,
+        bytes: u32,
+        blocks_other_partitions: bool,
+        applied: impl FnOnce() -> watch::Receiver<AppliedState>,
+    ) -> Result<OwnedSemaphorePermit, Refusal> {
         if !blocks_other_partitions {
             return self.wait(bytes, applied()).await;
         }

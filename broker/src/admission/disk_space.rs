@@ -54,8 +54,10 @@ impl DiskSpace {
         let now_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         if now_ms >= self.next_check_ms.load(Relaxed) {
             self.next_check_ms.store(now_ms.saturating_add(CHECK_INTERVAL_MS), Relaxed);
-            self.is_low.store(self.engine.is_disk_low(), Relaxed);
-            self.is_full.store(self.engine.is_disk_full(), Relaxed);
+            let is_low = self.engine.is_disk_low();
+            self.is_low.store(is_low, Relaxed);
+            // Only a low disk can be full, and each question is a system call.
+            self.is_full.store(is_low && self.engine.is_disk_full(), Relaxed);
         }
     }
 }

@@ -86,6 +86,9 @@ impl RecordCheck {
 
 /// The limit of the attempt in the caller's task.
 fn inline_bytes(batch: &[u8]) -> usize {
+    if batch.len() <= INLINE_BYTES / FAST_INLINE_RATIO {
+        return INLINE_BYTES;
+    }
     let ratio = match BatchHeader::parse(batch).and_then(|header| header.compression()) {
         Ok(Compression::None) => 1,
         Ok(Compression::Lz4 | Compression::Snappy) => FAST_INLINE_RATIO,

@@ -259,7 +259,12 @@ pub(super) fn verify_chunks<'a>(
         return Err(BatchError::TooLarge { bytes: found, limit: max_bytes });
     }
     let mut head = [0; HEADER_BYTES];
-    let begin = chunks.clone().flatten().zip(&mut head).map(|(byte, place)| *place = *byte).count();
+    let mut begin = 0;
+    for chunk in chunks.clone() {
+        let taken = chunk.len().min(HEADER_BYTES - begin);
+        head[begin..begin + taken].copy_from_slice(&chunk[..taken]);
+        begin += taken;
+    }
     // The leader overwrites the base offset, so a publisher may leave anything there.
     if i64::from_be_bytes(take(&head, at::BASE_OFFSET)) < 0 {
         put(&mut head, at::BASE_OFFSET, 0_i64.to_be_bytes());

@@ -65,7 +65,10 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
     pub(super) async fn next(&mut self, limit: usize) -> Result<Bytes, FrameError> {
         self.handling = None;
         self.fill(1).await?;
-        let length = in_time(self.read_length(limit)).await?;
+        let length = match self.has_whole_frame() {
+            true => self.read_length(limit).await?,
+            false => in_time(self.read_length(limit)).await?,
+        };
         let frame = if length > MESSAGE_BYTES_MAX {
             let turn = self.tracked.take_turn(PoolKind::Unfinished, length).await;
             guarded(in_time(self.read_large(length)).await?, turn)
@@ -79,7 +82,7 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
         };
         // Nothing is decoded for a client that has not logged in, and its frames are small.
         if self.tracked.is_authenticated()
-            && let Some(bytes) = request_memory::estimate(frame.clone())
+            && let Some(bytes) = request_memory::estimate(&frame)
         {
             self.handling = Some(self.tracked.reserve_spare_request_memory(bytes).await);
         }
@@ -89,6 +92,12 @@ impl<R: AsyncRead + Unpin> Inbox<R> {
     /// Whether the last frame has so many elements that other such requests may have to wait for it.
     pub(super) fn is_wide(&self) -> bool {
         self.handling.is_some()
+    }
+
+    /// Whether the next frame can be read without a wait, and so without a timer.
+    fn has_whole_frame(&self) -> bool {
+        let frame = self.buffer.split_first_chunk::<LENGTH_BYTES>();
+        frame.is_some_and(|(length, rest)| u32::from_be_bytes(*length) as usize <= rest.len())
     }
 
     /// Reads a frame's length, and a small frame into the buffer.

@@ -14,9 +14,8 @@ const MEDIUM_BYTES: usize = 3 << 20;
 const LARGEST_BYTES: usize = 25 << 20;
 
 /// `None` for a small request, and for one that can't be decoded.
-pub(super) fn estimate(mut frame: Bytes) -> Option<usize> {
-    let header = RequestHeader::decode(&mut frame).ok()?;
-    let element_bytes = match header.api().ok()? {
+pub(super) fn estimate(frame: &Bytes) -> Option<usize> {
+    let element_bytes = match ApiKey::from_code(i16::from_be_bytes(*frame.first_chunk()?))? {
         ApiKey::CreateTopics | ApiKey::DescribeConfigs => CONFIGS_BYTES,
         _ => ELEMENT_BYTES,
     };
@@ -24,9 +23,14 @@ pub(super) fn estimate(mut frame: Bytes) -> Option<usize> {
         let limits = Limits { max_elements: bytes / element_bytes, ..Limits::default() };
         // An element has at least a byte.
         frame.len() <= limits.max_elements
-            || !matches!(Request::decode(&header, frame.clone(), limits), Err(DecodeError::TooManyElements(_)))
+            || !matches!(decode(frame.clone(), limits), Err(DecodeError::TooManyElements(_)))
     };
     (!fits(SMALL_BYTES)).then(|| if fits(MEDIUM_BYTES) { MEDIUM_BYTES } else { LARGEST_BYTES })
+}
+
+fn decode(mut frame: Bytes, limits: Limits) -> Result<Request, DecodeError> {
+    let header = RequestHeader::decode(&mut frame)?;
+    Request::decode(&header, frame, limits)
 }
 
 #[cfg(test)]
@@ -39,7 +43,7 @@ mod tests {
     fn elements_count_and_bytes_do_not() {
         let estimated = |count: usize, name: &str| {
             let request: Request = DeleteGroupsRequest { groups_names: vec![name.to_owned(); count] }.into();
-            estimate(request.encode(2, 0, None).into_bytes().slice(4..))
+            estimate(&request.encode(2, 0, None).into_bytes().slice(4..))
         };
         assert_eq!(estimated(100, &"g".repeat(10_000)), None);
         assert_eq!([10_000, 99_000].map(|count| estimated(count, "")), [Some(MEDIUM_BYTES), Some(LARGEST_BYTES)]);

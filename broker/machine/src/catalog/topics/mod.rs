@@ -59,8 +59,7 @@ impl Topics {
 
     /// The topic of that name.
     pub fn by_name(&self, name: &str) -> Option<&Topic> {
-        let name = name.parse::<TopicName>().ok()?;
-        self.by_id(*self.ids.get(&name)?)
+        self.by_id(*self.ids.get(name)?)
     }
 
     /// The topic of that id.
