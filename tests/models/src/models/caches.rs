@@ -9,7 +9,7 @@ use crate::{
     cache::TailCache,
     group::Group,
     group::slots::Slot,
-    queue::{Op, Pending, Queue},
+    queue::{Op, Pending, Queue, Taken},
     types::Entry,
 };
 
@@ -30,7 +30,8 @@ fn append(group: &Arc<Group>, cache: &TailCache, queue: &Queue) {
 /// Mirrors the journal writer: records slots for the written entries and trims the cache.
 fn run_writer(cache: &TailCache, queue: &Queue) {
     loop {
-        let taken = queue.take(true, None);
+        let mut taken = Taken::default();
+        let is_closed = queue.take(&mut taken, true, None);
         for pending in &taken.normal {
             let Op::Entries(entries) = &pending.op else { panic!("only entries are queued") };
             let slot = |entry: &Entry| Slot::new(1, entry.index * 8, (entry.term, entry.mark, 0), 40);
@@ -44,7 +45,7 @@ fn run_writer(cache: &TailCache, queue: &Queue) {
             cache.trim();
             queue.release(pending.bytes);
         }
-        if taken.closed && taken.normal.is_empty() {
+        if is_closed && taken.normal.is_empty() {
             return;
         }
     }

@@ -10,7 +10,7 @@ use shuttle::{
 use super::cancelled;
 use crate::{
     group::Group,
-    queue::{Op, Pending, Queue},
+    queue::{Op, Pending, Queue, Taken},
 };
 
 /// The bytes charged for an operation without entries.
@@ -26,12 +26,13 @@ fn operation(group: &Arc<Group>) -> Pending {
 fn write_all(queue: &Queue) -> usize {
     let mut written = 0;
     loop {
-        let taken = queue.take(true, None);
+        let mut taken = Taken::default();
+        let is_closed = queue.take(&mut taken, true, None);
         assert!(queue.bytes() <= CAP + 3 * ONE, "{} bytes", queue.bytes());
         // Release everything at once: one async waiter is woken, and it must wake the next.
         queue.release(taken.normal.iter().map(|pending| pending.bytes).sum());
         written += taken.normal.len();
-        if taken.closed && taken.normal.is_empty() {
+        if is_closed && taken.normal.is_empty() {
             return written;
         }
     }
