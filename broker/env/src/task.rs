@@ -6,6 +6,8 @@ use std::{future::Future, time::Duration};
 use tokio::task::JoinHandle;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
+use crate::util::when_woken::WhenWoken;
+
 /// The cores of a simulated machine.
 const SIMULATED_CORES: usize = 2;
 
@@ -47,10 +49,17 @@ impl Tasks {
     /// Runs `future` until it completes or the set is cancelled, which drops it at its next await.
     pub fn spawn(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
         // Box the future: otherwise each wrapping future would reserve space for it twice, and copy it.
-        let (token, future) = (self.token.clone(), Box::pin(future));
+        let future = Box::pin(future);
+        let token = self.token.clone();
         drop(self.tracker.spawn(async move {
-            if token.run_until_cancelled(future).await.is_none() {
-                tracing::trace!(task = name, "cancelled");
+            if token.is_cancelled() {
+                return;
+            }
+            tokio::select! {
+                biased;
+                () = future => {}
+                // Each poll of the token takes two locks that all tasks of the set share.
+                () = WhenWoken::new(token.cancelled()) => tracing::trace!(task = name, "cancelled"),
             }
         }));
     }

@@ -36,9 +36,19 @@ pub mod sync {
 pub mod task {
     /// As in tokio.
     pub mod coop {
+        use std::task::{Context, Poll};
+
+        /// As in tokio.
+        pub struct RestoreOnPending;
+
+        impl RestoreOnPending {
+            /// As in tokio.
+            pub fn made_progress(&self) {}
+        }
+
         /// Tasks here are preempted anyway.
-        pub async fn cooperative<F: Future>(future: F) -> F::Output {
-            future.await
+        pub fn poll_proceed(_: &mut Context<'_>) -> Poll<RestoreOnPending> {
+            Poll::Ready(RestoreOnPending)
         }
     }
 }

@@ -12,14 +12,15 @@
 //! - Neither of these two crates takes part in Tokio's cooperative scheduling.
 //!
 //! Invariants: messages arrive in the order in which they were sent; each message is received or dropped exactly once;
-//! each permit of `slots` is one free slot, so the queue never exceeds the channel's limit.
+//! each free slot is either counted in `free` or a permit of `slots`, so the queue never exceeds the channel's limit;
+//! `free` is zero while a sender is blocked, so no other overtakes it.
 
 use std::{
     collections::VecDeque,
     fmt,
     future::poll_fn,
     sync::Arc,
-    task::{Context, Poll, Waker},
+    task::{Context, Poll, Waker, ready},
 };
 
 use parking_lot::Mutex;
@@ -60,13 +61,43 @@ struct State<T> {
     queue: VecDeque<T>,
     waiting: Option<Waker>,
     senders: usize,
+    free: usize,
+    /// The senders that wait for a permit.
+    blocked: usize,
     /// Whether the receiver is closed or dropped.
     is_closed: bool,
 }
 
+impl<T> State<T> {
+    /// Whether no message is queued, and one can still arrive.
+    fn must_wait(&self) -> bool {
+        self.queue.is_empty() && self.senders > 0 && !self.is_closed
+    }
+}
+
 struct Shared<T> {
     state: Mutex<State<T>>,
+    /// Passes slots to blocked senders, in order. Other messages avoid it, because it has a lock of its own.
     slots: Semaphore,
+}
+
+/// Counts as a blocked sender until it is dropped.
+struct Blocked<'a, T>(&'a Shared<T>);
+
+impl<'a, T> Blocked<'a, T> {
+    fn new(shared: &'a Shared<T>) -> Self {
+        let mut state = shared.state.lock();
+        state.blocked += 1;
+        // These became free after the sender found the channel full.
+        shared.slots.add_permits(std::mem::take(&mut state.free));
+        Self(shared)
+    }
+}
+
+impl<T> Drop for Blocked<'_, T> {
+    fn drop(&mut self) {
+        self.0.state.lock().blocked -= 1;
+    }
 }
 
 /// The sending half; clones share the channel.
@@ -81,11 +112,11 @@ pub struct Receiver<T>(Arc<Shared<T>>);
 /// Creates a channel with capacity for `limit` messages.
 ///
 /// # Panics
-/// If `limit` is 0 or exceeds the maximum of a semaphore.
+/// If `limit` is 0.
 pub fn channel<T>(limit: usize) -> (Sender<T>, Receiver<T>) {
     assert!(limit > 0, "a channel needs a capacity above zero");
-    let state = State { queue: VecDeque::new(), waiting: None, senders: 1, is_closed: false };
-    let shared = Arc::new(Shared { state: Mutex::new(state), slots: Semaphore::new(limit) });
+    let state = State { queue: VecDeque::new(), waiting: None, senders: 1, free: limit, blocked: 0, is_closed: false };
+    let shared = Arc::new(Shared { state: Mutex::new(state), slots: Semaphore::new(0) });
     (Sender(shared.clone()), Receiver(shared))
 }
 
@@ -105,6 +136,27 @@ impl<T> Shared<T> {
         Ok(())
     }
 
+    fn try_push(&self, state: &mut State<T>, message: T) -> Result<(), TrySendError<T>> {
+        if state.is_closed {
+            return Err(TrySendError::Closed(message));
+        }
+        if state.free > 0 {
+            state.free -= 1;
+        } else {
+            let Ok(slot) = self.slots.try_acquire() else { return Err(TrySendError::Full(message)) };
+            slot.forget();
+        }
+        state.queue.push_back(message);
+        Ok(())
+    }
+
+    async fn push_when_free(&self, message: T) -> Result<(), Closed<T>> {
+        let _blocked = Blocked::new(self);
+        let Ok(slot) = self.slots.acquire().await else { return Err(Closed(message)) };
+        slot.forget();
+        self.push(message)
+    }
+
     fn pop(&self) -> Result<T, TryRecvError> {
         let mut state = self.state.lock();
         self.pop_from(&mut state)
@@ -112,28 +164,26 @@ impl<T> Shared<T> {
 
     fn pop_from(&self, state: &mut State<T>) -> Result<T, TryRecvError> {
         let Some(message) = state.queue.pop_front() else {
-            let ended = state.senders == 0 || state.is_closed;
-            return Err(if ended { TryRecvError::Disconnected } else { TryRecvError::Empty });
+            return Err(if state.must_wait() { TryRecvError::Empty } else { TryRecvError::Disconnected });
         };
         if state.queue.is_empty() && state.queue.capacity() > CAPACITY_KEPT {
             state.queue.shrink_to(CAPACITY_KEPT / 4);
         }
-        self.slots.add_permits(1);
+        match state.blocked {
+            0 => state.free += 1,
+            _ => self.slots.add_permits(1),
+        }
         Ok(message)
     }
 
-    fn poll_pop(&self, context: &Context<'_>) -> Poll<Option<T>> {
-        let mut state = self.state.lock();
-        match self.pop_from(&mut state) {
-            Ok(message) => Poll::Ready(Some(message)),
-            Err(TryRecvError::Disconnected) => Poll::Ready(None),
-            Err(TryRecvError::Empty) => {
-                if !state.waiting.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
-                    state.waiting = Some(context.waker().clone());
-                }
-                Poll::Pending
-            }
+    fn poll_pop(&self, state: &mut State<T>, context: &Context<'_>) -> Poll<Option<T>> {
+        if !state.must_wait() {
+            return Poll::Ready(self.pop_from(state).ok());
         }
+        if !state.waiting.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
+            state.waiting = Some(context.waker().clone());
+        }
+        Poll::Pending
     }
 }
 
@@ -143,13 +193,13 @@ impl<T> Sender<T> {
     /// # Errors
     /// [`Closed`] if the receiver is closed or dropped.
     pub async fn send(&self, message: T) -> Result<(), Closed<T>> {
-        match self.0.slots.acquire().await {
-            Ok(slot) => {
-                slot.forget();
-                self.0.push(message)
-            }
-            Err(_) => Err(Closed(message)),
-        }
+        let when_free = match self.try_send(message) {
+            Ok(()) => return Ok(()),
+            Err(TrySendError::Closed(message)) => return Err(Closed(message)),
+            // Boxed, because the caller copies this future for each message.
+            Err(TrySendError::Full(message)) => Box::pin(self.0.push_when_free(message)),
+        };
+        when_free.await
     }
 
     /// Queues a message if a slot is free now.
@@ -157,14 +207,14 @@ impl<T> Sender<T> {
     /// # Errors
     /// [`TrySendError`].
     pub fn try_send(&self, message: T) -> Result<(), TrySendError<T>> {
-        match self.0.slots.try_acquire() {
-            Ok(slot) => {
-                slot.forget();
-                self.0.push(message).map_err(|Closed(message)| TrySendError::Closed(message))
-            }
-            Err(tokio::sync::TryAcquireError::NoPermits) => Err(TrySendError::Full(message)),
-            Err(tokio::sync::TryAcquireError::Closed) => Err(TrySendError::Closed(message)),
+        let mut state = self.0.state.lock();
+        self.0.try_push(&mut state, message)?;
+        let waiting = state.waiting.take();
+        drop(state);
+        if let Some(waker) = waiting {
+            waker.wake();
         }
+        Ok(())
     }
 
     /// Like [`Sender::try_send`], but returns the waker of a waiting receiver. Any other send still wakes it.
@@ -173,12 +223,7 @@ impl<T> Sender<T> {
     /// [`TrySendError`].
     pub fn try_send_without_waking(&self, message: T) -> Result<Option<Waker>, TrySendError<T>> {
         let mut state = self.0.state.lock();
-        if state.is_closed {
-            return Err(TrySendError::Closed(message));
-        }
-        let Ok(slot) = self.0.slots.try_acquire() else { return Err(TrySendError::Full(message)) };
-        slot.forget();
-        state.queue.push_back(message);
+        self.0.try_push(&mut state, message)?;
         Ok(state.waiting.clone())
     }
 
@@ -234,14 +279,21 @@ impl<T> Clone for WeakSender<T> {
 impl<T> Receiver<T> {
     /// Returns the next message. Returns `None` once the queue is empty and the channel is closed or has no senders.
     /// Cancel safe.
-    pub async fn recv(&mut self) -> Option<T> {
-        // As with Tokio's channels, a receiver that always finds a message must yield now and then.
-        coop::cooperative(poll_fn(|context| self.0.poll_pop(context))).await
+    pub fn recv(&mut self) -> impl Future<Output = Option<T>> {
+        let shared = &*self.0;
+        poll_fn(move |context| {
+            let mut state = shared.state.lock();
+            if !state.must_wait() {
+                // As with Tokio's channels, a receiver that always finds a message must yield now and then.
+                ready!(coop::poll_proceed(context)).made_progress();
+            }
+            shared.poll_pop(&mut state, context)
+        })
     }
 
     /// As [`Receiver::recv`], for streams.
     pub fn poll_recv(&mut self, context: &mut Context<'_>) -> Poll<Option<T>> {
-        self.0.poll_pop(context)
+        self.0.poll_pop(&mut self.0.state.lock(), context)
     }
 
     /// The next message if one is queued.
@@ -351,6 +403,22 @@ mod tests {
         tokio::task::yield_now().await;
         drop(receiver);
         assert_eq!(waiting.await.expect("ends"), Err(Closed(2)));
+    }
+
+    #[tokio::test]
+    async fn a_blocked_sender_keeps_its_turn_and_a_cancelled_one_returns_its_slot() {
+        let (sender, mut receiver) = channel(1);
+        sender.send(1).await.expect("a free slot");
+        let mut blocked = Box::pin(sender.send(2));
+        assert!(futures::poll!(&mut blocked).is_pending());
+        assert_eq!(receiver.try_recv(), Ok(1));
+        assert!(matches!(sender.try_send(3), Err(TrySendError::Full(3))));
+        drop(blocked);
+        for number in 4..6 {
+            assert!(sender.try_send(number).is_ok());
+            assert!(matches!(sender.try_send(0), Err(TrySendError::Full(0))));
+            assert_eq!(receiver.try_recv(), Ok(number));
+        }
     }
 
     #[tokio::test]

@@ -7,7 +7,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicUsize, Ordering},
     },
     task::{Context, Poll, Wake, Waker},
 };
@@ -15,26 +15,58 @@ use std::{
 /// Polls a pending future again only after it has woken its task, or has moved to another.
 pub struct WhenWoken<F> {
     future: Pin<Box<F>>,
-    /// The waker with which the future is pending.
-    relay: Option<Arc<Relay>>,
+    wakes: WakeCounter,
+}
+
+/// Counts the wake-ups of one future or stream among those of its task.
+#[derive(Default)]
+pub struct WakeCounter {
+    relay: Option<(Arc<Relay>, Waker)>,
+    is_pending: bool,
 }
 
 struct Relay {
-    is_woken: AtomicBool,
+    wakes: AtomicUsize,
     task: Waker,
 }
 
 impl Wake for Relay {
     fn wake(self: Arc<Self>) {
-        self.is_woken.store(true, Ordering::Release);
+        self.wakes.fetch_add(1, Ordering::Release);
         self.task.wake_by_ref();
     }
 }
 
+impl WakeCounter {
+    /// The wake-ups since the last poll began. `None` unless that was pending, and in this task.
+    pub fn count(&self, context: &Context<'_>) -> Option<usize> {
+        let (relay, _) = self.relay.as_ref()?;
+        (self.is_pending && relay.task.will_wake(context.waker())).then(|| relay.wakes.load(Ordering::Acquire))
+    }
+
+    /// Calls `poll` with the waker that counts.
+    pub fn poll<T>(&mut self, context: &Context<'_>, poll: impl FnOnce(&mut Context<'_>) -> Poll<T>) -> Poll<T> {
+        let polled = poll(&mut Context::from_waker(self.restart(context.waker())));
+        self.is_pending = polled.is_pending();
+        polled
+    }
+
+    fn restart(&mut self, task: &Waker) -> &Waker {
+        self.relay.take_if(|(relay, _)| !relay.task.will_wake(task));
+        let (relay, waker) = self.relay.get_or_insert_with(|| {
+            let relay = Arc::new(Relay { wakes: AtomicUsize::new(0), task: task.clone() });
+            (relay.clone(), Waker::from(relay))
+        });
+        // A swap, so that the poll sees the writes of each waker whose count is cleared.
+        relay.wakes.swap(0, Ordering::AcqRel);
+        waker
+    }
+}
+
 impl<F> WhenWoken<F> {
-    /// Wraps `future`. Each of its wake-ups costs an allocation.
+    /// Wraps `future`, with two allocations.
     pub fn new(future: F) -> Self {
-        Self { future: Box::pin(future), relay: None }
+        Self { future: Box::pin(future), wakes: WakeCounter::default() }
     }
 
     /// The future.
@@ -44,7 +76,7 @@ impl<F> WhenWoken<F> {
 
     /// The future, for a change such as a timer's reset. The next poll reaches it.
     pub fn modify(&mut self) -> Pin<&mut F> {
-        self.relay = None;
+        self.wakes.is_pending = false;
         self.future.as_mut()
     }
 }
@@ -53,17 +85,11 @@ impl<F: Future> Future for WhenWoken<F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
-        if let Some(relay) = &self.relay
-            && !relay.is_woken.load(Ordering::Acquire)
-            && relay.task.will_wake(context.waker())
-        {
+        let Self { future, wakes } = &mut *self;
+        if wakes.count(context) == Some(0) {
             return Poll::Pending;
         }
-        let relay = Arc::new(Relay { is_woken: AtomicBool::new(false), task: context.waker().clone() });
-        let waker = Waker::from(relay.clone());
-        let polled = self.future.as_mut().poll(&mut Context::from_waker(&waker));
-        self.relay = polled.is_pending().then_some(relay);
-        polled
+        wakes.poll(context, |context| future.as_mut().poll(context))
     }
 }
 
@@ -92,9 +118,9 @@ mod tests {
         let _changed = future.modify();
         assert_eq!(polls(&mut future, &task), 3);
 
-        let other = Arc::new(Relay { is_woken: AtomicBool::new(false), task });
+        let other = Arc::new(Relay { wakes: AtomicUsize::new(0), task });
         assert_eq!(polls(&mut future, &Waker::from(other.clone())), 4);
         wakers.borrow()[3].wake_by_ref();
-        assert!(other.is_woken.load(Ordering::Acquire), "the wake-up reaches the new task");
+        assert_eq!(other.wakes.load(Ordering::Acquire), 1, "the wake-up reaches the new task");
     }
 }

@@ -133,8 +133,8 @@ impl<T: OptionalSend> MpscSender<Channels, T> for channel::Sender<T> {
 pub struct Receiver<T>(channel::Receiver<T>);
 
 impl<T: OptionalSend> MpscReceiver<T> for Receiver<T> {
-    async fn recv(&mut self) -> Option<T> {
-        self.0.recv().await
+    fn recv(&mut self) -> impl Future<Output = Option<T>> + Send {
+        self.0.recv()
     }
 
     fn try_recv(&mut self) -> Result<T, TryRecvError> {

@@ -424,7 +424,7 @@ impl Link {
         };
         tokio::select! {
             reason = send => reason,
-            reason = receive => reason,
+            reason = WhenWoken::new(receive) => reason,
             idle = WhenWoken::new(self.keep_alive(&received)) => format!("nothing was received for {idle:?}"),
         }
     }

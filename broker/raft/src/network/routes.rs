@@ -14,6 +14,7 @@ use std::{
 use busbar_env::{
     Net,
     net::{Listener, Stream, forward_writes},
+    util::when_woken::WhenWoken,
 };
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -71,12 +72,11 @@ impl Net for Routes {
     fn dial(&self, address: &str) -> BoxFuture<'static, io::Result<Stream>> {
         let mut routes = self.by_address.lock();
         let route = routes.entry(address.to_owned()).or_default();
-        // A child has its own lock, which the connection takes whenever it waits.
-        let closed = route.closed.child_token();
+        let closed = route.closed.clone();
         let dialed = route.relayed.as_ref().unwrap_or(&self.direct).dial(address);
         Box::pin(async move {
             let stream = closed.run_until_cancelled(dialed).await.ok_or_else(route_closed)??;
-            Ok(Box::new(RoutedStream { stream, closed: Box::pin(closed.cancelled_owned()) }) as Stream)
+            Ok(Box::new(RoutedStream { stream, closed: WhenWoken::new(closed.cancelled_owned()) }) as Stream)
         })
     }
 }
@@ -90,13 +90,13 @@ impl fmt::Debug for Routes {
 /// A connection that fails with its route. Only reads fail, because each protocol reads while it writes.
 struct RoutedStream {
     stream: Stream,
-    closed: Pin<Box<WaitForCancellationFutureOwned>>,
+    closed: WhenWoken<WaitForCancellationFutureOwned>,
 }
 
 impl AsyncRead for RoutedStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match Pin::new(&mut self.stream).poll_read(cx, buffer) {
-            Poll::Pending => self.closed.as_mut().poll(cx).map(|()| Err(route_closed())),
+            Poll::Pending => Pin::new(&mut self.closed).poll(cx).map(|()| Err(route_closed())),
             ready => ready,
         }
     }

@@ -6,7 +6,7 @@
 //! streams would never be freed.
 
 use std::{
-    collections::HashMap,
+    collections::BTreeMap,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -199,7 +199,7 @@ impl<H: PeerHooks> PeerServer<H> {
         let received = AtomicBool::new(true);
         let idle = WhenWoken::new(wait_idle(&received, IDLE_TIMEOUT));
         tokio::select! {
-            () = self.dispatch_frames(&hello, input, output, &received) => {}
+            () = WhenWoken::new(self.dispatch_frames(&hello, input, output, &received)) => {}
             () = idle => tracing::debug!(peer = hello.node, "closing an idle peer connection"),
             written = write_queued(&mut responses, &mut write, || {}) => if let Err(error) = written {
                 tracing::debug!(peer = hello.node, %error, "could not send responses to a peer");
@@ -218,7 +218,7 @@ impl<H: PeerHooks> PeerServer<H> {
         self.identity.rollback.receive_hello(hello);
         self.on_hello(hello);
         let peer = NodeId::new(hello.node);
-        let mut streams: HashMap<u64, Sender<(u64, Request)>> = HashMap::new();
+        let mut streams: BTreeMap<u64, Sender<(u64, Request)>> = BTreeMap::new();
         let mut transfer = Transfer::default();
         while let Ok(Some(frame)) = input.next().await {
             received.store(true, Ordering::Relaxed);
