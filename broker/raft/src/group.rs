@@ -174,6 +174,7 @@ fn start_core(
         let (executor, flush_gate) = (Executor::default(), log_store.flush_gate.clone());
         let mut network = NetworkFactory::new(id, links, Some(checkpoints.clone()));
         network.flush_gate = flush_gate.clone();
+        network.ends = log_store.ends.clone();
         let followers = network.followers.clone();
         let raft = executor.scope(Raft::new(node.get(), config, network, log_store, machine)).await;
         let raft = raft.map_err(|fatal| failed(fatal.to_string()))?;

@@ -31,7 +31,7 @@ use openraft::{
 };
 use tokio::sync::oneshot;
 
-use super::{convert, flush_gate::FlushGate, read_retry::ReadRetry};
+use super::{convert, flush_gate::FlushGate, log_ends::LogEnds, read_retry::ReadRetry};
 use crate::types::{LogId, RaftEntry, RaftVote, TypeConfig};
 
 /// The limit of summary bytes in one read for apply.
@@ -49,6 +49,7 @@ pub struct LogStore {
     lazy: bool,
     read_retry: ReadRetry,
     pub(crate) flush_gate: Arc<FlushGate>,
+    pub(crate) ends: Arc<LogEnds>,
     /// The term and candidate of the vote that was current when this reader was created.
     reader_vote: Option<(u64, u64)>,
 }
@@ -57,7 +58,7 @@ impl LogStore {
     /// Wraps `log`. `mark` is shared with the state machine, which raises it to its checkpoint's mark.
     pub(crate) fn new(log: GroupLog, mark: Arc<AtomicU64>, lazy: bool, read_retry: ReadRetry) -> Self {
         mark.fetch_max(log.state().last_mark.unwrap_or(0), Ordering::AcqRel);
-        Self { log, mark, lazy, read_retry, flush_gate: Arc::default(), reader_vote: None }
+        Self { log, mark, lazy, read_retry, flush_gate: Arc::default(), ends: Arc::default(), reader_vote: None }
     }
 
     fn current_vote(&self) -> Option<(u64, u64)> {
@@ -212,6 +213,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
+        self.ends.set_committed(committed);
         match committed.as_ref().filter(|_| self.lazy) {
             // A quorum can lose this entry, see `recovery::divergence`.
             Some(at) => self.log.allow_retire_to(at.index()),
@@ -246,6 +248,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             self.flush_gate.set_needs_followers(false);
         }
         let (gate, first) = (self.flush_gate.clone(), entries.first().map_or(0, |entry| entry.index));
+        self.ends.set_appended(entries.last().map(|entry| convert::log_id(entry.term, entry.index)));
         let report = Box::new(move |result| callback.io_completed(result));
         let done = Box::new(move |result| gate.on_flushed(first, result, report));
         self.log.append_admitted(entries, self.lazy || planted(Bug::AckBeforeFsync), done).map_err(io::Error::other)?;

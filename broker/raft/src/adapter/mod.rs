@@ -6,6 +6,7 @@ pub(crate) mod checkpoint_set;
 pub mod convert;
 pub mod executor;
 pub(crate) mod flush_gate;
+pub(crate) mod log_ends;
 pub mod log_store;
 pub(crate) mod read_retry;
 pub mod runtime;

@@ -4,7 +4,7 @@
 //! fails if its oldest request gets no response within the reply timeout. openraft then backs off, and a peer that
 //! never responds does not block retention on this leader.
 
-use std::{collections::VecDeque, future::Future, sync::Arc, time::Duration};
+use std::{collections::VecDeque, future::poll_fn, sync::Arc, time::Duration};
 
 use busbar_env::{clock::deadline_after, util::when_woken::WhenWoken};
 use busbar_peer::{
@@ -14,7 +14,7 @@ use busbar_peer::{
 };
 use busbar_proto::{GroupId, NodeId};
 use bytes::Bytes;
-use futures::{Stream, StreamExt as _, stream};
+use futures::{Stream, stream};
 use openraft::{
     OptionalSend,
     base::{BoxFuture, BoxStream},
@@ -40,6 +40,7 @@ use super::{
     link::{Lane, Link, LinkError, Reply},
     links::Links,
     protocol::{WINDOW_BYTES, WINDOW_REQUESTS},
+    request_source::{Event, RequestSource},
 };
 use crate::{
     adapter::{
@@ -47,6 +48,7 @@ use crate::{
         checkpoint_set::Checkpoints,
         convert::{self, Malformed},
         flush_gate::FlushGate,
+        log_ends::LogEnds,
         wake_delay,
     },
     recovery::rollback::{Phase, Rollback},
@@ -81,11 +83,12 @@ pub(crate) struct NetworkFactory {
     checkpoints: Option<Arc<Checkpoints>>,
     pub(crate) followers: Arc<FollowerStatuses>,
     pub(crate) flush_gate: Arc<FlushGate>,
+    pub(crate) ends: Arc<LogEnds>,
 }
 
 impl NetworkFactory {
     pub(crate) fn new(group: GroupId, links: Arc<Links>, checkpoints: Option<Arc<Checkpoints>>) -> Self {
-        Self { group, links, checkpoints, followers: Arc::default(), flush_gate: Arc::default() }
+        Self { group, links, checkpoints, followers: Arc::default(), flush_gate: Arc::default(), ends: Arc::default() }
     }
 
     fn client(&self, target: u64, lane: Lane) -> Network {
@@ -103,6 +106,7 @@ impl NetworkFactory {
             view,
             followers,
             flush_gate: self.flush_gate.clone(),
+            ends: self.ends.clone(),
             rollback,
         }
     }
@@ -131,6 +135,7 @@ pub(crate) struct Network {
     view: LeaderView,
     followers: Arc<FollowerStatuses>,
     flush_gate: Arc<FlushGate>,
+    ends: Arc<LogEnds>,
     rollback: Arc<Rollback>,
 }
 
@@ -269,7 +274,7 @@ struct AppendStream<'a, S> {
     /// The connection of the last request. An idle stream can outlast it, and is then new to the follower.
     connection: Option<u64>,
     number: u64,
-    input: S,
+    input: RequestSource<'a, S>,
     input_ended: bool,
     in_flight: VecDeque<InFlight>,
     /// Has no pending update once the input has ended.
@@ -308,7 +313,9 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
         let result = self.advance().await?;
         // openraft starts a new stream after any error, so nothing more may be yielded on this one.
         self.failed = !matches!(result, Ok(Ok(_)));
-        wake_delay::allow(matches!(result, Ok(Ok(matched)) if self.commit.covers(matched)));
+        wake_delay::allow(
+            matches!(result, Ok(Ok(matched)) if self.commit.covers(matched) || self.input.covers(matched)),
+        );
         Some(result)
     }
 
@@ -322,11 +329,18 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
             let has_bytes = !has_in_flight || (self.bytes < WINDOW_BYTES && self.link.has_window());
             let has_capacity = has_bytes && self.in_flight.len() < WINDOW_REQUESTS && !self.input_ended;
             let is_armed = self.arm_timer();
-            let done = tokio::select! {
+            let may_defer = self.commit.may_defer();
+            let event = poll_fn(|context| self.input.poll_next(context, may_defer));
+            let request = tokio::select! {
                 biased;
                 response = oldest(&mut self.in_flight), if has_in_flight => return Some(self.on_response(response)),
-                request = self.input.next(), if has_capacity => self.on_request(request).await,
-                () = &mut self.timer, if is_armed => self.on_timer().await,
+                event = event, if has_capacity => Ok(self.on_event(event)),
+                () = &mut self.timer, if is_armed => self.on_timer(),
+            };
+            let done = match request {
+                Ok(Some(request)) => self.send(request).await,
+                Ok(None) => continue,
+                Err(error) => Err(error),
             };
             if let Err(error) = done {
                 return Some(Err(failure(&error)));
@@ -344,8 +358,8 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
         true
     }
 
-    /// Handles the timer. The deadline that it was set for may be obsolete.
-    async fn on_timer(&mut self) -> Result<(), LinkError> {
+    /// Returns what to send now. The deadline that the timer was set for may be obsolete.
+    fn on_timer(&mut self) -> Result<Option<Request>, LinkError> {
         let now = deadline_after(Duration::ZERO);
         if let Some(oldest) = self.in_flight.front_mut().filter(|oldest| oldest.deadline <= now) {
             let (progress, after) = (self.link.progress(), self.link.reply_timeout());
@@ -355,22 +369,22 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
             // Sending a large batch again would take as long again.
             (oldest.progress, oldest.deadline) = (progress, now + after);
         }
-        match self.commit.due().filter(|due| *due <= now).and_then(|_| self.commit.take_update()) {
-            Some(update) => self.send(update).await,
-            None => Ok(()),
-        }
+        Ok(self.commit.take_due(now))
     }
 
-    /// Sends the next request, unless it is a commit update that can be deferred.
-    async fn on_request(&mut self, request: Option<Request>) -> Result<(), LinkError> {
-        self.input_ended = request.is_none();
-        let request = match request {
-            Some(request) => self.commit.filter(request, deadline_after(Duration::ZERO)),
-            None => self.commit.take_update(),
-        };
-        match request {
-            Some(request) => self.send(request).await,
-            None => Ok(()),
+    /// Returns what to send now.
+    fn on_event(&mut self, event: Event) -> Option<Request> {
+        let now = deadline_after(Duration::ZERO);
+        match event {
+            Event::Request(request) => self.commit.filter(request, now),
+            Event::Deferred => {
+                self.commit.on_deferred(now);
+                None
+            }
+            Event::Ended => {
+                self.input_ended = true;
+                self.commit.take_update()
+            }
         }
     }
 
@@ -460,7 +474,7 @@ impl NetStreamAppend<TypeConfig> for Network {
             followers: &self.followers,
             flush_gate: &self.flush_gate,
             connection: None,
-            input,
+            input: RequestSource::new(input, &self.ends),
             input_ended: false,
             in_flight: VecDeque::new(),
             commit: CommitDelay::default(),

@@ -4,7 +4,8 @@
 //! much as applying many. So a follower without readers learns the commit index with only some of the entries, and
 //! alone only if no entry follows. Entries themselves never wait.
 //!
-//! Invariant: while the follower has not been sent the newest commit index, an update with it is pending.
+//! Invariant: while the follower has not been sent the newest commit index, an update with it is pending: here, or
+//! deferred in [`super::request_source`].
 
 use std::time::Duration;
 
@@ -32,6 +33,10 @@ pub(super) struct CommitDelay {
     step: Option<Step>,
     /// A request without entries, and the time by which it must be sent.
     update: Option<(Request, Instant)>,
+    /// The time by which a deferred update must be sent.
+    deferred: Option<Instant>,
+    /// That time has passed, so the next request is sent as it is.
+    is_overdue: bool,
 }
 
 /// The commit index that entries repeat, since when, and their size.
@@ -45,10 +50,14 @@ impl CommitDelay {
     /// Returns what to send now in place of `request`.
     pub(super) fn filter(&mut self, mut request: Request, now: Instant) -> Option<Request> {
         // Any later request carries a commit index that is at least as high.
-        let due = self.update.take().map_or(now + DELAY_MAX, |(_, due)| due);
+        let due = self.due().unwrap_or(now + DELAY_MAX);
+        let may_wait = self.may_defer();
+        self.update = None;
+        self.deferred = None;
+        self.is_overdue = false;
         let Some(last) = request.entries.last().map(|entry| entry.log_id) else {
             // Any other request without entries probes whether the follower's log matches the leader's.
-            if self.is_unread && self.last_entry.is_some() && request.prev_log_id == self.last_entry {
+            if may_wait && self.last_entry.is_some() && request.prev_log_id == self.last_entry {
                 self.update = Some((request, due));
                 return None;
             }
@@ -56,7 +65,7 @@ impl CommitDelay {
             return Some(request);
         };
         self.last_entry = Some(last);
-        match self.step.take().filter(|_| self.is_unread).and_then(|step| step.extended(&request, now)) {
+        match self.step.take().filter(|_| may_wait).and_then(|step| step.extended(&request, now)) {
             Some(step) => {
                 let leader_commit = request.leader_commit.replace(step.committed);
                 let update =
@@ -77,7 +86,25 @@ impl CommitDelay {
 
     /// When the pending update must be sent.
     pub(super) fn due(&self) -> Option<Instant> {
-        self.update.as_ref().map(|(_, due)| *due)
+        self.update.as_ref().map(|(_, due)| *due).or(self.deferred)
+    }
+
+    pub(super) fn may_defer(&self) -> bool {
+        self.is_unread && !self.is_overdue
+    }
+
+    pub(super) fn on_deferred(&mut self, now: Instant) {
+        self.deferred.get_or_insert(now + DELAY_MAX);
+    }
+
+    /// Returns the update that is due. A deferred one is newer, so the source first gets a turn to supply that.
+    pub(super) fn take_due(&mut self, now: Instant) -> Option<Request> {
+        self.due().filter(|due| *due <= now)?;
+        if self.deferred.take().is_some() {
+            self.is_overdue = true;
+            return None;
+        }
+        self.take_update()
     }
 
     /// Whether the pending update shows that the entry is committed.
@@ -135,6 +162,24 @@ mod tests {
         assert_eq!(send(&mut delay, 6, 9, now + STEP_TIME), 5);
         assert_eq!(send(&mut delay, 6 + STEP_ENTRIES, 9, now + STEP_TIME), 5 + STEP_ENTRIES);
         assert_eq!(delay.due(), None);
+    }
+
+    #[test]
+    fn a_deferred_update_does_not_wait_twice() {
+        let mut delay = CommitDelay::default();
+        let now = Instant::now();
+        delay.set_unread(true, now);
+        send(&mut delay, 1, 9, now);
+        delay.on_deferred(now);
+        assert_eq!(delay.due(), Some(now + DELAY_MAX));
+        assert!(delay.take_due(now).is_none() && delay.may_defer());
+        assert!(delay.take_due(now + DELAY_MAX).is_none() && !delay.may_defer());
+        assert_eq!(delay.due(), None, "the timer must not fire again while the window is full");
+        let last = Some(log_id(1, 1));
+        let vote = RaftVote::new_committed(1, 1);
+        let update = Request { vote, prev_log_id: last, entries: Vec::new(), leader_commit: last };
+        assert_eq!(delay.filter(update, now + DELAY_MAX).unwrap().leader_commit, last);
+        assert!(delay.may_defer());
     }
 
     /// openraft sends no update for a commit index that it has put into a request.

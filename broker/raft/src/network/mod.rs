@@ -24,6 +24,7 @@ pub mod link;
 mod links;
 mod protocol;
 pub mod relay;
+mod request_source;
 pub mod router;
 pub mod routes;
 pub mod rpc_client;

@@ -1,0 +1,136 @@
+//! Takes an append stream's requests from openraft, without making it build those that would not be sent.
+//!
+//! openraft builds a request for each new commit index, at nearly the cost of one with entries. While
+//! [`super::commit_delay`] would hold that request back, its stream is not polled. The next entry carries the index.
+//!
+//! Invariant: only one wake-up is put off, and only if a commit explains it and the whole log has been taken. openraft
+//! then also waits for the next entry and for the stream's end, so each of those causes a second one.
+
+use std::task::{Context, Poll, ready};
+
+use busbar_env::util::when_woken::WakeCounter;
+use futures::{Stream, StreamExt as _};
+use openraft::raft::AppendEntriesRequest;
+use tokio::task::coop;
+
+use crate::{
+    adapter::log_ends::LogEnds,
+    types::{LogId, TypeConfig},
+};
+
+type Request = AppendEntriesRequest<TypeConfig>;
+
+pub(super) enum Event {
+    Request(Request),
+    /// A commit update was left with openraft. The caller must limit how long it stays there.
+    Deferred,
+    Ended,
+}
+
+/// The requests of one stream.
+pub(super) struct RequestSource<'a, S> {
+    input: S,
+    ends: &'a LogEnds,
+    wakes: WakeCounter,
+    /// The newest positions in the requests so far.
+    last_entry: Option<LogId>,
+    committed: Option<LogId>,
+    /// The input may have yielded to other tasks, and then waits for nothing else.
+    was_preempted: bool,
+    is_deferred: bool,
+}
+
+impl<'a, S: Stream<Item = Request> + Unpin> RequestSource<'a, S> {
+    pub(super) fn new(input: S, ends: &'a LogEnds) -> Self {
+        let wakes = WakeCounter::default();
+        Self { input, ends, wakes, last_entry: None, committed: None, was_preempted: false, is_deferred: false }
+    }
+
+    pub(super) fn poll_next(&mut self, context: &Context<'_>, may_defer: bool) -> Poll<Event> {
+        match self.wakes.count(context) {
+            Some(0) => return Poll::Pending,
+            Some(1) if may_defer && !self.was_preempted && self.has_only_commit() => {
+                let is_known = std::mem::replace(&mut self.is_deferred, true);
+                return if is_known { Poll::Pending } else { Poll::Ready(Event::Deferred) };
+            }
+            _ => self.is_deferred = false,
+        }
+        let polled = self.wakes.poll(context, |context| self.input.poll_next_unpin(context));
+        self.was_preempted = !coop::has_budget_remaining();
+        let Some(request) = ready!(polled) else { return Poll::Ready(Event::Ended) };
+        self.last_entry = request.entries.last().map(|entry| entry.log_id).or(self.last_entry);
+        self.committed = request.leader_commit;
+        Poll::Ready(Event::Request(request))
+    }
+
+    /// Whether the deferred update shows that the entry is committed.
+    pub(super) fn covers(&self, entry: Option<LogId>) -> bool {
+        self.is_deferred && entry <= self.ends.get().committed
+    }
+
+    fn has_only_commit(&self) -> bool {
+        let ends = self.ends.get();
+        // Only a commit of this leader has woken its streams.
+        let term = |id: Option<LogId>| id.map(|id| id.committed_leader_id().term);
+        ends.appended == self.last_entry
+            && ends.committed > self.committed
+            && term(ends.committed) == term(ends.appended)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        cell::{Cell, RefCell},
+        future::poll_fn,
+        task::Waker,
+    };
+
+    use openraft::entry::RaftEntry as _;
+
+    use super::*;
+    use crate::{
+        adapter::convert::log_id,
+        types::{RaftEntry, RaftVote},
+    };
+
+    #[tokio::test]
+    async fn only_the_wake_up_for_a_commit_is_put_off() {
+        let task = tokio::spawn(poll_fn(|context| Poll::Ready(context.waker().clone()))).await.unwrap();
+        let context = Context::from_waker(&task);
+        for (case, appended, committed, wakes, may_defer, want_deferred) in [
+            ("a commit", 5, 5, 1, true, true),
+            ("a reader or a deadline", 5, 5, 1, false, false),
+            ("an entry", 6, 5, 1, true, false),
+            ("the stream's end", 5, 4, 1, true, false),
+            ("a commit and the stream's end", 5, 5, 2, true, false),
+        ] {
+            let before = Some(log_id(1, 4));
+            let entries = vec![RaftEntry::new_blank(log_id(1, 5))];
+            let vote = RaftVote::new_committed(1, 1);
+            let next =
+                Cell::new(Poll::Ready(Some(Request { vote, prev_log_id: before, entries, leader_commit: before })));
+            let waker = RefCell::new(Waker::noop().clone());
+            let input = futures::stream::poll_fn(|context| {
+                waker.replace(context.waker().clone());
+                next.replace(Poll::Pending)
+            });
+            let ends = LogEnds::default();
+            let mut source = RequestSource::new(input, &ends);
+            assert!(matches!(source.poll_next(&context, true), Poll::Ready(Event::Request(_))));
+            assert!(source.poll_next(&context, true).is_pending());
+
+            ends.set_appended(Some(log_id(1, appended)));
+            ends.set_committed(Some(log_id(1, committed)));
+            next.set(Poll::Ready(None));
+            (0..wakes).for_each(|_| waker.borrow().wake_by_ref());
+            if want_deferred {
+                assert!(matches!(source.poll_next(&context, true), Poll::Ready(Event::Deferred)));
+                assert!(source.poll_next(&context, true).is_pending());
+                assert!(source.covers(Some(log_id(1, 5))) && !source.covers(Some(log_id(1, 6))));
+                waker.borrow().wake_by_ref();
+            }
+            assert!(matches!(source.poll_next(&context, may_defer), Poll::Ready(Event::Ended)), "{case}");
+        }
+    }
+}
