@@ -3,7 +3,14 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use busbar_proto::NodeId;
-use openraft::{Instant as _, Raft, async_runtime::watch::WatchReceiver as _, vote::RaftLeaderId as _};
+use openraft::{
+    Instant as _, Raft,
+    alias::WatchReceiverOf,
+    async_runtime::watch::WatchReceiver as _,
+    metrics::{RaftDataMetrics, RaftMetrics, RaftServerMetrics},
+    vote::RaftLeaderId as _,
+};
+use parking_lot::RwLockReadGuard;
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -22,6 +29,10 @@ pub(crate) struct CoreHandle {
     id: u64,
     lease: Duration,
     raft: GuardedRaft,
+    /// Kept, because openraft's handle makes a new receiver for each read.
+    metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
+    data_metrics: WatchReceiverOf<TypeConfig, RaftDataMetrics<TypeConfig>>,
+    server_metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
     executor: Executor,
     timers: Timers,
     leadership_changes: LeadershipChanges,
@@ -38,6 +49,9 @@ impl CoreHandle {
             lease,
             timers: Timers::new(raft.clone()),
             leadership_changes: LeadershipChanges::follow(&raft, &executor),
+            metrics: raft.metrics(),
+            data_metrics: raft.data_metrics(),
+            server_metrics: raft.server_metrics(),
             raft: GuardedRaft::new(raft),
             executor,
             exited,
@@ -47,6 +61,19 @@ impl CoreHandle {
 
     pub(crate) fn raft(&self) -> &GuardedRaft {
         &self.raft
+    }
+
+    /// This guard and the next two block the core. Hold one briefly, and never two at once.
+    pub(crate) fn metrics(&self) -> RwLockReadGuard<'_, RaftMetrics<TypeConfig>> {
+        self.metrics.borrow_watched()
+    }
+
+    pub(crate) fn data_metrics(&self) -> RwLockReadGuard<'_, RaftDataMetrics<TypeConfig>> {
+        self.data_metrics.borrow_watched()
+    }
+
+    pub(crate) fn server_metrics(&self) -> RwLockReadGuard<'_, RaftServerMetrics<TypeConfig>> {
+        self.server_metrics.borrow_watched()
     }
 
     pub(crate) fn executor(&self) -> &Executor {
@@ -88,17 +115,17 @@ impl CoreHandle {
     }
 
     pub(crate) fn is_leader(&self) -> bool {
-        self.raft.server_metrics().borrow_watched().state.is_leader() && !self.exited.is_cancelled()
+        self.server_metrics().state.is_leader() && !self.exited.is_cancelled()
     }
 
     /// Whether the group has one voter, which is then a quorum by itself.
     pub(crate) fn has_single_voter(&self) -> bool {
-        self.raft.server_metrics().borrow_watched().membership_config.voter_ids().count() == 1
+        self.server_metrics().membership_config.membership().voters().count() == 1
     }
 
     /// This replica's latest vote.
     pub(crate) fn vote(&self) -> RaftVote {
-        self.raft.server_metrics().borrow_watched().vote
+        self.server_metrics().vote
     }
 
     /// The leader that this replica's vote names. That node may have lost leadership since.
@@ -109,17 +136,17 @@ impl CoreHandle {
 
     /// Whether this replica knows of a current leader.
     pub(crate) fn has_leader(&self) -> bool {
-        self.raft.server_metrics().borrow_watched().current_leader.is_some()
+        self.server_metrics().current_leader.is_some()
     }
 
     /// The time since the last request from the leader of this replica's vote. `None` if this core has had none.
     pub(crate) fn since_leader_request(&self) -> Option<Duration> {
-        let contact = self.raft.server_metrics().borrow_watched().last_leader_contact;
+        let contact = self.server_metrics().last_leader_contact;
         contact.map(|at| at.into_inner().elapsed())
     }
 
     pub(crate) fn last_log_id(&self) -> Option<LogId> {
-        self.raft.data_metrics().borrow_watched().last_log
+        self.data_metrics().last_log
     }
 
     /// The length of the leader lease: a voter refuses other candidates for this long after its leader's last request.
@@ -129,20 +156,17 @@ impl CoreHandle {
 
     /// The voters and the learners in the latest membership entry.
     pub(crate) fn members(&self) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
-        let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
-        let voters = membership.voter_ids().map(NodeId::new).collect();
-        let learners = membership.membership().non_write_voter_ids().map(NodeId::new).collect();
+        let membership = self.server_metrics().membership_config.clone();
+        let voters = membership.membership().voters().map(NodeId::new).collect();
+        let learners = membership.membership().learners().map(NodeId::new).collect();
         (voters, learners)
     }
 
     /// This node's position among the voters other than `failed`, and their number. `None` if it is not one of them.
     pub(crate) fn position_among_candidates(&self, failed: Option<NodeId>) -> Option<(usize, usize)> {
-        let metrics = self.raft.server_metrics();
-        let (id, membership) = {
-            let metrics = metrics.borrow_watched();
-            (metrics.id, metrics.membership_config.clone())
-        };
-        let candidates: Vec<u64> = membership.voter_ids().filter(|voter| failed != Some(NodeId::new(*voter))).collect();
-        candidates.iter().position(|candidate| *candidate == id).map(|position| (position, candidates.len()))
+        let membership = self.server_metrics().membership_config.clone();
+        let candidates: Vec<u64> =
+            membership.membership().voters().filter(|voter| failed != Some(NodeId::new(*voter))).collect();
+        candidates.iter().position(|candidate| *candidate == self.id).map(|position| (position, candidates.len()))
     }
 }

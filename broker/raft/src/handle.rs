@@ -13,7 +13,6 @@ use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Reason, Refusal, Term
 use busbar_storage::GroupLog;
 use openraft::{
     Instant as _, LinearizerOption, ReadPolicy,
-    async_runtime::watch::WatchReceiver as _,
     errors::{InitializeError, LinearizableReadError, RaftError},
     impls::{EmptyNode, OneshotResponder},
     metrics::WaitError,
@@ -203,8 +202,7 @@ impl GroupHandle {
 
     /// The group's progress on this node.
     pub fn progress(&self) -> Progress {
-        let metrics = self.raft.data_metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = self.control.core.data_metrics();
         let at = |id: &Option<LogId>| id.as_ref().map(convert::log_position);
         Progress {
             purged: at(&metrics.purged),
@@ -222,25 +220,31 @@ impl GroupHandle {
 
     /// How far each other replica is behind; empty unless this node leads.
     pub fn lags(&self) -> Vec<Lag> {
-        let metrics = self.raft.metrics().borrow_watched().clone();
+        let mut lags = self.lags_in_core();
+        for lag in &mut lags {
+            if self.followers.find(|follower, _| follower == lag.node).is_some() {
+                lag.since_response = None;
+            } else if lag.since_response.is_some() && self.control.sleep.sleeps_with(|peer| peer == lag.node) {
+                // The replica was caught up when the group fell asleep, and its node is still watched.
+                lag.since_response = Some(Duration::ZERO);
+            }
+        }
+        lags
+    }
+
+    fn lags_in_core(&self) -> Vec<Lag> {
+        let metrics = self.control.core.metrics();
         let last = metrics.last_log_index.map_or(0, |index| index + 1);
-        let acked = metrics.heartbeat.unwrap_or_default();
-        let since_response = |node: &u64| match acked.get(node).copied().flatten() {
-            _ if self.followers.find(|follower, _| follower.get() == *node).is_some() => None,
-            // The replica was caught up when the group fell asleep, and its node is still watched.
-            Some(_) if self.control.sleep.sleeps_with(|peer| peer.get() == *node) => Some(Duration::ZERO),
-            acked => acked.map(|at| at.into_inner().elapsed()),
-        };
-        let others = metrics.replication.unwrap_or_default().into_iter().filter(|(node, _)| *node != self.node.get());
+        let others = metrics.replication.iter().flatten().filter(|(node, _)| **node != self.node.get());
         others
             .map(|(node, matched)| {
                 let matched = matched.map(|id| id.index());
-                let entries = last.saturating_sub(matched.map_or(0, |index| index + 1));
+                let acked = metrics.heartbeat.as_ref().and_then(|acked| *acked.get(node)?);
                 Lag {
-                    node: NodeId::new(node),
+                    node: NodeId::new(*node),
                     matched: matched.map(LogIndex::new),
-                    entries,
-                    since_response: since_response(&node),
+                    entries: last.saturating_sub(matched.map_or(0, |index| index + 1)),
+                    since_response: acked.map(|at| at.into_inner().elapsed()),
                 }
             })
             .collect()
@@ -400,11 +404,12 @@ impl GroupHandle {
 
     /// The last applied index, if this node is a leader that has later entries although a quorum responds to it.
     pub fn stalled_at(&self) -> Option<LogIndex> {
-        let metrics = self.raft.metrics().borrow_watched().clone();
+        let is_leader = self.leadership().is_self;
+        let metrics = self.control.core.metrics();
         let applied = metrics.last_applied.map(|at| at.index());
         let lease = self.control.core.lease();
         let has_quorum = metrics.last_quorum_acked.is_some_and(|at| at.into_inner().elapsed() < lease);
-        let waits = self.leadership().is_self && has_quorum && metrics.last_log_index > applied;
+        let waits = is_leader && has_quorum && metrics.last_log_index > applied;
         waits.then(|| LogIndex::new(applied.unwrap_or_default()))
     }
 

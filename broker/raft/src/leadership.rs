@@ -94,16 +94,13 @@ impl LeadershipWatch {
             return now.leader.is_some_and(is_alive);
         }
         let membership = self.metrics.borrow_watched().membership_config.clone();
-        membership.membership().get_joint_config().iter().all(|voters| {
-            let is_up = |voter: &&u64| **voter == self.node || is_alive(NodeId::new(**voter));
-            voters.iter().filter(is_up).count() * 2 > voters.len()
-        })
+        membership.membership().is_quorum(|voter| voter == self.node || is_alive(NodeId::new(voter)))
     }
 
     /// Whether no node is a quorum by itself.
     pub(super) fn has_several_voters(&self) -> bool {
         let metrics = self.metrics.borrow_watched();
-        metrics.membership_config.membership().get_joint_config().iter().all(|voters| voters.len() > 1)
+        metrics.membership_config.membership().voter_sets().iter().all(|voters| voters.len() > 1)
     }
 
     /// Waits for a change. Returns false if the group has stopped. Cancel safe.
@@ -114,21 +111,17 @@ impl LeadershipWatch {
 
 #[cfg(test)]
 mod tests {
-    use std::{
-        collections::{BTreeMap, BTreeSet},
-        sync::Arc,
-    };
+    use std::{collections::BTreeMap, sync::Arc};
 
     use openraft::{ServerState, impls::EmptyNode};
 
     use super::*;
-    use crate::types::{RaftMembership, RaftVote, StoredMembership};
+    use crate::types::{RaftVote, StoredMembership};
 
     #[test]
     fn a_leader_receives_records_while_a_quorum_is_alive() {
         let nodes: BTreeMap<u64, EmptyNode> = [1, 2, 3].map(|id| (id, EmptyNode {})).into();
-        let membership = RaftMembership::new(vec![BTreeSet::from([1, 2, 3])], nodes).unwrap();
-        let membership = Arc::new(StoredMembership::new(None, membership));
+        let membership = Arc::new(StoredMembership::new(None, nodes.into()));
         let (_sender, metrics) = TypeConfig::watch_channel(ServerMetrics {
             id: 1,
             vote: RaftVote::new_committed(1, 1),

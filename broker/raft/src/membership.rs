@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use busbar_proto::{LogIndex, LogPosition, NodeId};
-use openraft::{ChangeMembers, async_runtime::watch::WatchReceiver as _, impls::EmptyNode};
+use openraft::{ChangeMembers, impls::EmptyNode};
 
 use super::{adapter::convert, handle::GroupHandle, types::GroupError};
 
@@ -19,15 +19,13 @@ impl GroupHandle {
 
     /// The index of the latest membership entry on this node.
     pub fn members_at(&self) -> LogIndex {
-        let metrics = self.raft.server_metrics();
-        let at = metrics.borrow_watched().membership_config.log_id().as_ref().map_or(0, |id| id.index());
+        let at = self.control.core.server_metrics().membership_config.log_id().as_ref().map_or(0, |id| id.index());
         LogIndex::new(at)
     }
 
     /// The position of the latest membership entry. `None` if the group is not initialized.
     pub fn members_entry(&self) -> Option<LogPosition> {
-        let metrics = self.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = self.control.core.server_metrics();
         metrics.membership_config.log_id().as_ref().map(convert::log_position)
     }
 
@@ -39,24 +37,21 @@ impl GroupHandle {
         if !leadership.is_self || committed_term != Some(leadership.term) {
             return false;
         }
-        let metrics = self.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
+        let metrics = self.control.core.server_metrics();
         metrics.committed_membership_config.log_id() == metrics.membership_config.log_id()
     }
 
     /// Whether the group is in a joint configuration, as after a leader failed during a change of voters. It needs a
     /// quorum of the old voters and one of the new voters until [`GroupHandle::set_voters`] completes the change.
     pub fn is_joint_consensus(&self) -> bool {
-        let metrics = self.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
-        metrics.membership_config.membership().get_joint_config().len() > 1
+        let metrics = self.control.core.server_metrics();
+        metrics.membership_config.membership().voter_sets().len() > 1
     }
 
     /// Whether the nodes that are up are a quorum. During a change of voters, they must be one of both sets.
     pub fn is_quorum(&self, is_up: impl Fn(NodeId) -> bool) -> bool {
-        let membership = self.raft.server_metrics().borrow_watched().membership_config.clone();
-        let sets = membership.membership().get_joint_config();
-        sets.iter().all(|voters| voters.iter().filter(|voter| is_up(NodeId::new(**voter))).count() * 2 > voters.len())
+        let membership = self.control.core.server_metrics().membership_config.clone();
+        membership.membership().is_quorum(|voter| is_up(NodeId::new(voter)))
     }
 
     /// Adds a learner, and does not wait until it has caught up. Fails unless [`GroupHandle::may_change_members`].

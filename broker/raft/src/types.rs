@@ -58,6 +58,7 @@ openraft::declare_raft_types!(
         R = Applied,
         Node = EmptyNode,
         LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>,
+        Membership = super::adapter::members::Members,
         Responder<T> = openraft::impls::OneshotResponder<Self, T>,
         AsyncRuntime = super::adapter::runtime::Runtime,
 );
@@ -65,7 +66,6 @@ openraft::declare_raft_types!(
 pub(crate) type LogId = alias::LogIdOf<TypeConfig>;
 pub(crate) type RaftVote = alias::VoteOf<TypeConfig>;
 pub(crate) type RaftEntry = alias::EntryOf<TypeConfig>;
-pub(crate) type RaftMembership = openraft::Membership<u64, EmptyNode>;
 pub(crate) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
 pub(crate) type Snapshot = alias::SnapshotOf<TypeConfig, Bytes>;

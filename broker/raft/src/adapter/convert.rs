@@ -7,10 +7,11 @@ use busbar_peer as wire;
 use busbar_proto::{LogPosition, NodeId};
 use busbar_storage as log;
 use bytes::Bytes;
-use openraft::{EntryPayload, entry::RaftEntry as _, impls::EmptyNode, vote::RaftLeaderId as _};
+use openraft::{EntryPayload, Membership, entry::RaftEntry as _, impls::EmptyNode, vote::RaftLeaderId as _};
 use prost::Message as _;
 
-use crate::types::{LogId, Proposal, RaftEntry, RaftMembership, RaftVote, StoredMembership};
+use super::members::Members;
+use crate::types::{LogId, Proposal, RaftEntry, RaftVote, StoredMembership};
 
 /// Invalid bytes from disk or network. The text names the invalid part.
 #[derive(Debug, thiserror::Error)]
@@ -76,7 +77,7 @@ pub(crate) fn entry_to_log(entry: RaftEntry, mark_floor: u64) -> log::Entry {
 /// The first entry of a group. It is identical to the one that openraft writes when it initializes the group.
 pub(crate) fn initial_entry(voters: &[NodeId]) -> log::Entry {
     let nodes: BTreeMap<u64, EmptyNode> = voters.iter().map(|voter| (voter.get(), EmptyNode {})).collect();
-    let payload = EntryPayload::Membership(RaftMembership::from(nodes));
+    let payload = EntryPayload::Membership(Members::from(nodes));
     entry_to_log(RaftEntry::new(log_id(0, 0), payload), 0)
 }
 
@@ -129,27 +130,27 @@ pub(crate) fn stored_from_wire(entry: wire::Entry) -> Result<log::Entry, Malform
     })
 }
 
-pub(crate) fn membership_to_wire(membership: &RaftMembership) -> wire::Membership {
+pub(crate) fn membership_to_wire(membership: &Members) -> wire::Membership {
     wire::Membership {
         configs: membership
-            .get_joint_config()
+            .voter_sets()
             .iter()
             .map(|voters| wire::membership::Config { voters: voters.iter().copied().collect() })
             .collect(),
-        learners: membership.non_write_voter_ids().collect(),
+        learners: membership.learners().collect(),
     }
 }
 
-pub(crate) fn membership_from_wire(membership: &wire::Membership) -> Result<RaftMembership, Malformed> {
+pub(crate) fn membership_from_wire(membership: &wire::Membership) -> Result<Members, Malformed> {
     let configs: Vec<BTreeSet<u64>> =
         membership.configs.iter().map(|config| config.voters.iter().copied().collect()).collect();
     let nodes: BTreeMap<u64, EmptyNode> =
         configs.iter().flatten().chain(&membership.learners).map(|&id| (id, EmptyNode {})).collect();
     // The state before any membership is known has no configuration at all; openraft's constructor would refuse it.
     if configs.iter().all(BTreeSet::is_empty) {
-        return Ok(RaftMembership::new_with_defaults(configs, nodes.into_keys()));
+        return Ok(Membership::<u64, EmptyNode>::new_with_defaults(configs, nodes.into_keys()).into());
     }
-    RaftMembership::new(configs, nodes).map_err(|_| Malformed("membership"))
+    Membership::<u64, EmptyNode>::new(configs, nodes).map(Members::from).map_err(|_| Malformed("membership"))
 }
 
 pub(crate) fn stored_membership_from_wire(

@@ -8,6 +8,7 @@ pub mod executor;
 pub(crate) mod flush_gate;
 pub(crate) mod log_ends;
 pub mod log_store;
+pub mod members;
 pub(crate) mod read_retry;
 pub mod runtime;
 pub mod state_machine;

@@ -273,6 +273,9 @@ impl Failover {
             self.schedule(*group, control, Cause::Leaderless);
         }
         self.leaderless = leaderless;
+        if self.suspects.is_empty() {
+            return;
+        }
         // These groups were started after their leader's node became suspected, so they have no election yet.
         let suspected_leader = |group: &GroupId, control: &RaftControl| {
             let leader = control.core.last_known_leader();

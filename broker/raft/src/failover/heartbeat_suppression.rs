@@ -13,7 +13,7 @@ use std::{
 };
 
 use busbar_env::clock::deadline_after;
-use openraft::{Instant as _, async_runtime::watch::WatchReceiver as _};
+use openraft::Instant as _;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -59,8 +59,7 @@ impl HeartbeatSuppression {
             let (_, started) = *term_start.insert(known.unwrap_or_else(|| (vote, deadline_after(Duration::ZERO))));
             started.elapsed()
         };
-        let metrics = self.core.raft().data_metrics();
-        let acked = metrics.borrow_watched().last_quorum_acked.map(|at| at.into_inner().elapsed());
+        let acked = self.core.data_metrics().last_quorum_acked.map(|at| at.into_inner().elapsed());
         let awake = sleep.woken_at().map(|at| at.elapsed());
         in_term.min(acked.unwrap_or(in_term)).min(awake.unwrap_or(in_term))
     }

@@ -32,6 +32,7 @@ impl LeaderTransfer {
 
     /// Whether this replica has started a transfer and is still the leader.
     pub(crate) fn is_pending(&self) -> bool {
-        self.core.is_leader() && *self.started_under.lock() == Some(self.core.vote())
+        let started_under = *self.started_under.lock();
+        started_under.is_some_and(|vote| self.core.is_leader() && vote == self.core.vote())
     }
 }

@@ -40,11 +40,10 @@ use crate::{
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// The state of a leader that may sleep. Its followers must have the same vote and log.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct IdleState {
     pub(crate) vote: RaftVote,
     pub(crate) last: LogId,
-    pub(crate) followers: Vec<NodeId>,
 }
 
 /// Whether one replica sleeps.
@@ -174,24 +173,21 @@ impl ReplicaSleep {
         if self.is_asleep() || !self.core.is_leader() {
             return None;
         }
-        let metrics = self.core.raft().metrics().borrow_watched().clone();
+        let metrics = self.core.metrics();
         let last = metrics.last_applied?;
         let all_applied = metrics.last_log_index == Some(last.index()) && metrics.cluster_committed == Some(last);
-        let progress = metrics.replication.unwrap_or_default();
-        let all_replicated = progress.values().all(|matched| *matched == Some(last));
-        let membership = metrics.membership_config.membership();
-        let members = membership.voter_ids().chain(membership.non_write_voter_ids());
-        let is_uniform = membership.get_joint_config().len() == 1;
-        let followers = members.filter(|node| *node != metrics.id).map(NodeId::new).collect();
-        (all_applied && all_replicated && is_uniform).then_some(IdleState { vote: metrics.vote, last, followers })
+        let all_replicated = metrics.replication.iter().flatten().all(|(_, matched)| *matched == Some(last));
+        let is_uniform = metrics.membership_config.membership().voter_sets().len() == 1;
+        (all_applied && all_replicated && is_uniform).then_some(IdleState { vote: metrics.vote, last })
     }
 
     /// Handles the leader's request to sleep. Returns whether this follower sleeps, which it does only if it has
     /// applied the leader's whole log.
     pub(crate) fn sleep_as_follower(&self, vote: &RaftVote, last: &LogId) -> bool {
-        let metrics = self.core.raft().metrics().borrow_watched().clone();
+        let metrics = self.core.metrics();
         let is_caught_up = metrics.last_log_index == Some(last.index()) && metrics.last_applied == Some(*last);
         let follows = metrics.vote == *vote && !metrics.state.is_leader() && metrics.current_leader.is_some();
+        drop(metrics);
         let sleeps = is_caught_up && follows && !self.core.exited().is_cancelled();
         if sleeps {
             self.fall_asleep(last);

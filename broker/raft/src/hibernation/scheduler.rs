@@ -7,7 +7,6 @@
 //! afford that, so groups sleep as soon as possible on a node with many awake replicas.
 
 use std::{
-    collections::BTreeMap,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -49,13 +48,14 @@ pub struct HibernationOptions {
 pub struct Hibernation {
     options: HibernationOptions,
     /// The state of each idle group, and the time at which it last changed or the group was last asked to sleep.
-    idle: BTreeMap<GroupId, (IdleState, Instant)>,
+    /// It ascends by group, like a scan.
+    idle: Vec<(GroupId, IdleState, Instant)>,
 }
 
 impl Hibernation {
     /// Creates the task without starting it.
     pub fn new(options: HibernationOptions) -> Self {
-        Self { options, idle: BTreeMap::new() }
+        Self { options, idle: Vec::new() }
     }
 
     /// Runs until the node stops.
@@ -74,31 +74,35 @@ impl Hibernation {
     /// Returns the groups that have been idle for long enough.
     fn scan(&mut self, scan: u64) -> Vec<(GroupId, Arc<RaftControl>, IdleState)> {
         let now = self.options.clock.now();
-        let mut before = std::mem::take(&mut self.idle);
-        let (mut due, groups) = (Vec::new(), self.options.registry.due_in_scan(scan));
+        let mut before = std::mem::take(&mut self.idle).into_iter().peekable();
+        let mut due = Vec::new();
+        let groups = self.options.registry.due_in_scan(scan);
         let awake = groups.iter().filter(|(_, control)| !control.sleep.is_asleep()).count();
         let after = required_idle_time(self.options.after, awake);
         for (group, control) in groups {
             control.sleep.wake_if_log_grew();
             // The catalog never sleeps: it is a single group, and every node depends on its updates.
             let Some(idle) = control.sleep.idle_state().filter(|_| group != GroupId::CATALOG) else { continue };
-            let since = match before.remove(&group) {
-                Some((known, since)) if known == idle => since,
+            while before.next_if(|(known, ..)| *known < group).is_some() {}
+            let since = match before.next_if(|(known, ..)| *known == group) {
+                Some((_, known, since)) if known == idle => since,
                 _ => now,
             };
             if now.saturating_duration_since(since) >= after {
-                due.push((group, control, idle.clone()));
+                due.push((since, self.idle.len(), control));
             }
-            self.idle.insert(group, (idle, since));
+            self.idle.push((group, idle, since));
         }
         // A group that is asked moves to the back. Groups that can't sleep because a member is unreachable must not
         // keep the others awake.
-        due.sort_by_key(|(group, ..)| self.idle.get(group).map(|(_, since)| *since));
-        due.truncate(GROUPS_PER_SCAN);
-        for (group, _, idle) in &due {
-            self.idle.insert(*group, (idle.clone(), now));
+        due.sort_by_key(|(since, ..)| *since);
+        let mut asked = Vec::new();
+        for (_, position, control) in due.into_iter().take(GROUPS_PER_SCAN) {
+            let (group, idle, since) = &mut self.idle[position];
+            *since = now;
+            asked.push((*group, control, *idle));
         }
-        due
+        asked
     }
 }
 
@@ -114,10 +118,14 @@ async fn put_to_sleep(links: &Links, group: GroupId, control: Arc<RaftControl>, 
         let link = links.get(follower, Lane::Control);
         async move { link.call(group, Body::Hibernate(message), RESPONSE_TIMEOUT).await }
     };
-    let responses = future::join_all(idle.followers.iter().copied().map(ask)).await;
+    // A later membership has a later entry, so the check below notices it.
+    let (mut followers, learners) = control.core.members();
+    followers.extend(learners);
+    followers.retain(|node| !control.core.is_node(*node));
+    let responses = future::join_all(followers.into_iter().map(ask)).await;
     let all_sleep = responses.iter().all(|response| matches!(response, Ok(Body::Done(_))));
     // The group may have become active in the meantime.
-    if all_sleep && control.sleep.idle_state().as_ref() == Some(&idle) {
+    if all_sleep && control.sleep.idle_state() == Some(idle) {
         control.sleep.fall_asleep(&idle.last);
     }
 }

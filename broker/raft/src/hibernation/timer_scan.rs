@@ -18,7 +18,7 @@
 use std::{ops::Range, sync::Arc, time::Duration};
 
 use busbar_proto::{GroupId, NodeId};
-use openraft::{Instant as _, async_runtime::watch::WatchReceiver as _};
+use openraft::Instant as _;
 
 use crate::{
     control::RaftControl,
@@ -115,13 +115,17 @@ fn is_in_contact(control: &RaftControl, load: Load, is_unreachable: impl Fn(Node
     let contact = control.sleep.contact();
     let timeout = load.contact_timeout(core.lease());
     let since_leader_request = core.since_leader_request();
-    let is_in_contact = match &core.raft().data_metrics().borrow_watched().heartbeat {
+    let is_in_contact = match &core.data_metrics().heartbeat {
         // Only a leader has this metric.
         Some(members) => {
-            let others =
-                members.iter().filter(|(member, _)| **member != core.id() && !is_unreachable(NodeId::new(**member)));
-            let mut ages = others.map(|(_, acked)| acked.as_ref().map(|at| at.into_inner().elapsed()));
-            contact.has_all(ages.clone(), timeout) || ages.any(|age| load.defers_retry(age))
+            let others = members.iter().filter(|(member, _)| **member != core.id());
+            let ages = others.map(|(member, acked)| (*member, acked.as_ref().map(|at| at.into_inner().elapsed())));
+            let mut reachable =
+                ages.clone().filter(|(member, _)| !is_unreachable(NodeId::new(*member))).map(|(_, age)| age);
+            // The usual case comes first, because asking for a node takes locks that all groups share.
+            contact.has_all(ages.map(|(_, age)| age), timeout)
+                || contact.has_all(reachable.clone(), timeout)
+                || (matches!(load, Load::High { .. }) && reachable.any(|age| load.defers_retry(age)))
         }
         None => contact.has_all([since_leader_request], core.lease()),
     };

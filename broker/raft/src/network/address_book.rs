@@ -39,6 +39,10 @@ impl AddressBook {
     /// Records an address, unless it is invalid. Returns whether [`AddressBook::get`] has changed.
     pub fn record(&self, node: NodeId, source: Source, peer_address: &str) -> bool {
         let mut book = self.0.write();
+        // Discovery repeats the catalog's addresses several times a second.
+        if book.get(&node).and_then(|known| known.get(&source)).is_some_and(|old| old == peer_address) {
+            return false;
+        }
         let is_valid = peer_address.len() <= ADDRESS_BYTES_MAX && address::parse_strict(peer_address).is_ok();
         if !is_valid || (book.len() >= ENTRIES_MAX && !book.contains_key(&node)) {
             return false;

@@ -115,7 +115,7 @@ pub(crate) fn blank(term: u64, index: u64) -> RaftEntry {
 pub(crate) async fn follow(group: &Group<SetMachine>) {
     let nodes: BTreeMap<u64, EmptyNode> = [1, 2, 3].map(|id| (id, EmptyNode {})).into();
     let membership = Membership::new(vec![BTreeSet::from([1, 2, 3])], nodes).unwrap();
-    let mut entries = vec![RaftEntry::new(convert::log_id(1, 0), EntryPayload::Membership(membership))];
+    let mut entries = vec![RaftEntry::new(convert::log_id(1, 0), EntryPayload::Membership(membership.into()))];
     entries.extend((1..=5).map(|index| blank(1, index)));
     let request = AppendEntriesRequest::<TypeConfig> {
         vote: RaftVote::new_committed(1, 2),

@@ -44,7 +44,7 @@ fn leader_vote() -> RaftVote {
 fn membership_entry<const COUNT: usize>(voters: [u64; COUNT]) -> RaftEntry {
     let nodes: BTreeMap<u64, EmptyNode> = voters.map(|id| (id, EmptyNode {})).into();
     let membership = Membership::new(vec![BTreeSet::from(voters)], nodes).unwrap();
-    RaftEntry::new(convert::log_id(1, 0), EntryPayload::Membership(membership))
+    RaftEntry::new(convert::log_id(1, 0), EntryPayload::Membership(membership.into()))
 }
 
 async fn start_group(log: GroupLog, links: Arc<Links>, registry: Arc<Registry>, tasks: &Tasks) -> Group<SetMachine> {

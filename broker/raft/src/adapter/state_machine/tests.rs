@@ -93,7 +93,7 @@ impl Drop for Fixture {
 async fn apply(machine: &mut StateMachine, index: u64, voters: Option<[u64; 2]>) {
     let payload = voters.map_or(EntryPayload::Blank, |voters| {
         let nodes = voters.map(|id| (id, EmptyNode {})).into_iter().collect::<std::collections::BTreeMap<_, _>>();
-        EntryPayload::Membership(Membership::new(vec![BTreeSet::from(voters)], nodes).unwrap())
+        EntryPayload::Membership(Membership::<u64, EmptyNode>::new(vec![BTreeSet::from(voters)], nodes).unwrap().into())
     });
     let entry = RaftEntry::new(convert::log_id(1, index), payload);
     machine.apply(stream::iter([Ok((entry, None))])).await.unwrap();

@@ -97,7 +97,7 @@ impl Scanner {
     }
 
     fn leads_with_quorum(&self, group: &GroupHandle) -> bool {
-        let has_quorum = group.watch_leadership().receives_records(|voter| !self.inputs.silent.contains(&voter));
+        let has_quorum = group.is_quorum(|voter| voter == group.node() || !self.inputs.silent.contains(&voter));
         has_quorum && group.leadership().is_self
     }
 
