@@ -16,8 +16,9 @@ const MINIMUM: ByteSize = ByteSize::mib(256);
 const FULL: ByteSize = ByteSize::mib(2048);
 /// The node's share of a cgroup's limit. The rest is for sockets, dirty pages and what the allocator has yet to return.
 const CGROUP_PERCENT: u64 = 75;
-/// What a replica of a busy Raft group takes. Replicas get a third of the memory, or all above [`FULL`].
-const REPLICA: ByteSize = ByteSize::mib(1);
+/// What a replica counts for. It takes under 100 KiB, and the rest is for what grows with its log and its producers.
+/// Replicas get a third of the memory, or all above [`FULL`].
+const REPLICA: ByteSize = ByteSize::new(256 << 10);
 /// The memory for each blocking thread, and Tokio's default for their number. A read of the log takes 4 MiB or more,
 /// and at a start all Raft groups read at once.
 const BLOCKING_THREAD: ByteSize = ByteSize::mib(24);
@@ -238,7 +239,7 @@ mod tests {
         assert_eq!((config.budgets().windows, config.budgets().peer_window), (36 << 20, 8 << 20));
         assert_eq!(config.budgets().blocking_threads, 16);
         let mut configured = config;
-        configured.limits.replicas_max = 128;
+        configured.limits.replicas_max = 512;
         assert_eq!(load(Some(4096), &[(MEMORY_KEY, "384MiB")]), Ok((configured, MemorySource::Configured)));
     }
 
