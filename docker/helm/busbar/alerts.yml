@@ -67,6 +67,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "At this rate, the disk of {{ $labels.instance }} is full within four hours."
+      - alert: BusbarDiskNotRelieved
+        expr: max by (job) (busbar_unrelieved_disks) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Healing can't relieve {{ $value }} of the disks that are over 80 % full."
       - alert: BusbarSlowDisk
         expr: histogram_quantile(0.99, rate(busbar_fsync_duration_seconds_bucket[5m])) > 0.25
         for: 10m

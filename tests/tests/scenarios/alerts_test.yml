@@ -1,4 +1,4 @@
-# For `promtool test rules`: the alerts about tables, queues and remote storage.
+# For `promtool test rules`: the alerts about tables, queues, remote storage and healing.
 rule_files: [alerts.yml]
 tests:
   - interval: 1m
@@ -109,3 +109,14 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: b, instance: n1}
             exp_annotations: {summary: "n1 can't serve records, because an object in the bucket is damaged or missing."}
+  - interval: 1m
+    input_series:
+      - {series: 'busbar_unrelieved_disks{job="b", instance="n1"}', values: 2x20}
+      - {series: 'busbar_unrelieved_disks{job="b", instance="n2"}', values: 2x20}
+      - {series: 'busbar_unrelieved_disks{job="brief", instance="n1"}', values: 0x14 1x5}
+    alert_rule_test:
+      - eval_time: 18m
+        alertname: BusbarDiskNotRelieved
+        exp_alerts:
+          - exp_labels: {severity: warning, job: b}
+            exp_annotations: {summary: "Healing can't relieve 2 of the disks that are over 80 % full."}
