@@ -100,3 +100,12 @@ test("a move shows its reason", async () => {
   await page.route("**/v1/cluster?*", (route) => route.fulfill({ json: { ...state, moving: 1, moves } }));
   await shows(rows(page, "Moves").filter({ hasText: "1, 2, 4" }), "node 4 is dead");
 });
+
+test("a stalled node does not show as up", async () => {
+  const page = await open("cluster");
+  const state = await (await fetch(`${cluster.url}v1/cluster`)).json();
+  assert.equal(state.nodes[0].stalled, false);
+  state.nodes[0].stalled = true;
+  await page.route("**/v1/cluster?*", (route) => route.fulfill({ json: state }));
+  await shows(rows(page, "Nodes").first(), "Stalled");
+});

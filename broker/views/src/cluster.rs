@@ -45,6 +45,8 @@ pub struct Node {
     pub http_address: Option<String>,
     /// It has responded, or another node is in contact with it.
     pub alive: bool,
+    /// It is alive, but its disk completes no syncs, so it counts as down.
+    pub stalled: bool,
     pub draining: bool,
     #[schema(required)]
     pub rack: Option<String>,
@@ -113,7 +115,8 @@ pub struct Rebalance {
 pub struct ClusterProblem {
     /// `critical` or `warning`.
     pub severity: &'static str,
-    /// `node_down`, `not_reporting`, `not_ready`, `disk_low`, `leaderless`, `under_replicated` or `held_back`.
+    /// `node_down`, `stalled`, `not_reporting`, `not_ready`, `disk_low`, `leaderless`, `under_replicated` or
+    /// `held_back`.
     pub kind: &'static str,
     #[schema(required)]
     pub node: Option<u64>,
@@ -196,6 +199,7 @@ impl Node {
             address: peer.map(|peer| peer.address.clone()).unwrap_or_default(),
             http_address: status.and_then(|status| some_unless_empty(status.http_address.clone())),
             alive,
+            stalled: alive && summary.stalled,
             draining: summary.draining,
             rack: some_unless_empty(summary.rack),
             version: some_unless_empty(summary.version),
@@ -219,6 +223,7 @@ impl Node {
         };
         let state = match (self.alive, self.ready) {
             (false, _) => Some(problem("critical", "node_down", "does not respond")),
+            _ if self.stalled => Some(problem("critical", "stalled", "responds, but its disk completes no syncs")),
             (true, None) => Some(problem("warning", "not_reporting", "reports nothing: it is slow, or too old")),
             (true, Some(false)) => {
                 Some(problem("warning", "not_ready", &format!("is not ready: {}", self.not_ready.join("; "))))
@@ -273,6 +278,19 @@ mod tests {
         summary.leaderless.get_or_insert_default().count = leaderless;
         (response.node, response.cluster, response.status) = (node, Some(summary), Some(Default::default()));
         response
+    }
+
+    #[test]
+    fn a_node_is_stalled_only_while_it_is_alive() {
+        let mut traffic = ClusterTraffic::default();
+        traffic.nodes = (1..=3).map(|node| response(node, &[1, 2, 3], 0)).collect();
+        for listed in traffic.nodes.iter_mut().flat_map(|node| &mut node.cluster.as_mut().unwrap().nodes) {
+            listed.stalled = listed.node >= 3;
+        }
+        let cluster = Cluster::new(&traffic).unwrap();
+        let found: Vec<_> = cluster.problems.iter().map(|problem| (problem.kind, problem.node)).collect();
+        assert_eq!(found, [("stalled", Some(3)), ("node_down", Some(4))]);
+        assert!(cluster.nodes.iter().all(|node| node.stalled == (node.id == 3)));
     }
 
     #[test]

@@ -90,6 +90,7 @@ fn nodes(cluster: &Cluster) -> Table {
 fn state(node: &Node) -> &'static str {
     match node {
         Node { alive: false, .. } => "down",
+        Node { stalled: true, .. } => "stalled",
         Node { draining: true, .. } => "draining",
         Node { ready: Some(false), .. } => "not ready",
         _ => "up",

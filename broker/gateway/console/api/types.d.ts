@@ -95,6 +95,7 @@ export interface ClusterNode {
   address: string;
   http_address: string | null;
   alive: boolean;
+  stalled: boolean;
   draining: boolean;
   ready: boolean | null;
   rack: string | null;

@@ -32,8 +32,9 @@ export function createNodesTable() {
 }
 
 /** @param {Row} node */
-function stateView({ alive, draining, ready }) {
+function stateView({ alive, stalled, draining, ready }) {
   if (!alive) return status("bad", "Down");
+  if (stalled) return status("bad", "Stalled");
   if (draining) return status("neutral", "Draining");
   return ready === false ? status("warning", "Not ready") : status("good", "Up");
 }

@@ -17,6 +17,7 @@ import { createPlots } from "./plots.js";
 const ADVICE = new Map([
   ["node_down", "Start the node, or replace it if its disk is lost."],
   ["not_ready", "The node's log says more."],
+  ["stalled", "It counts as down. Check its disk, or replace the node."],
   ["not_reporting", "Its rates and its disk are missing here."],
   ["disk_low", "The node refuses publishes. Enlarge its disk, or move partitions to other nodes."],
   ["leaderless", "They can't be written or read until most of their replicas are up."],
@@ -62,7 +63,7 @@ export function clusterPage(_route, _signal, watch) {
 
 /** @param {Cluster} cluster */
 function totals({ nodes, topics, partitions, leaderless, under_replicated: underReplicated }) {
-  const up = sum(nodes, ({ alive }) => Number(alive));
+  const up = sum(nodes, ({ alive, stalled }) => Number(alive && !stalled));
   return stats([
     { label: "Nodes up", value: up, note: `of ${nodes.length}`, tone: up < nodes.length && "bad" },
     { label: "Partitions", value: count(partitions), note: `in ${plural(topics, "topic")}` },

@@ -1,6 +1,6 @@
 //! The summary of the cluster and of this node. Its size does not depend on the number of partitions.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use busbar_machine::catalog::{Catalog, PartitionSet, TopicKind};
 use busbar_proto::{GroupId, NodeId, ops, v1};
@@ -79,11 +79,13 @@ fn held_back(node: &LocalNode) -> ops::PartitionList {
 
 pub(super) fn of_cluster(node: &LocalNode) -> ops::ClusterSummary {
     let (mut summary, mut nodes) = (ops::ClusterSummary::default(), BTreeMap::<NodeId, ops::NodeSummary>::new());
+    let stalled = node.leaders.stalled_for(Duration::ZERO, node.clock.now());
     let groups: Vec<(GroupId, u32)> = node.catalog.read(|catalog| {
         describe_catalog(catalog, &mut summary);
         for known in catalog.nodes().iter() {
             let listed = nodes.entry(known.id).or_default();
             (listed.node, listed.draining) = (known.id.get(), known.draining);
+            listed.stalled = stalled.contains(&known.id);
             listed.rack = known.rack.clone().unwrap_or_default();
         }
         for set in catalog.placement().sets() {
