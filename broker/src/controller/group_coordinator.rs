@@ -189,12 +189,6 @@ impl GroupCoordinator {
         let mut commands = Vec::new();
         for (group, change) in due {
             let command = KafkaCommand { group, now_ms: self.node.clock.unix_ms(), topics: None, change };
-            if let Change::Leave(members) = &command.change {
-                let (group, count) = (command.group.as_str(), members.len());
-                let members: Vec<&str> =
-                    members.iter().take(LOGGED_MEMBERS_MAX).map(|member| member.member_id.as_str()).collect();
-                tracing::info!(group, count, ?members, "Kafka members timed out; removing them");
-            }
             commands.push(Command::Kafka(Box::new(command)));
         }
         propose_all(shard, commands).await
@@ -230,7 +224,6 @@ impl GroupCoordinator {
         let due = shard.sessions().lock().due(self.node.clock.now());
         let mut removals = Vec::new();
         for (group, member, joins) in due {
-            tracing::info!(%group, %member, "a member's session expired; reassigning its partitions");
             if inherited.get(&member) == Some(&joins) {
                 note_lost_canary(shard, &group, member, self.node.clock.now());
             }
@@ -257,8 +250,26 @@ impl GroupCoordinator {
 }
 
 async fn propose_all(shard: &Shard, commands: Vec<Command>) -> Result<(), Refusal> {
-    let propose = |command: Command| async move { shard.propose(&command).await.map(drop) };
+    let propose = |command: Command| async move {
+        shard.propose(&command).await.map(drop)?;
+        // Only now, because without a quorum each round proposes it again.
+        log_expiry(&command);
+        Ok::<(), Refusal>(())
+    };
     futures::future::join_all(commands.into_iter().map(propose)).await.into_iter().collect()
+}
+
+fn log_expiry(command: &Command) {
+    if let Command::Remove { group, member, .. } = command {
+        tracing::info!(%group, %member, "a member's session expired; reassigning its partitions");
+    } else if let Command::Kafka(command) = command
+        && let Change::Leave(members) = &command.change
+    {
+        let count = members.len();
+        let members: Vec<&str> =
+            members.iter().take(LOGGED_MEMBERS_MAX).map(|member| member.member_id.as_str()).collect();
+        tracing::info!(group = command.group.as_str(), count, ?members, "Kafka members timed out; removing them");
+    }
 }
 
 /// The least time between two rounds.

@@ -208,13 +208,17 @@ impl Identity {
         }));
     }
 
+    /// Whether `node` is registered in this cluster. If so, each hello that it writes from now on has the cluster id.
+    pub(super) fn knows(&self, node: NodeId) -> bool {
+        self.cluster_id().is_some() && self.registered.read().contains(&node)
+    }
+
     /// Refuses the hello of a node that has lost its data directory: it is registered but does not know the cluster id,
     /// which it stored before it registered. It has forgotten its votes and acknowledgements, so it must not take part
     /// under its old id.
     pub(super) fn check_data_loss(&self, hello: &wire::Hello) -> Result<(), wire::Failed> {
         let node = NodeId::new(hello.node);
-        let is_known = self.cluster_id().is_some() && self.registered.read().contains(&node);
-        if !is_known || !hello.incarnation.is_empty() || planted(Bug::ReuseNodeId) {
+        if !self.knows(node) || !hello.incarnation.is_empty() || planted(Bug::ReuseNodeId) {
             return Ok(());
         }
         let message = format!(
@@ -225,14 +229,19 @@ impl Identity {
         Err(wire::Failed { reason: DATA_LOST.to_owned(), message })
     }
 
-    /// Records a peer's refusal if it is permanent.
+    /// Whether a peer has refused a hello that this node would no longer send.
     ///
     /// A new node sends its hello before it knows the cluster id, and registers as soon as it does. A peer that reads
     /// that hello late reports lost data. This refusal is not permanent, because the next hello has the cluster id.
+    pub(super) fn is_outdated(&self, refusal: &wire::Failed) -> bool {
+        refusal.reason == DATA_LOST && self.cluster_id().is_some()
+    }
+
+    /// Records a peer's refusal if it is permanent.
     pub fn record_refusal(&self, refusal: &wire::Failed) {
         let rejection = match refusal.reason.as_str() {
             NODE_REMOVED => Rejection::Removed(refusal.message.clone()),
-            DATA_LOST if self.cluster_id().is_none() => Rejection::DataLost(refusal.message.clone()),
+            DATA_LOST if !self.is_outdated(refusal) => Rejection::DataLost(refusal.message.clone()),
             _ => return,
         };
         self.rejection.send_replace(Some(rejection));

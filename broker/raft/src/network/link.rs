@@ -369,6 +369,8 @@ impl Link {
         let LinkOptions { peer, identity, addresses, net, .. } = &self.0.options;
         let address = addresses.get(*peer).ok_or(ConnectError::NoAddress)?;
         let limit = self.reply_timeout().max(CONNECT_TIMEOUT_MIN);
+        let was_known = identity.knows(*peer);
+        let outdated = || ConnectError::Unreachable("a node has registered during the handshake".to_owned());
         let outcome = tokio::time::timeout(limit, handshake(&**net, identity, *peer, &address)).await;
         let outcome = outcome.map_err(|_| ConnectError::TimedOut(limit))?;
         let (connection, response) = outcome.map_err(|error| ConnectError::Unreachable(error.to_string()))?;
@@ -382,8 +384,10 @@ impl Link {
                     identity.rollback.receive_hello(&theirs);
                     Ok((connection, theirs))
                 }
+                Err(_) if !was_known => Err(outdated()),
                 Err(lost) => Err(ConnectError::Refused { address, reason: lost.message }),
             },
+            Some(Body::Failed(failed)) if identity.is_outdated(&failed) => Err(outdated()),
             Some(Body::Failed(failed)) => {
                 identity.record_refusal(&failed);
                 Err(ConnectError::Refused { address, reason: failed.message })

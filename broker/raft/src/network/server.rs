@@ -32,7 +32,7 @@ use super::{
     hooks::PeerHooks,
     identity::Identity,
     links::Links,
-    protocol::{NODE_REMOVED, WINDOW_REQUESTS, failed, stream_ended},
+    protocol::{DATA_LOST, NODE_REMOVED, WINDOW_REQUESTS, failed, stream_ended},
     relay::Relay,
 };
 use crate::{
@@ -177,7 +177,16 @@ impl<H: PeerHooks> PeerServer<H> {
         if let Err(failed) = &checked
             && let Some(times) = self.refusal_log.note(self.watch.clock.now())
         {
-            tracing::error!(peer = hello.node, reason = failed.message, times, "refusing a peer");
+            if failed.reason == DATA_LOST {
+                // Only the peer knows whether its hello is merely older than its registration.
+                tracing::info!(
+                    peer = hello.node,
+                    times,
+                    "a peer has sent no cluster id: it retries, or exits if its data is lost"
+                );
+            } else {
+                tracing::error!(peer = hello.node, reason = failed.message, times, "refusing a peer");
+            }
         }
         if let Ok(ours) = &checked
             && !hello.relay_to.is_empty()
