@@ -66,7 +66,11 @@ pub(crate) struct Backlog {
 impl Backlog {
     pub(super) fn new(committed: &Committed, settings: PartitionSettings, clock: &Clock) -> Self {
         // An unknown state repeats records, and skips none.
-        let saved = SavedQueue::decode(committed.offset, &committed.state, clock.unix_ms).unwrap_or_default();
+        let saved = SavedQueue::decode(committed.offset, &committed.state, clock.unix_ms).unwrap_or_else(|error| {
+            let offset = committed.offset.get();
+            tracing::warn!(%error, offset, "a queue's state can't be read: all records from its offset are delivered again");
+            SavedQueue::default()
+        });
         let SavedQueue { saved_ms, mut done, jobs, delayed, removed } = saved;
         done.insert(Offset::ZERO, committed.offset);
         let inherited = jobs.into_iter().map(|(offset, job)| (offset, Job::inherit(job, saved_ms, clock)));

@@ -114,7 +114,7 @@ impl Draft {
             let is_run = |parts: &[Part]| parts.iter().all(|part| part.rank == parts[0].rank);
             let Some(at) = list.windows(fanout).position(is_run) else { return Ok(()) };
             let run = list[at..at + fanout].to_vec();
-            let joined = self.join(&run, run[0].rank + 1).await?;
+            let joined = self.join(&run, run[0].rank.saturating_add(1)).await?;
             self.roots_mut(roots).splice(at..at + fanout, joined);
         }
     }

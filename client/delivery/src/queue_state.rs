@@ -208,14 +208,17 @@ impl SavedQueue {
         let State { done, history, runs, delayed, leases, given_up, .. } = state;
         let until_ms = |wait: Duration| saved_ms.saturating_add(wait.as_millis() as i64);
         let mut jobs = BTreeMap::new();
+        // It counts insertions and not jobs, or thousands of runs over the same offsets would take minutes.
+        let mut room = JOBS_MAX;
         for (start, DeliveryHistory { deliveries, first_ms, wait, .. }) in history {
             let run_end = runs.get(&start).copied();
             let stage = SavedStage::Backoff { until_ms: until_ms(wait), is_postponed: run_end.is_some() };
             let job = SavedJob { attempts: deliveries, first_ms, stage, ..SavedJob::default() };
             // A run may be longer than memory allows. The rest of it is then delivered early.
-            let room = JOBS_MAX.saturating_sub(jobs.len());
-            let offsets = done.missing(start, run_end.unwrap_or(start.advance(1))).take(room);
-            jobs.extend(offsets.map(|offset| (offset, job.clone())));
+            for offset in done.missing(start, run_end.unwrap_or(start.advance(1))).take(room) {
+                jobs.insert(offset, job.clone());
+                room -= 1;
+            }
         }
         let leased = leases.iter().flat_map(|run| done.missing(run.start, run.end).map(move |offset| (offset, run)));
         for (offset, run) in leased.take(JOBS_MAX) {

@@ -60,6 +60,9 @@ const PAST_BYTES_MAX: usize = 5 + NUMBER_BYTES_MAX + 6;
 const RUN_BYTES: usize = 3 + 2 + 7 + 5;
 /// Maximum redelivery delay. In milliseconds it fits a 6-byte varint.
 pub const WAIT_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+/// The most delayed records that a decoded state reports. A member may commit any count, and reports add up those of
+/// all partitions.
+pub const WAITING_MAX: u64 = 1 << 40;
 
 const _: () = assert!(WAIT_MAX.as_millis() < 1 << 42);
 
@@ -274,7 +277,9 @@ pub(crate) fn put_delayed(out: &mut Vec<u8>, offset: Offset, delayed: &[DelayedR
 
 pub(crate) fn get_delayed(from: &mut &[u8], offset: Offset) -> Result<Vec<DelayedRange>, StateError> {
     let later = |time_ms: i64, by_ms: u64| time_ms.checked_add_unsigned(by_ms).ok_or(StateError::Range);
-    let (mut delayed, mut at) = (Vec::new(), offset);
+    let mut delayed = Vec::new();
+    let mut at = offset;
+    let mut waiting_left = WAITING_MAX;
     for _ in 0..get(from)? {
         let start = checked_advance(at, get(from)?)?;
         let end = checked_advance(start, get(from)?)?;
@@ -283,7 +288,9 @@ pub(crate) fn get_delayed(from: &mut &[u8], offset: Offset) -> Result<Vec<Delaye
         }
         let released_before_ms = later(0, get(from)?)?;
         let due_ms = later(released_before_ms, get(from)?)?;
-        delayed.push(DelayedRange { start, end, released_before_ms, due_ms, waiting: get(from)? });
+        let waiting = get(from)?.min(waiting_left);
+        waiting_left -= waiting;
+        delayed.push(DelayedRange { start, end, released_before_ms, due_ms, waiting });
         at = end;
     }
     Ok(delayed)

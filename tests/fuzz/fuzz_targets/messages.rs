@@ -1,10 +1,11 @@
 //! Fuzzes the payloads of peer and client messages: entry heads, commands, checkpoints, digests and filters. Each
 //! decoder must handle any bytes. Accepted values are applied and must round-trip.
 //!
-//! Input: a byte that selects the decoder, then parts joined by [`SEPARATOR`]. Random bytes are rarely a valid
+//! Input: a byte that selects the decoder, then its [`parts`]. Random bytes are rarely a valid
 //! checkpoint, so the checkpoints that the commands produce are also mutated and decoded.
 #![no_main]
 
+use busbar_fuzz::{parts, sealed};
 use busbar_machine::{
     catalog::{self, Catalog},
     group::{self, GroupShard},
@@ -16,29 +17,11 @@ use busbar_proto::{LogPosition, compaction::KeyDigest, filter::Digest, filter::F
 use libfuzzer_sys::fuzz_target;
 use prost::Message;
 
-/// A separator is used because most mutations would invalidate a length prefix.
-const SEPARATOR: &[u8] = b"\n\n";
-
-fn parts(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
-    std::iter::from_fn(move || {
-        bytes.first()?;
-        let end = bytes.windows(SEPARATOR.len()).position(|window| window == SEPARATOR);
-        let (part, rest) = bytes.split_at(end.unwrap_or(bytes.len()));
-        bytes = rest.strip_prefix(SEPARATOR).unwrap_or_default();
-        Some(part)
-    })
-}
-
 /// Mutates a checkpoint with the input's last part: two bytes give a position, and the rest replace the byte there.
 fn changed(checkpoint: &[u8], input: &[u8]) -> Vec<u8> {
     let Some([high, low, new @ ..]) = parts(input).last() else { return checkpoint.to_vec() };
     let at = usize::from(u16::from_be_bytes([*high, *low])) % checkpoint.len();
     [&checkpoint[..at], new, &checkpoint[at + 1..]].concat()
-}
-
-/// Adds the correct checksum.
-fn sealed(bytes: &[u8]) -> Vec<u8> {
-    [bytes, &crc32fast::hash(bytes).to_be_bytes()].concat()
 }
 
 fn apply_heads(machine: &mut SetMachine, heads: &[u8]) {

@@ -17,6 +17,7 @@ use crate::{
 
 const VERSION: u8 = 1;
 const MANIFEST: &str = "the manifest";
+const LIST: &str = "the list of parts";
 
 /// Names an object or a manifest of one Raft group. Later ones have higher ids.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -298,7 +299,10 @@ impl Manifest {
     /// # Errors
     /// The bytes are corrupt, or have an unknown version.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        decode_versioned(MANIFEST, checked_body(MANIFEST, bytes)?)
+        let manifest: Self = decode_versioned(MANIFEST, checked_body(MANIFEST, bytes)?)?;
+        check_extents(MANIFEST, &manifest.roots)?;
+        check_extents(MANIFEST, &manifest.staged)?;
+        Ok(manifest)
     }
 }
 
@@ -313,7 +317,17 @@ pub fn encode_list(parts: &Vec<Part>) -> Bytes {
 /// # Errors
 /// The bytes are invalid, or have an unknown version.
 pub fn decode_list(bytes: &[u8]) -> Result<Vec<Part>, DecodeError> {
-    decode_versioned("the list of parts", bytes)
+    let parts: Vec<Part> = decode_versioned(LIST, bytes)?;
+    check_extents(LIST, &parts)?;
+    Ok(parts)
+}
+
+/// [`Part::extent`] would not find an extent that is out of order, and its records would be passed over.
+fn check_extents(what: &'static str, parts: &[Part]) -> Result<(), DecodeError> {
+    match parts.iter().all(|part| part.extents.is_sorted_by(|a, b| a.partition < b.partition)) {
+        true => Ok(()),
+        false => Err(DecodeError::Invalid { what, field: "part", found: "its partitions are out of order".to_owned() }),
+    }
 }
 
 pub(super) fn with_checksum(mut out: BytesMut) -> Bytes {

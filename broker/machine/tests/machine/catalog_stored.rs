@@ -8,6 +8,7 @@ use crate::golden;
 fn stored_bytes_do_not_change() {
     replay("catalog_stored.txt");
     replay("catalog_healing.txt");
+    replay("catalog_bucket.txt");
 }
 
 fn replay(file: &str) {

@@ -159,6 +159,21 @@ fn the_blocks_of_an_object_cover_its_offsets_and_have_its_batches() {
     assert_eq!(read(12, 18), batches[1..3]);
 }
 
+#[test]
+fn what_would_make_a_reader_skip_or_repeat_records_is_refused() {
+    let (mut footer, bytes) = object(&[logged(10, 61)]);
+    let mut block = bytes[..footer.place.position as usize].to_vec();
+    // The frame now says that its batch ends at 20, not 12.
+    block[0] = 20;
+    let block = Bytes::from(block);
+    assert!(logged_batches(&block, Offset::new(12)..Offset::new(30)).next().unwrap().is_err());
+
+    footer.extents.reverse();
+    let manifest = Manifest { roots: vec![footer], ..Manifest::default() };
+    assert!(Manifest::decode(&manifest.encode()).is_err());
+    assert!(decode_list(&busbar_machine::remote::encode_list(&manifest.roots)).is_err());
+}
+
 /// These bytes are in buckets: a change here needs a new version, and a reader of the old one.
 #[test]
 fn the_encodings_are_stable() {

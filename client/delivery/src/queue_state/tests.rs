@@ -74,6 +74,31 @@ fn version_4_joins_like_records_and_drops_histories_before_it_overflows() {
     assert!(waiting(|at| at as u32 % 2).history.is_empty());
 }
 
+#[test]
+fn runs_that_overlap_share_one_limit() {
+    let mut state = State::fresh(Offset::ZERO);
+    for deliveries in 0..1000_u32 {
+        let start = Offset::new(deliveries.into());
+        state.history.insert(start, DeliveryHistory { deliveries, ..DeliveryHistory::NONE });
+        state.runs.insert(start, start.advance(1000));
+    }
+    let saved = SavedQueue::decode(Offset::ZERO, &state.encode(Offset::ZERO), NOW_MS).unwrap();
+    assert_eq!(saved.jobs.values().map(|job| job.attempts as usize + 1).max(), Some(JOBS_MAX / 1000));
+}
+
+#[test]
+fn the_counts_of_delayed_records_can_be_added() {
+    let mut saved = example();
+    saved.delayed.push(DelayedRange {
+        start: Offset::new(18),
+        end: Offset::new(19),
+        waiting: u64::MAX,
+        ..saved.delayed[0]
+    });
+    let delayed = SavedQueue::decode(Offset::ZERO, &saved.encode(), 0).unwrap().delayed;
+    assert_eq!(delayed.iter().map(|range| range.waiting).sum::<u64>(), crate::state::WAITING_MAX);
+}
+
 proptest! {
     #![proptest_config(crate::test_support::cases(512))]
 
