@@ -4,30 +4,50 @@
 use std::{
     fmt, io,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    os::fd::AsFd as _,
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
+pub use busbar_storage::FileRange;
 use futures::future::BoxFuture;
 use rustix::io::Errno;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::{
-    io::{AsyncRead, AsyncWrite, AsyncWriteExt as _},
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, DuplexStream, Interest},
     net::{TcpListener, TcpStream},
 };
 
 const BACKLOG: i32 = 1024;
 
 /// A bidirectional byte stream.
-pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {
+    /// Like a write of the file's bytes, without a copy. Nothing is sent if it fails.
+    fn poll_send_file(&mut self, _cx: &mut Context<'_>, _range: &FileRange) -> Poll<io::Result<usize>> {
+        Poll::Ready(Err(io::ErrorKind::Unsupported.into()))
+    }
+}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
+impl ByteStream for DuplexStream {}
+
+impl ByteStream for TcpStream {
+    fn poll_send_file(&mut self, cx: &mut Context<'_>, range: &FileRange) -> Poll<io::Result<usize>> {
+        loop {
+            ready!(self.poll_write_ready(cx))?;
+            match self.try_io(Interest::WRITABLE, || range.file.send(self.as_fd(), range.bytes.clone())) {
+                Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
+                sent => return Poll::Ready(sent),
+            }
+        }
+    }
+}
 
 /// An open connection.
 pub type Stream = Box<dyn ByteStream>;
 
 /// Closes a connection once the other side has, or after `timeout`. Closing it with unread bytes would reset it, and
 /// the other side might not get the last response.
-pub async fn close_after_response(mut stream: impl ByteStream, timeout: Duration) {
+pub async fn close_after_response(mut stream: impl AsyncRead + AsyncWrite + Unpin, timeout: Duration) {
     let discard = async {
         stream.shutdown().await?;
         tokio::io::copy(&mut stream, &mut tokio::io::sink()).await

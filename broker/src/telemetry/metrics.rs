@@ -38,6 +38,8 @@ pub struct Metrics {
     pub(crate) replication_duration: Histogram,
     /// The transactions that were aborted so that retention could free a full disk.
     pub(crate) retention_aborts: AtomicU64,
+    /// The bytes that Kafka clients got straight from the page cache.
+    pub sendfile_bytes: AtomicU64,
     /// The faults that were injected for Kafka clients and in queues, by policy and kind.
     pub(crate) injected_faults: Mutex<BTreeMap<(busbar_proto::policy::PolicyRef, &'static str), u64>>,
 }
@@ -106,6 +108,7 @@ impl Metrics {
             unrelieved_disks: Mutex::default(),
             publish_duration: Histogram::default(),
             replication_duration: Histogram::default(),
+            sendfile_bytes: AtomicU64::new(0),
             retention_aborts: AtomicU64::new(0),
             injected_faults: Mutex::default(),
             clock,

@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, ReadBuf};
 use tokio_rustls::TlsStream;
 
 use super::{Port, Tls};
-use crate::env::net::{Stream, forward_writes};
+use crate::env::net::{ByteStream, Stream, forward_writes};
 
 /// The size of a read while a connection is busy.
 const READ_AHEAD_BYTES: usize = 64 << 10;
@@ -81,6 +81,8 @@ impl AsyncRead for EncryptedStream {
 }
 
 forward_writes!(EncryptedStream);
+
+impl ByteStream for EncryptedStream {}
 
 /// Reads ahead of rustls, which would make a system call for every 4 KiB. An idle connection has no buffer.
 pub(super) struct ReadAhead {

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::error::OpenError;
+use crate::file_ranges::FileRange;
 use crate::file_systems::FileSystems;
 use crate::frame::size_of;
 use crate::group::Group;
@@ -265,6 +266,12 @@ impl LogEngine {
             free if free < full_below / 4 => true,
             free => free < full_below && self.core().ring.is_short_of_spares(),
         }
+    }
+
+    /// Where `bytes` are in a file, if they are a long slice of a recent read from a sealed segment that is still open.
+    /// Does no I/O.
+    pub fn file_range(&self, bytes: &[u8]) -> Option<FileRange> {
+        self.core().file_ranges.find(bytes, std::time::Instant::now)
     }
 
     /// Counters since the engine was opened.

@@ -18,6 +18,7 @@
 //! |---|---|
 //! | `engine`, `log`, `read`, `parts`, `search` | the public API: the engine, and each group's writes, reads and searches |
 //! | `shared`, `group`, `cache`, `page_cache`, `jobs` | in-memory state of the engine and of each group |
+//! | `file_ranges` | where a read's bytes are in a sealed file, for sending them without a copy |
 //! | `journal` | the write path: queue, writer, ring, superblock and recovery |
 //! | `overtaking` | light groups pass a backlog |
 //! | `segment` | each group's older entries |
@@ -36,6 +37,7 @@ mod cache;
 mod engine;
 mod erase;
 mod error;
+mod file_ranges;
 mod file_systems;
 mod frame;
 mod group;
@@ -67,6 +69,7 @@ mod tests;
 pub use engine::LogEngine;
 pub use erase::{Eraser, Removal};
 pub use error::{AppendError, OpenError, ReadError, RepairError, RewriteError};
+pub use file_ranges::FileRange;
 pub use inspect::{Corruption, InspectedLog, Inspection};
 pub use journal::recovery::{DamagedEntry, RecoveryReport, TornTail};
 pub use log::GroupLog;

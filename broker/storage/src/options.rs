@@ -37,6 +37,8 @@ pub struct LogOptions {
     pub tail_cache_bytes: usize,
     /// Bytes of new segments that stay in the page cache, for the groups that expect readers. Default 1 GiB.
     pub page_cache_bytes: u64,
+    /// Fewer bytes get no [`crate::LogEngine::file_range`], because a copy is cheaper. Default 32 KiB.
+    pub file_range_bytes_min: usize,
     /// Hard cap on bytes queued for the journal. Default 64 MiB. See [`crate::GroupLog::append`].
     pub queue_bytes: usize,
     /// How long an append may wait at the hard cap before it fails as overloaded. Default 10 s.
@@ -79,6 +81,7 @@ impl Default for LogOptions {
             index_interval_bytes: 64 << 10,
             tail_cache_bytes: 64 << 20,
             page_cache_bytes: 1 << 30,
+            file_range_bytes_min: 32 << 10,
             queue_bytes: 64 << 20,
             append_wait: Duration::from_secs(10),
             batch_bytes: 8 << 20,

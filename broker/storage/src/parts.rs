@@ -16,6 +16,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use bytes::Bytes;
 
 use crate::error::ReadError;
+use crate::file_ranges::note_if_sealed;
 use crate::frame::HEADER;
 use crate::group::Group;
 use crate::group::slots::Slot;
@@ -206,7 +207,7 @@ impl PartReader {
             _ => None,
         };
         let places = wanted.iter().map(place).collect();
-        self.read_places(&*file.file, wanted, places)
+        self.read_places(&*file.file, wanted, places, |_, bytes| bytes)
     }
 
     fn read_segments(&self, wanted: &mut [Wanted]) -> Result<(), ReadError> {
@@ -232,15 +233,18 @@ impl PartReader {
             Some(range_at(part, start, len))
         };
         let places = wanted.iter().zip(frames).map(place).collect();
-        self.read_places(&*opened.file, wanted, places)
+        note_if_sealed(&self.core, &self.group, segment);
+        let track = |pos, bytes| self.core.file_ranges.track(segment, &opened.file, pos, bytes);
+        self.read_places(&*opened.file, wanted, places, track)
     }
 
-    /// Reads each part that has a place in `file`.
+    /// Reads each part that has a place in `file`, and passes its position and bytes through `track`.
     fn read_places(
         &self,
         file: &dyn VfsFile,
         wanted: &mut [Wanted],
         places: Vec<Option<Range<u64>>>,
+        track: impl Fn(u64, Bytes) -> Bytes,
     ) -> Result<(), ReadError> {
         let placed = wanted.iter_mut().zip(places).filter_map(|((_, source), place)| Some((source, place?)));
         let (sources, ranges): (Vec<_>, Vec<_>) = placed.unzip();
@@ -250,7 +254,9 @@ impl PartReader {
         }
         let failed = |source: io::Error| ReadError::Io { group: self.group.id, source };
         let found = read_ranges(&self.core.buffers, file, &ranges).map_err(failed)?;
-        sources.into_iter().zip(found).for_each(|(source, bytes)| *source = Source::Found(bytes));
+        for ((source, range), bytes) in sources.into_iter().zip(&ranges).zip(found) {
+            *source = Source::Found(track(range.start, bytes));
+        }
         Ok(())
     }
 

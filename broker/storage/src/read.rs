@@ -14,6 +14,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use bytes::Bytes;
 
 use crate::error::ReadError;
+use crate::file_ranges::note_if_sealed;
 use crate::frame::FrameHeader;
 use crate::group::Group;
 use crate::group::slots::Slot;
@@ -175,7 +176,8 @@ impl GroupLog {
             };
             let ReadError::Corrupt { index, .. } = error else { return Err(error) };
             // An entry that is still damaged after its repair means that the disk loses writes there.
-            if repaired == Some(index) || !self.try_repair(index).await {
+            // Boxed, so that the future of every read has no space reserved for a repair.
+            if repaired == Some(index) || !Box::pin(self.try_repair(index)).await {
                 return Err(error);
             }
             repaired = Some(index);
@@ -329,6 +331,7 @@ fn read_segments(core: &Core, group: &Arc<Group>, range: ReadRange) -> Result<Op
         return Err(gone(group, range.from));
     };
     let next = segments.get(at).map_or(u64::MAX, |next| next.first);
+    note_if_sealed(core, group, segment);
     match read_segment(core, segment, ReadRange { to: range.to.min(next), ..range }) {
         Ok(entries) => Ok(Some(entries)),
         Err(_) if group.inner.lock().hard.first > range.from => Ok(None),

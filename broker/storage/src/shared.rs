@@ -14,6 +14,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 
 use crate::cache::TailCache;
+use crate::file_ranges::FileRanges;
 use crate::file_systems::FileSystems;
 use crate::group::Group;
 use crate::group::state::GroupState;
@@ -83,6 +84,7 @@ pub(crate) struct Core {
     pub(crate) cache: TailCache,
     pub(crate) page_cache: PageCache,
     pub(crate) buffers: BufferPool,
+    pub(crate) file_ranges: FileRanges,
     pub(crate) store: SegmentStore,
     pub(crate) shared_files: SharedFiles,
     pub(crate) stats: Stats,
@@ -121,6 +123,7 @@ impl Core {
             cache: TailCache::new(options.tail_cache_bytes),
             page_cache: PageCache::new(options.page_cache_bytes),
             buffers: BufferPool::new(IDLE_BUFFER_BYTES_MAX.min(options.tail_cache_bytes / 4)),
+            file_ranges: FileRanges::new(options.file_range_bytes_min),
             store: SegmentStore::new(Arc::clone(&vfs), options.clone()),
             shared_files: SharedFiles::new(options.file_bytes),
             file_systems: FileSystems::default(),

@@ -244,6 +244,8 @@ impl Disk for NodeDisk {
             files_max: JOURNAL_FILES_MAX,
             segment_bytes: self.0.lock().segment_bytes,
             tail_cache_bytes: TAIL_CACHE_BYTES,
+            // Simulated batches are small, and must be sent from their files too.
+            file_range_bytes_min: 1,
             reserve_disk_bytes: RESERVE_BYTES,
             threading: Threading::Manual,
             ..options

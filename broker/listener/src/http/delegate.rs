@@ -23,7 +23,7 @@ use busbar_broker::{
 };
 use busbar_env::{
     Net as _, descriptors,
-    net::{Stream, forward_writes},
+    net::{ByteStream, Stream, forward_writes},
 };
 use busbar_machine::catalog::{Access, FeatureLevel};
 use busbar_proto::{NodeId, Reason, Refusal, address};
@@ -307,6 +307,8 @@ impl AsyncRead for Counted {
 }
 
 forward_writes!(Counted);
+
+impl ByteStream for Counted {}
 
 /// Buffers a small response. One without a length has a large record.
 async fn pass_on(body: Body) -> Result<Body, axum::Error> {

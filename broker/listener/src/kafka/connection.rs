@@ -16,7 +16,6 @@ use busbar_env::util::when_woken::WhenWoken;
 use busbar_kafka::{ApiKey, Chunks, DecodeError, Limits, Request, RequestHeader, Response};
 use busbar_proto::Refusal;
 use bytes::Bytes;
-use tokio::io::{ReadHalf, WriteHalf};
 
 use super::{
     Call, dispatch,
@@ -29,6 +28,7 @@ use super::{
     produce::Producer,
     sasl,
     share::{self, ConnectionSessions, Sessions},
+    socket::Socket,
     transactions,
 };
 use crate::connection::{preface::Connection, tracker::TrackedConnection};
@@ -75,8 +75,8 @@ impl From<FrameError> for Closed {
 }
 
 struct Server {
-    inbox: Inbox<ReadHalf<Connection>>,
-    outbox: Outbox<WriteHalf<Connection>>,
+    inbox: Inbox<Socket>,
+    outbox: Outbox,
     tracked: Arc<TrackedConnection>,
     idle: IdleTimer,
     /// The largest request after the login.
@@ -152,9 +152,9 @@ impl Server {
     fn new(connection: Connection, broker: Arc<Broker>, shares: Arc<Sessions>) -> Self {
         let tracked = connection.tracked().clone();
         let login = Login::new(tracked.clone(), connection.security().clone());
-        let (reading, writing) = tokio::io::split(connection);
-        let (inbox, outbox) =
-            (Inbox::new(reading, tracked.clone()), Outbox::new(writing, broker.clone(), tracked.clone()));
+        let socket = Socket::new(connection);
+        let inbox = Inbox::new(socket.clone(), tracked.clone());
+        let outbox = Outbox::new(socket, broker.clone(), tracked.clone());
         let context = login.context().clone();
         // Before the handshake's response, so before the client sends anything else.
         let transactions = broker.transactions.open_connection().into();
@@ -335,7 +335,7 @@ impl Server {
 }
 
 /// Resolves when a request is not worth finishing, because its client has gone.
-async fn abandoned(inbox: &mut Inbox<ReadHalf<Connection>>, api: ApiKey) {
+async fn abandoned(inbox: &mut Inbox<Socket>, api: ApiKey) {
     inbox.closed().await;
     // A record that was leased to nobody would lose one of its attempts.
     if api != ApiKey::ShareFetch {

@@ -1,33 +1,39 @@
 //! Sends a connection's responses in the order of their requests. Responses that are ready together leave in one write.
 //! The outbox has no task: the connection drives it while it waits for something else.
+//!
+//! Without TLS, long pieces that were just read from a sealed segment and verified are sent from the page cache.
 
 use std::{
     collections::VecDeque,
     future::poll_fn,
     io::{self, IoSlice},
     pin::{Pin, pin},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     task::{Context, Poll, ready},
 };
 
 use busbar_broker::service::Broker;
+use busbar_env::net::{ByteStream as _, FileRange};
 use busbar_kafka::Chunks;
 use bytes::Buf as _;
-use tokio::io::{AsyncWrite, AsyncWriteExt as _};
+use tokio::io::AsyncWrite as _;
 
-use super::produce::PendingProduce;
+use super::{produce::PendingProduce, socket::Socket};
 use crate::connection::tracker::{PoolKind, RequestPermit, Reservation, TrackedConnection};
 
 /// The most pieces in one write.
 const SLICES_MAX: usize = 256;
-/// After a write of about this size, other tasks run. Copying a whole large response would delay publishes.
+/// After writes of this size, other tasks run. Copying a whole large response would delay publishes.
 const WRITE_BYTES: usize = 256 << 10;
+/// The most bytes that one call sends from a file. That takes about as long as such a write.
+const FILE_BYTES: usize = 1 << 20;
 /// A connection is not read while its pending and unsent responses take this much memory.
 const BYTES_MAX: usize = 1 << 20;
 
 /// The writing side of a connection.
-pub(super) struct Outbox<W> {
-    stream: W,
+pub(super) struct Outbox {
+    socket: Socket,
+    sends_files: bool,
     broker: Arc<Broker>,
     tracked: Arc<TrackedConnection>,
     /// Produce requests that wait for their results. They all come after `unsent`.
@@ -44,10 +50,12 @@ pub(super) struct Outbox<W> {
     is_closing: bool,
 }
 
-impl<W: AsyncWrite + Unpin> Outbox<W> {
-    pub(super) fn new(stream: W, broker: Arc<Broker>, tracked: Arc<TrackedConnection>) -> Self {
+impl Outbox {
+    pub(super) fn new(socket: Socket, broker: Arc<Broker>, tracked: Arc<TrackedConnection>) -> Self {
+        let sends_files = !socket.lock().security().is_encrypted;
         Self {
-            stream,
+            socket,
+            sends_files,
             broker,
             pending: VecDeque::new(),
             pending_bytes: 0,
@@ -103,7 +111,7 @@ impl<W: AsyncWrite + Unpin> Outbox<W> {
 
     /// Tells the client that no more responses follow.
     pub(super) async fn shutdown(&mut self) -> io::Result<()> {
-        self.stream.shutdown().await
+        poll_fn(|cx| Pin::new(&mut *self.socket.lock()).poll_shutdown(cx)).await
     }
 
     fn append(&mut self, response: Chunks) {
@@ -129,31 +137,66 @@ impl<W: AsyncWrite + Unpin> Outbox<W> {
     }
 
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let mut turn_bytes = 0;
         while !self.unsent.is_empty() {
-            let mut slices = [IoSlice::new(&[]); SLICES_MAX];
-            let count = self.unsent.chunks_vectored(&mut slices);
-            let mut bytes = 0;
-            let last = slices[..count].iter().position(|slice| {
-                bytes += slice.len();
-                bytes >= WRITE_BYTES
-            });
-            let count = last.map_or(count, |last| last + 1);
-            let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, &slices[..count]))?;
+            let written = match ready!(self.poll_send_file(cx)) {
+                Some(sent) => sent,
+                None => ready!(self.poll_copy(cx))?,
+            };
             if written == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
             self.unsent.advance(written);
             self.reservation.shrink(written);
             self.needs_flush = true;
-            if written >= WRITE_BYTES && !self.unsent.is_empty() {
+            turn_bytes += written;
+            if turn_bytes >= WRITE_BYTES && !self.unsent.is_empty() {
                 // Unlike a plain wake-up, this lets the runtime look for new input first.
                 ready!(pin!(tokio::task::yield_now()).poll(cx));
             }
         }
         if self.needs_flush {
-            ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
+            ready!(Pin::new(&mut *self.socket.lock()).poll_flush(cx))?;
             self.needs_flush = false;
         }
         Poll::Ready(Ok(()))
+    }
+
+    fn file_range(&self, piece: &[u8]) -> Option<FileRange> {
+        if self.sends_files { self.broker.node().engine.file_range(piece) } else { None }
+    }
+
+    /// Sends the start of the first piece from the page cache. `None` if it must be copied.
+    fn poll_send_file(&mut self, cx: &mut Context<'_>) -> Poll<Option<usize>> {
+        let piece = self.unsent.chunk();
+        let range = self.file_range(&piece[..piece.len().min(FILE_BYTES)]);
+        // Other pages would come from the disk, unverified, while this thread waits.
+        let Some(range) = range.filter(FileRange::is_cached) else { return Poll::Ready(None) };
+        let result = ready!(self.socket.lock().poll_send_file(cx, &range));
+        if let Ok(sent @ 1..) = result {
+            self.broker.node().metrics.sendfile_bytes.fetch_add(sent as u64, Relaxed);
+            return Poll::Ready(Some(sent));
+        }
+        // If the socket is the cause, the copy fails too.
+        tracing::debug!(peer = %self.tracked.peer(), ?result, "can't send from a file: this connection gets copies");
+        self.sends_files = false;
+        Poll::Ready(None)
+    }
+
+    /// Writes the pieces before the next one that is in a file.
+    fn poll_copy(&self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        let mut slices = [IoSlice::new(&[]); SLICES_MAX];
+        let mut count = 0;
+        let mut room = WRITE_BYTES;
+        for piece in self.unsent.iter().take(SLICES_MAX) {
+            if room == 0 || (count > 0 && self.file_range(piece).is_some()) {
+                break;
+            }
+            let len = piece.len().min(room);
+            slices[count] = IoSlice::new(&piece[..len]);
+            count += 1;
+            room -= len;
+        }
+        Pin::new(&mut *self.socket.lock()).poll_write_vectored(cx, &slices[..count])
     }
 }

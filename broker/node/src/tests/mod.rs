@@ -18,6 +18,7 @@ mod removal;
 mod repair;
 mod restore;
 mod rollback;
+mod sendfile;
 mod settings;
 mod small_topics;
 mod stale_leader;

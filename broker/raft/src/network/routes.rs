@@ -13,7 +13,7 @@ use std::{
 
 use busbar_env::{
     Net,
-    net::{Listener, Stream, forward_writes},
+    net::{ByteStream, Listener, Stream, forward_writes},
     util::when_woken::WhenWoken,
 };
 use futures::future::BoxFuture;
@@ -103,6 +103,8 @@ impl AsyncRead for RoutedStream {
 }
 
 forward_writes!(RoutedStream);
+
+impl ByteStream for RoutedStream {}
 
 fn route_closed() -> io::Error {
     io::Error::new(io::ErrorKind::ConnectionAborted, "the route to the peer was lost or has changed")

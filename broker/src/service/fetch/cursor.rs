@@ -79,6 +79,11 @@ pub struct Read {
 }
 
 impl Read {
+    /// The size of the batches.
+    pub fn bytes(&self) -> usize {
+        self.runs.iter().map(|run| run.batches.len()).sum()
+    }
+
     /// The batch that needs a turn, if there is one.
     pub fn large_batch(&mut self) -> Option<&mut Bytes> {
         large_batch(&mut self.runs)

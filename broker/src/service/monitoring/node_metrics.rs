@@ -1,6 +1,6 @@
 //! The metrics of this node's own work: topics, latency, storage, admission and connections.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use busbar_proto::Reason;
 
@@ -97,6 +97,12 @@ fn export_storage(node: &LocalNode, out: &mut Exposition) {
     out.counter("busbar_journal_stalls_total", "Times that the journal waited for a free file.", stats.stalls);
     out.counter("busbar_journal_short_batches_total", "Writes that ended early for light groups.", stats.short_batches);
     out.gauge("busbar_tail_cache_bytes", "Bytes of recent entries in memory.", stats.cache_bytes);
+    let sent = node.metrics.sendfile_bytes.load(Relaxed);
+    out.counter(
+        "busbar_sendfile_bytes_total",
+        "Bytes sent to Kafka clients from the page cache, without a copy.",
+        sent,
+    );
 }
 
 fn export_repair(node: &LocalNode, out: &mut Exposition) {

@@ -102,6 +102,8 @@ pub(crate) struct Segment {
     opened: Mutex<Option<Arc<Opened>>>,
     /// The segment was used since it was last queued for closing.
     pub(super) used: AtomicBool,
+    /// The file is known to be sealed and never recycled, so a socket may hold its pages.
+    pub(crate) is_immutable: AtomicBool,
     /// The open file, kept after a rewrite has taken its name, since it cannot be reopened.
     pinned: OnceLock<Arc<Opened>>,
     /// `None` until the footer was read.
@@ -127,6 +129,7 @@ impl Segment {
             origin,
             opened: Mutex::new(None),
             used: AtomicBool::new(false),
+            is_immutable: AtomicBool::new(false),
             pinned: OnceLock::new(),
             end: Mutex::new(end),
             hint: Mutex::new(None),

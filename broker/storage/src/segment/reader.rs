@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::file::{Segment, SegmentError};
+use super::file::{Opened, Segment, SegmentError};
 use super::verify::Cursor;
-use crate::frame::FrameHeader;
+use crate::frame::{FrameHeader, HEADER};
 use crate::scan::Found;
 use crate::shared::Core;
 use crate::types::{Entry, ReadMode};
@@ -64,7 +64,7 @@ pub(crate) fn read(core: &Core, segment: &Arc<Segment>, range: ReadRange) -> Res
     let chunk = (range.bytes as u64).saturating_add(core.options.index_interval_bytes).min(CHUNK_MAX);
     let opened = segment.opened(&core.store)?;
     let start = segment.seek(&opened, range.from);
-    let walked = walk_from(core, segment, start, chunk, |visited, pos, next| {
+    let walked = walk_from(core, segment, &opened, start, chunk, |visited, pos, next| {
         let (head, payload) = match visited {
             Visited::Header(head) => {
                 let size = if range.mode == ReadMode::HeadOnly { head.head_len.min(head.len) } else { head.len };
@@ -84,7 +84,8 @@ pub(crate) fn read(core: &Core, segment: &Arc<Segment>, range: ReadRange) -> Res
                 return false;
             }
         };
-        let entry = head.entry(payload.clone());
+        let payload_pos = next - head.size() + HEADER as u64;
+        let entry = head.entry(core.file_ranges.track(segment, &opened.file, payload_pos, payload.clone()));
         let entry = if range.mode == ReadMode::HeadOnly { entry.head_only() } else { entry };
         bytes += entry.payload.len();
         entries.push(entry);
@@ -111,7 +112,8 @@ fn find(
     found: impl Fn(&FrameHeader) -> bool,
 ) -> Result<Option<u64>, SegmentError> {
     let mut result = Ok(None);
-    walk_from(core, segment, start, 1 << 20, |visited, pos, _| {
+    let opened = segment.opened(&core.store)?;
+    walk_from(core, segment, &opened, start, 1 << 20, |visited, pos, _| {
         match visited {
             Visited::Header(head) if head.index >= from && found(head) => {
                 result = Ok(Some(head.index));
@@ -130,7 +132,8 @@ fn find(
 pub(crate) fn term_of(core: &Core, segment: &Arc<Segment>, index: u64) -> Result<u64, SegmentError> {
     let opened = segment.opened(&core.store)?;
     let mut term = None;
-    walk_from(core, segment, segment.seek(&opened, index), core.options.index_interval_bytes, |visited, pos, _| {
+    let start = segment.seek(&opened, index);
+    walk_from(core, segment, &opened, start, core.options.index_interval_bytes, |visited, pos, _| {
         match visited {
             Visited::Header(head) if head.index == index => term = Some(Ok(head.term)),
             Visited::Lost(lost) if lost.contains(&index) => term = Some(Err(segment.bad_entry(index, pos))),
@@ -180,11 +183,11 @@ pub(crate) fn find_time(
 fn walk_from(
     core: &Core,
     segment: &Arc<Segment>,
+    opened: &Opened,
     start: (u64, u64),
     chunk: u64,
     mut visit: impl FnMut(Visited<'_>, u64, u64) -> bool,
 ) -> Result<(), SegmentError> {
-    let opened = segment.opened(&core.store)?;
     let end = segment.end(&core.store)?;
     let ((mut expected, start), begin) = (start, Cursor { chain: None, ..segment.start() });
     let from = Cursor { index: expected, pos: start, chain: None };

@@ -25,12 +25,21 @@ pub(super) struct BadBlocks {
     lost: BTreeSet<(Inode, u64)>,
     /// Blocks that temporarily read as these bytes.
     misread: BTreeMap<(Inode, u64), Bytes>,
+    /// The bytes that were damaged since the boot, and not written again.
+    damaged: Vec<(Inode, Range<u64>)>,
 }
 
 impl BadBlocks {
     /// The faults that survive a reboot.
     pub(super) fn after_reboot(&self) -> BadBlocks {
-        BadBlocks { lost: self.lost.clone(), misread: BTreeMap::new() }
+        BadBlocks { lost: self.lost.clone(), ..BadBlocks::default() }
+    }
+
+    /// Whether a fault has hit these bytes.
+    pub(super) fn affects(&self, inode: Inode, bytes: &Range<u64>) -> bool {
+        let is_bad = |block| self.lost.contains(&(inode, block)) || self.misread.contains_key(&(inode, block));
+        let overlaps = |hit: &Range<u64>| hit.start < bytes.end && bytes.start < hit.end;
+        blocks(bytes).any(is_bad) || self.damaged.iter().any(|(file, hit)| *file == inode && overlaps(hit))
     }
 
     /// Applies the faults to `buf`, which was read at `pos`.
@@ -58,6 +67,7 @@ impl BadBlocks {
         if blocks.clone().any(|block| is_part(block) && self.lost.contains(&(inode, block))) {
             return Err(unreadable());
         }
+        self.damaged.retain(|(file, hit)| *file != inode || hit.start < bytes.start || bytes.end < hit.end);
         for block in blocks {
             self.lost.remove(&(inode, block));
             self.misread.remove(&(inode, block));
@@ -107,7 +117,9 @@ impl SimVfs {
     pub fn damage(&self, path: &Path, pos: u64, bytes: impl Into<Bytes>) {
         let mut state = self.state.lock();
         if let Some(inode) = state.disk.names.get(path).copied() {
-            state.change(Change::Damage(inode, pos, bytes.into()));
+            let bytes: Bytes = bytes.into();
+            state.bad_blocks.damaged.push((inode, pos..pos + bytes.len() as u64));
+            state.change(Change::Damage(inode, pos, bytes));
         }
     }
 

@@ -174,6 +174,11 @@ impl VfsFile for SimFile {
         Ok(len)
     }
 
+    /// A fault of a real disk shows only after its pages have left the cache, so here it evicts them.
+    fn seems_cached(&self, bytes: std::ops::Range<u64>) -> bool {
+        !self.state.lock().bad_blocks.affects(self.inode, &bytes)
+    }
+
     fn write_at(&self, bufs: &[IoSlice<'_>], pos: u64) -> io::Result<()> {
         let mut state = self.state.lock();
         if hits(&state.write_fails, &self.path) {

@@ -5,6 +5,7 @@ mod calls;
 mod crashes;
 mod erase;
 mod faults;
+mod file_ranges;
 mod file_systems;
 mod forged;
 mod gaps;

@@ -24,7 +24,7 @@ fn varied(index: u64, len: usize) -> Entry {
 }
 
 /// Appends entries to the groups in turn.
-fn fill(engine: &LogEngine, groups: u64, indexes: std::ops::RangeInclusive<u64>, len: usize) -> GroupLog {
+pub(super) fn fill(engine: &LogEngine, groups: u64, indexes: std::ops::RangeInclusive<u64>, len: usize) -> GroupLog {
     for index in indexes {
         for id in 1..=groups {
             let log = engine.group(GroupId(id)).unwrap();
@@ -36,7 +36,7 @@ fn fill(engine: &LogEngine, groups: u64, indexes: std::ops::RangeInclusive<u64>,
     engine.group(GROUP).unwrap()
 }
 
-fn indexed(vfs: Arc<dyn Vfs>, dir: &Path, options: LogOptions) -> LogEngine {
+pub(super) fn indexed(vfs: Arc<dyn Vfs>, dir: &Path, options: LogOptions) -> LogEngine {
     let (engine, _) = LogEngine::open(vfs, dir, options).unwrap();
     engine.group(GROUP).unwrap().index_every_entry();
     engine

@@ -9,6 +9,7 @@
 
 use std::io::{self, IoSlice};
 use std::ops::Range;
+use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -90,6 +91,18 @@ pub trait VfsFile: Send + Sync + std::fmt::Debug {
     /// These bytes, if all are in the page cache. Never waits for the disk.
     fn read_cached(&self, _bytes: Range<u64>) -> Option<Vec<u8>> {
         None
+    }
+    /// Whether these bytes seem to be in the page cache. Never waits for the disk.
+    fn seems_cached(&self, bytes: Range<u64>) -> bool {
+        // One byte stands for all. It is the middle one, because the ends share pages with their neighbours, and a miss
+        // right behind a cached page makes the kernel read ahead.
+        let middle = bytes.start.midpoint(bytes.end);
+        self.read_cached(middle..middle + 1).is_some()
+    }
+    /// Passes the pages of these bytes to a socket, and returns how many bytes it took. The socket sees later writes to
+    /// those pages.
+    fn send(&self, _socket: BorrowedFd<'_>, _bytes: Range<u64>) -> io::Result<usize> {
+        Err(io::ErrorKind::Unsupported.into())
     }
     /// Writes all buffers, one after the other, at `pos`.
     fn write_at(&self, bufs: &[IoSlice<'_>], pos: u64) -> io::Result<()>;

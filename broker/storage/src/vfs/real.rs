@@ -20,6 +20,9 @@ const SPLIT_BYTES: usize = 64 << 10;
 /// The most bytes in one prefetch call. The kernel cuts a longer one to the device's read-ahead size.
 #[cfg(target_os = "linux")]
 const PREFETCH_BYTES: u64 = 64 << 10;
+/// A shorter range is prefetched without a look at the page cache: its middle may be next to a neighbour's page.
+#[cfg(target_os = "linux")]
+const PROBED_BYTES_MIN: u64 = 32 << 10;
 
 /// The file system of the machine.
 #[derive(Debug, Default)]
@@ -179,6 +182,12 @@ impl VfsFile for RealFile {
         (got == buf.len()).then_some(buf)
     }
 
+    #[cfg(target_os = "linux")]
+    fn send(&self, socket: std::os::fd::BorrowedFd<'_>, bytes: std::ops::Range<u64>) -> io::Result<usize> {
+        let mut pos = bytes.start;
+        Ok(rustix::fs::sendfile(socket, &self.0, Some(&mut pos), (bytes.end - bytes.start) as usize)?)
+    }
+
     fn write_at(&self, bufs: &[IoSlice<'_>], mut pos: u64) -> io::Result<()> {
         let mut owned: Vec<IoSlice<'_>> = bufs.to_vec();
         let mut rest = &mut owned[..];
@@ -223,10 +232,7 @@ impl VfsFile for RealFile {
 
     #[cfg(target_os = "linux")]
     fn prefetch(&self, pos: u64, len: u64) {
-        // One byte stands for a long range; a short one takes one call either way. It is the middle one, because the
-        // ends share pages with their neighbours, and a miss right behind a cached page makes the kernel read ahead.
-        let middle = pos + len / 2;
-        if len > PREFETCH_BYTES && self.read_cached(middle..middle + 1).is_some() {
+        if len >= PROBED_BYTES_MIN && self.seems_cached(pos..pos + len) {
             return;
         }
         for at in (pos..pos + len).step_by(PREFETCH_BYTES as usize) {

@@ -7,7 +7,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use busbar_env::net::{Listener, Stream};
+use busbar_env::net::{ByteStream, FileRange, Listener, Stream};
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -109,6 +109,15 @@ impl AsyncWrite for Socket {
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.network.0.lock().send(self.outgoing, Packet::End);
         Poll::Ready(Ok(()))
+    }
+}
+
+impl ByteStream for Socket {
+    /// Sends what the file has now, unverified, as the kernel does.
+    fn poll_send_file(&mut self, cx: &mut Context<'_>, range: &FileRange) -> Poll<io::Result<usize>> {
+        let mut bytes = vec![0; (range.bytes.end - range.bytes.start) as usize];
+        let read = range.file.read_at(&mut bytes, range.bytes.start)?;
+        self.write(cx, &[&bytes[..read]])
     }
 }
 

@@ -15,6 +15,8 @@ use crate::{
 
 /// The delay between two attempts.
 pub(super) const BACKOFF: Duration = Duration::from_millis(100);
+/// The least time between two reads of old records.
+const REPLAY_INTERVAL: Duration = Duration::from_secs(3);
 
 impl Workload {
     /// A new Kafka client that starts with the node at this address, or with all nodes.
@@ -68,6 +70,20 @@ pub(super) async fn consume(workload: Workload) {
             tracing::debug!("a Kafka consumer retries: {error:#}");
         }
         readers.rotate_left(1);
+    }
+}
+
+/// Reads the oldest records of the partitions in turn. Brokers send those from sealed segments, which may be damaged.
+pub(super) async fn replay(workload: Workload) {
+    let mut client = workload.kafka_client(None);
+    for partition in (0..workload.load.partitions).cycle() {
+        sleep(REPLAY_INTERVAL).await;
+        if !workload.pause().await {
+            return;
+        }
+        if let Err(error) = Reader::new(partition).poll(&workload, &mut client).await {
+            tracing::debug!("a Kafka replay fails: {error:#}");
+        }
     }
 }
 

@@ -281,6 +281,7 @@ impl Workload {
         if self.load.has_kafka {
             tokio::spawn(kafka::produce(self.clone()));
             tokio::spawn(kafka::consume(self.clone()));
+            tokio::spawn(kafka::replay(self.clone()));
         }
         if self.load.has_transactions {
             transactions::start(&self);

@@ -11,7 +11,7 @@
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use busbar_broker::service::{
-    fetch::{Allowance, CONTACT_CHECK_INTERVAL, FOLLOWER_LAG_WAIT, Isolation, Read, guarded, may_be_large},
+    fetch::{Allowance, CONTACT_CHECK_INTERVAL, Cursor, FOLLOWER_LAG_WAIT, Isolation, Read, guarded, may_be_large},
     topic_lookup::{AllowedTopic, Confirmations, TopicKey},
 };
 use busbar_kafka::{
@@ -21,6 +21,7 @@ use busbar_kafka::{
 use busbar_machine::catalog::Access;
 use busbar_proto::{Offset, Reason, Refusal, batch::HEADER_BYTES};
 use futures::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
+use tokio::sync::Semaphore;
 
 use super::{
     READ_COMMITTED, hidden,
@@ -40,6 +41,11 @@ const SPARE_MEMORY_DIVISOR: usize = 4;
 const RESPONSE_BYTES_MIN: usize = 256 << 10;
 /// The most partitions of one request that are read at a time.
 const READS_MAX: usize = 8;
+/// They use at most half of the cores, or every thread that a publish wakes would queue behind them. Reads that take
+/// longer than this probably wait for the disk, and the others then start too.
+const CORE_WAIT: Duration = Duration::from_millis(10);
+/// Other tasks run after a read of this size from memory, which was verified on the runtime's thread.
+const YIELD_BYTES: usize = 128 << 10;
 /// How long a request with many elements waits for records while others wait for its memory. Without this, such
 /// consumers would poll in a busy loop.
 pub(in crate::kafka) const CONTENDED_WAIT: Duration = Duration::from_millis(250);
@@ -275,6 +281,7 @@ impl<'a> Gather<'a> {
 
     /// Reads the partitions that have records: as many at a time as are sure to fit.
     async fn read(&mut self) {
+        let cores = &Semaphore::new(self.call.broker.tasks().cores().div_ceil(2));
         let mut next = 0;
         while !self.is_full
             && self.needs_turn.is_none()
@@ -296,7 +303,7 @@ impl<'a> Gather<'a> {
                 (next, room) = (at + 1, room - bytes);
                 let cursor = part.slot.cursor.as_mut().expect("a readable partition has a cursor");
                 let is_last = may_be_large(cursor.replica());
-                reads.push(async move { (at, cursor.read(bytes).await) });
+                reads.push(async move { (at, read_on(cores, cursor, bytes).await) });
                 if is_last {
                     break;
                 }
@@ -355,6 +362,19 @@ impl<'a> Gather<'a> {
             refuse(self.call, &mut self.parts[at], &refusal);
         }
     }
+}
+
+/// Reads when one of the request's `cores` is free.
+async fn read_on(cores: &Semaphore, cursor: &mut Cursor, bytes: usize) -> Result<Read, Refusal> {
+    let _core = match cores.try_acquire().ok() {
+        None => tokio::time::timeout(CORE_WAIT, cores.acquire()).await.ok().and_then(Result::ok),
+        free => free,
+    };
+    let read = cursor.read(bytes).await?;
+    if read.held_bytes == 0 && read.bytes() >= YIELD_BYTES {
+        tokio::task::yield_now().await;
+    }
+    Ok(read)
 }
 
 /// Opens the partition's cursor if it has none that is still valid, and moves it to the part's position.

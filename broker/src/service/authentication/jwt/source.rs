@@ -18,13 +18,14 @@ use hyper::{
 };
 use hyper_util::rt::TokioIo;
 use rustls::{ClientConfig, RootCertStore, pki_types::ServerName};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 
 use super::keys::KeySet;
 use crate::{
     cluster::LocalNode,
     config::{ConfigError, schema::Jwt},
-    env::{Disk, Net, Tasks, net::Stream},
+    env::{Disk, Net, Tasks},
     telemetry::VERSION,
     tls::File,
 };
@@ -77,7 +78,7 @@ impl KeySource {
                 Location::File(path) => self.read_file(path).await,
                 Location::Url { url, ca_file, token_file } => {
                     let token = self.authorization(token_file.as_deref()).await?;
-                    get(self.connect(url, ca_file.clone()).await?, url, token).await
+                    self.download(url, ca_file.clone(), token).await
                 }
             }
         };
@@ -97,19 +98,24 @@ impl KeySource {
         Ok(Some(bearer(&file).map_err(|error| format!("jwt.jwks_token_file {error}"))?))
     }
 
-    async fn connect(&self, url: &Uri, ca_file: Option<PathBuf>) -> Result<Stream, ReadError> {
+    async fn download(
+        &self,
+        url: &Uri,
+        ca_file: Option<PathBuf>,
+        token: Option<HeaderValue>,
+    ) -> Result<Bytes, ReadError> {
         let (host, is_https) = (url.host().unwrap_or_default(), url.scheme_str() != Some("http"));
         let port = url.port_u16().unwrap_or(if is_https { 443 } else { 80 });
         let stream = self.net.dial(&format!("{host}:{port}")).await?;
         if !is_https {
-            return Ok(stream);
+            return get(stream, url, token).await;
         }
         let disk = self.disk.clone();
         let roots = self.tasks.spawn_blocking(move || trusted_roots(&*disk, ca_file.as_deref())).await??;
         let config = ClientConfig::builder_with_provider(tls::provider());
         let config = config.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth();
         let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
-        Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, stream).await?))
+        get(TlsConnector::from(Arc::new(config)).connect(name, stream).await?, url, token).await
     }
 }
 
@@ -149,7 +155,11 @@ pub(super) fn bearer(file: &[u8]) -> Result<HeaderValue, String> {
     Ok(value)
 }
 
-async fn get(stream: Stream, uri: &Uri, authorization: Option<HeaderValue>) -> Result<Bytes, ReadError> {
+async fn get(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin,
+    uri: &Uri,
+    authorization: Option<HeaderValue>,
+) -> Result<Bytes, ReadError> {
     let target = uri.query().map_or_else(|| uri.path().to_owned(), |query| format!("{}?{query}", uri.path()));
     let mut request = Request::get(target)
         .header(header::HOST, host_and_port(uri))

@@ -1,0 +1,117 @@
+//! Tests that a Kafka consumer gets old records from real files, over a real socket.
+
+use std::{ops::Range, sync::atomic::Ordering::Relaxed};
+
+use busbar_proto::batch;
+use busbar_storage::vfs::{Open, real::RealVfs};
+use bytes::BufMut as _;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+};
+
+use super::*;
+
+/// Together they are more than a socket takes at once.
+const RECORDS: Range<u8> = 0..60;
+
+/// Real files, so small that they are soon sealed.
+struct RealDisk;
+
+impl Disk for RealDisk {
+    fn files(&self) -> Arc<dyn Vfs> {
+        Arc::new(RealVfs::default())
+    }
+
+    fn open_log(&self, dir: &Path, _: LogOptions) -> Result<(LogEngine, RecoveryReport), OpenError> {
+        LogEngine::open(self.files(), dir, small_files())
+    }
+
+    fn open_state(&self, _: &Path) -> Result<Arc<dyn StateStore>, StateError> {
+        Ok(Arc::new(MemoryState::default()))
+    }
+}
+
+fn small_files() -> LogOptions {
+    LogOptions { file_bytes: 1 << 20, files_max: 4, segment_bytes: 1 << 20, tail_cache_bytes: 0, ..Default::default() }
+}
+
+/// Long and short values alternate, and so do pages and copies.
+fn value(number: u8) -> Vec<u8> {
+    vec![number; if number.is_multiple_of(2) { 200_000 } else { 100 }]
+}
+
+async fn fill(broker: &Broker) {
+    create(broker, TOPIC).await;
+    for number in RECORDS {
+        publish(&[broker], TOPIC, &value(number)).await;
+    }
+}
+
+/// The batches that Fetch version 4 returns.
+async fn fetch(stream: &mut TcpStream, offset: u8) -> Bytes {
+    let topic = TOPIC.to_string();
+    let mut request: Vec<u8> = vec![0, 1, 0, 4, 0, 0, 0, 1, 0, 0];
+    // The replica, the longest wait, and the least and most bytes.
+    request.extend([-1, 1_000, 1, i32::MAX].into_iter().flat_map(i32::to_be_bytes));
+    request.put_slice(&[0, 0, 0, 0, 1]); // the isolation level, and one topic
+    request.put_i16(topic.len() as i16);
+    request.put_slice(topic.as_bytes());
+    request.put_slice(&[0, 0, 0, 1, 0, 0, 0, 0]); // only partition 0
+    request.put_i64(offset.into());
+    request.put_i32(i32::MAX);
+    stream.write_u32(request.len() as u32).await.unwrap();
+    stream.write_all(&request).await.unwrap();
+    let mut response = vec![0_u8; stream.read_u32().await.unwrap() as usize];
+    stream.read_exact(&mut response).await.unwrap();
+    assert_eq!(response[22 + topic.len()..][..2], [0, 0], "no error");
+    Bytes::from(response).slice(48 + topic.len()..)
+}
+
+/// Reads and checks all records. Returns the bytes that the node has sent from files so far.
+async fn replay(broker: &Broker) -> u64 {
+    let mut stream = TcpStream::connect(broker.node().advertised.kafka.as_ref().unwrap()).await.unwrap();
+    let mut next = RECORDS.start;
+    while next < RECORDS.end {
+        for stored in batch::split(fetch(&mut stream, next).await) {
+            let (_, bytes) = stored.unwrap();
+            batch::verify_stored(&bytes).unwrap();
+            let record = batch::records(bytes).unwrap().next().unwrap().unwrap();
+            assert!(record.value.unwrap() == value(next), "record {next}");
+            next += 1;
+        }
+    }
+    broker.node().metrics.sendfile_bytes.load(Relaxed)
+}
+
+/// Whether the file system tells what is cached. If not, everything is copied.
+fn shows_page_cache(dir: &Path) -> bool {
+    let path = dir.join("probe");
+    std::fs::write(&path, b"cached").unwrap();
+    RealVfs::default().open(&path, Open::Existing).unwrap().seems_cached(0..6)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_records_are_sent_from_the_page_cache() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = Config::default();
+    config.node.data_dir = dir.path().join("data");
+    config.listen.address = HostPort::new("127.0.0.1", 0);
+    config.listen.peer_address = HostPort::new("127.0.0.1", 0);
+    config.listen.kafka_address = Some(HostPort::new("127.0.0.1", 0));
+    let node = Node::start(config, Env::system(RealDisk)).await.unwrap();
+    fill(node.broker()).await;
+    // A stalled machine gets copies.
+    let sent = async { while replay(node.broker()).await == 0 && shows_page_cache(dir.path()) {} };
+    tokio::time::timeout(TIMEOUT, sent).await.expect("some bytes are sent from files");
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn records_are_copied_if_their_file_cannot_be_sent() {
+    let disk = TestDisk { log: small_files(), ..TestDisk::new(Arc::new(MemoryState::default())) };
+    let node = start(&disk, ANY_PORTS, None).await;
+    fill(node.broker()).await;
+    assert_eq!(tokio::time::timeout(TIMEOUT, replay(node.broker())).await, Ok(0));
+    node.shutdown().await;
+}
