@@ -102,7 +102,7 @@ pub(crate) fn note_if_sealed(core: &Core, group: &Group, segment: &Arc<Segment>)
         return;
     }
     let is_sealed = match segment.origin {
-        Origin::Written => group.inner.lock().hard.segment.is_some_and(|newest| newest.first > segment.first),
+        Origin::Written => group.inner.lock().hard.segment.is_some_and(|newest| newest.is_closed(segment.first)),
         // A promoted file is recycled if its segments are deleted before it leaves the ring. So check in this order.
         Origin::Journal { generation, .. } => {
             core.ring.find(generation as u32).is_none() && group.segments.contains(segment)

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use crate::frame::correct::correct_header;
 use crate::frame::{ALIGN, DecodedHeader, FileSalt, FrameHeader, HEADER, Kind, decode, u32_at};
 use crate::types::{GroupId, INDEX_LIMIT};
+use crate::vfs::buffers::BufferPool;
 use crate::vfs::{VfsFile, read_vec, read_with_prefix};
 
 /// Maximum size of one read.
@@ -37,6 +38,7 @@ pub(crate) enum Found {
 /// A sequential reader of frames.
 pub(crate) struct Scanner<'a> {
     file: &'a dyn VfsFile,
+    buffers: Option<&'a BufferPool>,
     salt: FileSalt,
     pos: u64,
     end: u64,
@@ -64,6 +66,7 @@ impl<'a> Scanner<'a> {
     pub(crate) fn new(file: &'a dyn VfsFile, salt: FileSalt, pos: u64, end: u64, prev: Option<u32>) -> Scanner<'a> {
         Scanner {
             file,
+            buffers: None,
             salt,
             pos,
             end,
@@ -91,6 +94,11 @@ impl<'a> Scanner<'a> {
     pub(crate) fn reading(self, chunk_bytes: u64) -> Scanner<'a> {
         let chunk_bytes = chunk_bytes.clamp(CHUNK_MIN, CHUNK);
         Scanner { chunk_bytes, stride: if self.only.is_some() { CHUNK_MIN } else { chunk_bytes }, ..self }
+    }
+
+    /// Reads into the pool's buffers.
+    pub(crate) fn reusing(self, buffers: &'a BufferPool) -> Scanner<'a> {
+        Scanner { buffers: Some(buffers), ..self }
     }
 
     /// Starts with a short read, for a caller that may stop at any frame. Large frames are then read one by one.
@@ -222,10 +230,15 @@ impl<'a> Scanner<'a> {
             }
             let known = self.pos.checked_sub(self.chunk_pos).and_then(|from| self.chunk.get(from as usize..));
             let known = known.unwrap_or_default();
-            let (behind, left) = (self.pos + known.len() as u64, want as usize - known.len());
-            let chunk = read_with_prefix(self.file, known, behind, left)?;
+            let behind = self.pos + known.len() as u64;
+            let left = want as usize - known.len();
+            let chunk = match self.buffers {
+                Some(buffers) => buffers.read_with_prefix(self.file, known, behind, left)?,
+                None => read_with_prefix(self.file, known, behind, left)?.into(),
+            };
             self.read_bytes += (chunk.len() - known.len()) as u64;
-            (self.chunk, self.chunk_pos) = (chunk.into(), self.pos);
+            self.chunk = chunk;
+            self.chunk_pos = self.pos;
         }
         let from = (self.pos - self.chunk_pos) as usize;
         let to = (from + len as usize).min(self.chunk.len());

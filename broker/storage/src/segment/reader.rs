@@ -191,7 +191,8 @@ fn walk_from(
     let end = segment.end(&core.store)?;
     let ((mut expected, start), begin) = (start, Cursor { chain: None, ..segment.start() });
     let from = Cursor { index: expected, pos: start, chain: None };
-    let mut scanner = segment.scan(&*opened.file, from, end.bytes).reading(chunk).starting_small();
+    let mut scanner =
+        segment.scan(&*opened.file, from, end.bytes).reading(chunk).starting_small().reusing(&core.buffers);
     let mut first = true;
     while scanner.pos() < end.bytes {
         let pos = scanner.pos();

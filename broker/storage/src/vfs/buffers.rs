@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{VfsFile, is_unreadable, read_by_block, read_vec};
+use super::{VfsFile, is_unreadable, read_by_block, read_with_prefix};
 
 /// The allocator caches shorter buffers itself, and a longer one would displace too many others.
 const POOLED_BYTES: RangeInclusive<usize> = (16 << 10)..=(2 << 20);
@@ -41,17 +41,32 @@ impl BufferPool {
         BufferPool { idle: Arc::new(Mutex::new(Idle { buffers: VecDeque::new(), bytes: 0, bytes_max })) }
     }
 
-    /// Like [`read_vec`].
+    /// Like [`super::read_vec`].
     pub(crate) fn read(&self, file: &dyn VfsFile, pos: u64, len: usize) -> io::Result<Bytes> {
-        let Some(mut lease) = self.lease(len) else { return read_vec(file, pos, len).map(Bytes::from) };
-        let buffer = &mut lease.buffer[..len];
-        lease.len = match file.read_at(buffer, pos) {
+        self.read_with_prefix(file, &[], pos, len)
+    }
+
+    /// Like [`read_with_prefix`].
+    pub(crate) fn read_with_prefix(
+        &self,
+        file: &dyn VfsFile,
+        before: &[u8],
+        pos: u64,
+        len: usize,
+    ) -> io::Result<Bytes> {
+        let Some(mut lease) = self.lease(before.len() + len) else {
+            return read_with_prefix(file, before, pos, len).map(Bytes::from);
+        };
+        lease.buffer[..before.len()].copy_from_slice(before);
+        let buffer = &mut lease.buffer[before.len()..][..len];
+        let read = match file.read_at(buffer, pos) {
             Err(error) if is_unreadable(&error) => {
                 buffer.fill(0); // a file that shrinks meanwhile leaves blocks unwritten
                 read_by_block(file, pos, buffer, error)?
             }
             read => read?,
         };
+        lease.len = before.len() + read;
         Ok(Bytes::from_owner(lease))
     }
 
@@ -112,7 +127,7 @@ mod tests {
 
     use super::*;
     use crate::sim::SimVfs;
-    use crate::vfs::{Open, Vfs};
+    use crate::vfs::{Open, Vfs, read_vec};
 
     const LEN: usize = 32 << 10;
 
