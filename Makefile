@@ -1,5 +1,4 @@
-# Busbar's commands; `make` alone lists them. There are three cargo profiles: `release` for what ships or is measured,
-# `quick` for the programs that the tests run, and `dev` for lints, the tests themselves and the demo.
+# Busbar's commands; `make` alone lists them. CONTRIBUTING.md says which cargo profile serves what.
 
 SHELL := /bin/sh
 # Read when a recipe runs, not when make starts: `deps` may have changed what it finds.
@@ -14,6 +13,7 @@ GO_SOURCES := benches/compare/kload
 # vet compiles the dependencies first. It does so without optimisation.
 GO_VET := CGO_ENABLED=0 go vet -C $(GO_SOURCES) -gcflags='all=-N -l -dwarf=false'
 SHELL_SOURCES := .ci/cross .ci/deps .ci/deps-test .ci/postgres .ci/rocksdb docker/image.sh tests/released/compat.sh
+SHELL_SOURCES += broker/cli/dist/optimise.sh broker/cli/dist/train.sh
 LINTERS := python node go shellcheck actionlint
 KAFKA := busbar-python -B tests/kafka
 # A build selects all programs, and `--bin` picks one. Another selection would compile again, with other features.
@@ -30,7 +30,7 @@ NEXTEST = $(CARGO) nextest run --locked -E "not ($$(.ci/deps missing-filter))"
 
 .DEFAULT_GOAL := help
 .PHONY: help deps tools busbar build programs demo shop unit check test lint doc doc-all test-build test-run fix compat
-.PHONY: docs cross dist installcheck deny
+.PHONY: docs cross shipped dist installcheck deny
 .PHONY: kafka-conformance kafka-chaos kafka-bench queue-chaos queue-bench kubernetes bench soak fuzz image screenshot clean
 
 help: ## list the targets
@@ -43,11 +43,11 @@ deps: ## install what the build and the tests need and this machine lacks, also 
 tools:
 	@.ci/deps
 
-busbar: ## build busbar, fully optimised
+busbar: ## build busbar, optimised
 	@$(RELEASE_ENV); .ci/deps build
 	$(RELEASE_ENV); cargo build --release --locked $(PROGRAMS) --bin busbar
 
-build: ## build busbar, busbar-bench, busbar-sim, busbar-chaos and busbar-checker, fully optimised
+build: ## build busbar, busbar-bench, busbar-sim, busbar-chaos and busbar-checker, optimised
 	@$(RELEASE_ENV); .ci/deps build
 	$(RELEASE_ENV); cargo build --release --locked $(PROGRAMS)
 
@@ -138,14 +138,19 @@ cross: ## type-check the client for macOS and Windows, and the command for macOS
 	@.ci/cross
 
 # What ships must not depend on a RocksDB that happens to be installed here.
-dist image: export ROCKSDB_STATIC = 1
+shipped dist image: export ROCKSDB_STATIC = 1
 # jemalloc aborts on pages larger than those it was built for, and Arm kernels use up to 64 KiB.
 ifeq ($(shell uname -m),aarch64)
-dist image installcheck: export JEMALLOC_SYS_WITH_LG_PAGE = 16
+shipped dist image installcheck: export JEMALLOC_SYS_WITH_LG_PAGE = 16
 endif
 
-dist: busbar ## a tarball and a Debian package, in dist/ of the target directory
+# The load tool comes from `programs`, which keeps its usual RocksDB.
+shipped: ## build busbar with link-time and profile-guided optimisation; compiles it twice
+	@env -u ROCKSDB_STATIC $(MAKE) --no-print-directory programs
 	@$(RELEASE_ENV); .ci/deps dist
+	@$(RELEASE_ENV); broker/cli/dist/optimise.sh
+
+dist: shipped ## a tarball and a Debian package of that program, in dist/ of the target directory
 	@$(ENV); broker/cli/dist/build.sh
 
 installcheck: dist ## try the tarball, the Debian package, the packaged crates and `cargo install`

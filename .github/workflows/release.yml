@@ -26,7 +26,8 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install
-      - run: make dist image TAG=busbar:${{ matrix.arch }}
+      - run: make dist
+      - run: BUSBAR_BINARY=target/shipped/busbar TAG=busbar:${{ matrix.arch }} docker/image.sh
       - name: Check that the image starts, and has the tag's version
         run: test "$(docker run --rm busbar:${{ matrix.arch }} --version | cut -d ' ' -f 2)" = "${GITHUB_REF_NAME#v}"
       - run: docker save --output target/dist/${{ matrix.arch }}.image busbar:${{ matrix.arch }}

@@ -1,18 +1,18 @@
 #!/bin/sh
-# Packs the release build of busbar, stripped, as a tarball and a Debian package. `make dist` calls it.
+# Packs the program of `make shipped`, stripped, as a tarball and a Debian package. `make dist` calls it.
 set -eu
 umask 022
 
 here=broker/cli/dist
 out="$CARGO_TARGET_DIR/dist"
-version=$("$CARGO_TARGET_DIR/release/busbar" --version | cut -d ' ' -f 2)
+version=$("$CARGO_TARGET_DIR/shipped/busbar" --version | cut -d ' ' -f 2)
 name="busbar-$version-$(uname -m)-linux"
 stage=$(mktemp -d)
 trap 'rm -rf "$stage"' EXIT
 rm -rf "$out"
 mkdir -p "$out" "$stage/$name"
 
-strip -o "$stage/$name/busbar" "$CARGO_TARGET_DIR/release/busbar"
+strip -o "$stage/$name/busbar" "$CARGO_TARGET_DIR/shipped/busbar"
 install -m 644 "$here/busbar.service" "$here/node.toml" LICENSE-APACHE LICENSE-MIT "$stage/$name"
 "$here/manual.sh" "$stage/$name"
 tar -C "$stage" --owner=0 --group=0 --sort=name -czf "$out/$name.tar.gz" "$name"

@@ -1,0 +1,59 @@
+#!/bin/sh
+# train.sh BUSBAR: the loads from which the compiler learns what is hot. It optimises all other code for size, so each
+# path that runs for every record belongs here.
+set -eu
+
+busbar=$1
+bench="$CARGO_TARGET_DIR/quick/busbar-bench"
+port=17700
+server="127.0.0.1:$port"
+kafka="127.0.0.1:$((port + 32))"
+api="http://127.0.0.1:$((port + 64))/v1"
+unset BUSBAR_TOKEN BUSBAR_TLS_CA BUSBAR_TLS_CERT BUSBAR_TLS_KEY BUSBAR_CONTEXT
+export BUSBAR_SERVER="$server" no_proxy=127.0.0.1
+
+work=$(mktemp -d)
+up() { "$busbar" dev up --detach --owner $$ --dir "$work/cluster" --base-port "$port" "$@"; }
+# A process writes its counts only if it exits by itself.
+down() { "$busbar" dev down --dir "$work/cluster"; }
+native_load() { "$bench" --server "$server" --warmup 0 --duration 2 --drain 60 "$@"; }
+kafka_load() { "$work/kload" -b "$kafka" -warmup 0s -d 3s "$@"; }
+trap 'down 2>/dev/null || true; rm -rf "$work"' EXIT
+trap 'exit 1' INT TERM
+exec >/dev/null
+
+go build -C benches/compare/kload -buildvcs=false -o "$work/kload"
+up --remote "file://$work/bucket"
+
+kafka_load -readers 3
+kafka_load -size 300 -lz4
+kafka_load -size 300 -compact
+kafka_load -size 300 -producers 8 -rate 2000
+kafka_load -size 300 -partitions 3 -topics 100 -rate 3000 -d 8s
+kafka_load -size 300 -partitions 3 -transaction 10
+
+"$busbar" topic create uploaded --remote --upload-within 1s
+native_load --topic uploaded --rate 20000
+native_load --topic paced --rate 1000
+native_load --topic small --size 100 --compression lz4
+native_load --topic wide --partitions 2000 --producers 2 --even --duration 4
+
+"$busbar" topic create jobs
+seq 200000 | "$busbar" pub jobs
+"$busbar" sub jobs --group members --count 200000
+"$bench" queue --server "$server" --topic jobs --workers 20 --work 1ms --warmup 0 --duration 2
+curl --silent --show-error --fail --data record "$api/topics/jobs/records#[1-1000]"
+curl --silent --show-error --fail "$api/topics/jobs/records"
+
+# Recovery, and reads of what is no longer in memory.
+down
+up
+"$bench" read --server "$server" --topic wide
+down
+
+rm -r "$work/cluster"
+up --secure
+# shellcheck source=/dev/null
+. "$work/cluster/admin.env"
+native_load --topic bulk
+native_load --topic paced --rate 1000
