@@ -5,13 +5,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
 use busbar_machine::catalog::{EntityConfigs, FeatureLevel};
 use busbar_machine::group::{
-    Command, Group, ShardLimits, TopicView,
+    Command, Group, Outcome, ShardLimits, TopicView,
     kafka::{Change, Committer, Identity, KafkaCommand, Timeouts, Timers},
     queue::QueueCommand,
 };
@@ -39,7 +39,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// Assigning costs more than a round, and on every replica.
 const PAUSES_PER_ASSIGNMENT: u32 = 5;
 /// The ids in one log line.
-const LOGGED_MEMBERS_MAX: usize = 20;
+const LOGGED_IDS_MAX: usize = 20;
 
 /// Members of a shard, each with its join count.
 type Joins = BTreeMap<MemberId, u64>;
@@ -194,6 +194,30 @@ impl GroupCoordinator {
         propose_all(shard, commands).await
     }
 
+    /// Deletes the groups that have been idle for the retention of offsets.
+    async fn expire_groups(&self, shard: &Shard) -> Result<(), Refusal> {
+        let retention_ms = self.node.config.groups.offsets_retention_ms.get();
+        if retention_ms == 0 {
+            return Ok(());
+        }
+        let before_ms = self.node.clock.older_than(retention_ms, Downtime::Ignored);
+        let Some(command) = shard.read().idle_before(before_ms) else { return Ok(()) };
+        let mut names: Vec<GroupName> =
+            shard.read().names_idle_before(before_ms).take(LOGGED_IDS_MAX).cloned().collect();
+        if let Outcome::IdleRemoved(count @ 1..) = shard.propose(&command).await? {
+            // A member may have joined meanwhile.
+            names.retain(|name| shard.read().group(name).is_none());
+            let groups: Vec<&str> = names.iter().map(GroupName::as_str).collect();
+            tracing::info!(
+                count,
+                ?groups,
+                "deleted the offsets of groups that were idle for groups.offsets_retention_ms"
+            );
+            self.node.metrics.expired_groups.fetch_add(count as u64, Relaxed);
+        }
+        Ok(())
+    }
+
     /// One round. `synced_version` is the catalog version whose topics the shard already knows.
     async fn maintain(
         &self,
@@ -232,13 +256,7 @@ impl GroupCoordinator {
         }
         propose_all(shard, removals).await?;
         self.maintain_kafka_groups(shard).await?;
-        let retention_ms = self.node.config.groups.offsets_retention_ms.get();
-        if retention_ms > 0 {
-            let idle = shard.read().idle_before(self.node.clock.older_than(retention_ms, Downtime::Ignored));
-            if let Some(command) = idle {
-                shard.propose(&command).await.map(drop)?;
-            }
-        }
+        self.expire_groups(shard).await?;
         let _changing = shard.lock_canary_changes().await;
         let policies = self.node.catalog.read(|catalog| catalog.policies().active().clone());
         let changes = canary_changes(&policies, shard, self.node.clock.now());
@@ -266,8 +284,7 @@ fn log_expiry(command: &Command) {
         && let Change::Leave(members) = &command.change
     {
         let count = members.len();
-        let members: Vec<&str> =
-            members.iter().take(LOGGED_MEMBERS_MAX).map(|member| member.member_id.as_str()).collect();
+        let members: Vec<&str> = members.iter().take(LOGGED_IDS_MAX).map(|member| member.member_id.as_str()).collect();
         tracing::info!(group = command.group.as_str(), count, ?members, "Kafka members timed out; removing them");
     }
 }

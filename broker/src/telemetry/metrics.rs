@@ -36,6 +36,8 @@ pub struct Metrics {
     pub(crate) publish_duration: Histogram,
     /// From the proposal of an entry until it is applied.
     pub(crate) replication_duration: Histogram,
+    /// The groups and queues whose offsets this node has expired.
+    pub(crate) expired_groups: AtomicU64,
     /// The transactions that were aborted so that retention could free a full disk.
     pub(crate) retention_aborts: AtomicU64,
     /// The bytes that Kafka clients got straight from the page cache.
@@ -109,6 +111,7 @@ impl Metrics {
             publish_duration: Histogram::default(),
             replication_duration: Histogram::default(),
             sendfile_bytes: AtomicU64::new(0),
+            expired_groups: AtomicU64::new(0),
             retention_aborts: AtomicU64::new(0),
             injected_faults: Mutex::default(),
             clock,

@@ -5,8 +5,9 @@ use std::{process::Stdio, time::Duration};
 use anyhow::{Context, ensure};
 use busbar_tests::{
     cli::{CommandOutput, command, run, wait_for_output},
+    http::Scrape,
     process::ProcessCluster,
-    wait::within,
+    wait::{eventually, within},
 };
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -82,5 +83,23 @@ async fn a_member_of_a_group_on_the_command_line() -> anyhow::Result<()> {
         let ran = busbar.ran(wrong).await?;
         ensure!(ran.code != Some(0) && ran.stderr.contains(want), "{wrong:?}: {ran:?}");
     }
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_expired_group_is_logged_and_counted() -> anyhow::Result<()> {
+    let cluster =
+        ProcessCluster::start_with(1, &[("groups.offsets_retention_ms", "200"), ("groups.shards", "1")]).await?;
+    let busbar = Busbar { servers: cluster.servers() };
+    busbar.text(&["topic", "create", "orders", "--replicas", "1"]).await?;
+    busbar.text(&["pub", "orders", "a"]).await?;
+    busbar.text(&["sub", "orders", "--group", "report", "-n", "1"]).await?;
+    eventually(LIMIT, "the group expires", || async {
+        ensure!(Scrape::of(&cluster.http_addresses()).await?.sum("busbar_expired_groups_total") == 1.0);
+        let log = cluster.node(1)?.log();
+        ensure!(log.lines().any(|line| line.contains("deleted the offsets") && line.contains("report")), "{log}");
+        Ok(())
+    })
+    .await?;
     cluster.finish().await
 }

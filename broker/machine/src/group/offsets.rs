@@ -150,16 +150,21 @@ impl GroupShard {
 
     /// Deletes the groups that have had no member since before `before_ms`.
     pub(super) fn remove_idle(&mut self, before_ms: i64) -> Outcome {
-        let idle: Vec<GroupName> = self.index.occupancy.idle_before(before_ms).cloned().collect();
+        let idle: Vec<GroupName> = self.names_idle_before(before_ms).cloned().collect();
         for name in &idle {
             self.remove_group(name);
         }
         Outcome::IdleRemoved(idle.len())
     }
 
+    /// The groups that have had no member since before `before_ms`, oldest first.
+    pub fn names_idle_before(&self, before_ms: i64) -> impl Iterator<Item = &GroupName> {
+        self.index.occupancy.idle_before(before_ms)
+    }
+
     /// The command that deletes idle groups, if there are any.
     pub fn idle_before(&self, before_ms: i64) -> Option<Command> {
-        self.index.occupancy.idle_before(before_ms).next().map(|_| Command::RemoveIdle { before_ms })
+        self.names_idle_before(before_ms).next().map(|_| Command::RemoveIdle { before_ms })
     }
 
     pub(super) fn remove_group(&mut self, name: &GroupName) {

@@ -1,5 +1,7 @@
 //! The metrics of the bounded tables in the catalog, the shards and the partitions.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use busbar_machine::capacity::Usage;
 
 use crate::{
@@ -19,6 +21,8 @@ pub(super) fn export(node: &LocalNode, out: &mut Exposition) {
     let evicted = table_usage::evicted_ids(node).into_iter();
     let evicted = evicted.map(|(shard, count)| (vec![("shard", shard.to_string())], count));
     out.counters("busbar_evicted_transactional_ids_total", "Idle ids that a full shard has forgotten.", evicted);
+    let expired = node.metrics.expired_groups.load(Relaxed);
+    out.counter("busbar_expired_groups_total", "Groups and queues whose offsets this node has expired.", expired);
 }
 
 fn labels(holder: Holder, usage: &Usage) -> Labels {
