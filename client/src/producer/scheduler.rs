@@ -7,6 +7,7 @@
 use std::{
     collections::BTreeMap,
     sync::atomic::{AtomicBool, AtomicUsize, Ordering},
+    time::Duration,
 };
 
 use busbar_proto::{NodeId, PartitionId};
@@ -25,6 +26,10 @@ const PARTITIONS_PER_SLOT: usize = 12;
 const GROUP_SLOTS_MIN: usize = 8;
 /// The most slots that shared groups add for one node.
 const SHARED_SLOTS_MAX: usize = 512;
+/// Waits that are much shorter than this move no slots between nodes.
+const SHORT_WAIT: Duration = Duration::from_millis(100);
+/// A node keeps this fraction of an even share, so that one which does not respond can't stop the others.
+const SHARE_DIVISOR_MAX: usize = 4;
 
 /// Limits the partial batches in flight to each node.
 #[derive(Debug)]
@@ -68,7 +73,7 @@ impl Scheduler {
             return false;
         }
         let mut by_node = self.by_node.lock();
-        let shared_slots = self.shared_slots.load(Ordering::Relaxed) / by_node.len().max(1);
+        let shared_slots = share_of(node, &by_node, self.shared_slots.load(Ordering::Relaxed), now);
         let slots = by_node.entry(node).or_default();
         slots.shared_slots = shared_slots.min(SHARED_SLOTS_MAX);
         if std::mem::take(&mut queue.slot) == SlotState::Granted {
@@ -107,5 +112,42 @@ impl Scheduler {
         let next = slots.next_waiter(now);
         self.timer.set(slots.wake_at().filter(|_| next.is_none()));
         next
+    }
+}
+
+/// A node's part of the `total` shared slots: the longer its partitions wait, the more. With even parts, the partitions
+/// of the slowest node take most of the buffer. The others then send small batches, which that node replicates too.
+fn share_of(node: NodeId, by_node: &BTreeMap<NodeId, SendSlots>, total: usize, now: Instant) -> usize {
+    let even = total / by_node.len().max(1);
+    let Some(own) = by_node.get(&node).filter(|_| total > 0) else { return even };
+    // Squared, so that a small difference in waits makes up for a large one in latency.
+    let weight = |slots: &SendSlots| (slots.wait(now) + SHORT_WAIT).as_millis().pow(2);
+    let share = total as u128 * weight(own) / by_node.values().map(weight).sum::<u128>();
+    usize::try_from(share).unwrap_or(total).max(even / SHARE_DIVISOR_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The shares of 900 slots for three nodes whose partitions have waited for so many milliseconds.
+    fn shares(waits_ms: [u64; 3]) -> Vec<usize> {
+        let now = Instant::now() + Duration::from_secs(60);
+        let mut by_node: BTreeMap<NodeId, SendSlots> = BTreeMap::new();
+        for (node, wait_ms) in [1, 2, 3].map(NodeId::new).into_iter().zip(waits_ms) {
+            let slots = by_node.entry(node).or_default();
+            for partition in (0..100).map(PartitionId::new) {
+                slots.acquire_or_wait(partition, partition, now - Duration::from_millis(wait_ms));
+            }
+        }
+        by_node.keys().map(|node| share_of(*node, &by_node, 900, now)).collect()
+    }
+
+    #[test]
+    fn slots_move_to_the_node_that_is_behind_but_never_all() {
+        assert_eq!(shares([900, 900, 900]), [300, 300, 300]);
+        assert_eq!(shares([900, 1900, 900]), [150, 600, 150]);
+        assert_eq!(shares([0, 0, 30_000])[..2], [75, 75]);
+        assert!(shares([0, 0, 5]).iter().all(|share| (280..=320).contains(share)));
     }
 }

@@ -75,7 +75,7 @@ impl SendSlots {
         let is_free = self.waiters.is_empty() && self.has_free_slot(now);
         match is_free {
             true => self.occupy(partition, now),
-            false => self.waiters.push(partition, group),
+            false => self.waiters.push(partition, group, now),
         }
         is_free
     }
@@ -83,6 +83,11 @@ impl SendSlots {
     /// Dequeues the first waiter if a slot is free. If it still has a batch to send, it calls [`Self::occupy`].
     pub(super) fn next_waiter(&mut self, now: Instant) -> Option<PartitionId> {
         if self.has_free_slot(now) { self.waiters.pop() } else { None }
+    }
+
+    /// How long the Raft group with the next turn has waited.
+    pub(super) fn wait(&self, now: Instant) -> Duration {
+        self.waiters.waiting_since().map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
     }
 
     /// Takes a slot.

@@ -8,14 +8,15 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use busbar_proto::PartitionId;
+use tokio::time::Instant;
 
 /// A queue of partitions. A group is identified by its first partition.
 #[derive(Debug, Default)]
 pub(super) struct SlotWaiters {
     /// The rest of the current turn.
     current: VecDeque<PartitionId>,
-    /// The keys of `by_group`, the one with the oldest waiter first.
-    turns: VecDeque<PartitionId>,
+    /// The keys of `by_group`, the one with the oldest waiter first, and since when that one waits.
+    turns: VecDeque<(PartitionId, Instant)>,
     by_group: BTreeMap<PartitionId, VecDeque<PartitionId>>,
 }
 
@@ -24,18 +25,23 @@ impl SlotWaiters {
         self.current.is_empty() && self.turns.is_empty()
     }
 
+    /// Since when the group with the next turn has waited.
+    pub(super) fn waiting_since(&self) -> Option<Instant> {
+        self.turns.front().map(|(_, since)| *since)
+    }
+
     /// Adds a partition to its group's next turn.
-    pub(super) fn push(&mut self, partition: PartitionId, group: PartitionId) {
+    pub(super) fn push(&mut self, partition: PartitionId, group: PartitionId, now: Instant) {
         let waiters = self.by_group.entry(group).or_default();
         if waiters.is_empty() {
-            self.turns.push_back(group);
+            self.turns.push_back((group, now));
         }
         waiters.push_back(partition);
     }
 
     pub(super) fn pop(&mut self) -> Option<PartitionId> {
         if self.current.is_empty() {
-            self.current = self.by_group.remove(&self.turns.pop_front()?)?;
+            self.current = self.by_group.remove(&self.turns.pop_front()?.0)?;
         }
         self.current.pop_front()
     }
@@ -49,10 +55,10 @@ mod tests {
     fn groups_take_turns_and_a_busy_one_does_not_extend_its_turn() {
         let mut waiters = SlotWaiters::default();
         for partition in [4, 0, 2, 1, 3] {
-            waiters.push(PartitionId::new(partition), PartitionId::new(partition % 3));
+            waiters.push(PartitionId::new(partition), PartitionId::new(partition % 3), Instant::now());
         }
         assert_eq!(waiters.pop(), Some(PartitionId::new(4)));
-        waiters.push(PartitionId::new(4), PartitionId::new(1));
+        waiters.push(PartitionId::new(4), PartitionId::new(1), Instant::now());
         let order: Vec<_> = std::iter::from_fn(|| waiters.pop()).map(PartitionId::get).collect();
         assert_eq!(order, [1, 0, 3, 2, 4]);
         assert!(waiters.is_empty());

@@ -294,6 +294,10 @@ impl<B: Sealed> Window<B> {
     pub(crate) fn acknowledged(&mut self, attempt: AttemptId, now: Instant) -> Option<Entry<B>> {
         let at = self.entries.iter().position(|entry| entry.attempt_id().serial == attempt.serial)?;
         let mut entry = self.entries.remove(at)?;
+        if self.entries.is_empty() {
+            // Few partitions of a wide topic have a batch in flight. The next one reuses this memory while it is cached.
+            self.entries = VecDeque::new();
+        }
         entry.end_attempt(true);
         self.backoff.reset();
         self.front_gaps = 0;
